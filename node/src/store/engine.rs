@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::allowance::{self, Allowance};
 use super::blocking::{BlockingEngine, Sink};
 use super::uring::{UringEngine, UringWaiter};
 use super::{FilePair, ReplicaFiles, describe, outcome};
@@ -24,11 +25,8 @@ const THROTTLE_PAUSE: Duration = Duration::from_millis(500);
 
 /// A sync in place has at most so many bytes of data to write.
 const IN_PLACE_SYNC: u64 = 256 << 10;
-/// A sync in place that takes longer than this was slow.
-const SLOW_SYNC: Duration = Duration::from_millis(2);
-/// After a throttled write or a slow sync none is tried in place for so many times as long as it took: on a slow disk the
-/// thread waits for a twentieth of its time at most.
-const SLOW_PAUSE: u32 = 20;
+/// Syncs in place take so long at most, one with another.
+const QUICK_SYNC: Duration = Duration::from_millis(2);
 
 /// An operation that has ended: the number it was submitted with, and how.
 pub type Finished = (u64, Result<DiskData, DiskError>);
@@ -77,7 +75,7 @@ pub struct Engine {
     held: Option<(u64, Arc<FilePair>, DiskIo)>,
     /// Syncs that end with another one, by its number.
     shared: HashMap<u64, u64>,
-    syncs_wait_until: Option<Instant>,
+    syncs_here: Allowance,
     disk: Disk,
 }
 
@@ -149,7 +147,7 @@ impl Engine {
             later: VecDeque::new(),
             held: None,
             shared: HashMap::new(),
-            syncs_wait_until: None,
+            syncs_here: Allowance::new(QUICK_SYNC),
             disk: Disk::Unknown,
         })
     }
@@ -185,7 +183,7 @@ impl Engine {
                 let ended = Instant::now();
                 let throttled = ended - began > THROTTLED;
                 self.in_place_write = if throttled { IN_PLACE_PROBE } else { IN_PLACE_WRITE };
-                let pause = THROTTLE_PAUSE.max((ended - began) * SLOW_PAUSE);
+                let pause = THROTTLE_PAUSE.max((ended - began) * allowance::PAUSE);
                 self.writes_wait_until = throttled.then(|| ended + pause);
                 let (what, file, offset) = describe(io);
                 Some(outcome(files, what, file, offset, result))
@@ -260,7 +258,7 @@ impl Engine {
             && self.shared.contains_key(number)
             && files.has_unsynced_at_most(IN_PLACE_SYNC)
             && matches!(self.disk, Disk::One(_))
-            && self.syncs_wait_until.is_none_or(|until| Instant::now() >= until)
+            && self.syncs_here.allows(Instant::now())
     }
 
     /// Carries the sync out that was left, if one was. To be called when nothing else is to be done.
@@ -268,8 +266,7 @@ impl Engine {
         let Some((number, files, io)) = self.held.take() else { return };
         let began = Instant::now();
         let result = files.execute(&io);
-        let took = began.elapsed();
-        self.syncs_wait_until = (took > SLOW_SYNC).then(|| began + took + took * SLOW_PAUSE);
+        self.syncs_here.waited(began, began.elapsed());
         let (what, file, offset) = describe(&io);
         into.push((number, outcome(&files, what, file, offset, result)));
         self.end_shared(into, into.len() - 1);

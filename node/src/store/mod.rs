@@ -10,6 +10,7 @@
 //! small buffered write is a copy into memory, a read with `RWF_NOWAIT` never waits for a disk. When a write did
 //! take long (the kernel throttles writers), writes go through the engine for a while.
 
+mod allowance;
 pub mod blocking;
 pub mod engine;
 pub mod era;
