@@ -67,6 +67,18 @@ impl BitSet {
         }
     }
 
+    /// Sets the bits that both `words`, which begin at word `first`, and `other`, a set of the same length, have.
+    pub(super) fn add_common(&mut self, first: usize, words: &[u64], other: &Self) {
+        for ((own, other), word) in self.words[first..].iter_mut().zip(&other.words[first..]).zip(words) {
+            let new = word & other & !*own;
+            // As a rule one word of a page has any.
+            if new != 0 {
+                *own |= new;
+                self.ones += u64::from(new.count_ones());
+            }
+        }
+    }
+
     /// The bits `first..first + n` as bytes, bit 0 of byte 0 first.
     pub(super) fn window(&self, first: u64, n: u64) -> Vec<u8> {
         let mut bytes = vec![0u8; n.div_ceil(8) as usize];
@@ -93,5 +105,15 @@ mod tests {
         assert_eq!(set, BitSet::full(130));
         assert_eq!(set.window(126, 4), vec![0b1111]);
         assert_eq!(set.words(2, 2).collect::<Vec<_>>(), vec![0b11, 0]);
+    }
+
+    #[test]
+    fn only_what_both_have_is_added() {
+        let (mut set, mut other) = (BitSet::new(130), BitSet::full(130));
+        set.set_range(63, 66);
+        other.clear(67);
+        set.add_common(1, &[0b1110, u64::MAX, u64::MAX], &other);
+        assert_eq!(set.words(0, 3).collect::<Vec<_>>(), [1 << 63, 0b0111, 0b11]);
+        assert_eq!(set.ones(), 6);
     }
 }

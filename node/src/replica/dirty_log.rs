@@ -430,11 +430,7 @@ impl ReplicaCore {
     fn pages_durable(&mut self, pass: &mut Pass, out: &mut Vec<Output>) {
         for (page, words) in &pass.dirty {
             // A region that a clean has cleared meanwhile, and that has not become dirty again, stays clear.
-            let first = *page as usize * BITMAP_WORDS;
-            let old: Vec<u64> = self.regions.durable.words(first, BITMAP_WORDS).collect();
-            let dirty: Vec<u64> = self.regions.dirty.words(first, BITMAP_WORDS).collect();
-            let new = old.iter().zip(words).zip(dirty).map(|((old, on_disk), dirty)| old | (on_disk & dirty));
-            self.regions.durable.replace_words(first, new);
+            self.regions.durable.add_common(*page as usize * BITMAP_WORDS, words, &self.regions.dirty);
         }
         for page in std::mem::take(&mut pass.init) {
             self.regions.present.set(page);
