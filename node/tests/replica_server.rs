@@ -245,6 +245,60 @@ async fn pipelined_requests_are_all_answered() {
     }
 }
 
+/// A replica in memory with every other block of its first region written, whose disk keeps the thread for so long with each
+/// read of that region, and of anything behind it. Also the request that hashes the region, in 128 pieces.
+async fn scattered(region: Duration, behind: Duration) -> (DataPlane, Client, Request) {
+    let pool = MemPool::default();
+    let plane = start_in(PoolPlace::Memory(pool.clone()), EngineKind::Blocking, 1).await;
+    plane.create_replica(spec(10)).await.unwrap();
+    let (mut client, _) = Client::attached(&plane, 10, attach_id(1, 1));
+    (0..=256).step_by(2).for_each(|block| client.done(write(block, &pattern(1, block))));
+    pool.set_fault(Some(Arc::new(move |io: &DiskIo| {
+        if let DiskIo::Read { file: FileKind::Data, offset, .. } = io {
+            std::thread::sleep(if *offset < 1 << 20 { region } else { behind });
+        }
+        None
+    })));
+    (plane, client, Request::Hashes { block: BlockIndex(0), count: 256, key: [1; 32] })
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requests_are_answered_while_a_region_is_hashed() {
+    let (_plane, mut client, hashes) = scattered(Duration::from_millis(20), Duration::ZERO).await;
+    let tag = client.send(&hashes);
+    for _ in 0..3 {
+        assert_eq!(client.bytes(256, 1).unwrap(), pattern(1, 256));
+    }
+    assert!(matches!(client.receive().unwrap(), (of, Reply::Hashes(_)) if of == tag));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hashes_get_their_share_of_a_thread_that_is_always_busy() {
+    let (_plane, mut client, hashes) = scattered(Duration::from_micros(100), Duration::from_millis(200)).await;
+    let read = Request::Read { block: BlockIndex(256), count: 1 };
+    client.send(&read);
+    let tag = client.send(&hashes);
+    let answered = (0..60).any(|_| {
+        // It comes while the thread is busy with the one before.
+        std::thread::sleep(Duration::from_millis(50));
+        client.send(&read);
+        client.receive().unwrap().0 == tag
+    });
+    assert!(answered, "a piece a turn, however long turns are");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_can_be_taken_over_and_deleted_while_it_is_hashed() {
+    let (plane, mut old, hashes) = scattered(Duration::from_millis(20), Duration::ZERO).await;
+    old.send(&hashes);
+    old.done(Request::Ping);
+    let (mut new, _) = Client::attached(&plane, 10, attach_id(2, 1));
+    new.send(&hashes);
+    new.done(Request::Ping);
+    plane.delete_replica(spec(10).volume, spec(10).replica, "p", true).await.unwrap();
+    assert_eq!(code(Client::gateway(&plane).attach(10, attach_id(3, 1))), Code::UnknownReplica);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn copies_go_from_node_to_node() {
     for engine in ENGINES {

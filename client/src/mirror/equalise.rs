@@ -25,13 +25,17 @@ use super::types::*;
 
 /// After a request of the volume, background work leaves room for so long.
 const FOREGROUND_MS: u64 = 50;
-/// While it does, one region at a time is equalised, and between two of them it rests so many times as long as the first
-/// one took: a third of what the machines could do is left to it, in all mirrors of a volume together.
-const YIELDING_REST: u64 = 2;
-/// It rests so many milliseconds at least, and begins the next region so long after the first one at the latest: it
-/// always advances, by 25 MiB/s and more where a region takes no longer than that.
-const YIELDING_REST_MS: u64 = 8;
-const YIELDING_EVERY_MS: u64 = 40;
+/// While it does, a mirror equalises one region at a time, and in all mirrors of a volume together one begins every so many
+/// milliseconds, at the soonest and at the latest: 100 MiB/s, and 25 where a region takes no longer than that.
+const YIELDING_EVERY_MS: (u64, u64) = (10, 40);
+/// Regions that take longer than this wait for a disk or a line that others need as well: each further millisecond puts the
+/// next one off by so many.
+const YIELDING_QUICK_MS: u64 = 15;
+const YIELDING_BACK_OFF: u64 = 5;
+/// A single one says little: it may have let requests go first, or been cached. Each moves what counts by so much at most.
+const YIELDING_STEP_MS: u64 = 2;
+/// Between two regions it rests so long at least.
+const YIELDING_REST_MS: u64 = 4;
 /// What a limit did not let begin in so much time, since the clock ticks seldom, is made up for.
 const CATCH_UP_MS: u64 = 100;
 /// Nodes that could not reach each other are not tried again for so long, nor within one join: trying ends it.
@@ -140,12 +144,24 @@ pub(super) struct Background {
     allowed_at: u64,
     /// Mirrors of the volume with such work: they rest for each other.
     busy_mirrors: u64,
+    /// How long a region of it has taken of late.
+    takes_ms: u64,
 }
 
 impl Background {
     pub fn set_limit(&mut self, now: u64, limit: Option<u64>) {
         self.limit = limit;
         self.allowed_at = self.allowed_at.min(now);
+    }
+
+    /// A region that nobody waited for has ended; when the next one may begin under load.
+    fn next_after(&mut self, locked_at: u64, now: u64) -> u64 {
+        let (soonest, latest) = YIELDING_EVERY_MS;
+        let took = now.saturating_sub(locked_at).min(latest);
+        self.takes_ms = took.clamp(self.takes_ms.saturating_sub(YIELDING_STEP_MS), self.takes_ms + YIELDING_STEP_MS);
+        let every = latest.min(soonest + self.takes_ms.saturating_sub(YIELDING_QUICK_MS) * YIELDING_BACK_OFF);
+        let mirrors = self.busy_mirrors.max(1);
+        (locked_at + every * mirrors).max(now + YIELDING_REST_MS * mirrors)
     }
 }
 
@@ -765,12 +781,8 @@ impl Mirror {
 
     fn end_equalise(&mut self, now: u64, region: RegionIndex, out: &mut Vec<Output>) {
         let run = self.equalising.remove(&region).expect("runs");
-        let took = now.saturating_sub(run.locked_at);
         if run.yields {
-            let mirrors = self.background.busy_mirrors.max(1);
-            let latest = run.locked_at + YIELDING_EVERY_MS * mirrors;
-            let rested = now + took * YIELDING_REST * mirrors;
-            self.background_next = rested.min(latest).max(now + YIELDING_REST_MS * mirrors);
+            self.background_next = self.background.next_after(run.locked_at, now);
         }
         if !run.compare_only && !mutant::is(Mutant::EqualisedStaysDirty) {
             self.dirty.written(region, now, self.flush_next);
@@ -837,4 +849,23 @@ fn runs(blocks: &Blocks) -> impl Iterator<Item = (usize, u32)> {
         }
     }
     found.into_iter()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_resync_under_load_slows_down_where_regions_keep_taking_long() {
+        let mut background = Background { busy_mirrors: 5, ..Background::default() };
+        // From the beginning of the last of so many regions to that of the next one.
+        let mut every = |regions: usize, took: u64| (0..regions).fold(0, |_, _| background.next_after(0, took));
+        assert_eq!(every(10, 6), 50);
+        assert_eq!(every(1, 22), 50, "one alone");
+        assert_eq!(every(10, 18), 125);
+        assert_eq!(every(10, 100), 200, "it always advances");
+        assert_eq!(every(1, 300), 320, "and always rests");
+        assert_eq!(every(1, 1), 200, "one alone");
+        assert_eq!(every(20, 6), 50);
+    }
 }

@@ -7,12 +7,12 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use proto::frame::{Code, FrameReader, Header, Kind, PeerRole, Reply, Request};
 use proto::id::{AttachId, ClusterId, Incarnation, ReplicaId, VolumeId};
 use tokio::net::TcpStream;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 use super::channel::{self, Conn, MAX_CHANNELS};
 use super::now_ms;
@@ -40,6 +40,10 @@ const LAST_IO: Duration = Duration::from_secs(5);
 const MIN_MAP_PAGES: usize = 64;
 /// Connections of one data thread; one more is closed.
 const MAX_CONNS: usize = 1024;
+/// A turn of hashing lasts so long, and longer where others have had the thread for more than so many times that: however
+/// busy it is, hashes get their share, or the gateway would give a healthy replica up.
+const BACKGROUND_TURN: Duration = Duration::from_micros(100);
+const FOREGROUND_SHARES: u32 = 8;
 
 /// What a data thread is told by others.
 pub(super) enum Command {
@@ -177,6 +181,9 @@ struct Thread {
     /// Ended in place; the cores are still to be told.
     ended: VecDeque<(Rc<ReplicaCell>, OpId, Result<DiskData, DiskError>)>,
     finished: Vec<Finished>,
+    /// Reads for hashes that wait for their turn; no more than the cores' windows for them hold (R11).
+    background: VecDeque<(Rc<ReplicaCell>, OpId, DiskIo)>,
+    background_due: Rc<Notify>,
     /// Connections with new replies.
     replied: Vec<Rc<Conn>>,
     peers: Peers,
@@ -212,6 +219,8 @@ pub(super) async fn run(
             next_running: 0,
             ended: VecDeque::new(),
             finished: Vec::new(),
+            background: VecDeque::new(),
+            background_due: Rc::default(),
             replied: Vec::new(),
             peers: Peers::default(),
             out: Vec::new(),
@@ -228,6 +237,7 @@ pub(super) async fn run(
             disks.with(|thread| thread.pump());
         }
     });
+    tokio::task::spawn_local(shard.clone().run_background());
     let _ = started.send(Ok(()));
     let mut tick = tokio::time::interval(TICK);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -291,6 +301,22 @@ impl Shard {
         });
     }
 
+    /// Begins the reads for hashes, a few a turn. What the page cache has is read and hashed at once: a whole region of that
+    /// would keep every request of this thread waiting for a millisecond.
+    async fn run_background(self) {
+        let due = self.with(|thread| thread.background_due.clone());
+        loop {
+            due.notified().await;
+            while self.with(|thread| !thread.background.is_empty()) {
+                let left = Instant::now();
+                // Where processors are few, requests wait for other threads as well.
+                std::thread::yield_now();
+                tokio::task::yield_now().await;
+                self.with(|thread| thread.background_turn(BACKGROUND_TURN.max(left.elapsed() / FOREGROUND_SHARES)));
+            }
+        }
+    }
+
     fn command(&self, command: Command) {
         match command {
             Command::Adopt { stream, hello, rest } => self.adopt(stream, hello, rest),
@@ -328,7 +354,9 @@ impl Shard {
     /// Takes no more requests, lets those in flight end, and syncs every replica.
     async fn shutdown(&self) {
         let ended = async {
-            let quiet = |thread: &mut Thread| thread.running.is_empty() && thread.ended.is_empty();
+            let quiet = |thread: &mut Thread| {
+                thread.running.is_empty() && thread.ended.is_empty() && thread.background.is_empty()
+            };
             self.with(|thread| {
                 let conns: Vec<_> = thread.conns.values().cloned().collect();
                 for conn in conns {
@@ -379,6 +407,7 @@ impl Shard {
             });
         }
         self.with(|thread| {
+            thread.background.clear();
             let cells = std::mem::take(&mut thread.replicas);
             cells.values().for_each(|cell| {
                 let mut inner = cell.inner.borrow_mut();
@@ -416,6 +445,17 @@ impl Thread {
                 cell.inner.borrow_mut().in_flight -= 1;
                 self.input(&cell, Input::DiskDone { op, result });
                 self.maybe_closed(&cell);
+            }
+        }
+    }
+
+    fn background_turn(&mut self, lasts: Duration) {
+        let began = Instant::now();
+        while let Some((cell, op, io)) = self.background.pop_front() {
+            self.begin(&cell, op, io);
+            self.pump();
+            if began.elapsed() >= lasts {
+                return;
             }
         }
     }
@@ -561,6 +601,16 @@ impl Thread {
     fn disk(&mut self, cell: &Rc<ReplicaCell>, op: OpId, io: DiskIo) {
         let mut inner = cell.inner.borrow_mut();
         inner.in_flight += 1;
+        if matches!(io, DiskIo::Read { .. }) && inner.state.core().is_some_and(|core| core.is_for_hashes(op)) {
+            self.background.push_back((cell.clone(), op, io));
+            return self.background_due.notify_one();
+        }
+        drop(inner);
+        self.begin(cell, op, io);
+    }
+
+    fn begin(&mut self, cell: &Rc<ReplicaCell>, op: OpId, io: DiskIo) {
+        let inner = cell.inner.borrow();
         let files = inner.files.as_ref().expect("a replica with a core has its files");
         if let Some(result) = self.engine.in_place(files, &io) {
             self.ended.push_back((cell.clone(), op, result));

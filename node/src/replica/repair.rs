@@ -2,7 +2,7 @@
 //!
 //! At most [`MAX_REPAIRS`] of these run at a time; the rest wait in order, counted among the requests in flight of
 //! their attach. Each works in pieces that end as separate disk operations, so that foreground requests come between
-//! them where a disk is waited for; of what the page cache has, a region takes a fraction of a millisecond.
+//! them.
 
 use std::collections::VecDeque;
 

@@ -194,6 +194,12 @@ impl ReplicaCore {
         self.ios.is_empty()
     }
 
+    /// Whether an outstanding disk operation reads a piece of a region that is hashed: others may go first.
+    pub fn is_for_hashes(&self, op: OpId) -> bool {
+        let Some(Io::Op { op: id, .. }) = self.ios.get(&op.0) else { return false };
+        self.ops.get(id).is_some_and(|op| op.kind == Kind::Hashes)
+    }
+
     /// Dirty and suspect regions.
     pub fn dirty_regions(&self) -> (u64, u64) {
         (self.regions.dirty.ones(), self.regions.suspect.ones())
