@@ -24,13 +24,25 @@ pub struct Shape {
     pub fua: bool,
     /// A flush of everything follows each write, and belongs to it.
     pub flush: bool,
-    /// Every request begins so many bytes after a multiple of its size.
+    /// Bytes between the places where requests may begin; their size, unless they are to leave gaps.
+    pub stride: u64,
+    /// Every request begins so many bytes after a multiple of the stride.
     pub offset: u64,
 }
 
 impl Shape {
     const fn base(name: String, block_size: u64, read_percent: u8, queue_depth: usize) -> Self {
-        Self { name, block_size, read_percent, sequential: false, queue_depth, fua: false, flush: false, offset: 0 }
+        Self {
+            name,
+            block_size,
+            read_percent,
+            sequential: false,
+            queue_depth,
+            fua: false,
+            flush: false,
+            stride: block_size,
+            offset: 0,
+        }
     }
 
     /// One that the command line describes.
@@ -58,7 +70,7 @@ impl Shape {
 
     /// Requests that find room in a region of so many bytes.
     pub fn slots(&self, region: u64) -> u64 {
-        region.saturating_sub(self.offset) / self.block_size
+        region.saturating_sub(self.offset) / self.stride
     }
 
     /// In a few words.
@@ -141,7 +153,7 @@ impl Requests {
             }
             false => self.rng.below(self.slots),
         };
-        let lba = (slot * self.shape.block_size + self.shape.offset) / SECTOR;
+        let lba = (slot * self.shape.stride + self.shape.offset) / SECTOR;
         let io = match self.rng.below(100) < u64::from(self.shape.read_percent) {
             true => Io::Read { lba },
             false => Io::Write { lba, fua: self.shape.fua },

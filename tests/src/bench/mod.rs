@@ -30,7 +30,7 @@ pub struct Options {
     pub also: Vec<(String, PathBuf)>,
     /// Parts of the run; empty: all.
     pub only: Vec<String>,
-    /// About two minutes, with fewer and shorter rounds.
+    /// About five minutes, with fewer and shorter rounds.
     pub quick: bool,
     /// Rounds of what is compared.
     pub rounds: usize,

@@ -21,7 +21,7 @@ use super::peers::{Md99, Tgtd, signal};
 use super::results::{By, Line, Results, medians};
 
 /// The parts of a run.
-pub const PARTS: [&str; 7] = ["compare", "rest", "durable", "stalls", "resync", "yield", "scale"];
+pub const PARTS: [&str; 8] = ["compare", "rest", "durable", "stalls", "resync", "yield", "scale", "dirty"];
 /// What is measured is called so; others by their names.
 pub(super) const MD99: &str = "md99";
 const TGTD: &str = "tgtd";
@@ -115,6 +115,9 @@ pub async fn run(options: &Options) -> anyhow::Result<Results> {
     }
     if wants("scale") {
         run.scale().await?;
+    }
+    if wants("dirty") {
+        run.dirty_log().await?;
     }
     Ok(run.results)
 }
@@ -397,14 +400,36 @@ impl Run<'_> {
 
     /// What a resync takes from a full load.
     async fn yields(&mut self, md99: &Md99) -> anyhow::Result<()> {
+        let (mut losses, mut rates) = (Vec::new(), Vec::new());
+        for number in 1..=self.options.rounds {
+            say(&format!("a resync under full load, {number} of {}", self.options.rounds));
+            let (loss, rate) = self.resync_under_load(md99).await?;
+            losses.push(loss);
+            rates.push(rate);
+        }
+        let rate = median(rates);
+        let doubt = if rate < RESYNC_RATE { "; SLOWER than what counts" } else { "" };
+        let note = format!("{rate:.1} MiB/s of what was missed{doubt}");
+        self.loss("foreground loss while a resync runs", losses, (15.0, 5.0), &note);
+        Ok(())
+    }
+
+    /// A line for what rounds of 4k writes at depth 32 have lost, in percent.
+    pub fn loss(&mut self, figure: &'static str, losses: Vec<f64>, limits: (f64, f64), note: &str) {
+        let each: Vec<String> = losses.iter().map(|loss| format!("{loss:.0}")).collect();
+        self.line(figure, By::AtMost, median(losses), "%", None, limits);
+        self.note(format!("4k writes QD32, median of {}; {note}", each.join(", ")));
+    }
+
+    /// What the load loses, in percent, and how many MiB of what was missed are made up for in a second.
+    async fn resync_under_load(&mut self, md99: &Md99) -> anyhow::Result<(f64, f64)> {
         let options = self.options;
-        say("a resync under full load");
         let writes = shape("randwrite32");
         let alone = self.load(&md99.portal, &writes, options.region, Length::Time(options.time)).await?;
         self.miss(md99, "node-2").await?;
         // The load is long enough for any resync that fits its floor, and ends with it or with its time.
         let time = Duration::from_secs_f64((self.changed() / f64::from(1 << 20) / RESYNC_RATE).clamp(4.0, 30.0) + 3.0);
-        thread::scope(|scope| -> anyhow::Result<()> {
+        thread::scope(|scope| {
             let resync = scope.spawn(|| -> anyhow::Result<(f64, f64)> {
                 let began = Instant::now();
                 md99.start_part("node-2")?;
@@ -422,7 +447,8 @@ impl Run<'_> {
                 .filter(|point| point.at_s >= joined && point.at_s + point.seconds <= in_sync)
                 .map(|point| point.iops)
                 .collect();
-            let mean = during.iter().sum::<f64>() / during.len().max(1) as f64;
+            ensure!(during.len() >= 5, "a resync under load was too short to tell what it costs");
+            let mean = during.iter().sum::<f64>() / during.len() as f64;
             // Before and after it: the machine is not as fast all the time.
             let again = tokio::task::block_in_place(|| {
                 handle.block_on(async {
@@ -431,19 +457,7 @@ impl Run<'_> {
                 })
             })?;
             let alone = f64::midpoint(alone.figures.iops, again.figures.iops);
-            let loss = (1.0 - mean / alone) * 100.0;
-            self.line("foreground loss while a resync runs", By::AtMost, loss, "%", None, (15.0, 5.0));
-            let rate = self.changed() / f64::from(1 << 20) / (in_sync - joined).max(1e-3);
-            let doubt = match () {
-                () if during.len() < 5 => "; TOO SHORT to tell",
-                () if rate < RESYNC_RATE => "; SLOWER than what counts",
-                () => "",
-            };
-            self.note(format!(
-                "{mean:.0} of {alone:.0} IOPS (4k writes QD32) for {:.1} s, {rate:.0} MiB/s{doubt}",
-                in_sync - joined
-            ));
-            Ok(())
+            Ok(((1.0 - mean / alone) * 100.0, self.changed() / f64::from(1 << 20) / (in_sync - joined)))
         })
     }
 

@@ -1,7 +1,11 @@
 //! What more sessions, more volumes, larger volumes and more mirrors cost.
 
+use std::time::Duration;
+
+use cli::bench::figures::median;
 use cli::bench::shape::Shape;
 use cli::bench::target::Portal;
+use proto::limits::{BLOCK_SIZE, REGION_BLOCKS};
 
 use super::peers::Md99;
 use super::results::{By, medians};
@@ -11,11 +15,17 @@ use super::run::{Length, Run, say, shape};
 const AT_ONCE: [usize; 3] = [1, 4, 16];
 /// Requests under way in each.
 const DEPTH: usize = 8;
-/// What is touched of each volume.
+/// What is touched of them together, however many they are: the processor's caches are not what is compared.
+const TOGETHER: u64 = 1 << 30;
+/// What is touched of a volume whose cost is compared.
 const REGION: u64 = 64 << 20;
 /// The large volumes: one that is mostly holes, one that is written all over.
 const LARGE: u64 = 1 << 40;
 const WIDE: u64 = 100 << 30;
+/// Under random writes regions are cleaned as fast as they become dirty after this: none is left alone for longer.
+const STEADY: Duration = Duration::from_secs(50);
+/// Two loads take turns so often within the time of a round.
+const TURNS: u32 = 20;
 
 impl Run<'_> {
     pub(super) async fn scale(&mut self) -> anyhow::Result<()> {
@@ -25,23 +35,29 @@ impl Run<'_> {
         let most = AT_ONCE[AT_ONCE.len() - 1];
         let named = (1..most).map(|n| md99.volume(&format!("more-{n}"), 1 << 30, &[]));
         let volumes: Vec<Portal> = [Ok(md99.portal.clone())].into_iter().chain(named).collect::<Result<_, _>>()?;
-        for portal in &volumes {
-            self.fill(portal, REGION).await?;
+        for at_once in AT_ONCE {
+            for portal in &volumes[..at_once] {
+                self.fill(portal, TOGETHER / at_once as u64).await?;
+            }
         }
         for (name, percent, figures) in [
             ("4k reads", 100, ["4k reads, 16 sessions of depth 8", "4k reads, 16 volumes of depth 8"]),
             ("4k writes", 0, ["4k writes, 16 sessions of depth 8", "4k writes, 16 volumes of depth 8"]),
         ] {
             let shape = Shape::custom(4 << 10, percent, false, DEPTH, false);
-            let mut sums = [const { Vec::new() }; 2];
-            for at_once in AT_ONCE {
-                say(&format!("{name}, {at_once} sessions, and {at_once} volumes"));
-                let length = Length::Time(options.time);
-                for (sums, portals) in sums.iter_mut().zip([&volumes[..1], &volumes[..at_once]]) {
-                    let round = self.sessions(portals, &shape, REGION, length, at_once, at_once as u64).await?;
-                    sums.push(round.figures.iops);
+            let mut sums: [[Vec<f64>; AT_ONCE.len()]; 2] = Default::default();
+            say(&format!("{name}, many sessions and volumes"));
+            for number in 1..=options.rounds * 2 {
+                for (i, at_once) in AT_ONCE.into_iter().enumerate() {
+                    let length = Length::Time(options.time / 4);
+                    for (sums, portals) in sums.iter_mut().zip([&volumes[..1], &volumes[..at_once]]) {
+                        let region = TOGETHER / portals.len() as u64;
+                        let round = self.sessions(portals, &shape, region, length, at_once, number as u64).await?;
+                        sums[i].push(round.figures.iops);
+                    }
                 }
             }
+            let sums = sums.map(|kind| kind.map(median));
             for (figure, (kind, sums)) in figures.into_iter().zip(["sessions", "volumes"].into_iter().zip(sums)) {
                 let best = sums.iter().copied().fold(0.0, f64::max);
                 self.line(figure, By::Best, sums[AT_ONCE.len() - 1], "IOPS", Some(best), (0.9, 1.0));
@@ -50,6 +66,44 @@ impl Run<'_> {
             }
         }
         self.cost(&md99).await
+    }
+
+    /// What the dirty-region log takes from random writes all over a large volume: they are compared with the same just after
+    /// every region was written, when none has a bit to set or to clear. One block of each region is used, so that all fit
+    /// in memory and none is written for the first time.
+    pub(super) async fn dirty_log(&mut self) -> anyhow::Result<()> {
+        let options = self.options;
+        let md99 = Md99::start(&options.program, &options.memory, WIDE, true)?;
+        let random = Shape { stride: REGION_BLOCKS * BLOCK_SIZE, ..shape("randwrite32") };
+        let sweep = Shape { sequential: true, ..random.clone() };
+        let once = Length::Bytes(sweep.slots(WIDE) * sweep.block_size);
+        let (wide, small) = (&md99.portal, md99.volume("small", 1 << 30, &[])?);
+        self.fill(&small, REGION).await?;
+        self.load(wide, &sweep, WIDE, once).await?;
+        let (mut losses, mut parts) = (Vec::new(), Vec::new());
+        for number in 1..=options.rounds.min(3) {
+            say(&format!("round {number}: random writes all over {} GiB", WIDE >> 30));
+            self.load(wide, &random, WIDE, Length::Time(STEADY)).await?;
+            let steady = self.part_of(wide, &random, &small).await?;
+            self.load(wide, &sweep, WIDE, once).await?;
+            losses.push((1.0 - steady / self.part_of(wide, &random, &small).await?) * 100.0);
+            parts.push(steady);
+        }
+        let note = format!("{:.2} of the writes that {} MiB take", median(parts), REGION >> 20);
+        self.loss("loss to the dirty-region log, all over 100 GiB", losses, (10.0, 10.0), &note);
+        Ok(())
+    }
+
+    /// Writes all over the wide volume as a part of those on a small one, in short turns: a few seconds later the machine
+    /// may be a fifth faster or slower.
+    async fn part_of(&mut self, wide: &Portal, writes: &Shape, small: &Portal) -> anyhow::Result<f64> {
+        let turn = Length::Time(self.options.time / TURNS);
+        let (mut of_wide, mut of_small) = (0.0, 0.0);
+        for _ in 0..TURNS {
+            of_wide += self.load(wide, writes, WIDE, turn).await?.figures.iops;
+            of_small += self.load(small, &shape("randwrite32"), REGION, turn).await?.figures.iops;
+        }
+        Ok(of_wide / of_small)
     }
 
     /// The cost of a request where the volume is larger, or has other numbers of mirrors.
