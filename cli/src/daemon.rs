@@ -1,12 +1,40 @@
-//! What the daemons share: how they are told to stop. The first SIGTERM or Ctrl-C closes cleanly, the second ends
+//! What the daemons share: their flags, and how they are told to stop. The first SIGTERM or Ctrl-C closes cleanly, the second ends
 //! the process at once.
 
 use std::process::exit;
 
+use clap::Args;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::failure::{Failure, Outcome};
+
+/// `cluster node` and `cluster gateway`.
+#[derive(Debug, Args)]
+pub struct DaemonArgs {
+    /// Listen elsewhere than on loopback, although nothing is authenticated or encrypted yet
+    #[arg(long)]
+    pub insecure: bool,
+    /// Always sleep between requests: less processor time under light loads, but each request takes longer
+    #[arg(long, env = "MD99_NO_BUSY_POLL", value_parser = clap::builder::BoolishValueParser::new())]
+    no_busy_poll: bool,
+    /// Begin a session of its own
+    #[arg(long, hide = true)]
+    detached: bool,
+}
+
+impl DaemonArgs {
+    /// Carries out what concerns the process as a whole.
+    pub fn apply(&self) {
+        if self.detached {
+            // The terminal that started it is not to end it. Fails only where it leads its group already, which is as good.
+            let _ = rustix::process::setsid();
+        }
+        if self.no_busy_poll {
+            proto::busy_poll::forbid();
+        }
+    }
+}
 
 /// Both signals, caught from now on.
 pub struct StopSignals {
@@ -74,10 +102,4 @@ pub fn end_on_panic() {
         tell(panic);
         std::process::abort();
     }));
-}
-
-/// Begins a session of its own, so that the terminal that started the process does not end it.
-pub fn detach() {
-    // Fails only where the process leads its group already, which is as good.
-    let _ = rustix::process::setsid();
 }

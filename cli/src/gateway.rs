@@ -14,23 +14,12 @@ use serde_json::json;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::config::Cluster;
-use crate::daemon::{StopSignals, detach, end_on_panic, open_many_files};
+use crate::daemon::{DaemonArgs, StopSignals, end_on_panic, open_many_files};
 use crate::failure::{Failure, Outcome};
 use crate::{node, render, status};
 
 /// How long a connection to a gateway may take to be made.
 const CONNECT_PATIENCE: Duration = Duration::from_secs(3);
-
-/// `cluster gateway`.
-#[derive(Debug, Args)]
-pub struct DaemonArgs {
-    /// Listen elsewhere than on loopback, although nothing is authenticated or encrypted yet
-    #[arg(long)]
-    insecure: bool,
-    /// Begin a session of its own
-    #[arg(long, hide = true)]
-    detached: bool,
-}
 
 /// `cluster list-gateways`.
 #[derive(Debug, Args)]
@@ -52,9 +41,7 @@ pub struct RemoveArgs {
 /// # Errors
 /// A configuration that makes no sense, or an address in use.
 pub async fn daemon(config: Option<&Path>, args: DaemonArgs) -> Outcome {
-    if args.detached {
-        detach();
-    }
+    args.apply();
     let path =
         config.ok_or_else(|| Failure::usage("a gateway needs its configuration").next("give --config gateway.toml"))?;
     let text = std::fs::read_to_string(path).map_err(|error| Failure::path(path, "cannot read", error))?;

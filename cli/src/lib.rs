@@ -47,9 +47,9 @@ enum Command {
     /// Run a whole cluster as separate processes on this machine
     Dev(dev::DevArgs),
     /// Run a storage node or witness (a daemon)
-    Node(node::DaemonArgs),
+    Node(daemon::DaemonArgs),
     /// Run a gateway (a daemon)
-    Gateway(gateway::DaemonArgs),
+    Gateway(daemon::DaemonArgs),
     /// Form a cluster of nodes and witnesses that run
     Init(cluster::InitArgs),
     /// Show how the cluster is

@@ -8,20 +8,9 @@ use proto::cluster::Role;
 use serde_json::{Value, json};
 
 use crate::config::Cluster;
-use crate::daemon::{StopSignals, detach, end_on_panic, open_many_files};
+use crate::daemon::{DaemonArgs, StopSignals, end_on_panic, open_many_files};
 use crate::failure::{Failure, Outcome};
 use crate::{render, size, status};
-
-/// `cluster node`.
-#[derive(Debug, Args)]
-pub struct DaemonArgs {
-    /// Listen elsewhere than on loopback, although nothing is authenticated or encrypted yet
-    #[arg(long)]
-    insecure: bool,
-    /// Begin a session of its own
-    #[arg(long, hide = true)]
-    detached: bool,
-}
 
 /// `cluster list-nodes`.
 #[derive(Debug, Args)]
@@ -47,9 +36,7 @@ pub struct ShowArgs {
 /// A configuration that makes no sense, an address in use, a directory of another member or cluster, and whatever
 /// stops it later.
 pub async fn daemon(config: Option<&Path>, args: DaemonArgs) -> Outcome {
-    if args.detached {
-        detach();
-    }
+    args.apply();
     let path =
         config.ok_or_else(|| Failure::usage("a node needs its configuration").next("give --config node.toml"))?;
     let text = std::fs::read_to_string(path).map_err(|error| Failure::path(path, "cannot read", error))?;

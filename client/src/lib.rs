@@ -1,7 +1,6 @@
 //! md99's client side. `iscsi` never speaks to a replica; `mirror` never sees an initiator; they meet in `block`.
 
 pub mod block;
-mod busy_poll;
 pub mod clock;
 pub mod control;
 pub mod gateway;

@@ -1,7 +1,8 @@
 //! The vocabulary that md99's processes share: identifiers, limits, the replica protocol's frames and the gRPC
-//! services; and the buffers and socket options of the data path. Nothing here performs I/O.
+//! services; and the buffers, socket options and busy polling of the data path. Nothing here performs I/O.
 
 pub mod buffer;
+pub mod busy_poll;
 pub mod cluster;
 pub mod convert;
 pub mod frame;

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use proto::busy_poll;
 use proto::frame::{Header, Reply};
 use proto::id::{ClusterId, Epoch, NodeId, RegionIndex, ReplicaId, SetVersion, VolumeId};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
@@ -21,7 +22,6 @@ use tokio::time::Instant;
 use super::session::{Ended, SessionInput, SessionOutput, VolumeSession};
 use super::stripe::Stripe;
 use crate::block::{BlockDevice, BlockRequest, CompletionSink, DeviceInfo, DeviceState};
-use crate::busy_poll;
 use crate::clock::now_ms;
 use crate::link::{self, LinkConfig, LinkEvents, LinkQueue};
 use crate::mirror::{Comparison, Event, MirrorConfig, MirrorStatus, REST_TICK_MS, SetDecision, StopReason, TICK_MS};
@@ -348,7 +348,7 @@ impl BlockDevice for Volume {
         if self.state.borrow().gone {
             return;
         }
-        busy_poll::begun(self.inner.borrow().waiters.is_empty());
+        busy_poll::asked(1);
         let id = self.enlist(Waiter::Initiator { sink: sink.clone(), tag });
         self.step(SessionInput::Submit { id, request }, false);
     }

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use proto::busy_poll;
 use proto::frame::{Code, FrameReader, Header, Kind, PeerRole, Reply, Request};
 use proto::id::{AttachId, ClusterId, Incarnation, ReplicaId, VolumeId};
 use tokio::net::TcpStream;
@@ -238,6 +239,7 @@ pub(super) async fn run(
         }
     });
     tokio::task::spawn_local(shard.clone().run_background());
+    tokio::task::spawn_local(busy_poll::run());
     let _ = started.send(Ok(()));
     let mut tick = tokio::time::interval(TICK);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -267,12 +269,17 @@ impl Shard {
         self.with(|thread| {
             let now = now_ms();
             let stale = now.saturating_sub(conn.told_ms.get()) >= TELL_MS;
-            if stale || requests.iter().any(|(_, r)| matches!(r, Request::Ping)) {
+            let work = requests.iter().filter(|(_, request)| !matches!(request, Request::Ping)).count();
+            if stale || work < requests.len() {
                 conn.told_ms.set(now);
                 thread.heard(conn);
             }
             requests.drain(..).for_each(|(header, request)| thread.request(conn, &header, request));
             thread.pump();
+            // Only now: a sync that the thread has waited for would have used the look up.
+            if work > 0 {
+                busy_poll::asked(work as u32);
+            }
         });
     }
 
