@@ -701,7 +701,8 @@ fn a_disk_that_is_somewhat_slower_is_read_now_and_then() {
             slow
         };
         let first = slow_reads(w);
-        assert!((3..20).contains(&first), "{first} slow reads; a third of them would be 85");
+        assert!((1..8).contains(&first), "{first} slow reads; a third of them would be 85");
+        w.run_for(2 * SECOND);
         let then = slow_reads(w);
         assert!((1..8).contains(&then), "{then} slow reads: it is asked, but seldom");
         w.nodes[1].faults.slow = 0;

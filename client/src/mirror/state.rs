@@ -205,6 +205,7 @@ pub(super) struct Sent {
     pub slot: usize,
     pub at: u64,
     pub what: What,
+    pub is_read: bool,
 }
 
 /// Where the mirror stands.
@@ -674,7 +675,7 @@ impl Mirror {
         let attach = self.slots[slot].attach.as_ref().expect("only attached replicas are sent to").id;
         let tag = self.next_tag;
         self.next_tag += 1;
-        self.sent.insert(tag, Sent { slot, at: now, what });
+        self.sent.insert(tag, Sent { slot, at: now, what, is_read: matches!(request, Request::Read { .. }) });
         out.push(Output::Send { slot, attach, tag, request });
         tag
     }

@@ -353,3 +353,44 @@ fn a_block_that_is_bad_on_the_only_member_left_is_waited_for_while_the_others_ma
     rig.run(1_000);
     assert_eq!(rig.ended.get(&read), Some(&OpOutcome::Medium { block: BlockIndex(7) }), "they are in no set any more");
 }
+
+/// Reads the first block of each of six chunks; how many of the reads each replica got.
+fn read_six_chunks(rig: &mut Rig) -> [usize; 3] {
+    let before = [0, 1, 2].map(|slot| rig.count(slot, Kind::Read));
+    (0..6).for_each(|chunk| _ = rig.read(chunk * 64));
+    [0, 1, 2].map(|slot| rig.count(slot, Kind::Read) - before[slot])
+}
+
+#[test]
+fn the_chunks_of_a_slow_replica_go_to_the_others_until_it_is_quick_again() {
+    let mut rig = Rig::new(3);
+    assert_eq!(read_six_chunks(&mut rig), [2, 2, 2]);
+    // Not late enough for another to be asked as well.
+    rig.hold(0, Kind::Read);
+    rig.read(0);
+    rig.run(20);
+    rig.heal(0, Kind::Read);
+    assert_eq!(read_six_chunks(&mut rig)[0], 0);
+    for slot in [1, 2] {
+        let before = rig.count(slot, Kind::Read);
+        rig.read(slot as u64 * 64);
+        assert_eq!(rig.count(slot, Kind::Read), before + 1, "it keeps its own chunks");
+    }
+    rig.run(2_000);
+    assert_eq!(read_six_chunks(&mut rig), [2, 2, 2]);
+}
+
+#[test]
+fn a_replica_that_has_many_reads_to_answer_leaves_the_next_to_one_that_has_none() {
+    let mut rig = Rig::new(3);
+    (0..3).for_each(|slot| rig.hold(slot, Kind::Read));
+    assert_eq!(read_six_chunks(&mut rig), [2, 2, 2]);
+    rig.run(20);
+    (0..3).for_each(|slot| rig.heal(slot, Kind::Read));
+    // All are known to be as slow, and one chunk is asked for.
+    (0..3).for_each(|slot| rig.hold(slot, Kind::Read));
+    (0..2).for_each(|block| _ = rig.read(block));
+    assert!(!rig.has_held(1, Kind::Read) && !rig.has_held(2, Kind::Read), "a short queue is no reason");
+    (2..12).for_each(|block| _ = rig.read(block));
+    assert!(rig.has_held(1, Kind::Read) && rig.has_held(2, Kind::Read));
+}
