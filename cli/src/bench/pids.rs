@@ -80,6 +80,14 @@ impl Reading {
             })
             .sum()
     }
+
+    /// The same of each thread that is in both.
+    pub fn threads_since(&self, earlier: &Reading) -> Vec<Duration> {
+        let pairs = self.each.iter().zip(&earlier.each);
+        let threads =
+            pairs.flat_map(|(now, before)| now.threads.iter().map(|(id, time)| (time, before.threads.get(id))));
+        threads.filter_map(|(now, before)| Some(now.saturating_sub(*before?))).collect()
+    }
 }
 
 fn threads(pid: u32) -> BTreeMap<String, Duration> {
@@ -107,6 +115,7 @@ mod tests {
         }
         let after = Reading::take(&pids);
         assert!(after.since(&before) > Duration::ZERO);
+        assert!(after.threads_since(&before).iter().any(|time| !time.is_zero()));
         assert!(after.resident_bytes > 1 << 16);
     }
 

@@ -9,6 +9,7 @@
 //! - [`ceph`]: a small Ceph, where it is installed;
 //! - [`run`]: what is measured, in which order; [`results`]: what it has to be, and how it is written down.
 
+mod awkward;
 pub mod ceph;
 pub mod fanout;
 pub mod peers;

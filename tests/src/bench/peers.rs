@@ -80,6 +80,7 @@ pub(super) fn output(command: &mut Command) -> anyhow::Result<String> {
 pub struct Md99 {
     program: PathBuf,
     dir: tempfile::TempDir,
+    busy_poll: bool,
     /// Its volume.
     pub portal: Portal,
 }
@@ -90,9 +91,23 @@ impl Md99 {
     /// # Errors
     /// When they do not come up.
     pub fn start(program: &Path, under: &Path, size: u64, write_cache: bool) -> anyhow::Result<Self> {
+        Self::start_polling(program, under, size, write_cache, true)
+    }
+
+    /// The same, with busy polling or without.
+    ///
+    /// # Errors
+    /// When they do not come up.
+    pub fn start_polling(
+        program: &Path,
+        under: &Path,
+        size: u64,
+        write_cache: bool,
+        busy_poll: bool,
+    ) -> anyhow::Result<Self> {
         let dir = tempfile::Builder::new().prefix("md99-bench-").tempdir_in(under)?;
         let portal = Portal { url: String::new(), addr: ([127, 0, 0, 1], 0).into(), target: String::new(), lun: 0 };
-        let mut own = Self { program: program.to_owned(), dir, portal };
+        let mut own = Self { program: program.to_owned(), dir, busy_poll, portal };
         let home = own.dir.path().display().to_string();
         // Files are sparse: what is never written takes nothing.
         let pool = format!("{}MiB", (size >> 20).max(64) + SPARE_MIB);
@@ -132,6 +147,9 @@ impl Md99 {
     fn command(&self, args: &[&str]) -> anyhow::Result<String> {
         let mut command = Command::new(&self.program);
         command.args(args).env("MD99_CONFIG", self.config()).env_remove("MD99_LOG");
+        if !self.busy_poll {
+            command.env("MD99_NO_BUSY_POLL", "true");
+        }
         output(&mut command)
     }
 

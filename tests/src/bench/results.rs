@@ -181,13 +181,14 @@ impl Results {
         let machine = &about.machine;
         let _ = writeln!(
             text,
-            "{}, {} processors, {} MiB of memory, {}. Load average before {}, after {}. {}\n",
+            "{}, {} processors, {} MiB of memory, {}. Load average before {}, after {}; {} % of the time stolen. {}\n",
             machine.processor,
             machine.processors,
             machine.memory_bytes >> 20,
             machine.kernel,
             machine.load_average,
             about.load_average_after,
+            about.stolen_percent,
             about.parameters,
         );
         let table = |text: &mut String, header: &[&str], rows: Vec<Vec<String>>| {
@@ -218,8 +219,30 @@ pub struct About {
     pub machine: Machine,
     /// The load after it.
     pub load_average_after: String,
+    /// What part of the processors' time the host of this virtual machine kept for others during it, in percent.
+    pub stolen_percent: u64,
+    ticks_before: Ticks,
     /// Lengths and sizes.
     pub parameters: String,
+}
+
+/// The time of all processors since the boot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Ticks {
+    all: u64,
+    stolen: u64,
+}
+
+impl Ticks {
+    fn now() -> Self {
+        Self::of(&std::fs::read_to_string("/proc/stat").unwrap_or_default())
+    }
+
+    /// The eighth number is what was stolen; those after it are counted in earlier ones (proc_stat(5)).
+    fn of(stat: &str) -> Self {
+        let numbers = || stat.split_ascii_whitespace().skip(1).take(8).map(|number| number.parse().unwrap_or(0));
+        Self { all: numbers().sum(), stolen: numbers().nth(7).unwrap_or(0) }
+    }
 }
 
 fn said(command: &str, args: &[&str]) -> String {
@@ -237,6 +260,8 @@ impl About {
             commit: if commit.is_empty() { "no commit".into() } else { format!("commit {commit}{dirty}") },
             machine: Machine::look(),
             load_average_after: String::new(),
+            stolen_percent: 0,
+            ticks_before: Ticks::now(),
             parameters,
         }
     }
@@ -244,11 +269,14 @@ impl About {
     /// The run is over.
     pub fn after(&mut self) {
         self.load_average_after = load_average();
+        let (before, now) = (self.ticks_before, Ticks::now());
+        self.stolen_percent =
+            now.stolen.saturating_sub(before.stolen) * 100 / now.all.saturating_sub(before.all).max(1);
     }
 }
 
 const TOP: &str = "# Results\n\nWritten by `tests/bench/run`, the newest first. Ratios are of one interleaved run; figures of different runs, and \
-                   of machines that did something else meanwhile (load average), do not compare.\n";
+                   of machines that did something else meanwhile (load average, stolen time), do not compare.\n";
 
 /// Puts a section before those that the file has.
 ///
@@ -320,6 +348,15 @@ mod tests {
         assert!(text.starts_with(TOP));
         let (two, one) = (text.find("## two").unwrap(), text.find("## one").unwrap());
         assert!(two < one && text.contains("first") && text.matches("# Results").count() == 1, "{text}");
+    }
+
+    #[test]
+    fn stolen_time_is_read_from_the_line_of_all_processors() {
+        assert_eq!(
+            Ticks::of("cpu  10 0 20 60 1 1 1 7 5 0\ncpu0 5 0 10 30 1 1 1 3 5 0\n"),
+            Ticks { all: 100, stolen: 7 }
+        );
+        assert_eq!(Ticks::of(""), Ticks { all: 0, stolen: 0 });
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! What is measured, part by part.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -21,7 +21,8 @@ use super::peers::{Md99, Tgtd, signal};
 use super::results::{By, Line, Results, medians};
 
 /// The parts of a run.
-pub const PARTS: [&str; 8] = ["compare", "rest", "durable", "stalls", "resync", "yield", "scale", "dirty"];
+pub const PARTS: [&str; 11] =
+    ["compare", "rest", "awkward", "slow", "durable", "stalls", "resync", "yield", "scale", "threads", "dirty"];
 /// What is measured is called so; others by their names.
 pub(super) const MD99: &str = "md99";
 const TGTD: &str = "tgtd";
@@ -82,6 +83,12 @@ fn ceph(under: &Path, store: Store, size: u64) -> Option<Ceph> {
     ceph.inspect_err(|error| say(&format!("no Ceph to compare with, but what was published: {error:#}"))).ok()
 }
 
+/// Name, portal and processes of each cluster.
+fn targets(md99: &Md99, others: &[(String, Md99)]) -> anyhow::Result<Vec<(String, Portal, Vec<u32>)>> {
+    let all = [(MD99, md99)].into_iter().chain(others.iter().map(|(name, other)| (name.as_str(), other)));
+    all.map(|(name, cluster)| Ok((name.to_owned(), cluster.portal.clone(), cluster.pids()?))).collect()
+}
+
 /// Measures everything that the options ask for.
 ///
 /// # Errors
@@ -89,7 +96,7 @@ fn ceph(under: &Path, store: Store, size: u64) -> Option<Ceph> {
 pub async fn run(options: &Options) -> anyhow::Result<Results> {
     let mut run = Run { options, never: Arc::default(), seed: 1, results: Results::default() };
     let wants = |part: &str| options.only.is_empty() || options.only.iter().any(|only| only == part);
-    if ["compare", "rest", "stalls", "resync", "yield"].iter().any(|part| wants(part)) {
+    if ["compare", "rest", "awkward", "slow", "stalls", "resync", "yield"].iter().any(|part| wants(part)) {
         say("starting three nodes, two witnesses and a gateway in memory");
         let size = options.region * 2;
         let md99 = Md99::start(&options.program, &options.memory, size, true)?;
@@ -109,12 +116,21 @@ pub async fn run(options: &Options) -> anyhow::Result<Results> {
         if wants("yield") {
             run.yields(&md99).await?;
         }
+        if wants("slow") {
+            run.slow_replica(&md99).await?;
+        }
+        if wants("awkward") {
+            run.awkward(&md99).await?;
+        }
     }
     if wants("durable") {
         run.durable().await?;
     }
     if wants("scale") {
         run.scale().await?;
+    }
+    if wants("threads") {
+        run.threads().await?;
     }
     if wants("dirty") {
         run.dirty_log().await?;
@@ -221,20 +237,22 @@ impl Run<'_> {
         }
     }
 
+    /// Starts a cluster of each of the other programs.
+    fn others(&self, under: &Path, size: u64, write_cache: bool) -> anyhow::Result<Vec<(String, Md99)>> {
+        let start = |(name, program): &(String, PathBuf)| {
+            say(&format!("starting {name}: {}", program.display()));
+            Ok((name.clone(), Md99::start(program, under, size, write_cache)?))
+        };
+        self.options.also.iter().map(start).collect()
+    }
+
     async fn compare(&mut self, md99: &Md99) -> anyhow::Result<()> {
         let options = self.options;
         let tgtd = Tgtd::with_file(&options.memory, options.region);
         let tgtd = tgtd.inspect_err(|error| say(&format!("no tgtd to compare reads with: {error:#}"))).ok();
         let ceph = ceph(&options.memory, Store::Memory, options.region);
-        let mut others = Vec::new();
-        for (name, program) in &options.also {
-            say(&format!("starting {name}: {}", program.display()));
-            others.push((name.clone(), Md99::start(program, &options.memory, options.region * 2, true)?));
-        }
-        let mut targets: Vec<(String, Portal, Vec<u32>)> = vec![(MD99.into(), md99.portal.clone(), md99.pids()?)];
-        for (name, other) in &others {
-            targets.push((name.clone(), other.portal.clone(), other.pids()?));
-        }
+        let others = self.others(&options.memory, options.region * 2, true)?;
+        let mut targets = targets(md99, &others)?;
         targets.extend(tgtd.as_ref().map(|tgtd| (TGTD.into(), tgtd.portal.clone(), vec![tgtd.pid()])));
         targets.extend(ceph.as_ref().map(|ceph| (CEPH.into(), ceph.tgtd.portal.clone(), ceph.pids())));
         for (_, portal, _) in &targets[1..] {
@@ -466,22 +484,21 @@ impl Run<'_> {
         say(&format!("starting a cluster on the disk, in {}, with --write-cache off", options.disk.display()));
         let region = options.region.min(256 << 20);
         let md99 = Md99::start(&options.program, &options.disk, region * 2, false)?;
-        self.fill(&md99.portal, region).await?;
+        let others = self.others(&options.disk, region * 2, false)?;
         let ceph = ceph(&options.disk, Store::Disk, region);
-        if let Some(ceph) = &ceph {
-            self.fill(&ceph.tgtd.portal, region).await?;
+        let mut targets = targets(&md99, &others)?;
+        targets.extend(ceph.as_ref().map(|ceph| (CEPH.into(), ceph.tgtd.portal.clone(), ceph.pids())));
+        for (_, portal, _) in &targets {
+            self.fill(portal, region).await?;
         }
-        let pids = md99.pids()?;
         let mut rounds = Vec::new();
         for number in 1..=options.rounds {
             for (shape, depth) in [(shape("randwrite1"), 1), (shape("randwrite32"), 32)] {
                 say(&format!("durable, round {number} of {}: {}", options.rounds, shape.name));
                 let name = format!("{} durable", shape.name);
-                let round = self.watched(&md99.portal, &pids, &shape, region).await?;
-                rounds.push((name.clone(), MD99.into(), round.figures, round.counts.errors));
-                if let Some(ceph) = &ceph {
-                    let round = self.watched(&ceph.tgtd.portal, &ceph.pids(), &shape, region).await?;
-                    rounds.push((name.clone(), CEPH.into(), round.figures, round.counts.errors));
+                for (target, portal, pids) in &targets {
+                    let round = self.watched(portal, pids, &shape, region).await?;
+                    rounds.push((name.clone(), target.clone(), round.figures, round.counts.errors));
                 }
                 rounds.push((name, FANOUT.into(), self.fanout(4 << 10, depth, true)?, 0));
             }

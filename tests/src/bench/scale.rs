@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use cli::bench::figures::median;
+use cli::bench::pids::Reading;
 use cli::bench::shape::Shape;
 use cli::bench::target::Portal;
 use proto::limits::{BLOCK_SIZE, REGION_BLOCKS};
@@ -13,6 +14,7 @@ use super::run::{Length, Run, say, shape};
 
 /// How many sessions, and how many volumes, at once.
 const AT_ONCE: [usize; 3] = [1, 4, 16];
+const MOST: usize = AT_ONCE[AT_ONCE.len() - 1];
 /// Requests under way in each.
 const DEPTH: usize = 8;
 /// What is touched of them together, however many they are: the processor's caches are not what is compared.
@@ -31,15 +33,7 @@ impl Run<'_> {
     pub(super) async fn scale(&mut self) -> anyhow::Result<()> {
         let options = self.options;
         say("starting a cluster for many sessions and volumes");
-        let md99 = Md99::start(&options.program, &options.memory, 1 << 30, true)?;
-        let most = AT_ONCE[AT_ONCE.len() - 1];
-        let named = (1..most).map(|n| md99.volume(&format!("more-{n}"), 1 << 30, &[]));
-        let volumes: Vec<Portal> = [Ok(md99.portal.clone())].into_iter().chain(named).collect::<Result<_, _>>()?;
-        for at_once in AT_ONCE {
-            for portal in &volumes[..at_once] {
-                self.fill(portal, TOGETHER / at_once as u64).await?;
-            }
-        }
+        let (md99, volumes) = self.many_volumes(true).await?;
         for (name, percent, figures) in [
             ("4k reads", 100, ["4k reads, 16 sessions of depth 8", "4k reads, 16 volumes of depth 8"]),
             ("4k writes", 0, ["4k writes, 16 sessions of depth 8", "4k writes, 16 volumes of depth 8"]),
@@ -66,6 +60,54 @@ impl Run<'_> {
             }
         }
         self.cost(&md99).await
+    }
+
+    /// A cluster with as many volumes as are ever used at once; what is touched of them has been written.
+    async fn many_volumes(&mut self, busy_poll: bool) -> anyhow::Result<(Md99, Vec<Portal>)> {
+        let md99 = Md99::start_polling(&self.options.program, &self.options.memory, 1 << 30, true, busy_poll)?;
+        let named = (1..MOST).map(|n| md99.volume(&format!("more-{n}"), 1 << 30, &[]));
+        let volumes: Vec<Portal> = [Ok(md99.portal.clone())].into_iter().chain(named).collect::<Result<_, _>>()?;
+        for at_once in AT_ONCE {
+            for portal in &volumes[..at_once] {
+                self.fill(portal, TOGETHER / at_once as u64).await?;
+            }
+        }
+        Ok((md99, volumes))
+    }
+
+    pub(super) async fn threads(&mut self) -> anyhow::Result<()> {
+        say("starting a cluster without busy polling, which would count as work");
+        let (md99, volumes) = self.many_volumes(false).await?;
+        self.shares(&md99, &volumes[..1]).await?;
+        self.shares(&md99, &volumes).await
+    }
+
+    /// How the work of a full load is spread over threads. Where each has a processor the busiest one is the limit.
+    async fn shares(&mut self, md99: &Md99, volumes: &[Portal]) -> anyhow::Result<()> {
+        let processes = md99.processes()?;
+        let read = || processes.iter().map(|(_, pid)| Reading::take(&[*pid])).collect::<Vec<_>>();
+        let (region, length) = (TOGETHER / volumes.len() as u64, Length::Time(self.options.time));
+        let before = read();
+        let round =
+            self.sessions(volumes, &Shape::custom(4 << 10, 0, false, DEPTH, false), region, length, MOST, 1).await?;
+        let mut threads = Vec::new();
+        for (((name, _), after), before) in processes.iter().zip(read()).zip(before) {
+            let each = |time: Duration| (name, time.as_secs_f64() * 1e6 / round.counts.requests as f64);
+            threads.extend(after.threads_since(&before).into_iter().map(each));
+        }
+        let all: f64 = threads.iter().map(|(_, us)| us).sum();
+        let busiest = threads.iter().map(|(_, us)| *us).fold(0.0, f64::max);
+        let working = threads.iter().filter(|(_, us)| *us > all / 100.0);
+        let each: Vec<String> = working.map(|(name, us)| format!("{name} {:.0} %", us / all * 100.0)).collect();
+        self.results.notes.push(format!(
+            "Threads' shares of {:.0} 4k writes a second by {MOST} sessions, volumes: {}: {}. The busiest takes {busiest:.1} us \
+             of each, which would allow {:.0}.",
+            round.figures.iops,
+            volumes.len(),
+            each.join(", "),
+            1e6 / busiest,
+        ));
+        Ok(())
     }
 
     /// What the dirty-region log takes from random writes all over a large volume: they are compared with the same just after

@@ -9,7 +9,7 @@ use tests::bench::{Options, run};
 
 const USAGE: &str = "usage: tests/bench/run [--quick] [--only PART,PART..] [--rounds N] [--seconds S] [--kills N] \
                      [--program CLUSTER_PROGRAM] [--also NAME=CLUSTER_PROGRAM] [--disk DIR] [--no-record]
-parts: compare, rest, durable, stalls, resync, yield, scale, dirty";
+parts: compare, rest, awkward, slow, durable, stalls, resync, yield, scale, threads, dirty";
 
 struct Asked {
     options: Options,
@@ -112,7 +112,8 @@ fn main() -> ExitCode {
     };
     println!("{}\n{}\n", about.date, about.parameters);
     println!("{}", results.text());
-    println!("\nload average before {}, after {}", about.machine.load_average, about.load_average_after);
+    let (before, after) = (&about.machine.load_average, &about.load_average_after);
+    println!("\nload average before {before}, after {after}; {} % of the time stolen", about.stolen_percent);
     if let Some(path) = &asked.record {
         if let Err(error) = record(path, &results.markdown(&about)) {
             eprintln!("bench: cannot write {}: {error}", path.display());
