@@ -292,7 +292,8 @@ fn a_join_does_not_miss_what_is_out_to_a_region_that_nobody_has_allocated() {
 
 #[test]
 fn a_slow_replica_joins_while_it_is_written_to() {
-    scenario(World::join_under_writes);
+    scenario(|world| world.join_under_writes(false));
+    scenario(|world| world.join_under_writes(true));
 }
 
 #[test]

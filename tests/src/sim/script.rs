@@ -448,11 +448,11 @@ impl World {
         self.until("nothing is dirty", |w| w.is_in_order());
     }
 
-    /// A node with a slow disk comes back, and is written to all the while.
+    /// A node with a slow disk comes back, and is written to all the while; with `flushes`, one client does nothing but flush.
     ///
     /// # Panics
     /// If it does not come to that.
-    pub fn join_under_writes(&mut self) {
+    pub fn join_under_writes(&mut self, flushes: bool) {
         self.open();
         self.write(0, 0, 0, 64, false);
         self.answered();
@@ -464,6 +464,10 @@ impl World {
         let mut block = 64;
         for _ in 0..4_000 {
             for client in (0..3).filter(|client| self.client_is_idle(*client)).collect::<Vec<_>>() {
+                if flushes && client == 0 {
+                    self.flush(client, 0);
+                    continue;
+                }
                 self.write(client, 0, block, 1, false);
                 block = 64 + (block - 63) % 400;
             }
