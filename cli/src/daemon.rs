@@ -1,5 +1,5 @@
-//! What the daemons share: their flags, and how they are told to stop. The first SIGTERM or Ctrl-C closes cleanly, the second ends
-//! the process at once.
+//! What the daemons share: their flags, and how they are told to stop. The first SIGTERM or Ctrl-C closes cleanly,
+//! the second ends the process at once.
 
 use std::process::exit;
 

@@ -26,8 +26,8 @@ use super::types::Output;
 const LATE_MS: u64 = 40;
 /// For so long after that the replica is read only if all others are slow, too.
 const SLOW_MS: u64 = 2_000;
-/// A millisecond, in the parts that [`ReadPace`] counts. The clock tells whole ones: a read that takes a tenth of one sees it
-/// move once in ten times, so that the mean of many is right.
+/// A millisecond, in the parts that [`ReadPace`] counts. The clock tells whole ones: a read that takes a tenth of
+/// one sees it move once in ten times, so that the mean of many is right.
 const MS: u32 = 256;
 /// So many reads make that mean, about.
 const SMOOTHED: u32 = 16;

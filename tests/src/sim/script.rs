@@ -448,7 +448,8 @@ impl World {
         self.until("nothing is dirty", |w| w.is_in_order());
     }
 
-    /// A node with a slow disk comes back, and is written to all the while; with `flushes`, one client does nothing but flush.
+    /// A node with a slow disk comes back, and is written to all the while; with `flushes`, one client does
+    /// nothing but flush.
     ///
     /// # Panics
     /// If it does not come to that.
