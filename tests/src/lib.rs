@@ -1,4 +1,4 @@
-//! What needs more than one crate: the simulation, chaos on real processes, and measuring; cluster and conformance tests are in `tests/tests`.
+//! Test code that spans crates: the simulator, chaos tests, fuzz targets and benchmarks. Cluster tests are in `tests/tests`.
 
 pub mod bench;
 pub mod chaos;

@@ -1,15 +1,14 @@
-//! A short run of chaos on real processes, always the same seed. `tests/chaos --minutes 60 --seed S` is the long
-//! one.
+//! A short chaos run with a fixed seed. For a long one, run `tests/chaos --minutes 60 --seed S`.
 
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 const MINUTES: &str = "3";
 const SEED: &str = "1";
-/// Far more than a slow machine takes.
-const PATIENCE: Duration = Duration::from_secs(30 * 60);
+/// Far longer than a slow machine needs.
+const TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
-/// Whether network namespaces can be made here. In CI it is a failure if not.
+/// Whether network namespaces can be created. In CI, it fails the test if they cannot.
 fn have_namespaces() -> bool {
     let works = |program: &str, args: &[&str]| {
         let status = Command::new(program).args(args).stdout(Stdio::null()).stderr(Stdio::null()).status();
@@ -36,17 +35,17 @@ fn nothing_is_lost_while_processes_links_and_disks_fail() {
     }
     let mut chaos = Command::new(env!("CARGO_BIN_EXE_chaos"));
     let mut chaos = chaos.args(["--minutes", MINUTES, "--seed", SEED]).stdin(Stdio::null()).spawn().expect("it starts");
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     let status = loop {
         if let Some(status) = chaos.try_wait().expect("a child of ours") {
             break status;
         }
         if Instant::now() > until {
-            // Everything that it started ends with it.
+            // Its namespaces take all its children with it.
             let _ = chaos.kill();
-            panic!("chaos did not end in {PATIENCE:?}");
+            panic!("chaos did not end in {TIMEOUT:?}");
         }
         std::thread::sleep(Duration::from_millis(100));
     };
-    assert!(status.success(), "chaos failed; what it printed tells why, and where its logs are");
+    assert!(status.success(), "chaos failed; its output gives the reason and the location of the logs");
 }

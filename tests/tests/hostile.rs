@@ -1,5 +1,5 @@
-//! A share of the hostile inputs: all that are kept, and changes of them from a fixed seed. `cargo run --release -p
-//! tests --bin hostile` runs as many more as one likes, and repeats one.
+//! A short fuzz run: the whole corpus, and mutations from a fixed seed. `cargo run --release -p tests --bin hostile` runs
+//! more, or replays one input.
 
 use tests::hostile::source::Seen;
 use tests::hostile::{TARGETS, Target, Until, drive, find, memory::Counting, replay};
@@ -23,7 +23,7 @@ fn every_target_is_run_here() {
     }
 }
 
-/// A target that goes wrong when an input holds this byte.
+/// The test targets fail on an input that contains this byte.
 const BAD: u8 = 0xee;
 
 fn goes_wrong(name: &'static str, run: fn(&[u8], &mut Seen)) {
@@ -53,7 +53,7 @@ fn a_panic_is_found_and_repeated() {
 #[test]
 fn too_much_memory_is_found_and_repeated() {
     goes_wrong("test-memory", |input, _| {
-        // Reserved, not touched: what a believed length does.
+        // Reserve without touching, as code that trusts a length field would.
         let len = if input.contains(&BAD) { 2 << 20 } else { 1 << 10 };
         drop(std::hint::black_box(Vec::<u8>::with_capacity(len)));
     });

@@ -1,4 +1,4 @@
-//! The model as stateright takes it: what may happen in a state, what it leads to, and what must hold.
+//! The model for stateright: the enabled actions, their effects and the properties to check.
 
 use stateright::{Model, Property};
 
@@ -7,10 +7,10 @@ use crate::gateway::Cx;
 use crate::replica::{Taken, disk_writes};
 use crate::state::*;
 
-/// What happens. Gateways and replicas are counted from 0.
+/// An event. Gateways and replicas are numbered from 0.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum Action {
-    /// An initiator asks for something.
+    /// An initiator sends a request.
     Write {
         g: usize,
         fua: bool,
@@ -21,7 +21,7 @@ pub enum Action {
     Flush {
         g: usize,
     },
-    /// The owner has kept something for long, and flushes.
+    /// The replay buffer has reached its age limit, and the owner flushes.
     Overdue {
         g: usize,
     },
@@ -33,12 +33,12 @@ pub enum Action {
     CleanDue {
         g: usize,
     },
-    /// The read that waits is sent to this replica.
+    /// The waiting read is sent to this replica.
     ReadFrom {
         g: usize,
         slot: usize,
     },
-    /// The base of the region that is equalised.
+    /// A repair source is chosen for the region being equalised.
     Base {
         g: usize,
         slot: usize,
@@ -47,35 +47,35 @@ pub enum Action {
         g: usize,
         slot: usize,
     },
-    /// The attach is given up: a time-out, or its connection is lost.
+    /// The gateway abandons the attach after a timeout or a lost connection.
     GiveUp {
         g: usize,
         slot: usize,
     },
-    /// A replica answers that a newer session has it (`WhatNext::Stop`).
+    /// A replica replies that a newer session has attached (`WhatNext::Stop`).
     Fenced {
         g: usize,
     },
-    /// The opening goes on without these, which it can't reach.
+    /// The mirror opens without these unreachable replicas.
     DecideWithout {
         g: usize,
         missing: Mask,
     },
     /// A replica takes a request from its connection.
     Take(Msg),
-    /// Its disk has done it.
+    /// The replica's disk completes the request.
     Finish(Msg),
-    /// The gateway hears the answer.
+    /// The gateway receives the reply.
     Hear(Msg),
-    /// Raft decides what a session proposed.
+    /// Raft decides a session's proposal.
     Decide {
         epoch: u8,
     },
-    /// The answer to that arrives.
+    /// The gateway receives that decision.
     Decided {
         epoch: u8,
     },
-    /// It is lost, and the second asking finds another version than it expected.
+    /// The decision is lost, and the retry finds an unexpected set version.
     AnswerLost {
         epoch: u8,
     },
@@ -85,7 +85,7 @@ pub enum Action {
         dirty: bool,
         clean: u8,
     },
-    /// Power is cut everywhere but where the gateways are.
+    /// All replicas lose power, but the gateways do not.
     AllCut {
         values: [u8; N],
     },
@@ -120,45 +120,45 @@ pub enum Action {
 
 /// Properties, by name.
 pub mod names {
-    pub const FLUSHED: &str = "R9: every member's disk keeps every flushed write";
-    pub const MEMBERS: &str = "R2: every member holds every acknowledged write";
+    pub const FLUSHED: &str = "R9: every in-sync disk keeps every flushed write";
+    pub const MEMBERS: &str = "R2: every in-sync replica holds every acknowledged write";
     pub const READS: &str = "R3: no read goes back in time";
     pub const DIRTY: &str = "R6: where replicas may differ, one of them is dirty";
-    pub const LAST: &str = "R9: what the last member acknowledged is on its disk";
-    pub const KEPT: &str = "R9: what a living owner acknowledged is on every member's disk, or kept";
-    pub const HELD: &str = "R8: nothing is given up while a member holds it";
+    pub const LAST: &str = "R9: the last in-sync replica's acknowledged writes are durable";
+    pub const KEPT: &str = "R9: a live owner's acknowledged writes are durable or in its replay buffer";
+    pub const HELD: &str = "R8: no loss is reported while an in-sync replica holds the data";
     pub const CLOSED: &str = "R6: after a clean close all are equal and none is dirty";
     pub const METADATA: &str = "R8: no replica knows more than raft";
     pub const VERSIONS: &str = "R2: set versions rise";
 
     pub const ACKED: &str = "a write is acknowledged";
-    pub const SHRUNK: &str = "a member is removed";
+    pub const SHRUNK: &str = "a replica is evicted";
     pub const JOINED: &str = "a replica that left joins again";
-    pub const ALONE: &str = "a write is acknowledged by the last member";
-    pub const DOUBT: &str = "a commit whose answer was lost is found out";
+    pub const ALONE: &str = "a write is acknowledged by the last in-sync replica";
+    pub const DOUBT: &str = "a commit with a lost reply is discovered";
     pub const TAKEN_OVER: &str = "a second session serves";
-    pub const RESTARTED: &str = "a session goes on with restarted members only";
-    pub const SOME_KEPT: &str = "a take-over keeps some members and not others";
+    pub const RESTARTED: &str = "a session continues with only restarted replicas";
+    pub const SOME_KEPT: &str = "a take-over retains only some replicas";
     pub const BLOCKED: &str = "a suspect region waits for others";
     pub const RELEASED: &str = "a blocked region is released";
-    pub const CLEANED: &str = "a clean is durable everywhere";
+    pub const CLEANED: &str = "a dirty-bitmap clear is durable everywhere";
     pub const CLEAN_CLOSE: &str = "a session closes clean";
     pub const COPIED: &str = "a block is copied";
-    pub const FENCED: &str = "an old owner is fenced while its lease lives";
-    pub const OLD_IMAGE: &str = "an old image joins as new";
-    pub const REPLAYED: &str = "what is kept is written again";
-    pub const REPLAYED_AGAIN: &str = "caches are lost while something is written again";
-    pub const LET_GO: &str = "what was written again is let go";
-    pub const KILLED_ONLY: &str = "a session goes on with killed members only";
+    pub const FENCED: &str = "an old owner is fenced while its lease is valid";
+    pub const OLD_IMAGE: &str = "a stale replica joins as new";
+    pub const REPLAYED: &str = "the replay buffer is replayed";
+    pub const REPLAYED_AGAIN: &str = "caches are lost during a replay";
+    pub const LET_GO: &str = "replayed writes leave the buffer";
+    pub const KILLED_ONLY: &str = "a session continues with only killed replicas";
     pub const READ_BACK: &str = "a read returns the last write";
 }
 
-/// The state that everything begins with: a session that serves, with all that is in the set attached.
+/// The initial state: a serving session with every in-sync replica attached.
 fn initial(cfg: &Config) -> State {
     let stale = |slot: usize| cfg.members & bit(slot) == 0;
     let all = cfg.members == cfg.all();
     let attach = |slot: usize| if stale(slot) { AttachId::NONE } else { AttachId::new(1, 1) };
-    // A replica that is out has missed the write that the others have.
+    // A replica outside the set has missed the write that the others have.
     let first = u8::from(!all);
     let r = std::array::from_fn(|slot| Replica {
         value: if stale(slot) { 0 } else { first },
@@ -221,14 +221,14 @@ fn initial(cfg: &Config) -> State {
     }
 }
 
-/// Takes one of what is left, if there is one.
+/// Decrements a budget, or returns `None` if it is used up.
 fn spend(left: &mut u8) -> Option<()> {
     *left = left.checked_sub(1)?;
     Some(())
 }
 
 impl State {
-    /// Lets gateway `g` do something, and then everything that follows at once.
+    /// Runs `f` on gateway `g`, followed by all its immediate consequences.
     fn with<T>(&mut self, cfg: &Config, g: usize, f: impl FnOnce(&mut Cx<'_>) -> T) -> T {
         let old_lease_over = self.g.iter().enumerate().all(|(i, other)| i == g || !other.lease);
         let untouched = |r: &Replica| r.told && !r.suspect || r.kept;
@@ -248,11 +248,11 @@ impl State {
         cx.advance();
         let kept = cx.kept;
         if self.g[g].phase == Phase::Replaying {
-            // Whatever is left there, something was lost; what is written again may be older than what is left.
+            // Data was lost, so a replayed write may be older than the value that remains on disk.
             let lost = self.r.iter_mut().enumerate().filter(|(slot, _)| self.g[g].members & bit(*slot) != 0);
             lost.filter(|(_, r)| !r.told).for_each(|(_, r)| r.cut = true);
         }
-        // Unless it has been lost since, which nobody knows yet.
+        // The attach may have been lost since without the gateway knowing.
         let here = |slot: &usize| self.r[*slot].current.0 == self.g[g].slots[*slot].attach;
         for slot in slots(kept).filter(here).collect::<Vec<_>>() {
             (self.r[slot].cut, self.r[slot].imaged) = (false, false);
@@ -260,25 +260,25 @@ impl State {
         result
     }
 
-    /// Whether this attach has been asked for and not been taken.
+    /// Whether this attach has been requested but not yet taken.
     fn is_asked(&self, slot: usize, id: AttachId) -> bool {
         self.wire.all().iter().any(|m| (m.slot as usize, m.attach, m.what) == (slot, id, What::Attach))
     }
 
-    /// Whether the replica, or its process, has ended this attach by itself, so that its owner must find out. Where a
-    /// newer session has, it is told so, and stops; that it loses the connection instead is a partition.
+    /// Whether the replica has ended this attach on its own, so that the owner must notice. If a newer session ended it,
+    /// the owner is fenced instead, and losing the connection would count as a partition.
     fn has_ended(&self, slot: usize, id: AttachId) -> bool {
         let r = &self.r[slot];
         let coming = self.is_asked(slot, id) && r.newest <= id;
         r.current != id && !coming && r.newest.epoch() <= id.epoch()
     }
 
-    /// The gateway whose session this is, if it still runs.
+    /// The running gateway that holds this epoch.
     fn session(&self, epoch: u8) -> Option<usize> {
         self.g.iter().position(|g| g.epoch == epoch && !matches!(g.phase, Phase::Off | Phase::Stopped | Phase::Closed))
     }
 
-    /// The gateway of an answer, and the slot that it is about, if it is believed there.
+    /// The gateway and slot that accept this reply, if its attach is still current.
     fn listener(&mut self, cfg: &Config, msg: &Msg) -> Option<(usize, usize)> {
         let (slot, attach) = match msg.what {
             What::Copy { source, source_attach, .. } => (source as usize, AttachId(source_attach)),
@@ -305,7 +305,7 @@ impl State {
             }
             Taken::Attached(stored) => {
                 self.wire.remove(&msg);
-                // Nothing older will be taken any more.
+                // The replica refuses older attaches from now on.
                 if cfg.mutant != Some(Mutant::NoAttachCheck) {
                     let refused = |m: &Msg| m.slot == msg.slot && m.attach < msg.attach && m.stage == Stage::Sent;
                     self.wire.retain(|m| !refused(m));
@@ -347,7 +347,7 @@ impl State {
         }
     }
 
-    /// Carries out what is answered at once, while its attach holds.
+    /// Completes the requests that take no time, while their attach is current.
     fn answer_at_once(&mut self, cfg: &Config) {
         let at_once = |m: &Msg| match m.what {
             What::List | What::Hash | What::Settle { .. } | What::MarkDirty => true,
@@ -363,10 +363,10 @@ impl State {
         }
     }
 
-    /// The gateway takes an answer; nobody does if the session or the attach has ended.
+    /// Delivers a reply, or drops it if its session or attach has ended.
     fn hear(&mut self, cfg: &Config, msg: Msg) {
         self.wire.remove(&msg);
-        let Stage::Answered(value) = msg.stage else { unreachable!("{msg:?} is no answer") };
+        let Stage::Answered(value) = msg.stage else { unreachable!("{msg:?} is not a reply") };
         let Some((g, slot)) = self.listener(cfg, &msg) else { return };
         self.with(cfg, g, |cx| match msg.what {
             What::Write { value, .. } => cx.written(slot, value),
@@ -402,7 +402,7 @@ impl State {
         }
     }
 
-    /// What was on its way to a process that has ended, or on its disk.
+    /// Drops the requests queued for, or submitted by, a process that has ended.
     fn forget_process(&mut self, slot: usize) {
         self.wire.retain(|m| m.slot as usize != slot || matches!(m.stage, Stage::Answered(_)));
     }
@@ -416,7 +416,7 @@ impl State {
         }
     }
 
-    /// A session that closed as clean must have left nothing (R6).
+    /// A clean close must leave no dirty bit and no difference (R6).
     fn check_close(&mut self, cfg: &Config, g: usize) {
         if self.g[g].phase != Phase::Closed || self.g[g].tracked {
             return;
@@ -434,7 +434,7 @@ impl Config {
         let gw = &s.g[g];
         match gw.phase {
             Phase::Off | Phase::Closed | Phase::Stopped => {
-                // Where sessions die at all, the next one begins when the last has ended.
+                // In configurations where sessions die, the next one starts only after the previous one has ended.
                 let alone = s.g.iter().all(|g| matches!(g.phase, Phase::Off | Phase::Closed | Phase::Stopped));
                 if s.left.opens > 0 && (alone || self.bounds.deaths == 0) {
                     out.push(Action::Open { g });
@@ -453,7 +453,7 @@ impl Config {
         {
             out.push(Action::Overdue { g });
         }
-        // What is asked for before waits: it might as well be asked for later.
+        // An earlier request would only wait, which is equivalent to sending it later.
         if gw.phase == Phase::Serving {
             if gw.op.is_none() && s.left.writes > 0 {
                 out.push(Action::Write { g, fua: false });
@@ -498,14 +498,14 @@ impl Config {
         }
         for (slot, known) in gw.slots.iter().enumerate().take(self.replicas) {
             if known.attach == 0 {
-                // One that a newer session has would only refuse it.
+                // A replica that a newer session has attached would refuse.
                 if gw.phase != Phase::Closing && s.r[slot].newest.epoch() <= gw.epoch {
                     out.push(Action::Attach { g, slot });
                 }
                 continue;
             }
             let id = AttachId(known.attach);
-            // What a replica has ended is found out sooner or later; anything else is a partition.
+            // The gateway eventually notices an attach that the replica ended. Any other loss is a partition.
             if s.has_ended(slot, id) || s.left.losses > 0 {
                 out.push(Action::GiveUp { g, slot });
             }
@@ -709,7 +709,7 @@ impl Config {
 }
 
 impl State {
-    /// What is open to the gateway's choice.
+    /// The nondeterministic choices open to the gateway.
     fn with_quietly(&mut self, cfg: &Config, g: usize) -> (Mask, Vec<usize>, Mask) {
         let cx = Cx {
             cfg,
@@ -839,7 +839,7 @@ fn always() -> Vec<Property<Config>> {
                 (0..a).all(|b| {
                     let (x, y) = (&s.r[a], &s.r[b]);
                     let may = x.after_cut(&s.wire, a) | y.after_cut(&s.wire, b);
-                    // A clean that is being written counts as done.
+                    // A clear that is being written counts as done.
                     let dirty = |r: &Replica| r.dirty && r.dirty_disk;
                     may.is_power_of_two() || dirty(x) || dirty(y) || x.imaged || y.imaged
                 })

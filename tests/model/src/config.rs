@@ -1,41 +1,41 @@
-//! What is checked: bounds, and planted errors.
+//! The checked configurations, their bounds and the planted faults.
 
 use crate::check::names;
 use crate::state::Mask;
 
-/// How often each thing may happen in a run.
+/// How often each event may happen in a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Bounds {
     pub writes: u8,
-    /// Writes that are to be durable when they are acknowledged.
+    /// Writes with FUA.
     pub fuas: u8,
     pub reads: u8,
-    /// Flushes that initiators ask for.
+    /// Flushes from initiators.
     pub flushes: u8,
-    /// Flushes that an owner begins because it has kept something for long.
+    /// Flushes that the replay buffer's age limit triggers.
     pub overdue: u8,
     pub cleans: u8,
-    /// Power cuts: a replica restarts, and has lost what it had not flushed, in part.
+    /// Power cuts: a replica restarts and may lose unflushed writes.
     pub cuts: u8,
     /// Power cuts of all replicas at once.
     pub all_cuts: u8,
     /// Power cuts while no gateway runs.
     pub blackouts: u8,
-    /// Killed replicas: they restart, and have lost nothing.
+    /// Process kills: a replica restarts and loses nothing.
     pub kills: u8,
     /// Flushes that a disk fails.
     pub faults: u8,
-    /// Attaches given up though the replica runs: a partition, or a time-out.
+    /// Attaches abandoned while the replica runs, through a partition or a timeout.
     pub losses: u8,
-    /// Members that an opening can't reach.
+    /// In-sync replicas that are unreachable while a mirror opens.
     pub unreached: u8,
     pub deaths: u8,
     /// Sessions opened after the first.
     pub opens: u8,
     pub closes: u8,
-    /// Answers to a commit that are lost, so that the second asking finds the set changed.
+    /// Lost replies to a commit, after which the retry finds the set changed.
     pub lost_answers: u8,
-    /// Replicas that come back with an older image of their disk.
+    /// Replicas that return with a rolled-back disk.
     pub images: u8,
 }
 
@@ -45,17 +45,17 @@ pub struct Config {
     pub name: &'static str,
     pub about: &'static str,
     pub bounds: Bounds,
-    /// The first so many of the replicas exist.
+    /// Number of replicas.
     pub replicas: usize,
-    /// Members of the first set; the others have missed writes.
+    /// The initial in-sync set. The other replicas have missed writes.
     pub members: u8,
-    /// Answers to reads and writes may be late; otherwise they are heard when they are made.
+    /// Replies to reads and writes may be delayed. Otherwise they arrive at once.
     pub late: bool,
-    /// Committed sets are stored by their members in no time.
+    /// Storing a committed set takes no time.
     pub store_at_once: bool,
-    /// A flush is over as soon as it has begun: nothing lands meanwhile.
+    /// A flush takes no time, so no write lands during it.
     pub flush_at_once: bool,
-    /// How many cleans an image must have missed before it is brought back; those that only announce one count.
+    /// Minimum number of clears that a rolled-back disk has missed, including clears that only announce the next one.
     pub image_cleans: u8,
     /// Sometimes-properties that this configuration must reach.
     pub reaches: &'static [&'static str],
@@ -63,7 +63,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// Whether anything is ever cleaned. If not, nobody keeps the books for it.
+    /// Whether dirty bits are ever cleared. If not, the state omits the bookkeeping.
     pub fn cleans(&self) -> bool {
         self.bounds.cleans > 0 || self.bounds.closes > 0
     }
@@ -76,7 +76,7 @@ impl Config {
 
 macro_rules! mutants {
     ($($(#[doc = $doc:literal])+ $name:ident,)+) => {
-        /// An error planted in the protocol.
+        /// A fault planted in the protocol.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Mutant {
             $($(#[doc = $doc])+ $name,)+
@@ -93,47 +93,47 @@ macro_rules! mutants {
 }
 
 mutants! {
-    /// R1: a replica carries out what comes under an older attach.
+    /// R1: a replica executes requests from an older attach.
     NoAttachCheck,
     /// R1: an attach is answered while the disk still has writes of an older one.
     AttachWithoutDrain,
-    /// R2: a write that missed a member is acknowledged before raft has removed it.
+    /// R2: a write that missed an in-sync replica is acknowledged before raft has evicted that replica.
     AckBeforeCommit,
-    /// R2: a session goes on with the set it knew, though raft says that another is committed.
+    /// R2: a session keeps using its old set although raft reports a newer one.
     StaleSet,
-    /// R2: raft commits a set of a session that another has superseded.
+    /// R2: raft commits a set from a superseded session.
     StaleSession,
-    /// R2: the survivors of a loss are not flushed before the set shrinks.
+    /// R2: the remaining replicas are not flushed before the set shrinks.
     NoSurvivorFlush,
-    /// R2: while a change is in doubt only the old set is asked for.
+    /// R2: while a change is in doubt, writes need only the old set.
     IgnoreDoubt,
-    /// R2, R9: a member that left and is back counts while its removal is not committed.
+    /// R2, R9: a replica that left and returned counts before its eviction is committed.
     ReturnedMemberCounts,
-    /// R2, R9: a replica that was lost after it was proposed, and is back, counts before it is flushed again.
+    /// R2, R9: a replica that was lost after being proposed counts again before it is flushed again.
     ReturnedCountsUnflushed,
     /// R3: a read is answered after the lease has ended.
     ReplyAfterLease,
-    /// R3: a new owner that did not reach every member does not wait for the old lease.
+    /// R3: a new owner that did not reach every in-sync replica does not wait for the old lease.
     TakeOverUnderOldLease,
-    /// R3: a session that opened without a member reads before the set without it is committed.
+    /// R3: a session that opened without an in-sync replica reads before the smaller set is committed.
     ReadBeforeRemoval,
     /// R3: reads are served by joining replicas.
     ReadJoining,
-    /// R4: the lock goes when a write is acknowledged, though a joining replica has not answered.
+    /// R4: a write's lock is released at acknowledgement, before a joining replica has answered.
     UnlockEarly,
     /// R4, R7: equalising does not take the region's lock.
     EqualiseWithoutLock,
-    /// R5: the dirty bit follows the data.
+    /// R5: the dirty bit is written after the data.
     DirtyAfterData,
-    /// R6: a replica clears a dirty bit whatever has changed since the flush.
+    /// R6: a replica clears a dirty bit even if the region has changed since the flush.
     CleanAsBoolean,
-    /// R6: the gateway cleans though a replica of the definition is not in sync.
+    /// R6: the gateway clears dirty bits although a replica is not in sync.
     CleanWithoutAll,
-    /// R6: a clean clears what the one before it has not announced.
+    /// R6: a clear removes a bit that the previous clear did not announce.
     ClearUnannounced,
-    /// R6: an older image of a member is taken for the member.
+    /// R6: a stale replica is treated as in sync.
     KeepOldImage,
-    /// R7: a joining replica's region is listed while a write is out that it was not sent.
+    /// R7: regions are listed for a join while a write that the joining replica did not receive is in flight.
     NoBarrier,
     /// R7: a joining replica is proposed before it counts and is flushed.
     JoinWithoutCounting,
@@ -141,43 +141,43 @@ mutants! {
     JoinWithoutFlush,
     /// R7: the target of a copy stays attached when the copy's source is lost.
     KeepTargetOfLostCopy,
-    /// R7: a replica joins though no member is left to tell what it lacks, while a change is in doubt.
+    /// R7: while a change is in doubt, a replica joins although no in-sync replica can say what it missed.
     JoinToNobody,
-    /// R8: restarted members are kept though an intact one is there.
+    /// R8: restarted replicas are retained although an intact one is reachable.
     KeepRestarted,
-    /// R8: a take-over that reached restarted members only goes on without the others.
+    /// R8: a take-over that reached only restarted replicas continues without the others.
     GoOnWithRestarted,
-    /// R9: the last member's writes are not durable when they are acknowledged.
+    /// R9: writes to the last in-sync replica are acknowledged before they are durable.
     LastMemberWithoutFua,
-    /// R8: a killed member that kept its cache counts as one that lost it.
+    /// R8: a killed replica with an intact cache counts as having lost it.
     KilledIsLost,
-    /// R8: what a power cut left may be the base where what a kill left is there.
+    /// R8: a replica that lost power may be the repair source although a merely killed one is available.
     KilledRanksAsCut,
-    /// R8: a replica says that it kept its cache although power was cut.
+    /// R8: a replica reports an intact cache after a power cut.
     KeptAfterCut,
-    /// R8: a replica that lost its cache, and was killed before that was made good, says that it kept it.
+    /// R8: a replica that lost its cache, and was killed before the repair, reports an intact cache.
     WholeAfterCut,
-    /// R8: a replica says that it kept its cache although a sync has failed.
+    /// R8: a replica reports an intact cache after a failed sync.
     KeptAfterFault,
-    /// R9: a flush that was asked for before every cache was lost, and of which nothing was kept, goes on.
+    /// R9: a flush from before a total cache loss succeeds although its writes cannot be replayed.
     FlushOutlivesLoss,
-    /// R9: a new owner thinks that it keeps everything before what it found dirty is settled.
+    /// R9: a new owner considers its replay buffer complete before the inherited dirty regions are reconciled.
     CompleteTooEarly,
-    /// R9: an acknowledged write is let go after a flush that had begun before.
+    /// R9: a write leaves the replay buffer after a flush that started before it.
     LetGoEarly,
-    /// R9: it is let go while a member that is gone has not answered the flush.
+    /// R9: a write leaves the replay buffer although a lost in-sync replica has not answered the flush.
     LetGoWithoutAll,
-    /// R9: it is let go while a replica that is being added has not answered the flush.
+    /// R9: a write leaves the replay buffer although a replica being added has not answered the flush.
     LetGoWithoutAdded,
-    /// R9: durable writes are not kept, and older ones are written over them.
+    /// R9: durable writes are not buffered, so older writes are replayed over them.
     DurableNotKept,
-    /// R9: what is kept is written again in order, so that for a while older writes are over durable ones.
+    /// R9: every buffered write is replayed in order, so older writes briefly overwrite durable ones.
     ReplayInOrder,
-    /// R9: what has been written again is let go before it is flushed.
+    /// R9: replayed writes leave the buffer before they are flushed.
     ReplayedIsDurable,
-    /// R9: what has been written again is let go after a flush that had begun before.
+    /// R9: replayed writes leave the buffer after a flush that started before the replay.
     ReplayUnderOldFlush,
-    /// R9: caches that are lost while it is written again end that.
+    /// R9: a second cache loss during a replay discards the buffer.
     SecondLossForgets,
 }
 
@@ -220,7 +220,7 @@ const BASE: Config = Config {
 pub const CONFIGS: &[Config] = &[
     Config {
         name: "A",
-        about: "one gateway: a write, an initiator's flush and two power cuts, down to the last member and back",
+        about: "one gateway: a write, an initiator's flush and two power cuts, down to the last in-sync replica and back",
         bounds: Bounds { writes: 1, flushes: 1, cuts: 2, ..NONE },
         reaches: &[names::ACKED, names::SHRUNK, names::JOINED, names::ALONE],
         ..BASE
@@ -259,7 +259,7 @@ pub const CONFIGS: &[Config] = &[
     },
     Config {
         name: "B4",
-        about: "a second gateway opens while the first one lives, and can't reach a member that the first one can",
+        about: "a second gateway opens while the first one lives, and can't reach a replica that the first one can",
         bounds: Bounds { writes: 1, reads: 1, opens: 1, unreached: 1, ..NONE },
         late: true,
         reaches: &[names::TAKEN_OVER, names::FENCED, names::SHRUNK, names::READ_BACK],
@@ -267,7 +267,7 @@ pub const CONFIGS: &[Config] = &[
     },
     Config {
         name: "B6",
-        about: "the gateway dies with a write out, and so does the next one, which can't reach a member",
+        about: "the gateway dies with a write in flight, and so does the next one, which cannot reach a replica",
         bounds: Bounds { writes: 1, reads: 2, deaths: 2, opens: 2, unreached: 1, ..NONE },
         replicas: 2,
         members: 0b011,
@@ -284,21 +284,21 @@ pub const CONFIGS: &[Config] = &[
     },
     Config {
         name: "B2",
-        about: "the gateway dies, then replicas lose power: who is kept, what waits, what may be lost",
+        about: "the gateway dies, then replicas lose power: retained replicas, blocked regions and reported losses",
         bounds: Bounds { writes: 1, flushes: 1, deaths: 1, opens: 1, blackouts: 3, ..NONE },
         reaches: &[names::TAKEN_OVER, names::RESTARTED, names::SOME_KEPT, names::JOINED],
         ..BASE
     },
     Config {
         name: "B3",
-        about: "the same with members that can't be reached",
+        about: "the same with unreachable replicas",
         bounds: Bounds { writes: 1, deaths: 1, opens: 1, blackouts: 2, unreached: 2, ..NONE },
         reaches: &[names::BLOCKED, names::RELEASED, names::RESTARTED],
         ..BASE
     },
     Config {
         name: "C",
-        about: "dirty bits: a clean that races with a write and a power cut",
+        about: "dirty bits: a clear that races with a write and a power cut",
         bounds: Bounds { writes: 2, cleans: 1, cuts: 1, ..NONE },
         flush_at_once: false,
         reaches: &[names::CLEANED],
@@ -314,7 +314,7 @@ pub const CONFIGS: &[Config] = &[
     },
     Config {
         name: "C2",
-        about: "a replica comes back with an older image of its disk, to the session that cleaned after it was taken",
+        about: "a rolled-back replica returns to the session that has since cleared its dirty bits",
         bounds: Bounds { writes: 1, cleans: 1, images: 1, ..NONE },
         image_cleans: 1,
         reaches: &[names::OLD_IMAGE, names::CLEANED],
@@ -322,7 +322,7 @@ pub const CONFIGS: &[Config] = &[
     },
     Config {
         name: "C3",
-        about: "an older image, two cleans old, comes back to the next session",
+        about: "a replica rolled back by two clears returns to the next session",
         bounds: Bounds { writes: 2, cleans: 2, images: 1, deaths: 1, opens: 1, ..NONE },
         image_cleans: 4,
         reaches: &[names::OLD_IMAGE, names::CLEANED],
@@ -330,7 +330,7 @@ pub const CONFIGS: &[Config] = &[
     },
     Config {
         name: "C4",
-        about: "an older image, of whatever age, comes back to the next session",
+        about: "a replica rolled back by any amount returns to the next session",
         bounds: Bounds { writes: 1, cleans: 1, images: 1, deaths: 1, opens: 1, ..NONE },
         image_cleans: 0,
         reaches: &[names::OLD_IMAGE, names::CLEANED],
@@ -345,7 +345,7 @@ pub const CONFIGS: &[Config] = &[
     },
     Config {
         name: "R",
-        about: "both replicas lose power while the owner lives, and again: what it keeps, and when it lets go of it",
+        about: "both replicas lose power while the owner lives, twice: what enters and leaves the replay buffer",
         bounds: Bounds { writes: 2, overdue: 1, all_cuts: 2, ..NONE },
         replicas: 2,
         members: 0b011,
@@ -363,7 +363,7 @@ pub const CONFIGS: &[Config] = &[
     },
     Config {
         name: "R3",
-        about: "the same, of a write that is durable when it is acknowledged, after one that is not",
+        about: "the same, with a FUA write after an ordinary one",
         bounds: Bounds { writes: 1, fuas: 1, flushes: 1, all_cuts: 1, ..NONE },
         replicas: 2,
         members: 0b011,
@@ -372,7 +372,7 @@ pub const CONFIGS: &[Config] = &[
     },
     Config {
         name: "R4",
-        about: "all lose power while a replica is added and something is kept",
+        about: "all lose power while a replica is added and the replay buffer is not empty",
         bounds: Bounds { writes: 1, all_cuts: 1, ..NONE },
         members: 0b011,
         reaches: &[names::REPLAYED, names::JOINED, names::LET_GO],
@@ -380,7 +380,7 @@ pub const CONFIGS: &[Config] = &[
     },
     Config {
         name: "R5",
-        about: "all lose power before a new owner has settled what it found dirty, with a flush out",
+        about: "all lose power before a new owner has reconciled its dirty regions, with a flush in flight",
         bounds: Bounds { writes: 1, flushes: 1, all_cuts: 1, deaths: 1, opens: 1, ..NONE },
         replicas: 2,
         members: 0b011,
@@ -389,7 +389,7 @@ pub const CONFIGS: &[Config] = &[
     },
     Config {
         name: "K",
-        about: "a killed member, one that lost power, and one that can't be reached; then a new owner",
+        about: "one replica is killed, one loses power and one is unreachable; then a new owner",
         bounds: Bounds { writes: 1, deaths: 1, opens: 1, kills: 1, blackouts: 1, unreached: 1, ..NONE },
         replicas: 2,
         members: 0b011,

@@ -1,16 +1,16 @@
-//! The gateway's side: what `client/src/mirror` does with each input, in the order in which it does it.
+//! The gateway's side: how `client/src/mirror` handles each input, in the same order as the code.
 
 use crate::config::{Config, Mutant};
 use crate::state::*;
 
-/// One gateway, and what it can reach at once.
+/// One gateway, and the state that it can change within a step.
 pub struct Cx<'a> {
     pub cfg: &'a Config,
     pub g: &'a mut Gateway,
     pub wire: &'a mut Wire,
     pub proposals: &'a mut [Option<Proposal>; 3],
     pub promise: &'a mut Promise,
-    /// Members that a take-over has just decided to keep, and replicas about to be proposed.
+    /// Replicas that a take-over has just retained, and replicas about to be proposed.
     pub kept: Mask,
     /// Replicas whose caches have not been lost. For the checker.
     pub untouched: Mask,
@@ -24,7 +24,7 @@ impl Cx<'_> {
         self.cfg.mutant == Some(mutant)
     }
 
-    // ---- state.rs: slots and sets -----------------------------------------------------------------------------
+    // ---- slots and sets ----
 
     fn slots_where(&self, pred: impl Fn(&Slot) -> bool) -> Mask {
         (0..N).filter(|s| pred(&self.g.slots[*s])).map(bit).sum()
@@ -71,7 +71,7 @@ impl Cx<'_> {
 
     /// `Mirror::attach_where_due`
     pub fn attach(&mut self, slot: usize) {
-        // The code numbers the attaches of all replicas together; what counts is their order at each.
+        // The code numbers attaches across all replicas, but only their order per replica matters.
         let Slot { attaches, clean_acked, attached_before, .. } = self.g.slots[slot];
         let attaches = attaches + 1;
         let attach = AttachId::new(self.g.epoch, attaches).0;
@@ -117,9 +117,9 @@ impl Cx<'_> {
         if !attach.is_some() {
             return;
         }
-        // Answers under this attach are believed no more; requests may still be carried out.
+        // Replies to this attach are ignored from now on, but its requests may still be executed.
         self.wire.retain(|m| m.attach != attach || m.slot as usize != slot || !matches!(m.stage, Stage::Answered(_)));
-        // A flush that nobody waits for can only help.
+        // A flush that nothing waits for can only help, so drop it.
         self.wire.retain(|m| {
             m.attach != attach
                 || m.slot as usize != slot
@@ -127,7 +127,7 @@ impl Cx<'_> {
                 || m.stage == Stage::Begun
         });
         self.g.flush_pending &= !bit(slot);
-        // `equalise_lost`: the destination of a copy whose source is lost goes too.
+        // When a copy's source is lost, the destination's attach is abandoned too.
         if let Some(eq) = &mut self.g.eq {
             eq.participants &= !bit(slot);
             match &mut eq.stage {
@@ -179,7 +179,7 @@ impl Cx<'_> {
         self.g.slots[slot].attach == attach.0
     }
 
-    // ---- answers ----------------------------------------------------------------------------------------------
+    // ---- replies ----
 
     pub fn listed(&mut self, slot: usize, dirty: bool, suspect: bool) {
         self.g.slots[slot].listed = Some((dirty, suspect));
@@ -225,7 +225,7 @@ impl Cx<'_> {
         }
     }
 
-    /// A read's answer: it ends, under a lease that lives now (R3).
+    /// Completes a read, if the lease is still valid (R3).
     pub fn read(&mut self, slot: usize, value: u8) {
         let Some(op) = self.g.op.filter(|op| op.stage == OpStage::Reading(slot as u8)) else { return };
         self.g.op = None;
@@ -236,7 +236,7 @@ impl Cx<'_> {
             *self.breach = Some(Breach::ReadWentBack { got: value, known: op.floor });
         }
         self.promise.seen = self.promise.seen.max(value);
-        // Whoever submitted them is gone: a session has one request at a time.
+        // Their submitters are gone, because a session has one request at a time.
         self.promise.never |= (value + 1..=op.before).map(|write| 1 << write).sum::<u8>();
     }
 
@@ -308,7 +308,7 @@ impl Cx<'_> {
         }
     }
 
-    // ---- `Mirror::advance` ------------------------------------------------------------------------------------
+    // ---- `Mirror::advance` ----
 
     pub fn advance(&mut self) {
         for _ in 0..64 {
@@ -336,10 +336,10 @@ impl Cx<'_> {
                 return;
             }
         }
-        panic!("a gateway does not come to rest: {:?}", self.g);
+        panic!("a gateway does not reach a stable state: {:?}", self.g);
     }
 
-    // ---- take_over.rs -----------------------------------------------------------------------------------------
+    // ---- take-over ----
 
     fn reopen(&mut self) {
         if self.g.phase == Phase::Closing && self.g.replay.is_empty() {
@@ -379,7 +379,7 @@ impl Cx<'_> {
         self.g.phase = Phase::Opening;
     }
 
-    /// Members, and those awaited, that have not answered.
+    /// In-sync and awaited replicas that have not answered.
     pub fn awaiting(&self) -> Mask {
         slots(self.g.members | self.g.awaited)
             .filter(|s| !(self.g.slots[*s].is_answered() && self.g.slots[*s].listed.is_some()))
@@ -387,7 +387,7 @@ impl Cx<'_> {
             .sum()
     }
 
-    /// Whether the opening could go on without those that have not answered, if they can't be reached.
+    /// The replicas that the mirror could open without, if they are unreachable.
     pub fn could_decide_without(&self) -> Mask {
         let awaiting = self.awaiting();
         let waits = self.g.phase != Phase::Opening
@@ -403,7 +403,7 @@ impl Cx<'_> {
         }
     }
 
-    /// `Mirror::advance_opening` once its patience is over, and `Mirror::decide`.
+    /// The take-over decision, after the opening's timeout.
     pub fn decide(&mut self, missing: Mask) {
         let unfenced = self.g.members & missing != 0;
         if unfenced && !self.old_lease_over && !self.is(Mutant::TakeOverUnderOldLease) {
@@ -434,7 +434,7 @@ impl Cx<'_> {
             }
             if killed == 0 || self.is(Mutant::KeepRestarted) { eligible } else { killed }
         };
-        let clean = slots(keep).map(|s| self.g.slots[s].info_clean).max().expect("somebody is kept");
+        let clean = slots(keep).map(|s| self.g.slots[s].info_clean).max().expect("a replica is retained");
         self.g.clean = self.g.clean.max(clean);
         let dirty = slots(keep).any(|s| self.g.slots[s].listed.expect("listed").0);
         if dirty && !self.g.tracked && self.cfg.cleans() {
@@ -463,8 +463,8 @@ impl Cx<'_> {
             }
         }
         if whole == 0 && !complete {
-            // What is taken for an old image is not believed (R6): one that was killed before it could store that this
-            // session keeps it, where another could.
+            // A replica judged stale is not trusted (R6). That includes one that was killed before it could store that this
+            // session retained it, if another replica did store that.
             let held = self.untouched & self.g.members & !self.slots_where(|s| s.as_new);
             if !blocked && held != 0 && self.promise.acked > self.promise.flushed {
                 *self.breach = Some(Breach::GivenUpThoughHeld);
@@ -494,12 +494,12 @@ impl Cx<'_> {
         self.g.closing_flush = 0;
     }
 
-    // ---- replay.rs --------------------------------------------------------------------------------------------
+    // ---- replay ----
 
     fn begin_replay(&mut self) {
         self.g.phase = Phase::Replaying;
         let kept = self.g.replay.kept().len() as u8;
-        // Of each block what was written last: nothing older goes over what is durable.
+        // Replay only the last write to each block, so that nothing older overwrites durable data.
         let next = if self.is(Mutant::ReplayInOrder) { 0 } else { kept - 1 };
         (self.g.replay.next, self.g.replay.writing, self.g.replay.out) = (next, false, 0);
     }
@@ -538,7 +538,7 @@ impl Cx<'_> {
         self.want_flush();
     }
 
-    /// Lets go of what is durable.
+    /// Removes durable writes from the replay buffer.
     fn advance_kept(&mut self) {
         let guarded = self.g.phase != Phase::Replaying || self.is(Mutant::ReplayUnderOldFlush);
         let all = self.everyone_counts() || self.is(Mutant::LetGoWithoutAll);
@@ -554,9 +554,9 @@ impl Cx<'_> {
         self.g.replay.flushed(answered.unwrap_or(0));
     }
 
-    // ---- take_over.rs: going on -------------------------------------------------------------------------------
+    // ---- after a take-over ----
 
-    /// The flush that waits fails, and initiators are told.
+    /// Fails the pending flush and reports the loss to initiators.
     fn every_cache_was_lost(&mut self) {
         self.g.power_on = true;
         if !self.is(Mutant::FlushOutlivesLoss) {
@@ -606,7 +606,7 @@ impl Cx<'_> {
         if self.g.settle == Settle::Blocked {
             self.try_release();
         }
-        // A member that is not there may lack what the others were made equal with, or have more.
+        // An absent in-sync replica may hold older or newer data than the equalised ones.
         let storing = matches!(self.g.change, Change::Storing { pending } if pending != 0);
         self.g.incomplete &= !self.everyone_counts() || self.g.awaited != 0 && storing;
         if let Settle::Flushing(no) = self.g.settle
@@ -665,7 +665,7 @@ impl Cx<'_> {
         (self.g.settle, self.g.released, self.g.left_behind) = (Settle::Unsettled, true, 0);
     }
 
-    // ---- membership.rs ----------------------------------------------------------------------------------------
+    // ---- the in-sync set ----
 
     fn advance_membership(&mut self) {
         if !matches!(self.g.phase, Phase::Serving | Phase::Closing) {
@@ -687,7 +687,7 @@ impl Cx<'_> {
         if self.g.change != Change::None {
             return;
         }
-        // The lowest of two that are ready enters first; numbering them otherwise is another run of the model.
+        // Of two ready replicas, the lower enters first. The other order is a symmetric run.
         let ready = self.slots_where(|s| s.join() == Some(JoinStage::Proposing));
         if ready != 0 {
             let slot = ready.trailing_zeros() as usize;
@@ -726,7 +726,7 @@ impl Cx<'_> {
         *free = Some(proposal);
     }
 
-    // ---- join.rs ----------------------------------------------------------------------------------------------
+    // ---- joining ----
 
     fn start_join(&mut self, slot: usize) {
         let clean = self.g.clean;
@@ -801,7 +801,7 @@ impl Cx<'_> {
 
     /// `Mirror::listed`
     fn join_listed(&mut self, slot: usize) {
-        // While a change is in doubt nobody else may be left: its own list tells nothing.
+        // While a change is in doubt there may be no live in-sync replica, and the joiner's own list is not enough.
         if self.live_members() == 0 && !self.is(Mutant::JoinToNobody) {
             return;
         }
@@ -831,7 +831,7 @@ impl Cx<'_> {
         self.set_join(slot, JoinStage::Equalising { todo: dirty });
     }
 
-    // ---- equalise.rs ------------------------------------------------------------------------------------------
+    // ---- equalising ----
 
     fn op_holds_lock(&self) -> bool {
         self.g.op.is_some_and(|op| matches!(op.stage, OpStage::Writing | OpStage::Reading(_) | OpStage::Stranded))
@@ -841,7 +841,7 @@ impl Cx<'_> {
         if !matches!(self.g.phase, Phase::Serving | Phase::Closing) {
             return;
         }
-        // With no member there it fails, and is tried again later.
+        // Without a live in-sync replica it fails, and is retried later.
         if self.g.eq.is_none() && (self.live_members() != 0 || self.is(Mutant::JoinToNobody) && self.live() != 0) {
             let joins = self.slots_where(|s| s.join() == Some(JoinStage::Equalising { todo: true })) != 0;
             let demanded =
@@ -888,7 +888,7 @@ impl Cx<'_> {
         }
     }
 
-    /// Something that changes the region is about to be sent (`DirtyTracker::writing`).
+    /// A change to the region is about to be sent.
     fn changing(&mut self) {
         if !self.cfg.cleans() {
             return;
@@ -901,7 +901,7 @@ impl Cx<'_> {
         self.g.announced = false;
     }
 
-    /// It has ended (`DirtyTracker::written`).
+    /// A change to the region has completed.
     fn changed(&mut self) {
         if !self.cfg.cleans() {
             return;
@@ -912,8 +912,7 @@ impl Cx<'_> {
         }
     }
 
-    /// Who may be the base, best rank only (`Mirror::base_ranks`): the code takes the first of them, and the model
-    /// any.
+    /// The best-ranked repair sources. The code takes the first of them, and the model any.
     pub fn bases(&self) -> Vec<usize> {
         let Some(eq) = self.g.eq else { return Vec::new() };
         let released = self.g.released && self.g.settle == Settle::Unsettled;
@@ -927,7 +926,7 @@ impl Cx<'_> {
                 let rank = match (slot.suspect, slot.restarted) {
                     _ if self.is(Mutant::KeepRestarted) => 0,
                     (false, false) => 0,
-                    // What a kill left is whole; what a power cut left may lack what was acknowledged.
+                    // A killed replica is intact, whereas one that lost power may lack acknowledged writes.
                     _ if slot.info_kept && !self.is(Mutant::KilledRanksAsCut) => 1,
                     _ if dirty => 2,
                     _ => 3,
@@ -966,7 +965,7 @@ impl Cx<'_> {
         }
     }
 
-    // ---- foreground.rs ----------------------------------------------------------------------------------------
+    // ---- reads, writes and flushes ----
 
     /// `Mirror::gates_open`
     fn gates_open(&self) -> bool {
@@ -976,7 +975,7 @@ impl Cx<'_> {
         matches!(self.g.phase, Phase::Serving | Phase::Closing)
     }
 
-    /// Whom a read may be sent to now (`Mirror::pick`; by chunk in the code, any in the model).
+    /// The replicas that may serve a read now. The code picks by chunk, and the model any.
     pub fn readable(&self) -> Mask {
         let holds = self.g.eq.is_some_and(|eq| eq.stage != EqStage::Locking);
         let free = !holds || self.is(Mutant::EqualiseWithoutLock);
@@ -1051,9 +1050,8 @@ impl Cx<'_> {
         matches!(self.g.change, Change::Storing { pending } if pending != 0) || !self.everyone_counts()
     }
 
-    /// `Mirror::everyone_counts`: a member that left and is back does not before a newer set adds it. Nor does one that
-    /// was lost after it was proposed before it is flushed again: flushes that it answered before are older than what
-    /// was copied to it.
+    /// A replica that left and returned counts only once a newer set adds it. A replica that was lost after being
+    /// proposed counts only after another flush, because its earlier flushes predate the data copied to it.
     fn everyone_counts(&self) -> bool {
         let back = self.g.members & !self.live_members() != 0 && !self.is(Mutant::ReturnedMemberCounts);
         let ready = self.live_members() | self.slots_where(|s| s.join() == Some(JoinStage::Proposing));
@@ -1092,7 +1090,7 @@ impl Cx<'_> {
     }
 
     fn acknowledged(&mut self, value: u8, durable: bool) {
-        // Not told without a lease; and who was told that every cache was lost expects nothing of older sessions.
+        // No acknowledgement without a lease. After a reported cache loss, initiators expect nothing from older sessions.
         if !self.g.lease || self.g.epoch < self.promise.power_on_epoch {
             return;
         }
@@ -1141,7 +1139,7 @@ impl Cx<'_> {
         }
     }
 
-    // ---- clean.rs ---------------------------------------------------------------------------------------------
+    // ---- clearing dirty bits ----
 
     fn advance_clean(&mut self) {
         if let Some(cleaning) = self.g.cleaning {

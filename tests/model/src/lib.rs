@@ -1,25 +1,26 @@
-//! The replication protocol of one mirror as a small model, checked exhaustively: every order of events within the
-//! bounds, not a sample of them. The simulation runs the code itself over random orders; this runs a description of
-//! it over all. Where the two say different things, one of them is wrong.
+//! An exhaustively checked model of the replication protocol for one mirror. The simulator runs the real code over
+//! random orders of events; the model runs a description of that code over every order within its bounds. If the two
+//! disagree, one of them is wrong.
 //!
 //! ```sh
 //! cargo run --release -p model                                  # every configuration: states seen, depth, time
-//! cargo run --release -p model -- --config B4 --mutant ReplyAfterLease      # an error, step by step
-//! cargo run --release -p model -- --mutants                     # each planted error in every configuration
+//! cargo run --release -p model -- --config B4 --mutant ReplyAfterLease      # one planted fault, with its trace
+//! cargo run --release -p model -- --mutants                     # each planted fault in every configuration
 //! cargo run --release -p model -- --list
 //! ```
 //!
 //! # What is modelled
 //!
-//! Three replicas, or two, of one block in one region, two gateways, and raft as one register. Writes are numbered and
-//! write their number. A replica's disk holds the block (what is read now, and the set of what a power cut may leave of
-//! it), the region's dirty bit, its epochs, set version and clean. A request is sent, taken by the replica (the dirty
-//! bit is durable and the disk has the data), done, answered and heard: five moments between which anything else may
-//! happen. Requests and answers overtake each other, also those of one connection; those of an attach that was given up
-//! may still arrive as long as the replica's process has seen no newer one. An answer under an attach that was given up
-//! is never heard.
+//! Two or three replicas hold one block in one region. There are two gateways, and raft is a single register. Writes are
+//! numbered, and each writes its own number. A replica's disk holds the block, the set of values that a power cut could
+//! leave there, the region's dirty bit, the epochs, the set version and the number of the last dirty-bitmap clear.
 //!
-//! | what happens here | stands for |
+//! A request passes five steps, and anything else may happen between them: it is sent, taken by the replica (the dirty
+//! bit is durable and the data is submitted), finished by the disk, answered, and received. Requests and replies may be
+//! reordered, even on one connection. A request from an abandoned attach may still arrive until the replica's process has
+//! seen a newer attach. A reply to an abandoned attach is never received.
+//!
+//! | Model action | Code that it represents |
 //! |---|---|
 //! | `Attach`, `Take(Attach)` | `Mirror::attach_where_due`, `ReplicaCore::take_attach`, `continue_attach`, `attach_stored`, `Mirror::attached` |
 //! | `GiveUp`, `Fenced` | `Mirror::give_up` with all it calls; `Mirror::stop` |
@@ -34,38 +35,47 @@
 //! | `Base`, `Take(CopyTo)`, `Take(Copy)` | `Mirror::equalise_locked`, `plan`, `base_ranks`, `copy`, `equalise_lost`; `ReplicaCore::advance_copy`, `check_copy` |
 //! | `CleanDue`, `Take(Clean)`, `Finish(Clean)` | `Mirror::advance_clean`, `ReplicaCore::clean`, `settled`, `unchanged_since`; `settle` |
 //! | `Close` | `Mirror::begin_close`, `advance_close` |
-//! | `PowerCut`, `AllCut`, `Kill`, `RestoreImage` | a new process: `ReplicaCore::open`, with less than before on its disk, all of it, or what was there once; `Journal::recover`, `find_whole` |
+//! | `PowerCut`, `AllCut`, `Kill`, `RestoreImage` | a new process: `ReplicaCore::open`, on a disk that lost writes, is intact, or was rolled back; `Journal::recover`, `find_whole` |
 //! | `Fault` | `ReplicaCore::fault`, `void_journal`, and the opening after it |
 //! | `Open`, `Die`, `LeaseOver` | `Command::OpenSession`; the leader's lease table; a gateway's process |
 //!
-//! What a gateway does without waiting for anybody (`Mirror::advance`) is one step. Time-outs, idle times and the
-//! patience of an opening are choices: they may end at any moment.
+//! Everything that a gateway does without waiting (`Mirror::advance`) is one step. Timeouts and idle periods are
+//! nondeterministic choices, so they may expire at any moment.
 //!
-//! # Bounds, and what they leave out
+//! # Bounds and omissions
 //!
-//! Each configuration says how often what may happen (`CONFIGS`), and all of its states are seen; none is cut off by
-//! time or depth. States that differ only in how the replicas are numbered, or in the numbers of flushes that nobody
-//! waits for, count once.
+//! Each configuration in `CONFIGS` limits how often each event may happen. All its states are explored, with no limit on
+//! time or depth. States count once if they differ only in the numbering of replicas, or in the numbers of flushes that
+//! nothing waits for.
 //!
-//! Left out: checksums and blocks bad against them, torn blocks and pages, failing disks (R10; `broken`, restamps);
-//! several blocks or regions, so whatever joins them (merges, one lock over many, cleans of many regions, several
-//! copies at a time); relayed copies; allocation; more than one request of the volume at a time besides a flush;
-//! `min-in-sync`, `recover-volume`, replacement; `--write-cache off`; raft itself; clocks: a lease ends when it ends,
-//! and the leader knows. Regions and hashes are listed, suspects settled and regions marked at the moment they are
-//! asked for; in some configurations sets are stored and flushes done so too (`store_at_once`, `flush_at_once`), and
-//! answers heard when made unless `late`. All that an owner keeps is one block, so one write is replayed at a time;
-//! that it keeps everything (`Replay::complete`) is so as soon as this one region is settled. A replica says at once
-//! that it is whole again, and that it has lost something.
+//! The model omits:
 //!
-//! Some rules were dropped in turn without any state of the configuration meant for them showing it, so no planted
-//! error stands for them: that a region is served after a take-over only once it is flushed (what is lost then was lost
-//! with every cache, and initiators are told); that of restarted members the dirty ones are bases before the clean
-//! ones; that the lease is looked at after the last answer of a single read, not when it was asked for; that what is
-//! replayed goes to joining replicas too (they are equalised afterwards), and is not replayed where a member has it.
-//! And answers under an attach that was given up could count in `A2`: what they would tell is not wrong there.
+//! - checksums, torn blocks and pages, and failing disks (R10);
+//! - multiple blocks or regions, and so read-modify-write, wide locks, multi-region clears and concurrent copies;
+//! - copies through the gateway, and allocation;
+//! - more than one concurrent request besides a flush;
+//! - `min-in-sync`, `recover-volume`, replacement and `--write-cache off`;
+//! - raft itself, and clock drift: the leader knows exactly when a lease ends.
 //!
-//! "Given up though held" (R8) does not count a killed member that is taken for an old image, since it was killed
-//! before it stored that this session keeps it, while another one stored that and lost its cache then (R6).
+//! It also simplifies:
+//!
+//! - Listing regions, hashing, marking regions and clearing suspect marks take no time. Some configurations treat storing
+//!   sets and flushing the same way (`store_at_once`, `flush_at_once`). Replies arrive at once unless `late` is set.
+//! - The replay buffer holds one block, so one write is replayed at a time. The buffer is complete (`Replay::complete`) as
+//!   soon as the one region is reconciled.
+//! - A replica reports at once that it has lost data, and that it is intact again.
+//!
+//! Removing the following rules breaks no property in the configurations meant for them, so they have no planted fault:
+//!
+//! - After a take-over, a region is served only once it is flushed. Any loss would involve every cache, and is reported.
+//! - Among restarted replicas, dirty ones are preferred as repair sources.
+//! - The lease is checked after the last reply to a single read, rather than when the read starts.
+//! - Replayed writes also go to joining replicas (which are equalised afterwards), and are skipped where an in-sync
+//!   replica has them.
+//! - In `A2`, replies to an abandoned attach are ignored. Their contents would not be wrong there.
+//!
+//! The property `HELD` (R8) excuses one case. A replica is killed before it stores that the session retained it, while
+//! another replica stores that and then loses its cache. The killed replica is then judged stale (R6).
 
 pub mod check;
 pub mod config;

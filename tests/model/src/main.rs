@@ -1,7 +1,7 @@
 //! `cargo run --release -p model -- [--config NAME] [--mutant NAME | --mutants] [--depth N]`
 //!
-//! Checks all configurations, or one, and prints what was seen; a counterexample is printed step by step. Ends with
-//! status 1 if a property does not hold, or something that should be reached was not.
+//! Checks one configuration or all, and prints statistics and any counterexample. Exits with status 1 if a property
+//! fails or an expected state is never reached.
 
 use std::process::ExitCode;
 use std::sync::Mutex;
@@ -20,8 +20,8 @@ fn parse() -> Result<Option<Args>, String> {
     let mut args = Args { configs: CONFIGS.to_vec(), mutants: Vec::new(), depth: None };
     let mut given = std::env::args().skip(1);
     while let Some(arg) = given.next() {
-        let mut value = || given.next().ok_or(format!("{arg} wants a value"));
-        let number = |text: String| text.parse::<usize>().map_err(|_| format!("{text} is no number"));
+        let mut value = || given.next().ok_or(format!("{arg} needs a value"));
+        let number = |text: String| text.parse::<usize>().map_err(|_| format!("{text} is not a number"));
         match arg.as_str() {
             "--config" => {
                 let name = value()?;
@@ -52,7 +52,7 @@ fn report(name: &str, outcome: &Outcome) {
         outcome.generated,
         outcome.depth,
         outcome.time.as_secs_f64(),
-        if outcome.exhausted { "all seen" } else { "not all seen" },
+        if outcome.exhausted { "exhausted" } else { "not exhausted" },
     );
 }
 
@@ -76,9 +76,9 @@ fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    // Held while something is printed.
+    // The lock also serialises output.
     let good = Mutex::new(true);
-    let print = || good.lock().expect("nobody panics with it");
+    let print = || good.lock().expect("not poisoned");
     if args.mutants.is_empty() {
         each(&args.configs, |config| {
             let outcome = run(config, args.depth);

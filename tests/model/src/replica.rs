@@ -1,21 +1,21 @@
-//! The replica's side: what `node/src/replica` does with a request, its disk, and what a crash leaves of both.
+//! The replica's side: how `node/src/replica` handles a request, its disk, and the effects of a crash.
 
 use crate::config::{Config, Mutant};
 use crate::state::*;
 
-/// What taking a request led to.
+/// The outcome of taking a request.
 pub enum Taken {
-    /// It can't be taken now: it waits.
+    /// The request must wait.
     Waits,
-    /// It was refused, or its effect is all there is.
+    /// The request was refused, or needs no reply.
     Gone,
-    /// The disk has it.
+    /// The request was submitted to the disk.
     Begun,
-    /// Answered, with this for a read.
+    /// The request was answered, with this value for a read.
     Answered(u8),
-    /// A copy is on its way to the target.
+    /// A copy was sent to the destination.
     Sent(Msg),
-    /// The attach is there: the epoch that was stored before.
+    /// The attach succeeded. Carries the previously stored epoch.
     Attached(u8),
     Listed {
         dirty: bool,
@@ -23,7 +23,7 @@ pub enum Taken {
     },
 }
 
-/// What is at the disk of this replica.
+/// The values of the writes submitted to this replica's disk.
 pub fn disk_writes(wire: &Wire, slot: usize) -> impl Iterator<Item = u8> {
     wire.all().iter().filter(move |m| m.slot as usize == slot && m.stage == Stage::Begun).filter_map(|m| match m.what {
         What::Write { value, .. } | What::Copy { value, .. } => Some(value),
@@ -63,7 +63,7 @@ impl Replica {
         if msg.what == What::Attach {
             return self.attach(cfg, wire, slot, msg.attach);
         }
-        // `CopyTo` is the source's; of a copy on its way, the target checks the attach when it arrives.
+        // The source checks `CopyTo`. The destination checks a copy's attach when the copy arrives.
         if !self.accepts(cfg, msg.attach) {
             return Taken::Gone;
         }
@@ -73,7 +73,7 @@ impl Replica {
             What::Hash | What::Read => Taken::Answered(self.value),
             What::Write { .. } | What::Copy { .. } => {
                 if at_disk(wire, slot, |w| matches!(w, What::Clean { .. })) {
-                    // The pass that clears the bit is on its way: the next one sets it again (R5).
+                    // A pass that clears the bit is running. The next pass sets it again (R5).
                     return Taken::Waits;
                 }
                 if cfg.mutant != Some(Mutant::DirtyAfterData) {
@@ -103,7 +103,7 @@ impl Replica {
                 let unchanged = !changing && self.change.is_none_or(|change| change < flush);
                 self.clean = no;
                 if (covered && unchanged) || cfg.mutant == Some(Mutant::CleanAsBoolean) {
-                    // Whether the disk says so yet is known when the pass has ended.
+                    // The bit on disk changes when the pass ends.
                     (self.dirty, self.suspect, self.whole) = (false, false, true);
                 }
                 Taken::Begun
@@ -133,8 +133,8 @@ impl Replica {
         }
     }
 
-    /// `take_attach`, `continue_attach`, `attach_stored`. What comes under older attaches is refused from the moment
-    /// that this one is known; what the disk has already is awaited.
+    /// `take_attach`, `continue_attach`, `attach_stored`. Requests from older attaches are refused at once, and those
+    /// already submitted to the disk are drained.
     fn attach(&mut self, cfg: &Config, wire: &Wire, slot: usize, id: AttachId) -> Taken {
         if id < self.newest || id <= self.current {
             return Taken::Gone;
@@ -151,7 +151,7 @@ impl Replica {
         Taken::Attached(stored)
     }
 
-    /// The disk has done it.
+    /// The disk completes a request.
     pub fn finish(&mut self, cfg: &Config, msg: &Msg) {
         // Changes are counted under the attach that they began under.
         let own = msg.attach == self.current;
@@ -170,7 +170,7 @@ impl Replica {
                 self.dirty_disk = self.dirty;
                 self.clean_disk = self.clean;
             }
-            other => unreachable!("{other:?} is not the disk's"),
+            other => unreachable!("{other:?} is not a disk request"),
         }
     }
 
@@ -189,7 +189,7 @@ impl Replica {
         disk_writes(wire, slot).fold(self.maybe | 1 << self.value, |all, value| all | 1 << value)
     }
 
-    /// A process begins on what is there.
+    /// Starts a new process on the current disk.
     fn restart(&mut self) {
         (self.since, self.flushing) = (0, None);
         self.newest = AttachId::new(self.epoch, 0);
@@ -200,7 +200,7 @@ impl Replica {
         (self.begun, self.completed) = (0, 0);
     }
 
-    /// Power is cut: the disk is left with this value, and with what it says of a clean that was being written.
+    /// Cuts the power. The disk keeps this value, dirty bit and clear number.
     pub fn cut(&mut self, cfg: &Config, value: u8, dirty: bool, clean: u8) {
         let whole = self.whole;
         self.lose(value, dirty, clean);
@@ -211,7 +211,7 @@ impl Replica {
         }
     }
 
-    /// A sync fails: what was not durable may be gone from the cache, and the machine does not restart.
+    /// Fails a sync. Writes that were not durable may vanish from the cache, although the host does not restart.
     pub fn fault(&mut self, cfg: &Config, value: u8) {
         let whole = self.whole;
         self.lose(value, self.dirty_disk, self.clean_disk);
@@ -231,7 +231,7 @@ impl Replica {
         self.restart();
     }
 
-    /// The process is killed: the cache outlives it. Its successor waits for what was given to the disk (R1).
+    /// Kills the process. The cache survives, and the successor waits for submitted writes (R1).
     pub fn kill(&mut self, landed: &[u8]) {
         for value in landed {
             self.land(*value, false);
@@ -242,7 +242,7 @@ impl Replica {
         self.restart();
     }
 
-    /// An older image of the disk is brought back, by somebody who does not know better.
+    /// Rolls the disk back, as an operator restoring a backup would.
     pub fn restore(&mut self, image: &Image) {
         self.lose(image.value, image.dirty, image.clean);
         (self.epoch, self.kept_epoch, self.version) = (image.epoch, image.kept_epoch, image.version);

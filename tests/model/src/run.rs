@@ -11,28 +11,28 @@ use crate::check::Action;
 use crate::config::Config;
 use crate::state::State;
 
-/// What came of it.
+/// The result of checking one configuration.
 pub struct Outcome {
-    /// States generated, and how many of them were different.
+    /// Number of states generated, including duplicates.
     pub generated: usize,
     pub states: usize,
     pub depth: usize,
     pub time: Duration,
-    /// The properties that do not hold, and how it comes to that.
+    /// The violated properties, each with a counterexample.
     pub broken: Vec<(&'static str, Trace)>,
-    /// What should be reached and was not.
+    /// Expected situations that were never reached.
     pub unreached: Vec<&'static str>,
-    /// All states were seen; not if something was found to be broken.
+    /// Every state was explored. The search stops at the first violation.
     pub exhausted: bool,
 }
 
-/// What happened, one after the other, and the state that it led to.
+/// A sequence of actions and the resulting state.
 pub struct Trace {
     pub actions: Vec<Action>,
     pub last: State,
 }
 
-/// Checks a configuration breadth first: all of its states, or until a property is found not to hold.
+/// Checks a configuration breadth first, until all states are explored or a property fails.
 pub fn run(config: &Config, depth: Option<usize>) -> Outcome {
     let begun = Instant::now();
     let mut builder = config.checker().finish_when(HasDiscoveries::AnyFailures);
@@ -65,7 +65,7 @@ pub fn run(config: &Config, depth: Option<usize>) -> Outcome {
     }
 }
 
-/// Does something with each of these, with as many at a time as there are processors. A search gains nothing by threads.
+/// Runs `work` on each item, one per CPU at a time. A single search gains nothing from threads.
 pub fn each<T: Sync>(all: &[T], work: impl Fn(&T) + Sync) {
     let next = AtomicUsize::new(0);
     let worker = || {

@@ -1,5 +1,4 @@
-//! What a state of the model is made of, and its hash, which is the same for states that differ only in how the
-//! replicas are numbered.
+//! The model's state, and a hash of it that does not depend on how the replicas are numbered.
 
 use std::fmt;
 use std::hash::{Hash, Hasher};
@@ -10,14 +9,14 @@ use crate::config::Bounds;
 pub const N: usize = 3;
 /// Gateways.
 pub const G: usize = 2;
-/// Acknowledged writes that an owner keeps.
+/// Capacity of the replay buffer.
 pub const KEPT: usize = 3;
-/// Requests on their way at a time.
+/// Maximum number of requests in flight.
 const WIRE: usize = 18;
 
 /// A set of replicas.
 pub type Mask = u8;
-/// A flush that has not been given a number: none covers it.
+/// A flush number that no flush reaches.
 pub const NEVER: u8 = u8::MAX;
 
 /// The replicas of a set.
@@ -53,16 +52,16 @@ impl fmt::Debug for AttachId {
     }
 }
 
-/// A replica: its disk, what its process knows, and what only the checker knows.
+/// A replica: its disk, its process's memory, and facts that only the checker uses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Replica {
     /// What a read of the block returns.
     pub value: u8,
-    /// What a power cut may leave of it, a bit each.
+    /// The values that a power cut may leave, one bit each.
     pub maybe: u16,
-    /// What has landed since the running flush began.
+    /// The values written since the running flush began.
     pub since: u16,
-    /// What the running flush makes durable.
+    /// The value that the running flush makes durable.
     pub flushing: Option<u8>,
     /// The region's dirty bit in memory, and on the disk.
     pub dirty: bool,
@@ -70,10 +69,10 @@ pub struct Replica {
     pub epoch: u8,
     pub kept_epoch: u8,
     pub version: u8,
-    /// The clean that it was last told, in memory and on the disk.
+    /// The number of the last clear, in memory and on disk.
     pub clean: u8,
     pub clean_disk: u8,
-    /// Nothing that it ever answered has been lost.
+    /// The replica has lost no write that it answered.
     pub whole: bool,
     // The process.
     pub newest: AttachId,
@@ -85,13 +84,13 @@ pub struct Replica {
     pub change: Option<u8>,
     pub begun: u8,
     pub completed: u8,
-    /// Has lost what it held since it was last kept or added. For the checker.
+    /// For the checker: the replica has lost data since it was last retained or added.
     pub cut: bool,
-    /// Runs on an older image of its disk. For the checker.
+    /// For the checker: the replica runs on a rolled-back disk.
     pub imaged: bool,
 }
 
-/// What a request asks for.
+/// The kind of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, PartialOrd, Ord)]
 pub enum What {
     Attach,
@@ -103,12 +102,12 @@ pub enum What {
     Read,
     Flush(u8),
     Hash,
-    /// To be read at the source, under its attach.
+    /// Asks the source to send a copy, under the source's attach.
     CopyTo {
         target: u8,
         target_attach: u8,
     },
-    /// On its way to the target, under the target's attach.
+    /// A copy in transit, under the destination's attach.
     Copy {
         value: u8,
         source: u8,
@@ -128,13 +127,13 @@ pub enum What {
     MarkDirty,
 }
 
-/// How far it has come.
+/// A request's progress.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, PartialOrd, Ord)]
 pub enum Stage {
     Sent,
-    /// The replica has given it to its disk.
+    /// The replica has submitted it to the disk.
     Begun,
-    /// The answer is on its way; of a read, with this value.
+    /// The reply is in transit. For a read, it carries this value.
     Answered(u8),
 }
 
@@ -157,7 +156,7 @@ impl fmt::Debug for Msg {
     }
 }
 
-/// All requests and answers on their way. In no order: answers overtake each other, requests too.
+/// All requests and replies in transit. They may be delivered in any order.
 #[derive(Clone, Copy)]
 pub struct Wire {
     len: u8,
@@ -233,7 +232,7 @@ pub enum JoinStage {
     Equalising {
         todo: bool,
     },
-    /// Writes up to this one were sent before it counted.
+    /// Writes up to this number were sent before the replica counted for acknowledgements.
     Draining(u8),
     Flushing(u8),
     Proposing,
@@ -255,23 +254,23 @@ pub struct Slot {
     pub role: Role,
     pub restarted: bool,
     pub as_new: bool,
-    /// What it said when it was attached: its suspect regions, whether it kept its cache, clean, epoch and version.
+    /// From the attach reply: suspect regions, cache state, last clear, epoch and set version.
     pub info_suspect: bool,
     pub info_kept: bool,
     pub info_told: bool,
     pub info_clean: u8,
     pub info_epoch: u8,
     pub info_version: u8,
-    /// The region is suspect there and not settled.
+    /// The region is suspect on this replica and not yet reconciled.
     pub suspect: bool,
-    /// Dirty and suspect, as it listed its region; `asked` while it has not.
+    /// The region's (dirty, suspect) flags as listed. `asked` is set while the listing is pending.
     pub listed: Option<(bool, bool)>,
     pub asked: bool,
     pub flushed: u8,
     pub clean_acked: u8,
-    /// How often it was attached in this session.
+    /// Number of attaches in this session.
     pub attaches: u8,
-    /// One of them was answered.
+    /// An earlier attach was answered.
     pub attached_before: bool,
 }
 
@@ -295,7 +294,7 @@ impl Slot {
         attaches: 0,
         attached_before: false,
     };
-    /// What it said of itself has been judged.
+    /// Forgets the attach reply once it has been evaluated.
     pub fn forget_info(&mut self) {
         (self.info_suspect, self.info_told) = (false, false);
         (self.info_clean, self.info_epoch, self.info_version) = (0, 0, 0);
@@ -337,14 +336,14 @@ pub enum OpStage {
     Locking,
     Writing,
     Reading(u8),
-    /// Nobody to read from.
+    /// No replica can serve the read.
     Stranded,
 }
 
-/// The one read or write of the volume that is open.
+/// The volume's one active read or write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Op {
-    /// Of a write, its number and value; a read has none.
+    /// A write's number, which is also its value. `None` for a read.
     pub value: Option<u8>,
     /// No read may return less than this.
     pub floor: u8,
@@ -364,7 +363,7 @@ pub struct Op {
 pub struct FlushOp {
     /// 0: it waits for the mirror.
     pub no: u8,
-    /// What was acknowledged before.
+    /// The newest write acknowledged before the flush.
     pub covers: u8,
 }
 
@@ -373,7 +372,7 @@ pub struct Cleaning {
     pub pending: Mask,
     pub failed: bool,
     pub was: u8,
-    /// It clears nothing: it says that the next one will.
+    /// This clear removes nothing, and announces the next one.
     pub announces: bool,
 }
 
@@ -383,7 +382,7 @@ pub enum EqStage {
     Hashing {
         pending: Mask,
     },
-    /// All hashes are there and differ: a base is to be chosen.
+    /// The hashes differ, so a repair source must be chosen.
     Planning,
     Copying {
         base: u8,
@@ -400,24 +399,23 @@ pub struct Equalise {
     pub failed: bool,
 }
 
-/// An acknowledged write, until every member has answered this flush or a later one.
+/// An acknowledged write. It stays buffered until every in-sync replica has answered this flush or a later one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Kept {
     pub value: u8,
     pub covered_by: u8,
 }
 
-/// What the owner keeps, and how far it has come in writing it again. All of it is the same block, so one write is out
-/// at a time.
+/// The replay buffer and the progress of a replay. All writes are to one block, so they are replayed one at a time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Replay {
     len: u8,
     kept: [Kept; KEPT],
-    /// What is acknowledged is durable on every member, or kept.
+    /// Every acknowledged write is either durable on every in-sync replica or in the buffer.
     pub complete: bool,
-    /// The next to be written again.
+    /// The next write to replay.
     pub next: u8,
-    /// One is out, and these have not answered.
+    /// A replayed write is in flight.
     pub writing: bool,
     pub out: Mask,
 }
@@ -437,7 +435,7 @@ impl Replay {
         self.kept[self.len as usize] = Kept { value, covered_by };
         self.len += 1;
     }
-    /// Every member has answered flush `no`.
+    /// Every in-sync replica has answered flush `no`.
     pub fn flushed(&mut self, no: u8) {
         while self.len > 0 && self.kept[0].covered_by <= no {
             self.kept.rotate_left(1);
@@ -448,7 +446,7 @@ impl Replay {
     pub fn forget(&mut self) {
         (self.kept, self.len) = ([Kept::default(); KEPT], 0);
     }
-    /// All of it waits for this flush.
+    /// Makes every buffered write wait for flush `no`.
     pub fn cover(&mut self, no: u8) {
         self.kept[..self.len as usize].iter_mut().for_each(|kept| kept.covered_by = no);
     }
@@ -458,7 +456,7 @@ impl Replay {
 pub struct Gateway {
     pub epoch: u8,
     pub phase: Phase,
-    /// Its lease may live.
+    /// Its lease may still be valid.
     pub lease: bool,
     pub version: u8,
     pub members: Mask,
@@ -470,13 +468,13 @@ pub struct Gateway {
     pub flush_next: u8,
     pub flush_wanted: bool,
     pub flush_pending: Mask,
-    /// The region may be dirty somewhere; something that changes it is in flight; a flush that covers it all.
+    /// The region may be dirty on some replica. The next fields hold its changes in flight and the flush that covers them.
     pub tracked: bool,
     pub writing: u8,
     pub covered: u8,
     pub cleaning: Option<Cleaning>,
     pub clean_due: bool,
-    /// The last clean has announced the next one, which clears the region as it is.
+    /// The last clear announced the next one, and the region has not changed since.
     pub announced: bool,
     pub settle: Settle,
     pub settle_ended: bool,
@@ -484,16 +482,16 @@ pub struct Gateway {
     pub left_behind: Mask,
     pub extra_bases: Mask,
     pub awaited_before: bool,
-    /// Somebody who may be a later base was left out at the opening: nothing is read.
+    /// The mirror opened without a replica that could later be a repair source, so reads wait.
     pub incomplete: bool,
     pub op: Option<Op>,
     pub flush_op: Option<FlushOp>,
     pub eq: Option<Equalise>,
     pub closing_flush: u8,
-    /// To be closed once what is kept has been written again.
+    /// Close the mirror once the replay is done.
     pub close_wanted: bool,
     pub replay: Replay,
-    /// It went on though every cache was lost.
+    /// The session continued after a total cache loss.
     pub power_on: bool,
 }
 
@@ -550,12 +548,12 @@ pub enum Decision {
     /// Raft has not decided.
     Asked,
     Committed(u8),
-    /// The set is another one.
+    /// The set has changed since the proposal was made.
     Refused,
     Superseded,
 }
 
-/// A proposal, or the answer to it, on its way.
+/// A proposal or its decision, in transit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Proposal {
     pub epoch: u8,
@@ -565,7 +563,7 @@ pub struct Proposal {
     pub decision: Decision,
 }
 
-/// An older image of a replica's disk.
+/// An earlier copy of a replica's disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Image {
     pub slot: u8,
@@ -577,30 +575,30 @@ pub struct Image {
     pub clean: u8,
 }
 
-/// What initiators know, kept to check what they are told.
+/// What initiators have observed, for checking later replies.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Promise {
     pub submitted: u8,
     /// The newest acknowledged write, and the newest that a read has returned: nothing older may be read.
     pub acked: u8,
     pub seen: u8,
-    /// Writes, as bits, that a read has been answered without: they were not made, and never will be.
+    /// Writes, one bit each, that a later read did not see. They must never take effect.
     pub never: u8,
     pub flushed: u8,
-    /// The last session that told initiators of lost caches.
+    /// The last session that reported a cache loss.
     pub power_on_epoch: u8,
 }
 
-/// What must never happen and is seen at the moment it does.
+/// Violations that are detected at the moment they happen.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Breach {
-    /// A read returned an older value than one that was known, or what another was answered without.
+    /// A read returned an older value than one already observed, or a write that an earlier read did not see.
     ReadWentBack { got: u8, known: u8 },
     /// A replica knows a newer set or epoch than raft.
     MetadataIsOld,
     /// A set was committed that is no newer.
     VersionFell,
-    /// Initiators were told that every cache was lost, while a member held its own.
+    /// A total cache loss was reported although an in-sync replica's cache was intact.
     GivenUpThoughHeld,
     /// A session closed as clean with a dirty bit, or with replicas that differ.
     UncleanClose,
@@ -614,17 +612,17 @@ pub struct State {
     pub raft: Raft,
     pub proposals: [Option<Proposal>; 3],
     pub promise: Promise,
-    /// What is left of what may happen.
+    /// The remaining budget of each event.
     pub left: Bounds,
     pub image: Option<Image>,
     pub breach: Option<Breach>,
-    /// Whether anything is ever cleaned: see `Config::cleans`.
+    /// See `Config::cleans`.
     pub cleans: bool,
 }
 
 // ---- hashing --------------------------------------------------------------------------------------------------
 
-/// Where each replica goes.
+/// A permutation of the replicas.
 #[derive(Clone, Copy)]
 struct Perm {
     to: [u8; N],
@@ -725,7 +723,7 @@ fn flags(bits: &[bool]) -> u8 {
     bits.iter().enumerate().fold(0, |byte, (i, b)| byte | u8::from(*b) << i)
 }
 
-/// `None` and numbers, as one byte: none of ours reaches the last.
+/// Encodes an optional number in one byte. No number in the model reaches 255.
 fn opt(number: Option<u8>) -> u8 {
     number.unwrap_or(NEVER - 1)
 }
@@ -743,13 +741,13 @@ impl Replica {
     }
 }
 
-/// The numbers of a gateway's flushes, as far as they make a difference: which flushes are waited for, a bit each.
-/// Two states are the same if every flush is before and after the same ones of these.
+/// The flush numbers that something waits for, one bit each. Two states are equivalent if every flush has the same
+/// rank among these.
 #[derive(Clone, Copy)]
 struct Ranks(Option<u64>);
 
 impl Ranks {
-    /// Where replicas keep numbers, for cleans, they are taken as they are.
+    /// When replicas store flush numbers for clears, the numbers are used unchanged.
     fn new(g: &Gateway, cleans: bool) -> Self {
         if cleans {
             return Self(None);
@@ -801,7 +799,7 @@ impl Gateway {
         let mut h = Mix::new();
         let m = |mask: Mask| p.mask[mask as usize];
         if self.is_over() {
-            // Nothing else of it matters any more.
+            // The rest of a finished gateway's state is irrelevant.
             h.bytes([self.epoch, self.phase as u8, u8::from(self.lease)]);
             return h.end();
         }
@@ -937,7 +935,7 @@ impl Hash for State {
         let replicas = self.r.map(|r| r.digest());
         let ranks = self.g.map(|g| Ranks::new(&g, self.cleans));
         let slots = std::array::from_fn(|i| self.g[i].slots.map(|s| s.digest(ranks[i])));
-        // Replicas are put in the order of what is known of each; where that is the same, in any.
+        // Sort the replicas by their state, and try every order of those that tie.
         let known = |i: usize, slot: usize| if self.g[i].is_over() { 0 } else { slots[i][slot] };
         let keys: [_; N] = std::array::from_fn(|slot| (replicas[slot], known(0, slot), known(1, slot)));
         let ordered = PERMS.iter().filter(|p| p.from.is_sorted_by_key(|slot| keys[*slot as usize]));

@@ -1,9 +1,9 @@
-//! Errors planted in the protocol, each found in a small configuration, and by the property that is meant for it.
+//! Each planted fault is found in a small configuration, by the intended property.
 
 use model::check::names::*;
 use model::{Config, Mutant, config, each, run};
 
-/// Which configuration finds it, and which of the properties may say so.
+/// The configuration that finds the fault, and the properties that may report it.
 fn expected(mutant: Mutant) -> (&'static str, &'static [&'static str]) {
     match mutant {
         Mutant::NoAttachCheck => ("B", &[MEMBERS]),
@@ -53,14 +53,14 @@ fn expected(mutant: Mutant) -> (&'static str, &'static [&'static str]) {
 }
 
 #[test]
-fn every_planted_error_is_found_by_the_property_meant_for_it() {
+fn every_planted_fault_violates_the_intended_property() {
     each(Mutant::ALL, |mutant| {
         let (name, properties) = expected(*mutant);
         let config = Config { mutant: Some(*mutant), ..config(name).expect("a configuration") };
         let outcome = run(&config, None);
         let found: Vec<_> = outcome.broken.iter().map(|(property, _)| *property).collect();
         println!("{mutant:?} in {name}: {} states, {:?}: {found:?}", outcome.states, outcome.time);
-        // What a member does not hold is not on its disk either: that may be seen first.
+        // A write missing from an in-sync replica is also missing from its disk, and either property may fail first.
         let lost = properties.iter().any(|p| [MEMBERS, FLUSHED, LAST].contains(p));
         let meant = |p: &&str| properties.contains(p) || lost && *p == KEPT;
         assert!(found.iter().any(meant), "{mutant:?} in {name}: {found:?}");

@@ -1,4 +1,4 @@
-//! What users meet and figures of the usual kind leave out: awkward shapes, a slow replica, the discard of a whole volume.
+//! Cases that standard benchmarks omit: awkward request shapes, a slow replica and the discard of a whole volume.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
@@ -15,27 +15,26 @@ use super::peers::{Md99, signal};
 use super::results::medians;
 use super::run::{Length, MD99, Run, say, shape};
 
-/// How long a slow node stands still each time: as if it were in another data centre, or had a disk with seeks, or one that
-/// is about to fail.
-const STANDS: [Duration; 3] = [Duration::from_millis(1), Duration::from_millis(8), Duration::from_millis(100)];
-/// How long it runs in between.
+/// Lengths of a slow node's pauses. They imitate a remote data centre, a rotating disk and a failing disk.
+const PAUSES: [Duration; 3] = [Duration::from_millis(1), Duration::from_millis(8), Duration::from_millis(100)];
+/// How long the slow node runs between pauses.
 const RUNS: Duration = Duration::from_micros(100);
-/// Bytes of the volume that is discarded; its beginning has been written.
+/// Size of the discarded volume in bytes. Only its start has been written.
 const DISCARDED: u64 = 100 << 30;
 
-/// A process that is slow as long as this value lives.
+/// Slows a process down until dropped.
 struct Slow {
     end: mpsc::Sender<()>,
     thread: Option<thread::JoinHandle<()>>,
 }
 
 impl Slow {
-    fn make(pid: u32, stands: Duration) -> Self {
+    fn make(pid: u32, pause: Duration) -> Self {
         let (end, ended) = mpsc::channel();
         let thread = thread::spawn(move || {
             while ended.recv_timeout(RUNS) == Err(RecvTimeoutError::Timeout) {
                 signal(pid, Signal::STOP);
-                thread::sleep(stands);
+                thread::sleep(pause);
                 signal(pid, Signal::CONT);
             }
         });
@@ -45,14 +44,14 @@ impl Slow {
 
 impl Drop for Slow {
     fn drop(&mut self) {
-        // Neither fails: the thread only sleeps and signals until it hears this.
+        // Neither call can fail: the thread only sleeps and sends signals until it gets this message.
         let _ = self.end.send(());
         let _ = self.thread.take().map(thread::JoinHandle::join);
     }
 }
 
 impl Run<'_> {
-    /// The named shapes that are not among the usual ones.
+    /// Measures the named shapes that are not in the default set.
     pub(super) async fn awkward(&mut self, md99: &Md99) -> anyhow::Result<()> {
         let options = self.options;
         let pids = md99.pids()?;
@@ -68,16 +67,16 @@ impl Run<'_> {
         self.discard(md99).await
     }
 
-    /// Reads while one node of three answers late.
+    /// Measures reads while one of three nodes is slow.
     pub(super) async fn slow_replica(&mut self, md99: &Md99) -> anyhow::Result<()> {
         let options = self.options;
         let pid = md99.pid("node-2")?;
         let mut rounds = Vec::new();
         for number in 1..=options.rounds.min(3) {
             say(&format!("reads beside a slow node, round {number}"));
-            for stands in [None].into_iter().chain(STANDS.map(Some)) {
-                let _slow = stands.map(|stands| Slow::make(pid, stands));
-                let target = stands.map_or("no slow node".into(), |stands| format!("a node is {stands:?} late"));
+            for pause in [None].into_iter().chain(PAUSES.map(Some)) {
+                let _slow = pause.map(|pause| Slow::make(pid, pause));
+                let target = pause.map_or("no slow node".into(), |pause| format!("a node is {pause:?} late"));
                 for shape in [shape("randread1"), shape("randread32")] {
                     let round = self.load(&md99.portal, &shape, options.region, Length::Time(options.time / 2)).await?;
                     rounds.push((shape.name, target.clone(), round.figures, round.counts.errors));
@@ -88,7 +87,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// As mkfs does it: from end to end, as much at a time as the target takes.
+    /// Discards a whole volume as mkfs does, in the largest requests that the target accepts.
     async fn discard(&mut self, md99: &Md99) -> anyhow::Result<()> {
         let written = self.options.region;
         let portal = md99.volume("discarded", DISCARDED, &[])?;

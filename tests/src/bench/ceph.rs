@@ -1,7 +1,7 @@
-//! Ceph with three copies behind tgtd, as its users without a kernel client have it: what md99 is to replace.
+//! A small Ceph cluster with three copies, exported through tgtd, to compare md99 with.
 //!
-//! One monitor and three OSDs on loopback, without authentication, encryption, or librbd's cache: a write is answered
-//! when three OSDs have it. They get the settings that Ceph has for solid-state disks, whatever this disk calls itself.
+//! One monitor and three OSDs run on loopback, without authentication, encryption or librbd's cache. A write completes
+//! when three OSDs have it. The OSDs use Ceph's settings for SSDs, whatever the disk reports.
 
 use std::path::Path;
 use std::process::Command;
@@ -9,37 +9,37 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 
-use super::peers::{Ends, Tgtd, free_port, output};
+use super::peers::{KillOnDrop, Tgtd, free_port, output};
 
-/// Debian's packages with what [`Ceph::start`] runs.
+/// The Debian packages that [`Ceph::start`] needs.
 const PACKAGES: &str = "ceph-mon, ceph-osd, ceph-common and tgt-rbd";
 const OSDS: usize = 3;
 const POOL: &str = "rbd";
 const IMAGE: &str = "bench";
-const PATIENCE: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Where OSDs keep what they are given.
+/// Where the OSDs store data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Store {
-    /// In their memory.
+    /// In memory (MemStore).
     Memory,
-    /// In a file, durable before it is answered.
+    /// In a file, with durable writes (BlueStore).
     Disk,
 }
 
-/// A cluster and one image, ended with this value.
+/// A Ceph cluster with one image. Dropping it stops the cluster.
 pub struct Ceph {
     /// Serves the image.
     pub tgtd: Tgtd,
-    daemons: Vec<Ends>,
+    daemons: Vec<KillOnDrop>,
     _dir: tempfile::TempDir,
 }
 
 impl Ceph {
-    /// Starts it, with an image of `size` bytes.
+    /// Starts the cluster with an image of `size` bytes.
     ///
     /// # Errors
-    /// When a program is missing, or something does not come up.
+    /// A program is missing, or a daemon does not start.
     pub fn start(under: &Path, store: Store, size: u64) -> anyhow::Result<Self> {
         let dir = tempfile::Builder::new().prefix("md99-ceph-").tempdir_in(under)?;
         let monitor = format!("v2:127.0.0.1:{}/0", free_port()?);
@@ -85,10 +85,10 @@ osd_op_num_threads_per_shard = 2
             output(command.args(words).env("CEPH_CONF", dir.path().join("ceph.conf")).current_dir(dir.path()))
                 .with_context(|| format!("Ceph is in Debian's packages {PACKAGES}"))
         };
-        let daemon = |program: &str, id: &str| -> anyhow::Result<Ends> {
+        let daemon = |program: &str, id: &str| -> anyhow::Result<KillOnDrop> {
             let mut command = Command::new(program);
             command.args(["-f", "-i", id]).env("CEPH_CONF", dir.path().join("ceph.conf")).current_dir(dir.path());
-            Ends::start(&mut command, &dir.path().join(format!("{program}-{id}.log")))
+            KillOnDrop::start(&mut command, &dir.path().join(format!("{program}-{id}.log")))
         };
         run("ceph-authtool -C keyring --gen-key -n mon. --cap mon allow")?;
         run("ceph-authtool keyring --gen-key -n client.admin --cap mon allow --cap osd allow")?;
@@ -103,7 +103,7 @@ osd_op_num_threads_per_shard = 2
             run(&format!("ceph-osd -i {id} --mkfs --osd-uuid {uuid}"))?;
             daemons.push(daemon("ceph-osd", &id.to_string())?);
         }
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + START_TIMEOUT;
         while !run("ceph osd stat")?.contains(&format!("{OSDS} up")) {
             ensure!(Instant::now() < until, "not all OSDs of Ceph came up");
             std::thread::sleep(Duration::from_millis(200));
@@ -115,8 +115,8 @@ osd_op_num_threads_per_shard = 2
         Ok(Self { tgtd, daemons, _dir: dir })
     }
 
-    /// Of all its processes.
+    /// The pids of all its processes.
     pub fn pids(&self) -> Vec<u32> {
-        self.daemons.iter().map(Ends::pid).chain([self.tgtd.pid()]).collect()
+        self.daemons.iter().map(KillOnDrop::pid).chain([self.tgtd.pid()]).collect()
     }
 }

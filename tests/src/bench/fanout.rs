@@ -1,5 +1,5 @@
-//! What a mirror could do at best without any protocol: one sender, and sinks behind loopback TCP, each a process that
-//! writes every message to a file and answers 16 bytes. No checksums, no order, no membership.
+//! The upper bound for mirrored writes. One sender writes to sink processes over loopback TCP. Each sink writes every
+//! message to a file and replies with 16 bytes. There are no checksums, no ordering and no membership.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -14,33 +14,33 @@ use cli::bench::figures::Recorder;
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::json;
 
-/// Bytes of an answer.
+/// Size of a reply in bytes.
 const ANSWER: usize = 16;
-/// Bytes of a sink's file; it is written round and round.
+/// Size of a sink's file in bytes. Writes wrap around.
 const FILE: u64 = 256 << 20;
-/// The same on a disk.
+/// Size of the file when every write is synced.
 const FILE_SYNC: u64 = 64 << 20;
-/// Before anything is measured it is written once in such pieces.
+/// Write size for filling the file before the measurement.
 const FILL: usize = 1 << 20;
-/// A sink that hears nothing for so long ends.
+/// A sink exits after receiving nothing for this long.
 const SILENCE: Duration = Duration::from_secs(60);
-/// Its first argument makes a process a sink.
+/// The first argument that makes the program act as a sink.
 pub const SINK: &str = "sink";
 
-/// How much is sent at once.
+/// Parameters of a fan-out run.
 #[derive(Clone, Debug)]
 pub struct Fanout {
-    /// Where the sinks' files are.
+    /// Directory for the sinks' files.
     pub dir: PathBuf,
-    /// Sinks.
+    /// Number of sinks.
     pub sinks: usize,
-    /// Bytes of a message.
+    /// Message size.
     pub bytes: usize,
-    /// Messages under way.
+    /// Messages in flight.
     pub depth: usize,
-    /// Each message is on the disk before it is answered.
+    /// Sync each message to disk before replying.
     pub sync: bool,
-    /// For how long.
+    /// Length of the run.
     pub time: Duration,
 }
 
@@ -49,20 +49,20 @@ fn cpu() -> f64 {
     now.tv_sec as f64 + now.tv_nsec as f64 / 1e9
 }
 
-/// A process that ends with this value.
-struct Ends(Child);
+/// Kills the process when dropped.
+struct KillOnDrop(Child);
 
-impl Drop for Ends {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// Sends to sinks that are started for it; returns the figures as JSON.
+/// Starts the sinks, sends to them and returns the figures as JSON.
 ///
 /// # Errors
-/// When a sink cannot be started, or ends.
+/// A sink cannot be started, or exits early.
 pub fn send(how: &Fanout) -> anyhow::Result<serde_json::Value> {
     let program = std::env::current_exe()?;
     let mut sinks = Vec::new();
@@ -77,11 +77,11 @@ pub fn send(how: &Fanout) -> anyhow::Result<serde_json::Value> {
             .stdout(Stdio::piped())
             .spawn()
             .context("cannot start a sink")?;
-        let mut child = Ends(child);
+        let mut child = KillOnDrop(child);
         let mut said = BufReader::new(child.0.stdout.take().expect("it is a pipe"));
         let mut port = String::new();
         said.read_line(&mut port)?;
-        let port: u16 = port.trim().parse().context("a sink did not say its port")?;
+        let port: u16 = port.trim().parse().context("a sink did not report its port")?;
         let stream = TcpStream::connect(("127.0.0.1", port))?;
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(SILENCE))?;
@@ -114,7 +114,7 @@ pub fn send(how: &Fanout) -> anyhow::Result<serde_json::Value> {
         drop(stream);
         let mut line = String::new();
         said.read_line(&mut line)?;
-        taken += line.trim().parse::<f64>().context("a sink did not say what it took")?;
+        taken += line.trim().parse::<f64>().context("a sink did not report its CPU time")?;
         ensure!(child.0.wait()?.success(), "a sink failed");
     }
     let each = 1e6 / counts.requests.max(1) as f64;
@@ -130,16 +130,16 @@ pub fn send(how: &Fanout) -> anyhow::Result<serde_json::Value> {
     }))
 }
 
-/// A sink: says its port, serves one sender, says what processor time that took.
+/// Runs a sink: prints its port, serves one sender and prints the CPU time used.
 ///
 /// # Errors
-/// When the file or the connection fails.
+/// The file or the connection fails.
 pub fn sink(path: &Path, bytes: usize, sync: bool) -> anyhow::Result<()> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let file = File::options().read(true).write(true).create(true).truncate(true).open(path)?;
-    // Nobody else needs its name, and it goes with this process.
+    // Unlinked, so that the file disappears with this process.
     std::fs::remove_file(path)?;
-    // The space is there before, and was touched, as it is for whatever this is compared with.
+    // Fill the file first, as the benchmark does for every other target.
     let size = if sync { FILE_SYNC } else { FILE };
     let piece = vec![3u8; FILL];
     for at in (0..size).step_by(FILL) {

@@ -1,13 +1,13 @@
-//! How fast md99 is on this machine, told by bounds of the same machine in the same run: `tests/bench/run`.
+//! Benchmarks md99 against bounds measured on the same machine in the same run. Start it with `tests/bench/run`.
 //!
-//! One iSCSI session and the whole cluster share the machine's processors, and everything that is compared runs in
-//! turn, round after round: only such ratios count, since a request at depth 1 takes twice as long or half as long
-//! by where the scheduler puts the processes.
+//! The initiator and the whole cluster share the machine's CPUs, and the targets alternate round by round. Only ratios
+//! are meaningful, because latency at depth 1 varies by a factor of two with the scheduler's placement.
 //!
-//! - [`fanout`]: the bound of writes: one sender, and for each replica a sink behind TCP that writes to a file;
-//! - [`peers`]: the bound of reads, tgtd with one copy in memory; and clusters of processes by any `cluster` program;
-//! - [`ceph`]: a small Ceph, where it is installed;
-//! - [`run`]: what is measured, in which order; [`results`]: what it has to be, and how it is written down.
+//! - [`fanout`]: the bound for writes, which is one sender and a TCP sink for each replica;
+//! - [`peers`]: md99 clusters, and the bound for reads, which is tgtd with one copy in memory;
+//! - [`ceph`]: a small Ceph cluster, if Ceph is installed;
+//! - [`run`]: the measurements and their order;
+//! - [`results`]: target figures and output.
 
 mod awkward;
 pub mod ceph;
@@ -20,34 +20,34 @@ mod scale;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// How a run is to be.
+/// Options of a benchmark run.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The `cluster` program that is measured.
     pub program: PathBuf,
-    /// The program of the fan-out.
+    /// The `fanout` program.
     pub fanout: PathBuf,
-    /// Other `cluster` programs, measured in turn with it: their names and files.
+    /// Other `cluster` programs to compare with, as (name, path).
     pub also: Vec<(String, PathBuf)>,
-    /// Parts of the run; empty: all.
+    /// The parts to run; empty means all.
     pub only: Vec<String>,
     /// About five minutes, with fewer and shorter rounds.
     pub quick: bool,
-    /// Rounds of what is compared.
+    /// Number of rounds.
     pub rounds: usize,
-    /// How long a round is.
+    /// Length of a round.
     pub time: Duration,
-    /// How often a node is killed.
+    /// Number of node kills.
     pub kills: usize,
-    /// How often a node is stopped.
+    /// Number of node freezes.
     pub hangs: usize,
-    /// Bytes that the load works on.
+    /// Size of the load's working set in bytes.
     pub region: u64,
-    /// Bytes that a replica misses, and then gets.
+    /// Bytes written while a replica is away, before its resync.
     pub missed: u64,
-    /// How long the cluster is watched at rest.
+    /// How long the idle cluster is measured.
     pub rest: Duration,
-    /// Where memory is a file system.
+    /// A directory on tmpfs.
     pub memory: PathBuf,
     /// A directory on a disk.
     pub disk: PathBuf,

@@ -1,4 +1,4 @@
-//! What is measured: clusters of processes, and tgtd.
+//! The benchmark's targets: md99 development clusters and tgtd.
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -13,22 +13,22 @@ use proto::cluster::ReplicaCondition;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-/// Room in each pool for other volumes than the first.
+/// Extra pool capacity for additional volumes.
 const SPARE_MIB: u64 = 1 << 20;
 /// The name of each cluster's volume.
 const VOLUME: &str = "bench";
-/// No command takes longer.
-const PATIENCE: Duration = Duration::from_secs(120);
-/// tgtd's data segments and bursts: its default would take 8 KiB at a time.
+/// Timeout for every command.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
+/// tgtd's data segment and burst length. Its default is only 8 KiB.
 const SEGMENT: u32 = 256 << 10;
-/// What its control socket's name ends with.
+/// Suffix of tgtd's control socket.
 const CONTROL: &str = "1";
 
-/// A process that ends with this value.
-pub(super) struct Ends(Child);
+/// Kills the process when dropped.
+pub(super) struct KillOnDrop(Child);
 
-impl Ends {
-    /// Starts a daemon; what it says goes to a file.
+impl KillOnDrop {
+    /// Starts a daemon with its output redirected to `log`.
     pub(super) fn start(command: &mut Command, log: &Path) -> anyhow::Result<Self> {
         let log = std::fs::File::create(log)?;
         let child = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn();
@@ -40,17 +40,17 @@ impl Ends {
     }
 }
 
-impl Drop for Ends {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// Runs a command to its end; its standard output.
+/// Runs a command and returns its standard output.
 pub(super) fn output(command: &mut Command) -> anyhow::Result<String> {
     let described = format!("{command:?}");
-    let mut child = Ends(
+    let mut child = KillOnDrop(
         command
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
@@ -58,16 +58,16 @@ pub(super) fn output(command: &mut Command) -> anyhow::Result<String> {
             .spawn()
             .context(described.clone())?,
     );
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + COMMAND_TIMEOUT;
     let (mut out, mut err) = (child.0.stdout.take().expect("a pipe"), child.0.stderr.take().expect("a pipe"));
-    // The daemons that a command starts have their own files: the pipes end with the command.
+    // Daemons started by the command log to files, so the pipes close when the command exits.
     let out = std::thread::spawn(move || std::io::read_to_string(&mut out));
     let err = std::thread::spawn(move || std::io::read_to_string(&mut err));
     let status = loop {
         if let Some(status) = child.0.try_wait()? {
             break status;
         }
-        ensure!(Instant::now() < until, "{described}: did not end in {} s", PATIENCE.as_secs());
+        ensure!(Instant::now() < until, "{described}: did not end in {} s", COMMAND_TIMEOUT.as_secs());
         std::thread::sleep(Duration::from_millis(2));
     };
     let read = |thread: std::thread::JoinHandle<_>| thread.join().expect("reading does not panic");
@@ -76,28 +76,28 @@ pub(super) fn output(command: &mut Command) -> anyhow::Result<String> {
     Ok(out)
 }
 
-/// A cluster of processes, closed and removed with this value.
+/// A development cluster. Dropping it stops and removes it.
 pub struct Md99 {
     program: PathBuf,
     dir: tempfile::TempDir,
     busy_poll: bool,
-    /// Its volume.
+    /// The portal of its first volume.
     pub portal: Portal,
 }
 
 impl Md99 {
-    /// Three nodes, two witnesses, a gateway, and a volume of five mirrors of three replicas.
+    /// Starts three nodes, two witnesses and a gateway, and creates a volume of five 3-way mirrors.
     ///
     /// # Errors
-    /// When they do not come up.
+    /// The cluster does not start.
     pub fn start(program: &Path, under: &Path, size: u64, write_cache: bool) -> anyhow::Result<Self> {
         Self::start_polling(program, under, size, write_cache, true)
     }
 
-    /// The same, with busy polling or without.
+    /// Like [`Self::start`], with a choice of busy polling.
     ///
     /// # Errors
-    /// When they do not come up.
+    /// The cluster does not start.
     pub fn start_polling(
         program: &Path,
         under: &Path,
@@ -109,7 +109,7 @@ impl Md99 {
         let portal = Portal { url: String::new(), addr: ([127, 0, 0, 1], 0).into(), target: String::new(), lun: 0 };
         let mut own = Self { program: program.to_owned(), dir, busy_poll, portal };
         let home = own.dir.path().display().to_string();
-        // Files are sparse: what is never written takes nothing.
+        // Replica files are sparse, so unused capacity costs nothing.
         let pool = format!("{}MiB", (size >> 20).max(64) + SPARE_MIB);
         own.command(&[
             "dev",
@@ -128,10 +128,10 @@ impl Md99 {
         Ok(own)
     }
 
-    /// Makes another volume.
+    /// Creates another volume.
     ///
     /// # Errors
-    /// When it is refused, as one without room is.
+    /// The cluster refuses, for example for lack of space.
     pub fn volume(&self, name: &str, size: u64, options: &[&str]) -> anyhow::Result<Portal> {
         let size = format!("{}MiB", size >> 20);
         self.command(&[&["create-volume", name, "--size", &size], options].concat())?;
@@ -158,10 +158,10 @@ impl Md99 {
         self.command(&[&["dev"], args, &["--dir", &home]].concat())
     }
 
-    /// Name and pid of each process that runs.
+    /// Name and pid of each running process.
     ///
     /// # Errors
-    /// When it cannot be asked.
+    /// `dev ps` fails.
     pub fn processes(&self) -> anyhow::Result<Vec<(String, u32)>> {
         let parts: Value = serde_json::from_str(&self.dev(&["ps", "--json"])?)?;
         let each =
@@ -171,7 +171,7 @@ impl Md99 {
         Ok(each.collect())
     }
 
-    /// Their pids.
+    /// The pids of the running processes.
     ///
     /// # Errors
     /// As [`Self::processes`].
@@ -182,39 +182,39 @@ impl Md99 {
     /// The pid of one process.
     ///
     /// # Errors
-    /// When it does not run.
+    /// The process is not running.
     pub fn pid(&self, name: &str) -> anyhow::Result<u32> {
         let found = self.processes()?.into_iter().find(|(other, _)| other == name);
-        found.map(|(_, pid)| pid).with_context(|| format!("{name} does not run"))
+        found.map(|(_, pid)| pid).with_context(|| format!("{name} is not running"))
     }
 
     /// Starts a process that was killed.
     ///
     /// # Errors
-    /// When it does not come up.
+    /// The process does not start.
     pub fn start_part(&self, name: &str) -> anyhow::Result<()> {
         self.dev(&["start", name]).map(drop)
     }
 
-    /// Waits until every replica is in sync, in the metadata and by the owner's word.
+    /// Waits until both raft and the owner's report show every replica in sync.
     ///
     /// # Errors
-    /// When that takes longer than `patience`.
-    pub async fn in_sync(&self, patience: Duration) -> anyhow::Result<()> {
-        self.wait(patience, true).await
+    /// The timeout expires.
+    pub async fn in_sync(&self, timeout: Duration) -> anyhow::Result<()> {
+        self.wait(timeout, true).await
     }
 
-    /// Waits until the metadata have every replica in the in-sync set: that is committed when a resync is done, and
-    /// seen at once, where the owner's word comes once a second.
+    /// Waits until raft has every replica in the in-sync set. This shows the end of a resync immediately, whereas the
+    /// owner reports only once a second.
     ///
     /// # Errors
-    /// When that takes longer than `patience`.
-    pub async fn committed(&self, patience: Duration) -> anyhow::Result<()> {
-        self.wait(patience, false).await
+    /// The timeout expires.
+    pub async fn committed(&self, timeout: Duration) -> anyhow::Result<()> {
+        self.wait(timeout, false).await
     }
 
-    async fn wait(&self, patience: Duration, by_owner_too: bool) -> anyhow::Result<()> {
-        let until = Instant::now() + patience;
+    async fn wait(&self, timeout: Duration, by_owner_too: bool) -> anyhow::Result<()> {
+        let until = Instant::now() + timeout;
         let cluster = Cluster::find(Some(&self.config())).map_err(|failure| anyhow::anyhow!("{failure}"))?;
         loop {
             if let Ok(status) = cluster.status(false).await
@@ -234,7 +234,7 @@ impl Md99 {
                 }
             }
             if Instant::now() >= until {
-                bail!("not in sync after {} s", patience.as_secs());
+                bail!("not in sync after {} s", timeout.as_secs());
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -246,7 +246,7 @@ impl Drop for Md99 {
         if let Err(error) = self.dev(&["down"]) {
             eprintln!("bench: {error:#}");
         }
-        // What the command did not end would keep the directory's memory.
+        // A process that survived `dev down` would keep the directory's tmpfs memory in use.
         for (name, pid) in self.processes().unwrap_or_default() {
             eprintln!("bench: {name}, process {pid}, is killed");
             signal(pid, Signal::KILL);
@@ -254,18 +254,18 @@ impl Drop for Md99 {
     }
 }
 
-/// Sends a signal to a process of ours.
+/// Sends a signal to a process that the benchmark started.
 pub fn signal(pid: u32, signal: Signal) {
     if let Some(pid) = Pid::from_raw(pid as i32) {
         let _ = kill_process(pid, signal);
     }
 }
 
-/// tgtd with one LUN, ended with this value.
+/// tgtd with one LUN. Dropping it stops tgtd.
 pub struct Tgtd {
-    process: Ends,
+    process: KillOnDrop,
     dir: tempfile::TempDir,
-    /// Its LUN.
+    /// The portal of its LUN.
     pub portal: Portal,
 }
 
@@ -274,10 +274,10 @@ pub(super) fn free_port() -> anyhow::Result<u16> {
 }
 
 impl Tgtd {
-    /// Starts it with one copy in a file.
+    /// Starts tgtd on a single file.
     ///
     /// # Errors
-    /// When there is no tgtd, or it does not come up.
+    /// tgtd is missing or does not start.
     pub fn with_file(under: &Path, size: u64) -> anyhow::Result<Self> {
         Self::start(under, |dir| {
             let lun = dir.join("lun");
@@ -286,10 +286,10 @@ impl Tgtd {
         })
     }
 
-    /// Starts it with the backing store that `store` makes below a directory, and tells in tgtadm's words.
+    /// Starts tgtd. `store` creates the backing store in a directory and returns its tgtadm arguments.
     ///
     /// # Errors
-    /// When there is no tgtd, or it does not come up.
+    /// tgtd is missing or does not start.
     pub fn start(under: &Path, store: impl FnOnce(&Path) -> anyhow::Result<String>) -> anyhow::Result<Self> {
         const IQN: &str = "iqn.2026-11.io.md99.bench:tgtd";
         let dir = tempfile::Builder::new().prefix("md99-tgtd-").tempdir_in(under)?;
@@ -298,7 +298,8 @@ impl Tgtd {
         let mut command = Command::new("tgtd");
         command.args(["-f", "-C", CONTROL, "--iscsi", &format!("portal=127.0.0.1:{port}")]);
         command.env("TGT_IPC_SOCKET", dir.path().join("socket"));
-        let process = Ends::start(&mut command, &dir.path().join("log")).context("tgtd is in Debian's package tgt")?;
+        let process =
+            KillOnDrop::start(&mut command, &dir.path().join("log")).context("tgtd is in Debian's package tgt")?;
         let portal = Portal::parse(&format!("iscsi://127.0.0.1:{port}/{IQN}/1"))
             .map_err(|failure| anyhow::anyhow!("{failure}"))?;
         let own = Self { process, dir, portal };
@@ -325,7 +326,7 @@ impl Tgtd {
         output(command.env("TGT_IPC_SOCKET", self.dir.path().join("socket"))).map(drop)
     }
 
-    /// Its pid.
+    /// The pid of tgtd.
     pub fn pid(&self) -> u32 {
         self.process.pid()
     }

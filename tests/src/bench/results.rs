@@ -1,4 +1,4 @@
-//! What the figures have to be, and how they are written down.
+//! Target figures, and the benchmark's output for the terminal and the manual.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -7,47 +7,48 @@ use std::process::Command;
 
 use cli::bench::figures::Figures;
 use cli::bench::output::{Machine, load_average};
+use procfs::CurrentSI;
 
-/// What a figure is told by.
+/// The reference that a figure is compared with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum By {
-    /// A part of the same figure of the fan-out.
+    /// The same figure for the fan-out.
     Fanout,
-    /// A part of the same figure of tgtd.
+    /// The same figure for tgtd.
     Tgtd,
-    /// So many times the same figure of Ceph.
+    /// The same figure for Ceph.
     Ceph,
-    /// So many times what was published of Ceph on another machine: a rough measure only.
+    /// A recorded figure for Ceph on another machine, which is only a rough guide.
     Anchor,
-    /// A part of the best of its kind.
+    /// The best result in the same series.
     Best,
-    /// Itself, and it has to be small.
+    /// No reference: the figure itself has an upper limit.
     AtMost,
 }
 
-/// One figure, and what it has to be.
+/// One figure with its targets.
 #[derive(Clone, Debug)]
 pub struct Line {
-    /// In a few words.
+    /// A short description.
     pub figure: &'static str,
-    /// How it is told.
+    /// The reference.
     pub by: By,
-    /// The figure itself.
+    /// The measured value.
     pub value: f64,
-    /// Of what.
+    /// The unit of `value`.
     pub unit: &'static str,
-    /// What it is divided by, if that was measured.
+    /// The reference's value, if it was measured.
     pub bound: Option<f64>,
-    /// What the ratio, or the figure itself, has to be.
+    /// The minimum acceptable ratio, or the maximum value for [`By::AtMost`].
     pub floor: f64,
-    /// What it should be.
+    /// The desired ratio or value.
     pub goal: f64,
-    /// What must be known to read it.
+    /// Context needed to interpret the figure.
     pub note: String,
 }
 
 impl Line {
-    /// What is compared with floor and goal.
+    /// The number that is compared with the floor and the goal.
     fn measure(&self) -> Option<f64> {
         match self.by {
             By::AtMost => Some(self.value),
@@ -97,7 +98,7 @@ impl Line {
     }
 }
 
-/// A number with as many digits as matter.
+/// Formats a number with about three significant digits.
 fn number(value: f64) -> String {
     let text = match value.abs() {
         v if v >= 100.0 => format!("{value:.0}"),
@@ -110,7 +111,7 @@ fn number(value: f64) -> String {
     }
 }
 
-/// What one shape gave on one target, or of the fan-out.
+/// The result of one shape on one target.
 #[derive(Clone, Debug)]
 pub struct Measured {
     /// The shape.
@@ -125,14 +126,14 @@ pub struct Measured {
     pub errors: u64,
 }
 
-/// Everything.
+/// All results of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Results {
-    /// Shape by shape.
+    /// One entry per shape and target.
     pub measured: Vec<Measured>,
-    /// What has to be.
+    /// The figures that have targets.
     pub lines: Vec<Line>,
-    /// What else is worth a line.
+    /// Additional observations.
     pub notes: Vec<String>,
 }
 
@@ -167,17 +168,17 @@ impl Results {
         self.measured.iter().map(row).collect()
     }
 
-    /// For the terminal.
+    /// Renders the results for the terminal.
     pub fn text(&self) -> String {
         let shapes = cli::render::table(SHAPES, self.shape_rows());
         let lines = cli::render::table(HEADER, self.lines.iter().map(Line::cells));
         [vec![shapes, lines], self.notes.clone()].concat().join("\n\n")
     }
 
-    /// For the file: one section.
+    /// Renders the results for the manual.
     pub fn markdown(&self, about: &About) -> String {
         let mut text = String::new();
-        let _ = writeln!(text, "## {}, {}\n", about.date, about.commit);
+        let _ = writeln!(text, "Measured on {} at {}.\n", about.date, about.commit);
         let machine = &about.machine;
         let _ = writeln!(
             text,
@@ -208,25 +209,25 @@ impl Results {
     }
 }
 
-/// When, what and where.
+/// The circumstances of a run.
 #[derive(Clone, Debug)]
 pub struct About {
-    /// The day and the hour.
+    /// Start of the run, in UTC.
     pub date: String,
-    /// Of md99.
+    /// The measured commit.
     pub commit: String,
-    /// Where.
+    /// The hardware and kernel.
     pub machine: Machine,
-    /// The load after it.
+    /// Load average at the end of the run.
     pub load_average_after: String,
-    /// What part of the processors' time the host of this virtual machine kept for others during it, in percent.
+    /// CPU time stolen by the hypervisor during the run, in percent.
     pub stolen_percent: u64,
     ticks_before: Ticks,
-    /// Lengths and sizes.
+    /// Round lengths and sizes.
     pub parameters: String,
 }
 
-/// The time of all processors since the boot.
+/// Time of all CPUs since boot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Ticks {
     all: u64,
@@ -235,28 +236,29 @@ struct Ticks {
 
 impl Ticks {
     fn now() -> Self {
-        Self::of(&std::fs::read_to_string("/proc/stat").unwrap_or_default())
+        procfs::KernelStats::current().map_or(Self { all: 0, stolen: 0 }, |stats| Self::of(&stats.total))
     }
 
-    /// The eighth number is what was stolen; those after it are counted in earlier ones (proc_stat(5)).
-    fn of(stat: &str) -> Self {
-        let numbers = || stat.split_ascii_whitespace().skip(1).take(8).map(|number| number.parse().unwrap_or(0));
-        Self { all: numbers().sum(), stolen: numbers().nth(7).unwrap_or(0) }
+    /// Guest time is left out, because it is already counted as user time (proc_stat(5)).
+    fn of(cpu: &procfs::CpuTime) -> Self {
+        let optional: u64 = [cpu.iowait, cpu.irq, cpu.softirq, cpu.steal].into_iter().flatten().sum();
+        Self { all: cpu.user + cpu.nice + cpu.system + cpu.idle + optional, stolen: cpu.steal.unwrap_or(0) }
     }
 }
 
-fn said(command: &str, args: &[&str]) -> String {
+fn stdout_of(command: &str, args: &[&str]) -> String {
     let output = Command::new(command).args(args).output().ok().filter(|output| output.status.success());
     output.map_or(String::new(), |output| String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
 impl About {
-    /// Now, here, this work tree.
+    /// Describes the current time, machine and work tree.
     pub fn look(parameters: String) -> Self {
-        let dirty = if said("git", &["status", "--porcelain", "--untracked-files=no"]).is_empty() { "" } else { "+" };
-        let commit = said("git", &["rev-parse", "--short=12", "HEAD"]);
+        let dirty =
+            if stdout_of("git", &["status", "--porcelain", "--untracked-files=no"]).is_empty() { "" } else { "+" };
+        let commit = stdout_of("git", &["rev-parse", "--short=12", "HEAD"]);
         Self {
-            date: said("date", &["-u", "+%Y-%m-%d %H:%M UTC"]),
+            date: jiff::Timestamp::now().strftime("%Y-%m-%d %H:%M UTC").to_string(),
             commit: if commit.is_empty() { "no commit".into() } else { format!("commit {commit}{dirty}") },
             machine: Machine::look(),
             load_average_after: String::new(),
@@ -266,7 +268,7 @@ impl About {
         }
     }
 
-    /// The run is over.
+    /// Records the load and the stolen time at the end of the run.
     pub fn after(&mut self) {
         self.load_average_after = load_average();
         let (before, now) = (self.ticks_before, Ticks::now());
@@ -275,17 +277,19 @@ impl About {
     }
 }
 
-const TOP: &str = "# Results\n\nWritten by `tests/bench/run`, the newest first. Ratios are of one interleaved run; figures of different runs, and \
-                   of machines that did something else meanwhile (load average, stolen time), do not compare.\n";
+/// The lines that enclose the generated part of the page.
+const MARKERS: [&str; 2] = ["<!-- begin tests/bench/run -->\n", "<!-- end tests/bench/run -->\n"];
 
-/// Puts a section before those that the file has.
+/// Replaces the generated part of the page at `path` with `section`.
 ///
 /// # Errors
-/// When the file system says no.
+/// The page cannot be read or written, or lacks the markers.
 pub fn record(path: &Path, section: &str) -> std::io::Result<()> {
-    let before = std::fs::read_to_string(path).unwrap_or_default();
-    let older = before.find("\n## ").map_or("", |at| &before[at..]);
-    std::fs::write(path, format!("{TOP}\n{section}{older}"))
+    let [begin, end] = MARKERS;
+    let page = std::fs::read_to_string(path)?;
+    let parts = page.split_once(begin).and_then(|(head, rest)| Some((head, rest.split_once(end)?.1)));
+    let (head, tail) = parts.ok_or_else(|| std::io::Error::other(format!("the page lacks the lines {MARKERS:?}")))?;
+    std::fs::write(path, format!("{head}{begin}{section}{end}{tail}"))
 }
 
 /// The median of every figure, for each shape and target, in the order of their first appearance.
@@ -295,7 +299,7 @@ pub fn medians(rounds: &[(String, String, Figures, u64)]) -> Vec<Measured> {
     for (shape, target, figures, errors) in rounds {
         let key = (shape.as_str(), target.as_str());
         if !all.contains_key(&key) {
-            // All targets of a shape stand together.
+            // Keep the targets of one shape together.
             let after = order.iter().rposition(|(other, _)| *other == key.0).map_or(order.len(), |at| at + 1);
             order.insert(after, key);
         }
@@ -325,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_is_met_by_its_ratio_or_by_itself() {
+    fn a_target_is_judged_by_ratio_or_by_value() {
         for (by, value, bound, met) in [
             (By::Fanout, 90.0, Some(100.0), "goal"),
             (By::Fanout, 60.0, Some(100.0), "floor"),
@@ -339,28 +343,28 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_section_comes_first_and_none_is_lost() {
+    fn recording_replaces_only_the_generated_part() {
         let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("RESULTS.md");
-        record(&path, "## one\n\nfirst\n").unwrap();
-        record(&path, "## two\n\nsecond\n").unwrap();
-        let text = std::fs::read_to_string(&path).unwrap();
-        assert!(text.starts_with(TOP));
-        let (two, one) = (text.find("## two").unwrap(), text.find("## one").unwrap());
-        assert!(two < one && text.contains("first") && text.matches("# Results").count() == 1, "{text}");
+        let path = dir.path().join("performance.md");
+        let page = |section: &str| format!("head\n{}{section}{}tail\n", MARKERS[0], MARKERS[1]);
+        std::fs::write(&path, page("old\n")).unwrap();
+        record(&path, "new\n").unwrap();
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), page("new\n"));
+        std::fs::write(&path, "no markers\n").unwrap();
+        assert!(record(&path, "new\n").is_err());
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), "no markers\n");
     }
 
     #[test]
-    fn stolen_time_is_read_from_the_line_of_all_processors() {
-        assert_eq!(
-            Ticks::of("cpu  10 0 20 60 1 1 1 7 5 0\ncpu0 5 0 10 30 1 1 1 3 5 0\n"),
-            Ticks { all: 100, stolen: 7 }
-        );
-        assert_eq!(Ticks::of(""), Ticks { all: 0, stolen: 0 });
+    fn stolen_time_is_counted_against_all_cpu_time() {
+        let stat = "cpu  10 0 20 60 1 1 1 7 5 0\nctxt 1\nbtime 1\nprocesses 1\n";
+        let stats =
+            <procfs::KernelStats as procfs::FromReadSI>::from_read(stat.as_bytes(), procfs::current_system_info());
+        assert_eq!(Ticks::of(&stats.unwrap().total), Ticks { all: 100, stolen: 7 });
     }
 
     #[test]
-    fn numbers_have_as_many_digits_as_matter() {
+    fn numbers_keep_three_significant_digits() {
         for (value, text) in
             [(0.4, "0.4"), (1.0, "1"), (12345.6, "12346"), (12.34, "12.3"), (2.5, "2.5"), (100.0, "100")]
         {

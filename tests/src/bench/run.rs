@@ -1,4 +1,4 @@
-//! What is measured, part by part.
+//! The parts of a benchmark run.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -23,31 +23,31 @@ use super::results::{By, Line, Results, medians};
 /// The parts of a run.
 pub const PARTS: [&str; 11] =
     ["compare", "rest", "awkward", "slow", "durable", "stalls", "resync", "yield", "scale", "threads", "dirty"];
-/// What is measured is called so; others by their names.
+/// Name of the measured cluster in the results.
 pub(super) const MD99: &str = "md99";
 const TGTD: &str = "tgtd";
 const FANOUT: &str = "fan-out";
 const CEPH: &str = "Ceph";
-/// Of time series: fine enough to tell what happened during a resync.
+/// Sampling interval of the time series, short enough to resolve a resync.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// A load runs so long before something is done to it.
+/// How long a load runs before a fault is injected.
 const BEFORE: Duration = Duration::from_millis(700);
-/// A load under which a node is killed.
+/// Length of the load during which a node is killed.
 const KILL_LOAD: Duration = Duration::from_millis(2500);
-/// How long a node is stopped, and the load on it.
+/// How long a node stays frozen, and the length of that load.
 const HANG: Duration = Duration::from_secs(5);
 const HANG_LOAD: Duration = Duration::from_secs(8);
-/// How long replicas may take to be in sync again.
-const SYNC_PATIENCE: Duration = Duration::from_secs(300);
-/// A resync that is slower, in MiB/s, yields too much to count.
+/// Timeout for replicas to return to sync.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(300);
+/// Minimum resync rate in MiB/s. A slower resync yields too much for its cost to be meaningful.
 const RESYNC_RATE: f64 = 20.0;
-/// What is at rest after so long.
-const SETTLE: Duration = Duration::from_secs(12);
-/// Where there is no Ceph to be measured: what 16.2 with three copies behind tgt gave on a machine of two processors,
-/// all in memory at depth 1 and 32, and durable on a disk at depth 1.
+/// The cluster counts as idle after this long without I/O.
+const IDLE_AFTER: Duration = Duration::from_secs(12);
+/// Fallback IOPS when Ceph is not installed: Ceph 16.2 with three copies behind tgt on two CPUs. `CEPH_MEMORY` is in
+/// memory at depths 1 and 32, and `CEPH_DURABLE` is on disk at depth 1.
 const CEPH_MEMORY: (f64, f64) = (1094.0, 1886.0);
 const CEPH_DURABLE: f64 = 439.0;
-/// Of these the fan-out is the bound: bytes and depth.
+/// The shapes that are compared with the fan-out, as (name, bytes, queue depth).
 const FANOUTS: [(&str, usize, usize); 4] =
     [("randwrite1", 4 << 10, 1), ("randwrite32", 4 << 10, 32), ("mixed", 64 << 10, 16), ("seqwrite", 1 << 20, 8)];
 
@@ -62,10 +62,10 @@ pub(super) fn say(text: &str) {
     eprintln!("bench: {text}");
 }
 
-/// One of the figures.
+/// Selects one figure.
 type Get = fn(&Figures) -> f64;
 
-/// How long a load is.
+/// When a load ends.
 #[derive(Clone, Copy)]
 pub(super) enum Length {
     Time(Duration),
@@ -80,7 +80,7 @@ pub(super) fn shape(name: &str) -> Shape {
 fn ceph(under: &Path, store: Store, size: u64) -> Option<Ceph> {
     say("starting Ceph");
     let ceph = Ceph::start(under, store, size);
-    ceph.inspect_err(|error| say(&format!("no Ceph to compare with, but what was published: {error:#}"))).ok()
+    ceph.inspect_err(|error| say(&format!("Ceph did not start; comparing with its recorded figures: {error:#}"))).ok()
 }
 
 /// Name, portal and processes of each cluster.
@@ -89,10 +89,10 @@ fn targets(md99: &Md99, others: &[(String, Md99)]) -> anyhow::Result<Vec<(String
     all.map(|(name, cluster)| Ok((name.to_owned(), cluster.portal.clone(), cluster.pids()?))).collect()
 }
 
-/// Measures everything that the options ask for.
+/// Runs the parts that the options select.
 ///
 /// # Errors
-/// When something does not come up, or requests fail where none may.
+/// A target does not start, or a request fails.
 pub async fn run(options: &Options) -> anyhow::Result<Results> {
     let mut run = Run { options, never: Arc::default(), seed: 1, results: Results::default() };
     let wants = |part: &str| options.only.is_empty() || options.only.iter().any(|only| only == part);
@@ -144,7 +144,7 @@ impl Run<'_> {
         self.sessions(std::slice::from_ref(portal), shape, region, length, 1, self.seed).await
     }
 
-    /// A round, and what it takes of these processes.
+    /// Runs one round and records the CPU time and memory of `pids`.
     pub async fn watched(
         &mut self,
         portal: &Portal,
@@ -158,7 +158,7 @@ impl Run<'_> {
         Ok(round)
     }
 
-    /// A load over so many sessions, which take turns with the portals.
+    /// Runs a load over `sessions` sessions, assigned to the portals round-robin.
     pub async fn sessions(
         &self,
         portals: &[Portal],
@@ -181,7 +181,7 @@ impl Run<'_> {
         Ok(round)
     }
 
-    /// Writes everything once, so that no figure is of unwritten space.
+    /// Writes the whole region once, so that no read hits unallocated space.
     pub async fn fill(&mut self, portal: &Portal, region: u64) -> anyhow::Result<()> {
         self.load(portal, &Shape::fill(1 << 20), region, Length::Bytes(region)).await.map(drop)
     }
@@ -205,7 +205,7 @@ impl Run<'_> {
         }
     }
 
-    /// The fan-out, as a process of its own.
+    /// Runs the fan-out in a separate process.
     fn fanout(&self, bytes: usize, depth: usize, sync: bool) -> anyhow::Result<Figures> {
         let dir = if sync { &self.options.disk } else { &self.options.memory };
         let mut command = Command::new(&self.options.fanout);
@@ -228,7 +228,7 @@ impl Run<'_> {
         })
     }
 
-    /// Throughput beside Ceph's in this run, or what was published of it.
+    /// Records the throughput against Ceph's in this run, or against its recorded figure.
     fn against_ceph(&mut self, figure: &'static str, shape: &str, published: f64, limits: (f64, f64)) {
         let own = self.results.find(shape, MD99).map_or(0.0, |figures| figures.iops);
         match self.results.find(shape, CEPH).map(|figures| figures.iops) {
@@ -311,8 +311,8 @@ impl Run<'_> {
     }
 
     async fn rest(&mut self, md99: &Md99) -> anyhow::Result<()> {
-        say(&format!("at rest for {} s", (SETTLE + self.options.rest).as_secs()));
-        tokio::time::sleep(SETTLE).await;
+        say(&format!("idle for {} s", (IDLE_AFTER + self.options.rest).as_secs()));
+        tokio::time::sleep(IDLE_AFTER).await;
         let processes = md99.processes()?;
         let pids: Vec<u32> = processes.iter().map(|(_, pid)| *pid).collect();
         let before: Vec<Reading> = pids.iter().map(|pid| Reading::take(&[*pid])).collect();
@@ -325,13 +325,13 @@ impl Run<'_> {
             .zip(&before)
             .map(|(after, before)| after.since(before).as_secs_f64() * 100.0 / seconds)
             .collect();
-        self.line("CPU at rest, whole cluster", By::AtMost, percent.iter().sum(), "% of a core", None, (2.0, 0.5));
+        self.line("CPU when idle, whole cluster", By::AtMost, percent.iter().sum(), "% of a core", None, (2.0, 0.5));
         let each = processes
             .iter()
             .zip(percent.iter().zip(&after))
             .map(|((name, _), (percent, after))| format!("{name} {percent:.2} % {} MiB", after.resident_bytes >> 20));
         let each = each.collect::<Vec<_>>().join(", ");
-        self.results.notes.push(format!("At rest: {each}."));
+        self.results.notes.push(format!("Idle: {each}."));
         Ok(())
     }
 
@@ -351,7 +351,7 @@ impl Run<'_> {
             killer.join().expect("it only sleeps and signals");
             longest.push(round?.figures.max_us / 1e3);
             md99.start_part(&name)?;
-            md99.in_sync(SYNC_PATIENCE).await?;
+            md99.in_sync(SYNC_TIMEOUT).await?;
         }
         self.stall("longest stall, node killed (median)", longest, (100.0, 50.0));
         let mut longest = Vec::new();
@@ -368,7 +368,7 @@ impl Run<'_> {
             let round = self.load(&md99.portal, &writes, options.region, Length::Time(HANG_LOAD)).await;
             stopper.join().expect("it only sleeps and signals");
             longest.push(round?.figures.max_us / 1e3);
-            md99.in_sync(SYNC_PATIENCE).await?;
+            md99.in_sync(SYNC_TIMEOUT).await?;
         }
         self.stall("longest stall, node hung (median)", longest, (2500.0, 1500.0));
         Ok(())
@@ -380,17 +380,17 @@ impl Run<'_> {
         }
         let (of, worst) = (longest.len(), longest.iter().copied().fold(0.0, f64::max));
         self.line(what, By::AtMost, median(longest), "ms", None, bounds);
-        self.note(format!("of {of}, the worst {worst:.0} ms"));
+        self.note(format!("worst of {of}: {worst:.0} ms"));
     }
 
-    /// Kills a node and lets it miss writes.
+    /// Kills a node and writes while it is down.
     async fn miss(&mut self, md99: &Md99, name: &str) -> anyhow::Result<()> {
         signal(md99.pid(name)?, Signal::KILL);
         let (region, missed) = (self.options.region, self.options.missed);
         self.load(&md99.portal, &shape("randwrite32"), region, Length::Bytes(missed)).await.map(drop)
     }
 
-    /// Bytes of the region that so many random writes have changed.
+    /// Expected number of distinct bytes that the missed random writes change.
     fn changed(&self) -> f64 {
         let (region, missed) = (self.options.region as f64, self.options.missed as f64);
         region * (1.0 - (-missed / region).exp())
@@ -403,20 +403,20 @@ impl Run<'_> {
         self.miss(md99, "node-2").await?;
         let began = Instant::now();
         md99.start_part("node-2")?;
-        md99.committed(SYNC_PATIENCE).await?;
+        md99.committed(SYNC_TIMEOUT).await?;
         let seconds = began.elapsed().as_secs_f64();
-        md99.in_sync(SYNC_PATIENCE).await?;
+        md99.in_sync(SYNC_TIMEOUT).await?;
         self.line("resync, without other load", By::AtMost, seconds, "s", None, (5.0, 2.0));
         let rate = self.changed() / f64::from(1 << 20) / seconds;
         self.note(format!(
-            "{} MiB of 4k writes missed in {} MiB; with the node's start; {rate:.0} MiB/s",
+            "{} MiB of 4k writes missed in {} MiB; includes the node's start; {rate:.0} MiB/s",
             mib(options.missed),
             mib(options.region)
         ));
         Ok(())
     }
 
-    /// What a resync takes from a full load.
+    /// Measures how much a resync slows a full load.
     async fn yields(&mut self, md99: &Md99) -> anyhow::Result<()> {
         let (mut losses, mut rates) = (Vec::new(), Vec::new());
         for number in 1..=self.options.rounds {
@@ -426,26 +426,26 @@ impl Run<'_> {
             rates.push(rate);
         }
         let rate = median(rates);
-        let doubt = if rate < RESYNC_RATE { "; SLOWER than what counts" } else { "" };
-        let note = format!("{rate:.1} MiB/s of what was missed{doubt}");
+        let doubt = if rate < RESYNC_RATE { "; TOO SLOW to count" } else { "" };
+        let note = format!("{rate:.1} MiB/s resynchronised{doubt}");
         self.loss("foreground loss while a resync runs", losses, (15.0, 5.0), &note);
         Ok(())
     }
 
-    /// A line for what rounds of 4k writes at depth 32 have lost, in percent.
+    /// Records the percentage of throughput that rounds of 4k writes at depth 32 lost.
     pub fn loss(&mut self, figure: &'static str, losses: Vec<f64>, limits: (f64, f64), note: &str) {
         let each: Vec<String> = losses.iter().map(|loss| format!("{loss:.0}")).collect();
         self.line(figure, By::AtMost, median(losses), "%", None, limits);
         self.note(format!("4k writes QD32, median of {}; {note}", each.join(", ")));
     }
 
-    /// What the load loses, in percent, and how many MiB of what was missed are made up for in a second.
+    /// Returns the load's loss in percent, and the resync rate in MiB/s.
     async fn resync_under_load(&mut self, md99: &Md99) -> anyhow::Result<(f64, f64)> {
         let options = self.options;
         let writes = shape("randwrite32");
         let alone = self.load(&md99.portal, &writes, options.region, Length::Time(options.time)).await?;
         self.miss(md99, "node-2").await?;
-        // The load is long enough for any resync that fits its floor, and ends with it or with its time.
+        // The load is long enough for any resync at the minimum rate, and stops early when the resync ends.
         let time = Duration::from_secs_f64((self.changed() / f64::from(1 << 20) / RESYNC_RATE).clamp(4.0, 30.0) + 3.0);
         thread::scope(|scope| {
             let resync = scope.spawn(|| -> anyhow::Result<(f64, f64)> {
@@ -453,7 +453,7 @@ impl Run<'_> {
                 md99.start_part("node-2")?;
                 let joined = began.elapsed().as_secs_f64();
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-                runtime.block_on(md99.committed(SYNC_PATIENCE))?;
+                runtime.block_on(md99.committed(SYNC_TIMEOUT))?;
                 Ok((joined, began.elapsed().as_secs_f64()))
             });
             let handle = tokio::runtime::Handle::current();
@@ -465,12 +465,12 @@ impl Run<'_> {
                 .filter(|point| point.at_s >= joined && point.at_s + point.seconds <= in_sync)
                 .map(|point| point.iops)
                 .collect();
-            ensure!(during.len() >= 5, "a resync under load was too short to tell what it costs");
+            ensure!(during.len() >= 5, "a resync under load was too short to measure");
             let mean = during.iter().sum::<f64>() / during.len() as f64;
-            // Before and after it: the machine is not as fast all the time.
+            // The baseline is measured both before and after, because the machine's speed drifts.
             let again = tokio::task::block_in_place(|| {
                 handle.block_on(async {
-                    md99.in_sync(SYNC_PATIENCE).await?;
+                    md99.in_sync(SYNC_TIMEOUT).await?;
                     self.load(&md99.portal, &writes, options.region, Length::Time(options.time)).await
                 })
             })?;

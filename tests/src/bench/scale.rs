@@ -1,4 +1,4 @@
-//! What more sessions, more volumes, larger volumes and more mirrors cost.
+//! How performance scales with sessions, volumes, volume size and the number of mirrors.
 
 use std::time::Duration;
 
@@ -12,21 +12,21 @@ use super::peers::Md99;
 use super::results::{By, medians};
 use super::run::{Length, Run, say, shape};
 
-/// How many sessions, and how many volumes, at once.
+/// Numbers of concurrent sessions or volumes to compare.
 const AT_ONCE: [usize; 3] = [1, 4, 16];
 const MOST: usize = AT_ONCE[AT_ONCE.len() - 1];
-/// Requests under way in each.
+/// Queue depth of each session.
 const DEPTH: usize = 8;
-/// What is touched of them together, however many they are: the processor's caches are not what is compared.
+/// Total working set. It is constant, so that CPU cache effects do not distort the comparison.
 const TOGETHER: u64 = 1 << 30;
-/// What is touched of a volume whose cost is compared.
+/// Working set for comparing the cost per request.
 const REGION: u64 = 64 << 20;
-/// The large volumes: one that is mostly holes, one that is written all over.
+/// Sizes of the large volumes: one is mostly unallocated, the other is written throughout.
 const LARGE: u64 = 1 << 40;
 const WIDE: u64 = 100 << 30;
-/// Under random writes regions are cleaned as fast as they become dirty after this: none is left alone for longer.
+/// After this long under random writes, dirty bits are cleared as fast as they are set.
 const STEADY: Duration = Duration::from_secs(50);
-/// Two loads take turns so often within the time of a round.
+/// Two loads alternate this many times per round.
 const TURNS: u32 = 20;
 
 impl Run<'_> {
@@ -62,7 +62,7 @@ impl Run<'_> {
         self.cost(&md99).await
     }
 
-    /// A cluster with as many volumes as are ever used at once; what is touched of them has been written.
+    /// Starts a cluster with the largest number of volumes, and fills their working sets.
     async fn many_volumes(&mut self, busy_poll: bool) -> anyhow::Result<(Md99, Vec<Portal>)> {
         let md99 = Md99::start_polling(&self.options.program, &self.options.memory, 1 << 30, true, busy_poll)?;
         let named = (1..MOST).map(|n| md99.volume(&format!("more-{n}"), 1 << 30, &[]));
@@ -82,7 +82,7 @@ impl Run<'_> {
         self.shares(&md99, &volumes).await
     }
 
-    /// How the work of a full load is spread over threads. Where each has a processor the busiest one is the limit.
+    /// Measures how a full load is spread over threads. With enough CPUs, the busiest thread is the limit.
     async fn shares(&mut self, md99: &Md99, volumes: &[Portal]) -> anyhow::Result<()> {
         let processes = md99.processes()?;
         let read = || processes.iter().map(|(_, pid)| Reading::take(&[*pid])).collect::<Vec<_>>();
@@ -100,8 +100,8 @@ impl Run<'_> {
         let working = threads.iter().filter(|(_, us)| *us > all / 100.0);
         let each: Vec<String> = working.map(|(name, us)| format!("{name} {:.0} %", us / all * 100.0)).collect();
         self.results.notes.push(format!(
-            "Threads' shares of {:.0} 4k writes a second by {MOST} sessions, volumes: {}: {}. The busiest takes {busiest:.1} us \
-             of each, which would allow {:.0}.",
+            "CPU share per thread at {:.0} 4k writes/s from {MOST} sessions on {} volume(s): {}. The busiest thread uses \
+             {busiest:.1} us per write, which would allow {:.0} writes/s.",
             round.figures.iops,
             volumes.len(),
             each.join(", "),
@@ -110,9 +110,9 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// What the dirty-region log takes from random writes all over a large volume: they are compared with the same just after
-    /// every region was written, when none has a bit to set or to clear. One block of each region is used, so that all fit
-    /// in memory and none is written for the first time.
+    /// Measures the cost of the dirty-region log for random writes across a large volume. The baseline is the same load
+    /// just after every region was written, when no bit needs setting or clearing. The load uses one block per region, so
+    /// that it fits in memory and allocates nothing.
     pub(super) async fn dirty_log(&mut self) -> anyhow::Result<()> {
         let options = self.options;
         let md99 = Md99::start(&options.program, &options.memory, WIDE, true)?;
@@ -131,13 +131,13 @@ impl Run<'_> {
             losses.push((1.0 - steady / self.part_of(wide, &random, &small).await?) * 100.0);
             parts.push(steady);
         }
-        let note = format!("{:.2} of the writes that {} MiB take", median(parts), REGION >> 20);
+        let note = format!("{:.2} of the write rate on {} MiB", median(parts), REGION >> 20);
         self.loss("loss to the dirty-region log, all over 100 GiB", losses, (10.0, 10.0), &note);
         Ok(())
     }
 
-    /// Writes all over the wide volume as a part of those on a small one, in short turns: a few seconds later the machine
-    /// may be a fifth faster or slower.
+    /// Returns the write rate on the wide volume as a fraction of the rate on the small one. The loads alternate quickly,
+    /// because the machine's speed can change by a fifth within seconds.
     async fn part_of(&mut self, wide: &Portal, writes: &Shape, small: &Portal) -> anyhow::Result<f64> {
         let turn = Length::Time(self.options.time / TURNS);
         let (mut of_wide, mut of_small) = (0.0, 0.0);
@@ -148,7 +148,7 @@ impl Run<'_> {
         Ok(of_wide / of_small)
     }
 
-    /// The cost of a request where the volume is larger, or has other numbers of mirrors.
+    /// Measures the cost per request for different volume sizes and numbers of mirrors.
     async fn cost(&mut self, md99: &Md99) -> anyhow::Result<()> {
         let options = self.options;
         let targets = [

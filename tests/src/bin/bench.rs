@@ -1,4 +1,4 @@
-//! `bench`: see `tests/bench/run`, which builds what it needs, and `tests::bench`.
+//! The benchmark program. `tests/bench/run` builds and starts it; see `tests::bench`.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -11,12 +11,12 @@ const USAGE: &str = "usage: tests/bench/run [--quick] [--only PART,PART..] [--ro
                      [--program CLUSTER_PROGRAM] [--also NAME=CLUSTER_PROGRAM] [--disk DIR] [--no-record]
 parts: compare, rest, awkward, slow, durable, stalls, resync, yield, scale, threads, dirty";
 
-struct Asked {
+struct Args {
     options: Options,
     record: Option<PathBuf>,
 }
 
-fn parse() -> Result<Asked, String> {
+fn parse() -> Result<Args, String> {
     let mut words: Vec<String> = std::env::args().skip(1).collect();
     let quick = words.iter().any(|word| word == "--quick");
     words.retain(|word| word != "--quick");
@@ -38,15 +38,15 @@ fn parse() -> Result<Asked, String> {
         memory: "/dev/shm".into(),
         disk: std::env::temp_dir(),
     };
-    // Short rounds are for a look, not for the record.
-    let mut to = (!quick).then(|| PathBuf::from("tests/bench/RESULTS.md"));
+    // Quick runs are too noisy to record.
+    let mut to = (!quick).then(|| PathBuf::from("docs/performance.md"));
     let mut words = words.into_iter();
     while let Some(word) = words.next() {
         if word == "--no-record" {
             to = None;
             continue;
         }
-        let value = words.next().ok_or_else(|| format!("{word} wants a value\n{USAGE}"))?;
+        let value = words.next().ok_or_else(|| format!("{word} needs a value\n{USAGE}"))?;
         let number = || value.parse::<f64>().map_err(|error| format!("{word} {value}: {error}"));
         match word.as_str() {
             "--only" => {
@@ -67,23 +67,23 @@ fn parse() -> Result<Asked, String> {
                 Some((name, program)) => options.also.push((name.to_owned(), program.into())),
                 None => return Err(format!("--also {value}: write NAME=FILE\n{USAGE}")),
             },
-            _ => return Err(format!("unknown word {word}\n{USAGE}")),
+            _ => return Err(format!("unknown option {word}\n{USAGE}")),
         }
     }
-    Ok(Asked { options, record: to })
+    Ok(Args { options, record: to })
 }
 
 fn main() -> ExitCode {
-    let asked = match parse() {
-        Ok(asked) => asked,
+    let args = match parse() {
+        Ok(args) => args,
         Err(usage) => {
             eprintln!("{usage}");
             return ExitCode::from(2);
         }
     };
-    let options = &asked.options;
+    let options = &args.options;
     let parameters = format!(
-        "Three replicas, five mirrors, one session; {} rounds of {} s on {} MiB; replicas in {}, durable in {}.",
+        "Three replicas, five mirrors, one session; {} rounds of {} s on {} MiB; replicas in {}, or in {} for durable writes.",
         options.rounds,
         options.time.as_secs_f64(),
         options.region >> 20,
@@ -94,11 +94,11 @@ fn main() -> ExitCode {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().expect("threads start");
     let outcome = runtime.block_on(async {
         let mut term = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
-        // What was started ends with the future.
+        // Dropping the future stops the processes that it started.
         tokio::select! {
             outcome = run::run(options) => outcome,
-            _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted; what was started has been ended")),
-            _ = term.recv() => Err(anyhow::anyhow!("told to end; what was started has been ended")),
+            _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted; all started processes were stopped")),
+            _ = term.recv() => Err(anyhow::anyhow!("terminated; all started processes were stopped")),
         }
     });
     runtime.shutdown_background();
@@ -114,7 +114,7 @@ fn main() -> ExitCode {
     println!("{}", results.text());
     let (before, after) = (&about.machine.load_average, &about.load_average_after);
     println!("\nload average before {before}, after {after}; {} % of the time stolen", about.stolen_percent);
-    if let Some(path) = &asked.record {
+    if let Some(path) = &args.record {
         if let Err(error) = record(path, &results.markdown(&about)) {
             eprintln!("bench: cannot write {}: {error}", path.display());
             return ExitCode::FAILURE;

@@ -1,5 +1,5 @@
-//! Runs chaos: `chaos [--minutes M] [--seed S]`. Also is the cluster's members, under the name `cluster`, so that
-//! they never are an old build.
+//! Runs a chaos test: `chaos [--minutes M] [--seed S]`. Under the name `cluster` it also acts as the daemons, so that
+//! they are never an old build.
 
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use tests::chaos::{Options, run};
 
 const USAGE: &str = "usage: chaos [--minutes M] [--seed S] [--dir DIR] [--gateways 1|2] [--only KIND,KIND..] \
                      [--drills]";
-/// Given by this program to itself, when it has the namespaces.
+/// The program passes this to itself once it is inside its namespaces.
 const INSIDE: &str = "--inside";
 
 fn parse() -> Result<(Options, bool), String> {
@@ -26,7 +26,7 @@ fn parse() -> Result<(Options, bool), String> {
     let mut inside = false;
     let mut words = std::env::args().skip(1);
     while let Some(word) = words.next() {
-        let mut value = || words.next().ok_or_else(|| format!("{word} wants a value\n{USAGE}"));
+        let mut value = || words.next().ok_or_else(|| format!("{word} needs a value\n{USAGE}"));
         let number = |text: String| text.parse::<f64>().map_err(|error| format!("{text}: {error}"));
         match word.as_str() {
             "--minutes" => options.lasts = Duration::from_secs_f64(number(value()?)?.clamp(0.0, 1e5) * 60.0),
@@ -67,8 +67,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Becomes the same program in namespaces that end with it: whatever it makes and starts ends with it too, however
-/// it ends.
+/// Re-executes the program in new namespaces. Everything that it creates or starts disappears when it exits.
 fn enter() -> std::io::Error {
     let own = match std::env::current_exe() {
         Ok(own) => own,
@@ -112,7 +111,7 @@ fn inside(mut options: Options) -> ExitCode {
         }
         Err(error) => {
             println!("verdict: FAILED: {error:#}");
-            println!("everything is kept: {}/*/log; repeat with --seed {}", options.dir.display(), options.seed);
+            println!("logs are in {}/*/log; repeat with --seed {}", options.dir.display(), options.seed);
             ExitCode::FAILURE
         }
     }

@@ -17,7 +17,7 @@ fn parse() -> Result<Fanout, String> {
             how.sync = true;
             continue;
         }
-        let value = words.next().ok_or_else(|| format!("{word} wants a value\n{USAGE}"))?;
+        let value = words.next().ok_or_else(|| format!("{word} needs a value\n{USAGE}"))?;
         let number = || value.parse::<f64>().map_err(|error| format!("{word} {value}: {error}"));
         match word.as_str() {
             "--dir" => how.dir = value.into(),

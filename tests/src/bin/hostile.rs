@@ -1,4 +1,4 @@
-//! Gives hostile bytes to the product for as long as one likes, or one input again; see `tests::hostile`.
+//! Runs the fuzz targets of `tests::hostile` for a given time, or replays one input.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -13,7 +13,7 @@ const USAGE: &str = "usage: hostile --target NAME|all [--seconds N | --inputs N]
        hostile --target NAME --replay FILE
        hostile --write-seeds    writes the inputs to begin with into tests/fuzz/corpus";
 
-/// Files of one target that `--write-seeds` writes: some of its inputs, enough for cargo-fuzz to begin with.
+/// Number of inputs per target that `--write-seeds` writes for cargo-fuzz.
 const MAX_FILES: usize = 32;
 
 struct Args {
@@ -33,7 +33,7 @@ fn parse() -> Result<Args, String> {
             args.write_seeds = true;
             continue;
         }
-        let value = words.next().ok_or_else(|| format!("{word}: what comes after it is missing\n{USAGE}"))?;
+        let value = words.next().ok_or_else(|| format!("{word} needs a value\n{USAGE}"))?;
         let number = || value.parse().map_err(|e| format!("{word} {value}: {e}"));
         match word.as_str() {
             "--target" => args.target = value,

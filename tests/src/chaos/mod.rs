@@ -1,26 +1,26 @@
-//! Chaos on real processes: a cluster whose members live in network namespaces of their own, killed, stopped, cut
-//! off and run out of disk at random, under initiators that check every answer.
+//! Chaos tests on real processes. Each process runs in its own network namespace and is killed, frozen, cut off or run
+//! out of disk space at random, while initiators check every reply.
 //!
-//! - [`lab`]: namespaces, links, disks and processes, and what can be done to them;
-//! - [`plan`]: what is done when, drawn from a seed, and the book that says what a cluster must survive;
-//! - [`race`]: initiators that write over one another, checked for linearizability as the simulation is;
-//! - [`watch`]: what the cluster says of itself;
-//! - [`run`]: a run from the first process to the verdict;
-//! - [`report`]: what was done, and how long commands took meanwhile.
+//! - [`lab`]: namespaces, links, disks and processes, and the faults that can be applied to them;
+//! - [`plan`]: the seeded fault schedule, and the limits of what a cluster must survive;
+//! - [`race`]: initiators with overlapping writes, checked for linearizability as in the simulator;
+//! - [`watch`]: polls the cluster's status;
+//! - [`run`]: one run from start to verdict;
+//! - [`report`]: the injected faults and the stalls that they caused.
 //!
-//! Everything happens in namespaces that end with the run, also when it is killed: network, mounts and processes.
-//! The machine's own are not touched.
+//! The run has private network, mount and pid namespaces, which disappear with it even if it is killed.
 //!
-//! # What is injected, and what is withheld
+//! # Faults
 //!
-//! SIGKILL and SIGSTOP of any process, alone and together, shorter and longer than a lease; cuts between any two
-//! members, of one member from all, both ways and one way; reset connections; disks that fill up; volumes that move
-//! from one gateway to another, whether the first one is dead, stopped, cut off or well. Withheld is what may lose
-//! data by design, or what the volume may answer with an error:
+//! - SIGKILL and SIGSTOP of any process, alone or together, for shorter or longer than a lease.
+//! - One-way and two-way cuts between two processes, or between one and all others.
+//! - Connection resets and full disks.
+//! - Moving a volume to another gateway while the first one is dead, frozen, cut off or healthy.
 //!
-//! - While a node's disk is full, or was and it is not in sync again, one other node stays untouched
-//!   ([`plan::Book`]).
-//! - A majority of the voters is taken away for seconds only, so that a run gets on. I/O waits meanwhile (R12).
+//! Faults that may lose data or fail I/O by design are excluded:
+//!
+//! - While a node's disk is full, and until the node is in sync again, one other node is left alone ([`plan::FaultLedger`]).
+//! - The quorum is lost for only seconds at a time, so that the run makes progress. I/O waits meanwhile (R12).
 
 pub mod lab;
 pub mod plan;
@@ -32,19 +32,19 @@ pub mod watch;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// What a run is to be like.
+/// Options of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// How long faults are injected.
     pub lasts: Duration,
-    /// Decides every choice.
+    /// Seeds every random choice.
     pub seed: u64,
-    /// Where logs and configurations go; made if it is not there.
+    /// Directory for logs and configurations, created if needed.
     pub dir: PathBuf,
     /// 1 or 2.
     pub gateways: usize,
-    /// Only these kinds of faults; empty: all.
+    /// The kinds of fault to inject; empty means all.
     pub only: Vec<plan::Kind>,
-    /// Instead of a random plan: each long fault alone, one after the other.
+    /// Run each long fault alone, in sequence, instead of a random plan.
     pub drills: bool,
 }

@@ -1,4 +1,4 @@
-//! What is done when, and what may not be done.
+//! The fault schedule, and the faults that are excluded.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -8,8 +8,8 @@ use cli::load::Rng;
 use super::lab::{Kind as Role, Lab, Place};
 use super::watch::Seen;
 
-/// After a fault has ended, what it did may only show so much later: a node is trusted again when the cluster says
-/// that it is in sync after this time.
+/// A fault's effect may show this long after it ends. A node counts as healthy again only if the cluster reports it in
+/// sync after this delay.
 const AFTERMATH: Duration = Duration::from_secs(3);
 
 macro_rules! kinds {
@@ -19,16 +19,16 @@ macro_rules! kinds {
         pub enum Kind { $($kind,)* }
 
         impl Kind {
-            /// All of them.
+            /// Every kind.
             pub const ALL: &[Self] = &[$(Self::$kind,)*];
-            /// Its name.
+            /// The name used on the command line.
             pub fn name(self) -> &'static str {
                 match self { $(Self::$kind => $name,)* }
             }
             fn weight(self) -> u64 {
                 match self { $(Self::$kind => $weight,)* }
             }
-            /// How long it lasts, in ms, from and to.
+            /// Shortest and longest duration in ms.
             fn lasts(self) -> (u64, u64) {
                 match self { $(Self::$kind => ($shortest, $longest),)* }
             }
@@ -36,7 +36,7 @@ macro_rules! kinds {
     };
 }
 
-// Name, how often, how long in ms (a lease is 6 s).
+// Name, weight, and duration in ms (a lease is 6 s).
 kinds! {
     KillNode "kill-node" 10 100 8_000,
     KillTwoNodes "kill-two-nodes" 5 100 6_000,
@@ -71,11 +71,11 @@ kinds! {
     MoveVolume "move-volume" 3 1 2,
 }
 
-/// A fault as drawn; which members it means is known when it is its turn.
+/// A randomly drawn fault. Its victims are chosen when it starts.
 #[derive(Clone, Copy, Debug)]
 pub struct Draw {
     pub kind: Kind,
-    /// After the one before.
+    /// Delay after the previous fault.
     pub gap: Duration,
     pub lasts: Duration,
     picks: [u64; 3],
@@ -88,13 +88,13 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// The plan of a seed, of these kinds or of all.
+    /// The plan for a seed, limited to the kinds in `only` unless that is empty.
     pub fn new(seed: u64, only: &[Kind]) -> Self {
         let kinds = if only.is_empty() { Kind::ALL.to_vec() } else { only.to_vec() };
         Self { rng: Rng::new(seed ^ 0x63_6861_6f73), kinds }
     }
 
-    /// The next one.
+    /// Draws the next fault.
     pub fn draw(&mut self) -> Draw {
         let sum: u64 = self.kinds.iter().map(|kind| kind.weight()).sum();
         let mut at = self.rng.below(sum);
@@ -103,9 +103,9 @@ impl Plan {
             at = at.wrapping_sub(kind.weight());
             hit
         });
-        let kind = kind.expect("the draw is below the sum");
+        let kind = kind.expect("the draw is below the total weight");
         let (shortest, longest) = kind.lasts();
-        // Most come one by one, some on one another's heels.
+        // Most faults come singly, and some in quick succession.
         let gap = if self.rng.below(4) == 0 { self.rng.below(100) } else { self.rng.below(4_000) };
         let lasts = shortest + self.rng.below(longest - shortest);
         let picks = [self.rng.draw(), self.rng.draw(), self.rng.draw()];
@@ -113,24 +113,24 @@ impl Plan {
     }
 }
 
-/// What is done for a fault, and undone after it.
+/// The actions that apply a fault. They are undone when it ends.
 #[derive(Clone, Debug, Default)]
-pub struct Deed {
+pub struct Actions {
     pub kill: Vec<Place>,
     pub stop: Vec<Place>,
-    /// From, to.
+    /// Pairs of (from, to).
     pub cut: Vec<(Place, Place)>,
     pub reset: Option<(Place, Place)>,
     pub fill: Option<Place>,
     /// The gateway that is to serve the volume.
     pub export: Option<Place>,
-    /// Voters that can't take part in raft meanwhile.
+    /// Voters that cannot take part in raft during the fault.
     mute: Vec<Place>,
     may_lose_majority: bool,
 }
 
-impl Deed {
-    /// In words.
+impl Actions {
+    /// Describes the actions for the log.
     pub fn describe(&self, lab: &Lab) -> String {
         let names = |places: &[Place]| places.iter().map(|p| lab.name(*p)).collect::<Vec<_>>().join(", ");
         let mut words = Vec::new();
@@ -161,7 +161,7 @@ impl Deed {
         words.join("; ")
     }
 
-    /// Nodes that the gateways cannot use meanwhile, though their processes live.
+    /// Nodes that keep running but that the gateways cannot use.
     fn soft(&self, lab: &Lab) -> BTreeSet<Place> {
         let is = |place: Place, role: Role| lab.members.get(place).is_some_and(|member| member.kind == role);
         let ends = self.cut.iter().flat_map(|(a, b)| [(*a, *b), (*b, *a)]).chain(self.reset);
@@ -169,7 +169,7 @@ impl Deed {
         self.stop.iter().copied().filter(|place| is(*place, Role::Node)).chain(cut).collect()
     }
 
-    /// Nodes that lose what only their process or their disk would have kept.
+    /// Nodes that lose their process or their disk.
     fn hard(&self, lab: &Lab) -> BTreeSet<Place> {
         let killed = self.kill.iter().copied().filter(|place| lab.members[*place].kind == Role::Node);
         killed.chain(self.fill).collect()
@@ -181,23 +181,23 @@ fn both_ways(pairs: impl IntoIterator<Item = (Place, Place)>) -> Vec<(Place, Pla
 }
 
 impl Draw {
-    /// The first fault of this kind on these picks, for a drill.
+    /// A fixed fault of this kind, for a drill.
     pub fn drill(kind: Kind, lasts: Duration, picks: [u64; 3]) -> Self {
         Self { kind, gap: Duration::ZERO, lasts, picks }
     }
 
-    /// What it means now.
+    /// Chooses the victims, given the cluster's current state.
     ///
     /// # Errors
-    /// Says why it makes no sense now.
-    pub fn resolve(&self, lab: &Lab, seen: &Seen) -> Result<Deed, &'static str> {
+    /// The reason why the fault does not apply now.
+    pub fn resolve(&self, lab: &Lab, seen: &Seen) -> Result<Actions, &'static str> {
         let pick = |from: &[Place], which: usize| from[(self.picks[which] % from.len() as u64) as usize];
         let (nodes, witnesses, gateways) = (lab.of(Role::Node), lab.of(Role::Witness), lab.of(Role::Gateway));
         let voters: Vec<Place> = nodes.iter().chain(&witnesses).copied().collect();
         let node = pick(&nodes, 0);
         let other_node = pick(&nodes.iter().copied().filter(|n| *n != node).collect::<Vec<_>>(), 1);
-        let leader = || seen.leader.ok_or("nobody is known to lead");
-        let serving = || seen.serving.ok_or("nobody is known to serve the volume");
+        let leader = || seen.leader.ok_or("the leader is unknown");
+        let serving = || seen.serving.ok_or("the serving gateway is unknown");
         let all_but = |place: Place, with_initiators: bool| {
             let end = lab.members.len() + usize::from(with_initiators);
             (0..end).filter(move |other| *other != place)
@@ -206,88 +206,88 @@ impl Draw {
         let turned = |cuts: Vec<(Place, Place)>| -> Vec<(Place, Place)> {
             if one_way { cuts } else { cuts.into_iter().map(|(a, b)| (b, a)).collect() }
         };
-        let mut deed = Deed::default();
+        let mut actions = Actions::default();
         match self.kind {
-            Kind::KillNode => deed.kill = vec![node],
-            Kind::KillTwoNodes => deed.kill = vec![node, other_node],
-            Kind::KillWitness => deed.kill = vec![pick(&witnesses, 0)],
-            Kind::KillWitnesses => deed.kill = witnesses,
-            Kind::KillLeader => deed.kill = vec![leader()?],
-            Kind::KillGateway => deed.kill = vec![serving()?],
-            Kind::StopNode | Kind::StopNodeLong => deed.stop = vec![node],
+            Kind::KillNode => actions.kill = vec![node],
+            Kind::KillTwoNodes => actions.kill = vec![node, other_node],
+            Kind::KillWitness => actions.kill = vec![pick(&witnesses, 0)],
+            Kind::KillWitnesses => actions.kill = witnesses,
+            Kind::KillLeader => actions.kill = vec![leader()?],
+            Kind::KillGateway => actions.kill = vec![serving()?],
+            Kind::StopNode | Kind::StopNodeLong => actions.stop = vec![node],
             Kind::StopAllNodes => {
-                deed.stop = nodes;
-                deed.may_lose_majority = true;
+                actions.stop = nodes;
+                actions.may_lose_majority = true;
             }
-            Kind::StopLeader => deed.stop = vec![leader()?],
-            Kind::StopGateway | Kind::StopGatewayLong => deed.stop = vec![serving()?],
+            Kind::StopLeader => actions.stop = vec![leader()?],
+            Kind::StopGateway | Kind::StopGatewayLong => actions.stop = vec![serving()?],
             Kind::Cut | Kind::CutOneWay => {
                 let all: Vec<Place> = (0..lab.members.len()).collect();
                 let a = pick(&all, 0);
                 let b = pick(&all_but(a, false).collect::<Vec<_>>(), 1);
-                deed.cut = if self.kind == Kind::Cut { both_ways([(a, b)]) } else { vec![(a, b)] };
+                actions.cut = if self.kind == Kind::Cut { both_ways([(a, b)]) } else { vec![(a, b)] };
             }
-            Kind::CutGatewayNode => deed.cut = both_ways([(serving()?, node)]),
-            Kind::CutGatewayNodeOneWay => deed.cut = turned(vec![(serving()?, node)]),
+            Kind::CutGatewayNode => actions.cut = both_ways([(serving()?, node)]),
+            Kind::CutGatewayNodeOneWay => actions.cut = turned(vec![(serving()?, node)]),
             Kind::CutGatewayLeader => {
                 let pair = (serving()?, leader()?);
-                deed.cut = if self.picks[0].is_multiple_of(3) { both_ways([pair]) } else { turned(vec![pair]) };
+                actions.cut = if self.picks[0].is_multiple_of(3) { both_ways([pair]) } else { turned(vec![pair]) };
             }
             Kind::IsolateNode => {
-                deed.cut = both_ways(all_but(node, true).map(|other| (node, other)));
-                deed.mute = vec![node];
+                actions.cut = both_ways(all_but(node, true).map(|other| (node, other)));
+                actions.mute = vec![node];
             }
             Kind::IsolateNodeOneWay => {
-                deed.cut = turned(all_but(node, true).map(|other| (node, other)).collect());
-                deed.mute = vec![node];
+                actions.cut = turned(all_but(node, true).map(|other| (node, other)).collect());
+                actions.mute = vec![node];
             }
             Kind::IsolateLeader => {
                 let leader = leader()?;
-                deed.cut = both_ways(all_but(leader, true).map(|other| (leader, other)));
-                deed.mute = vec![leader];
+                actions.cut = both_ways(all_but(leader, true).map(|other| (leader, other)));
+                actions.mute = vec![leader];
             }
             Kind::IsolateGateway | Kind::FailOverIsolated => {
-                // Not from the initiators: what it tells them after its lease would be wrong.
+                // The initiators stay connected, so that a reply after the lease has expired would be caught.
                 let gateway = serving()?;
-                deed.cut = both_ways(voters.iter().map(|other| (gateway, *other)));
+                actions.cut = both_ways(voters.iter().map(|other| (gateway, *other)));
             }
-            Kind::CutInitiators => deed.cut = both_ways([(serving()?, lab.initiators())]),
-            Kind::CutInitiatorsOneWay => deed.cut = turned(vec![(serving()?, lab.initiators())]),
-            Kind::ResetNode => deed.reset = Some((node, serving()?)),
-            Kind::ResetInitiators => deed.reset = Some((lab.initiators(), serving()?)),
-            Kind::FullDisk => deed.fill = Some(node),
+            Kind::CutInitiators => actions.cut = both_ways([(serving()?, lab.initiators())]),
+            Kind::CutInitiatorsOneWay => actions.cut = turned(vec![(serving()?, lab.initiators())]),
+            Kind::ResetNode => actions.reset = Some((node, serving()?)),
+            Kind::ResetInitiators => actions.reset = Some((lab.initiators(), serving()?)),
+            Kind::FullDisk => actions.fill = Some(node),
             Kind::NoMajority => {
                 let mut away = witnesses;
                 away.push(node);
                 match one_way {
-                    true => deed.stop = away,
+                    true => actions.stop = away,
                     false => {
                         let pairs = away.iter().flat_map(|a| all_but(*a, false).map(|b| (*a, b)));
-                        // Those two pairs that are away both are cut once in each list; that is well.
-                        deed.cut = both_ways(pairs);
-                        deed.mute = away;
+                        // A pair in which both are isolated appears in both lists, which is harmless.
+                        actions.cut = both_ways(pairs);
+                        actions.mute = away;
                     }
                 }
-                deed.may_lose_majority = true;
+                actions.may_lose_majority = true;
             }
-            Kind::FailOverKilled => deed.kill = vec![serving()?],
-            Kind::FailOverStopped => deed.stop = vec![serving()?],
+            Kind::FailOverKilled => actions.kill = vec![serving()?],
+            Kind::FailOverStopped => actions.stop = vec![serving()?],
             Kind::MoveVolume => {}
         }
         let fails_over = [Kind::FailOverKilled, Kind::FailOverStopped, Kind::FailOverIsolated, Kind::MoveVolume];
         if fails_over.contains(&self.kind) {
             let serving = serving()?;
             let other = gateways.into_iter().find(|gateway| *gateway != serving);
-            deed.export = Some(other.ok_or("there is one gateway only")?);
+            actions.export = Some(other.ok_or("there is one gateway only")?);
         }
-        Ok(deed)
+        Ok(actions)
     }
 }
 
-/// What is out of order, so that nothing is done that a cluster need not survive.
-pub struct Book {
+/// Tracks active faults, so that the run injects only what a cluster must survive.
+pub struct FaultLedger {
     nodes: Vec<NodeEntry>,
-    /// Faults that each place is under, whatever they are.
+    /// Number of active faults on each port.
     busy: Vec<u32>,
     mute: Vec<u32>,
 }
@@ -295,85 +295,85 @@ pub struct Book {
 #[derive(Clone, Copy, Debug, Default)]
 struct NodeEntry {
     faults: u32,
-    /// Its disk was full since it was in sync.
+    /// The disk has been full since the node was last in sync.
     full: bool,
-    /// Not seen in sync since its last fault ended.
+    /// Set while the node has not been seen in sync since its last fault ended.
     doubt: Option<Instant>,
 }
 
-impl Book {
-    /// Everything is in order.
+impl FaultLedger {
+    /// Starts with no active fault.
     pub fn new(lab: &Lab) -> Self {
         let places = lab.members.len() + 1;
         let nodes = vec![NodeEntry::default(); lab.of(Role::Node).len()];
         Self { nodes, busy: vec![0; places], mute: vec![0; places] }
     }
 
-    /// Whether the deed may be done now.
+    /// Checks whether the actions may be applied now.
     ///
     /// # Errors
-    /// Says why not.
-    pub fn allows(&self, deed: &Deed, lab: &Lab) -> Result<(), &'static str> {
-        let processes = deed.kill.iter().chain(&deed.stop);
-        if processes.clone().chain(&deed.export).any(|place| self.busy[*place] > 0) {
-            return Err("a fault there already");
+    /// The reason why not.
+    pub fn allows(&self, actions: &Actions, lab: &Lab) -> Result<(), &'static str> {
+        let processes = actions.kill.iter().chain(&actions.stop);
+        if processes.clone().chain(&actions.export).any(|place| self.busy[*place] > 0) {
+            return Err("a victim already has a fault");
         }
-        let (soft, hard) = (deed.soft(lab), deed.hard(lab));
+        let (soft, hard) = (actions.soft(lab), actions.hard(lab));
         let sound = |node: &Place| {
             let entry = self.nodes[*node];
             entry.faults == 0 && entry.doubt.is_none() && !soft.contains(node) && !hard.contains(node)
         };
-        let full = deed.fill.is_some() || self.nodes.iter().any(|node| node.full);
-        // Where everybody else is gone, a full disk is the initiators' error (R2).
+        let full = actions.fill.is_some() || self.nodes.iter().any(|node| node.full);
+        // With every other node gone, a full disk is an error for the initiators (R2).
         if full && !(0..self.nodes.len()).any(|node| sound(&node)) {
             return Err("no node would be left that is in sync and untouched");
         }
-        if deed.fill.is_some_and(|node| self.busy[node] > 0) {
-            return Err("a fault there already");
+        if actions.fill.is_some_and(|node| self.busy[node] > 0) {
+            return Err("a victim already has a fault");
         }
         let voters = lab.definition.members.len();
-        let silent: BTreeSet<Place> = processes.chain(&deed.mute).copied().filter(|place| *place < voters).collect();
+        let silent: BTreeSet<Place> = processes.chain(&actions.mute).copied().filter(|place| *place < voters).collect();
         let silent = (0..voters).filter(|place| silent.contains(place) || self.mute[*place] > 0).count();
-        if silent > 0 && silent * 2 >= voters && !deed.may_lose_majority {
+        if silent > 0 && silent * 2 >= voters && !actions.may_lose_majority {
             return Err("the voters would have no majority");
         }
         Ok(())
     }
 
-    fn places<'a>(&self, deed: &'a Deed) -> impl Iterator<Item = Place> + 'a {
-        deed.kill.iter().chain(&deed.stop).chain(&deed.fill).copied()
+    fn places<'a>(&self, actions: &'a Actions) -> impl Iterator<Item = Place> + 'a {
+        actions.kill.iter().chain(&actions.stop).chain(&actions.fill).copied()
     }
 
-    /// The deed is being done.
-    pub fn begins(&mut self, deed: &Deed, lab: &Lab) {
-        for place in self.places(deed) {
+    /// Records that a fault has started.
+    pub fn begins(&mut self, actions: &Actions, lab: &Lab) {
+        for place in self.places(actions) {
             self.busy[place] += 1;
         }
-        for place in deed.kill.iter().chain(&deed.stop).chain(&deed.mute) {
+        for place in actions.kill.iter().chain(&actions.stop).chain(&actions.mute) {
             self.mute[*place] += 1;
         }
-        let hard = deed.hard(lab);
-        for node in deed.soft(lab).union(&hard) {
+        let hard = actions.hard(lab);
+        for node in actions.soft(lab).union(&hard) {
             self.nodes[*node].faults += 1;
-            self.nodes[*node].full |= deed.fill == Some(*node);
+            self.nodes[*node].full |= actions.fill == Some(*node);
         }
     }
 
-    /// The deed was undone.
-    pub fn ended(&mut self, deed: &Deed, lab: &Lab) {
-        for place in self.places(deed) {
+    /// Records that a fault has ended.
+    pub fn ended(&mut self, actions: &Actions, lab: &Lab) {
+        for place in self.places(actions) {
             self.busy[place] -= 1;
         }
-        for place in deed.kill.iter().chain(&deed.stop).chain(&deed.mute) {
+        for place in actions.kill.iter().chain(&actions.stop).chain(&actions.mute) {
             self.mute[*place] -= 1;
         }
-        for node in deed.soft(lab).union(&deed.hard(lab)) {
+        for node in actions.soft(lab).union(&actions.hard(lab)) {
             self.nodes[*node].faults -= 1;
             self.nodes[*node].doubt = Some(Instant::now());
         }
     }
 
-    /// The cluster was looked at.
+    /// Records a status report from the cluster.
     pub fn saw(&mut self, seen: &Seen) {
         for (place, node) in self.nodes.iter_mut().enumerate() {
             let since = node.doubt.is_some_and(|since| seen.asked > since + AFTERMATH);
@@ -393,18 +393,18 @@ impl Book {
 mod tests {
     use super::*;
 
-    fn kill(places: &[Place]) -> Deed {
-        Deed { kill: places.to_vec(), ..Deed::default() }
+    fn kill(places: &[Place]) -> Actions {
+        Actions { kill: places.to_vec(), ..Actions::default() }
     }
 
-    fn stop(place: Place) -> Deed {
-        Deed { stop: vec![place], ..Deed::default() }
+    fn stop(place: Place) -> Actions {
+        Actions { stop: vec![place], ..Actions::default() }
     }
 
     #[test]
     fn while_a_disk_is_full_one_node_stays_untouched() {
         let lab = Lab::new(std::path::Path::new("nowhere"), 2);
-        let mut book = Book::new(&lab);
+        let mut ledger = FaultLedger::new(&lab);
         let gateway = lab.of(Role::Gateway)[0];
         let seen = |ahead: u64| Seen {
             asked: Instant::now() + Duration::from_secs(ahead),
@@ -416,33 +416,33 @@ mod tests {
             waits: Vec::new(),
             table: String::new(),
         };
-        let fill = |node| Deed { fill: Some(node), ..Deed::default() };
-        let all = Deed { may_lose_majority: true, ..kill(&[0, 1, 2]) };
-        assert!(book.allows(&kill(&[0, 1]), &lab).is_ok() && book.allows(&all, &lab).is_ok());
-        assert!(book.allows(&kill(&[0, 1, 2]), &lab).is_err(), "of five voters");
-        book.begins(&fill(0), &lab);
-        book.begins(&stop(1), &lab);
-        let cut = Deed { cut: vec![(gateway, 2)], ..Deed::default() };
+        let fill = |node| Actions { fill: Some(node), ..Actions::default() };
+        let all = Actions { may_lose_majority: true, ..kill(&[0, 1, 2]) };
+        assert!(ledger.allows(&kill(&[0, 1]), &lab).is_ok() && ledger.allows(&all, &lab).is_ok());
+        assert!(ledger.allows(&kill(&[0, 1, 2]), &lab).is_err(), "three of five voters");
+        ledger.begins(&fill(0), &lab);
+        ledger.begins(&stop(1), &lab);
+        let cut = Actions { cut: vec![(gateway, 2)], ..Actions::default() };
         for last in [kill(&[2]), stop(2), cut, fill(2)] {
-            assert!(book.allows(&last, &lab).is_err(), "{last:?}");
+            assert!(ledger.allows(&last, &lab).is_err(), "{last:?}");
         }
-        book.ended(&fill(0), &lab);
-        book.saw(&seen(0));
-        assert!(book.allows(&stop(2), &lab).is_err(), "it is too early to believe that node 0 is in sync");
-        book.saw(&seen(60));
-        assert!(book.allows(&stop(2), &lab).is_ok());
-        assert!(book.allows(&stop(1), &lab).is_err(), "it is stopped");
-        // No disk was full since: all may be stopped or killed, but for the voters' majority.
-        book.begins(&stop(2), &lab);
-        assert!(book.allows(&stop(0), &lab).is_err());
-        assert!(book.allows(&Deed { may_lose_majority: true, ..stop(0) }, &lab).is_ok());
-        assert!(book.allows(&Deed { may_lose_majority: true, ..kill(&[0]) }, &lab).is_ok());
-        book.begins(&fill(0), &lab);
-        assert!(book.allows(&Deed { may_lose_majority: true, ..kill(&[1]) }, &lab).is_err());
+        ledger.ended(&fill(0), &lab);
+        ledger.saw(&seen(0));
+        assert!(ledger.allows(&stop(2), &lab).is_err(), "it is too early to believe that node 0 is in sync");
+        ledger.saw(&seen(60));
+        assert!(ledger.allows(&stop(2), &lab).is_ok());
+        assert!(ledger.allows(&stop(1), &lab).is_err(), "it is stopped");
+        // No disk has been full since, so any node may be frozen or killed as long as the quorum holds.
+        ledger.begins(&stop(2), &lab);
+        assert!(ledger.allows(&stop(0), &lab).is_err());
+        assert!(ledger.allows(&Actions { may_lose_majority: true, ..stop(0) }, &lab).is_ok());
+        assert!(ledger.allows(&Actions { may_lose_majority: true, ..kill(&[0]) }, &lab).is_ok());
+        ledger.begins(&fill(0), &lab);
+        assert!(ledger.allows(&Actions { may_lose_majority: true, ..kill(&[1]) }, &lab).is_err());
     }
 
     #[test]
-    fn a_seed_is_one_plan_and_every_kind_comes() {
+    fn a_seed_gives_one_plan_with_every_kind_of_fault() {
         let draws = |seed| {
             let mut plan = Plan::new(seed, &[]);
             (0..2_000).map(|_| plan.draw()).collect::<Vec<_>>()

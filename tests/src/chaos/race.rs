@@ -1,9 +1,9 @@
-//! Initiators that write over one another in a small part of the volume. What they asked and were told is checked
-//! for linearizability, sector by sector, by the simulation's checker: writes may overlap in time, and one whose
-//! session was lost is not repeated, so that it may have happened or not.
+//! Initiators whose writes overlap in a small part of the volume. The simulator's checker tests their requests and replies
+//! for linearizability, sector by sector. A write whose session was lost is not repeated, so it may or may not have
+//! taken effect.
 //!
-//! The history is checked and begun anew from time to time, so that it stays small. Each piece has a number that is
-//! part of every value: what an earlier piece wrote must never be read again.
+//! The history is checked and restarted periodically to keep it small. Every written value includes the number of its
+//! piece of history, and a value from an earlier piece must never be read again.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
@@ -15,41 +15,41 @@ use tokio::task::JoinSet;
 
 use crate::sim::history::{Asked, History, SECTOR, Told, Value, bytes_of, values_of};
 
-/// Sectors of the volume's end that are raced for.
+/// Number of contended sectors at the end of the volume.
 pub const SECTORS: u64 = 2048;
 const INITIATOR: &str = "iqn.2026-11.io.md99:racer";
 const WORKERS: usize = 6;
-/// Requests gather around these many places, so that they meet.
+/// Requests cluster around this many offsets, so that they overlap.
 const SPOTS: u64 = 4;
-/// Bits of a value that number the request; those above number the piece.
+/// The low bits of a value number the request, and the rest number the piece.
 const NUMBER_BITS: u32 = 20;
-/// How long a piece is.
+/// Length of a piece.
 const PIECE: Duration = Duration::from_secs(15);
-/// Between two requests of a worker.
+/// A worker's pause between requests.
 const PAUSE: Duration = Duration::from_millis(15);
-/// Between two tries to reach the target.
+/// Delay between attempts to reach the target.
 const AGAIN: Duration = Duration::from_millis(50);
 
 #[derive(Default)]
 struct Piece {
     number: u32,
     history: History,
-    /// When each request was asked for, and by whom, for people.
+    /// Start time and worker of each request, for failure messages.
     asked: Vec<(SystemTime, usize)>,
 }
 
 impl Piece {
-    /// A request is asked for.
+    /// Records the start of a request.
     fn ask(&mut self, worker: usize, asked: Asked, first: u64, count: u64, durable: bool) -> (Value, Value) {
         self.asked.push((SystemTime::now(), worker));
         (self.history.ask(asked, first, count, durable), self.number << NUMBER_BITS)
     }
 
     /// # Errors
-    /// Tells what was asked of the sector that could not be so.
+    /// The requests on the sector whose history is not linearizable.
     fn check(&self) -> Result<(), String> {
         let Err(why) = self.history.check(SECTORS, |_| 0) else { return Ok(()) };
-        let mut text = format!("piece {}: {why}; asked of it at its end:", self.number);
+        let mut text = format!("piece {}: {why}; last requests on that sector:", self.number);
         let story = self.history.wrong_sector(SECTORS).map(|sector| self.history.story(sector)).unwrap_or_default();
         for (number, line) in &story {
             let (at, worker) = self.asked[*number as usize - 1];
@@ -61,11 +61,11 @@ impl Piece {
 
 struct Shared {
     lines: Vec<Line>,
-    /// First sector of the part that is raced for.
+    /// The first contended sector.
     base: u64,
     seed: u64,
-    patience: Duration,
-    /// Held by each request; alone by whoever ends a piece.
+    timeout: Duration,
+    /// Requests hold it shared. Ending a piece holds it exclusively.
     turn: RwLock<()>,
     piece: Mutex<Piece>,
     error: Mutex<Option<String>>,
@@ -73,7 +73,7 @@ struct Shared {
     unanswered: std::sync::atomic::AtomicU64,
 }
 
-/// A race that is on.
+/// The running workers.
 pub struct Race {
     shared: Arc<Shared>,
     stop: watch::Sender<bool>,
@@ -85,21 +85,21 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Race {
-    /// Begins on the last [`SECTORS`] of a device of this size, which must read as zeroes.
+    /// Starts on the last [`SECTORS`] of a device of this size. They must read as zeroes.
     pub fn start(
         portals: &[std::net::SocketAddr],
         target: &str,
         device_sectors: u64,
         seed: u64,
         ping: Duration,
-        patience: Duration,
+        timeout: Duration,
     ) -> Self {
         let line = |number| Line::new(portals.to_vec(), target, INITIATOR, number, Some(ping));
         let shared = Arc::new(Shared {
             lines: (1..=WORKERS as u8).map(line).collect(),
             base: device_sectors - SECTORS,
             seed,
-            patience,
+            timeout,
             turn: RwLock::new(()),
             piece: Mutex::default(),
             error: Mutex::default(),
@@ -143,10 +143,10 @@ impl Race {
         Self { shared, stop, tasks }
     }
 
-    /// Fails if anything went wrong until now.
+    /// Fails if any check has failed so far.
     ///
     /// # Errors
-    /// The first thing that did.
+    /// The first failure.
     pub fn check(&self) -> anyhow::Result<()> {
         match &*lock(&self.shared.error) {
             Some(error) => anyhow::bail!("race: {error}"),
@@ -154,13 +154,13 @@ impl Race {
         }
     }
 
-    /// Requests answered, and lost with their session.
+    /// Numbers of requests that were answered, and that were lost with their session.
     pub fn counts(&self) -> (u64, u64) {
         let load = |count: &std::sync::atomic::AtomicU64| count.load(std::sync::atomic::Ordering::Relaxed);
         (load(&self.shared.answered), load(&self.shared.unanswered))
     }
 
-    /// Ends it, and checks the last piece.
+    /// Stops the workers and checks the last piece.
     ///
     /// # Errors
     /// See [`Self::check`].
@@ -183,11 +183,11 @@ impl Shared {
         lock(&self.error).get_or_insert(error);
     }
 
-    /// A short range; all meet around a few places, most of which lie where chunks meet.
+    /// Picks a short range near one of a few offsets, most of which are chunk boundaries.
     fn pick(&self, rng: &mut Rng) -> (u64, u64) {
         let spot = (1 + rng.below(SPOTS)) * (SECTORS / (SPOTS + 1)) / 128 * 128;
         let (first, count) = match rng.below(4) {
-            // Whole blocks, and any sectors.
+            // Either whole blocks or arbitrary sectors.
             0..2 => (spot - 16 + 8 * rng.below(4), 8 * (1 + rng.below(2))),
             _ => (spot - 16 + rng.below(28), 1 + rng.below(20)),
         };
@@ -203,13 +203,13 @@ impl Shared {
             92..96 => (Asked::Zero, false),
             _ => (Asked::Flush, false),
         };
-        // A flush is of everything, and about no sector.
+        // A flush has no range.
         let count = if asked == Asked::Flush { 0 } else { count };
         let (number, tag) = lock(&self.piece).ask(worker, asked, first, count, durable);
         self.request(worker, asked, first, count, durable, number, tag).await.map(drop)
     }
 
-    /// Does it once; whether it was answered.
+    /// Sends a request once, and returns whether it was answered.
     async fn request(
         &self,
         worker: usize,
@@ -266,9 +266,9 @@ impl Shared {
         Ok(values)
     }
 
-    /// Reads everything, checks the piece, and begins the next one with zeroes. Nothing else is under way.
+    /// Reads everything, checks the piece and starts the next one with zeroes. No other request is in flight.
     async fn end_piece(&self) -> Result<(), String> {
-        // What was sent over a session that was lost has happened or never will, once its initiator is back.
+        // Once an initiator has logged in again, a request from its lost session has either happened or never will.
         for line in &self.lines {
             self.until_answered("TEST UNIT READY", || {
                 line.run(|session| async move { session.test_unit_ready().await })
@@ -280,7 +280,7 @@ impl Shared {
         let number = piece.number;
         let checked = tokio::task::spawn_blocking(move || piece.check());
         checked.await.map_err(|error| error.to_string())??;
-        // The old piece's number still: nobody reads until the new one has begun.
+        // Reads still expect the old piece's number, but none runs until the new piece has started.
         *lock(&self.piece) = Piece { number, ..Piece::default() };
         self.until_done(Asked::Zero).await?;
         *lock(&self.piece) = Piece { number: number + 1, ..Piece::default() };
@@ -288,14 +288,14 @@ impl Shared {
     }
 
     async fn until_done(&self, asked: Asked) -> Result<(), String> {
-        let until = Instant::now() + self.patience;
+        let until = Instant::now() + self.timeout;
         loop {
             let (number, tag) = lock(&self.piece).ask(0, asked, 0, SECTORS, false);
             if self.request(0, asked, 0, SECTORS, false, number, tag).await? {
                 return Ok(());
             }
             if Instant::now() > until {
-                return Err(format!("{asked:?} of everything was not answered for {:?}", self.patience));
+                return Err(format!("{asked:?} of everything was not answered for {:?}", self.timeout));
             }
         }
     }
@@ -304,7 +304,7 @@ impl Shared {
     where
         F: Future<Output = Result<T, LineError>>,
     {
-        let until = Instant::now() + self.patience;
+        let until = Instant::now() + self.timeout;
         loop {
             match again().await {
                 Ok(done) => return Ok(done),

@@ -1,4 +1,4 @@
-//! What was done, and how long commands took meanwhile.
+//! Reports the injected faults and the stalls that they caused.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -7,10 +7,10 @@ use cli::load::meter::Slow;
 
 use super::plan::Kind;
 
-/// What a fault did is felt so much longer than it lasts: an election, a lease, a connection's next try.
+/// A fault's effect outlasts it by this long, through an election, a lease or a reconnect.
 pub const AFTERMATH: Duration = Duration::from_secs(3);
 
-/// A fault that was.
+/// A fault that has ended.
 #[derive(Clone, Copy, Debug)]
 pub struct Past {
     pub kind: Kind,
@@ -18,17 +18,17 @@ pub struct Past {
     pub to: Instant,
 }
 
-/// Commands that took long while a kind of fault was in force.
+/// Slow commands during one kind of fault.
 #[derive(Clone, Copy, Debug, Default)]
 struct Row {
     count: u64,
-    /// The longest while nothing else was in force.
+    /// The longest command while no other fault was active.
     alone: Duration,
-    /// The longest at all.
+    /// The longest command overall.
     any: Duration,
 }
 
-/// Longest commands by kind of fault, as lines of a table.
+/// Returns a table row with the longest commands for each kind of fault.
 pub fn stalls(past: &[Past], slow: &[Slow]) -> Vec<[String; 4]> {
     let mut rows: BTreeMap<Kind, Row> = BTreeMap::new();
     for fault in past {

@@ -1,4 +1,4 @@
-//! A run: cluster up, faults under load, everything healed, everything read back, the verdict.
+//! One run: start the cluster, inject faults under load, heal, read everything back and give a verdict.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
@@ -16,7 +16,7 @@ use proto::id::VolumeId;
 
 use super::Options;
 use super::lab::{Kind as Role, Lab, Place};
-use super::plan::{Book, Deed, Draw, Kind, Plan};
+use super::plan::{Actions, Draw, FaultLedger, Kind, Plan};
 use super::race::{self, Race};
 use super::report::{self, Past};
 use super::watch::{Seen, Watch};
@@ -25,46 +25,44 @@ const VOLUME: &str = "chaos";
 const SIZE: u64 = 192 << 20;
 const MIRRORS: u32 = 3;
 const CHUNK: u32 = 64 << 10;
-/// Bytes that the load works on; the rest stays zero but for the race's end.
+/// The load's working set in bytes. The rest stays zero, apart from the race's sectors at the end.
 const AREA: u64 = 48 << 20;
 const SESSIONS: usize = 3;
 const DEPTH: usize = 9;
 const PAUSE: Duration = Duration::from_millis(4);
-/// A gateway that answers no ping for so long is given up by the initiators.
+/// Initiators leave a gateway that answers no ping for this long.
 const PING: Duration = Duration::from_secs(3);
-/// How long the target may be away at a stretch.
-const PATIENCE: Duration = Duration::from_secs(120);
-/// Faults come in rounds; after each everything must come back.
+/// The longest time that the target may be unreachable.
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Faults come in rounds of this length. The cluster must recover after each round.
 const ROUND: Duration = Duration::from_secs(30);
-/// How long that may take.
-const CALM_PATIENCE: Duration = Duration::from_secs(180);
-/// How long the cluster may take to come up.
-const UP_PATIENCE: Duration = Duration::from_secs(60);
-/// How long an export may be asked for.
-const EXPORT_PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for that recovery.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
+/// Timeout for the cluster to start.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for moving an export.
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long one drill's fault lasts.
 const DRILL: Duration = Duration::from_secs(30);
-/// The cluster must be well for so long before a drill.
+/// The cluster must be healthy for this long before a drill.
 const DRILL_REST: Duration = Duration::from_secs(4);
-/// Commands that the report names one by one, the longest first.
-const LONGEST_TOLD: usize = 5;
+/// Number of slowest commands that the report lists.
+const LONGEST_LISTED: usize = 5;
 const TICK: Duration = Duration::from_millis(10);
 
-/// The time of day, as the members' logs have it.
+/// Formats the time of day as the daemons' logs do.
 pub(super) fn clock(at: SystemTime) -> String {
-    let at = at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    let day = at.as_secs() % 86_400;
-    format!("{:02}:{:02}:{:02}.{:03}", day / 3600, day / 60 % 60, day % 60, at.subsec_millis())
+    jiff::Timestamp::try_from(at).unwrap_or_default().strftime("%H:%M:%S%.3f").to_string()
 }
 
 fn say(text: impl std::fmt::Display) {
     render::line(format!("{} {text}", clock(SystemTime::now())));
 }
 
-/// A fault that is in force.
+/// An active fault.
 struct Active {
     kind: Kind,
-    deed: Deed,
+    actions: Actions,
     from: Instant,
     until: Instant,
     what: String,
@@ -77,11 +75,11 @@ struct Chaos {
     watch: Watch,
     load: Load,
     race: Race,
-    book: Book,
+    ledger: FaultLedger,
     active: Vec<Active>,
     past: Vec<Past>,
     slow: Vec<Slow>,
-    /// The load until now.
+    /// Totals of the load so far.
     sum: Measured,
     withheld: BTreeMap<&'static str, u64>,
     peak_kib: BTreeMap<Place, u64>,
@@ -89,10 +87,10 @@ struct Chaos {
     healed: Instant,
 }
 
-/// Runs it all. The process must be alone in its namespaces.
+/// Runs the test. The process must be in private namespaces.
 ///
 /// # Errors
-/// When anything was lost, or did not come back.
+/// Data was lost, or the cluster did not recover.
 pub async fn run(options: &Options) -> Result<()> {
     let mut chaos = up(options).await?;
     let began = Instant::now();
@@ -122,7 +120,7 @@ async fn up(options: &Options) -> Result<Chaos> {
     for place in &voters {
         lab.start(*place)?;
     }
-    let until = Instant::now() + UP_PATIENCE;
+    let until = Instant::now() + START_TIMEOUT;
     let failed = |lab: &mut Lab, what: String| match lab.ended() {
         Some(ended) => anyhow!("{ended}"),
         None => anyhow!("{what}"),
@@ -136,8 +134,8 @@ async fn up(options: &Options) -> Result<Chaos> {
     for place in lab.of(Role::Gateway) {
         lab.start(place)?;
     }
-    let patience = Duration::from_secs(3);
-    let find = || Cluster::with_patience(Some(&lab.config_path()), patience).map_err(|failure| anyhow!("{failure}"));
+    let timeout = Duration::from_secs(3);
+    let find = || Cluster::with_patience(Some(&lab.config_path()), timeout).map_err(|failure| anyhow!("{failure}"));
     let (cluster, watched) = (find()?, find()?);
     let pools = lab.of(Role::Node).len() * 3;
     loop {
@@ -173,21 +171,21 @@ async fn up(options: &Options) -> Result<Chaos> {
         ping: Some(PING),
         area: Some(AREA),
         pause: PAUSE,
-        patience: PATIENCE,
+        patience: OUTAGE_TIMEOUT,
         ..LoadSpec::new(portals[0], iqn(VOLUME), options.seed)
     };
     let load = Load::start(spec).await?;
     let sectors = load.device_bytes() / SECTOR;
-    let race = Race::start(&portals, &iqn(VOLUME), sectors, options.seed, PING, PATIENCE);
+    let race = Race::start(&portals, &iqn(VOLUME), sectors, options.seed, PING, OUTAGE_TIMEOUT);
     let watch = Watch::start(watched, &lab, VOLUME);
-    let book = Book::new(&lab);
+    let ledger = FaultLedger::new(&lab);
     Ok(Chaos {
         cluster,
         volume,
         watch,
         load,
         race,
-        book,
+        ledger,
         active: Vec::new(),
         past: Vec::new(),
         slow: Vec::new(),
@@ -211,7 +209,7 @@ impl Chaos {
                 let draw = plan.draw();
                 self.wait(draw.gap).await?;
                 self.try_it(&draw)?;
-                // Every other round has one fault at a time, so that what each costs is seen.
+                // Every other round injects one fault at a time, to show the cost of each.
                 while !crowded && !self.active.is_empty() {
                     self.wait(TICK).await?;
                 }
@@ -225,7 +223,7 @@ impl Chaos {
         Ok(())
     }
 
-    /// Each long fault alone, with how long the longest command took and how long the way back was.
+    /// Runs each long fault alone, and reports its longest stall and its recovery time.
     async fn drills(&mut self) -> Result<()> {
         let drill = |kind, picks| Draw::drill(kind, DRILL, picks);
         let drills = [
@@ -253,7 +251,7 @@ impl Chaos {
             }
             let (healed, nodes) = (self.healed, self.lab.of(Role::Node).len());
             while !self.watch.last().is_some_and(|seen| seen.asked > healed && seen.is_well(nodes)) {
-                ensure!(healed.elapsed() < CALM_PATIENCE, "not in sync {CALM_PATIENCE:?} after: {name}");
+                ensure!(healed.elapsed() < RECOVERY_TIMEOUT, "not in sync {RECOVERY_TIMEOUT:?} after: {name}");
                 self.wait(TICK).await?;
             }
             let back = healed.elapsed();
@@ -274,51 +272,51 @@ impl Chaos {
         Ok(())
     }
 
-    /// Does a fault, if it makes sense now and the book allows it.
+    /// Injects a fault if it applies now and the ledger allows it.
     fn try_it(&mut self, draw: &Draw) -> Result<bool> {
-        let Some(seen) = self.watch.last() else { bail!("the cluster never said how it is") };
-        let allowed = draw.resolve(&self.lab, &seen).and_then(|deed| {
-            self.book.allows(&deed, &self.lab)?;
-            Ok(deed)
+        let Some(seen) = self.watch.last() else { bail!("the cluster never reported its status") };
+        let allowed = draw.resolve(&self.lab, &seen).and_then(|actions| {
+            self.ledger.allows(&actions, &self.lab)?;
+            Ok(actions)
         });
-        let deed = match allowed {
-            Ok(deed) => deed,
+        let actions = match allowed {
+            Ok(actions) => actions,
             Err(why) => {
                 *self.withheld.entry(why).or_default() += 1;
                 return Ok(false);
             }
         };
-        self.begin(draw, deed)?;
+        self.begin(draw, actions)?;
         Ok(true)
     }
 
-    fn begin(&mut self, draw: &Draw, deed: Deed) -> Result<()> {
+    fn begin(&mut self, draw: &Draw, actions: Actions) -> Result<()> {
         let from = Instant::now();
-        let what = deed.describe(&self.lab);
+        let what = actions.describe(&self.lab);
         say(format!("{}: {what}, for {:.1} s", draw.kind.name(), draw.lasts.as_secs_f64()));
-        self.book.begins(&deed, &self.lab);
-        for place in deed.kill.iter().chain(&deed.stop) {
+        self.ledger.begins(&actions, &self.lab);
+        for place in actions.kill.iter().chain(&actions.stop) {
             self.note_memory(*place);
         }
-        deed.kill.iter().try_for_each(|place| self.lab.kill(*place))?;
-        deed.stop.iter().try_for_each(|place| self.lab.stop(*place, true))?;
-        deed.cut.iter().try_for_each(|(from, to)| self.lab.cut(*from, *to))?;
-        if let Some((a, b)) = deed.reset {
+        actions.kill.iter().try_for_each(|place| self.lab.kill(*place))?;
+        actions.stop.iter().try_for_each(|place| self.lab.stop(*place, true))?;
+        actions.cut.iter().try_for_each(|(from, to)| self.lab.cut(*from, *to))?;
+        if let Some((a, b)) = actions.reset {
             tokio::task::block_in_place(|| self.lab.reset(a, b))?;
         }
-        deed.fill.iter().try_for_each(|place| self.lab.fill(*place))?;
-        if let Some(gateway) = deed.export {
+        actions.fill.iter().try_for_each(|place| self.lab.fill(*place))?;
+        if let Some(gateway) = actions.export {
             self.export(self.lab.name(gateway).to_owned());
         }
         let until = Instant::now() + draw.lasts;
-        self.active.push(Active { kind: draw.kind, deed, from, until, what });
+        self.active.push(Active { kind: draw.kind, actions, from, until, what });
         Ok(())
     }
 
     fn export(&self, gateway: String) {
         let (control, volume) = (self.cluster.control.clone(), self.volume);
         tokio::spawn(async move {
-            let until = Instant::now() + EXPORT_PATIENCE;
+            let until = Instant::now() + EXPORT_TIMEOUT;
             loop {
                 match control.export_volume(volume, Some(&gateway)).await {
                     Ok(_) => return,
@@ -332,21 +330,21 @@ impl Chaos {
     }
 
     fn undo(&mut self, active: Active) -> Result<()> {
-        let Active { kind, deed, from, what, .. } = active;
-        deed.cut.iter().try_for_each(|(from, to)| self.lab.heal(*from, *to))?;
-        deed.stop.iter().try_for_each(|place| self.lab.stop(*place, false))?;
-        deed.kill.iter().try_for_each(|place| self.lab.start(*place))?;
-        deed.fill.iter().try_for_each(|place| tokio::task::block_in_place(|| self.lab.unfill(*place)))?;
-        self.book.ended(&deed, &self.lab);
+        let Active { kind, actions, from, what, .. } = active;
+        actions.cut.iter().try_for_each(|(from, to)| self.lab.heal(*from, *to))?;
+        actions.stop.iter().try_for_each(|place| self.lab.stop(*place, false))?;
+        actions.kill.iter().try_for_each(|place| self.lab.start(*place))?;
+        actions.fill.iter().try_for_each(|place| tokio::task::block_in_place(|| self.lab.unfill(*place)))?;
+        self.ledger.ended(&actions, &self.lab);
         self.past.push(Past { kind, from, to: Instant::now() });
         self.healed = Instant::now();
-        if !deed.cut.is_empty() || !deed.stop.is_empty() || !deed.kill.is_empty() || deed.fill.is_some() {
+        if !actions.cut.is_empty() || !actions.stop.is_empty() || !actions.kill.is_empty() || actions.fill.is_some() {
             say(format!("  over: {}: {what}", kind.name()));
         }
         Ok(())
     }
 
-    /// Lets time pass, ends the faults whose time has come, and looks whether all is right.
+    /// Waits, ends the faults that are due, and checks for failures.
     async fn wait(&mut self, how_long: Duration) -> Result<()> {
         let until = Instant::now() + how_long;
         loop {
@@ -362,7 +360,7 @@ impl Chaos {
             self.load.check()?;
             self.race.check()?;
             if let Some(seen) = self.watch.last() {
-                self.book.saw(&seen);
+                self.ledger.saw(&seen);
             }
             if Instant::now() >= until {
                 return Ok(());
@@ -371,8 +369,8 @@ impl Chaos {
         }
     }
 
-    /// Waits until no fault is in force, every node is in sync, and commands are answered. Returns what the load did
-    /// since it was measured last.
+    /// Waits until no fault is active, every node is in sync and commands complete. Returns the load's figures since the
+    /// last measurement.
     async fn calm(&mut self) -> Result<Measured> {
         while !self.active.is_empty() {
             self.wait(TICK).await?;
@@ -383,14 +381,14 @@ impl Chaos {
         loop {
             self.wait(TICK).await?;
             let seen = self.watch.last();
-            let calm = seen.as_ref().is_some_and(|seen| well(seen, self.healed)) && self.book.is_calm();
+            let calm = seen.as_ref().is_some_and(|seen| well(seen, self.healed)) && self.ledger.is_calm();
             if calm && self.load.commands() > before {
                 break;
             }
-            if began.elapsed() > CALM_PATIENCE {
+            if began.elapsed() > RECOVERY_TIMEOUT {
                 let answered = self.load.commands() - before;
                 let seen = seen.map_or("nothing".into(), |seen| format!("{:?}\n{}", seen.in_sync, seen.table));
-                bail!("{CALM_PATIENCE:?} after the last fault: {answered} commands answered; in sync: {seen}");
+                bail!("{RECOVERY_TIMEOUT:?} after the last fault: {answered} commands answered; in sync: {seen}");
             }
         }
         let measured = self.measure();
@@ -398,7 +396,7 @@ impl Chaos {
         Ok(measured)
     }
 
-    /// What the load did since the last call.
+    /// Returns the load's figures since the last call.
     fn measure(&mut self) -> Measured {
         self.slow.extend(self.load.take_slow());
         let measured = self.load.take();
@@ -409,11 +407,11 @@ impl Chaos {
     }
 
     async fn end(&mut self) -> Result<()> {
-        say("everything is read back");
-        tokio::time::timeout(CALM_PATIENCE, self.load.stop()).await.context("the load's last commands")??;
-        tokio::time::timeout(CALM_PATIENCE, self.race.finish()).await.context("the race's last requests")??;
+        say("reading everything back");
+        tokio::time::timeout(RECOVERY_TIMEOUT, self.load.stop()).await.context("the load's last commands")??;
+        tokio::time::timeout(RECOVERY_TIMEOUT, self.race.finish()).await.context("the race's last requests")??;
         self.load.read_back(Some(SIZE - race::SECTORS * SECTOR)).await?;
-        say("all replicas are compared");
+        say("comparing all replicas");
         let found =
             verify::compare(&self.cluster, VOLUME, false, true).await.map_err(|failure| anyhow!("{failure}"))?;
         let (differences, skipped) = (found.differences, found.skipped.len());
@@ -446,7 +444,7 @@ impl Chaos {
         let header = ["FAULT", "TIMES", "LONGEST COMMAND, ALONE", "WITH OTHERS"];
         render::line(format!("\n{}", render::table(header, report::stalls(&past, &self.slow))));
         self.slow.sort_by_key(|command| std::cmp::Reverse(command.took));
-        for command in self.slow.iter().take(LONGEST_TOLD) {
+        for command in self.slow.iter().take(LONGEST_LISTED) {
             let issued = SystemTime::now() - command.issued.elapsed();
             render::line(format!("{} a command took {} ms", clock(issued), command.took.as_millis()));
         }

@@ -1,4 +1,4 @@
-//! What the cluster says of itself, asked again and again.
+//! Polls the cluster's status.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,38 +10,37 @@ use proto::cluster::{ClusterStatus, ReplicaCondition, VolumeInfo};
 
 use super::lab::{Kind, Lab, Place};
 
-/// Between two questions.
+/// Polling interval.
 const ASK_EVERY: Duration = Duration::from_millis(250);
 
-/// An answer.
+/// One status report.
 #[derive(Clone, Debug)]
 pub struct Seen {
-    /// When it was asked for; it is no older than this.
+    /// When the report was requested. It is no older than this.
     pub asked: Instant,
     pub leader: Option<Place>,
     /// The gateway on which the volume is exported.
     pub serving: Option<Place>,
-    /// Nodes whose replicas are in sync, all of them, in the metadata and by the owner's word.
+    /// Nodes whose replicas are all in sync, according to both raft and the owner.
     pub in_sync: BTreeSet<Place>,
-    /// The volume's session.
+    /// The epoch of the volume's session.
     pub epoch: u64,
-    /// The gateway whose session it is.
+    /// The gateway that holds the session.
     pub owner: Option<String>,
-    /// What mirrors wait for.
+    /// Reasons why mirrors are waiting.
     pub waits: Vec<String>,
-    /// Replicas that are not in sync, for a failure's text.
+    /// The replicas that are not in sync, for failure messages.
     pub table: String,
 }
 
-/// Names and places, which do not change.
+/// Maps names to ports.
 struct Names {
-    /// By the members' names.
     places: Vec<(String, Place)>,
     nodes: Vec<Place>,
     volume: String,
 }
 
-/// Asks in the background.
+/// The background poller.
 pub struct Watch {
     last: Arc<Mutex<Option<Seen>>>,
     sessions: Arc<Mutex<Vec<(u64, String)>>>,
@@ -55,7 +54,7 @@ impl Drop for Watch {
 }
 
 impl Watch {
-    /// Begins to ask about a volume.
+    /// Starts polling for a volume.
     pub fn start(cluster: Cluster, lab: &Lab, volume: &str) -> Self {
         let places = (0..lab.members.len()).map(|place| (lab.name(place).to_owned(), place)).collect();
         let names = Names { places, nodes: lab.of(Kind::Node), volume: volume.to_owned() };
@@ -83,12 +82,12 @@ impl Watch {
         Self { last, sessions, task }
     }
 
-    /// The last answer.
+    /// The latest report.
     pub fn last(&self) -> Option<Seen> {
         self.last.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The sessions seen, and whose each was.
+    /// The epochs seen so far, each with its owner.
     pub fn sessions(&self) -> Vec<(u64, String)> {
         self.sessions.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
