@@ -3,6 +3,7 @@
 
 pub mod control;
 pub mod data;
+pub mod lvm;
 pub mod metadata;
 pub mod raft;
 pub mod replica;

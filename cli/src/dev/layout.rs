@@ -227,7 +227,7 @@ impl Dev {
             let name = format!("pool-{number}");
             let path = home.join("pools").join(&name);
             std::fs::create_dir_all(&path).map_err(|error| Failure::path(&path, "cannot create it", error))?;
-            pools.push(PoolConfig { name, path, capacity: Some(self.plan.pool_size) });
+            pools.push(PoolConfig::directory(name, path, Some(self.plan.pool_size)));
         }
         Ok(NodeConfig {
             id: member.expect("every node and witness is a member").id,

@@ -8,6 +8,8 @@ use proto::convert::check_name;
 use proto::id::NodeId;
 use serde::{Deserialize, Serialize};
 
+use crate::lvm::Target;
+
 /// `node.toml`. See the crate's `control` module for an example.
 ///
 /// ```
@@ -24,6 +26,10 @@ use serde::{Deserialize, Serialize};
 ///     name = "pool-1"
 ///     path = "/srv/md99/pool-1"
 ///     capacity = 107374182400             # bytes; without it: what the file system has
+///
+///     [[pools]]
+///     name = "disks"
+///     lvm = "vg0"                         # or "vg0/thinpool"
 ///
 ///     [cluster]                           # optional: without it the daemon waits for `cluster init`
 ///     id = "1f0e8e9c-6a52-4bb8-9a4e-3f3f1a0f7a11"
@@ -69,10 +75,117 @@ pub struct NodeConfig {
 pub struct PoolConfig {
     /// Unique on this node.
     pub name: String,
-    /// A directory.
+    /// A directory. Empty for an LVM pool.
+    #[serde(default, skip_serializing_if = "is_empty")]
     pub path: PathBuf,
-    /// Bytes that replicas may take together; `None`: what the file system has.
+    /// `VG` or `VG/THINPOOL`, instead of `path`.
+    pub lvm: Option<String>,
+    /// How replicas in a directory are read and written; buffered by default. LVM pools always use direct I/O.
+    pub io: Option<PoolIo>,
+    /// Bytes that replicas may take together; `None`: what the file system or thin pool has.
     pub capacity: Option<u64>,
+}
+
+/// The value of a pool's `io` key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum PoolIo {
+    /// Through the page cache.
+    Buffered,
+    /// With `O_DIRECT`.
+    Direct,
+}
+
+/// Longest name of an LVM pool. The rest of a name's length is for the number of a disk.
+const MAX_LVM_POOL_NAME: usize = 48;
+
+fn is_empty(path: &Path) -> bool {
+    path.as_os_str().is_empty()
+}
+
+impl PoolConfig {
+    /// A directory pool with buffered I/O.
+    pub fn directory(name: String, path: PathBuf, capacity: Option<u64>) -> Self {
+        Self { name, path, lvm: None, io: None, capacity }
+    }
+
+    /// The volume group or thin pool; `None` for a directory pool or an invalid `lvm` key.
+    pub fn lvm_target(&self) -> Option<Target> {
+        self.lvm.as_ref()?.parse().ok()
+    }
+
+    /// Checks the pool that follows `earlier` in the file.
+    fn problems(&self, earlier: &[Self]) -> Vec<ConfigProblem> {
+        let name = &self.name;
+        let problem = |key: &str, message| ConfigProblem::error(format!("pools[{}].{key}", earlier.len()), message);
+        let mut found = Vec::new();
+        if let Err(bad) = check_name("pool name", name) {
+            found.push(problem("name", bad.to_string()));
+        }
+        for other in earlier {
+            if other.name == *name {
+                found.push(problem("name", format!("two pools are named {name}")));
+            } else if let Some((a, b)) = [(self, other), (other, self)].into_iter().find(|(a, b)| a.names_disk(b)) {
+                let message = format!("the name {} is reserved for a disk of pool {}: rename one", b.name, a.name);
+                found.push(problem("name", message));
+            }
+        }
+        let Some(lvm) = &self.lvm else {
+            if is_empty(&self.path) {
+                found.push(problem("path", format!("pool {name} needs either path or lvm")));
+            } else if let Some(other) = earlier.iter().find(|other| other.path == self.path) {
+                let message = format!("pools {} and {name} both use {}", other.name, self.path.display());
+                found.push(ConfigProblem { fatal: false, ..problem("path", message) });
+            }
+            return found;
+        };
+        if !is_empty(&self.path) {
+            found.push(problem("lvm", format!("pool {name} has both path and lvm: remove one")));
+        }
+        if name.len() > MAX_LVM_POOL_NAME {
+            found.push(problem("name", format!("the name of an LVM pool has at most {MAX_LVM_POOL_NAME} characters")));
+        }
+        if let Err(bad) = lvm.parse::<Target>() {
+            found.push(problem("lvm", format!("pool {name}: {bad}")));
+        }
+        if let Some(other) = earlier.iter().find(|other| other.lvm == self.lvm) {
+            found.push(problem("lvm", format!("pools {} and {name} both use {lvm}: remove one", other.name)));
+        }
+        if self.io == Some(PoolIo::Buffered) {
+            found.push(problem("io", format!("pool {name}: LVM pools always use direct I/O; remove io")));
+        }
+        if self.capacity.is_some() && self.is_thick() {
+            let message = format!("pool {name}: a volume group's capacity is that of its disks; remove capacity");
+            found.push(problem("capacity", message));
+        }
+        found
+    }
+
+    fn is_thick(&self) -> bool {
+        self.lvm_target().is_some_and(|target| target.thin_pool().is_none())
+    }
+
+    /// Whether `other` has a name that this pool gives to one of its disks.
+    fn names_disk(&self, other: &Self) -> bool {
+        self.is_thick() && crate::lvm::disk_number(&self.name, &other.name).is_some()
+    }
+}
+
+/// One finding of [`NodeConfig::problems`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConfigProblem {
+    /// The key's path, such as `id`, `pools[0].lvm` or `cluster.members`. The key may be absent from the file.
+    pub key: String,
+    /// What is wrong.
+    pub message: String,
+    /// Whether the daemon refuses to start.
+    pub fatal: bool,
+}
+
+impl ConfigProblem {
+    fn error(key: impl Into<String>, message: impl Into<String>) -> Self {
+        Self { key: key.into(), message: message.into(), fatal: true }
+    }
 }
 
 /// A configuration that cannot be used.
@@ -145,37 +258,50 @@ impl NodeConfig {
     /// # Errors
     /// See [`ConfigError`].
     pub fn check(&self) -> Result<(), ConfigError> {
-        let senseless = |why: String| Err(ConfigError::Senseless { name: self.name.clone(), why });
+        let Some(problem) = self.problems().into_iter().find(|problem| problem.fatal) else { return Ok(()) };
+        let name = self.name.clone();
+        Err(match self.exposed().find(|(key, addr)| problem == self.not_loopback(key, *addr)) {
+            Some((_, addr)) => ConfigError::NotLoopback { name, addr },
+            None => ConfigError::Senseless { name, why: problem.message },
+        })
+    }
+
+    /// Every problem that parsing does not find. Looks at neither disks nor the network.
+    pub fn problems(&self) -> Vec<ConfigProblem> {
+        let mut found = Vec::new();
         if let Err(bad) = check_name("name", &self.name) {
-            return senseless(bad.to_string());
+            found.push(ConfigProblem::error("name", bad.to_string()));
         }
         if self.id.0 == 0 {
-            return senseless("id is 0, ids begin with 1".into());
+            found.push(ConfigProblem::error("id", "id is 0, ids begin with 1"));
         }
         let storage = self.role == Role::Node;
         if storage != self.data_listen.is_some() {
-            return senseless("a node needs data_listen, a witness must not have it".into());
+            found.push(ConfigProblem::error("data_listen", "a node needs data_listen, a witness must not have it"));
         }
         if !storage && !self.pools.is_empty() {
-            return senseless("a witness has no pools".into());
+            found.push(ConfigProblem::error("pools", "a witness has no pools"));
         }
         for (at, pool) in self.pools.iter().enumerate() {
-            if let Err(bad) = check_name("pool name", &pool.name) {
-                return senseless(bad.to_string());
-            }
-            if self.pools[..at].iter().any(|other| other.name == pool.name) {
-                return senseless(format!("two pools are named {}", pool.name));
-            }
+            found.extend(pool.problems(&self.pools[..at]));
         }
-        for addr in [Some(self.control_listen), self.data_listen].into_iter().flatten() {
-            if !addr.ip().is_loopback() && !self.insecure {
-                return Err(ConfigError::NotLoopback { name: self.name.clone(), addr });
-            }
+        found.extend(self.exposed().map(|(key, addr)| self.not_loopback(key, addr)));
+        if let Some(Err(why)) = self.cluster.as_ref().map(|definition| self.fits(definition)) {
+            found.push(ConfigProblem::error("cluster.members", why));
         }
-        match &self.cluster {
-            Some(definition) => self.fits(definition).or_else(senseless),
-            None => Ok(()),
-        }
+        found
+    }
+
+    /// The listen addresses, with their keys, that would need `insecure = true`.
+    fn exposed(&self) -> impl Iterator<Item = (&'static str, SocketAddr)> {
+        [("control_listen", Some(self.control_listen)), ("data_listen", self.data_listen)]
+            .into_iter()
+            .filter_map(|(key, addr)| Some((key, addr?)))
+            .filter(|(_, addr)| !addr.ip().is_loopback() && !self.insecure)
+    }
+
+    fn not_loopback(&self, key: &str, addr: SocketAddr) -> ConfigProblem {
+        ConfigProblem::error(key, ConfigError::NotLoopback { name: self.name.clone(), addr }.to_string())
     }
 
     /// Whether this member is one of the cluster's, and the cluster is one.
@@ -277,6 +403,30 @@ pub mod tests {
             let error = NodeConfig::parse(&GOOD.replace(from, to)).unwrap_err().to_string();
             assert!(error.contains(says), "{error}");
         }
+    }
+
+    #[test]
+    fn every_pool_problem_is_listed_with_its_key() {
+        let keys = |pools: &str| {
+            let config: NodeConfig = toml::from_str(&format!("{GOOD}pools = [{pools}]")).unwrap();
+            config.problems().into_iter().map(|problem| problem.key).collect::<Vec<_>>().join(" ")
+        };
+        for (pools, expected) in [
+            ("{name='a', lvm='vg'}, {name='b', lvm='vg/t', capacity=9}, {name='c', path='/c', io='direct'}", ""),
+            ("{name='a'}", "pools[0].path"),
+            ("{name='a', path='/a', lvm='/dev/vg', io='buffered'}", "pools[0].lvm pools[0].lvm pools[0].io"),
+            ("{name='a', lvm='vg', capacity=9}, {name='b', lvm='vg'}", "pools[0].capacity pools[1].lvm"),
+            ("{name='a', path='/a'}, {name='b', path='/a/'}", "pools[1].path"),
+            ("{name='a.2', path='/a'}, {name='a', lvm='vg'}", "pools[1].name"),
+        ] {
+            assert_eq!(keys(pools), expected, "{pools}");
+        }
+    }
+
+    #[test]
+    fn a_directory_pool_is_written_without_the_newer_keys() {
+        let pool = PoolConfig::directory("a".into(), "/a".into(), None);
+        assert_eq!(toml::to_string(&pool).unwrap(), "name = \"a\"\npath = \"/a\"\n");
     }
 
     #[test]

@@ -190,10 +190,8 @@ impl Lab {
                 let size = format!("size={DISK}");
                 tool(Command::new("mount").args(["-t", "tmpfs", "-o", &size, "disk"]).arg(&disk))?;
             }
-            let pool = |number| PoolConfig {
-                name: format!("pool-{number}"),
-                path: disk.join(format!("pool-{number}")),
-                capacity: Some(POOL),
+            let pool = |number| {
+                PoolConfig::directory(format!("pool-{number}"), disk.join(format!("pool-{number}")), Some(POOL))
             };
             let pools: Vec<PoolConfig> = (1..=if storage { POOLS } else { 0 }).map(pool).collect();
             for pool in &pools {
