@@ -1,4 +1,4 @@
-//! Dirty bits are cleared where all agree, and only there (R6).
+//! Dirty bits are cleared only where all replicas agree (R6).
 
 use proto::frame::{Kind, Request};
 use proto::id::FlushNo;
@@ -6,7 +6,7 @@ use proto::id::FlushNo;
 use super::rig::Rig;
 
 #[test]
-fn a_region_that_is_written_during_its_clean_stays_dirty() {
+fn region_written_during_its_clear_stays_dirty() {
     for late in [0, 2] {
         let mut rig = Rig::new(3);
         rig.write(7, 7);
@@ -33,11 +33,11 @@ fn a_region_that_is_written_during_its_clean_stays_dirty() {
 }
 
 #[test]
-fn a_clean_names_no_region_with_a_write_out() {
+fn clear_skips_a_region_with_a_write_in_flight() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     rig.run(2_900);
-    // The next region is written; only one replica is behind with it, and with a flush.
+    // The next region is written, and one replica is slow with that write and with a flush.
     rig.hold(1, Kind::Write);
     rig.write(300, 1);
     rig.flush();
@@ -49,7 +49,7 @@ fn a_clean_names_no_region_with_a_write_out() {
 }
 
 #[test]
-fn a_clean_that_a_lost_replica_has_not_answered_is_no_hindrance() {
+fn clear_unanswered_by_a_lost_replica_does_not_block_later_clears() {
     for all in [false, true] {
         let mut rig = Rig::new(3);
         rig.write(7, 7);
@@ -62,7 +62,7 @@ fn a_clean_that_a_lost_replica_has_not_answered_is_no_hindrance() {
 }
 
 #[test]
-fn thousands_of_regions_are_cleaned_by_requests_that_are_not_too_large() {
+fn thousands_of_regions_are_cleared_in_bounded_requests() {
     for (regions, step, suspect) in [(8_192, 16, false), (5_000, 1, true)] {
         let mut rig = Rig::before(3, regions * 256);
         for replica in &mut rig.replicas {
@@ -77,7 +77,7 @@ fn thousands_of_regions_are_cleaned_by_requests_that_are_not_too_large() {
 }
 
 #[test]
-fn a_region_that_is_written_after_it_was_announced_stays_dirty() {
+fn region_written_after_its_clear_was_announced_stays_dirty() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     rig.hold(0, Kind::Clean);
@@ -93,7 +93,7 @@ fn a_region_that_is_written_after_it_was_announced_stays_dirty() {
 }
 
 #[test]
-fn a_region_is_cleaned_when_the_slowest_disk_has_it() {
+fn region_is_cleared_once_the_slowest_disk_has_flushed_it() {
     let mut rig = Rig::new(3);
     rig.hold(2, Kind::Flush);
     rig.write(7, 7);

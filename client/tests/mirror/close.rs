@@ -1,4 +1,4 @@
-//! A close ends soon, with everything that was acknowledged on disks.
+//! A close finishes promptly, with every acknowledged write on disk.
 
 use client::mirror::{Input, OpOutcome};
 use proto::frame::Kind;
@@ -18,11 +18,11 @@ fn a_close_right_after_a_write_leaves_nothing_dirty() {
     rig.write(7, 7);
     assert_eq!(closes(&mut rig, 1_000), Some(true));
     assert!(rig.replicas.iter().all(|r| r.dirty.is_empty() && r.disk[&7].data[0] == 7));
-    assert!(rig.replicas.iter().all(|r| r.attach == AttachId::default()), "nobody has to wait for them");
+    assert!(rig.replicas.iter().all(|r| r.attach == AttachId::default()), "every replica is detached");
 }
 
 #[test]
-fn a_close_before_anybody_was_reached_is_done_at_once() {
+fn close_before_any_replica_was_reached_finishes_at_once() {
     let mut rig = Rig::before(3, 4096);
     assert_eq!(closes(&mut rig, 0), Some(false));
     rig.open();
@@ -42,7 +42,7 @@ fn a_close_waits_for_requests_and_for_their_flush() {
     rig.run(1_000);
     assert_eq!((rig.got(read), rig.closed), (Some(0), Some(true)));
 
-    // With a replica missing no clean is waited for.
+    // With a replica missing, the close does not wait to clear dirty bits.
     let mut rig = Rig::new(3);
     rig.down(2);
     rig.hold(0, Kind::Flush);
@@ -58,7 +58,7 @@ fn a_close_waits_for_requests_and_for_their_flush() {
 }
 
 #[test]
-fn a_close_waits_for_the_removal_of_who_was_lost() {
+fn close_waits_for_the_eviction_of_a_lost_replica() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     rig.votes = false;
@@ -71,8 +71,8 @@ fn a_close_waits_for_the_removal_of_who_was_lost() {
 }
 
 #[test]
-fn a_close_does_not_wait_for_what_it_does_not_do() {
-    // Regions that a take-over has not settled, with a request that waits for one of them.
+fn close_does_not_wait_for_background_work() {
+    // Regions that the take-over has not reconciled, with a request waiting for one of them.
     let mut rig = Rig::new(3);
     rig.hold(2, Kind::Write);
     for region in 0..16 {
@@ -105,7 +105,7 @@ fn a_close_does_not_wait_for_what_it_does_not_do() {
     rig.run(100);
     assert_eq!(rig.closed, Some(false));
 
-    // Members that are gone, with nothing left to save.
+    // All in-sync replicas are gone, and nothing is unflushed.
     let mut rig = Rig::new(3);
     (0..3).for_each(|slot| rig.hold(slot, Kind::Flush));
     assert_eq!(closes(&mut rig, 100), None);
@@ -114,8 +114,8 @@ fn a_close_does_not_wait_for_what_it_does_not_do() {
 }
 
 #[test]
-fn a_close_after_the_loss_of_every_cache_writes_again_what_was_acknowledged() {
-    // Before the members are lost, while they are, and while it is written again.
+fn close_after_total_cache_loss_replays_acknowledged_writes() {
+    // Close before the replicas are lost, while they are down, and during the replay.
     for when in 0..4 {
         let mut rig = Rig::new(3);
         rig.write(7, 7);
@@ -146,7 +146,7 @@ fn a_close_after_the_loss_of_every_cache_writes_again_what_was_acknowledged() {
 }
 
 #[test]
-fn a_mirror_whose_members_blink_with_nothing_unflushed_goes_on() {
+fn mirror_with_nothing_unflushed_survives_a_brief_loss_of_all_replicas() {
     let mut rig = Rig::new(3);
     (0..3).for_each(|slot| rig.down(slot));
     (0..3).for_each(|slot| rig.up(slot));
@@ -156,15 +156,15 @@ fn a_mirror_whose_members_blink_with_nothing_unflushed_goes_on() {
 }
 
 #[test]
-fn a_write_that_waited_for_others_is_told_where_they_are_back_when_the_mirror_closes() {
-    let mut rig = Rig::that_wants_two();
+fn write_waiting_for_min_in_sync_is_acknowledged_at_close_if_replicas_are_back() {
+    let mut rig = Rig::with_min_in_sync_two();
     rig.down(2);
     rig.hold(1, Kind::Write);
     let write = rig.write(7, 7);
     rig.down(1);
     rig.run(100);
-    assert_eq!(rig.ended.get(&write), None, "one has it");
-    // The set has them again; one has yet to store that.
+    assert_eq!(rig.ended.get(&write), None, "only one replica has it");
+    // The replicas are in the set again, but one has not stored the set yet.
     rig.heal(1, Kind::Write);
     rig.hold(0, Kind::StoreSet);
     rig.up(1);
@@ -177,8 +177,8 @@ fn a_write_that_waited_for_others_is_told_where_they_are_back_when_the_mirror_cl
 }
 
 #[test]
-fn a_close_with_too_few_members_for_writes_waits_for_reads_that_are_out() {
-    let mut rig = Rig::that_wants_two();
+fn close_below_min_in_sync_waits_for_reads_in_flight() {
+    let mut rig = Rig::with_min_in_sync_two();
     rig.down(1);
     rig.down(2);
     rig.hold(0, Kind::Read);
@@ -191,8 +191,8 @@ fn a_close_with_too_few_members_for_writes_waits_for_reads_that_are_out() {
 }
 
 #[test]
-fn a_close_does_not_wait_for_a_write_that_finds_too_few_members_since_it_began() {
-    let mut rig = Rig::that_wants_two();
+fn close_does_not_wait_for_a_write_that_fell_below_min_in_sync() {
+    let mut rig = Rig::with_min_in_sync_two();
     rig.hold(0, Kind::Write);
     rig.write(7, 7);
     let waits = rig.write(7, 8);
@@ -205,8 +205,8 @@ fn a_close_does_not_wait_for_a_write_that_finds_too_few_members_since_it_began()
 }
 
 #[test]
-fn a_close_flushes_again_where_a_joining_replica_counts_since_the_last_flush_began() {
-    // For an initiator's flush, and for a write that the last member makes durable.
+fn close_flushes_again_if_a_joining_replica_started_counting_after_the_last_flush() {
+    // Once for an initiator's flush, and once for a durable write on the last in-sync replica.
     for alone in [false, true] {
         let mut rig = Rig::new(3);
         rig.down(2);
@@ -226,7 +226,7 @@ fn a_close_flushes_again_where_a_joining_replica_counts_since_the_last_flush_beg
             rig.hold(0, Kind::Flush);
             rig.flush()
         };
-        // From here on it counts; the write that it has not answered keeps it from its last flush.
+        // The replica counts from here on. Its unanswered write delays its final flush.
         rig.let_one_go(2, Kind::Flush);
         rig.step(Input::Close);
         rig.heal(2, Kind::Write);
@@ -238,9 +238,9 @@ fn a_close_flushes_again_where_a_joining_replica_counts_since_the_last_flush_beg
 }
 
 #[test]
-fn a_flush_that_ended_before_all_was_written_again_is_not_the_last_one_of_a_close() {
+fn flush_that_ended_before_the_replay_is_not_the_final_flush_of_a_close() {
     let mut rig = Rig::new(3);
-    // With a replica missing no clean is waited for.
+    // With a replica missing, the close does not wait to clear dirty bits.
     rig.down(2);
     rig.write(7, 7);
     (0..2).for_each(|slot| rig.hold(slot, Kind::Flush));
@@ -261,8 +261,8 @@ fn a_flush_that_ended_before_all_was_written_again_is_not_the_last_one_of_a_clos
 }
 
 #[test]
-fn a_write_that_waited_for_others_ends_where_all_are_lost_again_and_the_mirror_closes() {
-    let mut rig = Rig::that_wants_two();
+fn write_waiting_for_min_in_sync_ends_at_close_after_all_replicas_are_lost_again() {
+    let mut rig = Rig::with_min_in_sync_two();
     rig.down(2);
     rig.hold(1, Kind::Write);
     let write = rig.write(7, 7);
@@ -281,8 +281,8 @@ fn a_write_that_waited_for_others_ends_where_all_are_lost_again_and_the_mirror_c
 }
 
 #[test]
-fn a_close_with_too_few_members_waits_for_a_write_that_is_out_and_for_who_waits_for_it() {
-    let mut rig = Rig::that_wants_two();
+fn close_below_min_in_sync_waits_for_a_write_in_flight_and_its_dependants() {
+    let mut rig = Rig::with_min_in_sync_two();
     rig.down(2);
     rig.hold(0, Kind::Write);
     let (write, read) = (rig.write(7, 7), rig.read(7));
@@ -296,19 +296,19 @@ fn a_close_with_too_few_members_waits_for_a_write_that_is_out_and_for_who_waits_
 }
 
 #[test]
-fn a_write_that_waits_once_more_has_failed_when_the_mirror_closes_since_disks_may_have_it() {
-    let mut rig = Rig::that_wants_two();
+fn restarted_write_fails_at_close_because_disks_may_hold_it() {
+    let mut rig = Rig::with_min_in_sync_two();
     rig.write(7, 1);
     (0..3).for_each(|slot| rig.mute(slot, Kind::Write));
     let write = rig.write(7, 2);
-    // The set does not change before all are lost.
+    // The set does not change before all replicas are lost.
     (0..3).for_each(|slot| rig.hold(slot, Kind::Flush));
     (0..3).for_each(|slot| rig.down(slot));
     for slot in 0..3 {
         rig.heal(slot, Kind::Write);
         rig.heal(slot, Kind::Flush);
     }
-    // Its region is not settled before the others have left.
+    // Its region is not reconciled until the other replicas have left.
     rig.hold(0, Kind::Hashes);
     rig.up(0);
     rig.run(5_000);
@@ -318,13 +318,13 @@ fn a_write_that_waits_once_more_has_failed_when_the_mirror_closes_since_disks_ma
 }
 
 #[test]
-fn a_close_is_not_forgotten_where_every_cache_is_lost_once_more() {
+fn close_survives_a_second_total_cache_loss() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     (0..3).for_each(|slot| rig.hold(slot, Kind::Write));
     rig.cut_power(&[0, 1, 2]);
     rig.run(1_000);
-    assert!(rig.has_held(0, Kind::Write), "it is being written again");
+    assert!(rig.has_held(0, Kind::Write), "the replay is running");
     rig.step(Input::Close);
     rig.cut_power(&[0, 1, 2]);
     (0..3).for_each(|slot| rig.heal(slot, Kind::Write));
@@ -334,8 +334,8 @@ fn a_close_is_not_forgotten_where_every_cache_is_lost_once_more() {
 }
 
 #[test]
-fn a_close_with_too_few_members_answers_reads_that_wait_for_their_region() {
-    let mut rig = Rig::that_wants_two();
+fn close_below_min_in_sync_answers_reads_waiting_for_their_region() {
+    let mut rig = Rig::with_min_in_sync_two();
     rig.write(7, 7);
     (0..3).for_each(|slot| rig.hold(slot, Kind::Hashes));
     rig.take_over();

@@ -1,4 +1,4 @@
-//! Which bytes are right where replicas differ (R7, R10).
+//! Choosing the repair source where replicas differ (R7, R10).
 
 use std::collections::BTreeSet;
 
@@ -9,18 +9,18 @@ use proto::id::{BlockIndex, FlushNo, RegionIndex};
 use super::replica::{Block, filled};
 use super::rig::{Frame, Rig, replica_id};
 
-/// How a replica came through the night.
+/// What happened to a replica while no gateway ran.
 #[derive(Clone, Copy, Debug)]
 enum Past {
     Intact,
-    /// It is, since its regions were settled after it had lost its cache.
+    /// Intact again: it lost its cache earlier, and its regions were reconciled since.
     Settled,
     Killed,
     PowerCut,
 }
 use Past::{Intact, Killed, PowerCut, Settled};
 
-/// What each replica holds after the gateway died, and what is read then; `None`: a medium error.
+/// Takes over replicas in the given states, and returns what a read sees. `None` is a medium error.
 fn settle(found: [(Past, Block); 3]) -> Option<u8> {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
@@ -46,7 +46,7 @@ fn settle(found: [(Past, Block); 3]) -> Option<u8> {
 }
 
 #[test]
-fn what_is_right_after_a_take_over_depends_on_what_each_replica_has_lost() {
+fn repair_source_after_take_over_depends_on_what_each_replica_lost() {
     let (good, bad) = (Block::good, Block::bad);
     let distrusted = || Block { distrusted: true, ..bad(1) };
     for (found, right) in [
@@ -54,17 +54,17 @@ fn what_is_right_after_a_take_over_depends_on_what_each_replica_has_lost() {
         ([(PowerCut, good(1)), (PowerCut, bad(2)), (PowerCut, bad(2))], Some(1)),
         ([(PowerCut, bad(2)), (PowerCut, bad(2)), (PowerCut, good(1))], Some(1)),
         ([(PowerCut, bad(3)), (PowerCut, bad(2)), (PowerCut, bad(2))], Some(2)),
-        // Sums are behind where processes were killed, and a disk that has dropped a write is alone.
+        // Checksums lag after a kill, and a disk that dropped a write is outvoted.
         ([(Killed, good(1)), (Killed, bad(2)), (Killed, bad(2))], Some(2)),
         ([(Killed, bad(2)), (Killed, bad(2)), (Killed, good(1))], Some(2)),
         ([(Killed, bad(1)), (Killed, good(2)), (PowerCut, good(3))], Some(2)),
-        // What has not restarted, and is bad, is rotten.
+        // A bad block on a replica that never restarted is corruption.
         ([(Intact, bad(1)), (Intact, bad(1)), (Intact, bad(1))], None),
         ([(Intact, bad(1)), (PowerCut, good(2)), (PowerCut, good(2))], None),
         ([(Intact, bad(1)), (Killed, good(2)), (PowerCut, good(3))], Some(2)),
         ([(Killed, bad(1)), (Settled, good(2)), (Killed, bad(1))], Some(2)),
         ([(Killed, good(1)), (Intact, good(2)), (Killed, good(1))], Some(2)),
-        // What was not believed before is not now.
+        // A block that was marked bad stays bad.
         ([(PowerCut, distrusted()), (PowerCut, distrusted()), (PowerCut, distrusted())], None),
         ([(PowerCut, distrusted()), (PowerCut, distrusted()), (PowerCut, bad(2))], Some(2)),
     ] {
@@ -73,8 +73,8 @@ fn what_is_right_after_a_take_over_depends_on_what_each_replica_has_lost() {
 }
 
 #[test]
-fn who_was_waited_for_is_believed_as_far_as_it_has_lost_nothing() {
-    // The others had two, it had three.
+fn awaited_replica_is_trusted_only_if_it_lost_nothing() {
+    // The others hold 2, and the awaited replica holds 3.
     for (others, past, its, right) in [(PowerCut, Intact, Block::good(3), 3), (Killed, PowerCut, Block::good(3), 2)] {
         for away in [0, 2] {
             let mut rig = Rig::new(3);
@@ -110,7 +110,7 @@ fn who_was_waited_for_is_believed_as_far_as_it_has_lost_nothing() {
 }
 
 #[test]
-fn a_block_that_rots_in_a_settled_region_is_bad_however_many_others_are_not_settled() {
+fn corrupt_block_in_a_reconciled_region_stays_bad_while_other_regions_are_unreconciled() {
     let mut rig = Rig::new(1);
     rig.write(7, 7);
     rig.write(300, 7);
@@ -124,7 +124,7 @@ fn a_block_that_rots_in_a_settled_region_is_bad_however_many_others_are_not_sett
     rig.replicas[0].blocks.insert(7, Block::bad(6));
     let read = rig.read(7);
     rig.run(100);
-    // It is looked at again, with the other region still to be settled.
+    // Read it again while the other region is still unreconciled.
     let again = rig.read(7);
     while rig.held.iter().any(|f| first(&f.request)) {
         rig.let_go(0, first);
@@ -133,7 +133,7 @@ fn a_block_that_rots_in_a_settled_region_is_bad_however_many_others_are_not_sett
 }
 
 #[test]
-fn what_a_write_that_failed_everywhere_has_torn_can_be_read_again() {
+fn block_torn_by_a_write_that_failed_everywhere_becomes_readable() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     for slot in 0..3 {
@@ -148,7 +148,7 @@ fn what_a_write_that_failed_everywhere_has_torn_can_be_read_again() {
 }
 
 #[test]
-fn a_bad_block_is_replaced_and_its_region_is_clean_again_in_the_same_session() {
+fn bad_block_is_repaired_and_its_region_cleared_in_the_same_session() {
     // A damaged page of a replica's map makes its regions suspect.
     let mut rig = Rig::new(3);
     for block in [7, 300, 600] {
@@ -158,7 +158,7 @@ fn a_bad_block_is_replaced_and_its_region_is_clean_again_in_the_same_session() {
     rig.hold(1, Kind::Flush);
     for (region, block) in [(0, 7), (1, 300), (2, 600)] {
         for slot in 0..3 {
-            // Whoever is asked.
+            // Whichever replica serves the read.
             if slot == region {
                 rig.replicas[slot].put(block, Block::bad(1));
                 rig.replicas[slot].suspect.insert(region as u32);
@@ -168,24 +168,24 @@ fn a_bad_block_is_replaced_and_its_region_is_clean_again_in_the_same_session() {
         rig.run(200);
         assert_eq!(rig.compared(fix).bad.len(), 1);
     }
-    assert!(rig.replicas.iter().all(|r| !r.suspect.is_empty()), "what has replaced it is not on the disks yet");
+    assert!(rig.replicas.iter().all(|r| !r.suspect.is_empty()), "the repair is not durable yet");
     rig.must_heal();
 }
 
 #[test]
-fn regions_under_a_bad_page_of_the_map_that_nobody_reads_are_made_good() {
+fn regions_under_a_bad_map_page_are_repaired_without_being_read() {
     let mut rig = Rig::new(3);
     for region in 0..4 {
         rig.write(region * 256, 1);
     }
     rig.must_heal();
-    // Region 3 is written, and nobody reads the others. In region 2 everything has been written again since.
+    // Region 3 is written and the others are never read. Region 2 has been fully rewritten since.
     (1..3).for_each(|region| rig.replicas[1].find_bad(region));
     rig.replicas[1].blocks.insert(512, Block::good(1));
     rig.write(3 * 256, 2);
     rig.must_heal();
     assert!(rig.replicas[1].suspect.is_empty() && !rig.replicas[1].blocks[&256].bad);
-    // So are those of a replica that joins.
+    // The same holds for a joining replica.
     rig.down(2);
     rig.write(0, 3);
     rig.hold(2, Kind::Hashes);
@@ -194,7 +194,7 @@ fn regions_under_a_bad_page_of_the_map_that_nobody_reads_are_made_good() {
     rig.replicas[2].find_bad(2);
     rig.write(3 * 256, 4);
     rig.must_heal();
-    // Nobody has regions that do not exist.
+    // A report of regions that do not exist is refused.
     rig.hold(1, Kind::Flush);
     rig.write(0, 5);
     rig.run(1_000);
@@ -213,11 +213,11 @@ fn a_region_stays_suspect_while_a_block_of_it_is_bad_everywhere() {
     rig.replicas[0].suspect.insert(0);
     rig.compare(0, true);
     rig.run(1_000);
-    assert!(rig.replicas[0].suspect.contains(&0), "others may know better");
+    assert!(rig.replicas[0].suspect.contains(&0), "another replica may have a good copy");
 }
 
 #[test]
-fn a_comparison_says_what_differs_and_what_is_bad_on_members_alone() {
+fn verify_reports_differences_and_bad_blocks_of_in_sync_replicas_only() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     rig.write(8, 7);
@@ -229,7 +229,7 @@ fn a_comparison_says_what_differs_and_what_is_bad_on_members_alone() {
     let found = rig.compare(0, false);
     let found = rig.compared(found);
     assert_eq!((found.differ.len(), found.bad.len(), found.replicas.len()), (1, 1, 3));
-    assert_eq!(rig.replicas[1].holds(7), 6, "it only looks");
+    assert_eq!(rig.replicas[1].holds(7), 6, "verify changes nothing");
     rig.replicas[1].blocks.insert(7, Block::good(7));
 
     rig.down(2);
@@ -243,7 +243,7 @@ fn a_comparison_says_what_differs_and_what_is_bad_on_members_alone() {
 }
 
 #[test]
-fn a_scrub_counts_what_it_has_repaired_alone() {
+fn scrub_counts_only_its_own_repairs() {
     let mut rig = Rig::new(3);
     (1..4).for_each(|block| _ = rig.write(block, 7));
     rig.must_heal();
@@ -257,7 +257,7 @@ fn a_scrub_counts_what_it_has_repaired_alone() {
 }
 
 #[test]
-fn a_comparison_takes_nothing_for_right() {
+fn verify_never_recomputes_a_checksum() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     rig.write(300, 7);
@@ -269,7 +269,7 @@ fn a_comparison_takes_nothing_for_right() {
     rig.forget_all();
     (0..3).for_each(|slot| rig.hold(slot, Kind::Attach));
     rig.take_over();
-    // The second region's turn does not come by itself.
+    // The second region is not reconciled in the background.
     rig.step(Input::LimitResync(Some(1)));
     (0..3).for_each(|slot| rig.heal(slot, Kind::Attach));
     let compared = rig.compare(1, false);
@@ -279,7 +279,7 @@ fn a_comparison_takes_nothing_for_right() {
 }
 
 #[test]
-fn whoever_is_lost_while_a_base_is_restamped_neither_gives_nor_takes_a_copy() {
+fn replica_lost_during_a_checksum_recompute_neither_sends_nor_receives_a_copy() {
     for lost in [1, 2] {
         let mut rig = Rig::new(3);
         rig.write(7, 7);
@@ -287,7 +287,7 @@ fn whoever_is_lost_while_a_base_is_restamped_neither_gives_nor_takes_a_copy() {
         rig.flush();
         rig.write(7, 8);
         (0..3).for_each(|slot| rig.replicas[slot].cut_power());
-        // 0 is restamped for the one block, 1 is the base of the other.
+        // Replica 0's checksum is recomputed for one block, and replica 1 is the source of the other.
         (0..3).for_each(|slot| rig.replicas[slot].put(7, Block::bad(1)));
         (0..3).for_each(|slot| rig.replicas[slot].put(8, if slot == 1 { Block::good(7) } else { Block::bad(6) }));
         rig.forget_all();
@@ -302,7 +302,7 @@ fn whoever_is_lost_while_a_base_is_restamped_neither_gives_nor_takes_a_copy() {
 }
 
 #[test]
-fn comparisons_of_one_region_wait_for_each_other_and_end_whoever_fails() {
+fn comparisons_of_one_region_are_serialised_and_finish_despite_failures() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     rig.hold(0, Kind::Hashes);
@@ -316,7 +316,7 @@ fn comparisons_of_one_region_wait_for_each_other_and_end_whoever_fails() {
 }
 
 #[test]
-fn hashes_are_keyed_anew_each_time() {
+fn hashes_use_a_fresh_key_each_time() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     (0..3).for_each(|_| _ = rig.compare(0, false));
@@ -328,7 +328,7 @@ fn hashes_are_keyed_anew_each_time() {
 }
 
 #[test]
-fn hashes_of_other_blocks_than_were_asked_for_cost_the_replica_its_place() {
+fn hashes_for_the_wrong_blocks_evict_the_replica() {
     for wrong in [Reply::Hashes(Vec::new()), Reply::Done(Kind::Hashes)] {
         let mut rig = Rig::new(3);
         rig.write(7, 7);
@@ -343,8 +343,8 @@ fn hashes_of_other_blocks_than_were_asked_for_cost_the_replica_its_place() {
 }
 
 #[test]
-fn a_bad_block_that_is_read_is_replaced() {
-    // Also where the answer came from somebody else before.
+fn bad_block_found_by_a_read_is_repaired() {
+    // Also when another replica answered the read first.
     for late in [false, true] {
         let mut rig = Rig::new(3);
         rig.write(7, 7);
@@ -361,7 +361,7 @@ fn a_bad_block_that_is_read_is_replaced() {
 }
 
 #[test]
-fn a_bad_block_that_is_read_during_a_comparison_is_replaced_after_it() {
+fn bad_block_read_during_a_comparison_is_repaired_afterwards() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     (0..3).for_each(|slot| rig.hold(slot, Kind::Hashes));
@@ -376,8 +376,8 @@ fn a_bad_block_that_is_read_during_a_comparison_is_replaced_after_it() {
 }
 
 #[test]
-fn a_scrub_that_finds_no_member_asks_again_after_a_while() {
-    // 0 is the member, 1 is being added; then 0 is lost.
+fn scrub_without_an_in_sync_replica_retries_later() {
+    // Replica 0 is in sync and replica 1 is being added. Then 0 is lost.
     let mut rig = Rig::new(2);
     rig.down(1);
     rig.votes = false;
@@ -391,13 +391,13 @@ fn a_scrub_that_finds_no_member_asks_again_after_a_while() {
 }
 
 #[test]
-fn a_repair_that_failed_is_made_later_though_nobody_reads_the_block_again() {
+fn failed_repair_is_retried_without_another_read() {
     let mut rig = Rig::new(2);
     rig.write(7, 7);
     rig.run(100);
     (0..2).for_each(|slot| rig.refuse(slot, Kind::CopyTo, Code::ReadFailed));
     rig.replicas[1].blocks.insert(7, Block::bad(7));
-    // The other one is late, so that this one is asked.
+    // The other replica is slow, so the read goes to this one.
     rig.hold(0, Kind::Read);
     let read = rig.read(7);
     rig.run(1_000);
@@ -411,7 +411,7 @@ fn a_repair_that_failed_is_made_later_though_nobody_reads_the_block_again() {
 }
 
 #[test]
-fn a_repair_is_not_forgotten_where_every_member_is_lost_under_it() {
+fn repair_survives_the_loss_of_every_in_sync_replica() {
     let mut rig = Rig::new(2);
     rig.write(7, 7);
     rig.flush();
@@ -423,7 +423,7 @@ fn a_repair_is_not_forgotten_where_every_member_is_lost_under_it() {
     rig.read(7);
     rig.run(1_000);
     rig.heal(0, Kind::Read);
-    // All at once: nothing is committed in between.
+    // All at once, so that nothing is committed in between.
     rig.votes = false;
     (0..2).for_each(|slot| rig.down(slot));
     rig.votes = true;
@@ -434,7 +434,7 @@ fn a_repair_is_not_forgotten_where_every_member_is_lost_under_it() {
 }
 
 #[test]
-fn one_request_does_not_have_all_of_its_regions_settled_at_once() {
+fn one_request_reconciles_a_bounded_number_of_regions_at_once() {
     let mut rig = Rig::before(3, 300 * 256);
     for replica in &mut rig.replicas {
         (0..300).for_each(|region| replica.put(region * 256, Block::good(7)));
@@ -442,13 +442,13 @@ fn one_request_does_not_have_all_of_its_regions_settled_at_once() {
     (0..3).for_each(|slot| rig.hold(slot, Kind::Hashes));
     rig.open();
     rig.submit(MirrorOp::Zero { block: BlockIndex(0), count: 300 * 256, fua: false, discard: true });
-    // More than are allowed out would be noticed.
+    // The rig would notice too many requests in flight.
     rig.run(100);
     rig.must_heal();
 }
 
 #[test]
-fn regions_are_settled_in_the_order_in_which_they_are_asked_for() {
+fn regions_are_reconciled_in_request_order() {
     let mut rig = Rig::before(1, 40 * 256);
     (0..40).for_each(|region| rig.replicas[0].put(region * 256, Block::good(7)));
     rig.hold(0, Kind::Hashes);
@@ -460,21 +460,21 @@ fn regions_are_settled_in_the_order_in_which_they_are_asked_for() {
     rig.must_heal();
     let begun = |region: u64| {
         let hashes = |f: &Frame| matches!(f.request, Request::Hashes { block, .. } if block.0 == region * 256);
-        rig.log.iter().position(hashes).expect("it was settled")
+        rig.log.iter().position(hashes).expect("it was reconciled")
     };
     assert!(begun(19) < begun(last) && begun(last) < begun(20));
 }
 
 #[test]
-fn a_rotten_block_is_not_excused_by_a_restart_long_ago() {
+fn old_restart_does_not_excuse_a_corrupt_block() {
     let mut rig = Rig::new(1);
     rig.write(7, 7);
     rig.write(9, 9);
-    rig.must_tell_rot(0, 9, 7);
+    rig.must_report_corruption(0, 9, 7);
 }
 
 #[test]
-fn a_rotten_block_is_not_excused_by_a_restart_before_its_replica_joined() {
+fn restart_before_joining_does_not_excuse_a_corrupt_block() {
     let mut rig = Rig::new(2);
     rig.write(7, 7);
     rig.write(9, 9);
@@ -482,11 +482,11 @@ fn a_rotten_block_is_not_excused_by_a_restart_before_its_replica_joined() {
     rig.must_heal();
     rig.down(0);
     assert_eq!(rig.members(), [1]);
-    rig.must_tell_rot(1, 9, 7);
+    rig.must_report_corruption(1, 9, 7);
 }
 
 #[test]
-fn a_region_that_is_looked_at_again_later_is_settled_at_once_if_somebody_needs_it() {
+fn postponed_region_is_reconciled_at_once_on_demand() {
     let mut rig = Rig::new(2);
     rig.write(7, 1);
     rig.write(8, 1);
@@ -506,14 +506,14 @@ fn a_region_that_is_looked_at_again_later_is_settled_at_once_if_somebody_needs_i
 }
 
 #[test]
-fn a_joining_replica_keeps_a_good_block_where_it_has_missed_nothing() {
+fn joining_replica_keeps_a_good_block_in_a_region_where_it_missed_nothing() {
     let mut rig = Rig::new(2);
     rig.write(7, 7);
     rig.must_heal();
     rig.down(1);
     rig.write(300, 1);
     rig.write(600, 1);
-    // The second region's turn does not come.
+    // The resync does not reach the second region.
     rig.step(Input::LimitResync(Some(1)));
     rig.up(1);
     rig.run(1_000);
@@ -531,7 +531,7 @@ fn a_joining_replica_keeps_a_good_block_where_it_has_missed_nothing() {
 }
 
 #[test]
-fn what_no_member_can_vouch_for_is_taken_from_who_joins_if_he_has_the_last_of_it() {
+fn joining_replica_supplies_the_last_good_copy_of_a_block() {
     let last = [Block::unreadable(7), Block::bad(7)];
     let other = [Block::unreadable(8), Block::bad(8), Block { distrusted: true, ..Block::bad(7) }];
     let cases = last.map(|block| (block, true)).into_iter().chain(other.map(|block| (block, false)));
@@ -541,7 +541,7 @@ fn what_no_member_can_vouch_for_is_taken_from_who_joins_if_he_has_the_last_of_it
         rig.must_heal();
         rig.replicas[1].cut_power();
         rig.down(1);
-        // It has missed something in the region, if not there.
+        // It missed a write elsewhere in the region.
         rig.write(8, 1);
         rig.replicas[0].put(7, damaged.clone());
         rig.up(1);
@@ -557,7 +557,7 @@ fn what_no_member_can_vouch_for_is_taken_from_who_joins_if_he_has_the_last_of_it
 }
 
 #[test]
-fn a_block_that_is_bad_on_a_joining_replica_stays_so_when_it_comes_back() {
+fn block_marked_bad_on_a_joining_replica_stays_bad_after_a_reconnect() {
     let mut rig = Rig::new(2);
     rig.write(7, 1);
     rig.must_heal();
@@ -583,7 +583,7 @@ fn a_block_that_is_bad_on_a_joining_replica_stays_so_when_it_comes_back() {
 }
 
 #[test]
-fn the_only_member_is_not_put_at_stake_for_a_block_that_a_joining_replica_has() {
+fn only_in_sync_replica_is_not_risked_for_a_block_on_a_joining_replica() {
     let mut rig = Rig::new(2);
     rig.write(7, 7);
     rig.must_heal();
@@ -602,7 +602,7 @@ fn the_only_member_is_not_put_at_stake_for_a_block_that_a_joining_replica_has() 
 }
 
 #[test]
-fn a_replica_whose_process_was_restarted_keeps_a_good_block_where_it_has_missed_nothing() {
+fn killed_replica_keeps_a_good_block_in_a_region_where_it_missed_nothing() {
     let mut rig = Rig::new(2);
     rig.write(7, 7);
     rig.must_heal();
@@ -611,7 +611,7 @@ fn a_replica_whose_process_was_restarted_keeps_a_good_block_where_it_has_missed_
     rig.write(300, 1);
     rig.replicas[0].put(7, Block::bad(3));
     for again in [false, true] {
-        // Killed once more before it is known in what it differs.
+        // It is killed again before its dirty regions are known.
         rig.hold(0, Kind::ListRegions);
         rig.up(1);
         rig.run(1_000);
@@ -628,7 +628,7 @@ fn a_replica_whose_process_was_restarted_keeps_a_good_block_where_it_has_missed_
 }
 
 #[test]
-fn a_replica_keeps_a_good_block_that_was_found_bad_while_it_was_away_or_not_yet_compared() {
+fn replica_keeps_a_good_block_that_went_bad_elsewhere_before_it_was_compared() {
     for listing in [false, true] {
         let mut rig = Rig::new(2);
         rig.write(7, 7);
@@ -659,7 +659,7 @@ fn a_replica_keeps_a_good_block_that_was_found_bad_while_it_was_away_or_not_yet_
 }
 
 #[test]
-fn a_replica_that_is_lost_while_others_get_a_block_from_it_keeps_it() {
+fn replica_lost_while_serving_as_a_repair_source_keeps_its_block() {
     let mut rig = Rig::new(2);
     rig.write(7, 7);
     rig.must_heal();
@@ -677,14 +677,14 @@ fn a_replica_that_is_lost_while_others_get_a_block_from_it_keeps_it() {
 }
 
 #[test]
-fn a_replica_that_has_got_a_region_keeps_what_is_bad_elsewhere() {
+fn replica_keeps_a_resynchronised_block_that_goes_bad_elsewhere() {
     let mut rig = Rig::new(2);
     rig.down(1);
     (0..8).for_each(|region| _ = rig.write(region * 256 + 7, 7));
     rig.hold(0, Kind::Hashes);
     rig.up(1);
     rig.run(100);
-    // The last regions' turn does not come.
+    // The resync does not reach the last regions.
     rig.step(Input::LimitResync(Some(1)));
     rig.heal(0, Kind::Hashes);
     assert_eq!((rig.replicas[1].holds(7), rig.members()), (7, vec![0]));
@@ -699,7 +699,7 @@ fn a_replica_that_has_got_a_region_keeps_what_is_bad_elsewhere() {
 }
 
 #[test]
-fn what_a_replica_held_before_others_were_settled_without_it_is_never_read() {
+fn contents_from_before_a_reconciliation_that_a_replica_missed_are_never_read() {
     for lost_during_its_run in [false, true] {
         let mut rig = Rig::new(2);
         for block in [7, 300] {
@@ -708,13 +708,13 @@ fn what_a_replica_held_before_others_were_settled_without_it_is_never_read() {
         rig.must_heal();
         for block in [7, 300] {
             rig.write(block, 2);
-            // As if it had been lost there.
+            // As if the write had been lost on that replica.
             rig.replicas[1].put(block, Block::good(1));
         }
         rig.forget_all();
         rig.hold(0, Kind::Attach);
         rig.take_over();
-        // The second region's turn does not come.
+        // The second region is not reconciled in the background.
         rig.step(Input::LimitResync(Some(1)));
         rig.hold(0, Kind::CopyTo);
         rig.heal(0, Kind::Attach);
@@ -737,26 +737,26 @@ fn what_a_replica_held_before_others_were_settled_without_it_is_never_read() {
 }
 
 #[test]
-fn where_no_member_is_left_no_region_is_begun() {
+fn no_region_is_equalised_without_an_in_sync_replica() {
     let mut rig = Rig::before(3, 300 * 256);
     for replica in &mut rig.replicas {
         (0..300).for_each(|region| replica.put(region * 256, Block::good(7)));
     }
     (0..3).for_each(|slot| rig.hold(slot, Kind::Hashes));
     rig.open();
-    // The removal is not decided when the others are lost, too.
+    // The eviction is still undecided when the others are lost too.
     rig.votes = false;
     rig.down(2);
     assert_eq!(rig.proposals.len(), 1);
     let before = rig.mirror.status().compared_bytes;
     (0..2).for_each(|slot| rig.down(slot));
     let begun = (rig.mirror.status().compared_bytes - before) >> 20;
-    assert!(begun < 20, "{begun} regions were begun with nobody there");
+    assert!(begun < 20, "{begun} regions were started without an in-sync replica");
     rig.must_heal();
 }
 
 #[test]
-fn a_scrub_does_not_spread_what_one_disk_alone_has_gone_back_to() {
+fn scrub_does_not_spread_a_block_that_one_disk_rolled_back() {
     for stale in 0..3 {
         let mut rig = Rig::new(3);
         rig.write(7, 1);
@@ -765,7 +765,7 @@ fn a_scrub_does_not_spread_what_one_disk_alone_has_gone_back_to() {
         let flush = rig.flush();
         assert!(rig.is_done(flush));
         rig.must_heal();
-        // Its disk has lost the last write, and the sum with it.
+        // Its disk has lost the last write together with its checksum.
         rig.replicas[stale].blocks.insert(7, Block::good(1));
         let scrub = rig.compare(0, true);
         rig.run(1_000);
@@ -777,7 +777,7 @@ fn a_scrub_does_not_spread_what_one_disk_alone_has_gone_back_to() {
 }
 
 #[test]
-fn what_a_replica_held_before_it_lost_its_cache_is_not_the_last_good_copy() {
+fn contents_from_before_a_cache_loss_are_not_the_last_good_copy() {
     let mut rig = Rig::new(2);
     rig.write(7, 1);
     rig.flush();
@@ -788,13 +788,13 @@ fn what_a_replica_held_before_it_lost_its_cache_is_not_the_last_good_copy() {
 }
 
 #[test]
-fn a_map_page_that_is_found_bad_while_its_region_is_compared_is_made_good_after_it() {
+fn map_page_found_bad_during_a_comparison_is_repaired_afterwards() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     rig.must_heal();
     rig.hold(0, Kind::Hashes);
     rig.compare(0, true);
-    // 1 has given its hashes already.
+    // Replica 1 has already returned its hashes.
     rig.replicas[1].find_bad(0);
     let flush = rig.flush();
     assert!(rig.is_done(flush) && rig.has_held(0, Kind::Hashes));
@@ -805,7 +805,7 @@ fn a_map_page_that_is_found_bad_while_its_region_is_compared_is_made_good_after_
 }
 
 #[test]
-fn rot_is_not_excused_because_its_region_was_suspect_when_another_replica_began_to_join() {
+fn suspect_region_at_the_start_of_a_join_does_not_excuse_corruption() {
     let mut rig = Rig::new(2);
     rig.write(7, 7);
     rig.write(9, 9);
@@ -818,11 +818,11 @@ fn rot_is_not_excused_because_its_region_was_suspect_when_another_replica_began_
     rig.run(100);
     assert!(rig.has_held(1, Kind::Hashes));
     rig.down(1);
-    rig.must_tell_rot(0, 9, 7);
+    rig.must_report_corruption(0, 9, 7);
 }
 
 #[test]
-fn what_a_replica_held_before_it_was_put_back_with_its_memory_is_not_the_last_good_copy() {
+fn contents_of_a_replica_restored_from_a_memory_snapshot_are_not_the_last_good_copy() {
     let mut rig = Rig::new(2);
     rig.write(7, 1);
     let image = rig.replicas[1].clone();
@@ -833,13 +833,13 @@ fn what_a_replica_held_before_it_was_put_back_with_its_memory_is_not_the_last_go
 }
 
 #[test]
-fn what_an_old_image_holds_is_not_the_last_good_copy_though_its_cache_was_kept() {
+fn stale_replica_with_an_intact_cache_does_not_hold_the_last_good_copy() {
     let mut rig = Rig::new(2);
     rig.write(7, 1);
     rig.must_heal();
     let image = rig.replicas[1].clone();
     rig.write(7, 2);
-    // Cleaned again: the image is known to be old.
+    // After another clear, the rolled-back replica is recognisably stale.
     rig.must_heal();
     rig.replicas[1] = image;
     rig.replicas[1].kill();
@@ -848,7 +848,7 @@ fn what_an_old_image_holds_is_not_the_last_good_copy_though_its_cache_was_kept()
 }
 
 #[test]
-fn a_region_that_only_a_scrub_has_changed_is_clean_again_though_nobody_writes() {
+fn region_changed_only_by_a_scrub_is_cleared_without_further_writes() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     rig.must_heal();
@@ -859,8 +859,8 @@ fn a_region_that_only_a_scrub_has_changed_is_clean_again_though_nobody_writes() 
 }
 
 #[test]
-fn an_older_block_is_not_the_last_good_copy_because_a_member_has_lost_its_newer_sum() {
-    // Nor because a member says nothing of its sum.
+fn older_block_is_not_the_last_good_copy_when_the_newer_checksum_is_lost() {
+    // Nor when the in-sync replica does not report its checksum.
     for said in [KnownSum::Is(block_sum(&filled(1))), KnownSum::Unsaid] {
         let mut rig = Rig::new(2);
         rig.write(7, 1);
@@ -886,7 +886,7 @@ fn an_older_block_is_not_the_last_good_copy_because_a_member_has_lost_its_newer_
 }
 
 #[test]
-fn a_bad_page_of_the_map_that_reaches_past_the_end_costs_the_replica_its_place() {
+fn bad_map_page_report_past_the_end_evicts_the_replica() {
     let mut rig = Rig::new(3);
     rig.hold(1, Kind::Flush);
     rig.write(0, 5);
@@ -899,7 +899,7 @@ fn a_bad_page_of_the_map_that_reaches_past_the_end_costs_the_replica_its_place()
 }
 
 #[test]
-fn a_member_that_has_restarted_mends_what_is_settled_while_another_region_is_not() {
+fn restarted_replica_repairs_a_reconciled_region_while_another_is_unreconciled() {
     let mut rig = Rig::new(3);
     [7, 300].iter().for_each(|block| _ = rig.write(*block, 1));
     rig.must_heal();
@@ -910,7 +910,7 @@ fn a_member_that_has_restarted_mends_what_is_settled_while_another_region_is_not
     (0..3).for_each(|slot| rig.hold(slot, Kind::Attach));
     rig.take_over();
     rig.heal(1, Kind::Write);
-    // The second region's turn does not come.
+    // The second region is not reconciled in the background.
     rig.step(Input::LimitResync(Some(1)));
     (0..3).for_each(|slot| rig.heal(slot, Kind::Attach));
     rig.run(100);
@@ -927,16 +927,16 @@ fn a_member_that_has_restarted_mends_what_is_settled_while_another_region_is_not
 }
 
 #[test]
-fn a_comparison_that_finds_nobody_when_it_gets_its_lock_is_made_later() {
+fn comparison_that_finds_no_replica_when_it_gets_its_lock_is_retried() {
     let mut rig = Rig::new(3);
     rig.down(2);
     rig.hold(0, Kind::ListRegions);
     rig.up(2);
-    // The write keeps its lock until 2 has answered, or is lost.
+    // The write keeps its lock until replica 2 answers or is lost.
     rig.hold(2, Kind::Write);
     rig.write(7, 7);
     let compared = rig.compare(0, false);
-    // The set is being changed, so that the mirror does not begin anew.
+    // A set change is pending, so the mirror does not reopen.
     rig.votes = false;
     [1, 0, 2].into_iter().for_each(|slot| rig.down(slot));
     rig.run(1_000);
@@ -946,13 +946,13 @@ fn a_comparison_that_finds_nobody_when_it_gets_its_lock_is_made_later() {
 }
 
 #[test]
-fn a_block_that_is_never_to_be_believed_is_no_witness_for_another_one() {
+fn block_marked_bad_cannot_confirm_another_copy() {
     let distrusted = Block { distrusted: true, ..Block::bad(1) };
     assert_eq!(settle([(Killed, Block::bad(2)), (Killed, Block::bad(1)), (Killed, distrusted)]), Some(2));
 }
 
 #[test]
-fn no_more_regions_are_compared_at_once_than_replicas_take() {
+fn concurrent_comparisons_stay_within_the_replica_request_limit() {
     let mut rig = Rig::before(3, 40 * 256);
     rig.open();
     (0..3).for_each(|slot| rig.hold(slot, Kind::Hashes));
@@ -963,12 +963,12 @@ fn no_more_regions_are_compared_at_once_than_replicas_take() {
     assert!(all.iter().all(|id| rig.ended.contains_key(id)));
 }
 
-/// A scrub is about to replace a block of replica 2, whose disk has lost the last write, and the sum with it.
+/// A scrub is about to repair a block on replica 2, whose disk lost the last write together with its checksum.
 fn scrubbing() -> (Rig, u64) {
     let mut rig = Rig::new(3);
     rig.write(300, 7);
     rig.must_heal();
-    // Nobody calls the region dirty.
+    // The region is clean on every replica.
     rig.replicas[2].blocks.insert(300, Block::good(6));
     rig.replicas[2].disk.insert(300, Block::good(6));
     rig.hold(0, Kind::CopyTo);
@@ -978,12 +978,12 @@ fn scrubbing() -> (Rig, u64) {
 }
 
 #[test]
-fn what_a_scrub_has_found_in_a_clean_region_does_not_come_back_with_a_replica_that_was_lost_meanwhile() {
+fn damage_found_by_a_scrub_does_not_return_with_a_replica_that_was_lost_meanwhile() {
     let (mut rig, compared) = scrubbing();
     rig.down(2);
     rig.run(3_000);
-    assert_eq!(rig.compared(compared).repaired, 0, "nobody may hear that it was");
-    // Under its new attach it takes no late copy.
+    assert_eq!(rig.compared(compared).repaired, 0, "the repair must not be reported");
+    // Its new attach refuses the late copy.
     rig.up(2);
     rig.heal(0, Kind::CopyTo);
     rig.run(5_000);
@@ -992,14 +992,14 @@ fn what_a_scrub_has_found_in_a_clean_region_does_not_come_back_with_a_replica_th
 }
 
 #[test]
-fn all_that_is_under_a_bad_page_of_the_map_is_made_good_though_nobody_writes_and_a_block_is_lost() {
+fn bad_map_page_is_fully_repaired_without_writes_although_one_block_is_lost() {
     let mut rig = Rig::new(3);
     [300, 301, 600].iter().for_each(|block| _ = rig.write(*block, 1));
     rig.must_heal();
     rig.down(2);
-    // Nobody has this one any more.
+    // No replica has this block any more.
     (0..2).for_each(|slot| _ = rig.replicas[slot].blocks.insert(301, Block::bad(66 + slot as u8)));
-    // Each flush tells of one region.
+    // Each flush reports one region.
     (1..3).for_each(|region| rig.replicas[1].find_bad(region));
     let flush = rig.flush();
     rig.run(1_000);
@@ -1008,28 +1008,28 @@ fn all_that_is_under_a_bad_page_of_the_map_is_made_good_though_nobody_writes_and
 }
 
 #[test]
-fn a_replica_that_refused_what_replaces_a_block_of_it_is_not_a_member_again_without_that() {
+fn replica_that_refused_a_repair_rejoins_only_after_the_repair() {
     let mut rig = Rig::new(3);
     rig.write(300, 7);
     rig.flush();
-    // Its disk has lost that write, and the sum with it.
+    // Its disk has lost that write together with its checksum.
     rig.replicas[2].put(300, Block::good(6));
     rig.refuse(0, Kind::CopyTo, Code::PeerRefused);
     rig.compare(1, true);
     assert!(rig.was_lost(2, FaultReason::CopyRefused));
     rig.heal(0, Kind::CopyTo);
-    // It is attached again, and the region is not tried again yet.
+    // It is attached again before the region is retried.
     rig.run(1_000);
     assert!(rig.members().iter().all(|slot| rig.replicas[*slot].holds(300) == 7));
     rig.must_heal();
 }
 
 #[test]
-fn a_higher_limit_of_the_resync_holds_at_once() {
+fn raised_resync_limit_applies_at_once() {
     let mut rig = Rig::new(2);
     rig.down(1);
     (0..4).for_each(|region| _ = rig.write(region * 256, 7));
-    // The second region's turn would come in days.
+    // At this rate, the second region would start in days.
     rig.step(Input::LimitResync(Some(1)));
     rig.up(1);
     rig.run(1_000);
@@ -1041,11 +1041,11 @@ fn a_higher_limit_of_the_resync_holds_at_once() {
 }
 
 #[test]
-fn a_comparison_does_not_count_what_a_joining_replica_has_yet_to_be_given() {
+fn verify_ignores_blocks_that_a_joining_replica_has_not_received_yet() {
     let mut rig = Rig::new(3);
     rig.down(2);
     [7, 300].iter().for_each(|block| _ = rig.write(*block, 7));
-    // The second region's turn does not come.
+    // The resync does not reach the second region.
     rig.step(Input::LimitResync(Some(1)));
     rig.up(2);
     rig.run(1_000);
@@ -1057,7 +1057,7 @@ fn a_comparison_does_not_count_what_a_joining_replica_has_yet_to_be_given() {
 }
 
 #[test]
-fn a_refused_write_does_not_bring_back_what_the_disk_of_a_replica_that_had_blinked_has_dropped() {
+fn refused_write_does_not_revive_a_block_that_a_reconnected_replica_rolled_back() {
     let mut rig = Rig::new(3);
     rig.write(7, 1);
     rig.down(2);
@@ -1077,7 +1077,7 @@ fn a_refused_write_does_not_bring_back_what_the_disk_of_a_replica_that_had_blink
 }
 
 #[test]
-fn what_a_scrub_has_found_does_not_come_back_with_a_replica_that_lost_power_meanwhile() {
+fn damage_found_by_a_scrub_does_not_return_with_a_replica_that_lost_power_meanwhile() {
     let (mut rig, _) = scrubbing();
     rig.down(2);
     rig.replicas[2].cut_power();
@@ -1089,7 +1089,7 @@ fn what_a_scrub_has_found_does_not_come_back_with_a_replica_that_lost_power_mean
 }
 
 #[test]
-fn a_comparison_ends_though_a_replica_is_lost_at_every_copy() {
+fn comparison_finishes_although_a_replica_is_lost_at_every_copy() {
     let (mut rig, compared) = scrubbing();
     for _ in 0..600 {
         if rig.has_held(0, Kind::CopyTo) {
@@ -1103,12 +1103,12 @@ fn a_comparison_ends_though_a_replica_is_lost_at_every_copy() {
 }
 
 #[test]
-fn who_joins_while_a_region_is_hashed_is_made_equal_there() {
+fn replica_that_joins_while_a_region_is_hashed_is_equalised_there() {
     let mut rig = Rig::new(3);
     rig.write(300, 7);
     rig.must_heal();
     rig.down(2);
-    // Its disk has lost the last write, and the sum with it.
+    // Its disk has lost the last write together with its checksum.
     rig.replicas[0].blocks.insert(300, Block::good(6));
     rig.hold(0, Kind::Hashes);
     rig.compare(1, true);
@@ -1119,7 +1119,7 @@ fn who_joins_while_a_region_is_hashed_is_made_equal_there() {
 }
 
 #[test]
-fn who_joins_while_a_region_is_hashed_gives_the_last_good_copy() {
+fn replica_that_joins_while_a_region_is_hashed_supplies_the_last_good_copy() {
     let mut rig = Rig::new(2);
     rig.write(7, 7);
     rig.must_heal();

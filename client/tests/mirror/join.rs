@@ -1,4 +1,4 @@
-//! How a replica comes back: it enters the set with everything, and nothing keeps it out for long (R7).
+//! A returning replica enters the in-sync set with all data, and is never kept out for long (R7).
 
 use client::mirror::{Event, FaultReason, Input, Standing, TICK_MS};
 use proto::frame::{Code, Kind, RegionWindow, Reply, Request, block_sum};
@@ -8,7 +8,7 @@ use super::replica::{Block, filled};
 use super::rig::{Rig, replica_id};
 
 #[test]
-fn a_replica_that_missed_some_writes_gets_these_alone() {
+fn resync_copies_only_the_missed_writes() {
     let mut rig = Rig::new(3);
     for region in 0..8 {
         rig.write(region * 256, 1);
@@ -24,14 +24,14 @@ fn a_replica_that_missed_some_writes_gets_these_alone() {
 }
 
 #[test]
-fn flushes_do_not_wait_for_all_that_a_joining_replica_was_given() {
+fn flushes_do_not_wait_for_resync_data_on_a_joining_replica() {
     let mut rig = Rig::new(3);
     rig.write(7, 1);
     rig.must_heal();
     rig.down(2);
     rig.write(7, 7);
     rig.run(2_000);
-    // Its disk is slow, and nothing was flushed there since it is back.
+    // Its disk is slow, and has not been flushed since it returned.
     rig.hold(2, Kind::Flush);
     rig.up(2);
     rig.run(2_000);
@@ -49,7 +49,7 @@ fn flushes_do_not_wait_for_all_that_a_joining_replica_was_given() {
 }
 
 #[test]
-fn a_mirror_rests_though_a_replica_is_away_but_not_while_it_comes_back() {
+fn mirror_idles_while_a_replica_is_away_but_not_during_a_resync() {
     let mut rig = Rig::new(3);
     rig.down(2);
     rig.write(7, 7);
@@ -58,7 +58,7 @@ fn a_mirror_rests_though_a_replica_is_away_but_not_while_it_comes_back() {
     rig.refuse(2, Kind::Attach, Code::Busy);
     rig.up(2);
     rig.run(100);
-    assert!(!rig.mirror.at_rest(), "it is asked again soon");
+    assert!(!rig.mirror.at_rest(), "the attach is retried soon");
     rig.heal(2, Kind::Attach);
     rig.hold(0, Kind::Hashes);
     rig.run(2_500);
@@ -68,10 +68,10 @@ fn a_mirror_rests_though_a_replica_is_away_but_not_while_it_comes_back() {
 }
 
 #[test]
-fn a_replica_that_takes_small_packets_alone_holds_the_others_up_less_and_less_often() {
+fn replica_that_receives_only_small_packets_is_retried_with_backoff() {
     let mut rig = Rig::new(3);
     rig.down(2);
-    // It attaches, and every write to it hangs until the link is given up, which is there again at once.
+    // It attaches, and every write to it hangs until the link is dropped. The link then reconnects at once.
     rig.hold(2, Kind::Write);
     rig.up(2);
     let mut hung = 0;
@@ -88,7 +88,7 @@ fn a_replica_that_takes_small_packets_alone_holds_the_others_up_less_and_less_of
     let attaches = rig.count(2, Kind::Attach) - 1;
     assert!((3..12).contains(&attaches), "{attaches} attaches in 90 s");
     rig.must_heal();
-    // A node that restarts again and again is another matter.
+    // Repeated node restarts get no such backoff.
     rig.run(61_000);
     for _ in 0..8 {
         rig.hold(2, Kind::Write);
@@ -101,7 +101,7 @@ fn a_replica_that_takes_small_packets_alone_holds_the_others_up_less_and_less_of
         rig.run(3_000);
         assert_eq!(rig.members(), [0, 1, 2]);
     }
-    // What was long ago is forgotten.
+    // The backoff expires.
     rig.run(61_000);
     let attaches = rig.count(2, Kind::Attach);
     rig.hold(2, Kind::Write);
@@ -114,7 +114,7 @@ fn a_replica_that_takes_small_packets_alone_holds_the_others_up_less_and_less_of
     rig.must_heal();
 }
 
-/// How many regions each join of this replica found to compare.
+/// The number of regions that each join of this replica had to compare.
 fn joins(rig: &Rig, slot: usize) -> Vec<usize> {
     let of = |event: &Event| match event {
         Event::Joining { replica, regions, .. } if *replica == replica_id(slot) => Some(*regions),
@@ -124,7 +124,7 @@ fn joins(rig: &Rig, slot: usize) -> Vec<usize> {
 }
 
 #[test]
-fn a_replica_that_was_away_for_a_moment_is_compared_where_it_may_lack_something_alone() {
+fn briefly_absent_replica_is_compared_only_where_it_missed_writes() {
     let mut rig = Rig::new(3);
     for region in 0..8 {
         rig.write(region * 256, 1);
@@ -134,7 +134,7 @@ fn a_replica_that_was_away_for_a_moment_is_compared_where_it_may_lack_something_
     rig.down(2);
     rig.write(5 * 256, 2);
     rig.heal(2, Kind::Write);
-    // An attach that it never heard of changes nothing.
+    // An attach that never reached it changes nothing.
     rig.hold(2, Kind::Attach);
     rig.up(2);
     rig.down(2);
@@ -147,7 +147,7 @@ fn a_replica_that_was_away_for_a_moment_is_compared_where_it_may_lack_something_
 }
 
 #[test]
-fn a_join_that_is_interrupted_goes_on_where_it_was() {
+fn interrupted_join_resumes_where_it_stopped() {
     for new in [false, true] {
         let mut rig = Rig::new(3);
         rig.down(2);
@@ -161,13 +161,13 @@ fn a_join_that_is_interrupted_goes_on_where_it_was() {
         rig.up(2);
         rig.run(100);
         (0..3).for_each(|_| rig.let_one_go(0, Kind::CopyTo));
-        // It has had three of them; one of these is written while it is away.
+        // Three regions are done. One of them is written while the replica is away.
         for written in [false, true] {
             rig.down(2);
             if written {
                 rig.write(0, 2);
             }
-            // And once more before it is known what is left to do.
+            // It is lost again before the remaining regions are known.
             rig.hold(1, Kind::ListRegions);
             rig.up(2);
             rig.run(100);
@@ -183,8 +183,8 @@ fn a_join_that_is_interrupted_goes_on_where_it_was() {
 }
 
 #[test]
-fn a_replica_that_restarted_while_it_was_away_is_compared_wherever_anything_was_written() {
-    // Also where the first attach since then got no answer.
+fn replica_that_restarted_while_away_is_compared_in_every_dirty_region() {
+    // Also when the first attach after the restart got no reply.
     for unanswered in [false, true] {
         let mut rig = Rig::new(3);
         rig.write(300, 7);
@@ -206,7 +206,7 @@ fn a_replica_that_restarted_while_it_was_away_is_compared_wherever_anything_was_
 }
 
 #[test]
-fn a_replica_whose_machine_was_put_back_with_its_memory_is_compared_wherever_anything_was_written() {
+fn replica_restored_from_a_memory_snapshot_is_compared_in_every_dirty_region() {
     let mut rig = Rig::new(3);
     rig.write(300, 7);
     let image = rig.replicas[2].clone();
@@ -220,7 +220,7 @@ fn a_replica_whose_machine_was_put_back_with_its_memory_is_compared_wherever_any
 }
 
 #[test]
-fn a_replica_that_is_lost_while_all_is_written_again_gets_what_it_was_not_given() {
+fn replica_lost_during_a_replay_gets_the_writes_it_missed() {
     let mut rig = Rig::new(3);
     rig.write(300, 7);
     rig.hold(2, Kind::Write);
@@ -236,7 +236,7 @@ fn a_replica_that_is_lost_while_all_is_written_again_gets_what_it_was_not_given(
 }
 
 #[test]
-fn a_replica_that_is_lost_before_a_take_over_is_settled_is_compared_wherever_others_may_differ() {
+fn replica_lost_before_reconciliation_is_compared_wherever_the_others_may_differ() {
     let mut rig = Rig::new(3);
     rig.hold(2, Kind::Write);
     rig.write(300, 7);
@@ -253,7 +253,7 @@ fn a_replica_that_is_lost_before_a_take_over_is_settled_is_compared_wherever_oth
 }
 
 #[test]
-fn a_replica_whose_map_went_bad_before_it_was_away_is_compared_there() {
+fn replica_whose_map_went_bad_before_it_left_is_compared_there() {
     for (slot, again) in [(2, false), (1, true)] {
         let mut rig = Rig::new(3);
         rig.write(300, 7);
@@ -263,7 +263,7 @@ fn a_replica_whose_map_went_bad_before_it_was_away_is_compared_there() {
         rig.replicas[slot].suspect.insert(1);
         rig.down(slot);
         if again {
-            // Before it has said so.
+            // It is lost before it reports the bad page.
             rig.hold(slot, Kind::ListRegions);
             rig.up(slot);
             rig.run(100);
@@ -279,7 +279,7 @@ fn a_replica_whose_map_went_bad_before_it_was_away_is_compared_there() {
 }
 
 #[test]
-fn a_replica_that_is_lost_while_a_block_of_it_is_replaced_gets_it_later() {
+fn replica_lost_during_a_repair_gets_the_block_later() {
     let mut rig = Rig::new(3);
     rig.write(300, 7);
     rig.flush();
@@ -297,7 +297,7 @@ fn a_replica_that_is_lost_while_a_block_of_it_is_replaced_gets_it_later() {
 }
 
 #[test]
-fn a_replica_that_has_lost_its_files_gets_everything() {
+fn recreated_replica_gets_everything() {
     let mut rig = Rig::new(3);
     for region in 0..8 {
         rig.write(region * 256, 1);
@@ -310,12 +310,12 @@ fn a_replica_that_has_lost_its_files_gets_everything() {
 }
 
 #[test]
-fn a_replica_is_looked_after_while_requests_never_pause() {
+fn join_progresses_under_continuous_load() {
     let mut rig = Rig::new(3);
     rig.down(2);
     (0..2).for_each(|slot| rig.hold(slot, Kind::Read));
     let read = rig.read(3_000);
-    // One write is always out, but only the first was not sent to it.
+    // One write is always in flight, but only the first was not sent to the joining replica.
     rig.hold(0, Kind::Write);
     let (first, second) = (rig.write(7, 7), (rig.up(2), rig.write(300, 7)).1);
     rig.let_one_go(0, Kind::Write);
@@ -326,7 +326,7 @@ fn a_replica_is_looked_after_while_requests_never_pause() {
 }
 
 #[test]
-fn the_longer_a_region_takes_under_load_the_sooner_the_next_one_begins() {
+fn slow_regions_shorten_the_pause_before_the_next_one() {
     let mut rig = Rig::new(3);
     rig.down(2);
     for region in 0..5 {
@@ -345,14 +345,14 @@ fn the_longer_a_region_takes_under_load_the_sooner_the_next_one_begins() {
         assert!(rig.has_held(0, Kind::Hashes), "region {region} of the resync");
         busy(&mut rig, 5);
         rig.let_one_go(0, Kind::Hashes);
-        assert!(!rig.has_held(0, Kind::Hashes), "it rests a little");
+        assert!(!rig.has_held(0, Kind::Hashes), "the resync pauses briefly");
         busy(&mut rig, 1);
     }
     rig.must_heal();
 }
 
 #[test]
-fn a_write_that_it_was_not_sent_is_waited_for() {
+fn join_waits_for_a_write_that_the_replica_was_not_sent() {
     let mut rig = Rig::new(3);
     rig.down(2);
     rig.hold(0, Kind::Write);
@@ -369,7 +369,7 @@ fn two_replicas_come_back_at_the_same_time() {
     rig.down(1);
     rig.down(2);
     rig.write(7, 7);
-    // One is added while the members list their regions for the other.
+    // One is added while the in-sync replicas list their regions for the other.
     rig.votes = false;
     rig.up(1);
     rig.run(1_000);
@@ -405,7 +405,7 @@ fn an_added_replica_that_has_restarted_is_not_read() {
 }
 
 #[test]
-fn an_answer_to_an_older_question_is_too_old() {
+fn region_list_from_an_earlier_join_is_ignored() {
     let mut rig = Rig::new(3);
     rig.write(300, 1);
     rig.must_heal();
@@ -415,7 +415,8 @@ fn an_answer_to_an_older_question_is_too_old() {
     rig.up(2);
     rig.run(100);
     assert!(rig.has_held(0, Kind::ListRegions));
-    // The members answer what was asked first, when nothing was dirty, after a write that it has missed.
+    // The in-sync replicas answer the first listing, taken when nothing was dirty, after a write that the joiner
+    // missed.
     rig.down(2);
     rig.write(300, 2);
     rig.up(2);
@@ -434,7 +435,7 @@ fn an_answer_to_an_older_question_is_too_old() {
     (0..2).for_each(|slot| rig.heal(slot, Kind::ListRegions));
     rig.must_heal();
 
-    // And one to no question costs the replica its place.
+    // A list that was never requested evicts the replica.
     for wrong in [clean(RegionIndex(1), 16), clean(RegionIndex(0), 0)] {
         let mut rig = Rig::new(3);
         rig.down(2);
@@ -448,7 +449,7 @@ fn an_answer_to_an_older_question_is_too_old() {
 }
 
 #[test]
-fn what_could_not_be_copied_is_copied_later() {
+fn failed_copy_is_retried() {
     for code in [Code::ReadFailed, Code::Checksum, Code::PeerRefused] {
         let mut rig = Rig::new(2);
         rig.down(1);
@@ -462,7 +463,7 @@ fn what_could_not_be_copied_is_copied_later() {
 }
 
 #[test]
-fn nodes_that_never_reach_each_other_are_copied_between_through_here() {
+fn copies_between_disconnected_nodes_go_through_the_gateway() {
     let mut rig = Rig::new(2);
     rig.no_path.extend([(0, 1), (1, 0)]);
     for block in [5, 7, 8, 200] {
@@ -477,18 +478,18 @@ fn nodes_that_never_reach_each_other_are_copied_between_through_here() {
     rig.up(1);
     rig.run(20_000);
     assert_eq!(rig.members(), [0, 1]);
-    // What differs, in two runs.
+    // Only the differing blocks are copied, in two runs.
     assert_eq!((rig.count(0, Kind::Read) - before, rig.mirror.status().copied_bytes), (2, 3 * 4096));
     assert!(!rig.was_lost(0, FaultReason::Nonsense));
     rig.must_heal();
 }
 
 #[test]
-fn a_copy_that_may_still_land_costs_its_destination_the_attach_before_anybody_writes_there() {
+fn copy_in_doubt_ends_the_destination_attach_before_any_new_write() {
     let cases = [
         (Some(Code::PeerUnreachable), FaultReason::CopyInDoubt),
         (Some(Code::PeerRefused), FaultReason::CopyRefused),
-        // What the source has sent is still under way.
+        // The source's copy is still in transit.
         (Some(Code::Faulted), FaultReason::CopyInDoubt),
         (Some(Code::NotAttached), FaultReason::CopyInDoubt),
         (None, FaultReason::CopyInDoubt),
@@ -526,7 +527,7 @@ fn a_source_is_not_blamed_for_a_destination_that_was_lost() {
 }
 
 #[test]
-fn writes_wait_for_what_is_copied_through_here() {
+fn writes_wait_for_a_copy_through_the_gateway() {
     let mut rig = relaying();
     rig.hold(2, Kind::Write);
     rig.heal(0, Kind::Read);
@@ -537,8 +538,8 @@ fn writes_wait_for_what_is_copied_through_here() {
     rig.must_heal();
 }
 
-/// Replica 2 is about to enter, and slow: it has yet to do a write that was acknowledged without it, and this one, which was
-/// not.
+/// Replica 2 is slow and about to enter the set. It has not completed one write that was acknowledged without it, nor
+/// the returned write, which is not acknowledged yet.
 fn about_to_enter() -> (Rig, u64) {
     let mut rig = Rig::new(3);
     rig.down(2);
@@ -558,7 +559,7 @@ fn about_to_enter() -> (Rig, u64) {
 }
 
 #[test]
-fn a_replica_enters_when_it_has_what_was_acknowledged_without_it() {
+fn replica_enters_the_set_once_it_has_the_writes_acknowledged_without_it() {
     let (mut rig, _) = about_to_enter();
     rig.heal(2, Kind::Write);
     rig.run(100);
@@ -567,7 +568,7 @@ fn a_replica_enters_when_it_has_what_was_acknowledged_without_it() {
 }
 
 #[test]
-fn a_replica_enters_though_it_is_still_at_what_was_written_since_it_counts() {
+fn replica_enters_the_set_with_later_writes_still_in_flight() {
     let (mut rig, newer) = about_to_enter();
     rig.let_one_go(2, Kind::Write);
     rig.run(100);
@@ -577,7 +578,7 @@ fn a_replica_enters_though_it_is_still_at_what_was_written_since_it_counts() {
 }
 
 #[test]
-fn a_write_that_went_down_with_a_connection_is_not_taken_for_sent() {
+fn write_lost_with_a_connection_does_not_count_as_sent() {
     let mut rig = Rig::new(3);
     (0..3).for_each(|slot| rig.hold(slot, Kind::Write));
     let write = rig.write(300, 7);
@@ -592,7 +593,7 @@ fn a_write_that_went_down_with_a_connection_is_not_taken_for_sent() {
 }
 
 #[test]
-fn a_replica_that_refuses_again_and_again_is_tried_less_often() {
+fn replica_that_keeps_refusing_is_retried_with_backoff() {
     let mut rig = Rig::new(3);
     rig.refuse(2, Kind::Attach, Code::NoSpace);
     rig.down(2);
@@ -603,8 +604,8 @@ fn a_replica_that_refuses_again_and_again_is_tried_less_often() {
 }
 
 #[test]
-fn a_replica_that_refused_for_long_is_tried_soon_again_once_writes_wait_for_it() {
-    let mut rig = Rig::that_wants_two();
+fn backoff_ends_when_writes_wait_for_the_replica() {
+    let mut rig = Rig::with_min_in_sync_two();
     rig.refuse(2, Kind::Attach, Code::NoSpace);
     rig.down(2);
     rig.up(2);
@@ -617,7 +618,7 @@ fn a_replica_that_refused_for_long_is_tried_soon_again_once_writes_wait_for_it()
     rig.must_heal();
 }
 
-/// Relays of three runs of blocks from 0 to 2 begin.
+/// Starts copying three runs of blocks from replica 0 to replica 2 through the gateway.
 fn relaying() -> Rig {
     let mut rig = Rig::new(3);
     rig.no_path.insert((0, 2));
@@ -627,23 +628,23 @@ fn relaying() -> Rig {
     }
     rig.flush();
     rig.up(2);
-    // They find out that they have no path, and the join begins anew.
+    // The nodes find that they cannot reach each other, and the join restarts.
     rig.hold(0, Kind::Read);
     rig.run(5_000);
     rig
 }
 
 #[test]
-fn whoever_is_lost_between_two_relays_is_not_copied_from_any_more() {
+fn source_lost_between_two_relayed_copies_is_not_used_again() {
     for back in [false, true] {
         let mut rig = relaying();
         rig.hold(2, Kind::Write);
         rig.let_one_go(0, Kind::Read);
-        // It has lost what the next one would read.
+        // It has lost the block that the next copy would read.
         rig.replicas[0].disk.insert(7, Block::good(1));
         rig.replicas[0].cut_power();
         rig.down(0);
-        // Its own join does not come far.
+        // Its own join stalls early.
         rig.hold(0, Kind::ListRegions);
         if back {
             rig.up(0);
@@ -657,7 +658,7 @@ fn whoever_is_lost_between_two_relays_is_not_copied_from_any_more() {
 }
 
 #[test]
-fn a_source_that_is_lost_with_the_last_relay_out_has_not_given_it() {
+fn source_lost_during_the_last_relayed_copy_has_not_delivered_it() {
     let mut rig = relaying();
     (0..2).for_each(|_| rig.let_one_go(0, Kind::Read));
     rig.down(0);
@@ -667,7 +668,7 @@ fn a_source_that_is_lost_with_the_last_relay_out_has_not_given_it() {
 }
 
 #[test]
-fn what_is_relayed_to_a_replica_that_was_lost_goes_nowhere() {
+fn relayed_copy_for_a_lost_replica_is_dropped() {
     let mut rig = relaying();
     rig.down(2);
     rig.heal(0, Kind::Read);
@@ -675,7 +676,7 @@ fn what_is_relayed_to_a_replica_that_was_lost_goes_nowhere() {
 }
 
 #[test]
-fn what_a_source_did_not_give_is_missing_whatever_it_says_instead() {
+fn any_unexpected_reply_from_a_source_counts_as_a_failed_copy() {
     for damaged in [false, true] {
         let mut rig = relaying();
         (0..2).for_each(|_| rig.let_one_go(0, Kind::Read));
@@ -691,7 +692,7 @@ fn what_a_source_did_not_give_is_missing_whatever_it_says_instead() {
 }
 
 #[test]
-fn what_a_joining_replica_was_asked_before_all_members_were_lost_is_not_awaited() {
+fn requests_to_a_joining_replica_are_dropped_when_the_mirror_reopens() {
     let mut rig = Rig::new(3);
     rig.down(2);
     rig.write(300, 7);
@@ -706,10 +707,10 @@ fn what_a_joining_replica_was_asked_before_all_members_were_lost_is_not_awaited(
     rig.must_heal();
 }
 
-// ---- blocks that no member can vouch for ------------------------------------------------------------------------
+// ---- blocks with no good copy on an in-sync replica ----
 
 #[test]
-fn a_block_that_is_bad_on_the_last_member_is_bad_on_who_joins_and_keeps_nobody_out() {
+fn block_bad_on_the_last_in_sync_replica_is_marked_bad_on_the_joiner_and_does_not_block_it() {
     let mut rig = Rig::new(2);
     rig.write(7, 1);
     rig.write(8, 1);
@@ -725,7 +726,7 @@ fn a_block_that_is_bad_on_the_last_member_is_bad_on_who_joins_and_keeps_nobody_o
     let (old, new) = (&rig.replicas[1].blocks[&7], &rig.replicas[0].blocks[&7]);
     assert!(old.bad && old.distrusted && new.bad && !new.distrusted);
     assert_eq!(rig.replicas[1].holds(8), 2);
-    // What could not be read may be readable again, without anybody who reads it.
+    // An unreadable block may become readable again, and is then repaired without a read.
     rig.replicas[0].blocks.insert(7, Block::good(2));
     rig.run(70_000);
     assert_eq!(rig.replicas[1].blocks[&7], Block::good(2));
@@ -735,8 +736,8 @@ fn a_block_that_is_bad_on_the_last_member_is_bad_on_who_joins_and_keeps_nobody_o
 }
 
 #[test]
-fn without_a_member_nothing_is_said_of_any_block() {
-    // 0 is the member, 1 is being added, 2 joins; then 0 is lost.
+fn no_block_is_marked_bad_without_an_in_sync_replica() {
+    // Replica 0 is in sync, 1 is being added and 2 is joining. Then 0 is lost.
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     rig.write(300, 7);
@@ -764,8 +765,8 @@ fn without_a_member_nothing_is_said_of_any_block() {
 }
 
 #[test]
-fn a_replica_does_not_enter_by_its_own_list_alone() {
-    // 0 is the member, 1 is being added, 2 lists its regions; then 0 is lost.
+fn replica_cannot_join_on_its_own_dirty_list_alone() {
+    // Replica 0 is in sync, 1 is being added and 2 is listing its regions. Then 0 is lost.
     let mut rig = Rig::new(3);
     rig.down(1);
     rig.down(2);
@@ -787,7 +788,7 @@ fn a_replica_does_not_enter_by_its_own_list_alone() {
 }
 
 #[test]
-fn a_replica_that_was_still_at_an_older_flush_joins_though_nobody_writes() {
+fn replica_busy_with_an_older_flush_joins_without_further_writes() {
     let mut rig = Rig::new(3);
     rig.down(2);
     rig.write(300, 7);
@@ -823,7 +824,7 @@ fn a_joining_replica_with_a_slow_disk_is_sent_one_flush_at_a_time() {
 }
 
 #[test]
-fn a_replica_whose_map_turns_out_bad_when_all_is_copied_does_not_enter_before_that_is_made_good() {
+fn map_page_found_bad_at_the_end_of_a_resync_is_repaired_before_the_replica_enters() {
     let mut rig = Rig::new(2);
     rig.write(300, 1);
     rig.must_heal();
@@ -842,7 +843,7 @@ fn a_replica_whose_map_turns_out_bad_when_all_is_copied_does_not_enter_before_th
 }
 
 #[test]
-fn other_blocks_than_were_to_be_relayed_are_not_what_was_missing() {
+fn relayed_read_of_the_wrong_blocks_does_not_count_as_the_copy() {
     for (block, count) in [(5, 1), (9, 0)] {
         let mut rig = relaying();
         (0..2).for_each(|_| rig.let_one_go(0, Kind::Read));
@@ -859,18 +860,18 @@ fn other_blocks_than_were_to_be_relayed_are_not_what_was_missing() {
 }
 
 #[test]
-fn what_a_joining_replica_was_given_is_kept_when_it_rots_on_the_last_member() {
+fn resynchronised_block_is_kept_when_it_corrupts_on_the_last_in_sync_replica() {
     let mut rig = Rig::new(2);
     rig.down(1);
     (0..8).for_each(|region| _ = rig.write(region * 256 + 7, 7));
     rig.hold(0, Kind::Hashes);
     rig.up(1);
     rig.run(100);
-    // The last regions' turn does not come.
+    // The resync does not reach the last regions.
     rig.step(Input::LimitResync(Some(1)));
     rig.heal(0, Kind::Hashes);
     assert_eq!((rig.replicas[1].holds(7), rig.members()), (7, vec![0]));
-    // Other bytes: nothing but what it was given says that its block is the last.
+    // The bytes differ, so only the earlier resync shows that the joiner's copy is current.
     rig.replicas[0].blocks.insert(7, Block::bad(66));
     for _ in 0..20 {
         rig.read(7);
@@ -882,7 +883,7 @@ fn what_a_joining_replica_was_given_is_kept_when_it_rots_on_the_last_member() {
 }
 
 #[test]
-fn what_a_replica_held_before_a_write_that_was_out_when_it_was_lost_is_not_the_last_good_copy() {
+fn contents_from_before_a_write_in_flight_at_disconnect_are_not_the_last_good_copy() {
     let mut rig = Rig::new(2);
     rig.write(7, 1);
     rig.must_heal();
@@ -895,10 +896,10 @@ fn what_a_replica_held_before_a_write_that_was_out_when_it_was_lost_is_not_the_l
 }
 
 #[test]
-fn a_block_that_only_a_joining_replica_was_still_at_can_be_read_when_that_is_lost() {
+fn block_becomes_readable_when_the_joining_replica_that_held_its_lock_is_lost() {
     let mut rig = Rig::new(2);
     rig.down(1);
-    // Its join does not come far.
+    // Its join stalls early.
     rig.hold(0, Kind::ListRegions);
     rig.hold(1, Kind::Write);
     rig.up(1);
@@ -912,12 +913,12 @@ fn a_block_that_only_a_joining_replica_was_still_at_can_be_read_when_that_is_los
 }
 
 #[test]
-fn a_replica_that_answered_out_of_order_and_was_put_back_with_its_memory_gets_what_it_has_lost() {
+fn replica_that_answered_out_of_order_and_was_restored_from_a_memory_snapshot_is_resynchronised() {
     let mut rig = Rig::new(3);
     rig.hold(2, Kind::Write);
     rig.write(300, 7);
     rig.write(600, 7);
-    // The image is of a moment when it had got the first of them alone.
+    // The snapshot was taken when it had received only the first write.
     let first = rig.held[0].clone();
     let mut image = rig.replicas[2].clone();
     image.answer(first.attach, &first.request);
@@ -935,7 +936,7 @@ fn a_replica_that_answered_out_of_order_and_was_put_back_with_its_memory_gets_wh
 }
 
 #[test]
-fn a_replica_whose_node_has_moved_is_copied_to_where_it_is_now() {
+fn copies_go_to_the_new_address_of_a_moved_node() {
     let mut rig = Rig::new(3);
     rig.down(2);
     rig.write(7, 7);
@@ -951,7 +952,7 @@ fn a_replica_whose_node_has_moved_is_copied_to_where_it_is_now() {
 }
 
 #[test]
-fn a_joining_replica_that_refuses_what_is_acknowledged_already_gets_it_when_it_is_back() {
+fn joining_replica_that_refused_an_acknowledged_write_gets_it_later() {
     let mut rig = Rig::new(3);
     rig.down(2);
     rig.write(300, 7);
@@ -960,7 +961,7 @@ fn a_joining_replica_that_refuses_what_is_acknowledged_already_gets_it_when_it_i
     rig.run(100);
     rig.hold(2, Kind::Write);
     let write = rig.write(7, 7);
-    // It answers something newer first: its process is known to have lost nothing.
+    // It answers a newer request first, which shows that its process has lost nothing.
     let flush = rig.flush();
     assert!(rig.is_done(write) && rig.is_done(flush));
     rig.answer(2, Kind::Write, |_| Reply::Failed { kind: Kind::Write, code: Code::NoSpace, block: 0 });
@@ -973,7 +974,7 @@ fn a_joining_replica_that_refuses_what_is_acknowledged_already_gets_it_when_it_i
 }
 
 #[test]
-fn a_source_keeps_its_place_though_a_block_has_rotted_before_it_was_relayed() {
+fn source_stays_in_sync_although_a_block_corrupted_before_it_was_relayed() {
     let mut rig = relaying();
     (0..2).for_each(|_| rig.let_one_go(0, Kind::Read));
     rig.replicas[0].blocks.insert(9, Block::bad(2));
@@ -985,7 +986,7 @@ fn a_source_keeps_its_place_though_a_block_has_rotted_before_it_was_relayed() {
 }
 
 #[test]
-fn a_replica_that_was_put_back_with_its_memory_before_its_join_had_begun_gets_what_it_has_lost() {
+fn replica_restored_from_a_memory_snapshot_before_its_join_is_resynchronised() {
     let mut rig = Rig::new(3);
     rig.down(2);
     rig.write(600, 7);
@@ -1006,7 +1007,7 @@ fn a_replica_that_was_put_back_with_its_memory_before_its_join_had_begun_gets_wh
 }
 
 #[test]
-fn a_replica_whose_writes_time_out_holds_the_others_up_less_and_less_often() {
+fn replica_whose_writes_time_out_is_retried_with_backoff() {
     let mut rig = Rig::new(3);
     rig.down(2);
     rig.hold(2, Kind::Write);
@@ -1016,14 +1017,14 @@ fn a_replica_whose_writes_time_out_holds_the_others_up_less_and_less_often() {
         rig.run(100);
     }
     assert!(rig.was_lost(2, FaultReason::TimedOut));
-    // About six; without a longer pause each time it would be twelve.
+    // About six attaches. Without backoff there would be twelve.
     let attaches = rig.count(2, Kind::Attach) - 1;
     assert!((3..9).contains(&attaches), "{attaches} attaches in 100 s");
     rig.must_heal();
 }
 
 #[test]
-fn a_replica_that_was_refused_for_very_long_is_back_within_a_minute() {
+fn backoff_never_exceeds_a_minute() {
     let mut rig = Rig::new(3);
     rig.refuse(2, Kind::Attach, Code::NoSpace);
     rig.down(2);
@@ -1034,8 +1035,8 @@ fn a_replica_that_was_refused_for_very_long_is_back_within_a_minute() {
 }
 
 #[test]
-fn a_resync_that_writes_wait_for_does_not_rest_for_reads() {
-    let mut rig = Rig::that_wants_two();
+fn resync_that_blocks_writes_does_not_yield_to_reads() {
+    let mut rig = Rig::with_min_in_sync_two();
     rig.down(2);
     for region in 0..16 {
         rig.write(region * 256, 7);
@@ -1053,7 +1054,7 @@ fn a_resync_that_writes_wait_for_does_not_rest_for_reads() {
 }
 
 #[test]
-fn a_replica_comes_back_though_comparisons_and_requests_never_pause() {
+fn join_completes_under_continuous_comparisons_and_requests() {
     let mut rig = Rig::new(3);
     rig.down(2);
     rig.write(7, 7);
@@ -1072,7 +1073,7 @@ fn a_replica_comes_back_though_comparisons_and_requests_never_pause() {
 }
 
 #[test]
-fn a_replica_has_not_missed_what_was_only_being_read_when_it_was_lost() {
+fn read_in_flight_at_disconnect_does_not_count_as_a_missed_write() {
     let mut rig = Rig::new(2);
     rig.write(7, 7);
     rig.hold(0, Kind::Read);

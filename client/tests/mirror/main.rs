@@ -1,5 +1,5 @@
-//! What a mirror must do, shown by its core alone: each test withholds, delays, refuses or doctors answers of its
-//! replicas. See [`rig`] for what holds in all of them.
+//! Tests of the mirror state machine alone. Each test withholds, delays, refuses or alters replies from scripted
+//! replicas. [`rig`] lists the invariants that every test checks.
 
 mod replica;
 mod rig;

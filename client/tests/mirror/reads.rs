@@ -1,4 +1,4 @@
-//! Reads end whoever fails, and never with anything but what was written (R3, R10).
+//! Reads finish whichever replica fails, and return only what was written (R3, R10).
 
 use bytes::Bytes;
 use client::mirror::{FaultReason, MirrorOp, OpOutcome, limits};
@@ -16,7 +16,7 @@ enum End {
 }
 
 #[test]
-fn a_read_ends_as_long_as_one_member_has_what_it_asks_for() {
+fn read_succeeds_while_one_in_sync_replica_has_the_data() {
     let ends = [End::Good, End::Bad, End::Lost];
     let orders = [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
     for case in 0..27 * orders.len() * 2 {
@@ -46,7 +46,7 @@ fn a_read_ends_as_long_as_one_member_has_what_it_asks_for() {
     }
 }
 
-/// Each member has another bad block in what is read.
+/// Each replica has a different bad block in the range.
 fn read_block_by_block(rig: &mut Rig) -> u64 {
     rig.submit(MirrorOp::Write {
         block: BlockIndex(0),
@@ -62,17 +62,17 @@ fn read_block_by_block(rig: &mut Rig) -> u64 {
 }
 
 #[test]
-fn a_range_that_is_bad_somewhere_on_every_member_is_read_block_by_block_whoever_is_lost() {
+fn range_with_a_bad_block_on_every_replica_is_read_block_by_block_despite_losses() {
     for lost in [None, Some(0), Some(1), Some(2)] {
         let mut rig = Rig::new(3);
         (0..3).for_each(|slot| rig.hold(slot, Kind::Read));
         let read = read_block_by_block(&mut rig);
-        // Three that fail as a whole, then the first block alone.
+        // Three reads of the whole range fail, then one of the first block.
         for _ in 0..3 {
-            let slot = (0..3).find(|slot| rig.has_held(*slot, Kind::Read)).expect("somebody is asked");
+            let slot = (0..3).find(|slot| rig.has_held(*slot, Kind::Read)).expect("a replica is being read");
             rig.let_one_go(slot, Kind::Read);
         }
-        // Whatever else goes on, nobody is asked twice.
+        // Other activity does not make the mirror ask a replica twice.
         let flush = rig.flush();
         assert!(rig.is_done(flush));
         if let Some(slot) = lost {
@@ -86,17 +86,17 @@ fn a_range_that_is_bad_somewhere_on_every_member_is_read_block_by_block_whoever_
 }
 
 #[test]
-fn a_read_waits_while_nobody_is_there_and_calls_no_block_bad() {
-    // Those of all three for the whole; and that of one for the first block alone, where it is bad.
+fn read_waits_without_replicas_and_reports_no_bad_block() {
+    // Three replies for the whole range, then also one for the first block from the replica where it is bad.
     for answers in [3, 4] {
         let mut rig = Rig::new(3);
         (0..3).for_each(|slot| rig.hold(slot, Kind::Read));
         let read = read_block_by_block(&mut rig);
         for _ in 0..answers {
-            let slot = (0..3).find(|slot| rig.has_held(*slot, Kind::Read)).expect("somebody is asked");
+            let slot = (0..3).find(|slot| rig.has_held(*slot, Kind::Read)).expect("a replica is being read");
             rig.let_one_go(slot, Kind::Read);
         }
-        // The set is being changed, so that the mirror does not begin anew when the others are lost, too.
+        // A set change is pending, so the mirror does not reopen when the others are lost too.
         rig.votes = false;
         rig.down(2);
         assert_eq!(rig.proposals.len(), 1);
@@ -114,7 +114,7 @@ fn a_read_waits_while_nobody_is_there_and_calls_no_block_bad() {
 }
 
 #[test]
-fn an_answer_to_another_question_costs_the_replica_its_place() {
+fn mismatched_reply_evicts_the_replica() {
     let answer = |block: u64, count: usize| {
         let data: Bytes = filled(9).repeat(count).into();
         Reply::Read { block: BlockIndex(block), sums: vec![block_sum(&filled(9)); count], data }
@@ -131,7 +131,7 @@ fn an_answer_to_another_question_costs_the_replica_its_place() {
 }
 
 #[test]
-fn bytes_that_do_not_match_their_sums_are_read_elsewhere() {
+fn checksum_mismatch_is_read_from_another_replica() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     rig.hold(0, Kind::Read);
@@ -142,8 +142,8 @@ fn bytes_that_do_not_match_their_sums_are_read_elsewhere() {
 }
 
 #[test]
-fn reads_go_on_below_the_least_number_of_members_and_writes_wait() {
-    let mut rig = Rig::that_wants_two();
+fn below_min_in_sync_reads_continue_and_writes_wait() {
+    let mut rig = Rig::with_min_in_sync_two();
     rig.write(7, 7);
     rig.down(1);
     let write = rig.write(8, 8);
@@ -160,21 +160,21 @@ fn reads_go_on_below_the_least_number_of_members_and_writes_wait() {
 }
 
 #[test]
-fn a_read_that_is_late_is_answered_by_another_member() {
+fn late_read_is_answered_by_another_replica() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     rig.hold(0, Kind::Read);
     let read = rig.read(7);
     rig.run(100);
     assert_eq!(rig.got(read), Some(7));
-    // And for some time those that come are asked at once.
+    // For a while, new reads go straight to the other replica.
     let read = rig.read(7);
     assert_eq!(rig.got(read), Some(7));
     rig.must_heal();
 }
 
 #[test]
-fn a_replica_that_is_always_busy_is_given_up() {
+fn replica_that_is_always_busy_is_evicted() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     rig.refuse(0, Kind::Read, Code::Busy);
@@ -194,11 +194,11 @@ fn a_newer_session_ends_this_one() {
 }
 
 #[test]
-fn a_read_that_begins_again_forgets_the_blocks_that_it_had() {
+fn restarted_read_discards_its_partial_result() {
     let mut rig = Rig::new(3);
     let data = [filled(1), filled(2), filled(3)].concat().into();
     rig.submit(MirrorOp::Write { block: BlockIndex(0), data, fua: false });
-    // Clean, so that nothing is settled later.
+    // Clear the dirty bits, so that nothing is reconciled later.
     rig.must_heal();
     for slot in 0..3 {
         rig.replicas[slot].blocks.insert(slot as u64, Block::bad(9));
@@ -208,7 +208,7 @@ fn a_read_that_begins_again_forgets_the_blocks_that_it_had() {
         rig.hold(slot, Kind::Flush);
     }
     let read = rig.submit(MirrorOp::Read { block: BlockIndex(0), count: 3 });
-    // All three blocks of each, block 0 where it is bad, and where it is good.
+    // The whole range on each replica, then block 0 where it is bad, then where it is good.
     for _ in 0..5 {
         let slot = (0..3).find(|slot| rig.has_held(*slot, Kind::Read)).expect("one is asked");
         rig.let_one_go(slot, Kind::Read);
@@ -224,7 +224,7 @@ fn a_read_that_begins_again_forgets_the_blocks_that_it_had() {
 }
 
 #[test]
-fn a_bad_block_that_the_mirror_does_not_have_harms_nobody() {
+fn bad_block_report_outside_the_mirror_is_harmless() {
     for late in [false, true] {
         let mut rig = Rig::new(3);
         rig.write(7, 7);
@@ -241,10 +241,10 @@ fn a_bad_block_that_the_mirror_does_not_have_harms_nobody() {
 }
 
 #[test]
-fn no_more_reads_are_out_twice_than_a_replica_takes_beside_the_others() {
+fn hedged_reads_stay_within_the_replica_request_limit() {
     let mut rig = Rig::new(3);
     (0..3).for_each(|slot| rig.hold(slot, Kind::Read));
-    // One chunk is one member's.
+    // All reads of one chunk go to one replica.
     let reads: Vec<u64> = (0..60).map(|block| rig.read(block)).collect();
     rig.run(1_000);
     let sent: usize = (0..3).map(|slot| rig.count(slot, Kind::Read)).sum();
@@ -254,7 +254,7 @@ fn no_more_reads_are_out_twice_than_a_replica_takes_beside_the_others() {
 }
 
 #[test]
-fn a_late_read_is_sent_to_one_other_member_and_only_once() {
+fn late_read_is_hedged_to_one_other_replica_once() {
     let mut rig = Rig::new(3);
     (0..3).for_each(|slot| rig.hold(slot, Kind::Read));
     let read = rig.read(7);
@@ -266,12 +266,12 @@ fn a_late_read_is_sent_to_one_other_member_and_only_once() {
 }
 
 #[test]
-fn reads_that_another_member_has_answered_still_count_where_they_were_asked_first() {
+fn hedged_read_still_counts_against_the_slow_replica() {
     let mut rig = Rig::new(3);
     rig.hold(0, Kind::Read);
     let mut reads = Vec::new();
     for _ in 0..3 {
-        // One chunk is one member's; it is tried again after two seconds.
+        // All reads of one chunk go to one replica, which is tried again after two seconds.
         reads.extend((0..120).map(|n| rig.read(n % 60)));
         rig.run(2_200);
     }
@@ -281,7 +281,7 @@ fn reads_that_another_member_has_answered_still_count_where_they_were_asked_firs
 }
 
 #[test]
-fn a_last_member_that_is_busy_for_minutes_is_asked_again_and_again() {
+fn busy_last_replica_is_retried_for_minutes() {
     let mut rig = Rig::new(1);
     rig.refuse(0, Kind::Read, Code::Busy);
     let read = rig.read(7);
@@ -293,8 +293,8 @@ fn a_last_member_that_is_busy_for_minutes_is_asked_again_and_again() {
 }
 
 #[test]
-fn a_block_that_a_disk_can_not_read_is_replaced_and_costs_no_member() {
-    // Also where the answer came from somebody else before.
+fn unreadable_block_is_repaired_without_an_eviction() {
+    // Also when another replica answered the read first.
     for late in [false, true] {
         let mut rig = Rig::new(3);
         rig.write(7, 7);
@@ -310,7 +310,7 @@ fn a_block_that_a_disk_can_not_read_is_replaced_and_costs_no_member() {
         assert_eq!((rig.got(read), rig.members()), (Some(7), vec![0, 1, 2]), "late: {late}");
         assert_eq!(rig.replicas[0].blocks[&7], Block::good(7), "late: {late}");
     }
-    // The last member stays as well, and the initiator hears of it.
+    // The last in-sync replica stays too, and the initiator gets the error.
     let mut rig = Rig::new(1);
     rig.refuse(0, Kind::Read, Code::ReadFailed);
     let read = rig.read(7);
@@ -319,7 +319,7 @@ fn a_block_that_a_disk_can_not_read_is_replaced_and_costs_no_member() {
 }
 
 #[test]
-fn a_read_that_comes_while_no_member_is_there_is_answered_by_the_one_that_is_added() {
+fn read_without_an_in_sync_replica_is_answered_by_the_one_being_added() {
     let mut rig = Rig::new(2);
     rig.write(7, 7);
     rig.down(1);
@@ -330,7 +330,7 @@ fn a_read_that_comes_while_no_member_is_there_is_answered_by_the_one_that_is_add
     rig.down(0);
     let read = rig.read(7);
     rig.run(1_000);
-    assert_eq!(rig.got(read), None, "it is no member yet");
+    assert_eq!(rig.got(read), None, "it is not in the set yet");
     rig.votes = true;
     rig.decide();
     rig.run(1_000);
@@ -339,7 +339,7 @@ fn a_read_that_comes_while_no_member_is_there_is_answered_by_the_one_that_is_add
 }
 
 #[test]
-fn a_block_that_is_bad_on_the_only_member_left_is_waited_for_while_the_others_may_be_back() {
+fn bad_block_on_the_last_reachable_replica_waits_while_the_others_may_return() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     rig.replicas[0].blocks.insert(7, Block::bad(66));
@@ -351,10 +351,10 @@ fn a_block_that_is_bad_on_the_only_member_left_is_waited_for_while_the_others_ma
     rig.votes = true;
     rig.decide();
     rig.run(1_000);
-    assert_eq!(rig.ended.get(&read), Some(&OpOutcome::Medium { block: BlockIndex(7) }), "they are in no set any more");
+    assert_eq!(rig.ended.get(&read), Some(&OpOutcome::Medium { block: BlockIndex(7) }), "the others have left the set");
 }
 
-/// Reads the first block of each of six chunks; how many of the reads each replica got.
+/// Reads the first block of six chunks, and returns the number of reads per replica.
 fn read_six_chunks(rig: &mut Rig) -> [usize; 3] {
     let before = [0, 1, 2].map(|slot| rig.count(slot, Kind::Read));
     (0..6).for_each(|chunk| _ = rig.read(chunk * 64));
@@ -362,10 +362,10 @@ fn read_six_chunks(rig: &mut Rig) -> [usize; 3] {
 }
 
 #[test]
-fn the_chunks_of_a_slow_replica_go_to_the_others_until_it_is_quick_again() {
+fn reads_avoid_a_slow_replica_until_it_recovers() {
     let mut rig = Rig::new(3);
     assert_eq!(read_six_chunks(&mut rig), [2, 2, 2]);
-    // Not late enough for another to be asked as well.
+    // Slow, but not slow enough for a hedged read.
     rig.hold(0, Kind::Read);
     rig.read(0);
     rig.run(20);
@@ -381,13 +381,13 @@ fn the_chunks_of_a_slow_replica_go_to_the_others_until_it_is_quick_again() {
 }
 
 #[test]
-fn a_replica_that_has_many_reads_to_answer_leaves_the_next_to_one_that_has_none() {
+fn read_avoids_a_replica_with_a_long_queue() {
     let mut rig = Rig::new(3);
     (0..3).for_each(|slot| rig.hold(slot, Kind::Read));
     assert_eq!(read_six_chunks(&mut rig), [2, 2, 2]);
     rig.run(20);
     (0..3).for_each(|slot| rig.heal(slot, Kind::Read));
-    // All are known to be as slow, and one chunk is asked for.
+    // All replicas are equally slow, and all reads are of one chunk.
     (0..3).for_each(|slot| rig.hold(slot, Kind::Read));
     (0..2).for_each(|block| _ = rig.read(block));
     assert!(!rig.has_held(1, Kind::Read) && !rig.has_held(2, Kind::Read), "a short queue is no reason");

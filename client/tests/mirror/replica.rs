@@ -1,4 +1,4 @@
-//! A replica as its owner sees it: what its processes hold, what its disk holds, and what it says of itself.
+//! A scripted replica: its cache, its disk and its replies.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,11 +12,11 @@ use proto::limits::{BLOCK_SIZE, REGION_BLOCKS};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Block {
     pub data: Bytes,
-    /// It does not match its sum.
+    /// The block does not match its checksum.
     pub bad: bool,
-    /// It is never to be taken for right.
+    /// The block is marked bad.
     pub distrusted: bool,
-    /// Its sum is known, and its bytes can't be read.
+    /// The checksum is known, but the data cannot be read.
     pub unreadable: bool,
 }
 
@@ -41,12 +41,12 @@ pub struct Replica {
     pub id: ReplicaId,
     pub size: u64,
     pub blocks: BTreeMap<u64, Block>,
-    /// What a power cut leaves.
+    /// The contents that survive a power cut.
     pub disk: BTreeMap<u64, Block>,
-    /// Dirty regions, and the newest flush when they changed last.
+    /// Dirty regions, each with the newest flush at the time of its last change.
     pub dirty: BTreeMap<u32, FlushNo>,
     pub suspect: BTreeSet<u32>,
-    /// Of these its next flush tells.
+    /// Regions that the next flush reply reports as bad.
     pub found_bad: BTreeSet<u32>,
     pub set: SetView,
     pub attach: AttachId,
@@ -56,9 +56,9 @@ pub struct Replica {
     pub kept_epoch: Epoch,
     pub told: bool,
     pub accounted: bool,
-    /// The restart of its process has lost nothing.
+    /// The last restart lost no data.
     pub kept: bool,
-    /// Nor would one that kills it now.
+    /// A kill now would lose no data either.
     whole: bool,
     pub rebuilt: bool,
     pub flushed: FlushNo,
@@ -93,7 +93,7 @@ impl Replica {
         self.blocks.get(&block).map_or(0, |b| b.data[0])
     }
 
-    /// Puts a block where it is, on the disk, too, in a region that is dirty.
+    /// Writes a block to the cache and the disk, and marks its region dirty.
     pub fn put(&mut self, block: u64, what: Block) {
         self.change(block, Some(what));
         self.disk = self.blocks.clone();
@@ -107,7 +107,7 @@ impl Replica {
         self.dirty.insert((block / REGION_BLOCKS) as u32, self.flushed);
     }
 
-    /// Its process dies, and the next one has what the page cache holds: sums are behind.
+    /// Kills the process. Its successor has the page cache's data, but lagging checksums.
     pub fn kill(&mut self) {
         for (block, held) in &mut self.blocks {
             held.bad |= self.disk.get(block).is_none_or(|disk| disk.data != held.data);
@@ -128,7 +128,7 @@ impl Replica {
         self.suspect = self.dirty.keys().copied().collect();
     }
 
-    /// Its files are lost, and made anew.
+    /// Loses the replica's files and recreates them.
     pub fn lose_files(&mut self) {
         *self = Self { rebuilt: true, kept: false, whole: false, ..Self::new(self.id, self.size) };
         self.dirty = (0..self.regions()).map(|r| (r, FlushNo(0))).collect();
@@ -143,7 +143,7 @@ impl Replica {
         entry.flush > FlushNo(0) && self.dirty.get(&entry.region.0).is_some_and(|changed| *changed < entry.flush)
     }
 
-    /// A page of its map with this region turns out to be bad.
+    /// Finds that the map page of this region is bad.
     pub fn find_bad(&mut self, region: u32) {
         self.dirty.entry(region).or_insert(self.flushed);
         self.suspect.insert(region);
@@ -153,7 +153,7 @@ impl Replica {
         }
     }
 
-    /// Does what it is asked for. Copies to others are the rig's.
+    /// Executes a request. The rig handles copies to other replicas.
     pub fn answer(&mut self, attach: AttachId, request: &Request) -> Reply {
         let kind = request.kind();
         let failed = |code, block| Reply::Failed { kind, code, block };
@@ -309,7 +309,7 @@ pub fn named(first: BlockIndex, blocks: &[u64; 4]) -> impl Iterator<Item = u64> 
     (0..REGION_BLOCKS).filter(|i| blocks[*i as usize / 64] >> (i % 64) & 1 == 1).map(move |i| first.0 + i)
 }
 
-/// What a replica of a settled mirror stores.
+/// The set that a replica of a healthy mirror stores.
 pub fn stored(version: SetVersion, members: &[ReplicaId]) -> SetView {
     SetView { version, members: members.to_vec(), clean: CleanNo(0) }
 }

@@ -1,10 +1,11 @@
-//! One mirror's core beside replicas that answer at once, but for what a test withholds or refuses. Whatever the test
-//! is about, it is checked that
-//! - no read returns anything but what was acknowledged last, or was read before (R3);
-//! - what is acknowledged is on every member of the committed set and of a proposed one, each of which has stored the
-//!   committed set (R2), and once a flush is answered on every such disk (R9);
-//! - no replica has more requests in flight than it takes (R11), nor a second attach before the first was given up (R1);
-//! - nothing is said after the end.
+//! A mirror state machine with scripted replicas, which reply at once unless a test withholds or refuses a request.
+//! Every test checks these invariants:
+//!
+//! - A read returns the last acknowledged or previously read value (R3).
+//! - An acknowledged write is on every replica of the committed set and of a proposed set, and each has stored the
+//!   committed set (R2). After a flush it is on their disks (R9).
+//! - No replica exceeds its limit of requests in flight (R11), or gets a second attach before the first ended (R1).
+//! - The mirror produces no output after it has stopped or closed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -19,12 +20,12 @@ use proto::limits::{BLOCK_SIZE, MAX_ATTACH_IN_FLIGHT};
 
 use super::replica::{Block, Replica, filled, named, stored};
 
-/// What becomes of a request.
+/// How a replica treats a kind of request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fate {
     Withheld,
     Refused(Code),
-    /// Done, but the answer is lost.
+    /// Executed, but the reply is lost.
     Unanswered,
 }
 
@@ -36,7 +37,7 @@ pub struct Frame {
     pub request: Request,
 }
 
-/// A set that raft was asked for.
+/// A set proposed to raft.
 #[derive(Clone, Debug)]
 pub struct Proposal {
     pub version: SetVersion,
@@ -44,14 +45,14 @@ pub struct Proposal {
     pub awaited: Vec<ReplicaId>,
 }
 
-/// What blocks were to hold; `None`: nothing is known.
+/// The expected contents of blocks; `None` if unknown.
 type Contents = BTreeMap<u64, Option<Bytes>>;
 
 pub struct Rig {
     pub mirror: Mirror,
     pub now: u64,
     pub replicas: Vec<Replica>,
-    /// As raft has it.
+    /// The mirror as raft has committed it.
     pub raft: MirrorConfig,
     /// Whether raft decides at once.
     pub votes: bool,
@@ -61,13 +62,13 @@ pub struct Rig {
     /// Pairs of replicas whose nodes can't reach each other.
     pub no_path: BTreeSet<(usize, usize)>,
     fates: BTreeMap<(usize, Kind), Fate>,
-    /// Everything that was sent, in order.
+    /// Every frame that was sent, in order.
     pub log: Vec<Frame>,
     pub held: Vec<Frame>,
     wire: VecDeque<Frame>,
     next_id: u64,
     open: BTreeMap<u64, MirrorOp>,
-    /// For each flush that is out, what was acknowledged before it.
+    /// For each flush in flight, the writes acknowledged before it.
     flushes: BTreeMap<u64, Contents>,
     acknowledged: Contents,
     pub ended: BTreeMap<u64, OpOutcome>,
@@ -81,7 +82,7 @@ pub fn replica_id(slot: usize) -> ReplicaId {
     ReplicaId::from_bytes([slot as u8 + 1; 16])
 }
 
-/// What a mirror of so many clean replicas of 16 regions is.
+/// The configuration of a mirror with this many replicas and blocks.
 fn config(replicas: usize, blocks: u64) -> MirrorConfig {
     let def = |slot: usize| ReplicaDef {
         replica: replica_id(slot),
@@ -105,7 +106,7 @@ fn config(replicas: usize, blocks: u64) -> MirrorConfig {
 }
 
 impl Rig {
-    /// Serves, with all replicas in sync, and nothing dirty.
+    /// A serving mirror with all replicas in sync and nothing dirty.
     pub fn new(replicas: usize) -> Self {
         let mut rig = Self::before(replicas, 16 * 256);
         rig.open();
@@ -114,7 +115,7 @@ impl Rig {
     }
 
     /// Three replicas, of which two must be in sync for writes.
-    pub fn that_wants_two() -> Self {
+    pub fn with_min_in_sync_two() -> Self {
         let mut rig = Self::before(3, 4096);
         rig.take_over_with(|config| config.min_in_sync = 2);
         rig.open();
@@ -154,7 +155,7 @@ impl Rig {
         }
     }
 
-    /// Connects everybody.
+    /// Connects every replica.
     pub fn open(&mut self) {
         (0..self.links.len()).for_each(|slot| self.up(slot));
     }
@@ -181,7 +182,7 @@ impl Rig {
         }
     }
 
-    // ---- what happens to replicas ---------------------------------------------------------------------------
+    // ---- replica faults ----
 
     pub fn up(&mut self, slot: usize) {
         self.links[slot] = true;
@@ -194,24 +195,24 @@ impl Rig {
         self.step(Input::LinkDown { slot });
     }
 
-    /// As [`Self::down`], but nobody tells this session: the next one does not find it.
+    /// Like [`Self::down`], but only the next session notices.
     pub fn lose_silently(&mut self, slot: usize) {
         self.links[slot] = false;
     }
 
-    /// Its node is there again when the next session looks.
+    /// Makes the node reachable for the next session.
     pub fn find(&mut self, slot: usize) {
         self.links[slot] = true;
     }
 
-    /// These lose their power at the same moment, and come back with what was on their disks.
+    /// These replicas lose power at the same moment, and return with only their durable data.
     pub fn cut_power(&mut self, slots: &[usize]) {
         slots.iter().for_each(|slot| self.replicas[*slot].cut_power());
         slots.iter().for_each(|slot| self.down(*slot));
         slots.iter().for_each(|slot| self.up(*slot));
     }
 
-    /// From now on requests of this kind are not answered by this replica, nor done.
+    /// From now on, this replica neither executes nor answers requests of this kind.
     pub fn hold(&mut self, slot: usize, kind: Kind) {
         self.fates.insert((slot, kind), Fate::Withheld);
     }
@@ -220,12 +221,12 @@ impl Rig {
         self.fates.insert((slot, kind), Fate::Refused(code));
     }
 
-    /// From now on what it does of this kind is not heard of.
+    /// From now on, this replica executes requests of this kind but its replies are lost.
     pub fn mute(&mut self, slot: usize, kind: Kind) {
         self.fates.insert((slot, kind), Fate::Unanswered);
     }
 
-    /// They are answered again, those that were withheld first.
+    /// The replica answers this kind again, starting with the withheld requests.
     pub fn heal(&mut self, slot: usize, kind: Kind) {
         self.fates.remove(&(slot, kind));
         let held = self.held.extract_if(.., |f| f.slot == slot && f.request.kind() == kind);
@@ -233,7 +234,7 @@ impl Rig {
         self.work();
     }
 
-    /// Answers the oldest request of this kind that is withheld as the test likes.
+    /// Answers the oldest withheld request of this kind with the given reply.
     pub fn answer(&mut self, slot: usize, kind: Kind, reply: impl FnOnce(&Request) -> Reply) {
         let found = self.held.iter().position(|f| f.slot == slot && f.request.kind() == kind);
         let frame = self.held.remove(found.expect("one is withheld"));
@@ -241,7 +242,7 @@ impl Rig {
         self.step(Input::Reply { slot, tag: frame.tag, attach: frame.attach, reply });
     }
 
-    /// Does the oldest request of this kind that is withheld, and answers it.
+    /// Executes and answers the oldest withheld request of this kind.
     pub fn let_one_go(&mut self, slot: usize, kind: Kind) {
         self.let_go(slot, |request| request.kind() == kind);
     }
@@ -253,12 +254,12 @@ impl Rig {
         self.step(Input::Reply { slot, tag: frame.tag, attach: frame.attach, reply });
     }
 
-    /// A test has changed what replicas hold.
+    /// Forgets the expected contents, after a test has changed the replicas directly.
     pub fn forget_all(&mut self) {
         self.acknowledged.values_mut().for_each(|known| *known = None);
     }
 
-    /// An operator accepts the loss of what only others may have.
+    /// Forces a recovery, as `recover-volume --force` does.
     pub fn recover(&mut self) {
         self.forget_all();
         self.step(Input::Recover);
@@ -295,7 +296,7 @@ impl Rig {
 
     pub fn compare(&mut self, region: u32, repair: bool) -> u64 {
         let id = self.submit(MirrorOp::Compare { region: RegionIndex(region), repair });
-        // It begins with whatever happens next.
+        // The request starts at the next step.
         self.run(TICK_MS);
         id
     }
@@ -319,7 +320,7 @@ impl Rig {
         }
     }
 
-    // ---- what is seen ---------------------------------------------------------------------------------------
+    // ---- observations ----
 
     fn in_sync(&self) -> impl Iterator<Item = &Replica> {
         let status = self.mirror.status();
@@ -345,7 +346,7 @@ impl Rig {
         self.events.contains(&Event::Lost { replica: replica_id(slot), reason: why })
     }
 
-    /// Whether all replicas are in sync and hold the same, everything has ended, and no region is dirty.
+    /// Whether all replicas are in sync and identical, no request is open and no region is dirty.
     pub fn is_whole(&self) -> bool {
         let status = self.mirror.status();
         let blocks: BTreeSet<u64> = self.replicas.iter().flat_map(|r| r.blocks.keys().copied()).collect();
@@ -360,7 +361,7 @@ impl Rig {
             && status.in_flight == 0
     }
 
-    /// Everything is there again: within a minute nothing may be left of what has happened.
+    /// Removes all faults, and checks that the mirror recovers fully within a minute.
     pub fn must_heal(&mut self) {
         self.fates.clear();
         self.wire.extend(std::mem::take(&mut self.held));
@@ -384,9 +385,9 @@ impl Rig {
 
     // ---- time and messages ----------------------------------------------------------------------------------
 
-    /// A block rots on the only member, whose disk then refuses a write beside it: the region is settled again, and the
-    /// rot is an error all the same.
-    pub fn must_tell_rot(&mut self, slot: usize, block: u64, beside: u64) {
+    /// Corrupts a block on the only in-sync replica, and makes its disk refuse a write to another block. Checks that
+    /// the corrupt block still gives an error after the region is reconciled.
+    pub fn must_report_corruption(&mut self, slot: usize, block: u64, beside: u64) {
         self.replicas[slot].blocks.insert(block, Block::bad(66));
         self.refuse(slot, Kind::Write, Code::NoSpace);
         self.write(beside, 8);
@@ -396,7 +397,8 @@ impl Rig {
         assert!(matches!(self.ended[&read], OpOutcome::Medium { .. }), "{:?}", self.ended[&read]);
     }
 
-    /// Block 7 rots on replica 0, the only member; replica 1 comes back, and holds an older one: that is not the last good copy.
+    /// Corrupts block 7 on replica 0, the only one in sync. Checks that the older copy on the returning replica 1 is
+    /// not used.
     pub fn must_not_go_back(&mut self) {
         self.replicas[0].put(7, Block::bad(66));
         self.up(1);
@@ -413,7 +415,7 @@ impl Rig {
         }
     }
 
-    /// Raft commits what was proposed, and says so.
+    /// Commits the proposal and reports the decision.
     pub fn decide(&mut self) {
         while let Some(proposal) = self.proposals.pop_front() {
             assert_eq!(proposal.version, self.raft.version, "proposed against an old set");
@@ -504,7 +506,7 @@ impl Rig {
         match output {
             Output::Send { slot, attach, tag, request } => {
                 let current = self.attached[slot].get_or_insert(attach);
-                assert_eq!(*current, attach, "R1: the older attach was not given up");
+                assert_eq!(*current, attach, "R1: the older attach was not abandoned");
                 assert!(self.links[slot], "sent to {slot}, which is not there: {request:?}");
                 if let Request::Clean { entries, .. } | Request::Settle { entries } = &request {
                     assert!(
@@ -517,7 +519,7 @@ impl Rig {
                 self.log.push(frame.clone());
                 self.wire.push_back(frame);
                 let out = self.wire.iter().chain(&self.held).filter(|f| f.attach == attach).count();
-                assert!(out <= MAX_ATTACH_IN_FLIGHT, "R11: {out} requests out at replica {slot}");
+                assert!(out <= MAX_ATTACH_IN_FLIGHT, "R11: {out} requests in flight at replica {slot}");
             }
             Output::GiveUp { slot, attach } => {
                 assert_eq!(self.attached[slot].take(), Some(attach));
@@ -531,7 +533,7 @@ impl Rig {
             }
             Output::PowerOn { .. } => {
                 self.power_ons += 1;
-                // What was not flushed may be gone.
+                // Unflushed writes may be gone.
                 self.acknowledged.values_mut().for_each(|known| *known = None);
                 self.flushes.values_mut().for_each(Contents::clear);
             }
@@ -541,7 +543,7 @@ impl Rig {
         }
     }
 
-    // ---- what must hold -------------------------------------------------------------------------------------
+    // ---- invariants ----
 
     fn forget(&mut self, op: &MirrorOp) {
         self.changes(op).into_iter().for_each(|(block, _)| _ = self.acknowledged.insert(block, None));
@@ -561,7 +563,7 @@ impl Rig {
         }
     }
 
-    /// Those that must have what is acknowledged.
+    /// The replicas that must hold every acknowledged write.
     fn required(&self) -> Vec<&Replica> {
         let proposed = self.proposals.iter().flat_map(|p| &p.members);
         let ids: BTreeSet<_> = self.raft.members.iter().chain(proposed).collect();
@@ -579,7 +581,7 @@ impl Rig {
                     let known = known.get_or_insert_with(|| data.to_vec().into()).clone();
                     assert_eq!(data[0], known[0], "R3: block {block} was acknowledged, or read, as {}", known[0]);
                     assert_eq!(data, known, "R3: block {block}");
-                    // The next one may ask any of them.
+                    // The next read may go to any of them.
                     for replica in self.in_sync() {
                         let held = replica.blocks.get(&block);
                         let same = held.map_or(0, |b| b.data[0]) == data[0] || held.unwrap().bad;
@@ -588,7 +590,7 @@ impl Rig {
                 }
             }
             (MirrorOp::Flush, OpOutcome::Done) => {
-                for (block, data) in flushed.expect("noted when it was asked for") {
+                for (block, data) in flushed.expect("recorded when the flush started") {
                     let rewritten = self.open.values().flat_map(|op| self.changes(op)).any(|(b, _)| b == block);
                     if rewritten || data.is_none() || self.acknowledged[&block] != data {
                         continue;

@@ -1,5 +1,5 @@
-//! What a session finds is the same everywhere, and on every disk, before anybody sees it; and what only others may
-//! know is waited for (R8).
+//! After a take-over, data is identical and durable on every replica before it is served. Regions that only an absent
+//! replica may hold are blocked (R8).
 
 use client::mirror::{FaultReason, Input, MirrorOp, OpOutcome, SetDecision, StopReason};
 use proto::frame::{Code, Kind, Reply, Request};
@@ -8,7 +8,7 @@ use proto::id::{BlockIndex, CleanNo, Epoch, SetVersion};
 use super::replica::{Block, Replica, filled};
 use super::rig::{Rig, replica_id};
 
-/// The gateway died with writes to two regions out, which one replica of three has not got.
+/// The gateway died with writes to two regions in flight, and one of three replicas missed them.
 fn half_written() -> Rig {
     let mut rig = Rig::new(3);
     rig.hold(2, Kind::Write);
@@ -21,7 +21,7 @@ fn half_written() -> Rig {
 }
 
 #[test]
-fn a_region_is_read_when_it_is_equal_and_on_every_disk() {
+fn region_is_served_once_it_is_equalised_and_durable() {
     let mut rig = Rig::new(3);
     rig.hold(2, Kind::Write);
     rig.write(7, 7);
@@ -34,14 +34,14 @@ fn a_region_is_read_when_it_is_equal_and_on_every_disk() {
     (0..3).for_each(|slot| rig.hold(slot, Kind::Flush));
     (0..3).for_each(|slot| rig.heal(slot, Kind::Hashes));
     rig.run(1_000);
-    assert_eq!((rig.got(dirty), rig.is_done(write)), (None, false), "a power cut could bring the other one back");
+    assert_eq!((rig.got(dirty), rig.is_done(write)), (None, false), "a power cut could bring the other value back");
     (0..3).for_each(|slot| rig.heal(slot, Kind::Flush));
     assert_eq!(rig.got(dirty), Some(7));
     rig.must_heal();
 }
 
 #[test]
-fn regions_that_are_equal_while_others_are_flushed_wait_for_a_flush_of_their_own() {
+fn regions_equalised_during_a_flush_wait_for_the_next_flush() {
     let mut rig = half_written();
     let (first, second) = (rig.read(7), rig.read(300));
     rig.hold(1, Kind::Flush);
@@ -59,7 +59,7 @@ fn regions_that_are_equal_while_others_are_flushed_wait_for_a_flush_of_their_own
 }
 
 #[test]
-fn a_region_that_is_equal_since_somebody_was_lost_waits_for_its_flush_as_well() {
+fn region_that_is_equal_because_a_replica_was_lost_still_waits_for_a_flush() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     rig.hold(2, Kind::Hashes);
@@ -73,7 +73,7 @@ fn a_region_that_is_equal_since_somebody_was_lost_waits_for_its_flush_as_well() 
 }
 
 #[test]
-fn what_members_settle_does_not_wait_for_a_replica_that_refuses_its_copies() {
+fn reconciliation_does_not_wait_for_a_replica_that_refuses_copies() {
     let mut rig = Rig::new(3);
     rig.down(2);
     rig.write(7, 7);
@@ -86,7 +86,7 @@ fn what_members_settle_does_not_wait_for_a_replica_that_refuses_its_copies() {
 }
 
 #[test]
-fn members_that_refuse_what_would_make_them_equal_are_not_attached_again_and_again_without_a_pause() {
+fn replicas_that_refuse_copies_are_reattached_with_a_pause() {
     let mut rig = Rig::new(3);
     for slot in 0..3 {
         rig.write(slot as u64, 7);
@@ -106,12 +106,12 @@ fn members_that_refuse_what_would_make_them_equal_are_not_attached_again_and_aga
 }
 
 #[test]
-fn looking_at_a_region_does_not_settle_it() {
+fn verifying_a_region_does_not_reconcile_it() {
     let mut rig = half_written();
     (0..3).for_each(|slot| rig.hold(slot, Kind::Attach));
     rig.take_over();
     (0..3).for_each(|slot| rig.heal(slot, Kind::Hashes));
-    // The second region's turn does not come by itself.
+    // The second region is not reconciled in the background.
     rig.step(Input::LimitResync(Some(1)));
     (0..3).for_each(|slot| rig.heal(slot, Kind::Attach));
     let compared = rig.compare(1, false);
@@ -123,7 +123,7 @@ fn looking_at_a_region_does_not_settle_it() {
 }
 
 #[test]
-fn a_volume_that_was_handed_over_keeps_its_members_and_nothing_is_copied_or_lost() {
+fn clean_handover_keeps_all_replicas_and_copies_nothing() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     (1..3).for_each(|slot| rig.hold(slot, Kind::Attach));
@@ -135,12 +135,12 @@ fn a_volume_that_was_handed_over_keeps_its_members_and_nothing_is_copied_or_lost
     assert!(rig.is_done(flush));
     let status = rig.mirror.status();
     assert_eq!((rig.members().len(), status.set.version, status.copied_bytes, rig.power_ons), (3, SetVersion(1), 0, 0));
-    // Each knows that this session counts on it, by which old images are told (R6).
+    // Each replica has stored that this session retained it, which is how stale replicas are detected (R6).
     assert!(rig.replicas.iter().all(|r| r.kept_epoch == Epoch(2) && r.told));
 }
 
 #[test]
-fn a_member_that_is_gone_is_waited_for_while_the_old_owner_may_read_it_and_no_longer() {
+fn missing_replica_is_awaited_only_until_the_old_lease_expires() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     rig.down(0);
@@ -155,7 +155,7 @@ fn a_member_that_is_gone_is_waited_for_while_the_old_owner_may_read_it_and_no_lo
 }
 
 #[test]
-fn initiators_hear_of_a_power_cut_that_nobody_has_outlived_and_of_nothing_else() {
+fn power_on_is_reported_only_after_a_total_cache_loss() {
     for (cut, killed, told) in [(3, 0, 1), (2, 1, 0), (2, 0, 0), (0, 3, 0), (0, 0, 0)] {
         let mut rig = Rig::new(3);
         rig.write(7, 7);
@@ -163,7 +163,7 @@ fn initiators_hear_of_a_power_cut_that_nobody_has_outlived_and_of_nothing_else()
         (cut..cut + killed).for_each(|slot| rig.replicas[slot].kill());
         (0..3).for_each(|slot| rig.hold(slot, Kind::Attach));
         rig.take_over();
-        // More than are worked on at once.
+        // More than the limit of active requests.
         let reads: Vec<u64> = (0..200).map(|block| rig.read(3_000 + block)).collect();
         let write = rig.write(8, 8);
         let flushes: Vec<u64> = (0..200).map(|_| rig.flush()).collect();
@@ -172,7 +172,7 @@ fn initiators_hear_of_a_power_cut_that_nobody_has_outlived_and_of_nothing_else()
         assert_eq!(rig.power_ons, told, "{cut} cut, {killed} killed");
         assert!(reads.iter().all(|read| rig.got(*read) == Some(0)) && rig.is_done(write));
         let kept = flushes.iter().all(|flush| rig.is_done(*flush) == (told == 0));
-        assert!(kept, "what they were to make durable may be gone");
+        assert!(kept, "the writes that they cover may be lost");
         let more: Vec<u64> = (0..200).map(|block| rig.write(3_000 + block, 1)).collect();
         assert!(more.iter().all(|write| rig.is_done(*write)));
         let read = rig.read(7);
@@ -183,7 +183,7 @@ fn initiators_hear_of_a_power_cut_that_nobody_has_outlived_and_of_nothing_else()
 }
 
 #[test]
-fn before_all_is_settled_the_next_power_cut_is_told_as_well() {
+fn second_power_cut_before_reconciliation_is_reported_too() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     (0..3).for_each(|slot| rig.hold(slot, Kind::Hashes));
@@ -194,8 +194,8 @@ fn before_all_is_settled_the_next_power_cut_is_told_as_well() {
 }
 
 #[test]
-fn a_loss_is_told_once_though_links_break_or_the_gateway_dies_before_all_is_settled() {
-    // What only the third one may know waits for it all the while.
+fn loss_is_reported_once_despite_link_failures_and_take_overs() {
+    // Throughout, the regions that only the third replica may hold stay blocked.
     let mut rig = orphan(2);
     rig.run(10_000);
     assert_eq!(rig.power_ons, 1);
@@ -206,15 +206,15 @@ fn a_loss_is_told_once_though_links_break_or_the_gateway_dies_before_all_is_sett
     assert!(rig.is_done(write) && !rig.mirror.is_settled());
     rig.take_over();
     rig.run(10_000);
-    assert_eq!(rig.power_ons, 1, "nobody has lost anything since");
+    assert_eq!(rig.power_ons, 1, "nothing was lost since");
     rig.cut_power(&[0, 1]);
     rig.run(10_000);
     assert_eq!(rig.power_ons, 2);
 }
 
-// ---- members that may know better -------------------------------------------------------------------------------
+// ---- awaited replicas ----
 
-/// The gateway and two nodes lose their power; `away`, which can't be reached, alone has the last write.
+/// The gateway and two nodes lose power. Only the unreachable replica `away` has the last write.
 fn orphan(away: usize) -> Rig {
     let mut rig = Rig::new(3);
     rig.write(7, 1);
@@ -230,7 +230,7 @@ fn orphan(away: usize) -> Rig {
 }
 
 #[test]
-fn a_replica_made_anew_while_others_wait_for_it_tells_them_nothing() {
+fn recreated_awaited_replica_is_not_a_repair_source() {
     let mut rig = orphan(0);
     rig.run(10_000);
     rig.replicas[0].lose_files();
@@ -241,7 +241,7 @@ fn a_replica_made_anew_while_others_wait_for_it_tells_them_nothing() {
     rig.must_heal();
 }
 
-/// Only 0 is reached, and has lost its cache, and with it the last write.
+/// Only replica 0 is reachable, and it has lost the last write with its cache.
 fn first_back() -> Rig {
     let mut rig = Rig::new(3);
     rig.write(7, 1);
@@ -258,24 +258,24 @@ fn is_suspect(rig: &Rig, slot: usize) -> bool {
 }
 
 #[test]
-fn what_only_a_missing_member_has_is_waited_for() {
+fn region_that_only_a_missing_replica_holds_is_blocked() {
     for away in 0..3 {
         let mut rig = orphan(away);
         let (read, other) = (rig.read(7), rig.read(3_000));
         rig.run(20_000);
         assert_eq!((rig.got(read), rig.got(other)), (None, Some(0)), "away: {away}");
         assert_eq!(rig.raft.awaited, [replica_id(away)]);
-        // Comparing, or mending, what is there does not make it right.
+        // Verifying or scrubbing the reachable replicas does not unblock it.
         rig.replicas[1 - away % 2].blocks.insert(9, Block::bad(9));
         rig.compare(0, true);
         rig.run(1_000);
         assert!((0..3).filter(|slot| *slot != away).all(|slot| is_suspect(&rig, slot)));
-        // Its list may say that it has lost something as well.
+        // Its region list may show that it has lost data too.
         rig.hold(away, Kind::ListRegions);
         rig.up(away);
         rig.run(1_000);
         assert_eq!(rig.got(read), None);
-        // It is owed until all is settled.
+        // It stays awaited until every region is reconciled.
         (0..3).for_each(|slot| rig.hold(slot, Kind::Hashes));
         rig.heal(away, Kind::ListRegions);
         rig.run(1_000);
@@ -291,10 +291,10 @@ fn what_only_a_missing_member_has_is_waited_for() {
 }
 
 #[test]
-fn what_the_disk_of_who_was_waited_for_can_not_read_is_as_a_power_cut_has_left_it() {
+fn unreadable_block_on_awaited_replica_keeps_its_post_crash_contents() {
     let mut rig = orphan(2);
     rig.run(10_000);
-    // Of the block that was written last some sectors are old and some new where the power was lost.
+    // On the replicas that lost power, the last written block has a mix of old and new sectors.
     (0..2).for_each(|slot| _ = rig.replicas[slot].blocks.insert(7, Block::bad(3)));
     for block in [7, 300] {
         rig.replicas[2].blocks.insert(block, Block { distrusted: true, ..Block::bad(2) });
@@ -307,7 +307,7 @@ fn what_the_disk_of_who_was_waited_for_can_not_read_is_as_a_power_cut_has_left_i
 }
 
 #[test]
-fn what_members_can_not_read_is_not_taken_from_who_was_waited_for_and_has_lost_it() {
+fn unreadable_block_is_not_repaired_from_an_awaited_replica_that_lost_it() {
     let mut rig = Rig::new(3);
     rig.write(7, 1);
     rig.flush();
@@ -327,8 +327,8 @@ fn what_members_can_not_read_is_not_taken_from_who_was_waited_for_and_has_lost_i
 }
 
 #[test]
-fn the_next_session_waits_as_well() {
-    // It is there at once this time.
+fn next_session_keeps_the_regions_blocked() {
+    // This time the replica is reachable from the start.
     let mut rig = orphan(2);
     rig.run(10_000);
     rig.find(2);
@@ -351,7 +351,7 @@ fn the_next_session_waits_as_well() {
         rig.up(2);
         rig.run(5_000);
         if restarted {
-            // It may have missed writes to what is suspect by now.
+            // By now it may have missed writes to the suspect regions.
             assert_eq!(rig.got(read), None);
             rig.recover();
             rig.run(1_000);
@@ -365,7 +365,7 @@ fn the_next_session_waits_as_well() {
 }
 
 #[test]
-fn those_who_are_back_first_do_not_settle_what_others_know() {
+fn first_replicas_back_do_not_reconcile_what_the_others_may_hold() {
     let mut rig = first_back();
     let read = rig.read(7);
     rig.run(10_000);
@@ -379,32 +379,32 @@ fn those_who_are_back_first_do_not_settle_what_others_know() {
     rig.must_heal();
 }
 
-/// 0, which both regions had waited for, is back, and the first of them has been settled.
+/// Replica 0, which two regions were waiting for, is back, and the first region has been reconciled.
 fn half_settled() -> Rig {
     let mut rig = orphan(0);
     rig.run(10_000);
     (0..3).for_each(|slot| rig.hold(slot, Kind::Hashes));
     rig.up(0);
     rig.run(100);
-    // The first of the two regions alone.
+    // Only the first of the two regions.
     (0..3).for_each(|slot| rig.let_one_go(slot, Kind::Hashes));
     rig
 }
 
 #[test]
-fn what_was_settled_and_written_is_not_taken_from_who_was_waited_for_and_has_missed_it() {
+fn reconciled_and_rewritten_region_is_not_taken_from_the_awaited_replica() {
     let mut rig = half_settled();
     let read = rig.read(7);
     rig.run(100);
     assert_eq!(rig.got(read), Some(2));
-    assert!(!is_suspect(&rig, 1) && rig.replicas[1].suspect.contains(&1), "they are told region by region");
+    assert!(!is_suspect(&rig, 1) && rig.replicas[1].suspect.contains(&1), "suspect marks are cleared region by region");
     rig.down(0);
     let (write, waits) = (rig.write(7, 3), rig.read(300));
     (1..3).for_each(|slot| rig.heal(slot, Kind::Hashes));
     rig.run(5_000);
     assert_eq!((rig.is_done(write), rig.got(waits)), (true, None), "the other region waits again");
     (0..3).for_each(|slot| rig.hold(slot, Kind::Hashes));
-    // It is back, and somebody looks at the first region while the other one is still to be settled.
+    // It is back, and the first region is compared while the other is still unreconciled.
     rig.up(0);
     let fix = rig.compare(0, true);
     let first = |request: &Request| matches!(request, Request::Hashes { block: BlockIndex(0), .. });
@@ -416,7 +416,7 @@ fn what_was_settled_and_written_is_not_taken_from_who_was_waited_for_and_has_mis
 }
 
 #[test]
-fn who_alone_has_a_write_is_not_made_equal_when_another_one_is_lost_again() {
+fn only_holder_of_a_write_is_not_overwritten_when_another_replica_is_lost_again() {
     let mut rig = first_back();
     rig.run(10_000);
     (0..3).for_each(|slot| rig.hold(slot, Kind::Hashes));
@@ -434,7 +434,7 @@ fn who_alone_has_a_write_is_not_made_equal_when_another_one_is_lost_again() {
 }
 
 #[test]
-fn what_did_not_wait_is_not_taken_from_who_was_waited_for() {
+fn unblocked_region_is_not_taken_from_the_awaited_replica() {
     let mut rig = orphan(0);
     rig.run(10_000);
     for region in 2..6 {
@@ -442,7 +442,7 @@ fn what_did_not_wait_is_not_taken_from_who_was_waited_for() {
     }
     (0..3).for_each(|slot| rig.hold(slot, Kind::Attach));
     rig.take_over();
-    // One region is settled at once; the others, which it has missed as well, when they are asked for.
+    // One region is reconciled at once. The others, which it also missed, are reconciled on demand.
     rig.step(Input::LimitResync(Some(1)));
     (0..3).for_each(|slot| rig.heal(slot, Kind::Attach));
     rig.run(10_000);
@@ -453,7 +453,7 @@ fn what_did_not_wait_is_not_taken_from_who_was_waited_for() {
 }
 
 #[test]
-fn an_operator_gives_up_on_who_is_dead() {
+fn forced_recovery_abandons_a_dead_replica() {
     for at_once in [false, true] {
         let mut rig = orphan(2);
         let read = rig.read(7);
@@ -462,13 +462,13 @@ fn an_operator_gives_up_on_who_is_dead() {
         rig.run(3_000);
         assert_eq!(rig.got(read), Some(1), "at once: {at_once}");
         rig.down(1);
-        assert!(rig.raft.awaited.is_empty(), "nobody is waited for next time");
+        assert!(rig.raft.awaited.is_empty(), "the next session awaits no replica");
         rig.must_heal();
     }
 }
 
 #[test]
-fn who_is_lost_while_regions_settle_is_waited_for_by_nobody() {
+fn replica_lost_during_reconciliation_is_not_awaited() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     (0..3).for_each(|slot| rig.replicas[slot].cut_power());
@@ -479,7 +479,7 @@ fn who_is_lost_while_regions_settle_is_waited_for_by_nobody() {
 }
 
 #[test]
-fn one_that_has_everything_is_enough() {
+fn one_intact_replica_is_enough() {
     // 1 has lost its cache, 2 is dead for good.
     let mut rig = Rig::new(3);
     rig.write(7, 7);
@@ -491,9 +491,9 @@ fn one_that_has_everything_is_enough() {
     assert_eq!(rig.got(read), Some(7));
 }
 
-// ---- no member at all -------------------------------------------------------------------------------------------
+// ---- no in-sync replica ----
 
-/// The last member is dead, 1 has left some time ago, and 2 was made anew.
+/// The last in-sync replica is dead, replica 1 left some time ago, and replica 2 was recreated.
 fn without_members() -> Rig {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
@@ -509,7 +509,7 @@ fn without_members() -> Rig {
 }
 
 #[test]
-fn another_replica_becomes_the_set_on_an_operators_word_when_the_last_member_had_time_to_return() {
+fn forced_recovery_adopts_another_replica_after_the_grace_period() {
     let mut rig = without_members();
     let read = rig.read(7);
     rig.run(20_000);
@@ -528,12 +528,12 @@ fn another_replica_becomes_the_set_on_an_operators_word_when_the_last_member_had
     rig.decide();
     let read = rig.read(7);
     rig.run(5_000);
-    assert_eq!(rig.got(read), Some(7), "not of the empty one");
+    assert_eq!(rig.got(read), Some(7), "the data must not come from the empty replica");
     rig.must_heal();
 }
 
 #[test]
-fn a_last_member_that_was_made_anew_is_not_served_as_zeroes() {
+fn recreated_last_replica_is_not_served_as_zeroes() {
     for same_session in [false, true] {
         let mut rig = Rig::new(1);
         rig.write(7, 7);
@@ -548,14 +548,14 @@ fn a_last_member_that_was_made_anew_is_not_served_as_zeroes() {
         let read = rig.read(7);
         rig.run(20_000);
         assert_eq!(rig.got(read), None, "same session: {same_session}");
-        // Nor is it taken for one that can be recovered.
+        // A forced recovery does not accept it either.
         rig.recover();
         rig.run(20_000);
         assert_eq!(rig.got(read), None, "same session: {same_session}");
     }
 }
 
-// ---- old images -------------------------------------------------------------------------------------------------
+// ---- stale replicas ----
 
 /// Writes a block of every region, and waits until nothing is dirty.
 fn write_and_clean(rig: &mut Rig, byte: u8) {
@@ -572,12 +572,12 @@ fn put_back(rig: &mut Rig, slot: usize, image: &Replica) {
 }
 
 #[test]
-fn an_old_image_of_a_replica_is_never_believed() {
+fn stale_replica_is_never_trusted() {
     #[derive(Clone, Copy, Debug, PartialEq)]
     enum Back {
-        /// It is the only member, and is back in the same session.
+        /// It is the only in-sync replica, and returns to the same session.
         Alone,
-        /// All have lost their power, and a new session finds it.
+        /// All replicas lose power, and a new session finds it.
         AtOnce,
         /// A new session opens without it, and it joins.
         Later,
@@ -621,7 +621,7 @@ fn an_old_image_of_a_replica_is_never_believed() {
 }
 
 #[test]
-fn members_whom_the_last_owner_did_not_reach_any_more_are_no_old_images() {
+fn replicas_that_the_last_owner_did_not_reach_are_not_stale() {
     let mut rig = Rig::new(3);
     rig.write(7, 1);
     rig.flush();
@@ -639,7 +639,7 @@ fn members_whom_the_last_owner_did_not_reach_any_more_are_no_old_images() {
 }
 
 #[test]
-fn a_set_that_its_owner_had_no_time_to_tell_is_stored_before_anything_is_acknowledged() {
+fn set_that_the_last_owner_never_stored_is_stored_before_any_acknowledgement() {
     let mut rig = Rig::new(3);
     (0..2).for_each(|slot| rig.hold(slot, Kind::StoreSet));
     rig.down(2);
@@ -661,7 +661,7 @@ fn metadata_that_is_older_than_a_replica_stops_the_volume() {
         rig.open();
         assert!(matches!(rig.stopped, Some(StopReason::MetadataIsOld { .. })));
     }
-    // One of another size is none of this mirror's.
+    // A replica of a different size does not belong to this mirror.
     let mut rig = Rig::before(3, 4096);
     rig.replicas[2].size = 8192;
     rig.open();
@@ -685,7 +685,7 @@ fn a_mirror_of_more_than_a_tebibyte_opens() {
 }
 
 #[test]
-fn an_opening_waits_for_a_hung_disk_no_longer_than_a_request_does_unless_all_others_have_restarted() {
+fn opening_waits_for_a_hung_disk_only_for_the_request_timeout_unless_all_others_restarted() {
     for (restarted, waits) in [(false, 8_000), (true, 30_000)] {
         let mut rig = Rig::new(3);
         rig.write(7, 7);
@@ -715,7 +715,7 @@ fn an_opening_waits_for_each_hung_disk_once() {
     rig.lose_silently(2);
     rig.take_over();
     let read = rig.read(7);
-    // From here on one of the two is asked at any time.
+    // From here on, an attach to one of the two is always pending.
     rig.run(4_500);
     rig.up(2);
     rig.run(9_000);
@@ -724,14 +724,14 @@ fn an_opening_waits_for_each_hung_disk_once() {
 }
 
 #[test]
-fn a_replica_that_its_node_is_still_opening_is_attached_soon_after_it_has() {
+fn replica_that_is_still_opening_is_attached_soon_afterwards() {
     for code in [Code::Busy, Code::Faulted, Code::UnknownReplica] {
         let mut rig = Rig::before(1, 4096);
         rig.refuse(0, Kind::Attach, code);
         rig.open();
         let read = rig.read(7);
         rig.run(60_000);
-        assert_eq!((rig.got(read), rig.events.len()), (None, 1), "it is told once");
+        assert_eq!((rig.got(read), rig.events.len()), (None, 1), "it is reported once");
         rig.heal(0, Kind::Attach);
         rig.run(2_000);
         assert_eq!(rig.got(read), Some(0));
@@ -739,7 +739,7 @@ fn a_replica_that_its_node_is_still_opening_is_attached_soon_after_it_has() {
 }
 
 #[test]
-fn members_that_are_all_slow_to_attach_are_all_kept() {
+fn replicas_that_are_all_slow_to_attach_are_all_retained() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     (0..3).for_each(|slot| rig.hold(slot, Kind::Attach));
@@ -754,7 +754,7 @@ fn members_that_are_all_slow_to_attach_are_all_kept() {
 }
 
 #[test]
-fn of_two_that_had_left_the_one_that_left_later_becomes_the_set() {
+fn forced_recovery_adopts_the_replica_that_left_last() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     rig.down(2);
@@ -773,7 +773,7 @@ fn of_two_that_had_left_the_one_that_left_later_becomes_the_set() {
 }
 
 #[test]
-fn who_has_missed_writes_is_no_base_where_a_refused_one_is_settled() {
+fn replica_that_missed_writes_is_not_a_source_when_a_refused_write_is_reconciled() {
     let mut rig = half_settled();
     rig.run(100);
     rig.down(0);
@@ -789,7 +789,7 @@ fn who_has_missed_writes_is_no_base_where_a_refused_one_is_settled() {
 }
 
 #[test]
-fn who_was_waited_for_and_blinks_is_not_passed_over() {
+fn awaited_replica_that_reconnects_briefly_is_not_skipped() {
     let mut rig = orphan(0);
     rig.run(10_000);
     rig.hold(1, Kind::Hashes);
@@ -806,7 +806,7 @@ fn who_was_waited_for_and_blinks_is_not_passed_over() {
 }
 
 #[test]
-fn of_those_who_were_waited_for_one_that_has_lost_something_is_not_believed() {
+fn awaited_replica_that_lost_data_is_not_trusted() {
     let mut rig = orphan(2);
     rig.run(10_000);
     rig.lose_silently(1);
@@ -822,7 +822,7 @@ fn of_those_who_were_waited_for_one_that_has_lost_something_is_not_believed() {
 }
 
 #[test]
-fn an_operators_word_is_for_what_waits_when_it_is_said() {
+fn forced_recovery_covers_only_the_regions_blocked_at_that_time() {
     let mut rig = orphan(2);
     rig.run(10_000);
     (0..3).for_each(|slot| rig.hold(slot, Kind::Hashes));
@@ -839,7 +839,7 @@ fn an_operators_word_is_for_what_waits_when_it_is_said() {
 }
 
 #[test]
-fn a_region_that_waits_again_is_not_looked_at_meanwhile() {
+fn region_that_is_blocked_again_is_not_equalised_meanwhile() {
     let mut rig = orphan(0);
     let read = rig.read(7);
     rig.run(10_000);
@@ -857,7 +857,7 @@ fn a_region_that_waits_again_is_not_looked_at_meanwhile() {
 }
 
 #[test]
-fn a_member_has_its_ten_seconds_from_the_operators_word_on() {
+fn grace_period_starts_at_the_forced_recovery() {
     let mut rig = without_members();
     rig.run(20_000);
     rig.recover();
@@ -870,7 +870,7 @@ fn a_member_has_its_ten_seconds_from_the_operators_word_on() {
 }
 
 #[test]
-fn a_word_said_when_nobody_was_there_does_not_make_the_first_to_return_the_set() {
+fn forced_recovery_with_no_replica_reachable_does_not_adopt_the_first_to_return() {
     let mut rig = Rig::new(2);
     rig.write(7, 7);
     rig.down(1);
@@ -893,7 +893,7 @@ fn a_word_said_when_nobody_was_there_does_not_make_the_first_to_return_the_set()
 }
 
 #[test]
-fn who_gives_up_on_the_dead_does_not_give_up_on_who_is_there() {
+fn forced_recovery_does_not_abandon_a_reachable_replica() {
     for opening in [false, true] {
         let mut rig = first_back();
         rig.run(10_000);
@@ -913,7 +913,7 @@ fn who_gives_up_on_the_dead_does_not_give_up_on_who_is_there() {
 }
 
 #[test]
-fn what_was_kept_for_others_is_not_written_onto_an_old_replica() {
+fn replay_buffer_is_not_replayed_onto_an_adopted_replica() {
     let mut rig = Rig::new(3);
     rig.write(7, 1);
     rig.write(8, 1);
@@ -936,16 +936,16 @@ fn what_was_kept_for_others_is_not_written_onto_an_old_replica() {
 }
 
 #[test]
-fn rot_is_not_excused_by_a_restart_because_another_region_still_waits() {
+fn blocked_region_elsewhere_does_not_excuse_corruption() {
     let mut rig = first_back();
     rig.run(10_000);
     rig.write(300, 3);
     rig.write(301, 4);
-    rig.must_tell_rot(0, 301, 300);
+    rig.must_report_corruption(0, 301, 300);
 }
 
 #[test]
-fn an_operator_does_not_give_up_on_a_replica_that_is_just_coming_back() {
+fn forced_recovery_does_not_abandon_a_replica_that_is_returning() {
     for opens in [false, true] {
         let mut rig = orphan(0);
         rig.run(10_000);
@@ -965,10 +965,10 @@ fn an_operator_does_not_give_up_on_a_replica_that_is_just_coming_back() {
 }
 
 #[test]
-fn who_is_waited_for_is_no_base_where_only_a_member_that_leaves_has_doubts() {
+fn awaited_replica_is_not_a_source_where_only_a_departing_replica_is_suspect() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
-    // The gateway and two nodes' processes are killed; the third can't be reached.
+    // The gateway and two node processes are killed, and the third node is unreachable.
     (1..3).for_each(|slot| rig.replicas[slot].kill());
     rig.lose_silently(0);
     rig.take_over();
@@ -989,7 +989,7 @@ fn who_is_waited_for_is_no_base_where_only_a_member_that_leaves_has_doubts() {
 }
 
 #[test]
-fn a_member_that_is_back_is_believed_though_another_one_was_waited_for_before() {
+fn returning_replica_is_trusted_although_another_was_awaited_earlier() {
     let mut rig = orphan(2);
     rig.run(10_000);
     let write = rig.write(1_280, 5);
@@ -1008,7 +1008,7 @@ fn a_member_that_is_back_is_believed_though_another_one_was_waited_for_before() 
 }
 
 #[test]
-fn who_has_run_on_with_a_bad_map_page_is_not_kept_alone() {
+fn unrestarted_replica_with_a_bad_map_page_is_not_retained_alone() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     let flush = rig.flush();
@@ -1025,7 +1025,7 @@ fn who_has_run_on_with_a_bad_map_page_is_not_kept_alone() {
 }
 
 #[test]
-fn an_old_image_of_who_is_waited_for_is_no_base() {
+fn stale_awaited_replica_is_not_a_repair_source() {
     let mut rig = Rig::new(3);
     rig.write(7, 1);
     rig.flush();
@@ -1048,7 +1048,7 @@ fn an_old_image_of_who_is_waited_for_is_no_base() {
 }
 
 #[test]
-fn who_left_without_anybody_being_told_has_missed_nothing() {
+fn replica_whose_eviction_was_never_stored_has_missed_nothing() {
     let mut rig = Rig::new(3);
     rig.write(7, 1);
     rig.flush();
@@ -1069,7 +1069,7 @@ fn who_left_without_anybody_being_told_has_missed_nothing() {
 }
 
 #[test]
-fn an_old_image_of_who_is_waited_for_is_no_base_where_members_sums_are_behind() {
+fn stale_awaited_replica_is_not_a_source_where_checksums_lag() {
     let mut rig = Rig::new(3);
     rig.write(7, 1);
     rig.flush();
@@ -1083,7 +1083,7 @@ fn an_old_image_of_who_is_waited_for_is_no_base_where_members_sums_are_behind() 
     put_back(&mut rig, 0, &image);
     for slot in 1..3 {
         rig.replicas[slot].cut_power();
-        // The data had reached the disk, its sum had not.
+        // The data reached the disk, but its checksum did not.
         rig.replicas[slot].put(7, Block::bad(3));
     }
     rig.take_over();
@@ -1095,7 +1095,7 @@ fn an_old_image_of_who_is_waited_for_is_no_base_where_members_sums_are_behind() 
 }
 
 #[test]
-fn who_was_told_before_it_was_settled_is_not_kept_alone() {
+fn replica_that_stored_the_set_before_reconciliation_is_not_retained_alone() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     let flush = rig.flush();
@@ -1136,7 +1136,7 @@ fn a_map_page_found_bad_between_attach_and_list_is_not_accounted_for() {
 }
 
 #[test]
-fn an_operator_does_not_give_up_on_a_member_beside_one_that_has_run_on() {
+fn forced_recovery_does_not_abandon_a_replica_beside_an_unrestarted_one() {
     let mut rig = orphan(2);
     rig.run(10_000);
     rig.replicas[1].kill();
@@ -1150,7 +1150,7 @@ fn an_operator_does_not_give_up_on_a_member_beside_one_that_has_run_on() {
 }
 
 #[test]
-fn an_old_image_is_not_believed_when_its_connection_blinks() {
+fn stale_replica_stays_untrusted_across_a_reconnect() {
     let mut rig = Rig::new(3);
     write_and_clean(&mut rig, 1);
     let image = rig.replicas[0].clone();
@@ -1158,7 +1158,7 @@ fn an_old_image_is_not_believed_when_its_connection_blinks() {
     rig.write(0, 2);
     let flush = rig.flush();
     assert!(rig.is_done(flush));
-    // All are lost before a removal can be proposed.
+    // All replicas are lost before an eviction can be proposed.
     (0..3).for_each(|slot| rig.hold(slot, Kind::Flush));
     [1, 2, 0].into_iter().for_each(|slot| rig.down(slot));
     (0..3).for_each(|slot| rig.heal(slot, Kind::Flush));
@@ -1176,7 +1176,7 @@ fn an_old_image_is_not_believed_when_its_connection_blinks() {
 }
 
 #[test]
-fn killed_members_whom_the_last_owner_did_not_reach_any_more_are_no_old_images() {
+fn killed_replicas_that_the_last_owner_did_not_reach_are_not_stale() {
     let mut rig = Rig::new(3);
     rig.write(7, 1);
     rig.flush();
@@ -1195,7 +1195,7 @@ fn killed_members_whom_the_last_owner_did_not_reach_any_more_are_no_old_images()
 }
 
 #[test]
-fn an_operators_word_still_holds_when_who_came_back_blinks() {
+fn forced_recovery_survives_a_reconnect_of_the_returned_replica() {
     let mut rig = orphan(2);
     rig.run(10_000);
     let write = rig.write(1_280, 5);
@@ -1219,14 +1219,14 @@ fn an_operators_word_still_holds_when_who_came_back_blinks() {
 }
 
 #[test]
-fn what_was_read_before_the_set_was_told_is_not_taken_back() {
+fn value_read_before_the_set_was_stored_is_not_rolled_back() {
     let mut rig = Rig::new(3);
     rig.write(7, 1);
     rig.flush();
     rig.hold(0, Kind::Write);
     rig.write(7, 2);
     for slot in 1..3 {
-        // Bad map pages: suspect, though they have run on.
+        // Bad map pages make regions suspect although the replicas did not restart.
         rig.replicas[slot].put(1_280, Block::bad(5));
         rig.replicas[slot].suspect.insert(5);
         rig.replicas[slot].accounted = false;
@@ -1251,7 +1251,7 @@ fn what_was_read_before_the_set_was_told_is_not_taken_back() {
 }
 
 #[test]
-fn who_left_before_the_set_that_nobody_was_told_has_missed_writes() {
+fn replica_that_left_before_an_unstored_set_has_missed_writes() {
     let mut rig = orphan(2);
     rig.run(10_000);
     let (write, flush) = (rig.write(1_280, 5), rig.flush());
@@ -1259,7 +1259,7 @@ fn who_left_before_the_set_that_nobody_was_told_has_missed_writes() {
     (0..2).for_each(|slot| rig.replicas[slot].cut_power());
     rig.take_over();
     rig.run(10_000);
-    // Another one leaves, and the owner dies before it has told that.
+    // Another replica leaves, and the owner dies before the survivors store that set.
     rig.hold(0, Kind::StoreSet);
     rig.down(1);
     assert_eq!(rig.members(), [0]);
@@ -1276,7 +1276,7 @@ fn who_left_before_the_set_that_nobody_was_told_has_missed_writes() {
 }
 
 #[test]
-fn members_that_are_all_old_images_do_not_say_that_nobody_was_told() {
+fn all_stale_replicas_cannot_claim_that_the_set_was_never_stored() {
     let mut rig = Rig::new(3);
     rig.write(7, 1);
     rig.flush();
@@ -1293,16 +1293,16 @@ fn members_that_are_all_old_images_do_not_say_that_nobody_was_told() {
     rig.up(2);
     let read = rig.read(7);
     rig.run(5_000);
-    assert_eq!(rig.got(read), None, "an operator must say so");
+    assert_eq!(rig.got(read), None, "only a forced recovery may unblock it");
 }
 
 #[test]
-fn of_equals_a_member_is_the_base_and_not_who_was_waited_for() {
+fn in_sync_replica_is_preferred_to_an_equally_ranked_awaited_one() {
     for bad in [false, true] {
         let mut rig = Rig::new(2);
         rig.write(7, 1);
         rig.flush();
-        // Of the same session: it is not known as an old image.
+        // The copy is from the same session, so it is not recognisably stale.
         let image = rig.replicas[0].clone();
         rig.write(7, 2);
         rig.flush();
@@ -1323,7 +1323,7 @@ fn of_equals_a_member_is_the_base_and_not_who_was_waited_for() {
 }
 
 #[test]
-fn an_old_image_is_not_believed_by_a_session_that_has_told_nobody_yet() {
+fn stale_replica_is_not_trusted_by_a_session_that_has_not_stored_its_set_yet() {
     let mut rig = Rig::new(1);
     rig.write(7, 1);
     rig.flush();
@@ -1342,7 +1342,7 @@ fn an_old_image_is_not_believed_by_a_session_that_has_told_nobody_yet() {
 }
 
 #[test]
-fn members_that_boot_late_after_a_power_cut_know_what_has_rotted_on_the_first() {
+fn replicas_that_boot_late_after_a_power_cut_repair_corruption_on_the_first() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     rig.flush();
@@ -1358,20 +1358,20 @@ fn members_that_boot_late_after_a_power_cut_know_what_has_rotted_on_the_first() 
 }
 
 #[test]
-fn a_late_member_that_the_last_owner_had_not_told_is_no_old_image_if_it_has_its_cache() {
+fn late_replica_with_an_intact_cache_is_not_stale_for_an_unstored_set() {
     for killed in [false, true] {
         let mut rig = Rig::new(3);
         rig.write(7, 1);
         rig.flush();
         rig.write(7, 2);
-        // The next owner dies before it has told 2, or settled anything.
+        // The next owner dies before it stores the set on replica 2 or reconciles anything.
         rig.hold(2, Kind::StoreSet);
         (0..3).for_each(|slot| rig.hold(slot, Kind::Hashes));
         rig.take_over();
         (0..2).for_each(|slot| rig.replicas[slot].cut_power());
         match killed {
             true => rig.replicas[2].kill(),
-            // It lost a cache long ago, and has run on since.
+            // It lost its cache long ago, and has not restarted since.
             false => rig.replicas[2].kept = false,
         }
         rig.lose_silently(2);
@@ -1387,12 +1387,12 @@ fn a_late_member_that_the_last_owner_had_not_told_is_no_old_image_if_it_has_its_
 }
 
 #[test]
-fn who_was_waited_for_all_along_is_no_old_image_because_nobody_counted_on_it_since() {
+fn long_awaited_replica_is_not_stale_for_missing_later_sessions() {
     let mut rig = orphan(2);
     rig.run(10_000);
     rig.take_over();
     rig.run(10_000);
-    // What it alone had is on its disk when it loses its power; the others' block rots.
+    // The write that only it has is durable when it loses power. The others' copies become corrupt.
     rig.replicas[2].disk = rig.replicas[2].blocks.clone();
     rig.replicas[2].cut_power();
     (0..2).for_each(|slot| rig.replicas[slot].put(7, Block::bad(66)));
@@ -1403,8 +1403,8 @@ fn who_was_waited_for_all_along_is_no_old_image_because_nobody_counted_on_it_sin
 }
 
 #[test]
-fn what_is_read_without_a_member_is_never_taken_back_whoever_dies_and_whoever_comes_back() {
-    // Who has a dead owner's write, and whom each of the next owners reaches.
+fn value_read_without_a_replica_is_never_rolled_back_by_later_take_overs() {
+    // The replicas that have a dead owner's write, and the replicas that each later owner reaches.
     for (wrote, reached) in [
         (&[0][..], &[&[1, 2][..], &[0, 1, 2]][..]),
         (&[0], &[&[1, 2], &[0], &[0, 1, 2]]),
@@ -1417,7 +1417,7 @@ fn what_is_read_without_a_member_is_never_taken_back_whoever_dies_and_whoever_co
         (0..3).filter(|slot| !wrote.contains(slot)).for_each(|slot| rig.hold(slot, Kind::Write));
         rig.write(7, 9);
         (0..3).for_each(|slot| rig.hold(slot, Kind::Hashes));
-        // None of them lives until a set without the others is committed.
+        // No owner lives long enough to commit a smaller set.
         rig.votes = false;
         for found in reached {
             (0..3).for_each(|slot| if found.contains(&slot) { rig.find(slot) } else { rig.lose_silently(slot) });
@@ -1435,7 +1435,7 @@ fn what_is_read_without_a_member_is_never_taken_back_whoever_dies_and_whoever_co
 }
 
 #[test]
-fn reads_go_on_once_the_set_without_a_lost_member_is_committed() {
+fn reads_resume_once_the_smaller_set_is_committed() {
     let mut rig = Rig::new(3);
     rig.write(7, 1);
     rig.must_heal();
@@ -1452,7 +1452,7 @@ fn reads_go_on_once_the_set_without_a_lost_member_is_committed() {
 }
 
 #[test]
-fn without_a_write_cache_a_power_cut_loses_nothing_that_somebody_has_to_be_waited_for() {
+fn without_a_write_cache_a_power_cut_blocks_no_region() {
     let mut rig = Rig::before(3, 4096);
     rig.take_over_with(|config| config.write_cache = false);
     rig.open();
@@ -1469,7 +1469,7 @@ fn without_a_write_cache_a_power_cut_loses_nothing_that_somebody_has_to_be_waite
 }
 
 #[test]
-fn where_all_have_lost_their_caches_an_image_that_was_clean_there_is_no_base() {
+fn after_total_cache_loss_a_replica_that_was_clean_in_the_region_is_not_a_source() {
     let mut rig = Rig::new(3);
     rig.write(7, 1);
     rig.must_heal();
@@ -1487,10 +1487,10 @@ fn where_all_have_lost_their_caches_an_image_that_was_clean_there_is_no_base() {
 }
 
 #[test]
-fn an_operators_word_does_not_outlive_the_members_that_it_was_said_to() {
+fn forced_recovery_lapses_when_its_replicas_are_lost() {
     let mut rig = orphan(2);
     rig.run(10_000);
-    // It is just coming back, so that nobody is given up yet.
+    // It is just returning, so no replica is abandoned yet.
     rig.hold(2, Kind::Attach);
     rig.up(2);
     rig.recover();
@@ -1505,7 +1505,7 @@ fn an_operators_word_does_not_outlive_the_members_that_it_was_said_to() {
 }
 
 #[test]
-fn whoever_is_coming_back_has_ten_seconds_from_the_last_word_on() {
+fn grace_period_restarts_with_each_forced_recovery() {
     let mut rig = orphan(0);
     rig.run(10_000);
     rig.refuse(0, Kind::Attach, Code::Busy);
@@ -1519,7 +1519,7 @@ fn whoever_is_coming_back_has_ten_seconds_from_the_last_word_on() {
     rig.run(5_000);
     assert_eq!(rig.got(read), Some(2));
 
-    // Also where it was first said when no member was there.
+    // Also when the first request came with no in-sync replica reachable.
     let mut rig = Rig::new(3);
     rig.write(7, 1);
     rig.flush();
@@ -1542,7 +1542,7 @@ fn whoever_is_coming_back_has_ten_seconds_from_the_last_word_on() {
 }
 
 #[test]
-fn of_two_that_had_left_together_the_one_that_has_lost_nothing_becomes_the_set() {
+fn of_two_replicas_that_left_together_the_intact_one_is_adopted() {
     for lost in [1, 2] {
         let mut rig = Rig::new(3);
         rig.write(7, 7);
@@ -1561,7 +1561,7 @@ fn of_two_that_had_left_together_the_one_that_has_lost_nothing_becomes_the_set()
 }
 
 #[test]
-fn a_member_that_missed_the_last_clean_is_told_of_it_when_all_are_back() {
+fn replica_that_missed_the_last_clear_receives_it_when_all_are_back() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     rig.hold(2, Kind::Clean);
@@ -1576,12 +1576,12 @@ fn a_member_that_missed_the_last_clean_is_told_of_it_when_all_are_back() {
 }
 
 #[test]
-fn a_member_that_lost_a_cache_long_ago_is_no_old_image_because_the_last_owner_did_not_reach_it() {
+fn old_cache_loss_does_not_make_an_unreached_replica_stale() {
     let mut rig = Rig::new(3);
     rig.write(7, 1);
     rig.flush();
     rig.write(7, 2);
-    // They have run on since.
+    // They have not restarted since.
     (1..3).for_each(|slot| rig.replicas[slot].kept = false);
     (1..3).for_each(|slot| rig.hold(slot, Kind::StoreSet));
     (0..3).for_each(|slot| rig.hold(slot, Kind::Hashes));
@@ -1596,10 +1596,10 @@ fn a_member_that_lost_a_cache_long_ago_is_no_old_image_because_the_last_owner_di
 }
 
 #[test]
-fn who_was_waited_for_and_has_lost_only_sums_still_has_the_last_write() {
+fn awaited_replica_that_lost_only_checksums_still_has_the_last_write() {
     let mut rig = orphan(2);
     rig.run(10_000);
-    // It has run on, and finds a page of its map bad.
+    // It has not restarted, and finds a bad map page.
     rig.replicas[2].put(7, Block::bad(2));
     rig.replicas[2].suspect.insert(0);
     rig.up(2);
@@ -1609,7 +1609,7 @@ fn who_was_waited_for_and_has_lost_only_sums_still_has_the_last_write() {
 }
 
 #[test]
-fn rot_is_not_excused_by_a_write_that_was_refused_before_every_member_was_lost() {
+fn write_refused_before_every_replica_was_lost_does_not_excuse_corruption() {
     let mut rig = Rig::new(1);
     rig.refuse(0, Kind::Write, Code::NoSpace);
     rig.hold(0, Kind::Hashes);
@@ -1621,11 +1621,11 @@ fn rot_is_not_excused_by_a_write_that_was_refused_before_every_member_was_lost()
     rig.run(1_000);
     let write = rig.write(9, 9);
     assert!(rig.is_done(write));
-    rig.must_tell_rot(0, 9, 7);
+    rig.must_report_corruption(0, 9, 7);
 }
 
 #[test]
-fn of_two_that_had_left_together_an_old_image_does_not_become_the_set() {
+fn of_two_replicas_that_left_together_a_stale_one_is_not_adopted() {
     let mut rig = Rig::new(3);
     write_and_clean(&mut rig, 1);
     let image = rig.replicas[2].clone();
@@ -1642,7 +1642,7 @@ fn of_two_that_had_left_together_an_old_image_does_not_become_the_set() {
 }
 
 #[test]
-fn an_old_image_that_is_all_there_is_left_is_served_on_an_operators_word() {
+fn forced_recovery_serves_a_stale_replica_if_nothing_else_is_left() {
     let mut rig = Rig::new(1);
     write_and_clean(&mut rig, 1);
     let image = rig.replicas[0].clone();
@@ -1658,7 +1658,7 @@ fn an_old_image_that_is_all_there_is_left_is_served_on_an_operators_word() {
 }
 
 #[test]
-fn a_bad_map_page_in_a_region_that_waits_for_others_is_left_until_they_are_back() {
+fn bad_map_page_in_a_blocked_region_is_repaired_only_after_the_awaited_replicas_return() {
     let mut rig = orphan(2);
     rig.run(10_000);
     rig.hold(0, Kind::Hashes);
@@ -1675,7 +1675,7 @@ fn a_bad_map_page_in_a_region_that_waits_for_others_is_left_until_they_are_back(
 }
 
 #[test]
-fn who_is_back_before_its_removal_is_committed_is_waited_for_by_the_next_session() {
+fn replica_back_before_its_eviction_is_committed_is_awaited_by_the_next_session() {
     let mut rig = orphan(2);
     (0..2).for_each(|slot| rig.hold(slot, Kind::Flush));
     rig.run(6_000);
@@ -1695,7 +1695,7 @@ fn who_is_back_before_its_removal_is_committed_is_waited_for_by_the_next_session
 }
 
 #[test]
-fn who_refuses_what_is_written_again_is_not_waited_for() {
+fn replay_does_not_wait_for_a_replica_that_refuses_it() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     rig.refuse(2, Kind::Write, Code::NoSpace);
@@ -1708,13 +1708,13 @@ fn who_refuses_what_is_written_again_is_not_waited_for() {
 }
 
 #[test]
-fn an_operator_gives_up_on_who_was_back_for_a_moment() {
+fn forced_recovery_abandons_a_replica_that_returned_only_briefly() {
     let mut rig = orphan(2);
     rig.run(10_000);
     (0..3).for_each(|slot| rig.hold(slot, Kind::Hashes));
     rig.up(2);
     rig.run(100);
-    assert!(rig.has_held(2, Kind::Hashes), "it is a base");
+    assert!(rig.has_held(2, Kind::Hashes), "it is a repair source");
     rig.down(2);
     (0..2).for_each(|slot| rig.heal(slot, Kind::Hashes));
     rig.run(100);
@@ -1725,7 +1725,7 @@ fn an_operator_gives_up_on_who_was_back_for_a_moment() {
     rig.must_heal();
 }
 
-/// The second clean, the first that clears something, is done by replica 2 alone.
+/// Only replica 2 completes the second clear, which is the first to remove any bit.
 fn one_clean_ahead() -> Rig {
     let mut rig = Rig::new(3);
     rig.write(7, 1);
@@ -1738,8 +1738,8 @@ fn one_clean_ahead() -> Rig {
     rig
 }
 
-/// Replica 2 is back, and an image of it from now on is put back later.
-fn must_know_an_old_image(mut rig: Rig) {
+/// Replica 2 is back. Checks that a later rollback to its current state is detected.
+fn must_detect_rollback(mut rig: Rig) {
     assert_eq!(rig.members(), [0, 1, 2]);
     let image = rig.replicas[2].clone();
     assert!(image.dirty.is_empty());
@@ -1754,9 +1754,9 @@ fn must_know_an_old_image(mut rig: Rig) {
 }
 
 #[test]
-fn a_clean_that_only_an_absent_replica_has_done_is_not_numbered_again() {
+fn clear_number_used_only_by_an_absent_replica_is_not_reused() {
     let mut rig = one_clean_ahead();
-    // The set does not change before all are lost.
+    // The set does not change before all replicas are lost.
     (0..2).for_each(|slot| rig.hold(slot, Kind::Flush));
     [2, 0, 1].into_iter().for_each(|slot| rig.down(slot));
     for slot in 0..2 {
@@ -1767,11 +1767,11 @@ fn a_clean_that_only_an_absent_replica_has_done_is_not_numbered_again() {
     rig.run(3_000);
     rig.up(2);
     rig.run(1_000);
-    must_know_an_old_image(rig);
+    must_detect_rollback(rig);
 }
 
 #[test]
-fn a_clean_that_a_replica_has_done_for_an_older_session_is_not_numbered_again() {
+fn clear_number_used_by_an_older_session_is_not_reused() {
     let mut rig = one_clean_ahead();
     rig.lose_silently(2);
     rig.take_over();
@@ -1779,11 +1779,11 @@ fn a_clean_that_a_replica_has_done_for_an_older_session_is_not_numbered_again() 
     rig.run(1_500);
     rig.up(2);
     rig.run(200);
-    must_know_an_old_image(rig);
+    must_detect_rollback(rig);
 }
 
 #[test]
-fn what_a_refused_write_has_torn_on_both_sides_of_a_regions_end_can_be_read_again() {
+fn refused_write_torn_across_a_region_boundary_becomes_readable() {
     let mut rig = Rig::new(3);
     for slot in 0..3 {
         rig.refuse(slot, Kind::Write, Code::WriteFailed);
@@ -1803,7 +1803,7 @@ fn what_a_refused_write_has_torn_on_both_sides_of_a_regions_end_can_be_read_agai
 }
 
 #[test]
-fn who_finds_its_map_bad_while_it_is_being_added_is_told_when_that_is_mended() {
+fn replica_that_finds_a_bad_map_page_while_being_added_has_its_suspect_mark_cleared() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     rig.down(2);
@@ -1820,9 +1820,9 @@ fn who_finds_its_map_bad_while_it_is_being_added_is_told_when_that_is_mended() {
 }
 
 #[test]
-fn members_that_were_all_lost_for_a_moment_are_all_kept() {
+fn replicas_that_were_all_briefly_lost_are_all_retained() {
     let mut rig = Rig::new(3);
-    // The set does not change before all are lost.
+    // The set does not change before all replicas are lost.
     (0..3).for_each(|slot| rig.hold(slot, Kind::Flush));
     (0..3).for_each(|slot| rig.down(slot));
     (0..3).for_each(|slot| rig.heal(slot, Kind::Flush));
@@ -1833,7 +1833,7 @@ fn members_that_were_all_lost_for_a_moment_are_all_kept() {
 }
 
 #[test]
-fn a_replica_that_refused_for_long_is_tried_soon_again_where_regions_wait_for_it() {
+fn backoff_ends_when_regions_wait_for_the_replica() {
     let mut rig = orphan(2);
     rig.run(10_000);
     rig.refuse(2, Kind::Attach, Code::NoSpace);
@@ -1847,7 +1847,7 @@ fn a_replica_that_refused_for_long_is_tried_soon_again_where_regions_wait_for_it
 }
 
 #[test]
-fn a_loss_is_told_where_the_gateway_dies_before_all_is_written_again() {
+fn loss_is_reported_when_the_gateway_dies_during_a_replay() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     (0..3).for_each(|slot| rig.hold(slot, Kind::Write));
@@ -1859,12 +1859,12 @@ fn a_loss_is_told_where_the_gateway_dies_before_all_is_written_again() {
 }
 
 #[test]
-fn a_region_that_has_yet_to_be_settled_stays_dirty_however_long_that_takes() {
+fn unreconciled_region_stays_dirty_indefinitely() {
     let mut rig = half_written();
     (0..3).for_each(|slot| rig.hold(slot, Kind::Attach));
     rig.take_over();
     (0..3).for_each(|slot| rig.heal(slot, Kind::Hashes));
-    // The second region's turn does not come.
+    // The second region is not reconciled in the background.
     rig.step(Input::LimitResync(Some(1)));
     (0..3).for_each(|slot| rig.heal(slot, Kind::Attach));
     rig.run(10_000);
@@ -1876,7 +1876,7 @@ fn a_region_that_has_yet_to_be_settled_stays_dirty_however_long_that_takes() {
 }
 
 #[test]
-fn a_region_that_was_settled_without_a_member_is_not_read_before_its_removal_though_it_is_back() {
+fn region_reconciled_without_a_replica_is_not_read_before_its_eviction_even_if_it_returns() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     rig.hold(2, Kind::Hashes);
@@ -1886,16 +1886,16 @@ fn a_region_that_was_settled_without_a_member_is_not_read_before_its_removal_tho
     rig.down(2);
     assert_eq!(rig.proposals.len(), 1);
     rig.up(2);
-    // It answers this one, under another attach.
+    // It answers this flush under a new attach.
     rig.flush();
     rig.run(1_000);
-    assert_eq!(rig.got(read), None, "it may be the base of a later session");
+    assert_eq!(rig.got(read), None, "it may be a later session's repair source");
     rig.must_heal();
     assert_eq!(rig.got(read), Some(7));
 }
 
 #[test]
-fn nobody_is_waited_for_next_time_though_this_session_was_told_of_it_by_a_refusal() {
+fn awaited_list_is_cleared_even_if_the_session_learned_the_set_from_a_refusal() {
     let mut rig = orphan(2);
     rig.votes = false;
     rig.run(10_000);
@@ -1914,7 +1914,7 @@ fn nobody_is_waited_for_next_time_though_this_session_was_told_of_it_by_a_refusa
 
 #[test]
 fn a_replica_that_another_session_of_the_same_epoch_has_used_stops_the_volume() {
-    // R8: the voters' image lacks the newest session only.
+    // R8: the voters were restored to a state that lacks only the newest session.
     let mut rig = Rig::before(3, 4096);
     rig.replicas[2].stored_epoch = Epoch(1);
     rig.open();
@@ -1927,7 +1927,7 @@ fn a_replica_that_another_session_of_the_same_epoch_has_used_stops_the_volume() 
 }
 
 #[test]
-fn an_old_image_whose_connection_blinks_before_all_of_it_is_marked_gets_everything() {
+fn stale_replica_that_reconnects_while_being_marked_dirty_gets_everything() {
     let mut rig = Rig::new(3);
     write_and_clean(&mut rig, 1);
     let image = rig.replicas[2].clone();
@@ -1947,7 +1947,7 @@ fn an_old_image_whose_connection_blinks_before_all_of_it_is_marked_gets_everythi
 }
 
 #[test]
-fn an_old_image_with_nothing_dirty_is_not_served_because_the_others_disks_are_slow() {
+fn stale_replica_with_nothing_dirty_is_not_served_while_the_other_disks_are_slow() {
     let mut rig = Rig::new(3);
     write_and_clean(&mut rig, 1);
     let image = rig.replicas[0].clone();
@@ -1967,8 +1967,8 @@ fn an_old_image_with_nothing_dirty_is_not_served_because_the_others_disks_are_sl
 }
 
 #[test]
-fn what_a_refused_write_has_torn_can_be_read_again_though_its_region_had_to_wait_for_others() {
-    // Another region is never settled, so that not everything is kept.
+fn block_torn_by_a_refused_write_becomes_readable_after_its_region_was_blocked() {
+    // Another region is never reconciled, so the replay buffer is incomplete.
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     (0..3).for_each(|slot| rig.hold(slot, Kind::Hashes));
@@ -1979,7 +1979,7 @@ fn what_a_refused_write_has_torn_can_be_read_again_though_its_region_had_to_wait
     for slot in 0..3 {
         rig.replicas[slot].put(300, Block::bad(slot as u8 + 1));
         rig.heal(slot, Kind::Write);
-        // The set does not change before all are lost.
+        // The set does not change before all replicas are lost.
         rig.hold(slot, Kind::Flush);
     }
     rig.down(2);
@@ -2015,7 +2015,7 @@ fn a_read_over_two_regions_waits_for_the_first_though_the_second_is_clean() {
 }
 
 #[test]
-fn a_gateway_that_was_put_back_with_its_memory_opens_the_volume_again() {
+fn gateway_restored_from_a_memory_snapshot_reopens_the_volume() {
     let mut rig = Rig::new(3);
     rig.hold(2, Kind::Attach);
     rig.down(2);
@@ -2025,7 +2025,7 @@ fn a_gateway_that_was_put_back_with_its_memory_opens_the_volume_again() {
 }
 
 #[test]
-fn an_epoch_given_twice_is_seen_though_replicas_were_still_being_opened() {
+fn reused_epoch_is_detected_although_replicas_were_still_opening() {
     let mut rig = Rig::before(3, 4096);
     rig.replicas.iter_mut().for_each(|r| r.stored_epoch = Epoch(1));
     (0..3).for_each(|slot| rig.refuse(slot, Kind::Attach, Code::Busy));
@@ -2036,7 +2036,7 @@ fn an_epoch_given_twice_is_seen_though_replicas_were_still_being_opened() {
 }
 
 #[test]
-fn what_was_read_in_a_clean_region_before_the_set_was_told_is_not_taken_back() {
+fn value_read_in_a_clean_region_before_the_set_was_stored_is_not_rolled_back() {
     for again in [false, true] {
         let mut rig = Rig::new(2);
         rig.write(7, 1);
@@ -2071,7 +2071,7 @@ fn what_was_read_in_a_clean_region_before_the_set_was_told_is_not_taken_back() {
 }
 
 #[test]
-fn a_power_cut_of_the_only_replica_loses_nothing_and_no_loss_is_told() {
+fn power_cut_of_the_only_replica_loses_nothing_and_reports_no_loss() {
     let mut rig = Rig::new(1);
     let write = rig.write(7, 7);
     assert!(rig.is_done(write));
@@ -2083,7 +2083,7 @@ fn a_power_cut_of_the_only_replica_loses_nothing_and_no_loss_is_told() {
 }
 
 #[test]
-fn what_has_rotted_on_who_has_run_on_is_waited_for_and_not_taken_from_who_has_restarted() {
+fn corrupt_block_on_an_unrestarted_replica_is_not_repaired_from_a_restarted_one() {
     let mut rig = Rig::new(3);
     rig.write(7, 1);
     // Long ago.
@@ -2093,7 +2093,7 @@ fn what_has_rotted_on_who_has_run_on_is_waited_for_and_not_taken_from_who_has_re
     rig.flush();
     let write = rig.write(300, 2);
     assert!(rig.is_done(write));
-    // A page of its map is bad, and a block elsewhere has rotted.
+    // One of its map pages is bad, and a block elsewhere is corrupt.
     rig.replicas[0].put(7, Block::bad(66));
     rig.replicas[0].suspect.insert(0);
     rig.replicas[0].accounted = false;
@@ -2110,7 +2110,7 @@ fn what_has_rotted_on_who_has_run_on_is_waited_for_and_not_taken_from_who_has_re
 }
 
 #[test]
-fn an_operator_gives_up_in_the_end_on_a_dead_disk_whose_node_is_there() {
+fn forced_recovery_eventually_abandons_a_dead_disk_on_a_live_node() {
     let mut rig = orphan(2);
     rig.run(10_000);
     rig.refuse(2, Kind::Attach, Code::Faulted);
@@ -2118,15 +2118,15 @@ fn an_operator_gives_up_in_the_end_on_a_dead_disk_whose_node_is_there() {
     rig.recover();
     let read = rig.read(7);
     rig.run(9_000);
-    assert_eq!(rig.got(read), None, "it may be there in a moment");
+    assert_eq!(rig.got(read), None, "it may still open");
     rig.run(2_000);
     assert_eq!(rig.got(read), Some(1));
     rig.must_heal();
 }
 
 #[test]
-fn an_opening_that_has_every_member_does_not_wait_for_the_old_lease() {
-    // Nor for one that the old owner could not read.
+fn opening_with_every_in_sync_replica_does_not_wait_for_the_old_lease() {
+    // Nor does it wait for a replica that the old owner could not read.
     for away in [false, true] {
         let mut rig = Rig::new(3);
         rig.write(7, 7);
@@ -2159,7 +2159,7 @@ fn a_replica_that_was_reopened_under_a_flush_does_not_stop_the_volume() {
 }
 
 #[test]
-fn an_epoch_given_twice_is_seen_though_nodes_had_yet_to_hear_of_their_replicas() {
+fn reused_epoch_is_detected_although_nodes_did_not_know_their_replicas_yet() {
     let mut rig = Rig::before(3, 4096);
     rig.replicas.iter_mut().for_each(|r| r.stored_epoch = Epoch(1));
     (0..3).for_each(|slot| rig.refuse(slot, Kind::Attach, Code::UnknownReplica));
@@ -2169,7 +2169,7 @@ fn an_epoch_given_twice_is_seen_though_nodes_had_yet_to_hear_of_their_replicas()
     assert!(matches!(rig.stopped, Some(StopReason::MetadataIsOld { .. })));
 }
 
-/// Replica 2 has not done the last clean.
+/// Replica 2 has missed the last clear.
 fn one_clean_behind() -> Rig {
     let mut rig = Rig::new(3);
     rig.write(300, 1);
@@ -2181,7 +2181,7 @@ fn one_clean_behind() -> Rig {
 }
 
 #[test]
-fn a_killed_member_that_has_only_missed_the_last_clean_is_no_old_image() {
+fn killed_replica_that_missed_only_the_last_clear_is_not_stale() {
     let mut rig = one_clean_behind();
     rig.write(7, 2);
     (0..2).for_each(|slot| rig.replicas[slot].cut_power());
@@ -2194,7 +2194,7 @@ fn a_killed_member_that_has_only_missed_the_last_clean_is_no_old_image() {
 }
 
 #[test]
-fn a_replica_that_has_only_missed_the_last_clean_is_not_taken_for_new() {
+fn replica_that_missed_only_the_last_clear_is_not_treated_as_new() {
     let mut rig = one_clean_behind();
     rig.down(2);
     rig.heal(2, Kind::Clean);
@@ -2204,7 +2204,7 @@ fn a_replica_that_has_only_missed_the_last_clean_is_not_taken_for_new() {
 }
 
 #[test]
-fn a_member_whose_node_was_found_late_is_waited_for_while_it_attaches() {
+fn replica_whose_node_connected_late_is_awaited_while_it_attaches() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     rig.lose_silently(2);

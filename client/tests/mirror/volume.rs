@@ -1,4 +1,4 @@
-//! A request of the volume, cut up for its mirror and put together again.
+//! Splitting a volume request into mirror requests, and joining the results.
 
 use std::collections::VecDeque;
 
@@ -10,12 +10,12 @@ use proto::id::{AttachId, BlockIndex, NodeId};
 
 use super::rig::Rig;
 
-/// The replicas do all that comes of an input; what has ended.
+/// Steps the session, lets the replicas answer, and returns the finished requests.
 fn give(session: &mut VolumeSession, rig: &mut Rig, input: SessionInput) -> Vec<Ended> {
     give_refusing(session, rig, input, None)
 }
 
-/// All of them refuse a write of block 0 with this.
+/// Like `give`, but every replica refuses a write to block 0 with `refusal`.
 fn give_refusing(session: &mut VolumeSession, rig: &mut Rig, input: SessionInput, refusal: Option<Code>) -> Vec<Ended> {
     let (mut inputs, mut all) = (VecDeque::from([input]), Vec::new());
     while let Some(input) = inputs.pop_front() {
@@ -40,7 +40,7 @@ fn give_refusing(session: &mut VolumeSession, rig: &mut Rig, input: SessionInput
     all
 }
 
-/// A volume of one mirror whose replicas are all there.
+/// A volume of one mirror, with all replicas connected.
 fn served() -> (Rig, VolumeSession) {
     let mut rig = Rig::before(3, 1024);
     let mut session = VolumeSession::new(1_000, Stripe { chunk: 4 << 20, width: 1 }, vec![rig.raft.clone()]);
@@ -60,7 +60,7 @@ fn the_pieces_of_a_long_request_follow_one_another() {
     let len = (2 << 20) + 512;
     let request = BlockRequest::Read { offset: 512, len };
     let ended = give(&mut session, &mut rig, SessionInput::Submit { id: 2, request });
-    let [Ended::Block(BlockOutcome::Done(pieces))] = &ended[..] else { panic!("it has not ended well") };
+    let [Ended::Block(BlockOutcome::Done(pieces))] = &ended[..] else { panic!("the request failed") };
     assert!(pieces.concat() == data[512..512 + len as usize]);
 }
 
@@ -68,7 +68,7 @@ fn the_pieces_of_a_long_request_follow_one_another() {
 fn an_abort_reaches_every_piece_of_a_request() {
     let mut rig = Rig::before(3, 1024);
     let mut session = VolumeSession::new(1_000, Stripe { chunk: 4 << 20, width: 1 }, vec![rig.raft.clone()]);
-    // Nobody is connected: its two pieces wait.
+    // No replica is connected, so both pieces wait.
     let request = BlockRequest::Read { offset: 0, len: 2 << 20 };
     assert!(give(&mut session, &mut rig, SessionInput::Submit { id: 1, request }).is_empty());
     let ended = give(&mut session, &mut rig, SessionInput::Abort { id: 1 });
@@ -78,7 +78,7 @@ fn an_abort_reaches_every_piece_of_a_request() {
 #[test]
 fn a_volume_is_closed_when_all_of_its_mirrors_are() {
     let mut rig = Rig::before(3, 1024);
-    // Nobody has reached the first mirror, which is closed at once.
+    // The first mirror has reached no replica, so it closes at once.
     let mut first = rig.raft.clone();
     first.replicas.iter_mut().for_each(|replica| replica.node = NodeId(replica.node.0 + 3));
     let mirrors = vec![first, rig.raft.clone()];
@@ -107,7 +107,7 @@ fn a_request_fails_if_one_of_its_pieces_does() {
 }
 
 #[test]
-fn an_answer_for_a_mirror_that_there_is_not_is_nobodys() {
+fn reply_for_an_unknown_mirror_is_ignored() {
     let rig = Rig::before(3, 1024);
     let mut session = VolumeSession::new(1_000, Stripe { chunk: 4 << 20, width: 1 }, vec![rig.raft.clone()]);
     let mut out = Vec::new();

@@ -1,5 +1,5 @@
-//! Acknowledged means on every member (R2), also of a set that may be; a flush is on their disks (R9); and whatever
-//! cannot be done is said, or waited for, at once.
+//! An acknowledged write is on every replica of the committed and the proposed set (R2), and a flush makes it durable
+//! (R9). A request that cannot be served fails or waits, and reports why.
 
 use client::mirror::{FaultReason, Input, MirrorOp, OpOutcome, SetDecision, StopReason, limits};
 use proto::frame::{Code, Kind, Reply, Request};
@@ -22,7 +22,7 @@ fn a_discard_may_be_as_long_as_the_mirror() {
         assert!(rig.is_done(zero));
         let read = rig.read(1_000);
         assert_eq!(rig.got(read), Some(0));
-        // What nobody has allocated is settled as well.
+        // Unallocated regions are reconciled too.
         (0..3).for_each(|slot| rig.replicas[slot].cut_power());
         rig.take_over();
         rig.must_heal();
@@ -30,7 +30,7 @@ fn a_discard_may_be_as_long_as_the_mirror() {
 }
 
 #[test]
-fn a_part_of_a_block_is_written_and_the_rest_stays() {
+fn partial_block_write_keeps_the_rest_of_the_block() {
     let mut rig = Rig::new(3);
     rig.write(7, 1);
     let merge = |offset| MirrorOp::Merge { block: BlockIndex(7), offset, data: vec![2; 512].into(), fua: false };
@@ -43,7 +43,7 @@ fn a_part_of_a_block_is_written_and_the_rest_stays() {
 }
 
 #[test]
-fn without_a_write_cache_what_is_acknowledged_is_on_every_disk() {
+fn without_a_write_cache_acknowledged_writes_are_durable() {
     let mut rig = Rig::before(3, 4096);
     rig.take_over_with(|cfg| cfg.write_cache = false);
     rig.open();
@@ -51,9 +51,9 @@ fn without_a_write_cache_what_is_acknowledged_is_on_every_disk() {
     assert!(rig.is_done(write) && rig.replicas.iter().all(|r| r.disk[&7].data == filled(7)));
 }
 
-/// The rig counts what is out.
+/// The rig checks the number of requests in flight.
 #[test]
-fn however_many_requests_come_a_replica_is_sent_what_it_takes() {
+fn requests_in_flight_stay_within_the_replica_limit() {
     let mut rig = Rig::new(3);
     rig.hold(1, Kind::Write);
     let writes: Vec<u64> = (0..600).map(|block| rig.write(block, 7)).collect();
@@ -61,14 +61,14 @@ fn however_many_requests_come_a_replica_is_sent_what_it_takes() {
     rig.heal(1, Kind::Write);
     rig.run(1_000);
     assert!(writes.iter().all(|write| rig.is_done(*write)) && rig.is_done(flush));
-    // And when all were lost with them out.
+    // Also when all replicas are lost with requests in flight.
     let mut rig = Rig::new(3);
     rig.hold(1, Kind::Write);
     let writes: Vec<u64> = (0..600).map(|block| rig.write(block, 7)).collect();
     (0..3).for_each(|slot| rig.down(slot));
     rig.must_heal();
     assert!(writes.iter().all(|write| rig.is_done(*write)));
-    // And when it has lost its cache.
+    // Also during a replay.
     let mut rig = Rig::new(3);
     for block in 0..600 {
         rig.write(block, 8);
@@ -89,7 +89,7 @@ fn a_write_is_dropped_only_if_it_was_never_sent() {
     rig.step(Input::Abort { id: waits });
     assert_eq!(rig.ended.get(&waits), Some(&OpOutcome::Aborted));
     rig.step(Input::Abort { id: first });
-    // It waits once more, but parts of it may be on disks.
+    // The write is waiting again, but parts of it may be on disk.
     (0..3).for_each(|slot| rig.down(slot));
     rig.step(Input::Abort { id: first });
     assert_eq!(rig.ended.get(&first), None);
@@ -97,7 +97,7 @@ fn a_write_is_dropped_only_if_it_was_never_sent() {
     assert!(rig.is_done(first));
 }
 
-/// Answers what was asked of the sums of the region that begins with this block.
+/// Answers the hash requests for the region that starts at this block.
 fn let_hashes_go(rig: &mut Rig, first: u64) {
     let of_region = |request: &Request| matches!(request, Request::Hashes { block, .. } if block.0 == first);
     while let Some(slot) = rig.held.iter().find(|frame| of_region(&frame.request)).map(|frame| frame.slot) {
@@ -106,7 +106,7 @@ fn let_hashes_go(rig: &mut Rig, first: u64) {
 }
 
 #[test]
-fn a_discard_that_begins_again_undoes_no_newer_write() {
+fn restarted_discard_does_not_undo_a_newer_write() {
     let mut rig = Rig::new(3);
     for block in [0, 7, 300, 400] {
         rig.write(block, 7);
@@ -119,7 +119,7 @@ fn a_discard_that_begins_again_undoes_no_newer_write() {
     (0..3).for_each(|slot| rig.heal(slot, Kind::Discard));
     rig.open();
     let (read, write) = (rig.read(7), rig.write(7, 9));
-    // The first of its regions is settled long before the second.
+    // Its first region is reconciled long before its second.
     let_hashes_go(&mut rig, 0);
     rig.run(1_000);
     assert_eq!((rig.got(read), rig.ended.get(&discard)), (Some(0), None));
@@ -130,7 +130,7 @@ fn a_discard_that_begins_again_undoes_no_newer_write() {
 }
 
 #[test]
-fn a_write_that_begins_again_is_not_overtaken_where_another_one_of_its_region_is_refused() {
+fn restarted_write_is_not_overtaken_when_another_write_in_its_region_is_refused() {
     let mut rig = Rig::new(3);
     (0..3).for_each(|slot| rig.mute(slot, Kind::Write));
     let old = rig.submit(MirrorOp::Write { block: BlockIndex(250), data: filled(1).repeat(10).into(), fua: false });
@@ -141,7 +141,7 @@ fn a_write_that_begins_again_is_not_overtaken_where_another_one_of_its_region_is
     (0..3).for_each(|slot| rig.heal(slot, Kind::Write));
     (0..3).for_each(|slot| rig.heal(slot, Kind::Flush));
     rig.open();
-    // It waits for its second region, and then for somebody who looks at the first one.
+    // It waits for its second region, and then for a comparison of the first.
     let_hashes_go(&mut rig, 0);
     rig.run(100);
     let compared = rig.compare(0, false);
@@ -161,10 +161,10 @@ fn a_write_that_begins_again_is_not_overtaken_where_another_one_of_its_region_is
 }
 
 #[test]
-fn requests_that_are_dropped_leave_nothing_behind() {
+fn aborted_requests_leave_nothing_behind() {
     let mut rig = Rig::new(3);
     rig.hold(1, Kind::Write);
-    // The first takes the lock, others wait for it, and those at the end for room.
+    // The first write takes the lock, others wait for it, and the last ones wait for a free slot.
     let writes: Vec<u64> = (0..300).map(|n| rig.write(n % 3, n as u8)).collect();
     for id in writes.iter().skip(3).filter(|id| *id % 2 == 0) {
         rig.step(Input::Abort { id: *id });
@@ -178,13 +178,13 @@ fn requests_that_are_dropped_leave_nothing_behind() {
 }
 
 #[test]
-fn flushes_that_a_power_on_ends_make_room_for_others() {
+fn flushes_failed_by_a_power_on_free_their_slots() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     (0..3).for_each(|slot| rig.replicas[slot].cut_power());
     (0..3).for_each(|slot| rig.hold(slot, Kind::Attach));
     rig.take_over();
-    // More than may be worked on at once.
+    // More than the limit of active requests.
     let flushes: Vec<u64> = (0..300).map(|_| rig.flush()).collect();
     (0..3).for_each(|slot| rig.heal(slot, Kind::Attach));
     rig.run(20_000);
@@ -195,8 +195,8 @@ fn flushes_that_a_power_on_ends_make_room_for_others() {
 }
 
 #[test]
-fn below_the_least_number_of_members_nothing_is_acknowledged() {
-    let mut rig = Rig::that_wants_two();
+fn below_min_in_sync_nothing_is_acknowledged() {
+    let mut rig = Rig::with_min_in_sync_two();
     rig.down(1);
     rig.hold(0, Kind::Write);
     let out = rig.write(6, 6);
@@ -211,8 +211,8 @@ fn below_the_least_number_of_members_nothing_is_acknowledged() {
 }
 
 #[test]
-fn a_member_that_was_added_and_lost_again_is_not_enough_for_writes_that_waited() {
-    let mut rig = Rig::that_wants_two();
+fn replica_added_and_lost_again_does_not_satisfy_min_in_sync() {
+    let mut rig = Rig::with_min_in_sync_two();
     rig.down(1);
     rig.hold(0, Kind::Write);
     let write = rig.write(7, 7);
@@ -232,8 +232,8 @@ fn a_member_that_was_added_and_lost_again_is_not_enough_for_writes_that_waited()
 }
 
 #[test]
-fn a_write_that_waited_for_members_has_failed_where_those_that_had_it_are_lost() {
-    // Every cache goes before all was settled, so that not everything is kept; or another replica becomes the set.
+fn write_waiting_for_min_in_sync_fails_when_its_replicas_are_lost() {
+    // Either every cache is lost while the replay buffer is incomplete, or another replica becomes the set.
     for adopted in [false, true] {
         let mut rig = Rig::new(3);
         rig.write(7, 7);
@@ -260,8 +260,8 @@ fn a_write_that_waited_for_members_has_failed_where_those_that_had_it_are_lost()
 }
 
 #[test]
-fn a_write_that_waits_for_more_members_keeps_its_lock_until_those_there_have_it() {
-    // A member has not answered, or is lost and may still be the base of a later session.
+fn write_waiting_for_min_in_sync_keeps_its_lock_until_the_current_replicas_have_it() {
+    // A replica has not answered, or is lost but could still be a later session's repair source.
     for lost in [false, true] {
         let mut rig = Rig::before(3, 4096);
         rig.take_over_with(|cfg| cfg.min_in_sync = 3);
@@ -282,7 +282,7 @@ fn a_write_that_waits_for_more_members_keeps_its_lock_until_those_there_have_it(
     }
 }
 
-/// The rig counts.
+/// The rig fails on a second acknowledgement.
 #[test]
 fn a_write_is_acknowledged_once_though_a_joining_replica_has_not_answered() {
     let mut rig = Rig::new(3);
@@ -294,7 +294,7 @@ fn a_write_is_acknowledged_once_though_a_joining_replica_has_not_answered() {
     let write = rig.write(7, 7);
     assert!(rig.is_done(write));
     rig.down(1);
-    // Nor when all begins anew with it.
+    // Nor again when the mirror reopens.
     rig.hold(2, Kind::Flush);
     rig.flush();
     rig.down(0);
@@ -302,7 +302,7 @@ fn a_write_is_acknowledged_once_though_a_joining_replica_has_not_answered() {
 }
 
 #[test]
-fn what_is_kept_until_a_flush_is_bounded_and_let_go_by_it() {
+fn replay_buffer_is_bounded_and_emptied_by_a_flush() {
     let mut rig = Rig::new(3);
     rig.hold(2, Kind::Flush);
     let writes: Vec<u64> = (0..40).map(|n| rig.submit(megabyte(n % 16, n as u8, false))).collect();
@@ -316,7 +316,7 @@ fn what_is_kept_until_a_flush_is_bounded_and_let_go_by_it() {
 }
 
 #[test]
-fn durable_writes_do_not_fill_what_is_kept() {
+fn durable_writes_do_not_fill_the_replay_buffer() {
     let mut rig = Rig::new(3);
     rig.down(2);
     rig.write(7, 7);
@@ -329,7 +329,7 @@ fn durable_writes_do_not_fill_what_is_kept() {
 
 // ---- disks that refuse ------------------------------------------------------------------------------------------
 
-/// Every disk refuses writes, and what that leaves is not settled yet.
+/// Makes every disk refuse writes, and holds back the reconciliation that follows.
 fn refuse_everywhere(rig: &mut Rig, code: Code) {
     for slot in 0..3 {
         rig.refuse(slot, Kind::Write, code);
@@ -338,7 +338,7 @@ fn refuse_everywhere(rig: &mut Rig, code: Code) {
 }
 
 #[test]
-fn a_write_that_every_disk_refuses_is_the_initiators_error_and_costs_no_member() {
+fn write_refused_by_every_disk_fails_without_an_eviction() {
     for (code, outcome) in [(Code::NoSpace, OpOutcome::NoSpace), (Code::WriteFailed, OpOutcome::WriteFailed)] {
         let mut rig = Rig::new(3);
         rig.write(7, 7);
@@ -347,7 +347,7 @@ fn a_write_that_every_disk_refuses_is_the_initiators_error_and_costs_no_member()
         assert_eq!(rig.ended.get(&write), Some(&outcome));
         assert_eq!(rig.members(), [0, 1, 2]);
         assert!(rig.mirror.is_serving() && rig.events.iter().all(|e| !format!("{e}").contains("left")));
-        // One of them has done a part of it: it is the same everywhere before anybody reads it.
+        // One replica wrote part of it. The replicas are equalised before the next read.
         rig.replicas[1].put(7, Block::good(9));
         let read = rig.read(7);
         rig.run(1_000);
@@ -358,7 +358,7 @@ fn a_write_that_every_disk_refuses_is_the_initiators_error_and_costs_no_member()
 }
 
 #[test]
-fn who_waits_for_a_write_that_every_disk_refuses_sees_nothing_of_it_before_it_is_settled() {
+fn read_behind_a_refused_write_waits_for_reconciliation() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     refuse_everywhere(&mut rig, Code::NoSpace);
@@ -374,12 +374,12 @@ fn who_waits_for_a_write_that_every_disk_refuses_sees_nothing_of_it_before_it_is
 }
 
 #[test]
-fn what_every_disk_refused_is_settled_also_where_every_member_was_lost_before() {
+fn refused_write_is_reconciled_even_after_every_replica_was_lost() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     refuse_everywhere(&mut rig, Code::NoSpace);
     rig.write(7, 8);
-    // What each has done of it matches no sum.
+    // The partial write matches no checksum on any replica.
     (0..3).for_each(|slot| rig.replicas[slot].put(7, Block::bad(8 + slot as u8)));
     (0..3).for_each(|slot| rig.down(slot));
     rig.open();
@@ -389,8 +389,8 @@ fn what_every_disk_refused_is_settled_also_where_every_member_was_lost_before() 
 }
 
 #[test]
-fn a_bad_block_is_not_taken_for_right_since_others_of_its_region_were_refused() {
-    // Nor since it was refused itself, before it was written once more.
+fn refused_writes_in_a_region_do_not_excuse_a_corrupt_block() {
+    // Nor does a refused write to the block itself, if it was rewritten since.
     for refused_before in [false, true] {
         let mut rig = Rig::new(3);
         rig.write(7, 7);
@@ -419,7 +419,7 @@ fn a_bad_block_is_not_taken_for_right_since_others_of_its_region_were_refused() 
 }
 
 #[test]
-fn a_write_that_a_disk_refuses_is_done_by_the_others_and_that_member_leaves() {
+fn write_refused_by_one_disk_succeeds_and_evicts_that_replica() {
     for slot in 0..3 {
         let mut rig = Rig::new(3);
         (0..3).filter(|s| *s != slot).for_each(|s| rig.hold(s, Kind::Write));
@@ -434,7 +434,7 @@ fn a_write_that_a_disk_refuses_is_done_by_the_others_and_that_member_leaves() {
 }
 
 #[test]
-fn a_refused_write_is_not_told_while_an_added_replica_may_hold_something_else() {
+fn refused_write_is_not_reported_while_a_replica_being_added_may_differ() {
     let mut rig = Rig::new(3);
     rig.down(2);
     rig.votes = false;
@@ -452,7 +452,7 @@ fn a_refused_write_is_not_told_while_an_added_replica_may_hold_something_else() 
 }
 
 #[test]
-fn a_joining_replica_that_did_what_all_members_refused_goes_on_and_is_made_equal_there() {
+fn joining_replica_that_completed_a_refused_write_is_equalised_and_continues() {
     let mut rig = Rig::new(3);
     rig.down(2);
     rig.write(300, 7);
@@ -470,7 +470,7 @@ fn a_joining_replica_that_did_what_all_members_refused_goes_on_and_is_made_equal
 }
 
 #[test]
-fn a_joining_replica_whose_list_is_older_than_what_all_members_refused_is_made_equal_there() {
+fn joining_replica_listed_before_a_refused_write_is_equalised_there() {
     let mut rig = Rig::new(3);
     rig.down(2);
     rig.write(300, 7);
@@ -478,7 +478,8 @@ fn a_joining_replica_whose_list_is_older_than_what_all_members_refused_is_made_e
     rig.hold(2, Kind::Write);
     rig.hold(0, Kind::ListRegions);
     rig.up(2);
-    // It has listed its regions when it does the write, and what all members hold is settled before they have.
+    // It completes the write after listing its regions, and the in-sync replicas are reconciled before they list
+    // theirs.
     let write = rig.write(7, 7);
     rig.run(100);
     assert_eq!(rig.ended.get(&write), Some(&OpOutcome::NoSpace));
@@ -489,7 +490,7 @@ fn a_joining_replica_whose_list_is_older_than_what_all_members_refused_is_made_e
     rig.must_heal();
 }
 
-/// The only member's disk has refused a write that a joining replica did, which is about to be a member.
+/// The only in-sync disk has refused a write that a replica about to enter the set completed.
 fn full_beside_one_with_room() -> (Rig, u64) {
     let mut rig = Rig::new(2);
     rig.down(1);
@@ -498,7 +499,7 @@ fn full_beside_one_with_room() -> (Rig, u64) {
     rig.hold(1, Kind::Flush);
     rig.up(1);
     rig.run(1_000);
-    // What it was given is on its disk; the flush with which it becomes a member is not answered.
+    // Its resync data is durable, but its final flush is unanswered.
     rig.let_one_go(1, Kind::Flush);
     rig.run(100);
     let write = rig.write(7, 7);
@@ -506,9 +507,9 @@ fn full_beside_one_with_room() -> (Rig, u64) {
 }
 
 #[test]
-fn where_every_member_is_full_a_replica_with_room_takes_over() {
+fn replica_with_free_space_takes_over_when_all_in_sync_disks_are_full() {
     let (mut rig, write) = full_beside_one_with_room();
-    assert_eq!((rig.ended.get(&write), rig.members()), (None, vec![0]), "it counts, and is about to be a member");
+    assert_eq!((rig.ended.get(&write), rig.members()), (None, vec![0]), "it counts, and is about to enter the set");
     rig.heal(1, Kind::Flush);
     rig.run(1_000);
     assert_eq!((rig.is_done(write), rig.members()), (true, vec![1]));
@@ -516,7 +517,7 @@ fn where_every_member_is_full_a_replica_with_room_takes_over() {
 }
 
 #[test]
-fn a_mirror_that_closes_has_no_write_wait_for_a_replica_with_room() {
+fn closing_mirror_does_not_wait_for_a_replica_with_free_space() {
     let (mut rig, write) = full_beside_one_with_room();
     rig.step(Input::Close);
     assert_eq!(rig.ended.get(&write), Some(&OpOutcome::NoSpace));
@@ -526,7 +527,7 @@ fn a_mirror_that_closes_has_no_write_wait_for_a_replica_with_room() {
 }
 
 #[test]
-fn what_was_to_be_dropped_when_it_was_out_ends_where_every_member_is_lost() {
+fn aborted_requests_in_flight_end_when_every_replica_is_lost() {
     let mut rig = Rig::new(1);
     (0..1).for_each(|slot| [Kind::Read, Kind::Flush, Kind::Write].iter().for_each(|kind| rig.hold(slot, *kind)));
     let merge =
@@ -545,8 +546,8 @@ fn what_was_to_be_dropped_when_it_was_out_ends_where_every_member_is_lost() {
 }
 
 #[test]
-fn a_comparison_that_has_not_begun_when_every_member_is_lost_is_begun_once() {
-    let mut rig = Rig::that_wants_two();
+fn queued_comparison_starts_once_after_every_replica_is_lost() {
+    let mut rig = Rig::with_min_in_sync_two();
     (1..3).for_each(|slot| rig.down(slot));
     let writes: Vec<u64> = (0..200).map(|block| rig.write(block, 7)).collect();
     rig.votes = false;
@@ -557,7 +558,7 @@ fn a_comparison_that_has_not_begun_when_every_member_is_lost_is_begun_once() {
     (0..2).for_each(|slot| rig.down(slot));
     rig.votes = true;
     rig.decide();
-    // Writes take all the room before it.
+    // Writes occupy every slot ahead of it.
     (0..2).for_each(|slot| rig.hold(slot, Kind::Write));
     (0..2).for_each(|slot| rig.up(slot));
     rig.run(3_000);
@@ -566,8 +567,8 @@ fn a_comparison_that_has_not_begun_when_every_member_is_lost_is_begun_once() {
 }
 
 #[test]
-fn reads_and_flushes_pass_writes_that_wait_for_members() {
-    let mut rig = Rig::that_wants_two();
+fn reads_and_flushes_pass_writes_waiting_for_min_in_sync() {
+    let mut rig = Rig::with_min_in_sync_two();
     rig.write(1, 1);
     (1..3).for_each(|slot| rig.down(slot));
     let writes: Vec<u64> = (0..300).map(|block| rig.write(block, 7)).collect();
@@ -581,7 +582,7 @@ fn reads_and_flushes_pass_writes_that_wait_for_members() {
 }
 
 #[test]
-fn an_answer_that_makes_no_sense_costs_the_replica_its_place() {
+fn invalid_reply_evicts_the_replica() {
     let mut rig = Rig::new(3);
     rig.hold(1, Kind::Write);
     let write = rig.write(7, 7);
@@ -590,7 +591,7 @@ fn an_answer_that_makes_no_sense_costs_the_replica_its_place() {
 }
 
 #[test]
-fn a_replica_that_gets_every_write_damaged_leaves() {
+fn replica_that_receives_only_corrupt_writes_is_evicted() {
     let mut rig = Rig::new(3);
     rig.refuse(1, Kind::Write, Code::BadData);
     let write = rig.write(7, 7);
@@ -598,10 +599,10 @@ fn a_replica_that_gets_every_write_damaged_leaves() {
     assert!(rig.count(1, Kind::Write) < 10);
 }
 
-// ---- members that are lost --------------------------------------------------------------------------------------
+// ---- lost replicas ----
 
 #[test]
-fn a_lost_connection_is_not_waited_for() {
+fn lost_connection_causes_no_wait() {
     for kind in [Kind::Write, Kind::Flush] {
         let mut rig = Rig::new(3);
         rig.hold(2, kind);
@@ -613,7 +614,7 @@ fn a_lost_connection_is_not_waited_for() {
 }
 
 #[test]
-fn a_replica_that_answers_nothing_is_given_up() {
+fn silent_replica_is_evicted() {
     for (kind, ms) in [(Kind::Write, limits::REQUEST_TIMEOUT_MS), (Kind::Flush, limits::FLUSH_TIMEOUT_MS)] {
         let mut rig = Rig::new(3);
         rig.hold(2, kind);
@@ -624,7 +625,7 @@ fn a_replica_that_answers_nothing_is_given_up() {
 }
 
 #[test]
-fn a_replica_behind_a_slow_line_is_not_given_up_while_it_answers_one_request_after_the_other() {
+fn replica_on_a_slow_link_stays_while_it_answers_in_order() {
     let mut rig = Rig::new(3);
     [Kind::Write, Kind::Flush].iter().for_each(|kind| rig.hold(2, *kind));
     (0..15).for_each(|block| _ = rig.write(block, 7));
@@ -633,7 +634,7 @@ fn a_replica_behind_a_slow_line_is_not_given_up_while_it_answers_one_request_aft
         rig.let_one_go(2, Kind::Write);
     }
     assert_eq!(rig.members(), [0, 1, 2]);
-    // One that it has passed over, as where a disk hangs, is late at once.
+    // A request that it skipped, as with a hung disk, is late at once.
     rig.run(100);
     rig.write(300, 7);
     rig.let_go(2, |request| matches!(request, Request::Write { block: BlockIndex(300), .. }));
@@ -641,7 +642,7 @@ fn a_replica_behind_a_slow_line_is_not_given_up_while_it_answers_one_request_aft
     assert!(rig.was_lost(2, FaultReason::TimedOut));
     rig.must_heal();
 
-    // Nor has one more time that answers now and then.
+    // A replica that answers only occasionally gets no extra time either.
     let mut rig = Rig::new(3);
     [Kind::Write, Kind::Flush].iter().for_each(|kind| rig.hold(2, *kind));
     (0..6).for_each(|block| _ = rig.write(block, 7));
@@ -652,7 +653,7 @@ fn a_replica_behind_a_slow_line_is_not_given_up_while_it_answers_one_request_aft
 }
 
 #[test]
-fn a_replica_whose_writes_had_hung_is_attached_at_once_where_requests_wait_for_it() {
+fn replica_with_hung_writes_is_reattached_at_once_when_requests_need_it() {
     let mut rig = Rig::new(1);
     rig.hold(0, Kind::Write);
     for _ in 0..4 {
@@ -667,14 +668,14 @@ fn a_replica_whose_writes_had_hung_is_attached_at_once_where_requests_wait_for_i
 }
 
 #[test]
-fn writes_are_acknowledged_when_the_survivors_have_stored_the_set_without_the_lost_member() {
+fn writes_are_acknowledged_after_the_survivors_store_the_smaller_set() {
     let mut rig = Rig::new(3);
     rig.hold(2, Kind::Write);
     let out = rig.write(6, 6);
     rig.hold(0, Kind::StoreSet);
     rig.down(2);
     assert_eq!(rig.members(), [0, 1]);
-    // What has come back meanwhile is not added before.
+    // A replica that has returned meanwhile is not added before that.
     rig.heal(2, Kind::Write);
     rig.up(2);
     rig.run(3_000);
@@ -688,11 +689,11 @@ fn writes_are_acknowledged_when_the_survivors_have_stored_the_set_without_the_lo
 }
 
 #[test]
-fn a_set_that_raft_has_and_this_session_did_not_know_is_taken_over() {
+fn session_adopts_a_newer_set_from_raft() {
     let mut rig = Rig::new(3);
     rig.votes = false;
     rig.down(2);
-    // Without 1 as well.
+    // Raft's set lacks replica 1 as well.
     rig.proposals.clear();
     (rig.raft.version, rig.raft.members) = (SetVersion(4), vec![replica_id(0)]);
     let (version, members, awaited) = (SetVersion(4), vec![replica_id(0)], Vec::new());
@@ -711,7 +712,7 @@ fn a_set_that_raft_has_and_this_session_did_not_know_is_taken_over() {
 }
 
 #[test]
-fn that_the_last_set_was_stored_says_nothing_of_this_one() {
+fn late_store_reply_for_an_older_set_is_ignored() {
     let mut rig = Rig::new(3);
     rig.hold(0, Kind::StoreSet);
     rig.down(2);
@@ -726,7 +727,7 @@ fn that_the_last_set_was_stored_says_nothing_of_this_one() {
 }
 
 #[test]
-fn one_member_after_the_other_is_lost_with_a_write_out_and_the_last_makes_it_durable() {
+fn write_in_flight_becomes_durable_on_the_last_replica_as_the_others_are_lost() {
     let mut rig = Rig::new(3);
     (1..3).for_each(|slot| rig.hold(slot, Kind::Write));
     let write = rig.write(7, 7);
@@ -737,7 +738,7 @@ fn one_member_after_the_other_is_lost_with_a_write_out_and_the_last_makes_it_dur
 }
 
 #[test]
-fn a_write_that_only_the_last_member_has_is_flushed_before_it_is_acknowledged() {
+fn write_on_only_the_last_replica_is_flushed_before_acknowledgement() {
     let mut rig = Rig::new(3);
     rig.hold(0, Kind::Write);
     let write = rig.write(7, 7);
@@ -752,7 +753,7 @@ fn a_write_that_only_the_last_member_has_is_flushed_before_it_is_acknowledged() 
 }
 
 #[test]
-fn a_change_of_the_set_that_nobody_has_decided_is_waited_for_when_all_members_are_back() {
+fn undecided_set_change_is_awaited_after_all_replicas_return() {
     let mut rig = Rig::new(3);
     rig.votes = false;
     rig.down(2);
@@ -767,8 +768,8 @@ fn a_change_of_the_set_that_nobody_has_decided_is_waited_for_when_all_members_ar
 }
 
 #[test]
-fn a_member_that_is_back_before_it_was_removed_says_nothing_of_what_it_has_lost() {
-    // The removal, or an addition that may be committed already, is not decided.
+fn replica_back_before_its_eviction_does_not_count_for_the_writes_it_lost() {
+    // The eviction, or an addition that may already be committed, is undecided.
     for added in [false, true] {
         let mut rig = Rig::new(3);
         if added {
@@ -786,7 +787,7 @@ fn a_member_that_is_back_before_it_was_removed_says_nothing_of_what_it_has_lost(
         rig.cut_power(&[2]);
         let (flush, later) = (rig.flush(), rig.write(8, 8));
         rig.run(1_000);
-        // It gets what it has lost, but not on its disk.
+        // It receives the lost data, but does not flush it.
         rig.hold(2, Kind::Flush);
         rig.heal(0, Kind::Hashes);
         rig.run(2_000);
@@ -797,8 +798,8 @@ fn a_member_that_is_back_before_it_was_removed_says_nothing_of_what_it_has_lost(
 }
 
 #[test]
-fn a_change_of_the_set_that_all_members_were_lost_in_holds_nothing_up_when_they_are_back() {
-    // They have stored it and were not heard, have not stored it, or have not flushed for it.
+fn set_change_interrupted_by_the_loss_of_all_replicas_does_not_block_their_return() {
+    // The replicas stored the set but the replies were lost, did not store it, or did not flush for it.
     for case in 0..3 {
         let mut rig = Rig::new(3);
         let kind = if case == 2 { Kind::Flush } else { Kind::StoreSet };
@@ -816,10 +817,10 @@ fn a_change_of_the_set_that_all_members_were_lost_in_holds_nothing_up_when_they_
     }
 }
 
-// ---- caches that are lost ---------------------------------------------------------------------------------------
+// ---- lost caches ----
 
 #[test]
-fn what_is_written_again_does_not_undo_durable_writes() {
+fn replay_does_not_undo_durable_writes() {
     let mut rig = Rig::new(3);
     rig.write(7, 1);
     rig.write_durably(7, 2);
@@ -831,7 +832,7 @@ fn what_is_written_again_does_not_undo_durable_writes() {
 }
 
 #[test]
-fn who_is_lost_while_all_is_written_again_is_not_waited_for() {
+fn replay_does_not_wait_for_a_lost_replica() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     rig.hold(2, Kind::Write);
@@ -845,7 +846,7 @@ fn who_is_lost_while_all_is_written_again_is_not_waited_for() {
 }
 
 #[test]
-fn a_second_power_cut_while_all_is_written_again_takes_nothing_either() {
+fn second_power_cut_during_a_replay_loses_nothing() {
     let mut rig = Rig::new(3);
     rig.write(0, 1);
     rig.flush();
@@ -857,7 +858,7 @@ fn a_second_power_cut_while_all_is_written_again_takes_nothing_either() {
     rig.cut_power(&[0, 1, 2]);
     let read = rig.read(99);
     rig.run(2_000);
-    // No lock keeps a copy from landing on what is written again.
+    // No lock would keep a copy from overwriting replayed data.
     assert_eq!((rig.got(read), rig.count(0, Kind::Hashes)), (None, hashes));
     rig.cut_power(&[0, 1, 2]);
     (0..3).for_each(|slot| rig.heal(slot, Kind::Write));
@@ -868,7 +869,7 @@ fn a_second_power_cut_while_all_is_written_again_takes_nothing_either() {
 }
 
 #[test]
-fn a_flush_that_ended_while_all_was_written_again_covers_none_of_it() {
+fn flush_that_ended_during_a_replay_does_not_cover_it() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     (0..3).for_each(|slot| rig.hold(slot, Kind::Write));
@@ -888,7 +889,7 @@ fn a_flush_that_ended_while_all_was_written_again_covers_none_of_it() {
 }
 
 #[test]
-fn an_owner_that_has_kept_everything_waits_for_no_member_after_a_power_cut() {
+fn complete_replay_buffer_avoids_waiting_for_replicas_after_a_power_cut() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     (0..3).for_each(|slot| rig.replicas[slot].cut_power());
@@ -901,8 +902,8 @@ fn an_owner_that_has_kept_everything_waits_for_no_member_after_a_power_cut() {
 }
 
 #[test]
-fn a_write_that_waits_for_members_ends_when_it_is_aborted() {
-    let mut rig = Rig::that_wants_two();
+fn write_waiting_for_min_in_sync_can_be_aborted() {
+    let mut rig = Rig::with_min_in_sync_two();
     rig.down(1);
     rig.hold(0, Kind::Write);
     let write = rig.write(7, 7);
@@ -935,7 +936,7 @@ fn a_discard_is_as_durable_as_a_write() {
 }
 
 #[test]
-fn who_waits_for_room_gets_it_when_all_begins_anew() {
+fn queued_requests_get_a_slot_when_the_mirror_reopens() {
     let mut rig = Rig::new(3);
     rig.down(2);
     rig.write(300, 7);
@@ -952,11 +953,11 @@ fn who_waits_for_room_gets_it_when_all_begins_anew() {
 }
 
 #[test]
-fn a_lock_that_was_just_granted_is_void_when_every_member_is_lost() {
+fn just_granted_lock_is_void_when_every_replica_is_lost() {
     let mut rig = Rig::new(4);
     rig.down(3);
     rig.hold(2, Kind::Write);
-    // Holds the join up.
+    // This write delays the join.
     rig.write(600, 1);
     rig.up(3);
     rig.hold(3, Kind::Write);
@@ -975,7 +976,7 @@ fn a_lock_that_was_just_granted_is_void_when_every_member_is_lost() {
 }
 
 #[test]
-fn a_last_member_that_is_slow_now_and_then_is_back_as_soon_each_time() {
+fn occasionally_slow_last_replica_gets_no_backoff() {
     let mut rig = Rig::new(1);
     for nth in 0..6 {
         rig.hold(0, Kind::Read);
@@ -989,7 +990,7 @@ fn a_last_member_that_is_slow_now_and_then_is_back_as_soon_each_time() {
 }
 
 #[test]
-fn a_replica_that_does_not_count_yet_holds_up_no_flush_and_no_removal() {
+fn replica_that_does_not_count_yet_delays_no_flush_or_eviction() {
     for lost in [false, true] {
         let mut rig = Rig::new(3);
         rig.down(2);
@@ -1012,7 +1013,7 @@ fn a_replica_that_does_not_count_yet_holds_up_no_flush_and_no_removal() {
 }
 
 #[test]
-fn a_write_that_the_last_member_makes_durable_has_as_long_as_a_flush() {
+fn durable_write_on_the_last_replica_has_the_flush_timeout() {
     let mut rig = Rig::new(1);
     rig.hold(0, Kind::Write);
     let write = rig.write(7, 7);
@@ -1023,7 +1024,7 @@ fn a_write_that_the_last_member_makes_durable_has_as_long_as_a_flush() {
 }
 
 #[test]
-fn a_joining_replica_that_hangs_does_not_have_the_last_members_time() {
+fn hung_joining_replica_does_not_get_the_last_replica_timeout() {
     let mut rig = Rig::new(3);
     rig.down(1);
     rig.down(2);
@@ -1037,7 +1038,7 @@ fn a_joining_replica_that_hangs_does_not_have_the_last_members_time() {
 }
 
 #[test]
-fn who_is_back_first_after_a_power_cut_does_not_have_its_rot_taken_for_right() {
+fn corruption_on_the_first_replica_back_after_a_power_cut_is_not_accepted() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     rig.write(8, 8);
@@ -1058,7 +1059,7 @@ fn who_is_back_first_after_a_power_cut_does_not_have_its_rot_taken_for_right() {
 }
 
 #[test]
-fn the_last_member_has_no_more_time_for_a_read_than_others() {
+fn last_replica_has_the_normal_timeout_for_reads() {
     let mut rig = Rig::new(1);
     rig.hold(0, Kind::Read);
     rig.read(7);
@@ -1067,7 +1068,7 @@ fn the_last_member_has_no_more_time_for_a_read_than_others() {
 }
 
 #[test]
-fn disks_are_not_given_more_to_free_than_others_can_wait_for() {
+fn concurrent_discards_are_bounded() {
     let blocks = limits::MAX_ZEROED_BLOCKS;
     let mut rig = Rig::before(3, 4 * blocks);
     rig.open();
@@ -1080,7 +1081,7 @@ fn disks_are_not_given_more_to_free_than_others_can_wait_for() {
     };
     let all = [(0, 2 * blocks), (2, blocks), (3, blocks)].map(|(at, count)| rig.submit(discard(at, count)));
     let write = rig.write(3 * blocks, 1);
-    assert!(rig.is_done(write), "who comes later does not wait for them");
+    assert!(rig.is_done(write), "a later write does not wait for them");
     assert_eq!(rig.count(0, Kind::Discard), 1);
     (0..3).for_each(|slot| rig.heal(slot, Kind::Discard));
     rig.run(100);
@@ -1088,7 +1089,7 @@ fn disks_are_not_given_more_to_free_than_others_can_wait_for() {
 }
 
 #[test]
-fn a_replica_behind_a_slow_line_is_given_up_when_a_request_has_waited_as_long_as_a_flush_may() {
+fn replica_on_a_slow_link_is_evicted_at_the_flush_timeout() {
     let mut rig = Rig::new(3);
     [Kind::Write, Kind::Flush].iter().for_each(|kind| rig.hold(2, *kind));
     (0..30).for_each(|block| _ = rig.write(block, 7));
@@ -1118,7 +1119,7 @@ fn small_discards_do_not_pass_a_large_one_that_waits_for_room() {
 }
 
 #[test]
-fn what_is_kept_until_a_flush_is_bounded_also_where_writes_have_waited_for_each_other() {
+fn replay_buffer_is_bounded_when_writes_queue_behind_each_other() {
     let mut rig = Rig::new(3);
     [Kind::Write, Kind::Flush].iter().for_each(|kind| rig.hold(2, *kind));
     let writes: Vec<u64> = (0..40).map(|n| rig.submit(megabyte(0, n, false))).collect();
@@ -1132,7 +1133,7 @@ fn what_is_kept_until_a_flush_is_bounded_also_where_writes_have_waited_for_each_
 }
 
 #[test]
-fn an_answer_to_what_another_replica_was_asked_costs_a_replica_its_place_and_nobody_else() {
+fn reply_with_another_replicas_tag_evicts_only_the_sender() {
     let mut rig = Rig::new(3);
     (0..2).for_each(|slot| rig.hold(slot, Kind::Write));
     let write = rig.write(7, 7);
@@ -1145,7 +1146,7 @@ fn an_answer_to_what_another_replica_was_asked_costs_a_replica_its_place_and_nob
 }
 
 #[test]
-fn whatever_waits_for_a_disks_cache_has_as_long_as_a_flush() {
+fn requests_that_sync_the_disk_have_the_flush_timeout() {
     for kind in [Kind::MarkAllDirty, Kind::StoreSet, Kind::Clean] {
         let mut rig = Rig::new(3);
         rig.write(7, 7);
@@ -1166,14 +1167,14 @@ fn whatever_waits_for_a_disks_cache_has_as_long_as_a_flush() {
 }
 
 #[test]
-fn a_write_that_begins_again_is_flushed_anew_where_one_member_is_left_once_more() {
-    let mut rig = Rig::that_wants_two();
+fn restarted_write_is_flushed_again_when_one_replica_remains() {
+    let mut rig = Rig::with_min_in_sync_two();
     rig.hold(0, Kind::Write);
     let write = rig.write(7, 7);
     (1..3).for_each(|slot| rig.down(slot));
     rig.hold(0, Kind::Flush);
     rig.heal(0, Kind::Write);
-    // It loses its power before that flush, and the write waits for a second member.
+    // The replica loses power before that flush, and the write waits for a second one.
     rig.replicas[0].cut_power();
     rig.down(0);
     rig.heal(0, Kind::Flush);
@@ -1191,7 +1192,7 @@ fn a_write_that_begins_again_is_flushed_anew_where_one_member_is_left_once_more(
 }
 
 #[test]
-fn a_discard_that_only_a_joining_replica_had_yet_to_answer_leaves_nothing_dirty_when_all_were_lost() {
+fn discard_pending_only_on_a_joining_replica_leaves_nothing_dirty_after_a_reopen() {
     let mut rig = Rig::new(3);
     rig.down(2);
     rig.write(300, 7);
@@ -1208,7 +1209,7 @@ fn a_discard_that_only_a_joining_replica_had_yet_to_answer_leaves_nothing_dirty_
 }
 
 #[test]
-fn who_answers_nonsense_to_what_is_written_again_is_not_waited_for() {
+fn replay_does_not_wait_for_a_replica_that_sends_an_invalid_reply() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);
     rig.hold(2, Kind::Write);
@@ -1222,7 +1223,7 @@ fn who_answers_nonsense_to_what_is_written_again_is_not_waited_for() {
 }
 
 #[test]
-fn a_durable_write_is_on_every_disk_also_where_a_replica_was_busy_at_first() {
+fn durable_write_reaches_every_disk_although_a_replica_was_busy_at_first() {
     for busy in [false, true] {
         let mut rig = Rig::new(3);
         if busy {
@@ -1239,7 +1240,7 @@ fn a_durable_write_is_on_every_disk_also_where_a_replica_was_busy_at_first() {
 }
 
 #[test]
-fn a_disk_that_needs_long_for_a_flush_has_that_time() {
+fn slow_flush_gets_the_full_flush_timeout() {
     let mut rig = Rig::new(3);
     rig.hold(2, Kind::Flush);
     let flush = rig.flush();
@@ -1250,7 +1251,7 @@ fn a_disk_that_needs_long_for_a_flush_has_that_time() {
 }
 
 #[test]
-fn what_is_being_discarded_is_not_read_before_all_have_done_it() {
+fn range_being_discarded_is_not_read_until_every_replica_is_done() {
     for discard in [false, true] {
         let mut rig = Rig::new(3);
         rig.write(7, 7);
@@ -1266,7 +1267,7 @@ fn what_is_being_discarded_is_not_read_before_all_have_done_it() {
 }
 
 #[test]
-fn a_write_that_begins_again_holds_up_nobody_who_writes_elsewhere() {
+fn restarted_write_does_not_delay_writes_elsewhere() {
     let mut rig = Rig::new(3);
     (0..3).for_each(|slot| rig.mute(slot, Kind::Write));
     let old = rig.write(600, 1);
@@ -1277,7 +1278,7 @@ fn a_write_that_begins_again_holds_up_nobody_who_writes_elsewhere() {
     (0..3).for_each(|slot| rig.heal(slot, Kind::Write));
     (0..3).for_each(|slot| rig.heal(slot, Kind::Flush));
     rig.open();
-    // Its region is not settled; those before and behind it are clean.
+    // Its region is unreconciled, and its neighbours are clean.
     let (before, behind) = (rig.write(7, 2), rig.write(3_000, 3));
     rig.run(1_000);
     assert_eq!((rig.ended.get(&old), rig.is_done(before), rig.is_done(behind)), (None, true, true));
@@ -1286,7 +1287,7 @@ fn a_write_that_begins_again_holds_up_nobody_who_writes_elsewhere() {
 }
 
 #[test]
-fn a_write_whose_bytes_every_member_finds_changed_is_the_initiators_error() {
+fn write_that_fails_its_checksum_on_every_replica_is_an_error() {
     let mut rig = Rig::new(3);
     (0..3).for_each(|slot| rig.refuse(slot, Kind::Write, Code::BadData));
     let write = rig.write(7, 7);

@@ -1,4 +1,4 @@
-//! Gives a target its kept inputs, then changed ones, and keeps what went wrong.
+//! Runs a target on its corpus and then on mutated inputs, and saves any input that fails.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -13,32 +13,32 @@ use super::source::Seen;
 use super::{Target, memory};
 use crate::sim::rng::Rng;
 
-/// An input that keeps a thread busy for so long, in seconds of this process's processor time, never ends: all of them
-/// take milliseconds. Processor time, since the machine may be slow, or do something else.
+/// An input counts as an infinite loop after this many seconds of CPU time. Normal inputs take milliseconds. CPU time
+/// is used because the machine may be slow or busy.
 const ENDLESS_S: i64 = 120;
-/// Inputs that are kept in memory because they led to something new.
+/// Maximum number of inputs held in memory because they reached new behaviour.
 const MAX_POOL: usize = 4096;
 
-/// When to end.
+/// When to stop.
 #[derive(Clone, Copy, Debug)]
 pub enum Until {
-    /// After so many changed inputs.
+    /// After this many mutated inputs.
     Inputs(u64),
     /// After this time.
     Time(Duration),
 }
 
-/// What a run was.
+/// Statistics of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Report {
     pub inputs: u64,
-    /// Different things that inputs have led to.
+    /// Number of distinct behaviours reached.
     pub features: usize,
-    /// Bytes that one input held at the most.
+    /// Peak memory of any input, in bytes.
     pub most: usize,
 }
 
-/// An input that the target did not take as it should.
+/// An input that the target mishandled.
 #[derive(Debug)]
 pub struct Failure {
     pub why: String,
@@ -48,7 +48,7 @@ pub struct Failure {
 #[derive(Default)]
 struct Now {
     input: Vec<u8>,
-    /// When it began; `None`: between inputs.
+    /// CPU time at its start; `None` between inputs.
     began_s: Option<i64>,
 }
 
@@ -67,7 +67,7 @@ impl Slot {
         self.now.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Writes the input down and says how to repeat it.
+    /// Saves the input and prints how to replay it.
     fn save(&self, why: &str) -> PathBuf {
         let now = self.now();
         let dir = std::env::var_os("HOSTILE_OUT").map_or_else(std::env::temp_dir, PathBuf::from);
@@ -85,7 +85,7 @@ impl Slot {
     }
 }
 
-/// For what can't be caught: the input is kept, and the process ends.
+/// Saves the current input and exits, for failures that cannot be caught.
 pub(super) fn give_up(why: &str) {
     let slot = SLOT.try_with(|slot| slot.try_borrow().ok().and_then(|slot| slot.clone()));
     if let Ok(Some(slot)) = slot {
@@ -103,7 +103,7 @@ fn watch(slot: Weak<Slot>) {
     while let Some(slot) = slot.upgrade() {
         let began = slot.now().began_s;
         if began.is_some_and(|began| processor_s() - began > ENDLESS_S) {
-            slot.save("it does not end");
+            slot.save("it does not terminate");
             std::process::exit(101);
         }
         drop(slot);
@@ -111,12 +111,12 @@ fn watch(slot: Weak<Slot>) {
     }
 }
 
-/// Where a target's inputs are kept.
+/// The directory of a target's corpus.
 pub fn corpus_dir(target: &Target) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(target.name)
 }
 
-/// The kept inputs, by name, and those that the target makes itself.
+/// The corpus files in name order, and the target's built-in seeds.
 pub fn corpus(target: &Target) -> Vec<Vec<u8>> {
     let mut files: Vec<PathBuf> =
         std::fs::read_dir(corpus_dir(target)).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
@@ -127,10 +127,10 @@ pub fn corpus(target: &Target) -> Vec<Vec<u8>> {
     inputs
 }
 
-/// Gives an input to a target.
+/// Runs a target on one input.
 ///
 /// # Panics
-/// When the target does, or holds more memory than it may.
+/// The target panics or exceeds its memory limit.
 pub fn check(target: &Target, input: &[u8]) -> (Seen, usize) {
     let mut seen = Seen::default();
     let before = memory::begin();
@@ -149,7 +149,7 @@ struct Driver {
 }
 
 impl Driver {
-    /// Whether the input led to something new.
+    /// Returns whether the input reached new behaviour.
     fn give(&mut self, input: &[u8]) -> Result<bool, Failure> {
         {
             let mut now = self.slot.now();
@@ -178,10 +178,10 @@ impl Driver {
     }
 }
 
-/// Gives a target its kept inputs, and changed ones until it is enough. The same seed gives the same inputs.
+/// Runs a target on its corpus and then on mutations. The same seed gives the same inputs.
 ///
 /// # Errors
-/// The first input that went wrong.
+/// The first input that failed.
 pub fn drive(target: &'static Target, until: Until, seed: u64) -> Result<Report, Failure> {
     let slot = Arc::new(Slot { target: target.name, seed, now: Mutex::default() });
     SLOT.set(Some(slot.clone()));
@@ -215,10 +215,10 @@ pub fn drive(target: &'static Target, until: Until, seed: u64) -> Result<Report,
     Ok(Report { inputs: driver.inputs, features: driver.features.len(), most: driver.most })
 }
 
-/// Gives one file to a target.
+/// Runs a target on one file.
 ///
 /// # Errors
-/// What went wrong.
+/// The failure.
 pub fn replay(target: &'static Target, file: &Path) -> Result<Report, Failure> {
     let input = match std::fs::read(file) {
         Ok(input) => input,

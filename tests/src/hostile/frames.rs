@@ -1,4 +1,4 @@
-//! Frames of the replica protocol, in arbitrary pieces.
+//! Frames of the replica protocol, split at arbitrary points.
 
 use bytes::{Bytes, BytesMut};
 use proto::frame::{
@@ -12,14 +12,13 @@ use uuid::Uuid;
 use super::source::{Seen, Source};
 use crate::sim::rng::Rng;
 
-/// What a decoder may hold: one frame as it comes, its parts, and the same again for the frame that follows it in the
-/// buffer.
+/// A decoder's memory limit: one raw frame and its decoded parts, and the same for the next frame in the buffer.
 pub const MEMORY: usize = 4 * (MAX_BODY as usize + MAX_REQUEST_BLOCKS as usize * BLOCK_SIZE as usize) + (256 << 10);
 
-/// Sums are made right before the bytes are given on.
+/// Flag: correct the checksums before passing the bytes on.
 pub const MEND: u8 = 1;
 
-/// The frames' beginnings in a stream, as their headers claim.
+/// The offsets of the frames in a stream, according to their headers.
 pub fn starts(stream: &[u8]) -> Vec<usize> {
     let mut starts = Vec::new();
     let mut at = 0;
@@ -31,7 +30,7 @@ pub fn starts(stream: &[u8]) -> Vec<usize> {
     starts
 }
 
-/// Makes the checksums of headers and bodies right.
+/// Corrects the checksums of headers and bodies.
 pub fn mend(stream: &mut [u8]) {
     for at in starts(stream) {
         let crc = crc32fast::hash(&stream[at..at + 60]);
@@ -45,7 +44,7 @@ pub fn mend(stream: &mut [u8]) {
     }
 }
 
-/// Cuts a stream into frames as the drivers do: a header is decoded as soon as it is there, and the rest awaited.
+/// Splits a stream into frames as the drivers do: decode the header as soon as it is complete, then wait for the rest.
 pub fn frames(stream: &[u8], rng: &mut Rng, seen: &mut Seen, mut each: impl FnMut(Header, Result<Request, Reply>)) {
     let mut buffer = BytesMut::new();
     let mut rest = stream;
@@ -87,7 +86,7 @@ pub fn frames(stream: &[u8], rng: &mut Rng, seen: &mut Seen, mut each: impl FnMu
     }
 }
 
-/// Flags, a seed for the pieces, the stream.
+/// Input format: flags, a seed for splitting, then the stream.
 pub fn run(input: &[u8], seen: &mut Seen) {
     let mut source = Source::new(input);
     let (flags, cuts) = (source.u8(), source.u8());
@@ -112,19 +111,19 @@ pub fn run(input: &[u8], seen: &mut Seen) {
                 noted.push((header.kind, None));
                 let (again, body, payload) = whole(&request.encode(header.channel, header.attach, header.tag));
                 assert_eq!((again.channel, again.attach, again.tag), (header.channel, header.attach, header.tag));
-                assert_eq!(Request::decode(&again, &body, payload).as_ref(), Ok(&request), "it comes back");
+                assert_eq!(Request::decode(&again, &body, payload).as_ref(), Ok(&request), "round trip");
             }
             Err(reply) => {
                 noted.push((header.kind, Some(header.code)));
                 let (again, body, payload) = whole(&reply.encode(header.channel, header.attach, header.tag));
-                assert_eq!(Reply::decode(&again, &body, payload).as_ref(), Ok(&reply), "it comes back");
+                assert_eq!(Reply::decode(&again, &body, payload).as_ref(), Ok(&reply), "round trip");
             }
         }
     });
     noted.into_iter().for_each(|(kind, code)| seen.note((kind as u8, code)));
 }
 
-/// The records of an input: frames behind two bytes.
+/// An input's records are the frames after its two leading bytes.
 pub fn records(input: &[u8]) -> Vec<usize> {
     starts(input.get(2..).unwrap_or_default()).into_iter().map(|at| at + 2).collect()
 }
@@ -141,7 +140,7 @@ pub const WORDS: &[&[u8]] = &[
     &(1u32 << 20).to_le_bytes(),
 ];
 
-/// The replica that [`requests`] speak to.
+/// The replica that [`requests`] address.
 pub fn ids() -> node::replica::ReplicaIds {
     node::replica::ReplicaIds {
         cluster: ClusterId(Uuid::from_u128(1)),
@@ -156,7 +155,7 @@ pub fn set() -> SetView {
     SetView { version: SetVersion(2), members, clean: CleanNo(1) }
 }
 
-/// One of each request, in an order that a replica of 1000 blocks takes.
+/// One of each request, in an order that a replica of 1000 blocks accepts.
 pub fn requests() -> Vec<Request> {
     let block = BlockIndex;
     let data = |n: usize| Bytes::from((0..n * BLOCK_SIZE as usize).map(|i| (i / 7) as u8).collect::<Vec<_>>());
@@ -248,7 +247,7 @@ fn replies() -> Vec<Reply> {
     ]
 }
 
-/// An input of these frames.
+/// Builds an input from these frames.
 pub fn input(head: &[u8], frames: impl IntoIterator<Item = Encoded>) -> Vec<u8> {
     let mut input = head.to_vec();
     for frame in frames {

@@ -1,5 +1,5 @@
-//! A connection of an iSCSI initiator, from its first byte: login and text negotiation, then the session, as
-//! `client::iscsi::connection` drives them, without a socket.
+//! An iSCSI connection from its first byte: login, text negotiation and the session. They are driven as in
+//! `client::iscsi::connection`, but without a socket.
 
 use std::collections::BTreeMap;
 use std::io::IoSlice;
@@ -23,24 +23,24 @@ use super::source::{Seen, Source};
 use super::unit::{self, Unit};
 use crate::sim::rng::Rng;
 
-/// The target that can be logged in to.
+/// The name of the only target.
 const IQN: &str = "iqn.2026-11.io.md99:tank";
-/// Bytes that may wait to be written while more is read, and what one more PDU may lead to.
+/// Output that may be queued while reading continues, plus the output of one more PDU.
 const UNWRITTEN: usize = (8 << 20) + (4 << 20);
-/// What a session may hold, as `client::iscsi::session` says: data of commands that have begun, unsolicited data of
-/// those that have not, and the same for commands that came before their turn; what waits to be written; the device.
+/// A session's memory limit: data of started commands, unsolicited data of waiting and out-of-order commands, queued
+/// output, and the device.
 pub const MEMORY: usize = session::MEMORY as usize
     + 2 * (session::WINDOW as usize + session::MAX_IMMEDIATE) * OUR_FIRST_BURST as usize
     + UNWRITTEN
     + unit::MEMORY;
 
-/// Numbers that only a peer with a memory has right (CmdSN, transfer tags) are put right.
+/// Flag: correct the numbers that depend on connection state (CmdSN, transfer tags).
 const MEND: u8 = 1;
-/// The session begins at once, on the terms that the second byte says.
+/// Flag: skip the login, and take the session's parameters from the second byte.
 const LOGGED_IN: u8 = 2;
-/// The stream is given on as it is: without digests, and cut anywhere.
+/// Flag: pass the stream on unchanged, without digests, split anywhere.
 const RAW: u8 = 4;
-/// Digests are wrong now and then.
+/// Flag: corrupt some digests.
 const BAD_DIGESTS: u8 = 8;
 
 struct OneTarget;
@@ -67,7 +67,7 @@ struct Wanted {
     data_sn: u32,
 }
 
-/// A session between its socket and its device.
+/// A session with a simulated socket and device.
 struct Bench {
     session: IscsiSession,
     out: Outputs,
@@ -128,7 +128,7 @@ impl Bench {
         self.out.cleared.clear();
     }
 
-    /// Ends one request of the device.
+    /// Completes one device request.
     fn complete_one(&mut self) {
         let at = self.rng.below(self.queue.len() as u64) as usize;
         let (tag, request, aborted) = self.queue.swap_remove(at);
@@ -140,7 +140,7 @@ impl Bench {
         self.carry_out();
     }
 
-    /// What happens between two reads of the socket.
+    /// Runs everything that happens between two socket reads.
     fn turn(&mut self, seen: &mut Seen) {
         self.carry_out();
         for _ in 0..self.rng.below(4) {
@@ -175,7 +175,7 @@ impl Bench {
         }
     }
 
-    /// The initiator reads all that waits for it.
+    /// The initiator reads all pending output.
     fn write(&mut self, seen: &mut Seen) {
         while !self.out.wire.is_empty() {
             let mut slices = [IoSlice::new(&[]); 16];
@@ -203,7 +203,7 @@ impl Bench {
         }
     }
 
-    /// The connection ends; what the device was asked for is awaited.
+    /// Closes the connection and drains the device's requests.
     fn end(&mut self, seen: &mut Seen) {
         seen.words(&format!("{:?}", self.out.close));
         if self.rng.chance(500) {
@@ -214,7 +214,7 @@ impl Bench {
         let mut steps = 0;
         while !self.queue.is_empty() {
             steps += 1;
-            assert!(steps < 10_000, "the device is asked for ever more by a session that has ended");
+            assert!(steps < 10_000, "a closed session keeps submitting requests");
             self.complete_one();
         }
         assert!(self.session.is_drained(), "commands are left when the device has done everything");
@@ -225,7 +225,7 @@ impl Bench {
     }
 }
 
-/// The initiator has got a PDU.
+/// The initiator receives a PDU.
 fn heard(pdu: &Pdu, wanted: &mut Vec<Wanted>, statuses: &mut BTreeMap<u32, u32>, seen: &mut Seen) {
     let response = Response::decode(&pdu.bhs).expect("we send what can be read");
     seen.note(pdu.bhs.opcode());
@@ -252,7 +252,7 @@ fn heard(pdu: &Pdu, wanted: &mut Vec<Wanted>, statuses: &mut BTreeMap<u32, u32>,
     }
 }
 
-/// Where the PDUs of a stream without digests begin, as their headers claim.
+/// The offsets of the PDUs in a stream without digests, according to their headers.
 pub fn starts(stream: &[u8]) -> Vec<usize> {
     let mut starts = Vec::new();
     let mut at = 0usize;
@@ -269,8 +269,8 @@ enum Stage {
     Session(Box<Bench>),
 }
 
-/// Puts right what depends on what came before. Reserved bytes of the header say how: byte 3 is how far ahead a CmdSN
-/// is, byte 2 which R2T a Data-Out answers.
+/// Corrects the fields that depend on earlier PDUs. Reserved header bytes control this: byte 3 is the CmdSN's offset,
+/// and byte 2 selects the R2T that a Data-Out answers.
 fn mend(pdu: &mut [u8], bench: &mut Bench) {
     let opcode = pdu[0] & 0x3f;
     match opcode {
@@ -298,7 +298,7 @@ fn mend(pdu: &mut [u8], bench: &mut Bench) {
     }
 }
 
-/// The PDU as it stands on the wire, with digests.
+/// Encodes the PDU with digests.
 fn with_digests(pdu: &[u8], digests: Digests, bad: Option<&mut Rng>) -> Vec<u8> {
     let header = (BHS_LEN + usize::from(pdu[4]) * 4).min(pdu.len());
     let mut wire = pdu[..header].to_vec();
@@ -313,7 +313,7 @@ fn with_digests(pdu: &[u8], digests: Digests, bad: Option<&mut Rng>) -> Vec<u8> 
     wire
 }
 
-/// Flags, terms, a seed, the stream: PDUs without digests.
+/// Input format: flags, session parameters, a seed, then PDUs without digests.
 pub fn run(input: &[u8], seen: &mut Seen) {
     let mut source = Source::new(input);
     let (flags, terms, seed) = (source.u8(), source.u8(), source.u8());
@@ -354,7 +354,7 @@ pub fn run(input: &[u8], seen: &mut Seen) {
         while !left.is_empty() {
             let most = rng.pick(&[7, 1460, 1 << 16, 1 << 16]).min(left.len() as u64);
             let mut space = receiver.space();
-            assert!(space.has_remaining_mut(), "never without room");
+            assert!(space.has_remaining_mut(), "the receive buffer always has room");
             let n = space.remaining_mut().min(rng.between(1, most) as usize);
             space.put_slice(&left[..n]);
             left = &left[n..];
@@ -400,7 +400,7 @@ enum Greeted {
     Agreed(Box<Agreed>),
 }
 
-/// Takes what has come in the login phase.
+/// Processes the received bytes during login.
 fn greet(login: &mut Login, receiver: &mut Receiver, seen: &mut Seen) -> Greeted {
     loop {
         let pdu = match receiver.next(|_| Vec::new()) {
@@ -433,7 +433,7 @@ fn greet(login: &mut Login, receiver: &mut Receiver, seen: &mut Seen) -> Greeted
                 assert!((512..=OUR_MAX_BURST).contains(&p.max_burst), "{p:?}");
                 assert!(p.first_burst <= p.max_burst.min(OUR_FIRST_BURST), "{p:?}");
                 assert!((1..=OUR_OUTSTANDING_R2T).contains(&p.max_outstanding_r2t), "{p:?}");
-                // Discovery is the portal's: see `portal`.
+                // The portal handles discovery; see `portal`.
                 let normal = agreed.identity.target.as_deref() == Some(IQN);
                 assert!(normal || agreed.identity.target.is_none(), "{:?}", agreed.identity);
                 return if normal { Greeted::Agreed(agreed) } else { Greeted::Ends };
@@ -448,7 +448,7 @@ fn pairs(text: &Bytes, seen: &mut Seen) {
     }
 }
 
-/// The terms of a session that is not logged in to.
+/// Session parameters for an input that skips the login.
 fn agreed(terms: u8) -> Agreed {
     let small = terms & 16 != 0;
     let parameters = Parameters {
@@ -582,7 +582,7 @@ fn others() -> Vec<Vec<u8>> {
     all
 }
 
-/// A session's PDUs: unit attention, then writes of every way of sending data, a read.
+/// A session's PDUs: a unit attention, writes with each kind of data transfer, and a read.
 fn work() -> Vec<Vec<u8>> {
     vec![
         command_pdu(1, &[0], 0, false, &[], true),
@@ -657,7 +657,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     seeds
 }
 
-/// Streams from the first byte on, with the numbers that a right initiator would give: for those who can't mend.
+/// Complete streams with correct sequence numbers, for targets that cannot correct them.
 pub fn whole_streams() -> Vec<Vec<u8>> {
     let named = [("InitiatorName", "iqn.1994-05.com.redhat:x"), ("TargetName", IQN)];
     let login = login_pdu(1, Some(3), false, &[&named[..], &[("InitialR2T", "No")]].concat());

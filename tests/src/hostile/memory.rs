@@ -1,10 +1,10 @@
-//! A global allocator that counts what each thread holds, so that an input that makes the product reserve more than
-//! it may is found although nothing is written there. A program that wants it counted installs [`Counting`].
+//! A global allocator that counts each thread's memory. It detects an excessive reservation even if the memory is never
+//! touched. A program opts in by installing [`Counting`].
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 
-/// A single reservation that no input may lead to: it is reported before the system can kill the process for it.
+/// No input may cause a single allocation of this size. It is reported before the kernel can kill the process.
 const HUGE: usize = 1 << 30;
 
 thread_local! {
@@ -12,11 +12,11 @@ thread_local! {
     static MOST: Cell<isize> = const { Cell::new(0) };
 }
 
-/// The system's allocator, counting.
+/// The system allocator, with accounting.
 pub struct Counting;
 
 fn changed(by: isize) {
-    // Not there any more while the thread ends.
+    // The thread-local is unavailable while the thread exits.
     let _ = HELD.try_with(|held| {
         held.set(held.get() + by);
         let _ = MOST.try_with(|most| most.set(most.get().max(held.get())));
@@ -29,7 +29,7 @@ fn watch(size: usize) {
     }
 }
 
-#[expect(unsafe_code, reason = "an allocator can't be written without; it only counts and passes on")]
+#[expect(unsafe_code, reason = "GlobalAlloc is unsafe; this only counts and delegates")]
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         watch(layout.size());
@@ -52,14 +52,14 @@ unsafe impl GlobalAlloc for Counting {
     }
 }
 
-/// Begins to look for this thread's peak; tells what it holds now.
+/// Resets this thread's peak, and returns its current usage.
 pub fn begin() -> isize {
     let held = HELD.get();
     MOST.set(held);
     held
 }
 
-/// The most that this thread has held above `before` since it began; 0 without [`Counting`].
+/// This thread's peak usage above `before`, or 0 without [`Counting`].
 pub fn most_above(before: isize) -> usize {
     (MOST.get() - before).max(0) as usize
 }

@@ -1,16 +1,15 @@
-//! Hostile bytes: whatever comes from a network, a disk or a file is refused or understood. It never brings a process
-//! down, never makes it hold more than it says it does, and never keeps it busy for good.
+//! Fuzz targets. Bytes from a network, a disk or a file must be either refused or understood. They must never crash a
+//! process, exceed its stated memory limits or cause an infinite loop.
 //!
-//! Each [`Target`] gives an input to the shipping code, as deep as it goes: not to a parser alone, but to the state
-//! machine behind it, whose invariants it checks. The inputs' formats are the targets' own: checksums and numbers that
-//! only a peer with a memory gets right are put right by the target where the input says so, since everything else
-//! would end at them.
+//! Each [`Target`] feeds an input through the production parser into the state machine behind it, and checks that
+//! machine's invariants. Each target defines its own input format. On request it corrects checksums and sequence
+//! numbers, because almost every mutated input would otherwise be rejected there.
 //!
-//! - [`drive`]: kept inputs, then changed ones ([`mutate`]); `tests/tests/hostile.rs` runs a share, the program
-//!   `hostile` as many as one likes, `tests/fuzz` the same functions under cargo-fuzz;
-//! - [`memory`]: what an input makes the product hold;
-//! - [`frames`], [`replica`]: the replica protocol, requests to a replica, meta files;
-//! - [`iscsi`], [`portal`], [`unit`]: connections of initiators, SCSI commands;
+//! - [`drive`]: runs the corpus and then mutations ([`mutate`]). `tests/tests/hostile.rs` runs a short share, the
+//!   `hostile` program any amount, and `tests/fuzz` the same functions under cargo-fuzz;
+//! - [`memory`]: memory accounting;
+//! - [`frames`], [`replica`]: the replica protocol, requests to a replica, and metadata files;
+//! - [`iscsi`], [`portal`], [`unit`]: initiator connections and SCSI commands;
 //! - [`control`]: gRPC messages, raft messages, log entries and snapshots;
 //! - [`config`]: configuration files.
 
@@ -29,23 +28,23 @@ pub mod unit;
 pub use drive::{Failure, Report, Until, check, corpus, corpus_dir, drive, replay};
 use source::Seen;
 
-/// Something that takes bytes.
+/// A fuzz target.
 pub struct Target {
     pub name: &'static str,
-    /// What its inputs are.
+    /// A description of its inputs.
     pub about: &'static str,
     pub run: fn(&[u8], &mut Seen),
-    /// Bytes that one input may make the thread hold, what stands in for disks and peers included.
+    /// Memory limit per input in bytes, including simulated disks and peers.
     pub memory: usize,
-    /// Inputs that mean something, to begin with.
+    /// Valid inputs to start from.
     pub seeds: fn() -> Vec<Vec<u8>>,
-    /// Words that mean something.
+    /// A dictionary for mutations.
     pub words: &'static [&'static [u8]],
-    /// Where an input's records begin.
+    /// The offsets of an input's records.
     pub records: fn(&[u8]) -> Vec<usize>,
 }
 
-/// All of them.
+/// Every fuzz target.
 pub const TARGETS: &[Target] = &[
     Target {
         name: "frames",
@@ -144,10 +143,10 @@ pub fn find(name: &str) -> Option<&'static Target> {
     TARGETS.iter().find(|target| target.name == name)
 }
 
-/// Gives an input to the target of this name: what the targets of cargo-fuzz call.
+/// Runs the named target on one input. This is the entry point for cargo-fuzz.
 ///
 /// # Panics
-/// When the target does, or there is none.
+/// The target panics or does not exist.
 pub fn fuzz(name: &str, input: &[u8]) {
     check(find(name).expect("a target of this name"), input);
 }

@@ -1,5 +1,5 @@
-//! Changes inputs: single bits and numbers, pieces that are moved, cut, repeated or taken from other inputs, words that
-//! mean something to a target, and whole records where a target tells where they begin.
+//! Mutations: flip bits, change numbers, move, cut, repeat or splice pieces, insert dictionary words, and rearrange
+//! whole records.
 
 use crate::sim::rng::Rng;
 
@@ -46,7 +46,7 @@ fn range(rng: &mut Rng, len: usize) -> (usize, usize) {
 
 fn once(rng: &mut Rng, input: &mut Vec<u8>, other: &[u8], words: &[&[u8]]) {
     let len = input.len();
-    // Behind nothing: all that changes bytes in place needs some.
+    // An empty input has no byte to change in place.
     let at = if len == 0 { 0 } else { rng.below(len as u64) as usize };
     match rng.below(if len == 0 { 3 } else { 14 }) {
         0 => {
@@ -65,7 +65,7 @@ fn once(rng: &mut Rng, input: &mut Vec<u8>, other: &[u8], words: &[&[u8]]) {
         4 => input[at] = rng.next() as u8,
         5 => input[at] = input[at].wrapping_add(rng.between(1, 16) as u8).wrapping_sub(8),
         6 | 7 => {
-            // A number of some width, of either byte order, at an edge or a little changed.
+            // A number of any width and byte order, set to a boundary value or changed slightly.
             let width = rng.pick(&[1usize, 2, 3, 4, 8]).min(len - at);
             let little = rng.chance(500);
             let place = &mut input[at..at + width];
@@ -116,7 +116,7 @@ fn once(rng: &mut Rng, input: &mut Vec<u8>, other: &[u8], words: &[&[u8]]) {
     }
 }
 
-/// Drops, repeats, exchanges or takes over whole records.
+/// Drops, repeats, swaps or splices whole records.
 fn move_records(rng: &mut Rng, input: &mut Vec<u8>, other: &[u8], records: fn(&[u8]) -> Vec<usize>) {
     let cuts = |bytes: &[u8]| -> Vec<(usize, usize)> {
         let mut starts = records(bytes);

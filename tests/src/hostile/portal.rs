@@ -1,5 +1,5 @@
-//! A portal with one target, as the gateway runs it, behind a real socket: what `iscsi` leaves out (the drivers'
-//! loops, discovery) is in the way here. Slower, and not the same run every time: the kernel cuts the stream.
+//! A portal with one target behind a real socket, as the gateway runs it. It covers what the `iscsi` target omits: the
+//! drivers' loops and discovery. It is slower, and not deterministic, because the kernel splits the stream.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -21,9 +21,9 @@ use crate::sim::rng::Rng;
 
 /// A session, and the sockets' buffers.
 pub const MEMORY: usize = iscsi::MEMORY + (4 << 20);
-/// Bytes that are read of the answer: an initiator that asks for more goes away.
+/// The initiator disconnects after reading this many bytes.
 const MOST_ANSWERED: usize = 16 << 20;
-/// A connection that does not end by itself when its initiator has gone. Long: the machine may do something else.
+/// Timeout for a connection to close after its initiator has gone. It is long because the machine may be busy.
 const STUCK: Duration = Duration::from_secs(100);
 
 struct Device {
@@ -69,7 +69,7 @@ async fn converse(input: &[u8], seen: &mut Seen) {
         })
     };
     let mut socket = TcpStream::connect(addr).await.expect("loopback connects");
-    // Ended by a reset: thousands of closed connections would take up all ports.
+    // Close with a reset, because thousands of connections in TIME_WAIT would use up the ports.
     socket.set_zero_linger().expect("a socket option");
     let mut answer = 0;
     let mut rest = stream;
@@ -97,7 +97,7 @@ async fn converse(input: &[u8], seen: &mut Seen) {
     }
     seen.note(answer.min(4096));
     drop(socket);
-    // Until the session has ended; what its device was asked for is done by then.
+    // Wait until the session has ended, which includes its device requests.
     while !target.sessions().is_empty() {
         tokio::task::yield_now().await;
     }
@@ -105,14 +105,14 @@ async fn converse(input: &[u8], seen: &mut Seen) {
     serving.abort();
 }
 
-/// A seed for the pieces, the stream.
+/// Input format: a seed for splitting, then the stream.
 pub fn run(input: &[u8], seen: &mut Seen) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     let ended = LocalSet::new().block_on(&runtime, async { tokio::time::timeout(STUCK, converse(input, seen)).await });
     assert!(ended.is_ok(), "the connection does not end");
 }
 
-/// Streams that begin with a login, of which the numbers are right.
+/// Streams that start with a login and have correct sequence numbers.
 pub fn seeds() -> Vec<Vec<u8>> {
     iscsi::whole_streams().into_iter().zip(0..).map(|(stream, cuts)| [vec![cuts], stream].concat()).collect()
 }

@@ -1,9 +1,9 @@
-//! How a target reads its decisions from an input, and what it tells of what happened.
+//! Reading decisions from an input, and recording the behaviour that it reached.
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-/// Bytes that are taken from the front; zeroes when there are none left.
+/// Consumes bytes from the front, and yields zeroes after the end.
 pub struct Source<'a>(&'a [u8]);
 
 impl<'a> Source<'a> {
@@ -33,7 +33,7 @@ impl<'a> Source<'a> {
     pub fn u64(&mut self) -> u64 {
         u64::from_le_bytes(self.array())
     }
-    /// Bytes behind a 16-bit length.
+    /// Bytes with a 16-bit length prefix.
     pub fn item(&mut self) -> &'a [u8] {
         let len = self.u16();
         self.bytes(len.into())
@@ -41,7 +41,7 @@ impl<'a> Source<'a> {
     pub fn rest(&mut self) -> &'a [u8] {
         std::mem::take(&mut self.0)
     }
-    /// A number that is most often small, and sometimes at an edge of what fits.
+    /// A number that is usually small, and sometimes a boundary value.
     pub fn number(&mut self) -> u64 {
         match self.u8() {
             n @ 0..=239 => u64::from(n % 40),
@@ -58,7 +58,7 @@ impl<'a> Source<'a> {
     }
 }
 
-/// What an input led to: an input that leads to something new is kept to be changed further.
+/// The behaviours that an input reached. An input that reaches a new one is mutated further.
 #[derive(Debug, Default)]
 pub struct Seen(BTreeSet<u64>);
 
@@ -68,7 +68,7 @@ impl Seen {
         what.hash(&mut hasher);
         self.0.insert(hasher.finish());
     }
-    /// A text without its numbers: those would make everything new.
+    /// Records a message without its numbers, which would make every message look new.
     pub fn words(&mut self, text: &str) {
         let words: String = text.chars().filter(|c| !c.is_ascii_hexdigit()).take(80).collect();
         self.note(words);

@@ -1,4 +1,4 @@
-//! A small device in memory, whose requests end when and how an input says; and SCSI commands against it.
+//! SCSI commands against a small in-memory device whose completions the input controls.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -13,12 +13,12 @@ use client::scsi::unit::{self, Nexus, Reply, Start, Step};
 use super::source::{Seen, Source};
 use crate::sim::rng::Rng;
 
-/// Bytes of the device: more than the longest transfer.
+/// Size of the device, which exceeds the longest transfer.
 pub const BYTES: u64 = 6 << 20;
-/// What one command and the device may hold: its data, what it compares with, and the device's pages.
+/// Memory limit for one command: its data, its comparison data and the device's pages.
 pub const MEMORY: usize = (BYTES as usize) + (8 << 20);
 const PAGE: u64 = 64 << 10;
-/// Requests that one command may lead to: UNMAP's descriptors, and pieces of everything.
+/// Maximum device requests per command, allowing for UNMAP's descriptors and for split ranges.
 const MAX_STEPS: usize = 600;
 
 pub fn info() -> DeviceInfo {
@@ -30,7 +30,7 @@ pub fn state() -> DeviceState {
     DeviceState { power_on: 0, own_lost: 0, capacity: 0, gone: false }
 }
 
-/// See the module.
+/// The in-memory device.
 #[derive(Default)]
 pub struct Unit {
     pages: BTreeMap<u64, Box<[u8]>>,
@@ -43,10 +43,10 @@ impl Unit {
         Self { pages: BTreeMap::new(), zeroes: vec![0; PAGE as usize].into() }
     }
 
-    /// Carries a request out.
+    /// Executes a request.
     ///
     /// # Panics
-    /// When the request breaks what `client::block` promises.
+    /// The request violates the contract of `client::block`.
     pub fn perform(&mut self, request: &BlockRequest) -> BlockOutcome {
         let (offset, len) = match request {
             BlockRequest::Read { offset, len } => (*offset, u64::from(*len)),
@@ -98,7 +98,7 @@ impl Unit {
     }
 }
 
-/// What holds for every answer.
+/// Checks the invariants of every reply.
 pub fn check_reply(reply: &Reply, data_in: u32) {
     assert_eq!(reply.status == status::CHECK_CONDITION, reply.sense.is_some(), "{reply:?}");
     let most = u64::from(data_in).max(u64::from(u16::MAX));
@@ -108,8 +108,8 @@ pub fn check_reply(reply: &Reply, data_in: u32) {
     }
 }
 
-/// A seed for the device, then commands: LUN, CDB, data with its length. A first byte of the CDB above the known ones
-/// stands for a row of the table, so that few inputs end at the operation code.
+/// Input format: a seed for the device, then commands (LUN, CDB, length-prefixed data). A first CDB byte above the
+/// known operation codes selects a known one, so that few inputs are rejected there.
 pub fn run(input: &[u8], seen: &mut Seen) {
     let mut source = Source::new(input);
     let mut rng = Rng::new(source.u8().into());
@@ -148,7 +148,7 @@ pub fn run(input: &[u8], seen: &mut Seen) {
             Start::Run(mut operation) => {
                 let (wanted, data_in) = (operation.data_out() as usize, operation.data_in());
                 assert!(wanted <= 4 << 20 && data_in <= 4 << 20, "{wanted} and {data_in} bytes");
-                // As much as there is, or all that is wanted, repeated: both happen.
+                // Either the given data, or the data repeated to the full transfer length.
                 let data: Bytes = match flags & 0x80 {
                     0 => Bytes::copy_from_slice(&data[..data.len().min(wanted)]),
                     _ if data.is_empty() => vec![0; wanted].into(),
@@ -193,7 +193,7 @@ fn command(cdb: &[u8], data: &[u8]) -> Vec<u8> {
     item
 }
 
-/// CDBs with their data, for here and for iSCSI.
+/// Example CDBs with their data, shared with the iSCSI target.
 pub fn examples() -> Vec<(Vec<u8>, Vec<u8>)> {
     let mut list = vec![0, 38, 0, 32, 0, 0, 0, 0];
     list.extend([0, 0, 0, 0, 0, 0, 0, 8, 0, 0, 0, 8, 0, 0, 0, 0]);
