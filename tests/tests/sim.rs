@@ -1,14 +1,14 @@
-//! A fixed share of the simulation's seeds. `cargo run --release -p tests --bin sim` runs as many more as one likes.
+//! A fixed set of simulator seeds. `cargo run --release -p tests --bin sim` runs more.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tests::sim::{Counters, Setup, run_seed};
 
-/// Requests of one seed.
+/// Requests per seed.
 const OPS: u64 = 1000;
 
-/// Runs seeds on as many threads as there are cores, each in one.
+/// Runs the seeds in parallel, one per CPU.
 fn run(seeds: Vec<u64>, setup: impl Fn(u64) -> Setup + Sync) -> Counters {
     let total = Mutex::new((Counters::default(), Vec::new()));
     let next = AtomicU64::new(0);
@@ -18,7 +18,7 @@ fn run(seeds: Vec<u64>, setup: impl Fn(u64) -> Setup + Sync) -> Counters {
             scope.spawn(|| {
                 while let Some(seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed) as usize) {
                     let ran = run_seed(setup(*seed));
-                    let mut total = total.lock().expect("nobody panics with it");
+                    let mut total = total.lock().expect("not poisoned");
                     match ran {
                         Ok(outcome) => total.0.add(&outcome.counters),
                         Err(failure) => total.1.push(failure.to_string()),
@@ -27,7 +27,7 @@ fn run(seeds: Vec<u64>, setup: impl Fn(u64) -> Setup + Sync) -> Counters {
             });
         }
     });
-    let (counters, failures) = total.into_inner().expect("nobody panics with it");
+    let (counters, failures) = total.into_inner().expect("not poisoned");
     assert!(failures.is_empty(), "{}", failures.join("\n\n"));
     counters
 }
@@ -42,16 +42,16 @@ fn no_seed_loses_or_mixes_data() {
 }
 
 #[test]
-fn a_seed_is_one_run() {
+fn a_seed_always_gives_the_same_run() {
     for seed in [3, 7, 11, 23] {
         let digest = || run_seed(Setup::of_seed(seed, OPS)).map_err(|f| f.to_string()).expect("passes").digest;
         assert_eq!(digest(), digest(), "seed {seed}");
     }
 }
 
-/// Each failed once, with so many requests; the commit that mended it tells how.
+/// Each of these seeds once found a bug, with the given number of requests.
 #[test]
-fn seeds_that_found_faults_find_them_no_more() {
+fn regression_seeds_pass() {
     run(
         vec![
             55,
@@ -80,7 +80,7 @@ fn seeds_that_found_faults_find_them_no_more() {
         |seed| Setup::mixed(seed, OPS),
     );
     run(vec![20_093, 30_050, 30_079, 30_118], |seed| Setup::mixed(seed, 5 * OPS));
-    // What a seed stands for has grown since those, and once more after these.
+    // These seeds need the `Setup` variants under which they were found.
     run(
         vec![
             710_000_223,

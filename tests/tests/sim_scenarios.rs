@@ -1,5 +1,5 @@
-//! Sequences of events that break weaker designs, each by name. Every one of them ends as a seed does: everything
-//! heals, every request is answered, all replicas become equal and clean, and the history is checked.
+//! Named sequences of events that would break a weaker design. Each ends like a random run: all faults heal, every
+//! request is answered, the replicas become identical and clean, and the history is checked.
 
 use tests::sim::{Fault, MS, Outcome, Party, SECOND, Setup, World, run_scenario, run_story};
 
@@ -12,7 +12,7 @@ fn scenario(story: impl FnOnce(&mut World)) -> Outcome {
     scenario_of(99, story)
 }
 
-/// A seed decides what a power cut leaves, among other things.
+/// The seed decides, among other things, what a power cut leaves.
 fn scenario_of(seed: u64, story: impl FnOnce(&mut World)) -> Outcome {
     match run_scenario(Setup::quiet(seed), story) {
         Ok(outcome) => outcome,
@@ -65,9 +65,9 @@ fn a_late_copy_does_not_replace_a_newer_write() {
     assert!(outcome.counters.late_copies > 0, "a copy was late");
 }
 
-/// The gateway loses its connection to a node, whose process goes on.
+/// The gateway loses its connection to a node, which keeps running.
 fn leave_for_a_moment(world: &mut World, party: Party) {
-    let Party::Node(node) = party else { panic!("{party:?} is no node") };
+    let Party::Node(node) = party else { panic!("{party:?} is not a node") };
     world.reset_link(0, node);
     world.until("it has left", |w| !w.in_sync().contains(&node));
 }
@@ -111,13 +111,13 @@ fn an_addition_whose_answer_is_lost_counts_both_sets() {
 }
 
 #[test]
-fn a_replica_that_comes_while_the_last_member_is_away_does_not_join_without_it() {
+fn a_replica_does_not_join_while_the_last_in_sync_replica_is_away() {
     let outcome = scenario(|w| {
         w.open();
         w.kill_node(0, false);
         w.kill_node(1, false);
         w.until("only c is left", |w| w.in_sync() == [2]);
-        // Neither of the others has ever heard of this region.
+        // Neither of the others has seen a write to this region.
         w.write(0, 0, 300, 8, false);
         w.answered();
         w.cut(Party::Control, GATEWAY);
@@ -137,13 +137,13 @@ fn a_replica_that_comes_while_the_last_member_is_away_does_not_join_without_it()
 }
 
 #[test]
-fn a_write_races_with_a_clean() {
+fn a_write_races_with_a_dirty_bitmap_clear() {
     scenario(|w| {
         w.open();
         for round in 0..40 {
             w.write(0, 0, round % 3, 1, false);
             w.answered();
-            // The clean of the idle region is about due.
+            // The idle region's clear is about due.
             w.run_for(3_480 * MS + round * 40 * MS);
             if round % 8 == 7 {
                 w.kill_node((round / 8 % 3) as usize, true);
@@ -155,7 +155,7 @@ fn a_write_races_with_a_clean() {
 }
 
 #[test]
-fn a_write_that_a_joining_replica_missed_holds_its_join_up() {
+fn a_write_that_a_joining_replica_missed_delays_its_join() {
     scenario(|w| {
         w.open();
         fill(w, 256);
@@ -182,7 +182,7 @@ fn a_write_that_a_joining_replica_missed_holds_its_join_up() {
 }
 
 #[test]
-fn a_take_over_that_reaches_only_a_restarted_member_waits_for_the_others() {
+fn a_take_over_that_reaches_only_a_restarted_replica_waits_for_the_others() {
     scenario(|w| {
         w.open();
         w.write(0, 0, 10, 8, false);
@@ -196,7 +196,7 @@ fn a_take_over_that_reaches_only_a_restarted_member_waits_for_the_others() {
         w.until("the session is there", |w| w.takes_requests(1));
         w.read(1, 1, 10, 8);
         w.run_for(20 * SECOND);
-        assert!(!w.idle(), "what only a restarted member may know is not read");
+        assert!(!w.idle(), "a suspect region is not read");
         w.join_up(Party::Gateway(1), B);
         w.join_up(Party::Gateway(1), C);
         w.answered();
@@ -204,7 +204,7 @@ fn a_take_over_that_reaches_only_a_restarted_member_waits_for_the_others() {
 }
 
 #[test]
-fn a_region_waits_for_those_that_left_in_the_next_session_too() {
+fn a_region_stays_blocked_in_the_next_session() {
     for same_session in [true, false] {
         let outcome = scenario(|w| {
             w.open();
@@ -213,42 +213,42 @@ fn a_region_waits_for_those_that_left_in_the_next_session_too() {
             let gateway = w.attach_again(same_session);
             w.read(1, gateway, 10, 8);
             w.run_for(10 * SECOND);
-            assert!(!w.idle(), "what only a restarted member may know is not read");
+            assert!(!w.idle(), "a suspect region is not read");
             w.join_up(Party::Gateway(gateway), B);
             w.join_up(Party::Gateway(gateway), C);
             w.answered();
         });
-        assert_eq!(outcome.counters.recovers, 0, "those that it waited for had it");
+        assert_eq!(outcome.counters.recovers, 0, "the awaited replicas had the data");
     }
 }
 
 #[test]
-fn what_was_written_after_others_left_is_not_replaced_by_what_they_have() {
+fn awaited_replicas_do_not_overwrite_writes_made_after_they_left() {
     for same_session in [true, false] {
         let outcome = scenario(|w| w.read_what_others_have_missed(same_session));
-        assert_eq!(outcome.counters.recovers, 1, "nobody but an operator can tell");
+        assert_eq!(outcome.counters.recovers, 1, "only an operator can decide");
     }
 }
 
 #[test]
-fn what_was_written_under_a_bad_map_page_is_not_replaced_by_what_those_that_left_have() {
+fn awaited_replicas_do_not_overwrite_writes_under_a_bad_map_page() {
     for same_session in [true, false] {
         let setup = Setup { blocks: 1600, ..Setup::quiet(99) };
         let outcome = run_scenario(setup, |w| w.read_what_was_written_under_a_bad_page(same_session));
         let outcome = outcome.unwrap_or_else(|failure| panic!("{failure}"));
-        assert_eq!(outcome.counters.recovers, 1, "nobody but an operator can tell");
+        assert_eq!(outcome.counters.recovers, 1, "only an operator can decide");
     }
 }
 
 #[test]
-fn what_is_clean_can_be_read_after_a_power_cut_that_tears_its_map_page() {
+fn clean_regions_stay_readable_after_a_power_cut_tears_their_map_page() {
     for seed in 0..100 {
         scenario_of(seed, World::tear_the_map_page_of_what_is_clean);
     }
 }
 
 #[test]
-fn what_a_bad_map_page_has_made_suspect_is_clean_again_in_the_same_session() {
+fn regions_under_a_bad_map_page_become_clean_in_the_same_session() {
     scenario(|w| {
         w.open();
         fill(w, 700);
@@ -258,7 +258,7 @@ fn what_a_bad_map_page_has_made_suspect_is_clean_again_in_the_same_session() {
         w.start_node(2);
         w.until("c is back", |w| w.in_sync() == [0, 1, 2] && w.is_in_order());
         let mut suspect = 0;
-        // Many at a time are spread over all replicas.
+        // Concurrent reads are spread over all replicas.
         for (region, round) in [0, 256, 512].into_iter().flat_map(|region| (0..15).map(move |round| (region, round))) {
             for client in 0..12 {
                 w.read(client, 0, region + round * 12 + client as u64, 1);
@@ -267,26 +267,26 @@ fn what_a_bad_map_page_has_made_suspect_is_clean_again_in_the_same_session() {
             suspect = suspect.max(w.suspect(2));
         }
         assert_eq!(suspect, 3, "c was asked, and found its page bad");
-        w.until("nobody suspects anything", |w| w.suspect(2) == 0 && w.is_in_order());
+        w.until("no region is suspect", |w| w.suspect(2) == 0 && w.is_in_order());
     });
 }
 
 #[test]
-fn what_lies_under_a_bad_map_page_is_made_good_though_nobody_reads_it() {
+fn regions_under_a_bad_map_page_are_repaired_without_reads() {
     let told = run_scenario(Setup { blocks: 1600, ..Setup::quiet(99) }, |w| {
         w.write_under_a_bad_page();
-        w.until("nobody suspects anything", |w| w.suspect(2) == 0 && w.is_in_order());
+        w.until("no region is suspect", |w| w.suspect(2) == 0 && w.is_in_order());
     });
     told.unwrap_or_else(|failure| panic!("{failure}"));
 }
 
 #[test]
-fn nothing_is_clean_before_a_take_over_has_settled_it() {
+fn no_dirty_bit_is_cleared_before_a_take_over_reconciles_its_region() {
     scenario(World::clean_while_it_settles);
 }
 
 #[test]
-fn a_join_does_not_miss_what_is_out_to_a_region_that_nobody_has_allocated() {
+fn a_join_includes_a_write_in_flight_to_an_unallocated_region() {
     scenario(World::join_while_a_write_is_out);
 }
 
@@ -297,18 +297,18 @@ fn a_slow_replica_joins_while_it_is_written_to() {
 }
 
 #[test]
-fn nothing_is_read_that_a_member_lacks_whose_removal_is_not_committed() {
+fn reads_wait_until_the_eviction_of_a_differing_replica_is_committed() {
     scenario(World::read_what_a_lost_member_lacks);
 }
 
 #[test]
-fn a_region_waits_again_when_those_that_it_waited_for_are_lost() {
+fn a_region_is_blocked_again_when_the_awaited_replicas_are_lost() {
     let outcome = scenario(World::lose_those_that_were_waited_for);
-    assert_eq!(outcome.counters.recovers, 0, "those that it waited for had it");
+    assert_eq!(outcome.counters.recovers, 0, "the awaited replicas had the data");
 }
 
 #[test]
-fn what_a_killed_process_holds_is_not_replaced_by_what_power_cuts_have_left() {
+fn a_killed_replica_is_preferred_to_replicas_that_lost_power() {
     for seed in 1..=10 {
         let outcome = scenario_of(seed, |w| {
             w.open();
@@ -335,7 +335,7 @@ fn what_a_killed_process_holds_is_not_replaced_by_what_power_cuts_have_left() {
 }
 
 #[test]
-fn two_losses_after_one_another_lose_no_acknowledged_write() {
+fn two_consecutive_losses_lose_no_acknowledged_write() {
     for seed in 1..=10 {
         let outcome = scenario_of(seed, |w| {
             w.open();
@@ -352,19 +352,19 @@ fn two_losses_after_one_another_lose_no_acknowledged_write() {
             start(w, 2);
             w.read(0, 0, 10, 8);
             w.answered();
-            // POWER ON would excuse its loss; the flush of those that stayed, before each removal, does better.
+            // A POWER ON would permit the loss, but the survivors' flush before each eviction prevents it.
             assert!(
                 w.history().last_read().iter().all(|v| *v == written),
                 "{written} became {:?}",
                 w.history().last_read()
             );
         });
-        assert_eq!(outcome.counters.recovers, 0, "nobody had to be asked");
+        assert_eq!(outcome.counters.recovers, 0, "no forced recovery was needed");
     }
 }
 
 #[test]
-fn what_the_last_member_acknowledged_survives_its_power_cut() {
+fn writes_to_the_last_in_sync_replica_survive_its_power_cut() {
     for seed in 1..=10 {
         scenario_of(seed, |w| {
             w.open();
@@ -468,7 +468,7 @@ fn a_bad_block_is_repaired_beside_writes() {
 }
 
 #[test]
-fn a_bad_block_of_the_last_member_keeps_nobody_out() {
+fn a_bad_block_on_the_last_in_sync_replica_does_not_block_a_join() {
     let mut setup = Setup::quiet(99);
     setup.min_in_sync = 2;
     let story = |w: &mut World| {
@@ -478,7 +478,7 @@ fn a_bad_block_of_the_last_member_keeps_nobody_out() {
         w.kill_node(0, false);
         w.kill_node(1, false);
         w.until("only c is left", |w| w.in_sync() == [2]);
-        // Writes wait for another replica, and only a write can mend the block.
+        // Writes wait for another replica, and only a write can repair the block.
         assert!(w.flip(2, 7), "block 7 is at rest");
         w.write(0, 0, 7, 1, false);
         w.write(1, 0, 20, 8, false);
@@ -494,7 +494,7 @@ fn a_bad_block_of_the_last_member_keeps_nobody_out() {
 }
 
 #[test]
-fn a_write_that_is_out_when_too_few_are_left_waits_for_others() {
+fn a_write_in_flight_waits_when_the_mirror_falls_below_min_in_sync() {
     let mut setup = Setup::quiet(98);
     setup.min_in_sync = 2;
     let story = |w: &mut World| {
@@ -507,12 +507,12 @@ fn a_write_that_is_out_when_too_few_are_left_waits_for_others() {
         w.until("only c is left", |w| w.in_sync() == [2]);
         w.run_for(2 * SECOND);
         assert!(!w.client_is_idle(0), "it was acknowledged with one copy");
-        // What waits keeps nobody from reading, from giving it up, nor from joining; and what was read stays.
+        // The waiting write blocks no read, abort or join, and a value that was read stays.
         w.read(1, 0, 0, 16);
         w.until("the read is answered", |w| w.client_is_idle(1));
         w.write(2, 0, 20, 1, false);
         w.give_up(2);
-        w.until("it is given up", |w| w.client_is_idle(2));
+        w.until("it is aborted", |w| w.client_is_idle(2));
         start(w, 0);
         w.until("the write is done", |w| w.client_is_idle(0));
         assert_eq!(w.in_sync(), [0, 2]);
@@ -522,12 +522,12 @@ fn a_write_that_is_out_when_too_few_are_left_waits_for_others() {
 }
 
 #[test]
-fn what_was_taken_over_as_bad_is_not_served_after_a_write_that_fails_beside_it() {
+fn a_block_marked_bad_is_not_served_after_a_neighbouring_write_fails() {
     scenario(World::read_what_was_taken_over_as_bad);
 }
 
 #[test]
-fn a_replica_that_came_back_mends_the_others() {
+fn a_returned_replica_repairs_the_others() {
     scenario(|w| {
         w.open();
         fill(w, 64);
@@ -551,14 +551,14 @@ fn a_replica_that_came_back_mends_the_others() {
 }
 
 #[test]
-fn durable_writes_alone_do_not_fill_what_is_kept() {
+fn durable_writes_do_not_fill_the_replay_buffer() {
     scenario(|w| {
         w.open();
         w.kill_node(2, false);
         w.until("c has left", |w| w.in_sync() == [0, 1]);
         w.write(0, 0, 0, 1, false);
         w.answered();
-        // Some are acknowledged while the flush is out that the first one brings about.
+        // Some are acknowledged during the flush that the first one triggers.
         w.nodes[1].faults.slow = 20;
         for _ in 0..3000 {
             for client in (0..8).filter(|client| w.client_is_idle(*client)).collect::<Vec<_>>() {
@@ -571,7 +571,7 @@ fn durable_writes_alone_do_not_fill_what_is_kept() {
 }
 
 #[test]
-fn the_first_to_be_back_after_a_power_cut_does_not_spread_its_bad_blocks() {
+fn the_first_replica_back_after_a_power_cut_does_not_spread_its_bad_blocks() {
     scenario(|w| {
         w.open();
         fill(w, 64);
@@ -614,7 +614,7 @@ fn zeroes_that_were_read_after_a_take_over_survive_a_power_cut() {
 }
 
 #[test]
-fn what_is_written_again_does_not_undo_durable_writes() {
+fn a_replay_does_not_undo_durable_writes() {
     for seed in 1..=60 {
         let story = |w: &mut World| {
             w.open();
@@ -626,7 +626,7 @@ fn what_is_written_again_does_not_undo_durable_writes() {
             (0..3).for_each(|node| w.kill_node(node, true));
             w.until("it is down", |w| !w.is_serving());
             (0..3).for_each(|node| start(w, node));
-            w.until("what was kept is written, not flushed", |w| w.is_serving());
+            w.until("the buffer is replayed but not flushed", |w| w.is_serving());
             w.kill_gateway(0);
             (0..3).for_each(|node| w.kill_node(node, true));
             w.run_for(SECOND);
@@ -637,7 +637,7 @@ fn what_is_written_again_does_not_undo_durable_writes() {
             w.answered();
             assert!(w.history().last_read().iter().all(|v| *v == written), "{:?}", w.history().last_read());
         };
-        // Of two a power cut more often leaves the same on both.
+        // With two replicas, a power cut leaves the same value on both more often.
         let setup = Setup { replicas: 2, ..Setup::quiet(seed) };
         run_scenario(setup, story).unwrap_or_else(|failure| panic!("{failure}"));
     }
@@ -679,7 +679,7 @@ fn reads_do_not_wait_for_a_slow_disk() {
             assert!(took < 100 * MS, "a read took {took} us");
             waited += u32::from(took > 30 * MS);
         }
-        // One is late, and tells that the disk is slow; every two seconds another one may be.
+        // One late read reveals the slow disk, and one more may be late every two seconds.
         assert!((1..=3).contains(&waited), "{waited} reads were late");
         w.nodes[1].faults.slow = 0;
     });
@@ -711,7 +711,7 @@ fn a_disk_that_is_somewhat_slower_is_read_now_and_then() {
 }
 
 #[test]
-fn an_aborted_write_is_awaited_once_it_is_out() {
+fn an_aborted_write_in_flight_is_awaited() {
     let outcome = scenario(|w| {
         w.open();
         w.nodes[1].faults.slow = 100;
@@ -751,7 +751,7 @@ fn an_outage_of_the_whole_mirror_is_followed_by_a_foreign_session() {
 }
 
 #[test]
-fn a_node_that_was_away_gets_back_about_what_it_missed() {
+fn a_resync_copies_about_what_the_node_missed() {
     scenario(|w| {
         w.open();
         fill(w, 700);
@@ -796,7 +796,7 @@ fn an_attach_waits_for_the_writes_that_the_disk_has() {
             w.nodes[1].faults.slow = 200;
             w.write(0, 0, 0, 16, false);
             w.run_for(2 * MS);
-            // The node has given it to its disk; the gateway attaches anew, and writes the same blocks again.
+            // The node has submitted the write. The gateway attaches again and rewrites the same blocks.
             w.reset_link(0, 1);
             w.run_for(round * 20 * MS);
             w.write(1, 0, 4, 16, false);
@@ -811,7 +811,7 @@ fn an_attach_waits_for_the_writes_that_the_disk_has() {
 }
 
 #[test]
-fn a_removal_that_an_old_session_asked_for_comes_to_nothing_after_a_take_over() {
+fn an_eviction_proposed_by_a_superseded_session_is_refused() {
     scenario(|w| {
         w.open();
         fill(w, 64);
@@ -835,7 +835,7 @@ fn an_isolated_leader_grants_no_lease_beside_a_new_one() {
     scenario(|w| {
         w.open();
         fill(w, 64);
-        // A witness, once there was time to hand the lead to one.
+        // Leadership moves to a witness after a while.
         w.until("a witness leads", |w| w.leaders().iter().all(|m| *m >= 3) && w.leaders().len() == 1);
         let old = w.leaders()[0];
         let isolated = w.member_party(old);
@@ -886,7 +886,7 @@ fn a_gateway_that_does_not_reach_the_leader_asks_it_through_others() {
 }
 
 #[test]
-fn an_old_image_of_one_node_is_taken_for_new() {
+fn a_rolled_back_node_is_treated_as_new() {
     for (seed, take_over) in [(1, false), (2, true), (3, false), (4, true)] {
         scenario_of(seed, |w| {
             w.open();
@@ -915,15 +915,14 @@ fn an_old_image_of_one_node_is_taken_for_new() {
 }
 
 #[test]
-fn voters_that_were_restored_from_an_old_image_stop_the_volume() {
+fn voters_restored_from_a_backup_stop_the_volume() {
     let mut refused = 0;
     for seed in 1..=6 {
         let outcome = run_story(Setup::quiet(seed), |w| {
             w.open();
             fill(w, 64);
             let n2 = Party::Node(2);
-            // Node 2 votes no more, but keeps its replica: like the two witnesses it will know nothing of what
-            // follows.
+            // Node 2 stops voting but keeps its replica. Like the two witnesses, it learns nothing of what follows.
             for member in [0, 1, 3, 4] {
                 let other = w.member_party(member);
                 w.cut(n2, other);
@@ -954,7 +953,7 @@ fn voters_that_were_restored_from_an_old_image_stop_the_volume() {
             w.start_gateway(0);
             w.start_gateway(1);
             w.run_for(20 * SECOND);
-            // Whoever opens it meets a replica that knows better.
+            // Every gateway that opens the volume finds a replica with a newer epoch.
             for gateway in 0..2 {
                 if w.takes_requests(gateway) {
                     w.read(4 + gateway, gateway, 0, 8);
@@ -1016,7 +1015,7 @@ fn a_replica_that_has_lost_its_files_is_filled_again() {
 }
 
 #[test]
-fn what_a_failed_sync_has_left_in_the_page_cache_of_a_killed_process_is_not_believed() {
+fn page_cache_contents_from_a_failed_sync_are_not_trusted_after_a_kill() {
     for seed in 1..=10 {
         scenario_of(seed, |w| {
             w.open();
@@ -1074,7 +1073,7 @@ fn every_fault_alone_is_survived() {
 }
 
 #[test]
-fn chunks_larger_than_a_request_may_be_are_cut() {
+fn chunks_larger_than_a_request_are_split() {
     let setup = Setup { blocks: 2048, chunk_blocks: 1024, ..Setup::quiet(99) };
     let story = |w: &mut World| {
         w.open();

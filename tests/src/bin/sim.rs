@@ -1,5 +1,5 @@
-//! Runs the simulation: `sim --seeds N [--from S] [--ops K]`, or one seed with `--replay S [--trace]`. With
-//! `--mutants`, if it was built with that feature, it looks for faults that are planted in the code.
+//! Runs the simulator: `sim --seeds N [--from S] [--ops K]`, or one seed with `--replay S [--trace]`. When built with
+//! the `mutants` feature, `--mutants` checks that the planted faults are detected.
 
 use std::ops::Range;
 use std::process::ExitCode;
@@ -23,9 +23,9 @@ struct Args {
     replay: Option<u64>,
     trace: bool,
     mutants: bool,
-    /// Of these only one.
+    /// Plant only this fault.
     mutant: Option<String>,
-    /// Its seed, but without it.
+    /// Run the fault's seed without the fault.
     healthy: bool,
 }
 
@@ -38,12 +38,12 @@ fn parse() -> Result<Args, String> {
     let mut words = std::env::args().skip(1);
     while let Some(word) = words.next() {
         if word == "--mutant" {
-            args.mutant = Some(words.next().ok_or_else(|| format!("{word} wants a name"))?);
+            args.mutant = Some(words.next().ok_or_else(|| format!("{word} needs a name"))?);
             args.mutants = true;
             continue;
         }
         let mut number = || {
-            let text = words.next().ok_or_else(|| format!("{word} wants a number"))?;
+            let text = words.next().ok_or_else(|| format!("{word} needs a number"))?;
             text.parse().map_err(|e| format!("{word} {text}: {e}"))
         };
         match word.as_str() {
@@ -69,7 +69,7 @@ fn look_for_mutants(_: &Args) -> ExitCode {
     ExitCode::from(2)
 }
 
-/// One after the other, each until it is caught.
+/// Plants each fault in turn, and runs seeds until it is caught.
 #[cfg(feature = "mutants")]
 fn look_for_mutants(args: &Args) -> ExitCode {
     use proto::mutant::Mutant;
@@ -131,13 +131,13 @@ fn look_for_mutants(args: &Args) -> ExitCode {
     if escaped.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// What one seed came to.
+/// The outcome of one seed.
 enum Ran {
     Well(Box<Outcome>),
     Failed(String),
 }
 
-/// Runs the seeds, each in one thread, as many at a time as there are threads; tells each as it ends.
+/// Runs the seeds in parallel, one per thread, and reports each as it finishes.
 fn run_all(args: &Args, seeds: Range<u64>, mut tell: impl FnMut(u64, Ran)) {
     let next = AtomicU64::new(seeds.start);
     let (sender, receiver) = mpsc::channel();
@@ -179,7 +179,7 @@ fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    // A seed that panics says so in its line.
+    // A panic is reported in its seed's line.
     std::panic::set_hook(Box::new(|_| ()));
     if args.mutants {
         return look_for_mutants(&args);

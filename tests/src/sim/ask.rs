@@ -1,5 +1,5 @@
-//! Questions to the members: who leads is found by asking, a try that is not answered is repeated elsewhere, under
-//! one request id.
+//! Control requests. The client finds the leader by asking, and retries an unanswered attempt at another member under
+//! the same request id.
 
 use client::control::route::{Route, Routes};
 use node::control::core::{Reply, Request};
@@ -11,14 +11,14 @@ use super::net::Party;
 use super::voter::member_of;
 use super::world::{Event, MS, SECOND, World};
 
-/// How long one try at one member may take.
+/// Timeout of one attempt.
 const TRY: u64 = 1_500 * MS;
-/// Between a try that led nowhere and the next.
+/// Delay before the next attempt.
 const BACK_OFF: u64 = 100 * MS;
-/// How long a renewal is tried; the lease outlives several.
+/// Timeout of a lease renewal. A lease outlasts several.
 const RENEWAL: u64 = 1_500 * MS;
 
-/// What a question was for.
+/// The purpose of a request.
 #[derive(Clone, Debug)]
 pub enum Purpose {
     Register,
@@ -33,7 +33,7 @@ pub enum Purpose {
         expected: SetVersion,
         members: Vec<ReplicaId>,
     },
-    /// How a proposal ended whose answer is forgotten.
+    /// Finds the outcome of a proposal whose reply raft no longer remembers.
     Decided {
         volume: VolumeId,
         epoch: Epoch,
@@ -48,7 +48,7 @@ pub enum Purpose {
     Operator,
 }
 
-/// A question without a definite answer.
+/// A request that has no final reply yet.
 #[derive(Clone, Debug)]
 pub struct Ask {
     pub from: Party,
@@ -58,16 +58,16 @@ pub struct Ask {
     attempt: u32,
     /// Where it was sent.
     route: Route<usize>,
-    /// Who has the question now: the one that it was sent to, or whom that one has passed it on to.
+    /// The member that holds the request now, which may be the target of a relay.
     pub(super) member: usize,
-    /// An answer has come, if not a definite one.
+    /// Some reply has arrived, though not a final one.
     heard: bool,
-    /// When it was first sent, on the asker's clock and in truth.
+    /// When it was first sent, by the sender's clock. The next field holds the true time.
     pub sent: u64,
     began: u64,
 }
 
-/// What somebody who asks knows of the members.
+/// A client's knowledge of the members.
 #[derive(Clone, Debug, Default)]
 pub struct Contact {
     routes: Routes<usize>,
@@ -96,7 +96,7 @@ impl World {
         }
     }
 
-    /// Asks until there is a definite answer, or the asker is gone.
+    /// Retries a request until it has a final reply or its sender is gone.
     pub(super) fn ask(&mut self, from: Party, purpose: Purpose, request: Request) -> u64 {
         self.next_ask += 1;
         let id = self.next_ask;
@@ -132,7 +132,7 @@ impl World {
         self.after(TRY, Event::AskAgain { ask: id, attempt });
     }
 
-    /// Whether what one says to the other about the control plane gets lost.
+    /// Whether control traffic from `from` to `to` is lost.
     pub(super) fn cut_from_control(&self, from: Party, to: Party) -> bool {
         let net = &self.net;
         net.is_cut(from, to) || net.is_cut(from, Party::Control) || net.is_cut(Party::Control, to)
@@ -161,7 +161,7 @@ impl World {
 
     pub(super) fn send_answer(&mut self, member: usize, id: u64, attempt: u32, answer: Result<Reply, Refusal>) {
         let Some(ask) = self.asks.get(&id).filter(|a| a.attempt == attempt) else { return };
-        // Back the way that the question came.
+        // The reply retraces the request's route.
         let relay = Some(ask.route.member).filter(|relay| *relay != member).map(|relay| self.member_party(relay));
         let from = ask.from;
         let (mut party, mut delay) = (self.member_party(member), 0);
@@ -180,12 +180,12 @@ impl World {
         self.after(delay, Event::AnswerArrives { ask: id, attempt, answer: self.next_answer });
     }
 
-    /// Nothing definite came of a try.
+    /// Retries after an inconclusive attempt.
     pub(super) fn ask_again(&mut self, id: u64, attempt: u32) {
         let Some(ask) = self.asks.get(&id).filter(|a| a.attempt == attempt) else { return };
         let (from, boot, began, route, heard) = (ask.from, ask.boot, ask.began, ask.route, ask.heard);
         let renews = matches!(ask.purpose, Purpose::Renew);
-        // Whoever leads now, it is not asked twice in a row.
+        // Never ask the same member twice in a row, even if it is the leader.
         if self.boot_of(from) == boot {
             let now = self.now / MS;
             self.contact(from).routes.failed(&route, heard, now);
@@ -257,7 +257,7 @@ fn show(answer: &Result<Reply, Refusal>) -> String {
         Ok(Reply::Done(revision)) => format!("done by {revision}"),
         Ok(Reply::Volume(volume, _)) => format!("volume {} {}", volume.name, volume.state),
         Ok(Reply::Set(set, _)) => format!("set version {}", set.version),
-        Ok(Reply::Opened(o)) => format!("epoch {}, an older lease lives {} ms", o.epoch, o.old_lease_ms),
+        Ok(Reply::Opened(o)) => format!("epoch {}, an older lease lasts {} ms", o.epoch, o.old_lease_ms),
         Ok(Reply::Renewed(renewals)) => {
             let all: Vec<String> =
                 renewals.results.iter().map(|r| format!("epoch {} {:?}", r.epoch, r.outcome)).collect();
@@ -268,5 +268,5 @@ fn show(answer: &Result<Reply, Refusal>) -> String {
     }
 }
 
-/// Kept here for who orders things about: long enough for a question.
+/// The operator's polling interval, long enough for one request.
 pub const OPERATOR_TICK: u64 = SECOND / 10;

@@ -1,4 +1,4 @@
-//! What goes wrong, and when.
+//! Fault injection.
 
 use client::mirror::Standing;
 use proto::cluster::SessionState;
@@ -42,7 +42,7 @@ pub enum Fault {
     Misdirected,
     LoseFiles,
     OldImage,
-    /// What chance alone hardly ever brings together, and what hides most others: in a few seeds only.
+    /// The remaining faults are combinations that rarely occur by chance. They mask most others, so few seeds use them.
     Strand,
     Orphan,
     HungDisk,
@@ -122,7 +122,7 @@ impl Fault {
             Self::LostWrites => "lost writes",
             Self::Misdirected => "misdirected writes",
             Self::LoseFiles => "files of a replica lost",
-            Self::OldImage => "old image of a replica",
+            Self::OldImage => "replica rolled back",
             Self::Strand => "owner cut off with one node, and taken over",
             Self::Orphan => "take-over that reaches only nodes that have lost power",
             Self::HungDisk => "disk hangs",
@@ -132,7 +132,7 @@ impl Fault {
         }
     }
 
-    /// After these a disk may not have what was written to it.
+    /// Whether the fault can make a disk lose written data.
     fn is_of_a_disk(self) -> bool {
         use Fault::*;
         matches!(self, WriteErrors | PunchErrors | ReadErrors | NoSpace | SyncFails | AllRefuse | MetadataErrors)
@@ -166,12 +166,12 @@ impl World {
     }
 
     fn a_gateway(&mut self) -> usize {
-        // Most often the one that serves.
+        // Usually the serving gateway.
         let any = self.rng.below(self.gateways.len() as u64) as usize;
         self.operator.wanted.filter(|_| self.rng.chance(800)).unwrap_or(any)
     }
 
-    /// How long something lasts: mostly short, sometimes longer than a lease.
+    /// Draws a duration: usually short, sometimes longer than a lease.
     fn a_while(&mut self) -> u64 {
         let longest = match self.setup.patient {
             false => self.rng.pick(&[300 * MS, 2 * SECOND, 12 * SECOND]),
@@ -200,7 +200,7 @@ impl World {
         self.after(wait, Event::Resume { party });
     }
 
-    /// Nothing gets through between any of these and any of those.
+    /// Cuts every link from `these` to `those`.
     fn part(&mut self, these: &[Party], those: &[Party], both_ways: bool) {
         for a in these {
             for b in those {
@@ -216,8 +216,8 @@ impl World {
         (0..self.members.len()).map(|m| self.member_party(m)).collect()
     }
 
-    /// Every replica of the volume in every set, and its owner there and about to take none out, if it is not closed and
-    /// clean; every process running, nothing cut, slow, or failing.
+    /// Whether the cluster is fully healthy: all replicas are in sync, the volume is closed cleanly or has an owner
+    /// that is evicting none, every process runs, and nothing is cut, slow or failing.
     fn is_whole(&self) -> bool {
         let Some(volume) = self.truth.living() else { return false };
         let in_sync = volume.mirrors.iter().all(|m| m.in_sync.members.len() == m.replicas.len());
@@ -240,8 +240,8 @@ impl World {
             && self.replicas.iter().all(|r| r.gone || r.is_open)
     }
 
-    /// While a replica that has lost its files, or got old ones, comes back, nothing takes the others away: what an
-    /// old image is worth can be told only beside another replica.
+    /// While a lost or rolled-back replica returns, faults that would remove the other replicas are held back. A stale
+    /// replica is recognisable only next to a current one.
     fn is_held_back(&mut self, fault: Fault) -> bool {
         if let Some(until) = self.returning_until {
             let back = self.now > until + 90 * SECOND || self.now + 29 * SECOND > until && self.is_whole();
@@ -249,12 +249,12 @@ impl World {
                 self.returning_until = None;
             }
         }
-        // After a while they, too, let it come back.
+        // After a while these faults are held back too, so that the replica can finish.
         let gentle = [Fault::KillGateway, Fault::TakeOver, Fault::Close, Fault::Reset, Fault::SlowHost];
         self.returning_until.is_some_and(|until| self.now > until || !gentle.contains(&fault))
     }
 
-    /// A replica of the current volume on the disk that fails in this run.
+    /// A replica of the current volume on this run's faulty node.
     fn a_bad_replica(&mut self) -> Option<usize> {
         let volume = self.volumes.last()?.id;
         let all = self.replicas_of(self.setup.bad_node);
@@ -268,7 +268,7 @@ impl World {
     }
 
     fn cut_for(&mut self, from: Party, to: Party, micros: u64) {
-        self.log(|| format!("{from:?} does not reach {to:?} any more"));
+        self.log(|| format!("{from:?} is cut off from {to:?}"));
         self.net.cut(from, to);
         self.after(micros, Event::Heal { from, to });
     }
@@ -391,7 +391,7 @@ impl World {
                 self.calm_in_a_while(n);
             }
             Fault::MetadataErrors => {
-                // A page of the block map that stays unreadable takes its blocks along.
+                // A map page that stays unreadable loses its blocks too.
                 self.distrust_all(node);
                 let faults = &mut self.nodes[node].faults;
                 faults.meta_read_errors = self.rng.pick(&[50, 1000]);
@@ -505,7 +505,7 @@ impl World {
         }
     }
 
-    /// A bit of a block at rest flips; whether there was one.
+    /// Flips a bit in a block on disk. Returns false if the block is not on the disk.
     pub fn flip_bit(&mut self, replica: usize, page: u64) -> bool {
         let flipped = self.replicas[replica].disk.data.flip(page, PAGE as usize, &mut self.rng);
         if flipped {
@@ -515,7 +515,7 @@ impl World {
         flipped
     }
 
-    /// Somebody copies the files of a node's replicas, as they are on the medium.
+    /// Takes a backup of a node's replicas as they are on disk.
     pub fn copy_images(&mut self, node: usize) {
         self.log(|| format!("the replicas of node {node} are copied"));
         for replica in self.replicas_of(node) {
@@ -528,10 +528,10 @@ impl World {
         }
     }
 
-    /// The copies are put in place of the files; the process must be down.
+    /// Restores that backup. The process must be down.
     ///
     /// # Panics
-    /// If it is not.
+    /// The process is running.
     pub fn restore_images(&mut self, node: usize) {
         assert!(self.nodes[node].is_down(), "files are restored under a running process");
         self.lose_trust();
@@ -540,17 +540,17 @@ impl World {
             let r = &mut self.replicas[replica];
             if let Some((disk, watched)) = r.image.clone() {
                 (r.disk, r.watched) = (disk, watched);
-                // Other files have another inode.
+                // Restored files have a new inode.
                 r.era += 1;
                 (r.watched.old, r.watched.lost_at) = (true, now);
-                self.log(|| format!("replica {replica} gets an old image"));
+                self.log(|| format!("replica {replica} is rolled back"));
                 self.cache_lost(replica);
             }
         }
     }
 
     pub(super) fn calm(&mut self, party: Party) {
-        self.log(|| format!("{party:?} is well again"));
+        self.log(|| format!("{party:?} has recovered"));
         if let Party::Node(node) = party {
             if self.nodes[node].faults.hangs {
                 self.nodes[node].hung_until = self.now + HANGS_FOR.end;
@@ -560,7 +560,7 @@ impl World {
         }
     }
 
-    /// Everything is well from here on: all processes run, everybody reaches everybody.
+    /// Ends all faults: every process runs and every link works.
     pub fn heal(&mut self) {
         self.log(|| "everything heals".to_owned());
         (self.faults_on, self.healed) = (false, true);

@@ -1,5 +1,5 @@
-//! A gateway: the driver of its volume sessions, with their links, their leases and their questions to the cluster.
-//! What it makes of the answers is decided by `client::gateway::decide`, as in the real one.
+//! A simulated gateway: the driver of its volume sessions, with their links, leases and control requests. Like the real
+//! one, it interprets replies with `client::gateway::decide`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,19 +23,19 @@ use super::node::{decode_header, show_reply, show_request};
 use super::world::{Event, MS, SECOND, World};
 
 const REDIAL_MS: u64 = 250;
-/// How often liveness is looked at.
+/// Interval of link liveness checks.
 const LOOK_MS: u64 = 100;
 /// Between attempts to open a volume.
 const OPEN_AGAIN_MS: u64 = 500;
 /// After a renewal that was not answered.
 const RENEW_AGAIN_MS: u64 = 200;
-/// How long a close may take until the session is left to the next one to reconcile.
-pub(super) const CLOSE_PATIENCE_MS: u64 = 20_000;
-/// How often a member is asked for what it knows, in place of a stream of views.
+/// Timeout of a close. After it, the next session has to reconcile.
+pub(super) const CLOSE_TIMEOUT_MS: u64 = 20_000;
+/// Interval for polling the metadata, which replaces the real stream of views.
 const VIEW_EVERY: u64 = 200 * MS;
-/// How long that member may know nothing new while others have told of more.
+/// How long the watched member may lag behind revisions that others reported.
 const LAG: u64 = 2_000 * MS;
-/// How often a forced recovery is looked at.
+/// Interval for checking on a forced recovery.
 const RECOVERY_MS: u64 = 500;
 
 #[derive(Debug)]
@@ -47,7 +47,7 @@ enum Link {
 
 /// One session, from its opening to its end.
 pub struct Session {
-    /// Numbers the sessions of a run.
+    /// Unique within the run.
     number: u64,
     pub epoch: Epoch,
     pub volume: VolumeId,
@@ -55,7 +55,7 @@ pub struct Session {
     links: BTreeMap<usize, Link>,
     /// On the gateway's clock.
     pub lease_until: u64,
-    /// Requests: which client waits for it.
+    /// Maps each open request to its client.
     pub ops: BTreeMap<u64, usize>,
     pub next_op: u64,
     pub closing: bool,
@@ -63,12 +63,11 @@ pub struct Session {
     /// The forced recovery that was passed on.
     recovery: decide::Recovery,
     recovery_at: Option<u64>,
-    /// Mirrors in which nothing was left to settle at some time of this session: it keeps what they have
-    /// acknowledged (R9).
+    /// By mirror: whether this session has finished reconciling it, so that its replay buffer is complete (R9).
     settled: Vec<bool>,
-    /// The moment of the run at which it last said POWER ON.
+    /// When it last reported POWER ON.
     pub power_on_at: u64,
-    /// By mirror: the moment until which its set had fewer members than writes need; `u64::MAX` while it has.
+    /// By mirror: when it was last below `min_in_sync`; `u64::MAX` while it is.
     pub short_until: Vec<u64>,
 }
 
@@ -83,16 +82,16 @@ enum State {
     Idle {
         retry_at: u64,
     },
-    /// The question that opens a session is out.
+    /// The request to open a session is in flight.
     Opening,
     Open(Box<Session>),
-    /// The session is being given back.
+    /// The request to close the session is in flight.
     Giving,
     /// Nothing but an operator can help (R8).
     Refusing,
 }
 
-/// One volume at a gateway, from when it is wanted to when it is not.
+/// A volume that this gateway should serve.
 struct Owner {
     want: Want,
     /// The highest epoch that a replica refused us for.
@@ -100,19 +99,19 @@ struct Owner {
     state: State,
 }
 
-/// See the module.
+/// One gateway process.
 #[derive(Default)]
 pub struct Gateway {
     pub boot: u32,
     pub alive: bool,
-    /// It is to take volumes over although another's lease may live.
+    /// Take volumes over even if another gateway's lease may be valid.
     pub take_over: bool,
     pub(super) contact: Contact,
     registered: bool,
     registering: bool,
     view: Option<Arc<ClusterView>>,
     follows: usize,
-    /// Since when the member followed lags behind what others have told.
+    /// Since when the watched member has lagged behind the others.
     lags_since: Option<u64>,
     renewing: bool,
     renew_at: u64,
@@ -149,7 +148,7 @@ impl Gateway {
         self.sessions().next().is_some()
     }
 
-    /// Mirrors' requests that replicas have not answered, at most by any one mirror.
+    /// The largest number of unanswered replica requests of any mirror.
     pub fn most_sent(&self) -> usize {
         let mirrors = self.sessions().flat_map(|s| s.core.mirrors());
         mirrors.map(client::mirror::Mirror::sent_requests).max().unwrap_or(0)
@@ -192,7 +191,7 @@ impl World {
 
     // ---- what it should serve -------------------------------------------------------------------------------
 
-    /// Some member's view arrives, instead of by a stream: like that it may be old, and come late.
+    /// Polls a member for its view, which may be stale and may arrive late.
     pub(super) fn follow(&mut self, gateway: usize, boot: u32) {
         if self.gateways[gateway].boot != boot {
             return;
@@ -287,14 +286,14 @@ impl World {
     }
 
     fn recover_here(&mut self, gateway: usize, volume: VolumeId) {
-        // What only a lost cache held is given up; the history may go back to what was flushed.
+        // Data that only a lost cache held is abandoned, so the history may roll back to the flushed state.
         self.log(|| format!("an operator recovers the volume on gateway {gateway}"));
         let width = self.gateways[gateway].session(volume).map_or(0, |s| s.core.mirrors().len());
         for mirror in 0..width {
             self.history_of(volume).lose_cache(mirror);
         }
         if let Some(session) = self.gateways[gateway].session_mut(volume) {
-            // It may say so of what it had kept, too.
+            // That may include writes in the replay buffer.
             session.settled.fill(false);
         }
         self.work.forget(true);
@@ -312,13 +311,13 @@ impl World {
         let running = self.gateways[gateway].session_mut(volume).filter(|s| !s.closing);
         if let Some(session) = running {
             session.closing = true;
-            session.close_until = now + CLOSE_PATIENCE_MS;
+            session.close_until = now + CLOSE_TIMEOUT_MS;
             self.log(|| format!("gateway {gateway} closes"));
             self.session_step(gateway, volume, SessionInput::Close);
         }
     }
 
-    /// The session is over, without another answer.
+    /// Ends the session without answering its requests.
     fn end_session(&mut self, gateway: usize, volume: VolumeId) {
         let retry_at = self.clock(Party::Gateway(gateway)) + OPEN_AGAIN_MS;
         let Some(owner) = self.gateways[gateway].owners.get_mut(&volume) else { return };
@@ -381,10 +380,13 @@ impl World {
         }
         if session.closing && now >= session.close_until {
             self.log(|| format!("gateway {gateway} did not close in time"));
-            // A flush that a disk hangs with is given up after longer than that.
+            // A flush on a hung disk times out later than the close does.
             let hangs = self.setup.faults.contains(&Fault::HungDisk);
-            if self.patient_from.is_some_and(|from| self.now + SECOND > from + CLOSE_PATIENCE_MS * MS) && !hangs {
-                self.fail(Checker::Waits, "the session does not close though enough is well".to_owned());
+            if self.patient_from.is_some_and(|from| self.now + SECOND > from + CLOSE_TIMEOUT_MS * MS) && !hangs {
+                self.fail(
+                    Checker::Waits,
+                    "the session does not close although the cluster is healthy enough".to_owned(),
+                );
             }
             return self.end_session(gateway, volume);
         }
@@ -471,7 +473,7 @@ impl World {
         self.session_step(gateway, volume, SessionInput::LinkDown { node: NodeId(node as u64 + 1) });
     }
 
-    /// Whose end of a connection this is.
+    /// The volume and node that a connection belongs to.
     fn link_of(&mut self, gateway: usize, conn: u64) -> Option<(VolumeId, usize)> {
         let is = |l: &Link| matches!(l, Link::Up { conn: c, .. } if *c == conn);
         let found = |s: &Session| s.links.iter().find(|(_, l)| is(l)).map(|(node, _)| (s.volume, *node));
@@ -505,7 +507,7 @@ impl World {
         }
     }
 
-    /// Resets the connection between a gateway and a node; each end finds out when it does.
+    /// Resets the connection between a gateway and a node. Each end notices independently.
     pub fn reset_link(&mut self, gateway: usize, node: usize) {
         let Some(session) = self.session(gateway) else { return };
         let (volume, Some(Link::Up { conn, .. })) = (session.volume, session.links.get(&node)) else { return };
@@ -545,7 +547,7 @@ impl World {
         match output {
             SessionOutput::Send { node, channel, attach, tag, request } => {
                 let node = node.0 as usize - 1;
-                // A link that was lost in this very step takes nothing; the session is told so next.
+                // A link lost in this same step accepts nothing. The session learns of the loss next.
                 if let Some(Link::Up { conn, .. }) = session.links.get(&node) {
                     let conn = *conn;
                     self.log(|| {
@@ -572,7 +574,7 @@ impl World {
                 if settled {
                     return self.fail(
                         Checker::PowerOn,
-                        format!("R9: gateway {gateway} keeps what mirror {mirror} acknowledged, and lost it"),
+                        format!("R9: gateway {gateway} lost writes that are in the replay buffer of mirror {mirror}"),
                     );
                 }
                 self.power_on_said(volume, mirror);
@@ -581,8 +583,8 @@ impl World {
             SessionOutput::Closed { clean } => {
                 let (epoch, open) = (session.epoch, session.ops.len());
                 self.log(|| format!("gateway {gateway} closed, clean: {clean}"));
-                // A close that could not be clean ends the session as a kill does; a clean one answers everything,
-                // if not at once, should the lease have ended.
+                // An unclean close ends the session like a kill. A clean close answers every request, possibly later if
+                // the lease has expired.
                 if open > 0 && clean && self.lease_lives(gateway, volume) {
                     return self
                         .fail(Checker::Answered, format!("gateway {gateway} closed with {open} requests unanswered"));
@@ -685,7 +687,7 @@ impl World {
                 owner.state = State::Idle { retry_at: now + OPEN_AGAIN_MS };
                 match answer {
                     Ok(ControlReply::Opened(opened)) if decide::is_forgotten(opened.epoch, owner.fenced) => {
-                        self.log(|| format!("gateway {gateway}: the metadata are an old image"));
+                        self.log(|| format!("gateway {gateway}: raft's state is stale"));
                         let owner = self.gateways[gateway].owners.get_mut(&volume).expect("found above");
                         owner.state = State::Refusing;
                         self.counters.refusing += 1;
@@ -717,7 +719,7 @@ impl World {
                 });
                 match decision {
                     Some(decision) => self.set_decided(gateway, volume, epoch, mirror, decision),
-                    // Decided long ago: what is committed now tells how.
+                    // Raft has forgotten the reply, so the committed state shows the outcome.
                     None if matches!(answer, Err(Refusal::Forgotten { .. })) => {
                         let purpose = Purpose::Decided { volume, epoch, mirror, expected, members };
                         self.ask(Party::Gateway(gateway), purpose, ControlRequest::Status);

@@ -1,22 +1,22 @@
-//! What initiators asked and were told, and whether one disk could have told them that.
+//! Records initiators' requests and replies, and checks that a single disk could have given those replies.
 //!
-//! Every write carries a number of its own, in every sector; zeroes are number 0. Each sector is then a register:
-//! the checker asks whether the answered requests on it can be put into one order that agrees with time (Gibbons
-//! and Korach, *Testing shared memories*, 1997: with unique values it is enough to compare each value's *zone*, from
-//! the first moment at which it must have been there to the last). A write that was not answered may have happened
-//! or not, at any time after it was asked for, and before its session was over: later ones all see the same of it.
+//! Every write stores its own number in each sector, and zeroes are number 0. Each sector is then a register, and the
+//! checker tests it for linearizability. With unique values it is enough to compare each value's *zone*, the span in
+//! which it must have been present (Gibbons and Korach, *Testing shared memories*, 1997). An unanswered write may or
+//! may not take effect, at any time between its start and the end of its session. All later sessions see the same
+//! outcome.
 //!
-//! At each POWER ON (R8) the disk may go back: what was acknowledged and not flushed may be lost, once. The history
-//! is cut there, and the next piece begins with any one value that a flush has not made impossible (R9). It is the
-//! caller who says whether a POWER ON excuses anything: not where all that happened is that processes were killed,
-//! since the page cache and the allocation journals keep everything then; and with R9's replay buffer only where the
-//! session that acknowledged has ended (see `Setup::replay`). Each mirror of a volume loses its caches by itself.
+//! At each POWER ON (R8), acknowledged but unflushed writes may be lost, once. The history is cut there, and the next
+//! piece starts with any one value that no flush has ruled out (R9). The caller decides whether a POWER ON permits a
+//! loss. It does not if processes were only killed, because the page cache and the allocation journal keep everything.
+//! With the replay buffer, it does only if the acknowledging session has ended (see `Setup::replay`). Each mirror loses
+//! its caches independently.
 
 use std::collections::BTreeMap;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// Bytes in a sector: what an initiator writes at least.
+/// Bytes in a sector, the smallest write.
 pub const SECTOR: usize = 512;
 /// Sectors in a block.
 pub const BLOCK_SECTORS: u64 = 8;
@@ -24,7 +24,7 @@ pub const BLOCK_SECTORS: u64 = 8;
 /// A sector's value: the number of the write that wrote it; 0: zeroes.
 pub type Value = u32;
 
-/// What an initiator asked for.
+/// The kind of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Asked {
     Read,
@@ -33,13 +33,13 @@ pub enum Asked {
     Flush,
 }
 
-/// What it was told.
+/// The reply to a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Told {
-    /// Nothing, or that it failed: it may have happened in part, or not.
+    /// No reply, or an error. The request may have taken effect, in whole or in part.
     Nothing,
     Done,
-    /// It never happened.
+    /// The request had no effect.
     Aborted,
 }
 
@@ -52,24 +52,23 @@ struct Record {
     at: u64,
     told_at: Option<u64>,
     told: Told,
-    /// When its session ended without an answer to it.
+    /// When its session ended without answering it.
     given_up: Option<u64>,
     /// A read's values.
     values: Vec<Value>,
 }
 
-/// What was not flushed may be lost.
+/// A point at which unflushed writes may be lost.
 #[derive(Clone, Copy, Debug)]
 struct PowerOn {
     at: u64,
-    /// Of the volume.
+    /// The mirror's index in the volume.
     mirror: usize,
-    /// Of this block alone; otherwise of the whole mirror.
+    /// Limits the loss to one block; `None` means the whole mirror.
     block: Option<u64>,
 }
 
-/// Initiators were told that a mirror's caches were lost. Until it is known what is there, a flush covers nothing that
-/// was written before.
+/// A cache loss that was reported to initiators. Until the mirror is reconciled, a flush covers no earlier write.
 #[derive(Clone, Copy, Debug)]
 struct Announced {
     at: u64,
@@ -77,16 +76,16 @@ struct Announced {
     mirror: usize,
 }
 
-/// A run's requests. Moments are numbers that rise with every entry.
+/// The requests of a run. Time is a counter that rises with every entry.
 #[derive(Debug, Default)]
 pub struct History {
     records: Vec<Record>,
     power_ons: Vec<PowerOn>,
     announced: Vec<Announced>,
     moment: u64,
-    /// Distinguishes this volume's bytes from another's that lay on the same space.
+    /// Distinguishes this volume's data from that of an earlier volume on the same space.
     salt: u64,
-    /// Blocks of which nothing is claimed any more, and since when.
+    /// Blocks that are no longer checked, and since when.
     given_up: BTreeMap<u64, u64>,
 }
 
@@ -109,7 +108,7 @@ pub fn bytes_of(value: Value, first: u64, count: u64, salt: u64) -> Bytes {
 /// The values of the sectors from `first`.
 ///
 /// # Errors
-/// Names a sector that holds what nobody wrote there.
+/// A sector holds data that was never written there.
 pub fn values_of(first: u64, data: &[u8], salt: u64) -> Result<Vec<Value>, (u64, String)> {
     let word = |bytes: &[u8], i: usize| u64::from_le_bytes(bytes[i * 8..i * 8 + 8].try_into().expect("eight bytes"));
     let mut values = Vec::with_capacity(data.len() / SECTOR);
@@ -120,7 +119,7 @@ pub fn values_of(first: u64, data: &[u8], salt: u64) -> Result<Vec<Value>, (u64,
             0 => bytes.iter().fold(0, |sum, b| sum | b) == 0,
             v => {
                 let fill = fill_of(v, sector, salt);
-                // Looks at all of them: faster than to stop at the first that differs.
+                // Folding over all words is faster than stopping at the first difference.
                 let differs = bytes[16..].as_chunks().0.iter().fold(0, |sum, b| sum | (u64::from_le_bytes(*b) ^ fill));
                 value <= Value::MAX.into() && word(bytes, 1) == sector && differs == 0
             }
@@ -134,7 +133,7 @@ pub fn values_of(first: u64, data: &[u8], salt: u64) -> Result<Vec<Value>, (u64,
 }
 
 impl History {
-    /// A volume's, which has this number among those of the run.
+    /// An empty history. `salt` is the volume's number within the run.
     pub fn new(salt: u64) -> Self {
         Self { salt, ..Self::default() }
     }
@@ -144,18 +143,18 @@ impl History {
         self.salt
     }
 
-    /// Every copy of this block was damaged at once: nothing is claimed of it from here on.
+    /// Stops checking a block, because all its copies were damaged at once.
     pub fn give_up_block(&mut self, block: u64) {
         let now = self.now();
         self.given_up.entry(block).or_insert(now);
     }
 
-    /// Whether nothing is claimed of a block.
+    /// Whether a block is no longer checked.
     pub fn is_given_up(&self, block: u64) -> bool {
         self.given_up.contains_key(&block)
     }
 
-    /// Blocks of which nothing is claimed.
+    /// Number of blocks that are no longer checked.
     pub fn given_up(&self) -> usize {
         self.given_up.len()
     }
@@ -165,7 +164,7 @@ impl History {
         self.moment
     }
 
-    /// A request over sectors is asked for; returns its number, which is its value if it writes.
+    /// Records a request and returns its number, which is also a write's value.
     pub fn ask(&mut self, asked: Asked, first: u64, count: u64, durable: bool) -> Value {
         let at = self.now();
         let values = Vec::new();
@@ -174,7 +173,7 @@ impl History {
         self.records.len() as Value
     }
 
-    /// It was answered.
+    /// Records a reply.
     pub fn tell(&mut self, number: Value, told: Told, values: Vec<Value>) {
         let now = self.now();
         let record = &mut self.records[number as usize - 1];
@@ -182,13 +181,13 @@ impl History {
         (record.told_at, record.told, record.values) = (Some(now), told, values);
     }
 
-    /// What the read that was asked for last returned.
+    /// The values that the latest read returned.
     pub fn last_read(&self) -> &[Value] {
         let read = self.records.iter().rev().find(|r| r.asked == Asked::Read && r.told == Told::Done);
         read.map_or(&[], |r| &r.values)
     }
 
-    /// It will never be answered: its session is over.
+    /// Records that a request's session ended without answering it.
     pub fn give_up(&mut self, number: Value) {
         let now = self.now();
         self.records[number as usize - 1].given_up = Some(now);
@@ -200,31 +199,31 @@ impl History {
         self.announced.push(Announced { at, settled: u64::MAX, mirror });
     }
 
-    /// It is known again what one mirror holds, and all its members have that.
+    /// Records that a mirror has been reconciled.
     pub fn settle(&mut self, mirror: usize) {
         let now = self.now();
         let here = self.announced.iter_mut().rev().filter(|a| a.mirror == mirror);
         here.take_while(|a| a.settled == u64::MAX).for_each(|a| a.settled = now);
     }
 
-    /// Whether a POWER ON was announced for one mirror, and it has not settled since.
+    /// Whether a mirror reported POWER ON and has not been reconciled since.
     pub fn is_unsettled(&self, mirror: usize) -> bool {
         self.announced.iter().rev().find(|a| a.mirror == mirror).is_some_and(|a| a.settled == u64::MAX)
     }
 
-    /// What was not flushed in one mirror may be lost now.
+    /// Allows the loss of a mirror's unflushed writes at this point.
     pub fn lose_cache(&mut self, mirror: usize) {
         let at = self.now();
         self.power_ons.push(PowerOn { at, mirror, block: None });
     }
 
-    /// What was not flushed of one block may be lost now.
+    /// Allows the loss of one block's unflushed writes at this point.
     pub fn lose_cached_block(&mut self, mirror: usize, block: u64) {
         let at = self.now();
         self.power_ons.push(PowerOn { at, mirror, block: Some(block) });
     }
 
-    /// The next moment.
+    /// Advances and returns the time.
     pub fn moment(&mut self) -> u64 {
         self.now()
     }
@@ -237,7 +236,7 @@ impl History {
         self.records.is_empty()
     }
 
-    /// Everything that was asked of a sector, a line for each request: when, what, when and how it was answered.
+    /// Describes every request on a sector, one line each.
     pub fn story(&self, sector: u64) -> Vec<(Value, String)> {
         let about = |record: &Record| (record.first..record.first + record.count).contains(&sector);
         let tell = |(i, r): (usize, &Record)| {
@@ -245,7 +244,7 @@ impl History {
             let found = value.map_or(String::new(), |value| format!(" found {value}"));
             let told = match r.told_at {
                 Some(at) => format!("{:?} at {at}", r.told),
-                None => r.given_up.map_or("not answered".into(), |at| format!("given up at {at}")),
+                None => r.given_up.map_or("not answered".into(), |at| format!("abandoned at {at}")),
             };
             let (asked, first, end, at) = (r.asked, r.first, r.first + r.count, r.at);
             (i as Value + 1, format!("{:>6}: {asked:?} {first}..{end} asked at {at}, {told}{found}", i + 1))
@@ -253,16 +252,16 @@ impl History {
         self.records.iter().enumerate().filter(|(_, record)| about(record)).map(tell).collect()
     }
 
-    /// The first sector that could not have been so.
+    /// The first sector whose history is not linearizable.
     pub fn wrong_sector(&self, sectors: u64) -> Option<u64> {
         let why = self.check(sectors, |_| 0).err()?;
         why.strip_prefix("sector ")?.split(' ').next()?.parse().ok()
     }
 
-    /// Checks every sector; `mirror` says where one lies.
+    /// Checks every sector. `mirror` maps a sector to its mirror.
     ///
     /// # Errors
-    /// Says which sector could not have been so, and why.
+    /// The first sector whose history is not linearizable, with the reason.
     pub fn check(&self, sectors: u64, mirror: impl Fn(u64) -> usize) -> Result<(), String> {
         let mut of_sector: Vec<Vec<u32>> = vec![Vec::new(); sectors as usize];
         for (i, record) in self.records.iter().enumerate().filter(|(_, r)| r.told != Told::Aborted) {
@@ -311,7 +310,7 @@ impl History {
 #[derive(Clone, Copy, Debug)]
 struct Candidate {
     value: Value,
-    /// When the write was answered; otherwise it may come to pass at any time.
+    /// When the write was answered. An unanswered write may take effect at any time.
     done: Option<u64>,
 }
 
@@ -319,16 +318,16 @@ struct Candidate {
 #[derive(Clone, Copy, Debug)]
 struct Cluster {
     value: Value,
-    /// The write began.
+    /// When the write began.
     begun: u64,
-    /// It had ended, if it was answered.
+    /// When it was answered.
     ended: Option<u64>,
-    /// The first moment at which the value must have been there.
+    /// The earliest time at which the value must have been present.
     first: Option<u64>,
-    /// The last moment at which something that needs it began.
+    /// The latest start of a request that depends on the value.
     last: u64,
     was_read: bool,
-    /// When its session was over, if it was not answered.
+    /// When its session ended, if it was not answered.
     over: Option<u64>,
 }
 
@@ -372,21 +371,21 @@ impl Register<'_> {
         if self.history.records[entry].asked == Asked::Zero { 0 } else { entry as Value + 1 }
     }
 
-    /// Whether some flush that was answered by then covers a write that had ended.
+    /// Whether a flush answered by `by` covers a write that ended at `ended`.
     fn is_flushed(&self, ended: u64, by: u64) -> bool {
-        // They are in the order in which they were asked for.
+        // Flushes are sorted by start time.
         let after = self.flushes.partition_point(|f| f.at <= ended);
         self.flushes[after..].iter().take_while(|f| f.at < by).any(|f| self.covers(f, ended, by))
     }
 
-    /// Whether a flush that was answered by then covers a write that had ended.
+    /// Whether this flush was answered by `by` and covers a write that ended at `ended`.
     fn covers(&self, flush: &Record, ended: u64, by: u64) -> bool {
         let Some(told) = flush.told_at.filter(|told| ended < flush.at && *told < by) else { return false };
         let mut announced = self.history.announced.iter().filter(|a| a.mirror == self.mirror);
         !announced.any(|a| (ended..told).contains(&a.at) && flush.at < a.settled)
     }
 
-    /// Checks what was answered between two moments; returns what may be there afterwards if caches are lost then.
+    /// Checks the replies between two times, and returns the values that a cache loss at the end may leave.
     fn check_piece(&self, from: u64, to: u64, candidates: Vec<Candidate>) -> Result<Vec<Candidate>, String> {
         let records = &self.history.records;
         let mut clusters: Vec<Cluster> =
@@ -397,7 +396,7 @@ impl Register<'_> {
         for i in self.entries.iter().map(|i| *i as usize).filter(|i| records[*i].asked != Asked::Read) {
             let r = &records[i];
             let done = done_at(r);
-            // Before its session was over it was tried again after the caches were lost (R8).
+            // If its session was still open, it was retried after the cache loss (R8).
             let over = r.given_up.or(r.told_at).is_some_and(|at| at <= from);
             if r.at > to || done.is_some_and(|at| at <= from) || (done.is_none() && over) {
                 continue;
@@ -407,16 +406,16 @@ impl Register<'_> {
             if let Some(ended) = ended
                 && (r.durable || self.is_flushed(ended, to))
             {
-                // Where it began before the piece it may be older than what was there then.
+                // If it began before this piece, it may be older than the piece's initial value.
                 durable.push(r.at);
             }
             let over = r.given_up.filter(|_| done.is_none());
             clusters.push(Cluster { over, ..Cluster::new(self.writes_value(i), begun, ended) });
         }
-        // A request that was under way when the piece began stands in it for itself, later in the list.
+        // A request in flight at the start of the piece has its own entry, later in the list.
         let by_value: BTreeMap<Value, usize> =
             clusters.iter().enumerate().filter(|(_, c)| c.value != 0).map(|(i, c)| (c.value, i)).collect();
-        // Each with the moment from which on another write is known to have replaced it.
+        // Pair each value with the time by which another write must have replaced it.
         let replaced_at = |c: &Cluster| {
             let later = clusters.iter().filter(|o| c.ended.is_some_and(|ended| ended < o.begun));
             later.filter_map(|o| o.ended).min().unwrap_or(u64::MAX)
@@ -431,7 +430,7 @@ impl Register<'_> {
             let begun = records[i].at;
             let value = self.history.value_read(i, self.sector);
             if begun < from && self.could_be_read(value, begun, from) {
-                // It saw its value before the loss, or after it; nothing follows from it.
+                // It may have seen its value before or after the loss, so it proves nothing.
                 continue;
             }
             let begun = begun.max(from);
@@ -441,7 +440,7 @@ impl Register<'_> {
                 match (possible.next(), possible.next()) {
                     (None, _) => return Err(format!("read {} returned zeroes, which were overwritten", i + 1)),
                     (Some(only), None) => only,
-                    // Whose zeroes they were can't be told.
+                    // Zeroes cannot be attributed to one write.
                     _ => continue,
                 }
             } else {
@@ -462,7 +461,7 @@ impl Register<'_> {
         Ok(next.map(|(i, c)| Candidate { value: c.value, done: done(i, c) }).collect())
     }
 
-    /// Whether a read that was asked for at `asked`, before the loss at `loss`, may have seen this value before that.
+    /// Whether a read that started at `asked` may have seen this value before the loss at `loss`.
     fn could_be_read(&self, value: Value, asked: u64, loss: u64) -> bool {
         let records = self.entries.iter().map(|i| (*i as usize, &self.history.records[*i as usize]));
         let writes: Vec<_> = records.filter(|(_, r)| r.asked != Asked::Read).collect();
@@ -569,7 +568,7 @@ mod tests {
     }
 
     #[test]
-    fn an_acknowledged_write_that_nobody_read_still_counts() {
+    fn an_acknowledged_write_counts_even_if_it_is_never_read() {
         let mut s = Story::new();
         let a = s.wrote();
         s.wrote();
@@ -578,7 +577,7 @@ mod tests {
     }
 
     #[test]
-    fn only_power_on_takes_unflushed_writes_and_no_flushed_ones() {
+    fn only_power_on_loses_writes_and_only_unflushed_ones() {
         let mut s = Story::new();
         let a = s.wrote();
         s.flushed();
@@ -600,7 +599,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flush_covers_nothing_of_before_a_power_on_that_was_told() {
+    fn a_flush_does_not_cover_writes_from_before_a_reported_power_on() {
         for (told, settled) in [(false, false), (true, false), (true, true)] {
             let mut s = Story::new();
             let a = s.wrote();
@@ -613,7 +612,7 @@ mod tests {
                 s.0.settle(0);
             }
             s.flushed();
-            // Another one, before the caches are lost in fact.
+            // A second POWER ON, before the caches are actually lost.
             s.0.announce(0);
             s.0.lose_cache(0);
             s.read(a);
@@ -622,7 +621,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_under_way_at_a_loss_may_have_seen_what_was_there_before() {
+    fn a_read_in_flight_at_a_loss_may_see_the_earlier_value() {
         let mut s = Story::new();
         let a = s.wrote();
         let old = s.wrote();
@@ -637,7 +636,7 @@ mod tests {
     }
 
     #[test]
-    fn a_durable_write_under_way_at_a_loss_may_be_older_than_what_was_there_then() {
+    fn a_durable_write_in_flight_at_a_loss_may_precede_the_value_at_that_time() {
         for begun_before in [true, false] {
             let mut s = Story::new();
             let durable = |s: &mut Story| s.0.ask(Asked::Write, 0, 1, true);

@@ -1,17 +1,18 @@
-//! A whole cluster in one thread: the shipping cores on virtual time, network and disks, from one printed seed.
+//! A deterministic simulation of a whole cluster in one thread. The production state machines run on virtual time,
+//! network and disks, and one seed determines the whole run.
 //!
-//! Nodes and witnesses run `ControlCore` (raft-rs, the metadata machine, the lease table) and `ReplicaCore`, gateways
-//! run `VolumeSession` over several mirrors and decide by `gateway::decide`.
+//! Nodes and witnesses run `ControlCore` (raft-rs, the metadata and the lease table) and `ReplicaCore`. Gateways run
+//! `VolumeSession` over several mirrors, and use `gateway::decide`.
 //!
-//! - `world`: the event queue, and what is injected and withheld;
-//! - `net`, `disk`: what the cores stand on;
-//! - `voter`, `node`, `gateway`, `ask`: stand-ins for the drivers;
-//! - `operator`: orders to the cluster; `work`: initiators; `faults`: what goes wrong and when;
-//!   `patience`: runs in which little does, and what must then still work;
-//! - `volume`, `history`: is what initiators were told what one disk could have told them;
-//! - `invariants`: the rules of DESIGN §5, and where each is checked; `checker`: what found that something is wrong;
-//!   `mutants`: does it find faults that are planted;
-//! - `run`: one seed, or one scenario, from beginning to end; `script`: what scenarios do by name.
+//! - `world`: the event queue, and the list of injected and excluded faults;
+//! - `net`, `disk`: the simulated network and disks;
+//! - `voter`, `node`, `gateway`, `ask`: replacements for the drivers;
+//! - `operator`: administrative commands; `work`: initiators; `faults`: fault injection;
+//! - `liveness`: runs with one fault at a time, which check that I/O keeps working;
+//! - `volume`, `history`: check that a single disk could have given the replies that initiators saw;
+//! - `invariants`: checks of the rules in `docs/design/replication.md`; `checker`: the names of the checks;
+//! - `mutants`: checks that planted faults are detected;
+//! - `run`: one seed or scenario from start to end; `script`: building blocks for scenarios.
 
 mod ask;
 mod checker;

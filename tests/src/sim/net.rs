@@ -1,5 +1,5 @@
-//! Connections: bytes in order within one, in any order between two. What was sent arrives late, or never, but not
-//! twice; closing does not call back what is on its way.
+//! Simulated TCP connections. Packets are ordered within a connection, but not between connections. A packet may be
+//! late or lost, but is never duplicated. Closing does not recall packets in transit.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -7,20 +7,20 @@ use bytes::Bytes;
 
 use super::rng::Rng;
 
-/// A process, or rather the host that it runs on.
+/// A process, and the host that it runs on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Party {
     Gateway(usize),
     Node(usize),
     /// A member with a vote and no storage.
     Witness(usize),
-    /// The control plane's end of what gateways and members say to each other, whichever member it is: for cuts only.
+    /// The control plane as a whole. It is used only to cut control traffic.
     Control,
-    /// Who gives the orders: creates, exports, deletes, recovers. Nothing happens to him.
+    /// The source of administrative commands. It never fails.
     Operator,
 }
 
-/// What travels.
+/// A packet.
 #[derive(Clone, Debug)]
 pub enum Packet {
     /// Header and body, and the payload.
@@ -32,7 +32,7 @@ pub enum Packet {
 /// The two directions of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Way {
-    /// From who dialled.
+    /// From the side that connected.
     Forth,
     Back,
 }
@@ -40,11 +40,11 @@ pub enum Way {
 #[derive(Debug, Default)]
 struct Pipe {
     queue: VecDeque<Packet>,
-    /// When the last packet arrives: nothing overtakes it.
+    /// Arrival time of the last packet, which no later packet may overtake.
     last_at: u64,
     /// The sender's end is closed: nothing more is sent.
     ended: bool,
-    /// The receiver's end is gone: what arrives is dropped.
+    /// The receiver is gone, so arriving packets are dropped.
     deaf: bool,
 }
 
@@ -77,7 +77,7 @@ impl Conn {
 pub struct Net {
     conns: BTreeMap<u64, Conn>,
     next: u64,
-    /// Directions in which nothing gets through, with how many faults cut them.
+    /// The cut directions, each with the number of faults that cut it.
     cuts: BTreeMap<(Party, Party), u32>,
     pub slow: BTreeSet<Party>,
 }
@@ -120,13 +120,13 @@ impl Net {
         self.slow.clear();
     }
 
-    /// How long something takes from one to the other.
+    /// Draws a one-way delay.
     pub fn delay(&self, from: Party, to: Party, rng: &mut Rng) -> u64 {
         let slow = if self.slow.contains(&from) || self.slow.contains(&to) { 100 } else { 1 };
         rng.tail(20, 4_000) * slow
     }
 
-    /// Sends; says when it is due, if the connection takes it.
+    /// Sends a packet, and returns its arrival time if the connection accepts it.
     pub fn send(&mut self, now: u64, id: u64, way: Way, packet: Packet, rng: &mut Rng) -> Option<u64> {
         let (from, to) = self.conns.get(&id)?.ends(way);
         let delay = self.delay(from, to, rng);
@@ -157,7 +157,7 @@ impl Net {
         packet.filter(|_| !deaf)
     }
 
-    /// `party` listens to none of its end's packets any more. What it sent is on its way, cut short if `reset`.
+    /// Closes one end. Its packets in transit still arrive, unless `reset` truncates them.
     pub fn close(&mut self, now: u64, id: u64, way_out: Way, reset: bool, rng: &mut Rng) -> Option<u64> {
         let conn = self.conns.get_mut(&id)?;
         let way_in = if way_out == Way::Forth { Way::Back } else { Way::Forth };
@@ -170,7 +170,7 @@ impl Net {
         self.send(now, id, way_out, Packet::End, rng)
     }
 
-    /// Power is gone at one end: nobody says so.
+    /// One end loses power, without notifying the other.
     pub fn fall_silent(&mut self, id: u64, party: Party) {
         if let Some(conn) = self.conns.get_mut(&id) {
             let (way_out, way_in) =
@@ -180,7 +180,7 @@ impl Net {
         }
     }
 
-    /// What a host that has come back says about connections that it does not know.
+    /// A rebooted host resets the connections that it no longer knows.
     pub fn refuse_stale(&mut self, now: u64, party: Party, rng: &mut Rng) -> Vec<(u64, Way, u64)> {
         let mut due = Vec::new();
         for (id, conn) in &mut self.conns {
@@ -199,12 +199,12 @@ impl Net {
         due
     }
 
-    /// Connections that are there.
+    /// Number of open connections.
     pub fn open(&self) -> usize {
         self.conns.len()
     }
 
-    /// Both connections' ends that `party` has.
+    /// The connection ends that `party` holds.
     pub fn of(&self, party: Party) -> Vec<(u64, Way)> {
         self.conns
             .iter()
@@ -216,7 +216,7 @@ impl Net {
             .collect()
     }
 
-    /// Packets that wait, for when a cut has healed: connection, direction, how many.
+    /// The queued packets as (connection, direction, count), for delivery after a cut heals.
     pub fn waiting(&self) -> Vec<(u64, Way, usize)> {
         let mut all = Vec::new();
         for (id, conn) in &self.conns {

@@ -1,5 +1,5 @@
-//! Whoever gives orders to the cluster: creates the volume, says which gateway serves it, deletes and re-creates it,
-//! recovers it. He looks at what is committed, but changes it only through the members, as anybody else.
+//! The simulated operator creates, exports, deletes, recreates and recovers the volume. It reads the committed state
+//! directly, but changes it only through ordinary requests.
 
 use node::control::core::{Reply, Request};
 use node::metadata::Command;
@@ -10,20 +10,20 @@ use super::gateway::Gateway;
 use super::net::Party;
 use super::world::{Event, SECOND, World};
 
-/// A refused order is given again after this.
+/// Delay before retrying a refused command.
 const AGAIN: u64 = SECOND;
 
 /// How long a gateway has to close, or to open, a volume that is to be deleted.
 const CLOSER_EVERY: u64 = 10 * SECOND;
 
-/// See the module.
+/// The operator's goals and pending commands.
 #[derive(Debug, Default)]
 pub struct Operator {
     pub(super) contact: Contact,
     asking: bool,
     /// The gateway that is to serve the volume.
     pub(super) wanted: Option<usize>,
-    /// The volume is to be deleted, and another one made of the same name on the same space.
+    /// The volume should be deleted, and another created with the same name on the same space.
     pub(super) recreate: bool,
     deleting: bool,
     open_since: Option<u64>,
@@ -73,8 +73,8 @@ impl World {
         self.order(Request::Lead(request, command));
     }
 
-    /// The gateway that is to open a volume only to close it: a session whose gateway has ended and is to serve the
-    /// volume no more stays open for the metadata, and the volume can't be deleted.
+    /// The gateway that should open the volume only to close it. If a gateway dies with a session open, raft still
+    /// shows the session, and the volume cannot be deleted.
     fn closer(&mut self, open: bool) -> Option<usize> {
         if !open {
             self.operator.open_since = None;
@@ -112,7 +112,7 @@ impl World {
                 self.counters.recreated += 1;
             }
             Ok(_) => {}
-            // Still open, no space before the old one is gone, a gateway that has not registered: later.
+            // Retry later: the volume is still open, its space is not free yet, or the gateway has not registered.
             Err(_) => {
                 self.operator.deleting = false;
                 self.operator.not_before = self.now + AGAIN;
@@ -120,7 +120,7 @@ impl World {
         }
     }
 
-    /// The volume is to be served here, and nowhere else.
+    /// Exports the volume on this gateway.
     pub fn want_on(&mut self, gateway: usize, take_over: bool) {
         self.operator.wanted = Some(gateway);
         for (i, g) in self.gateways.iter_mut().enumerate() {
@@ -128,12 +128,12 @@ impl World {
         }
     }
 
-    /// Nobody is to serve it.
+    /// Unexports the volume.
     pub fn want_nowhere(&mut self) {
         self.operator.wanted = None;
     }
 
-    /// The volume is to be deleted, and made again on the same space.
+    /// Deletes the volume and recreates it on the same space.
     pub fn want_recreated(&mut self) {
         self.operator.recreate = true;
     }

@@ -1,32 +1,31 @@
-//! Runs in which one thing goes wrong at a time. Where much does, the next fault often frees what the last one has
-//! left hanging, and nobody can say any more what should still work. Here it can be said: while enough is well every
-//! request is answered, and once all is, everything comes back by itself, and soon.
+//! Liveness checks, with one fault at a time. When faults overlap, a later one often unblocks what an earlier one left
+//! stuck, and the expected behaviour is unclear. Here it is clear: requests complete while enough of the cluster is
+//! healthy, and everything recovers promptly by itself once the fault ends.
 
 use client::mirror::Standing;
 use proto::cluster::VolumeState;
 
 use super::checker::Checker;
 use super::faults::Fault;
-use super::gateway::CLOSE_PATIENCE_MS;
+use super::gateway::CLOSE_TIMEOUT_MS;
 use super::net::Party;
 use super::world::{MS, SECOND, World};
 
-/// A request is answered within this while enough is well: a replica that does not write is given up after 8 s, one
-/// that does not flush after 30 s.
+/// Limit for a request while the cluster is healthy enough. Writes time out after 8 s, and flushes after 30 s.
 const ANSWERED_WITHIN: u64 = 40 * SECOND;
-/// A gateway that is to serve the volume does so within this: the last owner's lease, and some attempts.
+/// Limit for a gateway to start serving: the previous lease plus some retries.
 const SERVED_WITHIN: u64 = 25 * SECOND;
-/// A fault is over after this.
+/// Limit for a fault to end.
 const OVER_WITHIN: u64 = 120 * SECOND;
-/// And after it everything is as before within this.
+/// Limit for full recovery after that.
 const MENDED_WITHIN: u64 = 90 * SECOND;
-/// Where two nodes can't reach each other what they miss goes through the gateway (R7), and is there after this.
+/// How long two nodes stay separated. A resync through the gateway must finish in this time (R7).
 const ESTRANGED_FOR: u64 = 60 * SECOND;
-/// How often it is looked at.
+/// Polling interval.
 const LOOK: u64 = 250 * MS;
 
 impl Fault {
-    /// While it lasts one replica of each mirror is not to be had at most, and the control plane is.
+    /// Whether the fault leaves the control plane available, and costs each mirror at most one replica.
     fn leaves_enough(self) -> bool {
         use Fault::*;
         matches!(
@@ -57,22 +56,22 @@ impl Fault {
         )
     }
 
-    /// No replica has lost what it has not flushed, nor is any away.
+    /// Whether every replica stays reachable and keeps its cache.
     fn keeps_caches(self) -> bool {
         self.is_of_gateways() || matches!(self, Self::Reset | Self::SlowDisk | Self::SlowHost | Self::KillWitness)
     }
 
-    /// No replica has anything to do with it.
+    /// Whether the fault affects only gateways.
     fn is_of_gateways(self) -> bool {
         matches!(self, Self::TakeOver | Self::Close | Self::KillGateway)
     }
 }
 
 impl World {
-    /// Faults one after the other, until the work is done.
+    /// Injects faults one after another until the work is done.
     pub(super) fn suffer_patiently(&mut self, micros: u64) {
         let (all, end) = (self.setup.ops, self.now + micros);
-        // A first opening meets nothing: who is silent then is waited for as long as for a flush.
+        // No fault is injected during the first opening, where a silent replica gets the long flush timeout.
         self.work.budget = self.issued();
         if !self.watch(MENDED_WITHIN, Self::is_mended) {
             return self.fail(Checker::Waits, "the volume is not served though nothing has gone wrong".to_owned());
@@ -89,31 +88,31 @@ impl World {
         self.patient_from = None;
     }
 
-    /// One fault, from its beginning until nothing is left of it.
+    /// Injects one fault and waits for full recovery.
     fn suffer(&mut self, fault: Fault) {
         if self.setup.bursts && self.rng.chance(300) {
             self.burst();
         }
         let sets = self.set_versions();
         let (power_ons, failed) = (self.counters.power_ons, self.counters.failed_writes);
-        // Whoever is still being repaired after an earlier fault of its disk leaves at a take-over, and comes back.
+        // A replica that is still being repaired after an earlier disk fault leaves at a take-over, and rejoins.
         let whole = self.replicas.iter().all(|r| r.core.as_ref().is_none_or(|core| core.dirty_regions().1 == 0));
         self.counters.fault(fault.name());
         self.inject(fault);
         let mut enough = fault.leaves_enough() && self.setup.replicas > self.setup.min_in_sync;
-        // A node that starts without a way to the leader does not know what was committed last.
+        // A node that starts without a route to the leader does not know the latest commits.
         enough &= fault != Fault::Estrange || self.setup.witnesses > 0;
         let alone = !self.rng.chance(300);
         if !alone {
             let wait = self.rng.pick(&[0, 100 * MS, SECOND, 4 * SECOND]);
             self.run_for(wait);
-            // Gateways come and go whatever happens. All power at once as well, where no replica is waited for: once
-            // the others have restarted without it only an operator can tell what is lost.
+            // Gateway faults may be added to any fault. So may a total power cut, but only if no replica is away: if
+            // the others restart without it, only an operator can decide what is lost.
             let all_dark = fault.keeps_caches() && self.rng.chance(300);
             enough &= !all_dark;
             let then = match all_dark {
                 true => Fault::PowerCutAll,
-                // Whoever closes waits for a flush by a disk that hangs.
+                // A close would wait for the hung disk's flush.
                 false if fault == Fault::HungDisk => self.rng.pick(&[Fault::KillGateway, Fault::TakeOver]),
                 false => self.rng.pick(&[Fault::KillGateway, Fault::TakeOver, Fault::Close]),
             };
@@ -131,7 +130,7 @@ impl World {
         }
         self.patient_from = Some(self.now);
         if !self.watch(MENDED_WITHIN, Self::is_mended) {
-            let what = format!("not all is as before long after the only fault: {}", fault.name());
+            let what = format!("the cluster did not recover from a single fault: {}", fault.name());
             return self.fail(Checker::Waits, what);
         }
         self.patient_from = None;
@@ -139,13 +138,13 @@ impl World {
             let quiet = sets == self.set_versions()
                 && (power_ons, failed) == (self.counters.power_ons, self.counters.failed_writes);
             if !quiet {
-                let what = format!("R8: a set has changed, or something was lost, by this alone: {}", fault.name());
+                let what = format!("R8: this fault alone changed a set or lost data: {}", fault.name());
                 self.fail(Checker::Quiet, what);
             }
         }
     }
 
-    /// Lets time pass, with some work, until `done` says so; whether it did.
+    /// Runs with some load until `done` holds, and returns whether it did.
     fn watch(&mut self, micros: u64, done: impl Fn(&mut Self) -> bool) -> bool {
         let end = self.now + micros;
         let mut unserved = self.now;
@@ -158,29 +157,30 @@ impl World {
             self.run_for(LOOK);
             let Some(from) = self.patient_from else { continue };
             if let Some((number, age)) = self.oldest_request(from).filter(|(_, age)| *age > ANSWERED_WITHIN) {
-                let what = format!("request {number} waits for {} s though enough is well", age / SECOND);
+                let what =
+                    format!("request {number} waits for {} s although the cluster is healthy enough", age / SECOND);
                 self.fail(Checker::Waits, what);
             }
-            // Whoever is to close first waits for a flush by a disk that hangs.
+            // A gateway that must close first waits for the hung disk's flush.
             let hangs = self.setup.faults.contains(&Fault::HungDisk);
-            let served_within = SERVED_WITHIN + if hangs { CLOSE_PATIENCE_MS * MS } else { 0 };
+            let served_within = SERVED_WITHIN + if hangs { CLOSE_TIMEOUT_MS * MS } else { 0 };
             let owner = self.operator.wanted.filter(|g| self.gateways[*g].alive);
             if owner.is_none_or(|g| self.session(g).is_some_and(super::gateway::Session::is_serving)) {
                 unserved = self.now;
             } else if self.now - unserved > served_within {
-                self.fail(Checker::Waits, "the volume is not served though enough is well".to_owned());
+                self.fail(Checker::Waits, "the volume is not served although the cluster is healthy enough".to_owned());
             }
         }
         done(self)
     }
 
-    /// What was committed of the volume's sets.
+    /// The committed version of each of the volume's sets.
     fn set_versions(&self) -> Vec<u64> {
         let mirrors = self.truth.living().map(|v| v.mirrors.iter().map(|m| m.in_sync.version.0).collect());
         mirrors.unwrap_or_default()
     }
 
-    /// Every process runs, every disk works, and everybody reaches everybody.
+    /// Every process runs, every disk works and no link is cut.
     fn is_sound(&mut self) -> bool {
         self.net.is_whole()
             && self.net.slow.is_empty()
@@ -190,7 +190,7 @@ impl World {
             && self.gateways.iter().all(|g| g.alive)
     }
 
-    /// The volume is served, with every replica in sync and nothing left to settle.
+    /// The volume is served, with every replica in sync and nothing left to reconcile.
     fn is_mended(&mut self) -> bool {
         let ready = self.truth.living().is_some_and(|v| v.state == VolumeState::Ready) && self.is_recreated();
         if !ready || !self.is_serving() {

@@ -1,5 +1,5 @@
-//! The one source of randomness of a run: xoshiro256++, seeded by SplitMix64. Written here so that a seed means the
-//! same run for as long as this file stays as it is, whatever a library does.
+//! The only source of randomness in a run: xoshiro256++, seeded by SplitMix64. It is implemented here so that recorded
+//! seeds do not depend on a library's version.
 
 /// A stream of random numbers.
 #[derive(Clone, Debug)]
@@ -33,7 +33,7 @@ impl Rng {
         result
     }
 
-    /// A number below `n`, which is not zero. The bias of the remainder is of no account here.
+    /// A number below `n`, which must not be zero. The modulo bias does not matter here.
     pub fn below(&mut self, n: u64) -> u64 {
         self.next() % n
     }

@@ -1,4 +1,4 @@
-//! One run from beginning to end: work under faults, then healing, then everything must be well.
+//! One run: load under faults, then healing, then the final checks.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -8,22 +8,22 @@ use proto::cluster::VolumeState;
 use super::checker::Checker;
 use super::world::{Counters, SECOND, Setup, World};
 
-/// Faults end after this, whether the work is done or not.
+/// Faults stop after this long, even if the load is not finished.
 const FAULTS_FOR: u64 = 600 * SECOND;
-/// The first volume is ready within this where nothing goes wrong.
+/// Limit for creating the first volume without faults.
 const READY_WITHIN: u64 = 30 * SECOND;
-/// After healing a volume that is being re-created is there within this.
+/// Limit for recreating a volume after healing.
 const RECREATED_WITHIN: u64 = 60 * SECOND;
 /// After healing every request completes within this.
 const ANSWERED_WITHIN: u64 = 60 * SECOND;
-/// A mirror that waits for an operator after healing gets one after this.
+/// After healing, the operator forces a recovery of a mirror that has been blocked this long.
 const OPERATOR_AFTER: u64 = 20 * SECOND;
-/// An operator is called so often: a session that ends before it has settled leaves its regions to the next one.
+/// Maximum number of forced recoveries. A session that ends before it has reconciled passes its regions to the next.
 const OPERATOR_CALLS: usize = 3;
-/// And all replicas are in sync, and clean, within this.
+/// Limit for all replicas to become in sync and clean after healing.
 const EQUAL_WITHIN: u64 = 120 * SECOND;
 
-/// How a run ended well.
+/// The result of a successful run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
     /// A hash over every event: the same for the same seed.
@@ -33,7 +33,7 @@ pub struct Outcome {
     pub counters: Counters,
 }
 
-/// How a run ended badly.
+/// The result of a failed run.
 #[derive(Clone, Debug)]
 pub struct Failure {
     pub seed: u64,
@@ -48,14 +48,14 @@ impl std::fmt::Display for Failure {
     }
 }
 
-/// Runs what a seed stands for.
+/// Runs one seed.
 ///
 /// # Errors
-/// What went wrong that must never go wrong.
+/// The first violation.
 pub fn run_seed(setup: Setup) -> Result<Outcome, Box<Failure>> {
     run_scenario(setup, |world| {
         if !world.setup.faults_at_once && !world.run_until(READY_WITHIN, |w| w.is_ready()) {
-            return world.fail(Checker::Waits, "no volume is ready though everything is well".to_owned());
+            return world.fail(Checker::Waits, "no volume is ready although nothing has failed".to_owned());
         }
         if world.setup.patient {
             return world.suffer_patiently(FAULTS_FOR);
@@ -76,7 +76,7 @@ pub fn run_scenario(setup: Setup, scenario: impl FnOnce(&mut World)) -> Result<O
     })
 }
 
-/// Runs a scenario that need not end well: what is told of it in the end is checked, and nothing else.
+/// Runs a scenario without healing, and checks only its history.
 ///
 /// # Errors
 /// As [`run_seed`].
@@ -102,7 +102,7 @@ pub fn run_story(setup: Setup, story: impl FnOnce(&mut World)) -> Result<Outcome
 }
 
 impl World {
-    /// Heals, and checks what must then come true.
+    /// Heals all faults and runs the final checks.
     fn finish(&mut self) {
         if self.failure().is_some() {
             return;
@@ -119,7 +119,7 @@ impl World {
             }
             if !self.blocked_on().is_empty() {
                 if self.setup.patient {
-                    // What one fault takes is known: everybody who comes back has what is waited for.
+                    // After single faults, the returning replicas always have the data that blocked regions need.
                     let what = "a mirror waits for an operator though everything is back".to_owned();
                     return self.fail(Checker::Waits, what);
                 }
@@ -128,12 +128,12 @@ impl World {
             }
         }
         if !self.run_until(ANSWERED_WITHIN, |w| w.idle() && w.is_serving()) {
-            return self.fail(Checker::Waits, "requests wait though everything is well".to_owned());
+            return self.fail(Checker::Waits, "requests wait after healing".to_owned());
         }
         self.work.paused = false;
         self.allow(60);
         if !self.run_until(ANSWERED_WITHIN, |w| w.spent() && w.idle()) {
-            return self.fail(Checker::Waits, "new requests wait though everything is well".to_owned());
+            return self.fail(Checker::Waits, "new requests wait after healing".to_owned());
         }
         self.work.paused = true;
         self.write_damaged_again();
@@ -143,8 +143,7 @@ impl World {
                 .living()
                 .is_some_and(|v| v.mirrors.iter().all(|m| m.in_sync.members.len() == m.replicas.len()));
             let checker = if all_in { Checker::DirtyLeft } else { Checker::Waits };
-            return self
-                .fail(checker, "the mirror does not become equal and clean though everything is well".to_owned());
+            return self.fail(checker, "the mirror does not become equal and clean after healing".to_owned());
         }
         self.check_equal();
         self.read_everything();
@@ -171,12 +170,12 @@ impl World {
         self.truth.living().is_some_and(|v| v.state == VolumeState::Ready && self.current().id == v.id)
     }
 
-    /// A block that no replica can vouch for is bad until it is written again (R10), and no replica joins before.
+    /// A block with no good copy stays bad until it is rewritten (R10), and blocks joins until then.
     fn write_damaged_again(&mut self) {
         for block in self.damaged_blocks() {
-            // A gateway that asked for the session before everything healed may get it only now.
+            // A gateway that requested the session before healing may get it only now.
             if !self.run_until(10 * SECOND, |w| w.is_serving()) {
-                return self.fail(Checker::Waits, "the volume is not served though everything is well".to_owned());
+                return self.fail(Checker::Waits, "the volume is not served after healing".to_owned());
             }
             let Some(owner) = self.owner() else { return };
             self.write(0, owner, block, 1, false);
@@ -186,7 +185,7 @@ impl World {
         }
     }
 
-    /// Gateways with a mirror that waits for replicas that won't come.
+    /// Gateways with a mirror that awaits replicas which will not return.
     fn blocked_on(&self) -> Vec<usize> {
         let waits = |w: &str| w.contains("recover-volume");
         let blocked =
@@ -209,16 +208,16 @@ impl World {
         epoch == Some(session.epoch) && session.is_serving()
     }
 
-    /// No mirror says that it waits: one that does for something else may wait for the operator next.
+    /// No mirror reports waiting. One that waits for another reason may need the operator next.
     fn waits_for_nothing(&self) -> bool {
         let session = self.owner().and_then(|g| self.session(g));
         session.is_some_and(|s| s.core.status().iter().all(|m| m.waits.is_none()))
     }
 
-    /// Every replica in sync, nothing dirty, nothing going on.
+    /// Every replica is in sync, nothing is dirty and nothing is in progress.
     pub fn is_in_order(&mut self) -> bool {
         let Some(session) = self.owner().and_then(|g| self.session(g)) else { return false };
-        // Asking for the status is dear; what is cheaper comes first.
+        // The status is expensive, so check the cheap conditions first.
         let ours = |r: &&super::node::Replica| r.volume == session.volume;
         let clean = |r: &super::node::Replica| r.core.as_ref().is_some_and(|c| c.dirty_regions().0 == 0);
         if !self.replicas.iter().filter(ours).all(clean) {
@@ -260,7 +259,7 @@ impl World {
         self.run_for(SECOND);
     }
 
-    /// Where everything stands, for who reads why a run did not end.
+    /// Describes the cluster's state, for a run that did not finish.
     pub fn show_status(&self) -> String {
         let mut lines = Vec::new();
         for (i, g) in self.gateways.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! What a scenario does to the world by name, rather than by chance.
+//! Building blocks for scripted scenarios.
 
 use client::mirror::{MirrorStatus, Standing};
 use client::volume::SessionInput;
@@ -15,27 +15,27 @@ impl World {
     /// Gateway 0 opens the volume, and every replica is in sync.
     ///
     /// # Panics
-    /// If that does not come true.
+    /// It does not happen in time.
     pub fn open(&mut self) {
         self.want_on(0, false);
         self.until("the volume is open", |w| w.is_serving());
     }
 
-    /// Lets time pass until something is so.
+    /// Runs until a condition holds.
     ///
     /// # Panics
-    /// If it does not come true soon.
+    /// It does not hold in time.
     pub fn until(&mut self, what: &str, is_so: impl FnMut(&mut Self) -> bool) {
-        // After a failure nothing goes on, and it is the failure that is told.
+        // After a violation the run stops, and the violation is reported instead.
         if !self.run_until(SOON, is_so) && self.failure().is_none() {
             panic!("not so: {what}\n{}", self.show_status());
         }
     }
 
-    /// The requests of all clients are answered.
+    /// Runs until every client's request is answered.
     ///
     /// # Panics
-    /// If they are not, soon.
+    /// They are not answered in time.
     pub fn answered(&mut self) {
         self.until("every request is answered", |w| w.idle());
     }
@@ -45,13 +45,13 @@ impl World {
         self.work.clients[client].is_none()
     }
 
-    /// Nothing gets from one to the other.
+    /// Cuts the link in one direction.
     pub fn cut(&mut self, from: Party, to: Party) {
-        self.log(|| format!("{from:?} does not reach {to:?} any more"));
+        self.log(|| format!("{from:?} is cut off from {to:?}"));
         self.net.cut(from, to);
     }
 
-    /// It does again, and what was sent arrives.
+    /// Heals that cut, and delivers the queued packets.
     pub fn join_up(&mut self, from: Party, to: Party) {
         self.log(|| format!("{from:?} reaches {to:?} again"));
         self.net.heal(from, to);
@@ -68,7 +68,7 @@ impl World {
         self.resume(party);
     }
 
-    /// An initiator gives its request up.
+    /// An initiator aborts its request.
     pub fn give_up(&mut self, client: usize) {
         if let Some(out) = &self.work.clients[client] {
             let number = out.number;
@@ -76,7 +76,7 @@ impl World {
         }
     }
 
-    /// Flips a bit of a block of the volume at rest on a node; false if there is nothing at rest.
+    /// Flips a bit in a block on a node's disk. Returns false if the block is not on the disk.
     pub fn flip(&mut self, node: usize, block: u64) -> bool {
         let (mirror, at) = self.current().place(block);
         let volume = self.current().id;
@@ -87,13 +87,13 @@ impl World {
         }
     }
 
-    /// How many bytes a second a resync compares at most.
+    /// Sets the resync limit in bytes per second.
     pub fn limit_resync(&mut self, gateway: usize, limit: Option<u64>) {
         let volume = self.current().id;
         self.session_step(gateway, volume, SessionInput::LimitResync(limit));
     }
 
-    /// Where the first mirror stands.
+    /// The status of the first mirror.
     ///
     /// # Panics
     /// If the gateway has no session.
@@ -115,11 +115,11 @@ impl World {
         nodes
     }
 
-    /// Spoils the first sector of the page of a node's map that has a block of the volume. It is known by its sum, and
-    /// none of the page's blocks is known any more.
+    /// Corrupts the first sector of the map page that covers `block` on a node. The page then fails its checksum, and
+    /// all its blocks become unverified.
     ///
     /// # Panics
-    /// If nothing of it is at rest.
+    /// The page is not on the disk.
     pub fn spoil_map(&mut self, node: usize, block: u64) {
         let (mirror, at) = self.current().place(block);
         let volume = self.current().id;
@@ -133,7 +133,7 @@ impl World {
         self.distrust(replica, blocks);
     }
 
-    /// How many regions of a node's replica are suspect.
+    /// Number of suspect regions on a node's replica.
     pub fn suspect(&self, node: usize) -> u64 {
         let mut cores = self.replicas_of(node).into_iter().filter_map(|r| self.replicas[r].core.as_ref());
         cores.next().map_or(0, |core| core.dirty_regions().1)
@@ -153,24 +153,24 @@ impl World {
         self.want_on(1, true);
     }
 
-    /// Gateway 1 takes over with node 0, which has lost its cache: region 0 waits for the other two, which it can't
-    /// reach, and which leave the set.
+    /// Gateway 1 takes over with only node 0, which has lost its cache. The other two are unreachable and leave the
+    /// set, and region 0 is blocked until they return.
     ///
     /// # Panics
-    /// If it does not come to that.
+    /// The scenario does not unfold as scripted.
     pub fn leave_two_behind(&mut self) {
         self.reach_one_that_has_restarted(|_| {});
         let alone = |w: &mut Self| w.takes_requests(1) && w.in_sync() == [0] && w.status(1).unsettled > 0;
         self.until("it goes on with one node", alone);
-        // Until that one has been told.
+        // Wait until node 0 has stored the new set.
         self.run_for(SECOND);
     }
 
-    /// As [`Self::leave_two_behind`]; but between its decision and what it then tells node 0 gateway 1 writes a block,
-    /// and node 0 finds by that write that it can't tell what it holds there, nor in the regions beside it.
+    /// Like [`Self::leave_two_behind`], but gateway 1 writes a block before node 0 has stored the new set. That write
+    /// makes node 0 find a bad map page, which covers the neighbouring regions too.
     ///
     /// # Panics
-    /// If it does not come to that.
+    /// The scenario does not unfold as scripted.
     pub fn leave_two_behind_and_find_a_bad_page(&mut self, block: u64) {
         self.until("nothing is dirty", |w| w.is_in_order());
         self.reach_one_that_has_restarted(|w| w.spoil_map(0, block));
@@ -178,17 +178,17 @@ impl World {
         self.cut(Party::Control, Party::Gateway(1));
         self.write(0, 1, block, 4, false);
         self.until("the page is known to be bad", |w| w.suspect(0) == 4);
-        assert!(!self.client_is_idle(0), "nothing is acknowledged before those who left are known to have left");
+        assert!(!self.client_is_idle(0), "nothing is acknowledged before the eviction is committed");
         self.join_up(Party::Control, Party::Gateway(1));
         self.answered();
         assert_eq!((self.in_sync(), self.suspect(0)), (vec![0], 4));
     }
 
-    /// Node 0 is attached anew, without a restart: by the session of gateway 1, or by one of gateway 0. Returns whose it
-    /// is.
+    /// Reattaches node 0 without a restart, from gateway 1's session or from a new one on gateway 0. Returns the
+    /// gateway.
     ///
     /// # Panics
-    /// If it is not.
+    /// The attach does not happen.
     pub fn attach_again(&mut self, same_session: bool) -> usize {
         if same_session {
             self.reset_link(1, 0);
@@ -203,18 +203,18 @@ impl World {
         gateway
     }
 
-    /// The last member is written where others are not, restarts, and is attached again; then the others are back, and
-    /// that is read.
+    /// The last in-sync replica takes a write while the others are away, restarts and is reattached. The others then
+    /// return, and the block is read.
     ///
     /// # Panics
-    /// If it does not come to that.
+    /// The scenario does not unfold as scripted.
     pub fn read_what_others_have_missed(&mut self, same_session: bool) {
         self.open();
         self.leave_two_behind();
-        // Another region than the one that waits.
+        // Not the blocked region.
         self.write(0, 1, 300, 8, false);
         self.answered();
-        // From now on it can't tell the regions that the others know from those that they don't.
+        // From now on it cannot tell which suspect regions the others hold correctly.
         self.kill_node(0, true);
         self.run_for(SECOND);
         self.start_node(0);
@@ -228,13 +228,13 @@ impl World {
         self.run_for(20 * SECOND);
     }
 
-    /// The last member is written where it finds its map bad and others are not there, and is attached again; then the
-    /// others are back, and that is read.
+    /// While the others are away, a write makes the last in-sync replica find a bad map page, and it is reattached. The
+    /// others then return, and the block is read.
     ///
     /// # Panics
-    /// If it does not come to that.
+    /// The scenario does not unfold as scripted.
     pub fn read_what_was_written_under_a_bad_page(&mut self, same_session: bool) {
-        // Beyond the map page of region 0, which waits and is not looked at.
+        // Outside the map page of region 0, which is blocked and so never loaded.
         let block = MAP_BLOCKS + 40;
         self.open();
         self.write(0, 0, block - 4, 16, false);
@@ -248,10 +248,10 @@ impl World {
         self.run_for(20 * SECOND);
     }
 
-    /// A write finds a page of a replica's map bad, and hardly anybody reads what else lies under it.
+    /// A write finds a bad map page, and the other blocks under that page are hardly read.
     ///
     /// # Panics
-    /// If it does not come to that.
+    /// The scenario does not unfold as scripted.
     pub fn write_under_a_bad_page(&mut self) {
         self.open();
         for first in (0..MAP_BLOCKS).step_by(64) {
@@ -268,11 +268,11 @@ impl World {
         assert_eq!(self.suspect(2), 3, "node 2 has found its page bad");
     }
 
-    /// The last member writes a page of its map when its power goes. What that says of regions that nobody writes to is as
-    /// good as before, and read while nobody else has it.
+    /// The last in-sync replica loses power while writing a map page. The page's other regions must stay readable,
+    /// although no other replica is available.
     ///
     /// # Panics
-    /// If it does not come to that.
+    /// The scenario does not unfold as scripted.
     pub fn tear_the_map_page_of_what_is_clean(&mut self) {
         self.open();
         for (client, first) in [(0, 0), (1, 256), (2, 512)] {
@@ -297,11 +297,11 @@ impl World {
         self.start_node(2);
     }
 
-    /// A replica joins the last member while nothing can be read there, and takes over as bad what it has missed. It is the
-    /// last one then, and is asked for that after a write beside it has failed.
+    /// A replica joins while the last in-sync replica cannot read, so the blocks that it missed are marked bad. It then
+    /// becomes the last replica, and those blocks are read after a neighbouring write has failed.
     ///
     /// # Panics
-    /// If it does not come to that.
+    /// The scenario does not unfold as scripted.
     pub fn read_what_was_taken_over_as_bad(&mut self) {
         self.open();
         self.write(0, 0, 0, 64, false);
@@ -314,10 +314,10 @@ impl World {
         self.distrust_all(0);
         self.nodes[0].faults.read_errors = 1000;
         self.start_node(1);
-        self.until("node 1 is in, and has nothing that it can vouch for", |w| w.in_sync() == [0, 1]);
+        self.until("node 1 is in sync, with its blocks marked bad", |w| w.in_sync() == [0, 1]);
         self.kill_node(0, false);
         self.until("only node 1 is left", |w| w.in_sync() == [1]);
-        // The write may have left anything there, so that what matches no sum may be taken for right.
+        // The failed write may have left anything, so a block that matches no checksum could be accepted.
         self.nodes[1].faults.full = true;
         self.write(0, 0, 40, 4, false);
         self.answered();
@@ -329,10 +329,10 @@ impl World {
         self.start_node(2);
     }
 
-    /// A take-over finds two regions dirty, of which one differs, and comes to that one only after a long while.
+    /// A take-over finds two dirty regions, and reaches the one that differs only much later.
     ///
     /// # Panics
-    /// If it does not come to that.
+    /// The scenario does not unfold as scripted.
     pub fn clean_while_it_settles(&mut self) {
         self.open();
         // Allocated, so that there is something to compare.
@@ -348,9 +348,9 @@ impl World {
         self.kill_gateway(0);
         self.want_on(1, true);
         self.until("the session is there", |w| w.session(1).is_some());
-        // The second region's turn is in 16 seconds.
+        // The second region starts in 16 seconds.
         self.limit_resync(1, Some(64 << 10));
-        self.until("the first region is settled", |w| w.takes_requests(1) && w.status(1).unsettled == 1);
+        self.until("the first region is reconciled", |w| w.takes_requests(1) && w.status(1).unsettled == 1);
         self.run_for(10 * SECOND);
         assert_eq!((self.in_sync(), self.status(1).unsettled), (vec![0, 1, 2], 1));
         self.limit_resync(1, None);
@@ -367,17 +367,17 @@ impl World {
         self.status(gateway).replicas.iter().any(|r| matches!(r.standing, Standing::Joining { .. }))
     }
 
-    /// A replica comes back while a write to a region that nobody has allocated is with the others, who have not got
-    /// round to it; another region holds its join up.
+    /// A replica returns while a write to an unallocated region is pending on the others. Another region delays its
+    /// join.
     ///
     /// # Panics
-    /// If it does not come to that.
+    /// The scenario does not unfold as scripted.
     pub fn join_while_a_write_is_out(&mut self) {
         self.open();
         self.write(0, 0, 0, 8, false);
         self.write(1, 0, 300, 8, false);
         self.answered();
-        // Its process goes on, and knows what it has allocated.
+        // Its process keeps running, so it knows what it has allocated.
         self.cut_off_node_2();
         self.write(0, 0, 0, 8, false);
         self.write(1, 0, 300, 8, false);
@@ -390,7 +390,7 @@ impl World {
         self.join_up(Party::Gateway(0), Party::Node(2));
         self.until("node 2 is attached", |w| w.somebody_joins(0));
         self.run_for(50 * MS);
-        assert!(!self.client_is_idle(0), "the write is out");
+        assert!(!self.client_is_idle(0), "the write is in flight");
         (0..2).for_each(|node| self.nodes[node].faults.slow = 0);
         self.answered();
         self.limit_resync(0, None);
@@ -400,7 +400,7 @@ impl World {
     /// A node comes back with files from before a write that it had answered.
     ///
     /// # Panics
-    /// If it does not come to that.
+    /// The scenario does not unfold as scripted.
     pub fn come_back_with_older_files(&mut self) {
         self.open();
         self.write(0, 0, 0, 64, false);
@@ -416,10 +416,10 @@ impl World {
         self.until("node 2 is back", |w| w.in_sync() == [0, 1, 2]);
     }
 
-    /// A copy to a node is still on its way when its source is lost, and comes after a newer write.
+    /// A copy is still in transit when its source is lost, and arrives after a newer write.
     ///
     /// # Panics
-    /// If it does not come to that.
+    /// The scenario does not unfold as scripted.
     pub fn copy_late_from_a_lost_source(&mut self) {
         self.open();
         // Nodes connect for their first copy; that connection is there when the paths are cut.
@@ -448,11 +448,10 @@ impl World {
         self.until("nothing is dirty", |w| w.is_in_order());
     }
 
-    /// A node with a slow disk comes back, and is written to all the while; with `flushes`, one client does
-    /// nothing but flush.
+    /// A node with a slow disk returns under continuous writes. With `flushes`, one client only flushes.
     ///
     /// # Panics
-    /// If it does not come to that.
+    /// The scenario does not unfold as scripted.
     pub fn join_under_writes(&mut self, flushes: bool) {
         self.open();
         self.write(0, 0, 0, 64, false);
@@ -482,7 +481,7 @@ impl World {
         self.until("node 2 is back", |w| w.in_sync() == [0, 1, 2]);
     }
 
-    /// A volume's owner does not reach these nodes with a write, and dies.
+    /// The volume's owner dies after a write that did not reach these nodes.
     fn die_with_a_write_without(&mut self, nodes: &[usize]) {
         self.open();
         self.write(0, 0, 0, 64, false);
@@ -496,18 +495,18 @@ impl World {
         self.kill_gateway(0);
     }
 
-    /// A write reaches one node, and its gateway dies. The next one makes another node equal, while it has lost the third,
-    /// and can't take it out of the set; what it lets be read then is read again from the third alone.
+    /// A write reaches one node and its gateway dies. The next gateway equalises a second node, but has lost the third
+    /// and cannot commit its eviction. The block is read, and later read again from the third node alone.
     ///
     /// # Panics
-    /// If it does not come to that.
+    /// The scenario does not unfold as scripted.
     pub fn read_what_a_lost_member_lacks(&mut self) {
         self.die_with_a_write_without(&[1, 2]);
-        // It does not decide without all of them before it has a lease of its own.
+        // Until it has a lease of its own, it waits for all replicas.
         self.cut(Party::Gateway(1), Party::Node(2));
         self.want_on(1, true);
         self.until("the session is there", |w| w.session(1).is_some());
-        // The region's turn comes at once, and again in 16 seconds.
+        // The region is equalised at once, and again in 16 seconds.
         self.limit_resync(1, Some(64 << 10));
         self.run_for(1500 * MS);
         self.join_up(Party::Gateway(1), Party::Node(2));
@@ -531,10 +530,10 @@ impl World {
         (0..2).for_each(|node| self.start_node(node));
     }
 
-    /// An owner dies with a write on two replicas, and so does the next one, which has reached the third alone.
+    /// An owner dies with a write on two replicas. The next owner reaches only the third, and dies too.
     ///
     /// # Panics
-    /// If it does not come to that.
+    /// The scenario does not unfold as scripted.
     pub fn read_without_what_a_dead_owner_wrote(&mut self) {
         self.die_with_a_write_without(&[2]);
         (0..2).for_each(|node| self.cut(Party::Gateway(1), Party::Node(node)));
@@ -543,7 +542,7 @@ impl World {
         self.cut(Party::Gateway(1), Party::Control);
         self.read(1, 1, 10, 8);
         self.run_for(SECOND);
-        assert_eq!(self.in_sync(), [0, 1, 2], "nobody's removal is committed");
+        assert_eq!(self.in_sync(), [0, 1, 2], "no eviction is committed");
         self.kill_gateway(1);
         self.join_up(Party::Gateway(0), Party::Node(2));
         self.start_gateway(0);
@@ -553,15 +552,15 @@ impl World {
         self.answered();
     }
 
-    /// Those that a region waits for are back, and are lost again before the region is equal.
+    /// The awaited replicas return, and are lost again before the region is equalised.
     ///
     /// # Panics
-    /// If it does not come to that.
+    /// The scenario does not unfold as scripted.
     pub fn lose_those_that_were_waited_for(&mut self) {
         self.open();
         self.leave_two_behind();
         let waits = |w: &Self| w.status(1).waits.is_some_and(|why| why.contains("recover-volume"));
-        assert!(waits(self), "they are waited for");
+        assert!(waits(self), "they are awaited");
         for node in [1, 2] {
             self.join_up(Party::Gateway(1), Party::Node(node));
         }

@@ -1,5 +1,5 @@
-//! The volumes of a run as those know them who look from outside: what initiators were told of each, where its blocks
-//! lie, which of them a disk may have damaged, and which sessions it had.
+//! The checker's view of each volume: its history, the location of its blocks, the blocks that a disk may have damaged,
+//! and its sessions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,38 +26,38 @@ pub struct MirrorOf {
     pub replicas: Vec<ReplicaId>,
 }
 
-/// A lease as it was used, in true time.
+/// Lease intervals in true time.
 #[derive(Clone, Debug)]
 struct Leases {
-    /// By epoch: until when it may be used at the latest.
+    /// By epoch: the latest time at which the lease may be used.
     until: BTreeMap<Epoch, u64>,
-    /// By epoch: from when on no older one may live.
+    /// By epoch: the time from which the session assumes that no older lease is valid.
     alone_from: BTreeMap<Epoch, u64>,
 }
 
-/// See the module.
+/// The checker's view of one volume.
 pub struct Volume {
     pub id: VolumeId,
     pub stripe: Stripe,
-    /// What initiators see.
+    /// Size in blocks.
     pub blocks: u64,
     pub write_cache: bool,
     pub mirrors: Vec<MirrorOf>,
     pub history: History,
-    /// Blocks that a disk may have been unable to keep: a medium error is believed there.
+    /// Blocks that a disk may have damaged. A medium error is acceptable there.
     pub suspect: Vec<bool>,
-    /// Blocks (replica, mirror block) that a disk may have been unable to keep, and replicas that it may have been unable
-    /// to read.
+    /// Blocks, as (replica, mirror block), that a disk may have damaged. The next field lists replicas whose reads may
+    /// have failed.
     doubted: BTreeSet<(usize, u64)>,
     unreadable: BTreeSet<usize>,
-    /// Regions of replicas that joined with blocks that no member could vouch for.
+    /// Regions in which a joining replica had blocks marked bad.
     distrusted: BTreeSet<(usize, RegionIndex)>,
-    /// Blocks (replica, mirror block) that a disk has silently spoiled and that were not written since.
+    /// Blocks, as (replica, mirror block), that a disk corrupted silently and that were not rewritten since.
     pub rot: BTreeSet<(usize, u64)>,
     leases: Leases,
-    /// By block: the moment at which a request that writes it ended last.
+    /// By block: when the last write to it ended.
     pub ended_at: Vec<u64>,
-    /// By mirror: its POWER ON was told while a replica that counts had everything, and it has not settled since.
+    /// By mirror: it reported POWER ON although a relevant replica was intact, and has not been reconciled since.
     told_early: Vec<bool>,
     /// It is being deleted, or gone.
     pub deleted: bool,
@@ -104,12 +104,12 @@ impl Volume {
         (at < self.blocks).then_some(at)
     }
 
-    /// Whether a replica's disk may have been unable to keep a block, or to read it.
+    /// Whether a replica's disk may have damaged a block or failed to read it.
     pub fn has_failed(&self, replica: usize, block: u64) -> bool {
         self.unreadable.contains(&replica) || self.doubted.contains(&(replica, block))
     }
 
-    /// Whether a replica may be without a block: its disk may have failed it, or it has taken it over as bad.
+    /// Whether a replica may lack a block, through a disk fault or because it was marked bad.
     pub fn is_doubted(&self, replica: usize, block: u64) -> bool {
         let region = RegionIndex((block / REGION_BLOCKS) as u32);
         self.has_failed(replica, block) || self.distrusted.contains(&(replica, region))
@@ -133,7 +133,7 @@ impl World {
         self.volumes.last_mut().expect("a volume has been made")
     }
 
-    /// What its initiators were told.
+    /// The history of the current volume.
     pub fn history(&self) -> &History {
         &self.current().history
     }
@@ -161,7 +161,7 @@ impl World {
         for info in fresh {
             self.log(|| format!("volume {} is made: {} mirrors of {} bytes", info.id, info.mirrors.len(), info.size));
             self.volumes.push(Volume::new(self.volumes.len(), &info));
-            // Of the last one a gateway that was stopped may have acknowledged something after its end.
+            // A frozen gateway may have acknowledged a write to the previous volume after its deletion.
             self.work.forget(false);
         }
         for volume in &mut self.volumes {
@@ -169,7 +169,7 @@ impl World {
         }
     }
 
-    /// A disk failed there: what the blocks hold on it is open.
+    /// Records a disk failure, after which these blocks' contents are undefined.
     pub(super) fn distrust(&mut self, replica: usize, blocks: std::ops::Range<u64>) {
         let (volume, mirror) = (self.replicas[replica].volume, self.replicas[replica].mirror);
         let Some(volume) = self.volumes.iter_mut().find(|v| v.id == volume) else { return };
@@ -190,9 +190,8 @@ impl World {
         }
     }
 
-    /// Whether every member that a session could read when it was asked, at `asked_ms` of its clock, may have been unable
-    /// to keep, or to read, a block of the volume. One that has joined since came too late to be asked, perhaps: what was
-    /// found is told when other mirrors' parts are there, and under a lease.
+    /// Whether the block may be damaged or unreadable on every replica that the session could read at `asked_ms`. A
+    /// replica that joined later may not have been tried, because the reply waits for other mirrors and for a lease.
     pub(super) fn may_be_bad(&self, gateway: usize, volume: VolumeId, block: u64, asked_ms: u64) -> bool {
         let known = self.volume(volume);
         let (mirror, at) = known.place(block);
@@ -208,8 +207,8 @@ impl World {
         damaged.map(|(block, _)| block as u64).collect()
     }
 
-    /// From here on disks may have lost what was not flushed. A mirror that has announced the loss of its caches and
-    /// not settled since still decides what is there: its POWER ON excuses a loss now, though it did not before.
+    /// From now on disks may lose unflushed writes. An earlier POWER ON of a mirror that is not reconciled yet now
+    /// permits a loss.
     pub(super) fn lose_trust(&mut self) {
         if !std::mem::take(&mut self.lossless) {
             return;
@@ -226,9 +225,9 @@ impl World {
         }
     }
 
-    /// Whether every replica that counts for a mirror, or is waited for, has lost its cache and nothing has made up for it.
-    /// A member that was killed before it stored that the last session counts on it, where another one has stored that,
-    /// is taken for an old image, and does not count (R6).
+    /// Whether every in-sync or awaited replica of a mirror has lost its cache and has not been repaired. A replica
+    /// does not count if it is judged stale, because it was killed before storing an epoch that another one stored
+    /// (R6).
     fn all_lack(&self, volume: VolumeId, mirror: usize) -> bool {
         let Some(info) = self.truth.volumes.get(&volume).and_then(|v| v.mirrors.get(mirror)) else { return true };
         let at = |ids: &[ReplicaId]| ids.iter().filter_map(|id| self.replica_at.get(id).copied()).collect::<Vec<_>>();
@@ -238,7 +237,7 @@ impl World {
         counts.iter().chain(&awaited).all(|r| self.replicas[*r].watched.lacks)
     }
 
-    /// The session that last counted on a replica, as its disk says.
+    /// The epoch of the last session that retained a replica, as stored on its disk.
     fn kept_epoch(&self, replica: usize) -> Epoch {
         self.superblock_of(replica).map_or(Epoch(0), |superblock| superblock.kept_epoch)
     }
@@ -255,20 +254,20 @@ impl World {
         known.max_by_key(|superblock| superblock.generation)
     }
 
-    /// What was not flushed may be lost.
+    /// Allows the loss of a mirror's unflushed writes.
     fn excuse(&mut self, volume: VolumeId, mirror: usize) {
         self.history_of(volume).lose_cache(mirror);
         self.work.forget(false);
     }
 
-    /// A session says that every cache of a mirror was lost. It excuses what is lost if that is true, or as soon as it
-    /// is: until then the blocks wait for who has them (R8).
+    /// A session reports a total cache loss. That permits data loss only once it is true. Until then the blocks must
+    /// wait for the replica that has them (R8).
     pub(super) fn power_on_said(&mut self, volume: VolumeId, mirror: usize) {
         self.history_of(volume).announce(mirror);
         if self.lossless {
             return;
         }
-        // Whatever is lost of it, and when: it was not flushed.
+        // Unflushed writes may be lost from now on.
         self.work.forget(false);
         if self.all_lack(volume, mirror) {
             self.excuse(volume, mirror);
@@ -287,7 +286,7 @@ impl World {
         }
     }
 
-    /// Where a session has settled a mirror its members have all that there is, whatever they had lost before.
+    /// Once a session has reconciled a mirror, its in-sync replicas no longer count as having lost data.
     pub(super) fn made_up_for(&mut self, gateway: usize, volume: VolumeId) {
         let lacking = self.replicas.iter().any(|r| r.volume == volume && r.watched.lacks);
         let known = self.volume(volume);
@@ -310,7 +309,7 @@ impl World {
             core.and_then(ReplicaCore::current_attach).is_some_and(|a| a.epoch == epoch)
         };
         whole.retain(|(_, r)| attached(r));
-        // One that has been taken over does not know what was lost since.
+        // A superseded session does not know about later losses.
         let is_newest = self.truth.volumes.get(&volume).is_some_and(|v| v.session.epoch == epoch);
         for (mirror, replica) in whole {
             self.replicas[replica].watched.lacks = false;
@@ -325,7 +324,7 @@ impl World {
         }
     }
 
-    /// A disk has spoiled a block without a word: its sum tells, and another copy has it (R10).
+    /// A disk corrupted a block silently. Its checksum reveals that, and another replica has a good copy (R10).
     pub(super) fn spoiled(&mut self, replica: usize, block: u64) {
         self.lose_trust();
         self.log(|| format!("block {block} of replica {replica} is spoiled"));
@@ -341,8 +340,7 @@ impl World {
         }
     }
 
-    /// A disk has spoiled a block of another replica. Where this one lost power while it was written, no copy of it is
-    /// whole.
+    /// If another replica's copy is corrupt, and this replica lost power while writing the block, no good copy is left.
     fn torn_beside_rot(&mut self, replica: usize, block: u64) {
         let r = &self.replicas[replica];
         if r.watched.lacks && !has_its_sum(r, block) {
@@ -350,8 +348,8 @@ impl World {
         }
     }
 
-    /// A replica was opened. Where its disk had dropped what a killed process was about to flush, the sums are as old as
-    /// what is left: the block looks like that of a replica which never got the write, and is as good as another's.
+    /// A replica was opened. If its disk dropped a write that a killed process had not flushed, the old data still
+    /// matches the old checksum. The block then looks like a valid copy that never got the write.
     pub(super) fn replica_opened(&mut self, replica: usize) {
         let r = &self.replicas[replica];
         let Some(known) = self.volumes.iter_mut().find(|v| v.id == r.volume) else { return };
@@ -366,8 +364,8 @@ impl World {
         spoiled.into_iter().for_each(|block| self.torn_beside_rot(replica, block));
     }
 
-    /// Where no replica had a block as it was written, one of them was taken for right (R7). Where a disk had spoiled
-    /// it, that is a loss that nobody could have prevented: all copies were damaged at once.
+    /// No replica had a valid copy, so one was accepted (R7). If a disk had corrupted that copy, all copies were
+    /// damaged at once, and the loss was unavoidable.
     pub(super) fn restamped(&mut self, volume: VolumeId, mirror: usize, region: RegionIndex) {
         let first = u64::from(region.0) * REGION_BLOCKS;
         let replicas = &self.replicas;
@@ -383,9 +381,9 @@ impl World {
         }
     }
 
-    /// A block could not be read, while a session has yet to settle what it found. Where a disk has spoiled it elsewhere,
-    /// that is two copies at once, too: nobody may tell any more which of the rest is newer. And where initiators have
-    /// heard that caches were lost, only this replica may have had what was not flushed of it.
+    /// A block was unreadable before reconciliation. If another copy is corrupt, two copies are damaged at once, and
+    /// the newest of the rest is unknown. After a reported cache loss, this replica may also have held the only
+    /// unflushed write.
     pub(super) fn unreadable(&mut self, replica: usize, block: u64) {
         let (id, mirror) = (self.replicas[replica].volume, self.replicas[replica].mirror);
         let mut sessions = self.gateways.iter().filter_map(|g| g.session(id));
@@ -402,7 +400,7 @@ impl World {
         }
     }
 
-    /// Blocks that no member could vouch for are bad on a joining replica, too.
+    /// Blocks with no good in-sync copy were marked bad on a joining replica.
     pub(super) fn distrusted(&mut self, volume: VolumeId, region: RegionIndex, replica: ReplicaId) {
         let Some(replica) = self.replica_at.get(&replica).copied() else { return };
         self.volume_mut(volume).distrusted.insert((replica, region));
@@ -418,7 +416,7 @@ impl World {
         (i128::from(self.now) + ahead * 1_000 * 1_000_000 / (1_000_000 + drift)).max(0) as u64
     }
 
-    /// A session opens: from this moment on, of its own clock, it counts on no older lease to live.
+    /// A session opens, and assumes that no older lease is valid after the given time on its own clock.
     pub(super) fn check_opening(&mut self, gateway: usize, volume: VolumeId, epoch: Epoch, old_lease_until: u64) {
         let alone = if old_lease_until == 0 { self.now } else { self.true_time(gateway, old_lease_until) };
         let leases = &mut self.volume_mut(volume).leases;
@@ -435,7 +433,7 @@ impl World {
         self.check_leases(volume);
     }
 
-    /// Its gateway uses the session no more.
+    /// The gateway has stopped using the session.
     pub(super) fn lease_over(&mut self, volume: VolumeId, epoch: Epoch) {
         let now = self.now;
         if let Some(until) = self.volume_mut(volume).leases.until.get_mut(&epoch) {
@@ -443,14 +441,14 @@ impl World {
         }
     }
 
-    /// R3: no older lease lives when a newer session takes them all for ended.
+    /// Checks that no older lease is valid once a newer session assumes that all have expired (R3).
     fn check_leases(&mut self, volume: VolumeId) {
         let leases = &self.volume(volume).leases;
         let mut wrong = None;
         for (epoch, alone) in &leases.alone_from {
             if let Some((old, until)) = leases.until.range(..epoch).find(|(_, until)| **until > *alone) {
                 wrong = Some(format!(
-                    "R3: the lease of epoch {old} lives until {until} µs, epoch {epoch} counts on its end at {alone} µs"
+                    "R3: the lease of epoch {old} lasts until {until} µs, epoch {epoch} counts on its end at {alone} µs"
                 ));
             }
         }

@@ -1,6 +1,6 @@
-//! A member's vote: the driver of one control core, with its log's thread and its messages to the others.
+//! A simulated voter: the driver of one control core, with its log writer and its raft messages.
 //!
-//! Checked here, from outside: members agree on what they have applied; epochs and set versions only rise (R1, R2).
+//! It checks that all members apply the same state, and that epochs and set versions only rise (R1, R2).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -21,38 +21,38 @@ use super::world::{Event, MS, Setup, World, cluster_id};
 
 /// One raft tick.
 const TICK: u64 = 100 * MS;
-/// Snapshots are taken early, so that members come to need them.
+/// Snapshots are frequent, so that lagging members need them.
 const SNAPSHOT_ENTRIES: u64 = 40;
 const TAIL_ENTRIES: u64 = 10;
-/// Applied states are compared at every so many entries: it is dear.
+/// Applied states are compared only at this interval of entries, because hashing is expensive.
 const COMPARE_EVERY: u64 = 16;
-/// Persists that wait for a log (R11): more than raft's own windows can fill.
+/// Limit of queued log writes (R11), above what raft's own windows can produce.
 const MAX_PERSISTS: usize = 4096;
 
-/// Who waits for an answer.
+/// The recipient of a reply.
 #[derive(Clone, Copy, Debug)]
 enum Asker {
-    /// A question from elsewhere, and which try of it.
+    /// A remote request, and its attempt number.
     Ask { ask: u64, attempt: u32 },
     /// The node's own agent.
     Agent,
 }
 
-/// See the module.
+/// One voter.
 #[derive(Default)]
 pub struct Member {
     pub(super) core: Option<ControlCore>,
-    /// What is durable.
+    /// The durable log.
     store: MemoryStore,
-    /// Given to the log's thread.
+    /// Writes queued for the log thread.
     writing: VecDeque<Persist>,
-    /// So many of them are being written, in one transaction.
+    /// Number of queued writes in the current transaction.
     group: usize,
-    /// Numbers the processes.
+    /// The process incarnation.
     pub life: u32,
     last_ticket: u64,
     askers: BTreeMap<u64, Asker>,
-    /// A copy of the log for who restores it.
+    /// A backup of the log.
     image: Option<MemoryStore>,
 }
 
@@ -60,13 +60,13 @@ impl Member {
     pub fn is_down(&self) -> bool {
         self.core.is_none()
     }
-    /// Whom it takes for the leader.
+    /// The member that it believes to be the leader.
     pub fn leader(&self) -> Option<usize> {
         self.core.as_ref()?.leader().map(|(_, addr)| member_of(&addr))
     }
 }
 
-/// What the members have committed, as far as any of them has ever applied it.
+/// The newest committed state that any member has applied.
 #[derive(Debug, Default)]
 pub struct Truth {
     pub applied: u64,
@@ -135,7 +135,7 @@ impl World {
         self.after(first, Event::MemberTick { member, life });
     }
 
-    /// The process is gone, and with it what it had not made durable: of what its log was writing all or nothing.
+    /// Kills the process, which loses everything that is not durable. The current log transaction is all or nothing.
     pub fn kill_member(&mut self, member: usize) {
         let durable = self.rng.chance(500);
         let m = &mut self.members[member];
@@ -153,7 +153,7 @@ impl World {
         m.askers.clear();
     }
 
-    /// A witness's process is gone; it has nothing else.
+    /// Kills a witness.
     pub fn kill_witness(&mut self, witness: usize) {
         self.log(|| format!("witness {witness} is killed"));
         self.unstop(Party::Witness(witness));
@@ -165,10 +165,10 @@ impl World {
         self.members[member].image = Some(self.members[member].store.clone());
     }
 
-    /// Puts the copy back in place of the log; the process must be down.
+    /// Restores the log's backup. The process must be down.
     ///
     /// # Panics
-    /// If it is not, or there is no copy.
+    /// The process is running, or there is no backup.
     pub fn restore_log(&mut self, member: usize) {
         let m = &mut self.members[member];
         assert!(m.core.is_none(), "a log is restored under a running process");
@@ -176,7 +176,7 @@ impl World {
         self.voters_restored = true;
     }
 
-    /// Who thinks to lead.
+    /// The members that believe they are the leader.
     pub fn leaders(&self) -> Vec<usize> {
         let leads = |m: &usize| self.members[*m].core.as_ref().is_some_and(|core| core.raft().leads());
         (0..self.members.len()).filter(leads).collect()
@@ -190,7 +190,7 @@ impl World {
         self.member_step(member, Input::Tick);
     }
 
-    /// A question of somebody else's; it is answered once.
+    /// Delivers a remote request, which is answered once.
     pub(super) fn member_asked(&mut self, member: usize, ask: u64, attempt: u32, request: Request) {
         let m = &mut self.members[member];
         m.last_ticket += 1;
@@ -199,7 +199,7 @@ impl World {
         self.member_step(member, Input::Request(ticket, request));
     }
 
-    /// A wish of the node's own agent.
+    /// Delivers a request from the node's own agent.
     pub(super) fn agent_asks(&mut self, member: usize, request: Request) {
         let m = &mut self.members[member];
         m.last_ticket += 1;
@@ -235,7 +235,7 @@ impl World {
                         self.after(MS, Event::Agent { node: member, process });
                     }
                 }
-                // Whoever has lost acknowledged entries is told so by others' refusals; nobody else is.
+                // Only a voter that lost acknowledged entries may see a bad message.
                 Output::BadMessage(bad) if self.voters_restored => self.log(|| format!("member {member}: {bad}")),
                 Output::BadMessage(bad) => self.fail(Checker::Raft, format!("member {member}: {bad}")),
             }
@@ -252,7 +252,7 @@ impl World {
 
     // ---- the log --------------------------------------------------------------------------------------------
 
-    /// All that waits goes into one transaction.
+    /// Writes everything that is queued in one transaction.
     fn write_log(&mut self, member: usize) {
         let waiting = self.members[member].writing.len();
         if waiting > MAX_PERSISTS {
@@ -304,7 +304,7 @@ impl World {
                 }
                 continue;
             }
-            // Streams keep order, but they are broken off and begun again: raft is given what a datagram gives.
+            // Real streams keep order but can break and restart, so raft gets datagram semantics.
             let copies = if faulty && self.rng.chance(10) { 2 } else { 1 };
             for _ in 0..copies {
                 let late = if faulty && self.rng.chance(10) { self.rng.below(800 * MS) } else { 0 };
@@ -365,7 +365,7 @@ impl World {
         }
     }
 
-    /// When all has been healed: every member has the same, and not only where it happens to have been compared.
+    /// After healing, checks that all members have the same state at the newest index.
     pub(super) fn check_members_agree(&mut self) {
         let cores = self.members.iter().filter_map(|m| m.core.as_ref());
         let all: Vec<(u64, [u8; 32])> = cores.map(|c| (c.machine().applied(), c.machine().hash())).collect();
@@ -377,7 +377,7 @@ impl World {
     }
 }
 
-/// The members of every set before and after.
+/// The replicas of every set, before and after.
 fn members<'a>(
     before: &'a Truth,
     after: &'a Truth,
@@ -389,13 +389,13 @@ fn members<'a>(
     })
 }
 
-/// Who has come into a set that had others before, and still has.
+/// Replicas that were added to a set which keeps some of its earlier replicas.
 fn entered(before: &Truth, after: &Truth) -> Vec<(VolumeId, usize, ReplicaId)> {
     let lasting = members(before, after).filter(|(_, _, was, is)| is.iter().any(|r| was.contains(r)));
     lasting.flat_map(|(id, i, was, is)| is.iter().filter(|r| !was.contains(r)).map(move |r| (id, i, *r))).collect()
 }
 
-/// Sets that somebody has left, and that others stay in.
+/// Sets that lost some of their replicas and kept others.
 fn shrunk(before: &Truth, after: &Truth) -> Vec<(VolumeId, usize)> {
     let fewer = |was: &[ReplicaId], is: &[ReplicaId]| is.len() < was.len() && is.iter().all(|r| was.contains(r));
     members(before, after).filter(|(_, _, was, is)| fewer(was, is)).map(|(id, i, ..)| (id, i)).collect()

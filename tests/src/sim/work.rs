@@ -1,4 +1,4 @@
-//! Initiators: a number of clients, each with one request out, on whichever gateway serves the volume.
+//! Simulated initiators. Each client has one request in flight, on whichever gateway serves the volume.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -14,37 +14,37 @@ use super::history::{Asked, BLOCK_SECTORS, Told, Value, bytes_of, values_of};
 use super::net::Party;
 use super::world::{Event, MS, Setup, World};
 
-/// Clients; they compete for the same blocks.
+/// Number of clients. They compete for the same blocks.
 const CLIENTS: usize = 14;
 
-/// A request that is out.
+/// A request in flight.
 #[derive(Clone, Debug)]
 pub(super) struct Out {
     pub number: Value,
     gateway: usize,
     volume: VolumeId,
-    /// The session's number for it.
+    /// Its id within the session.
     id: u64,
     /// The blocks that it touches.
     blocks: std::ops::Range<u64>,
-    /// What a write of whole blocks writes.
+    /// The data of a whole-block write.
     data: Option<Bytes>,
     fua: bool,
-    /// The sectors of which a read tells.
+    /// The first sector that a read returns.
     first_sector: u64,
-    /// More than one mirror's request: an abort may have found some of it done.
+    /// It spans several mirror requests, so an abort may find part of it done.
     split: bool,
-    /// Its initiator asked for its end, and is not told what became of it.
+    /// The initiator aborted it, and does not learn the outcome.
     given_up: bool,
     moment: u64,
     asked_at: u64,
-    /// When it was asked for, by its gateway's clock.
+    /// Its start time on the gateway's clock.
     asked_ms: u64,
-    /// What was acknowledged before a flush was asked for, and may not be asked for again meanwhile (R9).
+    /// For a flush: the writes acknowledged before it that have not been overwritten since (R9).
     covers: Vec<Covered>,
 }
 
-/// A whole-block write that was acknowledged, and nothing has been asked for there since.
+/// An acknowledged whole-block write that no later request has touched.
 #[derive(Clone, Debug)]
 pub(super) struct Covered {
     pub number: Value,
@@ -60,18 +60,18 @@ pub struct Work {
     pub issued: u64,
     /// No more requests.
     pub paused: bool,
-    /// Initiators send no more than this.
+    /// Total number of requests that initiators may send.
     pub budget: u64,
-    /// The last acknowledged writes, while nothing else is asked for where they are.
+    /// The latest acknowledged writes that no later request has touched.
     settled: Vec<Covered>,
-    /// And the last of those that a flush has covered.
+    /// The latest of those that a flush has covered.
     flushed: VecDeque<(VolumeId, Covered)>,
     think: u64,
-    /// Until then nobody asks for anything.
+    /// Initiators pause until this time.
     quiet_until: u64,
 }
 
-/// Writes that are followed until a flush has covered them.
+/// Number of writes tracked until a flush covers them.
 const MAX_SETTLED: usize = 12;
 
 impl Work {
@@ -88,13 +88,13 @@ impl Work {
         }
     }
 
-    /// Writes that the members of a volume's mirrors have, and whether durably.
+    /// The writes that every in-sync replica must have, and whether each must be durable.
     pub(super) fn acknowledged(&self, volume: VolumeId) -> Vec<(Covered, bool)> {
         let flushed = self.flushed.iter().filter(|(v, _)| *v == volume).map(|(_, c)| (c.clone(), true));
         self.settled.iter().map(|c| (c.clone(), false)).chain(flushed).collect()
     }
 
-    /// What was not flushed may be lost, or even what was.
+    /// Stops expecting unflushed writes, and optionally flushed ones too.
     pub(super) fn forget(&mut self, flushed_too: bool) {
         self.settled.clear();
         if flushed_too {
@@ -102,7 +102,7 @@ impl Work {
         }
     }
 
-    /// Nothing is out.
+    /// No request is in flight.
     pub fn is_idle(&self) -> bool {
         self.clients.iter().all(Option::is_none)
     }
@@ -117,7 +117,7 @@ impl World {
     }
 
     pub(super) fn client(&mut self, client: usize) {
-        // Those of a burst have one request each.
+        // A burst's clients send only one request each.
         if client >= CLIENTS || self.work.clients[client].is_some() {
             return;
         }
@@ -135,7 +135,7 @@ impl World {
         self.ask_something(client, gateway);
     }
 
-    /// Many small requests at once: more than a mirror works on, and than a replica takes (R11).
+    /// Sends more small requests at once than a mirror or a replica accepts (R11).
     pub fn burst(&mut self) {
         if self.volumes.is_empty() {
             return;
@@ -161,7 +161,7 @@ impl World {
         }
     }
 
-    /// The request that has waited longest, and for how long, counted from `from` at the earliest.
+    /// The oldest open request and its age, counted from `from` at the earliest.
     pub(super) fn oldest_request(&self, from: u64) -> Option<(Value, u64)> {
         let ages = self.work.clients.iter().flatten().map(|o| (o.number, self.now - o.asked_at.max(from)));
         ages.max_by_key(|(_, age)| *age)
@@ -171,7 +171,7 @@ impl World {
         let blocks = self.current().blocks;
         let longest = self.rng.pick(&[1, 4, 16, 64]);
         let count = self.rng.between(1, longest).min(blocks);
-        // Half of it goes to a few blocks, so that requests meet.
+        // Half of the requests go to a few blocks, so that they overlap.
         let span = if self.rng.chance(500) { 24.max(count) } else { blocks };
         let hot = (self.setup.seed * 37) % (blocks - span.min(blocks) + 1);
         let first = if span == blocks { 0 } else { hot };
@@ -212,7 +212,7 @@ impl World {
         }
     }
 
-    /// Sectors inside these blocks that begin and end anywhere.
+    /// An unaligned sector range within these blocks.
     fn odd_range(&mut self, block: u64, count: u64) -> (u64, u64) {
         let all = count * BLOCK_SECTORS;
         let from = self.rng.below(BLOCK_SECTORS.min(all));
@@ -330,7 +330,7 @@ impl World {
     }
 
     pub fn flush(&mut self, client: usize, gateway: usize) {
-        // It covers what was written before a POWER ON only where that has settled by now.
+        // The flush covers writes from before a POWER ON only if the mirror has been reconciled since.
         self.made_up_for(gateway, self.current().id);
         let number = self.asks(Asked::Flush, 0, 0, false);
         self.log(|| format!("client {client} on gateway {gateway}: {number} flush"));
@@ -340,7 +340,7 @@ impl World {
     }
 
     pub fn compare(&mut self, client: usize, gateway: usize, mirror: usize, region: u32, repair: bool) {
-        // Nothing is claimed of it in the history: it has its place there for its number.
+        // The history checks nothing about it, and only assigns its number.
         let number = self.asks(Asked::Read, 0, 0, false);
         self.log(|| format!("client {client} on gateway {gateway}: {number} compare mirror {mirror} region {region}"));
         let out = self.out(gateway, number, 0, 0);
@@ -353,7 +353,7 @@ impl World {
         out.given_up = true;
         let (gateway, volume, id) = (out.gateway, out.volume, out.id);
         self.log(|| format!("client {client} aborts {number}"));
-        // The initiator speaks to the session that it asked; if that is gone, so is the request.
+        // The abort goes to the session that got the request. If that session is gone, so is the request.
         if self.gateways[gateway].session(volume).is_some_and(|s| s.ops.get(&id) == Some(&client)) {
             self.session_step(gateway, volume, SessionInput::Abort { id });
         }
@@ -380,7 +380,7 @@ impl World {
                 self.check_done(volume, epoch, &mut out);
                 Told::Done
             }
-            // What is split may have been done in part before the abort found the rest of it waiting.
+            // A split request may be partly done when the abort drops the rest.
             Ended::Block(BlockOutcome::Aborted) => {
                 self.counters.aborted += 1;
                 if out.split { Told::Nothing } else { Told::Aborted }
@@ -408,21 +408,21 @@ impl World {
         self.fold(&(number, client));
         self.log(|| format!("client {client}: {number} {told:?} {show}"));
         self.has_ended(&out);
-        // A read that found a bad block tells nothing, and a write that failed may have been done.
+        // A failed read reveals nothing, and a failed write may have taken effect.
         let told =
             if told == Told::Done && values.is_empty() && out.first_sector != u64::MAX { Told::Nothing } else { told };
         self.history_of(volume).tell(number, told, values);
         if self.setup.lulls && self.rng.chance(1) {
             self.work.quiet_until = self.now + self.rng.between(3_500 * MS, 8_000 * MS);
         }
-        // In bursts, so that requests for the same blocks are out at the same time.
+        // Short pauses are common, so that requests for the same blocks overlap.
         let longest = if self.rng.chance(400) { 300 } else { self.work.think };
         let wait = self.rng.below(longest + 1);
         self.after(wait, Event::Client { client });
     }
 
-    /// Whether an initiator may be told that a request failed: a write if the disks of all members refused it (R2), a
-    /// flush if what it covers was lost (R9), a read never.
+    /// Whether the request may fail: a write only if every in-sync disk refused it (R2), a flush only if data that it
+    /// covers was lost (R9), and a read never.
     fn may_have_failed(&self, out: &Out) -> bool {
         let Some(session) = self.gateways[out.gateway].session(out.volume) else { return true };
         if out.first_sector != u64::MAX {
@@ -434,12 +434,12 @@ impl World {
         let volume = self.volume(out.volume);
         let mirrors: BTreeSet<usize> = out.blocks.clone().map(|block| volume.place(block).0).collect();
         mirrors.into_iter().any(|mirror| {
-            // One that waited for more members, and for whom none came, since the session closes.
+            // It waited for `min_in_sync` until the session closed.
             if session.short_until[mirror] > out.moment {
                 return true;
             }
             let status = session.core.mirrors()[mirror].status();
-            // Who has joined since was not asked, perhaps.
+            // A replica that joined since may not have received it.
             let mut asked =
                 status.replicas.iter().filter(|r| r.standing == Standing::InSync && r.since <= out.asked_ms);
             let refused = |id: &ReplicaId| self.replicas[self.replica_at[id]].watched.refused_at > out.moment;
@@ -447,7 +447,7 @@ impl World {
         })
     }
 
-    /// What a read returned; empty if it covers a block of which nothing is claimed, and that holds nothing good.
+    /// Decodes a read's data. The result is empty if it covers an untracked block with invalid contents.
     fn read_values(&mut self, volume: VolumeId, out: &Out, pieces: &[Bytes]) -> Result<Vec<Value>, String> {
         let mut data = BytesMut::new();
         let data = match pieces {
@@ -461,7 +461,7 @@ impl World {
         match values_of(out.first_sector, &data, history.salt()) {
             Ok(values) => Ok(values),
             Err((sector, _)) if history.is_given_up(sector / BLOCK_SECTORS) => Ok(Vec::new()),
-            Err((_, why)) => Err(format!("R10: read {} returned what nobody wrote: {why}", out.number)),
+            Err((_, why)) => Err(format!("R10: read {} returned data that was never written: {why}", out.number)),
         }
     }
 
@@ -473,7 +473,7 @@ impl World {
         }
     }
 
-    /// R2 and R9, wherever nobody else is writing: the request is on the members' disks.
+    /// Checks that the write is on every in-sync replica, unless another write overlaps it (R2, R9).
     fn check_done(&mut self, volume: VolumeId, epoch: Epoch, out: &mut Out) {
         let meets = |other: &Out| {
             other.volume == volume && other.blocks.start < out.blocks.end && out.blocks.start < other.blocks.end
@@ -510,9 +510,9 @@ impl World {
         }
     }
 
-    /// Sessions end without a word: their requests are never answered.
+    /// A session ended, so its requests are never answered.
     pub(super) fn dropped(&mut self, volume: VolumeId, clients: impl Iterator<Item = usize>) {
-        // What has been done of them may still come to pass.
+        // Those requests may still take effect.
         self.work.settled.clear();
         self.work.clients.iter_mut().flatten().for_each(|out| out.covers.clear());
         for client in clients {
@@ -526,7 +526,7 @@ impl World {
         }
     }
 
-    /// More requests may be sent.
+    /// Allows this many more requests.
     pub fn allow(&mut self, ops: u64) {
         self.work.budget = self.work.issued + ops;
     }

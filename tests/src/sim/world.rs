@@ -1,52 +1,46 @@
-//! The world of one run: processes, network, disks and time.
+//! The state of one run: processes, network, disks and time.
 //!
-//! # Injected
+//! # Injected faults
 //!
-//! - Network: delays with long tails, slow hosts, reordering between connections, connections that are reset (what
-//!   was sent last is lost), cuts in one or both directions between any two hosts or sets of hosts (what was sent on a
-//!   connection arrives after the cut has healed, however late), refused and unanswered dials. What members say to each
-//!   other, and what they are asked, is lost, late by up to 0.8 s, out of order and doubled.
-//! - Processes: kill -9 (the page cache stays; what was given to the disk ends, or not, before the next process
-//!   begins; of what a voter's log was writing all or nothing is there), stops longer than the lease, clocks whose
-//!   rates differ by up to 1 %, take-overs of a live session, gateways that come back under their name, closes and
-//!   re-openings; nodes and witnesses alike.
-//! - Hosts: power cuts of one, several or all nodes: of every page written since its last sync any version may
-//!   remain, or sectors of several.
-//! - Disks: operations that end in any order, take effect at their beginning or their end, are slow, or hang; failing
-//!   reads and writes (what a failed write leaves is open), no space, failing syncs (the cache is lost with them). On one
-//!   node a run: bits of data that flip at rest, writes of data that the disk says it has and drops or puts
-//!   elsewhere, the loss of a replica's files, and their return as they were some time ago.
-//! - Control plane: voters cut off, isolated leaders, no quorum for a while; requests and answers lost or late, and
-//!   asked again; views that are old.
-//! - Initiators: overlapping requests, parts of blocks, aborts, some hundred requests at once. The operator: moves the
-//!   volume, deletes it and makes another one of its name on its space.
+//! - Network: long-tailed delays, slow hosts, reordering between connections, resets that lose the last packets, and
+//!   refused or unanswered connection attempts. One-way and two-way cuts separate any hosts, and queued data arrives
+//!   when the cut heals. Control messages are lost, duplicated, reordered and delayed by up to 0.8 s.
+//! - Processes: SIGKILL of nodes, witnesses and gateways, freezes longer than a lease, clock rates that differ by up to
+//!   1 %, take-overs of a live session, gateway restarts, closes and reopens. A kill preserves the page cache.
+//!   Submitted disk I/O may or may not complete before the next process starts, and a raft log write is atomic.
+//! - Hosts: power cuts of one, several or all nodes. A page written since its last sync may keep any of its versions,
+//!   or sectors of several.
+//! - Disks: operations complete in any order, take effect at their start or end, are slow, or hang. Reads, writes and
+//!   syncs fail, and space runs out. A failed write leaves undefined contents, and a failed sync loses the cache. One
+//!   node per run also gets bit flips at rest, dropped and misdirected data writes, lost replica files and rollbacks.
+//! - Control plane: isolated voters and leaders, temporary loss of quorum, lost, late and repeated requests, stale
+//!   views.
+//! - Initiators: overlapping requests, partial blocks, aborts and bursts of hundreds of requests.
+//! - The operator moves the volume, or deletes it and creates another with the same name on the same space.
 //!
-//! In a third of the seeds these come one at a time, and what must still work is asked for meanwhile: see `patience`.
+//! A third of the seeds inject one fault at a time and check that I/O keeps working; see `liveness`.
 //!
-//! # Withheld, because no correct cluster could survive it, or because what would is not there yet
+//! # Excluded faults
 //!
-//! - Silent damage (flips, lost and misdirected writes) on two copies of a block at once: with sums that fail
-//!   everywhere nobody knows what was there. So it is one node's disks, the same for a whole run. Where other copies
-//!   of such a block can't be read at all and its region is dirty, the replica is taken for right as R7 says; nothing
-//!   is claimed of the block from there on. Nor where such a disk drops a write whose sum a killed process had not
-//!   written yet: what is left matches its sum, as a replica's does that never got the write. Nor of what it spoils
-//!   between the moment that a replica is taken for right and its new sum: that is made of what is there by then.
-//! - Silent damage of metadata: its pages have sums against bits that flip, which are tried elsewhere (`replica`'s own
-//!   tests, a scenario), but a write of a dirty bit, a superblock or a map page that the disk says it has and drops
-//!   leaves an older page that is whole: R5, R1 and R10 rest on the disk's word there.
-//! - The return of a replica's old files, or their loss, while another replica is missing, and losses of the others
-//!   until it has been told: an old image can be known only beside a newer replica (R6).
-//! - Voters restored from an old image: a quorum of them has forgotten what it promised. R8 says what to do about the
-//!   replicas, and a scenario shows it.
-//! - Acknowledged and unflushed writes may be lost with all caches of a mirror where the session that acknowledged them
-//!   has ended: the history of that mirror's blocks may go back to what was flushed, once for every POWER ON. Nothing
-//!   else excuses it (R9).
-//! - Failing reads of a volume with one replica: a medium error is all that is left.
-//! - Nobody runs two processes of one gateway's name, or of one node, at a time.
+//! No correct cluster could survive these:
 //!
-//! # Not in the product yet, and so not here
+//! - Silent corruption of two copies of a block at once, which is why only one node per run corrupts data. The checker
+//!   stops tracking a corrupted block in three cases. The other copies are unreadable in a dirty region, so R7 accepts
+//!   the corrupt one. The disk drops a write whose checksum a killed process had not yet stored, so the old data still
+//!   matches. Or the block is corrupted just before its checksum is recomputed.
+//! - Dropped metadata writes. Bit flips in metadata are detected, and are tested in `node::replica` and in a scenario.
+//!   But a dropped write leaves an older valid page, so R1, R5 and R10 rely on the disk there.
+//! - A rollback or loss of one replica while another is missing, or loss of the others before the rollback is detected.
+//!   A stale replica is recognisable only next to a newer one (R6).
+//! - Voters restored from a backup, since the quorum has then forgotten its commitments. A scenario covers R8's
+//!   response.
+//! - Read failures on a volume with one replica, where a medium error is the only possible result.
+//! - Two processes with the same gateway or node identity at once.
 //!
-//! Growing a volume, replacing or moving a replica, changing the voters: there is no command for any of them.
+//! Acknowledged but unflushed writes may be lost only if all of a mirror's caches are lost and the acknowledging
+//! session has ended. The mirror's history may then roll back to the flushed state, once per POWER ON (R9).
+//!
+//! Growing a volume, moving a replica and changing the voters are not simulated, because md99 has no such commands.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{Hash, Hasher};
@@ -77,39 +71,39 @@ pub const MS: u64 = 1000;
 /// Microseconds in a second.
 pub const SECOND: u64 = 1000 * MS;
 
-/// What a run is made of.
+/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Setup {
     pub seed: u64,
     pub nodes: usize,
     pub witnesses: usize,
     pub gateways: usize,
-    /// Of the volume.
+    /// Size of the volume in blocks.
     pub blocks: u64,
     pub chunk_blocks: u64,
-    /// Mirrors.
+    /// Number of mirrors.
     pub stripes: usize,
-    /// Of each mirror.
+    /// Replicas per mirror.
     pub replicas: usize,
     pub write_cache: bool,
     pub min_in_sync: usize,
-    /// What a node's pool takes.
+    /// Capacity of each node's pool.
     pub pool_bytes: u64,
     /// Requests that initiators send before the faults end.
     pub ops: u64,
-    /// What goes wrong.
+    /// The fault classes to inject.
     pub faults: Vec<Fault>,
     /// Mean time between faults, in microseconds.
     pub fault_every: u64,
-    /// They begin before the volume is there.
+    /// Start injecting faults before the volume exists.
     pub faults_at_once: bool,
-    /// One at a time, and everything must come back by itself before the next one: see `patience`.
+    /// Inject one fault at a time, and require full recovery before the next; see `liveness`.
     pub patient: bool,
-    /// Initiators send many requests at once now and then.
+    /// Initiators sometimes send bursts of requests.
     pub bursts: bool,
-    /// They all pause now and then, long enough for regions to be cleaned.
+    /// Initiators sometimes pause long enough for dirty bits to be cleared.
     pub lulls: bool,
-    /// The node whose disks damage data without a word, and lose files.
+    /// The node whose disks corrupt data silently and lose files.
     pub bad_node: usize,
     /// Clock rates are within this many parts per thousand of true time.
     pub drift_permille: u64,
@@ -117,13 +111,13 @@ pub struct Setup {
 }
 
 impl Setup {
-    /// What a seed stands for.
+    /// The parameters that a seed selects.
     pub fn of_seed(seed: u64, ops: u64) -> Self {
         let mut setup = Self::before_lulls(seed, ops);
         let mut rng = Rng::new(seed ^ 0x1a7u64 << 32);
         setup.lulls = rng.chance(300);
         if rng.chance(80) {
-            // More pages of a replica's map than it keeps in memory.
+            // More map pages than a replica caches.
             let blocks = rng.between(1_600, 4_000);
             setup.pool_bytes = setup.pool_bytes * blocks / setup.blocks;
             setup.blocks = blocks;
@@ -131,7 +125,7 @@ impl Setup {
         setup.possible()
     }
 
-    /// What one stood for until everybody paused now and then, and volumes were larger.
+    /// Like [`Self::of_seed`], without pauses and large volumes. Some regression seeds need this variant.
     pub fn before_lulls(seed: u64, ops: u64) -> Self {
         let mut setup = Self::before_metadata_errors(seed, ops);
         if Rng::new(seed ^ 0x3e7u64 << 32).chance(80) {
@@ -140,13 +134,12 @@ impl Setup {
         setup.possible()
     }
 
-    /// What one stood for until metadata could fail: in some the rarer faults as well, bursts, or one fault at a time
-    /// only.
+    /// Like [`Self::before_lulls`], without metadata I/O errors. Some regression seeds need this variant.
     pub fn before_metadata_errors(seed: u64, ops: u64) -> Self {
         Self::mixed(seed, ops).more().possible()
     }
 
-    /// Much goes wrong at once. Each run has some of the faults only: together they hide one another.
+    /// Many faults at once. Each run uses a subset of the classes, because together they mask each other.
     pub fn mixed(seed: u64, ops: u64) -> Self {
         let mut rng = Rng::new(seed ^ 0x5e7u64 << 32);
         let faults: Vec<Fault> = Fault::ALL.into_iter().filter(|_| rng.chance(300)).collect();
@@ -157,7 +150,7 @@ impl Setup {
         Self {
             seed,
             nodes,
-            // At most five vote.
+            // A cluster has at most five voters.
             witnesses: if rng.chance(850) { 5 - nodes } else { 0 },
             gateways: 2,
             blocks,
@@ -166,7 +159,7 @@ impl Setup {
             replicas: if rng.chance(850) { 3 } else { rng.pick(&[1, 2, nodes]) },
             write_cache: rng.chance(850),
             min_in_sync: if rng.chance(850) { 1 } else { 2 },
-            // Most often not for a second volume before the first is gone.
+            // Usually too small for a second volume until the first is deleted.
             pool_bytes: (blocks + chunk_blocks * stripes as u64) * 4096 * rng.pick(&[1, 1, 3]),
             ops,
             faults,
@@ -182,7 +175,7 @@ impl Setup {
         .possible()
     }
 
-    /// Drawn apart, so that the other seeds stay the runs that they were.
+    /// Uses a separate random stream, so that the choices above stay the same for every seed.
     fn more(mut self) -> Self {
         let mut rng = Rng::new(self.seed ^ 0x9a7u64 << 32);
         self.bursts = rng.chance(200);
@@ -191,7 +184,7 @@ impl Setup {
         self.faults.extend(rare);
         if self.patient {
             self.faults_at_once = false;
-            // The rare ones as often as three others.
+            // Each rare fault gets three times the usual weight.
             let rare = [Fault::RARE; 3].into_iter().flatten();
             let all: Vec<Fault> = Fault::ALL.into_iter().chain(rare).collect();
             self.faults = (0..rng.between(1, 3)).map(|_| rng.pick(&all)).collect();
@@ -236,7 +229,7 @@ impl Setup {
     }
 }
 
-/// What happens at a moment. `boot`, `process` and `life` number processes: what was meant for one that is gone is
+/// A scheduled event. `boot`, `process` and `life` identify a process incarnation, and events for an earlier one are
 /// dropped.
 #[derive(Clone, Debug, Hash)]
 pub enum Event {
@@ -363,11 +356,11 @@ pub enum Event {
         party: Party,
     },
     Fault,
-    /// For scenarios: nothing happens, but a wait ends.
+    /// Does nothing except end a scenario's wait.
     Alarm,
 }
 
-/// What was injected and done, for the summary.
+/// Counts of injected faults and completed work, for the summary.
 #[derive(Clone, Debug, Default)]
 pub struct Counters {
     pub faults: BTreeMap<&'static str, u64>,
@@ -387,11 +380,11 @@ pub struct Counters {
     pub medium: u64,
     pub aborted: u64,
     pub failed_writes: u64,
-    /// Blocks that a disk damaged without a word, and those of which nothing could be claimed after it.
+    /// Blocks that a disk corrupted silently. The next field counts those that the checker stopped tracking.
     pub spoiled: u64,
     pub given_up: u64,
     pub recreated: u64,
-    /// Sessions that were refused because the metadata are an old image.
+    /// Sessions refused because raft's state is older than a replica's.
     pub refusing: u64,
     /// Raft terms.
     pub terms: u64,
@@ -435,7 +428,7 @@ impl Counters {
     }
 }
 
-/// See the module.
+/// The state of one run.
 pub struct World {
     pub setup: Setup,
     pub(super) rng: Rng,
@@ -444,7 +437,7 @@ pub struct World {
     queued: u64,
     pub(super) net: Net,
     pub nodes: Vec<Node>,
-    /// Nodes' votes first, then witnesses'.
+    /// The voters: nodes first, then witnesses.
     pub members: Vec<Member>,
     pub gateways: Vec<Gateway>,
     pub replicas: Vec<Replica>,
@@ -453,21 +446,21 @@ pub struct World {
     pub(super) operator: Operator,
     pub(super) definition: ClusterDefinition,
     pub truth: Truth,
-    /// What members had applied at some indices.
+    /// Hashes of the applied state at some log indices.
     pub(super) hashes: BTreeMap<u64, [u8; 32]>,
-    /// Voters got old logs back: nothing is claimed of raft any more, only of the data.
+    /// Voters were restored from old logs, so only the data is checked from now on, not raft.
     pub voters_restored: bool,
-    /// So far no disk has lost anything: processes were killed at most, and then nothing acknowledged may be missing.
+    /// No disk has lost anything yet. Kills alone must lose no acknowledged write.
     pub(super) lossless: bool,
-    /// A replica is coming back of which nobody must be left alone with before this.
+    /// A lost or rolled-back replica is returning. The other replicas must stay until this time.
     pub(super) returning_until: Option<u64>,
-    /// Stopped processes, and what waits for them.
+    /// Frozen processes and their pending events.
     pub(super) stopped: BTreeMap<Party, VecDeque<Event>>,
-    /// Rates of the processes' clocks, in parts per million off true time.
+    /// Each process's clock drift, in parts per million.
     pub(super) drift: BTreeMap<Party, i64>,
     pub(super) asks: BTreeMap<u64, Ask>,
     pub(super) next_ask: u64,
-    /// What is on its way.
+    /// Raft messages in transit.
     pub(super) messages: BTreeMap<u64, Message>,
     pub(super) next_message: u64,
     pub(super) answers: BTreeMap<u64, Result<ControlReply, Refusal>>,
@@ -475,25 +468,25 @@ pub struct World {
     pub(super) next_answer: u64,
     pub(super) work: Work,
     pub(super) moments: u64,
-    /// By volume and mirror: who is to be in the set that was proposed last, and its attach then.
+    /// By volume and mirror: the replicas of the last proposed set, with their attaches at that time.
     pub(super) proposed: BTreeMap<(VolumeId, usize), Vec<(ReplicaId, AttachId)>>,
-    /// When a mirror's set last lost a member, as a moment of the run, and what was left of it.
+    /// When each mirror's set last shrank, and the set that remained.
     pub(super) shrunk_at: BTreeMap<(VolumeId, usize), (u64, InSyncSet)>,
     /// Regions that have just become clean on a replica.
     pub(super) cleaned: Vec<(VolumeId, usize, u64)>,
     pub counters: Counters,
     pub(super) faults_on: bool,
-    /// Since when enough is well for every request to be answered soon, where that is known.
+    /// Since when the cluster has been healthy enough to answer every request promptly.
     pub(super) patient_from: Option<u64>,
     pub(super) healed: bool,
     pub(super) scratch: Vec<ReplicaOutput>,
     pub(super) session_scratch: Vec<SessionOutput>,
-    /// Folded over every event.
+    /// A hash over every event so far.
     digest: u64,
     failure: Option<(Checker, String)>,
 }
 
-/// FNV-1a by words: stable over versions, unlike the standard library's.
+/// FNV-1a over words. Unlike a library's hasher, it is guaranteed to stay the same, so recorded digests hold.
 struct Fnv(u64);
 
 impl Hasher for Fnv {
@@ -504,7 +497,7 @@ impl Hasher for Fnv {
         for piece in bytes.chunks(8) {
             let mut word = [0; 8];
             word[..piece.len()].copy_from_slice(piece);
-            // Turned, as the high bits would never reach the low ones otherwise.
+            // Rotate, so that the high bits affect the low ones.
             self.0 = (self.0.rotate_left(29) ^ u64::from_le_bytes(word)).wrapping_mul(0x100_0000_01b3);
         }
     }
@@ -590,7 +583,7 @@ impl World {
         self.failure.as_ref()
     }
 
-    /// Something is wrong that must never be; the first one counts.
+    /// Records a violation. Only the first one is reported.
     pub(super) fn fail(&mut self, checker: Checker, what: String) {
         self.log(|| format!("FAILED: {checker:?}: {what}"));
         let what = format!("at {}.{:06} s: {what}", self.now / SECOND, self.now % SECOND);
@@ -613,7 +606,7 @@ impl World {
     pub(super) fn clock(&self, party: Party) -> u64 {
         let drift = self.drift.get(&party).copied().unwrap_or_default();
         let here = self.now as i64 * (1_000_000 + drift) / 1_000_000;
-        // Clocks do not begin at the same number either.
+        // Clocks also start at different values.
         let offset = match party {
             Party::Gateway(i) => 1_000 * (i as u64 + 1),
             Party::Node(i) => 500_000 * (i as u64 + 1),
@@ -645,10 +638,10 @@ impl World {
         }
     }
 
-    /// A process that dies is stopped no more, and what waited for it is gone.
+    /// Unfreezes a dying process and drops its pending events.
     pub(super) fn unstop(&mut self, party: Party) {
         if let Some(waiting) = self.stopped.remove(&party) {
-            // Packets are the connections' and are looked at again when these are closed.
+            // Packets belong to their connections, which handle them when they close.
             drop(waiting);
         }
     }
@@ -672,7 +665,7 @@ impl World {
         }
     }
 
-    /// What waited for a cut to heal is on its way again.
+    /// Resumes delivery of the packets that a cut held back.
     pub(super) fn stir_network(&mut self) {
         for (conn, way, n) in self.net.waiting() {
             for _ in 0..n {
@@ -682,7 +675,7 @@ impl World {
         }
     }
 
-    /// Lets the next event happen; false when there is none, or something has failed.
+    /// Processes the next event. Returns false if there is none, or after a violation.
     pub fn step(&mut self) -> bool {
         if self.failure.is_some() {
             return false;
@@ -694,7 +687,7 @@ impl World {
         true
     }
 
-    /// Lets events happen until `done` says so, `micros` at most; whether it did.
+    /// Processes events until `done` holds, for at most `micros`. Returns whether it holds.
     pub fn run_until(&mut self, micros: u64, mut done: impl FnMut(&mut Self) -> bool) -> bool {
         let end = self.now + micros;
         self.schedule(end, Event::Alarm);
@@ -708,12 +701,12 @@ impl World {
         }
     }
 
-    /// Lets so much time pass.
+    /// Runs for this many microseconds.
     pub fn run_for(&mut self, micros: u64) {
         self.run_until(micros, |_| false);
     }
 
-    /// The process that must run for this to happen to it.
+    /// The process that must be running to handle this event.
     fn concerns(&self, event: &Event) -> Option<Party> {
         Some(match event {
             Event::Deliver { conn, way } => self.net.conn(*conn)?.ends(*way).1,
@@ -814,7 +807,7 @@ impl World {
         match to {
             Party::Node(node) => self.node_receives(node, conn, way, packet),
             Party::Gateway(gateway) => self.gateway_receives(gateway, conn, packet),
-            other => unreachable!("{other:?} is asked, not connected to"),
+            other => unreachable!("{other:?} accepts no data connections"),
         }
     }
 }
