@@ -21,12 +21,12 @@ mod faults;
 mod gateway;
 pub mod history;
 mod invariants;
+mod liveness;
 #[cfg(feature = "mutants")]
 pub mod mutants;
 mod net;
 mod node;
 mod operator;
-mod patience;
 pub(crate) mod rng;
 mod run;
 mod script;
