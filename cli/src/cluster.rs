@@ -18,6 +18,8 @@ use crate::render;
 
 /// How long a cluster that was just formed may take to elect a leader.
 const LEADER_PATIENCE: Duration = Duration::from_secs(20);
+/// Between two checks whether the leader has heard from every member.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// `cluster init`.
 #[derive(Debug, Args)]
@@ -162,7 +164,9 @@ pub async fn init(config: Option<&Path>, args: InitArgs) -> Outcome {
     let until = Instant::now() + LEADER_PATIENCE;
     let status = loop {
         match cluster.status(false).await {
-            Ok(status) => break status,
+            // The leader sets the feature level once it has heard from every member.
+            Ok(status) if status.members.iter().all(|member| member.up) || Instant::now() >= until => break status,
+            Ok(_) => tokio::time::sleep(POLL_INTERVAL).await,
             Err(failure) if Instant::now() >= until => return Err(failure),
             Err(_) => {}
         }

@@ -3,6 +3,7 @@
 
 pub mod bench;
 pub mod cluster;
+pub mod commands;
 pub mod config;
 pub mod daemon;
 pub mod demo;
@@ -15,6 +16,7 @@ pub mod render;
 pub mod size;
 pub mod status;
 pub mod verify;
+pub mod versions;
 pub mod volume;
 
 use std::io::IsTerminal;
@@ -54,6 +56,8 @@ enum Command {
     Init(cluster::InitArgs),
     /// Show how the cluster is
     Status(status::StatusArgs),
+    /// Enable the features of a new version once every member runs it; this cannot be undone
+    FinishUpgrade(commands::finish_upgrade::FinishUpgradeArgs),
     /// List nodes and witnesses
     ListNodes(node::ListArgs),
     /// Show one node: its pools and replicas
@@ -136,6 +140,7 @@ async fn run(cli: Cli) -> Outcome {
         Command::Gateway(args) => gateway::daemon(config, args).await,
         Command::Init(args) => cluster::init(config, args).await,
         Command::Status(args) => status::run(config, args).await,
+        Command::FinishUpgrade(args) => commands::finish_upgrade::run(config, args).await,
         Command::ListNodes(args) => node::list(config, args).await,
         Command::ShowNode(args) => node::show(config, args).await,
         Command::ListGateways(args) => gateway::list(config, args).await,

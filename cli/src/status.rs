@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::config::Cluster;
 use crate::failure::Outcome;
-use crate::{render, size};
+use crate::{render, size, versions};
 
 /// A gateway or owner that was not heard for so long is shown as silent: it renews every second.
 pub const SILENT_AFTER_MS: u64 = 3_500;
@@ -348,6 +348,7 @@ pub fn text(status: &ClusterStatus) -> String {
         _ => "nobody is known to lead".into(),
     };
     out.push(format!("{leads}, term {}, revision {}", status.term, view.revision));
+    out.extend(versions::lines(status));
     out.push(String::new());
     out.push(member_table(status, |_| true));
     if !view.gateways.is_empty() {
@@ -473,6 +474,7 @@ pub fn as_json(status: &ClusterStatus) -> Value {
             value["up"] = json!(known.map(|known| known.up));
             value["since_unix_ms"] = json!(known.and_then(|known| known.since_unix_ms));
             value["matched"] = json!(known.map(|known| known.matched));
+            versions::add_daemon_json(&mut value, known.and_then(|known| known.software.as_ref()));
             value
         })
         .collect();
@@ -485,10 +487,11 @@ pub fn as_json(status: &ClusterStatus) -> Value {
             let mut value = serde_json::to_value(gateway).expect("plain values");
             value["heard_unix_ms"] = json!(heard_ms);
             value["up"] = if status.stale { Value::Null } else { json!(heard(status, heard_ms)) };
+            versions::add_daemon_json(&mut value, known.and_then(|known| known.software.as_ref()));
             value
         })
         .collect();
-    json!({
+    let mut value = json!({
         "health": verdict.health.to_string(),
         "why": verdict.why,
         "stale": status.stale,
@@ -505,7 +508,9 @@ pub fn as_json(status: &ClusterStatus) -> Value {
         "pools": view.pools,
         "gateways": gateways,
         "volumes": view.volumes.iter().map(|volume| volume_json(status, volume)).collect::<Vec<_>>(),
-    })
+    });
+    versions::add_cluster_json(&mut value, status);
+    value
 }
 
 /// `cluster status`.
@@ -515,7 +520,10 @@ pub fn as_json(status: &ClusterStatus) -> Value {
 pub async fn run(config: Option<&Path>, args: StatusArgs) -> Outcome {
     let cluster = Cluster::with_patience(config, PATIENCE)?;
     loop {
-        let status = cluster.status(true).await;
+        let mut status = cluster.status(true).await;
+        if let Ok(status) = &mut status {
+            versions::complete(status).await;
+        }
         let shown = match (status, args.json, args.watch) {
             (Ok(status), true, true) => as_json(&status).to_string(),
             (Ok(status), true, false) => format!("{:#}", as_json(&status)),
@@ -543,6 +551,7 @@ pub async fn run(config: Option<&Path>, args: StatusArgs) -> Outcome {
 mod tests {
     use super::*;
     use proto::id::*;
+    use proto::level::{FeatureLevel, Software};
     use uuid::Uuid;
 
     fn status() -> ClusterStatus {
@@ -607,6 +616,7 @@ mod tests {
                 id: ClusterId(Uuid::from_u128(5)),
                 name: "dev".into(),
                 revision: 12,
+                feature_level: FeatureLevel::SUPPORTED,
                 stale: false,
                 members: (1..=3).map(member).collect(),
                 pools: Vec::new(),
@@ -623,9 +633,15 @@ mod tests {
             term: 3,
             applied: 12,
             members: (1..=3)
-                .map(|id| MemberStatus { id: NodeId(id), up: true, since_unix_ms: Some(10), matched: 12 })
+                .map(|id| MemberStatus {
+                    id: NodeId(id),
+                    up: true,
+                    since_unix_ms: Some(10),
+                    matched: 12,
+                    software: None,
+                })
                 .collect(),
-            gateways: vec![GatewayStatus { name: "gateway-1".into(), heard_unix_ms: Some(99_500) }],
+            gateways: vec![GatewayStatus { name: "gateway-1".into(), heard_unix_ms: Some(99_500), software: None }],
             sessions: vec![SessionStatus {
                 volume: VolumeId(Uuid::from_u128(7)),
                 epoch: Epoch(4),
@@ -648,6 +664,29 @@ mod tests {
     #[test]
     fn all_present_is_healthy() {
         assert_eq!(judge(&status()), Verdict { health: Health::Healthy, why: Vec::new() });
+    }
+
+    #[test]
+    fn an_unfinished_upgrade_is_healthy_and_names_the_next_step() {
+        let software = |level, version: &str| Some(Software { level: FeatureLevel(level), version: version.into() });
+        let mut status = status();
+        status.view.feature_level = FeatureLevel::BASE;
+        status.members.iter_mut().for_each(|member| member.software = software(2, "0.2.0"));
+        status.members[2].software = software(1, "0.1.0");
+        assert_eq!(judge(&status).health, Health::Healthy);
+        assert_eq!(
+            versions::lines(&status),
+            [
+                "feature level 1, mixed versions:",
+                "  0.1.0 (level 1): node-3",
+                "  0.2.0 (level 2): node-1, node-2",
+                "  next: upgrade and restart node-3, then run `cluster finish-upgrade` to raise the feature level to 2",
+            ]
+        );
+        status.members[2].software = software(2, "0.2.0");
+        assert_eq!(as_json(&status)["upgrade_next"], "run `cluster finish-upgrade` to raise the feature level to 2");
+        status.view.feature_level = FeatureLevel(2);
+        assert_eq!(versions::lines(&status), ["feature level 2, md99 0.2.0"]);
     }
 
     #[test]

@@ -619,6 +619,7 @@ async fn a_member_that_cannot_read_its_log_ends_and_says_so() {
         to: 1,
         messages: vec![protobuf::Message::write_to_bytes(&append).unwrap().into()],
         control_addr: String::new(),
+        software: None,
     };
     let mut leader = pb::raft_client::RaftClient::connect(format!("http://{addr}")).await.unwrap();
     let call = tokio::spawn(async move { leader.messages(stream::iter([batch]).chain(stream::pending())).await });

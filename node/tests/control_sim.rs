@@ -495,6 +495,7 @@ impl World {
         }
         for node in 1..=3 {
             let pool = Pool {
+                detail: None,
                 node: NodeId(node),
                 name: "p".into(),
                 kind: "file".into(),

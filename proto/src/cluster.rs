@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::id::{ClusterId, Epoch, MirrorId, NodeId, ReplicaId, SetVersion, VolumeId};
+use crate::level::{FeatureLevel, Software};
 
 /// What a member does besides voting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -69,6 +70,22 @@ pub struct Pool {
     pub capacity: u64,
     /// Bytes free on the medium.
     pub free: u64,
+    /// Allocation unit and health. Reported only from [`FeatureLevel::LVM_POOLS`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub detail: Option<PoolDetail>,
+}
+
+/// A pool's allocation unit and health.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PoolDetail {
+    /// Replicas take whole extents of this size; 0 for a directory.
+    pub extent_bytes: u64,
+    /// The pool takes no new replicas.
+    pub closed: bool,
+    /// Conditions that degrade the cluster's health, one sentence each.
+    pub problems: Vec<String>,
+    /// Conditions that are worth showing but do not degrade health.
+    pub notes: Vec<String>,
 }
 
 /// A gateway that has registered.
@@ -238,6 +255,8 @@ pub struct ClusterView {
     pub revision: u64,
     /// Whoever sent it knew no leader: there may be newer.
     pub stale: bool,
+    /// The features that the cluster may use. It never decreases.
+    pub feature_level: FeatureLevel,
     /// By id.
     pub members: Vec<Member>,
     /// By node and name.
@@ -601,6 +620,8 @@ pub struct MemberStatus {
     pub since_unix_ms: Option<u64>,
     /// The last log index known to be there.
     pub matched: u64,
+    /// As last reported to the leader.
+    pub software: Option<Software>,
 }
 
 /// A gateway as the leader heard it.
@@ -610,6 +631,8 @@ pub struct GatewayStatus {
     pub name: String,
     /// When last; `None`: not since this leader leads.
     pub heard_unix_ms: Option<u64>,
+    /// As last reported to the leader.
+    pub software: Option<Software>,
 }
 
 /// A session as its owner reported it.

@@ -5,6 +5,7 @@ use uuid::Uuid;
 
 use crate::cluster::*;
 use crate::id::*;
+use crate::level::{FeatureLevel, Software};
 use crate::pb;
 
 /// A message that says nothing sensible: the field, and what is wrong with it.
@@ -138,6 +139,24 @@ unit_enum!(
     [InSync InSync, Joining Joining, Missing Missing, Refused Refused]
 );
 
+/// Never fails: the version is only displayed, so it is cut to [`MAX_NAME`] printable characters.
+impl From<pb::Software> for Software {
+    fn from(pb: pb::Software) -> Self {
+        let version = pb.version.chars().filter(char::is_ascii_graphic).take(MAX_NAME).collect();
+        Self { level: FeatureLevel::from_wire(pb.level), version }
+    }
+}
+impl From<Software> for pb::Software {
+    fn from(s: Software) -> Self {
+        Self { version: s.version, level: s.level.0.into() }
+    }
+}
+
+/// The software of a message's sender, which md99 0.1.0 leaves out.
+pub fn sender_software(pb: Option<pb::Software>) -> Software {
+    pb.map_or_else(Software::unreported, Software::from)
+}
+
 impl TryFrom<pb::Member> for Member {
     type Error = BadMessage;
     fn try_from(pb: pb::Member) -> Checked<Self> {
@@ -187,12 +206,39 @@ impl TryFrom<pb::Pool> for Pool {
             path: text("pool path", pb.path)?,
             capacity: pb.capacity,
             free: pb.free,
+            detail: pb.detail.map(PoolDetail::try_from).transpose()?,
         })
     }
 }
 impl From<Pool> for pb::Pool {
     fn from(p: Pool) -> Self {
-        Self { node: p.node.0, name: p.name, kind: p.kind, path: p.path, capacity: p.capacity, free: p.free }
+        Self {
+            node: p.node.0,
+            name: p.name,
+            kind: p.kind,
+            path: p.path,
+            capacity: p.capacity,
+            free: p.free,
+            detail: p.detail.map(Into::into),
+        }
+    }
+}
+
+impl TryFrom<pb::PoolDetail> for PoolDetail {
+    type Error = BadMessage;
+    fn try_from(pb: pb::PoolDetail) -> Checked<Self> {
+        let texts = |field, all: Vec<String>| all.into_iter().map(|one| text(field, one)).collect::<Checked<_>>();
+        Ok(Self {
+            extent_bytes: pb.extent_bytes,
+            closed: pb.closed,
+            problems: texts("pool problem", pb.problems)?,
+            notes: texts("pool note", pb.notes)?,
+        })
+    }
+}
+impl From<PoolDetail> for pb::PoolDetail {
+    fn from(d: PoolDetail) -> Self {
+        Self { extent_bytes: d.extent_bytes, closed: d.closed, problems: d.problems, notes: d.notes }
     }
 }
 
@@ -347,6 +393,7 @@ impl TryFrom<pb::ClusterView> for ClusterView {
             name: pb.name,
             revision: pb.revision,
             stale: pb.stale,
+            feature_level: FeatureLevel::from_wire(pb.feature_level),
             members: all(pb.members)?,
             pools: all(pb.pools)?,
             gateways: all(pb.gateways)?,
@@ -361,6 +408,7 @@ impl From<ClusterView> for pb::ClusterView {
             name: v.name,
             revision: v.revision,
             stale: v.stale,
+            feature_level: v.feature_level.0.into(),
             members: into_all(v.members),
             pools: into_all(v.pools),
             gateways: into_all(v.gateways),
@@ -651,13 +699,18 @@ impl TryFrom<pb::ClusterStatus> for ClusterStatus {
                     id: NodeId(m.id),
                     up: m.up,
                     since_unix_ms: present(m.since_unix_ms),
+                    software: m.software.map(Into::into),
                     matched: m.matched,
                 })
                 .collect(),
             gateways: pb
                 .gateways
                 .into_iter()
-                .map(|g| GatewayStatus { name: g.name, heard_unix_ms: present(g.heard_unix_ms) })
+                .map(|g| GatewayStatus {
+                    name: g.name,
+                    heard_unix_ms: present(g.heard_unix_ms),
+                    software: g.software.map(Into::into),
+                })
                 .collect(),
             sessions: pb
                 .sessions
@@ -691,13 +744,18 @@ impl From<ClusterStatus> for pb::ClusterStatus {
                     id: m.id.0,
                     up: m.up,
                     since_unix_ms: m.since_unix_ms.unwrap_or(0),
+                    software: m.software.map(Into::into),
                     matched: m.matched,
                 })
                 .collect(),
             gateways: s
                 .gateways
                 .into_iter()
-                .map(|g| pb::GatewayStatus { name: g.name, heard_unix_ms: g.heard_unix_ms.unwrap_or(0) })
+                .map(|g| pb::GatewayStatus {
+                    name: g.name,
+                    heard_unix_ms: g.heard_unix_ms.unwrap_or(0),
+                    software: g.software.map(Into::into),
+                })
                 .collect(),
             sessions: s
                 .sessions

@@ -7,6 +7,7 @@ pub mod cluster;
 pub mod convert;
 pub mod frame;
 pub mod id;
+pub mod level;
 pub mod limits;
 pub mod mutant;
 pub mod pb;

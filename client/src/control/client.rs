@@ -9,6 +9,7 @@ use std::time::Duration;
 use proto::cluster::*;
 use proto::convert::{BadMessage, status_to_refusal};
 use proto::id::*;
+use proto::level::{FeatureLevel, Software};
 use proto::pb;
 use proto::pb::admin_client::AdminClient;
 use proto::pb::control_client::ControlClient as ControlStub;
@@ -416,6 +417,7 @@ impl ControlClient {
             volume: volume.into(),
             gateway: gateway.into(),
             take_over,
+            software: Some(Software::current().into()),
         };
         let answer = self
             .ask(self.inner.config.deadline, |c| {
@@ -460,8 +462,11 @@ impl ControlClient {
         sessions: Vec<SessionRenewal>,
         deadline: Duration,
     ) -> Result<Renewals, ControlError> {
-        let message =
-            pb::RenewLeaseRequest { gateway: gateway.into(), sessions: sessions.into_iter().map(Into::into).collect() };
+        let message = pb::RenewLeaseRequest {
+            gateway: gateway.into(),
+            sessions: sessions.into_iter().map(Into::into).collect(),
+            software: Some(Software::current().into()),
+        };
         let answer = self
             .ask(deadline, |c| {
                 let message = message.clone();
@@ -733,6 +738,20 @@ impl ControlClient {
         self.volume_reply(reply)
     }
 
+    /// Raises the cluster's feature level, which cannot be undone. Returns the revision.
+    ///
+    /// # Errors
+    /// [`Refusal::Invalid`] while a member is down or too old; otherwise see [`ControlError`].
+    pub async fn finish_upgrade(&self, level: FeatureLevel) -> Result<u64, ControlError> {
+        let request = self.new_request().await?;
+        let message = pb::FinishUpgradeRequest { request: Some(request.into()), level: level.0.into() };
+        let done = self.ask(self.inner.config.deadline, |c| {
+            let message = message.clone();
+            async move { AdminClient::new(c).finish_upgrade(message).await }
+        });
+        Ok(self.done(done.await?))
+    }
+
     /// Forms the cluster: gives every member its definition. Repeated safely with the same definition, also after
     /// it has reached some members only.
     ///
@@ -792,6 +811,7 @@ mod tests {
             name: String::new(),
             revision,
             stale: false,
+            feature_level: FeatureLevel::BASE,
             members: vec![Member {
                 id: NodeId(1),
                 name: "node-1".into(),

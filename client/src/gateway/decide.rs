@@ -202,6 +202,7 @@ mod tests {
             id: ClusterId::default(),
             name: "c".into(),
             revision: 1,
+            feature_level: Default::default(),
             stale: false,
             members: Vec::new(),
             pools: Vec::new(),

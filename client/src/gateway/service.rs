@@ -214,6 +214,7 @@ impl gateway_server::Gateway for Service {
             name: self.shared.config.name.clone(),
             started_unix_ms: self.shared.started_unix_ms,
             volumes,
+            software: Some(proto::level::Software::current().into()),
         }))
     }
 }

@@ -293,6 +293,7 @@ async fn report_pools(
             path: pool.path,
             capacity: pool.capacity,
             free: pool.free,
+            detail: None,
         })
         .collect();
     pools.sort_by(|a, b| a.name.cmp(&b.name));

@@ -8,12 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proto::cluster::*;
 use proto::id::*;
+use proto::level::{FeatureLevel, Software};
 use proto::limits::LEASE_MS;
 use proto::mutant::{self, Mutant};
 use raft::prelude::Message;
 use uuid::Uuid;
 
 use super::lease::{BootMs, LeaseTable};
+use super::upgrade::{Versions, init_request};
 use crate::metadata::command::{LeaseVerdict, PlannedMirror, PlannedReplica};
 use crate::metadata::placement::place;
 use crate::metadata::{Answer, Command, Metadata, Proposal};
@@ -74,6 +76,8 @@ pub enum Request {
     Status,
     /// What this member knows, without asking anybody.
     StaleStatus,
+    /// A request from a gateway that states its software. Without this wrapper the gateway counts as md99 0.1.0.
+    FromGateway(Software, Box<Request>),
 }
 
 /// What a request got.
@@ -108,6 +112,8 @@ pub enum Input {
     Unreachable(u64),
     /// A snapshot to this member was sent, or got lost.
     SnapshotSent(u64, bool),
+    /// This member reported its software. The report precedes its messages.
+    Software(u64, Software),
 }
 
 /// Something to do, in order.
@@ -183,6 +189,11 @@ pub struct ControlCore {
     reports: BTreeMap<VolumeId, Report>,
     leading_since_unix_ms: Option<u64>,
     proposed_init: Option<u64>,
+    versions: Versions,
+    /// The term in which this member proposed a new cluster's level.
+    proposed_level: Option<u64>,
+    /// The feature level of the latest snapshot.
+    snapshot_level: FeatureLevel,
     /// A command that was asked for here has been applied here: what is applied is no older than this process.
     is_confirmed: bool,
     shown: (u64, Option<u64>, bool),
@@ -204,6 +215,9 @@ impl ControlCore {
         assert!(machine.applied() == raft.applied(), "snapshot of {} at {}", machine.applied(), raft.applied());
         Ok(Self {
             id,
+            versions: Versions::new(id, definition.id),
+            proposed_level: None,
+            snapshot_level: machine.feature_level(),
             definition,
             raft,
             machine,
@@ -278,6 +292,7 @@ impl ControlCore {
             Input::Request(ticket, request) => self.request(now, ticket, request, out),
             Input::Unreachable(id) => self.raft.unreachable(id),
             Input::SnapshotSent(id, arrived) => self.raft.snapshot_sent(id, arrived),
+            Input::Software(id, software) => self.versions.member_reported(&self.definition, NodeId(id), software),
         }
         self.carry_on(now, out)
     }
@@ -302,6 +317,7 @@ impl ControlCore {
             self.answer(ticket, Err(Refusal::unavailable(why)), out);
         }
         self.ask_rounds_again(now);
+        self.propose_initial_level();
     }
 
     fn message(&mut self, now: Now, message: Message, out: &mut Vec<Output>) {
@@ -326,6 +342,9 @@ impl ControlCore {
             }
             _ => None,
         };
+        if kind == MsgPropose {
+            self.form_first();
+        }
         let from = message.from;
         let checked = match unreadable {
             Some(why) => Err(crate::raft::core::BadMessage { from, kind: format!("{kind:?}"), why }),
@@ -349,6 +368,10 @@ impl ControlCore {
             let why = format!("{MAX_WAITING} requests wait at this member already");
             return out.push(Output::Answer(ticket, Err(Refusal::unavailable(why))));
         }
+        let (software, request) = match request {
+            Request::FromGateway(software, request) => (software, *request),
+            request => (Software::unreported(), request),
+        };
         if request == Request::StaleStatus {
             let status = self.status(now, true);
             return out.push(Output::Answer(ticket, Ok(Reply::Status(Box::new(status)))));
@@ -381,9 +404,12 @@ impl ControlCore {
                 self.plan(now, id, spec).and_then(|command| self.propose(now, ticket, id, command))
             }
             Request::Open { request, volume, gateway, take_over } => {
-                self.open(now, ticket, request, volume, gateway, take_over)
+                let known = self.machine.volumes().get(&volume);
+                let admitted = known.map_or(Ok(()), |known| known.admit_gateway(&gateway, &software));
+                admitted.and_then(|()| self.open(now, ticket, request, volume, gateway, take_over))
             }
             Request::Renew { gateway, sessions } => {
+                self.versions.gateway_reported(&self.machine, &gateway, software);
                 self.renew(now, ticket, gateway, sessions);
                 Ok(())
             }
@@ -392,6 +418,7 @@ impl ControlCore {
                 Ok(())
             }
             Request::StaleStatus => unreachable!("answered above"),
+            Request::FromGateway(..) => Err(Refusal::invalid("request", "states its software twice")),
         };
         if let Err(refusal) = outcome {
             out.push(Output::Answer(ticket, Err(refusal)));
@@ -399,12 +426,22 @@ impl ControlCore {
     }
 
     fn propose(&mut self, now: Now, ticket: Ticket, request: RequestId, command: Command) -> Result<(), Refusal> {
+        if let Command::RaiseFeatureLevel { level } = command {
+            self.versions.check_raise(&self.machine, level, |id| self.is_up(id))?;
+        }
+        self.machine.admit(&command)?;
+        self.form_first();
         let proposal = Proposal { request, command };
         let bytes = proposal.encode().map_err(|bad| Refusal::invalid("request", bad))?;
         self.raft.propose(bytes).map_err(Refusal::unavailable)?;
         self.waiting.insert(ticket, (now.boot_ms + REQUEST_MS, Waiting::Applied(request.id)));
         self.by_request.entry(request.id).or_default().insert(ticket);
         Ok(())
+    }
+
+    /// Whether this peer was heard recently.
+    fn is_up(&self, id: NodeId) -> bool {
+        self.heard.get(&id.0).is_some_and(|heard| heard.up)
     }
 
     /// Plans by the applied state. The ids follow from the request's, so a request tried at two leaders makes one
@@ -422,7 +459,7 @@ impl ControlCore {
         // Nodes that are down are taken only where the others are too few, or too full.
         let all = self.machine.space();
         let mut up = all.clone();
-        up.retain(|node, _| *node == self.id || self.heard.get(&node.0).is_some_and(|heard| heard.up));
+        up.retain(|node, _| *node == self.id || self.is_up(*node));
         let plans = place(&spec, &up).or_else(|_| place(&spec, &all))?;
         let mirrors = plans.into_iter().enumerate().map(|(m, plan)| PlannedMirror {
             id: MirrorId(id("mirror", m, 0)),
@@ -549,7 +586,9 @@ impl ControlCore {
             for (number, index) in self.confirmed.extract_if(.., |(_, index)| *index <= applied).collect::<Vec<_>>() {
                 self.round_over(now, number, index, out);
             }
-            if self.raft.wants_snapshot() {
+            // A snapshot at the new level makes an older program stop at start-up, before it opens any replica.
+            if self.raft.wants_snapshot() || self.snapshot_level < self.machine.feature_level() {
+                self.snapshot_level = self.machine.feature_level();
                 let mut compacted = Vec::new();
                 self.raft.compact(self.machine.encode(), &mut compacted);
                 out.extend(compacted.into_iter().filter_map(|output| match output {
@@ -592,19 +631,46 @@ impl ControlCore {
             self.leading_since_unix_ms = Some(now.unix_ms);
         }
         self.leases.lead(self.raft.term(), now.boot_ms);
-        if self.machine.cluster().is_none() && self.proposed_init != Some(self.raft.term()) {
-            let command = Command::Init { definition: self.definition.clone() };
-            // The same request from every leader: it is carried out once.
-            let request = RequestId { id: Uuid::new_v5(&self.definition.id.0, b"init"), since: 0 };
-            let proposed = Proposal { request, command }.encode().map(|bytes| self.raft.propose(bytes));
-            if matches!(proposed, Ok(Ok(()))) {
-                self.proposed_init = Some(self.raft.term());
-            }
+        if self.machine.cluster().is_none() {
+            self.propose_init();
         }
+        self.propose_initial_level();
+    }
+
+    /// Makes the leader's own `Init` the first command of a new log, ahead of an `Init` that a member forwards. Only
+    /// the leader's marks the cluster as new (see [`super::upgrade`]).
+    fn form_first(&mut self) {
+        let log = self.raft.log();
+        if self.raft.leads() && log.bytes() == 0 && log.latest_snapshot().is_empty() {
+            self.propose_init();
+        }
+    }
+
+    fn propose_init(&mut self) {
+        if self.proposed_init != Some(self.raft.term()) {
+            let command = Command::Init { definition: self.definition.clone() };
+            self.proposed_init = self.propose_own(&Proposal { request: init_request(self.definition.id), command });
+        }
+    }
+
+    fn propose_initial_level(&mut self) {
+        if self.leases.leading_since().is_some()
+            && self.proposed_level != Some(self.raft.term())
+            && let Some(proposal) = self.versions.initial_level(&self.machine, &self.definition, |id| self.is_up(id))
+        {
+            self.proposed_level = self.propose_own(&proposal);
+        }
+    }
+
+    /// Proposes a command that no request waits for. Returns the term if raft accepted it.
+    fn propose_own(&mut self, proposal: &Proposal) -> Option<u64> {
+        self.raft.propose(proposal.encode().ok()?).ok()?;
+        Some(self.raft.term())
     }
 
     fn restore(&mut self, bytes: &[u8]) -> Result<(), CoreError> {
         self.machine = Metadata::decode(bytes)?;
+        self.snapshot_level = self.machine.feature_level();
         Ok(())
     }
 
@@ -682,8 +748,14 @@ impl ControlCore {
             Waiting::Round { read, then, .. } if *read <= number => Some((*ticket, then.clone())),
             _ => None,
         });
+        let is_settling = self.proposed_level == Some(self.raft.term()) && self.versions.is_unsettled(&self.machine);
         for (ticket, then) in answered.collect::<Vec<_>>() {
             let reply = match then {
+                // `init` and `dev up` wait for a status, and must not return before the level is set.
+                AfterRound::Status if is_settling => {
+                    self.answer(ticket, Err(Refusal::unavailable("the cluster is being formed")), out);
+                    continue;
+                }
                 AfterRound::Status => Reply::Status(Box::new(self.status(now, false))),
                 AfterRound::Renew { gateway, sessions } => Reply::Renewed(self.renewals(&gateway, sessions)),
             };
@@ -708,21 +780,26 @@ impl ControlCore {
         let leads = self.leases.leading_since().is_some();
         let members =
             self.machine.members().values().map(|member| match (member.id == self.id, self.heard.get(&member.id.0)) {
-                (true, _) => {
-                    MemberStatus { id: member.id, up: true, since_unix_ms: None, matched: self.raft.log().last() }
-                }
+                (true, _) => MemberStatus {
+                    id: member.id,
+                    up: true,
+                    since_unix_ms: None,
+                    matched: self.raft.log().last(),
+                    software: Some(Software::current()),
+                },
                 (false, heard) => MemberStatus {
                     id: member.id,
                     up: heard.is_some_and(|heard| heard.up),
                     since_unix_ms: heard.and_then(|heard| heard.since_unix_ms),
                     matched: self.raft.matched(member.id.0),
+                    software: self.versions.member(member.id).cloned(),
                 },
             });
-        let gateways = self
-            .machine
-            .gateways()
-            .keys()
-            .map(|name| GatewayStatus { name: name.clone(), heard_unix_ms: self.gateways_heard.get(name).copied() });
+        let gateways = self.machine.gateways().keys().map(|name| GatewayStatus {
+            name: name.clone(),
+            heard_unix_ms: self.gateways_heard.get(name).copied(),
+            software: self.versions.gateway(name).cloned(),
+        });
         let sessions = self.reports.iter().map(|(volume, report)| SessionStatus {
             volume: *volume,
             epoch: report.epoch,
@@ -748,7 +825,7 @@ impl ControlCore {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metadata::state::tests::{Bench, VOLUME, definition, gateway, spec};
+    use crate::metadata::state::tests::{Bench, VOLUME, definition, gateway, pool, spec};
     use crate::raft::core::CoreConfig;
     use crate::raft::memory_log::MemoryLog;
     use raft::eraftpb::MessageType::{self, *};
@@ -889,6 +966,46 @@ mod tests {
             append.set_msg_type(MsgAppend);
             self.step(Input::Messages(vec![append]));
             self.sent.clear();
+        }
+    }
+
+    #[test]
+    fn commands_above_the_cluster_level_never_reach_the_log() {
+        let mut rig = Rig::leader();
+        let last = rig.core.raft().log().last();
+        let pools = vec![Pool { detail: Some(PoolDetail::default()), ..pool(1, "p1", 1 << 30) }];
+        let raise = Command::RaiseFeatureLevel { level: FeatureLevel::SUPPORTED };
+        for command in [Command::ReportPools { node: NodeId(1), pools }, raise] {
+            let request = rig.request();
+            let ticket = rig.ask(Request::Lead(request, command));
+            assert!(matches!(rig.answers[&ticket], Err(Refusal::Invalid { .. })), "{:?}", rig.answers[&ticket]);
+        }
+        assert_eq!(rig.core.raft().log().last(), last);
+    }
+
+    #[test]
+    fn a_member_takes_a_snapshot_when_the_level_rises() {
+        let mut rig = Rig::new();
+        let index = rig.core.machine().applied();
+        let command = Command::RaiseFeatureLevel { level: FeatureLevel(2) };
+        let data = Proposal { request: rig.request(), command }.encode().unwrap().into();
+        let mut append =
+            Message { from: 2, to: 1, term: 2, index, log_term: 1, commit: index + 1, ..Message::default() };
+        append.entries = vec![Entry { index: index + 1, term: 2, data, ..Entry::default() }].into();
+        append.set_msg_type(MsgAppend);
+        rig.step(Input::Messages(vec![append]));
+        assert_eq!(rig.core.raft().log().latest_snapshot().data[0], 2);
+    }
+
+    #[test]
+    fn a_gateway_is_refused_only_below_the_level_of_the_volume() {
+        let mut rig = Rig::leader();
+        let needed = rig.core.machine().volumes()[&VOLUME].gateway_level();
+        for (level, is_admitted) in [(FeatureLevel(needed.0 - 1), false), (needed, true)] {
+            let open = Request::Open { request: rig.request(), volume: VOLUME, gateway: "a".into(), take_over: false };
+            let ticket = rig.ask(Request::FromGateway(Software { level, ..Software::current() }, Box::new(open)));
+            rig.answer(&[MsgAppend]);
+            assert_eq!(rig.answers[&ticket].is_ok(), is_admitted, "{:?}", rig.answers[&ticket]);
         }
     }
 

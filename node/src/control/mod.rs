@@ -9,6 +9,7 @@ pub mod daemon;
 pub mod lease;
 pub mod relay;
 pub mod service;
+mod upgrade;
 
 pub use agent::{NodeAgent, ReplicaAssignment, ReplicaHost, ReplicaWish};
 pub use config::NodeConfig;

@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use proto::cluster::*;
 use proto::convert::{self, BadMessage, refusal_to_status};
 use proto::id::*;
+use proto::level::{FeatureLevel, Software};
 use proto::pb;
 use proto::pb::admin_server::Admin;
 use proto::pb::control_server::Control;
@@ -122,6 +123,10 @@ fn gateway_name(name: String) -> Result<Option<String>, Status> {
     Ok(filled(name))
 }
 
+fn from_gateway(software: Option<pb::Software>, request: Request) -> Request {
+    Request::FromGateway(convert::sender_software(software), Box::new(request))
+}
+
 fn unix_ms() -> u64 {
     crate::raft::driver::now().unix_ms
 }
@@ -131,9 +136,14 @@ impl Raft for Services {
     async fn messages(&self, rpc: Rpc<Streaming<pb::RaftBatch>>) -> Answer<pb::RaftStreamEnd> {
         let (cluster, handle) = self.of_cluster()?;
         let mut batches = rpc.into_inner();
+        let mut is_first = true;
         while let Some(batch) = batches.message().await? {
             match transport::decode(*cluster, self.config.id, &batch) {
                 Ok(messages) => {
+                    // A stream comes from one process, so one report is enough.
+                    if std::mem::take(&mut is_first) {
+                        handle.peer_software(batch.from, convert::sender_software(batch.software)).await;
+                    }
                     if !handle.messages(batch.from, batch.control_addr, messages).await {
                         return Ok(Response::new(pb::RaftStreamEnd {}));
                     }
@@ -165,7 +175,7 @@ impl Control for Services {
             gateway: gateway_name(message.gateway)?.unwrap_or_default(),
             take_over: message.take_over,
         };
-        match self.ask(open).await? {
+        match self.ask(from_gateway(message.software, open)).await? {
             Reply::Opened(opened) => Ok(Response::new(opened.into())),
             other => Err(unexpected(&other)),
         }
@@ -186,7 +196,7 @@ impl Control for Services {
         }
         let sessions = message.sessions.into_iter().map(SessionRenewal::try_from).collect::<Result<_, _>>();
         let renew = Request::Renew { gateway: message.gateway, sessions: sessions.map_err(bad)? };
-        match self.ask(renew).await? {
+        match self.ask(from_gateway(message.software, renew)).await? {
             Reply::Renewed(renewals) => Ok(Response::new(renewals.into())),
             other => Err(unexpected(&other)),
         }
@@ -246,6 +256,7 @@ impl Admin for Services {
     async fn identify(&self, _: Rpc<pb::IdentifyRequest>) -> Answer<pb::IdentifyReply> {
         let mut reply =
             pb::IdentifyReply { node: self.config.id.0, name: self.config.name.clone(), ..Default::default() };
+        reply.software = Some(Software::current().into());
         reply.set_role(self.config.role.into());
         if let Some((cluster, handle)) = self.formed.get() {
             let shown = handle.shown();
@@ -313,6 +324,15 @@ impl Admin for Services {
         // Checked here, since a refusal that names it is remembered.
         convert::check_name("gateway", &message.name).map_err(bad)?;
         self.done(message.request.try_into().map_err(bad)?, Command::RemoveGateway { name: message.name }).await
+    }
+
+    async fn finish_upgrade(&self, rpc: Rpc<pb::FinishUpgradeRequest>) -> Answer<pb::Done> {
+        let message = rpc.into_inner();
+        let level = FeatureLevel::from_wire(message.level);
+        if level == FeatureLevel::BASE {
+            return Err(refusal_to_status(Refusal::invalid("level", "must be 2 or higher")));
+        }
+        self.done(message.request.try_into().map_err(bad)?, Command::RaiseFeatureLevel { level }).await
     }
 
     async fn delete_volume(&self, rpc: Rpc<pb::DeleteVolumeRequest>) -> Answer<pb::Done> {

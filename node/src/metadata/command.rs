@@ -1,12 +1,14 @@
 //! What raft's log entries say. An entry is a version byte and JSON: the log is small and slow enough that
-//! reading it with any tool, when something is amiss, is worth more than its bytes.
+//! reading it with any tool, when something is amiss, is worth more than its bytes. The version byte is the
+//! feature level that the command needs ([`Command::needed_level`]).
 
 use proto::cluster::{ClusterDefinition, GatewayInfo, Pool, RequestId, VolumeSpec};
 use proto::id::{Epoch, MirrorId, NodeId, ReplicaId, SetVersion, VolumeId};
+use proto::level::FeatureLevel;
 use serde::{Deserialize, Serialize};
 
-/// The first byte of every entry.
-const VERSION: u8 = 1;
+use super::{INSTALL_NEWER, strict};
+
 /// Longest entry, in bytes: a longer one is refused before it is proposed. A volume of 32 mirrors with five
 /// replicas each takes about 30 KiB.
 pub const MAX_PROPOSAL: usize = 256 << 10;
@@ -24,7 +26,7 @@ pub struct Proposal {
 #[derive(Debug, thiserror::Error)]
 pub enum BadProposal {
     /// It is empty or of another version.
-    #[error("log entry of version {found:?}, this program reads version {VERSION}: a newer one wrote it")]
+    #[error("log entry needs feature level {}, but this program supports 1 to {}; {INSTALL_NEWER}", found.unwrap_or(0), FeatureLevel::SUPPORTED)]
     Version {
         /// The first byte, if any.
         found: Option<u8>,
@@ -36,8 +38,16 @@ pub enum BadProposal {
         bytes: usize,
     },
     /// It does not parse.
-    #[error("log entry that does not parse: {0}")]
+    #[error("log entry that does not parse: {0}; {INSTALL_NEWER}")]
     Parse(#[from] serde_json::Error),
+    /// Its version is too low for its content, so older members would read it differently.
+    #[error("log entry of version {version} holds a command of feature level {needed}; {INSTALL_NEWER}")]
+    Understated {
+        /// The first byte.
+        version: u8,
+        /// The level of its command.
+        needed: FeatureLevel,
+    },
 }
 
 impl Proposal {
@@ -46,7 +56,7 @@ impl Proposal {
     /// # Errors
     /// When they are too many.
     pub fn encode(&self) -> Result<Vec<u8>, BadProposal> {
-        let mut bytes = vec![VERSION];
+        let mut bytes = vec![self.command.needed_level().0];
         serde_json::to_writer(&mut bytes, self)?;
         match bytes.len() > MAX_PROPOSAL {
             true => Err(BadProposal::TooLong { bytes: bytes.len() }),
@@ -63,7 +73,13 @@ impl Proposal {
             return Err(BadProposal::TooLong { bytes: bytes.len() });
         }
         match bytes.split_first() {
-            Some((&VERSION, json)) => Ok(serde_json::from_slice(json)?),
+            Some((&version, json)) if FeatureLevel(version).is_supported() => {
+                let proposal: Self = strict::from_json(json)?;
+                match proposal.command.needed_level() {
+                    needed if needed.0 > version => Err(BadProposal::Understated { version, needed }),
+                    _ => Ok(proposal),
+                }
+            }
             other => Err(BadProposal::Version { found: other.map(|(version, _)| *version) }),
         }
     }
@@ -246,6 +262,11 @@ pub enum Command {
     RemoveGateway {
         /// Its name.
         name: String,
+    },
+    /// Raises the cluster's feature level. The leader proposes it only if every member supports the level.
+    RaiseFeatureLevel {
+        /// The new level. A lower one than the cluster's changes nothing.
+        level: FeatureLevel,
     },
 }
 

@@ -1,18 +1,18 @@
 //! The machine as bytes, and back: a version byte, then JSON of everything in order. Equal machines give equal
-//! bytes, so the hash of the bytes tells whether two voters agree.
+//! bytes, so the hash of the bytes tells whether two voters agree. The version byte is the cluster's feature level.
 
 use std::collections::BTreeSet;
 
 use proto::cluster::{GatewayInfo, Member, Pool, VolumeInfo, VolumeSpec, VolumeState};
 use proto::id::{ClusterId, ReplicaId};
+use proto::level::FeatureLevel;
 use proto::limits::{MAX_MIRROR_SIZE, MAX_REPLICAS};
 use proto::mutant::{self, Mutant};
 use serde::{Deserialize, Serialize};
 
 use super::placement::check_spec;
 use super::state::{MAX_ANSWERS, MAX_GATEWAYS, MAX_POOLS, MAX_SETTINGS, MAX_VOLUMES, Metadata, Remembered};
-
-const VERSION: u8 = 1;
+use super::{INSTALL_NEWER, strict};
 
 #[derive(Serialize, Deserialize)]
 struct Everything {
@@ -33,13 +33,13 @@ struct Everything {
 #[derive(Debug, thiserror::Error)]
 pub enum BadSnapshot {
     /// It is empty or of another version.
-    #[error("metadata snapshot of version {found:?}, this program reads version {VERSION}: a newer one wrote it")]
+    #[error("metadata snapshot needs feature level {}, but this program supports 1 to {}; {INSTALL_NEWER}", found.unwrap_or(0), FeatureLevel::SUPPORTED)]
     Version {
         /// The first byte, if any.
         found: Option<u8>,
     },
     /// It does not parse.
-    #[error("metadata snapshot that does not parse: {0}")]
+    #[error("metadata snapshot that does not parse: {0}; {INSTALL_NEWER}")]
     Parse(#[from] serde_json::Error),
     /// No machine ever was like this.
     #[error("metadata snapshot that makes no sense: {why}")]
@@ -71,7 +71,7 @@ impl Metadata {
             answers: answers.collect(),
             forgotten: self.forgotten,
         };
-        let mut bytes = vec![VERSION];
+        let mut bytes = vec![self.feature_level.0];
         serde_json::to_writer(&mut bytes, &everything).expect("plain values always serialise");
         bytes
     }
@@ -81,15 +81,16 @@ impl Metadata {
     /// # Errors
     /// When they are of another version or senseless.
     pub fn decode(bytes: &[u8]) -> Result<Self, BadSnapshot> {
-        let json = match bytes.split_first() {
-            Some((&VERSION, json)) => json,
+        let (feature_level, json) = match bytes.split_first() {
+            Some((&version, json)) if FeatureLevel(version).is_supported() => (FeatureLevel(version), json),
             other => return Err(BadSnapshot::Version { found: other.map(|(version, _)| *version) }),
         };
-        let all: Everything = serde_json::from_slice(json)?;
-        check(&all).map_err(|why| BadSnapshot::Senseless { why })?;
+        let all: Everything = strict::from_json(json)?;
+        check(&all, feature_level).map_err(|why| BadSnapshot::Senseless { why })?;
         let known = if mutant::is(Mutant::SnapshotForgets) { Vec::new() } else { all.answers };
         Ok(Self {
             cluster: all.cluster,
+            feature_level,
             applied: all.applied,
             revision: all.revision,
             members: all.members.into_iter().map(|member| (member.id, member)).collect(),
@@ -111,13 +112,16 @@ impl Metadata {
 
 /// What the machine asserts, or relies on, while it applies commands. A snapshot comes from a peer or from the disk:
 /// one that breaks it is refused, before the first command trips over it.
-fn check(all: &Everything) -> Result<(), String> {
+fn check(all: &Everything, level: FeatureLevel) -> Result<(), String> {
     let limit = |what: &str, found: usize, most: usize| match found <= most {
         true => Ok(()),
         false => Err(format!("{found} {what}, at most {most} are allowed")),
     };
     if all.applied > LAST_NUMBER || all.revision > all.applied || all.forgotten > all.applied {
         return Err(format!("revision {}, forgotten {} at entry {}", all.revision, all.forgotten, all.applied));
+    }
+    if let Some(pool) = all.pools.iter().find(|pool| pool.needed_level() > level) {
+        return Err(format!("pool {} needs feature level {}, not {level}", pool.name, pool.needed_level()));
     }
     limit("volumes", all.volumes.len(), MAX_VOLUMES)?;
     limit("gateways", all.gateways.len(), MAX_GATEWAYS)?;
@@ -265,7 +269,7 @@ mod tests {
         for (what, spoil) in spoiled {
             let mut all: Everything = serde_json::from_slice(&machine().encode()[1..]).unwrap();
             spoil(&mut all);
-            let bytes = [&[VERSION], &serde_json::to_vec(&all).unwrap()[..]].concat();
+            let bytes = [&[FeatureLevel::BASE.0], &serde_json::to_vec(&all).unwrap()[..]].concat();
             assert!(matches!(Metadata::decode(&bytes), Err(BadSnapshot::Senseless { .. })), "{what}");
         }
     }

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use proto::cluster::*;
 use proto::id::*;
+use proto::level::FeatureLevel;
 use proto::limits::MAX_REPLICAS;
 use proto::mutant::{self, Mutant};
 use serde::{Deserialize, Serialize};
@@ -67,6 +68,7 @@ pub(super) struct Remembered {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Metadata {
     pub(super) cluster: Option<(ClusterId, String)>,
+    pub(super) feature_level: FeatureLevel,
     /// The last entry applied.
     pub(super) applied: u64,
     /// See [`Self::revision`].
@@ -125,6 +127,7 @@ impl Metadata {
             name,
             revision: self.revision,
             stale,
+            feature_level: self.feature_level,
             members: self.members.values().cloned().collect(),
             pools: self.pools.values().cloned().collect(),
             gateways: self.gateways.values().cloned().collect(),
@@ -203,8 +206,14 @@ impl Metadata {
     }
 
     fn carry_out(&mut self, term: u64, command: Command, change: &mut Change) -> Result<Answer, Refusal> {
+        self.admit(&command)?;
         match command {
             Command::Init { definition } => self.init(definition, change),
+            Command::RaiseFeatureLevel { level } => {
+                let raised = self.feature_level.max(level);
+                change.set(&mut self.feature_level, raised);
+                Ok(Answer::Done)
+            }
             Command::UpdateMember { node, control_addr, data_addr } => {
                 let member = self.members.get_mut(&node).ok_or(Refusal::not_found(ObjectKind::Member, node))?;
                 change.set(&mut member.control_addr, control_addr);
@@ -657,7 +666,15 @@ pub(crate) mod tests {
     }
 
     pub(crate) fn pool(node: u64, name: &str, capacity: u64) -> Pool {
-        Pool { node: NodeId(node), name: name.into(), kind: "file".into(), path: "/p".into(), capacity, free: capacity }
+        Pool {
+            node: NodeId(node),
+            name: name.into(),
+            kind: "file".into(),
+            path: "/p".into(),
+            capacity,
+            free: capacity,
+            detail: None,
+        }
     }
 
     pub(crate) fn spec() -> VolumeSpec {

@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use proto::cluster::{ClusterView, Refusal, RequestId};
 use proto::id::NodeId;
+use proto::level::Software;
 use raft::prelude::Message;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -42,6 +43,7 @@ pub enum DriverError {
 enum Event {
     Messages(Vec<Message>),
     Request(Request, oneshot::Sender<Result<Reply, Refusal>>),
+    Software(u64, Software),
     Delivery(Delivery),
     Persisted(u64),
     LogFailed(LogError),
@@ -104,6 +106,12 @@ impl ControlHandle {
             self.transport.update([(from, &*control_addr)], true);
         }
         self.events.send(Event::Messages(messages)).await.is_ok()
+    }
+
+    /// Records the software that a member reported. Call it before passing on that member's messages.
+    pub async fn peer_software(&self, from: u64, software: Software) {
+        // It fails only once the driver has ended, which `messages` reports.
+        let _ = self.events.send(Event::Software(from, software)).await;
     }
 
     /// Follows what this member has applied.
@@ -230,31 +238,32 @@ impl Driver {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                event = self.receiver.recv() => {
-                    let Some(event) = event else { return Ok(()) };
-                    let input = match event {
-                        Event::Messages(messages) => Input::Messages(messages),
-                        Event::Request(request, answer) => {
-                            self.last_ticket += 1;
-                            self.answers.insert(self.last_ticket, answer);
-                            Input::Request(self.last_ticket, request)
-                        }
-                        Event::Delivery(Delivery::Unreachable(id)) => Input::Unreachable(id),
-                        Event::Delivery(Delivery::Snapshot(id, arrived)) => Input::SnapshotSent(id, arrived),
-                        Event::Persisted(number) => Input::Persisted(number),
-                        Event::LogFailed(error) => return Err(error.into()),
-                        Event::Stop => {
-                            if let (Some(words), Some(persists)) = (self.core.last_words(), &self.persists) {
-                                let _ = persists.send(words);
+                            event = self.receiver.recv() => {
+                                let Some(event) = event else { return Ok(()) };
+                                let input = match event {
+                                    Event::Messages(messages) => Input::Messages(messages),
+            Event::Software(id, software) => Input::Software(id, software),
+                                    Event::Request(request, answer) => {
+                                        self.last_ticket += 1;
+                                        self.answers.insert(self.last_ticket, answer);
+                                        Input::Request(self.last_ticket, request)
+                                    }
+                                    Event::Delivery(Delivery::Unreachable(id)) => Input::Unreachable(id),
+                                    Event::Delivery(Delivery::Snapshot(id, arrived)) => Input::SnapshotSent(id, arrived),
+                                    Event::Persisted(number) => Input::Persisted(number),
+                                    Event::LogFailed(error) => return Err(error.into()),
+                                    Event::Stop => {
+                                        if let (Some(words), Some(persists)) = (self.core.last_words(), &self.persists) {
+                                            let _ = persists.send(words);
+                                        }
+                                        self.persists = None;
+                                        return Ok(());
+                                    }
+                                };
+                                self.step(input)?;
                             }
-                            self.persists = None;
-                            return Ok(());
+                            _ = ticks.tick() => (0..TICKS_AT_ONCE).try_for_each(|_| self.step(Input::Tick))?,
                         }
-                    };
-                    self.step(input)?;
-                }
-                _ = ticks.tick() => (0..TICKS_AT_ONCE).try_for_each(|_| self.step(Input::Tick))?,
-            }
         }
     }
 

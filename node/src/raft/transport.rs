@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use hyper_util::client::legacy::connect::HttpConnector;
 use proto::id::{ClusterId, NodeId};
+use proto::level::Software;
 use proto::pb;
 use proto::pb::raft_client::RaftClient;
 use protobuf::Message as _;
@@ -212,6 +213,7 @@ impl<F: Fn(Delivery) + Clone + Send + Sync + 'static> Peer<F> {
             to: self.to,
             messages: encoded.map(Into::into).collect(),
             control_addr: self.own_addr.clone(),
+            software: Some(Software::current().into()),
         }
     }
 }
@@ -297,6 +299,7 @@ mod tests {
                 to: 1,
                 messages: vec![message.clone().into()],
                 control_addr: String::new(),
+                software: None,
             };
             assert_eq!(decode(ours, NodeId(1), &batch).is_ok(), taken, "of member {from} of {cluster}");
         }
@@ -344,6 +347,7 @@ mod tests {
                 to,
                 messages: vec![message.into()],
                 control_addr: String::new(),
+                software: None,
             };
             assert_eq!(decode(cluster, NodeId(1), &batch).is_ok(), taken, "for member {to}");
         }

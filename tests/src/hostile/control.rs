@@ -52,6 +52,7 @@ fn pools(node: u64) -> Vec<Pool> {
         node: NodeId(node),
         name: name.into(),
         kind: "file".into(),
+        detail: None,
         path: "/p".into(),
         capacity: 1 << 40,
         free: 1 << 40,
@@ -472,7 +473,13 @@ pub fn command_seeds() -> Vec<Vec<u8>> {
         item(7, &message.encode_to_vec())
     };
     let open = |n, gateway: &str, take_over| {
-        let message = pb::OpenSessionRequest { request: id(n), volume: volume(), gateway: gateway.into(), take_over };
+        let message = pb::OpenSessionRequest {
+            request: id(n),
+            volume: volume(),
+            gateway: gateway.into(),
+            take_over,
+            software: None,
+        };
         item(1, &message.encode_to_vec())
     };
     let report = pb::SessionReport {
@@ -485,7 +492,7 @@ pub fn command_seeds() -> Vec<Vec<u8>> {
         }],
     };
     let renewal = pb::SessionRenewal { volume: volume(), epoch: 1, report: Some(report) };
-    let renew = pb::RenewLeaseRequest { gateway: "a".into(), sessions: vec![renewal.clone(), renewal] };
+    let renew = pb::RenewLeaseRequest { gateway: "a".into(), sessions: vec![renewal.clone(), renewal], software: None };
     let change = |n, expected, members: &[u8], awaited: &[u8]| {
         let one = |ids: &[u8]| ids.iter().map(|id| vec![*id]).collect();
         let message = pb::ChangeSetRequest {
@@ -662,6 +669,7 @@ pub fn run_raft(input: &[u8], seen: &mut Seen) {
                     to: 1,
                     messages: vec![bytes.into()],
                     control_addr: String::new(),
+                    software: None,
                 };
                 match transport::decode(cluster, NodeId(1), &batch) {
                     Ok(messages) => member.input(Input::Messages(messages)),

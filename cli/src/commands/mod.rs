@@ -1,0 +1,3 @@
+//! Administration commands, one module each.
+
+pub mod finish_upgrade;

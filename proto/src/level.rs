@@ -1,0 +1,179 @@
+//! Feature levels, which make rolling upgrades and rollbacks safe.
+//!
+//! Raft stores one level for the cluster. A raft command, a field or a disk format is used only from the level that
+//! introduces it. `docs/design/wire-protocol.md` lists the steps for adding a level.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::{ClusterStatus, Pool, Refusal, VolumeInfo};
+
+/// A set of features. Each level includes all lower levels.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct FeatureLevel(pub u8);
+
+impl FeatureLevel {
+    /// Everything in md99 0.1.0.
+    pub const BASE: Self = Self(1);
+    /// New replicas use layout 4.
+    pub const LAYOUT_4: Self = Self(2);
+    /// LVM pools, and the health fields in pool reports.
+    pub const LVM_POOLS: Self = Self(2);
+    /// The highest level that this build supports.
+    pub const SUPPORTED: Self = Self(2);
+
+    /// Reads a level from a message. md99 0.1.0 leaves the field at 0.
+    pub fn from_wire(level: u32) -> Self {
+        Self(u8::try_from(level).unwrap_or(u8::MAX)).max(Self::BASE)
+    }
+
+    /// Whether this build can work at this level.
+    pub fn is_supported(self) -> bool {
+        (Self::BASE..=Self::SUPPORTED).contains(&self)
+    }
+
+    /// Checks that a cluster at this level may use `feature`, which level `needed` introduces.
+    ///
+    /// # Errors
+    /// [`Refusal::Invalid`], which names the command that raises the level.
+    pub fn require(self, needed: Self, feature: &str) -> Result<(), Refusal> {
+        if self >= needed {
+            return Ok(());
+        }
+        let why = format!(
+            "needs feature level {needed}, but the cluster is at level {self}; \
+             upgrade every member, then run `cluster finish-upgrade`"
+        );
+        Err(Refusal::invalid(feature, why))
+    }
+}
+
+impl Default for FeatureLevel {
+    fn default() -> Self {
+        Self::BASE
+    }
+}
+
+impl fmt::Display for FeatureLevel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// The build of md99 that a daemon runs.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Software {
+    /// The highest feature level that it supports.
+    pub level: FeatureLevel,
+    /// Its release number, for display only.
+    pub version: String,
+}
+
+impl Software {
+    /// This build.
+    pub fn current() -> Self {
+        Self { level: FeatureLevel::SUPPORTED, version: env!("CARGO_PKG_VERSION").into() }
+    }
+
+    /// The build of a daemon that reports no version: only md99 0.1.0 does that.
+    pub fn unreported() -> Self {
+        Self { level: FeatureLevel::BASE, version: "0.1.0".into() }
+    }
+}
+
+impl fmt::Display for Software {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} (level {})", self.version, self.level)
+    }
+}
+
+impl Pool {
+    /// The lowest cluster level at which a node may report this pool.
+    ///
+    /// A field from a later level raises the result whenever it is set, and is left out of the JSON otherwise.
+    pub fn needed_level(&self) -> FeatureLevel {
+        if self.kind == "file" && self.detail.is_none() { FeatureLevel::BASE } else { FeatureLevel::LVM_POOLS }
+    }
+}
+
+impl VolumeInfo {
+    /// The lowest level that a gateway must support to serve this volume.
+    ///
+    /// Replica layouts and pool kinds are private to the nodes, so level 2 asks nothing new of a gateway.
+    pub fn gateway_level(&self) -> FeatureLevel {
+        FeatureLevel::BASE
+    }
+
+    /// Checks that a gateway that runs `software` may open this volume.
+    ///
+    /// # Errors
+    /// [`Refusal::Invalid`] when the volume uses a feature that the gateway lacks.
+    pub fn admit_gateway(&self, gateway: &str, software: &Software) -> Result<(), Refusal> {
+        let needed = self.gateway_level();
+        if software.level >= needed {
+            return Ok(());
+        }
+        let why = format!(
+            "needs feature level {needed}, but {gateway} runs {software}; \
+             upgrade {gateway}, or export the volume through another gateway"
+        );
+        Err(Refusal::invalid(format!("volume {}", self.name), why))
+    }
+}
+
+impl ClusterStatus {
+    /// Each member's name and, if the member is up and has reported it, its software. A member that is down may have
+    /// been rolled back since its last report.
+    pub fn confirmed_software(&self) -> impl Iterator<Item = (&str, Option<&Software>)> {
+        self.view.members.iter().map(|member| {
+            let up = self.members.iter().find(|known| known.id == member.id && known.up);
+            (member.name.as_str(), up.and_then(|known| known.software.as_ref()))
+        })
+    }
+}
+
+/// Checks that every member is known to support `level`.
+///
+/// # Errors
+/// [`Refusal::Invalid`], which names each member that is too old or whose software is unconfirmed.
+pub fn check_members<'a>(
+    level: FeatureLevel,
+    members: impl IntoIterator<Item = (&'a str, Option<&'a Software>)>,
+) -> Result<(), Refusal> {
+    let obstacle = |(name, software): (&str, Option<&Software>)| match software {
+        Some(software) if software.level >= level => None,
+        Some(software) => Some(format!("{name} runs {software}")),
+        None => Some(format!("the version of {name} cannot be confirmed because it does not answer")),
+    };
+    let obstacles: Vec<String> = members.into_iter().filter_map(obstacle).collect();
+    if obstacles.is_empty() {
+        return Ok(());
+    }
+    Err(Refusal::invalid(format!("cannot raise the feature level to {level}"), obstacles.join("; ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_level_is_the_base_level_and_a_huge_one_is_unsupported() {
+        assert_eq!(FeatureLevel::from_wire(0), FeatureLevel::BASE);
+        assert_eq!(FeatureLevel::from_wire(2), FeatureLevel(2));
+        assert!(!FeatureLevel::from_wire(257).is_supported());
+    }
+
+    #[test]
+    fn only_old_and_unconfirmed_members_are_named() {
+        let (old, new) = (Software::unreported(), Software::current());
+        let members = [("a", Some(&new)), ("b", Some(&old)), ("c", None)];
+        assert_eq!(
+            check_members(FeatureLevel(2), members).unwrap_err().to_string(),
+            "cannot raise the feature level to 2: b runs 0.1.0 (level 1); \
+             the version of c cannot be confirmed because it does not answer"
+        );
+        assert_eq!(check_members(FeatureLevel(2), [("a", Some(&new))]), Ok(()));
+    }
+}
