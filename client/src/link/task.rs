@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
-use proto::frame::{Encoded, FrameError, FrameReader, Header, Kind, Outgoing, PeerRole, Reply, Request};
+use proto::frame::{Capabilities, Encoded, FrameError, FrameReader, Header, Kind, Outgoing, PeerRole, Reply, Request};
 use proto::id::{AttachId, ClusterId, NodeId, VolumeId};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -42,6 +42,7 @@ pub struct LinkQueue {
     /// It is not where the link looked for it last.
     moved: Cell<bool>,
     up: Cell<bool>,
+    capabilities: Cell<Capabilities>,
     frames: RefCell<Outgoing>,
     wake: Notify,
 }
@@ -62,6 +63,12 @@ impl LinkQueue {
             self.wake.notify_one();
         }
         moved
+    }
+
+    /// What the node and this process both support. A reconnect may change it, because the node may have been upgraded
+    /// or rolled back.
+    pub fn capabilities(&self) -> Capabilities {
+        self.capabilities.get()
     }
 
     /// Queues a frame; dropped while the link is down, as its owner has been told.
@@ -110,7 +117,9 @@ pub async fn run(config: LinkConfig, queue: &LinkQueue, events: &dyn LinkEvents)
         queue.moved.set(false);
         let addr = queue.addr.borrow().clone();
         match connect(&config, &addr).await {
-            Ok((mut stream, reader)) => {
+            Ok((mut stream, reader, capabilities)) => {
+                tracing::debug!(node = %config.node, ?capabilities, "connected");
+                queue.capabilities.set(capabilities);
                 pause = RETRY.0;
                 told.clear();
                 queue.frames.borrow_mut().clear();
@@ -135,7 +144,7 @@ pub async fn run(config: LinkConfig, queue: &LinkQueue, events: &dyn LinkEvents)
     }
 }
 
-async fn connect(config: &LinkConfig, addr: &str) -> Result<(TcpStream, FrameReader), LinkError> {
+async fn connect(config: &LinkConfig, addr: &str) -> Result<(TcpStream, FrameReader, Capabilities), LinkError> {
     let greeted = async {
         let mut stream = TcpStream::connect(addr).await?;
         proto::socket::tune(&stream)?;
@@ -153,7 +162,7 @@ async fn connect(config: &LinkConfig, addr: &str) -> Result<(TcpStream, FrameRea
             }
             if let Some((header, reply)) = reader.reply()? {
                 return match reply {
-                    Reply::Done(Kind::Hello) => Ok((stream, reader)),
+                    Reply::Done(Kind::Hello) => Ok((stream, reader, Capabilities::negotiate(&header))),
                     Reply::Failed { code, .. } => Err(LinkError::Refused(code)),
                     _ => Err(FrameError::Kind(header.kind as u8).into()),
                 };

@@ -6,7 +6,7 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use proto::frame::{Code, CopyTarget, FrameError, FrameReader, Kind, Outgoing, PeerRole, Reply, Request};
+use proto::frame::{Capabilities, Code, CopyTarget, FrameError, FrameReader, Kind, Outgoing, PeerRole, Reply, Request};
 use proto::id::{AttachId, ClusterId, VolumeId};
 use proto::limits::MAX_MIRRORS;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -156,7 +156,10 @@ async fn connect(cluster: ClusterId, key: &(String, VolumeId)) -> Result<(TcpStr
                 return Err(PeerError::Closed);
             }
             match reader.reply()? {
-                Some((_, Reply::Done(Kind::Hello))) => return Ok((stream, reader)),
+                Some((header, Reply::Done(Kind::Hello))) => {
+                    tracing::debug!(addr = %key.0, capabilities = ?Capabilities::negotiate(&header), "connected to a peer");
+                    return Ok((stream, reader));
+                }
                 Some((_, Reply::Failed { code, .. })) => return Err(PeerError::Refused(code)),
                 Some(_) => return Err(FrameError::Malformed("a greeting that is none").into()),
                 None => {}

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use proto::frame::{Code, FrameError, FrameReader, Kind, Reply, Request};
+use proto::frame::{Capabilities, Code, FrameError, FrameReader, Kind, Reply, Request};
 use proto::id::{AttachId, ClusterId};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -108,6 +108,7 @@ async fn greet(
         stream.write_all(&refusal.encode(header.channel, AttachId::default(), header.tag).head).await?;
         return Err(GreetingError::OtherCluster(theirs));
     }
+    tracing::debug!(?name, %volume, capabilities = ?Capabilities::negotiate(&header), "connection accepted");
     let thread = &threads[thread_of(volume, threads.len())];
     let hello = Hello { role, volume, name, tag: header.tag };
     let adopt = Command::Adopt { stream: stream.into_std()?, hello, rest: reader };

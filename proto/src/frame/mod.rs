@@ -3,6 +3,7 @@
 //! A connection carries frames in both directions; requests may be answered in any order, matched by `tag`. The
 //! first frame on a connection is [`Request::Hello`]; after it a gateway attaches to replicas, each attach on a
 //! channel number of its choice, and every later request names its channel and repeats its [`AttachId`] (R1).
+//! The `Hello` and its reply also negotiate [`Capabilities`].
 //!
 //! ```text
 //!  0  magic "md99"                 24  epoch        u64
@@ -21,6 +22,7 @@
 //! verified by whoever stores or uses the block (R10).
 
 mod body;
+mod capabilities;
 mod header;
 mod outgoing;
 mod reader;
@@ -30,6 +32,7 @@ mod request;
 mod tests;
 
 pub use body::{block_sum, block_sums, zero_block_sum};
+pub use capabilities::Capabilities;
 pub use header::{FLAG_FUA, HEADER_LEN, Header, REPLY_BIT};
 pub use outgoing::Outgoing;
 pub use reader::FrameReader;

@@ -4,7 +4,7 @@ use bytes::{BufMut, Bytes};
 
 use super::body::{BodyReader, assemble};
 use super::request::{put_set, put_sums, read_set};
-use super::{Encoded, FrameError, Header, Kind, SetView};
+use super::{Capabilities, Encoded, FrameError, Header, Kind, SetView};
 use crate::id::{AttachId, AttachNo, BlockIndex, Epoch, Incarnation, RegionIndex};
 use crate::limits::{BLOCK_SIZE, REGION_BLOCKS};
 
@@ -231,6 +231,10 @@ impl Reply {
         };
         let none = Bytes::new();
         match self {
+            Self::Done(Kind::Hello) => {
+                Capabilities::OURS.offer(&mut header);
+                assemble(header, none, 0, |_| ())
+            }
             Self::Done(_) => assemble(header, none, 0, |_| ()),
             Self::FlushedFoundBad { first, count } => {
                 (header.block, header.count) = (first.0.into(), *count);

@@ -3,7 +3,7 @@
 use bytes::{BufMut, Bytes};
 
 use super::body::{BodyReader, assemble, put_text};
-use super::{Encoded, FLAG_FUA, FrameError, Header};
+use super::{Capabilities, Encoded, FLAG_FUA, FrameError, Header};
 use crate::id::{
     AttachId, AttachNo, BlockIndex, CleanNo, ClusterId, Epoch, FlushNo, MirrorId, RegionIndex, ReplicaId, SetVersion,
     VolumeId,
@@ -196,12 +196,15 @@ impl Request {
         };
         let none = Bytes::new();
         match self {
-            Self::Hello { role, cluster, volume, name } => assemble(header, none, 64, |b| {
-                b.put_u8(matches!(role, PeerRole::Node).into());
-                b.put_slice(&cluster.to_bytes());
-                b.put_slice(&volume.to_bytes());
-                put_text(b, name);
-            }),
+            Self::Hello { role, cluster, volume, name } => {
+                Capabilities::OURS.offer(&mut header);
+                assemble(header, none, 64, |b| {
+                    b.put_u8(matches!(role, PeerRole::Node).into());
+                    b.put_slice(&cluster.to_bytes());
+                    b.put_slice(&volume.to_bytes());
+                    put_text(b, name);
+                })
+            }
             Self::Attach { replica, mirror, lease_ms, set } => {
                 header.count = *lease_ms;
                 assemble(header, none, 160, |b| {

@@ -368,11 +368,21 @@ fn decode_reply(encoded: &Encoded) -> Result<Reply, FrameError> {
     Reply::decode(&header, &encoded.head[HEADER_LEN..], encoded.payload.clone())
 }
 
+/// The frame as md99 0.1.0 sends it: a `Hello` differs only by its offer of capabilities.
+fn without_offer(encoded: Encoded) -> Encoded {
+    let header = Header::decode(encoded.head[..HEADER_LEN].try_into().unwrap()).unwrap();
+    if header.kind != Kind::Hello {
+        return encoded;
+    }
+    let head = [&Header { block: 0, count: 0, ..header }.encode(), &encoded.head[HEADER_LEN..]].concat();
+    Encoded { head: head.into(), ..encoded }
+}
+
 #[test]
 fn golden_requests() {
     let mut kinds = std::collections::BTreeSet::new();
     for (request, golden) in requests() {
-        let encoded = request.encode(9, ATTACH, 0x0807);
+        let encoded = without_offer(request.encode(9, ATTACH, 0x0807));
         kinds.insert(request.kind());
         assert_eq!(hex(&encoded.head), golden, "{request:?}");
         assert_eq!(decode_request(&encoded).as_ref(), Ok(&request));
