@@ -1,5 +1,5 @@
-//! Members in namespaces: each has a network namespace with one link to a bridge, on which the initiators sit too.
-//! Cuts are made where packets arrive, so that each direction can be cut alone.
+//! The test network. Each process has a network namespace with one link to a bridge, which the initiators also use.
+//! Packets are dropped on arrival, so each direction can be cut separately.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -20,21 +20,21 @@ use proto::cluster::{ClusterDefinition, Role};
 use proto::id::{ClusterId, NodeId};
 use rustix::process::{Pid, Signal};
 
-/// Bytes of a node's disk.
+/// Size of a node's disk in bytes.
 const DISK: u64 = 384 << 20;
-/// Pools of a node, all on its disk.
+/// Pools per node, all on its one disk.
 const POOLS: u32 = 3;
-/// Bytes that a pool may give to replicas.
+/// Capacity of a pool in bytes.
 const POOL: u64 = 128 << 20;
 const CONTROL_PORT: u16 = 7400;
 const DATA_PORT: u16 = 7401;
 const PORTAL_PORT: u16 = 3260;
-/// How long a connection's both ends are answered with resets.
+/// How long both ends of a connection get resets.
 const RESETS_LAST: Duration = Duration::from_millis(150);
-/// Between two looks whether a full disk is still full.
+/// Interval for refilling a full disk.
 const FILL_AGAIN: Duration = Duration::from_millis(20);
 
-/// What a member is.
+/// A process's role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Node,
@@ -42,7 +42,7 @@ pub enum Kind {
     Gateway,
 }
 
-/// One process, and where it lives.
+/// One process and its address.
 pub struct Member {
     pub name: String,
     pub kind: Kind,
@@ -51,17 +51,17 @@ pub struct Member {
 }
 
 impl Member {
-    /// Where its gRPC services are.
+    /// The address of its gRPC services.
     pub fn control(&self) -> SocketAddr {
         (self.addr, CONTROL_PORT).into()
     }
-    /// Where a gateway's portal is.
+    /// The address of a gateway's portal.
     pub fn portal(&self) -> SocketAddr {
         (self.addr, PORTAL_PORT).into()
     }
 }
 
-/// A place on the bridge: a member by its number, or the initiators after all members.
+/// A port on the bridge: the index of a process, or the number of processes for the initiators.
 pub type Place = usize;
 
 /// Keeps a disk full.
@@ -70,7 +70,7 @@ struct Filler {
     task: std::thread::JoinHandle<()>,
 }
 
-/// The whole of it.
+/// The network, the disks and the processes.
 pub struct Lab {
     dir: PathBuf,
     pub members: Vec<Member>,
@@ -94,7 +94,7 @@ fn netns(name: &str) -> String {
     format!("--net=/run/netns/{name}")
 }
 
-/// Every namespace drops what comes from some places, and answers what comes from others with resets.
+/// Each namespace has one set of addresses whose packets it drops, and one that it answers with resets.
 const RULES: &str = "table ip chaos {
     set drops { type ipv4_addr; }
     set resets { type ipv4_addr; }
@@ -106,7 +106,7 @@ const RULES: &str = "table ip chaos {
 }";
 
 impl Lab {
-    /// Names and addresses; nothing is made yet.
+    /// Assigns names and addresses without creating anything.
     pub fn new(dir: &Path, gateways: usize) -> Self {
         let named = |kind: Kind, word: &str, count: usize, first: u8| -> Vec<Member> {
             let member = |n: usize| Member {
@@ -133,11 +133,11 @@ impl Lab {
         Self { dir: dir.to_owned(), members, cuts: BTreeMap::new(), fillers: BTreeMap::new(), definition }
     }
 
-    /// Makes the namespaces, links and disks, and writes every configuration. This process must be alone in
-    /// namespaces of its own already.
+    /// Creates the namespaces, links and disks, and writes the configurations. This process must already be in private
+    /// namespaces.
     ///
     /// # Errors
-    /// When a tool says no.
+    /// An external tool fails.
     pub fn set_up(dir: &Path, gateways: usize) -> Result<Self> {
         let lab = Self::new(dir, gateways);
         lab.make_network()?;
@@ -145,14 +145,14 @@ impl Lab {
             lab.make_home(member)?;
         }
         lab.cluster_config().save(&lab.config_path()).map_err(|failure| anyhow::anyhow!("{failure}"))?;
-        // The members run this very program, also when the file is replaced meanwhile, under the name by which it is
-        // the `cluster` command.
+        // The daemons run this same executable, even if its file is replaced meanwhile. Under the link's name it acts as the
+        // `cluster` command.
         std::os::unix::fs::symlink(format!("/proc/{}/exe", std::process::id()), lab.program())?;
         Ok(lab)
     }
 
     fn make_network(&self) -> Result<()> {
-        // Where ip(8) keeps names of namespaces; the machine's own stay out of sight.
+        // ip(8) stores namespace names under /run. A private tmpfs hides the host's.
         tool(Command::new("mount").args(["-t", "tmpfs", "run", "/run"]))?;
         ip("link set lo up")?;
         ip("link add bridge type bridge")?;
@@ -232,15 +232,15 @@ impl Lab {
         ClusterConfig { name: self.definition.name.clone(), id: self.definition.id, members }
     }
 
-    /// Where the initiators are.
+    /// The initiators' port.
     pub fn initiators(&self) -> Place {
         self.members.len()
     }
-    /// The members of a kind.
+    /// The processes with this role.
     pub fn of(&self, kind: Kind) -> Vec<Place> {
         (0..self.members.len()).filter(|place| self.members[*place].kind == kind).collect()
     }
-    /// The member of this name.
+    /// The process with this name.
     pub fn named(&self, name: &str) -> Option<Place> {
         self.members.iter().position(|member| member.name == name)
     }
@@ -264,10 +264,10 @@ impl Lab {
         tool(command.arg(script))
     }
 
-    /// Starts a member that is down.
+    /// Starts a process that is down.
     ///
     /// # Errors
-    /// When it cannot be started.
+    /// The process cannot be started.
     pub fn start(&mut self, place: Place) -> Result<()> {
         let member = &self.members[place];
         ensure!(member.child.is_none(), "{} runs", member.name);
@@ -291,7 +291,7 @@ impl Lab {
     /// SIGKILL; the process is gone when this returns.
     ///
     /// # Errors
-    /// When it does not run.
+    /// The process is not running.
     pub fn kill(&mut self, place: Place) -> Result<()> {
         let Some(mut child) = self.members[place].child.take() else { bail!("{} is down", self.name(place)) };
         child.kill()?;
@@ -302,7 +302,7 @@ impl Lab {
     /// SIGSTOP or SIGCONT.
     ///
     /// # Errors
-    /// When it does not run.
+    /// The process is not running.
     pub fn stop(&mut self, place: Place, stop: bool) -> Result<()> {
         let member = &self.members[place];
         let Some(child) = &member.child else { bail!("{} is down", member.name) };
@@ -311,7 +311,7 @@ impl Lab {
         Ok(())
     }
 
-    /// A member that ended by itself, and how.
+    /// Describes a process that exited unexpectedly, if there is one.
     pub fn ended(&mut self) -> Option<String> {
         let logs: Vec<PathBuf> = (0..self.members.len()).map(|place| self.log_file(place)).collect();
         for (place, member) in self.members.iter_mut().enumerate() {
@@ -321,29 +321,27 @@ impl Lab {
                 let log = String::from_utf8_lossy(&log);
                 let lines: Vec<&str> = log.lines().collect();
                 let last = lines[lines.len().saturating_sub(8)..].join("\n    ");
-                return Some(format!("{} ended by itself ({status}):\n    {last}", member.name));
+                return Some(format!("{} exited unexpectedly ({status}):\n    {last}", member.name));
             }
         }
         None
     }
 
-    /// What a member said.
+    /// The path of a process's log.
     pub fn log_file(&self, place: Place) -> PathBuf {
         self.home(&self.members[place]).join("log")
     }
 
-    /// The most memory that a process of a member used, in KiB, while it runs.
+    /// Peak resident memory of a running process, in KiB.
     pub fn peak_kib(&self, place: Place) -> Option<u64> {
         let child = self.members[place].child.as_ref()?;
-        let status = std::fs::read_to_string(format!("/proc/{}/status", child.id())).ok()?;
-        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
-        line.trim().strip_suffix(" kB")?.parse().ok()
+        procfs::process::Process::new(child.id().try_into().ok()?).ok()?.status().ok()?.vmhwm
     }
 
-    /// Nothing that `from` sends arrives at `to` any more.
+    /// Drops all packets from `from` to `to`.
     ///
     /// # Errors
-    /// When a tool says no.
+    /// `nft` fails.
     pub fn cut(&mut self, from: Place, to: Place) -> Result<()> {
         let count = self.cuts.entry((from, to)).or_default();
         *count += 1;
@@ -353,10 +351,10 @@ impl Lab {
         self.nft(to, &format!("add element ip chaos drops {{ {} }}", self.addr(from)))
     }
 
-    /// Takes one [`Self::cut`] back.
+    /// Undoes one [`Self::cut`].
     ///
     /// # Errors
-    /// When a tool says no.
+    /// `nft` fails.
     pub fn heal(&mut self, from: Place, to: Place) -> Result<()> {
         let Some(count) = self.cuts.get_mut(&(from, to)) else { return Ok(()) };
         *count -= 1;
@@ -367,10 +365,10 @@ impl Lab {
         self.nft(to, &format!("delete element ip chaos drops {{ {} }}", self.addr(from)))
     }
 
-    /// Resets the connections between two places that are in use.
+    /// Resets the active connections between two ports.
     ///
     /// # Errors
-    /// When a tool says no.
+    /// `nft` fails.
     pub fn reset(&self, a: Place, b: Place) -> Result<()> {
         let ways = [(a, b), (b, a)];
         for (from, to) in ways {
@@ -386,7 +384,7 @@ impl Lab {
     /// Fills a node's disk, and keeps it full.
     ///
     /// # Errors
-    /// When no file can be made there.
+    /// The filler file cannot be created.
     pub fn fill(&mut self, place: Place) -> Result<()> {
         ensure!(!self.fillers.contains_key(&place), "{} is being filled", self.name(place));
         let mut file = File::create(self.filler(place))?;
@@ -395,7 +393,7 @@ impl Lab {
         let task = std::thread::spawn(move || {
             let piece = vec![0x5a; 1 << 20];
             while !stopped.load(Ordering::Relaxed) {
-                // Whatever a discard gives back is taken at once.
+                // Space that a discard frees is taken again at once.
                 if file.write_all(&piece).is_err() {
                     std::thread::sleep(FILL_AGAIN);
                 }
@@ -405,10 +403,10 @@ impl Lab {
         Ok(())
     }
 
-    /// Frees what [`Self::fill`] took.
+    /// Undoes [`Self::fill`].
     ///
     /// # Errors
-    /// When the file cannot be removed.
+    /// The filler file cannot be removed.
     pub fn unfill(&mut self, place: Place) -> Result<()> {
         let Some(filler) = self.fillers.remove(&place) else { return Ok(()) };
         filler.stop.store(true, Ordering::Relaxed);
@@ -421,7 +419,7 @@ impl Lab {
         self.home(&self.members[place]).join("disk/filler")
     }
 
-    /// Copies the nodes' disks, which end with this process, beside the logs.
+    /// Copies the nodes' disks next to the logs, because their mounts end with this process.
     pub fn keep_disks(&self) {
         for place in self.of(Kind::Node) {
             let home = self.home(&self.members[place]);
@@ -444,7 +442,7 @@ impl Drop for Lab {
                 let _ = child.wait();
             }
             if member.kind == Kind::Node {
-                // Or its directory could not be removed.
+                // Unmount the disk, so that its directory can be removed.
                 let disk = self.dir.join(&member.name).join("disk");
                 let _ = tool(Command::new("umount").arg(disk));
             }
