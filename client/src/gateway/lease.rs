@@ -1,84 +1,102 @@
-//! Lease renewal for all sessions together (R3).
+//! Lease renewal (R3). One request renews all the sessions of a gateway, or the one session of a library client.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use proto::cluster::{
     MirrorReport, RenewalOutcome, RenewalResult, ReplicaCondition, ReplicaReport, SessionRenewal, SessionReport,
 };
-use proto::id::Epoch;
+use proto::id::{Epoch, VolumeId};
 use proto::limits::LEASE_RENEW_MS;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 
-use super::{Shared, decide, unix_ms};
+use super::{decide, unix_ms};
 use crate::clock::now_ms;
+use crate::control::ControlClient;
 use crate::mirror::{MirrorStatus, ReplicaStatus, Standing};
 use crate::volume::VolumeCommand;
 
-/// How long one renewal is tried; the lease outlives several.
-const TRY: Duration = Duration::from_millis(1_500);
-/// After a renewal that was not answered.
-const AGAIN: Duration = Duration::from_millis(200);
+/// Deadline of one renewal. A lease outlasts several attempts.
+const RENEW_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Delay after a renewal that got no response.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Renews until the task is aborted. Also tells the leader that this gateway lives, with no session at all.
-pub(super) async fn renew(shared: Arc<Shared>) {
-    let mut told = String::new();
+/// The state that the renewal task shares with an open volume.
+#[derive(Clone)]
+pub(crate) struct Lease {
+    pub volume: VolumeId,
+    pub epoch: Epoch,
+    /// Expiry time on the clock of [`now_ms`]; 0 until the first grant.
+    pub until: Arc<AtomicU64>,
+    /// The mirrors' last published status. Each renewal reports it to the leader.
+    pub status: Arc<Mutex<Vec<MirrorStatus>>>,
+    pub commands: mpsc::UnboundedSender<VolumeCommand>,
+}
+
+impl Lease {
+    pub(crate) fn new(volume: VolumeId, epoch: Epoch, commands: mpsc::UnboundedSender<VolumeCommand>) -> Self {
+        Self { volume, epoch, until: Arc::default(), status: Arc::default(), commands }
+    }
+
+    pub(crate) fn status(&self) -> Vec<MirrorStatus> {
+        self.status.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn renewal(&self) -> SessionRenewal {
+        SessionRenewal { volume: self.volume, epoch: self.epoch, report: Some(report(&self.status())) }
+    }
+
+    /// Applies the result of a renewal sent at `sent_ms`. A late result for an earlier session is ignored (R3).
+    fn apply(&self, result: RenewalResult, sent_ms: u64) {
+        if result.epoch != self.epoch {
+            return;
+        }
+        match result.outcome {
+            RenewalOutcome::Granted { lease_ms } => {
+                self.until.fetch_max(decide::lease_until(sent_ms, lease_ms), Ordering::AcqRel);
+            }
+            RenewalOutcome::Refused { current } => {
+                if decide::is_superseded(current.as_ref(), self.epoch) {
+                    let _ = self.commands.send(VolumeCommand::Supersede);
+                }
+            }
+        }
+    }
+}
+
+/// Renews the leases that `leases` lists, periodically and whenever `renew_now` is notified. Never returns.
+///
+/// The request is also the gateway's heartbeat, so it is sent even if no session is open.
+pub(crate) async fn renew(control: &ControlClient, gateway: &str, leases: impl Fn() -> Vec<Lease>, renew_now: &Notify) {
+    let mut last_error = String::new();
     loop {
-        let renewals: Vec<_> = (shared.sessions().iter())
-            .map(|(volume, session)| SessionRenewal {
-                volume: *volume,
-                epoch: session.epoch,
-                report: Some(report(&session.status())),
-            })
-            .collect();
+        let renewals: Vec<_> = leases().iter().map(Lease::renewal).collect();
         // The lease counts from before the request is sent.
-        let sent = now_ms();
-        let pause = match shared.control.renew_leases(&shared.config.name, renewals, TRY).await {
+        let sent_ms = now_ms();
+        let pause = match control.renew_leases(gateway, renewals, RENEW_TIMEOUT).await {
             Ok(answer) => {
-                told.clear();
+                last_error.clear();
+                let leases: BTreeMap<_, _> = leases().into_iter().map(|lease| (lease.volume, lease)).collect();
                 for result in answer.results {
-                    let sessions = shared.sessions();
-                    if let Some(session) = sessions.get(&result.volume) {
-                        take(result, sent, session.epoch, &session.lease_until, &session.commands);
+                    if let Some(lease) = leases.get(&result.volume) {
+                        lease.apply(result, sent_ms);
                     }
                 }
                 Duration::from_millis(LEASE_RENEW_MS)
             }
             Err(error) => {
-                if told != error.to_string() {
+                if last_error != error.to_string() {
                     tracing::warn!(%error, "leases not renewed");
-                    told = error.to_string();
+                    last_error = error.to_string();
                 }
-                AGAIN
+                RETRY_DELAY
             }
         };
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
-            () = shared.renew.notified() => {}
-        }
-    }
-}
-
-/// What the session that is open now makes of an answer. It may be meant for the one before it (R3).
-fn take(
-    result: RenewalResult,
-    sent: u64,
-    epoch: Epoch,
-    lease_until: &AtomicU64,
-    commands: &mpsc::UnboundedSender<VolumeCommand>,
-) {
-    if result.epoch != epoch {
-        return;
-    }
-    match result.outcome {
-        RenewalOutcome::Granted { lease_ms } => {
-            lease_until.fetch_max(decide::lease_until(sent, lease_ms), Ordering::AcqRel);
-        }
-        RenewalOutcome::Refused { current } => {
-            if decide::is_superseded(current.as_ref(), epoch) {
-                let _ = commands.send(VolumeCommand::Supersede);
-            }
+            () = renew_now.notified() => {}
         }
     }
 }
@@ -128,28 +146,27 @@ fn replica_report(replica: &ReplicaStatus, now: u64, unix: u64) -> ReplicaReport
 
 #[cfg(test)]
 mod tests {
-    use proto::id::VolumeId;
     use proto::limits::LEASE_MS;
 
     use super::*;
 
     #[test]
-    fn a_renewal_that_is_answered_late_is_for_the_session_that_asked() {
-        let (commands, mut told) = mpsc::unbounded_channel();
-        let answer = |epoch, outcome| RenewalResult { volume: VolumeId::default(), epoch: Epoch(epoch), outcome };
+    fn renewal_result_applies_only_to_the_session_that_requested_it() {
+        let (commands, mut received) = mpsc::unbounded_channel();
+        let lease = Lease::new(VolumeId::default(), Epoch(2), commands);
+        let result = |epoch, outcome| RenewalResult { volume: VolumeId::default(), epoch: Epoch(epoch), outcome };
         let granted = || RenewalOutcome::Granted { lease_ms: LEASE_MS };
-        let lease_until = AtomicU64::new(0);
         for outcome in [granted(), RenewalOutcome::Refused { current: None }] {
-            take(answer(1, outcome), 1_000, Epoch(2), &lease_until, &commands);
+            lease.apply(result(1, outcome), 1_000);
         }
-        assert_eq!(lease_until.load(Ordering::Acquire), 0, "another session's lease");
-        assert!(told.try_recv().is_err(), "another session is over");
-        take(answer(2, granted()), 1_000, Epoch(2), &lease_until, &commands);
-        let until = lease_until.load(Ordering::Acquire);
+        assert_eq!(lease.until.load(Ordering::Acquire), 0, "the grant was for another session");
+        assert!(received.try_recv().is_err(), "the refusal was for another session");
+        lease.apply(result(2, granted()), 1_000);
+        let until = lease.until.load(Ordering::Acquire);
         assert_eq!(until, decide::lease_until(1_000, LEASE_MS));
-        take(answer(2, granted()), 500, Epoch(2), &lease_until, &commands);
-        assert_eq!(lease_until.load(Ordering::Acquire), until, "a lease that gets shorter");
-        take(answer(2, RenewalOutcome::Refused { current: None }), 2_000, Epoch(2), &lease_until, &commands);
-        assert!(matches!(told.try_recv(), Ok(VolumeCommand::Supersede)));
+        lease.apply(result(2, granted()), 500);
+        assert_eq!(lease.until.load(Ordering::Acquire), until, "a late grant must not shorten the lease");
+        lease.apply(result(2, RenewalOutcome::Refused { current: None }), 2_000);
+        assert!(matches!(received.try_recv(), Ok(VolumeCommand::Supersede)));
     }
 }

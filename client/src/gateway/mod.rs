@@ -1,17 +1,17 @@
 //! The gateway: serves the volumes that the metadata exports on it over iSCSI.
 //!
-//! - `config`: what its file says;
-//! - `run` (here): registers, follows the metadata, and keeps one owner task for each volume that it should serve;
-//! - [`decide`]: what it makes of the cluster's answers;
-//! - `owner`: one volume's sessions, one after the other: open, serve, ask raft on the volume's behalf, close;
-//! - [`session`]: what a volume runs with, and how its sets are decided, for whoever has opened it;
-//! - `lease`: renews the leases of all sessions together (R3);
-//! - `threads`: where volumes live, with their links and initiators;
-//! - `service`: what the command line asks of a gateway.
+//! - `config`: the configuration file;
+//! - `run` (here): registers the gateway, follows the metadata and keeps one owner task per volume to serve;
+//! - [`decide`]: pure decisions on the cluster's responses;
+//! - `owner`: the successive sessions of one volume: open, serve, close;
+//! - [`session`]: the control-plane steps of a session, shared with the client library;
+//! - `lease`: renews the leases of all sessions in one request (R3);
+//! - `threads`: the threads that run volumes, their links and their iSCSI connections;
+//! - `service`: the gRPC service for the command line.
 
 mod config;
 pub mod decide;
-mod lease;
+pub(crate) mod lease;
 mod owner;
 mod service;
 pub mod session;
@@ -36,9 +36,9 @@ use crate::iscsi::server::{Portal, Registry, ToCome};
 
 pub use config::{GatewayConfig, GatewayError};
 
-/// How long a gateway that is told to stop waits for its sessions to close.
-const CLOSE_PATIENCE: Duration = Duration::from_secs(25);
-/// Between attempts to reach the cluster.
+/// How long shutdown waits for the sessions to close.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(25);
+/// Delay between attempts to reach the cluster.
 const RETRY: Duration = Duration::from_millis(500);
 
 struct Owner {
@@ -46,7 +46,7 @@ struct Owner {
     task: JoinHandle<()>,
 }
 
-/// What all tasks of the gateway share.
+/// State shared by all the gateway's tasks.
 struct Shared {
     config: GatewayConfig,
     control: ControlClient,
@@ -54,10 +54,10 @@ struct Shared {
     threads: threads::Threads,
     /// Open sessions, by volume.
     sessions: Mutex<BTreeMap<VolumeId, owner::OpenSession>>,
-    /// Volumes that the command line has open although they are not exported here, and how often.
+    /// Reference counts of the volumes that a verify or scrub holds open, exported or not.
     pinned: Mutex<BTreeMap<VolumeId, usize>>,
     changed: Notify,
-    /// A session has opened: renew now.
+    /// Triggers an immediate renewal after a session opens.
     renew: Notify,
     started_unix_ms: u64,
 }
@@ -74,7 +74,7 @@ impl Shared {
 /// Runs a gateway until `shutdown` is done, then closes its sessions cleanly.
 ///
 /// # Errors
-/// When it cannot listen, or its configuration makes no sense. A cluster that does not answer is waited for.
+/// Fails if the configuration is invalid or a listener cannot be bound. An unreachable cluster is retried.
 pub async fn run(config: GatewayConfig, shutdown: impl Future<Output = ()>) -> Result<(), GatewayError> {
     let portal_addr = config.portal_addr()?;
     let listen_addr = config.listen_addr()?;
@@ -114,7 +114,7 @@ pub async fn run(config: GatewayConfig, shutdown: impl Future<Output = ()>) -> R
             .add_service(service)
             .serve_with_incoming_shutdown(incoming, stopped(stopping.clone())),
     );
-    let leases = tokio::spawn(lease::renew(shared.clone()));
+    let leases = tokio::spawn(renew_leases(shared.clone()));
     let mut owners = BTreeMap::new();
     tokio::select! {
         () = follow(&shared, portal_addr, listen_addr, &mut owners) => {}
@@ -123,19 +123,24 @@ pub async fn run(config: GatewayConfig, shutdown: impl Future<Output = ()>) -> R
     close(&shared, owners).await;
     let _ = stop.send(true);
     let _ = portal.await;
-    // Streams to the command line may still be open; nobody waits for them.
+    // Do not wait long for gRPC streams that the command line still has open.
     let _ = tokio::time::timeout(Duration::from_secs(1), service).await;
     leases.abort();
     Ok(())
 }
 
-/// Where others reach what listens on `addr`: if that is every address of this machine, the one from which the cluster is
-/// reached.
+async fn renew_leases(shared: Arc<Shared>) {
+    let leases = || shared.sessions().values().map(|session| session.lease.clone()).collect();
+    lease::renew(&shared.control, &shared.config.name, leases, &shared.renew).await;
+}
+
+/// The address to advertise for a listener on `addr`. A wildcard address is replaced by the local address that routes
+/// to the cluster.
 fn reached_at(addr: SocketAddr, members: &[String]) -> SocketAddr {
     if !addr.ip().is_unspecified() {
         return addr;
     }
-    // Nothing is sent.
+    // Connecting a UDP socket selects a route without sending anything.
     let from = |member: SocketAddr| {
         let socket = UdpSocket::bind(if member.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
         socket.connect(member)?;
@@ -147,12 +152,12 @@ fn reached_at(addr: SocketAddr, members: &[String]) -> SocketAddr {
     SocketAddr::new(ip.unwrap_or(addr.ip()), addr.port())
 }
 
-/// Makes this gateway known, or known again.
+/// Registers this gateway, retrying until it succeeds.
 async fn register(shared: &Shared, portal: SocketAddr, listen: SocketAddr) {
-    let mut told = String::new();
+    let mut last_error = String::new();
     loop {
         let registered = async {
-            // Until a member has answered this machine may have no address yet.
+            // Reach a member first: until then this host may not have its address yet.
             shared.control.new_request().await?;
             let reached = |addr| reached_at(addr, &shared.config.members).to_string();
             let (control_addr, portal) = (reached(listen), reached(portal));
@@ -162,15 +167,15 @@ async fn register(shared: &Shared, portal: SocketAddr, listen: SocketAddr) {
                 .await
         };
         let Err(error) = registered.await else { return };
-        if told != error.to_string() {
+        if last_error != error.to_string() {
             tracing::warn!(%error, "cluster not reached");
-            told = error.to_string();
+            last_error = error.to_string();
         }
         tokio::time::sleep(RETRY).await;
     }
 }
 
-/// Registers and then keeps an owner task for every volume that should be open here. Never ends.
+/// Registers and then keeps an owner task for every volume that should be open here. Never returns.
 async fn follow(shared: &Arc<Shared>, portal: SocketAddr, listen: SocketAddr, owners: &mut BTreeMap<VolumeId, Owner>) {
     register(shared, portal, listen).await;
     let mut views = loop {
@@ -194,7 +199,8 @@ async fn follow(shared: &Arc<Shared>, portal: SocketAddr, listen: SocketAddr, ow
     }
 }
 
-/// `first`: no current view was seen yet. False where the cluster knows nothing of this gateway.
+/// Starts and updates owner tasks to match `view`. `first` stays set until a current view has been seen. Returns
+/// false if this gateway is not registered.
 fn reconcile(
     shared: &Arc<Shared>,
     view: &ClusterView,
@@ -214,8 +220,8 @@ fn reconcile(
         let want = wanted.get(volume).copied().unwrap_or(Want::Nothing);
         owner.want.send_if_modified(|w| std::mem::replace(w, want) != want);
     }
-    // A session that the last process left open keeps a volume from being deleted: it is ended. Later ones in this
-    // gateway's name may be those of a `cluster bench --direct`.
+    // Close sessions that the previous process left open, because they prevent deleting the volume. Do so only at
+    // start-up: a later session in this gateway's name may belong to a library client.
     if *first && is_current {
         *first = false;
         let left =
@@ -228,7 +234,7 @@ fn reconcile(
             let (shared, views) = (shared.clone(), views.clone());
             let task = tokio::spawn(async move {
                 owner::own(shared.clone(), volume, receiver, views).await;
-                // It may be wanted again by now.
+                // The volume may be wanted again by now.
                 shared.changed.notify_one();
             });
             Owner { want: sender, task }
@@ -246,7 +252,7 @@ async fn close(shared: &Arc<Shared>, owners: BTreeMap<VolumeId, Owner>) {
             let _ = owner.task.await;
         }
     };
-    if tokio::time::timeout(CLOSE_PATIENCE, all).await.is_err() {
+    if tokio::time::timeout(CLOSE_TIMEOUT, all).await.is_err() {
         let open: Vec<_> = shared.sessions().keys().map(ToString::to_string).collect();
         tracing::warn!(volumes = open.join(", "), "not closed in time; the next session reconciles them");
     }

@@ -1,5 +1,6 @@
-//! What whoever has opened a volume's session makes of it, in a gateway or elsewhere: what the volume runs with, and
-//! how its in-sync sets are decided. What is made of single answers is [`decide`]'s.
+//! The control-plane steps of a volume session, shared by the gateway and the client library: open the session,
+//! configure the volume, follow the metadata, commit in-sync sets, release the session. [`decide`] interprets the
+//! individual responses.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
@@ -10,16 +11,93 @@ use proto::id::{Epoch, MirrorId, ReplicaId, SetVersion, VolumeId};
 use tokio::sync::mpsc;
 
 use super::decide;
+use super::lease::Lease;
 use crate::block::DeviceInfo;
 use crate::clock::now_ms;
-use crate::control::ControlClient;
+use crate::control::{ControlClient, ControlError};
 use crate::mirror::{MirrorStatus, SetDecision};
 use crate::volume::{Stripe, VolumeCommand, VolumeConfig};
 
-/// Between attempts to get a definite answer about a proposed set.
-const ASK_AGAIN: Duration = Duration::from_millis(50);
+/// Delay between attempts to get a definite result for a proposed in-sync set.
+const PROPOSE_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Delay between attempts to release a session or to finish a recovery.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// What the volume of a session is run with that has just opened. `name` is what the nodes' logs call its owner.
+/// Opens a session under a new epoch in the name of `gateway`, unless another gateway's lease may be live (R1).
+pub(crate) async fn open(
+    control: &ControlClient,
+    volume: VolumeId,
+    gateway: &str,
+) -> Result<OpenedSession, ControlError> {
+    let request = control.new_request().await?;
+    control.open_session(request, volume, gateway, false).await
+}
+
+/// Records in the metadata that the session has ended. Retries until the cluster responds, because nothing else
+/// closes the session and an open session prevents deleting the volume.
+pub(crate) async fn release(control: &ControlClient, volume: VolumeId, epoch: Epoch, clean: bool) {
+    loop {
+        let closed = async {
+            let request = control.new_request().await?;
+            control.close_session(request, volume, epoch, clean).await
+        };
+        match closed.await {
+            Ok(_) => return tracing::info!(%volume, %epoch, clean, "session closed"),
+            Err(error) if error.refusal().is_some() => {
+                return tracing::warn!(%volume, %epoch, %error, "session not closed");
+            }
+            Err(error) => tracing::warn!(%volume, %epoch, %error, "session not closed yet"),
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Passes metadata changes to an open volume: node addresses, the resync limit and forced recoveries.
+pub(crate) struct MetadataFollower {
+    lease: Lease,
+    recovery: decide::Recovery,
+    resync_limit: Option<u64>,
+}
+
+impl MetadataFollower {
+    pub(crate) fn new(lease: &Lease) -> Self {
+        Self { lease: lease.clone(), recovery: decide::Recovery::of(lease.epoch), resync_limit: None }
+    }
+
+    pub(crate) fn apply(&mut self, control: &ControlClient, view: &ClusterView) {
+        let commands = &self.lease.commands;
+        for member in &view.members {
+            let _ = commands.send(VolumeCommand::NodeAt { node: member.id, addr: member.data_addr.clone() });
+        }
+        let volume = view.volume(self.lease.volume);
+        let limit = volume.map_or(self.resync_limit, |volume| volume.resync_limit);
+        if limit != self.resync_limit {
+            self.resync_limit = limit;
+            let _ = commands.send(VolumeCommand::LimitResync(limit));
+        }
+        if self.recovery.is_new(volume) {
+            let _ = commands.send(VolumeCommand::Recover);
+            tokio::spawn(finish_recovery(control.clone(), self.lease.clone()));
+        }
+    }
+}
+
+/// Clears the operator's recovery request once the mirrors have it. It covers only the regions that are blocked now.
+async fn finish_recovery(control: ControlClient, lease: Lease) {
+    while !lease.commands.is_closed() {
+        let done = async {
+            let request = control.new_request().await?;
+            control.finish_recovery(request, lease.volume, lease.epoch).await
+        };
+        match done.await {
+            Ok(_) => return,
+            Err(error) if error.refusal().is_some() => return,
+            Err(_) => tokio::time::sleep(RETRY_DELAY).await,
+        }
+    }
+}
+
+/// Builds the volume's configuration for a newly opened session. `name` identifies the owner in the nodes' logs.
 pub fn volume_config(
     name: String,
     view: &ClusterView,
@@ -55,7 +133,7 @@ fn hash_seed() -> [u8; 32] {
     seed
 }
 
-/// Has a set decided that the volume proposes for one of its mirrors, and tells it.
+/// Spawns a task that proposes a mirror's new in-sync set to the cluster and sends the decision to the volume.
 pub fn propose_set(
     control: &ControlClient,
     opened: &OpenedSession,
@@ -73,7 +151,7 @@ pub fn propose_set(
     });
 }
 
-/// Asks for a set until the answer is definite: while it is in doubt the same request is repeated (R2).
+/// Proposes an in-sync set, and repeats the same request for as long as its result is in doubt (R2).
 async fn decide_set(
     control: &ControlClient,
     volume: VolumeId,
@@ -88,10 +166,10 @@ async fn decide_set(
         match control.new_request().await {
             Ok(request) => break request,
             Err(_) if session.is_closed() => return SetDecision::Superseded,
-            Err(_) => tokio::time::sleep(ASK_AGAIN).await,
+            Err(_) => tokio::time::sleep(PROPOSE_RETRY_DELAY).await,
         }
     };
-    let mut told = false;
+    let mut logged = false;
     loop {
         let answer =
             control.change_set(request, volume, mirror, epoch, expected, members.clone(), awaited.clone()).await;
@@ -102,7 +180,7 @@ async fn decide_set(
         if let Some(decision) = refusal.and_then(decide::set_decision) {
             return decision;
         }
-        let Err(error) = answer else { unreachable!("a set that was changed is decided") };
+        let Err(error) = answer else { unreachable!("a successful change always yields a decision") };
         if let Some(Refusal::Forgotten { .. }) = error.refusal()
             && let Ok(status) = control.status(false).await
             && let Some(decision) = decide::decided_before(&status.view, volume, mirror, epoch, &members, expected)
@@ -112,10 +190,10 @@ async fn decide_set(
         if session.is_closed() {
             return SetDecision::Superseded;
         }
-        if !told {
+        if !logged {
             tracing::warn!(%volume, %mirror, %error, "in-sync set not decided yet");
-            told = true;
+            logged = true;
         }
-        tokio::time::sleep(ASK_AGAIN).await;
+        tokio::time::sleep(PROPOSE_RETRY_DELAY).await;
     }
 }
