@@ -1,0 +1,139 @@
+//! Block I/O on a volume from a Rust program, without a gateway or iSCSI in the data path.
+//!
+//! [`Client`] connects to a cluster and opens volumes. A [`VolumeHandle`] reads and writes. The library opens the
+//! volume's session, renews its lease, and replicates, fails over and resynchronises as a gateway does.
+//!
+//! ```no_run
+//! # async fn example() -> Result<(), client::Error> {
+//! let client = client::Client::from_config_file("/etc/md99/cluster.toml").await?;
+//! let volume = client.open("tank").await?;
+//! volume.write(0, vec![7; 4096]).await?;
+//! volume.flush().await?;
+//! assert_eq!(volume.read(0, 4096).await?, vec![7; 4096]);
+//! volume.close().await
+//! # }
+//! ```
+//!
+//! The private parts:
+//!
+//! - `admission`: decides whether a volume may be opened, and in which gateway's name;
+//! - `owner`: the thread that owns one open volume, from opening the session to releasing it;
+//! - `queue`: requests in flight on that thread;
+//! - `handle`: the caller's side of a request.
+
+mod admission;
+mod error;
+mod handle;
+mod owner;
+mod queue;
+
+use std::path::Path;
+use std::time::Duration;
+
+use proto::cluster::ClusterStatus;
+use proto::id::ClusterId;
+use serde::Deserialize;
+
+pub use self::error::Error;
+pub use self::handle::{LocalVolume, MAX_TRANSFER_BYTES, VolumeHandle};
+use crate::block::SECTOR;
+use crate::control::{ControlClient, ControlConfig};
+
+/// How long an opened volume may take to start serving. The previous owner's lease may have to expire first.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(40);
+
+/// The keys of `cluster.toml` that the library needs.
+#[derive(Deserialize)]
+struct ConfigFile {
+    id: ClusterId,
+    members: Vec<String>,
+}
+
+/// A cluster in which volumes can be opened. Open volumes do not depend on it, so it may be dropped first.
+#[derive(Clone, Debug)]
+pub struct Client {
+    config: ControlConfig,
+    cluster: ClusterId,
+}
+
+impl Client {
+    /// Connects through the `host:port` control addresses of cluster members. One reachable member is enough.
+    ///
+    /// # Errors
+    /// [`Error::Config`] if `members` is empty; [`Error::NoQuorum`] if no leader responds within 15 seconds.
+    pub async fn connect(members: impl IntoIterator<Item = impl Into<String>>) -> Result<Self, Error> {
+        Self::with_config(ControlConfig::new(members)).await
+    }
+
+    /// Like [`connect`](Self::connect), with the caller's timeouts for control requests.
+    ///
+    /// # Errors
+    /// As for [`connect`](Self::connect).
+    pub async fn with_config(mut config: ControlConfig) -> Result<Self, Error> {
+        if config.members.is_empty() {
+            return Err(Error::Config("no member address was given; at least one host:port is required".into()));
+        }
+        let view = ControlClient::new(config.clone()).status(false).await?.view;
+        for member in view.members {
+            if !config.members.contains(&member.control_addr) {
+                config.members.push(member.control_addr);
+            }
+        }
+        Ok(Self { config, cluster: view.id })
+    }
+
+    /// Connects to the cluster described by a `cluster.toml`, as written by `cluster init` and `cluster dev up`.
+    ///
+    /// # Errors
+    /// [`Error::Config`] if the file is unreadable or invalid, or if its members belong to another cluster;
+    /// otherwise as for [`connect`](Self::connect).
+    pub async fn from_config_file(path: impl AsRef<Path>) -> Result<Self, Error> {
+        let path = path.as_ref();
+        let invalid = |cause: String| Error::Config(format!("{}: {cause}", path.display()));
+        let text = std::fs::read_to_string(path)
+            .map_err(|error| invalid(format!("cannot read the cluster configuration: {error}")))?;
+        let file: ConfigFile =
+            toml::from_str(&text).map_err(|error| invalid(format!("invalid cluster configuration: {error}")))?;
+        let client = Self::connect(file.members).await?;
+        if client.cluster != file.id {
+            return Err(invalid(format!(
+                "describes cluster {}, but its members belong to cluster {}; correct the file",
+                file.id, client.cluster
+            )));
+        }
+        Ok(client)
+    }
+
+    /// Opens a volume for exclusive use and waits until it serves I/O.
+    ///
+    /// The volume must not be exported. If its previous client exited without closing it, it can be opened again
+    /// once that client's lease has expired. If this future is dropped, the volume is closed in the background.
+    ///
+    /// # Errors
+    /// [`Error::UnknownVolume`], [`Error::InUse`], [`Error::NoGateway`], [`Error::NoQuorum`], or
+    /// [`Error::NotServing`] after 40 seconds.
+    pub async fn open(&self, name: &str) -> Result<VolumeHandle, Error> {
+        let volume = owner::spawn(self.clone(), name).await?;
+        // A read completes only when the mirror is serving and the lease is live.
+        match tokio::time::timeout(OPEN_TIMEOUT, volume.read(0, SECTOR as usize)).await {
+            Ok(Ok(_) | Err(Error::Medium { .. })) => Ok(volume),
+            Ok(Err(error)) => Err(error),
+            Err(_) => {
+                let _ = volume.close().await;
+                Err(Error::NotServing { volume: name.to_owned(), waited: OPEN_TIMEOUT })
+            }
+        }
+    }
+
+    /// Reads the cluster's status through a quorum, and checks that the addresses still lead to the same cluster.
+    async fn status(&self, control: &ControlClient) -> Result<ClusterStatus, Error> {
+        let status = control.status(false).await?;
+        if status.view.id != self.cluster {
+            return Err(Error::Config(format!(
+                "the members now belong to cluster {}, not {}; connect again",
+                status.view.id, self.cluster
+            )));
+        }
+        Ok(status)
+    }
+}

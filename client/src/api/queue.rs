@@ -1,0 +1,142 @@
+//! Requests in flight on the volume's thread: connects the device's completions to the callers' futures.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+
+use bytes::Bytes;
+use rustc_hash::FxHashMap;
+use tokio::sync::{Notify, OwnedSemaphorePermit, oneshot, watch};
+
+use super::Error;
+use crate::block::{BlockDevice, BlockOutcome, BlockRequest, CompletionSink, DeviceState};
+
+/// A checked request. If it is dropped without a reply, the caller gets the reason why the session ended.
+pub(super) struct Submission {
+    pub request: BlockRequest,
+    /// Closed when the caller has cancelled the request.
+    pub reply: oneshot::Sender<Result<Vec<Bytes>, Error>>,
+    /// Held until the device completes the request, so that cancelled requests count against the limit too.
+    pub slots: OwnedSemaphorePermit,
+}
+
+/// A request's offset and length in bytes. A flush has an empty range.
+pub(super) fn range_of(request: &BlockRequest) -> (u64, u64) {
+    match *request {
+        BlockRequest::Read { offset, len } => (offset, len.into()),
+        BlockRequest::Write { offset, ref data, .. } => (offset, data.len() as u64),
+        BlockRequest::Discard { offset, len } | BlockRequest::WriteZeroes { offset, len, .. } => (offset, len),
+        BlockRequest::Flush => (0, 0),
+    }
+}
+
+struct InFlight {
+    submission: Submission,
+    /// [`DeviceState::power_on`] when the request started.
+    power_on: u64,
+}
+
+pub(super) struct Queue {
+    device: Rc<dyn BlockDevice>,
+    state: watch::Receiver<DeviceState>,
+    next_tag: Cell<u64>,
+    in_flight: RefCell<FxHashMap<u64, InFlight>>,
+    /// Requests that overlap a cancelled write, and flushes to repeat.
+    deferred: RefCell<Vec<Submission>>,
+    retry: Notify,
+    closed: Cell<bool>,
+}
+
+impl Queue {
+    pub(super) fn new(device: Rc<dyn BlockDevice>) -> Rc<Self> {
+        Rc::new(Self {
+            state: device.watch(),
+            device,
+            next_tag: Cell::new(0),
+            in_flight: RefCell::default(),
+            deferred: RefCell::default(),
+            retry: Notify::new(),
+            closed: Cell::new(false),
+        })
+    }
+
+    pub(super) fn start(self: &Rc<Self>, submission: Submission) {
+        if self.closed.get() || submission.reply.is_closed() {
+            return;
+        }
+        if self.overlaps_cancelled_write(&submission.request) {
+            return self.deferred.borrow_mut().push(submission);
+        }
+        let tag = self.next_tag.replace(self.next_tag.get() + 1);
+        let request = submission.request.clone();
+        let power_on = self.state.borrow().power_on;
+        self.in_flight.borrow_mut().insert(tag, InFlight { submission, power_on });
+        let sink: Rc<dyn CompletionSink> = self.clone();
+        self.device.submit(&sink, tag, request);
+    }
+
+    /// A device may reorder requests, and a caller cannot wait for a write that it has cancelled. The queue waits on
+    /// its behalf, so that the cancelled write cannot overwrite newer data.
+    fn overlaps_cancelled_write(&self, request: &BlockRequest) -> bool {
+        let (offset, len) = range_of(request);
+        self.in_flight.borrow().values().any(|InFlight { submission: other, .. }| {
+            let (other_offset, other_len) = range_of(&other.request);
+            offset.max(other_offset) < (offset + len).min(other_offset + other_len)
+                && !matches!(other.request, BlockRequest::Read { .. })
+                && other.reply.is_closed()
+        })
+    }
+
+    /// Starts deferred requests when a completion may have unblocked them. Never returns.
+    pub(super) async fn retry_deferred(self: Rc<Self>) {
+        loop {
+            self.retry.notified().await;
+            self.deferred.take().into_iter().for_each(|submission| self.start(submission));
+        }
+    }
+
+    /// Whether writes that completed in this session were lost with the replicas' caches (R9).
+    pub(super) fn has_lost_writes(&self) -> bool {
+        self.state.borrow().own_lost > 0
+    }
+
+    /// Starts no further request. Requests in flight still complete.
+    pub(super) fn close(&self) {
+        self.closed.set(true);
+        self.deferred.take();
+    }
+
+    /// Drops all requests, because the device is gone.
+    pub(super) fn abandon(&self) {
+        self.close();
+        self.in_flight.take();
+    }
+}
+
+impl CompletionSink for Queue {
+    fn complete(&self, tag: u64, outcome: BlockOutcome) {
+        let Some(InFlight { submission, power_on }) = self.in_flight.borrow_mut().remove(&tag) else { return };
+        let is_flush = submission.request == BlockRequest::Flush;
+        let result = match outcome {
+            _ if is_flush && self.has_lost_writes() => Err(Error::WritesLost),
+            // The flush failed only to report writes that an earlier session lost.
+            BlockOutcome::WriteFailed if is_flush && self.state.borrow().power_on != power_on => {
+                self.deferred.borrow_mut().push(submission);
+                return self.retry.notify_one();
+            }
+            BlockOutcome::Done(data) => Ok(data),
+            BlockOutcome::Medium { offset } => Err(Error::Medium { offset }),
+            BlockOutcome::WriteFailed => Err(Error::WriteFailed),
+            BlockOutcome::NoSpace => Err(Error::NoSpace),
+            // The library aborts nothing, but a closing volume does.
+            BlockOutcome::Aborted => Err(Error::Closed),
+        };
+        drop(submission.slots);
+        let _ = submission.reply.send(result);
+        if !self.deferred.borrow().is_empty() {
+            self.retry.notify_one();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
