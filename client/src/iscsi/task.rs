@@ -121,6 +121,11 @@ impl Task {
         self.data.truncate(self.wanted as usize);
     }
 
+    /// Whether a request of this task is in flight on the device.
+    pub(super) fn is_submitted(&self) -> bool {
+        matches!(self.phase, Phase::Executing | Phase::Aborting)
+    }
+
     /// Whether all write data is there.
     pub fn is_complete(&self) -> bool {
         !self.more_unsolicited && !self.lent && self.data.len() == self.wanted as usize

@@ -471,7 +471,7 @@ fn a_command_that_was_aborted_before_its_turn_is_never_carried_out() {
     for itt in 5..8 {
         b.command(sn(5), itt, &READ, 512, true);
     }
-    assert_eq!(b.session.early.len(), 1, "one of each number");
+    assert_eq!(b.session.window.held(), 1, "one of each number");
 }
 
 #[test]

@@ -1,0 +1,125 @@
+//! A session's tasks and their admission. Tasks start in order, subject to their task attribute (RFC 7143 §11.3.1)
+//! and to the session's [`MEMORY`] limit.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use super::MEMORY;
+use crate::iscsi::task::{Phase, Task};
+
+/// Task attributes (§11.3.1). All other values are treated as SIMPLE.
+const ORDERED: u8 = 2;
+const HEAD_OF_QUEUE: u8 = 3;
+
+/// Tasks by their tag, which also identifies their requests to the device.
+#[derive(Default)]
+pub(super) struct TaskSet {
+    tasks: BTreeMap<u64, Task>,
+    by_itt: BTreeMap<u32, u64>,
+    /// Tasks that have not been admitted, in admission order.
+    waiting: VecDeque<u64>,
+    admitted: BTreeSet<u64>,
+    /// Number of admitted ORDERED tasks.
+    ordered: u32,
+    /// Bytes charged against [`MEMORY`], by admitted tasks and by unsent responses.
+    memory_bytes: u64,
+    /// For each unsent response: its end position in the output stream, and the bytes charged for it.
+    unsent: VecDeque<(u64, u64)>,
+}
+
+impl TaskSet {
+    pub(super) fn len(&self) -> usize {
+        self.tasks.len()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.tasks.is_empty()
+    }
+
+    /// The tag of the task with this initiator task tag.
+    pub(super) fn find(&self, itt: u32) -> Option<u64> {
+        self.by_itt.get(&itt).copied()
+    }
+
+    pub(super) fn get_mut(&mut self, tag: u64) -> Option<&mut Task> {
+        self.tasks.get_mut(&tag)
+    }
+
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Task> {
+        self.tasks.values_mut()
+    }
+
+    /// The tags of the tasks that satisfy `filter`, oldest first.
+    pub(super) fn tags(&self, filter: impl Fn(&Task) -> bool) -> Vec<u64> {
+        self.tasks.iter().filter(|(_, task)| filter(task)).map(|(&tag, _)| tag).collect()
+    }
+
+    pub(super) fn insert(&mut self, tag: u64, task: Task) {
+        match task.command.attribute {
+            HEAD_OF_QUEUE => self.waiting.push_front(tag),
+            _ => self.waiting.push_back(tag),
+        }
+        self.by_itt.insert(task.command.itt, tag);
+        self.tasks.insert(tag, task);
+    }
+
+    /// Admits the first waiting task, if memory and ORDERED tasks allow it, and returns its tag.
+    pub(super) fn admit_next(&mut self) -> Option<u64> {
+        let &tag = self.waiting.front()?;
+        let task = self.tasks.get_mut(&tag).expect("a waiting task exists");
+        let blocked = match task.command.attribute {
+            HEAD_OF_QUEUE => false,
+            ORDERED => !self.admitted.is_empty(),
+            _ => self.ordered > 0,
+        };
+        let full = task.memory > 0 && self.memory_bytes > 0 && self.memory_bytes + task.memory > MEMORY;
+        if blocked || full {
+            return None;
+        }
+        self.memory_bytes += task.memory;
+        self.ordered += u32::from(task.command.attribute == ORDERED);
+        self.waiting.pop_front();
+        self.admitted.insert(tag);
+        task.phase = Phase::Collecting;
+        Some(tag)
+    }
+
+    /// Prevents the tasks that are waiting now from being admitted. The caller must remove them.
+    pub(super) fn cancel_waiting(&mut self) {
+        self.waiting.clear();
+    }
+
+    pub(super) fn is_admitted(&self, tag: u64) -> bool {
+        self.admitted.contains(&tag)
+    }
+
+    /// Removes a task and releases its memory.
+    pub(super) fn remove(&mut self, tag: u64) -> Task {
+        let task = self.tasks.remove(&tag).expect("a task is removed once");
+        self.by_itt.remove(&task.command.itt);
+        if self.admitted.remove(&tag) {
+            self.memory_bytes -= task.memory;
+            self.ordered -= u32::from(task.command.attribute == ORDERED);
+        } else {
+            self.waiting.retain(|&waiting| waiting != tag);
+        }
+        task
+    }
+
+    /// Charges `bytes` of response data until the output stream has been sent up to position `end`.
+    pub(super) fn charge_unsent(&mut self, end: u64, bytes: u64) {
+        self.memory_bytes += bytes;
+        self.unsent.push_back((end, bytes));
+    }
+
+    /// Releases the memory of responses that end at or before position `sent`. Returns whether there were any.
+    pub(super) fn release_sent(&mut self, sent: u64) -> bool {
+        let before = self.unsent.len();
+        while let Some(&(end, bytes)) = self.unsent.front()
+            && end <= sent
+        {
+            self.memory_bytes -= bytes;
+            self.unsent.pop_front();
+        }
+        self.unsent.len() < before
+    }
+}
