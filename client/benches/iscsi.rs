@@ -1,4 +1,4 @@
-//! What a command costs before any volume sees it: PDUs, CDBs; and the lock table of a mirror. `cargo bench -p client`.
+//! Microbenchmarks of PDU framing, CDB parsing and a mirror's range locks. Run them with `cargo bench -p client`.
 
 use std::hint::black_box;
 use std::io::IoSlice;
@@ -37,7 +37,7 @@ fn command(bytes: u32) -> Request {
     })
 }
 
-fn answer() -> Response {
+fn response() -> Response {
     let residual = Residual::default();
     Response {
         stat_sn: 4,
@@ -49,7 +49,7 @@ fn answer() -> Response {
 
 fn pdus(c: &mut Criterion) {
     let mut group = c.benchmark_group("pdu");
-    let (request, response) = (command(4096), answer());
+    let (request, response) = (command(4096), response());
     group.bench_function("encode a SCSI Command", |b| b.iter(|| black_box(&request).encode()));
     let bhs = request.encode();
     group.bench_function("decode a SCSI Command", |b| b.iter(|| Request::decode(black_box(&bhs))));
@@ -61,8 +61,8 @@ fn pdus(c: &mut Criterion) {
     group.finish();
 }
 
-/// All bytes that a sender has, as one read would bring them.
-fn taken(sender: &mut Sender) -> Vec<u8> {
+/// Drains a sender into one buffer.
+fn drain(sender: &mut Sender) -> Vec<u8> {
     let mut bytes = Vec::new();
     while !sender.is_empty() {
         let mut slices = [IoSlice::new(&[]); 64];
@@ -93,7 +93,7 @@ fn wire(c: &mut Criterion) {
                 });
             });
             sender.push(bhs, [data]);
-            let stream = taken(&mut sender);
+            let stream = drain(&mut sender);
             let mut receiver = Receiver::new(BytesMut::new(), digests, 1 << 20);
             group.bench_function(format!("receive {} KiB, {name}", len >> 10), |b| {
                 b.iter(|| {
@@ -123,7 +123,7 @@ fn locks(c: &mut Criterion) {
         }
         let mut granted = Vec::new();
         let mut op = held;
-        group.bench_function(format!("take and give up one beside {held}"), |b| {
+        group.bench_function(format!("lock and unlock with {held} held"), |b| {
             b.iter(|| {
                 op += 1;
                 assert!(locks.acquire(LockOwner::Op(op), BlockIndex(5_000), 1, true));

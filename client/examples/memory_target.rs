@@ -1,4 +1,4 @@
-//! An iSCSI target whose one volume is in memory: to try initiators against the target alone.
+//! An iSCSI target with one in-memory volume, for testing initiators against the target alone.
 //!
 //! `cargo run -p client --example memory_target -- --listen 127.0.0.1:3261 --size 1GiB`
 
@@ -11,7 +11,7 @@ use client::iscsi::{PORTAL_GROUP_TAG, iqn};
 use tokio::sync::mpsc;
 
 #[path = "../tests/memory/mod.rs"]
-#[expect(dead_code, reason = "what only tests need of it")]
+#[expect(dead_code, reason = "parts of the device are used only by tests")]
 mod memory;
 
 fn main() -> anyhow::Result<()> {
@@ -69,7 +69,7 @@ fn parse_size(text: &str) -> anyhow::Result<u64> {
     Ok(size)
 }
 
-/// Log lines on standard error, without a dependency for it.
+/// Logs to standard error without depending on `tracing-subscriber`.
 fn tracing_target() {
     use tracing::field::{Field, Visit};
     struct Stderr;

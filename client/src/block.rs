@@ -1,7 +1,7 @@
-//! The seam between the iSCSI target and a volume: what a block device offers to whoever serves it.
+//! The block device interface between the iSCSI target and a volume.
 //!
-//! Both sides live on one thread (the volume's), so nothing here is `Send`; a completion is pushed into the
-//! requester's sink, which drains it in batches.
+//! Both sides run on the volume's thread, so nothing here is `Send`. The device pushes completions into the
+//! requester's sink, and the requester drains it in batches.
 
 use std::rc::Rc;
 
@@ -10,7 +10,7 @@ use bytes::Bytes;
 /// Bytes in a logical block as initiators see it.
 pub const SECTOR: u64 = 512;
 
-/// What does not change while a device is open, but for `bytes`, which may grow.
+/// Properties of a device. Only `bytes` can change while the device is open, and it only grows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeviceInfo {
     /// Stable identity; VPD page 83 and the serial number derive from it.
@@ -25,16 +25,17 @@ pub struct DeviceInfo {
     pub write_cache: bool,
 }
 
-/// One request. Offsets and lengths are bytes, multiples of [`SECTOR`], inside the device; the requester checks.
+/// One request. Offsets and lengths are in bytes. The requester must check that they are multiples of [`SECTOR`] and
+/// lie inside the device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BlockRequest {
     /// Reads `len` bytes.
     Read { offset: u64, len: u32 },
-    /// Writes `data`; with `fua` it is durable before it is answered.
+    /// Writes `data`; with `fua` it is durable before it completes.
     Write { offset: u64, data: Bytes, fua: bool },
-    /// Makes every write that was answered before this one durable.
+    /// Makes every write that completed before this request durable.
     Flush,
-    /// Frees whole blocks; what is left over at the edges is zeroed. Reads as zeroes afterwards.
+    /// Deallocates whole blocks and zeroes partial ones at the edges. The range reads as zeroes afterwards.
     Discard { offset: u64, len: u64 },
     /// Makes the range read as zeroes; `fua` as for a write.
     WriteZeroes { offset: u64, len: u64, fua: bool },
@@ -43,35 +44,36 @@ pub enum BlockRequest {
 /// How a request ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BlockOutcome {
-    /// Done. For reads the data in order, possibly in several pieces; empty otherwise.
+    /// Success. A read returns its data in order, possibly in several pieces; other requests return none.
     Done(Vec<Bytes>),
     /// Every in-sync copy of the block at this byte offset fails its checksum (R10): a medium error there.
     Medium { offset: u64 },
-    /// The write could not be done by the last replica: a hardware error (R2).
+    /// The last in-sync replica failed the write: a hardware error (R2).
     WriteFailed,
-    /// No space is left under the last replica.
+    /// The last in-sync replica is out of space.
     NoSpace,
     /// Dropped on [`BlockDevice::abort`] before it had any effect.
     Aborted,
 }
 
-/// What a device tells everyone who serves it.
+/// State that a device publishes to its users.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DeviceState {
-    /// Counts the moments at which every cache was lost (R8): each is a POWER ON OCCURRED unit attention.
+    /// How often the caches of all replicas were lost (R8). Each loss raises a POWER ON OCCURRED unit attention.
     pub power_on: u64,
-    /// The newest of them at which writes were lost that the device itself has acknowledged, not its predecessors; 0: none.
+    /// The value of `power_on` at the latest loss of writes acknowledged by this session, rather than by an earlier
+    /// one; 0 if there was none.
     pub own_lost: u64,
-    /// Counts the growths: each is a CAPACITY DATA HAS CHANGED unit attention.
+    /// How often the device has grown. Each growth raises a CAPACITY DATA HAS CHANGED unit attention.
     pub capacity: u64,
-    /// The session is over or superseded: connections are dropped, nothing more is answered (R1).
+    /// The session has ended or was superseded. Connections must be dropped without further responses (R1).
     pub gone: bool,
 }
 
-/// Where outcomes go: the requester's queue.
+/// The requester's completion queue.
 pub trait CompletionSink {
-    /// Takes the outcome of the request that was submitted with `tag`. Called exactly once per request, never
-    /// from inside `submit`. Not called at all once the device is gone.
+    /// Receives the outcome of the request submitted with `tag`. It is called exactly once per request, never from
+    /// inside `submit`, and not at all once the device is gone.
     fn complete(&self, tag: u64, outcome: BlockOutcome);
 }
 
@@ -79,11 +81,11 @@ pub trait CompletionSink {
 pub trait BlockDevice {
     /// Size and identity.
     fn info(&self) -> DeviceInfo;
-    /// Takes a request. It waits as long as it must (R12): there is no time-out here.
+    /// Submits a request. There is no timeout: the request waits until it can complete safely (R12).
     fn submit(&self, sink: &Rc<dyn CompletionSink>, tag: u64, request: BlockRequest);
-    /// Asks to drop the request submitted with this sink and tag. If it already has an effect it is awaited
-    /// instead (R4); either way its one outcome comes through the sink.
+    /// Asks to abort the request submitted with this sink and tag. A request that may already have an effect runs to
+    /// completion (R4). Either way, the sink receives exactly one outcome.
     fn abort(&self, sink: &Rc<dyn CompletionSink>, tag: u64);
-    /// Follows the device's state.
+    /// Subscribes to the device's state.
     fn watch(&self) -> tokio::sync::watch::Receiver<DeviceState>;
 }

@@ -1,4 +1,4 @@
-//! The one clock of the client side: boot time, which goes on while the machine sleeps (R3).
+//! The client's clock. It uses boot time, which keeps running while the host is suspended, as leases require (R3).
 
 /// Milliseconds of CLOCK_BOOTTIME.
 pub fn now_ms() -> u64 {

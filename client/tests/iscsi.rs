@@ -1,4 +1,4 @@
-//! The real target on loopback, exercised by the real initiator: everything between the two sockets and the device.
+//! End-to-end tests of the iSCSI target on loopback, with the crate's initiator and an in-memory device.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -22,14 +22,14 @@ use tokio::sync::mpsc;
 mod memory;
 use memory::{Hold, Memory};
 
-struct Bed {
+struct Fixture {
     memory: Rc<Memory>,
     target: Rc<Target>,
     registry: Registry,
     portal: SocketAddr,
 }
 
-impl Bed {
+impl Fixture {
     fn options(&self) -> Options {
         Options::new(iqn("tank"))
     }
@@ -41,18 +41,18 @@ impl Bed {
     /// Logs the last session out.
     async fn log_out(&self, session: Session) {
         session.logout().await.unwrap();
-        self.until(|bed| bed.target.sessions().is_empty()).await;
+        self.until(|fixture| fixture.target.sessions().is_empty()).await;
     }
 
-    async fn until(&self, condition: impl Fn(&Bed) -> bool) {
+    async fn until(&self, condition: impl Fn(&Fixture) -> bool) {
         while !condition(self) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     }
 }
 
-/// Runs a test beside a target whose device is in memory, with a time limit.
-fn with_target<F: Future<Output = ()>>(test: impl FnOnce(Rc<Bed>) -> F) {
+/// Runs a test against a target with an in-memory device, with a time limit.
+fn with_target<F: Future<Output = ()>>(test: impl FnOnce(Rc<Fixture>) -> F) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let local = tokio::task::LocalSet::new();
     local.block_on(&runtime, async {
@@ -62,57 +62,50 @@ fn with_target<F: Future<Output = ()>>(test: impl FnOnce(Rc<Bed>) -> F) {
         let (sender, mut logins) = mpsc::unbounded_channel();
         registry.add(target.iqn(), sender);
         let portal = Portal::bind("127.0.0.1:0".parse().unwrap(), registry.clone()).unwrap();
-        let bed = Bed { memory, target: target.clone(), registry, portal: portal.local_addr().unwrap() };
+        let fixture = Fixture { memory, target: target.clone(), registry, portal: portal.local_addr().unwrap() };
         tokio::task::spawn_local(portal.run(std::future::pending()));
         tokio::task::spawn_local(async move {
             while let Some(login) = logins.recv().await {
                 tokio::task::spawn_local(target.clone().serve(login));
             }
         });
-        tokio::time::timeout(Duration::from_secs(60), test(Rc::new(bed))).await.expect("the test hangs");
+        tokio::time::timeout(Duration::from_secs(60), test(Rc::new(fixture))).await.expect("the test hangs");
     });
 }
 
 fn pattern(len: usize, seed: u64) -> Bytes {
-    let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-    let mut data = Vec::with_capacity(len);
-    while data.len() < len {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        data.extend_from_slice(&state.to_le_bytes());
-    }
-    data.truncate(len);
+    let mut data = vec![0; len];
+    fastrand::Rng::with_seed(seed).fill(&mut data);
     data.into()
 }
 
 #[test]
 fn discovery_names_every_target_and_the_address_connected_to() {
-    with_target(|bed| async move {
+    with_target(|fixture| async move {
         let (sender, _keep) = mpsc::unbounded_channel();
         for i in 0..300 {
-            bed.registry.add(&iqn(&format!("volume-with-a-rather-long-name-{i:04}")), sender.clone());
+            fixture.registry.add(&iqn(&format!("volume-with-a-rather-long-name-{i:04}")), sender.clone());
         }
-        let found = discover(bed.portal).await.unwrap();
+        let found = discover(fixture.portal).await.unwrap();
         assert_eq!(found.len(), 301, "more than one data segment of text");
         assert!(found.iter().any(|t| t.name == iqn("tank")));
-        assert!(found.iter().all(|t| t.addresses == [format!("{},1", bed.portal)]));
-        // Another one of this name takes its place, and is removed by its own owner only.
-        bed.registry.remove(&iqn("tank"), &sender);
-        assert_eq!(discover(bed.portal).await.unwrap().len(), 301);
-        bed.registry.add(&iqn("tank"), sender.clone());
-        bed.registry.remove(&iqn("tank"), &sender);
-        let refused = Session::connect(bed.portal, &bed.options()).await;
+        assert!(found.iter().all(|t| t.addresses == [format!("{},1", fixture.portal)]));
+        // A newer target has replaced this name. Only its own owner can remove it.
+        fixture.registry.remove(&iqn("tank"), &sender);
+        assert_eq!(discover(fixture.portal).await.unwrap().len(), 301);
+        fixture.registry.add(&iqn("tank"), sender.clone());
+        fixture.registry.remove(&iqn("tank"), &sender);
+        let refused = Session::connect(fixture.portal, &fixture.options()).await;
         assert!(matches!(refused, Err(Error::Login { status: 0x0203 })), "{refused:?}");
     });
 }
 
 #[test]
-fn data_survives_every_way_of_transferring_it() {
-    with_target(|bed| async move {
+fn data_round_trips_in_every_transfer_mode() {
+    with_target(|fixture| async move {
         let mut seed = 0;
         for bits in 0..16u32 {
-            let mut options = bed.options();
+            let mut options = fixture.options();
             options.header_digest = bits & 1 != 0;
             options.data_digest = bits & 2 != 0;
             options.initial_r2t = bits & 4 != 0;
@@ -122,7 +115,7 @@ fn data_survives_every_way_of_transferring_it() {
             options.max_recv_segment = 5 * 512 + 4;
             options.max_burst = 33 * 1024;
             options.first_burst = 9 * 1024;
-            let session = Session::connect(bed.portal, &options).await.unwrap();
+            let session = Session::connect(fixture.portal, &options).await.unwrap();
             for blocks in [1, 7, 18, 19, 66, 67, 1000] {
                 seed += 1;
                 let data = pattern(blocks * 512, seed);
@@ -132,7 +125,7 @@ fn data_survives_every_way_of_transferring_it() {
             assert_eq!(session.ping(pattern(2000, 1)).await.unwrap(), pattern(2000, 1));
             session.logout().await.unwrap();
         }
-        let session = bed.connect().await;
+        let session = fixture.connect().await;
         let data = pattern(4 << 20, 99);
         session.write(0, data.clone(), false).await.unwrap();
         assert_eq!(session.read(0, 8192).await.unwrap(), data);
@@ -140,9 +133,9 @@ fn data_survives_every_way_of_transferring_it() {
 }
 
 #[test]
-fn the_usual_commands_do_what_they_say() {
-    with_target(|bed| async move {
-        let session = bed.connect().await;
+fn common_commands_work() {
+    with_target(|fixture| async move {
+        let session = fixture.connect().await;
         let capacity = session.read_capacity16().await.unwrap();
         assert_eq!((capacity.blocks, capacity.block_len), (131_072, 512));
         assert_eq!(&session.inquiry(None).await.unwrap()[8..16], b"md99    ");
@@ -161,15 +154,15 @@ fn the_usual_commands_do_what_they_say() {
 }
 
 #[test]
-fn outcomes_of_the_device_reach_the_initiator_as_sense() {
-    with_target(|bed| async move {
-        let session = bed.connect().await;
+fn device_errors_reach_the_initiator_as_sense() {
+    with_target(|fixture| async move {
+        let session = fixture.connect().await;
         for (outcome, key, code) in [
             (BlockOutcome::Medium { offset: 4096 }, 3, 0x1100),
             (BlockOutcome::WriteFailed, 4, 0x4400),
             (BlockOutcome::NoSpace, 7, 0x2707),
         ] {
-            *bed.memory.fail.borrow_mut() = Some(outcome);
+            *fixture.memory.fail.borrow_mut() = Some(outcome);
             let result = session.write(0, pattern(512, 1), false).await;
             assert!(matches!(result, Err(Error::Status { status: 2, key: k, code: c }) if (k, c) == (key, code)));
         }
@@ -178,9 +171,9 @@ fn outcomes_of_the_device_reach_the_initiator_as_sense() {
 }
 
 #[test]
-fn residuals_tell_what_was_not_transferred() {
-    with_target(|bed| async move {
-        let session = bed.connect().await;
+fn residuals_report_untransferred_bytes() {
+    with_target(|fixture| async move {
+        let session = fixture.connect().await;
         let read = [0x28, 0, 0, 0, 0, 0, 0, 0, 2, 0];
         let more = session.execute(Command::new(&read).input(4096)).await.unwrap();
         assert_eq!((more.status, more.residual, more.data.len()), (0, Residual::Underflow(3072), 1024));
@@ -195,19 +188,19 @@ fn residuals_tell_what_was_not_transferred() {
 }
 
 #[test]
-fn the_command_window_holds_back_and_opens_again() {
-    with_target(|bed| async move {
-        let session = bed.connect().await;
-        bed.memory.hold(Hold::Locked);
+fn command_window_closes_and_reopens() {
+    with_target(|fixture| async move {
+        let session = fixture.connect().await;
+        fixture.memory.hold(Hold::Locked);
         let mut issued = Vec::new();
         for i in 0..WINDOW + 50 {
             issued
                 .push(session.issue(Command::new(&[0x28, 0, 0, 0, 0, i as u8, 0, 0, 1, 0]).input(512)).await.unwrap());
         }
-        bed.until(|bed| bed.memory.held() == WINDOW as usize).await;
+        fixture.until(|fixture| fixture.memory.held() == WINDOW as usize).await;
         // A ping is immediate and gets through; nothing else does.
-        session.calls_are_blocked_but_pings_are_not(&bed).await;
-        bed.memory.hold(Hold::None);
+        session.calls_are_blocked_but_pings_are_not(&fixture).await;
+        fixture.memory.hold(Hold::None);
         for command in issued {
             assert_eq!(command.response().await.unwrap().data.len(), 512);
         }
@@ -215,24 +208,24 @@ fn the_command_window_holds_back_and_opens_again() {
 }
 
 trait Blocked {
-    async fn calls_are_blocked_but_pings_are_not(&self, bed: &Bed);
+    async fn calls_are_blocked_but_pings_are_not(&self, fixture: &Fixture);
 }
 
 impl Blocked for Session {
-    async fn calls_are_blocked_but_pings_are_not(&self, bed: &Bed) {
-        // Our initiator queues a ping behind the commands; another session's goes through at once.
-        let mut options = bed.options();
+    async fn calls_are_blocked_but_pings_are_not(&self, fixture: &Fixture) {
+        // The initiator queues a ping behind the commands; another session's goes through at once.
+        let mut options = fixture.options();
         options.isid[5] = 77;
-        let other = Session::connect(bed.portal, &options).await.unwrap();
+        let other = Session::connect(fixture.portal, &options).await.unwrap();
         other.ping(Bytes::from_static(b"there?")).await.unwrap();
-        assert_eq!(bed.memory.held(), WINDOW as usize);
+        assert_eq!(fixture.memory.held(), WINDOW as usize);
     }
 }
 
 #[test]
 fn large_commands_wait_for_memory_and_all_complete() {
-    with_target(|bed| async move {
-        let session = bed.connect().await;
+    with_target(|fixture| async move {
+        let session = fixture.connect().await;
         let data = pattern(4 << 20, 5);
         let mut issued = Vec::new();
         for i in 0..24u32 {
@@ -252,9 +245,9 @@ fn large_commands_wait_for_memory_and_all_complete() {
 
 #[test]
 fn an_ordered_command_waits_for_those_before_it() {
-    with_target(|bed| async move {
-        let session = bed.connect().await;
-        bed.memory.hold(Hold::Locked);
+    with_target(|fixture| async move {
+        let session = fixture.connect().await;
+        fixture.memory.hold(Hold::Locked);
         let read = Command::new(&[0x28, 0, 0, 0, 0, 0, 0, 0, 1, 0]).input(512);
         let mut ordered = read.clone();
         ordered.attribute = 2;
@@ -262,8 +255,8 @@ fn an_ordered_command_waits_for_those_before_it() {
         let second = session.issue(ordered).await.unwrap();
         let third = session.issue(read).await.unwrap();
         session.ping(Bytes::new()).await.unwrap();
-        bed.until(|bed| bed.memory.held() == 1).await;
-        bed.memory.hold(Hold::None);
+        fixture.until(|fixture| fixture.memory.held() == 1).await;
+        fixture.memory.hold(Hold::None);
         for command in [first, second, third] {
             assert_eq!(command.response().await.unwrap().status, 0);
         }
@@ -271,21 +264,21 @@ fn an_ordered_command_waits_for_those_before_it() {
 }
 
 #[test]
-fn an_abort_drops_what_has_no_effect_and_awaits_what_has() {
+fn abort_drops_unlocked_requests_and_awaits_locked_ones() {
     // R4
-    with_target(|bed| async move {
-        let session = bed.connect().await;
+    with_target(|fixture| async move {
+        let session = fixture.connect().await;
         let write = Command::new(&[0x2a, 0, 0, 0, 0, 0, 0, 0, 1, 0]).output(pattern(512, 3));
-        bed.memory.hold(Hold::Unlocked);
+        fixture.memory.hold(Hold::Unlocked);
         let dropped = session.issue(write.clone()).await.unwrap();
-        bed.until(|bed| bed.memory.held() == 1).await;
+        fixture.until(|fixture| fixture.memory.held() == 1).await;
         assert_eq!(session.manage(Function::AbortTask, dropped.itt()).await.unwrap(), 0);
         assert!(matches!(dropped.response().await, Err(Error::Aborted)));
-        assert_eq!(bed.memory.held(), 0);
+        assert_eq!(fixture.memory.held(), 0);
 
-        bed.memory.hold(Hold::Locked);
+        fixture.memory.hold(Hold::Locked);
         let awaited = session.issue(write).await.unwrap();
-        bed.until(|bed| bed.memory.held() == 1).await;
+        fixture.until(|fixture| fixture.memory.held() == 1).await;
         let abort = session.manage(Function::AbortTask, awaited.itt());
         tokio::pin!(abort);
         // While the device holds the write, the function is not answered; pings show that the session is alive.
@@ -296,25 +289,25 @@ fn an_abort_drops_what_has_no_effect_and_awaits_what_has() {
         }
         session.ping(Bytes::new()).await.unwrap();
         assert!(futures::poll!(&mut abort).is_pending());
-        bed.memory.hold(Hold::None);
+        fixture.memory.hold(Hold::None);
         assert_eq!(abort.await.unwrap(), 0);
         assert!(matches!(awaited.response().await, Err(Error::Aborted)));
-        assert_eq!(session.read(0, 1).await.unwrap(), pattern(512, 3), "the awaited write has happened");
+        assert_eq!(session.read(0, 1).await.unwrap(), pattern(512, 3), "the awaited write has taken effect");
         assert_eq!(session.manage(Function::AbortTask, 0x1234).await.unwrap(), 1);
     });
 }
 
 #[test]
-fn a_lun_reset_clears_all_sessions_and_tells_them() {
-    with_target(|bed| async move {
-        let one = bed.connect().await;
-        let mut options = bed.options();
+fn lun_reset_clears_and_notifies_all_sessions() {
+    with_target(|fixture| async move {
+        let one = fixture.connect().await;
+        let mut options = fixture.options();
         options.isid[5] = 9;
-        let two = Session::connect(bed.portal, &options).await.unwrap();
-        bed.memory.hold(Hold::Locked);
+        let two = Session::connect(fixture.portal, &options).await.unwrap();
+        fixture.memory.hold(Hold::Locked);
         let write = Command::new(&[0x2a, 0, 0, 0, 0, 0, 0, 0, 1, 0]).output(pattern(512, 3));
         let victim = two.issue(write).await.unwrap();
-        bed.until(|bed| bed.memory.held() == 1).await;
+        fixture.until(|fixture| fixture.memory.held() == 1).await;
         let reset = one.manage(Function::LunReset, 0);
         tokio::pin!(reset);
         tokio::select! {
@@ -322,7 +315,7 @@ fn a_lun_reset_clears_all_sessions_and_tells_them() {
             answer = &mut reset => panic!("answered {answer:?} before the other session's write had ended"),
             pong = one.ping(Bytes::new()) => drop(pong.unwrap()),
         }
-        bed.memory.hold(Hold::None);
+        fixture.memory.hold(Hold::None);
         assert_eq!(reset.await.unwrap(), 0);
         for session in [&one, &two] {
             let answer = session.execute(Command::new(&[0])).await.unwrap();
@@ -334,14 +327,14 @@ fn a_lun_reset_clears_all_sessions_and_tells_them() {
 
 #[test]
 fn a_reinstated_session_ends_the_older_one_after_its_commands() {
-    with_target(|bed| async move {
-        let old = bed.connect().await;
-        bed.memory.hold(Hold::Locked);
+    with_target(|fixture| async move {
+        let old = fixture.connect().await;
+        fixture.memory.hold(Hold::Locked);
         let write = Command::new(&[0x2a, 0, 0, 0, 0, 0, 0, 0, 1, 0]).output(pattern(512, 8));
         let lost = old.issue(write).await.unwrap();
-        bed.until(|bed| bed.memory.held() == 1).await;
-        let options = bed.options();
-        let portal = bed.portal;
+        fixture.until(|fixture| fixture.memory.held() == 1).await;
+        let options = fixture.options();
+        let portal = fixture.portal;
         let mut new = tokio::task::spawn_local(async move { Session::connect(portal, &options).await });
         assert!(matches!(lost.response().await, Err(Error::ConnectionLost)));
         // R4: the login is not answered while the old session's write may still land.
@@ -349,29 +342,29 @@ fn a_reinstated_session_ends_the_older_one_after_its_commands() {
             early = &mut new => panic!("logged in too early: {early:?}"),
             () = tokio::time::sleep(Duration::from_millis(100)) => {}
         }
-        assert_eq!(bed.target.sessions().len(), 2);
-        bed.memory.hold(Hold::None);
+        assert_eq!(fixture.target.sessions().len(), 2);
+        fixture.memory.hold(Hold::None);
         let new = new.await.unwrap().unwrap();
         assert_eq!(new.read(0, 1).await.unwrap(), pattern(512, 8));
-        assert_eq!(bed.target.sessions().len(), 1);
+        assert_eq!(fixture.target.sessions().len(), 1);
         assert!(old.is_closed());
     });
 }
 
 #[test]
-fn device_news_are_unit_attentions() {
-    with_target(|bed| async move {
-        let session = bed.connect().await;
-        bed.memory.change(|state, info| {
+fn device_state_changes_raise_unit_attentions() {
+    with_target(|fixture| async move {
+        let session = fixture.connect().await;
+        fixture.memory.change(|state, info| {
             state.capacity += 1;
             info.bytes *= 2;
         });
         let ready = Command::new(&[0]);
-        bed.until(|_| true).await;
+        fixture.until(|_| true).await;
         session.ping(Bytes::new()).await.unwrap();
         assert_eq!(session.execute(ready.clone()).await.unwrap().sense_code(), (6, 0x2a09));
         assert_eq!(session.read_capacity16().await.unwrap().blocks, 262_144);
-        bed.memory.change(|state, _| state.power_on += 1);
+        fixture.memory.change(|state, _| state.power_on += 1);
         session.ping(Bytes::new()).await.unwrap();
         assert_eq!(session.execute(ready.clone()).await.unwrap().sense_code(), (6, 0x2901));
         assert_eq!(session.execute(ready).await.unwrap().status, 0);
@@ -379,50 +372,50 @@ fn device_news_are_unit_attentions() {
 }
 
 #[test]
-fn a_device_that_is_gone_drops_connections_unanswered() {
+fn connections_are_dropped_without_responses_when_the_device_is_gone() {
     // R1
-    with_target(|bed| async move {
-        let session = bed.connect().await;
-        bed.memory.hold(Hold::Locked);
+    with_target(|fixture| async move {
+        let session = fixture.connect().await;
+        fixture.memory.hold(Hold::Locked);
         let read = session.issue(Command::new(&[0x28, 0, 0, 0, 0, 0, 0, 0, 1, 0]).input(512)).await.unwrap();
-        bed.until(|bed| bed.memory.held() == 1).await;
-        bed.memory.change(|state, _| state.gone = true);
+        fixture.until(|fixture| fixture.memory.held() == 1).await;
+        fixture.memory.change(|state, _| state.gone = true);
         assert!(matches!(read.response().await, Err(Error::ConnectionLost)));
-        bed.until(|bed| bed.target.sessions().is_empty()).await;
-        let again = Session::connect(bed.portal, &bed.options()).await;
+        fixture.until(|fixture| fixture.target.sessions().is_empty()).await;
+        let again = Session::connect(fixture.portal, &fixture.options()).await;
         assert!(matches!(again, Err(Error::ConnectionLost)), "{again:?}");
     });
 }
 
 #[test]
-fn a_closing_target_finishes_what_it_has_begun() {
-    with_target(|bed| async move {
-        let session = bed.connect().await;
-        bed.memory.hold(Hold::Locked);
+fn closing_target_finishes_started_commands() {
+    with_target(|fixture| async move {
+        let session = fixture.connect().await;
+        fixture.memory.hold(Hold::Locked);
         let read = session.issue(Command::new(&[0x28, 0, 0, 0, 0, 0, 0, 0, 1, 0]).input(512)).await.unwrap();
-        bed.until(|bed| bed.memory.held() == 1).await;
-        let target = bed.target.clone();
+        fixture.until(|fixture| fixture.memory.held() == 1).await;
+        let target = fixture.target.clone();
         let close = tokio::task::spawn_local(async move { target.close(Duration::from_secs(10)).await });
         tokio::time::sleep(Duration::from_millis(20)).await;
-        bed.memory.hold(Hold::None);
+        fixture.memory.hold(Hold::None);
         assert_eq!(read.response().await.unwrap().status, 0);
         close.await.unwrap();
-        assert!(bed.target.sessions().is_empty());
+        assert!(fixture.target.sessions().is_empty());
         assert!(matches!(session.test_unit_ready().await, Err(Error::ConnectionLost)));
-        let again = Session::connect(bed.portal, &bed.options()).await;
+        let again = Session::connect(fixture.portal, &fixture.options()).await;
         assert!(matches!(again, Err(Error::Login { status: 0x0301 })), "{again:?}");
     });
 }
 
 #[test]
-fn nonsense_on_one_connection_harms_no_other() {
-    with_target(|bed| async move {
-        let session = bed.connect().await;
+fn garbage_on_one_connection_does_not_affect_others() {
+    with_target(|fixture| async move {
+        let session = fixture.connect().await;
         for seed in 0..30 {
-            let mut stream = TcpStream::connect(bed.portal).await.unwrap();
+            let mut stream = TcpStream::connect(fixture.portal).await.unwrap();
             let mut junk = pattern(4096, seed + 1).to_vec();
             if seed % 2 == 0 {
-                // A login header with random text behind it.
+                // A login header followed by random text.
                 junk[..48].fill(0);
                 (junk[0], junk[1], junk[6]) = (0x43, 0x87, 4);
             }
@@ -437,27 +430,27 @@ fn nonsense_on_one_connection_harms_no_other() {
 }
 
 #[test]
-fn sessions_beyond_the_limit_are_refused_and_room_is_made_by_a_logout() {
-    with_target(|bed| async move {
-        let mut options = bed.options();
+fn sessions_beyond_the_limit_are_refused_until_one_logs_out() {
+    with_target(|fixture| async move {
+        let mut options = fixture.options();
         let mut sessions = Vec::new();
         for i in 0..MAX_SESSIONS {
             options.isid[4..6].copy_from_slice(&(i as u16).to_be_bytes());
-            sessions.push(Session::connect(bed.portal, &options).await.unwrap());
+            sessions.push(Session::connect(fixture.portal, &options).await.unwrap());
         }
         options.isid[3] = 0xff;
-        let refused = Session::connect(bed.portal, &options).await;
+        let refused = Session::connect(fixture.portal, &options).await;
         assert!(matches!(refused, Err(Error::Login { status: 0x0302 })), "{refused:?}");
         sessions.pop().unwrap().logout().await.unwrap();
-        bed.until(|bed| bed.target.sessions().len() < MAX_SESSIONS).await;
-        Session::connect(bed.portal, &options).await.unwrap();
+        fixture.until(|fixture| fixture.target.sessions().len() < MAX_SESSIONS).await;
+        Session::connect(fixture.portal, &options).await.unwrap();
     });
 }
 
 #[test]
-fn another_lun_is_not_there() {
-    with_target(|bed| async move {
-        let session = bed.connect().await;
+fn other_luns_do_not_exist() {
+    with_target(|fixture| async move {
+        let session = fixture.connect().await;
         let mut command = Command::new(&[0]);
         command.lun = 1 << 48;
         assert_eq!(session.execute(command).await.unwrap().sense_code(), (5, 0x2500));
@@ -465,23 +458,23 @@ fn another_lun_is_not_there() {
 }
 
 #[test]
-fn what_had_ended_when_the_device_went_is_not_answered_either() {
+fn completed_commands_get_no_response_once_the_device_is_gone() {
     // R1
-    with_target(|bed| async move {
-        let session = bed.connect().await;
-        bed.memory.hold(Hold::Locked);
+    with_target(|fixture| async move {
+        let session = fixture.connect().await;
+        fixture.memory.hold(Hold::Locked);
         let read = session.issue(Command::new(&[0x28, 0, 0, 0, 0, 0, 0, 0, 1, 0]).input(512)).await.unwrap();
-        bed.until(|bed| bed.memory.held() == 1).await;
-        // The device's task runs first, then the connection's: it finds the outcome and the news together.
-        bed.memory.hold(Hold::None);
-        bed.memory.change(|state, _| state.gone = true);
+        fixture.until(|fixture| fixture.memory.held() == 1).await;
+        // The device's task runs first, then the connection's: it finds the completion and the state change together.
+        fixture.memory.hold(Hold::None);
+        fixture.memory.change(|state, _| state.gone = true);
         assert!(matches!(read.response().await, Err(Error::ConnectionLost)));
     });
 }
 
 #[test]
-fn an_initiator_that_does_not_read_is_not_listened_to() {
-    with_target(|bed| async move {
+fn initiator_that_does_not_read_gets_back_pressure() {
+    with_target(|fixture| async move {
         let pdu = |request: Request, data: &[u8]| {
             let mut bhs = request.encode();
             bhs.set_data_len(data.len());
@@ -504,7 +497,7 @@ fn an_initiator_that_does_not_read_is_not_listened_to() {
             exp_stat_sn: 0,
         };
         let text = format!("InitiatorName=iqn.x:i\0TargetName={}\0MaxRecvDataSegmentLength=262144\0", iqn("tank"));
-        let mut stream = TcpStream::connect(bed.portal).await.unwrap();
+        let mut stream = TcpStream::connect(fixture.portal).await.unwrap();
         stream.write_all(&pdu(Request::Login(login), text.as_bytes())).await.unwrap();
         stream.read_exact(&mut [0; 48]).await.unwrap();
         let nop = request::NopOut { immediate: true, lun: 0, itt: 2, ttt: NO_TAG, cmd_sn: CmdSn(1), exp_stat_sn: 0 };
@@ -513,7 +506,7 @@ fn an_initiator_that_does_not_read_is_not_listened_to() {
         while let Ok(written) = tokio::time::timeout(Duration::from_secs(1), stream.write_all(&ping)).await {
             written.unwrap();
             sent += ping.len();
-            assert!(sent < 256 << 20, "it takes ever more");
+            assert!(sent < 256 << 20, "the target keeps reading without limit");
         }
     });
 }
@@ -521,22 +514,22 @@ fn an_initiator_that_does_not_read_is_not_listened_to() {
 #[test]
 fn a_reset_waits_for_the_commands_of_a_session_that_is_just_ending() {
     // R4
-    with_target(|bed| async move {
-        let old = bed.connect().await;
-        bed.memory.hold(Hold::Locked);
+    with_target(|fixture| async move {
+        let old = fixture.connect().await;
+        fixture.memory.hold(Hold::Locked);
         let write = Command::new(&[0x2a, 0, 0, 0, 0, 0, 0, 0, 1, 0]).output(pattern(512, 8));
         let lost = old.issue(write).await.unwrap();
-        bed.until(|bed| bed.memory.held() == 1).await;
-        // From here on the test says whose turn it is.
+        fixture.until(|fixture| fixture.memory.held() == 1).await;
+        // From here on the test polls the futures in a fixed order.
         let (sender, mut logins) = mpsc::unbounded_channel();
-        bed.registry.add(bed.target.iqn(), sender);
+        fixture.registry.add(fixture.target.iqn(), sender);
         let log_in = |port: u8| {
-            let (mut options, portal) = (bed.options(), bed.portal);
+            let (mut options, portal) = (fixture.options(), fixture.portal);
             options.isid[5] = port;
             tokio::task::spawn_local(async move { Session::connect(portal, &options).await })
         };
         let login = log_in(9);
-        let mut served = Box::pin(bed.target.clone().serve(logins.recv().await.unwrap()));
+        let mut served = Box::pin(fixture.target.clone().serve(logins.recv().await.unwrap()));
         let other = tokio::select! {
             () = &mut served => panic!("the session has ended"),
             session = login => session.unwrap().unwrap(),
@@ -545,9 +538,9 @@ fn a_reset_waits_for_the_commands_of_a_session_that_is_just_ending() {
         tokio::pin!(reset);
         assert!(futures::poll!(&mut reset).is_pending());
         log_in(1);
-        let mut again = Box::pin(bed.target.clone().serve(logins.recv().await.unwrap()));
+        let mut again = Box::pin(fixture.target.clone().serve(logins.recv().await.unwrap()));
         tokio::time::sleep(Duration::from_millis(50)).await;
-        // The old session hears that it ends, and of the reset, before it has its turn.
+        // The old session gets both the end event and the reset before it is polled.
         assert!(futures::poll!(&mut again).is_pending());
         assert!(futures::poll!(&mut served).is_pending());
         tokio::select! {
@@ -556,7 +549,7 @@ fn a_reset_waits_for_the_commands_of_a_session_that_is_just_ending() {
             () = &mut served => panic!("the session has ended"),
             () = tokio::time::sleep(Duration::from_millis(100)) => {}
         }
-        bed.memory.hold(Hold::None);
+        fixture.memory.hold(Hold::None);
         tokio::select! {
             answer = &mut reset => assert_eq!(answer.unwrap(), 0),
             () = &mut served => panic!("the session has ended"),
@@ -566,99 +559,99 @@ fn a_reset_waits_for_the_commands_of_a_session_that_is_just_ending() {
 }
 
 #[test]
-fn an_initiator_that_falls_silent_after_it_has_answered_a_ping_is_given_up_in_time() {
-    with_target(|bed| async move {
+fn initiator_that_goes_silent_after_a_ping_times_out_on_schedule() {
+    with_target(|fixture| async move {
         let network = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (here, portal) = (network.local_addr().unwrap(), bed.portal);
+        let (here, portal) = (network.local_addr().unwrap(), fixture.portal);
         let network = tokio::task::spawn_local(async move {
             let (mut initiator, _) = network.accept().await.unwrap();
             let mut target = TcpStream::connect(portal).await.unwrap();
-            // The first ping is answered. Then nothing passes any more, and nobody hears of it.
+            // The first ping is answered. Then the network silently drops everything.
             let works = PING_AFTER + Duration::from_millis(500);
             let _ = tokio::time::timeout(works, tokio::io::copy_bidirectional(&mut initiator, &mut target)).await;
             (initiator, target)
         });
-        let _session = Session::connect(here, &bed.options()).await.unwrap();
+        let _session = Session::connect(here, &fixture.options()).await.unwrap();
         let _open = network.await.unwrap();
         let silent = std::time::Instant::now();
-        bed.until(|bed| bed.target.sessions().is_empty()).await;
+        fixture.until(|fixture| fixture.target.sessions().is_empty()).await;
         let silent = silent.elapsed();
         assert!(silent < PING_AFTER + PING_TIMEOUT + Duration::from_secs(1), "{silent:?}");
     });
 }
 
 #[test]
-fn discovery_leaves_out_no_target_that_is_only_closed_for_a_moment() {
-    with_target(|bed| async move {
+fn discovery_lists_temporarily_closed_targets() {
+    with_target(|fixture| async move {
         // Both are exported here; "pool" is still being opened, or its gateway is being restarted.
-        bed.registry.expect(ToCome::These([iqn("tank"), iqn("pool")].into()));
-        let found = discover(bed.portal).await.unwrap();
+        fixture.registry.expect(ToCome::These([iqn("tank"), iqn("pool")].into()));
+        let found = discover(fixture.portal).await.unwrap();
         let names: Vec<String> = found.into_iter().map(|target| target.name).collect();
         assert_eq!(names, [iqn("pool"), iqn("tank")], "open-iscsi logs out of what is not listed, or forgets it");
-        // The gateway has just started, and does not know what it is to serve.
-        bed.registry.expect(ToCome::Any);
-        let refused = discover(bed.portal).await;
+        // The gateway has just started, and does not know its targets yet.
+        fixture.registry.expect(ToCome::Any);
+        let refused = discover(fixture.portal).await;
         assert!(matches!(refused, Err(Error::Login { status: 0x0301 })), "{refused:?}");
     });
 }
 
 #[test]
-fn a_host_hears_of_lost_writes_once_in_whatever_session_and_not_after_it_has_booted() {
+fn lost_writes_are_reported_once_per_host_and_not_after_a_reboot() {
     // R9
-    with_target(|bed| async move {
+    with_target(|fixture| async move {
         for boots in [false, true] {
-            let session = bed.connect().await;
+            let session = fixture.connect().await;
             session.write(0, pattern(512, 1), false).await.unwrap();
-            bed.log_out(session).await;
-            bed.memory.change(|state, _| state.power_on += 1);
-            let session = bed.connect().await;
+            fixture.log_out(session).await;
+            fixture.memory.change(|state, _| state.power_on += 1);
+            let session = fixture.connect().await;
             if boots {
                 session.inquiry(None).await.unwrap();
             }
             let flushed = session.sync_cache().await;
             assert_eq!(flushed.is_ok(), boots, "{flushed:?}");
-            bed.log_out(session).await;
-            let session = bed.connect().await;
-            session.sync_cache().await.expect("it has heard of it, in another session");
-            bed.log_out(session).await;
+            fixture.log_out(session).await;
+            let session = fixture.connect().await;
+            session.sync_cache().await.expect("the loss was already reported in another session");
+            fixture.log_out(session).await;
         }
     });
 }
 
 #[test]
-fn what_the_device_does_not_finish_is_cut_off_and_awaited_until_the_device_is_gone() {
-    with_target(|bed| async move {
-        let session = bed.connect().await;
-        bed.memory.hold(Hold::Locked);
+fn close_timeout_drops_the_connection_but_awaits_stalled_commands() {
+    with_target(|fixture| async move {
+        let session = fixture.connect().await;
+        fixture.memory.hold(Hold::Locked);
         let write = Command::new(&[0x2a, 0, 0, 0, 0, 0, 0, 0, 1, 0]).output(pattern(512, 1));
         let write = session.issue(write).await.unwrap();
-        bed.until(|bed| bed.memory.held() == 1).await;
-        bed.target.close(Duration::from_millis(50)).await;
+        fixture.until(|fixture| fixture.memory.held() == 1).await;
+        fixture.target.close(Duration::from_millis(50)).await;
         assert!(matches!(write.response().await, Err(Error::ConnectionLost)));
-        assert_eq!(bed.target.sessions().len(), 1, "R4: it may still land");
-        bed.memory.change(|state, _| state.gone = true);
-        bed.until(|bed| bed.target.sessions().is_empty()).await;
+        assert_eq!(fixture.target.sessions().len(), 1, "R4: the write may still land");
+        fixture.memory.change(|state, _| state.gone = true);
+        fixture.until(|fixture| fixture.target.sessions().is_empty()).await;
     });
 }
 
 #[test]
-fn a_closing_target_sends_all_that_it_has_read() {
-    with_target(|bed| async move {
-        let session = bed.connect().await;
-        bed.memory.hold(Hold::Locked);
+fn closing_target_sends_all_pending_read_data() {
+    with_target(|fixture| async move {
+        let session = fixture.connect().await;
+        fixture.memory.hold(Hold::Locked);
         let mut cdb = [0; 16];
         cdb[0] = 0x88;
         cdb[10..14].copy_from_slice(&8192u32.to_be_bytes());
         let mut reads = Vec::new();
-        // More than the sockets take at once.
+        // More than the sockets can buffer.
         for _ in 0..4 {
             reads.push(session.issue(Command::new(&cdb).input(4 << 20)).await.unwrap());
         }
-        bed.until(|bed| bed.memory.held() == 4).await;
-        let target = bed.target.clone();
+        fixture.until(|fixture| fixture.memory.held() == 4).await;
+        let target = fixture.target.clone();
         let close = tokio::task::spawn_local(async move { target.close(Duration::from_secs(10)).await });
         tokio::time::sleep(Duration::from_millis(20)).await;
-        bed.memory.hold(Hold::None);
+        fixture.memory.hold(Hold::None);
         for read in reads {
             assert_eq!(read.response().await.unwrap().data.len(), 4 << 20);
         }
@@ -667,29 +660,29 @@ fn a_closing_target_sends_all_that_it_has_read() {
 }
 
 #[test]
-fn connections_that_say_nothing_keep_others_out_for_a_while_only() {
-    with_target(|bed| async move {
+fn idle_connections_block_logins_only_until_they_time_out() {
+    with_target(|fixture| async move {
         let mut silent = Vec::new();
         for _ in 0..MAX_LOGINS {
-            silent.push(TcpStream::connect(bed.portal).await.unwrap());
+            silent.push(TcpStream::connect(fixture.portal).await.unwrap());
         }
         let began = std::time::Instant::now();
-        let mut options = bed.options();
+        let mut options = fixture.options();
         options.login_timeout = LOGIN_TIME * 2;
-        Session::connect(bed.portal, &options).await.unwrap();
-        assert!(began.elapsed() > LOGIN_TIME / 2, "so many logins at once, and no more");
+        Session::connect(fixture.portal, &options).await.unwrap();
+        assert!(began.elapsed() > LOGIN_TIME / 2, "the limit on concurrent logins delays this one");
     });
 }
 
 #[test]
-fn hosts_that_number_their_sessions_alike_are_not_taken_for_one() {
-    with_target(|bed| async move {
-        let one = bed.connect().await;
-        let mut options = bed.options();
+fn hosts_with_the_same_isid_keep_separate_sessions() {
+    with_target(|fixture| async move {
+        let one = fixture.connect().await;
+        let mut options = fixture.options();
         options.initiator = "iqn.2026-11.io.md99:another".into();
-        let two = Session::connect(bed.portal, &options).await.unwrap();
+        let two = Session::connect(fixture.portal, &options).await.unwrap();
         one.test_unit_ready().await.unwrap();
         two.test_unit_ready().await.unwrap();
-        assert_eq!(bed.target.sessions().len(), 2);
+        assert_eq!(fixture.target.sessions().len(), 2);
     });
 }

@@ -19,12 +19,12 @@ use crate::iscsi::pdu::{Bhs, CmdSn, NO_TAG, Request, response};
 
 /// Reads per wake-up.
 const READS_PER_TURN: usize = 16;
-/// Bytes that wait to be written at which no further command is begun.
+/// Unsent bytes at which no further command is started.
 const MAX_UNWRITTEN: u64 = 8 << 20;
-/// Tags of our own requests that are no commands have this bit.
+/// Marks the tags of requests that are not SCSI commands.
 const OWN_TAG: u32 = 1 << 31;
 
-/// What the login agreed on.
+/// The negotiated parameters and the session's sequence numbers.
 pub(super) struct Terms {
     pub(super) digests: Digests,
     pub(super) max_send_segment: usize,
@@ -76,8 +76,8 @@ impl Driver {
         }
     }
 
-    /// Serves calls until the connection or the last handle is gone. What is outstanding then fails as its sender is
-    /// dropped.
+    /// Serves calls until the connection ends or the last handle is dropped. Outstanding calls then fail, because their
+    /// senders are dropped.
     pub(super) async fn run(mut self, mut calls: mpsc::Receiver<Call>) {
         std::future::poll_fn(|cx| self.poll(cx, &mut calls)).await;
     }
@@ -146,13 +146,13 @@ impl Driver {
             match self.receiver.next(|bhs| place(tasks, bhs)) {
                 Ok(Some(pdu)) => {
                     if let Err(reason) = self.receive(pdu) {
-                        tracing::warn!(reason, "the target broke the protocol");
+                        tracing::warn!(reason, "the target violated the protocol");
                         return Poll::Ready(Err(()));
                     }
                 }
                 Ok(None) => return Poll::Ready(Ok(())),
                 Err(error) => {
-                    tracing::warn!(%error, "the target broke the protocol");
+                    tracing::warn!(%error, "the target violated the protocol");
                     return Poll::Ready(Err(()));
                 }
             }
@@ -262,7 +262,7 @@ impl Driver {
         };
         if carries_status {
             if response.stat_sn != self.terms.exp_stat_sn {
-                return Err("a status number is missing");
+                return Err("gap in StatSN");
             }
             self.terms.exp_stat_sn = self.terms.exp_stat_sn.wrapping_add(1);
         }
@@ -304,7 +304,7 @@ impl Driver {
                 let data = task.command.data_out.clone();
                 let (from, to) = (offset as usize, offset as usize + len as usize);
                 if len == 0 || to > data.len() {
-                    return Err("an R2T for data that there is not");
+                    return Err("R2T outside the command's data");
                 }
                 self.data_out(itt, lun, ttt, &data, from, to);
                 Ok(())
@@ -326,7 +326,7 @@ impl Driver {
             Body::TaskManagement { itt, response } => {
                 if let Some(Other::Manage { function, referenced, done }) = self.others.remove(&itt) {
                     if response == 0 {
-                        self.forget(function, referenced);
+                        self.fail_aborted(function, referenced);
                     }
                     let _ = done.send(Ok(response));
                 }
@@ -340,16 +340,15 @@ impl Driver {
                 }
                 Ok(())
             }
-            // The target says that it will drop the connection, or asks for a logout: either way it is about to end,
-            // and what is outstanding is still answered.
+            // The target announces a disconnect or requests a logout. It still answers outstanding commands until then.
             Body::Async { .. } => Ok(()),
             Body::Reject { .. } => Err("the target rejected a PDU"),
-            Body::Login(_) | Body::Text { .. } => Err("an answer that nobody asked for"),
+            Body::Login(_) | Body::Text { .. } => Err("unexpected response PDU"),
         }
     }
 
-    /// The tasks that a function has aborted are never answered.
-    fn forget(&mut self, function: Function, referenced: u32) {
+    /// Fails the tasks that a function has aborted, because the target never answers them.
+    fn fail_aborted(&mut self, function: Function, referenced: u32) {
         let aborted: Vec<u32> = match function {
             Function::AbortTask => vec![referenced],
             _ => self.tasks.keys().copied().collect(),

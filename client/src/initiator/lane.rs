@@ -1,8 +1,9 @@
-//! A session that its caller's thread drives by itself: no task, no channel, no allocation per command. For measuring,
-//! where the initiator's own cost must not show: a command at depth 1 is one `sendmsg` and one blocking `readv`.
+//! A session driven directly by its caller's thread, with no task, channel or allocation per command. It is meant for
+//! benchmarks, where the initiator's own cost must be negligible: a command at depth 1 takes one `sendmsg` and one
+//! blocking `readv`.
 //!
-//! It carries no digests. Its framing is its own, so that a change to the target's does not change what it is
-//! measured by.
+//! It supports no digests. It has its own framing, so that a change to the target's framing does not also change the
+//! measuring tool.
 
 use std::collections::VecDeque;
 use std::io::{IoSlice, IoSliceMut};
@@ -20,23 +21,23 @@ use crate::iscsi::pdu::response::Body;
 use crate::iscsi::pdu::{BHS_LEN, Bhs, NO_TAG, Request, Response, request, response};
 use crate::scsi::status;
 
-/// Room for what is received besides read data that has a place.
+/// Size of the receive buffer, for everything except data that is read straight into a slot.
 const RECEIVE: usize = 64 * 1024;
 /// Commands longer than this are received without reading ahead, so that their data is not copied.
 const LARGE: usize = 32 * 1024;
-/// Bytes that are read ahead then.
+/// Read-ahead in bytes for such commands.
 const AHEAD: usize = 512;
-/// From so many missing bytes on, read data goes straight to its place.
+/// If at least this many bytes of read data are missing, they are read straight into their slot.
 const DIRECT: usize = 1024;
-/// The longest data segment that is no read data.
+/// The longest data segment other than read data.
 const MAX_OTHER: usize = 16 * 1024;
-/// Pieces in one `sendmsg`.
+/// Slices per `sendmsg`.
 const PIECES: usize = 128;
-/// A turn with nothing to read ends after this.
+/// Longest wait for input in one turn.
 const TURN: Duration = Duration::from_millis(100);
-/// SCSI statuses that ask for the command again: BUSY and TASK SET FULL.
+/// SCSI statuses that ask for a retry: BUSY and TASK SET FULL.
 const TRY_AGAIN: [u8; 2] = [0x08, status::TASK_SET_FULL];
-/// A read does not wait.
+/// Poll events after which a read does not block.
 const READABLE: PollFlags = PollFlags::IN.union(PollFlags::HUP).union(PollFlags::ERR);
 /// Sense key of a unit attention.
 const UNIT_ATTENTION: u8 = 6;
@@ -56,11 +57,11 @@ pub enum Io {
         /// Force unit access.
         fua: bool,
     },
-    /// SYNCHRONIZE CACHE (16) of everything.
+    /// SYNCHRONIZE CACHE (16) of the whole device.
     Flush,
 }
 
-/// A command that has been answered.
+/// A completed command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ended {
     /// Its slot.
@@ -74,17 +75,17 @@ pub struct Ended {
 }
 
 impl Ended {
-    /// Whether it did what it should.
+    /// Whether the command succeeded.
     pub fn is_good(&self) -> bool {
         self.status == status::GOOD
     }
 
-    /// Whether the target asks for it once more: a unit attention, or it is busy.
+    /// Whether the target asks for a retry: a unit attention, BUSY or TASK SET FULL.
     pub fn is_try_again(&self) -> bool {
         TRY_AGAIN.contains(&self.status) || self.status == status::CHECK_CONDITION && self.key == UNIT_ATTENTION
     }
 
-    /// As an error.
+    /// The status as an error.
     pub fn error(&self) -> Error {
         Error::Status { status: self.status, key: self.key, code: self.code }
     }
@@ -94,7 +95,7 @@ impl Ended {
 struct Slot {
     read: Vec<u8>,
     write: Vec<u8>,
-    /// Read data that has come.
+    /// Bytes of read data received.
     got: usize,
     busy: bool,
 }
@@ -110,7 +111,7 @@ struct Queued {
     end: usize,
 }
 
-/// Read data under way to its slot.
+/// A Data-In segment that is being received into its slot.
 struct Incoming {
     slot: usize,
     missing: usize,
@@ -136,7 +137,7 @@ pub struct Lane {
 
 impl Lane {
     /// Logs in, waits until pending unit attentions are cleared, and asks for the size. At most `depth` commands
-    /// of `bytes` bytes, a multiple of 512, will be under way at once; what is written is made of `pattern`.
+    /// of `bytes` bytes, a multiple of 512, will be in flight at once. Write buffers are filled from `pattern`.
     ///
     /// # Errors
     /// No connection, a refused login, a time-out, or a device that is not ready.
@@ -190,11 +191,11 @@ impl Lane {
         .unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
     }
 
-    fn make_ready(&mut self, patience: Duration) -> Result<Capacity, Error> {
-        self.alone([0; 16], 0, patience)?;
+    fn make_ready(&mut self, timeout: Duration) -> Result<Capacity, Error> {
+        self.alone([0; 16], 0, timeout)?;
         let mut cdb = [0; 16];
         (cdb[0], cdb[1], cdb[13]) = (0x9e, 0x10, 32);
-        self.alone(cdb, 32, patience)?;
+        self.alone(cdb, 32, timeout)?;
         if self.slots[0].got < 12 {
             return Err(Error::Protocol("READ CAPACITY data is too short"));
         }
@@ -202,9 +203,9 @@ impl Lane {
         Ok(Capacity { blocks: (number >> 32) as u64 + 1, block_len: number as u32 })
     }
 
-    /// One command while nothing else is under way.
-    fn alone(&mut self, cdb: [u8; 16], len: u32, patience: Duration) -> Result<(), Error> {
-        let until = std::time::Instant::now() + patience;
+    /// Runs one command while no other is in flight.
+    fn alone(&mut self, cdb: [u8; 16], len: u32, timeout: Duration) -> Result<(), Error> {
+        let until = std::time::Instant::now() + timeout;
         let mut ended = Vec::new();
         for left in (0..ATTENTIONS).rev() {
             self.slots[0].got = 0;
@@ -225,12 +226,12 @@ impl Lane {
         unreachable!("the last try returned")
     }
 
-    /// What the slot's next write will carry.
+    /// The data buffer of the slot's next write.
     pub fn content(&mut self, slot: usize) -> &mut [u8] {
         &mut self.slots[slot].write
     }
 
-    /// Begins a command in a slot that is free.
+    /// Starts a command in a free slot.
     ///
     /// # Panics
     /// If the slot is in use.
@@ -319,7 +320,7 @@ impl Lane {
         }
     }
 
-    /// Sends what the connection takes.
+    /// Sends as much as the socket accepts.
     fn flush(&mut self) -> Result<(), Error> {
         while !self.out.is_empty() {
             let mut slices = [IoSlice::new(&[]); PIECES];
@@ -352,14 +353,14 @@ impl Lane {
         Ok(())
     }
 
-    /// Sends what was begun and takes what has come; waits a moment if nothing has.
+    /// Sends queued commands and collects completions. Waits briefly if there is no input.
     ///
     /// # Errors
-    /// The connection was lost, or the target broke the protocol.
+    /// The connection was lost, or the target violated the protocol.
     pub fn turn(&mut self, ended: &mut Vec<Ended>) -> Result<(), Error> {
         self.flush()?;
         if !self.out.is_empty() {
-            // The connection takes no more now: either side may be the one that has to read first.
+            // The socket is full. Wait for both directions, because the target may need this side to read first.
             let mut fds = [PollFd::new(&self.stream, PollFlags::IN | PollFlags::OUT)];
             wait(&mut fds)?;
             if !fds[0].revents().intersects(READABLE) {
@@ -369,10 +370,10 @@ impl Lane {
         self.read(ended)
     }
 
-    /// The same for several lanes of one thread; tells which lane ended what.
+    /// Like [`turn`](Self::turn), for several lanes. Each completion comes with its lane's index.
     ///
     /// # Errors
-    /// The first lane that failed, and how.
+    /// The index and the error of the first lane that failed.
     pub fn turn_all(lanes: &mut [Lane], ended: &mut Vec<(usize, Ended)>) -> Result<(), (usize, Error)> {
         let mut batch = Vec::new();
         if let [lane] = lanes {
@@ -449,7 +450,7 @@ impl Lane {
         Ok(())
     }
 
-    /// Takes the next PDU out of what was read; whether there may be another.
+    /// Parses the next PDU from the receive buffer. Returns whether another one may follow.
     fn next(&mut self, ended: &mut Vec<Ended>) -> Result<bool, Error> {
         if let Some(incoming) = &mut self.incoming {
             let slot = &mut self.slots[incoming.slot];
@@ -478,7 +479,7 @@ impl Lane {
         let padding = len.wrapping_neg() & 3;
         let is_read = bhs.opcode() == response::DATA_IN;
         if !is_read && len > MAX_OTHER {
-            return Err(Error::Protocol("a data segment that is too long"));
+            return Err(Error::Protocol("data segment too long"));
         }
         let whole = BHS_LEN + ahs + if is_read { 0 } else { len + padding };
         if have.len() < whole {
@@ -499,7 +500,7 @@ impl Lane {
                 let slot = self.slot(data.itt)?;
                 let place = &self.slots[slot];
                 if data.offset as usize != place.got || place.got + len > place.read.len() {
-                    return Err(Error::Protocol("read data that was not asked for"));
+                    return Err(Error::Protocol("unexpected read data"));
                 }
                 let status = data.status.map(|(status, _)| status);
                 if status.is_some() {
@@ -519,7 +520,7 @@ impl Lane {
                 let slot = self.slot(itt)?;
                 let (from, to) = (offset as usize, offset as usize + len as usize);
                 if len == 0 || to > self.slots[slot].write.len() {
-                    return Err(Error::Protocol("an R2T for data that there is not"));
+                    return Err(Error::Protocol("R2T outside the command's data"));
                 }
                 self.data_out(slot, ttt, from, to);
             }
@@ -530,17 +531,17 @@ impl Lane {
                     self.queue(Request::NopOut(nop).encode(), 0, 0, 0);
                 }
             }
-            // It may want to end soon; until then it answers.
+            // The target may be about to disconnect, but it keeps responding until then.
             Body::Async { .. } => {}
             Body::Reject { .. } => return Err(Error::Protocol("the target rejected a PDU")),
-            _ => return Err(Error::Protocol("an answer that nobody asked for")),
+            _ => return Err(Error::Protocol("unexpected response PDU")),
         }
         Ok(true)
     }
 
     fn slot(&self, itt: u32) -> Result<usize, Error> {
         let slot = itt as usize;
-        if slot < self.slots.len() { Ok(slot) } else { Err(Error::Protocol("an answer to no command")) }
+        if slot < self.slots.len() { Ok(slot) } else { Err(Error::Protocol("response with an unknown task tag")) }
     }
 
     fn finish(&mut self, one: Ended, ended: &mut Vec<Ended>) {
@@ -548,7 +549,7 @@ impl Lane {
         ended.push(one);
     }
 
-    /// Logs out, as far as the target answers soon, and closes the connection.
+    /// Logs out, waits briefly for the response, and closes the connection.
     pub fn log_out(mut self) {
         let logout = request::Logout {
             immediate: true,
@@ -559,14 +560,14 @@ impl Lane {
             exp_stat_sn: self.terms.exp_stat_sn,
         };
         self.queue(Request::Logout(logout).encode(), 0, 0, 0);
-        // The answer is no matter: the read waits for it, so that the next login does not meet this session.
+        // Wait for the response and ignore it, so that this session has ended before the next login.
         if self.flush().is_ok() {
             let _ = self.read(&mut Vec::new());
         }
     }
 }
 
-/// Waits until anything is ready, or the turn is over.
+/// Waits until a socket is ready or [`TURN`] has passed.
 fn wait(fds: &mut [PollFd<'_>]) -> Result<(), Error> {
     let timeout = Timespec { tv_sec: 0, tv_nsec: TURN.as_nanos() as i64 };
     match rustix::event::poll(fds, Some(&timeout)) {

@@ -1,4 +1,4 @@
-//! Connecting, logging in, and discovery, as an initiator.
+//! The initiator's side of login and discovery.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -16,12 +16,12 @@ use crate::iscsi::text::{Incoming, Outgoing, number};
 
 /// MaxRecvDataSegmentLength until declared (RFC 7143 §13.12).
 const DEFAULT_SEGMENT: usize = 8192;
-/// Exchanges in a login before it is given up.
+/// Maximum exchanges in one login.
 const MAX_EXCHANGES: usize = 32;
 /// How long a discovery may take.
 const DISCOVERY_TIME: Duration = Duration::from_secs(15);
 
-/// A target that a portal told of.
+/// A target reported by discovery.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
     /// TargetName.
@@ -150,7 +150,7 @@ pub(super) async fn open(portal: SocketAddr, options: &Options, discovery: bool)
             return Ok((wire, terms));
         }
     }
-    Err(Error::Protocol("the login does not end"))
+    Err(Error::Protocol("too many login exchanges"))
 }
 
 pub(super) async fn connect(portal: SocketAddr, options: &Options) -> Result<Driver, Error> {
@@ -158,7 +158,7 @@ pub(super) async fn connect(portal: SocketAddr, options: &Options) -> Result<Dri
     Ok(Driver::new(wire.stream, wire.receiver, wire.sender, terms))
 }
 
-/// Asks a portal which targets there are (RFC 7143 §4.3, SendTargets=All).
+/// Lists a portal's targets (RFC 7143 §4.3, SendTargets=All).
 ///
 /// # Errors
 /// As for [`Session::connect`](super::Session::connect).
@@ -189,7 +189,7 @@ async fn ask(portal: SocketAddr) -> Result<Vec<Found>, Error> {
         request.exp_stat_sn = response.stat_sn.wrapping_add(1);
         request.cmd_sn = request.cmd_sn.plus(1);
         request.ttt = ttt;
-        // The text is whole when F says so; C, and an empty segment, only that it goes on.
+        // Only the F bit ends the text. It may continue without the C bit, for example after an empty segment.
         let more = more || !last;
         if let Some(pairs) = incoming.push(pdu.segment(), more).map_err(|_| Error::Protocol("bad text"))? {
             break pairs;

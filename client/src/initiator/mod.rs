@@ -1,6 +1,8 @@
-//! A small iSCSI initiator over TCP, on the target's PDU codec: for `demo`, tests and `bench`. One connection per
-//! session, ErrorRecoveryLevel 0. [`lane`] is a session without tasks, for `bench`. It never retries by itself after a lost connection: what was outstanding then may or
-//! may not have happened, and only the caller knows what that means.
+//! A small iSCSI initiator for `demo`, `bench` and tests, built on the target's PDU codec. A session has one connection
+//! and ErrorRecoveryLevel 0. [`lane`] is a variant without tasks, for `bench`.
+//!
+//! The initiator never retries after a lost connection. Outstanding commands may or may not have taken effect, and
+//! only the caller knows how to handle that.
 
 mod driver;
 pub mod lane;
@@ -20,17 +22,17 @@ use crate::scsi::status;
 
 pub use login::{Found, discover};
 
-/// Calls that wait for the driver; callers wait beyond it.
+/// Maximum calls queued for the driver. Further callers wait.
 const MAX_QUEUED: usize = 256;
-/// How often a command that is answered by a unit attention is sent again by the convenience functions.
+/// Maximum attempts of a checked command that keeps getting unit attentions.
 const ATTENTIONS: usize = 4;
 
-/// What a session is to be like. The target's answers decide what it will be like.
+/// The parameters that the initiator offers at login.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// InitiatorName.
     pub initiator: String,
-    /// Initiator part of the session id: the same again reinstates the session.
+    /// Initiator part of the session id. Reusing it reinstates the session.
     pub isid: [u8; 6],
     /// TargetName.
     pub target: String,
@@ -42,7 +44,7 @@ pub struct Options {
     pub initial_r2t: bool,
     /// ImmediateData: send data in the command's PDU.
     pub immediate_data: bool,
-    /// The data segment that we take.
+    /// MaxRecvDataSegmentLength.
     pub max_recv_segment: u32,
     /// MaxBurstLength.
     pub max_burst: u32,
@@ -50,13 +52,13 @@ pub struct Options {
     pub first_burst: u32,
     /// MaxOutstandingR2T.
     pub max_outstanding_r2t: u32,
-    /// How long connecting and logging in may take. A target that is waiting for an older session's commands (design
-    /// R4) answers late.
+    /// Deadline for connecting and logging in. A target responds late while it waits for an older session's commands
+    /// (R4).
     pub login_timeout: Duration,
 }
 
 impl Options {
-    /// The usual options for this target.
+    /// Default options for this target.
     pub fn new(target: impl Into<String>) -> Self {
         Options {
             initiator: "iqn.2026-11.io.md99:initiator".into(),
@@ -75,7 +77,7 @@ impl Options {
     }
 }
 
-/// What went wrong.
+/// Why a call failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// No connection could be made.
@@ -83,7 +85,7 @@ pub enum Error {
     Connect {
         /// The portal.
         portal: SocketAddr,
-        /// What the system says.
+        /// The operating system's error.
         source: std::io::Error,
     },
     /// The login was refused (RFC 7143 §11.13.5).
@@ -95,13 +97,13 @@ pub enum Error {
     /// Connecting and logging in took too long.
     #[error("the login timed out")]
     LoginTimeout,
-    /// The connection was lost, or the session is over; what was outstanding may or may not have happened.
+    /// The connection was lost, or the session has ended. Outstanding commands may or may not have taken effect.
     #[error("connection lost")]
     ConnectionLost,
-    /// The target did what RFC 7143 does not allow.
-    #[error("the target broke the protocol: {0}")]
+    /// The target violated RFC 7143.
+    #[error("the target violated the protocol: {0}")]
     Protocol(&'static str),
-    /// The command was aborted by a task management function of ours.
+    /// The command was aborted by one of this session's task management functions.
     #[error("the command was aborted")]
     Aborted,
     /// A status other than GOOD.
@@ -142,7 +144,7 @@ impl Command {
         command
     }
 
-    /// Expects up to so many bytes.
+    /// Expects up to `len` bytes.
     #[must_use]
     pub fn input(mut self, len: u32) -> Self {
         self.data_in = len;
@@ -157,7 +159,7 @@ impl Command {
     }
 }
 
-/// The answer to a command.
+/// The response to a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Response {
     /// SCSI status.
@@ -166,12 +168,12 @@ pub struct Response {
     pub sense: Bytes,
     /// Data from the target.
     pub data: Bytes,
-    /// How expected and real length differ.
+    /// How expected and actual length differ.
     pub residual: Residual,
 }
 
 impl Response {
-    /// Sense key, and additional sense code with qualifier, of fixed-format sense; zeroes without.
+    /// Sense key, and additional sense code with qualifier, of fixed-format sense; zeroes if there is none.
     pub fn sense_code(&self) -> (u8, u16) {
         match self.sense.get(..14) {
             Some(s) => (s[2] & 0xf, u16::from_be_bytes([s[12], s[13]])),
@@ -185,7 +187,7 @@ impl Response {
 pub struct Capacity {
     /// Logical blocks.
     pub blocks: u64,
-    /// Bytes in one.
+    /// Bytes per logical block.
     pub block_len: u32,
 }
 
@@ -215,7 +217,7 @@ impl Issued {
         self.itt
     }
 
-    /// Waits for the answer. There is no time-out.
+    /// Waits for the response. There is no timeout.
     ///
     /// # Errors
     /// The connection was lost, or the command aborted.
@@ -250,7 +252,7 @@ impl Session {
     /// # Errors
     /// [`Error::ConnectionLost`].
     pub async fn issue(&self, command: Command) -> Result<Issued, Error> {
-        // The tag above all is for "none"; the driver's own tags have the top bit.
+        // Tags with the top bit set are reserved for the driver's own requests and for `NO_TAG`.
         let itt = self.next_itt.fetch_add(1, Ordering::Relaxed) & 0x7fff_ffff;
         let (done, receiver) = oneshot::channel();
         let call = Call::Command { itt, command, done };
@@ -258,7 +260,7 @@ impl Session {
         Ok(Issued { itt, done: receiver })
     }
 
-    /// Sends a command and waits for its answer, whatever its status is.
+    /// Sends a command and waits for its response, whatever the status.
     ///
     /// # Errors
     /// The connection was lost, or the command aborted.
@@ -266,8 +268,8 @@ impl Session {
         self.issue(command).await?.response().await
     }
 
-    /// As [`execute`](Self::execute); another status than GOOD is an error, after unit attentions have been passed
-    /// over by sending the command again.
+    /// Like [`execute`](Self::execute), but retries after a unit attention and treats any other status except GOOD as
+    /// an error.
     ///
     /// # Errors
     /// As `execute`, and [`Error::Status`].
@@ -286,7 +288,7 @@ impl Session {
         }
     }
 
-    /// Sends a task management function; gives the response code (RFC 7143 §11.6.1).
+    /// Sends a task management function and returns the response code (RFC 7143 §11.6.1).
     ///
     /// # Errors
     /// The connection was lost.
@@ -297,7 +299,7 @@ impl Session {
         receiver.await.unwrap_or(Err(Error::ConnectionLost))
     }
 
-    /// Pings with data, which comes back.
+    /// Sends a ping and returns the echoed data.
     ///
     /// # Errors
     /// The connection was lost.
@@ -351,11 +353,11 @@ impl Session {
         Command::new(&cdb)
     }
 
-    /// READ (16) of so many 512-byte blocks.
+    /// READ (16) of `blocks` 512-byte blocks.
     pub async fn read(&self, lba: u64, blocks: u32) -> Result<Bytes, Error> {
         let len = blocks * 512;
         let data = self.checked(Self::sixteen(0x88, 0, lba, blocks).input(len)).await?.data;
-        if data.len() == len as usize { Ok(data) } else { Err(Error::Protocol("a read came back short")) }
+        if data.len() == len as usize { Ok(data) } else { Err(Error::Protocol("short read")) }
     }
 
     /// WRITE (16); `data` is whole 512-byte blocks.
@@ -364,7 +366,7 @@ impl Session {
         self.checked(Self::sixteen(0x8a, u8::from(fua) << 3, lba, blocks).output(data)).await.map(drop)
     }
 
-    /// SYNCHRONIZE CACHE (16) of everything.
+    /// SYNCHRONIZE CACHE (16) of the whole device.
     pub async fn sync_cache(&self) -> Result<(), Error> {
         self.checked(Self::sixteen(0x91, 0, 0, 0)).await.map(drop)
     }

@@ -1,5 +1,5 @@
-//! Drives a session core between its socket and the device, on the device's thread. One task per connection; it is
-//! woken once for whatever has come meanwhile, carries everything out, and writes all answers with one system call.
+//! Drives a session between its socket and the device, on the device's thread. Each connection is one task. On each
+//! wake-up it processes all pending input and sends all responses with one system call.
 
 use std::cell::RefCell;
 use std::io::{self, IoSlice};
@@ -16,26 +16,26 @@ use super::pdu::wire::Receiver;
 use super::session::{Clear, End, IscsiSession, Outputs, PING_AFTER};
 use crate::block::{BlockDevice, BlockOutcome, CompletionSink, DeviceState};
 
-/// Bytes that wait to be written at which no more is read: an initiator that does not read is not listened to.
+/// Unsent bytes at which the connection stops reading, so that an initiator that does not read gets back-pressure.
 const MAX_UNWRITTEN: u64 = 8 << 20;
-/// Reads per wake-up, so that one connection does not keep the thread.
+/// Reads per wake-up, so that one connection does not monopolise the thread.
 const READS_PER_TURN: usize = 16;
-/// Pieces per vectored write.
+/// Slices per vectored write.
 const SLICES: usize = 128;
 
-/// What other parts of the target tell a connection.
+/// A message to a connection from the rest of the target.
 pub(super) enum Event {
-    /// Clear the tasks for another session's function, and drop the token when that is done.
+    /// Abort all tasks for another session's task management function, and drop the token when they have ended.
     Clear(Clear, Rc<Token>),
     /// All other sessions have cleared their tasks.
     OthersDone(u64),
-    /// End at once, as far as R4 lets it.
+    /// End the session as soon as R4 allows.
     End(End),
-    /// Finish what has begun, take nothing new.
+    /// Finish the commands that have started, and accept no new ones.
     Close,
 }
 
-/// Shared by the sessions that clear their tasks for one function; the last to drop it reports to the one who asked.
+/// Shared by all sessions that clear their tasks for one function. Dropping the last reference notifies the requester.
 pub(super) struct Token {
     pub(super) inbox: Rc<Inbox>,
     pub(super) id: u64,
@@ -47,7 +47,7 @@ impl Drop for Token {
     }
 }
 
-/// Where a connection's news arrive.
+/// A connection's queue of completions and events.
 #[derive(Default)]
 pub(super) struct Inbox {
     outcomes: RefCell<Vec<(u64, BlockOutcome)>>,
@@ -84,18 +84,18 @@ pub(super) struct Connection<'a> {
     pub(super) inbox: Rc<Inbox>,
     pub(super) device: Rc<dyn BlockDevice>,
     pub(super) state: watch::Receiver<DeviceState>,
-    /// Passes a function on to all other sessions of the target.
+    /// Forwards a task management function to all other sessions of the target.
     pub(super) others: &'a dyn Fn(Clear, Rc<Token>),
 }
 
 impl Connection<'_> {
-    /// Serves until the session has ended and every command that had an effect has too. Why is returned.
+    /// Serves until the session has ended and the device has finished all its commands. Returns why it ended.
     pub(super) async fn run(mut self) -> End {
         let sink: Rc<dyn CompletionSink> = self.inbox.clone();
         let mut state = self.state.clone();
         let mut cleared = Vec::new();
         let end = loop {
-            // The answer to a ping does not end this wait, and silence counts from it.
+            // A ping response does not interrupt this sleep but does move the deadline, so cap the sleep.
             let deadline = self.session.deadline().min(Instant::now() + PING_AFTER);
             let deadline = tokio::time::Instant::from_std(deadline);
             tokio::select! {
@@ -114,14 +114,14 @@ impl Connection<'_> {
         if end == End::Gone {
             return end;
         }
-        // R4: locked commands are awaited before anybody may believe that the session is over.
+        // R4: the session is not over until the commands that hold range locks have finished.
         let Connection { stream, session, out, inbox, device, .. } = &mut self;
         let _ = rustix::net::shutdown(&*stream, rustix::net::Shutdown::Both);
         session.end(out);
         std::future::poll_fn(|cx| {
             inbox.waker.borrow_mut().replace(cx.waker().clone());
             loop {
-                carry_out(out, device, &sink, inbox, &mut cleared, None);
+                apply_outputs(out, device, &sink, inbox, &mut cleared, None);
                 let outcomes = std::mem::take(&mut *inbox.outcomes.borrow_mut());
                 let events = std::mem::take(&mut *inbox.events.borrow_mut());
                 let quiet = outcomes.is_empty() && events.is_empty();
@@ -155,7 +155,7 @@ impl Connection<'_> {
         let mut readable = true;
         let mut lost = None;
         loop {
-            // Whatever comes next comes after it.
+            // Apply a state change first, because the completions below may have happened after it.
             if self.state.has_changed().unwrap_or(false) {
                 let now = *self.state.borrow_and_update();
                 self.session.update(self.device.info(), now);
@@ -172,7 +172,7 @@ impl Connection<'_> {
                     Event::Clear(clear, token) => clear_for(&mut self.session, clear, token, cleared, &mut self.out),
                     Event::OthersDone(id) => self.session.others_done(id, &mut self.out),
                     Event::End(end) => {
-                        // Who asks for its commands to be cleared is answered when they have ended, here as well (R4).
+                        // Keep the remaining events: a request to clear tasks must still wait for them to end (R4).
                         self.inbox.events.borrow_mut().extend(events);
                         return Poll::Ready(end);
                     }
@@ -193,8 +193,8 @@ impl Connection<'_> {
                 }
                 reads -= 1;
             }
-            carry_out(&mut self.out, &self.device, sink, &self.inbox, cleared, Some(self.others));
-            // Asked anew before every write: what is superseded answers nothing (R1).
+            apply_outputs(&mut self.out, &self.device, sink, &self.inbox, cleared, Some(self.others));
+            // Check before every write: a superseded gateway must not respond (R1).
             if self.state.borrow().gone {
                 return Poll::Ready(End::Gone);
             }
@@ -218,14 +218,14 @@ impl Connection<'_> {
                 return Poll::Pending;
             }
             if reads == 0 && readable {
-                // Others' turn; come back at once.
+                // Yield to other tasks, and ask to be polled again.
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
         }
     }
 
-    /// Reads once and takes every PDU that is whole.
+    /// Reads once and processes every complete PDU.
     fn read(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), End>> {
         let mut space = self.receiver.space();
         let read = pin!(self.stream.read_buf(&mut space)).poll(cx);
@@ -246,7 +246,7 @@ impl Connection<'_> {
         }
     }
 
-    /// Writes as much as the socket takes; true if anything was written.
+    /// Writes as much as the socket accepts. Returns whether anything was written.
     fn write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
         let mut any = false;
         while !self.out.wire.is_empty() {
@@ -276,13 +276,13 @@ fn clear_for(
     cleared: &mut Vec<(u64, Rc<Token>)>,
     out: &mut Outputs,
 ) {
-    // Ids of different sessions' tokens may be equal: number them anew here.
+    // Tokens from different sessions may have the same id, so assign a local one.
     let id = cleared.last().map_or(0, |(id, _)| id + 1);
     cleared.push((id, token));
     session.clear(id, clear, out);
 }
 
-fn carry_out(
+fn apply_outputs(
     out: &mut Outputs,
     device: &Rc<dyn BlockDevice>,
     sink: &Rc<dyn CompletionSink>,
@@ -307,7 +307,7 @@ fn carry_out(
 }
 
 trait DrainedOrGone: Future<Output = ()> + Sized {
-    /// Waits for the end, or for the device to be gone: then no outcome will come.
+    /// Waits for this future, or until the device is gone and can complete nothing more.
     async fn drained_or_gone(self, state: &mut watch::Receiver<DeviceState>) {
         tokio::select! {
             () = self => {}

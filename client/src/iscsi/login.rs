@@ -1,8 +1,8 @@
-//! The login phase as a target sees it (RFC 7143 §6.2, §6.3, §13): a core without I/O that takes Login Requests and
-//! gives Login Responses, until it has agreed or refused.
+//! The target's side of the login phase (RFC 7143 §6.2, §6.3, §13), as a state machine without I/O. It turns Login
+//! Requests into Login Responses until the login succeeds or is refused.
 //!
-//! Stages: security (CSG 0; only `AuthMethod=None`), operational (CSG 1), full feature (3). An initiator may begin in
-//! either of the first two. How each key's value comes about (§13) is one table, [`answer`].
+//! The stages are security (CSG 0; only `AuthMethod=None`), operational (CSG 1) and full feature (3). An initiator may
+//! start in either of the first two. [`answer`] holds the negotiation rule of each key (§13).
 
 use std::collections::BTreeSet;
 
@@ -15,59 +15,59 @@ use super::text::{self, Incoming, Outgoing};
 /// MaxRecvDataSegmentLength during login, and until declared otherwise (RFC 7143 §13.12).
 pub const DEFAULT_SEGMENT: u32 = 8192;
 
-/// The data segment that we declare to take.
+/// The MaxRecvDataSegmentLength that the target declares.
 pub const OUR_SEGMENT: u32 = 256 * 1024;
 
-/// The longest burst that we agree to (MaxBurstLength, §13.13).
+/// The target's limit for MaxBurstLength (§13.13).
 pub const OUR_MAX_BURST: u32 = 1024 * 1024;
 
-/// The longest unsolicited burst that we agree to (FirstBurstLength, §13.14). Times the commands of a session, it
-/// bounds the memory that an initiator can take without asking.
+/// The target's limit for FirstBurstLength (§13.14). Multiplied by the command window, it bounds the memory that an
+/// initiator can fill with unsolicited data.
 pub const OUR_FIRST_BURST: u32 = 256 * 1024;
 
-/// Ready-to-transfers outstanding for one command that we agree to (MaxOutstandingR2T, §13.17).
+/// The target's limit for MaxOutstandingR2T (§13.17).
 pub const OUR_OUTSTANDING_R2T: u32 = 8;
 
 /// The longest iSCSI name (RFC 7143 §4.2.7.1).
 pub const MAX_NAME: usize = 223;
 
-/// Requests in one login; an initiator that needs more goes in circles.
+/// Maximum requests in one login. An initiator that sends more is looping, and is refused.
 pub const MAX_EXCHANGES: u32 = 64;
 
 const _: () = assert!(OUR_FIRST_BURST <= OUR_MAX_BURST && OUR_SEGMENT >= DEFAULT_SEGMENT);
 
 /// Status-Class and Status-Detail of a refused login (RFC 7143 §11.13.5).
 pub mod status {
-    /// Any mistake of the initiator that has no number of its own.
+    /// An initiator error without a more specific code.
     pub const INITIATOR_ERROR: u16 = 0x0200;
     /// No authentication method in common.
     pub const AUTHENTICATION: u16 = 0x0201;
     /// No such target.
     pub const NOT_FOUND: u16 = 0x0203;
-    /// None of the versions offered.
+    /// None of the offered versions is supported.
     pub const VERSION: u16 = 0x0205;
     /// A second connection for a session.
     pub const TOO_MANY_CONNECTIONS: u16 = 0x0206;
     /// InitiatorName or TargetName is missing.
     pub const MISSING_PARAMETER: u16 = 0x0207;
-    /// A session type that does not exist.
+    /// Unsupported session type.
     pub const SESSION_TYPE: u16 = 0x0209;
-    /// A TSIH that does not exist.
+    /// No session has this TSIH.
     pub const NO_SESSION: u16 = 0x020a;
-    /// The target takes no more sessions now.
+    /// The session limit is reached.
     pub const OUT_OF_RESOURCES: u16 = 0x0302;
-    /// The target is going away, or is to come.
+    /// The target is closing or is not served yet.
     pub const UNAVAILABLE: u16 = 0x0301;
 }
 
-/// What initiator and target have agreed on; begins with RFC 7143's defaults (§13).
+/// Negotiated session parameters. The defaults are those of RFC 7143 §13.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Parameters {
     /// HeaderDigest and DataDigest.
     pub digests: Digests,
-    /// Data segments that the initiator takes.
+    /// The initiator's MaxRecvDataSegmentLength.
     pub max_send_segment: u32,
-    /// Data segments that the target takes.
+    /// The target's MaxRecvDataSegmentLength.
     pub max_recv_segment: u32,
     /// MaxBurstLength.
     pub max_burst: u32,
@@ -97,13 +97,13 @@ impl Default for Parameters {
             immediate_data: true,
             max_outstanding_r2t: 1,
             time2wait: 2,
-            // Responder's default as if negotiated with our 0: nothing is kept for a lost connection (§13.16).
+            // As if negotiated against the target's 0: no state is kept for a lost connection (§13.16).
             time2retain: 0,
         }
     }
 }
 
-/// Who logged in, to what.
+/// The initiator and the target of a login.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// InitiatorName.
@@ -112,7 +112,7 @@ pub struct Identity {
     pub alias: String,
     /// Initiator part of the session id.
     pub isid: [u8; 6],
-    /// TargetName; `None` for a discovery session, whatever the initiator said.
+    /// TargetName; `None` for a discovery session, even if the initiator sent one.
     pub target: Option<String>,
     /// Connection id.
     pub cid: u16,
@@ -123,37 +123,35 @@ pub struct Identity {
 pub enum Next {
     /// Send this and wait for the next request.
     Respond(Response, Bytes),
-    /// Send this and close the connection; `reason` is for the log.
+    /// Send this and close the connection; the string is the reason, for the log.
     Refuse(Response, &'static str),
-    /// Agreed: this is the last response. The TSIH is still to be filled in.
+    /// The login succeeded, and this is the final response. The caller fills in the TSIH.
     Agreed(Response, Bytes, Box<Agreed>),
 }
 
 /// A finished login.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Agreed {
-    /// Who, to what.
     pub identity: Identity,
-    /// On what terms.
     pub parameters: Parameters,
-    /// The first command's number.
+    /// The CmdSN of the first command.
     pub cmd_sn: CmdSn,
-    /// The next status number, after the last login response.
+    /// The StatSN that follows the final login response.
     pub stat_sn: u32,
 }
 
-/// What the login has to know about targets.
+/// The target directory that a login consults.
 pub trait Targets {
     /// Whether this name can be logged in to.
     fn has_target(&self, name: &str) -> bool;
-    /// Whether a target of this name may come soon. Initiators take "no such target" for final, and log in once only
-    /// after they have booted.
+    /// Whether a target of this name may be added soon. Initiators treat "not found" as final, and do not retry a login
+    /// made at boot.
     fn may_come(&self, name: &str) -> bool;
-    /// Whether it is known which targets there are to be. Initiators log out of those that a discovery leaves out.
+    /// Whether the list of targets is known yet. Initiators log out of targets that discovery omits.
     fn are_known(&self) -> bool {
         true
     }
-    /// Whether a session of this TSIH lives.
+    /// Whether a session with this TSIH exists.
     fn has_session(&self, tsih: u16) -> bool;
 }
 
@@ -171,10 +169,10 @@ pub struct Login {
     discovery: bool,
     identified: bool,
     declared_segment: bool,
-    told_group: bool,
+    sent_portal_group: bool,
     seen: BTreeSet<String>,
     parameters: Parameters,
-    /// T and NSG of a request whose answer did not fit one segment.
+    /// T and NSG of a request whose response did not fit in one segment.
     transit: Option<u8>,
 }
 
@@ -193,14 +191,14 @@ impl Login {
             discovery: false,
             identified: false,
             declared_segment: false,
-            told_group: false,
+            sent_portal_group: false,
             seen: BTreeSet::new(),
             parameters: Parameters::default(),
             transit: None,
         }
     }
 
-    /// Takes a request with its data segment.
+    /// Handles a request and its data segment.
     pub fn step(&mut self, request: &request::Login, segment: &[u8], targets: &dyn Targets) -> Next {
         self.try_step(request, segment, targets).unwrap_or_else(|(status, reason)| {
             let response = self.response(request, false, false, status);
@@ -217,7 +215,7 @@ impl Login {
         let wrong = |reason| (status::INITIATOR_ERROR, reason);
         self.exchanges += 1;
         if self.exchanges > MAX_EXCHANGES {
-            return Err(wrong("the login does not end"));
+            return Err(wrong("too many login requests"));
         }
         match &self.first {
             None => {
@@ -251,12 +249,12 @@ impl Login {
             return Err(wrong("login stage out of order"));
         }
         if request.transit && (request.more || request.next_stage <= self.stage || request.next_stage == 2) {
-            return Err(wrong("impossible stage transition"));
+            return Err(wrong("invalid stage transition"));
         }
         if !self.outgoing.is_empty() {
-            // §6.2: an answer in several segments is fetched with empty requests.
+            // §6.2: the initiator fetches a multi-segment response with empty requests.
             if !segment.is_empty() {
-                return Err(wrong("text while our answer is not finished"));
+                return Err(wrong("text received before the target's response was complete"));
             }
             return Ok(self.answer(request));
         }
@@ -269,9 +267,9 @@ impl Login {
         if !self.identified {
             self.identify(targets)?;
         }
-        if !self.discovery && !self.told_group {
+        if !self.discovery && !self.sent_portal_group {
             // §13.9: in the first response of a normal session.
-            self.told_group = true;
+            self.sent_portal_group = true;
             self.outgoing.pair("TargetPortalGroupTag", &self.portal_group_tag.to_string());
         }
         if self.stage == 1 && !self.declared_segment {
@@ -283,7 +281,7 @@ impl Login {
         Ok(self.answer(request))
     }
 
-    /// The next segment of our answer; with the last one the stage changes.
+    /// Sends the next segment of the response. The stage changes with the last one.
     fn answer(&mut self, request: &request::Login) -> Next {
         let (segment, more) = self.outgoing.segment(DEFAULT_SEGMENT as usize);
         if more {
@@ -346,7 +344,7 @@ impl Login {
     }
 
     fn negotiate(&mut self, pairs: &[(String, String)]) -> Result<(), (u16, &'static str)> {
-        // The session type decides which keys are irrelevant, wherever in the text it stands.
+        // The session type decides which keys are irrelevant, wherever it appears in the text.
         if let Some((_, value)) = pairs.iter().find(|(key, _)| key == "SessionType") {
             let discovery = match value.as_str() {
                 "Discovery" => true,
@@ -359,12 +357,12 @@ impl Login {
             self.discovery = discovery;
         }
         for (key, value) in pairs {
-            // libiscsi says who it is in every stage if it has a user name.
-            if self.identified && self.is_known(key, value) {
+            // libiscsi repeats its identity in every stage if it has a user name.
+            if self.identified && self.is_repeated(key, value) {
                 continue;
             }
             if !self.seen.insert(key.clone()) {
-                // §6.3: negotiating a key twice in a login is an error of the initiator.
+                // §6.3: negotiating a key twice in a login is an initiator error.
                 return Err((status::INITIATOR_ERROR, "a key was sent twice"));
             }
             if let Some(answer) = self.key(key, value)? {
@@ -372,14 +370,14 @@ impl Login {
             }
         }
         if self.parameters.initial_r2t && !self.parameters.immediate_data {
-            // §13.14: irrelevant, so that nothing depends on it.
+            // §13.14: FirstBurstLength is irrelevant in this case.
             self.parameters.first_burst = self.parameters.first_burst.min(self.parameters.max_burst);
         }
         Ok(())
     }
 
-    /// Whether this says again who logs in, and to what; or by which alias, which nothing depends on.
-    fn is_known(&self, key: &str, value: &str) -> bool {
+    /// Whether the pair only repeats the identity, or gives the session type or the alias again.
+    fn is_repeated(&self, key: &str, value: &str) -> bool {
         let name = value.to_lowercase();
         match key {
             "InitiatorName" => name == self.identity.initiator,
@@ -395,7 +393,7 @@ impl Login {
         match key {
             "InitiatorName" | "TargetName" => {
                 if self.identified || value.is_empty() || value.len() > MAX_NAME {
-                    return Err(wrong("a name is late, empty or too long"));
+                    return Err(wrong("initiator or target name is empty, too long, or not in the first request"));
                 }
                 // §4.2.7.2: names are compared in their normalized form, which is lower case for the ASCII in use.
                 let name = value.to_lowercase();
@@ -438,27 +436,27 @@ impl Login {
     }
 }
 
-/// How a key's value is answered.
+/// The target's response to one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
     /// The negotiated value.
     Is(String),
-    /// A declaration: not answered.
+    /// A declaration: it needs no response.
     Declared,
     /// The key means nothing in this session (§6.2).
     Irrelevant,
-    /// The value is not acceptable; the default holds.
+    /// The value is not acceptable; the default applies.
     Reject,
-    /// The value is against the protocol: the login fails.
+    /// The value violates the protocol, so the login fails.
     Impossible,
-    /// A key we do not know (§6.2).
+    /// An unknown key (§6.2).
     Unknown,
 }
 
 /// Negotiates one operational key (RFC 7143 §13) into `p`.
 pub fn answer(key: &str, value: &str, p: &mut Parameters, discovery: bool) -> Answer {
     fn digest(value: &str, on: &mut bool) -> Answer {
-        // §13.1: the first in the initiator's order that we know.
+        // §13.1: choose the first supported value in the initiator's list.
         for choice in value.split(',') {
             match choice {
                 "CRC32C" => {
@@ -484,7 +482,7 @@ pub fn answer(key: &str, value: &str, p: &mut Parameters, discovery: bool) -> An
     fn word(yes: bool) -> Answer {
         Answer::Is(if yes { "Yes" } else { "No" }.into())
     }
-    // Numbers with range; the result is the lesser or the greater of both sides' values.
+    // Parses a number in a range. The negotiated value is the minimum or maximum of both sides' values.
     fn between(value: &str, range: std::ops::RangeInclusive<u64>) -> Option<u32> {
         text::number(value).filter(|n| range.contains(n)).map(|n| n as u32)
     }
@@ -513,7 +511,7 @@ pub fn answer(key: &str, value: &str, p: &mut Parameters, discovery: bool) -> An
         },
         "InitialR2T" => match yes(value) {
             Some(offer) => {
-                // OR (§13.10); we need none.
+                // OR (§13.10); the target's value is No.
                 p.initial_r2t = offer;
                 word(offer)
             }
@@ -521,7 +519,7 @@ pub fn answer(key: &str, value: &str, p: &mut Parameters, discovery: bool) -> An
         },
         "ImmediateData" => match yes(value) {
             Some(offer) => {
-                // AND (§13.11); we take it.
+                // AND (§13.11); the target's value is Yes.
                 p.immediate_data = offer;
                 word(offer)
             }
@@ -550,7 +548,7 @@ pub fn answer(key: &str, value: &str, p: &mut Parameters, discovery: bool) -> An
         },
         "DefaultTime2Wait" => match between(value, 0..=3600) {
             Some(offer) => {
-                // The greater (§13.15); we ask for none.
+                // Maximum (§13.15); the target's value is 0.
                 p.time2wait = offer as u16;
                 Answer::Is(offer.to_string())
             }
@@ -558,7 +556,7 @@ pub fn answer(key: &str, value: &str, p: &mut Parameters, discovery: bool) -> An
         },
         "DefaultTime2Retain" => match between(value, 0..=3600) {
             Some(_) => {
-                // The lesser (§13.16); we keep nothing.
+                // Minimum (§13.16); the target's value is 0.
                 p.time2retain = 0;
                 Answer::Is("0".into())
             }
@@ -571,7 +569,7 @@ pub fn answer(key: &str, value: &str, p: &mut Parameters, discovery: bool) -> An
             }
             None => Answer::Impossible,
         },
-        // OR (§13.18, §13.19); ours is Yes.
+        // OR (§13.18, §13.19); the target's value is Yes.
         "DataPDUInOrder" | "DataSequenceInOrder" => match yes(value) {
             Some(_) => word(true),
             None => Answer::Impossible,
@@ -585,7 +583,7 @@ pub fn answer(key: &str, value: &str, p: &mut Parameters, discovery: bool) -> An
             true => Answer::Is("RFC3720".into()),
             false => Answer::Reject,
         },
-        // §13.25: obsolete, and to be answered so.
+        // §13.25: obsolete keys are answered with Reject.
         "IFMarker" | "OFMarker" | "IFMarkInt" | "OFMarkInt" => Answer::Reject,
         _ => Answer::Unknown,
     }

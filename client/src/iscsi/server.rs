@@ -1,5 +1,5 @@
-//! Portals: accept connections, do their login, answer discovery, and hand logged-in connections to the thread of
-//! their target. This may run on any thread; what it shares with the targets' threads is [`Registry`].
+//! Portals: accept connections, run the login, answer discovery, and hand logged-in connections to their target's
+//! thread. A portal may run on any thread. It shares only the [`Registry`] with the targets' threads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, IoSlice};
@@ -19,19 +19,19 @@ use super::pdu::{CmdSn, NO_TAG, Request, Response};
 use super::session::send_target;
 use super::text::{Incoming, Outgoing};
 
-/// How long a login may take.
+/// Deadline for a login.
 pub const LOGIN_TIME: Duration = Duration::from_secs(15);
-/// How long a discovery session may be silent.
+/// Idle timeout of a discovery session.
 pub const DISCOVERY_TIME: Duration = Duration::from_secs(60);
-/// Connections of one portal in login or discovery; more wait in the listen queue.
+/// Maximum connections in login or discovery per portal. Further ones wait in the listen queue.
 pub const MAX_LOGINS: usize = 64;
-/// Sessions of all targets together; logins beyond it are refused with "out of resources".
+/// Maximum sessions over all targets. Further logins are refused with "out of resources".
 pub const MAX_ALL_SESSIONS: usize = 4096;
-/// How long to wait after accept fails for want of something (file descriptors, memory).
+/// Delay after `accept` fails, typically for lack of file descriptors or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// A connection whose login was agreed, and whose last login response is still to be sent, by
-/// [`Target::serve`](super::target::Target::serve).
+/// A connection whose login succeeded. [`Target::serve`](super::target::Target::serve) sends its final login
+/// response.
 pub struct LoggedIn {
     pub(super) stream: std::net::TcpStream,
     pub(super) response: Response,
@@ -44,23 +44,23 @@ pub struct LoggedIn {
 }
 
 impl LoggedIn {
-    /// Who logged in, and on what terms.
+    /// The initiator's identity and the negotiated parameters.
     pub fn agreed(&self) -> &Agreed {
         &self.agreed
     }
 
-    /// Where it comes from.
+    /// The initiator's address.
     pub fn peer(&self) -> SocketAddr {
         self.peer
     }
 }
 
-/// Targets that may be added soon: until then logins to them are refused for now, and not for good.
+/// Targets that may be added soon. Logins to them get "service unavailable" instead of the final "not found".
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ToCome {
-    /// It is not known yet which there are.
+    /// The set of targets is not known yet.
     Any,
-    /// Those of these names, in lower case.
+    /// The targets with these lower-case names.
     These(BTreeSet<String>),
 }
 
@@ -78,14 +78,14 @@ struct State {
     last_tsih: u16,
 }
 
-/// The targets that can be logged in to, and the handles of live sessions. Clones share.
+/// The available targets and the TSIHs of live sessions. Clones share their state.
 #[derive(Clone)]
 pub struct Registry {
     state: Arc<Mutex<State>>,
     portal_group_tag: u16,
 }
 
-/// A session handle (TSIH), free again when dropped.
+/// A target session identifying handle, released on drop.
 pub(super) struct Tsih {
     registry: Registry,
     tsih: u16,
@@ -110,19 +110,18 @@ impl Registry {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // Nothing panics while it is held; the maps are whole anyway.
+        // Nothing panics under this lock, and the maps would be consistent even then.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds a target; logged-in connections go to `sender`, whose receiver's thread passes each to
-    /// [`Target::serve`](super::target::Target::serve). Replaces one of the same name. The queue is bounded by
-    /// [`MAX_ALL_SESSIONS`].
+    /// Adds a target, replacing any of the same name. Logged-in connections go to `sender`, and the receiving thread
+    /// passes each to [`Target::serve`](super::target::Target::serve). [`MAX_ALL_SESSIONS`] bounds the queue.
     pub fn add(&self, iqn: &str, sender: mpsc::UnboundedSender<LoggedIn>) {
         self.state().targets.insert(iqn.to_lowercase(), sender);
     }
 
-    /// Removes the target whose logins go to `sender`: no new ones. Its sessions go on; see
-    /// [`Target::close`](super::target::Target::close). Another one that has its name by now stays.
+    /// Stops logins to the target registered with `sender`. A newer target of the same name is kept. Existing sessions
+    /// continue; see [`Target::close`](super::target::Target::close).
     pub fn remove(&self, iqn: &str, sender: &mpsc::UnboundedSender<LoggedIn>) {
         let (mut state, iqn) = (self.state(), iqn.to_lowercase());
         if state.targets.get(&iqn).is_some_and(|known| known.same_channel(sender)) {
@@ -130,12 +129,12 @@ impl Registry {
         }
     }
 
-    /// Says which targets may be added soon.
+    /// Sets which targets may be added soon.
     pub fn expect(&self, to_come: ToCome) {
         self.state().to_come = to_come;
     }
 
-    /// Targets that are only closed for a moment are named, too: initiators forget what is not, or log out of it.
+    /// The names for discovery. They include expected targets, because initiators forget or log out of unlisted ones.
     fn names(&self) -> BTreeSet<String> {
         let state = self.state();
         let to_come = match &state.to_come {
@@ -200,7 +199,7 @@ impl Portal {
     /// Listens. Needs a tokio runtime with I/O.
     ///
     /// # Errors
-    /// What binding says, for example that the port is in use.
+    /// The address cannot be bound, for example because the port is in use.
     pub fn bind(addr: SocketAddr, registry: Registry) -> io::Result<Portal> {
         let domain = socket2::Domain::for_address(addr);
         let socket = socket2::Socket::new(domain, socket2::Type::STREAM, Some(socket2::Protocol::TCP))?;
@@ -212,15 +211,15 @@ impl Portal {
         Ok(Portal { listener: TcpListener::from_std(socket.into())?, registry })
     }
 
-    /// Where it listens; the port is the real one if 0 was asked for.
+    /// The bound address, with the assigned port if port 0 was requested.
     ///
     /// # Errors
-    /// What the socket says.
+    /// `getsockname` failed.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.listener.local_addr()
     }
 
-    /// Accepts until `shutdown` is done. Logins and discoveries under way are then dropped; sessions are not touched.
+    /// Accepts connections until `shutdown` completes. Then drops logins and discovery sessions, but not normal sessions.
     pub async fn run(self, shutdown: impl Future<Output = ()>) {
         let permits = Arc::new(Semaphore::new(MAX_LOGINS));
         let mut tasks = tokio::task::JoinSet::new();
@@ -240,7 +239,7 @@ impl Portal {
                     let registry = self.registry.clone();
                     tasks.spawn(async move {
                         let _permit = permit;
-                        greet(stream, peer, registry).await;
+                        handle_connection(stream, peer, registry).await;
                     });
                 }
                 Err(error) => {
@@ -265,7 +264,7 @@ pub(super) async fn flush(stream: &mut TcpStream, wire: &mut Sender) -> io::Resu
     Ok(())
 }
 
-/// Why a greeting came to nothing.
+/// Why a login or a discovery session failed.
 #[derive(Debug, thiserror::Error)]
 enum Failure {
     #[error("{0}")]
@@ -278,13 +277,13 @@ enum Failure {
     Closed,
 }
 
-struct Greeting {
+struct LoginConnection {
     stream: TcpStream,
     receiver: Receiver,
     wire: Sender,
 }
 
-impl Greeting {
+impl LoginConnection {
     async fn next(&mut self) -> Result<Option<Pdu>, Failure> {
         loop {
             if let Some(pdu) = self.receiver.next(|_| Vec::new())? {
@@ -303,75 +302,75 @@ impl Greeting {
     }
 }
 
-async fn greet(stream: TcpStream, peer: SocketAddr, registry: Registry) {
+async fn handle_connection(stream: TcpStream, peer: SocketAddr, registry: Registry) {
     let result = match tokio::time::timeout(LOGIN_TIME, login(stream, peer, &registry)).await {
-        Ok(Ok(Some((greeting, agreed, local)))) => discovery(greeting, *agreed, local, &registry).await,
+        Ok(Ok(Some((connection, agreed, local)))) => discovery(connection, *agreed, local, &registry).await,
         Ok(Ok(None)) => Ok(()),
         Ok(Err(failure)) => Err(failure),
-        Err(_) => Err(Failure::Refused("the login took too long")),
+        Err(_) => Err(Failure::Refused("login timed out")),
     };
     match result {
         Ok(()) => {}
-        // Port scanners and health checks connect and say nothing.
+        // Port scanners and health checks connect without sending anything.
         Err(Failure::Closed) => tracing::debug!(%peer, "connection closed before the login was finished"),
         Err(failure) => tracing::warn!(%peer, %failure, "login failed"),
     }
 }
 
-/// Does the login. Gives a discovery session back; a normal one has been handed over.
+/// Runs the login. Returns a discovery session to the caller, and hands a normal session to its target.
 async fn login(
     stream: TcpStream,
     peer: SocketAddr,
     registry: &Registry,
-) -> Result<Option<(Greeting, Box<Agreed>, SocketAddr)>, Failure> {
+) -> Result<Option<(LoginConnection, Box<Agreed>, SocketAddr)>, Failure> {
     proto::socket::tune(&stream)?;
-    // Of a portal that listens for IPv6 and IPv4 alike, as initiators write it.
+    // A dual-stack portal sees IPv4-mapped addresses. Initiators expect the plain IPv4 form.
     let local = stream.local_addr()?;
     let local = SocketAddr::new(local.ip().to_canonical(), local.port());
     let receiver = Receiver::new(BytesMut::new(), Digests::default(), DEFAULT_SEGMENT as usize);
-    let mut greeting = Greeting { stream, receiver, wire: Sender::new(Digests::default()) };
+    let mut connection = LoginConnection { stream, receiver, wire: Sender::new(Digests::default()) };
     let mut login = Login::new(registry.portal_group_tag);
     loop {
-        let Some(pdu) = greeting.next().await? else { return Err(Failure::Closed) };
+        let Some(pdu) = connection.next().await? else { return Err(Failure::Closed) };
         let Ok(Request::Login(request)) = Request::decode(&pdu.bhs) else {
-            return Err(Failure::Refused("the first PDUs are not a login"));
+            return Err(Failure::Refused("expected a Login Request"));
         };
         match login.step(&request, pdu.segment(), registry) {
-            Next::Respond(response, text) => greeting.send(response, text).await?,
+            Next::Respond(response, text) => connection.send(response, text).await?,
             Next::Refuse(response, reason) => {
-                greeting.send(response, Bytes::new()).await?;
+                connection.send(response, Bytes::new()).await?;
                 return Err(Failure::Refused(reason));
             }
             Next::Agreed(mut response, text, agreed) => {
-                let Body::Login(body) = &mut response.body else { unreachable!("a login answers so") };
+                let Body::Login(body) = &mut response.body else { unreachable!("a login produces Login Responses") };
                 let Some(tsih) = registry.tsih() else {
                     refuse(body, status::OUT_OF_RESOURCES);
-                    greeting.send(response, Bytes::new()).await?;
+                    connection.send(response, Bytes::new()).await?;
                     return Err(Failure::Refused("too many sessions"));
                 };
                 let Some(name) = agreed.identity.target.clone() else {
                     body.tsih = tsih.get();
                     response.max_cmd_sn = response.exp_cmd_sn.plus(DISCOVERY_WINDOW - 1);
-                    greeting.send(response, text).await?;
+                    connection.send(response, text).await?;
                     let digests = agreed.parameters.digests;
-                    greeting.receiver.set(digests, super::login::OUR_SEGMENT as usize);
-                    greeting.wire.set(digests);
-                    return Ok(Some((greeting, agreed, local)));
+                    connection.receiver.set(digests, super::login::OUR_SEGMENT as usize);
+                    connection.wire.set(digests);
+                    return Ok(Some((connection, agreed, local)));
                 };
                 let login = LoggedIn {
-                    stream: greeting.stream.into_std()?,
+                    stream: connection.stream.into_std()?,
                     response,
                     text,
                     agreed: *agreed,
-                    leftover: greeting.receiver.into_leftover(),
+                    leftover: connection.receiver.into_leftover(),
                     peer,
                     local,
                     tsih,
                 };
-                // The target went away since the name was looked up: close, the initiator asks again.
+                // If the target was removed since the lookup, close the connection. The initiator retries.
                 return match registry.hand_over(&name, login) {
                     Ok(()) => Ok(None),
-                    Err(_) => Err(Failure::Refused("the target is going away")),
+                    Err(_) => Err(Failure::Refused("the target is closing")),
                 };
             }
         }
@@ -383,12 +382,12 @@ fn refuse(body: &mut response::Login, status: u16) {
     body.transit = false;
 }
 
-/// Commands that a discovery session may send ahead.
+/// Size of a discovery session's command window.
 const DISCOVERY_WINDOW: u32 = 8;
 
 /// A discovery session: text, pings and logout (RFC 7143 §4.3).
 async fn discovery(
-    mut greeting: Greeting,
+    mut connection: LoginConnection,
     agreed: Agreed,
     local: SocketAddr,
     registry: &Registry,
@@ -398,12 +397,12 @@ async fn discovery(
     let segment = agreed.parameters.max_send_segment as usize;
     let (mut incoming, mut outgoing) = (Incoming::default(), Outgoing::default());
     loop {
-        let next = tokio::time::timeout(DISCOVERY_TIME, greeting.next()).await;
+        let next = tokio::time::timeout(DISCOVERY_TIME, connection.next()).await;
         let pdu = match next {
             Ok(Ok(Some(pdu))) => pdu,
             Ok(Ok(None)) => return Ok(()),
             Ok(Err(failure)) => return Err(failure),
-            Err(_) => return Err(Failure::Refused("a discovery session was silent for too long")),
+            Err(_) => return Err(Failure::Refused("discovery session timed out")),
         };
         let request = Request::decode(&pdu.bhs).map_err(|_| Failure::Refused("unknown opcode in discovery"))?;
         let mut step = |cmd_sn: CmdSn, immediate: bool| {
@@ -446,12 +445,12 @@ async fn discovery(
                 step(logout.cmd_sn, logout.immediate);
                 (Body::Logout { itt: logout.itt, response: 0, time2wait: 0, time2retain: 0 }, Bytes::new(), true)
             }
-            // §11.17.1: not in a discovery session.
+            // §11.17.1: not allowed in a discovery session.
             _ => (Body::Reject { reason: 0x04 }, Bytes::copy_from_slice(&pdu.bhs.0), false),
         };
         let response = Response { stat_sn, exp_cmd_sn, max_cmd_sn: exp_cmd_sn.plus(DISCOVERY_WINDOW - 1), body };
         stat_sn = stat_sn.wrapping_add(1);
-        greeting.send(response, data).await?;
+        connection.send(response, data).await?;
         if end {
             return Ok(());
         }

@@ -1,4 +1,4 @@
-//! A target on its volume's thread: its sessions, who may have one, and what they ask of each other.
+//! A target on its volume's thread: admits and reinstates sessions, and relays task management between them.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -19,34 +19,35 @@ use crate::block::BlockDevice;
 use crate::scsi::losses::Past;
 use crate::scsi::unit::Nexus;
 
-/// Sessions of one target, those included that wait for an older one to end. A login beyond it is refused with "out
-/// of resources".
+/// Maximum sessions per target, including those that wait for an older session to end. Further logins are refused
+/// with "out of resources".
 pub const MAX_SESSIONS: usize = 256;
 
-/// Initiators whose past is known; with one more those are forgotten that have no session.
-const MAX_KNOWN: usize = 4096;
+/// Maximum initiators with a loss history. At the limit, those without a session are forgotten.
+const MAX_HISTORIES: usize = 4096;
 
-/// A session, for status.
+/// A session as shown in status output.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionStatus {
     /// InitiatorName.
     pub initiator: String,
     /// InitiatorAlias, empty if none.
     pub alias: String,
-    /// Where it comes from.
+    /// The initiator's address.
     pub peer: SocketAddr,
     /// Target session identifying handle.
     pub tsih: u16,
 }
 
-/// What makes two sessions the same to the initiator (RFC 7143 §6.3.5); target and portal group are ours.
+/// Initiator name and ISID, which identify a session for reinstatement (RFC 7143 §6.3.5). The target and the portal
+/// group are fixed.
 type Key = (String, [u8; 6]);
 
 struct Entry {
     key: Key,
     status: SessionStatus,
     inbox: Rc<Inbox>,
-    /// It still waits for an older session of its key.
+    /// Whether the session still waits for an older one with the same key.
     waits: bool,
 }
 
@@ -58,11 +59,11 @@ pub struct Target {
     next: Cell<u64>,
     changed: Notify,
     closed: Cell<bool>,
-    /// By initiator name: some have another ISID each time that they connect.
-    pasts: RefCell<BTreeMap<String, Rc<Past>>>,
+    /// Loss history by initiator name, because some initiators use a new ISID for every login.
+    histories: RefCell<BTreeMap<String, Rc<Past>>>,
 }
 
-/// Takes the entry out when the session's future ends or is dropped.
+/// Removes the entry when the session's future ends or is dropped.
 struct Registered<'a>(&'a Target, u64);
 
 impl Drop for Registered<'_> {
@@ -73,7 +74,7 @@ impl Drop for Registered<'_> {
 }
 
 impl Target {
-    /// A target of this name for this device. `iqn` is in lower case, as initiators' names are compared.
+    /// A target for `device`. `iqn` must be lower case, the form in which names are compared.
     pub fn new(iqn: impl Into<String>, device: Rc<dyn BlockDevice>) -> Rc<Self> {
         Rc::new(Target {
             iqn: iqn.into(),
@@ -82,16 +83,16 @@ impl Target {
             next: Cell::new(0),
             changed: Notify::new(),
             closed: Cell::new(false),
-            pasts: RefCell::default(),
+            histories: RefCell::default(),
         })
     }
 
-    fn past_of(&self, initiator: &str) -> Rc<Past> {
-        let mut pasts = self.pasts.borrow_mut();
-        if pasts.len() >= MAX_KNOWN && !pasts.contains_key(initiator) {
-            pasts.retain(|_, past| Rc::strong_count(past) > 1);
+    fn history_of(&self, initiator: &str) -> Rc<Past> {
+        let mut histories = self.histories.borrow_mut();
+        if histories.len() >= MAX_HISTORIES && !histories.contains_key(initiator) {
+            histories.retain(|_, history| Rc::strong_count(history) > 1);
         }
-        pasts.entry(initiator.to_owned()).or_default().clone()
+        histories.entry(initiator.to_owned()).or_default().clone()
     }
 
     /// The target's name.
@@ -99,14 +100,14 @@ impl Target {
         &self.iqn
     }
 
-    /// Who is logged in.
+    /// The logged-in sessions.
     pub fn sessions(&self) -> Vec<SessionStatus> {
         self.sessions.borrow().values().map(|entry| entry.status.clone()).collect()
     }
 
-    /// Serves a connection until its session has ended and every command that had an effect has too. Spawn it on the
-    /// device's thread. Dropping it drops the connection; requests that are with the device are then not awaited, so
-    /// do that only where the device is dropped too.
+    /// Serves a connection until its session has ended and the device has finished all its commands. Spawn it on the
+    /// device's thread. Dropping the future drops the connection without awaiting requests in flight, so do that only
+    /// when the device is dropped too.
     ///
     /// An older session of the same initiator port is ended first, and its commands awaited, before the last login
     /// response is sent (RFC 7143 §6.3.5, R4).
@@ -115,7 +116,7 @@ impl Target {
         let mut stream = match stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream)) {
             Ok(stream) => stream,
             Err(error) => {
-                tracing::warn!(target = %self.iqn, %peer, %error, "the connection cannot be served");
+                tracing::warn!(target = %self.iqn, %peer, %error, "cannot serve the connection");
                 return;
             }
         };
@@ -123,14 +124,14 @@ impl Target {
         if state.borrow_and_update().gone {
             return;
         }
-        let Body::Login(body) = &mut response.body else { unreachable!("the server gives login responses") };
+        let Body::Login(body) = &mut response.body else { unreachable!("the server passes login responses") };
         if self.closed.get() || self.sessions.borrow().len() >= MAX_SESSIONS {
             body.status = if self.closed.get() { status::UNAVAILABLE } else { status::OUT_OF_RESOURCES };
             body.transit = false;
             let mut wire = Sender::new(Digests::default());
             wire.push(response.encode(), []);
             let _ = super::server::flush(&mut stream, &mut wire).await;
-            tracing::warn!(target = %self.iqn, initiator = %agreed.identity.initiator, %peer, "login refused: too many sessions, or closing");
+            tracing::warn!(target = %self.iqn, initiator = %agreed.identity.initiator, %peer, "login refused: too many sessions, or the target is closing");
             return;
         }
         body.tsih = tsih.get();
@@ -155,7 +156,7 @@ impl Target {
             let (older, newer) = {
                 let sessions = self.sessions.borrow();
                 let same = |(_, entry): &(&u64, &Entry)| entry.key == key;
-                // An older one that only waits goes by itself when it sees this one.
+                // An older session that is still waiting ends itself when it sees this one.
                 (sessions.range(..id).any(|e| same(&e)), sessions.range(id + 1..).any(|e| same(&e)))
             };
             if newer || self.closed.get() {
@@ -176,7 +177,7 @@ impl Target {
             entry.waits = false;
         }
         let now = Instant::now();
-        let nexus = Nexus::new(*state.borrow_and_update(), self.past_of(&agreed.identity.initiator));
+        let nexus = Nexus::new(*state.borrow_and_update(), self.history_of(&agreed.identity.initiator));
         let session = IscsiSession::new(&agreed, &self.iqn, local.to_string(), self.device.info(), nexus, now);
         let (exp_cmd_sn, max_cmd_sn) = session.window();
         response.exp_cmd_sn = exp_cmd_sn;
@@ -189,7 +190,7 @@ impl Target {
             agreed.parameters.digests,
             super::login::OUR_SEGMENT.max(agreed.parameters.max_recv_segment) as usize,
         );
-        tracing::info!(target = %self.iqn, initiator = %agreed.identity.initiator, %peer, tsih = tsih.get(), "session begins");
+        tracing::info!(target = %self.iqn, initiator = %agreed.identity.initiator, %peer, tsih = tsih.get(), "session started");
         let others = |clear: Clear, token: Rc<Token>| {
             for (_, entry) in self.sessions.borrow().iter().filter(|(other, entry)| **other != id && !entry.waits) {
                 entry.inbox.push(Event::Clear(clear, token.clone()));
@@ -204,16 +205,15 @@ impl Target {
             End::Protocol(_) | End::Wire(_) | End::Silent => {
                 tracing::warn!(target = %self.iqn, %initiator, %peer, reason = ?end, "session ended");
             }
-            _ => tracing::info!(target = %self.iqn, %initiator, %peer, reason = ?end, "session ends"),
+            _ => tracing::info!(target = %self.iqn, %initiator, %peer, reason = ?end, "session closed"),
         }
         drop(registered);
     }
 
-    /// Closes the target: takes no more sessions, tells every initiator that its connection will be dropped, finishes
-    /// the commands that have begun, and closes. Commands that a waiting device does not finish in `patience` are cut
-    /// off unanswered (and still awaited by their session's future). Returns when all connections are closed, or when
-    /// patience ends.
-    pub async fn close(&self, patience: Duration) {
+    /// Closes the target: refuses new sessions, tells each initiator that its connection will be dropped, and finishes
+    /// the commands that have started. Returns when all connections are closed, or after `timeout`. Commands that are
+    /// still in flight then get no response, though their session's future still awaits them.
+    pub async fn close(&self, timeout: Duration) {
         self.closed.set(true);
         self.changed.notify_waiters();
         for entry in self.sessions.borrow().values() {
@@ -228,12 +228,12 @@ impl Target {
                 changed.await;
             }
         };
-        if tokio::time::timeout(patience, all_gone).await.is_err() {
+        if tokio::time::timeout(timeout, all_gone).await.is_err() {
             self.expel();
         }
     }
 
-    /// Drops all connections, unanswered. Their commands are still awaited by their sessions' futures.
+    /// Drops all connections without responding. The sessions' futures still await their commands.
     pub fn expel(&self) {
         for entry in self.sessions.borrow().values() {
             entry.inbox.push(Event::End(End::Closed));

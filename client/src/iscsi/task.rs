@@ -1,4 +1,4 @@
-//! One SCSI command between its arrival and its status.
+//! One SCSI command from its arrival until its status is sent.
 
 use std::collections::VecDeque;
 
@@ -11,75 +11,74 @@ use crate::scsi::losses::Known;
 use crate::scsi::status;
 use crate::scsi::unit::{Operation, Reply};
 
-/// A ready-to-transfer that has been sent and not been served.
+/// An outstanding Ready To Transfer.
 #[derive(Debug)]
 pub struct R2t {
-    /// Its target transfer tag.
+    /// Target transfer tag.
     pub ttt: u32,
-    /// Where the data begins, in bytes.
+    /// Offset of the requested data, in bytes.
     pub offset: u32,
-    /// How much was asked for.
+    /// Bytes requested.
     pub len: u32,
-    /// How much has come.
+    /// Bytes received.
     pub received: u32,
     /// The next Data-Out's DataSN.
     pub data_sn: u32,
 }
 
-/// Where a command stands.
+/// The state of a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// It waits for memory, or for an ordered command.
+    /// Waiting for admission: for memory, or for an ORDERED command.
     Waiting,
-    /// It gathers its write data.
+    /// Receiving write data.
     Collecting,
-    /// A request of it is with the device.
+    /// A request is in flight on the device.
     Executing,
-    /// As executing, and nothing more is done when the request ends (R4).
+    /// Aborted, but a request is still in flight on the device and must be awaited (R4).
     Aborting,
 }
 
-/// A command.
+/// The state of one command.
 #[derive(Debug)]
 pub struct Task {
-    /// The command as it came.
+    /// The command PDU.
     pub command: request::Command,
-    /// What it does; `None` if it was answered without.
+    /// The device operation; `None` if the command needs none.
     pub operation: Option<Operation>,
-    /// The answer, while unsolicited data is still coming.
+    /// A reply that is held until all unsolicited data has arrived.
     pub reply: Option<Reply>,
-    /// Where it stands.
     pub phase: Phase,
-    /// Whether another initiator aborts it: then it is answered.
+    /// Whether another initiator aborted the task, in which case it gets the status TASK ABORTED.
     pub cleared: bool,
-    /// Write data so far, without what nobody asked for.
+    /// Write data received so far, truncated to `wanted`.
     pub data: Vec<u8>,
-    /// Whether `data` is with the receiver, which appends a segment to it.
+    /// Whether `data` is lent to the receiver, which is appending a segment to it.
     pub lent: bool,
-    /// Bytes of write data that are used: the lesser of what the command needs and the initiator announced.
+    /// Bytes of write data to use: the lesser of `needed` and the expected data transfer length.
     pub wanted: u32,
-    /// Bytes of write data that the command needs, whatever the initiator announced.
+    /// Bytes of write data that the CDB specifies.
     pub needed: u32,
-    /// Bytes of unsolicited data that have come, immediate data included.
+    /// Bytes of unsolicited data received, including immediate data.
     pub unsolicited: u32,
     /// Whether unsolicited Data-Outs are still to come.
     pub more_unsolicited: bool,
     /// The next unsolicited Data-Out's DataSN.
     pub data_sn: u32,
-    /// The first byte that no R2T has asked for.
+    /// Offset of the first byte that no R2T has requested.
     pub solicited: u32,
     /// R2Ts in flight, in the order of their data.
     pub r2ts: VecDeque<R2t>,
-    /// The next R2T's number.
+    /// The next R2TSN.
     pub r2t_sn: u32,
-    /// Bytes of memory that it counts for while it is admitted.
+    /// Bytes charged against the session's memory limit while the task is admitted.
     pub memory: u64,
-    /// What was known when it came, should it be a flush.
+    /// The loss counters when the command arrived. Only flushes use them.
     pub known: Known,
 }
 
 impl Task {
-    /// A command that has just come.
+    /// A task for a command that has just arrived.
     pub fn new(command: request::Command, operation: Option<Operation>, reply: Option<Reply>) -> Self {
         let out = operation.as_ref().map_or(0, Operation::data_out);
         let wanted = if command.write { out.min(command.expected_len) } else { 0 };
@@ -105,12 +104,12 @@ impl Task {
         }
     }
 
-    /// The CmdSN, for whoever refers to it.
+    /// The command's CmdSN.
     pub fn cmd_sn(&self) -> CmdSn {
         self.command.cmd_sn
     }
 
-    /// Takes a segment of write data, checked before; what is more than wanted is dropped.
+    /// Appends a validated segment of write data, and drops anything beyond `wanted`.
     pub fn take(&mut self, data: Vec<u8>, start: usize) {
         if self.lent {
             self.lent = false;
@@ -126,12 +125,12 @@ impl Task {
         matches!(self.phase, Phase::Executing | Phase::Aborting)
     }
 
-    /// Whether all write data is there.
+    /// Whether all write data has arrived.
     pub fn is_complete(&self) -> bool {
         !self.more_unsolicited && !self.lent && self.data.len() == self.wanted as usize
     }
 
-    /// The next R2T to send, if one may be.
+    /// The next R2T, if more data is needed and MaxOutstandingR2T allows it.
     pub fn next_r2t(&mut self, parameters: &Parameters, ttt: u32) -> Option<Body> {
         self.solicited = self.solicited.max(self.unsolicited.min(self.wanted));
         let left = self.wanted - self.solicited;
@@ -151,12 +150,12 @@ impl Task {
         Some(Body::R2t { lun: command.lun, itt: command.itt, ttt, r2t_sn, offset, len })
     }
 
-    /// The bodies and data of the PDUs that answer it: Data-Ins, the last of them with the status if that is GOOD, or
-    /// else a SCSI Response (RFC 7143 §11.4, §11.7). `emit` is told which of them carries the status.
+    /// Emits the response PDUs: Data-Ins with the status in the last one for a successful read, or else a SCSI
+    /// Response (RFC 7143 §11.4, §11.7). The last argument of `emit` says whether the PDU carries the status.
     pub fn answer(&self, reply: Reply, parameters: &Parameters, mut emit: impl FnMut(Body, Vec<Bytes>, bool)) {
         let command = &self.command;
         let good = reply.status == status::GOOD;
-        // §11.4.5: the residual compares what was expected with what the command had to transfer.
+        // §11.4.5: the residual compares the expected length with the command's actual length.
         let real = if good && self.needed > 0 {
             u64::from(self.needed)
         } else if !good && command.write {
@@ -180,7 +179,7 @@ impl Task {
                 let mut missing = len as usize;
                 while missing > 0 {
                     if piece.is_empty() {
-                        piece = pieces.next().expect("lengths were added up");
+                        piece = pieces.next().expect("`total` does not exceed the data");
                         continue;
                     }
                     let part = piece.split_to(missing.min(piece.len()));

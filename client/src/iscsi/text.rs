@@ -6,7 +6,7 @@ use bytes::{Buf, Bytes, BytesMut};
 /// The longest key (RFC 7143 §6.1).
 pub const MAX_KEY: usize = 63;
 
-/// The longest text of one negotiation, all continued segments together; a longer one is refused.
+/// Maximum bytes of one text, over all its segments. A longer text is refused.
 pub const MAX_TEXT: usize = 64 * 1024;
 
 /// Why a text is refused.
@@ -20,15 +20,15 @@ pub enum TextError {
     Malformed,
 }
 
-/// Gathers the segments of one text.
+/// Reassembles the segments of one text.
 #[derive(Debug, Default)]
 pub struct Incoming(BytesMut);
 
 impl Incoming {
-    /// Takes a segment; `more` is its C bit. Gives the pairs once the text is whole.
+    /// Appends a segment; `more` is its C bit. Returns the pairs once the text is complete.
     ///
     /// # Errors
-    /// The text is too long or malformed; what was gathered is dropped.
+    /// The text is too long or malformed; its segments are discarded.
     pub fn push(&mut self, segment: &[u8], more: bool) -> Result<Option<Vec<(String, String)>>, TextError> {
         if self.0.len() + segment.len() > MAX_TEXT {
             self.0.clear();
@@ -39,7 +39,7 @@ impl Incoming {
     }
 }
 
-/// The pairs of a whole text, in order. Empty pairs (stray NULs) are skipped.
+/// The pairs of a complete text, in order. Empty pairs (stray NULs) are skipped.
 ///
 /// # Errors
 /// [`TextError::Malformed`].
@@ -68,7 +68,7 @@ impl Outgoing {
         }
     }
 
-    /// Takes the next segment of at most `limit` bytes off, and says whether more is left (the C bit).
+    /// Removes the next segment of at most `limit` bytes, and returns it with its C bit.
     pub fn segment(&mut self, limit: usize) -> (Bytes, bool) {
         let segment = self.0.split_to(self.0.len().min(limit)).freeze();
         (segment, self.0.has_remaining())
@@ -80,7 +80,7 @@ impl Outgoing {
     }
 }
 
-/// A number as RFC 7143 §6.1 writes it: decimal, or hexadecimal with `0x`.
+/// Parses a number (RFC 7143 §6.1): decimal, or hexadecimal with `0x`.
 pub fn number(value: &str) -> Option<u64> {
     match value.strip_prefix("0x").or_else(|| value.strip_prefix("0X")) {
         Some(hex) => u64::from_str_radix(hex, 16).ok(),
@@ -94,7 +94,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn pairs_go_there_and_back_over_small_segments() {
+    fn pairs_round_trip_over_small_segments() {
         let mut out = Outgoing::default();
         out.pair("InitiatorName", "iqn.2026-11.io.md99:a=b");
         out.pair("TargetAlias", "");

@@ -1,7 +1,7 @@
-//! Command descriptor blocks: which commands there are, which of their bits may be set, and their fields by name.
+//! Command descriptor blocks: the supported commands, their valid bits and their fields.
 //!
-//! [`COMMANDS`] is the one list: it refuses what we do not have, refuses reserved bits with a pointer to the byte, and
-//! answers REPORT SUPPORTED OPERATION CODES.
+//! [`COMMANDS`] is the single table of commands. It is used to refuse unsupported commands, to refuse reserved bits
+//! with a field pointer, and to answer REPORT SUPPORTED OPERATION CODES.
 
 use super::sense::Sense;
 
@@ -12,7 +12,7 @@ pub struct Row {
     pub opcode: u8,
     /// Service action, for operation codes that have one in byte 1.
     pub action: Option<u16>,
-    /// CDB usage data (SPC-5 §6.34.3): the bits that are looked at; others must be zero. Its length is the CDB's.
+    /// CDB usage data (SPC-5 §6.34.3): the bits that may be set. Its length is the CDB's.
     pub usage: &'static [u8],
 }
 
@@ -26,7 +26,7 @@ const fn action(opcode: u8, action: u16, usage: &'static [u8]) -> Row {
 
 const F: u8 = 0xff;
 
-/// Every command that the unit carries out.
+/// Every command that the logical unit supports.
 pub const COMMANDS: &[Row] = &[
     row(0x00, &[0x00, 0, 0, 0, 0, 0]),                   // TEST UNIT READY
     row(0x03, &[0x03, 1, 0, 0, F, 0]),                   // REQUEST SENSE
@@ -64,12 +64,12 @@ pub const COMMANDS: &[Row] = &[
     row(0xaf, &[0xaf, 0x16, F, F, F, F, F, F, F, F, 0x3f, 0]), // VERIFY (12)
 ];
 
-/// A run of logical blocks: `count` may be zero.
+/// A range of logical blocks: `count` may be zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Extent {
-    /// The first.
+    /// The first logical block address.
     pub lba: u64,
-    /// How many.
+    /// Length in logical blocks.
     pub count: u32,
 }
 
@@ -139,10 +139,10 @@ pub fn find(opcode: u8, service_action: u16) -> Option<&'static Row> {
 }
 
 impl Command {
-    /// Understands a CDB.
+    /// Parses a CDB.
     ///
     /// # Errors
-    /// The sense that says what is wrong: no such operation code, or a bit or value that is not defined.
+    /// The sense for an unsupported operation code, or for an undefined bit or value.
     pub fn parse(cdb: &[u8; 16]) -> Result<Command, Sense> {
         let opcode = cdb[0];
         let row = match find(opcode, u16::from(cdb[1] & 0x1f)) {
@@ -159,7 +159,7 @@ impl Command {
         let short = |at: usize| u32::from(cdb[at]);
         let u16_at = |at| be(cdb, at, 2) as u32;
         let u32_at = |at| be(cdb, at, 4) as u32;
-        // Where LBA and count are, by the size of the CDB.
+        // The positions of the LBA and the count depend on the CDB's size.
         let extent = match row.usage.len() {
             6 => Extent { lba: be(cdb, 1, 3) & 0x1f_ffff, count: if cdb[4] == 0 { 256 } else { short(4) } },
             10 => Extent { lba: be(cdb, 2, 4), count: u16_at(7) },
@@ -210,7 +210,7 @@ impl Command {
             }
             0x1e => Command::PreventRemoval,
             0x25 => {
-                // PMI and LBA are obsolete (SBC-4); without PMI the LBA must be zero, as it was.
+                // PMI and LBA are obsolete (SBC-4); without PMI the LBA must still be zero.
                 if cdb[8] & 1 == 0 && extent.lba != 0 {
                     return Err(Sense::in_cdb(2));
                 }

@@ -12,7 +12,7 @@ pub const PRODUCT: &[u8; 16] = b"volume          ";
 /// Product revision level.
 pub const REVISION: &[u8; 4] = b"0001";
 
-/// Qualifier 011b with type 1Fh: no logical unit can be there.
+/// Qualifier 011b with type 1Fh: no logical unit can exist at this LUN.
 const NOTHING_HERE: u8 = 0x7f;
 
 /// Standard INQUIRY data; `present` says whether the LUN is 0.
@@ -57,7 +57,7 @@ pub fn vpd(page: u8, present: bool, info: &DeviceInfo, iqn: &str) -> Option<Vec<
     Some(data)
 }
 
-/// Device identification: how multipath knows the volume again by whatever path.
+/// Device identification, by which multipath recognises the volume on every path.
 fn identification(info: &DeviceInfo, iqn: &str) -> Vec<u8> {
     fn designator(protocol_and_set: u8, kind: u8, value: &[u8]) -> Vec<u8> {
         let mut bytes = vec![protocol_and_set, kind, 0, value.len() as u8];
@@ -65,7 +65,7 @@ fn identification(info: &DeviceInfo, iqn: &str) -> Vec<u8> {
         bytes
     }
     let id = info.id.as_u128();
-    // NAA 3h, locally assigned: we own no IEEE company id. 60 bits of the volume's random UUID.
+    // NAA 3h, locally assigned: md99 has no IEEE company id. 60 bits of the volume's random UUID.
     let naa = 3 << 60 | (id as u64 ^ (id >> 64) as u64) & ((1 << 60) - 1);
     let mut vendor = VENDOR.to_vec();
     vendor.extend(info.id.simple().to_string().bytes());
@@ -87,10 +87,10 @@ fn identification(info: &DeviceInfo, iqn: &str) -> Vec<u8> {
 
 fn block_limits(info: &DeviceInfo) -> Vec<u8> {
     let mut body = vec![0; 60];
-    body[0] = 0x01; // WSNZ: WRITE SAME of "the rest" is refused
+    body[0] = 0x01; // WSNZ: a WRITE SAME of length zero (to the end of the medium) is refused
     let chunk = info.chunk / SECTOR as u32;
     let mut put = |at: usize, value: u32| body[at - 4..at].copy_from_slice(&value.to_be_bytes());
-    // Offsets in the page are those of SBC-4 table 270, less the 4 bytes before the body, plus 4 for the slice's end.
+    // `at` is the field's offset in the page (SBC-4 table 270). The body starts after the 4-byte page header.
     put(8, MAX_TRANSFER_BLOCKS);
     put(12, chunk.min(MAX_TRANSFER_BLOCKS));
     put(20, MAX_UNMAP_BLOCKS);
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn block_limits_stand_where_sbc_says() {
+    fn block_limits_are_at_the_sbc_offsets() {
         let page = vpd(0xb0, true, &info(), "iqn.x").unwrap();
         let u32_at = |at: usize| u32::from_be_bytes(page[at..at + 4].try_into().unwrap());
         assert_eq!(page.len(), 64);
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn identification_is_the_volumes_own() {
+    fn identification_is_unique_to_the_volume() {
         let page = vpd(0x83, true, &info(), "iqn.x").unwrap();
         assert_eq!(&page[4..16], [1, 3, 0, 8, 0x30, 0, 0, 0, 0, 0, 0, 1]);
         let mut other = info();
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lun_that_does_not_exist_says_so() {
+    fn absent_lun_is_reported_as_absent() {
         assert_eq!(standard(false)[0], 0x7f);
         assert_eq!(standard(true)[..5], [0, 0, 6, 0x12, 91]);
         assert_eq!(vpd(0x83, false, &info(), "iqn.x"), None);

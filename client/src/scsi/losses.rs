@@ -1,71 +1,74 @@
-//! Which flushes must fail since every cache was lost, and with them acknowledged writes (R9).
+//! Decides which flushes must fail after the caches of all replicas were lost with acknowledged writes in them (R9).
 //!
-//! POWER ON OCCURRED alone does not stop an initiator: it repeats the command that brings it, and goes on. So its next
-//! flush fails, where something that this was for may be lost: the volume was opened after the loss, and the initiator goes
-//! on with what it had begun before; or the volume itself has lost what it had acknowledged. Who looks at the device
-//! before using it, as after a boot, begins anew.
+//! POWER ON OCCURRED alone does not stop an initiator, which just retries the command. Its next flush therefore fails
+//! if the flush may cover lost writes. That is so in two cases:
+//!
+//! 1. The volume was opened after the loss, and the initiator continues work that it began earlier.
+//! 2. The current volume session lost writes that it had acknowledged itself.
+//!
+//! An initiator that probes the device before using it, as after a boot, starts fresh: earlier losses do not affect it.
 
 use std::cell::Cell;
 
 use crate::block::{BlockOutcome, DeviceState};
 
-/// What a target knows of an initiator, for all its sessions.
+/// An initiator's loss history, shared by all its sessions.
 #[derive(Debug, Default)]
 pub struct Past {
-    /// Whether it began when the volume was open; `None`: it has said nothing yet that tells.
-    anew: Cell<Option<bool>>,
-    /// Losses that it has heard of by a flush that failed.
-    heard: Cell<u64>,
+    /// Whether the initiator started fresh after the volume was opened; `None` until one of its commands shows that.
+    started_fresh: Cell<Option<bool>>,
+    /// The number of losses already reported to the initiator by a failed flush.
+    reported: Cell<u64>,
 }
 
-/// What was known when a flush came.
+/// The loss counters at the arrival of a flush.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Known {
-    heard: u64,
+    reported: u64,
     power_on: u64,
 }
 
-/// What becomes of a flush that has ended.
+/// The result of a flush that the device has completed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It has ended as the device says.
+    /// The device's outcome applies.
     Stands,
-    /// Something that it was for may be lost: it fails, whatever the device says.
+    /// The flush may cover lost writes, so it fails whatever the device's outcome.
     InVain,
-    /// The device failed it for a loss that is none of its initiator's: it is to be done again.
+    /// The device failed the flush for a loss that does not affect this initiator. Repeat the flush.
     Again,
 }
 
 impl Past {
-    /// The initiator looks at the device. Only who has no other session can begin anew by that.
+    /// Records a probe. An initiator that is already known starts fresh only if it has no other session (`alone`).
     pub fn looks(&self, alone: bool, state: DeviceState) {
-        if self.anew.get().is_none() || alone {
-            self.anew.set(Some(true));
-            self.heard.set(state.power_on);
+        if self.started_fresh.get().is_none() || alone {
+            self.started_fresh.set(Some(true));
+            self.reported.set(state.power_on);
         }
     }
 
-    /// The initiator writes, or flushes.
+    /// Records a write or a flush.
     pub fn uses(&self) {
-        if self.anew.get().is_none() {
-            self.anew.set(Some(false));
+        if self.started_fresh.get().is_none() {
+            self.started_fresh.set(Some(false));
         }
     }
 
-    /// Whether there was a loss that it has not heard of.
+    /// Whether a loss has not been reported to the initiator yet.
     pub fn is_behind(&self, state: DeviceState) -> bool {
-        self.heard.get() < state.power_on
+        self.reported.get() < state.power_on
     }
 
-    /// A flush comes.
+    /// The counters to record when a flush arrives.
     pub fn known(&self, state: DeviceState) -> Known {
-        Known { heard: self.heard.get(), power_on: state.power_on }
+        Known { reported: self.reported.get(), power_on: state.power_on }
     }
 
-    /// A flush has ended.
+    /// Decides the result of a completed flush.
     pub fn verdict(&self, known: Known, state: DeviceState, outcome: &BlockOutcome) -> Verdict {
-        let concern = if self.anew.get() == Some(true) { state.own_lost } else { state.power_on };
-        if known.heard < concern {
+        let concern = if self.started_fresh.get() == Some(true) { state.own_lost } else { state.power_on };
+        if known.reported < concern {
             Verdict::InVain
         } else if *outcome == BlockOutcome::WriteFailed && known.power_on < state.power_on {
             Verdict::Again
@@ -74,9 +77,9 @@ impl Past {
         }
     }
 
-    /// The initiator has the answer to a flush that failed for these losses.
+    /// Records that the initiator has acknowledged a failed flush that reported this many losses.
     pub fn hears(&self, losses: u64) {
-        self.heard.set(self.heard.get().max(losses));
+        self.reported.set(self.reported.get().max(losses));
     }
 }
 
@@ -88,20 +91,24 @@ mod tests {
     const DONE: BlockOutcome = BlockOutcome::Done(vec![]);
 
     #[test]
-    fn who_goes_on_hears_of_older_losses_once_and_who_begins_anew_does_not() {
+    fn earlier_loss_is_reported_once_and_only_to_a_continuing_initiator() {
         let (old, new) = (Past::default(), Past::default());
         old.uses();
         new.looks(true, DeviceState { power_on: 0, ..OPENED });
         new.uses();
-        // Two that are out together share their fate, also where the answer to one has come before the other ends.
+        // Concurrent flushes both fail, even if one is acknowledged before the other completes.
         let flushes = [old.known(OPENED), old.known(OPENED)];
         assert_eq!(old.verdict(flushes[0], OPENED, &DONE), Verdict::InVain);
-        assert_eq!(old.verdict(old.known(OPENED), OPENED, &DONE), Verdict::InVain, "it has no answer yet");
+        assert_eq!(
+            old.verdict(old.known(OPENED), OPENED, &DONE),
+            Verdict::InVain,
+            "the failure is not acknowledged yet"
+        );
         old.hears(1);
         assert_eq!(old.verdict(flushes[1], OPENED, &DONE), Verdict::InVain);
         assert_eq!(old.verdict(old.known(OPENED), OPENED, &DONE), Verdict::Stands);
         assert_eq!(new.verdict(new.known(OPENED), OPENED, &DONE), Verdict::Stands);
-        // Another mirror is opened, which fails what waits for it.
+        // Another mirror opens after a loss, which fails the flushes that wait for it.
         let waits = new.known(OPENED);
         let later = DeviceState { power_on: 2, ..OPENED };
         assert_eq!(new.verdict(waits, later, &BlockOutcome::WriteFailed), Verdict::Again);
@@ -113,15 +120,15 @@ mod tests {
     }
 
     #[test]
-    fn what_the_volume_itself_has_lost_concerns_everybody() {
+    fn loss_in_the_current_session_affects_every_initiator() {
         let new = Past::default();
         new.looks(true, OPENED);
         let lost = DeviceState { power_on: 2, own_lost: 2, ..OPENED };
         assert_eq!(new.verdict(new.known(lost), lost, &DONE), Verdict::InVain);
-        // A second path looks at the device: the first one goes on.
+        // A second path probes the device while the first one continues.
         new.looks(false, lost);
         assert_eq!(new.verdict(new.known(lost), lost, &DONE), Verdict::InVain);
-        // It boots.
+        // The host reboots.
         new.looks(true, lost);
         assert_eq!(new.verdict(new.known(lost), lost, &DONE), Verdict::Stands);
     }

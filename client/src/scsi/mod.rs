@@ -1,6 +1,9 @@
-//! The SCSI command set of a direct-access block device (SPC-5, SBC-4), without I/O: [`cdb`] understands commands,
-//! [`unit`] decides what they do and turns what the device says into status, [`inquiry`], [`mode`] and [`sense`] make
-//! the bytes that initiators read, and [`losses`] knows which flushes must fail. Nothing here knows iSCSI.
+//! The SCSI command set of a direct-access block device (SPC-5, SBC-4). There is no I/O and no iSCSI here.
+//!
+//! - [`cdb`] parses commands.
+//! - [`unit`](mod@unit) turns commands into device requests, and their outcomes into status.
+//! - [`inquiry`], [`mode`] and [`sense`] encode the data that initiators read.
+//! - [`losses`] decides which flushes must fail after a cache loss.
 
 pub mod cdb;
 pub mod inquiry;
@@ -11,11 +14,11 @@ pub mod unit;
 
 /// Status codes (SAM-5 §5.3.1).
 pub mod status {
-    /// Done.
+    /// The command succeeded.
     pub const GOOD: u8 = 0x00;
-    /// Sense data says what is wrong.
+    /// Sense data describes the error.
     pub const CHECK_CONDITION: u8 = 0x02;
-    /// The logical unit takes no more commands from this initiator now.
+    /// The logical unit cannot queue more commands from this initiator.
     pub const TASK_SET_FULL: u8 = 0x28;
     /// Another initiator has aborted the command.
     pub const TASK_ABORTED: u8 = 0x40;

@@ -4,7 +4,7 @@
 use super::sense::Sense;
 use crate::block::{DeviceInfo, SECTOR};
 
-/// DPOFUA: DPO and FUA are understood.
+/// DPOFUA: DPO and FUA are supported.
 const DEVICE_SPECIFIC: u8 = 0x10;
 
 fn pages(info: &DeviceInfo, page: u8, changeable: bool) -> Option<Vec<u8>> {
@@ -28,10 +28,10 @@ fn pages(info: &DeviceInfo, page: u8, changeable: bool) -> Option<Vec<u8>> {
     }
 }
 
-/// MODE SENSE data, whole; the caller cuts it to the allocation length.
+/// The complete MODE SENSE data. The caller truncates it to the allocation length.
 ///
 /// # Errors
-/// No such page or subpage, or saved values, which there are none of.
+/// The page or subpage does not exist, or saved values were requested, which are not supported.
 pub fn sense(
     info: &DeviceInfo,
     long: bool,
@@ -78,10 +78,10 @@ pub fn sense(
     Ok(data)
 }
 
-/// Checks a MODE SELECT parameter list: since nothing can be changed, only the current values are taken.
+/// Checks a MODE SELECT parameter list. Nothing is changeable, so only the current values are accepted.
 ///
 /// # Errors
-/// A list that is cut short or asks for a change.
+/// The list is truncated or changes a value.
 pub fn select(info: &DeviceInfo, long: bool, list: &[u8]) -> Result<(), Sense> {
     if list.is_empty() {
         return Ok(());
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn the_write_cache_is_told() {
+    fn caching_page_reports_the_write_cache() {
         for cache in [false, true] {
             let data = sense(&info(cache), false, true, false, 0, 8, 0).unwrap();
             assert_eq!((data[0], data[2], data[4]), (23, 0x10, 8));
@@ -135,7 +135,7 @@ mod tests {
         assert_eq!(usize::from(u16::from_be_bytes([ten[0], ten[1]])) + 2, ten.len());
         assert_eq!(sense(&info(true), false, false, false, 3, 8, 0), Err(Sense::NO_SAVING));
         assert_eq!(sense(&info(true), false, false, false, 0, 2, 0), Err(Sense::in_cdb(2)));
-        // What was sensed may be selected again, and nothing else.
+        // MODE SELECT accepts exactly the data that MODE SENSE returned.
         assert_eq!(select(&info(true), false, &six), Ok(()));
         assert_eq!(select(&info(false), false, &six), Err(Sense::in_list(26)));
     }

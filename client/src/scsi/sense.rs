@@ -4,25 +4,25 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Key {
-    /// Nothing to tell.
+    /// No error.
     NoSense = 0x0,
-    /// The medium has a defect there.
+    /// The medium has a defect.
     MediumError = 0x3,
     /// The device failed.
     HardwareError = 0x4,
-    /// The command is wrong.
+    /// The command is invalid.
     IllegalRequest = 0x5,
-    /// Something happened since the last command.
+    /// The device's state has changed since the last command.
     UnitAttention = 0x6,
     /// The blocks may not be written.
     DataProtect = 0x7,
-    /// The command was given up.
+    /// The command was aborted.
     AbortedCommand = 0xb,
     /// Data compared unequal.
     Miscompare = 0xe,
 }
 
-/// Which field of a command or parameter list is wrong (SPC-5 §4.4.2.4.2).
+/// Which field of a command or parameter list is invalid (SPC-5 §4.4.2.4.2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Field {
     /// In the CDB, or else in the data-out buffer.
@@ -31,7 +31,7 @@ pub struct Field {
     pub byte: u16,
 }
 
-/// What a command that ended with CHECK CONDITION tells.
+/// The sense data of a command that ended with CHECK CONDITION.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sense {
     /// Sense key.
@@ -40,7 +40,7 @@ pub struct Sense {
     pub code: u16,
     /// The INFORMATION field: usually the first bad LBA.
     pub information: Option<u64>,
-    /// The wrong field.
+    /// The invalid field.
     pub field: Option<Field>,
 }
 
@@ -64,13 +64,13 @@ impl Sense {
     pub const NO_SAVING: Sense = Sense::new(Key::IllegalRequest, 0x3900);
     /// MISCOMPARE DURING VERIFY OPERATION.
     pub const MISCOMPARE: Sense = Sense::new(Key::Miscompare, 0x1d00);
-    /// UNEXPECTED UNSOLICITED DATA, as RFC 7143 §11.4.7.2 has it.
+    /// UNEXPECTED UNSOLICITED DATA (RFC 7143 §11.4.7.2).
     pub const UNSOLICITED_DATA: Sense = Sense::new(Key::AbortedCommand, 0x0c0c);
-    /// INCORRECT AMOUNT OF DATA, as RFC 7143 §11.4.7.2 has it.
+    /// INCORRECT AMOUNT OF DATA (RFC 7143 §11.4.7.2).
     pub const DATA_AMOUNT: Sense = Sense::new(Key::AbortedCommand, 0x0c0d);
-    /// PROTOCOL SERVICE CRC ERROR: data that did not come (RFC 7143 §11.4.7.2).
+    /// PROTOCOL SERVICE CRC ERROR: write data is missing (RFC 7143 §11.4.7.2).
     pub const DATA_LOST: Sense = Sense::new(Key::AbortedCommand, 0x4705);
-    /// POWER ON, RESET, OR BUS DEVICE RESET OCCURRED: what a new nexus begins with.
+    /// POWER ON, RESET, OR BUS DEVICE RESET OCCURRED: the first unit attention of a new nexus.
     pub const NEW_NEXUS: Sense = Sense::new(Key::UnitAttention, 0x2900);
     /// POWER ON OCCURRED.
     pub const POWER_ON: Sense = Sense::new(Key::UnitAttention, 0x2901);
@@ -78,7 +78,7 @@ impl Sense {
     pub const RESET: Sense = Sense::new(Key::UnitAttention, 0x2903);
     /// CAPACITY DATA HAS CHANGED.
     pub const CAPACITY_CHANGED: Sense = Sense::new(Key::UnitAttention, 0x2a09);
-    /// WRITE ERROR of the hardware.
+    /// HARDWARE ERROR with INTERNAL TARGET FAILURE, for a failed write.
     pub const WRITE_FAILED: Sense = Sense::new(Key::HardwareError, 0x4400);
     /// SPACE ALLOCATION FAILED WRITE PROTECT.
     pub const NO_SPACE: Sense = Sense::new(Key::DataProtect, 0x2707);
@@ -104,7 +104,7 @@ impl Sense {
         [0x80 | u8::from(field.in_cdb) << 6, high, low]
     }
 
-    /// Fixed format, 18 bytes (SPC-5 §4.4.3). An INFORMATION that needs more than 32 bits is left out, as told there.
+    /// Fixed format, 18 bytes (SPC-5 §4.4.3). As specified there, INFORMATION is omitted if it exceeds 32 bits.
     pub fn fixed(&self) -> [u8; 18] {
         let mut bytes = [0; 18];
         bytes[0] = 0x70;

@@ -1,5 +1,5 @@
-//! The logical unit: what each command does. [`start`] checks a command and answers it, or gives an [`Operation`] that
-//! asks the device for one thing at a time. Every check comes before any effect.
+//! The logical unit. [`start`] validates a command, and either replies or returns an [`Operation`] that submits one
+//! device request at a time. All validation precedes any effect.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -12,30 +12,30 @@ use super::sense::{Key, Sense};
 use super::{inquiry, mode, status};
 use crate::block::{BlockOutcome, BlockRequest, DeviceInfo, DeviceState, SECTOR};
 
-/// The most blocks that READ, WRITE, WRITE AND VERIFY and comparing VERIFY take: 4 MiB. Longer ones are refused
-/// (VPD B0h tells initiators).
+/// Maximum blocks for READ, WRITE, WRITE AND VERIFY and a comparing VERIFY: 4 MiB. VPD page B0h reports the limit,
+/// and longer commands are refused.
 pub const MAX_TRANSFER_BLOCKS: u32 = 8192;
-/// The most blocks that one UNMAP takes, all descriptors together: 512 MiB.
+/// Maximum blocks for one UNMAP, over all its descriptors: 512 MiB.
 pub const MAX_UNMAP_BLOCKS: u32 = 1024 * 1024;
-/// The most descriptors that one UNMAP takes.
+/// Maximum descriptors for one UNMAP.
 pub const MAX_UNMAP_DESCRIPTORS: u32 = 256;
-/// The most blocks that one WRITE SAME takes: not quite 32 MiB, since a pattern is written in full.
+/// Maximum blocks for one WRITE SAME: just under 32 MiB, because a non-zero pattern is written out in full.
 pub const MAX_WRITE_SAME_BLOCKS: u32 = 65_528;
-/// Logical blocks in a physical one: the device works in 4 KiB.
+/// Logical blocks per 4 KiB physical block.
 pub const BLOCKS_PER_PHYSICAL: u32 = 8;
-/// VERIFY reads, and WRITE SAME writes a pattern, in pieces of so many bytes.
+/// Size in bytes of the device requests into which VERIFY and WRITE SAME are split.
 pub const PIECE: u32 = 512 * 1024;
-/// Unit attentions that wait for one nexus; further ones of the same kind are the same.
+/// Maximum pending unit attentions per nexus. Duplicates are merged.
 const MAX_ATTENTIONS: usize = 8;
 
 const _: () = assert!(PIECE.is_multiple_of(4096) && MAX_TRANSFER_BLOCKS as u64 * SECTOR <= 4 << 20);
 
-/// The answer to a command.
+/// The reply to a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reply {
     /// SCSI status.
     pub status: u8,
-    /// With CHECK CONDITION.
+    /// Present with CHECK CONDITION.
     pub sense: Option<Sense>,
     /// Data for the initiator, in order.
     pub data: Vec<Bytes>,
@@ -68,54 +68,54 @@ impl Reply {
     }
 }
 
-/// Unit attentions of one I_T nexus (SAM-5 §5.14): each is told once, with the next command.
+/// Unit attentions of one I_T nexus (SAM-5 §5.14): each is reported once, with the next command.
 #[derive(Clone, Debug)]
 pub struct Nexus {
     attentions: VecDeque<Sense>,
     seen: DeviceState,
     past: Rc<Past>,
-    /// It has used the device, or looked at it.
-    begun: bool,
+    /// Whether the nexus has sent an INQUIRY or a command that runs an operation.
+    probed_or_used: bool,
 }
 
 impl Nexus {
-    /// A nexus that begins now, of an initiator with this past.
+    /// A new nexus for an initiator with this loss history.
     pub fn new(state: DeviceState, past: Rc<Past>) -> Self {
         let sense = if past.is_behind(state) { Sense::POWER_ON } else { Sense::NEW_NEXUS };
-        Nexus { attentions: VecDeque::from([sense]), seen: state, past, begun: false }
+        Nexus { attentions: VecDeque::from([sense]), seen: state, past, probed_or_used: false }
     }
 
-    /// What is known when a flush comes.
+    /// The loss counters to record when a flush arrives.
     pub fn known(&self) -> Known {
         self.past.known(self.seen)
     }
 
-    /// What becomes of a flush that has ended.
+    /// Decides the result of a flush that the device has completed.
     pub fn verdict(&self, known: Known, outcome: &BlockOutcome) -> Verdict {
         self.past.verdict(known, self.seen, outcome)
     }
 
-    /// Counts the losses of every cache that it knows of.
+    /// The number of cache losses that this nexus has seen.
     pub fn losses(&self) -> u64 {
         self.seen.power_on
     }
 
-    /// The initiator has the answer to a flush that failed for these losses.
+    /// Records that the initiator has acknowledged a failed flush that reported this many losses.
     pub fn hears(&self, losses: u64) {
         self.past.hears(losses);
     }
 
-    /// Something happened.
+    /// Queues a unit attention.
     pub fn attention(&mut self, sense: Sense) {
         if !self.attentions.contains(&sense) && self.attentions.len() < MAX_ATTENTIONS {
             self.attentions.push_back(sense);
         }
     }
 
-    /// The device's state may have changed.
+    /// Call when the device's state may have changed.
     pub fn update(&mut self, state: DeviceState) {
         if state.power_on != self.seen.power_on {
-            // A power on swallows what was before it (SAM-5 §5.14.1).
+            // A power-on unit attention replaces all earlier ones (SAM-5 §5.14.1).
             self.attentions.clear();
             self.attention(Sense::POWER_ON);
         }
@@ -126,25 +126,25 @@ impl Nexus {
     }
 }
 
-/// What a command leads to.
+/// The result of starting a command.
 #[derive(Debug)]
 pub enum Start {
-    /// It is answered.
+    /// The command is complete.
     Reply(Reply),
-    /// It needs data from the initiator, or the device.
+    /// The command needs data from the initiator, or device I/O.
     Run(Operation),
 }
 
-/// What an operation wants next.
+/// An operation's next step.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Step {
-    /// This done by the device; its outcome goes to [`Operation::outcome`].
+    /// Submit this request, and pass its outcome to [`Operation::outcome`].
     Submit(BlockRequest),
-    /// Nothing more: this is the answer.
+    /// The command is complete.
     Finish(Reply),
 }
 
-/// A command that is being carried out.
+/// A command in progress.
 #[derive(Debug)]
 pub struct Operation {
     kind: Kind,
@@ -162,21 +162,21 @@ enum Kind {
     ModeSelect { info: DeviceInfo, long: bool, len: u32 },
 }
 
-/// Whether a LUN in SAM's 8-byte form is ours: 0 by peripheral or by flat addressing (SAM-5 §4.7).
+/// Whether a LUN in SAM's 8-byte form is LUN 0, in peripheral or flat addressing (SAM-5 §4.7).
 pub fn is_lun_zero(lun: u64) -> bool {
     lun == 0 || lun == 0x4000 << 48
 }
 
-/// Begins a command.
+/// Validates and starts a command.
 pub fn start(cdb: &[u8; 16], lun: u64, nexus: &mut Nexus, info: &DeviceInfo, iqn: &str) -> Start {
     let present = is_lun_zero(lun);
     let command = Command::parse(cdb);
     // SAM-5 §5.14.4: these three do not report a unit attention, and exist on every LUN.
     match &command {
         Ok(Command::Inquiry { page, allocation }) => {
-            // A host that was there all the time reads the vital product data anew of a device that had been offline.
-            if !std::mem::replace(&mut nexus.begun, true) && page.is_none() {
-                // The target knows it, too.
+            // Only a standard INQUIRY marks a fresh start. A running host rereads VPD pages when an offline device returns.
+            if !std::mem::replace(&mut nexus.probed_or_used, true) && page.is_none() {
+                // The target holds one reference, so two references mean that this is the initiator's only session.
                 nexus.past.looks(Rc::strong_count(&nexus.past) <= 2, nexus.seen);
             }
             let data = match page {
@@ -191,7 +191,7 @@ pub fn start(cdb: &[u8; 16], lun: u64, nexus: &mut Nexus, info: &DeviceInfo, iqn
         Ok(Command::ReportLuns { select, allocation }) => {
             let count = match select {
                 0 | 2 => 1,
-                1 => 0, // well-known ones: none
+                1 => 0, // there are no well-known logical units
                 _ => return Start::Reply(Reply::check(Sense::in_cdb(2))),
             };
             let mut data = vec![0; 8 + 8 * count];
@@ -210,8 +210,8 @@ pub fn start(cdb: &[u8; 16], lun: u64, nexus: &mut Nexus, info: &DeviceInfo, iqn
     }
     let started = command.and_then(|command| begin(command, info));
     if let Ok(Start::Run(operation)) = &started {
-        nexus.begun = true;
-        // Firmware only reads before it starts a system that looks at the device.
+        nexus.probed_or_used = true;
+        // Reads do not count: boot firmware reads before it starts the operating system, which then probes the device.
         if operation.writes() || operation.is_flush() {
             nexus.past.uses();
         }
@@ -228,7 +228,7 @@ pub fn start(cdb: &[u8; 16], lun: u64, nexus: &mut Nexus, info: &DeviceInfo, iqn
 fn begin(command: Command, info: &DeviceInfo) -> Result<Start, Sense> {
     let blocks = info.bytes / SECTOR;
     let within = |extent: Extent| {
-        // An empty extent may begin at the end, and nowhere behind it.
+        // An empty extent may start at the end of the device, but not beyond it.
         match extent.lba.checked_add(u64::from(extent.count)) {
             Some(end) if end <= blocks => Ok(()),
             _ => Err(Sense::LBA_OUT_OF_RANGE),
@@ -242,11 +242,11 @@ fn begin(command: Command, info: &DeviceInfo) -> Result<Start, Sense> {
     let done = |data, allocation| Ok(Start::Reply(Reply::bytes(data, allocation)));
     match command {
         Command::Inquiry { .. } | Command::ReportLuns { .. } | Command::RequestSense { .. } => {
-            unreachable!("answered before")
+            unreachable!("handled by `start`")
         }
         Command::TestUnitReady | Command::PreventRemoval => done(vec![], 0),
         Command::StartStop { load_eject, power_condition, start } => {
-            // The medium cannot be ejected, and there are no power conditions. A stop leaves nothing in the cache.
+            // The medium cannot be ejected, and there are no power conditions. A stop flushes the cache.
             if load_eject || power_condition != 0 {
                 Err(Sense::in_cdb(4))
             } else if start {
@@ -278,8 +278,8 @@ fn begin(command: Command, info: &DeviceInfo) -> Result<Start, Sense> {
             if lba >= blocks {
                 return Err(Sense::LBA_OUT_OF_RANGE);
             }
-            // One descriptor of "mapped, or unknown" (SBC-4 §5.7.2.2): the device is not asked what it has allocated.
-            // qemu asks for this, and complains to its user where it is refused.
+            // Report one descriptor, "mapped or unknown" (SBC-4 §5.7.2.2), without querying the device. qemu sends this
+            // command and shows an error to its user if it is refused.
             let mut data = vec![0; 24];
             data[3] = 20;
             data[8..16].copy_from_slice(&lba.to_be_bytes());
@@ -305,7 +305,7 @@ fn begin(command: Command, info: &DeviceInfo) -> Result<Start, Sense> {
             run(Kind::Verify { extent, check, data: Bytes::new(), done: 0 })
         }
         Command::SynchronizeCache { extent, immediate: _ } => {
-            // Of an immediate one, too, the answer waits: later than allowed is never wrong.
+            // IMMED is ignored. Responding only after the flush is always safe.
             within(extent)?;
             run(Kind::Flush)
         }
@@ -332,7 +332,7 @@ fn begin(command: Command, info: &DeviceInfo) -> Result<Start, Sense> {
     }
 }
 
-/// Where a CDB's transfer length stands, for the field pointer; the larger forms are by far the more common.
+/// Offset of the transfer length in the CDB, for the sense field pointer. It assumes the common 10- and 16-byte forms.
 fn length_at(command: &Command) -> u16 {
     match command {
         Command::Read { extent } | Command::Write { extent, .. } if extent.count <= u32::from(u16::MAX) => 7,
@@ -376,8 +376,8 @@ fn report_opcodes(timeouts: bool, options: u8, opcode: u8, action: u16) -> Resul
     Ok(data)
 }
 
-/// Status and sense of a request that the device did not do; `None` for one that it did. The one place where device
-/// outcomes become SCSI.
+/// The reply for a failed request, or `None` for a successful one. This is the only mapping from device outcomes to
+/// SCSI sense.
 pub fn failure(outcome: &BlockOutcome) -> Option<Reply> {
     let sense = match outcome {
         BlockOutcome::Done(_) => return None,
@@ -402,23 +402,23 @@ impl Operation {
         }
     }
 
-    /// Whether it makes durable what was acknowledged before it.
+    /// Whether the operation is a cache flush.
     pub fn is_flush(&self) -> bool {
         matches!(self.kind, Kind::Flush)
     }
 
-    /// Whether it changes the medium.
+    /// Whether the operation changes the medium.
     pub fn writes(&self) -> bool {
         matches!(self.kind, Kind::Write { .. } | Kind::Unmap { .. } | Kind::WriteSame { .. })
     }
 
-    /// Whether the initiator must announce exactly [`data_out`](Self::data_out) bytes. Others may announce more, which
+    /// Whether the initiator must announce exactly [`data_out`](Self::data_out) bytes. For other commands the excess
     /// is a residual.
     pub fn is_exact(&self) -> bool {
         matches!(self.kind, Kind::WriteSame { .. })
     }
 
-    /// Bytes that the initiator will be sent, if all goes well.
+    /// Bytes sent to the initiator on success.
     pub fn data_in(&self) -> u32 {
         match &self.kind {
             Kind::Read(extent) => extent.count * SECTOR as u32,
@@ -426,8 +426,8 @@ impl Operation {
         }
     }
 
-    /// Begins, with the initiator's data. That may be less than [`data_out`](Self::data_out) if the initiator said so
-    /// (an expected length that is too small): then whole blocks of what came are written, and the rest is not.
+    /// Starts the operation with the initiator's data. The data is shorter than [`data_out`](Self::data_out) if the
+    /// expected transfer length was too small. A write then writes only the whole blocks that arrived.
     pub fn start(&mut self, data: Bytes) -> Step {
         let complete = data.len() >= self.data_out() as usize;
         match &mut self.kind {
@@ -473,7 +473,7 @@ impl Operation {
                         false => BlockRequest::WriteZeroes { offset, len, fua: false },
                     });
                 }
-                // UNMAP with a pattern that unmapped blocks do not read as: the pattern is written (SBC-4 §5.50).
+                // Unmapped blocks read as zeroes, so a non-zero pattern is written even with UNMAP set (SBC-4 §5.50).
                 let mut piece = BytesMut::with_capacity(len.min(u64::from(PIECE)) as usize);
                 while (piece.len() as u64) < len.min(u64::from(PIECE)) {
                     piece.extend_from_slice(&data[..SECTOR as usize]);
@@ -493,12 +493,12 @@ impl Operation {
         }
     }
 
-    /// Goes on after what was submitted has ended.
+    /// Continues after the submitted request has completed.
     pub fn outcome(&mut self, outcome: BlockOutcome) -> Step {
         if let Some(reply) = failure(&outcome) {
             return Step::Finish(reply);
         }
-        let BlockOutcome::Done(pieces) = outcome else { unreachable!("failures are told above") };
+        let BlockOutcome::Done(pieces) = outcome else { unreachable!("failures are handled above") };
         match &mut self.kind {
             Kind::Read(extent) => {
                 let got: u64 = pieces.iter().map(|p| p.len() as u64).sum();
@@ -510,7 +510,7 @@ impl Operation {
                 Step::Finish(Reply::good(vec![]))
             }
             Kind::Write { extent, check: Some(check), written, .. } => {
-                let data = written.take().expect("kept when it was submitted");
+                let data = written.take().expect("saved when the write was submitted");
                 self.kind = Kind::Verify { extent: *extent, check: *check, data, done: 0 };
                 self.verify_next()
             }
@@ -535,7 +535,7 @@ impl Operation {
                 }
                 let _ = extent;
                 *done = at;
-                assert!(at > from, "the device answered a read of a VERIFY with nothing");
+                assert!(at > from, "the device returned no data for a VERIFY read");
                 self.verify_next()
             }
             Kind::Unmap { .. } => self.unmap_next(),
@@ -587,7 +587,7 @@ fn first_difference(a: &[u8], b: &[u8]) -> Option<usize> {
     a.iter().zip(b).position(|(a, b)| a != b)
 }
 
-/// The extents of an UNMAP parameter list (SBC-4 §5.35.2), checked all together; empty ones are left out.
+/// The extents of an UNMAP parameter list (SBC-4 §5.35.2), all validated before any is used. Empty ones are omitted.
 fn unmap_list(list: &[u8], blocks: u64) -> Result<VecDeque<Extent>, Sense> {
     if list.is_empty() {
         return Ok(VecDeque::new());

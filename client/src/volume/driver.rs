@@ -1,8 +1,8 @@
-//! An open volume on its thread.
+//! Runs an open volume on its thread.
 //!
-//! There is no task between an initiator's connection and the core: a request steps the core where it arrives, and
-//! so does a batch of replies where it was read. What the core sends is queued on the links, whose tasks write it
-//! once per wake-up.
+//! No task sits between an initiator's connection and the state machine. A request steps it directly from `submit`, and
+//! a batch of replies steps it from the link that read them. Outgoing frames are queued on the links, whose tasks write
+//! them once per wake-up.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -26,10 +26,10 @@ use crate::clock::now_ms;
 use crate::link::{self, LinkConfig, LinkEvents, LinkQueue};
 use crate::mirror::{Comparison, Event, MirrorConfig, MirrorStatus, REST_TICK_MS, SetDecision, StopReason, TICK_MS};
 
-/// How often the volume's status is published.
-const STATUS_EVERY: u64 = 500;
+/// Interval between status publications.
+const STATUS_INTERVAL_MS: u64 = 500;
 
-/// What a volume is opened with.
+/// The configuration of an open volume.
 #[derive(Clone, Debug)]
 pub struct VolumeConfig {
     pub cluster: ClusterId,
@@ -40,20 +40,20 @@ pub struct VolumeConfig {
     pub device: DeviceInfo,
     pub stripe: Stripe,
     pub mirrors: Vec<MirrorConfig>,
-    /// Until when the session's lease lives, on [`now_ms`]'s clock; written by whoever renews it.
+    /// When the session's lease expires, on the clock of [`now_ms`]. The renewal task writes it.
     pub lease_until: Arc<AtomicU64>,
-    /// Where the volume stands, published for reports.
+    /// The mirrors' status, published for reports.
     pub status: Arc<Mutex<Vec<MirrorStatus>>>,
 }
 
-/// What the gateway tells an open volume.
+/// A command from the session's owner to an open volume.
 #[derive(Debug)]
 pub enum VolumeCommand {
     SetDecided {
         mirror: usize,
         decision: SetDecision,
     },
-    /// The session is superseded: drop everything unanswered (R1).
+    /// The session is superseded: drop all requests without completing them (R1).
     Supersede,
     /// A node's data plane is at this `host:port`.
     NodeAt {
@@ -61,7 +61,7 @@ pub enum VolumeCommand {
         addr: String,
     },
     Recover,
-    /// How many bytes a second a resync compares at most.
+    /// Limits the bytes per second that a resync compares.
     LimitResync(Option<u64>),
     Close,
     Compare {
@@ -72,7 +72,7 @@ pub enum VolumeCommand {
     },
 }
 
-/// What an open volume tells the gateway.
+/// An event from an open volume to the session's owner.
 #[derive(Debug)]
 pub enum VolumeEvent {
     ProposeSet { mirror: usize, version: SetVersion, members: Vec<ReplicaId>, awaited: Vec<ReplicaId> },
@@ -90,7 +90,7 @@ struct Inner {
     waiters: BTreeMap<u64, Waiter>,
     next_request: u64,
     outputs: Vec<SessionOutput>,
-    /// Ended while a request was being submitted; told by the volume's task.
+    /// Completions waiting for delivery. Those that arise inside `submit` are delivered by the volume's task.
     deferred: Vec<(Waiter, Ended)>,
     status_at: u64,
 }
@@ -103,12 +103,12 @@ pub struct Volume {
     state: watch::Sender<DeviceState>,
     events: mpsc::UnboundedSender<VolumeEvent>,
     wake: Notify,
-    /// The clock ticks slowly, until the next input.
-    rests: Cell<bool>,
+    /// The volume is idle and ticks slowly until the next input.
+    idle: Cell<bool>,
 }
 
 impl Volume {
-    /// Opens the volume on this thread and starts its links; it ends when the last handle and [`Self::run`] do.
+    /// Creates the volume on this thread. [`Self::run`] starts its links.
     pub fn new(config: VolumeConfig, events: mpsc::UnboundedSender<VolumeEvent>) -> Rc<Self> {
         let replicas = config.mirrors.iter().flat_map(|m| &m.replicas);
         let links = replicas.map(|r| (r.node, Rc::new(LinkQueue::to(r.data_addr.clone())))).collect();
@@ -128,13 +128,13 @@ impl Volume {
             state,
             events,
             wake: Notify::new(),
-            rests: Cell::new(false),
+            idle: Cell::new(false),
         })
     }
 
-    /// Runs the volume's links and clock and carries out commands until the session has ended.
+    /// Runs the volume's links and clock and executes commands until the session has ended.
     pub async fn run(self: Rc<Self>, mut commands: mpsc::UnboundedReceiver<VolumeCommand>) {
-        // Ends with this function: the links hold the volume, not it them.
+        // The link tasks hold references to the volume. Dropping this set on return ends them.
         let mut links = JoinSet::new();
         for (node, queue) in &self.links {
             let config = LinkConfig {
@@ -157,15 +157,15 @@ impl Volume {
                 () = &mut tick => {
                     self.step(SessionInput::Tick, true);
                     self.publish_status();
-                    let rests = self.inner.borrow().session.at_rest();
-                    self.rests.set(rests);
-                    let pause = Duration::from_millis(if rests { REST_TICK_MS } else { TICK_MS });
+                    let idle = self.inner.borrow().session.at_rest();
+                    self.idle.set(idle);
+                    let pause = Duration::from_millis(if idle { REST_TICK_MS } else { TICK_MS });
                     tick.as_mut().reset(Instant::now() + pause);
                 }
                 () = self.wake.notified() => {
-                    self.tell_deferred();
-                    if !self.rests.get() {
-                        // Woken from a longer pause.
+                    self.deliver_deferred();
+                    if !self.idle.get() {
+                        // The volume is no longer idle, so shorten the long tick.
                         let soon = Instant::now() + Duration::from_millis(TICK_MS);
                         if tick.deadline() > soon {
                             tick.as_mut().reset(soon);
@@ -177,7 +177,7 @@ impl Volume {
         self.end();
     }
 
-    /// Where the volume stands.
+    /// The status of each mirror.
     pub fn status(&self) -> Vec<MirrorStatus> {
         self.inner.borrow().session.status()
     }
@@ -186,7 +186,7 @@ impl Volume {
         let now = now_ms();
         let mut inner = self.inner.borrow_mut();
         if now >= inner.status_at {
-            inner.status_at = now + STATUS_EVERY;
+            inner.status_at = now + STATUS_INTERVAL_MS;
             proto::buffer::release_idle();
             *self.config.status.lock().unwrap_or_else(PoisonError::into_inner) = inner.session.status();
         }
@@ -210,13 +210,13 @@ impl Volume {
             VolumeCommand::Recover => self.step(SessionInput::Recover, true),
             VolumeCommand::Close => self.step(SessionInput::Close, true),
             VolumeCommand::Compare { mirror, region, repair, answer } => {
-                let id = self.enlist(Waiter::Compare(answer));
+                let id = self.register(Waiter::Compare(answer));
                 self.step(SessionInput::Compare { id, mirror, region, repair }, true);
             }
         }
     }
 
-    fn enlist(&self, waiter: Waiter) -> u64 {
+    fn register(&self, waiter: Waiter) -> u64 {
         let mut inner = self.inner.borrow_mut();
         let id = inner.next_request;
         inner.next_request += 1;
@@ -224,26 +224,26 @@ impl Volume {
         id
     }
 
-    /// Everyone who serves the volume drops it, unanswered.
+    /// Marks the device as gone and drops all requests without completing them.
     fn end(&self) {
         self.state.send_modify(|s| s.gone = true);
         self.inner.borrow_mut().waiters.clear();
         self.wake.notify_one();
     }
 
-    /// Steps the core and carries out what it says. Ends are told at once, or by the volume's task.
-    fn step(&self, input: SessionInput, tell: bool) {
+    /// Steps the state machine and applies its outputs. Unless `deliver` is set, the volume's task delivers completions.
+    fn step(&self, input: SessionInput, deliver: bool) {
         let mut inner = self.inner.borrow_mut();
         self.step_inner(&mut inner, input);
-        self.tell(inner, tell);
+        self.deliver(inner, deliver);
     }
 
     fn step_inner(&self, inner: &mut Inner, input: SessionInput) {
-        if self.rests.replace(false) {
+        if self.idle.replace(false) {
             self.wake.notify_one();
         }
         let mut outputs = std::mem::take(&mut inner.outputs);
-        // One reading of the clock, taken after the input arrived (R3).
+        // Read the clock once, after the input arrived (R3).
         let now = now_ms();
         inner.session.step(now, self.config.lease_until.load(Ordering::Acquire), input, &mut outputs);
         for output in outputs.drain(..) {
@@ -292,7 +292,7 @@ impl Volume {
         }
     }
 
-    fn tell(&self, mut inner: std::cell::RefMut<'_, Inner>, now: bool) {
+    fn deliver(&self, mut inner: std::cell::RefMut<'_, Inner>, now: bool) {
         if inner.deferred.is_empty() {
             return;
         }
@@ -314,8 +314,8 @@ impl Volume {
         }
     }
 
-    fn tell_deferred(&self) {
-        self.tell(self.inner.borrow_mut(), true);
+    fn deliver_deferred(&self) {
+        self.deliver(self.inner.borrow_mut(), true);
     }
 }
 
@@ -335,7 +335,7 @@ impl LinkEvents for Volume {
             let Header { channel, tag, attach, .. } = header;
             self.step_inner(&mut inner, SessionInput::Reply { node, channel, tag, attach, reply });
         }
-        self.tell(inner, true);
+        self.deliver(inner, true);
     }
 }
 
@@ -349,7 +349,7 @@ impl BlockDevice for Volume {
             return;
         }
         busy_poll::asked(1);
-        let id = self.enlist(Waiter::Initiator { sink: sink.clone(), tag });
+        let id = self.register(Waiter::Initiator { sink: sink.clone(), tag });
         self.step(SessionInput::Submit { id, request }, false);
     }
 

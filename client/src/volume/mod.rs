@@ -1,9 +1,9 @@
 //! An open volume: a stripe over mirrors, under one session.
 //!
-//! - `stripe`: where a byte of the volume is;
-//! - `session`: the core that splits requests over the mirrors, joins their ends, and lets nothing out without a
-//!   live lease (R3);
-//! - `driver`: the session's place on a thread: its links, its initiators, its clock.
+//! - `stripe`: maps volume offsets to mirrors;
+//! - `session`: the state machine that splits requests over the mirrors, merges their results, and completes a request
+//!   only under a live lease (R3);
+//! - `driver`: runs the session on a thread, with its links, requesters and clock.
 
 mod driver;
 mod session;

@@ -1,4 +1,5 @@
-//! The core of an open volume: requests split over the mirrors and joined again, and the lease (R3).
+//! The state machine of an open volume: splits requests over the mirrors, merges their results, and enforces the
+//! lease (R3).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -14,7 +15,7 @@ use crate::mirror::{
     Comparison, Event, Input, Mirror, MirrorConfig, MirrorOp, MirrorStatus, OpOutcome, Output, SetDecision, StopReason,
 };
 
-/// What happens to an open volume. Numbers of requests (`id`) are the caller's, none twice at a time.
+/// An input to an open volume. The caller chooses each request's `id`, which must be unique among those in flight.
 #[derive(Clone, Debug)]
 pub enum SessionInput {
     Submit {
@@ -24,7 +25,7 @@ pub enum SessionInput {
     Abort {
         id: u64,
     },
-    /// Compares a region of a mirror over its replicas; with `repair`, makes it equal.
+    /// Compares a region of a mirror across its replicas; with `repair`, equalises it.
     Compare {
         id: u64,
         mirror: usize,
@@ -37,7 +38,7 @@ pub enum SessionInput {
     LinkDown {
         node: NodeId,
     },
-    /// The node's data plane is at another `host:port`.
+    /// The node's data plane has moved to another `host:port`.
     Moved {
         node: NodeId,
         addr: String,
@@ -54,13 +55,13 @@ pub enum SessionInput {
         decision: SetDecision,
     },
     Recover,
-    /// How many bytes a second a resync of the volume compares at most.
+    /// Limits the bytes per second that a resync of the volume compares.
     LimitResync(Option<u64>),
     Close,
     Tick,
 }
 
-/// What an open volume wants done.
+/// An action for the volume's driver.
 #[derive(Clone, Debug)]
 pub enum SessionOutput {
     Send {
@@ -81,13 +82,14 @@ pub enum SessionOutput {
         members: Vec<ReplicaId>,
         awaited: Vec<ReplicaId>,
     },
-    /// Every cache of a mirror was lost (R8), and with them writes of older sessions, or also of this one: `own`.
+    /// The caches of all of a mirror's replicas were lost, along with acknowledged writes (R8). `own` is set if this
+    /// session acknowledged some of them, and not only earlier sessions.
     PowerOn {
         mirror: usize,
         own: bool,
     },
     Stop(StopReason),
-    /// Close is done on every mirror.
+    /// Every mirror has closed.
     Closed {
         clean: bool,
     },
@@ -104,40 +106,40 @@ pub enum Ended {
     Compared(Comparison),
 }
 
-/// A request whose parts are out.
+/// A request whose parts are in flight.
 #[derive(Debug)]
 struct Pending {
     parts: usize,
     left: usize,
-    /// What reads have brought, by part.
+    /// Read data, indexed by part.
     data: Vec<Bytes>,
     outcome: Option<BlockOutcome>,
     compared: Option<Comparison>,
     ops: Vec<(usize, u64)>,
 }
 
-/// A mirror's request and what it is a part of.
+/// One mirror operation of a request.
 #[derive(Debug)]
 struct Part {
     request: u64,
     index: usize,
     mirror: usize,
-    /// Of a read's blocks, the bytes that were asked for.
+    /// The requested bytes within the whole blocks that a read returns.
     skip: usize,
     take: usize,
 }
 
-/// See the module.
+/// A volume's mirrors under one session, without I/O. Drive it with [`step`](Self::step).
 pub struct VolumeSession {
     stripe: Stripe,
     mirrors: Vec<Mirror>,
-    /// Which replica of each mirror a node has.
+    /// For each mirror, the replica slot of each node.
     slots: Vec<BTreeMap<NodeId, usize>>,
     nodes: Vec<Vec<NodeId>>,
     requests: BTreeMap<u64, Pending>,
     parts: BTreeMap<u64, Part>,
     next_op: u64,
-    /// Ended, but not to be told before the lease lives.
+    /// Completions held back until the lease is live.
     held: VecDeque<(u64, Ended)>,
     closed: Vec<Option<bool>>,
     stopped: bool,
@@ -145,9 +147,9 @@ pub struct VolumeSession {
 }
 
 impl VolumeSession {
-    /// A session that has just opened; tell it of links.
+    /// A newly opened session. All links are down until [`SessionInput::LinkUp`].
     pub fn new(now: u64, stripe: Stripe, mirrors: Vec<MirrorConfig>) -> Self {
-        assert_eq!(mirrors.len() as u64, stripe.width, "one mirror a column of the stripe");
+        assert_eq!(mirrors.len() as u64, stripe.width, "the stripe needs one mirror per column");
         let nodes: Vec<Vec<NodeId>> = mirrors.iter().map(|m| m.replicas.iter().map(|r| r.node).collect()).collect();
         let slots = nodes.iter().map(|n| n.iter().enumerate().map(|(i, node)| (*node, i)).collect()).collect();
         Self {
@@ -165,7 +167,7 @@ impl VolumeSession {
         }
     }
 
-    /// Takes an input at `now`; the session's lease lives while `now < lease_until`. The clock must have been read
+    /// Handles an input at `now`. The lease is live while `now < lease_until`. The clock must have been read
     /// after the input arrived (R3).
     pub fn step(&mut self, now: u64, lease_until: u64, input: SessionInput, out: &mut Vec<SessionOutput>) {
         if self.stopped {
@@ -186,10 +188,10 @@ impl VolumeSession {
                 self.requests.insert(id, Pending::new(1));
                 self.part(now, id, 0, mirror, MirrorOp::Compare { region, repair }, (0, 0), out);
             }
-            SessionInput::LinkUp { node } => self.every(now, node, out, |slot| Input::LinkUp { slot }),
-            SessionInput::LinkDown { node } => self.every(now, node, out, |slot| Input::LinkDown { slot }),
+            SessionInput::LinkUp { node } => self.for_node(now, node, out, |slot| Input::LinkUp { slot }),
+            SessionInput::LinkDown { node } => self.for_node(now, node, out, |slot| Input::LinkDown { slot }),
             SessionInput::Moved { node, addr } => {
-                self.every(now, node, out, |slot| Input::Moved { slot, addr: addr.clone() });
+                self.for_node(now, node, out, |slot| Input::Moved { slot, addr: addr.clone() });
             }
             SessionInput::Reply { node, channel, tag, attach, reply } => {
                 let mirror = channel as usize;
@@ -202,7 +204,7 @@ impl VolumeSession {
             }
             SessionInput::Recover => self.all(now, &Input::Recover, out),
             SessionInput::LimitResync(limit) => {
-                // A node that was away is behind in every mirror: each has its share.
+                // A returning node is stale in every mirror, so the mirrors share the limit.
                 let share = limit.map(|limit| (limit / self.mirrors.len() as u64).max(1));
                 self.all(now, &Input::LimitResync(share), out);
             }
@@ -218,17 +220,17 @@ impl VolumeSession {
         }
     }
 
-    /// Where every mirror stands, in stripe order.
+    /// The status of each mirror, in stripe order.
     pub fn status(&self) -> Vec<MirrorStatus> {
         self.mirrors.iter().map(Mirror::status).collect()
     }
 
-    /// Whether ticks may be as rare as [`REST_TICK_MS`](crate::mirror::REST_TICK_MS).
+    /// Whether the volume is idle, so that the tick interval may be [`REST_TICK_MS`](crate::mirror::REST_TICK_MS).
     pub fn at_rest(&self) -> bool {
         self.requests.is_empty() && self.held.is_empty() && self.mirrors.iter().all(Mirror::at_rest)
     }
 
-    /// The mirrors, in stripe order, for whoever watches over them.
+    /// The mirrors, in stripe order, for inspection by the simulator's checkers.
     pub fn mirrors(&self) -> &[Mirror] {
         &self.mirrors
     }
@@ -239,7 +241,7 @@ impl VolumeSession {
         }
     }
 
-    fn every(&mut self, now: u64, node: NodeId, out: &mut Vec<SessionOutput>, input: impl Fn(usize) -> Input) {
+    fn for_node(&mut self, now: u64, node: NodeId, out: &mut Vec<SessionOutput>, input: impl Fn(usize) -> Input) {
         for mirror in 0..self.mirrors.len() {
             if let Some(slot) = self.slots[mirror].get(&node).copied() {
                 self.mirror(now, mirror, input(slot), out);
@@ -256,7 +258,7 @@ impl VolumeSession {
                     let node = self.nodes[mirror][slot];
                     out.push(SessionOutput::Send { node, channel: mirror as u32, attach, tag, request });
                 }
-                // Its answers carry its number, and the mirror ignores them.
+                // Late replies carry the old attach number, so the mirror ignores them.
                 Output::GiveUp { .. } => {}
                 Output::Complete { id, outcome } => self.part_ended(id, outcome),
                 Output::ProposeSet { version, members, awaited } => {
@@ -264,7 +266,7 @@ impl VolumeSession {
                 }
                 Output::PowerOn { own } => out.push(SessionOutput::PowerOn { mirror, own }),
                 Output::Stop(reason) => {
-                    // Nothing is answered any more, not even what has ended (R1).
+                    // Complete nothing more, not even the requests that have finished (R1).
                     self.stopped = true;
                     self.held.clear();
                     out.push(SessionOutput::Stop(reason));
@@ -327,7 +329,7 @@ impl VolumeSession {
         let mut pieces = Vec::new();
         for mut piece in self.stripe.pieces(offset, len) {
             while piece.len > 0 {
-                // Up to the next boundary of whole requests, so that no piece covers more blocks than fit.
+                // An unaligned piece is shortened so that it spans at most `MAX_REQUEST_BLOCKS`.
                 let len = piece.len.min(most - piece.offset % BLOCK_SIZE);
                 pieces.push(Piece { len, ..piece });
                 piece.offset += len;
@@ -382,7 +384,7 @@ impl VolumeSession {
         self.mirror(now, mirror, Input::Submit { id, op }, out);
     }
 
-    // ---- joining --------------------------------------------------------------------------------------------
+    // ---- merging --------------------------------------------------------------------------------------------
 
     fn part_ended(&mut self, op: u64, outcome: OpOutcome) {
         let part = self.parts.remove(&op).expect("every part ends once");
@@ -415,7 +417,7 @@ impl Pending {
         Self { parts, left: parts, data: Vec::new(), outcome: None, compared: None, ops: Vec::with_capacity(parts) }
     }
 
-    /// Keeps the first failure; an abort says less than any other.
+    /// Keeps the first failure, except that any other failure replaces an abort.
     fn failed(&mut self, outcome: BlockOutcome) {
         if matches!(self.outcome, None | Some(BlockOutcome::Aborted)) {
             self.outcome = Some(outcome);
@@ -431,7 +433,7 @@ impl Pending {
     }
 }
 
-/// Cuts a piece into a part of a block, whole blocks, and a part of a block, as far as they are there.
+/// Splits a piece into a partial head block, whole blocks and a partial tail block, omitting empty parts.
 fn by_alignment(piece: Piece) -> impl Iterator<Item = Piece> {
     let end = piece.offset + piece.len;
     let head_end = piece.offset.next_multiple_of(BLOCK_SIZE).min(end);

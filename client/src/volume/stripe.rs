@@ -5,23 +5,23 @@
 pub struct Stripe {
     /// Bytes in a chunk, a multiple of the block size.
     pub chunk: u64,
-    /// Mirrors.
+    /// Number of mirrors.
     pub width: u64,
 }
 
-/// A run of bytes inside one mirror.
+/// A byte range inside one mirror.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Piece {
-    /// Which mirror.
+    /// The mirror's index in the stripe.
     pub mirror: usize,
-    /// Where in it.
+    /// Byte offset within the mirror.
     pub offset: u64,
-    /// Bytes.
+    /// Length in bytes.
     pub len: u64,
 }
 
 impl Stripe {
-    /// The pieces of a range, in the order of the volume's bytes, none across a chunk's end.
+    /// Splits a range at chunk boundaries. The pieces are in volume order.
     pub fn pieces(self, offset: u64, len: u64) -> impl Iterator<Item = Piece> {
         let mut at = offset;
         let end = offset + len;
@@ -37,8 +37,8 @@ impl Stripe {
         })
     }
 
-    /// The same range as at most one piece a mirror: what a range of the volume covers of a mirror is one run.
-    /// Their order says nothing.
+    /// Maps a range to at most one piece per mirror, in no particular order. The part of a volume range that lies in
+    /// one mirror is always contiguous there.
     pub fn spans(self, offset: u64, len: u64) -> Vec<Piece> {
         if len == 0 {
             return Vec::new();
@@ -60,7 +60,7 @@ impl Stripe {
         offset / row * self.chunk + inside.saturating_sub(mirror * self.chunk).min(self.chunk)
     }
 
-    /// Where a mirror's byte is in the volume.
+    /// Maps an offset in a mirror back to the volume.
     pub fn volume_offset(self, mirror: usize, offset: u64) -> u64 {
         (offset / self.chunk * self.width + mirror as u64) * self.chunk + offset % self.chunk
     }

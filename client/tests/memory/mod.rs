@@ -1,4 +1,4 @@
-//! A block device in memory: sparse, and able to hold requests back.
+//! A sparse in-memory block device that can hold requests back.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -10,14 +10,14 @@ use tokio::sync::{Notify, watch};
 
 const PAGE: u64 = 64 * 1024;
 
-/// What a test decides about requests that are held back.
+/// How the device holds requests back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hold {
     /// Nothing is held back.
     None,
     /// Requests wait and have no effect yet: an abort drops them.
     Unlocked,
-    /// Requests wait with an effect on their way: an abort waits for them (R4).
+    /// Requests wait as if they held their range locks: an abort waits for them (R4).
     Locked,
 }
 
@@ -36,7 +36,7 @@ pub struct Memory {
     wake: Notify,
     hold: Cell<Hold>,
     state: watch::Sender<DeviceState>,
-    /// The outcome that the next request has instead of being done.
+    /// An outcome to inject in place of performing the next request.
     pub fail: RefCell<Option<BlockOutcome>>,
 }
 
@@ -64,13 +64,13 @@ impl Memory {
         memory
     }
 
-    /// Holds requests back, or lets them go.
+    /// Holds requests back, or releases them.
     pub fn hold(&self, hold: Hold) {
         self.hold.set(hold);
         self.wake.notify_one();
     }
 
-    /// Requests that are held back.
+    /// The number of requests held back.
     pub fn held(&self) -> usize {
         self.queue.borrow().len()
     }
@@ -85,7 +85,7 @@ impl Memory {
         loop {
             let Some(strong) = memory.upgrade() else { return };
             strong.step();
-            // Held by a raw borrow for one wait only; dropped devices end the task at the next wake-up.
+            // The strong reference lasts for one wait only, so the task ends at the next wake-up after the device is dropped.
             let woken = strong.wake.notified();
             if strong.hold.get() != Hold::None || strong.queue.borrow().is_empty() {
                 tokio::select! {

@@ -46,7 +46,7 @@ fn status_of(request: request::Login, text: &str) -> u16 {
 }
 
 #[test]
-fn logins_are_refused_with_the_status_that_says_why() {
+fn refused_logins_get_a_specific_status() {
     type Row<'a> = (fn(&mut request::Login), &'a str, u16);
     let table: &[Row] = &[
         (|_| (), NAMES, 0),
@@ -140,7 +140,7 @@ fn security_then_operational_then_full_feature() {
 }
 
 #[test]
-fn who_logs_in_may_be_said_again_and_not_changed() {
+fn identity_may_be_repeated_but_not_changed() {
     for (text, agreed) in [
         (NAMES, true),
         ("TargetName=iqn.other\0", false),
@@ -160,7 +160,7 @@ fn who_logs_in_may_be_said_again_and_not_changed() {
 }
 
 #[test]
-fn a_text_continued_over_requests_is_one_text() {
+fn text_is_reassembled_across_requests() {
     let mut login = Login::new(1);
     let mut request = first();
     request.transit = false;
@@ -201,7 +201,7 @@ fn names_are_compared_in_lower_case_and_a_discovery_has_no_target() {
 }
 
 #[test]
-fn a_login_that_does_not_end_is_refused() {
+fn endless_login_is_refused() {
     let mut login = Login::new(1);
     let request = request::Login { transit: false, ..first() };
     for n in 0..MAX_EXCHANGES {

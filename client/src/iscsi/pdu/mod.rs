@@ -1,4 +1,4 @@
-//! The PDUs of RFC 7143 §11 as values, and their bytes. No I/O.
+//! The PDUs of RFC 7143 §11 and their encoding. There is no I/O here.
 //!
 //! Every PDU begins with a basic header segment (BHS) of 48 bytes, all numbers big-endian:
 //!
@@ -13,9 +13,10 @@
 //! ```
 //!
 //! After it come the additional header segments, a header digest if negotiated, the data segment padded to four
-//! bytes, and a data digest if negotiated. [`wire`] cuts a byte stream into these; [`request`] and [`response`] give
-//! the fields names. Who validates: `wire` the lengths and digests, `request`/`response` the opcode, the session and
-//! login cores everything that depends on state.
+//! bytes, and a data digest if negotiated.
+//!
+//! [`wire`] frames the byte stream and validates lengths and digests. [`request`] and [`response`] decode the fields
+//! and validate the opcode. The login and session state machines validate everything that depends on state.
 
 pub mod request;
 pub mod response;
@@ -88,7 +89,7 @@ impl Bhs {
         u16::from_be_bytes([self.0[at], self.0[at + 1]])
     }
 
-    /// ExpStatSN, which all requests have in the same place: everything before it has reached the initiator.
+    /// ExpStatSN, at the same offset in all requests. Every earlier status has reached the initiator.
     pub(crate) fn exp_stat_sn(&self) -> u32 {
         self.u32(28)
     }
@@ -118,10 +119,10 @@ impl Bhs {
     }
 }
 
-/// Why a header is not a PDU that we know.
+/// Why a header cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PduError {
-    /// An opcode that this direction does not have.
+    /// An opcode that is not defined for this direction.
     #[error("unknown opcode {opcode:#04x}")]
     Opcode {
         /// The opcode.

@@ -36,7 +36,7 @@ pub enum Request {
     DataOut(DataOut),
     /// The end of a connection or session.
     Logout(Logout),
-    /// A request for retransmission, which exists above ErrorRecoveryLevel 0 only.
+    /// A request for retransmission, which ErrorRecoveryLevel 0 does not support.
     Snack {
         /// Initiator task tag.
         itt: u32,
@@ -52,7 +52,7 @@ pub struct NopOut {
     pub lun: u64,
     /// [`super::NO_TAG`] if no answer is wanted.
     pub itt: u32,
-    /// The target's tag if this answers its ping, else [`super::NO_TAG`].
+    /// The target's tag if this answers its ping, otherwise [`super::NO_TAG`].
     pub ttt: u32,
     /// Command sequence number.
     pub cmd_sn: CmdSn,
@@ -67,9 +67,9 @@ pub struct Command {
     pub immediate: bool,
     /// F: no unsolicited Data-Out follows.
     pub last: bool,
-    /// R: data is expected in.
+    /// R: the command reads data.
     pub read: bool,
-    /// W: data goes out.
+    /// W: the command writes data.
     pub write: bool,
     /// Task attribute: 0 untagged, 1 simple, 2 ordered, 3 head of queue, 4 ACA (§11.3.1).
     pub attribute: u8,
@@ -87,14 +87,14 @@ pub struct Command {
     pub cdb: [u8; 16],
 }
 
-/// Functions of task management (RFC 7143 §11.5.1).
+/// Task management functions (RFC 7143 §11.5.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Function {
     /// One task of this session.
     AbortTask,
     /// All tasks of this session on the logical unit.
     AbortTaskSet,
-    /// Clears an auto contingent allegiance, which we never have.
+    /// Clears an auto contingent allegiance, which this target never establishes.
     ClearAca,
     /// All tasks of all sessions on the logical unit.
     ClearTaskSet,
@@ -102,11 +102,11 @@ pub enum Function {
     LunReset,
     /// Resets all logical units.
     TargetWarmReset,
-    /// As the warm reset, and ends all sessions.
+    /// A warm reset that also ends all sessions.
     TargetColdReset,
-    /// Moves a task to another connection: above ErrorRecoveryLevel 1 only.
+    /// Moves a task to another connection: requires ErrorRecoveryLevel 2.
     TaskReassign,
-    /// One that RFC 7143 does not define.
+    /// A code that RFC 7143 does not define.
     Other(u8),
 }
 
@@ -146,7 +146,6 @@ impl Function {
 pub struct TaskManagement {
     /// Delivered outside CmdSN order.
     pub immediate: bool,
-    /// What to do.
     pub function: Function,
     /// The LUN in SAM's 8-byte form.
     pub lun: u64,
@@ -167,7 +166,7 @@ pub struct TaskManagement {
 pub struct Login {
     /// T: the initiator is ready to go to the next stage.
     pub transit: bool,
-    /// C: the text goes on in the next request.
+    /// C: the text continues in the next request.
     pub more: bool,
     /// CSG: the stage that this belongs to (0 security, 1 operational).
     pub stage: u8,
@@ -196,15 +195,15 @@ pub struct Login {
 pub struct Text {
     /// Delivered outside CmdSN order.
     pub immediate: bool,
-    /// F: the initiator has said all it had to say.
+    /// F: this is the initiator's final request of the exchange.
     pub last: bool,
-    /// C: the text goes on in the next request.
+    /// C: the text continues in the next request.
     pub more: bool,
     /// LUN, echoed with the tag.
     pub lun: u64,
     /// Initiator task tag.
     pub itt: u32,
-    /// The target's tag if this goes on with a negotiation, else [`super::NO_TAG`].
+    /// The target's tag if this continues a negotiation, else [`super::NO_TAG`].
     pub ttt: u32,
     /// Command sequence number.
     pub cmd_sn: CmdSn,
@@ -240,7 +239,7 @@ pub struct Logout {
     pub reason: u8,
     /// Initiator task tag.
     pub itt: u32,
-    /// The connection meant.
+    /// The id of the connection to close.
     pub cid: u16,
     /// Command sequence number.
     pub cmd_sn: CmdSn,
@@ -249,7 +248,7 @@ pub struct Logout {
 }
 
 impl Request {
-    /// Gives a header's fields their names.
+    /// Decodes a header.
     ///
     /// # Errors
     /// The opcode is not an initiator's.
@@ -333,7 +332,7 @@ impl Request {
         })
     }
 
-    /// The header for these fields; lengths are still zero (the wire layer knows them).
+    /// Encodes the header. The lengths stay zero; the sender fills them in.
     pub fn encode(&self) -> Bhs {
         fn begin(opcode: u8, immediate: bool, flags: u8, itt: u32) -> Bhs {
             let mut bhs = Bhs::new(opcode | u8::from(immediate) << 6);

@@ -26,17 +26,17 @@ pub const REJECT: u8 = 0x3f;
 /// Any PDU that a target sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Response {
-    /// StatSN: of this status, or the next one where the PDU carries none.
+    /// The StatSN of this PDU's status, or the next StatSN if it carries none.
     pub stat_sn: u32,
     /// Next command number that the target expects.
     pub exp_cmd_sn: CmdSn,
-    /// Last command number that the target takes now.
+    /// Last command number that the target currently accepts.
     pub max_cmd_sn: CmdSn,
-    /// What it says.
+    /// The opcode-specific fields.
     pub body: Body,
 }
 
-/// What a target's PDU says.
+/// The opcode-specific fields of a target's PDU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Body {
     /// A ping, or the answer to one (§11.19).
@@ -58,7 +58,7 @@ pub enum Body {
         status: u8,
         /// Data-In and R2T PDUs that were sent for the command.
         exp_data_sn: u32,
-        /// Difference between expected and real length.
+        /// Difference between expected and actual length.
         residual: Residual,
     },
     /// Outcome of a task management function (§11.6).
@@ -72,15 +72,15 @@ pub enum Body {
     Login(Login),
     /// Answer to a Text Request (§11.11).
     Text {
-        /// F: nothing more will come.
+        /// F: this is the final response of the exchange.
         last: bool,
-        /// C: the text goes on in the next response.
+        /// C: the text continues in the next response.
         more: bool,
         /// LUN, echoed with the tag.
         lun: u64,
         /// Initiator task tag.
         itt: u32,
-        /// Tag to go on with, or [`super::NO_TAG`].
+        /// The tag that continues the exchange, or [`super::NO_TAG`].
         ttt: u32,
     },
     /// Read data (§11.7).
@@ -111,7 +111,7 @@ pub enum Body {
         /// Bytes wanted.
         len: u32,
     },
-    /// News that nobody asked for (§11.9).
+    /// An asynchronous message (§11.9).
     Async {
         /// AsyncEvent: 1 logout requested, 2 connection will be dropped, 3 all connections will be dropped.
         event: u8,
@@ -130,7 +130,7 @@ pub enum Body {
 pub struct Login {
     /// T: the target goes to the next stage.
     pub transit: bool,
-    /// C: the text goes on in the next response.
+    /// C: the text continues in the next response.
     pub more: bool,
     /// CSG.
     pub stage: u8,
@@ -163,15 +163,15 @@ pub struct DataIn {
     pub offset: u32,
 }
 
-/// How the expected data transfer length and the real one differ (RFC 7143 §11.4.1, §11.4.5).
+/// How the expected data transfer length and the actual one differ (RFC 7143 §11.4.1, §11.4.5).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Residual {
-    /// They do not.
+    /// They are equal.
     #[default]
     None,
-    /// So many bytes expected were not transferred.
+    /// This many of the expected bytes were not transferred.
     Underflow(u32),
-    /// So many bytes were not transferred because they were not expected.
+    /// This many bytes were not transferred because they exceed the expected length.
     Overflow(u32),
 }
 
@@ -212,7 +212,7 @@ impl Residual {
 }
 
 impl Response {
-    /// Gives a header's fields their names.
+    /// Decodes a header.
     ///
     /// # Errors
     /// The opcode is not a target's.
@@ -262,7 +262,7 @@ impl Response {
         Ok(Response { stat_sn: bhs.u32(24), exp_cmd_sn: CmdSn(bhs.u32(28)), max_cmd_sn: CmdSn(bhs.u32(32)), body })
     }
 
-    /// The header for these fields; lengths are still zero (the wire layer knows them).
+    /// Encodes the header. The lengths stay zero; the sender fills them in.
     pub fn encode(&self) -> Bhs {
         fn begin(opcode: u8, flags: u8, itt: u32) -> Bhs {
             let mut bhs = Bhs::new(opcode);

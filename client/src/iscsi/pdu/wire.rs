@@ -1,5 +1,5 @@
-//! Cuts a byte stream into PDUs and builds one from PDUs: AHS, padding, digests (RFC 7143 §11.2). No I/O: the driver
-//! reads into [`Receiver::space`] and writes what [`Sender::slices`] names.
+//! PDU framing: AHS, padding and digests (RFC 7143 §11.2). There is no I/O here. The driver reads into
+//! [`Receiver::space`] and writes the slices from [`Sender::slices`].
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -9,18 +9,18 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::{BHS_LEN, Bhs};
 
-/// What the read buffer is refilled by: many small PDUs arrive with one system call.
+/// Refill size of the read buffer, so that one system call receives many small PDUs.
 const READ_CHUNK: usize = 64 * 1024;
 
-/// After a data segment of so many bytes another one is likely: no more than [`PEEK`] bytes are then read into the read
-/// buffer, from where they must be copied.
+/// After a data segment of this size, another large one is likely. Only [`PEEK`] bytes are then read into the read
+/// buffer, because data that lands there must be copied.
 const LARGE: usize = 32 * 1024;
 const PEEK: usize = 2 * 1024;
 
-/// From so many missing bytes on, the data segment is read straight into its destination.
+/// If at least this many bytes of a data segment are missing, they are read straight into its destination.
 const DIRECT_READ: usize = 4 * 1024;
 
-/// What is reserved for a data segment that has no destination of its own, before its bytes come.
+/// Maximum bytes reserved in advance for a data segment that has no destination buffer.
 const CONTROL_RESERVE: usize = 8 * 1024;
 
 const _: () = assert!(PEEK > BHS_LEN + 1020 + 4 + 7 && PEEK <= READ_CHUNK / 4 && DIRECT_READ <= READ_CHUNK);
@@ -41,7 +41,7 @@ pub struct Pdu {
     pub bhs: Bhs,
     /// Additional header segments, raw.
     pub ahs: Bytes,
-    /// Where the data segment went: the buffer that `place` gave, with the segment appended.
+    /// The buffer returned by `place`, with the data segment appended.
     pub data: Vec<u8>,
     /// Where in `data` the segment begins.
     pub start: usize,
@@ -56,17 +56,17 @@ impl Pdu {
     }
 }
 
-/// Why a stream cannot be understood any more. The connection must be closed.
+/// A framing error. The connection must be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
-    /// A data segment longer than what we declared (MaxRecvDataSegmentLength).
-    #[error("opcode {opcode:#04x} with a data segment of {len} bytes, {limit} are allowed")]
+    /// A data segment longer than the declared MaxRecvDataSegmentLength.
+    #[error("opcode {opcode:#04x} has a data segment of {len} bytes; the limit is {limit}")]
     TooLong {
         /// The opcode.
         opcode: u8,
         /// Its DataSegmentLength.
         len: usize,
-        /// What is allowed.
+        /// The limit in bytes.
         limit: usize,
     },
     /// The header digest is wrong; the lengths cannot be trusted (RFC 7143 §7.7).
@@ -90,12 +90,12 @@ pub struct Receiver {
 }
 
 impl Receiver {
-    /// A receiver that begins with `leftover` and takes data segments of up to `limit` bytes.
+    /// A receiver that starts with the bytes in `leftover` and accepts data segments of up to `limit` bytes.
     pub fn new(leftover: BytesMut, digests: Digests, limit: usize) -> Self {
         Receiver { buffer: leftover, state: State::Header, digests, limit, after_large: false }
     }
 
-    /// Where the driver reads into next; never without room.
+    /// The buffer for the driver's next read. It always has room.
     pub fn space(&mut self) -> Limit<&mut (dyn BufMut + Send)> {
         if let State::Data { data, missing, .. } = &mut self.state
             && *missing >= DIRECT_READ
@@ -112,11 +112,11 @@ impl Receiver {
         (&mut self.buffer as &mut (dyn BufMut + Send)).limit(room)
     }
 
-    /// The next whole PDU, if its last byte has come. `place` gives the buffer that a data segment is to be appended
-    /// to; it is called once for each PDU that has one.
+    /// Returns the next PDU if it is complete. `place` is called once for each PDU with a data segment, and returns the
+    /// buffer to append that segment to.
     ///
     /// # Errors
-    /// The stream has lost its meaning; call no more.
+    /// Framing is lost. Do not call this again.
     pub fn next(&mut self, mut place: impl FnMut(&Bhs) -> Vec<u8>) -> Result<Option<Pdu>, WireError> {
         loop {
             match &mut self.state {
@@ -195,17 +195,17 @@ impl Receiver {
         self.limit = limit;
     }
 
-    /// The bytes that were read and not yet consumed; between PDUs only.
+    /// The bytes that were read but not consumed. Call this only between PDUs.
     pub fn into_leftover(self) -> BytesMut {
         self.buffer
     }
 }
 
-/// The sending half of a connection: bytes in order, with the payload never copied.
+/// The sending half of a connection: an ordered byte queue that does not copy large payloads.
 pub struct Sender {
     digests: Digests,
     queue: VecDeque<Bytes>,
-    /// Headers that nothing but headers have followed yet.
+    /// Headers and small segments queued since the last large payload.
     tail: BytesMut,
     queued: u64,
     written: u64,
@@ -237,8 +237,8 @@ impl Sender {
         let mut len = 0;
         let mut sum = 0;
         let mut first: Option<Bytes> = None;
-        // The header must know the length, which is known after the pieces: look at them before the header is split
-        // off. One piece is by far the most common.
+        // The header needs the total length, so scan the pieces before splitting the header off. A single piece is by
+        // far the most common case.
         let mut rest: Vec<Bytes> = Vec::new();
         for piece in data {
             if piece.is_empty() {
@@ -292,12 +292,12 @@ impl Sender {
         self.queued - self.written
     }
 
-    /// All bytes ever queued: a mark that [`Sender::written`] reaches when what was queued so far has been written.
+    /// Total bytes ever queued. [`Sender::written`] reaches this value when everything queued so far has been sent.
     pub fn queued(&self) -> u64 {
         self.queued
     }
 
-    /// All bytes ever written.
+    /// Total bytes ever written.
     pub fn written(&self) -> u64 {
         self.written
     }
@@ -315,10 +315,10 @@ impl Sender {
         n
     }
 
-    /// Forgets the first `n` bytes: they were written.
+    /// Discards the first `n` bytes, which have been written.
     ///
     /// # Panics
-    /// If more than the queued bytes were said to be written.
+    /// If `n` exceeds the pending bytes.
     pub fn advance(&mut self, mut n: usize) {
         self.written += n as u64;
         assert!(self.written <= self.queued, "{} bytes written of {} queued", self.written, self.queued);

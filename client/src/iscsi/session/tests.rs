@@ -9,13 +9,13 @@ use std::rc::Rc;
 use super::*;
 use proptest::prelude::*;
 
-struct Bench {
+struct Fixture {
     session: IscsiSession,
     out: Outputs,
     now: Instant,
 }
 
-fn bench() -> Bench {
+fn fixture() -> Fixture {
     let parameters = Parameters {
         initial_r2t: false,
         max_burst: 8192,
@@ -39,15 +39,15 @@ fn bench() -> Bench {
         wire: Sender::new(Digests::default()),
         close: None,
     };
-    let mut bench = Bench { session, out, now };
+    let mut fixture = Fixture { session, out, now };
     // Take the unit attention of the new nexus.
-    bench.command(CmdSn(0xffff_fff0), 0xff, &[0], 0, true);
-    bench.sent();
-    bench
+    fixture.command(CmdSn(0xffff_fff0), 0xff, &[0], 0, true);
+    fixture.sent();
+    fixture
 }
 
-impl Bench {
-    fn give(&mut self, request: Request, data: &[u8]) {
+impl Fixture {
+    fn receive(&mut self, request: Request, data: &[u8]) {
         let mut bhs = request.encode();
         bhs.set_data_len(data.len());
         let mut wire = Sender::new(Digests::default());
@@ -87,12 +87,12 @@ impl Bench {
             exp_stat_sn: 0,
             cdb: padded,
         };
-        self.give(Request::Command(command), data);
+        self.receive(Request::Command(command), data);
     }
 
     fn data_out(&mut self, itt: u32, ttt: u32, data_sn: u32, offset: u32, data: &[u8], last: bool) {
         let request = request::DataOut { last, lun: 0, itt, ttt, exp_stat_sn: 0, data_sn, offset };
-        self.give(Request::DataOut(request), data);
+        self.receive(Request::DataOut(request), data);
     }
 
     /// What was sent since the last call.
@@ -126,15 +126,15 @@ fn sn(n: u32) -> CmdSn {
 const READ: [u8; 10] = [0x28, 0, 0, 0, 0, 0, 0, 0, 1, 0];
 
 #[test]
-fn commands_run_in_order_of_cmd_sn_and_outside_the_window_not_at_all() {
-    let mut b = bench();
+fn commands_run_in_cmd_sn_order_and_only_inside_the_window() {
+    let mut b = fixture();
     b.command(sn(1), 2, &READ, 512, true);
-    assert!(b.out.requests.is_empty(), "it waits for the one before it");
+    assert!(b.out.requests.is_empty(), "an early command waits for its predecessor");
     b.command(sn(0), 1, &READ, 512, true);
     assert_eq!(b.out.requests.len(), 2);
     b.command(sn(0), 3, &READ, 512, true);
     b.command(sn(WINDOW), 4, &READ, 512, true);
-    assert_eq!(b.out.requests.len(), 2, "one is behind the window, one beyond it");
+    assert_eq!(b.out.requests.len(), 2, "commands outside the window are ignored");
     let (exp, max) = b.session.window();
     assert_eq!((exp, max), (sn(2), sn(WINDOW - 1)));
     let tag = b.out.requests[0].0;
@@ -144,13 +144,13 @@ fn commands_run_in_order_of_cmd_sn_and_outside_the_window_not_at_all() {
 }
 
 #[test]
-fn a_flush_that_came_before_every_cache_was_lost_does_not_succeed() {
-    let mut b = bench();
-    let flush = |b: &mut Bench, itt: u32, lost: u64, outcome: BlockOutcome| {
+fn flushes_fail_after_a_cache_loss_until_the_failure_is_acknowledged() {
+    let mut b = fixture();
+    let flush = |b: &mut Fixture, itt: u32, lost: u64, outcome: BlockOutcome| {
         b.command(sn(itt), itt, &[0x35, 0, 0, 0, 0, 0, 0, 0, 0, 0], 0, true);
         let state = DeviceState { power_on: lost, own_lost: 0, capacity: 0, gone: false };
         b.session.update(b.session.info.clone(), state);
-        let tag = b.out.requests.pop().expect("it goes to the device").0;
+        let tag = b.out.requests.pop().expect("the flush is submitted").0;
         b.session.complete(tag, outcome, &mut b.out);
         let sent = b.sent();
         let Body::Command { status, .. } = sent[0].body else { panic!("{:?}", sent[0].body) };
@@ -161,19 +161,19 @@ fn a_flush_that_came_before_every_cache_was_lost_does_not_succeed() {
     assert!(!flush(&mut b, 1, 1, done.clone()).0);
     b.command(sn(2), 2, &[0; 6], 0, true);
     assert!(matches!(b.sent()[0].body, Body::Command { status: status::CHECK_CONDITION, .. }), "POWER ON");
-    // Nobody knows whether the answer has come.
+    // The initiator has not acknowledged the failure yet.
     let (good, stat_sn) = flush(&mut b, 3, 1, done.clone());
     assert!(!good);
     let exp_stat_sn = stat_sn.wrapping_add(1);
     let nop = request::NopOut { immediate: true, lun: 0, itt: 9, ttt: NO_TAG, cmd_sn: sn(4), exp_stat_sn };
-    b.give(Request::NopOut(nop), &[]);
+    b.receive(Request::NopOut(nop), &[]);
     b.sent();
     assert!(flush(&mut b, 4, 1, done).0);
 }
 
 #[test]
-fn the_window_is_closed_by_commands_that_wait_and_never_goes_back() {
-    let mut b = bench();
+fn outstanding_commands_close_the_window_and_max_cmd_sn_never_decreases() {
+    let mut b = fixture();
     let (_, mut max) = b.session.window();
     for n in 0..WINDOW + 5 {
         b.command(sn(n), n, &READ, 512, true);
@@ -187,8 +187,8 @@ fn the_window_is_closed_by_commands_that_wait_and_never_goes_back() {
 }
 
 #[test]
-fn read_data_is_cut_at_segments_and_bursts_and_the_last_carries_the_status() {
-    let mut b = bench();
+fn read_data_is_split_by_segment_and_burst_with_status_in_the_last_pdu() {
+    let mut b = fixture();
     let mut cdb = READ;
     cdb[8] = 20; // 10240 bytes
     b.command(sn(0), 1, &cdb, 10240, true);
@@ -207,8 +207,8 @@ fn read_data_is_cut_at_segments_and_bursts_and_the_last_carries_the_status() {
 }
 
 #[test]
-fn write_data_comes_immediate_unsolicited_and_by_r2t() {
-    let mut b = bench();
+fn immediate_unsolicited_and_solicited_data_are_combined() {
+    let mut b = fixture();
     let cdb = [0x2a, 0, 0, 0, 0, 0, 0, 0, 48, 0]; // 24576 bytes
     b.command_with(sn(0), 1, &cdb, 24576, false, &[1; 1024], false);
     assert!(b.sent().is_empty(), "unsolicited data is still to come");
@@ -238,8 +238,8 @@ fn write_data_comes_immediate_unsolicited_and_by_r2t() {
 }
 
 #[test]
-fn write_data_out_of_order_fails_its_command_alone() {
-    let mut b = bench();
+fn out_of_order_write_data_fails_only_its_command() {
+    let mut b = fixture();
     let cdb = [0x2a, 0, 0, 0, 0, 0, 0, 0, 8, 0];
     b.command_with(sn(0), 1, &cdb, 4096, false, &[], false);
     b.data_out(1, NO_TAG, 5, 0, &[0; 512], false);
@@ -251,7 +251,7 @@ fn write_data_out_of_order_fails_its_command_alone() {
 
 #[test]
 fn an_unknown_opcode_is_rejected_and_ends_the_connection() {
-    let mut b = bench();
+    let mut b = fixture();
     let mut bhs = Bhs::new(0x1f);
     bhs.0[16] = 9;
     let pdu = Pdu { bhs, ahs: Bytes::new(), data: Vec::new(), start: 0, digest_ok: true };
@@ -261,8 +261,8 @@ fn an_unknown_opcode_is_rejected_and_ends_the_connection() {
 }
 
 #[test]
-fn a_data_digest_error_is_told_and_ends_the_connection() {
-    let mut b = bench();
+fn data_digest_error_is_rejected_and_ends_the_connection() {
+    let mut b = fixture();
     let nop = request::NopOut { immediate: true, lun: 0, itt: 1, ttt: NO_TAG, cmd_sn: sn(0), exp_stat_sn: 0 };
     let bhs = Request::NopOut(nop).encode();
     let pdu = Pdu { bhs, ahs: Bytes::new(), data: b"x".to_vec(), start: 0, digest_ok: false };
@@ -272,8 +272,8 @@ fn a_data_digest_error_is_told_and_ends_the_connection() {
 }
 
 #[test]
-fn a_silent_initiator_is_pinged_and_then_given_up() {
-    let mut b = bench();
+fn idle_initiator_is_pinged_and_then_times_out() {
+    let mut b = fixture();
     assert!(!b.session.tick(b.now + PING_AFTER / 2, &mut b.out));
     assert!(b.sent().is_empty());
     let pinged = b.now + PING_AFTER;
@@ -281,18 +281,18 @@ fn a_silent_initiator_is_pinged_and_then_given_up() {
     let Body::NopIn { itt: NO_TAG, ttt, .. } = b.sent()[0].body else { panic!("no ping") };
     let nop = request::NopOut { immediate: true, lun: 0, itt: NO_TAG, ttt, cmd_sn: sn(0), exp_stat_sn: 0 };
     b.now = pinged;
-    b.give(Request::NopOut(nop), &[]);
-    assert!(!b.session.tick(pinged + PING_TIMEOUT, &mut b.out), "it answered, so it is pinged anew");
+    b.receive(Request::NopOut(nop), &[]);
+    assert!(!b.session.tick(pinged + PING_TIMEOUT, &mut b.out), "the initiator responded, so it gets a new ping");
     assert!(b.session.tick(pinged + PING_TIMEOUT + PING_TIMEOUT, &mut b.out));
 }
 
 #[test]
 fn a_logout_is_answered_after_the_commands_it_ends() {
-    let mut b = bench();
+    let mut b = fixture();
     b.command(sn(0), 1, &READ, 512, true);
     let tag = b.out.requests[0].0;
     let logout = request::Logout { immediate: true, reason: 0, itt: 2, cid: 7, cmd_sn: sn(1), exp_stat_sn: 0 };
-    b.give(Request::Logout(logout), &[]);
+    b.receive(Request::Logout(logout), &[]);
     assert_eq!(b.out.aborts, [tag]);
     assert!(b.sent().is_empty());
     b.session.complete(tag, BlockOutcome::Aborted, &mut b.out);
@@ -306,7 +306,7 @@ proptest! {
         pdus in proptest::collection::vec(
             (0usize..8, proptest::collection::vec(any::<u8>(), BHS_LEN), 0usize..3000, 0u32..4), 1..60)
     ) {
-        let mut b = bench();
+        let mut b = fixture();
         let mut submitted = 0usize;
         let mut completed = 0usize;
         for (kind, bytes, len, near) in pdus {
@@ -370,7 +370,7 @@ fn one_block(itt: u32, cmd_sn: CmdSn, immediate: bool, attribute: u8, write: boo
     })
 }
 
-/// A function of task management, which may refer to the command of this tag and number.
+/// A task management request. `of` is the ITT and CmdSN of the referenced command.
 fn manage(function: request::Function, lun: u64, itt: u32, cmd_sn: CmdSn, of: (u32, CmdSn)) -> Request {
     let (referenced, ref_cmd_sn) = of;
     Request::TaskManagement(request::TaskManagement {
@@ -386,12 +386,12 @@ fn manage(function: request::Function, lun: u64, itt: u32, cmd_sn: CmdSn, of: (u
 }
 
 #[test]
-fn write_data_that_is_not_what_the_r2t_asked_for_fails_its_command_alone() {
+fn data_that_does_not_match_its_r2t_fails_only_its_command() {
     let cdb = [0x2a, 0, 0, 0, 0, 0, 0, 0, 16, 0]; // 8192 bytes
     for (data_sn, offset, len, last) in
         [(1, 0, 4096, false), (0, 512, 4096, false), (0, 0, 8704, true), (0, 0, 4096, true), (0, 0, 8192, false)]
     {
-        let mut b = bench();
+        let mut b = fixture();
         b.command(sn(0), 1, &cdb, 8192, false);
         let Body::R2t { ttt, offset: 0, len: 8192, .. } = b.sent()[0].body else { panic!("no R2T") };
         b.data_out(1, ttt, data_sn, offset, &vec![1; len], last);
@@ -403,15 +403,15 @@ fn write_data_that_is_not_what_the_r2t_asked_for_fails_its_command_alone() {
 }
 
 #[test]
-fn what_waits_for_an_ordered_command_begins_when_that_is_aborted() {
+fn aborting_an_ordered_command_unblocks_later_commands() {
     for collects in [false, true] {
-        let mut b = bench();
-        // With the device, or still waiting for its data.
-        b.give(one_block(0, sn(0), false, 2, collects), &[]);
-        b.give(one_block(1, sn(1), false, 1, false), &[]);
+        let mut b = fixture();
+        // In flight on the device, or still waiting for its data.
+        b.receive(one_block(0, sn(0), false, 2, collects), &[]);
+        b.receive(one_block(1, sn(1), false, 1, false), &[]);
         let begun = usize::from(!collects);
-        assert_eq!(b.out.requests.len(), begun, "it waits for the ordered one");
-        b.give(manage(request::Function::AbortTask, 0, 9, sn(2), (0, sn(0))), &[]);
+        assert_eq!(b.out.requests.len(), begun, "the read waits for the ORDERED command");
+        b.receive(manage(request::Function::AbortTask, 0, 9, sn(2), (0, sn(0))), &[]);
         for tag in std::mem::take(&mut b.out.aborts) {
             b.session.complete(tag, BlockOutcome::Aborted, &mut b.out);
         }
@@ -420,8 +420,8 @@ fn what_waits_for_an_ordered_command_begins_when_that_is_aborted() {
 }
 
 #[test]
-fn commands_begin_only_as_far_as_their_data_fits_the_memory() {
-    let mut b = bench();
+fn admission_respects_the_memory_limit() {
+    let mut b = fixture();
     let mut cdb = READ;
     cdb[7..9].copy_from_slice(&[0x20, 0]); // 4 MiB
     let fit = (MEMORY >> 22) as usize;
@@ -431,66 +431,66 @@ fn commands_begin_only_as_far_as_their_data_fits_the_memory() {
     assert_eq!(b.out.requests.len(), fit);
     let tag = b.out.requests[0].0;
     b.session.complete(tag, BlockOutcome::Done(vec![vec![0; 4 << 20].into()]), &mut b.out);
-    assert_eq!(b.out.requests.len(), fit, "its data waits to be written");
+    assert_eq!(b.out.requests.len(), fit, "the response is still unsent");
     b.sent();
     assert_eq!(b.out.requests.len(), fit + 1);
 }
 
 #[test]
-fn what_the_window_does_not_count_has_limits_of_its_own() {
-    let mut b = bench();
+fn immediate_commands_and_task_management_have_their_own_limits() {
+    let mut b = fixture();
     b.command(sn(0), 0, &READ, 512, true);
     for itt in 1..=MAX_IMMEDIATE as u32 + 1 {
-        b.give(one_block(itt, sn(1), true, 1, false), &[]);
+        b.receive(one_block(itt, sn(1), true, 1, false), &[]);
     }
     assert_eq!(b.out.requests.len(), 1 + MAX_IMMEDIATE);
     assert!(matches!(b.sent()[..], [Response { body: Body::Reject { reason: 6 }, .. }]));
-    // All wait for the first command, but for the last, which is one too many.
+    // All wait for the first command, except the last, which exceeds the limit.
     for itt in 100..=100 + MAX_MANAGEMENT as u32 {
-        b.give(manage(request::Function::AbortTask, 0, itt, sn(1), (0, sn(0))), &[]);
+        b.receive(manage(request::Function::AbortTask, 0, itt, sn(1), (0, sn(0))), &[]);
     }
     assert!(matches!(b.sent()[..], [Response { body: Body::TaskManagement { itt: 116, response: 255 }, .. }]));
 }
 
 #[test]
-fn a_command_that_was_aborted_before_its_turn_is_never_carried_out() {
-    let mut b = bench();
+fn command_aborted_before_delivery_is_never_executed() {
+    let mut b = fixture();
     let complete =
         |sent: &[Response]| matches!(sent, [Response { body: Body::TaskManagement { response: 0, .. }, .. }]);
-    // It has come early.
+    // The command has arrived early.
     b.command(sn(1), 1, &READ, 512, true);
-    b.give(manage(request::Function::AbortTask, 0, 99, sn(2), (1, sn(1))), &[]);
+    b.receive(manage(request::Function::AbortTask, 0, 99, sn(2), (1, sn(1))), &[]);
     assert!(complete(&b.sent()));
     b.command(sn(0), 0, &READ, 512, true);
     assert_eq!((b.out.requests.len(), b.session.window().0), (1, sn(2)));
-    // It is still on its way.
-    b.give(manage(request::Function::AbortTask, 0, 99, sn(3), (2, sn(2))), &[]);
+    // The command has not arrived yet.
+    b.receive(manage(request::Function::AbortTask, 0, 99, sn(3), (2, sn(2))), &[]);
     assert!(complete(&b.sent()));
     b.command(sn(2), 2, &READ, 512, true);
     assert_eq!((b.out.requests.len(), b.session.window().0), (1, sn(3)));
     for itt in 5..8 {
         b.command(sn(5), itt, &READ, 512, true);
     }
-    assert_eq!(b.session.window.held(), 1, "one of each number");
+    assert_eq!(b.session.window.held(), 1, "one request is held per CmdSN");
 }
 
 #[test]
-fn data_that_a_write_has_no_use_for_is_a_residual() {
+fn excess_write_data_is_reported_as_a_residual() {
     use super::super::pdu::response::Residual;
-    let mut b = bench();
+    let mut b = fixture();
     b.command_with(sn(0), 1, &[0x2a, 0, 0, 0, 0, 0, 0, 0, 1, 0], 1024, false, &[1; 1024], true);
     let Some((tag, BlockRequest::Write { data, .. })) = b.out.requests.pop() else { panic!("no write") };
     assert_eq!(data.len(), 512);
     b.session.complete(tag, BlockOutcome::Done(vec![]), &mut b.out);
-    let Body::Command { status: 0, residual, .. } = b.sent()[0].body else { panic!("it failed") };
+    let Body::Command { status: 0, residual, .. } = b.sent()[0].body else { panic!("the write failed") };
     assert_eq!(residual, Residual::Underflow(512));
 }
 
 #[test]
-fn a_function_for_another_lun_touches_nothing() {
-    let mut b = bench();
+fn task_management_for_another_lun_has_no_effect() {
+    let mut b = fixture();
     b.command(sn(0), 1, &READ, 512, true);
-    b.give(manage(request::Function::LunReset, 1 << 48, 2, sn(1), (NO_TAG, sn(0))), &[]);
+    b.receive(manage(request::Function::LunReset, 1 << 48, 2, sn(1), (NO_TAG, sn(0))), &[]);
     assert!(matches!(b.sent()[..], [Response { body: Body::TaskManagement { response: 2, .. }, .. }]));
     assert!(b.out.aborts.is_empty() && b.out.others.is_empty());
 }
@@ -498,7 +498,7 @@ fn a_function_for_another_lun_touches_nothing() {
 #[test]
 fn commands_that_another_initiator_clears_are_answered() {
     for clear in [Clear::TaskSet, Clear::Reset] {
-        let mut b = bench();
+        let mut b = fixture();
         b.command(sn(0), 1, &READ, 512, true);
         // This one still waits for its data.
         b.command(sn(1), 2, &[0x2a, 0, 0, 0, 0, 0, 0, 0, 1, 0], 512, false);
@@ -518,9 +518,9 @@ fn commands_that_another_initiator_clears_are_answered() {
 
 #[test]
 fn a_command_that_its_own_initiator_aborts_is_never_answered() {
-    let mut b = bench();
+    let mut b = fixture();
     b.command(sn(0), 1, &READ, 512, true);
-    b.give(manage(request::Function::AbortTask, 0, 2, sn(1), (1, sn(0))), &[]);
+    b.receive(manage(request::Function::AbortTask, 0, 2, sn(1), (1, sn(0))), &[]);
     b.session.clear(1, Clear::Reset, &mut b.out);
     let tag = b.out.aborts[0];
     b.session.complete(tag, BlockOutcome::Aborted, &mut b.out);
@@ -530,7 +530,7 @@ fn a_command_that_its_own_initiator_aborts_is_never_answered() {
 #[test]
 fn write_same_takes_one_block_of_data_and_no_other_amount() {
     for len in [0, 512, 1024] {
-        let mut b = bench();
+        let mut b = fixture();
         let cdb = [0x41, 0, 0, 0, 0, 0, 0, 0, 8, 0];
         b.command_with(sn(0), 1, &cdb, len as u32, false, &vec![0; len], true);
         assert_eq!(b.out.requests.len(), usize::from(len == 512), "{len} bytes");
@@ -538,11 +538,11 @@ fn write_same_takes_one_block_of_data_and_no_other_amount() {
 }
 
 #[test]
-fn unsolicited_data_that_was_not_agreed_on_fails_its_command_alone() {
+fn forbidden_unsolicited_data_fails_only_its_command() {
     let cdb = [0x2a, 0, 0, 0, 0, 0, 0, 0, 16, 0]; // 8192 bytes
-    // None was announced; a gap before it; more than the first burst.
+    // Unannounced data, a gap in the data, and more data than the first burst.
     for (last, offset, len) in [(true, 0, 512), (false, 512, 512), (false, 0, 4608)] {
-        let mut b = bench();
+        let mut b = fixture();
         b.command_with(sn(0), 1, &cdb, 8192, false, &[], last);
         b.sent();
         b.data_out(1, NO_TAG, 0, offset, &vec![1; len], true);
@@ -554,15 +554,15 @@ fn unsolicited_data_that_was_not_agreed_on_fails_its_command_alone() {
 }
 
 #[test]
-fn a_flush_that_fails_for_older_losses_is_done_again_and_its_own_failure_is_told() {
-    let mut b = bench();
-    // Who looks at the device begins anew.
+fn flush_is_retried_after_an_earlier_loss_but_reports_its_own_failure() {
+    let mut b = fixture();
+    // An INQUIRY marks the initiator as newly started.
     b.command(sn(0), 0, &[0x12, 0, 0, 0, 96, 0], 96, true);
     b.command(sn(1), 1, &[0x35], 0, true);
     b.sent();
     let state = DeviceState { power_on: 1, own_lost: 0, capacity: 0, gone: false };
     b.session.update(b.session.info.clone(), state);
-    let tag = b.out.requests.pop().expect("it goes to the device").0;
+    let tag = b.out.requests.pop().expect("the flush is submitted").0;
     b.session.complete(tag, BlockOutcome::WriteFailed, &mut b.out);
     assert_eq!(std::mem::take(&mut b.out.requests), [(tag, BlockRequest::Flush)]);
     assert!(b.sent().is_empty());
@@ -572,16 +572,16 @@ fn a_flush_that_fails_for_older_losses_is_done_again_and_its_own_failure_is_told
 }
 
 #[test]
-fn what_needs_no_device_is_answered_while_the_device_waits() {
-    let mut b = bench();
-    // An ordered command: others begin when it has ended.
-    b.give(one_block(0, sn(0), false, 2, false), &[]);
+fn commands_without_device_io_complete_while_the_device_is_stalled() {
+    let mut b = fixture();
+    // An ORDERED command blocks the admission of others.
+    b.receive(one_block(0, sn(0), false, 2, false), &[]);
     b.command(sn(1), 1, &[0], 0, true);
     assert!(matches!(b.sent()[..], [Response { body: Body::Command { itt: 1, status: 0, .. }, .. }]));
 }
 
 #[test]
-fn a_function_is_answered_when_other_sessions_have_done_their_part() {
+fn task_management_waits_for_other_sessions() {
     use request::Function::{ClearTaskSet, LunReset, TargetColdReset, TargetWarmReset};
     for (function, clear) in [
         (ClearTaskSet, Clear::TaskSet),
@@ -589,11 +589,11 @@ fn a_function_is_answered_when_other_sessions_have_done_their_part() {
         (TargetWarmReset, Clear::Reset),
         (TargetColdReset, Clear::Cold),
     ] {
-        let mut b = bench();
-        b.give(manage(function, 0, 1, sn(0), (NO_TAG, sn(0))), &[]);
+        let mut b = fixture();
+        b.receive(manage(function, 0, 1, sn(0), (NO_TAG, sn(0))), &[]);
         let [Others { id, clear: asked }] = b.out.others[..] else { panic!("{function:?}: {:?}", b.out.others) };
         assert_eq!(asked, clear, "{function:?}");
-        assert!(b.sent().is_empty(), "{function:?}: others may still write");
+        assert!(b.sent().is_empty(), "{function:?}: other sessions may still write");
         b.session.others_done(id, &mut b.out);
         assert!(matches!(b.sent()[..], [Response { body: Body::TaskManagement { itt: 1, response: 0 }, .. }]));
         assert_eq!(b.out.close.is_some(), clear == Clear::Cold, "{function:?}");
@@ -601,19 +601,22 @@ fn a_function_is_answered_when_other_sessions_have_done_their_part() {
 }
 
 #[test]
-fn a_write_that_waits_for_its_turn_does_not_begin_when_its_data_has_come() {
-    let mut b = bench();
-    b.give(one_block(0, sn(0), false, 2, false), &[]);
+fn write_with_all_its_data_still_waits_for_admission() {
+    let mut b = fixture();
+    b.receive(one_block(0, sn(0), false, 2, false), &[]);
     b.command_with(sn(1), 1, &[0x2a, 0, 0, 0, 0, 0, 0, 0, 1, 0], 512, false, &[], false);
     b.data_out(1, NO_TAG, 0, 0, &[1; 512], true);
     let [(ordered, _)] = b.out.requests[..] else { panic!("{:?}", b.out.requests) };
     b.session.complete(ordered, BlockOutcome::Done(vec![vec![0; 512].into()]), &mut b.out);
-    assert!(matches!(b.out.requests[..], [_, (_, BlockRequest::Write { .. })]), "now it is its turn");
+    assert!(
+        matches!(b.out.requests[..], [_, (_, BlockRequest::Write { .. })]),
+        "the write starts after the ORDERED command"
+    );
 }
 
 #[test]
-fn an_initiator_that_takes_its_data_is_not_pinged() {
-    let mut b = bench();
+fn initiator_that_reads_its_data_is_not_pinged() {
+    let mut b = fixture();
     let began = b.now;
     b.command(sn(0), 1, &READ, 512, true);
     let tag = b.out.requests[0].0;
@@ -621,25 +624,25 @@ fn an_initiator_that_takes_its_data_is_not_pinged() {
     b.now += PING_AFTER / 2;
     assert_eq!(b.sent().len(), 1);
     assert!(!b.session.tick(began + PING_AFTER, &mut b.out));
-    assert!(b.sent().is_empty(), "the answer to a ping could be behind all that is still to be written");
+    assert!(b.sent().is_empty(), "a ping could be stuck behind unsent data");
 }
 
 #[test]
-fn a_session_that_has_ended_does_not_wait_for_what_others_were_asked_to_do() {
-    let mut b = bench();
-    b.give(manage(request::Function::LunReset, 0, 1, sn(0), (NO_TAG, sn(0))), &[]);
+fn ended_session_does_not_wait_for_other_sessions() {
+    let mut b = fixture();
+    b.receive(manage(request::Function::LunReset, 0, 1, sn(0), (NO_TAG, sn(0))), &[]);
     assert!(!b.session.is_drained());
     b.session.end(&mut b.out);
     assert!(b.session.is_drained(), "the next login of this port waits for it");
 }
 
 #[test]
-fn a_function_that_aborts_everything_waits_for_what_the_device_still_does() {
+fn aborting_all_tasks_waits_for_requests_in_flight() {
     use request::Function::{AbortTaskSet, ClearTaskSet, LunReset};
     for function in [AbortTaskSet, ClearTaskSet, LunReset] {
-        let mut b = bench();
+        let mut b = fixture();
         b.command_with(sn(0), 1, &[0x2a, 0, 0, 0, 0, 0, 0, 0, 1, 0], 512, false, &[1; 512], true);
-        b.give(manage(function, 0, 2, sn(1), (NO_TAG, sn(0))), &[]);
+        b.receive(manage(function, 0, 2, sn(1), (NO_TAG, sn(0))), &[]);
         for others in std::mem::take(&mut b.out.others) {
             b.session.others_done(others.id, &mut b.out);
         }
@@ -651,10 +654,10 @@ fn a_function_that_aborts_everything_waits_for_what_the_device_still_does() {
 }
 
 #[test]
-fn each_function_waits_for_what_others_do_for_it_and_not_for_another_one() {
-    let mut b = bench();
+fn concurrent_resets_complete_independently() {
+    let mut b = fixture();
     for itt in [1, 2] {
-        b.give(manage(request::Function::LunReset, 0, itt, sn(0), (NO_TAG, sn(0))), &[]);
+        b.receive(manage(request::Function::LunReset, 0, itt, sn(0), (NO_TAG, sn(0))), &[]);
     }
     let [Others { id: first, .. }, Others { id: second, .. }] = b.out.others[..] else { panic!("{:?}", b.out.others) };
     b.session.others_done(first, &mut b.out);
@@ -664,8 +667,8 @@ fn each_function_waits_for_what_others_do_for_it_and_not_for_another_one() {
 }
 
 #[test]
-fn an_answer_counts_as_memory_until_all_of_it_is_written() {
-    let mut b = bench();
+fn response_holds_its_memory_until_fully_sent() {
+    let mut b = fixture();
     let mut cdb = READ;
     cdb[7..9].copy_from_slice(&[0x20, 0]); // 4 MiB
     let fit = (MEMORY >> 22) as usize;
@@ -674,66 +677,66 @@ fn an_answer_counts_as_memory_until_all_of_it_is_written() {
     }
     let tag = b.out.requests[0].0;
     b.session.complete(tag, BlockOutcome::Done(vec![vec![0; 4 << 20].into()]), &mut b.out);
-    // The socket takes the first header.
+    // The socket accepts only the first header.
     b.out.wire.advance(BHS_LEN);
     b.session.written(b.now, &mut b.out);
-    assert_eq!(b.out.requests.len(), fit, "the rest still waits to be written");
+    assert_eq!(b.out.requests.len(), fit, "the rest is still unsent");
 }
 
 #[test]
-fn what_waits_does_not_begin_while_another_initiator_clears_everything() {
-    let mut b = bench();
+fn waiting_commands_do_not_start_during_another_initiators_reset() {
+    let mut b = fixture();
     // An ordered write that waits for its data, and a read behind it.
-    b.give(one_block(0, sn(0), false, 2, true), &[]);
-    b.give(one_block(1, sn(1), false, 1, false), &[]);
+    b.receive(one_block(0, sn(0), false, 2, true), &[]);
+    b.receive(one_block(1, sn(1), false, 1, false), &[]);
     b.session.clear(1, Clear::Reset, &mut b.out);
     assert!(b.out.requests.is_empty(), "{:?}", b.out.requests);
     assert!(b.session.is_drained());
 }
 
 #[test]
-fn a_closing_session_finishes_what_the_device_has_and_begins_nothing() {
-    let mut b = bench();
+fn closing_session_finishes_requests_in_flight_and_starts_none() {
+    let mut b = fixture();
     b.command(sn(0), 1, &READ, 512, true);
     // This one waits for its data, and an ordered one for both.
     b.command(sn(1), 2, &[0x2a, 0, 0, 0, 0, 0, 0, 0, 1, 0], 512, false);
-    b.give(one_block(3, sn(2), false, 2, false), &[]);
+    b.receive(one_block(3, sn(2), false, 2, false), &[]);
     let [(tag, _)] = b.out.requests[..] else { panic!("{:?}", b.out.requests) };
     b.session.close(&mut b.out);
-    assert!(!b.session.is_idle(), "the read is with the device");
+    assert!(!b.session.is_idle(), "the read is still in flight");
     b.session.complete(tag, BlockOutcome::Done(vec![vec![0; 512].into()]), &mut b.out);
-    assert_eq!(b.out.requests.len(), 1, "nothing begins any more");
+    assert_eq!(b.out.requests.len(), 1, "no further command starts");
     assert!(b.session.is_idle());
 }
 
 #[test]
-fn only_a_flush_that_fails_tells_of_a_loss() {
-    let mut b = bench();
+fn only_a_failed_flush_reports_a_loss() {
+    let mut b = fixture();
     b.command_with(sn(0), 0, &[0x2a, 0, 0, 0, 0, 0, 0, 0, 1, 0], 512, false, &[1; 512], true);
     let state = DeviceState { power_on: 1, own_lost: 0, capacity: 0, gone: false };
     b.session.update(b.session.info.clone(), state);
-    let tag = b.out.requests.pop().expect("it goes to the device").0;
+    let tag = b.out.requests.pop().expect("the write is submitted").0;
     b.session.complete(tag, BlockOutcome::Done(vec![]), &mut b.out);
     let sent = b.sent();
     let [Response { stat_sn, body: Body::Command { status: status::GOOD, .. }, .. }] = sent[..] else {
-        panic!("a write does not fail for it: {sent:?}")
+        panic!("a loss must not fail a write: {sent:?}")
     };
-    // The initiator has this answer.
+    // The initiator acknowledges this response.
     let exp_stat_sn = stat_sn.wrapping_add(1);
     let nop = request::NopOut { immediate: true, lun: 0, itt: 9, ttt: NO_TAG, cmd_sn: sn(1), exp_stat_sn };
-    b.give(Request::NopOut(nop), &[]);
+    b.receive(Request::NopOut(nop), &[]);
     b.command(sn(1), 1, &[0], 0, true); // POWER ON
     b.sent();
     b.command(sn(2), 2, &[0x35], 0, true);
-    let tag = b.out.requests.pop().expect("it goes to the device").0;
+    let tag = b.out.requests.pop().expect("the flush is submitted").0;
     b.session.complete(tag, BlockOutcome::Done(vec![]), &mut b.out);
     assert!(matches!(b.sent()[..], [Response { body: Body::Command { status: status::CHECK_CONDITION, .. }, .. }]));
 }
 
 #[test]
-fn a_segment_length_that_cannot_be_is_refused_in_a_session_too() {
+fn invalid_segment_length_is_rejected_after_login_too() {
     for (value, taken) in [("0", 4096), ("511", 4096), ("512", 512), ("16777215", 0xff_ffff), ("16777216", 4096)] {
-        let mut b = bench();
+        let mut b = fixture();
         let text = request::Text {
             immediate: true,
             last: true,
@@ -744,16 +747,16 @@ fn a_segment_length_that_cannot_be_is_refused_in_a_session_too() {
             cmd_sn: sn(0),
             exp_stat_sn: 0,
         };
-        b.give(Request::Text(text), format!("MaxRecvDataSegmentLength={value}\0").as_bytes());
+        b.receive(Request::Text(text), format!("MaxRecvDataSegmentLength={value}\0").as_bytes());
         assert!(matches!(b.sent()[..], [Response { body: Body::Text { last: true, .. }, .. }]));
         assert_eq!(b.session.parameters.max_send_segment, taken, "{value}");
     }
 }
 
 #[test]
-fn a_task_tag_that_is_in_use_or_means_none_ends_the_connection() {
+fn reserved_or_duplicate_task_tag_ends_the_connection() {
     for itt in [1, NO_TAG] {
-        let mut b = bench();
+        let mut b = fixture();
         b.command(sn(0), 1, &READ, 512, true);
         b.command(sn(1), itt, &READ, 512, true);
         assert!(matches!(b.sent()[..], [Response { body: Body::Reject { reason: 7 }, .. }]), "{itt:#x}");
@@ -762,18 +765,18 @@ fn a_task_tag_that_is_in_use_or_means_none_ends_the_connection() {
 }
 
 #[test]
-fn an_abort_of_what_was_not_sent_before_it_swallows_no_command() {
-    let mut b = bench();
-    b.give(manage(request::Function::AbortTask, 0, 99, sn(0), (7, sn(0))), &[]);
+fn abort_does_not_affect_a_command_sent_after_it() {
+    let mut b = fixture();
+    b.receive(manage(request::Function::AbortTask, 0, 99, sn(0), (7, sn(0))), &[]);
     assert!(matches!(b.sent()[..], [Response { body: Body::TaskManagement { response: 1, .. }, .. }]));
     b.command(sn(0), 0, &READ, 512, true);
     assert_eq!(b.out.requests.len(), 1);
 }
 
 #[test]
-fn a_refused_write_is_answered_when_its_unsolicited_data_has_come() {
-    let mut b = bench();
-    // Far behind the end.
+fn refused_write_is_answered_after_its_unsolicited_data() {
+    let mut b = fixture();
+    // Far beyond the end of the device.
     b.command_with(sn(0), 1, &[0x2a, 0, 0xff, 0, 0, 0, 0, 0, 8, 0], 4096, false, &[1; 1024], false);
     assert!(b.sent().is_empty());
     b.data_out(1, NO_TAG, 0, 1024, &[1; 3072], true);
@@ -785,9 +788,9 @@ fn a_refused_write_is_answered_when_its_unsolicited_data_has_come() {
 }
 
 #[test]
-fn the_answer_to_a_ping_is_not_answered() {
-    let mut b = bench();
+fn ping_response_gets_no_reply() {
+    let mut b = fixture();
     let nop = request::NopOut { immediate: true, lun: 0, itt: NO_TAG, ttt: 1, cmd_sn: sn(0), exp_stat_sn: 0 };
-    b.give(Request::NopOut(nop), &[]);
+    b.receive(Request::NopOut(nop), &[]);
     assert!(b.sent().is_empty());
 }

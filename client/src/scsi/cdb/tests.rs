@@ -8,7 +8,7 @@ fn cdb(bytes: &[u8]) -> [u8; 16] {
 }
 
 #[test]
-fn commands_are_understood_or_refused() {
+fn commands_are_parsed_or_refused() {
     let extent = |lba, count| Extent { lba, count };
     for (bytes, expected) in [
         (&[0x08, 0x01, 2, 3, 0, 0][..], Ok(Command::Read { extent: extent(0x10203, 256) })),
@@ -32,7 +32,7 @@ fn commands_are_understood_or_refused() {
 }
 
 #[test]
-fn the_table_describes_itself() {
+fn command_table_is_consistent() {
     for row in COMMANDS {
         assert_eq!(row.usage[0], row.opcode);
         assert!(matches!(row.usage.len(), 6 | 10 | 12 | 16), "{:#04x}", row.opcode);
@@ -57,7 +57,7 @@ proptest! {
 }
 
 #[test]
-fn a_write_same_that_asks_for_other_data_than_it_brings_is_refused() {
+fn write_same_with_unsupported_flags_is_refused() {
     // ANCHOR, PBDATA, LBDATA.
     for flag in [0x10, 4, 2] {
         assert_eq!(Command::parse(&cdb(&[0x41, flag, 0, 0, 0, 0, 0, 0, 8, 0])), Err(Sense::in_cdb(1)), "{flag:#x}");

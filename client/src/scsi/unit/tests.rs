@@ -45,7 +45,7 @@ fn operation(bytes: &[u8]) -> Operation {
 
 #[test]
 fn ranges_and_lengths_are_checked_before_any_effect() {
-    let last = (1u32 << 21).to_be_bytes(); // one behind the last block
+    let last = (1u32 << 21).to_be_bytes(); // one past the last block
     let [a, b, c, d] = last;
     for (bytes, sense) in [
         (vec![0x28, 0, a, b, c, d, 0, 0, 1, 0], Sense::LBA_OUT_OF_RANGE),
@@ -61,7 +61,7 @@ fn ranges_and_lengths_are_checked_before_any_effect() {
 }
 
 #[test]
-fn a_unit_attention_is_told_once_and_not_by_inquiry() {
+fn unit_attention_is_reported_once_and_not_by_inquiry() {
     let mut nexus = Nexus::new(STATE, Rc::default());
     let ask = |bytes: &[u8], nexus: &mut Nexus| match start(&cdb(bytes), 0, nexus, &info(), "iqn.x") {
         Start::Reply(reply) => reply.sense,
@@ -79,7 +79,7 @@ fn a_unit_attention_is_told_once_and_not_by_inquiry() {
 }
 
 #[test]
-fn who_looks_at_the_device_first_begins_anew() {
+fn initiator_that_probes_first_starts_fresh() {
     const READ: &[u8] = &[0x28, 0, 0, 0, 0, 0, 0, 0, 8, 0];
     const INQUIRY: &[u8] = &[0x12, 0, 0, 0, 96, 0];
     const READY: &[u8] = &[0x00];
@@ -110,7 +110,7 @@ fn another_lun_does_not_exist() {
 }
 
 #[test]
-fn write_same_chooses_by_what_the_block_holds() {
+fn write_same_picks_its_request_by_the_pattern() {
     let sixteen = |flags| [0x93, flags, 0, 0, 0, 0, 0, 0, 0, 8, 0, 0, 8, 0, 0, 0];
     let zero = Bytes::from(vec![0; 512]);
     let len = 2048 * 512;
@@ -131,7 +131,7 @@ fn write_same_chooses_by_what_the_block_holds() {
 }
 
 #[test]
-fn verify_compares_and_says_where() {
+fn verify_reports_the_offset_of_a_miscompare() {
     let mut verify = operation(&[0x2f, 2, 0, 0, 0, 0, 0, 0, 2, 0]);
     assert_eq!(verify.data_out(), 1024);
     let step = verify.start(Bytes::from(vec![1; 1024]));
@@ -143,7 +143,7 @@ fn verify_compares_and_says_where() {
 }
 
 #[test]
-fn outcomes_become_sense_in_one_place() {
+fn device_outcomes_map_to_sense() {
     for (outcome, key, code) in [
         (BlockOutcome::Medium { offset: 4096 }, Key::MediumError, 0x1100),
         (BlockOutcome::WriteFailed, Key::HardwareError, 0x4400),
@@ -212,7 +212,7 @@ proptest! {
 
 #[test]
 fn a_pattern_is_written_up_to_its_end_and_no_further() {
-    // 768 KiB: a whole piece, and half of one.
+    // 768 KiB: one and a half pieces.
     let mut same = operation(&[0x41, 0, 0, 0, 0, 8, 0, 6, 0, 0]);
     let piece = |offset, len| Step::Submit(BlockRequest::Write { offset, data: vec![7; len].into(), fua: false });
     assert_eq!(same.start(vec![7; 512].into()), piece(4096, 512 << 10));
@@ -221,7 +221,7 @@ fn a_pattern_is_written_up_to_its_end_and_no_further() {
 }
 
 #[test]
-fn what_must_be_on_the_medium_is_asked_for_so() {
+fn durable_commands_use_fua_or_a_flush() {
     for (bytes, fua) in [
         (&[0x2a, 0, 0, 0, 0, 8, 0, 0, 1, 0][..], false),
         (&[0x2a, 8, 0, 0, 0, 8, 0, 0, 1, 0], true),
@@ -231,20 +231,20 @@ fn what_must_be_on_the_medium_is_asked_for_so() {
         let write = BlockRequest::Write { offset: 4096, data: data.clone(), fua };
         assert_eq!(operation(bytes).start(data), Step::Submit(write), "{bytes:02x?}");
     }
-    // A stop.
+    // START STOP UNIT with START=0.
     assert_eq!(operation(&[0x1b, 0, 0, 0, 0, 0]).start(Bytes::new()), Step::Submit(BlockRequest::Flush));
 }
 
 #[test]
-fn another_path_that_looks_at_the_device_does_not_begin_anew_for_who_goes_on() {
+fn probe_on_a_second_path_is_not_a_fresh_start() {
     let lost = DeviceState { power_on: 1, ..STATE };
     for (command, concerned) in [
         (&[0x2a, 0, 0, 0, 0, 0, 0, 0, 8, 0][..], true),
         (&[0x35], true),
-        // Firmware reads, and then the system looks.
+        // Firmware reads, and then the operating system probes.
         (&[0x28, 0, 0, 0, 0, 0, 0, 0, 8, 0], false),
     ] {
-        // The target has it, too.
+        // The target holds a reference too.
         let past = Rc::new(Past::default());
         let mut paths = [Nexus::new(lost, past.clone()), Nexus::new(lost, past.clone())];
         start(&cdb(command), 0, &mut paths[0], &info(), "iqn.x");
@@ -255,7 +255,7 @@ fn another_path_that_looks_at_the_device_does_not_begin_anew_for_who_goes_on() {
 }
 
 #[test]
-fn unmap_frees_what_its_list_names_and_not_what_lies_behind_it() {
+fn unmap_ignores_bytes_beyond_its_list() {
     let mut list = vec![0, 22, 0, 16, 0, 0, 0, 0];
     list.extend([0, 0, 0, 0, 0, 0, 0, 8, 0, 0, 0, 8, 0, 0, 0, 0]);
     // An earlier list has left this in the initiator's buffer.
@@ -266,7 +266,7 @@ fn unmap_frees_what_its_list_names_and_not_what_lies_behind_it() {
 }
 
 #[test]
-fn who_logs_in_after_a_loss_hears_of_it_until_a_flush_has_told_it() {
+fn logins_after_a_loss_get_power_on_until_a_flush_reports_it() {
     let lost = DeviceState { power_on: 1, ..STATE };
     let past = Rc::new(Past::default());
     let first = |state| match start(&cdb(&[0x00]), 0, &mut Nexus::new(state, past.clone()), &info(), "iqn.x") {
@@ -280,7 +280,7 @@ fn who_logs_in_after_a_loss_hears_of_it_until_a_flush_has_told_it() {
 }
 
 #[test]
-fn a_host_whose_device_was_offline_goes_on_though_it_reads_vital_product_data_first() {
+fn rereading_vpd_pages_is_not_a_fresh_start() {
     let lost = DeviceState { power_on: 1, ..STATE };
     for (inquiry, verdict) in [([0x12, 1, 0x80, 0, 96, 0], Verdict::InVain), ([0x12, 0, 0, 0, 96, 0], Verdict::Stands)]
     {
@@ -295,7 +295,7 @@ fn a_host_whose_device_was_offline_goes_on_though_it_reads_vital_product_data_fi
 }
 
 #[test]
-fn one_command_frees_and_repeats_no_more_than_initiators_are_told() {
+fn unmap_and_write_same_enforce_the_advertised_limits() {
     let [a, b, c, d] = (MAX_WRITE_SAME_BLOCKS + 1).to_be_bytes();
     let same = [0x93, 0, 0, 0, 0, 0, 0, 0, 0, 0, a, b, c, d, 0, 0];
     assert_eq!(reply(&same), Reply::check(Sense::in_cdb(10)));
@@ -308,7 +308,7 @@ fn one_command_frees_and_repeats_no_more_than_initiators_are_told() {
 }
 
 #[test]
-fn what_happens_again_before_it_is_told_is_told_once() {
+fn duplicate_unit_attentions_are_merged() {
     let mut nexus = nexus();
     for capacity in 1..=3 {
         nexus.update(DeviceState { capacity, ..STATE });

@@ -6,7 +6,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn every_request_has_its_golden_header_and_comes_back() {
+fn every_request_matches_its_golden_header_and_round_trips() {
     let table = [
         (
             Request::NopOut(NopOut {

@@ -2,7 +2,7 @@ use super::*;
 use proptest::prelude::*;
 
 #[test]
-fn every_response_has_its_golden_header_and_comes_back() {
+fn every_response_matches_its_golden_header_and_round_trips() {
     let table = [
         (
             Body::NopIn { lun: 0, itt: 1, ttt: 0xffffffff },

@@ -28,7 +28,7 @@ fn digests_and_padding_have_their_golden_bytes() {
 }
 
 #[test]
-fn a_header_digest_error_ends_the_stream_and_a_data_digest_error_is_told() {
+fn header_digest_error_is_fatal_and_data_digest_error_is_reported() {
     let digests = Digests { header: true, data: true };
     let mut sender = Sender::new(digests);
     sender.push(Bhs::new(0), [Bytes::from_static(b"ping")]);
@@ -55,7 +55,7 @@ fn a_segment_over_the_limit_is_refused_before_memory_is_reserved() {
 
 proptest! {
     #[test]
-    fn what_is_sent_is_received_however_it_is_cut(
+    fn pdus_round_trip_under_any_fragmentation(
         sizes in proptest::collection::vec(0usize..20000, 1..6),
         cuts in proptest::collection::vec(1usize..9000, 1..20),
         header in any::<bool>(),
