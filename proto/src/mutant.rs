@@ -95,6 +95,8 @@ mutants! {
     DistrustedTaken: "R10", "replica/repair", "a block that was taken over as bad may be taken for right";
     TornMapIsAllBad: "R10", "replica/layout", "a page of the map that is bad in part is bad as a whole";
     BadMapReadsAsZeroes: "R10", "replica/map", "blocks under a bad page of the map read as zeroes";
+    OldContentsTrusted: "R10", "replica/format", "blocks under a lost layout 4 map page may get new checksums";
+    PunchBeforeMap: "R10", "replica/release", "layout 4 discards a block that the map on the disk still allocates";
     BadMapUntold: "R10", "replica/flush", "nobody is told that a page of the map was found bad";
     FirstBadCopyIsAll: "R10", "mirror/foreground", "a block that is bad on one member is an error, whatever the others have";
     LogNeverCut: "R11", "raft/core", "the log is never cut";

@@ -136,7 +136,23 @@ impl Inner {
     /// opens replicas here finds them unlocked.
     fn refuse(&mut self, reason: String) {
         self.state = State::Refused(reason);
-        self.files = None;
+        self.close_files(|| ());
+    }
+
+    /// Drops the files and then calls `closed`. Closing a device may wait for it, so another thread does that.
+    fn close_files(&mut self, closed: impl FnOnce() + Send + 'static) {
+        match self.files.take() {
+            Some(ReplicaFiles::File(files)) if files.is_direct() => {
+                tokio::task::spawn_blocking(move || {
+                    drop(files);
+                    closed();
+                });
+            }
+            files => {
+                drop(files);
+                closed();
+            }
+        }
     }
 }
 
@@ -721,10 +737,11 @@ impl Thread {
             era: cell.inner.borrow().files.as_ref().expect("they are there to be opened").era(),
             map_cache_pages: self.cache_share(),
         };
+        let format = cell.inner.borrow().files.as_ref().expect("checked above").disk_format();
         let mut out = Vec::new();
         let core = match how {
-            How::Create(create) => ReplicaCore::create(config, create, &mut out),
-            How::Open => ReplicaCore::open(config, lengths, &mut out),
+            How::Create(create) => ReplicaCore::create_as(format, config, create, &mut out),
+            How::Open => ReplicaCore::open_as(format, config, lengths, &mut out),
         };
         {
             let mut inner = cell.inner.borrow_mut();
@@ -844,8 +861,7 @@ impl Thread {
         if inner.in_flight == 0
             && let Some(done) = inner.closed.take()
         {
-            inner.files = None;
-            let _ = done.send(());
+            inner.close_files(move || _ = done.send(()));
         }
     }
 }

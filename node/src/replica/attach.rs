@@ -94,12 +94,14 @@ impl ReplicaCore {
 
     /// Goes on with the attach that is being taken, once everything older has ended on the disk too.
     pub(super) fn continue_attach(&mut self, out: &mut Vec<Output>) {
+        // The new attach reads released blocks as zeroes, so a later process must not find them in the journal.
+        let journal_settled = !self.has_old_contents() || self.journal.is_settled();
         let Some(taking) = &mut self.attach.taking else { return };
         let idle = self.ops.is_empty() || mutant::is(Mutant::AttachWithoutDrain);
         // A flush that is wanted may be that of a request whose attach has ended: what it wrote to blocks that the disk's map
         // disowns is as good as any to later requests, and must be to a later process.
         let drained = idle && !self.passes.is_running() && !self.flush.is_running() && !self.flush.wanted;
-        if taking.storing.is_some() || !drained {
+        if taking.storing.is_some() || !drained || !journal_settled {
             return;
         }
         let id = taking.from.attach;

@@ -19,7 +19,7 @@ use proto::mutant::{self, Mutant};
 
 use super::bitset::BitSet;
 use super::interface::{DiskData, DiskError, DiskIo, FaultReason, FileKind, Output};
-use super::layout::{self, BITMAP_BITS, BITMAP_WORDS, Layout, MAP_REGIONS, MapPage, PAGE, PageKind};
+use super::layout::{BITMAP_BITS, BITMAP_WORDS, Layout, MAP_REGIONS, MapPage, PAGE, PageKind};
 use super::state::{Body, ById, Changing, Io, Op, ReplicaCore};
 
 /// Regions that are marked ahead of a sequential stream (R5), so that it waits for a sync once in that many MiB.
@@ -307,7 +307,7 @@ impl ReplicaCore {
         let encode = |page| {
             let mut bytes = BytesMut::with_capacity(PAGE as usize);
             let words: Vec<u64> = self.regions.dirty.words(page as usize * BITMAP_WORDS, BITMAP_WORDS).collect();
-            layout::encode_bitmap(&mut bytes, PageKind::Dirty, page, self.config.ids.replica, words.iter().copied());
+            self.codec.encode_bitmap(&mut bytes, PageKind::Dirty, page, words.iter().copied());
             (page, words, bytes.freeze())
         };
         pages.into_iter().map(encode).collect()
@@ -317,7 +317,6 @@ impl ReplicaCore {
         if !self.passes.can_start() {
             return;
         }
-        let replica = self.config.ids.replica;
         let mut pass = Pass {
             stage: Stage::Pages,
             writing: 0,
@@ -339,13 +338,13 @@ impl ReplicaCore {
         for page in std::mem::take(&mut self.passes.presence_pages) {
             let mut bytes = BytesMut::new();
             let words = self.regions.present.words(page as usize * BITMAP_WORDS, BITMAP_WORDS);
-            layout::encode_bitmap(&mut bytes, PageKind::Presence, page, replica, words);
+            self.codec.encode_bitmap(&mut bytes, PageKind::Presence, page, words);
             writes.push((PassWrite::Presence(page), self.layout.presence(page), bytes.freeze()));
         }
         let empty = MapPage::empty();
         for (first, count) in runs(pass.init.iter().copied()) {
             let mut bytes = BytesMut::with_capacity((count * PAGE) as usize);
-            (first..first + count).for_each(|page| layout::encode_map(&mut bytes, page, replica, &empty));
+            (first..first + count).for_each(|page| self.codec.encode_map(&mut bytes, page, &empty));
             writes.push((PassWrite::Init { first, count }, self.layout.map(first), bytes.freeze()));
         }
         if std::mem::take(&mut self.passes.superblock) {

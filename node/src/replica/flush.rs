@@ -19,7 +19,7 @@ use proto::id::{FlushNo, RegionIndex};
 use proto::mutant::{self, Mutant};
 
 use super::interface::{DiskData, DiskError, DiskIo, FaultReason, FileKind, Output};
-use super::state::{Io, Op, ReplicaCore};
+use super::state::{Body, Io, Op, ReplicaCore};
 
 /// Flushes, and writes that are durable before they are answered.
 #[derive(Debug)]
@@ -33,6 +33,8 @@ pub(super) struct FlushState {
     pending: Vec<u64>,
     /// The memory, or the journal, is full of allocations, or the process is about to end.
     pub(super) wanted: bool,
+    /// Blocks were released since the last pass began; see `release`.
+    pub(super) released: bool,
     running: Option<FlushPass>,
     /// Something has been written to the data file since it was last synced, as far as is known.
     pub(super) data_written: bool,
@@ -49,6 +51,7 @@ impl Default for FlushState {
             next: FlushNo(0),
             pending: Vec::new(),
             wanted: false,
+            released: false,
             running: None,
             data_written: true,
             meta_written: true,
@@ -66,6 +69,8 @@ struct FlushPass {
     held: Vec<(u64, u64, Bytes)>,
     /// They allocate blocks.
     data_first: bool,
+    /// They release blocks, which older journal records may name.
+    released: bool,
     /// Writes of map pages in flight.
     writing: u32,
     data_synced: bool,
@@ -136,6 +141,7 @@ impl ReplicaCore {
             requests,
             held,
             data_first,
+            released: std::mem::take(&mut self.flush.released),
             writing: 0,
             data_synced: !unsynced,
             meta: MetaSync::Writing,
@@ -176,8 +182,12 @@ impl ReplicaCore {
     }
 
     fn continue_flush(&mut self, out: &mut Vec<Output>) {
+        let old_contents = self.has_old_contents();
         let Some(pass) = &mut self.flush.running else { return };
-        if !pass.data_first || pass.data_synced || mutant::is(Mutant::AllocatedAhead) {
+        // Layout 4 does not sweep. A page that allocates blocks without its presence bit would be ignored after a power cut,
+        // and would bring those blocks back if the presence page were lost later.
+        let may_allocate = pass.data_synced && (pass.presence_stored || !old_contents);
+        if !pass.data_first || may_allocate || mutant::is(Mutant::AllocatedAhead) {
             let held = std::mem::take(&mut pass.held);
             pass.writing += held.len() as u32;
             held.into_iter().for_each(|(first, count, bytes)| self.write_map(first, count, bytes, true, out));
@@ -196,8 +206,14 @@ impl ReplicaCore {
         let pass = self.flush.running.take().expect("seen above");
         self.flush.completed = self.flush.completed.max(pass.number);
         self.journal.flushed(pass.journal);
+        if pass.released && self.journals() {
+            self.journal.drop_flushed_records();
+        }
         for id in pass.requests {
-            if let Some(op) = self.ops.remove(&id) {
+            if let Some(Op { body: Body::Release(release), .. }) = self.ops.get_mut(&id) {
+                release.flushed();
+                self.ready.push_back(id);
+            } else if let Some(op) = self.ops.remove(&id) {
                 let done = if op.kind == Kind::Flush { self.flush_answer() } else { Reply::Done(op.kind) };
                 self.finish(op, done, out);
             }

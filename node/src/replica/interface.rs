@@ -60,7 +60,8 @@ pub enum Create {
     /// A replica that is added later: every block unallocated, every region dirty (R7).
     AllDirty,
     /// New metadata over a data file that has lost its own: every region dirty and suspect, every block unverified
-    /// and unreadable until it is equalised (R10).
+    /// and unreadable until it is equalised (R10). Layout 4 keeps its presence bitmap and block map instead, because
+    /// only they tell its data from old contents.
     Rebuilt,
     /// New metadata for a replica that has lost its data too: every region dirty and suspect, every block
     /// unallocated. Like `Rebuilt`, it says so to whoever attaches.
@@ -102,7 +103,7 @@ pub enum DiskIo {
     Read { file: FileKind, offset: u64, len: u32 },
     /// Writes all of `bytes`.
     Write { file: FileKind, offset: u64, bytes: Bytes },
-    /// Frees a range of the data file, which then reads as zeroes.
+    /// Frees a range of the data file. In layout 3 it then reads as zeroes; in layout 4 it may hold anything.
     Punch { offset: u64, len: u64 },
     /// Makes everything that had been written to the file durable; of the meta file the block map only with `map`.
     Sync { file: FileKind, map: bool },

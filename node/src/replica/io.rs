@@ -10,13 +10,14 @@ use super::dirty_log::{Waiter, regions_of, runs};
 use super::interface::{DiskData, DiskError, DiskIo, FaultReason, FileKind, Notice, Output};
 use super::layout::{MAP_BLOCKS, MAP_REGIONS};
 use super::map::{Snapshot, place};
-use super::state::{Changing, Io, Op, ReplicaCore};
+use super::release::ReleaseOp;
+use super::state::{Body, Changing, Io, Op, ReplicaCore};
 
 /// What unallocated blocks read as.
 static ZEROES: [u8; MAX_REQUEST_BLOCKS as usize * BLOCK_SIZE as usize] =
     [0; MAX_REQUEST_BLOCKS as usize * BLOCK_SIZE as usize];
 /// Bytes that one punch frees at most, so that a large discard is no single long disk operation.
-const MAX_PUNCH_BLOCKS: u64 = (64 << 20) / BLOCK_SIZE;
+pub(super) const MAX_PUNCH_BLOCKS: u64 = (64 << 20) / BLOCK_SIZE;
 
 #[derive(Debug)]
 pub(super) struct ReadOp {
@@ -239,7 +240,8 @@ impl ReplicaCore {
             let map = self.snapshot(block, write.count());
             let held_nothing = (0..write.count()).filter(|i| !map.allocated(*i as usize));
             let pieces = runs(held_nothing.map(|i| block.0 + i));
-            if pieces.is_empty() {
+            // Layout 4 never reads an unallocated block, whatever it holds.
+            if pieces.is_empty() || self.has_old_contents() {
                 return self.fail(op, code, block.0, out);
             }
             write.failed = Some((code, pieces.clone()));
@@ -307,6 +309,10 @@ impl ReplicaCore {
             (first..=last).filter(|r| self.regions.present.get(u64::from(*r) / MAP_REGIONS)).collect();
         regions.iter().for_each(|region| self.regions.begin_change(*region));
         op.changing = Changing::List(regions);
+        if self.has_old_contents() {
+            op.body = Body::Release(ReleaseOp::new(zero.block, zero.count, zero.fua));
+            return self.advance_release(id, op, out);
+        }
         self.advance_zero(id, op, out);
     }
 
@@ -387,7 +393,7 @@ impl ReplicaCore {
     }
 
     /// Frees the blocks `from..to`.
-    fn punch(&mut self, id: u64, piece: u32, from: u64, to: u64, out: &mut Vec<Output>) {
+    pub(super) fn punch(&mut self, id: u64, piece: u32, from: u64, to: u64, out: &mut Vec<Output>) {
         let punch = DiskIo::Punch { offset: from * BLOCK_SIZE, len: (to - from) * BLOCK_SIZE };
         self.disk(Io::Op { op: id, piece }, punch, out);
     }

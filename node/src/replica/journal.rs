@@ -35,7 +35,7 @@ use bytes::BytesMut;
 
 use super::interface::{DiskData, DiskError, DiskIo, FaultReason, FileKind, Output};
 use super::layout::{self, JOURNAL_PAGES, JOURNAL_RECORDS, JOURNAL_SLOTS, JournalPage, PAGE};
-use super::state::{Io, Op, ReplicaCore};
+use super::state::{Body, Io, Op, ReplicaCore};
 
 /// Newest records that are looked through for a neighbour of a new one.
 const MERGE_LOOK: usize = 16;
@@ -60,6 +60,8 @@ pub(super) struct Journal {
     pub(super) opened_whole: bool,
     /// No page says yet whether it is whole.
     pub(super) unsaid: bool,
+    /// Records on the disk may name released blocks, and no page that drops them is being written yet.
+    names_released: bool,
 }
 
 impl Default for Journal {
@@ -74,6 +76,7 @@ impl Default for Journal {
             whole: false,
             opened_whole: false,
             unsaid: true,
+            names_released: false,
         }
     }
 }
@@ -96,6 +99,16 @@ impl Journal {
     /// The records of pages below `first` are durable in the map.
     pub(super) fn flushed(&mut self, first: u64) {
         self.oldest = self.oldest.max(first);
+    }
+
+    /// Asks for a page that tells later processes to ignore the records that a flush has covered.
+    pub(super) fn drop_flushed_records(&mut self) {
+        (self.names_released, self.unsaid) = (true, true);
+    }
+
+    /// Whether no write is in flight, and none is needed to drop records of released blocks.
+    pub(super) fn is_settled(&self) -> bool {
+        self.writing.is_none() && !self.names_released
     }
 
     fn add(&mut self, block: u64, count: u32) {
@@ -177,7 +190,7 @@ impl ReplicaCore {
         if ids.is_empty() && !(journal.unsaid && free) {
             return;
         }
-        journal.unsaid = false;
+        (journal.unsaid, journal.names_released) = (false, false);
         journal.writing = Some(ids);
         let version = journal.versions;
         journal.versions += 1;
@@ -203,7 +216,10 @@ impl ReplicaCore {
         for id in ids {
             let mut op = self.ops.remove(&id).expect("a request outlives its disk operations");
             op.ios -= 1;
-            self.written(id, op, out);
+            match op.body {
+                Body::Release(_) => self.punch_released(id, op, out),
+                _ => self.written(id, op, out),
+            }
         }
     }
 

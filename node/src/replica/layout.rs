@@ -35,7 +35,7 @@ pub(super) const BITMAP_WORDS: usize = (BITMAP_BITS / 64) as usize;
 pub const MAP_REGIONS: u64 = 3;
 /// Blocks that one map page describes.
 pub const MAP_BLOCKS: u64 = MAP_REGIONS * REGION_BLOCKS;
-/// The version of all this, in the superblock.
+/// The version of the two-file layout, in the superblock. See [`super::Format`] for layout 4.
 pub const LAYOUT_VERSION: u32 = 3;
 /// Pages of the allocation journal that may hold records that count, each in two versions.
 pub const JOURNAL_PAGES: u64 = 8;
@@ -52,11 +52,11 @@ const JOURNAL_HEADER: usize = 40;
 const JOURNAL_RECORD_BYTES: usize = 12;
 const MAGIC: [u8; 4] = *b"m9pg";
 /// Bytes that a disk writes whole or not at all.
-const SECTOR: usize = 512;
+pub(super) const SECTOR: usize = 512;
 const MAP_BITS_BYTES: usize = 2 * REGION_BLOCKS as usize / 8;
 const MAP_SUMS_BYTES: usize = REGION_BLOCKS as usize * 4;
 /// Where the sums' checksums are in a map page.
-const MAP_CRCS: usize = HEADER + MAP_REGIONS as usize * MAP_BITS_BYTES;
+pub(super) const MAP_CRCS: usize = HEADER + MAP_REGIONS as usize * MAP_BITS_BYTES;
 
 const _: () = assert!(MAP_CRCS + MAP_REGIONS as usize * 4 <= SECTOR && MAP_SUMS_BYTES.is_multiple_of(SECTOR));
 const _: () = assert!(SECTOR + MAP_REGIONS as usize * MAP_SUMS_BYTES <= PAGE as usize);
@@ -136,16 +136,19 @@ pub struct MapPage {
     pub allocated: [u64; MAP_BLOCKS as usize / 64],
     /// The block's sum and allocation were lost: it can't be read until it is equalised (R10).
     pub unverified: [u64; MAP_BLOCKS as usize / 64],
+    /// The block is unallocated and was zeroed on purpose, as opposed to never written. Reserved for snapshots: only layout
+    /// 4 stores it, and no request sets it yet.
+    pub explicit_zero: [u64; MAP_BLOCKS as usize / 64],
 }
 
 impl MapPage {
     /// Nothing allocated, all known.
     pub fn empty() -> Box<Self> {
-        Box::new(Self { sums: [0; _], allocated: [0; _], unverified: [0; _] })
+        Box::new(Self { sums: [0; _], allocated: [0; _], unverified: [0; _], explicit_zero: [0; _] })
     }
     /// Nothing known.
     pub fn unverified() -> Box<Self> {
-        Box::new(Self { sums: [0; _], allocated: [u64::MAX; _], unverified: [u64::MAX; _] })
+        Box::new(Self { sums: [0; _], allocated: [u64::MAX; _], unverified: [u64::MAX; _], explicit_zero: [0; _] })
     }
     /// Whether block `i` of the page has data, or isn't known.
     pub fn is_allocated(&self, i: usize) -> bool {
@@ -158,17 +161,20 @@ impl MapPage {
     /// Block `i` holds data with this sum.
     pub fn set(&mut self, i: usize, sum: u32) {
         self.sums[i] = sum;
+        self.explicit_zero[i / 64] &= !(1 << (i % 64));
         self.allocated[i / 64] |= 1 << (i % 64);
         self.unverified[i / 64] &= !(1 << (i % 64));
     }
     /// Block `i` reads as zeroes.
     pub fn clear(&mut self, i: usize) {
         self.sums[i] = 0;
+        self.explicit_zero[i / 64] &= !(1 << (i % 64));
         self.allocated[i / 64] &= !(1 << (i % 64));
         self.unverified[i / 64] &= !(1 << (i % 64));
     }
     /// Block `i` can't be trusted.
     pub fn distrust(&mut self, i: usize) {
+        self.explicit_zero[i / 64] &= !(1 << (i % 64));
         self.allocated[i / 64] |= 1 << (i % 64);
         self.unverified[i / 64] |= 1 << (i % 64);
     }
@@ -236,7 +242,7 @@ pub(super) fn keep_bad(page: &mut [u8], region: usize) {
     sign(page, SECTOR);
 }
 
-fn bits_of(region: usize) -> std::ops::Range<usize> {
+pub(super) fn bits_of(region: usize) -> std::ops::Range<usize> {
     let at = HEADER + region * MAP_BITS_BYTES;
     at..at + MAP_BITS_BYTES
 }
@@ -275,13 +281,13 @@ fn header(out: &mut BytesMut, kind: PageKind, index: u64, replica: ReplicaId) {
 }
 
 /// The checksum of what is before `end`.
-fn sign(page: &mut [u8], end: usize) {
+pub(super) fn sign(page: &mut [u8], end: usize) {
     let crc = crc32fast::hash(&page[8..end]);
     page[4..8].copy_from_slice(&crc.to_le_bytes());
 }
 
 /// Whether a page is the right one, and intact as far as its checksum goes.
-fn is_intact(page: &[u8], kind: PageKind, index: u64, replica: ReplicaId) -> bool {
+pub(super) fn is_intact(page: &[u8], kind: PageKind, index: u64, replica: ReplicaId) -> bool {
     let end = if kind == PageKind::Map { SECTOR } else { PAGE as usize };
     page.len() == PAGE as usize
         && page[0..4] == MAGIC

@@ -15,6 +15,7 @@
 //! are all there is. So where regions were dirty when the process started, unallocated blocks are punched before
 //! their map page is used; the flush that R8 asks for before such a region is served makes that durable. What
 //! can't be punched is unverified, never zeroes. What a killed process had written is told from them by the `journal`.
+//! Layout 4 does not sweep: it never trusts the bytes of a block whose allocation is unknown (see `format`).
 
 use std::collections::BTreeSet;
 
@@ -28,7 +29,7 @@ use super::bitset::BitSet;
 use super::dirty_log::{Waiter, runs};
 use super::interface::{DiskData, DiskError, DiskIo, FaultReason, FileKind, Notice, Output};
 use super::journal::add_to_runs;
-use super::layout::{self, DISOWNED, MAP_BLOCKS, MAP_REGIONS, MapPage, PAGE};
+use super::layout::{DISOWNED, MAP_BLOCKS, MAP_REGIONS, MapPage, PAGE};
 use super::state::{ById, Io, ReplicaCore};
 
 /// Pages that stay in memory when a replica has had nothing to do for [`IDLE_MS`].
@@ -369,7 +370,11 @@ impl ReplicaCore {
                 None => &[],
             },
         };
-        let (map, bad) = layout::decode_map(bytes, page, self.config.ids.replica);
+        let (mut map, bad) = self.codec.decode_map(bytes, page);
+        if self.has_old_contents() {
+            // Blocks past the end must be unallocated when the replica grows.
+            (self.layout.blocks - page * MAP_BLOCKS..MAP_BLOCKS).for_each(|at| map.clear(at as usize));
+        }
         // One that was bad stays so while its dirty bit has found no space (R5), even if it can be read again.
         let unmarked = |r: u64| self.regions.suspect.get(r) && !self.regions.durable.get(r);
         let bad: Vec<u64> = (page * MAP_REGIONS..self.layout.regions)
@@ -556,14 +561,14 @@ impl ReplicaCore {
     /// The bytes of modified pages, which count as being written from here on; and whether they allocate blocks.
     fn encode_map(&mut self, first: u64, count: u64) -> (Bytes, bool) {
         let mut bytes = BytesMut::with_capacity((count * PAGE) as usize);
-        let mut any_allocates = false;
+        let (codec, mut any_allocates) = (self.codec, false);
         for page in first..first + count {
             let slot = self.map.slot(page).expect("a modified page is in memory");
             assert!(slot.modified && !slot.writing, "map page {page} written twice at a time");
             (slot.modified, slot.writing) = (false, true);
             any_allocates |= std::mem::take(&mut slot.allocates);
             let SlotState::Ready(map) = &slot.state else { panic!("map page {page} written while {:?}", slot.state) };
-            layout::encode_map(&mut bytes, page, self.config.ids.replica, map);
+            codec.encode_map(&mut bytes, page, map);
             self.map.modified.remove(&page);
         }
         (bytes.freeze(), any_allocates)

@@ -5,6 +5,7 @@
 //!
 //! - [`interface`]: what goes in and comes out;
 //! - [`layout`]: where things are in the meta file, and the page formats;
+//! - [`format`]: what layout 4 encodes differently, and why;
 //! - [`superblock`]: who the replica is, its epoch and its in-sync set;
 //! - `open`: making and opening a replica;
 //! - `attach`: the fence (R1);
@@ -13,9 +14,13 @@
 //! - `journal`: what a killed process had allocated since the last flush;
 //! - `flush`: making answered writes durable (R9);
 //! - `io`: reads, writes, zeroes;
+//! - `release`: zeroes and discards in layout 4;
 //! - `repair`: hashes, copies, restamps (R7).
 //!
 //! # The meta file
+//!
+//! The core addresses a data file and a meta file in both layouts; for layout 4 the store maps both into one container.
+//! This section describes layout 3, and `docs/design/on-disk-format.md` describes both.
 //!
 //! Pages of 4 KiB, everything little-endian, every page with a CRC-32 of its own that is checked by whoever loads
 //! it, together with the magic, the kind, the page's index and the replica's id (so that a misplaced page or one
@@ -61,18 +66,21 @@ mod attach;
 mod bitset;
 mod dirty_log;
 mod flush;
+pub mod format;
 mod interface;
 mod io;
 mod journal;
 pub mod layout;
 mod map;
 mod open;
+mod release;
 mod repair;
 mod state;
 pub mod superblock;
 #[cfg(test)]
 mod tests;
 
+pub use format::Format;
 pub use interface::{
     AttachEnd, CloseReason, Config, ConnId, CopyError, CopyToken, Create, DiskData, DiskError, DiskIo, FaultReason,
     FileKind, FileLengths, Input, Notice, OpId, OpenError, OpenReport, Output, ReplicaIds,

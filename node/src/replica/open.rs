@@ -24,6 +24,7 @@ use proto::limits::{REGION_BLOCKS, REGION_SIZE};
 
 use super::bitset::BitSet;
 use super::dirty_log::runs;
+use super::format::Format;
 use super::interface::{
     Config, Create, DiskData, DiskError, DiskIo, FileKind, FileLengths, OpenError, OpenReport, Output,
 };
@@ -51,6 +52,8 @@ pub(super) struct Opening {
     named: Vec<(u64, Vec<(u64, u64)>)>,
     /// It is being made, not opened.
     new: bool,
+    /// It is being rebuilt around its presence bitmap and block map, which are still to be read.
+    keeps_map: bool,
     report: OpenReport,
 }
 
@@ -92,6 +95,7 @@ impl Opening {
             pieces: Vec::new(),
             named: Vec::new(),
             new: stage == Stage::NewBitmaps,
+            keeps_map: false,
             report,
         }
     }
@@ -101,6 +105,11 @@ impl ReplicaCore {
     /// Makes a replica in files that are as long as [`Layout`] says and read as zeroes, but for the data file of a
     /// replica that is [`Create::Rebuilt`]. Ends with [`Output::Opened`] or [`Output::OpenFailed`].
     pub fn create(config: Config, create: Create, out: &mut Vec<Output>) -> Self {
+        Self::create_as(Format::V3, config, create, out)
+    }
+
+    /// Like [`create`](Self::create), in the given format. Layout 4 accepts any old contents.
+    pub fn create_as(format: Format, config: Config, create: Create, out: &mut Vec<Output>) -> Self {
         let superblock = Superblock {
             generation: 1,
             ids: config.ids,
@@ -109,6 +118,7 @@ impl ReplicaCore {
             kept_epoch: Epoch(0),
             set: SetView::default(),
             rebuilt: matches!(create, Create::Rebuilt | Create::Lost),
+            format,
         };
         let mut core = Self::new(config, superblock, Opening::new(Stage::NewBitmaps));
         let layout = core.layout;
@@ -118,7 +128,9 @@ impl ReplicaCore {
         if matches!(create, Create::Rebuilt | Create::Lost) {
             core.regions.suspect = BitSet::full(layout.regions);
         }
-        if create == Create::Rebuilt {
+        let keeps_map = create == Create::Rebuilt && format.has_old_contents();
+        core.opening().keeps_map = keeps_map;
+        if create == Create::Rebuilt && !keeps_map {
             // The map is gone: every page of it is a lost one.
             core.regions.present = BitSet::full(layout.map_pages);
         }
@@ -127,11 +139,10 @@ impl ReplicaCore {
         let bytes = Bytes::from(vec![0; (JOURNAL_SLOTS * PAGE) as usize]);
         let write = DiskIo::Write { file: FileKind::Meta, offset: layout.journal(0), bytes };
         core.disk(Io::Open(0), write, out);
-        let replica = config.ids.replica;
         let mut at = 0;
-        let bitmap_pages = layout.dirty_pages + layout.presence_pages;
+        let bitmap_pages = layout.dirty_pages + if keeps_map { 0 } else { layout.presence_pages };
         while at < bitmap_pages {
-            let n = PIECE_PAGES.min(bitmap_pages - at);
+            let n = core.bitmap_piece(at);
             let mut bytes = BytesMut::with_capacity((n * PAGE) as usize);
             for page in at..at + n {
                 let (kind, index, set) = match page.checked_sub(layout.dirty_pages) {
@@ -139,7 +150,7 @@ impl ReplicaCore {
                     Some(index) => (PageKind::Presence, index, &core.regions.present),
                 };
                 let words = set.words(index as usize * BITMAP_WORDS, BITMAP_WORDS);
-                layout::encode_bitmap(&mut bytes, kind, index, replica, words);
+                core.codec.encode_bitmap(&mut bytes, kind, index, words);
             }
             core.opening().ios += 1;
             let write = DiskIo::Write { file: FileKind::Meta, offset: layout.dirty(at), bytes: bytes.freeze() };
@@ -152,6 +163,11 @@ impl ReplicaCore {
     /// Opens a replica whose files are as long as `lengths` says. Ends with [`Output::Opened`] or
     /// [`Output::OpenFailed`].
     pub fn open(config: Config, lengths: FileLengths, out: &mut Vec<Output>) -> Self {
+        Self::open_as(Format::V3, config, lengths, out)
+    }
+
+    /// Like [`open`](Self::open), for the format that the store found on the disk.
+    pub fn open_as(format: Format, config: Config, lengths: FileLengths, out: &mut Vec<Output>) -> Self {
         let superblock = Superblock {
             generation: 0,
             ids: config.ids,
@@ -160,6 +176,7 @@ impl ReplicaCore {
             kept_epoch: Epoch(0),
             set: SetView::default(),
             rebuilt: false,
+            format,
         };
         let mut core = Self::new(config, superblock, Opening::new(Stage::FirstSync));
         let layout = core.layout;
@@ -179,6 +196,15 @@ impl ReplicaCore {
         core
     }
 
+    /// How many bitmap pages one disk operation covers from page `first`, counting dirty pages and then presence pages.
+    /// Layout 4 stores the two bitmaps apart, so that each can grow.
+    fn bitmap_piece(&self, first: u64) -> u64 {
+        let dirty_pages = self.layout.dirty_pages;
+        let dirty_only = self.codec.format != Format::V3 && first < dirty_pages;
+        let end = dirty_pages + if dirty_only { 0 } else { self.layout.presence_pages };
+        PIECE_PAGES.min(end - first)
+    }
+
     fn opening(&mut self) -> &mut Opening {
         match &mut self.phase {
             Phase::Opening(opening) => opening,
@@ -196,7 +222,7 @@ impl ReplicaCore {
         match self.opening().stage {
             Stage::Superblocks => {
                 let copy = match &result {
-                    Ok(DiskData::Read(bytes)) => Superblock::decode(bytes),
+                    Ok(DiskData::Read(bytes)) => self.decode_superblock(bytes),
                     _ => Err(BadCopy::Damaged),
                 };
                 self.opening().unread = self.opening().unread.or(result.err());
@@ -283,7 +309,10 @@ impl ReplicaCore {
                 let read = DiskIo::Read { file: FileKind::Meta, offset, len: (count * PAGE) as u32 };
                 self.disk(Io::Open(0), read, out);
             }
-            Stage::LastSync => self.read_journal(out),
+            Stage::LastSync => match std::mem::take(&mut self.opening().keeps_map) {
+                true => self.read_bitmaps(out),
+                false => self.read_journal(out),
+            },
             Stage::Journal => {
                 if self.journals() && self.journal.unsaid {
                     return self.forget_journal(out);
@@ -303,6 +332,14 @@ impl ReplicaCore {
             Stage::JournalMeta => self.sweep_unmapped(out),
             Stage::Sweep => self.opened(out),
         }
+    }
+
+    fn decode_superblock(&self, bytes: &[u8]) -> Result<Superblock, BadCopy> {
+        let (copy, format) = (Superblock::decode(bytes)?, self.codec.format);
+        if copy.format.version() != format.version() {
+            return Err(BadCopy::Layout(copy.format.version()));
+        }
+        if copy.format == format { Ok(copy) } else { Err(BadCopy::Damaged) }
     }
 
     fn write_superblock(&mut self, copy: u8, out: &mut Vec<Output>) {
@@ -326,7 +363,7 @@ impl ReplicaCore {
             if let Some(BadCopy::Layout(found)) =
                 copies.iter().filter_map(|c| c.as_ref().err()).max_by_key(|bad| matches!(bad, BadCopy::Layout(_)))
             {
-                return Err(OpenError::Layout { found: *found, expected: layout::LAYOUT_VERSION });
+                return Err(OpenError::Layout { found: *found, expected: self.codec.format.version() });
             }
             let empty = copies.iter().all(|c| matches!(c, Err(BadCopy::Zero)));
             return Err(OpenError::NoSuperblock { empty });
@@ -353,8 +390,8 @@ impl ReplicaCore {
     fn read_bitmaps(&mut self, out: &mut Vec<Output>) {
         let layout = self.layout;
         let pages = layout.dirty_pages + layout.presence_pages;
-        let pieces: Vec<(u64, u64)> =
-            (0..pages).step_by(PIECE_PAGES as usize).map(|at| (at, PIECE_PAGES.min(pages - at))).collect();
+        let starts = std::iter::successors(Some(0), |at| Some(at + self.bitmap_piece(*at)).filter(|at| *at < pages));
+        let pieces: Vec<(u64, u64)> = starts.map(|at| (at, self.bitmap_piece(at))).collect();
         let opening = self.opening();
         opening.stage = Stage::Bitmaps;
         opening.ios = pieces.len() as u32;
@@ -370,10 +407,8 @@ impl ReplicaCore {
     /// Takes bitmap pages from page `first` on; what can't be read is bad.
     fn take_bitmaps(&mut self, piece: u32, data: Option<DiskData>, out: &mut Vec<Output>) {
         let layout = self.layout;
-        let replica = self.config.ids.replica;
         let first = u64::from(piece & !ALONE);
-        let pages = if piece & ALONE == 0 { PIECE_PAGES } else { 1 };
-        let count = pages.min(layout.dirty_pages + layout.presence_pages - first);
+        let count = if piece & ALONE == 0 { self.bitmap_piece(first) } else { 1 };
         let bytes = match data {
             Some(DiskData::Read(bytes)) => bytes,
             _ if count > 1 => {
@@ -389,8 +424,8 @@ impl ReplicaCore {
             };
             let at = index as usize * BITMAP_WORDS;
             let set = if kind == PageKind::Dirty { &mut self.regions.dirty } else { &mut self.regions.present };
-            if let Some(words) = layout::decode_bitmap(bytes, kind, index, replica) {
-                set.replace_words(at, words);
+            if let Some(words) = self.codec.decode_bitmap(bytes, kind, index) {
+                set.replace_words(at, words.into_iter());
                 continue;
             }
             // R5: a bad dirty page counts as all dirty. A bad presence page: look at each of its map pages.
@@ -416,7 +451,7 @@ impl ReplicaCore {
             _ => vec![0; (count * PAGE) as usize],
         };
         for (page, bytes) in (first..first + count).zip(bytes.chunks_exact(PAGE as usize)) {
-            let (_, bad) = layout::decode_map(bytes, page, self.config.ids.replica);
+            let (_, bad) = self.codec.decode_map(bytes, page);
             let bad = (page * MAP_REGIONS..self.layout.regions).zip(bad).filter(|(_, bad)| *bad);
             self.distrust(bad.map(|(region, _)| region));
         }
@@ -523,11 +558,10 @@ impl ReplicaCore {
         result: Result<DiskData, DiskError>,
         out: &mut Vec<Output>,
     ) -> Result<(), DiskError> {
-        let replica = self.config.ids.replica;
         match result {
             Ok(DiskData::Read(bytes)) => {
                 let (page, named) = self.opening().named[index as usize].clone();
-                let (mut map, bad) = layout::decode_map(&bytes, page, replica);
+                let (mut map, bad) = self.codec.decode_map(&bytes, page);
                 let mut marked = 0;
                 for at in named.into_iter().flat_map(|(from, to)| from..to).map(|b| (b % MAP_BLOCKS) as usize) {
                     if !map.is_allocated(at) {
@@ -537,7 +571,7 @@ impl ReplicaCore {
                 }
                 if marked > 0 {
                     let mut bytes = BytesMut::with_capacity(PAGE as usize);
-                    layout::encode_map(&mut bytes, page, replica, &map);
+                    self.codec.encode_map(&mut bytes, page, &map);
                     (0..bad.len()).filter(|r| bad[*r]).for_each(|r| layout::keep_bad(&mut bytes, r));
                     self.opening().report.journal_blocks += marked;
                     self.opening().ios += 1;
@@ -559,6 +593,9 @@ impl ReplicaCore {
     /// Frees what dirty regions without a map page may hold: writes whose map page was lost before it was promised.
     /// They read as zeroes, and must never read as anything else (see `map`).
     fn sweep_unmapped(&mut self, out: &mut Vec<Output>) {
+        if self.has_old_contents() {
+            return self.opened(out);
+        }
         self.opening().stage = Stage::Sweep;
         let new = self.opening().new;
         let in_doubt: Vec<u64> = (0..self.layout.regions).filter(|r| !new && self.regions.dirty.get(*r)).collect();

@@ -451,7 +451,10 @@ impl ReplicaCore {
             return self.flush_write(id, op);
         }
         let map = self.snapshot(block, count);
-        job.pieces = pieces(count, |i| is_named(&job.mask, i), &map).into_iter().filter(|p| p.on_disk).collect();
+        // The map page may have been lost since the gateway saw the hashes. Such blocks may hold old contents (R10).
+        let may_be_old = |i: u64| self.has_old_contents() && map.disowned(i as usize);
+        let named = pieces(count, |i| is_named(&job.mask, i) && !may_be_old(i), &map);
+        job.pieces = named.into_iter().filter(|p| p.on_disk).collect();
         if job.pieces.is_empty() {
             let done = Reply::Done(op.kind);
             return self.finish(op, done, out);

@@ -10,6 +10,7 @@ use proto::limits::{MAX_ATTACH_IN_FLIGHT, MAX_REPLICAS};
 use super::attach::AttachState;
 use super::dirty_log::{MetaPasses, PassWrite, Regions};
 use super::flush::FlushState;
+use super::format::PageCodec;
 use super::interface::{
     CloseReason, Config, ConnId, DiskData, DiskError, DiskIo, FaultReason, FileKind, Input, OpId, Output,
 };
@@ -18,6 +19,7 @@ use super::journal::Journal;
 use super::layout::Layout;
 use super::map::MapCache;
 use super::open::Opening;
+use super::release::ReleaseOp;
 use super::repair::{CopyOp, HashOp, MAX_COPIES_OUT, RepairState, RestampOp};
 use super::superblock::Superblock;
 
@@ -51,6 +53,7 @@ impl Hasher for IdHasher {
 pub struct ReplicaCore {
     pub(super) config: Config,
     pub(super) layout: Layout,
+    pub(super) codec: PageCodec,
     pub(super) phase: Phase,
     /// Monotonic milliseconds; never falls.
     pub(super) now: u64,
@@ -134,6 +137,8 @@ pub(super) enum Body {
     Write(WriteOp),
     Read(ReadOp),
     Zero(ZeroOp),
+    /// Takes the place of `Zero` in layout 4.
+    Release(ReleaseOp),
     /// Waits for a flush pass.
     Flush,
     /// Waits for a metadata pass; `cleaned`: the regions that it clears.
@@ -166,6 +171,7 @@ impl ReplicaCore {
         Self {
             config,
             layout,
+            codec: PageCodec { format: superblock.format, replica: config.ids.replica },
             phase: Phase::Opening(Box::new(opening)),
             now: 0,
             busy_at: 0,
@@ -371,6 +377,7 @@ impl ReplicaCore {
             Body::Write(_) => self.advance_write(id, op, out),
             Body::Read(_) => self.advance_read(id, op, out),
             Body::Zero(_) => self.advance_zero(id, op, out),
+            Body::Release(_) => self.advance_release(id, op, out),
             Body::Hash(_) | Body::Copy(_) | Body::Restamp(_) => self.advance_repair(id, op, out),
             Body::Flush | Body::Meta { .. } => unreachable!("passes answer these themselves"),
         }
@@ -402,6 +409,7 @@ impl ReplicaCore {
             Body::Write(_) => self.write_done(id, op, piece, result, out),
             Body::Read(_) => self.read_done(op, result, out),
             Body::Zero(_) => self.punch_done(id, op, piece, result, out),
+            Body::Release(_) => self.release_punched(id, op, piece, result.is_err(), out),
             Body::Hash(_) | Body::Copy(_) | Body::Restamp(_) => self.repair_done(id, op, piece, result, out),
             Body::Flush | Body::Meta { .. } => unreachable!("has no disk operations of its own"),
         }
@@ -409,6 +417,11 @@ impl ReplicaCore {
 
     pub(super) fn is_open(&self) -> bool {
         matches!(self.phase, Phase::Open)
+    }
+
+    /// See [`super::Format::has_old_contents`].
+    pub(super) fn has_old_contents(&self) -> bool {
+        self.codec.format.has_old_contents()
     }
 
     pub(super) fn number(&mut self) -> u64 {

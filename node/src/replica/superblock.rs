@@ -7,9 +7,9 @@
 //!   16  generation      u64         120  members       u8, then 7 zero bytes
 //!   24  cluster         16 bytes    128  members' ids  5 × 16 bytes, unused ones zero
 //!   40  volume          16 bytes    208  kept epoch    u64
-//!   56  mirror          16 bytes    216  zeroes
-//!   72  replica         16 bytes   4092  CRC-32 of bytes 0..4092
-//!   88  blocks          u64
+//!   56  mirror          16 bytes    216  format id     16 bytes, zero in layout 3
+//!   72  replica         16 bytes    232  zeroes
+//!   88  blocks          u64        4092  CRC-32 of bytes 0..4092
 //! ```
 //!
 //! Flag 1: the metadata was made anew after a loss, and the replica has not been equalised since. Whoever opens
@@ -18,14 +18,17 @@
 use proto::frame::SetView;
 use proto::id::{CleanNo, ClusterId, Epoch, MirrorId, ReplicaId, SetVersion, VolumeId};
 use proto::limits::MAX_REPLICAS;
+use uuid::Uuid;
 
+use super::format::Format;
 use super::interface::ReplicaIds;
-use super::layout::{LAYOUT_VERSION, PAGE};
+use super::layout::PAGE;
 
 const MAGIC: [u8; 8] = *b"md99repl";
 const FLAG_REBUILT: u32 = 1;
 const MEMBERS: usize = 128;
 const KEPT_EPOCH: usize = MEMBERS + MAX_REPLICAS * 16;
+const FORMAT_ID: usize = KEPT_EPOCH + 8;
 
 /// What the superblock says.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,6 +43,7 @@ pub struct Superblock {
     pub set: SetView,
     /// See the module.
     pub rebuilt: bool,
+    pub format: Format,
 }
 
 /// Why a copy can't be used.
@@ -59,7 +63,7 @@ impl Superblock {
         assert!(self.set.members.len() <= MAX_REPLICAS, "{} members", self.set.members.len());
         let mut b = vec![0u8; PAGE as usize];
         b[0..8].copy_from_slice(&MAGIC);
-        b[8..12].copy_from_slice(&LAYOUT_VERSION.to_le_bytes());
+        b[8..12].copy_from_slice(&self.format.version().to_le_bytes());
         b[12..16].copy_from_slice(&if self.rebuilt { FLAG_REBUILT } else { 0 }.to_le_bytes());
         b[16..24].copy_from_slice(&self.generation.to_le_bytes());
         b[24..40].copy_from_slice(&self.ids.cluster.to_bytes());
@@ -75,6 +79,7 @@ impl Superblock {
             b[MEMBERS + i * 16..MEMBERS + (i + 1) * 16].copy_from_slice(&member.to_bytes());
         }
         b[KEPT_EPOCH..KEPT_EPOCH + 8].copy_from_slice(&self.kept_epoch.0.to_le_bytes());
+        b[FORMAT_ID..FORMAT_ID + 16].copy_from_slice(self.format.id().as_bytes());
         let crc = crc32fast::hash(&b[..4092]);
         b[4092..].copy_from_slice(&crc.to_le_bytes());
         b
@@ -97,9 +102,8 @@ impl Superblock {
         if b[0..8] != MAGIC || u32_at(4092) != crc32fast::hash(&b[..4092]) {
             return Err(BadCopy::Damaged);
         }
-        if u32_at(8) != LAYOUT_VERSION {
-            return Err(BadCopy::Layout(u32_at(8)));
-        }
+        let format = Format::from_stored(u32_at(8), Uuid::from_bytes(id_at(FORMAT_ID)));
+        let format = format.ok_or(BadCopy::Layout(u32_at(8)))?;
         let members = usize::from(b[120]);
         let generation = u64_at(16);
         // Nobody counts so far, and the next one must fit.
@@ -123,6 +127,7 @@ impl Superblock {
                 clean: CleanNo(u64_at(112)),
             },
             rebuilt: u32_at(12) & FLAG_REBUILT != 0,
+            format,
         })
     }
 }

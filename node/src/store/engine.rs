@@ -167,6 +167,7 @@ impl Engine {
             ReplicaFiles::File(files) => files,
         };
         match io {
+            _ if files.is_direct() => None,
             DiskIo::Read { .. } | DiskIo::Write { .. } | DiskIo::Sync { .. } if files.in_memory() => {
                 let (what, file, offset) = describe(io);
                 Some(outcome(files, what, file, offset, files.execute(io)))
@@ -216,7 +217,7 @@ impl Engine {
     }
 
     fn pass_on(&mut self, number: u64, files: Arc<FilePair>, io: DiskIo) {
-        let syncs = synced_by(&io);
+        let syncs = synced_by(&files, &io);
         if syncs != 0 {
             if self.has_to_wait(&files, syncs) {
                 return self.later.push_back((number, files, io));
@@ -234,7 +235,7 @@ impl Engine {
     fn has_to_wait(&self, files: &Arc<FilePair>, syncs: u8) -> bool {
         let same = |other: &Arc<FilePair>, parts: u8| Arc::ptr_eq(other, files) && parts & syncs != 0;
         self.syncs.iter().any(|(_, other, parts)| same(other, *parts))
-            || self.later.iter().any(|(_, other, io)| same(other, synced_by(io)))
+            || self.later.iter().any(|(_, other, io)| same(other, synced_by(other, io)))
     }
 
     /// Starts what was submitted: one system call for all of it. A sync may be left for [`sync_here`](Self::sync_here).
@@ -254,6 +255,7 @@ impl Engine {
     fn may_sync_here(&self) -> bool {
         let Some((number, files, _)) = &self.held else { return false };
         self.in_hand == 0
+            && !files.is_direct()
             && self.later.is_empty()
             && self.shared.contains_key(number)
             && files.has_unsynced_at_most(IN_PLACE_SYNC)
@@ -305,8 +307,9 @@ impl Engine {
 }
 
 /// What an operation syncs: the data file (1), the meta file (2), both, or nothing.
-fn synced_by(io: &DiskIo) -> u8 {
+fn synced_by(files: &FilePair, io: &DiskIo) -> u8 {
     match io {
+        DiskIo::Sync { .. } if files.container().is_some() => 1,
         DiskIo::Sync { file: FileKind::Data, .. } => 1,
         DiskIo::Sync { file: FileKind::Meta, map } => 2 | u8::from(*map),
         _ => 0,

@@ -5,6 +5,9 @@
 //! so it is a random number in a file below `/run`, which is memory, named by the meta file's device, inode and the time when
 //! it was made. Ending the era is deleting that file. Files that were put back from a copy are other ones, and so of another
 //! era.
+//!
+//! With direct I/O the cache in question is the disk's own: it too outlives a killed process, but not a power cut. A block
+//! device is named by `device::era_key`.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -88,6 +91,13 @@ pub(super) fn end(key: &str) {
         }
         _ => {}
     }
+}
+
+/// Ends every era whose key begins with `prefix`.
+pub(super) fn end_all(prefix: &str) {
+    let entries = DIR.iter().filter_map(|dir| std::fs::read_dir(dir).ok()).flatten().flatten();
+    let keys = entries.filter_map(|entry| entry.file_name().into_string().ok());
+    keys.filter(|key| key.starts_with(prefix)).for_each(|key| end(&key));
 }
 
 #[cfg(test)]

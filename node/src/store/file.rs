@@ -6,30 +6,40 @@
 //!
 //! Both are locked (flock) on the very descriptions that the I/O is done on, before anything is read: while a
 //! killed predecessor's I/O is in flight its description, and so its lock, lives on (R1).
+//!
+//! A layout 4 replica has a single container instead, `<replica>.replica` or a block device, which holds both of the core's
+//! files; see [`container`].
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{self, IoSliceMut};
 use std::os::fd::AsFd;
-use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use proto::buffer;
 use proto::id::ReplicaId;
-use rustix::fs::{Advice, FallocateFlags, FlockOperation, SeekFrom};
+use rustix::fs::{Advice, FallocateFlags, FlockOperation, OFlags, SeekFrom};
 use rustix::io::{Errno, ReadWriteFlags};
 
+use super::medium::Medium;
+use super::open::{IoMode, open_private};
+use super::{container, device};
 use crate::replica::layout::Layout;
-use crate::replica::{DiskData, DiskIo, FileKind, FileLengths};
+use crate::replica::{DiskData, DiskIo, FileKind, FileLengths, Format, ReplicaIds};
 
 /// How long a lock that somebody holds is waited for: a killed process's last I/O ends in this time.
-const LOCK_WAIT: Duration = Duration::from_secs(2);
+pub(super) const LOCK_WAIT: Duration = Duration::from_secs(2);
 
 /// What statfs says of a file system in memory (tmpfs).
 const TMPFS: u64 = 0x0102_1994;
 
-/// The two files, open and locked.
+/// Extensions of a layout 4 container and of the descriptor of a layout 3 replica.
+const CONTAINER: &str = "replica";
+const SIDE_FILE: &str = "volume";
+
+/// The two files, open and locked. In layout 4 both are the same container.
 #[derive(Debug)]
 pub struct FilePair {
     data: File,
@@ -46,6 +56,18 @@ pub struct FilePair {
     era_key: String,
     in_memory: bool,
     device: u64,
+    direct: bool,
+    container: Option<Container>,
+}
+
+/// What is particular to layout 4.
+#[derive(Debug)]
+pub(super) struct Container {
+    pub(super) path: PathBuf,
+    pub(super) format: Format,
+    pub(super) is_device: bool,
+    /// It is a sparse file in a pool's directory, and the store sets its length.
+    pub(super) in_directory: bool,
 }
 
 /// One of the two.
@@ -93,9 +115,9 @@ impl SyncStep {
 /// What was there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Found {
-    /// The data file existed, and had bytes on the medium.
+    /// The data file existed, and had bytes on the medium. Layout 4: this replica has written a map page.
     pub data: bool,
-    /// The meta file existed, and was not empty.
+    /// The meta file existed, and was not empty. Layout 4: this replica has a valid superblock.
     pub meta: bool,
 }
 
@@ -113,8 +135,38 @@ pub enum FileProblem {
     Unmounted { path: PathBuf },
     #[error("{path} says that this is {found}: are disks mounted in each other's place? If not, empty that file")]
     OtherPool { path: PathBuf, found: String },
+    #[error(
+        "{path} has {found} bytes, but its replica needs {expected}: if it was shrunk by hand, extend it again, and the \
+         lost part is resynchronised"
+    )]
+    TooShort { path: PathBuf, found: u64, expected: u64 },
+    #[error("{path} holds {found}, which does not belong there: move it away")]
+    Foreign { path: PathBuf, found: Box<ReplicaIds> },
+    #[error("{path} has layout version {found}, which this version of md99 cannot read: upgrade this node")]
+    UnknownLayout { path: PathBuf, found: u32 },
+    #[error("{path} does not support direct I/O ({source}): remove `io = \"direct\"` from its pool")]
+    NoDirectIo { path: PathBuf, source: io::Error },
     #[error("{path}: {source}")]
     Io { path: PathBuf, source: io::Error },
+}
+
+impl FileProblem {
+    pub(super) fn opening(path: &Path, source: io::Error) -> Self {
+        match source.kind() {
+            io::ErrorKind::NotFound => Self::Missing { path: path.to_owned() },
+            _ => Self::Io { path: path.to_owned(), source },
+        }
+    }
+}
+
+/// The path of a layout 4 replica in a pool's directory.
+pub fn container_path(dir: &Path, replica: ReplicaId) -> PathBuf {
+    dir.join(format!("{replica}.{CONTAINER}"))
+}
+
+/// The path of the volume descriptor of a layout 3 replica.
+pub fn side_file_path(dir: &Path, replica: ReplicaId) -> PathBuf {
+    dir.join(format!("{replica}.{SIDE_FILE}"))
 }
 
 /// The path of one of a replica's files.
@@ -134,13 +186,7 @@ impl FilePair {
     pub fn open(dir: &Path, replica: ReplicaId, layout: Layout, create: bool) -> Result<(Self, Found), FileProblem> {
         let open = |file| {
             let path = path(dir, replica, file);
-            // Whoever reads it reads the volume.
-            let mut options = OpenOptions::new();
-            let opened = options.read(true).write(true).create(create).truncate(false).mode(0o600).open(&path);
-            let opened = opened.map_err(|source| match source.kind() {
-                io::ErrorKind::NotFound => FileProblem::Missing { path: path.clone() },
-                _ => FileProblem::Io { path: path.clone(), source },
-            })?;
+            let opened = open_private(&path, create).map_err(|source| FileProblem::opening(&path, source))?;
             lock(&opened, &path)?;
             let meta = opened.metadata().map_err(|source| FileProblem::Io { path, source })?;
             Ok((opened, meta))
@@ -149,6 +195,33 @@ impl FilePair {
         let (data, data_is) = open(FileKind::Data)?;
         // Not by its blocks: on some file systems an empty file has one.
         let found = Found { data: rustix::fs::seek(&data, SeekFrom::Data(0)).is_ok(), meta: meta_is.len() > 0 };
+        Ok((Self::new((data, data_is), (meta, meta_is), dir, replica, layout), found))
+    }
+
+    /// Takes a container that is open and locked.
+    pub(super) fn of_container(
+        file: File,
+        container: Container,
+        replica: ReplicaId,
+        layout: Layout,
+    ) -> io::Result<Self> {
+        let (metadata, dir) = (file.metadata()?, container.path.parent().unwrap_or(Path::new("/")));
+        let mut files =
+            Self::new((file.try_clone()?, metadata.clone()), (file, metadata.clone()), dir, replica, layout);
+        if container.is_device {
+            (files.device, files.era_key) = (metadata.rdev(), device::era_key(replica, &metadata));
+        }
+        files.container = Some(container);
+        Ok(files)
+    }
+
+    fn new(
+        (data, data_is): (File, std::fs::Metadata),
+        (meta, meta_is): (File, std::fs::Metadata),
+        dir: &Path,
+        replica: ReplicaId,
+        layout: Layout,
+    ) -> Self {
         // A device lies in a file system in memory, too.
         let on_tmpfs = |file: &File| rustix::fs::fstatfs(file).is_ok_and(|fs| u64::try_from(fs.f_type) == Ok(TMPFS));
         let in_memory = [(&data, &data_is), (&meta, &meta_is)].iter().all(|(file, is)| is.is_file() && on_tmpfs(file));
@@ -156,7 +229,7 @@ impl FilePair {
         let (dir, device) = (dir.to_owned(), data_is.dev());
         let unsynced_data = AtomicU64::new(u64::MAX);
         let era_key = era_key(&meta_is);
-        let files = Self {
+        Self {
             data,
             meta,
             layout,
@@ -168,8 +241,51 @@ impl FilePair {
             era_key,
             in_memory,
             device,
-        };
-        Ok((files, found))
+            direct: false,
+            container: None,
+        }
+    }
+
+    pub(super) fn set_io_mode(&mut self, io: IoMode) -> Result<(), FileProblem> {
+        if io == IoMode::Direct {
+            for (file, kind) in [(&self.data, FileKind::Data), (&self.meta, FileKind::Meta)] {
+                let set = rustix::fs::fcntl_setfl(file, OFlags::DIRECT);
+                set.map_err(|error| FileProblem::NoDirectIo { path: self.path(kind), source: error.into() })?;
+            }
+            (self.direct, self.in_memory) = (true, false);
+        }
+        Ok(())
+    }
+
+    /// Whether I/O bypasses the page cache. It then needs aligned buffers, and always waits for the disk.
+    pub(crate) fn is_direct(&self) -> bool {
+        self.direct
+    }
+
+    /// The format that a core must use.
+    pub fn disk_format(&self) -> Format {
+        self.container.as_ref().map_or(Format::V3, |container| container.format)
+    }
+
+    pub(super) fn set_format(&mut self, format: Format) {
+        self.container.as_mut().expect("only a container has a format id").format = format;
+    }
+
+    pub(super) fn container(&self) -> Option<&Container> {
+        self.container.as_ref()
+    }
+
+    pub(super) fn is_block_device(&self) -> bool {
+        self.container.as_ref().is_some_and(|container| container.is_device)
+    }
+
+    /// The current length of a container. Unlike `fstat`, seeking also works for a block device.
+    pub(super) fn container_len(&self) -> io::Result<u64> {
+        Ok(rustix::fs::seek(&self.data, SeekFrom::End(0))?)
+    }
+
+    pub(super) fn dir(&self) -> &Path {
+        &self.dir
     }
 
     /// Makes the files as long as the layout says, sparse, and their names durable. All metadata read as zeroes
@@ -177,7 +293,11 @@ impl FilePair {
     ///
     /// # Errors
     /// [`FileProblem`], which names the file.
+    ///
+    /// # Panics
+    /// For a layout 4 replica, which needs [`format`](Self::format).
     pub fn size(&self) -> Result<(), FileProblem> {
+        assert!(self.container.is_none(), "a container is sized by formatting it");
         let problem = |file, source| FileProblem::Io { path: self.path(file), source };
         let (data_len, map_at) = (self.layout.data_len(), self.layout.map(0));
         for len in [0, map_at] {
@@ -197,6 +317,9 @@ impl FilePair {
     /// # Errors
     /// The system's.
     pub fn lengths(&self) -> io::Result<FileLengths> {
+        if self.container.is_some() {
+            return Ok(container::lengths(&self.layout, self.container_len()?));
+        }
         let (data, meta) = (self.data.metadata()?.len(), self.meta.metadata()?.len());
         let map = if meta < self.layout.map(0) { 0 } else { data.saturating_sub(self.layout.data_len()) };
         Ok(FileLengths { data: data.min(self.layout.data_len()), meta: meta + map })
@@ -204,7 +327,7 @@ impl FilePair {
 
     /// The path of one of the files, for messages.
     pub fn path(&self, file: FileKind) -> PathBuf {
-        path(&self.dir, self.replica, file)
+        self.container.as_ref().map_or_else(|| path(&self.dir, self.replica, file), |container| container.path.clone())
     }
 
     /// The number of the device that the files are on.
@@ -224,6 +347,9 @@ impl FilePair {
     /// # Panics
     /// If they are in both of ours: nothing that the core does to blocks may reach the map.
     pub(crate) fn place(&self, file: FileKind, offset: u64, len: u64) -> (&File, u64) {
+        if self.container.is_some() {
+            return (&self.data, container::place(&self.layout, file, offset, len));
+        }
         let (data_len, map_at) = (self.layout.data_len(), self.layout.map(0));
         let end = if file == FileKind::Data { data_len } else { map_at };
         match (file, offset.checked_sub(map_at)) {
@@ -253,11 +379,13 @@ impl FilePair {
 
     /// Whether a sync of the data file is one of the meta file as well: of the latter nothing but the map was written.
     pub(crate) fn data_has_all(&self) -> bool {
-        self.meta_writes.are_synced()
+        self.container.is_some() || self.meta_writes.are_synced()
     }
 
     /// What a sync begins with.
     pub(crate) fn sync_step(&self, file: FileKind, map: bool) -> SyncStep {
+        // Any sync of a container covers all of it.
+        let file = if self.container.is_some() { FileKind::Data } else { file };
         if file == FileKind::Data {
             self.unsynced_data.store(0, Ordering::Release);
         }
@@ -300,6 +428,10 @@ impl FilePair {
     /// The system's; a read past the end of the file is one.
     pub fn execute(&self, io: &DiskIo) -> io::Result<DiskData> {
         match io {
+            DiskIo::Read { file, offset, len } if self.direct => {
+                let (file, offset) = self.place(*file, *offset, (*len).into());
+                Medium::read(file, offset, *len as usize).map(DiskData::Read)
+            }
             DiskIo::Read { file, offset, len } => {
                 let mut bytes = buffer::take_filled(*len as usize);
                 let (file, offset) = self.place(*file, *offset, (*len).into());
@@ -316,9 +448,13 @@ impl FilePair {
             }
             DiskIo::Write { file, offset, bytes } => {
                 let (part, at) = self.place(*file, *offset, bytes.len() as u64);
-                let result = part.write_all_at(bytes, at);
+                let result = if self.direct { Medium::write(part, at, bytes) } else { part.write_all_at(bytes, at) };
                 self.wrote(*file, *offset, bytes.len());
                 result.map(|()| DiskData::None)
+            }
+            DiskIo::Punch { offset, len } if self.is_block_device() => {
+                let (file, offset) = self.place(FileKind::Data, *offset, *len);
+                device::discard(file, offset, *len).map(|()| DiskData::None)
             }
             DiskIo::Punch { offset, len } => {
                 let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
@@ -367,7 +503,7 @@ fn era_key(meta: &std::fs::Metadata) -> String {
     format!("{:x}-{:x}-{:x}", meta.dev(), meta.ino(), made.as_nanos())
 }
 
-fn lock(file: &File, path: &Path) -> Result<(), FileProblem> {
+pub(super) fn lock(file: &File, path: &Path) -> Result<(), FileProblem> {
     let until = Instant::now() + LOCK_WAIT;
     loop {
         match rustix::fs::flock(file, FlockOperation::NonBlockingLockExclusive) {
@@ -381,7 +517,7 @@ fn lock(file: &File, path: &Path) -> Result<(), FileProblem> {
     }
 }
 
-fn sync_dir(dir: &Path) -> Result<(), FileProblem> {
+pub(super) fn sync_dir(dir: &Path) -> Result<(), FileProblem> {
     let synced = File::open(dir).and_then(|dir| dir.sync_all());
     synced.map_err(|source| FileProblem::Io { path: dir.to_owned(), source })
 }
@@ -433,11 +569,11 @@ pub fn must_be_marked(dir: &Path, whose: &str) -> Result<(), FileProblem> {
 /// [`FileProblem`], which names the file.
 pub fn delete(dir: &Path, replica: ReplicaId) -> Result<bool, FileProblem> {
     let mut found = false;
-    if let Ok(meta) = path(dir, replica, FileKind::Meta).metadata() {
+    let (meta, container) = (path(dir, replica, FileKind::Meta), container_path(dir, replica));
+    for meta in [&meta, &container].into_iter().filter_map(|path| path.metadata().ok()) {
         super::era::end(&era_key(&meta));
     }
-    for file in [FileKind::Data, FileKind::Meta] {
-        let path = path(dir, replica, file);
+    for path in [side_file_path(dir, replica), path(dir, replica, FileKind::Data), meta, container] {
         match std::fs::remove_file(&path) {
             Ok(()) => found = true,
             Err(source) if source.kind() == io::ErrorKind::NotFound => {}
@@ -468,7 +604,9 @@ pub fn usage(dir: &Path) -> io::Result<Usage> {
     let mut taken = 0;
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
-        let is_ours = Path::new(&entry.file_name()).extension().is_some_and(|e| e == "data" || e == "meta");
+        let is_known =
+            |extension: &std::ffi::OsStr| ["data", "meta", CONTAINER, SIDE_FILE].iter().any(|e| extension == *e);
+        let is_ours = Path::new(&entry.file_name()).extension().is_some_and(is_known);
         match entry.metadata() {
             Ok(meta) if is_ours => taken += meta.blocks() * 512,
             // Deleted since it was listed, or not a replica's.

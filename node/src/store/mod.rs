@@ -1,6 +1,10 @@
 //! Where replicas' files are, and how disk operations are carried out.
 //!
 //! - [`file`]: a replica's two files in a directory: made, locked, opened, deleted;
+//! - `open`: opens and formats a replica in either layout, in a directory or on a device;
+//! - [`container`]: the offsets of layout 4; `grow` enlarges such a replica;
+//! - [`descriptor`]: the volume descriptor that each replica carries;
+//! - `device`, `medium`, `aligned`: block devices and direct I/O;
 //! - [`era`]: whether the page cache still has what earlier processes wrote to them;
 //! - [`mem`]: the same in memory, with faults to order, for tests;
 //! - [`engine`]: carries [`DiskIo`](crate::replica::DiskIo) out for one data thread, through a pool of blocking
@@ -8,24 +12,38 @@
 //!
 //! What the page cache can take or give at once is done in place by the data thread, without a hop to either: a
 //! small buffered write is a copy into memory, a read with `RWF_NOWAIT` never waits for a disk. When a write did
-//! take long (the kernel throttles writers), writes go through the engine for a while.
+//! take long (the kernel throttles writers), writes go through the engine for a while. Direct I/O always goes through the
+//! engine.
 
+mod aligned;
 mod allowance;
 pub mod blocking;
+pub mod container;
+pub mod descriptor;
+mod device;
 pub mod engine;
 pub mod era;
 pub mod file;
+mod grow;
+mod medium;
 pub mod mem;
+mod open;
+#[cfg(test)]
+mod tests;
 pub mod uring;
 
+pub use container::container_bytes;
+pub use descriptor::VolumeDescriptor;
+pub use device::forget_device;
 pub use engine::{Engine, EngineKind, EngineWaiter, Finished};
 pub use file::{FilePair, FileProblem, Found};
 pub use mem::{MemFiles, MemPool};
+pub use open::{DeviceState, IoMode, LayoutVersion, StoreSpec, open_device, open_in_directory};
 
 use std::io;
 use std::sync::Arc;
 
-use crate::replica::{DiskData, DiskError, DiskIo, FileKind, FileLengths};
+use crate::replica::{DiskData, DiskError, DiskIo, FileKind, FileLengths, Format};
 
 /// A replica's two files, wherever they are.
 #[derive(Clone, Debug)]
@@ -43,6 +61,14 @@ impl ReplicaFiles {
         match self {
             Self::File(files) => files.lengths(),
             Self::Mem(files) => Ok(files.lengths()),
+        }
+    }
+
+    /// The format that a core must use.
+    pub fn disk_format(&self) -> Format {
+        match self {
+            Self::File(files) => files.disk_format(),
+            Self::Mem(_) => Format::V3,
         }
     }
 

@@ -18,6 +18,8 @@ use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 use tokio::io::unix::AsyncFd;
 
+use super::aligned::AlignedBuf;
+use super::blocking::{BlockingEngine, Sink};
 use super::engine::Finished;
 use super::file::SyncStep;
 use super::{FilePair, describe, outcome};
@@ -38,6 +40,8 @@ pub struct UringEngine {
     waiter: Rc<UringWaiter>,
     /// The submission queue has entries that the kernel has not been told of.
     unsubmitted: bool,
+    /// Threads for discards on block devices, which io_uring offers only from Linux 6.12.
+    discards: BlockingEngine,
 }
 
 impl std::fmt::Debug for UringEngine {
@@ -53,6 +57,8 @@ struct Running {
     io: DiskIo,
     /// A read's buffer, with room for what was asked for.
     bytes: Vec<u8>,
+    /// With direct I/O, the buffer that the kernel uses in place of `bytes` or of a write's unaligned bytes.
+    aligned: Option<AlignedBuf>,
     /// Bytes read or written so far.
     done: usize,
     /// What a sync is at.
@@ -63,11 +69,16 @@ struct Running {
 #[derive(Debug)]
 pub struct UringWaiter {
     event: AsyncFd<OwnedFd>,
+    discards: Arc<Sink>,
 }
 
 impl UringWaiter {
     pub(super) async fn wait(&self) -> io::Result<()> {
-        let mut ready = self.event.readable().await?;
+        let mut ready = tokio::select! {
+            biased;
+            ready = self.event.readable() => ready?,
+            () = self.discards.wait() => return Ok(()),
+        };
         let mut count = [0; 8];
         match rustix::io::read(self.event.get_ref(), &mut count) {
             Ok(_) => {}
@@ -92,13 +103,15 @@ impl UringEngine {
         ring.submitter().register_eventfd(event.as_raw_fd())?;
         // SAFETY: an `OwnedFd` is its descriptor for as long as it lives, and the `AsyncFd` owns it.
         let event = unsafe { AsyncFd::register_with_interest(event, tokio::io::Interest::READABLE) }?;
+        let discards = BlockingEngine::default();
         Ok(Self {
             ring,
             slots: (0..ENTRIES).map(|_| None).collect(),
             free: (0..ENTRIES).rev().collect(),
             waiting: VecDeque::new(),
-            waiter: Rc::new(UringWaiter { event }),
+            waiter: Rc::new(UringWaiter { event, discards: discards.sink() }),
             unsubmitted: false,
+            discards,
         })
     }
 
@@ -107,6 +120,9 @@ impl UringEngine {
     }
 
     pub(super) fn submit(&mut self, number: u64, files: Arc<FilePair>, io: DiskIo) {
+        if matches!(io, DiskIo::Punch { .. }) && files.is_block_device() {
+            return self.discards.submit(number, files, io);
+        }
         self.waiting.push_back((number, files, io));
         self.fill();
     }
@@ -117,8 +133,13 @@ impl UringEngine {
             let (number, files, io) = self.waiting.pop_front().expect("seen above");
             let len = if let DiskIo::Read { len, .. } = &io { *len as usize } else { 0 };
             let step = if let DiskIo::Sync { file, map } = &io { Some(files.sync_step(*file, *map)) } else { None };
-            let bytes = proto::buffer::take(len);
-            self.slots[slot as usize] = Some(Running { number, files, io, bytes, done: 0, step });
+            let aligned = match &io {
+                DiskIo::Read { .. } if files.is_direct() => Some(AlignedBuf::new(len)),
+                DiskIo::Write { bytes, .. } if files.is_direct() => AlignedBuf::copy_if_unaligned(bytes),
+                _ => None,
+            };
+            let bytes = if aligned.is_some() { Vec::new() } else { proto::buffer::take(len) };
+            self.slots[slot as usize] = Some(Running { number, files, io, bytes, aligned, done: 0, step });
             self.push(slot);
         }
     }
@@ -127,8 +148,8 @@ impl UringEngine {
     fn push(&mut self, slot: u32) {
         let running = self.slots[slot as usize].as_mut().expect("the slot is taken");
         let entry = running.entry().user_data(slot.into());
-        // SAFETY: the entry's pointers go into a buffer that the slot owns (a read's `bytes`, which is neither
-        // moved in memory nor touched, or a write's `Bytes`), of a file that the slot keeps open. The slot is
+        // SAFETY: the entry's pointers go into a buffer that the slot owns (`aligned` or a read's `bytes`, which are
+        // neither moved nor touched, or a write's `Bytes`), of a file that the slot keeps open. The slot is
         // emptied only when the completion with its number has been taken; `drop` waits for all of them.
         unsafe { self.ring.submission().push(&entry) }.expect("as many entries as slots");
         self.unsubmitted = true;
@@ -157,6 +178,7 @@ impl UringEngine {
     }
 
     pub(super) fn reap(&mut self, into: &mut Vec<Finished>) {
+        self.discards.reap(into);
         loop {
             let ended: Vec<(u32, i32)> =
                 self.ring.completion().map(|e: cqueue::Entry| (e.user_data() as u32, e.result())).collect();
@@ -216,12 +238,15 @@ impl Running {
             DiskIo::Read { file, offset, len } => {
                 let (file, offset) = self.files.place(*file, *offset, (*len).into());
                 let (fd, at, left) = (fd(file), offset + self.done as u64, len - self.done as u32);
-                let to = self.bytes.spare_capacity_mut()[self.done..].as_mut_ptr().cast::<u8>();
+                let to = match &mut self.aligned {
+                    Some(aligned) => aligned[self.done..].as_mut_ptr(),
+                    None => self.bytes.spare_capacity_mut()[self.done..].as_mut_ptr().cast::<u8>(),
+                };
                 opcode::Read::new(fd, to, left).offset(at).build()
             }
             DiskIo::Write { file, offset, bytes } => {
                 let (file, offset) = self.files.place(*file, *offset, bytes.len() as u64);
-                let (at, rest) = (offset + self.done as u64, &bytes[self.done..]);
+                let (at, rest) = (offset + self.done as u64, &self.aligned.as_deref().unwrap_or(bytes)[self.done..]);
                 opcode::Write::new(fd(file), rest.as_ptr(), rest.len() as u32).offset(at).build()
             }
             DiskIo::Punch { offset, len } => {
@@ -258,6 +283,9 @@ impl Running {
         let ended = match (&self.io, result) {
             (_, ..0) => Err(io::Error::from_raw_os_error(-result)),
             (DiskIo::Read { len, .. }, _) if self.done < *len as usize => Err(io::ErrorKind::UnexpectedEof.into()),
+            (DiskIo::Read { .. }, _) if self.aligned.is_some() => {
+                Ok(DiskData::Read(self.aligned.as_ref().expect("checked above").to_reply_buffer()))
+            }
             (DiskIo::Read { len, .. }, _) => {
                 assert!(self.done == *len as usize && self.bytes.capacity() >= self.done, "read past the buffer");
                 // SAFETY: the kernel has written `done` bytes from the start of the buffer on, which holds them.

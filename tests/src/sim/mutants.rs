@@ -119,6 +119,8 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::DistrustedTaken => plan(&[Register, Durable]).told(World::read_what_was_taken_over_as_bad),
         Mutant::TornMapIsAllBad => plan(&[DirtyLeft, Medium]).told(World::tear_the_map_page_of_what_is_clean),
         Mutant::BadMapReadsAsZeroes => plan(&[Register]).only(&[PowerCut, PowerCutAll, KillGateway]).often(),
+        Mutant::OldContentsTrusted => plan(&[OldContents]).told(World::lose_a_map_page_over_old_contents),
+        Mutant::PunchBeforeMap => plan(&[OldContents]).wants(&[PowerCut, PowerCutAll]),
         Mutant::BadMapUntold => plan(&[DirtyLeft]).told(World::write_under_a_bad_page),
         Mutant::FirstBadCopyIsAll => plan(&[Medium]).wants(&[BitFlips]),
         Mutant::LogNeverCut => plan(&[Bounds]),

@@ -75,8 +75,8 @@ struct World {
 }
 
 impl World {
-    fn new(seed: u64) -> Self {
-        let mut rig = Rig::create(Create::Clean);
+    fn new(format: Format, seed: u64) -> Self {
+        let mut rig = Rig::create_as(format, Create::Clean);
         // Every other seed with less memory than the map needs: pages are written back and loaded all the time.
         rig.cache_pages = if seed.is_multiple_of(2) { 64 } else { 2 };
         rig.core.set_cache_limit(rig.cache_pages);
@@ -221,9 +221,12 @@ impl World {
                     let (dirty, suspect, _) = self.rig.regions();
                     let flagged = dirty & suspect & (1 << region) != 0;
                     assert!(flagged || rotten, "block {block} is flagged in a clean region");
+                    self.rig.done(Request::Restamp { block: BlockIndex(block), blocks: [1, 0, 0, 0] });
+                    let bytes = self.rig.bytes(block, 1);
+                    assert!(bytes.is_ok() || rotten, "a crash alone has made block {block} unreadable");
+                    assert!(!bytes.as_deref().is_ok_and(shows_old_contents), "block {block} shows old contents");
                     if killed && !rotten {
-                        self.rig.done(Request::Restamp { block: BlockIndex(block), blocks: [1, 0, 0, 0] });
-                        let bytes = self.rig.bytes(block, 1).expect("restamped");
+                        let bytes = bytes.expect("restamped");
                         let kept = self.model[b].kept();
                         let found = content_of(block, &bytes, &kept);
                         assert!(found.is_some(), "block {block} holds none of {kept:?} after a kill");
@@ -282,20 +285,24 @@ fn seeds() -> std::ops::Range<u64> {
     first..first + n
 }
 
+/// Every seed on both layouts.
+fn runs() -> impl Iterator<Item = (u64, Format)> {
+    let runs = seeds().flat_map(|seed| [(seed, Format::V3), (seed, V4)]);
+    runs.inspect(|(seed, format)| println!("seed {seed}, layout {}", format.version()))
+}
+
 /// R5, R6, R9, R10 under power cuts and kills.
 #[test]
 fn flushed_data_survives_and_nothing_comes_back_wrong() {
-    for seed in seeds() {
-        println!("seed {seed}");
-        World::new(seed).run(false);
+    for (seed, format) in runs() {
+        World::new(format, seed).run(false);
     }
 }
 
 /// R10 with flipped bits on top: never wrong data, at worst a refusal.
 #[test]
 fn rot_is_never_returned_as_data() {
-    for seed in seeds() {
-        println!("seed {seed}");
-        World::new(seed ^ 0xb17_f11b).run(true);
+    for (seed, format) in runs() {
+        World::new(format, seed ^ 0xb17_f11b).run(true);
     }
 }

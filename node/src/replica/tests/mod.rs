@@ -4,6 +4,7 @@ mod crash;
 mod fence;
 mod full;
 mod journal;
+mod layout4;
 mod rig;
 mod rules;
 mod structures;

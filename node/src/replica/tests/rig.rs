@@ -7,12 +7,16 @@ use proto::frame::{Code, Reply, Request, SetView, block_sums};
 use proto::id::*;
 use uuid::Uuid;
 
+use super::super::format::PageCodec;
 use super::super::layout::Layout;
 use super::super::*;
 
 /// Seven regions, the last one not whole: three map pages.
 pub const BLOCKS: u64 = 7 * 256 - 64;
 pub const B: usize = 4096;
+pub const V4: Format = Format::V4(Uuid::from_u128(5));
+/// Fills unwritten and punched space in layout 4.
+pub const OLD: u8 = 0xee;
 
 /// splitmix64: the same numbers from the same seed, everywhere.
 #[derive(Clone, Debug)]
@@ -38,6 +42,8 @@ struct Change {
     offset: usize,
     /// `None`: a punch.
     bytes: Option<Bytes>,
+    /// What a punch leaves.
+    fill: u8,
     len: usize,
     ended: bool,
     op: OpId,
@@ -50,7 +56,7 @@ impl Change {
         let at = self.offset + from;
         match &self.bytes {
             Some(bytes) => to[at..at + len].copy_from_slice(&bytes[from..from + len]),
-            None => to[at..at + len].fill(0),
+            None => to[at..at + len].fill(self.fill),
         }
     }
 }
@@ -65,8 +71,8 @@ pub struct SimFile {
 }
 
 impl SimFile {
-    fn new(len: u64) -> Self {
-        Self { durable: vec![0; len as usize], current: vec![0; len as usize], unsynced: Vec::new() }
+    fn new(len: u64, fill: u8) -> Self {
+        Self { durable: vec![fill; len as usize], current: vec![fill; len as usize], unsynced: Vec::new() }
     }
     /// Each page of each un-synced write is lost, kept or torn.
     fn crash(&mut self, rng: &mut Rng) {
@@ -99,6 +105,7 @@ pub type Fault = Box<dyn Fn(&DiskIo) -> Option<DiskError>>;
 
 pub struct Rig {
     pub core: ReplicaCore,
+    pub format: Format,
     pub data: SimFile,
     pub meta: SimFile,
     pub now: u64,
@@ -175,15 +182,30 @@ pub fn failed(reply: &Reply) -> Code {
     }
 }
 
+/// What unwritten and punched space holds.
+fn fill_of(format: Format) -> u8 {
+    if format.has_old_contents() { OLD } else { 0 }
+}
+
+/// Whether any sector is one that no request wrote.
+pub fn shows_old_contents(bytes: &[u8]) -> bool {
+    bytes.chunks(512).any(|sector| sector == [OLD; 512])
+}
+
 impl Rig {
     pub fn create(create: Create) -> Self {
+        Self::create_as(Format::V3, create)
+    }
+
+    pub fn create_as(format: Format, create: Create) -> Self {
         let layout = Layout::new(BLOCKS);
         let mut out = Vec::new();
-        let core = ReplicaCore::create(config(1), create, &mut out);
+        let core = ReplicaCore::create_as(format, config(1), create, &mut out);
         let mut rig = Self {
             core,
-            data: SimFile::new(layout.data_len()),
-            meta: SimFile::new(layout.meta_len()),
+            format,
+            data: SimFile::new(layout.data_len(), fill_of(format)),
+            meta: SimFile::new(layout.meta_len(), fill_of(format)),
             now: 0,
             queue: Vec::new(),
             replies: BTreeMap::new(),
@@ -222,10 +244,24 @@ impl Rig {
         let mut out = Vec::new();
         let lengths = FileLengths { data: self.data.current.len() as u64, meta: self.meta.current.len() as u64 };
         let config = Config { map_cache_pages: self.cache_pages, era: [self.era; 16], ..config(self.incarnation) };
-        self.core = ReplicaCore::open(config, lengths, &mut out);
+        self.core = ReplicaCore::open_as(self.format, config, lengths, &mut out);
         self.take(out);
         self.run();
         self.opened.as_ref().expect("opening ends")
+    }
+
+    /// Creates the replica again over whatever the disk holds.
+    pub fn recreate(&mut self, format: Format, create: Create) {
+        let mut out = Vec::new();
+        (self.format, self.opened) = (format, None);
+        self.core = ReplicaCore::create_as(format, Config { era: [self.era; 16], ..config(1) }, create, &mut out);
+        self.take(out);
+        self.run();
+        assert!(matches!(self.opened, Some(Ok(_))), "{:?}", self.opened);
+    }
+
+    pub fn codec(&self) -> PageCodec {
+        PageCodec { format: self.format, replica: ids().replica }
     }
 
     /// Power is cut; the replica is opened again.
@@ -275,8 +311,15 @@ impl Rig {
                     match &io {
                         DiskIo::Write { file, offset, bytes } => {
                             let (offset, len) = (*offset as usize, bytes.len());
-                            let change =
-                                Change { offset, bytes: Some(bytes.clone()), len, ended: false, op, syncs: Vec::new() };
+                            let change = Change {
+                                offset,
+                                bytes: Some(bytes.clone()),
+                                fill: 0,
+                                len,
+                                ended: false,
+                                op,
+                                syncs: Vec::new(),
+                            };
                             self.file(*file).unsynced.push(change);
                         }
                         DiskIo::Punch { offset, len } => {
@@ -284,6 +327,7 @@ impl Rig {
                             self.data.unsynced.push(Change {
                                 offset,
                                 bytes: None,
+                                fill: fill_of(self.format),
                                 len,
                                 ended: false,
                                 op,
@@ -322,8 +366,8 @@ impl Rig {
         let at = Layout::new(BLOCKS).dirty(0) as usize;
         let page = &self.meta.durable[at..at + B];
         // A bad page counts as all dirty.
-        let Some(mut words) = layout::decode_bitmap(page, layout::PageKind::Dirty, 0, ids().replica) else { return };
-        let word = words.next().expect("a page has words");
+        let Some(words) = self.codec().decode_bitmap(page, layout::PageKind::Dirty, 0) else { return };
+        let word = words[0];
         for region in offset >> 20..=(offset + len - 1) >> 20 {
             assert!(word & (1 << region) != 0, "R5: region {region} is not durably dirty: {io:?}");
         }
@@ -335,9 +379,9 @@ impl Rig {
         let DiskIo::Write { file: FileKind::Meta, offset, bytes } = io else { return };
         let Some(first) = offset.checked_sub(layout.map(0)).map(|at| at / B as u64) else { return };
         for (page, new) in (first..).zip(bytes.chunks_exact(B)) {
-            let (new, bad) = layout::decode_map(new, page, ids().replica);
+            let (new, bad) = self.codec().decode_map(new, page);
             let at = layout.map(page) as usize;
-            let (old, was_bad) = layout::decode_map(&self.meta.current[at..at + B], page, ids().replica);
+            let (old, was_bad) = self.codec().decode_map(&self.meta.current[at..at + B], page);
             assert!((0..3).all(|r| !bad[r] || was_bad[r]), "what is bad was so");
             let verified = |map: &layout::MapPage, i| map.is_allocated(i) && !map.is_unverified(i);
             for i in (0..768).filter(|i| verified(&new, *i) && !verified(&old, *i)) {
@@ -372,7 +416,7 @@ impl Rig {
             }
             DiskIo::Punch { offset, len } => {
                 let (at, len) = (*offset as usize, *len as usize);
-                self.data.current[at..at + len].fill(0);
+                self.data.current[at..at + len].fill(fill_of(self.format));
                 self.data.unsynced.iter_mut().find(|c| c.op == op).expect("was begun").ended = true;
             }
             DiskIo::Sync { file, .. } => {

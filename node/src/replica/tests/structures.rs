@@ -29,6 +29,7 @@ fn superblock() -> Superblock {
             clean: CleanNo(7),
         },
         rebuilt: true,
+        format: Format::V3,
     }
 }
 

@@ -1,0 +1,124 @@
+//! Layout 4: where the parts of a replica lie in its container, which is a block device or one file.
+//!
+//! ```text
+//!         0  descriptor, copy 0          1 MiB     dirty bitmap, with room for the largest replica
+//!    16 KiB  superblock, copy 0          3.25 MiB  presence bitmap, likewise
+//!    64 KiB  allocation journal          4 MiB     reserved for a write log
+//!   512 KiB  descriptor, copy 1          8 MiB     data
+//!   528 KiB  superblock, copy 1          then      padding, the block map, and a guard of at least 1 MiB
+//! ```
+//!
+//! The header and the guard keep user data away from both ends, where the host looks for signatures. Only the block map
+//! moves when a replica grows.
+
+use std::io;
+
+use proto::limits::{MAX_MIRROR_SIZE, REGION_SIZE};
+
+use super::descriptor::{self, StoredDescriptor};
+use super::medium::Medium;
+use crate::replica::format::PageCodec;
+use crate::replica::layout::{BITMAP_BITS, JOURNAL_SLOTS, Layout, MAP_REGIONS, PAGE, PageKind};
+use crate::replica::superblock::{BadCopy, Superblock};
+use crate::replica::{FileKind, FileLengths};
+
+const KIB: u64 = 1 << 10;
+const MIB: u64 = 1 << 20;
+
+/// Block *n* of the replica is at this offset plus *n* × 4096.
+pub const DATA_OFFSET: u64 = 8 * MIB;
+/// Offsets of the two copies of the volume descriptor.
+pub const DESCRIPTORS: [u64; 2] = [0, 512 * KIB];
+/// Offsets of the two copies of the superblock.
+pub const SUPERBLOCKS: [u64; 2] = [16 * KIB, 528 * KIB];
+const JOURNAL: u64 = 64 * KIB;
+pub(super) const DIRTY: u64 = MIB;
+pub(super) const PRESENCE: u64 = 3 * MIB + 256 * KIB;
+const WRITE_LOG: u64 = 4 * MIB;
+const GUARD: u64 = MIB;
+
+const MAX_REGIONS: u64 = MAX_MIRROR_SIZE / REGION_SIZE;
+const _: () = assert!(JOURNAL + JOURNAL_SLOTS * PAGE <= DESCRIPTORS[1]);
+const _: () = assert!(DIRTY + MAX_REGIONS.div_ceil(BITMAP_BITS) * PAGE <= PRESENCE);
+const _: () = assert!(PRESENCE + MAX_REGIONS.div_ceil(MAP_REGIONS).div_ceil(BITMAP_BITS) * PAGE <= WRITE_LOG);
+
+/// The least size of a container for a replica of `blocks` blocks: a multiple of 1 MiB.
+pub fn container_bytes(blocks: u64) -> u64 {
+    let layout = Layout::new(blocks);
+    (map_offset(&layout) + layout.map_pages * PAGE).next_multiple_of(MIB) + GUARD
+}
+
+/// Where the block map begins.
+///
+/// The data is padded to a multiple of a power of two that exceeds the map's length. A larger replica therefore has its map
+/// either in the same place or entirely behind the old one, so growing never overwrites the map that is in use.
+pub fn map_offset(layout: &Layout) -> u64 {
+    let step = (layout.data_len().next_power_of_two() / 512).max(MIB);
+    DATA_OFFSET + layout.data_len().next_multiple_of(step)
+}
+
+/// Translates a range of one of the core's two files to an offset in the container.
+///
+/// # Panics
+/// If the range does not lie within one part.
+pub(super) fn place(layout: &Layout, file: FileKind, offset: u64, len: u64) -> u64 {
+    let (start, end, target) = match file {
+        FileKind::Data => (0, layout.data_len(), DATA_OFFSET),
+        FileKind::Meta if offset >= layout.map(0) => (layout.map(0), layout.meta_len(), map_offset(layout)),
+        FileKind::Meta if offset >= layout.presence(0) => (layout.presence(0), layout.map(0), PRESENCE),
+        FileKind::Meta if offset >= layout.dirty(0) => (layout.dirty(0), layout.presence(0), DIRTY),
+        FileKind::Meta if offset >= layout.journal(0) => (layout.journal(0), layout.dirty(0), JOURNAL),
+        FileKind::Meta if offset >= PAGE => (PAGE, 2 * PAGE, SUPERBLOCKS[1]),
+        FileKind::Meta => (0, PAGE, SUPERBLOCKS[0]),
+    };
+    assert!(len <= end.saturating_sub(offset), "{len} bytes at {offset} of the {file} reach past {end}");
+    target + offset - start
+}
+
+/// How much of the core's two files a container of `len` bytes holds.
+pub(super) fn lengths(layout: &Layout, len: u64) -> FileLengths {
+    let data = len.saturating_sub(DATA_OFFSET).min(layout.data_len());
+    let meta = if len < DATA_OFFSET { 0 } else { layout.map(0) + len.saturating_sub(map_offset(layout)) };
+    FileLengths { data, meta: meta.min(layout.meta_len()) }
+}
+
+/// The descriptors and superblocks that a container holds, whichever replica wrote them.
+pub(super) struct Header {
+    pub(super) descriptors: [Option<StoredDescriptor>; 2],
+    pub(super) superblocks: [Result<Superblock, BadCopy>; 2],
+    /// Why a copy could not be read. That copy counts as damaged.
+    pub(super) read_error: Option<io::Error>,
+}
+
+impl Header {
+    pub(super) fn read(medium: &impl Medium) -> Self {
+        let mut read_error = None;
+        let descriptors = DESCRIPTORS
+            .map(|offset| descriptor::read(medium, offset).map_err(|error| read_error = Some(error)).ok().flatten());
+        let superblocks = SUPERBLOCKS.map(|offset| {
+            let page = medium.read_or_zeroes(offset, PAGE as usize).map_err(|error| read_error = Some(error));
+            Superblock::decode(&page.unwrap_or_default())
+        });
+        Self { descriptors, superblocks, read_error }
+    }
+}
+
+/// The words of a page of the presence bitmap, or `None` if the page is damaged.
+pub(super) fn read_presence(medium: &impl Medium, codec: PageCodec, page: u64) -> io::Result<Option<Vec<u64>>> {
+    let bytes = medium.read_or_zeroes(PRESENCE + page * PAGE, PAGE as usize)?;
+    Ok(codec.decode_bitmap(&bytes, PageKind::Presence, page))
+}
+
+/// Erases an earlier header and other programs' signatures from a device of `len` bytes, durably.
+pub(super) fn wipe(medium: &impl Medium, len: u64) -> io::Result<()> {
+    medium.write_zeroes(0, DIRTY)?;
+    // A zero first page means that the log is empty.
+    medium.write_zeroes(WRITE_LOG, PAGE)?;
+    wipe_guard(medium, len)?;
+    medium.sync()
+}
+
+/// Erases signatures from the end of a device of `len` bytes.
+pub(super) fn wipe_guard(medium: &impl Medium, len: u64) -> io::Result<()> {
+    medium.write_zeroes(len / PAGE * PAGE - GUARD, GUARD)
+}

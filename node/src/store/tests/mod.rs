@@ -1,0 +1,5 @@
+//! Both layouts on real files and loop devices.
+
+mod grow;
+mod open;
+mod rig;
