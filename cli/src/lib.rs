@@ -10,6 +10,7 @@ pub mod demo;
 pub mod dev;
 pub mod failure;
 pub mod gateway;
+pub mod html;
 pub mod load;
 pub mod node;
 pub mod render;
