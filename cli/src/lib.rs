@@ -8,6 +8,7 @@ pub mod config;
 pub mod daemon;
 pub mod demo;
 pub mod dev;
+pub mod drill;
 pub mod failure;
 pub mod gateway;
 pub mod html;
@@ -85,6 +86,8 @@ enum Command {
     RecoverVolume(volume::RecoverArgs),
     /// Compare all replicas of a volume block by block; exit 1 where they differ
     VerifyVolume(verify::VerifyArgs),
+    /// Rehearse failures under a verifying load, and report what each does to I/O
+    Drill(Box<commands::drill::DrillArgs>),
     /// Measure how fast a volume is, or any iSCSI target, or several side by side
     Bench(Box<bench::BenchArgs>),
     /// Read everything of a volume, verify every checksum, compare replicas and repair
@@ -101,6 +104,7 @@ pub fn main() -> ExitCode {
         if daemon {
             // Block data has threads of its own; for raft and gRPC a second one would only be woken along with the first.
             runtime.worker_threads(1);
+            dev::cut::listen();
         }
         let runtime = runtime.enable_all().build();
         let runtime = runtime.map_err(|error| Failure::new(format!("cannot start threads: {error}")))?;
@@ -155,6 +159,7 @@ async fn run(cli: Cli) -> Outcome {
         Command::SetVolume(args) => volume::set(config, args).await,
         Command::RecoverVolume(args) => volume::recover(config, args).await,
         Command::VerifyVolume(args) => verify::verify(config, args).await,
+        Command::Drill(args) => commands::drill::run(config, *args).await,
         Command::Bench(args) => bench::run(config, *args).await,
         Command::ScrubVolume(args) => verify::scrub(config, args).await,
     }

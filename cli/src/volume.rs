@@ -501,7 +501,7 @@ pub async fn unexport(config: Option<&Path>, args: UnexportArgs) -> Outcome {
     close(&cluster, find(&before, &args.name)?).await
 }
 
-async fn close(cluster: &Cluster, volume: &VolumeInfo) -> Outcome {
+pub(crate) async fn close(cluster: &Cluster, volume: &VolumeInfo) -> Outcome {
     let attempt = format!("unexporting volume {}", volume.name);
     cluster.control.export_volume(volume.id, None).await.map_err(|error| Failure::control(&attempt, &error))?;
     wait_closed(cluster, volume).await
@@ -540,7 +540,7 @@ pub async fn delete(config: Option<&Path>, args: DeleteArgs) -> Outcome {
 }
 
 /// Waits until all nodes but those that are down have deleted their replicas: the space is not free before.
-async fn wait_freed(cluster: &Cluster, deleted: VolumeId) -> Outcome {
+pub(crate) async fn wait_freed(cluster: &Cluster, deleted: VolumeId) -> Outcome {
     let started = Instant::now();
     let mut only_down_since: Option<Instant> = None;
     loop {
@@ -556,7 +556,7 @@ async fn wait_freed(cluster: &Cluster, deleted: VolumeId) -> Outcome {
 
 /// The initiators that are logged in to a volume. An owner that is down serves nobody; one that the cluster hears, and
 /// that can't be asked from here, may.
-async fn initiators(cluster: &Cluster, volume: &VolumeInfo) -> Outcome<Vec<String>> {
+pub(crate) async fn initiators(cluster: &Cluster, volume: &VolumeInfo) -> Outcome<Vec<String>> {
     let started = Instant::now();
     loop {
         let status = cluster.status(false).await?;

@@ -1,3 +1,4 @@
 //! Administration commands, one module each.
 
+pub mod drill;
 pub mod finish_upgrade;

@@ -2,6 +2,7 @@
 //! stranger's by now: the file also holds when the process began, and in which boot of the machine.
 
 use std::fs::File;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -189,6 +190,8 @@ pub fn start(how: &Start<'_>) -> Outcome<Identity> {
         .arg("--config")
         .arg(how.config)
         .arg("--detached")
+        .envs(how.config.parent().map(|home| (super::cut::HOME_VARIABLE, home)))
+        .envs(fallback_runtime_dir().map(|dir| ("XDG_RUNTIME_DIR", dir)))
         .stdin(Stdio::null())
         .stdout(log.try_clone().map_err(failed)?)
         .stderr(log)
@@ -199,6 +202,19 @@ pub fn start(how: &Start<'_>) -> Outcome<Identity> {
     std::thread::spawn(move || child.wait());
     identity.save(how.pid_file)?;
     Ok(identity)
+}
+
+/// A private directory in memory, for a user other than root who has no `XDG_RUNTIME_DIR` (in a container, or after
+/// `su`). A node records its page-cache generations there. Without them, killing all nodes loses unflushed writes.
+fn fallback_runtime_dir() -> Option<PathBuf> {
+    let user = rustix::process::geteuid();
+    let is_own = |dir: &Path| dir.symlink_metadata().is_ok_and(|found| found.is_dir() && found.uid() == user.as_raw());
+    if user.is_root() || std::env::var_os("XDG_RUNTIME_DIR").is_some_and(|dir| is_own(dir.as_ref())) {
+        return None;
+    }
+    let dir = PathBuf::from(format!("/dev/shm/md99-{}", user.as_raw()));
+    let _ = std::fs::DirBuilder::new().mode(0o700).create(&dir);
+    is_own(&dir).then_some(dir)
 }
 
 /// The one binary: this process's, also when the file was replaced since.

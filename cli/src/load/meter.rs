@@ -16,6 +16,8 @@ pub struct Measured {
     pub bytes: u64,
     /// The longest time from a command's first issue to its answer, all repetitions included.
     pub longest_ms: f64,
+    /// The sum of those times over all commands.
+    pub total_ms: f64,
     /// Logins after a lost connection.
     pub reconnects: u64,
 }
@@ -48,6 +50,7 @@ pub struct Slow {
 struct Counts {
     since: Instant,
     measured: Measured,
+    total_commands: u64,
     slow: Vec<Slow>,
 }
 
@@ -56,7 +59,12 @@ pub struct Meter(Mutex<Counts>);
 
 impl Default for Meter {
     fn default() -> Self {
-        Self(Mutex::new(Counts { since: Instant::now(), measured: Measured::default(), slow: Vec::new() }))
+        Self(Mutex::new(Counts {
+            since: Instant::now(),
+            measured: Measured::default(),
+            total_commands: 0,
+            slow: Vec::new(),
+        }))
     }
 }
 
@@ -70,6 +78,8 @@ impl Meter {
         let took = issued.elapsed();
         self.with(|counts| {
             counts.measured.commands += 1;
+            counts.total_commands += 1;
+            counts.measured.total_ms += ms(took);
             counts.measured.bytes += bytes;
             counts.measured.longest_ms = counts.measured.longest_ms.max(ms(took));
             if took >= SLOW && counts.slow.len() < MAX_SLOW {
@@ -81,6 +91,11 @@ impl Meter {
     /// Commands answered since the last [`Self::take`].
     pub fn commands(&self) -> u64 {
         self.with(|counts| counts.measured.commands)
+    }
+
+    /// Commands answered since the meter was created.
+    pub fn total_commands(&self) -> u64 {
+        self.with(|counts| counts.total_commands)
     }
 
     /// The slow ones since the last call.

@@ -235,6 +235,11 @@ impl Load {
         self.shared.meter.commands()
     }
 
+    /// Commands answered since the load started.
+    pub fn total_commands(&self) -> u64 {
+        self.shared.meter.total_commands()
+    }
+
     /// Fails if anything went wrong until now.
     ///
     /// # Errors

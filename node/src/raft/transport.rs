@@ -2,6 +2,7 @@
 //! the core wait: what does not fit is dropped and reported, and raft sends it again.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -218,7 +219,18 @@ impl<F: Fn(Delivery) + Clone + Send + Sync + 'static> Peer<F> {
     }
 }
 
+/// Stops or resumes new connections to peers in this process. A development node that a drill cuts off filters its
+/// open sockets, but a new connection could deliver a message before the filter reaches it.
+pub fn suspend_connecting(suspended: bool) {
+    CONNECTING_SUSPENDED.store(suspended, Ordering::Relaxed);
+}
+
+static CONNECTING_SUSPENDED: AtomicBool = AtomicBool::new(false);
+
 async fn connect(addr: &str) -> Result<Channel, String> {
+    if CONNECTING_SUSPENDED.load(Ordering::Relaxed) {
+        return Err("cut off by a drill".into());
+    }
     let endpoint = Endpoint::from_shared(format!("http://{addr}")).map_err(|error| error.to_string())?;
     let mut connector = HttpConnector::new();
     connector.set_nodelay(true);

@@ -1,0 +1,64 @@
+//! `--manual`: asks the operator to inject and remove each fault.
+
+use tokio::sync::mpsc;
+
+use crate::drill::plan::Victim;
+use crate::drill::say;
+use crate::drill::scenario::Fault;
+use crate::drill::wait::Waiter;
+use crate::failure::{Failure, Outcome};
+
+/// The person at standard input.
+#[derive(Default)]
+pub struct Operator {
+    /// One message per line. Reading starts at the first prompt, after the drill's own confirmation.
+    lines: Option<mpsc::Receiver<()>>,
+}
+
+impl Operator {
+    pub(super) async fn inject(&mut self, victims: &[Victim], fault: Fault, waiter: &Waiter) -> Outcome {
+        victims.iter().for_each(|victim| say(format!(">>> {}", instructions(victim, fault).0)));
+        match waiter.unbounded(self.confirmed()).await? {
+            true => Ok(()),
+            false => Err(Failure::new("standard input ended before the fault was confirmed")
+                .next("run --manual on a terminal, or send a line after each prompt")),
+        }
+    }
+
+    /// Without an answer the drill goes on: it waits for the victims to return in any case.
+    pub(super) async fn mend(&mut self, victims: &[Victim], fault: Fault, waiter: &Waiter) {
+        victims.iter().for_each(|victim| say(format!(">>> {}", instructions(victim, fault).1)));
+        let _ = waiter.unbounded(self.confirmed()).await;
+    }
+
+    async fn confirmed(&mut self) -> bool {
+        say("    Press Enter when that is done.");
+        let lines = self.lines.get_or_insert_with(|| {
+            let (sender, receiver) = mpsc::channel(1);
+            std::thread::spawn(move || {
+                std::io::stdin().lines().map_while(Result::ok).try_for_each(|_| sender.blocking_send(()))
+            });
+            receiver
+        });
+        lines.recv().await.is_some()
+    }
+}
+
+/// How to inject the fault, and how to remove it.
+fn instructions(victim: &Victim, fault: Fault) -> (String, String) {
+    let name = &victim.daemon.name;
+    let host = format!("{name} (host {})", victim.daemon.host);
+    match (fault, victim.whole_host) {
+        (Fault::Kill, true) => (format!("Pull the power plug of {host}."), format!("Power on {host}.")),
+        (Fault::Freeze, true) => (
+            format!("Pause {host}: suspend its virtual machine, or send its process SIGSTOP."),
+            format!("Resume {host}."),
+        ),
+        (Fault::Cut, _) => (format!("Unplug the network of {host}."), format!("Reconnect the network of {host}.")),
+        (Fault::Kill, false) => (
+            format!("Stop the process of {name} and keep it down. Leave its host on: the drill runs there."),
+            format!("Start {name} again."),
+        ),
+        (Fault::Freeze, false) => (format!("Send SIGSTOP to {name}."), format!("Send SIGCONT to {name}.")),
+    }
+}

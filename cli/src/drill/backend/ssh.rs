@@ -1,0 +1,197 @@
+//! `--ssh USER`: systemd and nftables on real hosts. Each step is one shell script per host.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::process::Command;
+
+use super::{all_succeeded, process};
+use crate::dev::layout::Kind;
+use crate::drill::facts::Daemon;
+use crate::drill::plan::Victim;
+use crate::drill::scenario::Fault;
+use crate::failure::Outcome;
+
+/// The drill's own nftables table. No other table is touched.
+const TABLE: &str = "inet md99_drill";
+/// The share of the timeout that connecting may take, so that a dead host is reported early.
+const CONNECT_SHARE: u32 = 8;
+const MIN_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Hosts that are reached by ssh.
+pub struct Ssh {
+    /// The login. Any user but root needs sudo without a password.
+    pub user: String,
+    /// The TCP ports that a cut blocks.
+    pub ports: BTreeSet<u16>,
+    /// How long one script may take.
+    pub timeout: Duration,
+    /// When a host removes a fault by itself.
+    pub undo_after: Duration,
+}
+
+impl Ssh {
+    pub(super) async fn check(&self, daemons: &[Daemon], faults: &[Fault]) -> Outcome {
+        let checked = self.on_hosts(daemons, |daemon| check_script(daemon, faults.contains(&Fault::Cut))).await;
+        checked.map_err(|failure| {
+            let sudo = if self.user == "root" { "" } else { " sudo -n" };
+            failure.while_doing("checking the hosts before the drill").next(format!(
+                "`ssh -o BatchMode=yes {}@HOST{sudo} true` must work for every host, including this one; \
+                 --host NAME=HOST sets another address",
+                self.user
+            ))
+        })
+    }
+
+    pub(super) async fn arm(&self, victims: &[Victim], fault: Fault) -> Outcome {
+        self.on_hosts(daemons(victims), |daemon| arm_script(daemon, fault, self.undo_after)).await
+    }
+
+    pub(super) async fn inject(&self, victims: &[Victim], fault: Fault) -> Outcome {
+        self.on_hosts(daemons(victims), |daemon| inject_script(daemon, fault, &self.ports)).await
+    }
+
+    pub(super) async fn mend(&self, victims: &[Victim], fault: Fault) -> Outcome {
+        let mended = self.on_hosts(daemons(victims), |daemon| mend_script(daemon, fault)).await;
+        let limit_s = self.undo_after.as_secs();
+        mended.map_err(|failure| failure.next(format!("the host removes the fault by itself within {limit_s} s")))
+    }
+
+    pub(super) async fn disarm(&self, victims: &[Victim], fault: Fault) -> Outcome {
+        self.on_hosts(daemons(victims), |daemon| disarm_script(daemon, fault)).await
+    }
+
+    /// Runs each daemon's script on its host, with one connection per host and all hosts at once.
+    async fn on_hosts<'a>(
+        &self,
+        daemons: impl IntoIterator<Item = &'a Daemon>,
+        script: impl Fn(&Daemon) -> String,
+    ) -> Outcome {
+        let mut hosts: BTreeMap<&str, Vec<&Daemon>> = BTreeMap::new();
+        for daemon in daemons {
+            hosts.entry(&daemon.host).or_default().push(daemon);
+        }
+        let runs = hosts.iter().map(async |(host, daemons)| {
+            let scripts: Vec<String> = daemons.iter().map(|daemon| script(daemon)).collect();
+            let names: Vec<&str> = daemons.iter().map(|daemon| daemon.name.as_str()).collect();
+            let ran = process::run(self.command(host, &scripts.join("\n")), self.timeout).await;
+            ran.map_err(|why| format!("ssh {}@{host} ({}): {why}", self.user, names.join(", ")))
+        });
+        all_succeeded(join_all(runs).await)
+    }
+
+    fn command(&self, host: &str, script: &str) -> Command {
+        let connect_timeout = (self.timeout / CONNECT_SHARE).max(MIN_CONNECT_TIMEOUT);
+        let sudo = if self.user == "root" { "" } else { "sudo -n " };
+        let mut command = Command::new("ssh");
+        command.args(["-o", "BatchMode=yes", "-o", &format!("ConnectTimeout={}", connect_timeout.as_secs())]);
+        command.args(["-l", &self.user, "--", host]).arg(format!("{sudo}sh -ec {}", quote(script)));
+        command
+    }
+}
+
+fn daemons(victims: &[Victim]) -> impl Iterator<Item = &Daemon> {
+    victims.iter().map(|victim| &victim.daemon)
+}
+
+fn quote(word: &str) -> String {
+    shlex::try_quote(word).expect("the cluster's names hold no NUL").into_owned()
+}
+
+fn unit_name(daemon: &Daemon) -> String {
+    match daemon.kind {
+        Kind::Node => "md99-node.service".into(),
+        Kind::Gateway => "md99-gateway.service".into(),
+        Kind::Witness => format!("md99-witness@{}.service", daemon.name),
+    }
+}
+
+fn unit(daemon: &Daemon) -> String {
+    quote(&unit_name(daemon))
+}
+
+/// The transient unit that removes a fault when the drill does not.
+fn undo_unit(daemon: &Daemon, fault: Fault) -> String {
+    quote(&format!("md99-drill-undo-{}-{}-{}.service", fault.word(), daemon.kind.word(), daemon.name))
+}
+
+/// The directory and file of the drop-in that keeps a killed unit down. It is under /run, so a reboot removes it.
+fn drop_in(daemon: &Daemon) -> (String, String) {
+    let dir = format!("/run/systemd/system/{}.d", unit_name(daemon));
+    (quote(&dir), quote(&format!("{dir}/zz-md99-drill.conf")))
+}
+
+fn check_script(daemon: &Daemon, cuts: bool) -> String {
+    let or_fail = |test: String, why: String| format!("{test} >/dev/null || {{ echo {} >&2; exit 1; }}", quote(&why));
+    let tool = |name: &str| or_fail(format!("command -v {name}"), format!("{name} is not installed"));
+    let active =
+        or_fail(format!("systemctl is-active {}", unit(daemon)), format!("{} is not active", unit_name(daemon)));
+    let mut lines = vec![tool("systemd-run"), active];
+    if cuts && daemon.kind == Kind::Node {
+        lines.extend([tool("nft"), or_fail("nft list tables".into(), "nftables does not work".into())]);
+    }
+    lines.join("\n")
+}
+
+fn arm_script(daemon: &Daemon, fault: Fault, undo_after: Duration) -> String {
+    let timer = undo_unit(daemon, fault);
+    // A sleeping service rather than a timer unit, whose countdown `systemctl daemon-reload` can restart.
+    let undo =
+        format!("sleep {}; {}; {}", undo_after.as_secs(), mend_script(daemon, fault), revert_script(daemon, fault));
+    let mut script = format!(
+        "systemctl stop {timer} 2>/dev/null || true\nsystemd-run --quiet --collect --unit={timer} /bin/sh -c {}",
+        quote(&undo)
+    );
+    if fault == Fault::Kill {
+        // `systemctl stop` would also keep the unit down, but it stops dependent units, such as a user's mount.
+        let (dir, file) = drop_in(daemon);
+        script += &format!("\nmkdir -p {dir}\nprintf '[Service]\\nRestart=no\\n' >{file}\nsystemctl daemon-reload");
+    }
+    script
+}
+
+fn inject_script(daemon: &Daemon, fault: Fault, ports: &BTreeSet<u16>) -> String {
+    let action = match fault {
+        Fault::Kill => format!("systemctl kill --kill-who=main --signal=KILL {}", unit(daemon)),
+        Fault::Freeze => format!("systemctl kill --kill-who=main --signal=STOP {}", unit(daemon)),
+        Fault::Cut => format!("echo {} | nft -f -", quote(&ruleset(ports))),
+    };
+    let armed = format!("systemctl is-active {} >/dev/null", undo_unit(daemon, fault));
+    format!("{armed} || {{ echo 'the undo timer has expired; raise --undo-after' >&2; exit 1; }}\n{action}")
+}
+
+/// Drops only the cluster's ports, so ssh keeps working on any port.
+fn ruleset(ports: &BTreeSet<u16>) -> String {
+    let ports = ports.iter().map(u16::to_string).collect::<Vec<_>>().join(", ");
+    let chain = |hook: &str, interface: &str| {
+        format!(
+            "chain {hook} {{ type filter hook {hook} priority -300; policy accept; {interface} lo accept; \
+             tcp dport 22 accept; tcp sport 22 accept; tcp dport {{ {ports} }} drop; tcp sport {{ {ports} }} drop; }}"
+        )
+    };
+    format!("table {TABLE} {{\n{}\n{}\n}}", chain("input", "iif"), chain("output", "oif"))
+}
+
+fn mend_script(daemon: &Daemon, fault: Fault) -> String {
+    let unit = unit(daemon);
+    match fault {
+        Fault::Kill => format!("systemctl reset-failed {unit} || true; systemctl start --no-block {unit}"),
+        Fault::Freeze => format!("systemctl kill --kill-who=main --signal=CONT {unit}"),
+        // Adding the table first makes the deletion succeed when the table is already gone.
+        Fault::Cut => format!("nft add table {TABLE}; nft delete table {TABLE}"),
+    }
+}
+
+/// Restores the unit's own restart policy.
+fn revert_script(daemon: &Daemon, fault: Fault) -> String {
+    let (dir, file) = drop_in(daemon);
+    match fault {
+        Fault::Kill => format!("rm -f {file}; rmdir {dir} 2>/dev/null || true; systemctl daemon-reload"),
+        Fault::Freeze | Fault::Cut => "true".into(),
+    }
+}
+
+fn disarm_script(daemon: &Daemon, fault: Fault) -> String {
+    format!("{}\nsystemctl stop {} 2>/dev/null || true", revert_script(daemon, fault), undo_unit(daemon, fault))
+}

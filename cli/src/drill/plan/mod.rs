@@ -1,0 +1,215 @@
+//! Chooses a scenario's victims, and refuses a scenario that the cluster would not survive. No I/O.
+
+#[cfg(test)]
+mod tests;
+
+use super::facts::{Daemon, Facts};
+use super::scenario::{Fault, Scenario};
+use crate::dev::layout::Kind;
+
+/// How a back end breaks things, which decides what a fault takes down.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Method {
+    /// Every fault hits one process.
+    Dev,
+    /// A kill or freeze hits one service; a cut hits the whole host.
+    Ssh,
+    /// Every fault may hit the whole host.
+    Command,
+    /// Like [`Self::Command`], but the operator can also stop one process on the drill's own host.
+    Manual,
+}
+
+impl Method {
+    /// Whether a fault may cut power, and so lose writes that are not flushed.
+    pub fn may_cut_power(self) -> bool {
+        matches!(self, Self::Command | Self::Manual)
+    }
+}
+
+/// The object of one fault.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Victim {
+    /// The daemon that the fault is aimed at.
+    pub daemon: Daemon,
+    /// The fault may hit its whole host.
+    pub whole_host: bool,
+    /// Every daemon that may go down, including `daemon`.
+    pub affected: Vec<Daemon>,
+}
+
+/// A scenario with its victims.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Plan {
+    /// The scenario.
+    pub scenario: Scenario,
+    /// The victims of one wave are hit together, and stay down during later waves.
+    pub waves: Vec<Vec<Victim>>,
+}
+
+impl Plan {
+    /// All victims.
+    pub fn victims(&self) -> impl Iterator<Item = &Victim> {
+        self.waves.iter().flatten()
+    }
+
+    /// The names of all daemons that may go down.
+    pub fn affected_names(&self) -> Vec<String> {
+        self.victims().flat_map(|victim| &victim.affected).map(|daemon| daemon.name.clone()).collect()
+    }
+}
+
+/// Why a scenario cannot run.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Refusal {
+    /// The cluster is too small.
+    #[error("it needs {0} storage nodes that fail separately")]
+    TooFewNodes(usize),
+    /// The daemon that the scenario is about does not exist.
+    #[error("the cluster has no {0}")]
+    Missing(&'static str),
+    /// Raft would lose its quorum.
+    #[error("losing {lost} leaves {left} of {voters} votes, and a quorum is {}", voters / 2 + 1)]
+    Quorum {
+        /// The daemons that would go down.
+        lost: String,
+        /// Votes left.
+        left: usize,
+        /// Votes in all.
+        voters: usize,
+    },
+    /// A volume would stop taking writes.
+    #[error("losing {lost} leaves a mirror of volume {volume} with {left} in sync, and its min-in-sync is {needed}")]
+    Replicas {
+        /// The daemons that would go down.
+        lost: String,
+        /// The volume.
+        volume: String,
+        /// In-sync replicas left in its weakest mirror.
+        left: usize,
+        /// Its min-in-sync.
+        needed: usize,
+    },
+    /// A gateway would go down as a side effect.
+    #[error("gateway {gateway}, which serves volume {volume}, would go down with its host")]
+    Gateway {
+        /// The gateway.
+        gateway: String,
+        /// A volume that it serves.
+        volume: String,
+    },
+    /// The drill would take its own host down.
+    #[error("{0} runs on the same host as the drill, and the fault may hit the whole host")]
+    OwnHost(String),
+    /// A power cut everywhere could lose a user's unflushed writes.
+    #[error("volume {0} is in use, and cutting power everywhere would lose its unflushed writes")]
+    InUse(String),
+}
+
+/// Plans a scenario.
+///
+/// # Errors
+/// When no choice of victims is safe. The reason is that of the preferred choice.
+pub fn plan(scenario: Scenario, method: Method, facts: &Facts) -> Result<Plan, Refusal> {
+    let named = |name: &Option<String>, gateway: bool, what| {
+        let is_it = |daemon: &&Daemon| Some(&daemon.name) == name.as_ref() && (daemon.kind == Kind::Gateway) == gateway;
+        facts.daemons.iter().find(is_it).ok_or(Refusal::Missing(what))
+    };
+    let nodes = preferred_nodes(scenario, facts);
+    let (choices, wanted): (Vec<Vec<&Daemon>>, usize) = match scenario {
+        Scenario::RestartEverything => return restart_everything(method, facts),
+        Scenario::KillNode | Scenario::FreezeNode | Scenario::CutNode => {
+            (nodes.iter().map(|node| vec![*node]).collect(), 1)
+        }
+        Scenario::TwoAtOnce | Scenario::TwoInARow => {
+            let pairs = nodes.iter().enumerate().flat_map(|(at, a)| nodes[at + 1..].iter().map(|b| vec![*a, *b]));
+            let apart =
+                |pair: &Vec<&Daemon>| !method.may_cut_power() || pair[0].failure_domain != pair[1].failure_domain;
+            (pairs.filter(apart).collect(), 2)
+        }
+        Scenario::LoseLeader => (vec![vec![named(&facts.leader, false, "raft leader")?]], 1),
+        Scenario::RestartGateway => (vec![vec![named(&facts.scratch.gateway, true, "gateway")?]], 1),
+    };
+    let mut first_refusal = None;
+    for choice in choices {
+        let victims: Vec<Victim> =
+            choice.iter().map(|daemon| victim(daemon, scenario.fault(), method, facts)).collect();
+        match survives(scenario, &victims, facts) {
+            Ok(()) if scenario == Scenario::TwoInARow => {
+                return Ok(Plan { scenario, waves: victims.into_iter().map(|victim| vec![victim]).collect() });
+            }
+            Ok(()) => return Ok(Plan { scenario, waves: vec![victims] }),
+            Err(refusal) => first_refusal = first_refusal.or(Some(refusal)),
+        }
+    }
+    Err(first_refusal.unwrap_or(Refusal::TooFewNodes(wanted)))
+}
+
+/// The storage nodes, starting with a different one for each scenario. The leader comes last, because losing it is a
+/// scenario of its own.
+fn preferred_nodes(scenario: Scenario, facts: &Facts) -> Vec<&Daemon> {
+    let mut nodes: Vec<&Daemon> = facts.daemons.iter().filter(|daemon| daemon.kind == Kind::Node).collect();
+    let start = scenario as usize % nodes.len().max(1);
+    nodes.rotate_left(start);
+    nodes.sort_by_key(|node| Some(&node.name) == facts.leader.as_ref());
+    nodes
+}
+
+fn victim(daemon: &Daemon, fault: Fault, method: Method, facts: &Facts) -> Victim {
+    let whole_host = match method {
+        Method::Dev => false,
+        Method::Ssh => fault == Fault::Cut,
+        Method::Command => true,
+        Method::Manual => fault == Fault::Cut || !daemon.beside_drill,
+    };
+    let is_hit = |other: &&Daemon| *other == daemon || whole_host && other.failure_domain == daemon.failure_domain;
+    Victim { daemon: daemon.clone(), whole_host, affected: facts.daemons.iter().filter(is_hit).cloned().collect() }
+}
+
+/// Checks that raft keeps its quorum and that every volume keeps taking writes.
+fn survives(scenario: Scenario, victims: &[Victim], facts: &Facts) -> Result<(), Refusal> {
+    if let Some(victim) = victims.iter().find(|victim| victim.whole_host && victim.daemon.beside_drill) {
+        return Err(Refusal::OwnHost(victim.daemon.name.clone()));
+    }
+    let (gateways, members): (Vec<&Daemon>, Vec<&Daemon>) =
+        victims.iter().flat_map(|victim| &victim.affected).partition(|daemon| daemon.kind == Kind::Gateway);
+    let lost = members.iter().map(|daemon| daemon.name.as_str()).collect::<Vec<_>>().join(", ");
+    let voters = facts.daemons.iter().filter(|daemon| daemon.kind != Kind::Gateway).count();
+    let left = voters - members.len();
+    if left <= voters / 2 {
+        return Err(Refusal::Quorum { lost, left, voters });
+    }
+    for volume in facts.volumes.iter().chain([&facts.scratch]) {
+        let survivors = |mirror: &Vec<String>| {
+            mirror.iter().filter(|node| members.iter().all(|member| member.name != **node)).count()
+        };
+        let needed = volume.min_in_sync.max(1);
+        if let Some(left) = volume.mirrors.iter().map(survivors).min().filter(|left| *left < needed) {
+            return Err(Refusal::Replicas { lost, volume: volume.name.clone(), left, needed });
+        }
+        let serving = gateways.iter().find(|gateway| Some(&gateway.name) == volume.gateway.as_ref());
+        if let Some(gateway) = serving.filter(|_| !scenario.is_restart()) {
+            return Err(Refusal::Gateway { gateway: gateway.name.clone(), volume: volume.name.clone() });
+        }
+    }
+    Ok(())
+}
+
+/// Everything stops, so votes and replicas do not matter. Where hosts are the unit of failure, the drill's own host
+/// stays up.
+fn restart_everything(method: Method, facts: &Facts) -> Result<Plan, Refusal> {
+    let by_host = method.may_cut_power();
+    if let Some(volume) = facts.volumes.iter().find(|volume| by_host && volume.in_use) {
+        return Err(Refusal::InUse(volume.name.clone()));
+    }
+    let mut victims: Vec<Victim> = Vec::new();
+    for daemon in facts.daemons.iter().filter(|daemon| !(by_host && daemon.beside_drill)) {
+        if !victims.iter().any(|victim| victim.affected.contains(daemon)) {
+            victims.push(victim(daemon, Fault::Kill, method, facts));
+        }
+    }
+    if victims.is_empty() {
+        return Err(Refusal::Missing("host other than the drill's own"));
+    }
+    Ok(Plan { scenario: Scenario::RestartEverything, waves: vec![victims] })
+}

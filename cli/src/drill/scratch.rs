@@ -1,0 +1,156 @@
+//! The scratch volume that a drill creates, loads and removes.
+//!
+//! A drill deletes only the volume that it created itself, under a random name. A name cannot prove that a volume
+//! holds no user data, so a volume that a killed drill left behind is reported and kept.
+
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::time::Duration;
+
+use client::iscsi::iqn;
+use proto::cluster::{ClusterStatus, ClusterView, VolumeInfo, VolumeSpec};
+
+use super::facts::{self, host_of};
+use super::wait::{Poll, Waiter};
+use crate::config::Cluster;
+use crate::failure::{Failure, Outcome};
+use crate::load::{Load, LoadSpec};
+use crate::{gateway, status, volume};
+
+const PREFIX: &str = "md99-drill-";
+const SUFFIX_DIGITS: usize = 12;
+const MAX_REPLICAS: usize = 3;
+const MIRRORS: u32 = 5;
+const CHUNK_BYTES: u32 = 256 << 10;
+/// Requests in flight.
+pub const QUEUE_DEPTH: usize = 4;
+/// How often the load checks its connection where the gateway's host may lose power.
+const PING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Whether a drill could have chosen this name.
+pub fn is_scratch_name(name: &str) -> bool {
+    name.strip_prefix(PREFIX)
+        .is_some_and(|rest| rest.len() == SUFFIX_DIGITS && rest.chars().all(|c| c.is_ascii_hexdigit()))
+}
+
+/// A scratch volume, which may not exist yet.
+pub struct Scratch {
+    /// What is created.
+    pub spec: VolumeSpec,
+    gateway: String,
+    portal: SocketAddr,
+    /// The nodes that are assumed to hold it until it exists.
+    nodes: Vec<String>,
+}
+
+impl Scratch {
+    /// Chooses its name, shape and gateway.
+    ///
+    /// # Errors
+    /// When no gateway can serve it.
+    pub fn design(status: &ClusterStatus, size: u64, gateway: Option<&str>) -> Outcome<Self> {
+        let view = &status.view;
+        if view.gateways.is_empty() {
+            return Err(Failure::new("the cluster has no gateway to serve the scratch volume").next("start a gateway"));
+        }
+        let gateway = gateway::choose(status, gateway)?;
+        let info = view.gateway(&gateway).expect("a registered gateway was chosen");
+        let portal = portal_of(&info.portal, &info.control_addr)
+            .ok_or_else(|| Failure::new(format!("cannot resolve {}, the portal of {gateway}", info.portal)))?;
+        let with_pools = view.members.iter().filter(|member| view.pools.iter().any(|pool| pool.node == member.id));
+        let nodes: Vec<String> = with_pools.take(MAX_REPLICAS).map(|member| member.name.clone()).collect();
+        let spec = VolumeSpec {
+            name: format!("{PREFIX}{}", &uuid::Uuid::new_v4().simple().to_string()[..SUFFIX_DIGITS]),
+            size,
+            replicas: nodes.len().max(1) as u32,
+            stripes: MIRRORS,
+            chunk_size: CHUNK_BYTES,
+            min_in_sync: 1,
+            write_cache: true,
+            export: Some(gateway.clone()),
+        };
+        Ok(Self { spec, gateway, portal, nodes })
+    }
+
+    /// The volume's metadata, once it exists.
+    pub fn find<'a>(&self, view: &'a ClusterView) -> Option<&'a VolumeInfo> {
+        view.volume_named(&self.spec.name)
+    }
+
+    /// The volume as the planner sees it.
+    pub fn facts(&self, view: &ClusterView) -> facts::Volume {
+        self.find(view).map(|info| facts::Volume::of(view, info)).unwrap_or_else(|| facts::Volume {
+            name: self.spec.name.clone(),
+            min_in_sync: 1,
+            mirrors: vec![self.nodes.clone()],
+            gateway: Some(self.gateway.clone()),
+            in_use: false,
+        })
+    }
+
+    /// Creates the volume and starts the load. Call [`Self::remove`] even when this fails.
+    ///
+    /// # Errors
+    /// When the cluster refuses the volume, or the portal cannot be reached.
+    pub async fn start(&self, cluster: &Cluster, may_cut_power: bool, waiter: &Waiter) -> Outcome<Load> {
+        let created = cluster.control.create_volume(self.spec.clone()).await;
+        created.map_err(|error| Failure::control("creating the scratch volume", &error))?;
+        let opened = async || {
+            let Ok(status) = cluster.status(false).await else { return Ok(Poll::Pending("no quorum".into())) };
+            let info = self.find(&status.view).ok_or_else(|| Failure::new("the scratch volume was deleted"))?;
+            for replica in info.mirrors.iter().flat_map(|mirror| &mirror.replicas) {
+                if let Some(why) = &replica.failure {
+                    let place = status::place(&status.view, replica);
+                    return Err(Failure::new(format!("{place} cannot create a scratch replica: {why}")));
+                }
+            }
+            Ok(info.session.owner().map_or(Poll::Pending(format!("it is {}", info.state)), |_| Poll::Ready(())))
+        };
+        waiter.until("the gateway to open the scratch volume", opened).await?;
+        let spec = LoadSpec {
+            depth: QUEUE_DEPTH,
+            ping: may_cut_power.then_some(PING_INTERVAL),
+            // The drill's own waits bound an outage.
+            patience: Duration::MAX,
+            ..LoadSpec::new(self.portal, iqn(&self.spec.name), fastrand::u64(..))
+        };
+        let what = format!("a login to {} at {}", self.gateway, self.portal);
+        waiter.bounded(&what, Load::start(spec)).await?.map_err(|error| Failure::new(error.to_string()))
+    }
+
+    /// The epoch of the gateway's session, and the bytes that it has copied between replicas.
+    pub async fn copied(&self, view: &ClusterView) -> Option<(u64, u64)> {
+        let (info, gateway) = (self.find(view)?, view.gateway(&self.gateway)?);
+        let stats = gateway::volume_stats(&gateway.name, &gateway.control_addr, info.id).await.ok()??;
+        Some((stats.epoch, stats.resync_bytes + stats.reconcile_bytes))
+    }
+
+    /// Deletes the volume, if it exists.
+    ///
+    /// # Errors
+    /// When the cluster does not do so in time.
+    pub async fn remove(&self, cluster: &Cluster, waiter: &Waiter) -> Outcome {
+        let attempt = async || -> Outcome {
+            let status = cluster.status(false).await?;
+            let Some(info) = self.find(&status.view) else { return Ok(()) };
+            volume::close(cluster, info).await?;
+            cluster.control.delete_volume(info.id).await.map_err(|error| Failure::control("deleting it", &error))?;
+            // The volume is deleted even if a node is slow to free its space.
+            let _ = volume::wait_freed(cluster, info.id).await;
+            Ok(())
+        };
+        let removed =
+            async || Ok(attempt().await.map_or_else(|failure| Poll::Pending(failure.to_string()), Poll::Ready));
+        let name = &self.spec.name;
+        let removed = waiter.until(&format!("scratch volume {name} to be deleted"), removed).await;
+        removed.map_err(|failure| failure.next(format!("`cluster delete-volume {name}` removes it")))
+    }
+}
+
+/// A portal that listens on all addresses is reached at the gateway's control address.
+fn portal_of(portal: &str, control_addr: &str) -> Option<SocketAddr> {
+    let portal = portal.to_socket_addrs().ok()?.next()?;
+    match portal.ip().is_unspecified() {
+        true => (host_of(control_addr), portal.port()).to_socket_addrs().ok()?.next(),
+        false => Some(portal),
+    }
+}

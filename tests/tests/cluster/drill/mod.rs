@@ -1,0 +1,282 @@
+//! `cluster drill` on development clusters, through each of its back ends.
+
+mod ssh;
+
+use std::fs::File;
+use std::io::Write;
+use std::os::unix::process::CommandExt;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use cli::load::Load;
+use rustix::process::{Pid, Signal, kill_process_group};
+use serde_json::{Value, json};
+
+use crate::support::*;
+
+const QUICK: [&str; 6] = ["--yes", "--json", "--seconds", "1", "--size", "8MiB"];
+const DRILL_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// A drill in a process group of its own, like a foreground job of a shell.
+struct Running {
+    child: Child,
+    output: tempfile::TempDir,
+}
+
+impl Running {
+    fn start(mut command: Command) -> Self {
+        let output = tempfile::tempdir().unwrap();
+        let file = |name| File::create(output.path().join(name)).unwrap();
+        Self { child: command.stdout(file("out")).stderr(file("err")).process_group(0).spawn().unwrap(), output }
+    }
+
+    fn stderr(&self) -> String {
+        std::fs::read_to_string(self.output.path().join("err")).unwrap()
+    }
+
+    fn wait_for_line(&mut self, text: &str) {
+        wait_for(text, || {
+            let ended = self.child.try_wait().unwrap();
+            let said = self.stderr();
+            assert!(said.contains(text) || ended.is_none(), "the drill ended without {text:?}: {said}");
+            said.contains(text).then_some(())
+        });
+    }
+
+    fn signal(&self, signal: Signal) {
+        kill_process_group(Pid::from_child(&self.child), signal).unwrap();
+    }
+
+    /// Expects this exit status, and returns the JSON document.
+    fn finish(mut self, status: i32) -> Value {
+        assert_eq!(wait_child(&mut self.child, DRILL_TIMEOUT).code(), Some(status), "{}", self.stderr());
+        serde_json::from_slice(&std::fs::read(self.output.path().join("out")).unwrap()).unwrap()
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+fn dir(cluster: &TestCluster) -> &str {
+    cluster.dir().to_str().unwrap()
+}
+
+fn drill(cluster: &TestCluster, args: &[&str]) -> Command {
+    cluster.command(&[&["drill"], &QUICK[..], args].concat())
+}
+
+fn volume_names(cluster: &TestCluster) -> Vec<String> {
+    let volumes = cluster.json(&["list-volumes", "--json"]);
+    let alive = volumes["volumes"].as_array().unwrap().iter().filter(|volume| volume["state"] != "Deleting");
+    alive.map(|volume| volume["name"].as_str().unwrap().to_owned()).collect()
+}
+
+fn wait_healthy(cluster: &TestCluster) {
+    wait_for("a healthy cluster", || {
+        stdout(&output(cluster.command(&["status"]))).starts_with("HEALTHY").then_some(())
+    });
+}
+
+fn assert_contains(text: &str, parts: &[&str]) {
+    parts.iter().for_each(|part| assert!(text.contains(part), "{part:?} is missing from: {text}"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_drill_passes_and_leaves_another_volume_intact() {
+    let cluster = TestCluster::up(&[]);
+    cluster.create("tank", "8MiB");
+    let mut spec = cluster.load_spec("tank", 1);
+    (spec.depth, spec.pause) = (1, Duration::from_millis(50));
+    let load = Load::start(spec).await.unwrap();
+    let page = cluster.dir().join("drill.html");
+
+    let mut running = Running::start(drill(&cluster, &["--dir", dir(&cluster), "--report", page.to_str().unwrap()]));
+    running.wait_for_line("tank (in use)");
+    running.wait_for_line("node-1 killed");
+    let results = running.finish(0);
+
+    let scenarios = results["scenarios"].as_array().unwrap();
+    assert_eq!((scenarios.len(), &results["skipped"], &results["passed"]), (8, &json!([]), &json!(true)));
+    for scenario in scenarios {
+        let (name, figure) = (scenario["scenario"].as_str().unwrap(), |key: &str| scenario[key].as_f64().unwrap());
+        assert_eq!(scenario["data_correct"], true, "{name}");
+        assert!(figure("iops_during") >= 0.0 && figure("resync_seconds") > 0.0, "{name}");
+        // Only a node that was away has writes to catch up on.
+        if name.ends_with("-node") || name.starts_with("two-") {
+            assert!(figure("resync_bytes") > 0.0, "{name}");
+        }
+        // A silent node is found only by a timeout.
+        if matches!(name, "freeze-node" | "cut-node") {
+            assert!(figure("longest_stall_ms") > 500.0, "{name}: {}", figure("longest_stall_ms"));
+        }
+    }
+    let page = std::fs::read_to_string(page).unwrap();
+    assert_contains(&page, &["Every byte right", "node-3 cut off", "IP_MINTTL", "prefers-color-scheme"]);
+    assert_eq!(page.matches("role=\"img\"").count(), 16);
+    assert!(!page.contains("<script") && !page.contains("src=") && !page.contains("http"));
+    assert_eq!(volume_names(&cluster), ["tank"]);
+    finish(load).await;
+    cluster.verify("tank");
+}
+
+#[test]
+fn bad_arguments_are_refused_before_a_cluster_is_contacted() {
+    for (args, expected) in [
+        (&[][..], "--dir DIR, --ssh USER"),
+        (&["--manual", "--ssh", "root"], "cannot be used with"),
+        (&["--break", "true"], "--mend"),
+        (&["--manual", "melt-node"], "kill-node"),
+        (&["--ssh=-oProxyCommand=x"], "expected a name"),
+        (&["--manual", "--size", "1TiB"], "from 8 MiB to 4 GiB"),
+        (&["--manual", "--undo-after", "5"], "longer than --seconds"),
+    ] {
+        assert_contains(&fails(program(&[&["drill"], args].concat()), 2), &[expected]);
+    }
+    assert_contains(&fails(program(&["drill", "--manual", "--report", "/"]), 1), &["cannot write the report"]);
+    assert_eq!(stdout(&output(program(&["drill", "--list"]))).lines().count(), 9);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unsafe_drills_are_refused_without_a_change() {
+    let cluster = TestCluster::up(&["--witnesses", "0"]);
+    let dir = dir(&cluster);
+    cluster.ok(&["create-volume", "tank", "--size", "8MiB", "--min-in-sync", "3"]);
+    let load = Load::idle(cluster.load_spec("tank", 1)).await.unwrap();
+    let pids = || ["node-1", "node-2", "node-3", "gateway-1"].map(|name| cluster.part(name)["pid"].clone());
+    let before = pids();
+    wait_healthy(&cluster);
+
+    let refused = |args: &[&str]| fails(drill(&cluster, args), 1);
+    assert_contains(&refused(&["--dir", dir, "two-at-once", "restart-gateway"]), &["two-at-once", "1 of 3 votes"]);
+    assert_contains(&refused(&["--dir", dir, "kill-node"]), &["volume tank", "min-in-sync is 3"]);
+    assert_contains(&refused(&["--manual", "restart-everything"]), &["volume tank is in use"]);
+    assert_contains(&refused(&["--break", "true", "--mend", "true", "restart-everything"]), &["volume tank is in use"]);
+    let unconfirmed = cluster.fails(&["drill", "--dir", dir], 1);
+    assert_contains(&unconfirmed, &["Skipping lose-leader", "restart-gateway", "tank (in use)", "--yes"]);
+    let listed = cluster.json(&["drill", "--dir", dir, "--list", "--json"]);
+    assert_eq!(listed["scenarios"][6]["victims"], json!(["gateway-1"]));
+    assert_eq!((pids(), volume_names(&cluster)), (before, vec!["tank".to_owned()]));
+
+    load.log_out().await;
+    cluster.kill("node-2");
+    wait_for("the loss to show", || cluster.ok(&["status"]).contains("node-2 is down").then_some(()));
+    assert_contains(&refused(&["--dir", dir, "restart-gateway"]), &["needs a healthy cluster"]);
+}
+
+#[test]
+fn ctrl_c_restores_the_victims_and_removes_the_scratch_volume() {
+    let cluster = TestCluster::up(&[]);
+    let mut running = Running::start(drill(&cluster, &["--dir", dir(&cluster), "two-at-once", "kill-node"]));
+    running.wait_for_line("node-1, node-2 killed");
+    running.signal(Signal::INT);
+    running.wait_for_line("SIGINT");
+    running.signal(Signal::INT);
+    let results = running.finish(1);
+    assert_eq!((&results["interrupted"], &results["errors"]), (&json!(true), &json!([])));
+    assert_eq!(["node-1", "node-2"].map(|name| cluster.part(name)["state"].clone()), ["running", "running"]);
+    assert!(volume_names(&cluster).is_empty());
+}
+
+#[test]
+fn a_freeze_and_a_cut_undo_themselves_after_sigkill() {
+    let cluster = TestCluster::up(&[]);
+    for (scenario, node, state) in [("freeze-node", "node-2", "stopped"), ("cut-node", "node-3", "running")] {
+        let mut running = Running::start(drill(&cluster, &["--dir", dir(&cluster), scenario]));
+        if scenario == "cut-node" {
+            running.wait_for_line("a killed drill may have left volume md99-drill-");
+        }
+        running.wait_for_line(&format!(" s  {node} "));
+        // A stopped drill holds the fault for as long as the test needs.
+        running.signal(Signal::STOP);
+        wait_for("the fault to show", || cluster.ok(&["status"]).contains(&format!("{node} is down")).then_some(()));
+        assert_eq!(cluster.part(node)["state"], state);
+        running.signal(Signal::KILL);
+        wait_healthy(&cluster);
+    }
+    assert_eq!(volume_names(&cluster).len(), 2, "a drill deletes only the volume that it created");
+}
+
+#[test]
+fn a_fault_ends_at_its_time_limit_while_the_drill_hangs() {
+    let cluster = TestCluster::up(&[]);
+    let _cut = cli::dev::cut::Cut::begin(&cluster.home("node-1"), Duration::from_secs(1)).unwrap();
+    cluster.signal("node-2", "STOP");
+    let pid_file = cluster.home("node-2").join("pid");
+    let mut watchdog = program(&["drill", "--undo-after", "1", "--watchdog", pid_file.to_str().unwrap()]);
+    watchdog.stdin(Stdio::piped());
+    let mut watchdog = Running::start(watchdog);
+    assert!(wait_child(&mut watchdog.child, PATIENCE).success());
+    assert_eq!(cluster.part("node-2")["state"], "running");
+    wait_for("the cut to end", || cluster.log("node-1").contains("reconnected to the network").then_some(()));
+    wait_healthy(&cluster);
+}
+
+#[test]
+fn break_and_mend_commands_learn_the_victim_from_the_environment() {
+    let cluster = TestCluster::up(&[]);
+    let run = |break_command: &str, mend_command: &str, more: &[&str], status| {
+        let mut command =
+            drill(&cluster, &[&["kill-node", "--break", break_command, "--mend", mend_command], more].concat());
+        command.env("CLUSTER", PROGRAM).env("DIR", cluster.dir());
+        Running::start(command).finish(status)
+    };
+    let note = r#"echo "$MD99_DRILL_FAULT $MD99_DRILL_ROLE $MD99_DRILL_NAME $MD99_DRILL_HOST" >>"$DIR/calls""#;
+    let dev = |verb: &str| format!(r#"{note}; "$CLUSTER" dev {verb} "$MD99_DRILL_NAME" --dir "$DIR""#);
+    let calls = || std::fs::read_to_string(cluster.dir().join("calls")).unwrap();
+
+    assert_eq!(run(&dev("kill"), &dev("start"), &["--host", "node-1=bmc-1"], 0)["passed"], true);
+    assert_eq!(calls(), "kill node node-1 bmc-1\n".repeat(2));
+
+    let idle = run("true", note, &["--timeout", "8"], 1);
+    assert_contains(
+        idle["scenarios"][0]["error"].as_str().unwrap(),
+        &["the fault to take effect", "node-1 is still up"],
+    );
+    assert_eq!(calls().lines().count(), 3, "--mend runs after a failure too");
+}
+
+#[test]
+fn a_manual_drill_prompts_for_each_step() {
+    let cluster = TestCluster::up(&[]);
+    let mut command = drill(&cluster, &["--manual", "kill-node"]);
+    command.stdin(Stdio::piped());
+    let mut running = Running::start(command);
+    let mut keyboard = running.child.stdin.take().unwrap();
+    running.wait_for_line("Pull the power plug of node-1");
+    cluster.kill("node-1");
+    writeln!(keyboard).unwrap();
+    running.wait_for_line("Power on node-1");
+    cluster.start("node-1");
+    writeln!(keyboard).unwrap();
+    assert_eq!(running.finish(0)["scenarios"][0]["data_correct"], true);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wrong_data_fails_the_drill() {
+    let cluster = TestCluster::up(&[]);
+    let mut command = drill(&cluster, &["--manual", "kill-node"]);
+    command.stdin(Stdio::piped());
+    let mut running = Running::start(command);
+    running.wait_for_line("Pull the power plug");
+    assert_contains(&fails(drill(&cluster, &["--manual"]), 1), &["another drill is running"]);
+
+    // A second initiator overwrites the scratch volume behind the drill's back.
+    let options = client::initiator::Options::new(client::iscsi::iqn(&volume_names(&cluster)[0]));
+    let options = client::initiator::Options { initiator: "iqn.2026-11.io.md99:other".into(), ..options };
+    let session = client::initiator::Session::connect(cluster.portal("gateway-1"), &options).await.unwrap();
+    for sector in (0..16_384).step_by(2048) {
+        session.write(sector, vec![0xa5; 1 << 20].into(), false).await.unwrap();
+    }
+    let mut keyboard = running.child.stdin.take().unwrap();
+    cluster.kill("node-1");
+    writeln!(keyboard).unwrap();
+    running.wait_for_line("Power on node-1");
+    cluster.start("node-1");
+    writeln!(keyboard).unwrap();
+    let results = running.finish(1);
+    assert_eq!((&results["scenarios"][0]["data_correct"], &results["passed"]), (&json!(false), &json!(false)));
+}
