@@ -18,9 +18,9 @@ use proto::id::{BlockIndex, RegionIndex};
 use proto::limits::{BLOCK_SIZE, REGION_BLOCKS};
 use proto::mutant::{self, Mutant};
 
+use super::coordinator::{Mirror, Phase, What, fault_of, limits};
 use super::mask::Mask;
 use super::range_lock::LockOwner;
-use super::state::{Mirror, Phase, What, fault_of, limits};
 use super::types::*;
 
 /// After a request of the volume, background work leaves room for so long.

@@ -11,10 +11,10 @@ use proto::id::{BlockIndex, FlushNo, RegionIndex};
 use proto::limits::{BLOCK_SIZE, MAX_DISCARD_BLOCKS, MAX_REQUEST_BLOCKS, REGION_BLOCKS};
 use proto::mutant::{self, Mutant};
 
+use super::coordinator::{Mirror, Phase, Sent, What, fault_of, limits};
 use super::mask::Mask;
 use super::range_lock::LockOwner;
 use super::replay::Effect;
-use super::state::{Mirror, Phase, Sent, What, fault_of, limits};
 use super::types::*;
 
 /// How often a request that a replica answers with "again" is sent again before the replica is faulted.

@@ -16,10 +16,10 @@ use proto::id::RegionIndex;
 use proto::limits::{MAX_REPLICAS, REGION_BLOCKS};
 use proto::mutant::{self, Mutant};
 
+use super::coordinator::{Mirror, TICK_MS, What};
 use super::foreground::Stage;
 use super::limits;
 use super::mask::Mask;
-use super::state::{Mirror, TICK_MS, What};
 use super::types::Output;
 
 /// A read that has been out for so long, in milliseconds, is sent to another member as well.

@@ -24,8 +24,8 @@ use proto::id::{BlockIndex, FlushNo, RegionIndex};
 use proto::limits::{BLOCK_SIZE, REGION_BLOCKS};
 use proto::mutant::{self, Mutant};
 
+use super::coordinator::{Mirror, Phase, What, fault_of, limits};
 use super::mask::Mask;
-use super::state::{Mirror, Phase, What, fault_of, limits};
 use super::types::*;
 
 /// What one entry counts for besides its data.

@@ -7,10 +7,10 @@ use proto::id::{Epoch, FlushNo, RegionIndex};
 use proto::limits::REGION_BLOCKS;
 use proto::mutant::{self, Mutant};
 
+use super::coordinator::{Attach, Mirror, Phase, REATTACH_MS, Role, Slot};
 use super::equalise::{Blocks, set_bit};
 use super::mask::Mask;
 use super::region_set::RegionSet;
-use super::state::{Attach, Mirror, Phase, REATTACH_MS, Role, Slot};
 use super::types::*;
 
 /// How long a replica that is silent, rather than refusing, is waited for.

@@ -12,10 +12,10 @@ use proto::frame::{AttachInfo, Request};
 use proto::id::{AttachId, FlushNo, RegionIndex};
 use proto::mutant::{self, Mutant};
 
+use super::coordinator::{Attach, Mirror, Phase, Role, What};
 use super::foreground::Op;
 use super::mask::Mask;
 use super::region_set::RegionSet;
-use super::state::{Attach, Mirror, Phase, Role, What};
 use super::types::*;
 
 /// A replica on its way into the set.

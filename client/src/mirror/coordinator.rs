@@ -7,16 +7,16 @@ use proto::id::{AttachId, AttachNo, CleanNo, Epoch, FlushNo, RegionIndex, Replic
 use proto::limits::{LEASE_MS, REGION_BLOCKS};
 use proto::mutant::{self, Mutant};
 
-use super::clean::{Cleaning, DirtyTracker};
+use super::dirty::{Cleaning, DirtyTracker};
 use super::equalise::{Background, Equalise};
 use super::foreground::Op;
 use super::hedge::ReadPace;
-use super::join::{Join, JoinStage, Lacks};
+use super::in_sync::Change;
 use super::mask::Mask;
-use super::membership::Change;
 use super::range_lock::{LockOwner, RangeLocks};
 use super::region_set::RegionSet;
 use super::replay::Replay;
+use super::resync::{Join, JoinStage, Lacks};
 use super::take_over::Settling;
 use super::types::*;
 

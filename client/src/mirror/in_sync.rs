@@ -13,9 +13,9 @@ use proto::frame::{Request, SetView};
 use proto::id::{FlushNo, SetVersion};
 use proto::mutant::{self, Mutant};
 
-use super::join::JoinStage;
+use super::coordinator::{Attach, Mirror, Phase, Role, What};
 use super::mask::Mask;
-use super::state::{Attach, Mirror, Phase, Role, What};
+use super::resync::JoinStage;
 use super::types::*;
 
 /// A change of the set under way.

@@ -22,9 +22,9 @@ use proto::frame::{CleanEntry, Request};
 use proto::id::{CleanNo, FlushNo, RegionIndex};
 use proto::mutant::{self, Mutant};
 
+use super::coordinator::{Mirror, Phase, What, limits};
 use super::mask::Mask;
 use super::region_set::RegionSet;
-use super::state::{Mirror, Phase, What, limits};
 use super::types::*;
 
 /// How long a region is left alone after its last write: at least, and at most.
