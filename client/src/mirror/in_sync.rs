@@ -1,195 +1,263 @@
-//! Who leaves and who enters the in-sync set, one change at a time (R2).
+//! The in-sync set, changed one replica or one group of lost replicas at a time (R2).
 //!
 //! ```text
-//! a member's attach is given up ─► Flushing (survivors) ─► Proposed ─► Storing (survivors) ─► none
-//! a joining replica is equal    ─────────────────────────► Proposed ─► Storing            ─► none
+//! a member is evicted         ─► Flushing (survivors) ─► Proposed ─► Storing ─► done
+//! a joining replica is ready  ─────────────────────────► Proposed ─► Storing ─► done
 //! ```
 //!
-//! While a removal is anywhere on its way, no write is acknowledged that the lost member would have had to do:
-//! until the commit it is *required* and can't answer, after it [`Mirror::holds_acknowledgements`] until the
-//! survivors have stored the new set. While an addition is in doubt both sets are required.
+//! No write is acknowledged during a removal. Until the commit the evicted member is still required and cannot answer;
+//! after it, acknowledgements wait until the survivors have stored the new set. While an addition is in doubt, both the
+//! old and the proposed set are required.
 
 use proto::frame::{Request, SetView};
-use proto::id::{FlushNo, SetVersion};
+use proto::id::{CleanNo, Epoch, FlushNo, SetVersion};
 use proto::mutant::{self, Mutant};
 
-use super::coordinator::{Attach, Mirror, Phase, Role, What};
+use super::flush::Flusher;
 use super::mask::Mask;
-use super::resync::JoinStage;
-use super::types::*;
+use super::replicas::{Purpose, Replicas};
+use super::step::Step;
+use super::types::{Event, MirrorConfig, Output, SetDecision};
 
-/// A change of the set under way.
+/// A change in progress.
+#[derive(Clone, Copy, Debug)]
+enum Change {
+    /// The survivors are flushing. Without that, a second failure could lose data that was durable only on the evicted
+    /// member.
+    Flushing { survivors: Mask, flush: FlushNo },
+    /// Raft has not yet given a definite answer: the change is in doubt.
+    Proposed { members: Mask, awaited: Mask },
+    /// The change is committed, and these members have yet to store it.
+    Storing { pending: Mask },
+}
+
+/// The result of [`InSyncSet::on_decision`].
 #[derive(Debug)]
-pub(super) struct Change {
-    /// The set that will be.
+pub enum Decided {
+    /// No proposal was outstanding.
+    Ignored,
+    /// Another session owns the volume.
+    Superseded,
+    /// A committed set was adopted. `promoted`: a joining replica became a member.
+    Adopted { promoted: bool },
+}
+
+/// The committed in-sync set, and the change to it that is in progress.
+#[derive(Debug)]
+pub struct InSyncSet {
+    version: SetVersion,
     members: Mask,
+    /// Former members that suspect regions are waiting for (R8). Raft stores them so that later sessions wait too.
     awaited: Mask,
-    stage: ChangeStage,
+    min_in_sync: usize,
+    change: Option<Change>,
 }
 
-#[derive(Debug, PartialEq, Eq)]
-enum ChangeStage {
-    /// The survivors' flush: without it a second loss could take what only the first still had on its disk.
-    Flushing(FlushNo),
-    /// Raft was asked and has not given a definite answer.
-    Proposed,
-    /// Committed; these have yet to store it.
-    Storing(Mask),
-}
+impl InSyncSet {
+    pub fn new(cfg: &MirrorConfig, replicas: &Replicas) -> Self {
+        let (members, awaited) = (replicas.mask_of(&cfg.members), replicas.mask_of(&cfg.awaited));
+        Self { version: cfg.version, members, awaited, min_in_sync: cfg.min_in_sync, change: None }
+    }
 
-impl Mirror {
-    /// The members of a set that may already be the committed one.
-    pub(super) fn proposed(&self) -> Mask {
-        match &self.change {
-            Some(Change { members, stage: ChangeStage::Proposed, .. }) if !mutant::is(Mutant::IgnoreDoubt) => *members,
+    pub fn version(&self) -> SetVersion {
+        self.version
+    }
+
+    pub fn members(&self) -> Mask {
+        self.members
+    }
+
+    pub fn awaited(&self) -> Mask {
+        self.awaited
+    }
+
+    /// The set as replicas store it, with the number of the last dirty-bitmap clear.
+    pub fn view(&self, replicas: &Replicas, last_clear: CleanNo) -> SetView {
+        SetView { version: self.version, members: replicas.ids_of(self.members), clean: last_clear }
+    }
+
+    /// The committed members that are attached as members. Only these are read (R3).
+    pub fn live_members(&self, replicas: &Replicas) -> Mask {
+        replicas.matching(|slot| slot.is_member()) & self.members
+    }
+
+    // ---- when a write may be acknowledged -------------------------------------------------------------------
+
+    /// Whether the set is large enough for writes.
+    pub fn meets_minimum(&self) -> bool {
+        self.members.len() >= self.min_in_sync || mutant::is(Mutant::TooFewMembers)
+    }
+
+    /// Whether writes must be durable before they are acknowledged, because no second member holds them (R9).
+    pub fn needs_write_through(&self) -> bool {
+        self.members.len() == 1 && !mutant::is(Mutant::LastMemberCaches)
+    }
+
+    /// The members of a proposed set, which may already be the committed one.
+    pub fn proposed(&self) -> Mask {
+        match self.change {
+            Some(Change::Proposed { members, .. }) if !mutant::is(Mutant::IgnoreDoubt) => members,
             _ => Mask::EMPTY,
         }
     }
 
-    /// Whether a committed change has yet to be stored by its members.
-    pub(super) fn holds_acknowledgements(&self) -> bool {
-        matches!(&self.change, Some(Change { stage: ChangeStage::Storing(pending), .. }) if !pending.is_empty())
+    /// The replicas that must complete a write or flush before it is acknowledged: the committed members, the members of
+    /// a proposed set, and joining replicas in their last stages (R2, R7).
+    pub fn required(&self, replicas: &Replicas) -> Mask {
+        self.members | self.proposed() | replicas.required_joiners()
     }
 
-    /// Whether raft has a proposal that it has not decided.
-    pub(super) fn is_in_doubt(&self) -> bool {
-        matches!(&self.change, Some(Change { stage: ChangeStage::Proposed, .. }))
+    /// Whether every required replica is attached in a role in which its replies count (R2, R9).
+    ///
+    /// An evicted member that returns joins under a new attach. However far that join has come, its replies say nothing
+    /// about what it lost in between, until a newer set includes it. A proposed replica that was evicted and has returned
+    /// must first flush everything sent since, because its addition may already be committed.
+    pub fn all_required_attached(&self, replicas: &Replicas) -> bool {
+        let live = self.live_members(replicas);
+        self.members.within(live)
+            && self.proposed().within(live | replicas.ready_joiners())
+            && self.required(replicas).within(live | replicas.required_joiners())
     }
 
-    pub(super) fn advance_membership(&mut self, now: u64, out: &mut Vec<Output>) {
-        if !matches!(self.phase, Phase::Serving | Phase::Closing) {
-            return;
+    /// Whether the state of the set allows acknowledgements.
+    pub fn allows_acknowledgements(&self, replicas: &Replicas) -> bool {
+        !self.is_storing() && self.all_required_attached(replicas)
+    }
+
+    // ---- changing the set -----------------------------------------------------------------------------------
+
+    pub fn is_changing(&self) -> bool {
+        self.change.is_some()
+    }
+
+    pub fn is_in_doubt(&self) -> bool {
+        matches!(self.change, Some(Change::Proposed { .. }))
+    }
+
+    /// Whether a member has yet to store the committed set.
+    pub fn is_storing(&self) -> bool {
+        matches!(self.change, Some(Change::Storing { pending }) if !pending.is_empty())
+    }
+
+    /// Starts or continues the next change. Returns false if every member is lost: the last member is never removed, so
+    /// the mirror must reopen and wait for it or for its equals (R2, R8).
+    ///
+    /// `still_needed`: non-members that reconciliation depends on. `reconciled`: reconciliation has nothing left to do.
+    #[must_use]
+    pub fn advance(
+        &mut self,
+        step: &mut Step,
+        replicas: &mut Replicas,
+        flusher: &mut Flusher,
+        still_needed: Mask,
+        reconciled: bool,
+    ) -> bool {
+        match self.change {
+            Some(Change::Proposed { .. }) => return true,
+            Some(Change::Storing { pending }) if pending.is_empty() => {
+                self.change = None;
+                step.request_recheck();
+            }
+            _ => {}
         }
-        if let Some(Change { stage: ChangeStage::Storing(pending), .. }) = &self.change
-            && pending.is_empty()
-        {
-            self.change = None;
-            self.recheck = true;
-        }
-        if self.is_in_doubt() {
-            return;
-        }
-        let live = self.live_members();
+        let live = self.live_members(replicas);
         if live.is_empty() {
-            // The last member is never removed: wait for it, or for others that are its equal (R2, R8).
-            self.reopen(now, out);
-            return;
+            return false;
         }
         if live != self.members {
-            self.shrink(now, live, out);
-            return;
+            self.shrink(step, replicas, flusher, live, still_needed);
+        } else if self.change.is_none() {
+            if let Some(slot) = replicas.ready_joiners().iter().next() {
+                self.propose(step, replicas, self.members | Mask::one(slot), self.awaited);
+            } else if !self.awaited.is_empty() && reconciled {
+                self.propose(step, replicas, self.members, Mask::EMPTY);
+            }
         }
-        if self.change.is_some() {
-            return;
-        }
-        if let Some(slot) = self.ready_to_enter().iter().next() {
-            self.propose(self.members | Mask::one(slot), self.awaited, out);
-        } else if !self.awaited.is_empty() && self.settling.is_settled() {
-            self.propose(self.members, Mask::EMPTY, out);
-        }
+        true
     }
 
-    /// Takes the lost members out: flush the survivors, then commit.
-    fn shrink(&mut self, now: u64, live: Mask, out: &mut Vec<Output>) {
-        match &self.change {
-            Some(Change { members, stage: ChangeStage::Flushing(no), .. }) if *members == live => {
-                let no = *no;
-                if self.flushed(no, live) || mutant::is(Mutant::RemovedUnflushed) {
-                    for slot in live.iter().filter(|_| mutant::is(Mutant::StoreSetEarly)) {
-                        let set = SetView { version: self.version.next(), ..self.set_view() };
-                        self.store_set(now, slot, set, out);
-                    }
-                    self.propose(live, self.awaited | self.owed(), out);
+    /// Removes the evicted members: flushes the survivors, then proposes them as the set.
+    fn shrink(&mut self, step: &mut Step, replicas: &mut Replicas, flusher: &mut Flusher, live: Mask, needed: Mask) {
+        match self.change {
+            Some(Change::Flushing { survivors, flush }) if survivors == live => {
+                if replicas.have_flushed(flush, live) || mutant::is(Mutant::RemovedUnflushed) {
+                    self.propose(step, replicas, live, self.awaited | needed);
                 }
             }
             _ => {
-                let no = self.want_flush();
-                self.change = Some(Change { members: live, awaited: self.awaited, stage: ChangeStage::Flushing(no) });
-                self.advance_flush(now, out);
+                self.change = Some(Change::Flushing { survivors: live, flush: flusher.request() });
+                flusher.advance(step, replicas, self.required(replicas));
             }
         }
     }
 
-    pub(super) fn propose(&mut self, members: Mask, awaited: Mask, out: &mut Vec<Output>) {
-        let awaited = awaited - members;
+    pub fn propose(&mut self, step: &mut Step, replicas: &Replicas, members: Mask, awaited: Mask) {
         assert!(!members.is_empty(), "R2: the last member is never removed");
-        self.change = Some(Change { members, awaited, stage: ChangeStage::Proposed });
-        let (members, awaited) = (self.ids_of(members), self.ids_of(awaited));
-        out.push(Output::ProposeSet { version: self.version, members, awaited });
+        let awaited = awaited - members;
+        self.change = Some(Change::Proposed { members, awaited });
+        let (members, awaited) = (replicas.ids_of(members), replicas.ids_of(awaited));
+        step.emit(Output::ProposeSet { version: self.version, members, awaited });
     }
 
-    pub(super) fn set_decided(&mut self, now: u64, decision: SetDecision, out: &mut Vec<Output>) {
-        let Some(Change { members, awaited, stage: ChangeStage::Proposed }) = &self.change else { return };
-        let (members, awaited) = (*members, *awaited);
-        let (version, members, awaited) = match decision {
-            SetDecision::Superseded => return self.stop(StopReason::Superseded, out),
-            // Another set is committed than this session knew: adopt it. Nothing was acknowledged under the proposed one
-            // alone, and whoever is missing is found missing again.
+    pub fn on_decision(&mut self, step: &mut Step, replicas: &mut Replicas, decision: SetDecision) -> Decided {
+        let Some(Change::Proposed { members, awaited }) = self.change else { return Decided::Ignored };
+        (self.version, self.members, self.awaited) = match decision {
+            SetDecision::Superseded => return Decided::Superseded,
+            // Raft holds a set that this session did not know of. Adopting it is safe: nothing was acknowledged under the
+            // proposed set alone, and missing members will be detected again.
             SetDecision::Refused { version, members, awaited } => {
-                (version, self.mask_of(&members), self.mask_of(&awaited))
+                (version, replicas.mask_of(&members), replicas.mask_of(&awaited))
             }
             SetDecision::Committed(version) => {
                 assert!(version > self.version, "set version {version} after {}", self.version);
-                out.push(Output::Log(Event::SetChanged { version, members: self.ids_of(members) }));
+                step.log(Event::SetChanged { version, members: replicas.ids_of(members) });
                 (version, members, awaited)
             }
         };
-        (self.version, self.members, self.awaited) = (version, members, awaited);
-        self.demote_and_promote(now);
-        self.recheck = true;
         self.change = None;
-        if matches!(self.phase, Phase::Serving | Phase::Closing) {
-            self.store_set_on_members(now, out);
+        step.request_recheck();
+        Decided::Adopted { promoted: replicas.apply_set(step.now, self.members) }
+    }
+
+    /// Whether every member is live and one of them has not stored the current set in `epoch`.
+    pub fn needs_storing(&self, replicas: &Replicas, epoch: Epoch, last_clear: CleanNo) -> bool {
+        let is_current = |slot: usize| {
+            let info = replicas.attach(slot).info();
+            info.told && info.kept_epoch == epoch && info.set.version == self.version && info.set.clean == last_clear
+        };
+        self.live_members(replicas) == self.members && !self.members.iter().all(is_current)
+    }
+
+    /// Stores the committed set on the live members, and holds acknowledgements until they have answered.
+    ///
+    /// `accounted`: no awaited replica has missed a write to a suspect region (R8).
+    pub fn store(&mut self, step: &mut Step, replicas: &mut Replicas, last_clear: CleanNo, accounted: bool) {
+        let pending = self.live_members(replicas);
+        self.change = Some(Change::Storing { pending });
+        let version = if mutant::is(Mutant::StoreSetEarly) { self.version.next() } else { self.version };
+        let set = SetView { version, ..self.view(replicas, last_clear) };
+        for slot in pending.iter() {
+            replicas.send(
+                step,
+                slot,
+                Purpose::StoreSet(self.version),
+                Request::StoreSet { set: set.clone(), accounted },
+            );
         }
     }
 
-    /// Brings the roles of attached replicas in line with the committed set.
-    fn demote_and_promote(&mut self, now: u64) {
-        for slot in 0..self.slots.len() {
-            let member = self.members.contains(slot);
-            let s = &mut self.slots[slot];
-            if let Some(Attach { role, restarted, .. }) = &mut s.attach
-                && member
-                && matches!(role, Role::Joining(j) if j.stage == JoinStage::Proposing)
-            {
-                // What its restart took has been copied to it: it is as good a base as any now.
-                (*role, *restarted) = (Role::Member, false);
-                s.since = now;
-                self.repair_from_new_member();
-            }
-            if !member && self.slots[slot].is_member() {
-                // It left by another's decision; it may come back by joining.
-                self.lost.push_back((slot, FaultReason::CopyInDoubt));
-            }
-        }
-    }
-
-    pub(super) fn store_set(&mut self, now: u64, slot: usize, set: SetView, out: &mut Vec<Output>) {
-        let (what, accounted) = (What::StoreSet(set.version), self.settling.is_accounted());
-        self.send(now, slot, what, Request::StoreSet { set, accounted }, out);
-    }
-
-    pub(super) fn set_stored(&mut self, slot: usize, version: SetVersion) {
-        self.slots[slot].counted = true;
-        // Not by the answer to an older one.
+    pub fn on_stored(&mut self, replicas: &mut Replicas, slot: usize, version: SetVersion) {
+        replicas[slot].on_set_stored();
+        // A reply for an older version does not count.
         if version == self.version
-            && let Some(Change { stage: ChangeStage::Storing(pending), .. }) = &mut self.change
+            && let Some(Change::Storing { pending }) = &mut self.change
         {
             pending.remove(slot);
         }
     }
 
-    /// Holds acknowledgements until the members that are there have stored the committed set.
-    pub(super) fn store_set_on_members(&mut self, now: u64, out: &mut Vec<Output>) {
-        let storing = self.live_members();
-        self.change = Some(Change { members: storing, awaited: self.awaited, stage: ChangeStage::Storing(storing) });
-        for slot in storing.iter() {
-            self.store_set(now, slot, self.set_view(), out);
-        }
-    }
-
-    /// Forgets a change that raft has not been asked for, or has decided.
-    pub(super) fn drop_decided_change(&mut self) {
+    /// Every attach has ended. Only a change that is in doubt survives, because raft may still commit it.
+    pub fn reset(&mut self) {
         if !self.is_in_doubt() {
             self.change = None;
         }

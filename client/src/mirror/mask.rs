@@ -1,6 +1,6 @@
-//! A handful of replicas as bits: the replicas of one mirror by their place in its definition.
+//! A set of replica slots in one byte, so that the request path can copy and combine sets without allocating.
 
-/// A set of replicas of one mirror.
+/// A set of one mirror's replicas, by slot.
 #[derive(Clone, Copy, PartialEq, Eq, Default, PartialOrd, Ord)]
 pub struct Mask(u8);
 
@@ -25,7 +25,7 @@ impl Mask {
     pub fn len(self) -> usize {
         self.0.count_ones() as usize
     }
-    /// Whether every replica of this set is in `other`.
+    /// Whether this set is a subset of `other`.
     pub fn within(self, other: Self) -> bool {
         self.0 & !other.0 == 0
     }

@@ -1,32 +1,59 @@
-//! A mirror: up to five replicas that hold the same bytes, and the rules that keep it so.
+//! A mirror: up to five replicas that hold the same bytes, and the rules that keep them equal.
 //!
-//! [`Mirror`] is a state machine without I/O: [`Mirror::step`] takes an [`Input`] and the time, and says what is
-//! to be done. ARCHITECTURE.md tells its states; the parts are
-//! - `coordinator`: the struct, replicas' attaches (R1), what is sent and answered;
-//! - `foreground`: reads, writes, merges, zeroes, flushes under range locks (R2, R4, R9, R10);
-//! - `hedge`: reads that a replica is late with;
-//! - `in_sync`: who leaves and enters the in-sync set, and when writes may be acknowledged (R2);
-//! - `take_over`: what a session begins with, and begins again with after every replica was lost (R8);
-//! - `replay`: acknowledged writes that are not durable yet, for when every cache was lost (R9);
-//! - `equalise`: making a region equal (R7), for joins, reconcile, repair and comparison;
-//! - `resync`: how a replica comes back (R7);
-//! - `dirty`: the dirty-region log's other half (R6).
+//! [`Mirror`] is a state machine without I/O: [`Mirror::step`] takes the time and an [`Input`], and appends
+//! [`Output`]s for its driver. Rules R1 to R12 are stated in `docs/design/replication.md`; take-over and replay are
+//! described in `docs/design/recovery.md`.
+//!
+//! `Mirror` (in `coordinator`) owns the parts below and routes events between them. Each part keeps its state private
+//! and borrows the parts that it needs. A part uses only parts listed above it, and no part uses `Mirror`.
+//!
+//! | Part | Job | Rules |
+//! |---|---|---|
+//! | `replicas` | replica slots, their attaches, and the requests in flight to them | R1 |
+//! | `range_lock` | shared and exclusive locks over blocks | R4 |
+//! | `flush` | numbering and batching flushes | R9 |
+//! | `in_sync` | changing the in-sync set; which replicas an acknowledgement requires | R2 |
+//! | `take_over` | deciding which members a session opens with | R8 |
+//! | `reconcile` | holding back regions that may differ between members | R7, R8 |
+//! | `dirty` | tracking dirty regions and clearing their bits | R6 |
+//! | `replay` | rewriting unflushed writes after every cache was lost | R9 |
+//! | `resync` | bringing a joining replica into the in-sync set | R7 |
+//! | `repair` | equalising regions: scheduler, planner and copier | R7, R10 |
+//! | `phase` | the mirror's life cycle | |
+//! | `foreground` | the volume's reads, writes and flushes | R2 to R4, R9, R10 |
+//! | `status` | the report for operators | R12 |
+//!
+//! Terms used throughout:
+//! - A *slot* is a replica's index in the mirror's definition.
+//! - A *member* is a replica in the in-sync set. A *live* replica is an attached member or a joining replica.
+//! - To *evict* a replica is to end its attach: nothing more is sent or accepted under that attach.
+//! - A *suspect* region was dirty when the replica's process started, or lies under a damaged block-map page.
+//! - An *awaited* replica left the in-sync set while it might hold the only good copy of a suspect region.
+//! - A *rolled-back* replica runs from an older image of its disk.
 
+mod block_mask;
 mod coordinator;
 mod dirty;
-mod equalise;
+mod flush;
 mod foreground;
-mod hedge;
 mod in_sync;
+pub mod limits;
 mod mask;
+mod phase;
 mod range_lock;
+mod reconcile;
 mod region_set;
+mod repair;
 mod replay;
+mod replicas;
 mod resync;
+mod status;
+mod step;
 mod take_over;
 mod types;
 
-pub use coordinator::{Mirror, REST_TICK_MS, TICK_MS, limits};
+pub use coordinator::Mirror;
 pub use range_lock::{LockOwner, RangeLocks};
 pub use region_set::RegionSet;
+pub use step::{REST_TICK_MS, TICK_MS};
 pub use types::*;

@@ -1,19 +1,19 @@
 //! Range locks over whole blocks (R4): shared and exclusive, first come first served.
 //!
-//! A request waits while any conflicting one before it holds or waits, so a stream of reads cannot starve a write.
-//! The table is a list in order of arrival; a mirror admits a few hundred requests at once, for which a scan is
-//! cheaper than a tree.
+//! A request waits for every earlier conflicting request, whether that holds its lock or is still waiting. A stream of
+//! reads therefore cannot starve a write. The table is a list in arrival order: a mirror admits at most a few hundred
+//! requests at once, for which a scan is cheaper than a tree.
 
 use std::collections::VecDeque;
 
 use proto::id::BlockIndex;
 
-/// Who holds or awaits a lock.
+/// The holder of a lock, or a waiter for one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum LockOwner {
-    /// A request of the volume.
+    /// The volume request with this id.
     Op(u64),
-    /// The equalising, or comparing, of a region.
+    /// The run that equalises or compares the region with this index.
     Region(u32),
 }
 
@@ -40,7 +40,8 @@ pub struct RangeLocks {
 }
 
 impl RangeLocks {
-    /// Asks for a lock over `count` blocks; true if it is held at once, otherwise [`Self::release`] will name it.
+    /// Requests a lock over `count` blocks. Returns true if it is granted at once. Otherwise a later [`Self::release`]
+    /// reports the grant.
     pub fn acquire(&mut self, owner: LockOwner, block: BlockIndex, count: u64, exclusive: bool) -> bool {
         let mut entry = Entry { owner, start: block.0, end: block.0 + count, exclusive, granted: false };
         entry.granted = !self.entries.iter().any(|e| e.conflicts(&entry));
@@ -50,14 +51,14 @@ impl RangeLocks {
         granted
     }
 
-    /// Gives a lock up, or the wait for one; pushes onto `granted` who holds theirs now.
+    /// Releases a lock or cancels the wait for one. Appends the owners whose locks this grants to `granted`.
     ///
     /// # Panics
     /// If `owner` neither holds nor awaits a lock.
     pub fn release(&mut self, owner: LockOwner, granted: &mut Vec<LockOwner>) {
         let at = self.entries.iter().position(|e| e.owner == owner).expect("released a lock that was not taken");
-        let gone = self.entries.remove(at).expect("found above");
-        if !gone.granted {
+        let released = self.entries.remove(at).expect("found above");
+        if !released.granted {
             self.waiting -= 1;
         }
         if self.waiting == 0 {
@@ -65,7 +66,7 @@ impl RangeLocks {
         }
         for i in at..self.entries.len() {
             let e = &self.entries[i];
-            if e.granted || !e.conflicts(&gone) || self.entries.iter().take(i).any(|earlier| earlier.conflicts(e)) {
+            if e.granted || !e.conflicts(&released) || self.entries.iter().take(i).any(|earlier| earlier.conflicts(e)) {
                 continue;
             }
             self.entries[i].granted = true;
@@ -74,14 +75,40 @@ impl RangeLocks {
         }
     }
 
-    /// How many hold or await a lock.
+    /// The number of locks held or awaited.
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether nobody holds or awaits one.
+    /// Whether no lock is held or awaited.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
+    }
+}
+
+/// The lock table, with the grants that have not yet been passed to their owners.
+#[derive(Debug, Default)]
+pub struct Locks {
+    table: RangeLocks,
+    grants: Vec<LockOwner>,
+}
+
+impl Locks {
+    /// Returns true if the lock is granted at once. Otherwise [`Self::next_grant`] reports it later.
+    pub fn acquire(&mut self, owner: LockOwner, block: BlockIndex, count: u32, exclusive: bool) -> bool {
+        self.table.acquire(owner, block, count.into(), exclusive)
+    }
+
+    pub fn release(&mut self, owner: LockOwner) {
+        self.table.release(owner, &mut self.grants);
+    }
+
+    pub fn has_grants(&self) -> bool {
+        !self.grants.is_empty()
+    }
+
+    pub fn next_grant(&mut self) -> Option<LockOwner> {
+        self.grants.pop()
     }
 }
 
@@ -121,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn giving_up_a_wait_lets_those_behind_pass() {
+    fn cancelling_a_wait_grants_the_locks_queued_behind_it() {
         let mut locks = RangeLocks::default();
         assert!(locks.acquire(op(1), BlockIndex(0), 1, false));
         assert!(!locks.acquire(op(2), BlockIndex(0), 1, true));

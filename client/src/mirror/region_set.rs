@@ -1,13 +1,23 @@
 //! A set of regions as a bitmap: one bit per MiB, so 2 MiB for the largest mirror.
 
+use fixedbitset::FixedBitSet;
 use proto::id::RegionIndex;
 
-/// A set of regions of one mirror.
-#[derive(Clone, PartialEq, Eq, Default)]
+/// A set of regions of one mirror. It grows as regions are inserted, and knows its size without counting.
+#[derive(Clone, Default)]
 pub struct RegionSet {
-    words: Vec<u64>,
+    bits: FixedBitSet,
     count: usize,
 }
+
+impl PartialEq for RegionSet {
+    fn eq(&self, other: &Self) -> bool {
+        // The bitmaps' own comparison would include their lengths.
+        self.iter().eq(other.iter())
+    }
+}
+
+impl Eq for RegionSet {}
 
 impl std::fmt::Debug for RegionSet {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -16,88 +26,67 @@ impl std::fmt::Debug for RegionSet {
 }
 
 impl RegionSet {
-    /// An empty set; it grows as regions are inserted.
+    /// Creates an empty set.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// How many regions are in it.
+    /// The number of regions in the set.
     pub fn len(&self) -> usize {
         self.count
     }
 
-    /// Whether none is in it.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// Whether `region` is in it.
     pub fn contains(&self, region: RegionIndex) -> bool {
-        self.words.get(region.0 as usize / 64).is_some_and(|w| w >> (region.0 % 64) & 1 == 1)
+        self.bits.contains(region.0 as usize)
     }
 
-    /// Adds a region; true if it was not in the set.
+    /// Adds a region. Returns true if it was not in the set.
     pub fn insert(&mut self, region: RegionIndex) -> bool {
-        let at = region.0 as usize / 64;
-        if self.words.len() <= at {
-            self.words.resize(at + 1, 0);
-        }
-        let bit = 1 << (region.0 % 64);
-        let new = self.words[at] & bit == 0;
-        self.words[at] |= bit;
-        self.count += usize::from(new);
-        new
+        self.bits.grow(region.0 as usize + 1);
+        let added = !self.bits.put(region.0 as usize);
+        self.count += usize::from(added);
+        added
     }
 
-    /// Takes a region out; true if it was in the set.
+    /// Removes a region. Returns true if it was in the set.
     pub fn remove(&mut self, region: RegionIndex) -> bool {
-        let Some(word) = self.words.get_mut(region.0 as usize / 64) else { return false };
-        let bit = 1 << (region.0 % 64);
-        let was = *word & bit != 0;
-        *word &= !bit;
-        self.count -= usize::from(was);
+        if !self.contains(region) {
+            return false;
+        }
+        self.bits.remove(region.0 as usize);
+        self.count -= 1;
         if self.count == 0 {
-            // Whoever looks for one, as a mirror does all the time, has nothing to look through.
-            self.words.clear();
+            // The mirror searches its sets on every step, so an empty set must have no words to scan.
+            self.bits = FixedBitSet::new();
         }
-        was
+        true
     }
 
-    /// Adds everything that is in `other`.
+    /// Adds every region of `other`.
     pub fn union_with(&mut self, other: &Self) {
-        if self.words.len() < other.words.len() {
-            self.words.resize(other.words.len(), 0);
-        }
-        for (mine, theirs) in self.words.iter_mut().zip(&other.words) {
-            *mine |= theirs;
-        }
-        self.count = self.words.iter().map(|w| w.count_ones() as usize).sum();
+        self.bits.union_with(&other.bits);
+        self.count = self.bits.count_ones(..);
     }
 
-    /// Adds the regions whose bits are set in `bits`, bit 0 of byte 0 being `first`, `count` bits at most.
+    /// Adds the regions whose bits are set among the first `count` of `bits`. Bit 0 of byte 0 is region `first`.
     pub fn insert_bits(&mut self, first: RegionIndex, count: u32, bits: &[u8]) {
-        for (i, byte) in bits.iter().enumerate().filter(|(_, b)| **b != 0) {
+        for (i, byte) in bits.iter().enumerate().filter(|(_, byte)| **byte != 0) {
             for bit in (0..8).filter(|bit| byte >> bit & 1 == 1) {
-                let at = i as u32 * 8 + bit;
-                if at < count {
-                    self.insert(RegionIndex(first.0 + at));
+                let offset = i as u32 * 8 + bit;
+                if offset < count {
+                    self.insert(RegionIndex(first.0 + offset));
                 }
             }
         }
     }
 
-    /// The regions, ascending.
+    /// The regions in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = RegionIndex> + '_ {
-        self.words.iter().enumerate().flat_map(|(i, w)| {
-            let mut word = *w;
-            std::iter::from_fn(move || {
-                let bit = word.trailing_zeros();
-                (word != 0).then(|| {
-                    word &= word - 1;
-                    RegionIndex(i as u32 * 64 + bit)
-                })
-            })
-        })
+        self.bits.ones().map(|index| RegionIndex(index as u32))
     }
 }
 
@@ -106,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_set_counts_and_lists_what_it_holds() {
+    fn set_counts_and_lists_its_regions() {
         let mut set = RegionSet::new();
         for r in [0, 63, 64, 1000] {
             assert!(set.insert(RegionIndex(r)));
@@ -123,11 +112,11 @@ mod tests {
     }
 
     #[test]
-    fn a_set_that_is_empty_again_has_nothing_to_look_through() {
+    fn emptied_set_has_no_words_to_scan() {
         let mut set = RegionSet::new();
         set.insert(RegionIndex(1 << 22));
         assert!(set.remove(RegionIndex(1 << 22)));
-        assert_eq!(set.words.len(), 0);
+        assert_eq!(set.bits.len(), 0);
         assert!(set.insert(RegionIndex(3)) && set.contains(RegionIndex(3)) && !set.contains(RegionIndex(1 << 22)));
     }
 }

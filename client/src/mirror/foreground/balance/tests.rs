@@ -1,0 +1,96 @@
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+
+use super::*;
+
+/// Three replicas, each with a cache and a disk that serves one read at a time.
+struct Disks {
+    now_us: u64,
+    balancer: ReadBalancer,
+    free_at_us: [u64; 3],
+    /// For each read: when it ends, its slot, and the millisecond in which it was sent.
+    in_flight: BinaryHeap<Reverse<(u64, usize, u64)>>,
+    rng: fastrand::Rng,
+}
+
+/// A workload: its queue depth, each disk's service time, and the cache hit rate.
+#[derive(Clone, Copy, Debug)]
+struct Load {
+    depth: usize,
+    disks_us: [u64; 3],
+    cached_percent: u64,
+}
+
+impl Disks {
+    fn new() -> Self {
+        let (balancer, rng) = (ReadBalancer::new(1), fastrand::Rng::with_seed(1));
+        Self { now_us: 0, balancer, free_at_us: [0; 3], in_flight: BinaryHeap::new(), rng }
+    }
+
+    /// Reads random chunks for ten seconds, balanced or by chunk alone. Returns the reads that each replica served.
+    fn run(&mut self, load: Load, balanced: bool) -> [u64; 3] {
+        let (until, mut served) = (self.now_us + 10_000_000, [0; 3]);
+        while self.now_us < until {
+            while self.in_flight.len() < load.depth {
+                let (chunk, now) = (self.rng.u64(..3), self.now_us / 1_000);
+                let mut reads = [0; MAX_REPLICAS];
+                self.in_flight.iter().for_each(|Reverse((_, slot, _))| reads[*slot] += 1);
+                let picked = self.balancer.pick(now, BlockIndex(chunk), (0..3).collect(), reads).unwrap();
+                let slot = if balanced { picked } else { chunk as usize };
+                let mut ends = self.now_us + 80;
+                if self.rng.u64(..100) >= load.cached_percent {
+                    ends = self.free_at_us[slot].max(self.now_us) + load.disks_us[slot] * self.rng.u64(50..150) / 100;
+                    self.free_at_us[slot] = ends;
+                }
+                self.balancer.on_sent(now, slot);
+                self.in_flight.push(Reverse((ends, slot, now)));
+                served[slot] += 1;
+            }
+            let Reverse((ends, slot, sent_at)) = self.in_flight.pop().unwrap();
+            self.now_us = ends;
+            self.balancer.on_reply(slot, ends / 1_000 - sent_at);
+        }
+        served
+    }
+}
+
+fn total_reads(load: Load, balanced: bool) -> u64 {
+    Disks::new().run(load, balanced).iter().sum()
+}
+
+#[test]
+fn slow_replica_is_avoided_even_below_the_clock_resolution() {
+    let load = |slow_us| Load { depth: 1, disks_us: [100, slow_us, 100], cached_percent: 0 };
+    let healthy = total_reads(load(100), false);
+    for slow_us in [700, 1_000, 8_000, 30_000] {
+        let reads = total_reads(load(slow_us), true);
+        assert!(reads * 100 >= healthy * 93, "{reads} of {healthy} reads with one replica at {slow_us} us");
+    }
+}
+
+/// A cache hit, or a queue that formed by chance, says little about the next read.
+#[test]
+fn balancing_equal_replicas_costs_no_throughput() {
+    for (depth, disk_us, cached_percent) in
+        [(1, 100, 0), (1, 6_000, 50), (4, 6_000, 30), (4, 6_000, 90), (8, 6_000, 5), (32, 1_000, 10), (32, 500, 10)]
+    {
+        let load = Load { depth, disks_us: [disk_us; 3], cached_percent };
+        let (balanced, by_chunk) = (total_reads(load, true), total_reads(load, false));
+        assert!(balanced * 100 >= by_chunk * 98, "{load:?}: {balanced} reads balanced, {by_chunk} by chunk");
+    }
+}
+
+#[test]
+fn unequal_replicas_are_each_loaded_to_capacity() {
+    let load = Load { depth: 32, disks_us: [1_000, 3_000, 1_000], cached_percent: 0 };
+    assert!(total_reads(load, true) >= 23_000, "their combined capacity is 23,333");
+}
+
+#[test]
+fn recovered_replica_gets_its_share_again_however_slow_it_was() {
+    let (mut disks, load) = (Disks::new(), Load { depth: 1, disks_us: [100; 3], cached_percent: 0 });
+    (0..100).for_each(|_| disks.balancer.on_reply(1, u64::MAX));
+    disks.run(load, true);
+    let served = disks.run(load, true);
+    assert!(served[1] * 10 >= served[0] * 9, "{served:?}");
+}

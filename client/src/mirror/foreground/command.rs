@@ -1,0 +1,127 @@
+//! What a volume request asks for, in whole blocks.
+
+use bytes::{Bytes, BytesMut};
+use proto::frame::{Request, block_sums};
+use proto::id::{BlockIndex, RegionIndex};
+use proto::limits::{BLOCK_SIZE, MAX_DISCARD_BLOCKS, MAX_REQUEST_BLOCKS};
+
+use crate::mirror::block_mask::{first_block, regions_of};
+use crate::mirror::replay::Payload;
+use crate::mirror::types::MirrorOp;
+
+#[derive(Debug)]
+pub enum Kind {
+    Read,
+    Write {
+        data: Bytes,
+        sums: Vec<u32>,
+    },
+    /// A sub-block write. `merged` is the whole block with its checksum, once the block has been read under the lock.
+    Merge {
+        offset: u32,
+        data: Bytes,
+        merged: Option<(Bytes, Vec<u32>)>,
+    },
+    Zero {
+        discard: bool,
+    },
+    Flush,
+    Compare {
+        region: RegionIndex,
+        repair: bool,
+    },
+}
+
+#[derive(Debug)]
+pub struct Command {
+    pub kind: Kind,
+    pub block: BlockIndex,
+    /// Zero for flushes and comparisons, which take no lock of their own.
+    pub count: u32,
+    pub fua: bool,
+}
+
+impl Command {
+    /// # Panics
+    /// If the request breaks the limits of [`MirrorOp`], or reaches beyond `mirror_blocks`.
+    pub fn new(op: MirrorOp, mirror_blocks: u64) -> Self {
+        let (kind, block, count, fua) = match op {
+            MirrorOp::Read { block, count } => (Kind::Read, block, count, false),
+            MirrorOp::Write { block, data, fua } => {
+                let sums = block_sums(&data);
+                let count = sums.len() as u32;
+                assert_eq!(data.len() as u64, u64::from(count) * BLOCK_SIZE, "writes are whole blocks");
+                (Kind::Write { data, sums }, block, count, fua)
+            }
+            MirrorOp::Merge { block, offset, data, fua } => {
+                assert!(u64::from(offset) + data.len() as u64 <= BLOCK_SIZE, "a merge stays inside its block");
+                (Kind::Merge { offset, data, merged: None }, block, 1, fua)
+            }
+            MirrorOp::Zero { block, count, fua, discard } => (Kind::Zero { discard }, block, count, fua),
+            MirrorOp::Flush => (Kind::Flush, BlockIndex(0), 0, false),
+            MirrorOp::Compare { region, repair } => (Kind::Compare { region, repair }, first_block(region), 0, false),
+        };
+        let command = Self { kind, block, count, fua };
+        let end = command.end();
+        assert!(end <= mirror_blocks, "blocks {block}..{end} of a mirror of {mirror_blocks}");
+        let longest = if command.zeroes() { MAX_DISCARD_BLOCKS } else { MAX_REQUEST_BLOCKS };
+        assert!(count <= longest, "a request of {count} blocks");
+        command
+    }
+
+    /// The block after the last.
+    pub fn end(&self) -> u64 {
+        self.block.0 + u64::from(self.count)
+    }
+
+    pub fn regions(&self) -> impl Iterator<Item = RegionIndex> + use<> {
+        regions_of(self.block, self.count)
+    }
+
+    pub fn writes(&self) -> bool {
+        matches!(self.kind, Kind::Write { .. } | Kind::Merge { .. } | Kind::Zero { .. })
+    }
+
+    pub fn zeroes(&self) -> bool {
+        matches!(self.kind, Kind::Zero { .. })
+    }
+
+    /// If this is a sub-block write, patches it into the block's `current` contents and returns true.
+    pub fn merge_into(&mut self, current: &[u8]) -> bool {
+        let Kind::Merge { offset, data, merged } = &mut self.kind else { return false };
+        let mut block = BytesMut::from(current);
+        block[*offset as usize..*offset as usize + data.len()].copy_from_slice(data);
+        let sums = block_sums(&block);
+        *merged = Some((block.freeze(), sums));
+        true
+    }
+
+    /// Forgets the merged block. Other requests may change the rest of it before this one has its lock again.
+    pub fn forget_merge(&mut self) {
+        if let Kind::Merge { merged, .. } = &mut self.kind {
+            *merged = None;
+        }
+    }
+
+    /// The request that a write sends to each replica.
+    pub fn write_request(&self) -> Request {
+        let Self { block, count, fua, .. } = *self;
+        match &self.kind {
+            Kind::Write { data, sums } | Kind::Merge { merged: Some((data, sums)), .. } => {
+                Request::Write { block, fua, sums: sums.clone(), data: data.clone() }
+            }
+            Kind::Zero { discard: true } if !fua => Request::Discard { block, count },
+            Kind::Zero { .. } => Request::WriteZeroes { block, count, fua },
+            kind => unreachable!("{kind:?} does not write"),
+        }
+    }
+
+    /// What a write stores, for the replay buffer.
+    pub fn payload(&self) -> Payload {
+        match &self.kind {
+            Kind::Write { data, .. } | Kind::Merge { merged: Some((data, _)), .. } => Payload::Data(data.clone()),
+            Kind::Zero { discard } => Payload::Zero { discard: *discard },
+            kind => unreachable!("{kind:?} does not write"),
+        }
+    }
+}

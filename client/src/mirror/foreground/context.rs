@@ -1,0 +1,41 @@
+//! The parts of the mirror that the volume's requests use.
+
+use proto::mutant::{self, Mutant};
+
+use crate::mirror::dirty::DirtyRegions;
+use crate::mirror::flush::Flusher;
+use crate::mirror::in_sync::InSyncSet;
+use crate::mirror::mask::Mask;
+use crate::mirror::phase::Phase;
+use crate::mirror::range_lock::Locks;
+use crate::mirror::reconcile::Reconciler;
+use crate::mirror::repair::Equaliser;
+use crate::mirror::replay::ReplayBuffer;
+use crate::mirror::replicas::Replicas;
+
+pub struct Context<'a> {
+    pub replicas: &'a mut Replicas,
+    pub locks: &'a mut Locks,
+    pub flusher: &'a mut Flusher,
+    pub dirty: &'a mut DirtyRegions,
+    pub reconciler: &'a mut Reconciler,
+    pub replay: &'a mut ReplayBuffer,
+    pub equaliser: &'a mut Equaliser,
+    pub set: &'a InSyncSet,
+    pub phase: &'a Phase,
+}
+
+impl Context<'_> {
+    pub(super) fn live_members(&self) -> Mask {
+        self.set.live_members(self.replicas)
+    }
+
+    /// The replicas that must have completed a write or flush for it to be acknowledged now. `None` while nothing may be
+    /// acknowledged (R2).
+    pub(super) fn required_for_ack(&self) -> Option<Mask> {
+        if mutant::is(Mutant::AckBeforeCommit) {
+            return Some(self.live_members());
+        }
+        self.set.allows_acknowledgements(self.replicas).then(|| self.set.required(self.replicas))
+    }
+}

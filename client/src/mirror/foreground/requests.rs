@@ -1,0 +1,383 @@
+//! The table of open requests, which moves each request through its stages and reports its outcome.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use proto::frame::{Code, Reply};
+use proto::id::RegionIndex;
+use proto::mutant::{self, Mutant};
+
+use super::admission::{self, Admission};
+use super::balance::ReadBalancer;
+use super::command::{Command, Kind};
+use super::context::Context;
+use super::op::{Op, Stage};
+use super::read::{Progress, Read};
+use super::write::Write;
+use crate::mirror::block_mask::region_of;
+use crate::mirror::in_sync::InSyncSet;
+use crate::mirror::limits;
+use crate::mirror::range_lock::{LockOwner, Locks};
+use crate::mirror::replicas::Purpose;
+use crate::mirror::resync::OpenWrites;
+use crate::mirror::step::{Step, TICK_MS};
+use crate::mirror::types::{Comparison, MirrorConfig, MirrorOp, OpOutcome};
+
+/// A read in flight for this long is hedged.
+const LATE_MS: u64 = 40;
+
+/// The volume's open requests to one mirror, by id.
+#[derive(Debug)]
+pub struct Foreground {
+    mirror_blocks: u64,
+    write_cache: bool,
+    ops: BTreeMap<u64, Op>,
+    last_id: u64,
+    admission: Admission,
+    /// Completed writes whose acknowledgement is withheld because the set is below its minimum size.
+    withheld: BTreeSet<u64>,
+    balancer: ReadBalancer,
+    last_request_at: u64,
+    last_tick_at: u64,
+}
+
+impl Foreground {
+    pub fn new(cfg: &MirrorConfig) -> Self {
+        Self {
+            mirror_blocks: cfg.blocks,
+            write_cache: cfg.write_cache,
+            ops: BTreeMap::new(),
+            last_id: 0,
+            admission: Admission::default(),
+            withheld: BTreeSet::new(),
+            balancer: ReadBalancer::new(cfg.chunk_blocks),
+            last_request_at: 0,
+            last_tick_at: 0,
+        }
+    }
+
+    pub fn len(&self) -> usize {
+        self.ops.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.ops.is_empty()
+    }
+
+    /// When a request last arrived or got a reply. Background work yields to recent requests.
+    pub fn last_request_at(&self) -> u64 {
+        self.last_request_at
+    }
+
+    /// Whether request `id` is a write that has been sent.
+    pub fn is_writing(&self, id: u64) -> bool {
+        self.ops.get(&id).is_some_and(|op| op.write().is_some())
+    }
+
+    /// The regions of the writes that have been sent and are still locked.
+    pub fn regions_being_written(&self) -> impl Iterator<Item = RegionIndex> + '_ {
+        self.ops.values().filter(|op| op.write().is_some()).flat_map(|op| op.command.regions())
+    }
+
+    // ---- from the volume ------------------------------------------------------------------------------------
+
+    /// Queues a request. A mirror that is `closing` aborts it instead.
+    pub fn submit(&mut self, step: &mut Step, id: u64, op: MirrorOp, closing: bool) {
+        assert!(id > self.last_id, "request {id} after {}", self.last_id);
+        self.last_id = id;
+        if !matches!(op, MirrorOp::Compare { .. }) {
+            self.last_request_at = step.now;
+        }
+        let mut command = Command::new(op, self.mirror_blocks);
+        if closing {
+            return step.complete(id, OpOutcome::Aborted);
+        }
+        command.fua |= !self.write_cache;
+        self.admission.push(id);
+        self.ops.insert(id, Op::new(command));
+    }
+
+    /// Drops a request that has not been sent. Any other request runs to its end (R4).
+    pub fn abort(&mut self, step: &mut Step, locks: &mut Locks, id: u64) {
+        if self.withheld.remove(&id) {
+            // The write is on every member. The volume does not acknowledge an aborted request to its initiator.
+            step.complete(id, OpOutcome::Done);
+        }
+        // A write that restarted after every member was lost may be partly on disk, although it is queued.
+        let Some(op) = self.ops.get_mut(&id).filter(|op| !op.had_effect) else { return };
+        match op.stage {
+            Stage::Queued => {}
+            Stage::Locking => locks.release(LockOwner::Op(id)),
+            _ => return op.aborted = true,
+        }
+        self.end_unlocked(step, id, OpOutcome::Aborted);
+    }
+
+    // ---- progress -------------------------------------------------------------------------------------------
+
+    /// Admits queued requests, and re-examines all requests if the step asks for that.
+    pub fn advance(&mut self, step: &mut Step, cx: &mut Context) {
+        if !self.withheld.is_empty() && cx.set.meets_minimum() && cx.set.allows_acknowledgements(cx.replicas) {
+            std::mem::take(&mut self.withheld).into_iter().for_each(|id| step.complete(id, OpOutcome::Done));
+        }
+        if cx.phase.runs_requests() {
+            let mut pass = self.admission.begin_pass(cx);
+            while let Some(id) = self.admission.admit_next(&mut pass, &self.ops, cx) {
+                self.on_admitted(step, cx, id);
+            }
+        }
+        if step.take_recheck() {
+            for id in self.ops.keys().copied().collect::<Vec<_>>() {
+                self.recheck(step, cx, id);
+            }
+        }
+    }
+
+    fn on_admitted(&mut self, step: &mut Step, cx: &mut Context, id: u64) {
+        let Op { command, stage, .. } = self.ops.get_mut(&id).expect("the request is open");
+        match command.kind {
+            Kind::Flush => *stage = Stage::Flushing(cx.flusher.request()),
+            Kind::Compare { region, repair } => {
+                *stage = Stage::Comparing;
+                cx.equaliser.queue_compare(id, region, repair);
+            }
+            _ => {
+                *stage = Stage::Locking;
+                let exclusive = command.writes() && !mutant::is(Mutant::WritesShareLocks);
+                if cx.locks.acquire(LockOwner::Op(id), command.block, command.count, exclusive) {
+                    self.start(step, cx, id);
+                }
+            }
+        }
+    }
+
+    /// Request `id` has been granted its lock after a wait.
+    pub fn on_locked(&mut self, step: &mut Step, cx: &mut Context, id: u64) {
+        let op = self.ops.get_mut(&id).expect("the request is open");
+        if op.had_effect || admission::may_start(&op.command, cx) {
+            return self.start(step, cx, id);
+        }
+        // During the wait, members were lost or a write failed everywhere and left these blocks different.
+        cx.locks.release(LockOwner::Op(id));
+        op.stage = Stage::Queued;
+        self.admission.push(id);
+    }
+
+    /// Sends a request that holds its lock.
+    fn start(&mut self, step: &mut Step, cx: &mut Context, id: u64) {
+        let op = self.ops.get_mut(&id).expect("the request is open");
+        if matches!(op.command.kind, Kind::Read | Kind::Merge { .. }) {
+            let mut read = Read::new(id, &op.command);
+            let progress = read.send(step, cx, &mut self.balancer);
+            op.stage = Stage::Reading(read);
+            self.on_read_progress(step, cx, id, progress);
+        } else {
+            start_write(step, cx, id, op);
+        }
+    }
+
+    pub fn on_reply(&mut self, step: &mut Step, cx: &mut Context, id: u64, slot: usize, reply: Reply) {
+        self.last_request_at = step.now;
+        let Some(Op { command, stage, .. }) = self.ops.get_mut(&id) else { return };
+        match stage {
+            Stage::Reading(read) => {
+                let progress = read.on_reply(step, cx, &mut self.balancer, slot, reply);
+                self.on_read_progress(step, cx, id, progress);
+            }
+            Stage::Writing(write) => {
+                let is_final = write.on_reply(step, cx.replicas, command, slot, &reply);
+                if is_final {
+                    self.recheck(step, cx, id);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn on_read_progress(&mut self, step: &mut Step, cx: &mut Context, id: u64, progress: Progress) {
+        let outcome = match progress {
+            Progress::Pending => return,
+            Progress::Unreadable(block) => OpOutcome::Medium { block },
+            Progress::Done(data) => {
+                let op = self.ops.get_mut(&id).expect("the request is open");
+                if op.command.merge_into(&data) {
+                    return start_write(step, cx, id, op);
+                }
+                OpOutcome::Data(data)
+            }
+        };
+        self.ops.remove(&id);
+        cx.locks.release(LockOwner::Op(id));
+        if mutant::is(Mutant::ReleasedTwice) {
+            cx.locks.release(LockOwner::Op(id));
+        }
+        step.complete(id, outcome);
+    }
+
+    /// Lets a request that has been sent go on, after a reply or a change in the mirror's state.
+    fn recheck(&mut self, step: &mut Step, cx: &mut Context, id: u64) {
+        let Some(Op { command, stage, .. }) = self.ops.get_mut(&id) else { return };
+        match stage {
+            Stage::Reading(read) => {
+                let progress = read.recheck(step, cx, &mut self.balancer);
+                self.on_read_progress(step, cx, id, progress);
+            }
+            Stage::Writing(write) => {
+                write.resolve_refusals(step, cx, command);
+                if write.try_acknowledge(step.now, cx, command) {
+                    // If the set fell below its minimum while the write was in flight, the initiator gets its reply when
+                    // the set has grown again (R2). The write still counts as acknowledged, and blocks no read or join.
+                    if cx.set.meets_minimum() {
+                        step.complete(id, OpOutcome::Done);
+                    } else if cx.phase.is_closing() {
+                        step.complete(id, OpOutcome::WriteFailed);
+                    } else {
+                        self.withheld.insert(id);
+                    }
+                }
+                if write.may_unlock() {
+                    command.regions().for_each(|region| cx.dirty.end_change(step.now, region, cx.flusher.next()));
+                    self.ops.remove(&id);
+                    cx.locks.release(LockOwner::Op(id));
+                }
+            }
+            Stage::Flushing(flush) => {
+                let Some(required) = cx.required_for_ack() else { return };
+                if cx.replicas.have_flushed(*flush, required) {
+                    self.end_unlocked(step, id, OpOutcome::Done);
+                } else if cx.flusher.is_over(*flush, required) && required.within(cx.replicas.live()) {
+                    // The flush ran before one of these replicas became required.
+                    *flush = cx.flusher.request();
+                }
+            }
+            Stage::Queued | Stage::Locking | Stage::Comparing => {}
+        }
+    }
+
+    pub fn on_compared(&mut self, step: &mut Step, id: u64, comparison: Comparison) {
+        if self.ops.contains_key(&id) {
+            self.end_unlocked(step, id, OpOutcome::Compared(comparison));
+        }
+    }
+
+    /// Ends a request that holds no lock.
+    fn end_unlocked(&mut self, step: &mut Step, id: u64, outcome: OpOutcome) {
+        self.admission.remove(id);
+        self.ops.remove(&id);
+        step.complete(id, outcome);
+    }
+
+    // ---- slow replicas --------------------------------------------------------------------------------------
+
+    pub fn record_read_latency(&mut self, slot: usize, took_ms: u64) {
+        self.balancer.on_reply(slot, took_ms);
+    }
+
+    /// Called on every tick.
+    pub fn hedge_late_reads(&mut self, step: &mut Step, cx: &mut Context) {
+        let now = step.now;
+        if now.saturating_sub(std::mem::replace(&mut self.last_tick_at, now)) > 2 * TICK_MS {
+            // The gateway itself stalled, so replies may be waiting unread.
+            return;
+        }
+        let late = cx.replicas.in_flight().iter().filter(|sent| now.saturating_sub(sent.at) >= LATE_MS);
+        let late =
+            late.filter_map(|sent| if let Purpose::Op(id) = sent.purpose { Some((id, sent.slot)) } else { None });
+        for (id, slot) in late.collect::<Vec<_>>() {
+            if let Some(read) = self.ops.get(&id).and_then(Op::read)
+                && let Some(other) = read.on_late(now, cx, &mut self.balancer, slot)
+                && self.extra_reads(cx) < limits::MAX_HEDGED
+                && let Some(Op { stage: Stage::Reading(read), .. }) = self.ops.get_mut(&id)
+            {
+                read.send_hedge(step, cx.replicas, other);
+            }
+        }
+    }
+
+    /// The reads in flight beyond one for each open request.
+    fn extra_reads(&self, cx: &Context) -> usize {
+        let abandoned = cx.replicas.in_flight().iter().filter(|sent| sent.purpose == Purpose::AbandonedRead).count();
+        abandoned + self.ops.values().filter_map(Op::read).filter(|read| read.is_hedged()).count()
+    }
+
+    /// A bad block is repaired even if the reply is no longer needed. If a concurrent write only made the block look bad,
+    /// the repair finds that out under its lock.
+    pub fn on_abandoned_reply(&self, cx: &mut Context, reply: &Reply) {
+        if let Reply::Failed { code: Code::Checksum | Code::ReadFailed, block, .. } = *reply
+            && block < self.mirror_blocks
+        {
+            cx.equaliser.queue_repair(region_of(block));
+        }
+    }
+
+    // ---- lost replicas, and closing -------------------------------------------------------------------------
+
+    pub fn on_evicted(&mut self, slot: usize) {
+        self.ops.values_mut().for_each(|op| op.on_evicted(slot));
+    }
+
+    /// Every attach and every lock is gone. Open requests start again after the reopening, as if they had just arrived.
+    pub fn reset(&mut self, step: &mut Step) {
+        // A decided write was only waiting for replies that can no longer come.
+        self.ops.retain(|_, op| !op.write().is_some_and(Write::is_decided));
+        self.admission = Admission::default();
+        for (id, op) in &mut self.ops {
+            op.restart();
+            self.admission.push(*id);
+        }
+        self.end_where(step, |op| (op.aborted && !op.had_effect).then_some(OpOutcome::Aborted));
+    }
+
+    /// Acknowledged writes may be lost. Flushes that were requested before the loss fail, because the data that they
+    /// should have made durable may be gone (R9).
+    pub fn on_data_loss(&mut self, step: &mut Step) {
+        self.end_where(step, |op| matches!(op.command.kind, Kind::Flush).then_some(OpOutcome::WriteFailed));
+        self.fail_withheld(step);
+    }
+
+    /// Fails the writes whose acknowledgement was withheld. The replicas that held them may be gone for good.
+    pub fn fail_withheld(&mut self, step: &mut Step) {
+        std::mem::take(&mut self.withheld).into_iter().for_each(|id| step.complete(id, OpOutcome::WriteFailed));
+    }
+
+    /// No replica joins a closing mirror, so writes that are waiting for another member end here.
+    pub fn end_writes_below_minimum(&mut self, step: &mut Step, set: &InSyncSet) {
+        if set.meets_minimum() {
+            return;
+        }
+        self.fail_withheld(step);
+        self.end_where(step, |op| {
+            // A write that restarted after every member was lost is partly on disk.
+            let outcome = if op.had_effect { OpOutcome::WriteFailed } else { OpOutcome::Aborted };
+            (op.command.writes() && op.is_queued()).then_some(outcome)
+        });
+    }
+
+    /// Ends each request for which `outcome` returns one. Those requests must hold no lock.
+    fn end_where(&mut self, step: &mut Step, outcome: impl Fn(&Op) -> Option<OpOutcome>) {
+        let ended: Vec<_> = self.ops.iter().filter_map(|(id, op)| Some((*id, outcome(op)?))).collect();
+        for (id, outcome) in ended {
+            self.end_unlocked(step, id, outcome);
+        }
+    }
+}
+
+fn start_write(step: &mut Step, cx: &mut Context, id: u64, op: &mut Op) {
+    // The read and the write of a sub-block write share one retry budget.
+    let resends = op.read().map_or(0, Read::resends);
+    op.had_effect = true;
+    op.stage = Stage::Writing(Write::send(step, cx, id, &mut op.command, resends));
+}
+
+impl OpenWrites for Foreground {
+    fn last_id(&self) -> u64 {
+        self.last_id
+    }
+
+    fn any_not_sent_to(&self, slot: usize) -> bool {
+        self.ops.values().filter_map(Op::write).any(|write| !write.was_sent_to(slot))
+    }
+
+    fn any_pending_on(&self, slot: usize, last: u64) -> bool {
+        self.ops.range(..=last).filter_map(|(_, op)| op.write()).any(|write| write.is_pending_on(slot))
+    }
+}

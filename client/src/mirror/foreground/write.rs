@@ -1,0 +1,179 @@
+//! One write under its lock, and the rule for acknowledging it (R2, R9).
+//!
+//! The write is sent to every live replica. It keeps its lock until each of them has answered or has been evicted, *and*
+//! it has been acknowledged. If it were readable before every committed member had it, a failover could bring the old
+//! value back after the new one had been read (R3).
+
+use proto::frame::{Code, Reply, WhatNext};
+use proto::id::FlushNo;
+use proto::limits::BLOCK_SIZE;
+use proto::mutant::{self, Mutant};
+
+use super::command::Command;
+use super::context::Context;
+use crate::mirror::mask::Mask;
+use crate::mirror::replicas::{Purpose, Replicas};
+use crate::mirror::step::Step;
+use crate::mirror::types::OpOutcome;
+
+/// How often a request is resent after a retryable error before the replica is faulted.
+pub const MAX_RESENDS: u8 = 3;
+
+#[derive(Debug)]
+pub struct Write {
+    id: u64,
+    /// The replicas that it was sent to, under their current attaches.
+    sent: Mask,
+    /// Of those, the replicas that have not answered.
+    pending: Mask,
+    /// The replicas that completed it.
+    done: Mask,
+    /// The members whose disks refused it, and the last such error.
+    refused: Mask,
+    refusal: Code,
+    resends: u8,
+    /// If the set shrank to one member after the write was sent: the flush that makes it durable there (R9).
+    durable_by: Option<FlushNo>,
+    /// Its outcome has been decided.
+    decided: bool,
+}
+
+impl Write {
+    /// Sends the write to every live replica. `resends`: the retries that the request has already used.
+    pub fn send(step: &mut Step, cx: &mut Context, id: u64, command: &mut Command, resends: u8) -> Self {
+        command.fua |= cx.set.needs_write_through();
+        let targets = cx.replicas.live();
+        for region in command.regions() {
+            cx.dirty.begin_change(cx.replicas, region, targets, true);
+        }
+        let request = command.write_request();
+        for slot in targets.iter() {
+            cx.replicas.send(step, slot, Purpose::Op(id), request.clone());
+        }
+        Self {
+            id,
+            sent: targets,
+            pending: targets,
+            done: Mask::EMPTY,
+            refused: Mask::EMPTY,
+            refusal: Code::WriteFailed,
+            resends,
+            durable_by: None,
+            decided: false,
+        }
+    }
+
+    pub fn was_sent_to(&self, slot: usize) -> bool {
+        self.sent.contains(slot)
+    }
+
+    pub fn is_pending_on(&self, slot: usize) -> bool {
+        self.pending.contains(slot)
+    }
+
+    pub fn is_decided(&self) -> bool {
+        self.decided
+    }
+
+    pub fn may_unlock(&self) -> bool {
+        self.decided && (self.pending.is_empty() || mutant::is(Mutant::UnlockEarly))
+    }
+
+    /// Returns whether the reply was the replica's final result, rather than a reason to resend or to fault it.
+    pub fn on_reply(
+        &mut self,
+        step: &mut Step,
+        replicas: &mut Replicas,
+        command: &Command,
+        slot: usize,
+        reply: &Reply,
+    ) -> bool {
+        match *reply {
+            Reply::Done(_) => self.done.insert(slot),
+            Reply::Failed { code, .. } if code.what_next() == WhatNext::Retry && self.resends < MAX_RESENDS => {
+                self.resends += 1;
+                replicas.send(step, slot, Purpose::Op(self.id), command.write_request());
+                return false;
+            }
+            // `BadData` is included because data that every member finds corrupt was corrupted in the gateway.
+            Reply::Failed { code: code @ (Code::WriteFailed | Code::NoSpace | Code::BadData), .. }
+                if replicas[slot].is_member() =>
+            {
+                let refused = if mutant::is(Mutant::RefusalCountsAsDone) { &mut self.done } else { &mut self.refused };
+                refused.insert(slot);
+                self.refusal = code;
+            }
+            _ => {
+                replicas.fault_for_reply(slot, reply);
+                return false;
+            }
+        }
+        self.pending.remove(slot);
+        true
+    }
+
+    pub fn on_evicted(&mut self, slot: usize) {
+        for mask in [&mut self.sent, &mut self.pending, &mut self.done, &mut self.refused] {
+            mask.remove(slot);
+        }
+    }
+
+    /// Handles disk errors, once every member has answered.
+    ///
+    /// If another member completed the write, the members that refused it are faulted. If none did, the write fails,
+    /// because the last member is never removed (R2). Its blocks may then differ between members, and are reconciled
+    /// before they are read.
+    pub fn resolve_refusals(&mut self, step: &mut Step, cx: &mut Context, command: &Command) {
+        if self.refused.is_empty() {
+            return;
+        }
+        let members = cx.live_members();
+        if !(self.pending & members).is_empty() {
+            return;
+        }
+        if !(self.done & members).is_empty() {
+            return self.refused.iter().for_each(|slot| cx.replicas.fault_for_code(slot, self.refusal));
+        }
+        // The write keeps its lock while another replica may already be a member. That replica may lack what these members
+        // now hold, so a read here could be contradicted by a later read there (R3). And if a replica that completed the
+        // write is about to become a member, the write will succeed.
+        let entering = if cx.phase.is_serving() { cx.replicas.required_joiners() } else { cx.replicas.ready_joiners() };
+        if !(cx.set.proposed() | entering).within(members) {
+            return;
+        }
+        self.refused = Mask::EMPTY;
+        if !std::mem::replace(&mut self.decided, true) {
+            step.complete(
+                self.id,
+                if self.refusal == Code::NoSpace { OpOutcome::NoSpace } else { OpOutcome::WriteFailed },
+            );
+        }
+        // A joining replica may have completed the write. It takes part in the reconciliation, or its backlog records it.
+        cx.reconciler.on_failed_write(command.block, command.count);
+    }
+
+    /// Returns true, once, when the write counts as acknowledged. It is then in the replay buffer if it needs to be.
+    #[must_use]
+    pub fn try_acknowledge(&mut self, now: u64, cx: &mut Context, command: &Command) -> bool {
+        if self.decided {
+            return false;
+        }
+        let Some(required) = cx.required_for_ack().filter(|required| required.within(self.done)) else { return false };
+        let needs_flush = cx.set.needs_write_through() && !command.fua;
+        if needs_flush && self.durable_by.is_none_or(|flush| !cx.replicas.have_flushed(flush, required)) {
+            // An earlier flush may have run before a replica became required.
+            if self.durable_by.is_none_or(|flush| cx.flusher.is_over(flush, cx.set.required(cx.replicas))) {
+                self.durable_by = Some(cx.flusher.request());
+            }
+            return false;
+        }
+        self.decided = true;
+        let durable = command.fua || needs_flush;
+        if !durable || !cx.replay.is_empty() {
+            // Only a flush frees the buffer entry, and an initiator that writes with FUA may never send one.
+            cx.flusher.add_unflushed(now, if durable { 0 } else { u64::from(command.count) * BLOCK_SIZE });
+            cx.replay.push(command.block, command.count, command.payload(), cx.flusher.next());
+        }
+        true
+    }
+}

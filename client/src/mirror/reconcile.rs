@@ -1,0 +1,338 @@
+//! Reconciliation: regions that may differ between members are not served until they are equal and durable (R7, R8).
+//!
+//! ```text
+//! blocked ──awaited replicas return, or recovery is forced──► pending ──equalised──► flushed in groups ──► served
+//! ```
+//!
+//! Regions enter when a take-over finds them dirty, or when a write fails on every member. A pending region is equalised
+//! on demand before its first use, or in the background.
+
+use std::collections::BTreeMap;
+
+use proto::frame::AttachInfo;
+use proto::id::{BlockIndex, Epoch, FlushNo, RegionIndex};
+use proto::limits::REGION_BLOCKS;
+use proto::mutant::{self, Mutant};
+
+use super::block_mask::{BlockMask, first_block, regions_of};
+use super::flush::Flusher;
+use super::in_sync::InSyncSet;
+use super::mask::Mask;
+use super::region_set::RegionSet;
+use super::replicas::Replicas;
+use super::step::Step;
+use super::take_over::{ForcedRecovery, RegionPlan};
+
+/// Regions for which the blocks of failed writes are tracked. Beyond this, such a block is bad if it matches no checksum.
+const MAX_UNDEFINED_REGIONS: usize = 1 << 16;
+
+/// Regions that need a flush. They are flushed in groups, one group at a time.
+#[derive(Debug, Default)]
+struct FlushQueue {
+    waiting: RegionSet,
+    flushing: Option<(RegionSet, FlushNo)>,
+}
+
+impl FlushQueue {
+    fn len(&self) -> usize {
+        self.waiting.len() + self.flushing.as_ref().map_or(0, |(group, _)| group.len())
+    }
+
+    fn contains(&self, region: RegionIndex) -> bool {
+        self.waiting.contains(region) || self.flushing.as_ref().is_some_and(|(group, _)| group.contains(region))
+    }
+
+    /// Returns the current group if its flush `is_done`, and requests a flush for the next group.
+    fn advance(&mut self, flusher: &mut Flusher, is_done: impl FnOnce(FlushNo) -> bool) -> Option<RegionSet> {
+        let done = self.flushing.take_if(|(_, flush)| is_done(*flush));
+        if self.flushing.is_none() && !self.waiting.is_empty() {
+            self.flushing = Some((std::mem::take(&mut self.waiting), flusher.request()));
+        }
+        done.map(|(group, _)| group)
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct Reconciler {
+    /// Regions to equalise.
+    pending: RegionSet,
+    /// The pending regions that requests are waiting for, each with its position in the order of demand.
+    demanded: BTreeMap<RegionIndex, u64>,
+    demand_count: u64,
+    /// Equalised regions. They are served after their flush.
+    equalised: FlushQueue,
+    /// Regions in which bad blocks were replaced. They are served throughout.
+    repaired: FlushQueue,
+
+    /// Regions that are suspect on every reachable member, while a replica in `wait_for` may hold better data.
+    blocked: RegionSet,
+    wait_for: Mask,
+    /// Awaited replicas that were offline when a member restarted. They are stale for regions that are now suspect.
+    stale_awaited: Mask,
+    /// Formerly blocked regions, and the non-members that are repair sources for them.
+    released: RegionSet,
+    extra_sources: Mask,
+
+    /// The members that take-over did not reach, and the newest epoch in which the others stored the set (R6).
+    unreached: Mask,
+    set_epoch: Epoch,
+
+    /// Blocks that a write which failed on every member may have left different, or not matching their checksums.
+    undefined: BTreeMap<RegionIndex, BlockMask>,
+    /// Regions that are pending only because of such a write. The effects of any restart there are already reconciled.
+    failed_write_only: RegionSet,
+
+    /// See [`Self::holds_reads`].
+    hold_reads: bool,
+    /// Everything is reconciled, and the members' listings have been dropped.
+    finished: bool,
+}
+
+impl Reconciler {
+    /// Begins reconciliation after a take-over.
+    pub fn start(&mut self, plan: RegionPlan) {
+        let mut undefined = std::mem::take(&mut self.undefined);
+        undefined.retain(|region, _| plan.to_equalise.contains(*region) || plan.blocked.contains(*region));
+        *self = Self {
+            pending: plan.to_equalise,
+            equalised: FlushQueue { waiting: plan.to_flush, flushing: None },
+            blocked: plan.blocked,
+            wait_for: plan.wait_for,
+            stale_awaited: plan.stale_awaited,
+            unreached: plan.unreached,
+            set_epoch: plan.set_epoch,
+            undefined,
+            hold_reads: plan.hold_reads,
+            ..Self::default()
+        };
+    }
+
+    /// Every attach has ended. Only the record of failed writes survives, because no replica can report them.
+    pub fn reset(&mut self) {
+        *self = Self { undefined: std::mem::take(&mut self.undefined), ..Self::default() };
+    }
+
+    // ---- for requests ---------------------------------------------------------------------------------------
+
+    /// The number of regions that are not served yet.
+    pub fn remaining(&self) -> usize {
+        self.pending.len() + self.equalised.len() + self.blocked.len()
+    }
+
+    pub fn is_done(&self) -> bool {
+        self.remaining() == 0
+    }
+
+    /// Whether reads must wait because the session opened without a replica whose removal is not yet committed.
+    ///
+    /// A previous owner that was cut off may have left a write on that replica alone. The next session could take it as
+    /// the repair source, which would contradict a read served here (R3).
+    pub fn holds_reads(&self) -> bool {
+        self.hold_reads
+    }
+
+    /// Whether `region` may be served. If it is pending, it moves ahead of the background work.
+    pub fn demand(&mut self, region: RegionIndex) -> bool {
+        if self.pending.contains(region) {
+            self.demand_count += 1;
+            self.demanded.entry(region).or_insert(self.demand_count);
+            return false;
+        }
+        !(self.blocked.contains(region) || self.equalised.contains(region))
+    }
+
+    /// A write failed on every member. Its blocks are undefined, and must not be read until they are equal again (R2).
+    pub fn on_failed_write(&mut self, first: BlockIndex, count: u32) {
+        for region in regions_of(first, count) {
+            if self.undefined.len() < MAX_UNDEFINED_REGIONS || self.undefined.contains_key(&region) {
+                let (start, blocks) = (first_block(region).0, self.undefined.entry(region).or_default());
+                for block in first.0.max(start)..(first.0 + u64::from(count)).min(start + REGION_BLOCKS) {
+                    blocks.insert((block - start) as usize);
+                }
+            }
+            if !self.blocked.contains(region) {
+                if self.pending.insert(region) {
+                    self.failed_write_only.insert(region);
+                }
+                self.finished = false;
+            }
+        }
+    }
+
+    // ---- for repair -----------------------------------------------------------------------------------------
+
+    pub fn pending(&self) -> &RegionSet {
+        &self.pending
+    }
+
+    pub fn blocked(&self) -> &RegionSet {
+        &self.blocked
+    }
+
+    /// The eligible region that was demanded first. Ordering by index instead could starve the last regions.
+    pub fn first_demanded(&self, eligible: impl Fn(RegionIndex) -> bool) -> Option<RegionIndex> {
+        let demanded = self.demanded.iter().filter(|(region, _)| eligible(**region));
+        demanded.min_by_key(|(_, order)| **order).map(|(region, _)| *region)
+    }
+
+    /// The non-members that are repair sources for `region`. They are sources only while it is pending, because later
+    /// writes may not reach them.
+    pub fn extra_sources(&self, region: RegionIndex) -> Mask {
+        if self.released.contains(region) && self.pending.contains(region) { self.extra_sources } else { Mask::EMPTY }
+    }
+
+    /// The blocks of `region` in which a write failed on every member.
+    pub fn undefined_blocks(&self, region: RegionIndex) -> BlockMask {
+        self.undefined.get(&region).copied().unwrap_or_default()
+    }
+
+    /// Whether `region` is pending only because of a failed write, so that members' restarts are irrelevant to it.
+    pub fn is_failed_write_only(&self, region: RegionIndex) -> bool {
+        self.failed_write_only.contains(region)
+    }
+
+    /// `region` was equalised over all members, and bad blocks were replaced on `repaired`.
+    pub fn on_equalised(&mut self, replicas: &mut Replicas, set: &InSyncSet, region: RegionIndex, repaired: Mask) {
+        if self.pending.remove(region) {
+            self.demanded.remove(&region);
+            self.undefined.remove(&region);
+            // A failed write can make the region pending again, and by then the extra sources may be stale.
+            self.released.remove(region);
+            self.failed_write_only.remove(region);
+            self.equalised.waiting.insert(region);
+        }
+        // A damaged block-map page makes its regions suspect whenever the replica finds it. After the repair is flushed
+        // the replica must be told to clear them, or they would stay dirty for the rest of the session. A blocked region
+        // stays suspect: an awaited replica may hold better data, and a later session must wait for it too (R8).
+        if self.blocked.contains(region) {
+            return;
+        }
+        for slot in repaired.iter() {
+            replicas.attach_mut(slot).on_repaired(region);
+        }
+        let served = !self.equalised.waiting.contains(region);
+        if served && !(repaired & (set.members() | replicas.required_joiners())).is_empty() {
+            self.repaired.waiting.insert(region);
+        }
+    }
+
+    /// Whether a replica has yet to be told that its bad blocks in `region` were replaced.
+    pub fn has_unreported_repair(&self, region: RegionIndex) -> bool {
+        self.repaired.contains(region)
+    }
+
+    // ---- replicas outside the set ---------------------------------------------------------------------------
+
+    /// The non-members that regions are waiting for, or are being reconciled from.
+    pub fn needed_replicas(&self) -> Mask {
+        self.wait_for | self.extra_sources
+    }
+
+    /// Whether no awaited replica has missed a write to a suspect region. If so, a later session may also use those
+    /// replicas as repair sources (R8). Members store this, because a later session cannot work it out.
+    pub fn is_accounted(&self) -> bool {
+        self.stale_awaited.is_empty() || self.is_done()
+    }
+
+    /// Whether a member that arrives after take-over is rolled back: it has restarted and lost its cache, and the
+    /// session that stored the set on the others did not store it there (R6).
+    pub fn is_late_and_rolled_back(&self, slot: usize, restarted: bool, info: &AttachInfo) -> bool {
+        self.unreached.contains(slot) && restarted && !info.kept && info.kept_epoch < self.set_epoch
+    }
+
+    /// If the evicted replica was an extra source, the regions that still need it are blocked again.
+    pub fn on_evicted(&mut self, slot: usize) {
+        if !self.extra_sources.contains(slot) || mutant::is(Mutant::LostBaseForgotten) {
+            return;
+        }
+        self.extra_sources.remove(slot);
+        self.wait_for.insert(slot);
+        for region in self.released.iter() {
+            if self.pending.remove(region) {
+                self.demanded.remove(&region);
+                self.blocked.insert(region);
+            }
+        }
+    }
+
+    /// Releases the blocked regions once the replicas that they wait for are back, or an operator has written those off.
+    fn try_release(&mut self, step: &mut Step, replicas: &mut Replicas, recovery: &mut ForcedRecovery) {
+        let linked = self.wait_for & replicas.matching(|slot| slot.is_linked());
+        let mut ready = Mask::EMPTY;
+        for slot in (self.wait_for & replicas.joining(|_| true)).iter() {
+            if replicas.attach(slot).has_complete_listing() {
+                ready.insert(slot);
+            } else if replicas.attach(slot).lists().is_none() {
+                replicas.request_listing(step, slot);
+            }
+        }
+        // Only an operator can decide to go on when an awaited replica is stale.
+        let all_usable = ready == self.wait_for && (self.wait_for & self.stale_awaited).is_empty();
+        // A forced recovery writes off unreachable replicas only.
+        if !(all_usable || recovery.is_requested() && (ready == linked || recovery.grace_expired(step.now))) {
+            return;
+        }
+        recovery.finish();
+        for slot in (ready - self.stale_awaited).iter() {
+            let attach = replicas.attach_mut(slot);
+            if !attach.needs_full_resync() {
+                attach.load_suspects();
+                self.extra_sources.insert(slot);
+            }
+        }
+        let blocked = std::mem::take(&mut self.blocked);
+        self.pending.union_with(&blocked);
+        self.released.union_with(&blocked);
+        self.wait_for = Mask::EMPTY;
+        step.request_recheck();
+    }
+
+    // ---- progress -------------------------------------------------------------------------------------------
+
+    /// Releases, flushes and serves whatever regions it can. Returns true when reconciliation has just finished.
+    #[must_use]
+    pub fn advance(
+        &mut self,
+        step: &mut Step,
+        replicas: &mut Replicas,
+        set: &InSyncSet,
+        flusher: &mut Flusher,
+        recovery: &mut ForcedRecovery,
+    ) -> bool {
+        if !self.blocked.is_empty() {
+            self.try_release(step, replicas, recovery);
+        }
+        // An absent member may lack what the others were equalised to, or hold a write that only it received from an
+        // earlier owner. Until its removal is committed, a later session could use it as the repair source and undo a
+        // read served here (R3). The same holds for an awaited replica until the members have stored the new set.
+        let awaited_stored = set.awaited().is_empty() || !set.is_storing();
+        self.hold_reads = self.hold_reads && !(set.all_required_attached(replicas) && awaited_stored);
+        let may_serve = |flush| {
+            (set.all_required_attached(replicas) || mutant::is(Mutant::ServedWithoutOne))
+                && awaited_stored
+                && replicas.have_flushed(flush, set.required(replicas))
+        };
+        if let Some(group) = self.equalised.advance(flusher, may_serve) {
+            for slot in set.live_members(replicas).iter() {
+                replicas.clear_suspects(step, slot, Some(&group));
+            }
+        }
+        if let Some(group) = self.repaired.advance(flusher, |no| replicas.have_flushed(no, set.required(replicas))) {
+            for slot in (set.live_members(replicas) | replicas.required_joiners()).iter() {
+                replicas.clear_suspects(step, slot, Some(&group));
+            }
+        }
+        if self.finished || !self.is_done() {
+            return false;
+        }
+        self.finished = true;
+        self.extra_sources = Mask::EMPTY;
+        for slot in set.live_members(replicas).iter() {
+            // This covers suspect regions that are unallocated everywhere, which had nothing to equalise.
+            replicas.clear_suspects(step, slot, None);
+            replicas[slot].on_reconciled();
+        }
+        step.request_recheck();
+        true
+    }
+}

@@ -1,0 +1,369 @@
+//! Starts runs as the scheduler and the throttle allow, and passes their results to the other parts.
+
+use std::collections::BTreeMap;
+
+use proto::frame::Reply;
+use proto::id::RegionIndex;
+use proto::limits::BLOCK_SIZE;
+use proto::mutant::{self, Mutant};
+
+use super::copier::CopyLog;
+use super::run::{Outcome, Run, Status};
+use super::scheduler::{self, CompareRequest, Scheduler};
+use super::throttle::Throttle;
+use crate::mirror::block_mask::{block_count, first_block};
+use crate::mirror::dirty::DirtyRegions;
+use crate::mirror::flush::Flusher;
+use crate::mirror::in_sync::InSyncSet;
+use crate::mirror::limits::{MAX_BACKGROUND_REGIONS, MAX_DEMANDED_REGIONS};
+use crate::mirror::mask::Mask;
+use crate::mirror::range_lock::{LockOwner, Locks};
+use crate::mirror::reconcile::Reconciler;
+use crate::mirror::replicas::{Purpose, Replicas, Sent};
+use crate::mirror::step::Step;
+use crate::mirror::types::{Comparison, MirrorConfig};
+
+/// The volume counts as under load for this long after a request.
+const UNDER_LOAD_MS: u64 = 50;
+
+/// The parts that equalising uses.
+pub struct Context<'a> {
+    pub replicas: &'a mut Replicas,
+    pub locks: &'a mut Locks,
+    pub dirty: &'a mut DirtyRegions,
+    pub reconciler: &'a mut Reconciler,
+    pub set: &'a InSyncSet,
+    pub flusher: &'a Flusher,
+}
+
+/// What the volume is doing, as far as scheduling depends on it.
+#[derive(Clone, Copy, Debug)]
+pub struct Load {
+    /// The mirror is closing, so only regions that a request is waiting for are started.
+    pub closing: bool,
+    /// When the volume last had a request in progress.
+    pub last_request_at: u64,
+}
+
+/// A run, and why it was started.
+#[derive(Debug)]
+struct Job {
+    run: Run,
+    /// The volume request that is waiting for the comparison.
+    requester: Option<u64>,
+    /// The run is background work.
+    throttled: bool,
+    locked_at: u64,
+}
+
+/// Equalises and compares the regions of one mirror.
+#[derive(Debug)]
+pub struct Equaliser {
+    mirror_blocks: u64,
+    hash_seed: [u8; 32],
+    /// Hash rounds so far. It is mixed into the seed, so that every round has a new key (R7).
+    hash_rounds: u64,
+    jobs: BTreeMap<RegionIndex, Job>,
+    /// An eviction may have unblocked a run.
+    needs_poll: bool,
+    scheduler: Scheduler,
+    throttle: Throttle,
+    copy_log: CopyLog,
+    compared_bytes: u64,
+}
+
+impl Equaliser {
+    pub fn new(cfg: &MirrorConfig) -> Self {
+        Self {
+            mirror_blocks: cfg.blocks,
+            hash_seed: cfg.hash_seed,
+            hash_rounds: 0,
+            jobs: BTreeMap::new(),
+            needs_poll: false,
+            scheduler: Scheduler::default(),
+            throttle: Throttle::default(),
+            copy_log: CopyLog::default(),
+            compared_bytes: 0,
+        }
+    }
+
+    pub fn is_idle(&self) -> bool {
+        self.jobs.is_empty()
+    }
+
+    pub fn is_running(&self, region: RegionIndex) -> bool {
+        self.jobs.contains_key(&region)
+    }
+
+    /// The regions that are being equalised or compared on `slot`.
+    pub fn regions_on(&self, slot: usize) -> impl Iterator<Item = RegionIndex> + '_ {
+        self.jobs.iter().filter(move |(_, job)| job.run.participants().contains(slot)).map(|(region, _)| *region)
+    }
+
+    /// Whether there are regions to equalise in the background.
+    pub fn has_background(reconciler: &Reconciler, replicas: &Replicas) -> bool {
+        !reconciler.pending().is_empty() || scheduler::next_background(reconciler, replicas, |_| true).is_some()
+    }
+
+    pub fn compared_bytes(&self) -> u64 {
+        self.compared_bytes
+    }
+
+    pub fn copy_log(&self) -> &CopyLog {
+        &self.copy_log
+    }
+
+    pub fn throttle_mut(&mut self) -> &mut Throttle {
+        &mut self.throttle
+    }
+
+    // ---- new work -------------------------------------------------------------------------------------------
+
+    /// A read found a bad block in `region`.
+    pub fn queue_repair(&mut self, region: RegionIndex) {
+        self.scheduler.queue_repair(region);
+    }
+
+    /// Compares `region` for volume request `id`, and with `repair` equalises it.
+    pub fn queue_compare(&mut self, id: u64, region: RegionIndex, repair: bool) {
+        self.scheduler.queue_compare(CompareRequest { id, region, repair });
+    }
+
+    /// A replica reported a damaged block-map page over `region`. Its data and checksums there are restored from the
+    /// other replicas (R10).
+    pub fn on_bad_map(&mut self, region: RegionIndex) {
+        // A run in progress may have hashed the region before the damage was found.
+        if let Some(job) = self.jobs.get_mut(&region) {
+            job.run.invalidate();
+        }
+        self.scheduler.queue_repair(region);
+    }
+
+    pub fn on_join_started(&mut self, now: u64, slot: usize) {
+        self.copy_log.retry_routes_to(now, slot);
+    }
+
+    pub fn on_new_member(&mut self) {
+        self.scheduler.on_new_member();
+    }
+
+    // ---- starting runs --------------------------------------------------------------------------------------
+
+    /// Starts the runs that are due: urgent regions at once, and background regions as the volume's load allows.
+    pub fn schedule(&mut self, step: &mut Step, cx: &mut Context, load: Load) {
+        // Without a member every run would fail at once, and all regions would be tried in a single step.
+        if cx.set.live_members(cx.replicas).is_empty() {
+            return;
+        }
+        let now = step.now;
+        self.scheduler.expire_delays(now);
+        while self.has_room()
+            && let Some(region) = self.next_urgent(now, cx.reconciler, load.closing)
+        {
+            self.start(step, cx, region, None, false);
+        }
+        for _ in 0..self.scheduler.queued_compares() {
+            let Some(request) = self.scheduler.next_compare() else { break };
+            if self.has_room() && self.may_start(now, request.region) {
+                self.start(step, cx, request.region, Some(request.id), !request.repair);
+            } else {
+                self.scheduler.queue_compare(request);
+            }
+        }
+        if !load.closing {
+            // While writes are waiting for a join, throttling the join gains nothing.
+            let under_load = cx.set.meets_minimum() && now < load.last_request_at + UNDER_LOAD_MS;
+            self.start_background(step, cx, under_load);
+        }
+    }
+
+    fn has_room(&self) -> bool {
+        self.jobs.len() < MAX_DEMANDED_REGIONS
+    }
+
+    fn may_start(&self, now: u64, region: RegionIndex) -> bool {
+        !self.is_running(region) && !self.scheduler.is_backing_off(now, region)
+    }
+
+    fn next_urgent(&self, now: u64, reconciler: &Reconciler, closing: bool) -> Option<RegionIndex> {
+        let repairable = |region| !closing && !self.is_running(region) && !reconciler.blocked().contains(region);
+        let demanded = reconciler.first_demanded(|region| self.may_start(now, region));
+        demanded.or_else(|| self.scheduler.next_repair(repairable))
+    }
+
+    fn start_background(&mut self, step: &mut Step, cx: &mut Context, under_load: bool) {
+        let (now, most) = (step.now, if under_load { 1 } else { MAX_BACKGROUND_REGIONS });
+        // Requested comparisons are not counted, because a continuous scrub would starve the background work.
+        while self.jobs.values().filter(|job| job.requester.is_none()).count() < most
+            && self.has_room()
+            && self.throttle.allows(now, under_load)
+            && let Some(region) = scheduler::next_background(cx.reconciler, cx.replicas, |r| self.may_start(now, r))
+        {
+            self.throttle.on_start(now, self.region_bytes(region));
+            self.start(step, cx, region, None, false);
+            // The run has already ended if it had no participant.
+            if let Some(job) = self.jobs.get_mut(&region) {
+                job.throttled = true;
+            }
+        }
+    }
+
+    fn region_bytes(&self, region: RegionIndex) -> u64 {
+        u64::from(block_count(region, self.mirror_blocks)) * BLOCK_SIZE
+    }
+
+    fn start(
+        &mut self,
+        step: &mut Step,
+        cx: &mut Context,
+        region: RegionIndex,
+        requester: Option<u64>,
+        compare_only: bool,
+    ) {
+        let count = block_count(region, self.mirror_blocks);
+        let job = Job { run: Run::new(region, count, compare_only), requester, throttled: false, locked_at: 0 };
+        assert!(self.jobs.insert(region, job).is_none(), "region {region} is already being equalised");
+        let locked = if mutant::is(Mutant::EqualiseWithoutLock) { 0 } else { count };
+        if cx.locks.acquire(LockOwner::Region(region.0), first_block(region), locked, !compare_only) {
+            self.on_locked(step, cx, region);
+        }
+    }
+
+    pub fn on_locked(&mut self, step: &mut Step, cx: &mut Context, region: RegionIndex) {
+        self.compared_bytes += self.region_bytes(region);
+        self.hash_rounds += 1;
+        let mut key = self.hash_seed;
+        for (key_byte, round_byte) in key.iter_mut().zip(self.hash_rounds.to_le_bytes()) {
+            *key_byte ^= round_byte;
+        }
+        let Job { run, locked_at, .. } = self.jobs.get_mut(&region).expect("the run was started");
+        *locked_at = step.now;
+        let members = cx.set.live_members(cx.replicas);
+        run.start_hashing(step, cx.replicas, cx.reconciler, members, cx.dirty.contains(region), key);
+        if !run.is_compare_only() {
+            cx.dirty.begin_change(cx.replicas, region, run.participants(), cx.reconciler.pending().contains(region));
+        }
+        let finished = self.poll(step, cx, region);
+        debug_assert!(finished.is_none(), "a run cannot succeed before any replica has answered");
+    }
+
+    // ---- progress -------------------------------------------------------------------------------------------
+
+    /// Takes the reply to a run's request. Returns what [`Self::poll`] returns.
+    #[must_use]
+    pub fn on_reply(
+        &mut self,
+        step: &mut Step,
+        cx: &mut Context,
+        region: RegionIndex,
+        slot: usize,
+        tag: u64,
+        reply: Reply,
+    ) -> Option<(u64, Comparison)> {
+        self.jobs.get_mut(&region)?.run.on_reply(step, cx.replicas, &mut self.copy_log, slot, tag, reply);
+        self.poll(step, cx, region)
+    }
+
+    /// `slot` was evicted and left these requests unanswered.
+    pub fn on_evicted(&mut self, replicas: &mut Replicas, slot: usize, unanswered: &[(u64, Sent)]) {
+        for (tag, sent) in unanswered {
+            if let Purpose::Equalise(region) = sent.purpose
+                && let Some(job) = self.jobs.get_mut(&region)
+            {
+                job.run.on_unanswered(replicas, *tag);
+            }
+        }
+        for job in self.jobs.values_mut() {
+            job.run.on_evicted(replicas, slot);
+            self.needs_poll = true;
+        }
+    }
+
+    /// Every attach has ended, and the locks are gone.
+    pub fn reset(&mut self) {
+        self.jobs.clear();
+        self.scheduler.reset();
+    }
+
+    pub fn needs_poll(&self) -> bool {
+        self.needs_poll
+    }
+
+    /// The regions to [`Self::poll`] because an eviction may have unblocked their runs.
+    pub fn take_regions_to_poll(&mut self) -> Vec<RegionIndex> {
+        if std::mem::take(&mut self.needs_poll) { self.jobs.keys().copied().collect() } else { Vec::new() }
+    }
+
+    /// Advances the region's run if it is not waiting. If that completes a comparison for a volume request, returns the
+    /// request's id and the result.
+    #[must_use]
+    pub fn poll(&mut self, step: &mut Step, cx: &mut Context, region: RegionIndex) -> Option<(u64, Comparison)> {
+        let job = self.jobs.get_mut(&region).filter(|job| !job.run.is_waiting())?;
+        // A faulted target can still receive a copy until it has been evicted, so the lock must be held until then.
+        if cx.replicas.has_faults() {
+            self.needs_poll = true;
+            return None;
+        }
+        match job.run.advance(step, cx.replicas, cx.reconciler, &self.copy_log, self.scheduler.may_stall_join(region)) {
+            Status::Running => None,
+            Status::Failed => self.finish(step, cx, region, None),
+            Status::Done(outcome) => self.finish(step, cx, region, Some(outcome)),
+        }
+    }
+
+    /// Ends the region's run and releases its lock. `outcome` is `None` if the run failed.
+    fn finish(
+        &mut self,
+        step: &mut Step,
+        cx: &mut Context,
+        region: RegionIndex,
+        outcome: Option<Outcome>,
+    ) -> Option<(u64, Comparison)> {
+        let Job { run, requester, throttled, locked_at } = self.jobs.remove(&region).expect("the run was started");
+        let repair = !run.is_compare_only();
+        if throttled {
+            self.throttle.on_end(locked_at, step.now);
+        }
+        if repair && !mutant::is(Mutant::EqualisedStaysDirty) {
+            cx.dirty.end_change(step.now, region, cx.flusher.next());
+        }
+        cx.locks.release(LockOwner::Region(region.0));
+        let Some(outcome) = outcome else {
+            self.scheduler.on_failed(step.now, region);
+            if let Some(id) = requester {
+                self.queue_compare(id, region, repair);
+            }
+            return None;
+        };
+        if repair {
+            self.on_equalised(step, cx, region, run.participants(), &outcome);
+        }
+        requester.map(|id| (id, outcome.comparison))
+    }
+
+    fn on_equalised(
+        &mut self,
+        step: &mut Step,
+        cx: &mut Context,
+        region: RegionIndex,
+        participants: Mask,
+        outcome: &Outcome,
+    ) {
+        self.scheduler.on_repaired(region);
+        // An awaited replica may have arrived, or returned, since the run began. The region then needs another run.
+        if !(cx.set.live_members(cx.replicas) | cx.reconciler.extra_sources(region)).within(participants) {
+            return;
+        }
+        // The members are now as equal as they can be, even if a joining replica is not.
+        cx.reconciler.on_equalised(cx.replicas, cx.set, region, outcome.repaired & participants);
+        if outcome.join_stalled {
+            return self.scheduler.on_join_stalled(step.now, region);
+        }
+        for slot in participants.iter() {
+            if cx.replicas[slot].join_mut().is_some_and(|join| join.on_equalised(region)) {
+                step.request_recheck();
+            }
+        }
+        self.scheduler.on_joined(step.now, region, outcome.has_last_copy, outcome.marked_bad);
+    }
+}

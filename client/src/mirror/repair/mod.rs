@@ -1,0 +1,27 @@
+//! Equalising: making a region the same on all attached replicas (R7).
+//!
+//! One operation serves resync, reconciliation, the repair of bad blocks, `scrub-volume` and `verify-volume` (which only
+//! compares).
+//!
+//! ```text
+//! lock ─► hash ─► plan ─► recompute checksums, mark bad ─► copy ─► relay ─► unlock
+//! ```
+//!
+//! Under the region's exclusive lock, every replica hashes what is on its disk. A repair source is chosen per block, and
+//! only the blocks that differ are copied.
+//!
+//! - `scheduler`: which region comes next;
+//! - `throttle`: how fast background work may go;
+//! - `planner`: a pure function from hashes to what is copied from where;
+//! - `copier`: carries out a plan;
+//! - `run`: one region's way from lock to result;
+//! - `equaliser`: [`Equaliser`], which starts runs and passes their results on.
+
+mod copier;
+mod equaliser;
+mod planner;
+mod run;
+mod scheduler;
+mod throttle;
+
+pub use equaliser::{Context, Equaliser, Load};

@@ -1,0 +1,219 @@
+//! Choosing a repair source for each block of a region, as a pure function from hashes to a plan (R7, R10).
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use proto::frame::{BlockHash, KnownSum};
+use proto::id::{BlockIndex, ReplicaId};
+
+use crate::mirror::block_mask::BlockMask;
+use crate::mirror::mask::Mask;
+use crate::mirror::types::Comparison;
+
+/// How far a replica's copy of a region can be trusted, best first (R7).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Rank {
+    /// The replica has not restarted, and the region is not suspect there.
+    Intact,
+    /// It has restarted or the region is suspect, and the region is dirty there.
+    RestartedDirty,
+    /// The same, but the region is clean there.
+    RestartedClean,
+}
+
+/// A replica that has hashed the region.
+#[derive(Clone, Copy, Debug)]
+pub struct Candidate<'a> {
+    pub slot: usize,
+    pub id: ReplicaId,
+    /// One per block.
+    pub hashes: &'a [BlockHash],
+    pub rank: Rank,
+    /// A member. Otherwise the replica is joining.
+    pub member: bool,
+    /// An awaited replica that is back, and is a repair source for this region although it is not a member (R8).
+    pub extra_source: bool,
+    /// A joining replica that missed a write to the region.
+    pub stale: bool,
+    /// Its page cache survived any restart, so it holds every write that it answered.
+    pub cache_intact: bool,
+    /// It reported a damaged block-map page over the region.
+    pub bad_map: bool,
+}
+
+/// What is known about the region.
+#[derive(Clone, Copy, Debug)]
+pub struct Region {
+    pub first_block: BlockIndex,
+    pub block_count: u32,
+    pub compare_only: bool,
+    /// The region is waiting to be reconciled, so the members' checksums may lag behind their data.
+    pub reconciling: bool,
+    /// The region was dirty before this run.
+    pub was_dirty: bool,
+    /// The blocks in which a write failed on every member.
+    pub undefined: BlockMask,
+}
+
+/// What the comparison found, and what makes the region equal.
+#[derive(Debug, Default)]
+pub struct Plan {
+    /// `absent` is left for the caller to fill in.
+    pub comparison: Comparison,
+    /// By slot: source blocks that match no checksum, and whose checksum is recomputed before they are copied.
+    pub recompute: BTreeMap<usize, BlockMask>,
+    /// By (source, target): the blocks to copy.
+    pub copies: BTreeMap<(usize, usize), BlockMask>,
+    /// By slot: stale blocks on joining replicas for which no member has a good copy. They must never be served.
+    pub mark_bad: BTreeMap<usize, BlockMask>,
+    /// The replicas that had bad blocks. Empty unless the plan replaces every bad block in the region.
+    pub repaired: Mask,
+    /// A joining replica has a good copy of a block that is bad on every member.
+    pub has_last_copy: bool,
+}
+
+/// Plans the region. `candidates` are in slot order. `None`: a repair was wanted, but no candidate may be a source.
+pub fn plan(region: &Region, candidates: &[Candidate]) -> Option<Plan> {
+    let sources = Sources::rank(region, candidates);
+    if sources.preferred.is_empty() && !region.compare_only {
+        return None;
+    }
+    let mut plan = Plan::default();
+    plan.comparison.replicas = candidates.iter().map(|candidate| candidate.id).collect();
+    plan.comparison.blocks = region.block_count.into();
+    let mut had_bad: Mask = candidates.iter().filter(|c| c.bad_map).map(|c| c.slot).collect();
+    let mut all_repairable = true;
+    for i in 0..region.block_count as usize {
+        let block = BlockIndex(region.first_block.0 + i as u64);
+        let mut faulty = candidates.windows(2).any(|pair| differs(&pair[0], &pair[1], i));
+        if faulty {
+            plan.comparison.differ.push(block);
+        }
+        for candidate in candidates.iter().filter(|candidate| !candidate.hashes[i].intact) {
+            faulty = true;
+            had_bad.insert(candidate.slot);
+            plan.comparison.bad.push((candidate.id, block));
+        }
+        let sources = sources.for_block(i);
+        match choose_source(region, sources, i) {
+            Some(source) => {
+                plan.comparison.repaired += u64::from(faulty && !region.compare_only);
+                plan.copy_block(source, candidates, i);
+            }
+            None => {
+                all_repairable = false;
+                plan.leave_block_bad(region, sources, candidates, i);
+            }
+        }
+    }
+    plan.repaired = if all_repairable { had_bad } else { Mask::EMPTY };
+    Some(plan)
+}
+
+impl Plan {
+    fn copy_block(&mut self, source: &Candidate, candidates: &[Candidate], i: usize) {
+        if !source.hashes[i].intact {
+            self.recompute.entry(source.slot).or_default().insert(i);
+        }
+        for target in candidates.iter().filter(|target| target.slot != source.slot) {
+            // A target with the right bytes under a wrong checksum gets a copy too. Recomputing its checksum would
+            // certify whatever its disk holds by then, which may have changed since it was hashed.
+            if differs(target, source, i) || !target.hashes[i].intact {
+                self.copies.entry((source.slot, target.slot)).or_default().insert(i);
+            }
+        }
+    }
+
+    /// Block `i` is bad on every source, but a joining replica may have the last good copy. That replica keeps it, and
+    /// repairs the others only once it is a member: a failed copy evicts its target, which might now be the only member.
+    fn leave_block_bad(&mut self, region: &Region, sources: &[&Candidate], candidates: &[Candidate], i: usize) {
+        for joiner in candidates.iter().filter(|candidate| !candidate.member) {
+            let block = &joiner.hashes[i];
+            // During reconciliation the members' checksums lag, so they cannot identify the newest contents.
+            let is_newest = || !region.reconciling && block.intact && matches_members(block, sources, i);
+            if !joiner.stale || is_newest() {
+                self.has_last_copy |= block.intact;
+            } else {
+                self.mark_bad.entry(joiner.slot).or_default().insert(i);
+            }
+        }
+    }
+}
+
+/// The candidates that may be repair sources, best first.
+struct Sources<'a> {
+    preferred: Vec<&'a Candidate<'a>>,
+    /// Members that lost their cache. They are used only for blocks that no preferred source can read.
+    fallback: Vec<&'a Candidate<'a>>,
+}
+
+impl<'a> Sources<'a> {
+    fn rank(region: &Region, candidates: &'a [Candidate<'a>]) -> Self {
+        let mut ranked: Vec<_> = candidates.iter().filter(|c| c.member || c.extra_source).collect();
+        // At equal rank a member comes first: an awaited replica may be rolled back in a way that cannot be detected (R6).
+        ranked.sort_unstable_by_key(|c| (c.rank, c.extra_source, c.slot));
+        // During reconciliation, a replica that holds every write it answered excludes those that lost their cache,
+        // however well their older blocks match their checksums.
+        let holds_every_write = |c: &&Candidate| c.rank == Rank::Intact || c.cache_intact;
+        if !(region.reconciling && ranked.iter().any(holds_every_write)) {
+            return Self { preferred: ranked, fallback: Vec::new() };
+        }
+        let (preferred, mut fallback): (Vec<_>, Vec<&Candidate>) = ranked.into_iter().partition(holds_every_write);
+        // Initiators were told about the members' cache loss, but not about an awaited replica's.
+        fallback.retain(|c| c.member);
+        Self { preferred, fallback }
+    }
+
+    fn for_block(&self, i: usize) -> &[&'a Candidate<'a>] {
+        let unreadable = self.preferred.iter().all(|source| !source.hashes[i].readable);
+        if unreadable && !self.fallback.is_empty() { &self.fallback } else { &self.preferred }
+    }
+}
+
+fn differs(a: &Candidate, b: &Candidate, i: usize) -> bool {
+    let (a, b) = (&a.hashes[i], &b.hashes[i]);
+    a.hash != b.hash || !a.readable || !b.readable
+}
+
+/// The source for block `i`, or `None` if the block is bad on all of them.
+fn choose_source<'a>(region: &Region, sources: &[&'a Candidate<'a>], i: usize) -> Option<&'a Candidate<'a>> {
+    let votes = |source: &Candidate| sources.iter().filter(|other| !differs(source, other, i)).count();
+    // Outside reconciliation every member has received every write, so the majority decides: a lone dissenter has gone
+    // back to older data, checksum included. During reconciliation that holds only among sources of the best rank.
+    let priority = |c: &Candidate| region.reconciling.then_some((c.rank, c.extra_source));
+    let verified = sources.iter().copied().filter(|c| c.hashes[i].intact);
+    let verified = verified.min_by_key(|c| (priority(c), Reverse(votes(c))));
+    // A block that matches no checksum is acceptable only as the remains of a restart, or of a write that failed
+    // everywhere. Otherwise it is bad (R10), however dirty its region is.
+    let acceptable = |c: &&Candidate| {
+        let explained = c.rank != Rank::Intact || region.undefined.contains(i);
+        region.reconciling && region.was_dirty && explained && c.hashes[i].readable
+    };
+    // The majority decides here too, because a disk that silently dropped a write is alone with its contents.
+    let unverified = sources.iter().copied().filter(acceptable).min_by_key(|c| (Reverse(votes(c)), c.rank));
+    match (verified, unverified) {
+        // After a process kill the checksums lag, so an older block can match its checksum while newer ones do not.
+        (Some(verified), Some(majority))
+            if verified.rank != Rank::Intact
+                && votes(majority) > votes(verified)
+                && sources.iter().all(|c| c.cache_intact) =>
+        {
+            Some(majority)
+        }
+        (verified, unverified) => verified.or(unverified),
+    }
+}
+
+/// Whether an intact `block` is what the sources last held, although their own copies are bad.
+///
+/// A source confirms it if it cannot read the block but knows the checksum, or has lost the checksum but holds the same
+/// bytes. A source whose bytes contradict its checksum confirms nothing, because its disk may have dropped a newer checksum.
+fn matches_members(block: &BlockHash, sources: &[&Candidate], i: usize) -> bool {
+    let confirms = |theirs: &BlockHash| match theirs.sum {
+        KnownSum::Is(_) => !theirs.readable,
+        KnownSum::Lost => theirs.readable && theirs.hash == block.hash,
+        KnownSum::Unsaid => false,
+    };
+    let agrees = |theirs: &BlockHash| !matches!(theirs.sum, KnownSum::Is(_)) || theirs.sum == block.sum;
+    sources.iter().any(|source| confirms(&source.hashes[i])) && sources.iter().all(|source| agrees(&source.hashes[i]))
+}

@@ -1,0 +1,122 @@
+//! Requests that were sent to replicas and have not been answered.
+
+use std::collections::BTreeMap;
+
+use proto::frame::Request;
+use proto::id::{FlushNo, RegionIndex, SetVersion};
+use proto::limits::MAX_REPLICAS;
+
+use crate::mirror::limits::{FLUSH_TIMEOUT_MS, REQUEST_TIMEOUT_MS};
+
+/// A request in flight for this long at disconnect counts as hung.
+const HUNG_MS: u64 = 1_000;
+
+/// Why a request was sent. It selects the part that receives the reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    Attach,
+    List,
+    /// The volume request with this id.
+    Op(u64),
+    /// A hedged read that another replica has already answered.
+    AbandonedRead,
+    /// The replayed write with this index.
+    Replay(usize),
+    Flush(FlushNo),
+    Equalise(RegionIndex),
+    ClearDirty,
+    ClearSuspect,
+    StoreSet(SetVersion),
+    MarkAllDirty,
+    Detach,
+}
+
+/// One request in flight.
+#[derive(Clone, Copy, Debug)]
+pub struct Sent {
+    pub slot: usize,
+    /// When it was sent.
+    pub at: u64,
+    pub purpose: Purpose,
+    is_read: bool,
+}
+
+impl Sent {
+    /// How long the replica may take to answer.
+    ///
+    /// `attach_optional`: the mirror can open without the replicas that are still attaching. `is_sole_write`: whether a
+    /// volume request is a write, and the slot is the only member.
+    pub fn timeout_ms(&self, attach_optional: bool, is_sole_write: impl Fn(u64, usize) -> bool) -> u64 {
+        match self.purpose {
+            Purpose::Attach if attach_optional => REQUEST_TIMEOUT_MS,
+            Purpose::Attach
+            | Purpose::Flush(_)
+            | Purpose::ClearDirty
+            | Purpose::StoreSet(_)
+            | Purpose::MarkAllDirty => FLUSH_TIMEOUT_MS,
+            // Such a write is FUA. Faulting the last member would only make the mirror reopen and send it again.
+            Purpose::Op(id) if is_sole_write(id, self.slot) => FLUSH_TIMEOUT_MS,
+            _ => REQUEST_TIMEOUT_MS,
+        }
+    }
+}
+
+/// The requests in flight, by tag. Tags start at 1 and are never reused.
+#[derive(Debug, Default)]
+pub struct InFlight {
+    last_tag: u64,
+    sent: BTreeMap<u64, Sent>,
+}
+
+impl InFlight {
+    /// Records a request and returns its tag.
+    pub fn insert(&mut self, now: u64, slot: usize, purpose: Purpose, request: &Request) -> u64 {
+        self.last_tag += 1;
+        let is_read = matches!(request, Request::Read { .. });
+        self.sent.insert(self.last_tag, Sent { slot, at: now, purpose, is_read });
+        self.last_tag
+    }
+
+    pub fn get(&self, tag: u64) -> Option<Sent> {
+        self.sent.get(&tag).copied()
+    }
+
+    pub fn remove(&mut self, tag: u64) {
+        self.sent.remove(&tag);
+    }
+
+    /// Removes every request to `slot` and returns them with their tags.
+    pub fn remove_slot(&mut self, slot: usize) -> Vec<(u64, Sent)> {
+        self.sent.extract_if(.., |_, sent| sent.slot == slot).collect()
+    }
+
+    pub fn clear(&mut self) {
+        self.sent.clear();
+    }
+
+    /// Marks the remaining reads of volume request `id` as unneeded. Their replicas must still answer in time.
+    pub fn abandon_reads(&mut self, id: u64) {
+        for sent in self.sent.values_mut().filter(|sent| sent.purpose == Purpose::Op(id)) {
+            sent.purpose = Purpose::AbandonedRead;
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.sent.is_empty()
+    }
+
+    /// The requests, oldest first.
+    pub fn iter(&self) -> impl Iterator<Item = &Sent> {
+        self.sent.values()
+    }
+
+    pub fn reads_per_slot(&self) -> [u32; MAX_REPLICAS] {
+        let mut reads = [0; MAX_REPLICAS];
+        self.iter().for_each(|sent| reads[sent.slot] += u32::from(sent.is_read));
+        reads
+    }
+
+    pub fn has_hung_request(&self, now: u64, slot: usize) -> bool {
+        self.iter().any(|sent| sent.slot == slot && now.saturating_sub(sent.at) >= HUNG_MS)
+    }
+}

@@ -1,0 +1,180 @@
+//! The progress of a joining replica, and the record of what an absent replica has missed (R7).
+//!
+//! `resync` moves a join through its stages.
+
+use proto::frame::AttachInfo;
+use proto::id::{AttachId, FlushNo, RegionIndex};
+use proto::mutant::{self, Mutant};
+
+use crate::mirror::region_set::RegionSet;
+use crate::mirror::types::Standing;
+
+/// The stages of a join, in order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum JoinStage {
+    /// The replica is new or rolled back, and is marking every region dirty.
+    Marking,
+    /// Writes that were not sent to the replica are still in flight.
+    Barrier,
+    /// The members and the replica are listing their dirty regions.
+    Listing,
+    /// The regions in the backlog are being equalised.
+    Equalising,
+    /// The replica is flushing the copied data, before initiators' flushes have to wait for it.
+    Syncing(FlushNo),
+    /// Acknowledgements now require the replica. It has yet to answer earlier writes, up to this request id.
+    Draining(u64),
+    /// The replica is flushing those writes.
+    Flushing(FlushNo),
+    /// The replica's addition has been proposed to raft, or is about to be.
+    Proposing,
+}
+
+impl JoinStage {
+    /// Whether the regions to equalise are known.
+    pub fn has_listed(self) -> bool {
+        !matches!(self, Self::Marking | Self::Barrier | Self::Listing)
+    }
+
+    /// Whether acknowledgements require the replica, although it is not yet a member (R7).
+    pub fn is_required(self) -> bool {
+        matches!(self, Self::Draining(_) | Self::Flushing(_) | Self::Proposing)
+            && !mutant::is(Mutant::JoinBeforeItCounts)
+    }
+}
+
+/// The regions in which a replica may differ from the members.
+#[derive(Clone, Debug, Default)]
+pub struct Backlog {
+    regions: RegionSet,
+    /// The subset in which the replica missed a write, so that its data is stale. The other regions were only equalised
+    /// without it, and it may hold a good copy of a block that is bad on every member.
+    stale: RegionSet,
+}
+
+impl Backlog {
+    pub fn add(&mut self, region: RegionIndex, stale: bool) {
+        self.regions.insert(region);
+        if stale {
+            self.stale.insert(region);
+        }
+    }
+
+    /// Returns whether the region was in the backlog.
+    pub fn remove(&mut self, region: RegionIndex) -> bool {
+        self.stale.remove(region);
+        self.regions.remove(region)
+    }
+
+    pub fn is_stale(&self, region: RegionIndex) -> bool {
+        self.stale.contains(region)
+    }
+
+    pub fn regions(&self) -> &RegionSet {
+        &self.regions
+    }
+}
+
+/// A replica on its way into the in-sync set.
+#[derive(Debug)]
+pub struct Join {
+    stage: JoinStage,
+    backlog: Backlog,
+    /// The size of the backlog when equalising began.
+    total: usize,
+    copied_bytes: u64,
+    started: u64,
+}
+
+impl Join {
+    pub fn new(now: u64, stage: JoinStage) -> Self {
+        Self { stage, backlog: Backlog::default(), total: 0, copied_bytes: 0, started: now }
+    }
+
+    pub fn stage(&self) -> JoinStage {
+        self.stage
+    }
+
+    pub fn enter(&mut self, stage: JoinStage) {
+        if self.stage == JoinStage::Listing {
+            self.total = self.backlog.regions.len();
+        }
+        self.stage = stage;
+    }
+
+    pub fn backlog(&self) -> &Backlog {
+        &self.backlog
+    }
+
+    pub fn add_to_backlog(&mut self, region: RegionIndex, stale: bool) {
+        self.backlog.add(region, stale);
+    }
+
+    /// Notes that `region` now equals the members'. Returns whether it was in the backlog.
+    pub fn on_equalised(&mut self, region: RegionIndex) -> bool {
+        self.backlog.remove(region)
+    }
+
+    pub fn count_copied(&mut self, bytes: u64) {
+        self.copied_bytes += bytes;
+    }
+
+    pub fn standing(&self) -> Standing {
+        // The backlog can grow before the listing has fixed the total.
+        let todo = self.backlog.regions.len().min(self.total);
+        Standing::Joining { todo, total: self.total, copied_bytes: self.copied_bytes, started: self.started }
+    }
+}
+
+/// What an evicted replica has missed. If it returns without having lost data, only these regions are equalised.
+#[derive(Debug)]
+pub struct Absence {
+    /// The replica's last attach, and the highest tag that it answered under that attach.
+    last_attach: AttachId,
+    last_answered: u64,
+    backlog: Backlog,
+    /// Its suspect regions at eviction. Any other suspect region has been damaged since.
+    suspect: RegionSet,
+    /// Its process has restarted with the page cache intact, so every dirty region must be compared.
+    process_restarted: bool,
+}
+
+impl Absence {
+    pub fn new(last_attach: AttachId, last_answered: u64, backlog: Backlog, suspect: RegionSet) -> Self {
+        Self { last_attach, last_answered, backlog, suspect, process_restarted: false }
+    }
+
+    /// Carries the record over an attach that ended before its join had used the record.
+    pub fn extended_to(self, last_attach: AttachId, last_answered: u64) -> Self {
+        Self { last_attach, last_answered, ..self }
+    }
+
+    pub fn add(&mut self, region: RegionIndex, stale: bool) {
+        self.backlog.add(region, stale);
+    }
+
+    /// Checks the record against what the returning replica reports. `None`: the replica may have lost data.
+    pub fn validate(self, info: &AttachInfo) -> Option<Self> {
+        // No other session has attached since, and the process remembers every request that it answered. The second test
+        // detects a virtual machine that was restored from a snapshot with its memory.
+        if info.held == self.last_attach && info.asked >= self.last_answered || mutant::is(Mutant::LossUnseen) {
+            return Some(self);
+        }
+        // A new process with the cache intact has its predecessor's data, but not all of the checksums.
+        (info.held == AttachId::default() && info.kept).then_some(Self { process_restarted: true, ..self })
+    }
+
+    pub fn process_restarted(&self) -> bool {
+        self.process_restarted
+    }
+
+    /// Whether the replica may differ in a dirty region, given the regions that it now lists as suspect.
+    pub fn may_differ(&self, region: RegionIndex, suspect_now: &RegionSet) -> bool {
+        let damaged = suspect_now.contains(region) && !self.suspect.contains(region);
+        self.process_restarted || self.backlog.regions.contains(region) || damaged
+    }
+
+    pub fn is_stale(&self, region: RegionIndex) -> bool {
+        self.backlog.is_stale(region)
+    }
+}

@@ -1,0 +1,21 @@
+//! The mirror's replicas: their slots, their attaches (R1) and the requests in flight to them.
+//!
+//! - `table`: [`Replicas`], which sends requests, matches replies and evicts replicas;
+//! - `slot`: what the session knows about one replica across attaches, and when to attach again;
+//! - `attach`: one attach, and what the replica reported under it;
+//! - `join`: the progress of a joining replica, and what an absent replica has missed;
+//! - `listing`: a replica's region bitmaps, fetched in windows;
+//! - `in_flight`: unanswered requests and their timeouts.
+
+mod attach;
+mod in_flight;
+mod join;
+mod listing;
+mod slot;
+mod table;
+
+pub use in_flight::{Purpose, Sent};
+pub use join::JoinStage;
+pub use listing::RegionLists;
+pub use slot::Rejection;
+pub use table::Replicas;

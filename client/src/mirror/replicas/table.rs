@@ -1,0 +1,325 @@
+//! All replica slots of a mirror, and the only path by which requests reach them.
+
+use std::collections::VecDeque;
+use std::ops::{Index, IndexMut};
+
+use proto::frame::{Code, RegionWindow, Reply, Request, SetView};
+use proto::id::{AttachId, AttachNo, FlushNo, MirrorId, RegionIndex, ReplicaId};
+use proto::limits::{LEASE_MS, REGION_BLOCKS};
+
+use super::attach::Attach;
+use super::in_flight::{InFlight, Purpose, Sent};
+use super::join::JoinStage;
+use super::listing::Progress;
+use super::slot::{REATTACH_MS, Slot};
+use crate::mirror::limits;
+use crate::mirror::mask::Mask;
+use crate::mirror::region_set::RegionSet;
+use crate::mirror::step::Step;
+use crate::mirror::types::{Event, FaultReason, MirrorConfig, Output};
+
+/// The replicas of one mirror, indexed by slot.
+#[derive(Debug)]
+pub struct Replicas {
+    mirror: MirrorId,
+    regions: u32,
+    slots: Vec<Slot>,
+    next_attach: AttachId,
+    in_flight: InFlight,
+    /// Replicas to evict before the step ends. Eviction concerns every part, so a part only queues it.
+    faults: VecDeque<(usize, FaultReason)>,
+    /// When the attaches of the last reopening were due.
+    reopened_at: Option<u64>,
+}
+
+impl Index<usize> for Replicas {
+    type Output = Slot;
+    fn index(&self, slot: usize) -> &Slot {
+        &self.slots[slot]
+    }
+}
+
+impl IndexMut<usize> for Replicas {
+    fn index_mut(&mut self, slot: usize) -> &mut Slot {
+        &mut self.slots[slot]
+    }
+}
+
+impl Replicas {
+    pub fn new(now: u64, cfg: &MirrorConfig) -> Self {
+        Self {
+            mirror: cfg.mirror,
+            regions: u32::try_from(cfg.blocks.div_ceil(REGION_BLOCKS)).expect("MAX_MIRROR_SIZE bounds the regions"),
+            slots: cfg.replicas.iter().map(|def| Slot::new(now, def.clone())).collect(),
+            next_attach: AttachId { epoch: cfg.epoch, attach: AttachNo(1) },
+            in_flight: InFlight::default(),
+            faults: VecDeque::new(),
+            reopened_at: None,
+        }
+    }
+
+    /// The number of regions in each replica.
+    pub fn regions(&self) -> u32 {
+        self.regions
+    }
+
+    /// The attach of a slot that the caller knows to be attached.
+    pub fn attach(&self, slot: usize) -> &Attach {
+        self.slots[slot].attach().expect("the replica is attached")
+    }
+
+    pub fn attach_mut(&mut self, slot: usize) -> &mut Attach {
+        self.slots[slot].attach_mut().expect("the replica is attached")
+    }
+
+    // ---- sets of replicas -----------------------------------------------------------------------------------
+
+    pub fn all(&self) -> Mask {
+        (0..self.slots.len()).collect()
+    }
+
+    pub fn matching(&self, test: impl Fn(&Slot) -> bool) -> Mask {
+        self.slots.iter().enumerate().filter(|(_, slot)| test(slot)).map(|(index, _)| index).collect()
+    }
+
+    /// The replicas that receive writes: attached members and joining replicas.
+    pub fn live(&self) -> Mask {
+        self.matching(Slot::is_live)
+    }
+
+    /// The joining replicas whose stage passes `test`.
+    pub fn joining(&self, test: impl Fn(JoinStage) -> bool) -> Mask {
+        self.matching(|slot| slot.join().is_some_and(|join| test(join.stage())))
+    }
+
+    /// The joining replicas that acknowledgements already require (R7).
+    pub fn required_joiners(&self) -> Mask {
+        self.joining(JoinStage::is_required)
+    }
+
+    /// The joining replicas that are ready to be added to the in-sync set.
+    pub fn ready_joiners(&self) -> Mask {
+        self.joining(|stage| stage == JoinStage::Proposing)
+    }
+
+    /// # Panics
+    /// If a replica is not in the mirror's definition.
+    pub fn mask_of(&self, replicas: &[ReplicaId]) -> Mask {
+        let slot_of = |id: &ReplicaId| {
+            let slot = self.slots.iter().position(|slot| slot.def().replica == *id);
+            slot.unwrap_or_else(|| panic!("replica {id} does not belong to mirror {}", self.mirror))
+        };
+        replicas.iter().map(slot_of).collect()
+    }
+
+    /// The ids of `slots`, sorted.
+    pub fn ids_of(&self, slots: Mask) -> Vec<ReplicaId> {
+        let mut ids: Vec<_> = slots.iter().map(|slot| self.slots[slot].def().replica).collect();
+        ids.sort();
+        ids
+    }
+
+    /// Whether all `slots` have answered `flush`, or a later flush, under their current attaches.
+    pub fn have_flushed(&self, flush: FlushNo, slots: Mask) -> bool {
+        slots.iter().all(|slot| self.slots[slot].attach().is_some_and(|attach| attach.flushed() >= flush))
+    }
+
+    // ---- requests and replies -------------------------------------------------------------------------------
+
+    /// Sends a request under the slot's current attach and returns its tag.
+    pub fn send(&mut self, step: &mut Step, slot: usize, purpose: Purpose, request: Request) -> u64 {
+        let attach = self.attach(slot).id();
+        transmit(&mut self.in_flight, step, slot, attach, purpose, request)
+    }
+
+    /// Matches a reply to its request. `None`: the reply must be ignored.
+    pub fn accept_reply(&mut self, now: u64, slot: usize, tag: u64, attach: AttachId) -> Option<Sent> {
+        // Replies count only within their attach (R1).
+        let current = self.slots[slot].attach_mut().filter(|current| current.id() == attach)?;
+        current.on_tag_answered(tag);
+        let sent = self.in_flight.get(tag)?;
+        if sent.slot != slot {
+            self.fault(slot, FaultReason::Nonsense);
+            return None;
+        }
+        self.in_flight.remove(tag);
+        current.on_progress(now, &sent);
+        Some(sent)
+    }
+
+    pub fn in_flight(&self) -> &InFlight {
+        &self.in_flight
+    }
+
+    /// Stops waiting for a request. Its reply will be ignored, and it cannot time out.
+    pub fn cancel(&mut self, tag: u64) {
+        self.in_flight.remove(tag);
+    }
+
+    /// See [`InFlight::abandon_reads`].
+    pub fn abandon_reads(&mut self, id: u64) {
+        self.in_flight.abandon_reads(id);
+    }
+
+    /// Faults every replica with a request older than `timeout_ms` allows. A request that is only queued on a slow link
+    /// gets up to [`limits::FLUSH_TIMEOUT_MS`].
+    pub fn check_timeouts(&mut self, now: u64, timeout_ms: impl Fn(&Sent) -> u64) {
+        for sent in self.in_flight.iter() {
+            let is_queued = || self.slots[sent.slot].attach().is_some_and(|attach| attach.is_queued(now, sent));
+            let age = now.saturating_sub(sent.at);
+            let expired = age > timeout_ms(sent) && !is_queued() || age > limits::FLUSH_TIMEOUT_MS;
+            if expired && !self.faults.iter().any(|(slot, _)| *slot == sent.slot) {
+                self.faults.push_back((sent.slot, FaultReason::TimedOut));
+            }
+        }
+    }
+
+    // ---- attaching and evicting -----------------------------------------------------------------------------
+
+    /// Attaches to every linked replica whose back-off has expired. `urgent`: requests may be waiting for a replica.
+    pub fn attach_where_due(&mut self, step: &mut Step, urgent: bool, set: impl Fn(&Self) -> SetView) {
+        for slot in 0..self.slots.len() {
+            if self.slots[slot].attach_if_due(step.now, urgent, self.next_attach) {
+                self.next_attach.attach = self.next_attach.attach.next();
+                let (replica, mirror) = (self.slots[slot].def().replica, self.mirror);
+                let request = Request::Attach { replica, mirror, lease_ms: LEASE_MS as u32, set: set(self) };
+                self.send(step, slot, Purpose::Attach, request);
+            }
+        }
+    }
+
+    pub fn on_link_down(&mut self, slot: usize) {
+        self.slots[slot].on_link_down();
+        if self.slots[slot].attach().is_some() {
+            self.fault(slot, FaultReason::LinkLost);
+        }
+    }
+
+    /// Queues the replica for eviction.
+    pub fn fault(&mut self, slot: usize, reason: FaultReason) {
+        self.faults.push_back((slot, reason));
+    }
+
+    /// Queues the replica for eviction because it failed a request with `code`.
+    pub fn fault_for_code(&mut self, slot: usize, code: Code) {
+        self.fault(slot, if code == Code::NotAttached { FaultReason::Restarted } else { FaultReason::Refused(code) });
+    }
+
+    /// Queues the replica for eviction because `reply` is an error, or does not fit the request.
+    pub fn fault_for_reply(&mut self, slot: usize, reply: &Reply) {
+        match reply {
+            Reply::Failed { code, .. } => self.fault_for_code(slot, *code),
+            _ => self.fault(slot, FaultReason::Nonsense),
+        }
+    }
+
+    pub fn has_faults(&self) -> bool {
+        !self.faults.is_empty()
+    }
+
+    pub fn next_fault(&mut self) -> Option<(usize, FaultReason)> {
+        self.faults.pop_front()
+    }
+
+    /// Ends the slot's attach: nothing more is sent or accepted under it (R2, R4). Returns the requests that it leaves
+    /// unanswered, or `None` if the slot was not attached.
+    ///
+    /// `serving`: the mirror is in its serving phase. `in_doubt`: the regions with a change in flight, which may or may
+    /// not have reached the replica, and whether missing that change leaves it stale.
+    pub fn evict(
+        &mut self,
+        step: &mut Step,
+        slot: usize,
+        reason: FaultReason,
+        serving: bool,
+        in_doubt: impl Iterator<Item = (RegionIndex, bool)>,
+    ) -> Option<Vec<(u64, Sent)>> {
+        step.emit(Output::GiveUp { slot, attach: self.slots[slot].attach()?.id() });
+        let hung = self.in_flight.has_hung_request(step.now, slot);
+        if self.slots[slot].evict(step.now, reason, hung, serving, in_doubt) {
+            step.log(Event::Lost { replica: self.slots[slot].def().replica, reason });
+        }
+        Some(self.in_flight.remove_slot(slot))
+    }
+
+    /// Ends every attach, for a new take-over.
+    pub fn reset(&mut self, step: &mut Step) {
+        // Reopenings are spaced out because their cause may persist: if every disk is full, all refuse to be equalised.
+        let now = step.now;
+        let attach_at = self.reopened_at.map_or(now, |last| (last + REATTACH_MS).clamp(now, now + REATTACH_MS));
+        self.reopened_at = Some(attach_at);
+        for (slot, state) in self.slots.iter_mut().enumerate() {
+            if let Some(attach) = state.reset(attach_at) {
+                step.emit(Output::GiveUp { slot, attach });
+            }
+        }
+        self.in_flight.clear();
+        self.faults.clear();
+    }
+
+    /// Brings the replicas' roles in line with a newly committed set. Returns whether a joining replica became a member.
+    pub fn apply_set(&mut self, now: u64, members: Mask) -> bool {
+        let mut promoted = false;
+        for slot in 0..self.slots.len() {
+            if members.contains(slot) {
+                promoted |= self.slots[slot].promote_if_ready(now);
+            } else if self.slots[slot].is_member() {
+                // A change that this session did not know of removed it. It can return by joining.
+                self.fault(slot, FaultReason::CopyInDoubt);
+            }
+        }
+        promoted
+    }
+
+    // ---- regions --------------------------------------------------------------------------------------------
+
+    /// Starts, or restarts, listing the replica's regions.
+    pub fn request_listing(&mut self, step: &mut Step, slot: usize) {
+        let regions = self.regions;
+        self.attach_mut(slot).start_listing(regions);
+        self.request_window(step, slot);
+    }
+
+    pub fn on_window(&mut self, step: &mut Step, slot: usize, tag: u64, window: &RegionWindow) {
+        match self.attach_mut(slot).listing_mut().map(|listing| listing.on_window(tag, window)) {
+            Some(Progress::Invalid) => self.fault(slot, FaultReason::Nonsense),
+            Some(Progress::Incomplete) => self.request_window(step, slot),
+            Some(Progress::Complete | Progress::Stale) | None => {}
+        }
+    }
+
+    fn request_window(&mut self, step: &mut Step, slot: usize) {
+        let attach = self.slots[slot].attach_mut().expect("the replica is attached");
+        let id = attach.id();
+        let listing = attach.listing_mut().expect("a listing is in progress");
+        listing.request_window(|request| transmit(&mut self.in_flight, step, slot, id, Purpose::List, request));
+    }
+
+    /// Records that `region` is about to change on `targets` only. `stale`: the other replicas will lack new data, rather
+    /// than only a repair.
+    pub fn record_change(&mut self, region: RegionIndex, targets: Mask, stale: bool) {
+        for (_, slot) in self.slots.iter_mut().enumerate().filter(|(index, _)| !targets.contains(*index)) {
+            slot.on_missed_change(region, stale);
+        }
+    }
+
+    /// Tells a replica that its suspect regions in `group`, or all of them, are equalised and flushed (R7).
+    pub fn clear_suspects(&mut self, step: &mut Step, slot: usize, group: Option<&RegionSet>) {
+        for entries in self.attach_mut(slot).take_suspects(group).chunks(limits::MAX_CLEAN_REGIONS) {
+            self.send(step, slot, Purpose::ClearSuspect, Request::Settle { entries: entries.to_vec() });
+        }
+    }
+}
+
+fn transmit(
+    in_flight: &mut InFlight,
+    step: &mut Step,
+    slot: usize,
+    attach: AttachId,
+    purpose: Purpose,
+    request: Request,
+) -> u64 {
+    let tag = in_flight.insert(step.now, slot, purpose, &request);
+    step.emit(Output::Send { slot, attach, tag, request });
+    tag
+}

@@ -1,0 +1,41 @@
+//! Telling operators what a mirror's requests are waiting for (R12).
+
+use super::in_sync::InSyncSet;
+use super::phase::Phase;
+use super::reconcile::Reconciler;
+use super::replicas::Replicas;
+
+/// The reason that requests wait, if they do.
+pub fn wait_reason(
+    phase: &Phase,
+    replicas: &Replicas,
+    set: &InSyncSet,
+    reconciler: &Reconciler,
+    min_in_sync: usize,
+) -> Option<String> {
+    let (members, blocked) = (set.members(), reconciler.blocked().len());
+    Some(match phase {
+        Phase::Closed | Phase::Stopped => return None,
+        Phase::Opening { .. } => {
+            let missing = (members | set.awaited()) - replicas.matching(|slot| slot.is_answered());
+            let missing: Vec<_> = missing.iter().map(|slot| replicas[slot].describe_fault()).collect();
+            if missing.is_empty() {
+                "for its replicas' answers, or the previous owner's lease to end".to_owned()
+            } else {
+                format!("for replica {}", missing.join(", "))
+            }
+        }
+        Phase::Replaying { .. } => "writes that every replica's cache has lost are written again".to_owned(),
+        _ if set.is_changing() && set.live_members(replicas) != members => {
+            "writes wait for the in-sync set to be committed".to_owned()
+        }
+        _ if blocked > 0 => {
+            let awaited: Vec<_> = replicas.ids_of(set.awaited()).iter().map(ToString::to_string).collect();
+            format!("{blocked} regions wait for replica {} or recover-volume --force", awaited.join(", "))
+        }
+        _ if members.len() < min_in_sync => {
+            format!("writes wait: {} replicas in sync, {min_in_sync} wanted", members.len())
+        }
+        _ => return None,
+    })
+}

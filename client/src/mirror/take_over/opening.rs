@@ -1,0 +1,128 @@
+//! The opening phase: waiting until enough is known about the replicas to decide the take-over.
+
+use proto::mutant::{self, Mutant};
+
+use super::decide::{self, Decision, Facts, ReplicaFacts, Report};
+use crate::mirror::in_sync::InSyncSet;
+use crate::mirror::limits;
+use crate::mirror::mask::Mask;
+use crate::mirror::replicas::Replicas;
+use crate::mirror::types::MirrorConfig;
+
+/// How long to wait for a replica that neither answers nor refuses the connection.
+const SILENT_MS: u64 = 2_000;
+
+/// What the session itself contributes to the decision.
+#[derive(Clone, Copy, Debug)]
+pub struct Session {
+    /// An operator has requested a forced recovery.
+    pub forced: bool,
+    /// Every acknowledged write is durable on every member or is in the replay buffer (R9).
+    pub replay_complete: bool,
+    /// The replay buffer holds writes.
+    pub has_replay: bool,
+}
+
+/// The timers of the opening phase.
+#[derive(Debug)]
+pub struct Opening {
+    since: u64,
+    /// Since when at least one member has been attached and listed.
+    member_ready_since: Option<u64>,
+    /// Since when a member that has not restarted has been attached.
+    intact_member_since: Option<u64>,
+}
+
+impl Opening {
+    pub fn new(now: u64) -> Self {
+        Self { since: now, member_ready_since: None, intact_member_since: None }
+    }
+
+    /// Called on every tick. Returns whether the remaining attaches get the short timeout.
+    ///
+    /// A member that has not restarted lacks nothing, so a replica whose disk hangs is not needed for the decision.
+    pub fn on_tick(&mut self, now: u64, replicas: &Replicas, set: &InSyncSet) -> bool {
+        let mut attaches = set.members().iter().filter_map(|slot| replicas[slot].attach());
+        let intact =
+            attaches.any(|a| a.is_answered() && !a.restarted() && !a.needs_full_resync() && a.info().suspect == 0);
+        self.intact_member_since = intact.then(|| self.intact_member_since.unwrap_or(now));
+        self.intact_member_since.is_some_and(|since| now - since > limits::REQUEST_TIMEOUT_MS)
+    }
+
+    /// Decides the take-over once the wait for the replicas is over. Marks the members that prove to be rolled back.
+    pub fn poll(
+        &mut self,
+        now: u64,
+        cfg: &MirrorConfig,
+        replicas: &mut Replicas,
+        set: &InSyncSet,
+        session: Session,
+    ) -> Decision {
+        let Some(missing) = self.missing_after_wait(now, cfg, replicas, set) else { return Decision::Wait };
+        // The mark lasts as long as the attach, even if the member that revealed the rollback is lost again.
+        for slot in decide::rolled_back(&self.facts(now, cfg, replicas, set, session, missing)).iter() {
+            replicas.attach_mut(slot).mark_rolled_back();
+        }
+        decide::decide(&self.facts(now, cfg, replicas, set, session, missing))
+    }
+
+    /// The members and awaited replicas that were not reached, or `None` while the wait for them continues.
+    fn missing_after_wait(
+        &mut self,
+        now: u64,
+        cfg: &MirrorConfig,
+        replicas: &Replicas,
+        set: &InSyncSet,
+    ) -> Option<Mask> {
+        if set.is_in_doubt() {
+            return None;
+        }
+        let ready =
+            replicas.matching(|slot| slot.attach().is_some_and(|a| a.is_answered() && a.has_complete_listing()));
+        let missing = (set.members() | set.awaited()) - ready;
+        let member_ready = !(set.members() & ready).is_empty();
+        self.member_ready_since = member_ready.then(|| self.member_ready_since.unwrap_or(now));
+        let silent = now < self.since + SILENT_MS && missing.iter().any(|slot| !replicas[slot].is_unreachable());
+        if silent || missing.iter().any(|slot| replicas[slot].may_still_answer()) {
+            return None;
+        }
+        // An attach fences the previous owner. It can still read a missing member until its lease ends (R3).
+        let unfenced = !(set.members() & missing).is_empty();
+        if unfenced && now < cfg.old_lease_until && !mutant::is(Mutant::TakeOverInLease) {
+            return None;
+        }
+        Some(missing)
+    }
+
+    fn facts<'a>(
+        &self,
+        now: u64,
+        cfg: &MirrorConfig,
+        replicas: &'a Replicas,
+        set: &InSyncSet,
+        session: Session,
+        missing: Mask,
+    ) -> Facts<'a> {
+        let replica = |slot: usize| ReplicaFacts {
+            id: replicas[slot].def().replica,
+            linked: replicas[slot].is_linked(),
+            report: replicas[slot].attach().filter(|attach| attach.is_answered()).map(|attach| Report {
+                info: attach.info(),
+                lists: attach.lists(),
+                restarted: attach.restarted(),
+                needs_full_resync: attach.needs_full_resync(),
+            }),
+        };
+        Facts {
+            replicas: replicas.all().iter().map(replica).collect(),
+            version: set.version(),
+            members: set.members(),
+            awaited: set.awaited(),
+            missing,
+            member_ready_ms: self.member_ready_since.map_or(0, |since| now.saturating_sub(since)),
+            forced: session.forced,
+            writes_recoverable: session.replay_complete || !cfg.write_cache,
+            has_replay: session.has_replay,
+        }
+    }
+}
