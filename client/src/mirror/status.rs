@@ -20,12 +20,12 @@ pub fn wait_reason(
             let missing = (members | set.awaited()) - replicas.matching(|slot| slot.is_answered());
             let missing: Vec<_> = missing.iter().map(|slot| replicas[slot].describe_fault()).collect();
             if missing.is_empty() {
-                "for its replicas' answers, or the previous owner's lease to end".to_owned()
+                "replicas are still attaching, or the previous owner's lease has not expired".to_owned()
             } else {
-                format!("for replica {}", missing.join(", "))
+                format!("cannot attach to replica {}", missing.join(", "))
             }
         }
-        Phase::Replaying { .. } => "writes that every replica's cache has lost are written again".to_owned(),
+        Phase::Replaying { .. } => "replaying unflushed writes after every replica restarted".to_owned(),
         _ if set.is_changing() && set.live_members(replicas) != members => {
             "writes wait for the in-sync set to be committed".to_owned()
         }
@@ -34,7 +34,7 @@ pub fn wait_reason(
             format!("{blocked} regions wait for replica {} or recover-volume --force", awaited.join(", "))
         }
         _ if members.len() < min_in_sync => {
-            format!("writes wait: {} replicas in sync, {min_in_sync} wanted", members.len())
+            format!("writes need {min_in_sync} in-sync replicas, but the in-sync set has {}", members.len())
         }
         _ => return None,
     })

@@ -1,10 +1,10 @@
-//! What goes into a mirror and what comes out of it.
+//! The mirror's public types: its configuration, inputs, outputs and status.
 
 use bytes::Bytes;
 use proto::frame::{Reply, Request, SetView};
 use proto::id::{AttachId, BlockIndex, Epoch, MirrorId, NodeId, RegionIndex, ReplicaId, SetVersion};
 
-/// One replica of the mirror's definition. Its place in the definition is its *slot*.
+/// One replica of the mirror's definition. Its index in the definition is its *slot*.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaDef {
     pub replica: ReplicaId,
@@ -13,7 +13,7 @@ pub struct ReplicaDef {
     pub data_addr: String,
 }
 
-/// What a mirror is, as raft says, and how it is to behave.
+/// A mirror's definition from the cluster metadata, and the session's settings for it.
 #[derive(Clone, Debug)]
 pub struct MirrorConfig {
     pub mirror: MirrorId,
@@ -21,38 +21,38 @@ pub struct MirrorConfig {
     pub epoch: Epoch,
     /// Size in blocks.
     pub blocks: u64,
-    /// Blocks in a chunk: reads of a chunk go to one replica.
+    /// Blocks per chunk. Reads are spread over the members by chunk.
     pub chunk_blocks: u64,
     pub replicas: Vec<ReplicaDef>,
-    /// The committed in-sync set when the session opened.
+    /// The version and the members of the committed in-sync set when the session opened.
     pub version: SetVersion,
     pub members: Vec<ReplicaId>,
-    /// Replicas that left the set while suspect regions waited for them (R8).
+    /// Former members that suspect regions are waiting for (R8).
     pub awaited: Vec<ReplicaId>,
     /// Writes wait while fewer replicas are in sync.
     pub min_in_sync: usize,
-    /// False: every write is durable before it is acknowledged (R9).
+    /// If false, every write is durable before it is acknowledged (R9).
     pub write_cache: bool,
-    /// Until when, on the session's clock, the previous owner may still read (R3); 0: it cannot.
+    /// When the previous owner's lease ends, in milliseconds on the session's clock (R3). 0 if it has ended.
     pub old_lease_until: u64,
-    /// Fresh for every session: the hashes of equalise are keyed with it and a counter (R7).
+    /// Random for every session. Block hashes are keyed with this seed and a counter (R7).
     pub hash_seed: [u8; 32],
 }
 
-/// A request of the volume, in blocks of this mirror.
+/// A volume request, in this mirror's blocks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MirrorOp {
     /// Reads `count` blocks, at most `MAX_REQUEST_BLOCKS`.
     Read { block: BlockIndex, count: u32 },
     /// Writes whole blocks, at most `MAX_REQUEST_BLOCKS`.
     Write { block: BlockIndex, data: Bytes, fua: bool },
-    /// Writes a part of one block: read, patched and written under its lock (R4).
+    /// Writes part of one block, by read-modify-write under the block's lock (R4).
     Merge { block: BlockIndex, offset: u32, data: Bytes, fua: bool },
     /// Makes blocks read as zeroes, at most `MAX_DISCARD_BLOCKS`.
     Zero { block: BlockIndex, count: u32, fua: bool, discard: bool },
-    /// Makes every write acknowledged before it durable (R9).
+    /// Makes every previously acknowledged write durable (R9).
     Flush,
-    /// Compares a region over all replicas that are in sync (verify, scrub); with `repair`, equalises it.
+    /// Compares a region across the in-sync replicas (verify). With `repair`, also equalises it (scrub).
     Compare { region: RegionIndex, repair: bool },
 }
 
@@ -61,7 +61,7 @@ pub enum MirrorOp {
 pub enum OpOutcome {
     Done,
     Data(Bytes),
-    /// No in-sync replica has this block as it was written (R10).
+    /// A medium error: no in-sync replica has a good copy of this block (R10).
     Medium {
         block: BlockIndex,
     },
@@ -72,70 +72,55 @@ pub enum OpOutcome {
     Compared(Comparison),
 }
 
-/// What comparing a region found.
+/// The result of comparing a region.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Comparison {
     /// Replicas that were compared.
     pub replicas: Vec<ReplicaId>,
-    /// Replicas of the definition that are not in sync, so that nothing is said of them.
+    /// Replicas of the definition that were not compared, because they are not in sync.
     pub absent: Vec<ReplicaId>,
-    /// Blocks whose bytes are not the same everywhere, ascending.
+    /// Blocks whose contents differ between replicas, in ascending order.
     pub differ: Vec<BlockIndex>,
-    /// (replica, block) whose bytes do not match their own sum or could not be read.
+    /// Copies of blocks that fail their checksum or could not be read.
     pub bad: Vec<(ReplicaId, BlockIndex)>,
     /// Blocks compared.
     pub blocks: u64,
-    /// Of those that differed or were bad, the ones that are right everywhere now.
+    /// The number of differing or bad blocks that are now correct on every compared replica.
     pub repaired: u64,
 }
 
-/// What happens to a mirror. Numbers of requests (`id`) rise.
+/// An event for [`Mirror::step`](super::Mirror::step).
 #[derive(Clone, Debug)]
 pub enum Input {
-    Submit {
-        id: u64,
-        op: MirrorOp,
-    },
+    /// A new volume request. Each `id` must be higher than the last.
+    Submit { id: u64, op: MirrorOp },
     /// Drops the request if it has had no effect yet (R4).
-    Abort {
-        id: u64,
-    },
-    /// A connection to the slot's node is there and greeted.
-    LinkUp {
-        slot: usize,
-    },
-    /// There is none: it was lost, or could not be made. Said again for every failed attempt.
-    LinkDown {
-        slot: usize,
-    },
-    /// The slot's node is at another [`ReplicaDef::data_addr`].
-    Moved {
-        slot: usize,
-        addr: String,
-    },
-    Reply {
-        slot: usize,
-        tag: u64,
-        attach: AttachId,
-        reply: Reply,
-    },
+    Abort { id: u64 },
+    /// The connection to the slot's node has completed its handshake.
+    LinkUp { slot: usize },
+    /// The connection was lost or could not be made. Repeated for every failed attempt.
+    LinkDown { slot: usize },
+    /// The slot's node has a new [`ReplicaDef::data_addr`].
+    Moved { slot: usize, addr: String },
+    /// The reply to the [`Output::Send`] with this `tag`.
+    Reply { slot: usize, tag: u64, attach: AttachId, reply: Reply },
     /// The definite answer to the last [`Output::ProposeSet`].
     SetDecided(SetDecision),
-    /// An operator accepts the loss of what only unreachable replicas may hold (R8).
+    /// An operator accepts the loss of data that only unreachable replicas may hold (R8).
     Recover,
-    /// How many bytes a second background work compares at most.
+    /// Limits background equalising, in bytes compared per second. `None` removes the limit.
     LimitResync(Option<u64>),
-    /// Ends the session: finish, flush, clean, detach.
+    /// Ends the session: finishes open requests, flushes, clears dirty bits and detaches.
     Close,
-    /// Time passes; due about every [`super::TICK_MS`].
+    /// Drives timers. Due about every [`super::TICK_MS`].
     Tick,
 }
 
-/// What raft says to a proposed set.
+/// Raft's answer to a proposed in-sync set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SetDecision {
     Committed(SetVersion),
-    /// Refused because the set is another one: this is it.
+    /// Refused because the committed set has a different version. The fields describe that set.
     Refused {
         version: SetVersion,
         members: Vec<ReplicaId>,
@@ -150,55 +135,55 @@ pub enum SetDecision {
 pub enum StopReason {
     #[error("another session owns the volume")]
     Superseded,
-    /// Where it is a later session's epoch this is the same; where raft knows none so high, its metadata is old.
+    /// If `epoch` is a later session's, this is the same as `Superseded`. If raft has not issued it, raft's metadata was
+    /// rolled back.
     #[error("replica {replica} is attached to session epoch {epoch}")]
     Fenced { replica: ReplicaId, epoch: Epoch },
     #[error(
-        "replica {replica} knows epoch {epoch} and set version {version}, newer than the metadata: \
+        "replica {replica} has epoch {epoch} and set version {version}, which is newer than the cluster metadata: \
          the voters were restored from an old image"
     )]
     MetadataIsOld { replica: ReplicaId, epoch: Epoch, version: SetVersion },
 }
 
-/// What a mirror wants done. To be carried out in order.
+/// An action for the mirror's driver. Actions must be carried out in order.
 #[derive(Clone, Debug)]
 pub enum Output {
-    /// Send to the slot's node; the slot's index is the channel's key.
+    /// Send a request to the slot's node. The slot identifies the channel.
     Send { slot: usize, attach: AttachId, tag: u64, request: Request },
-    /// Answers to requests under this attach are believed no more.
+    /// This attach has ended. The mirror ignores further replies under it.
     GiveUp { slot: usize, attach: AttachId },
-    /// Ends request `id`. To be passed on only under a live lease (R3).
+    /// Request `id` has ended. Pass the outcome on only while the lease is valid (R3).
     Complete { id: u64, outcome: OpOutcome },
-    /// Commit this set, whose current version is `version`; ask until there is a definite answer (R2).
+    /// Ask raft to replace set `version` with this set. Retry until there is a definite answer (R2).
     ProposeSet { version: SetVersion, members: Vec<ReplicaId>, awaited: Vec<ReplicaId> },
-    /// Every cache was lost, and with them acknowledged writes (R8): initiators must be told. `own`: also of this session.
+    /// Acknowledged writes may have been lost, and initiators must be told (R8). `own`: they include writes that this
+    /// session acknowledged.
     PowerOn { own: bool },
-    /// Nothing more is to be done here; the session must end without another answer.
+    /// The mirror has stopped. The session must end without replying to any further request.
     Stop(StopReason),
-    /// Close is done. `clean`: no dirty region is left.
+    /// The mirror has closed. `clean`: no dirty region is left.
     Closed { clean: bool },
-    /// Something an operator should find in the log.
+    /// Write this event to the log.
     Log(Event),
 }
 
-/// What is worth a line in the log.
+/// An event that operators should see in the log.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Event {
-    #[error("replica {replica} left: {reason}")]
+    #[error("replica {replica} faulted: {reason}")]
     Lost { replica: ReplicaId, reason: FaultReason },
     #[error("in-sync set version {version}: {members:?}")]
     SetChanged { version: SetVersion, members: Vec<ReplicaId> },
-    #[error("replica {replica} joins; {regions} of {total} regions to compare")]
+    #[error("resyncing replica {replica}: {regions} of {total} regions to compare")]
     Joining { replica: ReplicaId, regions: usize, total: u32 },
-    #[error("took over with {kept:?}; {dirty} dirty regions, {blocked} of them wait for {awaited:?}")]
+    #[error("took over with replicas {kept:?}; {dirty} dirty regions, of which {blocked} are waiting for {awaited:?}")]
     TookOver { kept: Vec<ReplicaId>, dirty: usize, blocked: usize, awaited: Vec<ReplicaId> },
-    #[error("every member has restarted: writes {writes} acknowledged writes again, {bytes} bytes")]
+    #[error("every in-sync replica has restarted; replaying {writes} acknowledged writes ({bytes} bytes)")]
     Replaying { writes: usize, bytes: u64 },
-    #[error("region {region}: {blocks} blocks matched their sum on no replica; took those of {replica}")]
+    #[error("region {region}: {blocks} blocks fail their checksum on every replica; using the data on {replica}")]
     Restamped { region: RegionIndex, blocks: u32, replica: ReplicaId },
-    #[error(
-        "region {region}: no replica in sync has {blocks} blocks as they were written: they are bad on {replica} too"
-    )]
+    #[error("region {region}: {blocks} blocks are bad on every in-sync replica; marking them bad on {replica} too")]
     Distrusted { region: RegionIndex, blocks: u32, replica: ReplicaId },
     #[error("block {block} of replica {replica} fails its checksum")]
     BadBlock { replica: ReplicaId, block: BlockIndex },
@@ -211,61 +196,64 @@ pub enum FaultReason {
     NeverSeen,
     #[error("connection lost")]
     LinkLost,
-    #[error("no answer in time")]
+    #[error("request timed out")]
     TimedOut,
-    #[error("answered {0:?}")]
+    #[error("request failed with {0:?}")]
     Refused(proto::frame::Code),
     #[error("restarted")]
     Restarted,
-    #[error("a copy to it was left in doubt")]
+    #[error("a copy to it was interrupted")]
     CopyInDoubt,
     #[error("refused a copy")]
     CopyRefused,
-    #[error("answered with something else than was asked")]
+    #[error("sent an invalid reply")]
     Nonsense,
 }
 
-/// Where a replica stands, for an operator.
+/// A replica's state, for operators.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ReplicaStatus {
     pub replica: ReplicaId,
     pub node: NodeId,
     pub standing: Standing,
-    /// Since when, on the session's clock.
+    /// When the replica last entered or left service, in milliseconds on the session's clock.
     pub since: u64,
 }
 
-/// See [`ReplicaStatus`].
+/// A replica's relation to the in-sync set.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Standing {
     InSync,
-    /// In the set, but its attach is gone: about to leave.
+    /// Still in the set, but no longer attached as a member.
     Leaving(FaultReason),
+    /// Being resynced since `started`, with `todo` of `total` regions left to equalise.
     Joining {
         todo: usize,
         total: usize,
         copied_bytes: u64,
         started: u64,
     },
+    /// Neither in the set nor joining.
     Missing(FaultReason),
 }
 
-/// A mirror for an operator.
+/// A mirror's state, for operators.
 #[derive(Clone, Debug, PartialEq)]
 pub struct MirrorStatus {
     pub mirror: MirrorId,
     pub set: SetView,
     pub replicas: Vec<ReplicaStatus>,
-    /// What requests wait for, if they do.
+    /// Why requests are waiting, if they are.
     pub waits: Option<String>,
+    /// Open volume requests.
     pub in_flight: usize,
     pub dirty_regions: usize,
     /// Regions still to be reconciled after a take-over.
     pub unsettled: usize,
-    /// Bytes copied by equalise since the session opened.
+    /// Bytes copied between replicas since the session opened.
     pub copied_bytes: u64,
-    /// Bytes compared by equalise since the session opened.
+    /// Bytes compared between replicas since the session opened.
     pub compared_bytes: u64,
-    /// Blocks that matched their sum on no replica and were restamped.
+    /// Blocks that failed their checksum on every replica and were given a new one.
     pub restamped_blocks: u64,
 }

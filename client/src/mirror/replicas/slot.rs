@@ -58,7 +58,7 @@ pub struct Slot {
     unreachable: bool,
     attach: Option<Attach>,
     fault: FaultReason,
-    /// When its standing last changed.
+    /// When the replica last entered or left service.
     since: u64,
     retry_at: u64,
     /// Consecutive evictions that were the replica's own fault. Each doubles the reattach delay.
