@@ -29,15 +29,15 @@ impl Cx<'_> {
     fn slots_where(&self, pred: impl Fn(&Slot) -> bool) -> Mask {
         (0..N).filter(|s| pred(&self.g.slots[*s])).map(bit).sum()
     }
-    /// `Mirror::live_members`
+    /// `InSyncSet::live_members`
     pub fn live_members(&self) -> Mask {
         self.slots_where(|s| s.role == Role::Member) & self.g.members
     }
-    /// `Mirror::live`
+    /// `Replicas::live`
     pub fn live(&self) -> Mask {
         self.slots_where(Slot::is_live)
     }
-    /// `Mirror::counting`
+    /// `Replicas::required_joiners`
     fn counting(&self) -> Mask {
         if self.is(Mutant::JoinWithoutCounting) {
             return 0;
@@ -55,7 +55,7 @@ impl Cx<'_> {
     fn in_doubt(&self) -> bool {
         matches!(self.g.change, Change::Proposed { .. })
     }
-    /// `Mirror::required`
+    /// `InSyncSet::required`
     fn required(&self) -> Mask {
         if self.is(Mutant::AckBeforeCommit) {
             return self.live_members() | self.counting();
@@ -69,7 +69,7 @@ impl Cx<'_> {
         self.wire.push(Msg { slot: slot as u8, attach, what, stage: Stage::Sent });
     }
 
-    /// `Mirror::attach_where_due`
+    /// `Replicas::attach_where_due`
     pub fn attach(&mut self, slot: usize) {
         // The code numbers attaches across all replicas, but only their order per replica matters.
         let Slot { attaches, clean_acked, attached_before, .. } = self.g.slots[slot];
@@ -80,7 +80,7 @@ impl Cx<'_> {
         self.send(slot, What::Attach);
     }
 
-    /// `Mirror::attached`
+    /// `Mirror::on_attached`
     pub fn attached(&mut self, slot: usize, r: &Replica, stored_epoch: u8) {
         let known = self.g.slots[slot].attaches == 1 && stored_epoch == self.g.epoch;
         if r.version > self.g.version || stored_epoch > self.g.epoch || known {
@@ -109,7 +109,7 @@ impl Cx<'_> {
         self.g.slots[slot].listed = None;
     }
 
-    /// `Mirror::give_up`
+    /// `Mirror::evict`
     fn give_up(&mut self, slot: usize) {
         let attach = AttachId(self.g.slots[slot].attach);
         let Slot { attaches, clean_acked, attached_before, .. } = self.g.slots[slot];
@@ -174,7 +174,7 @@ impl Cx<'_> {
         self.wire.retain(|m| m.attach.epoch() != epoch || !matches!(m.stage, Stage::Answered(_)));
     }
 
-    /// Whether an answer under this attach counts (`Mirror::answered`, R1).
+    /// Whether an answer under this attach counts (`Replicas::accept_reply`, R1).
     pub fn believes(&self, slot: usize, attach: AttachId) -> bool {
         self.g.slots[slot].attach == attach.0
     }
@@ -253,7 +253,7 @@ impl Cx<'_> {
         }
     }
 
-    /// `Mirror::set_decided`
+    /// `InSyncSet::on_decision`
     pub fn decided(&mut self, proposal: &Proposal, current: &Raft) {
         let Change::Proposed { members, awaited } = self.g.change else { return };
         match proposal.decision {
@@ -636,7 +636,7 @@ impl Cx<'_> {
         }
     }
 
-    /// `Mirror::settle_suspects`
+    /// `Replicas::clear_suspects`
     fn settle_suspects(&mut self, slot: usize) {
         if std::mem::take(&mut self.g.slots[slot].suspect) {
             let flush = self.g.slots[slot].flushed;
@@ -799,7 +799,7 @@ impl Cx<'_> {
         }
     }
 
-    /// `Mirror::listed`
+    /// `Resync::finish_listing`
     fn join_listed(&mut self, slot: usize) {
         // While a change is in doubt there may be no live in-sync replica, and the joiner's own list is not enough.
         if self.live_members() == 0 && !self.is(Mutant::JoinToNobody) {
@@ -938,7 +938,7 @@ impl Cx<'_> {
         ranked.into_iter().filter(|(rank, _)| Some(*rank) == best).map(|(_, s)| s).collect()
     }
 
-    /// `Mirror::plan` and the copies.
+    /// `planner::plan` and the copies.
     pub fn copy_from(&mut self, base: usize) {
         let Some(eq) = self.g.eq.filter(|eq| eq.stage == EqStage::Planning) else { return };
         let targets: Mask = slots(eq.participants).filter(|s| eq.values[*s] != eq.values[base]).map(bit).sum();
@@ -967,7 +967,7 @@ impl Cx<'_> {
 
     // ---- reads, writes and flushes ----
 
-    /// `Mirror::gates_open`
+    /// `admission::may_start`
     fn gates_open(&self) -> bool {
         self.is_serving() && self.is_settled()
     }
@@ -1060,7 +1060,7 @@ impl Cx<'_> {
         !back && !returned && self.required() & !ok == 0
     }
 
-    /// `Mirror::reconsider`, of a write.
+    /// `Foreground::recheck`, of a write.
     fn reconsider_write(&mut self) {
         let (required, hold) = (self.required(), self.hold());
         let Some(mut op) = self.g.op else { return };
@@ -1100,7 +1100,7 @@ impl Cx<'_> {
         }
     }
 
-    /// `Mirror::reconsider`, of a flush.
+    /// `Foreground::recheck`, of a flush.
     pub fn reconsider_flush(&mut self) {
         let Some(flush) = self.g.flush_op else { return };
         if flush.no == 0 {

@@ -22,18 +22,18 @@
 //!
 //! | Model action | Code that it represents |
 //! |---|---|
-//! | `Attach`, `Take(Attach)` | `Mirror::attach_where_due`, `ReplicaCore::take_attach`, `continue_attach`, `attach_stored`, `Mirror::attached` |
-//! | `GiveUp`, `Fenced` | `Mirror::give_up` with all it calls; `Mirror::stop` |
-//! | `DecideWithout`, and at once when all answered | `Mirror::advance_opening`, `decide`, `find_old_images`, `try_release`, `extra_base_lost`, `store_set_on_members`, `reopen` |
-//! | after that, at once | `Mirror::begin_replay`, `advance_replay`, `advance_kept`, `begin_serving`; `Replay::keep`, `flushed` |
-//! | `Write`, `Take`, `Finish`, `Hear` | `Mirror::write`, `ReplicaCore::write`, `may_change_or_wait`, `write_done`, `Mirror::reconsider`, `required` |
-//! | `Read`, `ReadFrom` | `Mirror::pick`, `read`, `Settling::incomplete`; the lease as in `VolumeSession::step` |
-//! | `Flush`, `Take(Flush)`, `Finish(Flush)` | `Mirror::want_flush`, `advance_flush`, `ReplicaCore::start_flush_pass`, `continue_flush` |
+//! | `Attach`, `Take(Attach)` | `Replicas::attach_where_due`, `ReplicaCore::take_attach`, `continue_attach`, `attach_stored`, `Mirror::on_attached` |
+//! | `GiveUp`, `Fenced` | `Mirror::evict`; `Mirror::stop` |
+//! | `DecideWithout`, and at once when all answered | `Opening::poll`, `take_over::decide`, `rolled_back`; `Reconciler::try_release`, `on_evicted`; `InSyncSet::store`; `Mirror::reopen` |
+//! | after that, at once | `Mirror::advance_replay`, `begin_serving`; `ReplayBuffer::start_replay`, `push`, `trim` |
+//! | `Write`, `Take`, `Finish`, `Hear` | `Write::send`, `ReplicaCore::write`, `may_change_or_wait`, `write_done`, `Write::try_acknowledge`, `InSyncSet::required` |
+//! | `Read`, `ReadFrom` | `Read::send`, `Reconciler::holds_reads`; the lease as in `VolumeSession::step` |
+//! | `Flush`, `Take(Flush)`, `Finish(Flush)` | `Flusher::request`, `advance`, `ReplicaCore::start_flush_pass`, `continue_flush` |
 //! | `Overdue` | `limits::MAX_UNFLUSHED_MS` |
-//! | `Decide`, `Decided`, `AnswerLost` | `Command::ChangeSet` (`change_set`, `owned`), `decide_set`; `Mirror::shrink`, `propose`, `set_decided`, `ReplicaCore::store_set` |
-//! | joins, at once | `Mirror::start_join`, `advance_joins`, `listed`, `counting` |
-//! | `Base`, `Take(CopyTo)`, `Take(Copy)` | `Mirror::equalise_locked`, `plan`, `base_ranks`, `copy`, `equalise_lost`; `ReplicaCore::advance_copy`, `check_copy` |
-//! | `CleanDue`, `Take(Clean)`, `Finish(Clean)` | `Mirror::advance_clean`, `ReplicaCore::clean`, `settled`, `unchanged_since`; `settle` |
+//! | `Decide`, `Decided`, `AnswerLost` | `Command::ChangeSet` (`change_set`, `owned`), `decide_set`; `InSyncSet::shrink`, `propose`, `on_decision`, `ReplicaCore::store_set` |
+//! | joins, at once | `Resync::start`, `advance`, `finish_listing`; `Replicas::required_joiners` |
+//! | `Base`, `Take(CopyTo)`, `Take(Copy)` | `Equaliser::on_locked`, `planner::plan`, `Copier::send_copy`, `on_unanswered`; `ReplicaCore::advance_copy`, `check_copy` |
+//! | `CleanDue`, `Take(Clean)`, `Finish(Clean)` | `DirtyRegions::start_clear`, `ReplicaCore::clean`, `settled`, `unchanged_since`; `settle` |
 //! | `Close` | `Mirror::begin_close`, `advance_close` |
 //! | `PowerCut`, `AllCut`, `Kill`, `RestoreImage` | a new process: `ReplicaCore::open`, on a disk that lost writes, is intact, or was rolled back; `Journal::recover`, `find_whole` |
 //! | `Fault` | `ReplicaCore::fault`, `void_journal`, and the opening after it |
