@@ -5,6 +5,7 @@ use std::process::exit;
 
 use clap::Args;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use sd_notify::NotifyState;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::failure::{Failure, Outcome};
@@ -67,6 +68,15 @@ impl StopSignals {
         self.end_at_next();
     }
 
+    /// A daemon's `shutdown` future: reports readiness to systemd, then waits like [`Self::stop`].
+    ///
+    /// The node and the gateway first poll this future once they listen, before they wait for `init` or for a quorum.
+    pub async fn ready_until_stopped(self) {
+        notify(NotifyState::Ready);
+        self.stop().await;
+        notify(NotifyState::Stopping);
+    }
+
     /// For commands that show what they have when they are stopped: calls `begin_to_end` at the first signal. A second
     /// one ends the process with status 1.
     pub async fn stop_by(mut self, begin_to_end: impl FnOnce()) {
@@ -81,6 +91,25 @@ impl StopSignals {
             tracing::warn!(signal = second, "ended before everything was closed");
             exit(1);
         });
+    }
+}
+
+/// Does nothing unless a service manager has set `NOTIFY_SOCKET`.
+fn notify(state: NotifyState) {
+    if let Err(error) = sd_notify::notify(false, &[state]) {
+        tracing::warn!(%error, "cannot notify the service manager");
+    }
+}
+
+/// Tells the kernel that writeback depends on this process. Otherwise an allocation in the gateway could wait for dirty
+/// pages of a local mount, which only the gateway can write. Call it before starting threads, which inherit the flag.
+pub fn become_io_flusher() {
+    if let Err(error) = rustix::process::configure_io_flusher_behavior(true) {
+        tracing::warn!(
+            %error,
+            "cannot set PR_SET_IO_FLUSHER, which needs CAP_SYS_RESOURCE; \
+             a volume mounted on this host could deadlock when memory is short"
+        );
     }
 }
 

@@ -52,7 +52,7 @@ pub async fn daemon(config: Option<&Path>, args: DaemonArgs) -> Outcome {
     let stop = StopSignals::catch()?;
     end_on_panic();
     open_many_files();
-    client::gateway::run(config, stop.stop()).await.map_err(|error| {
+    client::gateway::run(config, stop.ready_until_stopped()).await.map_err(|error| {
         let failure = Failure::new(format!("{name}: {error}"));
         match error {
             GatewayError::Insecure { .. } => failure.next("pass --insecure if the network is trusted"),

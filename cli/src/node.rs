@@ -48,7 +48,7 @@ pub async fn daemon(config: Option<&Path>, args: DaemonArgs) -> Outcome {
     end_on_panic();
     open_many_files();
     let host = (config.role == Role::Node).then(::node::data::host::start_host);
-    member::run(config, host, stop.stop()).await.map_err(|error| {
+    member::run(config, host, stop.ready_until_stopped()).await.map_err(|error| {
         let failure = Failure::new(format!("{name}: {error}"));
         match error {
             member::DaemonError::Config(member::config::ConfigError::NotLoopback { .. }) => {
