@@ -11,6 +11,7 @@ pub mod dev;
 pub mod drill;
 pub mod failure;
 pub mod gateway;
+mod host;
 pub mod html;
 pub mod load;
 pub mod node;
@@ -25,7 +26,7 @@ use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 use tracing_subscriber::EnvFilter;
 
 use failure::{Failure, Outcome};
@@ -80,6 +81,10 @@ enum Command {
     ExportVolume(volume::ExportArgs),
     /// Stop serving a volume, and close it
     UnexportVolume(volume::UnexportArgs),
+    /// Attach a volume to this host as a disk, now and at every boot, and print its path
+    ConnectVolume(commands::connect::ConnectArgs),
+    /// Detach a volume from this host, unless its disk is in use
+    DisconnectVolume(commands::connect::DisconnectArgs),
     /// Change a setting of a volume while it is served
     SetVolume(volume::SetArgs),
     /// Go on without replicas that cannot be reached, and say what may be lost
@@ -92,6 +97,14 @@ enum Command {
     Bench(Box<bench::BenchArgs>),
     /// Read everything of a volume, verify every checksum, compare replicas and repair
     ScrubVolume(verify::ScrubArgs),
+    /// List every problem in a configuration file, with its line and key
+    CheckConfig(commands::check_config::CheckArgs),
+    /// Log in or out for md99-volume@.service
+    #[command(hide = true)]
+    VolumeSession(commands::connect::SessionArgs),
+    /// Generate man pages, shell completions or the command reference
+    #[command(hide = true)]
+    Generate(commands::generate::GenerateArgs),
 }
 
 /// Runs the command line of this process.
@@ -100,6 +113,9 @@ pub fn main() -> ExitCode {
     let cli = Cli::parse();
     let daemon = matches!(cli.command, Command::Node(_) | Command::Gateway(_));
     let outcome = log_to_stderr(cli.log.as_deref(), daemon).and_then(|()| {
+        if matches!(cli.command, Command::Gateway(_)) {
+            daemon::become_io_flusher();
+        }
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         if daemon {
             // Block data has threads of its own; for raft and gRPC a second one would only be woken along with the first.
@@ -156,19 +172,23 @@ async fn run(cli: Cli) -> Outcome {
         Command::DeleteVolume(args) => volume::delete(config, args).await,
         Command::ExportVolume(args) => volume::export(config, args).await,
         Command::UnexportVolume(args) => volume::unexport(config, args).await,
+        Command::ConnectVolume(args) => commands::connect::connect(config, args).await,
+        Command::DisconnectVolume(args) => commands::connect::disconnect(args).await,
         Command::SetVolume(args) => volume::set(config, args).await,
         Command::RecoverVolume(args) => volume::recover(config, args).await,
         Command::VerifyVolume(args) => verify::verify(config, args).await,
         Command::Drill(args) => commands::drill::run(config, *args).await,
         Command::Bench(args) => bench::run(config, *args).await,
         Command::ScrubVolume(args) => verify::scrub(config, args).await,
+        Command::CheckConfig(args) => commands::check_config::run(args),
+        Command::VolumeSession(args) => commands::connect::session(args).await,
+        Command::Generate(args) => commands::generate::run(Cli::command(), args),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use clap::CommandFactory;
 
     #[test]
     fn the_command_line_is_consistent() {

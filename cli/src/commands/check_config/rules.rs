@@ -1,0 +1,162 @@
+//! The kinds of configuration file, and the checks of their values.
+
+use std::net::SocketAddr;
+
+use ::node::control::NodeConfig;
+use clap::ValueEnum;
+use client::gateway::{GatewayConfig, GatewayError};
+use proto::cluster::Role;
+use proto::convert::check_name;
+use tonic::transport::Uri;
+
+use super::Severity::{Error, Warning};
+use super::document::Document;
+use crate::config::ClusterConfig;
+
+/// Values that stand in for missing or invalid ones, so that the rest of the file can be checked.
+const NODE_SUBSTITUTES: &str = r#"
+    id = 1
+    name = "substitute"
+    role = "node"
+    dir = "/substitute"
+    control_listen = "127.0.0.1:0"
+    data_listen = "127.0.0.1:0"
+    insecure = true
+    pools = [{ name = "substitute", path = "/substitute", lvm = "substitute/thin" }]
+    cluster.id = "00000000-0000-0000-0000-000000000000"
+    cluster.name = "substitute"
+    cluster.members = [{ id = 1, name = "substitute", role = "node", control_addr = "127.0.0.1:1" }]
+"#;
+const GATEWAY_SUBSTITUTES: &str = r#"
+    name = "substitute"
+    members = ["127.0.0.1:1"]
+    listen = "127.0.0.1:0"
+    portal = "127.0.0.1:0"
+    insecure = true
+"#;
+const CLUSTER_SUBSTITUTES: &str = r#"
+    name = "substitute"
+    id = "00000000-0000-0000-0000-000000000000"
+    members = ["127.0.0.1:1"]
+"#;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Kind {
+    Node,
+    Witness,
+    Gateway,
+    Cluster,
+}
+
+impl Kind {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Node => "node",
+            Self::Witness => "witness",
+            Self::Gateway => "gateway",
+            Self::Cluster => "cluster",
+        }
+    }
+
+    /// Picks the kind that has the most of the file's keys, so that one wrong key does not mislead it.
+    pub fn detect(document: &Document) -> Self {
+        let count = |keys: &[&str]| keys.iter().filter(|key| document.get(key).is_some()).count();
+        let member = count(&["id", "role", "dir", "control_listen", "data_listen", "pools", "cluster", "insecure"]);
+        let gateway = count(&["members", "listen", "portal", "threads", "insecure"]);
+        let cluster = count(&["members", "id"]);
+        if member < gateway.max(cluster) {
+            return if gateway > cluster { Self::Gateway } else { Self::Cluster };
+        }
+        match document.get("role").and_then(|role| role.as_str()) {
+            Some("witness") => Self::Witness,
+            Some("node") => Self::Node,
+            _ if member > 0 && count(&["data_listen", "pools"]) == 0 => Self::Witness,
+            _ => Self::Node,
+        }
+    }
+
+    /// Adds the problems of a file of this kind to `document`. `insecure` is the daemon's `--insecure`.
+    pub fn check(self, document: &mut Document, insecure: bool) {
+        match self {
+            Self::Node | Self::Witness => {
+                if let Some(mut config) = document.deserialize::<NodeConfig>(NODE_SUBSTITUTES) {
+                    config.insecure |= insecure;
+                    if self == Self::Witness && document.is_patched("role") {
+                        config.role = Role::Witness;
+                    }
+                    member(document, &config);
+                }
+            }
+            Self::Gateway => {
+                if let Some(config) = document.deserialize::<GatewayConfig>(GATEWAY_SUBSTITUTES) {
+                    gateway(document, &GatewayConfig { insecure: config.insecure || insecure, ..config });
+                }
+            }
+            Self::Cluster => {
+                if let Some(config) = document.deserialize::<ClusterConfig>(CLUSTER_SUBSTITUTES) {
+                    members(document, &config.members);
+                }
+            }
+        }
+    }
+}
+
+fn member(document: &mut Document, config: &NodeConfig) {
+    // Comparing a substitute with the cluster's members would only repeat an error.
+    let compares_substitute = ["id", "name", "role", "cluster"].iter().any(|key| document.is_patched(key));
+    for problem in config.problems().into_iter().filter(|p| !(compares_substitute && p.key.starts_with("cluster"))) {
+        document.report(&problem.key, if problem.fatal { Error } else { Warning }, problem.message);
+    }
+    if let Some(data_listen) = config.data_listen {
+        distinct(document, ("control_listen", config.control_listen), ("data_listen", data_listen));
+        if config.pools.is_empty() && config.role == Role::Node {
+            document.report("pools", Warning, "this node has no pools, so it can store no replicas");
+        }
+    }
+}
+
+fn gateway(document: &mut Document, config: &GatewayConfig) {
+    // The daemon starts with a bad name, but the cluster refuses to register it.
+    if let Err(bad) = check_name("name", &config.name) {
+        document.report("name", Error, bad.to_string());
+    }
+    members(document, &config.members);
+    // Unlike `listen_addr`, `portal_addr` checks nothing but the address.
+    let mut resolve = |key: &'static str, text: &str| {
+        let why = match (GatewayConfig { portal: text.to_owned(), ..config.clone() }).portal_addr() {
+            Ok(addr) => return Some((key, addr)),
+            Err(GatewayError::Config { why, .. }) => why,
+            Err(GatewayError::Insecure { addr, .. }) => GatewayError::Insecure { field: key, addr }.to_string(),
+            Err(other) => other.to_string(),
+        };
+        document.report(key, Error, why);
+        None
+    };
+    if let (Some(listen), Some(portal)) = (resolve("listen", &config.listen), resolve("portal", &config.portal)) {
+        distinct(document, listen, portal);
+    }
+}
+
+/// One usable member is enough to reach the cluster.
+fn members(document: &mut Document, members: &[String]) {
+    if members.is_empty() {
+        document.report("members", Error, "needs the control address of at least one node or witness");
+    }
+    let is_usable = |addr: &String| {
+        let uri = format!("http://{addr}").parse::<Uri>();
+        uri.is_ok_and(|uri| uri.port_u16().is_some_and(|port| port > 0) && uri.host().is_some_and(|h| !h.is_empty()))
+    };
+    let severity = if members.iter().any(is_usable) { Warning } else { Error };
+    for (index, addr) in members.iter().enumerate().filter(|(_, addr)| !is_usable(addr)) {
+        document.report(&format!("members[{index}]"), severity, format!("{addr:?} is not HOST:PORT"));
+    }
+}
+
+/// Reports two listeners that cannot both be bound.
+fn distinct(document: &mut Document, (first_key, first): (&str, SocketAddr), (key, second): (&str, SocketAddr)) {
+    let covers =
+        |a: SocketAddr, b: SocketAddr| a.ip() == b.ip() || a.ip().is_unspecified() && a.is_ipv4() == b.is_ipv4();
+    if first.port() == second.port() && first.port() != 0 && (covers(first, second) || covers(second, first)) {
+        document.report(key, Error, format!("{first_key} already uses port {}", first.port()));
+    }
+}

@@ -1,0 +1,259 @@
+//! The kernel's iSCSI sessions and their SCSI disks, as sysfs, procfs and udev show them.
+
+use std::fs::{self, File};
+use std::net::SocketAddr;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use procfs::process::{FDPermissions, FDTarget, MountInfo, Process};
+use rustix::fs::{Mode, OFlags, major, minor};
+use rustix::io::Errno;
+
+use crate::failure::{Failure, Outcome};
+
+/// The gateway holds commands while the cluster is unavailable, and the kernel's default of 30 s would fail them after a
+/// few retries. NOP-Out pings detect a dead gateway regardless of this timeout.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+/// Opening a disk can block while its gateway is unreachable.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A session of the kernel's initiator.
+#[derive(Debug)]
+pub struct KernelSession {
+    /// The number that `iscsiadm -r` takes.
+    pub id: u32,
+    /// The portal it logs in to.
+    pub portal: Option<SocketAddr>,
+    dir: PathBuf,
+}
+
+impl KernelSession {
+    /// This host's sessions with a target, including those that have lost their connection.
+    pub fn all(iqn: &str) -> Vec<Self> {
+        Self::all_in(Path::new("/sys/class"), iqn)
+    }
+
+    fn all_in(class: &Path, iqn: &str) -> Vec<Self> {
+        let sessions = children(&class.join("iscsi_session")).filter(|dir| attribute(dir, "targetname") == iqn);
+        sessions
+            .filter_map(|dir| {
+                let id = name(&dir).strip_prefix("session")?.parse().ok()?;
+                let connection = class.join(format!("iscsi_connection/connection{id}:0"));
+                let address = attribute(&connection, "persistent_address").parse().ok();
+                let port = attribute(&connection, "persistent_port").parse().ok();
+                Some(Self { id, portal: address.zip(port).map(|(ip, port)| SocketAddr::new(ip, port)), dir })
+            })
+            .collect()
+    }
+
+    /// The session's disk, once the kernel has scanned it. A volume has only LUN 0.
+    pub fn disk(&self) -> Option<Disk> {
+        let targets = children(&self.dir.join("device")).filter(|dir| name(dir).starts_with("target"));
+        targets.flat_map(|target| children(&target)).flat_map(|lun| children(&lun.join("block"))).next().map(Disk)
+    }
+
+    /// Makes I/O wait instead of fail during an outage.
+    pub fn queue_during_outages(&self, disk: &Disk) -> Outcome {
+        let set = |path: PathBuf, value: &str| {
+            fs::write(&path, value).map_err(|error| Failure::path(&path, "cannot write", error))
+        };
+        // A session that was opened by hand does not have the node record's timeout yet.
+        if attribute(&self.dir, "recovery_tmo") != "off" {
+            set(self.dir.join("recovery_tmo"), "off")?;
+        }
+        set(disk.0.join("device/timeout"), &COMMAND_TIMEOUT.as_secs().to_string())
+    }
+}
+
+/// A SCSI disk, by its sysfs directory.
+#[derive(Debug)]
+pub struct Disk(PathBuf);
+
+impl Disk {
+    /// The kernel's name for it, such as `/dev/sdb`. It can change at every login.
+    pub fn node(&self) -> PathBuf {
+        node(&self.0)
+    }
+
+    /// The Unit Serial Number page (VPD 80h) that the kernel read at login.
+    pub fn serial_page(&self) -> Option<Vec<u8>> {
+        fs::read(self.0.join("device/vpd_pg80")).ok()
+    }
+
+    /// The link that udev derives from the volume's id. With dm-multipath, it points to the map that holds the disk.
+    pub fn stable_path(&self) -> Option<PathBuf> {
+        let holders = children(&self.0.join("holders")).filter(|dir| attribute(dir, "dm/uuid").starts_with("mpath-"));
+        let nodes: Vec<PathBuf> = holders.map(|dir| node(&dir)).chain([self.node()]).collect();
+        children(Path::new("/dev/disk/by-id"))
+            .filter(|link| name(link).starts_with("wwn-"))
+            .find(|link| fs::canonicalize(link).is_ok_and(|target| nodes.contains(&target)))
+    }
+
+    /// Fails if the disk or one of its partitions is in use. Otherwise the returned exclusive handle, if any, keeps
+    /// it from being mounted.
+    pub async fn claim(&self) -> Outcome<Option<File>> {
+        let uses = self.uses(&Users::read()?);
+        if !uses.is_empty() {
+            return Err(Failure::new(uses.join("; ")).next("unmount or release it, then repeat the command"));
+        }
+        // The kernel also knows of users that the tables omit, such as a mount in a container.
+        let node = self.node();
+        let flags = OFlags::RDONLY | OFlags::EXCL | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let open = tokio::task::spawn_blocking(move || rustix::fs::open(node, flags, Mode::empty()));
+        match tokio::time::timeout(OPEN_TIMEOUT, open).await {
+            Ok(Ok(Ok(handle))) => Ok(Some(handle.into())),
+            Ok(Ok(Err(Errno::BUSY))) => Err(Failure::new(format!("{} is in use", self.node().display()))
+                .next("look for a mount in a container or another mount namespace, or for a lazy unmount")),
+            // An offline or blocked disk must still be disconnectable.
+            _ => Ok(None),
+        }
+    }
+
+    /// One sentence for each use of the disk or of a partition.
+    fn uses(&self, users: &Users) -> Vec<String> {
+        let partitions = children(&self.0).filter(|dir| dir.join("partition").exists());
+        let mut uses = Vec::new();
+        for dir in std::iter::once(self.0.clone()).chain(partitions) {
+            let (node, number) = (node(&dir), attribute(&dir, "dev"));
+            let mut add = |what: String| uses.push(format!("{} is {what}", node.display()));
+            // btrfs reports a device number of its own, so the source counts too.
+            let is_on_it = |mount: &&MountInfo| {
+                mount.majmin == number || mount.mount_source.as_deref().is_some_and(|source| node == Path::new(source))
+            };
+            for mount in users.mounts.iter().filter(is_on_it) {
+                add(format!("mounted on {}", mount.mount_point.display()));
+            }
+            if users.swaps.contains(&number) {
+                add("in use as swap".into());
+            }
+            for holder in children(&dir.join("holders")) {
+                let mapped = attribute(&holder, "dm/name");
+                add(format!("held by {}", if mapped.is_empty() { name(&holder) } else { &mapped }));
+            }
+            for (_, pid) in users.writers.iter().filter(|(path, _)| *path == node) {
+                add(format!("open for writing in process {pid}"));
+            }
+        }
+        uses
+    }
+}
+
+/// Whether udev runs on this host, and so creates the links in `/dev/disk`.
+pub fn has_udev() -> bool {
+    Path::new("/run/udev/control").exists()
+}
+
+/// The users of this host's block devices.
+#[derive(Default)]
+struct Users {
+    mounts: Vec<MountInfo>,
+    /// As `MAJOR:MINOR`.
+    swaps: Vec<String>,
+    /// Device nodes with the process that has each open for writing. Readers are left out because udev is one.
+    writers: Vec<(PathBuf, i32)>,
+}
+
+impl Users {
+    fn read() -> Outcome<Self> {
+        let unreadable = |error| Failure::new(format!("cannot tell whether the device is in use: {error}"));
+        let mounts = Process::myself().and_then(|process| process.mountinfo()).map_err(unreadable)?.0;
+        let swaps = fs::read_to_string("/proc/swaps").unwrap_or_default();
+        let swaps = swaps.lines().filter_map(|line| line.split_whitespace().next()).filter(|p| p.starts_with("/dev/"));
+        let swaps = swaps.filter_map(|path| fs::metadata(path).ok()).filter(|file| file.file_type().is_block_device());
+        let swaps = swaps.map(|device| format!("{}:{}", major(device.rdev()), minor(device.rdev()))).collect();
+        let mut writers = Vec::new();
+        for process in procfs::process::all_processes().map_err(unreadable)?.flatten() {
+            let open = process.fd().into_iter().flatten().flatten();
+            for file in open.filter(|file| file.mode().contains(FDPermissions::WRITE)) {
+                if let FDTarget::Path(path) = file.target
+                    && path.starts_with("/dev")
+                {
+                    writers.push((path, process.pid));
+                }
+            }
+        }
+        writers.dedup();
+        Ok(Self { mounts, swaps, writers })
+    }
+}
+
+/// Empty if the directory does not exist: sysfs entries come and go at any time.
+fn children(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
+}
+
+/// Empty if the attribute does not exist.
+fn attribute(dir: &Path, name: &str) -> String {
+    fs::read_to_string(dir.join(name)).unwrap_or_default().trim().to_owned()
+}
+
+fn name(path: &Path) -> &str {
+    path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
+}
+
+fn node(sysfs_dir: &Path) -> PathBuf {
+    Path::new("/dev").join(name(sysfs_dir))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DISK: &str = "iscsi_session/session7/device/target2:0:0/2:0:0:0/block/sdb";
+
+    /// A `/sys/class` with two sessions, of which the first has a disk with two partitions.
+    fn sysfs(more: &[(&str, &str)]) -> tempfile::TempDir {
+        let class = tempfile::tempdir().unwrap();
+        let sessions = [
+            ("iscsi_session/session7/targetname", "iqn.x:tank"),
+            ("iscsi_session/session8/targetname", "iqn.x:tank2"),
+            ("iscsi_connection/connection7:0/persistent_address", "fd00::8"),
+            ("iscsi_connection/connection7:0/persistent_port", "3260"),
+        ];
+        let disk = [
+            ("dev", "8:16"),
+            ("sdb1/dev", "8:17"),
+            ("sdb1/partition", "1"),
+            ("sdb2/dev", "8:18"),
+            ("sdb2/partition", "2"),
+        ];
+        let disk = disk.iter().chain(more).map(|(path, value)| (Path::new(DISK).join(path), *value));
+        for (path, value) in disk.chain(sessions.map(|(path, value)| (path.into(), value))) {
+            let path = class.path().join(path);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, format!("{value}\n")).unwrap();
+        }
+        class
+    }
+
+    fn mount(number: &str, source: &str) -> MountInfo {
+        MountInfo::from_line(&format!("30 1 {number} / /mnt rw - ext4 {source} rw")).unwrap()
+    }
+
+    #[test]
+    fn a_session_is_found_with_its_portal_and_disk() {
+        let class = sysfs(&[]);
+        let [session] = &KernelSession::all_in(class.path(), "iqn.x:tank")[..] else { panic!("expected one session") };
+        assert_eq!((session.id, session.portal), (7, "[fd00::8]:3260".parse().ok()));
+        assert_eq!(session.disk().unwrap().node(), Path::new("/dev/sdb"));
+        assert!(KernelSession::all_in(class.path(), "iqn.x:tank2")[0].disk().is_none());
+    }
+
+    #[test]
+    fn every_use_of_the_disk_or_a_partition_is_named() {
+        let mounted = |number, source| Users { mounts: vec![mount(number, source)], ..Users::default() };
+        let check = |files: &[(&str, &str)], users: Users, expected: &[&str]| {
+            let class = sysfs(files);
+            assert_eq!(Disk(class.path().join(DISK)).uses(&users), expected);
+        };
+        check(&[], mounted("8:1", "/dev/sda1"), &[]);
+        check(&[], mounted("8:17", "/dev/root"), &["/dev/sdb1 is mounted on /mnt"]);
+        check(&[], mounted("0:40", "/dev/sdb"), &["/dev/sdb is mounted on /mnt"]);
+        check(&[], Users { swaps: vec!["8:18".into()], ..Users::default() }, &["/dev/sdb2 is in use as swap"]);
+        check(&[("sdb1/holders/dm-0/dm/name", "vg-lv")], Users::default(), &["/dev/sdb1 is held by vg-lv"]);
+        check(&[("holders/md0/dev", "9:0")], Users::default(), &["/dev/sdb is held by md0"]);
+        let writer = Users { writers: vec![("/dev/sdb".into(), 42)], ..Users::default() };
+        check(&[], writer, &["/dev/sdb is open for writing in process 42"]);
+    }
+}

@@ -1,0 +1,114 @@
+//! open-iscsi's node records and sessions.
+
+use std::net::SocketAddr;
+
+use client::iscsi::PORTAL_GROUP_TAG;
+
+use super::tool::Tool;
+use crate::failure::{Failure, Outcome};
+
+/// Exit statuses, from iscsiadm(8).
+const SESSION_EXISTS: i32 = 15;
+const NO_OBJECTS_FOUND: i32 = 21;
+
+/// Timeouts of a node record. docs/initiators.md explains them to operators.
+const TIMEOUTS: [(&str, &str); 6] = [
+    // Queue I/O for as long as the gateway is away. The default fails it after 120 s, which shuts a file system down.
+    ("node.session.timeo.replacement_timeout", "-1"),
+    ("node.session.reopen_max", "0"),
+    ("node.conn[0].timeo.noop_out_interval", "5"),
+    ("node.conn[0].timeo.noop_out_timeout", "15"),
+    // A first login gives up after 20 s, and the caller decides whether to try again.
+    ("node.conn[0].timeo.login_timeout", "10"),
+    ("node.session.initial_login_retry_max", "2"),
+];
+
+/// Whether `open-iscsi.service` logs in at boot.
+#[derive(Clone, Copy, Debug)]
+pub enum Startup {
+    /// It does, but tries only briefly.
+    Automatic,
+    /// It leaves the record alone.
+    Manual,
+}
+
+/// The `iscsiadm` program, applied to one target.
+pub struct Iscsiadm {
+    tool: Tool,
+    iqn: String,
+}
+
+impl Iscsiadm {
+    /// Fails unless this process is root and open-iscsi is installed.
+    pub fn for_target(iqn: String) -> Outcome<Self> {
+        if !rustix::process::geteuid().is_root() {
+            return Err(
+                Failure::new("only root can control the kernel's iSCSI initiator").next("repeat the command with sudo")
+            );
+        }
+        let tool = Tool::find("iscsiadm")
+            .ok_or_else(|| Failure::new("iscsiadm is not installed").next("run `apt-get install open-iscsi`"))?;
+        Ok(Self { tool, iqn })
+    }
+
+    /// The portals of the target's node records.
+    pub async fn records(&self) -> Outcome<Vec<String>> {
+        Ok(portals_of(&self.iqn, &self.tool.run(&["-m", "node"], &[NO_OBJECTS_FOUND]).await?))
+    }
+
+    /// Leaves exactly one node record for the target, at `portal` and with our timeouts.
+    pub async fn set_record(&self, portal: SocketAddr, startup: Startup) -> Outcome {
+        let (portal, records) = (portal.to_string(), self.records().await?);
+        for other in records.iter().filter(|record| **record != portal) {
+            self.node(&["-p", other, "-o", "delete"], &[]).await?;
+        }
+        if !records.contains(&portal) {
+            self.node(&["-p", &format!("{portal},{PORTAL_GROUP_TAG}"), "-o", "new"], &[]).await?;
+        }
+        let startup = match startup {
+            Startup::Automatic => "automatic",
+            Startup::Manual => "manual",
+        };
+        let settings = TIMEOUTS.into_iter().chain([("node.startup", startup)]);
+        let mut args = vec!["-o", "update"];
+        args.extend(settings.flat_map(|(name, value)| ["-n", name, "-v", value]));
+        self.node(&args, &[]).await
+    }
+
+    /// Deletes the target's node records, if any.
+    pub async fn delete_records(&self) -> Outcome {
+        self.node(&["-o", "delete"], &[NO_OBJECTS_FOUND]).await
+    }
+
+    /// Logs in as the node record says, unless the session exists.
+    pub async fn login(&self) -> Outcome {
+        self.node(&["--login"], &[SESSION_EXISTS]).await
+    }
+
+    /// Ends a session, even one that has lost its connection.
+    pub async fn logout(&self, session_id: u32) -> Outcome {
+        let args = ["-m", "session", "-r", &session_id.to_string(), "--logout"];
+        self.tool.run(&args, &[NO_OBJECTS_FOUND]).await.map(drop)
+    }
+
+    async fn node(&self, args: &[&str], harmless: &[i32]) -> Outcome {
+        self.tool.run(&[&["-m", "node", "-T", &self.iqn], args].concat(), harmless).await.map(drop)
+    }
+}
+
+/// Picks a target's portals from lines of the form `PORTAL,TAG IQN`.
+fn portals_of(iqn: &str, listing: &str) -> Vec<String> {
+    let records = listing.lines().filter_map(|line| line.split_once(' ')).filter(|(_, target)| *target == iqn);
+    records.filter_map(|(portal, _)| Some(portal.rsplit_once(',')?.0.to_owned())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn records_are_matched_by_the_whole_target_name() {
+        let listing = "10.0.0.8:3260,1 iqn.x:tank\n10.0.0.9:3260,1 iqn.x:tank2\n[fd00::8]:3261,-1 iqn.x:tank\n";
+        assert_eq!(portals_of("iqn.x:tank", listing), ["10.0.0.8:3260", "[fd00::8]:3261"]);
+    }
+}

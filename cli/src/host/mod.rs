@@ -1,0 +1,6 @@
+//! The local host's side of a connected volume: open-iscsi, the SCSI disk, and systemd.
+
+pub mod disk;
+pub mod iscsiadm;
+pub mod systemctl;
+mod tool;

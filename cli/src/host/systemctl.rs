@@ -1,0 +1,40 @@
+//! The systemd unit that logs in to a volume at boot.
+
+use std::path::Path;
+
+use super::tool::Tool;
+use crate::failure::Outcome;
+
+/// One instance of `md99-volume@.service`.
+pub struct VolumeUnit {
+    systemctl: Tool,
+    name: String,
+}
+
+impl VolumeUnit {
+    /// `None` if this host does not run systemd or lacks the unit file.
+    pub async fn find(volume: &str) -> Outcome<Option<Self>> {
+        let Some(systemctl) = Tool::find("systemctl").filter(|_| Path::new("/run/systemd/system").is_dir()) else {
+            return Ok(None);
+        };
+        // Every character of a volume name is valid in a unit name. Like the IQN, the unit ignores case.
+        let name = format!("md99-volume@{}.service", volume.to_ascii_lowercase());
+        let state = systemctl.run(&["show", "--property=LoadState", "--value", &name], &[]).await?;
+        Ok((state.trim() == "loaded").then_some(Self { systemctl, name }))
+    }
+
+    /// The unit's full name.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Starts the unit now and at every boot.
+    pub async fn enable(&self) -> Outcome {
+        self.systemctl.run(&["enable", "--now", &self.name], &[]).await.map(drop)
+    }
+
+    /// Stops the unit, which also ends its login attempts, and keeps it from starting at boot.
+    pub async fn disable(&self) -> Outcome {
+        self.systemctl.run(&["disable", "--now", &self.name], &[]).await.map(drop)
+    }
+}

@@ -1,0 +1,40 @@
+//! Runs a system program with a time limit.
+
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::Duration;
+
+use tokio::process::Command;
+
+use crate::failure::{Failure, Outcome};
+
+/// Longer than any timeout of the programs themselves. A program that exceeds it is killed.
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// An installed program.
+pub struct Tool(PathBuf);
+
+impl Tool {
+    /// Searches `PATH`, then the sbin directories, which `su` leaves out of it.
+    pub fn find(name: &str) -> Option<Self> {
+        let path = std::env::var_os("PATH").unwrap_or_default();
+        let dirs = std::env::split_paths(&path).chain(["/usr/sbin", "/sbin"].map(PathBuf::from));
+        dirs.filter(|dir| dir.is_absolute()).map(|dir| dir.join(name)).find(|file| file.is_file()).map(Self)
+    }
+
+    /// Returns the program's standard output. Exit statuses in `harmless` count as success.
+    pub async fn run(&self, args: &[&str], harmless: &[i32]) -> Outcome<String> {
+        let failed = |why: String| Failure::new(format!("`{} {}` {why}", self.0.display(), args.join(" ")));
+        let mut command = Command::new(&self.0);
+        command.args(args).env("LC_ALL", "C").stdin(Stdio::null()).kill_on_drop(true);
+        let output = tokio::time::timeout(TIMEOUT, command.output())
+            .await
+            .map_err(|_| failed(format!("did not finish within {} s", TIMEOUT.as_secs())))?
+            .map_err(|error| failed(format!("could not be started: {error}")))?;
+        if output.status.code().is_some_and(|code| code == 0 || harmless.contains(&code)) {
+            return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+        }
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        Err(failed(format!("failed ({}): {}", output.status, stderr.trim().replace('\n', "; "))))
+    }
+}
