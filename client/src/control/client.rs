@@ -1,4 +1,4 @@
-//! Requests to the members: who leads is found by asking, a try that is not answered is repeated elsewhere.
+//! Control requests to the cluster's members: finds the leader, and retries unanswered requests on other members.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -23,10 +23,10 @@ use uuid::Uuid;
 use super::route::{Route, Routes};
 use crate::clock::now_ms;
 
-/// The first wait between tries, doubled each time up to [`MAX_BACK_OFF`].
+/// The first delay between attempts, doubled each time up to [`MAX_BACK_OFF`].
 const MIN_BACK_OFF: Duration = Duration::from_millis(20);
 const MAX_BACK_OFF: Duration = Duration::from_millis(500);
-/// How long a connection may take to be made.
+/// Timeout for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Largest message accepted: a view of a full cluster stays far below.
 pub(super) const MAX_MESSAGE: usize = 64 << 20;
@@ -36,14 +36,14 @@ pub(super) const MAX_MESSAGE: usize = 64 << 20;
 pub struct ControlConfig {
     /// `host:port` of members' control services; one that is up is enough.
     pub members: Vec<String>,
-    /// How long one try at one member may take.
+    /// Timeout of one attempt on one member.
     pub try_timeout: Duration,
-    /// How long a request is tried altogether.
+    /// Deadline for a request, over all attempts.
     pub deadline: Duration,
 }
 
 impl ControlConfig {
-    /// A second and a half for a try, fifteen for a request.
+    /// The default timeouts: 1.5 s per attempt and 15 s per request.
     pub fn new(members: impl IntoIterator<Item = impl Into<String>>) -> Self {
         Self {
             members: members.into_iter().map(Into::into).collect(),
@@ -53,10 +53,10 @@ impl ControlConfig {
     }
 }
 
-/// Why a request has no good answer.
+/// Why a request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ControlError {
-    /// The cluster's definite answer: it has not been and will not be carried out.
+    /// A definite refusal: the request has not been executed and never will be.
     #[error("{0}")]
     Refused(Refusal),
     /// No member answered definitely within the deadline.
@@ -64,19 +64,18 @@ pub enum ControlError {
     NoAnswer {
         /// The members' addresses.
         tried: String,
-        /// For how long.
+        /// Time spent on all attempts.
         waited_ms: u64,
-        /// What the last try met.
+        /// The error of the last attempt.
         last: String,
-        /// The request may have been carried out, or may still be: ask again under the same request id (R2).
+        /// The request may have been executed, or may still be. Retry it with the same request id (R2).
         in_doubt: bool,
     },
-    /// A member's answer makes no sense.
+    /// A member's response is malformed.
     #[error("bad answer from {member}: {bad}")]
     BadAnswer {
-        /// Who sent it.
+        /// The member's address.
         member: String,
-        /// What is wrong.
         bad: BadMessage,
     },
 }
@@ -89,24 +88,24 @@ impl ControlError {
             _ => None,
         }
     }
-    /// Whether it is unknown what became of the request.
+    /// Whether the request may or may not have been executed.
     pub fn in_doubt(&self) -> bool {
         matches!(self, Self::NoAnswer { in_doubt: true, .. } | Self::BadAnswer { .. })
     }
 }
 
-/// A channel to a member, which knows from the headers whom requests are for.
-type Via = InterceptedService<Channel, Addressed>;
+/// A channel to a member that adds the routing headers.
+type Via = InterceptedService<Channel, RoutingHeaders>;
 
-/// Says whom requests are for.
+/// Adds the cluster id and relay headers to each request.
 #[derive(Clone, Copy)]
-struct Addressed {
+struct RoutingHeaders {
     cluster: Option<ClusterId>,
-    /// They are to be passed on to the leader that the member knows.
+    /// Whether the member should relay the request to its leader.
     relayed: bool,
 }
 
-impl Interceptor for Addressed {
+impl Interceptor for RoutingHeaders {
     fn call(&mut self, mut request: tonic::Request<()>) -> Result<tonic::Request<()>, tonic::Status> {
         if let Some(cluster) = self.cluster {
             let id = MetadataValue::try_from(cluster.to_string()).expect("a UUID is ASCII");
@@ -120,7 +119,7 @@ impl Interceptor for Addressed {
 }
 
 struct Known {
-    /// Members' addresses; those given first, those learned from views after.
+    /// Members' addresses: first the configured ones, then those learned from views.
     addrs: Vec<String>,
     channels: BTreeMap<String, Channel>,
     routes: Routes<String>,
@@ -136,18 +135,18 @@ struct Inner {
     cluster: OnceLock<ClusterId>,
 }
 
-/// A cheap handle to the cluster. Methods may be cancelled: the request may then still be carried out.
+/// A cheap handle to the cluster. Methods may be cancelled, but a cancelled request may still be executed.
 #[derive(Clone)]
 pub struct ControlClient {
     inner: Arc<Inner>,
 }
 
-/// One try: what to do next.
+/// The result of one attempt.
 enum Tried<T> {
     Answered(T),
-    /// Nothing was carried out; ask this member, or any other.
+    /// Nothing was executed. Holds the member to try next, if known, and the reason.
     Elsewhere(Option<String>, String),
-    /// It may have been carried out. Whether the member was heard at all.
+    /// The request may have been executed. Holds the reason, and whether the member responded at all.
     Doubt(String, bool),
 }
 
@@ -162,7 +161,7 @@ impl ControlClient {
             addrs: config.members.clone(),
             channels: BTreeMap::new(),
             routes: Routes::default(),
-            // Not everybody asks the first member first.
+            // Start at a random member, to spread clients over the cluster.
             next: Uuid::new_v4().as_bytes()[0] as usize,
         };
         Self {
@@ -191,13 +190,13 @@ impl ControlClient {
         self.known().addrs.clone()
     }
 
-    /// Whether this is the cluster that the client speaks to: that of the first view. Views are committed, so that a
-    /// cluster whose forming failed is never taken for it. Before its first command a cluster does not say which it is.
+    /// Whether `cluster` is this client's cluster, which the first view fixes. Views are committed, so a cluster that
+    /// failed to form is never chosen. A cluster has no id until its first command, and that is accepted too.
     fn is_ours(&self, cluster: ClusterId) -> bool {
         cluster == ClusterId::default() || *self.inner.cluster.get_or_init(|| cluster) == cluster
     }
 
-    /// A view came. `false`: it is another cluster's, and nothing is learnt from it.
+    /// Learns from a view. Returns false, and learns nothing, if the view belongs to another cluster.
     pub(super) fn saw_view(&self, view: &ClusterView) -> bool {
         if !self.is_ours(view.id) {
             return false;
@@ -228,7 +227,7 @@ impl ControlClient {
         known.addrs[at].clone()
     }
 
-    /// A channel to this member, made when first used; `Err` says what is wrong with the address.
+    /// A channel to this member, created on first use. Fails if the address is invalid.
     pub(super) fn channel(&self, addr: &str) -> Result<Channel, String> {
         let mut known = self.known();
         if let Some(channel) = known.channels.get(addr) {
@@ -245,8 +244,9 @@ impl ControlClient {
         Ok(channel)
     }
 
-    /// Tries `ask` at the leader, or at one member after the other, until a definite answer or the deadline. A leader
-    /// that does not answer, though another member hears it, is asked through that one for a while.
+    /// Sends `ask` to the leader, or to each member in turn, until it gets a definite answer or the deadline passes. If
+    /// the leader is unreachable from here but not from another member, requests are relayed through that member for
+    /// a while.
     async fn ask<T, F>(&self, deadline: Duration, mut ask: impl FnMut(Via) -> F) -> Result<T, ControlError>
     where
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
@@ -260,7 +260,7 @@ impl ControlClient {
             let route = self.known().routes.leader(now_ms());
             let mut route = route.unwrap_or_else(|| Route::to(self.next_member()));
             if route.member == failed {
-                // A member that was stopped takes a whole try to find out: not twice in a row.
+                // Detecting a hung member costs a full timeout, so do not try the same one twice in a row.
                 route = Route::to(self.next_member());
             }
             let addr = route.member.clone();
@@ -276,9 +276,9 @@ impl ControlClient {
                     Err(refusal) => return Err(ControlError::Refused(refusal)),
                     Ok(Tried::Elsewhere(hint, why)) => {
                         let hint = hint.filter(|hint| *hint != addr);
-                        let led_on = hint.is_some() && redirects < 3;
+                        let redirected = hint.is_some() && redirects < 3;
                         known.routes.named(&route, hint);
-                        if led_on {
+                        if redirected {
                             redirects += 1;
                             continue;
                         }
@@ -309,7 +309,7 @@ impl ControlClient {
     async fn try_once<T, F>(
         &self,
         route: &Route<String>,
-        patience: Duration,
+        timeout: Duration,
         ask: &mut impl FnMut(Via) -> F,
     ) -> Result<Tried<T>, Refusal>
     where
@@ -317,23 +317,23 @@ impl ControlClient {
     {
         let channel = match self.channel(&route.member) {
             Ok(channel) => {
-                let addressed = Addressed { cluster: self.inner.cluster.get().copied(), relayed: route.relayed };
-                InterceptedService::new(channel, addressed)
+                let headers = RoutingHeaders { cluster: self.inner.cluster.get().copied(), relayed: route.relayed };
+                InterceptedService::new(channel, headers)
             }
             Err(why) => return Ok(Tried::Elsewhere(None, why)),
         };
-        match tokio::time::timeout(patience.min(self.inner.config.try_timeout), ask(channel)).await {
+        match tokio::time::timeout(timeout.min(self.inner.config.try_timeout), ask(channel)).await {
             Err(_) => Ok(Tried::Doubt("no answer in time".into(), false)),
             Ok(Ok(answer)) => Ok(Tried::Answered(answer.into_inner())),
             Ok(Err(status)) => match status_to_refusal(&status) {
                 Some(Refusal::NotLeader { leader }) => {
-                    Ok(Tried::Elsewhere(leader.map(|(_, addr)| addr), "does not lead and knows no leader".into()))
+                    Ok(Tried::Elsewhere(leader.map(|(_, addr)| addr), "not the leader, and no leader is known".into()))
                 }
-                // It has the address of a member that we knew.
+                // Another cluster's member has taken over the address of one of ours.
                 Some(refusal @ Refusal::OtherCluster { .. }) if self.inner.cluster.get().is_some() => {
                     Ok(Tried::Elsewhere(None, refusal.to_string()))
                 }
-                // The leader asked may know no quorum and yet have put the request into its log.
+                // A leader without a quorum may still have appended the request to its log.
                 Some(refusal @ (Refusal::Unavailable { .. } | Refusal::Rejudge { .. })) => {
                     Ok(Tried::Doubt(refusal.to_string(), true))
                 }
@@ -343,8 +343,8 @@ impl ControlClient {
         }
     }
 
-    /// A new request id, to be kept over every try of one request. Asks a member for its revision where none has
-    /// been seen yet.
+    /// A new request id, to be reused for every attempt of one request. Fetches the revision from a member if none is
+    /// known yet.
     ///
     /// # Errors
     /// When no member answers.
@@ -356,7 +356,7 @@ impl ControlClient {
                 })
                 .await?;
             self.saw(answer.revision);
-            // Any member answers that: the leader is known from now on, if it is another one.
+            // Any member answers Identify. If it names another member as the leader, use that one from now on.
             let mut known = self.known();
             let by = known.routes.leader(now_ms()).filter(|by| !by.relayed && by.member != answer.leader_addr);
             if let Some(by) = by.filter(|_| !answer.leader_addr.is_empty()) {
@@ -385,7 +385,7 @@ impl ControlClient {
 
     // ---- gateways ----
 
-    /// Makes this gateway known, or updates its addresses. Repeated safely. Returns the revision.
+    /// Registers a gateway or updates its addresses. Idempotent. Returns the revision.
     ///
     /// # Errors
     /// See [`ControlError`].
@@ -429,8 +429,8 @@ impl ControlClient {
         self.checked(answer)
     }
 
-    /// Gives the session up. Promises that nothing is sent to a replica or initiator under it any more; `clean`
-    /// also that everything is flushed and no region is dirty. Returns the revision.
+    /// Closes the session. The caller promises to send nothing more to a replica or initiator under it. `clean` also
+    /// promises that everything is flushed and no region is dirty. Returns the revision.
     ///
     /// # Errors
     /// [`Refusal::Superseded`] when `epoch` is not the open session's; otherwise see [`ControlError`].
@@ -450,9 +450,9 @@ impl ControlClient {
         Ok(self.done(done.await?))
     }
 
-    /// Renews the leases of all of this gateway's sessions at once (R3), and tells the leader that it lives; also
-    /// with no session. A granted lease lives `lease_ms` from *before this call*: read the boot-time clock first.
-    /// Tried until `deadline`; an error says nothing about the sessions.
+    /// Renews the leases of all this gateway's sessions (R3). It is also the gateway's heartbeat, even with no session.
+    /// A granted lease lasts `lease_ms` from *before this call*, so read the boot-time clock first. Retries until
+    /// `deadline`. An error says nothing about the sessions.
     ///
     /// # Errors
     /// See [`ControlError`]; refused sessions are results, not errors.
@@ -478,10 +478,10 @@ impl ControlClient {
     }
 
     /// Changes a mirror's in-sync set from version `expected` to `members` (sorted here) (R2). While the error is
-    /// [`ControlError::in_doubt`], call again with the same `request`: it is carried out at most once.
+    /// [`ControlError::in_doubt`], call again with the same `request`: it is executed at most once.
     ///
     /// # Errors
-    /// [`Refusal::Superseded`] and [`Refusal::SetChanged`] with what is current; otherwise see [`ControlError`].
+    /// [`Refusal::Superseded`] and [`Refusal::SetChanged`] with the current state; otherwise see [`ControlError`].
     pub async fn change_set(
         &self,
         request: RequestId,
@@ -515,7 +515,7 @@ impl ControlClient {
         self.checked(current)
     }
 
-    /// Says that the forced recovery asked for has been carried out by this session (R8).
+    /// Records that this session has performed the requested forced recovery (R8).
     ///
     /// # Errors
     /// [`Refusal::Superseded`]; otherwise see [`ControlError`].
@@ -536,8 +536,8 @@ impl ControlClient {
 
     // ---- administration ----
 
-    /// The cluster's state, confirmed by a quorum. With `allow_stale`, where no quorum answers within the
-    /// deadline, what one member last knew, with `stale` set.
+    /// The cluster's state, confirmed by a quorum. If no quorum responds in time and `allow_stale` is set, returns the
+    /// newest state that any member has, with `stale` set.
     ///
     /// # Errors
     /// See [`ControlError`].
@@ -588,10 +588,10 @@ impl ControlClient {
         volume.ok_or_else(|| ControlError::Refused(Refusal::not_found(ObjectKind::Volume, name)))
     }
 
-    /// Creates a volume; its nodes then make its replicas: see [`Self::wait_volume_ready`].
+    /// Creates a volume; its nodes then create the replicas. See [`Self::wait_volume_ready`].
     ///
     /// # Errors
-    /// Refusals that name what is wrong; otherwise see [`ControlError`].
+    /// A refusal that names the cause; otherwise see [`ControlError`].
     pub async fn create_volume(&self, spec: VolumeSpec) -> Result<VolumeInfo, ControlError> {
         let request = self.new_request().await?;
         let message = pb::CreateVolumeRequest {
@@ -620,18 +620,18 @@ impl ControlClient {
         self.checked(volume)
     }
 
-    /// Waits until every replica of the volume has been created, and returns it; also once a node has said why it
-    /// could not create one (then `state` is still [`VolumeState::Creating`] and the replica's `failure` tells).
+    /// Waits until every replica of the volume has been created, and returns the volume. Also returns if a node failed
+    /// to create one: `state` is then still [`VolumeState::Creating`], and the replica's `failure` gives the reason.
     ///
     /// # Errors
-    /// [`Refusal::NotFound`] when the volume is gone; [`ControlError::NoAnswer`] when `patience` is over.
-    pub async fn wait_volume_ready(&self, volume: VolumeId, patience: Duration) -> Result<VolumeInfo, ControlError> {
+    /// [`Refusal::NotFound`] when the volume is gone; [`ControlError::NoAnswer`] after `timeout`.
+    pub async fn wait_volume_ready(&self, volume: VolumeId, timeout: Duration) -> Result<VolumeInfo, ControlError> {
         let settled = |volume: &VolumeInfo| {
             let mut replicas = volume.mirrors.iter().flat_map(|mirror| &mirror.replicas);
             volume.state != VolumeState::Creating || replicas.any(|replica| replica.failure.is_some())
         };
-        let waited = tokio::time::timeout(patience, async {
-            // A member that lags may not know the volume yet: only a quorum read tells that it is gone.
+        let waited = tokio::time::timeout(timeout, async {
+            // A lagging member may not know the volume yet. Only a quorum read proves that it was deleted.
             self.status(false).await?;
             let least = self.revision();
             let mut views = self.watch().await?;
@@ -649,17 +649,17 @@ impl ControlClient {
         waited.await.unwrap_or_else(|_| {
             Err(ControlError::NoAnswer {
                 tried: self.known().addrs.join(", "),
-                waited_ms: patience.as_millis() as u64,
+                waited_ms: timeout.as_millis() as u64,
                 last: "the volume is still being created".into(),
                 in_doubt: false,
             })
         })
     }
 
-    /// Forgets a gateway that is gone for good. Returns the revision.
+    /// Unregisters a permanently removed gateway. Returns the revision.
     ///
     /// # Errors
-    /// [`Refusal::Invalid`] while it is to serve a volume, or has one open; otherwise see [`ControlError`].
+    /// [`Refusal::Invalid`] while it exports a volume or has one open; otherwise see [`ControlError`].
     pub async fn remove_gateway(&self, name: &str) -> Result<u64, ControlError> {
         let request = self.new_request().await?;
         let message = pb::RemoveGatewayRequest { request: Some(request.into()), name: name.into() };
@@ -670,7 +670,7 @@ impl ControlClient {
         Ok(self.done(done.await?))
     }
 
-    /// Deletes a volume that nobody has open. Its name is free at once; nodes that are down delete their replicas
+    /// Deletes a volume without an open session. Its name is free at once; nodes that are down delete their replicas
     /// when they return. Returns the revision.
     ///
     /// # Errors
@@ -685,7 +685,7 @@ impl ControlClient {
         Ok(self.done(done.await?))
     }
 
-    /// Sets the gateway that is to serve the volume; `None`: none.
+    /// Sets the gateway that exports the volume; `None` unexports it.
     ///
     /// # Errors
     /// [`Refusal::NotFound`]; otherwise see [`ControlError`].
@@ -705,7 +705,7 @@ impl ControlClient {
         self.volume_reply(reply)
     }
 
-    /// Asks the volume's owner, or its next one, to go on without replicas that cannot be reached (R8).
+    /// Asks the volume's owner, or its next one, to continue without the unreachable replicas (R8).
     ///
     /// # Errors
     /// See [`ControlError`].
@@ -721,7 +721,7 @@ impl ControlClient {
         self.volume_reply(reply)
     }
 
-    /// Sets how many bytes a second a resync of the volume compares at most; `None`: no limit. Takes effect at once.
+    /// Limits the bytes per second that a resync compares; `None` removes the limit. Takes effect at once.
     ///
     /// # Errors
     /// See [`ControlError`].
@@ -752,8 +752,8 @@ impl ControlClient {
         Ok(self.done(done.await?))
     }
 
-    /// Forms the cluster: gives every member its definition. Repeated safely with the same definition, also after
-    /// it has reached some members only.
+    /// Forms the cluster by sending its definition to every member. It is safe to repeat with the same definition, even
+    /// after it has reached only some members.
     ///
     /// # Errors
     /// The first member that refused or did not answer, by address; [`Refusal::OtherCluster`] where a member
@@ -767,11 +767,11 @@ impl ControlClient {
             });
             asked.await.map(|_| ())
         });
-        // One that is down keeps none of the others out.
+        // Ask all members at once, so that one that is down does not block the others.
         futures::future::join_all(asked).await.into_iter().collect()
     }
 
-    /// Who listens at this address, and the cluster that it belongs to; `None`: to none yet.
+    /// The id and name of the member at this address, and its cluster if it has joined one.
     ///
     /// # Errors
     /// See [`ControlError`].
@@ -789,7 +789,7 @@ impl ControlClient {
     }
 }
 
-/// What the transport met, with its cause: tonic's own text says "transport error" only.
+/// A transport error with its chain of causes. tonic's own message is only "transport error".
 fn transport_error(status: &tonic::Status) -> String {
     let mut text = status.message().to_owned();
     let mut source = std::error::Error::source(status);
@@ -805,7 +805,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_cluster_that_says_which_it_is_is_ours_and_nothing_is_learnt_from_another() {
+    fn first_cluster_id_is_pinned_and_other_clusters_are_ignored() {
         let view = |id: u128, revision| ClusterView {
             id: ClusterId(Uuid::from_u128(id)),
             name: String::new(),
@@ -824,7 +824,7 @@ mod tests {
             volumes: Vec::new(),
         };
         let client = ControlClient::new(ControlConfig::new(["member-of-0:1"]));
-        assert!(client.saw_view(&view(0, 0)), "it does not know yet");
+        assert!(client.saw_view(&view(0, 0)), "the cluster has no id yet");
         assert!(client.saw_view(&view(1, 5)));
         assert!(!client.saw_view(&view(2, 9)));
         assert_eq!((client.revision(), client.members()), (5, vec!["member-of-0:1".into(), "member-of-1:1".into()]));

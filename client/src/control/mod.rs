@@ -1,5 +1,5 @@
-//! The control plane as gateways and the command line see it: [`ControlClient`] finds the leader, tries again
-//! under one request id, and answers with checked types; [`watch`] follows the metadata.
+//! The client of the control plane, for gateways, the client library and the command line. [`ControlClient`] finds the
+//! leader, retries under one request id and returns validated types. [`ControlClient::watch`] follows the metadata.
 
 mod client;
 pub mod route;

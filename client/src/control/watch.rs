@@ -1,5 +1,5 @@
-//! Follows the metadata: one task holds a stream to one member and goes to the next when it ends, falls silent,
-//! says that it may be stale, or lags behind what others have answered.
+//! Follows the metadata. One task streams views from one member, and moves to the next member when the stream ends,
+//! goes silent, reports that it may be stale, or lags behind other members' responses.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,13 +12,13 @@ use tokio::sync::watch;
 use super::client::MAX_MESSAGE;
 use super::{ControlClient, ControlError};
 
-/// Between one member that cannot be followed and the next.
+/// Delay before trying the next member.
 const NEXT_MEMBER_AFTER: Duration = Duration::from_millis(200);
-/// How long a member may send nothing while others are known to be ahead of it: one that hears the leader, and is not
-/// heard by it, learns of no command and does not know.
+/// How long a member may stay silent while others are known to be ahead of it. A member that receives from the leader
+/// but cannot send to it stops getting commands without noticing.
 const LAG: Duration = Duration::from_secs(2);
 
-/// The newest view. Revisions never go back, whichever member sends them.
+/// The newest view. Revisions never decrease, whichever member sends them.
 #[derive(Clone)]
 pub struct ViewReceiver(watch::Receiver<Option<Arc<ClusterView>>>);
 
@@ -31,7 +31,7 @@ impl ViewReceiver {
     pub fn borrow(&self) -> Arc<ClusterView> {
         self.0.borrow().clone().expect("handed out with a first view")
     }
-    /// Waits for a view that was not seen yet. Cancellation safe.
+    /// Waits for a view that has not been seen yet. Cancellation safe.
     pub async fn changed(&mut self) {
         if self.0.changed().await.is_err() {
             // The task lives as long as a receiver does, unless the runtime ends.
@@ -56,7 +56,7 @@ impl ControlClient {
             return Err(ControlError::NoAnswer {
                 tried: self.members().join(", "),
                 waited_ms: deadline.as_millis() as u64,
-                last: "no member sends the metadata".into(),
+                last: "no member sent the metadata".into(),
                 in_doubt: false,
             });
         }
@@ -71,7 +71,7 @@ async fn follow(client: ControlClient, sender: watch::Sender<Option<Arc<ClusterV
             () = sender.closed() => return,
             result = follow_one(&client, &addr, &sender) => {
                 if let Err(why) = result {
-                    tracing::debug!(member = %addr, %why, "following the metadata elsewhere");
+                    tracing::debug!(member = %addr, %why, "switching to another member for metadata");
                 }
             }
         }
@@ -92,19 +92,19 @@ async fn follow_one(
     let stream = tokio::time::timeout(client.try_timeout(), control.watch(pb::WatchRequest {})).await;
     let mut stream = stream.map_err(|_| "no answer")?.map_err(|status| status.to_string())?.into_inner();
     loop {
-        let told = client.revision();
-        // The first view may take longer: it is needed whole. Somebody waits for it, and others may be asked.
-        let patience = if sender.borrow().is_some() { LAG } else { client.deadline() / 4 };
-        let Ok(message) = tokio::time::timeout(patience, stream.message()).await else {
-            if sender.borrow().as_ref().is_none_or(|newest| newest.revision < told) {
-                return Err(format!("lags behind revision {told}"));
+        let known_revision = client.revision();
+        // The first view may take longer because it is complete. A caller is waiting, so leave time for other members.
+        let timeout = if sender.borrow().is_some() { LAG } else { client.deadline() / 4 };
+        let Ok(message) = tokio::time::timeout(timeout, stream.message()).await else {
+            if sender.borrow().as_ref().is_none_or(|newest| newest.revision < known_revision) {
+                return Err(format!("lags behind revision {known_revision}"));
             }
             continue;
         };
         let Some(view) = message.map_err(|status| status.to_string())? else { return Ok(()) };
         let view = ClusterView::try_from(view).map_err(|bad| bad.to_string())?;
         if !client.saw_view(&view) {
-            return Err(format!("is a member of another cluster, {}: an address that we knew is its now", view.id));
+            return Err(format!("the address now belongs to a member of another cluster, {}", view.id));
         }
         let stale = view.stale;
         sender.send_if_modified(|newest| {

@@ -1,11 +1,11 @@
-//! What a gateway is told.
+//! The gateway's configuration.
 
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
 
 use serde::{Deserialize, Serialize};
 
-/// A gateway's file (TOML).
+/// A gateway's configuration file (TOML).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GatewayConfig {
@@ -17,15 +17,15 @@ pub struct GatewayConfig {
     pub listen: String,
     /// `host:port` where initiators log in.
     pub portal: String,
-    /// Threads that serve volumes; by default as many as processors, at most four.
+    /// Threads that serve volumes; by default one per CPU, up to four.
     #[serde(default)]
     pub threads: Option<usize>,
-    /// Allows to listen on addresses other than loopback, although nothing is authenticated or encrypted yet.
+    /// Allows listening on addresses other than loopback, although nothing is authenticated or encrypted yet.
     #[serde(default)]
     pub insecure: bool,
 }
 
-/// Why a gateway does not run.
+/// Why a gateway cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum GatewayError {
     #[error("{field}: {why}")]
@@ -42,7 +42,7 @@ impl GatewayConfig {
     /// Where its control service listens.
     ///
     /// # Errors
-    /// When the address makes no sense, or is not loopback and `insecure` is not set.
+    /// The address is invalid, or it is not loopback and `insecure` is not set.
     pub fn listen_addr(&self) -> Result<SocketAddr, GatewayError> {
         if self.name.is_empty() || self.members.is_empty() {
             let field = if self.name.is_empty() { "name" } else { "members" };
@@ -62,7 +62,7 @@ impl GatewayConfig {
     fn addr(&self, field: &'static str, text: &str) -> Result<SocketAddr, GatewayError> {
         let bad = |why: String| GatewayError::Config { field, why: format!("{text:?}: {why}") };
         let mut found = text.to_socket_addrs().map_err(|e| bad(e.to_string()))?;
-        let addr = found.next().ok_or_else(|| bad("names no address".into()))?;
+        let addr = found.next().ok_or_else(|| bad("resolves to no address".into()))?;
         if !addr.ip().is_loopback() && !self.insecure {
             return Err(GatewayError::Insecure { field, addr });
         }
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn other_than_loopback_needs_insecure() {
+    fn non_loopback_address_requires_insecure() {
         let mut config = GatewayConfig {
             name: "g".into(),
             members: vec!["127.0.0.1:1".into()],

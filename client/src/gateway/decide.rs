@@ -1,4 +1,4 @@
-//! What a gateway decides from what the cluster tells it, without clock or I/O: the simulation decides by the same.
+//! A gateway's decisions on the cluster's responses. There is no clock and no I/O, so the simulator runs this code too.
 
 use std::collections::BTreeMap;
 
@@ -8,24 +8,24 @@ use proto::limits::{BLOCK_SIZE, CLOCK_DRIFT_PERMILLE};
 
 use crate::mirror::{MirrorConfig, ReplicaDef, SetDecision};
 
-/// What a volume is wanted for at this gateway.
+/// The desired state of a volume on this gateway.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Want {
     /// Open and offered to initiators.
     Export,
-    /// Open for the command line only.
+    /// Open only for a verify or scrub.
     Open,
     /// Closed.
     Nothing,
 }
 
-/// The volumes that this gateway should have open; `pinned`: the command line needs it.
+/// The volumes that this gateway should have open. `pinned` says whether a verify or scrub needs a volume.
 pub fn wants(view: &ClusterView, gateway: &str, pinned: impl Fn(VolumeId) -> bool) -> BTreeMap<VolumeId, Want> {
     let mut wanted = BTreeMap::new();
     for volume in view.volumes.iter().filter(|v| v.state == VolumeState::Ready) {
         if volume.export.as_deref() == Some(gateway) {
             wanted.insert(volume.id, Want::Export);
-        // One that is exported elsewhere is that gateway's.
+        // A volume that is exported elsewhere belongs to that gateway.
         } else if volume.export.is_none() && pinned(volume.id) {
             wanted.insert(volume.id, Want::Open);
         }
@@ -33,12 +33,13 @@ pub fn wants(view: &ClusterView, gateway: &str, pinned: impl Fn(VolumeId) -> boo
     wanted
 }
 
-/// Until when a lease lives that was asked for at `sent` and granted for so long, on the clock of whoever asked (R3).
+/// When a lease expires on its holder's clock, if it was requested at `sent` and granted for `lease_ms` (R3).
 pub fn lease_until(sent: u64, lease_ms: u64) -> u64 {
     sent + lease_ms * (1_000 - CLOCK_DRIFT_PERMILLE) / 1_000
 }
 
-/// Until when an older lease may live of which the leader said so at the latest now; 0: none lives (R3).
+/// When the previous owner's lease has certainly expired, given the remaining time that the leader reported no later
+/// than `now`. Returns 0 if no such lease is live (R3).
 pub fn old_lease_until(now: u64, old_lease_ms: u64) -> u64 {
     match old_lease_ms {
         0 => 0,
@@ -46,46 +47,45 @@ pub fn old_lease_until(now: u64, old_lease_ms: u64) -> u64 {
     }
 }
 
-/// Whether a session whose renewal was refused is over. While somebody is taking it over the epoch is still its own:
-/// then the lease just ends.
+/// Whether a refused renewal means that the session has ended. While a take-over is in progress the epoch is still
+/// this session's, and its lease simply expires.
 pub fn is_superseded(current: Option<&VolumeSession>, epoch: Epoch) -> bool {
     current.is_none_or(|c| c.epoch != epoch || c.owner().is_none())
 }
 
-/// Whether raft has forgotten an epoch that a replica knows: the epoch given out rises above all that raft ever gave,
-/// so the voters were restored from an old image (R8).
+/// Whether raft has forgotten an epoch that a replica knows. A new epoch exceeds every epoch that raft has issued, so
+/// this means that the voters were restored from an old image (R8).
 pub fn is_forgotten(opened: Epoch, fenced: Epoch) -> bool {
     opened <= fenced
 }
 
-/// The forced recoveries of a session. Each is passed on once: it is for what waits by then.
+/// Tracks a session's forced recoveries. Each is forwarded once, because it covers only what is blocked at that time.
 #[derive(Debug)]
 pub struct Recovery {
     epoch: Epoch,
-    /// When the one that was passed on last was asked for.
-    told: Option<u64>,
+    /// The request time of the last recovery that was forwarded.
+    forwarded: Option<u64>,
 }
 
 impl Recovery {
-    /// Of the session of this epoch.
+    /// A tracker for the session with this epoch.
     pub fn of(epoch: Epoch) -> Self {
-        Self { epoch, told: None }
+        Self { epoch, forwarded: None }
     }
 
-    /// Whether the view of the volume asks for one that was not passed on yet. From here on it was. A view from before the
-    /// session was opened may ask for one that was meant for the session before: nobody has accepted the loss of what
-    /// this one waits for.
+    /// Whether the view requests a recovery that has not been forwarded yet, and marks it as forwarded. A request for
+    /// an earlier session is ignored, because the operator has not accepted the loss of what this session waits for.
     pub fn is_new(&mut self, volume: Option<&VolumeInfo>) -> bool {
         let asked = volume.filter(|volume| volume.session.epoch == self.epoch).and_then(|v| v.recover_unix_ms);
-        let new = asked.is_some() && asked != self.told;
+        let new = asked.is_some() && asked != self.forwarded;
         if new {
-            self.told = asked;
+            self.forwarded = asked;
         }
         new
     }
 }
 
-/// The mirrors of a session that has opened just `now`.
+/// The mirrors' configurations for a session that opened at `now`.
 pub fn mirror_configs(
     view: &ClusterView,
     opened: &OpenedSession,
@@ -104,7 +104,7 @@ pub fn mirror_configs(
             .map(|r| ReplicaDef {
                 replica: r.id,
                 node: r.node,
-                // A view from before the node registered has no address yet; the link then says so and retries.
+                // A view from before the node registered has no address yet; the link logs that and retries.
                 data_addr: data_addr(r.node).unwrap_or_default(),
             })
             .collect(),
@@ -119,7 +119,7 @@ pub fn mirror_configs(
     mirrors.collect()
 }
 
-/// What an answer says of a proposed set; `None`: not yet, the same request is to be repeated (R2).
+/// Interprets the response to a proposed in-sync set. `None` means that the same request must be repeated (R2).
 pub fn set_decision(answer: Result<&InSyncSet, &Refusal>) -> Option<SetDecision> {
     match answer {
         Ok(set) => Some(SetDecision::Committed(set.version)),
@@ -129,7 +129,7 @@ pub fn set_decision(answer: Result<&InSyncSet, &Refusal>) -> Option<SetDecision>
     }
 }
 
-/// How a set that was decided so long ago that its answer is forgotten was decided: what is committed now tells.
+/// Infers the result of a proposal from the committed set, when the cluster no longer remembers its response.
 pub fn decided_before(
     view: &ClusterView,
     volume: VolumeId,
@@ -184,16 +184,16 @@ mod tests {
     }
 
     #[test]
-    fn a_forced_recovery_is_for_the_session_that_it_was_asked_of() {
+    fn forced_recovery_applies_only_to_its_own_session() {
         let seen = |epoch, asked| {
             let session = VolumeSession { epoch: Epoch(epoch), ..volume(1, None).session };
             VolumeInfo { session, recover_unix_ms: asked, ..volume(1, None) }
         };
         let mut recovery = Recovery::of(Epoch(2));
-        assert!(!recovery.is_new(Some(&seen(1, Some(5)))), "it was meant for the session before");
+        assert!(!recovery.is_new(Some(&seen(1, Some(5)))), "the request was for the previous session");
         assert!(!recovery.is_new(Some(&seen(2, None))) && !recovery.is_new(None));
         assert!(recovery.is_new(Some(&seen(2, Some(6)))));
-        assert!(!recovery.is_new(Some(&seen(2, Some(6)))), "it was passed on");
+        assert!(!recovery.is_new(Some(&seen(2, Some(6)))), "it was already forwarded");
         assert!(recovery.is_new(Some(&seen(2, Some(7)))));
     }
 
@@ -212,39 +212,39 @@ mod tests {
     }
 
     #[test]
-    fn the_command_line_opens_no_volume_that_another_gateway_exports() {
+    fn verify_does_not_open_a_volume_exported_by_another_gateway() {
         let view = view(vec![volume(1, Some("a")), volume(2, Some("b")), volume(3, None), volume(4, None)]);
         let wanted = wants(&view, "a", |volume| volume != id(4));
         assert_eq!(wanted, BTreeMap::from([(id(1), Want::Export), (id(3), Want::Open)]));
     }
 
     #[test]
-    fn a_session_is_over_when_another_one_is_open_or_none() {
+    fn session_is_superseded_when_replaced_or_closed() {
         let session = |epoch, state| VolumeSession { epoch: Epoch(epoch), state, settled: true };
         let open = |gateway: &str| SessionState::Open { gateway: gateway.into() };
         let closed = SessionState::Closed { gateway: "a".into(), clean: false };
-        assert!(!is_superseded(Some(&session(2, open("a"))), Epoch(2)), "somebody may be opening it");
+        assert!(!is_superseded(Some(&session(2, open("a"))), Epoch(2)), "a take-over may be in progress");
         for current in [None, Some(session(3, open("b"))), Some(session(2, closed))] {
             assert!(is_superseded(current.as_ref(), Epoch(2)), "{current:?}");
         }
     }
 
     #[test]
-    fn a_lease_ends_early_for_who_has_it_and_late_for_who_waits_for_its_end() {
-        // Clocks are off by one in a hundred at most.
+    fn lease_expires_early_for_its_holder_and_late_for_its_successor() {
+        // Clock rates differ by at most 1 %.
         assert_eq!(lease_until(100, 6_000), 100 + 5_940);
         assert_eq!(old_lease_until(100, 6_000), 100 + 6_060);
     }
 
     #[test]
-    fn an_epoch_that_a_replica_knows_is_none_that_a_session_may_have() {
+    fn new_epoch_must_exceed_every_epoch_known_to_a_replica() {
         assert!(is_forgotten(Epoch(3), Epoch(4)));
-        assert!(is_forgotten(Epoch(4), Epoch(4)), "it was given out before");
+        assert!(is_forgotten(Epoch(4), Epoch(4)), "the epoch was issued before");
         assert!(!is_forgotten(Epoch(5), Epoch(4)));
     }
 
     #[test]
-    fn a_set_whose_answer_is_forgotten_was_decided_as_the_metadata_say() {
+    fn forgotten_proposal_result_is_inferred_from_the_metadata() {
         let replica = |n: u128| ReplicaId(uuid::Uuid::from_u128(n));
         let mirror = MirrorId(uuid::Uuid::from_u128(7));
         // Session 4 has proposed 1 and 2 in place of version 5.

@@ -1,5 +1,5 @@
-//! What the command line asks of a gateway: comparisons and scrubs, which run through the volume's owner under
-//! range locks, and figures.
+//! The gateway's gRPC service for the command line: statistics, and verify and scrub, which run through the volume's
+//! owner under range locks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,11 +19,11 @@ use crate::mirror::Comparison;
 use crate::volume::VolumeCommand;
 
 /// Regions compared at once.
-const AT_ONCE: usize = 4;
-/// How long a volume that is closed may take to be opened for a comparison.
-const OPEN_PATIENCE: Duration = Duration::from_secs(20);
-/// Differences told one by one; more are only counted.
-const MAX_TOLD: u64 = 10_000;
+const CONCURRENT_REGIONS: usize = 4;
+/// How long to wait for a closed volume to open for a comparison.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum differences reported individually. Further ones are only counted.
+const MAX_REPORTED: u64 = 10_000;
 /// Regions between two reports of progress.
 const PROGRESS_EVERY: u64 = 32;
 
@@ -44,7 +44,7 @@ impl Service {
             let pin = Pin::new(&shared, volume);
             let compared = tokio::select! {
                 compared = compare(&shared, volume, repair, &sender) => compared,
-                // Nobody listens, and the volume is not to be kept open for it.
+                // The client has disconnected, so stop holding the volume open.
                 () = sender.closed() => Ok(()),
             };
             if let Err(status) = compared {
@@ -58,7 +58,7 @@ impl Service {
 
 type Events = ReceiverStream<Result<pb::VerifyEvent, Status>>;
 
-/// Keeps a volume open while something is done with it.
+/// Keeps a volume open during a verify or scrub.
 struct Pin<'a> {
     shared: &'a Shared,
     volume: VolumeId,
@@ -102,7 +102,7 @@ async fn compare(
             }
         }
     };
-    let (info, commands) = tokio::time::timeout(OPEN_PATIENCE, opened)
+    let (info, commands) = tokio::time::timeout(OPEN_TIMEOUT, opened)
         .await
         .map_err(|_| Status::failed_precondition("this gateway could not open the volume; see its log"))?;
     let regions: Vec<(usize, RegionIndex)> = (info.mirrors.iter().enumerate())
@@ -118,7 +118,7 @@ async fn compare(
     let mut next = regions.into_iter();
     let mut done = 0;
     loop {
-        while running.len() < AT_ONCE {
+        while running.len() < CONCURRENT_REGIONS {
             let Some((mirror, region)) = next.next() else { break };
             let (answer, receiver) = oneshot::channel();
             commands
@@ -134,7 +134,7 @@ async fn compare(
         skipped.extend(comparison.absent.iter().map(|r| (*r, ())));
         for difference in differences(&comparison) {
             summary.differences += difference.blocks;
-            if summary.differences <= MAX_TOLD {
+            if summary.differences <= MAX_REPORTED {
                 let difference = pb::VerifyDifference {
                     mirror: info.mirrors[mirror].id.into(),
                     mirror_index: mirror as u32,
@@ -156,10 +156,10 @@ async fn compare(
 
 async fn send(events: &mpsc::Sender<Result<pb::VerifyEvent, Status>>, event: Event) -> Result<(), Status> {
     let event = pb::VerifyEvent { event: Some(event) };
-    events.send(Ok(event)).await.map_err(|_| Status::cancelled("nobody listens"))
+    events.send(Ok(event)).await.map_err(|_| Status::cancelled("the client disconnected"))
 }
 
-/// What a comparison found, block by block, without the mirror's names.
+/// A comparison's differences by block. The caller fills in the mirror.
 fn differences(comparison: &Comparison) -> impl Iterator<Item = pb::VerifyDifference> {
     let mut found: BTreeMap<u64, pb::VerifyDifference> = BTreeMap::new();
     let blank =

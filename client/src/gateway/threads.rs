@@ -1,5 +1,5 @@
-//! The threads that volumes live on. A volume's links, its core and its initiators' connections share one, so
-//! that a request crosses no thread between the initiator's socket and the replicas'.
+//! The threads that run volumes. A volume's links, state machine and iSCSI connections share one thread, so a request
+//! crosses no threads between the initiator's socket and the replicas' sockets.
 
 use std::io;
 use std::rc::Rc;
@@ -14,8 +14,8 @@ use crate::iscsi::server::LoggedIn;
 use crate::iscsi::target::{SessionStatus, Target};
 use crate::volume::{Volume, VolumeCommand, VolumeConfig, VolumeEvent};
 
-/// How long initiators' commands that have begun are waited for when a volume closes.
-const TARGET_PATIENCE: Duration = Duration::from_secs(5);
+/// How long a closing volume waits for iSCSI commands that have started.
+const TARGET_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A volume to be opened on a thread.
 pub(super) struct Open {
@@ -24,16 +24,16 @@ pub(super) struct Open {
     pub events: mpsc::UnboundedSender<VolumeEvent>,
     pub commands: mpsc::UnboundedReceiver<VolumeCommand>,
     pub logins: mpsc::UnboundedReceiver<LoggedIn>,
-    /// Ends the target's sessions in good order, then closes the volume.
+    /// Ends the target's sessions gracefully, then closes the volume.
     pub close: oneshot::Receiver<()>,
     pub commander: mpsc::UnboundedSender<VolumeCommand>,
-    /// Each is told who is logged in.
+    /// Requests for the list of logged-in initiators.
     pub watchers: mpsc::UnboundedReceiver<oneshot::Sender<Vec<SessionStatus>>>,
-    /// At each, everybody who is logged in is thrown out.
+    /// Requests to drop all iSCSI connections.
     pub expulsions: mpsc::UnboundedReceiver<()>,
 }
 
-/// The threads, ended when this is dropped.
+/// The volume threads. They exit when this is dropped.
 pub(super) struct Threads {
     senders: Vec<mpsc::UnboundedSender<Open>>,
     next: AtomicUsize,
@@ -55,20 +55,20 @@ impl Threads {
         Ok(Self { senders, next: AtomicUsize::new(0) })
     }
 
-    /// Opens a volume on the thread whose turn it is.
+    /// Opens a volume on the next thread, in round-robin order.
     pub(super) fn open(&self, open: Open) {
         let turn = self.next.fetch_add(1, Ordering::Relaxed) % self.senders.len();
         assert!(self.senders[turn].send(open).is_ok(), "volume threads run as long as the gateway");
     }
 }
 
-/// A thread's life; says whether it has begun.
+/// A thread's main function. Reports through `started` whether its runtime could be built.
 fn run(mut opens: mpsc::UnboundedReceiver<Open>, started: &std::sync::mpsc::Sender<io::Result<()>>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build_local(LocalOptions::default());
     let runtime = match runtime {
         Ok(runtime) => runtime,
         Err(error) => {
-            // Whoever starts us tells of it.
+            // The starting thread reports the error.
             let _ = started.send(Err(error));
             return;
         }
@@ -94,7 +94,7 @@ async fn serve(open: Open) {
                 tokio::task::spawn_local(target.clone().serve(login));
             }
             Some(watcher) = watchers.recv() => {
-                // It may have gone.
+                // The requester may have gone.
                 let _ = watcher.send(target.sessions());
             }
             Some(()) = expulsions.recv() => target.expel(),
@@ -102,7 +102,7 @@ async fn serve(open: Open) {
                 closing = true;
                 let (target, commander) = (target.clone(), commander.clone());
                 tokio::task::spawn_local(async move {
-                    target.close(TARGET_PATIENCE).await;
+                    target.close(TARGET_CLOSE_TIMEOUT).await;
                     let _ = commander.send(VolumeCommand::Close);
                 });
             }

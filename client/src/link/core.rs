@@ -1,14 +1,14 @@
-//! When a node counts as gone although its connection stands (DESIGN §8).
+//! Detects a node that has gone silent while its connection stays open. See "Failure detection" in
+//! `docs/design/control-plane.md`, and R2 in `docs/design/replication.md` for what happens next.
 
-/// A node that is not heard from for this long is given up: with what follows, initiators wait for 1.5 s.
+/// Silence after which a node counts as failed. With the failover that follows, initiators wait about 1.5 s.
 pub const SILENT_MS: u64 = 1_450;
-/// How often it is asked for a sign of life, if nothing else is heard.
+/// Interval between pings.
 const PING_MS: u64 = 500;
-/// Between two looks at the clock no more than this passes unless this process itself stood still: then the other
-/// side is not blamed for the silence.
-const STOOD_STILL_MS: u64 = 1_000;
+/// A longer gap between two checks means that this process was itself paused, so the silence is not the node's fault.
+const LOCAL_PAUSE_MS: u64 = 1_000;
 
-/// What is due on a link.
+/// The action that is due on a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Due {
     Nothing,
@@ -16,24 +16,24 @@ pub enum Due {
     GiveUp,
 }
 
-/// Follows one connection's signs of life.
+/// Tracks the liveness of one connection.
 #[derive(Debug)]
 pub struct Liveness {
     heard: u64,
     pinged: u64,
-    looked: u64,
+    checked: u64,
 }
 
 impl Liveness {
     /// A connection made at `now`, in milliseconds.
     pub fn new(now: u64) -> Self {
-        Self { heard: now, pinged: now, looked: now }
+        Self { heard: now, pinged: now, checked: now }
     }
 
-    /// Something was received.
+    /// Records that data was received.
     pub fn heard(&mut self, now: u64) {
         self.heard = now;
-        self.looked = now;
+        self.checked = now;
     }
 
     /// When [`look`](Self::look) is due next.
@@ -41,12 +41,12 @@ impl Liveness {
         (self.heard + SILENT_MS).min(self.pinged + PING_MS)
     }
 
-    /// What to do at `now`.
+    /// Checks the timers at `now`.
     pub fn look(&mut self, now: u64) -> Due {
-        if now.saturating_sub(self.looked) > STOOD_STILL_MS {
+        if now.saturating_sub(self.checked) > LOCAL_PAUSE_MS {
             self.heard = now;
         }
-        self.looked = now;
+        self.checked = now;
         if now.saturating_sub(self.heard) >= SILENT_MS {
             return Due::GiveUp;
         }
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_silent_node_is_given_up_and_a_pause_of_our_own_is_not_its_fault() {
+    fn silent_node_times_out_but_a_local_pause_does_not_count() {
         let mut live = Liveness::new(0);
         assert_eq!(live.next(), 500);
         assert_eq!(live.look(250), Due::Nothing);

@@ -1,7 +1,7 @@
 //! A link: one connection from an open volume to one node, shared by the volume's mirrors.
 //!
-//! `core` decides when a link is silent for too long; `task` owns the socket. A mirror's channel on a link is its
-//! place in the stripe: a node holds at most one replica of a mirror.
+//! `core` detects a silent node, and `task` owns the socket. A mirror's channel on a link is its index in the stripe,
+//! which is unambiguous because a node holds at most one replica of a mirror.
 
 mod core;
 mod task;

@@ -1,4 +1,5 @@
-//! The task that owns a link's socket: connects, greets, sends what is queued in batches, and hands on what comes.
+//! The task that owns a link's socket: connects, performs the handshake, sends queued frames in batches, and delivers
+//! replies.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -17,14 +18,14 @@ use tokio::time::Instant;
 use super::core::{Due, Liveness};
 use crate::clock::now_ms;
 
-/// How long a connection may take to be made and greeted.
+/// Timeout for connecting and the handshake.
 const CONNECT: Duration = Duration::from_millis(1_500);
-/// Between attempts to connect; doubles up to the second.
+/// The first and the longest delay between connection attempts. The delay doubles each time.
 const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
-/// Reads per wake-up before others have their turn.
+/// Reads per wake-up before yielding to other tasks.
 const READS_PER_TURN: usize = 8;
 
-/// Whom a link connects.
+/// The node that a link connects to, and the identity that it presents.
 #[derive(Clone, Debug)]
 pub struct LinkConfig {
     pub node: NodeId,
@@ -34,12 +35,12 @@ pub struct LinkConfig {
     pub name: String,
 }
 
-/// Where the node is, and frames waiting to be sent there. Bounded by what the mirrors may have in flight (R11).
+/// A node's address and the frames queued for it. Bounded by what the mirrors may have in flight (R11).
 #[derive(Debug, Default)]
 pub struct LinkQueue {
     /// `host:port` of its data plane.
     addr: RefCell<String>,
-    /// It is not where the link looked for it last.
+    /// The address has changed since the last connection attempt.
     moved: Cell<bool>,
     up: Cell<bool>,
     capabilities: Cell<Capabilities>,
@@ -53,8 +54,8 @@ impl LinkQueue {
         Self { addr: addr.into(), ..Self::default() }
     }
 
-    /// The node's data plane is at this `host:port`. True if that is news: the link connects anew, since another node may
-    /// have the old address now.
+    /// Sets the `host:port` of the node's data plane. Returns true if it has changed. The link then reconnects, because
+    /// another node may have the old address now.
     pub fn node_at(&self, addr: &str) -> bool {
         let moved = *self.addr.borrow() != addr;
         if moved {
@@ -71,7 +72,7 @@ impl LinkQueue {
         self.capabilities.get()
     }
 
-    /// Queues a frame; dropped while the link is down, as its owner has been told.
+    /// Queues a frame. While the link is down it is dropped; the volume has already been notified.
     pub fn push(&self, frame: Encoded) {
         if !self.up.get() {
             return;
@@ -81,11 +82,11 @@ impl LinkQueue {
     }
 }
 
-/// Who hears of a link. Called from the link's task, on its volume's thread.
+/// Receives a link's events. Called from the link's task, on its volume's thread.
 pub trait LinkEvents {
-    /// Connected and greeted.
+    /// The handshake has completed.
     fn up(&self, node: NodeId);
-    /// Lost, or an attempt to connect failed.
+    /// The connection was lost, or a connection attempt failed.
     fn down(&self, node: NodeId);
     /// Replies that came in together, in order.
     fn replies(&self, node: NodeId, replies: &mut Vec<(Header, Reply)>);
@@ -95,24 +96,24 @@ pub trait LinkEvents {
 enum LinkError {
     #[error(transparent)]
     Io(#[from] io::Error),
-    #[error("it sent something that is no frame: {0}")]
+    #[error("invalid frame from the node: {0}")]
     Frame(#[from] FrameError),
-    #[error("it did not answer for {} ms", super::SILENT_MS)]
+    #[error("the node did not respond for {} ms", super::SILENT_MS)]
     Silent,
-    #[error("it could not be reached within {} ms", CONNECT.as_millis())]
+    #[error("connection timed out after {} ms", CONNECT.as_millis())]
     Connect,
-    #[error("it refused the connection: {0:?}")]
+    #[error("the node refused the handshake: {0:?}")]
     Refused(proto::frame::Code),
-    #[error("it closed the connection")]
+    #[error("the node closed the connection")]
     Closed,
-    #[error("it has another address now")]
+    #[error("the node's address has changed")]
     Moved,
 }
 
 /// Keeps the link up until the task is dropped.
 pub async fn run(config: LinkConfig, queue: &LinkQueue, events: &dyn LinkEvents) {
     let mut pause = RETRY.0;
-    let mut told = String::new();
+    let mut last_error = String::new();
     loop {
         queue.moved.set(false);
         let addr = queue.addr.borrow().clone();
@@ -121,7 +122,7 @@ pub async fn run(config: LinkConfig, queue: &LinkQueue, events: &dyn LinkEvents)
                 tracing::debug!(node = %config.node, ?capabilities, "connected");
                 queue.capabilities.set(capabilities);
                 pause = RETRY.0;
-                told.clear();
+                last_error.clear();
                 queue.frames.borrow_mut().clear();
                 queue.up.set(true);
                 events.up(config.node);
@@ -132,9 +133,9 @@ pub async fn run(config: LinkConfig, queue: &LinkQueue, events: &dyn LinkEvents)
             }
             Err(error) => {
                 let text = error.to_string();
-                if text != told {
+                if text != last_error {
                     tracing::info!(node = %config.node, %addr, %error, "node not reached");
-                    told = text;
+                    last_error = text;
                 }
             }
         }
@@ -145,7 +146,7 @@ pub async fn run(config: LinkConfig, queue: &LinkQueue, events: &dyn LinkEvents)
 }
 
 async fn connect(config: &LinkConfig, addr: &str) -> Result<(TcpStream, FrameReader, Capabilities), LinkError> {
-    let greeted = async {
+    let handshake = async {
         let mut stream = TcpStream::connect(addr).await?;
         proto::socket::tune(&stream)?;
         let hello = Request::Hello {
@@ -169,7 +170,7 @@ async fn connect(config: &LinkConfig, addr: &str) -> Result<(TcpStream, FrameRea
             }
         }
     };
-    tokio::time::timeout(CONNECT, greeted).await.unwrap_or(Err(LinkError::Connect))
+    tokio::time::timeout(CONNECT, handshake).await.unwrap_or(Err(LinkError::Connect))
 }
 
 async fn serve(
@@ -214,7 +215,7 @@ async fn serve(
                 continue;
             }
         }
-        // What else has come: a read that filled its space is followed by another.
+        // Drain further input: a read that filled its buffer is followed by another.
         let mut reads = READS_PER_TURN;
         let ended: Option<LinkError> = loop {
             let taken = loop {
@@ -239,7 +240,7 @@ async fn serve(
         };
         live.heard(now_ms());
         if !replies.is_empty() {
-            // Also of a node that is gone now: what it has answered counts.
+            // Deliver these replies even if the connection has just failed: they are still valid.
             events.replies(config.node, &mut replies);
             replies.clear();
         }
@@ -249,7 +250,7 @@ async fn serve(
     }
 }
 
-/// What the future gives at once, if it does.
+/// Polls the future once, and returns its output if it is ready.
 async fn now_or_never<T>(future: impl Future<Output = T>) -> Option<T> {
     let mut future = pin!(future);
     std::future::poll_fn(|cx| match future.as_mut().poll(cx) {
@@ -259,7 +260,7 @@ async fn now_or_never<T>(future: impl Future<Output = T>) -> Option<T> {
     .await
 }
 
-/// Sends what is queued; true if the socket takes no more for now.
+/// Sends queued frames. Returns true if the socket is full.
 fn send_queued(stream: &WriteHalf<'_>, queue: &LinkQueue) -> io::Result<bool> {
     let mut frames = queue.frames.borrow_mut();
     while !frames.is_empty() {
