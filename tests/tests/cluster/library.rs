@@ -37,10 +37,8 @@ async fn open_when_free(client: &Client) -> VolumeHandle {
 }
 
 fn wait_closed_cleanly(cluster: &TestCluster) {
-    wait_for("a clean close", || {
-        let state = cluster.volume(VOLUME)["session"]["state"].to_string().to_lowercase();
-        (state.contains("closed") && state.contains("true")).then_some(())
-    });
+    let is_clean = || cluster.volume(VOLUME)["session"]["state"]["Closed"]["clean"] == true;
+    wait_for("a clean close", || is_clean().then_some(()));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
