@@ -56,6 +56,7 @@ impl ReplicaHost for MemoryHost {
             path: format!("/p{n}"),
             capacity: 1 << 30,
             free: 1 << 30,
+            detail: Default::default(),
         };
         Box::pin(async move {
             while hangs.load(Ordering::Relaxed) {

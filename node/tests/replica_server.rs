@@ -39,6 +39,8 @@ fn spec(replica: u128) -> ReplicaSpec {
         pool: "p".to_owned(),
         size_bytes: SIZE,
         all_dirty: false,
+        descriptor: Default::default(),
+        layout: Default::default(),
     }
 }
 

@@ -94,7 +94,9 @@ impl Pool {
     ///
     /// A field from a later level raises the result whenever it is set, and is left out of the JSON otherwise.
     pub fn needed_level(&self) -> FeatureLevel {
-        if self.kind == "file" && self.detail.is_none() { FeatureLevel::BASE } else { FeatureLevel::LVM_POOLS }
+        // Below its level, an LVM pool is reported without capacity, so that `status` can say why it is unused.
+        let is_base = self.detail.is_none() && (self.kind == "file" || self.capacity == 0);
+        if is_base { FeatureLevel::BASE } else { FeatureLevel::LVM_POOLS }
     }
 }
 

@@ -8,19 +8,26 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use proto::cluster::{ClusterView, Pool, VolumeState};
+use proto::cluster::{ClusterView, Pool, PoolDetail, VolumeState};
 use proto::id::{ClusterId, MirrorId, NodeId, ReplicaId, VolumeId};
+use proto::level::FeatureLevel;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::config::{NodeConfig, reached_at};
 use crate::metadata::Command;
+use crate::metadata::state::MAX_POOLS;
 use crate::raft::driver::{ControlHandle, Shown};
+use crate::store::{LayoutVersion, VolumeDescriptor};
 
 /// How often pools are measured, and what failed is tried again.
 const INTERVAL: Duration = Duration::from_secs(5);
 /// Space is reported when it has changed by one part in so many of the capacity.
 const FREE_STEPS: u64 = 50;
+/// Most problems, and most notes, in one pool's report. The last one counts the rest.
+const MAX_FINDINGS: usize = 8;
+/// A longer problem or note is cut.
+const MAX_FINDING_BYTES: usize = 512;
 
 /// A future of a [`ReplicaHost`].
 pub type HostFuture<T> = Pin<Box<dyn Future<Output = Result<T, String>> + Send>>;
@@ -61,6 +68,10 @@ pub struct ReplicaAssignment {
     pub size: u64,
     /// What should become of it.
     pub wish: ReplicaWish,
+    /// Its volume's geometry.
+    pub descriptor: VolumeDescriptor,
+    /// The newest replica layout that the cluster's feature level allows.
+    pub layout: LayoutVersion,
 }
 
 /// A pool as it is.
@@ -68,7 +79,7 @@ pub struct ReplicaAssignment {
 pub struct PoolUsage {
     /// Its name in the configuration.
     pub name: String,
-    /// `file`, later `lvm`.
+    /// `file` or `lvm`.
     pub kind: String,
     /// Directory or volume group.
     pub path: String,
@@ -76,6 +87,8 @@ pub struct PoolUsage {
     pub capacity: u64,
     /// Bytes free on the medium.
     pub free: u64,
+    /// Allocation unit and health.
+    pub detail: PoolDetail,
 }
 
 /// Whoever keeps the replicas of this node. Calls for different replicas may run at once, those for one do not.
@@ -91,6 +104,7 @@ pub trait ReplicaHost: Send + Sync + 'static {
 
 /// The replicas placed on `node`.
 pub fn assignments(view: &ClusterView, node: NodeId) -> Vec<ReplicaAssignment> {
+    let layout = if view.feature_level >= FeatureLevel::LAYOUT_4 { LayoutVersion::V4 } else { LayoutVersion::V3 };
     let mut found = Vec::new();
     for volume in &view.volumes {
         for (index, mirror) in (0..).zip(&volume.mirrors) {
@@ -109,6 +123,15 @@ pub fn assignments(view: &ClusterView, node: NodeId) -> Vec<ReplicaAssignment> {
                     pool: replica.pool.clone(),
                     size: mirror.size,
                     wish,
+                    descriptor: VolumeDescriptor {
+                        name: volume.name.clone(),
+                        size_bytes: volume.size,
+                        chunk_bytes: volume.chunk_size,
+                        stripe_width: volume.stripes() as u32,
+                        stripe_position: index,
+                        replicas: volume.replicas,
+                    },
+                    layout,
                 });
             }
         }
@@ -189,7 +212,10 @@ impl NodeAgent {
             }
         }
         let unknown = !view.pools.iter().any(|pool| pool.node == self.config.id);
-        if (measure || unknown) && self.measuring.is_empty() {
+        // An LVM pool that was reported before the feature level rose is a placeholder.
+        let is_placeholder = |pool: &Pool| pool.node == self.config.id && pool.kind == "lvm" && pool.detail.is_none();
+        let outdated = view.feature_level >= FeatureLevel::LVM_POOLS && view.pools.iter().any(is_placeholder);
+        if (measure || unknown || outdated) && self.measuring.is_empty() {
             let (config, handle, host) = (self.config.clone(), self.handle.clone(), host.clone());
             self.measuring.spawn(report_pools(config, handle, host, view.clone()));
         }
@@ -284,28 +310,48 @@ async fn report_pools(
         Ok(usage) => usage,
         Err(why) => return tracing::warn!(node = %config.name, %why, "pools cannot be measured"),
     };
-    let mut pools: Vec<Pool> = usage
-        .into_iter()
-        .map(|pool| Pool {
-            node: config.id,
-            name: pool.name,
-            kind: pool.kind,
-            path: pool.path,
-            capacity: pool.capacity,
-            free: pool.free,
-            detail: None,
-        })
-        .collect();
-    pools.sort_by(|a, b| a.name.cmp(&b.name));
+    if handle.shown().borrow().view.feature_level != view.feature_level {
+        return;
+    }
+    let pools = for_raft(config.id, usage, view.feature_level);
     let known: Vec<&Pool> = view.pools.iter().filter(|pool| pool.node == config.id).collect();
     let same = |a: &Pool, b: &Pool| {
         let step = (a.capacity / FREE_STEPS).max(1);
+        // Placement fills an LVM pool to the last extent, so it needs the exact capacity.
+        let capacity_step = if a.kind == "lvm" { 1 } else { step };
         let named = |pool: &Pool| Pool { free: 0, capacity: 0, ..pool.clone() };
-        named(a) == named(b) && a.free.abs_diff(b.free) < step && a.capacity.abs_diff(b.capacity) < step
+        named(a) == named(b) && a.free.abs_diff(b.free) < step && a.capacity.abs_diff(b.capacity) < capacity_step
     };
     let unchanged = known.len() == pools.len() && known.iter().zip(&pools).all(|(a, b)| same(a, b));
     if !unchanged {
         carry_out(&config, &handle, Command::ReportPools { node: config.id, pools }).await;
+    }
+}
+
+/// The pools by name, within the limits of a raft command and with only the fields that `level` allows.
+fn for_raft(node: NodeId, mut usage: Vec<PoolUsage>, level: FeatureLevel) -> Vec<Pool> {
+    if usage.len() > MAX_POOLS {
+        let problem = format!("the node has {} pools and disks, and uses only the first {MAX_POOLS}", usage.len());
+        usage[0].detail.problems.insert(0, problem);
+        usage.truncate(MAX_POOLS);
+    }
+    usage.sort_by(|a, b| a.name.cmp(&b.name));
+    let pool = |PoolUsage { name, kind, path, capacity, free, mut detail }| {
+        shorten(&mut detail.problems);
+        shorten(&mut detail.notes);
+        let detail = (level >= FeatureLevel::LVM_POOLS && detail != PoolDetail::default()).then_some(detail);
+        Pool { node, name, kind, path, capacity, free, detail }
+    };
+    usage.into_iter().map(pool).collect()
+}
+
+fn shorten(findings: &mut Vec<String>) {
+    if findings.len() > MAX_FINDINGS {
+        let rest = findings.split_off(MAX_FINDINGS - 1);
+        findings.push(format!("{} more findings are not shown", rest.len()));
+    }
+    for finding in findings {
+        finding.truncate(finding.floor_char_boundary(MAX_FINDING_BYTES));
     }
 }
 
@@ -340,6 +386,25 @@ mod tests {
         fn usage(&self) -> HostFuture<Vec<PoolUsage>> {
             Box::pin(async { Ok(Vec::new()) })
         }
+    }
+
+    #[test]
+    fn pool_reports_are_bounded_and_have_details_only_from_level_2() {
+        let pool = |number| PoolUsage {
+            name: format!("disk.{number}"),
+            kind: "lvm".into(),
+            path: "vg".into(),
+            capacity: 0,
+            free: 0,
+            detail: PoolDetail { notes: vec!["€".repeat(999); 20], ..PoolDetail::default() },
+        };
+        let report = |level| for_raft(NodeId(1), (1..=70).map(pool).collect(), level);
+        assert!(report(FeatureLevel::BASE).iter().all(|pool| pool.needed_level() == FeatureLevel::BASE));
+        let pools = report(FeatureLevel::LVM_POOLS);
+        let PoolDetail { problems, notes, .. } = pools[0].detail.as_ref().unwrap();
+        assert_eq!((pools.len(), notes.len(), notes[0].len()), (MAX_POOLS, MAX_FINDINGS, 510));
+        assert_eq!(notes[7], "13 more findings are not shown");
+        assert!(problems[0].contains("70 pools"), "{problems:?}");
     }
 
     #[tokio::test]

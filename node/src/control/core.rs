@@ -17,7 +17,7 @@ use uuid::Uuid;
 use super::lease::{BootMs, LeaseTable};
 use super::upgrade::{Versions, init_request};
 use crate::metadata::command::{LeaseVerdict, PlannedMirror, PlannedReplica};
-use crate::metadata::placement::place;
+use crate::metadata::placement::{place_in, rooms};
 use crate::metadata::{Answer, Command, Metadata, Proposal};
 use crate::raft::core::{Committed, Output as RaftOutput, Persist, RaftCore};
 
@@ -457,10 +457,10 @@ impl ControlCore {
             return Err(Refusal::AlreadyExists { kind: ObjectKind::Volume, name: other.name.clone() });
         }
         // Nodes that are down are taken only where the others are too few, or too full.
-        let all = self.machine.space();
+        let all = rooms(&self.machine.view(false));
         let mut up = all.clone();
         up.retain(|node, _| *node == self.id || self.is_up(*node));
-        let plans = place(&spec, &up).or_else(|_| place(&spec, &all))?;
+        let plans = place_in(&spec, &up).or_else(|_| place_in(&spec, &all))?;
         let mirrors = plans.into_iter().enumerate().map(|(m, plan)| PlannedMirror {
             id: MirrorId(id("mirror", m, 0)),
             size: plan.size,

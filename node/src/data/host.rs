@@ -1,19 +1,25 @@
 //! Where the data plane meets the control plane: replicas that the metadata places here are made, opened, and
 //! deleted against their tombstones.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use proto::cluster::{ClusterView, PoolDetail};
 use proto::id::{Incarnation, NodeId, ReplicaId};
+use proto::level::FeatureLevel;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::plane::{DataConfig, DataPlane, PoolPlace, PoolSpec, ReplicaSpec};
+use super::pool::LvmPool;
 use crate::control::agent::{HostFuture, PoolUsage, assignments};
+use crate::control::config::{PoolConfig, PoolIo};
 use crate::control::daemon::{HostContext, StartHost};
 use crate::control::{ReplicaAssignment, ReplicaHost, ReplicaWish};
+use crate::lvm::Placed;
+use crate::lvm::health::PoolReport;
 use crate::raft::driver::Shown;
 use crate::store::EngineKind;
 
@@ -21,6 +27,10 @@ use crate::store::EngineKind;
 const RETRY: Duration = Duration::from_secs(5);
 /// And what could be is looked at again: a disk that failed may have come back without a replica's metadata.
 const LOOK_AGAIN: Duration = Duration::from_secs(30);
+/// The shortest and longest pause between two rounds of LVM maintenance.
+const LVM_PAUSE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(20));
+/// Within those limits, a pause is this many times as long as the last report took.
+const LVM_PAUSE_FACTOR: u32 = 10;
 
 /// What a storage node's daemon starts its replica server with.
 pub fn start_host() -> StartHost {
@@ -31,37 +41,111 @@ async fn start(context: HostContext) -> Result<Arc<dyn ReplicaHost>, String> {
     let HostContext { config, cluster, shown, data_listener } = context;
     let engine = EngineKind::from_env()
         .map_err(|found| format!("MD99_IO is {found:?}; it may be blocking, io_uring or auto"))?;
-    let pools = config
-        .pools
-        .iter()
-        .map(|pool| PoolSpec {
-            name: pool.name.clone(),
-            place: PoolPlace::Directory(pool.path.clone()),
-            capacity: pool.capacity,
-        })
-        .collect();
+    let pools = config.pools.iter().map(pool_spec).collect();
     let incarnation = Incarnation(uuid::Uuid::new_v4().as_u64_pair().0);
     let node = config.id;
     let data = DataConfig { listener: data_listener, cluster, node, incarnation, pools, threads: None, engine };
     let plane = Arc::new(DataPlane::start(data).await.map_err(|error| error.to_string())?);
-    let mut openers = JoinSet::new();
-    // One for each pool: a disk that hangs holds up no other. The last tells of pools that are not configured.
-    for pool in config.pools.iter().map(|pool| Some(pool.name.clone())).chain([None]) {
-        openers.spawn(open_placed(plane.clone(), config.id, pool, shown.clone()));
+    let replicas = Arc::new(Replicas { plane, node, shown, failures: Mutex::default() });
+    let mut tasks = JoinSet::new();
+    for pool in replicas.plane.lvm_pools() {
+        tasks.spawn(maintain(replicas.clone(), pool.clone()));
     }
-    Ok(Arc::new(Host { plane, openers }))
+    tasks.spawn(start_openers(replicas.clone()));
+    Ok(Arc::new(Host { replicas, tasks }))
+}
+
+fn pool_spec(pool: &PoolConfig) -> PoolSpec {
+    let place = match (pool.lvm_target(), pool.io) {
+        (Some(target), _) => PoolPlace::Lvm(target),
+        (None, Some(PoolIo::Direct)) => PoolPlace::DirectDirectory(pool.path.clone()),
+        (None, Some(PoolIo::Buffered) | None) => PoolPlace::Directory(pool.path.clone()),
+    };
+    PoolSpec { name: pool.name.clone(), place, capacity: pool.capacity }
 }
 
 /// The data plane as the control plane sees it.
 struct Host {
+    replicas: Arc<Replicas>,
+    tasks: JoinSet<()>,
+}
+
+/// The replicas of this node; shared by the host's tasks.
+struct Replicas {
     plane: Arc<DataPlane>,
-    openers: JoinSet<()>,
+    node: NodeId,
+    shown: watch::Receiver<Shown>,
+    /// Why the latest attempt to open or delete a replica failed.
+    failures: Mutex<BTreeMap<ReplicaId, String>>,
+}
+
+impl Replicas {
+    fn view(&self) -> Arc<ClusterView> {
+        self.shown.borrow().view.clone()
+    }
+
+    fn assigned(&self) -> Vec<ReplicaAssignment> {
+        assignments(&self.view(), self.node)
+    }
+
+    fn placed(&self) -> Vec<Placed> {
+        self.assigned().iter().map(|assignment| spec(assignment).placed()).collect()
+    }
+
+    fn failures(&self) -> MutexGuard<'_, BTreeMap<ReplicaId, String>> {
+        self.failures.lock().expect("not poisoned")
+    }
+
+    /// Records a failure for `status`. Returns whether it is new.
+    fn failed(&self, assignment: &ReplicaAssignment, verb: &str, error: &impl std::fmt::Display) -> bool {
+        let message = format!("cannot {verb} a replica of volume {}: {error}", assignment.volume_name);
+        self.failures().insert(assignment.replica, message.clone()) != Some(message)
+    }
+
+    async fn usage(&self) -> Vec<PoolUsage> {
+        let directories = self.plane.pool_usage().await.into_iter().map(|pool| PoolUsage {
+            path: self.plane.pool_path(&pool.name).map_or_else(String::new, |path| path.display().to_string()),
+            name: pool.name,
+            kind: "file".to_owned(),
+            capacity: pool.capacity,
+            free: pool.free,
+            detail: PoolDetail::default(),
+        });
+        let mut pools: Vec<PoolUsage> = directories.collect();
+        for pool in self.plane.lvm_pools() {
+            let settings = pool.settings();
+            let reports = match supports_lvm(&self.view()) {
+                true => pool.describe(|| self.placed()).await,
+                false => vec![PoolReport::unusable(&settings.name, &settings.target, "needs `cluster finish-upgrade`")],
+            };
+            pools.extend(reports.into_iter().map(|PoolReport { name, path, capacity, free, detail }| PoolUsage {
+                name,
+                kind: "lvm".to_owned(),
+                path,
+                capacity,
+                free,
+                detail,
+            }));
+        }
+        let assigned = self.assigned();
+        let mut failures = self.failures();
+        failures.retain(|replica, _| assigned.iter().any(|assignment| assignment.replica == *replica));
+        for pool in &mut pools {
+            let here = assigned.iter().filter(|assignment| assignment.pool == pool.name);
+            pool.detail.problems.extend(here.filter_map(|assignment| failures.get(&assignment.replica).cloned()));
+        }
+        pools
+    }
+}
+
+fn supports_lvm(view: &ClusterView) -> bool {
+    view.feature_level >= FeatureLevel::LVM_POOLS
 }
 
 impl Drop for Host {
     fn drop(&mut self) {
-        self.openers.abort_all();
-        self.plane.stop_and_wait();
+        self.tasks.abort_all();
+        self.replicas.plane.stop_and_wait();
     }
 }
 
@@ -74,46 +158,84 @@ fn spec(assignment: &ReplicaAssignment) -> ReplicaSpec {
         pool: assignment.pool.clone(),
         size_bytes: assignment.size,
         all_dirty: false,
+        descriptor: assignment.descriptor.clone(),
+        layout: assignment.layout,
     }
 }
 
 impl ReplicaHost for Host {
     fn create(&self, assignment: ReplicaAssignment) -> HostFuture<()> {
-        let plane = self.plane.clone();
+        let plane = self.replicas.plane.clone();
         Box::pin(async move { plane.create_replica(spec(&assignment)).await.map_err(|e| e.to_string()) })
     }
 
     fn delete(&self, assignment: ReplicaAssignment) -> HostFuture<()> {
-        let plane = self.plane.clone();
+        let replicas = self.replicas.clone();
         Box::pin(async move {
             let created = assignment.wish == ReplicaWish::Delete { created: true };
-            let deleted = plane.delete_replica(assignment.volume, assignment.replica, &assignment.pool, created);
-            deleted.await.map_err(|e| e.to_string())
+            let ReplicaAssignment { volume, replica, pool, .. } = &assignment;
+            replicas.plane.delete_replica(*volume, *replica, pool, created).await.map_err(|error| {
+                replicas.failed(&assignment, "delete", &error);
+                error.to_string()
+            })
         })
     }
 
     fn usage(&self) -> HostFuture<Vec<PoolUsage>> {
-        let plane = self.plane.clone();
-        Box::pin(async move {
-            let usage = plane.pool_usage().await.into_iter().map(|pool| PoolUsage {
-                path: plane.pool_path(&pool.name).map_or_else(String::new, |path| path.display().to_string()),
-                name: pool.name,
-                kind: "file".to_owned(),
-                capacity: pool.capacity,
-                free: pool.free,
-            });
-            Ok(usage.collect())
-        })
+        let replicas = self.replicas.clone();
+        Box::pin(async move { Ok(replicas.usage().await) })
     }
 }
 
-/// Opens what was made before and is placed here, as soon as the metadata says so. A lost replica is made anew only
-/// when the metadata are confirmed: what was applied before that may name volumes that are gone. `pool`: in which; `None`:
-/// in any that this node does not have.
-async fn open_placed(plane: Arc<DataPlane>, node: NodeId, pool: Option<String>, mut shown: watch::Receiver<Shown>) {
-    let is_ours = |name: &str| pool.as_ref().map_or_else(|| !plane.has_pool(name), |pool| pool == name);
+/// Keeps an LVM pool's report current, its volumes active and its disks numbered, and closes replicas whose volume is
+/// damaged. Runs no LVM command until the cluster's feature level allows LVM pools.
+async fn maintain(replicas: Arc<Replicas>, pool: Arc<LvmPool>) {
+    let mut shown = replicas.shown.clone();
+    if shown.wait_for(|shown| supports_lvm(&shown.view)).await.is_err() {
+        return;
+    }
+    loop {
+        let started = Instant::now();
+        let damaged = pool.inspect(&replicas.placed()).await;
+        let pause = (started.elapsed() * LVM_PAUSE_FACTOR).clamp(LVM_PAUSE.0, LVM_PAUSE.1);
+        for assignment in replicas.assigned() {
+            let Some(reason) = damaged.get(&assignment.replica) else { continue };
+            if let Err(error) = replicas.plane.evict_replica(spec(&assignment), reason.clone()).await {
+                tracing::warn!(replica = %assignment.replica, %error, "cannot close the replica");
+            }
+        }
+        let confirmed = shown.borrow().confirmed;
+        pool.repair(&replicas.placed(), &damaged.into_keys().collect(), confirmed).await;
+        // Disks are numbered as soon as the metadata are confirmed.
+        let next = tokio::time::timeout(pause, shown.wait_for(|shown| shown.confirmed != confirmed));
+        if matches!(next.await, Ok(Err(_))) {
+            return;
+        }
+    }
+}
+
+/// Runs [`open_placed`] for each pool that has replicas, configured or not. A hung disk then holds up no other pool.
+async fn start_openers(replicas: Arc<Replicas>) {
+    let mut shown = replicas.shown.clone();
+    let (mut pools, mut openers) = (BTreeSet::new(), JoinSet::new());
+    loop {
+        for assignment in replicas.assigned() {
+            if pools.insert(assignment.pool.clone()) {
+                openers.spawn(open_placed(replicas.clone(), assignment.pool));
+            }
+        }
+        if shown.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Opens what was made before and is placed in `pool`, as soon as the metadata says so. A lost replica is made anew only
+/// when the metadata are confirmed: what was applied before that may name volumes that are gone.
+async fn open_placed(replicas: Arc<Replicas>, pool: String) {
+    let (plane, node, mut shown) = (&replicas.plane, replicas.node, replicas.shown.clone());
+    let mut lvm_rounds = plane.lvm_pools().find(|lvm| lvm.settings().serves(&pool)).map(|lvm| lvm.rounds());
     let mut open: BTreeSet<ReplicaId> = BTreeSet::new();
-    let mut told: BTreeSet<(ReplicaId, String)> = BTreeSet::new();
     let mut look_at = Instant::now();
     loop {
         // However often the metadata change.
@@ -123,7 +245,7 @@ async fn open_placed(plane: Arc<DataPlane>, node: NodeId, pool: Option<String>, 
         }
         let view = shown.borrow_and_update().view.clone();
         let mut failed = false;
-        for placed in assignments(&view, node).into_iter().filter(|placed| is_ours(&placed.pool)) {
+        for placed in assignments(&view, node).into_iter().filter(|placed| placed.pool == pool) {
             if placed.wish != (ReplicaWish::Keep { created: true }) || open.contains(&placed.replica) {
                 continue;
             }
@@ -135,21 +257,24 @@ async fn open_placed(plane: Arc<DataPlane>, node: NodeId, pool: Option<String>, 
             match plane.open_replica(spec(&placed), is_placed).await {
                 Ok(()) => {
                     open.insert(placed.replica);
+                    replicas.failures().remove(&placed.replica);
                 }
                 Err(error) => {
                     failed = true;
-                    let reason = error.to_string();
-                    if told.insert((placed.replica, reason)) {
+                    if replicas.failed(&placed, "open", &error) {
                         let (volume, replica) = (&placed.volume_name, placed.replica);
                         tracing::error!(%volume, %replica, %error, "replica can't be opened");
                     }
                 }
             }
         }
+        let lvm_round = async { lvm_rounds.as_mut()?.changed().await.ok() };
         tokio::select! {
             changed = shown.changed() => if changed.is_err() {
                 return;
             },
+            // Maintenance may have closed a replica, or activated its volume.
+            Some(()) = lvm_round => open.clear(),
             () = tokio::time::sleep_until(if failed { look_at.min(Instant::now() + RETRY) } else { look_at }) => {}
         }
     }
@@ -178,7 +303,8 @@ mod tests {
         let plane = Arc::new(DataPlane::start(config).await.unwrap());
         let shown = |confirmed| Shown { view: Arc::new(Bench::ready().machine.view(false)), leader: None, confirmed };
         let (show, shows) = watch::channel(shown(false));
-        let opener = tokio::spawn(open_placed(plane.clone(), NodeId(1), Some("p1".to_owned()), shows));
+        let replicas = Replicas { plane: plane.clone(), node: NodeId(1), shown: shows, failures: Mutex::default() };
+        let opener = tokio::spawn(start_openers(Arc::new(replicas)));
         let stands = async |wanted: fn(&ReplicaState) -> bool| {
             let until = Instant::now() + Duration::from_secs(10);
             while !plane.replicas().await.iter().any(|status| wanted(&status.state)) {

@@ -8,6 +8,7 @@
 //! ```
 //!
 //! - [`plane`]: starts and stops all of it, makes, opens and deletes replicas;
+//! - [`pool`]: where replicas are kept: directories, LVM, memory;
 //! - [`host`]: has that done as the control plane says;
 //! - [`shard`]: one data thread: its replicas, their connections, their disks;
 //! - [`channel`]: one connection: frames in, replies out;
@@ -21,6 +22,7 @@ pub mod channel;
 pub mod host;
 pub mod peer;
 pub mod plane;
+pub mod pool;
 pub mod server;
 pub mod shard;
 

@@ -1,26 +1,27 @@
 //! Starts and stops the data plane, and makes, opens and deletes replicas.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs::DirBuilder;
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
-use std::os::unix::fs::DirBuilderExt;
-use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::path::Path;
+use std::sync::{Arc, Mutex, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use proto::id::{ClusterId, Incarnation, MirrorId, NodeId, ReplicaId, VolumeId};
 use proto::limits::{BLOCK_SIZE, MAX_MIRROR_SIZE};
 use tokio::runtime::LocalOptions;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
 
+use super::pool::{self, Backend, LvmPool, LvmProblem, Pool, Purpose, blocking};
+pub use super::pool::{PoolPlace, PoolSpec, PoolStat};
 use super::shard::{self, Command, Failed, How, ShardConfig};
 use super::{server, thread_of};
+use crate::lvm::Placed;
+use crate::lvm::tags::Owner;
 use crate::replica::layout::{Layout, PAGE};
-use crate::replica::{Create, OpenError};
-use crate::store::file::{self, Usage};
-use crate::store::{EngineKind, FilePair, FileProblem, Found, MemPool, ReplicaFiles};
+use crate::replica::{Create, OpenError, ReplicaIds};
+use crate::store::{self, EngineKind, FileProblem, Found, LayoutVersion, ReplicaFiles, StoreSpec, VolumeDescriptor};
 
 /// Threads that serve volumes, unless the configuration says otherwise.
 const MAX_THREADS: usize = 4;
@@ -28,11 +29,7 @@ const MAX_THREADS: usize = 4;
 /// most. A MiB has what is to be known of 768 MiB of a replica: writes at random over more than that read a page first.
 const MAP_PART: u64 = 64;
 const MAP_BYTES: (u64, u64) = (32 << 20, 256 << 20);
-/// Block maps, and what a file system notes of many small pieces, take one part in so many of a pool.
-const FOR_MAPS: u64 = 64;
-/// How long a disk may take to say whether a pool's directory is there.
-const DISK_PATIENCE: Duration = Duration::from_secs(5);
-/// How long a data thread may take for a command. What waits for it holds up others in its pool.
+/// How long a data thread may take for a command.
 const THREAD_PATIENCE: Duration = Duration::from_secs(20);
 /// Commands and connections that wait for a data thread; whoever sends one more waits.
 const COMMANDS: usize = 64;
@@ -52,35 +49,6 @@ pub struct DataConfig {
     pub engine: EngineKind,
 }
 
-/// A pool.
-#[derive(Clone, Debug)]
-pub struct PoolSpec {
-    pub name: String,
-    pub place: PoolPlace,
-    /// Bytes that replicas may take together; `None`: what the file system has for them.
-    pub capacity: Option<u64>,
-}
-
-/// Where a pool keeps its replicas.
-#[derive(Clone, Debug)]
-pub enum PoolPlace {
-    Directory(PathBuf),
-    /// For tests.
-    Memory(MemPool),
-}
-
-/// A pool as it is, in bytes.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PoolStat {
-    pub name: String,
-    /// What replicas may take together.
-    pub capacity: u64,
-    /// What is left of it, and on the medium.
-    pub free: u64,
-    /// What replicas take.
-    pub taken: u64,
-}
-
 /// A replica as the metadata has it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaSpec {
@@ -94,12 +62,25 @@ pub struct ReplicaSpec {
     pub size_bytes: u64,
     /// It is added to a mirror that has data: made with every region dirty (R7).
     pub all_dirty: bool,
+    /// Stored with the replica, so that the volume can be assembled without the cluster.
+    pub descriptor: VolumeDescriptor,
+    /// The layout to create it with in a directory. An existing replica keeps its own.
+    pub layout: LayoutVersion,
 }
 
 impl ReplicaSpec {
     /// Its size in blocks.
     pub fn blocks(&self) -> u64 {
         self.size_bytes / BLOCK_SIZE
+    }
+
+    pub(super) fn store_spec(&self) -> StoreSpec {
+        let ids = ReplicaIds { cluster: self.cluster, volume: self.volume, mirror: self.mirror, replica: self.replica };
+        StoreSpec { ids, blocks: self.blocks(), volume: self.descriptor.clone() }
+    }
+
+    pub(super) fn placed(&self) -> Placed {
+        Placed { replica: self.replica, pool: self.pool.clone(), bytes: store::container_bytes(self.blocks()) }
     }
 
     fn is_same(&self, other: &Self) -> bool {
@@ -154,6 +135,8 @@ pub enum ReplicaProblem {
     Other { replica: ReplicaId, found: Box<ReplicaSpec> },
     #[error(transparent)]
     Files(#[from] FileProblem),
+    #[error(transparent)]
+    Lvm(#[from] LvmProblem),
     #[error("replica {replica} in pool {pool}: {error}")]
     Open { replica: ReplicaId, pool: String, error: OpenError },
     #[error("its data thread says nothing: a disk hangs")]
@@ -166,20 +149,16 @@ pub enum ReplicaProblem {
 #[derive(Debug)]
 pub struct DataPlane {
     cluster: ClusterId,
-    node: NodeId,
     addr: SocketAddr,
-    pools: BTreeMap<String, PoolSpec>,
+    /// By name.
+    pools: Vec<Pool>,
     threads: Vec<mpsc::Sender<Command>>,
     stop: watch::Sender<bool>,
     handles: Mutex<Vec<JoinHandle<()>>>,
     /// Takes connections. Not on a data thread: one whose disk hangs keeps nobody from the others.
     accepting: tokio::task::JoinHandle<()>,
-    /// In each pool one replica is made, opened or deleted at a time: a disk that hangs holds up no other.
-    changing: BTreeMap<String, tokio::sync::Mutex<()>>,
-    /// Pools in which a replica was opened: their mark must be there before another one is made.
-    used: Mutex<BTreeSet<String>>,
-    /// Pools that lack replicas, and their mark.
-    unmounted: Mutex<BTreeSet<String>>,
+    /// A lock for each replica that is being created, opened or deleted. A hung disk holds up no other replica.
+    changing: Mutex<BTreeMap<ReplicaId, Weak<tokio::sync::Mutex<()>>>>,
 }
 
 impl DataPlane {
@@ -189,20 +168,11 @@ impl DataPlane {
     /// # Errors
     /// [`StartError`].
     pub async fn start(config: DataConfig) -> Result<Self, StartError> {
-        for pool in &config.pools {
-            if let PoolPlace::Directory(path) = &pool.place {
-                let dir = path.clone();
-                let make = move || DirBuilder::new().recursive(true).mode(0o700).create(dir);
-                let made = tokio::time::timeout(DISK_PATIENCE, tokio::task::spawn_blocking(make)).await;
-                // One disk that has failed keeps neither the others nor a vote from the cluster.
-                let why = match made {
-                    Ok(Ok(Ok(()))) => continue,
-                    Ok(Ok(Err(error))) => error.to_string(),
-                    _ => "it does not answer".to_owned(),
-                };
-                tracing::error!(pool = %pool.name, path = %path.display(), error = %why, "pool can't be used");
-            }
+        let mut pools = Vec::new();
+        for spec in config.pools {
+            pools.push(Pool::start(spec, Owner { cluster: config.cluster, node: config.node }).await);
         }
+        pools.sort_by(|a, b| a.spec.name.cmp(&b.spec.name));
         config.listener.set_nonblocking(true).map_err(StartError::Listener)?;
         let addr = config.listener.local_addr().map_err(StartError::Listener)?;
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
@@ -213,20 +183,8 @@ impl DataPlane {
         let (threads, mut commands): (Vec<_>, Vec<_>) = (0..n).map(|_| mpsc::channel(COMMANDS)).unzip();
         let listener = tokio::net::TcpListener::from_std(config.listener).map_err(StartError::Listener)?;
         let accepting = tokio::spawn(server::accept(listener, cluster, threads.clone()));
-        let changing = config.pools.iter().map(|pool| (pool.name.clone(), tokio::sync::Mutex::default())).collect();
-        let plane = Self {
-            cluster: config.cluster,
-            node: config.node,
-            addr,
-            pools: config.pools.into_iter().map(|pool| (pool.name.clone(), pool)).collect(),
-            threads,
-            stop,
-            handles: Mutex::default(),
-            accepting,
-            changing,
-            used: Mutex::default(),
-            unmounted: Mutex::default(),
-        };
+        let (handles, changing) = (Mutex::default(), Mutex::default());
+        let plane = Self { cluster, addr, pools, threads, stop, handles, accepting, changing };
         for (i, commands) in commands.drain(..).enumerate() {
             let (started, start) = oneshot::channel();
             let (config, stopped) = (shard_config.clone(), stopped.clone());
@@ -257,18 +215,14 @@ impl DataPlane {
     /// # Errors
     /// [`ReplicaProblem`]; another's files are never touched.
     pub async fn create_replica(&self, spec: ReplicaSpec) -> Result<(), ReplicaProblem> {
-        let _one = self.change(&spec.pool).await?;
+        let _one = self.change(spec.replica).await;
         match self.found(&spec).await? {
             // It is durable when it is open.
             Some(ReplicaState::Opening) => return Err(ReplicaProblem::Hangs),
             Some(_) => return Ok(()),
             None => {}
         }
-        let is_known = |pools: &Mutex<BTreeSet<String>>| pools.lock().expect("not poisoned").contains(&spec.pool);
-        if is_known(&self.used) || is_known(&self.unmounted) {
-            self.must_be_mounted(&spec.pool).await?;
-        }
-        let (files, found) = self.files(&spec, true).await?;
+        let (files, found) = self.pool(&spec.pool)?.files(&spec, Purpose::Create).await?;
         let new = if spec.all_dirty { Create::AllDirty } else { Create::Clean };
         let create = made_as(found, new);
         if !found.meta {
@@ -292,7 +246,8 @@ impl DataPlane {
         spec: ReplicaSpec,
         may_rebuild: impl FnOnce() -> bool,
     ) -> Result<(), ReplicaProblem> {
-        let _one = self.change(&spec.pool).await?;
+        self.pool(&spec.pool)?;
+        let _one = self.change(spec.replica).await;
         if self.found(&spec).await?.is_some() {
             return Ok(());
         }
@@ -307,21 +262,7 @@ impl DataPlane {
     }
 
     async fn open_or_rebuild(&self, spec: &ReplicaSpec, may_rebuild: bool) -> Result<(), ReplicaProblem> {
-        let known = self.files(spec, false).await;
-        if matches!(known, Err(ReplicaProblem::Files(FileProblem::Missing { .. }))) {
-            let mounted = self.must_be_mounted(&spec.pool).await;
-            if may_rebuild {
-                mounted?;
-            }
-        }
-        let (files, found) = match known {
-            Err(ReplicaProblem::Files(FileProblem::Missing { path })) if may_rebuild => {
-                tracing::error!(replica = %spec.replica, pool = %spec.pool, path = %path.display(),
-                    "replica is lost: made anew, to be resynchronised");
-                self.files(spec, true).await?
-            }
-            other => other?,
-        };
+        let (files, found) = self.pool(&spec.pool)?.files(spec, Purpose::Open { may_rebuild }).await?;
         let create = made_as(found, Create::Lost);
         let error = match found.meta {
             false => OpenError::NoSuperblock { empty: true },
@@ -352,66 +293,51 @@ impl DataPlane {
         pool: &str,
         created: bool,
     ) -> Result<(), ReplicaProblem> {
-        let _one = self.change(pool).await?;
-        let place = self.place(pool)?;
+        let pool = self.pool(pool)?;
+        let _one = self.change(replica).await;
         self.ask(volume, |done| Command::Close { replica, done }).await?;
-        match place {
-            PoolPlace::Memory(pool) => pool.delete(replica),
-            PoolPlace::Directory(dir) => {
-                let dir = dir.clone();
-                let found = blocking(move || file::delete(&dir, replica)).await?;
-                if created && !found {
-                    self.must_be_mounted(pool).await?;
-                }
-            }
-        }
-        Ok(())
+        pool.delete(replica, created).await
     }
 
-    /// The pools as they are. Of one that can't be measured nothing is free.
-    pub async fn pool_usage(&self) -> Vec<PoolStat> {
-        let mut measured = Vec::new();
-        for pool in self.pools.values() {
-            let was_unmounted = self.unmounted.lock().expect("not poisoned").contains(&pool.name);
-            let is_unmounted = was_unmounted && self.must_be_mounted(&pool.name).await.is_err();
-            let usage = match &pool.place {
-                // Nothing is to be placed there.
-                PoolPlace::Directory(_) if is_unmounted => None,
-                PoolPlace::Memory(_) => Some(Usage { device: 0, free: u64::MAX, taken: 0 }),
-                PoolPlace::Directory(dir) => {
-                    let path = dir.clone();
-                    let usage = tokio::task::spawn_blocking(move || file::usage(&path)).await;
-                    let usage = usage.unwrap_or_else(|e| Err(io::Error::other(e)));
-                    let unmeasured = |error: &io::Error| {
-                        tracing::warn!(pool = %pool.name, path = %dir.display(), %error, "pool can't be measured");
-                    };
-                    usage.inspect_err(unmeasured).ok()
-                }
-            };
-            measured.push((pool, usage));
+    /// Closes a replica whose device is damaged or gone, and refuses its requests until it is opened again.
+    pub(super) async fn evict_replica(&self, spec: ReplicaSpec, reason: String) -> Result<(), ReplicaProblem> {
+        let replica = spec.replica;
+        let _one = self.change(replica).await;
+        // The disk may have lost its write cache, so the replica must not reopen with its cache counted as intact.
+        store::forget_device(replica);
+        if self.found(&spec).await?.is_none() {
+            return Ok(());
         }
-        let stat = |(pool, usage): &(&PoolSpec, Option<Usage>)| {
-            let name = pool.name.clone();
-            let Some(Usage { device, free, taken }) = *usage else {
-                return PoolStat { name, capacity: 0, free: 0, taken: 0 };
-            };
-            let capacity = pool.capacity.unwrap_or_else(|| part_of(device, free, &measured));
-            PoolStat { name, capacity, free: free.min(capacity.saturating_sub(taken)), taken }
-        };
-        measured.iter().map(stat).collect()
+        tracing::error!(%replica, pool = %spec.pool, %reason, "closing the replica");
+        let closed = self.ask(spec.volume, |done| Command::Close { replica, done }).await;
+        store::forget_device(replica);
+        closed?;
+        self.thread(spec.volume).send(Command::Refuse { spec, reason }).await.map_err(|_| ReplicaProblem::Stopping)
+    }
+
+    /// Measures every pool but the LVM pools. A pool that cannot be measured has nothing free.
+    pub async fn pool_usage(&self) -> Vec<PoolStat> {
+        pool::measure(&self.pools).await
     }
 
     /// Whether there is a pool of this name.
     pub fn has_pool(&self, name: &str) -> bool {
-        self.pools.contains_key(name)
+        self.pool(name).is_ok()
     }
 
     /// The directory of a pool, for messages.
     pub fn pool_path(&self, name: &str) -> Option<&Path> {
-        match &self.pools.get(name)?.place {
-            PoolPlace::Directory(path) => Some(path),
-            PoolPlace::Memory(_) => None,
+        match &self.pool(name).ok()?.backend {
+            Backend::Directory(pool) => Some(pool.path()),
+            Backend::Lvm(_) | Backend::Memory(_) => None,
         }
+    }
+
+    pub(super) fn lvm_pools(&self) -> impl Iterator<Item = &Arc<LvmPool>> {
+        self.pools.iter().filter_map(|pool| match &pool.backend {
+            Backend::Lvm(pool) => Some(pool),
+            Backend::Directory(_) | Backend::Memory(_) => None,
+        })
     }
 
     /// What is known of a replica; `None`: it is not here.
@@ -451,33 +377,19 @@ impl DataPlane {
         std::mem::take(&mut *self.handles.lock().expect("not poisoned")).into_iter().for_each(join);
     }
 
-    async fn change(&self, pool: &str) -> Result<tokio::sync::MutexGuard<'_, ()>, ReplicaProblem> {
-        let lock = self.changing.get(pool).ok_or_else(|| ReplicaProblem::UnknownPool(pool.to_owned()))?;
-        Ok(lock.lock().await)
-    }
-
-    fn place(&self, pool: &str) -> Result<&PoolPlace, ReplicaProblem> {
-        let known = self.pools.get(pool).map(|pool| &pool.place);
-        known.ok_or_else(|| ReplicaProblem::UnknownPool(pool.to_owned()))
-    }
-
-    /// What its mark says.
-    fn mark_of(&self, pool: &str) -> String {
-        format!("pool {pool} of node {} of cluster {}\n", self.node, self.cluster)
-    }
-
-    /// For a pool that lacks a replica: nothing is made there while it may be another file system's mount point.
-    async fn must_be_mounted(&self, pool: &str) -> Result<(), ReplicaProblem> {
-        let PoolPlace::Directory(dir) = self.place(pool)? else { return Ok(()) };
-        let (dir, whose) = (dir.clone(), self.mark_of(pool));
-        let checked = blocking(move || file::must_be_marked(&dir, &whose)).await;
-        let mut unmounted = self.unmounted.lock().expect("not poisoned");
-        if checked.is_err() {
-            unmounted.insert(pool.to_owned())
-        } else {
-            unmounted.remove(pool)
+    async fn change(&self, replica: ReplicaId) -> OwnedMutexGuard<()> {
+        let lock = {
+            let mut locks = self.changing.lock().expect("not poisoned");
+            locks.retain(|_, lock| lock.strong_count() > 0);
+            let lock = locks.get(&replica).and_then(Weak::upgrade).unwrap_or_default();
+            locks.insert(replica, Arc::downgrade(&lock));
+            lock
         };
-        checked
+        lock.lock_owned().await
+    }
+
+    fn pool(&self, name: &str) -> Result<&Pool, ReplicaProblem> {
+        self.pools.iter().find(|pool| pool.serves(name)).ok_or_else(|| ReplicaProblem::UnknownPool(name.to_owned()))
     }
 
     fn thread(&self, volume: VolumeId) -> &mpsc::Sender<Command> {
@@ -504,7 +416,7 @@ impl DataPlane {
         if size == 0 || !size.is_multiple_of(BLOCK_SIZE) || size > MAX_MIRROR_SIZE {
             return Err(ReplicaProblem::Size(size));
         }
-        self.place(&spec.pool)?;
+        self.pool(&spec.pool)?;
         let replica = spec.replica;
         let Some(status) = self.ask(spec.volume, |done| Command::Status { replica, done }).await? else {
             return Ok(None);
@@ -516,50 +428,13 @@ impl DataPlane {
         }
     }
 
-    async fn files(&self, spec: &ReplicaSpec, create: bool) -> Result<(ReplicaFiles, Found), ReplicaProblem> {
-        let replica = spec.replica;
-        match self.place(&spec.pool)? {
-            PoolPlace::Directory(dir) => {
-                let (dir, layout) = (dir.clone(), Layout::new(spec.blocks()));
-                let whose = self.mark_of(&spec.pool);
-                let open = move || {
-                    let files = FilePair::open(&dir, replica, layout, create)?;
-                    let marked = file::mark(&dir, &whose);
-                    if let Err(problem) = &marked {
-                        tracing::warn!(%problem, "pool is not marked");
-                    }
-                    // A process that was killed after a failed sync, and before it could reopen the replica, has left
-                    // pages behind that look as if they were on the disk. No later sync would write them.
-                    files.0.drop_cache();
-                    Ok((files, marked.is_ok()))
-                };
-                let ((files, found), marked) = blocking(open).await?;
-                if marked {
-                    self.used.lock().expect("not poisoned").insert(spec.pool.clone());
-                }
-                Ok((ReplicaFiles::File(files.into()), found))
-            }
-            PoolPlace::Memory(pool) => {
-                let missing = || FileProblem::Missing { path: replica.to_string().into() };
-                let known = pool.open(replica, false);
-                let found = known.as_ref().map_or(Found { data: false, meta: false }, |files| {
-                    let lengths = files.lengths();
-                    Found { data: lengths.data > 0, meta: lengths.meta > 0 }
-                });
-                let files = pool.open(replica, create).ok_or_else(missing)?;
-                Ok((ReplicaFiles::Mem(files), found))
-            }
-        }
-    }
-
     /// Empty metadata is durable before the superblock, and the names before that (§6).
     async fn make(&self, spec: &ReplicaSpec, files: ReplicaFiles, create: Create) -> Result<(), ReplicaProblem> {
-        let layout = Layout::new(spec.blocks());
         match &files {
-            ReplicaFiles::Mem(files) => files.size(&layout, true),
+            ReplicaFiles::Mem(files) => files.size(&Layout::new(spec.blocks()), true),
             ReplicaFiles::File(files) => {
-                let files = files.clone();
-                blocking(move || files.size()).await?;
+                let (files, store_spec) = (files.clone(), spec.store_spec());
+                blocking(move || files.format(&store_spec, create)).await?;
             }
         }
         self.open(spec, files, How::Create(create)).await
@@ -591,20 +466,6 @@ pub fn is_unmade(error: &OpenError) -> bool {
     matches!(error, OpenError::NoSuperblock { .. } | OpenError::Truncated { .. })
 }
 
-/// What a pool without a capacity of its own may give away: pools share a file system, however full each of them is, but for
-/// what others may take by their capacity, and for what it needs itself, as the block maps do.
-fn part_of(device: u64, free: u64, measured: &[(&PoolSpec, Option<Usage>)]) -> u64 {
-    let (mut room, mut promised, mut sharing) = (free, 0_u64, 0);
-    for (pool, usage) in measured {
-        let Some(usage) = usage.as_ref().filter(|usage| usage.device == device) else { continue };
-        room = room.saturating_add(usage.taken);
-        promised = promised.saturating_add(pool.capacity.unwrap_or(0));
-        sharing += u64::from(pool.capacity.is_none());
-    }
-    let part = room.saturating_sub(promised) / sharing.max(1);
-    part - part / FOR_MAPS
-}
-
 /// How many pages of block maps the process keeps in memory.
 fn map_pages() -> usize {
     let memory = rustix::system::sysinfo();
@@ -615,15 +476,6 @@ fn map_pages() -> usize {
 fn join(handle: JoinHandle<()>) {
     if handle.join().is_err() {
         tracing::error!("a data thread panicked");
-    }
-}
-
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, FileProblem> + Send + 'static,
-) -> Result<T, ReplicaProblem> {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(result) => Ok(result?),
-        Err(_) => Err(ReplicaProblem::Stopping),
     }
 }
 
@@ -647,23 +499,4 @@ fn run_thread(
     });
     // A disk that hangs must not keep the process.
     runtime.shutdown_timeout(std::time::Duration::from_secs(1));
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn pools_that_share_a_file_system_promise_it_once_however_full_they_are() {
-        let spec = |capacity| PoolSpec { name: "a".into(), place: PoolPlace::Memory(MemPool::default()), capacity };
-        let (open, limited) = (spec(None), spec(Some(64_000)));
-        let pool = |taken| Some(Usage { device: 7, free: 128_000 - taken, taken });
-        let part = |taken, free| {
-            let elsewhere = Some(Usage { device: 8, free: 1 << 40, taken: 9 });
-            part_of(7, free, &[(&open, pool(taken)), (&open, pool(0)), (&limited, pool(0)), (&open, elsewhere)])
-        };
-        // Half of what the third leaves, less a 64th.
-        assert_eq!(part(0, 128_000), 31_500);
-        assert_eq!(part(30_000, 98_000), 31_500);
-    }
 }

@@ -1,10 +1,24 @@
-//! LVM as storage for replicas.
+//! LVM as storage for replicas: one logical volume each, found by its tags.
+//!
+//! - [`command`] runs `lvm`, and [`report`] parses its JSON;
+//! - [`Facts`] joins a report with the cluster's placement. The decisions are pure functions of it: [`plan`] (open,
+//!   create, remove, activate), `disks` (disk numbers) and [`health`] (capacity and problems);
+//! - [`tags`] has the names and tags, and [`device`] checks an active volume's block device.
+//!
+//! [`crate::data::pool::LvmPool`] carries the decisions out.
 
+pub mod command;
+pub mod device;
+mod disks;
+mod facts;
+pub mod health;
+pub mod plan;
+pub mod report;
+pub mod tags;
 mod target;
+#[cfg(test)]
+mod tests;
 
+pub use facts::{Facts, Placed, Settings};
+pub use tags::disk_number;
 pub use target::{BadTarget, Target};
-
-/// The number of the disk that `name` stands for, if it names a disk of the thick pool `pool`: `pool.3` is disk 3.
-pub fn disk_number(pool: &str, name: &str) -> Option<u32> {
-    name.strip_prefix(pool)?.strip_prefix('.')?.parse().ok()
-}

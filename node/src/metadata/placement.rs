@@ -2,22 +2,65 @@
 //!
 //! A mirror's replicas lie on distinct nodes. Mirror *m* begins *m* nodes further on, so that with more nodes than
 //! replicas every node gets its share (RAID-1E over nodes) and with as many nodes each still has one of each
-//! mirror. The first node is the one with the roomiest pool. On a node the pool with the most space left, after
-//! everything already placed, is taken; equal ones in the order of their names. Nodes that have
-//! not room for all mirrors to come are left out while there are others.
+//! mirror. The first node is the one with the roomiest pool. On a node, the pool with the fewest replicas of this
+//! volume is taken, so that the stripe spans all disks; ties go to the most space left, then to the first name. Nodes that
+//! have not room for all mirrors to come are left out while there are others.
 
 use std::collections::BTreeMap;
 
-use proto::cluster::{Refusal, VolumeSpec};
+use proto::cluster::{ClusterView, Refusal, VolumeSpec};
 use proto::convert::check_name;
 use proto::id::NodeId;
 use proto::limits::{BLOCK_SIZE, MAX_MIRROR_SIZE, MAX_MIRRORS, MAX_REPLICAS};
+
+use crate::store::container_bytes;
 
 /// Largest chunk: as much as one request of an initiator usefully spans.
 pub const MAX_CHUNK: u32 = 16 << 20;
 
 /// Bytes that may still be given to replicas, per node and pool.
 pub type Space = BTreeMap<NodeId, BTreeMap<String, u64>>;
+
+/// What a pool can still take.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Room {
+    /// Bytes not given to replicas yet.
+    pub bytes: u64,
+    /// An LVM pool's extent size; 0 for a directory.
+    pub extent_bytes: u64,
+}
+
+/// The [`Room`] of each node's pools.
+pub type Rooms = BTreeMap<NodeId, BTreeMap<String, Room>>;
+
+impl Room {
+    /// Bytes that a replica of `size` bytes takes. A logical volume also holds the replica's metadata, in whole extents.
+    fn cost(self, size: u64) -> u64 {
+        match self.extent_bytes {
+            0 => size,
+            extent => container_bytes(size / BLOCK_SIZE).div_ceil(extent).saturating_mul(extent),
+        }
+    }
+}
+
+/// The pools' capacities less the cost of the replicas placed there. A closed pool has no room.
+pub fn rooms(view: &ClusterView) -> Rooms {
+    let mut rooms = Rooms::new();
+    for pool in &view.pools {
+        let (closed, extent_bytes) =
+            pool.detail.as_ref().map_or((false, 0), |detail| (detail.closed, detail.extent_bytes));
+        let room = Room { bytes: if closed { 0 } else { pool.capacity }, extent_bytes };
+        rooms.entry(pool.node).or_default().insert(pool.name.clone(), room);
+    }
+    for mirror in view.volumes.iter().flat_map(|volume| &volume.mirrors) {
+        for replica in &mirror.replicas {
+            if let Some(room) = rooms.get_mut(&replica.node).and_then(|pools| pools.get_mut(&replica.pool)) {
+                room.bytes = room.bytes.saturating_sub(room.cost(mirror.size));
+            }
+        }
+    }
+    rooms
+}
 
 /// One mirror's size and its replicas' places.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -70,26 +113,35 @@ pub fn mirror_size(spec: &VolumeSpec, index: u32) -> u64 {
     mine.max(1).saturating_mul(chunk)
 }
 
+/// Places a volume's replicas in directory pools.
+///
+/// # Errors
+/// As [`place_in`].
+pub fn place(spec: &VolumeSpec, space: &Space) -> Result<Vec<MirrorPlan>, Refusal> {
+    let room = |(name, bytes): (&String, &u64)| (name.clone(), Room { bytes: *bytes, extent_bytes: 0 });
+    place_in(spec, &space.iter().map(|(node, pools)| (*node, pools.iter().map(room).collect())).collect())
+}
+
 /// Places a volume's replicas.
 ///
 /// # Errors
 /// What [`check_spec`] refuses; [`Refusal::TooFewNodes`]; [`Refusal::NoSpace`] with the numbers.
-pub fn place(spec: &VolumeSpec, space: &Space) -> Result<Vec<MirrorPlan>, Refusal> {
+pub fn place_in(spec: &VolumeSpec, rooms: &Rooms) -> Result<Vec<MirrorPlan>, Refusal> {
     check_spec(spec)?;
-    let mut left: Vec<(NodeId, BTreeMap<String, u64>)> =
-        space.iter().filter(|(_, pools)| !pools.is_empty()).map(|(id, pools)| (*id, pools.clone())).collect();
-    left.sort_by_key(|(_, pools)| std::cmp::Reverse(pools.values().max().copied()));
+    let mut left: Vec<(NodeId, BTreeMap<String, Room>)> =
+        rooms.iter().filter(|(_, pools)| !pools.is_empty()).map(|(id, pools)| (*id, pools.clone())).collect();
+    left.sort_by_key(|(_, pools)| std::cmp::Reverse(pools.values().map(|room| room.bytes).max()));
     let wanted = spec.replicas as usize;
     if left.len() < wanted {
         return Err(Refusal::TooFewNodes { wanted: spec.replicas, available: left.len() as u32 });
     }
-    let mut plans = Vec::new();
+    let mut plans: Vec<MirrorPlan> = Vec::new();
     for index in 0..spec.stripes {
         let size = mirror_size(spec, index);
         // Those first that have not room for all mirrors to come, or small nodes might be taken together and leave too few
         // for the last ones; of equals each mirror begins with the next one.
         let to_come = u64::from(spec.stripes - index);
-        let room = |at: usize| left[at].1.values().map(|free| free / size).sum::<u64>().min(to_come);
+        let room = |at: usize| left[at].1.values().map(|room| room.bytes / room.cost(size)).sum::<u64>().min(to_come);
         let turn = |at: usize| (at + left.len() - index as usize % left.len()) % left.len();
         let mut taken: Vec<usize> = (0..left.len()).filter(|at| room(*at) > 0).collect();
         taken.sort_by_key(|at| (std::cmp::Reverse(room(*at)), turn(*at)));
@@ -98,22 +150,26 @@ pub fn place(spec: &VolumeSpec, space: &Space) -> Result<Vec<MirrorPlan>, Refusa
         let mut places = Vec::new();
         for at in taken {
             let (node, pools) = &mut left[at];
-            let (pool, free) = pools.iter_mut().rev().max_by_key(|(_, free)| **free).expect("it has room");
-            *free -= size;
+            let earlier = || plans.iter().flat_map(|plan| &plan.places);
+            let replicas_in = |pool: &str| earlier().filter(|place| place.0 == *node && place.1 == pool).count();
+            let fitting = pools.iter_mut().filter(|(_, room)| room.bytes >= room.cost(size));
+            let best = fitting.min_by_key(|(pool, room)| (replicas_in(pool), std::cmp::Reverse(room.bytes)));
+            let (pool, room) = best.expect("it has room");
+            room.bytes -= room.cost(size);
             places.push((*node, pool.clone()));
         }
         if places.len() < wanted {
-            let mut roomiest: Vec<u64> =
-                left.iter().map(|(_, pools)| pools.values().copied().max().unwrap_or(0)).collect();
-            roomiest.sort_unstable_by(|a, b| b.cmp(a));
+            let passed_over = left.iter().filter(|(node, _)| places.iter().all(|place| place.0 != *node));
+            let roomiest = passed_over.flat_map(|(_, pools)| pools.values()).max_by_key(|room| room.bytes);
+            let roomiest = roomiest.expect("there are as many nodes with pools as replicas");
             return Err(Refusal::NoSpace {
                 place: format!(
                     "mirror {} of {} needs {wanted} nodes with a pool that can take it; the pool that would be taken",
                     index + 1,
                     spec.stripes
                 ),
-                wanted: size,
-                available: roomiest[places.len().min(roomiest.len() - 1)..].first().copied().unwrap_or(0),
+                wanted: roomiest.cost(size),
+                available: roomiest.bytes,
             });
         }
         plans.push(MirrorPlan { size, places });
@@ -154,6 +210,39 @@ mod tests {
             pools.sort();
             assert_eq!(pools, ["p1", "p2", "p3", "p4", "p5"]);
         }
+    }
+
+    fn disks(bytes: [u64; 5]) -> Rooms {
+        let disk = |(n, bytes)| (format!("disk.{n}"), Room { bytes, extent_bytes: 4 << 20 });
+        (1..=3).map(|node| (NodeId(node), (1..).zip(bytes).map(disk).collect())).collect()
+    }
+
+    #[test]
+    fn a_stripe_spans_all_disks_although_one_could_hold_it() {
+        let plans =
+            place_in(&spec(75 << 30, 3, 5), &disks([16 << 30, 16 << 30, 500 << 30, 16 << 30, 16 << 30])).unwrap();
+        let places: std::collections::BTreeSet<_> = plans.iter().flat_map(|plan| &plan.places).collect();
+        assert_eq!(places.len(), 15);
+    }
+
+    #[test]
+    fn a_logical_volume_needs_room_for_metadata_in_whole_extents() {
+        let volume = spec(75 << 30, 3, 5);
+        let Err(Refusal::NoSpace { wanted, .. }) = place_in(&volume, &disks([15 << 30; 5])) else { panic!("placed") };
+        assert!(wanted > 15 << 30 && wanted.is_multiple_of(4 << 20), "{wanted}");
+        assert!(place_in(&volume, &disks([wanted; 5])).is_ok());
+        assert!(place_in(&volume, &disks([wanted - 1; 5])).is_err());
+    }
+
+    #[test]
+    fn placed_replicas_are_charged_their_cost_and_closed_pools_have_no_room() {
+        let mut view = crate::metadata::state::tests::Bench::ready().machine.view(false);
+        for (pool, closed) in view.pools.iter_mut().zip([false, true]) {
+            pool.capacity = 128 << 20;
+            pool.detail = Some(proto::cluster::PoolDetail { extent_bytes: 32 << 20, closed, ..Default::default() });
+        }
+        let left: Vec<u64> = rooms(&view).values().map(|pools| pools["p1"].bytes).collect();
+        assert_eq!(left, [96 << 20, 0, 3 << 20]);
     }
 
     #[test]

@@ -1,0 +1,69 @@
+//! The names and tags that md99 gives to LVM objects.
+//!
+//! | Object | Tag | Meaning |
+//! |---|---|---|
+//! | logical volume | `md99.cluster=UUID`, `md99.node=ID`, `md99.replica=UUID` | it holds this replica |
+//! | logical volume | `md99.unformatted` | it replaces a lost one and still has the extents' old contents |
+//! | volume group | `md99.disk.N=PV_UUID` | this physical volume is disk N |
+
+use proto::id::{ClusterId, NodeId, ReplicaId};
+
+/// See the module's table.
+pub const UNFORMATTED: &str = "md99.unformatted";
+
+const CLUSTER: &str = "md99.cluster=";
+const NODE: &str = "md99.node=";
+const REPLICA: &str = "md99.replica=";
+const DISK: &str = "md99.disk.";
+
+/// The node that a logical volume belongs to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Owner {
+    pub cluster: ClusterId,
+    pub node: NodeId,
+}
+
+impl Owner {
+    /// The tags of this node's logical volume for `replica`.
+    pub(super) fn tags(self, replica: ReplicaId) -> [String; 3] {
+        [format!("{CLUSTER}{}", self.cluster.0), format!("{NODE}{}", self.node.0), replica_tag(replica)]
+    }
+}
+
+/// Reads a logical volume's tags; `None` unless all three are present and valid.
+pub(super) fn parse(tags: &[String]) -> Option<(Owner, ReplicaId)> {
+    let value = |key: &str| tags.iter().find_map(|tag| tag.strip_prefix(key));
+    let cluster = ClusterId(value(CLUSTER)?.parse().ok()?);
+    let node = NodeId(value(NODE)?.parse().ok()?);
+    Some((Owner { cluster, node }, ReplicaId(value(REPLICA)?.parse().ok()?)))
+}
+
+/// The tag that identifies a replica's logical volume.
+pub fn replica_tag(replica: ReplicaId) -> String {
+    format!("{REPLICA}{}", replica.0)
+}
+
+/// The name of a new logical volume. An operator may rename it.
+pub fn volume_name(replica: ReplicaId) -> String {
+    format!("md99-{}", replica.0)
+}
+
+pub(super) fn disk_tag(number: u32, pv_uuid: &str) -> String {
+    format!("{DISK}{number}={pv_uuid}")
+}
+
+/// The disk number and physical volume UUID in a volume group's tag.
+pub(super) fn parse_disk_tag(tag: &str) -> Option<(u32, &str)> {
+    let (number, uuid) = tag.strip_prefix(DISK)?.split_once('=')?;
+    Some((number.parse().ok()?, uuid))
+}
+
+/// The name under which the cluster knows one disk of the thick pool `pool`.
+pub(super) fn disk_name(pool: &str, number: u32) -> String {
+    format!("{pool}.{number}")
+}
+
+/// The number of the disk that `name` stands for, if it names a disk of the thick pool `pool`: `pool.3` is disk 3.
+pub fn disk_number(pool: &str, name: &str) -> Option<u32> {
+    name.strip_prefix(pool)?.strip_prefix('.')?.parse().ok()
+}
