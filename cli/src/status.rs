@@ -1,5 +1,7 @@
 //! `cluster status`: the truth at this moment, and where it is not known, that.
 
+pub mod pools;
+
 use std::fmt;
 use std::path::Path;
 use std::time::Duration;
@@ -117,10 +119,14 @@ pub fn judge(status: &ClusterStatus) -> Verdict {
     }
     // Where all that was placed is written, nothing grows any more.
     let may_grow = |pool: &&Pool| placed_in(&status.view, pool) > pool.capacity.saturating_sub(pool.free);
-    let full = status.view.pools.iter().filter(|pool| pool.free < pool.capacity / NEARLY_FULL);
+    let full = status.view.pools.iter().filter(|pool| !pools::is_lvm(pool) && pool.free < pool.capacity / NEARLY_FULL);
     for pool in full.filter(may_grow) {
         let (node, free) = (name(&status.view, pool.node), size::show(pool.free));
         verdict.note(Health::Degraded, format!("pool {} of {node} is nearly full: {free} left", pool.name));
+    }
+    for pool in &status.view.pools {
+        pools::problems(&status.view, pool).into_iter().for_each(|problem| verdict.note(Health::Degraded, problem));
+        pools::notes(&status.view, pool).into_iter().for_each(|note| verdict.note(Health::Healthy, note));
     }
     for volume in &status.view.volumes {
         judge_volume(status, volume, &mut verdict);
@@ -664,6 +670,24 @@ mod tests {
     #[test]
     fn all_present_is_healthy() {
         assert_eq!(judge(&status()), Verdict { health: Health::Healthy, why: Vec::new() });
+    }
+
+    #[test]
+    fn pool_problems_degrade_health_and_notes_do_not() {
+        let verdict = |level, detail| {
+            let mut status = status();
+            status.view.feature_level = level;
+            let (name, kind, path) = ("disk".into(), "lvm".into(), "vg".into());
+            status.view.pools.push(Pool { node: NodeId(1), name, kind, path, capacity: 0, free: 0, detail });
+            let Verdict { health, why } = judge(&status);
+            format!("{health} {}", why.join("; "))
+        };
+        let noted = PoolDetail { notes: vec!["kept".into()], ..PoolDetail::default() };
+        assert_eq!(verdict(FeatureLevel::LVM_POOLS, Some(noted)), "HEALTHY pool disk of node-1: kept");
+        let full = PoolDetail { problems: vec!["full".into()], ..PoolDetail::default() };
+        assert_eq!(verdict(FeatureLevel::LVM_POOLS, Some(full)), "DEGRADED pool disk of node-1: full");
+        let waiting = verdict(FeatureLevel::BASE, None);
+        assert!(waiting.starts_with("DEGRADED") && waiting.ends_with("`cluster finish-upgrade`"), "{waiting}");
     }
 
     #[test]

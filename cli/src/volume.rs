@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use crate::config::Cluster;
 use crate::daemon::StopSignals;
 use crate::failure::{Failure, Outcome};
-use crate::status::Owner;
+use crate::status::{Owner, pools};
 use crate::{gateway, node, render, size, status};
 
 /// How long nodes may take to create a volume's replicas.
@@ -38,6 +38,8 @@ const GONE_AFTER: Duration = Duration::from_secs(8);
 const RECOVER_PATIENCE: Duration = Duration::from_secs(60);
 /// How long nodes may take to delete a volume's replicas.
 const FREE_PATIENCE: Duration = Duration::from_secs(20);
+/// Added to the time for creating or deleting, for each replica in an LVM pool: a node runs one LVM command at a time.
+const LVM_REPLICA_ALLOWANCE: Duration = Duration::from_secs(10);
 /// Between two looks.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
@@ -193,7 +195,11 @@ pub async fn create(config: Option<&Path>, args: CreateArgs) -> Outcome {
             Some(gateway::choose(&before, args.gateway.as_deref()).map_err(|failure| failure.while_doing(&attempt))?)
         }
     };
-    make(&cluster, spec(&args, export.clone())).await?;
+    // A refusal for lack of space does not say why a pool has none.
+    let closed = before.view.pools.iter().filter(|pool| pools::is_closed(&before.view, pool));
+    let problems = closed.flat_map(|pool| pools::problems(&before.view, pool));
+    let problems: String = problems.map(|problem| format!("\n  - {problem}")).collect();
+    make(&cluster, spec(&args, export.clone())).await.map_err(|failure| failure.and(&problems))?;
     let after = cluster.status(false).await?;
     let volume = find(&after, &args.name)?;
     if args.json {
@@ -276,6 +282,13 @@ fn only_for_down(status: &ClusterStatus, waiting: &[&ReplicaInfo], since: &mut O
     since.is_some_and(|since| since.elapsed() > DOWN_PATIENCE)
 }
 
+/// The extra time that this volume's replicas in LVM pools may take.
+fn lvm_allowance(view: &ClusterView, volume: &VolumeInfo) -> Duration {
+    let holds = |pool: &Pool, replica: &ReplicaInfo| pool.node == replica.node && pool.name == replica.pool;
+    let on_lvm = |replica: &&ReplicaInfo| view.pools.iter().any(|pool| pools::is_lvm(pool) && holds(pool, replica));
+    LVM_REPLICA_ALLOWANCE * volume.mirrors.iter().flat_map(|mirror| &mirror.replicas).filter(on_lvm).count() as u32
+}
+
 /// Waits until every replica has been created.
 async fn wait_made(cluster: &Cluster, volume: &VolumeInfo) -> Outcome {
     let started = Instant::now();
@@ -296,7 +309,8 @@ async fn wait_made(cluster: &Cluster, volume: &VolumeInfo) -> Outcome {
                 .next("mend or leave that pool, then create the volume again"));
         }
         let waiting: Vec<&ReplicaInfo> = replicas().filter(|replica| !replica.ready).collect();
-        if only_for_down(&status, &waiting, &mut only_down_since) || started.elapsed() > CREATE_PATIENCE {
+        let limit = CREATE_PATIENCE + lvm_allowance(&status.view, volume);
+        if only_for_down(&status, &waiting, &mut only_down_since) || started.elapsed() > limit {
             let mut nodes: Vec<String> = waiting
                 .iter()
                 .map(|replica| {
@@ -547,7 +561,8 @@ pub(crate) async fn wait_freed(cluster: &Cluster, deleted: VolumeId) -> Outcome 
         let status = cluster.status(false).await?;
         let Some(left) = status.view.volume(deleted) else { return Ok(()) };
         let waiting: Vec<&ReplicaInfo> = left.mirrors.iter().flat_map(|mirror| &mirror.replicas).collect();
-        if only_for_down(&status, &waiting, &mut only_down_since) || started.elapsed() > FREE_PATIENCE {
+        let limit = FREE_PATIENCE + lvm_allowance(&status.view, left);
+        if only_for_down(&status, &waiting, &mut only_down_since) || started.elapsed() > limit {
             return Ok(());
         }
         tokio::time::sleep(LOOK_EVERY).await;

@@ -1,12 +1,17 @@
 //! The verbs of `cluster dev`.
 
+mod lvm;
+
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand, ValueEnum};
 use client::control::{ControlClient, ControlConfig, ControlError};
-use proto::cluster::{ClusterStatus, Role};
+use node::control::config::PoolIo;
+use node::lvm::Target;
+use proto::cluster::{ClusterStatus, Pool, Role};
 use rustix::process::Signal;
 use serde_json::json;
 use tokio::time::Instant;
@@ -16,10 +21,13 @@ use super::ports;
 use super::process::State;
 use crate::daemon::StopSignals;
 use crate::failure::{Failure, Outcome};
+use crate::status::pools;
 use crate::{render, size};
 
 /// How long a new cluster may take until it is ready.
 const READY_PATIENCE: Duration = Duration::from_secs(40);
+/// The same with LVM pools, which need several LVM commands before they are reported.
+const LVM_READY_PATIENCE: Duration = Duration::from_secs(150);
 /// How long a gateway may take to close its sessions: longer than it allows itself.
 const GATEWAY_PATIENCE: Duration = Duration::from_secs(30);
 /// How long a node or witness may take to close.
@@ -41,7 +49,7 @@ pub struct DevArgs {
 
 #[derive(Debug, Subcommand)]
 enum DevCommand {
-    /// Start a cluster of separate processes on loopback, file-backed; or start the one in DIR again
+    /// Start a cluster of separate processes on loopback, on files or LVM; or start the one in DIR again
     Up(Up),
     /// Close everything cleanly: gateways first, then nodes and witnesses
     Down(Dir),
@@ -119,6 +127,13 @@ pub struct Up {
     /// Size of each pool, like 10GiB [default: its share of the free space]
     #[arg(long, value_parser = size::parse_blocks)]
     pub pool_size: Option<u64>,
+    /// Keep replicas in LVM instead of files: one VG or VG/THINPOOL for each node (needs root)
+    #[arg(long, value_name = "VG,...", value_delimiter = ',', conflicts_with_all = ["pools", "io"])]
+    pub lvm: Vec<Target>,
+    /// How replica files are read and written [default: buffered]
+    #[arg(long, value_parser = PossibleValuesParser::new(["buffered", "direct"])
+        .map(|mode| if mode == "direct" { PoolIo::Direct } else { PoolIo::Buffered }))]
+    pub io: Option<PoolIo>,
     /// Gateways [default: 1]
     #[arg(long, value_parser = clap::value_parser!(u32).range(0..=8))]
     pub gateways: Option<u32>,
@@ -140,6 +155,8 @@ impl Up {
             witnesses: None,
             pools: None,
             pool_size: None,
+            lvm: Vec::new(),
+            io: None,
             gateways: None,
             base_port: Some(0),
             portal: Some(SocketAddr::from(([127, 0, 0, 1], 0))),
@@ -147,7 +164,11 @@ impl Up {
     }
 
     fn shape(&self) -> Outcome<Shape> {
-        let nodes = self.nodes.unwrap_or(3);
+        let on_lvm = !self.lvm.is_empty();
+        let nodes = self.nodes.unwrap_or(if on_lvm { self.lvm.len() as u32 } else { 3 });
+        if on_lvm {
+            lvm::check_arguments(&self.lvm, nodes, self.pool_size.is_some())?;
+        }
         let witnesses = self.witnesses.unwrap_or(match nodes {
             1 => 0,
             2 => 1,
@@ -168,8 +189,10 @@ impl Up {
             nodes,
             witnesses,
             gateways: self.gateways.unwrap_or(1),
-            pools: self.pools.unwrap_or(5),
+            pools: self.pools.unwrap_or(if on_lvm { 1 } else { 5 }),
             pool_size: self.pool_size,
+            lvm: self.lvm.clone(),
+            io: self.io,
             base_port: self.base_port.unwrap_or(7400),
             portal,
         })
@@ -192,6 +215,15 @@ impl Up {
             if let Some(asked) = asked.filter(|asked| *asked != has) {
                 return Err(differs(dev, flag, &asked.to_string(), &has.to_string()));
             }
+        }
+        let lvm: Vec<String> = self.lvm.iter().map(Target::to_string).collect();
+        if !lvm.is_empty() && lvm != dev.lvm() {
+            let has = if dev.lvm().is_empty() { "unset".to_owned() } else { dev.lvm().join(",") };
+            return Err(differs(dev, "--lvm", &lvm.join(","), &has));
+        }
+        if let Some(asked) = self.io.filter(|asked| *asked != dev.io()) {
+            let word = |io| if io == PoolIo::Direct { "direct" } else { "buffered" };
+            return Err(differs(dev, "--io", word(asked), word(dev.io())));
         }
         match (self.portal.filter(|portal| portal.port() != 0), portal) {
             (Some(asked), Some(has)) if asked != has => {
@@ -262,7 +294,10 @@ fn shell_word(text: &str) -> String {
 pub async fn up(args: &Up) -> Outcome<Dev> {
     let shape = args.shape()?;
     let dev = match Dev::exists(&args.dir)? {
-        false => Dev::create(&args.dir, &shape)?,
+        false => {
+            lvm::check_host(&shape.lvm).await?;
+            Dev::create(&args.dir, &shape)?
+        }
         true => {
             let dev = Dev::open(&args.dir)?;
             args.fits(&dev)?;
@@ -322,7 +357,7 @@ impl Drop for EndOnDrop {
 }
 
 async fn bring_up(dev: &Dev) -> Outcome {
-    let until = Instant::now() + READY_PATIENCE;
+    let until = Instant::now() + if dev.lvm().is_empty() { READY_PATIENCE } else { LVM_READY_PATIENCE };
     let mut progress = render::Progress::new("starting:");
     let members: Vec<&Part> = dev.parts().iter().filter(|part| part.kind != Kind::Gateway).collect();
     for part in &members {
@@ -410,7 +445,8 @@ fn missing(dev: &Dev, status: &ClusterStatus) -> Option<String> {
         let Some(member) = status.view.members.iter().find(|member| member.name == part.name) else {
             return Some(format!("{} is no member yet", part.name));
         };
-        let pools = status.view.pools.iter().filter(|pool| pool.node == member.id).count();
+        let is_measured = |pool: &&Pool| !pools::is_lvm(pool) || pool.detail.is_some();
+        let pools = status.view.pools.iter().filter(|pool| pool.node == member.id).filter(is_measured).count();
         if pools < dev.pools() as usize {
             return Some(format!("{} has told of {pools} of its {} pools", part.name, dev.pools()));
         }

@@ -20,7 +20,8 @@ use std::time::{Duration, Instant};
 
 use client::gateway::GatewayConfig;
 use node::control::NodeConfig;
-use node::control::config::PoolConfig;
+use node::control::config::{PoolConfig, PoolIo};
+use node::lvm::Target;
 use proto::cluster::{ClusterDefinition, Member, Role};
 use proto::id::{ClusterId, NodeId};
 use rustix::fs::{FlockOperation, flock};
@@ -86,7 +87,12 @@ struct Plan {
     cluster: ClusterId,
     name: String,
     pools: u32,
+    /// 0 for LVM pools without a capacity of their own.
     pool_size: u64,
+    /// Each node's `lvm` key; empty for directory pools.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    lvm: Vec<String>,
+    io: Option<PoolIo>,
     parts: Vec<Part>,
 }
 
@@ -103,6 +109,10 @@ pub struct Shape {
     pub pools: u32,
     /// Bytes of each pool; `None`: its share of what the file system has free.
     pub pool_size: Option<u64>,
+    /// A volume group or thin pool for each node; empty for directory pools.
+    pub lvm: Vec<Target>,
+    /// The `io` key of directory pools.
+    pub io: Option<PoolIo>,
     /// The first of the ports; 0: any free ones.
     pub base_port: u16,
     /// The first gateway's portal; port 0: any free one.
@@ -182,13 +192,15 @@ impl Dev {
         }
         let pool_size = match shape.pool_size {
             Some(size) => size,
+            None if !shape.lvm.is_empty() => 0,
             None => share_of_free(&dir, shape.nodes * shape.pools)?,
         };
         let name = dir.file_name().map_or("dev".into(), |name| name.to_string_lossy().into_owned());
         let name: String =
             name.chars().map(|c| if c.is_ascii_alphanumeric() || c == '-' { c } else { '-' }).take(40).collect();
         let name = if name.starts_with(|c: char| c.is_ascii_alphanumeric()) { name } else { format!("dev{name}") };
-        let plan = Plan { cluster: ClusterId(Uuid::new_v4()), name, pools: shape.pools, pool_size, parts };
+        let (cluster, lvm) = (ClusterId(Uuid::new_v4()), shape.lvm.iter().map(Target::to_string).collect());
+        let plan = Plan { cluster, name, pools: shape.pools, pool_size, lvm, io: shape.io, parts };
         let dev = Self { dir, plan, _lock: lock };
         for part in dev.parts() {
             dev.write_config(part)?;
@@ -222,13 +234,7 @@ impl Dev {
     fn node_config(&self, part: &Part) -> Outcome<NodeConfig> {
         let home = self.home(part);
         let member = self.definition().members.into_iter().find(|member| member.name == part.name);
-        let mut pools = Vec::new();
-        for number in 1..=if part.kind == Kind::Node { self.plan.pools } else { 0 } {
-            let name = format!("pool-{number}");
-            let path = home.join("pools").join(&name);
-            std::fs::create_dir_all(&path).map_err(|error| Failure::path(&path, "cannot create it", error))?;
-            pools.push(PoolConfig::directory(name, path, Some(self.plan.pool_size)));
-        }
+        let pools = self.pool_configs(part)?;
         Ok(NodeConfig {
             id: member.expect("every node and witness is a member").id,
             name: part.name.clone(),
@@ -240,6 +246,22 @@ impl Dev {
             pools,
             cluster: None,
         })
+    }
+
+    fn pool_configs(&self, part: &Part) -> Outcome<Vec<PoolConfig>> {
+        let Some(node) = self.of(Kind::Node).position(|node| node == part) else { return Ok(Vec::new()) };
+        let capacity = Some(self.plan.pool_size).filter(|size| *size > 0);
+        if let Some(lvm) = self.plan.lvm.get(node) {
+            let name = if lvm.contains('/') { "thin" } else { "disk" }.to_owned();
+            return Ok(vec![PoolConfig { name, path: PathBuf::new(), lvm: Some(lvm.clone()), io: None, capacity }]);
+        }
+        let directory = |number| {
+            let name = format!("pool-{number}");
+            let path = self.home(part).join("pools").join(&name);
+            std::fs::create_dir_all(&path).map_err(|error| Failure::path(&path, "cannot create it", error))?;
+            Ok(PoolConfig { io: self.plan.io, ..PoolConfig::directory(name, path, Some(self.plan.pool_size)) })
+        };
+        (1..=self.plan.pools).map(directory).collect()
     }
 
     /// What `init` gives its members.
@@ -280,6 +302,14 @@ impl Dev {
     /// Bytes of each pool.
     pub fn pool_size(&self) -> u64 {
         self.plan.pool_size
+    }
+    /// Each node's volume group or thin pool; empty for directory pools.
+    pub fn lvm(&self) -> &[String] {
+        &self.plan.lvm
+    }
+    /// How its directory pools are read and written.
+    pub fn io(&self) -> PoolIo {
+        self.plan.io.unwrap_or(PoolIo::Buffered)
     }
     /// Processes of this kind.
     pub fn of(&self, kind: Kind) -> impl Iterator<Item = &Part> {
@@ -443,6 +473,8 @@ mod tests {
             gateways: 1,
             pools: 5,
             pool_size: Some(1 << 30),
+            lvm: Vec::new(),
+            io: None,
             base_port: 0,
             portal: "127.0.0.1:0".parse().unwrap(),
         }
@@ -466,6 +498,16 @@ mod tests {
         assert_eq!(ClusterConfig::load(&dev.config_path()).unwrap(), dev.cluster_config());
         let text = dev.part("node-9").unwrap_err().to_string();
         assert!(text.contains("node-9") && text.contains("witness-2"), "{text}");
+    }
+
+    #[test]
+    fn each_node_gets_its_own_lvm_pool() {
+        let dir = tempfile::tempdir().unwrap();
+        let lvm = ["a", "b/pool", "c"].map(|text| text.parse().unwrap()).to_vec();
+        let dev = Dev::create(dir.path(), &Shape { lvm, pools: 1, pool_size: None, ..shape() }).unwrap();
+        let pools = dev.parts()[..5].iter().flat_map(|part| NodeConfig::load(&dev.config_file(part)).unwrap().pools);
+        let pools: Vec<String> = pools.map(|pool| format!("{}={}", pool.name, pool.lvm.unwrap())).collect();
+        assert_eq!(pools, ["disk=a", "thin=b/pool", "disk=c"]);
     }
 
     #[test]

@@ -7,4 +7,5 @@ mod bench;
 mod external;
 mod failover;
 mod fencing;
+mod pools;
 mod support;

@@ -1,0 +1,63 @@
+//! Kinds of pools, as far as they can be tested without device-mapper. `tests/vm` covers real LVM.
+
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
+
+use cli::load::{Load, LoadSpec};
+use rustix::fs::OFlags;
+
+use crate::support::*;
+
+/// The open flags of every replica file that a node has open.
+fn replica_file_flags(cluster: &TestCluster, node: &str) -> Vec<OFlags> {
+    let process = PathBuf::from(format!("/proc/{}", cluster.part(node)["pid"]));
+    let flags = |fd: std::fs::DirEntry| {
+        fd.path().read_link().ok().filter(|file| file.extension().is_some_and(|extension| extension == "replica"))?;
+        let info = std::fs::read_to_string(process.join("fdinfo").join(fd.file_name())).ok()?;
+        let octal = info.lines().find_map(|line| line.strip_prefix("flags:"))?;
+        u32::from_str_radix(octal.trim(), 8).ok().map(OFlags::from_bits_retain)
+    };
+    process.join("fd").read_dir().unwrap().flatten().filter_map(flags).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 3)]
+async fn a_direct_io_pool_keeps_its_data_when_a_node_is_killed_under_load() {
+    let cluster = TestCluster::up(&["--io", "direct"]);
+    cluster.create("tank", "64MiB");
+    let flags = replica_file_flags(&cluster, "node-1");
+    assert!(flags.len() >= 5 && flags.iter().all(|flags| flags.contains(OFlags::DIRECT)), "{flags:?}");
+
+    let load = Load::start(LoadSpec { depth: 4, ..cluster.load_spec("tank", 26) }).await.unwrap();
+    answered(&load, 200).await;
+    cluster.kill("node-1");
+    answered(&load, 200).await;
+    cluster.start("node-1");
+    cluster.wait_in_sync("tank");
+    finish(load).await;
+    cluster.verify("tank");
+}
+
+#[test]
+fn a_node_serves_its_other_pools_while_lvm_is_missing_or_hangs() {
+    let cluster = TestCluster::up(&["--nodes", "1", "--pools", "1"]);
+    let (config, tools) = (cluster.home("node-1").join("node.toml"), cluster.home("node-1").join("bin"));
+    let text = std::fs::read_to_string(&config).unwrap();
+    std::fs::write(&config, format!("{text}\n[[pools]]\nname = \"disk\"\nlvm = \"vg\"\n")).unwrap();
+    std::fs::create_dir(&tools).unwrap();
+    cluster.kill("node-1");
+    let mut start = program(&["dev", "start", "node-1", "--dir", cluster.dir().to_str().unwrap()]);
+    start.env("PATH", &tools);
+    assert!(output(start).status.success());
+    let problem = "pool disk of node-1: the lvm command is not in PATH: install the lvm2 package";
+    wait_for(problem, || stdout(&output(cluster.command(&["status"]))).contains(problem).then_some(()));
+    assert!(cluster.ok(&["show-node", "node-1"]).contains(problem));
+    assert!(cluster.fails(&["create-volume", "huge", "--size", "9TiB", "--replicas", "1"], 1).contains(problem));
+
+    // This `lvm` hangs until the node has ended.
+    let script = "#!/bin/sh\n: >\"$0.started\"\nexec /usr/bin/tail --pid $PPID -f /dev/null\n";
+    std::fs::write(tools.join("lvm"), script).unwrap();
+    std::fs::set_permissions(tools.join("lvm"), std::fs::Permissions::from_mode(0o755)).unwrap();
+    wait_for("the node to run lvm", || tools.join("lvm.started").exists().then_some(()));
+    cluster.ok(&["create-volume", "tank", "--size", "8MiB", "--replicas", "1"]);
+    cluster.terminate("node-1");
+}
