@@ -112,5 +112,5 @@ fn regression_seeds_pass() {
         ],
         |seed| Setup::before_lulls(seed, 5 * OPS),
     );
-    run(vec![900_620_835, 900_681_176, 900_681_226, 900_701_019], |seed| Setup::of_seed(seed, 5 * OPS));
+    run(vec![900_620_835, 900_681_176, 900_681_226, 900_701_019], |seed| Setup::before_layout_4(seed, 5 * OPS));
 }

@@ -272,6 +272,11 @@ fn regions_under_a_bad_map_page_become_clean_in_the_same_session() {
 }
 
 #[test]
+fn old_contents_stay_hidden_when_the_last_replica_loses_a_map_page() {
+    scenario(World::lose_a_map_page_over_old_contents);
+}
+
+#[test]
 fn regions_under_a_bad_map_page_are_repaired_without_reads() {
     let told = run_scenario(Setup { blocks: 1600, ..Setup::quiet(99) }, |w| {
         w.write_under_a_bad_page();

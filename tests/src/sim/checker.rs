@@ -41,6 +41,7 @@ checkers! {
     NobodyWrote: "R10: nothing is read that nobody wrote";
     Medium: "R10: a medium error only where no member may have the block";
     Allocated: "R10: what the map on the medium says is allocated has its data there";
+    OldContents: "R10: what a disk held before, or holds after a discard, never counts as data";
     Bounds: "R11: requests, copies, connections, messages and logs are bounded";
     Waits: "R12: no request waits for ever once everything has healed";
     Quiet: "R8: a volume that is handed over, or closed and opened again, with nothing wrong loses no replica and nothing";

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use node::replica::layout::Layout;
-use node::replica::{DiskData, DiskError, DiskIo, FileKind, OpId};
+use node::replica::{DiskData, DiskError, DiskIo, FileKind, Format, OpId};
 
 use super::rng::Rng;
 
@@ -14,8 +14,16 @@ pub const PAGE: u64 = 4096;
 /// Bytes that a disk writes in one piece.
 pub const SECTOR: usize = 512;
 
-/// A page's bytes; `None`: zeroes, as in a hole.
+/// A page's bytes; `None`: unwritten or punched. That reads as zeroes in layout 3, and as old contents in layout 4.
 pub type Content = Option<Bytes>;
+
+/// What an earlier user of the disk left in every byte.
+const OLD_CONTENTS: u8 = 0xee;
+
+/// Whether any sector of a layout 4 block still holds old contents.
+pub fn has_old_contents(content: &Content) -> bool {
+    content.as_ref().is_none_or(|bytes| bytes.chunks(SECTOR).any(|sector| *sector == [OLD_CONTENTS; SECTOR]))
+}
 
 #[derive(Clone, Debug, Default)]
 struct Page {
@@ -53,6 +61,8 @@ pub struct SimFile {
     patched: BTreeSet<u64>,
     /// Counts the writes.
     seq: u64,
+    /// The byte that unwritten and punched pages hold.
+    unwritten: u8,
 }
 
 impl SimFile {
@@ -62,6 +72,7 @@ impl SimFile {
             unsynced: BTreeSet::new(),
             patched: BTreeSet::new(),
             seq: 0,
+            unwritten: 0,
         }
     }
 
@@ -119,7 +130,7 @@ impl SimFile {
     }
 
     fn read(&self, offset: u64, len: u32) -> Vec<u8> {
-        let mut out = vec![0; len as usize];
+        let mut out = vec![self.unwritten; len as usize];
         for (i, piece) in out.chunks_mut(PAGE as usize).enumerate() {
             if let Some(bytes) = self.cached(offset / PAGE + i as u64) {
                 piece.copy_from_slice(&bytes[..piece.len()]);
@@ -195,7 +206,7 @@ impl SimFile {
                 0 => page.durable.clone(),
                 1 => volatile.last().expect("unsynced").1.clone(),
                 2 => version(rng),
-                _ => torn(&version(rng), &version(rng), rng),
+                _ => torn(&version(rng), &version(rng), self.unwritten, rng),
             };
             page.settle(left, &volatile);
         }
@@ -230,12 +241,12 @@ enum Betrayal {
 }
 
 /// A page with some sectors of one version and some of another.
-fn torn(a: &Content, b: &Content, rng: &mut Rng) -> Content {
+fn torn(a: &Content, b: &Content, unwritten: u8, rng: &mut Rng) -> Content {
     if a == b {
         return a.clone();
     }
-    let zeroes = Bytes::from_static(&[0; PAGE as usize]);
-    let (a, b) = (a.as_ref().unwrap_or(&zeroes), b.as_ref().unwrap_or(&zeroes));
+    let unwritten = Bytes::from(vec![unwritten; PAGE as usize]);
+    let (a, b) = (a.as_ref().unwrap_or(&unwritten), b.as_ref().unwrap_or(&unwritten));
     let mut out = Vec::with_capacity(PAGE as usize);
     for (x, y) in a.chunks(SECTOR).zip(b.chunks(SECTOR)) {
         out.extend_from_slice(if rng.chance(500) { x } else { y });
@@ -288,6 +299,7 @@ pub type Changed = Option<(FileKind, std::ops::Range<u64>)>;
 pub struct Disk {
     pub data: SimFile,
     pub meta: SimFile,
+    pub format: Format,
     /// The first page of the block map.
     map_at: u64,
     in_flight: BTreeMap<OpId, InFlight>,
@@ -311,6 +323,13 @@ impl Disk {
         Self::of_bytes(layout.data_len(), layout.meta_len(), layout.map(0))
     }
 
+    /// The same disk for a replica of this format. For layout 4 it is full of old contents.
+    pub fn with_format(mut self, format: Format) -> Self {
+        let unwritten = if format.has_old_contents() { OLD_CONTENTS } else { 0 };
+        (self.format, self.data.unwritten, self.meta.unwritten) = (format, unwritten, unwritten);
+        self
+    }
+
     /// As of a replica that was deleted.
     pub fn gone() -> Self {
         Self::of_bytes(0, 0, 0)
@@ -320,6 +339,7 @@ impl Disk {
         Self {
             data: SimFile::new(data),
             meta: SimFile::new(meta),
+            format: Format::V3,
             map_at: map_at / PAGE,
             in_flight: BTreeMap::new(),
             spoiled: Vec::new(),
@@ -353,6 +373,7 @@ impl Disk {
             copy
         };
         Self { data: durable(&self.data), meta: durable(&self.meta), ..Self::of_bytes(0, 0, self.map_at * PAGE) }
+            .with_format(self.format)
     }
 
     /// Whether writes of data are with the disk. Punches may be: a replica frees what holds nothing on its own.
@@ -404,6 +425,13 @@ impl Disk {
         self.meta = SimFile::new(self.meta.bytes());
     }
 
+    /// Formats a layout 4 container, durably: only the superblocks are erased.
+    pub fn format_container(&mut self, format: Format) {
+        self.format = format;
+        self.meta.write(0, &Bytes::from_static(&[0; 2 * PAGE as usize]));
+        self.meta.sync(self.meta.seq, u64::MAX, &mut |_, _| Betrayal::None);
+    }
+
     /// Whether an operation in flight is a sync.
     pub fn is_sync(&self, op: OpId) -> bool {
         matches!(self.in_flight[&op].io, DiskIo::Sync { .. })
@@ -453,6 +481,10 @@ impl Disk {
                 self.file_mut(*file).write(*offset, bytes);
                 let pages = offset / PAGE..(offset + bytes.len() as u64) / PAGE;
                 (DiskData::None, Some((*file, pages)))
+            }
+            // Some discards leave the data in place, as for part of a thin chunk.
+            DiskIo::Punch { offset, .. } if self.format.has_old_contents() && (offset / PAGE).is_multiple_of(3) => {
+                (DiskData::None, None)
             }
             DiskIo::Punch { offset, len } => {
                 self.data.punch(*offset, *len);
@@ -506,7 +538,7 @@ impl Disk {
                 1 => target.put(first + i, new),
                 _ => {
                     let old = target.cached(first + i).clone();
-                    target.put(first + i, torn(&old, &new, rng));
+                    target.put(first + i, torn(&old, &new, target.unwritten, rng));
                     target.patched.insert(first + i);
                 }
             }

@@ -11,21 +11,21 @@
 //! | R7 | who enters a set has what was acknowledged, durably if it was flushed; by the history, whoever is read; and all replicas are equal at the end |
 //! | R8 | an old image of the voters stops the volume, nothing else does (`gateway`); a take-over alone changes no set and loses nothing (`patience`) |
 //! | R9 | by the history; what a flush covered, and what the last member has, is on the medium; a POWER ON excuses a loss only when everybody who counts has lost a cache (`volume`) |
-//! | R10 | nothing is read that nobody wrote; a medium error only where the disks of all who can be read had damaged something; no allocation on a medium without its data |
+//! | R10 | nothing is read that nobody wrote; a medium error only where the disks of all who can be read had damaged something; no allocation on a medium without its data; old contents of a disk never count as data |
 //! | R11 | bounds of requests, copies, logs, connections |
 //! | R12 | by the history, by what waits once everything has healed (`run`), and by what waits while enough is well (`patience`) |
 
 use std::ops::Range;
 
 use node::replica::FileKind;
-use node::replica::layout::{BITMAP_BITS, Layout, MAP_BLOCKS, PageKind, decode_bitmap, decode_map};
+use node::replica::layout::{BITMAP_BITS, Layout, MAP_BLOCKS, PageKind};
 use node::replica::superblock::Superblock;
 use proto::frame::block_sum;
 use proto::id::{AttachId, Epoch, ReplicaId, SetVersion, VolumeId};
 use proto::limits::{MAX_ATTACH_IN_FLIGHT, REGION_BLOCKS};
 
 use super::checker::Checker;
-use super::disk::{Content, PAGE};
+use super::disk::{Content, PAGE, has_old_contents};
 use super::net::Party;
 use super::node::Replica;
 use super::world::World;
@@ -93,7 +93,7 @@ enum Unreadable {
 fn durable_block(r: &Replica, block: u64) -> Result<Option<&[u8]>, Unreadable> {
     let index = block / MAP_BLOCKS;
     let Some(page) = map_page(r, index) else { return Ok(None) };
-    let (map, bad) = decode_map(page, index, r.id);
+    let (map, bad) = r.codec().decode_map(page, index);
     let at = (block % MAP_BLOCKS) as usize;
     if bad[at / REGION_BLOCKS as usize] {
         return Err(Unreadable::Page);
@@ -113,7 +113,7 @@ pub fn has_its_sum(r: &Replica, block: u64) -> bool {
 /// Whether a block on the medium is as its sum there says; `None`: it holds nothing, or has no sum.
 fn matches_sum(r: &Replica, block: u64) -> Option<bool> {
     let index = block / MAP_BLOCKS;
-    let (map, _) = decode_map(map_page(r, index).as_ref()?, index, r.id);
+    let (map, _) = r.codec().decode_map(map_page(r, index).as_ref()?, index);
     let at = (block % MAP_BLOCKS) as usize;
     let sum = (map.is_allocated(at) && !map.is_unverified(at)).then(|| map.sums[at])?;
     Some(r.disk.data.durable(block).as_ref().is_some_and(|bytes| block_sum(bytes) == sum))
@@ -123,9 +123,9 @@ fn matches_sum(r: &Replica, block: u64) -> Option<bool> {
 fn map_page(r: &Replica, index: u64) -> &Content {
     let (at, bit) = (index / BITMAP_BITS, (index % BITMAP_BITS) as usize);
     let presence = r.disk.meta.durable(r.layout.presence(at) / PAGE);
-    let words = presence.as_ref().and_then(|page| decode_bitmap(page, PageKind::Presence, at, r.id));
+    let words = presence.as_ref().and_then(|page| r.codec().decode_bitmap(page, PageKind::Presence, at));
     // Under a bad presence page every map page is looked at.
-    let present = words.is_none_or(|mut words| words.nth(bit / 64).expect("a page of words") >> (bit % 64) & 1 == 1);
+    let present = words.is_none_or(|words| words[bit / 64] >> (bit % 64) & 1 == 1);
     if present { r.disk.meta.durable(r.layout.map(index) / PAGE) } else { &None }
 }
 
@@ -137,7 +137,7 @@ fn durable_blocks(r: &Replica, blocks: Range<u64>) -> Vec<Result<Option<&[u8]>, 
         let index = block / MAP_BLOCKS;
         if known.as_ref().is_none_or(|(i, _)| *i != index) {
             let page = map_page(r, index);
-            known = Some((index, page.as_ref().map(|page| decode_map(page, index, r.id))));
+            known = Some((index, page.as_ref().map(|page| r.codec().decode_map(page, index))));
         }
         let at = (block % MAP_BLOCKS) as usize;
         out.push(match &known.as_ref().expect("looked at").1 {
@@ -181,7 +181,7 @@ impl World {
         }
         let page = page.clone();
         let words: Option<Vec<u64>> =
-            page.as_ref().and_then(|bytes| decode_bitmap(bytes, PageKind::Dirty, 0, r.id).map(Iterator::collect));
+            page.as_ref().and_then(|bytes| r.codec().decode_bitmap(bytes, PageKind::Dirty, 0));
         for region in 0..r.watched.dirty.len() {
             // A page that fails its checksum counts as all dirty (R5).
             let dirty = words.as_ref().is_none_or(|w| w[region / 64] >> (region % 64) & 1 == 1);
@@ -251,7 +251,7 @@ impl World {
     /// R10: an allocation reaches the medium after its data: there is none without.
     pub(super) fn check_allocated(&mut self, replica: usize) {
         let r = &mut self.replicas[replica];
-        let mut ahead = None;
+        let (codec, mut ahead) = (r.codec(), None);
         for index in 0..r.layout.map_pages {
             let page = r.disk.meta.durable(r.layout.map(index) / PAGE);
             let (known, allocated) = &mut r.watched.maps[index as usize];
@@ -264,7 +264,7 @@ impl World {
                 continue;
             }
             known.clone_from(page);
-            let Some((map, bad)) = page.as_ref().map(|page| decode_map(page, index, r.id)) else { continue };
+            let Some((map, bad)) = page.as_ref().map(|page| codec.decode_map(page, index)) else { continue };
             for (at, was) in allocated.iter_mut().enumerate() {
                 // What is torn says nothing.
                 if bad[at / REGION_BLOCKS as usize] {
@@ -290,6 +290,35 @@ impl World {
             let what = format!("R10: block {block} of replica {replica} is allocated on its disk, where nothing is");
             self.fail(Checker::Allocated, what);
         }
+    }
+
+    /// R10: in layout 4, a block that holds old contents is unallocated or marked bad on the medium. Otherwise a power cut
+    /// at this moment could lead to its checksum being recomputed.
+    pub(super) fn check_old_contents(&mut self, replica: usize) {
+        let r = &self.replicas[replica];
+        if !r.disk.format.has_old_contents() {
+            return;
+        }
+        let exposed = (0..r.layout.map_pages).find_map(|index| {
+            let (map, bad) = r.codec().decode_map(r.disk.meta.durable(r.layout.map(index) / PAGE).as_ref()?, index);
+            let blocks = (index * MAP_BLOCKS..r.blocks).zip(0..MAP_BLOCKS as usize).filter(|_| bad.contains(&false));
+            let trusted = blocks.filter(|(_, at)| map.is_allocated(*at) && !map.is_disowned(*at));
+            trusted
+                .map(|(block, _)| block)
+                .find(|block| has_old_contents(r.disk.data.durable(*block)) && !self.was_spoiled(r, *block))
+        });
+        if let Some(block) = exposed {
+            let what = format!("R10: block {block} of replica {replica} holds old contents, and its map allocates it");
+            self.fail(Checker::OldContents, what);
+        }
+    }
+
+    /// Whether a disk of the mirror has silently dropped or misplaced a write, which leaves old contents under a valid
+    /// allocation, and this block is affected.
+    fn was_spoiled(&self, r: &Replica, block: u64) -> bool {
+        let Some(volume) = self.volumes.iter().find(|v| v.id == r.volume) else { return true };
+        let rotten = self.replicas.iter().any(|other| other.disk.rotten && other.volume == r.volume);
+        rotten && volume.block_of(r.mirror, block).is_none_or(|at| volume.suspect[at as usize])
     }
 
     /// The attaches under which these are to be members.

@@ -9,16 +9,18 @@ use node::control::agent::{ReplicaAssignment, assignments};
 use node::control::core::{Reply as ControlReply, Request as ControlRequest};
 use node::data::plane::{is_unmade, made_as};
 use node::metadata::Command;
+use node::replica::format::PageCodec;
 use node::replica::layout::Layout;
 use node::replica::{
-    Config, ConnId, CopyError, CopyToken, Create, DiskIo, FileKind, FileLengths, Input, Notice, OpId, OpenError,
-    Output, ReplicaCore, ReplicaIds,
+    Config, ConnId, CopyError, CopyToken, Create, DiskIo, FileKind, FileLengths, Format, Input, Notice, OpId,
+    OpenError, Output, ReplicaCore, ReplicaIds,
 };
 use node::store::Found;
 use proto::cluster::{Pool, Refusal, RequestId};
 use proto::frame::{Code, CopyTarget, HEADER_LEN, Header, Kind, PeerRole, Reply, Request};
 use proto::id::{AttachId, Incarnation, MirrorId, NodeId, RegionIndex, ReplicaId, VolumeId};
 use proto::limits::{BLOCK_SIZE, REGION_BLOCKS};
+use uuid::Uuid;
 
 use super::checker::Checker;
 use super::disk::{Changed, Disk, DiskFaults};
@@ -131,6 +133,13 @@ pub struct Replica {
     pub image: Option<(Disk, Watched)>,
 }
 
+impl Replica {
+    /// Decodes the pages of its bitmaps and its map.
+    pub fn codec(&self) -> PageCodec {
+        PageCodec { format: self.disk.format, replica: self.id }
+    }
+}
+
 pub fn decode_header(head: &Bytes) -> Header {
     let bytes: &[u8; HEADER_LEN] = head[..HEADER_LEN].try_into().expect("a header's length");
     Header::decode(bytes).expect("our own header")
@@ -225,6 +234,7 @@ impl World {
         r.watched.lost_at = now;
         self.disk_moved(replica);
         self.check_allocated(replica);
+        self.check_old_contents(replica);
         self.cache_lost(replica);
     }
 
@@ -261,8 +271,15 @@ impl World {
         }
         if core.machine().pools_of(id).next().is_none() {
             let capacity = self.setup.pool_bytes;
-            let pool =
-                Pool { node: id, name: "p".into(), kind: "file".into(), path: "/p".into(), capacity, free: capacity };
+            let pool = Pool {
+                node: id,
+                name: "p".into(),
+                kind: "file".into(),
+                path: "/p".into(),
+                capacity,
+                free: capacity,
+                detail: None,
+            };
             return self.agent_wants(node, view.revision, Command::ReportPools { node: id, pools: vec![pool] });
         }
         for placed in assignments(&view, id) {
@@ -314,6 +331,7 @@ impl World {
         }
         let blocks = placed.size / BLOCK_SIZE;
         let layout = Layout::new(blocks);
+        let format = if self.setup.layout_4_nodes >> node & 1 == 1 { Format::V4(Uuid::nil()) } else { Format::V3 };
         self.replicas.push(Replica {
             node,
             id: placed.replica,
@@ -322,7 +340,7 @@ impl World {
             mirror_id: placed.mirror,
             blocks,
             layout,
-            disk: Disk::new(&layout),
+            disk: Disk::new(&layout).with_format(format),
             files: false,
             core: None,
             boot: 0,
@@ -367,7 +385,11 @@ impl World {
     fn make_files(&mut self, replica: usize, create: Create) {
         let r = &mut self.replicas[replica];
         r.files = true;
-        r.disk.wipe_meta();
+        match r.disk.format {
+            Format::V3 => r.disk.wipe_meta(),
+            format if create == Create::Rebuilt => r.disk.format_container(format),
+            Format::V4(_) => r.disk.format_container(Format::V4(Uuid::from_u64_pair(self.rng.next(), 1))),
+        }
         let (lost_at, lacks) = (r.watched.lost_at, r.watched.lacks);
         r.watched = Watched::new(&r.layout);
         (r.watched.lost_at, r.watched.lacks) = (lost_at, lacks);
@@ -395,7 +417,7 @@ impl World {
         let r = &mut self.replicas[replica];
         assert!(r.core.is_none(), "files are lost under a running process");
         r.files = false;
-        r.disk = Disk::new(&r.layout);
+        r.disk = Disk::new(&r.layout).with_format(r.disk.format);
         r.watched = Watched::new(&r.layout);
         r.watched.lost_at = now;
         self.cache_lost(replica);
@@ -416,8 +438,8 @@ impl World {
         let lengths = FileLengths { data: r.disk.data.bytes(), meta: r.disk.meta.bytes() };
         let mut out = Vec::new();
         r.core = Some(match create {
-            Some(create) => ReplicaCore::create(config, create, &mut out),
-            None => ReplicaCore::open(config, lengths, &mut out),
+            Some(create) => ReplicaCore::create_as(r.disk.format, config, create, &mut out),
+            None => ReplicaCore::open_as(r.disk.format, config, lengths, &mut out),
         });
         r.is_open = false;
         self.log(|| format!("replica {replica} opens, {create:?}"));
@@ -467,6 +489,7 @@ impl World {
             self.disk_moved(replica);
             self.disk_betrays(replica);
             self.check_allocated(replica);
+            self.check_old_contents(replica);
         }
         self.replica_step(replica, Input::DiskDone { op, result });
     }

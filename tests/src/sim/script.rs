@@ -268,6 +268,27 @@ impl World {
         assert_eq!(self.suspect(2), 3, "node 2 has found its page bad");
     }
 
+    /// The last in-sync replica loses power and a map page of a dirty region. A client then reads blocks of that region that
+    /// were never written.
+    ///
+    /// # Panics
+    /// The scenario does not unfold as scripted.
+    pub fn lose_a_map_page_over_old_contents(&mut self) {
+        self.open();
+        self.kill_node(1, false);
+        self.kill_node(2, false);
+        self.until("only node 0 is left", |w| w.in_sync() == [0]);
+        self.write(0, 0, 10, 8, false);
+        self.answered();
+        self.kill_node(0, true);
+        self.spoil_map(0, 0);
+        self.start_node(0);
+        self.read(1, 0, 100, 8);
+        self.answered();
+        self.start_node(1);
+        self.start_node(2);
+    }
+
     /// The last in-sync replica loses power while writing a map page. The page's other regions must stay readable,
     /// although no other replica is available.
     ///

@@ -105,6 +105,8 @@ pub struct Setup {
     pub lulls: bool,
     /// The node whose disks corrupt data silently and lose files.
     pub bad_node: usize,
+    /// One bit per node: its replicas use layout 4, on disks that are full of old contents.
+    pub layout_4_nodes: u64,
     /// Clock rates are within this many parts per thousand of true time.
     pub drift_permille: u64,
     pub trace: bool,
@@ -113,6 +115,14 @@ pub struct Setup {
 impl Setup {
     /// The parameters that a seed selects.
     pub fn of_seed(seed: u64, ops: u64) -> Self {
+        let setup = Self::before_layout_4(seed, ops);
+        let mut rng = Rng::new(seed ^ 0x4a7u64 << 32);
+        let all = (1 << setup.nodes) - 1;
+        Self { layout_4_nodes: if rng.chance(350) { all } else { 1 + rng.below(all - 1) }, ..setup }
+    }
+
+    /// Like [`Self::of_seed`], with layout 3 everywhere. Some regression seeds need this variant.
+    pub fn before_layout_4(seed: u64, ops: u64) -> Self {
         let mut setup = Self::before_lulls(seed, ops);
         let mut rng = Rng::new(seed ^ 0x1a7u64 << 32);
         setup.lulls = rng.chance(300);
@@ -125,7 +135,7 @@ impl Setup {
         setup.possible()
     }
 
-    /// Like [`Self::of_seed`], without pauses and large volumes. Some regression seeds need this variant.
+    /// Like [`Self::before_layout_4`], without pauses and large volumes. Some regression seeds need this variant.
     pub fn before_lulls(seed: u64, ops: u64) -> Self {
         let mut setup = Self::before_metadata_errors(seed, ops);
         if Rng::new(seed ^ 0x3e7u64 << 32).chance(80) {
@@ -169,6 +179,7 @@ impl Setup {
             bursts: false,
             lulls: false,
             bad_node: rng.below(nodes as u64) as usize,
+            layout_4_nodes: 0,
             drift_permille: rng.below(5),
             trace: false,
         }
@@ -214,6 +225,7 @@ impl Setup {
             bursts: false,
             lulls: false,
             bad_node: 0,
+            layout_4_nodes: if seed.is_multiple_of(2) { 0b010 } else { 0b101 },
             drift_permille: 0,
             trace: false,
         }
