@@ -117,12 +117,17 @@ pub struct TestCluster {
 impl TestCluster {
     /// Three nodes with five pools, two witnesses, a gateway, and whatever else is asked for.
     pub fn up(args: &[&str]) -> Self {
+        let cluster = Self::empty();
+        cluster.dev_up(args);
+        cluster
+    }
+
+    /// A place for a cluster. Its directory does not exist yet.
+    pub fn empty() -> Self {
         let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
         let temporary = tempfile::Builder::new().prefix("md99-test-").tempdir().expect("a temporary directory");
         let home = temporary.path().join("dev");
-        let cluster = Self { home, temporary: Some(temporary), _turn: Some(turn) };
-        cluster.dev_up(args);
-        cluster
+        Self { home, temporary: Some(temporary), _turn: Some(turn) }
     }
 
     /// `dev up`: for the first time, or again.

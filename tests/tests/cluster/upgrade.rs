@@ -1,0 +1,247 @@
+//! Upgrades from md99 0.1.0 (commit a64ec05): its stored data, and a rolling upgrade under load.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use cli::dev::Dev;
+use cli::dev::layout::Kind;
+use cli::load::{Load, LoadSpec};
+use client::initiator::{Options, Session};
+use client::iscsi::iqn;
+use node::control::NodeConfig;
+use proto::level::FeatureLevel;
+use serde_json::Value;
+
+use crate::support::*;
+
+const MEMBERS: [&str; 5] = ["node-1", "node-2", "node-3", "witness-1", "witness-2"];
+const MIB: usize = 1 << 20;
+const SECTOR: usize = 512;
+/// The ports that the fixture was created on.
+const FIXTURE_PORTS: std::ops::RangeInclusive<u16> = 26..=35;
+
+fn status(cluster: &TestCluster) -> Value {
+    cluster.json(&["status", "--json"])
+}
+
+/// Puts the cluster's definition into each member's configuration file, as the `[cluster]` table.
+fn configure_members(cluster: &TestCluster) {
+    let dev = Dev::open(cluster.dir()).unwrap();
+    for part in dev.parts().iter().filter(|part| part.kind != Kind::Gateway) {
+        let path = dev.config_file(part);
+        let config = NodeConfig { cluster: Some(dev.definition()), ..NodeConfig::load(&path).unwrap() };
+        std::fs::write(path, toml::to_string(&config).unwrap()).unwrap();
+    }
+}
+
+/// Unpacks the fixture and moves it to its new directory and to free ports. Only the TOML files are edited.
+fn unpack_fixture() -> TestCluster {
+    let cluster = TestCluster::empty();
+    let mut tar = Command::new("tar");
+    tar.args(["--extract", "--xz", "--no-same-owner", "--file"]);
+    tar.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/cluster-0.1.0.tar.xz"));
+    tar.arg("--directory").arg(cluster.dir().parent().unwrap());
+    let unpacked = output(tar);
+    assert!(unpacked.status.success(), "tar: {}", stderr(&unpacked));
+
+    let state = NodeConfig::load(&cluster.home("node-1").join("node.toml")).unwrap().dir;
+    let old_dir = state.ancestors().nth(2).unwrap().to_str().unwrap();
+    let first_port = cli::dev::ports::free_run(FIXTURE_PORTS.len() as u16).unwrap();
+    let members = MEMBERS.map(|member| format!("{member}/node.toml"));
+    for file in members.iter().map(String::as_str).chain(["dev.toml", "cluster.toml", "gateway-1/gateway.toml"]) {
+        let path = cluster.dir().join(file);
+        let mut text = std::fs::read_to_string(&path).unwrap().replace(old_dir, cluster.dir().to_str().unwrap());
+        for (old, new) in FIXTURE_PORTS.zip(first_port..) {
+            text = text.replace(&format!(":{old}\""), &format!(":{new}\""));
+        }
+        std::fs::write(path, text).unwrap();
+    }
+    configure_members(&cluster);
+    cluster
+}
+
+/// The same as `write` in `tests/fixtures/make-cluster-0.1.0`.
+fn label(image: &mut [u8], label: &str, offset: usize, len: usize) {
+    for (sector, bytes) in (offset / SECTOR..).zip(image[offset..offset + len].chunks_mut(SECTOR)) {
+        bytes.copy_from_slice(format!("{:511}\n", format!("{label} {sector}")).as_bytes());
+    }
+}
+
+/// The fixture's volumes and their contents.
+fn fixture_images() -> [(&'static str, Vec<u8>); 2] {
+    let mut archive = vec![0; 2 * MIB];
+    label(&mut archive, "archive", 0, MIB / 2);
+    let mut tank = vec![0; 16 * MIB];
+    label(&mut tank, "first", 0, 6 * MIB);
+    label(&mut tank, "first", 16 * MIB - 4096, 4096);
+    label(&mut tank, "second", 2 * MIB + SECTOR, 2 * MIB);
+    tank[5 * MIB..][..MIB / 2].fill(0);
+    [("archive", archive), ("tank", tank)]
+}
+
+async fn check_every_byte(cluster: &TestCluster) {
+    for (volume, image) in fixture_images() {
+        cluster.wait_in_sync(volume);
+        let session = Session::connect(cluster.portal("gateway-1"), &Options::new(iqn(volume))).await.unwrap();
+        session.test_unit_ready().await.ok(); // Clears a pending unit attention.
+        assert_eq!(session.read_capacity16().await.unwrap().blocks, (image.len() / SECTOR) as u64);
+        for (index, expected) in image.chunks(MIB / 4).enumerate() {
+            let sectors = expected.len() / SECTOR;
+            let found = session.read((index * sectors) as u64, sectors as u32).await.unwrap();
+            assert!(found == expected, "{volume} differs in the 256 KiB at sector {}", index * sectors);
+        }
+        session.logout().await.unwrap();
+        cluster.verify(volume);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_crashed_cluster_of_0_1_0_keeps_every_byte_through_the_upgrade() {
+    let cluster = unpack_fixture();
+    cluster.dev_up(&[]);
+    cluster.ok(&["export-volume", "archive"]);
+    check_every_byte(&cluster).await;
+    let before = status(&cluster);
+    assert_eq!(before["feature_level"], 1);
+    assert!(before["upgrade_next"].as_str().unwrap().contains("cluster finish-upgrade"), "{before:#}");
+
+    cluster.kill("witness-2");
+    wait_for("witness-2 to be down", || (status(&cluster)["members"][4]["up"] == false).then_some(()));
+    assert!(cluster.fails(&["finish-upgrade"], 1).contains("witness-2 cannot be confirmed"));
+    cluster.start("witness-2");
+    finish_upgrade(&cluster);
+    assert!(cluster.ok(&["finish-upgrade"]).contains("already"));
+
+    cluster.down();
+    cluster.dev_up(&[]);
+    assert_eq!(status(&cluster)["feature_level"], FeatureLevel::SUPPORTED.0);
+    check_every_byte(&cluster).await;
+}
+
+/// Repeats the command until the leader has heard from every member.
+fn finish_upgrade(cluster: &TestCluster) {
+    wait_for("finish-upgrade", || output(cluster.command(&["finish-upgrade"])).status.success().then_some(()));
+}
+
+#[test]
+fn a_new_cluster_starts_at_the_highest_level() {
+    let cluster = TestCluster::up(&["--nodes", "2", "--pools", "1", "--gateways", "0"]);
+    assert_eq!(status(&cluster)["feature_level"], FeatureLevel::SUPPORTED.0);
+
+    // Form it again, from the configuration files alone and with one member late.
+    cluster.down();
+    configure_members(&cluster);
+    for member in ["node-1", "node-2", "witness-1"] {
+        std::fs::remove_dir_all(cluster.home(member).join("state")).unwrap();
+    }
+    let level = || serde_json::from_slice::<Value>(&output(cluster.command(&["status", "--json"])).stdout).ok();
+    cluster.start("node-1");
+    cluster.start("node-2");
+    assert_eq!(wait_for("a status", level)["feature_level"], 1);
+    cluster.start("witness-1");
+    wait_for("the level to rise", || level().filter(|status| status["feature_level"] == FeatureLevel::SUPPORTED.0));
+}
+
+/// The `cluster` binary of 0.1.0, pointed at the cluster under test.
+struct Old<'a> {
+    binary: PathBuf,
+    cluster: &'a TestCluster,
+}
+
+impl Old<'_> {
+    fn command(&self, args: &[&str]) -> Command {
+        let mut command = Command::new(&self.binary);
+        command.args(args).env("MD99_CONFIG", self.cluster.dir().join("cluster.toml")).stdin(Stdio::null());
+        command
+    }
+
+    fn ok(&self, args: &[&str]) -> String {
+        let output = output(self.command(args));
+        assert!(output.status.success(), "old cluster {}: {}{}", args.join(" "), stdout(&output), stderr(&output));
+        stdout(&output)
+    }
+
+    fn dev(&self, args: &[&str]) {
+        self.ok(&[&["dev"], args, &["--dir", path(self.cluster.dir())]].concat());
+    }
+}
+
+fn path(path: &Path) -> &str {
+    path.to_str().expect("a plain path")
+}
+
+/// Stops a daemon and starts it again with `start`, under load, and waits for the volume to recover.
+async fn replace(cluster: &TestCluster, load: &Load, part: &str, start: impl Fn(&str)) {
+    load.take();
+    cluster.terminate(part);
+    if part != "gateway-1" {
+        answered(load, 100).await;
+    }
+    start(part);
+    answered(load, 200).await;
+    cluster.wait_in_sync("tank");
+    println!("{part} replaced: longest stall {:.0} ms", load.take().longest_ms);
+}
+
+async fn start_load(cluster: &TestCluster, volume: &str) -> Load {
+    let seed = uuid::Uuid::new_v4().as_u64_pair().0;
+    println!("{volume}: seed {seed}");
+    Load::start(LoadSpec { depth: 2, ..cluster.load_spec(volume, seed) }).await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 3)]
+#[ignore = "needs MD99_OLD_BINARY, a `cluster` built from a64ec05"]
+async fn a_rolling_upgrade_under_load_loses_nothing() {
+    let cluster = TestCluster::empty();
+    let old = Old { binary: std::env::var_os("MD99_OLD_BINARY").expect("MD99_OLD_BINARY is set").into(), cluster: &cluster };
+    let upgrade = |part: &str| cluster.start(part);
+    let roll_back = |part: &str| old.dev(&["start", part]);
+    old.dev(&["up", "--pools", "2", "--base-port", "0", "--portal", "127.0.0.1:0"]);
+    old.ok(&["create-volume", "tank", "--size", "32MiB", "--stripes", "2"]);
+    let load = start_load(&cluster, "tank").await;
+    assert!(cluster.fails(&["finish-upgrade"], 1).contains("node-1 runs 0.1.0 (level 1)"));
+
+    replace(&cluster, &load, "node-1", upgrade).await;
+    assert_eq!(status(&cluster)["mixed_versions"], true, "even though the leader is old");
+    println!("{}", cluster.ok(&["status"]));
+    for part in ["gateway-1", "node-2", "node-3", "witness-1", "witness-2"] {
+        replace(&cluster, &load, part, upgrade).await;
+    }
+    assert_eq!(status(&cluster)["feature_level"], 1);
+
+    // The old command line drives new daemons, and an old node opens a replica that a new node created.
+    old.ok(&["create-volume", "between", "--size", "8MiB", "--stripes", "1"]);
+    let mut between = start_load(&cluster, "between").await;
+    answered(&between, 200).await;
+    between.stop().await.unwrap();
+    replace(&cluster, &load, "node-2", roll_back).await;
+    cluster.wait_in_sync("between");
+    old.ok(&["verify-volume", "between"]);
+    let refusal = cluster.fails(&["finish-upgrade"], 1);
+    assert!(refusal.contains("node-2 runs 0.1.0 (level 1)") && !refusal.contains("node-1 runs"), "{refusal}");
+    replace(&cluster, &load, "node-2", upgrade).await;
+
+    // An old gateway does not block the upgrade, and serves volumes that are created after it.
+    replace(&cluster, &load, "gateway-1", roll_back).await;
+    finish_upgrade(&cluster);
+    assert_eq!(status(&cluster)["feature_level"], FeatureLevel::SUPPORTED.0);
+    old.ok(&["create-volume", "after", "--size", "8MiB", "--stripes", "1"]);
+    let mut after = start_load(&cluster, "after").await;
+    answered(&after, 200).await;
+    after.stop().await.unwrap();
+
+    // An old member now stops by itself.
+    cluster.terminate("node-3");
+    let said = fails(old.command(&["node", "--config", path(&cluster.home("node-3").join("node.toml"))]), 1);
+    assert!(said.contains("a newer one wrote it"), "{said}");
+    cluster.start("node-3");
+    replace(&cluster, &load, "gateway-1", upgrade).await;
+
+    println!("{} commands under load", load.commands());
+    for (volume, load) in [("tank", load), ("between", between), ("after", after)] {
+        cluster.wait_in_sync(volume);
+        finish(load).await;
+        cluster.verify(volume);
+    }
+    assert_eq!(status(&cluster)["mixed_versions"], false);
+}
