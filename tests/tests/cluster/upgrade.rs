@@ -193,7 +193,8 @@ async fn start_load(cluster: &TestCluster, volume: &str) -> Load {
 #[ignore = "needs MD99_OLD_BINARY, a `cluster` built from a64ec05"]
 async fn a_rolling_upgrade_under_load_loses_nothing() {
     let cluster = TestCluster::empty();
-    let old = Old { binary: std::env::var_os("MD99_OLD_BINARY").expect("MD99_OLD_BINARY is set").into(), cluster: &cluster };
+    let old =
+        Old { binary: std::env::var_os("MD99_OLD_BINARY").expect("MD99_OLD_BINARY is set").into(), cluster: &cluster };
     let upgrade = |part: &str| cluster.start(part);
     let roll_back = |part: &str| old.dev(&["start", part]);
     old.dev(&["up", "--pools", "2", "--base-port", "0", "--portal", "127.0.0.1:0"]);
@@ -237,7 +238,6 @@ async fn a_rolling_upgrade_under_load_loses_nothing() {
     cluster.start("node-3");
     replace(&cluster, &load, "gateway-1", upgrade).await;
 
-    println!("{} commands under load", load.commands());
     for (volume, load) in [("tank", load), ("between", between), ("after", after)] {
         cluster.wait_in_sync(volume);
         finish(load).await;
