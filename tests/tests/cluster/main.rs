@@ -9,3 +9,4 @@ mod failover;
 mod fencing;
 mod pools;
 mod support;
+mod upgrade;
