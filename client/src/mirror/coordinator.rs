@@ -343,8 +343,8 @@ impl Mirror {
         }
     }
 
-    /// A flush reply names regions under a damaged block-map page (R10). A write can find such a page without failing, so
-    /// the replica reports it with its next flush.
+    /// A flush reply names regions under a damaged block-map page (R10). A write can find such a page without failing,
+    /// so the replica reports it with its next flush.
     fn on_bad_map(&mut self, slot: usize, first: RegionIndex, count: u32) {
         for region in (first.0..first.0 + count).map(RegionIndex) {
             self.replicas.attach_mut(slot).on_bad_map(region);
@@ -473,8 +473,8 @@ impl Mirror {
     fn force_sole_member(&mut self, step: &mut Step, slot: usize) {
         self.replicas.attach_mut(slot).force_trust();
         self.recovery.restart_grace();
-        // The replica lacks everything written since it left, flushed or not, and initiators must be told. Replaying only
-        // the latest writes onto it would produce contents that the volume never had.
+        // The replica lacks everything written since it left, flushed or not, and initiators must be told. Replaying
+        // only the latest writes onto it would produce contents that the volume never had.
         self.replay = ReplayBuffer::default();
         self.foreground.on_data_loss(step);
         step.emit(Output::PowerOn { own: true });
@@ -492,8 +492,9 @@ impl Mirror {
     }
 
     fn begin_serving(&mut self, step: &mut Step) {
-        // A member's stored set is old if it restarted, or if an owner died after committing a removal. The set must not
-        // be stored before this point: a later session assumes that a member which has it holds every acknowledged write.
+        // A member's stored set is old if it restarted, or if an owner died after committing a removal. The set must
+        // not be stored before this point: a later session assumes that a member which has it holds every acknowledged
+        // write.
         if self.set.needs_storing(&self.replicas, self.cfg.epoch, self.dirty.last_clear()) {
             self.store_set(step);
         }

@@ -64,8 +64,8 @@ impl Flusher {
 
     /// Begins the next flush if one is due.
     ///
-    /// It waits only for the previous flush of the `required` replicas. Otherwise a slow replica would delay every flush
-    /// from the moment that it began to join.
+    /// It waits only for the previous flush of the `required` replicas. Otherwise a slow replica would delay every
+    /// flush from the moment that it began to join.
     pub fn advance(&mut self, step: &mut Step, replicas: &mut Replicas, required: Mask) {
         let overdue = self.unflushed_since.is_some_and(|since| step.now >= since + limits::MAX_UNFLUSHED_MS);
         self.requested |= overdue || self.unflushed_bytes >= limits::MAX_UNFLUSHED_BYTES;

@@ -101,8 +101,8 @@ impl InSyncSet {
         }
     }
 
-    /// The replicas that must complete a write or flush before it is acknowledged: the committed members, the members of
-    /// a proposed set, and joining replicas in their last stages (R2, R7).
+    /// The replicas that must complete a write or flush before it is acknowledged: the committed members, the members
+    /// of a proposed set, and joining replicas in their last stages (R2, R7).
     pub fn required(&self, replicas: &Replicas) -> Mask {
         self.members | self.proposed() | replicas.required_joiners()
     }
@@ -110,8 +110,8 @@ impl InSyncSet {
     /// Whether every required replica is attached in a role in which its replies count (R2, R9).
     ///
     /// An evicted member that returns joins under a new attach. However far that join has come, its replies say nothing
-    /// about what it lost in between, until a newer set includes it. A proposed replica that was evicted and has returned
-    /// must first flush everything sent since, because its addition may already be committed.
+    /// about what it lost in between, until a newer set includes it. A proposed replica that was evicted and has
+    /// returned must first flush everything sent since, because its addition may already be committed.
     pub fn all_required_attached(&self, replicas: &Replicas) -> bool {
         let live = self.live_members(replicas);
         self.members.within(live)
@@ -203,8 +203,8 @@ impl InSyncSet {
         let Some(Change::Proposed { members, awaited }) = self.change else { return Decided::Ignored };
         (self.version, self.members, self.awaited) = match decision {
             SetDecision::Superseded => return Decided::Superseded,
-            // Raft holds a set that this session did not know of. Adopting it is safe: nothing was acknowledged under the
-            // proposed set alone, and missing members will be detected again.
+            // Raft holds a set that this session did not know of. Adopting it is safe: nothing was acknowledged under
+            // the proposed set alone, and missing members will be detected again.
             SetDecision::Refused { version, members, awaited } => {
                 (version, replicas.mask_of(&members), replicas.mask_of(&awaited))
             }

@@ -4,8 +4,8 @@
 //! blocked ──awaited replicas return, or recovery is forced──► pending ──equalised──► flushed in groups ──► served
 //! ```
 //!
-//! Regions enter when a take-over finds them dirty, or when a write fails on every member. A pending region is equalised
-//! on demand before its first use, or in the background.
+//! Regions enter when a take-over finds them dirty, or when a write fails on every member. A pending region is
+//! equalised on demand before its first use, or in the background.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,8 @@ use super::replicas::Replicas;
 use super::step::Step;
 use super::take_over::{ForcedRecovery, RegionPlan};
 
-/// Regions for which the blocks of failed writes are tracked. Beyond this, such a block is bad if it matches no checksum.
+/// Regions for which the blocks of failed writes are tracked. Beyond this, such a block is bad if it matches no
+/// checksum.
 const MAX_UNDEFINED_REGIONS: usize = 1 << 16;
 
 /// Regions that need a flush. They are flushed in groups, one group at a time.
@@ -202,8 +203,8 @@ impl Reconciler {
             self.equalised.waiting.insert(region);
         }
         // A damaged block-map page makes its regions suspect whenever the replica finds it. After the repair is flushed
-        // the replica must be told to clear them, or they would stay dirty for the rest of the session. A blocked region
-        // stays suspect: an awaited replica may hold better data, and a later session must wait for it too (R8).
+        // the replica must be told to clear them, or they would stay dirty for the rest of the session. A blocked
+        // region stays suspect: an awaited replica may hold better data, and a later session must wait for it too (R8).
         if self.blocked.contains(region) {
             return;
         }
@@ -255,7 +256,8 @@ impl Reconciler {
         }
     }
 
-    /// Releases the blocked regions once the replicas that they wait for are back, or an operator has written those off.
+    /// Releases the blocked regions once the replicas that they wait for are back, or an operator has written those
+    /// off.
     fn try_release(&mut self, step: &mut Step, replicas: &mut Replicas, recovery: &mut ForcedRecovery) {
         let linked = self.wait_for & replicas.matching(|slot| slot.is_linked());
         let mut ready = Mask::EMPTY;

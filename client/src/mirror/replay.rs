@@ -13,8 +13,8 @@
 //! replayed once, with its newest contents.
 //!
 //! A replay needs no locks, because nothing is served or equalised meanwhile. It does not reconfirm the lease either:
-//! attaches fence other owners (R1), this epoch's owner acknowledged the writes under a dirty bit, and no initiator gets
-//! a reply without a live lease.
+//! attaches fence other owners (R1), this epoch's owner acknowledged the writes under a dirty bit, and no initiator
+//! gets a reply without a live lease.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -5,9 +5,9 @@
 //!             (if new)                                                  └─── required for acknowledgements ──┘
 //! ```
 //!
-//! The replica receives every new write from the moment that it attaches. If it fails one, its attach ends, and the join
-//! with it. While a replica is away the session records what it misses, so a replica that returns without having lost
-//! data is compared only there, and an interrupted join resumes where it stopped.
+//! The replica receives every new write from the moment that it attaches. If it fails one, its attach ends, and the
+//! join with it. While a replica is away the session records what it misses, so a replica that returns without having
+//! lost data is compared only there, and an interrupted join resumes where it stopped.
 //!
 //! No join passes the barrier until reconciliation is done. So while a region waits for an absent replica, no other
 //! replica can enter the set.
@@ -92,7 +92,8 @@ impl Resync<'_> {
             JoinStage::Equalising => caught_up.then(|| JoinStage::Syncing(self.flusher.request())),
             JoinStage::Syncing(_) if !caught_up => Some(JoinStage::Equalising),
             JoinStage::Syncing(flush) if self.replicas.have_flushed(flush, itself) => {
-                // The replica is required from here on. Writes acknowledged without it must reach it before its last flush.
+                // The replica is required from here on. Writes acknowledged without it must reach it before its last
+                // flush.
                 step.request_recheck();
                 Some(JoinStage::Draining(writes.last_id()))
             }
@@ -132,8 +133,8 @@ impl Resync<'_> {
     fn finish_listing(&mut self, step: &mut Step, slot: usize) -> bool {
         let members = self.set.live_members(self.replicas);
         let listers = members | Mask::one(slot);
-        // The replica's own list does not show what it missed, so a member is needed. There may be none: the last member
-        // can be lost while an addition is in doubt.
+        // The replica's own list does not show what it missed, so a member is needed. There may be none: the last
+        // member can be lost while an addition is in doubt.
         let mut complete = !members.is_empty();
         for lister in listers.iter() {
             complete &= self.replicas.attach(lister).has_complete_listing();

@@ -135,8 +135,8 @@ pub enum SetDecision {
 pub enum StopReason {
     #[error("another session owns the volume")]
     Superseded,
-    /// If `epoch` is a later session's, this is the same as `Superseded`. If raft has not issued it, raft's metadata was
-    /// rolled back.
+    /// If `epoch` is a later session's, this is the same as `Superseded`. If raft has not issued it, raft's metadata
+    /// was rolled back.
     #[error("replica {replica} is attached to session epoch {epoch}")]
     Fenced { replica: ReplicaId, epoch: Epoch },
     #[error(

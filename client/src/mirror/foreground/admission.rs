@@ -25,8 +25,8 @@ pub struct Admission {
 pub struct Pass {
     next: Option<u64>,
     writes_wait: bool,
-    /// The blocks of writes that restarted after every member was lost, and are still waiting. Parts of them are on disk
-    /// and may have been read. A newer write must not go first, or the restarted write would undo it.
+    /// The blocks of writes that restarted after every member was lost, and are still waiting. Parts of them are on
+    /// disk and may have been read. A newer write must not go first, or the restarted write would undo it.
     restarted_writes: Vec<Range<u64>>,
     /// A discard found no room. Smaller discards do not pass it.
     zeroing_full: bool,

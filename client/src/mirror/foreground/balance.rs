@@ -1,8 +1,8 @@
 //! Choosing the member that serves a read, so that a slow member does not slow the volume.
 //!
 //! Reads are spread over the members by chunk, so that each member caches its own share. A member is passed over if its
-//! latency and queue depth predict a much slower reply than another's: it may be busy, have the only rotating disk, or be
-//! in another data centre. It is still probed now and then, to see whether it has recovered.
+//! latency and queue depth predict a much slower reply than another's: it may be busy, have the only rotating disk, or
+//! be in another data centre. It is still probed now and then, to see whether it has recovered.
 
 use proto::id::BlockIndex;
 use proto::limits::MAX_REPLICAS;
@@ -11,8 +11,8 @@ use crate::mirror::mask::Mask;
 
 /// After a late read, a replica is avoided for this long unless all others are slow too.
 const SLOW_MS: u64 = 2_000;
-/// Latencies are counted in this many units per millisecond. The clock has whole milliseconds only, but a read that takes
-/// a tenth of one sees it advance once in ten times, so the mean is right.
+/// Latencies are counted in this many units per millisecond. The clock has whole milliseconds only, but a read that
+/// takes a tenth of one sees it advance once in ten times, so the mean is right.
 const UNITS_PER_MS: u32 = 256;
 /// The approximate number of reads in the moving average.
 const AVERAGE_OVER: u32 = 16;

@@ -30,8 +30,8 @@ impl Context<'_> {
         self.set.live_members(self.replicas)
     }
 
-    /// The replicas that must have completed a write or flush for it to be acknowledged now. `None` while nothing may be
-    /// acknowledged (R2).
+    /// The replicas that must have completed a write or flush for it to be acknowledged now. `None` while nothing may
+    /// be acknowledged (R2).
     pub(super) fn required_for_ack(&self) -> Option<Mask> {
         if mutant::is(Mutant::AckBeforeCommit) {
             return Some(self.live_members());

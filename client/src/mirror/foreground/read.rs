@@ -3,9 +3,9 @@
 //! The read goes to one member. If that member's data is bad, the next member is tried and the region is queued for
 //! repair (R10). If every member has a bad block somewhere in the range, the range is read block by block.
 //!
-//! A late read is *hedged*: it is also sent to a second member, and the first good reply counts. Otherwise one slow disk
-//! or busy node would delay every third read. Any member may serve a read (R3), so this is safe. The lock does not wait
-//! for the second reply, because a read changes nothing and that reply's data is not used (R4).
+//! A late read is *hedged*: it is also sent to a second member, and the first good reply counts. Otherwise one slow
+//! disk or busy node would delay every third read. Any member may serve a read (R3), so this is safe. The lock does not
+//! wait for the second reply, because a read changes nothing and that reply's data is not used (R4).
 
 use bytes::{Bytes, BytesMut};
 use proto::frame::{Code, Reply, Request, WhatNext, block_sum};
@@ -183,7 +183,8 @@ impl Read {
         self.hedge.is_some()
     }
 
-    /// The read is late on `slot`: marks that replica as slow, and returns a member to hedge with, if there is a fast one.
+    /// The read is late on `slot`: marks that replica as slow, and returns a member to hedge with, if there is a fast
+    /// one.
     pub fn on_late(&self, now: u64, cx: &Context, balancer: &mut ReadBalancer, slot: usize) -> Option<usize> {
         if self.collected.is_some() || self.source != Some(slot) || self.is_hedged() {
             return None;

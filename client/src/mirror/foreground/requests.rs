@@ -224,8 +224,9 @@ impl Foreground {
             Stage::Writing(write) => {
                 write.resolve_refusals(step, cx, command);
                 if write.try_acknowledge(step.now, cx, command) {
-                    // If the set fell below its minimum while the write was in flight, the initiator gets its reply when
-                    // the set has grown again (R2). The write still counts as acknowledged, and blocks no read or join.
+                    // If the set fell below its minimum while the write was in flight, the initiator gets its reply
+                    // when the set has grown again (R2). The write still counts as acknowledged, and blocks no read or
+                    // join.
                     if cx.set.meets_minimum() {
                         step.complete(id, OpOutcome::Done);
                     } else if cx.phase.is_closing() {
@@ -299,8 +300,8 @@ impl Foreground {
         abandoned + self.ops.values().filter_map(Op::read).filter(|read| read.is_hedged()).count()
     }
 
-    /// A bad block is repaired even if the reply is no longer needed. If a concurrent write only made the block look bad,
-    /// the repair finds that out under its lock.
+    /// A bad block is repaired even if the reply is no longer needed. If a concurrent write only made the block look
+    /// bad, the repair finds that out under its lock.
     pub fn on_abandoned_reply(&self, cx: &mut Context, reply: &Reply) {
         if let Reply::Failed { code: Code::Checksum | Code::ReadFailed, block, .. } = *reply
             && block < self.mirror_blocks

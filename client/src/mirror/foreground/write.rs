@@ -1,8 +1,8 @@
 //! One write under its lock, and the rule for acknowledging it (R2, R9).
 //!
-//! The write is sent to every live replica. It keeps its lock until each of them has answered or has been evicted, *and*
-//! it has been acknowledged. If it were readable before every committed member had it, a failover could bring the old
-//! value back after the new one had been read (R3).
+//! The write is sent to every live replica. It keeps its lock until each of them has answered or has been evicted,
+//! *and* it has been acknowledged. If it were readable before every committed member had it, a failover could bring the
+//! old value back after the new one had been read (R3).
 
 use proto::frame::{Code, Reply, WhatNext};
 use proto::id::FlushNo;
@@ -134,9 +134,9 @@ impl Write {
         if !(self.done & members).is_empty() {
             return self.refused.iter().for_each(|slot| cx.replicas.fault_for_code(slot, self.refusal));
         }
-        // The write keeps its lock while another replica may already be a member. That replica may lack what these members
-        // now hold, so a read here could be contradicted by a later read there (R3). And if a replica that completed the
-        // write is about to become a member, the write will succeed.
+        // The write keeps its lock while another replica may already be a member. That replica may lack what these
+        // members now hold, so a read here could be contradicted by a later read there (R3). And if a replica that
+        // completed the write is about to become a member, the write will succeed.
         let entering = if cx.phase.is_serving() { cx.replicas.required_joiners() } else { cx.replicas.ready_joiners() };
         if !(cx.set.proposed() | entering).within(members) {
             return;
@@ -148,7 +148,8 @@ impl Write {
                 if self.refusal == Code::NoSpace { OpOutcome::NoSpace } else { OpOutcome::WriteFailed },
             );
         }
-        // A joining replica may have completed the write. It takes part in the reconciliation, or its backlog records it.
+        // A joining replica may have completed the write. It takes part in the reconciliation, or its backlog records
+        // it.
         cx.reconciler.on_failed_write(command.block, command.count);
     }
 

@@ -229,7 +229,8 @@ impl Copier {
                         .fault(target, if unreachable { FaultReason::CopyInDoubt } else { FaultReason::CopyRefused });
                 }
             }
-            // The source's data has changed since it was hashed. Nothing is in transit, and the next run hashes it again.
+            // The source's data has changed since it was hashed. Nothing is in transit, and the next run hashes it
+            // again.
             (Task::Copy { .. } | Task::RelayRead(_), Reply::Failed { code: Code::Checksum | Code::ReadFailed, .. }) => {
                 self.failed = true;
             }

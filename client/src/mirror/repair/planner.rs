@@ -125,7 +125,8 @@ impl Plan {
     }
 
     /// Block `i` is bad on every source, but a joining replica may have the last good copy. That replica keeps it, and
-    /// repairs the others only once it is a member: a failed copy evicts its target, which might now be the only member.
+    /// repairs the others only once it is a member: a failed copy evicts its target, which might now be the only
+    /// member.
     fn leave_block_bad(&mut self, region: &Region, sources: &[&Candidate], candidates: &[Candidate], i: usize) {
         for joiner in candidates.iter().filter(|candidate| !candidate.member) {
             let block = &joiner.hashes[i];
@@ -150,7 +151,8 @@ struct Sources<'a> {
 impl<'a> Sources<'a> {
     fn rank(region: &Region, candidates: &'a [Candidate<'a>]) -> Self {
         let mut ranked: Vec<_> = candidates.iter().filter(|c| c.member || c.extra_source).collect();
-        // At equal rank a member comes first: an awaited replica may be rolled back in a way that cannot be detected (R6).
+        // At equal rank a member comes first: an awaited replica may be rolled back in a way that cannot be detected
+        // (R6).
         ranked.sort_unstable_by_key(|c| (c.rank, c.extra_source, c.slot));
         // During reconciliation, a replica that holds every write it answered excludes those that lost their cache,
         // however well their older blocks match their checksums.
@@ -207,7 +209,8 @@ fn choose_source<'a>(region: &Region, sources: &[&'a Candidate<'a>], i: usize) -
 /// Whether an intact `block` is what the sources last held, although their own copies are bad.
 ///
 /// A source confirms it if it cannot read the block but knows the checksum, or has lost the checksum but holds the same
-/// bytes. A source whose bytes contradict its checksum confirms nothing, because its disk may have dropped a newer checksum.
+/// bytes. A source whose bytes contradict its checksum confirms nothing, because its disk may have dropped a newer
+/// checksum.
 fn matches_members(block: &BlockHash, sources: &[&Candidate], i: usize) -> bool {
     let confirms = |theirs: &BlockHash| match theirs.sum {
         KnownSum::Is(_) => !theirs.readable,

@@ -95,8 +95,8 @@ impl Run {
         // A blocked region is left as it is, because an awaited replica may hold better data than the members (R8).
         self.compare_only |= reconciler.blocked().contains(self.region);
         let extra_sources = reconciler.extra_sources(self.region);
-        // A joining replica takes part only after its listing. Otherwise one with a full disk would keep the members from
-        // reconciling and repairing among themselves.
+        // A joining replica takes part only after its listing. Otherwise one with a full disk would keep the members
+        // from reconciling and repairing among themselves.
         let others = extra_sources | replicas.joining(JoinStage::has_listed);
         self.participants = if self.compare_only { members } else { members | others };
         self.failed |= self.participants.is_empty();
@@ -195,8 +195,8 @@ impl Run {
         Status::Done(std::mem::take(outcome))
     }
 
-    /// Gathers the facts and plans. `None` if the last member was lost meanwhile, or if an awaited replica that may hold
-    /// better data has arrived or left since the lock was granted (R8).
+    /// Gathers the facts and plans. `None` if the last member was lost meanwhile, or if an awaited replica that may
+    /// hold better data has arrived or left since the lock was granted (R8).
     fn plan(&self, hashing: &Hashing, replicas: &Replicas, reconciler: &Reconciler) -> Option<Plan> {
         let (region, extra_sources) = (self.region, reconciler.extra_sources(self.region));
         if extra_sources != hashing.extra_sources && !self.compare_only {
@@ -241,8 +241,8 @@ impl Run {
 
     fn start_copying(&mut self, step: &mut Step, replicas: &Replicas, mut plan: Plan, may_stall_join: bool) {
         let region = self.region;
-        // A joining replica's stale block cannot be made equal to one that is bad on every member, and must not be served
-        // as if it were. The join waits for a few attempts, and then marks the block bad on that replica too.
+        // A joining replica's stale block cannot be made equal to one that is bad on every member, and must not be
+        // served as if it were. The join waits for a few attempts, and then marks the block bad on that replica too.
         let join_stalled = may_stall_join && !plan.mark_bad.is_empty();
         if join_stalled {
             plan.mark_bad.clear();

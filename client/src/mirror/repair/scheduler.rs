@@ -16,7 +16,8 @@ use crate::mirror::replicas::{JoinStage, Replicas};
 
 /// Delay before a region that could not be equalised is retried.
 const RETRY_MS: u64 = 2_000;
-/// How many attempts a block that is bad on every member delays a join. It is then marked bad on the joining replica too.
+/// How many attempts a block that is bad on every member delays a join. It is then marked bad on the joining replica
+/// too.
 const MAX_JOIN_STALLS: u32 = 10;
 /// Delay before one more attempt at such a region, in case an unreadable block has become readable.
 const LAST_RETRY_MS: u64 = 60_000;

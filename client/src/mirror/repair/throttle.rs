@@ -1,6 +1,7 @@
 //! Pacing of background equalising, so that it leaves room for the volume's requests and obeys the operator's limit.
 
-/// Under load, the mirrors of a volume together start one region per interval. These bounds give 100 MiB/s and 25 MiB/s.
+/// Under load, the mirrors of a volume together start one region per interval. These bounds give 100 MiB/s and 25
+/// MiB/s.
 const MIN_INTERVAL_MS: u64 = 10;
 const MAX_INTERVAL_MS: u64 = 40;
 /// A region that takes longer than this is competing for a disk or a link.

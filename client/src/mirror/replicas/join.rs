@@ -155,8 +155,8 @@ impl Absence {
 
     /// Checks the record against what the returning replica reports. `None`: the replica may have lost data.
     pub fn validate(self, info: &AttachInfo) -> Option<Self> {
-        // No other session has attached since, and the process remembers every request that it answered. The second test
-        // detects a virtual machine that was restored from a snapshot with its memory.
+        // No other session has attached since, and the process remembers every request that it answered. The second
+        // test detects a virtual machine that was restored from a snapshot with its memory.
         if info.held == self.last_attach && info.asked >= self.last_answered || mutant::is(Mutant::LossUnseen) {
             return Some(self);
         }

@@ -204,8 +204,8 @@ impl Slot {
     /// Why the session must end, after the replica refused a request because it is attached in `their_epoch`.
     pub fn fenced_by(&self, their_epoch: Epoch, our_epoch: Epoch, version: SetVersion) -> StopReason {
         let (replica, epoch) = (self.def.replica, their_epoch);
-        // This session never supersedes an attach that it still uses. So raft has issued the epoch twice (R8), unless the
-        // gateway has forgotten a newer attach of its own, as a restored virtual machine would.
+        // This session never supersedes an attach that it still uses. So raft has issued the epoch twice (R8), unless
+        // the gateway has forgotten a newer attach of its own, as a restored virtual machine would.
         if their_epoch == our_epoch && !self.history.stored_epoch {
             StopReason::MetadataIsOld { replica, epoch, version }
         } else {

@@ -257,7 +257,8 @@ impl Replicas {
         self.faults.clear();
     }
 
-    /// Brings the replicas' roles in line with a newly committed set. Returns whether a joining replica became a member.
+    /// Brings the replicas' roles in line with a newly committed set. Returns whether a joining replica became a
+    /// member.
     pub fn apply_set(&mut self, now: u64, members: Mask) -> bool {
         let mut promoted = false;
         for slot in 0..self.slots.len() {
@@ -295,8 +296,8 @@ impl Replicas {
         listing.request_window(|request| transmit(&mut self.in_flight, step, slot, id, Purpose::List, request));
     }
 
-    /// Records that `region` is about to change on `targets` only. `stale`: the other replicas will lack new data, rather
-    /// than only a repair.
+    /// Records that `region` is about to change on `targets` only. `stale`: the other replicas will lack new data,
+    /// rather than only a repair.
     pub fn record_change(&mut self, region: RegionIndex, targets: Mask, stale: bool) {
         for (_, slot) in self.slots.iter_mut().enumerate().filter(|(index, _)| !targets.contains(*index)) {
             slot.on_missed_change(region, stale);

@@ -137,9 +137,9 @@ impl<'a> Facts<'a> {
 
 /// The reached members that a comparison with the others shows to be rolled back (R6).
 ///
-/// Such a member has restarted, and is either more than one dirty-bitmap clear behind or was not kept by the session that
-/// kept the others. A member that has not restarted has missed nothing: the owner may have died before it reached them
-/// all.
+/// Such a member has restarted, and is either more than one dirty-bitmap clear behind or was not kept by the session
+/// that kept the others. A member that has not restarted has missed nothing: the owner may have died before it reached
+/// them all.
 ///
 /// The test uses the epoch in which a member last stored the set, not the epoch of its last attach. A session that dies
 /// while opening attaches to some replicas and decides nothing; its epoch would make good members look old, or a
@@ -167,8 +167,8 @@ pub fn decide(facts: &Facts) -> Decision {
     // Keep every equally good member, not just the best one: another may have the good copy of a bad block.
     let keep = if lossless.is_empty() { usable } else { lossless };
 
-    // An awaited replica lacks the writes made after it left. If a member has restarted since, those regions are suspect
-    // too, and cannot be told apart from the regions that were waiting for the replica.
+    // An awaited replica lacks the writes made after it left. If a member has restarted since, those regions are
+    // suspect too, and cannot be told apart from the regions that were waiting for the replica.
     let absent = facts.missing | facts.awaited;
     // A forced recovery writes off unreachable replicas only.
     let written_off = facts.forced && !absent.iter().any(|slot| facts.replicas[slot].linked);
@@ -184,8 +184,8 @@ pub fn decide(facts: &Facts) -> Decision {
     let keep: Mask = keep.iter().skip(usize::from(keep.len() > 1 && mutant::is(Mutant::OneLeftOut))).collect();
     // Only the kept members' lists matter. They hold what the dropped members lost, and an awaited replica may lack it.
     let lists = RegionLists::union(keep.iter().map(|slot| facts.lists(slot)));
-    // A member that has not restarted since an earlier session confirmed it has lost no data since then, and that session
-    // already reported any earlier loss.
+    // A member that has not restarted since an earlier session confirmed it has lost no data since then, and that
+    // session already reported any earlier loss.
     let already_reported = facts.reports(keep).any(|report| !report.restarted);
     // A mirror with a single replica writes through (R9).
     let writes_through = facts.replicas.len() == 1;
@@ -230,7 +230,8 @@ fn accounts_for_awaited(facts: &Facts, slot: usize) -> bool {
     info.accounted && no_new_suspects || removal_not_stored || mutant::is(Mutant::ReleaseToOlder) && !restarted
 }
 
-/// Of the replicas that answered, the one that was in the set most recently. A recreated replica has nothing to recover.
+/// Of the replicas that answered, the one that was in the set most recently. A recreated replica has nothing to
+/// recover.
 fn most_recent_replica(facts: &Facts) -> Option<usize> {
     let answered = facts.replicas.iter().enumerate().filter_map(|(slot, replica)| Some((slot, replica.report?.info)));
     answered
