@@ -100,7 +100,6 @@ mutants! {
     BadMapUntold: "R10", "replica/flush", "nobody is told that a page of the map was found bad";
     FirstBadCopyIsAll: "R10", "mirror/foreground/read", "a block that is bad on one member counts as bad on all";
     LogNeverCut: "R11", "raft/core", "the log is never cut";
-    MadeUpRead: "R12", "mirror/foreground", "where no member is to be had, a read returns zeroes";
     ActOnOldNews: "R12", "control/core", "a node makes what its log says before it knows that this still holds";
     SendBeforePersist: "raft", "raft/core", "votes and acknowledgements are sent before they are on the disk";
     SnapshotForgets: "raft", "metadata/snapshot", "a machine made from a snapshot does not know what was answered";

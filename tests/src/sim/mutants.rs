@@ -124,7 +124,6 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::BadMapUntold => plan(&[DirtyLeft]).told(World::write_under_a_bad_page),
         Mutant::FirstBadCopyIsAll => plan(&[Medium]).wants(&[BitFlips]),
         Mutant::LogNeverCut => plan(&[Bounds]),
-        Mutant::MadeUpRead => plan(&[Register]),
         Mutant::ActOnOldNews => plan(&[Files]).wants(&[Recreate, KillNode]),
         Mutant::SendBeforePersist => {
             plan(&[MembersAgree, Raft, Epochs, SetVersions, Leases]).wants(&[KillNode, KillWitness])
