@@ -7,6 +7,7 @@ mod bench;
 mod external;
 mod failover;
 mod fencing;
+mod library;
 mod pools;
 mod support;
 mod upgrade;
