@@ -64,7 +64,7 @@ impl Drill {
             Ok(load) => {
                 let load = Arc::new(load);
                 for (at, &scenario) in scenarios.iter().enumerate() {
-                    if results.scenarios.last().is_some_and(|result| !result.passed()) {
+                    if results.verdict().is_err() {
                         results.skipped.push(Skipped { scenario, reason: "the drill ended early".into() });
                         continue;
                     }
