@@ -4,6 +4,7 @@
 
 mod bad_input;
 mod bench;
+mod drill;
 mod external;
 mod failover;
 mod fencing;
