@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use cli::load::{Load, LoadSpec};
+use node::store::container::{DATA_OFFSET, SUPERBLOCKS};
 use proto::frame::{HEADER_LEN, Header, Kind};
 use proto::id::AttachId;
 use rustix::process::{Pid, Signal, kill_process};
@@ -334,13 +335,7 @@ fn replica_files(cluster: &TestCluster, node: &str) -> Vec<PathBuf> {
         }
     }
     found.sort();
-    found.retain(|path| path.extension().is_some_and(|extension| extension == "meta" || extension == "data"));
-    found
-}
-
-fn metas(cluster: &TestCluster, node: &str) -> Vec<PathBuf> {
-    let mut found = replica_files(cluster, node);
-    found.retain(|path| path.extension().is_some_and(|extension| extension == "meta"));
+    found.retain(|path| path.extension().is_some_and(|extension| extension == "replica"));
     found
 }
 
@@ -355,7 +350,7 @@ fn flip(path: &Path, at: u64) {
 fn superblock(path: &Path, copy: usize) -> Vec<u8> {
     let mut page = vec![0; PAGE];
     let file = std::fs::File::open(path).expect("a replica's file");
-    file.read_exact_at(&mut page, (copy * PAGE) as u64).expect("it is that long");
+    file.read_exact_at(&mut page, SUPERBLOCKS[copy]).expect("it is that long");
     page
 }
 
@@ -365,19 +360,24 @@ async fn damaged_replica_files_are_repaired_or_refused_named_and_resynchronised(
     cluster.create(VOLUME, "128MiB");
     let load = Load::idle(cluster.load_spec(VOLUME, seed())).await.unwrap_or_else(|error| panic!("{error}"));
     load.write(0..64 << 20).await.unwrap_or_else(|error| panic!("{error}"));
-    let files = metas(&cluster, "node-2");
+    let files = replica_files(&cluster, "node-2");
     assert_eq!(files.len(), 5);
     let replica = |path: &Path| path.file_stem().expect("a name").to_string_lossy().into_owned();
     cluster.terminate("node-2");
 
     // One copy of two: the other is used, and it is repaired.
-    flip(&files[0], 100);
-    flip(&files[1], PAGE as u64 + 100);
+    flip(&files[0], SUPERBLOCKS[0] + 100);
+    flip(&files[1], SUPERBLOCKS[1] + 100);
     // Both copies: refused, named, resynchronised.
-    flip(&files[2], 100);
-    flip(&files[2], PAGE as u64 + 100);
+    flip(&files[2], SUPERBLOCKS[0] + 100);
+    flip(&files[2], SUPERBLOCKS[1] + 100);
     // Truncated.
-    std::fs::File::options().write(true).open(&files[3]).expect("a file").set_len(3 * PAGE as u64).expect("it shrinks");
+    std::fs::File::options()
+        .write(true)
+        .open(&files[3])
+        .expect("a file")
+        .set_len(DATA_OFFSET + 3 * PAGE as u64)
+        .expect("it shrinks");
     cluster.start("node-2");
     cluster.wait_in_sync(VOLUME);
     let log = cluster.log("node-2");
@@ -395,7 +395,7 @@ async fn damaged_replica_files_are_repaired_or_refused_named_and_resynchronised(
     // A file of somebody else: another replica's under this one's name. It is refused and named; nothing of it is
     // ever read, and the volume goes on without it until the right one is back.
     cluster.terminate("node-2");
-    let foreign = files[4].with_extension("meta");
+    let foreign = files[4].clone();
     let kept = foreign.with_extension("kept");
     std::fs::rename(&foreign, &kept).expect("a file");
     std::fs::copy(&files[0], &foreign).expect("a file");
@@ -424,11 +424,11 @@ async fn lost_or_rotten_data_of_a_replica_is_never_returned() {
     cluster.create(VOLUME, "128MiB");
     let load = Load::idle(cluster.load_spec(VOLUME, seed())).await.unwrap_or_else(|error| panic!("{error}"));
     load.write(0..64 << 20).await.unwrap_or_else(|error| panic!("{error}"));
-    let data: Vec<PathBuf> = metas(&cluster, "node-1").iter().map(|path| path.with_extension("data")).collect();
+    let data = replica_files(&cluster, "node-1");
     // Rot while nobody looks: one byte in each replica of one node.
     cluster.terminate("node-1");
     for path in &data {
-        flip(path, 5 * PAGE as u64 + 7);
+        flip(path, DATA_OFFSET + 5 * PAGE as u64 + 7);
     }
     cluster.start("node-1");
     cluster.wait_in_sync(VOLUME);
@@ -443,7 +443,7 @@ async fn lost_or_rotten_data_of_a_replica_is_never_returned() {
     }
     cluster.verify(VOLUME);
     // Rot that nobody has read, under a node that runs.
-    flip(&data[0], 9 * PAGE as u64 + 7);
+    flip(&data[0], DATA_OFFSET + 9 * PAGE as u64 + 7);
     let found = output(cluster.command(&["verify-volume", VOLUME]));
     assert_eq!(found.status.code(), Some(1), "{}{}", stdout(&found), stderr(&found));
     says(&stdout(&found), &["block 9", "node-1/pool-"]);
