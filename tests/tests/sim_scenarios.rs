@@ -273,7 +273,9 @@ fn regions_under_a_bad_map_page_become_clean_in_the_same_session() {
 
 #[test]
 fn old_contents_stay_hidden_when_the_last_replica_loses_a_map_page() {
-    scenario(World::lose_a_map_page_over_old_contents);
+    // The lost page must lie inside the volume: no client can rewrite a bad block in the padding behind its end.
+    let setup = Setup { blocks: 1600, ..Setup::quiet(99) };
+    run_scenario(setup, World::lose_a_map_page_over_old_contents).unwrap_or_else(|failure| panic!("{failure}"));
 }
 
 #[test]
