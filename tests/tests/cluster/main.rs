@@ -10,5 +10,6 @@ mod failover;
 mod fencing;
 mod library;
 mod pools;
+mod service;
 mod support;
 mod upgrade;
