@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, OnceCell};
 
 use super::plan::{NewVolume, Step};
 use super::report::{self, Report};
@@ -18,6 +18,10 @@ use super::target::Target;
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Most characters of LVM's error output that an error keeps.
 const MAX_MESSAGE_CHARS: usize = 300;
+/// LVM raises its own priority to -18 by default, and would take a busy processor from the data threads and raft.
+const NORMAL_PRIORITY: &str = "activation/process_priority=0";
+/// A filter that rejects the iSCSI disks of md99 volumes.
+const REJECT_MD99_DISKS: &str = r#"["r|^/dev/disk/by-path/.*io[.]md99:|"]"#;
 
 /// Why an LVM command did not succeed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -42,12 +46,14 @@ pub struct Lvm {
     timeout: Duration,
     /// Locked until the previous command has exited, so that hung commands do not pile up.
     running: Arc<Mutex<()>>,
+    /// The value of `--config` for every command.
+    overrides: OnceCell<String>,
 }
 
 impl Lvm {
     /// Uses the `lvm` in `PATH`.
     pub fn new(target: Target) -> Self {
-        Self { target, program: "lvm".into(), timeout: TIMEOUT, running: Arc::default() }
+        Self { target, program: "lvm".into(), timeout: TIMEOUT, running: Arc::default(), overrides: OnceCell::new() }
     }
 
     /// Reports the whole volume group with one command.
@@ -136,16 +142,23 @@ impl Lvm {
         format!("{}/{name}", self.target.group())
     }
 
-    /// Returns the command's standard output.
+    /// Runs a command with md99's settings, and returns its standard output.
     async fn run(&self, name: &str, args: impl IntoIterator<Item = &str>) -> Result<Vec<u8>, LvmError> {
+        let mut args: Vec<&str> = args.into_iter().collect();
+        let read_settings = || async {
+            let changed = self.execute("config", ["--typeconfig", "diff"]).await?;
+            Ok::<_, LvmError>(overrides(&String::from_utf8_lossy(&changed)))
+        };
+        args.extend(["--config", self.overrides.get_or_try_init(read_settings).await?]);
+        self.execute(name, args).await
+    }
+
+    async fn execute(&self, name: &str, args: impl IntoIterator<Item = &str>) -> Result<Vec<u8>, LvmError> {
         let timed_out = || LvmError::Timeout { command: name.to_owned(), seconds: self.timeout.as_secs() };
         let turn = tokio::time::timeout(self.timeout, self.running.clone().lock_owned());
         let turn = turn.await.map_err(|_| timed_out())?;
         let mut command = tokio::process::Command::new(&self.program);
-        command.arg(name).args(args);
-        // LVM would raise its own priority to -18, and take a busy processor from the data threads and raft.
-        command.args(["--config", "activation/process_priority=0"]);
-        command.env("LC_ALL", "C").env("LVM_SUPPRESS_FD_WARNINGS", "1");
+        command.arg(name).args(args).env("LC_ALL", "C").env("LVM_SUPPRESS_FD_WARNINGS", "1");
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
         tracing::debug!(command = ?command.as_std(), "running LVM");
         let child = command.spawn().map_err(|error| match error.kind() {
@@ -189,6 +202,19 @@ impl Lvm {
     }
 }
 
+/// The settings to override, given those that the host has changed from LVM's defaults.
+///
+/// LVM reads every disk. If this host is also a client, that read can wait for a replica that waits for LVM. The
+/// administrator's own filters stay in force, so md99's goes into a key that the host has not set.
+fn overrides(changed: &str) -> String {
+    let is_set =
+        |key: &str| changed.lines().any(|line| line.split_once('=').is_some_and(|(name, _)| name.trim() == key));
+    match ["global_filter", "filter"].into_iter().find(|key| !is_set(key)) {
+        Some(key) => format!("{NORMAL_PRIORITY} devices/{key}={REJECT_MD99_DISKS}"),
+        None => NORMAL_PRIORITY.to_owned(),
+    }
+}
+
 fn failed(command: &str, message: &str) -> LvmError {
     LvmError::Failed { command: command.to_owned(), message: message.chars().take(MAX_MESSAGE_CHARS).collect() }
 }
@@ -197,7 +223,7 @@ fn failed(command: &str, message: &str) -> LvmError {
 mod tests {
     use super::*;
 
-    /// With `sh` as the program, `run("-c", [script])` runs a script in place of LVM.
+    /// With `sh` as the program, `execute("-c", [script])` runs a script in place of LVM.
     fn shell() -> Lvm {
         Lvm { program: "sh".into(), ..Lvm::new("vg".parse().unwrap()) }
     }
@@ -212,16 +238,24 @@ mod tests {
             ("  WARNING: ignored\n  Insufficient free space", "failed: Insufficient free space"),
             ("", "exit status: 5"),
         ] {
-            let error = shell().run("-c", ["echo \"$0\" >&2; exit 5", stderr]).await.unwrap_err().to_string();
+            let error = shell().execute("-c", ["echo \"$0\" >&2; exit 5", stderr]).await.unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
+    }
+
+    #[test]
+    fn the_hosts_own_filters_are_not_overridden() {
+        let (global, local) = ("devices {\n\tglobal_filter=\"r|sdz|\"\n}\n", "devices {\n\tfilter=\"r|sdy|\"\n}\n");
+        assert!(overrides("").contains(" devices/global_filter=") && overrides(local) == overrides(""));
+        assert!(overrides(global).contains(" devices/filter="));
+        assert_eq!(overrides(&format!("{global}{local}")), NORMAL_PRIORITY);
     }
 
     #[tokio::test]
     async fn a_hung_command_is_terminated_and_the_next_one_runs() {
         let mut lvm = Lvm { timeout: Duration::from_millis(200), ..shell() };
-        assert!(matches!(lvm.run("-c", ["sleep 600; true"]).await, Err(LvmError::Timeout { .. })));
+        assert!(matches!(lvm.execute("-c", ["sleep 600; true"]).await, Err(LvmError::Timeout { .. })));
         lvm.timeout = TIMEOUT;
-        assert_eq!(lvm.run("-c", ["echo ok"]).await.unwrap(), b"ok\n");
+        assert_eq!(lvm.execute("-c", ["echo ok"]).await.unwrap(), b"ok\n");
     }
 }
