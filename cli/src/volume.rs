@@ -38,8 +38,8 @@ const GONE_AFTER: Duration = Duration::from_secs(8);
 const RECOVER_PATIENCE: Duration = Duration::from_secs(60);
 /// How long nodes may take to delete a volume's replicas.
 const FREE_PATIENCE: Duration = Duration::from_secs(20);
-/// Added to the time for creating or deleting, for each replica in an LVM pool: a node runs one LVM command at a time.
-const LVM_REPLICA_ALLOWANCE: Duration = Duration::from_secs(10);
+/// How long nodes with LVM pools may take to create or delete the next replica: more than two LVM command timeouts.
+const LVM_STEP_TIMEOUT: Duration = Duration::from_secs(150);
 /// Between two looks.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
@@ -282,16 +282,30 @@ fn only_for_down(status: &ClusterStatus, waiting: &[&ReplicaInfo], since: &mut O
     since.is_some_and(|since| since.elapsed() > DOWN_PATIENCE)
 }
 
-/// The extra time that this volume's replicas in LVM pools may take.
-fn lvm_allowance(view: &ClusterView, volume: &VolumeInfo) -> Duration {
-    let holds = |pool: &Pool, replica: &ReplicaInfo| pool.node == replica.node && pool.name == replica.pool;
-    let on_lvm = |replica: &&ReplicaInfo| view.pools.iter().any(|pool| pools::is_lvm(pool) && holds(pool, replica));
-    LVM_REPLICA_ALLOWANCE * volume.mirrors.iter().flat_map(|mirror| &mirror.replicas).filter(on_lvm).count() as u32
+/// A time limit that restarts whenever the number of awaited replicas changes.
+struct StallTimer {
+    limit: Duration,
+    awaited: usize,
+    since: Instant,
+}
+
+impl StallTimer {
+    fn new(limit: Duration) -> Self {
+        Self { limit, awaited: 0, since: Instant::now() }
+    }
+
+    fn has_expired(&mut self, view: &ClusterView, awaited: &[&ReplicaInfo]) -> bool {
+        if std::mem::replace(&mut self.awaited, awaited.len()) != awaited.len() {
+            self.since = Instant::now();
+        }
+        let uses_lvm = |pool: &Pool| pools::is_lvm(pool) && awaited.iter().any(|replica| replica.node == pool.node);
+        self.since.elapsed() > if view.pools.iter().any(uses_lvm) { LVM_STEP_TIMEOUT } else { self.limit }
+    }
 }
 
 /// Waits until every replica has been created.
 async fn wait_made(cluster: &Cluster, volume: &VolumeInfo) -> Outcome {
-    let started = Instant::now();
+    let mut timer = StallTimer::new(CREATE_PATIENCE);
     let mut progress = render::Progress::new(format!("volume {}:", volume.name));
     let mut only_down_since: Option<Instant> = None;
     loop {
@@ -309,8 +323,7 @@ async fn wait_made(cluster: &Cluster, volume: &VolumeInfo) -> Outcome {
                 .next("mend or leave that pool, then create the volume again"));
         }
         let waiting: Vec<&ReplicaInfo> = replicas().filter(|replica| !replica.ready).collect();
-        let limit = CREATE_PATIENCE + lvm_allowance(&status.view, volume);
-        if only_for_down(&status, &waiting, &mut only_down_since) || started.elapsed() > limit {
+        if only_for_down(&status, &waiting, &mut only_down_since) || timer.has_expired(&status.view, &waiting) {
             let mut nodes: Vec<String> = waiting
                 .iter()
                 .map(|replica| {
@@ -555,14 +568,13 @@ pub async fn delete(config: Option<&Path>, args: DeleteArgs) -> Outcome {
 
 /// Waits until all nodes but those that are down have deleted their replicas: the space is not free before.
 pub(crate) async fn wait_freed(cluster: &Cluster, deleted: VolumeId) -> Outcome {
-    let started = Instant::now();
+    let mut timer = StallTimer::new(FREE_PATIENCE);
     let mut only_down_since: Option<Instant> = None;
     loop {
         let status = cluster.status(false).await?;
         let Some(left) = status.view.volume(deleted) else { return Ok(()) };
         let waiting: Vec<&ReplicaInfo> = left.mirrors.iter().flat_map(|mirror| &mirror.replicas).collect();
-        let limit = FREE_PATIENCE + lvm_allowance(&status.view, left);
-        if only_for_down(&status, &waiting, &mut only_down_since) || started.elapsed() > limit {
+        if only_for_down(&status, &waiting, &mut only_down_since) || timer.has_expired(&status.view, &waiting) {
             return Ok(());
         }
         tokio::time::sleep(LOOK_EVERY).await;
