@@ -11,7 +11,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 
 /// The host's address.
 pub const HOST: &str = "10.99.0.1";
@@ -19,6 +19,10 @@ pub const HOST: &str = "10.99.0.1";
 const MEMORY: u32 = 256;
 /// Bytes of a machine's disk; xfs takes nothing below 300 MiB.
 const DISK: u64 = 1 << 30;
+/// Memory in MiB of a machine that also runs the LVM tools.
+const LVM_MEMORY: u32 = 384;
+/// Size of each of the two physical volumes.
+const LVM_DISK_BYTES: usize = 128 << 20;
 
 /// A command that must succeed; returns what it printed.
 pub fn run(program: impl AsRef<std::ffi::OsStr>, args: &[&str]) -> Result<String> {
@@ -67,10 +71,41 @@ impl FileSystem {
     }
 }
 
+/// Where the nodes keep their replicas.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Pools {
+    /// Two directories.
+    Files,
+    /// A volume group and a thin pool, which `init` creates on the first boot.
+    Lvm,
+}
+
+impl Pools {
+    /// Parses the value of `--pools`.
+    pub fn parse(word: &str) -> Result<Self> {
+        match word {
+            "files" => Ok(Self::Files),
+            "lvm" => Ok(Self::Lvm),
+            _ => bail!("expected files or lvm"),
+        }
+    }
+
+    /// The `[[pools]]` tables of a node's configuration.
+    pub fn config(self) -> String {
+        let places = match self {
+            Self::Files => [r#"path = "/srv/pools/pool-1""#, r#"path = "/srv/pools/pool-2""#],
+            Self::Lvm => [r#"lvm = "thick""#, r#"lvm = "thin/pool""#],
+        };
+        (1..).zip(places).map(|(n, place)| format!("[[pools]]\nname = \"pool-{n}\"\n{place}\n")).collect()
+    }
+}
+
 /// What all machines boot.
 pub struct Image {
     pub kernel: PathBuf,
     pub initrd: PathBuf,
+    /// The Debian root disk with the LVM tools; only for [`Pools::Lvm`].
+    pub debian: Option<PathBuf>,
 }
 
 /// A node's virtual machine.
@@ -110,6 +145,15 @@ impl Machine {
         self.dir.join(format!("{}.img", self.name()))
     }
 
+    /// The images of the thick and the thin physical volume. A new image is full of old data, which must never show.
+    fn physical_volumes(&self) -> Result<[PathBuf; 2]> {
+        let images = ["thick", "thin"].map(|kind| self.dir.join(format!("{}-{kind}.img", self.name())));
+        for image in images.iter().filter(|image| !image.exists()) {
+            std::fs::write(image, vec![0x5a; LVM_DISK_BYTES])?;
+        }
+        Ok(images)
+    }
+
     /// Switches it on. `lazy`: its kernel writes nothing to the disk unless something is flushed.
     pub fn boot(&mut self, image: &Image, lazy: bool) -> Result<()> {
         assert!(self.qemu.is_none(), "{} runs already", self.name());
@@ -119,16 +163,17 @@ impl Machine {
         // An oops ends the guest, and the test with it. Watchdogs that a slow emulation would trip are off. Time comes
         // from the HPET, whose rate is known: that of the TSC and the APIC's timer would be measured at boot, which
         // goes wrong by far more than the cluster allows (1 %) where the host is busy.
+        let (pools, memory) = if image.debian.is_some() { ("lvm", LVM_MEMORY) } else { ("files", MEMORY) };
         let cmdline = format!(
             "console=ttyS0 quiet panic=-1 oops=panic net.ifnames=0 mitigations=off nokaslr notsc nolapic_timer \
              no_timer_check clocksource=hpet nowatchdog rcupdate.rcu_cpu_stall_suppress=1 audit=0 apparmor=0 random.trust_cpu=1 \
-             cryptomgr.notests node={number} fs={fs} lazy={}",
+             cryptomgr.notests norandmaps node={number} fs={fs} pools={pools} lazy={}",
             u8::from(lazy)
         );
         let mut qemu = Command::new("qemu-system-x86_64");
         // A processor without AVX: emulating it costs more than it gives.
         qemu.args(["-accel", "tcg,tb-size=128", "-cpu", "Nehalem,+rdrand,+pclmulqdq", "-smp", "1"])
-            .args(["-m", &MEMORY.to_string()])
+            .args(["-m", &memory.to_string()])
             .args(["-machine", "q35,graphics=off,vmport=off,hpet=on", "-nodefaults", "-no-user-config"])
             .args(["-display", "none", "-no-reboot", "-append", &cmdline])
             .args(["-kernel", &file(&image.kernel)?, "-initrd", &file(&image.initrd)?])
@@ -140,6 +185,12 @@ impl Machine {
             .args(["-netdev", &format!("tap,id=net,ifname=tap{number},script=no,downscript=no")])
             .args(["-device", &format!("virtio-net-pci,netdev=net,romfile=,mac=52:54:00:99:00:0{number}")])
             .stdin(Stdio::null());
+        if let Some(debian) = &image.debian {
+            qemu.args(["-drive", &format!("file={},format=raw,if=virtio,snapshot=on", file(debian)?)]);
+            for disk in self.physical_volumes()? {
+                qemu.args(["-drive", &format!("file={},format=raw,if=virtio,cache=writeback", file(&disk)?)]);
+            }
+        }
         let log = File::options().create(true).append(true).open(self.dir.join(format!("{}.qemu", self.name())))?;
         self.qemu = Some(qemu.stdout(log.try_clone()?).stderr(log).spawn().context("qemu-system-x86_64")?);
         Ok(())

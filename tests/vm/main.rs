@@ -24,7 +24,7 @@ use anyhow::{Context, Result, bail};
 const USAGE: &str = "\
 Cuts the power of storage nodes under a load that checks every byte.
 
-usage: tests/vm/power-cuts [--cuts N] [--seed S] [--mode one|two|all|mixed] [--dir DIR]
+usage: tests/vm/power-cuts [--cuts N] [--seed S] [--mode one|two|all|mixed] [--pools files|lvm] [--dir DIR]
 
   --cuts N   so many cuts, not counting those that hit the same machines again while they come back [default: 10]
   --seed S   repeats the choices of an earlier run, as far as machines repeat anything
@@ -32,6 +32,8 @@ usage: tests/vm/power-cuts [--cuts N] [--seed S] [--mode one|two|all|mixed] [--d
              two: two nodes at the same moment: the same
              all: all nodes at once, and the gateway: nothing that was flushed may be lost
              mixed: in every three cuts one of each [default]
+  --pools P  files: each node has two directory pools [default]
+             lvm: each node has a thick and a thin LVM pool; needs what tests/vm/image needs
   --dir DIR  keep everything there, also after success [default: a temporary directory]
 
 Needs root (a network namespace, a bridge, and /dev/net/tun), qemu-system-x86_64, and what tests/vm/guest needs.";
@@ -44,11 +46,13 @@ pub struct Args {
     cuts: usize,
     seed: u64,
     mode: cuts::Mode,
+    pools: machine::Pools,
     dir: Option<std::path::PathBuf>,
 }
 
 fn parse(words: &[String]) -> Result<Args> {
-    let mut args = Args { cuts: 10, seed: uuid::Uuid::new_v4().as_u64_pair().0, mode: cuts::Mode::Mixed, dir: None };
+    let seed = uuid::Uuid::new_v4().as_u64_pair().0;
+    let mut args = Args { cuts: 10, seed, mode: cuts::Mode::Mixed, pools: machine::Pools::Files, dir: None };
     let mut words = words.iter();
     while let Some(word) = words.next() {
         if word == INSIDE {
@@ -59,6 +63,7 @@ fn parse(words: &[String]) -> Result<Args> {
             "--cuts" => args.cuts = value.parse().with_context(|| format!("{word} {value}"))?,
             "--seed" => args.seed = value.parse().with_context(|| format!("{word} {value}"))?,
             "--mode" => args.mode = cuts::Mode::parse(value).with_context(|| format!("{word} {value}"))?,
+            "--pools" => args.pools = machine::Pools::parse(value).with_context(|| format!("{word} {value}"))?,
             "--dir" => args.dir = Some(value.into()),
             _ => bail!("{word} is unknown"),
         }

@@ -1,5 +1,6 @@
 //! The cluster around the machines: two witnesses and a gateway on the host, one volume.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -13,7 +14,7 @@ use proto::cluster::{ClusterStatus, ReplicaCondition, VolumeInfo};
 use proto::id::NodeId;
 use tokio::time::Instant;
 
-use super::machine::{FileSystem, HOST, Image, Machine, has_ended, have, network, run};
+use super::machine::{FileSystem, HOST, Image, Machine, Pools, has_ended, have, network, run};
 
 /// Storage nodes, each in a machine.
 pub const NODES: u32 = 3;
@@ -101,13 +102,13 @@ pub struct Setup {
 
 impl Setup {
     /// Makes the network, the machines and the cluster, and a volume that is served.
-    pub async fn new(dir: &Path, lazy: [bool; NODES as usize]) -> Result<Self> {
+    pub async fn new(dir: &Path, pools: Pools, lazy: [bool; NODES as usize]) -> Result<Self> {
         network(NODES)?;
         let last = if have("mkfs.xfs") { FileSystem::Xfs } else { FileSystem::Ext4 };
         let systems = [FileSystem::Ext4, FileSystem::Ext4, last];
         let machines = (1..).zip(systems).map(|(number, system)| Machine::new(dir, number, system));
         let machines: Vec<Machine> = machines.collect::<Result<_>>()?;
-        let image = image(dir, &machines)?;
+        let image = image(dir, &machines, pools)?;
         configure_host(dir)?;
         let witnesses = ["witness-1", "witness-2"].map(|name| Daemon::new(dir, name, "node"));
         let gateway = Daemon::new(dir, "gateway-1", "gateway");
@@ -145,6 +146,11 @@ impl Setup {
         })
         .await?;
         self.cluster(&["create-volume", VOLUME, "--size", SIZE, "--stripes", STRIPES])?;
+        let status = self.status().await?;
+        let replicas =
+            status.view.volumes.iter().flat_map(|volume| &volume.mirrors).flat_map(|mirror| &mirror.replicas);
+        let used: BTreeSet<_> = replicas.map(|replica| (replica.node, &replica.pool)).collect();
+        ensure!(used.len() == status.view.pools.len(), "the volume does not use every pool: {used:?}");
         Ok(())
     }
 
@@ -252,17 +258,16 @@ fn in_sync(status: &ClusterStatus, volume: &VolumeInfo) -> bool {
 }
 
 /// The kernel, and an initramfs with the program and every node's configuration.
-fn image(dir: &Path, machines: &[Machine]) -> Result<Image> {
+fn image(dir: &Path, machines: &[Machine], pools: Pools) -> Result<Image> {
     let etc = dir.join("etc");
     std::fs::create_dir_all(&etc)?;
     for machine in machines {
         let Machine { number, .. } = machine;
         let (name, address) = (machine.name(), machine.address());
-        let pools = [1, 2].map(|n| format!("[[pools]]\nname = \"pool-{n}\"\npath = \"/srv/pools/pool-{n}\"\n"));
         let text = format!(
             "id = {number}\nname = \"{name}\"\nrole = \"node\"\ndir = \"/srv/state\"\ninsecure = true\n\
              control_listen = \"{address}:7400\"\ndata_listen = \"{address}:7401\"\n{}",
-            pools.concat()
+            pools.config()
         );
         std::fs::write(etc.join(format!("{name}.toml")), text)?;
     }
@@ -271,7 +276,14 @@ fn image(dir: &Path, machines: &[Machine]) -> Result<Image> {
     let program = program()?;
     let words = ["--initrd", text(&program)?, text(&initrd)?, text(&etc)?];
     let base = run(&script, &words)?;
-    Ok(Image { kernel: Path::new(base.trim()).join("vmlinux"), initrd })
+    let debian = match pools {
+        Pools::Files => None,
+        Pools::Lvm => {
+            let found = run(script.with_file_name("image"), &["--find"]).context("run tests/vm/image first")?;
+            Some(Path::new(found.trim()).join("root.img"))
+        }
+    };
+    Ok(Image { kernel: Path::new(base.trim()).join("vmlinux"), initrd, debian })
 }
 
 fn text(path: &Path) -> Result<&str> {
