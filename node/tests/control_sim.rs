@@ -1,9 +1,9 @@
-//! Voters in memory under a seeded loop: messages are lost, late and out of order, members crash with what their
-//! disk had, are stopped and go on, are cut off; clocks differ in rate. Independent checkers watch:
+//! A seeded simulation of voters in memory. Messages are lost, late and reordered. Members crash, freeze and are cut
+//! off, and their clocks drift. The test checks that:
 //!
-//! - R3: no two session epochs of a volume hold a usable lease at one time;
-//! - R2: a request is carried out once, whatever its tries met;
-//! - all voters hold the same state after the same log index, also those that got a snapshot.
+//! - no two epochs of a volume hold a valid lease at once (R3);
+//! - a request is applied once, however often it is retried (R2);
+//! - all voters have the same state at the same log index, including those restored from a snapshot.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
@@ -52,13 +52,13 @@ enum Event {
 struct Voter {
     core: Option<ControlCore>,
     store: MemoryStore,
-    /// Given to the disk and not durable.
+    /// Submitted to the disk, but not yet durable.
     writing: VecDeque<Persist>,
-    /// Rises with every crash: what the disk reports after one is not for us.
+    /// Rises with every crash, so that completions from before a crash are ignored.
     life: u64,
     stopped_until: u64,
     cut_off: bool,
-    /// Thousandths of real time.
+    /// Clock rate in thousandths of real time.
     rate: u64,
     waiting: VecDeque<Input>,
 }
@@ -94,13 +94,13 @@ struct World {
     order: u64,
     voters: Vec<Voter>,
     gateways: Vec<Gateway>,
-    /// Which gateway asked, and the number of its request: answers to earlier ones come late.
+    /// The gateway and request number of each ticket. Replies to earlier requests may arrive late.
     tickets: BTreeMap<u64, (usize, u64)>,
     hashes: BTreeMap<u64, [u8; 32]>,
     uses: Vec<Use>,
     sets: u64,
     opened: u64,
-    /// Sessions that were over when their opening, asked for again, was answered.
+    /// Sessions that had already ended when their retried open was answered.
     opened_in_vain: u64,
     calm: bool,
     volume: VolumeId,
@@ -171,7 +171,7 @@ impl World {
         let (ids, preferred) = voters(&definition);
         let log = self.voters[at].store.load().unwrap().into_log(&ids).unwrap();
         let mut config = CoreConfig::new(at as u64 + 1, ids, preferred);
-        // Pinned, so that a seed runs the same every time.
+        // Fixed, so that a seed always gives the same run.
         config.min_election_tick = 5;
         config.max_election_tick = 6;
         config.snapshot_entries = 20;
@@ -333,7 +333,7 @@ impl World {
         }
         let (request, serial) = (asking.request.clone(), asking.serial);
         self.tickets.insert(ticket, (which, serial));
-        // Mostly whoever leads, now and then whoever thinks so.
+        // Usually the leader, and sometimes a deposed one.
         let leaders = (0..5).filter(|at| self.voters[*at].core.as_ref().is_some_and(|core| core.raft().leads()));
         let leaders: Vec<usize> = leaders.collect();
         let at = match leaders.is_empty() || self.random.percent(20) {
@@ -351,7 +351,7 @@ impl World {
 
     fn gateway(&mut self, which: usize) {
         if self.gateways[which].asking.is_some() {
-            // Still the same request, perhaps elsewhere.
+            // Retry the same request, possibly at another member.
             return self.try_again(which);
         }
         let name = ["a", "b"][which].to_owned();
@@ -363,7 +363,7 @@ impl World {
         };
         match self.random.below(20) {
             0 => {
-                // Whatever becomes of it, this gateway uses the session no more.
+                // The gateway stops using the session, whatever the reply.
                 self.end_use(epoch);
                 self.gateways[which].session = None;
                 let clean = self.random.percent(70);
@@ -405,7 +405,7 @@ impl World {
         let renewal = matches!(asking.request, Request::Renew { .. });
         match &answer {
             Err(refusal) if refusal.may_retry() => return,
-            // A lease counts from the sending of the very try that is answered.
+            // A lease counts from the sending of the attempt that is answered.
             _ if renewal && asking.ticket != ticket => return,
             _ => self.gateways[which].asking = None,
         }
@@ -441,7 +441,7 @@ impl World {
         }
     }
 
-    /// R3: the checker.
+    /// Checks R3.
     fn check(&self, new: &Use) {
         for old in self.uses.iter().filter(|old| old.epoch != new.epoch) {
             let apart = old.until <= new.from || new.until <= old.from;
@@ -449,7 +449,7 @@ impl World {
         }
     }
 
-    /// Asks until there is a definite answer.
+    /// Retries until there is a final reply.
     fn must(&mut self, request: Request) -> Result<Reply, Refusal> {
         for _ in 0..400 {
             self.order += 1;
@@ -537,7 +537,7 @@ fn run(seed: u64) -> (u64, u64, usize, u64) {
     world.after(500, Event::Chaos);
     let end = world.now + 120_000;
     world.run(end);
-    // Everything heals: every request gets its answer, all voters come to the same state.
+    // Heal everything. Every request must be answered, and all voters must converge.
     world.calm = true;
     for voter in &mut world.voters {
         voter.cut_off = false;
@@ -568,13 +568,16 @@ fn leases_never_overlap_and_requests_are_carried_out_once() {
         Ok(seed) => (seed.parse().unwrap(), 1),
         Err(_) => (1, 12),
     };
-    let mut sums = (0, 0, 0, 0);
+    let mut totals = (0, 0, 0, 0);
     for seed in first..first + count {
         let (sets, opened, uses, restored) = run(seed);
-        sums = (sums.0 + sets, sums.1 + opened, sums.2 + uses, sums.3 + restored);
+        totals = (totals.0 + sets, totals.1 + opened, totals.2 + uses, totals.3 + restored);
     }
-    println!("{} set changes, {} openings, {} leases, {} catch-ups", sums.0, sums.1, sums.2, sums.3);
+    println!("{} set changes, {} openings, {} leases, {} catch-ups", totals.0, totals.1, totals.2, totals.3);
     if count > 1 {
-        assert!(sums.0 > 50 && sums.1 > 50 && sums.2 > 200 && sums.3 > 0, "the loop does too little: {sums:?}");
+        assert!(
+            totals.0 > 50 && totals.1 > 50 && totals.2 > 200 && totals.3 > 0,
+            "the loop does too little: {totals:?}"
+        );
     }
 }

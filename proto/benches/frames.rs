@@ -1,4 +1,4 @@
-//! What a frame costs: checksums, encoding, decoding. `cargo bench -p proto`.
+//! The cost of a frame: checksums, encoding and decoding. Run with `cargo bench -p proto`.
 
 use std::hint::black_box;
 use std::time::Duration;

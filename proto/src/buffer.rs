@@ -1,20 +1,20 @@
-//! Large buffers for block data, from a pool that each thread keeps.
+//! A per-thread pool of large buffers for block data.
 //!
-//! The system's allocator gives buffers of this size back to the kernel as soon as they are free, and every page of
-//! the next one costs a fault and a clearing: more than the copying of its data. A buffer that has been
-//! [`freeze`]d comes back to the pool of the thread that drops its last handle. Smaller ones are the allocator's.
+//! The allocator returns buffers of this size to the kernel as soon as they are freed. Faulting in and clearing the
+//! pages of the next one costs more than copying its data. A buffer passed to [`freeze`] returns to the pool of the
+//! thread that drops its last handle.
 
 use std::cell::RefCell;
 
 use bytes::Bytes;
 
-/// Buffers of fewer bytes are the allocator's.
+/// Smaller buffers are not pooled.
 const SMALLEST: usize = 16 << 10;
-/// Buffers of more bytes are, too: no request is larger.
+/// Larger buffers are not pooled either. No request is larger.
 const LARGEST: usize = 1 << 20;
-/// Sizes that are kept: powers of two.
+/// Number of size classes, which are powers of two.
 const CLASSES: usize = (LARGEST / SMALLEST).ilog2() as usize + 1;
-/// Bytes that a thread's pool keeps at most (R11): what a volume's mirrors let go with one flush.
+/// Maximum bytes in a thread's pool (R11). It matches what a volume's mirrors release with one flush.
 const KEPT: usize = 16 << 20;
 
 thread_local! {
@@ -23,9 +23,9 @@ thread_local! {
 
 struct Pool {
     free: [Vec<Vec<u8>>; CLASSES],
-    /// How many of each class there were at least since [`release_idle`] was called last.
+    /// The lowest number of free buffers in each class since the last [`release_idle`].
     idle: [usize; CLASSES],
-    /// Bytes in all of them.
+    /// Total bytes in the pool.
     kept: usize,
 }
 
@@ -47,14 +47,14 @@ pub fn take(len: usize) -> Vec<u8> {
     buffer
 }
 
-/// A buffer of exactly `len` bytes, which hold anything: for whoever overwrites all of them.
+/// A buffer of exactly `len` bytes with arbitrary contents, for a caller that overwrites all of them.
 pub fn take_filled(len: usize) -> Vec<u8> {
     let mut buffer = take_any(len);
     buffer.resize(len, 0);
     buffer
 }
 
-/// Gives the buffer room for `len` bytes in all.
+/// Grows the buffer's capacity to `len` bytes.
 pub fn enlarge(buffer: &mut Vec<u8>, len: usize) {
     if buffer.capacity() < len {
         let mut larger = take(len);
@@ -63,10 +63,10 @@ pub fn enlarge(buffer: &mut Vec<u8>, len: usize) {
     }
 }
 
-/// A buffer with room for `len` bytes, as long as its last user left it.
+/// A buffer with capacity for `len` bytes, and the length that its last user left.
 fn take_any(len: usize) -> Vec<u8> {
     let Some(class) = class_for(len) else { return Vec::with_capacity(len) };
-    // At a thread's end its pool is gone before all of its buffers are.
+    // At thread exit, the pool may be destroyed before its buffers.
     let kept = POOL.try_with(|pool| {
         let mut pool = pool.borrow_mut();
         let buffer = pool.free[class].pop()?;
@@ -77,7 +77,7 @@ fn take_any(len: usize) -> Vec<u8> {
     kept.ok().flatten().unwrap_or_else(|| Vec::with_capacity(SMALLEST << class))
 }
 
-/// The buffer's contents, to be shared; its memory goes back to a pool with the last handle.
+/// Converts the buffer to shared bytes. Its memory returns to a pool when the last handle is dropped.
 pub fn freeze(buffer: Vec<u8>) -> Bytes {
     let capacity = buffer.capacity();
     if class_for(capacity).is_some() && capacity.is_power_of_two() {
@@ -87,9 +87,9 @@ pub fn freeze(buffer: Vec<u8>) -> Bytes {
     }
 }
 
-/// Frees what this thread's pool kept without need since the last call. Call it about once a second.
+/// Frees the buffers that this thread has not needed since the last call. Call it about once a second.
 pub fn release_idle() {
-    // A thread that ends has none any more.
+    // The pool is gone if the thread is exiting.
     let _ = POOL.try_with(|pool| {
         let Pool { free, idle, kept } = &mut *pool.borrow_mut();
         for (class, (free, idle)) in free.iter_mut().zip(idle).enumerate() {
@@ -113,7 +113,7 @@ impl Drop for Pooled {
         let buffer = std::mem::take(&mut self.0);
         let (capacity, class) = (buffer.capacity(), class_for(buffer.capacity()));
         let class = class.expect("only such buffers are pooled");
-        // At a thread's end the allocator takes it.
+        // At thread exit, the buffer is simply freed.
         let _ = POOL.try_with(|pool| {
             let mut pool = pool.borrow_mut();
             if pool.kept + capacity <= KEPT {
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frozen_buffer_comes_back_and_is_given_out_again() {
+    fn a_frozen_buffer_is_reused() {
         empty_pool();
         let mut buffer = take(100_000);
         assert_eq!((buffer.len(), buffer.capacity()), (0, 128 << 10));
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_filled_buffer_has_its_length_whatever_its_last_user_left() {
+    fn a_filled_buffer_has_the_requested_length() {
         empty_pool();
         for left in [0, 5, 65_536] {
             let mut buffer = take(65_536);
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn an_enlarged_buffer_keeps_what_it_holds() {
+    fn an_enlarged_buffer_keeps_its_contents() {
         empty_pool();
         let mut buffer = take(20_000);
         buffer.extend_from_slice(&[3; 10_000]);
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_outside_the_classes_are_the_allocators() {
+    fn sizes_outside_the_classes_are_not_pooled() {
         empty_pool();
         for len in [0, 1, 4096, SMALLEST - 1, LARGEST + 1] {
             let mut buffer = take(len);
@@ -194,7 +194,7 @@ mod tests {
             drop(freeze(buffer));
         }
         assert_eq!(kept(), 0);
-        // Not made here, but of a size that is kept: welcome.
+        // A buffer from elsewhere is pooled if its size fits a class.
         drop(freeze(vec![0; SMALLEST]));
         assert_eq!(kept(), SMALLEST);
     }
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_needed_since_the_last_call_is_released() {
+    fn idle_buffers_are_released() {
         empty_pool();
         let buffers: Vec<Bytes> = (0..3).map(|_| freeze(take_filled(65_536))).collect();
         drop(buffers);

@@ -1,11 +1,10 @@
-//! Busy polling: a thread of the data path looks for what comes next for a moment before it sleeps.
+//! Busy polling: a data thread polls briefly for more work before it sleeps.
 //!
-//! Where few requests are under way, each of them waits for threads to wake, four times for a write, and a processor
-//! that has gone idle takes longer to wake than the work itself. Between two looks others that want the processor have it.
+//! At low queue depth, each request waits for threads to wake up, four times for a write. Waking an idle CPU takes
+//! longer than the work itself. The thread yields the CPU between polls.
 //!
-//! Whether that pays depends on the load, the machine, and the hour: it gains nothing where the processors or the disks are
-//! the limit, and it loses where a thread that is given the processor keeps it. So every thread tries both ways now and
-//! then, and looks only while that gets more requests through.
+//! Polling gains nothing when the CPUs or disks are the bottleneck, and loses next to a CPU-bound process. Each thread
+//! therefore measures both modes periodically, and polls only while that raises its throughput.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -14,40 +13,40 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
-/// How long a thread looks after an arrival: what a solid-state disk, or a near initiator, takes to answer.
-const LOOK: Duration = Duration::from_millis(1);
-/// Where requests take longer than this, one with another, waking is too small a part of it to be worth a look.
+/// How long a thread polls after an arrival: about the response time of an SSD or a nearby initiator.
+const POLL_TIME: Duration = Duration::from_millis(1);
+/// Above this average time between requests, wake-ups matter too little for polling to pay.
 const SLOW: Duration = Duration::from_millis(2);
-/// A longer pause counts as so long.
+/// A longer gap between requests is counted as this long.
 const PAUSE: Duration = Duration::from_millis(12);
-/// A trial has so many requests, and lasts so long, at least.
+/// Minimum requests and duration of a trial.
 const TRIAL: (u32, Duration) = (32, Duration::from_millis(4));
-/// Trials between two that are made the other way, at least and at most.
+/// Minimum and maximum number of trials between two trials of the other mode.
 const TRIALS: (f64, f64) = (8.0, 128.0);
-/// They are so far apart that what they lose is this part of the time.
+/// Trials of the slower mode are spaced so that they cost this fraction of the time.
 const SPENT: f64 = 1.0 / 64.0;
-/// A trial that has looked in vain has lost at least so much: a processor was kept busy for it.
-const IN_VAIN: f64 = 0.5;
-/// Looking takes a processor: it has to save this part of the time.
-const WORTH: f64 = 0.03;
-/// What one comparison counts for against those before it, and the largest gain or loss that is believed of it.
+/// Minimum cost charged to a trial that polled without benefit, because it kept a CPU busy.
+const MIN_WASTE: f64 = 0.5;
+/// Polling occupies a CPU, so it must save at least this fraction of the time.
+const MIN_GAIN: f64 = 0.03;
+/// Weight of the newest comparison in the moving average. The next constant clamps each comparison.
 const WEIGHT: f64 = 1.0 / 8.0;
 const BELIEVED: f64 = 0.25;
 
 static FORBIDDEN: AtomicBool = AtomicBool::new(false);
 
-/// Which way is faster, looking or sleeping at once, by the time from one request to the next.
+/// Decides between polling and sleeping, by measuring the time between requests.
 #[derive(Default)]
 struct Trials {
     last: Option<Instant>,
-    /// Of the trial that runs.
+    /// Requests in the current trial.
     requests: u32,
     took: Duration,
-    /// What a request took in the trial before; `None`: it was [`SLOW`].
+    /// Time per request in the previous trial; `None` if it exceeded [`SLOW`].
     before: Option<Duration>,
-    /// Trials to be made before one is made the other way.
+    /// Trials left before the other mode is tried.
     left: u32,
-    /// The part of the time that looking has saved lately.
+    /// Moving average of the fraction of time that polling saves.
     gain: f64,
 }
 
@@ -65,46 +64,46 @@ impl Trials {
     fn ended(&mut self, each: Duration) {
         match self.before {
             Some(before) if self.left == 0 => {
-                let looked = self.looks();
-                let (looking, sleeping) = if looked { (each, before) } else { (before, each) };
-                let gain = (1.0 - looking.div_duration_f64(sleeping)).clamp(-BELIEVED, BELIEVED);
+                let looked = self.polls();
+                let (polling, sleeping) = if looked { (each, before) } else { (before, each) };
+                let gain = (1.0 - polling.div_duration_f64(sleeping)).clamp(-BELIEVED, BELIEVED);
                 self.gain += (gain - self.gain) * WEIGHT;
                 let lost = each.div_duration_f64(before) - 1.0;
-                let spent = if looked && gain <= WORTH { lost.max(IN_VAIN) } else { lost };
+                let spent = if looked && gain <= MIN_GAIN { lost.max(MIN_WASTE) } else { lost };
                 self.left = (spent / SPENT).clamp(TRIALS.0, TRIALS.1) as u32;
             }
             Some(_) => self.left -= 1,
-            // This one was made asleep, whichever way is the better: there is nothing to compare the next one with.
+            // A slow trial does not poll in either mode, so it cannot be the baseline for the next one.
             None => self.left = self.left.max(1),
         }
         self.before = Some(each).filter(|each| *each < SLOW && !each.is_zero());
     }
 
-    fn looks(&self) -> bool {
-        self.before.is_some() && (self.gain > WORTH) != (self.left == 0)
+    fn polls(&self) -> bool {
+        self.before.is_some() && (self.gain > MIN_GAIN) != (self.left == 0)
     }
 }
 
 #[derive(Default)]
 struct Polling {
     last: Cell<Option<Instant>>,
-    /// One of the thread's tasks looks for all of them.
-    looking: Cell<bool>,
+    /// One of the thread's tasks is polling for all of them.
+    polling: Cell<bool>,
     wake: Notify,
     trials: RefCell<Trials>,
 }
 
-/// Until this is dropped, with its task perhaps, nobody else is woken to look.
-struct Looking<'a>(&'a Cell<bool>);
+/// Marks the thread as polling until dropped, so that no other task is woken to poll.
+struct Polling<'a>(&'a Cell<bool>);
 
-impl<'a> Looking<'a> {
-    fn begin(looking: &'a Cell<bool>) -> Self {
-        looking.set(true);
-        Self(looking)
+impl<'a> Polling<'a> {
+    fn begin(polling: &'a Cell<bool>) -> Self {
+        polling.set(true);
+        Self(polling)
     }
 }
 
-impl Drop for Looking<'_> {
+impl Drop for Polling<'_> {
     fn drop(&mut self) {
         self.0.set(false);
     }
@@ -117,30 +116,30 @@ thread_local! {
 impl Polling {
     fn arrived(&self, now: Instant) {
         self.last.set(Some(now));
-        if !self.looking.get() && self.looks(now) {
+        if !self.polling.get() && self.polls(now) {
             self.wake.notify_one();
         }
     }
 
-    fn looks(&self, now: Instant) -> bool {
+    fn polls(&self, now: Instant) -> bool {
         let trials = self.trials.borrow();
         let within = |since: Option<Instant>, time| since.is_some_and(|since| now - since < time);
-        // Answers come without requests, too, during a resync or a scrub: nobody waits for them.
-        trials.looks() && within(trials.last, PAUSE) && within(self.last.get(), LOOK)
+        // During a resync or scrub, replies arrive without requests. No initiator waits for those.
+        trials.polls() && within(trials.last, PAUSE) && within(self.last.get(), POLL_TIME)
     }
 }
 
-/// No thread of this process is to look. Call it before they start.
+/// Disables polling in this process. Call it before the data threads start.
 pub fn forbid() {
     FORBIDDEN.store(true, Ordering::Relaxed);
 }
 
-/// Answers have arrived on this thread.
+/// Records that replies have arrived on this thread.
 pub fn answered() {
     POLLING.with(|polling| polling.arrived(Instant::now()));
 }
 
-/// So many requests have arrived on this thread.
+/// Records that requests have arrived on this thread.
 pub fn asked(requests: u32) {
     POLLING.with(|polling| {
         let now = Instant::now();
@@ -149,20 +148,20 @@ pub fn asked(requests: u32) {
     });
 }
 
-/// Keeps this thread awake while more is likely to come soon. One task of a thread is enough, and more do no harm.
+/// Keeps this thread awake while more work is likely to arrive. One task per thread is enough, and more do no harm.
 pub async fn run() {
     let polling = POLLING.with(Rc::clone);
     while !FORBIDDEN.load(Ordering::Relaxed) {
         polling.wake.notified().await;
-        let _looking = Looking::begin(&polling.looking);
+        let _looking = Polling::begin(&polling.polling);
         let mut seen = None;
-        while polling.looks(Instant::now()) {
+        while polling.polls(Instant::now()) {
             let last = polling.last.get();
-            // Nothing has come since the last look: other threads may have the processor first.
+            // Nothing has arrived since the last poll, so let other threads run first.
             if seen.replace(last) == Some(last) {
                 std::thread::yield_now();
             }
-            // The runtime does what there is to do, and looks at its sockets.
+            // Let the runtime run its tasks and poll its sockets.
             tokio::task::yield_now().await;
         }
     }
@@ -183,33 +182,33 @@ mod tests {
             Self { polling: Polling::default(), now: Instant::now() }
         }
 
-        /// For so many seconds requests come, `together` at a time, after the microseconds that the thread's way takes;
-        /// the percent of them that came while it looked.
-        fn run(&mut self, seconds: u64, together: u32, looking_us: u64, sleeping_us: u64) -> u32 {
+        /// Simulates batches of `together` requests, at the interval that the thread's current mode gives. Returns the
+        /// percentage that arrived while it was polling.
+        fn run(&mut self, seconds: u64, together: u32, polling_us: u64, sleeping_us: u64) -> u32 {
             let (until, mut looked, mut all) = (self.now + Duration::from_secs(seconds), 0, 0);
             while self.now < until {
-                let looks = self.polling.looks(self.now);
-                self.now += Duration::from_micros(if looks { looking_us } else { sleeping_us });
+                let polls = self.polling.polls(self.now);
+                self.now += Duration::from_micros(if polls { polling_us } else { sleeping_us });
                 self.polling.trials.borrow_mut().count(self.now, together);
                 self.polling.arrived(self.now);
-                (looked, all) = (looked + u32::from(looks), all + 1);
+                (looked, all) = (looked + u32::from(polls), all + 1);
             }
             looked * 100 / all
         }
 
-        /// The same after the thread has had time to find its way.
-        fn settled(&mut self, together: u32, looking_us: u64, sleeping_us: u64) -> u32 {
-            self.run(10, together, looking_us, sleeping_us);
-            self.run(10, together, looking_us, sleeping_us)
+        /// Like `run`, after the thread has had time to adapt.
+        fn settled(&mut self, together: u32, polling_us: u64, sleeping_us: u64) -> u32 {
+            self.run(10, together, polling_us, sleeping_us);
+            self.run(10, together, polling_us, sleeping_us)
         }
     }
 
     #[test]
-    fn a_thread_looks_only_while_requests_get_through_sooner_for_it() {
+    fn a_thread_polls_only_while_that_is_faster() {
         let mut thread = Loaded::new();
         assert!(thread.settled(1, 100, 150) >= 95);
-        // Somebody keeps the processor when he is given it, and later is gone.
-        assert!(thread.settled(1, 300, 150) <= 1, "what loses much is seldom tried");
+        // A CPU-bound process appears, and later goes away.
+        assert!(thread.settled(1, 300, 150) <= 1, "a much slower mode is seldom tried");
         assert!(thread.settled(1, 100, 150) >= 95);
     }
 
@@ -220,14 +219,14 @@ mod tests {
     }
 
     #[test]
-    fn what_was_found_at_one_depth_does_not_hold_for_another() {
+    fn the_decision_adapts_to_the_queue_depth() {
         let mut thread = Loaded::new();
         assert!(thread.settled(32, 600, 600) <= 4);
         assert!(thread.settled(4, 150, 200) >= 90);
     }
 
     #[test]
-    fn a_thread_with_little_to_do_never_looks() {
+    fn a_lightly_loaded_thread_never_polls() {
         let mut thread = Loaded::new();
         thread.settled(1, 100, 150);
         assert_eq!(thread.settled(1, 2_500, 3_000), 0);
@@ -236,18 +235,18 @@ mod tests {
     }
 
     #[test]
-    fn answers_without_requests_keep_no_thread_awake() {
+    fn replies_without_requests_keep_no_thread_awake() {
         let mut thread = Loaded::new();
         thread.settled(1, 100, 150);
         thread.polling.arrived(thread.now + SLOW);
-        assert!(thread.polling.looks(thread.now + SLOW));
+        assert!(thread.polling.polls(thread.now + SLOW));
         thread.polling.arrived(thread.now + PAUSE);
-        assert!(!thread.polling.looks(thread.now + PAUSE));
+        assert!(!thread.polling.polls(thread.now + PAUSE));
     }
 
-    /// The only test that runs the task: what is forbidden here is for the whole process.
+    /// The only test that runs the task, because `forbid` affects the whole process.
     #[tokio::test]
-    async fn other_tasks_run_while_a_thread_looks_and_it_does_not_where_that_is_forbidden() {
+    async fn polling_lets_other_tasks_run_and_can_be_forbidden() {
         let polling = POLLING.with(Rc::clone);
         let others = async {
             let turns = async || {
@@ -255,29 +254,29 @@ mod tests {
                     tokio::task::yield_now().await;
                 }
             };
-            // A look that no clock ends.
+            // A poll that never times out.
             let far = Instant::now() + Duration::from_secs(3_600);
-            polling.trials.replace(Trials { last: Some(far), before: Some(LOOK), ..Trials::default() });
+            polling.trials.replace(Trials { last: Some(far), before: Some(POLL_TIME), ..Trials::default() });
             polling.arrived(far);
             turns().await;
-            assert!(polling.looking.get());
+            assert!(polling.polling.get());
             polling.last.set(None);
             turns().await;
-            assert!(!polling.looking.get());
+            assert!(!polling.polling.get());
         };
         tokio::select! {
             () = run() => panic!("it has ended"),
             () = others => {}
         }
         forbid();
-        tokio::time::timeout(Duration::from_secs(10), run()).await.expect("it runs all the same");
+        tokio::time::timeout(Duration::from_secs(10), run()).await.expect("the task ends when polling is forbidden");
     }
 
     #[test]
-    fn a_look_ends_when_nothing_comes() {
+    fn polling_ends_when_nothing_arrives() {
         let mut thread = Loaded::new();
         thread.settled(1, 100, 150);
-        assert!(thread.polling.looks(thread.now + LOOK / 2));
-        assert!(!thread.polling.looks(thread.now + LOOK));
+        assert!(thread.polling.polls(thread.now + POLL_TIME / 2));
+        assert!(!thread.polling.polls(thread.now + POLL_TIME));
     }
 }

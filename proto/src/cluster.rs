@@ -1,5 +1,5 @@
-//! What a cluster consists of, as checked values: the metadata that raft keeps, refusals, and the reports that
-//! are only shown. [`crate::convert`] turns them into gRPC messages and back.
+//! Validated types for the cluster's metadata, refusals and status reports. [`crate::convert`] converts them to and
+//! from gRPC messages.
 
 use std::fmt;
 
@@ -13,7 +13,7 @@ use crate::level::{FeatureLevel, Software};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// Keeps replicas.
+    /// Stores replicas.
     Node,
     /// Votes only, and is the preferred leader.
     Witness,
@@ -31,7 +31,7 @@ impl fmt::Display for Role {
 /// One voter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// From 1; never used again.
+    /// Starts at 1, and is never reused.
     pub id: NodeId,
     /// Unique in the cluster.
     pub name: String,
@@ -44,29 +44,29 @@ pub struct Member {
     pub data_addr: String,
 }
 
-/// What `init` gives every member once; the same everywhere.
+/// The cluster's definition, which `init` gives to every member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterDefinition {
-    /// Drawn at `init`.
+    /// Generated at `init`.
     pub id: ClusterId,
-    /// For people.
+    /// A display name.
     pub name: String,
     /// The voters, by id.
     pub members: Vec<Member>,
 }
 
-/// Where a node keeps replicas, as it last reported.
+/// A storage pool, as its node last reported it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pool {
-    /// Its node.
+    /// The node that has the pool.
     pub node: NodeId,
     /// Unique on its node.
     pub name: String,
-    /// `file`, later `lvm`.
+    /// The back end, such as `file` or `lvm`.
     pub kind: String,
     /// Directory or volume group.
     pub path: String,
-    /// Bytes that replicas may take together.
+    /// Total bytes available to replicas.
     pub capacity: u64,
     /// Bytes free on the medium.
     pub free: u64,
@@ -102,11 +102,11 @@ pub struct GatewayInfo {
 /// One copy of one mirror.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaInfo {
-    /// Names its files.
+    /// Names its files or its logical volume.
     pub id: ReplicaId,
-    /// Where it is.
+    /// The node that stores it.
     pub node: NodeId,
-    /// Where on the node.
+    /// The pool on that node.
     pub pool: String,
     /// The node has created it.
     pub ready: bool,
@@ -121,7 +121,8 @@ pub struct InSyncSet {
     pub version: SetVersion,
     /// Sorted, without duplicates.
     pub members: Vec<ReplicaId>,
-    /// Replicas that left the set while regions waited for what only they may hold (R8); sorted, no members.
+    /// Replicas that left the set and may hold the only good copy of blocked regions (R8). Sorted, and disjoint from
+    /// `members`.
     #[serde(default)]
     pub awaited: Vec<ReplicaId>,
 }
@@ -129,24 +130,24 @@ pub struct InSyncSet {
 /// A mirror's definition and its in-sync set.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MirrorInfo {
-    /// Identity.
+    /// The mirror's id.
     pub id: MirrorId,
-    /// Bytes, whole chunks; at least what the stripe puts here.
+    /// Size in bytes, rounded up to whole chunks.
     pub size: u64,
     /// On distinct nodes, in the order of creation.
     pub replicas: Vec<ReplicaInfo>,
-    /// Which of them hold everything.
+    /// The replicas that hold every acknowledged write.
     pub in_sync: InSyncSet,
 }
 
-/// Where a volume stands.
+/// A volume's life-cycle state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VolumeState {
     /// Nodes are creating its replicas; it cannot be opened.
     Creating,
     /// It can be opened.
     Ready,
-    /// A tombstone: nodes delete its replicas, and it goes with the last of them.
+    /// A tombstone. Nodes delete the replicas, and the volume disappears with the last one.
     Deleting,
 }
 
@@ -163,18 +164,18 @@ impl fmt::Display for VolumeState {
 /// Whether a gateway holds a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SessionState {
-    /// Nobody ever opened it.
+    /// It has never been opened.
     Never,
     /// This gateway owns it.
     Open {
         /// The owner.
         gateway: String,
     },
-    /// Its owner gave it up.
+    /// Its owner closed it.
     Closed {
         /// The last owner.
         gateway: String,
-        /// With everything flushed and no region dirty.
+        /// Everything was flushed and no region was dirty.
         clean: bool,
     },
 }
@@ -184,9 +185,9 @@ pub enum SessionState {
 pub struct VolumeSession {
     /// 0: never opened.
     pub epoch: Epoch,
-    /// Open or not.
+    /// Whether it is open.
     pub state: SessionState,
-    /// No lease of an older epoch could live when this session was opened.
+    /// All older leases had expired when this session was opened.
     pub settled: bool,
 }
 
@@ -200,10 +201,10 @@ impl VolumeSession {
     }
 }
 
-/// One volume, whole.
+/// A volume with its mirrors and session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeInfo {
-    /// Identity.
+    /// The volume's id.
     pub id: VolumeId,
     /// Unique among volumes that are not being deleted.
     pub name: String,
@@ -213,21 +214,21 @@ pub struct VolumeInfo {
     pub replicas: u32,
     /// Bytes per chunk of the stripe.
     pub chunk_size: u32,
-    /// A mirror with fewer members in sync makes writes wait (R2).
+    /// Writes wait while a mirror has fewer in-sync replicas than this (R2).
     pub min_in_sync: u32,
     /// Acknowledged writes may be volatile until flushed (R9).
     pub write_cache: bool,
-    /// Where it stands.
+    /// The life-cycle state.
     pub state: VolumeState,
     /// In stripe order; their number is the stripe's width.
     pub mirrors: Vec<MirrorInfo>,
     /// The gateway that is to serve it.
     pub export: Option<String>,
-    /// Who owns it.
+    /// The latest session.
     pub session: VolumeSession,
-    /// A forced recovery was asked for and no session has carried it out: when (R8).
+    /// When a forced recovery was requested, if no session has carried it out yet (R8).
     pub recover_unix_ms: Option<u64>,
-    /// Bytes a second that a resync compares at most; `None`: no limit.
+    /// Maximum bytes per second that a resync compares; `None` means no limit.
     pub resync_limit: Option<u64>,
     /// When it was created.
     pub created_unix_ms: u64,
@@ -253,7 +254,7 @@ pub struct ClusterView {
     pub name: String,
     /// The raft index of the last change; only ever rises.
     pub revision: u64,
-    /// Whoever sent it knew no leader: there may be newer.
+    /// The sender knew of no leader, so a newer view may exist.
     pub stale: bool,
     /// The features that the cluster may use. It never decreases.
     pub feature_level: FeatureLevel,
@@ -320,17 +321,17 @@ impl fmt::Display for ObjectKind {
     }
 }
 
-/// Why a request was not carried out. All but [`Self::NotLeader`], [`Self::Unavailable`] and [`Self::Rejudge`]
-/// are definite: the request has not been and will not be carried out.
+/// Why a request was refused. Except for [`Self::NotLeader`], [`Self::Unavailable`] and [`Self::Rejudge`], a refusal is
+/// final: the request has not been applied and never will be.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     /// Ask the leader instead.
-    #[error("this member does not lead")]
+    #[error("this member is not the leader")]
     NotLeader {
-        /// Whom to ask: id and control address, where known.
+        /// The leader's id and control address, if known.
         leader: Option<(NodeId, String)>,
     },
-    /// No quorum, or no leader yet; whether the request will be carried out is not known.
+    /// There is no quorum or no leader. The request may or may not be applied.
     #[error("the cluster cannot answer: {why}")]
     Unavailable {
         /// What is missing.
@@ -339,20 +340,20 @@ pub enum Refusal {
     /// It does not exist.
     #[error("there is no {kind} {name}")]
     NotFound {
-        /// What.
+        /// The kind of object.
         kind: ObjectKind,
-        /// Which.
+        /// Its name or id.
         name: String,
     },
     /// The name is taken.
-    #[error("there is a {kind} {name} already")]
+    #[error("{kind} {name} already exists")]
     AlreadyExists {
-        /// What.
+        /// The kind of object.
         kind: ObjectKind,
-        /// Which.
+        /// The name that is taken.
         name: String,
     },
-    /// Another gateway's session is open and its lease may live (R1).
+    /// Another gateway's session is open, and its lease may still be valid (R1).
     #[error("volume {volume} is open on gateway {gateway} (epoch {epoch})")]
     InUse {
         /// The volume's name.
@@ -391,14 +392,14 @@ pub enum Refusal {
     /// A pool is too small.
     #[error("{place} has {available} bytes left, and {wanted} are needed")]
     NoSpace {
-        /// Where.
+        /// The pool or node that lacks space.
         place: String,
         /// Bytes needed there.
         wanted: u64,
-        /// Bytes not given to replicas yet.
+        /// Bytes not yet assigned to replicas.
         available: u64,
     },
-    /// The request makes no sense.
+    /// The request is invalid.
     #[error("{what}: {why}")]
     Invalid {
         /// The offending part.
@@ -406,25 +407,25 @@ pub enum Refusal {
         /// What is wrong with it.
         why: String,
     },
-    /// Not in this state.
+    /// The object's state does not allow the request.
     #[error("{kind} {name} is {state}")]
     WrongState {
-        /// What.
+        /// The kind of object.
         kind: ObjectKind,
-        /// Which.
+        /// Its name or id.
         name: String,
         /// The state that it is in.
         state: String,
     },
-    /// The request is older than the oldest remembered answer: it may have been carried out long ago, and is not
-    /// carried out now.
-    #[error("the request is older than the answers remembered (from revision {revision} on)")]
+    /// The request is older than the oldest remembered reply. It may have been applied long ago, so it is not applied
+    /// now.
+    #[error("the request is older than the oldest remembered reply (revision {revision})")]
     Forgotten {
         /// The oldest revision from which answers are remembered.
         revision: u64,
     },
-    /// What the leader judged by has changed before the command was committed; it judges again.
-    #[error("the session changed to epoch {epoch} while the request was judged")]
+    /// The session changed between the leader's lease check and the commit, so the leader must check again.
+    #[error("the session changed to epoch {epoch} while the request was being checked")]
     Rejudge {
         /// The epoch found.
         epoch: Epoch,
@@ -432,38 +433,38 @@ pub enum Refusal {
     /// The member belongs to another cluster.
     #[error("this member belongs to cluster {ours}, the request is for cluster {theirs}")]
     OtherCluster {
-        /// The member's.
+        /// The member's cluster.
         ours: ClusterId,
-        /// The request's.
+        /// The cluster that the request named.
         theirs: ClusterId,
     },
 }
 
 impl Refusal {
-    /// Whether asking again, perhaps elsewhere, may be answered differently while the request stays the same.
+    /// Whether retrying the same request, possibly at another member, may give a different result.
     pub fn may_retry(&self) -> bool {
         matches!(self, Self::NotLeader { .. } | Self::Unavailable { .. } | Self::Rejudge { .. })
     }
-    /// A refusal of an unknown thing.
+    /// Builds a [`Self::NotFound`].
     pub fn not_found(kind: ObjectKind, name: impl ToString) -> Self {
         Self::NotFound { kind, name: name.to_string() }
     }
-    /// A refusal of a senseless part.
+    /// Builds a [`Self::Invalid`].
     pub fn invalid(what: impl ToString, why: impl ToString) -> Self {
         Self::Invalid { what: what.to_string(), why: why.to_string() }
     }
-    /// A refusal for want of a quorum or leader.
+    /// Builds a [`Self::Unavailable`].
     pub fn unavailable(why: impl ToString) -> Self {
         Self::Unavailable { why: why.to_string() }
     }
 }
 
-/// Identifies a request over all its tries, so that it is carried out once.
+/// Identifies a request across retries, so that it is applied once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RequestId {
     /// Random.
     pub id: Uuid,
-    /// A revision that its sender had seen before the first try.
+    /// A revision that the sender had seen before the first attempt.
     pub since: u64,
 }
 
@@ -485,9 +486,9 @@ pub struct OpenedSession {
     pub epoch: Epoch,
     /// The volume as of the opening.
     pub volume: VolumeInfo,
-    /// For how long from the answer an older lease may live; 0: none does (R3).
+    /// How long after this reply an older lease may still be valid; 0 if none is (R3).
     pub old_lease_ms: u64,
-    /// What to expect.
+    /// How the previous session ended.
     pub previous: PreviousSession,
     /// The revision of the opening.
     pub revision: u64,
@@ -500,25 +501,25 @@ pub struct SessionRenewal {
     pub volume: VolumeId,
     /// The session.
     pub epoch: Epoch,
-    /// How the volume is, for `status`.
+    /// The volume's state, for `status`.
     pub report: Option<SessionReport>,
 }
 
-/// What became of one session's renewal.
+/// The result of one session's renewal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RenewalResult {
     /// The volume.
     pub volume: VolumeId,
     /// The session.
     pub epoch: Epoch,
-    /// What the quorum says.
+    /// The decision, confirmed by a quorum.
     pub outcome: RenewalOutcome,
 }
 
 /// Granted or not.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RenewalOutcome {
-    /// The lease lives this long from when the gateway *sent* its request.
+    /// The lease lasts this long from when the gateway *sent* its request.
     Granted {
         /// Milliseconds, before the gateway's own margin for drift.
         lease_ms: u64,
@@ -539,13 +540,13 @@ pub struct Renewals {
     pub revision: u64,
 }
 
-/// Where a replica stands, as its session's owner says.
+/// A replica's state, as the session's owner reports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ReplicaCondition {
     /// Holds everything.
     InSync,
-    /// Is being brought back.
+    /// Is being resynchronised.
     Joining,
     /// Cannot be reached.
     Missing,
@@ -567,11 +568,11 @@ impl fmt::Display for ReplicaCondition {
 /// One replica in a [`MirrorReport`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaReport {
-    /// Which.
+    /// The replica's id.
     pub replica: ReplicaId,
-    /// Where it stands.
+    /// Its state.
     pub condition: ReplicaCondition,
-    /// Since when.
+    /// When it entered that state.
     pub since_unix_ms: u64,
     /// Regions left to equalise.
     pub regions_todo: u64,
@@ -579,22 +580,22 @@ pub struct ReplicaReport {
     pub regions_total: u64,
     /// Bytes copied to it since then.
     pub bytes_copied: u64,
-    /// At this rate lately.
+    /// The recent copy rate.
     pub bytes_per_second: u64,
-    /// Time left, where it can be told.
+    /// Estimated time left, if known.
     pub eta_ms: Option<u64>,
-    /// Why it is not in sync, or what its joining waits for; empty: nothing to say.
+    /// Why it is not in sync, or what its join waits for; may be empty.
     pub reason: String,
 }
 
 /// One mirror in a [`SessionReport`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MirrorReport {
-    /// Which.
+    /// The mirror's id.
     pub mirror: MirrorId,
     /// Its replicas.
     pub replicas: Vec<ReplicaReport>,
-    /// What it waits for (R12); `None`: it serves.
+    /// Why its I/O waits (R12); `None` while it is serving.
     pub waiting: Option<String>,
     /// Requests in flight.
     pub in_flight: u64,
@@ -602,7 +603,7 @@ pub struct MirrorReport {
     pub dirty_regions: u64,
 }
 
-/// What a session's owner says about its volume; kept in the leader's memory only.
+/// An owner's report on its volume. Only the leader stores it, in memory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionReport {
     /// In stripe order.
@@ -612,24 +613,24 @@ pub struct SessionReport {
 /// A member as the leader sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberStatus {
-    /// Which.
+    /// The member's id.
     pub id: NodeId,
     /// Heard within the last election time-out.
     pub up: bool,
-    /// Since when, where known.
+    /// When it went up or down, if known.
     pub since_unix_ms: Option<u64>,
-    /// The last log index known to be there.
+    /// The last log index that it is known to have.
     pub matched: u64,
     /// As last reported to the leader.
     pub software: Option<Software>,
 }
 
-/// A gateway as the leader heard it.
+/// A gateway as the leader sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GatewayStatus {
-    /// Which.
+    /// The gateway's name.
     pub name: String,
-    /// When last; `None`: not since this leader leads.
+    /// When this leader last heard from it; `None` if it never has.
     pub heard_unix_ms: Option<u64>,
     /// As last reported to the leader.
     pub software: Option<Software>,
@@ -644,7 +645,7 @@ pub struct SessionStatus {
     pub epoch: Epoch,
     /// When its owner last renewed.
     pub heard_unix_ms: u64,
-    /// What it said.
+    /// The owner's last report.
     pub report: SessionReport,
 }
 
@@ -655,9 +656,9 @@ pub struct ClusterStatus {
     pub view: ClusterView,
     /// Not confirmed by a quorum.
     pub stale: bool,
-    /// Who leads, as far as the member that answered knows.
+    /// The leader, as far as the answering member knows.
     pub leader: Option<NodeId>,
-    /// Since when the member that answered leads.
+    /// When the answering member became the leader.
     pub leader_since_unix_ms: Option<u64>,
     /// The raft term.
     pub term: u64,
@@ -667,11 +668,11 @@ pub struct ClusterStatus {
     pub members: Vec<MemberStatus>,
     /// Empty in a stale answer.
     pub gateways: Vec<GatewayStatus>,
-    /// Sessions heard of since this leader leads.
+    /// The sessions that have reported to this leader.
     pub sessions: Vec<SessionStatus>,
-    /// Who answered.
+    /// The member that answered.
     pub answered_by: NodeId,
-    /// The clock of who answered, to compare the other times with.
+    /// The answering member's clock, which the other times are relative to.
     pub now_unix_ms: u64,
 }
 
@@ -682,7 +683,7 @@ impl ClusterStatus {
     }
 }
 
-/// What a new volume should be.
+/// The parameters of a new volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeSpec {
     /// Unique name.

@@ -1,5 +1,5 @@
-//! Between gRPC messages and the checked types of [`crate::cluster`]. Past this module nothing sees generated
-//! types, and no value that came from the network is used before it was checked here.
+//! Conversion between gRPC messages and the validated types of [`crate::cluster`]. Every value from the network is
+//! checked here before it is used.
 
 use uuid::Uuid;
 
@@ -8,11 +8,11 @@ use crate::id::*;
 use crate::level::{FeatureLevel, Software};
 use crate::pb;
 
-/// A message that says nothing sensible: the field, and what is wrong with it.
+/// An invalid field in a message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{field}: {why}")]
 pub struct BadMessage {
-    /// Which field.
+    /// The field's name.
     pub field: &'static str,
     /// What is wrong with it.
     pub why: String,
@@ -32,9 +32,9 @@ impl From<BadMessage> for Refusal {
 
 type Checked<T> = Result<T, BadMessage>;
 
-/// Longest name of anything, in bytes: a longer one is refused.
+/// Maximum length of a name in bytes.
 pub const MAX_NAME: usize = 64;
-/// Longest address, path or reason, in bytes: a longer one is refused.
+/// Maximum length of an address, path or reason in bytes.
 pub const MAX_TEXT: usize = 1024;
 
 fn uuid(field: &'static str, bytes: &[u8]) -> Checked<Uuid> {
@@ -46,7 +46,7 @@ macro_rules! uuid_wire {
         /// Reads the sixteen bytes of this identifier.
         ///
         /// # Errors
-        /// When there are not sixteen.
+        /// The length is not sixteen.
         pub fn $read(field: &'static str, bytes: &[u8]) -> Checked<$type> {
             uuid(field, bytes).map($type)
         }
@@ -59,8 +59,8 @@ macro_rules! uuid_wire {
 }
 uuid_wire!(cluster_id ClusterId, volume_id VolumeId, mirror_id MirrorId, replica_id ReplicaId);
 
-/// Checks the name of something that people name: 1 to [`MAX_NAME`] of a-z, A-Z, 0-9, `.`, `_`, `-`, beginning
-/// with a letter or digit, so that it can stand in a path and a shell command.
+/// Checks a user-chosen name: 1 to [`MAX_NAME`] of a-z, A-Z, 0-9, `.`, `_` and `-`, starting with a letter or digit.
+/// Such a name is safe in a path and in a shell command.
 ///
 /// # Errors
 /// What is wrong with it.
@@ -490,7 +490,7 @@ impl From<Refusal> for pb::Refusal {
     }
 }
 
-/// The one place where a refusal becomes a gRPC status: its kind in the details, its sentence as the message.
+/// Converts a refusal to a gRPC status, with the structured refusal in the details and its text as the message.
 pub fn refusal_to_status(refusal: Refusal) -> tonic::Status {
     use tonic::Code;
     let code = match &refusal {
@@ -512,7 +512,7 @@ pub fn refusal_to_status(refusal: Refusal) -> tonic::Status {
     tonic::Status::with_details(code, message, details.into())
 }
 
-/// The refusal that a gRPC status carries; `None` where the status came from the transport or from elsewhere.
+/// The refusal in a gRPC status; `None` for other errors, such as transport errors.
 pub fn status_to_refusal(status: &tonic::Status) -> Option<Refusal> {
     if status.details().is_empty() {
         return None;
@@ -638,7 +638,7 @@ impl TryFrom<pb::SessionRenewal> for SessionRenewal {
         Ok(Self {
             volume: volume_id("volume", &pb.volume)?,
             epoch: Epoch(pb.epoch),
-            // It is for people alone: what a newer gateway says there must not end its lease.
+            // The report is only displayed, so an unknown value from a newer gateway must not end its lease.
             report: pb.report.and_then(|report| report.try_into().ok()),
         })
     }
@@ -849,7 +849,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_that_say_nothing_sensible_are_refused() {
+    fn invalid_messages_are_refused() {
         let mut short = pb::Volume::from(volume());
         short.id.pop();
         assert_eq!(VolumeInfo::try_from(short).unwrap_err().field, "volume id");
@@ -865,7 +865,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_could_not_stand_in_a_path_are_refused() {
+    fn names_that_are_unsafe_in_a_path_are_refused() {
         for good in ["tank", "a", "node-1", "A.b_c"] {
             assert_eq!(check_name("name", good), Ok(()), "{good}");
         }
@@ -875,7 +875,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_that_is_not_understood_ends_no_lease() {
+    fn an_unknown_report_does_not_end_a_lease() {
         let report = pb::SessionReport { mirrors: vec![pb::MirrorReport::default()] };
         let renewal = pb::SessionRenewal { volume: volume().id.into(), epoch: 7, report: Some(report) };
         let understood = SessionRenewal { volume: volume().id, epoch: Epoch(7), report: None };

@@ -1,4 +1,4 @@
-//! Identifiers and quantities. Each is a type of its own, so that an epoch can't be passed for a version.
+//! Identifiers and quantities. Each has its own type, so that an epoch cannot be passed as a version.
 
 use std::fmt;
 use std::str::FromStr;
@@ -53,7 +53,7 @@ macro_rules! number_id {
             /// The number that follows this one.
             ///
             /// # Panics
-            /// When the numbers are used up, which no run reaches.
+            /// On overflow, which is unreachable in practice.
             #[must_use]
             pub fn next(self) -> Self {
                 Self(self.0.checked_add(1).expect(concat!(stringify!($name), " used up")))
@@ -109,11 +109,11 @@ number_id!(
     FlushNo, u64
 );
 number_id!(
-    /// Numbers the cleans of one mirror over all its sessions; 0: none yet (R6).
+    /// Numbers a mirror's dirty-bitmap clears across all its sessions; 0 before the first (R6).
     CleanNo, u64
 );
 number_id!(
-    /// A random number drawn when a node's process starts: tells a restart from a reconnect (R1).
+    /// A random number drawn when a node's process starts. It distinguishes a restart from a reconnect (R1).
     Incarnation, u64
 );
 number_id!(
@@ -125,8 +125,8 @@ number_id!(
     RegionIndex, u32
 );
 
-/// The pair that fences: a newer attach ends and drains every older one, and no pair is used twice (R1).
-/// Ordered by epoch first.
+/// The fencing token. A newer attach ends and drains every older one, and no pair is reused (R1). Ordered by epoch
+/// first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct AttachId {
     /// The session's epoch.

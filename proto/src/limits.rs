@@ -1,4 +1,4 @@
-//! Every limit that both sides of a connection must agree on (R11), with what happens there.
+//! The limits that both ends of a connection share (R11).
 
 /// Bytes in a block: the unit of checksums, allocation and comparison.
 pub const BLOCK_SIZE: u64 = 4096;
@@ -6,20 +6,20 @@ pub const BLOCK_SIZE: u64 = 4096;
 pub const REGION_SIZE: u64 = 1 << 20;
 /// Blocks in a region.
 pub const REGION_BLOCKS: u64 = REGION_SIZE / BLOCK_SIZE;
-/// Blocks that one replica request may name; a longer one is refused and its connection closed.
+/// Maximum blocks per request. A longer request closes the connection.
 pub const MAX_REQUEST_BLOCKS: u32 = 256;
-/// Blocks that one discard or write-zeroes request may name: it carries no payload.
+/// Maximum blocks per discard or write-zeroes request, which has no payload.
 pub const MAX_DISCARD_BLOCKS: u32 = 1 << 20;
-/// Bytes of a frame's body that is not block data (set views, region lists, hashes).
+/// Maximum size of a frame's body in bytes, excluding block data.
 pub const MAX_BODY: u32 = 1 << 20;
-/// Requests that one attach may have in flight at a replica; the requester waits for answers before it sends
-/// more, a replica that is sent more closes the connection.
+/// Maximum requests in flight per attach. The sender waits at this limit, and a replica closes a connection that
+/// exceeds it.
 pub const MAX_ATTACH_IN_FLIGHT: usize = 256;
-/// Replicas of one mirror.
+/// Maximum replicas per mirror.
 pub const MAX_REPLICAS: usize = 5;
-/// Mirrors of one volume.
+/// Maximum mirrors per volume.
 pub const MAX_MIRRORS: usize = 32;
-/// Bytes in a mirror, so that a region's index fits in 32 bits with room and a bitmap stays small (2 MiB).
+/// Maximum size of a mirror in bytes. It keeps region indices well within 32 bits, and a region bitmap at 2 MiB.
 pub const MAX_MIRROR_SIZE: u64 = 16 << 40;
 /// How long a session's lease lasts, in milliseconds, from the moment the gateway *sent* its request (R3).
 pub const LEASE_MS: u64 = 6_000;

@@ -1,14 +1,14 @@
-//! The generated gRPC messages, clients and servers. They stop at [`crate::convert`]: past it, code sees the
-//! checked types of [`crate::cluster`].
+//! The generated gRPC messages, clients and servers. [`crate::convert`] turns them into the validated types of
+//! [`crate::cluster`], which the rest of the code uses.
 
 #![allow(clippy::all, missing_docs)]
 
 tonic::include_proto!("md99.v1");
 
-/// Set on a request to a member, this asks it to pass the request on to the leader that it knows, for a sender that
-/// does not reach the leader. One that leads, or knows no leader, answers itself.
+/// Asks a member to forward the request to the leader, for a sender that cannot reach the leader itself. A member that
+/// is the leader, or knows of none, answers directly.
 pub const RELAY_HEADER: &str = "md99-relay";
 
-/// Names the cluster that a request to a member is for, as a UUID, once its sender knows it: another cluster may have
-/// the member's address by now, and refuses it.
+/// The UUID of the cluster that a request is for, once the sender knows it. If another cluster has taken over the
+/// member's address, it refuses the request.
 pub const CLUSTER_HEADER: &str = "md99-cluster";

@@ -1,20 +1,19 @@
-//! raft-rs as a state machine without clock and I/O.
+//! raft-rs as a state machine without clock or I/O.
 //!
-//! # Order
+//! # Ordering
 //!
-//! Everything that has to happen leaves as a list of [`Output`]s, to be done in that order. A [`Persist`] carries
-//! the messages that promise what it holds (votes, acknowledged entries): they are sent *after* it is durable,
-//! and its number comes back through [`RaftCore::persisted`]. Messages in a plain [`Output::Send`] promise
-//! nothing that is not durable yet (a leader may replicate what it is still writing). A crash between any two
-//! outputs therefore forgets no promise.
+//! The core returns a list of [`Output`]s, which the driver must carry out in order. A [`Persist`] carries the messages
+//! that depend on it, such as votes and acknowledgements. They are sent *after* it is durable, and its number is then
+//! passed to [`RaftCore::persisted`]. Messages in [`Output::Send`] depend on nothing that is still being written; a
+//! leader may replicate entries while it writes them. A crash between two outputs therefore breaks no promise.
 //!
-//! The commit index alone is not made durable for its own sake: it is found again by talking to the others.
+//! A change of the commit index alone is not persisted, because a restarted voter learns it from the others.
 //!
 //! # Snapshots
 //!
-//! The applied state is never written by itself: after [`CoreConfig::snapshot_entries`] applied entries the
-//! machine's snapshot is persisted and the log cut, but for a tail that spares a follower a little behind the
-//! whole snapshot. A restart loads the snapshot and applies the log again as it is committed.
+//! The applied state is stored only as snapshots. After [`CoreConfig::snapshot_entries`] applied entries, a snapshot is
+//! persisted and the log is truncated. A short tail is kept, so that a follower that lags slightly needs no snapshot. A
+//! restart loads the snapshot and applies the log again as it is committed.
 
 use proto::mutant::{self, Mutant};
 use raft::prelude::*;
@@ -24,17 +23,17 @@ use super::memory_log::MemoryLog;
 
 /// Longest log entry that is accepted from a peer.
 const MAX_ENTRY: usize = 1 << 20;
-/// Most entries in one message that is accepted.
+/// Maximum entries in an accepted message.
 const MAX_MESSAGE_ENTRIES: usize = 16 << 10;
-/// Proposals appended by a leader and not committed, in bytes: past it proposals are dropped, to be asked again.
+/// Maximum bytes of uncommitted proposals on a leader. Further proposals are dropped, and their senders retry.
 const MAX_UNCOMMITTED: u64 = 16 << 20;
-/// Bytes of entries after which a snapshot is taken, whatever their number.
+/// A snapshot is also taken after this many bytes of entries.
 const SNAPSHOT_BYTES: usize = 8 << 20;
 
-/// Without a leader for so many ticks, whoever asks for a vote gets it, preferred or not.
+/// After this many ticks without a leader, voters stop favouring the preferred candidates.
 const PREFERRED_TICKS: u64 = 30;
 
-/// What a voter needs to know.
+/// A voter's configuration.
 #[derive(Clone, Debug)]
 pub struct CoreConfig {
     /// Its own id.
@@ -43,9 +42,9 @@ pub struct CoreConfig {
     pub voters: Vec<u64>,
     /// Voters that should lead, given a choice (witnesses).
     pub preferred: Vec<u64>,
-    /// Ticks without a leader before an election, at least.
+    /// Minimum election timeout in ticks.
     pub min_election_tick: usize,
-    /// And less than this; one more than the least pins it, for simulation.
+    /// Exclusive maximum of the election timeout. The simulator sets it to the minimum plus one, to remove randomness.
     pub max_election_tick: usize,
     /// Ticks between a leader's heartbeats.
     pub heartbeat_tick: usize,
@@ -56,7 +55,7 @@ pub struct CoreConfig {
 }
 
 impl CoreConfig {
-    /// With the usual times: a tick of 100 ms gives elections of 0.5 to 1 s (DESIGN §8).
+    /// The default timing. With 100 ms ticks, elections start after 0.5 to 1 s.
     pub fn new(id: u64, voters: Vec<u64>, preferred: Vec<u64>) -> Self {
         Self {
             id,
@@ -71,25 +70,25 @@ impl CoreConfig {
     }
 }
 
-/// Something to write, and what may be sent once it is durable.
+/// A log write, and the messages to send once it is durable.
 #[derive(Clone, Debug, Default)]
 pub struct Persist {
-    /// Rises from one to the next; given back when this one and all before are durable. 0: not asked for.
+    /// A rising number, to be reported when this write and all earlier ones are durable. 0 needs no report.
     pub number: u64,
     /// A snapshot from the leader: it replaces the whole log, before `entries` are appended.
     pub install: Option<Snapshot>,
-    /// Consecutive; they replace what the log has from the first one's index on.
+    /// Consecutive entries, which replace the log from the first one's index on.
     pub entries: Vec<Entry>,
     /// Term, vote and commit.
     pub hard_state: Option<HardState>,
-    /// Our own snapshot, and the index and term up to which the log may then be forgotten.
+    /// A local snapshot, and the index and term up to which the log may then be truncated.
     pub compact: Option<(Snapshot, (u64, u64))>,
     /// To be sent once all this is durable.
     pub then_send: Vec<Message>,
 }
 
 impl Persist {
-    /// Whether there is anything to write at all, or only something to be sent in its turn.
+    /// Whether there is anything to write, rather than only messages to send in order.
     pub fn writes(&self) -> bool {
         self.install.is_some() || !self.entries.is_empty() || self.hard_state.is_some() || self.compact.is_some()
     }
@@ -106,18 +105,18 @@ pub struct Committed {
     pub data: Vec<u8>,
 }
 
-/// To be done, in order.
+/// An action for the driver. Actions must be carried out in order.
 #[derive(Clone, Debug)]
 pub enum Output {
     /// Send at once.
     Send(Vec<Message>),
     /// Write, make durable, send, report.
     Persist(Box<Persist>),
-    /// The machine is replaced by this snapshot's.
+    /// Replace the state machine with this snapshot.
     Restore(Vec<u8>),
     /// Apply, in order.
     Apply(Vec<Committed>),
-    /// The read asked for under this number may be answered once this index is applied.
+    /// The read with this number may be answered once this index is applied.
     Read {
         /// From [`RaftCore::read`].
         number: u64,
@@ -126,11 +125,11 @@ pub enum Output {
     },
 }
 
-/// A message that is not as it should be, and why: dropped, unless this voter is to blame.
+/// An invalid message. It was dropped, unless it revealed that this voter has lost entries.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("raft message {kind} from {from}: {why}")]
 pub struct BadMessage {
-    /// Its sender, as it says.
+    /// The claimed sender.
     pub from: u64,
     /// Its type.
     pub kind: String,
@@ -142,7 +141,7 @@ pub struct BadMessage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotProposed {
     /// There is no leader, leadership is being handed over, or too much is uncommitted.
-    #[error("no leader takes proposals at the moment")]
+    #[error("no leader accepts proposals at the moment")]
     Dropped,
 }
 
@@ -150,7 +149,7 @@ pub enum NotProposed {
 pub struct RaftCore {
     node: RawNode<MemoryLog>,
     config: CoreConfig,
-    /// Persists given out and not reported.
+    /// Number of persists that have not been reported yet.
     outstanding: u64,
     /// The persist with a snapshot from the leader that is not durable yet.
     installing: Option<u64>,
@@ -159,22 +158,22 @@ pub struct RaftCore {
     /// Distinguishes our read requests from those before a restart.
     nonce: u64,
     ticks_leading: u64,
-    /// Ticks since it knew a leader.
+    /// Ticks since it last knew a leader.
     ticks_leaderless: u64,
-    /// Ticks since the log was told to write, or last said that it had.
+    /// Ticks since the current log write started or last made progress.
     ticks_writing: u64,
     unwritten_commit: bool,
-    /// Up to here this voter had acknowledged entries, and its log may have lost some: its disk was replaced, or is an
-    /// old image. The term of the leader that said so, and up to which index.
+    /// Set if this voter has lost acknowledged entries, through a new disk or a restored backup: the term of the leader
+    /// that revealed this, and the last index that it had acknowledged.
     lost: (u64, u64),
 }
 
 impl RaftCore {
-    /// A voter with the log as it was loaded; the machine is as of the log's snapshot. `nonce` differs from one
-    /// start to the next.
+    /// Creates a voter from its loaded log. The state machine must be at the log's snapshot. `nonce` must differ
+    /// between starts.
     ///
     /// # Errors
-    /// raft-rs's own, for a configuration that makes no sense.
+    /// raft-rs refuses the configuration.
     pub fn new(config: CoreConfig, log: MemoryLog, nonce: u64) -> raft::Result<Self> {
         let applied = log.latest_snapshot().get_metadata().index;
         let settings = Config {
@@ -214,7 +213,7 @@ impl RaftCore {
     pub fn leads(&self) -> bool {
         self.node.raft.state == StateRole::Leader
     }
-    /// Who leads, as far as this voter knows.
+    /// The leader, as far as this voter knows.
     pub fn leader(&self) -> Option<u64> {
         Some(self.node.raft.leader_id).filter(|id| *id != 0)
     }
@@ -222,11 +221,11 @@ impl RaftCore {
     pub fn term(&self) -> u64 {
         self.node.raft.term
     }
-    /// The last entry given out to be applied.
+    /// The last entry handed to the driver for applying.
     pub fn applied(&self) -> u64 {
         self.applied
     }
-    /// Whether an entry of the current term is committed: before that a leader knows less than its log.
+    /// Whether an entry of the current term is committed. Until then, a leader's commit index may lag.
     pub fn committed_in_term(&self) -> bool {
         self.node.raft.commit_to_current_term()
     }
@@ -234,7 +233,7 @@ impl RaftCore {
     pub fn term_of(&self, index: u64) -> Option<u64> {
         self.log().term(index).ok()
     }
-    /// The last index known to be at this voter, if this one leads.
+    /// On a leader: the last index that voter `id` is known to have.
     pub fn matched(&self, id: u64) -> u64 {
         self.node.raft.prs().get(id).map_or(0, |progress| progress.matched)
     }
@@ -245,8 +244,8 @@ impl RaftCore {
 
     /// A tick has passed.
     pub fn tick(&mut self, heard_lately: impl Fn(u64) -> bool) {
-        // To campaign raft-rs looks through the entries that are not applied, as it was told. Until a snapshot is
-        // durable those are entries from before it, which are gone, and raft-rs panics.
+        // Before a campaign, raft-rs scans the entries that it considers unapplied. Until an installed snapshot is
+        // durable, those entries are gone, and raft-rs would panic.
         if self.installing.is_some() {
             return;
         }
@@ -255,20 +254,20 @@ impl RaftCore {
         self.prefer(heard_lately);
     }
 
-    /// Hands leadership to a preferred voter that has caught up, after a while and not too often: the data nodes
-    /// are those that get killed, and killing one should cost no election (DESIGN §8). A leader whose disk hangs hands it
-    /// to any: it confirms no lease before it has applied what the others have committed.
+    /// Periodically transfers leadership to a preferred voter that has caught up, so that losing a storage node costs
+    /// no election. A leader whose disk hangs transfers to any voter, because it cannot confirm a lease before it has
+    /// applied what the others have committed.
     fn prefer(&mut self, heard_lately: impl Fn(u64) -> bool) {
         const AFTER: u64 = 10;
         const AGAIN: u64 = 10;
-        // What is on its way under load is sent first; proposals wait for it.
+        // Maximum lag of the target in entries. Those are sent first, while proposals wait.
         const BEHIND: u64 = 16;
-        // Half of a lease (DESIGN §8): the next leader has the other half.
+        // Half a lease, which leaves the other half for the next leader.
         const HANGS: u64 = 35;
         self.ticks_leading = if self.leads() { self.ticks_leading + 1 } else { 0 };
         self.ticks_writing = if self.outstanding == 0 { 0 } else { self.ticks_writing + 1 };
         let turn = |ticks: u64, after| ticks >= after && (ticks - after).is_multiple_of(AGAIN);
-        // Its own vote hangs, too: the others must be enough.
+        // Its own vote is unavailable too, so the others must form a quorum.
         let others = self.config.voters.iter().filter(|id| **id != self.config.id);
         let hangs = self.leads()
             && turn(self.ticks_writing, HANGS)
@@ -285,17 +284,16 @@ impl RaftCore {
         }
     }
 
-    /// Appends a proposal, or passes it on to the leader. It may get lost: then it is proposed again under the
-    /// same request id.
+    /// Appends a proposal, or forwards it to the leader. If it is lost, the caller retries with the same request id.
     ///
     /// # Errors
-    /// When it certainly went nowhere.
+    /// The proposal was certainly dropped.
     pub fn propose(&mut self, data: Vec<u8>) -> Result<(), NotProposed> {
         self.node.propose(Vec::new(), data).map_err(|_| NotProposed::Dropped)
     }
 
-    /// Asks the quorum whether this voter still leads, by a round that begins now. Answered by [`Output::Read`],
-    /// or never: ask again.
+    /// Starts a quorum round to confirm that this voter is still the leader. The result is an [`Output::Read`], or
+    /// nothing, in which case the caller retries.
     pub fn read(&mut self) -> u64 {
         self.last_read += 1;
         if !self.leads() {
@@ -307,10 +305,10 @@ impl RaftCore {
         self.last_read
     }
 
-    /// A message came. It is checked first: raft-rs panics on impossible ones.
+    /// Handles a message. It is validated first, because raft-rs panics on impossible messages.
     ///
     /// # Errors
-    /// When it was dropped, or says that this voter has lost entries.
+    /// The message was dropped, or revealed that this voter has lost entries.
     pub fn message(&mut self, mut message: Message) -> Result<(), BadMessage> {
         if let Err(why) = self.check(&message) {
             let kind = format!("{:?}", message.get_msg_type());
@@ -321,42 +319,41 @@ impl RaftCore {
             return Ok(());
         }
         let is_candidates = matches!(kind, MessageType::MsgRequestVote | MessageType::MsgRequestPreVote);
-        // Its log is the better one, however long: were it refused for its priority, and ours for its term, neither might
-        // ever be elected.
+        // A candidate with a later last term has the better log, whatever its length. If it were refused for its
+        // priority and this voter for its log, neither could be elected.
         let is_better = message.log_term > self.node.raft.raft_log.last_term();
-        // Nor may it matter for long: whoever is preferred may be the one that does not reach a majority.
+        // Priority must not matter for long either, because the preferred voter may be unable to reach a majority.
         if is_candidates && (is_better || self.ticks_leaderless > PREFERRED_TICKS) {
             message.priority = i64::MAX;
         }
-        // A follower would pass it on under its first sender's name: that it reached one is a loss on the way, and it is
-        // proposed again.
+        // A follower would forward the proposal under its original sender's id. Treat it as lost; the sender retries.
         let for_leader = message.get_msg_type() == MessageType::MsgPropose;
-        // For the same reason as in `tick` nobody campaigns now; whoever asked for it goes on without.
+        // As in `tick`, no campaign may start now. The leader's transfer times out.
         let too_early = self.installing.is_some() && message.get_msg_type() == MessageType::MsgTimeoutNow;
         if too_early || for_leader && !self.leads() {
             return Ok(());
         }
-        // What raft-rs refuses now (a proposal without a leader, say) is lost as if on the way.
+        // A message that raft-rs refuses, such as a proposal without a leader, counts as lost.
         let _ = self.node.step(message);
         let (_, lost) = self.lost;
         if lost <= known.1 {
             return Ok(());
         }
-        let why = format!("says {lost} are committed, of which our log has lost some: they are asked for again");
+        let why = format!("reports {lost} committed entries, some of which this log has lost; requesting them again");
         Err(BadMessage { from, kind: format!("{kind:?}"), why })
     }
 
-    /// What a voter does that has lost acknowledged entries. It answers its leader, which then sends them again; until
-    /// they are here it confirms nobody's leadership, and elects nobody who may lack them, itself included: they would
-    /// be lost to all.
+    /// Filters messages for a voter that has lost acknowledged entries. It answers its leader, which resends them.
+    /// Until they arrive, it confirms no leadership and votes for no candidate that may lack them, including itself.
+    /// The entries could otherwise be lost on all voters.
     fn may_answer(&mut self, m: &mut Message) -> bool {
         use MessageType::*;
         let last = self.node.raft.raft_log.last_index();
         let kind = m.get_msg_type();
-        // A leader never says more than we acknowledged to have.
+        // A leader's heartbeat never commits beyond what this voter acknowledged.
         if kind == MsgHeartbeat && m.commit > last && m.term >= self.term() {
             self.lost = (m.term, self.lost.1.max(m.commit));
-            // What is left may not be what the leader has there.
+            // The remaining entries may differ from the leader's.
             m.commit = 0;
         }
         let (term, lost) = self.lost;
@@ -366,7 +363,7 @@ impl RaftCore {
             MsgRequestVote | MsgRequestPreVote if lacks => {
                 return m.commit >= lost || m.log_term >= term && m.index >= lost;
             }
-            // Without any entry it can't tell, unless nobody has committed one.
+            // With an empty log it cannot judge the candidate, unless nothing was ever committed.
             MsgRequestVote | MsgRequestPreVote if last == 0 => return m.commit == 0,
             MsgRequestPreVoteResponse | MsgTimeoutNow if lacks => return false,
             _ => {}
@@ -390,11 +387,11 @@ impl RaftCore {
         if m.entries.len() > MAX_MESSAGE_ENTRIES || m.entries.iter().any(|e| e.data.len() > MAX_ENTRY) {
             return refuse(format!("{} entries, or one too long", m.entries.len()));
         }
-        // Membership is fixed: nothing else is ever in the log.
+        // Membership is fixed, so the log has only normal entries.
         if m.entries.iter().any(|e| e.get_entry_type() != EntryType::EntryNormal) {
             return refuse("has an entry that changes membership".into());
         }
-        // Term 0 marks what a voter says to itself, and what is passed on to the leader.
+        // Only local messages and forwarded proposals have term 0.
         if (m.term == 0) != (m.get_msg_type() == MsgPropose) {
             return refuse(format!("in term {}", m.term));
         }
@@ -411,7 +408,7 @@ impl RaftCore {
                 }
                 let mut before = (m.index, m.log_term);
                 for entry in m.entries.iter() {
-                    // No entry is of term 0, and raft-rs takes one behind the log's end for known.
+                    // No entry has term 0, and raft-rs would treat such an entry beyond the log's end as known.
                     let in_order = entry.term >= before.1.max(1) && entry.term <= m.term;
                     if entry.index != before.0 + 1 || !in_order {
                         return refuse(format!(
@@ -452,7 +449,7 @@ impl RaftCore {
             | MsgHeartbeat
             | MsgHeartbeatResponse
             | MsgTimeoutNow => {}
-            // Only a leader reads, by itself; the others are what a voter says to itself.
+            // Only a leader reads, and it does so locally. The other types are local messages.
             MsgReadIndex | MsgReadIndexResp | MsgHup | MsgBeat | MsgUnreachable | MsgSnapStatus | MsgCheckQuorum
             | MsgTransferLeader => {
                 return refuse("is never sent".into());
@@ -466,7 +463,7 @@ impl RaftCore {
         self.node.report_unreachable(id);
     }
 
-    /// A snapshot sent to this voter arrived, or got lost.
+    /// Reports whether a snapshot for voter `id` was delivered.
     pub fn snapshot_sent(&mut self, id: u64, arrived: bool) {
         let status = if arrived { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
         self.node.report_snapshot(id, status);
@@ -487,7 +484,7 @@ impl RaftCore {
         }
     }
 
-    /// What has to be done now. Call it after every input, until nothing comes.
+    /// Appends the pending actions to `out`. Call it after every input, until it adds nothing.
     pub fn outputs(&mut self, out: &mut Vec<Output>) {
         while self.node.has_ready() {
             self.one_ready(out);
@@ -566,7 +563,7 @@ impl RaftCore {
         }
     }
 
-    /// Whether it is time for [`Self::compact`].
+    /// Whether [`Self::compact`] is due.
     pub fn wants_snapshot(&self) -> bool {
         if self.installing.is_some() || mutant::is(Mutant::LogNeverCut) {
             return false;
@@ -576,7 +573,7 @@ impl RaftCore {
             || (since > self.config.tail_entries && self.log().bytes() > SNAPSHOT_BYTES)
     }
 
-    /// Takes the machine's snapshot as of [`Self::applied`] and cuts the log.
+    /// Stores the state machine's snapshot at [`Self::applied`], and truncates the log.
     pub fn compact(&mut self, data: Vec<u8>, out: &mut Vec<Output>) {
         let index = self.applied;
         let Ok(term) = self.log().term(index) else { return };
@@ -588,7 +585,7 @@ impl RaftCore {
         let compact_to = index.saturating_sub(self.config.tail_entries).max(self.log().before().0);
         self.node.mut_store().compact(snapshot.clone(), compact_to);
         let before = self.log().before();
-        // The snapshot is as good as its commit index: both go in one write.
+        // The snapshot needs a matching commit index, so both go in one write.
         let mut hard_state = self.log().hard_state().clone();
         hard_state.commit = hard_state.commit.max(index);
         self.unwritten_commit = false;
@@ -597,7 +594,7 @@ impl RaftCore {
         out.push(Output::Persist(Box::new(persist)));
     }
 
-    /// For a clean shutdown: the commit index, if it was not written yet, spares the next start a round.
+    /// Returns a write of the commit index for a clean shutdown, which saves the next start a round trip.
     pub fn last_words(&mut self) -> Option<Persist> {
         std::mem::take(&mut self.unwritten_commit)
             .then(|| Persist { hard_state: Some(self.log().hard_state().clone()), ..Persist::default() })
@@ -641,7 +638,7 @@ mod tests {
     }
 
     /// Carries out everything at once; returns what was sent.
-    fn settle(core: &mut RaftCore, store: &mut MemoryStore) -> Vec<Message> {
+    fn run_outputs(core: &mut RaftCore, store: &mut MemoryStore) -> Vec<Message> {
         let mut sent = Vec::new();
         loop {
             let mut out = Vec::new();
@@ -669,7 +666,7 @@ mod tests {
         message
     }
 
-    /// From 2, which leads in term 3: so many entries after this one.
+    /// An append of `entries` entries from voter 2, the leader in term 3.
     fn append(after: (u64, u64), entries: u64) -> Message {
         let mut append = message(MessageType::MsgAppend, 2, 3);
         (append.index, append.log_term) = after;
@@ -678,7 +675,7 @@ mod tests {
         append
     }
 
-    /// From 2, which leads in term 3.
+    /// A snapshot from voter 2, the leader in term 3.
     fn snapshot() -> Message {
         let mut message = message(MessageType::MsgSnapshot, 2, 3);
         let metadata = message.mut_snapshot().mut_metadata();
@@ -694,13 +691,13 @@ mod tests {
         core.message(acknowledged).unwrap();
     }
 
-    /// What was to be sent at once, and what is to be written first.
+    /// The messages to send at once, and the pending writes.
     struct Asked {
         sent: Vec<Message>,
         persists: Vec<Persist>,
     }
 
-    /// Carries nothing out: what is to be written stays on its way until it is reported.
+    /// Collects the outputs without carrying them out. Writes stay pending until they are reported.
     fn asked(core: &mut RaftCore) -> Asked {
         let (mut out, mut asked) = (Vec::new(), Asked { sent: Vec::new(), persists: Vec::new() });
         core.outputs(&mut out);
@@ -719,10 +716,10 @@ mod tests {
             core.tick(|_| true);
         }
         for kind in [MessageType::MsgRequestPreVoteResponse, MessageType::MsgRequestVoteResponse] {
-            settle(core, store);
+            run_outputs(core, store);
             core.message(message(kind, 2, 2)).unwrap();
         }
-        settle(core, store);
+        run_outputs(core, store);
         assert!(core.leads());
     }
 
@@ -741,62 +738,62 @@ mod tests {
     }
 
     #[test]
-    fn a_preferred_voter_elects_another_one_when_it_has_waited_for_a_leader_in_vain() {
+    fn a_preferred_voter_votes_for_another_after_a_long_time_without_a_leader() {
         let (mut core, mut store) = voter(&[1]);
         for (ticks, elects) in [(0, false), (40, true)] {
             (0..ticks).for_each(|_| core.tick(|_| true));
-            settle(&mut core, &mut store);
+            run_outputs(&mut core, &mut store);
             core.message(message(MessageType::MsgRequestVote, 2, 100 + ticks)).unwrap();
-            let sent = settle(&mut core, &mut store);
+            let sent = run_outputs(&mut core, &mut store);
             assert_eq!(sent.iter().map(|answer| !answer.reject).collect::<Vec<_>>(), [elects], "{sent:?}");
         }
     }
 
     #[test]
-    fn a_voter_whose_log_is_lost_asks_for_it_and_elects_nobody_who_may_lack_what_it_had() {
+    fn a_voter_that_lost_entries_requests_them_and_elects_no_candidate_that_may_lack_them() {
         use MessageType::*;
         let (mut core, mut store) = voter(&[]);
         let answer = |core: &mut RaftCore, store: &mut MemoryStore, kind, term, index| {
             let mut request = message(kind, 3, term);
             (request.index, request.log_term, request.commit, request.commit_term) = (index, 3, 4, 2);
             core.message(request).unwrap();
-            settle(core, store)
+            run_outputs(core, store)
         };
-        assert!(answer(&mut core, &mut store, MsgRequestVote, 4, 4).is_empty(), "nobody knows what was committed");
+        assert!(answer(&mut core, &mut store, MsgRequestVote, 4, 4).is_empty(), "the commit index is unknown");
         let mut heartbeat = message(MsgHeartbeat, 2, 3);
         (heartbeat.commit, heartbeat.context) = (9, vec![1].into());
-        core.message(heartbeat.clone()).expect_err("it is to be told, once");
-        settle(&mut core, &mut store);
+        core.message(heartbeat.clone()).expect_err("the loss is reported once");
+        run_outputs(&mut core, &mut store);
         core.message(heartbeat).unwrap();
-        let sent = settle(&mut core, &mut store);
+        let sent = run_outputs(&mut core, &mut store);
         assert!(matches!(&sent[..], [m] if m.get_msg_type() == MsgHeartbeatResponse && m.context.is_empty()));
         core.message(append((0, 0), 5)).unwrap();
-        settle(&mut core, &mut store);
+        run_outputs(&mut core, &mut store);
         // Its leader is silent. It may have had nine entries, and has five.
         (0..6).for_each(|_| core.tick(|_| true));
-        assert_eq!(settle(&mut core, &mut store)[0].get_msg_type(), MsgRequestPreVote);
+        assert_eq!(run_outputs(&mut core, &mut store)[0].get_msg_type(), MsgRequestPreVote);
         core.message(message(MsgRequestPreVoteResponse, 3, 4)).unwrap();
-        assert!(settle(&mut core, &mut store).is_empty());
+        assert!(run_outputs(&mut core, &mut store).is_empty());
         assert!(answer(&mut core, &mut store, MsgRequestVote, 4, 8).is_empty());
         let sent = answer(&mut core, &mut store, MsgRequestVote, 5, 9);
         assert!(matches!(&sent[..], [m] if m.get_msg_type() == MsgRequestVoteResponse), "{sent:?}");
     }
 
     #[test]
-    fn a_voter_without_any_entry_elects_who_has_what_it_had_and_nobody_else() {
+    fn a_voter_with_an_empty_log_elects_only_a_candidate_with_its_former_entries() {
         use MessageType::*;
         let (mut core, mut store) = voter(&[]);
         let mut heartbeat = message(MsgHeartbeat, 2, 3);
         heartbeat.commit = 9;
         core.message(heartbeat).unwrap_err();
         (0..6).for_each(|_| core.tick(|_| true));
-        settle(&mut core, &mut store);
+        run_outputs(&mut core, &mut store);
         let mut ask = |term, index, log_term, commit| {
             let mut request = message(MsgRequestVote, 3, term);
             (request.index, request.log_term, request.commit, request.commit_term) =
                 (index, log_term, commit, log_term);
             core.message(request).unwrap();
-            settle(&mut core, &mut store)
+            run_outputs(&mut core, &mut store)
         };
         assert!(ask(4, 0, 0, 0).is_empty(), "it has lost everything, too");
         assert!(ask(5, 12, 2, 4).is_empty(), "a longer log of an older term may lack what was committed");
@@ -808,36 +805,36 @@ mod tests {
     fn a_heartbeat_commits_nothing_of_an_old_log() {
         let (mut core, mut store) = voter(&[]);
         core.message(append((0, 0), 5)).unwrap();
-        settle(&mut core, &mut store);
-        // Term 4 has replaced them, which this voter acknowledged before its old image was put back.
+        run_outputs(&mut core, &mut store);
+        // Term 4 replaced these entries, and this voter acknowledged that before it was rolled back.
         let mut heartbeat = message(MessageType::MsgHeartbeat, 3, 4);
         heartbeat.commit = 9;
         core.message(heartbeat).unwrap_err();
-        settle(&mut core, &mut store);
-        assert_eq!(core.applied(), 0, "nobody said that these were committed");
+        run_outputs(&mut core, &mut store);
+        assert_eq!(core.applied(), 0, "these entries were not committed");
     }
 
     #[test]
-    fn a_voter_whose_log_is_lost_remembers_the_most_it_had_and_elects_who_has_committed_that() {
+    fn a_voter_that_lost_entries_remembers_the_highest_commit_index() {
         use MessageType::*;
         for kind in [MsgRequestVote, MsgRequestPreVote] {
             for (index, log_term, commit, elected) in
                 [(9, 3, 9, true), (9, 4, 8, true), (8, 4, 8, false), (12, 3, 8, false)]
             {
                 let (mut core, mut store) = voter(&[]);
-                // The last one was long on its way.
+                // The last heartbeat was delayed.
                 for (from, term, commit) in [(2, 3, 9), (3, 4, 7), (2, 3, 9)] {
                     let mut heartbeat = message(MsgHeartbeat, from, term);
                     heartbeat.commit = commit;
                     let _ = core.message(heartbeat);
-                    settle(&mut core, &mut store);
+                    run_outputs(&mut core, &mut store);
                 }
                 (0..6).for_each(|_| core.tick(|_| true));
-                settle(&mut core, &mut store);
+                run_outputs(&mut core, &mut store);
                 let mut request = message(kind, 3, 6);
                 (request.index, request.log_term, request.commit, request.commit_term) = (index, log_term, commit, 3);
                 core.message(request).unwrap();
-                let sent = settle(&mut core, &mut store);
+                let sent = run_outputs(&mut core, &mut store);
                 let votes = sent.iter().any(|m| m.to == 3 && !m.reject);
                 assert_eq!(votes, elected, "{kind:?} {index} {log_term} {commit}: {sent:?}");
             }
@@ -845,15 +842,15 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_whose_log_is_lost_takes_no_leadership_over() {
+    fn a_voter_that_lost_entries_refuses_a_leadership_transfer() {
         let (mut core, mut store) = voter(&[]);
         core.message(append((0, 0), 5)).unwrap();
         let mut heartbeat = message(MessageType::MsgHeartbeat, 2, 3);
         heartbeat.commit = 9;
         core.message(heartbeat).unwrap_err();
-        settle(&mut core, &mut store);
+        run_outputs(&mut core, &mut store);
         core.message(message(MessageType::MsgTimeoutNow, 2, 3)).unwrap();
-        assert!(settle(&mut core, &mut store).is_empty());
+        assert!(run_outputs(&mut core, &mut store).is_empty());
     }
 
     #[test]
@@ -861,11 +858,11 @@ mod tests {
         let (mut core, mut store) = voter(&[3]);
         elect(&mut core, &mut store);
         acknowledge(&mut core, 3, 1);
-        settle(&mut core, &mut store);
+        run_outputs(&mut core, &mut store);
         let handed = (0..30).any(|_| {
             core.tick(|id| id == 3);
             core.message(message(MessageType::MsgHeartbeatResponse, 3, 2)).unwrap();
-            let sent = settle(&mut core, &mut store);
+            let sent = run_outputs(&mut core, &mut store);
             sent.iter().any(|m| m.get_msg_type() == MessageType::MsgTimeoutNow && m.to == 3)
         });
         assert!(handed);
@@ -876,7 +873,7 @@ mod tests {
         let (mut core, mut store) = voter(&[1]);
         elect(&mut core, &mut store);
         acknowledge(&mut core, 2, 1);
-        settle(&mut core, &mut store);
+        run_outputs(&mut core, &mut store);
         core.propose(vec![1]).unwrap();
         asked(&mut core);
         acknowledge(&mut core, 2, 2);
@@ -890,12 +887,12 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_hears_nobody_steps_down() {
+    fn a_leader_without_a_quorum_steps_down() {
         let (mut core, mut store) = voter(&[]);
         elect(&mut core, &mut store);
         for _ in 0..20 {
             core.tick(|_| false);
-            settle(&mut core, &mut store);
+            run_outputs(&mut core, &mut store);
         }
         assert!(!core.leads(), "others may hear it, and would wait for it");
     }
@@ -905,13 +902,13 @@ mod tests {
         for (log_term, index, granted) in [(4, 1, true), (3, 1, false), (3, 2, true)] {
             let (mut core, mut store) = voter(&[1]);
             core.message(append((0, 0), 1)).unwrap();
-            settle(&mut core, &mut store);
+            run_outputs(&mut core, &mut store);
             assert_eq!(core.term_of(1), Some(3));
             let mut asks = message(MessageType::MsgRequestVote, 3, 5);
             (asks.log_term, asks.index, asks.commit) = (log_term, index, 1);
             (0..6).for_each(|_| core.tick(|_| false));
             core.message(asks).unwrap();
-            let sent = settle(&mut core, &mut store);
+            let sent = run_outputs(&mut core, &mut store);
             let answer = sent.iter().find(|m| m.get_msg_type() == MessageType::MsgRequestVoteResponse);
             assert_eq!(answer.map(|m| !m.reject), Some(granted), "entry {index} of term {log_term}");
         }
@@ -925,7 +922,7 @@ mod tests {
         for _ in 0..30 {
             core.tick(|id| id == 3);
             core.message(message(MessageType::MsgHeartbeatResponse, 3, 2)).unwrap();
-            let sent = settle(&mut core, &mut store);
+            let sent = run_outputs(&mut core, &mut store);
             assert!(sent.iter().all(|m| m.get_msg_type() != MessageType::MsgTimeoutNow));
         }
     }
@@ -942,7 +939,7 @@ mod tests {
             taken += u32::from(core.propose(vec![1]).is_ok());
             let last = core.log().last();
             acknowledge(&mut core, 3, last);
-            settle(&mut core, &mut store);
+            run_outputs(&mut core, &mut store);
         }
         assert!(core.leads() && taken > 20, "{taken} in 40 ticks");
     }
@@ -951,11 +948,11 @@ mod tests {
     fn a_proposal_that_reaches_a_follower_goes_no_further() {
         let (mut core, mut store) = voter(&[]);
         core.message(message(MessageType::MsgHeartbeat, 2, 3)).unwrap();
-        settle(&mut core, &mut store);
+        run_outputs(&mut core, &mut store);
         let mut proposal = message(MessageType::MsgPropose, 3, 0);
         proposal.entries.push(Entry { data: vec![1].into(), ..Entry::default() });
         core.message(proposal).unwrap();
-        assert_eq!(settle(&mut core, &mut store), vec![]);
+        assert_eq!(run_outputs(&mut core, &mut store), vec![]);
     }
 
     #[test]
@@ -981,10 +978,10 @@ mod tests {
         let (mut core, mut store) = voter(&[]);
         elect(&mut core, &mut store);
         acknowledge(&mut core, 2, 1);
-        settle(&mut core, &mut store);
+        run_outputs(&mut core, &mut store);
         core.propose(vec![1]).unwrap();
         let written = asked(&mut core).persists;
-        // Heartbeats and what they are answered with take no turn of the disk.
+        // Heartbeats and their replies cause no disk write.
         for _ in 0..3 {
             core.tick(|_| true);
             core.message(message(MessageType::MsgHeartbeatResponse, 3, 2)).unwrap();
@@ -999,7 +996,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_campaigns_while_a_leaders_snapshot_is_being_written() {
+    fn no_campaign_starts_while_a_snapshot_is_being_installed() {
         let (mut core, mut store) = voter(&[]);
         core.message(snapshot()).unwrap();
         let written = asked(&mut core).persists;
@@ -1008,7 +1005,7 @@ mod tests {
         assert_eq!(asked(&mut core).sent, vec![]);
         written.iter().for_each(|persist| core.persisted(persist.number));
         (0..20).for_each(|_| core.tick(|_| true));
-        let campaigns = settle(&mut core, &mut store);
+        let campaigns = run_outputs(&mut core, &mut store);
         assert!(campaigns.iter().any(|m| m.get_msg_type() == MessageType::MsgRequestPreVote), "{campaigns:?}");
     }
 
@@ -1020,19 +1017,19 @@ mod tests {
             let log = core.log();
             (log.latest_snapshot().data.to_vec(), core.applied(), core.term(), log.before(), log.last())
         };
-        // Its own.
+        // Its own snapshot.
         let (mut core, mut store) = voter(&[]);
         let mut entries = append((0, 0), 600);
         entries.commit = 600;
         core.message(entries).unwrap();
-        settle(&mut core, &mut store);
+        run_outputs(&mut core, &mut store);
         let mut out = Vec::new();
         core.compact(b"machine".to_vec(), &mut out);
         let [Output::Persist(persist)] = &out[..] else { panic!("{out:?}") };
         store.write(std::slice::from_ref(persist)).unwrap();
         assert_eq!(start_again(&mut store), (b"machine".to_vec(), 600, 3, (88, 3), 600));
         assert_eq!(core.log().before(), (88, 3), "nor does the memory hold more");
-        // A leader's.
+        // A snapshot from the leader.
         let (mut core, mut store) = voter(&[]);
         let mut sent = snapshot();
         sent.mut_snapshot().data = b"machine".to_vec().into();
@@ -1053,7 +1050,7 @@ mod tests {
             entries.entries.iter_mut().for_each(|entry| entry.data = vec![1; bytes].into());
             entries.commit = 600;
             core.message(entries).unwrap();
-            settle(&mut core, &mut store);
+            run_outputs(&mut core, &mut store);
             assert_eq!((core.applied(), core.wants_snapshot()), (600, cut), "entries of {bytes} bytes");
         }
     }
@@ -1073,7 +1070,7 @@ mod tests {
             change(snapshot(), &|m| with(m.mut_snapshot().mut_metadata().mut_conf_state()))
         };
         for bad in [
-            // From nobody, or for somebody else.
+            // An unknown sender or the wrong receiver.
             message(MsgHeartbeat, 9, 2),
             message(MsgHeartbeat, 1, 2),
             of(MsgHeartbeat, 2, &|m| m.to = 3),
@@ -1081,16 +1078,16 @@ mod tests {
             message(MsgReadIndex, 2, 0),
             message(MsgReadIndexResp, 2, 2),
             message(MsgPropose, 2, 0),
-            // Nothing comes after these numbers.
+            // These numbers would overflow.
             message(MsgHeartbeat, 2, u64::MAX),
             of(MsgAppend, 3, &|m| (m.index, m.log_term, m.entries) = (u64::MAX, 1, vec![entry(0, 1)].into())),
             of(MsgHeartbeatResponse, 2, &|m| m.commit = u64::MAX),
             change(snapshot(), &|m| m.mut_snapshot().mut_metadata().index = u64::MAX),
             // The leader is probing where this one's log ends.
             of(MsgAppendResponse, 2, &|m| (m.reject, m.reject_hint) = (true, u64::MAX)),
-            // More than there is.
+            // An acknowledgement beyond the log's end.
             of(MsgAppendResponse, 2, &|m| m.index = 99),
-            // Entries of no term, of a later one than their leader's, and with a gap.
+            // Entries with term 0, with a later term than the leader's, and with a gap.
             of(MsgAppend, 3, &|m| (m.commit, m.entries) = (1, vec![entry(1, 0)].into())),
             of(MsgAppend, 3, &|m| m.entries = vec![entry(1, 4)].into()),
             of(MsgAppend, 3, &|m| m.entries = vec![entry(2, 3)].into()),
@@ -1107,16 +1104,16 @@ mod tests {
         }
     }
 
-    /// Below `most`, or one at the end of what there is.
+    /// A number below `most`, or near the maximum.
     fn number(most: u64) -> impl Strategy<Value = u64> {
         prop_oneof![40 => 0..most, 1 => u64::MAX / 2 - 2..u64::MAX / 2 + 3, 1 => Just(u64::MAX)]
     }
 
     proptest! {
         #![proptest_config(ProptestConfig { cases: 2000, ..ProptestConfig::default() })]
-        /// Whatever comes, raft-rs is not brought to panic, and what was committed stays.
+        /// No message makes raft-rs panic or changes a committed entry.
         #[test]
-        fn no_message_brings_a_voter_down(
+        fn no_message_crashes_a_voter(
             leads in any::<bool>(),
             fields in prop::collection::vec(
                 (
@@ -1140,7 +1137,7 @@ mod tests {
                 let mut m = message(KINDS[kind], from, term);
                 m.index = index;
                 m.log_term = log_term;
-                // What a leader says of commits is bounded by what we acknowledged: the check sees to no more.
+                // The check only ensures that a leader commits no more than this voter acknowledged.
                 m.commit = commit;
                 m.reject = reject;
                 m.reject_hint = hint;
@@ -1160,19 +1157,19 @@ mod tests {
                     metadata.mut_conf_state().voters = vec![1, 2, 3];
                 }
                 let _ = core.message(m);
-                settle(&mut core, &mut store);
+                run_outputs(&mut core, &mut store);
                 core.tick(|_| true);
-                settle(&mut core, &mut store);
+                run_outputs(&mut core, &mut store);
             }
         }
     }
 
     #[test]
-    fn a_leader_whose_disk_hangs_stays_where_the_others_can_elect_nobody() {
+    fn a_leader_with_a_hung_disk_stays_if_the_others_have_no_quorum() {
         let (mut core, mut store) = voter(&[1]);
         elect(&mut core, &mut store);
         acknowledge(&mut core, 2, 1);
-        settle(&mut core, &mut store);
+        run_outputs(&mut core, &mut store);
         core.propose(vec![1]).unwrap();
         asked(&mut core);
         acknowledge(&mut core, 2, 2);
@@ -1190,15 +1187,15 @@ mod tests {
         let (mut core, mut store) = voter(&[]);
         elect(&mut core, &mut store);
         (0..600).for_each(|_| core.propose(vec![1]).unwrap());
-        settle(&mut core, &mut store);
+        run_outputs(&mut core, &mut store);
         let last = core.log().last();
         acknowledge(&mut core, 2, last);
-        settle(&mut core, &mut store);
+        run_outputs(&mut core, &mut store);
         core.compact(b"machine".to_vec(), &mut Vec::new());
-        // 3 has nothing, and what it needs first is cut off.
+        // Voter 3 has no entries, and the first ones have been truncated.
         let mut is_sent = |core: &mut RaftCore| {
             core.message(message(MessageType::MsgHeartbeatResponse, 3, 2)).unwrap();
-            let sent = settle(core, &mut store);
+            let sent = run_outputs(core, &mut store);
             sent.iter().any(|m| m.to == 3 && m.get_msg_type() == MessageType::MsgSnapshot)
         };
         assert!(is_sent(&mut core));
@@ -1208,14 +1205,14 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_whose_disk_is_busy_and_gets_on_keeps_the_lead() {
+    fn a_leader_with_a_busy_but_progressing_disk_stays() {
         let (mut core, mut store) = voter(&[1]);
         elect(&mut core, &mut store);
         acknowledge(&mut core, 2, 1);
-        settle(&mut core, &mut store);
+        run_outputs(&mut core, &mut store);
         let mut writing = Vec::new();
         for _ in 0..60 {
-            core.propose(vec![1]).expect("nobody else is to lead");
+            core.propose(vec![1]).expect("no transfer is in progress");
             // A write ends when the next one has begun.
             let ended = std::mem::replace(&mut writing, asked(&mut core).persists);
             ended.iter().for_each(|persist| core.persisted(persist.number));
@@ -1227,20 +1224,20 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_handed_the_lead_who_is_dead_or_far_behind() {
+    fn leadership_is_not_transferred_to_a_dead_or_lagging_voter() {
         let (mut core, mut store) = voter(&[2, 3]);
         elect(&mut core, &mut store);
         (0..30).for_each(|_| core.propose(vec![1]).unwrap());
-        settle(&mut core, &mut store);
+        run_outputs(&mut core, &mut store);
         // 2 has everything, and dies. 3 has been away.
         let last = core.log().last();
         acknowledge(&mut core, 2, last);
-        settle(&mut core, &mut store);
+        run_outputs(&mut core, &mut store);
         for tick in 1..=15 {
             core.tick(|id| id == 3);
             core.message(message(MessageType::MsgHeartbeatResponse, 3, 2)).unwrap();
             assert!(core.propose(vec![1]).is_ok(), "at tick {tick} proposals wait for a hand-over");
-            settle(&mut core, &mut store);
+            run_outputs(&mut core, &mut store);
         }
     }
 
@@ -1253,20 +1250,20 @@ mod tests {
         let written = asked(&mut core).persists;
         before.iter().for_each(|persist| core.persisted(persist.number));
         (0..20).for_each(|_| core.tick(|_| true));
-        assert_eq!(asked(&mut core).sent, vec![], "nobody campaigns yet");
+        assert_eq!(asked(&mut core).sent, vec![], "no campaign starts yet");
         written.iter().for_each(|persist| core.persisted(persist.number));
     }
 
     #[test]
-    fn a_voter_starts_again_from_a_snapshot_of_what_it_heard_later_to_be_committed() {
+    fn a_voter_restarts_from_a_snapshot_whose_commit_index_was_never_written_alone() {
         let (mut core, mut store) = voter(&[]);
         core.message(append((0, 0), 600)).unwrap();
-        settle(&mut core, &mut store);
-        // Nothing is written for this alone.
+        run_outputs(&mut core, &mut store);
+        // A commit index alone is not written.
         let mut heartbeat = message(MessageType::MsgHeartbeat, 2, 3);
         heartbeat.commit = 600;
         core.message(heartbeat).unwrap();
-        settle(&mut core, &mut store);
+        run_outputs(&mut core, &mut store);
         let mut out = Vec::new();
         core.compact(b"machine".to_vec(), &mut out);
         let [Output::Persist(persist)] = &out[..] else { panic!("{out:?}") };
@@ -1282,11 +1279,11 @@ mod tests {
             let (mut core, mut store) = voter(preferred);
             elect(&mut core, &mut store);
             acknowledge(&mut core, 2, 1);
-            settle(&mut core, &mut store);
+            run_outputs(&mut core, &mut store);
             for _ in 0..30 {
                 core.tick(|id| id == 2);
                 core.message(message(MessageType::MsgHeartbeatResponse, 2, 2)).unwrap();
-                let sent = settle(&mut core, &mut store);
+                let sent = run_outputs(&mut core, &mut store);
                 let hands_over = sent.iter().any(|m| m.get_msg_type() == MessageType::MsgTimeoutNow);
                 assert!(!hands_over, "2 is as good as this one; preferred: {preferred:?}");
             }
@@ -1300,11 +1297,11 @@ mod tests {
         elect(&mut core, &mut store);
         acknowledge(&mut core, 2, 1);
         acknowledge(&mut core, 3, 1);
-        settle(&mut core, &mut store);
+        run_outputs(&mut core, &mut store);
         for _ in 0..60 {
             core.tick(|_| true);
             core.message(message(MessageType::MsgHeartbeatResponse, 2, 2)).unwrap();
-            let sent = settle(&mut core, &mut store);
+            let sent = run_outputs(&mut core, &mut store);
             assert!(sent.iter().all(|m| m.get_msg_type() != MessageType::MsgTimeoutNow), "its disk is idle: {sent:?}");
         }
         assert!(core.leads());

@@ -1,6 +1,5 @@
-//! The task around a member's [`ControlCore`]: it owns the core, ticks it, carries out what it says. The log is
-//! written by a thread of its own, which takes all that waits for it in one transaction (group commit), and then
-//! sends what was to be sent after it.
+//! The task that owns a member's [`ControlCore`], ticks it and carries out its outputs. A separate thread writes the
+//! log. It commits all pending writes in one transaction, and then sends the messages that depended on them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,22 +19,22 @@ use super::transport::{Delivery, Transport};
 use crate::control::core::{ControlCore, CoreError, Input, Now, Output, Reply, Request, Ticket};
 use crate::metadata::Command;
 
-/// Events that wait for the core: past it requests and messages wait where they come from.
+/// Capacity of the core's event queue. Senders wait when it is full.
 const QUEUE: usize = 1024;
-/// Persists that are written in one transaction.
+/// Maximum persists per transaction.
 const MAX_GROUP: usize = 256;
 /// One raft tick.
 pub const TICK: Duration = Duration::from_millis(100);
-/// Ticks that come together: as many as lie between two heartbeats, so that a member at rest is woken for nothing else.
+/// Ticks are delivered in batches of one heartbeat interval, so that an idle member wakes only for heartbeats.
 const TICKS_AT_ONCE: u32 = 2;
 
-/// Why a member stopped by itself.
+/// Why a member stopped on its own.
 #[derive(Debug, thiserror::Error)]
 pub enum DriverError {
     /// The log cannot be written or read.
     #[error(transparent)]
     Log(#[from] LogError),
-    /// The log cannot be understood.
+    /// The log holds something that this version does not understand.
     #[error(transparent)]
     Core(#[from] CoreError),
 }
@@ -50,18 +49,18 @@ enum Event {
     Stop,
 }
 
-/// What a member shows of its metadata.
+/// A member's published view of the metadata.
 #[derive(Clone, Debug)]
 pub struct Shown {
-    /// As applied here; stale where no leader is known.
+    /// The locally applied state. It is marked stale if no leader is known.
     pub view: Arc<ClusterView>,
-    /// Who leads.
+    /// The leader's id and address.
     pub leader: Option<(NodeId, String)>,
     /// The view is at least as new as the start of this process.
     pub confirmed: bool,
 }
 
-/// Speaks to the driver. Cheap to clone.
+/// A handle to the driver, which is cheap to clone.
 #[derive(Clone)]
 pub struct ControlHandle {
     events: mpsc::Sender<Event>,
@@ -81,10 +80,10 @@ impl ControlHandle {
         answer.await.map_err(|_| down())?
     }
 
-    /// Carries out a command through whoever leads, under one request id, until there is a definite answer.
+    /// Applies a command through the current leader, retrying under one request id until there is a final reply.
     ///
     /// # Errors
-    /// Definite refusals only.
+    /// Only final refusals.
     pub async fn carry_out(&self, command: Command) -> Result<Reply, Refusal> {
         let since = self.shown.borrow().view.revision;
         let request = RequestId { id: uuid::Uuid::new_v4(), since };
@@ -98,10 +97,10 @@ impl ControlHandle {
         }
     }
 
-    /// Raft messages came from a member that is reached at this address, unless that is empty. Waits while the core is
-    /// behind; says whether there is still one.
+    /// Delivers raft messages, with the sender's address if it reported one. Waits while the core is behind, and
+    /// returns whether the core is still running.
     pub async fn messages(&self, from: u64, control_addr: String, messages: Vec<Message>) -> bool {
-        // It may have moved, and cannot tell the leader before somebody answers it.
+        // The sender may have moved, and cannot inform the leader until it gets replies.
         if !control_addr.is_empty() {
             self.transport.update([(from, &*control_addr)], true);
         }
@@ -119,13 +118,13 @@ impl ControlHandle {
         self.shown.clone()
     }
 
-    /// Ends the driver; it writes its last words first.
+    /// Stops the driver, which first writes its commit index.
     pub async fn stop(&self) {
         let _ = self.events.send(Event::Stop).await;
     }
 }
 
-/// Both clocks.
+/// Reads both clocks.
 pub fn now() -> Now {
     let boot = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
     let boot_ms = boot.tv_sec as u64 * 1000 + boot.tv_nsec as u64 / 1_000_000;
@@ -133,8 +132,8 @@ pub fn now() -> Now {
     Now { boot_ms, unix_ms }
 }
 
-/// Starts the driver of `core`, whose log is kept in `store`; `peers` are the other voters' addresses, and they are
-/// told `own_addr`, unless that is empty. The task ends after [`ControlHandle::stop`], or with an error.
+/// Starts the driver of `core`, with its log in `store`. `peers` has the other voters' addresses, and `own_addr` is
+/// announced to them unless it is empty. The task ends after [`ControlHandle::stop`], or with an error.
 pub fn start(
     core: ControlCore,
     store: impl LogStore,
@@ -147,8 +146,8 @@ pub fn start(
     let transport = {
         let machine = core.definition();
         let own = core.id();
-        // A report that finds the queue full is dropped: raft's own time-outs find out too. But until it hears what became
-        // of a snapshot it sends that peer nothing else.
+        // A loss report is dropped if the queue is full, because raft's timeouts find the loss too. A snapshot report
+        // is not dropped, because raft sends that peer nothing else until it arrives.
         Transport::start(machine.id, own, own_addr, peers, move |delivery| {
             if let Err(TrySendError::Full(event)) = reports.try_send(Event::Delivery(delivery))
                 && matches!(delivery, Delivery::Snapshot(..))
@@ -178,7 +177,7 @@ pub fn start(
     };
     let task = tokio::spawn(async move {
         let ended = driver.run().await;
-        // The queue to the writer is closed: it ends when all is written. Then the file may be opened again.
+        // With its queue closed, the writer ends once everything is written. Only then may the file be reopened.
         let _ = tokio::task::spawn_blocking(move || writer.join()).await;
         ended
     });
@@ -190,7 +189,7 @@ fn show(core: &ControlCore) -> Shown {
     Shown { view: Arc::new(core.machine().view(leader.is_none())), leader, confirmed: core.is_confirmed() }
 }
 
-/// The log's thread.
+/// The log writer's thread.
 fn write(
     mut store: impl LogStore,
     to_write: std::sync::mpsc::Receiver<Persist>,
@@ -209,7 +208,8 @@ fn write(
             return;
         }
         let number = group.iter().map(|persist| persist.number).max().unwrap_or(0);
-        // First of all: an answer to what is sent now may count on it. Fails only once the driver has ended.
+        // Report before sending, because a reply to these messages may depend on it. This fails only if the driver has
+        // ended.
         let _ = events.blocking_send(Event::Persisted(number));
         let messages: Vec<Message> = group.into_iter().flat_map(|persist| persist.then_send).collect();
         for lost in transport.send(messages) {
@@ -222,8 +222,8 @@ struct Driver {
     core: ControlCore,
     receiver: mpsc::Receiver<Event>,
     transport: Transport,
-    /// Not bounded by itself: raft bounds what a leader appends before it is committed, and followers answer only
-    /// what is written.
+    /// The channel is unbounded, but raft limits a leader's uncommitted entries, and followers acknowledge only written
+    /// ones.
     persists: Option<std::sync::mpsc::Sender<Persist>>,
     show: watch::Sender<Shown>,
     answers: BTreeMap<Ticket, oneshot::Sender<Result<Reply, Refusal>>>,
@@ -234,7 +234,7 @@ struct Driver {
 impl Driver {
     async fn run(mut self) -> Result<(), DriverError> {
         let mut ticks = tokio::time::interval(TICK * TICKS_AT_ONCE);
-        // A process that was stopped for a while must not take that for silence of the others.
+        // A process that was frozen must not mistake the missed ticks for its peers' silence.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -275,13 +275,13 @@ impl Driver {
             match output {
                 Output::Send(messages) => self.send(messages),
                 Output::Persist(persist) => {
-                    // The thread ends before us only with an error, which is on its way here.
+                    // The writer ends early only after an error, which it has already reported.
                     if let Some(persists) = &self.persists {
                         let _ = persists.send(*persist);
                     }
                 }
                 Output::Answer(ticket, answer) => {
-                    // Whoever asked may have gone.
+                    // The requester may be gone.
                     if let Some(sender) = self.answers.remove(&ticket) {
                         let _ = sender.send(answer);
                     }
@@ -292,7 +292,7 @@ impl Driver {
         }
         self.outputs = outputs;
         if changed {
-            // Older metadata may know only where everybody was before the configuration said otherwise.
+            // Older metadata may hold addresses from before the configuration changed.
             let members = self.core.machine().members().values();
             let addresses = members.map(|member| (member.id.0, &*member.control_addr));
             self.transport.update(addresses, self.core.is_confirmed());
@@ -319,7 +319,7 @@ mod tests {
     use crate::raft::log_store::Loaded;
     use raft::prelude::MessageType;
 
-    /// A log whose disk takes nothing any more.
+    /// A log whose writes always fail.
     struct Broken;
 
     impl LogStore for Broken {
@@ -335,7 +335,7 @@ mod tests {
     async fn a_vote_that_cannot_be_written_is_not_sent_and_the_member_ends() {
         let peer = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut config = CoreConfig::new(1, (1..=5).collect(), vec![]);
-        // It has no election of its own meanwhile.
+        // Keep it from starting an election.
         (config.min_election_tick, config.max_election_tick) = (1000, 1001);
         let log = Broken.load().unwrap().into_log(&config.voters).unwrap();
         let core = ControlCore::new(NodeId(1), definition(), RaftCore::new(config, log, 7).unwrap()).unwrap();
@@ -347,11 +347,11 @@ mod tests {
         let ended = tokio::time::timeout(Duration::from_secs(20), task).await.expect("it ends by itself").unwrap();
         assert!(matches!(ended, Err(DriverError::Log(_))), "{ended:?}");
         let connected = tokio::time::timeout(Duration::from_secs(1), peer.accept()).await;
-        assert!(connected.is_err(), "started again it may vote for somebody else");
+        assert!(connected.is_err(), "after a restart it could vote for another candidate");
     }
 
     #[tokio::test]
-    async fn a_member_that_does_not_say_where_it_listens_is_answered_where_it_was_known() {
+    async fn a_member_that_reports_no_address_is_answered_at_its_known_one() {
         let peer = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut config = CoreConfig::new(1, (1..=5).collect(), vec![]);
         (config.min_election_tick, config.max_election_tick) = (1000, 1001);

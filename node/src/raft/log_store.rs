@@ -7,8 +7,8 @@
 //!               "before"           -> index, term of the entry before the first (two u64, little endian)
 //!               "owner"            -> cluster id (16 bytes), member id (u64, little endian)
 //! ```
-//! A batch of [`Persist`]s is one transaction: after a crash all of it is there or nothing, and what was there
-//! before is whole. redb checks its pages' checksums when it opens a file that was not closed.
+//! A batch of [`Persist`]s is one transaction, so a crash leaves all of it or none. redb verifies its page checksums
+//! when it opens a file that was not closed.
 
 use std::fs::File;
 use std::io;
@@ -29,13 +29,13 @@ const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 /// Bytes that redb may cache; the log is read once, at start.
 const CACHE: usize = 1 << 20;
 
-/// Bytes of the file system that are always the log's: replicas that fill the rest must not stop the voter.
+/// Disk space reserved for the log, so that replicas which fill the file system cannot stop the voter.
 const ROOM: u64 = 16 << 20;
 
-/// What went wrong with the log.
+/// An error of the log.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
-    /// redb could not do it.
+    /// A redb error.
     #[error("raft log {path}: {source}")]
     Store {
         /// The file.
@@ -43,7 +43,7 @@ pub enum LogError {
         /// redb's error.
         source: Box<redb::Error>,
     },
-    /// What is there makes no sense.
+    /// The stored data is inconsistent.
     #[error("raft log {path} is damaged: {why}")]
     Damaged {
         /// The file.
@@ -51,7 +51,7 @@ pub enum LogError {
         /// What is wrong.
         why: String,
     },
-    /// It is another member's.
+    /// The log belongs to another member.
     #[error(
         "raft log {path} belongs to member {found_member} of cluster {found_cluster}, \
          this is member {member} of cluster {cluster}"
@@ -59,23 +59,23 @@ pub enum LogError {
     Foreign {
         /// The file.
         path: PathBuf,
-        /// Whose it is.
+        /// The cluster that the log belongs to.
         found_cluster: ClusterId,
-        /// Whose it is.
+        /// The member that the log belongs to.
         found_member: NodeId,
-        /// Who we are.
+        /// This member's cluster.
         cluster: ClusterId,
-        /// Who we are.
+        /// This member.
         member: NodeId,
     },
 }
 
-/// All that is durable.
+/// The durable contents of a log.
 #[derive(Clone, Debug, Default)]
 pub struct Loaded {
     /// Term, vote, commit.
     pub hard_state: HardState,
-    /// Empty before the first.
+    /// Empty until the first snapshot.
     pub snapshot: Snapshot,
     /// Index and term of the entry before the first.
     pub before: (u64, u64),
@@ -87,31 +87,31 @@ impl Loaded {
     /// The log for raft-rs, with these voters.
     ///
     /// # Errors
-    /// What does not fit together.
+    /// The stored data is inconsistent.
     pub fn into_log(mut self, voters: &[u64]) -> Result<MemoryLog, String> {
-        // raft-rs 0.7 panics when a voter in term 0 refuses a vote, which a witness does for its priority. All
-        // begin in term 1 instead; nobody leads it, so nothing is promised by that.
+        // raft-rs 0.7 panics when a voter in term 0 refuses a vote, as a witness does because of its priority. All
+        // voters therefore start in term 1. That term has no leader, so this promises nothing.
         self.hard_state.term = self.hard_state.term.max(1);
         let conf_state = ConfState { voters: voters.to_vec(), ..ConfState::default() };
         MemoryLog::load(conf_state, self.hard_state, self.snapshot, self.entries, self.before)
     }
 }
 
-/// Where the log is kept.
+/// Storage for the log.
 pub trait LogStore: Send + 'static {
     /// Reads everything.
     ///
     /// # Errors
-    /// When it cannot be read or makes no sense.
+    /// The log is unreadable or inconsistent.
     fn load(&mut self) -> Result<Loaded, LogError>;
     /// Writes these in order and makes them durable, all or nothing.
     ///
     /// # Errors
-    /// When it is not known to be durable: the voter must stop.
+    /// The batch may not be durable, and the voter must stop.
     fn write(&mut self, batch: &[Persist]) -> Result<(), LogError>;
 }
 
-/// In memory: "durable" means that it is in here.
+/// A log in memory, for tests and simulation.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryStore(Loaded);
 
@@ -149,7 +149,7 @@ impl LogStore for MemoryStore {
 
 /// A redb file.
 pub struct RedbStore {
-    // Closed first: that makes the file shorter.
+    // Dropped before `room`, because closing truncates the file.
     database: Database,
     room: Room,
     path: PathBuf,
@@ -157,16 +157,16 @@ pub struct RedbStore {
 
 fn open_file(path: &Path) -> io::Result<File> {
     let file = File::options().read(true).write(true).create(true).truncate(false).open(path)?;
-    // After a sync that failed the page cache has what the disk has not: it must not be taken for the log.
+    // After a failed sync, the page cache may hold data that is not on disk.
     rustix::fs::fadvise(&file, 0, None, Advice::DontNeed)?;
     Ok(file)
 }
 
-/// Keeps [`ROOM`] for the file, also while no process runs.
+/// Reserves [`ROOM`] for the file, even while no process runs.
 struct Room(File);
 
 impl Room {
-    /// Takes it, also again: the file system frees what is past the end of a file that becomes shorter.
+    /// Reserves the space. It must be repeated, because truncating a file frees the space beyond its end.
     fn keep(&self) -> io::Result<()> {
         if self.0.metadata()?.blocks() * 512 < ROOM {
             rustix::fs::fallocate(&self.0, FallocateFlags::KEEP_SIZE, 0, ROOM)?;
@@ -177,7 +177,7 @@ impl Room {
 
 impl Drop for Room {
     fn drop(&mut self) {
-        // As good as it can be had: the next process tries again, and says so.
+        // Best effort. The next process retries and logs a failure.
         let _ = self.keep();
     }
 }
@@ -194,7 +194,7 @@ impl RedbStore {
         let database = Database::builder().set_cache_size(CACHE).create_file(same).map_err(|e| fail(e.into()))?;
         let store = Self { database, room: Room(file), path: path.into() };
         if let Err(error) = store.room.keep() {
-            tracing::info!(path = %path.display(), %error, "no room is kept for the raft log");
+            tracing::info!(path = %path.display(), %error, "cannot reserve space for the raft log");
         }
         let mut owner = cluster.to_bytes().to_vec();
         owner.extend_from_slice(&member.0.to_le_bytes());
@@ -215,7 +215,7 @@ impl RedbStore {
         Ok(store)
     }
 
-    /// Writes the owner where there is none; returns who it is.
+    /// Stores the owner if there is none, and returns the stored owner.
     fn claim(&self, owner: &[u8]) -> Result<Vec<u8>, redb::Error> {
         let transaction = self.database.begin_write()?;
         let found = {
@@ -331,7 +331,8 @@ impl LogStore for RedbStore {
             return Ok(());
         }
         self.put(batch).map_err(|source| LogError::Store { path: self.path.clone(), source: Box::new(source) })?;
-        // Not every file system can, and one that is full has none: the log works without, as was said at the start.
+        // The reservation fails on some file systems and on full ones. The log works without it, and `open` logged
+        // that.
         let _ = self.room.keep();
         Ok(())
     }
@@ -364,7 +365,7 @@ mod tests {
                 hard_state: Some(hard_state(1, 2, 3)),
                 ..Persist::default()
             },
-            // A new leader replaces what was not committed, at first by less.
+            // A new leader replaces the uncommitted entries with fewer ones.
             Persist { entries: vec![entry(5, 2)], hard_state: Some(hard_state(2, 3, 4)), ..Persist::default() },
             Persist { entries: vec![entry(6, 2), entry(7, 2)], ..Persist::default() },
             Persist {
@@ -382,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_was_not_closed_is_as_it_was_written() {
+    fn an_unclosed_log_keeps_what_was_written() {
         let dir = tempfile::tempdir().unwrap();
         let (cluster, member) = (ClusterId(Uuid::from_u128(1)), NodeId(2));
         let mut model = MemoryStore::default();
@@ -408,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn the_log_keeps_its_room() {
+    fn the_log_keeps_its_reserved_space() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("raft.redb");
         let mut store = RedbStore::open(&path, ClusterId(Uuid::from_u128(1)), NodeId(2)).unwrap();
@@ -421,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_is_as_good_as_one_after_the_other() {
+    fn a_batch_equals_its_writes_in_sequence() {
         let dir = tempfile::tempdir().unwrap();
         let mut store = RedbStore::open(&dir.path().join("l"), ClusterId::default(), NodeId(1)).unwrap();
         store.write(&history()).unwrap();

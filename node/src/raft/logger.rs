@@ -1,4 +1,4 @@
-//! slog, which raft-rs speaks, passed on to tracing.
+//! Forwards raft-rs's slog output to tracing.
 
 use slog::{Drain, KV, Level, Logger, OwnedKVList, Record, o};
 
@@ -9,7 +9,7 @@ impl Drain for Bridge {
     type Err = slog::Never;
 
     fn log(&self, record: &Record<'_>, context: &OwnedKVList) -> Result<(), slog::Never> {
-        // raft-rs tells of every vote at level info: for us that is detail.
+        // raft-rs logs every vote at info level, which is debug detail for md99.
         let level = match record.level() {
             Level::Critical | Level::Error => tracing::Level::ERROR,
             Level::Warning => tracing::Level::DEBUG,

@@ -1,8 +1,7 @@
-//! The log as raft-rs reads it: in memory, from the last snapshot's tail on. What is on disk follows it in the
-//! order of [`Persist`](super::core::Persist); at start it is loaded from there.
+//! The in-memory log that raft-rs reads, from the last snapshot's tail on. It is loaded from disk at start, and the
+//! disk follows it in the order of [`Persist`](super::core::Persist).
 //!
-//! Keeping it whole in memory is affordable because it is bounded: [`super::core`] takes a snapshot after so many
-//! entries or bytes.
+//! It fits in memory because [`super::core`] takes a snapshot after a bounded number of entries or bytes.
 
 use raft::prelude::*;
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
@@ -24,7 +23,7 @@ impl MemoryLog {
     /// The log as it was loaded.
     ///
     /// # Errors
-    /// What does not fit together, in words.
+    /// A description of the inconsistency.
     pub fn load(
         conf_state: ConfState,
         hard_state: HardState,

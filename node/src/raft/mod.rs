@@ -1,8 +1,8 @@
-//! Raft among the members. [`core`] decides and does no I/O; [`log_store`] keeps the log in redb; [`transport`]
-//! carries messages; [`driver`] is the task around them.
+//! Raft among the members. [`core`] is the state machine, [`log_store`] keeps the log in redb, and [`transport`]
+//! carries messages. [`crate::control::driver`] runs them.
 //!
-//! raft-rs panics on impossible input, so [`core::RaftCore`] checks every message before it gets there, and logs
-//! through slog, which [`logger`] passes on to tracing.
+//! raft-rs panics on impossible input, so [`core::RaftCore`] validates every message first. raft-rs logs through slog,
+//! which [`logger`] forwards to tracing.
 
 pub mod core;
 pub mod driver;

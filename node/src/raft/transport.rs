@@ -1,5 +1,5 @@
-//! Carries raft messages: one gRPC stream to each peer, with a bounded queue before it. Nothing here ever makes
-//! the core wait: what does not fit is dropped and reported, and raft sends it again.
+//! Carries raft messages over one gRPC stream per peer, each with a bounded queue. It never blocks the core. Messages
+//! that do not fit are dropped and reported, and raft resends them.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,30 +17,29 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 
-/// Batches that wait for one peer; past it batches are dropped.
+/// Maximum queued batches per peer. Further batches are dropped.
 const QUEUE: usize = 256;
-/// Messages in one batch that is accepted: past it the stream is ended.
+/// Maximum messages in a received batch. A larger batch ends the stream.
 pub const MAX_BATCH: usize = 4096;
 /// Longest batch accepted, in bytes: a snapshot with every remembered answer stays far below.
 pub const MAX_BATCH_BYTES: usize = 64 << 20;
 /// Addresses of one peer that are tried in turn.
 const MAX_ADDRESSES: usize = 3;
-/// Between one attempt to reach a peer and the next.
+/// Delay between connection attempts.
 const RECONNECT_AFTER: Duration = Duration::from_millis(200);
-/// How long it may take to connect, and to look up a peer's name before: a resolver whose first server is dead asks the
-/// second one after 5 s.
+/// Timeouts for connecting and for name resolution. A resolver whose first server is dead tries the second after 5 s.
 const CONNECT: Duration = Duration::from_secs(1);
 const LOOK_UP: Duration = Duration::from_secs(12);
-/// The kernel gives a connection up whose peer has not acknowledged what was sent for so long, and asks after one that is
-/// silent: a new connection finds the peer as soon as it is back, and nobody has to be woken to find out.
+/// TCP user timeout and keepalive time. The kernel drops a dead connection without waking the process, and a new
+/// connection finds the peer as soon as it is back.
 const UNHEARD: Duration = Duration::from_secs(3);
 
-/// What became of messages.
+/// A delivery report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Delivery {
-    /// Some to this peer got lost.
+    /// Messages to this peer were lost.
     Unreachable(u64),
-    /// A snapshot to this peer is on its way, or got lost.
+    /// A snapshot to this peer was sent (`true`) or lost.
     Snapshot(u64, bool),
 }
 
@@ -51,12 +50,12 @@ pub struct Transport {
     addresses: Addresses,
 }
 
-/// Where each peer may be reached, the likeliest first.
+/// Each peer's candidate addresses, the most likely first.
 type Addresses = Arc<Mutex<BTreeMap<u64, Vec<String>>>>;
 
 impl Transport {
-    /// Starts a task for each peer, given by id and address, which tells it that `own` listens on `own_addr`; empty:
-    /// nobody knows. `report` must not block.
+    /// Starts a task for each peer, given by id and address. The tasks announce `own_addr` as this member's address,
+    /// unless it is empty. `report` must not block.
     pub fn start(
         cluster: ClusterId,
         own: NodeId,
@@ -76,7 +75,7 @@ impl Transport {
         Self { queues: Arc::new(queues.collect()), addresses }
     }
 
-    /// Peers listen there now or, unless that is certain, did at some time; used when a connection is made anew.
+    /// Adds addresses for the next connection attempts. `is_certain` means that they are current, and are tried first.
     pub fn update<'a>(&self, addresses: impl IntoIterator<Item = (u64, &'a str)>, is_certain: bool) {
         let mut known = self.addresses.lock().unwrap_or_else(PoisonError::into_inner);
         for (id, addr) in addresses {
@@ -92,7 +91,7 @@ impl Transport {
         }
     }
 
-    /// Queues messages for their receivers. Never blocks; returns what got lost where a queue is full.
+    /// Queues messages without blocking. Returns loss reports for full queues.
     pub fn send(&self, messages: Vec<Message>) -> Vec<Delivery> {
         let mut by_peer: BTreeMap<u64, Vec<Message>> = BTreeMap::new();
         for message in messages {
@@ -138,7 +137,7 @@ impl<F: Fn(Delivery) + Clone + Send + Sync + 'static> Peer<F> {
                     (why, false)
                 }
             };
-            // It listens elsewhere, or somebody else does there, who ends the stream at once.
+            // The peer has moved, or another process has its address and ended the stream at once.
             if !was_heard
                 && let Some(known) = self.known().get_mut(&self.to)
                 && known[0] == addr
@@ -148,7 +147,7 @@ impl<F: Fn(Delivery) + Clone + Send + Sync + 'static> Peer<F> {
             tracing::debug!(peer = self.to, %addr, %why, "raft stream ended");
             (self.report)(Delivery::Unreachable(self.to));
             tokio::time::sleep(RECONNECT_AFTER).await;
-            // What waited meanwhile is old: raft sends it again if it still matters.
+            // Drop the queued messages. Raft resends those that still matter.
             while let Ok(lost) = queue.try_recv() {
                 self.lost(&lost);
             }
@@ -165,7 +164,7 @@ impl<F: Fn(Delivery) + Clone + Send + Sync + 'static> Peer<F> {
         }
     }
 
-    /// Streams until something fails, and says what; `None`: we are shutting down.
+    /// Streams until an error, and returns it. Returns `None` on shutdown.
     async fn stream(
         &self,
         channel: Channel,
@@ -196,7 +195,7 @@ impl<F: Fn(Delivery) + Clone + Send + Sync + 'static> Peer<F> {
                 ended = &mut call => return Some(format!("{ended:?}")),
                 next = queue.recv() => batch = next?,
             }
-            // Whatever has gathered goes in one batch.
+            // Send everything that is queued in one batch.
             while batch.len() < MAX_BATCH / 2
                 && let Ok(more) = queue.try_recv()
             {
@@ -245,7 +244,7 @@ async fn connect(addr: &str) -> Result<Channel, String> {
 /// Checks and decodes a batch that came for `own` in `cluster`.
 ///
 /// # Errors
-/// What is wrong with it: the stream is to be ended.
+/// The batch is invalid, and the stream must be ended.
 pub fn decode(cluster: ClusterId, own: NodeId, batch: &pb::RaftBatch) -> Result<Vec<Message>, String> {
     if batch.cluster[..] != cluster.to_bytes() {
         return Err(format!("this member belongs to cluster {cluster}"));
@@ -271,8 +270,8 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_snapshot_for_which_there_is_no_room_is_told_as_lost() {
-        // Its queue's task has no turn here.
+    async fn a_snapshot_that_does_not_fit_the_queue_is_reported_lost() {
+        // The queue's task never runs in this test.
         let transport =
             Transport::start(ClusterId::default(), NodeId(1), "", BTreeMap::from([(2, "a".to_owned())]), |_| ());
         let message = |kind| Message { to: 2, msg_type: kind, ..Message::default() };
@@ -283,7 +282,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_address_that_is_certain_is_tried_first_and_few_are_kept() {
+    async fn a_current_address_is_tried_first_and_the_list_is_bounded() {
         let peers = BTreeMap::from([(2, "a".to_owned())]);
         let transport = Transport::start(ClusterId::default(), NodeId(1), "", peers, |_| ());
         for (addr, is_certain, known) in [
@@ -301,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_is_taken_from_a_member_of_this_cluster_that_speaks_for_itself() {
+    fn a_batch_is_accepted_only_from_its_own_sender_in_this_cluster() {
         let (ours, theirs) = (ClusterId::from_bytes([1; 16]), ClusterId::from_bytes([2; 16]));
         let message = Message { from: 2, to: 1, ..Message::default() }.write_to_bytes().unwrap();
         for (cluster, from, taken) in [(ours, 2, true), (theirs, 2, false), (ours, 3, false)] {
@@ -318,7 +317,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_snapshot_for_a_member_that_is_not_there_is_told_as_lost() {
+    async fn a_snapshot_for_an_unreachable_member_is_reported_lost() {
         let (report, mut reports) = mpsc::unbounded_channel();
         let peers = BTreeMap::from([(2, "127.0.0.1:1".to_owned())]);
         let transport = Transport::start(ClusterId::default(), NodeId(1), "", peers, move |told| _ = report.send(told));
@@ -327,17 +326,17 @@ mod tests {
 
         assert_eq!(transport.send(snapshot()), []);
         let told = tokio::time::timeout(patience, reports.recv()).await;
-        assert_eq!(told, Ok(Some(Delivery::Snapshot(2, false))), "nobody listens there");
+        assert_eq!(told, Ok(Some(Delivery::Snapshot(2, false))), "nothing listens there");
         assert_eq!(reports.recv().await, Some(Delivery::Unreachable(2)));
-        // This one waits until the next attempt, and is too old by then.
+        // This snapshot waits for the next attempt, and is dropped then.
         assert_eq!(transport.send(snapshot()), []);
         let told = tokio::time::timeout(patience, reports.recv()).await;
         assert_eq!(told, Ok(Some(Delivery::Snapshot(2, false))), "it was dropped");
     }
 
     #[tokio::test]
-    async fn a_snapshot_that_has_left_is_told_though_its_receiver_never_answers() {
-        // Takes connections, and says nothing.
+    async fn a_sent_snapshot_is_reported_although_the_receiver_never_answers() {
+        // Accepts connections but never replies.
         let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (report, mut reports) = mpsc::unbounded_channel();
         let peers = BTreeMap::from([(2, silent.local_addr().unwrap().to_string())]);
@@ -345,11 +344,11 @@ mod tests {
         let snapshot = Message { to: 2, msg_type: MessageType::MsgSnapshot, ..Message::default() };
         assert_eq!(transport.send(vec![snapshot]), []);
         let told = tokio::time::timeout(Duration::from_secs(20), reports.recv()).await;
-        assert_eq!(told, Ok(Some(Delivery::Snapshot(2, true))), "raft sends it nothing else before it hears this");
+        assert_eq!(told, Ok(Some(Delivery::Snapshot(2, true))), "raft sends the peer nothing else until this report");
     }
 
     #[test]
-    fn a_batch_for_another_member_is_refused_so_that_its_sender_looks_elsewhere() {
+    fn a_batch_for_another_member_is_refused() {
         let cluster = ClusterId::from_bytes([1; 16]);
         for (to, taken) in [(1, true), (3, false)] {
             let message = Message { from: 2, to, ..Message::default() }.write_to_bytes().unwrap();

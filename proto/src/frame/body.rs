@@ -1,4 +1,4 @@
-//! Bodies: little-endian fields with a CRC-32 after them, and the block sums.
+//! Frame bodies, which are little-endian fields followed by a CRC-32, and block checksums.
 
 use std::sync::LazyLock;
 
@@ -18,20 +18,20 @@ pub fn block_sums(data: &[u8]) -> Vec<u32> {
     data.chunks_exact(BLOCK_SIZE as usize).map(block_sum).collect()
 }
 
-/// The CRC-32 of a block of zeroes: what an unallocated block reads as.
+/// The CRC-32 of a block of zeroes, which is the checksum of an unallocated block.
 pub fn zero_block_sum() -> u32 {
     static SUM: LazyLock<u32> = LazyLock::new(|| block_sum(&[0; BLOCK_SIZE as usize]));
     *SUM
 }
 
-/// Puts header, body and payload together; fills in the header's lengths and the body's checksum.
+/// Assembles a frame, and fills in the header's lengths and the body's checksum.
 pub(super) fn assemble(
     mut header: Header,
     payload: Bytes,
     body_hint: usize,
     fill: impl FnOnce(&mut BytesMut),
 ) -> Encoded {
-    // Where this is exact, as it is for reads, writes and their replies, freezing it allocates nothing.
+    // The capacity is exact for reads, writes and their replies, so freezing the buffer does not allocate.
     let crc = if body_hint > 0 { 4 } else { 0 };
     let mut head = BytesMut::with_capacity(HEADER_LEN + body_hint + crc);
     head.put_bytes(0, HEADER_LEN);
@@ -92,7 +92,7 @@ impl<'a> BodyReader<'a> {
     pub(super) fn u32(&mut self) -> Result<u32, FrameError> {
         Ok(u32::from_le_bytes(self.array()?))
     }
-    /// What older versions do not write: 0 there.
+    /// Reads a trailing field that older versions omit. It is 0 if absent.
     pub(super) fn later_u64(&mut self) -> Result<u64, FrameError> {
         if self.rest.is_empty() { Ok(0) } else { self.u64() }
     }
@@ -102,7 +102,7 @@ impl<'a> BodyReader<'a> {
     pub(super) fn uuid(&mut self) -> Result<Uuid, FrameError> {
         Ok(Uuid::from_bytes(self.array()?))
     }
-    /// A string of at most `limit` bytes behind a 16-bit length.
+    /// Reads a string of at most `limit` bytes with a 16-bit length prefix.
     pub(super) fn text(&mut self, limit: usize) -> Result<String, FrameError> {
         let n = usize::from(self.u16()?);
         if n > limit {
@@ -111,12 +111,12 @@ impl<'a> BodyReader<'a> {
         let bytes = self.bytes(n)?;
         std::str::from_utf8(bytes).map(str::to_owned).map_err(|_| FrameError::Malformed(self.what))
     }
-    /// What is left must be `n` numbers of 32 bits.
+    /// Reads the rest of the body as exactly `n` checksums.
     pub(super) fn sums(&mut self, n: u32) -> Result<Vec<u32>, FrameError> {
         let bytes = self.bytes(n as usize * 4)?;
         Ok(bytes.as_chunks::<4>().0.iter().map(|b| u32::from_le_bytes(*b)).collect())
     }
-    /// Everything must have been read.
+    /// Fails unless the whole body has been read.
     pub(super) fn end(self) -> Result<(), FrameError> {
         if self.rest.is_empty() { Ok(()) } else { Err(FrameError::Malformed(self.what)) }
     }

@@ -8,7 +8,7 @@ use crate::limits::{BLOCK_SIZE, MAX_BODY, MAX_REQUEST_BLOCKS};
 pub const HEADER_LEN: usize = 64;
 /// Set in a reply's kind.
 pub const REPLY_BIT: u8 = 0x80;
-/// Flag: the write, or zeroes, are durable before they are answered.
+/// Flag: the write or write-zeroes is durable before it is answered.
 pub const FLAG_FUA: u16 = 1;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"md99");
@@ -17,9 +17,9 @@ const VERSION: u8 = 1;
 /// A decoded header, lengths already checked against the limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// What is asked, or answered.
+    /// The kind of request.
     pub kind: Kind,
-    /// Whether this is an answer.
+    /// Whether this is a reply.
     pub is_reply: bool,
     /// `FLAG_*`.
     pub flags: u16,
@@ -63,10 +63,10 @@ impl Header {
         b
     }
 
-    /// Reads and checks a header; after this `body_len + payload_len` bytes may safely be awaited.
+    /// Decodes and validates a header. The caller may then safely allocate `body_len + payload_len` bytes.
     ///
     /// # Errors
-    /// Names the first thing that is wrong.
+    /// The first check that failed.
     pub fn decode(b: &[u8; HEADER_LEN]) -> Result<Self, FrameError> {
         let u16_at = |at: usize| u16::from_le_bytes([b[at], b[at + 1]]);
         let u32_at = |at: usize| u32::from_le_bytes([b[at], b[at + 1], b[at + 2], b[at + 3]]);

@@ -1,25 +1,24 @@
-//! The replica protocol: how gateways speak to replicas, and nodes to each other, on the data plane.
+//! The replica protocol, which gateways use to reach replicas and nodes use to copy data to each other.
 //!
-//! A connection carries frames in both directions; requests may be answered in any order, matched by `tag`. The
-//! first frame on a connection is [`Request::Hello`]; after it a gateway attaches to replicas, each attach on a
-//! channel number of its choice, and every later request names its channel and repeats its [`AttachId`] (R1).
-//! The `Hello` and its reply also negotiate [`Capabilities`].
+//! A connection carries frames in both directions. Replies may come in any order, and are matched by `tag`. The first
+//! frame is [`Request::Hello`], which also negotiates [`Capabilities`]. A gateway then attaches to replicas, each on a
+//! channel number of its choice. Every later request names its channel and repeats its [`AttachId`] (R1).
 //!
 //! ```text
 //!  0  magic "md99"                 24  epoch        u64
 //!  4  version       u8  (1)        32  attach       u64
-//!  5  kind          u8             40  block        u64  first block, or the number a kind says
-//!  6  flags         u16            48  count        u32  blocks, or what a kind says
+//!  5  kind          u8             40  block        u64  first block, or a kind-specific number
+//!  6  flags         u16            48  count        u32  blocks, or a kind-specific count
 //!  8  channel       u32            52  body_len     u32  bytes of body, its own CRC-32 (4 bytes, last) included
 //! 12  code          u32            56  payload_len  u32  bytes of block data
 //! 16  tag           u64            60  crc          u32  CRC-32 of bytes 0..60
 //! 64  body, then payload
 //! ```
 //!
-//! Everything is little-endian. A reply has the request's kind with the top bit set, its tag, channel and attach.
-//! The receiver checks magic, version, header CRC, lengths (before it reserves memory) and body CRC; a breach
-//! closes the connection. Block data is covered by one CRC-32 per block, which stands in the body and is
-//! verified by whoever stores or uses the block (R10).
+//! All fields are little-endian. A reply has its request's tag, channel and attach, and its kind with the top bit set.
+//! The receiver checks the magic, version, header CRC, lengths (before it allocates) and body CRC, and closes the
+//! connection if one is wrong. The body holds one CRC-32 per block of the payload, which the process that stores or
+//! uses the block verifies (R10). See `docs/design/wire-protocol.md`.
 
 mod body;
 mod capabilities;
@@ -39,7 +38,7 @@ pub use reader::FrameReader;
 pub use reply::{AttachInfo, BlockHash, Code, KnownSum, RegionWindow, Reply, WhatNext};
 pub use request::{CleanEntry, CopyTarget, Kind, PeerRole, Request, SetView};
 
-/// Why bytes are no frame. The connection that brought them is closed (bad input from a peer is never asserted).
+/// Why received bytes are not a valid frame. The receiver closes the connection.
 #[derive(Debug, thiserror::Error, PartialEq, Eq, Clone)]
 pub enum FrameError {
     #[error("bad magic {0:#010x}")]
@@ -62,7 +61,7 @@ pub enum FrameError {
     Malformed(&'static str),
 }
 
-/// A frame ready to be sent: `head` is header and body, `payload` the block data, uncopied.
+/// A frame ready to be sent. The payload is shared with the caller, not copied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Encoded {
     /// Header and body.

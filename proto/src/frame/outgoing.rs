@@ -1,4 +1,4 @@
-//! Frames that wait to be written, for whoever writes many with one system call.
+//! A send queue that writes many frames with one system call.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -7,10 +7,10 @@ use bytes::{Buf, Bytes};
 
 use super::Encoded;
 
-/// Slices of one vectored write: half as many frames with block data.
+/// Maximum slices per vectored write. A frame with block data takes two.
 const MAX_SLICES: usize = 64;
 
-/// Frames in the order in which they are to be sent. It has no bound of its own: its owner's requests in flight have.
+/// Queued frames in sending order. The owner's limit on requests in flight bounds the queue.
 #[derive(Debug, Default)]
 pub struct Outgoing {
     chunks: VecDeque<Bytes>,
@@ -27,28 +27,28 @@ impl Outgoing {
         }
     }
 
-    /// Bytes that wait.
+    /// Number of queued bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Whether nothing waits.
+    /// Whether the queue is empty.
     pub fn is_empty(&self) -> bool {
         self.chunks.is_empty()
     }
 
-    /// Forgets everything: the connection is gone.
+    /// Drops all frames, after the connection is lost.
     pub fn clear(&mut self) {
         *self = Self::default();
     }
 
-    /// Hands the first frames to `write`, which says how many bytes of them it took; these are forgotten.
+    /// Passes the first frames to `write`, and removes the number of bytes that it returns.
     ///
     /// # Errors
-    /// What `write` returned; nothing is forgotten then.
+    /// The error from `write`. The queue is then unchanged.
     ///
     /// # Panics
-    /// If `write` says that it took more than it was given.
+    /// `write` returns more bytes than it was given.
     pub fn write_with<E>(&mut self, write: impl FnOnce(&[IoSlice<'_>]) -> Result<usize, E>) -> Result<usize, E> {
         let mut slices = [IoSlice::new(&[]); MAX_SLICES];
         let n = self.chunks.len().min(MAX_SLICES);
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_written_in_part_goes_on_where_it_ended() {
+    fn a_partial_write_resumes_where_it_ended() {
         let frame = |head: &'static str, payload: &'static str| Encoded { head: head.into(), payload: payload.into() };
         let mut queue = Outgoing::default();
         [frame("one", "1"), frame("two", ""), frame("three", "333")].into_iter().for_each(|f| queue.push(f));

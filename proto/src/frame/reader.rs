@@ -1,4 +1,4 @@
-//! Cuts a byte stream into frames. No I/O: whoever owns the socket reads into [`FrameReader::space`].
+//! Splits a byte stream into frames. The socket's owner reads into [`FrameReader::space`].
 
 use bytes::buf::Limit;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -6,15 +6,15 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use super::{FrameError, HEADER_LEN, Header, Reply, Request};
 use crate::buffer;
 
-/// What the common buffer is refilled by after a small frame: many of them arrive with one system call.
+/// Read size for the shared buffer after a small frame, so that one system call fetches many frames.
 const READ_ROOM: usize = 128 << 10;
-/// Payloads of so many bytes have a buffer of their own, which they are read straight into.
+/// Payloads of at least this size are read directly into a buffer of their own.
 const LARGE: usize = 16 << 10;
-/// What is read into the common buffer otherwise: where nothing has come yet, and after a large payload, since another
-/// one is likely, and what comes here with its header must be copied.
+/// Read size for the shared buffer at the start and after a large payload. Another large payload is then likely, and
+/// any part of it that arrives with its header has to be copied.
 const PEEK: usize = 4 << 10;
 
-/// Whole frames out of a stream of bytes.
+/// Reassembles frames from a byte stream.
 #[derive(Debug, Default)]
 pub struct FrameReader {
     common: BytesMut,
@@ -31,7 +31,7 @@ struct Large {
     payload: Vec<u8>,
 }
 
-/// A frame as it came: header, body with its checksum, and payload; lengths and header checksum verified.
+/// An undecoded frame whose header checksum and lengths have been verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct RawFrame {
     header: Header,
@@ -40,8 +40,8 @@ struct RawFrame {
 }
 
 impl FrameReader {
-    /// Where to read into next; never without room. What is read there is taken by [`request`](Self::request) or
-    /// [`reply`](Self::reply).
+    /// The buffer for the next socket read, which is never full. Call [`request`](Self::request) or
+    /// [`reply`](Self::reply) afterwards.
     pub fn space(&mut self) -> Limit<&mut (dyn BufMut + Send)> {
         if let Some(large) = &mut self.large {
             let room = large.header.payload_len as usize - large.payload.len();
@@ -55,39 +55,39 @@ impl FrameReader {
         (&mut self.common as &mut (dyn BufMut + Send)).limit(room)
     }
 
-    /// The header that comes next, if it is there and its payload is not being read yet.
+    /// The next header, if it is complete and its payload is not being read yet.
     ///
     /// # Errors
-    /// The bytes are no frame.
+    /// The bytes are not a valid frame.
     pub fn peek(&self) -> Result<Option<Header>, FrameError> {
         self.common.first_chunk::<HEADER_LEN>().map(Header::decode).transpose()
     }
 
-    /// The next request, once all of it is there.
+    /// The next request, once it is complete.
     ///
     /// # Errors
-    /// The bytes are no request; call no more.
+    /// The bytes are not a valid request. Do not use the reader again.
     pub fn request(&mut self) -> Result<Option<(Header, Request)>, FrameError> {
         let Some(RawFrame { header, body, payload }) = self.next()? else { return Ok(None) };
         if header.is_reply {
-            return Err(FrameError::Malformed("a reply where a request belongs"));
+            return Err(FrameError::Malformed("expected a request, got a reply"));
         }
         Ok(Some((header, Request::decode(&header, &body, payload)?)))
     }
 
-    /// The next reply, once all of it is there.
+    /// The next reply, once it is complete.
     ///
     /// # Errors
-    /// The bytes are no reply; call no more.
+    /// The bytes are not a valid reply. Do not use the reader again.
     pub fn reply(&mut self) -> Result<Option<(Header, Reply)>, FrameError> {
         let Some(RawFrame { header, body, payload }) = self.next()? else { return Ok(None) };
         if !header.is_reply {
-            return Err(FrameError::Malformed("a request where a reply belongs"));
+            return Err(FrameError::Malformed("expected a reply, got a request"));
         }
         Ok(Some((header, Reply::decode(&header, &body, payload)?)))
     }
 
-    /// The next frame; small payloads share the common buffer's memory.
+    /// The next frame. Small payloads are slices of the shared buffer.
     fn next(&mut self) -> Result<Option<RawFrame>, FrameError> {
         if let Some(large) = &mut self.large {
             if large.payload.len() < large.header.payload_len as usize {
@@ -138,7 +138,7 @@ mod tests {
         request.encode(1, AttachId::default(), tag)
     }
 
-    /// Gives the reader the stream in pieces of the sizes, as a socket would, and checks every frame.
+    /// Feeds the stream to a reader in pieces of the given sizes, and checks every frame.
     fn read_all(stream: &[u8], sizes: &[usize], frames: &[Encoded]) {
         let mut reader = FrameReader::default();
         let (mut rest, mut seen) = (stream, 0);
@@ -164,13 +164,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn frames_come_out_as_they_went_in_however_they_are_cut(
+        fn frames_survive_any_split_of_the_stream(
             blocks in proptest::collection::vec(prop_oneof![0usize..4, 3usize..70, Just(256)], 1..12),
             sizes in proptest::collection::vec(prop_oneof![1usize..100, 1usize..300_000], 1..8),
         ) {
             let frames: Vec<Encoded> = blocks.iter().enumerate().map(|(i, blocks)| write(i as u64, *blocks)).collect();
             let stream: Vec<u8> = frames.iter().flat_map(|f| [&f.head[..], &f.payload[..]].concat()).collect();
-            // A byte at a time would take long for the large ones.
+            // Single bytes would be too slow for large frames.
             let least = stream.len() / 20_000 + 1;
             let sizes: Vec<usize> = sizes.into_iter().map(|size| size.max(least)).collect();
             read_all(&stream, &sizes, &frames);
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_payload_is_not_copied_but_for_what_came_with_its_header() {
+    fn a_large_payload_is_copied_only_as_far_as_it_arrived_with_its_header() {
         let frame = write(1, 64);
         let mut reader = FrameReader::default();
         reader.space().put_slice(&frame.head);
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_frame_is_said_at_once() {
+    fn an_invalid_frame_is_reported_at_once() {
         let mut reader = FrameReader::default();
         reader.space().put_slice(&[7; HEADER_LEN]);
         assert!(reader.next().is_err());

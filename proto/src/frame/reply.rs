@@ -8,20 +8,20 @@ use super::{Capabilities, Encoded, FrameError, Header, Kind, SetView};
 use crate::id::{AttachId, AttachNo, BlockIndex, Epoch, Incarnation, RegionIndex};
 use crate::limits::{BLOCK_SIZE, REGION_BLOCKS};
 
-/// How a request ended.
+/// The result code of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u32)]
 pub enum Code {
     Ok = 0,
     /// A newer attach is known; `block` of the header carries its epoch.
     Superseded = 1,
-    /// The attach has ended here, or this process never had it.
+    /// The attach has ended, or this process never had it.
     NotAttached = 2,
-    /// No such replica on this node, or not of this mirror, volume or cluster.
+    /// The node has no such replica in this mirror, volume and cluster.
     UnknownReplica = 3,
-    /// The bytes that came with the request do not match their sums.
+    /// The request's data does not match its checksums.
     BadData = 4,
-    /// The block numbered in `block` fails its stored sum (R10).
+    /// The block numbered in `block` does not match its stored checksum (R10).
     Checksum = 5,
     /// The disk could not read the block numbered in `block`.
     ReadFailed = 6,
@@ -29,13 +29,13 @@ pub enum Code {
     WriteFailed = 7,
     /// The pool is full.
     NoSpace = 8,
-    /// A flush failed: this replica no longer knows what it holds and refuses everything until it restarts.
+    /// A flush failed. The replica's contents are unknown, and it refuses all requests until it is reopened.
     FlushFailed = 9,
-    /// The replica was closed by an earlier failure, named in the node's log.
+    /// An earlier failure faulted the replica. The node's log has the cause.
     Faulted = 10,
-    /// A limit was met; the same request may be sent again later.
+    /// A limit was reached. The request may be retried later.
     Busy = 11,
-    /// The request makes no sense here (range past the end, wrong state).
+    /// The request is out of range, or not valid in the current state.
     Invalid = 12,
     /// The destination of a copy could not be reached.
     PeerUnreachable = 13,
@@ -46,15 +46,15 @@ pub enum Code {
 /// What a requester does about a [`Code`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WhatNext {
-    /// Nothing: done.
+    /// The request succeeded.
     Done,
     /// The same request may be sent again.
     Retry,
     /// Read another replica.
     TryAnother,
-    /// Give the replica's attach up.
+    /// Abandon the replica's attach.
     FaultReplica,
-    /// Give the session up: somebody newer owns the volume.
+    /// End the session, because a newer one owns the volume.
     Stop,
 }
 
@@ -101,37 +101,37 @@ impl TryFrom<u32> for Code {
     }
 }
 
-/// What a replica says of itself when it is attached (R1).
+/// A replica's state, reported in its reply to an attach (R1).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AttachInfo {
     /// The node process that answers.
     pub incarnation: Incarnation,
-    /// The newest attach that this *process* held before this one; zero: none since it started.
+    /// The newest attach that this *process* held before this one; zero if it has had none.
     pub held: AttachId,
-    /// The highest tag of a request that it took under that one: how much of it this process remembers.
+    /// The highest request tag that it accepted under that attach. A lower tag than expected reveals a rollback.
     pub asked: u64,
     /// The epoch that was in the superblock before this attach.
     pub stored_epoch: Epoch,
-    /// The epoch in which it was last told the in-sync set: it was kept, or added, by that session. Unlike
-    /// [`Self::stored_epoch`] it does not rise with a session that attached and then decided nothing.
+    /// The epoch of the last session that stored an in-sync set here, and so retained or added this replica. Unlike
+    /// [`Self::stored_epoch`], it does not rise for a session that attached and then died before deciding.
     pub kept_epoch: Epoch,
-    /// This process has been told the in-sync set: it has not restarted since it was last counted on (R6, R8).
+    /// This process has stored an in-sync set, so it has not restarted since a session last relied on it (R6, R8).
     pub told: bool,
-    /// And by a session that knew what this process found dirty when it began: replicas that are awaited have missed no
+    /// That session also knew which regions were dirty when this process started. Awaited replicas have then missed no
     /// write to a region that is suspect here (R8).
     pub accounted: bool,
-    /// What it last stored of the in-sync set.
+    /// The in-sync set that it stored last.
     pub set: SetView,
     /// Its size in blocks.
     pub blocks: u64,
-    /// Dirty regions.
+    /// Number of dirty regions.
     pub dirty: u32,
-    /// Regions dirty when the process started (or damaged), not yet settled.
+    /// Number of regions that were dirty at process start, or were damaged, and are not yet reconciled.
     pub suspect: u32,
-    /// Everything that it ever answered is still there, so that a restart has lost nothing (R9): its processes were
-    /// killed at most, and the page cache outlived them.
+    /// The cache is intact: every write that it answered is still there (R9). Its processes were at most killed, and
+    /// the page cache survived.
     pub kept: bool,
-    /// Its metadata could not be read and was made anew: treat it as new (every region is dirty).
+    /// Its metadata was unreadable and has been recreated. Every region is dirty.
     pub rebuilt: bool,
 }
 
@@ -153,39 +153,39 @@ pub struct RegionWindow {
 pub struct BlockHash {
     /// Keyed 128-bit hash of the bytes on the disk; an unallocated block hashes as zeroes.
     pub hash: [u8; 16],
-    /// The bytes match the stored sum. False as well where they could not be read or the sum is not known.
+    /// The data matches the stored checksum. False if the data is unreadable or the checksum is unknown.
     pub intact: bool,
-    /// The bytes could be read, and are none that were distrusted: they may be taken for right if nobody knows better.
+    /// The data is readable and not marked bad, so it may be accepted if no better copy exists.
     pub readable: bool,
     /// The block is allocated.
     pub allocated: bool,
-    /// What the replica knows of the block's sum.
+    /// The block's stored checksum.
     pub sum: KnownSum,
 }
 
-/// See [`BlockHash`].
+/// What a replica knows about a block's checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KnownSum {
-    /// Nodes of an older version say nothing.
+    /// The node's version does not report it.
     Unsaid,
-    /// Lost, or behind what the block holds.
+    /// It is lost, or lags behind the data.
     Lost,
-    /// Of what was written last, readable or not.
+    /// The checksum of the last write, whether or not the data is readable.
     Is(u32),
 }
 
-/// A reply: an error code with what it says, or the result.
+/// A request's result or error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// Anything that returns nothing.
+    /// Success, for a request that returns no data.
     Done(Kind),
-    /// A flush has ended, and since the last one a page of the block map was found bad (R10): `count` regions from `first`
-    /// are dirty and suspect.
+    /// A flush succeeded, and a bad block-map page was found since the previous one (R10). The `count` regions from
+    /// `first` are now dirty and suspect.
     FlushedFoundBad {
         first: RegionIndex,
         count: u32,
     },
-    /// `code` is not [`Code::Ok`]; `block` as the code says.
+    /// An error. The meaning of `block` depends on `code`.
     Failed {
         kind: Kind,
         code: Code,
@@ -293,17 +293,17 @@ impl Reply {
         }
     }
 
-    /// Decodes what followed `header`.
+    /// Decodes the body and payload that follow `header`.
     ///
     /// # Errors
-    /// Names what is wrong; the connection is to be closed.
+    /// The frame is invalid, and the connection must be closed.
     pub fn decode(header: &Header, body: &[u8], payload: Bytes) -> Result<Self, FrameError> {
         let kind = header.kind;
         let code = Code::try_from(header.code)?;
         let mut b = BodyReader::new(body, "reply")?;
         let has_data = kind == Kind::Read && code == Code::Ok;
         if !has_data && !payload.is_empty() {
-            return Err(FrameError::Malformed("payload where none belongs"));
+            return Err(FrameError::Malformed("unexpected payload"));
         }
         if code != Code::Ok {
             b.end()?;
@@ -323,7 +323,7 @@ impl Reply {
                 told: b.bool()?,
                 accounted: b.bool()?,
                 set: read_set(&mut b)?,
-                // Nodes that are not upgraded yet do not say it.
+                // Older nodes omit this field.
                 asked: b.later_u64()?,
             }),
             Kind::Read => {
@@ -379,7 +379,7 @@ impl Reply {
     }
 }
 
-/// The region that a reply begins with.
+/// The first region of a reply.
 fn region(header: &Header) -> Result<RegionIndex, FrameError> {
     u32::try_from(header.block).map(RegionIndex).map_err(|_| FrameError::Malformed("region index"))
 }

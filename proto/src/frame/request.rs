@@ -1,4 +1,4 @@
-//! Requests, one variant a kind.
+//! Requests of the replica protocol.
 
 use bytes::{BufMut, Bytes};
 
@@ -11,12 +11,12 @@ use crate::id::{
 use crate::limits::{BLOCK_SIZE, MAX_DISCARD_BLOCKS, MAX_REPLICAS, MAX_REQUEST_BLOCKS, REGION_BLOCKS};
 
 const MAX_NAME: usize = 256;
-/// Regions that one list, clean or settle may name.
+/// Maximum regions in one `ListRegions`.
 const MAX_REGIONS: u32 = 1 << 20;
-/// Entries of one clean or settle.
+/// Maximum entries in one `Clean` or `Settle`.
 const MAX_CLEAN_ENTRIES: u32 = 4096;
 
-/// What a frame asks or answers.
+/// The kind of a request, which its reply repeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Kind {
@@ -69,7 +69,7 @@ impl TryFrom<u8> for Kind {
     }
 }
 
-/// Who opened a connection.
+/// The role of the peer that opened a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerRole {
     /// A gateway, which attaches.
@@ -78,25 +78,25 @@ pub enum PeerRole {
     Node,
 }
 
-/// A mirror's in-sync set as raft committed it, with the number of the last clean, for a replica to store (R2, R6).
+/// A mirror's committed in-sync set and the number of its last dirty-bitmap clear, as a replica stores them (R2, R6).
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct SetView {
     /// The committed version.
     pub version: SetVersion,
-    /// The members, sorted.
+    /// The in-sync replicas, sorted.
     pub members: Vec<ReplicaId>,
-    /// The number of the last clean that is durable everywhere.
+    /// The number of the last clear that is durable on every replica.
     pub clean: CleanNo,
 }
 
-/// A region whose dirty bit may go: it has not changed since flush `flush` of the attach that sends this began.
+/// A region whose dirty bit may be cleared, unless it has changed since this attach's flush number `flush` began.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CleanEntry {
     pub region: RegionIndex,
     pub flush: FlushNo,
 }
 
-/// Where a copy goes: the destination's data address and the attach that the gateway holds there.
+/// The destination of a copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CopyTarget {
     /// `host:port` of the destination node's data plane.
@@ -107,12 +107,12 @@ pub struct CopyTarget {
     pub attach: AttachId,
 }
 
-/// A request. Those that carry blocks have one sum per block; block ranges are whole and inside the replica.
+/// A request. Block data comes with one checksum per block, and ranges are whole blocks within the replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// The first frame of a connection. Any one volume's connections are served by one thread of the node.
+    /// The handshake, which is the first frame of a connection. One node thread serves all connections of a volume.
     Hello { role: PeerRole, cluster: ClusterId, volume: VolumeId, name: String },
-    /// Takes the replica over for the attach in the header (R1). `members` tells what raft says is in sync.
+    /// Claims the replica for the attach in the header (R1). `set` is the in-sync set as raft has it.
     Attach { replica: ReplicaId, mirror: MirrorId, lease_ms: u32, set: SetView },
     /// Reads `count` blocks.
     Read { block: BlockIndex, count: u32 },
@@ -120,36 +120,35 @@ pub enum Request {
     Write { block: BlockIndex, fua: bool, sums: Vec<u32>, data: Bytes },
     /// Makes blocks read as zeroes; they become unallocated.
     WriteZeroes { block: BlockIndex, count: u32, fua: bool },
-    /// As write zeroes, without a promise of when the space is freed.
+    /// Like `WriteZeroes`, without a promise of when the space is freed.
     Discard { block: BlockIndex, count: u32 },
-    /// Makes every write that this replica answered before it durable, then answers. Numbers rise within an attach.
+    /// Makes every previously answered write durable. Flush numbers rise within an attach.
     Flush { flush: FlushNo },
     /// Asks for the state of `count` regions from `first`.
     ListRegions { first: RegionIndex, count: u32 },
-    /// Clears dirty bits, each unless its region has changed since its flush began (R6). Durable when answered.
+    /// Durably clears the dirty bit of each region that has not changed since its flush began (R6).
     Clean { clean: CleanNo, entries: Vec<CleanEntry> },
-    /// The regions were equalised and flushed: they are suspect no more. Same condition as for a clean; in memory.
+    /// Clears the in-memory suspect mark of equalised and flushed regions, under the same condition as `Clean`.
     Settle { entries: Vec<CleanEntry> },
-    /// Makes every region dirty, durably: the replica is new, or an old image.
+    /// Durably marks every region dirty, because the replica is new or stale.
     MarkAllDirty,
-    /// Stores the committed in-sync set, durably. Whether it is [`AttachInfo::accounted`](super::AttachInfo) from then
-    /// on is kept in memory.
+    /// Durably stores the committed in-sync set. `accounted` sets [`AttachInfo::accounted`](super::AttachInfo) in
+    /// memory.
     StoreSet { set: SetView, accounted: bool },
-    /// Hashes the bytes that are on the disk, per block, with this key (R7). Inside one region.
+    /// Hashes each block as it is on disk, with this key (R7). The range must lie in one region.
     Hashes { block: BlockIndex, count: u32, key: [u8; 32] },
     /// Copies the blocks named by the bits of `blocks` (bit i: block + i) to another node's replica.
     CopyTo { block: BlockIndex, blocks: [u64; 4], target: CopyTarget },
     /// A copied run of blocks, from node to node. `unallocated`: no payload, the blocks become unallocated.
     CopyWrite { replica: ReplicaId, block: BlockIndex, count: u32, sums: Vec<u32>, data: Bytes },
-    /// Asks for a sign of life; also renews every attach of the connection.
+    /// A keepalive, which also renews every attach on the connection.
     Ping,
     /// Ends the attach: the session is over.
     Detach,
-    /// Takes the bytes on the disk for right, where no replica's block matches its sum (R7): the named blocks get
-    /// the sum of what they hold.
+    /// Recomputes the checksums of the named blocks from their data, when no replica has a matching copy (R7).
     Restamp { block: BlockIndex, blocks: [u64; 4] },
-    /// The named blocks are not to be believed, whatever they hold: no replica that could tell has them as they were
-    /// written (R10). They are answered with `Checksum` until they are written, and never taken for right.
+    /// Marks the named blocks bad, because no replica has a good copy (R10). Reads fail with `Checksum` until they are
+    /// rewritten, and they are never a repair source.
     Distrust { block: BlockIndex, blocks: [u64; 4] },
 }
 
@@ -280,16 +279,17 @@ impl Request {
         }
     }
 
-    /// Decodes what followed `header`. Block ranges are checked against the limits, not against a replica's size.
+    /// Decodes the body and payload that follow `header`. Ranges are checked against the limits, not the replica's
+    /// size.
     ///
     /// # Errors
-    /// Names what is wrong; the connection is to be closed.
+    /// The frame is invalid, and the connection must be closed.
     pub fn decode(header: &Header, body: &[u8], payload: Bytes) -> Result<Self, FrameError> {
         let block = BlockIndex(header.block);
         let count = header.count;
         let fua = header.flags & FLAG_FUA != 0;
         if !matches!(header.kind, Kind::Write | Kind::CopyWrite) && !payload.is_empty() {
-            return Err(FrameError::Malformed("payload where none belongs"));
+            return Err(FrameError::Malformed("unexpected payload"));
         }
         let mut b = BodyReader::new(body, kind_name(header.kind))?;
         let request = match header.kind {
@@ -385,7 +385,7 @@ fn range(block: BlockIndex, count: u32, limit: u32) -> Result<u32, FrameError> {
     if count > limit {
         return Err(FrameError::TooLong { what: "range", found: count.into(), limit: limit.into() });
     }
-    block.0.checked_add(count.into()).ok_or(FrameError::Malformed("range past the end of numbers"))?;
+    block.0.checked_add(count.into()).ok_or(FrameError::Malformed("block range overflows"))?;
     Ok(count)
 }
 

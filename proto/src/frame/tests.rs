@@ -403,7 +403,7 @@ fn golden_replies() {
 }
 
 #[test]
-fn a_node_of_an_older_version_says_nothing_of_what_it_was_asked() {
+fn an_older_node_omits_the_highest_tag() {
     let mut older: Vec<u8> = replies()
         .into_iter()
         .find_map(|(reply, _)| matches!(reply, Reply::Attached(_)).then(|| reply.encode(9, ATTACH, 1).head.to_vec()))
@@ -431,7 +431,7 @@ fn every_code_keeps_its_number() {
 }
 
 #[test]
-fn a_header_is_refused_for_the_first_thing_that_is_wrong() {
+fn a_header_is_refused_for_its_first_error() {
     let ping = || -> [u8; HEADER_LEN] { Request::Ping.encode(0, ATTACH, 1).head[..].try_into().expect("no body") };
     let header = |change: &dyn Fn(&mut [u8; HEADER_LEN])| {
         let mut bytes = ping();
@@ -487,7 +487,7 @@ fn requests_that_contradict_themselves_are_refused() {
     assert!(matches!(frame(Kind::Discard, (1 << 20) + 1, 0, &[], none()), Err(FrameError::TooLong { .. })));
     assert!(matches!(frame(Kind::Read, 1, u64::MAX, &[], none()), Err(FrameError::Malformed(_))));
     assert!(matches!(frame(Kind::Read, 1, 0, &[], block(0)), Err(FrameError::Malformed(_))));
-    assert!(matches!(frame(Kind::Read, 1, 0, &[1], none()), Err(FrameError::Malformed(_))), "a body too many");
+    assert!(matches!(frame(Kind::Read, 1, 0, &[1], none()), Err(FrameError::Malformed(_))), "unexpected body");
     assert!(matches!(frame(Kind::Write, 2, 0, &[0; 8], block(0)), Err(FrameError::Length { .. })));
     assert!(matches!(frame(Kind::Write, 1, 0, &[0; 3], block(0)), Err(FrameError::Malformed(_))));
     assert!(matches!(frame(Kind::CopyWrite, 1, 0, &[0; 16], block(0)), Err(FrameError::Length { .. })));
@@ -514,12 +514,12 @@ fn a_body_with_a_flipped_bit_is_refused() {
 }
 
 #[test]
-fn block_sums_are_crc32() {
+fn block_checksums_are_crc32() {
     assert_eq!(crc32fast::hash(b"123456789"), 0xcbf4_3926, "CRC-32, not CRC32C");
     assert_eq!(block_sums(&[block(0), block(1)].concat()), [zero_block_sum(), block_sum(&block(1))]);
 }
 
-/// A header with a good checksum around anything.
+/// An arbitrary header with a valid checksum.
 fn any_header() -> impl Strategy<Value = [u8; HEADER_LEN]> {
     (proptest::array::uniform32(any::<u8>()), proptest::array::uniform24(any::<u8>()), 0u8..0x14, any::<bool>())
         .prop_map(|(a, b, kind, is_reply)| {
@@ -529,7 +529,7 @@ fn any_header() -> impl Strategy<Value = [u8; HEADER_LEN]> {
             bytes[..4].copy_from_slice(b"md99");
             bytes[4] = 1;
             bytes[5] = kind | if is_reply { REPLY_BIT } else { 0 };
-            // Small lengths are met as often as large ones.
+            // Make small lengths as likely as large ones.
             bytes[13..16].fill(0);
             bytes[50..52].fill(0);
             bytes[54..56].fill(0);
@@ -558,7 +558,7 @@ proptest! {
                 body.extend_from_slice(&crc.to_le_bytes());
             }
             let payload = Bytes::from(vec![0; blocks * BLOCK_SIZE as usize]);
-            // What decodes encodes to something that decodes to the same.
+            // Anything that decodes must survive a round trip.
             if let Ok(request) = Request::decode(&header, &body, payload.clone()) {
                 prop_assert_eq!(decode_request(&request.encode(0, ATTACH, 0)), Ok(request));
             }
