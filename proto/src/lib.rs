@@ -1,8 +1,6 @@
-//! The vocabulary that md99's processes share: identifiers, limits, the replica protocol's frames and the gRPC
-//! services; and the buffers, socket options and busy polling of the data path. Nothing here performs I/O.
+//! What md99's processes share: identifiers, limits, the replica protocol's frames and the gRPC services. Only
+//! [`runtime`] touches the operating system.
 
-pub mod buffer;
-pub mod busy_poll;
 pub mod cluster;
 pub mod convert;
 pub mod frame;
@@ -11,4 +9,7 @@ pub mod level;
 pub mod limits;
 pub mod mutant;
 pub mod pb;
-pub mod socket;
+pub mod runtime;
+
+// The paths of md99 0.1.0.
+pub use runtime::{buffer, busy_poll, socket};

@@ -1,11 +1,16 @@
-//! The control plane of one member: [`core`] joins raft, the metadata machine and the [`lease`] table into one
-//! state machine without I/O; [`service`] answers gRPC from it, or [`relay`] passes it on to the leader; [`agent`] is
-//! what a storage node itself wants of it; [`daemon`] starts all of it.
+//! The control plane of one member.
+//!
+//! - [`core`]: raft, the metadata and the [`lease`] table as one state machine without I/O;
+//! - [`driver`]: the task that runs it;
+//! - [`service`]: the gRPC services, which use [`relay`] to forward requests to the leader;
+//! - [`agent`]: a storage node's own requests, such as reporting pools and creating replicas;
+//! - [`daemon`]: starts all of these from a [`config`].
 
 pub mod agent;
 pub mod config;
 pub mod core;
 pub mod daemon;
+pub mod driver;
 pub mod lease;
 pub mod relay;
 pub mod service;

@@ -18,8 +18,8 @@ use tonic::{Request as Rpc, Response, Status, Streaming};
 
 use super::config::NodeConfig;
 use super::core::{Reply, Request};
+use super::driver::ControlHandle;
 use crate::metadata::Command;
-use crate::raft::driver::ControlHandle;
 use crate::raft::transport;
 
 /// Sessions in one renewal; more are refused.
@@ -128,7 +128,7 @@ fn from_gateway(software: Option<pb::Software>, request: Request) -> Request {
 }
 
 fn unix_ms() -> u64 {
-    crate::raft::driver::now().unix_ms
+    super::driver::now().unix_ms
 }
 
 #[tonic::async_trait]

@@ -5,8 +5,10 @@
 //! which [`logger`] forwards to tracing.
 
 pub mod core;
-pub mod driver;
 pub mod log_store;
 pub mod logger;
 pub mod memory_log;
 pub mod transport;
+
+// Its path in md99 0.1.0.
+pub use crate::control::driver;

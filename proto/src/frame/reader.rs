@@ -4,7 +4,7 @@ use bytes::buf::Limit;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::{FrameError, HEADER_LEN, Header, Reply, Request};
-use crate::buffer;
+use crate::runtime::buffer;
 
 /// Read size for the shared buffer after a small frame, so that one system call fetches many frames.
 const READ_ROOM: usize = 128 << 10;

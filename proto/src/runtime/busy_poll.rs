@@ -88,22 +88,22 @@ impl Trials {
 struct Polling {
     last: Cell<Option<Instant>>,
     /// One of the thread's tasks is polling for all of them.
-    polling: Cell<bool>,
+    active: Cell<bool>,
     wake: Notify,
     trials: RefCell<Trials>,
 }
 
 /// Marks the thread as polling until dropped, so that no other task is woken to poll.
-struct Polling<'a>(&'a Cell<bool>);
+struct PollGuard<'a>(&'a Cell<bool>);
 
-impl<'a> Polling<'a> {
+impl<'a> PollGuard<'a> {
     fn begin(polling: &'a Cell<bool>) -> Self {
         polling.set(true);
         Self(polling)
     }
 }
 
-impl Drop for Polling<'_> {
+impl Drop for PollGuard<'_> {
     fn drop(&mut self) {
         self.0.set(false);
     }
@@ -116,7 +116,7 @@ thread_local! {
 impl Polling {
     fn arrived(&self, now: Instant) {
         self.last.set(Some(now));
-        if !self.polling.get() && self.polls(now) {
+        if !self.active.get() && self.polls(now) {
             self.wake.notify_one();
         }
     }
@@ -153,7 +153,7 @@ pub async fn run() {
     let polling = POLLING.with(Rc::clone);
     while !FORBIDDEN.load(Ordering::Relaxed) {
         polling.wake.notified().await;
-        let _looking = Polling::begin(&polling.polling);
+        let _guard = PollGuard::begin(&polling.active);
         let mut seen = None;
         while polling.polls(Instant::now()) {
             let last = polling.last.get();
@@ -259,10 +259,10 @@ mod tests {
             polling.trials.replace(Trials { last: Some(far), before: Some(POLL_TIME), ..Trials::default() });
             polling.arrived(far);
             turns().await;
-            assert!(polling.polling.get());
+            assert!(polling.active.get());
             polling.last.set(None);
             turns().await;
-            assert!(!polling.polling.get());
+            assert!(!polling.active.get());
         };
         tokio::select! {
             () = run() => panic!("it has ended"),

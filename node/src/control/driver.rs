@@ -13,11 +13,11 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::MissedTickBehavior;
 
-use super::core::Persist;
-use super::log_store::{LogError, LogStore};
-use super::transport::{Delivery, Transport};
-use crate::control::core::{ControlCore, CoreError, Input, Now, Output, Reply, Request, Ticket};
+use super::core::{ControlCore, CoreError, Input, Now, Output, Reply, Request, Ticket};
 use crate::metadata::Command;
+use crate::raft::core::Persist;
+use crate::raft::log_store::{LogError, LogStore};
+use crate::raft::transport::{Delivery, Transport};
 
 /// Capacity of the core's event queue. Senders wait when it is full.
 const QUEUE: usize = 1024;
