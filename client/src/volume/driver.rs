@@ -93,6 +93,8 @@ struct Inner {
     /// Completions waiting for delivery. Those that arise inside `submit` are delivered by the volume's task.
     deferred: Vec<(Waiter, Ended)>,
     status_at: u64,
+    /// Set during a step. It stays set if the step panics, and the session's state must then not be used again.
+    stepping: bool,
 }
 
 /// An open volume; a [`BlockDevice`] for the iSCSI target on the same thread.
@@ -119,6 +121,7 @@ impl Volume {
             outputs: Vec::new(),
             deferred: Vec::new(),
             status_at: 0,
+            stepping: false,
         };
         let state = watch::Sender::new(DeviceState { power_on: 0, own_lost: 0, capacity: 0, gone: false });
         Rc::new(Self {
@@ -239,6 +242,7 @@ impl Volume {
     }
 
     fn step_inner(&self, inner: &mut Inner, input: SessionInput) {
+        assert!(!std::mem::replace(&mut inner.stepping, true), "an earlier step of this volume panicked");
         if self.idle.replace(false) {
             self.wake.notify_one();
         }
@@ -280,6 +284,7 @@ impl Volume {
             }
         }
         inner.outputs = outputs;
+        inner.stepping = false;
     }
 
     fn log(&self, mirror: usize, event: &Event) {
