@@ -9,6 +9,7 @@ mod external;
 mod failover;
 mod fencing;
 mod library;
+mod manual;
 mod pools;
 mod service;
 mod support;

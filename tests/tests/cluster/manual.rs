@@ -1,0 +1,124 @@
+//! The commands of the README and of getting started, as far as one machine allows. `tests/vm/deployment` runs all of
+//! getting started on four hosts.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::support::*;
+
+fn repository() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
+}
+
+/// The shell blocks of a page that follow an HTML comment, each with the comment's text.
+fn marked_blocks(page: &str) -> Vec<(String, String)> {
+    let text = std::fs::read_to_string(repository().join(page)).unwrap();
+    let blocks = text.split("<!-- ").skip(1).filter_map(|rest| {
+        let (mark, rest) = rest.split_once(" -->\n```sh\n")?;
+        Some((mark.to_owned(), rest.split_once("```")?.0.to_owned()))
+    });
+    blocks.collect()
+}
+
+/// Runs a script in which `cluster` is the program under test, and returns its standard output.
+fn run_script(dir: &Path, script: &str) -> String {
+    let bin = dir.join("bin");
+    std::fs::create_dir(&bin).unwrap();
+    std::os::unix::fs::symlink(PROGRAM, bin.join("cluster")).unwrap();
+    let mut command = Command::new("bash");
+    command.args(["-euc", script]).current_dir(dir).env_remove("MD99_CONFIG");
+    command.env("PATH", format!("{}:{}", bin.display(), std::env::var("PATH").unwrap()));
+    let output = output(command);
+    assert!(output.status.success(), "{}{}", stdout(&output), stderr(&output));
+    stdout(&output)
+}
+
+#[test]
+fn readme_commands_work() {
+    if !have("qemu-io") {
+        return;
+    }
+    let cluster = TestCluster::empty();
+    let [(_, block)] = &marked_blocks("README.md")[..] else { panic!("the README has one tested block") };
+    let portal = format!("127.0.0.1:{}", cli::dev::ports::free_run(1).unwrap());
+    let script = block
+        .replace("/tmp/md99", cluster.dir().to_str().unwrap())
+        .replace("127.0.0.1:3260", &portal)
+        .replace("cluster dev up", &format!("cluster dev up --base-port 0 --portal {portal}"));
+    let printed = run_script(cluster.dir().parent().unwrap(), &script);
+    assert!(printed.contains("read 4194304/4194304 bytes") && printed.contains("DEGRADED"), "{printed}");
+    assert!(cluster.dir().join("drill.html").exists());
+}
+
+/// Stands in for what needs root or a host of its own. `systemctl enable` starts each unit's daemon in the background.
+const HOST_TOOLS: &str = r#"
+trap 'kill $(jobs -p)' EXIT
+apt-get() { :; }
+vgcreate() { :; }
+ip() { echo "1: lo inet $own_address/8"; }
+systemctl() {
+    for unit in "${@:3}"; do
+        case $unit in
+            md99-witness@*) role=node file=${unit#*@} ;;
+            *) role=${unit#md99-} file=${unit#md99-} ;;
+        esac
+        timeout 100 cluster $role --config "$host/etc/$file.toml" >"$host/$file.log" 2>&1 &
+    done
+}
+"#;
+
+#[test]
+fn getting_started_works_up_to_the_first_volume() {
+    let cluster = TestCluster::empty();
+    let dir = cluster.dir().parent().unwrap();
+    // Each host gets its own loopback address, so the guide's ports stay as they are.
+    let [a, b, ..] = *uuid::Uuid::new_v4().as_bytes();
+    let network = format!("127.{}.{b}.", a.max(1));
+    let mut script = HOST_TOOLS.to_owned();
+    'guide: for (mark, block) in marked_blocks("docs/getting-started.md") {
+        let hosts: &[u8] = match mark.as_str() {
+            "on: all" => &[1, 2, 3, 8],
+            "on: servers" => &[1, 2, 3],
+            "on: client" => &[8],
+            other => panic!("unknown marker {other:?}"),
+        };
+        for number in hosts {
+            let host = dir.join(format!("host-{number}")).display().to_string();
+            std::fs::create_dir_all(format!("{host}/etc")).unwrap();
+            script +=
+                &format!("host={host} own_address={network}{number}\nexport MD99_CONFIG=$host/etc/cluster.toml\n");
+            let block = block
+                .replace("10.0.0.", &network)
+                .replace("127.0.0.1:3260", "$client:3260")
+                .replace("size=75GiB", "size=64MiB")
+                .replace("/etc/md99", &format!("{host}/etc"))
+                .replace("/var/lib/md99", &format!("{host}/lib"))
+                .replace("lvm = \"md99\"", &format!("path = \"{host}/pool\""));
+            for line in block.lines() {
+                // The kernel's initiator needs root.
+                if line.contains("cluster connect-volume") {
+                    break 'guide;
+                }
+                script += &format!("{line}\n");
+            }
+        }
+    }
+    let printed = run_script(dir, &(script + "cluster verify-volume tank\ncluster status"));
+    assert!(printed.contains("iqn.2026-11.io.md99:tank") && printed.contains("volume tank: 64 MiB"), "{printed}");
+}
+
+#[test]
+fn links_in_the_manual_lead_to_files() {
+    let pages = ["", "docs", "docs/design"].iter().flat_map(|dir| std::fs::read_dir(repository().join(dir)).unwrap());
+    let mut links = 0;
+    for page in pages.map(|entry| entry.unwrap().path()).filter(|path| path.extension() == Some("md".as_ref())) {
+        for rest in std::fs::read_to_string(&page).unwrap().split("](").skip(1) {
+            let file = rest.split([')', '#']).next().unwrap();
+            if !file.is_empty() && !file.contains("://") {
+                assert!(page.with_file_name(file).exists(), "{} links to {file}", page.display());
+                links += 1;
+            }
+        }
+    }
+    assert!(links > 20, "only {links} links were found");
+}
