@@ -11,7 +11,7 @@ use super::{FilePair, describe, outcome};
 use crate::replica::DiskIo;
 
 /// Threads of one engine for one disk. More operations than that wait in a queue that the replicas' own limits bound.
-const MAX_THREADS: usize = 8;
+pub(super) const MAX_THREADS: usize = 8;
 /// A thread with nothing to do ends after this time.
 const IDLE: Duration = Duration::from_secs(10);
 

@@ -478,6 +478,35 @@ mod tests {
         assert!(ended.is_empty(), "it has waited for a disk");
     }
 
+    /// A read from an empty pipe stands in for a hung disk.
+    #[tokio::test]
+    async fn hung_replicas_do_not_block_the_ring_for_a_healthy_one() {
+        let Ok(mut engine) = Engine::start(EngineKind::IoUring) else { return eprintln!("skipped: no io_uring") };
+        let dir = tempfile::tempdir().unwrap();
+        let replica = |n| ReplicaId(Uuid::from_u128(n));
+        let open = |n| Arc::new(FilePair::open(dir.path(), replica(n), Layout::new(600), true).unwrap().0);
+        let read = DiskIo::Read { file: Data, offset: 0, len: 4096 };
+        let healthy = open(0);
+        healthy.size().unwrap();
+        // The ring is full after nine of them.
+        for hung in 1..=10 {
+            let pipe = crate::store::file::path(dir.path(), replica(hung), Data);
+            assert!(std::process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
+            let (files, first) = (open(hung), hung as u64 * 1000);
+            (1..=256).for_each(|i| engine.submit(first + i, &files, read.clone()));
+            engine.submit(first, &healthy, read.clone());
+            engine.kick();
+            let (waiter, mut ended) = (engine.waiter(), Vec::<Finished>::new());
+            let completed = async {
+                while !ended.iter().any(|(number, result)| *number == first && result.is_ok()) {
+                    waiter.wait().await.unwrap();
+                    engine.reap(&mut ended);
+                }
+            };
+            tokio::time::timeout(Duration::from_secs(60), completed).await.expect("the healthy replica is served");
+        }
+    }
+
     /// Where there is no io_uring. What a disk's thread has written it can't let go of: so long its disk hangs.
     #[tokio::test]
     async fn a_disk_that_hangs_keeps_no_thread_from_another_disk() {

@@ -2,9 +2,11 @@
 //!
 //! Operations gather in the submission queue and start with one `io_uring_enter` per wake-up; what has ended is
 //! told through an eventfd that the thread's runtime watches.
+//!
+//! All replicas of the thread share the ring's slots. [`route`] keeps a hung disk from blocking the other disks.
 #![expect(unsafe_code, reason = "the ring takes raw pointers; each block says why they stay valid")]
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -13,6 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use io_uring::{IoUring, cqueue, opcode, squeue, types};
+use rustc_hash::FxHashMap;
 use rustix::event::EventfdFlags;
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
@@ -28,6 +31,9 @@ use crate::replica::{DiskData, DiskIo, FileKind};
 /// Operations in the kernel at a time; more wait here, bounded by the replicas' own limits.
 const ENTRIES: u32 = 256;
 
+/// A replica that cannot get this many slots uses blocking threads, which give it the same queue depth.
+const MIN_DEPTH: usize = super::blocking::MAX_THREADS;
+
 /// How long a ring that ends waits for what the kernel has in hand.
 const LAST_OPERATIONS: Duration = Duration::from_secs(1);
 
@@ -36,12 +42,48 @@ pub struct UringEngine {
     ring: IoUring,
     slots: Vec<Option<Running>>,
     free: Vec<u32>,
-    waiting: VecDeque<(u64, Arc<FilePair>, DiskIo)>,
+    /// Slots in use, for each replica that has any.
+    held: FxHashMap<ReplicaKey, usize>,
+    /// Operations of replicas that have used up their share of the slots.
+    waiting: BTreeMap<ReplicaKey, VecDeque<Queued>>,
     waiter: Rc<UringWaiter>,
     /// The submission queue has entries that the kernel has not been told of.
     unsubmitted: bool,
-    /// Threads for discards on block devices, which io_uring offers only from Linux 6.12.
-    discards: BlockingEngine,
+    /// Threads for discards on block devices, which io_uring offers only from Linux 6.12, and for [`Route::Threads`].
+    threads: BlockingEngine,
+}
+
+type Queued = (u64, Arc<FilePair>, DiskIo);
+
+/// The address of a replica's files, which its operations keep alive.
+type ReplicaKey = usize;
+
+fn key_of(files: &Arc<FilePair>) -> ReplicaKey {
+    Arc::as_ptr(files).addr()
+}
+
+/// Where a replica's next operation goes.
+#[derive(Debug, PartialEq, Eq)]
+enum Route {
+    Ring,
+    /// It waits for one of the replica's own operations to complete.
+    Wait,
+    Threads,
+}
+
+/// Routes an operation of a replica that holds `held` slots while `free` slots are unused.
+///
+/// A replica takes a slot only while more are free than it holds, so each busy replica leaves room for the next. Many hung
+/// replicas can still fill the ring, so an operation never waits for another replica's slot. The share is per replica because
+/// logical volumes on one disk have different device numbers.
+fn route(held: usize, free: usize) -> Route {
+    if held < free {
+        Route::Ring
+    } else if held >= MIN_DEPTH {
+        Route::Wait
+    } else {
+        Route::Threads
+    }
 }
 
 impl std::fmt::Debug for UringEngine {
@@ -69,7 +111,7 @@ struct Running {
 #[derive(Debug)]
 pub struct UringWaiter {
     event: AsyncFd<OwnedFd>,
-    discards: Arc<Sink>,
+    threads: Arc<Sink>,
 }
 
 impl UringWaiter {
@@ -77,7 +119,7 @@ impl UringWaiter {
         let mut ready = tokio::select! {
             biased;
             ready = self.event.readable() => ready?,
-            () = self.discards.wait() => return Ok(()),
+            () = self.threads.wait() => return Ok(()),
         };
         let mut count = [0; 8];
         match rustix::io::read(self.event.get_ref(), &mut count) {
@@ -103,15 +145,21 @@ impl UringEngine {
         ring.submitter().register_eventfd(event.as_raw_fd())?;
         // SAFETY: an `OwnedFd` is its descriptor for as long as it lives, and the `AsyncFd` owns it.
         let event = unsafe { AsyncFd::register_with_interest(event, tokio::io::Interest::READABLE) }?;
-        let discards = BlockingEngine::default();
+        // Syncs and other blocking operations run on kernel workers, by default only four per CPU, and a hung disk could occupy
+        // them all. The kernel starts workers on demand. It has this setting from Linux 5.15.
+        if let Err(error) = ring.submitter().register_iowq_max_workers(&mut [ENTRIES, 0]) {
+            tracing::debug!(%error, "cannot raise the limit of io_uring workers");
+        }
+        let threads = BlockingEngine::default();
         Ok(Self {
             ring,
             slots: (0..ENTRIES).map(|_| None).collect(),
             free: (0..ENTRIES).rev().collect(),
-            waiting: VecDeque::new(),
-            waiter: Rc::new(UringWaiter { event, discards: discards.sink() }),
+            held: FxHashMap::default(),
+            waiting: BTreeMap::new(),
+            waiter: Rc::new(UringWaiter { event, threads: threads.sink() }),
             unsubmitted: false,
-            discards,
+            threads,
         })
     }
 
@@ -121,27 +169,55 @@ impl UringEngine {
 
     pub(super) fn submit(&mut self, number: u64, files: Arc<FilePair>, io: DiskIo) {
         if matches!(io, DiskIo::Punch { .. }) && files.is_block_device() {
-            return self.discards.submit(number, files, io);
+            return self.threads.submit(number, files, io);
         }
-        self.waiting.push_back((number, files, io));
-        self.fill();
+        let replica = key_of(&files);
+        if let Some(queue) = self.waiting.get_mut(&replica) {
+            queue.push_back((number, files, io));
+        } else if let Some(queued) = self.try_start((number, files, io)) {
+            self.waiting.entry(replica).or_default().push_back(queued);
+        }
     }
 
+    /// Starts the waiting operations that may start now.
     fn fill(&mut self) {
-        while !self.waiting.is_empty() {
-            let Some(slot) = self.free.pop() else { return };
-            let (number, files, io) = self.waiting.pop_front().expect("seen above");
-            let len = if let DiskIo::Read { len, .. } = &io { *len as usize } else { 0 };
-            let step = if let DiskIo::Sync { file, map } = &io { Some(files.sync_step(*file, *map)) } else { None };
-            let aligned = match &io {
-                DiskIo::Read { .. } if files.is_direct() => Some(AlignedBuf::new(len)),
-                DiskIo::Write { bytes, .. } if files.is_direct() => AlignedBuf::copy_if_unaligned(bytes),
-                _ => None,
-            };
-            let bytes = if aligned.is_some() { Vec::new() } else { proto::buffer::take(len) };
-            self.slots[slot as usize] = Some(Running { number, files, io, bytes, aligned, done: 0, step });
-            self.push(slot);
+        let mut waiting = std::mem::take(&mut self.waiting);
+        waiting.retain(|_, queue| {
+            while let Some(next) = queue.pop_front() {
+                if let Some(next) = self.try_start(next) {
+                    queue.push_front(next);
+                    return true;
+                }
+            }
+            false
+        });
+        self.waiting = waiting;
+    }
+
+    /// Starts an operation, or returns it if it must wait.
+    fn try_start(&mut self, (number, files, io): Queued) -> Option<Queued> {
+        let held = self.held.get(&key_of(&files)).copied().unwrap_or(0);
+        match route(held, self.free.len()) {
+            Route::Ring => self.take_slot(number, files, io),
+            Route::Threads => self.threads.submit(number, files, io),
+            Route::Wait => return Some((number, files, io)),
         }
+        None
+    }
+
+    fn take_slot(&mut self, number: u64, files: Arc<FilePair>, io: DiskIo) {
+        let slot = self.free.pop().expect("a slot is free");
+        *self.held.entry(key_of(&files)).or_default() += 1;
+        let len = if let DiskIo::Read { len, .. } = &io { *len as usize } else { 0 };
+        let step = if let DiskIo::Sync { file, map } = &io { Some(files.sync_step(*file, *map)) } else { None };
+        let aligned = match &io {
+            DiskIo::Read { .. } if files.is_direct() => Some(AlignedBuf::new(len)),
+            DiskIo::Write { bytes, .. } if files.is_direct() => AlignedBuf::copy_if_unaligned(bytes),
+            _ => None,
+        };
+        let bytes = if aligned.is_some() { Vec::new() } else { proto::buffer::take(len) };
+        self.slots[slot as usize] = Some(Running { number, files, io, bytes, aligned, done: 0, step });
+        self.push(slot);
     }
 
     /// Queues the rest of a slot's operation. There are as many slots as queue entries, so there is always room.
@@ -178,7 +254,7 @@ impl UringEngine {
     }
 
     pub(super) fn reap(&mut self, into: &mut Vec<Finished>) {
-        self.discards.reap(into);
+        self.threads.reap(into);
         loop {
             let ended: Vec<(u32, i32)> =
                 self.ring.completion().map(|e: cqueue::Entry| (e.user_data() as u32, e.result())).collect();
@@ -200,6 +276,11 @@ impl UringEngine {
         }
         let running = self.slots[slot as usize].take().expect("seen above");
         self.free.push(slot);
+        let replica = key_of(&running.files);
+        match self.held.get_mut(&replica).expect("the replica held this slot") {
+            1 => _ = self.held.remove(&replica),
+            held => *held -= 1,
+        }
         into.push((running.number, running.finish(result)));
     }
 }
