@@ -41,11 +41,10 @@ impl FilePair {
             file.set_len(container_bytes(spec.blocks)).map_err(problem)?;
         }
         let len = self.checked_len(spec)?;
-        grow(file, len, container.format, spec).map_err(|error| {
-            // A failed sync may have dropped writes that the journal names.
-            era::end(self.era_key());
-            problem(error)
-        })
+        // The journal must not count afterwards: map pages that only it names are not copied, and a failed sync may drop
+        // writes that it names.
+        era::end(self.era_key());
+        grow(file, len, container.format, spec).map_err(problem)
     }
 }
 

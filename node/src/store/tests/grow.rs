@@ -141,3 +141,16 @@ fn a_file_grows_but_does_not_shrink() {
     let mut replica = Replica::start(open(5000), &spec(5000)).unwrap();
     assert_eq!([599, 768, 4999].map(|block| replica.read(block)), [7, 0, 0]);
 }
+
+#[test]
+fn growing_ends_the_page_cache_generation() {
+    let dir = tempfile::tempdir().unwrap();
+    let open =
+        |blocks| open_in_directory(dir.path(), &spec(blocks), IoMode::Buffered, Some(LayoutVersion::V4)).unwrap();
+    drop(Replica::start(open(600), &spec(600)).unwrap());
+    let (files, _) = open(5000);
+    let before = era::present(files.era_key());
+    files.grow(&spec(5000)).unwrap();
+    assert_ne!(era::present(files.era_key()), before);
+    era::end(files.era_key());
+}
