@@ -192,11 +192,17 @@ impl LvmPool {
         Ok(name)
     }
 
+    /// Fails if a replica that is missing from this pool has a logical volume in another one.
+    async fn ensure_not_elsewhere(&self, replica: ReplicaId) -> Result<(), LvmProblem> {
+        match self.lvm.find_anywhere(&tags::replica_tag(replica)).await?.pop() {
+            Some(other) => Err(Obstacle::Elsewhere(other).into()),
+            None => Ok(()),
+        }
+    }
+
     /// Replaces the logical volume of a replica that has existed.
     async fn recreate(&self, new: &NewVolume) -> Result<String, LvmProblem> {
-        if let Some(other) = self.lvm.find_anywhere(&tags::replica_tag(new.replica)).await?.pop() {
-            return Err(Obstacle::Elsewhere(other).into());
-        }
+        self.ensure_not_elsewhere(new.replica).await?;
         tracing::error!(pool = %self.settings.name, replica = %new.replica,
             "the replica's logical volume is gone; recreating it for a resync");
         store::forget_device(new.replica);
@@ -213,6 +219,8 @@ impl LvmPool {
             self.lvm.remove(&volume.uuid).await?;
             tracing::info!(pool = %self.settings.name, volume = %volume.name, "removed a logical volume");
             self.state().report.iter_mut().for_each(|report| report.forget(&volume.uuid));
+        } else {
+            self.ensure_not_elsewhere(replica).await?;
         }
         store::forget_device(replica);
         Ok(())
