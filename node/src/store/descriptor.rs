@@ -125,6 +125,7 @@ pub(super) fn read(medium: &impl Medium, offset: u64) -> io::Result<Option<Store
 }
 
 /// Makes both copies describe `volume`, durably. Writes nothing if they already do. One copy is valid at every moment.
+/// Fails if a copy cannot be read, because that copy may hold the only current key slots.
 pub(super) fn store(
     medium: &impl Medium,
     offsets: [u64; 2],
@@ -133,7 +134,8 @@ pub(super) fn store(
     volume: &VolumeDescriptor,
 ) -> io::Result<()> {
     let is_ours = |copy: &StoredDescriptor| (copy.format, copy.ids) == (format, ids);
-    let mut copies = offsets.map(|offset| (read(medium, offset).ok().flatten().filter(is_ours), offset));
+    let read_ours = |offset| read(medium, offset).map(|copy| (copy.filter(is_ours), offset));
+    let mut copies = [read_ours(offsets[0])?, read_ours(offsets[1])?];
     copies.sort_by_key(|(copy, _)| copy.as_ref().map(|copy| copy.generation));
     let volume = volume.clone();
     let wanted = match copies[1].0.clone() {

@@ -231,3 +231,14 @@ async fn a_block_device_is_exclusive_returns_space_and_has_an_era_per_activation
     }
     assert_ne!(era_keys[0], era_keys[1]);
 }
+
+#[test]
+fn an_unreadable_descriptor_is_not_overwritten() {
+    let (_dir, path) = written_device();
+    let write_only = File::options().write(true).open(&path).unwrap();
+    let mut renamed = spec(BLOCKS);
+    renamed.volume.name = "renamed".to_owned();
+    let format = crate::replica::Format::V4(Uuid::from_u128(7));
+    assert!(descriptor::store(&write_only, DESCRIPTORS, format, renamed.ids, &renamed.volume).is_err());
+    assert_eq!(descriptors(&path, DESCRIPTORS), [Some(spec(BLOCKS).volume), Some(spec(BLOCKS).volume)]);
+}
