@@ -36,6 +36,8 @@ pub(super) const DIRTY: u64 = MIB;
 pub(super) const PRESENCE: u64 = 3 * MIB + 256 * KIB;
 const WRITE_LOG: u64 = 4 * MIB;
 const GUARD: u64 = MIB;
+/// The first bytes of a container, which hold all of the core's meta file except the block map.
+pub(super) const HEADER_BYTES: u32 = WRITE_LOG as u32;
 
 const MAX_REGIONS: u64 = MAX_MIRROR_SIZE / REGION_SIZE;
 const _: () = assert!(JOURNAL + JOURNAL_SLOTS * PAGE <= DESCRIPTORS[1]);

@@ -382,9 +382,25 @@ impl FilePair {
         self.container.is_some() || self.meta_writes.are_synced()
     }
 
+    /// Whether a sync of dirty bits or superblocks is limited to the container's header. Otherwise the first write to a clean
+    /// region would wait for the writeback of all dirty data.
+    fn syncs_header_alone(&self) -> bool {
+        self.container.is_some() && !self.direct
+    }
+
+    /// How many bytes from the start of its file a step must make durable; `None` for the whole file. Only io_uring can sync a
+    /// range. Such a sync still reports, and so consumes, a writeback error anywhere in the file, and therefore must not run
+    /// beside another sync of the container (R9).
+    pub(crate) fn sync_range_bytes(&self, step: SyncStep) -> Option<u32> {
+        (self.syncs_header_alone() && step.part == Part::Meta).then_some(container::HEADER_BYTES)
+    }
+
     /// What a sync begins with.
     pub(crate) fn sync_step(&self, file: FileKind, map: bool) -> SyncStep {
-        // Any sync of a container covers all of it.
+        if self.syncs_header_alone() && file == FileKind::Meta && !map {
+            return SyncStep { part: Part::Meta, covers: self.meta_writes.ended(), map_too: false };
+        }
+        // Any other sync of a container covers all of it.
         let file = if self.container.is_some() { FileKind::Data } else { file };
         if file == FileKind::Data {
             self.unsynced_data.store(0, Ordering::Release);

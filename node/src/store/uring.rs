@@ -336,8 +336,10 @@ impl Running {
                 opcode::Fallocate::new(fd(file), *len).offset(offset).mode(mode).build()
             }
             DiskIo::Sync { .. } => {
-                let part = self.step.expect("a sync has its step").part();
-                opcode::Fsync::new(fd(self.files.part(part))).flags(types::FsyncFlags::DATASYNC).build()
+                let step = self.step.expect("a sync has its step");
+                // A length of zero means the whole file.
+                let len = self.files.sync_range_bytes(step).unwrap_or(0);
+                opcode::Fsync::new(fd(self.files.part(step.part()))).len(len).flags(types::FsyncFlags::DATASYNC).build()
             }
         }
     }

@@ -242,3 +242,18 @@ fn an_unreadable_descriptor_is_not_overwritten() {
     assert!(descriptor::store(&write_only, DESCRIPTORS, format, renamed.ids, &renamed.volume).is_err());
     assert_eq!(descriptors(&path, DESCRIPTORS), [Some(spec(BLOCKS).volume), Some(spec(BLOCKS).volume)]);
 }
+
+#[test]
+fn a_sync_of_dirty_bits_covers_only_the_header_of_a_buffered_container() {
+    let dir = tempfile::tempdir().unwrap();
+    let files = in_directory(dir.path(), IoMode::Buffered, LayoutVersion::V4).files;
+    let range = |file, map| files.sync_range_bytes(files.sync_step(file, map));
+    files.execute(&DiskIo::Write { file: FileKind::Data, offset: 0, bytes: Bytes::from(vec![1; 4096]) }).unwrap();
+    let header_bytes = range(FileKind::Meta, false).expect("the sync is limited");
+    assert!(!files.has_unsynced_at_most(0), "the data still counts as unsynced");
+    assert_eq!([range(FileKind::Meta, true), range(FileKind::Data, false)], [None, None]);
+    let layout = crate::replica::layout::Layout::new(proto::limits::MAX_MIRROR_SIZE / 4096);
+    for offset in (0..layout.map(0)).step_by(4096) {
+        assert!(container::place(&layout, FileKind::Meta, offset, 4096) + 4096 <= u64::from(header_bytes));
+    }
+}
