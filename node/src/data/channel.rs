@@ -44,7 +44,7 @@ pub(super) struct Conn {
     /// The replica behind each channel.
     pub(super) channels: RefCell<BTreeMap<u32, Rc<ReplicaCell>>>,
     /// When its replicas were last told that it lives.
-    pub(super) told_ms: Cell<u64>,
+    pub(super) renewed_ms: Cell<u64>,
 }
 
 impl Conn {
@@ -61,7 +61,7 @@ impl Conn {
             wake: Notify::new(),
             closing: Cell::new(false),
             channels: RefCell::default(),
-            told_ms: Cell::new(now_ms()),
+            renewed_ms: Cell::new(now_ms()),
         }
     }
 

@@ -1,214 +1,87 @@
-//! One data thread: the replicas of its volumes, their connections, their disks.
+//! One data thread, which drives the replica cores of its volumes.
 //!
-//! Everything is done in batches: the requests that one read from a socket brings, or the disk operations that
-//! have ended, are given to the cores; what the cores want is carried out; disk operations that were begun start
-//! with one system call, and the replies of each connection leave with one more.
+//! The thread works in batches. It passes the requests from one socket read, or the completed disk operations, to the cores, and
+//! executes their outputs. It then submits the new disk operations with one system call, and sends each connection's replies
+//! with one more.
+//!
+//! - `command`: messages from other threads;
+//! - `cell`: one replica and its life cycle;
+//! - `replicas`: the table of replicas, and request routing;
+//! - `connections`: the table of connections, and reply batching;
+//! - `disk`: disk operations in flight.
+
+mod cell;
+mod command;
+mod connections;
+mod disk;
+mod replicas;
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use proto::busy_poll;
-use proto::frame::{Code, FrameReader, Header, Kind, PeerRole, Reply, Request};
-use proto::id::{AttachId, ClusterId, Incarnation, ReplicaId, VolumeId};
+use proto::frame::{FrameReader, Header, Kind, Reply, Request};
+use proto::id::{AttachId, ClusterId, Incarnation, ReplicaId};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
-use super::channel::{self, Conn, MAX_CHANNELS};
+pub(super) use self::cell::ReplicaCell;
+use self::command::OpenWaiter;
+pub(super) use self::command::{Command, Failed, Hello, How};
+use self::connections::Connections;
+use self::disk::DiskQueue;
+use self::replicas::Replicas;
+use super::channel::{self, Conn};
 use super::now_ms;
 use super::peer::Peers;
-use super::plane::{ReplicaSpec, ReplicaState, ReplicaStatus, StartError};
-use crate::replica::{
-    Config, ConnId, CopyError, CopyToken, Create, DiskData, DiskError, DiskIo, FaultReason, FileLengths, Input, Notice,
-    OpId, OpenError, OpenReport, Output, ReplicaCore, ReplicaIds,
-};
-use crate::store::{Engine, EngineKind, Finished, ReplicaFiles};
+use super::plane::{ReplicaSpec, StartError};
+use crate::replica::{CopyError, CopyToken, DiskIo, FileKind, FileLengths, Input, Output};
+use crate::store::{Engine, EngineKind, ReplicaFiles};
 
-/// How often cores are told the time.
+/// The interval of the cores' timer ticks.
 const TICK: Duration = Duration::from_millis(500);
-/// Buffers that were not needed for so many ticks are freed.
+/// Buffers that were unused for this many ticks are freed.
 const RELEASE_TICKS: u32 = 2;
-/// A connection's replicas are told at most this often that it lives, beyond what they see themselves.
-const TELL_MS: u64 = 400;
-/// Between a fault and the first attempt to open the replica again; doubles up to the second.
-const REOPEN_MS: (u64, u64) = (500, 30_000);
-/// After this time without a fault the pause is short again.
-const FORGET_MS: u64 = 120_000;
-/// At the end, requests in flight and the last syncs are waited for this long.
-const LAST_IO: Duration = Duration::from_secs(5);
-/// The least that a replica keeps of its block map in memory, however many there are.
-const MIN_MAP_PAGES: usize = 64;
-/// Connections of one data thread; one more is closed.
-const MAX_CONNS: usize = 1024;
-/// A turn of hashing lasts so long, and longer where others have had the thread for more than so many times that: however
-/// busy it is, hashes get their share, or the gateway would give a healthy replica up.
+/// Traffic other than pings renews the liveness of all attaches on its connection at most this often.
+const LIVENESS_INTERVAL_MS: u64 = 400;
+/// How long a shutdown waits for requests in flight and for the final syncs.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+/// The shortest time slice for hashing.
 const BACKGROUND_TURN: Duration = Duration::from_micros(100);
+/// A slice for hashing lasts at least the time since the previous one divided by this. Without that share, a busy thread would
+/// hash so slowly that the gateway would evict a healthy replica.
 const FOREGROUND_SHARES: u32 = 8;
 
-/// What a data thread is told by others.
-pub(super) enum Command {
-    /// A connection that has sent its greeting.
-    Adopt { stream: std::net::TcpStream, hello: Hello, rest: FrameReader },
-    /// A replica's files are ready: it is made or opened.
-    Open { spec: ReplicaSpec, files: ReplicaFiles, how: How, done: oneshot::Sender<Result<(), Failed>> },
-    /// What is known of a replica; `None`: it is not here.
-    Status { replica: ReplicaId, done: oneshot::Sender<Option<ReplicaStatus>> },
-    /// All replicas.
-    List { done: oneshot::Sender<Vec<ReplicaStatus>> },
-    /// The replica can't be used; its requests are refused with a reason.
-    Refuse { spec: ReplicaSpec, reason: String },
-    /// Closes the replica; answers when its last disk operation has ended.
-    Close { replica: ReplicaId, done: oneshot::Sender<()> },
-}
-
-/// A greeting.
-#[derive(Clone, Debug)]
-pub(super) struct Hello {
-    pub(super) role: PeerRole,
-    pub(super) volume: VolumeId,
-    pub(super) name: String,
-    pub(super) tag: u64,
-}
-
-/// How a replica comes to be.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum How {
-    Create(Create),
-    Open,
-}
-
-/// Why a replica did not open.
-#[derive(Clone, Debug)]
-pub(super) enum Failed {
-    Open(OpenError),
-    /// It was closed meanwhile.
-    Closed,
-}
-
-/// What a data thread starts with.
 #[derive(Clone, Debug)]
 pub(super) struct ShardConfig {
     pub(super) cluster: ClusterId,
     pub(super) incarnation: Incarnation,
     pub(super) engine: EngineKind,
-    /// Pages of the block map that the thread's replicas keep in memory together.
+    /// Block-map pages that the thread's replicas may cache together.
     pub(super) map_pages: usize,
 }
 
-/// A replica that this thread keeps, and whoever has a channel to it.
-pub(super) struct ReplicaCell {
-    spec: ReplicaSpec,
-    inner: RefCell<Inner>,
-}
-
-struct Inner {
-    state: State,
-    files: Option<ReplicaFiles>,
-    /// Disk operations that have not ended.
-    in_flight: u32,
-    /// Counts the cores: answers to an older core's copies mean nothing to a newer one.
-    generation: u64,
-    waiters: Vec<oneshot::Sender<Result<(), Failed>>>,
-    closed: Option<oneshot::Sender<()>>,
-    reopen_pause_ms: u64,
-    faulted_at_ms: u64,
-}
-
-impl Inner {
-    /// The core has ended; another one takes its place after a while, which is returned, in milliseconds.
-    fn retry_later(&mut self, reason: String) -> u64 {
-        let now = now_ms();
-        if now - self.faulted_at_ms > FORGET_MS {
-            self.reopen_pause_ms = REOPEN_MS.0;
-        }
-        self.faulted_at_ms = now;
-        let pause = self.reopen_pause_ms;
-        self.reopen_pause_ms = (pause * 2).min(REOPEN_MS.1);
-        let (State::Open(core) | State::Opening(core)) = std::mem::replace(&mut self.state, State::Closed) else {
-            panic!("a replica failed that was not open");
-        };
-        self.state = State::Faulted { core, reason, reopen_at_ms: now + pause };
-        pause
-    }
-
-    /// Lets the files go: a disk that was pulled and is back has them under the same names, and these stay dead. Whoever
-    /// opens replicas here finds them unlocked.
-    fn refuse(&mut self, reason: String) {
-        self.state = State::Refused(reason);
-        self.close_files(|| ());
-    }
-
-    /// Drops the files and then calls `closed`. Closing a device may wait for it, so another thread does that.
-    fn close_files(&mut self, closed: impl FnOnce() + Send + 'static) {
-        match self.files.take() {
-            Some(ReplicaFiles::File(files)) if files.is_direct() => {
-                tokio::task::spawn_blocking(move || {
-                    drop(files);
-                    closed();
-                });
-            }
-            files => {
-                drop(files);
-                closed();
-            }
-        }
-    }
-}
-
-enum State {
-    Opening(Box<ReplicaCore>),
-    Open(Box<ReplicaCore>),
-    Faulted {
-        core: Box<ReplicaCore>,
-        reason: String,
-        reopen_at_ms: u64,
-    },
-    Refused(String),
-    /// Deleted, or the thread ends.
-    Closed,
-}
-
-impl State {
-    fn core(&mut self) -> Option<&mut ReplicaCore> {
-        match self {
-            Self::Opening(core) | Self::Open(core) | Self::Faulted { core, .. } => Some(core),
-            Self::Refused(_) | Self::Closed => None,
-        }
-    }
-}
-
-/// The end of a copy: whose, of which core of it, which, and how it ended.
+/// A completed copy: the source replica, the generation of its core, the copy's token and the result.
 pub(super) type CopyEnded = (Rc<ReplicaCell>, u64, CopyToken, Result<(), CopyError>);
 
-/// A handle to the thread's state; not shared with other threads.
+/// A handle to the thread's state, for the thread's own tasks.
 #[derive(Clone)]
 pub(super) struct Shard(Rc<RefCell<Thread>>);
 
 struct Thread {
     me: std::rc::Weak<RefCell<Thread>>,
     config: ShardConfig,
-    engine: Engine,
-    replicas: BTreeMap<ReplicaId, Rc<ReplicaCell>>,
-    conns: BTreeMap<ConnId, Rc<Conn>>,
-    next_conn: u64,
-    /// Disk operations in the engine.
-    running: HashMap<u64, (Rc<ReplicaCell>, OpId)>,
-    next_running: u64,
-    /// Ended in place; the cores are still to be told.
-    ended: VecDeque<(Rc<ReplicaCell>, OpId, Result<DiskData, DiskError>)>,
-    finished: Vec<Finished>,
-    /// Reads for hashes that wait for their turn; no more than the cores' windows for them hold (R11).
-    background: VecDeque<(Rc<ReplicaCell>, OpId, DiskIo)>,
-    background_due: Rc<Notify>,
-    /// Connections with new replies.
-    replied: Vec<Rc<Conn>>,
+    replicas: Replicas,
+    conns: Connections,
+    disk: DiskQueue,
     peers: Peers,
+    /// A reusable buffer for the cores' outputs.
     out: Vec<Output>,
     ticks: u32,
 }
 
-/// Runs a data thread until it is told to end; inside a `LocalRuntime`.
+/// Runs a data thread until it is stopped. Needs a `LocalRuntime`.
 pub(super) async fn run(
     config: ShardConfig,
     mut commands: mpsc::Receiver<Command>,
@@ -218,27 +91,19 @@ pub(super) async fn run(
     let engine = match Engine::start(config.engine) {
         Ok(engine) => engine,
         Err(error) => {
-            // Whoever starts us tells of it.
+            // The receiver reports the error.
             let _ = started.send(Err(StartError::Engine(error)));
             return;
         }
     };
-    let waiter = engine.waiter();
+    let (waiter, background_due) = (engine.waiter(), Rc::new(Notify::new()));
     let shard = Shard(Rc::new_cyclic(|me| {
         RefCell::new(Thread {
             me: me.clone(),
+            replicas: Replicas::new(config.map_pages),
             config,
-            engine,
-            replicas: BTreeMap::new(),
-            conns: BTreeMap::new(),
-            next_conn: 0,
-            running: HashMap::new(),
-            next_running: 0,
-            ended: VecDeque::new(),
-            finished: Vec::new(),
-            background: VecDeque::new(),
-            background_due: Rc::default(),
-            replied: Vec::new(),
+            conns: Connections::default(),
+            disk: DiskQueue::new(engine, background_due.clone()),
             peers: Peers::default(),
             out: Vec::new(),
             ticks: 0,
@@ -248,13 +113,13 @@ pub(super) async fn run(
     tokio::task::spawn_local(async move {
         loop {
             if let Err(error) = waiter.wait().await {
-                tracing::error!(%error, "disk completions can't be waited for");
+                tracing::error!(%error, "cannot wait for disk completions");
                 tokio::time::sleep(TICK).await;
             }
-            disks.with(|thread| thread.pump());
+            disks.with(Thread::pump);
         }
     });
-    tokio::task::spawn_local(shard.clone().run_background());
+    tokio::task::spawn_local(shard.clone().run_background(background_due));
     tokio::task::spawn_local(busy_poll::run());
     let _ = started.send(Ok(()));
     let mut tick = tokio::time::interval(TICK);
@@ -262,7 +127,7 @@ pub(super) async fn run(
     loop {
         tokio::select! {
             command = commands.recv() => match command {
-                Some(command) => shard.command(command),
+                Some(command) => shard.with(|thread| thread.command(command)),
                 None => return shard.shutdown().await,
             },
             _ = stopped.changed() => return shard.shutdown().await,
@@ -280,43 +145,42 @@ impl Shard {
         self.with(|thread| f(&mut thread.peers))
     }
 
-    /// Requests that came together on one connection, in order.
+    /// Serves a batch of requests from one connection, in order.
     pub(super) fn requests(&self, conn: &Rc<Conn>, requests: &mut Vec<(Header, Request)>) {
         self.with(|thread| {
             let now = now_ms();
-            let stale = now.saturating_sub(conn.told_ms.get()) >= TELL_MS;
+            let renewal_due = now.saturating_sub(conn.renewed_ms.get()) >= LIVENESS_INTERVAL_MS;
             let work = requests.iter().filter(|(_, request)| !matches!(request, Request::Ping)).count();
-            if stale || work < requests.len() {
-                conn.told_ms.set(now);
-                thread.heard(conn);
+            if renewal_due || work < requests.len() {
+                conn.renewed_ms.set(now);
+                thread.renew_attaches(conn);
             }
             requests.drain(..).for_each(|(header, request)| thread.request(conn, &header, request));
             thread.pump();
-            // Only now: a sync that the thread has waited for would have used the look up.
+            // This comes last, because an inline sync would use up the busy-poll period.
             if work > 0 {
                 busy_poll::asked(work as u32);
             }
         });
     }
 
-    /// A connection has ended.
+    /// Removes a connection that has ended.
     pub(super) fn lost(&self, conn: &Rc<Conn>) {
         self.with(|thread| {
-            thread.conns.remove(&conn.id);
-            let cells: Vec<_> = std::mem::take(&mut *conn.channels.borrow_mut()).into_values().collect();
-            cells.iter().for_each(|cell| thread.input(cell, Input::ConnectionLost { conn: conn.id }));
+            thread.conns.remove(conn.id);
+            thread.end_attaches(conn);
             thread.pump();
         });
     }
 
-    /// Peers have answered, or could not be reached.
+    /// Passes the results of copies to the cores that sent them.
     pub(super) fn copies_ended(&self, ended: Vec<CopyEnded>) {
         if ended.is_empty() {
             return;
         }
         self.with(|thread| {
             for (cell, generation, token, result) in ended {
-                if cell.inner.borrow().generation == generation {
+                if cell.generation() == generation {
                     thread.input(&cell, Input::CopySent { token, result });
                 }
             }
@@ -324,160 +188,99 @@ impl Shard {
         });
     }
 
-    /// Begins the reads for hashes, a few a turn. What the page cache has is read and hashed at once: a whole region of that
-    /// would keep every request of this thread waiting for a millisecond.
-    async fn run_background(self) {
-        let due = self.with(|thread| thread.background_due.clone());
+    /// Starts the reads for hashing, a few in each time slice. Cached data is read and hashed inline, and a whole region of it
+    /// would delay every request on this thread by a millisecond.
+    async fn run_background(self, due: Rc<Notify>) {
         loop {
             due.notified().await;
-            while self.with(|thread| !thread.background.is_empty()) {
-                let left = Instant::now();
-                // Where processors are few, requests wait for other threads as well.
+            while self.with(|thread| thread.disk.has_background()) {
+                let yielded = Instant::now();
+                // With few CPUs, requests also wait for other threads.
                 std::thread::yield_now();
                 tokio::task::yield_now().await;
-                self.with(|thread| thread.background_turn(BACKGROUND_TURN.max(left.elapsed() / FOREGROUND_SHARES)));
+                self.with(|thread| thread.background_turn(BACKGROUND_TURN.max(yielded.elapsed() / FOREGROUND_SHARES)));
             }
         }
     }
 
-    fn command(&self, command: Command) {
-        match command {
-            Command::Adopt { stream, hello, rest } => self.adopt(stream, hello, rest),
-            other => self.with(|thread| {
-                thread.command(other);
-                thread.pump();
-            }),
-        }
-    }
-
-    fn adopt(&self, stream: std::net::TcpStream, hello: Hello, rest: FrameReader) {
-        let stream = match TcpStream::from_std(stream) {
-            Ok(stream) => stream,
-            Err(error) => return tracing::warn!(%error, "connection lost on its way to its thread"),
-        };
-        let (incoming, outgoing) = stream.into_split();
-        let conn = self.with(|thread| {
-            thread.next_conn += 1;
-            let id = ConnId(thread.next_conn);
-            let conn = Rc::new(Conn::new(id, hello.role, hello.volume, hello.name, outgoing));
-            if thread.conns.len() >= MAX_CONNS {
-                tracing::warn!(limit = MAX_CONNS, "too many connections: one more is closed");
-                return None;
-            }
-            thread.conns.insert(id, conn.clone());
-            thread.answer(&conn, 0, hello.tag, AttachId::default(), &Reply::Done(Kind::Hello));
-            thread.pump();
-            Some(conn)
-        });
-        if let Some(conn) = conn {
-            tokio::task::spawn_local(channel::serve(self.clone(), conn, incoming, rest));
-        }
-    }
-
-    /// Takes no more requests, lets those in flight end, and syncs every replica.
+    /// Stops taking requests, drains those in flight, and syncs every replica.
     async fn shutdown(&self) {
-        let ended = async {
-            let quiet = |thread: &mut Thread| {
-                thread.running.is_empty() && thread.ended.is_empty() && thread.background.is_empty()
-            };
-            self.with(|thread| {
-                let conns: Vec<_> = thread.conns.values().cloned().collect();
-                for conn in conns {
-                    let cells: Vec<_> = std::mem::take(&mut *conn.channels.borrow_mut()).into_values().collect();
-                    cells.iter().for_each(|cell| thread.input(cell, Input::ConnectionLost { conn: conn.id }));
-                    conn.close();
-                }
-                thread.pump();
-            });
-            let until_quiet = async || {
-                while !self.with(quiet) {
-                    tokio::time::sleep(Duration::from_millis(5)).await;
-                    self.with(Thread::pump);
-                }
-            };
-            until_quiet().await;
-            // All machines may be turned off, and the gateway with them: what was acknowledged is not lost by that.
-            self.with(|thread| {
-                let cells: Vec<_> = thread.replicas.values().cloned().collect();
-                cells.iter().for_each(|cell| thread.input(cell, Input::Ending));
-                thread.pump();
-            });
-            until_quiet().await;
-            // Not needed for what was promised, which has been flushed; it spares the next start a surprise.
-            let files: Vec<ReplicaFiles> = self
-                .with(|thread| thread.replicas.values().filter_map(|cell| cell.inner.borrow().files.clone()).collect());
-            let synced = tokio::task::spawn_blocking(move || {
-                for files in files {
-                    if let ReplicaFiles::File(pair) = &files {
-                        for file in [crate::replica::FileKind::Data, crate::replica::FileKind::Meta] {
-                            if let Err(error) = pair.execute(&DiskIo::Sync { file, map: true }) {
-                                tracing::warn!(path = %pair.path(file).display(), %error, "last sync failed");
-                                // The next process is not told: it must not count on what the cache held.
-                                files.end_era();
-                            }
-                        }
-                    }
-                }
-            });
-            // It only fails when it panics, which has been reported by then.
-            let _ = synced.await;
-        };
-        if tokio::time::timeout(LAST_IO, ended).await.is_err() {
-            tracing::warn!("disks did not become quiet: ending all the same");
-            // Should a sync that is out fail, nobody hears of it.
-            self.with(|thread| {
-                thread.replicas.values().filter_map(|cell| cell.inner.borrow().files.clone()).for_each(|f| f.end_era());
-            });
+        if tokio::time::timeout(SHUTDOWN_TIMEOUT, self.drain_and_sync()).await.is_err() {
+            tracing::warn!("disk operations are still in flight; stopping anyway");
+            // If a sync in flight fails, no process will learn of it.
+            self.open_files().iter().for_each(ReplicaFiles::end_era);
         }
         self.with(|thread| {
-            thread.background.clear();
-            let cells = std::mem::take(&mut thread.replicas);
-            cells.values().for_each(|cell| {
-                let mut inner = cell.inner.borrow_mut();
-                inner.state = State::Closed;
-                inner.files = None;
-            });
+            thread.disk.drop_background();
+            thread.replicas.close_all();
         });
+    }
+
+    async fn drain_and_sync(&self) {
+        self.with(|thread| {
+            let conns: Vec<_> = thread.conns.iter().cloned().collect();
+            for conn in conns {
+                thread.end_attaches(&conn);
+                conn.close();
+            }
+            thread.pump();
+        });
+        self.wait_until_idle().await;
+        // Acknowledged writes must survive even if all hosts, including the gateway's, are being shut down.
+        self.with(|thread| {
+            thread.replicas.all().iter().for_each(|cell| thread.input(cell, Input::Ending));
+            thread.pump();
+        });
+        self.wait_until_idle().await;
+        // Acknowledged writes are durable by now. This writes the rest, so that the next start finds no writeback error.
+        let files = self.open_files();
+        // The task fails only by a panic, which has been reported by then.
+        let _ = tokio::task::spawn_blocking(move || files.iter().for_each(final_sync)).await;
+    }
+
+    async fn wait_until_idle(&self) {
+        while !self.with(|thread| thread.disk.is_idle()) {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+            self.with(Thread::pump);
+        }
+    }
+
+    fn open_files(&self) -> Vec<ReplicaFiles> {
+        self.with(|thread| thread.replicas.all().iter().filter_map(|cell| cell.files()).collect())
+    }
+}
+
+fn final_sync(files: &ReplicaFiles) {
+    let ReplicaFiles::File(pair) = files else { return };
+    for file in [FileKind::Data, FileKind::Meta] {
+        if let Err(error) = pair.execute(&DiskIo::Sync { file, map: true }) {
+            tracing::warn!(path = %pair.path(file).display(), %error, "final sync failed");
+            // The kernel will not report the error to the next process, which must not trust the page cache.
+            files.end_era();
+        }
     }
 }
 
 impl Thread {
     fn shard(&self) -> Shard {
-        Shard(self.me.upgrade().expect("called through it"))
+        Shard(self.me.upgrade().expect("the caller holds a handle"))
     }
 
-    /// Carries on until there is nothing to do at once.
+    /// Processes completions until the thread would have to wait.
     fn pump(&mut self) {
-        loop {
-            let mut finished = std::mem::take(&mut self.finished);
-            self.engine.reap(&mut finished);
-            if self.ended.is_empty() && finished.is_empty() {
-                self.engine.kick();
-                self.replied.drain(..).for_each(|conn| conn.flush());
-                self.engine.sync_here(&mut finished);
-            }
-            for (number, result) in finished.drain(..) {
-                let (cell, op) = self.running.remove(&number).expect("an operation that ends has begun");
-                self.ended.push_back((cell, op, result));
-            }
-            self.finished = finished;
-            if self.ended.is_empty() {
-                return;
-            }
-            while let Some((cell, op, result)) = self.ended.pop_front() {
-                cell.inner.borrow_mut().in_flight -= 1;
+        while self.disk.poll(|| self.conns.flush()) {
+            while let Some((cell, op, result)) = self.disk.next_completion() {
                 self.input(&cell, Input::DiskDone { op, result });
-                self.maybe_closed(&cell);
+                cell.finish_close();
             }
         }
     }
 
-    fn background_turn(&mut self, lasts: Duration) {
+    fn background_turn(&mut self, slice: Duration) {
         let began = Instant::now();
-        while let Some((cell, op, io)) = self.background.pop_front() {
-            self.begin(&cell, op, io);
+        while self.disk.start_background() {
             self.pump();
-            if began.elapsed() >= lasts {
+            if began.elapsed() >= slice {
                 return;
             }
         }
@@ -485,15 +288,9 @@ impl Thread {
 
     fn tick(&mut self) {
         let now = now_ms();
-        let cells: Vec<_> = self.replicas.values().cloned().collect();
-        for cell in cells {
-            let reopen = {
-                let inner = cell.inner.borrow();
-                matches!(&inner.state, State::Faulted { reopen_at_ms, .. } if *reopen_at_ms <= now)
-                    && inner.in_flight == 0
-            };
-            if reopen {
-                self.reopen(&cell);
+        for cell in self.replicas.all() {
+            if cell.should_reopen(now) {
+                self.reopen(cell);
             } else {
                 self.input(&cell, Input::Tick);
             }
@@ -505,396 +302,162 @@ impl Thread {
         }
     }
 
-    fn heard(&mut self, conn: &Rc<Conn>) {
+    fn renew_attaches(&mut self, conn: &Conn) {
         let cells: Vec<_> = conn.channels.borrow().values().cloned().collect();
         cells.iter().for_each(|cell| self.input(cell, Input::Heard { conn: conn.id }));
     }
 
-    fn answer(&mut self, conn: &Rc<Conn>, channel: u32, tag: u64, attach: AttachId, reply: &Reply) {
-        conn.push((channel, tag), reply.encode(channel, attach, tag));
-        if !self.replied.iter().any(|known| known.id == conn.id) {
-            self.replied.push(conn.clone());
-        }
+    fn end_attaches(&mut self, conn: &Conn) {
+        conn.channels.take().values().for_each(|cell| self.input(cell, Input::ConnectionLost { conn: conn.id }));
     }
 
     fn request(&mut self, conn: &Rc<Conn>, header: &Header, request: Request) {
         let (channel, tag, attach) = (header.channel, header.tag, header.attach);
-        let kind = request.kind();
-        let code = match (&request, conn.role) {
-            (Request::Ping, _) => {
-                return self.answer(conn, channel, tag, attach, &Reply::Done(Kind::Ping));
-            }
-            (Request::Hello { .. }, _) => Err(Code::Invalid),
-            (Request::Attach { replica, .. }, PeerRole::Gateway) => self.channel_for(conn, channel, *replica),
-            (Request::CopyWrite { replica, .. }, PeerRole::Node) => {
-                let here = self.replicas.get(replica).filter(|cell| cell.spec.volume == conn.volume);
-                here.cloned().ok_or(Code::UnknownReplica)
-            }
-            (Request::CopyWrite { .. }, _) | (_, PeerRole::Node) => Err(Code::Invalid),
-            (_, PeerRole::Gateway) => conn.channels.borrow().get(&channel).cloned().ok_or(Code::NotAttached),
-        };
-        let cell = match code {
-            Ok(cell) => cell,
+        if matches!(request, Request::Ping) {
+            return self.conns.reply(conn, channel, tag, attach, &Reply::Done(Kind::Ping));
+        }
+        match self.replicas.route(conn, channel, &request) {
+            Ok(cell) => self.input(&cell, Input::Request { conn: conn.id, channel, tag, attach, request }),
             Err(code) => {
-                return self.answer(conn, channel, tag, attach, &Reply::Failed { kind, code, block: 0 });
-            }
-        };
-        let refused = match &cell.inner.borrow().state {
-            State::Refused(_) => Some(Code::Faulted),
-            State::Closed => Some(Code::UnknownReplica),
-            _ => None,
-        };
-        if let Some(code) = refused {
-            return self.answer(conn, channel, tag, attach, &Reply::Failed { kind, code, block: 0 });
-        }
-        self.input(&cell, Input::Request { conn: conn.id, channel, tag, attach, request });
-    }
-
-    /// The replica that an attach names, and which the channel stands for from here on.
-    fn channel_for(&self, conn: &Rc<Conn>, channel: u32, replica: ReplicaId) -> Result<Rc<ReplicaCell>, Code> {
-        let cell = self.replicas.get(&replica).filter(|cell| cell.spec.volume == conn.volume);
-        let cell = cell.ok_or(Code::UnknownReplica)?;
-        let mut channels = conn.channels.borrow_mut();
-        match channels.get(&channel) {
-            Some(known) if Rc::ptr_eq(known, cell) => {}
-            // One of a replica that has been closed since.
-            Some(known) if matches!(known.inner.borrow().state, State::Closed) => {
-                channels.insert(channel, cell.clone());
-            }
-            Some(_) => return Err(Code::Invalid),
-            None if channels.len() >= MAX_CHANNELS => return Err(Code::Busy),
-            None => {
-                channels.insert(channel, cell.clone());
+                self.conns.reply(conn, channel, tag, attach, &Reply::Failed { kind: request.kind(), code, block: 0 });
             }
         }
-        Ok(cell.clone())
     }
 
     fn input(&mut self, cell: &Rc<ReplicaCell>, input: Input) {
         let mut out = std::mem::take(&mut self.out);
-        {
-            let mut inner = cell.inner.borrow_mut();
-            if let Some(core) = inner.state.core() {
-                core.step(now_ms(), input, &mut out);
-            }
-        }
-        self.carry_out(cell, &mut out);
+        cell.step(input, &mut out);
+        self.execute(cell, &mut out);
         self.out = out;
     }
 
-    fn carry_out(&mut self, cell: &Rc<ReplicaCell>, out: &mut Vec<Output>) {
+    fn execute(&mut self, cell: &Rc<ReplicaCell>, out: &mut Vec<Output>) {
         for output in out.drain(..) {
             match output {
                 Output::Reply { conn, channel, tag, attach, reply } => {
-                    if let Some(conn) = self.conns.get(&conn).cloned() {
-                        self.answer(&conn, channel, tag, attach, &reply);
+                    if let Some(conn) = self.conns.get(conn) {
+                        self.conns.reply(&conn, channel, tag, attach, &reply);
                     }
                 }
-                Output::Disk { op, io } => self.disk(cell, op, io),
+                Output::Disk { op, io } => self.disk.submit(cell, op, io),
                 Output::SendCopy { to, token, request } => {
-                    let (cluster, volume) = (self.config.cluster, cell.spec.volume);
-                    let generation = cell.inner.borrow().generation;
-                    let (shard, copy) = (self.shard(), token);
+                    let (cluster, volume) = (self.config.cluster, cell.spec().volume);
+                    let (shard, generation) = (self.shard(), cell.generation());
                     if !self.peers.send(&shard, cluster, volume, cell, generation, to, token, request) {
                         let cell = cell.clone();
                         tokio::task::spawn_local(async move {
-                            shard.copies_ended(vec![(cell, generation, copy, Err(CopyError::Unreachable))]);
+                            shard.copies_ended(vec![(cell, generation, token, Err(CopyError::Unreachable))]);
                         });
                     }
                 }
                 Output::CloseConnection { conn, reason } => {
-                    if let Some(conn) = self.conns.get(&conn) {
-                        let spec = &cell.spec;
+                    if let Some(conn) = self.conns.get(conn) {
+                        let spec = cell.spec();
                         tracing::warn!(volume = %spec.volume, replica = %spec.replica, peer = %conn.name, %reason,
                             "connection closed");
                         conn.close();
                     }
                 }
-                Output::Opened(report) => self.opened(cell, &report),
-                Output::OpenFailed(error) => self.open_failed(cell, error),
-                Output::Faulted(reason) => self.faulted(cell, reason),
-                Output::EraOver => {
-                    cell.inner.borrow().files.as_ref().expect("a replica with a core has its files").end_era();
-                }
-                Output::Notice(notice) => log(&cell.spec, notice),
+                Output::Opened(report) => cell.opened(&report),
+                Output::OpenFailed(error) => cell.open_failed(error),
+                Output::Faulted(reason) => cell.faulted(reason),
+                Output::EraOver => cell.core_files().end_era(),
+                Output::Notice(notice) => cell.log(notice),
             }
         }
     }
 
-    fn disk(&mut self, cell: &Rc<ReplicaCell>, op: OpId, io: DiskIo) {
-        let mut inner = cell.inner.borrow_mut();
-        inner.in_flight += 1;
-        if matches!(io, DiskIo::Read { .. }) && inner.state.core().is_some_and(|core| core.is_for_hashes(op)) {
-            self.background.push_back((cell.clone(), op, io));
-            return self.background_due.notify_one();
-        }
-        drop(inner);
-        self.begin(cell, op, io);
-    }
-
-    fn begin(&mut self, cell: &Rc<ReplicaCell>, op: OpId, io: DiskIo) {
-        let inner = cell.inner.borrow();
-        let files = inner.files.as_ref().expect("a replica with a core has its files");
-        if let Some(result) = self.engine.in_place(files, &io) {
-            self.ended.push_back((cell.clone(), op, result));
-            return;
-        }
-        let ReplicaFiles::File(files) = files else { unreachable!("memory is always in place") };
-        self.next_running += 1;
-        self.running.insert(self.next_running, (cell.clone(), op));
-        self.engine.submit(self.next_running, files, io);
-    }
-
-    fn opened(&mut self, cell: &Rc<ReplicaCell>, report: &OpenReport) {
-        let spec = &cell.spec;
-        if let Some(copy) = report.repaired_superblock {
-            tracing::warn!(volume = %spec.volume, replica = %spec.replica, copy, "superblock copy repaired");
-        }
-        if report.bad_bitmap_pages > 0 {
-            let pages = report.bad_bitmap_pages;
-            tracing::warn!(volume = %spec.volume, replica = %spec.replica, pages, "bad bitmap pages: all dirty");
-        }
-        tracing::info!(volume = %spec.volume, replica = %spec.replica, epoch = %report.epoch, dirty = report.dirty,
-            rebuilt = report.rebuilt, journal_blocks = report.journal_blocks, "replica is open");
-        let mut inner = cell.inner.borrow_mut();
-        let State::Opening(core) = std::mem::replace(&mut inner.state, State::Closed) else {
-            panic!("a replica opened that was not opening");
-        };
-        inner.state = State::Open(core);
-        for waiter in inner.waiters.drain(..) {
-            // Whoever asked may have given up.
-            let _ = waiter.send(Ok(()));
-        }
-    }
-
-    fn open_failed(&mut self, cell: &Rc<ReplicaCell>, error: OpenError) {
-        let spec = &cell.spec;
-        tracing::warn!(volume = %spec.volume, replica = %spec.replica, pool = %spec.pool, %error,
-            "replica can't be opened");
-        let mut inner = cell.inner.borrow_mut();
-        // A sync that fails drops what it should have written.
-        if matches!(error, OpenError::Disk { .. }) {
-            inner.files.as_ref().expect("they were being opened").end_era();
-            if inner.waiters.is_empty() && inner.reopen_pause_ms < REOPEN_MS.1 {
-                // It had been open, and its disk may be well again soon.
-                inner.retry_later(error.to_string());
-                return;
-            }
-        }
-        inner.refuse(error.to_string());
-        for waiter in inner.waiters.drain(..) {
-            let _ = waiter.send(Err(Failed::Open(error.clone())));
-        }
-    }
-
-    fn faulted(&mut self, cell: &Rc<ReplicaCell>, reason: FaultReason) {
-        let mut inner = cell.inner.borrow_mut();
-        inner.files.as_ref().expect("a replica with a core has its files").end_era();
-        let pause = inner.retry_later(reason.to_string());
-        let spec = &cell.spec;
-        tracing::error!(volume = %spec.volume, replica = %spec.replica, pool = %spec.pool, %reason,
-            reopen_in_ms = pause, "replica faulted");
-    }
-
-    /// Begins anew with what is on the disk, as a restarted replica. To drop a large cache takes seconds, in which this
-    /// thread has others to serve.
-    fn reopen(&mut self, cell: &Rc<ReplicaCell>) {
-        let (shard, cell) = (self.shard(), cell.clone());
-        let files = cell.inner.borrow().files.clone().expect("a faulted replica keeps its files");
-        // Until it has ended the replica is neither reopened once more nor closed.
-        cell.inner.borrow_mut().in_flight += 1;
+    /// Restarts a faulted replica from what is on its disk. Dropping a large page cache takes seconds, so another thread does it.
+    fn reopen(&self, cell: Rc<ReplicaCell>) {
+        let (shard, files) = (self.shard(), cell.files().expect("a faulted replica keeps its files"));
+        cell.io_started();
         tokio::task::spawn_local(async move {
             let dropped = tokio::task::spawn_blocking(move || {
                 files.drop_cache();
                 files.lengths()
             });
-            let lengths = dropped.await.expect("nothing there panics");
+            let lengths = dropped.await.expect("the task does not panic");
             shard.with(|thread| thread.cache_dropped(&cell, lengths));
         });
     }
 
     fn cache_dropped(&mut self, cell: &Rc<ReplicaCell>, lengths: std::io::Result<FileLengths>) {
-        cell.inner.borrow_mut().in_flight -= 1;
-        if !matches!(cell.inner.borrow().state, State::Faulted { .. }) {
-            return self.maybe_closed(cell);
+        cell.io_completed();
+        if !cell.is_faulted() {
+            return cell.finish_close();
         }
         match lengths {
             Ok(lengths) => self.start(cell, How::Open, lengths),
             Err(error) => {
-                tracing::warn!(replica = %cell.spec.replica, %error, "can't look at the files");
-                cell.inner.borrow_mut().refuse(error.to_string());
+                tracing::warn!(replica = %cell.spec().replica, %error, "cannot get the size of the replica's files");
+                cell.refuse(error.to_string());
             }
         }
         self.pump();
     }
 
     fn start(&mut self, cell: &Rc<ReplicaCell>, how: How, lengths: FileLengths) {
-        let spec = &cell.spec;
-        let config = Config {
-            ids: ReplicaIds { cluster: spec.cluster, volume: spec.volume, mirror: spec.mirror, replica: spec.replica },
-            blocks: spec.blocks(),
-            incarnation: self.config.incarnation,
-            era: cell.inner.borrow().files.as_ref().expect("they are there to be opened").era(),
-            map_cache_pages: self.cache_share(),
-        };
-        let format = cell.inner.borrow().files.as_ref().expect("checked above").disk_format();
-        let mut out = Vec::new();
-        let core = match how {
-            How::Create(create) => ReplicaCore::create_as(format, config, create, &mut out),
-            How::Open => ReplicaCore::open_as(format, config, lengths, &mut out),
-        };
-        {
-            let mut inner = cell.inner.borrow_mut();
-            assert_eq!(inner.in_flight, 0, "a replica begins anew with disk operations in flight");
-            inner.generation += 1;
-            inner.state = State::Opening(Box::new(core));
-        }
-        self.carry_out(cell, &mut out);
-    }
-
-    fn cache_share(&self) -> usize {
-        (self.config.map_pages / self.replicas.len().max(1)).max(MIN_MAP_PAGES)
-    }
-
-    fn share_cache(&mut self) {
-        let share = self.cache_share();
-        for cell in self.replicas.values() {
-            if let Some(core) = cell.inner.borrow_mut().state.core() {
-                core.set_cache_limit(share);
-            }
-        }
+        let mut out = cell.start(how, lengths, self.config.incarnation, self.replicas.cache_share());
+        self.execute(cell, &mut out);
     }
 
     fn command(&mut self, command: Command) {
         match command {
-            Command::Adopt { .. } => unreachable!("handled by the thread's loop"),
-            Command::Open { spec, files, how, done } => {
-                let cell = self.cell(spec);
-                if cell.inner.borrow().in_flight > 0 {
-                    // An opening that failed has operations out still; whoever asks does so again.
-                    let _ = done.send(Err(Failed::Closed));
-                    return;
-                }
-                let lengths = match files.lengths() {
-                    Ok(lengths) => lengths,
-                    Err(error) => {
-                        cell.inner.borrow_mut().refuse(error.to_string());
-                        let _ = done.send(Err(Failed::Closed));
-                        return;
-                    }
-                };
-                {
-                    let mut inner = cell.inner.borrow_mut();
-                    assert!(matches!(inner.state, State::Refused(_)), "a replica opened twice");
-                    inner.files = Some(files);
-                    inner.waiters.push(done);
-                }
+            Command::Adopt { stream, hello, rest } => self.adopt(stream, hello, rest),
+            Command::Open { spec, files, how, done } => self.open(spec, files, how, done),
+            Command::Refuse { spec, reason } => self.replicas.get_or_add(spec).set_refusal_reason(reason),
+            Command::Status { replica, done } => _ = done.send(self.replicas.get(replica).map(|cell| cell.status())),
+            Command::List { done } => _ = done.send(self.replicas.all().iter().map(|cell| cell.status()).collect()),
+            Command::Close { replica, done } => self.close(replica, done),
+        }
+        self.pump();
+    }
+
+    fn adopt(&mut self, stream: std::net::TcpStream, hello: Hello, rest: FrameReader) {
+        let (incoming, outgoing) = match TcpStream::from_std(stream) {
+            Ok(stream) => stream.into_split(),
+            Err(error) => return tracing::warn!(%error, "cannot move a connection to its data thread"),
+        };
+        let tag = hello.tag;
+        if let Some(conn) = self.conns.add(hello, outgoing) {
+            self.conns.reply(&conn, 0, tag, AttachId::default(), &Reply::Done(Kind::Hello));
+            tokio::task::spawn_local(channel::serve(self.shard(), conn, incoming, rest));
+        }
+    }
+
+    fn open(&mut self, spec: ReplicaSpec, files: ReplicaFiles, how: How, done: OpenWaiter) {
+        let cell = self.replicas.get_or_add(spec);
+        if cell.has_io_in_flight() {
+            // A failed open still has operations in flight. The caller retries.
+            let _ = done.send(Err(Failed::Closed));
+            return;
+        }
+        match files.lengths() {
+            Ok(lengths) => {
+                cell.set_files(files, done);
                 self.start(&cell, how, lengths);
-                self.share_cache();
+                self.replicas.rebalance_cache();
             }
-            Command::Refuse { spec, reason } => {
-                let cell = self.cell(spec);
-                let mut inner = cell.inner.borrow_mut();
-                if let State::Refused(known) = &mut inner.state {
-                    *known = reason;
-                }
-            }
-            Command::Status { replica, done } => {
-                let _ = done.send(self.replicas.get(&replica).map(|cell| cell.status()));
-            }
-            Command::List { done } => {
-                let _ = done.send(self.replicas.values().map(|cell| cell.status()).collect());
-            }
-            Command::Close { replica, done } => {
-                let Some(cell) = self.replicas.remove(&replica) else {
-                    let _ = done.send(());
-                    return;
-                };
-                {
-                    let mut inner = cell.inner.borrow_mut();
-                    inner.state = State::Closed;
-                    inner.closed = Some(done);
-                    for waiter in inner.waiters.drain(..) {
-                        let _ = waiter.send(Err(Failed::Closed));
-                    }
-                }
-                // Requests that were in flight get no answer: their connections go.
-                for conn in self.conns.values() {
-                    if conn.channels.borrow().values().any(|known| Rc::ptr_eq(known, &cell)) {
-                        conn.close();
-                    }
-                }
-                self.maybe_closed(&cell);
-                self.share_cache();
+            Err(error) => {
+                cell.refuse(error.to_string());
+                let _ = done.send(Err(Failed::Closed));
             }
         }
     }
 
-    /// The replica's cell; a new one refuses everything until it is opened. One that was refused as something else
-    /// makes way.
-    fn cell(&mut self, spec: ReplicaSpec) -> Rc<ReplicaCell> {
-        if let Some(known) = self.replicas.get(&spec.replica) {
-            let mut inner = known.inner.borrow_mut();
-            if known.spec == spec || !matches!(inner.state, State::Refused(_)) {
-                return known.clone();
-            }
-            inner.state = State::Closed;
-        }
-        let inner = Inner {
-            state: State::Refused("it has not been opened".to_owned()),
-            files: None,
-            in_flight: 0,
-            generation: 0,
-            waiters: Vec::new(),
-            closed: None,
-            reopen_pause_ms: REOPEN_MS.0,
-            faulted_at_ms: 0,
+    fn close(&mut self, replica: ReplicaId, done: oneshot::Sender<()>) {
+        let Some(cell) = self.replicas.remove(replica) else {
+            let _ = done.send(());
+            return;
         };
-        let cell = Rc::new(ReplicaCell { spec, inner: RefCell::new(inner) });
-        self.replicas.insert(cell.spec.replica, cell.clone());
-        cell
-    }
-
-    /// Lets the files of a closed replica go once nothing is in flight.
-    fn maybe_closed(&mut self, cell: &Rc<ReplicaCell>) {
-        let mut inner = cell.inner.borrow_mut();
-        if inner.in_flight == 0
-            && let Some(done) = inner.closed.take()
-        {
-            inner.close_files(move || _ = done.send(()));
+        cell.begin_close(done);
+        // Requests in flight will get no reply, so their connections are closed.
+        for conn in self.conns.iter() {
+            if conn.channels.borrow().values().any(|known| Rc::ptr_eq(known, &cell)) {
+                conn.close();
+            }
         }
-    }
-}
-
-impl ReplicaCell {
-    fn status(&self) -> ReplicaStatus {
-        let mut inner = self.inner.borrow_mut();
-        let (dirty, suspect) = inner.state.core().map_or((0, 0), |core| core.dirty_regions());
-        let state = match &inner.state {
-            State::Opening(_) => ReplicaState::Opening,
-            State::Open(_) => ReplicaState::Open,
-            State::Faulted { reason, .. } => ReplicaState::Faulted { reason: reason.clone() },
-            State::Refused(reason) => ReplicaState::Refused { reason: reason.clone() },
-            State::Closed => ReplicaState::Refused { reason: "closed".to_owned() },
-        };
-        ReplicaStatus { spec: self.spec.clone(), state, dirty_regions: dirty, suspect_regions: suspect }
-    }
-}
-
-fn log(spec: &ReplicaSpec, notice: Notice) {
-    let (volume, replica) = (spec.volume, spec.replica);
-    match notice {
-        Notice::Attached(attach) => tracing::info!(%volume, %replica, %attach, "attached"),
-        Notice::AttachEnded { attach, why } => tracing::info!(%volume, %replica, %attach, ?why, "attach ended"),
-        Notice::BadMap { region } => {
-            tracing::warn!(%volume, %replica, %region, "the block map is bad: the region is dirty and suspect");
-        }
-        Notice::ChecksumMismatch { block } => {
-            tracing::warn!(%volume, %replica, %block, "a block does not match its checksum");
-        }
-        Notice::ReadFailed { block } => tracing::warn!(%volume, %replica, %block, "read failed"),
-        Notice::WriteFailed { block, error } => tracing::warn!(%volume, %replica, %block, %error, "write failed"),
-        Notice::PunchFailed { block } => tracing::debug!(%volume, %replica, %block, "space not freed"),
-        Notice::CopyFailed { block, error } => tracing::warn!(%volume, %replica, %block, %error, "copy failed"),
+        cell.finish_close();
+        self.replicas.rebalance_cache();
     }
 }

@@ -1,0 +1,347 @@
+//! One replica on a data thread: its core, its files and its life cycle.
+//!
+//! ```text
+//! Refused ─► Opening ─► Open ─► Faulted ─(pause)─► Opening
+//! ```
+//!
+//! A failed open leads back to `Refused`, or to `Faulted` if it is retried. Every state can lead to `Closed`.
+
+use std::cell::{Ref, RefCell};
+
+use proto::frame::Code;
+use proto::id::Incarnation;
+use tokio::sync::oneshot;
+
+use super::command::{Failed, How, OpenWaiter};
+use crate::data::now_ms;
+use crate::data::plane::{ReplicaSpec, ReplicaState, ReplicaStatus};
+use crate::replica::{
+    Config, FaultReason, FileLengths, Input, Notice, OpId, OpenError, OpenReport, Output, ReplicaCore, ReplicaIds,
+};
+use crate::store::ReplicaFiles;
+
+/// The pause between a fault and the attempt to reopen the replica. It doubles with each fault, up to the maximum.
+const MIN_REOPEN_PAUSE_MS: u64 = 500;
+const MAX_REOPEN_PAUSE_MS: u64 = 30_000;
+/// After this time without a fault, the pause returns to its minimum.
+const PAUSE_RESET_MS: u64 = 120_000;
+
+/// A replica, shared by its thread, the channels that are attached to it, and its operations in flight.
+pub(in crate::data) struct ReplicaCell {
+    spec: ReplicaSpec,
+    inner: RefCell<Inner>,
+}
+
+struct Inner {
+    state: State,
+    files: Option<ReplicaFiles>,
+    /// Disk operations in flight.
+    in_flight: u32,
+    /// Rises with each new core, which must not receive the answers to an older core's copies.
+    generation: u64,
+    waiters: Vec<OpenWaiter>,
+    closed: Option<oneshot::Sender<()>>,
+    reopen_pause_ms: u64,
+    faulted_at_ms: u64,
+}
+
+enum State {
+    Opening(Box<ReplicaCore>),
+    Open(Box<ReplicaCore>),
+    Faulted {
+        core: Box<ReplicaCore>,
+        reason: String,
+        reopen_at_ms: u64,
+    },
+    Refused(String),
+    /// The replica was deleted, or the thread is stopping.
+    Closed,
+}
+
+impl State {
+    fn core(&mut self) -> Option<&mut ReplicaCore> {
+        match self {
+            Self::Opening(core) | Self::Open(core) | Self::Faulted { core, .. } => Some(core),
+            Self::Refused(_) | Self::Closed => None,
+        }
+    }
+}
+
+impl Inner {
+    /// Marks the replica as faulted, and returns the pause until it is reopened, in milliseconds.
+    fn retry_later(&mut self, reason: String) -> u64 {
+        let now = now_ms();
+        if now - self.faulted_at_ms > PAUSE_RESET_MS {
+            self.reopen_pause_ms = MIN_REOPEN_PAUSE_MS;
+        }
+        self.faulted_at_ms = now;
+        let pause = self.reopen_pause_ms;
+        self.reopen_pause_ms = (pause * 2).min(MAX_REOPEN_PAUSE_MS);
+        let (State::Open(core) | State::Opening(core)) = std::mem::replace(&mut self.state, State::Closed) else {
+            panic!("only an open or opening replica can fault");
+        };
+        self.state = State::Faulted { core, reason, reopen_at_ms: now + pause };
+        pause
+    }
+
+    /// Drops the files and then calls `closed`. Closing a device may wait for it, so another thread does that.
+    fn close_files(&mut self, closed: impl FnOnce() + Send + 'static) {
+        match self.files.take() {
+            Some(ReplicaFiles::File(files)) if files.is_direct() => {
+                tokio::task::spawn_blocking(move || {
+                    drop(files);
+                    closed();
+                });
+            }
+            files => {
+                drop(files);
+                closed();
+            }
+        }
+    }
+
+    fn answer_waiters(&mut self, result: &Result<(), Failed>) {
+        for waiter in self.waiters.drain(..) {
+            // The caller may have timed out.
+            let _ = waiter.send(result.clone());
+        }
+    }
+}
+
+impl ReplicaCell {
+    /// A replica that refuses all requests until it is opened.
+    pub(super) fn new(spec: ReplicaSpec) -> Self {
+        let inner = Inner {
+            state: State::Refused("it has not been opened".to_owned()),
+            files: None,
+            in_flight: 0,
+            generation: 0,
+            waiters: Vec::new(),
+            closed: None,
+            reopen_pause_ms: MIN_REOPEN_PAUSE_MS,
+            faulted_at_ms: 0,
+        };
+        Self { spec, inner: RefCell::new(inner) }
+    }
+
+    pub(super) fn spec(&self) -> &ReplicaSpec {
+        &self.spec
+    }
+
+    pub(super) fn generation(&self) -> u64 {
+        self.inner.borrow().generation
+    }
+
+    pub(super) fn files(&self) -> Option<ReplicaFiles> {
+        self.inner.borrow().files.clone()
+    }
+
+    /// The files of a replica that has a core, or is about to get one.
+    pub(super) fn core_files(&self) -> Ref<'_, ReplicaFiles> {
+        Ref::map(self.inner.borrow(), |inner| inner.files.as_ref().expect("a replica with a core has its files"))
+    }
+
+    pub(super) fn is_refused(&self) -> bool {
+        matches!(self.inner.borrow().state, State::Refused(_))
+    }
+
+    pub(super) fn is_faulted(&self) -> bool {
+        matches!(self.inner.borrow().state, State::Faulted { .. })
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        matches!(self.inner.borrow().state, State::Closed)
+    }
+
+    /// The error for every request, if the replica has no core to answer it.
+    pub(super) fn refusal(&self) -> Option<Code> {
+        match self.inner.borrow().state {
+            State::Refused(_) => Some(Code::Faulted),
+            State::Closed => Some(Code::UnknownReplica),
+            _ => None,
+        }
+    }
+
+    pub(super) fn should_reopen(&self, now_ms: u64) -> bool {
+        let inner = self.inner.borrow();
+        matches!(inner.state, State::Faulted { reopen_at_ms, .. } if reopen_at_ms <= now_ms) && inner.in_flight == 0
+    }
+
+    pub(super) fn has_io_in_flight(&self) -> bool {
+        self.inner.borrow().in_flight > 0
+    }
+
+    /// Until the matching [`io_completed`](Self::io_completed), the replica is not reopened and its close does not finish.
+    pub(super) fn io_started(&self) {
+        self.inner.borrow_mut().in_flight += 1;
+    }
+
+    pub(super) fn io_completed(&self) {
+        self.inner.borrow_mut().in_flight -= 1;
+    }
+
+    pub(super) fn is_for_hashes(&self, op: OpId) -> bool {
+        self.inner.borrow_mut().state.core().is_some_and(|core| core.is_for_hashes(op))
+    }
+
+    /// Passes an input to the core, if there is one.
+    pub(super) fn step(&self, input: Input, out: &mut Vec<Output>) {
+        if let Some(core) = self.inner.borrow_mut().state.core() {
+            core.step(now_ms(), input, out);
+        }
+    }
+
+    pub(super) fn set_cache_limit(&self, map_pages: usize) {
+        if let Some(core) = self.inner.borrow_mut().state.core() {
+            core.set_cache_limit(map_pages);
+        }
+    }
+
+    /// Takes the files for the first [`start`](Self::start), whose result goes to `waiter`.
+    pub(super) fn set_files(&self, files: ReplicaFiles, waiter: OpenWaiter) {
+        assert!(self.is_refused(), "a replica was opened twice");
+        let mut inner = self.inner.borrow_mut();
+        inner.files = Some(files);
+        inner.waiters.push(waiter);
+    }
+
+    /// Starts a new core, and returns its first outputs.
+    pub(super) fn start(
+        &self,
+        how: How,
+        lengths: FileLengths,
+        incarnation: Incarnation,
+        map_cache_pages: usize,
+    ) -> Vec<Output> {
+        let spec = &self.spec;
+        let ids = ReplicaIds { cluster: spec.cluster, volume: spec.volume, mirror: spec.mirror, replica: spec.replica };
+        let (era, format) = (self.core_files().era(), self.core_files().disk_format());
+        let config = Config { ids, blocks: spec.blocks(), incarnation, era, map_cache_pages };
+        let mut out = Vec::new();
+        let core = match how {
+            How::Create(create) => ReplicaCore::create_as(format, config, create, &mut out),
+            How::Open => ReplicaCore::open_as(format, config, lengths, &mut out),
+        };
+        let mut inner = self.inner.borrow_mut();
+        assert_eq!(inner.in_flight, 0, "a replica restarted with disk operations in flight");
+        inner.generation += 1;
+        inner.state = State::Opening(Box::new(core));
+        out
+    }
+
+    pub(super) fn opened(&self, report: &OpenReport) {
+        let spec = &self.spec;
+        if let Some(copy) = report.repaired_superblock {
+            tracing::warn!(volume = %spec.volume, replica = %spec.replica, copy, "superblock copy repaired");
+        }
+        if report.bad_bitmap_pages > 0 {
+            let pages = report.bad_bitmap_pages;
+            tracing::warn!(volume = %spec.volume, replica = %spec.replica, pages, "bad bitmap pages: all dirty");
+        }
+        tracing::info!(volume = %spec.volume, replica = %spec.replica, epoch = %report.epoch, dirty = report.dirty,
+            rebuilt = report.rebuilt, journal_blocks = report.journal_blocks, "replica is open");
+        let mut inner = self.inner.borrow_mut();
+        let State::Opening(core) = std::mem::replace(&mut inner.state, State::Closed) else {
+            panic!("only an opening replica can become open");
+        };
+        inner.state = State::Open(core);
+        inner.answer_waiters(&Ok(()));
+    }
+
+    pub(super) fn open_failed(&self, error: OpenError) {
+        let spec = &self.spec;
+        tracing::warn!(volume = %spec.volume, replica = %spec.replica, pool = %spec.pool, %error,
+            "replica can't be opened");
+        if matches!(error, OpenError::Disk { .. }) {
+            // A failed sync drops the pages that it should have written.
+            self.core_files().end_era();
+            let mut inner = self.inner.borrow_mut();
+            if inner.waiters.is_empty() && inner.reopen_pause_ms < MAX_REOPEN_PAUSE_MS {
+                // The replica was open before, and its disk may recover soon.
+                inner.retry_later(error.to_string());
+                return;
+            }
+        }
+        self.refuse(error.to_string());
+        self.inner.borrow_mut().answer_waiters(&Err(Failed::Open(error)));
+    }
+
+    pub(super) fn faulted(&self, reason: FaultReason) {
+        self.core_files().end_era();
+        let pause = self.inner.borrow_mut().retry_later(reason.to_string());
+        let spec = &self.spec;
+        tracing::error!(volume = %spec.volume, replica = %spec.replica, pool = %spec.pool, %reason,
+            reopen_in_ms = pause, "replica faulted");
+    }
+
+    /// Refuses all requests, and closes the files. If the disk was pulled and comes back, these descriptors stay dead, and the
+    /// next open must find the files unlocked.
+    pub(super) fn refuse(&self, reason: String) {
+        let mut inner = self.inner.borrow_mut();
+        inner.state = State::Refused(reason);
+        inner.close_files(|| ());
+    }
+
+    /// Updates the reason of a refused replica. Does nothing in any other state.
+    pub(super) fn set_refusal_reason(&self, reason: String) {
+        if let State::Refused(known) = &mut self.inner.borrow_mut().state {
+            *known = reason;
+        }
+    }
+
+    /// Drops the core. [`finish_close`](Self::finish_close) answers `done`.
+    pub(super) fn begin_close(&self, done: oneshot::Sender<()>) {
+        let mut inner = self.inner.borrow_mut();
+        inner.state = State::Closed;
+        inner.closed = Some(done);
+        inner.answer_waiters(&Err(Failed::Closed));
+    }
+
+    /// Closes the files if a close has begun and no operation is in flight.
+    pub(super) fn finish_close(&self) {
+        let mut inner = self.inner.borrow_mut();
+        if inner.in_flight == 0
+            && let Some(done) = inner.closed.take()
+        {
+            inner.close_files(move || _ = done.send(()));
+        }
+    }
+
+    /// Drops the core and the files without waiting for anything.
+    pub(super) fn close_now(&self) {
+        let mut inner = self.inner.borrow_mut();
+        inner.state = State::Closed;
+        inner.files = None;
+    }
+
+    pub(super) fn status(&self) -> ReplicaStatus {
+        let mut inner = self.inner.borrow_mut();
+        let (dirty, suspect) = inner.state.core().map_or((0, 0), |core| core.dirty_regions());
+        let state = match &inner.state {
+            State::Opening(_) => ReplicaState::Opening,
+            State::Open(_) => ReplicaState::Open,
+            State::Faulted { reason, .. } => ReplicaState::Faulted { reason: reason.clone() },
+            State::Refused(reason) => ReplicaState::Refused { reason: reason.clone() },
+            State::Closed => ReplicaState::Refused { reason: "closed".to_owned() },
+        };
+        ReplicaStatus { spec: self.spec.clone(), state, dirty_regions: dirty, suspect_regions: suspect }
+    }
+
+    pub(super) fn log(&self, notice: Notice) {
+        let (volume, replica) = (self.spec.volume, self.spec.replica);
+        match notice {
+            Notice::Attached(attach) => tracing::info!(%volume, %replica, %attach, "attached"),
+            Notice::AttachEnded { attach, why } => tracing::info!(%volume, %replica, %attach, ?why, "attach ended"),
+            Notice::BadMap { region } => {
+                tracing::warn!(%volume, %replica, %region, "the block map is bad: the region is dirty and suspect");
+            }
+            Notice::ChecksumMismatch { block } => {
+                tracing::warn!(%volume, %replica, %block, "a block does not match its checksum");
+            }
+            Notice::ReadFailed { block } => tracing::warn!(%volume, %replica, %block, "read failed"),
+            Notice::WriteFailed { block, error } => tracing::warn!(%volume, %replica, %block, %error, "write failed"),
+            Notice::PunchFailed { block } => tracing::debug!(%volume, %replica, %block, "space not freed"),
+            Notice::CopyFailed { block, error } => tracing::warn!(%volume, %replica, %block, %error, "copy failed"),
+        }
+    }
+}

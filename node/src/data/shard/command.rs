@@ -1,0 +1,51 @@
+//! The messages that other threads send to a data thread.
+
+use proto::frame::{FrameReader, PeerRole};
+use proto::id::{ReplicaId, VolumeId};
+use tokio::sync::oneshot;
+
+use crate::data::plane::{ReplicaSpec, ReplicaStatus};
+use crate::replica::{Create, OpenError};
+use crate::store::ReplicaFiles;
+
+/// Receives the result of opening a replica.
+pub(in crate::data) type OpenWaiter = oneshot::Sender<Result<(), Failed>>;
+
+pub(in crate::data) enum Command {
+    /// Takes over a connection that has sent its handshake. `rest` holds the bytes that followed.
+    Adopt { stream: std::net::TcpStream, hello: Hello, rest: FrameReader },
+    /// Creates or opens a replica in files that are ready.
+    Open { spec: ReplicaSpec, files: ReplicaFiles, how: How, done: OpenWaiter },
+    /// Answers `None` if the replica is not on this thread.
+    Status { replica: ReplicaId, done: oneshot::Sender<Option<ReplicaStatus>> },
+    /// Lists all replicas of this thread.
+    List { done: oneshot::Sender<Vec<ReplicaStatus>> },
+    /// Records why a replica cannot be opened. Its requests are refused.
+    Refuse { spec: ReplicaSpec, reason: String },
+    /// Closes a replica, and answers when its last disk operation has completed.
+    Close { replica: ReplicaId, done: oneshot::Sender<()> },
+}
+
+/// A connection's handshake.
+#[derive(Clone, Debug)]
+pub(in crate::data) struct Hello {
+    pub(in crate::data) role: PeerRole,
+    pub(in crate::data) volume: VolumeId,
+    pub(in crate::data) name: String,
+    pub(in crate::data) tag: u64,
+}
+
+/// Whether a replica's metadata is written afresh or read from its files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::data) enum How {
+    Create(Create),
+    Open,
+}
+
+/// Why a replica did not open.
+#[derive(Clone, Debug)]
+pub(in crate::data) enum Failed {
+    Open(OpenError),
+    /// The replica was closed meanwhile.
+    Closed,
+}

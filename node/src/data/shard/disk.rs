@@ -1,0 +1,104 @@
+//! A data thread's disk operations, from a core's request to its completion.
+
+use std::collections::{HashMap, VecDeque};
+use std::rc::Rc;
+
+use tokio::sync::Notify;
+
+use super::cell::ReplicaCell;
+use crate::replica::{DiskData, DiskError, DiskIo, OpId};
+use crate::store::{Engine, Finished, ReplicaFiles};
+
+type Completion = (Rc<ReplicaCell>, OpId, Result<DiskData, DiskError>);
+
+pub(super) struct DiskQueue {
+    engine: Engine,
+    /// Operations in the engine, by the number that they were submitted with.
+    running: HashMap<u64, (Rc<ReplicaCell>, OpId)>,
+    last_number: u64,
+    /// Completions that the cores have not received yet.
+    completed: VecDeque<Completion>,
+    /// A reusable buffer for the engine's completions.
+    finished: Vec<Finished>,
+    /// Deferred reads for hashing. The cores' hash windows bound their number (R11).
+    background: VecDeque<(Rc<ReplicaCell>, OpId, DiskIo)>,
+    background_due: Rc<Notify>,
+}
+
+impl DiskQueue {
+    /// `background_due` is notified whenever a read is deferred.
+    pub(super) fn new(engine: Engine, background_due: Rc<Notify>) -> Self {
+        Self {
+            engine,
+            running: HashMap::new(),
+            last_number: 0,
+            completed: VecDeque::new(),
+            finished: Vec::new(),
+            background: VecDeque::new(),
+            background_due,
+        }
+    }
+
+    /// Starts an operation, or defers it if it is a read for hashing.
+    pub(super) fn submit(&mut self, cell: &Rc<ReplicaCell>, op: OpId, io: DiskIo) {
+        cell.io_started();
+        if matches!(io, DiskIo::Read { .. }) && cell.is_for_hashes(op) {
+            self.background.push_back((cell.clone(), op, io));
+            return self.background_due.notify_one();
+        }
+        self.start(cell, op, io);
+    }
+
+    fn start(&mut self, cell: &Rc<ReplicaCell>, op: OpId, io: DiskIo) {
+        let files = cell.core_files();
+        if let Some(result) = self.engine.in_place(&files, &io) {
+            self.completed.push_back((cell.clone(), op, result));
+            return;
+        }
+        let ReplicaFiles::File(pair) = &*files else { unreachable!("I/O on memory always runs inline") };
+        self.last_number += 1;
+        self.running.insert(self.last_number, (cell.clone(), op));
+        self.engine.submit(self.last_number, pair, io);
+    }
+
+    /// Collects completions, and returns whether there are any.
+    ///
+    /// If the engine has none, the batch is over. Its operations are submitted, then `send_replies` runs, and only then may a
+    /// sync block the thread.
+    pub(super) fn poll(&mut self, send_replies: impl FnOnce()) -> bool {
+        self.engine.reap(&mut self.finished);
+        if self.completed.is_empty() && self.finished.is_empty() {
+            self.engine.kick();
+            send_replies();
+            self.engine.sync_here(&mut self.finished);
+        }
+        for (number, result) in self.finished.drain(..) {
+            let (cell, op) = self.running.remove(&number).expect("a completed operation was submitted");
+            self.completed.push_back((cell, op, result));
+        }
+        !self.completed.is_empty()
+    }
+
+    pub(super) fn next_completion(&mut self) -> Option<Completion> {
+        self.completed.pop_front().inspect(|(cell, ..)| cell.io_completed())
+    }
+
+    pub(super) fn has_background(&self) -> bool {
+        !self.background.is_empty()
+    }
+
+    /// Starts the oldest deferred read. Returns false if there is none.
+    pub(super) fn start_background(&mut self) -> bool {
+        let Some((cell, op, io)) = self.background.pop_front() else { return false };
+        self.start(&cell, op, io);
+        true
+    }
+
+    pub(super) fn drop_background(&mut self) {
+        self.background.clear();
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.running.is_empty() && self.completed.is_empty() && self.background.is_empty()
+    }
+}

@@ -1,0 +1,98 @@
+//! A data thread's replicas: finding the one that a request is for, and dividing the block-map cache among them.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use proto::frame::{Code, PeerRole, Request};
+use proto::id::ReplicaId;
+
+use super::cell::ReplicaCell;
+use crate::data::channel::{Conn, MAX_CHANNELS};
+use crate::data::plane::ReplicaSpec;
+
+/// Block-map pages that each replica may cache, however many replicas there are.
+const MIN_MAP_PAGES: usize = 64;
+
+pub(super) struct Replicas {
+    cells: BTreeMap<ReplicaId, Rc<ReplicaCell>>,
+    /// Block-map pages that all of them may cache together.
+    map_pages: usize,
+}
+
+impl Replicas {
+    pub(super) fn new(map_pages: usize) -> Self {
+        Self { cells: BTreeMap::new(), map_pages }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.cells.is_empty()
+    }
+
+    pub(super) fn get(&self, replica: ReplicaId) -> Option<&Rc<ReplicaCell>> {
+        self.cells.get(&replica)
+    }
+
+    pub(super) fn all(&self) -> Vec<Rc<ReplicaCell>> {
+        self.cells.values().cloned().collect()
+    }
+
+    /// The replica's cell, which is added if there is none. A refused cell with a different `spec` is replaced.
+    pub(super) fn get_or_add(&mut self, spec: ReplicaSpec) -> Rc<ReplicaCell> {
+        if let Some(known) = self.cells.get(&spec.replica) {
+            if *known.spec() == spec || !known.is_refused() {
+                return known.clone();
+            }
+            known.close_now();
+        }
+        let cell = Rc::new(ReplicaCell::new(spec));
+        self.cells.insert(cell.spec().replica, cell.clone());
+        cell
+    }
+
+    pub(super) fn remove(&mut self, replica: ReplicaId) -> Option<Rc<ReplicaCell>> {
+        self.cells.remove(&replica)
+    }
+
+    pub(super) fn close_all(&mut self) {
+        std::mem::take(&mut self.cells).values().for_each(|cell| cell.close_now());
+    }
+
+    /// Block-map pages that one replica may cache.
+    pub(super) fn cache_share(&self) -> usize {
+        (self.map_pages / self.cells.len().max(1)).max(MIN_MAP_PAGES)
+    }
+
+    pub(super) fn rebalance_cache(&self) {
+        let share = self.cache_share();
+        self.cells.values().for_each(|cell| cell.set_cache_limit(share));
+    }
+
+    /// The replica whose core must answer a request, or the error to reply with.
+    pub(super) fn route(&self, conn: &Conn, channel: u32, request: &Request) -> Result<Rc<ReplicaCell>, Code> {
+        let cell = match (request, conn.role) {
+            (Request::Hello { .. }, _) => Err(Code::Invalid),
+            (Request::Attach { replica, .. }, PeerRole::Gateway) => self.bind_channel(conn, channel, *replica),
+            (Request::CopyWrite { replica, .. }, PeerRole::Node) => self.in_volume_of(conn, *replica).cloned(),
+            (Request::CopyWrite { .. }, _) | (_, PeerRole::Node) => Err(Code::Invalid),
+            (_, PeerRole::Gateway) => conn.channels.borrow().get(&channel).cloned().ok_or(Code::NotAttached),
+        }?;
+        cell.refusal().map_or(Ok(cell), Err)
+    }
+
+    fn in_volume_of(&self, conn: &Conn, replica: ReplicaId) -> Result<&Rc<ReplicaCell>, Code> {
+        self.get(replica).filter(|cell| cell.spec().volume == conn.volume).ok_or(Code::UnknownReplica)
+    }
+
+    /// Binds a channel to the replica that an attach names.
+    fn bind_channel(&self, conn: &Conn, channel: u32, replica: ReplicaId) -> Result<Rc<ReplicaCell>, Code> {
+        let cell = self.in_volume_of(conn, replica)?;
+        let mut channels = conn.channels.borrow_mut();
+        match channels.get(&channel) {
+            Some(known) if Rc::ptr_eq(known, cell) => {}
+            Some(known) if !known.is_closed() => return Err(Code::Invalid),
+            None if channels.len() >= MAX_CHANNELS => return Err(Code::Busy),
+            _ => _ = channels.insert(channel, cell.clone()),
+        }
+        Ok(cell.clone())
+    }
+}
