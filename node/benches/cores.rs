@@ -1,5 +1,5 @@
-//! What a request costs in the cores: a mirror of three replicas, all of them real ones over files in memory, in one
-//! thread without sockets. `cargo bench -p node`. Each benchmark counts the steps of one kind of core only.
+//! The CPU cost of a request in the cores: a mirror and three real replicas on files in memory, in one thread without
+//! sockets. Run it with `cargo bench -p node`. Each benchmark times the steps of only one kind of core.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 const BLOCKS: u64 = 16_384;
 const REPLICAS: usize = 3;
-/// Milliseconds that pass with each request: so often do flushes and cleans come.
+/// Simulated milliseconds per request, which set the rate of flushes and dirty-bitmap clears.
 const STEP_MS: u64 = 1;
 /// Requests between two ticks.
 const TICK_EVERY: u64 = 25;
@@ -43,12 +43,12 @@ impl Replica {
         let mut outputs = Vec::new();
         let core = ReplicaCore::create(config, Create::Clean, &mut outputs);
         let mut own = Self { core, files, outputs };
-        own.settle(0, &mut Duration::default(), &mut Vec::new());
+        own.drain(0, &mut Duration::default(), &mut Vec::new());
         own
     }
 
-    /// Does what the core asks for until it asks for nothing more.
-    fn settle(&mut self, now: u64, spent: &mut Duration, replies: &mut Vec<(AttachId, u64, Reply)>) {
+    /// Executes the core's outputs until there are none.
+    fn drain(&mut self, now: u64, spent: &mut Duration, replies: &mut Vec<(AttachId, u64, Reply)>) {
         while !self.outputs.is_empty() {
             for output in std::mem::take(&mut self.outputs) {
                 match output {
@@ -71,11 +71,11 @@ impl Replica {
         let began = Instant::now();
         self.core.step(now, input, &mut self.outputs);
         *spent += began.elapsed();
-        self.settle(now, spent, replies);
+        self.drain(now, spent, replies);
     }
 }
 
-/// What the steps of each kind of core took.
+/// The time spent in each kind of core.
 #[derive(Default)]
 struct Spent {
     mirror: Duration,
@@ -129,7 +129,7 @@ impl Lab {
         panic!("the mirror does not serve: {:?}", lab.mirror.status());
     }
 
-    /// One input, and everything that follows from it; how many requests ended.
+    /// Processes one input and all its consequences, and returns how many requests completed.
     fn step(&mut self, input: mirror::Input) -> usize {
         let began = Instant::now();
         self.mirror.step(self.now, input, &mut self.outputs);
@@ -160,7 +160,7 @@ impl Lab {
         ended
     }
 
-    /// One request from its arrival to its end.
+    /// Runs one request to completion.
     fn request(&mut self, op: MirrorOp) {
         let id = self.next;
         self.next += 1;
@@ -169,14 +169,14 @@ impl Lab {
         if id.is_multiple_of(TICK_EVERY) {
             self.tick();
         }
-        // A flush may have to end first.
+        // The request may have to wait for a flush.
         for _ in 0..100 {
             if ended > 0 {
                 return;
             }
             ended += self.tick();
         }
-        panic!("request {id} does not end");
+        panic!("request {id} did not complete");
     }
 
     fn tick(&mut self) -> usize {
@@ -186,7 +186,7 @@ impl Lab {
             replica.step(self.now, Input::Heard { conn: ConnId(1) }, &mut self.spent.replicas, &mut ignored);
             replica.step(self.now, Input::Tick, &mut self.spent.replicas, &mut ignored);
         }
-        assert!(ignored.is_empty(), "an answer that comes by itself: {ignored:?}");
+        assert!(ignored.is_empty(), "unsolicited reply: {ignored:?}");
         self.step(mirror::Input::Tick)
     }
 }

@@ -1,5 +1,4 @@
-//! A storage node of md99: raft membership and metadata, the replica store and its server. A node never knows
-//! stripes.
+//! An md99 storage node: raft membership and metadata, the replica store and its server. A node does no striping.
 
 pub mod control;
 pub mod data;

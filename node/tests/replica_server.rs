@@ -65,7 +65,7 @@ async fn start(dir: &Path, engine: EngineKind) -> DataPlane {
     start_in(PoolPlace::Directory(dir.to_owned()), engine, 1).await
 }
 
-/// A gateway, or a node, on the wire.
+/// A gateway or a peer node that speaks the replica protocol.
 struct Client {
     stream: TcpStream,
     tag: u64,
@@ -180,12 +180,12 @@ fn code(reply: Reply) -> Code {
 const ENGINES: [EngineKind; 2] = [EngineKind::Blocking, EngineKind::IoUring];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_keeps_what_was_written_over_a_restart() {
+async fn written_data_survives_a_restart() {
     for engine in ENGINES {
         let dir = tempfile::tempdir().unwrap();
         let plane = start(dir.path(), engine).await;
         plane.create_replica(spec(10)).await.unwrap();
-        plane.create_replica(spec(10)).await.expect("again is harmless");
+        plane.create_replica(spec(10)).await.expect("creation is idempotent");
         let (mut client, info) = Client::attached(&plane, 10, attach_id(1, 1));
         assert_eq!((info.dirty, info.blocks, info.rebuilt), (0, SIZE / B as u64, false));
         let (small, large) = (pattern(1, 1), pattern(256, 2));
@@ -216,10 +216,10 @@ async fn a_replica_keeps_what_was_written_over_a_restart() {
         assert_eq!((info.held, info.incarnation), (AttachId::default(), Incarnation(2)), "it has restarted");
         assert_eq!((info.dirty, info.suspect, info.set.clean), (1, 1, CleanNo(1)));
         assert_eq!(client.bytes(512, 88).unwrap(), large[..88 * B]);
-        // Written after the last flush: old, new, or flagged.
+        // A block written after the last flush may be old, new or flagged.
         let last = client.bytes(3, 1);
         assert!(matches!(&last, Ok(b) if *b == small || *b == pattern(1, 3)) || last == Err(Code::Checksum));
-        // A block of the mirror lies at its place in the data file.
+        // A mirror's block has the same offset in the data file.
         let path = dir.path().join(format!("{}.data", id(10)));
         assert_eq!(std::fs::read(path).unwrap()[512 * B..600 * B], large[..88 * B]);
     }
@@ -247,8 +247,8 @@ async fn pipelined_requests_are_all_answered() {
     }
 }
 
-/// A replica in memory with every other block of its first region written, whose disk keeps the thread for so long with each
-/// read of that region, and of anything behind it. Also the request that hashes the region, in 128 pieces.
+/// A replica in memory with every other block of its first region written. Each read blocks the thread: for `region`
+/// within that region, and for `behind` beyond it. Also returns the request that hashes the region, in 128 pieces.
 async fn scattered(region: Duration, behind: Duration) -> (DataPlane, Client, Request) {
     let pool = MemPool::default();
     let plane = start_in(PoolPlace::Memory(pool.clone()), EngineKind::Blocking, 1).await;
@@ -281,12 +281,12 @@ async fn hashes_get_their_share_of_a_thread_that_is_always_busy() {
     client.send(&read);
     let tag = client.send(&hashes);
     let answered = (0..60).any(|_| {
-        // It comes while the thread is busy with the one before.
+        // This request arrives while the thread is busy with the previous one.
         std::thread::sleep(Duration::from_millis(50));
         client.send(&read);
         client.receive().unwrap().0 == tag
     });
-    assert!(answered, "a piece a turn, however long turns are");
+    assert!(answered, "hashing got only one piece per turn");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -324,18 +324,18 @@ async fn copies_go_from_node_to_node() {
         assert!(target.bytes(300, 5).unwrap().iter().all(|b| *b == 0));
         assert_eq!(target.bytes(305, 17).unwrap(), data[49 * B..66 * B]);
         assert!(target.bytes(322, 1).unwrap().iter().all(|b| *b == 0), "not named, not copied");
-        // Under another attach than the destination's.
+        // The copy names an attach that the destination does not have.
         assert_eq!(code(source.ask(copy(attach_id(1, 1), to.addr().to_string())).unwrap()), Code::PeerRefused);
         let nobody = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         assert_eq!(code(source.ask(copy(attach_id(1, 2), nobody.to_string())).unwrap()), Code::PeerUnreachable);
-        // The destination's process is gone, and comes back elsewhere.
+        // The destination restarts at another address.
         to.shutdown().await;
         assert_eq!(code(source.ask(copy(attach_id(1, 2), to.addr().to_string())).unwrap()), Code::PeerUnreachable);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_two_gateways_the_newer_attach_fences_the_older() {
+async fn a_newer_attach_fences_the_older_gateway() {
     let dir = tempfile::tempdir().unwrap();
     let plane = start(dir.path(), EngineKind::Auto).await;
     plane.create_replica(spec(10)).await.unwrap();
@@ -350,7 +350,7 @@ async fn of_two_gateways_the_newer_attach_fences_the_older() {
     }
     assert_eq!(code(old.attach(10, attach_id(1, 2))), Code::Superseded);
     assert_eq!(new.bytes(0, 1).unwrap(), pattern(1, 1));
-    // Its connection ends: so does its attach.
+    // Closing the connection ends the attach.
     drop(new);
     let (mut third, info) = Client::attached(&plane, 10, attach_id(2, 2));
     assert_eq!(info.held, attach_id(2, 1));
@@ -359,7 +359,7 @@ async fn of_two_gateways_the_newer_attach_fences_the_older() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_no_frame_closes_its_connection_and_nothing_else() {
+async fn an_invalid_frame_closes_only_its_connection() {
     let dir = tempfile::tempdir().unwrap();
     let plane = start(dir.path(), EngineKind::Auto).await;
     plane.create_replica(spec(10)).await.unwrap();
@@ -372,14 +372,14 @@ async fn what_is_no_frame_closes_its_connection_and_nothing_else() {
     };
     let encoded = |request: &Request| request.encode(1, attach_id(1, 1), 1).head.to_vec();
     let closes = |mut stream: TcpStream, bytes: &[u8]| {
-        // It may be closed before all of it was taken.
+        // The node may close the connection before it has read everything.
         let _ = stream.write_all(bytes);
         let mut rest = Vec::new();
         let ended = stream.read_to_end(&mut rest);
         assert!(!matches!(&ended, Err(e) if e.kind() == ErrorKind::WouldBlock), "still open");
         rest
     };
-    // Before the greeting.
+    // Before the handshake.
     let mut flipped = encoded(&hello(1));
     flipped[20] ^= 1;
     let mut spoiled = encoded(&hello(1));
@@ -390,7 +390,7 @@ async fn what_is_no_frame_closes_its_connection_and_nothing_else() {
     let refused = closes(Client::raw(&plane), &encoded(&hello(5)));
     let header = Header::decode(refused[..HEADER_LEN].try_into().unwrap()).unwrap();
     assert_eq!((header.kind, header.code), (Kind::Hello, Code::UnknownReplica as u32));
-    // After it.
+    // After the handshake.
     let mut too_long = Header {
         kind: Kind::Write,
         is_reply: false,
@@ -412,7 +412,7 @@ async fn what_is_no_frame_closes_its_connection_and_nothing_else() {
         let client = Client::gateway(&plane);
         assert!(closes(client.stream, bytes).is_empty());
     }
-    // A request that makes no sense is only refused.
+    // An invalid request in a valid frame is only refused.
     let mut client = Client::gateway(&plane);
     assert_eq!(client.bytes(0, 1), Err(Code::NotAttached));
     assert_eq!(code(client.attach(99, attach_id(1, 1))), Code::UnknownReplica);
@@ -436,7 +436,7 @@ async fn more_requests_than_allowed_close_the_connection() {
     let plane = start_in(PoolPlace::Memory(place.clone()), EngineKind::Blocking, 1).await;
     plane.create_replica(spec(10)).await.unwrap();
     let (mut client, _) = Client::attached(&plane, 10, attach_id(1, 1));
-    // The page cache would answer as fast as requests come: let the gateway send them in one go, unread.
+    // The page cache would answer as fast as requests arrive, so send them all at once without reading.
     let mut bytes = Vec::new();
     for tag in 0..=proto::limits::MAX_ATTACH_IN_FLIGHT as u64 {
         let copy = Request::CopyTo {
@@ -469,7 +469,7 @@ async fn made(dir: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lost_metadata_is_refused_until_the_cluster_says_that_the_replica_belongs_here() {
+async fn a_replica_with_lost_metadata_is_refused_until_its_placement_is_confirmed() {
     type Change = fn(&mut Vec<u8>);
     let both_copies: Change = |b| [100, B + 100].into_iter().for_each(|at| b[at] ^= 1);
     let cut: Change = |b| b.truncate(3 * B);
@@ -488,7 +488,7 @@ async fn lost_metadata_is_refused_until_the_cluster_says_that_the_replica_belong
         plane.open_replica(spec(10), || true).await.unwrap();
         let (mut client, info) = Client::attached(&plane, 10, attach_id(4, 1));
         assert_eq!((info.rebuilt, info.dirty, info.suspect), (true, 8, 8));
-        assert_eq!(client.bytes(0, 1), Err(Code::Checksum), "kept, but not believed");
+        assert_eq!(client.bytes(0, 1), Err(Code::Checksum), "the data is kept but unverified");
         let Reply::Hashes(hashes) =
             client.ask(Request::Hashes { block: BlockIndex(0), count: 1, key: [0; 32] }).unwrap()
         else {
@@ -500,25 +500,25 @@ async fn lost_metadata_is_refused_until_the_cluster_says_that_the_replica_belong
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn missing_files_are_made_anew_only_when_allowed() {
+async fn missing_files_are_recreated_only_when_allowed() {
     let dir = tempfile::tempdir().unwrap();
     let plane = start(dir.path(), EngineKind::Auto).await;
     let problem = plane.open_replica(spec(10), || false).await.unwrap_err();
     assert!(matches!(problem, ReplicaProblem::Files(FileProblem::Missing { .. })), "{problem}");
-    // As on the mount point of a file system that is not mounted.
+    // This looks like the mount point of an unmounted file system.
     for problem in
         [plane.open_replica(spec(10), || true).await.unwrap_err(), plane.create_replica(spec(11)).await.unwrap_err()]
     {
         assert!(problem.to_string().contains("is its file system mounted?"), "{problem}");
     }
-    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "nothing was made");
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "nothing was created");
     let mark = dir.path().join("md99-pool");
     std::fs::write(&mark, "").unwrap();
     plane.open_replica(spec(10), || true).await.unwrap();
     let (mut client, info) = Client::attached(&plane, 10, attach_id(1, 1));
     assert_eq!((info.rebuilt, info.dirty), (true, 8));
     assert!(client.bytes(0, 1).is_ok());
-    // Two disks have changed places.
+    // Two disks' mount points are swapped.
     let whose = std::fs::read_to_string(&mark).unwrap();
     std::fs::write(&mark, whose.replace("pool p", "pool q")).unwrap();
     let problem = plane.open_replica(spec(11), || true).await.unwrap_err().to_string();
@@ -526,7 +526,7 @@ async fn missing_files_are_made_anew_only_when_allowed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_disk_that_can_not_be_read_for_a_while_is_no_lost_replica() {
+async fn a_temporary_read_error_does_not_count_as_a_lost_replica() {
     let pool = MemPool::default();
     let plane = start_in(PoolPlace::Memory(pool.clone()), EngineKind::Blocking, 1).await;
     plane.create_replica(spec(10)).await.unwrap();
@@ -573,10 +573,10 @@ async fn foreign_files_are_refused_and_left_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_creation_that_was_cut_short_is_begun_anew() {
+async fn an_interrupted_creation_is_repeated() {
     let dir = tempfile::tempdir().unwrap();
     made(dir.path()).await;
-    // As if the superblocks had not been written: bitmaps are there, data is not.
+    // Simulate a crash before the superblocks were written: there are bitmaps, but no data.
     damage(dir.path(), 10, "meta", |b| b[..2 * B].fill(0));
     let data = dir.path().join(format!("{}.data", id(10)));
     let empty = std::fs::File::create(&data).unwrap();
@@ -609,10 +609,10 @@ async fn a_deleted_replica_is_unknown_and_its_files_are_gone() {
     client.done(write(0, &pattern(256, 1)));
     assert!(plane.pool_usage().await[0].taken >= 1 << 20);
     plane.delete_replica(spec(10).volume, spec(10).replica, "p", true).await.unwrap();
-    plane.delete_replica(spec(10).volume, spec(10).replica, "p", true).await.expect("again is harmless");
+    plane.delete_replica(spec(10).volume, spec(10).replica, "p", true).await.expect("deletion is idempotent");
     let left: Vec<_> = std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
     assert_eq!(left, ["md99-pool"]);
-    // Where the pool is not mounted nobody knows.
+    // In an unmounted pool, the node cannot tell whether the replica is gone.
     std::fs::remove_file(dir.path().join("md99-pool")).unwrap();
     let unknown = plane.delete_replica(spec(10).volume, spec(10).replica, "p", true).await.unwrap_err();
     assert!(matches!(unknown, ReplicaProblem::Files(FileProblem::Unmounted { .. })), "{unknown}");
@@ -623,7 +623,7 @@ async fn a_deleted_replica_is_unknown_and_its_files_are_gone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_disk_is_answered_and_spares_the_neighbours() {
+async fn a_full_disk_returns_no_space_and_spares_other_replicas() {
     let pool = MemPool::default();
     let plane = start_in(PoolPlace::Memory(pool.clone()), EngineKind::Blocking, 1).await;
     plane.create_replica(spec(10)).await.unwrap();
@@ -639,7 +639,7 @@ async fn a_full_disk_is_answered_and_spares_the_neighbours() {
     assert_eq!(client.bytes(0, 1).unwrap(), pattern(1, 3));
 }
 
-/// A real full file system, where we may mount one.
+/// Uses a real full file system, if the test may mount one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_file_system_is_answered_with_no_space() {
     let dir = tempfile::tempdir().unwrap();
@@ -647,7 +647,7 @@ async fn a_full_file_system_is_answered_with_no_space() {
         std::process::Command::new("mount").args(args).arg(dir.path()).status().is_ok_and(|s| s.success())
     };
     if !mount(&["-t", "tmpfs", "-o", "size=2m", "tmpfs"]) {
-        println!("may not mount a tmpfs here: nothing was shown");
+        println!("skipped: cannot mount a tmpfs");
         return;
     }
     for engine in ENGINES {
@@ -673,7 +673,7 @@ async fn a_full_file_system_is_answered_with_no_space() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_whose_sync_failed_is_opened_again_as_a_restarted_one() {
+async fn a_replica_reopens_as_restarted_after_a_failed_sync() {
     let pool = MemPool::default();
     let plane = start_in(PoolPlace::Memory(pool.clone()), EngineKind::Blocking, 1).await;
     plane.create_replica(spec(10)).await.unwrap();
@@ -682,17 +682,17 @@ async fn a_replica_whose_sync_failed_is_opened_again_as_a_restarted_one() {
     client.done(write(0, &pattern(1, 1)));
     pool.set_fault(Some(Arc::new(|io| matches!(io, DiskIo::Sync { .. }).then_some(DiskError::Io))));
     assert_eq!(code(client.ask(Request::Flush { flush: FlushNo(1) }).unwrap()), Code::FlushFailed);
-    // Until it has been opened again in vain.
+    // Wait until one attempt to reopen it has failed.
     tokio::time::sleep(Duration::from_millis(1_200)).await;
     pool.set_fault(None);
     assert_eq!(client.bytes(0, 1), Err(Code::Faulted));
     let state = plane.replica(spec(10).volume, spec(10).replica).await.unwrap().state;
     assert!(matches!(state, ReplicaState::Faulted { .. }), "{state:?}");
     let (_, other) = Client::attached(&plane, 11, attach_id(1, 1));
-    assert_eq!(other.dirty, 0, "its neighbour is well");
+    assert_eq!(other.dirty, 0, "the other replica is unaffected");
     let until = Instant::now() + Duration::from_secs(10);
     let info = loop {
-        assert!(Instant::now() < until, "it never came back");
+        assert!(Instant::now() < until, "the replica did not reopen");
         match Client::gateway(&plane).attach(10, attach_id(1, 2)) {
             Reply::Attached(info) => break info,
             Reply::Failed { code: Code::Faulted | Code::Busy, .. } => {
@@ -705,7 +705,7 @@ async fn a_replica_whose_sync_failed_is_opened_again_as_a_restarted_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_large_replica_costs_next_to_nothing_until_it_is_written() {
+async fn a_large_replica_takes_little_space_until_it_is_written() {
     let dir = tempfile::tempdir().unwrap();
     let plane = start(dir.path(), EngineKind::Auto).await;
     let began = Instant::now();
@@ -720,7 +720,7 @@ async fn a_large_replica_costs_next_to_nothing_until_it_is_written() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_failed_sync_may_have_dropped_does_not_count_as_kept() {
+async fn the_cache_is_not_intact_after_a_failed_sync() {
     // R9
     let pool = MemPool::default();
     let plane = start_in(PoolPlace::Memory(pool.clone()), EngineKind::Blocking, 1).await;
@@ -732,12 +732,12 @@ async fn what_a_failed_sync_may_have_dropped_does_not_count_as_kept() {
     let plane = start_in(PoolPlace::Memory(pool.clone()), EngineKind::Blocking, 2).await;
     plane.open_replica(spec(10), || false).await.unwrap();
     let (mut client, info) = Client::attached(&plane, 10, attach_id(1, 2));
-    assert!(info.kept, "only a process has ended");
+    assert!(info.kept, "a process restart leaves the cache intact");
     // One sync fails while a replica is being opened, one while another is open.
     pool.set_fault(Some(Arc::new(|io| matches!(io, DiskIo::Sync { .. }).then_some(DiskError::Io))));
     plane.open_replica(spec(11), || false).await.unwrap_err();
     assert_eq!(code(client.ask(Request::Flush { flush: FlushNo(1) }).unwrap()), Code::FlushFailed);
-    // Before it is opened again: that would fail as well, and end the era by itself.
+    // Clear the fault before the reopen, which would also fail and end the page-cache generation by itself.
     pool.set_fault(None);
     plane.open_replica(spec(11), || false).await.unwrap();
     let until = Instant::now() + Duration::from_secs(10);
@@ -753,7 +753,7 @@ async fn what_a_failed_sync_may_have_dropped_does_not_count_as_kept() {
     }
 }
 
-/// A volume of one mirror with these replicas, each on a node of its own; one of them is in sync.
+/// A volume with one mirror of these replicas, each on its own node. Only `member` is in sync.
 fn volume_on(replicas: &[(u128, SocketAddr)], member: u128) -> VolumeConfig {
     let def = |(node, (replica, addr)): (u64, &(u128, SocketAddr))| ReplicaDef {
         replica: ReplicaId(id(*replica)),
@@ -787,7 +787,7 @@ fn volume_on(replicas: &[(u128, SocketAddr)], member: u128) -> VolumeConfig {
     }
 }
 
-/// Opens a volume on this thread; it runs as long as somebody may still tell it something.
+/// Opens a volume on this thread. It runs until the command sender is dropped.
 fn open(config: VolumeConfig) -> (Rc<Volume>, mpsc::UnboundedSender<VolumeCommand>) {
     let (events, _) = mpsc::unbounded_channel();
     let (commander, commands) = mpsc::unbounded_channel();
@@ -796,18 +796,18 @@ fn open(config: VolumeConfig) -> (Rc<Volume>, mpsc::UnboundedSender<VolumeComman
     (volume, commander)
 }
 
-/// A machine has written a block to its replica, and was turned off in order.
-async fn turned_off(pool: &MemPool) {
+/// Writes a block to a replica, and shuts its node down cleanly.
+async fn write_and_shut_down(pool: &MemPool) {
     let plane = start_in(PoolPlace::Memory(pool.clone()), EngineKind::Blocking, 1).await;
     plane.create_replica(spec(10)).await.unwrap();
     Client::attached(&plane, 10, attach_id(1, 1)).0.done(write(0, &pattern(1, 1)));
     plane.shutdown().await;
 }
 
-/// The same machine when it has booted: the journal counts no more.
+/// That node after a reboot, which invalidates the journal.
 async fn rebooted() -> DataPlane {
     let pool = MemPool::default();
-    turned_off(&pool).await;
+    write_and_shut_down(&pool).await;
     pool.open(ReplicaId(id(10)), false).unwrap().end_era();
     let plane = start_in(PoolPlace::Memory(pool), EngineKind::Blocking, 2).await;
     plane.open_replica(spec(10), || false).await.unwrap();
@@ -815,7 +815,7 @@ async fn rebooted() -> DataPlane {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_volume_whose_replicas_all_lost_power_tells_its_initiators() {
+async fn power_loss_on_all_replicas_is_reported_to_initiators() {
     // R8
     let plane = rebooted().await;
     let nobody = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
@@ -824,14 +824,15 @@ async fn a_volume_whose_replicas_all_lost_power_tells_its_initiators() {
         let (volume, _commander) = open(config);
         let mut state = volume.watch();
         let told = state.wait_for(|state| state.power_on == 1);
-        let told = tokio::time::timeout(Duration::from_secs(10), told).await.expect("nobody is told").unwrap();
-        assert_eq!(told.own_lost, 0, "this session has acknowledged nothing that is lost");
+        let told =
+            tokio::time::timeout(Duration::from_secs(10), told).await.expect("the loss was not reported").unwrap();
+        assert_eq!(told.own_lost, 0, "this session acknowledged none of the lost writes");
     };
     tokio::task::LocalSet::new().run_until(served).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_disk_that_hangs_holds_up_no_replica_of_another_pool() {
+async fn a_hung_disk_does_not_block_another_pool() {
     let (bad, good) = (MemPool::default(), MemPool::default());
     let pool = |name: &str, pool: &MemPool| {
         let place = PoolPlace::Memory(pool.clone());
@@ -861,22 +862,22 @@ async fn a_disk_that_hangs_holds_up_no_replica_of_another_pool() {
     while !began.load(Ordering::Relaxed) {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    // Served by the other data thread: memory is written in place.
+    // This volume uses the other data thread, because I/O on memory runs inline.
     let other = ReplicaSpec { volume: VolumeId(id(1)), pool: "q".to_owned(), ..spec(11) };
     let second = tokio::time::timeout(Duration::from_secs(10), plane.create_replica(other)).await;
     hangs.store(false, Ordering::Relaxed);
     first.await.unwrap().unwrap();
-    second.expect("it waits for another pool's disk").unwrap();
+    second.expect("the replica waits for another pool's disk").unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_that_says_nothing_is_not_waited_for() {
+async fn a_copy_to_a_silent_peer_times_out() {
     let dir = tempfile::tempdir().unwrap();
     let plane = start(dir.path(), EngineKind::Auto).await;
     plane.create_replica(spec(10)).await.unwrap();
     let (mut source, _) = Client::attached(&plane, 10, attach_id(1, 1));
     source.done(write(0, &pattern(1, 1)));
-    // The first only accepts; the second greets, too.
+    // The first peer only accepts. The second also answers the handshake.
     for greets in [false, true] {
         let peer = TcpListener::bind("127.0.0.1:0").unwrap();
         let addr = peer.local_addr().unwrap().to_string();
@@ -886,7 +887,7 @@ async fn a_peer_that_says_nothing_is_not_waited_for() {
                 let hello = Reply::Done(Kind::Hello).encode(0, AttachId::default(), 0);
                 stream.write_all(&hello.head).unwrap();
             }
-            // Until it is given up.
+            // Read until the node closes the connection.
             let _ = stream.read_to_end(&mut Vec::new());
         });
         let target = CopyTarget { addr, replica: ReplicaId(id(11)), attach: attach_id(1, 2) };
@@ -897,7 +898,7 @@ async fn a_peer_that_says_nothing_is_not_waited_for() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_older_replica_that_becomes_the_set_is_a_loss_of_the_volume_itself() {
+async fn falling_back_to_an_older_replica_counts_as_a_loss_of_this_session() {
     // R8, R9
     let plane = start_in(PoolPlace::Memory(MemPool::default()), EngineKind::Blocking, 1).await;
     plane.create_replica(spec(10)).await.unwrap();
@@ -908,14 +909,18 @@ async fn an_older_replica_that_becomes_the_set_is_a_loss_of_the_volume_itself() 
         let mut state = volume.watch();
         commander.send(VolumeCommand::Recover).unwrap();
         let told = state.wait_for(|state| state.power_on == 1);
-        let own = tokio::time::timeout(Duration::from_secs(30), told).await.expect("nobody is told").unwrap().own_lost;
-        assert_eq!(own, 1, "who began anew has lost what was acknowledged, too");
+        let own = tokio::time::timeout(Duration::from_secs(30), told)
+            .await
+            .expect("the loss was not reported")
+            .unwrap()
+            .own_lost;
+        assert_eq!(own, 1, "this session lost acknowledged writes");
     };
     tokio::task::LocalSet::new().run_until(served).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_has_moved_is_found_though_another_one_has_its_old_address() {
+async fn a_moved_node_is_found_although_another_node_has_its_old_address() {
     let other = start_in(PoolPlace::Memory(MemPool::default()), EngineKind::Blocking, 1).await;
     let plane = start_in(PoolPlace::Memory(MemPool::default()), EngineKind::Blocking, 1).await;
     plane.create_replica(spec(10)).await.unwrap();
@@ -930,7 +935,7 @@ async fn a_node_that_has_moved_is_found_though_another_one_has_its_old_address()
             };
             let came = tokio::time::timeout(Duration::from_secs(10), stands).await;
             assert!(came.is_ok(), "{wanted:?}: {:?}", volume.status());
-            // The second time it is no news.
+            // Repeating the same address changes nothing.
             commander.send(VolumeCommand::NodeAt { node: NodeId(1), addr: plane.addr().to_string() }).unwrap();
         }
     };
@@ -938,14 +943,14 @@ async fn a_node_that_has_moved_is_found_though_another_one_has_its_old_address()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_does_not_greet_is_tried_again() {
+async fn a_connection_without_a_handshake_reply_is_retried() {
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let config = volume_on(&[(10, silent.local_addr().unwrap())], 10);
     let served = async {
         let _open = open(config);
         let _first = silent.accept().await.unwrap();
         let again = tokio::time::timeout(Duration::from_secs(10), silent.accept()).await;
-        again.expect("the first connection is waited for").unwrap();
+        again.expect("the gateway did not reconnect").unwrap();
     };
     tokio::task::LocalSet::new().run_until(served).await;
 }
@@ -960,7 +965,7 @@ impl CompletionSink for Answers {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_abort_ends_the_one_request_that_it_names() {
+async fn an_abort_ends_only_the_request_that_it_names() {
     // R4
     let nobody = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let config = volume_on(&[(10, nobody)], 10);
@@ -1020,7 +1025,7 @@ async fn r7_a_late_answer_does_not_count_for_a_copy_that_was_ordered_after_a_fau
         stream
     });
     let (mut source, _) = Client::attached(&plane, 10, attach_id(1, 1));
-    // Every other block: four times 32 copies, numbered on and on.
+    // Every other block: four batches of 32 copies with consecutive tokens.
     (0..4).for_each(|_| _ = source.send(&copy_to(late_addr, 0x5555_5555_5555_5555)));
     taken.recv_timeout(Duration::from_secs(10)).expect("they are sent");
     pool.set_fault(Some(Arc::new(|io| matches!(io, DiskIo::Sync { .. }).then_some(DiskError::Io))));
@@ -1036,26 +1041,26 @@ async fn r7_a_late_answer_does_not_count_for_a_copy_that_was_ordered_after_a_fau
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     };
-    // It counts from the beginning again: now it is among the same numbers.
+    // The new core numbers its operations from the start, so it now reuses the old core's tokens.
     (0..25).for_each(|_| assert!(source.bytes(0, 1).is_ok()));
     (0..4).for_each(|_| _ = source.send(&copy_to(silent_addr, 1)));
     source.done(Request::Ping);
     go.send(()).unwrap();
     for _ in 0..4 {
-        assert_eq!(code(source.receive().unwrap().1), Code::PeerUnreachable, "nobody has taken it");
+        assert_eq!(code(source.receive().unwrap().1), Code::PeerUnreachable, "no peer received this copy");
     }
     peer.join().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_acknowledged_is_there_after_a_machine_was_turned_off_in_order() {
+async fn acknowledged_writes_survive_a_clean_shutdown_and_reboot() {
     let plane = rebooted().await;
     let (mut client, _) = Client::attached(&plane, 10, attach_id(1, 2));
     assert_eq!(client.bytes(0, 1).unwrap(), pattern(1, 1));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_is_made_in_a_pool_that_was_unmounted_meanwhile() {
+async fn nothing_is_created_in_a_pool_that_was_unmounted_meanwhile() {
     let dir = tempfile::tempdir().unwrap();
     let plane = start(dir.path(), EngineKind::Auto).await;
     plane.create_replica(spec(10)).await.unwrap();
@@ -1066,7 +1071,7 @@ async fn nothing_is_made_in_a_pool_that_was_unmounted_meanwhile() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r1_pings_keep_an_attach_alive_that_asks_for_nothing() {
+async fn r1_pings_keep_an_idle_attach_alive() {
     let plane = start_in(PoolPlace::Memory(MemPool::default()), EngineKind::Blocking, 1).await;
     plane.create_replica(spec(10)).await.unwrap();
     let mut client = Client::gateway(&plane);
@@ -1082,12 +1087,12 @@ async fn r1_pings_keep_an_attach_alive_that_asks_for_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_reads_no_more_requests_says_that_it_lives() {
+async fn a_node_sends_keepalives_during_backpressure() {
     let pool = MemPool::default();
-    turned_off(&pool).await;
+    write_and_shut_down(&pool).await;
     let plane = start_in(PoolPlace::Memory(pool.clone()), EngineKind::Blocking, 2).await;
     plane.open_replica(spec(10), || false).await.unwrap();
-    // For two seconds it tries to read a page of the block map.
+    // Reading a page of the block map blocks for two seconds.
     let map = |io: &DiskIo| matches!(io, DiskIo::Read { file: FileKind::Meta, .. }).then_some(DiskError::Io);
     pool.set_fault(Some(Arc::new(map)));
     let (mut client, _) = Client::attached(&plane, 10, attach_id(1, 2));
@@ -1096,7 +1101,7 @@ async fn a_node_that_reads_no_more_requests_says_that_it_lives() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_else_may_read_a_pool() {
+async fn only_the_owner_can_read_a_pool() {
     let dir = tempfile::tempdir().unwrap();
     let pool = dir.path().join("pool");
     let plane = start(&pool, EngineKind::Auto).await;
@@ -1120,7 +1125,7 @@ async fn a_pool_that_is_not_mounted_offers_no_space() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_is_asked_for_twice_at_a_time_is_made_once() {
+async fn concurrent_creations_create_a_replica_once() {
     let dir = tempfile::tempdir().unwrap();
     let plane = start(dir.path(), EngineKind::Auto).await;
     let (one, two) = tokio::join!(plane.create_replica(spec(10)), plane.create_replica(spec(10)));
@@ -1129,7 +1134,7 @@ async fn a_replica_that_is_asked_for_twice_at_a_time_is_made_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_volume_that_nobody_uses_keeps_its_replica() {
+async fn an_idle_volume_keeps_its_replica_in_sync() {
     let plane = start_in(PoolPlace::Memory(MemPool::default()), EngineKind::Blocking, 1).await;
     plane.create_replica(spec(10)).await.unwrap();
     let config = volume_on(&[(10, plane.addr())], 10);
@@ -1147,7 +1152,7 @@ async fn a_volume_that_nobody_uses_keeps_its_replica() {
         let since = tokio::time::timeout(Duration::from_secs(10), reached).await.expect("it is reached");
         tokio::time::sleep(Duration::from_secs(4)).await;
         let replica = volume.status()[0].replicas[0].clone();
-        assert_eq!((replica.standing, replica.since), (Standing::InSync, since), "it was lost meanwhile");
+        assert_eq!((replica.standing, replica.since), (Standing::InSync, since), "the replica was evicted meanwhile");
     };
     tokio::task::LocalSet::new().run_until(served).await;
 }

@@ -1,4 +1,4 @@
-//! One connection: bytes in, requests out; replies in, bytes out.
+//! One connection: decodes requests, queues replies and applies backpressure.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -16,19 +16,19 @@ use super::now_ms;
 use super::shard::{ReplicaCell, Shard};
 use crate::replica::ConnId;
 
-/// Reads of one connection before others have their turn.
+/// Socket reads before the connection yields to other tasks.
 const READS_PER_TURN: usize = 4;
-/// Bytes of replies that wait for a slow reader, and of block data that requests in flight bring or will bring.
-/// At either, no more requests are read from the connection.
+/// The limit, in bytes, both for queued replies and for the payloads of requests in flight. At either limit, the
+/// connection stops reading requests.
 const MAX_QUEUED: usize = 32 << 20;
-/// Block data below this isn't counted; 256 such requests per attach are 16 MiB.
-const COUNTED: usize = 64 << 10;
-/// Where requests are not read the gateway's pings are not either: it is told so often that the node lives.
-const SIGN_OF_LIFE: Duration = Duration::from_millis(500);
-/// Attaches of one connection; one more closes it.
+/// Smaller payloads are not counted. The 256 requests of an attach can hold 16 MiB of them.
+const MIN_COUNTED_BYTES: usize = 64 << 10;
+/// While the connection reads no requests it cannot see pings, so it sends a ping reply at this interval.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
+/// Attaches per connection. Further ones are answered `Busy`.
 pub(super) const MAX_CHANNELS: usize = 256;
 
-/// A greeted connection, as its shard sees it.
+/// A connection that has completed its handshake.
 pub(super) struct Conn {
     pub(super) id: ConnId,
     pub(super) role: PeerRole,
@@ -36,14 +36,14 @@ pub(super) struct Conn {
     pub(super) name: String,
     stream: OwnedWriteHalf,
     out: RefCell<Outgoing>,
-    /// Block data of large requests in flight.
+    /// Payload bytes of each large request in flight, by channel and tag.
     large: RefCell<BTreeMap<(u32, u64), usize>>,
     large_bytes: Cell<usize>,
     wake: Notify,
     closing: Cell<bool>,
     /// The replica behind each channel.
     pub(super) channels: RefCell<BTreeMap<u32, Rc<ReplicaCell>>>,
-    /// When its replicas were last told that it lives.
+    /// When the liveness of its attaches was last renewed.
     pub(super) renewed_ms: Cell<u64>,
 }
 
@@ -77,27 +77,27 @@ impl Conn {
         self.wake_if(!might_read && self.may_read());
     }
 
-    /// The task sleeps without reading at a limit: whoever takes the connection below it says so.
+    /// At a limit the task sleeps without reading, so the code that frees room must wake it.
     fn wake_if(&self, due: bool) {
         if due {
             self.wake.notify_one();
         }
     }
 
-    /// Counts the block data of a request that came in.
+    /// Counts the payload of a received request.
     fn count(&self, header: &Header, request: &Request) {
         let bytes = match request {
             Request::Read { count, .. } => *count as usize * proto::limits::BLOCK_SIZE as usize,
             _ => header.payload_len as usize,
         };
-        if bytes >= COUNTED {
-            // Two with one tag are no gateway's, and count as one.
+        if bytes >= MIN_COUNTED_BYTES {
+            // A correct gateway never reuses a tag in flight. Duplicates count once.
             let before = self.large.borrow_mut().insert((header.channel, header.tag), bytes).unwrap_or_default();
             self.large_bytes.set(self.large_bytes.get() + bytes - before);
         }
     }
 
-    /// Sends what the socket takes; the connection's task sends the rest.
+    /// Sends as much as the socket accepts. The connection's task sends the rest.
     pub(super) fn flush(&self) {
         let might_read = self.may_read();
         if self.send().is_err() {
@@ -106,8 +106,8 @@ impl Conn {
         self.wake_if(!self.out.borrow().is_empty() || !might_read && self.may_read());
     }
 
-    /// Answers a ping that may lie behind what is not read.
-    fn show_life(&self) {
+    /// Answers a ping that may be waiting behind unread requests.
+    fn send_keepalive(&self) {
         self.push((0, 0), Reply::Done(Kind::Ping).encode(0, AttachId::default(), 0));
         self.flush();
     }
@@ -142,20 +142,20 @@ impl Conn {
 enum End {
     #[error(transparent)]
     Io(#[from] io::Error),
-    #[error("it sent something that is no frame: {0}")]
+    #[error("invalid frame: {0}")]
     Frame(#[from] FrameError),
     #[error("closed by the peer")]
     Closed,
-    #[error("closed here")]
+    #[error("closed by this node")]
     Closing,
 }
 
-/// Serves a greeted connection until it ends. `reader` holds what came after the greeting.
+/// Serves a connection until it ends. `reader` holds the bytes that followed the handshake.
 pub(super) async fn serve(shard: Shard, conn: Rc<Conn>, incoming: OwnedReadHalf, reader: FrameReader) {
     let end = run(&shard, &conn, incoming, reader).await;
     let (volume, peer) = (conn.volume, &conn.name);
     match end {
-        End::Frame(error) => tracing::warn!(%volume, peer, %error, "bad frame: connection closed"),
+        End::Frame(error) => tracing::warn!(%volume, peer, %error, "invalid frame; closing the connection"),
         other => tracing::debug!(%volume, peer, end = %other, "connection ended"),
     }
     shard.lost(&conn);
@@ -165,20 +165,20 @@ async fn run(shard: &Shard, conn: &Rc<Conn>, mut incoming: OwnedReadHalf, mut re
     let mut requests = Vec::new();
     let mut reads = 0;
     loop {
-        // First of all what came behind the greeting.
+        // On the first pass, these are the requests that followed the handshake.
         if let Err(end) = take_all(shard, conn, &mut reader, &mut requests) {
             return end;
         }
         reads += 1;
         if reads % READS_PER_TURN == 0 {
-            // Others on this thread have their turn, their disks and sockets among them.
+            // Let the thread's other sockets and disks make progress.
             tokio::task::yield_now().await;
         }
         loop {
             if conn.closing.get() {
                 return End::Closing;
             }
-            // A read that did not fill its space was the last for now, and knows it: no system call says so again.
+            // Tokio treats a short read as a drained socket, which saves the system call that would return `EAGAIN`.
             tokio::select! {
                 biased;
                 read = async { incoming.read_buf(&mut reader.space()).await }, if conn.may_read() => match read {
@@ -192,18 +192,18 @@ async fn run(shard: &Shard, conn: &Rc<Conn>, mut incoming: OwnedReadHalf, mut re
                     }
                 }
                 () = conn.wake.notified() => {}
-                // Where replies are queued they will be a sign.
-                () = async { tokio::time::sleep(SIGN_OF_LIFE).await },
+                // Queued replies already show that the node is alive.
+                () = async { tokio::time::sleep(KEEPALIVE_INTERVAL).await },
                     if conn.role == PeerRole::Gateway && !conn.may_read() && conn.out.borrow().is_empty() =>
                 {
-                    conn.show_life();
+                    conn.send_keepalive();
                 }
             }
         }
     }
 }
 
-/// Hands every whole request that has come to the shard, in one batch. What came before a bad frame still counts.
+/// Passes all complete requests to the shard in one batch. Requests that precede an invalid frame are still served.
 fn take_all(
     shard: &Shard,
     conn: &Rc<Conn>,
@@ -234,7 +234,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn whoever_takes_a_connection_below_its_limit_wakes_it() {
+    async fn dropping_below_the_limit_wakes_the_connection() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (near, far) = tokio::join!(TcpStream::connect(listener.local_addr().unwrap()), listener.accept());
         let (_incoming, outgoing) = near.unwrap().into_split();
@@ -245,7 +245,7 @@ mod tests {
             conn.count(&Header::decode(frame.head.first_chunk().unwrap()).unwrap(), &read);
         }
         assert!(!conn.may_read());
-        conn.show_life();
+        conn.send_keepalive();
         let (mut reader, mut far) = (FrameReader::default(), far.unwrap().0);
         far.read_buf(&mut reader.space()).await.unwrap();
         assert_eq!(reader.reply().unwrap().expect("a whole one").1, Reply::Done(Kind::Ping));
@@ -254,8 +254,8 @@ mod tests {
         conn.push((1, 0), refused.encode(1, AttachId::default(), 0));
         conn.flush();
         assert!(conn.may_read());
-        tokio::time::timeout(Duration::from_secs(5), conn.wake.notified()).await.expect("it sleeps on");
-        // Another one with the tag of one that is out, and of another length.
+        tokio::time::timeout(Duration::from_secs(5), conn.wake.notified()).await.expect("the task was not woken");
+        // A request that reuses a tag in flight, with a different length.
         let read = Request::Read { block: BlockIndex(0), count: 64 };
         let frame = read.encode(1, AttachId::default(), 1);
         conn.count(&Header::decode(frame.head.first_chunk().unwrap()).unwrap(), &read);
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn r11_whoever_does_not_take_his_answers_is_read_no_further() {
+    async fn r11_a_peer_that_reads_no_replies_gets_backpressure() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (near, _far) = tokio::join!(TcpStream::connect(listener.local_addr().unwrap()), listener.accept());
         let (_incoming, outgoing) = near.unwrap().into_split();

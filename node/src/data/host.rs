@@ -1,5 +1,5 @@
-//! Where the data plane meets the control plane: replicas that the metadata places here are made, opened, and
-//! deleted against their tombstones.
+//! Connects the data plane to the control plane. Creates and opens the replicas that the metadata places on this node,
+//! and deletes those that have a tombstone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -23,16 +23,16 @@ use crate::lvm::health::PoolReport;
 use crate::raft::driver::Shown;
 use crate::store::EngineKind;
 
-/// What could not be opened is tried again after this time.
+/// A failed open is retried after this time.
 const RETRY: Duration = Duration::from_secs(5);
-/// And what could be is looked at again: a disk that failed may have come back without a replica's metadata.
-const LOOK_AGAIN: Duration = Duration::from_secs(30);
+/// Open replicas are rechecked after this time, because a failed disk may have come back without a replica's metadata.
+const RECHECK: Duration = Duration::from_secs(30);
 /// The shortest and longest pause between two rounds of LVM maintenance.
 const LVM_PAUSE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(20));
 /// Within those limits, a pause is this many times as long as the last report took.
 const LVM_PAUSE_FACTOR: u32 = 10;
 
-/// What a storage node's daemon starts its replica server with.
+/// The function with which a node's daemon starts its replica server.
 pub fn start_host() -> StartHost {
     Box::new(|context| Box::pin(start(context)))
 }
@@ -230,18 +230,18 @@ async fn start_openers(replicas: Arc<Replicas>) {
     }
 }
 
-/// Opens what was made before and is placed in `pool`, as soon as the metadata says so. A lost replica is made anew only
-/// when the metadata are confirmed: what was applied before that may name volumes that are gone.
+/// Opens the existing replicas of `pool` as soon as the metadata places them there. A lost replica is recreated only
+/// once the metadata is confirmed, because older metadata may name deleted volumes.
 async fn open_placed(replicas: Arc<Replicas>, pool: String) {
     let (plane, node, mut shown) = (&replicas.plane, replicas.node, replicas.shown.clone());
     let mut lvm_rounds = plane.lvm_pools().find(|lvm| lvm.settings().serves(&pool)).map(|lvm| lvm.rounds());
     let mut open: BTreeSet<ReplicaId> = BTreeSet::new();
-    let mut look_at = Instant::now();
+    let mut recheck_at = Instant::now();
     loop {
-        // However often the metadata change.
-        if Instant::now() >= look_at {
+        // Recheck on a timer, however often the metadata changes.
+        if Instant::now() >= recheck_at {
             open.clear();
-            look_at = Instant::now() + LOOK_AGAIN;
+            recheck_at = Instant::now() + RECHECK;
         }
         let view = shown.borrow_and_update().view.clone();
         let mut failed = false;
@@ -275,7 +275,7 @@ async fn open_placed(replicas: Arc<Replicas>, pool: String) {
             },
             // Maintenance may have closed a replica, or activated its volume.
             Some(()) = lvm_round => open.clear(),
-            () = tokio::time::sleep_until(if failed { look_at.min(Instant::now() + RETRY) } else { look_at }) => {}
+            () = tokio::time::sleep_until(if failed { recheck_at.min(Instant::now() + RETRY) } else { recheck_at }) => {}
         }
     }
 }
@@ -287,7 +287,7 @@ mod tests {
     use crate::metadata::state::tests::{Bench, definition};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn r12_a_lost_replica_is_made_anew_only_when_the_metadata_are_confirmed() {
+    async fn r12_a_lost_replica_is_recreated_only_with_confirmed_metadata() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("md99-pool"), "").unwrap();
         let place = PoolPlace::Directory(dir.path().to_owned());
@@ -305,17 +305,17 @@ mod tests {
         let (show, shows) = watch::channel(shown(false));
         let replicas = Replicas { plane: plane.clone(), node: NodeId(1), shown: shows, failures: Mutex::default() };
         let opener = tokio::spawn(start_openers(Arc::new(replicas)));
-        let stands = async |wanted: fn(&ReplicaState) -> bool| {
+        let await_state = async |wanted: fn(&ReplicaState) -> bool| {
             let until = Instant::now() + Duration::from_secs(10);
             while !plane.replicas().await.iter().any(|status| wanted(&status.state)) {
-                assert!(Instant::now() < until, "it stands otherwise");
+                assert!(Instant::now() < until, "the replica did not reach the state");
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        stands(|state| matches!(state, ReplicaState::Refused { .. })).await;
-        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "its volume may be gone");
+        await_state(|state| matches!(state, ReplicaState::Refused { .. })).await;
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "nothing may be created yet");
         show.send_replace(shown(true));
-        stands(|state| matches!(state, ReplicaState::Open)).await;
+        await_state(|state| matches!(state, ReplicaState::Open)).await;
         opener.abort();
     }
 }

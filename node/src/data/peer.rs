@@ -1,4 +1,4 @@
-//! Copies to other nodes: one connection per peer and volume, made when there is something to send.
+//! Sends copies to other nodes, over one connection per peer and volume that is opened on demand.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -18,19 +18,18 @@ use tokio::time::Instant;
 use super::shard::{ReplicaCell, Shard};
 use crate::replica::{CopyError, CopyToken, MAX_COPIES_OUT};
 
-/// How long a connection may take to be made and greeted.
-const CONNECT: Duration = Duration::from_secs(2);
+/// The timeout for connecting, including the handshake.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a peer may take to answer a copy.
-const ANSWER: Duration = Duration::from_secs(3);
-/// A connection without anything to send is closed after this time.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
+/// An idle connection is closed after this time.
 const IDLE: Duration = Duration::from_secs(30);
-/// Copies that wait or are on their way to one peer, for all mirrors of a volume; one more would be answered
-/// "unreachable".
+/// Copies queued or in flight to one peer, for all mirrors of a volume. Further ones fail as unreachable.
 const MAX_COPIES: usize = MAX_MIRRORS * MAX_COPIES_OUT;
-/// Copies are written together until they are so many bytes: most are of one block each.
-const BYTES_AT_ONCE: usize = 64 << 10;
+/// Copies are batched into writes of up to this many bytes, because most are a single block.
+const BATCH_BYTES: usize = 64 << 10;
 
-/// A copy, and who waits for its answer.
+/// A queued copy, and the core that waits for its result.
 struct Copy {
     cell: Rc<ReplicaCell>,
     generation: u64,
@@ -39,7 +38,7 @@ struct Copy {
     request: Request,
 }
 
-/// Who waits for the answer to a copy that has been sent.
+/// A copy in flight, and the core that waits for its result.
 struct Sent {
     cell: Rc<ReplicaCell>,
     generation: u64,
@@ -57,7 +56,7 @@ pub(super) struct Peer {
 }
 
 impl Peer {
-    /// When the oldest copy that is on its way should have been answered. Their tags rise, and so do their times.
+    /// The deadline of the oldest copy in flight. Deadlines rise with tags.
     fn oldest(&self) -> Option<Instant> {
         self.sent.borrow().first_key_value().map(|(_, sent)| sent.until)
     }
@@ -77,7 +76,7 @@ pub(super) struct Peers {
 }
 
 impl Peers {
-    /// Queues a copy; false: there are too many already.
+    /// Queues a copy. Returns false if the queue is full.
     pub(super) fn send(
         &mut self,
         shard: &Shard,
@@ -113,19 +112,19 @@ impl Peers {
 enum PeerError {
     #[error(transparent)]
     Io(#[from] io::Error),
-    #[error("it sent something that is no frame: {0}")]
+    #[error("invalid frame: {0}")]
     Frame(#[from] FrameError),
-    #[error("it could not be reached within {} s", CONNECT.as_secs())]
+    #[error("cannot connect within {} s", CONNECT_TIMEOUT.as_secs())]
     Connect,
-    #[error("it did not answer for {} s", ANSWER.as_secs())]
+    #[error("no reply for {} s", REPLY_TIMEOUT.as_secs())]
     Silent,
-    #[error("it refused the connection: {0:?}")]
+    #[error("the peer refused the connection: {0:?}")]
     Refused(Code),
-    #[error("it closed the connection")]
+    #[error("the peer closed the connection")]
     Closed,
 }
 
-/// Connects, sends until there is nothing left or something fails, and tells everyone who still waits.
+/// Connects, and sends until the connection is idle or fails. Then fails the remaining copies.
 async fn run(shard: Shard, cluster: ClusterId, key: (String, VolumeId), peer: Rc<Peer>) {
     let ended = async {
         let (mut stream, mut reader) = connect(cluster, &key).await?;
@@ -135,7 +134,7 @@ async fn run(shard: Shard, cluster: ClusterId, key: (String, VolumeId), peer: Rc
     if let Err(error) = ended {
         tracing::warn!(addr = %key.0, volume = %key.1, %error, "copies to this peer failed");
     }
-    // From here on a new copy makes a new connection.
+    // From here on, a new copy opens a new connection.
     shard.peers(|peers| peers.forget(&key));
     let mut lost: Vec<(Rc<ReplicaCell>, u64, CopyToken)> = Vec::new();
     lost.extend(std::mem::take(&mut *peer.sent.borrow_mut()).into_values().map(|s| (s.cell, s.generation, s.token)));
@@ -161,15 +160,15 @@ async fn connect(cluster: ClusterId, key: &(String, VolumeId)) -> Result<(TcpStr
                     return Ok((stream, reader));
                 }
                 Some((_, Reply::Failed { code, .. })) => return Err(PeerError::Refused(code)),
-                Some(_) => return Err(FrameError::Malformed("a greeting that is none").into()),
+                Some(_) => return Err(FrameError::Malformed("unexpected reply to the handshake").into()),
                 None => {}
             }
         }
     };
-    tokio::time::timeout(CONNECT, greeted).await.unwrap_or(Err(PeerError::Connect))
+    tokio::time::timeout(CONNECT_TIMEOUT, greeted).await.unwrap_or(Err(PeerError::Connect))
 }
 
-/// Returns when nothing has been sent for a while.
+/// Returns when the connection has been idle for [`IDLE`].
 async fn serve(shard: &Shard, stream: &mut TcpStream, reader: &mut FrameReader, peer: &Peer) -> Result<(), PeerError> {
     let (mut incoming, mut outgoing) = stream.split();
     let mut used = Instant::now();
@@ -178,7 +177,7 @@ async fn serve(shard: &Shard, stream: &mut TcpStream, reader: &mut FrameReader, 
         let idle = used + IDLE;
         if !peer.queue.borrow().is_empty() {
             used = Instant::now();
-            // Reading goes on while the peer takes nothing more, or both sides could wait for each other.
+            // Keep reading while sending is blocked, or both sides could deadlock.
             tokio::select! {
                 sent = send_queued(&mut outgoing, peer) => sent?,
                 failed = read_forever(shard, &mut incoming, reader, peer) => failed?,
@@ -198,13 +197,13 @@ async fn serve(shard: &Shard, stream: &mut TcpStream, reader: &mut FrameReader, 
     }
 }
 
-/// Sends what there is, and what comes meanwhile: where the network is the slowest part that may never end.
+/// Sends queued copies, including those added meanwhile. If the network is the bottleneck, this may never return.
 async fn send_queued(stream: &mut WriteHalf<'_>, peer: &Peer) -> Result<(), PeerError> {
     let mut frames = Outgoing::default();
     while !peer.queue.borrow().is_empty() {
         peer.is_heard()?;
-        let until = Instant::now() + ANSWER;
-        while frames.bytes() < BYTES_AT_ONCE {
+        let until = Instant::now() + REPLY_TIMEOUT;
+        while frames.bytes() < BATCH_BYTES {
             let Some(Copy { cell, generation, token, attach, request }) = peer.queue.borrow_mut().pop_front() else {
                 break;
             };
@@ -235,7 +234,7 @@ async fn read_forever(
         if stream.read_buf(&mut reader.space()).await? == 0 {
             return Err(PeerError::Closed);
         }
-        // What came before a bad frame still counts.
+        // Replies that precede an invalid frame still count.
         let mut ended = Vec::new();
         let bad: Option<FrameError> = loop {
             let (header, reply) = match reader.reply() {
@@ -246,10 +245,10 @@ async fn read_forever(
             let result = match reply {
                 Reply::Done(Kind::CopyWrite) => Ok(()),
                 Reply::Failed { code, .. } => Err(CopyError::Refused(code)),
-                _ => break Some(FrameError::Malformed("an answer of another kind")),
+                _ => break Some(FrameError::Malformed("reply of the wrong kind")),
             };
             let Some(Sent { cell, generation, token, .. }) = peer.sent.borrow_mut().remove(&header.tag) else {
-                break Some(FrameError::Malformed("an answer to nothing"));
+                break Some(FrameError::Malformed("reply with an unknown tag"));
             };
             ended.push((cell, generation, token, result));
         };

@@ -1,4 +1,4 @@
-//! Starts and stops the data plane, and makes, opens and deletes replicas.
+//! Starts and stops the data plane, and creates, opens and deletes replicas.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,23 +25,23 @@ use crate::store::{self, EngineKind, FileProblem, Found, LayoutVersion, ReplicaF
 
 /// Threads that serve volumes, unless the configuration says otherwise.
 const MAX_THREADS: usize = 4;
-/// What the block maps of all replicas take of the machine's memory is one part in so many, in bytes at least, and at
-/// most. A MiB has what is to be known of 768 MiB of a replica: writes at random over more than that read a page first.
-const MAP_PART: u64 = 64;
+/// The block-map caches of all replicas get the host's memory divided by this, within the byte limits that follow. One
+/// MiB of map describes 768 MiB of data, and random writes over a larger range must read a map page first.
+const MAP_MEMORY_DIVISOR: u64 = 64;
 const MAP_BYTES: (u64, u64) = (32 << 20, 256 << 20);
 /// How long a data thread may take for a command.
-const THREAD_PATIENCE: Duration = Duration::from_secs(20);
-/// Commands and connections that wait for a data thread; whoever sends one more waits.
+const THREAD_TIMEOUT: Duration = Duration::from_secs(20);
+/// Commands and connections queued for a data thread. Further senders wait.
 const COMMANDS: usize = 64;
 
-/// What the data plane starts with.
+/// The configuration of the data plane.
 #[derive(Debug)]
 pub struct DataConfig {
     /// Where the replica protocol is served.
     pub listener: TcpListener,
     pub cluster: ClusterId,
     pub node: NodeId,
-    /// Drawn anew by every process (R1).
+    /// A random number that is new in every process (R1).
     pub incarnation: Incarnation,
     pub pools: Vec<PoolSpec>,
     /// Data threads; `None`: as many as cores, at most [`MAX_THREADS`].
@@ -49,7 +49,7 @@ pub struct DataConfig {
     pub engine: EngineKind,
 }
 
-/// A replica as the metadata has it.
+/// A replica as the cluster's metadata defines it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaSpec {
     pub cluster: ClusterId,
@@ -60,7 +60,7 @@ pub struct ReplicaSpec {
     pub pool: String,
     /// A multiple of the block size.
     pub size_bytes: u64,
-    /// It is added to a mirror that has data: made with every region dirty (R7).
+    /// The replica joins a mirror that has data, so it is created with every region dirty (R7).
     pub all_dirty: bool,
     /// Stored with the replica, so that the volume can be assembled without the cluster.
     pub descriptor: VolumeDescriptor,
@@ -89,16 +89,16 @@ impl ReplicaSpec {
     }
 }
 
-/// Where a replica stands on this node.
+/// The state of a replica on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReplicaState {
     Opening,
     Open,
-    /// It met an error of its disk; it is opened again after a while.
+    /// The replica had a disk error, and is reopened after a pause.
     Faulted {
         reason: String,
     },
-    /// It can't be opened.
+    /// The replica cannot be opened.
     Refused {
         reason: String,
     },
@@ -124,14 +124,14 @@ pub enum StartError {
     Engine(io::Error),
 }
 
-/// Why a replica could not be made, opened or deleted.
+/// Why a replica could not be created, opened or deleted.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicaProblem {
     #[error("this node has no pool {0}")]
     UnknownPool(String),
-    #[error("a size of {0} bytes is no multiple of the block size, or out of bounds")]
+    #[error("a size of {0} bytes is out of range or not a multiple of the block size")]
     Size(u64),
-    #[error("replica {replica} is here, but not as asked for: {found:?}")]
+    #[error("replica {replica} already exists with a different definition: {found:?}")]
     Other { replica: ReplicaId, found: Box<ReplicaSpec> },
     #[error(transparent)]
     Files(#[from] FileProblem),
@@ -139,7 +139,7 @@ pub enum ReplicaProblem {
     Lvm(#[from] LvmProblem),
     #[error("replica {replica} in pool {pool}: {error}")]
     Open { replica: ReplicaId, pool: String, error: OpenError },
-    #[error("its data thread says nothing: a disk hangs")]
+    #[error("the replica's data thread does not respond; a disk may be hung")]
     Hangs,
     #[error("the data plane is stopping")]
     Stopping,
@@ -150,12 +150,13 @@ pub enum ReplicaProblem {
 pub struct DataPlane {
     cluster: ClusterId,
     addr: SocketAddr,
-    /// By name.
+    /// Sorted by name.
     pools: Vec<Pool>,
     threads: Vec<mpsc::Sender<Command>>,
     stop: watch::Sender<bool>,
     handles: Mutex<Vec<JoinHandle<()>>>,
-    /// Takes connections. Not on a data thread: one whose disk hangs keeps nobody from the others.
+    /// Accepts connections. It is not on a data thread, so that a hung disk cannot keep connections from the other
+    /// threads.
     accepting: tokio::task::JoinHandle<()>,
     /// A lock for each replica that is being created, opened or deleted. A hung disk holds up no other replica.
     changing: Mutex<BTreeMap<ReplicaId, Weak<tokio::sync::Mutex<()>>>>,
@@ -199,7 +200,7 @@ impl DataPlane {
         Ok(plane)
     }
 
-    /// Where it listens.
+    /// The listening address.
     pub fn addr(&self) -> SocketAddr {
         self.addr
     }
@@ -209,15 +210,15 @@ impl DataPlane {
         self.cluster
     }
 
-    /// Makes a replica and opens it; durable when this returns. What is there already, whole, is left as it is and
-    /// opened; what was begun and cut short is begun anew.
+    /// Creates a replica durably and opens it. A complete existing replica is only opened, and an interrupted creation
+    /// is repeated.
     ///
     /// # Errors
-    /// [`ReplicaProblem`]; another's files are never touched.
+    /// [`ReplicaProblem`]. Another replica's files are never modified.
     pub async fn create_replica(&self, spec: ReplicaSpec) -> Result<(), ReplicaProblem> {
         let _one = self.change(spec.replica).await;
         match self.found(&spec).await? {
-            // It is durable when it is open.
+            // The replica is not known to be durable until it is open.
             Some(ReplicaState::Opening) => return Err(ReplicaProblem::Hangs),
             Some(_) => return Ok(()),
             None => {}
@@ -234,10 +235,11 @@ impl DataPlane {
         }
     }
 
-    /// Opens a replica that has been made before. Where `may_rebuild` says so, one whose metadata or files are lost is
-    /// made anew, every region dirty, and says so to whoever attaches: only for a replica that the cluster's current
-    /// metadata says is here. It is asked when the replica's turn has come: until then it may have been deleted. Where it
-    /// can't be opened its requests are refused.
+    /// Opens an existing replica. If that fails, the replica's requests are refused.
+    ///
+    /// If its metadata or files are lost and `may_rebuild` returns true, the replica is recreated with every region
+    /// dirty, and reports that to each attach. `may_rebuild` must confirm that the cluster's current metadata places
+    /// the replica here. It is called with the replica's lock held, because the replica may be deleted until then.
     ///
     /// # Errors
     /// [`ReplicaProblem`].
@@ -274,15 +276,15 @@ impl DataPlane {
         match error {
             error if may_rebuild && is_unmade(&error) => {
                 tracing::error!(replica = %spec.replica, pool = %spec.pool, %error,
-                    "replica's metadata is lost: made anew, to be resynchronised");
+                    "the replica's metadata is lost; recreating it for a resync");
                 self.make(spec, files, create).await
             }
             error => Err(ReplicaProblem::Open { replica: spec.replica, pool: spec.pool.clone(), error }),
         }
     }
 
-    /// Deletes a replica; durable when this returns. What is gone is gone. `created`: it has been there, and if it is not
-    /// the pool may have to be mounted.
+    /// Deletes a replica durably. Deleting it again succeeds. `created` means that the replica has existed, so its
+    /// absence may mean that the pool is not mounted.
     ///
     /// # Errors
     /// [`ReplicaProblem`].
@@ -340,12 +342,12 @@ impl DataPlane {
         })
     }
 
-    /// What is known of a replica; `None`: it is not here.
+    /// A replica's status, or `None` if it is not on this node.
     pub async fn replica(&self, volume: VolumeId, replica: ReplicaId) -> Option<ReplicaStatus> {
         self.ask(volume, |done| Command::Status { replica, done }).await.ok().flatten()
     }
 
-    /// Every replica of this node, as far as its threads still run.
+    /// The replicas of all data threads that are still running.
     pub async fn replicas(&self) -> Vec<ReplicaStatus> {
         let mut all = Vec::new();
         for thread in &self.threads {
@@ -358,21 +360,21 @@ impl DataPlane {
         all
     }
 
-    /// Takes no more requests, lets those in flight end, syncs and closes every replica.
+    /// Stops taking requests, drains those in flight, and syncs and closes every replica.
     pub async fn shutdown(&self) {
         self.accepting.abort();
         let _ = self.stop.send(true);
         let handles = std::mem::take(&mut *self.handles.lock().expect("not poisoned"));
         let joined = tokio::task::spawn_blocking(move || handles.into_iter().for_each(join));
         if let Err(error) = joined.await {
-            tracing::error!(%error, "data threads");
+            tracing::error!(%error, "cannot join the data threads");
         }
     }
 
     /// As [`shutdown`](Self::shutdown), but blocks.
     pub fn stop_and_wait(&self) {
         self.accepting.abort();
-        // Threads that have ended already listen no more.
+        // This fails only if all threads have exited already.
         let _ = self.stop.send(true);
         std::mem::take(&mut *self.handles.lock().expect("not poisoned")).into_iter().for_each(join);
     }
@@ -406,11 +408,11 @@ impl DataPlane {
             self.thread(volume).send(command(done)).await.map_err(|_| ReplicaProblem::Stopping)?;
             answer.await.map_err(|_| ReplicaProblem::Stopping)
         };
-        // What was asked for may be done all the same: that is found out when it is asked for again.
-        tokio::time::timeout(THREAD_PATIENCE, asked).await.unwrap_or(Err(ReplicaProblem::Hangs))
+        // The command may still take effect after a timeout. A retry finds that out.
+        tokio::time::timeout(THREAD_TIMEOUT, asked).await.unwrap_or(Err(ReplicaProblem::Hangs))
     }
 
-    /// The replica's state, if it is open or will be again by itself.
+    /// The replica's state, if it is open or will reopen by itself.
     async fn found(&self, spec: &ReplicaSpec) -> Result<Option<ReplicaState>, ReplicaProblem> {
         let size = spec.size_bytes;
         if size == 0 || !size.is_multiple_of(BLOCK_SIZE) || size > MAX_MIRROR_SIZE {
@@ -428,7 +430,8 @@ impl DataPlane {
         }
     }
 
-    /// Empty metadata is durable before the superblock, and the names before that (§6).
+    /// The directory entries become durable first, then the empty metadata, then the superblock. See
+    /// `docs/design/on-disk-format.md`.
     async fn make(&self, spec: &ReplicaSpec, files: ReplicaFiles, create: Create) -> Result<(), ReplicaProblem> {
         match &files {
             ReplicaFiles::Mem(files) => files.size(&Layout::new(spec.blocks()), true),
@@ -456,12 +459,12 @@ impl Drop for DataPlane {
     }
 }
 
-/// As what a replica without metadata is made. Data without metadata was somebody's: it is kept, and nobody trusts it.
+/// How to create a replica that has no metadata. Existing data is kept, but not trusted.
 pub fn made_as(found: Found, otherwise: Create) -> Create {
     if found.data { Create::Rebuilt } else { otherwise }
 }
 
-/// Whether there is no replica in the files, or no more of one than can be thrown away.
+/// Whether the files hold no replica, or only remains that are safe to overwrite.
 pub fn is_unmade(error: &OpenError) -> bool {
     matches!(error, OpenError::NoSuperblock { .. } | OpenError::Truncated { .. })
 }
@@ -469,7 +472,7 @@ pub fn is_unmade(error: &OpenError) -> bool {
 /// How many pages of block maps the process keeps in memory.
 fn map_pages() -> usize {
     let memory = rustix::system::sysinfo();
-    let bytes = (memory.totalram * u64::from(memory.mem_unit) / MAP_PART).clamp(MAP_BYTES.0, MAP_BYTES.1);
+    let bytes = (memory.totalram * u64::from(memory.mem_unit) / MAP_MEMORY_DIVISOR).clamp(MAP_BYTES.0, MAP_BYTES.1);
     (bytes / PAGE) as usize
 }
 
@@ -489,7 +492,7 @@ fn run_thread(
     let runtime = match runtime {
         Ok(runtime) => runtime,
         Err(error) => {
-            // Whoever starts us tells of it.
+            // The receiver reports the error.
             let _ = started.send(Err(StartError::Thread(error)));
             return;
         }
@@ -497,6 +500,6 @@ fn run_thread(
     runtime.block_on(async {
         shard::run(config, commands, stopped, started).await;
     });
-    // A disk that hangs must not keep the process.
+    // A hung disk must not keep the process from exiting.
     runtime.shutdown_timeout(std::time::Duration::from_secs(1));
 }

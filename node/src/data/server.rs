@@ -1,4 +1,4 @@
-//! Accepts connections and greets them: the first frame says whose it is, and the volume's thread takes it over.
+//! Accepts connections, reads their handshake, and hands each one to the data thread of the volume that it names.
 
 use std::io;
 use std::net::SocketAddr;
@@ -15,53 +15,53 @@ use tokio::sync::{Semaphore, mpsc};
 use super::shard::{Command, Hello};
 use super::thread_of;
 
-/// How long a connection may take to send its greeting.
-const GREETING: Duration = Duration::from_secs(5);
-/// Connections that have not sent their greeting; more wait to be accepted.
-const MAX_GREETINGS: usize = 64;
-/// Bytes that a greeting can't exceed: header, names.
-const MAX_GREETING: usize = 1024;
-/// How long the thread of its volume may take to take it over: one whose disk hangs must not keep others out.
-const HANDED_OVER: Duration = Duration::from_millis(200);
-/// After an accept that failed, such as for want of descriptors.
+/// How long a connection may take to send its handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Connections that have not completed their handshake. Further ones wait in the listen backlog.
+const MAX_HANDSHAKES: usize = 64;
+/// The largest valid handshake in bytes, including the header and names.
+const MAX_HANDSHAKE_BYTES: usize = 1024;
+/// How long a data thread may take to accept a connection. A thread with a hung disk must not block other connections.
+const HANDOVER_TIMEOUT: Duration = Duration::from_millis(200);
+/// The pause after a failed `accept`, for example when file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Debug, thiserror::Error)]
-enum GreetingError {
+enum HandshakeError {
     #[error(transparent)]
     Io(#[from] io::Error),
-    #[error("it sent something that is no frame: {0}")]
+    #[error("invalid frame: {0}")]
     Frame(#[from] FrameError),
-    #[error("it sent {0:?} before a greeting")]
+    #[error("received {0:?} before the handshake")]
     NotHello(Kind),
-    #[error("it belongs to cluster {0}")]
+    #[error("the peer belongs to cluster {0}")]
     OtherCluster(ClusterId),
-    #[error("it sent no greeting within {} s", GREETING.as_secs())]
+    #[error("no handshake within {} s", HANDSHAKE_TIMEOUT.as_secs())]
     Late,
-    #[error("it closed the connection")]
+    #[error("the peer closed the connection")]
     Closed,
-    #[error("the thread of its volume does not answer: a disk may hang")]
+    #[error("the volume's data thread does not respond; a disk may be hung")]
     Hangs,
 }
 
 /// Accepts until dropped.
 pub(super) async fn accept(listener: TcpListener, cluster: ClusterId, threads: Vec<mpsc::Sender<Command>>) {
     let threads = Arc::new(threads);
-    let places = Arc::new(Semaphore::new(MAX_GREETINGS));
+    let places = Arc::new(Semaphore::new(MAX_HANDSHAKES));
     loop {
         let place = places.clone().acquire_owned().await.expect("never closed");
         let (stream, peer) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!(%error, "connection not accepted");
+                tracing::warn!(%error, "cannot accept a connection");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             }
         };
         let threads = threads.clone();
         tokio::spawn(async move {
-            let greeted = tokio::time::timeout(GREETING, greet(stream, cluster, &threads)).await;
-            if let Err(error) = greeted.unwrap_or(Err(GreetingError::Late)) {
+            let greeted = tokio::time::timeout(HANDSHAKE_TIMEOUT, read_handshake(stream, cluster, &threads)).await;
+            if let Err(error) = greeted.unwrap_or(Err(HandshakeError::Late)) {
                 log(peer, &error);
             }
             drop(place);
@@ -69,31 +69,31 @@ pub(super) async fn accept(listener: TcpListener, cluster: ClusterId, threads: V
     }
 }
 
-fn log(peer: SocketAddr, error: &GreetingError) {
+fn log(peer: SocketAddr, error: &HandshakeError) {
     match error {
-        // Someone looked whether the port is open.
-        GreetingError::Closed => tracing::debug!(%peer, %error, "connection without a greeting"),
+        // Probably a port check.
+        HandshakeError::Closed => tracing::debug!(%peer, %error, "connection closed before the handshake"),
         _ => tracing::warn!(%peer, %error, "connection refused"),
     }
 }
 
-async fn greet(
+async fn read_handshake(
     mut stream: TcpStream,
     cluster: ClusterId,
     threads: &[mpsc::Sender<Command>],
-) -> Result<(), GreetingError> {
+) -> Result<(), HandshakeError> {
     proto::socket::tune(&stream)?;
     let mut reader = FrameReader::default();
     let (header, request) = loop {
         if stream.read_buf(&mut reader.space()).await? == 0 {
-            return Err(GreetingError::Closed);
+            return Err(HandshakeError::Closed);
         }
         if let Some(header) = reader.peek()? {
             if header.kind != Kind::Hello || header.is_reply {
-                return Err(GreetingError::NotHello(header.kind));
+                return Err(HandshakeError::NotHello(header.kind));
             }
-            if header.body_len as usize + header.payload_len as usize > MAX_GREETING {
-                return Err(FrameError::Malformed("greeting").into());
+            if header.body_len as usize + header.payload_len as usize > MAX_HANDSHAKE_BYTES {
+                return Err(FrameError::Malformed("handshake").into());
             }
         }
         if let Some(request) = reader.request()? {
@@ -101,19 +101,19 @@ async fn greet(
         }
     };
     let Request::Hello { role, cluster: theirs, volume, name } = request else {
-        return Err(GreetingError::NotHello(header.kind));
+        return Err(HandshakeError::NotHello(header.kind));
     };
     if theirs != cluster {
         let refusal = Reply::Failed { kind: Kind::Hello, code: Code::UnknownReplica, block: 0 };
         stream.write_all(&refusal.encode(header.channel, AttachId::default(), header.tag).head).await?;
-        return Err(GreetingError::OtherCluster(theirs));
+        return Err(HandshakeError::OtherCluster(theirs));
     }
     tracing::debug!(?name, %volume, capabilities = ?Capabilities::negotiate(&header), "connection accepted");
     let thread = &threads[thread_of(volume, threads.len())];
     let hello = Hello { role, volume, name, tag: header.tag };
     let adopt = Command::Adopt { stream: stream.into_std()?, hello, rest: reader };
-    thread.send_timeout(adopt, HANDED_OVER).await.map_err(|error| match error {
-        SendTimeoutError::Timeout(_) => GreetingError::Hangs,
-        SendTimeoutError::Closed(_) => GreetingError::Closed,
+    thread.send_timeout(adopt, HANDOVER_TIMEOUT).await.map_err(|error| match error {
+        SendTimeoutError::Timeout(_) => HandshakeError::Hangs,
+        SendTimeoutError::Closed(_) => HandshakeError::Closed,
     })
 }

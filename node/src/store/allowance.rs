@@ -1,15 +1,15 @@
-//! How long a data thread may wait where waiting pays only as long as it is short.
+//! A latency budget for operations that are worth running inline only while they are fast.
 
 use std::time::{Duration, Instant};
 
-/// Short waits save up for a long one: so many times the mean at most.
-const SAVED: u32 = 16;
-/// After a wait that was too long none is tried for so many times as long as it took: where all are, the thread waits for a
-/// twentieth of its time at most.
+/// Short waits earn credit for a long one, up to this multiple of the allowed mean.
+const MAX_CREDIT: u32 = 16;
+/// After a wait that exceeds the budget, waits are suspended for this multiple of its duration. If all waits are slow,
+/// the thread thus blocks for at most a twentieth of its time.
 pub(super) const PAUSE: u32 = 20;
 
-/// Allows waits while they are short on the whole. Quick disks have a long one now and then, too, and
-/// it says nothing of the next.
+/// Allows blocking waits while their average is short. Even a fast disk is slow occasionally, and one slow operation
+/// does not predict the next.
 #[derive(Debug)]
 pub(super) struct Allowance {
     mean: Duration,
@@ -18,7 +18,7 @@ pub(super) struct Allowance {
 }
 
 impl Allowance {
-    /// For waits that take `mean` at most, one with another.
+    /// Allows waits whose average is at most `mean`.
     pub(super) fn new(mean: Duration) -> Self {
         Self { mean, saved: Duration::ZERO, paused_until: None }
     }
@@ -28,10 +28,10 @@ impl Allowance {
         self.paused_until.is_none_or(|until| now >= until)
     }
 
-    /// A wait has ended.
+    /// Records a completed wait.
     pub(super) fn waited(&mut self, began: Instant, took: Duration) {
         let left = (self.saved + self.mean).checked_sub(took);
-        self.saved = left.unwrap_or_default().min(self.mean * SAVED);
+        self.saved = left.unwrap_or_default().min(self.mean * MAX_CREDIT);
         self.paused_until = left.is_none().then(|| began + took + took * PAUSE);
     }
 }
@@ -42,7 +42,7 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    /// Waits for so many milliseconds each, as soon as that is allowed; for how many it was not allowed after each.
+    /// Runs waits of the given milliseconds as early as allowed, and returns the pause after each.
     fn pauses(waits: &[u32]) -> Vec<u32> {
         let (mut allowance, mut now) = (Allowance::new(2 * MS), Instant::now());
         let wait = |took: &u32| {
@@ -55,17 +55,17 @@ mod tests {
     }
 
     #[test]
-    fn a_long_wait_among_short_ones_changes_nothing() {
+    fn one_long_wait_among_short_ones_causes_no_pause() {
         assert_eq!(pauses(&[1, 1, 1, 5, 1]), [0; 5]);
     }
 
     #[test]
-    fn where_all_are_long_they_take_a_twentieth_of_the_time() {
+    fn slow_waits_take_at_most_a_twentieth_of_the_time() {
         assert_eq!(pauses(&[3, 10, 3, 1]), [60, 200, 60, 0]);
     }
 
     #[test]
-    fn what_has_become_slow_is_soon_found_out_however_long_it_was_quick() {
+    fn a_slowdown_is_detected_soon_after_any_fast_period() {
         let waits = [vec![0; 1_000], vec![20, 20, 3]].concat();
         assert_eq!(pauses(&waits)[1_000..], [0, 400, 60]);
     }

@@ -1,4 +1,4 @@
-//! Disk operations on threads that wait for them. The fallback where io_uring is not allowed.
+//! Disk operations on blocking threads: the fallback where io_uring is not allowed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Condvar, Mutex};
@@ -10,15 +10,15 @@ use super::engine::Finished;
 use super::{FilePair, describe, outcome};
 use crate::replica::DiskIo;
 
-/// Threads of one engine for one disk. More operations than that wait in a queue that the replicas' own limits bound.
+/// Threads per engine and device. Further operations wait in a queue, which the replicas' own limits bound.
 pub(super) const MAX_THREADS: usize = 8;
-/// A thread with nothing to do ends after this time.
+/// An idle thread exits after this time.
 const IDLE: Duration = Duration::from_secs(10);
 
-/// The data thread's end of the pools.
+/// The data thread's handle to its thread pools.
 #[derive(Debug, Default)]
 pub struct BlockingEngine {
-    /// By device: a disk that hangs keeps no threads but its own.
+    /// One pool per device, so that a hung disk blocks only its own threads.
     pools: BTreeMap<u64, Arc<Pool>>,
     sink: Arc<Sink>,
 }
@@ -38,7 +38,7 @@ struct State {
     closed: bool,
 }
 
-/// Where what has ended gathers.
+/// Collects completed operations.
 #[derive(Debug, Default)]
 pub struct Sink {
     finished: Mutex<Vec<Finished>>,
@@ -66,7 +66,7 @@ impl BlockingEngine {
             let working = pool.clone();
             match std::thread::Builder::new().name("md99-disk".into()).spawn(move || working.work()) {
                 Ok(_) => state.threads += 1,
-                // A thread that runs takes it later; without any there is no way on.
+                // An existing thread will take the operation. Without any thread, it could never run.
                 Err(error) => assert!(state.threads > 0, "no thread for disk I/O: {error}"),
             }
         }

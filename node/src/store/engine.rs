@@ -1,4 +1,4 @@
-//! Carries disk operations out for one data thread.
+//! Executes the disk operations of one data thread, inline or through a backend.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -12,26 +12,26 @@ use super::uring::{UringEngine, UringWaiter};
 use super::{FilePair, ReplicaFiles, describe, outcome};
 use crate::replica::{DiskData, DiskError, DiskIo, FileKind};
 
-/// Writes up to this many bytes are copied into the page cache in place: as a rule, and after one was throttled, until
-/// one is quick. The kernel makes a throttled writer wait for as long as the disk takes for so many bytes.
-const IN_PLACE_WRITE: usize = 1 << 20;
-const IN_PLACE_PROBE: usize = 64 << 10;
-/// Reads up to this many bytes are tried from the page cache in place.
-const IN_PLACE_READ: u32 = 256 << 10;
-/// A write in place that takes longer than this was throttled.
+/// The largest write that is copied into the page cache inline. After a throttled write, the smaller limit applies
+/// until a write is fast again, because the kernel delays a throttled writer in proportion to the bytes written.
+const MAX_INLINE_WRITE: usize = 1 << 20;
+const MAX_INLINE_PROBE: usize = 64 << 10;
+/// The largest read that is tried inline from the page cache.
+const MAX_INLINE_READ: u32 = 256 << 10;
+/// An inline write that takes longer than this counts as throttled.
 const THROTTLED: Duration = Duration::from_millis(5);
-/// For this long after it, at least, writes go through the engine.
+/// After a throttled write, writes go to the backend for at least this long.
 const THROTTLE_PAUSE: Duration = Duration::from_millis(500);
 
-/// A sync in place has at most so many bytes of data to write.
-const IN_PLACE_SYNC: u64 = 256 << 10;
-/// Syncs in place take so long at most, one with another.
-const QUICK_SYNC: Duration = Duration::from_millis(2);
+/// The most unsynced data, in bytes, with which a sync runs inline.
+const MAX_INLINE_SYNC: u64 = 256 << 10;
+/// The highest average latency at which syncs still run inline.
+const MAX_INLINE_SYNC_LATENCY: Duration = Duration::from_millis(2);
 
-/// An operation that has ended: the number it was submitted with, and how.
+/// A completed operation: the number that it was submitted with, and its result.
 pub type Finished = (u64, Result<DiskData, DiskError>);
 
-/// Which engine carries operations out.
+/// Selects the backend for disk operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum EngineKind {
     /// io_uring where the system allows it, otherwise blocking threads.
@@ -39,12 +39,12 @@ pub enum EngineKind {
     Auto,
     /// Blocking threads.
     Blocking,
-    /// io_uring, or a failure to start.
+    /// io_uring; the engine fails to start without it.
     IoUring,
 }
 
 impl EngineKind {
-    /// What `MD99_IO` asks for; [`Auto`](Self::Auto) if it is not set.
+    /// The value of `MD99_IO`, or [`Auto`](Self::Auto) if that is not set.
     ///
     /// # Errors
     /// The value, if it is none of `blocking`, `io_uring` and `auto`.
@@ -61,40 +61,40 @@ impl EngineKind {
 /// One data thread's engine.
 #[derive(Debug)]
 pub struct Engine {
-    back: Back,
-    in_place_write: usize,
+    backend: Backend,
+    max_inline_write: usize,
     writes_wait_until: Option<Instant>,
-    /// Operations that the back has.
-    in_hand: usize,
-    /// Syncs that the back has, and what they sync of which replica's files.
+    /// Operations in flight in the backend.
+    in_flight: usize,
+    /// Syncs in flight in the backend: their number, their files, and the mask from [`synced_by`].
     syncs: Vec<(u64, Arc<FilePair>, u8)>,
-    /// Syncs that wait for others of the same file. The kernel tells one of those that run at a time that a page could not
-    /// be written, whichever asks first.
-    later: VecDeque<(u64, Arc<FilePair>, DiskIo)>,
-    /// A sync that the thread may carry out itself.
+    /// Syncs that wait for another sync of the same file. The kernel reports a writeback error to only one of several
+    /// concurrent syncs (R9).
+    queued_syncs: VecDeque<(u64, Arc<FilePair>, DiskIo)>,
+    /// A sync that may run inline.
     held: Option<(u64, Arc<FilePair>, DiskIo)>,
-    /// Syncs that end with another one, by its number.
-    shared: HashMap<u64, u64>,
-    syncs_here: Allowance,
+    /// Maps a sync to another one that it covers, and that completes with it.
+    merged: HashMap<u64, u64>,
+    inline_syncs: Allowance,
     disk: Disk,
 }
 
-/// Where the files of the thread's replicas are.
+/// The devices that the thread's replicas are on.
 #[derive(Debug)]
 enum Disk {
     Unknown,
-    /// All are on this device.
+    /// All replicas are on this device.
     One(u64),
     Several,
 }
 
 #[derive(Debug)]
-enum Back {
+enum Backend {
     Blocking(BlockingEngine),
     Uring(Box<UringEngine>),
 }
 
-/// Waits for operations to end, apart from the engine so that nothing is borrowed meanwhile.
+/// Waits for completions. It is separate from the engine so that the engine is not borrowed meanwhile.
 #[derive(Clone, Debug)]
 pub enum EngineWaiter {
     Blocking(Arc<Sink>),
@@ -102,10 +102,10 @@ pub enum EngineWaiter {
 }
 
 impl EngineWaiter {
-    /// Returns when operations may have ended since the last [`Engine::reap`]. Cancelling it loses nothing.
+    /// Returns when operations may have completed since the last [`Engine::reap`]. Cancellation-safe.
     ///
     /// # Errors
-    /// The runtime's.
+    /// If the runtime cannot watch the ring.
     pub async fn wait(&self) -> io::Result<()> {
         match self {
             Self::Blocking(sink) => {
@@ -121,7 +121,7 @@ impl Engine {
     /// Starts an engine on the current thread, inside its runtime.
     ///
     /// # Errors
-    /// Why there is no io_uring, where it was asked for.
+    /// If io_uring is required but unavailable.
     pub fn start(kind: EngineKind) -> io::Result<Self> {
         let uring = match kind {
             EngineKind::Blocking => None,
@@ -129,38 +129,38 @@ impl Engine {
             EngineKind::Auto => match UringEngine::start() {
                 Ok(uring) => Some(uring),
                 Err(error) => {
-                    tracing::info!(%error, "no io_uring here: blocking threads do the disk I/O");
+                    tracing::info!(%error, "io_uring is unavailable; using blocking threads for disk I/O");
                     None
                 }
             },
         };
-        let back = match uring {
-            Some(uring) => Back::Uring(Box::new(uring)),
-            None => Back::Blocking(BlockingEngine::default()),
+        let backend = match uring {
+            Some(uring) => Backend::Uring(Box::new(uring)),
+            None => Backend::Blocking(BlockingEngine::default()),
         };
         Ok(Self {
-            back,
-            in_place_write: IN_PLACE_WRITE,
+            backend,
+            max_inline_write: MAX_INLINE_WRITE,
             writes_wait_until: None,
-            in_hand: 0,
+            in_flight: 0,
             syncs: Vec::new(),
-            later: VecDeque::new(),
+            queued_syncs: VecDeque::new(),
             held: None,
-            shared: HashMap::new(),
-            syncs_here: Allowance::new(QUICK_SYNC),
+            merged: HashMap::new(),
+            inline_syncs: Allowance::new(MAX_INLINE_SYNC_LATENCY),
             disk: Disk::Unknown,
         })
     }
 
-    /// What [`wait`](EngineWaiter::wait)s for this engine.
+    /// A handle to [`wait`](EngineWaiter::wait) for this engine's completions.
     pub fn waiter(&self) -> EngineWaiter {
-        match &self.back {
-            Back::Blocking(blocking) => EngineWaiter::Blocking(blocking.sink()),
-            Back::Uring(uring) => EngineWaiter::Uring(uring.waiter()),
+        match &self.backend {
+            Backend::Blocking(blocking) => EngineWaiter::Blocking(blocking.sink()),
+            Backend::Uring(uring) => EngineWaiter::Uring(uring.waiter()),
         }
     }
 
-    /// Does the operation at once if that takes no waiting.
+    /// Executes the operation inline if it is unlikely to block. Otherwise returns `None`.
     pub fn in_place(&mut self, files: &ReplicaFiles, io: &DiskIo) -> Option<Result<DiskData, DiskError>> {
         let files = match files {
             ReplicaFiles::Mem(files) => return Some(files.execute(io)),
@@ -172,10 +172,10 @@ impl Engine {
                 let (what, file, offset) = describe(io);
                 Some(outcome(files, what, file, offset, files.execute(io)))
             }
-            DiskIo::Read { file, offset, len } if *len <= IN_PLACE_READ => {
+            DiskIo::Read { file, offset, len } if *len <= MAX_INLINE_READ => {
                 files.read_cached(*file, *offset, *len).map(|bytes| Ok(DiskData::Read(bytes)))
             }
-            DiskIo::Write { bytes, .. } if bytes.len() <= self.in_place_write => {
+            DiskIo::Write { bytes, .. } if bytes.len() <= self.max_inline_write => {
                 let began = Instant::now();
                 if self.writes_wait_until.is_some_and(|until| began < until) {
                     return None;
@@ -183,7 +183,7 @@ impl Engine {
                 let result = files.execute(io);
                 let ended = Instant::now();
                 let throttled = ended - began > THROTTLED;
-                self.in_place_write = if throttled { IN_PLACE_PROBE } else { IN_PLACE_WRITE };
+                self.max_inline_write = if throttled { MAX_INLINE_PROBE } else { MAX_INLINE_WRITE };
                 let pause = THROTTLE_PAUSE.max((ended - began) * allowance::PAUSE);
                 self.writes_wait_until = throttled.then(|| ended + pause);
                 let (what, file, offset) = describe(io);
@@ -193,10 +193,10 @@ impl Engine {
         }
     }
 
-    /// Takes an operation; it starts with the next [`kick`](Self::kick) at the latest.
+    /// Queues an operation. It starts with the next [`kick`](Self::kick) at the latest.
     pub fn submit(&mut self, number: u64, files: &Arc<FilePair>, io: DiskIo) {
         if !matches!(io, DiskIo::Sync { .. }) {
-            return self.pass_on(number, files.clone(), io);
+            return self.dispatch(number, files.clone(), io);
         }
         match self.disk {
             Disk::Unknown => self.disk = Disk::One(files.device()),
@@ -206,107 +206,107 @@ impl Engine {
         if let Some((first, held, DiskIo::Sync { file: FileKind::Data, .. })) = &self.held
             && Arc::ptr_eq(held, files)
             && files.data_has_all()
-            && !self.shared.contains_key(first)
+            && !self.merged.contains_key(first)
         {
-            self.shared.insert(*first, number);
+            self.merged.insert(*first, number);
             return;
         }
         if let Some((number, files, io)) = self.held.replace((number, files.clone(), io)) {
-            self.pass_on(number, files, io);
+            self.dispatch(number, files, io);
         }
     }
 
-    fn pass_on(&mut self, number: u64, files: Arc<FilePair>, io: DiskIo) {
+    fn dispatch(&mut self, number: u64, files: Arc<FilePair>, io: DiskIo) {
         let syncs = synced_by(&files, &io);
         if syncs != 0 {
             if self.has_to_wait(&files, syncs) {
-                return self.later.push_back((number, files, io));
+                return self.queued_syncs.push_back((number, files, io));
             }
             self.syncs.push((number, files.clone(), syncs));
         }
-        self.in_hand += 1;
-        match &mut self.back {
-            Back::Blocking(blocking) => blocking.submit(number, files, io),
-            Back::Uring(uring) => uring.submit(number, files, io),
+        self.in_flight += 1;
+        match &mut self.backend {
+            Backend::Blocking(blocking) => blocking.submit(number, files, io),
+            Backend::Uring(uring) => uring.submit(number, files, io),
         }
     }
 
-    /// Whether a sync of the same file runs, or waits already.
+    /// Whether a sync of the same file is in flight or queued.
     fn has_to_wait(&self, files: &Arc<FilePair>, syncs: u8) -> bool {
         let same = |other: &Arc<FilePair>, parts: u8| Arc::ptr_eq(other, files) && parts & syncs != 0;
         self.syncs.iter().any(|(_, other, parts)| same(other, *parts))
-            || self.later.iter().any(|(_, other, io)| same(other, synced_by(other, io)))
+            || self.queued_syncs.iter().any(|(_, other, io)| same(other, synced_by(other, io)))
     }
 
-    /// Starts what was submitted: one system call for all of it. A sync may be left for [`sync_here`](Self::sync_here).
+    /// Starts all queued operations with one system call. One sync may be held back for [`sync_here`](Self::sync_here).
     pub fn kick(&mut self) {
-        if !self.may_sync_here()
+        if !self.may_sync_inline()
             && let Some((number, files, io)) = self.held.take()
         {
-            self.pass_on(number, files, io);
+            self.dispatch(number, files, io);
         }
-        if let Back::Uring(uring) = &mut self.back {
+        if let Backend::Uring(uring) = &mut self.backend {
             uring.kick();
         }
     }
 
-    /// Whether a sync is better waited for by the thread itself than told to another and told of by it: it makes a few
-    /// small writes durable, the disk is quick and has nothing else to do, and no replica on another disk would wait.
-    fn may_sync_here(&self) -> bool {
+    /// Whether the held sync should run inline, which saves two thread switches. It must cover only a few small writes,
+    /// the disk must be fast and otherwise idle, and no replica on another disk may be kept waiting.
+    fn may_sync_inline(&self) -> bool {
         let Some((number, files, _)) = &self.held else { return false };
-        self.in_hand == 0
+        self.in_flight == 0
             && !files.is_direct()
-            && self.later.is_empty()
-            && self.shared.contains_key(number)
-            && files.has_unsynced_at_most(IN_PLACE_SYNC)
+            && self.queued_syncs.is_empty()
+            && self.merged.contains_key(number)
+            && files.has_unsynced_at_most(MAX_INLINE_SYNC)
             && matches!(self.disk, Disk::One(_))
-            && self.syncs_here.allows(Instant::now())
+            && self.inline_syncs.allows(Instant::now())
     }
 
-    /// Carries the sync out that was left, if one was. To be called when nothing else is to be done.
+    /// Runs the held sync inline, if there is one. Call this only when the thread has no other work.
     pub fn sync_here(&mut self, into: &mut Vec<Finished>) {
         let Some((number, files, io)) = self.held.take() else { return };
         let began = Instant::now();
         let result = files.execute(&io);
-        self.syncs_here.waited(began, began.elapsed());
+        self.inline_syncs.waited(began, began.elapsed());
         let (what, file, offset) = describe(&io);
         into.push((number, outcome(&files, what, file, offset, result)));
-        self.end_shared(into, into.len() - 1);
+        self.complete_merged(into, into.len() - 1);
     }
 
-    /// What has ended from `first` on has ended those that share it, too.
-    fn end_shared(&mut self, ended: &mut Vec<Finished>, first: usize) {
-        if self.shared.is_empty() {
+    /// Also completes the syncs that are covered by those in `ended[first..]`.
+    fn complete_merged(&mut self, ended: &mut Vec<Finished>, first: usize) {
+        if self.merged.is_empty() {
             return;
         }
         for i in first..ended.len() {
             let (number, result) = &ended[i];
             let result = result.as_ref().map(|_| DiskData::None).map_err(|error| *error);
-            if let Some(other) = self.shared.remove(number) {
+            if let Some(other) = self.merged.remove(number) {
                 ended.push((other, result));
             }
         }
     }
 
-    /// Takes what has ended.
+    /// Collects completed operations.
     pub fn reap(&mut self, into: &mut Vec<Finished>) {
         let before = into.len();
-        match &mut self.back {
-            Back::Blocking(blocking) => blocking.reap(into),
-            Back::Uring(uring) => uring.reap(into),
+        match &mut self.backend {
+            Backend::Blocking(blocking) => blocking.reap(into),
+            Backend::Uring(uring) => uring.reap(into),
         }
-        self.in_hand -= into.len() - before;
+        self.in_flight -= into.len() - before;
         if !self.syncs.is_empty() {
             self.syncs.retain(|(number, ..)| !into[before..].iter().any(|(ended, _)| ended == number));
-            for (number, files, io) in std::mem::take(&mut self.later) {
-                self.pass_on(number, files, io);
+            for (number, files, io) in std::mem::take(&mut self.queued_syncs) {
+                self.dispatch(number, files, io);
             }
         }
-        self.end_shared(into, before);
+        self.complete_merged(into, before);
     }
 }
 
-/// What an operation syncs: the data file (1), the meta file (2), both, or nothing.
+/// A mask of the files that an operation syncs: 1 for the data file, 2 for the meta file.
 fn synced_by(files: &FilePair, io: &DiskIo) -> u8 {
     match io {
         DiskIo::Sync { .. } if files.container().is_some() => 1,
@@ -326,8 +326,8 @@ mod tests {
     use crate::replica::FileKind::{Data, Meta};
     use crate::replica::layout::Layout;
 
-    /// Has operations carried out that come together, until the last one has ended.
-    async fn carry_out(engine: &mut Engine, ios: &[(&Arc<FilePair>, DiskIo)]) {
+    /// Submits a batch of operations and waits until all have completed.
+    async fn run_batch(engine: &mut Engine, ios: &[(&Arc<FilePair>, DiskIo)]) {
         for (number, (files, io)) in (0..).zip(ios) {
             engine.submit(number, files, io.clone());
         }
@@ -342,16 +342,16 @@ mod tests {
             engine.reap(&mut ended);
             if ended.is_empty() {
                 let woken = tokio::time::timeout(Duration::from_secs(10), waiter.wait()).await;
-                woken.expect("an operation never ends").unwrap();
+                woken.expect("an operation did not complete").unwrap();
             }
             left -= ended.len();
             assert!(ended.drain(..).all(|(_, result)| result.is_ok()));
         }
     }
 
-    /// A pipe that nobody writes to is a disk that never answers.
+    /// A read from an empty pipe stands in for a hung disk.
     #[test]
-    fn a_disk_that_hangs_does_not_keep_its_thread() {
+    fn a_hung_disk_does_not_block_engine_shutdown() {
         let dir = tempfile::tempdir().unwrap();
         let replica = ReplicaId(Uuid::from_u128(1));
         let pipe = crate::store::file::path(dir.path(), replica, Data);
@@ -367,11 +367,11 @@ mod tests {
             }
             ended.send(()).unwrap();
         });
-        end.recv_timeout(Duration::from_secs(10)).expect("the engine waits for ever");
+        end.recv_timeout(Duration::from_secs(10)).expect("dropping the engine hangs");
     }
 
     #[tokio::test]
-    async fn a_sync_ends_with_another_only_where_that_covers_it() {
+    async fn syncs_are_merged_only_when_one_covers_the_other() {
         let dir = tempfile::tempdir().unwrap();
         let [one, two] = [1, 2].map(|n| {
             let replica = ReplicaId(Uuid::from_u128(n));
@@ -384,20 +384,20 @@ mod tests {
         for kind in [EngineKind::Blocking, EngineKind::Auto] {
             let mut engine = Engine::start(kind).unwrap();
             for files in [&one, &two] {
-                carry_out(&mut engine, &[(files, write(Meta))]).await;
+                run_batch(&mut engine, &[(files, write(Meta))]).await;
                 assert!(!files.data_has_all(), "{kind:?}: a write to the meta file is not counted");
-                carry_out(&mut engine, &[(files, sync(Data)), (files, sync(Meta))]).await;
+                run_batch(&mut engine, &[(files, sync(Data)), (files, sync(Meta))]).await;
                 assert!(files.data_has_all(), "{kind:?}: the meta file was not synced");
             }
-            carry_out(&mut engine, &[(&two, write(Data))]).await;
-            carry_out(&mut engine, &[(&one, sync(Data)), (&two, sync(Data))]).await;
+            run_batch(&mut engine, &[(&two, write(Data))]).await;
+            run_batch(&mut engine, &[(&one, sync(Data)), (&two, sync(Data))]).await;
             assert!(two.has_unsynced_at_most(0), "{kind:?}: another replica's sync counted for it");
-            carry_out(&mut engine, &[(&one, sync(Data)), (&one, sync(Meta)), (&one, sync(Meta))]).await;
+            run_batch(&mut engine, &[(&one, sync(Data)), (&one, sync(Meta)), (&one, sync(Meta))]).await;
         }
     }
 
     #[tokio::test]
-    async fn operations_that_found_no_room_begin_when_others_have_ended() {
+    async fn queued_operations_start_when_others_complete() {
         let dir = tempfile::tempdir().unwrap();
         let (files, _) = FilePair::open(dir.path(), ReplicaId(Uuid::from_u128(1)), Layout::new(600), true).unwrap();
         files.size().unwrap();
@@ -405,13 +405,13 @@ mod tests {
         let read = |block: u64| (&files, DiskIo::Read { file: Data, offset: block * 4096, len: 4096 });
         let reads: Vec<_> = (0..600).map(read).collect();
         for kind in [EngineKind::Blocking, EngineKind::Auto] {
-            carry_out(&mut Engine::start(kind).unwrap(), &reads).await;
+            run_batch(&mut Engine::start(kind).unwrap(), &reads).await;
         }
     }
 
-    /// The kernel tells one of two syncs of a file that a page could not be written.
+    /// The kernel reports a writeback error to only one of two concurrent syncs.
     #[tokio::test]
-    async fn r9_a_thread_syncs_nothing_itself_while_another_sync_is_out() {
+    async fn r9_no_inline_sync_while_another_sync_is_in_flight() {
         let dir = tempfile::tempdir().unwrap();
         let (files, _) = FilePair::open(dir.path(), ReplicaId(Uuid::from_u128(1)), Layout::new(600), true).unwrap();
         files.size().unwrap();
@@ -419,10 +419,10 @@ mod tests {
         let sync = |file| DiskIo::Sync { file, map: true };
         for kind in [EngineKind::Blocking, EngineKind::Auto] {
             let (mut engine, mut ended) = (Engine::start(kind).unwrap(), Vec::new());
-            carry_out(&mut engine, &[(&files, sync(Data)), (&files, sync(Meta))]).await;
+            run_batch(&mut engine, &[(&files, sync(Data)), (&files, sync(Meta))]).await;
             engine.submit(7, &files, sync(Meta));
             engine.kick();
-            // These two end together, and the thread could carry them out.
+            // These two are merged, and would otherwise run inline.
             engine.submit(8, &files, sync(Data));
             engine.submit(9, &files, sync(Meta));
             engine.kick();
@@ -431,16 +431,16 @@ mod tests {
             let waiter = engine.waiter();
             while ended.len() < 3 {
                 let woken = tokio::time::timeout(Duration::from_secs(10), waiter.wait()).await;
-                woken.expect("a sync never ends").unwrap();
+                woken.expect("a sync did not complete").unwrap();
                 engine.reap(&mut ended);
                 engine.kick();
             }
         }
     }
 
-    /// The kernel may still use the buffer, and nobody else may have the files meanwhile (R1).
+    /// The kernel may still use the buffer, and no other process may open the files meanwhile (R1).
     #[test]
-    fn what_a_hung_disk_has_in_hand_is_not_let_go() {
+    fn buffers_and_locks_of_a_hung_operation_are_leaked() {
         let dir = tempfile::tempdir().unwrap();
         let replica = ReplicaId(Uuid::from_u128(1));
         let pipe = crate::store::file::path(dir.path(), replica, Data);
@@ -456,26 +456,26 @@ mod tests {
             true
         });
         let has_a_ring = thread.join().unwrap();
-        assert!(!has_a_ring || left.upgrade().is_some(), "its buffer and its files are gone");
+        assert!(!has_a_ring || left.upgrade().is_some(), "the operation's buffer and files were dropped");
     }
 
-    /// While it waited for one, nobody would be served from the others.
+    /// An inline sync on one disk would delay the replicas on the others.
     #[tokio::test]
-    async fn a_thread_with_replicas_on_several_disks_waits_for_none_of_them() {
+    async fn no_inline_sync_with_replicas_on_several_disks() {
         let dir = tempfile::tempdir().unwrap();
         let (files, _) = FilePair::open(dir.path(), ReplicaId(Uuid::from_u128(1)), Layout::new(600), true).unwrap();
         files.size().unwrap();
         let files = Arc::new(files);
         let sync = |file| DiskIo::Sync { file, map: true };
         let (mut engine, mut ended) = (Engine::start(EngineKind::Blocking).unwrap(), Vec::new());
-        carry_out(&mut engine, &[(&files, sync(Data)), (&files, sync(Meta))]).await;
-        // It has synced another one's files before.
+        run_batch(&mut engine, &[(&files, sync(Data)), (&files, sync(Meta))]).await;
+        // As if the engine had synced a replica on another disk.
         engine.disk = Disk::One(files.device() + 1);
         engine.submit(7, &files, sync(Data));
         engine.submit(8, &files, sync(Meta));
         engine.kick();
         engine.sync_here(&mut ended);
-        assert!(ended.is_empty(), "it has waited for a disk");
+        assert!(ended.is_empty(), "the sync ran inline");
     }
 
     /// A read from an empty pipe stands in for a hung disk.
@@ -507,9 +507,9 @@ mod tests {
         }
     }
 
-    /// Where there is no io_uring. What a disk's thread has written it can't let go of: so long its disk hangs.
+    /// A write buffer whose `drop` blocks simulates a hung disk for the blocking backend.
     #[tokio::test]
-    async fn a_disk_that_hangs_keeps_no_thread_from_another_disk() {
+    async fn a_hung_disk_takes_no_threads_from_another_disk() {
         struct Stuck(std::sync::mpsc::Receiver<()>);
         impl AsRef<[u8]> for Stuck {
             fn as_ref(&self) -> &[u8] {
@@ -518,7 +518,7 @@ mod tests {
         }
         impl Drop for Stuck {
             fn drop(&mut self) {
-                // Until the other end is gone.
+                // Blocks until the sender is dropped.
                 let _ = self.0.recv();
             }
         }
@@ -543,7 +543,7 @@ mod tests {
         let waiter = engine.waiter();
         let woken = tokio::time::timeout(Duration::from_secs(10), waiter.wait()).await;
         drop(hangs);
-        woken.expect("it waits for another disk").unwrap();
+        woken.expect("the read waits for the hung disk").unwrap();
         engine.reap(&mut ended);
         assert!(ended.iter().any(|(number, result)| *number == 64 && result.is_ok()));
     }

@@ -1,10 +1,11 @@
-//! Eras of the page cache: which processes of a machine see what the ones before them wrote to a replica's files.
+//! Page-cache generations, called eras in the code. Within one generation, a process sees everything that earlier
+//! processes wrote to a replica's files, whether it was synced or not.
 //!
-//! An era ends with the boot of the machine, and with every error after which the kernel may have dropped what was
-//! written (the file system reports such an error once, to one process). It must not be kept on the disk that failed;
-//! so it is a random number in a file below `/run`, which is memory, named by the meta file's device, inode and the time when
-//! it was made. Ending the era is deleting that file. Files that were put back from a copy are other ones, and so of another
-//! era.
+//! A generation ends with a reboot, and with any error after which the kernel may have dropped written data. The kernel
+//! reports such an error only once, to one process, and the record of it cannot be kept on the disk that failed. A
+//! generation is therefore a random number in a file under `/run`, which is in memory, and deleting that file ends it.
+//! The file is named after the meta file's device, inode and creation time, so files restored from a copy start a new
+//! generation.
 //!
 //! With direct I/O the cache in question is the disk's own: it too outlives a killed process, but not a power cut. A block
 //! device is named by `device::era_key`.
@@ -13,37 +14,37 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-/// Names an era. Zeroes: nothing is known of it, and nothing is to be counted on.
+/// Identifies a page-cache generation.
 pub type Era = [u8; 16];
 
-/// No era.
+/// An unknown generation, in which no unsynced write can be trusted.
 pub const UNKNOWN: Era = [0; 16];
 
-/// The machine's boot.
+/// The kernel's boot id.
 pub(super) static BOOT_ID: LazyLock<Era> = LazyLock::new(|| {
     const PATH: &str = "/proc/sys/kernel/random/boot_id";
     let id = std::fs::read_to_string(PATH).map_err(|e| e.to_string());
     match id.and_then(|id| uuid::Uuid::parse_str(id.trim()).map_err(|e| e.to_string())) {
         Ok(id) => id.into_bytes(),
         Err(error) => {
-            tracing::warn!(%error, "can't read {PATH}: a killed process loses writes that were not flushed");
+            tracing::warn!(%error, "cannot read {PATH}; unflushed writes will not survive if this process is killed");
             UNKNOWN
         }
     }
 });
 
-/// Where eras are noted: `/run` for a service, the user's own part of it for others.
+/// Where generations are recorded: under `/run` for a service, otherwise under `$XDG_RUNTIME_DIR`.
 static DIR: LazyLock<Option<PathBuf>> = LazyLock::new(|| {
     let of_user = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
     let made = [Some(PathBuf::from("/run")), of_user].into_iter().flatten().map(|dir| dir.join("md99")).find(|dir| {
-        // Others may have made it before, for themselves.
+        // The directory may exist but belong to another user.
         let probe = dir.join(format!(".{}", std::process::id()));
         let made = std::fs::create_dir_all(dir).and_then(|()| std::fs::write(&probe, b""));
         made.and_then(|()| std::fs::remove_file(&probe)).is_ok()
     });
     if made.is_none() {
         tracing::warn!(
-            "neither /run/md99 nor $XDG_RUNTIME_DIR/md99 can be made: a killed process loses writes that were not flushed"
+            "cannot create /run/md99 or $XDG_RUNTIME_DIR/md99; unflushed writes will not survive if this process is killed"
         );
     }
     made
@@ -53,26 +54,26 @@ fn path(key: &str) -> Option<PathBuf> {
     DIR.as_ref().map(|dir| dir.join(key))
 }
 
-/// The present era of the files that `key` names; a new one begins if there is none. One process asks at a time: the
-/// one that has the files locked.
+/// The current generation of the files that `key` identifies. Starts a new one if there is none. The caller must hold
+/// the files' lock.
 pub(super) fn present(key: &str) -> Era {
     let (Some(path), true) = (path(key), *BOOT_ID != UNKNOWN) else { return UNKNOWN };
-    match read_or_make(&path) {
-        // Below `/run` it is the boot's own already, unless that is on a disk.
+    match read_or_create(&path) {
+        // The boot id matters where `/run` is on a disk and survives a reboot.
         Ok(number) => (u128::from_le_bytes(number) ^ u128::from_le_bytes(*BOOT_ID)).to_le_bytes(),
         Err(error) => {
-            tracing::warn!(path = %path.display(), %error, "a killed process loses writes that were not flushed");
-            // This process keeps no journal: the next one must not believe the last.
+            tracing::warn!(path = %path.display(), %error, "unflushed writes will not survive if this process is killed");
+            // This process keeps no journal, so the next process must not trust the previous one's.
             end(key);
             UNKNOWN
         }
     }
 }
 
-fn read_or_make(path: &Path) -> io::Result<Era> {
+fn read_or_create(path: &Path) -> io::Result<Era> {
     match std::fs::read(path) {
         Ok(bytes) if bytes.len() == 16 => return Ok(bytes.try_into().expect("sixteen bytes")),
-        // Of a process that was killed while it made the file.
+        // A process was killed while it wrote the file.
         Ok(_) => {}
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(error),
@@ -82,18 +83,18 @@ fn read_or_make(path: &Path) -> io::Result<Era> {
     Ok(number)
 }
 
-/// The era is over: what was written may be gone.
+/// Ends the generation, because unsynced writes may have been lost.
 pub(super) fn end(key: &str) {
     let Some(path) = path(key) else { return };
     match std::fs::remove_file(&path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            tracing::error!(path = %path.display(), %error, "can't be deleted: what was lost would be counted on");
+            tracing::error!(path = %path.display(), %error, "cannot delete this file; the replica may not notice lost writes");
         }
         _ => {}
     }
 }
 
-/// Ends every era whose key begins with `prefix`.
+/// Ends every generation whose key begins with `prefix`.
 pub(super) fn end_all(prefix: &str) {
     let entries = DIR.iter().filter_map(|dir| std::fs::read_dir(dir).ok()).flatten().flatten();
     let keys = entries.filter_map(|entry| entry.file_name().into_string().ok());
@@ -105,24 +106,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_era_lasts_until_it_is_ended() {
+    fn a_generation_lasts_until_it_is_ended() {
         let key = format!("test-{}", std::process::id());
         let first = present(&key);
-        assert_ne!(first, UNKNOWN, "the machine that runs the tests has a /run");
+        assert_ne!(first, UNKNOWN, "the tests need a writable /run");
         assert_eq!(present(&key), first);
         end(&key);
         let second = present(&key);
         assert!(second != first && second != UNKNOWN);
-        // A torn file is of nobody.
+        // A torn file starts a new generation.
         std::fs::write(path(&key).expect("there is a directory"), [1; 7]).expect("it is ours");
         let third = present(&key);
         assert!(third != second && third != UNKNOWN);
         end(&key);
     }
 
-    /// Where `/run` is on a disk, as in some containers, the number outlives the boot, and the page cache does not.
+    /// Where `/run` is on a disk, as in some containers, the number survives a reboot but the page cache does not.
     #[test]
-    fn an_era_is_of_one_boot_though_its_number_is_kept() {
+    fn a_generation_depends_on_the_boot_id() {
         let key = format!("test-boot-{}", std::process::id());
         let era = present(&key);
         let number = std::fs::read(path(&key).expect("there is a directory")).expect("it was made");

@@ -1,11 +1,12 @@
-//! A replica's two files in a pool's directory: `<replica>.data` and `<replica>.meta`.
+//! The open files of a replica, and the replica files in a pool's directory.
 //!
-//! The core knows a data file and a meta file. The last part of the latter, the block map, lies behind the data here: a
-//! write and its sums are then made durable by one sync of one file, which is most of what a small durable write costs.
-//! Block *n* is at *n* × 4096 all the same, and what says whose the replica is, in the meta file.
+//! The core addresses a data file and a meta file. Layout 3 stores them as `<replica>.data` and `<replica>.meta`,
+//! except that the block map, the last part of the core's meta file, follows the data in `<replica>.data`. One sync of
+//! one file then makes a write and its checksums durable, and that sync is most of the cost of a small durable write.
+//! Block *n* is still at *n* × 4096, and the superblocks are in `<replica>.meta`.
 //!
-//! Both are locked (flock) on the very descriptions that the I/O is done on, before anything is read: while a
-//! killed predecessor's I/O is in flight its description, and so its lock, lives on (R1).
+//! Before anything is read, the files are locked with `flock` on the same open file descriptions that do the I/O. While
+//! a killed predecessor has I/O in flight, its description and therefore its lock still exist (R1).
 //!
 //! A layout 4 replica has a single container instead, `<replica>.replica` or a block device, which holds both of the core's
 //! files; see [`container`].
@@ -29,10 +30,10 @@ use super::{container, device};
 use crate::replica::layout::Layout;
 use crate::replica::{DiskData, DiskIo, FileKind, FileLengths, Format, ReplicaIds};
 
-/// How long a lock that somebody holds is waited for: a killed process's last I/O ends in this time.
+/// How long to wait for another process's lock, so that a killed process's last I/O can complete.
 pub(super) const LOCK_WAIT: Duration = Duration::from_secs(2);
 
-/// What statfs says of a file system in memory (tmpfs).
+/// The `statfs` type of tmpfs.
 const TMPFS: u64 = 0x0102_1994;
 
 /// Extensions of a layout 4 container and of the descriptor of a layout 3 replica.
@@ -45,9 +46,9 @@ pub struct FilePair {
     data: File,
     meta: File,
     layout: Layout,
-    /// Bytes of data that were written since the data file's last sync began; `u64::MAX`: it is not known.
+    /// Bytes of data written since the data file's last sync began, or `u64::MAX` if unknown.
     unsynced_data: AtomicU64,
-    /// Of the map, behind the data.
+    /// Writes to the block map, which is in the data file.
     map_writes: Writes,
     meta_writes: Writes,
     dir: PathBuf,
@@ -70,14 +71,14 @@ pub(super) struct Container {
     pub(super) in_directory: bool,
 }
 
-/// One of the two.
+/// One of the two physical files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Part {
     Data,
     Meta,
 }
 
-/// Writes that have ended, and how many of them a sync has covered. What earlier processes wrote counts as one.
+/// Counts completed writes, and how many of them a sync has covered. All writes of earlier processes count as one.
 #[derive(Debug)]
 struct Writes {
     ended: AtomicU64,
@@ -96,13 +97,13 @@ impl Writes {
     }
 }
 
-/// A sync of a file of the core's, a file of ours at a time.
+/// One step of a sync. Syncing one of the core's files can take a step for each physical file.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SyncStep {
     part: Part,
-    /// The writes that had ended when it began.
+    /// The count of completed writes when the step began.
     covers: u64,
-    /// The map is to be synced, too.
+    /// A step for the block map must follow.
     map_too: bool,
 }
 
@@ -112,16 +113,16 @@ impl SyncStep {
     }
 }
 
-/// What was there.
+/// What opening a replica found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Found {
-    /// The data file existed, and had bytes on the medium. Layout 4: this replica has written a map page.
+    /// The data file existed and was not one hole. Layout 4: this replica has written a map page.
     pub data: bool,
     /// The meta file existed, and was not empty. Layout 4: this replica has a valid superblock.
     pub meta: bool,
 }
 
-/// Why the files can't be used.
+/// Why a replica's files cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum FileProblem {
     #[error("{path} does not exist")]
@@ -129,11 +130,11 @@ pub enum FileProblem {
     #[error("{path} is in use by another process")]
     Locked { path: PathBuf },
     #[error(
-        "{path} is missing, though there are replicas in this pool: is its file system mounted? \
-         If the disk is new, make that file, and they are made anew"
+        "{path} is missing, although this pool has replicas: is its file system mounted? \
+         If the disk is new, create that file, and the node recreates them"
     )]
     Unmounted { path: PathBuf },
-    #[error("{path} says that this is {found}: are disks mounted in each other's place? If not, empty that file")]
+    #[error("{path} says that this is {found}: are two disks' mount points swapped? If not, empty that file")]
     OtherPool { path: PathBuf, found: String },
     #[error(
         "{path} has {found} bytes, but its replica needs {expected}: if it was shrunk by hand, extend it again, and the \
@@ -179,7 +180,7 @@ pub fn path(dir: &Path, replica: ReplicaId, file: FileKind) -> PathBuf {
 }
 
 impl FilePair {
-    /// Opens and locks both files. With `create`, what is missing is made, empty. Blocks.
+    /// Opens and locks both files. With `create`, missing files are created empty. Blocks.
     ///
     /// # Errors
     /// [`FileProblem`], which names the file.
@@ -191,11 +192,11 @@ impl FilePair {
             let meta = opened.metadata().map_err(|source| FileProblem::Io { path, source })?;
             Ok((opened, meta))
         };
-        let (meta, meta_is) = open(FileKind::Meta)?;
-        let (data, data_is) = open(FileKind::Data)?;
-        // Not by its blocks: on some file systems an empty file has one.
-        let found = Found { data: rustix::fs::seek(&data, SeekFrom::Data(0)).is_ok(), meta: meta_is.len() > 0 };
-        Ok((Self::new((data, data_is), (meta, meta_is), dir, replica, layout), found))
+        let (meta, meta_stat) = open(FileKind::Meta)?;
+        let (data, data_stat) = open(FileKind::Data)?;
+        // The block count cannot tell, because an empty file has a block on some file systems.
+        let found = Found { data: rustix::fs::seek(&data, SeekFrom::Data(0)).is_ok(), meta: meta_stat.len() > 0 };
+        Ok((Self::new((data, data_stat), (meta, meta_stat), dir, replica, layout), found))
     }
 
     /// Takes a container that is open and locked.
@@ -216,19 +217,20 @@ impl FilePair {
     }
 
     fn new(
-        (data, data_is): (File, std::fs::Metadata),
-        (meta, meta_is): (File, std::fs::Metadata),
+        (data, data_stat): (File, std::fs::Metadata),
+        (meta, meta_stat): (File, std::fs::Metadata),
         dir: &Path,
         replica: ReplicaId,
         layout: Layout,
     ) -> Self {
-        // A device lies in a file system in memory, too.
+        // Device nodes are on a tmpfs too.
         let on_tmpfs = |file: &File| rustix::fs::fstatfs(file).is_ok_and(|fs| u64::try_from(fs.f_type) == Ok(TMPFS));
-        let in_memory = [(&data, &data_is), (&meta, &meta_is)].iter().all(|(file, is)| is.is_file() && on_tmpfs(file));
+        let in_memory =
+            [(&data, &data_stat), (&meta, &meta_stat)].iter().all(|(file, is)| is.is_file() && on_tmpfs(file));
         let (map_writes, meta_writes) = (Writes::new(), Writes::new());
-        let (dir, device) = (dir.to_owned(), data_is.dev());
+        let (dir, device) = (dir.to_owned(), data_stat.dev());
         let unsynced_data = AtomicU64::new(u64::MAX);
-        let era_key = era_key(&meta_is);
+        let era_key = era_key(&meta_stat);
         Self {
             data,
             meta,
@@ -288,8 +290,8 @@ impl FilePair {
         &self.dir
     }
 
-    /// Makes the files as long as the layout says, sparse, and their names durable. All metadata read as zeroes
-    /// afterwards; the blocks keep what they hold. Blocks.
+    /// Extends the files sparsely to the layout's lengths, and makes their directory entries durable. All metadata
+    /// reads as zeroes afterwards, and the data is preserved. Blocks.
     ///
     /// # Errors
     /// [`FileProblem`], which names the file.
@@ -312,10 +314,10 @@ impl FilePair {
         sync_dir(&self.dir)
     }
 
-    /// Current lengths of the files as the core knows them.
+    /// The current lengths of the core's two files.
     ///
     /// # Errors
-    /// The system's.
+    /// If the system call fails.
     pub fn lengths(&self) -> io::Result<FileLengths> {
         if self.container.is_some() {
             return Ok(container::lengths(&self.layout, self.container_len()?));
@@ -342,10 +344,10 @@ impl FilePair {
         }
     }
 
-    /// Where these bytes of a file of the core's are.
+    /// Translates a range of one of the core's files to a physical file and offset.
     ///
     /// # Panics
-    /// If they are in both of ours: nothing that the core does to blocks may reach the map.
+    /// If the range crosses the end of its part. No data operation may reach the block map.
     pub(crate) fn place(&self, file: FileKind, offset: u64, len: u64) -> (&File, u64) {
         if self.container.is_some() {
             return (&self.data, container::place(&self.layout, file, offset, len));
@@ -360,7 +362,7 @@ impl FilePair {
         }
     }
 
-    /// A write has ended, well or not. To be said before the core hears of it.
+    /// Records a completed write, even a failed one. Call this before the core receives the completion.
     pub(crate) fn wrote(&self, file: FileKind, offset: u64, len: usize) {
         match file {
             FileKind::Data => {
@@ -372,12 +374,12 @@ impl FilePair {
         }
     }
 
-    /// Whether a sync of the data file has no more than so many bytes of data to write.
+    /// Whether a sync of the data file has at most this many bytes of data to write.
     pub(crate) fn has_unsynced_at_most(&self, bytes: u64) -> bool {
         self.unsynced_data.load(Ordering::Acquire) <= bytes
     }
 
-    /// Whether a sync of the data file is one of the meta file as well: of the latter nothing but the map was written.
+    /// Whether a sync of the data file also covers every write to the core's meta file.
     pub(crate) fn data_has_all(&self) -> bool {
         self.container.is_some() || self.meta_writes.are_synced()
     }
@@ -395,7 +397,7 @@ impl FilePair {
         (self.syncs_header_alone() && step.part == Part::Meta).then_some(container::HEADER_BYTES)
     }
 
-    /// What a sync begins with.
+    /// Begins a sync, and returns its first step.
     pub(crate) fn sync_step(&self, file: FileKind, map: bool) -> SyncStep {
         if self.syncs_header_alone() && file == FileKind::Meta && !map {
             return SyncStep { part: Part::Meta, covers: self.meta_writes.ended(), map_too: false };
@@ -412,7 +414,7 @@ impl FilePair {
         SyncStep { part: Part::Meta, covers: self.meta_writes.ended(), map_too }
     }
 
-    /// A step has ended well. Returns the next one, if there is one.
+    /// Records a successful step, and returns the next one, if any.
     pub(crate) fn step_done(&self, step: SyncStep) -> Option<SyncStep> {
         let writes = match step.part {
             Part::Data => &self.map_writes,
@@ -422,26 +424,27 @@ impl FilePair {
         step.map_too.then(|| SyncStep { part: Part::Data, covers: self.map_writes.ended(), map_too: false })
     }
 
-    /// Names the files among those of this machine, as long as they exist. Known from the beginning: a file system that has
-    /// shut down after an error says nothing of them, and that is when their era must end.
+    /// Identifies the files on this host for as long as they exist; see [`era`](super::era). The key is computed at
+    /// open, because `fstat` fails once a file system has shut down after an error, which is when the generation must
+    /// end.
     pub(crate) fn era_key(&self) -> &str {
         &self.era_key
     }
 
-    /// Forgets what the page cache holds. Pages whose write-back has failed go too, so that what is read next is
-    /// what the disk holds.
+    /// Drops the files' clean pages from the page cache. That includes pages whose writeback failed, so the next read
+    /// returns what the disk holds.
     pub fn drop_cache(&self) {
         for file in [&self.data, &self.meta] {
             if let Err(error) = rustix::fs::fadvise(file.as_fd(), 0, None, Advice::DontNeed) {
-                tracing::warn!(dir = %self.dir.display(), replica = %self.replica, %error, "page cache not dropped");
+                tracing::warn!(dir = %self.dir.display(), replica = %self.replica, %error, "cannot drop the page cache");
             }
         }
     }
 
-    /// Carries an operation out and waits for it.
+    /// Executes an operation synchronously.
     ///
     /// # Errors
-    /// The system's; a read past the end of the file is one.
+    /// If a system call fails, or a read reaches past the end of the file.
     pub fn execute(&self, io: &DiskIo) -> io::Result<DiskData> {
         match io {
             DiskIo::Read { file, offset, len } if self.direct => {
@@ -489,12 +492,12 @@ impl FilePair {
         }
     }
 
-    /// The files have no disk behind them: nothing is ever waited for, and the kernel knows no reads that don't.
+    /// Whether the files are on tmpfs, where I/O never waits for a disk and `RWF_NOWAIT` is not supported.
     pub(crate) fn in_memory(&self) -> bool {
         self.in_memory
     }
 
-    /// Reads what is in the page cache; `None`: not all of it is.
+    /// Reads from the page cache without blocking. Returns `None` unless the whole range is cached.
     pub(crate) fn read_cached(&self, file: FileKind, offset: u64, len: u32) -> Option<Vec<u8>> {
         let mut bytes = buffer::take_filled(len as usize);
         let mut slices = [IoSliceMut::new(&mut bytes)];
@@ -510,13 +513,13 @@ impl FilePair {
 }
 
 fn era_key(meta: &std::fs::Metadata) -> String {
-    // A device's own number, where it is one.
+    // A device node is identified by its device number.
     if meta.rdev() != 0 {
         return format!("{:x}-{:x}", meta.rdev(), meta.ino());
     }
-    // File systems give the number of a deleted file to the next one: that one was made later.
-    let made = meta.created().ok().and_then(|at| at.duration_since(std::time::UNIX_EPOCH).ok()).unwrap_or_default();
-    format!("{:x}-{:x}-{:x}", meta.dev(), meta.ino(), made.as_nanos())
+    // File systems reuse inode numbers, so the key includes the creation time.
+    let created = meta.created().ok().and_then(|at| at.duration_since(std::time::UNIX_EPOCH).ok()).unwrap_or_default();
+    format!("{:x}-{:x}-{:x}", meta.dev(), meta.ino(), created.as_nanos())
 }
 
 pub(super) fn lock(file: &File, path: &Path) -> Result<(), FileProblem> {
@@ -538,39 +541,39 @@ pub(super) fn sync_dir(dir: &Path) -> Result<(), FileProblem> {
     synced.map_err(|source| FileProblem::Io { path: dir.to_owned(), source })
 }
 
-/// In every pool that is used: it tells a pool that has lost its replicas from the mount point of one that is not
-/// mounted. Replicas that were made anew there would be old images once it is.
-const MARK: &str = "md99-pool";
+/// The marker file in every pool that has been used. It distinguishes a pool that has lost its replicas from the mount
+/// point of an unmounted pool. If replicas were recreated in a mount point, mounting the pool would roll them back.
+const MARKER: &str = "md99-pool";
 
-/// Whether a mark is this pool's. An empty one is a new disk's.
+/// Whether a marker's contents belong to this pool. An empty marker declares a new disk.
 fn is_mark_of(found: &str, whose: &str) -> bool {
     found.trim().is_empty() || found == whose
 }
 
-/// Writes into the pool's mark whose it is, if that is not there. Blocks.
+/// Writes the pool's identity, `whose`, into its marker file unless it is there already. Blocks.
 ///
 /// # Errors
 /// [`FileProblem`], which names the file.
 pub fn mark(dir: &Path, whose: &str) -> Result<(), FileProblem> {
-    let path = dir.join(MARK);
+    let path = dir.join(MARKER);
     let found = std::fs::read_to_string(&path);
     if found.as_ref().is_ok_and(|found| found == whose) {
         return Ok(());
     }
     match std::fs::write(&path, whose).and_then(|()| File::open(&path)?.sync_all()) {
         Ok(()) => sync_dir(dir),
-        // Somebody else made it, for us.
+        // An administrator created the marker, and this process may not write to it.
         Err(_) if found.is_ok_and(|found| is_mark_of(&found, whose)) => Ok(()),
         Err(source) => Err(FileProblem::Io { path, source }),
     }
 }
 
-/// For a pool that lacks a replica. Blocks.
+/// Checks the marker of a pool in which a replica is missing. Blocks.
 ///
 /// # Errors
-/// [`FileProblem::Unmounted`] where it lacks its mark, too, [`FileProblem::OtherPool`] where that is another pool's.
+/// [`FileProblem::Unmounted`] if the marker is missing, and [`FileProblem::OtherPool`] if it belongs to another pool.
 pub fn must_be_marked(dir: &Path, whose: &str) -> Result<(), FileProblem> {
-    let path = dir.join(MARK);
+    let path = dir.join(MARKER);
     match std::fs::read_to_string(&path) {
         Ok(found) if is_mark_of(&found, whose) => Ok(()),
         Ok(found) => Err(FileProblem::OtherPool { path, found: found.trim().to_owned() }),
@@ -579,7 +582,7 @@ pub fn must_be_marked(dir: &Path, whose: &str) -> Result<(), FileProblem> {
     }
 }
 
-/// Deletes a replica's files, durably; false where there were none. Blocks.
+/// Deletes a replica's files durably. Returns false if there were none. Blocks.
 ///
 /// # Errors
 /// [`FileProblem`], which names the file.
@@ -600,21 +603,21 @@ pub fn delete(dir: &Path, replica: ReplicaId) -> Result<bool, FileProblem> {
     Ok(found)
 }
 
-/// What a directory's file system has.
+/// The space usage of a pool's directory.
 #[derive(Clone, Copy, Debug)]
 pub struct Usage {
-    /// The file system.
+    /// The device number of the file system.
     pub device: u64,
-    /// Bytes free for us.
+    /// Bytes available to an unprivileged user.
     pub free: u64,
-    /// Bytes that replicas take here.
+    /// Bytes that the directory's replicas occupy.
     pub taken: u64,
 }
 
 /// Measures a pool. Blocks.
 ///
 /// # Errors
-/// The system's.
+/// If a system call fails.
 pub fn usage(dir: &Path) -> io::Result<Usage> {
     let fs = rustix::fs::statvfs(dir)?;
     let mut taken = 0;
@@ -625,7 +628,7 @@ pub fn usage(dir: &Path) -> io::Result<Usage> {
         let is_ours = Path::new(&entry.file_name()).extension().is_some_and(is_known);
         match entry.metadata() {
             Ok(meta) if is_ours => taken += meta.blocks() * 512,
-            // Deleted since it was listed, or not a replica's.
+            // The file was deleted since it was listed, or does not belong to a replica.
             _ => {}
         }
     }
@@ -638,7 +641,7 @@ mod tests {
 
     use super::*;
 
-    fn made() -> (tempfile::TempDir, FilePair) {
+    fn created() -> (tempfile::TempDir, FilePair) {
         let dir = tempfile::tempdir().unwrap();
         let (files, found) = FilePair::open(dir.path(), ReplicaId::default(), Layout::new(600), true).unwrap();
         assert!(!found.data && !found.meta);
@@ -660,8 +663,8 @@ mod tests {
     }
 
     #[test]
-    fn the_map_is_behind_the_data() {
-        let (dir, files) = made();
+    fn the_block_map_follows_the_data() {
+        let (dir, files) = created();
         let layout = Layout::new(600);
         assert_eq!(files.lengths().unwrap(), FileLengths { data: layout.data_len(), meta: layout.meta_len() });
         for (file, offset, fill) in [
@@ -676,15 +679,15 @@ mod tests {
         }
         let data = std::fs::read(path(dir.path(), ReplicaId::default(), FileKind::Data)).unwrap();
         assert_eq!((data[0], data[599 * 4096], data[600 * 4096], data.len()), (1, 2, 5, 601 * 4096));
-        // Metadata are made anew; the blocks stay.
+        // Sizing resets the metadata and preserves the data.
         files.size().unwrap();
         assert_eq!([0, layout.map(0) - 4096, layout.map(0)].map(|at| read(&files, FileKind::Meta, at)), [0; 3]);
         assert_eq!(read(&files, FileKind::Data, 599 * 4096), 2);
     }
 
     #[test]
-    fn a_file_that_was_cut_off_says_so() {
-        let (dir, files) = made();
+    fn lengths_reveal_a_truncated_file() {
+        let (dir, files) = created();
         let layout = Layout::new(600);
         let cut = |file, len| {
             let file = File::options().write(true).open(path(dir.path(), ReplicaId::default(), file)).unwrap();
@@ -700,12 +703,12 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "reach past")]
-    fn no_block_reaches_into_the_map() {
-        let (_dir, files) = made();
+    fn a_data_operation_cannot_reach_the_block_map() {
+        let (_dir, files) = created();
         let _ = files.execute(&DiskIo::Punch { offset: 599 * 4096, len: 2 * 4096 });
     }
 
-    /// The files that a sync goes to, in this order.
+    /// The physical files that a sync visits, in order.
     fn synced(files: &FilePair, file: FileKind) -> Vec<Part> {
         let mut parts = Vec::new();
         let mut next = Some(files.sync_step(file, true));
@@ -717,12 +720,12 @@ mod tests {
     }
 
     #[test]
-    fn a_sync_covers_every_write_that_ended_before_it() {
+    fn a_sync_covers_every_write_that_completed_before_it() {
         use Part::{Data, Meta};
-        let (_dir, files) = made();
+        let (_dir, files) = created();
         let map = Layout::new(600).map(0);
         assert!(!files.data_has_all());
-        assert_eq!(synced(&files, FileKind::Meta), [Meta, Data], "what an earlier process wrote");
+        assert_eq!(synced(&files, FileKind::Meta), [Meta, Data], "an earlier process may have written to both");
         assert!(files.data_has_all());
         write(&files, FileKind::Meta, map, 1);
         assert!(files.data_has_all());
@@ -730,9 +733,9 @@ mod tests {
         write(&files, FileKind::Meta, map, 2);
         write(&files, FileKind::Meta, 0, 2);
         assert!(!files.data_has_all());
-        assert_eq!(synced(&files, FileKind::Data), [Data], "and the map with it");
+        assert_eq!(synced(&files, FileKind::Data), [Data], "this covers the map too");
         assert_eq!(synced(&files, FileKind::Meta), [Meta]);
-        // What ends while a sync runs is not covered by it.
+        // A sync does not cover writes that complete while it runs.
         let step = files.sync_step(FileKind::Meta, true);
         write(&files, FileKind::Meta, 0, 3);
         let data = files.sync_step(FileKind::Data, false);
@@ -740,10 +743,10 @@ mod tests {
         assert!(files.step_done(data).is_none() && files.step_done(step).is_none());
         assert!(!files.data_has_all());
         assert_eq!(synced(&files, FileKind::Meta), [Meta, Data]);
-        // One that failed has covered nothing.
+        // A failed sync covers nothing.
         write(&files, FileKind::Meta, map, 4);
         let _ = files.sync_step(FileKind::Meta, true);
-        // Bitmaps and superblocks do not wait for the map, nor for all that was written beside it.
+        // A sync of bitmaps and superblocks does not wait for the block map or the data.
         write(&files, FileKind::Meta, 0, 4);
         let step = files.sync_step(FileKind::Meta, false);
         assert_eq!(step.part(), Meta);
@@ -751,10 +754,10 @@ mod tests {
         assert_eq!(synced(&files, FileKind::Meta), [Data]);
     }
 
-    /// ext4 gives the inode of a deleted file to the next one.
+    /// ext4 reuses the inode number of a deleted file.
     #[test]
-    fn files_that_were_put_back_from_a_copy_are_of_another_era() {
-        let (dir, files) = made();
+    fn files_restored_from_a_copy_have_a_new_generation_key() {
+        let (dir, files) = created();
         let (meta, copy) = (files.path(FileKind::Meta), dir.path().join("copy"));
         std::fs::copy(&meta, &copy).unwrap();
         std::fs::remove_file(&meta).unwrap();
@@ -762,21 +765,21 @@ mod tests {
         assert_ne!(era_key(&std::fs::metadata(&meta).unwrap()), files.era_key());
     }
 
-    /// xfs tells nothing of a file once it has shut down.
+    /// `fstat` fails on xfs once the file system has shut down.
     #[test]
-    fn what_names_an_era_is_known_though_the_file_system_tells_nothing_any_more() {
-        let (_dir, mut files) = made();
+    fn the_generation_key_survives_a_file_system_shutdown() {
+        let (_dir, mut files) = created();
         let key = files.era_key().to_owned();
         files.meta = File::open("/dev/null").unwrap();
         assert_eq!(files.era_key(), key);
     }
 
-    /// Nobody can sync `/dev/null`.
+    /// Syncing `/dev/null` fails.
     #[tokio::test]
-    async fn a_sync_that_fails_in_one_of_the_files_has_failed() {
+    async fn a_sync_fails_if_any_of_its_steps_fails() {
         use crate::store::{Engine, EngineKind};
         for kind in [EngineKind::Blocking, EngineKind::Auto] {
-            let (_dir, mut files) = made();
+            let (_dir, mut files) = created();
             files.meta = File::open("/dev/null").unwrap();
             let (mut engine, mut ended) = (Engine::start(kind).unwrap(), Vec::new());
             let waiter = engine.waiter();
@@ -784,35 +787,34 @@ mod tests {
             engine.kick();
             while ended.is_empty() {
                 let woken = tokio::time::timeout(std::time::Duration::from_secs(10), waiter.wait()).await;
-                woken.expect("it never ends").unwrap();
+                woken.expect("the sync did not complete").unwrap();
                 engine.reap(&mut ended);
             }
             assert!(ended[0].1.is_err(), "{kind:?}");
         }
     }
 
-    /// The kernel gives the part that it has.
+    /// The kernel returns a short read.
     #[test]
-    fn what_is_cached_in_part_is_not_taken_for_read() {
-        let (_dir, files) = made();
+    fn a_partly_cached_read_is_a_cache_miss() {
+        let (_dir, files) = created();
         [598, 599].into_iter().for_each(|block| write(&files, FileKind::Data, block * 4096, 1));
         files.data.set_len(599 * 4096).unwrap();
         assert!(files.read_cached(FileKind::Data, 598 * 4096, 2 * 4096).is_none());
     }
 
     #[test]
-    fn a_quota_that_is_used_up_is_a_full_disk() {
+    fn an_exceeded_quota_counts_as_no_space() {
         for error in [Errno::NOSPC, Errno::DQUOT] {
             assert_eq!(crate::store::disk_error(&error.into()), crate::replica::DiskError::NoSpace);
         }
     }
 
-    /// Somebody has cut the file off.
     #[tokio::test]
-    async fn a_read_past_the_end_of_a_file_fails_and_does_not_go_on_for_ever() {
+    async fn a_read_past_the_end_of_a_truncated_file_fails() {
         use crate::store::{Engine, EngineKind};
         for kind in [EngineKind::Blocking, EngineKind::Auto] {
-            let (_dir, files) = made();
+            let (_dir, files) = created();
             files.data.set_len(599 * 4096).unwrap();
             let (mut engine, mut ended) = (Engine::start(kind).unwrap(), Vec::new());
             let (waiter, until) = (engine.waiter(), Instant::now() + Duration::from_secs(10));
@@ -820,9 +822,9 @@ mod tests {
             engine.submit(1, &std::sync::Arc::new(files), read);
             engine.kick();
             while ended.is_empty() {
-                assert!(Instant::now() < until, "{kind:?}: it is begun again and again");
+                assert!(Instant::now() < until, "{kind:?}: the read is resubmitted endlessly");
                 let woken = tokio::time::timeout(Duration::from_secs(10), waiter.wait()).await;
-                woken.expect("it never ends").unwrap();
+                woken.expect("the read did not complete").unwrap();
                 engine.reap(&mut ended);
             }
             assert!(ended[0].1.is_err(), "{kind:?}");

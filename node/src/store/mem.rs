@@ -1,4 +1,4 @@
-//! Replicas' files in memory, with faults to order. For tests.
+//! Replica files in memory with fault injection, for tests.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,7 +13,7 @@ use crate::replica::{DiskData, DiskError, DiskIo, FileKind, FileLengths};
 /// Decides which operations fail.
 pub type Fault = Arc<dyn Fn(&DiskIo) -> Option<DiskError> + Send + Sync>;
 
-/// A pool in memory; it outlives the data plane that uses it, as a directory does.
+/// A pool in memory. Like a directory, it outlives the data plane that uses it.
 #[derive(Clone, Default)]
 pub struct MemPool {
     replicas: Arc<Mutex<BTreeMap<ReplicaId, Arc<MemFiles>>>>,
@@ -27,12 +27,12 @@ impl std::fmt::Debug for MemPool {
 }
 
 impl MemPool {
-    /// From now on `fault` is asked before every operation; `None`: none fails.
+    /// Sets the hook that is called before every operation. With `None`, no operation fails.
     pub fn set_fault(&self, fault: Option<Fault>) {
         *self.fault.lock().expect("not poisoned") = fault;
     }
 
-    /// The replica's files; with `create`, new ones where there are none.
+    /// The replica's files. With `create`, missing files are created.
     pub fn open(&self, replica: ReplicaId, create: bool) -> Option<Arc<MemFiles>> {
         let mut replicas = self.replicas.lock().expect("not poisoned");
         if create {
@@ -44,7 +44,6 @@ impl MemPool {
         replicas.get(&replica).cloned()
     }
 
-    /// Forgets the replica.
     pub fn delete(&self, replica: ReplicaId) {
         self.replicas.lock().expect("not poisoned").remove(&replica);
     }
@@ -73,7 +72,7 @@ impl MemFiles {
         .expect("not poisoned")
     }
 
-    /// Makes the files as long as the layout says. `wipe`: the meta file reads as zeroes.
+    /// Sets the files to the layout's lengths. With `wipe`, the meta file reads as zeroes.
     pub fn size(&self, layout: &Layout, wipe: bool) {
         if wipe {
             self.file(FileKind::Meta).clear();
@@ -82,7 +81,7 @@ impl MemFiles {
         self.file(FileKind::Data).resize(layout.data_len() as usize, 0);
     }
 
-    /// Current lengths.
+    /// The current lengths of the two files.
     pub fn lengths(&self) -> FileLengths {
         FileLengths { data: self.file(FileKind::Data).len() as u64, meta: self.file(FileKind::Meta).len() as u64 }
     }
@@ -97,15 +96,15 @@ impl MemFiles {
         self.era.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Changes the bytes of a file, as rot would.
+    /// Changes a file's bytes, to simulate corruption.
     pub fn damage(&self, file: FileKind, change: impl FnOnce(&mut Vec<u8>)) {
         change(&mut self.file(file));
     }
 
-    /// Carries an operation out.
+    /// Executes an operation.
     ///
     /// # Errors
-    /// The ordered one; a range past the end of a file is an I/O error.
+    /// The injected error, or an I/O error for a range past the end of a file.
     pub fn execute(&self, io: &DiskIo) -> Result<DiskData, DiskError> {
         let fault = self.fault.lock().expect("not poisoned").clone();
         if let Some(error) = fault.and_then(|fault| fault(io)) {

@@ -1,19 +1,18 @@
-//! Where replicas' files are, and how disk operations are carried out.
+//! The storage of replicas, and the execution of disk operations.
 //!
-//! - [`file`]: a replica's two files in a directory: made, locked, opened, deleted;
+//! - [`file`]: creates, locks, opens and deletes a replica's files;
 //! - `open`: opens and formats a replica in either layout, in a directory or on a device;
 //! - [`container`]: the offsets of layout 4; `grow` enlarges such a replica;
 //! - [`descriptor`]: the volume descriptor that each replica carries;
 //! - `device`, `medium`, `aligned`: block devices and direct I/O;
-//! - [`era`]: whether the page cache still has what earlier processes wrote to them;
-//! - [`mem`]: the same in memory, with faults to order, for tests;
-//! - [`engine`]: carries [`DiskIo`](crate::replica::DiskIo) out for one data thread, through a pool of blocking
-//!   threads ([`blocking`]) or an io_uring ([`uring`]).
+//! - [`era`]: page-cache generations, which tell whether earlier processes' unsynced writes still exist;
+//! - [`mem`]: replica files in memory with fault injection, for tests;
+//! - [`engine`]: executes [`DiskIo`](crate::replica::DiskIo) for one data thread, through blocking threads
+//!   ([`blocking`]) or io_uring ([`uring`]).
 //!
-//! What the page cache can take or give at once is done in place by the data thread, without a hop to either: a
-//! small buffered write is a copy into memory, a read with `RWF_NOWAIT` never waits for a disk. When a write did
-//! take long (the kernel throttles writers), writes go through the engine for a while. Direct I/O always goes through the
-//! engine.
+//! The data thread runs an operation inline if the page cache can serve it at once: a small buffered write is a memory
+//! copy, and a read with `RWF_NOWAIT` never waits for a disk. After the kernel has throttled a write, writes go to the
+//! backend for a while. Direct I/O never runs inline.
 
 mod aligned;
 mod allowance;
@@ -45,7 +44,7 @@ use std::sync::Arc;
 
 use crate::replica::{DiskData, DiskError, DiskIo, FileKind, FileLengths, Format};
 
-/// A replica's two files, wherever they are.
+/// A replica's files, on disk or in memory.
 #[derive(Clone, Debug)]
 pub enum ReplicaFiles {
     File(Arc<FilePair>),
@@ -53,10 +52,10 @@ pub enum ReplicaFiles {
 }
 
 impl ReplicaFiles {
-    /// Current lengths.
+    /// The current lengths of the core's two files.
     ///
     /// # Errors
-    /// The system's.
+    /// If the system call fails.
     pub fn lengths(&self) -> io::Result<FileLengths> {
         match self {
             Self::File(files) => files.lengths(),
@@ -72,7 +71,7 @@ impl ReplicaFiles {
         }
     }
 
-    /// The era of the page cache, for a core that is about to open.
+    /// The current page-cache generation, for a core that is about to open.
     pub fn era(&self) -> era::Era {
         match self {
             Self::File(files) => era::present(files.era_key()),
@@ -80,7 +79,7 @@ impl ReplicaFiles {
         }
     }
 
-    /// What was written may be gone: a sync has failed.
+    /// Ends the page-cache generation, because a failed sync may have dropped writes.
     pub fn end_era(&self) {
         match self {
             Self::File(files) => era::end(files.era_key()),
@@ -88,7 +87,7 @@ impl ReplicaFiles {
         }
     }
 
-    /// Forgets what the page cache holds, so that what is read next comes from the disk.
+    /// Drops the cached pages, so that the next read comes from the disk.
     pub fn drop_cache(&self) {
         if let Self::File(files) = self {
             files.drop_cache();
@@ -96,7 +95,7 @@ impl ReplicaFiles {
     }
 }
 
-/// What the core is told of a system error. The error itself is logged by whoever carries the operation out.
+/// Maps a system error to the core's error. [`outcome`] logs the original.
 pub(crate) fn disk_error(error: &io::Error) -> DiskError {
     match error.raw_os_error() {
         Some(e) if e == rustix::io::Errno::NOSPC.raw_os_error() || e == rustix::io::Errno::DQUOT.raw_os_error() => {
@@ -106,7 +105,7 @@ pub(crate) fn disk_error(error: &io::Error) -> DiskError {
     }
 }
 
-/// The outcome for the core, and a line in the log if it is a bad one.
+/// Converts a result for the core, and logs a failure.
 pub(crate) fn outcome(
     files: &FilePair,
     what: &'static str,
@@ -120,7 +119,7 @@ pub(crate) fn outcome(
     })
 }
 
-/// What an operation is called in the log, and where it is.
+/// An operation's name, file and offset, for the log.
 pub(crate) fn describe(io: &DiskIo) -> (&'static str, FileKind, u64) {
     match io {
         DiskIo::Read { file, offset, .. } => ("read", *file, *offset),

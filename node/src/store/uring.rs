@@ -1,7 +1,7 @@
-//! Disk operations through an io_uring of the data thread's own.
+//! Disk operations through the data thread's own io_uring.
 //!
-//! Operations gather in the submission queue and start with one `io_uring_enter` per wake-up; what has ended is
-//! told through an eventfd that the thread's runtime watches.
+//! Operations collect in the submission queue and are submitted with one `io_uring_enter` per wake-up. Completions are
+//! signalled through an eventfd that the thread's runtime watches.
 //!
 //! All replicas of the thread share the ring's slots. [`route`] keeps a hung disk from blocking the other disks.
 #![expect(unsafe_code, reason = "the ring takes raw pointers; each block says why they stay valid")]
@@ -28,14 +28,14 @@ use super::file::SyncStep;
 use super::{FilePair, describe, outcome};
 use crate::replica::{DiskData, DiskIo, FileKind};
 
-/// Operations in the kernel at a time; more wait here, bounded by the replicas' own limits.
+/// Operations in flight in the ring. Further ones wait, and the replicas' own limits bound their number.
 const ENTRIES: u32 = 256;
 
 /// A replica that cannot get this many slots uses blocking threads, which give it the same queue depth.
 const MIN_DEPTH: usize = super::blocking::MAX_THREADS;
 
-/// How long a ring that ends waits for what the kernel has in hand.
-const LAST_OPERATIONS: Duration = Duration::from_secs(1);
+/// How long dropping the engine waits for operations in flight.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The data thread's ring.
 pub struct UringEngine {
@@ -47,7 +47,7 @@ pub struct UringEngine {
     /// Operations of replicas that have used up their share of the slots.
     waiting: BTreeMap<ReplicaKey, VecDeque<Queued>>,
     waiter: Rc<UringWaiter>,
-    /// The submission queue has entries that the kernel has not been told of.
+    /// The submission queue has entries that have not been submitted.
     unsubmitted: bool,
     /// Threads for discards on block devices, which io_uring offers only from Linux 6.12, and for [`Route::Threads`].
     threads: BlockingEngine,
@@ -92,18 +92,18 @@ impl std::fmt::Debug for UringEngine {
     }
 }
 
-/// What the kernel has in hand. Owns the buffer and keeps the file open until the operation has ended.
+/// An operation in flight. It owns the buffer and keeps the file open until it completes.
 struct Running {
     number: u64,
     files: Arc<FilePair>,
     io: DiskIo,
-    /// A read's buffer, with room for what was asked for.
+    /// A read's buffer, with capacity for the whole read.
     bytes: Vec<u8>,
     /// With direct I/O, the buffer that the kernel uses in place of `bytes` or of a write's unaligned bytes.
     aligned: Option<AlignedBuf>,
     /// Bytes read or written so far.
     done: usize,
-    /// What a sync is at.
+    /// The current step of a sync.
     step: Option<SyncStep>,
 }
 
@@ -138,7 +138,7 @@ impl UringEngine {
         ring.submitter().register_probe(&mut probe)?;
         for code in [opcode::Read::CODE, opcode::Write::CODE, opcode::Fsync::CODE, opcode::Fallocate::CODE] {
             if !probe.is_supported(code) {
-                return Err(io::Error::new(io::ErrorKind::Unsupported, "io_uring lacks an operation"));
+                return Err(io::Error::new(io::ErrorKind::Unsupported, "io_uring lacks a required operation"));
             }
         }
         let event = rustix::event::eventfd(0, EventfdFlags::NONBLOCK | EventfdFlags::CLOEXEC)?;
@@ -220,13 +220,13 @@ impl UringEngine {
         self.push(slot);
     }
 
-    /// Queues the rest of a slot's operation. There are as many slots as queue entries, so there is always room.
+    /// Queues the remainder of a slot's operation. The queue has an entry for each slot, so it cannot be full.
     fn push(&mut self, slot: u32) {
         let running = self.slots[slot as usize].as_mut().expect("the slot is taken");
         let entry = running.entry().user_data(slot.into());
-        // SAFETY: the entry's pointers go into a buffer that the slot owns (`aligned` or a read's `bytes`, which are
-        // neither moved nor touched, or a write's `Bytes`), of a file that the slot keeps open. The slot is
-        // emptied only when the completion with its number has been taken; `drop` waits for all of them.
+        // SAFETY: the entry points into a buffer that the slot owns (`aligned` or a read's `bytes`, which are neither
+        // moved nor accessed, or a write's `Bytes`), and the slot keeps the file open. The slot is emptied only after
+        // its completion has been reaped, and `drop` waits for all completions or leaks the slots.
         unsafe { self.ring.submission().push(&entry) }.expect("as many entries as slots");
         self.unsubmitted = true;
     }
@@ -234,7 +234,7 @@ impl UringEngine {
     pub(super) fn kick(&mut self) {
         while std::mem::take(&mut self.unsubmitted) {
             match self.ring.submit() {
-                // The kernel may take a part of them.
+                // The kernel may accept only some of the entries.
                 Ok(taken) if !self.ring.submission().is_empty() => {
                     self.unsubmitted = true;
                     if taken == 0 {
@@ -243,9 +243,9 @@ impl UringEngine {
                 }
                 Ok(_) => {}
                 Err(error) if error.raw_os_error() == Some(Errno::INTR.raw_os_error()) => self.unsubmitted = true,
-                // The kernel is short of memory, or completions have to be taken first: with the next kick.
+                // The kernel is short of memory, or completions must be reaped first. The next kick retries.
                 Err(error) => {
-                    tracing::warn!(%error, "io_uring_enter");
+                    tracing::warn!(%error, "io_uring_enter failed");
                     self.unsubmitted = true;
                     return;
                 }
@@ -270,8 +270,8 @@ impl UringEngine {
     }
 
     fn ended(&mut self, slot: u32, result: i32, into: &mut Vec<Finished>) {
-        let running = self.slots[slot as usize].as_mut().expect("an operation that ends has begun");
-        if running.took(result) == Progress::More {
+        let running = self.slots[slot as usize].as_mut().expect("a completed operation has a slot");
+        if running.advance(result) == Progress::More {
             return self.push(slot);
         }
         let running = self.slots[slot as usize].take().expect("seen above");
@@ -286,14 +286,14 @@ impl UringEngine {
 }
 
 impl Drop for UringEngine {
-    /// The kernel must be done with the buffers before they go. Those that a hung disk has are leaked, with the files'
-    /// lock: nobody else may use them while it may still write.
+    /// The buffers must outlive the kernel's use of them. Those of a hung disk are leaked together with the file locks,
+    /// because no other process may use the files while a write can still land (R1).
     fn drop(&mut self) {
         self.waiting.clear();
-        let (mut ended, until) = (Vec::new(), Instant::now() + LAST_OPERATIONS);
+        let (mut ended, until) = (Vec::new(), Instant::now() + DRAIN_TIMEOUT);
         while self.slots.iter().any(Option::is_some) {
             if Instant::now() >= until {
-                tracing::warn!("a disk has not answered: ending all the same");
+                tracing::warn!("disk operations are still in flight; stopping anyway");
                 self.slots.drain(..).for_each(std::mem::forget);
                 return;
             }
@@ -344,8 +344,8 @@ impl Running {
         }
     }
 
-    /// Whether the operation has to go on after this result.
-    fn took(&mut self, result: i32) -> Progress {
+    /// Records a completion, and returns whether the operation must be resubmitted.
+    fn advance(&mut self, result: i32) -> Progress {
         if result == -Errno::INTR.raw_os_error() || result == -Errno::AGAIN.raw_os_error() {
             return Progress::More;
         }
@@ -371,7 +371,7 @@ impl Running {
             }
             (DiskIo::Read { len, .. }, _) => {
                 assert!(self.done == *len as usize && self.bytes.capacity() >= self.done, "read past the buffer");
-                // SAFETY: the kernel has written `done` bytes from the start of the buffer on, which holds them.
+                // SAFETY: the kernel has written the first `done` bytes of the buffer, which is large enough.
                 unsafe { self.bytes.set_len(self.done) };
                 Ok(DiskData::Read(std::mem::take(&mut self.bytes)))
             }

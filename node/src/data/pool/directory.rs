@@ -18,8 +18,8 @@ use crate::lvm::tags::Owner;
 use crate::store::file::{self, Usage};
 use crate::store::{self, FilePair, FileProblem, Found, IoMode};
 
-/// How long a disk may take to say whether a pool's directory is there.
-const DISK_PATIENCE: Duration = Duration::from_secs(5);
+/// The timeout for checking that a pool's directory exists.
+const DISK_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(in crate::data) struct DirectoryPool {
@@ -40,12 +40,12 @@ impl DirectoryPool {
     pub(super) async fn start(name: &str, path: PathBuf, io: IoMode, owner: Owner) -> Self {
         let dir = path.clone();
         let make = move || DirBuilder::new().recursive(true).mode(0o700).create(dir);
-        let failure = match tokio::time::timeout(DISK_PATIENCE, tokio::task::spawn_blocking(make)).await {
+        let failure = match tokio::time::timeout(DISK_TIMEOUT, tokio::task::spawn_blocking(make)).await {
             Ok(Ok(made)) => made.err().map(|error| error.to_string()),
-            _ => Some("it does not answer".to_owned()),
+            _ => Some("the disk does not respond".to_owned()),
         };
         if let Some(error) = failure {
-            tracing::error!(pool = %name, path = %path.display(), %error, "pool can't be used");
+            tracing::error!(pool = %name, path = %path.display(), %error, "cannot use the pool");
         }
         Self {
             name: name.to_owned(),
@@ -82,7 +82,7 @@ impl DirectoryPool {
         }
         mounted?;
         tracing::error!(replica = %spec.replica, pool = %spec.pool, path = %path.display(),
-            "replica is lost: made anew, to be resynchronised");
+            "the replica is lost; recreating it for a resync");
         self.open(spec, true).await
     }
 
@@ -104,7 +104,7 @@ impl DirectoryPool {
         let dir = self.path.clone();
         let usage = tokio::task::spawn_blocking(move || file::usage(&dir)).await;
         let warn = |error: &io::Error| {
-            tracing::warn!(pool = %self.name, path = %self.path.display(), %error, "pool can't be measured");
+            tracing::warn!(pool = %self.name, path = %self.path.display(), %error, "cannot measure the pool");
         };
         usage.unwrap_or_else(|error| Err(io::Error::other(error))).inspect_err(warn).ok()
     }
@@ -116,10 +116,10 @@ impl DirectoryPool {
             let files = store::open_in_directory(&dir, &store_spec, io, create)?;
             let marked = file::mark(&dir, &mark);
             if let Err(problem) = &marked {
-                tracing::warn!(%problem, "pool is not marked");
+                tracing::warn!(%problem, "cannot write the pool's marker file");
             }
-            // A process that was killed after a failed sync, and before it could reopen the replica, has left
-            // pages behind that look as if they were on the disk. No later sync would write them.
+            // If a process was killed after a failed sync and before it reopened the replica, the page cache holds
+            // clean pages that are not on the disk. No later sync would write them.
             files.0.drop_cache();
             Ok((files, marked.is_ok()))
         };

@@ -19,15 +19,15 @@ use crate::lvm::{Settings, Target};
 use crate::store::file::Usage;
 use crate::store::{FileProblem, Found, IoMode, MemPool, ReplicaFiles};
 
-/// Block maps, and what a file system notes of many small pieces, take one part in so many of a pool.
-const FOR_MAPS: u64 = 64;
+/// The space reserved for block maps and file system metadata is a pool's size divided by this.
+const METADATA_DIVISOR: u64 = 64;
 
-/// A pool.
+/// A pool's configuration.
 #[derive(Clone, Debug)]
 pub struct PoolSpec {
     pub name: String,
     pub place: PoolPlace,
-    /// Bytes that replicas may take together; `None`: what the file system has for them.
+    /// Bytes that replicas may occupy together. With `None`, the file system's space decides.
     pub capacity: Option<u64>,
 }
 
@@ -44,15 +44,15 @@ pub enum PoolPlace {
     Memory(MemPool),
 }
 
-/// A pool as it is, in bytes.
+/// A pool's space usage, in bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PoolStat {
     pub name: String,
-    /// What replicas may take together.
+    /// The space that replicas may occupy together.
     pub capacity: u64,
-    /// What is left of it, and on the medium.
+    /// The unused capacity, limited by the free space on the medium.
     pub free: u64,
-    /// What replicas take.
+    /// The space that replicas occupy.
     pub taken: u64,
 }
 
@@ -150,8 +150,8 @@ pub(super) async fn measure(pools: &[Pool]) -> Vec<PoolStat> {
     measured.iter().map(stat).collect()
 }
 
-/// What a pool without a capacity of its own may give away: pools share a file system, however full each of them is, but for
-/// what others may take by their capacity, and for what it needs itself, as the block maps do.
+/// The capacity of a pool that has none configured. Such pools share their file system equally, however full each is.
+/// The other pools' configured capacities and the reserve for metadata are deducted first.
 fn part_of(device: u64, free: u64, measured: &[(&PoolSpec, Option<Usage>)]) -> u64 {
     let (mut room, mut promised, mut sharing) = (free, 0_u64, 0);
     for (pool, usage) in measured {
@@ -161,7 +161,7 @@ fn part_of(device: u64, free: u64, measured: &[(&PoolSpec, Option<Usage>)]) -> u
         sharing += u64::from(pool.capacity.is_none());
     }
     let part = room.saturating_sub(promised) / sharing.max(1);
-    part - part / FOR_MAPS
+    part - part / METADATA_DIVISOR
 }
 
 /// Runs disk I/O away from the async threads.
@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pools_that_share_a_file_system_promise_it_once_however_full_they_are() {
+    fn pools_on_one_file_system_do_not_overcommit_it() {
         let spec = |capacity| PoolSpec { name: "a".into(), place: PoolPlace::Memory(MemPool::default()), capacity };
         let (open, limited) = (spec(None), spec(Some(64_000)));
         let pool = |taken| Some(Usage { device: 7, free: 128_000 - taken, taken });

@@ -80,7 +80,7 @@ impl Replica {
         Ok(replica)
     }
 
-    /// Carries out disk operations until there are none, and returns the core's answer.
+    /// Executes disk operations until there are none, and returns the core's answer.
     fn run(&mut self, out: Vec<Output>) -> Output {
         let (mut pending, mut answer) = (VecDeque::from(out), None);
         while let Some(output) = pending.pop_front() {
