@@ -17,10 +17,10 @@ use super::pool::LvmPool;
 use crate::control::agent::{HostFuture, PoolUsage, assignments};
 use crate::control::config::{PoolConfig, PoolIo};
 use crate::control::daemon::{HostContext, StartHost};
+use crate::control::driver::Shown;
 use crate::control::{ReplicaAssignment, ReplicaHost, ReplicaWish};
 use crate::lvm::Placed;
 use crate::lvm::health::PoolReport;
-use crate::raft::driver::Shown;
 use crate::store::EngineKind;
 
 /// A failed open is retried after this time.
