@@ -1,4 +1,4 @@
-//! Real members in one process, over tonic on loopback: forming, leading, creating, losing members, restarting.
+//! Real members in one process, over gRPC on loopback: forming a cluster, elections, volumes, failures and restarts.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -29,7 +29,7 @@ use uuid::Uuid;
 
 type Kept = Arc<Mutex<BTreeMap<ReplicaId, ReplicaAssignment>>>;
 
-/// Remembers what it was told to keep. While the flag is set its first pool hangs.
+/// A host that records its replicas in memory. While the flag is set, its first pool hangs.
 struct MemoryHost(Kept, Arc<AtomicBool>);
 
 impl ReplicaHost for MemoryHost {
@@ -67,7 +67,7 @@ impl ReplicaHost for MemoryHost {
     }
 }
 
-/// Stops it, and how it ended.
+/// A member's shutdown trigger and its task.
 type Running = (oneshot::Sender<()>, JoinHandle<Result<(), DaemonError>>);
 
 struct Member {
@@ -93,7 +93,7 @@ impl Member {
     }
 
     async fn start(&mut self) {
-        // The port was ours a moment ago.
+        // The member released this port only a moment ago.
         let started = Instant::now();
         let listeners = loop {
             match Listeners::bind(&self.config) {
@@ -265,7 +265,7 @@ async fn a_volume_is_created_opened_changed_and_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_of_three_nodes_may_stop_and_everything_comes_back_after_a_restart() {
+async fn cluster_survives_two_stopped_nodes_and_a_full_restart() {
     let mut cluster = cluster(3, 2, true).await;
     cluster.pools().await;
     cluster.register("gateway-1").await;
@@ -309,7 +309,7 @@ async fn two_of_three_nodes_may_stop_and_everything_comes_back_after_a_restart()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn senseless_requests_are_refused_and_named() {
+async fn invalid_requests_are_refused_with_their_cause() {
     let cluster = cluster(2, 1, false).await;
     cluster.pools().await;
     let spec = |replicas, size| VolumeSpec {
@@ -381,10 +381,10 @@ async fn a_daemon_that_cannot_start_says_why() {
     running.await.unwrap().unwrap();
 }
 
-/// Alone in its process, since it measures that: `cargo test --test control_cluster -- --ignored`.
+/// This measures the whole process, so run it alone: `cargo test --test control_cluster -- --ignored`.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "measures the process: to be run alone"]
-async fn five_members_at_rest_cost_little() {
+#[ignore = "measures the process: run it alone"]
+async fn five_idle_members_use_little_cpu() {
     let cluster = cluster(3, 2, false).await;
     cluster.pools().await;
     cluster.until("a witness to lead", |status| status.leader.filter(|id| id.0 > 3)).await;
@@ -399,10 +399,10 @@ async fn five_members_at_rest_cost_little() {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let rss = status.lines().find(|line| line.starts_with("VmRSS")).unwrap();
     println!("{used} ticks of 1000; {rss}");
-    assert!(used < 40, "five members at rest used {used} of 1000 ticks");
+    assert!(used < 40, "five idle members used {used} of 1000 ticks");
 }
 
-/// A member that does not lead, and names who does.
+/// A fake follower that redirects to a leader.
 #[derive(Clone)]
 struct Follower {
     leader: String,
@@ -430,10 +430,10 @@ impl Service<http::Request<Body>> for Follower {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_is_reached_by_others_only_is_asked_through_them() {
+async fn unreachable_leader_is_asked_through_another_member() {
     let cluster = cluster(1, 0, false).await;
     cluster.pools().await;
-    // Takes connections, and answers nobody.
+    // Accepts connections but never answers.
     let silent = listen();
     let asked = Arc::new(AtomicU32::new(0));
     let follower = Follower { leader: silent.local_addr().unwrap().to_string(), asked: asked.clone() };
@@ -449,11 +449,11 @@ async fn a_leader_that_is_reached_by_others_only_is_asked_through_them() {
     let before = asked.load(Ordering::Relaxed);
     assert!(before > 0);
     client.status(false).await.unwrap();
-    assert_eq!(asked.load(Ordering::Relaxed), before, "it knows the way by now");
+    assert_eq!(asked.load(Ordering::Relaxed), before, "the client remembers the route");
     server.abort();
 }
 
-/// A member that hears a leader and is not heard by it: it goes on to show what it knew.
+/// A fake member that hears the leader but is not heard by it, and so keeps serving an old view.
 #[derive(Clone)]
 struct Lagging {
     view: pb::ClusterView,
@@ -491,7 +491,7 @@ impl ServerStreamingService<pb::WatchRequest> for Lagging {
     }
 }
 
-/// A member that shows this for ever: where it is, and how often somebody began to follow it.
+/// Starts a fake member that always serves `view`. Returns its address and a count of the watches started on it.
 fn show(view: ClusterView) -> (String, Arc<AtomicU32>) {
     let asked = Arc::new(AtomicU32::new(0));
     let incoming = TcpIncoming::bind("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -502,12 +502,12 @@ fn show(view: ClusterView) -> (String, Arc<AtomicU32>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_lags_behind_what_others_have_answered_is_not_followed_for_long() {
+async fn watcher_leaves_a_lagging_member() {
     let cluster = cluster(1, 0, false).await;
     cluster.pools().await;
     let (lagging, asked) = show(cluster.client.status(false).await.unwrap().view);
     let client = ControlClient::new(ControlConfig::new([lagging, cluster.definition.members[0].control_addr.clone()]));
-    // One follower begins with this member, one with that.
+    // The two watchers start on different members.
     let mut followers = [client.watch().await.unwrap(), client.watch().await.unwrap()];
     assert!(asked.load(Ordering::Relaxed) > 0);
     let gateway = GatewayInfo { name: "g".into(), control_addr: "127.0.0.1:1".into(), portal: "127.0.0.1:2".into() };
@@ -518,12 +518,12 @@ async fn a_member_that_lags_behind_what_others_have_answered_is_not_followed_for
                 views.changed().await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(20), news).await.expect("the news arrive");
+        tokio::time::timeout(Duration::from_secs(20), news).await.expect("the newer view arrives");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_cluster_at_a_members_old_address_is_not_taken_for_ours() {
+async fn another_cluster_at_a_members_old_address_is_rejected() {
     let mut cluster = cluster(1, 0, false).await;
     cluster.pools().await;
     cluster.members[0].stop().await;
@@ -541,7 +541,7 @@ async fn another_cluster_at_a_members_old_address_is_not_taken_for_ours() {
     assert!(refused.to_string().contains(&format!("belongs to cluster {other}")), "{refused}");
 }
 
-/// Gives a member that is stopped a new address, which its configuration and `definition` name.
+/// Gives a stopped member a new address, in both its configuration and `definition`.
 fn move_member(member: &mut Member, definition: &mut ClusterDefinition) -> Listeners {
     let listeners = Listeners { control: listen(), data: Some(listen()) };
     let known = definition.members.iter_mut().find(|known| known.id == member.config.id).unwrap();
@@ -550,18 +550,18 @@ fn move_member(member: &mut Member, definition: &mut ClusterDefinition) -> Liste
     listeners
 }
 
-/// Everybody is up, and the metadata know where.
+/// Whether every member is up, and the metadata has the addresses in `definition`.
 fn is_at(status: &ClusterStatus, definition: &ClusterDefinition) -> bool {
     status.members.iter().all(|member| member.up)
         && status.view.members.iter().all(|m| definition.members.iter().any(|d| d.control_addr == m.control_addr))
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_may_move_one_alone_or_all_at_once() {
+async fn members_can_change_address_singly_or_all_at_once() {
     let mut cluster = cluster(3, 0, false).await;
     cluster.pools().await;
     let mut definition = cluster.definition.clone();
-    // The others' configurations still say where it was.
+    // The other members' configurations still have the old address.
     cluster.members[2].stop().await;
     let listeners = move_member(&mut cluster.members[2], &mut definition);
     cluster.members[2].start_on(listeners);
@@ -580,7 +580,7 @@ async fn members_may_move_one_alone_or_all_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_cannot_read_its_log_ends_and_says_so() {
+async fn member_with_an_unreadable_log_exits_with_an_error() {
     use raft::prelude::{Entry, Message, MessageType};
     let control = listen();
     let addr = control.local_addr().unwrap();
@@ -610,7 +610,7 @@ async fn a_member_that_cannot_read_its_log_ends_and_says_so() {
     };
     let mut alone = Member { config, kept: Kept::default(), hangs: Arc::default(), running: None };
     alone.start_on(Listeners { control, data: Some(listen()) });
-    // A leader whose commands this version does not know.
+    // A leader that sends a command unknown to this version.
     let entry = Entry { index: 1, term: 2, data: vec![99].into(), ..Entry::default() };
     let mut append = Message { from: 2, to: 1, term: 2, commit: 1, entries: vec![entry].into(), ..Message::default() };
     append.set_msg_type(MessageType::MsgAppend);
@@ -631,12 +631,12 @@ async fn a_member_that_cannot_read_its_log_ends_and_says_so() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_that_cannot_be_made_yet_holds_up_no_other() {
+async fn hung_replica_creation_blocks_no_other_pool() {
     let cluster = cluster(3, 0, false).await;
     cluster.pools().await;
     let node = cluster.members[0].config.id;
     cluster.members[0].hangs.store(true, Ordering::Relaxed);
-    // Its pools are measured meanwhile, which hangs as well.
+    // Wait for a pool measurement to start, which also hangs.
     tokio::time::sleep(Duration::from_secs(6)).await;
     let volume = cluster.begin_volume("tank").await;
     let hung = |replica: &&ReplicaInfo| replica.node == node && replica.pool == "p1";
@@ -652,7 +652,7 @@ async fn a_replica_that_cannot_be_made_yet_holds_up_no_other() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_may_all_move_one_after_another() {
+async fn members_can_change_address_one_after_another() {
     let mut cluster = cluster(3, 0, true).await;
     cluster.pools().await;
     let mut definition = cluster.definition.clone();
@@ -665,23 +665,23 @@ async fn members_may_all_move_one_after_another() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_whose_log_is_lost_gets_it_again_from_the_same_leader() {
+async fn lost_log_is_restored_by_the_same_leader() {
     let mut cluster = cluster(3, 2, false).await;
     cluster.pools().await;
     cluster.until("a witness to lead", |status| status.leader.filter(|id| id.0 > 3)).await;
     cluster.members[0].stop().await;
     let down = |status: &ClusterStatus| status.members.iter().any(|m| m.id == NodeId(1) && !m.up).then_some(());
     cluster.until("it to be down", down).await;
-    // What the leader sends it of this gets lost.
+    // The stopped member misses this entry.
     cluster.register("gateway-1").await;
     std::fs::remove_dir_all(&cluster.members[0].config.dir).unwrap();
     cluster.members[0].start().await;
-    // Needs a replica on it.
+    // This needs a replica on the restarted member.
     cluster.volume("tank").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_whose_log_is_lost_gets_it_again_though_nobody_proposes_anything() {
+async fn lost_log_is_restored_without_client_requests() {
     let mut cluster = cluster(3, 0, false).await;
     cluster.pools().await;
     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -711,7 +711,7 @@ impl ReplicaHost for NoPools {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_without_pools_is_at_rest() {
+async fn node_without_pools_stays_idle() {
     let mut cluster = cluster(3, 0, false).await;
     cluster.pools().await;
     cluster.members[0].stop().await;
@@ -726,7 +726,7 @@ async fn a_node_without_pools_is_at_rest() {
 }
 
 #[tokio::test]
-async fn a_member_does_not_start_with_other_voters_than_its_cluster_was_formed_with() {
+async fn member_refuses_to_start_with_different_voters() {
     let dir = tempfile::tempdir().unwrap();
     let id = ClusterId(Uuid::new_v4());
     let witness = |n: u64| proto::cluster::Member {
@@ -749,12 +749,12 @@ async fn a_member_does_not_start_with_other_voters_than_its_cluster_was_formed_w
     };
     run(config(3), None, async {}).await.unwrap();
     let error = run(config(5), None, async {}).await.unwrap_err().to_string();
-    assert!(error.contains("other voters"), "two majorities could do without each other: {error}");
+    assert!(error.contains("other voters"), "two disjoint majorities would be possible: {error}");
     run(config(3), None, async {}).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_is_formed_by_a_definition_that_it_is_part_of_and_by_no_other() {
+async fn member_accepts_only_a_definition_that_includes_it() {
     let dir = tempfile::tempdir().unwrap();
     let control = listen();
     let addr = control.local_addr().unwrap();
@@ -784,12 +784,12 @@ async fn a_member_is_formed_by_a_definition_that_it_is_part_of_and_by_no_other()
     };
     let refused = ControlClient::init(&definition(2)).await.unwrap_err();
     assert!(matches!(refused.refusal(), Some(Refusal::Invalid { .. })), "{refused}");
-    ControlClient::init(&definition(1)).await.expect("nothing is left of the mistake");
+    ControlClient::init(&definition(1)).await.expect("the refused definition left no state");
     alone.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_name_that_no_gateway_can_have_is_refused_before_anybody_remembers_it() {
+async fn invalid_gateway_name_is_refused_before_it_reaches_the_log() {
     let cluster = cluster(1, 0, false).await;
     cluster.pools().await;
     let (none, name) = (VolumeId(Uuid::from_u128(9)), "g".repeat(100_000));
@@ -800,7 +800,7 @@ async fn a_name_that_no_gateway_can_have_is_refused_before_anybody_remembers_it(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_metadata_of_another_cluster_are_not_followed() {
+async fn watcher_ignores_another_clusters_metadata() {
     let cluster = cluster(1, 0, false).await;
     cluster.pools().await;
     let ours = cluster.client.status(false).await.unwrap().view;
@@ -808,7 +808,7 @@ async fn the_metadata_of_another_cluster_are_not_followed() {
     let addrs = [foreign, cluster.definition.members[0].control_addr.clone()];
     let client = ControlClient::new(ControlConfig::new(addrs));
     client.status(false).await.unwrap();
-    // One follower begins with this member, one with that.
+    // The two watchers start on different members.
     for _ in 0..2 {
         let views = client.watch().await.unwrap();
         assert_eq!(views.borrow().id, cluster.definition.id);
@@ -817,7 +817,7 @@ async fn the_metadata_of_another_cluster_are_not_followed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn metadata_do_not_go_back_to_what_an_older_member_shows() {
+async fn watcher_never_goes_back_to_an_older_revision() {
     let mut cluster = cluster(1, 0, false).await;
     cluster.pools().await;
     let old = cluster.client.status(false).await.unwrap().view;
@@ -832,7 +832,7 @@ async fn metadata_do_not_go_back_to_what_an_older_member_shows() {
             views.changed().await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), news).await.expect("the news arrive");
+    tokio::time::timeout(Duration::from_secs(20), news).await.expect("the newer view arrives");
     let before = asked.load(Ordering::Relaxed);
     cluster.members[0].stop().await;
     let elsewhere = async {
@@ -846,14 +846,14 @@ async fn metadata_do_not_go_back_to_what_an_older_member_shows() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_only_renews_leases_notices_that_it_follows_a_member_that_lags() {
+async fn lease_renewals_reveal_a_lagging_watched_member() {
     let cluster = cluster(1, 0, false).await;
     cluster.pools().await;
     let (lagging, asked) = show(cluster.client.status(false).await.unwrap().view);
     let addrs = [lagging, cluster.definition.members[0].control_addr.clone()];
     let (client, mut views) = loop {
         let client = ControlClient::new(ControlConfig::new(addrs.clone()));
-        assert!(client.new_request().await.unwrap().since > 0, "it would be too old one day");
+        assert!(client.new_request().await.unwrap().since > 0, "revision 0 would eventually be refused as too old");
         let before = asked.load(Ordering::Relaxed);
         let views = client.watch().await.unwrap();
         if asked.load(Ordering::Relaxed) > before {
@@ -867,16 +867,16 @@ async fn who_only_renews_leases_notices_that_it_follows_a_member_that_lags() {
             views.changed().await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), news).await.expect("the news arrive");
+    tokio::time::timeout(Duration::from_secs(20), news).await.expect("the newer view arrives");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_gets_no_answer_is_told_whether_the_request_may_have_been_carried_out() {
-    // Takes connections, and answers nobody.
+async fn unanswered_request_reports_whether_it_may_have_been_applied() {
+    // Accepts connections but never answers.
     let silent = listen();
     let incoming = TcpIncoming::bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let addr = incoming.local_addr().unwrap().to_string();
-    // Does not lead, and knows nobody else.
+    // A follower that knows no other member.
     let follower = Follower { leader: addr.clone(), asked: Arc::default() };
     tokio::spawn(tonic::transport::Server::builder().add_service(follower).serve_with_incoming(incoming));
     for (member, doubt) in [(silent.local_addr().unwrap().to_string(), true), (addr, false)] {

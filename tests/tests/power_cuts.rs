@@ -1,12 +1,12 @@
-//! A few power cuts of storage nodes in virtual machines; `tests/vm/power-cuts` makes as many as are wanted.
+//! Cuts the power of storage nodes in virtual machines a few times. `tests/vm/power-cuts` runs any number of cuts.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// One node, two, and all at once, in an order that the seed decides.
+/// One cut each of one node, two nodes and all nodes, in an order that the seed decides.
 const CUTS: &str = "3";
 
-/// What is missing for virtual machines, in words.
+/// Describes the missing prerequisite for virtual machines, if any.
 fn missing() -> Option<String> {
     for tool in ["qemu-system-x86_64", "ip", "unshare", "mkfs.ext4", "strip"] {
         let found = Command::new(tool).arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status();
@@ -20,7 +20,7 @@ fn missing() -> Option<String> {
     }
     let allowed = unshare.args(["--net", "ip", "tuntap", "add", "tap1", "mode", "tap"]).stderr(Stdio::null()).status();
     if !allowed.is_ok_and(|status| status.success()) {
-        return Some("this user may not make a network namespace with a tap in it".into());
+        return Some("this user cannot create a network namespace with a tap device".into());
     }
     let guest = Path::new(env!("CARGO_MANIFEST_DIR")).join("vm/guest");
     let found = Command::new(guest).arg("--find").stdout(Stdio::null()).status();
@@ -28,10 +28,10 @@ fn missing() -> Option<String> {
 }
 
 #[test]
-fn power_cuts_lose_nothing_that_was_promised() {
+fn power_cuts_lose_no_durable_write() {
     if let Some(missing) = missing() {
         assert!(std::env::var_os("MD99_TESTS_NEED_TOOLS").is_none(), "{missing}");
-        eprintln!("skipped: {missing}; tests/run sees to it");
+        eprintln!("skipped: {missing}; tests/run sets this up");
         return;
     }
     let seed = uuid::Uuid::new_v4().as_u64_pair().0.to_string();
@@ -39,7 +39,7 @@ fn power_cuts_lose_nothing_that_was_promised() {
         .args(["--cuts", CUTS, "--seed", &seed])
         .stdin(Stdio::null())
         .output()
-        .expect("it was built with this test");
+        .expect("the binary is built with this test");
     let said = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{said}");
     println!("{said}");

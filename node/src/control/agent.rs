@@ -1,5 +1,5 @@
-//! What a storage node wants of the control plane: it makes its addresses and pools known, creates the replicas
-//! that were placed on it, and deletes those whose volume is a tombstone. Nothing else is ever deleted.
+//! A storage node's agent. It reports the node's addresses and pools, creates the replicas placed on the node, and
+//! deletes the replicas of tombstoned volumes. It never deletes anything else.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -20,29 +20,29 @@ use crate::metadata::state::MAX_POOLS;
 use crate::raft::driver::{ControlHandle, Shown};
 use crate::store::{LayoutVersion, VolumeDescriptor};
 
-/// How often pools are measured, and what failed is tried again.
+/// Interval for measuring pools and retrying failed work.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// Space is reported when it has changed by one part in so many of the capacity.
+/// Space is reported when it has changed by 1/`FREE_STEPS` of the capacity.
 const FREE_STEPS: u64 = 50;
 /// Most problems, and most notes, in one pool's report. The last one counts the rest.
 const MAX_FINDINGS: usize = 8;
-/// A longer problem or note is cut.
+/// A longer problem or note is truncated.
 const MAX_FINDING_BYTES: usize = 512;
 
 /// A future of a [`ReplicaHost`].
 pub type HostFuture<T> = Pin<Box<dyn Future<Output = Result<T, String>> + Send>>;
 
-/// What should become of a replica.
+/// The desired state of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplicaWish {
-    /// It is to be there. `created`: it has been, and is never made anew if it is missing.
+    /// The replica should exist. Once created, it is never recreated if it goes missing.
     Keep {
-        /// The node has said that it is ready.
+        /// The node has reported the replica as ready.
         created: bool,
     },
-    /// There is a tombstone: it is to go. `created`: it has been there.
+    /// The volume is a tombstone, so the replica should be deleted.
     Delete {
-        /// The node has said that it is ready.
+        /// The node has reported the replica as ready.
         created: bool,
     },
 }
@@ -50,31 +50,25 @@ pub enum ReplicaWish {
 /// A replica that was placed on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaAssignment {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// Its volume.
     pub volume: VolumeId,
-    /// Its volume's name.
     pub volume_name: String,
-    /// Its mirror.
     pub mirror: MirrorId,
-    /// The mirror's place in the stripe.
+    /// The mirror's position in the stripe.
     pub mirror_index: u32,
-    /// Itself.
     pub replica: ReplicaId,
-    /// Its pool on this node.
+    /// The pool's name on this node.
     pub pool: String,
-    /// Bytes.
+    /// Size in bytes.
     pub size: u64,
-    /// What should become of it.
     pub wish: ReplicaWish,
-    /// Its volume's geometry.
+    /// The volume's geometry.
     pub descriptor: VolumeDescriptor,
     /// The newest replica layout that the cluster's feature level allows.
     pub layout: LayoutVersion,
 }
 
-/// A pool as it is.
+/// A pool's measured state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PoolUsage {
     /// Its name in the configuration.
@@ -83,7 +77,7 @@ pub struct PoolUsage {
     pub kind: String,
     /// Directory or volume group.
     pub path: String,
-    /// Bytes that replicas may take together.
+    /// Total bytes available to replicas.
     pub capacity: u64,
     /// Bytes free on the medium.
     pub free: u64,
@@ -91,14 +85,14 @@ pub struct PoolUsage {
     pub detail: PoolDetail,
 }
 
-/// Whoever keeps the replicas of this node. Calls for different replicas may run at once, those for one do not.
+/// Stores this node's replicas. Calls for different replicas may run concurrently, but calls for one replica do not.
 pub trait ReplicaHost: Send + Sync + 'static {
-    /// Creates this replica, empty; returns once that is durable. Repeated after a crash: what was begun is begun
-    /// anew, what is there already is left as it is.
+    /// Creates an empty replica, and returns once it is durable. The call is repeated after a crash: it must restart a
+    /// partial creation and leave a complete replica untouched.
     fn create(&self, assignment: ReplicaAssignment) -> HostFuture<()>;
-    /// Deletes this replica; returns once that is durable. Repeated: what is gone is gone.
+    /// Deletes a replica, and returns once the deletion is durable. Deleting a missing replica succeeds.
     fn delete(&self, assignment: ReplicaAssignment) -> HostFuture<()>;
-    /// The pools as they are.
+    /// Measures the pools.
     fn usage(&self) -> HostFuture<Vec<PoolUsage>>;
 }
 
@@ -139,22 +133,22 @@ pub fn assignments(view: &ClusterView, node: NodeId) -> Vec<ReplicaAssignment> {
     found
 }
 
-/// The task that does all this.
+/// The task that reconciles a node with the metadata.
 pub struct NodeAgent {
     config: Arc<NodeConfig>,
     handle: ControlHandle,
     host: Option<Arc<dyn ReplicaHost>>,
-    /// What could not be done, to be logged once.
+    /// The last failure of each replica, so that it is logged only once.
     failures: BTreeMap<ReplicaId, String>,
-    /// Replicas that are being made or deleted: a disk that hangs holds up no other.
+    /// Replicas being created or deleted. Each has its own task, so that a hung disk blocks no other.
     busy: BTreeSet<ReplicaId>,
     work: JoinSet<(ReplicaId, Result<(), String>)>,
-    /// At most one: the pools are being measured.
+    /// The task that measures the pools, if one is running.
     measuring: JoinSet<()>,
 }
 
 impl NodeAgent {
-    /// An agent of this member; a witness has no host.
+    /// Creates a member's agent. A witness has no `host`.
     pub fn new(config: Arc<NodeConfig>, handle: ControlHandle, host: Option<Arc<dyn ReplicaHost>>) -> Self {
         Self {
             config,
@@ -167,7 +161,7 @@ impl NodeAgent {
         }
     }
 
-    /// Runs until dropped. Dropping it between two steps loses nothing: it begins anew from the metadata.
+    /// Runs until dropped. It is safe to drop at any point, because a new agent starts again from the metadata.
     pub async fn run(mut self) {
         let mut shown = self.handle.shown();
         let mut interval = tokio::time::interval(INTERVAL);
@@ -182,7 +176,7 @@ impl NodeAgent {
                         Err(_) => return,
                     },
                     _ = interval.tick() => break true,
-                    // What it found is in the metadata, if that has changed.
+                    // The task has already reported any change to the metadata.
                     Some(measured) = self.measuring.join_next() => {
                         measured.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
                     }
@@ -224,17 +218,17 @@ impl NodeAgent {
         }
     }
 
-    /// Proposes a change of address where the configuration says another than the metadata.
+    /// Proposes this member's addresses if the configuration differs from the metadata.
     ///
-    /// With `confirm` it proposes them in any case. Once that is applied here the metadata are as new as this
-    /// process: before, the log's snapshot may say that a replica is to be created which has been created, lost and
-    /// replaced, or deleted, since.
+    /// With `confirm`, it proposes them regardless. Once that command is applied locally, the metadata is at least as
+    /// new as this process. Until then, an old snapshot may ask for a replica that has since been deleted, or created,
+    /// lost and replaced.
     async fn addresses(&self, view: &ClusterView, confirm: bool) {
         let Some(member) = view.member(self.config.id) else { return };
         let reached = |addr, known: &String| reached_at(addr).unwrap_or_else(|| known.clone());
         let control_addr = reached(self.config.control_listen, &member.control_addr);
         let data_addr = self.config.data_listen.map_or_else(String::new, |addr| reached(addr, &member.data_addr));
-        if confirm && is_elsewhere(&control_addr) {
+        if confirm && is_foreign_address(&control_addr) {
             tracing::warn!(node = %self.config.name, addr = %control_addr, "others look for this node at an address that \
                 this machine does not have: if it has moved, set control_listen and data_listen to its new one");
         }
@@ -244,7 +238,7 @@ impl NodeAgent {
         }
     }
 
-    /// Begins to make or delete a replica, if that is still to be done.
+    /// Starts creating or deleting a replica, if necessary.
     fn replica(&mut self, view: &ClusterView, assignment: ReplicaAssignment, host: &Arc<dyn ReplicaHost>, again: bool) {
         let (node, replica) = (self.config.id, assignment.replica);
         let is_done = assignment.wish == ReplicaWish::Keep { created: true };
@@ -275,7 +269,7 @@ impl NodeAgent {
         });
     }
 
-    /// A replica was made or deleted, or could not be.
+    /// Handles the result of creating or deleting a replica.
     fn ended(&mut self, ended: Result<(ReplicaId, Result<(), String>), tokio::task::JoinError>) {
         let (replica, tried) = match ended {
             Ok(ended) => ended,
@@ -286,20 +280,20 @@ impl NodeAgent {
             Ok(()) => _ = self.failures.remove(&replica),
             Err(reason) => {
                 if self.failures.insert(replica, reason.clone()).as_ref() != Some(&reason) {
-                    tracing::warn!(node = %self.config.name, %replica, %reason, "replica cannot be made or deleted");
+                    tracing::warn!(node = %self.config.name, %replica, %reason, "cannot create or delete replica");
                 }
             }
         }
     }
 }
 
-/// Whether this is a numerical address that the machine has not got.
-fn is_elsewhere(addr: &str) -> bool {
+/// Whether `addr` is a numeric address that does not belong to this host.
+fn is_foreign_address(addr: &str) -> bool {
     let bound = addr.parse::<SocketAddr>().map(|addr| UdpSocket::bind((addr.ip(), 0)));
     bound.is_ok_and(|bound| bound.is_err_and(|error| error.kind() == std::io::ErrorKind::AddrNotAvailable))
 }
 
-/// Measures the pools, and tells what has changed. A disk that hangs may hold this up for long.
+/// Measures the pools and reports changes. A hung disk may block this for a long time.
 async fn report_pools(
     config: Arc<NodeConfig>,
     handle: ControlHandle,
@@ -308,7 +302,7 @@ async fn report_pools(
 ) {
     let usage = match host.usage().await {
         Ok(usage) => usage,
-        Err(why) => return tracing::warn!(node = %config.name, %why, "pools cannot be measured"),
+        Err(why) => return tracing::warn!(node = %config.name, %why, "cannot measure pools"),
     };
     if handle.shown().borrow().view.feature_level != view.feature_level {
         return;
@@ -357,7 +351,7 @@ fn shorten(findings: &mut Vec<String>) {
 
 async fn carry_out(config: &NodeConfig, handle: &ControlHandle, command: Command) {
     if let Err(refusal) = handle.carry_out(command.clone()).await {
-        // The volume may have gone meanwhile: the next view tells.
+        // The volume may have been deleted meanwhile. The next view will show that.
         tracing::debug!(node = %config.name, ?command, %refusal, "refused");
     }
 }
@@ -373,10 +367,10 @@ mod tests {
     use crate::raft::log_store::{LogStore, MemoryStore};
     use proto::cluster::ClusterDefinition;
 
-    /// Does whatever it is told.
-    struct Willing;
+    /// A host on which every call succeeds.
+    struct ObligingHost;
 
-    impl ReplicaHost for Willing {
+    impl ReplicaHost for ObligingHost {
         fn create(&self, _: ReplicaAssignment) -> HostFuture<()> {
             Box::pin(async { Ok(()) })
         }
@@ -408,25 +402,25 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_replica_is_made_because_it_was_to_be_made_before_the_start() {
+    async fn stale_metadata_from_before_the_start_creates_no_replica() {
         let config = Arc::new(NodeConfig::parse(GOOD).unwrap());
-        // Its own vote is the majority.
+        // A single voter is its own majority.
         let alone = ClusterDefinition { members: definition().members[..1].to_vec(), ..definition() };
         let log = MemoryStore::default().load().unwrap().into_log(&[1]).unwrap();
         let raft = RaftCore::new(CoreConfig::new(1, vec![1], vec![]), log, 7).unwrap();
         let core = ControlCore::new(NodeId(1), alone, raft).unwrap();
         let (handle, _task) = driver::start(core, MemoryStore::default(), "", BTreeMap::new());
 
-        // It has been made since, which is heard while the member asks whether its news are old.
+        // While the member confirms its state, it learns that the replica was already created.
         let shown =
             |bench: Bench, confirmed| Shown { view: Arc::new(bench.machine.view(false)), leader: None, confirmed };
         let (show, mut shows) = watch::channel(shown(Bench::with_volume(), false));
-        let mut agent = NodeAgent::new(config, handle, Some(Arc::new(Willing)));
+        let mut agent = NodeAgent::new(config, handle, Some(Arc::new(ObligingHost)));
         let news = async {
             tokio::task::yield_now().await;
             show.send_replace(shown(Bench::ready(), true));
         };
         tokio::join!(agent.once(&mut shows, false), news);
-        assert!(agent.work.is_empty(), "it would be empty, and clean");
+        assert!(agent.work.is_empty(), "a recreated replica would be empty but marked clean");
     }
 }

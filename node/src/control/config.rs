@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::lvm::Target;
 
-/// `node.toml`. See the crate's `control` module for an example.
+/// The contents of `node.toml`.
 ///
 /// ```
 /// let text = r#"
@@ -20,12 +20,12 @@ use crate::lvm::Target;
 ///     dir = "/var/lib/md99/node-1"        # raft log, identity; locked while the daemon runs
 ///     control_listen = "127.0.0.1:7400"
 ///     data_listen = "127.0.0.1:7401"
-///     insecure = false                    # true: may listen elsewhere than on loopback
+///     insecure = false                    # true: allow non-loopback addresses
 ///
 ///     [[pools]]
 ///     name = "pool-1"
 ///     path = "/srv/md99/pool-1"
-///     capacity = 107374182400             # bytes; without it: what the file system has
+///     capacity = 107374182400             # bytes; default: the file system's size
 ///
 ///     [[pools]]
 ///     name = "disks"
@@ -53,19 +53,19 @@ pub struct NodeConfig {
     pub name: String,
     /// Storage node or witness.
     pub role: Role,
-    /// Where the raft log and the member's identity are kept.
+    /// The directory for the raft log and the member's identity.
     pub dir: PathBuf,
-    /// Where gRPC is served.
+    /// The gRPC listen address.
     pub control_listen: SocketAddr,
-    /// Where the replica protocol is served; storage nodes only.
+    /// The replica protocol's listen address. Storage nodes only.
     pub data_listen: Option<SocketAddr>,
-    /// Allows listening elsewhere than on loopback, without transport security.
+    /// Allows listening on non-loopback addresses, without transport security.
     #[serde(default)]
     pub insecure: bool,
-    /// Where replicas are kept; storage nodes only.
+    /// Storage nodes only.
     #[serde(default)]
     pub pools: Vec<PoolConfig>,
-    /// The cluster, where `cluster init` is not used.
+    /// The cluster definition, as an alternative to `cluster init`.
     pub cluster: Option<ClusterDefinition>,
 }
 
@@ -82,7 +82,7 @@ pub struct PoolConfig {
     pub lvm: Option<String>,
     /// How replicas in a directory are read and written; buffered by default. LVM pools always use direct I/O.
     pub io: Option<PoolIo>,
-    /// Bytes that replicas may take together; `None`: what the file system or thin pool has.
+    /// Total bytes available to replicas. The default is the size of the file system or thin pool.
     pub capacity: Option<u64>,
 }
 
@@ -176,7 +176,6 @@ impl PoolConfig {
 pub struct ConfigProblem {
     /// The key's path, such as `id`, `pools[0].lvm` or `cluster.members`. The key may be absent from the file.
     pub key: String,
-    /// What is wrong.
     pub message: String,
     /// Whether the daemon refuses to start.
     pub fatal: bool,
@@ -193,43 +192,31 @@ impl ConfigProblem {
 pub enum ConfigError {
     /// The file cannot be read.
     #[error("cannot read {path}: {source}")]
-    Read {
-        /// The file.
-        path: PathBuf,
-        /// Why.
-        source: std::io::Error,
-    },
-    /// It is not TOML, or has keys that are not known.
+    Read { path: PathBuf, source: std::io::Error },
+    /// The file is not valid TOML, or has unknown keys.
     #[error("{path}: {source}")]
-    Parse {
-        /// The file.
-        path: PathBuf,
-        /// Why.
-        source: Box<toml::de::Error>,
-    },
-    /// It makes no sense.
+    Parse { path: PathBuf, source: Box<toml::de::Error> },
+    /// The values are invalid or contradict each other.
     #[error("configuration of {name}: {why}")]
     Senseless {
-        /// The member.
+        /// The member's name.
         name: String,
-        /// What is wrong.
         why: String,
     },
-    /// It would listen where anybody can reach it.
+    /// The member would listen on a non-loopback address without `insecure = true`.
     #[error(
         "{name} would listen on {addr}, which is not a loopback address, and there is no transport security yet: \
          set insecure = true if the network is trusted"
     )]
     NotLoopback {
-        /// The member.
+        /// The member's name.
         name: String,
-        /// The address.
         addr: SocketAddr,
     },
 }
 
 impl NodeConfig {
-    /// Reads and checks a file.
+    /// Reads and validates a file.
     ///
     /// # Errors
     /// See [`ConfigError`].
@@ -238,7 +225,7 @@ impl NodeConfig {
         Self::parse_file(&text, path)
     }
 
-    /// Reads and checks a text.
+    /// Parses and validates a configuration.
     ///
     /// # Errors
     /// See [`ConfigError`].
@@ -253,7 +240,7 @@ impl NodeConfig {
         Ok(config)
     }
 
-    /// Checks what a parser does not.
+    /// Checks the rules that parsing does not.
     ///
     /// # Errors
     /// See [`ConfigError`].
@@ -304,16 +291,16 @@ impl NodeConfig {
         ConfigProblem::error(key, ConfigError::NotLoopback { name: self.name.clone(), addr }.to_string())
     }
 
-    /// Whether this member is one of the cluster's, and the cluster is one.
+    /// Checks that the definition is valid and includes this member.
     ///
     /// # Errors
-    /// What does not fit.
+    /// A description of the mismatch.
     pub fn fits(&self, definition: &ClusterDefinition) -> Result<(), String> {
         let members = &definition.members;
         for (at, member) in members.iter().enumerate() {
             check_name("member name", &member.name).map_err(|bad| bad.to_string())?;
             if member.id.0 == 0 || members[..at].iter().any(|o| o.id == member.id || o.name == member.name) {
-                return Err(format!("member {} ({}) is in the cluster twice, or has id 0", member.id, member.name));
+                return Err(format!("member {} ({}) is listed twice or has id 0", member.id, member.name));
             }
         }
         if members.is_empty() || members.len() > MAX_VOTERS {
@@ -330,12 +317,13 @@ impl NodeConfig {
     }
 }
 
-/// Where others reach whoever listens here; `None`: it does not say. A port 0 was only ever given to be replaced.
+/// The address to advertise for a listen address. `None` for a wildcard address, and for port 0, which is only a
+/// placeholder.
 pub fn reached_at(listens: SocketAddr) -> Option<String> {
     (listens.port() != 0 && !listens.ip().is_unspecified()).then(|| listens.to_string())
 }
 
-/// Voters of a cluster (DESIGN §4).
+/// Most voters in a cluster (see `docs/design/control-plane.md`).
 pub const MAX_VOTERS: usize = 5;
 
 #[cfg(test)]
@@ -352,7 +340,7 @@ pub mod tests {
     "#;
 
     #[test]
-    fn what_makes_no_sense_is_refused_and_named() {
+    fn invalid_configuration_is_refused_with_its_cause() {
         NodeConfig::parse(GOOD).unwrap();
         for (from, to, says) in [
             ("id = 1", "id = 0", "id is 0"),
@@ -370,7 +358,7 @@ pub mod tests {
     }
 
     #[test]
-    fn a_member_votes_under_the_id_that_the_cluster_gives_its_name() {
+    fn member_must_match_its_entry_in_the_cluster_definition() {
         let with = |members: &[(u64, &str, &str)]| {
             let member = |(id, name, role): &(u64, &str, &str)| {
                 format!(
@@ -395,7 +383,7 @@ pub mod tests {
     }
 
     #[test]
-    fn replicas_are_not_served_to_everybody_and_pools_have_names_of_their_own() {
+    fn public_data_address_and_duplicate_pool_names_are_refused() {
         let pools = "\"127.0.0.1:2\"\n[[pools]]\nname = \"a\"\npath = \"/x\"\n[[pools]]\nname = \"a\"\npath = \"/y\"";
         for (from, to, says) in
             [("127.0.0.1:2", "0.0.0.0:2", "0.0.0.0:2"), ("\"127.0.0.1:2\"", pools, "two pools are named a")]
@@ -430,7 +418,7 @@ pub mod tests {
     }
 
     #[test]
-    fn who_listens_on_every_address_does_not_say_where_it_is_reached() {
+    fn wildcard_listen_address_is_not_advertised() {
         for (listens, says) in
             [("10.0.0.1:7400", true), ("0.0.0.0:7400", false), ("[::]:7400", false), ("127.0.0.1:0", false)]
         {

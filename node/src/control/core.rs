@@ -1,8 +1,8 @@
-//! One member's control plane as a state machine: raft, the metadata it replicates, and, while the member leads,
-//! the lease table and what gateways report. No clock, no I/O: [`ControlCore::step`] gets the time and an input,
-//! and says what has to be done.
+//! One member's control plane as a state machine: raft, the replicated metadata and, on the leader, the lease table and
+//! the gateways' reports. It has no clock and does no I/O: [`ControlCore::step`] takes the time and an input, and
+//! returns outputs for the driver.
 //!
-//! Requests are tickets: each is answered exactly once, at the latest when [`REQUEST_MS`] have passed.
+//! Each request has a ticket and is answered exactly once, within [`REQUEST_MS`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,128 +21,121 @@ use crate::metadata::placement::{place_in, rooms};
 use crate::metadata::{Answer, Command, Metadata, Proposal};
 use crate::raft::core::{Committed, Output as RaftOutput, Persist, RaftCore};
 
-/// A request unanswered for so long is answered [`Refusal::Unavailable`]; it may still be carried out.
+/// Request timeout. The answer is then [`Refusal::Unavailable`], but the command may still be applied.
 pub const REQUEST_MS: u64 = 4_000;
-/// A quorum round that was not answered is asked again after this (a leader without a commit in its own term drops
-/// them).
-const READ_AGAIN_MS: u64 = 300;
-/// Requests that wait at one member: past it they are refused as unavailable.
+/// An unanswered ReadIndex round is retried after this long. A leader drops them until it has committed an entry of its
+/// own term.
+const READ_RETRY_MS: u64 = 300;
+/// Most pending requests on one member. Further requests are refused as unavailable.
 pub const MAX_WAITING: usize = 4096;
-/// A member not heard for so long is down.
+/// A member that is silent for this long counts as down.
 const DOWN_AFTER_MS: u64 = 1_500;
-/// Mirrors and replicas in reports that are kept: what a volume can have.
+/// A session report is truncated to this many mirrors, the most that a volume can have.
 const MAX_REPORT_MIRRORS: usize = proto::limits::MAX_MIRRORS;
 
 /// Both clocks of this member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Now {
-    /// CLOCK_BOOTTIME: what leases are judged by.
+    /// CLOCK_BOOTTIME, which times leases.
     pub boot_ms: BootMs,
-    /// The wall clock: only ever shown.
+    /// The wall clock, for display only.
     pub unix_ms: u64,
 }
 
-/// Names a request until it is answered.
+/// Identifies a request until it is answered.
 pub type Ticket = u64;
 
-/// What a request wants.
+/// A request to the control plane.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Request {
-    /// Carry out a command; only the leader does.
+    /// Applies a command. Leader only.
     Lead(RequestId, Command),
-    /// Carry out a command; passed on to the leader.
+    /// Applies a command, forwarding it to the leader if necessary.
     Forward(RequestId, Command),
-    /// Plan and create a volume; only the leader does.
+    /// Places and creates a volume. Leader only.
     Create(RequestId, VolumeSpec),
-    /// Judge and open a session; only the leader does.
+    /// Checks older leases and opens a session. Leader only.
     Open {
-        /// The request.
+        /// Identifies retries of the same request.
         request: RequestId,
-        /// The volume.
         volume: VolumeId,
-        /// For whom.
+        /// The new owner.
         gateway: String,
-        /// Though another's lease may live.
+        /// Open even if another gateway's lease may still be valid.
         take_over: bool,
     },
-    /// Renew leases; only the leader does.
+    /// Renews leases. Leader only.
     Renew {
-        /// For whom.
+        /// The sessions' owner.
         gateway: String,
-        /// Its sessions.
         sessions: Vec<SessionRenewal>,
     },
-    /// Everything, through a quorum round; only the leader does.
+    /// Reads the cluster status through ReadIndex. Leader only.
     Status,
-    /// What this member knows, without asking anybody.
+    /// Reads this member's local, possibly stale, status.
     StaleStatus,
     /// A request from a gateway that states its software. Without this wrapper the gateway counts as md99 0.1.0.
     FromGateway(Software, Box<Request>),
 }
 
-/// What a request got.
+/// The result of a successful request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
-    /// Done, by this revision.
+    /// The command took effect at or before this revision.
     Done(u64),
-    /// The volume as it is now.
+    /// The volume's current state, and the revision.
     Volume(VolumeInfo, u64),
-    /// A session.
+    /// The new session.
     Opened(OpenedSession),
-    /// The in-sync set as changed.
+    /// The new in-sync set, and the revision.
     Set(InSyncSet, u64),
-    /// Leases.
+    /// The outcome of each lease renewal.
     Renewed(Renewals),
-    /// Everything.
+    /// The cluster status.
     Status(Box<ClusterStatus>),
 }
 
-/// Something happened.
+/// An event for [`ControlCore::step`].
 #[derive(Debug)]
 pub enum Input {
     /// 100 ms have passed.
     Tick,
-    /// Messages from other members, not checked yet.
+    /// Unvalidated messages from other members.
     Messages(Vec<Message>),
-    /// This persist and all before it are durable.
+    /// This [`Persist`] and all earlier ones are durable.
     Persisted(u64),
-    /// Somebody wants something.
+    /// A new request.
     Request(Ticket, Request),
-    /// Messages to this member got lost.
+    /// Messages to this peer were lost.
     Unreachable(u64),
-    /// A snapshot to this member was sent, or got lost.
+    /// A snapshot for this peer was delivered (`true`) or lost.
     SnapshotSent(u64, bool),
-    /// This member reported its software. The report precedes its messages.
+    /// This peer reported its software. The report precedes its messages.
     Software(u64, Software),
 }
 
-/// Something to do, in order.
+/// An action for the driver. Actions must be performed in order.
 #[derive(Debug)]
 pub enum Output {
-    /// Send at once.
+    /// Send these messages immediately.
     Send(Vec<Message>),
-    /// Write, make durable, send what it carries, report.
+    /// Write and sync this, send its messages, and report [`Input::Persisted`].
     Persist(Box<Persist>),
-    /// Answer.
+    /// Answer a request.
     Answer(Ticket, Result<Reply, Refusal>),
-    /// The metadata's revision has changed, or who leads, or [`ControlCore::is_confirmed`].
+    /// The metadata revision, the leader or [`ControlCore::is_confirmed`] has changed.
     Changed,
-    /// A peer sent what cannot be: to be logged.
+    /// Log an invalid message from a peer.
     BadMessage(crate::raft::core::BadMessage),
 }
 
-/// The log holds what this program cannot understand: the member stops rather than differ from the others.
+/// The log holds something that this program cannot read. The member stops rather than diverge from the others.
 #[derive(Debug, thiserror::Error)]
 pub enum CoreError {
-    /// An entry.
+    /// An unreadable log entry.
     #[error("log entry {index}: {source}")]
-    Entry {
-        /// Which.
-        index: u64,
-        /// What is wrong.
-        source: crate::metadata::command::BadProposal,
-    },
-    /// A snapshot.
+    Entry { index: u64, source: crate::metadata::command::BadProposal },
+    /// An unreadable snapshot.
     #[error(transparent)]
     Snapshot(#[from] crate::metadata::snapshot::BadSnapshot),
     /// raft-rs did not accept the configuration.
@@ -151,9 +144,10 @@ pub enum CoreError {
 }
 
 enum Waiting {
-    /// For a command's answer.
+    /// Waiting for this request's command to be applied.
     Applied(Uuid),
-    /// For a quorum round that began after the request came: the first such, and when the last one was asked for.
+    /// Waiting for a ReadIndex round that began after the request arrived. `read` is the first such round, and `asked`
+    /// is when the latest one was requested.
     Round { read: u64, asked: BootMs, then: AfterRound },
 }
 
@@ -175,7 +169,7 @@ struct Report {
     report: SessionReport,
 }
 
-/// One member.
+/// One member's control plane.
 pub struct ControlCore {
     id: NodeId,
     definition: ClusterDefinition,
@@ -194,18 +188,18 @@ pub struct ControlCore {
     proposed_level: Option<u64>,
     /// The feature level of the latest snapshot.
     snapshot_level: FeatureLevel,
-    /// A command that was asked for here has been applied here: what is applied is no older than this process.
+    /// See [`Self::is_confirmed`]. Set once a command that this process requested has been applied locally.
     is_confirmed: bool,
     shown: (u64, Option<u64>, bool),
-    /// Quorum rounds that ended, and the index to be applied before they may be answered.
+    /// Completed ReadIndex rounds, each with the index that must be applied before its reads are answered.
     confirmed: Vec<(u64, u64)>,
 }
 
 impl ControlCore {
-    /// A member whose log was loaded into `raft`.
+    /// Creates a member from the log that was loaded into `raft`.
     ///
     /// # Errors
-    /// When the log's snapshot is not readable.
+    /// If the log's snapshot is unreadable.
     pub fn new(id: NodeId, definition: ClusterDefinition, raft: RaftCore) -> Result<Self, CoreError> {
         let snapshot = raft.log().latest_snapshot();
         let machine = match snapshot.is_empty() {
@@ -235,7 +229,7 @@ impl ControlCore {
         })
     }
 
-    /// The metadata as applied here.
+    /// The locally applied metadata.
     pub fn machine(&self) -> &Metadata {
         &self.machine
     }
@@ -243,32 +237,32 @@ impl ControlCore {
     pub fn raft(&self) -> &RaftCore {
         &self.raft
     }
-    /// This member.
+    /// This member's id.
     pub fn id(&self) -> NodeId {
         self.id
     }
-    /// Whether what is applied is at least as new as the start of this process. A member begins with what its log's
-    /// snapshot says, and may know a leader long before it knows what was committed since.
+    /// Whether the applied state includes everything committed before this process started. A member starts from its
+    /// snapshot, and may learn of a leader long before it has caught up.
     pub fn is_confirmed(&self) -> bool {
         self.is_confirmed || mutant::is(Mutant::ActOnOldNews)
     }
-    /// The cluster as it was formed.
+    /// The definition that the cluster was formed with.
     pub fn definition(&self) -> &ClusterDefinition {
         &self.definition
     }
-    /// Messages to this member got lost, as far as the queue to it tells.
+    /// Reports that the send queue dropped messages to peer `id`.
     pub fn unreachable(&mut self, id: u64) {
         self.raft.unreachable(id);
     }
-    /// A snapshot to this member got lost, as far as the queue to it tells.
+    /// Reports that the send queue dropped a snapshot for peer `id`.
     pub fn snapshot_lost(&mut self, id: u64) {
         self.raft.snapshot_sent(id, false);
     }
-    /// For a clean shutdown.
+    /// The final state to persist at a clean shutdown.
     pub fn last_words(&mut self) -> Option<Persist> {
         self.raft.last_words()
     }
-    /// Who leads, and where it is reached, as far as known here.
+    /// The leader's id and control address, if this member knows them.
     pub fn leader(&self) -> Option<(NodeId, String)> {
         let id = NodeId(self.raft.leader()?);
         let known = self.machine.members().get(&id);
@@ -276,10 +270,10 @@ impl ControlCore {
         Some((id, member.control_addr.clone()))
     }
 
-    /// Takes one input.
+    /// Processes one input.
     ///
     /// # Errors
-    /// When the member must stop: see [`CoreError`].
+    /// If the member must stop: see [`CoreError`].
     pub fn step(&mut self, now: Now, input: Input, out: &mut Vec<Output>) -> Result<(), CoreError> {
         match input {
             Input::Tick => self.tick(now, out),
@@ -294,7 +288,7 @@ impl ControlCore {
             Input::SnapshotSent(id, arrived) => self.raft.snapshot_sent(id, arrived),
             Input::Software(id, software) => self.versions.member_reported(&self.definition, NodeId(id), software),
         }
-        self.carry_on(now, out)
+        self.drain_raft(now, out)
     }
 
     fn tick(&mut self, now: Now, out: &mut Vec<Output>) {
@@ -316,7 +310,7 @@ impl ControlCore {
             };
             self.answer(ticket, Err(Refusal::unavailable(why)), out);
         }
-        self.ask_rounds_again(now);
+        self.retry_rounds(now);
         self.propose_initial_level();
     }
 
@@ -329,14 +323,14 @@ impl ControlCore {
                 .entries
                 .iter()
                 .any(|entry| Proposal::decode(&entry.data).is_err())
-                .then(|| "proposes what cannot be read".to_owned()),
-            // Once raft-rs has taken it there is no way back: it must be the machine as of its index.
+                .then(|| "unreadable proposal".to_owned()),
+            // raft-rs cannot undo an accepted snapshot, so check first that it holds the state at its index.
             MsgSnapshot => {
                 let snapshot = message.get_snapshot();
                 let index = snapshot.get_metadata().index;
                 match Metadata::decode(&snapshot.data) {
                     Ok(machine) if machine.applied() == index => None,
-                    Ok(machine) => Some(format!("a machine as of {} in a snapshot of {index}", machine.applied())),
+                    Ok(machine) => Some(format!("state of index {} in a snapshot of index {index}", machine.applied())),
                     Err(bad) => Some(bad.to_string()),
                 }
             }
@@ -365,7 +359,7 @@ impl ControlCore {
 
     fn request(&mut self, now: Now, ticket: Ticket, request: Request, out: &mut Vec<Output>) {
         if self.waiting.len() >= MAX_WAITING {
-            let why = format!("{MAX_WAITING} requests wait at this member already");
+            let why = format!("this member already has {MAX_WAITING} pending requests");
             return out.push(Output::Answer(ticket, Err(Refusal::unavailable(why))));
         }
         let (software, request) = match request {
@@ -381,10 +375,10 @@ impl ControlCore {
             Request::Open { request, .. } => Some(*request),
             _ => None,
         };
-        // An answer once applied is definite, wherever it is read.
+        // An applied answer is final, so any member may return it.
         if let Some(answer) = id.and_then(|id| self.machine.answer(id)).cloned() {
             let reply = self.reply(now, answer);
-            // Passed on by nobody but this process itself, whose request is no older than it.
+            // Only this process forwards requests, so the command was applied after the process started.
             self.is_confirmed |= matches!(request, Request::Forward(..));
             return out.push(Output::Answer(ticket, reply));
         }
@@ -393,7 +387,7 @@ impl ControlCore {
                 let leader = self.leader().filter(|(id, _)| *id != self.id);
                 return out.push(Output::Answer(ticket, Err(Refusal::NotLeader { leader })));
             }
-            // Until an entry of its term is applied a leader may know less than was committed.
+            // Until it has applied an entry of its own term, a leader may lack committed state.
             if self.leases.leading_since().is_none() {
                 return out.push(Output::Answer(ticket, Err(Refusal::unavailable("the leader has just been elected"))));
             }
@@ -414,7 +408,7 @@ impl ControlCore {
                 Ok(())
             }
             Request::Status => {
-                self.ask_round(now, ticket, AfterRound::Status);
+                self.start_round(now, ticket, AfterRound::Status);
                 Ok(())
             }
             Request::StaleStatus => unreachable!("answered above"),
@@ -444,19 +438,19 @@ impl ControlCore {
         self.heard.get(&id.0).is_some_and(|heard| heard.up)
     }
 
-    /// Plans by the applied state. The ids follow from the request's, so a request tried at two leaders makes one
-    /// volume whichever plan is carried out.
+    /// Places a volume using the applied state. The ids derive from the request id, so a request that is tried on two
+    /// leaders creates one volume, whichever plan is applied.
     fn plan(&self, now: Now, request: RequestId, spec: VolumeSpec) -> Result<Command, Refusal> {
         let id = |kind: &str, a: usize, b: usize| Uuid::new_v5(&request.id, format!("{kind} {a} {b}").as_bytes());
-        // Names of iSCSI targets have no case: initiators of one volume would write to the other. Not a rule of the machine:
-        // logs may hold such volumes.
+        // iSCSI target names are case-insensitive, so initiators of one volume would write to the other. The state
+        // machine cannot enforce this, because existing logs may hold such volumes.
         let same = |v: &&VolumeInfo| {
             v.name != spec.name && v.name.eq_ignore_ascii_case(&spec.name) && v.state != VolumeState::Deleting
         };
         if let Some(other) = self.machine.volumes().values().find(same) {
             return Err(Refusal::AlreadyExists { kind: ObjectKind::Volume, name: other.name.clone() });
         }
-        // Nodes that are down are taken only where the others are too few, or too full.
+        // Use nodes that are down only if the others are too few or too full.
         let all = rooms(&self.machine.view(false));
         let mut up = all.clone();
         up.retain(|node, _| *node == self.id || self.is_up(*node));
@@ -475,7 +469,7 @@ impl ControlCore {
         Ok(Command::CreateVolume { volume, mirrors: mirrors.collect(), spec, unix_ms: now.unix_ms })
     }
 
-    /// Judges and proposes in one step: nothing happens between (see [`super::lease`]).
+    /// Judges older leases and proposes in one step, so that no renewal comes between (see [`super::lease`]).
     fn open(
         &mut self,
         now: Now,
@@ -493,7 +487,7 @@ impl ControlCore {
         let is_first = self.leases.opening(volume, request.id, epoch);
         let command = Command::OpenSession { volume, gateway, take_over, verdict };
         let proposed = self.propose(now, ticket, request, command);
-        // Where the same request was proposed before, that one may still be carried out.
+        // An earlier proposal of the same request may still be applied, so its guard must stay.
         if proposed.is_err() && is_first {
             self.leases.opened(volume, request.id, epoch);
         }
@@ -509,7 +503,7 @@ impl ControlCore {
             let SessionRenewal { volume, epoch, report } = renewal;
             asked.push((volume, epoch));
             let Some(known) = self.machine.volumes().get(&volume) else { continue };
-            // The applied state never runs ahead: what is older than it is superseded for good.
+            // The applied state holds only committed entries, so an older epoch is permanently superseded.
             if epoch < known.session.epoch {
                 continue;
             }
@@ -521,26 +515,26 @@ impl ControlCore {
                 self.reports.insert(volume, Report { epoch, heard_unix_ms: now.unix_ms, report });
             }
         }
-        self.ask_round(now, ticket, AfterRound::Renew { gateway, sessions: asked });
+        self.start_round(now, ticket, AfterRound::Renew { gateway, sessions: asked });
     }
 
-    fn ask_round(&mut self, now: Now, ticket: Ticket, then: AfterRound) {
+    fn start_round(&mut self, now: Now, ticket: Ticket, then: AfterRound) {
         let read = self.raft.read();
         let round = Waiting::Round { read, asked: now.boot_ms, then };
         self.waiting.insert(ticket, (now.boot_ms + REQUEST_MS, round));
     }
 
-    fn ask_rounds_again(&mut self, now: Now) {
+    fn retry_rounds(&mut self, now: Now) {
         let mut is_due = false;
         for (_, waiting) in self.waiting.values_mut() {
             if let Waiting::Round { asked, .. } = waiting
-                && now.boot_ms.saturating_sub(*asked) >= READ_AGAIN_MS
+                && now.boot_ms.saturating_sub(*asked) >= READ_RETRY_MS
             {
                 (*asked, is_due) = (now.boot_ms, true);
             }
         }
         if is_due {
-            // It counts for everyone who came before it.
+            // One round serves every request that arrived before it.
             self.raft.read();
         }
     }
@@ -557,8 +551,8 @@ impl ControlCore {
         out.push(Output::Answer(ticket, answer));
     }
 
-    /// Does what raft asks for, until it asks for nothing more.
-    fn carry_on(&mut self, now: Now, out: &mut Vec<Output>) -> Result<(), CoreError> {
+    /// Handles raft's outputs until there are none left.
+    fn drain_raft(&mut self, now: Now, out: &mut Vec<Output>) -> Result<(), CoreError> {
         loop {
             let mut asked = Vec::new();
             self.raft.outputs(&mut asked);
@@ -580,11 +574,11 @@ impl ControlCore {
                 }
             }
             self.lead_or_follow(now, out);
-            // A leader learns that entries are committed, by the others' disks, before its own has them: they are
-            // applied here only after that, and reads wait for it.
+            // The followers' disks can commit entries before the leader's own disk has them. The leader applies them
+            // only after its own write, and reads wait for that.
             let applied = self.machine.applied();
             for (number, index) in self.confirmed.extract_if(.., |(_, index)| *index <= applied).collect::<Vec<_>>() {
-                self.round_over(now, number, index, out);
+                self.finish_round(now, number, index, out);
             }
             // A snapshot at the new level makes an older program stop at start-up, before it opens any replica.
             if self.raft.wants_snapshot() || self.snapshot_level < self.machine.feature_level() {
@@ -614,7 +608,7 @@ impl ControlCore {
                 self.leading_since_unix_ms = None;
             }
             self.confirmed.clear();
-            // Rounds end with leadership; commands may still be carried out, and wait for their answers.
+            // ReadIndex rounds end with leadership. Proposed commands may still be applied, so they keep waiting.
             let rounds = self.waiting.iter().filter(|(_, (_, w))| matches!(w, Waiting::Round { .. }));
             let rounds: Vec<Ticket> = rounds.map(|(ticket, _)| *ticket).collect();
             for ticket in rounds {
@@ -623,7 +617,7 @@ impl ControlCore {
             }
             return;
         }
-        // Only with an entry of its own term applied does a leader know all that was committed before.
+        // A leader knows all earlier commits only once it has applied an entry of its own term.
         if self.raft.term_of(self.machine.applied()) != Some(self.raft.term()) {
             return;
         }
@@ -707,7 +701,7 @@ impl ControlCore {
         Ok(())
     }
 
-    /// What a remembered answer says now.
+    /// Builds the reply to a remembered answer from the current state.
     fn reply(&self, now: Now, answer: Answer) -> Result<Reply, Refusal> {
         let revision = self.machine.revision();
         let volume = |id: VolumeId| {
@@ -724,7 +718,7 @@ impl ControlCore {
                     false => self.leases.older_lease_ms(id, epoch, false, now.boot_ms),
                 };
                 let volume = volume(id)?;
-                // Asked again after another session, or the volume's deletion: what it is now is not what was opened.
+                // The request was retried after its session ended, so the volume is no longer as it was opened.
                 if volume.session.epoch != epoch || volume.session.owner().is_none() {
                     let gateway = volume.session.owner().unwrap_or_default().to_owned();
                     return Err(Refusal::Superseded { volume: volume.name, gateway, epoch: volume.session.epoch });
@@ -735,10 +729,10 @@ impl ControlCore {
         }
     }
 
-    fn round_over(&mut self, now: Now, number: u64, index: u64, out: &mut Vec<Output>) {
+    fn finish_round(&mut self, now: Now, number: u64, index: u64, out: &mut Vec<Output>) {
         assert!(
             self.machine.applied() >= index,
-            "the quorum confirmed {index}, applied is {}: a read would be older",
+            "stale read: the quorum confirmed index {index}, but only {} is applied",
             self.machine.applied()
         );
         if self.leases.leading_since().is_none() {
@@ -831,11 +825,11 @@ mod tests {
     use raft::eraftpb::MessageType::{self, *};
     use raft::prelude::{ConfState, Entry, HardState, Snapshot};
 
-    /// Member 1 of three, with a volume that gateway `a` has open; the test speaks for member 2.
+    /// Member 1 of three, with a volume that gateway `a` has open. The test plays member 2.
     struct Rig {
         core: ControlCore,
         now: Now,
-        /// How often it said that what it shows has changed.
+        /// The number of [`Output::Changed`] seen.
         changes: usize,
         answers: BTreeMap<Ticket, Result<Reply, Refusal>>,
         sent: Vec<Message>,
@@ -899,14 +893,14 @@ mod tests {
             self.step(Input::Tick);
         }
 
-        /// Becomes leader; nobody has its first entry yet.
+        /// Wins the election. No follower has the new leader's first entry yet.
         fn campaign(&mut self) {
             (0..6).for_each(|_| self.tick(100));
             self.answer(&[MsgRequestPreVote, MsgRequestVote]);
             assert!(self.core.raft().leads());
         }
 
-        /// Member 2 agrees to all that it is sent of these kinds.
+        /// Member 2 acknowledges every message of these kinds.
         fn answer(&mut self, kinds: &[MessageType]) {
             let asked = |m: &mut Message| m.to == 2 && kinds.contains(&m.get_msg_type());
             loop {
@@ -928,7 +922,7 @@ mod tests {
             RequestId { id: Uuid::from_u128(1 << 64 | u128::from(self.tickets)), since: self.core.machine().applied() }
         }
 
-        /// Has a command carried out.
+        /// Commits and applies a command.
         fn done(&mut self, command: Command) {
             let request = self.request();
             let ticket = self.ask(Request::Lead(request, command));
@@ -954,7 +948,7 @@ mod tests {
             matches!(renewals.results[0].outcome, RenewalOutcome::Granted { .. })
         }
 
-        /// Member 2 leads in this term, and has this entry after all that are applied here.
+        /// Makes member 2 the leader of `term`. With `entry`, it sends one entry after the last applied one.
         fn follow(&mut self, term: u64, entry: bool) {
             let applied = self.core.machine().applied();
             let log_term = self.core.raft().term_of(applied).unwrap();
@@ -1037,7 +1031,7 @@ mod tests {
 
     #[test]
     fn a_new_leader_decides_nothing_before_an_entry_of_its_term_is_applied() {
-        // It has followed another one for a while, or led before.
+        // The member was a follower for a while, or led in an earlier term.
         for mut rig in [Rig::new(), Rig::leader()] {
             rig.follow(3, true);
             rig.campaign();
@@ -1058,7 +1052,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_whose_name_differs_in_case_only_would_share_a_target_and_is_refused() {
+    fn volume_name_that_differs_only_in_case_is_refused() {
         let mut rig = Rig::leader();
         let create = Request::Create(rig.request(), VolumeSpec { name: "Tank".into(), ..spec() });
         let ticket = rig.ask(create);
@@ -1067,7 +1061,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_go_to_nodes_that_are_up_while_these_are_enough() {
+    fn replicas_go_to_nodes_that_are_up_if_there_are_enough() {
         let mut rig = Rig::leader();
         for (replicas, expected) in [(2, vec![1, 2]), (3, vec![1, 2, 3])] {
             let spec = VolumeSpec { name: format!("v{replicas}"), replicas, ..spec() };
@@ -1082,7 +1076,7 @@ mod tests {
     }
 
     #[test]
-    fn what_gateways_said_of_a_volume_goes_with_it() {
+    fn session_report_is_dropped_with_its_volume() {
         let mut rig = Rig::leader();
         let report = Some(SessionReport::default());
         let sessions = vec![SessionRenewal { volume: VOLUME, epoch: Epoch(1), report }];
@@ -1098,7 +1092,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proposal_that_nobody_here_can_read_stays_out_of_the_log() {
+    fn unreadable_proposal_stays_out_of_the_log() {
         let mut rig = Rig::leader();
         let last = rig.core.raft().log().last();
         let mut proposal = Message { from: 2, to: 1, ..Message::default() };
@@ -1111,7 +1105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deposed_leader_sends_who_waits_for_a_quorum_to_the_new_one() {
+    fn deposed_leader_redirects_pending_reads_to_the_new_leader() {
         let mut rig = Rig::leader();
         let ticket = rig.renew();
         rig.follow(3, false);
@@ -1120,11 +1114,11 @@ mod tests {
     }
 
     #[test]
-    fn an_owner_is_not_renewed_from_the_moment_that_an_opening_is_proposed_until_it_is_refused() {
+    fn renewal_is_refused_while_an_open_is_pending() {
         let mut rig = Rig::leader();
         assert!(rig.is_renewed());
         let ticket = rig.open("b");
-        assert!(!rig.is_renewed(), "the opening may be carried out");
+        assert!(!rig.is_renewed(), "the open may still be applied");
         rig.answer(&[MsgAppend]);
         assert!(matches!(rig.answers[&ticket], Err(Refusal::InUse { .. })));
         assert!(rig.is_renewed());
@@ -1134,24 +1128,24 @@ mod tests {
     }
 
     #[test]
-    fn an_opening_that_is_asked_for_again_keeps_the_owner_from_renewal_though_the_repetition_is_refused() {
+    fn refused_retry_of_a_pending_open_still_blocks_renewal() {
         let mut rig = Rig::leader();
         let request = rig.request();
         let open = |gateway: &str| Request::Open { request, volume: VOLUME, gateway: gateway.into(), take_over: false };
         let first = rig.ask(open("b"));
         let again = rig.ask(open(&"long".repeat(100_000)));
         assert!(matches!(rig.answers[&again], Err(Refusal::Invalid { .. })));
-        assert!(!rig.is_renewed(), "the first may be carried out");
+        assert!(!rig.is_renewed(), "the first may still be applied");
         rig.answer(&[MsgAppend]);
         assert!(rig.answers.contains_key(&first));
         assert!(rig.is_renewed());
     }
 
     #[test]
-    fn an_opening_judged_in_another_term_does_not_end_the_one_that_is_on_its_way() {
+    fn open_from_another_term_does_not_clear_the_pending_one() {
         let mut rig = Rig::leader();
         let request = rig.request();
-        // Proposed by an earlier leader, and passed on to this one.
+        // An earlier leader proposed this, and forwarded it to the current one.
         let verdict = LeaseVerdict { term: 1, epoch: Epoch(1), ended: false };
         let command = Command::OpenSession { volume: VOLUME, gateway: "b".into(), take_over: false, verdict };
         let data = Proposal { request, command }.encode().unwrap();
@@ -1163,13 +1157,13 @@ mod tests {
         let first: Vec<Message> = rig.sent.extract_if(.., first).map(|m| agree(&m)).collect();
         rig.ask(Request::Open { request, volume: VOLUME, gateway: "b".into(), take_over: false });
         rig.step(Input::Messages(first));
-        assert!(!rig.is_renewed(), "the second may be carried out");
+        assert!(!rig.is_renewed(), "the second may still be applied");
         rig.answer(&[MsgAppend]);
         assert!(rig.is_renewed());
     }
 
     #[test]
-    fn a_session_is_waited_for_until_its_last_renewal_has_ended() {
+    fn open_waits_until_the_last_renewed_lease_expires() {
         use super::super::lease::FULL_LEASE_MS;
         let mut rig = Rig::leader();
         rig.now.boot_ms += FULL_LEASE_MS;
@@ -1183,7 +1177,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lease_of_a_session_that_was_closed_is_not_waited_for() {
+    fn open_does_not_wait_for_the_lease_of_a_closed_session() {
         let mut rig = Rig::leader();
         assert!(rig.is_renewed());
         rig.done(Command::CloseSession { volume: VOLUME, epoch: Epoch(1), clean: true });
@@ -1194,7 +1188,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_shown_is_said_to_have_changed_when_it_has() {
+    fn changed_is_emitted_when_the_visible_state_changes() {
         let mut rig = Rig::leader();
         let changes = rig.changes;
         rig.tick(100);
@@ -1213,7 +1207,7 @@ mod tests {
         assert!(!rig.core.is_confirmed());
         rig.answer(&[MsgAppend]);
         assert!(rig.core.is_confirmed());
-        // Or had been, when it asked again.
+        // The same holds if the command was already applied when the member retried it.
         let mut rig = Rig::leader();
         let request = RequestId { id: Uuid::from_u128(1001), since: 0 };
         rig.ask(Request::Lead(request, command.clone()));
@@ -1223,7 +1217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_is_taken_if_it_is_the_machine_as_of_its_index() {
+    fn snapshot_is_accepted_only_if_its_state_matches_its_index() {
         let mut rig = Rig::new();
         let mut bench = Bench::ready();
         bench.open("a", false, true);
@@ -1243,7 +1237,7 @@ mod tests {
     }
 
     #[test]
-    fn the_log_is_cut_when_enough_has_been_applied() {
+    fn log_is_compacted_after_enough_entries() {
         let mut rig = Rig::leader();
         let cut = |rig: &Rig| rig.core.raft().log().latest_snapshot().get_metadata().index;
         let first = cut(&rig);
@@ -1252,7 +1246,7 @@ mod tests {
     }
 
     #[test]
-    fn the_leader_says_whom_it_has_heard_and_when() {
+    fn leader_reports_which_members_are_up_and_since_when() {
         let mut rig = Rig::leader();
         let report = SessionReport::default();
         let sessions = vec![SessionRenewal { volume: VOLUME, epoch: Epoch(1), report: Some(report) }];
@@ -1284,11 +1278,11 @@ mod tests {
     }
 
     #[test]
-    fn a_quorum_round_counts_though_others_have_been_asked_for_since() {
+    fn quorum_round_counts_even_after_later_rounds_were_requested() {
         let mut rig = Rig::leader();
         let ticket = rig.renew();
         let round = std::mem::take(&mut rig.sent);
-        (0..4).for_each(|_| rig.tick(READ_AGAIN_MS));
+        (0..4).for_each(|_| rig.tick(READ_RETRY_MS));
         let later = rig.renew();
         rig.sent = round;
         rig.answer(&[MsgHeartbeat]);
@@ -1297,7 +1291,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_quorum_requests_wait_for_their_time_and_no_more_than_so_many() {
+    fn requests_without_a_quorum_time_out_and_are_bounded() {
         let mut rig = Rig::leader();
         let command = Request::Forward(rig.request(), Command::DeleteVolume { volume: VOLUME });
         rig.ask(command);
@@ -1310,11 +1304,11 @@ mod tests {
         rig.tick(1);
         assert_eq!(rig.answers.len(), MAX_WAITING);
         assert!(rig.answers.values().all(|answer| matches!(answer, Err(Refusal::Unavailable { .. }))));
-        assert!(rig.core.by_request.is_empty(), "nothing is left of what was given up");
+        assert!(rig.core.by_request.is_empty(), "timed-out requests leave no state");
     }
 
     #[test]
-    fn every_member_says_what_it_knows_without_asking() {
+    fn any_member_answers_a_stale_status_locally() {
         for mut rig in [Rig::new(), Rig::leader()] {
             let ticket = rig.ask(Request::StaleStatus);
             let Ok(Reply::Status(status)) = &rig.answers[&ticket] else { panic!("{:?}", rig.answers[&ticket]) };
@@ -1323,7 +1317,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_that_was_taken_over_keeps_nobody_out_by_asking_for_renewal() {
+    fn renewal_by_a_superseded_session_does_not_block_an_open() {
         let mut rig = Rig::leader();
         let request = rig.request();
         let ticket = rig.ask(Request::Open { request, volume: VOLUME, gateway: "b".into(), take_over: true });
@@ -1333,24 +1327,24 @@ mod tests {
         assert!(!rig.is_renewed());
         let ticket = rig.open("a");
         rig.answer(&[MsgAppend]);
-        assert!(rig.answers[&ticket].is_ok(), "nobody has a lease: {:?}", rig.answers[&ticket]);
+        assert!(rig.answers[&ticket].is_ok(), "no lease is valid: {:?}", rig.answers[&ticket]);
     }
 
     #[test]
-    fn a_new_leader_is_shown_though_the_metadata_are_as_they_were() {
+    fn new_leader_emits_changed_without_a_metadata_change() {
         let mut rig = Rig::leader();
         let changes = rig.changes;
         let request = rig.request();
         rig.ask(Request::Lead(request, Command::DeleteVolume { volume: VOLUME }));
         rig.answer(&[MsgAppend]);
-        assert!(rig.changes > changes, "it was refused, and the member is confirmed by it");
+        assert!(rig.changes > changes, "a refused command also confirms the member");
         let changes = rig.changes;
         rig.follow(3, false);
-        assert!(rig.changes > changes, "requests are passed on to whom is shown");
+        assert!(rig.changes > changes, "the relay needs to know the new leader");
     }
 
     #[test]
-    fn a_member_is_up_between_two_of_its_messages() {
+    fn member_stays_up_between_messages() {
         let mut rig = Rig::leader();
         rig.tick(100);
         let ticket = rig.ask(Request::StaleStatus);
@@ -1359,7 +1353,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_that_took_the_last_space_is_not_refused_for_it_when_it_is_asked_for_again() {
+    fn retried_creation_succeeds_after_it_used_the_last_space() {
         let mut rig = Rig::leader();
         let create = Request::Create(rig.request(), VolumeSpec { name: "other".into(), size: 3 << 20, ..spec() });
         let first = rig.ask(create.clone());
@@ -1370,7 +1364,7 @@ mod tests {
     }
 
     #[test]
-    fn the_name_of_a_volume_that_is_being_deleted_is_free_in_any_case() {
+    fn name_of_a_deleted_volume_is_free_in_any_letter_case() {
         let mut rig = Rig::leader();
         rig.done(Command::CloseSession { volume: VOLUME, epoch: Epoch(1), clean: true });
         rig.done(Command::DeleteVolume { volume: VOLUME });
@@ -1381,7 +1375,7 @@ mod tests {
     }
 
     #[test]
-    fn who_takes_over_waits_for_what_an_earlier_leader_may_have_granted() {
+    fn take_over_waits_for_leases_that_an_earlier_leader_may_have_granted() {
         let mut rig = Rig::leader();
         rig.now.boot_ms += 1_000;
         let request = rig.request();
@@ -1392,10 +1386,10 @@ mod tests {
     }
 
     #[test]
-    fn a_member_gets_its_snapshot_again_however_the_first_one_was_lost() {
+    fn lost_snapshot_is_sent_again() {
         let mut rig = Rig::leader();
         (0..20).for_each(|_| rig.done(Command::RegisterGateway { gateway: gateway("a") }));
-        // 3 has been away, and what it needs first is cut off.
+        // Member 3 was away, and the entries that it needs have been compacted.
         let is_sent = |rig: &mut Rig| {
             let term = rig.core.raft().term();
             let mut heard = Message { from: 3, to: 1, term, ..Message::default() };
@@ -1407,14 +1401,14 @@ mod tests {
         assert!(is_sent(&mut rig));
         let ways: [fn(&mut Rig); 2] = [|rig| rig.core.snapshot_lost(3), |rig| rig.step(Input::SnapshotSent(3, false))];
         for lost in ways {
-            assert!(!is_sent(&mut rig), "it is on its way");
+            assert!(!is_sent(&mut rig), "the snapshot is in flight");
             lost(&mut rig);
             assert!(is_sent(&mut rig));
         }
     }
 
     #[test]
-    fn a_node_that_is_down_gets_no_replica_though_it_has_the_most_room() {
+    fn down_node_gets_no_replica_despite_having_the_most_room() {
         let mut rig = Rig::leader();
         let pools = vec![crate::metadata::state::tests::pool(3, "p1", 8 << 20)];
         rig.done(Command::ReportPools { node: NodeId(3), pools });
@@ -1427,7 +1421,7 @@ mod tests {
     }
 
     #[test]
-    fn an_opening_that_is_asked_for_again_gives_out_no_session_that_is_over() {
+    fn retried_open_does_not_return_an_ended_session() {
         let mut rig = Rig::leader();
         rig.done(Command::CloseSession { volume: VOLUME, epoch: Epoch(1), clean: true });
         let request = rig.request();
@@ -1445,7 +1439,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_keeps_what_known_gateways_say_and_only_while_it_leads() {
+    fn only_the_leader_keeps_reports_and_only_from_registered_gateways() {
         let mut rig = Rig::leader();
         let mirror = MirrorReport {
             mirror: MirrorId::default(),

@@ -1,4 +1,4 @@
-//! Starts a member: locks its directory, listens, forms or joins up with its cluster, and runs until told to stop.
+//! Runs a member: locks its directory, listens, forms or rejoins its cluster, and serves until shutdown.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -33,20 +33,15 @@ use crate::raft::driver::{self, ControlHandle, DriverError, Shown};
 use crate::raft::log_store::{LogError, LogStore, RedbStore};
 use crate::raft::transport::MAX_BATCH_BYTES;
 
-/// Why a member could not start, or stopped by itself.
+/// Why a member failed to start or had to stop.
 #[derive(Debug, thiserror::Error)]
 pub enum DaemonError {
-    /// The configuration.
+    /// The configuration is unreadable or invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// The directory.
+    /// An I/O error in the member's directory.
     #[error("{path}: {source}")]
-    Dir {
-        /// The file or directory.
-        path: PathBuf,
-        /// What went wrong.
-        source: std::io::Error,
-    },
+    Dir { path: PathBuf, source: std::io::Error },
     /// Another process uses the directory.
     #[error("{dir} is in use by another process: is {name} running already?")]
     Locked {
@@ -55,71 +50,62 @@ pub enum DaemonError {
         /// The member.
         name: String,
     },
-    /// The directory is another member's, or another cluster's.
+    /// The directory belongs to another member or another cluster.
     #[error(
         "{dir} belongs to member {found_member} of cluster {found}, \
          and this is member {member} of cluster {wanted}: use another directory"
     )]
     Foreign {
-        /// The directory.
         dir: PathBuf,
-        /// Whose it is.
+        /// The cluster recorded in the directory.
         found: ClusterId,
-        /// Whose it is.
+        /// The member recorded in the directory.
         found_member: NodeId,
-        /// Who we are.
+        /// The configured cluster.
         wanted: ClusterId,
-        /// Who we are.
+        /// The configured member.
         member: NodeId,
     },
-    /// The directory's identity file is damaged, or does not fit.
+    /// The directory's identity file is damaged or contradicts the configuration.
     #[error("{path}: {why}")]
-    Identity {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong.
-        why: String,
-    },
-    /// An address is taken.
+    Identity { path: PathBuf, why: String },
+    /// A listen address cannot be bound.
     #[error("{name} cannot listen on {addr}: {source}")]
     Listen {
-        /// The member.
+        /// The member's name.
         name: String,
-        /// The address.
         addr: SocketAddr,
-        /// What went wrong.
         source: std::io::Error,
     },
-    /// The log.
+    /// The raft log cannot be opened.
     #[error(transparent)]
     Log(#[from] LogError),
-    /// The core or its log.
+    /// The control core or its log failed.
     #[error(transparent)]
     Driver(#[from] DriverError),
-    /// The replica server.
+    /// The replica server failed to start.
     #[error("replicas: {0}")]
     Host(String),
-    /// The gRPC server.
+    /// The gRPC server failed.
     #[error("gRPC server: {0}")]
     Serve(#[from] tonic::transport::Error),
 }
 
-/// What the replica server gets to start with.
+/// The replica server's start-up parameters.
 pub struct HostContext {
-    /// The daemon's configuration: pools, directory.
+    /// The daemon's configuration, including its pools and directory.
     pub config: Arc<NodeConfig>,
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The metadata as applied here.
+    /// The locally applied metadata.
     pub shown: watch::Receiver<Shown>,
-    /// Listens on `data_listen`; non-blocking.
+    /// A non-blocking listener on `data_listen`.
     pub data_listener: TcpListener,
 }
 
-/// Starts the replica server, once the member has its cluster. The data plane meets the control plane here.
+/// Starts the replica server once the member has a cluster. This joins the data plane to the control plane.
 pub type StartHost = Box<dyn FnOnce(HostContext) -> HostFuture<Arc<dyn ReplicaHost>> + Send>;
 
-/// What a member listens on.
+/// A member's listening sockets.
 pub struct Listeners {
     /// gRPC.
     pub control: TcpListener,
@@ -128,10 +114,10 @@ pub struct Listeners {
 }
 
 impl Listeners {
-    /// Binds what the configuration says.
+    /// Binds the configured addresses.
     ///
     /// # Errors
-    /// [`DaemonError::Listen`] with the address that is taken.
+    /// [`DaemonError::Listen`] with the address that cannot be bound.
     pub fn bind(config: &NodeConfig) -> Result<Self, DaemonError> {
         let bind = |addr: SocketAddr| {
             TcpListener::bind(addr).map_err(|source| DaemonError::Listen { name: config.name.clone(), addr, source })
@@ -140,10 +126,10 @@ impl Listeners {
     }
 }
 
-/// Runs a member until `shutdown` is ready. A storage node needs `start_host`, a witness has none.
+/// Runs a member until `shutdown` completes. A storage node needs `start_host`, and a witness has none.
 ///
 /// # Errors
-/// Why it could not start, or why it had to stop.
+/// If the member fails to start or has to stop.
 pub async fn run(
     config: NodeConfig,
     start_host: Option<StartHost>,
@@ -155,7 +141,7 @@ pub async fn run(
     run_locked(config, listeners, start_host, shutdown).await
 }
 
-/// As [`run`], on listeners that are bound already.
+/// Like [`run`], on listeners that are already bound.
 ///
 /// # Errors
 /// As [`run`].
@@ -206,9 +192,10 @@ async fn run_locked(
     let work = async {
         match work.await {
             Ok(agent) => {
-                let knows_itself = handle.shown().borrow().view.member(config.id).is_some();
-                if !knows_itself {
-                    // A log that was lost comes back only with something new: leaders take this member to have the rest.
+                let is_listed = handle.shown().borrow().view.member(config.id).is_some();
+                if !is_listed {
+                    // The leader assumes that this member still has its log. Only a new entry reveals a lost log and
+                    // gets it resent.
                     let _ = handle.carry_out(Command::Init { definition: definition.clone() }).await;
                 }
                 agent.run().await;
@@ -218,18 +205,18 @@ async fn run_locked(
         }
     };
     tokio::pin!(work);
-    let mut works = true;
+    let mut is_working = true;
     loop {
         tokio::select! {
             () = &mut shutdown => break,
-            // It has nobody to ask once the driver has ended, which says why when its log is closed.
-            worked = &mut work, if works => {
+            // The work ends when the driver does. The driver reports the cause once it has closed its log.
+            worked = &mut work, if is_working => {
                 worked?;
-                works = false;
+                is_working = false;
             }
             ended = &mut server.0 => return served(ended),
             ended = &mut task => return Ok(joined(ended)?),
-            // A repeated `init` that came before this member knew itself formed.
+            // A repeated `init` that arrived before this member was marked as formed.
             Some((other, tell)) = inits.recv() => {
                 let same = other.id == definition.id;
                 let refusal = Refusal::OtherCluster { ours: definition.id, theirs: other.id };
@@ -238,12 +225,12 @@ async fn run_locked(
         }
     }
     handle.stop().await;
-    // A log that hangs must not keep the process: whatever is not written was not promised to anybody.
+    // A hung log must not block the exit. Nothing that is still unwritten was acknowledged.
     match tokio::time::timeout(Duration::from_secs(5), task).await {
         Ok(ended) => joined(ended)?,
-        Err(_) => tracing::warn!(member = %config.name, "stops though its log is still being written"),
+        Err(_) => tracing::warn!(member = %config.name, "stopping while the raft log is still being written"),
     }
-    // Connections are told, so that nobody goes on asking a member that has ended.
+    // Close the connections, so that clients stop sending requests to a stopped member.
     let _ = close.send(());
     let _ = tokio::time::timeout(Duration::from_millis(500), &mut server.0).await;
     Ok(())
@@ -266,7 +253,7 @@ async fn serve_replicas(
     Ok(NodeAgent::new(config.clone(), handle.clone(), host))
 }
 
-/// Ends a task with whoever waits for it.
+/// Aborts a task when its handle is dropped.
 struct Abort<T>(JoinHandle<T>);
 
 impl<T> Drop for Abort<T> {
@@ -286,7 +273,7 @@ fn joined<T>(ended: Result<T, tokio::task::JoinError>) -> T {
         Ok(value) => value,
         Err(error) => match error.try_into_panic() {
             Ok(panic) => std::panic::resume_unwind(panic),
-            Err(error) => panic!("a task of the daemon was ended from outside: {error}"),
+            Err(error) => panic!("a daemon task was cancelled unexpectedly: {error}"),
         },
     }
 }
@@ -300,7 +287,7 @@ fn serve(
     let listen = |source| DaemonError::Listen { name: config.name.clone(), addr: config.control_listen, source };
     listener.set_nonblocking(true).map_err(listen)?;
     let listener = tokio::net::TcpListener::from_std(listener).map_err(listen)?;
-    // The kernel finds out who has vanished, and wakes nobody for it. Connections have this of their listener.
+    // The kernel detects vanished peers without waking the process. Connections inherit these options.
     sockopt::set_tcp_user_timeout(&listener, 25_000).map_err(|error| listen(error.into()))?;
     let incoming = TcpIncoming::from(listener)
         .with_nodelay(Some(true))
@@ -318,7 +305,7 @@ fn serve(
     let server = Server::builder()
         .layer(check)
         .add_service(RaftServer::new(services.clone()).max_decoding_message_size(MAX_BATCH_BYTES))
-        // A gateway says at once what it knows of all its volumes.
+        // A gateway reports on all of its volumes in one message.
         .add_service(Relay::new(
             ControlServer::new(services.clone()).max_decoding_message_size(MAX_BATCH_BYTES),
             way.clone(),
@@ -330,7 +317,7 @@ fn serve(
     Ok(tokio::spawn(server))
 }
 
-/// Waits for a definition that this member is part of; refuses others.
+/// Waits for a cluster definition that includes this member, and refuses any other.
 async fn first_definition(
     config: &NodeConfig,
     inits: &mut mpsc::Receiver<InitRequest>,
@@ -368,7 +355,7 @@ fn start_core(
     Ok(driver::start(core, store, &own_addr, peers))
 }
 
-/// The voters' ids, and of those the witnesses'.
+/// The ids of all voters, and the ids of the witnesses among them.
 pub fn voters(definition: &ClusterDefinition) -> (Vec<u64>, Vec<u64>) {
     let mut voters: Vec<u64> = definition.members.iter().map(|member| member.id.0).collect();
     voters.sort_unstable();
@@ -376,7 +363,7 @@ pub fn voters(definition: &ClusterDefinition) -> (Vec<u64>, Vec<u64>) {
     (voters, witnesses.map(|member| member.id.0).collect())
 }
 
-/// Locks the directory for as long as the file is open: the kernel lets go when the process ends, however it does.
+/// Locks the directory while the returned file is open. The kernel releases the lock however the process ends.
 fn lock(config: &NodeConfig) -> Result<File, DaemonError> {
     let at = |path: &Path| {
         let path = path.to_owned();
@@ -400,7 +387,7 @@ struct Identity {
     definition: ClusterDefinition,
 }
 
-/// The cluster that the directory or the configuration names; both must agree.
+/// The cluster definition from the directory or the configuration. If both have one, they must agree.
 fn identity(config: &NodeConfig) -> Result<Option<ClusterDefinition>, DaemonError> {
     let path = config.dir.join("member.json");
     let wrong = |why: String| DaemonError::Identity { path: path.clone(), why };
@@ -422,15 +409,15 @@ fn identity(config: &NodeConfig) -> Result<Option<ClusterDefinition>, DaemonErro
     }
     config.fits(&found.definition).map_err(wrong)?;
     match &config.cluster {
-        // Addresses may have changed since; who votes may not.
+        // Addresses may change after the cluster is formed, but the voters may not.
         Some(new) if voters(new) == voters(&found.definition) => Ok(Some(new.clone())),
         Some(_) => Err(wrong("the configuration names other voters than the cluster was formed with".into())),
         None => Ok(Some(found.definition)),
     }
 }
 
-/// Makes the member's cluster durable before anything is done in its name. What is there already is left: a member must
-/// start on a disk that is full.
+/// Makes the member's identity durable before it acts in the cluster. An up-to-date file is not rewritten, because a
+/// member must be able to start on a full disk.
 fn remember(config: &NodeConfig, definition: &ClusterDefinition) -> Result<(), DaemonError> {
     let path = config.dir.join("member.json");
     let new = config.dir.join("member.json.new");

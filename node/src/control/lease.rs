@@ -1,38 +1,38 @@
-//! Which leases may live: the leader's table (R1, R3).
+//! The leader's table of leases that may still be valid (R1, R3).
 //!
-//! A gateway counts its lease from when it *sent* the request; the leader counts from when it *received* it, on a
-//! clock that runs while the machine sleeps (CLOCK_BOOTTIME), and longer by the assumed drift. So every lease ends
-//! before the leader takes it to have ended. What is to be shown is:
+//! A gateway counts its lease from when it *sent* the request. The leader counts from when it *received* the request,
+//! on a clock that runs during suspend (CLOCK_BOOTTIME), and adds the assumed clock drift. A lease therefore expires on
+//! the gateway before it expires on the leader. The table maintains this invariant:
 //!
-//! > **A session is judged to have ended its lease only if no renewal under its epoch, or an older one, that was
-//! > or will be granted by any leader was sent less than a lease time before.**
+//! **The leader judges a session's lease expired only if no renewal under that epoch or an older one, which any leader
+//! has granted or will grant, was sent less than one lease period ago.**
 //!
-//! *Grants of this leader.* [`LeaseTable::received`] notes the lease when the request arrives, before the quorum
-//! round whose end grants it. A judgement made while the round is on its way therefore counts it. Notes are never
-//! taken back; a round that fails leaves one that is too careful by one lease time.
+//! *Grants by this leader.* [`LeaseTable::received`] records the lease when the request arrives, before the quorum
+//! round that grants it. A verdict made during the round therefore counts it. Records are never withdrawn, so a failed
+//! round makes the table too conservative by one lease period.
 //!
-//! *Grants of earlier leaders.* An earlier leader grants only after a quorum answered a round that began after the
-//! request arrived. A voter that answered it did so before it voted for us, and the two quorums share one, so the
-//! request was sent before we were elected. Hence nothing an earlier leader ever granted, however late it does so,
-//! outlives one lease time after [`LeaseTable::lead`], and until then every session may have a lease, except where
-//! the metadata itself says otherwise: never opened, or closed by its owner and *settled* (no older lease could
-//! live when it was opened).
+//! *Grants by earlier leaders.* An earlier leader grants only after a quorum has answered a round that began after the
+//! request arrived. That quorum shares a voter with the quorum that elected this leader, and the voter answered before
+//! it voted. The request was therefore sent before this election. No grant by an earlier leader, however late, outlasts
+//! one lease period after [`LeaseTable::lead`]. Until then every session may have a lease, unless the metadata rules it
+//! out: the volume was never opened, or its session was closed by the owner and is *settled* (no older lease was valid
+//! when it opened).
 //!
-//! *Grants of later leaders.* A verdict must not be used after another leader could have granted. The command
-//! carries the term in which it was judged, and the machine carries it out only in an entry of that term. A later
-//! leader grants after it has applied everything that a quorum may have kept of our entries (its read index is at
-//! least the entry that begins its term): either our opening is applied by then, and the older epoch refused, or
-//! it is never committed. A leader that was stopped (SIGSTOP) between judgement and proposal, and has been deposed
-//! since, would pass its proposal on to the new leader: there its entry gets the new term, and is judged again. An
-//! opening of another gateway that was committed in between is seen by the epoch that was judged.
+//! *Grants by later leaders.* A verdict must not be used after another leader could have granted a lease. The command
+//! carries the term of the verdict, and the state machine applies it only from an entry of that term. A later leader
+//! grants only after applying every entry of this leader that a quorum may have kept, because its read index is at
+//! least the first entry of its term. By then the open is either applied, so that the older epoch is refused, or will
+//! never commit. A leader that was paused (SIGSTOP) between verdict and proposal, and then deposed, forwards its
+//! proposal to the new leader. The entry gets the new term there, and must be judged again. The verdict's epoch detects
+//! an open by another gateway that committed in between.
 //!
-//! *Grants after the judgement.* From the proposal ([`LeaseTable::opening`]) until its outcome is known, renewals
-//! under the older epochs are refused, also those whose round was already on its way. Within the term an appended
-//! entry has an outcome; when the term ends the whole table does.
+//! *Grants after the verdict.* From the proposal ([`LeaseTable::opening`]) until its outcome is known, renewals under
+//! older epochs are refused, even if their round has already begun. Within a term, every appended entry gets an
+//! outcome. When the term ends, the whole table is discarded.
 //!
-//! *Which epochs.* A take-over opens a session while the older lease lives, and the new owner waits it out by
-//! itself (R3); it may close before that. So leases are kept per epoch, a close forgets its own only, and the
-//! wait told to the owner of epoch *e* is that of the longest lease of any epoch below *e*.
+//! *Epochs.* A take-over opens a session while the older lease is still valid, and the new owner waits for that lease
+//! itself (R3). It may close its session before then. Leases are therefore kept per epoch, and a close removes only its
+//! own. The wait reported to the owner of epoch *e* is that of the longest lease of any epoch below *e*.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,41 +45,41 @@ use uuid::Uuid;
 /// Milliseconds of CLOCK_BOOTTIME.
 pub type BootMs = u64;
 
-/// How long the leader takes a lease to live: twice the assumed drift, one clock slow and the other fast.
+/// The lease period as the leader counts it. It adds twice the assumed drift: one clock may be slow and the other fast.
 pub const FULL_LEASE_MS: u64 = LEASE_MS + LEASE_MS * 2 * CLOCK_DRIFT_PERMILLE / 1000 + 1;
 
-/// The table of a member; empty unless it leads.
+/// A member's lease table. It is empty unless the member leads.
 #[derive(Debug, Default)]
 pub struct LeaseTable {
-    /// The term led, and when this member found that it leads in it.
+    /// The term that this member leads, and when it learned of its election.
     leading: Option<(u64, BootMs)>,
-    /// Until when a lease of this epoch may live.
+    /// The latest time at which each epoch's lease may expire.
     until: BTreeMap<VolumeId, BTreeMap<Epoch, BootMs>>,
-    /// Openings proposed in this term whose outcome is not known, and the epoch they supersede.
+    /// Opens proposed in this term whose outcome is unknown, each with the epoch that it supersedes.
     opening: BTreeMap<VolumeId, BTreeSet<(Uuid, Epoch)>>,
 }
 
 impl LeaseTable {
-    /// This member leads in `term`: it has just found out that it was elected, or knows it already.
+    /// Records that this member leads in `term`. Repeated calls for one term change nothing.
     pub fn lead(&mut self, term: u64, now: BootMs) {
         if self.leading.is_none_or(|(leading, _)| leading != term) {
             *self = Self { leading: Some((term, now)), ..Self::default() };
         }
     }
 
-    /// This member does not lead: it knows nothing of leases.
+    /// Records that this member does not lead, and discards the table.
     pub fn follow(&mut self) {
         if self.leading.is_some() {
             *self = Self::default();
         }
     }
 
-    /// Since when this member leads.
+    /// When this member became the leader.
     pub fn leading_since(&self) -> Option<BootMs> {
         self.leading.map(|(_, since)| since)
     }
 
-    /// A renewal arrived. Call before the quorum round begins.
+    /// Records a renewal request. Call this before the quorum round begins.
     pub fn received(&mut self, volume: VolumeId, epoch: Epoch, now: BootMs) {
         let leases = self.until.entry(volume).or_default();
         leases.retain(|_, until| *until > now);
@@ -87,8 +87,8 @@ impl LeaseTable {
         *until = (*until).max(now + FULL_LEASE_MS);
     }
 
-    /// The quorum round of a renewal ended, and `current` is the volume's session in state applied up to the read
-    /// index: whether the lease is granted.
+    /// Whether to grant a renewal whose quorum round has ended. `current` is the volume's session, in state applied up
+    /// to the read index.
     pub fn may_grant(&self, volume: VolumeId, epoch: Epoch, gateway: &str, current: &VolumeSession) -> bool {
         let superseded = |openings: &BTreeSet<(Uuid, Epoch)>| openings.iter().any(|(_, old)| *old >= epoch);
         self.leading.is_some()
@@ -97,8 +97,8 @@ impl LeaseTable {
             && !self.opening.get(&volume).is_some_and(superseded)
     }
 
-    /// For how long a lease of an epoch below `epoch` may live; `settled`: the metadata say that none granted by
-    /// an earlier leader can.
+    /// How long a lease of an epoch below `epoch` may remain valid. `settled` means that the metadata rules out any
+    /// such lease from an earlier leader.
     pub fn older_lease_ms(&self, volume: VolumeId, epoch: Epoch, settled: bool, now: BootMs) -> u64 {
         let Some((_, since)) = self.leading else { return FULL_LEASE_MS };
         let settled = settled || mutant::is(Mutant::NewLeaderForgets);
@@ -107,7 +107,7 @@ impl LeaseTable {
         own.map(|(_, until)| *until).fold(inherited, u64::max).saturating_sub(now)
     }
 
-    /// Whether every lease under the volume's latest session, or an older one, has ended.
+    /// Whether every lease of the volume's latest session, and of older ones, has expired.
     pub fn ended(&self, volume: VolumeId, session: &VolumeSession, now: BootMs) -> bool {
         let settled = match session.state {
             SessionState::Never => true,
@@ -117,13 +117,13 @@ impl LeaseTable {
         self.older_lease_ms(volume, session.epoch.next(), settled, now) == 0
     }
 
-    /// An opening that supersedes `old` is being proposed by this leader. `false`: it is on its way already, by the
-    /// same request.
+    /// Records that this leader is proposing an open that supersedes `old`. Returns `false` if the same request is
+    /// already in flight.
     pub fn opening(&mut self, volume: VolumeId, request: Uuid, old: Epoch) -> bool {
         self.opening.entry(volume).or_default().insert((request, old))
     }
 
-    /// The outcome of that opening is known: applied, or not appended.
+    /// Records that the open was applied, or was never appended.
     pub fn opened(&mut self, volume: VolumeId, request: Uuid, old: Epoch) {
         if let Some(openings) = self.opening.get_mut(&volume) {
             openings.remove(&(request, old));
@@ -133,14 +133,14 @@ impl LeaseTable {
         }
     }
 
-    /// The owner of this session gave it up: it uses its lease no more.
+    /// Records that the owner closed this session, and so no longer uses its lease.
     pub fn closed(&mut self, volume: VolumeId, epoch: Epoch) {
         if let Some(leases) = self.until.get_mut(&volume) {
             leases.remove(&epoch);
         }
     }
 
-    /// Forgets what has ended.
+    /// Drops expired leases.
     pub fn tick(&mut self, now: BootMs) {
         self.until.retain(|_, leases| {
             leases.retain(|_, until| *until > now);
@@ -166,7 +166,7 @@ mod tests {
         VolumeSession { epoch: Epoch(epoch), state, settled }
     }
 
-    /// A leader for so long that nobody else's grants live.
+    /// A leader that has led long enough for all earlier leaders' grants to expire.
     fn old_leader() -> LeaseTable {
         let mut table = LeaseTable::default();
         table.lead(1, 0);
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_believes_the_metadata_about_closed_sessions_if_they_were_settled() {
+    fn new_leader_trusts_closed_sessions_only_if_settled() {
         let mut table = LeaseTable::default();
         table.lead(5, NOW);
         let never = VolumeSession { epoch: Epoch(0), state: SessionState::Never, settled: true };
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renewal_counts_from_its_arrival_though_its_round_is_not_over() {
+    fn renewal_counts_from_its_arrival_before_its_round_ends() {
         let mut table = old_leader();
         assert!(table.ended(V, &open(1, "a"), NOW));
         table.received(V, Epoch(1), NOW);
@@ -213,24 +213,24 @@ mod tests {
         let other = Uuid::from_u128(99);
         table.opening(V, R, Epoch(1));
         table.opening(V, other, Epoch(1));
-        assert!(!table.may_grant(V, Epoch(1), "a", &open(1, "a")), "its round was on its way");
+        assert!(!table.may_grant(V, Epoch(1), "a", &open(1, "a")), "even if its round had already begun");
         table.opened(V, other, Epoch(1));
         assert!(!table.may_grant(V, Epoch(1), "a", &open(1, "a")), "one opening is left");
         table.opened(V, R, Epoch(1));
         assert!(table.may_grant(V, Epoch(1), "a", &open(1, "a")), "the opening was refused");
-        assert!(!table.may_grant(V, Epoch(1), "a", &open(2, "b")), "the opening was carried out");
+        assert!(!table.may_grant(V, Epoch(1), "a", &open(2, "b")), "the opening was applied");
         assert!(!table.may_grant(V, Epoch(2), "a", &open(2, "b")), "another gateway's");
         assert!(!table.may_grant(V, Epoch(1), "a", &closed(1, true)));
     }
 
     #[test]
-    fn a_gateway_that_has_opened_again_gets_nothing_for_its_older_session() {
+    fn gateway_that_reopened_cannot_renew_its_older_session() {
         assert!(old_leader().may_grant(V, Epoch(2), "a", &open(2, "a")));
         assert!(!old_leader().may_grant(V, Epoch(1), "a", &open(2, "a")));
     }
 
     #[test]
-    fn a_deposed_leader_grants_nothing_and_takes_all_leases_to_live() {
+    fn deposed_leader_grants_nothing_and_assumes_all_leases_are_valid() {
         let mut table = old_leader();
         table.follow();
         assert!(!table.may_grant(V, Epoch(1), "a", &open(1, "a")));
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_take_over_that_closes_leaves_the_older_lease_to_be_waited_out() {
+    fn closing_a_take_over_keeps_the_older_lease() {
         let mut table = old_leader();
         table.received(V, Epoch(1), NOW);
         table.received(V, Epoch(2), NOW + 10);
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_ended_is_forgotten() {
+    fn expired_leases_are_dropped() {
         let mut table = old_leader();
         table.received(V, Epoch(1), NOW);
         table.tick(NOW + FULL_LEASE_MS);

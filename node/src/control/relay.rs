@@ -1,5 +1,5 @@
-//! Requests for the leader by way of another member, from whoever reaches that member and not the leader: where only
-//! some links are down, leases are renewed and sets are changed all the same.
+//! Relays requests to the leader for clients that can reach this member but not the leader. Lease renewals and in-sync
+//! set changes therefore survive a partial network partition.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -14,21 +14,21 @@ use tonic::codegen::{BoxFuture, Service, http};
 use tonic::server::NamedService;
 use tonic::transport::{Channel, Endpoint};
 
-/// Of connections to the leader; below what a client gives a try.
+/// Timeout for connecting to the leader. It is shorter than a client's timeout for one attempt.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// A connection that is silent for so long, and as long again, is made anew.
+/// Keep-alive interval and timeout. A connection that is silent for both is re-established.
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
 
-/// The way to the leader that this member knows.
+/// The route to the current leader.
 #[derive(Clone)]
 pub struct Way {
-    /// The address of the leader, unless that is this member or nobody.
+    /// Returns the leader's address, or `None` if this member leads or knows no leader.
     leader: Arc<dyn Fn() -> Option<String> + Send + Sync>,
     last: Arc<Mutex<Option<(String, Channel)>>>,
 }
 
 impl Way {
-    /// A way to whom `leader` names.
+    /// Creates a route that asks `leader` for the leader's address.
     pub fn new(leader: impl Fn() -> Option<String> + Send + Sync + 'static) -> Self {
         Self { leader: Arc::new(leader), last: Arc::default() }
     }
@@ -43,7 +43,7 @@ impl Way {
         let channel = endpoint
             .connect_timeout(CONNECT_TIMEOUT)
             .tcp_nodelay(true)
-            // Only while requests are out.
+            // Pings are sent only while requests are in flight.
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(KEEP_ALIVE)
             .connect_lazy();
@@ -52,8 +52,8 @@ impl Way {
     }
 }
 
-/// A service that passes on what asks for it; everything else, and everything while this member leads or knows no
-/// leader, is its own.
+/// A service that relays requests with the relay header. It handles all other requests locally, and also relay requests
+/// while this member leads or knows no leader.
 #[derive(Clone)]
 pub struct Relay<S> {
     own: S,
@@ -61,7 +61,7 @@ pub struct Relay<S> {
 }
 
 impl<S> Relay<S> {
-    /// Passes on requests to `own` along `way`.
+    /// Wraps the local service `own`, and relays along `way`.
     pub fn new(own: S, way: Way) -> Self {
         Self { own, way }
     }
@@ -85,7 +85,7 @@ where
     }
 
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
-        // Taken off: whoever is thought to lead answers itself, so that nothing goes in circles.
+        // Remove the header, so that a request is relayed at most once and cannot loop.
         let asked = request.headers_mut().remove(RELAY_HEADER).is_some();
         let Some(mut leader) = asked.then(|| self.way.channel()).flatten() else {
             return Box::pin(self.own.call(request));
@@ -95,7 +95,7 @@ where
                 Ok(()) => leader.call(request).await,
                 Err(error) => Err(error),
             };
-            // No refusal: it may have been carried out.
+            // This is not a refusal: the leader may have applied the request.
             Ok(answer.unwrap_or_else(|error| Status::unavailable(format!("the leader: {error}")).into_http()))
         })
     }

@@ -1,6 +1,6 @@
-//! What raft's log entries say. An entry is a version byte and JSON: the log is small and slow enough that
-//! reading it with any tool, when something is amiss, is worth more than its bytes. The version byte is the
-//! feature level that the command needs ([`Command::needed_level`]).
+//! The format of raft log entries: a version byte followed by JSON. The log is small and slow, so being able to inspect
+//! it with ordinary tools matters more than its size. The version byte is the feature level that the command needs
+//! ([`Command::needed_level`]).
 
 use proto::cluster::{ClusterDefinition, GatewayInfo, Pool, RequestId, VolumeSpec};
 use proto::id::{Epoch, MirrorId, NodeId, ReplicaId, SetVersion, VolumeId};
@@ -9,36 +9,32 @@ use serde::{Deserialize, Serialize};
 
 use super::{INSTALL_NEWER, strict};
 
-/// Longest entry, in bytes: a longer one is refused before it is proposed. A volume of 32 mirrors with five
-/// replicas each takes about 30 KiB.
+/// Longest entry, in bytes. A longer one is refused before it is proposed. A volume of 32 mirrors with five replicas
+/// each takes about 30 KiB.
 pub const MAX_PROPOSAL: usize = 256 << 10;
 
-/// A command and the request that it carries out, once (R2).
+/// A command with the request id under which it is applied exactly once (R2).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal {
-    /// The request.
+    /// Identifies retries of the same request.
     pub request: RequestId,
-    /// What to do.
     pub command: Command,
 }
 
 /// An entry that this version cannot read.
 #[derive(Debug, thiserror::Error)]
 pub enum BadProposal {
-    /// It is empty or of another version.
+    /// The entry is empty or has an unsupported version.
     #[error("log entry needs feature level {}, but this program supports 1 to {}; {INSTALL_NEWER}", found.unwrap_or(0), FeatureLevel::SUPPORTED)]
     Version {
         /// The first byte, if any.
         found: Option<u8>,
     },
-    /// It is too long.
+    /// The entry exceeds [`MAX_PROPOSAL`].
     #[error("log entry of {bytes} bytes, at most {MAX_PROPOSAL} are allowed")]
-    TooLong {
-        /// Its length.
-        bytes: usize,
-    },
-    /// It does not parse.
-    #[error("log entry that does not parse: {0}; {INSTALL_NEWER}")]
+    TooLong { bytes: usize },
+    /// The entry is not valid JSON for a command.
+    #[error("cannot parse log entry: {0}; {INSTALL_NEWER}")]
     Parse(#[from] serde_json::Error),
     /// Its version is too low for its content, so older members would read it differently.
     #[error("log entry of version {version} holds a command of feature level {needed}; {INSTALL_NEWER}")]
@@ -51,10 +47,10 @@ pub enum BadProposal {
 }
 
 impl Proposal {
-    /// The entry's bytes.
+    /// Encodes the proposal as a log entry.
     ///
     /// # Errors
-    /// When they are too many.
+    /// If the entry would exceed [`MAX_PROPOSAL`].
     pub fn encode(&self) -> Result<Vec<u8>, BadProposal> {
         let mut bytes = vec![self.command.needed_level().0];
         serde_json::to_writer(&mut bytes, self)?;
@@ -64,10 +60,10 @@ impl Proposal {
         }
     }
 
-    /// Reads an entry's bytes.
+    /// Decodes a log entry.
     ///
     /// # Errors
-    /// When they are too many, of another version, or senseless.
+    /// If the entry is too long, has an unsupported version, or is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, BadProposal> {
         if bytes.len() > MAX_PROPOSAL {
             return Err(BadProposal::TooLong { bytes: bytes.len() });
@@ -85,184 +81,148 @@ impl Proposal {
     }
 }
 
-/// What the leader judged about older leases when it proposed an opening (R1). The command is carried out only
-/// where that judgement still holds: in the leader's own term, over the session that it looked at.
+/// The leader's verdict on older leases when it proposed to open a session (R1). The command is applied only if the
+/// verdict still holds: in the same term, and with the same current session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseVerdict {
-    /// The term in which it was judged. An entry appended in another term was passed on by a deposed leader.
+    /// The term of the verdict. An entry appended in another term was forwarded by a deposed leader.
     pub term: u64,
-    /// The session that was current.
+    /// The session that was current at the time of the verdict.
     pub epoch: Epoch,
-    /// No lease of that session or an older one can live any more.
+    /// Every lease of that session and of older ones has expired.
     pub ended: bool,
 }
 
 /// A mirror as the leader planned it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlannedMirror {
-    /// Its id.
     pub id: MirrorId,
-    /// Its size in bytes.
+    /// Size in bytes.
     pub size: u64,
-    /// Its replicas, on distinct nodes.
+    /// The replicas, on distinct nodes.
     pub replicas: Vec<PlannedReplica>,
 }
 
 /// A replica as the leader placed it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlannedReplica {
-    /// Its id.
     pub id: ReplicaId,
-    /// Its node.
     pub node: NodeId,
-    /// Its pool there.
+    /// The pool's name on that node.
     pub pool: String,
 }
 
 /// One change of the metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Defines the cluster; the first command of every log. A second one changes nothing.
+    /// Defines the cluster. It is the first command of every log, and repeating it changes nothing.
     Init {
         /// From `cluster init`.
         definition: ClusterDefinition,
     },
-    /// A member says where it listens.
+    /// Updates a member's addresses.
     UpdateMember {
-        /// Which.
         node: NodeId,
         /// `host:port`.
         control_addr: String,
         /// `host:port`, empty for a witness.
         data_addr: String,
     },
-    /// A node says which pools it has; those not named are gone.
+    /// Replaces a node's pools.
     ReportPools {
-        /// Which.
         node: NodeId,
-        /// All of its pools.
+        /// All of the node's pools. Any others are removed.
         pools: Vec<Pool>,
     },
-    /// A gateway makes itself known.
-    RegisterGateway {
-        /// It.
-        gateway: GatewayInfo,
-    },
+    /// Registers a gateway or updates its addresses.
+    RegisterGateway { gateway: GatewayInfo },
     /// Creates a volume as the leader planned it.
     CreateVolume {
-        /// The volume's id.
         volume: VolumeId,
-        /// What was asked for.
+        /// The user's parameters.
         spec: VolumeSpec,
         /// In stripe order.
         mirrors: Vec<PlannedMirror>,
-        /// The leader's clock, to be shown.
+        /// The leader's wall clock, for display only.
         unix_ms: u64,
     },
     /// A node has created a replica.
-    ReplicaReady {
-        /// The node.
-        node: NodeId,
-        /// The replica.
-        replica: ReplicaId,
-    },
-    /// A node could not create a replica; it tries again.
+    ReplicaReady { node: NodeId, replica: ReplicaId },
+    /// A node failed to create a replica, and will retry.
     ReplicaFailed {
-        /// The node.
         node: NodeId,
-        /// The replica.
         replica: ReplicaId,
-        /// Why.
+        /// The error message.
         reason: String,
     },
     /// A node has deleted a replica whose volume is a tombstone.
-    ReplicaDeleted {
-        /// The node.
-        node: NodeId,
-        /// The replica.
-        replica: ReplicaId,
-    },
-    /// Makes a volume a tombstone.
-    DeleteVolume {
-        /// Which.
-        volume: VolumeId,
-    },
-    /// Says which gateway serves a volume.
+    ReplicaDeleted { node: NodeId, replica: ReplicaId },
+    /// Turns a volume into a tombstone.
+    DeleteVolume { volume: VolumeId },
+    /// Sets the gateway that serves a volume.
     ExportVolume {
-        /// Which.
         volume: VolumeId,
-        /// `None`: none.
+        /// `None` stops exporting the volume.
         gateway: Option<String>,
     },
     /// Opens a session (R1).
     OpenSession {
-        /// Which volume.
         volume: VolumeId,
-        /// For whom.
+        /// The new owner.
         gateway: String,
-        /// Though another's lease may live.
+        /// Open even if another gateway's lease may still be valid.
         take_over: bool,
-        /// What the leader judged.
+        /// The leader's verdict on older leases.
         verdict: LeaseVerdict,
     },
     /// Ends a session.
     CloseSession {
-        /// Which volume.
         volume: VolumeId,
-        /// Its session.
+        /// The session to close.
         epoch: Epoch,
-        /// With nothing dirty.
+        /// The session left no dirty regions.
         clean: bool,
     },
     /// Changes an in-sync set (R2).
     ChangeSet {
-        /// Which volume.
         volume: VolumeId,
-        /// Which of its mirrors.
         mirror: MirrorId,
         /// The owner's session.
         epoch: Epoch,
-        /// The version that is changed.
+        /// The version to replace.
         expected: SetVersion,
-        /// The new members, sorted.
+        /// The new in-sync replicas, sorted.
         members: Vec<ReplicaId>,
-        /// Replicas outside of it that regions wait for (R8), sorted.
+        /// The awaited replicas (R8), sorted. None of them is in sync.
         #[serde(default)]
         awaited: Vec<ReplicaId>,
     },
-    /// Asks for a forced recovery (R8).
+    /// Requests a forced recovery (R8).
     RecoverVolume {
-        /// Which volume.
         volume: VolumeId,
-        /// The leader's clock, to be shown.
+        /// The leader's wall clock, for display only.
         unix_ms: u64,
     },
-    /// The owner has carried the recovery out.
+    /// The owner has completed the forced recovery.
     FinishRecovery {
-        /// Which volume.
         volume: VolumeId,
         /// The owner's session.
         epoch: Epoch,
     },
-    /// Changes a setting; `None` removes it.
+    /// Changes or removes a setting.
     ChangeSetting {
-        /// Which.
         key: String,
-        /// To what.
+        /// `None` removes the setting.
         value: Option<String>,
     },
-    /// Changes what may be changed of a volume while it is served.
+    /// Changes the properties of a volume that may change while it is served.
     SetVolume {
-        /// Which volume.
         volume: VolumeId,
-        /// Bytes a second that a resync compares at most; `None`: no limit.
+        /// Most bytes per second that a resync compares. `None` removes the limit.
         resync_limit: Option<u64>,
     },
-    /// Forgets a gateway that is gone for good.
-    RemoveGateway {
-        /// Its name.
-        name: String,
-    },
+    /// Removes a gateway that is permanently gone.
+    RemoveGateway { name: String },
     /// Raises the cluster's feature level. The leader proposes it only if every member supports the level.
     RaiseFeatureLevel {
         /// The new level. A lower one than the cluster's changes nothing.

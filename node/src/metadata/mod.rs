@@ -1,6 +1,7 @@
-//! The metadata machine: what the cluster consists of, who owns which volume, which replicas are in sync. It is
-//! deterministic: ids and times arrive in commands, verdicts about leases too, and only ordered maps are walked,
-//! so that every voter that has applied the same log holds the same state, byte for byte.
+//! The metadata state machine: the cluster's members, the owner of each volume, and the in-sync sets.
+//!
+//! It is deterministic. Ids, times and lease verdicts arrive in commands, and only ordered maps are iterated. Voters
+//! that have applied the same log therefore hold identical state, byte for byte.
 
 pub mod command;
 mod level;

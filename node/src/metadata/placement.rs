@@ -1,10 +1,12 @@
-//! Where a new volume's replicas go: a pure function of the metadata, run by the leader.
+//! Placement of a new volume's replicas: a pure function of the metadata, run by the leader.
 //!
-//! A mirror's replicas lie on distinct nodes. Mirror *m* begins *m* nodes further on, so that with more nodes than
-//! replicas every node gets its share (RAID-1E over nodes) and with as many nodes each still has one of each
-//! mirror. The first node is the one with the roomiest pool. On a node, the pool with the fewest replicas of this
-//! volume is taken, so that the stripe spans all disks; ties go to the most space left, then to the first name. Nodes that
-//! have not room for all mirrors to come are left out while there are others.
+//! - A mirror's replicas go on distinct nodes.
+//! - The first node is the one whose pool has the most free space. Mirror *m* starts *m* nodes further on. With more
+//!   nodes than replicas, every node gets its share (RAID-1E across nodes). With equally many, each node holds one
+//!   replica of each mirror.
+//! - Within a node, the pool with the fewest replicas of this volume is chosen, so that the stripe spans all disks.
+//!   Ties go to the most free space, then to the first name.
+//! - Nodes without room for all remaining mirrors are used last.
 
 use std::collections::BTreeMap;
 
@@ -15,16 +17,16 @@ use proto::limits::{BLOCK_SIZE, MAX_MIRROR_SIZE, MAX_MIRRORS, MAX_REPLICAS};
 
 use crate::store::container_bytes;
 
-/// Largest chunk: as much as one request of an initiator usefully spans.
+/// Largest chunk size, in bytes. An initiator's request does not usefully span more.
 pub const MAX_CHUNK: u32 = 16 << 20;
 
-/// Bytes that may still be given to replicas, per node and pool.
+/// Unallocated bytes per node and pool.
 pub type Space = BTreeMap<NodeId, BTreeMap<String, u64>>;
 
-/// What a pool can still take.
+/// A pool's unallocated space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Room {
-    /// Bytes not given to replicas yet.
+    /// Bytes not yet allocated to replicas.
     pub bytes: u64,
     /// An LVM pool's extent size; 0 for a directory.
     pub extent_bytes: u64,
@@ -62,19 +64,21 @@ pub fn rooms(view: &ClusterView) -> Rooms {
     rooms
 }
 
-/// One mirror's size and its replicas' places.
+/// One mirror's size and the placement of its replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MirrorPlan {
-    /// Bytes.
+    /// Size in bytes.
     pub size: u64,
-    /// On distinct nodes.
+    /// Each replica's node and pool. The nodes are distinct.
     pub places: Vec<(NodeId, String)>,
 }
 
-/// Checks what can be checked without knowing the cluster.
+/// Validates the parts of a spec that do not depend on the cluster.
+///
+/// The state machine stores these refusals, so their text must not change (see [`super::state`]).
 ///
 /// # Errors
-/// [`Refusal::Invalid`] with the offending part.
+/// [`Refusal::Invalid`], naming the invalid parameter.
 pub fn check_spec(spec: &VolumeSpec) -> Result<(), Refusal> {
     check_name("volume name", &spec.name)?;
     let invalid = |what: &str, why: String| Err(Refusal::invalid(what, why));
@@ -104,7 +108,7 @@ pub fn check_spec(spec: &VolumeSpec) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// The bytes that the stripe puts into mirror `index`, up to a whole chunk, and one chunk at least.
+/// The size of mirror `index`: its share of the stripe, rounded up to whole chunks, and at least one chunk.
 pub fn mirror_size(spec: &VolumeSpec, index: u32) -> u64 {
     let chunk = u64::from(spec.chunk_size);
     let chunks = spec.size.div_ceil(chunk);
@@ -125,7 +129,7 @@ pub fn place(spec: &VolumeSpec, space: &Space) -> Result<Vec<MirrorPlan>, Refusa
 /// Places a volume's replicas.
 ///
 /// # Errors
-/// What [`check_spec`] refuses; [`Refusal::TooFewNodes`]; [`Refusal::NoSpace`] with the numbers.
+/// Any error of [`check_spec`], [`Refusal::TooFewNodes`], or [`Refusal::NoSpace`] with the sizes.
 pub fn place_in(spec: &VolumeSpec, rooms: &Rooms) -> Result<Vec<MirrorPlan>, Refusal> {
     check_spec(spec)?;
     let mut left: Vec<(NodeId, BTreeMap<String, Room>)> =
@@ -138,10 +142,10 @@ pub fn place_in(spec: &VolumeSpec, rooms: &Rooms) -> Result<Vec<MirrorPlan>, Ref
     let mut plans: Vec<MirrorPlan> = Vec::new();
     for index in 0..spec.stripes {
         let size = mirror_size(spec, index);
-        // Those first that have not room for all mirrors to come, or small nodes might be taken together and leave too few
-        // for the last ones; of equals each mirror begins with the next one.
-        let to_come = u64::from(spec.stripes - index);
-        let room = |at: usize| left[at].1.values().map(|room| room.bytes / room.cost(size)).sum::<u64>().min(to_come);
+        // Prefer nodes with room for all remaining mirrors. Otherwise small nodes might fill up together and leave too
+        // few for the last mirrors. Among equals, each mirror starts at the next node.
+        let remaining = u64::from(spec.stripes - index);
+        let room = |at: usize| left[at].1.values().map(|room| room.bytes / room.cost(size)).sum::<u64>().min(remaining);
         let turn = |at: usize| (at + left.len() - index as usize % left.len()) % left.len();
         let mut taken: Vec<usize> = (0..left.len()).filter(|at| room(*at) > 0).collect();
         taken.sort_by_key(|at| (std::cmp::Reverse(room(*at)), turn(*at)));
@@ -154,7 +158,7 @@ pub fn place_in(spec: &VolumeSpec, rooms: &Rooms) -> Result<Vec<MirrorPlan>, Ref
             let replicas_in = |pool: &str| earlier().filter(|place| place.0 == *node && place.1 == pool).count();
             let fitting = pools.iter_mut().filter(|(_, room)| room.bytes >= room.cost(size));
             let best = fitting.min_by_key(|(pool, room)| (replicas_in(pool), std::cmp::Reverse(room.bytes)));
-            let (pool, room) = best.expect("it has room");
+            let (pool, room) = best.expect("the node has a pool with room");
             room.bytes -= room.cost(size);
             places.push((*node, pool.clone()));
         }
@@ -164,7 +168,7 @@ pub fn place_in(spec: &VolumeSpec, rooms: &Rooms) -> Result<Vec<MirrorPlan>, Ref
             let roomiest = roomiest.expect("there are as many nodes with pools as replicas");
             return Err(Refusal::NoSpace {
                 place: format!(
-                    "mirror {} of {} needs {wanted} nodes with a pool that can take it; the pool that would be taken",
+                    "mirror {} of {} needs {wanted} nodes with enough space; the largest remaining pool",
                     index + 1,
                     spec.stripes
                 ),
@@ -276,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_placed_is_refused_with_numbers() {
+    fn impossible_placement_is_refused_with_the_sizes() {
         let three = space(3, 5, 1 << 30);
         let refused = |spec: VolumeSpec, space: &Space| place(&spec, space).unwrap_err();
         assert_eq!(
@@ -304,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn volumes_of_one_mirror_each_fill_all_nodes_alike() {
+    fn single_mirror_volumes_fill_all_nodes_evenly() {
         let mut space = space(5, 1, 8 << 30);
         for _ in 0..5 {
             for (node, pool) in &place(&spec(1 << 30, 3, 1), &space).unwrap()[0].places {
@@ -315,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn small_nodes_are_not_taken_together_while_large_ones_have_room() {
+    fn small_nodes_are_not_chosen_together_while_large_ones_have_room() {
         let room = [100, 100, 50, 50].map(|size| BTreeMap::from([("p1".to_owned(), size << 20)]));
         let four: Space = (1..).map(NodeId).zip(room).collect();
         let plans = place(&spec(80 << 20, 3, 5), &four).unwrap();
@@ -323,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_node_is_passed_over_while_others_are_left() {
+    fn full_node_is_skipped_while_others_have_room() {
         let mut four = space(4, 1, 1 << 30);
         four.get_mut(&NodeId(2)).unwrap().insert("p1".into(), 0);
         let plans = place(&spec(1 << 29, 3, 1), &four).unwrap();
@@ -331,13 +335,13 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_of_fewer_chunks_than_mirrors_has_one_in_each() {
+    fn every_mirror_has_at_least_one_chunk() {
         let plans = place(&spec(4096, 3, 5), &space(3, 5, 1 << 30)).unwrap();
         assert_eq!(plans.iter().map(|plan| plan.size).collect::<Vec<_>>(), [256 << 10; 5]);
     }
 
     #[test]
-    fn a_chunk_has_a_whole_block_at_least() {
+    fn chunk_is_at_least_one_block() {
         for (chunk_size, placed) in [(2048, false), (4096, true)] {
             let asked = VolumeSpec { chunk_size, ..spec(1 << 20, 3, 1) };
             assert_eq!(place(&asked, &space(3, 1, 1 << 30)).is_ok(), placed, "chunks of {chunk_size}");

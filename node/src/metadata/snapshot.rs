@@ -1,5 +1,5 @@
-//! The machine as bytes, and back: a version byte, then JSON of everything in order. Equal machines give equal
-//! bytes, so the hash of the bytes tells whether two voters agree. The version byte is the cluster's feature level.
+//! The snapshot format: a version byte followed by the whole state as ordered JSON. The version byte is the cluster's
+//! feature level. Equal states encode to equal bytes, so comparing hashes shows whether two voters agree.
 
 use std::collections::BTreeSet;
 
@@ -32,28 +32,28 @@ struct Everything {
 /// A snapshot that cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum BadSnapshot {
-    /// It is empty or of another version.
+    /// The snapshot is empty or has an unsupported version.
     #[error("metadata snapshot needs feature level {}, but this program supports 1 to {}; {INSTALL_NEWER}", found.unwrap_or(0), FeatureLevel::SUPPORTED)]
     Version {
         /// The first byte, if any.
         found: Option<u8>,
     },
-    /// It does not parse.
-    #[error("metadata snapshot that does not parse: {0}; {INSTALL_NEWER}")]
+    /// The snapshot is not valid JSON for the state.
+    #[error("cannot parse metadata snapshot: {0}; {INSTALL_NEWER}")]
     Parse(#[from] serde_json::Error),
-    /// No machine ever was like this.
-    #[error("metadata snapshot that makes no sense: {why}")]
+    /// The snapshot breaks an invariant of the state machine.
+    #[error("inconsistent metadata snapshot: {why}")]
     Senseless {
-        /// What is wrong.
+        /// The broken invariant.
         why: String,
     },
 }
 
-/// Indexes, epochs and versions above this leave no room for those that follow; no run reaches it.
-const LAST_NUMBER: u64 = u64::MAX / 2;
+/// Highest accepted index, epoch or version. It leaves room for increments, and no real cluster reaches it.
+const MAX_COUNTER: u64 = u64::MAX / 2;
 
 impl Metadata {
-    /// The whole machine as bytes.
+    /// Encodes the whole state.
     pub fn encode(&self) -> Vec<u8> {
         let answers = self.answer_order.iter().filter_map(|(id, index)| {
             let answer = self.answers.get(id)?.clone();
@@ -76,10 +76,10 @@ impl Metadata {
         bytes
     }
 
-    /// The machine of these bytes.
+    /// Decodes and validates a snapshot.
     ///
     /// # Errors
-    /// When they are of another version or senseless.
+    /// If it has an unsupported version, is malformed, or is inconsistent.
     pub fn decode(bytes: &[u8]) -> Result<Self, BadSnapshot> {
         let (feature_level, json) = match bytes.split_first() {
             Some((&version, json)) if FeatureLevel(version).is_supported() => (FeatureLevel(version), json),
@@ -104,20 +104,20 @@ impl Metadata {
         })
     }
 
-    /// Equal on all voters that have applied the same index.
+    /// A hash of the state. It is equal on all voters that have applied the same index.
     pub fn hash(&self) -> [u8; 32] {
         *blake3::hash(&self.encode()).as_bytes()
     }
 }
 
-/// What the machine asserts, or relies on, while it applies commands. A snapshot comes from a peer or from the disk:
-/// one that breaks it is refused, before the first command trips over it.
+/// Checks the invariants that the state machine asserts or relies on. A snapshot comes from a peer or from disk, so a
+/// bad one must be refused before a command can panic on it.
 fn check(all: &Everything, level: FeatureLevel) -> Result<(), String> {
     let limit = |what: &str, found: usize, most: usize| match found <= most {
         true => Ok(()),
         false => Err(format!("{found} {what}, at most {most} are allowed")),
     };
-    if all.applied > LAST_NUMBER || all.revision > all.applied || all.forgotten > all.applied {
+    if all.applied > MAX_COUNTER || all.revision > all.applied || all.forgotten > all.applied {
         return Err(format!("revision {}, forgotten {} at entry {}", all.revision, all.forgotten, all.applied));
     }
     if let Some(pool) = all.pools.iter().find(|pool| pool.needed_level() > level) {
@@ -127,14 +127,14 @@ fn check(all: &Everything, level: FeatureLevel) -> Result<(), String> {
     limit("gateways", all.gateways.len(), MAX_GATEWAYS)?;
     limit("settings", all.settings.len(), MAX_SETTINGS)?;
     limit("answers", all.answers.len(), MAX_ANSWERS)?;
-    once("member", all.members.iter().map(|member| member.id))?;
-    once("pool", all.pools.iter().map(|pool| (pool.node, &pool.name)))?;
-    once("gateway", all.gateways.iter().map(|gateway| &gateway.name))?;
-    once("setting", all.settings.iter().map(|(key, _)| key))?;
-    once("answer", all.answers.iter().map(|known| known.id))?;
-    once("volume", all.volumes.iter().map(|volume| volume.id))?;
+    unique("member", all.members.iter().map(|member| member.id))?;
+    unique("pool", all.pools.iter().map(|pool| (pool.node, &pool.name)))?;
+    unique("gateway", all.gateways.iter().map(|gateway| &gateway.name))?;
+    unique("setting", all.settings.iter().map(|(key, _)| key))?;
+    unique("answer", all.answers.iter().map(|known| known.id))?;
+    unique("volume", all.volumes.iter().map(|volume| volume.id))?;
     let living = all.volumes.iter().filter(|volume| volume.state != VolumeState::Deleting);
-    once("volume's name", living.map(|volume| &volume.name))?;
+    unique("volume name", living.map(|volume| &volume.name))?;
     for member in &all.members {
         limit("pools of a node", all.pools.iter().filter(|pool| pool.node == member.id).count(), MAX_POOLS)?;
     }
@@ -144,11 +144,11 @@ fn check(all: &Everything, level: FeatureLevel) -> Result<(), String> {
     all.volumes.iter().try_for_each(|volume| check_volume(volume).map_err(|why| format!("volume {}: {why}", volume.id)))
 }
 
-fn once<T: Ord>(what: &str, all: impl Iterator<Item = T>) -> Result<(), String> {
+fn unique<T: Ord>(what: &str, all: impl Iterator<Item = T>) -> Result<(), String> {
     let mut seen = BTreeSet::new();
     for one in all {
         if !seen.insert(one) {
-            return Err(format!("a {what} is there twice"));
+            return Err(format!("duplicate {what}"));
         }
     }
     Ok(())
@@ -166,18 +166,18 @@ fn check_volume(volume: &VolumeInfo) -> Result<(), String> {
         export: None,
     };
     check_spec(&spec).map_err(|refusal| refusal.to_string())?;
-    if volume.session.epoch.0 > LAST_NUMBER {
+    if volume.session.epoch.0 > MAX_COUNTER {
         return Err(format!("epoch {}", volume.session.epoch));
     }
     for mirror in &volume.mirrors {
         let set = &mirror.in_sync;
-        if mirror.size > MAX_MIRROR_SIZE || mirror.replicas.len() > MAX_REPLICAS || set.version.0 > LAST_NUMBER {
+        if mirror.size > MAX_MIRROR_SIZE || mirror.replicas.len() > MAX_REPLICAS || set.version.0 > MAX_COUNTER {
             let replicas = mirror.replicas.len();
             return Err(format!("{} bytes, {replicas} replicas, set version {}", mirror.size, set.version));
         }
-        once("replica's node", mirror.replicas.iter().map(|replica| replica.node))?;
-        once("replica", mirror.replicas.iter().map(|replica| replica.id))?;
-        // A tombstone loses its replicas one by one, and keeps its last set.
+        unique("replica node", mirror.replicas.iter().map(|replica| replica.node))?;
+        unique("replica", mirror.replicas.iter().map(|replica| replica.id))?;
+        // A tombstone loses its replicas one by one, but keeps its last set.
         let defined = |id: &ReplicaId| {
             volume.state == VolumeState::Deleting || mirror.replicas.iter().any(|replica| replica.id == *id)
         };
@@ -201,10 +201,10 @@ mod tests {
     use super::super::state::tests::{Bench, VOLUME, pool, rid};
     use super::*;
 
-    /// What is wrong, and how it comes to be so.
+    /// A defect's description, and a function that introduces it.
     type Spoiled = (&'static str, fn(&mut Everything));
 
-    /// A tombstone that has lost a replica, and a volume of the same name; and as many pools as nodes may have.
+    /// A state with a partly deleted tombstone, a live volume of the same name, and the maximum number of pools.
     fn machine() -> Metadata {
         let mut bench = Bench::ready();
         bench.ok(Command::DeleteVolume { volume: VOLUME });
@@ -221,22 +221,22 @@ mod tests {
     }
 
     #[test]
-    fn whatever_a_machine_becomes_can_be_restored() {
+    fn reachable_state_can_be_restored() {
         let machine = machine();
         assert_eq!(Metadata::decode(&machine.encode()).unwrap(), machine);
     }
 
     #[test]
-    fn what_no_machine_becomes_is_refused() {
+    fn inconsistent_snapshot_is_refused() {
         fn volume(all: &mut Everything) -> &mut VolumeInfo {
-            all.volumes.last_mut().expect("the living one")
+            all.volumes.last_mut().expect("the live volume")
         }
         let spoiled: [Spoiled; 21] = [
             ("no index left", |all| all.applied = u64::MAX),
-            ("a revision to come", |all| all.revision = all.applied + 1),
+            ("future revision", |all| all.revision = all.applied + 1),
             ("all requests forgotten", |all| all.forgotten = all.applied + 1),
             ("answers out of order", |all| all.answers.reverse()),
-            ("an answer to come", |all| all.answers.last_mut().unwrap().index = all.applied + 1),
+            ("future answer", |all| all.answers.last_mut().unwrap().index = all.applied + 1),
             ("a member twice", |all| all.members.push(all.members[0].clone())),
             ("a pool too many", |all| all.pools.push(pool(1, "one-more", 0))),
             ("two volumes of a name", |all| {

@@ -1,9 +1,7 @@
-//! The state and how commands change it.
+//! The replicated state, and the dispatch of commands to the submodules that apply them.
 //!
-//! Exactly once (R2): the answers of the last [`MAX_ANSWERS`] requests are remembered by request id, and a
-//! repeated request gets its first answer. Past that bound the oldest answer is forgotten, and its index noted:
-//! a request whose sender had seen no later revision before its first try might be the forgotten one, so it is
-//! refused ([`Refusal::Forgotten`]) and not carried out. [`Refusal::Rejudge`] is not an answer and not remembered.
+//! Refusals are stored among the remembered answers, so their text is part of the state. Members of different versions
+//! must hold identical state: do not reword a refusal that [`Metadata::apply`] can return.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -18,42 +16,41 @@ use uuid::Uuid;
 use super::command::{Command, LeaseVerdict, PlannedMirror, Proposal};
 use super::placement::{Space, check_spec, mirror_size};
 
-/// Answers remembered; see above for what happens past it. About 2 MiB at most in practice.
+/// Most answers remembered. The oldest is then forgotten. In practice they take at most about 2 MiB.
 pub const MAX_ANSWERS: usize = 8192;
-/// Volumes, tombstones included: past it `CreateVolume` is refused.
+/// Most volumes, including tombstones. `CreateVolume` is then refused.
 pub const MAX_VOLUMES: usize = 1024;
-/// Registered gateways: past it another name is refused.
+/// Most registered gateways. A new name is then refused.
 pub const MAX_GATEWAYS: usize = 64;
-/// Pools of one node: a report with more is refused.
+/// Most pools of one node. A report with more is refused.
 pub const MAX_POOLS: usize = 64;
-/// The least limit of a volume's resync, in bytes a second: below it one would hardly ever end.
+/// Lowest resync limit, in bytes per second. A slower resync would hardly ever finish.
 pub const MIN_RESYNC_LIMIT: u64 = 1 << 20;
-/// Settings: past it another key is refused.
+/// Most settings. A new key is then refused.
 pub const MAX_SETTINGS: usize = 256;
-/// Bytes of a node's reason for a failed replica that are kept.
+/// A node's reason for a failed replica is truncated to this many bytes.
 const MAX_REASON: usize = 512;
 
-/// What became of a command.
+/// The result of applying a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
-    /// Carried out, nothing to say.
+    /// The command succeeded and has no result.
     Done,
     /// This volume was created or changed.
     Volume(VolumeId),
     /// A session was opened.
     Opened {
-        /// The volume.
         volume: VolumeId,
-        /// The session.
+        /// The new session's epoch.
         epoch: Epoch,
-        /// How the one before it ended.
+        /// How the previous session ended.
         previous: PreviousSession,
-        /// No older lease could live any more.
+        /// Every older lease had already expired.
         old_ended: bool,
     },
-    /// The in-sync set as changed.
+    /// The new in-sync set.
     Set(InSyncSet),
-    /// Refused.
+    /// The command was refused.
     Refused(Refusal),
 }
 
@@ -69,7 +66,7 @@ pub(super) struct Remembered {
 pub struct Metadata {
     pub(super) cluster: Option<(ClusterId, String)>,
     pub(super) feature_level: FeatureLevel,
-    /// The last entry applied.
+    /// Index of the last applied entry.
     pub(super) applied: u64,
     /// See [`Self::revision`].
     pub(super) revision: u64,
@@ -79,22 +76,22 @@ pub struct Metadata {
     pub(super) volumes: BTreeMap<VolumeId, VolumeInfo>,
     pub(super) settings: BTreeMap<String, String>,
     pub(super) answers: BTreeMap<Uuid, Answer>,
-    /// The remembered requests, oldest first, and the index of each.
+    /// The remembered request ids with their log indexes, oldest first.
     pub(super) answer_order: VecDeque<(Uuid, u64)>,
-    /// The index of the newest forgotten answer; 0: none.
+    /// Log index of the newest forgotten answer, or 0 if there is none.
     pub(super) forgotten: u64,
 }
 
 impl Metadata {
-    /// The last entry applied.
+    /// Index of the last applied entry.
     pub fn applied(&self) -> u64 {
         self.applied
     }
-    /// The last entry that changed something, or one soon after: it never falls far behind.
+    /// Index of the last entry that changed the state. It also advances whenever it lags far behind the log.
     pub fn revision(&self) -> u64 {
         self.revision
     }
-    /// The cluster, once its first command has been applied.
+    /// The cluster's id, once `Init` has been applied.
     pub fn cluster(&self) -> Option<ClusterId> {
         self.cluster.as_ref().map(|(id, _)| *id)
     }
@@ -114,12 +111,12 @@ impl Metadata {
     pub fn pools_of(&self, node: NodeId) -> impl Iterator<Item = &Pool> {
         self.pools.values().filter(move |pool| pool.node == node)
     }
-    /// The answer that a request got, if it is remembered.
+    /// The remembered answer to a request.
     pub fn answer(&self, request: RequestId) -> Option<&Answer> {
         self.answers.get(&request.id)
     }
 
-    /// Everything, for gateways and the command line.
+    /// The whole state, as gateways and the CLI see it.
     pub fn view(&self, stale: bool) -> ClusterView {
         let (id, name) = self.cluster.clone().unwrap_or_default();
         ClusterView {
@@ -135,8 +132,8 @@ impl Metadata {
         }
     }
 
-    /// Bytes that may still be given to replicas: capacities less the sizes of the replicas placed there, whether
-    /// they exist yet, or still.
+    /// Unallocated bytes per pool: the capacity minus the sizes of all replicas placed there, including replicas that
+    /// are not yet created or not yet deleted.
     pub fn space(&self) -> Space {
         let mut space = Space::new();
         for ((node, name), pool) in &self.pools {
@@ -153,7 +150,7 @@ impl Metadata {
         space
     }
 
-    /// Applies an entry that raft wrote by itself: nothing changes but the index.
+    /// Applies an empty entry that raft wrote itself. Only the applied index changes.
     pub fn apply_empty(&mut self, index: u64) {
         self.advance(index);
     }
@@ -163,14 +160,14 @@ impl Metadata {
         self.applied = index;
     }
 
-    /// Applies the entry `index` that the leader of `term` appended. Entries come in order, each once.
+    /// Applies the entry `index`, which the leader of `term` appended. Entries must arrive in order, once each.
     ///
     /// # Panics
     /// When an index is skipped or repeated.
     pub fn apply(&mut self, index: u64, term: u64, proposal: Proposal) -> Answer {
         self.advance(index);
-        // Requests are made as of a revision (`since`): where commands change nothing for long, it must not fall behind
-        // what is forgotten, or every new one would be refused.
+        // Clients base requests on a revision (`since`). If a long run of commands changes nothing, the revision must
+        // still stay ahead of `forgotten`, or every new request would be refused.
         if index - self.revision > MAX_ANSWERS as u64 / 2 {
             self.revision = index;
         }
@@ -184,7 +181,7 @@ impl Metadata {
         }
         let before = Change(false);
         let mut change = before;
-        let answer = self.carry_out(term, command, &mut change).unwrap_or_else(Answer::Refused);
+        let answer = self.execute(term, command, &mut change).unwrap_or_else(Answer::Refused);
         if change.0 {
             self.revision = index;
         }
@@ -205,7 +202,7 @@ impl Metadata {
         }
     }
 
-    fn carry_out(&mut self, term: u64, command: Command, change: &mut Change) -> Result<Answer, Refusal> {
+    fn execute(&mut self, term: u64, command: Command, change: &mut Change) -> Result<Answer, Refusal> {
         self.admit(&command)?;
         match command {
             Command::Init { definition } => self.init(definition, change),
@@ -273,7 +270,7 @@ impl Metadata {
                 Ok(Answer::Done)
             }
             Command::ExportVolume { volume, gateway } => {
-                let id = self.living(volume)?.id;
+                let id = self.live_volume(volume)?.id;
                 if let Some(name) = gateway.as_ref().filter(|name| !self.gateways.contains_key(*name)) {
                     return Err(Refusal::not_found(ObjectKind::Gateway, name));
                 }
@@ -284,22 +281,22 @@ impl Metadata {
                 self.open_session(term, volume, gateway, take_over, verdict, change)
             }
             Command::CloseSession { volume, epoch, clean } => {
-                let volume = self.owned(volume, epoch)?;
+                let volume = self.owned_volume(volume, epoch)?;
                 let gateway = volume.session.owner().unwrap_or_default().to_owned();
                 change.set(&mut volume.session.state, SessionState::Closed { gateway, clean });
                 Ok(Answer::Done)
             }
             Command::ChangeSet { volume, mirror, epoch, expected, members, awaited } => {
                 let stale = mutant::is(Mutant::StaleSetChange);
-                let volume = if stale { self.volume_mut(volume)? } else { self.owned(volume, epoch)? };
+                let volume = if stale { self.volume_mut(volume)? } else { self.owned_volume(volume, epoch)? };
                 let found = volume.mirrors.iter_mut().find(|found| found.id == mirror);
                 let found = found.ok_or(Refusal::not_found(ObjectKind::Mirror, mirror))?;
                 change_set(found, expected, members, awaited, change).map(Answer::Set)
             }
             Command::RecoverVolume { volume, unix_ms } => {
-                let volume = self.living(volume)?;
+                let volume = self.live_volume(volume)?;
                 let id = volume.id;
-                // It is for what waits now, and only a session knows what that is.
+                // A forced recovery applies to the regions that are waiting now, and only an open session knows them.
                 if volume.session.owner().is_none() {
                     return Err(Refusal::WrongState {
                         kind: ObjectKind::Volume,
@@ -311,11 +308,11 @@ impl Metadata {
                 Ok(Answer::Volume(id))
             }
             Command::FinishRecovery { volume, epoch } => {
-                change.set(&mut self.owned(volume, epoch)?.recover_unix_ms, None);
+                change.set(&mut self.owned_volume(volume, epoch)?.recover_unix_ms, None);
                 Ok(Answer::Done)
             }
             Command::SetVolume { volume, resync_limit } => {
-                let id = self.living(volume)?.id;
+                let id = self.live_volume(volume)?.id;
                 if resync_limit.is_some_and(|limit| limit < MIN_RESYNC_LIMIT) {
                     let least = format!("less than {} KiB a second", MIN_RESYNC_LIMIT >> 10);
                     return Err(Refusal::invalid("resync-limit", least));
@@ -423,7 +420,7 @@ impl Metadata {
         Ok(Answer::Volume(id))
     }
 
-    /// The leader planned by its applied state; what was committed since may have taken the space.
+    /// Revalidates the leader's plan: commands committed since it was made may have used the space.
     fn check_plan(&self, spec: &VolumeSpec, mirrors: &[PlannedMirror]) -> Result<(), Refusal> {
         if mirrors.len() != spec.stripes as usize {
             return Err(Refusal::invalid("plan", format!("{} mirrors for {} stripes", mirrors.len(), spec.stripes)));
@@ -468,7 +465,7 @@ impl Metadata {
             .ok_or(Refusal::not_found(ObjectKind::Replica, replica))
     }
 
-    /// With the last replica the volume is ready, and the first set of each mirror holds all (R7).
+    /// The volume becomes ready with its last replica. Each mirror's first in-sync set has all replicas (R7).
     fn replica_ready(&mut self, node: NodeId, replica: ReplicaId, change: &mut Change) -> Result<Answer, Refusal> {
         let (id, found) = self.replica_of(node, replica)?;
         change.set(&mut found.ready, true);
@@ -519,7 +516,7 @@ impl Metadata {
         if !self.gateways.contains_key(&gateway) {
             return Err(Refusal::not_found(ObjectKind::Gateway, gateway));
         }
-        let id = self.living(volume)?.id;
+        let id = self.live_volume(volume)?.id;
         let volume = self.volume_mut(id)?;
         if volume.state != VolumeState::Ready {
             return Err(Refusal::WrongState {
@@ -551,7 +548,7 @@ impl Metadata {
         let epoch = if reused { session.epoch } else { session.epoch.next() };
         let state = SessionState::Open { gateway };
         volume.session = VolumeSession { epoch, state, settled: verdict.ended };
-        // Nobody has accepted the loss of what this session may wait for.
+        // An earlier forced recovery did not accept the loss of data that the new session may wait for.
         volume.recover_unix_ms = None;
         change.0 = true;
         Ok(Answer::Opened { volume: id, epoch, previous, old_ended: verdict.ended })
@@ -561,7 +558,7 @@ impl Metadata {
         self.volumes.get_mut(&id).ok_or(Refusal::not_found(ObjectKind::Volume, id))
     }
 
-    fn living(&self, id: VolumeId) -> Result<&VolumeInfo, Refusal> {
+    fn live_volume(&self, id: VolumeId) -> Result<&VolumeInfo, Refusal> {
         let volume = self.volumes.get(&id).ok_or(Refusal::not_found(ObjectKind::Volume, id))?;
         if volume.state == VolumeState::Deleting {
             return Err(Refusal::WrongState {
@@ -574,7 +571,7 @@ impl Metadata {
     }
 
     /// The volume, if `epoch` is its open session.
-    fn owned(&mut self, id: VolumeId, epoch: Epoch) -> Result<&mut VolumeInfo, Refusal> {
+    fn owned_volume(&mut self, id: VolumeId, epoch: Epoch) -> Result<&mut VolumeInfo, Refusal> {
         let volume = self.volume_mut(id)?;
         if volume.session.epoch != epoch || volume.session.owner().is_none() {
             let gateway = match &volume.session.state {
@@ -587,7 +584,7 @@ impl Metadata {
     }
 }
 
-/// The new set is a non-empty part of the mirror's definition, one version on (R2).
+/// Installs a new in-sync set with the next version. It must be a non-empty subset of the mirror's replicas (R2).
 fn change_set(
     mirror: &mut MirrorInfo,
     expected: SetVersion,
@@ -608,8 +605,8 @@ fn change_set(
         return Err(Refusal::invalid("set members", "are awaited too"));
     }
     let defined = |id: &&ReplicaId| !mirror.replicas.iter().any(|replica| replica.id == **id);
-    if let Some(stranger) = members.iter().chain(&awaited).find(defined) {
-        return Err(Refusal::not_found(ObjectKind::Replica, stranger));
+    if let Some(unknown) = members.iter().chain(&awaited).find(defined) {
+        return Err(Refusal::not_found(ObjectKind::Replica, unknown));
     }
     let version = if mutant::is(Mutant::SetKeepsVersion) { expected } else { expected.next() };
     mirror.in_sync = InSyncSet { version, members, awaited };
@@ -617,7 +614,7 @@ fn change_set(
     Ok(mirror.in_sync.clone())
 }
 
-/// Whether a command changed what a view shows.
+/// Records whether a command changed the state, and so needs a new revision.
 #[derive(Clone, Copy)]
 struct Change(bool);
 
@@ -634,7 +631,7 @@ impl Change {
 pub(crate) mod tests {
     use super::*;
 
-    /// A machine and the requests made of it.
+    /// A state machine and a source of request ids.
     pub(crate) struct Bench {
         pub(crate) machine: Metadata,
         requests: u128,
@@ -738,7 +735,7 @@ pub(crate) mod tests {
             self.run_as(request, command)
         }
 
-        /// Whatever a test is about: there is a new revision if anything has changed, and only then.
+        /// Applies a command, and checks that the revision advances exactly when it should.
         fn run_as(&mut self, request: RequestId, command: Command) -> Answer {
             let (before, settings) = (self.machine.view(false), self.machine.settings.clone());
             let before_revision = before.revision;
@@ -787,7 +784,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_volume_is_ready_when_its_last_replica_is_and_all_are_in_sync() {
+    fn volume_becomes_ready_with_its_last_replica_and_all_in_sync() {
         let mut bench = Bench::with_volume();
         for n in 1..=3 {
             assert_eq!(bench.machine.volumes[&VOLUME].state, VolumeState::Creating);
@@ -800,7 +797,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_failed_replica_says_why_until_it_is_ready() {
+    fn failed_replica_keeps_its_reason_until_it_is_ready() {
         let mut bench = Bench::with_volume();
         let failure = |bench: &Bench| bench.machine.volumes[&VOLUME].mirrors[0].replicas[0].failure.clone();
         bench.ok(Command::ReplicaFailed { node: NodeId(1), replica: rid(11), reason: "é".repeat(600) });
@@ -808,13 +805,13 @@ pub(crate) mod tests {
         let others = Command::ReplicaReady { node: NodeId(2), replica: rid(11) };
         assert!(matches!(bench.refused(others), Refusal::NotFound { .. }));
         bench.ok(Command::ReplicaReady { node: NodeId(1), replica: rid(11) });
-        // What was sent before may come later.
+        // An earlier failure report may arrive late.
         bench.ok(Command::ReplicaFailed { node: NodeId(1), replica: rid(11), reason: "late".into() });
         assert_eq!(failure(&bench), None);
     }
 
     #[test]
-    fn creation_is_refused_with_what_is_wrong() {
+    fn refused_creation_names_the_cause() {
         let mut bench = Bench::ready();
         let other = VolumeId(Uuid::from_u128(9));
         let refusal = bench.refused(bench.create(other, "tank", 20));
@@ -830,7 +827,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_member_is_where_it_says() {
+    fn member_updates_its_addresses() {
         let mut bench = Bench::ready();
         let (control_addr, data_addr) = ("there:1".to_owned(), "there:2".to_owned());
         let node = NodeId(2);
@@ -840,14 +837,14 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_volumes_id_is_used_once() {
+    fn volume_id_cannot_be_reused() {
         let mut bench = Bench::ready();
         let refusal = bench.refused(bench.create(VOLUME, "other", 20));
         assert_eq!(refusal, Refusal::AlreadyExists { kind: ObjectKind::Volume, name: VOLUME.to_string() });
     }
 
     #[test]
-    fn a_volume_is_exported_by_a_gateway_that_is_known() {
+    fn export_needs_a_registered_gateway() {
         let mut bench = Bench::ready();
         let mut create = |gateway: &str| {
             let mut command = bench.create(VolumeId(Uuid::from_u128(9)), "other", 20);
@@ -859,22 +856,22 @@ pub(crate) mod tests {
         assert_eq!(create("a"), Answer::Volume(VolumeId(Uuid::from_u128(9))));
     }
 
-    /// What is wrong, and how it comes to be so.
+    /// A defect's description, and a function that introduces it.
     type BadPlan = (&'static str, fn(&mut Vec<PlannedMirror>));
 
     #[test]
-    fn a_plan_that_is_not_what_was_asked_for_is_refused() {
+    fn plan_that_does_not_match_the_spec_is_refused() {
         let mut bench = Bench::ready();
         let plans: [BadPlan; 6] = [
-            ("a mirror too few", |mirrors| mirrors.clear()),
-            ("a mirror too small", |mirrors| mirrors[0].size -= 4096),
-            ("a replica too few", |mirrors| mirrors[0].replicas.truncate(2)),
-            ("two on one node", |mirrors| mirrors[0].replicas[1].node = NodeId(1)),
-            ("one more on a node that has one", |mirrors| {
+            ("missing mirror", |mirrors| mirrors.clear()),
+            ("undersized mirror", |mirrors| mirrors[0].size -= 4096),
+            ("missing replica", |mirrors| mirrors[0].replicas.truncate(2)),
+            ("two replicas on one node", |mirrors| mirrors[0].replicas[1].node = NodeId(1)),
+            ("extra replica on a used node", |mirrors| {
                 let more = super::super::command::PlannedReplica { id: rid(99), ..mirrors[0].replicas[0].clone() };
                 mirrors[0].replicas.push(more);
             }),
-            ("one replica twice", |mirrors| mirrors[0].replicas[1].id = mirrors[0].replicas[0].id),
+            ("duplicate replica id", |mirrors| mirrors[0].replicas[1].id = mirrors[0].replicas[0].id),
         ];
         for (what, spoil) in plans {
             let mut command = bench.create(VolumeId(Uuid::from_u128(9)), "other", 20);
@@ -885,7 +882,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_gateway_is_forgotten_when_it_serves_nothing_any_more() {
+    fn gateway_can_be_removed_only_when_it_serves_no_volume() {
         let mut bench = Bench::ready();
         let remove = |name: &str| Command::RemoveGateway { name: name.into() };
         bench.ok(Command::ExportVolume { volume: VOLUME, gateway: Some("a".into()) });
@@ -899,9 +896,9 @@ pub(crate) mod tests {
         assert!(matches!(bench.refused(remove("a")), Refusal::NotFound { .. }));
     }
 
-    /// More would make a snapshot that every member refuses.
+    /// Every member would refuse a snapshot that exceeds these limits.
     #[test]
-    fn a_full_table_refuses_what_is_new_and_takes_what_is_known() {
+    fn full_table_refuses_new_entries_and_updates_existing_ones() {
         let mut bench = Bench::ready();
         let register = |name: String| Command::RegisterGateway { gateway: gateway(&name) };
         (2..MAX_GATEWAYS).for_each(|n| _ = bench.ok(register(format!("g{n}"))));
@@ -936,14 +933,14 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_session_is_opened_when_every_replica_has_been_created() {
+    fn session_opens_only_after_every_replica_is_created() {
         let mut bench = Bench::with_volume();
         let Answer::Refused(refusal) = bench.open("a", false, true) else { panic!("opened") };
         assert!(matches!(refusal, Refusal::WrongState { .. }), "{refusal:?}");
     }
 
     #[test]
-    fn a_session_is_refused_while_anothers_lease_may_live() {
+    fn session_is_refused_while_another_gateways_lease_may_be_valid() {
         let mut bench = Bench::ready();
         let opened =
             |epoch, previous, old_ended| Answer::Opened { volume: VOLUME, epoch: Epoch(epoch), previous, old_ended };
@@ -960,7 +957,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_session_over_a_lease_that_may_live_is_not_settled() {
+    fn session_opened_over_a_valid_lease_is_not_settled() {
         let mut bench = Bench::ready();
         for (gateway, ended) in [("a", true), ("b", false), ("a", true)] {
             bench.open(gateway, true, ended);
@@ -969,7 +966,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_late_close_ends_nobody_elses_session() {
+    fn late_close_does_not_end_a_newer_session() {
         let mut bench = Bench::ready();
         bench.open("a", false, true);
         bench.open("b", true, false);
@@ -979,7 +976,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn an_opening_judged_in_another_term_or_over_another_session_is_not_carried_out() {
+    fn open_judged_in_another_term_or_epoch_is_not_applied() {
         let mut bench = Bench::ready();
         let request = RequestId { id: Uuid::from_u128(1), since: bench.machine.applied };
         let open = |term, epoch| Command::OpenSession {
@@ -990,7 +987,7 @@ pub(crate) mod tests {
         };
         let rejudge = Answer::Refused(Refusal::Rejudge { epoch: Epoch(0) });
         assert_eq!(bench.run_as(request, open(2, 0)), rejudge, "appended in term 1, judged in 2");
-        assert_eq!(bench.run_as(request, open(1, 7)), rejudge, "judged over session 7");
+        assert_eq!(bench.run_as(request, open(1, 7)), rejudge, "judged for epoch 7");
         assert!(matches!(bench.run_as(request, open(1, 0)), Answer::Opened { .. }), "not remembered");
     }
 
@@ -1014,7 +1011,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_a_set_awaits_is_sorted_defined_and_no_member() {
+    fn awaited_replicas_must_be_sorted_defined_and_outside_the_set() {
         let mut bench = Bench::ready();
         bench.open("a", false, true);
         for bad in [&[13, 12][..], &[12, 12], &[11], &[99]] {
@@ -1024,7 +1021,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_repeated_request_is_carried_out_once() {
+    fn repeated_request_is_applied_once() {
         let mut bench = Bench::ready();
         bench.open("a", false, true);
         let request = RequestId { id: Uuid::from_u128(5), since: bench.machine.applied };
@@ -1044,7 +1041,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_request_older_than_the_remembered_answers_is_not_carried_out_again() {
+    fn request_older_than_the_remembered_answers_is_refused() {
         let mut bench = Bench::ready();
         let old = RequestId { id: Uuid::from_u128(5), since: bench.machine.applied };
         let setting = |value: &str| Command::ChangeSetting { key: "k".into(), value: Some(value.into()) };
@@ -1060,10 +1057,10 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn commands_that_change_nothing_make_nobody_too_old() {
+    fn no_op_commands_do_not_make_new_requests_too_old() {
         let mut bench = Bench::ready();
         for n in 0..3 * MAX_ANSWERS as u128 {
-            // As clients do: as of the newest revision that they have seen.
+            // Like a client, base the request on the newest revision seen.
             let request = RequestId { id: Uuid::from_u128(1 << 64 | n), since: bench.machine.revision };
             let answer = bench.run_as(request, Command::DeleteVolume { volume: VolumeId(Uuid::from_u128(99)) });
             assert!(matches!(answer, Answer::Refused(Refusal::NotFound { .. })), "after {n}: {answer:?}");
@@ -1089,7 +1086,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_resync_limit_is_set_and_removed_and_not_too_small() {
+    fn resync_limit_can_be_set_and_removed_and_has_a_minimum() {
         let mut bench = Bench::with_volume();
         let set = |resync_limit| Command::SetVolume { volume: VOLUME, resync_limit };
         bench.ok(set(Some(5 << 20)));
@@ -1102,7 +1099,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_forced_recovery_is_for_the_session_that_is_open() {
+    fn forced_recovery_applies_only_to_the_open_session() {
         let mut bench = Bench::ready();
         let recover = Command::RecoverVolume { volume: VOLUME, unix_ms: 9 };
         assert!(matches!(bench.refused(recover.clone()), Refusal::WrongState { .. }));
@@ -1115,11 +1112,11 @@ pub(crate) mod tests {
         assert_eq!(bench.machine.volumes[&VOLUME].recover_unix_ms, None);
         bench.ok(recover);
         bench.open("a", false, true);
-        assert_eq!(bench.machine.volumes[&VOLUME].recover_unix_ms, None, "the next one begins without it");
+        assert_eq!(bench.machine.volumes[&VOLUME].recover_unix_ms, None, "a new session clears it");
     }
 
     #[test]
-    fn what_changes_nothing_makes_no_revision() {
+    fn no_op_command_keeps_the_revision() {
         let mut bench = Bench::ready();
         let revision = bench.machine.revision;
         bench.ok(Command::RegisterGateway { gateway: gateway("a") });
@@ -1135,7 +1132,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_snapshot_restores_the_same_machine() {
+    fn snapshot_restores_identical_state() {
         let mut bench = Bench::ready();
         bench.open("a", false, true);
         bench.set(1, 1, &[11, 12]);
@@ -1145,7 +1142,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_first_set_is_in_order_whatever_its_replicas_are_called() {
+    fn first_in_sync_set_is_sorted_by_replica_id() {
         let mut bench = Bench::ready();
         let id = VolumeId(Uuid::from_u128(9));
         let mut create = bench.create(id, "other", 20);
@@ -1158,7 +1155,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn mirrors_of_one_volume_do_not_get_the_same_room_twice() {
+    fn mirrors_of_one_volume_cannot_share_the_same_free_space() {
         let mut bench = Bench::ready();
         // Each pool has room for three more.
         for (stripes, fits) in [(4, false), (3, true)] {
@@ -1178,14 +1175,14 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn settings_are_bounded_and_pools_are_reported_by_the_node_that_has_them() {
+    fn settings_are_bounded_and_nodes_report_only_their_own_pools() {
         let mut bench = Bench::ready();
         let set = |n: usize, value: &str| Command::ChangeSetting { key: format!("k{n}"), value: Some(value.into()) };
         (0..MAX_SETTINGS).for_each(|n| _ = bench.ok(set(n, "old")));
         assert!(matches!(bench.refused(set(MAX_SETTINGS, "old")), Refusal::Invalid { .. }));
         bench.ok(set(0, "new"));
         assert_eq!(bench.machine.settings["k0"], "new");
-        // Another node's, and a witness's.
+        // Another node's pool, and a pool on a witness.
         for (node, of) in [(1, 2), (4, 4)] {
             let report = Command::ReportPools { node: NodeId(node), pools: vec![pool(of, "p9", 1 << 20)] };
             assert!(matches!(bench.refused(report), Refusal::Invalid { .. }), "reported by {node}");
@@ -1193,7 +1190,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_reason_that_is_too_long_is_not_cut_within_a_letter() {
+    fn long_reason_is_truncated_at_a_character_boundary() {
         let mut bench = Bench::with_volume();
         let reason = format!("x{}", "é".repeat(600));
         bench.ok(Command::ReplicaFailed { node: NodeId(1), replica: rid(11), reason });
@@ -1202,7 +1199,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_pool_that_has_become_smaller_than_its_replicas_has_no_room() {
+    fn pool_that_shrank_below_its_replicas_has_no_free_space() {
         let mut bench = Bench::ready();
         bench.ok(Command::ReportPools { node: NodeId(1), pools: vec![pool(1, "p1", 0)] });
         let refusal = bench.refused(bench.create(VolumeId(Uuid::from_u128(9)), "other", 20));
@@ -1215,7 +1212,7 @@ pub(crate) mod tests {
         let (control_addr, data_addr) = ("there:1".to_owned(), "there:2".to_owned());
         bench.ok(Command::UpdateMember { node: NodeId(2), control_addr, data_addr });
         let members = bench.machine.members.clone();
-        // As a member does whose log is empty.
+        // A member with an empty log sends this.
         bench.ok(Command::Init { definition: definition() });
         assert_eq!(bench.machine.members, members);
     }

@@ -1,34 +1,34 @@
-//! The text of `node.toml` and `gateway.toml`.
+//! Fuzzes the parsers of `node.toml` and `gateway.toml`.
 
 use client::gateway::GatewayConfig;
 use node::control::NodeConfig;
 
 use super::source::Seen;
 
-/// A text of 48 KiB, as values and as an error that shows where it is wrong.
+/// Memory limit for one input: 48 KiB of text, its parsed values, and an error that quotes it.
 pub const MEMORY: usize = 32 << 20;
 
 pub fn run(input: &[u8], seen: &mut Seen) {
     let Ok(text) = std::str::from_utf8(input) else { return };
     match NodeConfig::parse(text) {
         Ok(config) => {
-            assert!(config.check().is_ok(), "what was taken once is taken again");
+            assert!(config.check().is_ok(), "an accepted configuration passes its check");
             let again = toml::to_string(&config).expect("a configuration is TOML");
-            assert_eq!(NodeConfig::parse(&again).ok(), Some(config), "it comes back");
+            assert_eq!(NodeConfig::parse(&again).ok(), Some(config), "round trip");
             seen.note("node");
         }
-        // The last line says what is wrong; those before show where.
+        // The last line of the error names the problem. Earlier lines show its position.
         Err(error) => seen.words(error.to_string().trim_end().lines().last().unwrap_or_default()),
     }
     match toml::from_str::<GatewayConfig>(text) {
         Ok(config) => {
-            // Names would be looked up, which is no part of this.
+            // Accept only numeric addresses, because host names would cause DNS lookups.
             let numbers = |addr: &str| addr.parse::<std::net::SocketAddr>().is_ok();
             if numbers(&config.listen) && numbers(&config.portal) {
                 seen.note((config.listen_addr().is_ok(), config.portal_addr().is_ok()));
             }
             let again = toml::to_string(&config).expect("a configuration is TOML");
-            assert_eq!(toml::from_str::<GatewayConfig>(&again).ok(), Some(config), "it comes back");
+            assert_eq!(toml::from_str::<GatewayConfig>(&again).ok(), Some(config), "round trip");
         }
         Err(error) => seen.words(error.message()),
     }
@@ -74,7 +74,7 @@ insecure = true
     vec![node.into(), gateway.into()]
 }
 
-/// Lines.
+/// The offsets at which the input's lines begin.
 pub fn records(input: &[u8]) -> Vec<usize> {
     let ends = input.iter().enumerate().filter(|(_, byte)| **byte == b'\n').map(|(at, _)| at + 1);
     std::iter::once(0).chain(ends).collect()

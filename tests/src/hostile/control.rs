@@ -1,5 +1,5 @@
-//! The control plane of one member: gRPC messages to a leader, raft messages to a voter, log entries and snapshots to
-//! the metadata machine.
+//! Fuzzes one member's control plane: gRPC messages to a leader, raft messages to a voter, and log entries and
+//! snapshots to the metadata state machine.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -22,9 +22,9 @@ use uuid::Uuid;
 
 use super::source::{Seen, Source};
 
-/// What a member may hold for one input: its log, the metadata twice, their encodings, answers.
+/// Memory limit for one input: the log, two copies of the metadata, their encodings, and the answers.
 pub const MEMORY: usize = 48 << 20;
-/// Items of one input.
+/// Most items in one input.
 const MAX_ITEMS: usize = 64;
 
 fn definition() -> ClusterDefinition {
@@ -64,7 +64,7 @@ fn request_id(n: u128, since: u64) -> RequestId {
     RequestId { id: Uuid::from_u128(n), since }
 }
 
-/// What must hold of the metadata, whatever was asked of them; `before`: epochs and versions never fall.
+/// Checks the metadata's invariants. `before` holds earlier epochs and set versions, which must never decrease.
 fn check_metadata(machine: &Metadata, before: &mut BTreeMap<(VolumeId, usize), u64>) {
     assert!(machine.volumes().len() <= MAX_VOLUMES && machine.gateways().len() <= MAX_GATEWAYS);
     for node in machine.members().keys() {
@@ -93,16 +93,16 @@ fn check_metadata(machine: &Metadata, before: &mut BTreeMap<(VolumeId, usize), u
                 let defined = |id: &ReplicaId| mirror.replicas.iter().any(|replica| replica.id == *id);
                 assert!(!lives || ids.iter().all(defined), "members are defined");
             }
-            assert!(set.awaited.iter().all(|id| !set.members.contains(id)), "awaited ones are no members");
+            assert!(set.awaited.iter().all(|id| !set.members.contains(id)), "awaited replicas are not in sync");
         }
     }
 }
 
 fn same(a: &Metadata, b: &Metadata) {
-    assert!(a == b && a.hash() == b.hash(), "two machines differ that have applied the same log");
+    assert!(a == b && a.hash() == b.hash(), "state machines diverged on the same log");
     let bytes = a.encode();
-    let again = Metadata::decode(&bytes).expect("what we encode can be read");
-    assert!(again == *a && again.encode() == bytes, "a snapshot is the machine");
+    let again = Metadata::decode(&bytes).expect("an encoded snapshot decodes");
+    assert!(again == *a && again.encode() == bytes, "snapshot round trip");
     assert!(bytes.len() < 16 << 20, "a snapshot of {} bytes", bytes.len());
 }
 
@@ -111,17 +111,17 @@ struct Member1 {
     core: ControlCore,
     store: MemoryStore,
     now: Now,
-    /// Persists whose end is not reported yet.
+    /// Persists whose completion has not been reported yet.
     unreported: VecDeque<u64>,
-    /// Report only when told.
+    /// Report completions only on request.
     slow: bool,
     tickets: u64,
     answered: BTreeMap<u64, u32>,
-    /// Entries of the log, not applied to the second machine yet.
+    /// Log entries not yet applied to the second state machine.
     log: BTreeMap<u64, (u64, Vec<u8>)>,
     second: Metadata,
     before: BTreeMap<(VolumeId, usize), u64>,
-    /// It has stopped, because it can't read its log.
+    /// The member stopped because it cannot read its log.
     stopped: bool,
 }
 
@@ -132,7 +132,7 @@ impl Member1 {
         let mut config = CoreConfig::new(1, voters, vec![]);
         (config.min_election_tick, config.max_election_tick) = (5, 6);
         (config.snapshot_entries, config.tail_entries) = (40, 8);
-        let raft = RaftCore::new(config, log, 7).expect("a configuration that makes sense");
+        let raft = RaftCore::new(config, log, 7).expect("a valid configuration");
         let core = ControlCore::new(NodeId(1), definition(), raft).expect("an empty log");
         Self {
             core,
@@ -149,7 +149,7 @@ impl Member1 {
         }
     }
 
-    /// A leader of its own, with nodes and gateways.
+    /// A single-voter leader with nodes and gateways registered.
     fn leader() -> Self {
         let mut member = Self::new(vec![1]);
         (0..12).for_each(|_| member.tick());
@@ -180,7 +180,7 @@ impl Member1 {
         let mut steps = 0;
         while let Some(input) = inputs.pop_front() {
             steps += 1;
-            assert!(steps < 10_000, "one input leads to ever more");
+            assert!(steps < 10_000, "one input causes endless steps");
             if self.stopped {
                 return;
             }
@@ -193,7 +193,7 @@ impl Member1 {
                     Output::Persist(persist) => {
                         self.store.write(std::slice::from_ref(&persist)).expect("in memory");
                         if let Some(snapshot) = &persist.install {
-                            // The second machine learns of it as the first one does.
+                            // The second state machine restores the same snapshot as the first.
                             self.log.clear();
                             if let Ok(machine) = Metadata::decode(&snapshot.data) {
                                 self.second = machine;
@@ -215,7 +215,7 @@ impl Member1 {
         }
     }
 
-    /// The second machine applies what the first one has, and must be equal.
+    /// Applies the same entries to the second state machine, which must end up equal to the first.
     fn catch_up(&mut self) {
         if self.stopped {
             return;
@@ -250,7 +250,7 @@ impl Member1 {
     }
 }
 
-/// An id: sixteen bytes as they come; a single one names something that exists.
+/// Resolves a one-byte id to an existing object. Other ids are left as they are.
 fn resolve(bytes: &mut Vec<u8>, known: &[Uuid]) {
     if let [n] = bytes[..]
         && !known.is_empty()
@@ -259,7 +259,7 @@ fn resolve(bytes: &mut Vec<u8>, known: &[Uuid]) {
     }
 }
 
-/// As in `node::control::service`.
+/// Converts a message to a request, as `node::control::service` does.
 fn understand(kind: u8, bytes: &[u8], machine: &Metadata) -> Result<Option<Request>, BadMessage> {
     fn decode<T: prost::Message + Default>(bytes: &[u8]) -> Result<T, BadMessage> {
         T::decode(bytes).map_err(|error| BadMessage { field: "message", why: error.to_string() })
@@ -357,7 +357,7 @@ fn understand(kind: u8, bytes: &[u8], machine: &Metadata) -> Result<Option<Reque
             let resync_limit = Some(m.resync_limit).filter(|limit| *limit > 0);
             Request::Lead(m.request.try_into()?, Command::SetVolume { volume: volume(m.volume)?, resync_limit })
         }
-        // What nodes, gateways and the command line are told, and what `init` sends: only read here.
+        // Replies to nodes, gateways and the CLI, and the `init` message. These are only decoded.
         11 => {
             let definition: pb::ClusterDefinition = decode(bytes)?;
             drop(ClusterDefinition::try_from(definition)?);
@@ -382,7 +382,7 @@ fn understand(kind: u8, bytes: &[u8], machine: &Metadata) -> Result<Option<Reque
         16 => {
             let refusal = Refusal::try_from(decode::<pb::Refusal>(bytes)?)?;
             let status = convert::refusal_to_status(refusal.clone());
-            assert_eq!(convert::status_to_refusal(&status), Some(refusal), "a refusal comes back");
+            assert_eq!(convert::status_to_refusal(&status), Some(refusal), "refusal round trip");
             return Ok(None);
         }
         _ => return Ok(None),
@@ -391,7 +391,7 @@ fn understand(kind: u8, bytes: &[u8], machine: &Metadata) -> Result<Option<Reque
 
 const KINDS: u8 = 21;
 
-/// Items: kind, message with its length.
+/// Each item is a kind byte and a length-prefixed message.
 pub fn run_commands(input: &[u8], seen: &mut Seen) {
     let mut source = Source::new(input);
     let mut member = Member1::leader();
@@ -401,7 +401,7 @@ pub fn run_commands(input: &[u8], seen: &mut Seen) {
         let kind = source.u8() % KINDS;
         let bytes = source.item();
         match kind {
-            // Nodes that have made, or deleted, their replicas.
+            // Nodes report that they created or deleted their replicas.
             17 | 18 => {
                 let replicas: Vec<(NodeId, ReplicaId)> = member
                     .core
@@ -444,7 +444,7 @@ fn item(kind: u8, bytes: &[u8]) -> Vec<u8> {
     item
 }
 
-/// Where an input's items begin; `head` bytes come before the length.
+/// The offsets at which the input's items begin.
 pub fn records(input: &[u8]) -> Vec<usize> {
     let mut starts = Vec::new();
     let mut at = 0;
@@ -574,7 +574,7 @@ const TYPES: [MessageType; 19] = [
     MessageType::MsgRequestPreVoteResponse,
 ];
 
-/// A message that says of itself little that is impossible: each field from the input.
+/// Builds a mostly plausible raft message, taking each field from the input.
 fn message(source: &mut Source<'_>, member: &Member1) -> Message {
     let mut message = Message::default();
     let head = source.u8();
@@ -618,7 +618,7 @@ fn message(source: &mut Source<'_>, member: &Member1) -> Message {
         let shape = source.u8();
         let (index, term) = (near(source), if shape & 1 == 0 { message.term } else { source.number() });
         let mut machine = Metadata::default();
-        // A machine of that index, where that is not far.
+        // Advance the state to that index, if it is small.
         while shape & 2 == 0 && machine.applied() < index.min(400) {
             machine.apply_empty(machine.applied() + 1);
         }
@@ -641,7 +641,7 @@ fn message(source: &mut Source<'_>, member: &Member1) -> Message {
     message
 }
 
-/// Items: what, bytes with their length.
+/// Each item is an action byte and length-prefixed data.
 pub fn run_raft(input: &[u8], seen: &mut Seen) {
     let mut source = Source::new(input);
     let mut member = Member1::new(vec![1, 2, 3]);
@@ -652,7 +652,7 @@ pub fn run_raft(input: &[u8], seen: &mut Seen) {
         let bytes = source.item();
         let mut of = Source::new(bytes);
         match what % 12 {
-            // As bytes of a batch, put right where nothing but a refusal would come of it.
+            // A raw batch, patched where it would otherwise only be refused.
             0 | 1 => {
                 let from = 2 + u64::from(what >> 7);
                 let bytes = match Message::parse_from_bytes(bytes) {
@@ -677,7 +677,7 @@ pub fn run_raft(input: &[u8], seen: &mut Seen) {
                 }
             }
             2 => (0..1 + bytes.len() % 12).for_each(|_| member.tick()),
-            // Votes for whoever asks.
+            // Peers grant every vote request.
             3 => {
                 let leads = member.core.raft().leads();
                 for kind in [MessageType::MsgRequestPreVoteResponse, MessageType::MsgRequestVoteResponse] {
@@ -688,7 +688,7 @@ pub fn run_raft(input: &[u8], seen: &mut Seen) {
                     member.input(Input::Messages(vec![vote]));
                 }
             }
-            // Acknowledges all that is in the log.
+            // Peers acknowledge the whole log.
             4 => {
                 let (term, index) = (member.core.raft().term(), member.core.raft().log().last());
                 let mut response = Message { from: 2, to: 1, term, index, ..Message::default() };
@@ -731,7 +731,7 @@ pub fn raft_seeds() -> Vec<Vec<u8>> {
     for (kind, _) in (0..).zip(TYPES) {
         for leads in [false, true] {
             let head = if leads { [item(3, &[]), item(4, &[])].concat() } else { item(2, &[0; 3]) };
-            // Near the log's end, of the next term; entries that can be read, a context, a snapshot.
+            // Near the end of the log and in the next term, with valid entries, a context and a snapshot.
             seeds.push([head.clone(), item(9, &[4, kind, 3, 3, 3, 0x0b, 1, 2, 0, 3, 0, 0])].concat());
             seeds.push([head.clone(), item(9, &[4, kind, 5, 6, 1, 0x6a, 1, 2, 16, 0, 9, 9, 4, 0, 5])].concat());
             seeds.push(
@@ -752,7 +752,7 @@ pub fn raft_seeds() -> Vec<Vec<u8>> {
 
 // --- log entries and snapshots ---
 
-/// Items: 0, a log entry; 1, a snapshot that the machine becomes.
+/// Each item is a log entry (kind 0) or a snapshot to restore (kind 1).
 pub fn run_metadata(input: &[u8], seen: &mut Seen) {
     let mut source = Source::new(input);
     let (mut first, mut second) = (Metadata::default(), Metadata::default());
@@ -765,8 +765,8 @@ pub fn run_metadata(input: &[u8], seen: &mut Seen) {
         if what & 1 == 1 {
             match Metadata::decode(bytes) {
                 Ok(machine) => {
-                    second = Metadata::decode(&machine.encode()).expect("what we encode can be read");
-                    assert!(machine == second, "a snapshot is the machine");
+                    second = Metadata::decode(&machine.encode()).expect("an encoded snapshot decodes");
+                    assert!(machine == second, "snapshot round trip");
                     first = machine;
                     before.clear();
                     seen.note("snapshot");
@@ -778,7 +778,7 @@ pub fn run_metadata(input: &[u8], seen: &mut Seen) {
                 Ok(proposal) => {
                     let index = first.applied() + 1;
                     let answer = first.apply(index, 1, proposal.clone());
-                    assert_eq!(answer, second.apply(index, 1, proposal), "two machines answer the same");
+                    assert_eq!(answer, second.apply(index, 1, proposal), "both state machines give the same answer");
                     seen.words(&format!("{answer:?}"));
                 }
                 Err(error) => seen.words(&error.to_string()),
