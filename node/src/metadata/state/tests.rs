@@ -1,4 +1,5 @@
 use super::*;
+use crate::metadata::command::{LeaseVerdict, PlannedMirror, PlannedReplica};
 
 /// A state machine and a source of request ids.
 pub(crate) struct Bench {
@@ -84,11 +85,7 @@ impl Bench {
     }
 
     pub(crate) fn create(&self, volume: VolumeId, name: &str, ids: u128) -> Command {
-        let replicas = (1..=3).map(|n| super::super::command::PlannedReplica {
-            id: rid(ids + n),
-            node: NodeId(n as u64),
-            pool: "p1".into(),
-        });
+        let replicas = (1..=3).map(|n| PlannedReplica { id: rid(ids + n), node: NodeId(n as u64), pool: "p1".into() });
         let mirror = PlannedMirror { id: MIRROR, size: 1 << 20, replicas: replicas.collect() };
         Command::CreateVolume {
             volume,
@@ -237,7 +234,7 @@ fn plan_that_does_not_match_the_spec_is_refused() {
         ("missing replica", |mirrors| mirrors[0].replicas.truncate(2)),
         ("two replicas on one node", |mirrors| mirrors[0].replicas[1].node = NodeId(1)),
         ("extra replica on a used node", |mirrors| {
-            let more = super::super::command::PlannedReplica { id: rid(99), ..mirrors[0].replicas[0].clone() };
+            let more = PlannedReplica { id: rid(99), ..mirrors[0].replicas[0].clone() };
             mirrors[0].replicas.push(more);
         }),
         ("duplicate replica id", |mirrors| mirrors[0].replicas[1].id = mirrors[0].replicas[0].id),

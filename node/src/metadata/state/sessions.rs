@@ -1,0 +1,161 @@
+//! Commands that open and close sessions, change in-sync sets and force a recovery.
+
+use proto::cluster::*;
+use proto::id::*;
+use proto::mutant::{self, Mutant};
+
+use super::{Answer, Change, Metadata};
+use crate::metadata::command::LeaseVerdict;
+
+impl Metadata {
+    pub(super) fn open_session(
+        &mut self,
+        term: u64,
+        volume: VolumeId,
+        gateway: String,
+        take_over: bool,
+        verdict: LeaseVerdict,
+        change: &mut Change,
+    ) -> Result<Answer, Refusal> {
+        if !self.gateways.contains_key(&gateway) {
+            return Err(Refusal::not_found(ObjectKind::Gateway, gateway));
+        }
+        let id = self.live_volume(volume)?.id;
+        let volume = self.volume_mut(id)?;
+        if volume.state != VolumeState::Ready {
+            return Err(Refusal::WrongState {
+                kind: ObjectKind::Volume,
+                name: volume.name.clone(),
+                state: volume.state.to_string(),
+            });
+        }
+        let session = &volume.session;
+        if verdict.term != term || verdict.epoch != session.epoch {
+            return Err(Refusal::Rejudge { epoch: session.epoch });
+        }
+        if let Some(owner) = session.owner().filter(|owner| *owner != gateway)
+            && !verdict.ended
+            && !take_over
+        {
+            return Err(Refusal::InUse {
+                volume: volume.name.clone(),
+                gateway: owner.to_owned(),
+                epoch: session.epoch,
+            });
+        }
+        let previous = match session.state {
+            SessionState::Never => PreviousSession::Never,
+            SessionState::Closed { clean: true, .. } => PreviousSession::Clean,
+            _ => PreviousSession::Unclean,
+        };
+        let reused = mutant::is(Mutant::EpochReused) && session.owner() == Some(&gateway);
+        let epoch = if reused { session.epoch } else { session.epoch.next() };
+        let state = SessionState::Open { gateway };
+        volume.session = VolumeSession { epoch, state, settled: verdict.ended };
+        // An earlier forced recovery did not accept the loss of data that the new session may wait for.
+        volume.recover_unix_ms = None;
+        change.0 = true;
+        Ok(Answer::Opened { volume: id, epoch, previous, old_ended: verdict.ended })
+    }
+
+    pub(super) fn close_session(
+        &mut self,
+        volume: VolumeId,
+        epoch: Epoch,
+        clean: bool,
+        change: &mut Change,
+    ) -> Result<Answer, Refusal> {
+        let volume = self.owned_volume(volume, epoch)?;
+        let gateway = volume.session.owner().unwrap_or_default().to_owned();
+        change.set(&mut volume.session.state, SessionState::Closed { gateway, clean });
+        Ok(Answer::Done)
+    }
+
+    pub(super) fn recover_volume(
+        &mut self,
+        volume: VolumeId,
+        unix_ms: u64,
+        change: &mut Change,
+    ) -> Result<Answer, Refusal> {
+        let volume = self.live_volume(volume)?;
+        let id = volume.id;
+        // A forced recovery applies to the regions that are waiting now, and only an open session knows them.
+        if volume.session.owner().is_none() {
+            return Err(Refusal::WrongState {
+                kind: ObjectKind::Volume,
+                name: volume.name.clone(),
+                state: "not open at any gateway, so that nothing waits".into(),
+            });
+        }
+        change.set(&mut self.volume_mut(id)?.recover_unix_ms, Some(unix_ms));
+        Ok(Answer::Volume(id))
+    }
+
+    pub(super) fn finish_recovery(
+        &mut self,
+        volume: VolumeId,
+        epoch: Epoch,
+        change: &mut Change,
+    ) -> Result<Answer, Refusal> {
+        change.set(&mut self.owned_volume(volume, epoch)?.recover_unix_ms, None);
+        Ok(Answer::Done)
+    }
+
+    /// The mirror, if `epoch` is its volume's open session and its in-sync set has the `expected` version (R2).
+    pub(super) fn mirror_to_change(
+        &mut self,
+        volume: VolumeId,
+        mirror: MirrorId,
+        epoch: Epoch,
+        expected: SetVersion,
+    ) -> Result<&mut MirrorInfo, Refusal> {
+        let unchecked = mutant::is(Mutant::StaleSetChange);
+        let volume = if unchecked { self.volume_mut(volume)? } else { self.owned_volume(volume, epoch)? };
+        let found = volume.mirrors.iter_mut().find(|found| found.id == mirror);
+        let found = found.ok_or(Refusal::not_found(ObjectKind::Mirror, mirror))?;
+        if found.in_sync.version != expected && !unchecked {
+            return Err(Refusal::SetChanged { mirror, current: found.in_sync.clone() });
+        }
+        Ok(found)
+    }
+
+    /// The volume, if `epoch` is its open session.
+    fn owned_volume(&mut self, id: VolumeId, epoch: Epoch) -> Result<&mut VolumeInfo, Refusal> {
+        let volume = self.volume_mut(id)?;
+        if volume.session.epoch != epoch || volume.session.owner().is_none() {
+            let gateway = match &volume.session.state {
+                SessionState::Never => String::new(),
+                SessionState::Open { gateway } | SessionState::Closed { gateway, .. } => gateway.clone(),
+            };
+            return Err(Refusal::Superseded { volume: volume.name.clone(), gateway, epoch: volume.session.epoch });
+        }
+        Ok(volume)
+    }
+}
+
+/// Installs a new in-sync set with the next version. It must be a non-empty subset of the mirror's replicas (R2).
+pub(super) fn change_set(
+    mirror: &mut MirrorInfo,
+    expected: SetVersion,
+    members: Vec<ReplicaId>,
+    awaited: Vec<ReplicaId>,
+    change: &mut Change,
+) -> Result<InSyncSet, Refusal> {
+    if members.is_empty() {
+        return Err(Refusal::invalid("set members", "the last one is never removed"));
+    }
+    if !members.is_sorted_by(|a, b| a < b) || !awaited.is_sorted_by(|a, b| a < b) {
+        return Err(Refusal::invalid("set members", "are not sorted, or not distinct"));
+    }
+    if awaited.iter().any(|replica| members.contains(replica)) {
+        return Err(Refusal::invalid("set members", "are awaited too"));
+    }
+    let defined = |id: &&ReplicaId| !mirror.replicas.iter().any(|replica| replica.id == **id);
+    if let Some(unknown) = members.iter().chain(&awaited).find(defined) {
+        return Err(Refusal::not_found(ObjectKind::Replica, unknown));
+    }
+    let version = if mutant::is(Mutant::SetKeepsVersion) { expected } else { expected.next() };
+    mirror.in_sync = InSyncSet { version, members, awaited };
+    change.0 = true;
+    Ok(mirror.in_sync.clone())
+}
