@@ -15,9 +15,9 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::config::{NodeConfig, reached_at};
+use super::driver::{ControlHandle, Shown};
 use crate::metadata::Command;
 use crate::metadata::state::MAX_POOLS;
-use crate::raft::driver::{ControlHandle, Shown};
 use crate::store::{LayoutVersion, VolumeDescriptor};
 
 /// Interval for measuring pools and retrying failed work.
@@ -361,9 +361,9 @@ mod tests {
     use super::*;
     use crate::control::config::tests::GOOD;
     use crate::control::core::ControlCore;
+    use crate::control::driver;
     use crate::metadata::state::tests::{Bench, definition};
     use crate::raft::core::{CoreConfig, RaftCore};
-    use crate::raft::driver;
     use crate::raft::log_store::{LogStore, MemoryStore};
     use proto::cluster::ClusterDefinition;
 

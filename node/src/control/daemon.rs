@@ -25,11 +25,11 @@ use uuid::Uuid;
 use super::agent::{HostFuture, NodeAgent, ReplicaHost};
 use super::config::{ConfigError, NodeConfig, reached_at};
 use super::core::ControlCore;
+use super::driver::{self, ControlHandle, DriverError, Shown};
 use super::relay::{Relay, Way};
 use super::service::{InitRequest, Services};
 use crate::metadata::Command;
 use crate::raft::core::{CoreConfig, RaftCore};
-use crate::raft::driver::{self, ControlHandle, DriverError, Shown};
 use crate::raft::log_store::{LogError, LogStore, RedbStore};
 use crate::raft::transport::MAX_BATCH_BYTES;
 
@@ -45,9 +45,8 @@ pub enum DaemonError {
     /// Another process uses the directory.
     #[error("{dir} is in use by another process: is {name} running already?")]
     Locked {
-        /// The directory.
         dir: PathBuf,
-        /// The member.
+        /// The member's name.
         name: String,
     },
     /// The directory belongs to another member or another cluster.

@@ -1,4 +1,4 @@
-//! gRPC, answered from the core. Messages are checked here and refusals become statuses here.
+//! The gRPC services. They validate messages, pass them to the core, and map refusals to gRPC statuses.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -22,17 +22,17 @@ use super::driver::ControlHandle;
 use crate::metadata::Command;
 use crate::raft::transport;
 
-/// Sessions in one renewal; more are refused.
+/// Most sessions in one renewal. A larger request is refused.
 const MAX_RENEWALS: usize = crate::metadata::state::MAX_VOLUMES;
-/// Views that wait for one watcher; it gets the newest after them.
+/// Views queued for one watcher. A slow watcher then skips to the newest view.
 const WATCH_QUEUE: usize = 1;
 
 type Answer<T> = Result<Response<T>, Status>;
 
-/// Asks for the cluster to be formed by this definition, and is told what came of it.
+/// A request to form the cluster with this definition, and the channel for its result.
 pub type InitRequest = (ClusterDefinition, oneshot::Sender<Result<(), Refusal>>);
 
-/// The services of one member. They answer before its cluster is formed, too.
+/// One member's gRPC services. They also answer before the cluster is formed.
 #[derive(Clone)]
 pub struct Services {
     config: Arc<NodeConfig>,
@@ -42,24 +42,24 @@ pub struct Services {
 }
 
 impl Services {
-    /// Services of a member that may have no cluster yet; `init` gets definitions.
+    /// Creates the services of a member that may have no cluster yet. Cluster definitions are sent to `init`.
     pub fn new(config: Arc<NodeConfig>, init: mpsc::Sender<InitRequest>) -> Self {
         Self { config, formed: Arc::default(), init }
     }
 
-    /// The member has its cluster.
+    /// Records that the member has joined its cluster.
     pub fn formed(&self, cluster: ClusterId, handle: ControlHandle) {
         let _ = self.formed.set((cluster, handle));
     }
 
-    /// Where the leader is reached, if this member knows one other than itself.
+    /// The leader's address, if the leader is known and is another member.
     pub fn other_leader(&self) -> Option<String> {
         let (_, handle) = self.formed.get()?;
         let leader = handle.shown().borrow().leader.clone();
         leader.filter(|(id, _)| *id != self.config.id).map(|(_, addr)| addr)
     }
 
-    /// Refuses what is meant for another cluster.
+    /// Refuses a request that is addressed to another cluster.
     pub fn check_cluster(&self, request: Rpc<()>) -> Result<Rpc<()>, Status> {
         let Some(named) = request.metadata().get(pb::CLUSTER_HEADER) else { return Ok(request) };
         let named = named.to_str().ok().and_then(|id| id.parse().ok());
@@ -101,10 +101,10 @@ impl Services {
     }
 }
 
-/// A request id that was used for two different requests.
+/// The error for a request id that was used for two different requests.
 fn unexpected(reply: &Reply) -> Status {
     tracing::warn!(?reply, "a request id was used twice");
-    refusal_to_status(Refusal::invalid("request id", "was used for another request before"))
+    refusal_to_status(Refusal::invalid("request id", "was already used for another request"))
 }
 
 fn bad(bad: BadMessage) -> Status {
@@ -115,7 +115,7 @@ fn filled(text: String) -> Option<String> {
     (!text.is_empty()).then_some(text)
 }
 
-/// Checked here, since refusals that name it are remembered.
+/// Validates the name before it is proposed, because the state machine stores refusals that quote it.
 fn gateway_name(name: String) -> Result<Option<String>, Status> {
     if !name.is_empty() {
         convert::check_name("gateway", &name).map_err(bad)?;
@@ -302,8 +302,8 @@ impl Admin for Services {
         let message = rpc.into_inner();
         let request = RequestId::try_from(message.request).map_err(bad)?;
         if message.name.contains('_') {
-            // RFC 3722 §6.2. Volumes that have one keep their name.
-            let why = "has a '_', which iSCSI names can't have: take a '-'";
+            // RFC 3722 §6.2 does not allow '_'. Existing volumes keep their names.
+            let why = "contains '_', which iSCSI names do not allow; use '-' instead";
             return Err(refusal_to_status(Refusal::invalid("volume name", why.to_owned())));
         }
         let spec = VolumeSpec {
@@ -321,7 +321,7 @@ impl Admin for Services {
 
     async fn remove_gateway(&self, rpc: Rpc<pb::RemoveGatewayRequest>) -> Answer<pb::Done> {
         let message = rpc.into_inner();
-        // Checked here, since a refusal that names it is remembered.
+        // Validate the name first, because the state machine stores refusals that quote it.
         convert::check_name("gateway", &message.name).map_err(bad)?;
         self.done(message.request.try_into().map_err(bad)?, Command::RemoveGateway { name: message.name }).await
     }

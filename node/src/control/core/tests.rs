@@ -387,7 +387,7 @@ fn a_member_is_confirmed_when_a_command_of_its_own_has_been_applied() {
     let mut rig = Rig::leader();
     let request = RequestId { id: Uuid::from_u128(1001), since: 0 };
     rig.ask(Request::Lead(request, command.clone()));
-    assert!(!rig.core.is_confirmed(), "somebody else's");
+    assert!(!rig.core.is_confirmed(), "another member proposed that command");
     rig.ask(Request::Forward(request, command));
     assert!(rig.core.is_confirmed());
 }
