@@ -1,12 +1,10 @@
-//! The `cluster` command: every role and every administration verb of md99. One module for each noun, [`render`]
-//! for how things look, [`failure`] for what is said when something fails. [`load`] and [`dev`] also serve tests.
+//! The `cluster` command: every daemon and administration verb of md99. [`commands`] holds the verbs, and the other
+//! modules hold what they share. [`load`] and [`dev`] also serve tests.
 
 pub mod bench;
-pub mod cluster;
 pub mod commands;
 pub mod config;
 pub mod daemon;
-pub mod demo;
 pub mod dev;
 pub mod drill;
 pub mod failure;
@@ -14,13 +12,16 @@ pub mod gateway;
 mod host;
 pub mod html;
 pub mod load;
-pub mod node;
 pub mod render;
 pub mod size;
 pub mod status;
 pub mod verify;
 pub mod versions;
 pub mod volume;
+
+// These paths are part of the released API.
+#[doc(hidden)]
+pub use commands::{demo, init as cluster, node};
 
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
@@ -48,27 +49,27 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Run the main job on this machine, end to end: kill nodes under load, bring them back, verify every byte
-    Demo(demo::DemoArgs),
+    Demo(commands::demo::DemoArgs),
     /// Run a whole cluster as separate processes on this machine
-    Dev(dev::DevArgs),
+    Dev(commands::dev::DevArgs),
     /// Run a storage node or witness (a daemon)
     Node(daemon::DaemonArgs),
     /// Run a gateway (a daemon)
     Gateway(daemon::DaemonArgs),
     /// Form a cluster of nodes and witnesses that run
-    Init(cluster::InitArgs),
+    Init(commands::init::InitArgs),
     /// Show how the cluster is
-    Status(status::StatusArgs),
+    Status(commands::status::StatusArgs),
     /// Enable the features of a new version once every member runs it; this cannot be undone
     FinishUpgrade(commands::finish_upgrade::FinishUpgradeArgs),
     /// List nodes and witnesses
-    ListNodes(node::ListArgs),
+    ListNodes(commands::node::ListArgs),
     /// Show one node: its pools and replicas
-    ShowNode(node::ShowArgs),
+    ShowNode(commands::node::ShowArgs),
     /// List gateways
-    ListGateways(gateway::ListArgs),
+    ListGateways(commands::gateway::ListArgs),
     /// Forget a gateway that is gone for good
-    RemoveGateway(gateway::RemoveArgs),
+    RemoveGateway(commands::gateway::RemoveArgs),
     /// Create a volume and serve it
     CreateVolume(volume::CreateArgs),
     /// List volumes
@@ -90,13 +91,13 @@ enum Command {
     /// Go on without replicas that cannot be reached, and say what may be lost
     RecoverVolume(volume::RecoverArgs),
     /// Compare all replicas of a volume block by block; exit 1 where they differ
-    VerifyVolume(verify::VerifyArgs),
+    VerifyVolume(commands::verify::VerifyArgs),
     /// Rehearse failures under a verifying load, and report what each does to I/O
     Drill(Box<commands::drill::DrillArgs>),
     /// Measure how fast a volume is, or any iSCSI target, or several side by side
-    Bench(Box<bench::BenchArgs>),
+    Bench(Box<commands::bench::BenchArgs>),
     /// Read everything of a volume, verify every checksum, compare replicas and repair
-    ScrubVolume(verify::ScrubArgs),
+    ScrubVolume(commands::verify::ScrubArgs),
     /// List every problem in a configuration file, with its line and key
     CheckConfig(commands::check_config::CheckArgs),
     /// Log in or out for md99-volume@.service
@@ -155,17 +156,17 @@ fn log_to_stderr(filter: Option<&str>, daemon: bool) -> Outcome {
 async fn run(cli: Cli) -> Outcome {
     let config: Option<&Path> = cli.config.as_deref();
     match cli.command {
-        Command::Demo(args) => demo::run(args).await,
-        Command::Dev(args) => dev::run(args).await,
-        Command::Node(args) => node::daemon(config, args).await,
-        Command::Gateway(args) => gateway::daemon(config, args).await,
-        Command::Init(args) => cluster::init(config, args).await,
-        Command::Status(args) => status::run(config, args).await,
+        Command::Demo(args) => commands::demo::run(args).await,
+        Command::Dev(args) => commands::dev::run(args).await,
+        Command::Node(args) => commands::node::daemon(config, args).await,
+        Command::Gateway(args) => commands::gateway::daemon(config, args).await,
+        Command::Init(args) => commands::init::init(config, args).await,
+        Command::Status(args) => commands::status::run(config, args).await,
         Command::FinishUpgrade(args) => commands::finish_upgrade::run(config, args).await,
-        Command::ListNodes(args) => node::list(config, args).await,
-        Command::ShowNode(args) => node::show(config, args).await,
-        Command::ListGateways(args) => gateway::list(config, args).await,
-        Command::RemoveGateway(args) => gateway::remove(config, args).await,
+        Command::ListNodes(args) => commands::node::list(config, args).await,
+        Command::ShowNode(args) => commands::node::show(config, args).await,
+        Command::ListGateways(args) => commands::gateway::list(config, args).await,
+        Command::RemoveGateway(args) => commands::gateway::remove(config, args).await,
         Command::CreateVolume(args) => volume::create(config, args).await,
         Command::ListVolumes(args) => volume::list(config, args).await,
         Command::ShowVolume(args) => volume::show(config, args).await,
@@ -176,10 +177,10 @@ async fn run(cli: Cli) -> Outcome {
         Command::DisconnectVolume(args) => commands::connect::disconnect(args).await,
         Command::SetVolume(args) => volume::set(config, args).await,
         Command::RecoverVolume(args) => volume::recover(config, args).await,
-        Command::VerifyVolume(args) => verify::verify(config, args).await,
+        Command::VerifyVolume(args) => commands::verify::verify(config, args).await,
         Command::Drill(args) => commands::drill::run(config, *args).await,
-        Command::Bench(args) => bench::run(config, *args).await,
-        Command::ScrubVolume(args) => verify::scrub(config, args).await,
+        Command::Bench(args) => commands::bench::run(config, *args).await,
+        Command::ScrubVolume(args) => commands::verify::scrub(config, args).await,
         Command::CheckConfig(args) => commands::check_config::run(args),
         Command::VolumeSession(args) => commands::connect::session(args).await,
         Command::Generate(args) => commands::generate::run(Cli::command(), args),

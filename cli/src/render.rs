@@ -21,6 +21,13 @@ pub fn json(value: &impl Serialize) {
     line(serde_json::to_string_pretty(value).expect("output is plain values"));
 }
 
+/// Says that what follows may be old.
+pub fn warn_stale(stale: bool) {
+    if stale {
+        eprintln!("warning: stale, no quorum: this is what one member last knew");
+    }
+}
+
 /// A table without borders.
 pub fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
     table_of(&header, rows.into_iter().map(Vec::from))

@@ -1,7 +1,16 @@
-//! Administration commands, one module each.
+//! The verbs of `cluster`: arguments, output and exit status. Verbs do not import each other; what they share is in
+//! the modules beside this one.
 
+pub mod bench;
 pub mod check_config;
 pub mod connect;
+pub mod demo;
+pub mod dev;
 pub mod drill;
 pub mod finish_upgrade;
+pub mod gateway;
 pub mod generate;
+pub mod init;
+pub mod node;
+pub mod status;
+pub mod verify;

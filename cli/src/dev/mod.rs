@@ -1,12 +1,22 @@
-//! `cluster dev`: a whole cluster as separate processes on this machine. [`layout`] says what its directory holds,
-//! [`process`] starts and finds processes, [`ports`] chooses where they listen, [`commands`] are the verbs.
-//! [`cut`] takes a running node off the network for `cluster drill`.
+//! A whole cluster as separate processes on this machine. [`layout`] describes its directory, [`process`] starts and
+//! finds processes, [`ports`] chooses their ports, and [`lifecycle`] brings the cluster up and down. [`cut`] takes a
+//! running node off the network for `cluster drill`.
 
-pub mod commands;
 pub mod cut;
 pub mod layout;
+pub mod lifecycle;
+mod lvm;
 pub mod ports;
 pub mod process;
 
-pub use commands::{DevArgs, Up, down, run, start, up};
 pub use layout::{Dev, Part};
+pub use lifecycle::{Up, down, start, up};
+
+// These paths are part of the released API.
+#[doc(hidden)]
+pub use crate::commands::dev::{DevArgs, run};
+#[doc(hidden)]
+pub mod commands {
+    pub use super::lifecycle::{EndOnDrop, Up, down, kill, start, up};
+    pub use crate::commands::dev::{DevArgs, run};
+}

@@ -10,9 +10,9 @@ use rustix::process::Signal;
 use tokio::task::block_in_place;
 
 use super::all_succeeded;
-use crate::dev::commands;
 use crate::dev::cut::Cut;
 use crate::dev::layout::{Dev, Kind};
+use crate::dev::lifecycle;
 use crate::dev::process::Identity;
 use crate::drill::facts::Daemon;
 use crate::drill::plan::Victim;
@@ -107,7 +107,7 @@ impl DevCluster {
             let part = dev.part(&victim.daemon.name)?;
             match dev.process(part) {
                 Some(process) => process.signal(Signal::CONT).map(drop),
-                None => commands::start(&dev, part).await,
+                None => lifecycle::start(&dev, part).await,
             }
         });
         let results = futures::future::join_all(mends).await;

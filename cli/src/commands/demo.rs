@@ -13,8 +13,8 @@ use tokio::time::Instant;
 
 use crate::config::Cluster;
 use crate::daemon::StopSignals;
-use crate::dev::commands::{self, EndOnDrop, Up};
 use crate::dev::layout::{Dev, Kind, Part};
+use crate::dev::lifecycle::{self, EndOnDrop, Up};
 use crate::failure::{Failure, Outcome};
 use crate::load::{Load, LoadSpec, Measured};
 use crate::status::Owner;
@@ -118,7 +118,7 @@ fn say(text: impl std::fmt::Display) {
 async fn all(dir: &Path, args: &DemoArgs, seed: u64) -> Outcome {
     let began = Instant::now();
     say("starting three storage nodes, two witnesses and a gateway, each a process of its own");
-    let running = EndOnDrop::new(commands::up(&Up::on_free_ports(dir)).await?);
+    let running = EndOnDrop::new(lifecycle::up(&Up::on_free_ports(dir)).await?);
     let cluster = Cluster::find(Some(&running.get().config_path()))?;
     say(format!("creating volume {VOLUME}: {}, {STRIPES} mirrors of {REPLICAS} replicas", size::show(args.size)));
     let gateway = part(running.get(), "gateway-1");
@@ -148,7 +148,7 @@ async fn all(dir: &Path, args: &DemoArgs, seed: u64) -> Outcome {
         return Err(failure);
     }
     load.log_out().await;
-    let report = tokio::task::block_in_place(|| commands::down(demo.running.get()))?;
+    let report = tokio::task::block_in_place(|| lifecycle::down(demo.running.get()))?;
     if let Some(line) = report.first() {
         return Err(Failure::new(format!("not closed cleanly: {line}")));
     }
@@ -182,7 +182,7 @@ impl Demo {
 
         say("phase 4: both are started again; what they missed is copied under load");
         for name in ["node-2", "node-3"] {
-            commands::start(self.running.get(), &part(self.running.get(), name)).await?;
+            lifecycle::start(self.running.get(), &part(self.running.get(), name)).await?;
         }
         self.wait_in_sync(load).await?;
         self.end("both back, resync", load).await?;
@@ -190,7 +190,7 @@ impl Demo {
         say("phase 5: the gateway is killed and started again; the initiator logs in anew and repeats");
         self.kill("gateway-1")?;
         tokio::time::sleep(GATEWAY_AWAY).await;
-        commands::start(self.running.get(), &part(self.running.get(), "gateway-1")).await?;
+        lifecycle::start(self.running.get(), &part(self.running.get(), "gateway-1")).await?;
         self.wait_answered(load).await?;
         self.under_load(load).await?;
         self.wait_in_sync(load).await?;
@@ -221,7 +221,7 @@ impl Demo {
 
     fn kill(&self, name: &str) -> Outcome {
         let part = part(self.running.get(), name);
-        tokio::task::block_in_place(|| commands::kill(self.running.get(), &part, Signal::KILL))
+        tokio::task::block_in_place(|| lifecycle::kill(self.running.get(), &part, Signal::KILL))
     }
 
     async fn begin(&mut self, load: &Load) -> Outcome {

@@ -2,14 +2,15 @@
 
 use std::path::Path;
 
-use ::node::control::{self as member, NodeConfig};
 use clap::Args;
+use node::control::{self as member, NodeConfig};
 use proto::cluster::Role;
 use serde_json::{Value, json};
 
 use crate::config::Cluster;
 use crate::daemon::{DaemonArgs, StopSignals, end_on_panic, open_many_files};
 use crate::failure::{Failure, Outcome};
+pub use crate::render::warn_stale;
 use crate::{render, size, status};
 
 /// `cluster list-nodes`.
@@ -47,7 +48,7 @@ pub async fn daemon(config: Option<&Path>, args: DaemonArgs) -> Outcome {
     let stop = StopSignals::catch()?;
     end_on_panic();
     open_many_files();
-    let host = (config.role == Role::Node).then(::node::data::host::start_host);
+    let host = (config.role == Role::Node).then(node::data::host::start_host);
     member::run(config, host, stop.ready_until_stopped()).await.map_err(|error| {
         let failure = Failure::new(format!("{name}: {error}"));
         match error {
@@ -74,13 +75,6 @@ pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
         render::line(status::member_table(&status, |_| true));
     }
     Ok(())
-}
-
-/// Says that what follows may be old.
-pub fn warn_stale(stale: bool) {
-    if stale {
-        eprintln!("warning: stale, no quorum: this is what one member last knew");
-    }
 }
 
 /// `cluster show-node`.

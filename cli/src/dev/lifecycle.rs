@@ -1,25 +1,20 @@
-//! The verbs of `cluster dev`.
-
-mod lvm;
+//! Starts, signals and stops the processes of a dev cluster.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use clap::{Args, Subcommand, ValueEnum};
 use client::control::{ControlClient, ControlConfig, ControlError};
 use node::control::config::PoolIo;
 use node::lvm::Target;
 use proto::cluster::{ClusterStatus, Pool, Role};
 use rustix::process::Signal;
-use serde_json::json;
 use tokio::time::Instant;
 
 use super::layout::{Dev, Kind, Part, Shape, addresses};
-use super::ports;
-use super::process::State;
-use crate::daemon::StopSignals;
+use super::{lvm, ports};
 use crate::failure::{Failure, Outcome};
 use crate::status::pools;
 use crate::{render, size};
@@ -39,75 +34,6 @@ const KILL_PATIENCE: Duration = Duration::from_secs(10);
 const HAND_OVER_PATIENCE: Duration = Duration::from_secs(4);
 /// Between two looks at what is coming up.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
-
-/// `cluster dev`.
-#[derive(Debug, Args)]
-pub struct DevArgs {
-    #[command(subcommand)]
-    command: DevCommand,
-}
-
-#[derive(Debug, Subcommand)]
-enum DevCommand {
-    /// Start a cluster of separate processes on loopback, on files or LVM; or start the one in DIR again
-    Up(Up),
-    /// Close everything cleanly: gateways first, then nodes and witnesses
-    Down(Dir),
-    /// Send a signal to one process
-    Kill {
-        /// node-1, witness-1, gateway-1, ...
-        name: String,
-        /// Which signal
-        #[arg(long, value_enum, default_value = "KILL", ignore_case = true)]
-        signal: SignalName,
-        #[command(flatten)]
-        dir: Dir,
-    },
-    /// Start one process that is down
-    Start {
-        /// node-1, witness-1, gateway-1, ...
-        name: String,
-        #[command(flatten)]
-        dir: Dir,
-    },
-    /// Show the processes
-    Ps {
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
-        #[command(flatten)]
-        dir: Dir,
-    },
-}
-
-#[derive(Debug, Args)]
-struct Dir {
-    /// The cluster's directory
-    #[arg(long)]
-    dir: PathBuf,
-}
-
-#[derive(Clone, Copy, Debug, ValueEnum)]
-#[value(rename_all = "UPPER")]
-enum SignalName {
-    Kill,
-    Term,
-    Int,
-    Stop,
-    Cont,
-}
-
-impl SignalName {
-    fn signal(self) -> Signal {
-        match self {
-            Self::Kill => Signal::KILL,
-            Self::Term => Signal::TERM,
-            Self::Int => Signal::INT,
-            Self::Stop => Signal::STOP,
-            Self::Cont => Signal::CONT,
-        }
-    }
-}
 
 /// `cluster dev up`.
 #[derive(Clone, Debug, Args)]
@@ -237,53 +163,6 @@ impl Up {
 fn differs(dev: &Dev, flag: &str, asked: &str, has: &str) -> Failure {
     Failure::new(format!("{} holds a cluster with {flag} {has}, not {asked}", dev.dir().display()))
         .next(format!("leave {flag} out to start it as it is, or give another --dir"))
-}
-
-/// `cluster dev`.
-///
-/// # Errors
-/// See the verbs.
-pub async fn run(args: DevArgs) -> Outcome {
-    match args.command {
-        DevCommand::Up(args) => {
-            let mut stop = StopSignals::catch()?;
-            let dev = tokio::select! {
-                dev = up(&args) => dev?,
-                signal = stop.next() => {
-                    return Err(Failure::new(format!("interrupted by {signal}; what was started has been ended")));
-                }
-            };
-            for part in dev.of(Kind::Gateway) {
-                let portal = part.data.expect("a gateway has a portal");
-                eprintln!("{} serves initiators at {portal}", part.name);
-            }
-            render::line(format!("export MD99_CONFIG={}", shell_word(&dev.config_path().display().to_string())));
-            Ok(())
-        }
-        DevCommand::Down(args) => {
-            let dev = Dev::open(&args.dir)?;
-            let report = tokio::task::spawn_blocking(move || down(&dev)).await.expect("down does not panic")?;
-            report.iter().for_each(|line| eprintln!("{line}"));
-            Ok(())
-        }
-        DevCommand::Kill { name, signal, dir } => {
-            let dev = Dev::open(&dir.dir)?;
-            kill(&dev, dev.part(&name)?, signal.signal())
-        }
-        DevCommand::Start { name, dir } => {
-            let dev = Dev::open(&dir.dir)?;
-            start(&dev, dev.part(&name)?).await
-        }
-        DevCommand::Ps { json, dir } => {
-            ps(&Dev::open(&dir.dir)?, json);
-            Ok(())
-        }
-    }
-}
-
-fn shell_word(text: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+,:@%".contains(c);
-    if text.chars().all(plain) { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
 
 /// Starts what the directory holds, or a new cluster in it, and waits until it is ready.
@@ -527,59 +406,9 @@ pub fn down(dev: &Dev) -> Outcome<Vec<String>> {
     Ok(report)
 }
 
-fn ps(dev: &Dev, json: bool) {
-    let look = |part: &Part| {
-        let process = dev.process(part);
-        let state = process.as_ref().map_or(State::Down, super::process::Identity::state);
-        (process.filter(|_| state != State::Down), state)
-    };
-    if json {
-        let parts: Vec<_> = dev
-            .parts()
-            .iter()
-            .map(|part| {
-                let (process, state) = look(part);
-                json!({
-                    "name": part.name,
-                    "role": part.kind,
-                    "state": state,
-                    "pid": process.as_ref().map(|process| process.pid),
-                    "resident_bytes": process.as_ref().map(|process| process.resident_bytes()),
-                    "control": part.control,
-                    "data": if part.kind == Kind::Node { part.data } else { None },
-                    "portal": if part.kind == Kind::Gateway { part.data } else { None },
-                    "config": dev.config_file(part),
-                    "log": dev.log_file(part),
-                })
-            })
-            .collect();
-        return render::json(&parts);
-    }
-    let rows = dev.parts().iter().map(|part| {
-        let (process, state) = look(part);
-        [
-            part.name.clone(),
-            part.kind.word().into(),
-            state.to_string(),
-            process.as_ref().map_or("-".into(), |process| process.pid.to_string()),
-            process.as_ref().map_or("-".into(), |process| size::show(process.resident_bytes())),
-            part.control.to_string(),
-            part.data.map_or("-".into(), |addr| addr.to_string()),
-            dev.log_file(part).display().to_string(),
-        ]
-    });
-    render::line(render::table(["NAME", "ROLE", "STATE", "PID", "RESIDENT", "CONTROL", "DATA/PORTAL", "LOG"], rows));
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn paths_are_quoted_for_the_shell_where_they_must_be() {
-        assert_eq!(shell_word("/tmp/d-1/cluster.toml"), "/tmp/d-1/cluster.toml");
-        assert_eq!(shell_word("/tmp/a b/it's"), r"'/tmp/a b/it'\''s'");
-    }
 
     #[test]
     fn a_dev_cluster_stays_on_loopback_and_within_five_voters() {

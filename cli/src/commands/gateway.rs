@@ -1,0 +1,96 @@
+//! `cluster gateway`, `list-gateways` and `remove-gateway`.
+
+use std::path::Path;
+
+use clap::Args;
+use client::control::ControlError;
+use client::gateway::{GatewayConfig, GatewayError};
+use proto::cluster::Refusal;
+use serde_json::json;
+
+use crate::config::Cluster;
+use crate::daemon::{DaemonArgs, StopSignals, end_on_panic, open_many_files};
+use crate::failure::{Failure, Outcome};
+use crate::gateway::is_up;
+use crate::{render, status};
+
+/// `cluster list-gateways`.
+#[derive(Debug, Args)]
+pub struct ListArgs {
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// `cluster remove-gateway`.
+#[derive(Debug, Args)]
+pub struct RemoveArgs {
+    /// The gateway's name
+    name: String,
+}
+
+/// `cluster gateway`: runs until told to stop, then closes its sessions.
+///
+/// # Errors
+/// A configuration that makes no sense, or an address in use.
+pub async fn daemon(config: Option<&Path>, args: DaemonArgs) -> Outcome {
+    args.apply();
+    let path =
+        config.ok_or_else(|| Failure::usage("a gateway needs its configuration").next("give --config gateway.toml"))?;
+    let text = std::fs::read_to_string(path).map_err(|error| Failure::path(path, "cannot read", error))?;
+    let mut config: GatewayConfig =
+        toml::from_str(&text).map_err(|error| Failure::path(path, "is not a gateway's configuration", error))?;
+    config.insecure |= args.insecure;
+    let name = config.name.clone();
+    let stop = StopSignals::catch()?;
+    end_on_panic();
+    open_many_files();
+    client::gateway::run(config, stop.ready_until_stopped()).await.map_err(|error| {
+        let failure = Failure::new(format!("{name}: {error}"));
+        match error {
+            GatewayError::Insecure { .. } => failure.next("pass --insecure if the network is trusted"),
+            GatewayError::Listen { .. } => failure.next("see what listens there, for example with `ss -ltnp`"),
+            _ => failure,
+        }
+    })
+}
+
+/// `cluster list-gateways`.
+///
+/// # Errors
+/// When nobody answers.
+pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
+    let status = Cluster::find(config)?.status(true).await?;
+    if args.json {
+        let all = status::as_json(&status);
+        render::json(&json!({"stale": all["stale"], "gateways": all["gateways"]}));
+    } else {
+        render::warn_stale(status.stale);
+        render::line(status::gateway_table(&status));
+    }
+    Ok(())
+}
+
+/// `cluster remove-gateway`.
+///
+/// # Errors
+/// When it is up, is to serve a volume, or is not known.
+pub async fn remove(config: Option<&Path>, args: RemoveArgs) -> Outcome {
+    let cluster = Cluster::find(config)?;
+    let name = &args.name;
+    if is_up(&cluster.status(false).await?, name) {
+        return Err(Failure::new(format!("{name} is up")).next("stop it first: it would make itself known again"));
+    }
+    let removed = cluster.control.remove_gateway(name).await;
+    removed.map_err(|error| {
+        let failure = Failure::control(&format!("removing {name}"), &error);
+        match error {
+            ControlError::Refused(Refusal::Invalid { .. }) => {
+                failure.next("serve its volumes elsewhere (`cluster export-volume`), or unexport them")
+            }
+            _ => failure,
+        }
+    })?;
+    render::line(format!("{name} is forgotten"));
+    Ok(())
+}

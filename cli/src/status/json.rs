@@ -1,0 +1,77 @@
+//! The status as JSON.
+
+use proto::cluster::*;
+use serde_json::{Value, json};
+
+use super::health::{Owner, heard, judge, owner};
+use super::name;
+use crate::versions;
+
+/// A volume as JSON: the metadata, and what its owner reports.
+pub fn volume_json(status: &ClusterStatus, volume: &VolumeInfo) -> Value {
+    let mut value = serde_json::to_value(volume).expect("plain values");
+    let (heard, session) = match owner(status, volume) {
+        Owner::Heard(session) => (true, Some(session)),
+        Owner::Silent(session) => (false, session),
+        Owner::None => (false, None),
+    };
+    value["iqn"] = json!(client::iscsi::iqn(&volume.name));
+    value["portal"] =
+        json!(volume.export.as_ref().and_then(|name| status.view.gateway(name)).map(|gateway| &gateway.portal));
+    value["owner_heard"] = json!(heard);
+    value["owner_heard_unix_ms"] = json!(session.map(|session| session.heard_unix_ms));
+    value["report"] = json!(session.map(|session| &session.report));
+    value
+}
+
+/// The whole status as JSON.
+pub fn as_json(status: &ClusterStatus) -> Value {
+    let verdict = judge(status);
+    let view = &status.view;
+    let members: Vec<Value> = view
+        .members
+        .iter()
+        .map(|member| {
+            let known = status.members.iter().find(|known| known.id == member.id);
+            let mut value = serde_json::to_value(member).expect("plain values");
+            value["up"] = json!(known.map(|known| known.up));
+            value["since_unix_ms"] = json!(known.and_then(|known| known.since_unix_ms));
+            value["matched"] = json!(known.map(|known| known.matched));
+            versions::add_daemon_json(&mut value, known.and_then(|known| known.software.as_ref()));
+            value
+        })
+        .collect();
+    let gateways: Vec<Value> = view
+        .gateways
+        .iter()
+        .map(|gateway| {
+            let known = status.gateways.iter().find(|known| known.name == gateway.name);
+            let heard_ms = known.and_then(|known| known.heard_unix_ms);
+            let mut value = serde_json::to_value(gateway).expect("plain values");
+            value["heard_unix_ms"] = json!(heard_ms);
+            value["up"] = if status.stale { Value::Null } else { json!(heard(status, heard_ms)) };
+            versions::add_daemon_json(&mut value, known.and_then(|known| known.software.as_ref()));
+            value
+        })
+        .collect();
+    let mut value = json!({
+        "health": verdict.health.to_string(),
+        "why": verdict.why,
+        "stale": status.stale,
+        "cluster": view.id,
+        "name": view.name,
+        "revision": view.revision,
+        "leader": status.leader.map(|leader| name(view, leader)),
+        "leader_since_unix_ms": status.leader_since_unix_ms,
+        "term": status.term,
+        "applied": status.applied,
+        "answered_by": name(view, status.answered_by),
+        "now_unix_ms": status.now_unix_ms,
+        "members": members,
+        "pools": view.pools,
+        "gateways": gateways,
+        "volumes": view.volumes.iter().map(|volume| volume_json(status, volume)).collect::<Vec<_>>(),
+    });
+    versions::add_cluster_json(&mut value, status);
+    value
+}

@@ -1,0 +1,213 @@
+use super::*;
+use crate::versions;
+use proto::cluster::*;
+use proto::id::*;
+use proto::level::{FeatureLevel, Software};
+use serde_json::Value;
+use uuid::Uuid;
+
+fn status() -> ClusterStatus {
+    let replica = |n: u128, node| ReplicaInfo {
+        id: ReplicaId(Uuid::from_u128(n)),
+        node: NodeId(node),
+        pool: "pool-1".into(),
+        ready: true,
+        failure: None,
+    };
+    let replicas: Vec<ReplicaInfo> = (1..=3).map(|n| replica(n.into(), n)).collect();
+    let mirror = MirrorInfo {
+        id: MirrorId(Uuid::from_u128(9)),
+        size: 1 << 30,
+        in_sync: InSyncSet {
+            version: SetVersion(1),
+            members: replicas.iter().map(|r| r.id).collect(),
+            awaited: vec![],
+        },
+        replicas,
+    };
+    let volume = VolumeInfo {
+        id: VolumeId(Uuid::from_u128(7)),
+        name: "tank".into(),
+        size: 1 << 30,
+        replicas: 3,
+        chunk_size: 256 << 10,
+        min_in_sync: 1,
+        write_cache: true,
+        state: VolumeState::Ready,
+        mirrors: vec![mirror],
+        export: Some("gateway-1".into()),
+        session: VolumeSession {
+            epoch: Epoch(4),
+            state: SessionState::Open { gateway: "gateway-1".into() },
+            settled: true,
+        },
+        recover_unix_ms: None,
+        resync_limit: None,
+        created_unix_ms: 1,
+    };
+    let member = |id| Member {
+        id: NodeId(id),
+        name: format!("node-{id}"),
+        role: Role::Node,
+        control_addr: "127.0.0.1:1".into(),
+        data_addr: "127.0.0.1:2".into(),
+    };
+    let report = |n: u128| ReplicaReport {
+        replica: ReplicaId(Uuid::from_u128(n)),
+        condition: ReplicaCondition::InSync,
+        since_unix_ms: 0,
+        regions_todo: 0,
+        regions_total: 0,
+        bytes_copied: 0,
+        bytes_per_second: 0,
+        eta_ms: None,
+        reason: String::new(),
+    };
+    ClusterStatus {
+        view: ClusterView {
+            id: ClusterId(Uuid::from_u128(5)),
+            name: "dev".into(),
+            revision: 12,
+            feature_level: FeatureLevel::SUPPORTED,
+            stale: false,
+            members: (1..=3).map(member).collect(),
+            pools: Vec::new(),
+            gateways: vec![GatewayInfo {
+                name: "gateway-1".into(),
+                control_addr: "127.0.0.1:3".into(),
+                portal: "127.0.0.1:4".into(),
+            }],
+            volumes: vec![volume],
+        },
+        stale: false,
+        leader: Some(NodeId(1)),
+        leader_since_unix_ms: Some(90_000),
+        term: 3,
+        applied: 12,
+        members: (1..=3)
+            .map(|id| MemberStatus { id: NodeId(id), up: true, since_unix_ms: Some(10), matched: 12, software: None })
+            .collect(),
+        gateways: vec![GatewayStatus { name: "gateway-1".into(), heard_unix_ms: Some(99_500), software: None }],
+        sessions: vec![SessionStatus {
+            volume: VolumeId(Uuid::from_u128(7)),
+            epoch: Epoch(4),
+            heard_unix_ms: 99_500,
+            report: SessionReport {
+                mirrors: vec![MirrorReport {
+                    mirror: MirrorId(Uuid::from_u128(9)),
+                    replicas: (1..=3).map(report).collect(),
+                    waiting: None,
+                    in_flight: 0,
+                    dirty_regions: 2,
+                }],
+            },
+        }],
+        answered_by: NodeId(1),
+        now_unix_ms: 100_000,
+    }
+}
+
+#[test]
+fn all_present_is_healthy() {
+    assert_eq!(judge(&status()), Verdict { health: Health::Healthy, why: Vec::new() });
+}
+
+#[test]
+fn pool_problems_degrade_health_and_notes_do_not() {
+    let verdict = |level, detail| {
+        let mut status = status();
+        status.view.feature_level = level;
+        let (name, kind, path) = ("disk".into(), "lvm".into(), "vg".into());
+        status.view.pools.push(Pool { node: NodeId(1), name, kind, path, capacity: 0, free: 0, detail });
+        let Verdict { health, why } = judge(&status);
+        format!("{health} {}", why.join("; "))
+    };
+    let noted = PoolDetail { notes: vec!["kept".into()], ..PoolDetail::default() };
+    assert_eq!(verdict(FeatureLevel::LVM_POOLS, Some(noted)), "HEALTHY pool disk of node-1: kept");
+    let full = PoolDetail { problems: vec!["full".into()], ..PoolDetail::default() };
+    assert_eq!(verdict(FeatureLevel::LVM_POOLS, Some(full)), "DEGRADED pool disk of node-1: full");
+    let waiting = verdict(FeatureLevel::BASE, None);
+    assert!(waiting.starts_with("DEGRADED") && waiting.ends_with("`cluster finish-upgrade`"), "{waiting}");
+}
+
+#[test]
+fn an_unfinished_upgrade_is_healthy_and_names_the_next_step() {
+    let software = |level, version: &str| Some(Software { level: FeatureLevel(level), version: version.into() });
+    let mut status = status();
+    status.view.feature_level = FeatureLevel::BASE;
+    status.members.iter_mut().for_each(|member| member.software = software(2, "0.2.0"));
+    status.members[2].software = software(1, "0.1.0");
+    assert_eq!(judge(&status).health, Health::Healthy);
+    assert_eq!(
+        versions::lines(&status),
+        [
+            "feature level 1, mixed versions:",
+            "  0.1.0 (level 1): node-3",
+            "  0.2.0 (level 2): node-1, node-2",
+            "  next: upgrade and restart node-3, then run `cluster finish-upgrade` to raise the feature level to 2",
+        ]
+    );
+    status.members[2].software = software(2, "0.2.0");
+    assert_eq!(as_json(&status)["upgrade_next"], "run `cluster finish-upgrade` to raise the feature level to 2");
+    status.view.feature_level = FeatureLevel(2);
+    assert_eq!(versions::lines(&status), ["feature level 2, md99 0.2.0"]);
+}
+
+#[test]
+fn the_worst_thing_known_decides_and_everything_is_said() {
+    let mut degraded = status();
+    degraded.members[1].up = false;
+    degraded.members[1].since_unix_ms = Some(88_000);
+    let replica = &mut degraded.sessions[0].report.mirrors[0].replicas[1];
+    replica.condition = ReplicaCondition::Missing;
+    replica.since_unix_ms = 88_000;
+    replica.reason = "connection lost".into();
+    assert_eq!(judge(&degraded).health, Health::Degraded);
+    let shown = text(&degraded);
+    assert!(shown.contains("node-2 is down since 12 s"), "{shown}");
+    assert!(shown.contains("missing since 12 s (connection lost)"), "{shown}");
+
+    let mut waiting = degraded.clone();
+    waiting.sessions[0].report.mirrors[0].waiting = Some("no replica can be reached".into());
+    assert_eq!(judge(&waiting).health, Health::Waiting);
+    assert!(text(&waiting).contains("waits: no replica can be reached"));
+
+    let mut silent = status();
+    silent.sessions[0].heard_unix_ms = 80_000;
+    assert_eq!(judge(&silent).health, Health::Waiting);
+    assert!(text(&silent).contains("last heard 20 s ago"));
+}
+
+#[test]
+fn a_replica_that_left_the_set_is_not_called_in_sync_by_an_older_report() {
+    let mut left = status();
+    left.view.volumes[0].mirrors[0].in_sync.members.pop();
+    assert_eq!(judge(&left).why, ["volume tank: 1 of 3 replicas not in sync"]);
+    left.sessions[0].report.mirrors.clear();
+    assert_eq!(judge(&left).health, Health::Degraded, "before the first report too");
+}
+
+#[test]
+fn a_stale_answer_says_so_first() {
+    let mut stale = status();
+    stale.stale = true;
+    stale.leader = None;
+    stale.members.clear();
+    stale.gateways.clear();
+    stale.sessions.clear();
+    let shown = text(&stale);
+    assert!(shown.starts_with("NO QUORUM"), "{shown}");
+    assert!(shown.contains("stale, no quorum"), "{shown}");
+    assert_eq!(as_json(&stale)["members"][0]["up"], Value::Null);
+}
+
+#[test]
+fn a_joining_replica_shows_progress_rate_and_time_left() {
+    let mut joining = status();
+    let replica = &mut joining.sessions[0].report.mirrors[0].replicas[2];
+    replica.condition = ReplicaCondition::Joining;
+    (replica.regions_todo, replica.regions_total) = (30, 40);
+    (replica.bytes_copied, replica.bytes_per_second, replica.eta_ms) = (10 << 20, 5 << 20, Some(6_000));
+    let shown = text(&joining);
+    assert!(shown.contains("joining 25%, 10 MiB copied, 5 MiB/s, 6 s left"), "{shown}");
+}

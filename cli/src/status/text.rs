@@ -1,0 +1,174 @@
+//! The status as text and tables.
+
+use std::time::Duration;
+
+use proto::cluster::*;
+
+use super::health::{Owner, Standing, heard, judge, last_report, owner, standing};
+use super::{allotted, member_state, name, place};
+use crate::{render, size, versions};
+
+/// Where a replica stands, in words.
+fn standing_words(now_unix_ms: u64, standing: &Standing<'_>) -> String {
+    let since = |word: &str, report: &ReplicaReport| {
+        let reason = if report.reason.is_empty() { String::new() } else { format!(" ({})", report.reason) };
+        format!("{word} since {}{reason}", render::ago(now_unix_ms, report.since_unix_ms))
+    };
+    match standing {
+        Standing::Failed(failure) => format!("cannot be created: {failure}"),
+        Standing::Creating => "being created".into(),
+        Standing::Ready => "ready".into(),
+        Standing::InSync(true) => "in sync".into(),
+        Standing::InSync(false) => "in sync (last committed)".into(),
+        Standing::NotInSync => "not in sync".into(),
+        Standing::Missing(report) => since("missing", report),
+        Standing::Refused(report) => since("refused", report),
+        Standing::Joining(report) => {
+            let done = report.regions_total.saturating_sub(report.regions_todo);
+            let percent = done * 100 / report.regions_total.max(1);
+            let left = report.eta_ms.map(|eta| format!(", {} left", render::span(Duration::from_millis(eta))));
+            let reason = if report.reason.is_empty() { String::new() } else { format!(" ({})", report.reason) };
+            format!(
+                "joining {percent}%, {} copied, {}/s{}{reason}",
+                size::show(report.bytes_copied),
+                size::show(report.bytes_per_second),
+                left.unwrap_or_default()
+            )
+        }
+    }
+}
+
+/// The mirrors of a volume, a row for each replica.
+pub fn mirror_table(status: &ClusterStatus, volume: &VolumeInfo) -> String {
+    let session = last_report(status, volume);
+    let rows = volume.mirrors.iter().enumerate().flat_map(|(index, mirror)| {
+        let report = session.and_then(|session| session.report.mirrors.iter().find(|known| known.mirror == mirror.id));
+        let serves = match report {
+            Some(MirrorReport { waiting: Some(waiting), .. }) => format!("waits: {waiting}"),
+            Some(_) => "serving".into(),
+            None => "-".into(),
+        };
+        let dirty = report.map_or("-".into(), |report| report.dirty_regions.to_string());
+        mirror.replicas.iter().enumerate().map(move |(at, replica)| {
+            let first = |text: String| if at == 0 { text } else { String::new() };
+            [
+                first(index.to_string()),
+                first(serves.clone()),
+                first(dirty.clone()),
+                place(&status.view, replica),
+                standing_words(status.now_unix_ms, &standing(mirror, replica, session)),
+            ]
+        })
+    });
+    render::table(["MIRROR", "STATE", "DIRTY", "REPLICA", "REPLICA STATE"], rows)
+}
+
+/// Who has it open, in words.
+pub fn owner_words(status: &ClusterStatus, volume: &VolumeInfo) -> String {
+    let epoch = volume.session.epoch;
+    match (owner(status, volume), &volume.session.state) {
+        (_, SessionState::Never) => "never opened".into(),
+        (_, SessionState::Closed { gateway, clean }) => {
+            let how = if *clean { "cleanly" } else { "with regions left to reconcile" };
+            format!("closed {how} by {gateway} (epoch {epoch})")
+        }
+        (Owner::Heard(_), SessionState::Open { gateway }) => format!("open on {gateway} (epoch {epoch})"),
+        (Owner::Silent(Some(session)), SessionState::Open { gateway }) => {
+            let ago = render::ago(status.now_unix_ms, session.heard_unix_ms);
+            format!("open on {gateway} (epoch {epoch}), which was last heard {ago} ago")
+        }
+        (_, SessionState::Open { gateway }) => format!("open on {gateway} (epoch {epoch}), not heard"),
+    }
+}
+
+/// The whole status as text.
+pub fn text(status: &ClusterStatus) -> String {
+    let verdict = judge(status);
+    let view = &status.view;
+    let mut out = vec![format!("{}  cluster {} ({})", verdict.health, view.name, view.id)];
+    out.extend(verdict.why.iter().map(|why| format!("  - {why}")));
+    let leads = match (status.stale, status.leader) {
+        (false, Some(leader)) => {
+            let since =
+                status.leader_since_unix_ms.map(|since| format!(" since {}", render::ago(status.now_unix_ms, since)));
+            format!("{} leads{}", name(view, leader), since.unwrap_or_default())
+        }
+        _ => "nobody is known to lead".into(),
+    };
+    out.push(format!("{leads}, term {}, revision {}", status.term, view.revision));
+    out.extend(versions::lines(status));
+    out.push(String::new());
+    out.push(member_table(status, |_| true));
+    if !view.gateways.is_empty() {
+        out.push(String::new());
+        out.push(gateway_table(status));
+    }
+    for volume in &view.volumes {
+        let export = volume.export.as_deref().map_or("not exported".into(), |gateway| format!("exported by {gateway}"));
+        out.push(String::new());
+        out.push(format!(
+            "volume {}: {}, {}, {}, {}",
+            volume.name,
+            size::show(volume.size),
+            volume.state,
+            export,
+            owner_words(status, volume)
+        ));
+        if volume.recover_unix_ms.is_some() {
+            out.push("  a forced recovery was asked for and is not finished".into());
+        }
+        out.push(mirror_table(status, volume));
+    }
+    if view.volumes.is_empty() {
+        out.push("\nno volumes".into());
+    }
+    out.join("\n")
+}
+
+/// Members and their pools' sums.
+pub fn member_table(status: &ClusterStatus, wanted: impl Fn(&Member) -> bool) -> String {
+    let view = &status.view;
+    let rows = view.members.iter().filter(|member| wanted(member)).map(|member| {
+        let (state, since) = member_state(status, member.id);
+        let pools: Vec<&Pool> = view.pools.iter().filter(|pool| pool.node == member.id).collect();
+        let dash = |text: String| if text.is_empty() { "-".to_owned() } else { text };
+        let storage = member.role == Role::Node;
+        [
+            member.name.clone(),
+            member.role.to_string(),
+            state.into(),
+            since,
+            member.control_addr.clone(),
+            dash(member.data_addr.clone()),
+            if storage { pools.len().to_string() } else { "-".into() },
+            if storage { size::show(pools.iter().map(|pool| pool.capacity).sum()) } else { "-".into() },
+            if storage { size::show(allotted(view, |node, _| node == member.id)) } else { "-".into() },
+        ]
+    });
+    render::table(["MEMBER", "ROLE", "STATE", "SINCE", "CONTROL", "DATA", "POOLS", "CAPACITY", "ALLOTTED"], rows)
+}
+
+/// Gateways and what they serve.
+pub fn gateway_table(status: &ClusterStatus) -> String {
+    let rows = status.view.gateways.iter().map(|gateway| {
+        let known =
+            status.gateways.iter().find(|known| known.name == gateway.name).and_then(|known| known.heard_unix_ms);
+        let state = match (status.stale, heard(status, known)) {
+            (true, _) => "unknown",
+            (_, true) => "up",
+            (_, false) => "silent",
+        };
+        let since = known.map_or("-".into(), |heard| format!("{} ago", render::ago(status.now_unix_ms, heard)));
+        let exports = status.view.volumes.iter().filter(|volume| volume.export.as_ref() == Some(&gateway.name));
+        let exports: Vec<&str> = exports.map(|volume| volume.name.as_str()).collect();
+        [
+            gateway.name.clone(),
+            state.into(),
+            since,
+            gateway.control_addr.clone(),
+            gateway.portal.clone(),
+            if exports.is_empty() { "-".into() } else { exports.join(", ") },
+        ]
+    });
+    render::table(["GATEWAY", "STATE", "HEARD", "CONTROL", "PORTAL", "VOLUMES"], rows)
+}
