@@ -1,5 +1,6 @@
 //! How it is shown: one document, and a table made of it.
 
+use procfs::{CpuInfo, Current, LoadAverage, Meminfo};
 use serde::Serialize;
 use serde::ser::{SerializeStruct, Serializer};
 
@@ -69,16 +70,10 @@ pub struct Machine {
     pub load_average: String,
 }
 
-fn proc_line(path: &str, key: &str) -> Option<String> {
-    let text = std::fs::read_to_string(path).ok()?;
-    let line = text.lines().find(|line| line.starts_with(key))?;
-    Some(line.split_once(':')?.1.trim().to_owned())
-}
-
 /// The load of 1, 5 and 15 minutes.
 pub fn load_average() -> String {
-    let text = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
-    text.split_ascii_whitespace().take(3).collect::<Vec<_>>().join(" ")
+    let show = |load: LoadAverage| format!("{:.2} {:.2} {:.2}", load.one, load.five, load.fifteen);
+    LoadAverage::current().map(show).unwrap_or_default()
 }
 
 impl Machine {
@@ -86,12 +81,12 @@ impl Machine {
     pub fn look() -> Self {
         let uname = rustix::system::uname();
         let word = |text: &std::ffi::CStr| text.to_string_lossy().into_owned();
-        let kib = proc_line("/proc/meminfo", "MemTotal").and_then(|text| text.split(' ').next()?.parse::<u64>().ok());
+        let model = CpuInfo::current().ok().and_then(|info| info.model_name(0).map(str::to_owned));
         Self {
             host: word(uname.nodename()),
-            processor: proc_line("/proc/cpuinfo", "model name").unwrap_or_else(|| word(uname.machine())),
+            processor: model.unwrap_or_else(|| word(uname.machine())),
             processors: std::thread::available_parallelism().map_or(1, usize::from),
-            memory_bytes: kib.unwrap_or(0) << 10,
+            memory_bytes: Meminfo::current().map_or(0, |memory| memory.mem_total),
             kernel: format!("{} {}", word(uname.sysname()), word(uname.release())),
             load_average: load_average(),
         }

@@ -1,7 +1,6 @@
 //! What processes take: processor time and memory, from /proc.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::time::Duration;
 
 use crate::failure::{Failure, Outcome};
@@ -19,7 +18,7 @@ struct Process {
     /// User and system time of all its threads, also of those that have ended; in steps of 10 ms.
     coarse: Duration,
     /// Of each thread, to the nanosecond.
-    threads: BTreeMap<String, Duration>,
+    threads: BTreeMap<i32, Duration>,
 }
 
 /// `1,2,3`, or `-` for none.
@@ -33,9 +32,9 @@ pub fn parse(text: &str) -> Outcome<Vec<u32>> {
     let pids = text.split(',').map(|pid| {
         let bad = || Failure::usage(format!("--pids {text}: {pid:?} is no process id")).next("write --pids 1,2,3");
         let pid: u32 = pid.trim().parse().map_err(|_| bad())?;
-        match fs::exists(format!("/proc/{pid}/stat")) {
-            Ok(true) => Ok(pid),
-            _ => Err(Failure::new(format!("--pids {text}: there is no process {pid}"))),
+        match open(pid) {
+            Some(_) => Ok(pid),
+            None => Err(Failure::new(format!("--pids {text}: there is no process {pid}"))),
         }
     });
     pids.collect()
@@ -48,19 +47,10 @@ impl Reading {
         let each = pids
             .iter()
             .map(|pid| {
-                let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-                // The name, in parentheses, may hold anything.
-                let fields: Vec<u64> = stat
-                    .rsplit_once(')')
-                    .map_or("", |(_, rest)| rest)
-                    .split_ascii_whitespace()
-                    .map(|field| field.parse().unwrap_or(0))
-                    .collect();
-                let field = |n: usize| fields.get(n - 3).copied().unwrap_or(0);
-                let (ticks, page) = (rustix::param::clock_ticks_per_second().max(1), rustix::param::page_size() as u64);
-                resident_bytes += field(24) * page;
-                let coarse = Duration::from_secs_f64((field(14) + field(15)) as f64 / ticks as f64);
-                Process { coarse, threads: threads(*pid) }
+                let Some((process, stat)) = open(*pid) else { return Process::default() };
+                resident_bytes += stat.rss * procfs::page_size();
+                let seconds = (stat.utime + stat.stime) as f64 / procfs::ticks_per_second().max(1) as f64;
+                Process { coarse: Duration::from_secs_f64(seconds), threads: threads(&process) }
             })
             .collect();
         Self { each, resident_bytes }
@@ -90,14 +80,17 @@ impl Reading {
     }
 }
 
-fn threads(pid: u32) -> BTreeMap<String, Duration> {
-    let Ok(tasks) = fs::read_dir(format!("/proc/{pid}/task")) else { return BTreeMap::new() };
-    let times = tasks.flatten().filter_map(|task| {
-        let text = fs::read_to_string(task.path().join("schedstat")).ok()?;
-        let nanos = text.split_ascii_whitespace().next()?.parse().ok()?;
-        Some((task.file_name().to_string_lossy().into_owned(), Duration::from_nanos(nanos)))
-    });
-    times.collect()
+fn open(pid: u32) -> Option<(procfs::process::Process, procfs::process::Stat)> {
+    let process = procfs::process::Process::new(pid.try_into().ok()?).ok()?;
+    let stat = process.stat().ok()?;
+    Some((process, stat))
+}
+
+fn threads(process: &procfs::process::Process) -> BTreeMap<i32, Duration> {
+    let Ok(tasks) = process.tasks() else { return BTreeMap::new() };
+    let time =
+        |task: procfs::process::Task| Some((task.tid, Duration::from_nanos(task.schedstat().ok()?.sum_exec_runtime)));
+    tasks.flatten().filter_map(time).collect()
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use procfs::process::{Process, Stat};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use serde::{Deserialize, Serialize};
@@ -50,22 +51,12 @@ impl std::fmt::Display for State {
     }
 }
 
-struct Stat {
-    state: char,
-    started_ticks: u64,
-}
-
-/// `/proc/PID/stat`; the name in parentheses may hold anything.
 fn stat(pid: i32) -> Option<Stat> {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    let fields: Vec<&str> = text[text.rfind(')')? + 1..].split_whitespace().collect();
-    Some(Stat { state: fields.first()?.chars().next()?, started_ticks: fields.get(19)?.parse().ok()? })
+    Process::new(pid).and_then(|process| process.stat()).ok()
 }
 
 fn boot() -> Outcome<String> {
-    let path = Path::new("/proc/sys/kernel/random/boot_id");
-    let text = std::fs::read_to_string(path).map_err(|error| Failure::path(path, "cannot read", error))?;
-    Ok(text.trim().to_owned())
+    procfs::sys::kernel::random::boot_id().map_err(|error| Failure::new(format!("cannot read the boot id: {error}")))
 }
 
 /// Whether all threads of a process have ended, though its parent may not have noticed.
@@ -83,7 +74,7 @@ impl Identity {
     /// When `/proc` cannot be read or the process has ended already.
     pub fn of(pid: i32) -> Outcome<Self> {
         let stat = stat(pid).ok_or_else(|| Failure::new(format!("process {pid} ended at once")))?;
-        Ok(Self { pid, started_ticks: stat.started_ticks, boot: boot()? })
+        Ok(Self { pid, started_ticks: stat.starttime, boot: boot()? })
     }
 
     /// Reads a pid file; `None` where there is none, or one that is not whole.
@@ -105,7 +96,7 @@ impl Identity {
             return State::Down;
         }
         match stat(self.pid) {
-            Some(stat) if stat.started_ticks == self.started_ticks => match stat.state {
+            Some(stat) if stat.starttime == self.started_ticks => match stat.state {
                 // Its first thread has ended; others may still hold its sockets and locks.
                 'Z' | 'X' | 'x' if has_ended(self.pid) => State::Down,
                 'T' | 't' => State::Stopped,
@@ -117,9 +108,7 @@ impl Identity {
 
     /// Bytes of its memory that are resident; 0 when it is down.
     pub fn resident_bytes(&self) -> u64 {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid)).unwrap_or_default();
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-        let kib = line.and_then(|line| line.trim().strip_suffix(" kB")?.parse::<u64>().ok());
+        let kib = Process::new(self.pid).and_then(|process| process.status()).ok().and_then(|status| status.vmrss);
         if self.state() == State::Down { 0 } else { kib.unwrap_or(0) << 10 }
     }
 

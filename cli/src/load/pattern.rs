@@ -10,8 +10,6 @@
 
 use client::block::SECTOR;
 
-use super::rng::{Rng, mix};
-
 const LEN: usize = SECTOR as usize;
 const HEAD: usize = 16;
 
@@ -47,12 +45,20 @@ impl std::fmt::Display for Content {
     }
 }
 
+/// The SplitMix64 finaliser. Volumes keep this pattern across versions, so it must not depend on a library's generator.
+fn mix(mut z: u64) -> u64 {
+    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    z ^ (z >> 31)
+}
+
 fn mark(seed: u64) -> u32 {
     mix(seed ^ 0x6d64_3939) as u32 | 1
 }
 
-fn body(seed: u64, sector: u64, version: u32) -> Rng {
-    Rng::new(mix(seed ^ mix(sector ^ u64::from(version) << 40)))
+fn body(seed: u64, sector: u64, version: u32) -> impl Iterator<Item = [u8; 8]> {
+    let base = mix(seed ^ mix(sector ^ u64::from(version) << 40));
+    (1u64..).map(move |index| mix(base.wrapping_add(index.wrapping_mul(0x9e37_79b9_7f4a_7c15))).to_le_bytes())
 }
 
 /// Fills one sector.
@@ -64,9 +70,8 @@ pub fn fill(seed: u64, sector: u64, version: u32, out: &mut [u8]) {
     out[..4].copy_from_slice(&mark(seed).to_le_bytes());
     out[4..8].copy_from_slice(&version.to_le_bytes());
     out[8..16].copy_from_slice(&sector.to_le_bytes());
-    let mut body = body(seed, sector, version);
-    for word in out[HEAD..].chunks_exact_mut(8) {
-        word.copy_from_slice(&body.draw().to_le_bytes());
+    for (word, bytes) in out[HEAD..].chunks_exact_mut(8).zip(body(seed, sector, version)) {
+        word.copy_from_slice(&bytes);
     }
 }
 
@@ -82,8 +87,7 @@ pub fn read(seed: u64, sector: u64, bytes: &[u8]) -> Content {
     }
     let version = u32_at(4);
     let belongs = u64::from(u32_at(8)) | u64::from(u32_at(12)) << 32;
-    let mut body = body(seed, belongs, version);
-    if !bytes[HEAD..].chunks_exact(8).all(|word| word == body.draw().to_le_bytes()) {
+    if !bytes[HEAD..].chunks_exact(8).zip(body(seed, belongs, version)).all(|(word, expected)| word == expected) {
         return Content::Torn(version);
     }
     match belongs == sector {
