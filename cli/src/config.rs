@@ -1,4 +1,4 @@
-//! The small file by which every command finds its cluster.
+//! `cluster.toml`, which tells every command how to reach its cluster.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -10,18 +10,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::failure::{Failure, Outcome};
 
-/// Where it is looked for without `--config` and `MD99_CONFIG`.
+/// The path used without `--config` and `MD99_CONFIG`.
 pub const DEFAULT_PATH: &str = "/etc/md99/cluster.toml";
 
 /// `cluster.toml`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterConfig {
-    /// The cluster's name, for people.
+    /// The cluster's display name.
     pub name: String,
-    /// The cluster's id: a member of another one is not obeyed.
+    /// The cluster's id. Answers from another cluster are rejected.
     pub id: ClusterId,
-    /// `host:port` of members' control services; one that is up is enough.
+    /// `host:port` of the members' control services. One reachable member is enough.
     pub members: Vec<String>,
 }
 
@@ -29,7 +29,7 @@ impl ClusterConfig {
     /// Reads and checks a file.
     ///
     /// # Errors
-    /// When it is not there, not TOML, or names no member.
+    /// If the file is missing, is invalid or lists no member.
     pub fn load(path: &Path) -> Outcome<Self> {
         let text = std::fs::read_to_string(path).map_err(|error| {
             let missing = error.kind() == std::io::ErrorKind::NotFound;
@@ -44,25 +44,25 @@ impl ClusterConfig {
         let config: Self =
             toml::from_str(&text).map_err(|error| Failure::path(path, "is not a cluster configuration", error))?;
         if config.members.is_empty() {
-            return Err(Failure::path(path, "is not a cluster configuration", "it names no member"));
+            return Err(Failure::path(path, "is not a cluster configuration", "it lists no member"));
         }
         Ok(config)
     }
 
-    /// Writes it, whole or not at all.
+    /// Writes the file atomically.
     ///
     /// # Errors
-    /// When the file system says no.
+    /// If the file cannot be written.
     pub fn save(&self, path: &Path) -> Outcome {
         let text = toml::to_string(self).expect("a configuration is plain values");
         write_whole(path, &text)
     }
 }
 
-/// Writes a small file so that a reader finds either the old one or the new one.
+/// Replaces a small file atomically.
 ///
 /// # Errors
-/// When the file system says no.
+/// If the file cannot be written or renamed.
 pub fn write_whole(path: &Path, text: &str) -> Outcome {
     let beside = path.with_extension("new");
     std::fs::write(&beside, text)
@@ -72,16 +72,16 @@ pub fn write_whole(path: &Path, text: &str) -> Outcome {
 
 /// The cluster that a command works on.
 pub struct Cluster {
-    /// From where it is known.
+    /// The path of the cluster file.
     pub path: PathBuf,
-    /// What the file says.
+    /// The file's contents.
     pub config: ClusterConfig,
-    /// The way to its members.
+    /// The client for the members' control services.
     pub control: ControlClient,
 }
 
 impl Cluster {
-    /// Finds it by `--config`, `MD99_CONFIG`, or the default. Nothing is asked of it yet.
+    /// Loads the cluster file from `path` or the default path, without contacting the cluster.
     ///
     /// # Errors
     /// See [`ClusterConfig::load`].
@@ -89,7 +89,7 @@ impl Cluster {
         Self::with_patience(path, Duration::from_secs(15))
     }
 
-    /// The same, giving requests up after `patience`.
+    /// Like [`Self::find`], with `patience` as the timeout of each request.
     ///
     /// # Errors
     /// See [`ClusterConfig::load`].
@@ -101,10 +101,10 @@ impl Cluster {
         Ok(Self { path, config, control })
     }
 
-    /// The cluster's state. Refuses to speak about a cluster that is not the file's.
+    /// Fetches the cluster's status.
     ///
     /// # Errors
-    /// No answer, or another cluster's.
+    /// If no member answers, or the answer comes from another cluster.
     pub async fn status(&self, allow_stale: bool) -> Outcome<ClusterStatus> {
         let status = self
             .control
@@ -113,7 +113,7 @@ impl Cluster {
             .map_err(|error| Failure::control(&format!("cluster {}", self.config.name), &error))?;
         if status.view.id != self.config.id {
             return Err(Failure::new(format!(
-                "{}: is for cluster {}, but the members that it names belong to cluster {} ({})",
+                "{}: the file is for cluster {}, but the members it lists belong to cluster {} ({})",
                 self.path.display(),
                 self.config.id,
                 status.view.id,

@@ -1,5 +1,5 @@
-//! What the daemons share: their flags, and how they are told to stop. The first SIGTERM or Ctrl-C closes cleanly,
-//! the second ends the process at once.
+//! Flags and signal handling shared by the daemons. The first SIGTERM or Ctrl-C shuts down cleanly, and the second
+//! exits immediately.
 
 use std::process::exit;
 
@@ -13,22 +13,22 @@ use crate::failure::{Failure, Outcome};
 /// `cluster node` and `cluster gateway`.
 #[derive(Debug, Args)]
 pub struct DaemonArgs {
-    /// Listen elsewhere than on loopback, although nothing is authenticated or encrypted yet
+    /// Allow listening on addresses other than loopback; connections are not authenticated or encrypted
     #[arg(long)]
     pub insecure: bool,
-    /// Always sleep between requests: less processor time under light loads, but each request takes longer
+    /// Disable busy polling: less CPU time under light load, but higher latency
     #[arg(long, env = "MD99_NO_BUSY_POLL", value_parser = clap::builder::BoolishValueParser::new())]
     no_busy_poll: bool,
-    /// Begin a session of its own
+    /// Start a new process session (setsid)
     #[arg(long, hide = true)]
     detached: bool,
 }
 
 impl DaemonArgs {
-    /// Carries out what concerns the process as a whole.
+    /// Applies the process-wide options.
     pub fn apply(&self) {
         if self.detached {
-            // The terminal that started it is not to end it. Fails only where it leads its group already, which is as good.
+            // Detach from the terminal. This fails only if the process already leads its group, which is harmless.
             let _ = rustix::process::setsid();
         }
         if self.no_busy_poll {
@@ -37,23 +37,23 @@ impl DaemonArgs {
     }
 }
 
-/// Both signals, caught from now on.
+/// Handlers for SIGTERM and SIGINT.
 pub struct StopSignals {
     term: Signal,
     int: Signal,
 }
 
 impl StopSignals {
-    /// Catches them. Call before anything is begun that must be closed.
+    /// Installs the handlers. Call this before starting anything that needs a clean shutdown.
     ///
     /// # Errors
-    /// When the system allows no handler.
+    /// If a handler cannot be installed.
     pub fn catch() -> Outcome<Self> {
         let catch = |kind| signal(kind).map_err(|error| Failure::new(format!("cannot catch signals: {error}")));
         Ok(Self { term: catch(SignalKind::terminate())?, int: catch(SignalKind::interrupt())? })
     }
 
-    /// Waits for one of them, and names it.
+    /// Waits for either signal and returns its name.
     pub async fn next(&mut self) -> &'static str {
         tokio::select! {
             _ = self.term.recv() => "SIGTERM",
@@ -61,11 +61,11 @@ impl StopSignals {
         }
     }
 
-    /// Ends when the process should close. A second signal ends the process with status 1, whatever is going on.
+    /// Waits for the first signal. A second signal then exits the process with status 1.
     pub async fn stop(mut self) {
         let first = self.next().await;
-        tracing::info!(signal = first, "closing; a second signal ends the process at once");
-        self.end_at_next();
+        tracing::info!(signal = first, "shutting down; a second signal exits immediately");
+        self.exit_on_next_signal();
     }
 
     /// A daemon's `shutdown` future: reports readiness to systemd, then waits like [`Self::stop`].
@@ -77,18 +77,18 @@ impl StopSignals {
         notify(NotifyState::Stopping);
     }
 
-    /// For commands that show what they have when they are stopped: calls `begin_to_end` at the first signal. A second
-    /// one ends the process with status 1.
+    /// Calls `begin_to_end` at the first signal, so that a command can print partial results. A second signal exits the
+    /// process with status 1.
     pub async fn stop_by(mut self, begin_to_end: impl FnOnce()) {
         self.next().await;
         begin_to_end();
-        self.end_at_next();
+        self.exit_on_next_signal();
     }
 
-    fn end_at_next(mut self) {
+    fn exit_on_next_signal(mut self) {
         tokio::spawn(async move {
             let second = self.next().await;
-            tracing::warn!(signal = second, "ended before everything was closed");
+            tracing::warn!(signal = second, "exiting without a clean shutdown");
             exit(1);
         });
     }
@@ -113,22 +113,22 @@ pub fn become_io_flusher() {
     }
 }
 
-/// Raises the limit of open files to what the system allows: every replica takes two, every connection one, and the usual
-/// 1024 are there for programs that do not know better.
+/// Raises the soft limit on open files to the hard limit. Each replica needs two descriptors and each connection one,
+/// so the usual 1024 is too low.
 pub fn open_many_files() {
     let limit = getrlimit(Resource::Nofile);
     if limit.current != limit.maximum
         && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })
     {
-        tracing::warn!(%error, limit = ?limit.current, "the limit of open files can't be raised");
+        tracing::warn!(%error, limit = ?limit.current, "cannot raise the limit on open files");
     }
 }
 
-/// A panic in any thread ends the process from now on: half of a daemon would keep leases and locks, and serve nobody.
+/// Makes a panic in any thread abort the process. A half-dead daemon would hold leases and locks without serving.
 pub fn end_on_panic() {
-    let tell = std::panic::take_hook();
+    let previous_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        tell(panic);
+        previous_hook(panic);
         std::process::abort();
     }));
 }

@@ -1,4 +1,4 @@
-//! What a command says when it fails: the thing, what is wrong with it, and the next step.
+//! Command errors. Each names the object, the cause and the next step.
 
 use std::fmt;
 use std::path::Path;
@@ -8,7 +8,7 @@ use proto::cluster::{ObjectKind, Refusal};
 
 use crate::size;
 
-/// Why a command could not do its work.
+/// Why a command failed.
 #[derive(Debug)]
 pub struct Failure {
     what: String,
@@ -16,40 +16,40 @@ pub struct Failure {
     status: u8,
 }
 
-/// What every command returns.
+/// The result of a command.
 pub type Outcome<T = ()> = Result<T, Failure>;
 
 impl Failure {
-    /// `what` names the thing and what is wrong with it.
+    /// `what` names the object and the cause.
     pub fn new(what: impl Into<String>) -> Self {
         Self { what: what.into(), next: None, status: 1 }
     }
 
-    /// A wrong use of the command line: exit status 2.
+    /// A usage error, with exit status 2.
     pub fn usage(what: impl Into<String>) -> Self {
         Self { status: 2, ..Self::new(what) }
     }
 
-    /// Something at this path.
+    /// A failed operation on `path`.
     pub fn path(path: &Path, attempt: &str, error: impl fmt::Display) -> Self {
         Self::new(format!("{}: {attempt}: {error}", path.display()))
     }
 
-    /// What to do about it.
+    /// Sets the suggested next step.
     #[must_use]
     pub fn next(mut self, next: impl Into<String>) -> Self {
         self.next = Some(next.into());
         self
     }
 
-    /// Adds to what is wrong.
+    /// Appends to the cause.
     #[must_use]
     pub fn and(mut self, more: &str) -> Self {
         self.what.push_str(more);
         self
     }
 
-    /// Puts the thing that was attempted before it.
+    /// Prefixes the attempted operation.
     #[must_use]
     pub fn while_doing(mut self, attempt: &str) -> Self {
         self.what = format!("{attempt}: {}", self.what);
@@ -61,14 +61,14 @@ impl Failure {
         self.status
     }
 
-    /// What a cluster said to `attempt`.
+    /// Converts the control plane's error for the operation `attempt`.
     pub fn control(attempt: &str, error: &ControlError) -> Self {
         let failure = match error {
             ControlError::Refused(refusal) => refused(refusal),
             ControlError::NoAnswer { tried, waited_ms, last, in_doubt } => {
-                let doubt = if *in_doubt { "; it may have been carried out all the same" } else { "" };
-                Self::new(format!("no member gave an answer within {waited_ms} ms ({last}){doubt}"))
-                    .next(format!("see which members run and lead: `cluster status` (asked: {tried})"))
+                let doubt = if *in_doubt { "; the request may still have taken effect" } else { "" };
+                Self::new(format!("no member answered within {waited_ms} ms ({last}){doubt}"))
+                    .next(format!("check the members and the leader with `cluster status` (tried: {tried})"))
             }
             ControlError::BadAnswer { .. } => {
                 Self::new(error.to_string()).next("check that all members run the same version of md99")
@@ -81,9 +81,9 @@ impl Failure {
 fn refused(refusal: &Refusal) -> Failure {
     let failure = Failure::new(refusal.to_string());
     match refusal {
-        Refusal::NotFound { kind: ObjectKind::Volume, .. } => failure.next("`cluster list-volumes` shows what exists"),
+        Refusal::NotFound { kind: ObjectKind::Volume, .. } => failure.next("`cluster list-volumes` lists the volumes"),
         Refusal::NotFound { kind: ObjectKind::Gateway, .. } => {
-            failure.next("`cluster list-gateways` shows what exists")
+            failure.next("`cluster list-gateways` lists the gateways")
         }
         Refusal::NotFound { .. } => failure.next("`cluster status` shows what exists"),
         Refusal::AlreadyExists { .. } => failure.next("choose another name, or delete the old one first"),
@@ -101,7 +101,7 @@ fn refused(refusal: &Refusal) -> Failure {
         ))
         .next("choose a smaller --size, or delete volumes; `cluster list-nodes` shows the pools"),
         Refusal::NotLeader { .. } | Refusal::Unavailable { .. } | Refusal::Rejudge { .. } => {
-            failure.next("see which members run and lead: `cluster status`")
+            failure.next("check the members and the leader with `cluster status`")
         }
         Refusal::OtherCluster { .. } => {
             failure.next("check the members in the file that --config or MD99_CONFIG names")
@@ -109,7 +109,7 @@ fn refused(refusal: &Refusal) -> Failure {
         Refusal::Superseded { .. }
         | Refusal::SetChanged { .. }
         | Refusal::WrongState { .. }
-        | Refusal::Forgotten { .. } => failure.next("look at it again with `cluster status`, then repeat the command"),
+        | Refusal::Forgotten { .. } => failure.next("check `cluster status`, then repeat the command"),
         Refusal::Invalid { .. } => failure,
     }
 }
@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failure_names_the_thing_and_the_next_step() {
+    fn a_failure_names_the_object_and_the_next_step() {
         let error = ControlError::Refused(Refusal::not_found(ObjectKind::Volume, "tank"));
         let text = Failure::control("show volume tank", &error).to_string();
         assert!(text.contains("tank") && text.contains("list-volumes"), "{text}");

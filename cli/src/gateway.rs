@@ -15,25 +15,25 @@ use tonic::transport::{Channel, Endpoint};
 use crate::failure::{Failure, Outcome};
 use crate::status;
 
-/// How long a connection to a gateway may take to be made.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(3);
+/// Timeout for connecting to a gateway, and for its keep-alives.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A connection to a gateway.
+/// Connects to a gateway's control service.
 ///
 /// # Errors
-/// When it does not answer.
+/// If the gateway is unreachable.
 pub async fn connect(control_addr: &str) -> Result<GatewayClient<Channel>, tonic::transport::Error> {
     let endpoint = Endpoint::from_shared(format!("http://{control_addr}"))?
-        .connect_timeout(CONNECT_PATIENCE)
-        .http2_keep_alive_interval(CONNECT_PATIENCE)
-        .keep_alive_timeout(CONNECT_PATIENCE);
+        .connect_timeout(CONNECT_TIMEOUT)
+        .http2_keep_alive_interval(CONNECT_TIMEOUT)
+        .keep_alive_timeout(CONNECT_TIMEOUT);
     Ok(GatewayClient::new(endpoint.connect().await?))
 }
 
-/// What the gateway of that name says of a volume; `None`: it has not opened it.
+/// Fetches a volume's statistics from gateway `name`. Returns `None` if the gateway has not opened the volume.
 ///
 /// # Errors
-/// Why it can't be asked; another one may answer at its address, as seen from here.
+/// If the gateway is unreachable from this host, or another gateway answers at its address.
 pub async fn volume_stats(name: &str, control_addr: &str, volume: VolumeId) -> Result<Option<VolumeStats>, String> {
     let mut gateway = connect(control_addr).await.map_err(|error| error.to_string())?;
     let stats = gateway.stats(StatsRequest {}).await.map_err(|status| status.message().to_owned())?.into_inner();
@@ -44,23 +44,22 @@ pub async fn volume_stats(name: &str, control_addr: &str, volume: VolumeId) -> R
     Ok(stats.volumes.into_iter().find(|stats| stats.volume == id))
 }
 
-/// Whether this leader has heard the gateway lately.
+/// Whether the leader has heard from the gateway recently.
 pub fn is_up(status: &ClusterStatus, name: &str) -> bool {
     let heard = status.gateways.iter().find(|gateway| gateway.name == name).and_then(|gateway| gateway.heard_unix_ms);
     heard.is_some_and(|heard| status.now_unix_ms.saturating_sub(heard) < status::SILENT_AFTER_MS)
 }
 
-/// Whether the leader has had no time to hear of every gateway.
+/// Whether the leader was elected too recently to have heard from every gateway.
 pub fn is_new(status: &ClusterStatus) -> bool {
     let led_ms = status.leader_since_unix_ms.map_or(0, |since| status.now_unix_ms.saturating_sub(since));
     led_ms < status::SILENT_AFTER_MS
 }
 
-/// The gateway that is to serve one more volume: the one asked for, else of those that are up the one that serves
-/// the fewest.
+/// Chooses the gateway for a volume: `asked` if given, otherwise the running gateway with the fewest exports.
 ///
 /// # Errors
-/// When there is none such.
+/// If no suitable gateway is up.
 pub fn choose(status: &ClusterStatus, asked: Option<&str>) -> Outcome<String> {
     let view = &status.view;
     if let Some(asked) = asked {
@@ -75,9 +74,11 @@ pub fn choose(status: &ClusterStatus, asked: Option<&str>) -> Outcome<String> {
     let up = view.gateways.iter().filter(|gateway| is_up(status, &gateway.name));
     match up.min_by_key(|gateway| (exports(view, &gateway.name), gateway.name.clone())) {
         Some(gateway) => Ok(gateway.name.clone()),
-        None if view.gateways.is_empty() => Err(Failure::new("the cluster has no gateway that could serve it")
-            .next("start one with `cluster gateway`, or pass --no-export")),
-        None => Err(Failure::new("no gateway of the cluster is up")
+        None if view.gateways.is_empty() => {
+            Err(Failure::new("the cluster has no gateway")
+                .next("start one with `cluster gateway`, or pass --no-export"))
+        }
+        None => Err(Failure::new("no gateway is up")
             .next("start one (`cluster list-gateways` shows them), name one with --gateway, or pass --no-export")),
     }
 }

@@ -36,10 +36,10 @@ use failure::{Failure, Outcome};
 #[derive(Debug, Parser)]
 #[command(name = "cluster", version, about, max_term_width = 110, arg_required_else_help = true)]
 struct Cli {
-    /// File that names the cluster [default: /etc/md99/cluster.toml]; for `node` and `gateway`: their own file
+    /// Cluster file [default: /etc/md99/cluster.toml]; for `node` and `gateway`, the daemon's own configuration
     #[arg(long, global = true, env = "MD99_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
-    /// What is logged to standard error, like info or client=debug [default: info for daemons, warn for commands]
+    /// Log filter for standard error, such as info or client=debug [default: info for daemons, warn for commands]
     #[arg(long, global = true, env = "MD99_LOG", value_name = "FILTER")]
     log: Option<String>,
     #[command(subcommand)]
@@ -48,7 +48,7 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run the main job on this machine, end to end: kill nodes under load, bring them back, verify every byte
+    /// Run a local cluster under load, kill and restart its processes, and verify every byte
     Demo(commands::demo::DemoArgs),
     /// Run a whole cluster as separate processes on this machine
     Dev(commands::dev::DevArgs),
@@ -56,9 +56,9 @@ enum Command {
     Node(daemon::DaemonArgs),
     /// Run a gateway (a daemon)
     Gateway(daemon::DaemonArgs),
-    /// Form a cluster of nodes and witnesses that run
+    /// Form a cluster from running nodes and witnesses
     Init(commands::init::InitArgs),
-    /// Show how the cluster is
+    /// Show the cluster's health, members and volumes
     Status(commands::status::StatusArgs),
     /// Enable the features of a new version once every member runs it; this cannot be undone
     FinishUpgrade(commands::finish_upgrade::FinishUpgradeArgs),
@@ -68,15 +68,15 @@ enum Command {
     ShowNode(commands::node::ShowArgs),
     /// List gateways
     ListGateways(commands::gateway::ListArgs),
-    /// Forget a gateway that is gone for good
+    /// Remove a retired gateway from the cluster
     RemoveGateway(commands::gateway::RemoveArgs),
-    /// Create a volume and serve it
+    /// Create a volume and export it
     CreateVolume(volume::CreateArgs),
     /// List volumes
     ListVolumes(volume::ListArgs),
     /// Show one volume: its mirrors and replicas
     ShowVolume(volume::ShowArgs),
-    /// Delete a volume and everything in it
+    /// Delete a volume and all its data
     DeleteVolume(volume::DeleteArgs),
     /// Serve a volume to initiators
     ExportVolume(volume::ExportArgs),
@@ -88,15 +88,15 @@ enum Command {
     DisconnectVolume(commands::connect::DisconnectArgs),
     /// Change a setting of a volume while it is served
     SetVolume(volume::SetArgs),
-    /// Go on without replicas that cannot be reached, and say what may be lost
+    /// Resume a blocked volume without its unreachable replicas; this may lose data
     RecoverVolume(volume::RecoverArgs),
-    /// Compare all replicas of a volume block by block; exit 1 where they differ
+    /// Compare all replicas of a volume block by block; exit 1 if they differ
     VerifyVolume(commands::verify::VerifyArgs),
     /// Rehearse failures under a verifying load, and report what each does to I/O
     Drill(Box<commands::drill::DrillArgs>),
-    /// Measure how fast a volume is, or any iSCSI target, or several side by side
+    /// Measure the performance of a volume or any iSCSI target, or compare several
     Bench(Box<commands::bench::BenchArgs>),
-    /// Read everything of a volume, verify every checksum, compare replicas and repair
+    /// Read a whole volume, verify every checksum, compare the replicas and repair them
     ScrubVolume(commands::verify::ScrubArgs),
     /// List every problem in a configuration file, with its line and key
     CheckConfig(commands::check_config::CheckArgs),
@@ -119,14 +119,14 @@ pub fn main() -> ExitCode {
         }
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         if daemon {
-            // Block data has threads of its own; for raft and gRPC a second one would only be woken along with the first.
+            // Block I/O has its own threads. A second worker for raft and gRPC would only add wake-ups.
             runtime.worker_threads(1);
             dev::cut::listen();
         }
         let runtime = runtime.enable_all().build();
         let runtime = runtime.map_err(|error| Failure::new(format!("cannot start threads: {error}")))?;
         let outcome = runtime.block_on(run(cli));
-        // Nothing that is still running is waited for: what had to be closed has been.
+        // Everything that needs a clean shutdown is closed, so do not wait for the remaining tasks.
         runtime.shutdown_background();
         outcome
     });
@@ -142,11 +142,11 @@ pub fn main() -> ExitCode {
 fn log_to_stderr(filter: Option<&str>, daemon: bool) -> Outcome {
     let filter = filter.unwrap_or(if daemon { "info" } else { "warn" });
     let filter = EnvFilter::try_new(filter)
-        .map_err(|error| Failure::usage(format!("--log {filter}: {error}")).next("use for example --log info"))?;
+        .map_err(|error| Failure::usage(format!("--log {filter}: {error}")).next("try --log info"))?;
     tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
-        // It would tell of a log on a full disk by a panic.
+        // Reporting a failed log write, as on a full disk, would panic.
         .log_internal_errors(false)
         .with_ansi(std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none())
         .init();
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_use_is_told_from_failure() {
+    fn usage_errors_exit_with_status_2() {
         for wrong in [
             &["cluster", "create-volume", "tank", "--size", "0GiB"][..],
             &["cluster", "create-volume", "tank", "--size", "1.5GiB"],

@@ -1,4 +1,4 @@
-//! The one binary of md99.
+//! The `cluster` binary.
 
 use std::process::ExitCode;
 

@@ -1,5 +1,5 @@
-//! How things look: tables, times, progress. Columns and words are stable; colour is never used, so that output is
-//! the same on a terminal, in a pipe and in a log.
+//! Formats tables, durations and progress. Output has no colour, so it is the same on a terminal, in a pipe and in a
+//! log.
 
 use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use comfy_table::{ContentArrangement, Table, presets};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde::Serialize;
 
-/// Prints to standard output. A reader that went away (`| head`) ends the command quietly.
+/// Prints a line to standard output. Exits quietly if the pipe is closed, as by `| head`.
 pub fn line(text: impl std::fmt::Display) {
     let mut out = std::io::stdout().lock();
     if writeln!(out, "{text}").and_then(|()| out.flush()).is_err() {
@@ -21,10 +21,10 @@ pub fn json(value: &impl Serialize) {
     line(serde_json::to_string_pretty(value).expect("output is plain values"));
 }
 
-/// Says that what follows may be old.
+/// Warns that the following output may be out of date.
 pub fn warn_stale(stale: bool) {
     if stale {
-        eprintln!("warning: stale, no quorum: this is what one member last knew");
+        eprintln!("warning: stale, no quorum: showing one member's last known state");
     }
 }
 
@@ -33,7 +33,7 @@ pub fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [
     table_of(&header, rows.into_iter().map(Vec::from))
 }
 
-/// The same where the columns are chosen as it goes; every row has as many as the header.
+/// Like [`table`], with columns chosen at run time. Every row must be as long as the header.
 pub fn table_of(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
     table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
@@ -48,7 +48,7 @@ pub fn table_of(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) ->
     text.lines().map(str::trim_end).collect::<Vec<_>>().join("\n")
 }
 
-/// How long, in the two largest units.
+/// Formats a duration in its two largest units.
 pub fn span(duration: Duration) -> String {
     let seconds = duration.as_secs();
     match seconds {
@@ -60,12 +60,12 @@ pub fn span(duration: Duration) -> String {
     }
 }
 
-/// How long ago `then` was, on the clock that says `now`.
+/// Formats the time between two readings of one clock.
 pub fn ago(now_unix_ms: u64, then_unix_ms: u64) -> String {
     span(Duration::from_millis(now_unix_ms.saturating_sub(then_unix_ms)))
 }
 
-/// Asks on the terminal; anything but yes is no. Without a terminal the answer is no.
+/// Asks a yes-or-no question on the terminal. The default is no, as is the answer without a terminal.
 pub fn confirmed(question: &str) -> bool {
     if !std::io::stdin().is_terminal() {
         return false;
@@ -75,18 +75,18 @@ pub fn confirmed(question: &str) -> bool {
     std::io::stdin().read_line(&mut answer).is_ok() && matches!(answer.trim(), "y" | "Y" | "yes")
 }
 
-/// Plain progress lines come no more often than this.
-const LINE_EVERY: Duration = Duration::from_secs(2);
+/// Minimum interval between progress lines when standard error is not a terminal.
+const LINE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Progress of long work: a bar on a terminal, now and then a line elsewhere; on standard error either way.
+/// Reports progress on standard error: a spinner on a terminal, occasional lines elsewhere.
 pub struct Progress {
     what: String,
     bar: Option<ProgressBar>,
-    said: Option<(Instant, String)>,
+    printed: Option<(Instant, String)>,
 }
 
 impl Progress {
-    /// Begins.
+    /// Starts reporting, with `what` as the prefix of each message.
     pub fn new(what: impl Into<String>) -> Self {
         let what = what.into();
         let bar = std::io::stderr().is_terminal().then(|| {
@@ -97,25 +97,28 @@ impl Progress {
             bar.enable_steady_tick(Duration::from_millis(120));
             bar
         });
-        Self { what, bar, said: None }
+        Self { what, bar, printed: None }
     }
 
-    /// Where it stands.
+    /// Updates the message.
     pub fn at(&mut self, text: impl Into<String>) {
         let text = text.into();
         match &self.bar {
             Some(bar) => bar.set_message(text),
             None => {
-                let due = self.said.as_ref().is_none_or(|(when, said)| *said != text && when.elapsed() >= LINE_EVERY);
+                let due = self
+                    .printed
+                    .as_ref()
+                    .is_none_or(|(when, printed)| *printed != text && when.elapsed() >= LINE_INTERVAL);
                 if due {
                     eprintln!("{} {text}", self.what);
-                    self.said = Some((Instant::now(), text));
+                    self.printed = Some((Instant::now(), text));
                 }
             }
         }
     }
 
-    /// Ends; what comes next is not overwritten.
+    /// Clears the spinner, so that it does not overwrite later output.
     pub fn done(self) {}
 }
 
@@ -132,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spans_are_told_in_the_two_largest_units() {
+    fn durations_use_the_two_largest_units() {
         for (ms, text) in [
             (0, "0 ms"),
             (999, "999 ms"),
@@ -143,7 +146,7 @@ mod tests {
         ] {
             assert_eq!(span(Duration::from_millis(ms)), text);
         }
-        assert_eq!(ago(5_000, 9_000), "0 ms", "a clock that went back is no reason to panic");
+        assert_eq!(ago(5_000, 9_000), "0 ms", "the clock may step backwards");
     }
 
     #[test]

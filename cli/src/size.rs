@@ -1,45 +1,45 @@
-//! Sizes as people write them: a whole number and a binary unit.
+//! Parses and formats sizes: a whole number and a binary unit.
 
 use proto::limits::BLOCK_SIZE;
 
 const UNITS: [(&str, u64); 4] = [("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30), ("TiB", 1 << 40)];
 
-/// Why a text is not a size.
+/// Why a size is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadSize {
-    /// No unit.
+    /// The unit is missing.
     #[error("give a unit: {digits}KiB, {digits}MiB, {digits}GiB or {digits}TiB")]
     NoUnit {
-        /// What came before it.
+        /// The number as given.
         digits: String,
     },
-    /// Not one of ours.
+    /// The unit is not recognised.
     #[error("unknown unit {unit:?}: sizes take KiB, MiB, GiB or TiB")]
     UnknownUnit {
-        /// What was written.
+        /// The unit as given.
         unit: String,
     },
-    /// Not digits only.
+    /// The number is not an integer.
     #[error("{number:?} is not a whole number: write 1536MiB rather than 1.5GiB")]
     NotWhole {
-        /// What was written.
+        /// The number as given.
         number: String,
     },
-    /// Nothing.
-    #[error("a size of zero makes no sense")]
+    /// The size is zero.
+    #[error("the size must not be zero")]
     Zero,
     /// Does not fit in 64 bits.
-    #[error("is larger than any disk")]
+    #[error("the size is too large")]
     TooLarge,
-    /// Not whole blocks.
-    #[error("{bytes} bytes is not a multiple of the block, {BLOCK_SIZE} bytes")]
+    /// The size is not a multiple of the block size.
+    #[error("{bytes} bytes is not a multiple of the block size, {BLOCK_SIZE} bytes")]
     NotBlocks {
-        /// Bytes.
+        /// The size as given, in bytes.
         bytes: u64,
     },
 }
 
-/// Bytes of a size like `75GiB`.
+/// Parses a size such as `75GiB` into bytes.
 ///
 /// # Errors
 /// [`BadSize`].
@@ -66,7 +66,7 @@ pub fn parse(text: &str) -> Result<u64, BadSize> {
     }
 }
 
-/// Bytes of a size in whole blocks.
+/// Parses a size that must be a multiple of the block size.
 ///
 /// # Errors
 /// [`BadSize`].
@@ -78,19 +78,19 @@ pub fn parse_blocks(text: &str) -> Result<u64, BadSize> {
     Ok(bytes)
 }
 
-/// Bytes as a chunk: a power of two that a request can span.
+/// Parses a chunk size.
 ///
 /// # Errors
-/// Says what a chunk may be.
+/// Unless the size is a power of two from 4 KiB to 16 MiB.
 pub fn parse_chunk(text: &str) -> Result<u32, String> {
     let bytes = parse_blocks(text).map_err(|bad| bad.to_string())?;
     match u32::try_from(bytes) {
         Ok(chunk) if chunk.is_power_of_two() && chunk <= 16 << 20 => Ok(chunk),
-        _ => Err("a chunk is a power of two from 4KiB to 16MiB".into()),
+        _ => Err("the chunk size must be a power of two from 4KiB to 16MiB".into()),
     }
 }
 
-/// For people: exact where a unit divides it, else with one decimal.
+/// Formats a size: exactly if a unit divides it, otherwise with one decimal.
 pub fn show(bytes: u64) -> String {
     let unit = UNITS.iter().rev().find(|(_, scale)| bytes >= *scale);
     match unit {

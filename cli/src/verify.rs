@@ -14,37 +14,37 @@ use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
 use crate::{gateway, render, size, status};
 
-/// What was found.
+/// The result of a comparison.
 #[derive(Debug, Default)]
 pub struct Found {
     /// Blocks compared.
     pub compared: u64,
     /// Blocks that differ, or whose checksum does not match.
     pub differences: u64,
-    /// Of those, made good.
+    /// How many of the differing blocks were repaired.
     pub repaired: u64,
-    /// Replicas that could not be compared: where, and why.
+    /// The location of each replica that could not be compared, and the reason.
     pub skipped: Vec<(String, String)>,
-    /// Every difference, in words.
+    /// The differences that the gateway reported.
     pub told: Vec<Difference>,
 }
 
-/// Blocks that differ.
+/// A block that differs between replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Difference {
-    /// The mirror's place in the stripe.
+    /// The mirror's index in the stripe.
     pub mirror: usize,
-    /// The mirror.
+    /// The mirror's id.
     pub id: MirrorId,
-    /// Block of the mirror.
+    /// The block number within the mirror.
     pub block: u64,
-    /// Byte of the volume at which it begins; `None`: past the volume's end, where the last chunk is not whole.
+    /// The block's offset in the volume. `None` in the part of the last chunk that lies past the volume's end.
     pub volume_byte: Option<u64>,
-    /// Where the replicas are.
+    /// The node and pool of each of `replicas`.
     pub places: Vec<String>,
-    /// The replicas.
+    /// The replicas involved.
     pub replicas: Vec<ReplicaId>,
-    /// In which way.
+    /// The gateway's description of the difference.
     pub what: String,
 }
 
@@ -63,7 +63,7 @@ impl std::fmt::Display for Difference {
     }
 }
 
-/// Where a mirror's block is in the volume: chunk *c* lies in mirror *c mod w* (DESIGN §2).
+/// Maps a mirror's block to its offset in the volume. With *w* mirrors, chunk *c* is in mirror *c* mod *w*.
 pub fn volume_byte(volume: &VolumeInfo, mirror: usize, block: u64) -> Option<u64> {
     let chunk = u64::from(volume.chunk_size);
     let byte = block * BLOCK_SIZE;
@@ -71,18 +71,17 @@ pub fn volume_byte(volume: &VolumeInfo, mirror: usize, block: u64) -> Option<u64
     (at < volume.size).then_some(at)
 }
 
-/// Compares all replicas of a volume through its owner. With `show`, progress and every difference are printed as
-/// they come.
+/// Compares all replicas of a volume through its owner. With `show`, prints progress and each difference as it arrives.
 ///
 /// # Errors
-/// No such volume, no gateway that could compare it, or one that could not finish.
+/// If the volume does not exist, no gateway is available, or the gateway does not finish.
 pub async fn compare(cluster: &Cluster, name: &str, repair: bool, show: bool) -> Outcome<Found> {
     let status = cluster.status(false).await?;
     let volume = status.view.volume_named(name).ok_or_else(|| {
-        Failure::new(format!("there is no volume {name}")).next("`cluster list-volumes` shows what exists")
+        Failure::new(format!("there is no volume {name}")).next("`cluster list-volumes` lists the volumes")
     })?;
     let attempt = format!("{} volume {name}", if repair { "scrubbing" } else { "comparing" });
-    // The owner; where nobody has it open, whoever is to serve it, or any gateway: it opens the volume for this.
+    // If the volume has no owner, its exporting gateway or any other opens it for the comparison.
     let asked = match volume.session.owner().or(volume.export.as_deref()) {
         Some(gateway) => gateway.to_owned(),
         None => gateway::choose(&status, None).map_err(|failure| failure.while_doing(&attempt))?,
@@ -90,21 +89,21 @@ pub async fn compare(cluster: &Cluster, name: &str, repair: bool, show: bool) ->
     let Some(owner) = status.view.gateway(&asked) else {
         return Err(Failure::new(format!("{attempt}: its owner {asked} is not registered")));
     };
-    let silent = |error: &dyn std::fmt::Display| {
+    let gateway_failure = |error: &dyn std::fmt::Display| {
         Failure::new(format!("{attempt}: {asked} at {}: {error}", owner.control_addr))
-            .next("see whether that gateway runs: `cluster list-gateways`, and its log")
+            .next("check that gateway with `cluster list-gateways`, and read its log")
     };
-    let mut client = gateway::connect(&owner.control_addr).await.map_err(|error| silent(&error))?;
+    let mut client = gateway::connect(&owner.control_addr).await.map_err(|error| gateway_failure(&error))?;
     let id: Vec<u8> = volume.id.into();
     let stream = match repair {
         false => client.verify_volume(pb::VerifyVolumeRequest { volume: id }).await,
         true => client.scrub_volume(pb::ScrubVolumeRequest { volume: id }).await,
     };
-    let mut stream = stream.map_err(|status| silent(&status.message()))?.into_inner();
+    let mut stream = stream.map_err(|status| gateway_failure(&status.message()))?.into_inner();
     let mut found = Found::default();
     let mut progress = show.then(|| render::Progress::new(format!("volume {name}:")));
-    let mut whole = false;
-    while let Some(event) = stream.message().await.map_err(|status| silent(&status.message()))? {
+    let mut finished = false;
+    while let Some(event) = stream.message().await.map_err(|status| gateway_failure(&status.message()))? {
         match event.event {
             Some(Event::Progress(at)) => {
                 if let Some(progress) = &mut progress {
@@ -121,12 +120,12 @@ pub async fn compare(cluster: &Cluster, name: &str, repair: bool, show: bool) ->
                 }
             }
             Some(Event::Summary(summary)) => {
-                whole = true;
+                finished = true;
                 (found.compared, found.differences) = (summary.blocks_compared, summary.differences);
                 found.repaired = summary.repaired;
                 for skipped in summary.skipped {
-                    let replica =
-                        proto::convert::replica_id("skipped replica", &skipped.replica).map_err(|bad| silent(&bad))?;
+                    let replica = proto::convert::replica_id("skipped replica", &skipped.replica)
+                        .map_err(|bad| gateway_failure(&bad))?;
                     let place = status::place_of(&status.view, volume, replica);
                     found.skipped.push((format!("{place} replica {replica}"), skipped.why));
                 }
@@ -134,9 +133,9 @@ pub async fn compare(cluster: &Cluster, name: &str, repair: bool, show: bool) ->
             None => {}
         }
     }
-    match whole {
+    match finished {
         true => Ok(found),
-        false => Err(silent(&"the comparison ended before its end")),
+        false => Err(gateway_failure(&"the comparison ended early")),
     }
 }
 
@@ -170,7 +169,7 @@ mod tests {
     use uuid::Uuid;
 
     #[test]
-    fn a_mirrors_block_is_found_in_the_volume() {
+    fn mirror_blocks_map_to_volume_offsets() {
         let mirror = |n| MirrorInfo {
             id: MirrorId(Uuid::from_u128(n)),
             size: 1 << 20,

@@ -1,11 +1,11 @@
-//! What is measured: every latency in a histogram, interval by interval, and the figures made of that.
+//! Records latencies in histograms, interval by interval, and summarises them.
 
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-/// The longest latency that is told apart from longer ones.
+/// The histogram's upper bound.
 const LONGEST: Duration = Duration::from_secs(1000);
 /// Significant digits of a latency.
 const DIGITS: u8 = 3;
@@ -13,50 +13,50 @@ const DIGITS: u8 = 3;
 /// One interval of a round.
 #[derive(Clone, Debug, Serialize)]
 pub struct Point {
-    /// When it began, in seconds since the round did.
+    /// The start, in seconds since the start of the round.
     pub at_s: f64,
-    /// How long it was.
+    /// The interval's length.
     pub seconds: f64,
-    /// Requests answered in it, each second.
+    /// Completed requests per second.
     pub iops: f64,
-    /// Millions of bytes, each second.
+    /// Throughput in 10^6 bytes per second.
     pub mb_per_s: f64,
-    /// Latencies of what was answered in it, in microseconds; absent where nothing was.
+    /// Median latency. All latencies are `None` if no request completed.
     pub p50_us: Option<f64>,
-    /// 99 of 100 were not longer.
+    /// 99th percentile latency.
     pub p99_us: Option<f64>,
-    /// 999 of 1000 were not longer.
+    /// 99.9th percentile latency.
     pub p999_us: Option<f64>,
-    /// The longest.
+    /// Maximum latency.
     pub max_us: Option<f64>,
 }
 
-/// What one round came to, or several.
+/// The summary of one or more rounds.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Figures {
-    /// Requests answered, each second.
+    /// Completed requests per second.
     pub iops: f64,
-    /// Millions of bytes, each second.
+    /// Throughput in 10^6 bytes per second.
     pub mb_per_s: f64,
-    /// Latencies in microseconds.
+    /// Mean latency.
     pub mean_us: f64,
-    /// Half were not longer.
+    /// Median latency.
     pub p50_us: f64,
-    /// 90 of 100.
+    /// 90th percentile latency.
     pub p90_us: f64,
-    /// 99 of 100.
+    /// 99th percentile latency.
     pub p99_us: f64,
-    /// 999 of 1000.
+    /// 99.9th percentile latency.
     pub p999_us: f64,
-    /// The longest.
+    /// Maximum latency.
     pub max_us: f64,
-    /// Processor time of the load itself, in microseconds a request.
+    /// The load generator's CPU time per request.
     pub load_us_per_io: f64,
-    /// Processor time of the target's processes, in microseconds a request.
+    /// The target's CPU time per request.
     pub target_us_per_io: Option<f64>,
-    /// The same in seconds a GiB.
+    /// The target's CPU time per GiB.
     pub target_s_per_gib: Option<f64>,
-    /// What the target's processes held in memory afterwards.
+    /// The target's resident memory after the round.
     pub target_resident_bytes: Option<f64>,
 }
 
@@ -85,7 +85,7 @@ impl Figures {
     }
 }
 
-/// The median; of an even number the mean of the middle two, of none 0.
+/// The median of `values`, or 0 if there are none.
 pub fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     match values.len() {
@@ -95,22 +95,22 @@ pub fn median(mut values: Vec<f64>) -> f64 {
     }
 }
 
-/// What was counted in one round.
+/// The counters of one round.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Counts {
-    /// Requests answered well.
+    /// Successful requests.
     pub requests: u64,
-    /// Those of them that read.
+    /// Successful reads.
     pub reads: u64,
-    /// Their bytes.
+    /// Bytes transferred by successful requests.
     pub bytes: u64,
     /// Requests that failed.
     pub errors: u64,
-    /// The first of them.
+    /// The first error message.
     pub first_error: Option<String>,
-    /// Answers that asked for the same again: unit attentions, busy.
+    /// Retries after UNIT ATTENTION or BUSY.
     pub again: u64,
-    /// Requests that were never answered.
+    /// Requests that never completed.
     pub unanswered: u64,
 }
 
@@ -127,7 +127,7 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    /// Begins now.
+    /// Starts recording now, with a [`Point`] for each `interval`.
     pub fn new(interval: Duration) -> Self {
         let histogram = || {
             let longest = LONGEST.as_nanos() as u64;
@@ -146,7 +146,7 @@ impl Recorder {
         }
     }
 
-    /// A request was answered well.
+    /// Records a successful request.
     pub fn answered(&mut self, now: Instant, took: Duration, bytes: u64, read: bool) {
         self.roll(now);
         self.last = self.last.max(now);
@@ -156,24 +156,24 @@ impl Recorder {
         self.counts.bytes += bytes;
     }
 
-    /// A request failed.
+    /// Records a failed request.
     pub fn failed(&mut self, error: &dyn std::fmt::Display) {
         self.counts.errors += 1;
         self.counts.first_error.get_or_insert_with(|| error.to_string());
     }
 
-    /// The target asked for the same again.
+    /// Records a retry that the target requested.
     pub fn again(&mut self) {
         self.counts.again += 1;
     }
 
-    /// So many requests are not waited for any longer.
+    /// Records requests that were abandoned without a response.
     pub fn gave_up(&mut self, requests: u64) {
         self.counts.unanswered += requests;
         self.counts.first_error.get_or_insert_with(|| format!("{requests} requests were never answered"));
     }
 
-    /// What was counted until now.
+    /// The counters so far.
     pub fn counts(&self) -> &Counts {
         &self.counts
     }
@@ -204,13 +204,13 @@ impl Recorder {
         self.current.reset();
     }
 
-    /// Ends the round: its figures without processor times, its counts and its intervals. It lasted until its last
-    /// answer, or until `ended` if there is something that was not answered.
+    /// Ends the round and returns its figures (without CPU times), counters, time series and length in seconds. The
+    /// round lasts until its last response, or until `ended` if a request never completed.
     pub fn finish(mut self, ended: Instant) -> (Figures, Counts, Vec<Point>, f64) {
         let until = if self.counts.unanswered > 0 || self.counts.requests == 0 { ended } else { self.last };
         self.roll(until);
         let rest = (until - self.began).as_secs_f64() - self.interval.as_secs_f64() * self.series.len() as f64;
-        // A sliver of an interval has no rate worth drawing.
+        // A very short last interval would give a misleading rate.
         if rest >= self.interval.as_secs_f64() / 4.0 || self.series.is_empty() {
             self.close(rest.max(1e-6));
         } else {
@@ -243,7 +243,7 @@ mod tests {
         let mut recorder = Recorder::new(Duration::from_millis(100));
         let began = recorder.began;
         for ms in 0..250u64 {
-            // The second interval is silent.
+            // No request completes in the second interval.
             if !(100..200).contains(&ms) {
                 let took = Duration::from_micros(if ms == 210 { 9000 } else { 100 });
                 recorder.answered(began + Duration::from_millis(ms), took, 4096, ms % 2 == 0);

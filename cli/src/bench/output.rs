@@ -1,4 +1,4 @@
-//! How it is shown: one document, and a table made of it.
+//! Benchmark results, as a JSON document and as a table.
 
 use procfs::{CpuInfo, Current, LoadAverage, Meminfo};
 use serde::Serialize;
@@ -9,75 +9,75 @@ use super::shape::Shape;
 use super::target::Round;
 use crate::render;
 
-/// Everything that was measured.
+/// The results of one run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
-    /// Where.
+    /// The host that generated the load.
     pub machine: Machine,
-    /// By which md99.
+    /// The md99 version.
     pub version: &'static str,
-    /// When it began.
+    /// The start of the run.
     pub began_unix_ms: u64,
-    /// How long a round was to be.
+    /// The requested length of a round.
     pub seconds: u64,
-    /// How many bytes a round was to be instead.
+    /// The requested bytes per round, which override `seconds`.
     pub total: Option<u64>,
-    /// Sessions at once.
+    /// Concurrent sessions.
     pub sessions: u16,
     /// Rounds of each shape on each target.
     pub rounds: u32,
-    /// Whether everything was written once before.
+    /// Whether the regions were prefilled.
     pub filled: bool,
-    /// Whether the user ended it.
+    /// Whether a signal ended the run.
     pub interrupted: bool,
-    /// The machine's load at the end.
+    /// The host's load average at the end.
     pub load_average_after: String,
-    /// On what.
+    /// The targets, in command-line order.
     pub targets: Vec<TargetInfo>,
-    /// Shape by shape, on each target.
+    /// One entry for each shape and target.
     pub measurements: Vec<Measurement>,
 }
 
-/// A target.
+/// Describes a target.
 #[derive(Clone, Debug, Serialize)]
 pub struct TargetInfo {
-    /// How it is called.
+    /// The label in tables.
     pub name: String,
-    /// Where it is.
+    /// The target's address.
     pub url: String,
-    /// Its processes, as far as they were named.
+    /// The processes given with `--pids`.
     pub pids: Vec<u32>,
-    /// Its size.
+    /// The device's size.
     pub device_bytes: u64,
-    /// What of it was touched.
+    /// The size of the tested region.
     pub region_bytes: u64,
 }
 
-/// A machine.
+/// Describes a host.
 #[derive(Clone, Debug, Serialize)]
 pub struct Machine {
-    /// Its name.
+    /// The host name.
     pub host: String,
-    /// Its processor.
+    /// The CPU model.
     pub processor: String,
-    /// What may run at once.
+    /// The number of available CPUs.
     pub processors: usize,
-    /// Its memory.
+    /// Total memory.
     pub memory_bytes: u64,
-    /// Its kernel.
+    /// The kernel's name and release.
     pub kernel: String,
-    /// Its load of 1, 5 and 15 minutes before anything began.
+    /// The load averages before the run.
     pub load_average: String,
 }
 
-/// The load of 1, 5 and 15 minutes.
+/// The 1, 5 and 15 minute load averages.
 pub fn load_average() -> String {
     let show = |load: LoadAverage| format!("{:.2} {:.2} {:.2}", load.one, load.five, load.fifteen);
     LoadAverage::current().map(show).unwrap_or_default()
 }
 
 impl Machine {
-    /// This one.
+    /// Describes this host.
     pub fn look() -> Self {
         let uname = rustix::system::uname();
         let word = |text: &std::ffi::CStr| text.to_string_lossy().into_owned();
@@ -96,13 +96,13 @@ impl Machine {
 /// One shape on one target.
 #[derive(Clone, Debug)]
 pub struct Measurement {
-    /// Which shape.
+    /// The workload.
     pub shape: Shape,
-    /// Which target, by its name.
+    /// The target's label.
     pub target: String,
     /// Every round.
     pub rounds: Vec<Round>,
-    /// Its throughput as a part of the first target's.
+    /// Throughput relative to the first target.
     pub ratio: Option<f64>,
 }
 
@@ -123,7 +123,7 @@ impl Serialize for Measurement {
 }
 
 impl Measurement {
-    /// Nothing yet.
+    /// A measurement with no rounds yet.
     pub fn new(shape: &Shape, target: &str) -> Self {
         Self { shape: shape.clone(), target: target.to_owned(), rounds: Vec::new(), ratio: None }
     }
@@ -144,7 +144,7 @@ impl Measurement {
         self.rounds.iter().map(|round| round.counts.errors + round.counts.unanswered).sum()
     }
 
-    /// What went wrong, if anything.
+    /// Describes the errors, if there were any.
     pub fn complaint(&self) -> Option<String> {
         let bad = self.rounds.iter().find(|round| !round.is_clean())?;
         let first = bad.counts.first_error.clone().unwrap_or_default();
@@ -153,7 +153,7 @@ impl Measurement {
 }
 
 impl Report {
-    /// Compares everything with the first target.
+    /// Computes each measurement's ratio to the first target.
     pub fn judge(&mut self) {
         let Some(first) = self.targets.first().map(|target| target.name.clone()) else { return };
         let bases: Vec<(String, f64)> = self
@@ -168,7 +168,7 @@ impl Report {
         }
     }
 
-    /// For people.
+    /// Renders the results as a table.
     pub fn table(&self) -> String {
         let several = self.targets.len() > 1;
         let pids = self.targets.iter().any(|target| !target.pids.is_empty());

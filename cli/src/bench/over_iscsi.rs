@@ -1,4 +1,4 @@
-//! The load over iSCSI: threads that each drive some sessions, without a runtime.
+//! Generates load over iSCSI. Each thread drives several sessions, without an async runtime.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -14,64 +14,64 @@ use super::shape::{Requests, Shape};
 use super::target::{Portal, Round, lock};
 use crate::failure::{Failure, Outcome};
 
-/// How long answers are waited for after the end.
+/// How long to wait for requests in flight at the end of a round.
 pub const DRAIN: Duration = Duration::from_secs(60);
-/// The same once the user has asked to stop.
+/// Replaces [`DRAIN`] after a stop signal.
 pub const DRAIN_STOPPED: Duration = Duration::from_secs(2);
-/// Errors at which a round ends.
+/// A round ends after this many errors.
 pub const MAX_ERRORS: u64 = 1000;
 
-/// How one round is to be.
+/// The parameters of one round.
 #[derive(Clone, Debug)]
 pub struct Plan<'a> {
-    /// What is asked.
+    /// The workload.
     pub shape: &'a Shape,
-    /// Of the first so many bytes.
+    /// The size of the tested region, which starts at offset 0.
     pub region: u64,
-    /// Sessions.
+    /// Concurrent sessions.
     pub sessions: usize,
-    /// For how long.
+    /// The round's length.
     pub time: Duration,
-    /// Until so many bytes have been asked for, however long that takes.
+    /// If set, the round ends after this many bytes instead of after `time`.
     pub total: Option<u64>,
-    /// Decides what is random.
+    /// The seed for offsets and data.
     pub seed: u64,
-    /// Of the time series.
+    /// The sampling interval of the time series.
     pub interval: Duration,
     /// Set when the user asks to stop.
     pub stop: &'a Arc<AtomicBool>,
 }
 
 impl Plan<'_> {
-    /// Requests that may be asked for in all.
+    /// The maximum number of requests in the round.
     pub fn limit(&self) -> u64 {
         self.total.map_or(u64::MAX, |total| total.div_ceil(self.shape.block_size))
     }
 }
 
-/// Where a slot stands.
+/// The state of one queue slot.
 #[derive(Clone, Copy)]
 pub struct Slot {
-    /// What it asks.
+    /// The request in flight.
     pub io: Io,
-    /// Since when.
+    /// When the request was issued.
     pub since: Instant,
-    /// Whether that reads.
+    /// Whether the request is a read.
     pub read: bool,
-    /// The flush that belongs to a write is under way.
+    /// Whether the flush that follows a write is in flight.
     pub flushing: bool,
 }
 
-/// Processor time of this thread until now.
+/// This thread's CPU time so far.
 pub fn cpu_seconds() -> f64 {
     let now = clock_gettime(ClockId::ThreadCPUTime);
     now.tv_sec as f64 + now.tv_nsec as f64 / 1e9
 }
 
-/// One round: logs in, loads, logs out. The sessions take turns with the portals.
+/// Logs in, runs one round and logs out. Sessions are assigned to portals round-robin.
 ///
 /// # Errors
-/// When it cannot log in.
+/// If a login fails.
 pub async fn run(portals: &[Portal], plan: &Plan<'_>) -> Outcome<Round> {
     let mut rng = crate::load::Rng::new(plan.seed);
     let pattern: Vec<u8> = (0..8192).flat_map(|_| rng.draw().to_le_bytes()).collect();
@@ -112,11 +112,11 @@ pub async fn run(portals: &[Portal], plan: &Plan<'_>) -> Outcome<Round> {
     Ok(Round::new(recorder, Instant::now(), cpu))
 }
 
-/// What a session logs in with.
+/// The login options of one session.
 pub fn options(portal: &Portal, session: usize) -> Options {
     let mut options = Options::new(&portal.target);
     options.initiator = "iqn.2026-11.io.md99:bench".into();
-    // A session of its own for each, and for each process.
+    // The ISID is unique to each session and process.
     let pid = std::process::id().to_be_bytes();
     options.isid = [0x80, pid[1], pid[2], pid[3], (session >> 8) as u8, session as u8];
     options
@@ -127,7 +127,7 @@ fn drive(share: Vec<(usize, Lane)>, plan: &Plan<'_>, recorder: &Mutex<Recorder>)
     let sessions = plan.sessions as u64;
     let mut requests: Vec<Requests> =
         share.iter().map(|(index, _)| Requests::new(shape, plan.region, *index as u64, sessions, plan.seed)).collect();
-    // Each session has its part of what is to be asked for.
+    // Each session issues its share of the requests.
     let mut left: Vec<u64> = share
         .iter()
         .map(|(index, _)| match plan.limit() {
@@ -211,9 +211,8 @@ fn drive(share: Vec<(usize, Lane)>, plan: &Plan<'_>, recorder: &Mutex<Recorder>)
     }
 }
 
-/// What a failed attempt to reach a portal is called.
 impl Portal {
-    /// An error of a session with it.
+    /// Converts a session error at this portal, adding the next step.
     pub fn failure(&self, error: &client::initiator::Error) -> Failure {
         use client::initiator::Error;
         let failure = Failure::new(format!("{}: {error}", self.url));

@@ -1,36 +1,36 @@
-//! What processes take: processor time and memory, from /proc.
+//! Samples the CPU time and memory of processes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::failure::{Failure, Outcome};
 
-/// A moment's reading of some processes.
+/// One sample of a set of processes.
 #[derive(Clone, Debug, Default)]
 pub struct Reading {
     each: Vec<Process>,
-    /// What they hold in memory together.
+    /// Their total resident memory.
     pub resident_bytes: u64,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Process {
-    /// User and system time of all its threads, also of those that have ended; in steps of 10 ms.
+    /// User and system time, including exited threads, in clock ticks of usually 10 ms.
     coarse: Duration,
-    /// Of each thread, to the nanosecond.
+    /// The CPU time of each live thread, with nanosecond resolution.
     threads: BTreeMap<i32, Duration>,
 }
 
-/// `1,2,3`, or `-` for none.
+/// Parses `1,2,3`, or `-` for none.
 ///
 /// # Errors
-/// What is not a list of pids, or one of no process.
+/// If an entry is not a number or names no process.
 pub fn parse(text: &str) -> Outcome<Vec<u32>> {
     if text.trim() == "-" {
         return Ok(Vec::new());
     }
     let pids = text.split(',').map(|pid| {
-        let bad = || Failure::usage(format!("--pids {text}: {pid:?} is no process id")).next("write --pids 1,2,3");
+        let bad = || Failure::usage(format!("--pids {text}: {pid:?} is not a process id")).next("write --pids 1,2,3");
         let pid: u32 = pid.trim().parse().map_err(|_| bad())?;
         match open(pid) {
             Some(_) => Ok(pid),
@@ -41,7 +41,7 @@ pub fn parse(text: &str) -> Outcome<Vec<u32>> {
 }
 
 impl Reading {
-    /// Reads them now. A process that has ended counts as nothing.
+    /// Samples the processes. One that has exited counts as zero.
     pub fn take(pids: &[u32]) -> Self {
         let mut resident_bytes = 0;
         let each = pids
@@ -56,7 +56,7 @@ impl Reading {
         Self { each, resident_bytes }
     }
 
-    /// Processor time from an earlier reading to this one.
+    /// The CPU time used since an earlier sample.
     pub fn since(&self, earlier: &Reading) -> Duration {
         let pairs = self.each.iter().zip(&earlier.each);
         pairs
@@ -64,14 +64,14 @@ impl Reading {
                 let same = !now.threads.is_empty() && now.threads.keys().eq(before.threads.keys());
                 match same {
                     true => now.threads.values().sum::<Duration>().saturating_sub(before.threads.values().sum()),
-                    // What an ended thread took is in the coarse figure only.
+                    // Only the coarse figure includes exited threads.
                     false => now.coarse.saturating_sub(before.coarse),
                 }
             })
             .sum()
     }
 
-    /// The same of each thread that is in both.
+    /// The CPU time used by each thread that is in both samples.
     pub fn threads_since(&self, earlier: &Reading) -> Vec<Duration> {
         let pairs = self.each.iter().zip(&earlier.each);
         let threads =
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_that_computes_is_seen_to() {
+    fn a_busy_process_accumulates_cpu_time() {
         let pids = parse(&std::process::id().to_string()).unwrap();
         let before = Reading::take(&pids);
         let began = std::time::Instant::now();
@@ -113,9 +113,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_process_is_refused() {
+    fn invalid_and_unknown_pids_are_refused() {
         assert!(parse("-").unwrap().is_empty());
-        assert!(parse("1,x").unwrap_err().to_string().contains("no process id"));
+        assert!(parse("1,x").unwrap_err().to_string().contains("not a process id"));
         assert!(parse("4194399").unwrap_err().to_string().contains("no process 4194399"));
     }
 }

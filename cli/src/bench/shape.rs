@@ -1,4 +1,4 @@
-//! What is asked of a target: named shapes of I/O, and the requests that make one up.
+//! Shapes (named workloads) and their request generator.
 
 use client::block::SECTOR;
 use client::initiator::lane::Io;
@@ -7,26 +7,26 @@ use serde::Serialize;
 use crate::load::Rng;
 use crate::size;
 
-/// A shape of I/O.
+/// A workload.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Shape {
-    /// Its name.
+    /// The name used by `--shape` and in results.
     pub name: String,
-    /// Bytes of a request, a multiple of 512.
+    /// The request size in bytes, a multiple of 512.
     pub block_size: u64,
-    /// How many of a hundred requests read.
+    /// The percentage of requests that are reads.
     pub read_percent: u8,
-    /// One after the other, or anywhere.
+    /// Whether offsets are sequential rather than random.
     pub sequential: bool,
-    /// Requests under way in each session.
+    /// Requests in flight per session.
     pub queue_depth: usize,
     /// Writes with force unit access.
     pub fua: bool,
-    /// A flush of everything follows each write, and belongs to it.
+    /// Whether each write is followed by a flush, which counts towards its latency.
     pub flush: bool,
-    /// Bytes between the places where requests may begin; their size, unless they are to leave gaps.
+    /// The distance between possible offsets in bytes. It equals the request size unless the shape leaves gaps.
     pub stride: u64,
-    /// Every request begins so many bytes after a multiple of the stride.
+    /// Bytes added to every offset, to misalign requests.
     pub offset: u64,
 }
 
@@ -45,7 +45,7 @@ impl Shape {
         }
     }
 
-    /// One that the command line describes.
+    /// A shape from command-line options.
     pub fn custom(block_size: u64, read_percent: u8, sequential: bool, queue_depth: usize, fua: bool) -> Self {
         let order = if sequential { "seq" } else { "rand" };
         let kind = match read_percent {
@@ -58,22 +58,22 @@ impl Shape {
         Self { sequential, fua, ..Self::base(name, block_size, read_percent, queue_depth) }
     }
 
-    /// The one that writes a region once from one end to the other.
+    /// The shape that prefills a region sequentially.
     pub fn fill(block_size: u64) -> Self {
         Self { sequential: true, ..Self::base("fill".into(), block_size, 0, 8) }
     }
 
-    /// Whether it changes anything.
+    /// Whether the shape includes writes.
     pub fn writes(&self) -> bool {
         self.read_percent < 100
     }
 
-    /// Requests that find room in a region of so many bytes.
+    /// The number of distinct offsets in a region of `region` bytes.
     pub fn slots(&self, region: u64) -> u64 {
         region.saturating_sub(self.offset) / self.stride
     }
 
-    /// In a few words.
+    /// A short description.
     pub fn words(&self) -> String {
         let size = size::show(self.block_size);
         let order = if self.sequential { "sequential" } else { "random" };
@@ -90,16 +90,16 @@ impl Shape {
             words.push_str(", each with a flush");
         }
         if self.offset > 0 {
-            words.push_str(&format!(", {} off its alignment", size::show(self.offset)));
+            words.push_str(&format!(", misaligned by {}", size::show(self.offset)));
         }
         words
     }
 }
 
-/// The shapes that everything is compared by.
-const USUAL: usize = 8;
+/// The number of standard shapes.
+const STANDARD_SHAPES: usize = 8;
 
-/// All named shapes, the usual ones first.
+/// All named shapes, the standard ones first.
 pub fn named() -> Vec<Shape> {
     let base = |name: &str, block_size, read_percent, depth| Shape::base(name.into(), block_size, read_percent, depth);
     let sequential = |shape: Shape| Shape { sequential: true, ..shape };
@@ -118,16 +118,16 @@ pub fn named() -> Vec<Shape> {
         sequential(base("seqwrite4k", 4 << 10, 0, 1)),
         Shape { flush: true, ..base("database", 8 << 10, 0, 1) },
     ];
-    debug_assert!(all.len() > USUAL);
+    debug_assert!(all.len() > STANDARD_SHAPES);
     all
 }
 
-/// The usual ones: 4k at depth 1 and 32, 64k mixed, 1M in sequence.
+/// The standard shapes: 4 KiB at depths 1 and 32, 64 KiB mixed, and 1 MiB sequential.
 pub fn usual() -> Vec<Shape> {
-    named().into_iter().take(USUAL).collect()
+    named().into_iter().take(STANDARD_SHAPES).collect()
 }
 
-/// What a worker asks next, again and again.
+/// Generates one worker's requests.
 #[derive(Clone, Debug)]
 pub struct Requests {
     rng: Rng,
@@ -137,14 +137,14 @@ pub struct Requests {
 }
 
 impl Requests {
-    /// For one of `workers` workers on the first `region` bytes; in sequence each begins in a part of its own.
+    /// A generator for one of `workers` workers on the first `region` bytes. Sequential workers start evenly spaced.
     pub fn new(shape: &Shape, region: u64, worker: u64, workers: u64, seed: u64) -> Self {
         let slots = shape.slots(region);
         let next = (u128::from(slots) * u128::from(worker) / u128::from(workers)) as u64;
         Self { rng: Rng::new(seed ^ (worker + 1) << 40), slots, next, shape: shape.clone() }
     }
 
-    /// The next request, and what makes its contents differ from all others'.
+    /// Returns the next request and a number that makes its data unique.
     pub fn draw(&mut self) -> (Io, u64) {
         let slot = match self.shape.sequential {
             true => {

@@ -1,4 +1,4 @@
-//! What is measured: targets, and what a round on one gave.
+//! iSCSI URLs, and the result of one round.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -13,21 +13,21 @@ use crate::failure::{Failure, Outcome};
 /// A LUN behind a portal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Portal {
-    /// As it was given.
+    /// The URL as given.
     pub url: String,
-    /// Where to connect.
+    /// The resolved address.
     pub addr: SocketAddr,
-    /// TargetName.
+    /// The iSCSI TargetName.
     pub target: String,
-    /// LUN.
+    /// The logical unit number.
     pub lun: u8,
 }
 
 impl Portal {
-    /// `iscsi://HOST:PORT/IQN/LUN`.
+    /// Parses `iscsi://HOST:PORT/IQN/LUN`.
     ///
     /// # Errors
-    /// What is not one, or a host without an address.
+    /// If the URL is malformed or the host does not resolve.
     pub fn parse(url: &str) -> Outcome<Self> {
         let bad = |what: &str| {
             Failure::usage(format!("--url {url}: {what}"))
@@ -37,12 +37,12 @@ impl Portal {
         let mut parts = rest.split('/');
         let (Some(host), Some(target), Some(lun), None) = (parts.next(), parts.next(), parts.next(), parts.next())
         else {
-            return Err(bad("it is not a host, a target and a LUN"));
+            return Err(bad("it needs a host, a target and a LUN"));
         };
         if host.contains('@') {
             return Err(bad("names and passwords (CHAP) are not supported"));
         }
-        let lun = lun.parse().map_err(|_| bad("its LUN is no number from 0 to 255"))?;
+        let lun = lun.parse().map_err(|_| bad("its LUN is not a number from 0 to 255"))?;
         let with_port = match host.rsplit_once(':') {
             Some((_, port)) if port.parse::<u16>().is_ok() => host.to_owned(),
             _ => format!("{host}:3260"),
@@ -59,27 +59,27 @@ impl Portal {
 /// A round: one shape on one target, once.
 #[derive(Clone, Debug, Serialize)]
 pub struct Round {
-    /// How long it was.
+    /// The round's length.
     pub seconds: f64,
-    /// Figures.
+    /// Throughput, latency and CPU time.
     #[serde(flatten)]
     pub figures: Figures,
-    /// Counts.
+    /// Request and error counters.
     #[serde(flatten)]
     pub counts: Counts,
-    /// Over time.
+    /// One point for each interval.
     pub series: Vec<Point>,
 }
 
 impl Round {
-    /// What was recorded until now, at a cost of so many seconds of processor time.
+    /// Finishes a recording for which the load generator used `load_seconds` of CPU time.
     pub fn new(recorder: Recorder, ended: Instant, load_seconds: f64) -> Self {
         let (mut figures, counts, series, seconds) = recorder.finish(ended);
         figures.load_us_per_io = load_seconds * 1e6 / counts.requests.max(1) as f64;
         Self { seconds, figures, counts, series }
     }
 
-    /// Adds what the target's processes took for it.
+    /// Adds the target's CPU time and memory.
     pub fn processes(&mut self, before: &Reading, after: &Reading) {
         let cpu = after.since(before).as_secs_f64();
         self.figures.target_us_per_io = Some(cpu * 1e6 / self.counts.requests.max(1) as f64);
@@ -87,13 +87,13 @@ impl Round {
         self.figures.target_resident_bytes = Some(after.resident_bytes as f64);
     }
 
-    /// Whether everything that was asked was answered well.
+    /// Whether every request succeeded.
     pub fn is_clean(&self) -> bool {
         self.counts.errors == 0 && self.counts.unanswered == 0
     }
 }
 
-/// Locks; a panic elsewhere is somebody else's to tell.
+/// Locks `mutex`, ignoring poison: the panic is reported when its thread is joined.
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -25,11 +25,11 @@ use crate::daemon::StopSignals;
 use crate::failure::{Failure, Outcome};
 use crate::{render, size};
 
-/// The unit of filling, and of regions.
+/// The request size for prefilling, and the granularity of `--region`.
 const FILL_BLOCK: u64 = 1 << 20;
-/// The longest request.
+/// The largest request size.
 const MAX_BLOCK: u64 = 8 << 20;
-/// Rounds where nothing is said and there are several targets.
+/// The default number of rounds with several targets.
 const ROUNDS: u32 = 3;
 
 /// `cluster bench`.
@@ -40,67 +40,67 @@ const ROUNDS: u32 = 3;
 pub struct BenchArgs {
     /// The volume
     volume: Option<String>,
-    /// Ask the volume by the client library in this process instead of over iSCSI; no gateway may have it open
+    /// Use the client library in this process instead of iSCSI; no gateway may have the volume open
     #[arg(long, requires = "volume", conflicts_with = "sessions")]
     direct: bool,
-    /// A LUN of any iSCSI target, as iscsi://HOST:PORT/IQN/LUN; several times: they are compared
+    /// A LUN of any iSCSI target, as iscsi://HOST:PORT/IQN/LUN; repeat to compare targets
     #[arg(long, value_name = "URL")]
     url: Vec<String>,
-    /// What the targets are called in the table, in their order
+    /// Label for each target, in order
     #[arg(long, value_name = "NAME")]
     name: Vec<String>,
-    /// Processes of the targets, in their order: their processor time and memory are shown; - for none
+    /// Process ids of each target, in order, to report their CPU time and memory; - for none
     #[arg(long, value_name = "PID,PID")]
     pids: Vec<String>,
-    /// Shapes by name [default: the eight usual ones]; --list shows them
+    /// Named shapes (workloads) to run [default: the eight standard ones]; --list shows them
     #[arg(long, value_name = "NAME,NAME", value_delimiter = ',', conflicts_with = "all")]
     shape: Vec<String>,
-    /// All named shapes
+    /// Run all named shapes
     #[arg(long)]
     all: bool,
-    /// Show the named shapes and end
+    /// List the named shapes and exit
     #[arg(long, exclusive = true)]
     list: bool,
-    /// A shape of your own: bytes of a request, like 4KiB or 512
+    /// Request size of a custom shape, such as 4KiB or 512
     #[arg(long, value_name = "SIZE", value_parser = parse_block)]
     block_size: Option<u64>,
-    /// How many of a hundred requests read [default: 100]
+    /// Percentage of requests that are reads [default: 100]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(0..=100))]
     read_percent: Option<u8>,
-    /// Anywhere in the region, the default
+    /// Use random offsets (the default)
     #[arg(long, conflicts_with = "sequential")]
     random: bool,
-    /// One after the other
+    /// Use sequential offsets
     #[arg(long)]
     sequential: bool,
-    /// Requests under way in each session [default: 1]
+    /// Requests in flight per session [default: 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
     queue_depth: Option<u16>,
     /// Write with force unit access
     #[arg(long)]
     fua: bool,
-    /// iSCSI sessions at once
+    /// Number of concurrent iSCSI sessions
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
     sessions: u16,
-    /// How long a round is
+    /// Duration of each round
     #[arg(long, value_name = "S", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=86400))]
     seconds: u64,
-    /// End a round after so many bytes instead
+    /// End each round after this many bytes instead
     #[arg(long, value_name = "SIZE", value_parser = parse_block, conflicts_with = "seconds")]
     total: Option<u64>,
-    /// Only the first so many bytes of each target are touched
+    /// Use only this many bytes at the start of each target
     #[arg(long, value_name = "SIZE", default_value = "1GiB", value_parser = size::parse_blocks)]
     region: u64,
-    /// Rounds of each shape, of which the median is shown [default: 1, of several targets 3]
+    /// Rounds per shape; the median is shown [default: 1, or 3 with several targets]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: Option<u32>,
-    /// Do not write the region once before, so that reads may be of space that was never written
+    /// Do not prefill the region; reads may then hit unallocated space
     #[arg(long)]
     no_fill: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
-    /// Write a page with plots over time
+    /// Write an HTML report with plots over time
     #[arg(long, value_name = "FILE.html")]
     report: Option<PathBuf>,
     /// Overwrite without asking
@@ -108,41 +108,41 @@ pub struct BenchArgs {
     yes: bool,
 }
 
-/// Bytes with or without a unit.
+/// Parses a request size, with or without a unit.
 fn parse_block(text: &str) -> Result<u64, String> {
     let bytes = match text.trim().parse::<u64>() {
         Ok(bytes) => bytes,
         Err(_) => size::parse(text).map_err(|bad| bad.to_string())?,
     };
     match bytes {
-        0 => Err("a size of zero makes no sense".into()),
+        0 => Err("the size must not be zero".into()),
         bytes if !bytes.is_multiple_of(SECTOR) => Err(format!("{bytes} bytes is not a multiple of {SECTOR}")),
         bytes => Ok(bytes),
     }
 }
 
-/// A target, and how it is called.
+/// A target to measure.
 struct Target {
     name: String,
-    /// What is overwritten, for people.
+    /// Describes the target in the confirmation prompt.
     what: String,
-    way: Way,
+    transport: Transport,
     pids: Vec<u32>,
     device_bytes: u64,
     region: u64,
 }
 
-/// How it is asked.
-enum Way {
+/// How requests reach a target.
+enum Transport {
     Portal(Portal),
     Direct(Direct),
 }
 
 impl Target {
     async fn run(&self, plan: &Plan<'_>) -> Outcome<Round> {
-        match &self.way {
-            Way::Portal(portal) => over_iscsi::run(std::slice::from_ref(portal), plan).await,
-            Way::Direct(direct) => direct.run(plan).await,
+        match &self.transport {
+            Transport::Portal(portal) => over_iscsi::run(std::slice::from_ref(portal), plan).await,
+            Transport::Direct(direct) => direct.run(plan).await,
         }
     }
 }
@@ -159,14 +159,14 @@ impl BenchArgs {
             let block = self.block_size.unwrap_or(4 << 10);
             if block > MAX_BLOCK {
                 return Err(Failure::usage(format!(
-                    "--block-size {}: a request has at most {}",
+                    "--block-size {}: the limit is {}",
                     size::show(block),
                     size::show(MAX_BLOCK)
                 )));
             }
             let (percent, depth) = (self.read_percent.unwrap_or(100), self.queue_depth.unwrap_or(1));
             if self.fua && percent == 100 {
-                return Err(Failure::usage("--fua is about writes, and every request is a read")
+                return Err(Failure::usage("--fua applies to writes, but every request is a read")
                     .next("give --read-percent 0, or less than 100"));
             }
             return Ok(vec![Shape::custom(block, percent, self.sequential, depth.into(), self.fua)]);
@@ -196,7 +196,7 @@ impl BenchArgs {
 /// `cluster bench`.
 ///
 /// # Errors
-/// Wrong use, a target that cannot be reached, a no to the question, requests that failed.
+/// On a usage error, an unreachable target, a declined confirmation or failed requests.
 pub async fn run(config: Option<&Path>, args: BenchArgs) -> Outcome {
     if args.list {
         let rows = shape::named().into_iter().map(|shape| [shape.name.clone(), shape.words()]);
@@ -207,7 +207,7 @@ pub async fn run(config: Option<&Path>, args: BenchArgs) -> Outcome {
     let targets = find(config, &args).await?;
     let outcome = on(&args, &shapes, &targets).await;
     for target in targets {
-        if let Way::Direct(direct) = target.way {
+        if let Transport::Direct(direct) = target.transport {
             direct.close().await;
         }
     }
@@ -228,9 +228,9 @@ async fn on(args: &BenchArgs, shapes: &[Shape], targets: &[Target]) -> Outcome {
             }
         }
     }
-    let fill = may_write(args, shapes, targets)?;
+    let fill = confirm_writes(args, shapes, targets)?;
     if let Some(path) = &args.report {
-        // Better now than after an hour.
+        // Fail on an unwritable path before a long run.
         std::fs::write(path, "").map_err(|error| Failure::path(path, "cannot write", error))?;
     }
     let stop = catch()?;
@@ -262,16 +262,16 @@ async fn on(args: &BenchArgs, shapes: &[Shape], targets: &[Target]) -> Outcome {
     }
     outcome?;
     if report.interrupted {
-        return Err(Failure::new("interrupted: the figures are of what was measured until then"));
+        return Err(Failure::new("interrupted: the results are partial"));
     }
     let mut failed = report.measurements.iter().filter_map(Measurement::complaint);
     match failed.next() {
-        Some(first) => Err(Failure::new(first).next("the figures of that shape are not to be compared")),
+        Some(first) => Err(Failure::new(first).next("do not rely on the results of that shape")),
         None => Ok(()),
     }
 }
 
-/// Set when the user wants to stop; a second signal ends the process at once.
+/// Returns a flag that the first stop signal sets. A second signal exits immediately.
 fn catch() -> Outcome<Arc<AtomicBool>> {
     let stop = Arc::new(AtomicBool::new(false));
     let signals = StopSignals::catch()?;
@@ -291,7 +291,7 @@ async fn find(config: Option<&Path>, args: &BenchArgs) -> Outcome<Vec<Target>> {
     let portals = args.url.iter().map(|url| Portal::parse(url)).collect::<Outcome<Vec<_>>>()?;
     let number = portals.len() + usize::from(args.volume.is_some());
     let too_many = |what: &str, given: usize, targets: usize| {
-        Failure::usage(format!("{what} is given {given} times, and there are {targets} targets"))
+        Failure::usage(format!("{what} is given {given} times for {targets} targets"))
     };
     if args.name.len() > number {
         return Err(too_many("--name", args.name.len(), number));
@@ -308,37 +308,37 @@ async fn find(config: Option<&Path>, args: &BenchArgs) -> Outcome<Vec<Target>> {
     {
         return Err(Failure::usage(format!("two targets are called {name}")).next("name them with --name"));
     }
-    let mut found: Vec<(String, Way, u64)> = Vec::new();
+    let mut found: Vec<(String, Transport, u64)> = Vec::new();
     for portal in portals {
         let device_bytes = size_of(&portal).await?;
-        found.push((portal.url.clone(), Way::Portal(portal), device_bytes));
+        found.push((portal.url.clone(), Transport::Portal(portal), device_bytes));
     }
     if let Some(volume) = &args.volume {
         let cluster = Cluster::find(config)?;
-        let (way, device_bytes) = match args.direct {
+        let (transport, device_bytes) = match args.direct {
             true => {
                 let direct = Direct::open(&cluster, volume).await?;
                 let device_bytes = direct.device_bytes;
-                (Way::Direct(direct), device_bytes)
+                (Transport::Direct(direct), device_bytes)
             }
             false => {
                 let portal = portal_of(&cluster.status(false).await?, volume)?;
                 let device_bytes = size_of(&portal).await?;
-                (Way::Portal(portal), device_bytes)
+                (Transport::Portal(portal), device_bytes)
             }
         };
-        found.insert(0, (format!("volume {volume}"), way, device_bytes));
+        found.insert(0, (format!("volume {volume}"), transport, device_bytes));
     }
     let mut targets = Vec::new();
-    for (index, (name, (what, way, device_bytes))) in names.into_iter().zip(found).enumerate() {
+    for (index, (name, (what, transport, device_bytes))) in names.into_iter().zip(found).enumerate() {
         let pids = pids.get(index).cloned().unwrap_or_default();
         let region = args.region.min(device_bytes) / FILL_BLOCK * FILL_BLOCK;
-        targets.push(Target { name, what, way, pids, device_bytes, region });
+        targets.push(Target { name, what, transport, pids, device_bytes, region });
     }
     Ok(targets)
 }
 
-/// Logs in and asks.
+/// Logs in and reads the LUN's capacity.
 async fn size_of(portal: &Portal) -> Outcome<u64> {
     let options = over_iscsi::options(portal, 0);
     let (lane, capacity) = Lane::connect(portal.addr, &options, portal.lun, 1, SECTOR as usize, &[0])
@@ -347,17 +347,17 @@ async fn size_of(portal: &Portal) -> Outcome<u64> {
     tokio::task::block_in_place(|| lane.log_out());
     if u64::from(capacity.block_len) != SECTOR {
         return Err(Failure::new(format!(
-            "{}: its sectors are of {} bytes, only {SECTOR} are supported",
+            "{}: its sector size is {} bytes; only {SECTOR} is supported",
             portal.url, capacity.block_len
         )));
     }
     Ok(capacity.blocks * SECTOR)
 }
 
-/// Where a volume is served.
+/// The portal that exports a volume.
 fn portal_of(status: &ClusterStatus, name: &str) -> Outcome<Portal> {
     let volume = status.view.volume_named(name).ok_or_else(|| {
-        Failure::new(format!("there is no volume {name}")).next("`cluster list-volumes` shows what exists")
+        Failure::new(format!("there is no volume {name}")).next("`cluster list-volumes` lists the volumes")
     })?;
     let gateway = volume.export.as_ref().and_then(|gateway| status.view.gateway(gateway)).ok_or_else(|| {
         Failure::new(format!("volume {name} is not served"))
@@ -366,11 +366,11 @@ fn portal_of(status: &ClusterStatus, name: &str) -> Outcome<Portal> {
     Portal::parse(&crate::volume::url(&gateway.portal, name))
 }
 
-/// Asks before anything is overwritten; whether the regions are to be filled.
-fn may_write(args: &BenchArgs, shapes: &[Shape], targets: &[Target]) -> Outcome<bool> {
+/// Asks for confirmation before overwriting data. Returns whether to prefill the regions.
+fn confirm_writes(args: &BenchArgs, shapes: &[Shape], targets: &[Target]) -> Outcome<bool> {
     if !shapes.iter().any(Shape::writes) && (args.no_fill || !args.yes) {
         if !args.no_fill {
-            eprintln!("only reading: what was never written may be read faster; --yes writes the region once before");
+            eprintln!("read-only run: unwritten space may read faster; --yes prefills the region");
         }
         return Ok(false);
     }
@@ -445,9 +445,9 @@ impl Target {
     fn describe(&self) -> output::TargetInfo {
         output::TargetInfo {
             name: self.name.clone(),
-            url: match &self.way {
-                Way::Portal(portal) => portal.url.clone(),
-                Way::Direct(_) => format!("{}, by the client library", self.what),
+            url: match &self.transport {
+                Transport::Portal(portal) => portal.url.clone(),
+                Transport::Direct(_) => format!("{}, through the client library", self.what),
             },
             pids: self.pids.clone(),
             device_bytes: self.device_bytes,
@@ -472,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shape_is_named_or_described_never_both() {
+    fn named_and_custom_shapes_are_exclusive() {
         let own = args(&["tank", "--block-size", "512", "--read-percent", "30", "--queue-depth", "4", "--sequential"]);
         let shapes = own.unwrap().shapes().unwrap();
         assert_eq!(shapes.len(), 1);

@@ -79,7 +79,7 @@ pub async fn connect(config: Option<&Path>, args: ConnectArgs) -> Outcome {
     let iscsiadm = Iscsiadm::for_target(iqn.clone())?;
     let status = Cluster::find(config)?.status(true).await?;
     let volume = status.view.volume_named(name).ok_or_else(|| {
-        Failure::new(format!("there is no volume {name}")).next("`cluster list-volumes` shows what exists")
+        Failure::new(format!("there is no volume {name}")).next("`cluster list-volumes` lists the volumes")
     })?;
     let gateway = volume.export.as_ref().and_then(|gateway| status.view.gateway(gateway)).ok_or_else(|| {
         Failure::new(format!("volume {name} is not exported")).next(format!("run `cluster export-volume {name}`"))

@@ -1,5 +1,5 @@
-//! `cluster demo`: the main job on this machine, end to end. Separate processes on loopback, a volume of five
-//! 3-way mirrors, a load that knows what it wrote; nodes and the gateway are killed under it.
+//! `cluster demo`: starts a cluster on loopback, creates a volume of five 3-way mirrors, and kills nodes and the
+//! gateway under a verifying load.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -25,35 +25,34 @@ const STRIPES: u32 = 5;
 const REPLICAS: u32 = 3;
 /// How much of the volume the load works on.
 const AREA: u64 = 256 << 20;
-/// Requests under way.
+/// Requests in flight.
 const DEPTH: usize = 4;
-/// How long the replicas may take to be in sync again.
-const SYNC_PATIENCE: Duration = Duration::from_secs(120);
-/// How long a gateway that was started may take to serve.
-const SERVE_PATIENCE: Duration = Duration::from_secs(60);
-/// Between two looks.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// How long a killed gateway stays away.
-const GATEWAY_AWAY: Duration = Duration::from_millis(500);
+/// Timeout for the resync.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(120);
+/// Timeout for a restarted gateway to serve I/O.
+const SERVE_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long the killed gateway stays down.
+const GATEWAY_DOWNTIME: Duration = Duration::from_millis(500);
 
 /// `cluster demo`.
 #[derive(Debug, Args)]
 pub struct DemoArgs {
-    /// Keep everything in this directory, also after success [default: a temporary one]
+    /// Use this directory and keep it afterwards [default: a temporary one]
     #[arg(long)]
     dir: Option<PathBuf>,
     /// Size of the volume
     #[arg(long, default_value = "1GiB", value_parser = size::parse_blocks)]
     size: u64,
-    /// Seconds of each phase of load
+    /// Duration of each load phase, in seconds
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=3600))]
     seconds: u64,
-    /// Repeats the choices of an earlier run
+    /// Seed of an earlier run to repeat
     #[arg(long)]
     seed: Option<u64>,
 }
 
-/// One line of the table.
+/// One row of the summary table.
 struct Phase {
     name: &'static str,
     measured: Measured,
@@ -65,7 +64,7 @@ struct Demo {
     running: EndOnDrop,
     cluster: Cluster,
     phases: Vec<Phase>,
-    /// What the owner's session had copied when the phase began, and its epoch.
+    /// The session's epoch and the bytes it had copied when the phase began.
     copied: (u64, u64),
     size: u64,
     seconds: u64,
@@ -74,7 +73,7 @@ struct Demo {
 /// `cluster demo`.
 ///
 /// # Errors
-/// When any byte was wrong, or anything did not come up again; the directory is then kept.
+/// If any byte was wrong or a process did not recover. The directory is then kept.
 pub async fn run(args: DemoArgs) -> Outcome {
     let temporary = match &args.dir {
         Some(_) => None,
@@ -82,7 +81,7 @@ pub async fn run(args: DemoArgs) -> Outcome {
             tempfile::Builder::new()
                 .prefix("md99-demo-")
                 .tempdir()
-                .map_err(|error| Failure::new(format!("cannot make a temporary directory: {error}")))?,
+                .map_err(|error| Failure::new(format!("cannot create a temporary directory: {error}")))?,
         ),
     };
     let dir = match (&args.dir, &temporary) {
@@ -95,7 +94,7 @@ pub async fn run(args: DemoArgs) -> Outcome {
     let outcome = tokio::select! {
         outcome = all(&dir, &args, seed) => outcome,
         signal = stop.next() => {
-            // The processes ended with the future.
+            // Dropping the future killed the processes.
             return Err(Failure::new(format!("interrupted by {signal}")));
         }
     };
@@ -105,8 +104,7 @@ pub async fn run(args: DemoArgs) -> Outcome {
             if let Some(temporary) = temporary {
                 let _ = temporary.keep();
             }
-            Err(failure
-                .next(format!("everything is kept: logs are {}/*/log; repeat with --seed {seed}", dir.display())))
+            Err(failure.next(format!("the logs are kept in {}/*/log; repeat with --seed {seed}", dir.display())))
         }
     }
 }
@@ -117,7 +115,7 @@ fn say(text: impl std::fmt::Display) {
 
 async fn all(dir: &Path, args: &DemoArgs, seed: u64) -> Outcome {
     let began = Instant::now();
-    say("starting three storage nodes, two witnesses and a gateway, each a process of its own");
+    say("starting three storage nodes, two witnesses and a gateway, as separate processes");
     let running = EndOnDrop::new(lifecycle::up(&Up::on_free_ports(dir)).await?);
     let cluster = Cluster::find(Some(&running.get().config_path()))?;
     say(format!("creating volume {VOLUME}: {}, {STRIPES} mirrors of {REPLICAS} replicas", size::show(args.size)));
@@ -180,16 +178,16 @@ impl Demo {
         self.under_load(load).await?;
         self.end("node-3 killed too", load).await?;
 
-        say("phase 4: both are started again; what they missed is copied under load");
+        say("phase 4: both nodes restart and resynchronise under load");
         for name in ["node-2", "node-3"] {
             lifecycle::start(self.running.get(), &part(self.running.get(), name)).await?;
         }
         self.wait_in_sync(load).await?;
         self.end("both back, resync", load).await?;
 
-        say("phase 5: the gateway is killed and started again; the initiator logs in anew and repeats");
+        say("phase 5: the gateway is killed and restarted; the initiator logs in again and retries");
         self.kill("gateway-1")?;
-        tokio::time::sleep(GATEWAY_AWAY).await;
+        tokio::time::sleep(GATEWAY_DOWNTIME).await;
         lifecycle::start(self.running.get(), &part(self.running.get(), "gateway-1")).await?;
         self.wait_answered(load).await?;
         self.under_load(load).await?;
@@ -234,7 +232,7 @@ impl Demo {
         let measured = load.take();
         let (before, after) = (self.copied, self.session_copied().await?);
         self.copied = after;
-        // A new session counts from nothing.
+        // A new session's counter starts at zero.
         let resynced = if before.0 == after.0 { after.1.saturating_sub(before.1) } else { after.1 };
         let (wrong, _) = load.wrong();
         let verdict = if wrong == 0 { "right".to_owned() } else { format!("{wrong} SECTORS WRONG") };
@@ -242,30 +240,30 @@ impl Demo {
         load.check().map_err(|error| Failure::new(format!("{name}: {error}")))
     }
 
-    /// Load for as long as a phase lasts.
+    /// Runs the load for one phase.
     async fn under_load(&self, load: &Load) -> Outcome {
         let until = Instant::now() + Duration::from_secs(self.seconds);
         let before = load.commands();
         while Instant::now() < until {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             load.check().map_err(|error| Failure::new(error.to_string()))?;
         }
         match load.commands() > before {
             true => Ok(()),
-            false => Err(Failure::new(format!("nothing was answered for {} s", self.seconds))),
+            false => Err(Failure::new(format!("no command completed for {} s", self.seconds))),
         }
     }
 
-    /// Waits until the load gets answers again.
+    /// Waits until commands complete again.
     async fn wait_answered(&self, load: &Load) -> Outcome {
-        let until = Instant::now() + SERVE_PATIENCE;
+        let until = Instant::now() + SERVE_TIMEOUT;
         let before = load.commands();
         while load.commands() == before {
             load.check().map_err(|error| Failure::new(error.to_string()))?;
             if Instant::now() >= until {
-                return Err(Failure::new(format!("nothing was answered for {} s", SERVE_PATIENCE.as_secs())));
+                return Err(Failure::new(format!("no command completed for {} s", SERVE_TIMEOUT.as_secs())));
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -278,9 +276,9 @@ impl Demo {
         }
     }
 
-    /// Waits until every replica is in sync, in the metadata and by the owner's word.
+    /// Waits until both the metadata and the owner report every replica in sync.
     async fn wait_in_sync(&self, load: &Load) -> Outcome {
-        let until = Instant::now() + SYNC_PATIENCE;
+        let until = Instant::now() + SYNC_TIMEOUT;
         let mut progress = render::Progress::new("resync:");
         loop {
             load.check().map_err(|error| Failure::new(error.to_string()))?;
@@ -300,20 +298,20 @@ impl Demo {
             if Instant::now() >= until {
                 return Err(Failure::new(format!(
                     "not in sync after {} s:\n{}",
-                    SYNC_PATIENCE.as_secs(),
+                    SYNC_TIMEOUT.as_secs(),
                     status::mirror_table(&status, &volume)
                 )));
             }
             progress.at(format!("{left} regions left"));
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// The owner's session, and the bytes that it has copied from replica to replica.
+    /// The session's epoch, and the bytes it has copied between replicas.
     async fn session_copied(&self) -> Outcome<(u64, u64)> {
         let (_, volume) = self.volume().await?;
         let gateway = self.running.get().of(Kind::Gateway).next().expect("the demo has a gateway");
-        let silent = |error: String| Failure::new(format!("{}: cannot be asked: {error}", gateway.name));
+        let silent = |error: String| Failure::new(format!("cannot query {}: {error}", gateway.name));
         let found = crate::gateway::volume_stats(&gateway.name, &gateway.control.to_string(), volume.id).await;
         let found = found.map_err(silent)?;
         Ok(found.map_or((volume.session.epoch.0, 0), |stats| (stats.epoch, stats.resync_bytes + stats.reconcile_bytes)))

@@ -24,13 +24,13 @@ pub struct DevArgs {
 enum DevCommand {
     /// Start a cluster of separate processes on loopback, on files or LVM; or start the one in DIR again
     Up(Up),
-    /// Close everything cleanly: gateways first, then nodes and witnesses
+    /// Stop the cluster cleanly: gateways first, then nodes and witnesses
     Down(Dir),
     /// Send a signal to one process
     Kill {
         /// node-1, witness-1, gateway-1, ...
         name: String,
-        /// Which signal
+        /// The signal to send
         #[arg(long, value_enum, default_value = "KILL", ignore_case = true)]
         signal: SignalName,
         #[command(flatten)]
@@ -85,7 +85,7 @@ impl SignalName {
 /// `cluster dev`.
 ///
 /// # Errors
-/// See the verbs.
+/// If the subcommand fails.
 pub async fn run(args: DevArgs) -> Outcome {
     match args.command {
         DevCommand::Up(args) => {
@@ -93,7 +93,7 @@ pub async fn run(args: DevArgs) -> Outcome {
             let dev = tokio::select! {
                 dev = up(&args) => dev?,
                 signal = stop.next() => {
-                    return Err(Failure::new(format!("interrupted by {signal}; what was started has been ended")));
+                    return Err(Failure::new(format!("interrupted by {signal}; the processes were stopped")));
                 }
             };
             for part in dev.of(Kind::Gateway) {
@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_are_quoted_for_the_shell_where_they_must_be() {
+    fn paths_are_shell_quoted_only_when_necessary() {
         assert_eq!(shell_word("/tmp/d-1/cluster.toml"), "/tmp/d-1/cluster.toml");
         assert_eq!(shell_word("/tmp/a b/it's"), r"'/tmp/a b/it'\''s'");
     }

@@ -29,10 +29,10 @@ pub struct RemoveArgs {
     name: String,
 }
 
-/// `cluster gateway`: runs until told to stop, then closes its sessions.
+/// `cluster gateway`: runs until a stop signal, then closes its sessions.
 ///
 /// # Errors
-/// A configuration that makes no sense, or an address in use.
+/// If the configuration is invalid or an address is in use.
 pub async fn daemon(config: Option<&Path>, args: DaemonArgs) -> Outcome {
     args.apply();
     let path =
@@ -49,7 +49,7 @@ pub async fn daemon(config: Option<&Path>, args: DaemonArgs) -> Outcome {
         let failure = Failure::new(format!("{name}: {error}"));
         match error {
             GatewayError::Insecure { .. } => failure.next("pass --insecure if the network is trusted"),
-            GatewayError::Listen { .. } => failure.next("see what listens there, for example with `ss -ltnp`"),
+            GatewayError::Listen { .. } => failure.next("find the listening process with `ss -ltnp`"),
             _ => failure,
         }
     })
@@ -58,7 +58,7 @@ pub async fn daemon(config: Option<&Path>, args: DaemonArgs) -> Outcome {
 /// `cluster list-gateways`.
 ///
 /// # Errors
-/// When nobody answers.
+/// If no member answers.
 pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
     let status = Cluster::find(config)?.status(true).await?;
     if args.json {
@@ -74,12 +74,12 @@ pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
 /// `cluster remove-gateway`.
 ///
 /// # Errors
-/// When it is up, is to serve a volume, or is not known.
+/// If the gateway is up, still exports a volume, or is unknown.
 pub async fn remove(config: Option<&Path>, args: RemoveArgs) -> Outcome {
     let cluster = Cluster::find(config)?;
     let name = &args.name;
     if is_up(&cluster.status(false).await?, name) {
-        return Err(Failure::new(format!("{name} is up")).next("stop it first: it would make itself known again"));
+        return Err(Failure::new(format!("{name} is up")).next("stop it first, or it will register again"));
     }
     let removed = cluster.control.remove_gateway(name).await;
     removed.map_err(|error| {
@@ -91,6 +91,6 @@ pub async fn remove(config: Option<&Path>, args: RemoveArgs) -> Outcome {
             _ => failure,
         }
     })?;
-    render::line(format!("{name} is forgotten"));
+    render::line(format!("{name} was removed"));
     Ok(())
 }

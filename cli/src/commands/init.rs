@@ -16,9 +16,9 @@ use crate::config::{Cluster, ClusterConfig, DEFAULT_PATH};
 use crate::failure::{Failure, Outcome};
 use crate::render;
 
-/// How long a cluster that was just formed may take to elect a leader.
-const LEADER_PATIENCE: Duration = Duration::from_secs(20);
-/// Between two checks whether the leader has heard from every member.
+/// Timeout for a new cluster to elect a leader.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
+/// Interval between checks that the leader has heard from every member.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// `cluster init`.
@@ -69,11 +69,10 @@ fn parse_witness(text: &str) -> Result<Address, String> {
     Ok(Address { name, control: parse_address(control)?, data: String::new() })
 }
 
-/// `cluster init`. The configuration is written before any member is asked, so that a repeated call goes on under
-/// the same cluster id.
+/// `cluster init`. Writes the cluster file before contacting any member, so that a retry uses the same cluster id.
 ///
 /// # Errors
-/// A file of another cluster, or a member that refuses or does not answer.
+/// If the file belongs to another cluster, or a member refuses or does not answer.
 pub async fn init(config: Option<&Path>, args: InitArgs) -> Outcome {
     let path: PathBuf = config.unwrap_or(Path::new(DEFAULT_PATH)).to_owned();
     check_name("cluster name", &args.name).map_err(|bad| Failure::usage(format!("--name: {bad}")))?;
@@ -111,7 +110,7 @@ pub async fn init(config: Option<&Path>, args: InitArgs) -> Outcome {
     }
     if members.len().is_multiple_of(2) {
         eprintln!(
-            "warning: {} voters survive the loss of no more of them than {} do; a witness more would help",
+            "warning: {} voters tolerate no more failures than {}; consider adding a witness",
             members.len(),
             members.len() - 1
         );
@@ -137,7 +136,7 @@ pub async fn init(config: Option<&Path>, args: InitArgs) -> Outcome {
                 false => "name another file with --config, or remove this one if that cluster is gone".to_owned(),
             };
             return Err(Failure::new(format!(
-                "{} is of cluster {} ({}) with members {}",
+                "{} describes cluster {} ({}) with members {}",
                 path.display(),
                 known.name,
                 known.id,
@@ -161,7 +160,7 @@ pub async fn init(config: Option<&Path>, args: InitArgs) -> Outcome {
         .map_err(|error| Failure::control("forming the cluster", &error))
         .map_err(|failure| failure.next("start the members that are missing, then repeat the same command"))?;
     let cluster = Cluster::find(Some(&path))?;
-    let until = Instant::now() + LEADER_PATIENCE;
+    let until = Instant::now() + LEADER_TIMEOUT;
     let status = loop {
         match cluster.status(false).await {
             // The leader sets the feature level once it has heard from every member.
@@ -171,13 +170,13 @@ pub async fn init(config: Option<&Path>, args: InitArgs) -> Outcome {
             Err(_) => {}
         }
     };
-    let leader = status.leader.map_or("nobody".into(), |leader| crate::status::name(&status.view, leader));
-    eprintln!("cluster {} ({}) is formed, {leader} leads", definition.name, definition.id);
+    let leader = status.leader.map_or("none".into(), |leader| crate::status::name(&status.view, leader));
+    eprintln!("cluster {} ({}) is formed; leader: {leader}", definition.name, definition.id);
     render::line(format!("export MD99_CONFIG={}", path.display()));
     Ok(())
 }
 
-/// Whether these are one cluster's members, some of which may have moved.
+/// Whether both lists can describe the same cluster, allowing for members that changed address.
 fn are_same(known: &[String], now: &[String]) -> bool {
     known.len() == now.len() && now.iter().any(|addr| known.contains(addr))
 }
@@ -186,8 +185,8 @@ fn is_loopback(addr: &str) -> bool {
     addr.to_socket_addrs().is_ok_and(|mut addrs| addrs.all(|addr| addr.ip().is_loopback()))
 }
 
-/// A cluster that is formed for the first time has members that belong to none: a machine that was replaced in an older one
-/// would get lost to it. And they are who they are said to be, or the others would form a cluster with the wrong names.
+/// Checks that no member belongs to a cluster yet: otherwise a new cluster could capture the replacement server of an
+/// existing one. Also checks that each member has the name and id given for it.
 async fn must_be_new(members: &[Member]) -> Outcome {
     for member in members {
         let (name, addr) = (&member.name, &member.control_addr);
@@ -201,7 +200,7 @@ async fn must_be_new(members: &[Member]) -> Outcome {
         }
         if let Some(cluster) = cluster {
             return Err(Failure::new(format!("{name} ({addr}) belongs to cluster {cluster} already")).next(
-                "to let a replaced machine join that one, repeat its `init`, with --config and the file that this wrote",
+                "to add a replacement server to that cluster, repeat its `init` with --config and its original cluster file",
             ));
         }
     }

@@ -1,4 +1,4 @@
-//! Nodes and witnesses: the daemon, and looking at them.
+//! `cluster node`, `list-nodes` and `show-node`.
 
 use std::path::Path;
 
@@ -31,11 +31,11 @@ pub struct ShowArgs {
     json: bool,
 }
 
-/// `cluster node`: runs until told to stop.
+/// `cluster node`: runs until a stop signal.
 ///
 /// # Errors
-/// A configuration that makes no sense, an address in use, a directory of another member or cluster, and whatever
-/// stops it later.
+/// If the configuration is invalid, an address is in use, a directory belongs to another member or cluster, or the
+/// daemon fails later.
 pub async fn daemon(config: Option<&Path>, args: DaemonArgs) -> Outcome {
     args.apply();
     let path =
@@ -55,7 +55,7 @@ pub async fn daemon(config: Option<&Path>, args: DaemonArgs) -> Outcome {
             member::DaemonError::Config(member::config::ConfigError::NotLoopback { .. }) => {
                 failure.next("pass --insecure if the network is trusted")
             }
-            member::DaemonError::Listen { .. } => failure.next("see what listens there, for example with `ss -ltnp`"),
+            member::DaemonError::Listen { .. } => failure.next("find the listening process with `ss -ltnp`"),
             _ => failure,
         }
     })
@@ -64,7 +64,7 @@ pub async fn daemon(config: Option<&Path>, args: DaemonArgs) -> Outcome {
 /// `cluster list-nodes`.
 ///
 /// # Errors
-/// When no quorum answers.
+/// If no member answers.
 pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
     let status = Cluster::find(config)?.status(true).await?;
     if args.json {
@@ -80,7 +80,7 @@ pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
 /// `cluster show-node`.
 ///
 /// # Errors
-/// When there is no such member, or nobody answers.
+/// If the member does not exist, or no member answers.
 pub async fn show(config: Option<&Path>, args: ShowArgs) -> Outcome {
     let status = Cluster::find(config)?.status(true).await?;
     let view = &status.view;

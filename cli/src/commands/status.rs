@@ -10,15 +10,15 @@ use crate::failure::Outcome;
 use crate::status::{as_json, text};
 use crate::{render, versions};
 
-/// How long a quorum is asked for before what one member knows is shown.
-const PATIENCE: Duration = Duration::from_secs(4);
-/// Between two looks of `--watch`.
-const WATCH_EVERY: Duration = Duration::from_secs(1);
+/// How long to wait for a quorum before showing one member's local state.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(4);
+/// Refresh interval of `--watch`.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Arguments of `status`.
 #[derive(Debug, Args)]
 pub struct StatusArgs {
-    /// Show it again every second until interrupted
+    /// Refresh every second until interrupted
     #[arg(long)]
     watch: bool,
     /// Print JSON (with --watch one document per line)
@@ -29,9 +29,9 @@ pub struct StatusArgs {
 /// `cluster status`.
 ///
 /// # Errors
-/// When no member answers at all.
+/// If no member answers.
 pub async fn run(config: Option<&Path>, args: StatusArgs) -> Outcome {
-    let cluster = Cluster::with_patience(config, PATIENCE)?;
+    let cluster = Cluster::with_patience(config, QUORUM_TIMEOUT)?;
     loop {
         let mut status = cluster.status(true).await;
         if let Ok(status) = &mut status {
@@ -41,12 +41,12 @@ pub async fn run(config: Option<&Path>, args: StatusArgs) -> Outcome {
             (Ok(status), true, true) => as_json(&status).to_string(),
             (Ok(status), true, false) => format!("{:#}", as_json(&status)),
             (Ok(status), false, _) => text(&status),
-            // A watcher wants to see the members come back.
+            // Keep watching until the members return.
             (Err(failure), false, true) => failure.to_string(),
             (Err(failure), _, _) => return Err(failure),
         };
         if args.watch && !args.json && std::io::IsTerminal::is_terminal(&std::io::stdout()) {
-            // Home, clear to the end.
+            // Move the cursor home and clear the screen.
             render::line("\x1b[H\x1b[2J\x1b[3J");
         }
         render::line(shown);
@@ -56,6 +56,6 @@ pub async fn run(config: Option<&Path>, args: StatusArgs) -> Outcome {
         if !args.json {
             render::line("");
         }
-        tokio::time::sleep(WATCH_EVERY).await;
+        tokio::time::sleep(WATCH_INTERVAL).await;
     }
 }

@@ -34,24 +34,24 @@ pub struct ScrubArgs {
 /// `cluster verify-volume`.
 ///
 /// # Errors
-/// Where replicas differ, where one could not be compared, and where nobody could compare.
+/// If replicas differ, a replica was skipped, or no gateway could run the comparison.
 pub async fn verify(config: Option<&Path>, args: VerifyArgs) -> Outcome {
     let cluster = Cluster::find(config)?;
     let found = compare(&cluster, &args.name, false, !args.json).await?;
-    tell(&args.name, &found, false, args.json)
+    print_result(&args.name, &found, false, args.json)
 }
 
 /// `cluster scrub-volume`.
 ///
 /// # Errors
-/// Where something is wrong that was not repaired, and as for `verify-volume`.
+/// If a difference was not repaired, and otherwise as [`verify`].
 pub async fn scrub(config: Option<&Path>, args: ScrubArgs) -> Outcome {
     let cluster = Cluster::find(config)?;
     let found = compare(&cluster, &args.name, true, !args.json).await?;
-    tell(&args.name, &found, true, args.json)
+    print_result(&args.name, &found, true, args.json)
 }
 
-fn tell(name: &str, found: &Found, repair: bool, as_json: bool) -> Outcome {
+fn print_result(name: &str, found: &Found, repair: bool, as_json: bool) -> Outcome {
     let left = found.differences - found.repaired.min(found.differences);
     if as_json {
         let differences: Vec<Value> = found
@@ -85,16 +85,16 @@ fn tell(name: &str, found: &Found, repair: bool, as_json: bool) -> Outcome {
     if left > 0 {
         let next = match repair {
             false => format!("`cluster scrub-volume {name}` repairs what it can"),
-            true => "look at the nodes' disks and logs".into(),
+            true => "check the nodes' disks and logs".into(),
         };
         return Err(Failure::new(format!("volume {name}: {left} blocks differ between replicas")).next(next));
     }
     if !found.skipped.is_empty() {
         return Err(Failure::new(format!(
-            "volume {name}: what could be compared is equal, but {} replicas could not be",
+            "volume {name}: no differences found, but {} replicas could not be compared",
             found.skipped.len()
         ))
-        .next("bring them back (`cluster status` tells why they are not in sync), then repeat it"));
+        .next("bring them back in sync (`cluster status` shows the cause), then repeat the command"));
     }
     Ok(())
 }

@@ -1,12 +1,12 @@
-//! What a dev directory holds.
+//! The layout of a dev directory.
 //!
 //! ```text
-//! DIR/dev.toml            what runs here, and where it listens
-//!     dev.lock            held by the `cluster dev` command that is at work
+//! DIR/dev.toml            the processes and their addresses
+//!     dev.lock            held by the running `cluster dev` command
 //!     cluster.toml        for MD99_CONFIG
 //!     node-1/node.toml    its configuration, and beside it:
-//!            log          what it said
-//!            pid          its process, while it runs
+//!            log          standard output and error
+//!            pid          pid file, while it runs
 //!            state/       raft log, identity
 //!            pools/       pool-1.. with the replicas
 //!     witness-1/...
@@ -35,25 +35,22 @@ use crate::failure::{Failure, Outcome};
 
 const FILE: &str = "dev.toml";
 const LOCK: &str = "dev.lock";
-/// How long another `cluster dev` command is waited for.
-const LOCK_PATIENCE: Duration = Duration::from_secs(60);
-/// Bytes that a pool has at least.
+/// How long to wait for another `cluster dev` command to release the lock.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
+/// The smallest pool size, in bytes.
 const MIN_POOL: u64 = 1 << 20;
 
-/// What kind of process.
+/// The role of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
-    /// Storage node.
     Node,
-    /// Witness.
     Witness,
-    /// Gateway.
     Gateway,
 }
 
 impl Kind {
-    /// The word.
+    /// The role's name in output.
     pub fn word(self) -> &'static str {
         match self {
             Self::Node => "node",
@@ -72,16 +69,16 @@ impl Kind {
 pub struct Part {
     /// `node-1`, `witness-1`, `gateway-1`, ...
     pub name: String,
-    /// What it is.
+    /// The process's role.
     pub kind: Kind,
-    /// Its gRPC services.
+    /// The address of its gRPC services.
     pub control: SocketAddr,
-    /// The replica server of a node, the portal of a gateway.
+    /// A node's replica server or a gateway's portal.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data: Option<SocketAddr>,
 }
 
-/// What `dev.toml` says.
+/// The contents of `dev.toml`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Plan {
     cluster: ClusterId,
@@ -96,26 +93,23 @@ struct Plan {
     parts: Vec<Part>,
 }
 
-/// How large a new dev cluster is, and where it listens.
+/// The size and addresses of a new dev cluster.
 #[derive(Clone, Debug)]
 pub struct Shape {
-    /// Storage nodes.
     pub nodes: u32,
-    /// Witnesses.
     pub witnesses: u32,
-    /// Gateways.
     pub gateways: u32,
     /// Pools of each node.
     pub pools: u32,
-    /// Bytes of each pool; `None`: its share of what the file system has free.
+    /// The size of each pool in bytes. `None` divides the file system's free space.
     pub pool_size: Option<u64>,
     /// A volume group or thin pool for each node; empty for directory pools.
     pub lvm: Vec<Target>,
     /// The `io` key of directory pools.
     pub io: Option<PoolIo>,
-    /// The first of the ports; 0: any free ones.
+    /// The first port; 0 chooses free ports.
     pub base_port: u16,
-    /// The first gateway's portal; port 0: any free one.
+    /// The first gateway's portal; port 0 chooses a free port.
     pub portal: SocketAddr,
 }
 
@@ -127,10 +121,10 @@ pub struct Dev {
 }
 
 impl Dev {
-    /// The cluster in this directory.
+    /// Opens and locks an existing dev directory.
     ///
     /// # Errors
-    /// When it is none, or another command holds it for too long.
+    /// If `dir` is not a dev directory, or the lock times out.
     pub fn open(dir: &Path) -> Outcome<Self> {
         let dir = dir.canonicalize().map_err(|error| no_cluster(dir, &error.to_string()))?;
         let file = dir.join(FILE);
@@ -146,14 +140,14 @@ impl Dev {
     /// Whether there is a dev cluster in this directory.
     ///
     /// # Errors
-    /// When the directory holds something else.
+    /// If the directory holds other files.
     pub fn exists(dir: &Path) -> Outcome<bool> {
         if dir.join(FILE).exists() {
             return Ok(true);
         }
         if let Ok(other) = ClusterConfig::load(&dir.join("cluster.toml")) {
             return Err(Failure::new(format!(
-                "{} belongs to another cluster, {} ({}), which `cluster dev` did not make",
+                "{} belongs to another cluster, {} ({}), which `cluster dev` did not create",
                 dir.display(),
                 other.name,
                 other.id
@@ -174,21 +168,21 @@ impl Dev {
                 }
             }
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),
-            Err(error) => Err(Failure::path(dir, "cannot look into it", error)),
+            Err(error) => Err(Failure::path(dir, "cannot list it", error)),
         }
     }
 
-    /// Lays a new cluster out. Nothing is started.
+    /// Creates the files of a new cluster, without starting it.
     ///
     /// # Errors
-    /// A port in use, or a file system that says no.
+    /// If a port is in use or a file cannot be written.
     pub fn create(dir: &Path, shape: &Shape) -> Outcome<Self> {
         let parts = place(shape)?;
         std::fs::create_dir_all(dir).map_err(|error| Failure::path(dir, "cannot create it", error))?;
         let dir = dir.canonicalize().map_err(|error| Failure::path(dir, "cannot find it", error))?;
         let lock = lock(&dir)?;
         if dir.join(FILE).exists() {
-            return Err(Failure::new(format!("{}: another command has just made a cluster there", dir.display())));
+            return Err(Failure::new(format!("{}: another command has just created a cluster there", dir.display())));
         }
         let pool_size = match shape.pool_size {
             Some(size) => size,
@@ -206,7 +200,7 @@ impl Dev {
             dev.write_config(part)?;
         }
         dev.cluster_config().save(&dev.config_path())?;
-        // Last: with it the directory is a dev cluster's.
+        // Written last, because this file marks a dev directory.
         write_whole(&dev.dir.join(FILE), &toml::to_string(&dev.plan).expect("plain values"))?;
         Ok(dev)
     }
@@ -264,7 +258,7 @@ impl Dev {
         (1..=self.plan.pools).map(directory).collect()
     }
 
-    /// What `init` gives its members.
+    /// The definition that `init` sends to the members.
     pub fn definition(&self) -> ClusterDefinition {
         let members = self.plan.parts.iter().filter(|part| part.kind != Kind::Gateway);
         let members = (1..).zip(members).map(|(id, part)| Member {
@@ -277,17 +271,17 @@ impl Dev {
         ClusterDefinition { id: self.plan.cluster, name: self.plan.name.clone(), members: members.collect() }
     }
 
-    /// What `cluster.toml` says.
+    /// The contents of `cluster.toml`.
     pub fn cluster_config(&self) -> ClusterConfig {
         let members = self.definition().members.into_iter().map(|member| member.control_addr).collect();
         ClusterConfig { name: self.plan.name.clone(), id: self.plan.cluster, members }
     }
 
-    /// The directory.
+    /// The dev directory's path.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
-    /// `cluster.toml`.
+    /// The path of `cluster.toml`.
     pub fn config_path(&self) -> PathBuf {
         self.dir.join("cluster.toml")
     }
@@ -299,7 +293,7 @@ impl Dev {
     pub fn pools(&self) -> u32 {
         self.plan.pools
     }
-    /// Bytes of each pool.
+    /// The size of each pool in bytes.
     pub fn pool_size(&self) -> u64 {
         self.plan.pool_size
     }
@@ -315,32 +309,32 @@ impl Dev {
     pub fn of(&self, kind: Kind) -> impl Iterator<Item = &Part> {
         self.plan.parts.iter().filter(move |part| part.kind == kind)
     }
-    /// Where this process keeps everything.
+    /// The process's own directory.
     pub fn home(&self, part: &Part) -> PathBuf {
         self.dir.join(&part.name)
     }
-    /// Its configuration.
+    /// The path of the process's configuration.
     pub fn config_file(&self, part: &Part) -> PathBuf {
         self.home(part).join(format!("{}.toml", part.kind.role()))
     }
-    /// What it said.
+    /// The path of the process's log.
     pub fn log_file(&self, part: &Part) -> PathBuf {
         self.home(part).join("log")
     }
-    /// Its pid file.
+    /// The path of the process's pid file.
     pub fn pid_file(&self, part: &Part) -> PathBuf {
         self.home(part).join("pid")
     }
 
-    /// The process, if it was started and not seen to end.
+    /// The process, unless it is down.
     pub fn process(&self, part: &Part) -> Option<Identity> {
         Identity::load(&self.pid_file(part)).filter(|process| process.state() != process::State::Down)
     }
 
-    /// The part of this name.
+    /// Finds a part by name.
     ///
     /// # Errors
-    /// When there is none, with the names that there are.
+    /// If there is none. The error lists the valid names.
     pub fn part(&self, name: &str) -> Outcome<&Part> {
         self.plan.parts.iter().find(|part| part.name == name).ok_or_else(|| {
             let names: Vec<&str> = self.plan.parts.iter().map(|part| part.name.as_str()).collect();
@@ -349,10 +343,10 @@ impl Dev {
         })
     }
 
-    /// Starts a part that does not run. Its ports must be free.
+    /// Starts a part that is down.
     ///
     /// # Errors
-    /// A port in use, or a process that cannot be started.
+    /// If a port is in use or the process cannot be started.
     pub fn start(&self, part: &Part) -> Outcome<Identity> {
         for (addr, purpose) in addresses(part) {
             ports::check_free(addr, &purpose)?;
@@ -365,7 +359,7 @@ impl Dev {
         })
     }
 
-    /// The last lines that a part said, for a failure's text.
+    /// The last lines of a part's log, for error messages.
     pub fn log_tail(&self, part: &Part) -> String {
         let text = std::fs::read(self.log_file(part)).unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
@@ -384,14 +378,14 @@ pub fn addresses(part: &Part) -> Vec<(SocketAddr, String)> {
 
 fn no_cluster(dir: &Path, why: &str) -> Failure {
     Failure::new(format!("{} is not a dev directory: {why}", dir.display()))
-        .next(format!("`cluster dev up --dir {}` makes one", dir.display()))
+        .next(format!("`cluster dev up --dir {}` creates one", dir.display()))
 }
 
 fn lock(dir: &Path) -> Outcome<File> {
     let path = dir.join(LOCK);
     let failed = |error: std::io::Error| Failure::path(&path, "cannot lock", error);
     let file = File::options().create(true).truncate(false).write(true).open(&path).map_err(failed)?;
-    let until = Instant::now() + LOCK_PATIENCE;
+    let until = Instant::now() + LOCK_TIMEOUT;
     loop {
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => return Ok(file),
@@ -399,7 +393,7 @@ fn lock(dir: &Path) -> Outcome<File> {
                 std::thread::sleep(Duration::from_millis(20));
             }
             Err(rustix::io::Errno::WOULDBLOCK) => {
-                return Err(Failure::new(format!("another `cluster dev` command is at work in {}", dir.display())));
+                return Err(Failure::new(format!("another `cluster dev` command is running in {}", dir.display())));
             }
             Err(error) => return Err(failed(error.into())),
         }
@@ -407,12 +401,12 @@ fn lock(dir: &Path) -> Outcome<File> {
 }
 
 fn share_of_free(dir: &Path, pools: u32) -> Outcome<u64> {
-    let stat = rustix::fs::statvfs(dir).map_err(|error| Failure::path(dir, "cannot see its free space", error))?;
+    let stat = rustix::fs::statvfs(dir).map_err(|error| Failure::path(dir, "cannot read its free space", error))?;
     let share = stat.f_bavail * stat.f_frsize / u64::from(pools.max(1));
     Ok((share >> 20 << 20).max(MIN_POOL))
 }
 
-/// Names and addresses of everything, checked to be free.
+/// Assigns names and addresses to all parts, and checks that the ports are free.
 fn place(shape: &Shape) -> Outcome<Vec<Part>> {
     let (nodes, witnesses, gateways) = (shape.nodes as u16, shape.witnesses as u16, shape.gateways as u16);
     let portals = if shape.portal.port() == 0 { gateways } else { 0 };
@@ -425,7 +419,7 @@ fn place(shape: &Shape) -> Outcome<Vec<Part>> {
     let mut port = || {
         let port = next;
         next = next.checked_add(1).ok_or_else(|| {
-            Failure::usage(format!("--base-port {base}: {count} ports from there do not exist"))
+            Failure::usage(format!("--base-port {base}: {count} consecutive ports would exceed 65535"))
                 .next("choose a lower one")
         })?;
         Ok::<_, Failure>(SocketAddr::from(([127, 0, 0, 1], port)))

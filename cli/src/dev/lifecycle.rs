@@ -19,38 +19,36 @@ use crate::failure::{Failure, Outcome};
 use crate::status::pools;
 use crate::{render, size};
 
-/// How long a new cluster may take until it is ready.
-const READY_PATIENCE: Duration = Duration::from_secs(40);
+/// Timeout for a new cluster to become ready.
+const READY_TIMEOUT: Duration = Duration::from_secs(40);
 /// The same with LVM pools, which need several LVM commands before they are reported.
-const LVM_READY_PATIENCE: Duration = Duration::from_secs(150);
-/// How long a gateway may take to close its sessions: longer than it allows itself.
-const GATEWAY_PATIENCE: Duration = Duration::from_secs(30);
-/// How long a node or witness may take to close.
-const MEMBER_PATIENCE: Duration = Duration::from_secs(15);
-/// How long a killed process may take to be gone.
-const KILL_PATIENCE: Duration = Duration::from_secs(10);
-/// How long a node that was elected first is given to hand leadership to a witness. It does so in time; a cluster
-/// where it does not is as ready.
-const HAND_OVER_PATIENCE: Duration = Duration::from_secs(4);
-/// Between two looks at what is coming up.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const LVM_READY_TIMEOUT: Duration = Duration::from_secs(150);
+/// Timeout for a gateway to close its sessions. It exceeds the gateway's own timeout.
+const GATEWAY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for a node or witness to shut down.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(15);
+/// Timeout for a killed process to exit.
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long to wait for a leading node to transfer leadership to a witness. The cluster is ready either way.
+const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(4);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// `cluster dev up`.
 #[derive(Clone, Debug, Args)]
 pub struct Up {
-    /// The cluster's directory: new, empty, or of a dev cluster that is down
+    /// The cluster's directory: new, empty, or that of a stopped dev cluster
     #[arg(long)]
     pub dir: PathBuf,
     /// Storage nodes [default: 3]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=5))]
     pub nodes: Option<u32>,
-    /// Witnesses [default: what makes the voters an odd number that survives the loss of two, at most 5]
+    /// Witnesses [default: enough for an odd number of voters, at most 5]
     #[arg(long, value_parser = clap::value_parser!(u32).range(0..=4))]
     pub witnesses: Option<u32>,
-    /// Pools of each node [default: 5]
+    /// Pools per node [default: 5]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=32))]
     pub pools: Option<u32>,
-    /// Size of each pool, like 10GiB [default: its share of the free space]
+    /// Size of each pool, such as 10GiB [default: its share of the free space]
     #[arg(long, value_parser = size::parse_blocks)]
     pub pool_size: Option<u64>,
     /// Keep replicas in LVM instead of files: one VG or VG/THINPOOL for each node (needs root)
@@ -63,11 +61,11 @@ pub struct Up {
     /// Gateways [default: 1]
     #[arg(long, value_parser = clap::value_parser!(u32).range(0..=8))]
     pub gateways: Option<u32>,
-    /// First of the ports of the nodes, witnesses and gateways' control services; 0: any free ones [default: 7400]
+    /// First port for nodes, witnesses and gateways' control services; 0 chooses free ports [default: 7400]
     #[arg(long)]
     pub base_port: Option<u16>,
-    /// Where gateway-1 listens for initiators, further gateways on the next ports; port 0: any free one
-    /// [default: 127.0.0.1:3260]
+    /// iSCSI portal of gateway-1; further gateways use the next ports; port 0 chooses a free one [default:
+    /// 127.0.0.1:3260]
     #[arg(long)]
     pub portal: Option<SocketAddr>,
 }
@@ -124,8 +122,8 @@ impl Up {
         })
     }
 
-    /// Whether what was asked for is what the directory holds.
-    fn fits(&self, dev: &Dev) -> Outcome {
+    /// Checks that the arguments match the existing cluster.
+    fn check_matches(&self, dev: &Dev) -> Outcome {
         let count = |kind| dev.of(kind).count() as u64;
         let first = dev.parts().first().map_or(0, |part| part.control.port());
         let portal = dev.of(Kind::Gateway).next().and_then(|part| part.data);
@@ -165,11 +163,11 @@ fn differs(dev: &Dev, flag: &str, asked: &str, has: &str) -> Failure {
         .next(format!("leave {flag} out to start it as it is, or give another --dir"))
 }
 
-/// Starts what the directory holds, or a new cluster in it, and waits until it is ready.
+/// Starts the cluster in the directory, creating it if necessary, and waits until it is ready.
 ///
 /// # Errors
-/// A directory of something else, something running in it already, ports in use, a process that ends at once, or a
-/// cluster that does not become ready.
+/// If the directory holds other files or a running cluster, a port is in use, a process exits at start-up, or the
+/// cluster does not become ready.
 pub async fn up(args: &Up) -> Outcome<Dev> {
     let shape = args.shape()?;
     let dev = match Dev::exists(&args.dir)? {
@@ -179,14 +177,14 @@ pub async fn up(args: &Up) -> Outcome<Dev> {
         }
         true => {
             let dev = Dev::open(&args.dir)?;
-            args.fits(&dev)?;
+            args.check_matches(&dev)?;
             let running: Vec<&str> =
                 dev.parts().iter().filter(|part| dev.process(part).is_some()).map(|part| part.name.as_str()).collect();
             if !running.is_empty() {
                 let next = if running.len() == dev.parts().len() {
-                    format!("`cluster dev down --dir {}` ends it", args.dir.display())
+                    format!("`cluster dev down --dir {}` stops it", args.dir.display())
                 } else {
-                    format!("`cluster dev start NAME --dir {}` starts what is down", args.dir.display())
+                    format!("`cluster dev start NAME --dir {}` starts a process that is down", args.dir.display())
                 };
                 return Err(
                     Failure::new(format!("{} is running: {}", args.dir.display(), running.join(", "))).next(next)
@@ -203,40 +201,40 @@ pub async fn up(args: &Up) -> Outcome<Dev> {
     Ok(dev.keep())
 }
 
-/// A cluster whose processes end with this value, on every way out, also when a future is dropped.
+/// Kills a cluster's processes when dropped, including when a future is cancelled.
 pub struct EndOnDrop(Option<Dev>);
 
 impl EndOnDrop {
-    /// Its processes are to end with this value.
+    /// Guards `dev`.
     pub fn new(dev: Dev) -> Self {
         Self(Some(dev))
     }
-    /// The cluster.
+    /// The guarded cluster.
     pub fn get(&self) -> &Dev {
-        self.0.as_ref().expect("there until kept")
+        self.0.as_ref().expect("present until `keep`")
     }
-    /// Its processes are to live on.
+    /// Disarms the guard and leaves the processes running.
     pub fn keep(mut self) -> Dev {
-        self.0.take().expect("there until kept")
+        self.0.take().expect("present until `keep`")
     }
 }
 
 impl Drop for EndOnDrop {
     fn drop(&mut self) {
-        // After a clean end nothing runs any more and this finds nothing.
+        // After a clean shutdown there is nothing to kill.
         let Some(dev) = &self.0 else { return };
         let running: Vec<_> = dev.parts().iter().filter_map(|part| dev.process(part)).collect();
         for process in &running {
             let _ = process.signal(Signal::KILL);
         }
         for process in &running {
-            process.wait_down(KILL_PATIENCE);
+            process.wait_down(KILL_TIMEOUT);
         }
     }
 }
 
 async fn bring_up(dev: &Dev) -> Outcome {
-    let until = Instant::now() + if dev.lvm().is_empty() { READY_PATIENCE } else { LVM_READY_PATIENCE };
+    let until = Instant::now() + if dev.lvm().is_empty() { READY_TIMEOUT } else { LVM_READY_TIMEOUT };
     let mut progress = render::Progress::new("starting:");
     let members: Vec<&Part> = dev.parts().iter().filter(|part| part.kind != Kind::Gateway).collect();
     for part in &members {
@@ -255,10 +253,10 @@ async fn bring_up(dev: &Dev) -> Outcome {
     ready(dev, until).await
 }
 
-fn still_there(dev: &Dev, part: &Part) -> Outcome {
+fn check_running(dev: &Dev, part: &Part) -> Outcome {
     match dev.process(part) {
         Some(_) => Ok(()),
-        None => Err(Failure::new(format!("{} ended at once:{}", part.name, dev.log_tail(part)))
+        None => Err(Failure::new(format!("{} exited at start-up:{}", part.name, dev.log_tail(part)))
             .next(format!("its log is {}", dev.log_file(part).display()))),
     }
 }
@@ -266,11 +264,11 @@ fn still_there(dev: &Dev, part: &Part) -> Outcome {
 /// Waits until a member's control service answers.
 async fn answers(dev: &Dev, part: &Part, until: Instant) -> Outcome {
     loop {
-        still_there(dev, part)?;
+        check_running(dev, part)?;
         let answer = tokio::net::TcpStream::connect(part.control).await;
         match answer {
             Ok(_) => return Ok(()),
-            Err(_) if Instant::now() < until => tokio::time::sleep(LOOK_EVERY).await,
+            Err(_) if Instant::now() < until => tokio::time::sleep(POLL_INTERVAL).await,
             Err(error) => {
                 return Err(Failure::new(format!("{} does not answer at {}: {error}", part.name, part.control))
                     .next(format!("its log is {}", dev.log_file(part).display())));
@@ -279,27 +277,27 @@ async fn answers(dev: &Dev, part: &Part, until: Instant) -> Outcome {
     }
 }
 
-/// Waits until somebody leads, every node's pools are known and every gateway was heard.
+/// Waits until there is a leader, every node has reported its pools and every gateway has registered.
 async fn ready(dev: &Dev, until: Instant) -> Outcome {
     let mut config = ControlConfig::new(dev.cluster_config().members);
     config.deadline = Duration::from_secs(2);
     let client = ControlClient::new(config);
-    let hand_over = Instant::now() + HAND_OVER_PATIENCE;
+    let hand_over = Instant::now() + HAND_OVER_TIMEOUT;
     loop {
         for part in dev.parts() {
-            still_there(dev, part)?;
+            check_running(dev, part)?;
         }
         let missing = match client.status(false).await {
             Ok(status) => match missing(dev, &status) {
-                None if Instant::now() < hand_over && !witness_leads(&status) => Some("a witness is to lead".into()),
+                None if Instant::now() < hand_over && !witness_leads(&status) => Some("no witness leads yet".into()),
                 missing => missing,
             },
-            Err(ControlError::NoAnswer { last, .. }) => Some(format!("nobody leads yet ({last})")),
+            Err(ControlError::NoAnswer { last, .. }) => Some(format!("no leader yet ({last})")),
             Err(error) => return Err(Failure::control("waiting for the cluster", &error)),
         };
         match missing {
             None => return Ok(()),
-            Some(_) if Instant::now() < until => tokio::time::sleep(LOOK_EVERY).await,
+            Some(_) if Instant::now() < until => tokio::time::sleep(POLL_INTERVAL).await,
             Some(missing) => {
                 return Err(Failure::new(format!("the cluster did not become ready: {missing}"))
                     .next(format!("look at the logs: {}/*/log", dev.dir().display())));
@@ -308,7 +306,7 @@ async fn ready(dev: &Dev, until: Instant) -> Outcome {
     }
 }
 
-/// Whether a witness leads, where there is one: then killing a node costs no election (DESIGN §8).
+/// Whether a witness leads, if there is one. Killing a node then causes no election (docs/design/control-plane.md).
 fn witness_leads(status: &ClusterStatus) -> bool {
     let mut witnesses = status.view.members.iter().filter(|member| member.role == Role::Witness).peekable();
     witnesses.peek().is_none() || witnesses.any(|witness| status.leader == Some(witness.id))
@@ -317,22 +315,22 @@ fn witness_leads(status: &ClusterStatus) -> bool {
 fn missing(dev: &Dev, status: &ClusterStatus) -> Option<String> {
     for member in &status.members {
         if !member.up {
-            return Some(format!("{} is not heard", crate::status::name(&status.view, member.id)));
+            return Some(format!("the leader has not heard from {}", crate::status::name(&status.view, member.id)));
         }
     }
     for part in dev.of(Kind::Node) {
         let Some(member) = status.view.members.iter().find(|member| member.name == part.name) else {
-            return Some(format!("{} is no member yet", part.name));
+            return Some(format!("{} is not a member yet", part.name));
         };
         let is_measured = |pool: &&Pool| !pools::is_lvm(pool) || pool.detail.is_some();
         let pools = status.view.pools.iter().filter(|pool| pool.node == member.id).filter(is_measured).count();
         if pools < dev.pools() as usize {
-            return Some(format!("{} has told of {pools} of its {} pools", part.name, dev.pools()));
+            return Some(format!("{} has reported {pools} of its {} pools", part.name, dev.pools()));
         }
     }
     for part in dev.of(Kind::Gateway) {
         let heard = status.gateways.iter().find(|gateway| gateway.name == part.name);
-        // Registered and heard in this run of the cluster.
+        // A registration from an earlier run does not count.
         if heard.and_then(|gateway| gateway.heard_unix_ms).is_none() {
             return Some(format!("{} has not registered", part.name));
         }
@@ -343,19 +341,19 @@ fn missing(dev: &Dev, status: &ClusterStatus) -> Option<String> {
 /// Starts one part and waits until it answers.
 ///
 /// # Errors
-/// When it runs already, its port is taken, or it ends at once.
+/// If it is already running, its port is in use, or it exits at start-up.
 pub async fn start(dev: &Dev, part: &Part) -> Outcome {
     if let Some(process) = dev.process(part) {
         return Err(Failure::new(format!("{} is {} already, process {}", part.name, process.state(), process.pid)));
     }
     dev.start(part)?;
-    answers(dev, part, Instant::now() + READY_PATIENCE).await
+    answers(dev, part, Instant::now() + READY_TIMEOUT).await
 }
 
-/// Sends a signal; after one that ends a process at once, waits until it is gone.
+/// Sends a signal. After SIGKILL, waits for the process to exit.
 ///
 /// # Errors
-/// When the process is down, or does not go.
+/// If the process is down or does not exit.
 pub fn kill(dev: &Dev, part: &Part, signal: Signal) -> Outcome {
     let down = || {
         Failure::new(format!("{} is down", part.name)).next(format!(
@@ -368,35 +366,38 @@ pub fn kill(dev: &Dev, part: &Part, signal: Signal) -> Outcome {
     if !process.signal(signal)? {
         return Err(down());
     }
-    if signal == Signal::KILL && !process.wait_down(KILL_PATIENCE) {
-        return Err(Failure::new(format!("{} (process {}) was killed and is still there", part.name, process.pid)));
+    if signal == Signal::KILL && !process.wait_down(KILL_TIMEOUT) {
+        return Err(Failure::new(format!("{} (process {}) did not exit after SIGKILL", part.name, process.pid)));
     }
     Ok(())
 }
 
-/// Ends everything: gateways first, so that they close their sessions while the nodes still answer. What does not
-/// end in time is killed, and told of. Nothing running is no error.
+/// Stops all running processes. Gateways go first, so that they can close their sessions while the nodes are up.
+/// Returns a message for each process that timed out and was killed.
 ///
 /// # Errors
-/// When a process cannot be signalled, or does not even go when killed.
+/// If a process cannot be signalled or survives SIGKILL.
 pub fn down(dev: &Dev) -> Outcome<Vec<String>> {
     let mut report = Vec::new();
-    for (gateways, patience) in [(true, GATEWAY_PATIENCE), (false, MEMBER_PATIENCE)] {
+    for (gateways, timeout) in [(true, GATEWAY_TIMEOUT), (false, MEMBER_TIMEOUT)] {
         let parts = dev.parts().iter().filter(|part| (part.kind == Kind::Gateway) == gateways);
         let running: Vec<_> = parts.filter_map(|part| dev.process(part).map(|process| (part, process))).collect();
         for (_, process) in &running {
             process.signal(Signal::TERM)?;
-            // A stopped one would never see it.
+            // A stopped process would never handle SIGTERM.
             process.signal(Signal::CONT)?;
         }
-        let until = std::time::Instant::now() + patience;
+        let until = std::time::Instant::now() + timeout;
         for (part, process) in &running {
             if !process.wait_down(until.saturating_duration_since(std::time::Instant::now())) {
                 process.signal(Signal::KILL)?;
-                if !process.wait_down(KILL_PATIENCE) {
-                    return Err(Failure::new(format!("{} (process {}) does not end", part.name, process.pid)));
+                if !process.wait_down(KILL_TIMEOUT) {
+                    return Err(Failure::new(format!(
+                        "{} (process {}) did not exit after SIGKILL",
+                        part.name, process.pid
+                    )));
                 }
-                report.push(format!("{} did not close in {} s and was killed", part.name, patience.as_secs()));
+                report.push(format!("{} did not shut down within {} s and was killed", part.name, timeout.as_secs()));
             }
         }
     }

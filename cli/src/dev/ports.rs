@@ -1,35 +1,37 @@
-//! Where the processes of a dev cluster listen: loopback ports that are free now, and that no outgoing connection
-//! of this machine takes while their process is down.
+//! Chooses loopback ports for a dev cluster. They lie below the ephemeral range, so that no outgoing connection takes
+//! one while its process is down.
 
 use std::net::{SocketAddr, TcpListener};
 
 use crate::failure::{Failure, Outcome};
 use crate::load::Rng;
 
-/// The lowest port that is chosen by itself.
+/// The lowest port that is chosen automatically.
 const LOWEST: u16 = 10_000;
-/// Random tries for a run of free ports.
+/// The number of random attempts to find consecutive free ports.
 const TRIES: usize = 200;
 
-/// Whether nobody listens there.
+/// Checks that `addr` is free.
 ///
 /// # Errors
-/// When somebody does, or the address cannot be listened on: named with what it was for.
+/// If it cannot be bound. The error names `purpose`.
 pub fn check_free(addr: SocketAddr, purpose: &str) -> Outcome {
     match TcpListener::bind(addr) {
         Ok(_) => Ok(()),
-        Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {
-            Err(Failure::new(format!("port {} of {} is in use; it is needed for {purpose}", addr.port(), addr.ip()))
-                .next("stop what listens there, or choose others with --base-port and --portal (0: any free ones)"))
-        }
+        Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => Err(Failure::new(format!(
+            "port {} of {} is in use; it is needed for {purpose}",
+            addr.port(),
+            addr.ip()
+        ))
+        .next("stop the listening process, or choose other ports with --base-port and --portal (0 picks free ones)")),
         Err(error) => Err(Failure::new(format!("cannot listen on {addr} for {purpose}: {error}"))),
     }
 }
 
-/// A run of `count` free loopback ports, outside the range that the system gives to outgoing connections.
+/// Returns the first of `count` consecutive free loopback ports outside the ephemeral range.
 ///
 /// # Errors
-/// When none is found.
+/// If no such ports are found.
 pub fn free_run(count: u16) -> Outcome<u16> {
     let highest = ephemeral_from().saturating_sub(count).max(LOWEST + 1);
     let seed = uuid::Uuid::new_v4().as_u64_pair().0;
@@ -41,10 +43,11 @@ pub fn free_run(count: u16) -> Outcome<u16> {
             return Ok(base);
         }
     }
-    Err(Failure::new(format!("no run of {count} free ports was found on 127.0.0.1")).next("name one with --base-port"))
+    Err(Failure::new(format!("cannot find {count} consecutive free ports on 127.0.0.1"))
+        .next("name one with --base-port"))
 }
 
-/// The first port that the system may give to an outgoing connection.
+/// The first ephemeral port.
 fn ephemeral_from() -> u16 {
     let range = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
     range.split_whitespace().next().and_then(|first| first.parse().ok()).unwrap_or(32_768)

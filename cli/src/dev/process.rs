@@ -1,5 +1,5 @@
-//! Processes that outlive the command that started them, found again by their pid file. A pid alone may be a
-//! stranger's by now: the file also holds when the process began, and in which boot of the machine.
+//! Daemons that outlive the command that started them. Pids are reused, so a pid file also records the process's start
+//! time and the boot id.
 
 use std::fs::File;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
@@ -15,29 +15,28 @@ use serde::{Deserialize, Serialize};
 use crate::config::write_whole;
 use crate::failure::{Failure, Outcome};
 
-/// Between two looks at a process that is to end.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Names one process of this machine, ever.
+/// Identifies a process uniquely, even after its pid is reused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// Its pid.
+    /// The process id.
     pub pid: i32,
-    /// When it began, in clock ticks after the boot.
+    /// The start time, in clock ticks since boot.
     pub started_ticks: u64,
-    /// Which boot.
+    /// The kernel's boot id.
     pub boot: String,
 }
 
-/// What a process is doing.
+/// The state of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum State {
-    /// It runs.
+    /// Running or sleeping.
     Running,
-    /// It was stopped by a signal.
+    /// Stopped by a signal.
     Stopped,
-    /// It is not there.
+    /// Exited.
     Down,
 }
 
@@ -59,7 +58,7 @@ fn boot() -> Outcome<String> {
     procfs::sys::kernel::random::boot_id().map_err(|error| Failure::new(format!("cannot read the boot id: {error}")))
 }
 
-/// Whether all threads of a process have ended, though its parent may not have noticed.
+/// Whether all threads of a process have exited, even if it has not been reaped.
 fn has_ended(pid: i32) -> bool {
     let process = Pid::from_raw(pid).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
     let Some(process) = process else { return true };
@@ -68,16 +67,16 @@ fn has_ended(pid: i32) -> bool {
 }
 
 impl Identity {
-    /// The identity of a process that was just started by us.
+    /// Identifies a process that this program just started.
     ///
     /// # Errors
-    /// When `/proc` cannot be read or the process has ended already.
+    /// If `/proc` cannot be read or the process has already exited.
     pub fn of(pid: i32) -> Outcome<Self> {
-        let stat = stat(pid).ok_or_else(|| Failure::new(format!("process {pid} ended at once")))?;
+        let stat = stat(pid).ok_or_else(|| Failure::new(format!("process {pid} exited at start-up")))?;
         Ok(Self { pid, started_ticks: stat.starttime, boot: boot()? })
     }
 
-    /// Reads a pid file; `None` where there is none, or one that is not whole.
+    /// Reads a pid file. Returns `None` if it is missing or invalid.
     pub fn load(path: &Path) -> Option<Self> {
         serde_json::from_str(&std::fs::read_to_string(path).ok()?).ok()
     }
@@ -85,19 +84,19 @@ impl Identity {
     /// Writes a pid file.
     ///
     /// # Errors
-    /// When the file system says no.
+    /// If the file cannot be written.
     pub fn save(&self, path: &Path) -> Outcome {
         write_whole(path, &serde_json::to_string(self).expect("plain values"))
     }
 
-    /// What it is doing now.
+    /// The process's current state.
     pub fn state(&self) -> State {
         if boot().ok().as_ref() != Some(&self.boot) {
             return State::Down;
         }
         match stat(self.pid) {
             Some(stat) if stat.starttime == self.started_ticks => match stat.state {
-                // Its first thread has ended; others may still hold its sockets and locks.
+                // The main thread has exited, but others may still hold sockets and locks.
                 'Z' | 'X' | 'x' if has_ended(self.pid) => State::Down,
                 'T' | 't' => State::Stopped,
                 _ => State::Running,
@@ -106,17 +105,17 @@ impl Identity {
         }
     }
 
-    /// Bytes of its memory that are resident; 0 when it is down.
+    /// The resident set size; 0 if the process is down.
     pub fn resident_bytes(&self) -> u64 {
         let kib = Process::new(self.pid).and_then(|process| process.status()).ok().and_then(|status| status.vmrss);
         if self.state() == State::Down { 0 } else { kib.unwrap_or(0) << 10 }
     }
 
-    /// Sends it a signal. Returns whether it was there: a stranger who has its pid by now gets nothing, since the
-    /// descriptor is opened first and names one process only.
+    /// Sends a signal and returns whether the process existed. The pidfd is opened before the identity is checked, so a
+    /// process that reused the pid is never signalled.
     ///
     /// # Errors
-    /// When the system does not allow it.
+    /// If the kernel refuses the signal.
     pub fn signal(&self, signal: Signal) -> Outcome<bool> {
         let failed = |error: rustix::io::Errno| Failure::new(format!("cannot signal process {}: {error}", self.pid));
         let Some(pid) = Pid::from_raw(self.pid) else { return Ok(false) };
@@ -135,7 +134,7 @@ impl Identity {
         }
     }
 
-    /// Waits until it is down; `false` when it is not after `patience`.
+    /// Waits until the process is down. Returns `false` if `patience` expires first.
     pub fn wait_down(&self, patience: Duration) -> bool {
         let until = Instant::now() + patience;
         loop {
@@ -145,7 +144,7 @@ impl Identity {
             if Instant::now() >= until {
                 return false;
             }
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 }
@@ -154,18 +153,18 @@ impl Identity {
 pub struct Start<'a> {
     /// `node` or `gateway`.
     pub role: &'a str,
-    /// Its configuration.
+    /// The configuration file.
     pub config: &'a Path,
-    /// What it says is appended here.
+    /// The file to which its output is appended.
     pub log: &'a Path,
-    /// Its pid file.
+    /// The pid file to write.
     pub pid_file: &'a Path,
 }
 
-/// Starts a daemon as a process of its own session, with this very executable.
+/// Starts this executable as a daemon in a new process session.
 ///
 /// # Errors
-/// When it cannot be started.
+/// If the process cannot be started.
 pub fn start(how: &Start<'_>) -> Outcome<Identity> {
     let executable = executable()?;
     let failed = |error: std::io::Error| Failure::path(&executable, "cannot start a daemon", error);
@@ -187,7 +186,7 @@ pub fn start(how: &Start<'_>) -> Outcome<Identity> {
         .spawn()
         .map_err(failed)?;
     let identity = Identity::of(child.id() as i32)?;
-    // Whoever starts it may live on (demo, tests): it must not be kept as a zombie.
+    // Reap the child, because the caller may keep running (`demo`, tests).
     std::thread::spawn(move || child.wait());
     identity.save(how.pid_file)?;
     Ok(identity)
@@ -206,9 +205,9 @@ fn fallback_runtime_dir() -> Option<PathBuf> {
     is_own(&dir).then_some(dir)
 }
 
-/// The one binary: this process's, also when the file was replaced since.
+/// The path of this program.
 fn executable() -> Outcome<PathBuf> {
-    std::env::current_exe().map_err(|error| Failure::new(format!("cannot find this program's own file: {error}")))
+    std::env::current_exe().map_err(|error| Failure::new(format!("cannot find this program's executable: {error}")))
 }
 
 #[cfg(test)]
@@ -216,13 +215,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pid_that_is_a_strangers_by_now_is_down_and_gets_no_signal() {
+    fn a_reused_pid_counts_as_down_and_gets_no_signal() {
         let mut own = Identity::of(std::process::id() as i32).unwrap();
         assert_eq!(own.state(), State::Running);
         assert!(own.resident_bytes() > 0);
         own.started_ticks += 1;
         assert_eq!(own.state(), State::Down);
-        assert!(!own.signal(Signal::KILL).unwrap(), "or this test would not go on");
+        assert!(!own.signal(Signal::KILL).unwrap(), "the signal would have killed this test");
         let rebooted = Identity { boot: "another".into(), ..Identity::of(std::process::id() as i32).unwrap() };
         assert_eq!(rebooted.state(), State::Down);
     }

@@ -1,18 +1,16 @@
-//! What a read may return.
+//! Decides what a read may return.
 //!
-//! Writes to one sector follow one another: the next begins when the last is answered. A write that is not
-//! answered, because its connection was lost, is repeated with the same content until it is. So at any moment a
-//! sector has at most two possible values: what it held (`floor`) and what is being written (`newest`). A read may
-//! return any version from the floor at its begin to the newest at its end; once one has returned a version, no
-//! read that begins later may return an older one (R3). Discards and zeroes are writes of zeroes, which look all
-//! alike: a read remembers which of them it may have met.
+//! Writes to one sector never overlap in time. A write whose connection is lost is retried with the same data until it
+//! is acknowledged. A sector therefore has at most two possible values: its previous contents (`floor`) and the write
+//! in flight (`newest`). A read may return any version from `floor` at its start to `newest` at its end. Once a read
+//! has returned a version, no later read may return an older one (R3). Discards count as writes of zeroes. Zeroes carry
+//! no version, so each read records which zeroing write it may observe.
 //!
-//! A block is written as a whole, whatever fails: where a read finds a write in one sector of a block, it finds no
-//! older one in the other sectors of that block that the same write covered. (Not so any more once every cache was
-//! lost: a disk may tear a block then.)
+//! Block writes are atomic: a read that finds a write in one sector must not find older data in another sector of that
+//! block that the write covered. This check stops once every cache has been lost, because a disk may then tear a block.
 //!
-//! Where every cache was lost at once, writes that no flush covered may be gone (R9): [`History::caches_lost`] opens
-//! each such sector to any version since the last durable one, until a read has seen which it is.
+//! If every cache is lost at once, unflushed writes may be lost (R9). [`History::caches_lost`] then allows any version
+//! since the last durable one, until a read shows which survived.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -22,13 +20,13 @@ use proto::limits::BLOCK_SIZE;
 
 use super::pattern::{self, Content};
 
-/// Sectors of a block.
+/// Sectors per block.
 const BLOCK_SECTORS: u64 = BLOCK_SIZE / SECTOR;
 
 /// A range of sectors; end exclusive.
 pub type Sectors = Range<u64>;
 
-/// Names a write; rises with every one. The lowest bit tells zeroes from data.
+/// Identifies a write, in increasing order. The lowest bit distinguishes zeroes from data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Version(u32);
 
@@ -44,23 +42,23 @@ impl Version {
 struct Sector {
     floor: Version,
     newest: Version,
-    /// No crash takes this one back.
+    /// The newest version that survives any crash.
     durable: Version,
     /// The last write of zeroes.
     zeroes: Version,
-    /// Caches were lost, and no read has told yet what is there.
+    /// Caches were lost, and the sector has not been read since.
     uncertain: bool,
 }
 
 impl Sector {
-    /// The write of zeroes that a read which begins now may find.
+    /// The zeroing write that a read starting now may observe.
     fn possible_zeroes(&self) -> Option<Version> {
         let possible = [self.floor, self.newest, if self.uncertain { self.zeroes } else { self.floor }];
         possible.into_iter().find(|version| version.is_zeroes() && *version >= self.floor)
     }
 }
 
-/// A write that is under way.
+/// A write in flight.
 #[derive(Debug)]
 pub struct Writing {
     range: Sectors,
@@ -68,12 +66,12 @@ pub struct Writing {
 }
 
 impl Writing {
-    /// Where.
+    /// The sectors being written.
     pub fn range(&self) -> Sectors {
         self.range.clone()
     }
 
-    /// The data to be written, where it is a write of data.
+    /// The data to write. Not meaningful for a zeroing write.
     pub fn content(&self, seed: u64) -> Vec<u8> {
         let mut data = vec![0; ((self.range.end - self.range.start) * SECTOR) as usize];
         for (sector, out) in self.range.clone().zip(data.chunks_exact_mut(SECTOR as usize)) {
@@ -86,29 +84,29 @@ impl Writing {
 struct Noted {
     range: Sectors,
     floors: Vec<Version>,
-    /// The first write of zeroes that the read may have met, per sector.
+    /// For each sector, the first zeroing write that the read may observe.
     zeroes: Vec<Option<Version>>,
 }
 
-/// A read that is under way.
+/// A read in flight.
 #[derive(Debug)]
 pub struct Reading(u64);
 
-/// A flush that is under way.
+/// A flush in flight.
 #[derive(Debug)]
 pub struct Flushing {
-    /// It covers so many of all answered writes.
+    /// The number of writes acknowledged before the flush began.
     answered: u64,
 }
 
-/// A sector that holds what it must not.
+/// A sector with contents that the history does not allow.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wrong {
-    /// Which.
+    /// The sector number.
     pub sector: u64,
-    /// What was read.
+    /// The contents that were read.
     pub found: Content,
-    /// What could have been read.
+    /// Describes the allowed contents.
     pub allowed: String,
 }
 
@@ -118,14 +116,14 @@ impl std::fmt::Display for Wrong {
     }
 }
 
-/// How much has not come to its end.
+/// Counts of incomplete operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UnderWay {
-    /// Reads that are not answered.
+    /// Reads in flight.
     pub reads: usize,
-    /// Writes, zeroes and discards that are not answered.
+    /// Writes, zeroing writes and discards in flight.
     pub writes: usize,
-    /// Those that are answered, and covered by no flush that is.
+    /// Acknowledged writes that no completed flush covers.
     pub unflushed: usize,
 }
 
@@ -133,7 +131,7 @@ pub struct UnderWay {
 pub struct History {
     seed: u64,
     sectors: Vec<Sector>,
-    /// Where each write of data wrote, by half its version.
+    /// The range of each data write, indexed by half its version.
     written: Vec<(u64, u32)>,
     /// Every cache was lost at least once.
     torn: bool,
@@ -141,14 +139,14 @@ pub struct History {
     writing: BTreeMap<u64, u64>,
     reading: BTreeMap<u64, Noted>,
     next_read: u64,
-    /// Answered writes that no flush has covered, in the order of their answers.
+    /// Acknowledged writes that no flush covers, in order of acknowledgement.
     unflushed: VecDeque<(Sectors, Version)>,
-    /// Answered writes that are durable.
+    /// The number of acknowledged writes that are durable.
     flushed: u64,
 }
 
 impl History {
-    /// A device of so many sectors that was never written.
+    /// The history of an unwritten device.
     pub fn new(seed: u64, sectors: u64) -> Self {
         let never = Sector {
             floor: Version::NEVER,
@@ -171,33 +169,33 @@ impl History {
         }
     }
 
-    /// Sectors of the device.
+    /// The device's size in sectors.
     pub fn sectors(&self) -> u64 {
         self.sectors.len() as u64
     }
 
-    /// What is under way now.
+    /// Counts the incomplete operations.
     pub fn under_way(&self) -> UnderWay {
         UnderWay { reads: self.reading.len(), writes: self.writing.len(), unflushed: self.unflushed.len() }
     }
 
-    /// Whether a write is under way somewhere in the range.
+    /// Whether a write in flight overlaps `range`.
     pub fn is_being_written(&self, range: &Sectors) -> bool {
         overlaps(&self.writing, range)
     }
 
-    /// A write of data begins. What it writes is [`Writing::content`].
+    /// Records the start of a data write. [`Writing::content`] gives its data.
     ///
     /// # Panics
-    /// When another write is under way in the range.
+    /// If a write in flight overlaps `range`.
     pub fn begin_write(&mut self, range: Sectors) -> Writing {
         self.begin(range, 0)
     }
 
-    /// A discard or a write of zeroes begins.
+    /// Records the start of a discard or a zeroing write.
     ///
     /// # Panics
-    /// When another write is under way in the range.
+    /// If a write in flight overlaps `range`.
     pub fn begin_zeroes(&mut self, range: Sectors) -> Writing {
         self.begin(range, 1)
     }
@@ -225,7 +223,7 @@ impl History {
         Writing { range, version }
     }
 
-    /// The write was answered; `durable`: it was asked to be (FUA).
+    /// Records a write's acknowledgement. `durable` means that it was sent with FUA.
     pub fn end_write(&mut self, writing: Writing, durable: bool) {
         let Writing { range, version } = writing;
         self.writing.remove(&range.start);
@@ -240,12 +238,12 @@ impl History {
         self.unflushed.push_back((range, version));
     }
 
-    /// A flush begins: it covers the writes that were answered before.
+    /// Records the start of a flush, which covers the writes acknowledged so far.
     pub fn begin_flush(&self) -> Flushing {
         Flushing { answered: self.flushed + self.unflushed.len() as u64 }
     }
 
-    /// The flush was answered.
+    /// Records a flush's completion.
     pub fn end_flush(&mut self, flushing: Flushing) {
         while self.flushed < flushing.answered {
             let Some((range, version)) = self.unflushed.pop_front() else { break };
@@ -256,7 +254,7 @@ impl History {
         }
     }
 
-    /// Every node lost power, and the gateway went with them: what no flush covered may be gone.
+    /// Records a power loss of every node and the gateway, after which unflushed writes may be missing.
     pub fn caches_lost(&mut self) {
         self.torn = true;
         self.flushed += self.unflushed.len() as u64;
@@ -265,7 +263,7 @@ impl History {
             sector.floor = sector.durable;
             sector.uncertain = true;
         }
-        // A read that was under way is repeated, and finds what is left.
+        // A read in flight is retried, and sees whatever survived.
         for noted in self.reading.values_mut() {
             let sectors = &self.sectors[noted.range.start as usize..noted.range.end as usize];
             for (at, sector) in sectors.iter().enumerate().filter(|(_, sector)| sector.uncertain) {
@@ -275,7 +273,7 @@ impl History {
         }
     }
 
-    /// A read begins.
+    /// Records the start of a read.
     pub fn begin_read(&mut self, range: Sectors) -> Reading {
         let sectors = &self.sectors[range.start as usize..range.end as usize];
         let floors = sectors.iter().map(|sector| sector.floor).collect();
@@ -286,15 +284,15 @@ impl History {
         Reading(self.next_read)
     }
 
-    /// The read was not answered and is not repeated.
+    /// Forgets a read that failed and is not retried.
     pub fn drop_read(&mut self, reading: Reading) {
         self.reading.remove(&reading.0);
     }
 
-    /// The read was answered. Returns what is wrong, and remembers what later reads may not go back from.
+    /// Checks a completed read and returns the wrong sectors. Later reads must not return older versions.
     ///
     /// # Panics
-    /// When `data` is shorter than the range.
+    /// If `data` is shorter than the range.
     pub fn end_read(&mut self, reading: Reading, data: &[u8]) -> Vec<Wrong> {
         let noted = self.reading.remove(&reading.0).expect("a read ends once");
         let mut wrong = Vec::new();
@@ -318,7 +316,7 @@ impl History {
                 Some(version) => {
                     sector.floor = sector.floor.max(version);
                     if std::mem::take(&mut sector.uncertain) && !being_written(&self.writing, number) {
-                        // What was lost does not come back, and this one does not go any more.
+                        // The surviving version is now fixed: lost writes must not reappear.
                         sector.newest = sector.floor;
                     }
                 }
@@ -331,8 +329,7 @@ impl History {
         wrong
     }
 
-    /// Finds blocks that hold a write in part. `seen`: the data found, sector by sector; nothing for zeroes, which
-    /// look all alike.
+    /// Finds partially written blocks. `seen` holds each sector's version, or `None` for zeroes.
     fn find_torn(&self, range: &Sectors, seen: &[Option<Version>], wrong: &mut Vec<Wrong>) {
         let at = |sector: u64| (sector - range.start) as usize;
         for (sector, version) in range.clone().zip(seen) {

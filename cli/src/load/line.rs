@@ -1,4 +1,4 @@
-//! An initiator's session with one target, made again when it is lost.
+//! An iSCSI session that logs in again after a lost connection.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -9,15 +9,13 @@ use client::initiator::{Error, Options, Session};
 use tokio::sync::{Mutex, watch};
 use tokio::task::AbortHandle;
 
-/// How long a login may take.
-const LOGIN_PATIENCE: Duration = Duration::from_secs(5);
-/// How long the first command after it may: a target that vanished in between is given up.
-const FIRST_COMMAND_PATIENCE: Duration = Duration::from_secs(5);
-/// How long a logout may.
-const LOGOUT_PATIENCE: Duration = Duration::from_secs(2);
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for the first command after a login, in case the target has vanished since.
+const FIRST_COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+const LOGOUT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A session that is made when it is needed. Commands that were out when it was lost fail; only their sender knows
-/// what that means.
+/// A session that logs in on demand. Commands in flight fail when the connection is lost, and the caller decides
+/// whether to retry them.
 pub struct Line {
     portals: Vec<SocketAddr>,
     options: Options,
@@ -40,7 +38,7 @@ struct Held {
     pings: Option<Arc<Pings>>,
 }
 
-/// The task that asks whether the target is alive; it ends when it is not.
+/// The task that pings the target. It ends when a ping fails.
 struct Pings {
     task: AbortHandle,
     ended: watch::Receiver<()>,
@@ -88,20 +86,20 @@ impl Held {
 }
 
 impl Line {
-    /// A line to the target at one of these portals. `number` tells an initiator's lines from one another. For
-    /// `ping` see [`super::LoadSpec::ping`].
+    /// A session with `target` at any of `portals`. `number` distinguishes the sessions of one initiator. For `ping`
+    /// see [`super::LoadSpec::ping`].
     pub fn new(portals: Vec<SocketAddr>, target: &str, initiator: &str, number: u8, ping: Option<Duration>) -> Self {
         let mut options = Options::new(target);
         options.initiator = initiator.to_owned();
         options.isid[5] = number;
-        options.login_timeout = LOGIN_PATIENCE;
+        options.login_timeout = LOGIN_TIMEOUT;
         Self { portals, options, ping, current: Mutex::default(), reconnects: AtomicU64::new(0) }
     }
 
-    /// Does a command once, after a login where that is needed.
+    /// Runs a command once, logging in first if necessary.
     ///
     /// # Errors
-    /// The command's; [`Error::ConnectionLost`] where it may or may not have happened.
+    /// If the login or the command fails. After [`Error::ConnectionLost`] the command may have taken effect.
     pub async fn run<T, F>(&self, command: impl FnOnce(Session) -> F) -> Result<T, LineError>
     where
         F: Future<Output = Result<T, Error>>,
@@ -113,7 +111,7 @@ impl Line {
         }
     }
 
-    /// Logins after a lost session since the last call.
+    /// Returns and resets the number of reconnections.
     pub fn take_reconnects(&self) -> u64 {
         self.reconnects.swap(0, Ordering::Relaxed)
     }
@@ -125,7 +123,7 @@ impl Line {
         }
         current.held = None;
         let portal = self.portals[current.portal % self.portals.len()];
-        let patience = LOGIN_PATIENCE + FIRST_COMMAND_PATIENCE;
+        let patience = LOGIN_TIMEOUT + FIRST_COMMAND_TIMEOUT;
         let made = tokio::time::timeout(patience, Session::connect(portal, &self.options)).await;
         match made.unwrap_or(Err(Error::LoginTimeout)) {
             Ok(session) => {
@@ -146,24 +144,24 @@ impl Line {
     /// Logs out; the connection is closed either way.
     pub async fn log_out(&self) {
         if let Some(held) = self.current.lock().await.held.take() {
-            let _ = tokio::time::timeout(LOGOUT_PATIENCE, held.session.logout()).await;
+            let _ = tokio::time::timeout(LOGOUT_TIMEOUT, held.session.logout()).await;
         }
     }
 }
 
-/// Where a command failed.
+/// The stage at which a command failed.
 #[derive(Debug, thiserror::Error)]
 pub enum LineError {
-    /// Before it was sent.
+    /// The login failed, so the command was not sent.
     #[error("{0}")]
     Login(Error),
-    /// It was sent.
+    /// The command was sent and failed.
     #[error("{0}")]
     Command(Error),
 }
 
 impl LineError {
-    /// Whether the same again may succeed, once the target is back.
+    /// Whether a retry may succeed once the target is back.
     pub fn means_away(&self) -> bool {
         match self {
             Self::Login(_) => true,

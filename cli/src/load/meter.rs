@@ -1,4 +1,4 @@
-//! What a load measures, phase by phase.
+//! Records the load's throughput and latency, phase by phase.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -8,13 +8,13 @@ use serde::Serialize;
 /// What was measured from one [`Meter::take`] to the next.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct Measured {
-    /// For how long.
+    /// The length of the period.
     pub seconds: f64,
-    /// Commands answered.
+    /// Completed commands.
     pub commands: u64,
     /// Bytes read, written, zeroed and discarded.
     pub bytes: u64,
-    /// The longest time from a command's first issue to its answer, all repetitions included.
+    /// The highest latency, from a command's first issue to its completion, including retries.
     pub longest_ms: f64,
     /// The sum of those times over all commands.
     pub total_ms: f64,
@@ -33,17 +33,17 @@ impl Measured {
     }
 }
 
-/// From when on a command counts as slow.
+/// The latency from which a command counts as slow.
 pub const SLOW: Duration = Duration::from_millis(250);
-/// Slow commands that are kept until they are taken; more are only counted in the longest.
+/// The most slow commands that are stored. Further ones only affect the maximum latency.
 const MAX_SLOW: usize = 10_000;
 
-/// A command that took long.
+/// A slow command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Slow {
-    /// When it was issued first.
+    /// When it was first issued.
     pub issued: Instant,
-    /// Until it was answered, all repetitions included.
+    /// Its latency, including retries.
     pub took: Duration,
 }
 
@@ -54,7 +54,7 @@ struct Counts {
     slow: Vec<Slow>,
 }
 
-/// Counts.
+/// Thread-safe counters.
 pub struct Meter(Mutex<Counts>);
 
 impl Default for Meter {
@@ -73,7 +73,7 @@ impl Meter {
         work(&mut self.0.lock().unwrap_or_else(std::sync::PoisonError::into_inner))
     }
 
-    /// A command that was issued first at `issued` has been answered.
+    /// Records the completion of a command first issued at `issued`.
     pub fn answered(&self, issued: Instant, bytes: u64) {
         let took = issued.elapsed();
         self.with(|counts| {
@@ -88,22 +88,22 @@ impl Meter {
         });
     }
 
-    /// Commands answered since the last [`Self::take`].
+    /// Commands completed since the last [`Self::take`].
     pub fn commands(&self) -> u64 {
         self.with(|counts| counts.measured.commands)
     }
 
-    /// Commands answered since the meter was created.
+    /// Commands completed since the meter was created.
     pub fn total_commands(&self) -> u64 {
         self.with(|counts| counts.total_commands)
     }
 
-    /// The slow ones since the last call.
+    /// Returns the slow commands since the last call.
     pub fn take_slow(&self) -> Vec<Slow> {
         self.with(|counts| std::mem::take(&mut counts.slow))
     }
 
-    /// What was measured since the last call; begins anew.
+    /// Returns and resets the measurements.
     pub fn take(&self) -> Measured {
         self.with(|counts| {
             let now = Instant::now();

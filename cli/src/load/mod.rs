@@ -1,9 +1,9 @@
-//! A load that knows what it wrote: it writes, reads, flushes and discards through the real target over TCP, keeps
-//! the history of every sector, and checks every byte that it reads against what that history allows.
+//! A verifying load. It writes, reads, flushes and discards over iSCSI, and checks every byte it reads against the
+//! history of that sector.
 //!
-//! [`history`] decides what a read may return, [`pattern`] makes contents from (seed, sector, version),
-//! [`meter`] measures, [`line`] is a session that logs in again when its connection is lost, [`run`] drives all of
-//! it and repeats what was not answered.
+//! [`history`] decides what a read may return, and [`pattern`] generates sector contents. [`meter`] records throughput
+//! and latency. [`line`](mod@line) is a session that reconnects. [`run`] drives the workers and retries interrupted
+//! commands.
 
 pub mod history;
 pub mod line;

@@ -1,5 +1,5 @@
-//! What a sector holds: made from (seed, sector, version), so that whatever is read tells where it belongs and
-//! which write made it.
+//! Sector contents, derived from (seed, sector, version). Any sector that is read identifies its address and the write
+//! that produced it.
 //!
 //! ```text
 //!  0  mark     u32  derived from the seed
@@ -13,23 +13,23 @@ use client::block::SECTOR;
 const LEN: usize = SECTOR as usize;
 const HEAD: usize = 16;
 
-/// What was found in a sector.
+/// The decoded contents of a sector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Content {
-    /// Zeroes.
+    /// All zeroes.
     Zero,
-    /// Whole, as this write made it.
+    /// The intact data of this write.
     Version(u32),
-    /// Whole, but of another sector.
+    /// Intact data of another sector.
     Elsewhere {
-        /// Where it belongs.
+        /// The sector that the data was written to.
         sector: u64,
-        /// Which write made it.
+        /// The write that produced it.
         version: u32,
     },
-    /// Begins as this version does and does not go on so.
+    /// This version's header with a damaged body.
     Torn(u32),
-    /// Nothing of ours.
+    /// Data that this load did not write.
     Foreign,
 }
 
@@ -64,7 +64,7 @@ fn body(seed: u64, sector: u64, version: u32) -> impl Iterator<Item = [u8; 8]> {
 /// Fills one sector.
 ///
 /// # Panics
-/// When `out` is not a sector long.
+/// If `out` is not one sector long.
 pub fn fill(seed: u64, sector: u64, version: u32, out: &mut [u8]) {
     assert_eq!(out.len(), LEN, "a sector");
     out[..4].copy_from_slice(&mark(seed).to_le_bytes());
@@ -75,10 +75,10 @@ pub fn fill(seed: u64, sector: u64, version: u32, out: &mut [u8]) {
     }
 }
 
-/// Tells what a sector holds.
+/// Decodes a sector.
 ///
 /// # Panics
-/// When `bytes` is not a sector long.
+/// If `bytes` is not one sector long.
 pub fn read(seed: u64, sector: u64, bytes: &[u8]) -> Content {
     assert_eq!(bytes.len(), LEN, "a sector");
     let u32_at = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sector_tells_where_it_belongs_and_which_write_made_it() {
+    fn a_sector_identifies_its_address_and_version() {
         let mut bytes = [0; LEN];
         assert_eq!(read(1, 7, &bytes), Content::Zero);
         fill(1, 7, 5, &mut bytes);

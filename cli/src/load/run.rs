@@ -1,4 +1,4 @@
-//! Drives the load: workers that share iSCSI sessions, and a way back when a connection is lost.
+//! Runs the load: workers share iSCSI sessions and retry commands after a lost connection.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -18,21 +18,21 @@ use super::{Measured, Rng};
 
 /// The initiator's name.
 const INITIATOR: &str = "iqn.2026-11.io.md99:initiator";
-/// Between two tries to log in.
-const LOGIN_AGAIN: Duration = Duration::from_millis(20);
-/// Wrong sectors that are told; the rest is counted.
-const MAX_TOLD: usize = 20;
-/// Sectors of the longest request.
+/// The delay between login attempts.
+const LOGIN_RETRY_DELAY: Duration = Duration::from_millis(20);
+/// The most wrong sectors that are described. The rest are only counted.
+const MAX_DESCRIBED: usize = 20;
+/// The largest request, in sectors.
 const LONGEST: u64 = (1 << 20) / SECTOR;
-/// Tries to find a range that nobody writes to.
+/// Attempts to find a range with no write in flight.
 const PICKS: usize = 32;
-/// Sense of a command that the target could not carry out.
+/// The sense key HARDWARE ERROR.
 const HARDWARE_ERROR: u8 = 4;
 const TARGET_FAILURE: u16 = 0x4400;
-/// Requests under way when everything is read back.
+/// Requests in flight during [`Load::read_back`].
 const READ_BACK_DEPTH: usize = 8;
 
-/// How often each kind of request comes, in parts of their sum.
+/// The relative weight of each kind of request.
 #[derive(Clone, Copy, Debug)]
 pub struct Mix {
     /// Reads.
@@ -53,31 +53,30 @@ impl Default for Mix {
     }
 }
 
-/// What is to be loaded, and how.
+/// The target and parameters of a load.
 #[derive(Clone, Debug)]
 pub struct LoadSpec {
-    /// Where to log in.
+    /// The first portal to try.
     pub portal: SocketAddr,
-    /// Where else the target may be found; tried in turn when it is not where it was.
+    /// Portals to try in turn when the current one fails.
     pub other_portals: Vec<SocketAddr>,
     /// iSCSI sessions that the workers share.
     pub sessions: usize,
-    /// Asks so often whether a session is alive, and gives it up when no answer comes for as long. `None`: a
-    /// session is lost only when its connection is.
+    /// The ping interval, which is also the ping timeout. With `None`, a session fails only when its connection does.
     pub ping: Option<Duration>,
     /// The target's name.
     pub target: String,
-    /// Decides every choice and content.
+    /// The seed for all choices and data.
     pub seed: u64,
-    /// Requests under way.
+    /// Requests in flight.
     pub depth: usize,
-    /// What kinds.
+    /// The mix of requests.
     pub mix: Mix,
-    /// Only the first so many bytes; `None`: the whole device.
+    /// Limits the load to this many bytes at the start of the device.
     pub area: Option<u64>,
-    /// Waits so long between two requests of a worker.
+    /// Each worker's delay between requests.
     pub pause: Duration,
-    /// How long the target may be away before the load fails.
+    /// How long the target may be unreachable before the load fails.
     pub patience: Duration,
 }
 
@@ -100,39 +99,39 @@ impl LoadSpec {
     }
 }
 
-/// Why a load is over before its time.
+/// Why a load failed.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
-    /// The target could not be reached for longer than the load's patience.
+    /// The target was unreachable for longer than [`LoadSpec::patience`].
     #[error("the target {target} at {portal} could not be reached for {seconds} s: {last}")]
     Away {
-        /// The target.
+        /// The target's name.
         target: String,
-        /// Its portal.
+        /// The target's portal.
         portal: SocketAddr,
-        /// For how long.
+        /// How long it was unreachable.
         seconds: u64,
-        /// What the last try met.
+        /// The last attempt's error.
         last: Error,
     },
     /// A command failed.
     #[error("{what} of {bytes} bytes at byte {offset}: {source}")]
     Command {
-        /// Which.
+        /// The kind of command.
         what: &'static str,
-        /// Where.
+        /// The offset in bytes.
         offset: u64,
-        /// How long.
+        /// The length.
         bytes: u64,
-        /// How it failed.
+        /// The command's error.
         source: Error,
     },
-    /// Bytes are not what they must be.
+    /// Reads returned wrong data.
     #[error("{count} sectors hold wrong bytes, the first: {first}")]
     Wrong {
-        /// How many.
+        /// The number of wrong sectors.
         count: u64,
-        /// The first of them.
+        /// Describes the first wrong sector.
         first: String,
     },
 }
@@ -152,7 +151,7 @@ struct Shared {
     lines: Vec<Line>,
     /// A flush may fail: see [`Load::let_flushes_fail`].
     flushes_may_fail: AtomicBool,
-    /// Workers with a higher number rest.
+    /// Workers from this index up are idle.
     active: AtomicUsize,
     wake: Notify,
     stop: AtomicBool,
@@ -169,10 +168,10 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Load {
-    /// Logs in, asks for the size, and begins. The device must read as zeroes.
+    /// Logs in, reads the capacity and starts the workers. The device must read as zeroes.
     ///
     /// # Errors
-    /// When the target cannot be reached.
+    /// If the target is unreachable.
     pub async fn start(spec: LoadSpec) -> Result<Self, LoadError> {
         let mut load = Self::idle(spec).await?;
         let shared = &load.shared;
@@ -182,10 +181,10 @@ impl Load {
         Ok(load)
     }
 
-    /// The same without workers: for [`Self::write`] and [`Self::read_back`].
+    /// Like [`Self::start`] without workers, for [`Self::write`] and [`Self::read_back`].
     ///
     /// # Errors
-    /// When the target cannot be reached.
+    /// If the target is unreachable.
     pub async fn idle(spec: LoadSpec) -> Result<Self, LoadError> {
         let portals: Vec<SocketAddr> = [spec.portal].into_iter().chain(spec.other_portals.iter().copied()).collect();
         let line = |number| Line::new(portals.clone(), &spec.target, INITIATOR, number as u8, spec.ping);
@@ -208,42 +207,42 @@ impl Load {
         Ok(Self { shared: Arc::new(shared), workers: JoinSet::new() })
     }
 
-    /// Bytes of the device.
+    /// The device's size.
     pub fn device_bytes(&self) -> u64 {
         lock(&self.shared.history).sectors() * SECTOR
     }
 
-    /// How many workers are to be at work; 0: the load rests. Those that wait for an answer go on waiting.
+    /// Sets the number of active workers; 0 pauses the load. Commands in flight continue.
     pub fn set_active(&self, workers: usize) {
         self.shared.active.store(workers, Ordering::Relaxed);
         self.shared.wake.notify_waiters();
     }
 
-    /// What was measured since the last call.
+    /// Returns and resets the measurements.
     pub fn take(&self) -> Measured {
         let reconnects = self.shared.lines.iter().map(Line::take_reconnects).sum();
         Measured { reconnects, ..self.shared.meter.take() }
     }
 
-    /// The commands that took long, of those that were answered since the last call.
+    /// Returns the slow commands that completed since the last call.
     pub fn take_slow(&self) -> Vec<Slow> {
         self.shared.meter.take_slow()
     }
 
-    /// Commands answered since the last [`Self::take`].
+    /// Commands completed since the last [`Self::take`].
     pub fn commands(&self) -> u64 {
         self.shared.meter.commands()
     }
 
-    /// Commands answered since the load started.
+    /// Commands completed since the load started.
     pub fn total_commands(&self) -> u64 {
         self.shared.meter.total_commands()
     }
 
-    /// Fails if anything went wrong until now.
+    /// Checks that the load has not failed so far.
     ///
     /// # Errors
-    /// The first thing that did.
+    /// The first failure.
     pub fn check(&self) -> Result<(), LoadError> {
         let mut faults = lock(&self.shared.faults);
         if let Some(error) = faults.error.take() {
@@ -255,31 +254,30 @@ impl Load {
         }
     }
 
-    /// The wrong sectors found, as far as they are told, and their number.
+    /// The number of wrong sectors, and descriptions of the first few.
     pub fn wrong(&self) -> (u64, Vec<String>) {
         let faults = lock(&self.shared.faults);
         (faults.wrong, faults.told.clone())
     }
 
-    /// What is under way now.
+    /// Counts the incomplete operations.
     pub fn under_way(&self) -> UnderWay {
         lock(&self.shared.history).under_way()
     }
 
-    /// Every node lost power, and the gateway went with them: writes that no flush covered may be gone (R9). Call while
-    /// all of them are down.
+    /// Records a power loss of every node and the gateway: unflushed writes may be missing (R9). Call this while all of
+    /// them are down.
     pub fn caches_lost(&self) {
         lock(&self.shared.history).caches_lost();
     }
 
-    /// Whether flushes may fail from now on, or those that are under way. Where every cache was lost, a flush that was
-    /// asked for before the target knew it does, since what it should have covered may be gone (R9). Such a flush
-    /// covers nothing.
+    /// Sets whether flushes may fail, including those in flight. After every cache is lost, the target fails flushes
+    /// whose writes may be missing (R9). A failed flush covers nothing.
     pub fn let_flushes_fail(&self, may: bool) {
         self.shared.flushes_may_fail.store(may, Ordering::Relaxed);
     }
 
-    /// Ends the workers once what they have under way is answered.
+    /// Stops the workers once their commands in flight complete.
     ///
     /// # Errors
     /// See [`Self::check`].
@@ -296,11 +294,10 @@ impl Load {
         self.check()
     }
 
-    /// Writes these bytes of the device from one end to the other, in requests of 1 MiB, then flushes. Not while
-    /// workers are at work.
+    /// Writes the range sequentially in requests of 1 MiB, then flushes. No worker may be active.
     ///
     /// # Errors
-    /// When a command fails, or the target is away too long.
+    /// If a command fails or the target is unreachable for too long.
     pub async fn write(&self, bytes: std::ops::Range<u64>) -> Result<(), LoadError> {
         let shared = &self.shared;
         let mut at = bytes.start / SECTOR;
@@ -314,10 +311,10 @@ impl Load {
         self.flush().await.map(drop)
     }
 
-    /// Whether a flush covers what it is for: see [`Self::let_flushes_fail`].
+    /// Flushes, and returns `false` after a failure that [`Self::let_flushes_fail`] allows.
     ///
     /// # Errors
-    /// When it fails though none may, or the target is away too long.
+    /// If the flush fails otherwise, or the target is unreachable for too long.
     pub async fn flush(&self) -> Result<bool, LoadError> {
         flush(&self.shared, 0).await
     }
@@ -356,7 +353,7 @@ impl Load {
 }
 
 impl Shared {
-    /// Does a command until it is answered: after a lost connection it logs in and repeats it.
+    /// Runs a command, logging in and retrying after each lost connection.
     async fn again<T, F>(
         &self,
         line: usize,
@@ -382,7 +379,7 @@ impl Shared {
                 let (target, portal) = (self.spec.target.clone(), self.spec.portal);
                 return Err(LoadError::Away { target, portal, seconds: since.elapsed().as_secs(), last: error });
             }
-            tokio::time::sleep(LOGIN_AGAIN).await;
+            tokio::time::sleep(LOGIN_RETRY_DELAY).await;
         }
     }
 
@@ -438,7 +435,7 @@ async fn one(shared: &Shared, line: usize, rng: &mut Rng) -> Result<(), LoadErro
     let discard = is(mix.discard);
     let zeroes = discard || is(mix.zeroes);
     let Some(writing) = begin_somewhere(shared, rng, zeroes) else {
-        // Everything is being written; the others' answers come first.
+        // Every range tried has a write in flight, so let those complete.
         tokio::task::yield_now().await;
         return Ok(());
     };
@@ -459,7 +456,7 @@ fn begin_somewhere(shared: &Shared, rng: &mut Rng, zeroes: bool) -> Option<Writi
     None
 }
 
-/// Short and long, aligned and not: what file systems and databases send, and what crosses chunks.
+/// Picks a range: short or long, aligned or not, sometimes across chunks.
 fn pick(shared: &Shared, rng: &mut Rng) -> Sectors {
     let device = lock(&shared.history).sectors();
     let area = shared.spec.area.map_or(device, |area| (area / SECTOR).min(device));
@@ -493,7 +490,7 @@ async fn read(shared: &Shared, line: usize, range: Sectors) -> Result<(), LoadEr
     if !wrong.is_empty() {
         let mut faults = lock(&shared.faults);
         faults.wrong += wrong.len() as u64;
-        let room = MAX_TOLD.saturating_sub(faults.told.len());
+        let room = MAX_DESCRIBED.saturating_sub(faults.told.len());
         faults.told.extend(wrong.iter().take(room).map(ToString::to_string));
     }
     Ok(())
@@ -532,7 +529,7 @@ async fn zero(shared: &Shared, line: usize, writing: Writing, discard: bool) -> 
     Ok(())
 }
 
-/// Whether it covers what it was for: see [`Load::let_flushes_fail`].
+/// Returns `false` after a failure that [`Load::let_flushes_fail`] allows.
 async fn flush(shared: &Shared, line: usize) -> Result<bool, LoadError> {
     let issued = Instant::now();
     let may_fail = || shared.flushes_may_fail.load(Ordering::Relaxed);

@@ -7,21 +7,21 @@ use proto::cluster::*;
 use super::{name, pools};
 use crate::{render, size};
 
-/// A gateway or owner that was not heard for so long is shown as silent: it renews every second.
+/// A gateway or owner counts as silent after this long without contact. It normally renews every second.
 pub const SILENT_AFTER_MS: u64 = 3_500;
-/// A pool with less than one part in so many free is told of.
+/// A directory pool is nearly full when less than 1/`NEARLY_FULL` of it is free.
 const NEARLY_FULL: u64 = 20;
 
-/// The one word about a cluster. Later ones are worse.
+/// The cluster's overall health, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Health {
-    /// Everything that should be there is.
+    /// Every member, gateway and replica is working.
     Healthy,
-    /// Everything is served; something is missing or on its way back.
+    /// All volumes are served, but something is missing or resynchronising.
     Degraded,
-    /// Some I/O waits.
+    /// Some I/O is blocked.
     Waiting,
-    /// Nobody leads: what is shown may be old.
+    /// There is no leader, so the status may be out of date.
     NoQuorum,
 }
 
@@ -36,12 +36,12 @@ impl fmt::Display for Health {
     }
 }
 
-/// Health, and why it is not better.
+/// The cluster's health and the reasons for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Verdict {
-    /// The word.
+    /// The worst health among the findings.
     pub health: Health,
-    /// One sentence each.
+    /// One sentence for each finding.
     pub why: Vec<String>,
 }
 
@@ -55,15 +55,15 @@ impl Verdict {
 /// What is known of a volume's owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Owner<'a> {
-    /// Nobody has it open.
+    /// No gateway has the volume open.
     None,
-    /// Heard lately: its report is the truth.
+    /// The owner reported recently, so its report is current.
     Heard(&'a SessionStatus),
-    /// It has the session, but has not been heard, since then where that is known.
+    /// The owner holds the session but is silent. Contains its last report, if any.
     Silent(Option<&'a SessionStatus>),
 }
 
-/// What is known of the volume's owner.
+/// Classifies the volume's owner.
 pub fn owner<'a>(status: &'a ClusterStatus, volume: &VolumeInfo) -> Owner<'a> {
     if volume.session.owner().is_none() {
         return Owner::None;
@@ -76,25 +76,28 @@ pub fn owner<'a>(status: &'a ClusterStatus, volume: &VolumeInfo) -> Owner<'a> {
     }
 }
 
-/// How the cluster is.
+/// Judges the cluster's health.
 pub fn judge(status: &ClusterStatus) -> Verdict {
     let mut verdict = Verdict { health: Health::Healthy, why: Vec::new() };
     if status.stale {
         let by = name(&status.view, status.answered_by);
         verdict.note(
             Health::NoQuorum,
-            format!("stale, no quorum: this is what {by} last knew, and changes to the cluster wait"),
+            format!("stale, no quorum: showing {by}'s last known state; cluster changes are blocked"),
         );
     }
     for member in status.members.iter().filter(|member| !member.up) {
-        let since = member.since_unix_ms.map(|since| format!(" since {}", render::ago(status.now_unix_ms, since)));
         let name = name(&status.view, member.id);
-        verdict.note(Health::Degraded, format!("{name} is down{}", since.unwrap_or_default()));
+        let why = match member.since_unix_ms {
+            Some(since) => format!("{name} has been down for {}", render::ago(status.now_unix_ms, since)),
+            None => format!("{name} is down"),
+        };
+        verdict.note(Health::Degraded, why);
     }
     for gateway in status.gateways.iter().filter(|gateway| !heard(status, gateway.heard_unix_ms)) {
         verdict.note(Health::Degraded, format!("{} is silent", gateway.name));
     }
-    // Where all that was placed is written, nothing grows any more.
+    // A pool whose replicas are fully written needs no more space.
     let may_grow = |pool: &&Pool| placed_in(&status.view, pool) > pool.capacity.saturating_sub(pool.free);
     let full = status.view.pools.iter().filter(|pool| !pools::is_lvm(pool) && pool.free < pool.capacity / NEARLY_FULL);
     for pool in full.filter(may_grow) {
@@ -111,7 +114,7 @@ pub fn judge(status: &ClusterStatus) -> Verdict {
     verdict
 }
 
-/// The bytes that replicas in a pool may come to take.
+/// The total size of a pool's replicas when fully written.
 fn placed_in(view: &ClusterView, pool: &Pool) -> u64 {
     let mirrors = view.volumes.iter().flat_map(|volume| &volume.mirrors);
     let here = |mirror: &&MirrorInfo| mirror.replicas.iter().any(|r| r.node == pool.node && r.pool == pool.name);
@@ -135,22 +138,22 @@ fn judge_volume(status: &ClusterStatus, volume: &VolumeInfo, verdict: &mut Verdi
     match owner(status, volume) {
         Owner::None => {
             if let (Some(gateway), VolumeState::Ready) = (&volume.export, volume.state) {
-                verdict.note(Health::Waiting, format!("volume {name} waits for {gateway} to open it"));
+                verdict.note(Health::Waiting, format!("volume {name} is waiting for {gateway} to open it"));
             } else if volume.session.state != SessionState::Never {
-                let why = "not open: should a replica be lost, nobody resynchronises it";
+                let why = "not open, so a lost replica would not be resynchronised";
                 verdict.note(Health::Healthy, format!("volume {name} is {why}"));
             }
         }
-        // A stale answer never has a report; the missing quorum says enough.
+        // A stale answer never has a report, and the missing quorum is already noted.
         Owner::Silent(_) if status.stale => {}
         Owner::Silent(_) => {
             let gateway = volume.session.owner().unwrap_or_default();
-            verdict.note(Health::Waiting, format!("volume {name} waits: its owner {gateway} is not heard"));
+            verdict.note(Health::Waiting, format!("volume {name} is waiting: its owner {gateway} is silent"));
         }
         Owner::Heard(session) => {
             for (index, mirror) in session.report.mirrors.iter().enumerate() {
                 if let Some(waiting) = &mirror.waiting {
-                    verdict.note(Health::Waiting, format!("volume {name}: mirror {index} waits: {waiting}"));
+                    verdict.note(Health::Waiting, format!("volume {name}: mirror {index} is waiting: {waiting}"));
                 }
             }
         }
@@ -162,7 +165,7 @@ fn judge_volume(status: &ClusterStatus, volume: &VolumeInfo, verdict: &mut Verdi
         .flat_map(|mirror| mirror.replicas.iter().map(move |replica| standing(mirror, replica, session)))
         .collect();
     for (words, is) in [
-        ("coming back", (|s| matches!(s, Standing::Joining(_))) as fn(&Standing<'_>) -> bool),
+        ("resynchronising", (|s| matches!(s, Standing::Joining(_))) as fn(&Standing<'_>) -> bool),
         ("missing", |s| matches!(s, Standing::Missing(_))),
         ("refused", |s| matches!(s, Standing::Refused(_))),
         ("not in sync", |s| matches!(s, Standing::NotInSync)),
@@ -174,7 +177,7 @@ fn judge_volume(status: &ClusterStatus, volume: &VolumeInfo, verdict: &mut Verdi
     }
 }
 
-/// What the volume's owner said last, heard lately or not.
+/// The owner's last report, however old.
 pub(crate) fn last_report<'a>(status: &'a ClusterStatus, volume: &VolumeInfo) -> Option<&'a SessionStatus> {
     match owner(status, volume) {
         Owner::Heard(session) | Owner::Silent(Some(session)) => Some(session),
@@ -182,16 +185,16 @@ pub(crate) fn last_report<'a>(status: &'a ClusterStatus, volume: &VolumeInfo) ->
     }
 }
 
-/// Where a replica stands: what raft has committed, and beyond that what the owner reports. The owner knows first
-/// that a replica is in trouble, raft that one has left: of both the worse is believed.
+/// A replica's state, combined from raft and the owner's report. The owner learns first that a replica is failing, and
+/// raft that it left the in-sync set, so the worse of the two applies.
 pub(super) enum Standing<'a> {
     Failed(&'a str),
     Creating,
-    /// Made, and no set is committed yet.
+    /// Created, but no in-sync set is committed yet.
     Ready,
-    /// `true`: the owner says so too.
+    /// In the committed set. `true` if the owner's report confirms it.
     InSync(bool),
-    /// Left the set, and the owner has not said more about it.
+    /// Not in the committed set, and the owner has reported no reason.
     NotInSync,
     Joining(&'a ReplicaReport),
     Missing(&'a ReplicaReport),

@@ -154,7 +154,7 @@ fn an_unfinished_upgrade_is_healthy_and_names_the_next_step() {
 }
 
 #[test]
-fn the_worst_thing_known_decides_and_everything_is_said() {
+fn the_worst_finding_decides_health_and_all_are_listed() {
     let mut degraded = status();
     degraded.members[1].up = false;
     degraded.members[1].since_unix_ms = Some(88_000);
@@ -164,13 +164,13 @@ fn the_worst_thing_known_decides_and_everything_is_said() {
     replica.reason = "connection lost".into();
     assert_eq!(judge(&degraded).health, Health::Degraded);
     let shown = text(&degraded);
-    assert!(shown.contains("node-2 is down since 12 s"), "{shown}");
-    assert!(shown.contains("missing since 12 s (connection lost)"), "{shown}");
+    assert!(shown.contains("node-2 has been down for 12 s"), "{shown}");
+    assert!(shown.contains("missing for 12 s (connection lost)"), "{shown}");
 
     let mut waiting = degraded.clone();
     waiting.sessions[0].report.mirrors[0].waiting = Some("no replica can be reached".into());
     assert_eq!(judge(&waiting).health, Health::Waiting);
-    assert!(text(&waiting).contains("waits: no replica can be reached"));
+    assert!(text(&waiting).contains("waiting: no replica can be reached"));
 
     let mut silent = status();
     silent.sessions[0].heard_unix_ms = 80_000;
@@ -188,7 +188,7 @@ fn a_replica_that_left_the_set_is_not_called_in_sync_by_an_older_report() {
 }
 
 #[test]
-fn a_stale_answer_says_so_first() {
+fn a_stale_answer_starts_with_no_quorum() {
     let mut stale = status();
     stale.stale = true;
     stale.leader = None;

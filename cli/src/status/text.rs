@@ -8,11 +8,11 @@ use super::health::{Owner, Standing, heard, judge, last_report, owner, standing}
 use super::{allotted, member_state, name, place};
 use crate::{render, size, versions};
 
-/// Where a replica stands, in words.
+/// Describes a replica's state.
 fn standing_words(now_unix_ms: u64, standing: &Standing<'_>) -> String {
     let since = |word: &str, report: &ReplicaReport| {
         let reason = if report.reason.is_empty() { String::new() } else { format!(" ({})", report.reason) };
-        format!("{word} since {}{reason}", render::ago(now_unix_ms, report.since_unix_ms))
+        format!("{word} for {}{reason}", render::ago(now_unix_ms, report.since_unix_ms))
     };
     match standing {
         Standing::Failed(failure) => format!("cannot be created: {failure}"),
@@ -44,7 +44,7 @@ pub fn mirror_table(status: &ClusterStatus, volume: &VolumeInfo) -> String {
     let rows = volume.mirrors.iter().enumerate().flat_map(|(index, mirror)| {
         let report = session.and_then(|session| session.report.mirrors.iter().find(|known| known.mirror == mirror.id));
         let serves = match report {
-            Some(MirrorReport { waiting: Some(waiting), .. }) => format!("waits: {waiting}"),
+            Some(MirrorReport { waiting: Some(waiting), .. }) => format!("waiting: {waiting}"),
             Some(_) => "serving".into(),
             None => "-".into(),
         };
@@ -63,7 +63,7 @@ pub fn mirror_table(status: &ClusterStatus, volume: &VolumeInfo) -> String {
     render::table(["MIRROR", "STATE", "DIRTY", "REPLICA", "REPLICA STATE"], rows)
 }
 
-/// Who has it open, in words.
+/// Describes the volume's session and owner.
 pub fn owner_words(status: &ClusterStatus, volume: &VolumeInfo) -> String {
     let epoch = volume.session.epoch;
     match (owner(status, volume), &volume.session.state) {
@@ -75,9 +75,9 @@ pub fn owner_words(status: &ClusterStatus, volume: &VolumeInfo) -> String {
         (Owner::Heard(_), SessionState::Open { gateway }) => format!("open on {gateway} (epoch {epoch})"),
         (Owner::Silent(Some(session)), SessionState::Open { gateway }) => {
             let ago = render::ago(status.now_unix_ms, session.heard_unix_ms);
-            format!("open on {gateway} (epoch {epoch}), which was last heard {ago} ago")
+            format!("open on {gateway} (epoch {epoch}), last heard {ago} ago")
         }
-        (_, SessionState::Open { gateway }) => format!("open on {gateway} (epoch {epoch}), not heard"),
+        (_, SessionState::Open { gateway }) => format!("open on {gateway} (epoch {epoch}), no report yet"),
     }
 }
 
@@ -88,12 +88,13 @@ pub fn text(status: &ClusterStatus) -> String {
     let mut out = vec![format!("{}  cluster {} ({})", verdict.health, view.name, view.id)];
     out.extend(verdict.why.iter().map(|why| format!("  - {why}")));
     let leads = match (status.stale, status.leader) {
-        (false, Some(leader)) => {
-            let since =
-                status.leader_since_unix_ms.map(|since| format!(" since {}", render::ago(status.now_unix_ms, since)));
-            format!("{} leads{}", name(view, leader), since.unwrap_or_default())
-        }
-        _ => "nobody is known to lead".into(),
+        (false, Some(leader)) => match status.leader_since_unix_ms {
+            Some(since) => {
+                format!("{} has been leader for {}", name(view, leader), render::ago(status.now_unix_ms, since))
+            }
+            None => format!("{} is leader", name(view, leader)),
+        },
+        _ => "no known leader".into(),
     };
     out.push(format!("{leads}, term {}, revision {}", status.term, view.revision));
     out.extend(versions::lines(status));
@@ -115,7 +116,7 @@ pub fn text(status: &ClusterStatus) -> String {
             owner_words(status, volume)
         ));
         if volume.recover_unix_ms.is_some() {
-            out.push("  a forced recovery was asked for and is not finished".into());
+            out.push("  a forced recovery is pending".into());
         }
         out.push(mirror_table(status, volume));
     }
@@ -125,7 +126,7 @@ pub fn text(status: &ClusterStatus) -> String {
     out.join("\n")
 }
 
-/// Members and their pools' sums.
+/// The table of members, with the totals of their pools.
 pub fn member_table(status: &ClusterStatus, wanted: impl Fn(&Member) -> bool) -> String {
     let view = &status.view;
     let rows = view.members.iter().filter(|member| wanted(member)).map(|member| {
@@ -148,7 +149,7 @@ pub fn member_table(status: &ClusterStatus, wanted: impl Fn(&Member) -> bool) ->
     render::table(["MEMBER", "ROLE", "STATE", "SINCE", "CONTROL", "DATA", "POOLS", "CAPACITY", "ALLOTTED"], rows)
 }
 
-/// Gateways and what they serve.
+/// The table of gateways and their exports.
 pub fn gateway_table(status: &ClusterStatus) -> String {
     let rows = status.view.gateways.iter().map(|gateway| {
         let known =

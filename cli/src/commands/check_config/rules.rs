@@ -16,26 +16,26 @@ use crate::config::ClusterConfig;
 /// Values that stand in for missing or invalid ones, so that the rest of the file can be checked.
 const NODE_SUBSTITUTES: &str = r#"
     id = 1
-    name = "substitute"
+    name = "unnamed"
     role = "node"
     dir = "/substitute"
     control_listen = "127.0.0.1:0"
     data_listen = "127.0.0.1:0"
     insecure = true
-    pools = [{ name = "substitute", path = "/substitute", lvm = "substitute/thin" }]
+    pools = [{ name = "unnamed", path = "/substitute", lvm = "substitute/thin" }]
     cluster.id = "00000000-0000-0000-0000-000000000000"
-    cluster.name = "substitute"
-    cluster.members = [{ id = 1, name = "substitute", role = "node", control_addr = "127.0.0.1:1" }]
+    cluster.name = "unnamed"
+    cluster.members = [{ id = 1, name = "unnamed", role = "node", control_addr = "127.0.0.1:1" }]
 "#;
 const GATEWAY_SUBSTITUTES: &str = r#"
-    name = "substitute"
+    name = "unnamed"
     members = ["127.0.0.1:1"]
     listen = "127.0.0.1:0"
     portal = "127.0.0.1:0"
     insecure = true
 "#;
 const CLUSTER_SUBSTITUTES: &str = r#"
-    name = "substitute"
+    name = "unnamed"
     id = "00000000-0000-0000-0000-000000000000"
     members = ["127.0.0.1:1"]
 "#;

@@ -15,7 +15,7 @@ fn shape() -> Shape {
 }
 
 #[test]
-fn a_dev_directory_is_read_as_it_was_made() {
+fn a_dev_directory_round_trips() {
     let dir = tempfile::tempdir().unwrap();
     assert!(!Dev::exists(dir.path()).unwrap());
     let dev = Dev::create(dir.path(), &shape()).unwrap();
@@ -45,7 +45,7 @@ fn each_node_gets_its_own_lvm_pool() {
 }
 
 #[test]
-fn a_directory_of_something_else_is_refused_and_named() {
+fn a_foreign_directory_is_refused_by_name() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("letter.txt"), "").unwrap();
     let text = Dev::exists(dir.path()).unwrap_err().to_string();
@@ -57,7 +57,7 @@ fn a_directory_of_something_else_is_refused_and_named() {
 }
 
 #[test]
-fn a_portal_among_the_other_ports_is_refused() {
+fn a_portal_that_collides_with_another_port_is_refused() {
     let base = ports::free_run(20).unwrap();
     let clash = Shape { base_port: base, portal: SocketAddr::from(([127, 0, 0, 1], base + 1)), ..shape() };
     let text = place(&clash).unwrap_err().to_string();

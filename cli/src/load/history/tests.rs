@@ -6,7 +6,7 @@ fn check(history: &mut History, range: Sectors, data: &[u8]) -> usize {
 }
 
 #[test]
-fn an_answered_write_is_the_only_thing_that_may_be_read() {
+fn an_acknowledged_write_must_be_read_back() {
     let mut history = History::new(1, 64);
     assert_eq!(check(&mut history, 0..2, &[0; 1024]), 0);
     let write = history.begin_write(0..2);
@@ -18,7 +18,7 @@ fn an_answered_write_is_the_only_thing_that_may_be_read() {
 }
 
 #[test]
-fn an_unanswered_write_may_be_there_or_not_until_a_read_has_seen_it() {
+fn an_unacknowledged_write_is_optional_until_a_read_sees_it() {
     let mut history = History::new(1, 64);
     let first = history.begin_write(0..1);
     let old = first.content(1);
@@ -33,7 +33,7 @@ fn an_unanswered_write_may_be_there_or_not_until_a_read_has_seen_it() {
 }
 
 #[test]
-fn reads_at_the_same_time_may_see_different_versions() {
+fn concurrent_reads_may_see_different_versions() {
     let mut history = History::new(1, 64);
     let write = history.begin_write(5..6);
     let new = write.content(1);
@@ -44,7 +44,7 @@ fn reads_at_the_same_time_may_see_different_versions() {
 }
 
 #[test]
-fn a_read_that_was_under_way_when_every_cache_was_lost_finds_what_is_left() {
+fn a_read_in_flight_during_cache_loss_may_see_older_data() {
     let mut history = History::new(1, 64);
     let write = history.begin_write(0..1);
     history.end_write(write, false);
@@ -56,7 +56,7 @@ fn a_read_that_was_under_way_when_every_cache_was_lost_finds_what_is_left() {
 }
 
 #[test]
-fn zeroes_are_allowed_to_reads_that_met_a_discard() {
+fn a_read_that_overlaps_a_discard_may_see_zeroes() {
     let mut history = History::new(1, 64);
     let write = history.begin_write(0..4);
     let data = write.content(1);
@@ -70,12 +70,12 @@ fn zeroes_are_allowed_to_reads_that_met_a_discard() {
     seen[512..1024].fill(0);
     assert_eq!(history.end_read(read, &seen), [], "the discard happened during the read");
     history.end_write(again, false);
-    assert_eq!(check(&mut history, 1..2, &[0; 512]), 1, "it is over");
+    assert_eq!(check(&mut history, 1..2, &[0; 512]), 1, "the discard was overwritten");
     assert_eq!(check(&mut history, 1..2, &newer), 0);
 }
 
 #[test]
-fn a_crash_of_everything_takes_back_what_no_flush_covered_and_nothing_else() {
+fn cache_loss_may_undo_only_unflushed_writes() {
     let mut history = History::new(1, 64);
     let write = |history: &mut History| {
         let write = history.begin_write(0..1);
@@ -105,7 +105,7 @@ fn a_crash_of_everything_takes_back_what_no_flush_covered_and_nothing_else() {
 }
 
 #[test]
-fn a_block_holds_all_of_a_write_or_nothing() {
+fn block_writes_are_atomic() {
     for (unit, torn) in [(4, true), (8, false)] {
         let mut history = History::new(1, 64);
         let first = history.begin_write(0..32);
@@ -118,7 +118,7 @@ fn a_block_holds_all_of_a_write_or_nothing() {
         assert_eq!(found > 0, torn, "the first {unit} sectors are old");
         history.end_write(second, false);
     }
-    // Writes to other sectors of the block come and go as they like.
+    // Separate writes to one block are independent.
     let mut history = History::new(1, 64);
     let writes = [history.begin_write(0..4), history.begin_write(4..6)];
     let mut mixed = writes[0].content(1);
@@ -129,7 +129,7 @@ fn a_block_holds_all_of_a_write_or_nothing() {
 }
 
 #[test]
-fn writes_under_way_are_found_by_overlap() {
+fn writes_in_flight_are_found_by_overlap() {
     let mut history = History::new(1, 64);
     let write = history.begin_write(8..16);
     for (range, overlaps) in [(0..8, false), (0..9, true), (10..12, true), (15..20, true), (16..20, false)] {

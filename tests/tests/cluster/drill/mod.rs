@@ -163,7 +163,7 @@ async fn unsafe_drills_are_refused_without_a_change() {
 
     load.log_out().await;
     cluster.kill("node-2");
-    wait_for("the loss to show", || cluster.ok(&["status"]).contains("node-2 is down").then_some(()));
+    wait_for("the loss to show", || cluster.ok(&["status"]).contains("node-2 has been down").then_some(()));
     assert_contains(&refused(&["--dir", dir, "restart-gateway"]), &["needs a healthy cluster"]);
 }
 
@@ -192,7 +192,9 @@ fn a_freeze_and_a_cut_undo_themselves_after_sigkill() {
         running.wait_for_line(&format!(" s  {node} "));
         // A stopped drill holds the fault for as long as the test needs.
         running.signal(Signal::STOP);
-        wait_for("the fault to show", || cluster.ok(&["status"]).contains(&format!("{node} is down")).then_some(()));
+        wait_for("the fault to show", || {
+            cluster.ok(&["status"]).contains(&format!("{node} has been down")).then_some(())
+        });
         assert_eq!(cluster.part(node)["state"], state);
         running.signal(Signal::KILL);
         wait_healthy(&cluster);
