@@ -1,4 +1,4 @@
-//! What users get wrong, what disks lose, and what strangers send.
+//! Usage errors, damaged disks and malformed network input.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -29,7 +29,7 @@ fn says(said: &str, words: &[&str]) {
 }
 
 #[test]
-fn wrong_use_ends_with_status_2_and_names_what_is_wrong() {
+fn usage_errors_exit_with_status_2_and_name_the_cause() {
     for (args, words) in [
         (&["status", "--bogus"][..], &["--bogus"][..]),
         (&["frobnicate"], &["frobnicate"]),
@@ -57,7 +57,7 @@ fn wrong_use_ends_with_status_2_and_names_what_is_wrong() {
 }
 
 #[test]
-fn a_configuration_that_is_missing_or_damaged_is_named() {
+fn a_missing_or_invalid_configuration_is_named() {
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("cluster.toml");
     let with = |text: Option<&str>| {
@@ -77,7 +77,7 @@ fn a_configuration_that_is_missing_or_damaged_is_named() {
 }
 
 #[test]
-fn what_the_cluster_refuses_is_named_and_leaves_nothing_behind() {
+fn refused_requests_name_the_cause_and_leave_nothing_behind() {
     let cluster = TestCluster::up(&["--pool-size", "64MiB"]);
     let create = |args: &[&str]| {
         let mut all = vec!["create-volume"];
@@ -108,14 +108,14 @@ fn what_the_cluster_refuses_is_named_and_leaves_nothing_behind() {
     says(&cluster.fails(&["delete-volume", VOLUME], 1), &[VOLUME, "--yes"]);
     says(&cluster.fails(&["recover-volume", VOLUME], 1), &[VOLUME, "--force"]);
 
-    // With a node down its replicas cannot be made: the volume is not left half made.
+    // With a node down, creation fails and the partial volume is removed.
     cluster.kill("node-3");
     says(&create(&["half", "--size", "8MiB"]), &["half", "node-3", "down", "removed again"]);
     let names = cluster.ok(&["list-volumes"]);
     assert!(!names.lines().any(|line| line.starts_with("half") && !line.contains("deleting")), "{names}");
     cluster.start("node-3");
 
-    // The gateway is away: nobody could serve a new volume.
+    // With the gateway down, a new volume cannot be exported.
     cluster.kill("gateway-1");
     wait_for("the gateway to be noticed", || {
         let status = cluster.json(&["status", "--json"]);
@@ -142,7 +142,7 @@ fn what_the_cluster_refuses_is_named_and_leaves_nothing_behind() {
 }
 
 #[test]
-fn without_a_quorum_status_says_so_first_and_changes_fail() {
+fn without_a_quorum_status_reports_it_and_changes_fail() {
     let cluster = TestCluster::up(&[]);
     cluster.create(VOLUME, "64MiB");
     for part in ["witness-1", "witness-2", "node-3"] {
@@ -160,7 +160,7 @@ fn without_a_quorum_status_says_so_first_and_changes_fail() {
 }
 
 #[test]
-fn dev_refuses_ports_in_use_and_directories_that_are_not_its_own() {
+fn dev_refuses_ports_in_use_and_foreign_directories() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = |name: &str| dir.path().join(name).display().to_string();
     let (_taken, port) = taken_port();
@@ -196,7 +196,7 @@ fn dev_refuses_ports_in_use_and_directories_that_are_not_its_own() {
     says(&fails(program(&["dev", "up", "--dir", own]), 1), &["in use", "portal of gateway-1"]);
 }
 
-/// A daemon of our own, from a file.
+/// A command that runs a daemon outside `cluster dev`.
 fn daemon(role: &str, config: &Path, args: &[&str]) -> Command {
     let mut command = program(&[role, "--config", config.to_str().expect("a plain path")]);
     command.args(args);
@@ -204,7 +204,7 @@ fn daemon(role: &str, config: &Path, args: &[&str]) -> Command {
 }
 
 #[test]
-fn daemons_refuse_what_they_must_not_do() {
+fn daemons_refuse_conflicting_or_unsafe_configurations() {
     let cluster = TestCluster::up(&["--witnesses", "0", "--nodes", "1", "--pools", "1"]);
     let dir = tempfile::tempdir().expect("a directory");
     let write = |name: &str, text: &str| {
@@ -224,20 +224,20 @@ fn daemons_refuse_what_they_must_not_do() {
     says(&fails(daemon("node", &path, &[]), 1), &["cannot listen on", "127.0.0.1"]);
     says(&fails(daemon("gateway", &cluster.home("gateway-1").join("gateway.toml"), &[]), 1), &["cannot listen on"]);
 
-    // Listening where anybody can connect needs a word.
+    // A non-loopback address needs --insecure.
     let open = write("open-node.toml", &node.replace(&state, &elsewhere).replace("127.0.0.1:", "0.0.0.0:"));
     says(&fails(daemon("node", &open, &[]), 1), &["0.0.0.0", "--insecure"]);
     let open = write("open-gateway.toml", &gateway.replacen("portal = \"127.0.0.1:", "portal = \"0.0.0.0:", 1));
     says(&fails(daemon("gateway", &open, &[]), 1), &["0.0.0.0", "--insecure"]);
 
-    // Unknown keys, another role, nonsense.
+    // Unknown keys, the wrong role, invalid syntax.
     let path = write("unknown.toml", &format!("speed = 9\n{node}"));
     says(&fails(daemon("node", &path, &[]), 1), &["unknown.toml", "speed"]);
     says(&fails(daemon("gateway", &path, &[]), 1), &["unknown.toml"]);
     says(&fails(daemon("node", &dir.path().join("missing.toml"), &[]), 1), &["missing.toml"]);
 
     cluster.down();
-    // With the word it listens there, and SIGTERM closes it.
+    // With --insecure the daemon listens, and SIGTERM stops it.
     let open = write("open-gateway.toml", &gateway.replacen("portal = \"127.0.0.1:", "portal = \"0.0.0.0:", 1));
     let mut child = daemon("gateway", &open, &["--insecure"]).stderr(Stdio::null()).spawn().expect("it starts");
     let portal: SocketAddr = cluster.portal("gateway-1");
@@ -268,7 +268,7 @@ impl TestCluster {
 }
 
 #[test]
-fn a_file_of_another_cluster_is_noticed_before_anything_is_done() {
+fn the_file_of_another_cluster_is_rejected_before_any_change() {
     let cluster = TestCluster::up(&["--witnesses", "0", "--nodes", "1", "--pools", "1"]);
     let file = cluster.dir().join("other.toml");
     let own = cluster.json_id();
@@ -281,7 +281,7 @@ fn a_file_of_another_cluster_is_noticed_before_anything_is_done() {
 }
 
 #[test]
-fn daemons_close_cleanly_whenever_they_are_told_to() {
+fn daemons_shut_down_cleanly_whenever_a_signal_arrives() {
     let cluster = TestCluster::up(&["--witnesses", "0", "--nodes", "1", "--pools", "2"]);
     cluster.ok(&["create-volume", VOLUME, "--size", "64MiB", "--replicas", "1", "--stripes", "2"]);
     cluster.down();
@@ -297,7 +297,7 @@ fn daemons_close_cleanly_whenever_they_are_told_to() {
             let status = wait_child(&mut child, Duration::from_secs(30));
             let mut said = String::new();
             child.stderr.take().expect("piped").read_to_string(&mut said).expect("text");
-            // Before the first instruction of ours it is the system that ends the process.
+            // The signal may arrive before the handler is installed.
             let unborn = status.code().is_none() && said.is_empty();
             assert!(status.success() || unborn, "{part} after {delay_ms} ms: {status}: {said}");
             assert!(!said.contains("panicked"), "{part} after {delay_ms} ms: {said}");
@@ -308,7 +308,7 @@ fn daemons_close_cleanly_whenever_they_are_told_to() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn every_part_closes_cleanly_under_load_and_comes_back() {
+async fn every_process_restarts_cleanly_under_load() {
     let cluster = TestCluster::up(&[]);
     cluster.create(VOLUME, "256MiB");
     let spec = LoadSpec { depth: 4, area: Some(64 << 20), ..cluster.load_spec(VOLUME, seed()) };
@@ -326,7 +326,7 @@ async fn every_part_closes_cleanly_under_load_and_comes_back() {
     cluster.verify(VOLUME);
 }
 
-/// The replicas' files of a node.
+/// The paths of a node's replica files.
 fn replica_files(cluster: &TestCluster, node: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for pool in std::fs::read_dir(cluster.home(node).join("pools")).into_iter().flatten().flatten() {
@@ -365,10 +365,10 @@ async fn damaged_replica_files_are_repaired_or_refused_named_and_resynchronised(
     let replica = |path: &Path| path.file_stem().expect("a name").to_string_lossy().into_owned();
     cluster.terminate("node-2");
 
-    // One copy of two: the other is used, and it is repaired.
+    // One of the two copies is damaged: the node uses the other and repairs it.
     flip(&files[0], SUPERBLOCKS[0] + 100);
     flip(&files[1], SUPERBLOCKS[1] + 100);
-    // Both copies: refused, named, resynchronised.
+    // Both copies are damaged: the replica is refused, logged and resynchronised.
     flip(&files[2], SUPERBLOCKS[0] + 100);
     flip(&files[2], SUPERBLOCKS[1] + 100);
     // Truncated.
@@ -392,8 +392,8 @@ async fn damaged_replica_files_are_repaired_or_refused_named_and_resynchronised(
     load.read_back(None).await.unwrap_or_else(|error| panic!("{error}"));
     cluster.verify(VOLUME);
 
-    // A file of somebody else: another replica's under this one's name. It is refused and named; nothing of it is
-    // ever read, and the volume goes on without it until the right one is back.
+    // Another replica's file has this replica's name. The node refuses and logs it, and never reads from it. The volume
+    // runs without the replica until the right file is back.
     cluster.terminate("node-2");
     let foreign = files[4].clone();
     let kept = foreign.with_extension("kept");
@@ -419,13 +419,13 @@ async fn damaged_replica_files_are_repaired_or_refused_named_and_resynchronised(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn lost_or_rotten_data_of_a_replica_is_never_returned() {
+async fn lost_or_corrupt_replica_data_is_never_returned() {
     let cluster = TestCluster::up(&[]);
     cluster.create(VOLUME, "128MiB");
     let load = Load::idle(cluster.load_spec(VOLUME, seed())).await.unwrap_or_else(|error| panic!("{error}"));
     load.write(0..64 << 20).await.unwrap_or_else(|error| panic!("{error}"));
     let data = replica_files(&cluster, "node-1");
-    // Rot while nobody looks: one byte in each replica of one node.
+    // Corrupt one byte in each replica of a stopped node.
     cluster.terminate("node-1");
     for path in &data {
         flip(path, DATA_OFFSET + 5 * PAGE as u64 + 7);
@@ -433,7 +433,7 @@ async fn lost_or_rotten_data_of_a_replica_is_never_returned() {
     cluster.start("node-1");
     cluster.wait_in_sync(VOLUME);
     load.read_back(None).await.unwrap_or_else(|error| panic!("{error}"));
-    // Whatever reading has not found is found and named by comparing, and repaired by scrubbing.
+    // Verification reports the damage that reads did not find, and a scrub repairs it.
     let found = output(cluster.command(&["verify-volume", VOLUME]));
     if !found.status.success() {
         let said = stdout(&found);
@@ -442,7 +442,7 @@ async fn lost_or_rotten_data_of_a_replica_is_never_returned() {
         assert!(scrubbed.status.success(), "{}{}", stdout(&scrubbed), stderr(&scrubbed));
     }
     cluster.verify(VOLUME);
-    // Rot that nobody has read, under a node that runs.
+    // Corrupt unread data under a running node.
     flip(&data[0], DATA_OFFSET + 9 * PAGE as u64 + 7);
     let found = output(cluster.command(&["verify-volume", VOLUME]));
     assert_eq!(found.status.code(), Some(1), "{}{}", stdout(&found), stderr(&found));
@@ -453,7 +453,7 @@ async fn lost_or_rotten_data_of_a_replica_is_never_returned() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn a_full_disk_costs_its_replica_and_nothing_else() {
+async fn a_full_disk_affects_only_its_own_replica() {
     if !rustix::process::geteuid().is_root() {
         eprintln!("skipped: mounting a small file system needs root");
         return;
@@ -486,7 +486,7 @@ async fn a_full_disk_costs_its_replica_and_nothing_else() {
     drop(mounted);
 }
 
-/// A small file system, until dropped.
+/// A small file system that is unmounted on drop.
 struct Mounted(PathBuf);
 
 impl Mounted {
@@ -529,11 +529,11 @@ fn with_sum(bytes: &mut [u8; HEADER_LEN]) {
     bytes[60..].copy_from_slice(&sum.to_le_bytes());
 }
 
-/// Sends bytes and waits until the other side closes.
+/// Sends bytes and waits until the peer closes the connection.
 fn closes(addr: SocketAddr, bytes: &[u8], what: &str) {
     let mut stream = TcpStream::connect(addr).expect("it listens");
     stream.set_read_timeout(Some(Duration::from_secs(30))).expect("a time-out");
-    // It may close before it has read everything.
+    // The peer may close before it has read everything.
     let _ = stream.write_all(bytes);
     let mut rest = Vec::new();
     match stream.read_to_end(&mut rest) {
@@ -544,7 +544,7 @@ fn closes(addr: SocketAddr, bytes: &[u8], what: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn hostile_bytes_close_their_connection_and_harm_nothing_else() {
+async fn malformed_input_closes_only_its_own_connection() {
     let cluster = TestCluster::up(&[]);
     cluster.create(VOLUME, "128MiB");
     let spec = LoadSpec { depth: 2, area: Some(32 << 20), ..cluster.load_spec(VOLUME, seed()) };
@@ -648,7 +648,7 @@ async fn hostile_bytes_close_their_connection_and_harm_nothing_else() {
         ] {
             closes(portal, &bytes, what);
         }
-        // gRPC answers noise as HTTP/2 says; it only has to survive.
+        // HTTP/2 defines the response to noise, so the control service only has to survive.
         let mut stream = TcpStream::connect(control).expect("it listens");
         let _ = stream.write_all(&[0xff; 4096]);
     });
@@ -668,7 +668,7 @@ async fn hostile_bytes_close_their_connection_and_harm_nothing_else() {
 }
 
 #[test]
-fn a_gateway_that_starts_before_its_network_is_known_where_it_is_reached() {
+fn a_gateway_started_before_its_network_registers_a_reachable_address() {
     if !rustix::process::geteuid().is_root() || !have("unshare") || !have("ip") {
         eprintln!("skipped: a network of its own needs root, unshare and ip");
         return;
@@ -685,7 +685,7 @@ fn a_gateway_that_starts_before_its_network_is_known_where_it_is_reached() {
         eprintln!("skipped: no network namespaces here");
         return;
     }
-    // Everything that it starts ends with it.
+    // Its child processes exit with it.
     let done = alone(
         r#"
         ip link set lo up
@@ -706,7 +706,7 @@ fn a_gateway_that_starts_before_its_network_is_known_where_it_is_reached() {
 }
 
 #[test]
-fn a_volume_is_not_served_by_metadata_from_before_its_last_session() {
+fn a_volume_is_not_served_from_rolled_back_metadata() {
     let cluster = TestCluster::up(&["--witnesses", "0", "--nodes", "1", "--pools", "1"]);
     cluster.ok(&["create-volume", VOLUME, "--size", "8MiB", "--replicas", "1", "--stripes", "1"]);
     cluster.down();
@@ -722,7 +722,7 @@ fn a_volume_is_not_served_by_metadata_from_before_its_last_session() {
 }
 
 #[test]
-fn a_comparison_that_leaves_replicas_out_says_so_and_fails() {
+fn a_comparison_that_skips_replicas_reports_them_and_fails() {
     let cluster = TestCluster::up(&[]);
     cluster.create(VOLUME, "64MiB");
     cluster.kill("node-2");
@@ -730,7 +730,7 @@ fn a_comparison_that_leaves_replicas_out_says_so_and_fails() {
 }
 
 #[test]
-fn two_gateways_of_one_name_do_not_take_a_volume_from_each_other_for_ever() {
+fn two_gateways_with_one_name_do_not_fight_over_a_volume_forever() {
     let cluster = TestCluster::up(&["--witnesses", "0", "--nodes", "1", "--pools", "1"]);
     cluster.ok(&["create-volume", VOLUME, "--size", "8MiB", "--replicas", "1", "--stripes", "1"]);
     let text = std::fs::read_to_string(cluster.home("gateway-1").join("gateway.toml")).expect("its configuration");

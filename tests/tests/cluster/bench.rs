@@ -1,4 +1,4 @@
-//! `cluster bench`: what it measures is there and is right in kind; what it overwrites is what it said.
+//! `cluster bench` reports plausible figures and overwrites only the region that it names.
 
 use std::io::{BufRead, BufReader, Read};
 use std::process::Stdio;
@@ -19,7 +19,7 @@ fn says(said: &str, words: &[&str]) {
     }
 }
 
-/// Whether these MiB of the volume hold nothing but zeroes.
+/// Whether this range of the volume, in MiB, is all zeroes.
 fn is_empty(cluster: &TestCluster, mib: std::ops::Range<u64>) -> bool {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     runtime.block_on(async {
@@ -39,7 +39,7 @@ fn number(value: &Value, key: &str) -> f64 {
     value[key].as_f64().unwrap_or_else(|| panic!("no number {key} in {value:#}"))
 }
 
-/// Every figure is there and makes sense beside the others.
+/// Checks that all figures are present and consistent.
 fn check(measurement: &Value, rounds: usize) {
     let median = &measurement["median"];
     assert!(number(median, "iops") > 0.0 && number(median, "mb_per_s") > 0.0, "{median:#}");
@@ -57,17 +57,17 @@ fn check(measurement: &Value, rounds: usize) {
         let series = round["series"].as_array().expect("a series");
         assert!(!series.is_empty());
         let in_series: f64 = series.iter().map(|point| number(point, "iops") * number(point, "seconds")).sum();
-        // What was answered in a sliver at the end has no point of its own.
+        // A very short last interval has no point in the series.
         assert!(in_series <= requests * 1.001 && in_series >= requests * 0.5, "{in_series} of {requests}");
     }
 }
 
 #[test]
-fn a_volume_is_measured_and_only_what_was_named_is_overwritten() {
+fn bench_measures_a_volume_and_overwrites_only_its_region() {
     let cluster = TestCluster::up(&[]);
     let url = cluster.create(VOLUME, "24MiB");
 
-    // Not without a word; and not when nothing is to be written.
+    // Nothing is written without --yes, or by a read-only shape.
     let said = cluster.fails(&["bench", VOLUME, "--region", "8MiB", "--seconds", "1"], 1);
     says(&said, &["the first 8 MiB of volume tank (24 MiB)", "nothing was done", "--yes"]);
     let read = cluster.json(&["bench", VOLUME, "--shape", "randread1", "--seconds", "1", "--region", "8MiB", "--json"]);
@@ -75,7 +75,7 @@ fn a_volume_is_measured_and_only_what_was_named_is_overwritten() {
     assert_eq!(read["filled"], false);
     assert!(is_empty(&cluster, 0..24), "something was written that nobody allowed");
 
-    // Two ways to the same volume, side by side, with a page of plots.
+    // Two targets for the same volume, with an HTML report.
     let page = cluster.dir().join("bench.html");
     let gateway = cluster.part("gateway-1")["pid"].to_string();
     let found = cluster.json(&[
@@ -121,13 +121,13 @@ fn a_volume_is_measured_and_only_what_was_named_is_overwritten() {
         assert!(!page.contains(outside), "{outside} is in the page");
     }
 
-    // The table, of a shape of one's own.
+    // The table for a custom shape.
     let args =
         ["--block-size", "512", "--read-percent", "50", "--queue-depth", "3", "--sessions", "2", "--total", "1MiB"];
     let table = cluster.ok(&[&["bench", VOLUME, "--region", "4MiB", "--yes"][..], &args].concat());
     says(&table, &["SHAPE", "IOPS", "P99.9", "randrw50-512B-q3", "load average"]);
 
-    // By the client library: not while a gateway has it.
+    // --direct is refused while a gateway has the volume open.
     let direct = ["bench", VOLUME, "--direct", "--shape", "randread1,seqwrite", "--seconds", "1", "--region", "8MiB"];
     let direct = [&direct[..], &["--yes", "--json"]].concat();
     says(&cluster.fails(&direct, 1), &["volume tank is open on gateway-1", "unexport-volume tank"]);
@@ -141,7 +141,7 @@ fn a_volume_is_measured_and_only_what_was_named_is_overwritten() {
     assert!(is_empty(&cluster, 8..24), "more than the region was written");
     cluster.verify(VOLUME);
 
-    // Ended by the user, it says what it has.
+    // An interrupted run prints partial results.
     let mut command = cluster.command(&["bench", VOLUME, "--shape", "randread32", "--seconds", "600", "--json"]);
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("it starts");
     let mut err = BufReader::new(child.stderr.take().expect("a pipe"));
@@ -164,7 +164,7 @@ fn a_volume_is_measured_and_only_what_was_named_is_overwritten() {
 }
 
 #[test]
-fn what_cannot_be_measured_is_named() {
+fn unusable_targets_and_options_are_named() {
     let url = "iscsi://127.0.0.1:1/iqn.2026-11.io.md99:tank/0";
     let port = cli::dev::ports::free_run(1).expect("a free port");
     let silent = format!("iscsi://127.0.0.1:{port}/iqn.2026-11.io.md99:tank/0");

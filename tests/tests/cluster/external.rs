@@ -1,4 +1,4 @@
-//! Initiators that we did not write: libiscsi's tools and qemu's.
+//! Third-party initiators: libiscsi and qemu.
 
 use std::process::Command;
 
@@ -36,7 +36,7 @@ fn libiscsi_tools_find_and_read_a_volume() {
     assert!(listed.contains("iqn.2026-11.io.md99:tank"), "{listed}");
     let inquiry = run("iscsi-inq", &[&url]);
     assert!(inquiry.to_lowercase().contains("md99"), "{inquiry}");
-    // A user name makes libiscsi begin with the security stage; nobody asks for it here.
+    // A user name makes libiscsi start with the security stage, which the target does not require.
     run("iscsi-inq", &[&url.replace("iscsi://", "iscsi://somebody%secret@")]);
     for page in ["0x00", "0x80", "0x83", "0xb0", "0xb1", "0xb2"] {
         let page = u8::from_str_radix(&page[2..], 16).expect("hexadecimal").to_string();
@@ -75,7 +75,7 @@ fn qemu_copies_an_image_while_two_nodes_die() {
         .args(["convert", "-n", "-W", "-m", "8", "-f", "raw", "-O", "raw", path(&image), &url])
         .spawn()
         .expect("qemu-img is there");
-    // When it has begun to write, not before and not after.
+    // Kill the nodes while the copy is writing.
     let written = || cluster.conditions(VOLUME).len() == 15 && taken(&cluster) > 20 << 20;
     wait_for("the copy to be under way", || written().then_some(()));
     cluster.kill("node-2");
@@ -102,7 +102,7 @@ fn qemu_copies_an_image_while_two_nodes_die() {
     cluster.verify(VOLUME);
 }
 
-/// Bytes that node-1's replicas take on its disk.
+/// The disk space used by node-1's replicas, in bytes.
 fn taken(cluster: &TestCluster) -> u64 {
     use std::os::unix::fs::MetadataExt;
     let mut sum = 0;
@@ -119,7 +119,7 @@ fn ended(child: &mut std::process::Child) -> bool {
     child.try_wait().expect("a child of ours").is_some()
 }
 
-/// The image is smaller than the volume; what lies behind it reads as zeroes.
+/// Compares the image with the volume, whose remainder must read as zeroes.
 fn compare(image: &std::path::Path, url: &str) {
     let said = run("qemu-img", &["compare", "-f", "raw", "-F", "raw", path(image), url]);
     assert!(said.contains("identical"), "{said}");

@@ -1,4 +1,4 @@
-//! Processes die and stop under a load that checks every byte.
+//! Kills and stops processes under a verifying load.
 
 use std::time::Duration;
 
@@ -14,10 +14,10 @@ use crate::support::*;
 
 const VOLUME: &str = "tank";
 const EVERYBODY: [&str; 6] = ["node-1", "node-2", "node-3", "witness-1", "witness-2", "gateway-1"];
-/// What an initiator may wait when a process is killed, on a machine where other things run too. The figure that is
-/// promised for an idle one (100 ms at the median) is printed, and measured by hand.
+/// The longest stall allowed after a kill, on a busy machine. The target for an idle machine is a median of 100 ms; the
+/// test prints that figure without asserting it.
 const KILL_STALL_MS: f64 = 1_000.0;
-/// What an initiator may wait when a node stops answering, on such a machine; promised are 2.5 s on an idle one.
+/// The longest stall allowed when a node hangs, on a busy machine. The target for an idle machine is 2.5 s.
 const STOP_STALL_MS: f64 = 6_000.0;
 
 async fn start(cluster: &TestCluster, seed: u64) -> Load {
@@ -55,17 +55,17 @@ async fn every_process_can_be_killed_in_turn_under_load() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn two_of_three_nodes_can_be_away_at_once() {
+async fn two_of_three_nodes_can_be_down_at_once() {
     let cluster = TestCluster::up(&[]);
     cluster.create(VOLUME, "512MiB");
     let load = start(&cluster, seed()).await;
     answered(&load, 200).await;
     for (first, second) in [("node-1", "node-2"), ("node-3", "node-1")] {
-        // At the same moment, as nearly as commands can.
+        // Kill both as close together as possible.
         cluster.kill(first);
         cluster.kill(second);
         answered(&load, 300).await;
-        // What its owner reports is a second old at most.
+        // The owner's report is at most a second old.
         wait_for("the cluster to be degraded", || {
             (cluster.json(&["status", "--json"])["health"] == "DEGRADED").then_some(())
         });
@@ -101,7 +101,7 @@ async fn all_processes_at_once_can_be_killed() {
     cluster.verify(VOLUME);
 }
 
-/// The owner lives on and the page caches too: commands wait, flushes among them, and none fails.
+/// The gateway and the page caches survive, so commands wait and none fails, including flushes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn all_nodes_at_once_can_be_killed() {
     let cluster = TestCluster::up(&[]);
@@ -119,7 +119,7 @@ async fn all_nodes_at_once_can_be_killed() {
     cluster.verify(VOLUME);
 }
 
-/// Kills what a cluster of three nodes and two witnesses survives, at random moments; starts it again at others.
+/// Kills and restarts processes at random, within what three nodes and two witnesses tolerate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn random_kills_lose_nothing() {
     let cluster = TestCluster::up(&[]);
@@ -156,7 +156,7 @@ async fn random_kills_lose_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn a_stopped_node_is_left_behind_and_comes_back() {
+async fn a_stopped_node_is_evicted_and_rejoins() {
     let cluster = TestCluster::up(&[]);
     cluster.create(VOLUME, "256MiB");
     let load = start(&cluster, seed()).await;
@@ -197,7 +197,7 @@ async fn the_leader_and_the_gateway_can_stop_for_longer_than_a_lease() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn a_killed_node_process_is_hardly_noticed() {
+async fn killing_a_node_stalls_io_only_briefly() {
     let cluster = TestCluster::up(&[]);
     cluster.create(VOLUME, "256MiB");
     let spec = LoadSpec {
@@ -226,7 +226,7 @@ async fn a_killed_node_process_is_hardly_noticed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn a_node_that_was_away_gets_what_was_rewritten_and_little_more() {
+async fn resync_copies_little_more_than_the_rewritten_data() {
     const REWRITTEN: u64 = 64 << 20;
     let cluster = TestCluster::up(&[]);
     cluster.create(VOLUME, "2GiB");
@@ -278,7 +278,7 @@ async fn a_clean_restart_copies_nothing() {
 }
 
 #[test]
-fn a_volume_can_be_deleted_whose_gateway_was_killed_and_never_served_it_again() {
+fn a_volume_can_be_deleted_after_its_gateway_is_killed() {
     let cluster = TestCluster::up(&[]);
     cluster.create(VOLUME, "256MiB");
     cluster.kill("gateway-1");
@@ -292,7 +292,7 @@ fn a_volume_can_be_deleted_whose_gateway_was_killed_and_never_served_it_again() 
 }
 
 #[test]
-fn a_gateway_that_is_gone_for_good_holds_nothing_up() {
+fn a_permanently_lost_gateway_blocks_nothing() {
     let cluster = TestCluster::up(&["--gateways", "2"]);
     cluster.create(VOLUME, "64MiB");
     cluster.kill("gateway-1");
@@ -315,7 +315,7 @@ fn a_gateway_that_is_gone_for_good_holds_nothing_up() {
 }
 
 #[test]
-fn a_server_that_was_replaced_gets_its_replicas_again() {
+fn a_replacement_server_gets_its_replicas_back() {
     let cluster = TestCluster::up(&[]);
     cluster.create(VOLUME, "64MiB");
     let status = cluster.json(&["status", "--json"]);
@@ -354,14 +354,14 @@ fn a_server_that_was_replaced_gets_its_replicas_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn an_unexported_volume_serves_no_initiator_though_it_is_being_compared() {
+async fn an_unexported_volume_serves_no_initiator_during_verification() {
     let cluster = TestCluster::up(&[]);
     cluster.create(VOLUME, "4GiB");
     let session = Session::connect(cluster.portal("gateway-1"), &Options::new(iqn(VOLUME))).await.expect("a login");
     session.write_zeroes(0, 8, false).await.expect("it is served");
     let refused = cluster.fails(&["delete-volume", VOLUME, "--yes"], 1);
     assert!(refused.contains("is logged in") && refused.contains("unexport-volume"), "{refused}");
-    // Together they take long enough.
+    // Several comparisons keep the volume open for long enough.
     let compare = |_| cluster.command(&["verify-volume", VOLUME]).spawn().expect("the command starts");
     let mut comparing: Vec<_> = (0..12).map(compare).collect();
     tokio::time::sleep(Duration::from_millis(500)).await;
@@ -374,12 +374,12 @@ async fn an_unexported_volume_serves_no_initiator_though_it_is_being_compared() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn initiators_that_boot_before_the_cluster_are_told_to_try_again() {
+async fn initiators_that_boot_before_the_cluster_are_told_to_retry() {
     let cluster = TestCluster::up(&[]);
     cluster.create(VOLUME, "64MiB");
     let portal = cluster.portal("gateway-1");
     EVERYBODY.iter().for_each(|part| cluster.kill(part));
-    // `start` waits until the gateway answers, which it does when the others do.
+    // `start` blocks until the gateway answers, which needs the other processes.
     let dir = cluster.dir().to_str().expect("a plain path");
     let mut starting = program(&["dev", "start", "gateway-1", "--dir", dir]).spawn().expect("the command starts");
     let options = Options::new(iqn(VOLUME));
@@ -404,7 +404,7 @@ async fn initiators_that_boot_before_the_cluster_are_told_to_try_again() {
     wait_child(&mut starting, PATIENCE);
 }
 
-/// Makes a gateway known at other addresses than its own, as they are seen from another machine.
+/// Registers a gateway under other addresses, to imitate the view from another host.
 async fn register(cluster: &TestCluster, known: GatewayInfo) {
     let status = cluster.json(&["status", "--json"]);
     let member = status["members"][0]["control_addr"].as_str().expect("an address").to_owned();
@@ -413,12 +413,12 @@ async fn register(cluster: &TestCluster, known: GatewayInfo) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn a_volume_in_use_is_not_deleted_though_its_gateway_cannot_be_asked_from_here() {
+async fn a_volume_in_use_is_not_deleted_when_its_gateway_is_unreachable() {
     let cluster = TestCluster::up(&["--gateways", "2"]);
     cluster.create(VOLUME, "64MiB");
     let portal = cluster.portal("gateway-1");
     let session = Session::connect(portal, &Options::new(iqn(VOLUME))).await.expect("a login");
-    // What is 127.0.0.1 on a gateway's machine is nobody here, or another gateway.
+    // On another host, the gateway's loopback address reaches nothing, or a different gateway.
     let nobody = format!("127.0.0.1:{}", cli::dev::ports::free_run(1).expect("a free port"));
     let other = cluster.part("gateway-2")["control"].as_str().expect("an address").to_owned();
     for control_addr in [nobody, other] {
@@ -432,10 +432,10 @@ async fn a_volume_in_use_is_not_deleted_though_its_gateway_cannot_be_asked_from_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn a_volume_is_served_though_another_target_answers_at_its_portals_address_here() {
+async fn export_succeeds_when_another_target_answers_at_the_portal_address() {
     let cluster = TestCluster::up(&["--gateways", "2"]);
     cluster.create(VOLUME, "64MiB");
-    // Both gateways listen on 127.0.0.1:3260, each on its own machine, and this is gateway-1's.
+    // Imitate two gateways on 127.0.0.1:3260 of separate hosts, as seen from gateway-1's host.
     let control_addr = cluster.part("gateway-2")["control"].as_str().expect("an address").to_owned();
     let portal = cluster.portal("gateway-1").to_string();
     register(&cluster, GatewayInfo { name: "gateway-2".into(), control_addr, portal }).await;
@@ -443,13 +443,13 @@ async fn a_volume_is_served_though_another_target_answers_at_its_portals_address
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn what_a_recovery_may_lose_is_not_called_nothing_where_nobody_knows() {
+async fn recovery_reports_an_unknown_loss_as_unknown() {
     let cluster = TestCluster::up(&[]);
     cluster.create(VOLUME, "64MiB");
     let session = Session::connect(cluster.portal("gateway-1"), &Options::new(iqn(VOLUME))).await.expect("a login");
     cluster.kill("node-2");
     cluster.kill("node-3");
-    // One block in each mirror, which node-1 alone has.
+    // Write one block in each mirror to node-1 only.
     for mirror in 0..5 {
         session.write(mirror * 512, Bytes::from(vec![7; 4096]), false).await.expect("it is served");
     }
@@ -470,7 +470,7 @@ async fn what_a_recovery_may_lose_is_not_called_nothing_where_nobody_knows() {
 }
 
 #[test]
-fn an_init_that_is_repeated_without_the_name_does_not_ask_for_the_clusters_file() {
+fn init_repeated_without_the_name_advises_keeping_the_cluster_file() {
     let cluster = TestCluster::up(&[]);
     let members = cli::dev::Dev::open(cluster.dir()).expect("it is there").definition().members;
     let members = members.into_iter().flat_map(|member| match member.role {
@@ -484,13 +484,13 @@ fn an_init_that_is_repeated_without_the_name_does_not_ask_for_the_clusters_file(
 }
 
 #[test]
-fn a_volume_that_took_most_of_the_space_can_be_created_again_at_once() {
+fn a_volume_that_filled_the_pools_can_be_recreated_immediately() {
     let cluster = TestCluster::up(&["--pool-size", "256MiB"]);
     wait_for("a witness to lead", || {
         let status = cluster.json(&["status", "--json"]);
         status["leader"].as_str().is_some_and(|leader| leader.starts_with("witness")).then_some(())
     });
-    // Whoever asked node-3 would wait for it.
+    // Leave node-3 out, because requests to it would hang.
     let file = cluster.dir().join("witness.toml");
     let mut config = cli::config::ClusterConfig::load(&cluster.dir().join("cluster.toml")).expect("dev wrote it");
     config.members = vec![cluster.part("witness-1")["control"].as_str().expect("an address").to_owned()];
@@ -498,7 +498,7 @@ fn a_volume_that_took_most_of_the_space_can_be_created_again_at_once() {
     let file = file.to_str().expect("a plain path");
     let create = ["--config", file, "create-volume", VOLUME, "--size", "1GiB", "--no-export"];
     cluster.ok(&create);
-    // It takes a moment to delete its replicas, and does not count as down.
+    // The node is slow to delete its replicas, but does not count as down.
     cluster.signal("node-3", "STOP");
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -511,15 +511,15 @@ fn a_volume_that_took_most_of_the_space_can_be_created_again_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn a_gateway_that_may_have_been_superseded_is_no_path_that_works() {
+async fn a_possibly_superseded_gateway_fails_the_path_check() {
     let cluster = TestCluster::up(&["--gateways", "2"]);
     cluster.create(VOLUME, "64MiB");
     let (portal, options) = (cluster.portal("gateway-1"), Options::new(iqn(VOLUME)));
     let session = Session::connect(portal, &options).await.expect("a login");
     session.test_unit_ready().await.expect("it is served");
-    // To the gateway this is as if its own line to them were cut: gateway-2 may serve the volume by now.
+    // To the gateway this looks like a network partition, in which gateway-2 may have taken over.
     EVERYBODY[..5].iter().for_each(|part| cluster.signal(part, "STOP"));
-    // What multipathd asks to know whether a path works.
+    // This is multipathd's path check.
     let until = std::time::Instant::now() + Duration::from_secs(30);
     while session.test_unit_ready().await.is_ok() {
         assert!(std::time::Instant::now() < until, "it says that it is ready, and answers no read or write");
@@ -527,7 +527,7 @@ async fn a_gateway_that_may_have_been_superseded_is_no_path_that_works() {
     }
     let again = Session::connect(portal, &options).await;
     assert!(matches!(again, Err(Error::Login { status: status::UNAVAILABLE })), "{again:?}");
-    // Nobody has taken it over: it goes on here.
+    // No other gateway took over, so this one resumes.
     EVERYBODY[..5].iter().for_each(|part| cluster.signal(part, "CONT"));
     let until = std::time::Instant::now() + Duration::from_secs(60);
     let session = loop {

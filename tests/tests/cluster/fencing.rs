@@ -1,4 +1,4 @@
-//! Two gateways and one volume (R1, R3): whoever lost the session gets nothing through any more.
+//! Two gateways and one volume (R1, R3): the gateway that lost the session is fenced.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ fn block(fill: u8) -> Bytes {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn nothing_of_a_superseded_gateway_gets_through() {
+async fn a_superseded_gateway_completes_no_io() {
     let cluster = TestCluster::up(&["--gateways", "2"]);
     cluster.create(VOLUME, "256MiB");
     let options = Options::new(iqn(VOLUME));
@@ -37,7 +37,7 @@ async fn nothing_of_a_superseded_gateway_gets_through() {
         let session = old.clone();
         late.push(tokio::spawn(async move { session.read(lba, SECTORS).await.map(Some) }));
     }
-    // gateway-2 waits the old lease out, takes over, and goes on.
+    // gateway-2 waits for the old lease to expire and takes over.
     cluster.ok(&["export-volume", VOLUME, "--gateway", "gateway-2"]);
     let new = Session::connect(cluster.portal("gateway-2"), &options).await.expect("it is served there now");
     for lba in &lbas {

@@ -1,4 +1,4 @@
-//! A cluster under test, and the command line.
+//! A cluster under test, and helpers that run the command line.
 
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
@@ -10,9 +10,9 @@ use cli::load::{Load, LoadSpec};
 use rustix::process::Signal;
 use serde_json::Value;
 
-/// No command of a test takes longer.
-const COMMAND_PATIENCE: Duration = Duration::from_secs(120);
-/// No wait of a test takes longer.
+/// Timeout for one command.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
+/// Timeout for one awaited condition.
 pub const PATIENCE: Duration = Duration::from_secs(90);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
@@ -21,28 +21,28 @@ pub const PROGRAM: &str = env!("CARGO_BIN_EXE_cluster-under-test");
 
 static TURN: Mutex<()> = Mutex::new(());
 
-/// A command of the program, without this machine's own configuration.
+/// A command that ignores this host's own configuration.
 pub fn program(args: &[&str]) -> Command {
     let mut command = Command::new(PROGRAM);
     command.args(args).env_remove("MD99_CONFIG").env_remove("MD99_LOG").stdin(Stdio::null());
     command
 }
 
-/// Runs a command to its end.
+/// Runs a command to completion.
 ///
 /// # Panics
-/// When it takes too long.
+/// If it times out.
 pub fn output(mut command: Command) -> Output {
     let described = format!("{command:?}");
     let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("the command starts");
     let (pid, (done, ended)) = (child.id(), std::sync::mpsc::channel());
     std::thread::spawn(move || done.send(child.wait_with_output()));
-    match ended.recv_timeout(COMMAND_PATIENCE) {
+    match ended.recv_timeout(COMMAND_TIMEOUT) {
         Ok(output) => output.expect("its output is read"),
         Err(_) => {
             let pid = rustix::process::Pid::from_raw(pid as i32).expect("a pid");
             let _ = rustix::process::kill_process(pid, Signal::KILL);
-            panic!("{described} did not end in {COMMAND_PATIENCE:?}");
+            panic!("{described} did not end in {COMMAND_TIMEOUT:?}");
         }
     }
 }
@@ -55,7 +55,7 @@ pub fn stderr(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
-/// Expects this exit status; returns what was said on standard error.
+/// Asserts the exit status, and returns standard error.
 pub fn fails(command: Command, status: i32) -> String {
     let described = format!("{command:?}");
     let output = output(command);
@@ -64,17 +64,17 @@ pub fn fails(command: Command, status: i32) -> String {
     said
 }
 
-/// Waits until `done` gives something.
+/// Polls until `done` returns a value.
 ///
 /// # Panics
-/// When it does not within [`PATIENCE`].
+/// After [`PATIENCE`].
 pub fn wait_for<T>(what: &str, mut done: impl FnMut() -> Option<T>) -> T {
     let until = Instant::now() + PATIENCE;
     loop {
         if let Some(value) = done() {
             return value;
         }
-        assert!(Instant::now() < until, "waited {PATIENCE:?} in vain for: {what}");
+        assert!(Instant::now() < until, "timed out after {PATIENCE:?} waiting for {what}");
         std::thread::sleep(LOOK_EVERY);
     }
 }
@@ -82,7 +82,7 @@ pub fn wait_for<T>(what: &str, mut done: impl FnMut() -> Option<T>) -> T {
 /// Waits for a child.
 ///
 /// # Panics
-/// When it does not end within `patience`.
+/// If it does not exit within `patience`.
 pub fn wait_child(child: &mut Child, patience: Duration) -> std::process::ExitStatus {
     let until = Instant::now() + patience;
     loop {
@@ -97,17 +97,17 @@ pub fn wait_child(child: &mut Child, patience: Duration) -> std::process::ExitSt
     }
 }
 
-/// A loopback port that somebody else listens on.
+/// A loopback port that is in use.
 ///
-/// It is taken once and kept: a port that was tried and let go can still be held for a moment by a process that
-/// another test starts just then (a fork has every socket until it executes its program).
+/// The listener is bound once and kept. A released port could stay busy for a moment, because a process that another
+/// test forks holds every socket until it calls exec.
 pub fn taken_port() -> (TcpListener, u16) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let port = listener.local_addr().expect("it listens").port();
     (listener, port)
 }
 
-/// A cluster of processes in a directory of its own.
+/// A dev cluster in a temporary directory.
 pub struct TestCluster {
     home: PathBuf,
     temporary: Option<tempfile::TempDir>,
@@ -115,14 +115,14 @@ pub struct TestCluster {
 }
 
 impl TestCluster {
-    /// Three nodes with five pools, two witnesses, a gateway, and whatever else is asked for.
+    /// Starts three nodes with five pools each, two witnesses and a gateway. `args` go to `dev up`.
     pub fn up(args: &[&str]) -> Self {
         let cluster = Self::empty();
         cluster.dev_up(args);
         cluster
     }
 
-    /// A place for a cluster. Its directory does not exist yet.
+    /// A cluster whose directory does not exist yet.
     pub fn empty() -> Self {
         let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
         let temporary = tempfile::Builder::new().prefix("md99-test-").tempdir().expect("a temporary directory");
@@ -130,7 +130,7 @@ impl TestCluster {
         Self { home, temporary: Some(temporary), _turn: Some(turn) }
     }
 
-    /// `dev up`: for the first time, or again.
+    /// Runs `dev up`.
     pub fn dev_up(&self, args: &[&str]) {
         let dir = self.home.to_str().expect("a plain path");
         let mut all = vec!["dev", "up", "--dir", dir];
@@ -143,12 +143,12 @@ impl TestCluster {
         assert_eq!(stdout(&output).trim(), format!("export MD99_CONFIG={dir}/cluster.toml"));
     }
 
-    /// The directory of `dev`.
+    /// The dev directory.
     pub fn dir(&self) -> &Path {
         &self.home
     }
 
-    /// Where a part keeps everything.
+    /// A process's own directory.
     pub fn home(&self, part: &str) -> PathBuf {
         self.home.join(part)
     }
@@ -167,12 +167,12 @@ impl TestCluster {
         stdout(&output)
     }
 
-    /// Runs a command that must fail in this way; returns what it said.
+    /// Asserts that a command exits with `status`, and returns standard error.
     pub fn fails(&self, args: &[&str], status: i32) -> String {
         fails(self.command(args), status)
     }
 
-    /// What a command prints as JSON.
+    /// Runs a command and parses its JSON output.
     pub fn json(&self, args: &[&str]) -> Value {
         let text = self.ok(args);
         serde_json::from_str(&text).unwrap_or_else(|error| panic!("cluster {}: {error}: {text}", args.join(" ")))
@@ -190,7 +190,7 @@ impl TestCluster {
         self.dev(&["kill", part, "--signal", signal]);
     }
 
-    /// kill -9.
+    /// Sends SIGKILL.
     pub fn kill(&self, part: &str) {
         self.signal(part, "KILL");
     }
@@ -200,23 +200,23 @@ impl TestCluster {
         self.dev(&["start", part]);
     }
 
-    /// Closes everything cleanly.
+    /// Shuts the cluster down cleanly.
     pub fn down(&self) {
         self.dev(&["down"]);
     }
 
-    /// SIGTERM, and waits until the part has ended by itself.
+    /// Sends SIGTERM and waits for the process to exit.
     pub fn terminate(&self, part: &str) {
         self.signal(part, "TERM");
         self.wait_down(part);
     }
 
-    /// Waits until a part has ended.
+    /// Waits for a process to exit.
     pub fn wait_down(&self, part: &str) {
         wait_for(&format!("{part} to end"), || (self.part(part)["state"] == "down").then_some(()));
     }
 
-    /// What `dev ps` knows of a part.
+    /// A process's entry in `dev ps`.
     pub fn part(&self, name: &str) -> Value {
         let dir = self.home.to_str().expect("a plain path");
         let parts = self.json(&["dev", "ps", "--json", "--dir", dir]);
@@ -236,12 +236,12 @@ impl TestCluster {
         url.trim().to_owned()
     }
 
-    /// What `show-volume` knows.
+    /// The JSON of `show-volume`.
     pub fn volume(&self, name: &str) -> Value {
         self.json(&["show-volume", name, "--json"])
     }
 
-    /// Conditions of a volume's replicas, as its owner reports them: mirror by mirror, (node, condition).
+    /// The (node, condition) of each replica, mirror by mirror, as the owner reports them.
     pub fn conditions(&self, name: &str) -> Vec<(u64, String)> {
         let volume = self.volume(name);
         let mut nodes = std::collections::BTreeMap::new();
@@ -257,7 +257,7 @@ impl TestCluster {
             .collect()
     }
 
-    /// Waits until every replica is in sync, in the metadata and by the word of an owner that is heard.
+    /// Waits until both the metadata and a current report show every replica in sync.
     pub fn wait_in_sync(&self, name: &str) {
         let mut last = Value::Null;
         let until = Instant::now() + PATIENCE;
@@ -281,7 +281,7 @@ impl TestCluster {
         assert_eq!(found["equal"], true, "{found:#}");
     }
 
-    /// What a part has logged.
+    /// A process's log.
     pub fn log(&self, part: &str) -> String {
         String::from_utf8_lossy(&std::fs::read(self.home(part).join("log")).unwrap_or_default()).into_owned()
     }
@@ -291,8 +291,8 @@ impl TestCluster {
         LoadSpec::new(self.portal("gateway-1"), client::iscsi::iqn(volume), seed)
     }
 
-    /// Bytes that gateway-1's session of the volume has copied between replicas, once that rises no more: the
-    /// gateway publishes its figures twice a second.
+    /// The bytes that gateway-1's session has copied between replicas. Waits for the figure to stop rising, because the
+    /// gateway publishes it only twice a second.
     pub async fn copied(&self, volume: &str) -> u64 {
         let until = Instant::now() + PATIENCE;
         let mut last = self.copied_now(volume).await;
@@ -358,7 +358,7 @@ impl Drop for TestCluster {
     }
 }
 
-/// Runs the load until so many more commands were answered.
+/// Waits until the load has completed `more` further commands.
 pub async fn answered(load: &Load, more: u64) {
     let (until, goal) = (Instant::now() + PATIENCE, load.commands() + more);
     while load.commands() < goal {
@@ -375,7 +375,7 @@ pub async fn finish(mut load: Load) {
     load.log_out().await;
 }
 
-/// Whether a tool of the system is there. In CI its absence fails the test.
+/// Whether a system tool is installed. In CI, a missing tool fails the test.
 pub fn have(tool: &str) -> bool {
     let found = Command::new(tool).arg("--help").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok();
     if !found {
