@@ -71,25 +71,25 @@ enum Command {
     /// Remove a retired gateway from the cluster
     RemoveGateway(commands::gateway::RemoveArgs),
     /// Create a volume and export it
-    CreateVolume(volume::CreateArgs),
+    CreateVolume(commands::volume::CreateArgs),
     /// List volumes
-    ListVolumes(volume::ListArgs),
+    ListVolumes(commands::volume::ListArgs),
     /// Show one volume: its mirrors and replicas
-    ShowVolume(volume::ShowArgs),
+    ShowVolume(commands::volume::ShowArgs),
     /// Delete a volume and all its data
-    DeleteVolume(volume::DeleteArgs),
+    DeleteVolume(commands::volume::DeleteArgs),
     /// Serve a volume to initiators
-    ExportVolume(volume::ExportArgs),
+    ExportVolume(commands::volume::ExportArgs),
     /// Stop serving a volume, and close it
-    UnexportVolume(volume::UnexportArgs),
+    UnexportVolume(commands::volume::UnexportArgs),
     /// Attach a volume to this host as a disk, now and at every boot, and print its path
     ConnectVolume(commands::connect::ConnectArgs),
     /// Detach a volume from this host, unless its disk is in use
     DisconnectVolume(commands::connect::DisconnectArgs),
     /// Change a setting of a volume while it is served
-    SetVolume(volume::SetArgs),
+    SetVolume(commands::volume::SetArgs),
     /// Resume a blocked volume without its unreachable replicas; this may lose data
-    RecoverVolume(volume::RecoverArgs),
+    RecoverVolume(commands::volume::RecoverArgs),
     /// Compare all replicas of a volume block by block; exit 1 if they differ
     VerifyVolume(commands::verify::VerifyArgs),
     /// Rehearse failures under a verifying load, and report what each does to I/O
@@ -167,16 +167,16 @@ async fn run(cli: Cli) -> Outcome {
         Command::ShowNode(args) => commands::node::show(config, args).await,
         Command::ListGateways(args) => commands::gateway::list(config, args).await,
         Command::RemoveGateway(args) => commands::gateway::remove(config, args).await,
-        Command::CreateVolume(args) => volume::create(config, args).await,
-        Command::ListVolumes(args) => volume::list(config, args).await,
-        Command::ShowVolume(args) => volume::show(config, args).await,
-        Command::DeleteVolume(args) => volume::delete(config, args).await,
-        Command::ExportVolume(args) => volume::export(config, args).await,
-        Command::UnexportVolume(args) => volume::unexport(config, args).await,
+        Command::CreateVolume(args) => commands::volume::create(config, args).await,
+        Command::ListVolumes(args) => commands::volume::list(config, args).await,
+        Command::ShowVolume(args) => commands::volume::show(config, args).await,
+        Command::DeleteVolume(args) => commands::volume::delete(config, args).await,
+        Command::ExportVolume(args) => commands::volume::export(config, args).await,
+        Command::UnexportVolume(args) => commands::volume::unexport(config, args).await,
         Command::ConnectVolume(args) => commands::connect::connect(config, args).await,
         Command::DisconnectVolume(args) => commands::connect::disconnect(args).await,
-        Command::SetVolume(args) => volume::set(config, args).await,
-        Command::RecoverVolume(args) => volume::recover(config, args).await,
+        Command::SetVolume(args) => commands::volume::set(config, args).await,
+        Command::RecoverVolume(args) => commands::volume::recover(config, args).await,
         Command::VerifyVolume(args) => commands::verify::verify(config, args).await,
         Command::Drill(args) => commands::drill::run(config, *args).await,
         Command::Bench(args) => commands::bench::run(config, *args).await,

@@ -14,3 +14,4 @@ pub mod init;
 pub mod node;
 pub mod status;
 pub mod verify;
+pub mod volume;

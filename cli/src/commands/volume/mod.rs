@@ -1,0 +1,15 @@
+//! The volume verbs.
+
+mod create;
+mod delete;
+mod export;
+mod recover;
+mod set;
+mod show;
+
+pub use create::{CreateArgs, create};
+pub use delete::{DeleteArgs, delete};
+pub use export::{ExportArgs, UnexportArgs, export, unexport};
+pub use recover::{RecoverArgs, recover};
+pub use set::{SetArgs, set};
+pub use show::{ListArgs, ShowArgs, list, show};

@@ -1,0 +1,108 @@
+//! `cluster list-volumes` and `show-volume`.
+
+use std::path::Path;
+
+use clap::Args;
+use client::iscsi::iqn;
+use proto::cluster::{ClusterStatus, VolumeInfo};
+use serde_json::json;
+
+use crate::config::Cluster;
+use crate::failure::Outcome;
+use crate::volume::{find, url};
+use crate::{render, size, status};
+
+/// `cluster list-volumes`.
+#[derive(Debug, Args)]
+pub struct ListArgs {
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// `cluster show-volume`.
+#[derive(Debug, Args)]
+pub struct ShowArgs {
+    /// The volume
+    name: String,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// `cluster list-volumes`.
+///
+/// # Errors
+/// When nobody answers.
+pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
+    let status = Cluster::find(config)?.status(true).await?;
+    let volumes = &status.view.volumes;
+    if args.json {
+        let all: Vec<_> = volumes.iter().map(|volume| status::volume_json(&status, volume)).collect();
+        render::json(&json!({"stale": status.stale, "volumes": all}));
+        return Ok(());
+    }
+    render::warn_stale(status.stale);
+    let rows = volumes.iter().map(|volume| {
+        let in_sync: usize = volume.mirrors.iter().map(|mirror| mirror.in_sync.members.len()).sum();
+        let replicas: usize = volume.mirrors.iter().map(|mirror| mirror.replicas.len()).sum();
+        let committed = volume.mirrors.iter().any(|mirror| mirror.in_sync.version.0 > 0);
+        [
+            volume.name.clone(),
+            size::show(volume.size),
+            volume.state.to_string(),
+            volume.stripes().to_string(),
+            volume.replicas.to_string(),
+            if committed { format!("{in_sync}/{replicas}") } else { "-".into() },
+            volume.export.clone().unwrap_or("-".into()),
+            status::owner_words(&status, volume),
+        ]
+    });
+    let header = ["VOLUME", "SIZE", "STATE", "MIRRORS", "REPLICAS", "IN SYNC", "EXPORTED BY", "SESSION"];
+    render::line(render::table(header, rows));
+    Ok(())
+}
+
+/// `cluster show-volume`.
+///
+/// # Errors
+/// When there is no such volume, or nobody answers.
+pub async fn show(config: Option<&Path>, args: ShowArgs) -> Outcome {
+    let status = Cluster::find(config)?.status(true).await?;
+    let volume = find(&status, &args.name)?;
+    if args.json {
+        let mut value = status::volume_json(&status, volume);
+        value["stale"] = json!(status.stale);
+        render::json(&value);
+        return Ok(());
+    }
+    render::warn_stale(status.stale);
+    render::line(format!("volume {} ({})", volume.name, volume.id));
+    let cache = if volume.write_cache { "on" } else { "off" };
+    for (what, value) in [
+        ("size", size::show(volume.size)),
+        ("state", volume.state.to_string()),
+        ("mirrors", format!("{} of {} replicas", volume.stripes(), volume.replicas)),
+        ("chunk size", size::show(volume.chunk_size.into())),
+        ("min in sync", volume.min_in_sync.to_string()),
+        ("write cache", cache.into()),
+        ("resync limit", volume.resync_limit.map_or("none".into(), |limit| format!("{} a second", size::show(limit)))),
+        ("session", status::owner_words(&status, volume)),
+        ("exported by", volume.export.clone().unwrap_or("nobody".into())),
+    ] {
+        render::line(format!("  {what:<12} {value}"));
+    }
+    if volume.export.is_some() {
+        print_target(&status, volume);
+    }
+    render::line(format!("\n{}", status::mirror_table(&status, volume)));
+    Ok(())
+}
+
+pub(super) fn print_target(status: &ClusterStatus, volume: &VolumeInfo) {
+    let Some(gateway) = volume.export.as_ref().and_then(|name| status.view.gateway(name)) else { return };
+    let iqn = iqn(&volume.name);
+    render::line(format!("IQN     {iqn}"));
+    render::line(format!("portal  {}", gateway.portal));
+    render::line(format!("URL     {}", url(&gateway.portal, &volume.name)));
+}

@@ -1,0 +1,36 @@
+//! Operations on volumes that several commands share.
+
+mod replicas;
+mod session;
+
+pub use replicas::make;
+pub(crate) use replicas::wait_freed;
+pub(crate) use session::{close, initiators, wait_served};
+
+// These paths are part of the released API.
+#[doc(hidden)]
+pub use crate::commands::volume::{
+    CreateArgs, DeleteArgs, ExportArgs, ListArgs, RecoverArgs, SetArgs, ShowArgs, UnexportArgs, create, delete, export,
+    list, recover, set, show, unexport,
+};
+
+use std::time::Duration;
+
+use client::iscsi::iqn;
+use proto::cluster::{ClusterStatus, VolumeInfo};
+
+use crate::failure::{Failure, Outcome};
+
+/// Between two looks.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How libiscsi and qemu name a volume's LUN 0.
+pub fn url(portal: &str, volume: &str) -> String {
+    format!("iscsi://{portal}/{}/0", iqn(volume))
+}
+
+pub(crate) fn find<'a>(status: &'a ClusterStatus, name: &str) -> Outcome<&'a VolumeInfo> {
+    status.view.volume_named(name).ok_or_else(|| {
+        Failure::new(format!("there is no volume {name}")).next("`cluster list-volumes` shows what exists")
+    })
+}

@@ -1,0 +1,143 @@
+//! Waits for gateways to open or close a volume, and finds the initiators that use it.
+
+use std::collections::BTreeSet;
+use std::net::ToSocketAddrs;
+use std::time::Duration;
+
+use client::control::ControlError;
+use client::gateway::decide::old_lease_until;
+use client::initiator::{Error, Options, Session};
+use client::iscsi::{iqn, login};
+use proto::cluster::*;
+use tokio::time::Instant;
+
+use super::{POLL_INTERVAL, find};
+use crate::config::Cluster;
+use crate::failure::{Failure, Outcome};
+use crate::status::Owner;
+use crate::{gateway, render, status};
+
+/// How long a gateway may take to open or close a volume: a lease may have to end first.
+const SESSION_TIMEOUT: Duration = Duration::from_secs(40);
+/// How long a portal may take to answer a login.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// At a loopback address another target than the gateway's may answer, on another machine: then its own word counts.
+const LOOPBACK_TIMEOUT: Duration = Duration::from_secs(3);
+/// An owner that is to close a volume, and has been silent for so long, is gone.
+const GONE_AFTER: Duration = Duration::from_secs(8);
+
+/// Waits until this gateway serves the volume to initiators.
+pub(crate) async fn wait_served(cluster: &Cluster, name: &str, gateway: &str) -> Outcome {
+    let started = Instant::now();
+    let mut progress = render::Progress::new(format!("volume {name}:"));
+    loop {
+        let status = cluster.status(false).await?;
+        let volume = find(&status, name)?;
+        let owner = volume.session.owner();
+        if owner == Some(gateway) && is_offered(&status, volume, started.elapsed()).await {
+            return Ok(());
+        }
+        if started.elapsed() > SESSION_TIMEOUT {
+            let why = match owner {
+                Some(other) if other != gateway => format!("{other} has it open"),
+                _ => status::owner_words(&status, volume),
+            };
+            return Err(Failure::new(format!("volume {name} exists, but {gateway} does not serve it: {why}"))
+                .next(format!("look at `cluster status` and at {gateway}'s log")));
+        }
+        progress.at(format!("waits for {gateway} to open it"));
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Whether the portal offers the volume; where the portal cannot be reached from here, whether its owner was heard.
+async fn is_offered(status: &ClusterStatus, volume: &VolumeInfo, waited: Duration) -> bool {
+    let Some(gateway) = volume.export.as_ref().and_then(|name| status.view.gateway(name)) else { return false };
+    let portal = gateway.portal.to_socket_addrs().ok().and_then(|mut addrs| addrs.next());
+    let Some(portal) = portal else { return true };
+    let is_heard = matches!(status::owner(status, volume), Owner::Heard(_));
+    let initiator = "iqn.2026-11.io.md99:cluster".to_owned();
+    let options = Options { initiator, login_timeout: LOGIN_TIMEOUT, ..Options::new(iqn(&volume.name)) };
+    match Session::connect(portal, &options).await {
+        Ok(session) => {
+            let _ = session.logout().await;
+            true
+        }
+        Err(Error::Login { status: login::status::UNAVAILABLE }) => false,
+        Err(Error::Login { .. }) => is_heard && portal.ip().is_loopback() && waited > LOOPBACK_TIMEOUT,
+        Err(_) => is_heard,
+    }
+}
+
+pub(crate) async fn close(cluster: &Cluster, volume: &VolumeInfo) -> Outcome {
+    let attempt = format!("unexporting volume {}", volume.name);
+    cluster.control.export_volume(volume.id, None).await.map_err(|error| Failure::control(&attempt, &error))?;
+    wait_closed(cluster, volume).await
+}
+
+/// Waits until nobody has the volume open.
+async fn wait_closed(cluster: &Cluster, closing: &VolumeInfo) -> Outcome {
+    let (started, name) = (Instant::now(), &closing.name);
+    let mut heard = started;
+    let mut progress = render::Progress::new(format!("volume {name}:"));
+    loop {
+        let status = cluster.status(false).await?;
+        let Some(volume) = status.view.volume(closing.id) else { return Ok(()) };
+        let Some(owner) = volume.session.owner() else { return Ok(()) };
+        if !matches!(status::owner(&status, volume), Owner::Silent(_)) {
+            heard = Instant::now();
+        } else if heard.elapsed() >= GONE_AFTER {
+            // Tried again if it fails.
+            let _ = end_session(cluster, volume, owner).await;
+        }
+        if started.elapsed() > SESSION_TIMEOUT {
+            return Err(Failure::new(format!(
+                "volume {name} is not exported any more, but still {}",
+                status::owner_words(&status, volume)
+            ))
+            .next(format!("if {owner} is down, start it, or export the volume on another gateway first")));
+        }
+        progress.at(format!("waits for {owner} to close it"));
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Ends the session of an owner that is gone: whoever opens the volume in its name may close it, once nobody can serve it
+/// under the older lease.
+async fn end_session(cluster: &Cluster, volume: &VolumeInfo, owner: &str) -> Result<(), ControlError> {
+    let control = &cluster.control;
+    let opened = control.open_session(control.new_request().await?, volume.id, owner, false).await?;
+    tokio::time::sleep(Duration::from_millis(old_lease_until(0, opened.old_lease_ms))).await;
+    control.close_session(control.new_request().await?, volume.id, opened.epoch, false).await?;
+    Ok(())
+}
+
+/// The initiators that are logged in to a volume. An owner that is down serves nobody; one that the cluster hears, and
+/// that can't be asked from here, may.
+pub(crate) async fn initiators(cluster: &Cluster, volume: &VolumeInfo) -> Outcome<Vec<String>> {
+    let started = Instant::now();
+    loop {
+        let status = cluster.status(false).await?;
+        let owner = status.view.volume(volume.id).and_then(|volume| volume.session.owner());
+        let Some(owner) = owner.and_then(|owner| status.view.gateway(owner)) else { return Ok(Vec::new()) };
+        let why = match gateway::volume_stats(&owner.name, &owner.control_addr, volume.id).await {
+            Ok(found) => {
+                let names: BTreeSet<String> = found.into_iter().flat_map(|stats| stats.initiators).collect();
+                return Ok(names.into_iter().collect());
+            }
+            Err(why) => why,
+        };
+        if !gateway::is_up(&status, &owner.name) && !gateway::is_new(&status) {
+            return Ok(Vec::new());
+        }
+        if started.elapsed() > GONE_AFTER {
+            let unknown =
+                format!("volume {} may be in use: {} can't be asked from here: {why}", volume.name, owner.name);
+            return Err(Failure::new(unknown).next(format!(
+                "repeat this on {}'s machine, or throw everybody out first: `cluster unexport-volume {}`",
+                owner.name, volume.name
+            )));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
