@@ -89,15 +89,15 @@ impl Cluster {
         Self::with_patience(path, Duration::from_secs(15))
     }
 
-    /// Like [`Self::find`], with `patience` as the timeout of each request.
+    /// Like [`Self::find`], with `timeout` as the timeout of each request.
     ///
     /// # Errors
     /// See [`ClusterConfig::load`].
-    pub fn with_patience(path: Option<&Path>, patience: Duration) -> Outcome<Self> {
+    pub fn with_patience(path: Option<&Path>, timeout: Duration) -> Outcome<Self> {
         let path = path.unwrap_or(Path::new(DEFAULT_PATH)).to_owned();
         let config = ClusterConfig::load(&path)?;
         let control =
-            ControlClient::new(ControlConfig { deadline: patience, ..ControlConfig::new(config.members.clone()) });
+            ControlClient::new(ControlConfig { deadline: timeout, ..ControlConfig::new(config.members.clone()) });
         Ok(Self { path, config, control })
     }
 

@@ -200,8 +200,8 @@ fn drive(share: Vec<(usize, Lane)>, plan: &Plan<'_>, recorder: &Mutex<Recorder>)
                 under_way -= 1;
             }
         }
-        let patience = if plan.stop.load(Ordering::Relaxed) { DRAIN_STOPPED } else { DRAIN };
-        if stopped.is_some_and(|stopped| now - stopped > patience) {
+        let drain = if plan.stop.load(Ordering::Relaxed) { DRAIN_STOPPED } else { DRAIN };
+        if stopped.is_some_and(|stopped| now - stopped > drain) {
             recorder.gave_up(under_way);
             return;
         }

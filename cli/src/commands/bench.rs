@@ -275,9 +275,9 @@ async fn on(args: &BenchArgs, shapes: &[Shape], targets: &[Target]) -> Outcome {
 fn catch() -> Outcome<Arc<AtomicBool>> {
     let stop = Arc::new(AtomicBool::new(false));
     let signals = StopSignals::catch()?;
-    let told = stop.clone();
+    let flag = stop.clone();
     tokio::spawn(async move {
-        signals.stop_by(|| told.store(true, Ordering::Relaxed)).await;
+        signals.stop_by(|| flag.store(true, Ordering::Relaxed)).await;
     });
     Ok(stop)
 }

@@ -134,9 +134,9 @@ impl Identity {
         }
     }
 
-    /// Waits until the process is down. Returns `false` if `patience` expires first.
-    pub fn wait_down(&self, patience: Duration) -> bool {
-        let until = Instant::now() + patience;
+    /// Waits until the process is down. Returns `false` if `timeout` expires first.
+    pub fn wait_down(&self, timeout: Duration) -> bool {
+        let until = Instant::now() + timeout;
         loop {
             if self.state() == State::Down {
                 return true;

@@ -15,7 +15,6 @@ use crate::{status, volume};
 pub struct Daemon {
     /// Its name in the cluster.
     pub name: String,
-    /// Its role.
     pub kind: Kind,
     /// `host:port` of its control service.
     pub control_addr: String,
@@ -30,7 +29,6 @@ pub struct Daemon {
 /// A volume, as far as its survival is concerned.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Volume {
-    /// Its name.
     pub name: String,
     /// Writes wait when a mirror has fewer replicas in sync.
     pub min_in_sync: usize,

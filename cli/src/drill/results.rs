@@ -81,7 +81,6 @@ pub struct ScenarioResult {
 pub struct Event {
     /// Seconds since the scenario began.
     pub at_s: f64,
-    /// Its kind.
     pub kind: EventKind,
     /// What happened, such as "node-1 killed".
     pub text: String,

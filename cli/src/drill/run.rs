@@ -37,7 +37,6 @@ const MAX_FLUSH_ATTEMPTS: usize = 3;
 pub struct Drill {
     /// The cluster.
     pub cluster: Cluster,
-    /// Its daemons.
     pub daemons: Vec<Daemon>,
     /// Injects the faults.
     pub backend: Backend,

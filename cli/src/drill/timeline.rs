@@ -19,7 +19,6 @@ const MAX_SAMPLES: usize = 600;
 pub struct Sample {
     /// Its start, in seconds since the scenario began.
     pub at_s: f64,
-    /// Its length.
     pub seconds: f64,
     /// Completed commands.
     pub commands: u64,

@@ -123,8 +123,8 @@ impl Line {
         }
         current.held = None;
         let portal = self.portals[current.portal % self.portals.len()];
-        let patience = LOGIN_TIMEOUT + FIRST_COMMAND_TIMEOUT;
-        let made = tokio::time::timeout(patience, Session::connect(portal, &self.options)).await;
+        let limit = LOGIN_TIMEOUT + FIRST_COMMAND_TIMEOUT;
+        let made = tokio::time::timeout(limit, Session::connect(portal, &self.options)).await;
         match made.unwrap_or(Err(Error::LoginTimeout)) {
             Ok(session) => {
                 if std::mem::replace(&mut current.made_before, true) {

@@ -139,7 +139,7 @@ pub enum LoadError {
 #[derive(Default)]
 struct Faults {
     wrong: u64,
-    told: Vec<String>,
+    descriptions: Vec<String>,
     error: Option<LoadError>,
 }
 
@@ -248,7 +248,7 @@ impl Load {
         if let Some(error) = faults.error.take() {
             return Err(error);
         }
-        match faults.told.first() {
+        match faults.descriptions.first() {
             Some(first) => Err(LoadError::Wrong { count: faults.wrong, first: first.clone() }),
             None => Ok(()),
         }
@@ -257,7 +257,7 @@ impl Load {
     /// The number of wrong sectors, and descriptions of the first few.
     pub fn wrong(&self) -> (u64, Vec<String>) {
         let faults = lock(&self.shared.faults);
-        (faults.wrong, faults.told.clone())
+        (faults.wrong, faults.descriptions.clone())
     }
 
     /// Counts the incomplete operations.
@@ -490,8 +490,8 @@ async fn read(shared: &Shared, line: usize, range: Sectors) -> Result<(), LoadEr
     if !wrong.is_empty() {
         let mut faults = lock(&shared.faults);
         faults.wrong += wrong.len() as u64;
-        let room = MAX_DESCRIBED.saturating_sub(faults.told.len());
-        faults.told.extend(wrong.iter().take(room).map(ToString::to_string));
+        let room = MAX_DESCRIBED.saturating_sub(faults.descriptions.len());
+        faults.descriptions.extend(wrong.iter().take(room).map(ToString::to_string));
     }
     Ok(())
 }

@@ -21,16 +21,16 @@ use proto::cluster::{ClusterStatus, VolumeInfo};
 
 use crate::failure::{Failure, Outcome};
 
-/// Between two looks.
+/// Interval between status requests while waiting.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How libiscsi and qemu name a volume's LUN 0.
+/// The URL of a volume's LUN 0, as libiscsi and qemu expect it.
 pub fn url(portal: &str, volume: &str) -> String {
     format!("iscsi://{portal}/{}/0", iqn(volume))
 }
 
 pub(crate) fn find<'a>(status: &'a ClusterStatus, name: &str) -> Outcome<&'a VolumeInfo> {
     status.view.volume_named(name).ok_or_else(|| {
-        Failure::new(format!("there is no volume {name}")).next("`cluster list-volumes` shows what exists")
+        Failure::new(format!("there is no volume {name}")).next("`cluster list-volumes` lists the volumes")
     })
 }

@@ -14,20 +14,20 @@ use crate::failure::{Failure, Outcome};
 use crate::status::pools;
 use crate::{render, status};
 
-/// How long nodes may take to create a volume's replicas.
+/// Timeout for nodes to create the next replica.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(60);
-/// A node that is down for so long while its replicas are waited for is not waited for any longer.
+/// How long to keep waiting once all remaining replicas are on nodes that are down.
 const DOWN_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long nodes may take to delete a volume's replicas.
+/// Timeout for nodes to delete the next replica.
 const FREE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long nodes with LVM pools may take to create or delete the next replica: more than two LVM command timeouts.
 const LVM_STEP_TIMEOUT: Duration = Duration::from_secs(150);
 
-/// Creates a volume, waits until its replicas are there and, where it is exported, until it is served. What is half
-/// made when nodes fail or a signal comes is removed again.
+/// Creates a volume, and waits until its replicas exist and any export is served. A partly created volume is removed
+/// if a node fails or a signal arrives.
 ///
 /// # Errors
-/// As [`create`].
+/// As [`create`](crate::commands::volume::create).
 pub async fn make(cluster: &Cluster, spec: VolumeSpec) -> Outcome {
     let (name, export) = (spec.name.clone(), spec.export.clone());
     let attempt = format!("creating volume {name}");
@@ -35,16 +35,16 @@ pub async fn make(cluster: &Cluster, spec: VolumeSpec) -> Outcome {
     let volume =
         cluster.control.create_volume(spec).await.map_err(|error: ControlError| Failure::control(&attempt, &error))?;
     let made = tokio::select! {
-        made = wait_made(cluster, &volume) => made,
+        made = wait_created(cluster, &volume) => made,
         signal = stop.next() => Err(Failure::new(format!("interrupted by {signal}"))),
     };
     if let Err(failure) = made {
         let removed = match cluster.control.delete_volume(volume.id).await {
             Ok(_) => {
                 let _ = wait_freed(cluster, volume.id).await;
-                "; what had been made of it is removed again".to_owned()
+                "; the partly created volume was removed".to_owned()
             }
-            Err(error) => format!("; it could not be removed again ({error})"),
+            Err(error) => format!("; the partly created volume could not be removed ({error})"),
         };
         return Err(failure.while_doing(&attempt).and(&removed));
     }
@@ -57,8 +57,8 @@ pub async fn make(cluster: &Cluster, spec: VolumeSpec) -> Outcome {
     }
 }
 
-/// Whether these replicas have been waited for long enough, since all their nodes are down. `since`: as long as they are.
-fn only_for_down(status: &ClusterStatus, waiting: &[&ReplicaInfo], since: &mut Option<Instant>) -> bool {
+/// Whether the nodes of all `waiting` replicas have been down for [`DOWN_TIMEOUT`]. `since` records when that began.
+fn only_down_nodes_remain(status: &ClusterStatus, waiting: &[&ReplicaInfo], since: &mut Option<Instant>) -> bool {
     let is_down = |replica: &&ReplicaInfo| status::member_state(status, replica.node).0 == "down";
     let all_down = !waiting.is_empty() && waiting.iter().all(is_down);
     *since = all_down.then(|| since.unwrap_or_else(Instant::now));
@@ -87,14 +87,14 @@ impl StallTimer {
 }
 
 /// Waits until every replica has been created.
-async fn wait_made(cluster: &Cluster, volume: &VolumeInfo) -> Outcome {
+async fn wait_created(cluster: &Cluster, volume: &VolumeInfo) -> Outcome {
     let mut timer = StallTimer::new(CREATE_TIMEOUT);
     let mut progress = render::Progress::new(format!("volume {}:", volume.name));
     let mut only_down_since: Option<Instant> = None;
     loop {
         let status = cluster.status(false).await?;
         let Some(volume) = status.view.volume(volume.id) else {
-            return Err(Failure::new("somebody deleted it meanwhile"));
+            return Err(Failure::new("the volume was deleted during creation"));
         };
         if volume.state != VolumeState::Creating {
             return Ok(());
@@ -103,10 +103,11 @@ async fn wait_made(cluster: &Cluster, volume: &VolumeInfo) -> Outcome {
         if let Some((replica, failure)) = replicas().find_map(|r| r.failure.as_ref().map(|failure| (r, failure))) {
             let place = status::place(&status.view, replica);
             return Err(Failure::new(format!("{place} cannot create its replica: {failure}"))
-                .next("mend or leave that pool, then create the volume again"));
+                .next("repair or remove that pool, then create the volume again"));
         }
         let waiting: Vec<&ReplicaInfo> = replicas().filter(|replica| !replica.ready).collect();
-        if only_for_down(&status, &waiting, &mut only_down_since) || timer.has_expired(&status.view, &waiting) {
+        if only_down_nodes_remain(&status, &waiting, &mut only_down_since) || timer.has_expired(&status.view, &waiting)
+        {
             let mut nodes: Vec<String> = waiting
                 .iter()
                 .map(|replica| {
@@ -119,12 +120,12 @@ async fn wait_made(cluster: &Cluster, volume: &VolumeInfo) -> Outcome {
             return Err(Failure::new(format!("{} did not create their replicas", nodes.join(", ")))
                 .next("start them (`cluster list-nodes` shows them), then create the volume again"));
         }
-        progress.at(format!("{} of {} replicas made", replicas().count() - waiting.len(), replicas().count()));
+        progress.at(format!("{} of {} replicas created", replicas().count() - waiting.len(), replicas().count()));
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Waits until all nodes but those that are down have deleted their replicas: the space is not free before.
+/// Waits until every running node has deleted its replicas, which frees their space.
 pub(crate) async fn wait_freed(cluster: &Cluster, deleted: VolumeId) -> Outcome {
     let mut timer = StallTimer::new(FREE_TIMEOUT);
     let mut only_down_since: Option<Instant> = None;
@@ -132,7 +133,8 @@ pub(crate) async fn wait_freed(cluster: &Cluster, deleted: VolumeId) -> Outcome 
         let status = cluster.status(false).await?;
         let Some(left) = status.view.volume(deleted) else { return Ok(()) };
         let waiting: Vec<&ReplicaInfo> = left.mirrors.iter().flat_map(|mirror| &mirror.replicas).collect();
-        if only_for_down(&status, &waiting, &mut only_down_since) || timer.has_expired(&status.view, &waiting) {
+        if only_down_nodes_remain(&status, &waiting, &mut only_down_since) || timer.has_expired(&status.view, &waiting)
+        {
             return Ok(());
         }
         tokio::time::sleep(POLL_INTERVAL).await;

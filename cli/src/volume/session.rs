@@ -17,13 +17,13 @@ use crate::failure::{Failure, Outcome};
 use crate::status::Owner;
 use crate::{gateway, render, status};
 
-/// How long a gateway may take to open or close a volume: a lease may have to end first.
+/// Timeout for a gateway to open or close a volume, which may include waiting for a lease to expire.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(40);
-/// How long a portal may take to answer a login.
+/// Timeout for the trial login.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// At a loopback address another target than the gateway's may answer, on another machine: then its own word counts.
+/// From another host, a loopback portal may reach a different target. After this long, the owner's report is trusted.
 const LOOPBACK_TIMEOUT: Duration = Duration::from_secs(3);
-/// An owner that is to close a volume, and has been silent for so long, is gone.
+/// An owner that stays silent for this long counts as gone.
 const GONE_AFTER: Duration = Duration::from_secs(8);
 
 /// Waits until this gateway serves the volume to initiators.
@@ -43,14 +43,14 @@ pub(crate) async fn wait_served(cluster: &Cluster, name: &str, gateway: &str) ->
                 _ => status::owner_words(&status, volume),
             };
             return Err(Failure::new(format!("volume {name} exists, but {gateway} does not serve it: {why}"))
-                .next(format!("look at `cluster status` and at {gateway}'s log")));
+                .next(format!("check `cluster status` and {gateway}'s log")));
         }
-        progress.at(format!("waits for {gateway} to open it"));
+        progress.at(format!("waiting for {gateway} to open it"));
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Whether the portal offers the volume; where the portal cannot be reached from here, whether its owner was heard.
+/// Whether a login to the volume succeeds. If the portal is unreachable from this host, trusts the owner's report.
 async fn is_offered(status: &ClusterStatus, volume: &VolumeInfo, waited: Duration) -> bool {
     let Some(gateway) = volume.export.as_ref().and_then(|name| status.view.gateway(name)) else { return false };
     let portal = gateway.portal.to_socket_addrs().ok().and_then(|mut addrs| addrs.next());
@@ -75,7 +75,7 @@ pub(crate) async fn close(cluster: &Cluster, volume: &VolumeInfo) -> Outcome {
     wait_closed(cluster, volume).await
 }
 
-/// Waits until nobody has the volume open.
+/// Waits until no gateway has the volume open.
 async fn wait_closed(cluster: &Cluster, closing: &VolumeInfo) -> Outcome {
     let (started, name) = (Instant::now(), &closing.name);
     let mut heard = started;
@@ -87,23 +87,23 @@ async fn wait_closed(cluster: &Cluster, closing: &VolumeInfo) -> Outcome {
         if !matches!(status::owner(&status, volume), Owner::Silent(_)) {
             heard = Instant::now();
         } else if heard.elapsed() >= GONE_AFTER {
-            // Tried again if it fails.
+            // The next iteration retries a failure.
             let _ = end_session(cluster, volume, owner).await;
         }
         if started.elapsed() > SESSION_TIMEOUT {
             return Err(Failure::new(format!(
-                "volume {name} is not exported any more, but still {}",
+                "volume {name} is no longer exported, but is still {}",
                 status::owner_words(&status, volume)
             ))
             .next(format!("if {owner} is down, start it, or export the volume on another gateway first")));
         }
-        progress.at(format!("waits for {owner} to close it"));
+        progress.at(format!("waiting for {owner} to close it"));
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Ends the session of an owner that is gone: whoever opens the volume in its name may close it, once nobody can serve it
-/// under the older lease.
+/// Ends the session of an owner that is gone: opens a new session in its name, waits for the old lease to expire, and
+/// closes the new session.
 async fn end_session(cluster: &Cluster, volume: &VolumeInfo, owner: &str) -> Result<(), ControlError> {
     let control = &cluster.control;
     let opened = control.open_session(control.new_request().await?, volume.id, owner, false).await?;
@@ -112,8 +112,8 @@ async fn end_session(cluster: &Cluster, volume: &VolumeInfo, owner: &str) -> Res
     Ok(())
 }
 
-/// The initiators that are logged in to a volume. An owner that is down serves nobody; one that the cluster hears, and
-/// that can't be asked from here, may.
+/// The initiators that are logged in to a volume. An owner that is down has none. An owner that is up but unreachable
+/// from this host may have some, so that is an error.
 pub(crate) async fn initiators(cluster: &Cluster, volume: &VolumeInfo) -> Outcome<Vec<String>> {
     let started = Instant::now();
     loop {
@@ -132,9 +132,9 @@ pub(crate) async fn initiators(cluster: &Cluster, volume: &VolumeInfo) -> Outcom
         }
         if started.elapsed() > GONE_AFTER {
             let unknown =
-                format!("volume {} may be in use: {} can't be asked from here: {why}", volume.name, owner.name);
+                format!("volume {} may be in use: {} is unreachable from this host: {why}", volume.name, owner.name);
             return Err(Failure::new(unknown).next(format!(
-                "repeat this on {}'s machine, or throw everybody out first: `cluster unexport-volume {}`",
+                "repeat this on {}'s host, or disconnect all initiators first: `cluster unexport-volume {}`",
                 owner.name, volume.name
             )));
         }

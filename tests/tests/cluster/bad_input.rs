@@ -110,7 +110,7 @@ fn refused_requests_name_the_cause_and_leave_nothing_behind() {
 
     // With a node down, creation fails and the partial volume is removed.
     cluster.kill("node-3");
-    says(&create(&["half", "--size", "8MiB"]), &["half", "node-3", "down", "removed again"]);
+    says(&create(&["half", "--size", "8MiB"]), &["half", "node-3", "down", "was removed"]);
     let names = cluster.ok(&["list-volumes"]);
     assert!(!names.lines().any(|line| line.starts_with("half") && !line.contains("deleting")), "{names}");
     cluster.start("node-3");

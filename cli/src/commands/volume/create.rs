@@ -23,30 +23,30 @@ enum Switch {
 /// `cluster create-volume`.
 #[derive(Debug, Args)]
 pub struct CreateArgs {
-    /// Its name: letters, digits, '.' and '-'
+    /// The volume's name: letters, digits, '.' and '-'
     name: String,
-    /// Its size, like 75GiB: a multiple of 4KiB
+    /// The volume's size, such as 75GiB: a multiple of 4KiB
     #[arg(long, value_parser = size::parse_blocks)]
     size: u64,
-    /// Copies of everything, each on a node of its own
+    /// Replicas per mirror, each on a different node
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=MAX_REPLICAS as i64))]
     replicas: u32,
     /// Mirrors in the stripe
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=MAX_MIRRORS as i64))]
     stripes: u32,
-    /// Unit of the stripe: a power of two from 4KiB to 16MiB
+    /// Stripe unit: a power of two from 4KiB to 16MiB
     #[arg(long, default_value = "256KiB", value_parser = size::parse_chunk)]
     chunk_size: u32,
-    /// A mirror with fewer copies in sync makes writes wait
+    /// Block writes to a mirror that has fewer replicas in sync
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=MAX_REPLICAS as i64))]
     min_in_sync: u32,
     /// off: every write is durable before it is acknowledged
     #[arg(long, value_enum, default_value = "on")]
     write_cache: Switch,
-    /// The gateway that is to serve it [default: one that is up and serves the fewest]
+    /// The gateway to export it from [default: the running gateway with the fewest exports]
     #[arg(long, conflicts_with = "no_export")]
     gateway: Option<String>,
-    /// Do not serve it yet
+    /// Do not export the volume
     #[arg(long, action = ArgAction::SetTrue)]
     no_export: bool,
     /// Print JSON
@@ -70,8 +70,8 @@ fn spec(args: &CreateArgs, export: Option<String>) -> VolumeSpec {
 /// `cluster create-volume`: returns once the volume is served.
 ///
 /// # Errors
-/// What the cluster refuses; nodes that do not create their replicas (then the volume is removed again); a gateway
-/// that does not open it (then it stays).
+/// If the cluster refuses, or nodes do not create their replicas, in which case the volume is removed. If the gateway
+/// does not open the volume, the command fails but the volume remains.
 pub async fn create(config: Option<&Path>, args: CreateArgs) -> Outcome {
     if args.min_in_sync > args.replicas {
         return Err(Failure::usage(format!(

@@ -14,7 +14,7 @@ use crate::{render, size};
 pub struct DeleteArgs {
     /// The volume
     name: String,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
 }
@@ -22,7 +22,7 @@ pub struct DeleteArgs {
 /// `cluster delete-volume`.
 ///
 /// # Errors
-/// No such volume, one that is in use, an owner that does not close it, or a no to the question.
+/// If the volume does not exist, is in use or is not closed by its owner, or the user declines.
 pub async fn delete(config: Option<&Path>, args: DeleteArgs) -> Outcome {
     let cluster = Cluster::find(config)?;
     let before = cluster.status(false).await?;
@@ -32,20 +32,20 @@ pub async fn delete(config: Option<&Path>, args: DeleteArgs) -> Outcome {
         let logged_in = format!("volume {} is in use: {} is logged in", volume.name, users.join(", "));
         return Err(Failure::new(logged_in).next(format!(
             "log out there first, or it will log in to the next volume named {0} and write to that; `cluster \
-             unexport-volume {0}` throws it out",
+             unexport-volume {0}` disconnects it",
             volume.name
         )));
     }
     let question = format!("Delete volume {} ({}) and everything in it?", volume.name, size::show(volume.size));
     if !args.yes && !render::confirmed(&question) {
-        return Err(Failure::new(format!("volume {} is not deleted", volume.name)).next("confirm with --yes"));
+        return Err(Failure::new(format!("volume {} was not deleted", volume.name)).next("confirm with --yes"));
     }
     if volume.export.is_some() || volume.session.owner().is_some() {
         close(&cluster, volume).await?;
     }
     let attempt = format!("deleting volume {}", args.name);
     cluster.control.delete_volume(volume.id).await.map_err(|error| Failure::control(&attempt, &error))?;
-    // It is deleted whatever comes of this.
+    // The deletion is committed even if this wait fails.
     let _ = wait_freed(&cluster, volume.id).await;
     eprintln!("volume {} is deleted; nodes that are down free its space when they return", args.name);
     Ok(())

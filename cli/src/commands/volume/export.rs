@@ -15,7 +15,7 @@ use crate::{gateway, render, status};
 pub struct ExportArgs {
     /// The volume
     name: String,
-    /// The gateway that is to serve it [default: one that is up and serves the fewest]
+    /// The gateway to export it from [default: the running gateway with the fewest exports]
     #[arg(long)]
     gateway: Option<String>,
     /// Print JSON
@@ -33,7 +33,7 @@ pub struct UnexportArgs {
 /// `cluster export-volume`: returns once the volume is served.
 ///
 /// # Errors
-/// No such volume or gateway, or one that does not open it.
+/// If the volume or gateway does not exist, or the gateway does not open the volume.
 pub async fn export(config: Option<&Path>, args: ExportArgs) -> Outcome {
     let cluster = Cluster::find(config)?;
     let before = cluster.status(false).await?;
@@ -61,7 +61,7 @@ pub async fn export(config: Option<&Path>, args: ExportArgs) -> Outcome {
 /// `cluster unexport-volume`: returns once it is closed.
 ///
 /// # Errors
-/// No such volume, or an owner that does not close it.
+/// If the volume does not exist, or its owner does not close it.
 pub async fn unexport(config: Option<&Path>, args: UnexportArgs) -> Outcome {
     let cluster = Cluster::find(config)?;
     let before = cluster.status(false).await?;

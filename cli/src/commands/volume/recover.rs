@@ -13,7 +13,7 @@ use crate::status::Owner;
 use crate::volume::{POLL_INTERVAL, find};
 use crate::{render, size, status};
 
-/// How long the owner may take to carry a forced recovery out.
+/// Timeout for the owner to complete a forced recovery.
 const RECOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// `cluster recover-volume`.
@@ -21,7 +21,7 @@ const RECOVER_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct RecoverArgs {
     /// The volume
     name: String,
-    /// Do it; without this it is only said what would be lost
+    /// Apply the recovery; without this flag, only list the data at risk
     #[arg(long)]
     force: bool,
 }
@@ -29,14 +29,14 @@ pub struct RecoverArgs {
 /// `cluster recover-volume`.
 ///
 /// # Errors
-/// Without `--force` always, after saying what may be lost; otherwise when the owner does not carry it out.
+/// Always without `--force`, after listing the data at risk. With it, if the owner does not complete the recovery.
 pub async fn recover(config: Option<&Path>, args: RecoverArgs) -> Outcome {
     let cluster = Cluster::find(config)?;
     let before = cluster.status(false).await?;
     let volume = find(&before, &args.name)?;
-    let losses = at_stake(&before, volume);
+    let losses = data_at_risk(&before, volume);
     if losses.is_empty() {
-        render::line(format!("volume {} waits for no replica: there is nothing to recover", volume.name));
+        render::line(format!("volume {} is not waiting for any replica: there is nothing to recover", volume.name));
         if args.force && matches!(status::owner(&before, volume), Owner::Heard(_)) {
             return Ok(());
         }
@@ -45,7 +45,7 @@ pub async fn recover(config: Option<&Path>, args: RecoverArgs) -> Outcome {
     }
     if !args.force {
         return Err(Failure::new(format!("volume {}: nothing was done", volume.name)).next(format!(
-            "bring the replicas back if you can; `cluster recover-volume {} --force` goes on without them",
+            "bring the replicas back if you can; `cluster recover-volume {} --force` continues without them",
             volume.name
         )));
     }
@@ -56,27 +56,27 @@ pub async fn recover(config: Option<&Path>, args: RecoverArgs) -> Outcome {
     loop {
         let status = cluster.status(false).await?;
         let volume = find(&status, &args.name)?;
-        if volume.recover_unix_ms.is_none() && at_stake(&status, volume).is_empty() {
+        if volume.recover_unix_ms.is_none() && data_at_risk(&status, volume).is_empty() {
             break;
         }
         if Instant::now() >= until {
             return Err(Failure::new(format!(
-                "volume {}: the recovery is asked for and not carried out yet ({})",
+                "volume {}: the recovery was requested but has not completed ({})",
                 args.name,
                 status::owner_words(&status, volume)
             ))
-            .next("its owner does it when it has the volume open: look at `cluster status`"));
+            .next("the owner applies it once it has the volume open; check `cluster status`"));
         }
-        progress.at("waits for its owner to recover it");
+        progress.at("waiting for its owner to recover it");
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     progress.done();
-    render::line(format!("volume {} goes on without the replicas that could not be reached", args.name));
+    render::line(format!("volume {} continues without the unreachable replicas", args.name));
     Ok(())
 }
 
-/// What a forced recovery of the volume may lose, mirror by mirror.
-fn at_stake(status: &ClusterStatus, volume: &VolumeInfo) -> Vec<String> {
+/// Describes what a forced recovery may lose, for each waiting mirror.
+fn data_at_risk(status: &ClusterStatus, volume: &VolumeInfo) -> Vec<String> {
     let session = status::last_report(status, volume);
     let reports = session.iter().flat_map(|session| &session.report.mirrors);
     reports
@@ -86,19 +86,19 @@ fn at_stake(status: &ClusterStatus, volume: &VolumeInfo) -> Vec<String> {
             let set = &volume.mirrors[index].in_sync;
             let gone = report.replicas.iter().filter(|r| {
                 let is_gone = matches!(r.condition, ReplicaCondition::Missing | ReplicaCondition::Refused);
-                // Who is awaited may be there, and have missed what is waited for.
+                // An awaited replica may be reachable and still lack the blocked writes.
                 set.awaited.contains(&r.replica) || is_gone && set.members.contains(&r.replica)
             });
             let gone: Vec<String> = gone.map(|r| status::place_of(&status.view, volume, r.replica)).collect();
-            // Writes that wait for more copies lose nothing by that, nor can they be had without them.
-            let much = match report.dirty_regions {
-                // Its owner has reached no member that could tell.
-                0 => "; nobody who is there knows how much that is: it may be all since the others left".to_owned(),
+            // A mirror that only waits for more replicas has no data at risk, and recovery cannot unblock it.
+            let extent = match report.dirty_regions {
+                // The owner has reached no in-sync replica, so it has no dirty bitmap.
+                0 => "; the amount is unknown, and may be everything written since the other replicas left".to_owned(),
                 regions => format!(", in up to {} of it", size::show(regions * proto::limits::REGION_SIZE)),
             };
             (!gone.is_empty()).then(|| {
                 let gone = gone.join(" or ");
-                format!("mirror {index} waits: {waiting}\n  writes that only {gone} holds may be lost{much}")
+                format!("mirror {index} is waiting: {waiting}\n  writes that only {gone} holds may be lost{extent}")
             })
         })
         .collect()

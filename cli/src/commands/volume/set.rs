@@ -14,12 +14,12 @@ use crate::{render, size};
 pub struct SetArgs {
     /// The volume
     name: String,
-    /// What a resync of it compares in a second at most, like 100MiB, or `none`; it yields to other load by itself
+    /// Most bytes per second that a resync compares, such as 100MiB, or `none`; resync always yields to other I/O
     #[arg(long, value_parser = limit)]
     resync_limit: Limit,
 }
 
-/// A limit, or none.
+/// Bytes per second; `None` is unlimited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Limit(Option<u64>);
 
@@ -30,7 +30,7 @@ fn limit(text: &str) -> Result<Limit, size::BadSize> {
 /// `cluster set-volume`.
 ///
 /// # Errors
-/// When there is no such volume, the limit is too small, or nobody answers.
+/// If the volume does not exist, the limit is too small, or no member answers.
 pub async fn set(config: Option<&Path>, args: SetArgs) -> Outcome {
     let cluster = Cluster::find(config)?;
     let status = cluster.status(false).await?;
@@ -38,7 +38,7 @@ pub async fn set(config: Option<&Path>, args: SetArgs) -> Outcome {
     let Limit(limit) = args.resync_limit;
     let attempt = format!("setting the resync limit of volume {}", args.name);
     cluster.control.set_volume(volume.id, limit).await.map_err(|error| Failure::control(&attempt, &error))?;
-    let limit = limit.map_or("no limit".into(), |limit| format!("at most {} a second", size::show(limit)));
+    let limit = limit.map_or("without a limit".into(), |limit| format!("at most {} a second", size::show(limit)));
     render::line(format!("volume {}: a resync compares {limit}", args.name));
     Ok(())
 }

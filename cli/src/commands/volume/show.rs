@@ -33,7 +33,7 @@ pub struct ShowArgs {
 /// `cluster list-volumes`.
 ///
 /// # Errors
-/// When nobody answers.
+/// If no member answers.
 pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
     let status = Cluster::find(config)?.status(true).await?;
     let volumes = &status.view.volumes;
@@ -66,7 +66,7 @@ pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
 /// `cluster show-volume`.
 ///
 /// # Errors
-/// When there is no such volume, or nobody answers.
+/// If the volume does not exist, or no member answers.
 pub async fn show(config: Option<&Path>, args: ShowArgs) -> Outcome {
     let status = Cluster::find(config)?.status(true).await?;
     let volume = find(&status, &args.name)?;
@@ -88,7 +88,7 @@ pub async fn show(config: Option<&Path>, args: ShowArgs) -> Outcome {
         ("write cache", cache.into()),
         ("resync limit", volume.resync_limit.map_or("none".into(), |limit| format!("{} a second", size::show(limit)))),
         ("session", status::owner_words(&status, volume)),
-        ("exported by", volume.export.clone().unwrap_or("nobody".into())),
+        ("exported by", volume.export.clone().unwrap_or("none".into())),
     ] {
         render::line(format!("  {what:<12} {value}"));
     }

@@ -48,10 +48,10 @@ fn a_read_in_flight_during_cache_loss_may_see_older_data() {
     let mut history = History::new(1, 64);
     let write = history.begin_write(0..1);
     history.end_write(write, false);
-    let (lost, told) = (history.begin_read(0..1), history.begin_read(0..1));
+    let (lost, second) = (history.begin_read(0..1), history.begin_read(0..1));
     history.caches_lost();
     assert_eq!(history.end_read(lost, &[0; 512]), []);
-    assert_eq!(history.end_read(told, &[0; 512]), []);
+    assert_eq!(history.end_read(second, &[0; 512]), []);
     assert_eq!(check(&mut history, 0..1, &[0; 512]), 0);
 }
 
