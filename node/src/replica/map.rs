@@ -389,6 +389,13 @@ impl ReplicaCore {
         for region in &bad {
             out.push(Output::Notice(Notice::BadMap { region: RegionIndex(*region as u32) }));
         }
+        if result.is_err() && self.has_old_contents() {
+            // The page may be intact on a disk that is failing as a whole, and layout 4 cannot recover bad blocks from
+            // their data. Rewrite the dirty bits first, so that such a disk faults the replica and the page survives.
+            for region in &bad {
+                self.regions.durable.clear(*region);
+            }
+        }
         self.distrust(bad.iter().copied());
         let regions = bad.clone();
         self.map.slot(page).expect("a page that loads has its slot").state = SlotState::Marking(map, bad);

@@ -411,7 +411,8 @@ impl ReplicaCore {
         let count = if piece & ALONE == 0 { self.bitmap_piece(first) } else { 1 };
         let bytes = match data {
             Some(DiskData::Read(bytes)) => bytes,
-            _ if count > 1 => {
+            // Layout 4 also retries a single page: without its presence page, all unwritten space becomes bad.
+            _ if count > 1 || piece & ALONE == 0 && self.has_old_contents() => {
                 self.opening().ios += count as u32;
                 return (first..first + count).for_each(|page| self.read_bitmap_pages(page, 1, ALONE, out));
             }

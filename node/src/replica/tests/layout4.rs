@@ -1,5 +1,7 @@
 //! Layout 4 on a disk whose unwritten and punched space holds old data (R10).
 
+use std::cell::Cell;
+
 use bytes::BytesMut;
 use proto::frame::{BlockHash, Code, Reply, Request};
 use proto::id::{BlockIndex, FlushNo};
@@ -81,6 +83,37 @@ fn blocks_under_a_lost_map_page_stay_bad_until_written() {
     assert_eq!(rig.bytes(20, 1), Err(Code::Checksum));
     assert_eq!(rig.bytes(21, 1), Ok(pattern(21, 1, 2)));
     assert_zero(&mut rig, 22, 1);
+}
+
+#[test]
+fn a_disk_outage_faults_the_replica_and_preserves_the_map_page() {
+    let mut rig = written();
+    restart(&mut rig);
+    rig.fail = Box::new(|_| Some(DiskError::Io));
+    rig.send(read(10, 4));
+    rig.run();
+    rig.now += 2_500;
+    rig.step(Input::Tick);
+    rig.run();
+    assert_eq!(rig.faulted, Some(FaultReason::MetaWrite(DiskError::Io)));
+    rig.fail = Box::new(|_| None);
+    rig.meta.forget_unfinished();
+    rig.power_cut_that_kept_everything();
+    rig.attach(10, 1);
+    assert_eq!(rig.bytes(10, 4), Ok(pattern(10, 4, 1)));
+}
+
+#[test]
+fn opening_retries_a_failed_read_of_the_presence_page() {
+    let mut rig = written();
+    let (presence, first) = (Layout::new(BLOCKS).presence(0), Cell::new(true));
+    rig.fail = Box::new(move |io| {
+        let is_presence = matches!(io, DiskIo::Read { file: FileKind::Meta, offset, .. } if *offset == presence);
+        (is_presence && first.replace(false)).then_some(DiskError::Io)
+    });
+    restart(&mut rig);
+    assert!(matches!(&rig.opened, Some(Ok(report)) if report.bad_bitmap_pages == 0));
+    assert_zero(&mut rig, 1000, 1);
 }
 
 #[test]
