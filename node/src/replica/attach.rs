@@ -14,7 +14,7 @@ use proto::mutant::{self, Mutant};
 
 use super::dirty_log::Waiter;
 use super::interface::{AttachEnd, ConnId, Notice, Output};
-use super::state::{Origin, Phase, ReplicaCore, reply};
+use super::state::{Origin, ReplicaCore, reply};
 
 /// Who may use the replica.
 #[derive(Debug, Default)]
@@ -228,7 +228,7 @@ impl ReplicaCore {
     /// is awaited before the next attach is answered.
     fn end_attach(&mut self, why: AttachEnd, out: &mut Vec<Output>) {
         let Some(current) = self.attach.current.take() else { return };
-        assert!(matches!(self.phase, Phase::Open), "attached while not open");
+        assert!(self.is_open(), "attached while not open");
         out.push(Output::Notice(Notice::AttachEnded { attach: current.id, why }));
         let mut ids: Vec<u64> = self.ops.keys().copied().collect();
         ids.sort_unstable();

@@ -30,6 +30,7 @@ use super::dirty_log::{Waiter, runs};
 use super::interface::{DiskData, DiskError, DiskIo, FaultReason, FileKind, Notice, Output};
 use super::journal::add_to_runs;
 use super::layout::{DISOWNED, MAP_BLOCKS, MAP_REGIONS, MapPage, PAGE};
+use super::phase::Phase;
 use super::state::{ById, Io, ReplicaCore};
 
 /// Pages that stay in memory when a replica has had nothing to do for [`IDLE_MS`].
@@ -539,7 +540,8 @@ impl ReplicaCore {
 
     /// Gives memory back when there is nothing to do.
     pub(super) fn trim_map(&mut self, out: &mut Vec<Output>) {
-        if self.is_open() && self.now - self.busy_at > IDLE_MS && self.map.index.len() > IDLE_PAGES {
+        let Phase::Open { last_request_ms } = self.phase else { return };
+        if self.now - last_request_ms > IDLE_MS && self.map.index.len() > IDLE_PAGES {
             self.shrink_map(IDLE_PAGES, out);
             if self.map.index.len() <= IDLE_PAGES {
                 let kept = self.map.slots.iter().rposition(|s| !matches!(s.state, SlotState::Absent));

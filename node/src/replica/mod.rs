@@ -73,6 +73,7 @@ mod journal;
 pub mod layout;
 mod map;
 mod open;
+mod phase;
 mod release;
 mod repair;
 mod state;

@@ -29,7 +29,8 @@ use super::interface::{
     Config, Create, DiskData, DiskError, DiskIo, FileKind, FileLengths, OpenError, OpenReport, Output,
 };
 use super::layout::{self, BITMAP_BITS, BITMAP_WORDS, JOURNAL_SLOTS, MAP_BLOCKS, MAP_REGIONS, PAGE, PageKind};
-use super::state::{Io, Phase, ReplicaCore};
+use super::phase::Phase;
+use super::state::{Io, ReplicaCore};
 use super::superblock::{BadCopy, Superblock};
 
 /// Pages that are read or written in one disk operation.
@@ -182,12 +183,8 @@ impl ReplicaCore {
         let layout = core.layout;
         // Whose it is comes before how long it is; for that, the superblocks must be there.
         if lengths.meta < 2 * PAGE {
-            core.phase = Phase::Unopened;
-            out.push(Output::OpenFailed(OpenError::Truncated {
-                file: FileKind::Meta,
-                found: lengths.meta,
-                expected: layout.meta_len(),
-            }));
+            let error = OpenError::Truncated { file: FileKind::Meta, found: lengths.meta, expected: layout.meta_len() };
+            core.open_failed(error, out);
             return core;
         }
         core.opening().pieces = vec![(lengths.data, lengths.meta)];
@@ -213,7 +210,7 @@ impl ReplicaCore {
     }
 
     fn open_failed(&mut self, error: OpenError, out: &mut Vec<Output>) {
-        self.phase = Phase::Unopened;
+        self.phase.enter(Phase::OpenFailed);
         out.push(Output::OpenFailed(error));
     }
 
@@ -640,7 +637,7 @@ impl ReplicaCore {
         report.dirty = self.regions.dirty.ones();
         report.rebuilt = self.superblock.rebuilt;
         self.attach.newest = AttachId { epoch: self.superblock.epoch, attach: AttachNo(0) };
-        self.phase = Phase::Open;
+        self.phase.enter(Phase::Open { last_request_ms: 0 });
         out.push(Output::Opened(report));
     }
 }

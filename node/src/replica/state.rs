@@ -19,6 +19,7 @@ use super::journal::Journal;
 use super::layout::Layout;
 use super::map::MapCache;
 use super::open::Opening;
+use super::phase::Phase;
 use super::release::ReleaseOp;
 use super::repair::{CopyOp, HashOp, MAX_COPIES_OUT, RepairState, RestampOp};
 use super::superblock::Superblock;
@@ -57,8 +58,6 @@ pub struct ReplicaCore {
     pub(super) phase: Phase,
     /// Monotonic milliseconds; never falls.
     pub(super) now: u64,
-    /// When the last request came, for giving memory back.
-    pub(super) busy_at: u64,
     /// What the superblock says, or will once the running pass has ended.
     pub(super) superblock: Superblock,
     pub(super) regions: Regions,
@@ -73,16 +72,6 @@ pub struct ReplicaCore {
     /// Requests that may go on.
     pub(super) ready: VecDeque<u64>,
     next: u64,
-}
-
-/// Where a replica stands.
-#[derive(Debug)]
-pub(super) enum Phase {
-    Opening(Box<Opening>),
-    Open,
-    /// It could not be opened.
-    Unopened,
-    Faulted,
 }
 
 /// Where a request came from and where its answer goes.
@@ -174,7 +163,6 @@ impl ReplicaCore {
             codec: PageCodec { format: superblock.format, replica: config.ids.replica },
             phase: Phase::Opening(Box::new(opening)),
             now: 0,
-            busy_at: 0,
             superblock,
             regions: Regions::new(&layout),
             passes: MetaPasses::default(),
@@ -265,12 +253,11 @@ impl ReplicaCore {
 
     fn request(&mut self, from: Origin, request: Request, out: &mut Vec<Output>) {
         let kind = request.kind();
-        match self.phase {
+        match &mut self.phase {
             Phase::Opening(_) => return self.refuse(from, kind, Code::Busy, 0, out),
-            Phase::Unopened | Phase::Faulted => return self.refuse(from, kind, Code::Faulted, 0, out),
-            Phase::Open => {}
+            Phase::OpenFailed | Phase::Faulted => return self.refuse(from, kind, Code::Faulted, 0, out),
+            Phase::Open { last_request_ms } => *last_request_ms = self.now,
         }
-        self.busy_at = self.now;
         self.heard(from.conn);
         match request {
             Request::Attach { replica, mirror, lease_ms, .. } => {
@@ -385,7 +372,7 @@ impl ReplicaCore {
 
     fn disk_done(&mut self, op: OpId, result: Result<DiskData, DiskError>, out: &mut Vec<Output>) {
         let io = self.ios.remove(&op.0).unwrap_or_else(|| panic!("unknown disk operation {op:?} ended"));
-        if let Phase::Faulted | Phase::Unopened = self.phase {
+        if let Phase::Faulted | Phase::OpenFailed = self.phase {
             return;
         }
         match io {
@@ -416,7 +403,7 @@ impl ReplicaCore {
     }
 
     pub(super) fn is_open(&self) -> bool {
-        matches!(self.phase, Phase::Open)
+        matches!(self.phase, Phase::Open { .. })
     }
 
     /// See [`super::Format::has_old_contents`].
@@ -489,7 +476,7 @@ impl ReplicaCore {
         if !self.is_open() {
             return;
         }
-        self.phase = Phase::Faulted;
+        self.phase.enter(Phase::Faulted);
         let mut ids: Vec<u64> = self.ops.keys().copied().collect();
         ids.sort_unstable();
         let ops: Vec<Op> = ids.iter().filter_map(|id| self.ops.remove(id)).filter(|op| !op.ended).collect();
