@@ -1,16 +1,21 @@
-//! A dense set of region or page numbers.
+//! A dense set of region or page numbers, stored in a [`FixedBitSet`].
+//!
+//! The wrapper adds a running count, because a set has up to 16 Mi bits, and access by the 64-bit words of the on-disk
+//! bitmaps: bit `n` is bit `n % 64` of word `n / 64`.
 
-/// Bits by number, with their count.
+use fixedbitset::{Block, FixedBitSet};
+
+const _: () = assert!(Block::BITS == u64::BITS, "a block of the set must be one on-disk word");
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct BitSet {
-    words: Vec<u64>,
-    len: u64,
-    ones: u64,
+    bits: FixedBitSet,
+    ones: usize,
 }
 
 impl BitSet {
     pub(super) fn new(len: u64) -> Self {
-        Self { words: vec![0; len.div_ceil(64) as usize], len, ones: 0 }
+        Self { bits: FixedBitSet::with_capacity(len as usize), ones: 0 }
     }
 
     pub(super) fn full(len: u64) -> Self {
@@ -19,62 +24,66 @@ impl BitSet {
         set
     }
 
+    /// The number of set bits, in constant time.
     pub(super) fn ones(&self) -> u64 {
-        self.ones
+        self.ones as u64
     }
 
     pub(super) fn get(&self, bit: u64) -> bool {
-        assert!(bit < self.len, "bit {bit} of {}", self.len);
-        self.words[(bit / 64) as usize] & (1 << (bit % 64)) != 0
+        assert!(bit < self.bits.len() as u64, "bit {bit} of {}", self.bits.len());
+        self.bits.contains(bit as usize)
     }
 
-    /// Sets a bit; tells whether it was clear.
+    /// Sets a bit, and returns whether it was clear.
     pub(super) fn set(&mut self, bit: u64) -> bool {
-        let new = !self.get(bit);
-        self.words[(bit / 64) as usize] |= 1 << (bit % 64);
-        self.ones += u64::from(new);
+        let new = !self.bits.put(bit as usize);
+        self.ones += usize::from(new);
         new
     }
 
-    /// Clears a bit; tells whether it was set.
+    /// Clears a bit, and returns whether it was set.
     pub(super) fn clear(&mut self, bit: u64) -> bool {
         let was = self.get(bit);
-        self.words[(bit / 64) as usize] &= !(1 << (bit % 64));
-        self.ones -= u64::from(was);
+        self.bits.remove(bit as usize);
+        self.ones -= usize::from(was);
         was
     }
 
-    /// Sets the bits from `first` up to, not including, `end`.
+    /// Sets the bits `first..end`, ignoring those past the end of the set.
     pub(super) fn set_range(&mut self, first: u64, end: u64) {
-        (first..end.min(self.len)).for_each(|bit| {
-            self.set(bit);
-        });
-    }
-
-    /// The words from word `first` on, `n` of them; zeroes past the end.
-    pub(super) fn words(&self, first: usize, n: usize) -> impl Iterator<Item = u64> + '_ {
-        (first..first + n).map(|i| self.words.get(i).copied().unwrap_or(0))
-    }
-
-    /// Replaces the words from word `first` on; bits past the end of the set are dropped.
-    pub(super) fn replace_words(&mut self, first: usize, words: impl Iterator<Item = u64>) {
-        for (i, word) in (first..self.words.len()).zip(words) {
-            let valid = self.len - i as u64 * 64;
-            let word = if valid < 64 { word & ((1 << valid) - 1) } else { word };
-            self.ones -= u64::from(self.words[i].count_ones());
-            self.ones += u64::from(word.count_ones());
-            self.words[i] = word;
+        let range = first as usize..self.bits.len().min(end as usize);
+        if !range.is_empty() {
+            self.ones += range.len() - self.bits.count_ones(range.clone());
+            self.bits.insert_range(range);
         }
     }
 
-    /// Sets the bits that both `words`, which begin at word `first`, and `other`, a set of the same length, have.
+    /// `n` words starting at word `first`, padded with zeroes past the end.
+    pub(super) fn words(&self, first: usize, n: usize) -> impl Iterator<Item = u64> + '_ {
+        (first..first + n).map(|i| self.bits.as_slice().get(i).map_or(0, |word| *word as u64))
+    }
+
+    /// Replaces the words starting at word `first`. Bits past the end of the set are dropped.
+    pub(super) fn replace_words(&mut self, first: usize, words: impl Iterator<Item = u64>) {
+        let len = self.bits.len();
+        let own = self.bits.as_mut_slice();
+        for (i, word) in (first..len.div_ceil(64)).zip(words) {
+            let valid = len - i * 64;
+            let word = if valid < 64 { word & ((1 << valid) - 1) } else { word };
+            self.ones = self.ones - own[i].count_ones() as usize + word.count_ones() as usize;
+            own[i] = word as Block;
+        }
+    }
+
+    /// Sets the bits that are in both `words`, which start at word `first`, and `other`, a set of the same length.
     pub(super) fn add_common(&mut self, first: usize, words: &[u64], other: &Self) {
-        for ((own, other), word) in self.words[first..].iter_mut().zip(&other.words[first..]).zip(words) {
-            let new = word & other & !*own;
-            // As a rule one word of a page has any.
+        let pairs = self.bits.as_mut_slice()[first..].iter_mut().zip(&other.bits.as_slice()[first..]);
+        for ((own, other), word) in pairs.zip(words) {
+            let new = *word as Block & other & !*own;
+            // Usually only one word of a page has new bits.
             if new != 0 {
                 *own |= new;
-                self.ones += u64::from(new.count_ones());
+                self.ones += new.count_ones() as usize;
             }
         }
     }
@@ -108,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_both_have_is_added() {
+    fn add_common_adds_only_the_intersection() {
         let (mut set, mut other) = (BitSet::new(130), BitSet::full(130));
         set.set_range(63, 66);
         other.clear(67);

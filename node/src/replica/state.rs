@@ -1,7 +1,6 @@
 //! The core's state, and the way of a request through it.
 
-use std::collections::{HashMap, VecDeque};
-use std::hash::{BuildHasherDefault, Hasher};
+use std::collections::VecDeque;
 
 use proto::frame::{Code, Kind, Reply, Request};
 use proto::id::{AttachId, BlockIndex};
@@ -27,28 +26,8 @@ use super::superblock::Superblock;
 /// Copies from peers that one replica works on at a time; one more is answered `Busy`.
 pub(super) const MAX_INCOMING_COPIES: usize = (MAX_REPLICAS - 1) * MAX_COPIES_OUT;
 
-/// A hash map over our own consecutive numbers; nothing ever depends on its order.
-pub(super) type ById<K, V> = HashMap<K, V, BuildHasherDefault<IdHasher>>;
-
-/// Spreads small integers; not for keys that an adversary chooses.
-#[derive(Default, Clone, Copy)]
-pub(super) struct IdHasher(u64);
-
-impl Hasher for IdHasher {
-    fn finish(&self) -> u64 {
-        self.0
-    }
-    fn write(&mut self, bytes: &[u8]) {
-        bytes.iter().for_each(|b| self.write_u64(u64::from(*b)));
-    }
-    fn write_u32(&mut self, n: u32) {
-        self.write_u64(n.into());
-    }
-    fn write_u64(&mut self, n: u64) {
-        self.0 = (self.0.rotate_left(5) ^ n).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        self.0 ^= self.0 >> 32;
-    }
-}
+/// A fast hash map for small integer keys. It does not resist chosen keys, and nothing may depend on its order.
+pub(super) type ById<K, V> = rustc_hash::FxHashMap<K, V>;
 
 /// One replica. See [`super`].
 pub struct ReplicaCore {

@@ -84,7 +84,7 @@ impl World {
         let n = BLOCKS as usize;
         Self {
             rig,
-            rng: Rng(seed),
+            rng: Rng::with_seed(seed),
             model: vec![History::new(0); n],
             pending: Vec::new(),
             locked: BTreeSet::new(),
@@ -98,23 +98,23 @@ impl World {
     }
 
     fn range(&mut self) -> Option<(u64, u64)> {
-        let count = if self.rng.chance(80) { 1 + self.rng.below(4) } else { 1 + self.rng.below(200) };
-        let block = self.rng.below(BLOCKS - count + 1);
+        let count = if self.rng.u8(..100) < 80 { 1 + self.rng.u64(..4) } else { 1 + self.rng.u64(..200) };
+        let block = self.rng.u64(..BLOCKS - count + 1);
         (block..block + count).all(|b| !self.locked.contains(&b)).then_some((block, count))
     }
 
     fn issue(&mut self) {
-        match self.rng.below(100) {
+        match self.rng.u64(..100) {
             0..55 => {
                 let Some((block, count)) = self.range() else { return };
-                let zero = self.rng.chance(20);
+                let zero = self.rng.u8(..100) < 20;
                 let content = if zero { 0 } else { self.next_content };
                 self.next_content += 1;
                 (block..block + count).for_each(|b| {
                     self.locked.insert(b);
                     self.model[b as usize].send(content);
                 });
-                let fua = self.rng.chance(10);
+                let fua = self.rng.u8(..100) < 10;
                 let request = if zero {
                     Request::WriteZeroes { block: BlockIndex(block), count: count as u32, fua }
                 } else {
@@ -145,9 +145,9 @@ impl World {
                 self.pending.push((tag, Pending::Other));
             }
             _ => {
-                for _ in 0..1 + self.rng.below(6) {
+                for _ in 0..1 + self.rng.u64(..6) {
                     if !self.rig.queue.is_empty() {
-                        let at = self.rng.below(self.rig.queue.len() as u64) as usize;
+                        let at = self.rng.usize(..self.rig.queue.len());
                         self.rig.end_one(at);
                     }
                 }
@@ -193,7 +193,7 @@ impl World {
     fn check(&mut self, rotten: bool, killed: bool) {
         self.pending.clear();
         self.locked.clear();
-        if self.rng.chance(70) {
+        if self.rng.u8(..100) < 70 {
             self.epoch += 1;
         }
         self.attach += 1;
@@ -252,12 +252,11 @@ impl World {
             for _ in 0..120 {
                 self.issue();
             }
-            let killed = self.rng.chance(30);
+            let killed = self.rng.u8(..100) < 30;
             if killed {
                 self.rig.kill();
             } else {
-                let mut rng = self.rng.clone();
-                self.rng.next();
+                let mut rng = self.rng.fork();
                 self.rig.data_flip(rotten, &mut rng);
                 self.rig.power_cut(&mut rng);
             }
@@ -273,9 +272,9 @@ impl Rig {
         if !rotten {
             return;
         }
-        let (file, first) = if rng.chance(50) { (&mut self.meta, 2 * B) } else { (&mut self.data, 0) };
-        let at = first + rng.below((file.durable.len() - first) as u64) as usize;
-        file.durable[at] ^= 1 << rng.below(8);
+        let (file, first) = if rng.u8(..100) < 50 { (&mut self.meta, 2 * B) } else { (&mut self.data, 0) };
+        let at = first + rng.usize(..file.durable.len() - first);
+        file.durable[at] ^= 1 << rng.u64(..8);
     }
 }
 

@@ -57,7 +57,7 @@ fn r9_the_first_flush_after_a_kill_covers_what_was_written_before_it() {
     rig.attach(1, 3);
     rig.done(restamp(0, 256));
     rig.flush(1);
-    rig.power_cut(&mut Rng(1));
+    rig.power_cut(&mut Rng::with_seed(1));
     rig.attach(1, 4);
     assert_eq!(rig.bytes(0, 256).unwrap(), pattern(0, 256, 2));
 }
@@ -134,7 +134,7 @@ fn what_the_journal_kept_is_durable_before_the_map_says_so() {
     rig.done(write(3, 1, 1));
     rig.kill();
     assert_eq!(rig.data.durable[3 * B..4 * B], pattern(3, 1, 1)[..]);
-    let mut rng = Rng(7);
+    let mut rng = Rng::with_seed(7);
     rig.power_cut(&mut rng);
     rig.attach(1, 2);
     assert_kept(&mut rig, 3, &pattern(3, 1, 1));
@@ -596,7 +596,7 @@ fn r9_a_map_page_that_only_the_journal_told_of_is_there_after_a_flush() {
     rig.attach(1, 2);
     rig.done(restamp(3, 1));
     rig.flush(1);
-    rig.power_cut(&mut Rng(1));
+    rig.power_cut(&mut Rng::with_seed(1));
     rig.attach(1, 3);
     assert_eq!(rig.bytes(3, 1).unwrap(), pattern(3, 1, 1));
 }
@@ -608,7 +608,7 @@ fn what_was_acknowledged_survives_that_a_machine_is_turned_off_in_order() {
     rig.step(Input::ConnectionLost { conn: ConnId(1) });
     rig.step(Input::Ending);
     rig.run();
-    rig.power_cut(&mut Rng(1));
+    rig.power_cut(&mut Rng::with_seed(1));
     rig.attach(2, 1);
     assert_eq!(rig.bytes(3, 1).unwrap(), pattern(3, 1, 1));
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+pub use fastrand::Rng;
 use proto::frame::{Code, Reply, Request, SetView, block_sums};
 use proto::id::*;
 use uuid::Uuid;
@@ -17,25 +18,6 @@ pub const B: usize = 4096;
 pub const V4: Format = Format::V4(Uuid::from_u128(5));
 /// Fills unwritten and punched space in layout 4.
 pub const OLD: u8 = 0xee;
-
-/// splitmix64: the same numbers from the same seed, everywhere.
-#[derive(Clone, Debug)]
-pub struct Rng(pub u64);
-
-impl Rng {
-    pub fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let z = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-    pub fn below(&mut self, n: u64) -> u64 {
-        self.next() % n
-    }
-    pub fn chance(&mut self, percent: u64) -> bool {
-        self.below(100) < percent
-    }
-}
 
 #[derive(Clone, Debug)]
 struct Change {
@@ -78,10 +60,10 @@ impl SimFile {
     fn crash(&mut self, rng: &mut Rng) {
         for change in std::mem::take(&mut self.unsynced) {
             for from in (0..change.len).step_by(B) {
-                match rng.below(4) {
+                match rng.u64(..4) {
                     0 | 1 => change.apply(&mut self.durable, from, B),
                     2 => {}
-                    _ => change.apply(&mut self.durable, from, 512 * (1 + rng.below(7) as usize)),
+                    _ => change.apply(&mut self.durable, from, 512 * rng.usize(1..8)),
                 }
             }
         }
@@ -151,9 +133,9 @@ pub fn attach_id(epoch: u64, attach: u64) -> AttachId {
 pub fn pattern(block: u64, count: u64, seed: u64) -> Bytes {
     let mut bytes = Vec::with_capacity(count as usize * B);
     for b in block..block + count {
-        let mut rng = Rng(seed << 32 | b);
+        let mut rng = Rng::with_seed(seed << 32 | b);
         for _ in 0..B / 8 {
-            bytes.extend_from_slice(&rng.next().to_le_bytes());
+            bytes.extend_from_slice(&rng.u64(..).to_le_bytes());
         }
     }
     bytes.into()

@@ -114,7 +114,7 @@ fn r6_a_clean_is_ignored_where_the_region_has_changed_since_its_flush_began() {
     rig.flush(2);
     rig.clean(2, &[(1, 2), (2, 2)]);
     assert_eq!(rig.regions().0, 0);
-    rig.power_cut(&mut Rng(1));
+    rig.power_cut(&mut Rng::with_seed(1));
     assert_eq!(rig.attach(1, 2).dirty, 0);
     assert_eq!(rig.bytes(256, 1).unwrap(), pattern(256, 1, 2));
 }
@@ -195,7 +195,7 @@ fn r9_a_flush_makes_answered_writes_durable() {
     rig.done(write(1000, 2, 2));
     rig.flush(1);
     for seed in 0..20 {
-        rig.power_cut(&mut Rng(seed));
+        rig.power_cut(&mut Rng::with_seed(seed));
         rig.attach(2 + seed, 1);
         assert_eq!(rig.bytes(0, 4).unwrap(), pattern(0, 4, 1));
         assert_eq!(rig.bytes(1000, 2).unwrap(), pattern(1000, 2, 2));
@@ -253,7 +253,7 @@ fn r9_a_page_that_changed_while_it_was_being_written_back_is_written_again() {
     rig.run();
     assert_eq!(rig.reply(flush), Some(&Reply::Done(Kind::Flush)));
     for seed in 0..10 {
-        rig.power_cut(&mut Rng(seed));
+        rig.power_cut(&mut Rng::with_seed(seed));
         rig.attach(2 + seed, 1);
         for page in &answered {
             assert_eq!(rig.bytes(page * 768 + 700, 1).unwrap(), pattern(page * 768 + 700, 1, 3));
@@ -292,7 +292,7 @@ fn r9_presence_bits_that_found_no_space_are_written_by_the_next_flush() {
     rig.run();
     rig.fail = Box::new(|_| None);
     rig.flush(1);
-    rig.power_cut(&mut Rng(1));
+    rig.power_cut(&mut Rng::with_seed(1));
     rig.attach(2, 1);
     assert_eq!(rig.bytes(0, 1).unwrap(), pattern(0, 1, 1));
 }
@@ -317,7 +317,7 @@ fn r9_fua_is_durable_when_answered() {
     rig.done(write(600, 1, 1));
     rig.done(Request::WriteZeroes { block: BlockIndex(600), count: 1, fua: true });
     for seed in 0..20 {
-        rig.power_cut(&mut Rng(seed));
+        rig.power_cut(&mut Rng::with_seed(seed));
         rig.attach(2 + seed, 1);
         assert_eq!(rig.bytes(3, 1).unwrap(), data);
         assert_eq!(rig.bytes(600, 1).unwrap(), Bytes::from(vec![0; B]));
@@ -406,7 +406,7 @@ fn r10_a_bad_map_page_makes_regions_dirty_and_blocks_unverified_until_equalised(
     assert!(rig.bytes(512, 256).is_ok());
     // And it stays so.
     rig.flush(1);
-    rig.power_cut(&mut Rng(3));
+    rig.power_cut(&mut Rng::with_seed(3));
     rig.attach(3, 1);
     assert_eq!(rig.bytes(1, 1), Err(Code::Checksum));
     assert!(rig.bytes(512, 256).is_ok() && rig.bytes(0, 1).is_ok());
@@ -432,7 +432,7 @@ fn r10_a_bad_sum_spoils_the_blocks_of_its_region_alone() {
     // The page is written, and what was bad of it stays so.
     rig.done(write(2, 1, 3));
     rig.flush(1);
-    rig.power_cut(&mut Rng(3));
+    rig.power_cut(&mut Rng::with_seed(3));
     rig.attach(3, 1);
     assert_eq!(rig.bytes(0, 2).unwrap(), pattern(0, 2, 1));
     assert_eq!(rig.bytes(300, 1), Err(Code::Checksum));
@@ -673,7 +673,7 @@ fn r10_what_is_written_where_the_opening_could_free_nothing_is_kept() {
     rig.attach(1, 2);
     rig.done(write(3, 1, 2));
     rig.flush(1);
-    rig.power_cut(&mut Rng(1));
+    rig.power_cut(&mut Rng::with_seed(1));
     rig.attach(1, 3);
     assert_eq!(rig.bytes(3, 1).unwrap(), pattern(3, 1, 2));
 }
@@ -839,7 +839,7 @@ fn a_failed_sync_faults_the_replica_until_it_is_opened_again() {
     let tag = rig.send_as(ConnId(2), attach_id(2, 1), Rig::attach_request());
     assert_eq!(failed(rig.reply(tag).unwrap()), Code::Faulted);
     assert!(rig.core.is_quiet());
-    rig.power_cut(&mut Rng(1));
+    rig.power_cut(&mut Rng::with_seed(1));
     assert_eq!(rig.attach(2, 1).held, AttachId::default(), "it has restarted");
 }
 
@@ -955,7 +955,7 @@ fn r10_a_distrusted_block_is_bad_until_it_is_written() {
     };
     check(&mut rig);
     rig.flush(1);
-    rig.power_cut(&mut Rng(3));
+    rig.power_cut(&mut Rng::with_seed(3));
     rig.attach(2, 1);
     check(&mut rig);
     rig.done(write(1, 1, 2));
@@ -1051,7 +1051,7 @@ fn a_set_is_stored_durably_and_never_goes_back() {
     assert_eq!(failed(&rig.ask(Request::StoreSet { set: set(2, 9), accounted: true })), Code::Invalid);
     let info = rig.attach(1, 9);
     assert!(info.told && info.accounted);
-    rig.power_cut(&mut Rng(1));
+    rig.power_cut(&mut Rng::with_seed(1));
     let info = rig.attach(2, 1);
     assert_eq!((info.set, info.told, info.accounted), (set(3, 5), false, false));
     assert_eq!(info.kept_epoch, Epoch(1), "the session that last counted on it");
@@ -1064,7 +1064,7 @@ fn a_set_is_stored_durably_and_never_goes_back() {
 fn mark_all_dirty_is_durable() {
     let mut rig = Rig::attached();
     rig.done(Request::MarkAllDirty);
-    rig.power_cut(&mut Rng(1));
+    rig.power_cut(&mut Rng::with_seed(1));
     let info = rig.attach(2, 1);
     assert_eq!((info.dirty, info.suspect), (7, 7));
 }
@@ -1248,7 +1248,7 @@ fn r6_only_a_flush_of_this_attach_cleans_or_settles() {
     let mut rig = Rig::attached();
     rig.done(write(0, 1, 1));
     rig.flush(1);
-    rig.power_cut(&mut Rng(1));
+    rig.power_cut(&mut Rng::with_seed(1));
     rig.attach(2, 1);
     let entries = |flush| vec![CleanEntry { region: RegionIndex(0), flush: FlushNo(flush) }];
     rig.done(Request::Settle { entries: entries(1) });
@@ -1324,7 +1324,7 @@ fn r10_what_is_distrusted_is_durable_when_it_is_answered() {
     rig.done(write(0, 1, 1));
     rig.flush(1);
     rig.done(Request::Distrust { block: BlockIndex(0), blocks: [1, 0, 0, 0] });
-    rig.power_cut(&mut Rng(1));
+    rig.power_cut(&mut Rng::with_seed(1));
     rig.attach(2, 1);
     assert_eq!(rig.bytes(0, 1), Err(Code::Checksum));
 }
