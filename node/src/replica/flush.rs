@@ -109,8 +109,7 @@ impl ReplicaCore {
         }
         current.last_flush = flush;
         if mutant::is(Mutant::FlushAtOnce) {
-            let done = Reply::Done(op.kind);
-            return self.finish(op, done, out);
+            return self.finish(op, Reply::Done(Kind::Flush), out);
         }
         self.flush.next = flush;
         self.flush.pending.push(id);

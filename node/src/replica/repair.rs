@@ -270,15 +270,11 @@ impl ReplicaCore {
             Some(bytes) => {
                 assert_eq!(bytes.len() as u64, piece.count * BLOCK_SIZE, "the disk read another length");
                 for (i, bytes) in (piece.at as usize..).zip(bytes.chunks_exact(BLOCK_SIZE as usize)) {
-                    if mutant::is(Mutant::CompareSums) && !map.unverified(i) {
-                        let hash = block_hash(&job.key, &map.sums[i].to_le_bytes());
-                        job.hashes[i] =
-                            BlockHash { hash, intact: true, readable: true, allocated: true, sum: map.sum(i) };
-                        continue;
-                    }
+                    let verified = !map.unverified(i);
+                    let from_map = (mutant::is(Mutant::CompareSums) && verified).then(|| map.sums[i].to_le_bytes());
                     job.hashes[i] = BlockHash {
-                        hash: block_hash(&job.key, bytes),
-                        intact: !map.unverified(i) && block_sum(bytes) == map.sums[i],
+                        hash: block_hash(&job.key, from_map.as_ref().map_or(bytes, |sum| sum.as_slice())),
+                        intact: from_map.is_some() || verified && block_sum(bytes) == map.sums[i],
                         readable: !map.disowned(i) || mutant::is(Mutant::DistrustedTaken),
                         allocated: true,
                         sum: map.sum(i),
