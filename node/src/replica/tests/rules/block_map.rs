@@ -1,0 +1,164 @@
+//! Damaged, lost and unreadable map pages (R10).
+
+use super::*;
+
+#[test]
+fn r10_a_bad_map_page_makes_regions_dirty_and_blocks_unverified_until_equalised() {
+    let mut rig = Rig::attached();
+    rig.done(write(0, 2, 1));
+    rig.done(write(300, 1, 2));
+    rig.flush(1);
+    rig.clean(1, &[(0, 1), (1, 1)]);
+    let at = Layout::new(BLOCKS).map(0) as usize;
+    rig.meta.current[at + 100] ^= 1;
+    rig.meta.durable[at + 100] ^= 1;
+    rig.kill();
+    rig.attach(2, 1);
+    assert_eq!(rig.regions().0, 0, "not looked at yet");
+    assert_eq!(rig.bytes(700, 1), Err(Code::Checksum), "a block that was never written is no zero any more");
+    assert_eq!(rig.regions(), (0b111, 0b111, 0b111));
+    let found = hashes(&mut rig, 0, 3);
+    assert!(found.iter().all(|h| !h.intact && h.readable));
+    assert_eq!(found[1].hash, expected_hash(&pattern(1, 1, 1)), "the hash is of what is on the disk");
+    // Restamped, copied to, zeroed: known again.
+    rig.done(Request::Restamp { block: BlockIndex(0), blocks: [0b101, 0, 0, 0] });
+    assert_eq!(rig.bytes(0, 1).unwrap(), pattern(0, 1, 1));
+    assert_eq!(rig.bytes(2, 1).unwrap(), Bytes::from(vec![0; B]));
+    assert_eq!(rig.bytes(1, 1), Err(Code::Checksum));
+    rig.done(Request::WriteZeroes { block: BlockIndex(512), count: 256, fua: false });
+    assert!(rig.bytes(512, 256).is_ok());
+    // And it stays so.
+    rig.flush(1);
+    rig.power_cut(&mut Rng::with_seed(3));
+    rig.attach(3, 1);
+    assert_eq!(rig.bytes(1, 1), Err(Code::Checksum));
+    assert!(rig.bytes(512, 256).is_ok() && rig.bytes(0, 1).is_ok());
+}
+
+#[test]
+fn r10_a_bad_sum_spoils_the_blocks_of_its_region_alone() {
+    let mut rig = Rig::attached();
+    rig.done(write(0, 2, 1));
+    rig.done(write(300, 1, 2));
+    rig.flush(1);
+    rig.clean(1, &[(0, 1), (1, 1)]);
+    // A block's sum in the second region.
+    let at = Layout::new(BLOCKS).map(0) as usize + 512 + 1024 + 500;
+    rig.meta.current[at] ^= 1;
+    rig.meta.durable[at] ^= 1;
+    rig.kill();
+    rig.attach(2, 1);
+    assert_eq!(rig.bytes(0, 2).unwrap(), pattern(0, 2, 1));
+    assert_eq!(rig.regions(), (0b010, 0b010, 0b011), "found with the page");
+    assert_eq!(rig.bytes(300, 1), Err(Code::Checksum));
+    assert_eq!(rig.bytes(512, 1).unwrap(), Bytes::from(vec![0; B]));
+    // The page is written, and what was bad of it stays so.
+    rig.done(write(2, 1, 3));
+    rig.flush(1);
+    rig.power_cut(&mut Rng::with_seed(3));
+    rig.attach(3, 1);
+    assert_eq!(rig.bytes(0, 2).unwrap(), pattern(0, 2, 1));
+    assert_eq!(rig.bytes(300, 1), Err(Code::Checksum));
+}
+
+#[test]
+fn r10_a_flush_tells_of_a_bad_map_page_once() {
+    let mut rig = attached_to_a_bad_map_page();
+    rig.done(write(300, 1, 1));
+    let mut flush = |no| rig.ask(Request::Flush { flush: FlushNo(no) });
+    assert_eq!(flush(1), Reply::FlushedFoundBad { first: RegionIndex(0), count: 3 });
+    assert_eq!(flush(2), Reply::Done(Kind::Flush));
+    // Who attaches now lists the regions.
+    let mut rig = attached_to_a_bad_map_page();
+    rig.done(write(300, 1, 1));
+    assert_eq!(rig.attach(2, 2).suspect, 3);
+    rig.flush(1);
+}
+
+#[test]
+fn r10_a_map_page_that_cannot_be_read_is_bad() {
+    let (mut rig, tag) = reading_under_an_unreadable_map_page();
+    for page in 1..3 {
+        tick(&mut rig);
+        assert_eq!(rig.bytes(page * 768, 2).unwrap(), pattern(page * 768, 2, 1), "others are read meanwhile");
+    }
+    (0..2).for_each(|_| tick(&mut rig));
+    assert_eq!(failed(&rig.replies[&tag]), Code::Checksum);
+    assert!(rig.faulted.is_none());
+}
+
+#[test]
+fn a_disk_that_reads_no_map_page_is_not_waited_for_again_and_again() {
+    let (mut rig, first) = reading_under_an_unreadable_map_page();
+    rig.fail = Box::new(|io| matches!(io, DiskIo::Read { file: FileKind::Meta, .. }).then_some(DiskError::Io));
+    (0..4).for_each(|_| tick(&mut rig));
+    assert_eq!(failed(&rig.replies[&first]), Code::Checksum);
+    let next = rig.send(read(768, 1));
+    rig.run();
+    tick(&mut rig);
+    assert_eq!(failed(&rig.replies[&next]), Code::Checksum);
+}
+
+#[test]
+fn a_map_page_that_cannot_be_read_for_a_moment_keeps_its_sums() {
+    let (mut rig, tag) = reading_under_an_unreadable_map_page();
+    tick(&mut rig);
+    assert_eq!(rig.reply(tag), None);
+    rig.fail = Box::new(|_| None);
+    tick(&mut rig);
+    assert_eq!(rig.bytes(0, 2).unwrap(), pattern(0, 2, 1));
+    assert!(matches!(rig.replies[&tag], Reply::Read { .. }), "{:?}", rig.replies[&tag]);
+    assert!(rig.notices.iter().all(|notice| matches!(notice, Notice::Attached(_))), "{:?}", rig.notices);
+}
+
+#[test]
+fn r10_a_lost_map_page_is_no_unallocated_one() {
+    let mut rig = Rig::attached();
+    rig.done(write(0, 2, 1));
+    rig.flush(1);
+    let at = Layout::new(BLOCKS).map(0) as usize;
+    rig.meta.durable[at..at + B].fill(0);
+    rig.meta.current[at..at + B].fill(0);
+    rig.kill();
+    rig.attach(2, 1);
+    assert_eq!(rig.bytes(0, 2), Err(Code::Checksum));
+    // The other page was never written, and its blocks are unallocated.
+    assert!(rig.bytes(768, 1).is_ok());
+}
+
+#[test]
+fn a_disk_that_once_read_no_map_page_is_waited_for_again_a_minute_later() {
+    let (mut rig, first) = reading_under_an_unreadable_map_page();
+    (0..4).for_each(|_| tick(&mut rig));
+    assert_eq!(failed(&rig.replies[&first]), Code::Checksum);
+    rig.now += 60_000;
+    rig.attach(1, 3);
+    let map = Layout::new(BLOCKS).map(1);
+    rig.fail = Box::new(move |io| matches!(io, DiskIo::Read { offset, .. } if *offset == map).then_some(DiskError::Io));
+    let tag = rig.send(read(768, 1));
+    rig.run();
+    tick(&mut rig);
+    assert_eq!(rig.reply(tag), None);
+    rig.fail = Box::new(|_| None);
+    tick(&mut rig);
+    assert!(matches!(rig.reply(tag), Some(Reply::Read { .. })), "{:?}", rig.reply(tag));
+}
+
+#[test]
+fn r10_a_map_page_is_durable_before_anything_changes_under_it() {
+    let mut rig = Rig::attached();
+    rig.send(write(0, 1, 1));
+    while !rig.queue.iter().any(|(_, io)| is_data(io)) {
+        rig.end_one(0);
+    }
+    let at = Layout::new(BLOCKS).map(0) as usize;
+    assert_eq!(layout::decode_map(&rig.meta.durable[at..at + B], 0, ids().replica).1, [false; 3]);
+}
+
+#[test]
+fn r10_who_attaches_after_a_map_page_was_found_bad_is_not_told_again_by_a_flush() {
+    let mut rig = attached_to_a_bad_map_page();
+    assert_eq!(rig.bytes(0, 1), Err(Code::Checksum));
+    assert_eq!(rig.attach(2, 2).suspect, 3, "it lists them");
+    assert_eq!(rig.ask(Request::Flush { flush: FlushNo(1) }), Reply::Done(Kind::Flush));
+}

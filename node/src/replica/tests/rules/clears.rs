@@ -1,0 +1,178 @@
+//! Clearing dirty bits (R6).
+
+use super::*;
+
+#[test]
+fn r6_a_clean_is_ignored_where_the_region_has_changed_since_its_flush_began() {
+    let mut rig = Rig::attached();
+    rig.done(write(0, 1, 1));
+    rig.done(write(256, 1, 1));
+    rig.flush(1);
+    rig.done(write(256, 1, 2));
+    let flying = rig.send(write(512, 1, 3));
+    rig.run_only(|io| !is_data(io));
+    let entries = (0..3).map(|r| CleanEntry { region: RegionIndex(r), flush: FlushNo(1) }).collect();
+    let clean = rig.send(Request::Clean { clean: CleanNo(1), entries });
+    rig.run_only(|io| !is_data(io));
+    assert_eq!(rig.reply(clean), Some(&Reply::Done(Kind::Clean)));
+    rig.run();
+    assert_eq!(rig.reply(flying), Some(&Reply::Done(Kind::Write)));
+    assert_eq!(rig.regions().0, 0b110);
+    // A later flush covers them.
+    rig.flush(2);
+    rig.clean(2, &[(1, 2), (2, 2)]);
+    assert_eq!(rig.regions().0, 0);
+    rig.power_cut(&mut Rng::with_seed(1));
+    assert_eq!(rig.attach(1, 2).dirty, 0);
+    assert_eq!(rig.bytes(256, 1).unwrap(), pattern(256, 1, 2));
+}
+
+#[test]
+fn r6_a_discard_is_a_change() {
+    let mut rig = Rig::attached();
+    rig.done(write(0, 1, 1));
+    rig.flush(1);
+    rig.done(Request::Discard { block: BlockIndex(0), count: 1 });
+    rig.clean(1, &[(0, 1)]);
+    assert_eq!(rig.regions().0, 1);
+    rig.trace.clear();
+    rig.flush(2);
+    assert!(rig.trace.contains(&DiskIo::Sync { file: FileKind::Data, map: false }), "what was freed is durable too");
+    rig.clean(2, &[(0, 2)]);
+    assert_eq!(rig.regions().0, 0);
+}
+
+#[test]
+fn r6_a_flush_that_was_asked_for_but_has_not_ended_cleans_nothing() {
+    let mut rig = Rig::attached();
+    rig.done(write(0, 1, 1));
+    rig.clean(1, &[(0, 1)]);
+    assert_eq!(rig.regions().0, 1);
+    rig.flush(1);
+    rig.clean(1, &[(0, 1)]);
+    assert_eq!(rig.regions().0, 0, "the same number again is harmless");
+    let entries = Vec::new();
+    assert_eq!(failed(&rig.ask(Request::Clean { clean: CleanNo(0), entries })), Code::Invalid, "a lower one is not");
+}
+
+#[test]
+fn r6_a_write_to_a_region_that_is_being_cleaned_waits_for_its_new_dirty_bit() {
+    let mut rig = Rig::attached();
+    rig.done(write(0, 1, 1));
+    rig.flush(1);
+    let entries = vec![CleanEntry { region: RegionIndex(0), flush: FlushNo(1) }];
+    let clean = rig.send(Request::Clean { clean: CleanNo(1), entries });
+    let tag = rig.send(write(0, 1, 2));
+    while rig.reply(tag).is_none() {
+        let data_began = rig.queue.iter().any(|(_, io)| is_data(io));
+        if data_began {
+            let mut crashed = rig.meta.durable.clone();
+            let at = Layout::new(BLOCKS).dirty(0) as usize;
+            let page = &mut crashed[at..at + B];
+            let words = layout::decode_bitmap(page, layout::PageKind::Dirty, 0, ids().replica);
+            assert_eq!(words.unwrap().next(), Some(1), "dirty again before the data");
+        }
+        rig.end_one(0);
+    }
+    assert_eq!(rig.reply(clean), Some(&Reply::Done(Kind::Clean)));
+}
+
+#[test]
+fn r6_a_change_under_an_older_attach_is_covered_by_a_flush_of_the_newer_one() {
+    let mut rig = Rig::attached();
+    rig.flush(5);
+    rig.done(write(0, 1, 1));
+    rig.attach(2, 1);
+    rig.clean(1, &[(0, 5)]);
+    assert_eq!(rig.regions().0, 1, "flush numbers of another attach count for nothing");
+    rig.flush(1);
+    rig.clean(2, &[(0, 1)]);
+    assert_eq!(rig.regions().0, 0);
+}
+
+#[test]
+fn r6_what_was_found_suspect_is_not_cleaned_before_it_is_settled() {
+    let mut rig = attached_to_a_bad_map_page();
+    // The page is looked at only now, and the owner knows nothing of what it finds.
+    assert_eq!(rig.bytes(0, 1), Err(Code::Checksum));
+    rig.flush(1);
+    rig.clean(2, &[(0, 1), (1, 1), (2, 1)]);
+    assert_eq!((rig.regions().0, rig.regions().1), (0b111, 0b111));
+    rig.done(Request::Settle { entries: vec![CleanEntry { region: RegionIndex(0), flush: FlushNo(1) }] });
+    rig.clean(3, &[(0, 1), (1, 1), (2, 1)]);
+    assert_eq!((rig.regions().0, rig.regions().1), (0b110, 0b110));
+}
+
+#[test]
+fn r6_what_is_said_anew_of_a_block_is_a_change() {
+    let (block, blocks) = (BlockIndex(0), [1, 0, 0, 0]);
+    for request in [Request::Restamp { block, blocks }, Request::Distrust { block, blocks }] {
+        let mut rig = Rig::attached();
+        rig.done(write(0, 1, 1));
+        rig.flush(1);
+        rig.done(request);
+        rig.clean(1, &[(0, 1)]);
+        assert_eq!(rig.regions().0, 1);
+    }
+}
+
+#[test]
+fn r6_only_a_flush_of_this_attach_cleans_or_settles() {
+    let mut rig = Rig::attached();
+    rig.done(write(0, 1, 1));
+    rig.flush(1);
+    rig.power_cut(&mut Rng::with_seed(1));
+    rig.attach(2, 1);
+    let entries = |flush| vec![CleanEntry { region: RegionIndex(0), flush: FlushNo(flush) }];
+    rig.done(Request::Settle { entries: entries(1) });
+    assert_eq!(rig.regions().1, 1, "nothing has been flushed yet");
+    rig.flush(1);
+    rig.done(Request::Settle { entries: entries(1) });
+    assert_eq!(rig.regions().1, 0);
+    rig.done(Request::Clean { clean: CleanNo(1), entries: entries(0) });
+    assert_eq!(rig.regions().0, 1);
+}
+
+#[test]
+fn regions_past_the_end_are_neither_cleaned_nor_settled() {
+    let mut rig = Rig::attached();
+    rig.flush(1);
+    let entries = vec![CleanEntry { region: RegionIndex(7), flush: FlushNo(1) }];
+    rig.done(Request::Clean { clean: CleanNo(1), entries: entries.clone() });
+    rig.done(Request::Settle { entries });
+}
+
+#[test]
+fn r6_a_request_that_changes_nothing_hides_no_change_before_it() {
+    let mut rig = Rig::attached();
+    rig.done(write(0, 1, 1));
+    rig.flush(1);
+    rig.done(write(0, 1, 2));
+    // It holds nothing.
+    rig.done(Request::Discard { block: BlockIndex(5), count: 1 });
+    rig.clean(1, &[(0, 1)]);
+    assert_eq!(rig.regions().0, 1);
+}
+
+#[test]
+fn r6_a_flush_does_not_cover_what_was_written_after_a_later_pass_without_a_number() {
+    let mut rig = Rig::attached();
+    rig.done(write(0, 1, 1));
+    rig.flush(1);
+    let data = pattern(3, 1, 1);
+    rig.done(Request::Write { block: BlockIndex(3), fua: true, sums: block_sums(&data), data });
+    rig.done(write(0, 1, 2));
+    rig.clean(1, &[(0, 1)]);
+    assert_eq!(rig.regions().0, 1);
+}
+
+#[test]
+fn r6_what_is_written_under_a_newer_attach_is_covered_by_its_own_first_flush() {
+    let mut rig = Rig::attached();
+    rig.flush(5);
+    rig.attach(2, 1);
+    rig.done(write(0, 1, 1));
+    rig.flush(1);
+    rig.clean(1, &[(0, 1)]);
+    assert_eq!(rig.regions().0, 0);
+}
