@@ -1,9 +1,9 @@
-//! The fence (R1): one attach at a time, a newer one ends and drains every older one.
+//! Fencing (R1). A replica has one attach at a time, and a newer attach ends and drains all older ones.
 //!
 //! ```text
-//! none ──Attach──► taking: draining ──► storing the epoch ──► current ──► none
-//!                     │  a newer Attach takes its place          │ newer Attach, connection lost,
-//!                     └─ connection lost: none                   │ lease over, Detach
+//! none ──Attach──► pending: draining ─► storing the epoch ──► current ──► none
+//!                     │  a newer Attach replaces it              │ newer Attach, connection lost,
+//!                     └─ connection lost: none                   │ lease expired, Detach
 //! ```
 
 use std::collections::BTreeSet;
@@ -16,29 +16,29 @@ use super::dirty_log::Waiter;
 use super::interface::{AttachEnd, ConnId, Notice, Output};
 use super::state::{Origin, ReplicaCore, reply};
 
-/// Who may use the replica.
+/// The current and pending attach, and the history that an attach reply reports.
 #[derive(Debug, Default)]
 pub(super) struct AttachState {
-    /// The newest that was ever asked for, as far as this process or the superblock knows.
+    /// The newest attach requested from this process, or the superblock's epoch before the first request.
     pub(super) newest: AttachId,
-    /// The newest that this process has held.
+    /// The newest attach that became current in this process.
     pub(super) held: AttachId,
-    /// The newest request's tag under that one.
-    pub(super) asked: u64,
-    /// This process has been told the in-sync set.
-    pub(super) told: bool,
+    /// The highest request tag received under `held`.
+    pub(super) last_tag: u64,
+    /// A gateway has stored the in-sync set since this process started.
+    pub(super) set_stored: bool,
     /// See [`AttachInfo::accounted`].
     pub(super) accounted: bool,
-    /// Regions became suspect while a session was there, which did not count with them when it said that all is
-    /// accounted for.
-    pub(super) distrusted: bool,
-    /// Of these the current attach has not heard: the next flush tells it.
+    /// Regions became suspect during an attach. That session may not know them, so its claim that all losses are
+    /// accounted for is ignored.
+    pub(super) newly_suspect: bool,
+    /// Damaged regions that the next flush reply must report to the current attach.
     pub(super) found_bad: BTreeSet<u64>,
     pub(super) current: Option<Current>,
-    pub(super) taking: Option<Taking>,
-    /// The current attach's requests in flight.
+    pub(super) pending: Option<PendingAttach>,
+    /// The number of the current attach's requests in flight.
     pub(super) requests: usize,
-    /// Copies from peers in flight, under the current attach.
+    /// The number of incoming copies in flight under the current attach.
     pub(super) copies: usize,
 }
 
@@ -48,24 +48,24 @@ pub(super) struct Current {
     conn: ConnId,
     channel: u32,
     lease_ms: u64,
-    heard_ms: u64,
-    /// The newest flush that it asked for.
+    last_frame_ms: u64,
+    /// The highest flush number requested.
     pub(super) last_flush: FlushNo,
-    /// The tag of its last request.
+    /// The tag of the `Detach` request, once it has arrived.
     detaching: Option<u64>,
 }
 
 #[derive(Debug)]
-pub(super) struct Taking {
+pub(super) struct PendingAttach {
     pub(super) from: Origin,
     lease_ms: u64,
-    heard_ms: u64,
-    /// Drained; the epoch that was stored before is remembered while this one's is being stored.
+    last_frame_ms: u64,
+    /// Set when draining is complete. Holds the previously stored epoch while the new one is written.
     storing: Option<Epoch>,
 }
 
 impl ReplicaCore {
-    pub(super) fn take_attach(
+    pub(super) fn begin_attach(
         &mut self,
         from: Origin,
         replica: ReplicaId,
@@ -85,28 +85,28 @@ impl ReplicaCore {
         }
         self.attach.newest = id;
         self.end_attach(AttachEnd::Superseded(id), out);
-        if let Some(older) = self.attach.taking.take() {
+        if let Some(older) = self.attach.pending.take() {
             self.refuse(older.from, Kind::Attach, Code::Superseded, id.epoch.0, out);
         }
-        let heard_ms = self.now;
-        self.attach.taking = Some(Taking { from, lease_ms: lease_ms.into(), heard_ms, storing: None });
+        let last_frame_ms = self.now;
+        self.attach.pending = Some(PendingAttach { from, lease_ms: lease_ms.into(), last_frame_ms, storing: None });
     }
 
-    /// Goes on with the attach that is being taken, once everything older has ended on the disk too.
+    /// Advances the pending attach once all older I/O has completed.
     pub(super) fn continue_attach(&mut self, out: &mut Vec<Output>) {
         // The new attach reads released blocks as zeroes, so a later process must not find them in the journal.
         let journal_settled = !self.has_old_contents() || self.journal.is_settled();
-        let Some(taking) = &mut self.attach.taking else { return };
+        let Some(pending) = &mut self.attach.pending else { return };
         let idle = self.ops.is_empty() || mutant::is(Mutant::AttachWithoutDrain);
-        // A flush that is wanted may be that of a request whose attach has ended: what it wrote to blocks that the disk's map
-        // disowns is as good as any to later requests, and must be to a later process.
+        // A wanted flush may belong to a request of an ended attach that overwrote blocks marked bad. Later requests
+        // see those blocks as good, so a later process must see them as good too.
         let drained = idle && !self.passes.is_running() && !self.flush.is_running() && !self.flush.wanted;
-        if taking.storing.is_some() || !drained || !journal_settled {
+        if pending.storing.is_some() || !drained || !journal_settled {
             return;
         }
-        let id = taking.from.attach;
+        let id = pending.from.attach;
         let stored = self.superblock.epoch;
-        taking.storing = Some(stored);
+        pending.storing = Some(stored);
         // Flushes are numbered within an attach, and nothing has changed under this one yet.
         self.regions.forget_changes();
         self.flush.restart();
@@ -120,43 +120,43 @@ impl ReplicaCore {
         }
     }
 
-    /// The epoch is in both superblock copies: the attach holds.
+    /// Makes the pending attach current. Its epoch is now in both superblock copies.
     pub(super) fn attach_stored(&mut self, id: AttachId, out: &mut Vec<Output>) {
-        let Some(taking) = self.attach.taking.take_if(|t| t.from.attach == id) else { return };
+        let Some(pending) = self.attach.pending.take_if(|t| t.from.attach == id) else { return };
         assert!(self.superblock.epoch >= id.epoch, "attach {id} above the stored epoch {}", self.superblock.epoch);
         assert!(self.attach.current.is_none(), "two attaches at a time");
         assert_eq!((self.attach.requests, self.attach.copies), (0, 0), "requests of an older attach");
         let info = AttachInfo {
             incarnation: self.config.incarnation,
             held: std::mem::replace(&mut self.attach.held, id),
-            asked: std::mem::replace(&mut self.attach.asked, taking.from.tag),
-            stored_epoch: taking.storing.expect("drained before it was stored"),
+            asked: std::mem::replace(&mut self.attach.last_tag, pending.from.tag),
+            stored_epoch: pending.storing.expect("drained before it was stored"),
             kept_epoch: self.superblock.kept_epoch,
-            told: self.attach.told,
+            told: self.attach.set_stored,
             accounted: self.attach.accounted,
             set: self.superblock.set.clone(),
             blocks: self.layout.blocks,
             dirty: self.regions.dirty.ones() as u32,
             suspect: self.regions.suspect.ones() as u32,
-            kept: self.journal.opened_whole,
+            kept: self.journal.opened_intact,
             rebuilt: self.superblock.rebuilt,
         };
         self.attach.found_bad.clear();
-        let Origin { conn, channel, .. } = taking.from;
+        let Origin { conn, channel, .. } = pending.from;
         self.attach.current = Some(Current {
             id,
             conn,
             channel,
-            lease_ms: taking.lease_ms,
-            heard_ms: taking.heard_ms,
+            lease_ms: pending.lease_ms,
+            last_frame_ms: pending.last_frame_ms,
             last_flush: FlushNo(0),
             detaching: None,
         });
         out.push(Output::Notice(Notice::Attached(id)));
-        out.push(reply(taking.from, Reply::Attached(info)));
+        out.push(reply(pending.from, Reply::Attached(info)));
     }
 
-    /// Whether this is the current attach's request.
+    /// Checks that a request belongs to the current attach.
     pub(super) fn check_attach(&self, from: Origin) -> Result<(), (Code, u64)> {
         match &self.attach.current {
             Some(_) if mutant::is(Mutant::SkipAttachCheck) => Ok(()),
@@ -167,7 +167,7 @@ impl ReplicaCore {
         }
     }
 
-    /// Whether a peer's copy belongs to the current attach; it comes on the peer's own connection.
+    /// Checks that a peer's copy belongs to the current attach. Copies arrive on the peer's own connection.
     pub(super) fn check_copy(&self, from: Origin, replica: ReplicaId) -> Result<(), (Code, u64)> {
         if replica != self.config.ids.replica {
             return Err((Code::UnknownReplica, 0));
@@ -187,21 +187,21 @@ impl ReplicaCore {
     pub(super) fn heard(&mut self, conn: ConnId) {
         let now = self.now;
         if let Some(current) = self.attach.current.as_mut().filter(|c| c.conn == conn) {
-            current.heard_ms = now;
+            current.last_frame_ms = now;
         }
-        if let Some(taking) = self.attach.taking.as_mut().filter(|t| t.from.conn == conn) {
-            taking.heard_ms = now;
+        if let Some(pending) = self.attach.pending.as_mut().filter(|t| t.from.conn == conn) {
+            pending.last_frame_ms = now;
         }
     }
 
-    pub(super) fn end_attach_when_lease_is_over(&mut self, out: &mut Vec<Output>) {
-        if self.attach.current.as_ref().is_some_and(|c| self.now - c.heard_ms > c.lease_ms) {
+    pub(super) fn expire_attach(&mut self, out: &mut Vec<Output>) {
+        if self.attach.current.as_ref().is_some_and(|c| self.now - c.last_frame_ms > c.lease_ms) {
             self.end_attach(AttachEnd::LeaseOver, out);
         }
     }
 
     pub(super) fn connection_lost(&mut self, conn: ConnId, out: &mut Vec<Output>) {
-        self.attach.taking.take_if(|t| t.from.conn == conn);
+        self.attach.pending.take_if(|t| t.from.conn == conn);
         if self.attach.current.as_ref().is_some_and(|c| c.conn == conn) {
             self.end_attach(AttachEnd::ConnectionLost, out);
         }
@@ -212,7 +212,7 @@ impl ReplicaCore {
         current.detaching = Some(tag);
     }
 
-    /// Ends the attach that asked for it once its requests, and the copies that it ordered, have ended.
+    /// Completes a requested detach once the attach's requests and outgoing copies have finished.
     pub(super) fn finish_detach(&mut self, out: &mut Vec<Output>) {
         if !self.ops.is_empty() {
             return;
@@ -224,8 +224,8 @@ impl ReplicaCore {
         out.push(reply(from, Reply::Done(Kind::Detach)));
     }
 
-    /// Nothing is accepted under the current attach any more. What has not reached the disk is dropped; what has,
-    /// is awaited before the next attach is answered.
+    /// Ends the current attach. Requests that have not reached the disk are dropped. The next attach waits for the
+    /// others.
     fn end_attach(&mut self, why: AttachEnd, out: &mut Vec<Output>) {
         let Some(current) = self.attach.current.take() else { return };
         assert!(self.is_open(), "attached while not open");
@@ -253,7 +253,7 @@ impl ReplicaCore {
         assert_eq!((self.attach.requests, self.attach.copies), (0, 0), "requests outlive their attach");
     }
 
-    /// The request will not be answered any more.
+    /// Marks a request as ended, so that it sends no further reply.
     fn abandon(&mut self, op: &mut super::state::Op) {
         if op.ended {
             return;

@@ -1,12 +1,11 @@
-//! Regions and their dirty bits, and the pass that makes small metadata durable: dirty bits, first versions of map
-//! pages, presence bits, superblocks.
+//! The dirty bitmap (R5, R6), and the metadata pass that makes dirty bits, presence bits, initial map pages and
+//! superblocks durable.
 //!
-//! One pass runs at a time and takes everything that has gathered (group commit), so that many regions cost one
-//! sync:
+//! One pass runs at a time and writes everything that is queued (group commit), so that many regions share one sync:
 //!
 //! ```text
 //! write dirty pages, presence pages, first map pages, superblock copy 0 ─► sync ─► wake
-//!        └─ only with a superblock: write copy 1 ─► sync ─► wake those that wait for it
+//!        └─ only with a superblock: write copy 1 ─► sync ─► wake the superblock's waiters
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,25 +21,25 @@ use super::interface::{DiskData, DiskError, DiskIo, FaultReason, FileKind, Outpu
 use super::layout::{BITMAP_BITS, BITMAP_WORDS, Layout, MAP_REGIONS, MapPage, PAGE, PageKind};
 use super::state::{Body, ById, Changing, Io, Op, ReplicaCore};
 
-/// Regions that are marked ahead of a sequential stream (R5), so that it waits for a sync once in that many MiB.
+/// Regions marked dirty ahead of a sequential stream (R5), so that the stream waits for one sync per this many MiB.
 const MARK_AHEAD: u64 = 8;
-/// Sequential streams that are told apart.
+/// The number of sequential streams that are tracked.
 const STREAMS: usize = 8;
 
-/// What is known of each region.
+/// Per-region state.
 #[derive(Debug)]
 pub(super) struct Regions {
     /// Replicas may differ here.
     pub(super) dirty: BitSet,
-    /// The dirty bit is known to be on the disk: the region may be changed (R5).
+    /// The dirty bit is known to be durable, so the region may be changed (R5).
     pub(super) durable: BitSet,
-    /// Was dirty when the process started, or is damaged, and has not been equalised since.
+    /// The region was dirty at start-up or is damaged, and has not been equalised since.
     pub(super) suspect: BitSet,
-    /// By map page: it has been written, so its absence is a loss.
+    /// Indexed by map page: the page has been written, so a missing page is a lost one.
     pub(super) present: BitSet,
-    /// Regions that have changed, or are changing, under the current attach, and have not been cleaned since.
+    /// Regions with completed or in-flight changes under the current attach, since their dirty bit was last cleared.
     changes: ById<u32, Change>,
-    /// Where recent writes ended, oldest first from `next_stream`.
+    /// End blocks of recent writes, as a ring whose oldest entry is at `next_stream`.
     streams: [u64; STREAMS],
     next_stream: usize,
 }
@@ -48,7 +47,7 @@ pub(super) struct Regions {
 /// When a region last changed (R6).
 #[derive(Clone, Copy, Debug, Default)]
 struct Change {
-    /// The newest flush that had begun when the last change was complete.
+    /// The newest flush that had started when the last change completed.
     flush: FlushNo,
     in_flight: u32,
 }
@@ -70,9 +69,9 @@ impl Regions {
         self.changes.entry(region).or_default().in_flight += 1;
     }
 
-    /// `begun` is the newest flush that has begun.
+    /// `begun` is the newest flush that has started.
     pub(super) fn end_change(&mut self, region: u32, changed: bool, begun: FlushNo) {
-        let change = self.changes.get_mut(&region).expect("a change that ends has begun");
+        let change = self.changes.get_mut(&region).expect("the change was registered");
         change.in_flight = change.in_flight.checked_sub(1).expect("changes are counted");
         if changed {
             change.flush = begun;
@@ -88,7 +87,7 @@ impl Regions {
             || self.changes.get(&region).is_none_or(|c| c.in_flight == 0 && c.flush < flush)
     }
 
-    /// The region is clean: no flush is asked for any more to say so.
+    /// Drops the change record of a region that has become clean.
     fn forget_change(&mut self, region: u32) {
         if self.changes.get(&region).is_some_and(|change| change.in_flight == 0) {
             self.changes.remove(&region);
@@ -103,7 +102,7 @@ impl Regions {
         self.changes.clear();
     }
 
-    /// Notes where a write begins and ends; tells whether it goes on where another one ended.
+    /// Records a write's range, and returns whether the write continues an earlier one.
     pub(super) fn follow_stream(&mut self, block: BlockIndex, end: u64) -> bool {
         if let Some(stream) = self.streams.iter_mut().find(|s| **s == block.0) {
             *stream = end;
@@ -115,7 +114,7 @@ impl Regions {
     }
 }
 
-/// The passes: what gathers for the next, and the running one.
+/// The running metadata pass, and the work queued for the next.
 #[derive(Debug, Default)]
 pub(super) struct MetaPasses {
     dirty_pages: BTreeSet<u64>,
@@ -137,20 +136,20 @@ impl MetaPasses {
     pub(super) fn rewrite_dirty(&mut self, page: u64) {
         self.dirty_pages.insert(page);
     }
-    /// Somebody waits for a pass, and none runs.
+    /// Whether a pass has waiters and none is running.
     pub(super) fn can_start(&self) -> bool {
         self.running.is_none() && !(self.waiters.is_empty() && self.superblock_waiters.is_empty())
     }
 }
 
-/// Who waits for a pass.
+/// What waits for a metadata pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Waiter {
-    /// A request whose regions are to be durably dirty, or whose metadata is to be durable.
+    /// A request that needs its regions' dirty bits, or other metadata, to be durable.
     Op(u64),
-    /// A bad map page, whose regions are to be durably dirty before it is used.
+    /// A damaged map page, whose regions must be durably dirty before it is used.
     Page(u64),
-    /// The attach that is being taken.
+    /// The pending attach.
     Attach(AttachId),
     /// The running flush pass, for its presence bits.
     Flush,
@@ -176,15 +175,15 @@ enum Stage {
 struct Pass {
     stage: Stage,
     writing: u32,
-    /// What the dirty pages say on the disk once this pass is durable.
+    /// The contents of the dirty pages that this pass writes.
     dirty: BTreeMap<u64, Vec<u64>>,
     init: BTreeSet<u64>,
-    /// Dirty pages that found no space.
+    /// Dirty pages whose write failed for lack of space.
     failed_dirty: BTreeSet<u64>,
-    /// It writes presence pages.
+    /// The pass writes presence pages.
     presence: bool,
     failed_presence: bool,
-    /// Something found no space.
+    /// At least one write failed for lack of space.
     no_space: bool,
     superblock: Option<Bytes>,
     waiters: Vec<Waiter>,
@@ -192,7 +191,7 @@ struct Pass {
 }
 
 impl Pass {
-    /// Whether the region, and its map page, will be as needed when this pass is durable.
+    /// Whether the region will be durably dirty, and have a map page, when this pass completes.
     fn covers(&self, region: u64, regions: &Regions) -> bool {
         let (page, bit) = (region / BITMAP_BITS, region % BITMAP_BITS);
         let marks = || self.dirty.get(&page).is_some_and(|w| w[(bit / 64) as usize] & (1 << (bit % 64)) != 0);
@@ -204,13 +203,13 @@ impl Pass {
 }
 
 impl ReplicaCore {
-    /// Whether the region's dirty bit is durable and its map page written: it may change (R5).
+    /// Whether the region may change, which needs a durable dirty bit and a map page (R5).
     fn may_change(&self, region: u64) -> bool {
         self.regions.durable.get(region) && self.regions.present.get(region / MAP_REGIONS)
     }
 
-    /// Whether all these regions may change. If not, `waiter` is woken when they may, or when they can't; `ahead`
-    /// marks more behind the last one.
+    /// Returns whether all these regions may change. Otherwise `waiter` is woken when the pass that marks them has
+    /// succeeded or failed. `ahead` also marks the regions that follow.
     pub(super) fn may_change_or_wait(
         &mut self,
         regions: impl Iterator<Item = u64>,
@@ -250,7 +249,7 @@ impl ReplicaCore {
         false
     }
 
-    /// The next pass makes the region dirty, and gives it a map page.
+    /// Queues the region's dirty bit and, if needed, its initial map page.
     fn mark(&mut self, region: u64) {
         self.regions.dirty.set(region);
         if !self.regions.durable.get(region) {
@@ -263,12 +262,12 @@ impl ReplicaCore {
         }
     }
 
-    /// Regions whose part of a map page is damaged are dirty and suspect (R10).
-    pub(super) fn distrust(&mut self, regions: impl Iterator<Item = u64>) {
+    /// Makes regions with a damaged block map dirty and suspect (R10).
+    pub(super) fn mark_suspect(&mut self, regions: impl Iterator<Item = u64>) {
         for region in regions {
             self.attach.accounted = false;
             if self.attach.current.is_some() {
-                self.attach.distrusted = true;
+                self.attach.newly_suspect = true;
                 self.attach.found_bad.insert(region);
             }
             self.regions.dirty.set(region);
@@ -279,19 +278,19 @@ impl ReplicaCore {
         }
     }
 
-    /// The next pass stores the superblock as it now is, in both copies.
+    /// Queues a write of both superblock copies.
     pub(super) fn store_superblock(&mut self, waiter: Waiter) {
         self.passes.superblock = true;
         self.passes.superblock_waiters.push(waiter);
     }
 
-    /// The running flush needs the presence bits; tells whether any are still to become durable.
+    /// Returns whether any presence bits are not durable yet. If so, the running flush is woken when they are.
     pub(super) fn store_presence(&mut self) -> bool {
         if !self.passes.presence_pages.is_empty() {
             self.passes.waiters.push(Waiter::Flush);
             return true;
         }
-        // Those that the running pass writes are not durable yet either.
+        // The bits that the running pass writes are not durable yet either.
         match &mut self.passes.running {
             Some(pass) if pass.presence && matches!(pass.stage, Stage::Pages | Stage::PagesSync) => {
                 pass.waiters.push(Waiter::Flush);
@@ -301,7 +300,7 @@ impl ReplicaCore {
         }
     }
 
-    /// The pages of the dirty bitmap that are to be written, as they now are: what they say, and their bytes.
+    /// Takes the queued dirty-bitmap pages, as (index, words, encoded bytes).
     pub(super) fn take_dirty_pages(&mut self) -> Vec<(u64, Vec<u64>, Bytes)> {
         let pages = std::mem::take(&mut self.passes.dirty_pages);
         let encode = |page| {
@@ -372,8 +371,8 @@ impl ReplicaCore {
         pass.no_space |= result == Err(DiskError::NoSpace);
         match (result, write) {
             (Ok(_), _) => {}
-            // A page without space keeps what it said, or is torn and then counts as all dirty: what the disk says
-            // is known, and nothing else has changed.
+            // After ENOSPC the page is either unchanged, or torn and therefore all dirty. Both states are safe, so the
+            // replica need not fault.
             (Err(DiskError::NoSpace), PassWrite::Dirty(page)) => {
                 pass.dirty.remove(&page);
                 pass.failed_dirty.insert(page);
@@ -428,7 +427,7 @@ impl ReplicaCore {
 
     fn pages_durable(&mut self, pass: &mut Pass, out: &mut Vec<Output>) {
         for (page, words) in &pass.dirty {
-            // A region that a clean has cleared meanwhile, and that has not become dirty again, stays clear.
+            // A region whose bit was cleared during the pass, and not set again, stays clear.
             self.regions.durable.add_common(*page as usize * BITMAP_WORDS, words, &self.regions.dirty);
         }
         for page in std::mem::take(&mut pass.init) {
@@ -464,7 +463,7 @@ impl ReplicaCore {
                 let failed = |region: &u32| pass.failed_dirty.contains(&(u64::from(*region) / BITMAP_BITS));
                 let all_failed = op.kind == Kind::MarkAllDirty && !pass.failed_dirty.is_empty();
                 if all_failed || cleaned.iter().any(failed) {
-                    // The disk still says dirty, perhaps: so does the memory.
+                    // The disk may still have the bits set, so set them in memory again.
                     for region in cleaned.clone() {
                         self.regions.dirty.set(region.into());
                     }
@@ -476,7 +475,7 @@ impl ReplicaCore {
         }
     }
 
-    /// The regions that must be durably dirty before the request goes on.
+    /// The regions that must be durably dirty before the request resumes.
     fn waits_for(&self, op: &Op) -> Vec<u64> {
         match &op.changing {
             Changing::Nothing => Vec::new(),
@@ -504,8 +503,8 @@ impl ReplicaCore {
         })
     }
 
-    /// The entries whose region has not changed since their flush, which has ended under this attach (R6).
-    fn settled<'a>(&'a self, entries: &'a [CleanEntry]) -> impl Iterator<Item = u32> + 'a {
+    /// The regions whose named flush has completed under this attach, and that have not changed since it started (R6).
+    fn eligible<'a>(&'a self, entries: &'a [CleanEntry]) -> impl Iterator<Item = u32> + 'a {
         entries
             .iter()
             .filter(|e| u64::from(e.region.0) < self.layout.regions)
@@ -518,8 +517,9 @@ impl ReplicaCore {
         if clean < self.superblock.set.clean {
             return self.fail(op, Code::Invalid, 0, out);
         }
-        let mut cleaned: Vec<u32> = self.settled(entries).collect();
-        // What is suspect was found so since it was settled, by a bad map page, and the owner does not know (R10).
+        let mut cleaned: Vec<u32> = self.eligible(entries).collect();
+        // A region that is suspect here had its map page damaged after it was reconciled. The gateway does not know
+        // that yet, so the bit stays set (R10).
         cleaned
             .retain(|region| !self.regions.suspect.get((*region).into()) && self.regions.dirty.clear((*region).into()));
         for region in &cleaned {
@@ -529,20 +529,20 @@ impl ReplicaCore {
             self.passes.dirty_pages.insert(u64::from(*region) / BITMAP_BITS);
         }
         self.superblock.set.clean = clean;
-        self.no_longer_rebuilt();
+        self.update_rebuilt();
         op.body = Body::Meta { cleaned };
         self.ops.insert(id, op);
         self.store_superblock(Waiter::Op(id));
     }
 
-    /// Regions that were equalised and flushed are suspect no more; what was written since does not make them so.
+    /// Clears the suspect flag of regions that were equalised and flushed. Later writes do not make a region suspect.
     pub(super) fn settle(&mut self, entries: &[CleanEntry]) {
         let known = |e: &&CleanEntry| u64::from(e.region.0) < self.layout.regions && e.flush <= self.flush.completed;
-        let settled: Vec<u32> = entries.iter().filter(known).map(|e| e.region.0).collect();
-        for region in settled {
+        let eligible: Vec<u32> = entries.iter().filter(known).map(|e| e.region.0).collect();
+        for region in eligible {
             self.regions.suspect.clear(region.into());
         }
-        self.find_whole();
+        self.update_intact();
     }
 
     pub(super) fn mark_all_dirty(&mut self, id: u64, op: Op) {
@@ -557,26 +557,26 @@ impl ReplicaCore {
         if set.version < known.version || set.members.len() > MAX_REPLICAS {
             return self.fail(op, Code::Invalid, 0, out);
         }
-        // The clean number only says how much this replica has been told to clean, so it never falls.
+        // The clear number records the last dirty-bitmap clear that this replica received, so it never decreases.
         let clean = set.clean.max(known.clean);
         self.superblock.set = SetView { clean, ..set };
         self.superblock.kept_epoch = self.superblock.epoch;
-        self.attach.distrusted &= self.regions.suspect.ones() > 0;
-        let unseen = self.attach.distrusted && !mutant::is(Mutant::AccountedUnseen);
-        (self.attach.told, self.attach.accounted) = (true, accounted && !unseen);
-        self.no_longer_rebuilt();
+        self.attach.newly_suspect &= self.regions.suspect.ones() > 0;
+        let unreported = self.attach.newly_suspect && !mutant::is(Mutant::AccountedUnseen);
+        (self.attach.set_stored, self.attach.accounted) = (true, accounted && !unreported);
+        self.update_rebuilt();
         self.ops.insert(id, op);
         self.store_superblock(Waiter::Op(id));
     }
 
-    /// A rebuilt replica is an ordinary one again once a committed set counts it in and nothing in it is suspect.
-    fn no_longer_rebuilt(&mut self) {
+    /// Clears the `rebuilt` flag once a committed in-sync set includes the replica and no region is suspect.
+    fn update_rebuilt(&mut self) {
         if self.regions.suspect.ones() == 0 && self.superblock.set.members.contains(&self.config.ids.replica) {
             self.superblock.rebuilt = false;
         }
     }
 
-    /// Whether a region has an allocated block, or may have.
+    /// Whether a region may have an allocated block.
     fn map_region_in_use(&self, region: u64) -> bool {
         let page = region / MAP_REGIONS;
         self.regions.present.get(page)
@@ -584,7 +584,7 @@ impl ReplicaCore {
     }
 }
 
-/// Runs of consecutive numbers among ascending ones, as (first, count).
+/// Groups ascending numbers into consecutive runs of (first, count).
 pub(super) fn runs(numbers: impl Iterator<Item = u64>) -> Vec<(u64, u64)> {
     let mut runs: Vec<(u64, u64)> = Vec::new();
     for n in numbers {
@@ -596,7 +596,7 @@ pub(super) fn runs(numbers: impl Iterator<Item = u64>) -> Vec<(u64, u64)> {
     runs
 }
 
-/// The regions that `count` blocks from `block` lie in, first and last.
+/// The first and last region of a block range.
 pub(super) fn regions_of(block: BlockIndex, count: u64) -> (u32, u32) {
     let (first, last) = (block.0 / REGION_BLOCKS, (block.0 + count - 1) / REGION_BLOCKS);
     (first as u32, last as u32)

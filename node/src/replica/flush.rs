@@ -1,17 +1,17 @@
-//! Making answered writes durable (R9). One pass runs at a time; what comes meanwhile shares the next one.
+//! Flush passes, which make acknowledged writes durable (R9). One pass runs at a time, and requests that arrive
+//! meanwhile share the next.
 //!
 //! ```text
 //! sync data ──► write map pages ──► sync meta ──► answer
 //! new presence bits, by a metadata pass ──────────┘
 //! ```
 //!
-//! Everything that had been answered when a pass begins is on its way: data writes have ended, and their sums stand
-//! in map pages, which are written as they are at that moment. A page that allocates blocks is written only after
-//! their data is durable (R10): otherwise a crash could leave the allocation without the data, and bytes that lay
-//! there before would be taken for the block's. Where nothing was allocated, data and map pages go out together.
+//! A pass covers every write acknowledged before it starts: the data write has completed, and the pass takes a snapshot
+//! of the map pages with its checksums. Pages that allocate blocks are written only after the data is durable (R10). A
+//! crash could otherwise leave the allocation without the data, and expose the block's earlier contents. If nothing was
+//! allocated, the data sync and the map writes run concurrently.
 //!
-//! A pass without requests brings allocations to the disk for the sake of the memory, or of the allocation journal, or
-//! because the process ends: see `map` and `journal`.
+//! A pass may also run without a request, to free map cache or journal pages or to shut down. See `map` and `journal`.
 
 use bytes::Bytes;
 use proto::frame::{Code, Kind, Reply};
@@ -21,29 +21,29 @@ use proto::mutant::{self, Mutant};
 use super::interface::{DiskData, DiskError, DiskIo, FaultReason, FileKind, Output};
 use super::state::{Body, Io, Op, ReplicaCore};
 
-/// Flushes, and writes that are durable before they are answered.
+/// The state of flushes and FUA writes.
 #[derive(Debug)]
 pub(super) struct FlushState {
-    /// The newest flush of the current attach that has begun.
+    /// The current attach's highest flush number that has started.
     pub(super) begun: FlushNo,
-    /// The newest one that has ended.
+    /// The highest flush number that has completed.
     pub(super) completed: FlushNo,
-    /// The newest one that waits for the next pass; 0: none.
+    /// The highest flush number that waits for the next pass, or 0.
     next: FlushNo,
     pending: Vec<u64>,
-    /// The memory, or the journal, is full of allocations, or the process is about to end.
+    /// A pass is needed even without a request, for example because allocations fill the map cache or the journal.
     pub(super) wanted: bool,
     /// Blocks were released since the last pass began; see `release`.
     pub(super) released: bool,
     running: Option<FlushPass>,
-    /// Something has been written to the data file since it was last synced, as far as is known.
+    /// The data file may have unsynced writes.
     pub(super) data_written: bool,
     /// Map pages have been written since the meta file was last synced.
     pub(super) meta_written: bool,
 }
 
 impl Default for FlushState {
-    /// What an earlier process wrote, and the system has not yet brought to the disk, is to be synced too.
+    /// Both files start as unsynced, because an earlier process may have left writes in the page cache.
     fn default() -> Self {
         Self {
             begun: FlushNo(0),
@@ -62,14 +62,14 @@ impl Default for FlushState {
 #[derive(Debug)]
 struct FlushPass {
     number: FlushNo,
-    /// Journal pages below this one are covered.
+    /// The pass covers the journal pages below this number.
     journal: u64,
     requests: Vec<u64>,
-    /// Map pages as they were when the pass began, not written yet: first, count, bytes.
+    /// Snapshots of map pages that are not submitted yet, as (first page, count, bytes).
     held: Vec<(u64, u64, Bytes)>,
-    /// They allocate blocks.
+    /// The held pages allocate blocks, so the data sync must complete first.
     data_first: bool,
-    /// They release blocks, which older journal records may name.
+    /// The pass covers released blocks, which older journal records may name.
     released: bool,
     /// Writes of map pages in flight.
     writing: u32,
@@ -89,13 +89,13 @@ impl FlushState {
     pub(super) fn is_running(&self) -> bool {
         self.running.is_some()
     }
-    /// A pass runs, or is to.
+    /// Whether a pass is running or needed.
     pub(super) fn is_due(&self) -> bool {
         self.running.is_some() || self.wanted || !self.pending.is_empty()
     }
-    /// Begins to count for a new attach.
+    /// Resets the flush numbers for a new attach.
     pub(super) fn restart(&mut self) {
-        assert!(self.running.is_none(), "a flush of an older attach runs");
+        assert!(self.running.is_none(), "a flush of an older attach is still running");
         self.pending.clear();
         (self.begun, self.completed, self.next) = (FlushNo(0), FlushNo(0), FlushNo(0));
     }
@@ -116,14 +116,15 @@ impl ReplicaCore {
         self.ops.insert(id, op);
     }
 
-    /// A write that must be durable before it is answered, and whose data has been written.
+    /// Queues a completed write that must be durable before it is acknowledged.
     pub(super) fn flush_write(&mut self, id: u64, op: Op) {
         self.flush.pending.push(id);
         self.ops.insert(id, op);
     }
 
     pub(super) fn start_flush_pass(&mut self, out: &mut Vec<Output>) {
-        // Pages that are being written back would be written twice at a time; no more of that begins meanwhile.
+        // Wait for write-backs, or a page could have two concurrent writes. No new write-back starts while a flush is
+        // due.
         if self.flush.running.is_some() || !self.flush.is_due() || self.map.writing_back > 0 {
             return;
         }
@@ -152,7 +153,7 @@ impl ReplicaCore {
         self.continue_flush(out);
     }
 
-    /// A write of this pass's map pages has ended.
+    /// Handles the completion of one of this pass's map writes.
     pub(super) fn flush_map_written(&mut self, out: &mut Vec<Output>) {
         let pass = self.flush.running.as_mut().expect("the pass of this write");
         pass.writing -= 1;
@@ -183,8 +184,8 @@ impl ReplicaCore {
     fn continue_flush(&mut self, out: &mut Vec<Output>) {
         let old_contents = self.has_old_contents();
         let Some(pass) = &mut self.flush.running else { return };
-        // Layout 4 does not sweep. A page that allocates blocks without its presence bit would be ignored after a power cut,
-        // and would bring those blocks back if the presence page were lost later.
+        // Layout 4 does not sweep. A page that allocates blocks without its presence bit would be ignored after a power
+        // cut, and would bring those blocks back if the presence page were lost later.
         let may_allocate = pass.data_synced && (pass.presence_stored || !old_contents);
         if !pass.data_first || may_allocate || mutant::is(Mutant::AllocatedAhead) {
             let held = std::mem::take(&mut pass.held);
@@ -213,14 +214,15 @@ impl ReplicaCore {
                 release.flushed();
                 self.ready.push_back(id);
             } else if let Some(op) = self.ops.remove(&id) {
-                let done = if op.kind == Kind::Flush { self.flush_answer() } else { Reply::Done(op.kind) };
+                let done = if op.kind == Kind::Flush { self.flush_reply() } else { Reply::Done(op.kind) };
                 self.finish(op, done, out);
             }
         }
     }
 
-    /// The answer to a flush names the first regions in a row that went bad; the owner flushes again to hear of others.
-    fn flush_answer(&mut self) -> Reply {
+    /// A flush reply reports the first run of newly damaged regions. The gateway flushes again to learn of further
+    /// runs.
+    fn flush_reply(&mut self) -> Reply {
         let found = &mut self.attach.found_bad;
         let Some(first) = found.first().copied().filter(|_| !mutant::is(Mutant::BadMapUntold)) else {
             return Reply::Done(Kind::Flush);

@@ -1,4 +1,4 @@
-//! What goes into the core and what comes out of it.
+//! The core's inputs, outputs and errors.
 
 use std::fmt;
 
@@ -6,19 +6,19 @@ use bytes::Bytes;
 use proto::frame::{Code, CopyTarget, Reply, Request};
 use proto::id::{AttachId, BlockIndex, ClusterId, Epoch, Incarnation, MirrorId, RegionIndex, ReplicaId, VolumeId};
 
-/// One connection of the replica protocol, numbered by the driver; a number is never used twice in a process.
+/// A connection of the replica protocol. The driver assigns the number, which is unique within the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnId(pub u64);
 
-/// One disk operation of one core; never used twice by it.
+/// A disk operation. The number is unique within its core.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OpId(pub u64);
 
-/// One copy message on its way to a peer; never used twice by a core.
+/// A copy message in flight to a peer. The number is unique within its core.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CopyToken(pub u64);
 
-/// Whose replica this is. Stored in the superblock; a file of another's is refused.
+/// A replica's identity. The superblock stores it, and opening refuses files with a different identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicaIds {
     pub cluster: ClusterId,
@@ -34,28 +34,28 @@ impl fmt::Display for ReplicaIds {
     }
 }
 
-/// What a core is told of its replica when it is made.
+/// The parameters of a core.
 #[derive(Clone, Copy, Debug)]
 pub struct Config {
-    /// Whose replica it should be.
+    /// The identity that the replica must have.
     pub ids: ReplicaIds,
-    /// Its size in blocks; at least one, at most [`proto::limits::MAX_MIRROR_SIZE`] bytes.
+    /// Size in blocks: at least one block, and at most [`proto::limits::MAX_MIRROR_SIZE`] bytes.
     pub blocks: u64,
-    /// The process's random number (R1).
+    /// A random number that identifies this process (R1).
     pub incarnation: Incarnation,
-    /// The era of the page cache: as long as it is the same, the cache has what earlier processes wrote. Another one
-    /// after every boot, every fault, and every opening that failed on the disk. Zeroes: not known, and no allocation
-    /// is journaled; see `journal`.
+    /// The page-cache generation. While it is unchanged, the page cache holds everything that earlier processes wrote.
+    /// It changes after a boot, a fault, or an open that failed on the disk. All zeroes means unknown, and disables the
+    /// allocation journal.
     pub era: [u8; 16],
-    /// Pages of the block map that are kept in memory; modified and used pages may exceed it by what the requests
-    /// in flight need. See [`super::ReplicaCore::set_cache_limit`].
+    /// Limit on cached block-map pages. Modified and pinned pages may exceed it by what the requests in flight need.
+    /// See [`super::ReplicaCore::set_cache_limit`].
     pub map_cache_pages: usize,
 }
 
-/// What [`super::ReplicaCore::create`] makes.
+/// The initial state for [`super::ReplicaCore::create`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Create {
-    /// A replica that its volume is created with: every block unallocated, every region clean.
+    /// A replica of a new volume: every block unallocated, every region clean.
     Clean,
     /// A replica that is added later: every block unallocated, every region dirty (R7).
     AllDirty,
@@ -63,8 +63,8 @@ pub enum Create {
     /// and unreadable until it is equalised (R10). Layout 4 keeps its presence bitmap and block map instead, because
     /// only they tell its data from old contents.
     Rebuilt,
-    /// New metadata for a replica that has lost its data too: every region dirty and suspect, every block
-    /// unallocated. Like `Rebuilt`, it says so to whoever attaches.
+    /// New metadata for a replica that has also lost its data: every region dirty and suspect, every block unallocated.
+    /// As with `Rebuilt`, the attach reply reports the loss.
     Lost,
 }
 
@@ -80,7 +80,7 @@ pub struct FileLengths {
 pub enum FileKind {
     /// Block *n* at *n* × 4096, nothing else.
     Data,
-    /// Superblocks, allocation journal and bitmaps, and the block map, which stores may keep elsewhere; see [`super`].
+    /// Superblocks, allocation journal, bitmaps and block map. A store may keep the block map elsewhere; see [`super`].
     Meta,
 }
 
@@ -95,30 +95,31 @@ impl fmt::Display for FileKind {
 
 /// One disk operation. Offsets and lengths are multiples of 4096 and inside the file.
 ///
-/// Operations run concurrently and end in any order; the core orders what must be ordered by waiting. Writes and
-/// punches are volatile until a [`DiskIo::Sync`] of their file that was issued after they had ended has ended.
+/// Operations run concurrently and complete in any order, so the core enforces an order by waiting. A write or punch is
+/// durable only after a [`DiskIo::Sync`] of its file that was submitted after it completed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DiskIo {
-    /// Reads exactly `len` bytes; answered with [`DiskData::Read`]. Fewer bytes are an error.
+    /// Reads exactly `len` bytes and returns [`DiskData::Read`]. A short read is an error.
     Read { file: FileKind, offset: u64, len: u32 },
     /// Writes all of `bytes`.
     Write { file: FileKind, offset: u64, bytes: Bytes },
     /// Frees a range of the data file. In layout 3 it then reads as zeroes; in layout 4 it may hold anything.
     Punch { offset: u64, len: u64 },
-    /// Makes everything that had been written to the file durable; of the meta file the block map only with `map`.
+    /// Makes all completed writes to the file durable. For the meta file, this includes the block map only if `map` is
+    /// set.
     Sync { file: FileKind, map: bool },
 }
 
-/// What a disk operation brings back.
+/// The result of a successful disk operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DiskData {
     /// Write, punch and sync.
     None,
-    /// The bytes that a read asked for.
+    /// The bytes of a read.
     Read(Vec<u8>),
 }
 
-/// Why a disk operation failed. The driver has logged the system's own error.
+/// Why a disk operation failed. The driver logs the underlying OS error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum DiskError {
     #[error("no space left under the replica")]
@@ -127,7 +128,7 @@ pub enum DiskError {
     Io,
 }
 
-/// Why a copy message was not taken.
+/// Why a copy message failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CopyError {
     #[error("the peer could not be reached, or did not answer in time")]
@@ -136,47 +137,47 @@ pub enum CopyError {
     Refused(Code),
 }
 
-/// What happens to a core.
+/// An event for the core.
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// A frame's request. [`Request::Hello`] never comes here.
+    /// A request from a frame. The driver handles [`Request::Hello`] itself.
     Request { conn: ConnId, channel: u32, tag: u64, attach: AttachId, request: Request },
-    /// Any frame came in on this connection, a ping for example: its attach lives on.
+    /// A frame, such as a ping, arrived on this connection. This keeps the connection's attach alive.
     Heard { conn: ConnId },
-    /// The connection is gone. Nothing that is answered to it later arrives anywhere.
+    /// The connection has closed. Later replies to it are dropped.
     ConnectionLost { conn: ConnId },
-    /// A disk operation has ended.
+    /// A disk operation has completed.
     DiskDone { op: OpId, result: Result<DiskData, DiskError> },
     /// A peer has answered, or could not be reached.
     CopySent { token: CopyToken, result: Result<(), CopyError> },
-    /// Time has passed; wanted a few times a second.
+    /// A timer tick, expected a few times a second.
     Tick,
-    /// The process is about to end in order: what only its memory knows goes to the disk.
+    /// The process is shutting down cleanly, so state that exists only in memory must be flushed.
     Ending,
 }
 
-/// What a core wants done.
+/// An action for the driver.
 #[derive(Clone, Debug)]
 pub enum Output {
-    /// Answers a request, on the connection it came on if that still stands.
+    /// Sends a reply on the request's connection, if that is still open.
     Reply { conn: ConnId, channel: u32, tag: u64, attach: AttachId, reply: Reply },
-    /// Starts a disk operation; its end comes back as [`Input::DiskDone`], also after a fault.
+    /// Submits a disk operation. The driver must report [`Input::DiskDone`], even after a fault.
     Disk { op: OpId, io: DiskIo },
-    /// Sends `request`, a [`Request::CopyWrite`], to the peer under `to.attach`; the answer comes back as
+    /// Sends `request`, a [`Request::CopyWrite`], to the peer under `to.attach`. The driver reports the result as
     /// [`Input::CopySent`].
     SendCopy { to: CopyTarget, token: CopyToken, request: Request },
-    /// The peer broke a limit (R11): the connection is closed and reported lost.
+    /// The peer exceeded a limit (R11). The driver closes the connection and reports it as lost.
     CloseConnection { conn: ConnId, reason: CloseReason },
-    /// The replica is open (after `open` or `create`) and may be sent requests.
+    /// Opening or creation has completed, and the replica accepts requests.
     Opened(OpenReport),
-    /// The replica could not be opened; the core is of no further use.
+    /// The replica could not be opened. The driver discards the core.
     OpenFailed(OpenError),
-    /// The replica no longer knows what it holds and refuses everything. Once every disk operation has ended, the
-    /// driver drops the page cache and opens a new core.
+    /// The disk's contents are no longer known, so the replica refuses all requests. Once every disk operation has
+    /// completed, the driver drops the page cache and opens a new core.
     Faulted(FaultReason),
-    /// What is in the page cache must not be counted on by a later process: its [`Config::era`] ends.
+    /// A later process must not rely on the page cache. The driver starts a new generation ([`Config::era`]).
     EraOver,
-    /// For the log and the counters.
+    /// An event for the log and the counters.
     Notice(Notice),
 }
 
@@ -187,7 +188,7 @@ pub enum CloseReason {
     TooManyRequests { limit: usize },
 }
 
-/// What opening found, beyond success.
+/// The findings of a successful open.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OpenReport {
     /// The epoch in the superblock.
@@ -196,11 +197,11 @@ pub struct OpenReport {
     pub repaired_superblock: Option<u8>,
     /// Pages of the dirty bitmap and of the presence bitmap that failed their checksum.
     pub bad_bitmap_pages: u32,
-    /// Dirty regions, all of them suspect.
+    /// The number of dirty regions. All of them are suspect.
     pub dirty: u64,
-    /// The metadata was made anew over lost metadata.
+    /// The metadata was recreated after a loss.
     pub rebuilt: bool,
-    /// Blocks that a killed process had written and only the allocation journal knew of; they are unverified now.
+    /// The number of blocks that were recovered from the allocation journal after a kill. They are now unverified.
     pub journal_blocks: u64,
 }
 
@@ -209,7 +210,7 @@ pub struct OpenReport {
 pub enum OpenError {
     #[error("{file} is {found} bytes, expected {expected}: truncated")]
     Truncated { file: FileKind, found: u64, expected: u64 },
-    /// `empty`: both are zeroes, as after a creation that was cut short.
+    /// `empty` means that both copies are all zeroes, as after an interrupted creation.
     #[error("meta file: both superblock copies are bad")]
     NoSuperblock { empty: bool },
     #[error("meta file belongs to {found}, expected {expected}")]
@@ -222,7 +223,7 @@ pub enum OpenError {
     Disk { file: FileKind, error: DiskError },
 }
 
-/// Why a replica that was open refuses everything.
+/// Why an open replica faulted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FaultReason {
     #[error("sync of the {0} failed")]
@@ -236,34 +237,34 @@ pub enum FaultReason {
 /// Why an attach ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AttachEnd {
-    /// A newer one came (R1).
+    /// A newer attach arrived (R1).
     Superseded(AttachId),
-    /// Its connection was lost.
+    /// The attach's connection closed.
     ConnectionLost,
-    /// Nothing was heard for the lease time.
+    /// No frame arrived for one lease period.
     LeaseOver,
-    /// The gateway ended it.
+    /// The gateway detached.
     Detached,
 }
 
-/// Something an operator or a counter wants to know.
+/// An event to log or count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Notice {
-    /// An attach was taken.
+    /// An attach became current.
     Attached(AttachId),
-    /// An attach has ended; its I/O may still be draining.
+    /// An attach has ended. Its I/O may still be draining.
     AttachEnded { attach: AttachId, why: AttachEnd },
-    /// A region's part of the block map failed its checksum, or is missing: the region is dirty and suspect, its blocks
-    /// unverified (R10).
+    /// A region's part of the block map is missing or failed its checksum. The region is now dirty and suspect, and its
+    /// blocks are unverified (R10).
     BadMap { region: RegionIndex },
-    /// A block's bytes do not match its sum (R10).
+    /// A block does not match its checksum (R10).
     ChecksumMismatch { block: BlockIndex },
-    /// The disk could not read from this block on.
+    /// A read starting at this block failed.
     ReadFailed { block: BlockIndex },
-    /// The disk refused a write of data.
+    /// A data write failed.
     WriteFailed { block: BlockIndex, error: DiskError },
-    /// Space could not be freed; the blocks read as zeroes all the same.
+    /// Space could not be freed. The blocks still read as zeroes.
     PunchFailed { block: BlockIndex },
-    /// A copy ended early.
+    /// A copy to a peer failed.
     CopyFailed { block: BlockIndex, error: CopyError },
 }

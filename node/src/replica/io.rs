@@ -1,4 +1,4 @@
-//! Reads, writes and zeroes.
+//! Reads and writes, and zeroing in layout 3.
 
 use bytes::Bytes;
 use proto::frame::{Code, Reply, block_sum, zero_block_sum};
@@ -9,21 +9,21 @@ use proto::mutant::{self, Mutant};
 use super::dirty_log::{Waiter, regions_of, runs};
 use super::interface::{DiskData, DiskError, DiskIo, FaultReason, FileKind, Notice, Output};
 use super::layout::{MAP_BLOCKS, MAP_REGIONS};
-use super::map::{Snapshot, place};
+use super::map::{Snapshot, locate};
 use super::release::ReleaseOp;
 use super::state::{Body, Changing, Io, Op, ReplicaCore};
 
-/// What unallocated blocks read as.
+/// The contents of unallocated blocks.
 static ZEROES: [u8; MAX_REQUEST_BLOCKS as usize * BLOCK_SIZE as usize] =
     [0; MAX_REQUEST_BLOCKS as usize * BLOCK_SIZE as usize];
-/// Bytes that one punch frees at most, so that a large discard is no single long disk operation.
+/// Most blocks in one punch, so that a large discard does not become one long disk operation.
 pub(super) const MAX_PUNCH_BLOCKS: u64 = (64 << 20) / BLOCK_SIZE;
 
 #[derive(Debug)]
 pub(super) struct ReadOp {
     block: BlockIndex,
     count: u32,
-    /// What the map said when the disk was asked.
+    /// The map entries at the time the read was submitted.
     map: Option<Snapshot>,
 }
 
@@ -33,9 +33,9 @@ pub(super) struct WriteOp {
     fua: bool,
     sums: Vec<u32>,
     data: Bytes,
-    /// It goes on where another write ended.
+    /// The write continues an earlier one.
     sequential: bool,
-    /// The disk refused it. Blocks that held nothing are being punched, in these runs.
+    /// The write failed with this code. The listed runs of unallocated blocks are being punched.
     failed: Option<(Code, Vec<(u64, u64)>)>,
 }
 
@@ -44,21 +44,21 @@ pub(super) struct ZeroOp {
     block: BlockIndex,
     count: u32,
     fua: bool,
-    /// The regions that have something to zero are known, and counted as changing.
+    /// The affected regions have been determined and registered as changing.
     begun: bool,
-    /// How many blocks have been dealt with in the map.
+    /// The number of blocks already processed in the map.
     done: u64,
-    /// Blocks that are to be punched, from and up to.
+    /// The range waiting to be punched, as start and end.
     punch: (u64, u64),
-    /// Those that have been given to the disk; among them, by their numbers, the writes of zeroes in place of punches.
+    /// The submitted ranges, indexed by piece number. A range whose punch fails is overwritten with zeroes instead.
     punched: Vec<(u64, u64)>,
-    /// What could not be punched could not be overwritten with zeroes either.
+    /// Set if a range could be neither punched nor overwritten with zeroes.
     failed: Option<Code>,
-    /// Blocks that were disowned, ascending: where they cannot be zeroed they are again.
-    disowned: Vec<u64>,
+    /// Blocks that were marked bad, in ascending order. They are marked bad again if zeroing them fails.
+    marked_bad: Vec<u64>,
 }
 
-/// Marks a write of zeroes among a zero request's disk operations; others are its punches.
+/// Tags the piece number of a write of zeroes, to distinguish it from a punch.
 const ZERO_WRITE: u32 = 1 << 31;
 
 impl ReadOp {
@@ -78,12 +78,12 @@ impl WriteOp {
 
 impl ZeroOp {
     pub(super) fn new(block: BlockIndex, count: u32, fua: bool) -> Self {
-        let (punched, disowned) = (Vec::new(), Vec::new());
-        Self { block, count, fua, begun: false, done: 0, punch: (0, 0), punched, failed: None, disowned }
+        let (punched, marked_bad) = (Vec::new(), Vec::new());
+        Self { block, count, fua, begun: false, done: 0, punch: (0, 0), punched, failed: None, marked_bad }
     }
 }
 
-/// Notes that these blocks are to be punched; tells how many disk operations that takes.
+/// Records a range to punch, and returns the number of disk operations that it needs.
 fn begin_punch(zero: &mut ZeroOp, from: u64, to: u64) -> u32 {
     if from < to {
         zero.punched.push((from, to));
@@ -146,13 +146,13 @@ impl ReplicaCore {
         let mut bytes = match result {
             Ok(DiskData::Read(bytes)) => bytes,
             other => {
-                assert!(other.is_err(), "a read that brings nothing");
+                assert!(other.is_err(), "a successful read returned no data");
                 out.push(Output::Notice(Notice::ReadFailed { block }));
                 return self.fail(op, Code::ReadFailed, block.0, out);
             }
         };
-        assert_eq!(bytes.len() as u64, u64::from(read.count) * BLOCK_SIZE, "the disk read another length");
-        let mut map = read.map.take().expect("taken before the disk was asked");
+        assert_eq!(bytes.len() as u64, u64::from(read.count) * BLOCK_SIZE, "the disk returned the wrong length");
+        let mut map = read.map.take().expect("snapshot taken before the read");
         for (i, bytes) in bytes.chunks_exact_mut(BLOCK_SIZE as usize).enumerate() {
             if !map.allocated(i) {
                 bytes.fill(0);
@@ -194,8 +194,8 @@ impl ReplicaCore {
         let write = body!(op, Write);
         let (block, count) = (write.block, write.count());
         let (first, last) = regions_of(block, count);
-        // R5: durably dirty before anything changes. The map pages come meanwhile.
-        let pages = (place(block.0).0, place(block.0 + count - 1).0);
+        // The regions must be durably dirty before the write (R5). The map pages load concurrently.
+        let pages = (locate(block.0).0, locate(block.0 + count - 1).0);
         if !self.may_change_or_wait(u64::from(first)..=u64::from(last), write.sequential, Waiter::Op(id)) {
             for page in (pages.0..=pages.1).filter(|page| self.regions.present.get(*page)).collect::<Vec<_>>() {
                 self.load_map(page, out);
@@ -236,7 +236,7 @@ impl ReplicaCore {
         if let Err(error) = result {
             out.push(Output::Notice(Notice::WriteFailed { block, error }));
             let code = if error == DiskError::NoSpace { Code::NoSpace } else { Code::WriteFailed };
-            // Part of it may be there. Blocks that held nothing must stay that way on the disk too (see `map`).
+            // The write may have partly succeeded. Unallocated blocks must stay empty on disk too (see `map`).
             let map = self.snapshot(block, write.count());
             let held_nothing = (0..write.count()).filter(|i| !map.allocated(*i as usize));
             let pieces = runs(held_nothing.map(|i| block.0 + i));
@@ -255,7 +255,7 @@ impl ReplicaCore {
         let mut fresh = Vec::new();
         let mut at = 0;
         while at < write.sums.len() {
-            let (page, i) = place(block.0 + at as u64);
+            let (page, i) = locate(block.0 + at as u64);
             let n = (write.sums.len() - at).min(MAP_BLOCKS as usize - i);
             if self.map.set_sums(page, i, &write.sums[at..at + n], &mut fresh) {
                 (write.fua, self.flush.wanted) = (true, true);
@@ -269,11 +269,11 @@ impl ReplicaCore {
         self.journal(id, op, fresh);
     }
 
-    /// A write's data is on the disk, and so is what a killed process would leave of its allocations.
+    /// Continues a write whose data and journal records have been written.
     pub(super) fn written(&mut self, id: u64, mut op: Op, out: &mut Vec<Output>) {
         let write = body!(op, Write);
         if write.fua && !op.ended && !mutant::is(Mutant::FuaIgnored) {
-            // The change is complete; what is left is an ordinary flush.
+            // The change is complete, and only an ordinary flush remains.
             self.end_changes(&mut op);
             return self.flush_write(id, op);
         }
@@ -287,7 +287,7 @@ impl ReplicaCore {
         let (code, block) = (*code, write.block);
         if failed {
             let (first, count) = pieces[piece as usize];
-            for (page, at) in (first..first + count).map(place) {
+            for (page, at) in (first..first + count).map(locate) {
                 self.map.modify(page).distrust(at);
             }
         }
@@ -303,7 +303,7 @@ impl ReplicaCore {
         if !self.in_range(zero.block, zero.count.into()) || zero.count > MAX_DISCARD_BLOCKS {
             return self.fail(op, Code::Invalid, 0, out);
         }
-        // Where there is no map page nothing is allocated, and nothing changes.
+        // A region without a map page has no allocated blocks, so it does not change.
         let (first, last) = regions_of(zero.block, zero.count.into());
         let regions: Vec<u32> =
             (first..=last).filter(|r| self.regions.present.get(u64::from(*r) / MAP_REGIONS)).collect();
@@ -318,7 +318,7 @@ impl ReplicaCore {
 
     pub(super) fn advance_zero(&mut self, id: u64, mut op: Op, out: &mut Vec<Output>) {
         let Changing::List(regions) = &op.changing else {
-            // It only waits for its flush.
+            // The request is only waiting for its flush.
             self.ops.insert(id, op);
             return;
         };
@@ -338,29 +338,30 @@ impl ReplicaCore {
         let begun = zero.punched.len();
         while zero.done < u64::from(zero.count) {
             let block = zero.block.0 + zero.done;
-            let (page, at) = place(block);
+            let (page, at) = locate(block);
             let n = (u64::from(zero.count) - zero.done).min(MAP_BLOCKS - at as u64);
             let counted = regions.binary_search_by(|r| (*r / MAP_REGIONS).cmp(&page)).is_ok();
             if !counted {
-                // It had no map page when this began, so it holds nothing that is to be zeroed.
+                // The page did not exist when the request started, so it has nothing to zero.
                 zero.done += n;
                 continue;
             }
             if !self.map_or_wait(BlockIndex(block), n, id, out) {
-                // Whatever comes meanwhile, what the map has for zeroes is on its way to be freed.
+                // Submit the punch before waiting, so that blocks cleared in the map are freed whatever happens
+                // meanwhile.
                 let (from, to) = std::mem::take(&mut zero.punch);
                 op.ios += begin_punch(zero, from, to);
                 return self.punch_begun(id, op, begun, out);
             }
             let map = self.map.get(page).expect("the map page is in memory");
             if (at..at + n as usize).any(|i| map.is_allocated(i)) {
-                let known = zero.disowned.len();
-                let disowned = (at..at + n as usize).filter(|i| map.is_disowned(*i));
-                zero.disowned.extend(disowned.map(|i| page * MAP_BLOCKS + i as u64));
-                if zero.disowned.len() > known {
+                let known = zero.marked_bad.len();
+                let marked_bad = (at..at + n as usize).filter(|i| map.is_disowned(*i));
+                zero.marked_bad.extend(marked_bad.map(|i| page * MAP_BLOCKS + i as u64));
+                if zero.marked_bad.len() > known {
                     (zero.fua, self.flush.wanted) = (true, true);
                 }
-                // From here on the blocks read as zeroes; the punch only frees their space.
+                // The blocks read as zeroes from now on. The punch only frees their space.
                 let map = self.map.modify(page);
                 (at..at + n as usize).for_each(|i| map.clear(i));
                 op.touched = true;
@@ -383,7 +384,7 @@ impl ReplicaCore {
         }
     }
 
-    /// Gives the punches that were begun, from number `begun` on, to the disk.
+    /// Submits the recorded punches, starting at index `begun`.
     fn punch_begun(&mut self, id: u64, mut op: Op, begun: usize, out: &mut Vec<Output>) {
         let punches = body!(op, Zero).punched[begun..].to_vec();
         self.ops.insert(id, op);
@@ -415,20 +416,20 @@ impl ReplicaCore {
                 zero.failed.get_or_insert(code);
                 let (from, to) = zero.punched[(piece & !ZERO_WRITE) as usize];
                 out.push(Output::Notice(Notice::WriteFailed { block: BlockIndex(from), error }));
-                // The map has the blocks for zeroes already.
-                if (from..to).map(place).any(|(page, _)| self.map.get(page).is_none()) {
-                    // Perhaps on the disk, too: whoever opens the replica again frees what is left, or takes it for bad.
+                // The map already shows the blocks as unallocated.
+                if (from..to).map(locate).any(|(page, _)| self.map.get(page).is_none()) {
+                    // The map on disk may do so too. The next open punches what is left, or marks it unverified.
                     self.ops.insert(id, op);
                     return self.fault(FaultReason::NotZeroed(error), out);
                 }
                 for block in from..to {
-                    let (page, at) = place(block);
+                    let (page, at) = locate(block);
                     let map = self.map.modify(page);
-                    if zero.disowned.binary_search(&block).is_ok() { map.disown(at) } else { map.distrust(at) }
+                    if zero.marked_bad.binary_search(&block).is_ok() { map.disown(at) } else { map.distrust(at) }
                 }
             }
             Err(_) => {
-                // The space stays taken. The old bytes must go all the same (see `map`).
+                // The space stays in use, but the old data must still be erased (see `map`).
                 let (from, to) = zero.punched[piece as usize];
                 out.push(Output::Notice(Notice::PunchFailed { block: BlockIndex(from) }));
                 for from in (from..to).step_by(MAX_REQUEST_BLOCKS as usize) {
@@ -460,7 +461,7 @@ impl ReplicaCore {
             let block = zero.block.0;
             return self.fail(op, code, block, out);
         }
-        // Also where nothing was in use any more: what freed it may not be durable.
+        // Flush even if no block was allocated, because the request that freed them may not be durable yet.
         if zero.fua {
             self.end_changes(&mut op);
             return self.flush_write(id, op);

@@ -1,33 +1,41 @@
-//! The allocation journal: what a killed process knew of fresh blocks, and no flush had told the disk yet.
+//! The allocation journal, which lets unflushed allocations survive a killed process.
 //!
-//! A map page that allocates blocks is written only by a flush (R10), so a process that is killed before takes the
-//! allocations with it, although the page cache still holds the data. So a request that allocated blocks is answered
-//! only after a record (first block, count) of them has been written here, after its data; nothing is synced.
-//! Requests that come meanwhile share the next write. A request that allocates nothing has nothing to do with this.
+//! Only a flush writes a map page that allocates blocks (R10). A killed process would therefore lose its allocations,
+//! although the page cache still holds the data. To prevent that, a write that allocates blocks is acknowledged only
+//! after a record (first block, count) has been written to the journal. The record follows the data and is not synced.
+//! Requests that arrive meanwhile share the next journal write. Writes that allocate nothing skip the journal.
 //!
 //! ```text
-//! write data ──► sums in the map ──► allocated blocks? ──► journal page ──► answer (FUA: flush pass)
+//! write data ──► update checksum ──► allocated blocks? ──► journal page ──► answer (FUA: flush pass)
 //!                                        └─ no ─────────────────────────────┘
 //! ```
 //!
-//! Each page tells in which era of the page cache it was written. It is believed in the same one only: after a power
-//! cut the page may be on the disk while the data is not, and a fault, or a sync that fails while the replica is
-//! opened, drops the cache. What it names was written before it was, so in the same era the page cache has that data,
-//! or what came after it: a later write, or the zeroes of a later discard. When the replica is opened, such blocks of dirty regions
-//! that the map has for unallocated become unverified, for equalising to settle, instead of being freed; they are
-//! made durable before their map pages say so (R10).
+//! # Recovery
 //!
-//! The records fill [`JOURNAL_PAGES`] pages in turn, numbered on and on. A flush pass begins a new page, and when it
-//! has ended the older ones may be used again; every page tells the oldest that still counts. Each version of a page
-//! is written beside the one before, so that a torn one takes nothing along that was answered. Where no page is free,
-//! requests wait for a flush pass that is begun for their sake (R11); one is begun when half of them are full. A
-//! record that is older than the last flush does no harm: its blocks are allocated, or hold zeroes.
+//! Each page carries its page-cache generation, and is trusted only within that generation. After a power cut, the page
+//! may be on disk without its data. A fault, or a failed sync during opening, also drops the page cache.
 //!
-//! Together with the page cache the journal keeps everything that was answered, as long as only processes end. Whether
-//! that has been so goes from process to process as a bit of every page, *whole*. Without it the replica opens with
-//! losses, if any region was dirty, and becomes whole again when its last suspect region is settled: from then on it
-//! holds all that the members hold. The next process of this era tells the gateway (`AttachInfo::kept`), which then
-//! treats its restart as none (R8).
+//! Data is written before its record. Within one generation, the page cache therefore holds that data, a later write,
+//! or the zeroes of a later discard. Opening finds the journaled blocks of dirty regions that the map shows as
+//! unallocated. It syncs their data and then marks them unverified (R10), so that they are equalised instead of
+//! punched.
+//!
+//! # Space
+//!
+//! Records fill a ring of [`JOURNAL_PAGES`] pages with increasing page numbers. A flush pass starts a new page, and
+//! frees the older pages when it completes. Every page stores the number of the oldest live page. Successive versions
+//! of a page alternate between two slots, so a torn write loses no acknowledged record.
+//!
+//! The replica starts a flush when half of the pages are full, and requests wait when none is free (R11). A record
+//! older than the last flush is harmless, because its blocks are allocated or hold zeroes.
+//!
+//! # The intact flag
+//!
+//! The journal and the page cache together preserve every acknowledged write across process restarts. A flag in each
+//! page ([`JournalPage::whole`]) tells the next process that nothing has been lost. Without the flag, a replica with
+//! dirty regions may have lost writes. It is intact again once its last suspect region is reconciled, because it then
+//! holds everything that the in-sync replicas hold. The next process of the same generation reports the flag to the
+//! gateway (`AttachInfo::kept`), which then treats the replica as not restarted (R8).
 
 use std::collections::VecDeque;
 
@@ -37,29 +45,29 @@ use super::interface::{DiskData, DiskError, DiskIo, FaultReason, FileKind, Outpu
 use super::layout::{self, JOURNAL_PAGES, JOURNAL_RECORDS, JOURNAL_SLOTS, JournalPage, PAGE};
 use super::state::{Body, Io, Op, ReplicaCore};
 
-/// Newest records that are looked through for a neighbour of a new one.
-const MERGE_LOOK: usize = 16;
+/// How many of the newest records are searched for one that a new record extends.
+const MERGE_WINDOW: usize = 16;
 
-/// Records, and requests that wait for theirs.
+/// The journal's current page, and the requests that wait for a journal write.
 #[derive(Debug)]
 pub(super) struct Journal {
     /// The oldest page whose records no flush has covered.
     oldest: u64,
-    /// The page that is being filled; free only below `oldest + JOURNAL_PAGES`.
+    /// The page being filled. It may be written only while it is below `oldest + JOURNAL_PAGES`.
     current: u64,
-    /// What it holds, and how often it has been written.
+    /// The current page's records. `versions` counts how often that page has been written.
     records: Vec<(u64, u32)>,
     versions: u64,
-    /// Requests whose records are in no page yet.
+    /// Requests whose records are not in a page yet.
     pending: VecDeque<(u64, Vec<(u64, u32)>)>,
     /// Requests whose records are being written.
     writing: Option<Vec<u64>>,
-    /// Whatever this replica ever answered is still there.
-    whole: bool,
-    /// It was when this process opened it.
-    pub(super) opened_whole: bool,
-    /// No page says yet whether it is whole.
-    pub(super) unsaid: bool,
+    /// The replica still holds every write that it has acknowledged.
+    intact: bool,
+    /// The value of `intact` when this process opened the replica.
+    pub(super) opened_intact: bool,
+    /// A page must be written even without new records, to store `intact` or `oldest`.
+    pub(super) needs_write: bool,
     /// Records on the disk may name released blocks, and no page that drops them is being written yet.
     names_released: bool,
 }
@@ -73,9 +81,9 @@ impl Default for Journal {
             versions: 0,
             pending: VecDeque::new(),
             writing: None,
-            whole: false,
-            opened_whole: false,
-            unsaid: true,
+            intact: false,
+            opened_intact: false,
+            needs_write: true,
             names_released: false,
         }
     }
@@ -88,7 +96,8 @@ impl Journal {
         self.versions = 0;
     }
 
-    /// A flush pass begins, which covers all records so far; tells the first page that it does not cover.
+    /// Called when a flush pass starts, which covers all records so far. Returns the first page that the pass does not
+    /// cover.
     pub(super) fn begin_pass(&mut self) -> u64 {
         if !self.records.is_empty() {
             self.begin_page();
@@ -96,14 +105,14 @@ impl Journal {
         self.current
     }
 
-    /// The records of pages below `first` are durable in the map.
+    /// Frees the pages below `first`, whose records are now durable in the map.
     pub(super) fn flushed(&mut self, first: u64) {
         self.oldest = self.oldest.max(first);
     }
 
     /// Asks for a page that tells later processes to ignore the records that a flush has covered.
     pub(super) fn drop_flushed_records(&mut self) {
-        (self.names_released, self.unsaid) = (true, true);
+        (self.names_released, self.needs_write) = (true, true);
     }
 
     /// Whether no write is in flight, and none is needed to drop records of released blocks.
@@ -112,7 +121,7 @@ impl Journal {
     }
 
     fn add(&mut self, block: u64, count: u32) {
-        for (first, n) in self.records.iter_mut().rev().take(MERGE_LOOK) {
+        for (first, n) in self.records.iter_mut().rev().take(MERGE_WINDOW) {
             if *first + u64::from(*n) == block && n.checked_add(count).is_some() {
                 *n += count;
                 return;
@@ -121,16 +130,16 @@ impl Journal {
         self.records.push((block, count));
     }
 
-    /// Takes what an earlier process of this era left, from the slots in order; tells the blocks it names.
+    /// Resumes from the pages that an earlier process of this generation left. Returns their live records.
     pub(super) fn recover(&mut self, pages: &[JournalPage]) -> Vec<(u64, u32)> {
         let Some(newest) = pages.iter().max_by_key(|p| p.number) else { return Vec::new() };
         self.current = newest.number + 1;
-        (self.whole, self.opened_whole, self.unsaid) = (newest.whole, newest.whole, false);
-        let floor = pages.iter().map(|p| p.oldest).max().expect("there is one");
-        let counting: Vec<&JournalPage> = pages.iter().filter(|p| p.number >= floor).collect();
-        // They count until a flush has ended: what the map is told of them is not all durable before.
-        self.oldest = counting.iter().map(|p| p.number).min().unwrap_or(self.current);
-        counting.into_iter().flat_map(|p| p.records.iter().copied()).collect()
+        (self.intact, self.opened_intact, self.needs_write) = (newest.whole, newest.whole, false);
+        let floor = pages.iter().map(|p| p.oldest).max().expect("pages is not empty");
+        let live: Vec<&JournalPage> = pages.iter().filter(|p| p.number >= floor).collect();
+        // The pages stay live until a flush completes, because only then are all their blocks durable in the map.
+        self.oldest = live.iter().map(|p| p.number).min().unwrap_or(self.current);
+        live.into_iter().flat_map(|p| p.records.iter().copied()).collect()
     }
 }
 
@@ -143,15 +152,15 @@ pub(super) fn add_to_runs(runs: &mut Vec<(u64, u32)>, block: u64) {
 }
 
 impl ReplicaCore {
-    /// Whether allocations are journaled at all.
+    /// Whether the journal is enabled. It needs a known page-cache generation.
     pub(super) fn journals(&self) -> bool {
         self.config.era != [0; 16]
     }
 
-    /// The request's blocks have just been allocated; it goes on when a record of them has been written.
+    /// Queues records for the blocks that a request has just allocated. The request resumes when they are written.
     pub(super) fn journal(&mut self, id: u64, mut op: Op, fresh: Vec<(u64, u32)>) {
-        // Counts as a disk operation: no newer attach begins before it has ended, for a later write to the same blocks
-        // allocates nothing and would not wait for it.
+        // The record counts as a disk operation, so a newer attach waits for it. A later write to the same blocks
+        // allocates nothing, and would not wait for the record itself.
         op.ios += 1;
         self.ops.insert(id, op);
         self.journal.pending.push_back((id, fresh));
@@ -162,7 +171,7 @@ impl ReplicaCore {
             return;
         }
         let journal = &mut self.journal;
-        if journal.writing.is_some() || (journal.pending.is_empty() && !journal.unsaid) {
+        if journal.writing.is_some() || (journal.pending.is_empty() && !journal.needs_write) {
             return;
         }
         let mut ids = Vec::new();
@@ -176,7 +185,7 @@ impl ReplicaCore {
             }
             if journal.records.len() + fresh.len() > JOURNAL_RECORDS {
                 if !ids.is_empty() {
-                    // What is new in this page is written first.
+                    // Write this page's new records before starting another page.
                     break;
                 }
                 journal.begin_page();
@@ -187,14 +196,14 @@ impl ReplicaCore {
             fresh.into_iter().for_each(|(block, count)| journal.add(block, count));
         }
         let free = journal.current - journal.oldest < JOURNAL_PAGES;
-        if ids.is_empty() && !(journal.unsaid && free) {
+        if ids.is_empty() && !(journal.needs_write && free) {
             return;
         }
-        (journal.unsaid, journal.names_released) = (false, false);
+        (journal.needs_write, journal.names_released) = (false, false);
         journal.writing = Some(ids);
         let version = journal.versions;
         journal.versions += 1;
-        let (number, oldest, whole) = (journal.current, journal.oldest, journal.whole);
+        let (number, oldest, whole) = (journal.current, journal.oldest, journal.intact);
         let page = JournalPage { number, oldest, whole, records: journal.records.clone() };
         self.write_journal_page(&page, version, Io::Journal, out);
     }
@@ -208,8 +217,8 @@ impl ReplicaCore {
     }
 
     pub(super) fn journal_written(&mut self, result: Result<DiskData, DiskError>, out: &mut Vec<Output>) {
-        let ids = self.journal.writing.take().expect("a journal write that ends has begun");
-        // The pages were written when the replica was made, so space is no reason on most file systems.
+        let ids = self.journal.writing.take().expect("a journal write is in flight");
+        // Creation wrote these pages, so most file systems cannot fail here for lack of space.
         if let Err(error) = result {
             return self.fault(FaultReason::MetaWrite(error), out);
         }
@@ -223,7 +232,7 @@ impl ReplicaCore {
         }
     }
 
-    /// The pages of this era, whatever their age.
+    /// The valid pages of this page-cache generation, including those that are no longer live.
     pub(super) fn decode_journal(&self, bytes: &[u8]) -> Vec<JournalPage> {
         if !self.journals() {
             return Vec::new();
@@ -231,18 +240,18 @@ impl ReplicaCore {
         (0..JOURNAL_SLOTS)
             .zip(bytes.chunks_exact(PAGE as usize))
             .filter_map(|(slot, page)| layout::decode_journal(page, slot, self.config.ids.replica, self.config.era))
-            // Nobody counts so far, and the next one must fit.
+            // A real page number never gets this high, and incrementing it must not overflow.
             .filter(|page| page.number <= u64::MAX / 2)
             .filter(|page| page.number.checked_sub(page.oldest).is_some_and(|n| n < JOURNAL_PAGES))
             .collect()
     }
 
-    /// Nothing is lost, or nothing of it is lacking any more, once no region is suspect.
-    pub(super) fn find_whole(&mut self) {
-        if self.journals() && !self.journal.whole && self.regions.suspect.ones() == 0 {
-            // In a page of its own: two versions of one say the same of this.
+    /// Marks the replica as intact once no region is suspect: it has lost nothing, or every loss has been repaired.
+    pub(super) fn update_intact(&mut self) {
+        if self.journals() && !self.journal.intact && self.regions.suspect.ones() == 0 {
+            // Start a new page, because both versions of a page must agree on the flag.
             self.journal.begin_page();
-            (self.journal.whole, self.journal.unsaid) = (true, true);
+            (self.journal.intact, self.journal.needs_write) = (true, true);
         }
     }
 }

@@ -1,24 +1,8 @@
-//! Where things are in the meta file, and the format of its pages.
+//! Offsets in the meta file, and the page encodings of layout 3. `docs/design/on-disk-format.md` describes the fields.
 //!
-//! ```text
-//!  0  magic "m9pg"
-//!  4  CRC-32 of bytes 8..4096; of a map page, of bytes 8..512
-//!  8  kind      u8   1 dirty bitmap, 2 presence bitmap, 3 block map, 4 allocation journal
-//!  9  zero      7 bytes
-//! 16  index     u64  of the page among those of its kind
-//! 24  zero      8 bytes
-//! 32  replica   16 bytes
-//! 48  zero      16 bytes
-//! 64  bitmap:   4032 bytes, bit 0 of byte 0 first
-//!     map:      3 × (256 allocation bits, 256 bits "unverified"), 3 × CRC-32 of a region's sums, zeroes up to 512,
-//!               3 × 256 sums u32, then zeroes
-//!     journal:  era 16 bytes, page number u64, oldest page that counts u64, number of records u32, whole u32,
-//!               then records: first block u64, count u32; then zeroes
-//! ```
-//!
-//! Of a map page a write that power cuts short leaves some sectors of 512 bytes as they were. What it changes are sums of
-//! dirty regions, and the first sector, which is whole: another region of the page, clean and flushed, has the same bytes
-//! before and after, and is as good as before.
+//! A torn write of a map page leaves some 512-byte sectors unchanged. A write changes only the first sector, which is
+//! atomic, and the checksums of dirty regions. A clean, flushed region of the same page has the same bytes before and
+//! after, so it stays valid.
 
 use bytes::{BufMut, BytesMut};
 use proto::id::ReplicaId;
@@ -37,32 +21,32 @@ pub const MAP_REGIONS: u64 = 3;
 pub const MAP_BLOCKS: u64 = MAP_REGIONS * REGION_BLOCKS;
 /// The version of the two-file layout, in the superblock. See [`super::Format`] for layout 4.
 pub const LAYOUT_VERSION: u32 = 3;
-/// Pages of the allocation journal that may hold records that count, each in two versions.
+/// Most live pages in the allocation journal. Each has two slots.
 pub const JOURNAL_PAGES: u64 = 8;
-/// Pages of the meta file that the allocation journal takes.
+/// Pages of the meta file that the allocation journal occupies.
 pub const JOURNAL_SLOTS: u64 = JOURNAL_PAGES * 2;
 /// Records in a page of the allocation journal.
 pub const JOURNAL_RECORDS: usize = (PAGE as usize - HEADER - JOURNAL_HEADER) / JOURNAL_RECORD_BYTES;
 
-/// Stands for the sum of an unverified block that is not to be taken for right: see [`MapPage::disown`].
-pub(super) const DISOWNED: u32 = u32::MAX;
+/// The checksum value that marks an unverified block as bad. See [`MapPage::disown`].
+pub(super) const BAD_CHECKSUM: u32 = u32::MAX;
 
 const HEADER: usize = 64;
 const JOURNAL_HEADER: usize = 40;
 const JOURNAL_RECORD_BYTES: usize = 12;
 const MAGIC: [u8; 4] = *b"m9pg";
-/// Bytes that a disk writes whole or not at all.
+/// Bytes that a disk writes atomically.
 pub(super) const SECTOR: usize = 512;
 const MAP_BITS_BYTES: usize = 2 * REGION_BLOCKS as usize / 8;
 const MAP_SUMS_BYTES: usize = REGION_BLOCKS as usize * 4;
-/// Where the sums' checksums are in a map page.
+/// Offset, in a map page, of the per-region checksums of the block checksums.
 pub(super) const MAP_CRCS: usize = HEADER + MAP_REGIONS as usize * MAP_BITS_BYTES;
 
 const _: () = assert!(MAP_CRCS + MAP_REGIONS as usize * 4 <= SECTOR && MAP_SUMS_BYTES.is_multiple_of(SECTOR));
 const _: () = assert!(SECTOR + MAP_REGIONS as usize * MAP_SUMS_BYTES <= PAGE as usize);
 const _: () = assert!(PAGE == BLOCK_SIZE);
 
-/// What a page holds.
+/// The type of a metadata page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum PageKind {
@@ -72,7 +56,7 @@ pub enum PageKind {
     Journal = 4,
 }
 
-/// Where things are in the meta file of a replica of a given size.
+/// The offsets in the meta file for a replica of a given size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {
     pub blocks: u64,
@@ -126,69 +110,69 @@ impl Layout {
     }
 }
 
-/// What is known of the blocks of one map page.
+/// The state and checksum of each block of one map page.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MapPage {
-    /// CRC-32 of each block; meaningful where it is allocated and verified, or says [`DISOWNED`] where it is not
-    /// verified.
+    /// The CRC-32 of each allocated, verified block. An unverified block that is marked bad has `u32::MAX`.
     pub sums: [u32; MAP_BLOCKS as usize],
     /// The block has data; otherwise it reads as zeroes.
     pub allocated: [u64; MAP_BLOCKS as usize / 64],
-    /// The block's sum and allocation were lost: it can't be read until it is equalised (R10).
+    /// The block's checksum is unknown, so reads fail until it is equalised (R10).
     pub unverified: [u64; MAP_BLOCKS as usize / 64],
-    /// The block is unallocated and was zeroed on purpose, as opposed to never written. Reserved for snapshots: only layout
-    /// 4 stores it, and no request sets it yet.
+    /// The block is unallocated and was explicitly zeroed, as opposed to never written. Reserved for snapshots: only
+    /// layout 4 stores it, and no request sets it yet.
     pub explicit_zero: [u64; MAP_BLOCKS as usize / 64],
 }
 
 impl MapPage {
-    /// Nothing allocated, all known.
+    /// A page with every block unallocated.
     pub fn empty() -> Box<Self> {
         Box::new(Self { sums: [0; _], allocated: [0; _], unverified: [0; _], explicit_zero: [0; _] })
     }
-    /// Nothing known.
+    /// A page with every block unverified.
     pub fn unverified() -> Box<Self> {
         Box::new(Self { sums: [0; _], allocated: [u64::MAX; _], unverified: [u64::MAX; _], explicit_zero: [0; _] })
     }
-    /// Whether block `i` of the page has data, or isn't known.
+    /// Whether block `i` of the page is allocated. Unverified blocks count as allocated.
     pub fn is_allocated(&self, i: usize) -> bool {
         bit(&self.allocated, i)
     }
-    /// Whether block `i` of the page can't be trusted.
+    /// Whether the checksum of block `i` is unknown.
     pub fn is_unverified(&self, i: usize) -> bool {
         bit(&self.unverified, i)
     }
-    /// Block `i` holds data with this sum.
+    /// Allocates block `i` with this checksum.
     pub fn set(&mut self, i: usize, sum: u32) {
         self.sums[i] = sum;
         self.explicit_zero[i / 64] &= !(1 << (i % 64));
         self.allocated[i / 64] |= 1 << (i % 64);
         self.unverified[i / 64] &= !(1 << (i % 64));
     }
-    /// Block `i` reads as zeroes.
+    /// Deallocates block `i`, so that it reads as zeroes.
     pub fn clear(&mut self, i: usize) {
         self.sums[i] = 0;
         self.explicit_zero[i / 64] &= !(1 << (i % 64));
         self.allocated[i / 64] &= !(1 << (i % 64));
         self.unverified[i / 64] &= !(1 << (i % 64));
     }
-    /// Block `i` can't be trusted.
+    /// Marks block `i` as unverified.
     pub fn distrust(&mut self, i: usize) {
         self.explicit_zero[i / 64] &= !(1 << (i % 64));
         self.allocated[i / 64] |= 1 << (i % 64);
         self.unverified[i / 64] |= 1 << (i % 64);
     }
-    /// Block `i` can't be trusted, and what it holds must not be taken for right later: it is older than what others
-    /// held.
+    /// Marks block `i` as bad. It is unverified, and its contents must never be accepted, for example because they are
+    /// older than another replica's.
     pub fn disown(&mut self, i: usize) {
         self.distrust(i);
-        self.sums[i] = DISOWNED;
+        self.sums[i] = BAD_CHECKSUM;
     }
-    /// Whether block `i` was disowned, and has not been written since. A journal page may still name it from before, so
-    /// that none tells anything of such a block, and what is written there would go with this process: it is flushed
-    /// before it is answered.
+    /// Whether block `i` was marked bad and has not been written since.
+    ///
+    /// An older journal record may still name such a block, so the journal cannot show that it was rewritten. A write
+    /// to it is therefore flushed before it is acknowledged.
     pub fn is_disowned(&self, i: usize) -> bool {
-        self.is_unverified(i) && self.sums[i] == DISOWNED
+        self.is_unverified(i) && self.sums[i] == BAD_CHECKSUM
     }
     /// Whether any block of region `r` (0, 1 or 2) of the page is allocated.
     pub fn region_in_use(&self, r: usize) -> bool {
@@ -235,7 +219,7 @@ pub fn encode_map(out: &mut BytesMut, index: u64, replica: ReplicaId, map: &MapP
     sign(page, SECTOR);
 }
 
-/// Makes a region of a map page bad, as it was when the page was read.
+/// Invalidates a region of an encoded map page, to preserve damage that was found when the page was read.
 pub(super) fn keep_bad(page: &mut [u8], region: usize) {
     let crc = !crc32fast::hash(&page[sums_of(region)]);
     page[crc_of(region)].copy_from_slice(&crc.to_le_bytes());
@@ -257,7 +241,7 @@ fn sums_of(region: usize) -> std::ops::Range<usize> {
     at..at + MAP_SUMS_BYTES
 }
 
-/// Appends a page, whose payload is zeroes before it is filled.
+/// Appends a page. `payload` fills in a zeroed buffer.
 fn encode(out: &mut BytesMut, kind: PageKind, index: u64, replica: ReplicaId, payload: impl FnOnce(&mut [u8])) {
     let start = out.len();
     header(out, kind, index, replica);
@@ -280,13 +264,13 @@ fn header(out: &mut BytesMut, kind: PageKind, index: u64, replica: ReplicaId) {
     assert_eq!(out.len() - start, HEADER);
 }
 
-/// The checksum of what is before `end`.
+/// Stores the page's checksum, which covers the bytes up to `end`.
 pub(super) fn sign(page: &mut [u8], end: usize) {
     let crc = crc32fast::hash(&page[8..end]);
     page[4..8].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// Whether a page is the right one, and intact as far as its checksum goes.
+/// Whether a page has the expected kind, index and owner, and a valid checksum.
 pub(super) fn is_intact(page: &[u8], kind: PageKind, index: u64, replica: ReplicaId) -> bool {
     let end = if kind == PageKind::Map { SECTOR } else { PAGE as usize };
     page.len() == PAGE as usize
@@ -297,12 +281,12 @@ pub(super) fn is_intact(page: &[u8], kind: PageKind, index: u64, replica: Replic
         && page[32..48] == replica.to_bytes()
 }
 
-/// The payload of a page, if it is the right one and intact.
+/// The payload of a page, if the page is intact.
 fn payload(page: &[u8], kind: PageKind, index: u64, replica: ReplicaId) -> Option<&[u8]> {
     is_intact(page, kind, index, replica).then(|| &page[HEADER..])
 }
 
-/// The words of a bitmap page; `None`: it is bad.
+/// The words of a bitmap page, or `None` if it is damaged.
 pub fn decode_bitmap(
     page: &[u8],
     kind: PageKind,
@@ -313,7 +297,7 @@ pub fn decode_bitmap(
     Some(payload.as_chunks::<8>().0.iter().map(|b| u64::from_le_bytes(*b)))
 }
 
-/// A map page, and which of its regions are bad: their blocks are unverified.
+/// Decodes a map page, and tells which of its regions are damaged. Their blocks are unverified.
 pub fn decode_map(page: &[u8], index: u64, replica: ReplicaId) -> (Box<MapPage>, [bool; MAP_REGIONS as usize]) {
     let mut map = MapPage::unverified();
     let mut bad = [true; _];
@@ -344,11 +328,11 @@ pub fn decode_map(page: &[u8], index: u64, replica: ReplicaId) -> (Box<MapPage>,
 /// A page of the allocation journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JournalPage {
-    /// Pages are numbered on and on.
+    /// Increases with each new page, and never wraps.
     pub number: u64,
-    /// Older pages than this one no longer count.
+    /// The oldest live page. Records in older pages are ignored.
     pub oldest: u64,
-    /// Whatever its writer had answered was still there.
+    /// The replica still held every write that it had acknowledged.
     pub whole: bool,
     /// First block and count.
     pub records: Vec<(u64, u32)>,
@@ -369,7 +353,7 @@ pub fn encode_journal(out: &mut BytesMut, slot: u64, replica: ReplicaId, era: [u
     });
 }
 
-/// A journal page of this era; `None`: it is bad, or of another one.
+/// Decodes a journal page. Returns `None` if it is damaged or from another page-cache generation.
 pub fn decode_journal(page: &[u8], slot: u64, replica: ReplicaId, era: [u8; 16]) -> Option<JournalPage> {
     let payload = payload(page, PageKind::Journal, slot, replica)?;
     let (header, records) = payload.split_at(JOURNAL_HEADER);

@@ -1,21 +1,22 @@
-//! Which blocks are allocated, and their sums (R10): the pages of the block map that are in memory.
+//! The cache of block-map pages, which record each block's allocation and checksum (R10).
 //!
 //! ```text
 //! absent ──► loading ──► ready ──► (written back if modified) ──► absent
 //!               │ │  ▲
-//!               │ └──┴─ sweeping: left-over bytes of unallocated blocks are freed
-//!               └─ bad, or unreadable for [`READ_AGAIN_MS`] ──► marking: its regions become durably dirty ──► ready, every block unverified
+//!               │ └──┴─ sweeping: unallocated blocks are punched
+//!               └─ damaged or unreadable ──► marking: its regions become durably dirty ──► ready
 //! ```
 //!
-//! A page that allocates blocks is written only by a flush, after their data; when such pages fill the memory, a
-//! flush is begun for their sake, and above [`SLACK`] more requests wait for their pages.
+//! Only a flush writes a page that allocates blocks, and only after their data is durable. When such pages fill the
+//! cache, the replica starts a flush itself. Once the cache exceeds its limit by [`SLACK`] pages, requests wait.
 //!
-//! A power cut can leave bytes in a block that the map has for unallocated: a write whose allocation was lost, a punch
-//! that was lost. They must never come back (R10), not even when the map page is lost later and the block's bytes
-//! are all there is. So where regions were dirty when the process started, unallocated blocks are punched before
-//! their map page is used; the flush that R8 asks for before such a region is served makes that durable. What
-//! can't be punched is unverified, never zeroes. What a killed process had written is told from them by the `journal`.
-//! Layout 4 does not sweep: it never trusts the bytes of a block whose allocation is unknown (see `format`).
+//! A power cut can leave data in an unallocated block, by losing either the allocation or a punch. That data must never
+//! reappear (R10), even if the map page is lost later and only the block's bytes remain. Layout 3 therefore *sweeps*
+//! the regions that were dirty at start-up: it punches their unallocated blocks before it uses their map page. The
+//! flush that R8 requires before such a region is served makes the punches durable. A block that cannot be punched
+//! becomes unverified, never zero. The `journal` exempts blocks that a killed process had written.
+//!
+//! Layout 4 does not sweep, because it never trusts a block whose allocation is unknown (see `format`).
 
 use std::collections::BTreeSet;
 
@@ -29,24 +30,25 @@ use super::bitset::BitSet;
 use super::dirty_log::{Waiter, runs};
 use super::interface::{DiskData, DiskError, DiskIo, FaultReason, FileKind, Notice, Output};
 use super::journal::add_to_runs;
-use super::layout::{DISOWNED, MAP_BLOCKS, MAP_REGIONS, MapPage, PAGE};
+use super::layout::{BAD_CHECKSUM, MAP_BLOCKS, MAP_REGIONS, MapPage, PAGE};
 use super::phase::Phase;
 use super::state::{ById, Io, ReplicaCore};
 
-/// Pages that stay in memory when a replica has had nothing to do for [`IDLE_MS`].
+/// Pages that stay cached when a replica has been idle for [`IDLE_MS`].
 const IDLE_PAGES: usize = 64;
-/// After this time without a request a replica gives memory back.
+/// Time without a request after which the cache shrinks.
 const IDLE_MS: u64 = 10_000;
-/// Pages above the limit at which loading waits: more than all requests in flight can hold in memory.
+/// Pages above the limit at which loading waits. It exceeds what all requests in flight can pin.
 const SLACK: usize = 1024;
-/// A page that can't be read is read again for so long: one that counts as bad has lost its sums.
-const READ_AGAIN_MS: u64 = 2_000;
-/// After that in vain pages are read again only once, for so long: requests would be given up that need many.
-const GIVEN_UP_MS: u64 = 60_000;
-/// Map pages in one disk write.
+/// How long a failed page read is retried. Declaring the page lost discards its checksums.
+const READ_RETRY_MS: u64 = 2_000;
+/// For this long after retries have timed out, a page gets only one retry. A request that needs many pages would
+/// otherwise time out.
+const SINGLE_RETRY_MS: u64 = 60_000;
+/// Most map pages in one disk write.
 const MAX_WRITE_PAGES: u64 = 64;
 
-/// The pages in memory, with a clock hand that looks for one to drop.
+/// The cached pages, with clock eviction.
 #[derive(Debug)]
 pub(super) struct MapCache {
     slots: Vec<Slot>,
@@ -54,19 +56,19 @@ pub(super) struct MapCache {
     index: ById<u64, u32>,
     hand: usize,
     limit: usize,
-    /// Pages have come, or may go now: there may be too many.
-    crowded: bool,
-    /// Above so many pages no more are loaded.
+    /// Pages were added or became evictable, so eviction should run.
+    needs_eviction: bool,
+    /// No page is loaded while the cache holds this many.
     hard_limit: usize,
-    /// Requests that wait for room.
+    /// Requests that wait for room in the cache.
     stalled: Vec<u64>,
-    /// Pages that could not be read, and since when, to be tried again.
+    /// Pages whose read is to be retried, with the time of the first failure.
     unread: Vec<(u64, u64)>,
-    /// When a page was last given up that stayed unreadable.
-    gave_up: Option<u64>,
+    /// When the retries for a page last timed out.
+    timed_out_at: Option<u64>,
     /// Pages that differ from the disk.
     modified: BTreeSet<u64>,
-    /// Writes of single pages in flight, outside of flushes.
+    /// Single-page write-backs in flight, outside flushes.
     pub(super) writing_back: u32,
     /// Pages with a region that was dirty when the process started, and that have not been swept since.
     pub(super) unswept: BitSet,
@@ -76,15 +78,15 @@ pub(super) struct MapCache {
 struct Slot {
     page: u64,
     state: SlotState,
-    /// Requests that wait for the page; on a page that is ready, requests that wait for its neighbour.
+    /// Requests that wait for this page or, if it is ready, for an adjacent one.
     waiters: Vec<u64>,
-    /// Requests that will change the page when their data is on the disk.
+    /// Number of requests that will modify the page when their data write completes.
     pins: u32,
     modified: bool,
-    /// It allocates blocks whose data may not be durable yet.
+    /// The page allocates blocks whose data may not be durable yet.
     allocates: bool,
     writing: bool,
-    /// Used since the hand passed.
+    /// Accessed since the clock hand last passed.
     used: bool,
 }
 
@@ -92,9 +94,9 @@ struct Slot {
 enum SlotState {
     Absent,
     Loading,
-    /// Bad as far as these regions go, which are being marked.
+    /// The listed regions are damaged, and their dirty bits are being made durable.
     Marking(Box<MapPage>, Vec<u64>),
-    /// Unallocated blocks are being punched; so many punches have not ended.
+    /// Unallocated blocks are being punched. The number counts the punches in flight.
     Sweeping(Box<MapPage>, u32),
     Ready(Box<MapPage>),
 }
@@ -107,11 +109,11 @@ impl MapCache {
             index: ById::default(),
             hand: 0,
             limit,
-            crowded: false,
+            needs_eviction: false,
             hard_limit: limit + SLACK,
             stalled: Vec::new(),
             unread: Vec::new(),
-            gave_up: None,
+            timed_out_at: None,
             modified: BTreeSet::new(),
             writing_back: 0,
             unswept: BitSet::new(pages),
@@ -121,14 +123,14 @@ impl MapCache {
     pub(super) fn set_limit(&mut self, pages: usize) {
         self.limit = pages;
         self.hard_limit = self.limit + SLACK;
-        self.crowded = true;
+        self.needs_eviction = true;
     }
 
     fn slot(&mut self, page: u64) -> Option<&mut Slot> {
         self.index.get(&page).map(|i| &mut self.slots[*i as usize])
     }
 
-    /// The page, if it is in memory.
+    /// The page, if it is cached and ready.
     pub(super) fn get(&self, page: u64) -> Option<&MapPage> {
         match &self.slots[*self.index.get(&page)? as usize].state {
             SlotState::Ready(map) => Some(map),
@@ -157,7 +159,7 @@ impl MapCache {
                 (self.slots.len() - 1) as u32
             }
         };
-        self.crowded = true;
+        self.needs_eviction = true;
         assert!(self.index.insert(page, i).is_none(), "map page {page} twice in memory");
     }
 
@@ -180,7 +182,7 @@ impl MapCache {
         slot.pins = slot.pins.checked_sub(1).expect("pins are counted");
     }
 
-    /// The page, to be changed.
+    /// Marks the page as modified and returns it.
     pub(super) fn modify(&mut self, page: u64) -> &mut MapPage {
         let i = self.index[&page] as usize;
         let slot = &mut self.slots[i];
@@ -194,21 +196,21 @@ impl MapCache {
         }
     }
 
-    /// Data has been written to these blocks of the page: they have these sums.
-    /// Those that this allocates are added to `fresh`. Tells whether any was disowned.
+    /// Records the checksums of written blocks, and adds newly allocated blocks to `fresh`. Returns whether any of the
+    /// blocks was marked bad.
     pub(super) fn set_sums(&mut self, page: u64, at: usize, sums: &[u32], fresh: &mut Vec<(u64, u32)>) -> bool {
         let map = self.modify(page);
-        let (mut allocates, mut disowned) = (false, false);
+        let (mut allocates, mut marked_bad) = (false, false);
         for (i, sum) in (at..).zip(sums) {
             if !map.is_allocated(i) || map.is_unverified(i) {
                 allocates = true;
-                disowned |= map.is_disowned(i);
+                marked_bad |= map.is_disowned(i);
                 add_to_runs(fresh, page * MAP_BLOCKS + i as u64);
             }
             map.set(i, *sum);
         }
         self.slot(page).expect("modified above").allocates |= allocates;
-        disowned
+        marked_bad
     }
 
     #[cfg(test)]
@@ -222,7 +224,7 @@ impl MapCache {
     }
 }
 
-/// What the map says of up to 256 blocks.
+/// A copy of the map entries of up to 256 blocks.
 #[derive(Clone, Debug)]
 pub(super) struct Snapshot {
     pub(super) sums: Vec<u32>,
@@ -237,26 +239,26 @@ impl Snapshot {
     pub(super) fn unverified(&self, i: usize) -> bool {
         self.unverified[i / 64] & (1 << (i % 64)) != 0
     }
-    /// What is known of an allocated block's sum.
+    /// The stored checksum of an allocated block, unless it was lost.
     pub(super) fn sum(&self, i: usize) -> KnownSum {
         if self.unverified(i) { KnownSum::Lost } else { KnownSum::Is(self.sums[i]) }
     }
     /// See [`MapPage::is_disowned`].
-    pub(super) fn disowned(&self, i: usize) -> bool {
-        self.unverified(i) && self.sums[i] == DISOWNED
+    pub(super) fn marked_bad(&self, i: usize) -> bool {
+        self.unverified(i) && self.sums[i] == BAD_CHECKSUM
     }
 }
 
-/// The map page of a block, and the block's place in it.
-pub(super) fn place(block: u64) -> (u64, usize) {
+/// The map page of a block, and the block's index within it.
+pub(super) fn locate(block: u64) -> (u64, usize) {
     (block / MAP_BLOCKS, (block % MAP_BLOCKS) as usize)
 }
 
 impl ReplicaCore {
-    /// Whether the map pages of these blocks are in memory, where they exist. If not, they are loaded and request
-    /// `id` goes on when one of them has come.
+    /// Returns whether all existing map pages of these blocks are ready. Otherwise it loads them, and request `id`
+    /// resumes when the first missing page is ready.
     pub(super) fn map_or_wait(&mut self, block: BlockIndex, count: u64, id: u64, out: &mut Vec<Output>) -> bool {
-        let (first, last) = (place(block.0).0, place(block.0 + count - 1).0);
+        let (first, last) = (locate(block.0).0, locate(block.0 + count - 1).0);
         let mut waiting = false;
         for page in first..=last {
             if !self.regions.present.get(page) {
@@ -275,14 +277,14 @@ impl ReplicaCore {
             }
         }
         if first < last {
-            self.keep_neighbours(first, last, id, waiting);
+            self.hold_neighbours(first, last, id, waiting);
         }
         !waiting
     }
 
-    /// While a request waits for one of its pages, the others stay in memory, or two requests could take each
-    /// other's pages away for ever.
-    fn keep_neighbours(&mut self, first: u64, last: u64, id: u64, waiting: bool) {
+    /// Keeps a request's other pages cached while it waits for one. Two requests could otherwise evict each other's
+    /// pages forever.
+    fn hold_neighbours(&mut self, first: u64, last: u64, id: u64, waiting: bool) {
         for page in first..=last {
             let Some(slot) = self.map.slot(page).filter(|s| matches!(s.state, SlotState::Ready(_))) else { continue };
             slot.waiters.retain(|known| *known != id);
@@ -292,13 +294,13 @@ impl ReplicaCore {
         }
     }
 
-    /// Begins to load a page that isn't in memory. False: there is no room.
+    /// Starts loading a page unless it is cached. Returns false if the cache has no room.
     pub(super) fn load_map(&mut self, page: u64, out: &mut Vec<Output>) -> bool {
         if self.map.index.contains_key(&page) {
             return true;
         }
         if self.map.index.len() >= self.map.hard_limit {
-            self.map.crowded = true;
+            self.map.needs_eviction = true;
             return false;
         }
         self.map.insert(page, SlotState::Loading);
@@ -311,8 +313,8 @@ impl ReplicaCore {
         self.disk(Io::MapLoad { page, unread_since }, read, out);
     }
 
-    /// Tries pages once more that could not be read.
-    pub(super) fn read_map_again(&mut self, out: &mut Vec<Output>) {
+    /// Retries the page reads that failed.
+    pub(super) fn retry_map_reads(&mut self, out: &mut Vec<Output>) {
         if self.is_open() {
             for (page, since) in std::mem::take(&mut self.map.unread) {
                 self.read_map(page, Some(since), out);
@@ -320,26 +322,27 @@ impl ReplicaCore {
         }
     }
 
-    /// Since when a page can't be read that has just failed, if it is read again; `None`: it counts as bad.
-    fn still_unread(&mut self, since: Option<u64>) -> Option<u64> {
+    /// Decides whether to retry a failed read. Returns the time of the first failure if so, and `None` if the page
+    /// counts as lost.
+    fn retry_since(&mut self, since: Option<u64>) -> Option<u64> {
         let Some(since) = since else { return Some(self.now) };
-        if self.map.gave_up.is_some_and(|at| self.now < at + GIVEN_UP_MS) {
+        if self.map.timed_out_at.is_some_and(|at| self.now < at + SINGLE_RETRY_MS) {
             return None;
         }
-        let again = self.now < since + READ_AGAIN_MS;
+        let again = self.now < since + READ_RETRY_MS;
         if !again {
-            self.map.gave_up = Some(self.now);
+            self.map.timed_out_at = Some(self.now);
         }
         again.then_some(since)
     }
 
-    /// What is known of these blocks, at most 256. Their pages are in memory where they exist.
+    /// Copies the map entries of at most 256 blocks. Their existing pages must be ready.
     pub(super) fn snapshot(&self, block: BlockIndex, count: u64) -> Snapshot {
         assert!((1..=256).contains(&count), "a snapshot of {count} blocks");
         let mut snapshot = Snapshot { sums: vec![0; count as usize], allocated: [0; 4], unverified: [0; 4] };
         let mut page_of = None;
         for i in 0..count as usize {
-            let (page, at) = place(block.0 + i as u64);
+            let (page, at) = locate(block.0 + i as u64);
             if page_of.is_none_or(|(known, _)| known != page) {
                 let present = self.regions.present.get(page);
                 page_of = Some((page, present.then(|| self.map.get(page).expect("the map page is in memory"))));
@@ -352,7 +355,7 @@ impl ReplicaCore {
         snapshot
     }
 
-    /// A first version of the page is on the disk, and empty.
+    /// Caches a page whose initial, empty version has become durable.
     pub(super) fn map_initialised(&mut self, page: u64) {
         self.map.insert(page, SlotState::Ready(MapPage::empty()));
     }
@@ -366,7 +369,7 @@ impl ReplicaCore {
     ) {
         let bytes = match &result {
             Ok(DiskData::Read(bytes)) => bytes.as_slice(),
-            _ => match self.still_unread(unread_since) {
+            _ => match self.retry_since(unread_since) {
                 Some(since) => return self.map.unread.push((page, since)),
                 None => &[],
             },
@@ -376,7 +379,8 @@ impl ReplicaCore {
             // Blocks past the end must be unallocated when the replica grows.
             (self.layout.blocks - page * MAP_BLOCKS..MAP_BLOCKS).for_each(|at| map.clear(at as usize));
         }
-        // One that was bad stays so while its dirty bit has found no space (R5), even if it can be read again.
+        // A damaged region stays damaged until its dirty bit is durable (R5), even if the page is readable again. This
+        // happens when the disk had no space for the bit.
         let unmarked = |r: u64| self.regions.suspect.get(r) && !self.regions.durable.get(r);
         let bad: Vec<u64> = (page * MAP_REGIONS..self.layout.regions)
             .zip(bad)
@@ -385,8 +389,8 @@ impl ReplicaCore {
         if bad.is_empty() {
             return self.sweep(page, map, out);
         }
-        // Lost, torn or rotten: the blocks are unverified, never zeroes, and before anybody acts on that, or the
-        // page is written again, its regions are durably dirty (R10).
+        // The page is lost, torn or corrupt, so its blocks are unverified, never zero. The regions must be durably
+        // dirty before the page is used or rewritten (R10).
         for region in &bad {
             out.push(Output::Notice(Notice::BadMap { region: RegionIndex(*region as u32) }));
         }
@@ -397,15 +401,15 @@ impl ReplicaCore {
                 self.regions.durable.clear(*region);
             }
         }
-        self.distrust(bad.iter().copied());
+        self.mark_suspect(bad.iter().copied());
         let regions = bad.clone();
-        self.map.slot(page).expect("a page that loads has its slot").state = SlotState::Marking(map, bad);
+        self.map.slot(page).expect("a loading page has a slot").state = SlotState::Marking(map, bad);
         if self.may_change_or_wait(regions.into_iter(), false, Waiter::Page(page)) {
             self.bad_page_marked(page, out);
         }
     }
 
-    /// Frees what unallocated blocks still hold, once after the process has started.
+    /// Punches the unallocated blocks of suspect regions, once per page after start-up.
     fn sweep(&mut self, page: u64, map: Box<MapPage>, out: &mut Vec<Output>) {
         let first_block = page * MAP_BLOCKS;
         let left_over = |at: &u64| {
@@ -419,7 +423,7 @@ impl ReplicaCore {
             false => Vec::new(),
         };
         self.map.unswept.clear(page);
-        let slot = self.map.slot(page).expect("a page that loads has its slot");
+        let slot = self.map.slot(page).expect("a loading page has a slot");
         if pieces.is_empty() {
             slot.state = SlotState::Ready(map);
             return self.page_ready(page);
@@ -436,7 +440,7 @@ impl ReplicaCore {
         if failed {
             out.push(Output::Notice(Notice::PunchFailed { block: BlockIndex(page * MAP_BLOCKS + at) }));
         }
-        let slot = self.map.slot(page).expect("a page that is swept has its slot");
+        let slot = self.map.slot(page).expect("a page being swept has a slot");
         let SlotState::Sweeping(map, left) = &mut slot.state else {
             panic!("map page {page} swept while not sweeping")
         };
@@ -455,7 +459,8 @@ impl ReplicaCore {
         }
     }
 
-    /// A page that was changed before it was ready counts as modified from here on: a flush would write it.
+    /// Wakes the page's waiters. A page modified during loading joins the modified set only now, because a flush can
+    /// write only ready pages.
     fn page_ready(&mut self, page: u64) {
         if self.map.slot(page).is_some_and(|slot| slot.modified) {
             self.map.modified.insert(page);
@@ -464,7 +469,7 @@ impl ReplicaCore {
     }
 
     pub(super) fn bad_page_marked(&mut self, page: u64, out: &mut Vec<Output>) {
-        let slot = self.map.slot(page).expect("a page that is marked has its slot");
+        let slot = self.map.slot(page).expect("a page being marked has a slot");
         let SlotState::Marking(map, bad) = std::mem::replace(&mut slot.state, SlotState::Absent) else {
             panic!("map page {page} is marked without being bad")
         };
@@ -473,7 +478,8 @@ impl ReplicaCore {
             let map = if mutant::is(Mutant::BadMapReadsAsZeroes) { MapPage::empty() } else { map };
             return self.sweep(page, map, out);
         }
-        // No space for the dirty bits. The page stays bad on the disk and is found again.
+        // The disk has no space for the dirty bits. The page stays damaged on disk, and the next load detects that
+        // again.
         for id in self.map.remove(page) {
             if let Some(op) = self.ops.remove(&id) {
                 if op.ended || op.ios > 0 {
@@ -491,11 +497,11 @@ impl ReplicaCore {
         self.ready.extend(waiters);
     }
 
-    /// Drops pages, or begins to write modified ones back, while there are too many. Only at the end of a step, when
-    /// every request that goes on waiting stands in the table.
+    /// Evicts pages, or starts writing them back, while the cache is over its limit. Call it only at the end of a step,
+    /// when every waiting request is in `ops`.
     pub(super) fn make_room(&mut self, out: &mut Vec<Output>) {
-        // While requests wait for room, any step may have made some.
-        if std::mem::take(&mut self.map.crowded) || !self.map.stalled.is_empty() {
+        // Any step may have made room for stalled requests.
+        if std::mem::take(&mut self.map.needs_eviction) || !self.map.stalled.is_empty() {
             let limit = self.map.limit;
             self.shrink_map(limit, out);
             if self.map.index.len() < self.map.hard_limit {
@@ -505,10 +511,10 @@ impl ReplicaCore {
     }
 
     fn shrink_map(&mut self, limit: usize, out: &mut Vec<Output>) {
-        // The first round may find every page just used.
-        let mut looks = self.map.slots.len() * 2;
-        while self.map.index.len() > limit && looks > 0 {
-            looks -= 1;
+        // The first round may only clear the `used` flags.
+        let mut budget = self.map.slots.len() * 2;
+        while self.map.index.len() > limit && budget > 0 {
+            budget -= 1;
             self.map.hand = (self.map.hand + 1) % self.map.slots.len();
             let slot = &mut self.map.slots[self.map.hand];
             if !matches!(slot.state, SlotState::Ready(_)) || slot.pins > 0 || slot.writing {
@@ -529,8 +535,8 @@ impl ReplicaCore {
             } else if slot.allocates {
                 self.flush.wanted = true;
             } else {
-                // It can be dropped when it has been written. Its data may reach the disk later than it does: a
-                // crash then leaves a mismatch in a dirty region.
+                // The page can be evicted once it is written. It may reach the disk before its data, in which case a
+                // crash leaves a checksum mismatch in a dirty region.
                 self.map.writing_back += 1;
                 let (bytes, _) = self.encode_map(page, 1);
                 self.write_map(page, 1, bytes, false, out);
@@ -538,14 +544,14 @@ impl ReplicaCore {
         }
     }
 
-    /// Gives memory back when there is nothing to do.
+    /// Shrinks the cache of an idle replica.
     pub(super) fn trim_map(&mut self, out: &mut Vec<Output>) {
         let Phase::Open { last_request_ms } = self.phase else { return };
         if self.now - last_request_ms > IDLE_MS && self.map.index.len() > IDLE_PAGES {
             self.shrink_map(IDLE_PAGES, out);
             if self.map.index.len() <= IDLE_PAGES {
-                let kept = self.map.slots.iter().rposition(|s| !matches!(s.state, SlotState::Absent));
-                self.map.slots.truncate(kept.map_or(0, |i| i + 1));
+                let last_used = self.map.slots.iter().rposition(|s| !matches!(s.state, SlotState::Absent));
+                self.map.slots.truncate(last_used.map_or(0, |i| i + 1));
                 let len = self.map.slots.len() as u32;
                 self.map.free.retain(|i| *i < len);
                 self.map.slots.shrink_to_fit();
@@ -553,7 +559,8 @@ impl ReplicaCore {
         }
     }
 
-    /// Every modified page as it is now, to be written, in runs; and whether any of them allocates blocks.
+    /// Encodes all modified pages as runs of (first page, count, bytes). Also returns whether any of them allocates
+    /// blocks.
     pub(super) fn take_modified_map(&mut self) -> (Vec<(u64, u64, Bytes)>, bool) {
         let (mut taken, mut any_allocates) = (Vec::new(), false);
         for (first, count) in runs(std::mem::take(&mut self.map.modified).into_iter()) {
@@ -567,13 +574,13 @@ impl ReplicaCore {
         (taken, any_allocates)
     }
 
-    /// The bytes of modified pages, which count as being written from here on; and whether they allocate blocks.
+    /// Encodes modified pages and marks them as being written. Also returns whether any of them allocates blocks.
     fn encode_map(&mut self, first: u64, count: u64) -> (Bytes, bool) {
         let mut bytes = BytesMut::with_capacity((count * PAGE) as usize);
         let (codec, mut any_allocates) = (self.codec, false);
         for page in first..first + count {
             let slot = self.map.slot(page).expect("a modified page is in memory");
-            assert!(slot.modified && !slot.writing, "map page {page} written twice at a time");
+            assert!(slot.modified && !slot.writing, "map page {page} has two concurrent writes");
             (slot.modified, slot.writing) = (false, true);
             any_allocates |= std::mem::take(&mut slot.allocates);
             let SlotState::Ready(map) = &slot.state else { panic!("map page {page} written while {:?}", slot.state) };
@@ -604,7 +611,7 @@ impl ReplicaCore {
             slot.writing = false;
         }
         self.flush.meta_written = true;
-        self.map.crowded = true;
+        self.map.needs_eviction = true;
         if flush {
             self.flush_map_written(out);
         } else {

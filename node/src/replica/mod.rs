@@ -1,66 +1,45 @@
-//! One replica: what it holds, who may use it, and what is known of every block. A core without I/O.
+//! One replica as a state machine without I/O: its fencing, its dirty regions, and the state of each block.
 //!
-//! [`ReplicaCore`] takes [`Input`]s and states [`Output`]s. It owns no clock, file, socket or random source; its
-//! driver is [`crate::data`], and the simulator drives it unchanged.
+//! [`ReplicaCore`] takes [`Input`]s and produces [`Output`]s. It owns no clock, file, socket or random source.
+//! [`crate::data`] drives it, and the simulator runs the same code.
 //!
-//! - [`interface`]: what goes in and comes out;
-//! - [`layout`]: where things are in the meta file, and the page formats;
-//! - [`format`]: what layout 4 encodes differently, and why;
-//! - [`superblock`]: who the replica is, its epoch and its in-sync set;
-//! - `open`: making and opening a replica;
-//! - `attach`: the fence (R1);
-//! - `dirty_log`: regions, their dirty bits, and the metadata pass that makes them durable (R5, R6);
-//! - `map`: which blocks are allocated, and their sums (R10);
-//! - `journal`: what a killed process had allocated since the last flush;
-//! - `flush`: making answered writes durable (R9);
-//! - `io`: reads, writes, zeroes;
-//! - `release`: zeroes and discards in layout 4;
-//! - `repair`: hashes, copies, restamps (R7).
+//! | Module | Job |
+//! |---|---|
+//! | `interface` | inputs, outputs and errors |
+//! | `state`, `phase` | request dispatch and the life cycle |
+//! | [`layout`], [`mod@format`], [`superblock`] | offsets and encodings |
+//! | `open` | creating and opening |
+//! | `attach` | fencing (R1) |
+//! | `dirty_log` | dirty bits, and the metadata pass that makes them durable (R5, R6) |
+//! | `map` | the cache of allocation bits and checksums (R10) |
+//! | `journal` | allocations since the last flush |
+//! | `flush` | making acknowledged writes durable (R9) |
+//! | `io` | reads and writes, and zeroing in layout 3 |
+//! | `release` | zeroing and discarding in layout 4 |
+//! | `repair` | hashing, copying and recomputing checksums (R7) |
 //!
-//! # The meta file
+//! `docs/design/replication.md` states the rules. `docs/design/on-disk-format.md` describes both layouts, and what a
+//! crash can leave.
 //!
-//! The core addresses a data file and a meta file in both layouts; for layout 4 the store maps both into one container.
-//! This section describes layout 3, and `docs/design/on-disk-format.md` describes both.
+//! # Metadata
 //!
-//! Pages of 4 KiB, everything little-endian, every page with a CRC-32 of its own that is checked by whoever loads
-//! it, together with the magic, the kind, the page's index and the replica's id (so that a misplaced page or one
-//! of another file is a bad page):
+//! The core addresses a data file and a meta file in both layouts. The store maps them to real storage: it puts the
+//! block map behind the data, and in layout 4 it puts everything in one container.
 //!
-//! ```text
-//! page 0        superblock, copy 0     written one after the other with a sync between, so that one is always good
-//! page 1        superblock, copy 1
-//! page 2..17    allocation journal     8 pages in two versions each, never synced for their own sake: see `journal`
-//! page 18..     dirty bitmap           1 bit a region, 32256 bits a page
-//! then          presence bitmap        1 bit a map page: it has been written
-//! then          block map              1 page for 3 regions: sums, allocation and verification of 768 blocks;
-//!                                      the store has it behind the data, in the data file
-//! ```
+//! Loading a metadata page checks its checksum, kind, index and owner, so a misplaced or foreign page counts as
+//! damaged. A block's checksum and allocation bit share a page, so one write makes both durable and they cannot
+//! disagree. Allocation is a bit of its own, never a special checksum value (R10).
 //!
-//! A block's sum and its allocation bit travel in one checksummed page: one page write makes both durable, and
-//! they can't disagree. The allocation bitmap stays a field of its own in it (R10), never a magic sum.
+//! Creation leaves the block map unwritten, and writes only a few KiB of bitmaps for 200 GiB. The presence bitmap
+//! distinguishes a map page that was never written from one that was lost:
 //!
-//! A replica is created sparse: only superblocks and bitmaps are written (a few KiB for 200 GiB), the map is a
-//! hole. The presence bitmap tells a map page that was never written (its blocks are unallocated) from one that
-//! was lost. A map page's first, empty version is written together with the dirty bit of the first region that
-//! changes, and its presence bit only after that write is durable, but before any flush is answered: so presence
-//! without a page means loss, and a page without presence holds nothing that was promised.
+//! 1. A page's initial, empty version is written with the dirty bit of its first region that changes.
+//! 2. Its presence bit is written after that is durable, and before any flush is acknowledged.
 //!
-//! What a crash can leave, and what then holds:
+//! A presence bit without a page therefore means loss, and a page without a presence bit holds no flushed data.
 //!
-//! - a torn dirty page: all its regions are dirty (R5);
-//! - a torn presence page: every map page under it is looked at when the replica is opened; one that is neither
-//!   good nor provably never written is a bad page;
-//! - a torn map page: regions that the write changed are bad, those beside them are as they were (`layout`);
-//! - a bad region of a map page, or a lost page: the region, or all three, become dirty and suspect before anybody sees
-//!   the page, their blocks unverified: reads of them are answered with `Checksum` until they are written, copied to or
-//!   restamped;
-//! - data without its sum, or a sum without its data: a mismatch inside a dirty region, for equalising to settle;
-//! - an allocation without its data: never, map pages that allocate are written after the data is durable;
-//! - data without its allocation, or a punch that is lost: bytes in a block that reads as zeroes. They are freed
-//!   before anybody looks, see `map`;
-//! - after a kill, data without its allocation in the map, but with a record of it in the allocation journal of this
-//!   era: the blocks become unverified. After a power cut the journal is of another era, and ignored;
-//! - what a killed process had only written, not synced: the meta file is synced before it is read.
+//! The regions of a damaged map page become dirty and suspect before the page is used. Reads of their unverified
+//! blocks fail with `Checksum` until the blocks are written or repaired.
 
 mod attach;
 mod bitset;

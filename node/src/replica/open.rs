@@ -1,19 +1,20 @@
-//! Making and opening a replica.
+//! Creating and opening a replica.
 //!
 //! ```text
 //! create: bitmaps, journal ─► sync both files ─► superblocks ─► sync ─► opened
 //! open:   sync meta ─► superblocks ─► bitmaps ─► map pages under a bad presence page ─► bad superblock copy rewritten
 //!         ─► journal ─► dirty regions without a map page punched ─► opened
-//! journal that can't be read: the era is over, none is kept in this process
-//! journal without a page of this era: overwritten, as this process answers what is not in it
+//! unreadable journal: the page-cache generation ends, and this process keeps no journal
+//! journal without a page of this generation: erased, because it lacks this process's writes
 //! journal that names blocks of dirty regions:
 //!         sync data ─► map pages in which they are unallocated: unverified ─► sync meta
 //! ```
 //!
-//! The sync comes first because a killed predecessor may have written dirty bits, or an epoch, that are only in the
-//! page cache: read from there they would pass for durable (R1, R5).
+//! Opening starts with a sync, because a killed predecessor may have left dirty bits or an epoch only in the page
+//! cache. Reading them from there would make them look durable (R1, R5).
 //!
-//! A replica without a good superblock was never made, or has lost it; so the superblock comes last (§6).
+//! Creation writes the superblocks last, so an interrupted creation leaves no valid superblock and is repeated. See
+//! `docs/design/on-disk-format.md`.
 
 use std::collections::BTreeMap;
 
@@ -33,27 +34,29 @@ use super::phase::Phase;
 use super::state::{Io, ReplicaCore};
 use super::superblock::{BadCopy, Superblock};
 
-/// Pages that are read or written in one disk operation.
+/// Most pages in one disk operation.
 const PIECE_PAGES: u64 = 256;
-/// Marks a bitmap page that is read alone, since its neighbours may be readable.
-const ALONE: u32 = 1 << 31;
+/// Tags the retry of a single bitmap page. Pages are retried one by one, so that a bad page does not hide its
+/// neighbours.
+const SINGLE_PAGE: u32 = 1 << 31;
 
-/// Where opening stands.
+/// The progress of creating or opening a replica.
 #[derive(Debug)]
 pub(super) struct Opening {
     stage: Stage,
     /// Disk operations in flight.
     ios: u32,
     copies: [Result<Superblock, BadCopy>; 2],
-    /// A copy could not be read.
+    /// The error from reading a superblock copy.
     unread: Option<DiskError>,
-    /// Runs of pages that are being read, first page of the stage and count, by the operation's piece.
+    /// Scratch list of the current stage: ranges as (first, count), or the two file lengths until the superblock is
+    /// chosen.
     pieces: Vec<(u64, u64)>,
-    /// Blocks that the journal names, by map page; ascending, and from the end when the pages are looked at.
+    /// Block ranges that the journal names, by ascending map page. They are processed from the end.
     named: Vec<(u64, Vec<(u64, u64)>)>,
-    /// It is being made, not opened.
+    /// The replica is being created.
     new: bool,
-    /// It is being rebuilt around its presence bitmap and block map, which are still to be read.
+    /// The replica is being recreated around its presence bitmap and block map, which have not been read yet.
     keeps_map: bool,
     report: OpenReport,
 }
@@ -73,7 +76,7 @@ enum Stage {
     JournalData,
     JournalMap,
     JournalMeta,
-    /// Nothing else is awaited.
+    /// The last stage.
     Sweep,
 }
 
@@ -103,8 +106,8 @@ impl Opening {
 }
 
 impl ReplicaCore {
-    /// Makes a replica in files that are as long as [`Layout`] says and read as zeroes, but for the data file of a
-    /// replica that is [`Create::Rebuilt`]. Ends with [`Output::Opened`] or [`Output::OpenFailed`].
+    /// Creates a layout 3 replica. The files must have the lengths that [`layout::Layout`] gives and read as zeroes,
+    /// except for the data file with [`Create::Rebuilt`]. Ends with [`Output::Opened`] or [`Output::OpenFailed`].
     pub fn create(config: Config, create: Create, out: &mut Vec<Output>) -> Self {
         Self::create_as(Format::V3, config, create, out)
     }
@@ -132,10 +135,10 @@ impl ReplicaCore {
         let keeps_map = create == Create::Rebuilt && format.has_old_contents();
         core.opening().keeps_map = keeps_map;
         if create == Create::Rebuilt && !keeps_map {
-            // The map is gone: every page of it is a lost one.
+            // The map is gone, so every page counts as lost.
             core.regions.present = BitSet::full(layout.map_pages);
         }
-        // Written now, they find room whenever they are needed.
+        // Writing the journal pages now reserves their space.
         core.opening().ios += 1;
         let bytes = Bytes::from(vec![0; (JOURNAL_SLOTS * PAGE) as usize]);
         let write = DiskIo::Write { file: FileKind::Meta, offset: layout.journal(0), bytes };
@@ -161,7 +164,7 @@ impl ReplicaCore {
         core
     }
 
-    /// Opens a replica whose files are as long as `lengths` says. Ends with [`Output::Opened`] or
+    /// Opens a layout 3 replica whose files have the given lengths. Ends with [`Output::Opened`] or
     /// [`Output::OpenFailed`].
     pub fn open(config: Config, lengths: FileLengths, out: &mut Vec<Output>) -> Self {
         Self::open_as(Format::V3, config, lengths, out)
@@ -181,7 +184,7 @@ impl ReplicaCore {
         };
         let mut core = Self::new(config, superblock, Opening::new(Stage::FirstSync));
         let layout = core.layout;
-        // Whose it is comes before how long it is; for that, the superblocks must be there.
+        // The other lengths are checked after the identity, but reading the identity needs both superblocks.
         if lengths.meta < 2 * PAGE {
             let error = OpenError::Truncated { file: FileKind::Meta, found: lengths.meta, expected: layout.meta_len() };
             core.open_failed(error, out);
@@ -225,11 +228,12 @@ impl ReplicaCore {
                 self.opening().unread = self.opening().unread.or(result.err());
                 self.opening().copies[piece as usize] = copy;
             }
-            Stage::Bitmaps => self.take_bitmaps(piece, result.ok(), out),
-            Stage::LostPresence => self.look_for_map_pages(result.ok()),
+            Stage::Bitmaps => self.load_bitmaps(piece, result.ok(), out),
+            Stage::LostPresence => self.probe_map_pages(result.ok()),
             Stage::Journal => match result {
-                Ok(DiskData::Read(bytes)) => self.take_journal(&bytes),
-                // A later process that can read it would take its pages for the newest, and be told that all is whole.
+                Ok(DiskData::Read(bytes)) => self.load_journal(&bytes),
+                // A later process might read the journal, take its pages for current, and wrongly report an intact
+                // cache.
                 _ => {
                     self.config.era = [0; 16];
                     out.push(Output::EraOver);
@@ -241,8 +245,8 @@ impl ReplicaCore {
                 }
             }
             Stage::Sweep if result.is_err() => self.keep_unswept(piece),
-            // What could not be made durable is not believed, and never synced again in the hope that it can (R2): the
-            // next opening is of another era.
+            // Data that could not be made durable is not trusted, and the sync is never retried (R2). The next open
+            // uses a new page-cache generation.
             stage => {
                 if let Err(error) = result {
                     let file = if stage == Stage::JournalData { FileKind::Data } else { FileKind::Meta };
@@ -297,7 +301,7 @@ impl ReplicaCore {
                 self.next_stage(out);
             }
             Stage::LostPresence => {
-                // One at a time, from the last: there may be a hundred MiB of them.
+                // Read one run at a time, starting from the end. The pages may total 100 MiB.
                 let Some((first, count)) = self.opening().pieces.last().copied() else {
                     return self.repair(out);
                 };
@@ -311,8 +315,8 @@ impl ReplicaCore {
                 false => self.read_journal(out),
             },
             Stage::Journal => {
-                if self.journals() && self.journal.unsaid {
-                    return self.forget_journal(out);
+                if self.journals() && self.journal.needs_write {
+                    return self.erase_journal(out);
                 }
                 if self.opening().named.is_empty() {
                     return self.sweep_unmapped(out);
@@ -345,7 +349,7 @@ impl ReplicaCore {
         self.disk(Io::Open(0), DiskIo::Write { file: FileKind::Meta, offset, bytes }, out);
     }
 
-    /// Takes the newer good copy, if the files are what they should be.
+    /// Selects the newer valid copy, and checks the replica's identity, size and file lengths.
     fn choose_superblock(&mut self) -> Result<(), OpenError> {
         let expected = self.config;
         let layout = self.layout;
@@ -353,7 +357,7 @@ impl ReplicaCore {
         let copies = self.opening().copies.clone();
         let best = copies.iter().flatten().max_by_key(|c| c.generation);
         let Some(best) = best else {
-            // Nothing is known of what is there: it must not be made anew.
+            // The superblock may be valid but unreadable, so the replica must not be recreated.
             if let Some(error) = self.opening().unread {
                 return Err(OpenError::Disk { file: FileKind::Meta, error });
             }
@@ -401,17 +405,17 @@ impl ReplicaCore {
         self.disk(Io::Open(first as u32 | alone), read, out);
     }
 
-    /// Takes bitmap pages from page `first` on; what can't be read is bad.
-    fn take_bitmaps(&mut self, piece: u32, data: Option<DiskData>, out: &mut Vec<Output>) {
+    /// Decodes the result of a bitmap read. A page that stays unreadable counts as damaged.
+    fn load_bitmaps(&mut self, piece: u32, data: Option<DiskData>, out: &mut Vec<Output>) {
         let layout = self.layout;
-        let first = u64::from(piece & !ALONE);
-        let count = if piece & ALONE == 0 { self.bitmap_piece(first) } else { 1 };
+        let first = u64::from(piece & !SINGLE_PAGE);
+        let count = if piece & SINGLE_PAGE == 0 { self.bitmap_piece(first) } else { 1 };
         let bytes = match data {
             Some(DiskData::Read(bytes)) => bytes,
             // Layout 4 also retries a single page: without its presence page, all unwritten space becomes bad.
-            _ if count > 1 || piece & ALONE == 0 && self.has_old_contents() => {
+            _ if count > 1 || piece & SINGLE_PAGE == 0 && self.has_old_contents() => {
                 self.opening().ios += count as u32;
-                return (first..first + count).for_each(|page| self.read_bitmap_pages(page, 1, ALONE, out));
+                return (first..first + count).for_each(|page| self.read_bitmap_pages(page, 1, SINGLE_PAGE, out));
             }
             _ => vec![0; PAGE as usize],
         };
@@ -426,7 +430,8 @@ impl ReplicaCore {
                 set.replace_words(at, words.into_iter());
                 continue;
             }
-            // R5: a bad dirty page counts as all dirty. A bad presence page: look at each of its map pages.
+            // A damaged dirty page counts as all dirty (R5). For a damaged presence page, each of its map pages is
+            // probed.
             set.set_range(index * BITMAP_BITS, (index + 1) * BITMAP_BITS);
             self.opening().report.bad_bitmap_pages += 1;
             if kind == PageKind::Dirty {
@@ -440,10 +445,10 @@ impl ReplicaCore {
         }
     }
 
-    /// Looks at map pages whose presence is not known. A good one is there; any other may have been lost, so its
-    /// regions are dirty and suspect, and its blocks unverified when it is loaded (R10).
-    fn look_for_map_pages(&mut self, data: Option<DiskData>) {
-        let (first, count) = self.opening().pieces.pop().expect("one was asked for");
+    /// Checks map pages whose presence bits were lost. An invalid page may itself have been lost, so its regions become
+    /// dirty and suspect, and its blocks become unverified when it is loaded (R10).
+    fn probe_map_pages(&mut self, data: Option<DiskData>) {
+        let (first, count) = self.opening().pieces.pop().expect("a run was being read");
         let bytes = match data {
             Some(DiskData::Read(bytes)) => bytes,
             _ => vec![0; (count * PAGE) as usize],
@@ -451,13 +456,13 @@ impl ReplicaCore {
         for (page, bytes) in (first..first + count).zip(bytes.chunks_exact(PAGE as usize)) {
             let (_, bad) = self.codec.decode_map(bytes, page);
             let bad = (page * MAP_REGIONS..self.layout.regions).zip(bad).filter(|(_, bad)| *bad);
-            self.distrust(bad.map(|(region, _)| region));
+            self.mark_suspect(bad.map(|(region, _)| region));
         }
     }
 
-    /// Writes anew a bad superblock copy, and dirty bits that are not on the disk: their regions must not be swept
-    /// (R5), neither in this opening nor when their map page is loaded. A bad presence page is written later, by the
-    /// next pass: what it says of lost map pages is safe only beside these bits.
+    /// Rewrites a damaged superblock copy, and any dirty bits that are not on disk. A region must not be swept before
+    /// its dirty bit is durable (R5), either now or when its map page is loaded. A damaged presence page is left to the
+    /// next metadata pass, because its new contents are safe only together with these dirty bits.
     fn repair(&mut self, out: &mut Vec<Output>) {
         let copy = self.opening().report.repaired_superblock;
         let dirty = self.take_dirty_pages();
@@ -483,7 +488,7 @@ impl ReplicaCore {
             return self.sweep_unmapped(out);
         }
         if !self.journals() {
-            return self.forget_journal(out);
+            return self.erase_journal(out);
         }
         self.opening().ios = 1;
         let len = (JOURNAL_SLOTS * PAGE) as u32;
@@ -491,17 +496,18 @@ impl ReplicaCore {
         self.disk(Io::Open(0), read, out);
     }
 
-    /// No later process may believe these pages, should it know the era that they are of: what this one answers is not in
-    /// them. They need no sync: with the page cache their era ends.
-    fn forget_journal(&mut self, out: &mut Vec<Output>) {
+    /// Erases the journal. It will lack this process's writes, so a later process that knows the pages' generation must
+    /// not find them. No sync is needed, because losing the page cache ends that generation.
+    fn erase_journal(&mut self, out: &mut Vec<Output>) {
         self.opening().stage = Stage::JournalMeta;
         self.opening().ios = 1;
         let bytes = Bytes::from_static(&[0; (JOURNAL_SLOTS * PAGE) as usize]);
         self.disk(Io::Open(0), DiskIo::Write { file: FileKind::Meta, offset: self.layout.journal(0), bytes }, out);
     }
 
-    /// Takes the blocks that the journal names. Those of a clean region have been flushed since (R6).
-    fn take_journal(&mut self, bytes: &[u8]) {
+    /// Collects the blocks that the journal names in dirty regions. Those in clean regions have been flushed since
+    /// (R6).
+    fn load_journal(&mut self, bytes: &[u8]) {
         let pages = self.decode_journal(bytes);
         let mut named: BTreeMap<u64, Vec<(u64, u64)>> = BTreeMap::new();
         for (first, count) in self.journal.recover(&pages) {
@@ -522,7 +528,8 @@ impl ReplicaCore {
             }
         }
         for page in named.keys() {
-            // Its first version was durable before anything changed under it; its presence bit may not have been.
+            // The page's initial version was durable before any of its blocks changed, but its presence bit may not
+            // have been.
             if !self.regions.present.get(*page) {
                 self.regions.present.set(*page);
                 self.passes.presence_pages.insert(page / BITMAP_BITS);
@@ -548,8 +555,9 @@ impl ReplicaCore {
         }
     }
 
-    /// A map page under which the journal names blocks has been read, or written. Blocks that it has for unallocated
-    /// become unverified; their data is durable. What is bad of the page is found again when it is used.
+    /// Handles the read or rewrite of a map page with journaled blocks. Blocks that the page shows as unallocated
+    /// become unverified, and their data is already durable. Damaged regions stay damaged, so that loading the page
+    /// detects them.
     fn mark_journaled(
         &mut self,
         index: u32,
@@ -588,8 +596,8 @@ impl ReplicaCore {
         Ok(())
     }
 
-    /// Frees what dirty regions without a map page may hold: writes whose map page was lost before it was promised.
-    /// They read as zeroes, and must never read as anything else (see `map`).
+    /// Punches the dirty regions that have no map page. They may hold unflushed writes whose map page was lost. Their
+    /// blocks read as zeroes and must never read as anything else (see `map`).
     fn sweep_unmapped(&mut self, out: &mut Vec<Output>) {
         if self.has_old_contents() {
             return self.opened(out);
@@ -616,8 +624,8 @@ impl ReplicaCore {
         }
     }
 
-    /// What can't be freed can't be trusted: its map pages count as written, so one that isn't there was lost, and
-    /// one that is, is swept when it is loaded.
+    /// Handles a failed punch by marking the map pages as present. A missing page then counts as lost, and an existing
+    /// page is swept when it is loaded.
     fn keep_unswept(&mut self, piece: u32) {
         let (first, count) = self.opening().pieces[piece as usize];
         for page in first / MAP_REGIONS..=(first + count - 1) / MAP_REGIONS {
@@ -632,7 +640,7 @@ impl ReplicaCore {
         if !self.opening().new {
             self.regions.suspect = self.regions.dirty.clone();
         }
-        self.find_whole();
+        self.update_intact();
         report.epoch = self.superblock.epoch;
         report.dirty = self.regions.dirty.ones();
         report.rebuilt = self.superblock.rebuilt;

@@ -7,10 +7,10 @@
 //! Only the map says that the blocks are zero, so the order matters:
 //!
 //! - The map is durable before the answer. Otherwise a killed process would bring the old data back.
-//! - The map is durable before the punch. Otherwise a power cut could leave an allocated block with foreign contents, and
-//!   equalising would recompute its checksum (R10).
-//! - The journal drops its older records before the punch. Otherwise the next process would take a punched block that a
-//!   record names for one that was written.
+//! - The map is durable before the punch. Otherwise a power cut could leave an allocated block with foreign contents,
+//!   and equalising would recompute its checksum (R10).
+//! - The journal drops its older records before the punch. Otherwise the next process would treat a punched block as
+//!   written, because a record still names it.
 //!
 //! The punch only returns space, so its failure is harmless.
 
@@ -22,7 +22,7 @@ use super::dirty_log::Waiter;
 use super::interface::{Notice, Output};
 use super::io::{MAX_PUNCH_BLOCKS, body};
 use super::layout::{MAP_BLOCKS, MAP_REGIONS};
-use super::map::place;
+use super::map::locate;
 use super::state::{Changing, Op, ReplicaCore};
 
 /// A request that deallocates blocks.
@@ -90,7 +90,7 @@ impl ReplicaCore {
             release.stage = Stage::Clearing;
         }
         while release.next < release.end {
-            let (page, at) = place(release.next);
+            let (page, at) = locate(release.next);
             let count = (release.end - release.next).min(MAP_BLOCKS - at as u64);
             // A page that did not exist when the request began has nothing to clear.
             if regions.binary_search_by(|r| (u64::from(*r) / MAP_REGIONS).cmp(&page)).is_ok() {
@@ -122,7 +122,7 @@ impl ReplicaCore {
         self.punch_released(id, op, out);
     }
 
-    /// No later process can take the cleared blocks for allocated, so their space may be returned.
+    /// Punches the cleared blocks. This is safe once no later process can consider them allocated.
     pub(super) fn punch_released(&mut self, id: u64, mut op: Op, out: &mut Vec<Output>) {
         let release = body!(op, Release);
         if op.ended || release.punches.is_empty() {

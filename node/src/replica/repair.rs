@@ -1,8 +1,8 @@
-//! What equalising needs of a replica (R7): hashes of what is on the disk, copies to a peer, restamps, and doubt.
+//! The replica's part in equalising (R7): hashing blocks on disk, copying them to a peer, recomputing checksums, and
+//! marking blocks bad.
 //!
-//! At most [`MAX_REPAIRS`] of these run at a time; the rest wait in order, counted among the requests in flight of
-//! their attach. Each works in pieces that end as separate disk operations, so that foreground requests come between
-//! them.
+//! At most [`MAX_REPAIRS`] of these requests run at a time. The rest wait in order, and count as in flight for their
+//! attach. Each request is split into small disk operations, so that foreground requests can run between them.
 
 use std::collections::VecDeque;
 
@@ -16,35 +16,36 @@ use proto::mutant::{self, Mutant};
 use super::dirty_log::{Waiter, regions_of};
 use super::interface::{CopyError, CopyToken, DiskData, DiskError, DiskIo, FileKind, Notice, Output};
 use super::io::body;
-use super::map::{Snapshot, place};
+use super::map::{Snapshot, locate};
 use super::state::{Body, ById, Changing, Io, Op, ReplicaCore};
 
-/// Hashes, copies and restamps that one replica works on at a time.
+/// Limit on concurrent repair requests. Further requests wait.
 const MAX_REPAIRS: usize = 4;
-/// Blocks that are read and hashed, or copied, in one piece: it stays in the processor's own cache meanwhile.
+/// Most blocks in one piece of a hash or copy. A piece fits in the CPU cache.
 const PIECE_BLOCKS: u64 = 16;
-/// Pieces of one request that are being read to be hashed.
+/// Concurrent reads of one hash request.
 const MAX_HASH_WINDOW: u32 = 4;
-/// Pieces of one copy that are being read or are on their way: of blocks written here and there, most have one block.
+/// Pieces of one copy that are being read or sent. The window is large because, after random writes, most pieces are a
+/// single block.
 const MAX_COPY_WINDOW: u32 = 32;
-/// Copies that one replica has on their way.
+/// Limit on one replica's outgoing copy messages in flight.
 pub(crate) const MAX_COPIES_OUT: usize = MAX_REPAIRS * MAX_COPY_WINDOW as usize;
 
 #[derive(Debug, Default)]
 pub(super) struct RepairState {
     running: usize,
     queue: VecDeque<u64>,
-    /// Copies on their way: the request and its piece.
+    /// Copy messages in flight, by token: the request and its piece.
     sent: ById<u64, (u64, u32)>,
 }
 
-/// Consecutive blocks that are treated alike.
+/// Consecutive blocks in the same state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Piece {
-    /// First block, counted from the request's.
+    /// The first block, relative to the start of the request.
     at: u64,
     count: u64,
-    /// They must be read; otherwise they are known to be zeroes.
+    /// The blocks must be read. Otherwise they are known to be zero.
     on_disk: bool,
 }
 
@@ -66,19 +67,19 @@ pub(super) struct CopyOp {
     mask: [u64; 4],
     target: CopyTarget,
     pieces: Vec<Piece>,
-    /// Taken when it starts.
+    /// A snapshot from the start of the copy.
     map: Option<Snapshot>,
-    /// Pieces that have been begun, and how many of them have not ended.
+    /// The number of pieces started. The next field counts those still in flight.
     next: usize,
     in_flight: u32,
     failed: Option<(Code, u64)>,
 }
 
 #[derive(Debug)]
-pub(super) struct RestampOp {
+pub(super) struct RecomputeOp {
     block: BlockIndex,
     mask: [u64; 4],
-    /// The blocks are not to be believed instead.
+    /// Mark the blocks bad instead of recomputing their checksums.
     distrust: bool,
     pieces: Vec<Piece>,
     failed: Option<u64>,
@@ -96,7 +97,7 @@ impl CopyOp {
     }
 }
 
-impl RestampOp {
+impl RecomputeOp {
     pub(super) fn new(block: BlockIndex, mask: [u64; 4], distrust: bool) -> Self {
         Self { block, mask, distrust, pieces: Vec::new(), failed: None }
     }
@@ -106,12 +107,12 @@ fn is_named(mask: &[u64; 4], i: u64) -> bool {
     mask[(i / 64) as usize] & (1 << (i % 64)) != 0
 }
 
-/// One past the last named block; 0: none is named.
+/// One past the highest set bit of the mask, or 0 if it is empty.
 fn named_len(mask: &[u64; 4]) -> u64 {
     (0..4).rev().find(|w| mask[*w] != 0).map_or(0, |w| w as u64 * 64 + 64 - u64::from(mask[w].leading_zeros()))
 }
 
-/// Cuts the blocks `0..count` that `wanted` names into pieces.
+/// Splits the blocks of `0..count` that `wanted` selects into pieces.
 fn pieces(count: u64, wanted: impl Fn(u64) -> bool, map: &Snapshot) -> Vec<Piece> {
     let mut pieces: Vec<Piece> = Vec::new();
     for at in (0..count).filter(|i| wanted(*i)) {
@@ -126,8 +127,8 @@ fn pieces(count: u64, wanted: impl Fn(u64) -> bool, map: &Snapshot) -> Vec<Piece
     pieces
 }
 
-/// The hash of a block that replicas are compared by (R7): HighwayHash-128. Its key is secret and used once, so that
-/// whoever wrote the blocks could not choose two that collide; a hash that withstands more costs three times as much.
+/// The hash that replicas are compared by (R7): HighwayHash-128. The key is secret and used once, so a writer cannot
+/// choose colliding blocks. A cryptographic hash would cost three times as much.
 pub fn block_hash(key: &[u8; 32], block: &[u8]) -> [u8; 16] {
     let word = |i: usize| u64::from_le_bytes(key[i * 8..][..8].try_into().expect("eight bytes"));
     let hash = HighwayHasher::new(Key([word(0), word(1), word(2), word(3)])).hash128(block);
@@ -171,7 +172,7 @@ impl ReplicaCore {
         }
     }
 
-    pub(super) fn repair_place_free(&mut self) {
+    pub(super) fn free_repair_slot(&mut self) {
         self.repair.running -= 1;
         self.start_repairs();
     }
@@ -244,7 +245,7 @@ impl ReplicaCore {
         self.continue_hash(id, op, out);
     }
 
-    /// Reads as many pieces as the window takes; answers when the last one is hashed.
+    /// Fills the window with reads, and replies once the last piece is hashed.
     fn continue_hash(&mut self, id: u64, mut op: Op, out: &mut Vec<Output>) {
         let job = body!(op, Hash);
         let block = job.block;
@@ -265,17 +266,17 @@ impl ReplicaCore {
     fn hash_piece(&mut self, id: u64, mut op: Op, index: u32, bytes: Option<Vec<u8>>, out: &mut Vec<Output>) {
         let job = body!(op, Hash);
         let piece = job.pieces[index as usize];
-        let map = job.map.as_ref().expect("taken before the disk was asked");
+        let map = job.map.as_ref().expect("snapshot taken before the read");
         match bytes {
             Some(bytes) => {
-                assert_eq!(bytes.len() as u64, piece.count * BLOCK_SIZE, "the disk read another length");
+                assert_eq!(bytes.len() as u64, piece.count * BLOCK_SIZE, "the disk returned the wrong length");
                 for (i, bytes) in (piece.at as usize..).zip(bytes.chunks_exact(BLOCK_SIZE as usize)) {
                     let verified = !map.unverified(i);
                     let from_map = (mutant::is(Mutant::CompareSums) && verified).then(|| map.sums[i].to_le_bytes());
                     job.hashes[i] = BlockHash {
                         hash: block_hash(&job.key, from_map.as_ref().map_or(bytes, |sum| sum.as_slice())),
                         intact: from_map.is_some() || verified && block_sum(bytes) == map.sums[i],
-                        readable: !map.disowned(i) || mutant::is(Mutant::DistrustedTaken),
+                        readable: !map.marked_bad(i) || mutant::is(Mutant::DistrustedTaken),
                         allocated: true,
                         sum: map.sum(i),
                     };
@@ -289,7 +290,7 @@ impl ReplicaCore {
                 out.push(Output::Notice(Notice::ReadFailed { block: BlockIndex(job.block.0 + piece.at) }));
             }
             None => {
-                // One bad block must not hide its neighbours.
+                // Retry block by block, so that one unreadable block does not hide its neighbours.
                 let alone = (piece.at..piece.at + piece.count).map(|at| Piece { at, count: 1, on_disk: true });
                 job.pieces.extend(alone);
             }
@@ -312,7 +313,7 @@ impl ReplicaCore {
         self.continue_copy(id, op, out);
     }
 
-    /// Begins as many pieces as the window takes; answers when the last one has ended.
+    /// Fills the window with pieces, and replies once the last one has completed.
     fn continue_copy(&mut self, id: u64, mut op: Op, out: &mut Vec<Output>) {
         let mut reads = Vec::new();
         let job = body!(op, Copy);
@@ -352,16 +353,16 @@ impl ReplicaCore {
         }
     }
 
-    /// A piece has been read, and is sent if it is what was written there: the gateway has chosen this base by its
-    /// sums, or had them made anew, and a disk may have changed it since.
+    /// Sends a piece that has been read, if it matches its checksums. The gateway chose this repair source by its
+    /// checksums, or had them recomputed, but the disk may have corrupted the data since.
     fn copy_piece(&mut self, id: u64, mut op: Op, index: u32, bytes: Option<Vec<u8>>, out: &mut Vec<Output>) {
         let job = body!(op, Copy);
         let piece = job.pieces[index as usize];
         let block = BlockIndex(job.block.0 + piece.at);
         match bytes {
             Some(bytes) if job.failed.is_none() => {
-                assert_eq!(bytes.len() as u64, piece.count * BLOCK_SIZE, "the disk read another length");
-                let map = job.map.as_ref().expect("taken before the disk was asked");
+                assert_eq!(bytes.len() as u64, piece.count * BLOCK_SIZE, "the disk returned the wrong length");
+                let map = job.map.as_ref().expect("snapshot taken before the read");
                 let sums = block_sums(&bytes);
                 let bad = |at: &usize| map.unverified(*at) || sums[at - piece.at as usize] != map.sums[*at];
                 if let Some(at) = (piece.at as usize..).take(piece.count as usize).find(bad) {
@@ -397,7 +398,7 @@ impl ReplicaCore {
     }
 
     pub(super) fn copy_sent(&mut self, token: CopyToken, result: Result<(), CopyError>, out: &mut Vec<Output>) {
-        // The request may be gone with its attach.
+        // The request may have ended with its attach.
         let Some((id, index)) = self.repair.sent.remove(&token.0) else { return };
         let Some(mut op) = self.ops.remove(&id) else { return };
         if op.ended {
@@ -413,7 +414,7 @@ impl ReplicaCore {
                 CopyError::Unreachable => Code::PeerUnreachable,
                 CopyError::Refused(_) => Code::PeerRefused,
             };
-            // Whatever else has failed: a piece that may still land is what must be known of it (R7).
+            // This overrides any other error, because the gateway must learn that a piece may still arrive (R7).
             job.failed = Some((code, block.0));
         }
         self.continue_copy(id, op, out);
@@ -427,7 +428,7 @@ impl ReplicaCore {
         let job = body!(op, Restamp);
         let (block, count) = (job.block, named_len(&job.mask));
         let (first, last) = regions_of(block, count);
-        // Where there is no map page there is nothing to restamp, and no page is to be made.
+        // Without a map page there is no checksum to recompute, and no page should be created.
         let distrust = job.distrust;
         let wanted = |r: &u64| distrust || self.regions.present.get(*r / super::layout::MAP_REGIONS);
         let regions: Vec<u64> = (u64::from(first)..=u64::from(last)).filter(wanted).collect();
@@ -438,17 +439,18 @@ impl ReplicaCore {
             return;
         }
         if distrust {
-            for (page, at) in (0..count).filter(|i| is_named(&job.mask, *i)).map(|i| place(block.0 + i)) {
+            for (page, at) in (0..count).filter(|i| is_named(&job.mask, *i)).map(|i| locate(block.0 + i)) {
                 self.map.modify(page).disown(at);
             }
             op.touched = true;
-            // Durable when it is answered: a process that forgot it would say that the older block is good.
+            // The mark must be durable before the reply. A process that lost it would report the outdated block as
+            // good.
             self.end_changes(&mut op);
             return self.flush_write(id, op);
         }
         let map = self.snapshot(block, count);
         // The map page may have been lost since the gateway saw the hashes. Such blocks may hold old contents (R10).
-        let may_be_old = |i: u64| self.has_old_contents() && map.disowned(i as usize);
+        let may_be_old = |i: u64| self.has_old_contents() && map.marked_bad(i as usize);
         let named = pieces(count, |i| is_named(&job.mask, i) && !may_be_old(i), &map);
         job.pieces = named.into_iter().filter(|p| p.on_disk).collect();
         if job.pieces.is_empty() {
@@ -456,7 +458,7 @@ impl ReplicaCore {
             return self.finish(op, done, out);
         }
         let pages: Vec<u64> =
-            job.pieces.iter().flat_map(|p| [p.at, p.at + p.count - 1]).map(|at| place(block.0 + at).0).collect();
+            job.pieces.iter().flat_map(|p| [p.at, p.at + p.count - 1]).map(|at| locate(block.0 + at).0).collect();
         let (low, high) = (pages[0], pages[pages.len() - 1]);
         (low..=high).for_each(|page| self.map.pin(page));
         op.pinned = Some((low, high));
@@ -476,11 +478,12 @@ impl ReplicaCore {
         match bytes {
             Some(bytes) => {
                 for (block, bytes) in (block..).zip(bytes.chunks_exact(BLOCK_SIZE as usize)) {
-                    let (page, at) = place(block);
+                    let (page, at) = locate(block);
                     if bytes.iter().all(|b| *b == 0) {
                         self.map.modify(page).clear(at);
                     } else {
-                        // What it does not know to be allocated was unverified: a kill leaves it so, or freed.
+                        // No journal record is needed. The block was unverified, and a kill leaves it unverified or
+                        // punched.
                         self.map.set_sums(page, at, &[block_sum(bytes)], &mut Vec::new());
                     }
                 }

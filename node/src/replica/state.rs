@@ -1,4 +1,4 @@
-//! The core's state, and the way of a request through it.
+//! The core's state, and the dispatch of requests and disk completions.
 
 use std::collections::VecDeque;
 
@@ -20,24 +20,24 @@ use super::map::MapCache;
 use super::open::Opening;
 use super::phase::Phase;
 use super::release::ReleaseOp;
-use super::repair::{CopyOp, HashOp, MAX_COPIES_OUT, RepairState, RestampOp};
+use super::repair::{CopyOp, HashOp, MAX_COPIES_OUT, RecomputeOp, RepairState};
 use super::superblock::Superblock;
 
-/// Copies from peers that one replica works on at a time; one more is answered `Busy`.
+/// Limit on concurrent incoming copies from peers. Further copies are refused with `Busy`.
 pub(super) const MAX_INCOMING_COPIES: usize = (MAX_REPLICAS - 1) * MAX_COPIES_OUT;
 
 /// A fast hash map for small integer keys. It does not resist chosen keys, and nothing may depend on its order.
 pub(super) type ById<K, V> = rustc_hash::FxHashMap<K, V>;
 
-/// One replica. See [`super`].
+/// The state machine of one replica. See [`super`].
 pub struct ReplicaCore {
     pub(super) config: Config,
     pub(super) layout: Layout,
     pub(super) codec: PageCodec,
     pub(super) phase: Phase,
-    /// Monotonic milliseconds; never falls.
+    /// Monotonic time in milliseconds.
     pub(super) now: u64,
-    /// What the superblock says, or will once the running pass has ended.
+    /// The superblock as stored, or as it will be once the pending metadata pass completes.
     pub(super) superblock: Superblock,
     pub(super) regions: Regions,
     pub(super) passes: MetaPasses,
@@ -48,12 +48,12 @@ pub struct ReplicaCore {
     pub(super) repair: RepairState,
     pub(super) ops: ById<u64, Op>,
     ios: ById<u64, Io>,
-    /// Requests that may go on.
+    /// Requests that are ready to resume.
     pub(super) ready: VecDeque<u64>,
     next: u64,
 }
 
-/// Where a request came from and where its answer goes.
+/// The sender of a request, which also receives the reply.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Origin {
     pub(super) conn: ConnId,
@@ -62,7 +62,7 @@ pub(super) struct Origin {
     pub(super) attach: AttachId,
 }
 
-/// The regions that a request counts as in flight in (R6).
+/// The regions in which a request counts as an in-flight change (R6).
 #[derive(Debug)]
 pub(super) enum Changing {
     Nothing,
@@ -81,21 +81,21 @@ impl Changing {
     }
 }
 
-/// A request on its way.
+/// A request in flight.
 #[derive(Debug)]
 pub(super) struct Op {
     pub(super) from: Origin,
     pub(super) kind: Kind,
     /// Disk operations in flight.
     pub(super) ios: u32,
-    /// Its attach has ended and it has been answered: it only waits for its disk operations.
+    /// The request's attach has ended and the request has been refused. It remains until its disk operations complete.
     pub(super) ended: bool,
     pub(super) changing: Changing,
-    /// It gave the disk, or the map, a change.
+    /// The request has changed the disk or the block map.
     pub(super) touched: bool,
-    /// Map pages that may not leave the memory, first and last.
+    /// First and last map page that the request pins in the cache.
     pub(super) pinned: Option<(u64, u64)>,
-    /// It holds one of the places for repair work.
+    /// The request holds a repair slot.
     pub(super) repairing: bool,
     pub(super) body: Body,
 }
@@ -105,20 +105,20 @@ pub(super) enum Body {
     Write(WriteOp),
     Read(ReadOp),
     Zero(ZeroOp),
-    /// Takes the place of `Zero` in layout 4.
+    /// Replaces `Zero` in layout 4.
     Release(ReleaseOp),
     /// Waits for a flush pass.
     Flush,
-    /// Waits for a metadata pass; `cleaned`: the regions that it clears.
+    /// Waits for a metadata pass. `cleaned` lists the regions whose dirty bits the request clears.
     Meta {
         cleaned: Vec<u32>,
     },
     Hash(HashOp),
     Copy(CopyOp),
-    Restamp(RestampOp),
+    Restamp(RecomputeOp),
 }
 
-/// What a disk operation is for.
+/// The purpose of a disk operation.
 #[derive(Debug)]
 pub(super) enum Io {
     Open(u32),
@@ -157,7 +157,7 @@ impl ReplicaCore {
         }
     }
 
-    /// Whose replica this is.
+    /// The replica's identity, size and limits.
     pub fn config(&self) -> &Config {
         &self.config
     }
@@ -167,31 +167,31 @@ impl ReplicaCore {
         self.ios.is_empty()
     }
 
-    /// Whether an outstanding disk operation reads a piece of a region that is hashed: others may go first.
+    /// Whether an outstanding disk operation is a read for hashing, which the driver may run at lower priority.
     pub fn is_for_hashes(&self, op: OpId) -> bool {
         let Some(Io::Op { op: id, .. }) = self.ios.get(&op.0) else { return false };
         self.ops.get(id).is_some_and(|op| op.kind == Kind::Hashes)
     }
 
-    /// Dirty and suspect regions.
+    /// The number of dirty regions and the number of suspect regions.
     pub fn dirty_regions(&self) -> (u64, u64) {
         (self.regions.dirty.ones(), self.regions.suspect.ones())
     }
 
-    /// The attach that may use the replica.
+    /// The attach whose requests the replica accepts.
     pub fn current_attach(&self) -> Option<AttachId> {
         self.attach.current.as_ref().map(|c| c.id)
     }
 
-    /// Bounds the map pages in memory anew; takes effect as pages come and go.
+    /// Changes the limit on cached map pages. The cache shrinks during later steps.
     pub fn set_cache_limit(&mut self, pages: usize) {
         self.map.set_limit(pages);
     }
 
-    /// Takes one input at a time; what is to be done is appended to `out`. `now_ms` is of a monotonic clock.
+    /// Handles one input and appends the resulting actions to `out`. `now_ms` comes from a monotonic clock.
     pub fn step(&mut self, now_ms: u64, input: Input, out: &mut Vec<Output>) {
         self.now = self.now.max(now_ms);
-        self.end_attach_when_lease_is_over(out);
+        self.expire_attach(out);
         match input {
             Input::Request { conn, channel, tag, attach, request } => {
                 self.request(Origin { conn, channel, tag, attach }, request, out);
@@ -201,16 +201,16 @@ impl ReplicaCore {
             Input::DiskDone { op, result } => self.disk_done(op, result, out),
             Input::CopySent { token, result } => self.copy_sent(token, result, out),
             Input::Tick => {
-                self.read_map_again(out);
+                self.retry_map_reads(out);
                 self.trim_map(out);
             }
             Input::Ending => self.flush.wanted = true,
         }
-        self.settle_down(out);
+        self.run_until_blocked(out);
     }
 
-    /// Lets everything go on that can.
-    fn settle_down(&mut self, out: &mut Vec<Output>) {
+    /// Resumes requests and starts passes until all remaining work is waiting.
+    fn run_until_blocked(&mut self, out: &mut Vec<Output>) {
         loop {
             while let Some(id) = self.ready.pop_front() {
                 self.advance(id, out);
@@ -240,7 +240,7 @@ impl ReplicaCore {
         self.heard(from.conn);
         match request {
             Request::Attach { replica, mirror, lease_ms, .. } => {
-                return self.take_attach(from, replica, mirror, lease_ms, out);
+                return self.begin_attach(from, replica, mirror, lease_ms, out);
             }
             Request::Ping => return out.push(reply(from, Reply::Done(Kind::Ping))),
             Request::Hello { .. } => return self.refuse(from, kind, Code::Invalid, 0, out),
@@ -266,7 +266,7 @@ impl ReplicaCore {
                     return self.detach(from.tag);
                 }
                 self.attach.requests += 1;
-                self.attach.asked = self.attach.asked.max(from.tag);
+                self.attach.last_tag = self.attach.last_tag.max(from.tag);
             }
         }
         let op = |body| Op {
@@ -321,10 +321,10 @@ impl ReplicaCore {
                 self.repair_request(id, op(Body::Copy(CopyOp::new(block, blocks, target))), out);
             }
             Request::Restamp { block, blocks } => {
-                self.repair_request(id, op(Body::Restamp(RestampOp::new(block, blocks, false))), out);
+                self.repair_request(id, op(Body::Restamp(RecomputeOp::new(block, blocks, false))), out);
             }
             Request::Distrust { block, blocks } => {
-                self.repair_request(id, op(Body::Restamp(RestampOp::new(block, blocks, true))), out);
+                self.repair_request(id, op(Body::Restamp(RecomputeOp::new(block, blocks, true))), out);
             }
             Request::Hello { .. } | Request::Attach { .. } | Request::Ping | Request::Detach => {
                 unreachable!("answered above")
@@ -332,7 +332,7 @@ impl ReplicaCore {
         }
     }
 
-    /// Takes an op that waited on.
+    /// Resumes a request that was waiting.
     fn advance(&mut self, id: u64, out: &mut Vec<Output>) {
         let Some(op) = self.ops.remove(&id) else { return };
         if op.ended {
@@ -345,7 +345,7 @@ impl ReplicaCore {
             Body::Zero(_) => self.advance_zero(id, op, out),
             Body::Release(_) => self.advance_release(id, op, out),
             Body::Hash(_) | Body::Copy(_) | Body::Restamp(_) => self.advance_repair(id, op, out),
-            Body::Flush | Body::Meta { .. } => unreachable!("passes answer these themselves"),
+            Body::Flush | Body::Meta { .. } => unreachable!("a pass completes these requests"),
         }
     }
 
@@ -369,7 +369,7 @@ impl ReplicaCore {
 
     fn op_done(&mut self, id: u64, piece: u32, result: Result<DiskData, DiskError>, out: &mut Vec<Output>) {
         let mut op = self.ops.remove(&id).expect("a request outlives its disk operations");
-        assert!(op.ios > 0, "more disk operations ended than were begun");
+        assert!(op.ios > 0, "more disk operations completed than were submitted");
         op.ios -= 1;
         match &op.body {
             Body::Write(_) => self.write_done(id, op, piece, result, out),
@@ -401,7 +401,7 @@ impl ReplicaCore {
         out.push(Output::Disk { op: OpId(op), io: what });
     }
 
-    /// Whether `count` blocks from `block` lie inside the replica, and are at least one.
+    /// Whether the range is non-empty and lies inside the replica.
     pub(super) fn in_range(&self, block: BlockIndex, count: u64) -> bool {
         count > 0 && block.0.checked_add(count).is_some_and(|end| end <= self.layout.blocks)
     }
@@ -410,13 +410,13 @@ impl ReplicaCore {
         out.push(reply(from, Reply::Failed { kind, code, block }));
     }
 
-    /// Answers a request with a code and forgets it.
+    /// Completes a request with an error code.
     pub(super) fn fail(&mut self, op: Op, code: Code, block: u64, out: &mut Vec<Output>) {
         let kind = op.kind;
         self.finish(op, Reply::Failed { kind, code, block }, out);
     }
 
-    /// Answers a request, unless its attach has ended, and forgets it.
+    /// Completes a request. It sends no reply if the request's attach has ended.
     pub(super) fn finish(&mut self, mut op: Op, answer: Reply, out: &mut Vec<Output>) {
         assert_eq!(op.ios, 0, "{:?} answered with disk operations in flight", op.kind);
         if !op.ended {
@@ -425,14 +425,14 @@ impl ReplicaCore {
         self.release(&mut op);
     }
 
-    /// Gives back what a request holds.
+    /// Releases the request's regions, pinned pages and slots.
     pub(super) fn release(&mut self, op: &mut Op) {
         self.end_changes(op);
         if let Some((first, last)) = op.pinned.take() {
             (first..=last).for_each(|page| self.map.unpin(page));
         }
         if std::mem::take(&mut op.repairing) {
-            self.repair_place_free();
+            self.free_repair_slot();
         }
         if !op.ended {
             op.ended = true;
@@ -441,7 +441,7 @@ impl ReplicaCore {
         }
     }
 
-    /// The request changes its regions no more (R6).
+    /// Stops counting the request as an in-flight change of its regions (R6).
     pub(super) fn end_changes(&mut self, op: &mut Op) {
         let changing = std::mem::replace(&mut op.changing, Changing::Nothing);
         for region in changing.regions() {
@@ -449,8 +449,8 @@ impl ReplicaCore {
         }
     }
 
-    /// The replica no longer knows what it holds: everything is refused from here on (R2: never flush again and
-    /// hope).
+    /// Refuses all current and future requests, because the disk's contents are no longer known. A failed sync is never
+    /// retried (R2).
     pub(super) fn fault(&mut self, reason: FaultReason, out: &mut Vec<Output>) {
         if !self.is_open() {
             return;
@@ -464,8 +464,8 @@ impl ReplicaCore {
             self.refuse(op.from, op.kind, code, 0, out);
         }
         self.ready.clear();
-        if let Some(taking) = self.attach.taking.take() {
-            self.refuse(taking.from, Kind::Attach, Code::Faulted, 0, out);
+        if let Some(pending) = self.attach.pending.take() {
+            self.refuse(pending.from, Kind::Attach, Code::Faulted, 0, out);
         }
         self.attach.current = None;
         out.push(Output::Faulted(reason));

@@ -1,19 +1,7 @@
-//! The superblock: who a replica is, the newest epoch it has taken, and what it last knew of the in-sync set.
+//! The superblock: a replica's identity, its highest epoch, and the last in-sync set that it stored.
 //!
-//! ```text
-//!    0  magic "md99repl"             96  epoch         u64
-//!    8  layout version  u32         104  set version   u64
-//!   12  flags           u32         112  clean         u64
-//!   16  generation      u64         120  members       u8, then 7 zero bytes
-//!   24  cluster         16 bytes    128  members' ids  5 × 16 bytes, unused ones zero
-//!   40  volume          16 bytes    208  kept epoch    u64
-//!   56  mirror          16 bytes    216  format id     16 bytes, zero in layout 3
-//!   72  replica         16 bytes    232  zeroes
-//!   88  blocks          u64        4092  CRC-32 of bytes 0..4092
-//! ```
-//!
-//! Flag 1: the metadata was made anew after a loss, and the replica has not been equalised since. Whoever opens
-//! the replica validates both copies; the one with the higher generation counts.
+//! Opening validates both copies and uses the one with the higher generation. `docs/design/on-disk-format.md` gives the
+//! offsets.
 
 use proto::frame::SetView;
 use proto::id::{CleanNo, ClusterId, Epoch, MirrorId, ReplicaId, SetVersion, VolumeId};
@@ -30,10 +18,10 @@ const MEMBERS: usize = 128;
 const KEPT_EPOCH: usize = MEMBERS + MAX_REPLICAS * 16;
 const FORMAT_ID: usize = KEPT_EPOCH + 8;
 
-/// What the superblock says.
+/// The decoded contents of a superblock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Superblock {
-    /// Rises with every write of the pair.
+    /// Incremented for each update of the two copies.
     pub generation: u64,
     pub ids: ReplicaIds,
     pub blocks: u64,
@@ -41,24 +29,24 @@ pub struct Superblock {
     /// The epoch in which the set was last stored.
     pub kept_epoch: Epoch,
     pub set: SetView,
-    /// See the module.
+    /// The metadata was recreated after a loss, and the replica has not been equalised since.
     pub rebuilt: bool,
     pub format: Format,
 }
 
-/// Why a copy can't be used.
+/// Why a superblock copy is unusable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BadCopy {
-    /// Nothing was ever written there.
+    /// The copy is all zeroes, so it was never written.
     Zero,
     /// Magic, checksum or a field is wrong.
     Damaged,
-    /// Intact, but of another layout.
+    /// The copy is intact, but has this other layout version.
     Layout(u32),
 }
 
 impl Superblock {
-    /// One copy, a page long.
+    /// Encodes one copy as a page.
     pub fn encode(&self) -> Vec<u8> {
         assert!(self.set.members.len() <= MAX_REPLICAS, "{} members", self.set.members.len());
         let mut b = vec![0u8; PAGE as usize];
@@ -85,10 +73,10 @@ impl Superblock {
         b
     }
 
-    /// Reads and checks one copy.
+    /// Decodes and validates one copy.
     ///
     /// # Errors
-    /// Says in which way the copy is of no use.
+    /// The reason why the copy is unusable.
     pub fn decode(b: &[u8]) -> Result<Self, BadCopy> {
         let u32_at = |at: usize| u32::from_le_bytes(b[at..at + 4].try_into().expect("4 bytes"));
         let u64_at = |at: usize| u64::from_le_bytes(b[at..at + 8].try_into().expect("8 bytes"));
@@ -106,7 +94,7 @@ impl Superblock {
         let format = format.ok_or(BadCopy::Layout(u32_at(8)))?;
         let members = usize::from(b[120]);
         let generation = u64_at(16);
-        // Nobody counts so far, and the next one must fit.
+        // A real generation never gets this high, and incrementing it must not overflow.
         if members > MAX_REPLICAS || generation > u64::MAX / 2 {
             return Err(BadCopy::Damaged);
         }

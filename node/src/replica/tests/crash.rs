@@ -1,4 +1,4 @@
-//! Random requests, crashes and reopenings from a printed seed; a model of every block watches.
+//! Random requests, crashes and reopens from a printed seed, checked against a model of every block.
 
 use std::collections::BTreeSet;
 
@@ -8,14 +8,14 @@ use proto::id::*;
 use super::super::*;
 use super::rig::*;
 
-/// What a block may hold: 0 is zeroes, anything else the seed of a pattern.
+/// A block's contents: 0 for zeroes, otherwise the seed of a pattern.
 type Content = u64;
 
-/// One block's contents in the order in which they were sent, from the one that a flush made durable on.
+/// The versions of one block in submission order, starting with the last flushed one.
 #[derive(Clone, Debug)]
 struct History {
     contents: Vec<(u64, Content)>,
-    /// The number of the newest answered one.
+    /// The number of the newest acknowledged version.
     answered: u64,
 }
 
@@ -29,7 +29,7 @@ impl History {
     fn possible(&self) -> BTreeSet<Content> {
         self.contents.iter().map(|(_, c)| *c).collect()
     }
-    /// What it may hold if nothing was lost: what was answered last, or was in flight.
+    /// The allowed contents if nothing was lost: the last acknowledged version, or the one in flight.
     fn kept(&self) -> BTreeSet<Content> {
         self.contents.iter().filter(|(n, _)| *n >= self.answered).map(|(_, c)| *c).collect()
     }
@@ -37,7 +37,7 @@ impl History {
         let n = self.contents.last().expect("never empty").0 + 1;
         self.contents.push((n, content));
     }
-    /// The one request in flight was answered.
+    /// Records that the request in flight was acknowledged.
     fn answer(&mut self) {
         self.answered = self.contents.last().expect("never empty").0;
     }
@@ -64,7 +64,7 @@ struct World {
     rng: Rng,
     model: Vec<History>,
     pending: Vec<(u64, Pending)>,
-    /// Blocks that a request in flight changes: the gateway's locks keep others away (R4).
+    /// Blocks with a change in flight. The gateway's locks would exclude other requests (R4).
     locked: BTreeSet<u64>,
     next_content: u64,
     flush_no: u64,
@@ -77,7 +77,7 @@ struct World {
 impl World {
     fn new(format: Format, seed: u64) -> Self {
         let mut rig = Rig::create_as(format, Create::Clean);
-        // Every other seed with less memory than the map needs: pages are written back and loaded all the time.
+        // Odd seeds use a cache smaller than the map, so that pages are constantly written back and reloaded.
         rig.cache_pages = if seed.is_multiple_of(2) { 64 } else { 2 };
         rig.core.set_cache_limit(rig.cache_pages);
         rig.attach(1, 1);
@@ -131,7 +131,7 @@ impl World {
                 self.pending.push((tag, Pending::Flush { no: self.flush_no, answered }));
             }
             65..72 => {
-                // The gateway cleans what it knows to be idle and flushed; sometimes it is wrong about idle.
+                // The gateway clears regions that it believes idle and flushed. Sometimes they are not idle.
                 self.clean_no += 1;
                 let entries = (0..7u32)
                     .map(|r| CleanEntry { region: RegionIndex(r), flush: FlushNo(self.completed_flush) })
@@ -173,7 +173,7 @@ impl World {
                 Pending::Flush { no, answered } => {
                     assert!(matches!(reply, Reply::Done(_) | Reply::FlushedFoundBad { .. }), "{reply:?}");
                     self.completed_flush = self.completed_flush.max(no);
-                    // R9: what had been answered when it was sent is what a crash may go back to, at most.
+                    // R9: a crash may not lose what was acknowledged before the flush was sent.
                     self.model.iter_mut().zip(answered).for_each(|(history, n)| history.flushed(n));
                 }
                 Pending::Other => {
@@ -188,8 +188,8 @@ impl World {
         }
     }
 
-    /// After a crash: every block is old or new, or flagged in a dirty region; clean regions hold what was answered.
-    /// After a kill nothing that was answered is lost: the bytes under a block that is flagged are what they should be.
+    /// Checks the state after a crash. Every block is old, new, or unreadable in a dirty region, and clean regions hold
+    /// the acknowledged data. After a kill, even unreadable blocks hold the acknowledged data on disk.
     fn check(&mut self, rotten: bool, killed: bool) {
         self.pending.clear();
         self.locked.clear();
@@ -240,7 +240,7 @@ impl World {
             };
             self.model[b] = History::new(content);
         }
-        // What the crash left, and what was written above, may still be in the cache only.
+        // The surviving data and the writes above may still be only in the cache.
         self.flush_no = 1;
         self.completed_flush = 1;
         self.rig.flush(1);
@@ -267,7 +267,7 @@ impl World {
 }
 
 impl Rig {
-    /// Flips a bit somewhere, but not in a superblock: a power cut may tear the other copy.
+    /// Flips a random bit outside the superblocks, because a power cut may tear the other copy.
     fn data_flip(&mut self, rotten: bool, rng: &mut Rng) {
         if !rotten {
             return;
@@ -292,15 +292,15 @@ fn runs() -> impl Iterator<Item = (u64, Format)> {
 
 /// R5, R6, R9, R10 under power cuts and kills.
 #[test]
-fn flushed_data_survives_and_nothing_comes_back_wrong() {
+fn flushed_data_survives_crashes_and_reads_are_never_wrong() {
     for (seed, format) in runs() {
         World::new(format, seed).run(false);
     }
 }
 
-/// R10 with flipped bits on top: never wrong data, at worst a refusal.
+/// R10 with added bit flips: a read may fail, but never returns wrong data.
 #[test]
-fn rot_is_never_returned_as_data() {
+fn corruption_is_never_returned_as_data() {
     for (seed, format) in runs() {
         World::new(format, seed ^ 0xb17_f11b).run(true);
     }

@@ -1,4 +1,4 @@
-//! R1: attaches.
+//! Attaches and fencing (R1).
 
 use proto::frame::{Code, Kind, Reply, Request, SetView};
 use proto::id::*;
@@ -12,7 +12,7 @@ fn is_data_write(io: &DiskIo) -> bool {
     matches!(io, DiskIo::Write { file: FileKind::Data, .. })
 }
 
-/// A rig with one write given to the disk and not ended, and the write's tag.
+/// A rig with one write in flight on the disk, and the write's tag.
 fn with_write_in_flight() -> (Rig, u64) {
     let mut rig = Rig::attached();
     rig.done(write(0, 1, 1));
@@ -22,7 +22,7 @@ fn with_write_in_flight() -> (Rig, u64) {
 }
 
 #[test]
-fn a_newer_attach_is_answered_only_when_the_older_ones_writes_have_ended() {
+fn a_newer_attach_waits_for_older_writes_to_complete() {
     let (mut rig, old) = with_write_in_flight();
     let new = rig.send_as(OTHER, attach_id(2, 1), Rig::attach_request());
     rig.run_only(|io| !is_data_write(io));
@@ -31,7 +31,7 @@ fn a_newer_attach_is_answered_only_when_the_older_ones_writes_have_ended() {
     rig.run();
     let Some(Reply::Attached(info)) = rig.reply(new) else { panic!("{:?}", rig.reply(new)) };
     assert_eq!((info.held, info.stored_epoch), (attach_id(1, 1), Epoch(1)));
-    // What the older one had given to the disk is there, with its sum.
+    // The older attach's submitted write is on disk, with its checksum.
     (rig.conn, rig.attach) = (OTHER, attach_id(2, 1));
     assert_eq!(rig.bytes(0, 1).unwrap(), pattern(0, 1, 2));
 }
@@ -67,7 +67,7 @@ fn older_and_equal_attaches_are_superseded_and_name_the_known_epoch() {
 }
 
 #[test]
-fn of_two_attaches_that_wait_the_newer_one_wins() {
+fn the_newer_of_two_pending_attaches_wins() {
     let (mut rig, _) = with_write_in_flight();
     let first = rig.send_as(OTHER, attach_id(2, 1), Rig::attach_request());
     let second = rig.send_as(ConnId(3), attach_id(3, 1), Rig::attach_request());
@@ -81,16 +81,16 @@ fn of_two_attaches_that_wait_the_newer_one_wins() {
 fn a_newer_attach_while_an_epoch_is_being_stored_wins_too() {
     let mut rig = Rig::attached();
     let first = rig.send_as(OTHER, attach_id(2, 1), Rig::attach_request());
-    assert!(!rig.queue.is_empty(), "the epoch is on its way");
+    assert!(!rig.queue.is_empty(), "the epoch is being stored");
     let second = rig.send_as(ConnId(3), attach_id(3, 1), Rig::attach_request());
     rig.run();
     assert_eq!(failed(rig.reply(first).unwrap()), Code::Superseded);
     let Some(Reply::Attached(info)) = rig.reply(second) else { panic!() };
-    assert_eq!(info.held, attach_id(1, 1), "the one in between never held");
+    assert_eq!(info.held, attach_id(1, 1), "the one in between never became current");
 }
 
 #[test]
-fn an_attach_waits_for_its_epoch_to_be_stored_though_another_one_began_it() {
+fn an_attach_waits_for_an_epoch_write_that_an_earlier_attach_started() {
     let mut rig = Rig::attached();
     rig.send_as(OTHER, attach_id(5, 1), Rig::attach_request());
     rig.step(Input::ConnectionLost { conn: OTHER });
@@ -102,7 +102,7 @@ fn an_attach_waits_for_its_epoch_to_be_stored_though_another_one_began_it() {
 }
 
 #[test]
-fn a_discard_whose_attach_has_ended_holds_nothing_up() {
+fn a_discard_of_an_ended_attach_blocks_nothing() {
     let mut rig = Rig::attached();
     rig.done(write(700, 100, 1));
     rig.flush(1);
@@ -149,7 +149,7 @@ fn a_lost_connection_ends_its_attach_and_the_next_one_still_drains() {
     assert_eq!(rig.reply(new), None);
     rig.run();
     assert!(matches!(rig.reply(new), Some(Reply::Attached(_))));
-    // The old one's connection is gone, so nobody hears how its write ended.
+    // The old connection is closed, so its write is not acknowledged.
     assert!(rig.reply(old).is_none_or(|r| !matches!(r, Reply::Done(_))));
 }
 
@@ -170,13 +170,13 @@ fn silence_for_the_lease_time_ends_the_attach() {
 }
 
 #[test]
-fn what_has_not_reached_the_disk_goes_with_its_attach() {
+fn unsubmitted_requests_are_dropped_with_their_attach() {
     let mut rig = Rig::attached();
     rig.done(write(0, 1, 1));
     rig.flush(1);
     rig.kill();
     rig.attach(1, 2);
-    // As many as are worked on at a time; they wait for the map, and the write for its dirty bit.
+    // Fill every repair slot. The hashes wait for the map, and the write waits for its dirty bit.
     let hashes = Request::Hashes { block: BlockIndex(0), count: 1, key: [0; 32] };
     let mut old: Vec<u64> = (0..4).map(|_| rig.send(hashes.clone())).collect();
     old.push(rig.send(write(1000, 1, 1)));
@@ -202,7 +202,7 @@ fn an_epoch_that_was_on_the_disk_is_not_forgotten() {
 }
 
 #[test]
-fn who_waits_for_an_attach_is_alive_while_he_is_heard() {
+fn frames_keep_a_pending_attach_alive() {
     let (mut rig, _) = with_write_in_flight();
     rig.send_as(OTHER, attach_id(2, 1), Rig::attach_request());
     rig.now = 5_000;
@@ -214,7 +214,7 @@ fn who_waits_for_an_attach_is_alive_while_he_is_heard() {
 }
 
 #[test]
-fn an_attach_whose_connection_is_lost_while_it_waits_never_holds() {
+fn a_pending_attach_is_dropped_with_its_connection() {
     let (mut rig, _) = with_write_in_flight();
     rig.send_as(OTHER, attach_id(2, 1), Rig::attach_request());
     rig.step(Input::ConnectionLost { conn: OTHER });
@@ -223,7 +223,7 @@ fn an_attach_whose_connection_is_lost_while_it_waits_never_holds() {
 }
 
 #[test]
-fn a_fresh_process_has_held_nothing_and_suspects_what_was_dirty() {
+fn a_new_process_reports_no_earlier_attach_and_suspects_dirty_regions() {
     let mut rig = Rig::attached();
     rig.done(write(300, 1, 1));
     rig.flush(1);
@@ -250,7 +250,7 @@ fn another_mirror_or_replica_is_unknown() {
 }
 
 #[test]
-fn detach_waits_for_what_is_in_flight_and_keeps_held() {
+fn detach_waits_for_requests_in_flight_and_is_remembered() {
     let (mut rig, tag) = with_write_in_flight();
     let detach = rig.send(Request::Detach);
     let late = rig.send(read(0, 1));
@@ -308,9 +308,9 @@ fn too_many_requests_close_the_connection() {
     rig.run();
 }
 
-/// It has yet to read which epochs are over.
+/// The replica has not read its stored epoch yet.
 #[test]
-fn a_replica_that_is_being_opened_takes_no_attach() {
+fn an_opening_replica_refuses_attaches() {
     let mut rig = Rig::attached();
     rig.attach(5, 1);
     let lengths = FileLengths { data: rig.data.current.len() as u64, meta: rig.meta.current.len() as u64 };
@@ -324,7 +324,7 @@ fn a_replica_that_is_being_opened_takes_no_attach() {
 }
 
 #[test]
-fn the_end_of_an_older_connection_ends_no_newer_attach() {
+fn closing_an_older_connection_does_not_end_a_newer_attach() {
     for attached in [false, true] {
         let (mut rig, _) = with_write_in_flight();
         let new = rig.send_as(OTHER, attach_id(2, 1), Rig::attach_request());
@@ -339,14 +339,14 @@ fn the_end_of_an_older_connection_ends_no_newer_attach() {
 }
 
 #[test]
-fn an_epoch_that_one_superblock_had_is_in_both_after_the_opening() {
+fn opening_copies_the_newer_epoch_to_both_superblocks() {
     let mut rig = Rig::attached();
     rig.send_as(OTHER, attach_id(7, 1), Rig::attach_request());
     let second = layout::Layout::new(BLOCKS).superblock(1);
     rig.run_only(|io| !matches!(io, DiskIo::Write { offset, .. } if *offset == second));
     rig.meta.forget_unfinished();
     rig.power_cut_that_kept_everything();
-    // Whatever is stored next may spoil the first one.
+    // The next update may tear the first copy.
     rig.meta.current[100] ^= 1;
     rig.kill();
     let tag = rig.send_as(OTHER, attach_id(6, 1), Rig::attach_request());
@@ -354,19 +354,19 @@ fn an_epoch_that_one_superblock_had_is_in_both_after_the_opening() {
 }
 
 #[test]
-fn what_was_answered_when_its_attach_ended_is_not_answered_again_by_a_fault() {
+fn a_fault_does_not_answer_a_request_of_an_ended_attach_again() {
     let (mut rig, old) = with_write_in_flight();
     rig.send(Request::Flush { flush: FlushNo(1) });
     let new = rig.send_as(OTHER, attach_id(2, 1), Rig::attach_request());
     assert_eq!(rig.reply(old).map(failed), Some(Code::Superseded));
-    // The flush that had begun fails while the write is still awaited. The rig allows one answer to a request.
+    // The running flush fails while the write is in flight. The rig allows only one reply per request.
     rig.fail = Box::new(|io| matches!(io, DiskIo::Sync { .. }).then_some(DiskError::Io));
     rig.run_only(|io| !is_data_write(io));
     assert_eq!(rig.reply(new).map(failed), Some(Code::Faulted));
 }
 
 #[test]
-fn who_waits_for_an_attach_is_not_kept_alive_by_others() {
+fn other_connections_do_not_keep_a_pending_attach_alive() {
     let (mut rig, _) = with_write_in_flight();
     rig.send_as(OTHER, attach_id(2, 1), Rig::attach_request());
     rig.now = 5_000;

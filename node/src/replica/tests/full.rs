@@ -1,4 +1,4 @@
-//! A disk without space for metadata, and a memory without room for the map.
+//! A disk without space for metadata, and a full map cache.
 
 use proto::frame::{CleanEntry, Code, Kind, Reply, Request};
 use proto::id::*;
@@ -20,7 +20,7 @@ fn is_data_sync(io: &DiskIo) -> bool {
 }
 
 #[test]
-fn r5_all_is_dirty_only_when_every_dirty_bit_has_found_space() {
+fn r5_mark_all_dirty_fails_unless_every_bit_is_stored() {
     let mut rig = Rig::attached();
     rig.fail = full_at(Layout::new(BLOCKS).dirty(0));
     assert_eq!(failed(&rig.ask(Request::MarkAllDirty)), Code::NoSpace);
@@ -29,7 +29,7 @@ fn r5_all_is_dirty_only_when_every_dirty_bit_has_found_space() {
 }
 
 #[test]
-fn r6_a_region_stays_dirty_when_its_clean_finds_no_space() {
+fn r6_a_region_stays_dirty_when_its_clear_hits_enospc() {
     let mut rig = Rig::attached();
     rig.done(write(0, 1, 1));
     rig.flush(1);
@@ -49,10 +49,10 @@ fn r9_a_flush_without_space_for_its_presence_bits_fails() {
 }
 
 #[test]
-fn writes_that_wait_for_one_map_page_all_hear_that_it_has_no_space() {
+fn all_writes_waiting_for_a_map_page_get_its_enospc() {
     let mut rig = Rig::attached();
     rig.done(write(0, 1, 1));
-    // The region's dirty bit is left, its map page is not.
+    // The region's dirty bit survives, but its map page does not.
     rig.power_cut_that_kept_everything();
     rig.attach(1, 2);
     rig.fail = full_at(Layout::new(BLOCKS).map(0));
@@ -61,7 +61,7 @@ fn writes_that_wait_for_one_map_page_all_hear_that_it_has_no_space() {
     assert!(tags.iter().all(|tag| failed(rig.reply(*tag).unwrap()) == Code::NoSpace));
 }
 
-/// A replica that has just started, whose regions from the fourth on have a bad map page; the fourth is clean.
+/// A restarted replica whose second map page is damaged. That page starts at the fourth region, which is clean.
 fn with_a_bad_second_page() -> Rig {
     let mut rig = Rig::attached();
     rig.done(write(700, 100, 1));
@@ -77,7 +77,7 @@ fn with_a_bad_second_page() -> Rig {
 }
 
 #[test]
-fn a_replica_that_gets_more_memory_loads_what_waited_for_room() {
+fn raising_the_cache_limit_resumes_stalled_requests() {
     let mut rig = Rig::attached();
     (0..3).for_each(|page| rig.done(write(page * 768, 1, 1)));
     rig.flush(1);
@@ -88,9 +88,9 @@ fn a_replica_that_gets_more_memory_loads_what_waited_for_room() {
     (0..3).for_each(|page| assert!(rig.bytes(page * 768, 1).is_ok()));
 }
 
-/// Nothing can be said of the blocks any more, and their map page, which would say so, is not in memory.
+/// The blocks' contents are unknown, and the map page that would record this is not cached.
 #[test]
-fn r10_a_discard_that_the_disk_refuses_whole_ends_the_replica_if_its_map_page_is_gone() {
+fn r10_a_failed_discard_faults_the_replica_if_its_map_page_was_evicted() {
     let mut rig = Rig::attached();
     [0, 768, 1536].into_iter().for_each(|block| rig.done(write(block, 1, 1)));
     rig.flush(1);
@@ -122,7 +122,7 @@ fn r10_a_bad_map_page_is_not_used_while_its_regions_cannot_be_marked() {
 }
 
 #[test]
-fn r5_a_page_that_was_bad_for_a_while_is_not_swept_before_its_regions_are_marked() {
+fn r5_a_temporarily_bad_page_is_not_swept_before_its_regions_are_dirty() {
     let mut rig = with_a_bad_second_page();
     rig.fail = full_at(Layout::new(BLOCKS).dirty(0));
     assert_eq!(rig.bytes(768, 1), Err(Code::NoSpace));
@@ -134,7 +134,7 @@ fn r5_a_page_that_was_bad_for_a_while_is_not_swept_before_its_regions_are_marked
 }
 
 #[test]
-fn a_discard_that_finds_such_a_page_ends_its_punches_first() {
+fn a_discard_that_hits_a_bad_page_completes_its_punches_first() {
     let mut rig = with_a_bad_second_page();
     let second = Layout::new(BLOCKS).map(1);
     let is_second = |io: &DiskIo| matches!(io, DiskIo::Read { file: FileKind::Meta, offset, .. } if *offset == second);
@@ -148,8 +148,8 @@ fn a_discard_that_finds_such_a_page_ends_its_punches_first() {
     assert_eq!(failed(rig.reply(tag).unwrap()), Code::NoSpace);
 }
 
-/// A replica that has just started, with room for two of its three map pages, of which the last one cannot go: it allocates
-/// a block, and the flush that would write it does not end.
+/// A restarted replica that can cache two of its three map pages. The last page cannot be evicted, because it allocates
+/// a block and its flush never completes.
 fn with_room_for_one_page() -> Rig {
     let mut rig = Rig::attached();
     [0, 700, 768, 1536].into_iter().for_each(|block| rig.done(write(block, 1, 1)));
@@ -164,7 +164,7 @@ fn with_room_for_one_page() -> Rig {
 }
 
 #[test]
-fn r11_what_needs_more_map_pages_than_there_is_room_for_waits() {
+fn r11_a_request_waits_when_the_map_cache_is_full() {
     let mut rig = with_room_for_one_page();
     let tags = [1, 769].map(|block| rig.send(write(block, 1, 1)));
     rig.run_only(|io| !is_data_sync(io));
@@ -174,7 +174,7 @@ fn r11_what_needs_more_map_pages_than_there_is_room_for_waits() {
 }
 
 #[test]
-fn what_waits_for_a_page_and_for_room_is_given_to_the_disk_once() {
+fn a_request_waiting_for_a_page_and_for_room_is_submitted_once() {
     for request in [read(700, 100), write(700, 100, 1)] {
         let mut rig = with_room_for_one_page();
         let tag = rig.send(request);
@@ -192,7 +192,7 @@ fn what_waits_for_a_page_and_for_room_is_given_to_the_disk_once() {
 }
 
 #[test]
-fn a_flush_begins_though_map_pages_are_written_back_all_the_time() {
+fn continuous_write_back_does_not_starve_a_flush() {
     let mut rig = Rig::attached();
     (0..3).for_each(|page| rig.done(write(page * 768, 1, 1)));
     rig.flush(1);
@@ -228,7 +228,7 @@ fn r9_a_flush_without_space_for_its_map_page_fails() {
 }
 
 #[test]
-fn r11_a_map_page_can_go_once_its_blocks_are_restamped() {
+fn r11_a_map_page_is_evictable_after_its_checksums_are_recomputed() {
     let mut rig = Rig::attached();
     (0..3).for_each(|page| rig.done(write(page * 768, 1, 1)));
     rig.flush(1);
@@ -243,7 +243,7 @@ fn r11_a_map_page_can_go_once_its_blocks_are_restamped() {
 }
 
 #[test]
-fn r11_a_map_page_can_go_when_who_kept_it_is_gone() {
+fn r11_a_map_page_is_evictable_after_its_waiter_has_ended() {
     let mut rig = Rig::attached();
     (0..3).for_each(|page| rig.done(write(page * 768, 1, 1)));
     rig.flush(1);
@@ -252,7 +252,7 @@ fn r11_a_map_page_can_go_when_who_kept_it_is_gone() {
     rig.attach(1, 2);
     let second = Layout::new(BLOCKS).map(1);
     let is_second = |io: &DiskIo| matches!(io, DiskIo::Read { file: FileKind::Meta, offset, .. } if *offset == second);
-    // It has its first page, and waits for the second one.
+    // The read has its first page and waits for the second.
     rig.send(read(700, 100));
     rig.run_only(|io| !is_second(io));
     rig.step(Input::ConnectionLost { conn: ConnId(1) });
@@ -263,7 +263,7 @@ fn r11_a_map_page_can_go_when_who_kept_it_is_gone() {
 }
 
 #[test]
-fn a_set_is_stored_though_dirty_bits_find_no_space() {
+fn a_set_is_stored_although_dirty_bits_hit_enospc() {
     let mut rig = Rig::attached();
     rig.fail = full_at(Layout::new(BLOCKS).dirty(0));
     assert_eq!(failed(&rig.ask(write(0, 1, 1))), Code::NoSpace);
@@ -273,7 +273,7 @@ fn a_set_is_stored_though_dirty_bits_find_no_space() {
 }
 
 #[test]
-fn a_write_tries_again_for_the_map_page_that_an_earlier_one_found_no_space_for() {
+fn a_write_retries_a_map_page_that_hit_enospc_earlier() {
     let mut rig = Rig::attached();
     rig.fail = full_at(Layout::new(BLOCKS).map(0));
     let [first, second] = [0, 256].map(|block| rig.send(write(block, 1, 1)));
@@ -287,7 +287,7 @@ fn a_write_tries_again_for_the_map_page_that_an_earlier_one_found_no_space_for()
 }
 
 #[test]
-fn a_discard_that_ends_its_replica_is_answered() {
+fn a_discard_that_faults_the_replica_gets_a_reply() {
     let mut rig = Rig::attached();
     [0, 768, 1536].into_iter().for_each(|block| rig.done(write(block, 1, 1)));
     rig.flush(1);
@@ -298,7 +298,7 @@ fn a_discard_that_ends_its_replica_is_answered() {
     let discard = rig.send(Request::Discard { block: BlockIndex(0), count: 1 });
     let is_punch = |io: &DiskIo| matches!(io, DiskIo::Punch { .. });
     rig.run_only(|io| !is_punch(io));
-    // Its map page makes room for others.
+    // Evict the discard's map page.
     for block in [768, 1536, 768] {
         rig.send(read(block, 1));
         rig.run_only(|io| !is_punch(io));
@@ -311,7 +311,7 @@ fn a_discard_that_ends_its_replica_is_answered() {
 }
 
 #[test]
-fn what_was_never_written_is_discarded_though_nothing_finds_space() {
+fn discarding_unwritten_blocks_succeeds_on_a_full_disk() {
     let mut rig = Rig::attached();
     rig.fail = Box::new(|io| matches!(io, DiskIo::Write { .. }).then_some(DiskError::NoSpace));
     rig.done(Request::Discard { block: BlockIndex(0), count: BLOCKS as u32 });

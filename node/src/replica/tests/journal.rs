@@ -1,4 +1,4 @@
-//! The allocation journal: what a killed process leaves of blocks that it had just allocated.
+//! The allocation journal: which newly allocated blocks survive a kill.
 
 use bytes::Bytes;
 use proto::frame::{CleanEntry, Code, Reply, Request, block_sums};
@@ -22,8 +22,8 @@ fn restamp(block: u64, count: u64) -> Request {
     Request::Restamp { block: BlockIndex(block), blocks }
 }
 
-/// Nothing but equalising makes these blocks readable, and then they are these.
-fn assert_kept(rig: &mut Rig, block: u64, expected: &Bytes) {
+/// Asserts that the blocks are unreadable until they are equalised, and then hold `expected`.
+fn assert_recoverable(rig: &mut Rig, block: u64, expected: &Bytes) {
     let count = expected.len() / B;
     assert_eq!(rig.bytes(block, count as u32), Err(Code::Checksum));
     rig.done(restamp(block, count as u64));
@@ -44,9 +44,9 @@ fn records(rig: &Rig) -> Vec<(u64, u32)> {
 }
 
 #[test]
-fn r9_the_first_flush_after_a_kill_covers_what_was_written_before_it() {
+fn r9_the_first_flush_after_a_kill_covers_earlier_writes() {
     let mut rig = Rig::attached();
-    // Without an era there is no journal, whose reading would sync the data.
+    // Disable the journal, because recovering it would sync the data.
     rig.era = 0;
     rig.kill();
     rig.attach(1, 2);
@@ -79,15 +79,15 @@ fn a_kill_keeps_writes_that_no_flush_has_covered() {
     assert_eq!((dirty & 0b100_0011, suspect & 0b100_0011), (0b100_0011, 0b100_0011));
     assert_eq!(rig.bytes(3, 2).unwrap(), pattern(3, 2, 1));
     assert_eq!(rig.bytes(800, 1).unwrap(), pattern(800, 1, 1));
-    assert_kept(&mut rig, 5, &pattern(5, 3, 2));
-    assert_kept(&mut rig, 255, &pattern(255, 2, 3));
-    assert_kept(&mut rig, 1600, &pattern(1600, 1, 4));
+    assert_recoverable(&mut rig, 5, &pattern(5, 3, 2));
+    assert_recoverable(&mut rig, 255, &pattern(255, 2, 3));
+    assert_recoverable(&mut rig, 1600, &pattern(1600, 1, 4));
     assert_eq!(rig.bytes(8, 1).unwrap(), zeroes(1));
 }
 
-/// The page is written when the replica is opened, and what is bad of it stays so.
+/// Opening rewrites the page, and must preserve its damaged region.
 #[test]
-fn a_page_that_is_bad_in_part_has_the_records_of_the_rest() {
+fn journal_records_apply_to_the_intact_regions_of_a_damaged_page() {
     let mut rig = Rig::attached();
     rig.done(write(3, 2, 1));
     rig.done(write(300, 2, 1));
@@ -102,11 +102,11 @@ fn a_page_that_is_bad_in_part_has_the_records_of_the_rest() {
     assert_eq!(rig.bytes(3, 2).unwrap(), pattern(3, 2, 1));
     assert_eq!(rig.bytes(300, 1), Err(Code::Checksum));
     assert_eq!((rig.regions().0, rig.regions().1), (0b11, 0b11), "found with the page");
-    assert_kept(&mut rig, 6, &pattern(6, 3, 2));
+    assert_recoverable(&mut rig, 6, &pattern(6, 3, 2));
 }
 
 #[test]
-fn kills_before_anything_is_flushed_keep_it_again_and_again() {
+fn unflushed_writes_survive_repeated_kills() {
     let mut rig = Rig::attached();
     rig.done(write(3, 1, 1));
     for n in 2..30 {
@@ -116,7 +116,7 @@ fn kills_before_anything_is_flushed_keep_it_again_and_again() {
     }
     rig.kill();
     rig.attach(1, 30);
-    // Half of the journal's pages were in use at some time, so part of it has been flushed.
+    // The journal became half full at some point, so some of the writes were flushed.
     for (block, n) in [(3, 1)].into_iter().chain((2..30).map(|n| (2 * n, n))) {
         if rig.bytes(block, 1) == Err(Code::Checksum) {
             rig.done(restamp(block, 1));
@@ -126,8 +126,8 @@ fn kills_before_anything_is_flushed_keep_it_again_and_again() {
 }
 
 #[test]
-fn what_the_journal_kept_is_durable_before_the_map_says_so() {
-    // The rig itself watches that no verified allocation precedes its data; here the blocks are unverified.
+fn journaled_data_is_durable_before_the_map_allocates_it() {
+    // The rig checks this order only for verified blocks, and these are unverified.
     let mut rig = Rig::attached();
     rig.done(write(0, 1, 1));
     rig.flush(1);
@@ -137,11 +137,11 @@ fn what_the_journal_kept_is_durable_before_the_map_says_so() {
     let mut rng = Rng::with_seed(7);
     rig.power_cut(&mut rng);
     rig.attach(1, 2);
-    assert_kept(&mut rig, 3, &pattern(3, 1, 1));
+    assert_recoverable(&mut rig, 3, &pattern(3, 1, 1));
 }
 
 #[test]
-fn another_era_ignores_the_journal_though_its_pages_survived() {
+fn a_new_cache_generation_ignores_surviving_journal_pages() {
     let mut rig = Rig::attached();
     rig.done(write(0, 1, 1));
     rig.flush(1);
@@ -170,13 +170,13 @@ fn a_fault_drops_the_cache_and_the_journal_with_it() {
     rig.kill();
     assert_eq!(report(&rig).journal_blocks, 0);
     rig.kill();
-    assert_eq!(report(&rig).journal_blocks, 0, "nor does the next one believe it");
+    assert_eq!(report(&rig).journal_blocks, 0, "the next process ignores it too");
     rig.attach(1, 2);
     assert_eq!(rig.bytes(3, 1).unwrap(), zeroes(1));
 }
 
 #[test]
-fn data_that_cannot_be_made_durable_is_not_believed() {
+fn journaled_data_that_cannot_be_synced_is_not_trusted() {
     let mut rig = Rig::attached();
     rig.done(write(3, 1, 1));
     rig.fail = Box::new(|io| matches!(io, DiskIo::Sync { file: FileKind::Data, .. }).then_some(DiskError::Io));
@@ -193,7 +193,7 @@ fn data_that_cannot_be_made_durable_is_not_believed() {
 }
 
 #[test]
-fn records_that_a_flush_has_covered_no_longer_count() {
+fn flushed_records_are_ignored() {
     let mut rig = Rig::attached();
     rig.done(write(3, 1, 1));
     rig.flush(1);
@@ -207,11 +207,11 @@ fn records_that_a_flush_has_covered_no_longer_count() {
     rig.attach(1, 2);
     assert_eq!(rig.bytes(3, 1).unwrap(), zeroes(1));
     assert_eq!(rig.bytes(9, 1).unwrap(), pattern(9, 1, 1));
-    assert_kept(&mut rig, 11, &pattern(11, 1, 1));
+    assert_recoverable(&mut rig, 11, &pattern(11, 1, 1));
 }
 
 #[test]
-fn a_record_of_a_clean_region_does_not_count() {
+fn records_of_clean_regions_are_ignored() {
     let mut rig = Rig::attached();
     rig.done(write(3, 1, 1));
     rig.flush(1);
@@ -227,7 +227,7 @@ fn a_record_of_a_clean_region_does_not_count() {
 }
 
 #[test]
-fn what_was_discarded_does_not_come_back() {
+fn discarded_data_does_not_reappear() {
     for punches_fail in [false, true] {
         let mut rig = Rig::attached();
         if punches_fail {
@@ -240,14 +240,14 @@ fn what_was_discarded_does_not_come_back() {
         rig.data.forget_unfinished();
         rig.kill();
         rig.attach(1, 2);
-        assert_kept(&mut rig, 4, &pattern(4, 1, 2));
+        assert_recoverable(&mut rig, 4, &pattern(4, 1, 2));
         rig.done(restamp(3, 1));
         assert_eq!(rig.bytes(3, 1).unwrap(), zeroes(1));
     }
 }
 
 #[test]
-fn a_torn_page_takes_nothing_along_that_was_answered() {
+fn a_torn_journal_page_loses_no_acknowledged_write() {
     let layout = Layout::new(BLOCKS);
     let mut rig = Rig::attached();
     rig.done(write(3, 1, 1));
@@ -259,19 +259,19 @@ fn a_torn_page_takes_nothing_along_that_was_answered() {
         _ => None,
     });
     rig.kill();
-    // As the last journal write left it, half done.
+    // Tear the last journal write.
     let mut torn = rig;
     let offset = offset.expect("a journal page is being written");
     assert!((layout.journal(0)..layout.dirty(0)).contains(&(offset as u64)));
     torn.meta.current[offset + 512..offset + B].fill(0xff);
     torn.kill();
     torn.attach(1, 2);
-    assert_kept(&mut torn, 3, &pattern(3, 1, 1));
-    assert_kept(&mut torn, 5, &pattern(5, 1, 1));
+    assert_recoverable(&mut torn, 3, &pattern(3, 1, 1));
+    assert_recoverable(&mut torn, 5, &pattern(5, 1, 1));
 }
 
 #[test]
-fn an_unanswered_write_without_a_record_is_freed() {
+fn an_unacknowledged_write_without_a_record_is_punched() {
     let mut rig = Rig::attached();
     rig.done(write(0, 1, 1));
     let tag = rig.send(write(3, 1, 1));
@@ -281,7 +281,7 @@ fn an_unanswered_write_without_a_record_is_freed() {
     rig.kill();
     rig.attach(1, 2);
     assert_eq!(rig.bytes(3, 1).unwrap(), zeroes(1));
-    assert_kept(&mut rig, 0, &pattern(0, 1, 1));
+    assert_recoverable(&mut rig, 0, &pattern(0, 1, 1));
 }
 
 #[test]
@@ -297,9 +297,9 @@ fn adjacent_blocks_share_a_record_and_waiting_writes_share_a_page() {
 }
 
 #[test]
-fn a_full_journal_flushes_for_its_own_sake() {
+fn a_full_journal_starts_a_flush() {
     let mut rig = Rig::attached();
-    // Every other block, so that nothing merges, over and over.
+    // Write alternate blocks repeatedly, so that no records merge.
     let mut n = 0;
     let per_round = BLOCKS / 2;
     let rounds = JOURNAL_PAGES * JOURNAL_RECORDS as u64 / per_round + 3;
@@ -349,12 +349,12 @@ fn a_full_page_is_written_before_the_next_one_begins() {
     rig.kill();
     rig.attach(1, 2);
     for (block, seed) in (0..400).map(written) {
-        assert_kept(&mut rig, block, &pattern(block, 1, seed));
+        assert_recoverable(&mut rig, block, &pattern(block, 1, seed));
     }
 }
 
 #[test]
-fn while_no_page_is_free_writes_wait() {
+fn writes_wait_while_no_journal_page_is_free() {
     let mut rig = Rig::attached();
     rig.done(write(0, 1, 1));
     let is_sync = |io: &DiskIo| matches!(io, DiskIo::Sync { file: FileKind::Data, .. });
@@ -381,7 +381,7 @@ fn while_no_page_is_free_writes_wait() {
 }
 
 #[test]
-fn that_all_is_whole_again_is_said_in_no_page_that_counts() {
+fn storing_the_intact_flag_never_overwrites_a_live_page() {
     let mut rig = Rig::attached();
     rig.done(write(300, 1, 1));
     rig.power_cut_that_kept_everything();
@@ -389,7 +389,7 @@ fn that_all_is_whole_again_is_said_in_no_page_that_counts() {
     rig.flush(1);
     rig.done(write(0, 1, 1));
     rig.done(write(2, 1, 1));
-    // A flush that does not end, and the last page that is free.
+    // Stall a flush, and use the last free page.
     let is_sync = |io: &DiskIo| matches!(io, DiskIo::Sync { file: FileKind::Data, .. });
     rig.send(Request::Flush { flush: FlushNo(2) });
     let mut blocks = (2..BLOCKS / 2).cycle();
@@ -405,12 +405,12 @@ fn that_all_is_whole_again_is_said_in_no_page_that_counts() {
     rig.run_only(|io| !is_sync(io));
     rig.kill();
     rig.attach(1, 3);
-    assert_kept(&mut rig, 0, &pattern(0, 1, 1));
-    assert_kept(&mut rig, 2, &pattern(2, 1, 1));
+    assert_recoverable(&mut rig, 0, &pattern(0, 1, 1));
+    assert_recoverable(&mut rig, 2, &pattern(2, 1, 1));
 }
 
 #[test]
-fn what_cannot_be_recorded_is_not_answered() {
+fn a_write_is_not_acknowledged_if_its_record_fails() {
     for error in [DiskError::NoSpace, DiskError::Io] {
         let mut rig = Rig::attached();
         rig.done(write(0, 1, 1));
@@ -420,17 +420,17 @@ fn what_cannot_be_recorded_is_not_answered() {
 }
 
 #[test]
-fn what_was_answered_is_kept_by_kills_and_by_nothing_else() {
+fn only_kills_leave_the_cache_intact() {
     let mut rig = Rig::attached();
     rig.done(write(3, 1, 1));
     for attach in 2..5 {
         rig.kill();
-        assert!(rig.attach(1, attach).kept, "process {attach} of the same era");
+        assert!(rig.attach(1, attach).kept, "process {attach} of the same generation");
     }
     rig.power_cut_that_kept_everything();
     assert!(!rig.attach(1, 5).kept);
     rig.kill();
-    assert!(!rig.attach(1, 6).kept, "the loss was not mended yet");
+    assert!(!rig.attach(1, 6).kept, "the loss was not repaired yet");
     // The gateway has equalised the region, and flushed it.
     rig.flush(1);
     let entries = vec![CleanEntry { region: RegionIndex(0), flush: FlushNo(1) }];
@@ -439,9 +439,9 @@ fn what_was_answered_is_kept_by_kills_and_by_nothing_else() {
     assert!(rig.attach(1, 7).kept, "mended");
 }
 
-/// A process that can read it again would take its pages for the newest.
+/// A later process that can read the journal would take its pages for current.
 #[test]
-fn a_journal_that_could_not_be_read_is_not_believed_later() {
+fn an_unreadable_journal_is_not_trusted_later() {
     let mut rig = Rig::attached();
     for at in 1..4 {
         rig.done(write(at, 1, at));
@@ -457,21 +457,21 @@ fn a_journal_that_could_not_be_read_is_not_believed_later() {
     assert!(!rig.attach(1, 2).kept, "what the journal named is lost");
     rig.kill();
     assert_eq!(report(&rig).journal_blocks, 0);
-    assert!(!rig.attach(1, 3).kept, "the loss was not mended yet");
+    assert!(!rig.attach(1, 3).kept, "the loss was not repaired yet");
 }
 
 #[test]
 fn a_clean_replica_has_nothing_to_lose() {
     let mut rig = Rig::attached();
     rig.power_cut_that_kept_everything();
-    assert!(!rig.attach(1, 2).kept, "nobody knows what was written in an earlier era");
+    assert!(!rig.attach(1, 2).kept, "writes of an earlier generation are unknown");
     rig.done(write(3, 1, 1));
     rig.kill();
     assert!(rig.attach(1, 3).kept);
 }
 
 #[test]
-fn a_fault_loses_what_was_answered() {
+fn a_fault_loses_the_intact_flag() {
     let mut rig = Rig::attached();
     rig.done(write(3, 1, 2));
     rig.fail = Box::new(|io| matches!(io, DiskIo::Sync { .. }).then_some(DiskError::Io));
@@ -492,10 +492,10 @@ fn a_fua_write_is_recorded_and_then_flushed() {
     let tag = rig.send(Request::Write { block: BlockIndex(3), fua: true, sums: block_sums(&data), data });
     rig.run_only(|io| !matches!(io, DiskIo::Sync { .. }));
     assert_eq!(rig.reply(tag), None);
-    // Killed before it is durable: it is there all the same.
+    // The write survives a kill before it is durable.
     rig.kill();
     rig.attach(1, 2);
-    assert_kept(&mut rig, 3, &pattern(3, 1, 1));
+    assert_recoverable(&mut rig, 3, &pattern(3, 1, 1));
     let data = pattern(5, 1, 1);
     rig.done(Request::Write { block: BlockIndex(5), fua: true, sums: block_sums(&data), data });
     rig.kill();
@@ -504,7 +504,7 @@ fn a_fua_write_is_recorded_and_then_flushed() {
 }
 
 #[test]
-fn a_copy_is_recorded_before_it_is_answered() {
+fn a_copy_is_journaled_before_it_is_acknowledged() {
     let mut rig = Rig::attached();
     let data = pattern(3, 2, 1);
     let copy = Request::CopyWrite {
@@ -522,7 +522,7 @@ fn a_copy_is_recorded_before_it_is_answered() {
     assert!(matches!(rig.reply(tag), Some(Reply::Done(_))));
     rig.kill();
     rig.attach(1, 2);
-    assert_kept(&mut rig, 3, &data);
+    assert_recoverable(&mut rig, 3, &data);
 }
 
 #[test]
@@ -536,17 +536,17 @@ fn a_newer_attach_waits_for_the_records_of_an_older_one() {
     assert_eq!(rig.reply(tag), None);
     rig.run();
     assert!(matches!(rig.reply(tag), Some(Reply::Attached(_))));
-    // It allocates nothing, so it costs nothing, and is kept by the record that was waited for.
+    // This write allocates nothing and needs no record. The record that the attach waited for protects it.
     (rig.conn, rig.attach) = (ConnId(2), attach_id(1, 2));
     rig.done(write(3, 1, 2));
     rig.kill();
     rig.attach(1, 3);
-    assert_kept(&mut rig, 3, &pattern(3, 1, 2));
+    assert_recoverable(&mut rig, 3, &pattern(3, 1, 2));
 }
 
-/// Another user, or one without a place below `/run`, knows another era, or none.
+/// A process of another user, or without access to `/run`, has a different page-cache generation or none.
 #[test]
-fn a_journal_is_not_believed_again_after_a_process_that_did_not_keep_it() {
+fn a_journal_is_not_trusted_after_a_process_that_did_not_maintain_it() {
     for between in [0, 7] {
         let mut rig = Rig::attached();
         rig.done(write(3, 1, 1));
@@ -562,7 +562,7 @@ fn a_journal_is_not_believed_again_after_a_process_that_did_not_keep_it() {
 }
 
 #[test]
-fn without_an_era_nothing_is_recorded() {
+fn nothing_is_journaled_without_a_cache_generation() {
     let mut rig = Rig::attached();
     rig.era = 0;
     rig.kill();
@@ -589,7 +589,7 @@ fn a_replica_whose_journaled_blocks_cannot_be_marked_does_not_open() {
 }
 
 #[test]
-fn r9_a_map_page_that_only_the_journal_told_of_is_there_after_a_flush() {
+fn r9_a_flush_makes_a_map_page_found_through_the_journal_durable() {
     let mut rig = Rig::attached();
     rig.done(write(3, 1, 1));
     rig.kill();
@@ -602,7 +602,7 @@ fn r9_a_map_page_that_only_the_journal_told_of_is_there_after_a_flush() {
 }
 
 #[test]
-fn what_was_acknowledged_survives_that_a_machine_is_turned_off_in_order() {
+fn acknowledged_writes_survive_a_clean_shutdown() {
     let mut rig = Rig::attached();
     rig.done(write(3, 1, 1));
     rig.step(Input::ConnectionLost { conn: ConnId(1) });
@@ -614,7 +614,7 @@ fn what_was_acknowledged_survives_that_a_machine_is_turned_off_in_order() {
 }
 
 #[test]
-fn an_opening_that_fails_twice_ends_once() {
+fn an_open_with_two_failures_reports_one() {
     let mut rig = Rig::attached();
     [0, 768].into_iter().for_each(|block| rig.done(write(block, 1, 1)));
     let map = Layout::new(BLOCKS).map(0);
@@ -624,9 +624,9 @@ fn an_opening_that_fails_twice_ends_once() {
     assert_eq!(rig.opened, Some(Err(OpenError::Disk { file: FileKind::Meta, error: DiskError::Io })));
 }
 
-/// The versions of one page are equally new.
+/// Both versions of a page have the same page number.
 #[test]
-fn that_all_is_whole_again_is_believed_though_the_last_page_said_otherwise_twice() {
+fn the_intact_flag_overrides_both_versions_of_the_previous_page() {
     let mut rig = Rig::attached();
     rig.done(write(0, 1, 1));
     rig.power_cut_that_kept_everything();
@@ -641,12 +641,12 @@ fn that_all_is_whole_again_is_believed_though_the_last_page_said_otherwise_twice
 }
 
 #[test]
-fn a_map_page_that_only_the_journal_tells_of_outlives_several_kills() {
+fn a_map_page_found_through_the_journal_survives_several_kills() {
     let mut rig = Rig::attached();
     rig.done(write(768, 1, 1));
     rig.flush(1);
     rig.done(write(3, 1, 1));
-    // Each process begins a journal page of its own, and none writes the presence bit of block 3's map page.
+    // Each process starts its own journal page, and none writes the presence bit of block 3's map page.
     for n in 2..5 {
         rig.kill();
         rig.attach(1, n);
@@ -654,7 +654,7 @@ fn a_map_page_that_only_the_journal_tells_of_outlives_several_kills() {
     }
     rig.kill();
     assert!(rig.attach(1, 5).kept);
-    assert_kept(&mut rig, 3, &pattern(3, 1, 1));
+    assert_recoverable(&mut rig, 3, &pattern(3, 1, 1));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The core over a disk in memory that loses un-synced writes, tears them and flips bits.
+//! Tests of the core on an in-memory disk that loses unsynced writes, tears them and flips bits.
 
 mod crash;
 mod fence;

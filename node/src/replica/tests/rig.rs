@@ -1,4 +1,4 @@
-//! A core, its disk, and somebody who sends requests.
+//! The test rig: a core, its in-memory disk, and helpers that send requests.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use super::super::format::PageCodec;
 use super::super::layout::Layout;
 use super::super::*;
 
-/// Seven regions, the last one not whole: three map pages.
+/// Seven regions, the last of them partial, in three map pages.
 pub const BLOCKS: u64 = 7 * 256 - 64;
 pub const B: usize = 4096;
 pub const V4: Format = Format::V4(Uuid::from_u128(5));
@@ -24,12 +24,12 @@ struct Change {
     offset: usize,
     /// `None`: a punch.
     bytes: Option<Bytes>,
-    /// What a punch leaves.
+    /// The byte that a punch leaves.
     fill: u8,
     len: usize,
     ended: bool,
     op: OpId,
-    /// The syncs that began after it had ended.
+    /// The syncs that started after this change completed.
     syncs: Vec<OpId>,
 }
 
@@ -45,9 +45,9 @@ impl Change {
 
 #[derive(Clone, Debug)]
 pub struct SimFile {
-    /// What a crash leaves for certain.
+    /// The contents that are certain to survive a crash.
     pub durable: Vec<u8>,
-    /// What reads see.
+    /// The contents that reads return.
     pub current: Vec<u8>,
     unsynced: Vec<Change>,
 }
@@ -56,7 +56,7 @@ impl SimFile {
     fn new(len: u64, fill: u8) -> Self {
         Self { durable: vec![fill; len as usize], current: vec![fill; len as usize], unsynced: Vec::new() }
     }
-    /// Each page of each un-synced write is lost, kept or torn.
+    /// Loses, keeps or tears each page of each unsynced write.
     fn crash(&mut self, rng: &mut Rng) {
         for change in std::mem::take(&mut self.unsynced) {
             for from in (0..change.len).step_by(B) {
@@ -69,11 +69,11 @@ impl SimFile {
         }
         self.current = self.durable.clone();
     }
-    /// What has not ended never happens.
+    /// Drops the changes that have not completed.
     pub fn forget_unfinished(&mut self) {
         self.unsynced.retain(|c| c.ended);
     }
-    /// The process dies, the page cache lives on.
+    /// Applies in-flight changes to the page cache, as when the process is killed.
     fn keep(&mut self) {
         for change in self.unsynced.iter_mut().filter(|c| !c.ended) {
             change.apply(&mut self.current, 0, change.len);
@@ -91,7 +91,7 @@ pub struct Rig {
     pub data: SimFile,
     pub meta: SimFile,
     pub now: u64,
-    /// Disk operations that have not ended.
+    /// Disk operations in flight.
     pub queue: Vec<(OpId, DiskIo)>,
     pub replies: BTreeMap<u64, Reply>,
     pub sent: Vec<(CopyToken, Request)>,
@@ -106,9 +106,9 @@ pub struct Rig {
     pub attach: AttachId,
     pub conn: ConnId,
     incarnation: u64,
-    /// Counts the power cuts.
+    /// The page-cache generation.
     pub era: u8,
-    /// Map pages in memory after the next opening.
+    /// The map cache limit for the next open.
     pub cache_pages: usize,
 }
 
@@ -129,7 +129,7 @@ pub fn attach_id(epoch: u64, attach: u64) -> AttachId {
     AttachId { epoch: Epoch(epoch), attach: AttachNo(attach) }
 }
 
-/// Blocks whose bytes tell `seed` and their number.
+/// Pseudo-random blocks, determined by `seed` and the block number.
 pub fn pattern(block: u64, count: u64, seed: u64) -> Bytes {
     let mut bytes = Vec::with_capacity(count as usize * B);
     for b in block..block + count {
@@ -164,7 +164,7 @@ pub fn failed(reply: &Reply) -> Code {
     }
 }
 
-/// What unwritten and punched space holds.
+/// The byte in unwritten and punched space.
 fn fill_of(format: Format) -> u8 {
     if format.has_old_contents() { OLD } else { 0 }
 }
@@ -246,7 +246,7 @@ impl Rig {
         PageCodec { format: self.format, replica: ids().replica }
     }
 
-    /// Power is cut; the replica is opened again.
+    /// Cuts the power and reopens the replica.
     pub fn power_cut(&mut self, rng: &mut Rng) {
         self.data.crash(rng);
         self.meta.crash(rng);
@@ -254,14 +254,14 @@ impl Rig {
         self.reopen();
     }
 
-    /// The process is killed; the page cache keeps what it was given.
+    /// Kills the process and reopens the replica. The page cache survives.
     pub fn kill(&mut self) {
         self.data.keep();
         self.meta.keep();
         self.reopen();
     }
 
-    /// Power is cut when everything that was written, and not synced, happens to be on the disk.
+    /// A power cut in which every unsynced write happens to survive.
     pub fn power_cut_that_kept_everything(&mut self) {
         self.era += 1;
         self.kill();
@@ -338,7 +338,7 @@ impl Rig {
         }
     }
 
-    /// R5, whatever a test is about: nothing changes the data file in a region that isn't durably dirty.
+    /// Checks R5 in every test: data changes only in durably dirty regions.
     fn check_dirty_before_data(&self, io: &DiskIo) {
         let (offset, len) = match io {
             DiskIo::Write { file: FileKind::Data, offset, bytes } => (*offset, bytes.len() as u64),
@@ -355,7 +355,7 @@ impl Rig {
         }
     }
 
-    /// R10, whatever a test is about: a map page that allocates a block is written when the block's data is durable.
+    /// Checks R10 in every test: a map page allocates a block only after the block's data is durable.
     fn check_data_before_allocation(&self, io: &DiskIo) {
         let layout = Layout::new(BLOCKS);
         let DiskIo::Write { file: FileKind::Meta, offset, bytes } = io else { return };
@@ -364,7 +364,7 @@ impl Rig {
             let (new, bad) = self.codec().decode_map(new, page);
             let at = layout.map(page) as usize;
             let (old, was_bad) = self.codec().decode_map(&self.meta.current[at..at + B], page);
-            assert!((0..3).all(|r| !bad[r] || was_bad[r]), "what is bad was so");
+            assert!((0..3).all(|r| !bad[r] || was_bad[r]), "a map write damaged a region");
             let verified = |map: &layout::MapPage, i| map.is_allocated(i) && !map.is_unverified(i);
             for i in (0..768).filter(|i| verified(&new, *i) && !verified(&old, *i)) {
                 let at = (page as usize * 768 + i) * B;
@@ -374,7 +374,7 @@ impl Rig {
         }
     }
 
-    /// Ends the disk operation at `at` of the queue.
+    /// Completes the queued disk operation at index `at`.
     pub fn end_one(&mut self, at: usize) {
         let (op, io) = self.queue.remove(at);
         let result = match (self.fail)(&io) {
@@ -402,7 +402,7 @@ impl Rig {
                 self.data.unsynced.iter_mut().find(|c| c.op == op).expect("was begun").ended = true;
             }
             DiskIo::Sync { file, .. } => {
-                // What had ended when the sync began is durable now; the rest may be lost yet.
+                // Changes that completed before the sync started are now durable. The rest may still be lost.
                 let file = self.file(*file);
                 for change in file.unsynced.extract_if(.., |c| c.syncs.contains(&op)) {
                     change.apply(&mut file.durable, 0, change.len);
@@ -412,14 +412,14 @@ impl Rig {
         DiskData::None
     }
 
-    /// Ends disk operations in order until there is none.
+    /// Completes disk operations in order until the queue is empty.
     pub fn run(&mut self) {
         while !self.queue.is_empty() {
             self.end_one(0);
         }
     }
 
-    /// Ends every disk operation that `wanted` names, and what follows from them, until none is left.
+    /// Completes the disk operations that `wanted` selects, including new ones, until none is left.
     pub fn run_only(&mut self, wanted: impl Fn(&DiskIo) -> bool) {
         while let Some(at) = self.queue.iter().position(|(_, io)| wanted(io)) {
             self.end_one(at);
@@ -441,7 +441,7 @@ impl Rig {
         self.replies.get(&tag)
     }
 
-    /// Sends a request, runs the disk, and takes the answer.
+    /// Sends a request, runs the disk, and returns the reply.
     pub fn ask(&mut self, request: Request) -> Reply {
         let tag = self.send(request);
         self.run();
@@ -457,7 +457,7 @@ impl Rig {
         Request::Attach { replica: ids().replica, mirror: ids().mirror, lease_ms: 6000, set: SetView::default() }
     }
 
-    /// Attaches, and makes that the attach of later requests.
+    /// Attaches, and uses that attach for later requests.
     pub fn attach(&mut self, epoch: u64, attach: u64) -> proto::frame::AttachInfo {
         self.attach = attach_id(epoch, attach);
         match self.ask(Self::attach_request()) {
@@ -471,11 +471,11 @@ impl Rig {
         assert!(matches!(reply, Reply::Done(_) | Reply::FlushedFoundBad { .. }), "{reply:?}");
     }
 
-    /// The bytes of blocks, or the code.
+    /// Reads blocks, and returns their data or the error code.
     pub fn bytes(&mut self, block: u64, count: u32) -> Result<Bytes, Code> {
         match self.ask(read(block, count)) {
             Reply::Read { data, sums, .. } => {
-                assert_eq!(block_sums(&data), sums, "sums are of the data");
+                assert_eq!(block_sums(&data), sums, "checksums match the data");
                 Ok(data)
             }
             Reply::Failed { code, .. } => Err(code),

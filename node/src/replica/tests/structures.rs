@@ -132,9 +132,9 @@ fn golden_map_page() {
     assert_eq!(layout::decode_map(&[0; 4096], 5, ids().replica).1, [true; 3], "a hole is no page");
 }
 
-/// Of a write that was cut short any sectors may be there.
+/// Any subset of a torn write's sectors may reach the disk.
 #[test]
-fn a_torn_map_page_has_its_other_regions() {
+fn a_torn_map_page_keeps_its_other_regions() {
     let encoded = |map: &MapPage| {
         let mut bytes = BytesMut::new();
         layout::encode_map(&mut bytes, 5, ids().replica, map);
@@ -158,7 +158,7 @@ fn a_torn_map_page_has_its_other_regions() {
         assert_eq!(bad[1..], [false; 2], "{sectors:#b}");
         assert_eq!((&read.sums[256..], &read.allocated[4..]), (&was.sums[256..], &was.allocated[4..]));
         assert_eq!(read.unverified[4..], was.unverified[4..]);
-        // The first sector and the two with the region's sums are of one version, or it is bad.
+        // The region is valid only if the first sector and its two checksum sectors are of one version.
         assert_eq!(bad[0], ![0b000, 0b111].contains(&(sectors & 0b111)), "{sectors:#b}");
         if bad[0] {
             assert!((0..256).all(|i| read.is_unverified(i)));
@@ -211,7 +211,7 @@ fn layout_of_a_large_replica() {
     assert_eq!(BITMAP_BITS, 32256);
 }
 
-/// Carries out what a core wants of its meta file, of which these pages have been written.
+/// Runs a core's disk operations against a sparse meta file that consists of these pages.
 fn run(core: &mut ReplicaCore, meta: &mut BTreeMap<u64, Vec<u8>>, mut out: Vec<Output>) {
     while let Some(output) = out.pop() {
         let Output::Disk { op, io } = output else { continue };
@@ -231,7 +231,7 @@ fn run(core: &mut ReplicaCore, meta: &mut BTreeMap<u64, Vec<u8>>, mut out: Vec<O
 }
 
 #[test]
-fn a_bad_page_of_a_large_dirty_bitmap_is_written_in_its_own_place() {
+fn a_bad_page_of_a_large_dirty_bitmap_is_rewritten_in_place() {
     let config = Config { blocks: (layout::BITMAP_BITS + 1) * 256, ..config(1) };
     let layout = Layout::new(config.blocks);
     let (mut meta, mut out) = (BTreeMap::new(), Vec::new());
@@ -252,7 +252,7 @@ fn a_bad_page_of_a_large_dirty_bitmap_is_written_in_its_own_place() {
 }
 
 #[test]
-fn a_replica_that_rests_now_and_then_gives_memory_back_and_finds_its_map_again() {
+fn an_idle_replica_shrinks_its_cache_and_reloads_its_map() {
     let config = Config { blocks: 200 * 768, map_cache_pages: 1000, ..config(1) };
     let (mut meta, mut out) = (BTreeMap::new(), Vec::new());
     let mut core = ReplicaCore::create(config, Create::Rebuilt, &mut out);
@@ -335,8 +335,8 @@ fn foreign_and_truncated_files_are_refused_and_named() {
 }
 
 #[test]
-fn a_creation_cut_short_leaves_no_superblock() {
-    // Whatever the crash leaves, either the replica is whole or its superblock says that it is not there.
+fn an_interrupted_creation_leaves_no_superblock() {
+    // After any crash, the replica is either complete or has no valid superblock.
     for steps in 0..8 {
         let mut out = Vec::new();
         let mut core = ReplicaCore::create(config(1), Create::Clean, &mut out);
@@ -359,14 +359,14 @@ fn a_creation_cut_short_leaves_no_superblock() {
 
 proptest! {
     #[test]
-    fn arbitrary_pages_are_refused_not_believed(bytes in proptest::collection::vec(any::<u8>(), 0..5000)) {
+    fn arbitrary_pages_are_rejected(bytes in proptest::collection::vec(any::<u8>(), 0..5000)) {
         prop_assert!(Superblock::decode(&bytes).is_err());
         prop_assert_eq!(layout::decode_map(&bytes, 0, ids().replica).1, [true; 3]);
         prop_assert!(layout::decode_bitmap(&bytes, PageKind::Dirty, 0, ids().replica).is_none());
     }
 
     #[test]
-    fn a_flipped_bit_spoils_what_it_hits_of_a_map_page(at in 0usize..4096, bit in 0u8..8, index in 0u64..9) {
+    fn a_bit_flip_damages_only_the_affected_part_of_a_map_page(at in 0usize..4096, bit in 0u8..8, index in 0u64..9) {
         let mut bytes = BytesMut::new();
         layout::encode_map(&mut bytes, index, ids().replica, &MapPage::empty());
         bytes[at] ^= 1 << bit;
@@ -394,16 +394,16 @@ proptest! {
     }
 }
 
-/// Whoever takes them for lost makes the replica anew.
+/// The node would recreate a replica whose superblocks are reported as lost.
 #[test]
-fn superblocks_that_cannot_be_read_are_not_taken_for_lost() {
+fn unreadable_superblocks_are_not_reported_as_lost() {
     let mut rig = Rig::attached();
     rig.fail = Box::new(|io| matches!(io, DiskIo::Read { .. }).then_some(DiskError::Io));
     assert_eq!(rig.reopen(), &Err(OpenError::Disk { file: FileKind::Meta, error: DiskError::Io }));
 }
 
 #[test]
-fn a_superblock_that_cannot_be_read_is_not_taken_for_lost_though_the_other_one_is_bad() {
+fn an_unreadable_superblock_beside_a_bad_one_is_not_reported_as_lost() {
     let mut rig = Rig::attached();
     rig.meta.current[B + 100] ^= 1;
     rig.fail = Box::new(|io| matches!(io, DiskIo::Read { offset: 0, .. }).then_some(DiskError::Io));

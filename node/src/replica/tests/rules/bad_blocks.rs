@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn r10_data_that_does_not_match_its_sums_is_refused() {
+fn r10_a_write_with_wrong_checksums_is_refused() {
     let mut rig = Rig::attached();
     let data = pattern(0, 2, 1);
     let mut sums = block_sums(&data);
@@ -14,7 +14,7 @@ fn r10_data_that_does_not_match_its_sums_is_refused() {
 }
 
 #[test]
-fn r10_rot_is_answered_with_the_blocks_number_and_overwriting_heals_it() {
+fn r10_a_corrupt_block_is_reported_by_number_and_healed_by_a_write() {
     let mut rig = Rig::attached();
     rig.done(write(0, 4, 1));
     rig.data.current[2 * B + 5] ^= 0x40;
@@ -28,10 +28,10 @@ fn r10_rot_is_answered_with_the_blocks_number_and_overwriting_heals_it() {
 }
 
 #[test]
-fn r10_a_distrusted_block_is_bad_until_it_is_written() {
+fn r10_a_block_marked_bad_stays_bad_until_written() {
     let mut rig = Rig::attached();
     rig.done(write(0, 2, 1));
-    // One that holds something, and one under a map page that was never written.
+    // One allocated block, and one under a map page that was never written.
     for block in [0, 1536] {
         rig.done(Request::Distrust { block: BlockIndex(block), blocks: [0b10, 0, 0, 0] });
     }
@@ -55,7 +55,7 @@ fn r10_a_distrusted_block_is_bad_until_it_is_written() {
     check(&mut rig);
     rig.done(write(1, 1, 2));
     rig.done(write(1537, 1, 2));
-    // The journal of blocks that were fresh tells nothing of them.
+    // Older journal records do not revive the blocks.
     rig.kill();
     rig.attach(3, 1);
     assert_eq!((rig.bytes(1, 1).unwrap(), rig.bytes(1537, 1).unwrap()), (pattern(1, 1, 2), pattern(1537, 1, 2)));
@@ -67,9 +67,9 @@ fn r10_a_distrusted_block_is_bad_until_it_is_written() {
     assert_eq!(rig.bytes(1, 1).unwrap(), Bytes::from(vec![0; B]));
 }
 
-/// On the disk the block is distrusted until a flush, and whoever writes it next needs none.
+/// The block stays marked bad on disk until a flush, and the next write to it would not start one.
 #[test]
-fn r9_what_changes_a_distrusted_block_is_made_durable_though_its_attach_has_ended() {
+fn r9_overwriting_a_bad_block_is_flushed_although_its_attach_has_ended() {
     let discard = Request::Discard { block: BlockIndex(0), count: 1 };
     for change in [write(0, 1, 2), discard] {
         let mut rig = Rig::attached();
@@ -85,9 +85,9 @@ fn r9_what_changes_a_distrusted_block_is_made_durable_though_its_attach_has_ende
     }
 }
 
-/// The flush can't begin yet: a map page is being written back.
+/// The flush cannot start yet, because a map page is being written back.
 #[test]
-fn r9_an_attach_waits_for_the_flush_of_a_distrusted_block_that_has_yet_to_begin() {
+fn r9_an_attach_waits_for_the_queued_flush_of_a_bad_block() {
     let mut rig = Rig::attached();
     (0..3).for_each(|page| rig.done(write(page * 768, 1, 1)));
     rig.done(Request::Distrust { block: BlockIndex(0), blocks: [1, 0, 0, 0] });
@@ -120,7 +120,7 @@ fn r9_an_attach_waits_for_the_flush_of_a_distrusted_block_that_has_yet_to_begin(
 }
 
 #[test]
-fn r10_a_distrusted_block_that_could_not_be_zeroed_is_still_not_taken_for_right() {
+fn r10_a_bad_block_stays_bad_if_zeroing_fails() {
     for error in [DiskError::Io, DiskError::NoSpace] {
         let mut rig = Rig::attached();
         rig.done(write(0, 2, 1));
@@ -129,13 +129,13 @@ fn r10_a_distrusted_block_that_could_not_be_zeroed_is_still_not_taken_for_right(
         let reply = rig.ask(Request::Discard { block: BlockIndex(0), count: 2 });
         assert!(matches!(failed(&reply), Code::WriteFailed | Code::NoSpace));
         let found = hashes(&mut rig, 0, 2);
-        assert!(!found[0].readable, "it is older than what others held");
+        assert!(!found[0].readable, "its contents are outdated");
         assert!(found[1].readable);
     }
 }
 
 #[test]
-fn r10_a_distrusted_block_of_a_later_map_page_that_could_not_be_zeroed_stays_so() {
+fn r10_a_bad_block_in_a_later_map_page_stays_bad_if_zeroing_fails() {
     let mut rig = Rig::attached();
     rig.done(write(768, 2, 1));
     rig.done(Request::Distrust { block: BlockIndex(768), blocks: [1, 0, 0, 0] });
@@ -147,7 +147,7 @@ fn r10_a_distrusted_block_of_a_later_map_page_that_could_not_be_zeroed_stays_so(
 }
 
 #[test]
-fn r10_what_is_distrusted_is_durable_when_it_is_answered() {
+fn r10_marking_a_block_bad_is_durable_before_the_reply() {
     let mut rig = Rig::attached();
     rig.done(write(0, 1, 1));
     rig.flush(1);
@@ -158,7 +158,7 @@ fn r10_what_is_distrusted_is_durable_when_it_is_answered() {
 }
 
 #[test]
-fn r10_a_hash_says_what_is_known_of_the_blocks_sum() {
+fn r10_a_hash_reports_the_stored_checksum() {
     let mut rig = attached_to_a_bad_map_page();
     assert_eq!(hashes(&mut rig, 0, 1)[0].sum, KnownSum::Lost);
     rig.done(write(0, 1, 2));
@@ -169,9 +169,9 @@ fn r10_a_hash_says_what_is_known_of_the_blocks_sum() {
     assert_eq!((found[0].readable, found[0].sum), (false, known), "it is known though the block can't be read");
 }
 
-/// A block may have the very sum that stands for a distrusted one.
+/// A block's real checksum may equal the value that marks a bad block.
 #[test]
-fn r10_a_distrusted_block_is_bad_whatever_its_sum() {
+fn r10_a_block_can_be_marked_bad_whatever_its_checksum() {
     let mut data = pattern(0, 1, 1).to_vec();
     let end = !crc32fast::hash(&data[..B - 4]);
     data[B - 4..].copy_from_slice(&end.to_le_bytes());
@@ -181,7 +181,7 @@ fn r10_a_distrusted_block_is_bad_whatever_its_sum() {
     let (block, blocks) = (BlockIndex(0), [1, 0, 0, 0]);
     rig.done(Request::Write { block, fua: false, sums, data: data.into() });
     let found = hashes(&mut rig, 0, 1);
-    assert!(found[0].intact && found[0].readable, "until it is distrusted it is as good as any");
+    assert!(found[0].intact && found[0].readable, "it is good until it is marked bad");
     rig.done(Request::Distrust { block, blocks });
     assert_eq!(rig.bytes(0, 1), Err(Code::Checksum));
     assert!(!hashes(&mut rig, 0, 1)[0].intact);
@@ -189,7 +189,7 @@ fn r10_a_distrusted_block_is_bad_whatever_its_sum() {
 }
 
 #[test]
-fn r9_zeroes_over_a_distrusted_block_are_answered_when_they_are_durable() {
+fn r9_zeroing_a_bad_block_is_durable_before_the_reply() {
     let mut rig = Rig::attached();
     rig.done(write(0, 1, 1));
     rig.done(Request::Distrust { block: BlockIndex(0), blocks: [1, 0, 0, 0] });
@@ -201,11 +201,11 @@ fn r9_zeroes_over_a_distrusted_block_are_answered_when_they_are_durable() {
 }
 
 #[test]
-fn blocks_that_hold_nothing_are_restamped_without_the_disk() {
+fn recomputing_checksums_of_unallocated_blocks_needs_no_io() {
     let mut rig = Rig::attached();
     rig.done(write(0, 1, 1));
     rig.trace.clear();
-    // Beside one that holds something, and under a map page that was never written.
+    // Next to an allocated block, and under a map page that was never written.
     for block in [5, 1600] {
         rig.done(Request::Restamp { block: BlockIndex(block), blocks: [1, 0, 0, 0] });
         assert_eq!(rig.bytes(block, 1).unwrap(), Bytes::from(vec![0; B]));

@@ -14,20 +14,20 @@ fn r10_a_bad_map_page_makes_regions_dirty_and_blocks_unverified_until_equalised(
     rig.meta.durable[at + 100] ^= 1;
     rig.kill();
     rig.attach(2, 1);
-    assert_eq!(rig.regions().0, 0, "not looked at yet");
-    assert_eq!(rig.bytes(700, 1), Err(Code::Checksum), "a block that was never written is no zero any more");
+    assert_eq!(rig.regions().0, 0, "the page is not loaded yet");
+    assert_eq!(rig.bytes(700, 1), Err(Code::Checksum), "even an unwritten block is unverified");
     assert_eq!(rig.regions(), (0b111, 0b111, 0b111));
     let found = hashes(&mut rig, 0, 3);
     assert!(found.iter().all(|h| !h.intact && h.readable));
     assert_eq!(found[1].hash, expected_hash(&pattern(1, 1, 1)), "the hash is of what is on the disk");
-    // Restamped, copied to, zeroed: known again.
+    // Recomputing the checksum, copying and zeroing each make a block readable again.
     rig.done(Request::Restamp { block: BlockIndex(0), blocks: [0b101, 0, 0, 0] });
     assert_eq!(rig.bytes(0, 1).unwrap(), pattern(0, 1, 1));
     assert_eq!(rig.bytes(2, 1).unwrap(), Bytes::from(vec![0; B]));
     assert_eq!(rig.bytes(1, 1), Err(Code::Checksum));
     rig.done(Request::WriteZeroes { block: BlockIndex(512), count: 256, fua: false });
     assert!(rig.bytes(512, 256).is_ok());
-    // And it stays so.
+    // The repairs are durable.
     rig.flush(1);
     rig.power_cut(&mut Rng::with_seed(3));
     rig.attach(3, 1);
@@ -36,13 +36,13 @@ fn r10_a_bad_map_page_makes_regions_dirty_and_blocks_unverified_until_equalised(
 }
 
 #[test]
-fn r10_a_bad_sum_spoils_the_blocks_of_its_region_alone() {
+fn r10_a_damaged_checksum_affects_only_its_region() {
     let mut rig = Rig::attached();
     rig.done(write(0, 2, 1));
     rig.done(write(300, 1, 2));
     rig.flush(1);
     rig.clean(1, &[(0, 1), (1, 1)]);
-    // A block's sum in the second region.
+    // A block checksum in the second region.
     let at = Layout::new(BLOCKS).map(0) as usize + 512 + 1024 + 500;
     rig.meta.current[at] ^= 1;
     rig.meta.durable[at] ^= 1;
@@ -52,7 +52,7 @@ fn r10_a_bad_sum_spoils_the_blocks_of_its_region_alone() {
     assert_eq!(rig.regions(), (0b010, 0b010, 0b011), "found with the page");
     assert_eq!(rig.bytes(300, 1), Err(Code::Checksum));
     assert_eq!(rig.bytes(512, 1).unwrap(), Bytes::from(vec![0; B]));
-    // The page is written, and what was bad of it stays so.
+    // Rewriting the page leaves the damaged region's blocks unverified.
     rig.done(write(2, 1, 3));
     rig.flush(1);
     rig.power_cut(&mut Rng::with_seed(3));
@@ -62,13 +62,13 @@ fn r10_a_bad_sum_spoils_the_blocks_of_its_region_alone() {
 }
 
 #[test]
-fn r10_a_flush_tells_of_a_bad_map_page_once() {
+fn r10_a_flush_reports_a_bad_map_page_once() {
     let mut rig = attached_to_a_bad_map_page();
     rig.done(write(300, 1, 1));
     let mut flush = |no| rig.ask(Request::Flush { flush: FlushNo(no) });
     assert_eq!(flush(1), Reply::FlushedFoundBad { first: RegionIndex(0), count: 3 });
     assert_eq!(flush(2), Reply::Done(Kind::Flush));
-    // Who attaches now lists the regions.
+    // A new attach learns of the regions by listing them.
     let mut rig = attached_to_a_bad_map_page();
     rig.done(write(300, 1, 1));
     assert_eq!(rig.attach(2, 2).suspect, 3);
@@ -88,7 +88,7 @@ fn r10_a_map_page_that_cannot_be_read_is_bad() {
 }
 
 #[test]
-fn a_disk_that_reads_no_map_page_is_not_waited_for_again_and_again() {
+fn map_read_retries_are_shortened_after_a_timeout() {
     let (mut rig, first) = reading_under_an_unreadable_map_page();
     rig.fail = Box::new(|io| matches!(io, DiskIo::Read { file: FileKind::Meta, .. }).then_some(DiskError::Io));
     (0..4).for_each(|_| tick(&mut rig));
@@ -100,7 +100,7 @@ fn a_disk_that_reads_no_map_page_is_not_waited_for_again_and_again() {
 }
 
 #[test]
-fn a_map_page_that_cannot_be_read_for_a_moment_keeps_its_sums() {
+fn a_briefly_unreadable_map_page_keeps_its_checksums() {
     let (mut rig, tag) = reading_under_an_unreadable_map_page();
     tick(&mut rig);
     assert_eq!(rig.reply(tag), None);
@@ -112,7 +112,7 @@ fn a_map_page_that_cannot_be_read_for_a_moment_keeps_its_sums() {
 }
 
 #[test]
-fn r10_a_lost_map_page_is_no_unallocated_one() {
+fn r10_a_lost_map_page_does_not_read_as_unallocated() {
     let mut rig = Rig::attached();
     rig.done(write(0, 2, 1));
     rig.flush(1);
@@ -127,7 +127,7 @@ fn r10_a_lost_map_page_is_no_unallocated_one() {
 }
 
 #[test]
-fn a_disk_that_once_read_no_map_page_is_waited_for_again_a_minute_later() {
+fn full_map_read_retries_resume_after_a_minute() {
     let (mut rig, first) = reading_under_an_unreadable_map_page();
     (0..4).for_each(|_| tick(&mut rig));
     assert_eq!(failed(&rig.replies[&first]), Code::Checksum);
@@ -156,7 +156,7 @@ fn r10_a_map_page_is_durable_before_anything_changes_under_it() {
 }
 
 #[test]
-fn r10_who_attaches_after_a_map_page_was_found_bad_is_not_told_again_by_a_flush() {
+fn r10_a_flush_does_not_report_damage_found_before_the_attach() {
     let mut rig = attached_to_a_bad_map_page();
     assert_eq!(rig.bytes(0, 1), Err(Code::Checksum));
     assert_eq!(rig.attach(2, 2).suspect, 3, "it lists them");

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn r6_a_clean_is_ignored_where_the_region_has_changed_since_its_flush_began() {
+fn r6_a_clear_skips_regions_changed_since_its_flush_started() {
     let mut rig = Rig::attached();
     rig.done(write(0, 1, 1));
     rig.done(write(256, 1, 1));
@@ -43,7 +43,7 @@ fn r6_a_discard_is_a_change() {
 }
 
 #[test]
-fn r6_a_flush_that_was_asked_for_but_has_not_ended_cleans_nothing() {
+fn r6_a_clear_needs_a_completed_flush() {
     let mut rig = Rig::attached();
     rig.done(write(0, 1, 1));
     rig.clean(1, &[(0, 1)]);
@@ -56,7 +56,7 @@ fn r6_a_flush_that_was_asked_for_but_has_not_ended_cleans_nothing() {
 }
 
 #[test]
-fn r6_a_write_to_a_region_that_is_being_cleaned_waits_for_its_new_dirty_bit() {
+fn r6_a_write_during_a_clear_waits_for_its_new_dirty_bit() {
     let mut rig = Rig::attached();
     rig.done(write(0, 1, 1));
     rig.flush(1);
@@ -91,9 +91,9 @@ fn r6_a_change_under_an_older_attach_is_covered_by_a_flush_of_the_newer_one() {
 }
 
 #[test]
-fn r6_what_was_found_suspect_is_not_cleaned_before_it_is_settled() {
+fn r6_a_suspect_region_is_not_cleared_before_it_is_reconciled() {
     let mut rig = attached_to_a_bad_map_page();
-    // The page is looked at only now, and the owner knows nothing of what it finds.
+    // The page is loaded only now, so the gateway does not know of the damage.
     assert_eq!(rig.bytes(0, 1), Err(Code::Checksum));
     rig.flush(1);
     rig.clean(2, &[(0, 1), (1, 1), (2, 1)]);
@@ -104,7 +104,7 @@ fn r6_what_was_found_suspect_is_not_cleaned_before_it_is_settled() {
 }
 
 #[test]
-fn r6_what_is_said_anew_of_a_block_is_a_change() {
+fn r6_changing_a_blocks_map_entry_is_a_change() {
     let (block, blocks) = (BlockIndex(0), [1, 0, 0, 0]);
     for request in [Request::Restamp { block, blocks }, Request::Distrust { block, blocks }] {
         let mut rig = Rig::attached();
@@ -117,7 +117,7 @@ fn r6_what_is_said_anew_of_a_block_is_a_change() {
 }
 
 #[test]
-fn r6_only_a_flush_of_this_attach_cleans_or_settles() {
+fn r6_clearing_and_reconciling_need_a_flush_of_the_current_attach() {
     let mut rig = Rig::attached();
     rig.done(write(0, 1, 1));
     rig.flush(1);
@@ -134,7 +134,7 @@ fn r6_only_a_flush_of_this_attach_cleans_or_settles() {
 }
 
 #[test]
-fn regions_past_the_end_are_neither_cleaned_nor_settled() {
+fn regions_past_the_end_are_neither_cleared_nor_reconciled() {
     let mut rig = Rig::attached();
     rig.flush(1);
     let entries = vec![CleanEntry { region: RegionIndex(7), flush: FlushNo(1) }];
@@ -143,19 +143,19 @@ fn regions_past_the_end_are_neither_cleaned_nor_settled() {
 }
 
 #[test]
-fn r6_a_request_that_changes_nothing_hides_no_change_before_it() {
+fn r6_a_no_op_request_does_not_hide_an_earlier_change() {
     let mut rig = Rig::attached();
     rig.done(write(0, 1, 1));
     rig.flush(1);
     rig.done(write(0, 1, 2));
-    // It holds nothing.
+    // This block is unallocated.
     rig.done(Request::Discard { block: BlockIndex(5), count: 1 });
     rig.clean(1, &[(0, 1)]);
     assert_eq!(rig.regions().0, 1);
 }
 
 #[test]
-fn r6_a_flush_does_not_cover_what_was_written_after_a_later_pass_without_a_number() {
+fn r6_a_flush_does_not_cover_writes_after_a_later_unnumbered_pass() {
     let mut rig = Rig::attached();
     rig.done(write(0, 1, 1));
     rig.flush(1);
@@ -167,7 +167,7 @@ fn r6_a_flush_does_not_cover_what_was_written_after_a_later_pass_without_a_numbe
 }
 
 #[test]
-fn r6_what_is_written_under_a_newer_attach_is_covered_by_its_own_first_flush() {
+fn r6_the_first_flush_of_a_newer_attach_covers_its_writes() {
     let mut rig = Rig::attached();
     rig.flush(5);
     rig.attach(2, 1);

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_copy_sends_what_is_on_the_disk_and_ends_with_the_last_answer() {
+fn a_copy_sends_the_disk_contents_and_completes_with_the_last_reply() {
     let mut rig = Rig::attached();
     rig.done(write(0, 3, 1));
     let copy = Request::CopyTo { block: BlockIndex(0), blocks: [0b11_1111, 0, 0, 1 << 63], target: target() };
@@ -31,7 +31,7 @@ fn a_copy_sends_what_is_on_the_disk_and_ends_with_the_last_answer() {
 }
 
 #[test]
-fn r10_a_copy_does_not_send_what_has_changed_on_the_disk() {
+fn r10_a_copy_does_not_send_corrupt_blocks() {
     let mut rig = Rig::attached();
     rig.done(write(0, 3, 1));
     rig.data.current[B] ^= 1;
@@ -41,24 +41,24 @@ fn r10_a_copy_does_not_send_what_has_changed_on_the_disk() {
     rig.done(Request::Restamp { block: BlockIndex(0), blocks: [0b10, 0, 0, 0] });
     rig.send(copy);
     rig.run();
-    assert_eq!(rig.sent.len(), 1, "taken for right, it is sent");
+    assert_eq!(rig.sent.len(), 1, "it is sent once its checksum is recomputed");
 }
 
 #[test]
-fn r7_a_copy_of_which_a_part_may_still_land_says_so_whatever_else_has_failed() {
+fn r7_a_piece_that_may_still_arrive_overrides_an_earlier_error() {
     let mut rig = Rig::attached();
     rig.done(write(0, 3, 1));
     rig.data.current[2 * B] ^= 1;
     let tag = rig.send(Request::CopyTo { block: BlockIndex(0), blocks: [0b101, 0, 0, 0], target: target() });
     rig.run();
-    let (token, _) = rig.sent.pop().expect("the good one is on its way");
+    let (token, _) = rig.sent.pop().expect("the good one is in flight");
     assert_eq!(rig.reply(tag), None);
     rig.step(Input::CopySent { token, result: Err(CopyError::Unreachable) });
     assert_eq!(failed(rig.reply(tag).unwrap()), Code::PeerUnreachable);
 }
 
 #[test]
-fn r7_a_copy_says_so_too_when_the_rest_of_it_fails_later() {
+fn r7_a_piece_that_may_still_arrive_overrides_a_later_error() {
     let mut rig = Rig::attached();
     rig.done(write(0, 3, 1));
     rig.data.current[2 * B] ^= 1;
@@ -71,7 +71,7 @@ fn r7_a_copy_says_so_too_when_the_rest_of_it_fails_later() {
 }
 
 #[test]
-fn a_copy_that_a_peer_refuses_or_that_loses_its_attach_sends_no_more() {
+fn a_copy_stops_when_refused_or_when_its_attach_ends() {
     let mut rig = Rig::attached();
     // Alternate blocks: many runs.
     (0..48).for_each(|i| rig.done(write(i * 2, 1, 1)));
@@ -99,7 +99,7 @@ fn a_copy_that_a_peer_refuses_or_that_loses_its_attach_sends_no_more() {
 }
 
 #[test]
-fn a_copy_whose_attach_has_ended_is_not_sent_and_holds_nothing_up() {
+fn a_copy_of_an_ended_attach_is_not_sent_and_blocks_nothing() {
     let mut rig = Rig::attached();
     rig.done(write(0, 1, 1));
     rig.send(Request::CopyTo { block: BlockIndex(0), blocks: [1, 0, 0, 0], target: target() });
@@ -129,7 +129,7 @@ fn repairs_load_the_map_pages_that_they_need() {
 }
 
 #[test]
-fn r7_a_copy_of_what_cannot_be_read_is_not_done() {
+fn r7_a_copy_of_unreadable_blocks_fails() {
     let mut rig = Rig::attached();
     rig.done(write(0, 3, 1));
     rig.fail = Box::new(|io| matches!(io, DiskIo::Read { file: FileKind::Data, .. }).then_some(DiskError::Io));
@@ -138,7 +138,7 @@ fn r7_a_copy_of_what_cannot_be_read_is_not_done() {
 }
 
 #[test]
-fn copies_from_peers_are_bounded_and_end_with_their_order() {
+fn incoming_copies_are_bounded_and_end_with_their_attach() {
     let mut rig = Rig::attached();
     let copy = || {
         let data = pattern(0, 1, 1);
@@ -155,7 +155,7 @@ fn copies_from_peers_are_bounded_and_end_with_their_order() {
 }
 
 #[test]
-fn r7_a_copy_says_so_too_when_the_rest_of_it_cannot_be_read() {
+fn r7_a_piece_that_may_still_arrive_overrides_a_later_read_error() {
     let mut rig = Rig::attached();
     rig.done(write(0, 3, 1));
     let tag = rig.send(Request::CopyTo { block: BlockIndex(0), blocks: [0b101, 0, 0, 0], target: target() });
@@ -168,7 +168,7 @@ fn r7_a_copy_says_so_too_when_the_rest_of_it_cannot_be_read() {
 }
 
 #[test]
-fn a_hash_whose_attach_has_ended_is_kept_until_its_last_read_has_ended() {
+fn a_hash_of_an_ended_attach_remains_until_its_reads_complete() {
     let mut rig = Rig::attached();
     rig.done(write(0, 64, 1));
     rig.send(Request::Hashes { block: BlockIndex(0), count: 64, key: [7; 32] });
@@ -179,7 +179,7 @@ fn a_hash_whose_attach_has_ended_is_kept_until_its_last_read_has_ended() {
 }
 
 #[test]
-fn repairs_beyond_those_that_are_worked_on_get_their_turn() {
+fn queued_repairs_run_when_slots_become_free() {
     let mut rig = Rig::attached();
     rig.done(write(0, 1, 1));
     let request = Request::Hashes { block: BlockIndex(0), count: 1, key: [7; 32] };
@@ -189,18 +189,18 @@ fn repairs_beyond_those_that_are_worked_on_get_their_turn() {
 }
 
 #[test]
-fn repairs_whose_attach_has_ended_give_their_places_to_later_ones() {
+fn repairs_of_an_ended_attach_free_their_slots() {
     let mut rig = Rig::attached();
     rig.done(write(0, 1, 1));
     let request = Request::Hashes { block: BlockIndex(0), count: 1, key: [7; 32] };
-    // Some are being read, the others wait for their turn.
+    // Some are reading, and the others are queued.
     (0..9).for_each(|_| _ = rig.send(request.clone()));
     rig.attach(1, 2);
     assert!(matches!(rig.ask(request), Reply::Hashes(_)));
 }
 
 #[test]
-fn r11_a_replica_has_no_more_copies_on_their_way_than_its_peers_expect() {
+fn r11_outgoing_copies_stay_within_the_limit_that_peers_expect() {
     let mut rig = Rig::attached();
     // Alternate blocks: many runs.
     (0..48).for_each(|i| rig.done(write(i * 2, 1, 1)));
@@ -211,10 +211,10 @@ fn r11_a_replica_has_no_more_copies_on_their_way_than_its_peers_expect() {
 }
 
 #[test]
-fn r1_a_copy_whose_attach_has_ended_sends_no_more_though_peers_answer() {
+fn r1_a_copy_of_an_ended_attach_sends_nothing_after_peer_replies() {
     let mut rig = Rig::attached();
     rig.done(write(0, 1, 1));
-    // The first block is being read; of the others, which hold nothing, some are on their way.
+    // The first block is being read. Some of the other blocks, which are unallocated, are in flight.
     let every_other = 0x5555_5555_5555_5555;
     rig.send(Request::CopyTo { block: BlockIndex(0), blocks: [every_other, every_other, 0, 0], target: target() });
     let sent = std::mem::take(&mut rig.sent);

@@ -24,7 +24,7 @@ fn r5_a_write_to_a_dirty_region_is_one_disk_operation() {
     rig.done(write(0, 1, 2));
     assert_eq!(rig.trace.len(), 1, "{:?}", rig.trace);
     assert!(is_data(&rig.trace[0]));
-    // A block that was not allocated before takes a journal page more, and no sync.
+    // A newly allocated block also costs a journal write, but no sync.
     rig.trace.clear();
     rig.done(write(5, 1, 2));
     assert_eq!(rig.trace.len(), 2, "{:?}", rig.trace);
@@ -32,14 +32,14 @@ fn r5_a_write_to_a_dirty_region_is_one_disk_operation() {
 }
 
 #[test]
-fn r5_a_dirty_bit_that_a_killed_process_only_wrote_is_not_taken_for_durable() {
+fn r5_an_unsynced_dirty_bit_of_a_killed_process_is_not_treated_as_durable() {
     let mut rig = Rig::attached();
     rig.send(write(0, 1, 1));
     // Written to the page cache, not synced.
     rig.run_only(|io| matches!(io, DiskIo::Write { file: FileKind::Meta, .. }));
     rig.kill();
     rig.attach(1, 2);
-    // The rig checks every write that is given to the disk.
+    // The rig checks R5 for every submitted write.
     rig.done(write(0, 1, 1));
 }
 
@@ -47,7 +47,7 @@ fn r5_a_dirty_bit_that_a_killed_process_only_wrote_is_not_taken_for_durable() {
 fn r5_many_regions_that_wait_cost_one_sync() {
     let mut rig = Rig::attached();
     rig.send(write(0, 1, 1));
-    // The first one's pass runs; these share the next.
+    // The first write's pass is running, so these share the next.
     for region in 1..7 {
         rig.send(write(region * 256, 1, 1));
     }
@@ -75,7 +75,7 @@ fn r5_a_region_marked_during_a_pass_waits_for_the_next() {
     rig.send(write(256, 1, 1));
     let mut late = Vec::new();
     while !rig.queue.is_empty() {
-        // The rig checks every write that is given to the disk.
+        // The rig checks R5 for every submitted write.
         late.push(rig.send(write(257 + late.len() as u64, 1, 1)));
         rig.end_one(0);
         if late.len() == 12 {
@@ -101,7 +101,7 @@ fn r5_regions_are_marked_before_they_are_swept_when_the_bitmap_cannot_be_read() 
 }
 
 #[test]
-fn r5_a_region_that_is_cleaned_while_another_is_marked_is_marked_again() {
+fn r5_a_region_cleared_during_a_pass_is_marked_again() {
     let mut rig = Rig::attached();
     rig.done(write(0, 1, 1));
     rig.flush(1);
@@ -115,7 +115,7 @@ fn r5_a_region_that_is_cleaned_while_another_is_marked_is_marked_again() {
 }
 
 #[test]
-fn r5_a_region_is_dirty_before_a_sum_is_made_anew_there() {
+fn r5_a_region_is_dirty_before_a_checksum_is_recomputed() {
     let mut rig = Rig::attached();
     rig.done(write(0, 1, 1));
     rig.flush(1);
@@ -155,7 +155,7 @@ fn r5_a_write_does_not_wait_for_a_pass_that_has_written_its_dirty_bits() {
 }
 
 #[test]
-fn r5_a_replica_whose_dirty_bit_cannot_be_written_takes_no_data() {
+fn r5_no_data_is_written_if_the_dirty_bit_write_fails() {
     let mut rig = Rig::attached();
     let dirty = Layout::new(BLOCKS).dirty(0);
     let hit = move |io: &DiskIo| matches!(io, DiskIo::Write { file: FileKind::Meta, offset, .. } if *offset == dirty);

@@ -15,12 +15,12 @@ fn a_bad_bitmap_page_counts_as_all_dirty() {
     assert_eq!(rig.opened.as_ref().unwrap().as_ref().unwrap().bad_bitmap_pages, 2);
     let info = rig.attach(2, 1);
     assert_eq!((info.dirty, info.suspect), (7, 7));
-    assert_eq!(rig.bytes(0, 2).unwrap(), pattern(0, 2, 1), "a good map page is believed");
+    assert_eq!(rig.bytes(0, 2).unwrap(), pattern(0, 2, 1), "a good map page is trusted");
     assert_eq!(rig.bytes(768, 1), Err(Code::Checksum), "a missing one may have been lost");
 }
 
 #[test]
-fn a_bitmap_page_that_cannot_be_read_hides_no_neighbour() {
+fn an_unreadable_bitmap_page_does_not_hide_its_neighbours() {
     let mut rig = Rig::attached();
     let sector = Layout::new(BLOCKS).dirty(0);
     rig.fail = Box::new(move |io| match io {
@@ -36,7 +36,7 @@ fn a_bitmap_page_that_cannot_be_read_hides_no_neighbour() {
 }
 
 #[test]
-fn a_bad_dirty_page_is_mended_by_the_opening_and_a_bad_presence_page_after_it() {
+fn opening_repairs_a_dirty_page_and_a_later_pass_repairs_a_presence_page() {
     let layout = Layout::new(BLOCKS);
     for (page, attaches) in [(layout.dirty(0), false), (layout.presence(0), true)] {
         let mut rig = Rig::attached();
@@ -63,7 +63,7 @@ fn an_attach_whose_epoch_cannot_be_stored_is_refused_at_once() {
 }
 
 #[test]
-fn no_space_for_the_dirty_bit_fails_the_write_and_nothing_else() {
+fn enospc_on_the_dirty_bit_fails_only_the_write() {
     let mut rig = Rig::attached();
     rig.done(write(0, 1, 1));
     rig.fail = Box::new(|io| {
@@ -79,7 +79,7 @@ fn no_space_for_the_dirty_bit_fails_the_write_and_nothing_else() {
 }
 
 #[test]
-fn a_failed_data_write_is_answered_and_the_replica_goes_on() {
+fn a_failed_data_write_does_not_fault_the_replica() {
     for (error, code) in [(DiskError::NoSpace, Code::NoSpace), (DiskError::Io, Code::WriteFailed)] {
         let mut rig = Rig::attached();
         rig.fail = Box::new(move |io| is_data(io).then_some(error));
@@ -88,7 +88,7 @@ fn a_failed_data_write_is_answered_and_the_replica_goes_on() {
         rig.fail = Box::new(|_| None);
         rig.done(write(0, 1, 2));
         assert_eq!(rig.bytes(0, 1).unwrap(), pattern(0, 1, 2));
-        // Nor is it otherwise where the block holds something.
+        // The same holds for an allocated block.
         rig.fail = Box::new(move |io| is_data(io).then_some(error));
         assert_eq!(failed(&rig.ask(write(0, 1, 3))), code);
     }
@@ -111,7 +111,7 @@ fn a_failed_sync_faults_the_replica_until_it_is_opened_again() {
 }
 
 #[test]
-fn an_unreadable_block_is_named_and_hides_no_neighbour() {
+fn an_unreadable_block_is_reported_and_does_not_hide_its_neighbours() {
     let mut rig = Rig::attached();
     rig.done(write(0, 64, 1));
     let hits = |offset: u64, len: u64| offset <= 7 * B as u64 && 7 * (B as u64) < offset + len;
@@ -153,14 +153,14 @@ fn ranges_past_the_end_are_invalid() {
 }
 
 #[test]
-fn a_write_whose_own_pages_found_space_does_not_fail_for_anothers() {
+fn a_write_does_not_fail_for_another_writes_enospc() {
     let mut rig = Rig::attached();
     let full = Layout::new(BLOCKS).map(2);
     rig.fail = Box::new(move |io| {
         let is_there = matches!(io, DiskIo::Write { file: FileKind::Meta, offset, .. } if *offset == full);
         is_there.then_some(DiskError::NoSpace)
     });
-    // The first one's pages are being written when the others come, which then share a pass.
+    // The other writes arrive during the first write's pass, so they share the next.
     rig.send(write(3 * 256, 1, 1));
     let writes = [write(0, 1, 1), write(6 * 256, 1, 1)].map(|request| rig.send(request));
     rig.run();
@@ -169,7 +169,7 @@ fn a_write_whose_own_pages_found_space_does_not_fail_for_anothers() {
 }
 
 #[test]
-fn a_faulted_replica_outlives_the_connection_of_its_gateway() {
+fn a_faulted_replica_tolerates_a_closed_connection() {
     let mut rig = Rig::attached();
     rig.fail = Box::new(|io| matches!(io, DiskIo::Sync { .. }).then_some(DiskError::Io));
     assert_eq!(failed(&rig.ask(Request::Flush { flush: FlushNo(1) })), Code::FlushFailed);
@@ -178,7 +178,7 @@ fn a_faulted_replica_outlives_the_connection_of_its_gateway() {
 }
 
 #[test]
-fn what_a_faulted_replica_had_given_to_the_disk_ends_without_harm() {
+fn disk_operations_complete_harmlessly_after_a_fault() {
     let mut rig = Rig::attached();
     rig.done(write(0, 1, 1));
     let late = rig.send(write(0, 1, 2));
@@ -187,7 +187,7 @@ fn what_a_faulted_replica_had_given_to_the_disk_ends_without_harm() {
     rig.run_only(|io| matches!(io, DiskIo::Sync { .. }));
     assert_eq!(rig.faulted, Some(FaultReason::Sync(FileKind::Data)));
     assert_eq!(rig.reply(late).map(failed), Some(Code::Faulted));
-    assert!(!rig.core.is_quiet(), "the write is still with the disk");
+    assert!(!rig.core.is_quiet(), "the write is still in flight");
     rig.run();
     assert!(rig.core.is_quiet(), "it can be opened again");
 }

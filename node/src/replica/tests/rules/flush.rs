@@ -9,7 +9,7 @@ fn a_flush_without_anything_to_write_is_answered() {
 }
 
 #[test]
-fn r9_a_flush_makes_answered_writes_durable() {
+fn r9_a_flush_makes_acknowledged_writes_durable() {
     let mut rig = Rig::attached();
     rig.done(write(0, 4, 1));
     rig.done(write(1000, 2, 2));
@@ -23,7 +23,7 @@ fn r9_a_flush_makes_answered_writes_durable() {
 }
 
 #[test]
-fn r9_a_page_that_changed_while_it_was_being_written_back_is_written_again() {
+fn r9_a_page_modified_during_write_back_is_written_again() {
     let mut rig = Rig::attached();
     (0..3).for_each(|page| rig.done(write(page * 768, 1, 1)));
     rig.flush(1);
@@ -34,7 +34,7 @@ fn r9_a_page_that_changed_while_it_was_being_written_back_is_written_again() {
         DiskIo::Write { file: FileKind::Meta, offset, .. } => *offset >= Layout::new(BLOCKS).map(0),
         _ => false,
     };
-    // Changes in every page, and reads that need room, until one is being written back.
+    // Modify every page and read others, until a page is being written back.
     let mut block = 1;
     while !rig.queue.iter().any(|(_, io)| is_map(io)) {
         block += 1;
@@ -87,7 +87,7 @@ fn r9_presence_bits_that_found_no_space_are_written_by_the_next_flush() {
 }
 
 #[test]
-fn a_flush_ends_though_it_begins_with_the_second_superblock() {
+fn a_flush_that_starts_during_the_second_superblock_write_completes() {
     let mut rig = storing_presence();
     let second = Layout::new(BLOCKS).superblock(1);
     let is_second = |io: &DiskIo| matches!(io, DiskIo::Write { file: FileKind::Meta, offset, .. } if *offset == second);
@@ -99,7 +99,7 @@ fn a_flush_ends_though_it_begins_with_the_second_superblock() {
 }
 
 #[test]
-fn r9_fua_is_durable_when_answered() {
+fn r9_fua_is_durable_when_acknowledged() {
     let mut rig = Rig::attached();
     let data = pattern(3, 1, 9);
     rig.done(Request::Write { block: BlockIndex(3), fua: true, sums: block_sums(&data), data: data.clone() });
@@ -114,7 +114,7 @@ fn r9_fua_is_durable_when_answered() {
 }
 
 #[test]
-fn r9_flushes_that_come_during_a_pass_share_the_next() {
+fn r9_flushes_that_arrive_during_a_pass_share_the_next() {
     let mut rig = Rig::attached();
     rig.done(write(0, 1, 1));
     rig.trace.clear();
@@ -130,7 +130,7 @@ fn r9_flushes_that_come_during_a_pass_share_the_next() {
 }
 
 #[test]
-fn a_memory_full_of_new_allocations_is_flushed_for_its_own_sake() {
+fn a_cache_full_of_new_allocations_starts_a_flush() {
     let mut rig = Rig::attached();
     (0..3).for_each(|page| rig.done(write(page * 768, 1, 1)));
     rig.cache_pages = 1;
@@ -146,9 +146,9 @@ fn a_memory_full_of_new_allocations_is_flushed_for_its_own_sake() {
     }
 }
 
-/// Its map page need not wait for the data, so nothing else holds the answer back.
+/// The map page need not wait for the data, so only the data sync delays the reply.
 #[test]
-fn r9_a_flush_that_allocates_nothing_waits_for_its_data_all_the_same() {
+fn r9_a_flush_without_allocations_still_waits_for_the_data_sync() {
     let mut rig = Rig::attached();
     rig.done(write(0, 1, 1));
     rig.flush(1);

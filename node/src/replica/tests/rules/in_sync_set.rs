@@ -3,20 +3,20 @@
 use super::*;
 
 #[test]
-fn r8_what_became_suspect_after_a_session_has_looked_is_not_accounted_for_by_it() {
+fn r8_a_session_cannot_account_for_regions_that_became_suspect_after_its_listing() {
     let mut rig = attached_to_a_bad_map_page();
-    assert_eq!(rig.regions().1, 0, "what the session is told");
+    assert_eq!(rig.regions().1, 0, "reported to the session");
     assert_eq!(rig.bytes(0, 1), Err(Code::Checksum));
     let set = SetView { version: SetVersion(9), members: vec![ids().replica], clean: CleanNo(9) };
     rig.done(Request::StoreSet { set: set.clone(), accounted: true });
     let info = rig.attach(2, 2);
     assert!(info.told && !info.accounted);
-    // Nor if it had said so before.
+    // An earlier claim is withdrawn too.
     let mut rig = attached_to_a_bad_map_page();
     rig.done(Request::StoreSet { set: set.clone(), accounted: true });
     assert_eq!(rig.bytes(0, 1), Err(Code::Checksum));
     assert!(!rig.attach(2, 2).accounted);
-    // When all that is suspect has been settled it is.
+    // The claim counts once every suspect region is reconciled.
     rig.flush(1);
     let entries = (0..3).map(|r| CleanEntry { region: RegionIndex(r), flush: FlushNo(1) }).collect();
     rig.done(Request::Settle { entries });
@@ -25,7 +25,7 @@ fn r8_what_became_suspect_after_a_session_has_looked_is_not_accounted_for_by_it(
 }
 
 #[test]
-fn a_set_is_stored_durably_and_never_goes_back() {
+fn a_set_is_stored_durably_and_its_version_never_decreases() {
     let mut rig = Rig::attached();
     let set =
         |version, clean| SetView { version: SetVersion(version), members: vec![ids().replica], clean: CleanNo(clean) };
@@ -37,14 +37,14 @@ fn a_set_is_stored_durably_and_never_goes_back() {
     rig.power_cut(&mut Rng::with_seed(1));
     let info = rig.attach(2, 1);
     assert_eq!((info.set, info.told, info.accounted), (set(3, 5), false, false));
-    assert_eq!(info.kept_epoch, Epoch(1), "the session that last counted on it");
+    assert_eq!(info.kept_epoch, Epoch(1), "the session that last stored a set");
     rig.done(Request::StoreSet { set: set(4, 5), accounted: false });
     let info = rig.attach(2, 2);
-    assert!(info.told && !info.accounted, "told by a session that does not know what is suspect");
+    assert!(info.told && !info.accounted, "stored by a session that does not know what is suspect");
 }
 
 #[test]
-fn a_rebuilt_replica_says_so_until_it_is_settled_and_counted_in() {
+fn the_rebuilt_flag_stays_until_the_replica_is_reconciled_and_in_sync() {
     let mut rig = Rig::create(Create::Rebuilt);
     let info = rig.attach(1, 1);
     assert_eq!((info.rebuilt, info.dirty, info.suspect), (true, 7, 7));
@@ -77,7 +77,7 @@ fn a_replica_added_later_is_all_dirty_and_empty() {
 }
 
 #[test]
-fn a_rebuilt_replica_is_none_to_be_counted_on_before_a_set_has_it() {
+fn the_rebuilt_flag_stays_until_a_set_includes_the_replica() {
     let mut rig = Rig::create(Create::Rebuilt);
     rig.attach(1, 1);
     rig.flush(1);
@@ -89,11 +89,11 @@ fn a_rebuilt_replica_is_none_to_be_counted_on_before_a_set_has_it() {
 }
 
 #[test]
-fn r1_what_was_asked_is_counted_anew_by_each_attach() {
+fn r1_each_attach_tracks_its_own_highest_request_tag() {
     let mut rig = Rig::attached();
     rig.next_tag = 500;
     rig.done(write(0, 1, 1));
-    // Another gateway, which counts from one, and has its connection back.
+    // Another gateway reconnects. Its tags start from one.
     rig.next_tag = 3;
     rig.replies.clear();
     assert_eq!(rig.attach(2, 1).asked, 501);
@@ -102,7 +102,7 @@ fn r1_what_was_asked_is_counted_anew_by_each_attach() {
 }
 
 #[test]
-fn a_rebuilt_replica_that_was_counted_in_before_it_was_settled_is_an_ordinary_one_after_a_clean() {
+fn a_clear_resets_the_rebuilt_flag_if_the_set_came_before_reconciliation() {
     let mut rig = Rig::create(Create::Rebuilt);
     rig.attach(1, 1);
     let set = SetView { version: SetVersion(1), members: vec![ids().replica], clean: CleanNo(0) };
@@ -115,12 +115,12 @@ fn a_rebuilt_replica_that_was_counted_in_before_it_was_settled_is_an_ordinary_on
 }
 
 #[test]
-fn r8_what_became_suspect_while_nobody_was_attached_is_accounted_for_by_the_next_session() {
+fn r8_the_next_session_accounts_for_regions_that_became_suspect_while_detached() {
     let mut rig = attached_to_a_bad_map_page();
     rig.send(read(0, 1));
     rig.step(Input::ConnectionLost { conn: ConnId(1) });
     rig.run();
-    assert_eq!(rig.attach(2, 2).suspect, 3, "what the session is told");
+    assert_eq!(rig.attach(2, 2).suspect, 3, "reported to the session");
     let set = SetView { version: SetVersion(9), members: vec![ids().replica], clean: CleanNo(9) };
     rig.done(Request::StoreSet { set, accounted: true });
     assert!(rig.attach(2, 3).accounted);

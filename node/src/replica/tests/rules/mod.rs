@@ -42,7 +42,7 @@ fn is_presence(io: &DiskIo) -> bool {
     matches!(io, DiskIo::Write { file: FileKind::Meta, offset, .. } if *offset == Layout::new(BLOCKS).presence(0))
 }
 
-/// A replica that writes its superblock, and with it that it has its first map page.
+/// A replica with a pass in flight that writes the superblock and the first presence bit.
 fn storing_presence() -> Rig {
     let mut rig = Rig::attached();
     rig.done(write(0, 1, 1));
@@ -52,8 +52,7 @@ fn storing_presence() -> Rig {
     rig
 }
 
-/// A clean replica, attached anew: blocks 0 and 1 were written, and the page of its map that has them is bad, which it has
-/// yet to see.
+/// A clean, newly attached replica. Blocks 0 and 1 are written, and their map page is damaged but not loaded yet.
 fn attached_to_a_bad_map_page() -> Rig {
     let mut rig = Rig::attached();
     rig.done(write(0, 2, 1));
@@ -67,7 +66,7 @@ fn attached_to_a_bad_map_page() -> Rig {
     rig
 }
 
-/// A block's read, out because its map page can't be read.
+/// A read that waits because its map page is unreadable.
 fn reading_under_an_unreadable_map_page() -> (Rig, u64) {
     let mut rig = Rig::attached();
     (0..3).for_each(|page| rig.done(write(page * 768, 2, 1)));

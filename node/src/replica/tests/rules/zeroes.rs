@@ -17,7 +17,7 @@ fn r10_unallocated_blocks_read_as_zeroes_without_the_disk() {
 }
 
 #[test]
-fn r10_what_is_written_where_the_opening_could_free_nothing_is_kept() {
+fn r10_writes_survive_where_the_punch_during_opening_failed() {
     let mut rig = Rig::attached();
     rig.done(write(3, 1, 1));
     rig.fail = Box::new(|io| matches!(io, DiskIo::Punch { .. }).then_some(DiskError::Io));
@@ -43,12 +43,12 @@ fn discard_frees_and_reads_as_zeroes() {
     assert_eq!(rig.bytes(200, 200).unwrap(), Bytes::from(vec![0; 200 * B]));
     assert_eq!(rig.regions().2, 0);
     rig.done(Request::Discard { block: BlockIndex(0), count: BLOCKS as u32 });
-    // Runs that do not touch are freed one by one.
+    // Separate runs get separate punches.
     rig.done(write(0, 1, 1));
     rig.done(write(1600, 1, 1));
     rig.done(Request::Discard { block: BlockIndex(0), count: BLOCKS as u32 });
     assert!(rig.data.current.iter().all(|b| *b == 0));
-    // A punch that fails only wastes space: the old bytes go all the same.
+    // A failed punch only wastes space, because the old data is overwritten.
     rig.done(write(0, 200, 1));
     rig.fail = Box::new(|io| matches!(io, DiskIo::Punch { .. }).then_some(DiskError::Io));
     rig.done(Request::Discard { block: BlockIndex(0), count: 200 });
@@ -57,7 +57,7 @@ fn discard_frees_and_reads_as_zeroes() {
 }
 
 #[test]
-fn zeroes_under_two_map_pages_are_answered_when_both_have_them() {
+fn zeroing_across_two_map_pages_completes_after_both_are_updated() {
     let mut rig = Rig::attached();
     rig.done(write(700, 100, 1));
     rig.flush(1);
@@ -75,7 +75,7 @@ fn zeroes_under_two_map_pages_are_answered_when_both_have_them() {
 }
 
 #[test]
-fn r10_what_can_neither_be_freed_nor_overwritten_is_never_taken_for_zeroes() {
+fn r10_blocks_that_cannot_be_punched_or_overwritten_never_read_as_zeroes() {
     let mut rig = Rig::attached();
     rig.done(write(0, 2, 1));
     rig.flush(1);
@@ -86,13 +86,13 @@ fn r10_what_can_neither_be_freed_nor_overwritten_is_never_taken_for_zeroes() {
 }
 
 #[test]
-fn r10_what_a_lost_allocation_left_behind_is_gone_before_anybody_looks() {
-    // Without a map page: the region is freed when the replica is opened.
+fn r10_data_of_a_lost_allocation_is_punched_before_use() {
+    // Without a map page, the region is punched when the replica opens.
     let mut rig = Rig::attached();
     rig.done(write(3, 1, 1));
     rig.power_cut_that_kept_everything();
     assert!(rig.data.current.iter().all(|b| *b == 0));
-    // With one: when the page is loaded.
+    // With a map page, it is punched when the page is loaded.
     rig.attach(1, 2);
     rig.done(write(0, 1, 1));
     rig.flush(1);
@@ -103,7 +103,7 @@ fn r10_what_a_lost_allocation_left_behind_is_gone_before_anybody_looks() {
     assert!(rig.data.current[B..].iter().all(|b| *b == 0));
     rig.done(write(3, 1, 3));
     assert_eq!(rig.bytes(0, 4).unwrap()[3 * B..], pattern(3, 1, 3));
-    // What can't be freed is not taken for zeroes.
+    // A block that cannot be punched does not read as zeroes.
     rig.power_cut_that_kept_everything();
     rig.attach(1, 4);
     rig.fail = Box::new(|io| matches!(io, DiskIo::Punch { .. }).then_some(DiskError::Io));
@@ -117,7 +117,7 @@ fn r10_what_a_lost_allocation_left_behind_is_gone_before_anybody_looks() {
 }
 
 #[test]
-fn r10_a_write_that_failed_leaves_nothing_in_a_block_that_held_nothing() {
+fn r10_a_failed_write_leaves_no_data_in_an_unallocated_block() {
     let mut rig = Rig::attached();
     rig.done(write(1, 1, 1));
     rig.fail = Box::new(|io| matches!(io, DiskIo::Write { file: FileKind::Data, .. }).then_some(DiskError::NoSpace));
@@ -133,7 +133,7 @@ fn r10_a_write_that_failed_leaves_nothing_in_a_block_that_held_nothing() {
 }
 
 #[test]
-fn r10_what_is_freed_when_a_map_page_is_loaded_is_gone_after_a_flush() {
+fn r10_a_flush_makes_a_sweep_durable() {
     let mut rig = Rig::attached();
     rig.done(write(0, 1, 1));
     rig.flush(1);
@@ -148,7 +148,7 @@ fn r10_what_is_freed_when_a_map_page_is_loaded_is_gone_after_a_flush() {
 }
 
 #[test]
-fn a_large_discard_is_overwritten_where_the_disk_frees_nothing() {
+fn a_large_discard_writes_zeroes_if_punching_fails() {
     let mut rig = Rig::attached();
     (0..3).for_each(|region| rig.done(write(region * 256, 256, 1)));
     rig.fail = Box::new(|io| matches!(io, DiskIo::Punch { .. }).then_some(DiskError::Io));
@@ -157,7 +157,7 @@ fn a_large_discard_is_overwritten_where_the_disk_frees_nothing() {
 }
 
 #[test]
-fn r10_what_could_not_be_freed_is_not_taken_for_zeroes_when_its_map_page_comes_back() {
+fn r10_unpunched_blocks_stay_unverified_after_their_map_page_is_reloaded() {
     let mut rig = Rig::attached();
     [0, 768, 1536].into_iter().for_each(|block| rig.done(write(block, 1, 1)));
     rig.flush(1);
