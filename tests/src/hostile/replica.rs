@@ -1,7 +1,7 @@
-//! A replica on files in memory: requests of a hostile peer, and meta files of a hostile disk.
+//! Fuzz targets for a replica on in-memory files: requests from a hostile peer, and meta files from a hostile disk.
 //!
-//! Both targets check, whatever came before, that a reply's data matches its sums. `meta` knows what it wrote: as long
-//! as nothing forged a checksum, a block reads as what was written, or is refused; never as anything else (R10).
+//! Both targets check that the data of every reply matches its checksums. `meta` also knows what it wrote: unless a
+//! checksum was forged, a read must return that data or fail (R10).
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -23,14 +23,14 @@ use crate::sim::rng::Rng;
 
 /// Four regions, the last one short; two map pages.
 const BLOCKS: u64 = 1000;
-/// What replica, files and replies may hold together: replies of one attach are the most of it.
+/// Memory limit for the replica, its files and its replies. One attach's replies take the most.
 pub const MEMORY: usize = 64 << 20;
-/// Disk operations of one input: a discard of everything, page by page, is far below.
+/// Limit on disk operations per input. Discarding everything page by page needs far fewer.
 const MAX_OPS: u32 = 200_000;
 
 const B: usize = BLOCK_SIZE as usize;
 
-/// Pages by number; zeroes where there is none.
+/// Pages by number. Missing pages read as zeroes.
 #[derive(Clone, Debug, Default)]
 struct Files {
     data: BTreeMap<u64, Bytes>,
@@ -68,7 +68,7 @@ impl Files {
                 );
                 assert!(offset + bytes.len() as u64 <= end, "write of {} at {offset} past {end}", bytes.len());
                 for i in 0..bytes.len() / B {
-                    // A copy of its own: a slice would keep the whole of what it was cut from.
+                    // Copy the page, because a slice would keep the whole buffer alive.
                     let page = Bytes::copy_from_slice(&bytes[i * B..(i + 1) * B]);
                     self.file(*file).insert(offset / PAGE + i as u64, page);
                 }
@@ -89,7 +89,7 @@ struct Rig {
     core: ReplicaCore,
     files: Files,
     rng: Rng,
-    /// Errors of the disk, in a thousand.
+    /// Disk error rate, per thousand.
     errors: u64,
     now: u64,
     queue: Vec<(OpId, DiskIo)>,
@@ -149,14 +149,14 @@ impl Rig {
             match output {
                 Output::Reply { conn, channel, tag, reply, .. } => {
                     if let Reply::Read { sums, data, .. } = &reply {
-                        assert_eq!(&block_sums(data), sums, "sums are of the data (R10)");
+                        assert_eq!(&block_sums(data), sums, "checksums match the data (R10)");
                     }
                     self.replies.push(((conn, channel, tag), reply));
                 }
                 Output::Disk { op, io } => self.queue.push((op, io)),
                 Output::SendCopy { token, request, .. } => {
                     if let Request::CopyWrite { sums, data, .. } = &request {
-                        assert_eq!(&block_sums(data), sums, "copies are of right blocks");
+                        assert_eq!(&block_sums(data), sums, "copied blocks match their checksums");
                     }
                     self.copies.push(token);
                 }
@@ -175,7 +175,7 @@ impl Rig {
         self.take(out);
     }
 
-    /// Ends one disk operation, or answers one copy; false if there is none.
+    /// Completes one disk operation or copy. Returns false if none is pending.
     fn end_one(&mut self) -> bool {
         self.ops += 1;
         assert!(self.ops < MAX_OPS, "one input leads to more than {MAX_OPS} disk operations");
@@ -204,7 +204,7 @@ impl Rig {
         while self.end_one() {}
     }
 
-    /// Sends a request of our own and takes its answer.
+    /// Sends a well-formed request and returns its reply.
     fn ask(&mut self, request: Request) -> Reply {
         self.tag += 1;
         let (tag, attach) = (self.tag, self.attach);
@@ -223,7 +223,7 @@ impl Rig {
 
 // --- requests ---
 
-/// Flags, a seed for the pieces and the disk, the stream.
+/// The input consists of flags, a seed for fragmentation and the disk, and the byte stream.
 pub fn run_requests(input: &[u8], seen: &mut Seen) {
     let mut source = Source::new(input);
     let (flags, seed) = (source.u8(), source.u8());
@@ -241,7 +241,7 @@ pub fn run_requests(input: &[u8], seen: &mut Seen) {
     rig.errors = if flags & 8 != 0 { 20 } else { 0 };
     let mut asked: BTreeMap<(ConnId, u32, u64), usize> = BTreeMap::new();
     for (header, request) in requests {
-        // The driver greets, and closes what asks for more than it may.
+        // The driver handles the handshake, and closes connections that exceed their limits.
         let conn = ConnId(1 + u64::from(header.channel & 1));
         if rig.closed.contains(&conn) || matches!(request, Request::Hello { .. }) {
             continue;
@@ -263,7 +263,7 @@ pub fn run_requests(input: &[u8], seen: &mut Seen) {
         }
     }
     rig.run();
-    assert!(rig.core.is_quiet(), "disk operations that nobody began");
+    assert!(rig.core.is_quiet(), "the core awaits disk operations that it never submitted");
     let mut answered: BTreeMap<(ConnId, u32, u64), usize> = BTreeMap::new();
     for (key, reply) in &rig.replies {
         *answered.entry(*key).or_default() += 1;
@@ -301,12 +301,12 @@ pub fn request_seeds() -> Vec<Vec<u8>> {
 
 // --- meta files ---
 
-/// What a block must read as.
+/// The expected contents of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Truth {
     Zeroes,
     Pattern(u64),
-    /// Written and not flushed: whatever a crash leaves.
+    /// Written but not flushed, so a crash may lose it.
     Unflushed(u64),
 }
 
@@ -328,7 +328,7 @@ fn write(rig: &mut Rig, truth: &mut [Truth], block: u64, count: u64, seed: u64) 
     truth[block as usize..(block + count) as usize].fill(Truth::Unflushed(seed));
 }
 
-/// Replicas as they may lie on a disk: new; in use and flushed; in use and killed; the same after a power cut.
+/// The starting images: new, flushed, killed while in use, and the same after a power cut.
 fn make_bases() -> [Base; 4] {
     let done = |reply: Reply| assert!(matches!(reply, Reply::Done(_)), "{reply:?}");
     let mut rig = Rig::create(Create::Clean);
@@ -357,7 +357,7 @@ fn make_bases() -> [Base; 4] {
     [new, flushed, killed(1), killed(2)]
 }
 
-/// A base's files, made once for each thread.
+/// The files of a starting image, built once per thread.
 fn base(n: usize) -> std::rc::Rc<Base> {
     thread_local! {
         static BASES: OnceCell<[std::rc::Rc<Base>; 4]> = const { OnceCell::new() };
@@ -365,8 +365,8 @@ fn base(n: usize) -> std::rc::Rc<Base> {
     BASES.with(|bases| bases.get_or_init(|| make_bases().map(std::rc::Rc::new))[n % 4].clone())
 }
 
-/// Makes the checksum of a page of the meta file right.
-fn mend_page(number: u64, page: &mut [u8]) {
+/// Recomputes the checksum of a page of the meta file.
+fn fix_checksum(number: u64, page: &mut [u8]) {
     if number < 2 {
         let crc = crc32fast::hash(&page[..B - 4]);
         page[B - 4..].copy_from_slice(&crc.to_le_bytes());
@@ -376,14 +376,14 @@ fn mend_page(number: u64, page: &mut [u8]) {
     }
 }
 
-/// Which base, a seed, then changes: what to do, where, with what.
+/// The input selects a starting image and a seed, followed by mutations (operation, position, value).
 pub fn run_meta(input: &[u8], seen: &mut Seen) {
     let mut source = Source::new(input);
     let (flags, seed) = (source.u8(), source.u8());
     let base = base(usize::from(flags & 3));
     let mut files = base.files.clone();
     let pages = Layout::new(BLOCKS).meta_len() / PAGE;
-    // A page that looks right and is not: what it says can't be told from the truth.
+    // A wrong page with a valid checksum cannot be told from a correct one.
     let mut forged = false;
     let mut edits = 0;
     while !source.is_empty() && edits < 64 {
@@ -408,7 +408,7 @@ pub fn run_meta(input: &[u8], seen: &mut Seen) {
                 page.iter_mut().for_each(|byte| *byte = rng.next() as u8);
             }
             4 => {
-                // Fields lie at multiples of four.
+                // Fields are aligned to four bytes.
                 let offset = usize::from(source.u16()) % (B / 4 - 1) * 4;
                 let number = source.number().to_le_bytes();
                 page[offset..offset + 8].copy_from_slice(&number);
@@ -432,7 +432,7 @@ pub fn run_meta(input: &[u8], seen: &mut Seen) {
             }
         }
         if op & 0x80 != 0 {
-            mend_page(at, &mut page);
+            fix_checksum(at, &mut page);
             forged = true;
         }
         files.meta.insert(at, page.into());
@@ -454,7 +454,7 @@ pub fn run_meta(input: &[u8], seen: &mut Seen) {
     let epoch = match rig.attach_as(AttachId { epoch: Epoch(3), attach: AttachNo(1) }) {
         Reply::Attached(_) => 3,
         Reply::Failed { code: Code::Superseded, block, .. } => {
-            assert!(forged, "epoch {block} came from nowhere");
+            assert!(forged, "epoch {block} was never stored");
             let Some(next) = block.checked_add(1) else { return };
             let attached = rig.attach_as(AttachId { epoch: Epoch(next), attach: AttachNo(1) });
             assert!(matches!(attached, Reply::Attached(_)), "{attached:?}");
@@ -466,7 +466,7 @@ pub fn run_meta(input: &[u8], seen: &mut Seen) {
     let Reply::Regions(regions) = regions else { panic!("{regions:?}") };
     seen.note((&regions.dirty[..], &regions.suspect[..], &regions.allocated[..]));
     check_all(&mut rig, &base.truth, forged, seen);
-    // What is found is hashed and settled as a session would, and then written over.
+    // Hash and reconcile the contents as a session would, then overwrite them.
     for region in 0..4 {
         let (block, count) = (BlockIndex(region * 256), 32);
         let hashed = rig.ask(Request::Hashes { block, count, key: [1; 32] });
@@ -484,9 +484,9 @@ pub fn run_meta(input: &[u8], seen: &mut Seen) {
     let mut rig = Rig::open(files, 9, seed.into());
     match &rig.opened {
         Some(Ok(_)) => {}
-        // The next number was one too many; nobody counts so far.
+        // The generation passed its limit, which a real replica never reaches.
         Some(Err(OpenError::NoSuperblock { .. })) if last.is_some_and(|n| n > u64::MAX / 2 - 8) => return,
-        other => panic!("what could be opened can be opened again: {other:?}"),
+        other => panic!("a replica that opened once failed to reopen: {other:?}"),
     }
     let attached = rig.attach_as(AttachId { epoch: Epoch(epoch), attach: AttachNo(2) });
     assert!(matches!(attached, Reply::Attached(_)), "{attached:?}");
@@ -538,7 +538,7 @@ pub fn meta_seeds() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();
     for base in 0..4u8 {
         seeds.push(vec![base, 0]);
-        // Each page lost, torn, misplaced, bent; forged in its first fields.
+        // Lose, tear, misplace and corrupt each page, and forge its first fields.
         for page in 0..22u8 {
             seeds.push(vec![base, page, 1, page]);
             seeds.push(vec![base, page, 5, page, 3]);
@@ -549,7 +549,7 @@ pub fn meta_seeds() -> Vec<Vec<u8>> {
             seeds.push(vec![base, field, 0x84, field % 22, field, 0, 240 + field % 8, 7, 7, 7, 7, 7, 7, 7, 7]);
         }
         for field in (2..54).step_by(2) {
-            // A superblock, and a page of the journal that may count: forged in every field.
+            // Forge every field of a superblock and of a live journal page.
             seeds.push(vec![base, field, 0x84, field / 2 % 2, field, 0, 242]);
             seeds.push(vec![base, field, 0x84, 4 + field / 2 % 4, 14 + field / 2, 0, 240 + field % 8]);
         }
@@ -563,7 +563,7 @@ pub fn meta_seeds() -> Vec<Vec<u8>> {
     seeds
 }
 
-/// An input of `meta` has no records that its lengths tell: its changes are short.
+/// A `meta` input has no length-prefixed records, because its mutations are short.
 pub fn meta_records(input: &[u8]) -> Vec<usize> {
     (2..input.len()).step_by(4).collect()
 }

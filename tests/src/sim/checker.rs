@@ -1,4 +1,4 @@
-//! Who found that something is wrong.
+//! The checks that can fail a simulator run.
 
 macro_rules! checkers {
     ($($name:ident: $about:literal;)*) => {
@@ -11,7 +11,7 @@ macro_rules! checkers {
         impl Checker {
             pub const ALL: &[Self] = &[$(Self::$name),*];
 
-            /// What it asks for.
+            /// The property that the check enforces.
             pub fn about(self) -> &'static str {
                 match self { $(Self::$name => $about,)* }
             }
@@ -20,34 +20,34 @@ macro_rules! checkers {
 }
 
 checkers! {
-    Register: "each sector's answers are those of one register: no read goes back, none misses an acknowledged write, \
-        what was aborted never happened, and what was flushed, or read, survives the loss of every cache";
-    Fenced: "R1: nothing is done under an attach that is older than one that was answered";
-    Drained: "R1: when an attach is answered nothing older is with the disk";
-    Epochs: "R1: epochs rise, and none is given out twice";
-    Acknowledged: "R2: an acknowledged write is on every member of the committed set";
-    Refused: "R2: a write fails only if every member's disk refused it, a read never";
-    SetVersions: "R2: a set is never empty, changes with its version, and is not proposed if it makes no sense";
-    ReplyUnderLease: "R3: no answer without a lease";
-    Leases: "R3: no older lease lives when a newer session counts on its end";
+    Register: "each sector behaves as one register: no read returns an older value or misses an acknowledged write, \
+        aborted writes have no effect, and data that was flushed or read survives the loss of every cache";
+    Fenced: "R1: a replica serves no request of an attach older than one that it has answered";
+    Drained: "R1: no older write is in flight when an attach is answered";
+    Epochs: "R1: epochs increase, and none is issued twice";
+    Acknowledged: "R2: an acknowledged write is on every replica of the committed in-sync set";
+    Refused: "R2: a write fails only if every in-sync replica's disk refused it, and a read is never refused";
+    SetVersions: "R2: an in-sync set is never empty, changes only with its version, and is valid when proposed";
+    ReplyUnderLease: "R3: no reply is sent without a lease";
+    Leases: "R3: no older lease is valid when a newer session relies on its expiry";
     Answered: "R4: every request is answered once, and before its session is closed";
     DirtyFirst: "R5: nothing changes a region on a disk before its dirty bit is durable there";
-    CleanMeansEqual: "R6: where replicas differ the region is dirty on one of them; once everything has healed none do";
-    Entered: "R7: a replica that enters the set has what was acknowledged, and has it durably if it was flushed";
-    MetadataOld: "R8: the metadata are taken for old only if they are";
-    Durable: "R9: what a flush covered, what was written durably, what the last member has, and what was acknowledged \
-        when a member left, is on the medium";
-    PowerOn: "R9: a session that had settled never says that what it acknowledged was lost";
-    NobodyWrote: "R10: nothing is read that nobody wrote";
-    Medium: "R10: a medium error only where no member may have the block";
-    Allocated: "R10: what the map on the medium says is allocated has its data there";
-    OldContents: "R10: what a disk held before, or holds after a discard, never counts as data";
+    CleanMeansEqual: "R6: where replicas differ, the region is dirty on one of them; after healing, none differ";
+    Entered: "R7: a replica that joins the in-sync set holds every acknowledged write, and flushed writes durably";
+    MetadataOld: "R8: the metadata is reported as rolled back only if it was";
+    Durable: "R9: these are on the medium: flushed writes, FUA writes, the last in-sync replica's writes, and writes \
+        acknowledged before an eviction";
+    PowerOn: "R9: a session that has reconciled never reports the loss of writes that it acknowledged";
+    NobodyWrote: "R10: a read returns only data that was written";
+    Medium: "R10: a medium error occurs only if the block may be lost on every in-sync replica";
+    Allocated: "R10: a block that is allocated on the medium has its data there";
+    OldContents: "R10: a disk's earlier contents, and its contents after a discard, never count as data";
     Bounds: "R11: requests, copies, connections, messages and logs are bounded";
-    Waits: "R12: no request waits for ever once everything has healed";
-    Quiet: "R8: a volume that is handed over, or closed and opened again, with nothing wrong loses no replica and nothing";
-    Files: "R12: a replica's files are made for a volume that is there, and can be opened";
-    DirtyLeft: "no region is dirty once everything has healed";
-    MembersAgree: "members that have applied the same hold the same";
-    Raft: "no member must stop, and none sends what cannot be";
+    Waits: "R12: no request waits forever once all faults have healed";
+    Quiet: "R8: a fault-free hand-over or reopen loses no replica and no data";
+    Files: "R12: replica files are created only for an existing volume, and can be opened";
+    DirtyLeft: "no region is dirty once all faults have healed";
+    MembersAgree: "raft members that have applied the same entries have the same state";
+    Raft: "no raft member stops with an error or sends an invalid message";
     Assertion: "the code's own assertions hold";
 }

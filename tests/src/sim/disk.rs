@@ -1,5 +1,4 @@
-//! A disk with a page cache above it: what was written and not synced may be lost, in part, page by page and
-//! sector by sector.
+//! A simulated disk with a page cache. A crash may lose any page or sector of the unsynced writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,15 +8,15 @@ use node::replica::{DiskData, DiskError, DiskIo, FileKind, Format, OpId};
 
 use super::rng::Rng;
 
-/// Bytes in a page: what a file keeps together.
+/// Bytes in a page, the unit in which a file is stored.
 pub const PAGE: u64 = 4096;
-/// Bytes that a disk writes in one piece.
+/// Bytes that a disk writes atomically.
 pub const SECTOR: usize = 512;
 
 /// A page's bytes; `None`: unwritten or punched. That reads as zeroes in layout 3, and as old contents in layout 4.
 pub type Content = Option<Bytes>;
 
-/// What an earlier user of the disk left in every byte.
+/// The byte with which an earlier user filled the disk.
 const OLD_CONTENTS: u8 = 0xee;
 
 /// Whether any sector of a layout 4 block still holds old contents.
@@ -28,11 +27,11 @@ pub fn has_old_contents(content: &Content) -> bool {
 #[derive(Clone, Debug, Default)]
 struct Page {
     durable: Content,
-    /// What a failed sync has left in the page cache: it is read, and no later sync writes it.
+    /// Contents that a failed sync left in the page cache. Reads return them, but no later sync writes them.
     stranded: Option<Content>,
-    /// Written since, oldest first; the last one is what a read sees.
+    /// Unsynced versions, oldest first. Reads return the last one.
     volatile: Vec<(u64, Content)>,
-    /// It is a hole because what was there has been freed.
+    /// The page is a hole because it was punched.
     freed: bool,
 }
 
@@ -42,7 +41,7 @@ impl Page {
         self.volatile.last().map_or(clean, |(_, content)| content)
     }
 
-    /// This is on the medium now; `written` are the versions that may have been there before it.
+    /// Makes `content` durable. `written` lists the versions that may have been durable before it.
     fn settle(&mut self, content: Content, written: &[(u64, Content)]) {
         let punch = written.iter().rposition(|(_, content)| content.is_none());
         let held = self.durable.is_some() || punch.is_some_and(|at| written[..at].iter().any(|(_, c)| c.is_some()));
@@ -51,15 +50,15 @@ impl Page {
     }
 }
 
-/// One file.
+/// A sparse file with cached and durable contents.
 #[derive(Clone, Debug)]
 pub struct SimFile {
     pages: Vec<Page>,
-    /// Pages with something volatile.
+    /// Pages with unsynced versions.
     unsynced: BTreeSet<u64>,
-    /// Pages in which a failed write has left parts of what was there before.
+    /// Pages in which a failed write left part of the earlier contents.
     patched: BTreeSet<u64>,
-    /// Counts the writes.
+    /// The sequence number of the last write.
     seq: u64,
     /// The byte that unwritten and punched pages hold.
     unwritten: u8,
@@ -80,22 +79,22 @@ impl SimFile {
         self.pages.len() as u64 * PAGE
     }
 
-    /// What a read sees.
+    /// The contents that a read returns.
     pub fn cached(&self, page: u64) -> &Content {
         self.pages[page as usize].cached()
     }
 
-    /// What is on the medium.
+    /// The contents on the medium.
     pub fn durable(&self, page: u64) -> &Content {
         &self.pages[page as usize].durable
     }
 
-    /// Whether there was something that was freed.
+    /// Whether the page held data that was punched.
     pub fn is_freed(&self, page: u64) -> bool {
         self.pages[page as usize].freed
     }
 
-    /// What was there is known to be gone.
+    /// Forgets that the page was punched.
     pub fn forget_freed(&mut self, page: u64) {
         self.pages[page as usize].freed = false;
     }
@@ -104,7 +103,7 @@ impl SimFile {
         self.pages[page as usize].volatile.is_empty()
     }
 
-    /// Whether a write takes space that the file has not got yet.
+    /// Whether a write needs newly allocated space.
     fn grows(&self, offset: u64, bytes: &Bytes) -> bool {
         (offset / PAGE..(offset + bytes.len() as u64) / PAGE).any(|page| self.cached(page).is_none())
     }
@@ -139,9 +138,9 @@ impl SimFile {
         out
     }
 
-    /// Everything written up to number `mark` reaches the medium; but for what `betray` names, which the disk says it
-    /// has, and either drops or puts elsewhere. Returns the pages that were spoiled by that.
-    fn sync(&mut self, mark: u64, end: u64, betray: &mut dyn FnMut(u64, &Content) -> Betrayal) -> Vec<u64> {
+    /// Makes all writes up to sequence number `mark` durable, except for pages that `silent_fault` silently drops or
+    /// misdirects. Returns the pages that this corrupted.
+    fn sync(&mut self, mark: u64, end: u64, silent_fault: &mut dyn FnMut(u64, &Content) -> SilentFault) -> Vec<u64> {
         let pages = &mut self.pages;
         let mut strayed: Vec<(u64, Content)> = Vec::new();
         let mut spoiled = Vec::new();
@@ -154,10 +153,10 @@ impl SimFile {
             let written: Vec<(u64, Content)> = page.volatile.drain(..n).collect();
             if let Some((_, content)) = written.last().cloned() {
                 page.stranded = None;
-                match betray(*at, &content) {
-                    Betrayal::None => page.settle(content, &written),
-                    Betrayal::Lost => spoiled.push(*at),
-                    Betrayal::Misdirected(to) => {
+                match silent_fault(*at, &content) {
+                    SilentFault::None => page.settle(content, &written),
+                    SilentFault::Lost => spoiled.push(*at),
+                    SilentFault::Misdirected(to) => {
                         spoiled.push(*at);
                         strayed.push((to, content));
                     }
@@ -172,7 +171,7 @@ impl SimFile {
         spoiled
     }
 
-    /// A sync fails: nobody writes these pages any more, and they look as if they were on the medium.
+    /// Models a failed sync: the pages look clean, but are never written.
     fn strand(&mut self, mark: u64) {
         let pages = &mut self.pages;
         self.unsynced.retain(|at| {
@@ -185,13 +184,12 @@ impl SimFile {
         });
     }
 
-    /// What looks clean is forgotten, so that what is read next is what the medium holds.
+    /// Drops pages that look clean, so that the next read comes from the medium.
     fn drop_clean(&mut self) {
         self.pages.iter_mut().for_each(|page| page.stranded = None);
     }
 
-    /// The cache is lost: of each page any version that was written since the last sync may be on the medium, or
-    /// sectors of several.
+    /// Loses the cache. Each page ends up as any version written since the last sync, or as a mix of their sectors.
     fn lose(&mut self, rng: &mut Rng) {
         self.drop_clean();
         let mode = rng.below(4);
@@ -212,7 +210,7 @@ impl SimFile {
         }
     }
 
-    /// Flips a bit at rest, of the first so many bytes of a page; false where there is nothing but zeroes.
+    /// Flips a stored bit within the first `bytes` of a page. Returns false if the page holds no data.
     pub fn flip(&mut self, page: u64, bytes: usize, rng: &mut Rng) -> bool {
         let page = &mut self.pages[page as usize];
         let at = rng.below(bytes as u64) as usize;
@@ -232,11 +230,11 @@ impl SimFile {
     }
 }
 
-/// What a disk makes of a page that it says it has written.
-enum Betrayal {
+/// What the disk really does with a page that it reports as written.
+enum SilentFault {
     None,
     Lost,
-    /// It lies at another page now.
+    /// The data lands on this other page.
     Misdirected(u64),
 }
 
@@ -254,29 +252,29 @@ fn torn(a: &Content, b: &Content, unwritten: u8, rng: &mut Rng) -> Content {
     Some(out.into())
 }
 
-/// How long a disk that hangs needs, in microseconds: longer than anybody waits for a write.
+/// How long a hung disk stalls, in microseconds. It exceeds every write timeout.
 pub const HANGS_FOR: std::ops::Range<u64> = 10_000_000..45_000_000;
 
-/// How a disk behaves now.
+/// The faults that currently affect a disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskFaults {
-    /// Every operation takes so many times as long.
+    /// Latency multiplier.
     pub slow: u64,
-    /// Nothing that it is given ends before a long time is over.
+    /// Operations stall for a time in [`HANGS_FOR`].
     pub hangs: bool,
-    /// In a thousand: reads and writes of data that fail.
+    /// Failure rates of data reads and writes, per thousand.
     pub read_errors: u64,
     pub write_errors: u64,
-    /// The same of metadata.
+    /// Failure rates of metadata reads and writes, per thousand.
     pub meta_read_errors: u64,
     pub meta_write_errors: u64,
-    /// And punches, while writes do not.
+    /// Failure rate of punches alone, per thousand.
     pub punch_errors: u64,
-    /// Writes of data fail for want of space, and the first ones of pages of metadata.
+    /// Data writes, and first writes of metadata pages, fail with ENOSPC.
     pub full: bool,
     /// The next sync fails.
     pub fail_sync: bool,
-    /// In a thousand: pages of data that the disk says it has and drops, or puts elsewhere.
+    /// Rates of silently dropped and misdirected data pages, per thousand.
     pub lost_writes: u64,
     pub misdirected: u64,
 }
@@ -284,9 +282,9 @@ pub struct DiskFaults {
 #[derive(Clone, Debug)]
 struct InFlight {
     io: DiskIo,
-    /// A write that took effect before its end, or a read's bytes, taken early.
+    /// The result of an operation that took effect before its completion.
     early: Option<DiskData>,
-    /// What a sync covers.
+    /// The last write that a sync covers.
     mark: u64,
     failing: Option<DiskError>,
 }
@@ -294,7 +292,7 @@ struct InFlight {
 /// Pages of a file that have just changed.
 pub type Changed = Option<(FileKind, std::ops::Range<u64>)>;
 
-/// The two files of a replica, and what its process gave the disk to do.
+/// The two files of a replica, and its disk operations in flight.
 #[derive(Clone, Debug)]
 pub struct Disk {
     pub data: SimFile,
@@ -303,16 +301,16 @@ pub struct Disk {
     /// The first page of the block map.
     map_at: u64,
     in_flight: BTreeMap<OpId, InFlight>,
-    /// Pages of data that the last sync spoiled.
+    /// Data pages that the last sync corrupted.
     spoiled: Vec<u64>,
     betrays: (u64, u64),
-    /// Some page was spoiled once: those that are written well since are told.
+    /// A page has been corrupted, so later successful syncs are reported as repairs.
     pub rotten: bool,
     healed: Vec<u64>,
 }
 
 impl DiskFaults {
-    /// All is well.
+    /// Whether no fault is active.
     pub fn is_none(&self) -> bool {
         *self == Self::default()
     }
@@ -330,7 +328,7 @@ impl Disk {
         self
     }
 
-    /// As of a replica that was deleted.
+    /// The disk of a deleted replica.
     pub fn gone() -> Self {
         Self::of_bytes(0, 0, 0)
     }
@@ -363,7 +361,7 @@ impl Disk {
         }
     }
 
-    /// What is on the medium, for whoever copies it.
+    /// A copy of the durable contents, as a backup would take.
     pub fn durable_copy(&self) -> Self {
         let durable = |file: &SimFile| {
             let mut copy = SimFile::new(file.bytes());
@@ -376,12 +374,12 @@ impl Disk {
             .with_format(self.format)
     }
 
-    /// Whether writes of data are with the disk. Punches may be: a replica frees what holds nothing on its own.
+    /// Whether data writes are in flight. Punches do not count, because a replica sweeps unallocated blocks on its own.
     pub fn writes_in_flight(&self) -> bool {
         self.in_flight.values().any(|f| matches!(f.io, DiskIo::Write { file: FileKind::Data, .. }))
     }
 
-    /// Takes an operation; says how long it will take and what it has changed already.
+    /// Submits an operation. Returns its duration and the pages that it has already changed.
     pub fn begin(&mut self, op: OpId, io: DiskIo, host: &mut DiskFaults, rng: &mut Rng) -> (u64, Changed) {
         let faults = *host;
         self.betrays = (faults.lost_writes, faults.misdirected);
@@ -420,7 +418,7 @@ impl Disk {
         (micros, changed)
     }
 
-    /// The metadata file is made anew, empty, and durable as such.
+    /// Replaces the meta file with a durably empty one.
     pub fn wipe_meta(&mut self) {
         self.meta = SimFile::new(self.meta.bytes());
     }
@@ -429,7 +427,7 @@ impl Disk {
     pub fn format_container(&mut self, format: Format) {
         self.format = format;
         self.meta.write(0, &Bytes::from_static(&[0; 2 * PAGE as usize]));
-        self.meta.sync(self.meta.seq, u64::MAX, &mut |_, _| Betrayal::None);
+        self.meta.sync(self.meta.seq, u64::MAX, &mut |_, _| SilentFault::None);
     }
 
     /// Whether an operation in flight is a sync.
@@ -437,7 +435,7 @@ impl Disk {
         matches!(self.in_flight[&op].io, DiskIo::Sync { .. })
     }
 
-    /// Pages of data that syncs have put right, and those that they have spoiled, since this was asked last.
+    /// The data pages that syncs have repaired, and those that they have corrupted, since the last call.
     pub fn take_synced(&mut self) -> (Vec<u64>, Vec<u64>) {
         (std::mem::take(&mut self.healed), std::mem::take(&mut self.spoiled))
     }
@@ -451,15 +449,15 @@ impl Disk {
         }
     }
 
-    /// An operation has ended.
+    /// Completes an operation.
     pub fn end(&mut self, op: OpId, rng: &mut Rng) -> (Result<DiskData, DiskError>, Changed) {
-        let flight = self.in_flight.remove(&op).expect("a disk operation ends once");
+        let flight = self.in_flight.remove(&op).expect("a disk operation completes once");
         if let Some(error) = flight.failing {
             if let DiskIo::Sync { file, .. } = flight.io {
                 self.file_mut(file).strand(flight.mark);
                 return (Err(error), None);
             }
-            // What a failed write leaves is anybody's guess.
+            // A failed write may have been partly applied.
             let changed = if rng.chance(500) { self.perform_in_part(&flight.io, rng) } else { None };
             return (Err(error), changed);
         }
@@ -502,30 +500,30 @@ impl Disk {
         let (lost, misdirected) = self.betrays;
         let betrays = lost + misdirected > 0;
         let (Some(rng), FileKind::Data, true) = (rng, file, betrays || self.rotten) else {
-            self.file_mut(file).sync(mark, end, &mut |_, _| Betrayal::None);
+            self.file_mut(file).sync(mark, end, &mut |_, _| SilentFault::None);
             return;
         };
         let pages = self.data.pages.len() as u64;
         let patched = self.data.patched.clone();
         let healed = &mut self.healed;
         let spoiled = self.data.sync(mark, end, &mut |at, content| {
-            // Space that is freed is not written.
+            // A punch cannot be dropped or misdirected.
             let n = if betrays && content.is_some() { rng.below(1000) } else { 1000 };
             if n < lost {
-                return Betrayal::Lost;
+                return SilentFault::Lost;
             }
             if n < lost + misdirected {
-                return Betrayal::Misdirected((at + 1 + rng.below(pages.max(2) - 1)) % pages);
+                return SilentFault::Misdirected((at + 1 + rng.below(pages.max(2) - 1)) % pages);
             }
             if !patched.contains(&at) {
                 healed.push(at);
             }
-            Betrayal::None
+            SilentFault::None
         });
         self.spoiled.extend(spoiled);
     }
 
-    /// Some of a write's pages, for one that failed or was cut off.
+    /// Applies some pages of a failed or interrupted write.
     fn perform_in_part(&mut self, io: &DiskIo, rng: &mut Rng) -> Changed {
         let DiskIo::Write { file, offset, bytes } = io else { return None };
         let first = offset / PAGE;
@@ -546,7 +544,8 @@ impl Disk {
         Some((*file, first..first + bytes.len() as u64 / PAGE))
     }
 
-    /// The process is gone: what it gave to the disk ends, or not, before another process has the locks (R1).
+    /// Handles the death of the process. Each operation in flight takes effect or is dropped before another process
+    /// gets the locks (R1).
     pub fn process_gone(&mut self, rng: &mut Rng) -> Vec<Changed> {
         let in_flight = std::mem::take(&mut self.in_flight);
         let mut changed = Vec::new();
@@ -562,13 +561,13 @@ impl Disk {
         changed
     }
 
-    /// The page cache is asked to forget what needs no writing.
+    /// Drops the clean pages from the page cache.
     pub fn drop_clean(&mut self) {
         self.data.drop_clean();
         self.meta.drop_clean();
     }
 
-    /// Power is gone, or the cache was dropped after a failed sync.
+    /// Loses the page cache, after a power cut or a failed sync.
     pub fn lose_cache(&mut self, rng: &mut Rng) {
         self.data.lose(rng);
         self.meta.lose(rng);

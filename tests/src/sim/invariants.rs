@@ -1,19 +1,19 @@
-//! The rules of DESIGN §5 that hold at every step, checked from outside: on the simulated disks and on what was said.
+//! Checks the rules of `docs/design/replication.md` at every step, using only the simulated disks and messages.
 //!
 //! | rule | checked |
 //! |---|---|
-//! | R1 | epochs rise (`voter`), none is given out twice (`volume`); an attach is answered when nothing older is with the disk and its epoch is on it, and nothing is done under an older one after that |
-//! | R2 | what is acknowledged is on every member of the committed set, and on the medium of those who stay when one leaves, who know by then that it has left; a write fails only if all refuse it; sets change a version at a time, none is empty |
-//! | R3 | no reply without a lease (`gateway`), no older lease lives when a newer session counts on its end (`volume`) |
-//! | R4 | by the history: two overlapping requests that mix are no register |
+//! | R1 | epochs increase (`voter`) and none is issued twice (`volume`); an attach is answered only after older I/O has drained and its epoch is durable; older attaches are refused afterwards |
+//! | R2 | acknowledged writes are on every replica of the committed set; after an eviction they are durable on the remaining replicas, which have stored the new set; a write fails only if all replicas refuse it; sets change one version at a time and are never empty |
+//! | R3 | no reply without a lease (`gateway`); no older lease is valid when a newer session relies on its expiry (`volume`) |
+//! | R4 | through the history: interleaved overlapping requests violate register semantics |
 //! | R5 | nothing changes a region on a disk while its dirty bit is not durable there |
 //! | R6 | where two replicas may differ, the region is dirty on one of them |
-//! | R7 | who enters a set has what was acknowledged, durably if it was flushed; by the history, whoever is read; and all replicas are equal at the end |
-//! | R8 | an old image of the voters stops the volume, nothing else does (`gateway`); a take-over alone changes no set and loses nothing (`patience`) |
-//! | R9 | by the history; what a flush covered, and what the last member has, is on the medium; a POWER ON excuses a loss only when everybody who counts has lost a cache (`volume`) |
-//! | R10 | nothing is read that nobody wrote; a medium error only where the disks of all who can be read had damaged something; no allocation on a medium without its data; old contents of a disk never count as data |
+//! | R7 | a joining replica holds every acknowledged write, and flushed ones durably; the history covers reads from any replica; all replicas are equal at the end |
+//! | R8 | a rollback of the voters stops the volume, and nothing else does (`gateway`); a take-over alone changes no set and loses nothing (`liveness`) |
+//! | R9 | through the history; flushed writes and the last in-sync replica's writes are on the medium; POWER ON OCCURRED excuses a loss only if every relevant cache was lost (`volume`) |
+//! | R10 | reads return only written data; a medium error occurs only if the disks of all readable replicas damaged data; no allocation is durable without its data; a disk's old contents never count as data |
 //! | R11 | bounds of requests, copies, logs, connections |
-//! | R12 | by the history, by what waits once everything has healed (`run`), and by what waits while enough is well (`patience`) |
+//! | R12 | through the history, through requests that still wait after healing (`run`), and through requests that wait although enough of the cluster is healthy (`liveness`) |
 
 use std::ops::Range;
 
@@ -30,35 +30,34 @@ use super::net::Party;
 use super::node::Replica;
 use super::world::World;
 
-/// Every so many events everything is compared with everything.
+/// The number of events between full comparisons of all replicas.
 const SWEEP_EVERY: u64 = 4_000;
-/// Connections that are there at once (R11): each session has one to each node, each node one to each other.
+/// Limit on open connections (R11). Each session has one to each node, and each node has one to each peer.
 const MAX_CONNS: usize = 256;
-/// Messages of the control plane under way at once (R11).
+/// Limit on control-plane messages in flight (R11).
 const MAX_MESSAGES: usize = 20_000;
 
-/// Entries of a log that have been applied and are still there (R11): see `voter` for when it is cut.
+/// Limit on applied entries that a raft log retains (R11). `voter` decides when the log is compacted.
 const MAX_APPLIED: u64 = 200;
 
-/// What the checks remember of a replica.
+/// The checkers' state for one replica.
 #[derive(Clone, Debug)]
 pub struct Watched {
-    /// The dirty bitmap's page as it is on the medium, and what it says.
+    /// The dirty bitmap's page on the medium. The following fields decode it.
     page: Content,
     pub dirty: Vec<bool>,
     dirty_page: u64,
-    /// Somebody has put old files in its place, and it has not been told yet to distrust them: what its bits say was
-    /// so once.
+    /// The replica was rolled back to old files and has not been marked all dirty yet, so its dirty bits are outdated.
     pub old: bool,
-    /// When its cache was last lost, as a moment of the run.
+    /// Logical time of the last cache loss.
     pub lost_at: u64,
-    /// When its disk last refused a write, as a moment of the run.
+    /// Logical time of the last refused write.
     pub refused_at: u64,
-    /// Its cache was lost, and nothing has made up for that since: see `World::cache_lost`.
+    /// The replica lost its cache and has not been repaired since. See `World::cache_lost`.
     pub lacks: bool,
-    /// The newest attach under which it said that something was done.
+    /// The newest attach under which the replica acknowledged a request.
     attach: AttachId,
-    /// Pages of its map as they were on the medium when they were last looked at, and what they had allocated.
+    /// The durable map pages at the last check, with their allocated blocks.
     maps: Vec<(Content, Vec<bool>)>,
 }
 
@@ -80,16 +79,16 @@ impl Watched {
     }
 }
 
-/// Why nothing can be said of a block on a disk.
+/// Why a block's durable contents are unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Unreadable {
     /// Its map page is bad.
     Page,
-    /// It is unverified.
+    /// The block is unverified.
     Block,
 }
 
-/// A block as it would be after the loss of every cache; `Err`: it could not be read.
+/// A block's contents after losing every cache, or `Err` if it would be unreadable.
 fn durable_block(r: &Replica, block: u64) -> Result<Option<&[u8]>, Unreadable> {
     let index = block / MAP_BLOCKS;
     let Some(page) = map_page(r, index) else { return Ok(None) };
@@ -105,12 +104,12 @@ fn durable_block(r: &Replica, block: u64) -> Result<Option<&[u8]>, Unreadable> {
     Ok(content.filter(|bytes| bytes.iter().any(|b| *b != 0)).map(|bytes| &bytes[..]))
 }
 
-/// Whether the medium has a block, and as its sum there says.
+/// Whether a block is allocated on the medium and matches its stored checksum.
 pub fn has_its_sum(r: &Replica, block: u64) -> bool {
     matches_sum(r, block) == Some(true)
 }
 
-/// Whether a block on the medium is as its sum there says; `None`: it holds nothing, or has no sum.
+/// Whether a block on the medium matches its stored checksum. `None` if it is unallocated or has no checksum.
 fn matches_sum(r: &Replica, block: u64) -> Option<bool> {
     let index = block / MAP_BLOCKS;
     let (map, _) = r.codec().decode_map(map_page(r, index).as_ref()?, index);
@@ -119,17 +118,17 @@ fn matches_sum(r: &Replica, block: u64) -> Option<bool> {
     Some(r.disk.data.durable(block).as_ref().is_some_and(|bytes| block_sum(bytes) == sum))
 }
 
-/// A map page on the medium, if its presence bit says that there is one: a power cut may leave a page without it.
+/// A map page on the medium, if its presence bit is set. A power cut may leave a page without its bit.
 fn map_page(r: &Replica, index: u64) -> &Content {
     let (at, bit) = (index / BITMAP_BITS, (index % BITMAP_BITS) as usize);
     let presence = r.disk.meta.durable(r.layout.presence(at) / PAGE);
     let words = presence.as_ref().and_then(|page| r.codec().decode_bitmap(page, PageKind::Presence, at));
-    // Under a bad presence page every map page is looked at.
+    // If the presence page is damaged, every map page is probed.
     let present = words.is_none_or(|words| words[bit / 64] >> (bit % 64) & 1 == 1);
     if present { r.disk.meta.durable(r.layout.map(index) / PAGE) } else { &None }
 }
 
-/// The blocks of a run, as [`durable_block`] tells of each; the map's pages are looked at once.
+/// [`durable_block`] for a range of blocks, decoding each map page once.
 fn durable_blocks(r: &Replica, blocks: Range<u64>) -> Vec<Result<Option<&[u8]>, Unreadable>> {
     let mut out = Vec::with_capacity((blocks.end - blocks.start) as usize);
     let mut known = None;
@@ -150,7 +149,7 @@ fn durable_blocks(r: &Replica, blocks: Range<u64>) -> Vec<Result<Option<&[u8]>, 
     out
 }
 
-/// Whether two blocks hold the same; what is not allocated holds zeroes.
+/// Whether two blocks are equal. An unallocated block counts as zeroes.
 fn same(a: Option<&[u8]>, b: Option<&[u8]>) -> bool {
     let zero = |bytes: &[u8]| bytes.iter().all(|b| *b == 0);
     match (a, b) {
@@ -161,13 +160,13 @@ fn same(a: Option<&[u8]>, b: Option<&[u8]>) -> bool {
 }
 
 impl World {
-    /// A number that rises, to tell what came first.
+    /// Advances the logical clock that orders events, and returns it.
     pub(super) fn moment(&mut self) -> u64 {
         self.moments += 1;
         self.moments
     }
 
-    /// Looks at what a replica's dirty bitmap says on the medium.
+    /// Updates the recorded state of a replica's durable dirty bitmap.
     pub(super) fn disk_moved(&mut self, replica: usize) {
         let r = &mut self.replicas[replica];
         let page = r.disk.meta.durable(r.watched.dirty_page);
@@ -212,7 +211,7 @@ impl World {
         }
     }
 
-    /// R1: when an attach is answered, nothing of an older one is with the disk.
+    /// R1: no write of an older attach is in flight when an attach is answered.
     pub(super) fn check_drained(&mut self, replica: usize, attach: AttachId) {
         if self.replicas[replica].disk.writes_in_flight() {
             self.fail(
@@ -231,24 +230,24 @@ impl World {
         };
         let stored = [stored(0), stored(1)];
         if stored.iter().any(|epoch| epoch.is_none_or(|epoch| epoch < attach.epoch)) {
-            let what = format!("R1: replica {replica} answers attach {attach}, its disk says {stored:?}");
+            let what = format!("R1: replica {replica} answers attach {attach}, but its disk stores {stored:?}");
             self.fail(Checker::Fenced, what);
         }
     }
 
-    /// R1: nothing is done under an attach that is older than one that was answered.
+    /// R1: a replica serves no request of an attach older than one that it has answered.
     pub(super) fn check_fenced(&mut self, replica: usize, attach: AttachId) {
         let newest = self.replicas[replica].watched.attach;
         if attach < newest {
             return self.fail(
                 Checker::Fenced,
-                format!("R1: replica {replica} does what attach {attach} asks for, after {newest} was answered"),
+                format!("R1: replica {replica} served a request of attach {attach} after {newest} was answered"),
             );
         }
         self.replicas[replica].watched.attach = attach;
     }
 
-    /// R10: an allocation reaches the medium after its data: there is none without.
+    /// R10: an allocation reaches the medium only after its data.
     pub(super) fn check_allocated(&mut self, replica: usize) {
         let r = &mut self.replicas[replica];
         let (codec, mut ahead) = (r.codec(), None);
@@ -266,14 +265,14 @@ impl World {
             known.clone_from(page);
             let Some((map, bad)) = page.as_ref().map(|page| codec.decode_map(page, index)) else { continue };
             for (at, was) in allocated.iter_mut().enumerate() {
-                // What is torn says nothing.
+                // Skip torn regions.
                 if bad[at / REGION_BLOCKS as usize] {
                     continue;
                 }
                 let is = map.is_allocated(at) && !map.is_unverified(at);
                 let block = index * MAP_BLOCKS + at as u64;
                 if is && !*was && block < r.blocks && r.disk.data.durable(block).is_none() {
-                    // A flush writes the page as it was when it began; the block may have been freed since.
+                    // A flush writes a snapshot of the page, so the block may have been punched since.
                     if !r.disk.data.is_freed(block) {
                         ahead.get_or_insert(block);
                     }
@@ -287,7 +286,8 @@ impl World {
         let volume = self.replicas[replica].volume;
         let rot = self.volumes.iter().any(|v| v.id == volume && v.is_doubted(replica, block));
         if !rot {
-            let what = format!("R10: block {block} of replica {replica} is allocated on its disk, where nothing is");
+            let what =
+                format!("R10: block {block} of replica {replica} is allocated on its disk, but has no data there");
             self.fail(Checker::Allocated, what);
         }
     }
@@ -321,7 +321,7 @@ impl World {
         rotten && volume.block_of(r.mirror, block).is_none_or(|at| volume.suspect[at as usize])
     }
 
-    /// The attaches under which these are to be members.
+    /// Records the current attaches of the replicas in a proposed in-sync set.
     pub(super) fn note_proposed(&mut self, volume: VolumeId, mirror: usize, members: &[ReplicaId]) {
         let attach = |id: &ReplicaId| {
             let core = self.replicas[*self.replica_at.get(id)?].core.as_ref()?;
@@ -331,12 +331,12 @@ impl World {
         self.proposed.insert((volume, mirror), attaches);
     }
 
-    /// R7: who enters the set has what was acknowledged, and on the medium what was flushed.
+    /// R7: a replica that joins the in-sync set holds every acknowledged write, and holds flushed writes durably.
     pub(super) fn check_entered(&mut self, volume: VolumeId, mirror: usize, id: ReplicaId) {
         let proposed = self.proposed.get(&(volume, mirror)).and_then(|all| all.iter().find(|(r, _)| *r == id));
         let Some(replica) = self.replica_at.get(&id).copied() else { return };
         let attach = self.replicas[replica].core.as_ref().and_then(node::replica::ReplicaCore::current_attach);
-        // One that was lost meanwhile is a member that has lost something, and leaves.
+        // A replica that lost its attach meanwhile may have lost data, and will be evicted.
         if attach.is_none() || attach != proposed.map(|(_, attach)| *attach) {
             return;
         }
@@ -363,15 +363,15 @@ impl World {
         }
     }
 
-    /// R2: who stays in a set that somebody has left has all on the medium that was acknowledged. Whoever left may have
-    /// been the only one, and nobody asks it any more.
+    /// R2: after an eviction, the remaining replicas hold every acknowledged write durably. The evicted replica may
+    /// have had the only durable copy, and is no longer consulted.
     pub(super) fn check_stayed(&mut self, volume: VolumeId, mirror: usize) {
         let proposed = self.proposed.get(&(volume, mirror)).cloned().unwrap_or_default();
         let known = self.volume(volume);
         for replica in self.members_of(volume, mirror) {
             let r = &self.replicas[replica];
-            // One that was lost meanwhile leaves as well, or has its cache made up for. An old image that nobody can know as
-            // one is made equal while it is a member.
+            // A replica that was lost meanwhile is evicted too, or has its cache loss repaired. A stale replica that
+            // cannot be detected is equalised while it is in the set.
             let attach = r.core.as_ref().and_then(node::replica::ReplicaCore::current_attach);
             if r.watched.old || attach.is_none() || !proposed.contains(&(r.id, attach.expect("checked"))) {
                 continue;
@@ -392,15 +392,15 @@ impl World {
         }
     }
 
-    /// The members of a mirror's committed set, as replicas that have files.
+    /// The replicas of a mirror's committed in-sync set that have files.
     fn members_of(&self, volume: VolumeId, mirror: usize) -> Vec<usize> {
         let info = self.truth.volumes.get(&volume).and_then(|v| v.mirrors.get(mirror));
         let members = info.map(|m| m.in_sync.members.clone()).unwrap_or_default();
         members.iter().filter_map(|id: &ReplicaId| self.replica_at.get(id).copied()).collect()
     }
 
-    /// R2: below min-in-sync writes wait. What was asked for before may have been done in time, and its answer have
-    /// waited for the lease or for another mirror.
+    /// R2: writes wait while the mirror is below min-in-sync. An earlier write may have completed in time, with its
+    /// reply delayed by the lease or by another mirror.
     pub(super) fn check_enough(&mut self, volume: VolumeId, epoch: Epoch, number: u32, block: u64, asked_at: u64) {
         if self.truth.volumes.get(&volume).is_none_or(|v| v.session.epoch != epoch) {
             return;
@@ -414,8 +414,8 @@ impl World {
         }
     }
 
-    /// R2: nothing that a lost member was not sent is acknowledged before those who stay know that it has left: should
-    /// all lose power then, and the voters get an older image, it would be believed.
+    /// R2: a write that an evicted replica missed is acknowledged only after the remaining replicas have stored the new
+    /// set. Otherwise the evicted replica would be trusted after a total power loss and a rollback of the voters.
     pub(super) fn check_set_stored(&mut self, volume: VolumeId, epoch: Epoch, number: u32, block: u64, asked_at: u64) {
         if self.truth.volumes.get(&volume).is_none_or(|v| v.session.epoch != epoch) {
             return;
@@ -423,7 +423,7 @@ impl World {
         let mirror = self.volume(volume).place(block).0;
         let Some((_, left)) = self.shrunk_at.get(&(volume, mirror)).filter(|(at, _)| *at < asked_at) else { return };
         let version = left.version;
-        // An operator may have given them up since.
+        // An operator may have abandoned those replicas since.
         let members = self.members_of(volume, mirror);
         let stayed = left.members.iter().filter_map(|id| self.replica_at.get(id).copied());
         for replica in stayed.filter(|replica| members.contains(replica)).collect::<Vec<_>>() {
@@ -438,8 +438,8 @@ impl World {
         }
     }
 
-    /// R2: an acknowledged write is on every replica of the committed set, but for one that has lost its cache since.
-    /// With `durable` (R9) it is on their media.
+    /// R2: an acknowledged write is on every replica of the committed set, except those that have lost their cache
+    /// since. With `durable`, it must be on their media (R9).
     pub(super) fn check_acknowledged(
         &mut self,
         volume: VolumeId,
@@ -450,7 +450,7 @@ impl World {
         asked_at: u64,
         durable: bool,
     ) {
-        // Nothing that a superseded session says is passed on.
+        // The replies of a superseded session never reach an initiator.
         if self.truth.volumes.get(&volume).is_none_or(|v| v.session.epoch != epoch) {
             return;
         }
@@ -460,7 +460,7 @@ impl World {
             }
             let (mirror, at) = self.volume(volume).place(block + i as u64);
             let members = self.members_of(volume, mirror);
-            // The last member has nobody who would make up for its cache.
+            // No other replica could repair a cache loss of the last in-sync replica.
             let durable = durable || members.len() == 1;
             for replica in members {
                 let r = &self.replicas[replica];
@@ -510,7 +510,7 @@ impl World {
         }
     }
 
-    /// R11: what is out at the replicas is bounded, and so is what is under way.
+    /// R11: requests in flight, raft logs, connections and messages are bounded.
     fn check_bounds(&mut self) {
         let limit = MAX_ATTACH_IN_FLIGHT * self.setup.replicas;
         for gateway in 0..self.gateways.len() {
@@ -518,7 +518,7 @@ impl World {
             if sent > limit {
                 self.fail(
                     Checker::Bounds,
-                    format!("R11: a mirror of gateway {gateway} has {sent} requests out, at most {limit}"),
+                    format!("R11: a mirror of gateway {gateway} has {sent} requests in flight; the limit is {limit}"),
                 );
             }
         }
@@ -553,8 +553,8 @@ impl World {
         for pair in clean.windows(2) {
             let (a, b) = (&self.replicas[pair[0]], &self.replicas[pair[1]]);
             let (of_a, of_b) = (durable_blocks(a, first..last), durable_blocks(b, first..last));
-            // What a disk did by itself no bit can tell; its sum does. And where a disk failed, other copies may have
-            // become bad knowingly; or all of them are since a write was refused everywhere.
+            // Silent corruption shows in checksums, not in dirty bits. After a disk failure, other copies may have been
+            // marked bad on purpose. All copies are bad if every replica refused a write.
             let excused = |block: u64| {
                 let unverified = [a, b].iter().any(|r| durable_block(r, block) == Err(Unreadable::Block));
                 let bad = || [a, b].iter().all(|r| matches_sum(r, block) == Some(false));
@@ -565,7 +565,7 @@ impl World {
             };
             let differs = (first..last).zip(of_a.into_iter().zip(of_b)).find(|(block, pair)| {
                 let differ = match pair {
-                    // A torn map page makes its regions dirty before anybody sees it (R10).
+                    // A torn map page makes its regions dirty before the page is used (R10).
                     (Err(Unreadable::Page), _) | (_, Err(Unreadable::Page)) => false,
                     (Ok(a), Ok(b)) => !same(*a, *b),
                     (a, b) => a.is_err() != b.is_err(),
@@ -585,7 +585,7 @@ impl World {
         }
     }
 
-    /// After everything has healed: every replica holds the same, and nothing is dirty.
+    /// Once all faults have healed, all replicas must be equal and no region may be dirty.
     pub fn check_equal(&mut self) {
         let volume = self.current();
         let mirrors: Vec<(Vec<usize>, u64)> = (volume.mirrors.iter())
@@ -604,8 +604,9 @@ impl World {
                 let all: Vec<_> = replicas.iter().map(|r| durable_block(&self.replicas[*r], block)).collect();
                 if all.iter().any(|b| b.is_err() || *b != all[0]) {
                     let known = self.current();
-                    // Past the volume's end nobody reads it, or writes it again: what a disk did to it stays. A failed
-                    // disk makes it bad, and that on every replica; that none is so for nothing is checked here, too.
+                    // Blocks past the volume's end are never read or rewritten, so damage to them persists. A disk
+                    // failure makes such a block bad on every replica. This also checks that no block is bad without a
+                    // cause.
                     let spoiled = replicas.iter().any(|r| known.rot.contains(&(*r, block)));
                     let failed = replicas.iter().any(|r| known.has_failed(*r, block));
                     let bad = all.iter().all(|b| *b == Err(Unreadable::Block));
@@ -621,7 +622,7 @@ impl World {
         }
     }
 
-    /// Spoils blocks as the disk's faults say, after a sync.
+    /// Records the blocks that a sync silently corrupted or repaired.
     pub(super) fn disk_betrays(&mut self, replica: usize) {
         let (healed, spoiled) = self.replicas[replica].disk.take_synced();
         let id = self.replicas[replica].volume;

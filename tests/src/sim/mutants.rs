@@ -1,9 +1,9 @@
-//! Does the simulation find faults? Each of `proto::mutant` is planted, and seeds are run until the checker that is
-//! meant for it finds it.
+//! Mutation testing of the simulator. Each fault in `proto::mutant` is enabled in turn, and seeds run until one of its
+//! expected checkers detects it.
 //!
-//! A seed that fails for another reason is noted, and the next one is run. A seed counts only if the same run passes
-//! without the fault. Seeds are those of every day, but for the classes of faults that some mutants want to be there; a
-//! few have a story of their own.
+//! A seed that fails for another reason is recorded and skipped. A seed counts only if the same run passes without the
+//! fault. The seeds are ordinary ones, except that some mutants require certain injected faults, and a few use a
+//! scripted scenario.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -16,18 +16,18 @@ use super::faults::Fault;
 use super::run::{Failure, run_scenario, run_seed};
 use super::world::{MS, Setup, World};
 
-/// What is known of a mutant beforehand.
+/// How to detect one mutant.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
-    /// The checkers that follow from the rule which it breaks; one of them must find it.
+    /// The checkers for the rule that the mutant breaks. One of them must detect it.
     pub meant: &'static [Checker],
-    /// What must go wrong in a run for it to show, besides what the seed says.
+    /// Fault classes that the run must inject, in addition to those that the seed selects.
     pub wants: &'static [Fault],
-    /// And nothing else does.
+    /// Inject only the faults in `wants`.
     pub only: bool,
-    /// And it does so often.
+    /// Inject faults at a high rate.
     pub often: bool,
-    /// This happens instead, where chance alone hardly ever brings it together.
+    /// A scripted scenario to run instead, for mutants that random faults almost never expose.
     pub story: Option<fn(&mut World)>,
 }
 
@@ -44,16 +44,16 @@ impl Plan {
     fn often(self) -> Self {
         Self { often: true, ..self }
     }
-    fn told(self, story: fn(&mut World)) -> Self {
+    fn scripted(self, story: fn(&mut World)) -> Self {
         Self { story: Some(story), ..self }
     }
 }
 
-/// What is known of it.
+/// The plan for detecting a mutant.
 pub fn plan(mutant: Mutant) -> Plan {
     use Checker::*;
     use Fault::*;
-    /// Replicas hold different things, which is seen on their disks or by who reads.
+    /// The checkers that detect diverged replicas, on their disks or through reads.
     const DIFFER: &[Checker] = &[Register, CleanMeansEqual, Acknowledged, Entered];
     let plan = Plan::new;
     match mutant {
@@ -74,8 +74,8 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::GrantNotNoted => plan(&[Leases]).wants(&[StopGateway]),
         Mutant::NewLeaderForgets => plan(&[Leases]).wants(&[StopGateway]),
         Mutant::TakeOverInLease => plan(&[Register]).only(&[Strand]),
-        Mutant::ReadBeforeRemoval => plan(&[Register]).told(World::read_without_what_a_dead_owner_wrote),
-        Mutant::ServedWithoutOne => plan(&[Register]).told(World::read_what_a_lost_member_lacks),
+        Mutant::ReadBeforeRemoval => plan(&[Register]).scripted(World::read_without_what_a_dead_owner_wrote),
+        Mutant::ServedWithoutOne => plan(&[Register]).scripted(World::read_what_a_lost_member_lacks),
         Mutant::ReadJoining => plan(&[Register]),
         Mutant::WritesShareLocks => plan(DIFFER),
         Mutant::UnlockEarly => plan(DIFFER).only(&[Reset, SlowDisk]).often(),
@@ -85,25 +85,25 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::DirtyWithoutSync => plan(&[DirtyFirst]),
         Mutant::CleanAsBoolean => plan(&[CleanMeansEqual, DirtyFirst]).wants(&[Close]),
         Mutant::CleanWithoutAll => plan(&[CleanMeansEqual]),
-        Mutant::CleanUnsettled => plan(&[CleanMeansEqual]).told(World::clean_while_it_settles),
+        Mutant::CleanUnsettled => plan(&[CleanMeansEqual]).scripted(World::clean_while_it_settles),
         Mutant::ClearUnannounced => plan(DIFFER).only(&[OldImage, Close]),
         Mutant::TrustOldImage => plan(DIFFER).only(&[OldImage, Close]),
         Mutant::EqualisedStaysDirty => plan(&[DirtyLeft]),
         Mutant::CompareSums => plan(DIFFER).wants(&[PowerCut]),
-        Mutant::ListBeforeBarrier => plan(&[Entered]).told(World::join_while_a_write_is_out),
-        Mutant::JoinBeforeItCounts => plan(&[Entered]).told(|world| world.join_under_writes(false)),
-        Mutant::JoinWithoutFlush => plan(&[Entered]).told(|world| world.join_under_writes(true)),
+        Mutant::ListBeforeBarrier => plan(&[Entered]).scripted(World::join_while_a_write_is_out),
+        Mutant::JoinBeforeItCounts => plan(&[Entered]).scripted(|world| world.join_under_writes(false)),
+        Mutant::JoinWithoutFlush => plan(&[Entered]).scripted(|world| world.join_under_writes(true)),
         Mutant::AbsenceForgotten => plan(DIFFER),
-        Mutant::LossUnseen => plan(DIFFER).told(World::come_back_with_older_files),
+        Mutant::LossUnseen => plan(DIFFER).scripted(World::come_back_with_older_files),
         Mutant::JoinIgnoresItsOwn => plan(DIFFER).only(&[LoseFiles, Close]),
-        Mutant::KeepTargetOfLateCopy => plan(DIFFER).told(World::copy_late_from_a_lost_source),
+        Mutant::KeepTargetOfLateCopy => plan(DIFFER).scripted(World::copy_late_from_a_lost_source),
         Mutant::ServeUnsettled => plan(&[Register, Medium]).wants(&[TakeOver, PowerCut]),
         Mutant::KeepRestarted => plan(&[Register, Medium]).only(&[PowerCut, KillGateway, TakeOver]).often(),
         Mutant::GoOnWithRestarted => plan(&[Register]).only(&[Orphan]),
-        Mutant::ReleaseToOlder => plan(&[Register]).told(|world| world.read_what_others_have_missed(true)),
-        Mutant::LostBaseForgotten => plan(&[Register, Assertion]).told(World::lose_those_that_were_waited_for),
+        Mutant::ReleaseToOlder => plan(&[Register]).scripted(|world| world.read_what_others_have_missed(true)),
+        Mutant::LostBaseForgotten => plan(&[Register, Assertion]).scripted(World::lose_those_that_were_waited_for),
         Mutant::AccountedUnseen => {
-            plan(&[Register, Entered]).told(|world| world.read_what_was_written_under_a_bad_page(true))
+            plan(&[Register, Entered]).scripted(|world| world.read_what_was_written_under_a_bad_page(true))
         }
         Mutant::StoreSetEarly => plan(&[MetadataOld]),
         Mutant::OneLeftOut => plan(&[Quiet]),
@@ -116,12 +116,14 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::LastMemberCaches => plan(&[Durable]),
         Mutant::SumsUnchecked => plan(&[NobodyWrote]).wants(&[BitFlips]),
         Mutant::AllocatedAhead => plan(&[Allocated]),
-        Mutant::DistrustedTaken => plan(&[Register, Durable]).told(World::read_what_was_taken_over_as_bad),
-        Mutant::TornMapIsAllBad => plan(&[DirtyLeft, Medium]).told(World::tear_the_map_page_of_what_is_clean),
+        Mutant::DistrustedTaken => plan(&[Register, Durable]).scripted(World::read_what_was_taken_over_as_bad),
+        Mutant::TornMapIsAllBad => plan(&[DirtyLeft, Medium]).scripted(World::tear_the_map_page_of_what_is_clean),
         Mutant::BadMapReadsAsZeroes => plan(&[Register]).only(&[PowerCut, PowerCutAll, KillGateway]).often(),
-        Mutant::OldContentsTrusted => plan(&[OldContents, NobodyWrote]).told(World::lose_a_map_page_over_old_contents),
+        Mutant::OldContentsTrusted => {
+            plan(&[OldContents, NobodyWrote]).scripted(World::lose_a_map_page_over_old_contents)
+        }
         Mutant::PunchBeforeMap => plan(&[OldContents]),
-        Mutant::BadMapUntold => plan(&[DirtyLeft]).told(World::write_under_a_bad_page),
+        Mutant::BadMapUntold => plan(&[DirtyLeft]).scripted(World::write_under_a_bad_page),
         Mutant::FirstBadCopyIsAll => plan(&[Medium]).wants(&[BitFlips]),
         Mutant::LogNeverCut => plan(&[Bounds]),
         Mutant::ActOnOldNews => plan(&[Files]).wants(&[Recreate, KillNode]),
@@ -132,26 +134,26 @@ pub fn plan(mutant: Mutant) -> Plan {
     }
 }
 
-/// How a mutant fared.
+/// The result of searching for one mutant.
 #[derive(Clone, Debug)]
 pub struct Hunt {
     pub mutant: Mutant,
-    /// The seed by which it was caught, and by whom.
+    /// The seed and checker that detected the mutant.
     pub caught: Option<(u64, Checker)>,
-    /// Checkers that it was not meant for and that found it before, and how often.
+    /// How often unexpected checkers detected it on earlier seeds.
     pub others: BTreeMap<Checker, u64>,
-    /// Seeds before that fail without it as well.
+    /// Earlier seeds that also fail without the mutant.
     pub unsound: Vec<u64>,
 }
 
-/// What a seed is for a mutant: the same world, in which at least the faults that it wants happen.
+/// The set-up of a seed, adjusted to include the faults that the mutant needs.
 pub fn setup_for(mutant: Mutant, seed: u64, ops: u64) -> Setup {
     let plan = plan(mutant);
     if plan.story.is_some() {
-        // Two pages of a replica's map.
+        // Enough blocks for two map pages per replica.
         return Setup { blocks: 1600, ..Setup::quiet(seed) };
     }
-    // What a mutant wants is to meet whatever else there is.
+    // Combine the required faults with a mix of all the others.
     let mut setup = if plan.wants.is_empty() { Setup::of_seed(seed, ops) } else { Setup::mixed(seed, ops) };
     if plan.only {
         setup.faults.clear();
@@ -167,7 +169,7 @@ pub fn setup_for(mutant: Mutant, seed: u64, ops: u64) -> Setup {
     setup
 }
 
-/// How a seed ends with a mutant planted, where it ends well without.
+/// The outcome of one seed with a mutant enabled. `Unsound` means that it also fails without the mutant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Tried {
     Passes,
@@ -175,10 +177,10 @@ enum Tried {
     Unsound,
 }
 
-/// Runs a seed with a fault planted.
+/// Runs a seed with the mutant enabled.
 ///
 /// # Errors
-/// What was found.
+/// The failed check.
 pub fn run_planted(mutant: Mutant, setup: Setup) -> Result<(), Box<Failure>> {
     mutant::plant(Some(mutant));
     let ran = run_healthy(mutant, setup);
@@ -186,10 +188,10 @@ pub fn run_planted(mutant: Mutant, setup: Setup) -> Result<(), Box<Failure>> {
     ran
 }
 
-/// The same run without it.
+/// Runs the same seed without the mutant.
 ///
 /// # Errors
-/// What was found.
+/// The failed check.
 pub fn run_healthy(mutant: Mutant, setup: Setup) -> Result<(), Box<Failure>> {
     match plan(mutant).story {
         Some(story) => run_scenario(setup, story).map(|_| ()),
@@ -207,8 +209,8 @@ fn try_seed(mutant: Mutant, setup: &Setup) -> Tried {
     }
 }
 
-/// Runs seeds, `most` of them from `from` on, until a meant checker finds the mutant. What comes of it does not depend
-/// on the number of threads.
+/// Runs up to `most` seeds, starting at `from`, until an expected checker detects the mutant. The result does not
+/// depend on the number of threads.
 pub fn hunt(mutant: Mutant, from: u64, most: u64, ops: u64, threads: usize) -> Hunt {
     let meant = plan(mutant).meant;
     let (next, end) = (AtomicU64::new(from), AtomicU64::new(from + most));
@@ -221,19 +223,19 @@ pub fn hunt(mutant: Mutant, from: u64, most: u64, ops: u64, threads: usize) -> H
                     if seed >= end.load(Ordering::Relaxed) {
                         return;
                     }
-                    let came = try_seed(mutant, &setup_for(mutant, seed, ops));
-                    if matches!(came, Tried::Found(checker) if meant.contains(&checker)) {
-                        // Those before it are still run to their end.
+                    let outcome = try_seed(mutant, &setup_for(mutant, seed, ops));
+                    if matches!(outcome, Tried::Found(checker) if meant.contains(&checker)) {
+                        // Lower seeds still run to completion.
                         end.fetch_min(seed + 1, Ordering::Relaxed);
                     }
-                    tried.lock().expect("nobody panics with it").insert(seed, came);
+                    tried.lock().expect("the lock is not poisoned").insert(seed, outcome);
                 }
             });
         }
     });
     let mut hunt = Hunt { mutant, caught: None, others: BTreeMap::new(), unsound: Vec::new() };
-    for (seed, came) in tried.into_inner().expect("nobody panics with it") {
-        match came {
+    for (seed, outcome) in tried.into_inner().expect("the lock is not poisoned") {
+        match outcome {
             Tried::Passes => {}
             Tried::Unsound => hunt.unsound.push(seed),
             Tried::Found(checker) if meant.contains(&checker) => {

@@ -1,5 +1,5 @@
-//! A storage node: the driver of its replicas' cores, as thin as the real one should be, and its agent, which makes,
-//! opens and deletes replicas as the metadata say. Its vote is in `voter`.
+//! A simulated storage node: a thin driver for its replica cores, and the agent that creates, opens and deletes
+//! replicas according to the metadata. Its raft member is in `voter`.
 
 use std::collections::BTreeMap;
 
@@ -30,26 +30,26 @@ use super::voter::control_addr;
 use super::world::{Event, MS, SECOND, World, cluster_id};
 
 const TICK: u64 = 250 * MS;
-/// How long a node waits for a peer's answer to a copy.
+/// How long a node waits for a peer's reply to a copy.
 const COPY_TIMEOUT: u64 = 3 * SECOND;
-/// How long it tries to reach a peer.
+/// Timeout for connecting to a peer.
 pub const DIAL_TIMEOUT: u64 = 1_500 * MS;
-/// Map pages in memory: few, so that they come and go.
+/// The map cache limit. It is small, so that pages are often evicted and reloaded.
 const CACHE_PAGES: usize = 2;
-/// Between a fault and the attempt to open the replica again, and between attempts that fail.
+/// Delay before reopening a faulted replica, and between failed attempts.
 const REOPEN: u64 = 500 * MS;
-/// An agent's wish that was not carried out is asked for again after this.
-const AGENT_AGAIN: u64 = 200 * MS;
-/// Copies to peers that wait for an answer (R11), as in the node's driver.
+/// Delay before the agent retries a command that was not applied.
+const AGENT_RETRY: u64 = 200 * MS;
+/// Limit on copies that await a reply (R11), as in the real driver.
 const MAX_COPIES: usize = 1024;
 
-/// A copy on its way to a peer.
+/// A copy in flight to a peer.
 #[derive(Clone, Debug)]
 struct Copy {
     peer: usize,
     volume: VolumeId,
     replica: usize,
-    /// The core that waits for it.
+    /// The number of the core that waits for the reply.
     boot: u32,
     token: CopyToken,
     attach: AttachId,
@@ -62,42 +62,42 @@ enum Peer {
     Up(u64),
 }
 
-/// A connection that somebody made to this node.
+/// An accepted connection.
 #[derive(Debug)]
 struct Served {
     volume: VolumeId,
     role: PeerRole,
-    /// The replica that each channel stands for.
+    /// The replica of each channel.
     channels: BTreeMap<u32, usize>,
 }
 
-/// See the module.
+/// The state of one storage node.
 #[derive(Default)]
 pub struct Node {
-    /// Numbers the processes, and the gaps between them.
+    /// Incremented whenever the process starts or stops.
     pub process: u32,
     pub up: bool,
-    /// How its disks behave now.
+    /// The faults that currently affect the node's disks.
     pub faults: DiskFaults,
-    /// Until when its disks may not have ended what they hung with.
+    /// Operations on a hung disk may be outstanding until this time.
     pub hung_until: u64,
-    /// How often the host was started anew, most often after it had lost power.
+    /// The number of reboots, most of them after power cuts.
     pub boots: u32,
     incarnation: u64,
     served: BTreeMap<u64, Served>,
     peers: BTreeMap<(usize, VolumeId), Peer>,
     copies: BTreeMap<u64, Copy>,
     next_copy: u64,
-    /// The agent has asked for something, so that what is applied here is confirmed.
+    /// The agent has sent a command to confirm that the locally applied metadata is current.
     confirms: bool,
-    /// What the agent wants to be carried out.
+    /// The command that the agent wants applied.
     wish: Option<(RequestId, Command)>,
-    /// The ticket under which it has asked for that.
+    /// The ticket under which it submitted that command.
     pub(super) asked: Option<u64>,
 }
 
 impl Node {
-    /// No process runs.
+    /// Whether the node's process is not running.
     pub fn is_down(&self) -> bool {
         !self.up
     }
@@ -108,7 +108,7 @@ pub struct Replica {
     pub node: usize,
     pub id: ReplicaId,
     pub volume: VolumeId,
-    /// Its mirror's place in the stripe.
+    /// The position of its mirror in the stripe.
     pub mirror: usize,
     mirror_id: MirrorId,
     pub blocks: u64,
@@ -117,19 +117,19 @@ pub struct Replica {
     /// The files exist.
     files: bool,
     pub core: Option<ReplicaCore>,
-    /// Numbers the cores.
+    /// Incremented for each new core.
     pub boot: u32,
     pub is_open: bool,
-    /// Counts what has ended an era of its page cache: see `node::store::era`.
+    /// Counts the events that ended a page-cache generation. See `node::store::era`.
     pub era: u64,
-    /// As what it is to be made should there be nothing in its files.
+    /// How to create the replica if its files turn out to be empty.
     unmade: Option<Create>,
-    /// Not to be opened before this.
+    /// The earliest time for the next open.
     retry_at: u64,
-    /// Deleted against its tombstone.
+    /// The replica was deleted because of its tombstone.
     pub gone: bool,
     pub watched: Watched,
-    /// A copy of its files, for who restores them.
+    /// A backup of its files, for the fault that restores a stale replica.
     pub image: Option<(Disk, Watched)>,
 }
 
@@ -154,7 +154,7 @@ fn node_of(addr: &str) -> usize {
 }
 
 impl World {
-    /// Starts a node's process: its vote, and as the metadata become known its replicas.
+    /// Starts a node's process: first its raft member, then its replicas as the metadata becomes known.
     pub fn start_node(&mut self, node: usize) {
         for (conn, way, at) in self.net.refuse_stale(self.now, Party::Node(node), &mut self.rng) {
             self.schedule(at, Event::Deliver { conn, way });
@@ -169,12 +169,11 @@ impl World {
         self.log(|| format!("node {node} starts, incarnation {incarnation:x}"));
         self.start_member(node);
         self.after(TICK, Event::NodeTick { node, process });
-        // Like the real one, it opens what it knows from the log's snapshot without waiting for anybody.
+        // Like the real node, it opens the replicas in its raft snapshot without waiting for a quorum.
         self.after(MS, Event::Agent { node, process });
     }
 
-    /// kill -9, or the host's power: the process is gone. With `power` its disks' caches are lost as well, and
-    /// nobody is told.
+    /// Kills the node's process. With `power`, the host also loses its disk caches, and peers are not notified.
     pub fn kill_node(&mut self, node: usize, power: bool) {
         if self.nodes[node].is_down() {
             return;
@@ -213,7 +212,7 @@ impl World {
         (0..self.replicas.len()).filter(|r| self.replicas[*r].node == node && !self.replicas[*r].gone).collect()
     }
 
-    /// The core is gone; what it gave to the disk ends, or not, before another one opens the files (R1).
+    /// Drops the core. Each of its disk operations takes effect or is dropped before another core opens the files (R1).
     fn end_core(&mut self, replica: usize) {
         let r = &mut self.replicas[replica];
         r.boot += 1;
@@ -238,7 +237,7 @@ impl World {
         self.cache_lost(replica);
     }
 
-    /// What was in the replica's cache is not to be counted on: a sync has failed.
+    /// Ends the replica's page-cache generation, as after a failed sync.
     fn end_era(&mut self, replica: usize) {
         self.lose_trust();
         let now = self.moment();
@@ -250,7 +249,7 @@ impl World {
 
     // ---- the agent ------------------------------------------------------------------------------------------
 
-    /// Makes, opens and deletes what the metadata say, as far as this node's member has applied them.
+    /// Creates, opens and deletes replicas according to the metadata that this node has applied.
     pub(super) fn agent(&mut self, node: usize, process: u32) {
         if self.nodes[node].process != process || self.nodes[node].asked.is_some() {
             return;
@@ -315,16 +314,16 @@ impl World {
             return;
         }
         n.asked = None;
-        // A definite refusal: the volume may have gone meanwhile, and the next view tells.
+        // After a definite refusal the volume may have been deleted, which the next view will show.
         let again = answer.is_err_and(|refusal| refusal.may_retry());
         if !again {
             n.wish = None;
         }
         let process = n.process;
-        self.after(if again { AGENT_AGAIN } else { MS }, Event::Agent { node, process });
+        self.after(if again { AGENT_RETRY } else { MS }, Event::Agent { node, process });
     }
 
-    /// What the simulation knows of a replica that was placed here.
+    /// Returns the simulator's index for a replica placed on this node, registering it if necessary.
     fn enlist(&mut self, node: usize, placed: &ReplicaAssignment) -> usize {
         if let Some(at) = self.replica_at.get(&placed.replica) {
             return *at;
@@ -357,8 +356,8 @@ impl World {
         at
     }
 
-    /// As the data plane does: a new replica is made, one that was made before is opened, and made anew only if its
-    /// files are lost and the metadata are no older than this process.
+    /// Mirrors the real data plane. A new replica is created and an existing one is opened. A replica is recreated only
+    /// if its files are lost and the metadata is no older than this process.
     fn open_files(&mut self, replica: usize, created: bool, confirmed: bool) {
         let r = &mut self.replicas[replica];
         if r.gone {
@@ -377,7 +376,8 @@ impl World {
         match (found.meta, r.unmade) {
             (true, _) => self.open_core(replica, None),
             (false, Some(create)) => self.make_files(replica, create),
-            // Its files are gone, and whether it still belongs here is not known: nobody finds it until then.
+            // The files are gone, and the replica may no longer belong here. It is unavailable until the metadata is
+            // confirmed.
             (false, None) => r.retry_at = self.now + REOPEN,
         }
     }
@@ -409,7 +409,7 @@ impl World {
         r.disk = Disk::gone();
     }
 
-    /// Its files are lost, the node's process being down.
+    /// Deletes a replica's files while its node is down.
     pub fn lose_files(&mut self, replica: usize) {
         self.lose_trust();
         self.log(|| format!("replica {replica} has lost its files"));
@@ -446,7 +446,7 @@ impl World {
         self.replica_outputs(replica, out);
     }
 
-    /// After a fault: the cache is dropped, and what the failed sync had not written is gone.
+    /// Reopens a replica. After a fault this drops the cache, which loses what the failed sync did not write.
     pub(super) fn replica_opens(&mut self, replica: usize, boot: u32) {
         if self.replicas[replica].boot != boot {
             return;
@@ -601,7 +601,7 @@ impl World {
             (Way::Back, Packet::Frame(head, payload)) => {
                 let header = decode_header(&head);
                 let reply = Reply::decode(&header, &head[HEADER_LEN..], payload).expect("our own frame");
-                // Tag 0 is the greeting's.
+                // Tag 0 belongs to the handshake.
                 let Some(copy) = self.nodes[node].copies.remove(&header.tag) else { return };
                 let result = match reply {
                     Reply::Done(_) => Ok(()),
@@ -622,7 +622,7 @@ impl World {
         }
     }
 
-    /// The node's end of a connection that was made to it is gone.
+    /// Closes the node's end of an accepted connection.
     pub(super) fn serves_no_more(&mut self, node: usize, conn: u64) {
         let Some(served) = self.nodes[node].served.remove(&conn) else { return };
         for replica in served.channels.into_values() {
@@ -658,7 +658,7 @@ impl World {
             (_, PeerRole::Gateway) => served.channels.get(&channel).copied().ok_or(Code::NotAttached),
         };
         if let (Ok(replica), Request::Restamp { block, .. }) = (&found, &request) {
-            // What a disk has spoiled since it was hashed is taken for right, too.
+            // This also accepts corruption that occurred after the block was hashed.
             let region = RegionIndex((block.0 / REGION_BLOCKS) as u32);
             self.restamped(volume, self.replicas[*replica].mirror, region);
         }
@@ -683,7 +683,7 @@ impl World {
     }
 
     fn copy_ended(&mut self, copy: Copy, result: Result<(), CopyError>) {
-        // Answers to an older core's copies mean nothing to a newer one.
+        // A new core ignores replies to an older core's copies.
         if self.replicas[copy.replica].boot == copy.boot {
             self.replica_step(copy.replica, Input::CopySent { token: copy.token, result });
         }
@@ -710,7 +710,7 @@ impl World {
         });
         let n = &mut self.nodes[node];
         if n.copies.len() > MAX_COPIES {
-            return self.fail(Checker::Bounds, format!("R11: node {node} has more than {MAX_COPIES} copies out"));
+            return self.fail(Checker::Bounds, format!("R11: node {node} has more than {MAX_COPIES} copies in flight"));
         }
         n.next_copy += 1;
         let tag = n.next_copy;
@@ -730,14 +730,14 @@ impl World {
         }
     }
 
-    /// What becomes of a dial: how long it takes, and whether there is a connection at the end.
+    /// The duration of a connection attempt, and whether it succeeds.
     pub(super) fn dial(&mut self, from: Party, node: usize) -> (u64, bool) {
         let to = Party::Node(node);
         let cut = self.net.is_cut(from, to) || self.net.is_cut(to, from);
         let delay = 2 * self.net.delay(from, to, &mut self.rng);
         match (cut, self.nodes[node].is_down()) {
             (true, _) => (DIAL_TIMEOUT, false),
-            // A host without power does not answer; one without the process refuses.
+            // A host without power does not answer. A host without the process refuses the connection.
             (false, true) => (if self.rng.chance(500) { delay } else { DIAL_TIMEOUT }, false),
             (false, false) => (delay, true),
         }
@@ -775,8 +775,8 @@ impl World {
         self.send(conn, Way::Forth, Packet::Frame(encoded.head, encoded.payload));
     }
 
-    /// A peer has not answered in time: the connection is given up, nobody waits for what was sent on it, and it may
-    /// still be done.
+    /// Handles a copy timeout by abandoning the connection. The copies sent on it are no longer awaited, but may still
+    /// be applied.
     pub(super) fn copy_late(&mut self, node: usize, process: u32, tag: u64) {
         if self.nodes[node].process != process {
             return;
