@@ -10,6 +10,9 @@ macro_rules! mutants {
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Mutant {
             $(#[doc = concat!($rule, ", in `", $at, "`: ", $about, ".")] $name,)*
+            /// No longer planted, and not in [`Mutant::ALL`]. It remains because it is a released name.
+            #[doc(hidden)]
+            MadeUpRead,
         }
 
         impl Mutant {
@@ -18,17 +21,17 @@ macro_rules! mutants {
 
             /// The rule that the fault breaks, or `raft`.
             pub fn rule(self) -> &'static str {
-                match self { $(Self::$name => $rule,)* }
+                match self { $(Self::$name => $rule,)* Self::MadeUpRead => "R12" }
             }
 
             /// The modules that contain the fault.
             pub fn at(self) -> &'static str {
-                match self { $(Self::$name => $at,)* }
+                match self { $(Self::$name => $at,)* Self::MadeUpRead => "nowhere" }
             }
 
             /// A description of the wrong behaviour.
             pub fn about(self) -> &'static str {
-                match self { $(Self::$name => $about,)* }
+                match self { $(Self::$name => $about,)* Self::MadeUpRead => "no longer planted" }
             }
         }
     };

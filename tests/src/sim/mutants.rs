@@ -131,6 +131,7 @@ pub fn plan(mutant: Mutant) -> Plan {
             plan(&[MembersAgree, Raft, Epochs, SetVersions, Leases]).wants(&[KillNode, KillWitness])
         }
         Mutant::SnapshotForgets => plan(&[MembersAgree]),
+        Mutant::MadeUpRead => plan(&[]),
     }
 }
 
