@@ -95,22 +95,19 @@ add_disk() {
 }
 
 power_on() {
-    local name=$1 number=${guest_number[$1]} disk serial disks=() clock='tsc=reliable'
+    local name=$1 number=${guest_number[$1]} disk serial disks=()
     for disk in ${guest_disks[$name]}; do
         serial=${disk%%,*}
         disks+=(-drive "file=$dir/$name-$serial.img,format=raw,if=none,cache=unsafe,id=$disk")
         disks+=(-device "virtio-blk-pci,drive=$serial,serial=$serial,num-queues=1")
     done
-    # The clocks of a cluster must agree within 1 %, which TSC calibration misses on a busy host. The HPET has a known
-    # rate but is slow to read.
-    [ ${#guest_number[@]} = 1 ] || clock='notsc nolapic_timer clocksource=hpet'
     # With randomised addresses (no norandmaps), qemu translates every program again each time that it runs.
     qemu-system-x86_64 -accel tcg,tb-size=512 -cpu Nehalem,+rdrand,+pclmulqdq,+aes \
         -smp "${guest_cpus[$name]}" -m "${guest_memory[$name]}" \
         -machine q35,graphics=off,vmport=off,hpet=on -nodefaults -no-user-config -display none \
         -kernel "$image/vmlinux" -initrd "$image/initrd.img" \
         -append "console=ttyS0 quiet systemd.show_status=error oops=panic mitigations=off nokaslr no_timer_check \
-            $clock nowatchdog rcupdate.rcu_cpu_stall_suppress=1 audit=0 apparmor=0 cryptomgr.notests init_on_alloc=0 \
+            tsc=reliable nowatchdog rcupdate.rcu_cpu_stall_suppress=1 audit=0 apparmor=0 cryptomgr.notests init_on_alloc=0 \
             norandmaps net.ifnames=0 systemd.hostname=$name ip=$SUBNET.$number:::255.255.255.0:$name:eth0:none" \
         -chardev "file,id=console,path=$dir/$name.console,append=on" -serial chardev:console \
         -drive "file=$dir/$name.qcow2,if=none,cache=unsafe,id=root" -device virtio-blk-pci,drive=root "${disks[@]}" \

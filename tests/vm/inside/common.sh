@@ -56,11 +56,11 @@ dev() { MD99_NO_BUSY_POLL=true cluster dev "$@" --dir $DEV_DIR; }
 connect() { cluster connect-volume "$1"; }
 
 diagnose() {
-    dmesg --level=emerg,alert,crit,err,warn | tail -n 15
+    dmesg --level=emerg,alert,crit,err,warn | tail -n 8
     if [ -d $DEV_DIR ]; then
         find $DEV_DIR -name '*.log' -exec tail -n 12 {} +
     else
-        journalctl --no-pager -n 30 -u 'md99*' || true
+        journalctl --no-pager -n 15 -u 'md99*' || true
     fi
     timeout 60 cluster status || true
 }
@@ -81,3 +81,16 @@ contents() {
 write_file() { contents "${1##*/}" "$2" | dd of="$1" bs=1M iflag=fullblock conv=fsync status=none; }
 
 check_file() { contents "${1##*/}" "$2" | cmp - "$1"; }
+
+# Fails the test if replicas differ. A slow guest may drop a replica at any time, so that is only a reason to repeat.
+compared_all_replicas() {
+    cluster verify-volume tank --json >verify.json || true
+    [ -s verify.json ] || return 1
+    equal 'blocks that differ' "$(jq .differences verify.json)" 0
+    jq -e .equal verify.json
+}
+
+replicas_agree() {
+    await healthy
+    await compared_all_replicas
+}

@@ -78,8 +78,3 @@ purge_keeps_data() {
     systemctl enable md99-node
     systemctl restart md99-node
 }
-
-replicas_agree() {
-    await healthy
-    cluster verify-volume tank
-}

@@ -17,7 +17,7 @@ check_data() { dd if="$(connect tank)" bs=1M count=$DATA_MIB iflag=direct status
 recovers() {
     await healthy
     check_data
-    cluster verify-volume tank
+    replicas_agree
 }
 
 first_replica() { replica_field lv_full_name "$1" | sed -n 1p; }
@@ -69,7 +69,7 @@ begin_create() {
 
 create_completes() {
     resume
-    await healthy
+    await prints 'volume tank: .* ready, .* open on' cluster status
     each_disk_carries_one_mirror
     write_data
     recovers
@@ -85,7 +85,7 @@ removed_volume_is_rebuilt() {
 }
 
 foreign_volume_with_our_name_is_kept() {
-    local name
+    local name tags tag
     name=$(first_replica a)
     dev kill node-1
     lvremove -y "$name"
@@ -97,6 +97,10 @@ foreign_volume_with_our_name_is_kept() {
     write_data
     lvrename "$name" a/impostor
     recovers
+    # With this node's tags and a replica ID that raft does not know, it is reported and still kept.
+    tags=$(lv_field lv_tags "$name" | sed "s/replica=[^,]*/replica=$(</proc/sys/kernel/random/uuid)/")
+    for tag in ${tags//,/ }; do lvchange --addtag "$tag" a/impostor; done
+    await prints 'a/impostor is unknown to the cluster' cluster status
     sha256sum -c impostor.sha256 </dev/a/impostor
     lvremove -y a/impostor
 }
@@ -114,15 +118,28 @@ resized_volumes_lose_nothing() {
     recovers
 }
 
-missing_disk_costs_only_its_replica() {
+pull_disk() {
     local device
-    device=$(disk b2)
+    device=$(disk "$1")
     echo 1 >"/sys/block/${device##*/}/device/../remove"
     write_data
     await prints 'physical volume .* is missing' cluster status
     equal 'replicas out of sync' "$(replicas_out_of_sync)" 1
     check_data
+}
+
+missing_disk_costs_only_its_replica() {
+    pull_disk b2
     echo 1 >/sys/bus/pci/rescan
+    recovers
+
+    # The second disk comes back blank, as a replacement.
+    pull_disk b3
+    vgreduce --removemissing --force b
+    echo 1 >/sys/bus/pci/rescan
+    await disk b3
+    wipefs -a "$(disk b3)"
+    vgextend b "$(disk b3)"
     recovers
 }
 

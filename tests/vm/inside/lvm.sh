@@ -57,7 +57,7 @@ old_data_reads_as_zeroes() {
         done
     done
     dd if="$device" bs=1M iflag=direct status=none | cmp - expected
-    cluster verify-volume tank
+    replicas_agree
 }
 
 # Writes files until `stop` exists, and lists each in `written` once it is durable. It reuses 16 names.
@@ -108,7 +108,7 @@ files_survive_killed_nodes() {
     await healthy
     umount $MOUNT
     e2fsck -fn "$(connect tank)"
-    cluster verify-volume tank
+    replicas_agree
 }
 
 disconnect_refuses_a_mounted_device() {
@@ -156,7 +156,7 @@ io_continues_when_the_thin_pool_is_full() {
     lvremove -y c/filler
     await healthy
     check_file $MOUNT/while-full 16
-    cluster verify-volume tank
+    replicas_agree
 }
 
 has_no_replicas() {
