@@ -1,9 +1,9 @@
 //! The cuts, and what must hold after each.
 //!
-//! Every cut comes at a random moment of the load, from a cluster that is in sync, or while the machines that were cut
-//! last come back. Where a node goes on, so does the load. Nothing that was acknowledged may be lost, unless all nodes
-//! are cut and the gateway dies with them: then what was not flushed may be gone. After each cut all replicas must be
-//! in sync again and the whole volume is read back; at the end they are compared block by block.
+//! A cut comes at a random moment under load, either while the cluster is in sync or while the previous victims
+//! recover. The load must continue as long as one node survives. No acknowledged write may be lost, except that
+//! unflushed writes may be lost when all nodes and the gateway die together. After each cut, all replicas must resync
+//! and the whole volume is read back. At the end the replicas are compared block by block.
 
 use std::path::Path;
 use std::time::Duration;
@@ -15,18 +15,18 @@ use tokio::time::Instant;
 
 use super::Args;
 use super::machine::HOST;
-use super::setup::{LOGS, LOOK_EVERY, NODES, PATIENCE, Setup, VOLUME};
+use super::setup::{LOGS, NODES, POLL_INTERVAL, Setup, TIMEOUT, VOLUME};
 
-/// Requests under way.
+/// Requests in flight.
 const DEPTH: usize = 6;
-/// The load stands still, once every node is away, when nothing was answered for so long.
+/// With every node down, the load counts as stalled after this long without a completion.
 const STILL: Duration = Duration::from_secs(1);
-/// How long regions may take to become clean, in a rest.
+/// The longest pause of the load while dirty regions are cleared.
 const REST: Duration = Duration::from_secs(15);
-/// The load goes on when it got so many more answers.
+/// The load counts as resumed after this many completions.
 const GOES_ON: u64 = 20;
 
-/// What is cut.
+/// How many nodes a cut takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
     One,
@@ -36,22 +36,22 @@ pub enum Mode {
 }
 
 impl Mode {
-    /// From the command line.
+    /// Parses the value of `--mode`.
     pub fn parse(word: &str) -> Result<Self> {
         Ok(match word {
             "one" => Self::One,
             "two" => Self::Two,
             "all" => Self::All,
             "mixed" => Self::Mixed,
-            _ => bail!("is none of one, two, all and mixed"),
+            _ => bail!("expected one, two, all or mixed"),
         })
     }
 }
 
-/// What is cut at the same moment.
+/// The victims of one cut.
 #[derive(Clone, Debug)]
 struct Victims {
-    /// Places among the machines, in the order of their ends.
+    /// Indices of the machines, in the order in which they are killed.
     machines: Vec<usize>,
     gateway: bool,
 }
@@ -78,14 +78,14 @@ struct Run {
     load: Load,
     rng: Rng,
     mode: Mode,
-    /// Mixed: how many nodes the next cuts take.
+    /// The number of nodes for each of the next cuts.
     next: Vec<usize>,
     began: Instant,
     done: usize,
     reported: u64,
 }
 
-/// Cuts as told, and judges.
+/// Runs the cuts and the final checks.
 pub async fn run(dir: &Path, args: &Args) -> Result<()> {
     let began = Instant::now();
     let mut rng = Rng::new(args.seed);
@@ -96,14 +96,14 @@ pub async fn run(dir: &Path, args: &Args) -> Result<()> {
     let load = LoadSpec {
         depth: DEPTH,
         mix: Mix { flush: 4, ..Mix::default() },
-        patience: PATIENCE,
+        patience: TIMEOUT,
         ..LoadSpec::new(portal, client::iscsi::iqn(VOLUME), rng.draw())
     };
     let load = Load::start(load).await?;
     let (mode, next) = (args.mode, Vec::new());
     let mut run = Run { setup, load, rng, mode, next, began, done: 0, reported: 0 };
     let outcome = run.cuts(args.cuts).await;
-    // Wrong bytes explain whatever else went wrong.
+    // Report wrong data first, because it explains any other failure.
     if let Err(wrong @ LoadError::Wrong { .. }) = run.load.check() {
         run.load.wrong().1.iter().for_each(|line| println!("  {line}"));
         return Err(wrong.into());
@@ -116,7 +116,7 @@ pub async fn run(dir: &Path, args: &Args) -> Result<()> {
     let blocks = setup.compare().await?;
     for name in LOGS {
         let text = std::fs::read(dir.join(name)).with_context(|| name.to_owned())?;
-        ensure!(!String::from_utf8_lossy(&text).contains("panicked"), "{name} tells of a panic");
+        ensure!(!String::from_utf8_lossy(&text).contains("panicked"), "{name} contains a panic");
     }
     println!("\n{bytes} bytes read back, {blocks} blocks of all replicas are equal");
     println!("verdict: {done} cuts, every byte was right ({:.0} s)", began.elapsed().as_secs_f64());
@@ -134,8 +134,8 @@ impl Run {
             }
             loop {
                 self.cut(&victims, from).await?;
-                // Now and then once more, while they boot, join or equalise. The others are left alone: they may be
-                // all that have what the first cut took away, and must still be members.
+                // Sometimes cut the same machines again while they boot, join or equalise. The others are spared
+                // and must still be in sync, because they may hold the only copy of what the first cut lost.
                 if self.rng.below(4) != 0 {
                     break;
                 }
@@ -144,7 +144,7 @@ impl Run {
                     break;
                 }
                 victims.gateway = victims.all() && self.takes_gateway();
-                from = "while they came back";
+                from = "during recovery";
             }
             self.recovered().await?;
         }
@@ -174,7 +174,7 @@ impl Run {
         self.rng.below(3) == 0
     }
 
-    /// A load of some time; in half of the cases after a rest, so that it begins in clean regions (R5, R6).
+    /// Runs the load for a while. Half of the time it pauses first, so that it starts in clean regions (R5, R6).
     async fn prepare(&mut self) -> Result<&'static str> {
         if self.rng.below(2) == 0 {
             self.load.set_active(DEPTH);
@@ -185,15 +185,15 @@ impl Run {
         self.load.set_active(0);
         let until = Instant::now() + REST;
         while self.setup.dirty().await != Some(0) && Instant::now() < until {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         self.in_sync().await?;
         self.load.set_active(DEPTH);
         self.pass(1_500).await?;
-        Ok("in sync, after a rest")
+        Ok("in sync, after a pause")
     }
 
-    /// Some time under load, up to so many milliseconds.
+    /// Lets the load run for a random time below `most` milliseconds.
     async fn pass(&mut self, most: u64) -> Result<()> {
         tokio::time::sleep(Duration::from_millis(self.rng.below(most))).await;
         self.check()
@@ -206,20 +206,20 @@ impl Run {
 
     /// Waits until all replicas are in sync.
     async fn in_sync(&mut self) -> Result<()> {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         loop {
             let Some(why) = self.setup.out_of_sync().await? else { return Ok(()) };
             self.check()?;
-            ensure!(Instant::now() < until, "not in sync after {PATIENCE:?}:\n{why}");
-            tokio::time::sleep(LOOK_EVERY).await;
+            ensure!(Instant::now() < until, "not in sync after {TIMEOUT:?}:\n{why}");
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Cuts, shows that the others go on or that all stands still, and switches on again.
+    /// Cuts the power, checks that the load continues or stalls as it should, and boots the victims again.
     async fn cut(&mut self, victims: &Victims, from: &str) -> Result<()> {
         let at = Instant::now();
         let UnderWay { reads, writes, unflushed } = self.load.under_way();
-        // Only where acknowledged writes may be lost.
+        // A flush may fail only if acknowledged writes may be lost.
         if victims.gateway {
             self.load.let_flushes_fail(true);
         }
@@ -234,7 +234,7 @@ impl Run {
         }
         self.done += 1;
         println!(
-            "{:4.0} s  cut {}: {}, {from}; {writes} writes and {reads} reads under way, {unflushed} writes not flushed",
+            "{:4.0} s  cut {}: {}, {from}; {writes} writes and {reads} reads in flight, {unflushed} writes not flushed",
             (at - self.began).as_secs_f64(),
             self.done,
             victims.words(),
@@ -244,10 +244,10 @@ impl Run {
             if victims.gateway {
                 self.load.caches_lost();
             }
-            println!("        all stands still");
+            println!("        the load has stalled");
         } else {
             self.goes_on().await?;
-            println!("        the load went on after {:.1} s", at.elapsed().as_secs_f64());
+            println!("        the load resumed after {:.1} s", at.elapsed().as_secs_f64());
         }
         self.pass(2_000).await?;
         if victims.gateway {
@@ -263,14 +263,14 @@ impl Run {
         Ok(())
     }
 
-    /// What was answered before the cut has been heard.
+    /// Waits until all completions from before the cut have arrived.
     async fn still(&mut self) -> Result<()> {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         let (mut seen, mut since) = (self.load.commands(), Instant::now());
         while since.elapsed() < STILL {
             self.check()?;
-            ensure!(Instant::now() < until, "commands are answered while all nodes are away");
-            tokio::time::sleep(LOOK_EVERY).await;
+            ensure!(Instant::now() < until, "commands complete while all nodes are down");
+            tokio::time::sleep(POLL_INTERVAL).await;
             let now = self.load.commands();
             if now != seen {
                 (seen, since) = (now, Instant::now());
@@ -280,27 +280,27 @@ impl Run {
     }
 
     async fn goes_on(&mut self) -> Result<()> {
-        let (until, goal) = (Instant::now() + PATIENCE, self.load.commands() + GOES_ON);
+        let (until, goal) = (Instant::now() + TIMEOUT, self.load.commands() + GOES_ON);
         while self.load.commands() < goal {
             self.check()?;
-            ensure!(Instant::now() < until, "the load did not go on in {PATIENCE:?}");
-            tokio::time::sleep(LOOK_EVERY).await;
+            ensure!(Instant::now() < until, "the load did not resume within {TIMEOUT:?}");
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
-    /// All is as it was, and every byte is right.
+    /// Waits for the resync and checks every byte.
     async fn recovered(&mut self) -> Result<()> {
         let began = Instant::now();
-        // Some load, and time for the machines to do what they are watched at.
+        // A light load leaves the machines CPU time for the resync.
         self.load.set_active(DEPTH / 3);
         self.in_sync().await?;
-        // The first one after a loss tells of it, whenever it comes; then they cover again what they are for.
+        // The first flush after a loss fails to report it. Later flushes must succeed.
         let mut heard = false;
         for _ in 0..3 {
             heard = heard || self.load.flush().await?;
         }
-        ensure!(heard, "flushes go on to fail");
+        ensure!(heard, "flushes keep failing");
         self.load.let_flushes_fail(false);
         let synced = began.elapsed();
         self.load.read_back(None).await.map_err(|error| anyhow!(error).context("reading everything back"))?;
@@ -308,7 +308,7 @@ impl Run {
         let answered = self.load.commands();
         let more = answered - std::mem::replace(&mut self.reported, answered);
         println!(
-            "        in sync {:.1} s after it was switched on, all of it right after {:.1} s; {more} commands",
+            "        in sync {:.1} s after power-on, verified after {:.1} s; {more} commands",
             synced.as_secs_f64(),
             began.elapsed().as_secs_f64()
         );

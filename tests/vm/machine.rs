@@ -4,8 +4,8 @@
 //!  10.99.0.1  bridge: witnesses, gateway, load        10.99.0.11, .12, .13  node-1, node-2, node-3
 //! ```
 //!
-//! The bridge and the machines' taps are in this process's own network namespace. A tap stays when its machine dies,
-//! as a switch does: what is sent to a dead machine is lost, and nobody says so.
+//! The bridge and the machines' taps are in this process's own network namespace. A tap outlives its machine,
+//! like a switch port, so packets to a dead machine are dropped silently.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -17,14 +17,14 @@ use anyhow::{Context, Result, bail, ensure};
 pub const HOST: &str = "10.99.0.1";
 /// Memory of a machine in MiB, of which the initramfs takes 30.
 const MEMORY: u32 = 256;
-/// Bytes of a machine's disk; xfs takes nothing below 300 MiB.
+/// Size of a machine's disk in bytes; xfs needs at least 300 MiB.
 const DISK: u64 = 1 << 30;
 /// Memory in MiB of a machine that also runs the LVM tools.
 const LVM_MEMORY: u32 = 384;
 /// Size of each of the two physical volumes.
 const LVM_DISK_BYTES: usize = 128 << 20;
 
-/// A command that must succeed; returns what it printed.
+/// Runs a command that must succeed and returns its standard output.
 pub fn run(program: impl AsRef<std::ffi::OsStr>, args: &[&str]) -> Result<String> {
     let mut command = Command::new(program);
     command.args(args).stdin(Stdio::null());
@@ -34,7 +34,7 @@ pub fn run(program: impl AsRef<std::ffi::OsStr>, args: &[&str]) -> Result<String
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Whether a tool is there.
+/// Whether a tool is installed.
 pub fn have(tool: &str) -> bool {
     Command::new(tool).arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok()
 }
@@ -54,7 +54,7 @@ pub fn network(machines: u32) -> Result<()> {
     Ok(())
 }
 
-/// The file systems that nodes are tried on.
+/// The file systems that nodes are tested on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileSystem {
     Ext4,
@@ -62,7 +62,7 @@ pub enum FileSystem {
 }
 
 impl FileSystem {
-    /// Its name.
+    /// The name that `mount` uses.
     pub fn word(self) -> &'static str {
         match self {
             Self::Ext4 => "ext4",
@@ -100,7 +100,7 @@ impl Pools {
     }
 }
 
-/// What all machines boot.
+/// The files that every machine boots from.
 pub struct Image {
     pub kernel: PathBuf,
     pub initrd: PathBuf,
@@ -110,7 +110,7 @@ pub struct Image {
 
 /// A node's virtual machine.
 pub struct Machine {
-    /// From 1.
+    /// Counted from 1; also the node ID.
     pub number: u32,
     pub file_system: FileSystem,
     dir: PathBuf,
@@ -118,12 +118,12 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// With an empty disk; not started.
+    /// Creates the machine with an empty disk, without starting it.
     pub fn new(dir: &Path, number: u32, file_system: FileSystem) -> Result<Self> {
         let machine = Self { number, file_system, dir: dir.to_owned(), qemu: None };
         let disk = machine.disk();
         File::create(&disk)?.set_len(DISK)?;
-        let disk = disk.to_str().context("a plain path")?;
+        let disk = disk.to_str().context("the path is not UTF-8")?;
         match file_system {
             FileSystem::Ext4 => run("mkfs.ext4", &["-q", "-F", "-E", "lazy_itable_init=0,nodiscard", disk])?,
             FileSystem::Xfs => run("mkfs.xfs", &["-q", "-f", "-K", disk])?,
@@ -154,24 +154,24 @@ impl Machine {
         Ok(images)
     }
 
-    /// Switches it on. `lazy`: its kernel writes nothing to the disk unless something is flushed.
+    /// Starts qemu. With `lazy`, the kernel writes to the disk only on a flush.
     pub fn boot(&mut self, image: &Image, lazy: bool) -> Result<()> {
-        assert!(self.qemu.is_none(), "{} runs already", self.name());
-        let file = |path: &Path| path.to_str().map(str::to_owned).context("a plain path");
+        assert!(self.qemu.is_none(), "{} is already running", self.name());
+        let file = |path: &Path| path.to_str().map(str::to_owned).context("the path is not UTF-8");
         let (number, fs) = (self.number, self.file_system.word());
         let said = |what: &str| file(&self.dir.join(format!("{}.{what}", self.name())));
-        // An oops ends the guest, and the test with it. Watchdogs that a slow emulation would trip are off. Time comes
-        // from the HPET, whose rate is known: that of the TSC and the APIC's timer would be measured at boot, which
-        // goes wrong by far more than the cluster allows (1 %) where the host is busy.
+        // An oops ends the guest, and the test with it. Watchdogs are off because slow emulation trips them. The clock
+        // is the HPET, whose rate is known. On a busy host, calibrating the TSC or the APIC timer can be wrong by more
+        // than the 1 % that the cluster allows.
         let (pools, memory) = if image.debian.is_some() { ("lvm", LVM_MEMORY) } else { ("files", MEMORY) };
         let cmdline = format!(
             "console=ttyS0 quiet panic=-1 oops=panic net.ifnames=0 mitigations=off nokaslr notsc nolapic_timer \
-             no_timer_check clocksource=hpet nowatchdog rcupdate.rcu_cpu_stall_suppress=1 audit=0 apparmor=0 random.trust_cpu=1 \
-             cryptomgr.notests norandmaps node={number} fs={fs} pools={pools} lazy={}",
+             no_timer_check clocksource=hpet nowatchdog rcupdate.rcu_cpu_stall_suppress=1 audit=0 apparmor=0 \
+             random.trust_cpu=1 cryptomgr.notests norandmaps node={number} fs={fs} pools={pools} lazy={}",
             u8::from(lazy)
         );
         let mut qemu = Command::new("qemu-system-x86_64");
-        // A processor without AVX: emulating it costs more than it gives.
+        // No AVX: emulated, it is slower than the code that it replaces.
         qemu.args(["-accel", "tcg,tb-size=128", "-cpu", "Nehalem,+rdrand,+pclmulqdq", "-smp", "1"])
             .args(["-m", &memory.to_string()])
             .args(["-machine", "q35,graphics=off,vmport=off,hpet=on", "-nodefaults", "-no-user-config"])
@@ -196,12 +196,12 @@ impl Machine {
         Ok(())
     }
 
-    /// The power cut. `collect` is called by somebody who has cut all that are to be cut: waiting takes time.
+    /// Kills qemu without waiting, so that several machines can be cut at once. Call `collect` afterwards.
     pub fn cut(&mut self) -> Result<()> {
         self.qemu.as_mut().expect("it runs").kill().context("cannot kill qemu")
     }
 
-    /// Waits until the process that was cut is gone: its disk is free then.
+    /// Waits until the killed qemu has exited and released its disk.
     pub fn collect(&mut self) -> Result<()> {
         if let Some(mut qemu) = self.qemu.take() {
             qemu.wait()?;
@@ -209,15 +209,15 @@ impl Machine {
         Ok(())
     }
 
-    /// Fails if it has ended by itself.
+    /// Fails if qemu has exited unexpectedly.
     pub fn check(&self) -> Result<()> {
         let Some(qemu) = &self.qemu else { return Ok(()) };
-        ensure!(!has_ended(qemu)?, "the machine of {} has ended by itself", self.name());
+        ensure!(!has_ended(qemu)?, "the machine of {} exited unexpectedly", self.name());
         Ok(())
     }
 }
 
-/// Whether a child has ended; it is left to be waited for.
+/// Whether a child has exited. It is not reaped.
 pub fn has_ended(child: &Child) -> Result<bool> {
     use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
     let pid = Pid::from_raw(child.id() as i32).context("a pid")?;

@@ -1,15 +1,12 @@
-//! Power cuts on the real thing. Three storage nodes run in virtual machines, each with a kernel and a file system of
-//! its own; witnesses, gateway and a load that knows what it wrote run on the host. A cut is a SIGKILL of qemu: the
-//! node's process, its page cache and whatever its kernel had not given to the disk are gone; to everybody else the
-//! machine falls silent. It is started again, and every byte is checked against what the load was promised.
+//! Power cuts on real kernels. Three storage nodes run in virtual machines; the witnesses, the gateway and a verifying
+//! load run on the host. A cut kills qemu, so the node loses its process and its page cache, and its peers get no
+//! notice. The machine then boots again, and every byte is checked against what the load had acknowledged.
 //!
-//! What a cut takes away: everything that the guest's kernel has not written. What it leaves: what the guest's kernel
-//! has written and not flushed is in the host's page cache (a disk that loses its own volatile cache is the
-//! simulator's); so the order in which the kernel writes back decides what is there, and half of the machines write
-//! nothing back unless a flush makes them.
+//! Writes that the guest's kernel issued but did not flush survive in the host's page cache; only the simulator models
+//! a disk that loses its own cache. What survives therefore depends on the guest's writeback, so half of all boots
+//! disable background writeback.
 //!
-//! [`machine`] is a node's virtual machine and the network, [`setup`] the cluster around them, [`cuts`] what is done
-//! to it and what must hold.
+//! [`machine`] has the virtual machines and their network, [`setup`] the cluster, and [`cuts`] the faults and checks.
 
 mod cuts;
 mod machine;
@@ -26,22 +23,22 @@ Cuts the power of storage nodes under a load that checks every byte.
 
 usage: tests/vm/power-cuts [--cuts N] [--seed S] [--mode one|two|all|mixed] [--pools files|lvm] [--dir DIR]
 
-  --cuts N   so many cuts, not counting those that hit the same machines again while they come back [default: 10]
-  --seed S   repeats the choices of an earlier run, as far as machines repeat anything
-  --mode M   one: one node, the others go on: nothing that was acknowledged may be lost
-             two: two nodes at the same moment: the same
-             all: all nodes at once, and the gateway: nothing that was flushed may be lost
-             mixed: in every three cuts one of each [default]
+  --cuts N   number of cuts, not counting repeated cuts of machines that are still recovering [default: 10]
+  --seed S   repeat the random choices of an earlier run; the timing still varies
+  --mode M   one: cut one node while the others serve; no acknowledged write may be lost
+             two: cut two nodes at once; no acknowledged write may be lost
+             all: cut all nodes and sometimes the gateway; no flushed write may be lost
+             mixed: one of each in every three cuts [default]
   --pools P  files: each node has two directory pools [default]
              lvm: each node has a thick and a thin LVM pool; needs what tests/vm/image needs
-  --dir DIR  keep everything there, also after success [default: a temporary directory]
+  --dir DIR  keep disks and logs in DIR, even after success [default: a temporary directory]
 
 Needs root (a network namespace, a bridge, and /dev/net/tun), qemu-system-x86_64, and what tests/vm/guest needs.";
 
-/// Says to the process that it is in its own namespaces by now.
+/// Marks the re-executed process, which runs inside the namespaces.
 const INSIDE: &str = "--inside";
 
-/// How the run is to be.
+/// The command-line options.
 pub struct Args {
     cuts: usize,
     seed: u64,
@@ -58,24 +55,24 @@ fn parse(words: &[String]) -> Result<Args> {
         if word == INSIDE {
             continue;
         }
-        let value = words.next().with_context(|| format!("{word}: unknown, or wants a value"))?;
+        let value = words.next().with_context(|| format!("{word}: unknown option, or its value is missing"))?;
         match word.as_str() {
             "--cuts" => args.cuts = value.parse().with_context(|| format!("{word} {value}"))?,
             "--seed" => args.seed = value.parse().with_context(|| format!("{word} {value}"))?,
             "--mode" => args.mode = cuts::Mode::parse(value).with_context(|| format!("{word} {value}"))?,
             "--pools" => args.pools = machine::Pools::parse(value).with_context(|| format!("{word} {value}"))?,
             "--dir" => args.dir = Some(value.into()),
-            _ => bail!("{word} is unknown"),
+            _ => bail!("unknown option {word}"),
         }
     }
     Ok(args)
 }
 
-/// Starts this program again where it has a network of its own, and where the end of it ends all that it started.
+/// Re-executes this program in new network and PID namespaces, so that its children end with it.
 fn in_namespaces(words: &[String]) -> Result<ExitCode> {
     let mut unshare = Command::new("unshare");
     if !rustix::process::geteuid().is_root() {
-        // Root of its own network, where the system allows everybody to be that, and to open /dev/net/tun.
+        // This works if the system allows unprivileged user namespaces and access to /dev/net/tun.
         unshare.args(["--user", "--map-root-user"]);
     }
     unshare.args(["--net", "--pid", "--fork", "--kill-child", "--mount-proc"]);
@@ -118,14 +115,14 @@ fn run(args: &Args) -> Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(3).enable_all().build()?;
     let outcome = runtime.block_on(async {
         let mut term = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
-        // The first process of a namespace is killed by no signal that it does not catch.
+        // PID 1 of a namespace ignores signals that it does not handle.
         tokio::select! {
             outcome = cuts::run(&dir, args) => outcome,
             _ = tokio::signal::ctrl_c() => bail!("interrupted"),
             _ = term.recv() => bail!("interrupted"),
         }
     });
-    // What is still running ends with this process and its namespace.
+    // Remaining tasks and children end with this process and its namespace.
     runtime.shutdown_background();
     match outcome {
         Ok(()) => Ok(ExitCode::SUCCESS),
@@ -135,14 +132,14 @@ fn run(args: &Args) -> Result<ExitCode> {
             if let Some(temporary) = temporary {
                 let _ = temporary.keep();
             }
-            tell_logs(&dir);
+            print_log_tails(&dir);
             Ok(ExitCode::FAILURE)
         }
     }
 }
 
-/// The last words of everybody.
-fn tell_logs(dir: &Path) {
+/// Prints the end of every log.
+fn print_log_tails(dir: &Path) {
     const LINES: usize = 25;
     for name in setup::LOGS {
         let text = std::fs::read(dir.join(name)).unwrap_or_default();

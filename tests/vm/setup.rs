@@ -18,12 +18,12 @@ use super::machine::{FileSystem, HOST, Image, Machine, Pools, has_ended, have, n
 
 /// Storage nodes, each in a machine.
 pub const NODES: u32 = 3;
-/// The volume.
+/// The name of the test volume.
 pub const VOLUME: &str = "tank";
-/// Its size, small enough that all of it is read back after every cut.
+/// Small enough to be read back in full after every cut.
 const SIZE: &str = "32MiB";
 const STRIPES: &str = "2";
-/// What everybody said, in the run's directory.
+/// The log files in the run's directory.
 pub const LOGS: [&str; 9] = [
     "node-1.console",
     "node-1.log",
@@ -35,10 +35,10 @@ pub const LOGS: [&str; 9] = [
     "witness-2.log",
     "gateway-1.log",
 ];
-/// No wait takes longer. Much, since machines are emulated and others may use the host as well.
-pub const PATIENCE: Duration = Duration::from_secs(600);
-/// Between two looks.
-pub const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// The limit for every wait. It is generous because the machines are emulated and the host may be busy.
+pub const TIMEOUT: Duration = Duration::from_secs(600);
+/// The pause between two checks of a condition.
+pub const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A daemon on the host.
 pub struct Daemon {
@@ -53,7 +53,7 @@ impl Daemon {
         Self { name, role, dir: dir.to_owned(), process: None }
     }
 
-    /// Starts it.
+    /// Starts the process, appending to its log.
     pub fn start(&mut self) -> Result<()> {
         let log = File::options().create(true).append(true).open(self.dir.join(format!("{}.log", self.name)))?;
         let mut command = Command::new(program()?);
@@ -62,7 +62,7 @@ impl Daemon {
         Ok(())
     }
 
-    /// SIGKILL.
+    /// Sends SIGKILL and reaps the process.
     pub fn kill(&mut self) -> Result<()> {
         if let Some(mut process) = self.process.take() {
             process.kill()?;
@@ -73,7 +73,7 @@ impl Daemon {
 
     fn check(&self) -> Result<()> {
         let Some(process) = &self.process else { return Ok(()) };
-        ensure!(!has_ended(process)?, "{} has ended by itself", self.name);
+        ensure!(!has_ended(process)?, "{} exited unexpectedly", self.name);
         Ok(())
     }
 }
@@ -84,14 +84,14 @@ impl Drop for Daemon {
     }
 }
 
-/// The program under test, beside this one.
+/// The binary under test, in this program's directory.
 fn program() -> Result<PathBuf> {
     let program = std::env::current_exe()?.with_file_name("cluster-under-test");
     ensure!(program.exists(), "{} is not built: cargo build --release -p tests --bins", program.display());
     Ok(program)
 }
 
-/// Everything that runs.
+/// The machines and daemons of the cluster.
 pub struct Setup {
     pub image: Image,
     pub machines: Vec<Machine>,
@@ -101,7 +101,7 @@ pub struct Setup {
 }
 
 impl Setup {
-    /// Makes the network, the machines and the cluster, and a volume that is served.
+    /// Creates the network, the machines, the cluster and an exported volume.
     pub async fn new(dir: &Path, pools: Pools, lazy: [bool; NODES as usize]) -> Result<Self> {
         network(NODES)?;
         let last = if have("mkfs.xfs") { FileSystem::Xfs } else { FileSystem::Ext4 };
@@ -127,7 +127,7 @@ impl Setup {
         let nodes = self.machines.iter().map(|machine| (machine.name(), machine.address()));
         let nodes: Vec<String> = nodes.map(|(name, at)| format!("{name}={at}:7400,{at}:7401")).collect();
         for node in &nodes {
-            let control = node.split(['=', ',']).nth(1).expect("as it was made").to_owned();
+            let control = node.split(['=', ',']).nth(1).expect("formatted above").to_owned();
             self.wait(&format!("{control} to answer"), async || {
                 Ok(tokio::net::TcpStream::connect(&control).await.is_ok().then_some(()))
             })
@@ -156,18 +156,18 @@ impl Setup {
 
     /// Runs a command on this cluster.
     pub fn cluster(&self, words: &[&str]) -> Result<String> {
-        let config = self.config.to_str().context("a plain path")?;
+        let config = self.config.to_str().context("the path is not UTF-8")?;
         run(program()?, &[&["--config", config], words].concat())
     }
 
-    /// The cluster's state, by a quorum's word.
+    /// The cluster's state, confirmed by a quorum.
     pub async fn status(&self) -> Result<ClusterStatus> {
         let cluster = Cluster::with_patience(Some(&self.config), Duration::from_secs(2));
         let cluster = cluster.map_err(|failure| anyhow!("{failure}"))?;
         cluster.status(false).await.map_err(|failure| anyhow!("{failure}"))
     }
 
-    /// Why the volume's replicas are not all in sync, in the metadata and by the owner's word; `None`: they are.
+    /// `None` if raft and the gateway both have every replica in sync; otherwise a description of the state.
     pub async fn out_of_sync(&self) -> Result<Option<String>> {
         let status = match self.status().await {
             Ok(status) => status,
@@ -177,8 +177,8 @@ impl Setup {
         Ok((!in_sync(&status, volume)).then(|| status::mirror_table(&status, volume)))
     }
 
-    /// Whether all replicas elsewhere than on these machines are in sync, so that nothing is lost with them. An
-    /// emulated machine that is slow may have been given up at any moment: ask right before it matters.
+    /// Whether the replicas on all other machines are in sync, so that cutting these loses nothing. A slow machine can
+    /// be evicted at any moment, so call this right before the cut.
     pub async fn in_sync_without(&self, machines: &[usize]) -> bool {
         if machines.len() == NODES as usize {
             return true;
@@ -197,7 +197,7 @@ impl Setup {
         })
     }
 
-    /// Regions that are dirty, by the owner's word; `None`: nobody knows.
+    /// The number of dirty regions that the gateway reports; `None` if there is no current report.
     pub async fn dirty(&self) -> Option<u64> {
         let status = self.status().await.ok()?;
         let volume = status.view.volume_named(VOLUME)?;
@@ -205,8 +205,8 @@ impl Setup {
         Some(session.report.mirrors.iter().map(|mirror| mirror.dirty_regions).sum())
     }
 
-    /// Compares all replicas block by block. Not under load: machines that are emulated may fall silent for longer
-    /// than the gateway waits, and must come back then.
+    /// Compares all replicas block by block. A slow machine can time out during the comparison, which is then repeated
+    /// after the resync.
     pub async fn compare(&self) -> Result<u64> {
         const TRIES: usize = 6;
         let mut skipped = Vec::new();
@@ -223,23 +223,23 @@ impl Setup {
             self.wait("all replicas to be in sync", async || Ok(self.out_of_sync().await?.is_none().then_some(())))
                 .await?;
         }
-        bail!("{TRIES} times replicas could not be compared, at last {skipped:?}")
+        bail!("replicas could not be compared in {TRIES} attempts; the last one skipped {skipped:?}")
     }
 
-    /// Waits until `done` gives something; fails when anything ends by itself meanwhile.
+    /// Waits until `done` returns a value. Fails if a machine or daemon exits meanwhile.
     pub async fn wait<T>(&self, what: &str, mut done: impl AsyncFnMut() -> Result<Option<T>>) -> Result<T> {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         loop {
             if let Some(value) = done().await? {
                 return Ok(value);
             }
             self.check()?;
-            ensure!(Instant::now() < until, "waited {PATIENCE:?} in vain for {what}");
-            tokio::time::sleep(LOOK_EVERY).await;
+            ensure!(Instant::now() < until, "timed out after {TIMEOUT:?} waiting for {what}");
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Fails if anything has ended by itself.
+    /// Fails if a machine or daemon has exited unexpectedly.
     pub fn check(&self) -> Result<()> {
         self.machines.iter().try_for_each(Machine::check)?;
         self.witnesses.iter().try_for_each(Daemon::check)?;
@@ -287,7 +287,7 @@ fn image(dir: &Path, machines: &[Machine], pools: Pools) -> Result<Image> {
 }
 
 fn text(path: &Path) -> Result<&str> {
-    path.to_str().context("a plain path")
+    path.to_str().context("the path is not UTF-8")
 }
 
 fn configure_host(dir: &Path) -> Result<()> {
