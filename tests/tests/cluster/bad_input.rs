@@ -73,7 +73,10 @@ fn a_missing_or_invalid_configuration_is_named() {
     let id = uuid::Uuid::new_v4();
     says(&with(Some(&format!("name = \"x\"\nid = \"{id}\"\nmembers = []"))), &["no member"]);
     let port = cli::dev::ports::free_run(1).expect("a free port");
-    says(&with(Some(&format!("name = \"x\"\nid = \"{id}\"\nmembers = [\"127.0.0.1:{port}\"]"))), &["no member gave"]);
+    says(
+        &with(Some(&format!("name = \"x\"\nid = \"{id}\"\nmembers = [\"127.0.0.1:{port}\"]"))),
+        &["no member answered"],
+    );
 }
 
 #[test]
@@ -297,8 +300,8 @@ fn daemons_shut_down_cleanly_whenever_a_signal_arrives() {
             let status = wait_child(&mut child, Duration::from_secs(30));
             let mut said = String::new();
             child.stderr.take().expect("piped").read_to_string(&mut said).expect("text");
-            // The signal may arrive before the handler is installed.
-            let unborn = status.code().is_none() && said.is_empty();
+            // The signal may arrive before the handler is installed. Only a start-up warning can be logged by then.
+            let unborn = status.code().is_none() && !said.contains(" INFO ");
             assert!(status.success() || unborn, "{part} after {delay_ms} ms: {status}: {said}");
             assert!(!said.contains("panicked"), "{part} after {delay_ms} ms: {said}");
         }
@@ -616,7 +619,7 @@ async fn malformed_input_closes_only_its_own_connection() {
                 ),
             ),
             (
-                "a request before the greeting",
+                "a request before the handshake",
                 frame(
                     |b| {
                         b[5] = Kind::Read as u8;
@@ -716,7 +719,7 @@ fn a_volume_is_not_served_from_rolled_back_metadata() {
     // Its owner has attached to the replica.
     cluster.verify(VOLUME);
     cluster.down();
-    std::fs::write(&log, image).expect("the old image is put back");
+    std::fs::write(&log, image).expect("the backup is restored");
     cluster.dev_up(&[]);
     wait_for("the gateway to refuse", || cluster.log("gateway-1").contains("volume not served").then_some(()));
 }

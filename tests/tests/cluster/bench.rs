@@ -73,7 +73,7 @@ fn bench_measures_a_volume_and_overwrites_only_its_region() {
     let read = cluster.json(&["bench", VOLUME, "--shape", "randread1", "--seconds", "1", "--region", "8MiB", "--json"]);
     check(&read["measurements"][0], 1);
     assert_eq!(read["filled"], false);
-    assert!(is_empty(&cluster, 0..24), "something was written that nobody allowed");
+    assert!(is_empty(&cluster, 0..24), "bench wrote without permission");
 
     // Two targets for the same volume, with an HTML report.
     let page = cluster.dir().join("bench.html");
@@ -155,7 +155,7 @@ fn bench_measures_a_volume_and_overwrites_only_its_region() {
     kill_process(pid, Signal::INT).expect("it is ours");
     let mut out = String::new();
     child.stdout.take().expect("a pipe").read_to_string(&mut out).expect("it is text");
-    assert_eq!(wait_child(&mut child, PATIENCE).code(), Some(1));
+    assert_eq!(wait_child(&mut child, WAIT_TIMEOUT).code(), Some(1));
     let found: Value = serde_json::from_str(&out).expect("JSON");
     assert_eq!(found["interrupted"], true);
     let mut said = String::new();

@@ -82,7 +82,7 @@ fn qemu_copies_an_image_while_two_nodes_die() {
     let at = taken(&cluster);
     wait_for("the copy to go on", || (taken(&cluster) > at + (10 << 20) || ended(&mut copying)).then_some(()));
     cluster.kill("node-3");
-    let status = wait_child(&mut copying, PATIENCE);
+    let status = wait_child(&mut copying, WAIT_TIMEOUT);
     assert!(status.success(), "qemu-img convert: {status}");
     compare(&image, &url);
     cluster.start("node-2");

@@ -182,7 +182,7 @@ async fn the_leader_and_the_gateway_can_stop_for_longer_than_a_lease() {
     cluster.create(VOLUME, "256MiB");
     let load = start(&cluster, seed()).await;
     answered(&load, 200).await;
-    let leader = cluster.json(&["status", "--json"])["leader"].as_str().expect("somebody leads").to_owned();
+    let leader = cluster.json(&["status", "--json"])["leader"].as_str().expect("there is a leader").to_owned();
     for part in [leader.as_str(), "gateway-1"] {
         load.take();
         cluster.signal(part, "STOP");
@@ -285,7 +285,7 @@ fn a_volume_can_be_deleted_after_its_gateway_is_killed() {
     let mut unexport = cluster.command(&["unexport-volume", VOLUME]).spawn().expect("the command starts");
     wait_for("the gateway not to be wanted", || cluster.volume(VOLUME)["export"].is_null().then_some(()));
     cluster.start("gateway-1");
-    assert!(wait_child(&mut unexport, PATIENCE).success(), "the gateway closes what it never opened");
+    assert!(wait_child(&mut unexport, WAIT_TIMEOUT).success(), "the gateway closes what it never opened");
     cluster.ok(&["delete-volume", VOLUME, "--yes"]);
     let sessions = cluster.log("gateway-1").matches("session opened").count();
     assert_eq!(sessions, 2, "opened once, and once more to be closed");
@@ -368,7 +368,7 @@ async fn an_unexported_volume_serves_no_initiator_during_verification() {
     cluster.ok(&["unexport-volume", VOLUME]);
     session.write_zeroes(0, 8, false).await.expect_err("the volume is served no more");
     let succeeded =
-        comparing.iter_mut().filter_map(|child| wait_child(child, PATIENCE).success().then_some(())).count();
+        comparing.iter_mut().filter_map(|child| wait_child(child, WAIT_TIMEOUT).success().then_some(())).count();
     assert!(succeeded < comparing.len(), "compared too soon to show anything");
     cluster.ok(&["delete-volume", VOLUME, "--yes"]);
 }
@@ -383,7 +383,7 @@ async fn initiators_that_boot_before_the_cluster_are_told_to_retry() {
     let dir = cluster.dir().to_str().expect("a plain path");
     let mut starting = program(&["dev", "start", "gateway-1", "--dir", dir]).spawn().expect("the command starts");
     let options = Options::new(iqn(VOLUME));
-    let until = std::time::Instant::now() + PATIENCE;
+    let until = std::time::Instant::now() + WAIT_TIMEOUT;
     let mut told = 0;
     let mut others = EVERYBODY[..5].iter();
     loop {
@@ -401,7 +401,7 @@ async fn initiators_that_boot_before_the_cluster_are_told_to_retry() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     assert!(told > 0);
-    wait_child(&mut starting, PATIENCE);
+    wait_child(&mut starting, WAIT_TIMEOUT);
 }
 
 /// Registers a gateway under other addresses, to imitate the view from another host.

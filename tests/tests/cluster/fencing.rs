@@ -50,7 +50,7 @@ async fn a_superseded_gateway_completes_no_io() {
     cluster.signal("gateway-1", "CONT");
     for command in late {
         let answer =
-            tokio::time::timeout(PATIENCE, command).await.expect("the connection is dropped").expect("no panic");
+            tokio::time::timeout(WAIT_TIMEOUT, command).await.expect("the connection is dropped").expect("no panic");
         match answer {
             Err(Error::ConnectionLost) => {}
             other => panic!("the old gateway answered: {other:?}"),

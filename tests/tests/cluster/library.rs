@@ -33,7 +33,7 @@ async fn open_when_free(client: &Client) -> VolumeHandle {
             }
         }
     };
-    timeout(PATIENCE, retry).await.expect("the previous owner releases the volume")
+    timeout(WAIT_TIMEOUT, retry).await.expect("the previous owner releases the volume")
 }
 
 fn wait_closed_cleanly(cluster: &TestCluster) {
@@ -72,7 +72,7 @@ async fn concurrent_io_survives_a_node_failure_and_is_visible_over_iscsi() {
                 assert!(volume.read(offset(task), LEN).await.unwrap() == vec![round + task; LEN]);
             });
         }
-        timeout(PATIENCE, tasks.join_all()).await.expect("the I/O completes");
+        timeout(WAIT_TIMEOUT, tasks.join_all()).await.expect("the I/O completes");
         volume.flush().await.unwrap();
         if round == 0 {
             cluster.kill("node-2");
@@ -118,7 +118,7 @@ async fn cancellation_drop_and_take_over_end_the_session_safely() {
     let iscsi = Session::connect(cluster.portal("gateway-1"), &Options::new(iqn(VOLUME))).await.unwrap();
     assert_eq!(iscsi.read(MIB / 512, 8).await.unwrap(), vec![20; 4096]);
     let superseded = Err(Error::Superseded { volume: VOLUME.into() });
-    assert_eq!(timeout(PATIENCE, volume.write(MIB, vec![21; 4096])).await.unwrap(), superseded);
+    assert_eq!(timeout(WAIT_TIMEOUT, volume.write(MIB, vec![21; 4096])).await.unwrap(), superseded);
     assert_eq!(volume.close().await, superseded);
     assert_eq!(iscsi.read(MIB / 512, 8).await.unwrap(), vec![20; 4096]);
 }

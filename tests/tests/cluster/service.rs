@@ -6,7 +6,7 @@ use std::process::{Child, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::support::{PATIENCE, program, taken_port, wait_child};
+use crate::support::{WAIT_TIMEOUT, program, taken_port, wait_child};
 
 const WITNESS: &str = "id = 1\nname = 'w'\nrole = 'witness'\ndir = 'w'\ncontrol_listen = 'ADDRESS'";
 const GATEWAY: &str = "name = 'g'\nmembers = ['SILENT']\nlisten = '127.0.0.1:0'\nportal = 'ADDRESS'";
@@ -29,7 +29,7 @@ impl Service {
         std::fs::write(dir.path().join("config.toml"), config).unwrap();
         let socket = dir.path().join("notify");
         let notifications = UnixDatagram::bind(&socket).unwrap();
-        notifications.set_read_timeout(Some(PATIENCE)).unwrap();
+        notifications.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         let log = std::fs::File::create(dir.path().join("log")).unwrap();
         let mut command = program(&[verb, "--config", "config.toml"]);
         command.current_dir(&dir).env("NOTIFY_SOCKET", socket).stdout(Stdio::null()).stderr(log);
@@ -67,7 +67,7 @@ fn a_daemon_is_ready_once_it_listens_even_without_a_cluster() {
         TcpStream::connect(("127.0.0.1", port)).expect("a ready daemon listens");
         kill_process(Pid::from_child(&service.daemon), Signal::TERM).unwrap();
         assert_eq!(service.notification().as_deref(), Some("STOPPING=1"));
-        assert!(wait_child(&mut service.daemon, PATIENCE).success(), "{}", service.log());
+        assert!(wait_child(&mut service.daemon, WAIT_TIMEOUT).success(), "{}", service.log());
     }
 }
 
@@ -76,7 +76,7 @@ fn a_daemon_that_cannot_listen_is_never_ready() {
     let (_listener, port) = taken_port();
     for (verb, config) in [("node", WITNESS), ("gateway", GATEWAY)] {
         let mut service = Service::start(verb, config, port);
-        assert_eq!(wait_child(&mut service.daemon, PATIENCE).code(), Some(1));
+        assert_eq!(wait_child(&mut service.daemon, WAIT_TIMEOUT).code(), Some(1));
         service.notifications.set_nonblocking(true).unwrap();
         assert_eq!(service.notification(), None, "{}", service.log());
     }

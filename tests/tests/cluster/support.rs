@@ -13,8 +13,8 @@ use serde_json::Value;
 /// Timeout for one command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for one awaited condition.
-pub const PATIENCE: Duration = Duration::from_secs(90);
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The program under test.
 pub const PROGRAM: &str = env!("CARGO_BIN_EXE_cluster-under-test");
@@ -67,31 +67,31 @@ pub fn fails(command: Command, status: i32) -> String {
 /// Polls until `done` returns a value.
 ///
 /// # Panics
-/// After [`PATIENCE`].
+/// After [`WAIT_TIMEOUT`].
 pub fn wait_for<T>(what: &str, mut done: impl FnMut() -> Option<T>) -> T {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + WAIT_TIMEOUT;
     loop {
         if let Some(value) = done() {
             return value;
         }
-        assert!(Instant::now() < until, "timed out after {PATIENCE:?} waiting for {what}");
-        std::thread::sleep(LOOK_EVERY);
+        assert!(Instant::now() < until, "timed out after {WAIT_TIMEOUT:?} waiting for {what}");
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
 /// Waits for a child.
 ///
 /// # Panics
-/// If it does not exit within `patience`.
-pub fn wait_child(child: &mut Child, patience: Duration) -> std::process::ExitStatus {
-    let until = Instant::now() + patience;
+/// If it does not exit within `timeout`.
+pub fn wait_child(child: &mut Child, timeout: Duration) -> std::process::ExitStatus {
+    let until = Instant::now() + timeout;
     loop {
         if let Some(status) = child.try_wait().expect("a child of ours") {
             return status;
         }
         if Instant::now() >= until {
             let _ = child.kill();
-            panic!("process {} did not end in {patience:?}", child.id());
+            panic!("process {} did not end in {timeout:?}", child.id());
         }
         std::thread::sleep(Duration::from_millis(10));
     }
@@ -260,7 +260,7 @@ impl TestCluster {
     /// Waits until both the metadata and a current report show every replica in sync.
     pub fn wait_in_sync(&self, name: &str) {
         let mut last = Value::Null;
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + WAIT_TIMEOUT;
         loop {
             let output = output(self.command(&["show-volume", name, "--json"]));
             if let Ok(volume) = serde_json::from_slice::<Value>(&output.stdout) {
@@ -269,8 +269,8 @@ impl TestCluster {
                 }
                 last = volume;
             }
-            assert!(Instant::now() < until, "volume {name} is not in sync after {PATIENCE:?}: {last:#}");
-            std::thread::sleep(LOOK_EVERY);
+            assert!(Instant::now() < until, "volume {name} is not in sync after {WAIT_TIMEOUT:?}: {last:#}");
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
@@ -294,7 +294,7 @@ impl TestCluster {
     /// The bytes that gateway-1's session has copied between replicas. Waits for the figure to stop rising, because the
     /// gateway publishes it only twice a second.
     pub async fn copied(&self, volume: &str) -> u64 {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + WAIT_TIMEOUT;
         let mut last = self.copied_now(volume).await;
         loop {
             tokio::time::sleep(Duration::from_millis(1_200)).await;
@@ -302,7 +302,7 @@ impl TestCluster {
             if now == last {
                 return now;
             }
-            assert!(Instant::now() < until, "still copying after {PATIENCE:?}");
+            assert!(Instant::now() < until, "still copying after {WAIT_TIMEOUT:?}");
             last = now;
         }
     }
@@ -360,10 +360,14 @@ impl Drop for TestCluster {
 
 /// Waits until the load has completed `more` further commands.
 pub async fn answered(load: &Load, more: u64) {
-    let (until, goal) = (Instant::now() + PATIENCE, load.commands() + more);
+    let (until, goal) = (Instant::now() + WAIT_TIMEOUT, load.commands() + more);
     while load.commands() < goal {
         load.check().unwrap_or_else(|error| panic!("{error}"));
-        assert!(Instant::now() < until, "only {} of {goal} commands were answered in {PATIENCE:?}", load.commands());
+        assert!(
+            Instant::now() < until,
+            "only {} of {goal} commands were answered in {WAIT_TIMEOUT:?}",
+            load.commands()
+        );
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }

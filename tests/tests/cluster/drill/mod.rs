@@ -211,7 +211,7 @@ fn a_fault_ends_at_its_time_limit_while_the_drill_hangs() {
     let mut watchdog = program(&["drill", "--undo-after", "1", "--watchdog", pid_file.to_str().unwrap()]);
     watchdog.stdin(Stdio::piped());
     let mut watchdog = Running::start(watchdog);
-    assert!(wait_child(&mut watchdog.child, PATIENCE).success());
+    assert!(wait_child(&mut watchdog.child, WAIT_TIMEOUT).success());
     assert_eq!(cluster.part("node-2")["state"], "running");
     wait_for("the cut to end", || cluster.log("node-1").contains("reconnected to the network").then_some(()));
     wait_healthy(&cluster);
