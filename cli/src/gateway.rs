@@ -4,7 +4,7 @@
 #[doc(hidden)]
 pub use crate::commands::gateway::{ListArgs, RemoveArgs, daemon, list, remove};
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use proto::cluster::{ClusterStatus, ClusterView};
 use proto::id::VolumeId;
@@ -12,6 +12,7 @@ use proto::pb::gateway_client::GatewayClient;
 use proto::pb::{StatsRequest, VolumeStats};
 use tonic::transport::{Channel, Endpoint};
 
+use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
 use crate::status;
 
@@ -54,6 +55,23 @@ pub fn is_up(status: &ClusterStatus, name: &str) -> bool {
 pub fn is_new(status: &ClusterStatus) -> bool {
     let led_ms = status.leader_since_unix_ms.map_or(0, |since| status.now_unix_ms.saturating_sub(since));
     led_ms < status::SILENT_AFTER_MS
+}
+
+/// Fetches the status for [`choose`]. A new leader has heard from no gateway yet, so this waits until it has, or should have.
+///
+/// # Errors
+/// If no quorum answers.
+pub async fn status_with_gateways(cluster: &Cluster) -> Outcome<ClusterStatus> {
+    let deadline = Instant::now() + Duration::from_millis(2 * status::SILENT_AFTER_MS);
+    loop {
+        let status = cluster.status(false).await?;
+        let gateways = &status.view.gateways;
+        let is_known = gateways.is_empty() || gateways.iter().any(|gateway| is_up(&status, &gateway.name));
+        if is_known || !is_new(&status) || Instant::now() >= deadline {
+            return Ok(status);
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
 }
 
 /// Chooses the gateway for a volume: `asked` if given, otherwise the running gateway with the fewest exports.

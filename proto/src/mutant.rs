@@ -11,7 +11,6 @@ macro_rules! mutants {
         pub enum Mutant {
             $(#[doc = concat!($rule, ", in `", $at, "`: ", $about, ".")] $name,)*
             /// No longer planted, and not in [`Mutant::ALL`]. It remains because it is a released name.
-            #[doc(hidden)]
             MadeUpRead,
         }
 

@@ -3,6 +3,7 @@
 
 use std::fs::File;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -173,7 +174,7 @@ pub fn start(how: &Start<'_>) -> Outcome<Identity> {
         .append(true)
         .open(how.log)
         .map_err(|error| Failure::path(how.log, "cannot open", error))?;
-    let mut child = Command::new(&executable)
+    let mut child = detached(&executable)
         .arg(how.role)
         .arg("--config")
         .arg(how.config)
@@ -190,6 +191,15 @@ pub fn start(how: &Start<'_>) -> Outcome<Identity> {
     std::thread::spawn(move || child.wait());
     identity.save(how.pid_file)?;
     Ok(identity)
+}
+
+/// A command that leaves the terminal's session before it executes, so that Ctrl-C cannot kill it while it starts.
+#[expect(unsafe_code, reason = "std has no stable way to start a process in a new session")]
+fn detached(executable: &Path) -> Command {
+    let mut command = Command::new(executable);
+    // SAFETY: `setsid` is async-signal-safe, and the closure does not allocate.
+    unsafe { command.pre_exec(|| Ok(rustix::process::setsid().map(drop)?)) };
+    command
 }
 
 /// A private directory in memory, for a user other than root who has no `XDG_RUNTIME_DIR` (in a container, or after

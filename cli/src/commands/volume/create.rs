@@ -82,7 +82,7 @@ pub async fn create(config: Option<&Path>, args: CreateArgs) -> Outcome {
     proto::convert::check_name("name", &args.name).map_err(|bad| Failure::usage(bad.to_string()))?;
     let cluster = Cluster::find(config)?;
     let attempt = format!("creating volume {}", args.name);
-    let before = cluster.status(false).await.map_err(|failure| failure.while_doing(&attempt))?;
+    let before = gateway::status_with_gateways(&cluster).await.map_err(|failure| failure.while_doing(&attempt))?;
     let export = match args.no_export {
         true => None,
         false => {

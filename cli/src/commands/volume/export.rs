@@ -36,7 +36,7 @@ pub struct UnexportArgs {
 /// If the volume or gateway does not exist, or the gateway does not open the volume.
 pub async fn export(config: Option<&Path>, args: ExportArgs) -> Outcome {
     let cluster = Cluster::find(config)?;
-    let before = cluster.status(false).await?;
+    let before = gateway::status_with_gateways(&cluster).await?;
     let volume = find(&before, &args.name)?;
     let gateway = match (&volume.export, &args.gateway) {
         (Some(current), None) if gateway::is_up(&before, current) || gateway::is_new(&before) => current.clone(),
