@@ -141,7 +141,9 @@ impl Setup {
         self.gateway.start()?;
         self.wait("the nodes' pools and the gateway", async || {
             let Ok(status) = self.status().await else { return Ok(None) };
-            let ready = status.view.pools.len() == 2 * NODES as usize && cli::gateway::is_up(&status, "gateway-1");
+            // An LVM pool is listed with no capacity until its node has run the first report.
+            let measured = status.view.pools.iter().filter(|pool| pool.capacity > 0).count();
+            let ready = measured == 2 * NODES as usize && cli::gateway::is_up(&status, "gateway-1");
             Ok(ready.then_some(()))
         })
         .await?;

@@ -3,8 +3,8 @@
 
 # Every target is written over this length first, so that no read is answered without a disk.
 SPAN_MIB=120
-RAMP_S=10
-RUN_S=30
+RAMP_S=6
+RUN_S=20
 # Requests in flight, over all disks. A sequential request is 1 MiB.
 SEQUENTIAL_DEPTH=15
 RANDOM_DEPTH=120
