@@ -11,8 +11,8 @@ use crate::failure::{Failure, Outcome};
 const SESSION_EXISTS: i32 = 15;
 const NO_OBJECTS_FOUND: i32 = 21;
 
-/// Timeouts of a node record. docs/initiators.md explains them to operators.
-const TIMEOUTS: [(&str, &str); 6] = [
+/// Timeouts and queue depths of a node record. docs/initiators.md explains them to operators.
+const SETTINGS: [(&str, &str); 8] = [
     // Queue I/O for as long as the gateway is away. The default fails it after 120 s, which shuts a file system down.
     ("node.session.timeo.replacement_timeout", "-1"),
     ("node.session.reopen_max", "0"),
@@ -21,6 +21,9 @@ const TIMEOUTS: [(&str, &str); 6] = [
     // A first login gives up after 20 s, and the caller decides whether to try again.
     ("node.conn[0].timeo.login_timeout", "10"),
     ("node.session.initial_login_retry_max", "2"),
+    // The default of 32 commands cannot keep 15 disks busy. The gateway accepts 128 per session.
+    ("node.session.queue_depth", "128"),
+    ("node.session.cmds_max", "256"),
 ];
 
 /// Whether `open-iscsi.service` logs in at boot.
@@ -69,7 +72,7 @@ impl Iscsiadm {
             Startup::Automatic => "automatic",
             Startup::Manual => "manual",
         };
-        let settings = TIMEOUTS.into_iter().chain([("node.startup", startup)]);
+        let settings = SETTINGS.into_iter().chain([("node.startup", startup)]);
         let mut args = vec!["-o", "update"];
         args.extend(settings.flat_map(|(name, value)| ["-n", name, "-v", value]));
         self.node(&args, &[]).await
