@@ -91,6 +91,7 @@ fn getting_started_works_up_to_the_first_volume() {
                 .replace("10.0.0.", &network)
                 .replace("127.0.0.1:3260", "$client:3260")
                 .replace("size=75GiB", "size=64MiB")
+                .replace("disks.1", "disks")
                 .replace("/etc/md99", &format!("{host}/etc"))
                 .replace("/var/lib/md99", &format!("{host}/lib"))
                 .replace("lvm = \"md99\"", &format!("path = \"{host}/pool\""));
