@@ -2,7 +2,9 @@
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");
-    let files = ["types.proto", "raft.proto", "control.proto", "admin.proto", "gateway.proto"];
+    let mut files = std::fs::read_dir("proto")?.map(|entry| Ok(entry?.path())).collect::<std::io::Result<Vec<_>>>()?;
+    files.retain(|file| file.extension().is_some_and(|extension| extension == "proto"));
+    files.sort();
     let descriptors = protox::compile(files, ["proto"])?;
     tonic_prost_build::configure().emit_rerun_if_changed(false).bytes(".md99.v1.RaftBatch").compile_fds(descriptors)?;
     Ok(())

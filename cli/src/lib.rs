@@ -90,6 +90,14 @@ enum Command {
     SetVolume(commands::volume::SetArgs),
     /// Resume a blocked volume without its unreachable replicas; this may lose data
     RecoverVolume(commands::volume::RecoverArgs),
+    #[command(flatten)]
+    Access(commands::access::Verb),
+    #[command(flatten)]
+    Healing(commands::healing::Verb),
+    #[command(flatten)]
+    Membership(commands::membership::Verb),
+    #[command(flatten)]
+    Security(commands::security::Verb),
     /// Compare all replicas of a volume block by block; exit 1 if they differ
     VerifyVolume(commands::verify::VerifyArgs),
     /// Rehearse failures under a verifying load, and report what each does to I/O
@@ -177,6 +185,10 @@ async fn run(cli: Cli) -> Outcome {
         Command::DisconnectVolume(args) => commands::connect::disconnect(args).await,
         Command::SetVolume(args) => commands::volume::set(config, args).await,
         Command::RecoverVolume(args) => commands::volume::recover(config, args).await,
+        Command::Access(verb) => commands::access::run(config, verb).await,
+        Command::Healing(verb) => commands::healing::run(config, verb).await,
+        Command::Membership(verb) => commands::membership::run(config, verb).await,
+        Command::Security(verb) => commands::security::run(config, verb).await,
         Command::VerifyVolume(args) => commands::verify::verify(config, args).await,
         Command::Drill(args) => commands::drill::run(config, *args).await,
         Command::Bench(args) => commands::bench::run(config, *args).await,

@@ -191,6 +191,7 @@ mod tests {
             recover_unix_ms: None,
             resync_limit: None,
             created_unix_ms: 0,
+            access: Default::default(),
         };
         assert_eq!(volume_byte(&volume, 0, 0), Some(0));
         assert_eq!(volume_byte(&volume, 0, 63), Some(63 * 4096));

@@ -1,13 +1,31 @@
 //! Validated types for the cluster's metadata, refusals and status reports. [`crate::convert`] converts them to and
 //! from gRPC messages.
 
+mod access;
+mod healing;
+mod membership;
+mod report;
+mod security;
+mod volume;
+
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::id::{ClusterId, Epoch, MirrorId, NodeId, ReplicaId, SetVersion, VolumeId};
-use crate::level::{FeatureLevel, Software};
+pub use self::access::*;
+pub use self::healing::*;
+pub use self::membership::*;
+pub use self::report::*;
+pub use self::security::*;
+pub use self::volume::*;
+use crate::id::{ClusterId, Epoch, MirrorId, NodeId, VolumeId};
+use crate::level::FeatureLevel;
+
+/// For `skip_serializing_if`: a field of a later feature level is left out while unused, so older levels keep their bytes.
+pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
 
 /// What a member does besides voting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -99,154 +117,8 @@ pub struct GatewayInfo {
     pub portal: String,
 }
 
-/// One copy of one mirror.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReplicaInfo {
-    /// Names its files or its logical volume.
-    pub id: ReplicaId,
-    /// The node that stores it.
-    pub node: NodeId,
-    /// The pool on that node.
-    pub pool: String,
-    /// The node has created it.
-    pub ready: bool,
-    /// Why the node could not create it, from its last attempt.
-    pub failure: Option<String>,
-}
-
-/// The replicas of a mirror that hold every acknowledged write (R2).
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct InSyncSet {
-    /// 0: not committed yet, the volume is being created.
-    pub version: SetVersion,
-    /// Sorted, without duplicates.
-    pub members: Vec<ReplicaId>,
-    /// Replicas that left the set and may hold the only good copy of blocked regions (R8). Sorted, and disjoint from
-    /// `members`.
-    #[serde(default)]
-    pub awaited: Vec<ReplicaId>,
-}
-
-/// A mirror's definition and its in-sync set.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MirrorInfo {
-    /// The mirror's id.
-    pub id: MirrorId,
-    /// Size in bytes, rounded up to whole chunks.
-    pub size: u64,
-    /// On distinct nodes, in the order of creation.
-    pub replicas: Vec<ReplicaInfo>,
-    /// The replicas that hold every acknowledged write.
-    pub in_sync: InSyncSet,
-}
-
-/// A volume's life-cycle state.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum VolumeState {
-    /// Nodes are creating its replicas; it cannot be opened.
-    Creating,
-    /// It can be opened.
-    Ready,
-    /// A tombstone. Nodes delete the replicas, and the volume disappears with the last one.
-    Deleting,
-}
-
-impl fmt::Display for VolumeState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Creating => "creating",
-            Self::Ready => "ready",
-            Self::Deleting => "deleting",
-        })
-    }
-}
-
-/// Whether a gateway holds a volume.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum SessionState {
-    /// It has never been opened.
-    Never,
-    /// This gateway owns it.
-    Open {
-        /// The owner.
-        gateway: String,
-    },
-    /// Its owner closed it.
-    Closed {
-        /// The last owner.
-        gateway: String,
-        /// Everything was flushed and no region was dirty.
-        clean: bool,
-    },
-}
-
-/// A volume's latest session (R1).
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VolumeSession {
-    /// 0: never opened.
-    pub epoch: Epoch,
-    /// Whether it is open.
-    pub state: SessionState,
-    /// All older leases had expired when this session was opened.
-    pub settled: bool,
-}
-
-impl VolumeSession {
-    /// The gateway that owns the volume now.
-    pub fn owner(&self) -> Option<&str> {
-        match &self.state {
-            SessionState::Open { gateway } => Some(gateway),
-            _ => None,
-        }
-    }
-}
-
-/// A volume with its mirrors and session.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VolumeInfo {
-    /// The volume's id.
-    pub id: VolumeId,
-    /// Unique among volumes that are not being deleted.
-    pub name: String,
-    /// Bytes that initiators see.
-    pub size: u64,
-    /// Replicas per mirror.
-    pub replicas: u32,
-    /// Bytes per chunk of the stripe.
-    pub chunk_size: u32,
-    /// Writes wait while a mirror has fewer in-sync replicas than this (R2).
-    pub min_in_sync: u32,
-    /// Acknowledged writes may be volatile until flushed (R9).
-    pub write_cache: bool,
-    /// The life-cycle state.
-    pub state: VolumeState,
-    /// In stripe order; their number is the stripe's width.
-    pub mirrors: Vec<MirrorInfo>,
-    /// The gateway that is to serve it.
-    pub export: Option<String>,
-    /// The latest session.
-    pub session: VolumeSession,
-    /// When a forced recovery was requested, if no session has carried it out yet (R8).
-    pub recover_unix_ms: Option<u64>,
-    /// Maximum bytes per second that a resync compares; `None` means no limit.
-    pub resync_limit: Option<u64>,
-    /// When it was created.
-    pub created_unix_ms: u64,
-}
-
-impl VolumeInfo {
-    /// Mirrors in the stripe.
-    pub fn stripes(&self) -> usize {
-        self.mirrors.len()
-    }
-    /// The mirror of this id.
-    pub fn mirror(&self, id: MirrorId) -> Option<&MirrorInfo> {
-        self.mirrors.iter().find(|mirror| mirror.id == id)
-    }
-}
-
 /// The whole metadata at one revision.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterView {
     /// The cluster.
     pub id: ClusterId,
@@ -266,6 +138,12 @@ pub struct ClusterView {
     pub gateways: Vec<GatewayInfo>,
     /// By id.
     pub volumes: Vec<VolumeInfo>,
+    /// Voters, failure domains and changes of membership.
+    pub membership: MembershipView,
+    /// The TLS mode, certificates and join tokens.
+    pub security: SecurityView,
+    /// Rebuilds, replica moves and their settings.
+    pub healing: HealingView,
 }
 
 impl ClusterView {
@@ -538,168 +416,4 @@ pub struct Renewals {
     pub results: Vec<RenewalResult>,
     /// The metadata's revision.
     pub revision: u64,
-}
-
-/// A replica's state, as the session's owner reports it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum ReplicaCondition {
-    /// Holds everything.
-    InSync,
-    /// Is being resynchronised.
-    Joining,
-    /// Cannot be reached.
-    Missing,
-    /// Answers, but cannot be used.
-    Refused,
-}
-
-impl fmt::Display for ReplicaCondition {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::InSync => "in-sync",
-            Self::Joining => "joining",
-            Self::Missing => "missing",
-            Self::Refused => "refused",
-        })
-    }
-}
-
-/// One replica in a [`MirrorReport`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReplicaReport {
-    /// The replica's id.
-    pub replica: ReplicaId,
-    /// Its state.
-    pub condition: ReplicaCondition,
-    /// When it entered that state.
-    pub since_unix_ms: u64,
-    /// Regions left to equalise.
-    pub regions_todo: u64,
-    /// Regions that were to be equalised when it began to join.
-    pub regions_total: u64,
-    /// Bytes copied to it since then.
-    pub bytes_copied: u64,
-    /// The recent copy rate.
-    pub bytes_per_second: u64,
-    /// Estimated time left, if known.
-    pub eta_ms: Option<u64>,
-    /// Why it is not in sync, or what its join waits for; may be empty.
-    pub reason: String,
-}
-
-/// One mirror in a [`SessionReport`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MirrorReport {
-    /// The mirror's id.
-    pub mirror: MirrorId,
-    /// Its replicas.
-    pub replicas: Vec<ReplicaReport>,
-    /// Why its I/O waits (R12); `None` while it is serving.
-    pub waiting: Option<String>,
-    /// Requests in flight.
-    pub in_flight: u64,
-    /// Regions that are dirty.
-    pub dirty_regions: u64,
-}
-
-/// An owner's report on its volume. Only the leader stores it, in memory.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SessionReport {
-    /// In stripe order.
-    pub mirrors: Vec<MirrorReport>,
-}
-
-/// A member as the leader sees it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MemberStatus {
-    /// The member's id.
-    pub id: NodeId,
-    /// Heard within the last election time-out.
-    pub up: bool,
-    /// When it went up or down, if known.
-    pub since_unix_ms: Option<u64>,
-    /// The last log index that it is known to have.
-    pub matched: u64,
-    /// As last reported to the leader.
-    pub software: Option<Software>,
-}
-
-/// A gateway as the leader sees it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct GatewayStatus {
-    /// The gateway's name.
-    pub name: String,
-    /// When this leader last heard from it; `None` if it never has.
-    pub heard_unix_ms: Option<u64>,
-    /// As last reported to the leader.
-    pub software: Option<Software>,
-}
-
-/// A session as its owner reported it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SessionStatus {
-    /// The volume.
-    pub volume: VolumeId,
-    /// The session.
-    pub epoch: Epoch,
-    /// When its owner last renewed.
-    pub heard_unix_ms: u64,
-    /// The owner's last report.
-    pub report: SessionReport,
-}
-
-/// Everything that `status` shows.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ClusterStatus {
-    /// The metadata.
-    pub view: ClusterView,
-    /// Not confirmed by a quorum.
-    pub stale: bool,
-    /// The leader, as far as the answering member knows.
-    pub leader: Option<NodeId>,
-    /// When the answering member became the leader.
-    pub leader_since_unix_ms: Option<u64>,
-    /// The raft term.
-    pub term: u64,
-    /// The last log index applied.
-    pub applied: u64,
-    /// Empty in a stale answer: only a leader knows.
-    pub members: Vec<MemberStatus>,
-    /// Empty in a stale answer.
-    pub gateways: Vec<GatewayStatus>,
-    /// The sessions that have reported to this leader.
-    pub sessions: Vec<SessionStatus>,
-    /// The member that answered.
-    pub answered_by: NodeId,
-    /// The answering member's clock, which the other times are relative to.
-    pub now_unix_ms: u64,
-}
-
-impl ClusterStatus {
-    /// The last report about this volume's *current* session, if its owner was heard by this leader.
-    pub fn session(&self, volume: &VolumeInfo) -> Option<&SessionStatus> {
-        self.sessions.iter().find(|session| session.volume == volume.id && session.epoch == volume.session.epoch)
-    }
-}
-
-/// The parameters of a new volume.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VolumeSpec {
-    /// Unique name.
-    pub name: String,
-    /// Bytes, a multiple of 4096.
-    pub size: u64,
-    /// Copies of every mirror.
-    pub replicas: u32,
-    /// Mirrors in the stripe.
-    pub stripes: u32,
-    /// Bytes per chunk, a power of two from 4 KiB to 16 MiB.
-    pub chunk_size: u32,
-    /// From 1 to `replicas`.
-    pub min_in_sync: u32,
-    /// Whether acknowledged writes may be volatile until flushed.
-    pub write_cache: bool,
-    /// The gateway that is to serve it.
-    pub export: Option<String>,
 }

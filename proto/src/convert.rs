@@ -1,6 +1,13 @@
 //! Conversion between gRPC messages and the validated types of [`crate::cluster`]. Every value from the network is
 //! checked here before it is used.
 
+mod access;
+mod healing;
+mod membership;
+mod report;
+mod security;
+mod volume;
+
 use uuid::Uuid;
 
 use crate::cluster::*;
@@ -259,132 +266,6 @@ impl From<GatewayInfo> for pb::GatewayInfo {
     }
 }
 
-impl TryFrom<pb::Replica> for ReplicaInfo {
-    type Error = BadMessage;
-    fn try_from(pb: pb::Replica) -> Checked<Self> {
-        Ok(Self {
-            id: replica_id("replica id", &pb.id)?,
-            node: NodeId(pb.node),
-            pool: pb.pool,
-            ready: pb.ready,
-            failure: filled(pb.failure),
-        })
-    }
-}
-impl From<ReplicaInfo> for pb::Replica {
-    fn from(r: ReplicaInfo) -> Self {
-        Self { id: r.id.into(), node: r.node.0, pool: r.pool, ready: r.ready, failure: r.failure.unwrap_or_default() }
-    }
-}
-
-impl TryFrom<pb::InSyncSet> for InSyncSet {
-    type Error = BadMessage;
-    fn try_from(pb: pb::InSyncSet) -> Checked<Self> {
-        let read = |ids: Vec<Vec<u8>>| {
-            let ids = ids.iter().map(|id| replica_id("set member", id)).collect::<Checked<Vec<_>>>()?;
-            if !ids.is_sorted_by(|a, b| a < b) {
-                return Err(BadMessage::new("set members", "are not sorted, or not distinct"));
-            }
-            Ok(ids)
-        };
-        Ok(Self { version: SetVersion(pb.version), members: read(pb.members)?, awaited: read(pb.awaited)? })
-    }
-}
-impl From<InSyncSet> for pb::InSyncSet {
-    fn from(s: InSyncSet) -> Self {
-        Self { version: s.version.0, members: into_all(s.members), awaited: into_all(s.awaited) }
-    }
-}
-
-impl TryFrom<pb::Mirror> for MirrorInfo {
-    type Error = BadMessage;
-    fn try_from(pb: pb::Mirror) -> Checked<Self> {
-        Ok(Self {
-            id: mirror_id("mirror id", &pb.id)?,
-            size: pb.size,
-            replicas: all(pb.replicas)?,
-            in_sync: need("in-sync set", pb.in_sync)?.try_into()?,
-        })
-    }
-}
-impl From<MirrorInfo> for pb::Mirror {
-    fn from(m: MirrorInfo) -> Self {
-        Self { id: m.id.into(), size: m.size, replicas: into_all(m.replicas), in_sync: Some(m.in_sync.into()) }
-    }
-}
-
-impl TryFrom<pb::Session> for VolumeSession {
-    type Error = BadMessage;
-    fn try_from(pb: pb::Session) -> Checked<Self> {
-        let wire = pb.state();
-        let gateway = pb.gateway;
-        let state = match wire {
-            pb::SessionState::Never => SessionState::Never,
-            pb::SessionState::Open => SessionState::Open { gateway },
-            pb::SessionState::ClosedClean => SessionState::Closed { gateway, clean: true },
-            pb::SessionState::ClosedUnclean => SessionState::Closed { gateway, clean: false },
-            pb::SessionState::Unspecified => return Err(BadMessage::new("session state", "is not known")),
-        };
-        Ok(Self { epoch: Epoch(pb.epoch), state, settled: pb.settled })
-    }
-}
-impl From<VolumeSession> for pb::Session {
-    fn from(s: VolumeSession) -> Self {
-        let (state, gateway) = match s.state {
-            SessionState::Never => (pb::SessionState::Never, String::new()),
-            SessionState::Open { gateway } => (pb::SessionState::Open, gateway),
-            SessionState::Closed { gateway, clean: true } => (pb::SessionState::ClosedClean, gateway),
-            SessionState::Closed { gateway, clean: false } => (pb::SessionState::ClosedUnclean, gateway),
-        };
-        Self { epoch: s.epoch.0, state: state.into(), gateway, settled: s.settled }
-    }
-}
-
-impl TryFrom<pb::Volume> for VolumeInfo {
-    type Error = BadMessage;
-    fn try_from(pb: pb::Volume) -> Checked<Self> {
-        let state = pb.state().try_into()?;
-        Ok(Self {
-            id: volume_id("volume id", &pb.id)?,
-            name: pb.name,
-            size: pb.size,
-            replicas: pb.replicas,
-            chunk_size: pb.chunk_size,
-            min_in_sync: pb.min_in_sync,
-            write_cache: pb.write_cache,
-            state,
-            mirrors: all(pb.mirrors)?,
-            export: filled(pb.export),
-            session: need("session", pb.session)?.try_into()?,
-            recover_unix_ms: present(pb.recover_unix_ms),
-            resync_limit: present(pb.resync_limit),
-            created_unix_ms: pb.created_unix_ms,
-        })
-    }
-}
-impl From<VolumeInfo> for pb::Volume {
-    fn from(v: VolumeInfo) -> Self {
-        let mut pb = Self {
-            id: v.id.into(),
-            name: v.name,
-            size: v.size,
-            replicas: v.replicas,
-            chunk_size: v.chunk_size,
-            min_in_sync: v.min_in_sync,
-            write_cache: v.write_cache,
-            state: 0,
-            mirrors: into_all(v.mirrors),
-            export: v.export.unwrap_or_default(),
-            session: Some(v.session.into()),
-            recover_unix_ms: v.recover_unix_ms.unwrap_or(0),
-            resync_limit: v.resync_limit.unwrap_or(0),
-            created_unix_ms: v.created_unix_ms,
-        };
-        pb.set_state(v.state.into());
-        pb
-    }
-}
-
 impl TryFrom<pb::ClusterView> for ClusterView {
     type Error = BadMessage;
     fn try_from(pb: pb::ClusterView) -> Checked<Self> {
@@ -398,6 +279,9 @@ impl TryFrom<pb::ClusterView> for ClusterView {
             pools: all(pb.pools)?,
             gateways: all(pb.gateways)?,
             volumes: all(pb.volumes)?,
+            membership: pb.membership.unwrap_or_default().try_into()?,
+            security: pb.security.unwrap_or_default().try_into()?,
+            healing: pb.healing.unwrap_or_default().try_into()?,
         })
     }
 }
@@ -413,6 +297,9 @@ impl From<ClusterView> for pb::ClusterView {
             pools: into_all(v.pools),
             gateways: into_all(v.gateways),
             volumes: into_all(v.volumes),
+            membership: Some(v.membership.into()),
+            security: Some(v.security.into()),
+            healing: Some(v.healing.into()),
         }
     }
 }
@@ -561,77 +448,6 @@ impl From<OpenedSession> for pb::OpenSessionReply {
     }
 }
 
-impl TryFrom<pb::ReplicaReport> for ReplicaReport {
-    type Error = BadMessage;
-    fn try_from(pb: pb::ReplicaReport) -> Checked<Self> {
-        let condition = pb.condition().try_into()?;
-        Ok(Self {
-            replica: replica_id("replica", &pb.replica)?,
-            condition,
-            since_unix_ms: pb.since_unix_ms,
-            regions_todo: pb.regions_todo,
-            regions_total: pb.regions_total,
-            bytes_copied: pb.bytes_copied,
-            bytes_per_second: pb.bytes_per_second,
-            eta_ms: present(pb.eta_ms),
-            reason: text("reason", pb.reason)?,
-        })
-    }
-}
-impl From<ReplicaReport> for pb::ReplicaReport {
-    fn from(r: ReplicaReport) -> Self {
-        let mut pb = Self {
-            replica: r.replica.into(),
-            condition: 0,
-            since_unix_ms: r.since_unix_ms,
-            regions_todo: r.regions_todo,
-            regions_total: r.regions_total,
-            bytes_copied: r.bytes_copied,
-            bytes_per_second: r.bytes_per_second,
-            eta_ms: r.eta_ms.unwrap_or(0),
-            reason: r.reason,
-        };
-        pb.set_condition(r.condition.into());
-        pb
-    }
-}
-
-impl TryFrom<pb::MirrorReport> for MirrorReport {
-    type Error = BadMessage;
-    fn try_from(pb: pb::MirrorReport) -> Checked<Self> {
-        Ok(Self {
-            mirror: mirror_id("mirror", &pb.mirror)?,
-            replicas: all(pb.replicas)?,
-            waiting: filled(text("waiting", pb.waiting)?),
-            in_flight: pb.in_flight,
-            dirty_regions: pb.dirty_regions,
-        })
-    }
-}
-impl From<MirrorReport> for pb::MirrorReport {
-    fn from(m: MirrorReport) -> Self {
-        Self {
-            mirror: m.mirror.into(),
-            replicas: into_all(m.replicas),
-            waiting: m.waiting.unwrap_or_default(),
-            in_flight: m.in_flight,
-            dirty_regions: m.dirty_regions,
-        }
-    }
-}
-
-impl TryFrom<pb::SessionReport> for SessionReport {
-    type Error = BadMessage;
-    fn try_from(pb: pb::SessionReport) -> Checked<Self> {
-        Ok(Self { mirrors: all(pb.mirrors)? })
-    }
-}
-impl From<SessionReport> for pb::SessionReport {
-    fn from(s: SessionReport) -> Self {
-        Self { mirrors: into_all(s.mirrors) }
-    }
-}
-
 impl TryFrom<pb::SessionRenewal> for SessionRenewal {
     type Error = BadMessage;
     fn try_from(pb: pb::SessionRenewal) -> Checked<Self> {
@@ -682,98 +498,6 @@ impl From<RenewalResult> for pb::RenewalResult {
     }
 }
 
-impl TryFrom<pb::ClusterStatus> for ClusterStatus {
-    type Error = BadMessage;
-    fn try_from(pb: pb::ClusterStatus) -> Checked<Self> {
-        Ok(Self {
-            view: need("view", pb.view)?.try_into()?,
-            stale: pb.stale,
-            leader: present(pb.leader).map(NodeId),
-            leader_since_unix_ms: present(pb.leader_since_unix_ms),
-            term: pb.term,
-            applied: pb.applied,
-            members: pb
-                .members
-                .into_iter()
-                .map(|m| MemberStatus {
-                    id: NodeId(m.id),
-                    up: m.up,
-                    since_unix_ms: present(m.since_unix_ms),
-                    software: m.software.map(Into::into),
-                    matched: m.matched,
-                })
-                .collect(),
-            gateways: pb
-                .gateways
-                .into_iter()
-                .map(|g| GatewayStatus {
-                    name: g.name,
-                    heard_unix_ms: present(g.heard_unix_ms),
-                    software: g.software.map(Into::into),
-                })
-                .collect(),
-            sessions: pb
-                .sessions
-                .into_iter()
-                .map(|s| {
-                    Ok(SessionStatus {
-                        volume: volume_id("volume", &s.volume)?,
-                        epoch: Epoch(s.epoch),
-                        heard_unix_ms: s.heard_unix_ms,
-                        report: s.report.map(SessionReport::try_from).transpose()?.unwrap_or_default(),
-                    })
-                })
-                .collect::<Checked<Vec<_>>>()?,
-            answered_by: NodeId(pb.answered_by),
-            now_unix_ms: pb.now_unix_ms,
-        })
-    }
-}
-impl From<ClusterStatus> for pb::ClusterStatus {
-    fn from(s: ClusterStatus) -> Self {
-        Self {
-            view: Some(s.view.into()),
-            stale: s.stale,
-            leader: s.leader.map_or(0, |id| id.0),
-            term: s.term,
-            applied: s.applied,
-            members: s
-                .members
-                .into_iter()
-                .map(|m| pb::MemberStatus {
-                    id: m.id.0,
-                    up: m.up,
-                    since_unix_ms: m.since_unix_ms.unwrap_or(0),
-                    software: m.software.map(Into::into),
-                    matched: m.matched,
-                })
-                .collect(),
-            gateways: s
-                .gateways
-                .into_iter()
-                .map(|g| pb::GatewayStatus {
-                    name: g.name,
-                    heard_unix_ms: g.heard_unix_ms.unwrap_or(0),
-                    software: g.software.map(Into::into),
-                })
-                .collect(),
-            sessions: s
-                .sessions
-                .into_iter()
-                .map(|s| pb::SessionStatus {
-                    volume: s.volume.into(),
-                    epoch: s.epoch.0,
-                    heard_unix_ms: s.heard_unix_ms,
-                    report: Some(s.report.into()),
-                })
-                .collect(),
-            answered_by: s.answered_by.0,
-            leader_since_unix_ms: s.leader_since_unix_ms.unwrap_or(0),
-            now_unix_ms: s.now_unix_ms,
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -814,6 +538,7 @@ mod tests {
             recover_unix_ms: Some(5),
             resync_limit: Some(7),
             created_unix_ms: 6,
+            access: Default::default(),
         }
     }
 

@@ -21,8 +21,16 @@ impl FeatureLevel {
     pub const LAYOUT_4: Self = Self(2);
     /// LVM pools, and the health fields in pool reports.
     pub const LVM_POOLS: Self = Self(2);
+    /// Members join and leave, and the voters come from the log.
+    pub const MEMBERSHIP: Self = Self(3);
+    /// Certificates and join tokens.
+    pub const TLS: Self = Self(3);
+    /// Initiator access lists and CHAP.
+    pub const ACCESS_LISTS: Self = Self(3);
+    /// Replicas move between pools, and volumes grow.
+    pub const HEALING: Self = Self(3);
     /// The highest level that this build supports.
-    pub const SUPPORTED: Self = Self(2);
+    pub const SUPPORTED: Self = Self(3);
 
     /// Reads a level from a message. md99 0.1.0 leaves the field at 0.
     pub fn from_wire(level: u32) -> Self {

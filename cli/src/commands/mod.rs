@@ -1,6 +1,7 @@
 //! The verbs of `cluster`: arguments, output and exit status. Verbs do not import each other; what they share is in
 //! the modules beside this one.
 
+pub mod access;
 pub mod bench;
 pub mod check_config;
 pub mod connect;
@@ -10,8 +11,11 @@ pub mod drill;
 pub mod finish_upgrade;
 pub mod gateway;
 pub mod generate;
+pub mod healing;
 pub mod init;
+pub mod membership;
 pub mod node;
+pub mod security;
 pub mod status;
 pub mod verify;
 pub mod volume;

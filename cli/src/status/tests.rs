@@ -44,6 +44,7 @@ fn status() -> ClusterStatus {
         recover_unix_ms: None,
         resync_limit: None,
         created_unix_ms: 1,
+        access: Default::default(),
     };
     let member = |id| Member {
         id: NodeId(id),
@@ -78,6 +79,7 @@ fn status() -> ClusterStatus {
                 portal: "127.0.0.1:4".into(),
             }],
             volumes: vec![volume],
+            ..Default::default()
         },
         stale: false,
         leader: Some(NodeId(1)),

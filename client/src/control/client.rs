@@ -1,5 +1,10 @@
 //! Control requests to the cluster's members: finds the leader, and retries unanswered requests on other members.
 
+mod access;
+mod healing;
+mod membership;
+mod security;
+
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -822,6 +827,7 @@ mod tests {
             pools: Vec::new(),
             gateways: Vec::new(),
             volumes: Vec::new(),
+            ..Default::default()
         };
         let client = ControlClient::new(ControlConfig::new(["member-of-0:1"]));
         assert!(client.saw_view(&view(0, 0)), "the cluster has no id yet");

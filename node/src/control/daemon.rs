@@ -10,9 +10,13 @@ use std::time::Duration;
 
 use proto::cluster::{ClusterDefinition, Refusal, Role};
 use proto::id::{ClusterId, NodeId};
+use proto::pb::access_server::AccessServer;
 use proto::pb::admin_server::AdminServer;
 use proto::pb::control_server::ControlServer;
+use proto::pb::healing_server::HealingServer;
+use proto::pb::membership_server::MembershipServer;
 use proto::pb::raft_server::RaftServer;
+use proto::pb::security_server::SecurityServer;
 use rustix::fs::{FlockOperation, flock};
 use rustix::net::sockopt;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -309,6 +313,10 @@ fn serve(
             ControlServer::new(services.clone()).max_decoding_message_size(MAX_BATCH_BYTES),
             way.clone(),
         ))
+        .add_service(Relay::new(AccessServer::new(services.clone()), way.clone()))
+        .add_service(Relay::new(HealingServer::new(services.clone()), way.clone()))
+        .add_service(Relay::new(MembershipServer::new(services.clone()), way.clone()))
+        .add_service(Relay::new(SecurityServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(AdminServer::new(services), way))
         .serve_with_incoming_shutdown(incoming, async {
             let _ = closed.await;

@@ -1,5 +1,10 @@
 //! The gRPC services. They validate messages, pass them to the core, and map refusals to gRPC statuses.
 
+mod access;
+mod healing;
+mod membership;
+mod security;
+
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 

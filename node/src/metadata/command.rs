@@ -7,6 +7,10 @@ use proto::id::{Epoch, MirrorId, NodeId, ReplicaId, SetVersion, VolumeId};
 use proto::level::FeatureLevel;
 use serde::{Deserialize, Serialize};
 
+use super::state::access::AccessCommand;
+use super::state::healing::HealingCommand;
+use super::state::membership::MembershipCommand;
+use super::state::security::SecurityCommand;
 use super::{INSTALL_NEWER, strict};
 
 /// Longest entry, in bytes. A longer one is refused before it is proposed. A volume of 32 mirrors with five replicas
@@ -228,6 +232,14 @@ pub enum Command {
         /// The new level. A lower one than the cluster's changes nothing.
         level: FeatureLevel,
     },
+    /// The TLS mode, certificates and join tokens.
+    Security(SecurityCommand),
+    /// Voters, failure domains and changes of membership.
+    Membership(MembershipCommand),
+    /// Rebuilds, replica moves and their settings.
+    Healing(HealingCommand),
+    /// Which initiators may log in to a volume.
+    Access(AccessCommand),
 }
 
 #[cfg(test)]

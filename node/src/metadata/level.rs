@@ -29,6 +29,10 @@ impl Command {
             | Self::SetVolume { .. }
             | Self::RemoveGateway { .. } => FeatureLevel::BASE,
             Self::ReportPools { pools, .. } => pools.iter().map(Pool::needed_level).max().unwrap_or_default(),
+            Self::Access(_) => FeatureLevel::ACCESS_LISTS,
+            Self::Healing(_) => FeatureLevel::HEALING,
+            Self::Membership(_) => FeatureLevel::MEMBERSHIP,
+            Self::Security(_) => FeatureLevel::TLS,
             // Level 2 introduced the command. A member that lacks the new level must stop at this entry.
             Self::RaiseFeatureLevel { level } => FeatureLevel(2).max(*level),
         }

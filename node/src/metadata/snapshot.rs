@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use proto::cluster::{GatewayInfo, Member, Pool, VolumeInfo, VolumeSpec, VolumeState};
+use proto::cluster::{GatewayInfo, Member, Pool, VolumeInfo, VolumeSpec, VolumeState, is_default};
 use proto::id::{ClusterId, ReplicaId};
 use proto::level::FeatureLevel;
 use proto::limits::{MAX_MIRROR_SIZE, MAX_REPLICAS};
@@ -11,6 +11,10 @@ use proto::mutant::{self, Mutant};
 use serde::{Deserialize, Serialize};
 
 use super::placement::check_spec;
+use super::state::access::AccessState;
+use super::state::healing::HealingState;
+use super::state::membership::MembershipState;
+use super::state::security::SecurityState;
 use super::state::{MAX_ANSWERS, MAX_GATEWAYS, MAX_POOLS, MAX_SETTINGS, MAX_VOLUMES, Metadata, Remembered};
 use super::{INSTALL_NEWER, strict};
 
@@ -24,6 +28,14 @@ struct Everything {
     gateways: Vec<GatewayInfo>,
     volumes: Vec<VolumeInfo>,
     settings: Vec<(String, String)>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    access: AccessState,
+    #[serde(default, skip_serializing_if = "is_default")]
+    healing: HealingState,
+    #[serde(default, skip_serializing_if = "is_default")]
+    membership: MembershipState,
+    #[serde(default, skip_serializing_if = "is_default")]
+    security: SecurityState,
     /// Oldest first.
     answers: Vec<Remembered>,
     forgotten: u64,
@@ -68,6 +80,10 @@ impl Metadata {
             gateways: self.gateways.values().cloned().collect(),
             volumes: self.volumes.values().cloned().collect(),
             settings: self.settings.clone().into_iter().collect(),
+            access: self.access.clone(),
+            healing: self.healing.clone(),
+            membership: self.membership.clone(),
+            security: self.security.clone(),
             answers: answers.collect(),
             forgotten: self.forgotten,
         };
@@ -88,7 +104,7 @@ impl Metadata {
         let all: Everything = strict::from_json(json)?;
         check(&all, feature_level).map_err(|why| BadSnapshot::Senseless { why })?;
         let known = if mutant::is(Mutant::SnapshotForgets) { Vec::new() } else { all.answers };
-        Ok(Self {
+        let metadata = Self {
             cluster: all.cluster,
             feature_level,
             applied: all.applied,
@@ -98,10 +114,18 @@ impl Metadata {
             gateways: all.gateways.into_iter().map(|gateway| (gateway.name.clone(), gateway)).collect(),
             volumes: all.volumes.into_iter().map(|volume| (volume.id, volume)).collect(),
             settings: all.settings.into_iter().collect(),
+            access: all.access,
+            healing: all.healing,
+            membership: all.membership,
+            security: all.security,
             answer_order: known.iter().map(|known| (known.id, known.index)).collect(),
             answers: known.into_iter().map(|known| (known.id, known.answer)).collect(),
             forgotten: all.forgotten,
-        })
+        };
+        for check in [Self::check_access, Self::check_healing, Self::check_membership, Self::check_security] {
+            check(&metadata).map_err(|why| BadSnapshot::Senseless { why })?;
+        }
+        Ok(metadata)
     }
 
     /// A hash of the state. It is equal on all voters that have applied the same index.

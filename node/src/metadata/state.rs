@@ -3,8 +3,12 @@
 //! Refusals are stored among the remembered answers, so their text is part of the state. Members of different versions
 //! must hold identical state: do not reword a refusal that [`Metadata::apply`] can return.
 
+pub mod access;
 mod answers;
+pub mod healing;
 mod members;
+pub mod membership;
+pub mod security;
 mod sessions;
 mod volumes;
 
@@ -46,6 +50,10 @@ pub struct Metadata {
     pub(super) gateways: BTreeMap<String, GatewayInfo>,
     pub(super) volumes: BTreeMap<VolumeId, VolumeInfo>,
     pub(super) settings: BTreeMap<String, String>,
+    pub(super) access: access::AccessState,
+    pub(super) healing: healing::HealingState,
+    pub(super) membership: membership::MembershipState,
+    pub(super) security: security::SecurityState,
     pub(super) answers: BTreeMap<Uuid, Answer>,
     /// The remembered request ids with their log indexes, oldest first.
     pub(super) answer_order: VecDeque<(Uuid, u64)>,
@@ -96,6 +104,9 @@ impl Metadata {
             pools: self.pools.values().cloned().collect(),
             gateways: self.gateways.values().cloned().collect(),
             volumes: self.volumes.values().cloned().collect(),
+            security: self.security_view(),
+            membership: self.membership_view(),
+            healing: self.healing_view(),
         }
     }
 
@@ -174,6 +185,10 @@ impl Metadata {
             Command::FinishRecovery { volume, epoch } => self.finish_recovery(volume, epoch, change),
             Command::SetVolume { volume, resync_limit } => self.set_volume(volume, resync_limit, change),
             Command::ChangeSetting { key, value } => self.change_setting(key, value, change),
+            Command::Security(command) => self.apply_security(command, change),
+            Command::Membership(command) => self.apply_membership(command, change),
+            Command::Healing(command) => self.apply_healing(command, change),
+            Command::Access(command) => self.apply_access(command, change),
         }
     }
 }

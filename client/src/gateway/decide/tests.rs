@@ -23,6 +23,7 @@ fn volume(n: u128, export: Option<&str>) -> VolumeInfo {
         recover_unix_ms: None,
         resync_limit: None,
         created_unix_ms: 0,
+        access: Default::default(),
     }
 }
 
@@ -51,6 +52,7 @@ fn view(volumes: Vec<VolumeInfo>) -> ClusterView {
         pools: Vec::new(),
         gateways: Vec::new(),
         volumes,
+        ..Default::default()
     }
 }
 

@@ -77,6 +77,7 @@ impl Metadata {
             recover_unix_ms: None,
             resync_limit: None,
             created_unix_ms: unix_ms,
+            access: Default::default(),
         };
         self.volumes.insert(id, volume);
         change.0 = true;

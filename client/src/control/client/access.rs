@@ -1,0 +1,5 @@
+//! Requests to the `Access` service.
+
+use super::*;
+
+impl ControlClient {}

@@ -1,0 +1,5 @@
+//! Requests to the `Healing` service.
+
+use super::*;
+
+impl ControlClient {}

@@ -1,0 +1,5 @@
+//! Requests to the `Membership` service.
+
+use super::*;
+
+impl ControlClient {}

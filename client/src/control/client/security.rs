@@ -1,0 +1,5 @@
+//! Requests to the `Security` service.
+
+use super::*;
+
+impl ControlClient {}

@@ -1,0 +1,152 @@
+//! What gateways report about their volumes, and what `status` shows.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::{ClusterView, VolumeInfo};
+use crate::id::{Epoch, MirrorId, NodeId, ReplicaId, VolumeId};
+use crate::level::Software;
+
+/// A replica's state, as the session's owner reports it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ReplicaCondition {
+    /// Holds everything.
+    InSync,
+    /// Is being resynchronised.
+    Joining,
+    /// Cannot be reached.
+    Missing,
+    /// Answers, but cannot be used.
+    Refused,
+}
+
+impl fmt::Display for ReplicaCondition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::InSync => "in-sync",
+            Self::Joining => "joining",
+            Self::Missing => "missing",
+            Self::Refused => "refused",
+        })
+    }
+}
+
+/// One replica in a [`MirrorReport`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicaReport {
+    /// The replica's id.
+    pub replica: ReplicaId,
+    /// Its state.
+    pub condition: ReplicaCondition,
+    /// When it entered that state.
+    pub since_unix_ms: u64,
+    /// Regions left to equalise.
+    pub regions_todo: u64,
+    /// Regions that were to be equalised when it began to join.
+    pub regions_total: u64,
+    /// Bytes copied to it since then.
+    pub bytes_copied: u64,
+    /// The recent copy rate.
+    pub bytes_per_second: u64,
+    /// Estimated time left, if known.
+    pub eta_ms: Option<u64>,
+    /// Why it is not in sync, or what its join waits for; may be empty.
+    pub reason: String,
+}
+
+/// One mirror in a [`SessionReport`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MirrorReport {
+    /// The mirror's id.
+    pub mirror: MirrorId,
+    /// Its replicas.
+    pub replicas: Vec<ReplicaReport>,
+    /// Why its I/O waits (R12); `None` while it is serving.
+    pub waiting: Option<String>,
+    /// Requests in flight.
+    pub in_flight: u64,
+    /// Regions that are dirty.
+    pub dirty_regions: u64,
+}
+
+/// An owner's report on its volume. Only the leader stores it, in memory.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SessionReport {
+    /// In stripe order.
+    pub mirrors: Vec<MirrorReport>,
+}
+
+/// A member as the leader sees it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MemberStatus {
+    /// The member's id.
+    pub id: NodeId,
+    /// Heard within the last election time-out.
+    pub up: bool,
+    /// When it went up or down, if known.
+    pub since_unix_ms: Option<u64>,
+    /// The last log index that it is known to have.
+    pub matched: u64,
+    /// As last reported to the leader.
+    pub software: Option<Software>,
+}
+
+/// A gateway as the leader sees it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GatewayStatus {
+    /// The gateway's name.
+    pub name: String,
+    /// When this leader last heard from it; `None` if it never has.
+    pub heard_unix_ms: Option<u64>,
+    /// As last reported to the leader.
+    pub software: Option<Software>,
+}
+
+/// A session as its owner reported it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SessionStatus {
+    /// The volume.
+    pub volume: VolumeId,
+    /// The session.
+    pub epoch: Epoch,
+    /// When its owner last renewed.
+    pub heard_unix_ms: u64,
+    /// The owner's last report.
+    pub report: SessionReport,
+}
+
+/// Everything that `status` shows.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClusterStatus {
+    /// The metadata.
+    pub view: ClusterView,
+    /// Not confirmed by a quorum.
+    pub stale: bool,
+    /// The leader, as far as the answering member knows.
+    pub leader: Option<NodeId>,
+    /// When the answering member became the leader.
+    pub leader_since_unix_ms: Option<u64>,
+    /// The raft term.
+    pub term: u64,
+    /// The last log index applied.
+    pub applied: u64,
+    /// Empty in a stale answer: only a leader knows.
+    pub members: Vec<MemberStatus>,
+    /// Empty in a stale answer.
+    pub gateways: Vec<GatewayStatus>,
+    /// The sessions that have reported to this leader.
+    pub sessions: Vec<SessionStatus>,
+    /// The member that answered.
+    pub answered_by: NodeId,
+    /// The answering member's clock, which the other times are relative to.
+    pub now_unix_ms: u64,
+}
+
+impl ClusterStatus {
+    /// The last report about this volume's *current* session, if its owner was heard by this leader.
+    pub fn session(&self, volume: &VolumeInfo) -> Option<&SessionStatus> {
+        self.sessions.iter().find(|session| session.volume == volume.id && session.epoch == volume.session.epoch)
+    }
+}

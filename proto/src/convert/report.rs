@@ -1,0 +1,166 @@
+//! Conversion of the gateways' reports and the cluster's status.
+
+use super::*;
+
+impl TryFrom<pb::ReplicaReport> for ReplicaReport {
+    type Error = BadMessage;
+    fn try_from(pb: pb::ReplicaReport) -> Checked<Self> {
+        let condition = pb.condition().try_into()?;
+        Ok(Self {
+            replica: replica_id("replica", &pb.replica)?,
+            condition,
+            since_unix_ms: pb.since_unix_ms,
+            regions_todo: pb.regions_todo,
+            regions_total: pb.regions_total,
+            bytes_copied: pb.bytes_copied,
+            bytes_per_second: pb.bytes_per_second,
+            eta_ms: present(pb.eta_ms),
+            reason: text("reason", pb.reason)?,
+        })
+    }
+}
+impl From<ReplicaReport> for pb::ReplicaReport {
+    fn from(r: ReplicaReport) -> Self {
+        let mut pb = Self {
+            replica: r.replica.into(),
+            condition: 0,
+            since_unix_ms: r.since_unix_ms,
+            regions_todo: r.regions_todo,
+            regions_total: r.regions_total,
+            bytes_copied: r.bytes_copied,
+            bytes_per_second: r.bytes_per_second,
+            eta_ms: r.eta_ms.unwrap_or(0),
+            reason: r.reason,
+        };
+        pb.set_condition(r.condition.into());
+        pb
+    }
+}
+
+impl TryFrom<pb::MirrorReport> for MirrorReport {
+    type Error = BadMessage;
+    fn try_from(pb: pb::MirrorReport) -> Checked<Self> {
+        Ok(Self {
+            mirror: mirror_id("mirror", &pb.mirror)?,
+            replicas: all(pb.replicas)?,
+            waiting: filled(text("waiting", pb.waiting)?),
+            in_flight: pb.in_flight,
+            dirty_regions: pb.dirty_regions,
+        })
+    }
+}
+impl From<MirrorReport> for pb::MirrorReport {
+    fn from(m: MirrorReport) -> Self {
+        Self {
+            mirror: m.mirror.into(),
+            replicas: into_all(m.replicas),
+            waiting: m.waiting.unwrap_or_default(),
+            in_flight: m.in_flight,
+            dirty_regions: m.dirty_regions,
+        }
+    }
+}
+
+impl TryFrom<pb::SessionReport> for SessionReport {
+    type Error = BadMessage;
+    fn try_from(pb: pb::SessionReport) -> Checked<Self> {
+        Ok(Self { mirrors: all(pb.mirrors)? })
+    }
+}
+impl From<SessionReport> for pb::SessionReport {
+    fn from(s: SessionReport) -> Self {
+        Self { mirrors: into_all(s.mirrors) }
+    }
+}
+
+impl TryFrom<pb::ClusterStatus> for ClusterStatus {
+    type Error = BadMessage;
+    fn try_from(pb: pb::ClusterStatus) -> Checked<Self> {
+        Ok(Self {
+            view: need("view", pb.view)?.try_into()?,
+            stale: pb.stale,
+            leader: present(pb.leader).map(NodeId),
+            leader_since_unix_ms: present(pb.leader_since_unix_ms),
+            term: pb.term,
+            applied: pb.applied,
+            members: pb
+                .members
+                .into_iter()
+                .map(|m| MemberStatus {
+                    id: NodeId(m.id),
+                    up: m.up,
+                    since_unix_ms: present(m.since_unix_ms),
+                    software: m.software.map(Into::into),
+                    matched: m.matched,
+                })
+                .collect(),
+            gateways: pb
+                .gateways
+                .into_iter()
+                .map(|g| GatewayStatus {
+                    name: g.name,
+                    heard_unix_ms: present(g.heard_unix_ms),
+                    software: g.software.map(Into::into),
+                })
+                .collect(),
+            sessions: pb
+                .sessions
+                .into_iter()
+                .map(|s| {
+                    Ok(SessionStatus {
+                        volume: volume_id("volume", &s.volume)?,
+                        epoch: Epoch(s.epoch),
+                        heard_unix_ms: s.heard_unix_ms,
+                        report: s.report.map(SessionReport::try_from).transpose()?.unwrap_or_default(),
+                    })
+                })
+                .collect::<Checked<Vec<_>>>()?,
+            answered_by: NodeId(pb.answered_by),
+            now_unix_ms: pb.now_unix_ms,
+        })
+    }
+}
+impl From<ClusterStatus> for pb::ClusterStatus {
+    fn from(s: ClusterStatus) -> Self {
+        Self {
+            view: Some(s.view.into()),
+            stale: s.stale,
+            leader: s.leader.map_or(0, |id| id.0),
+            term: s.term,
+            applied: s.applied,
+            members: s
+                .members
+                .into_iter()
+                .map(|m| pb::MemberStatus {
+                    id: m.id.0,
+                    up: m.up,
+                    since_unix_ms: m.since_unix_ms.unwrap_or(0),
+                    software: m.software.map(Into::into),
+                    matched: m.matched,
+                })
+                .collect(),
+            gateways: s
+                .gateways
+                .into_iter()
+                .map(|g| pb::GatewayStatus {
+                    name: g.name,
+                    heard_unix_ms: g.heard_unix_ms.unwrap_or(0),
+                    software: g.software.map(Into::into),
+                })
+                .collect(),
+            sessions: s
+                .sessions
+                .into_iter()
+                .map(|s| pb::SessionStatus {
+                    volume: s.volume.into(),
+                    epoch: s.epoch.0,
+                    heard_unix_ms: s.heard_unix_ms,
+                    report: Some(s.report.into()),
+                })
+                .collect(),
+            answered_by: s.answered_by.0,
+            leader_since_unix_ms: s.leader_since_unix_ms.unwrap_or(0),
+            now_unix_ms: s.now_unix_ms,
+        }
+    }
+}
