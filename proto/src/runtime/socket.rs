@@ -1,7 +1,8 @@
-//! Socket options for connections that carry block data.
+//! Socket options and TCP statistics for connections that carry block data.
 
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, AsRawFd};
+use std::sync::Once;
 use std::time::Duration;
 
 use rustix::net::sockopt;
@@ -9,6 +10,19 @@ use rustix::net::sockopt;
 /// The congestion control algorithm. Some systems default to BBR, whose pacing timers cost a fifth of a transfer's CPU
 /// time on a fast network.
 const CONGESTION: &str = "cubic";
+
+/// Selects [`CONGESTION`], and logs the process's first refusal. Call it on a listener, or before connecting: BBR turns
+/// pacing on when a connection is established, and pacing stays on if the algorithm changes later.
+pub fn select_congestion_control(socket: impl AsFd) {
+    static REFUSED: Once = Once::new();
+    if let Err(error) = sockopt::set_tcp_congestion(&socket, CONGESTION) {
+        REFUSED.call_once(|| {
+            let using = sockopt::tcp_congestion(&socket).unwrap_or_default();
+            tracing::warn!(%error, %using, "cannot select {CONGESTION} congestion control, so data connections may use \
+                more CPU time; add {CONGESTION} to the sysctl net.ipv4.tcp_allowed_congestion_control");
+        });
+    }
+}
 
 /// Disables Nagle's algorithm, selects [`CONGESTION`] and enables keepalives. Without keepalives, a side that only
 /// listens would never notice a vanished peer. With them it takes half a minute.
@@ -21,7 +35,88 @@ pub fn tune(socket: impl AsFd) -> io::Result<()> {
     sockopt::set_tcp_keepintvl(&socket, Duration::from_secs(5))?;
     sockopt::set_tcp_keepcnt(&socket, 3)?;
     sockopt::set_socket_keepalive(&socket, true)?;
-    // The connection works with any algorithm.
-    let _ = sockopt::set_tcp_congestion(&socket, CONGESTION);
+    select_congestion_control(&socket);
     Ok(())
+}
+
+/// The bytes that were written to a TCP socket, sent or not, and that the peer's TCP has not acknowledged.
+///
+/// # Errors
+/// A system error.
+#[expect(unsafe_code, reason = "neither rustix nor socket2 wraps SIOCOUTQ")]
+pub fn unacknowledged(socket: impl AsFd) -> io::Result<u64> {
+    let mut bytes: libc::c_int = 0;
+    // SAFETY: the request, which sockets call SIOCOUTQ, stores one `int` through the pointer.
+    match unsafe { libc::ioctl(socket.as_fd().as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) } {
+        0 => Ok(u64::try_from(bytes).unwrap_or_default()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
+/// What TCP knows about a connection and its network path.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TcpStats {
+    /// See [`unacknowledged`].
+    pub unacknowledged: u64,
+    /// Some of these bytes are in the network. Otherwise they wait for the peer's process to read.
+    pub in_transit: bool,
+    pub segment_bytes: u64,
+    /// The smoothed round-trip time plus twice its deviation.
+    pub rtt_ms: u64,
+    pub min_rtt_ms: u64,
+    /// Segments that were retransmitted or received out of order. It rises with losses in either direction.
+    pub losses: u64,
+}
+
+/// Reads a connection's statistics. Those that the kernel is too old to report are zero.
+///
+/// # Errors
+/// A system error.
+#[expect(unsafe_code, reason = "neither rustix nor socket2 wraps TCP_INFO")]
+pub fn stats(socket: impl AsFd) -> io::Result<TcpStats> {
+    // The C libraries' versions of `struct tcp_info` end early, so these are byte offsets in the kernel's.
+    const SND_MSS: usize = 16;
+    const UNACKED: usize = 24;
+    const RTT: usize = 68;
+    const RTTVAR: usize = 72;
+    const TOTAL_RETRANS: usize = 100;
+    const MIN_RTT: usize = 148;
+    const RCV_OOOPACK: usize = 224;
+    let mut info = [0_u32; RCV_OOOPACK / 4 + 1];
+    let (fd, mut length) = (socket.as_fd().as_raw_fd(), size_of_val(&info) as libc::socklen_t);
+    // SAFETY: the pointer and length describe `info`, which outlives the call.
+    if unsafe { libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, info.as_mut_ptr().cast(), &raw mut length) }
+        != 0
+    {
+        return Err(io::Error::last_os_error());
+    }
+    let field = |offset: usize| u64::from(info[offset / 4]);
+    Ok(TcpStats {
+        unacknowledged: unacknowledged(socket)?,
+        in_transit: field(UNACKED) > 0,
+        segment_bytes: field(SND_MSS),
+        rtt_ms: (field(RTT) + 2 * field(RTTVAR)) / 1_000,
+        min_rtt_ms: field(MIN_RTT).min(field(RTT)) / 1_000,
+        losses: field(TOTAL_RETRANS) + field(RCV_OOOPACK),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+    use std::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    #[test]
+    fn bytes_that_the_peer_does_not_read_stay_unacknowledged() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut near = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        assert_eq!(stats(&near).unwrap().unacknowledged, 0);
+        near.set_nonblocking(true).unwrap();
+        let written: usize = (0..1_000).map_while(|_| near.write(&[0; 65_536]).ok()).sum();
+        let stats = stats(&near).unwrap();
+        assert!((1..=written as u64).contains(&stats.unacknowledged), "{stats:?}");
+        assert!((536..65_536).contains(&stats.segment_bytes), "{stats:?}");
+    }
 }
