@@ -70,6 +70,9 @@ impl Failure {
                 Self::new(format!("no member answered within {waited_ms} ms ({last}){doubt}"))
                     .next(format!("check the members and the leader with `cluster status` (tried: {tried})"))
             }
+            ControlError::Denied { .. } => {
+                Self::new(error.to_string()).next("check the `tls` key of the file that --config or MD99_CONFIG names")
+            }
             ControlError::BadAnswer { .. } => {
                 Self::new(error.to_string()).next("check that all members run the same version of md99")
             }
@@ -111,6 +114,12 @@ fn refused(refusal: &Refusal) -> Failure {
         | Refusal::WrongState { .. }
         | Refusal::Forgotten { .. } => failure.next("check `cluster status`, then repeat the command"),
         Refusal::Invalid { .. } => failure,
+    }
+}
+
+impl From<proto::tls::CredentialError> for Failure {
+    fn from(error: proto::tls::CredentialError) -> Self {
+        Self::new(error.to_string())
     }
 }
 

@@ -1,5 +1,5 @@
 //! What md99's processes share: identifiers, limits, the replica protocol's frames and the gRPC services. Only
-//! [`runtime`] touches the operating system.
+//! [`runtime`] and [`tls`] touch the operating system.
 
 pub mod cluster;
 pub mod convert;
@@ -10,6 +10,7 @@ pub mod limits;
 pub mod mutant;
 pub mod pb;
 pub mod runtime;
+pub mod tls;
 
 // The paths of md99 0.1.0.
 pub use runtime::{buffer, busy_poll, socket};

@@ -7,7 +7,7 @@ mod security;
 
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -18,11 +18,12 @@ use proto::level::{FeatureLevel, Software};
 use proto::pb;
 use proto::pb::admin_client::AdminClient;
 use proto::pb::control_client::ControlClient as ControlStub;
+use proto::tls::{Dial, Expect, Tls};
 use tokio::time::Instant;
 use tonic::metadata::MetadataValue;
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use uuid::Uuid;
 
 use super::route::{Route, Routes};
@@ -31,8 +32,10 @@ use crate::clock::now_ms;
 /// The first delay between attempts, doubled each time up to [`MAX_BACK_OFF`].
 const MIN_BACK_OFF: Duration = Duration::from_millis(20);
 const MAX_BACK_OFF: Duration = Duration::from_millis(500);
-/// Timeout for establishing a connection.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeouts for establishing a connection, and for its pings.
+const DIAL: Dial = Dial::new(Duration::from_secs(1), Duration::from_secs(2));
+/// A request fails once this many attempts were denied. One member alone may be wrong, as with a bad clock.
+const MAX_DENIALS: usize = 4;
 /// Largest message accepted: a view of a full cluster stays far below.
 pub(super) const MAX_MESSAGE: usize = 64 << 20;
 
@@ -45,6 +48,8 @@ pub struct ControlConfig {
     pub try_timeout: Duration,
     /// Deadline for a request, over all attempts.
     pub deadline: Duration,
+    /// The client's identity. The default is plaintext.
+    pub tls: Tls,
 }
 
 impl ControlConfig {
@@ -54,6 +59,7 @@ impl ControlConfig {
             members: members.into_iter().map(Into::into).collect(),
             try_timeout: Duration::from_millis(1500),
             deadline: Duration::from_secs(15),
+            tls: Tls::default(),
         }
     }
 }
@@ -83,6 +89,15 @@ pub enum ControlError {
         member: String,
         bad: BadMessage,
     },
+    /// The members refuse this client's identity or role, or the client refuses theirs.
+    #[error("access denied at {member}: {why}")]
+    Denied {
+        /// The last member's address.
+        member: String,
+        why: String,
+        /// An earlier attempt may have been executed.
+        in_doubt: bool,
+    },
 }
 
 impl ControlError {
@@ -95,16 +110,19 @@ impl ControlError {
     }
     /// Whether the request may or may not have been executed.
     pub fn in_doubt(&self) -> bool {
-        matches!(self, Self::NoAnswer { in_doubt: true, .. } | Self::BadAnswer { .. })
+        matches!(
+            self,
+            Self::NoAnswer { in_doubt: true, .. } | Self::Denied { in_doubt: true, .. } | Self::BadAnswer { .. }
+        )
     }
 }
 
 /// A channel to a member that adds the routing headers.
-type Via = InterceptedService<Channel, RoutingHeaders>;
+pub type Via = InterceptedService<Channel, RoutingHeaders>;
 
 /// Adds the cluster id and relay headers to each request.
 #[derive(Clone, Copy)]
-struct RoutingHeaders {
+pub struct RoutingHeaders {
     cluster: Option<ClusterId>,
     /// Whether the member should relay the request to its leader.
     relayed: bool,
@@ -126,6 +144,8 @@ impl Interceptor for RoutingHeaders {
 struct Known {
     /// Members' addresses: first the configured ones, then those learned from views.
     addrs: Vec<String>,
+    /// The storage nodes' addresses in the last view.
+    nodes: Vec<String>,
     channels: BTreeMap<String, Channel>,
     routes: Routes<String>,
     next: usize,
@@ -138,6 +158,7 @@ struct Inner {
     revision: AtomicU64,
     /// See [`is_ours`](ControlClient::is_ours).
     cluster: OnceLock<ClusterId>,
+    tried_renewal: AtomicBool,
 }
 
 /// A cheap handle to the cluster. Methods may be cancelled, but a cancelled request may still be executed.
@@ -153,6 +174,8 @@ enum Tried<T> {
     Elsewhere(Option<String>, String),
     /// The request may have been executed. Holds the reason, and whether the member responded at all.
     Doubt(String, bool),
+    /// Nothing was executed, because one side refused the other's identity.
+    Denied(String),
 }
 
 impl ControlClient {
@@ -164,6 +187,7 @@ impl ControlClient {
         assert!(!config.members.is_empty(), "a control client needs the address of a member");
         let known = Known {
             addrs: config.members.clone(),
+            nodes: Vec::new(),
             channels: BTreeMap::new(),
             routes: Routes::default(),
             // Start at a random member, to spread clients over the cluster.
@@ -175,6 +199,7 @@ impl ControlClient {
                 known: Mutex::new(known),
                 revision: AtomicU64::new(0),
                 cluster: OnceLock::new(),
+                tried_renewal: AtomicBool::new(false),
             }),
         }
     }
@@ -207,7 +232,10 @@ impl ControlClient {
             return false;
         }
         self.saw(view.revision);
+        self.tls().observe(view);
         let mut known = self.known();
+        let nodes = view.members.iter().filter(|member| member.role == Role::Node);
+        known.nodes = nodes.map(|node| node.control_addr.clone()).collect();
         for member in &view.members {
             if !known.addrs.contains(&member.control_addr) {
                 known.addrs.push(member.control_addr.clone());
@@ -238,13 +266,8 @@ impl ControlClient {
         if let Some(channel) = known.channels.get(addr) {
             return Ok(channel.clone());
         }
-        let channel = Endpoint::from_shared(format!("http://{addr}"))
-            .map_err(|error| format!("{addr}: {error}"))?
-            .connect_timeout(CONNECT_TIMEOUT)
-            .tcp_nodelay(true)
-            .http2_keep_alive_interval(Duration::from_secs(2))
-            .keep_alive_timeout(Duration::from_secs(2))
-            .connect_lazy();
+        let channel =
+            self.tls().channel(addr, Expect::Member(None), &DIAL).map_err(|error| format!("{addr}: {error}"))?;
         known.channels.insert(addr.to_owned(), channel.clone());
         Ok(channel)
     }
@@ -261,6 +284,7 @@ impl ControlClient {
         let mut doubt = false;
         let mut redirects = 0;
         let mut failed = String::new();
+        let mut denials = 0;
         loop {
             let route = self.known().routes.leader(now_ms());
             let mut route = route.unwrap_or_else(|| Route::to(self.next_member()));
@@ -293,6 +317,15 @@ impl ControlClient {
                         doubt = true;
                         failed.clone_from(&addr);
                         known.routes.failed(&route, heard, now_ms());
+                        why
+                    }
+                    Ok(Tried::Denied(why)) => {
+                        denials += 1;
+                        if denials >= known.addrs.len().min(MAX_DENIALS) {
+                            return Err(ControlError::Denied { member: addr, why, in_doubt: doubt });
+                        }
+                        failed.clone_from(&addr);
+                        known.routes.failed(&route, false, now_ms());
                         why
                     }
                 }
@@ -331,6 +364,8 @@ impl ControlClient {
             Err(_) => Ok(Tried::Doubt("no answer in time".into(), false)),
             Ok(Ok(answer)) => Ok(Tried::Answered(answer.into_inner())),
             Ok(Err(status)) => match status_to_refusal(&status) {
+                // A denial is not a refusal, because it says nothing about earlier attempts (R2).
+                _ if proto::tls::denial(&status).is_some() => Ok(Tried::Denied(proto::tls::describe(&status))),
                 Some(Refusal::NotLeader { leader }) => {
                     Ok(Tried::Elsewhere(leader.map(|(_, addr)| addr), "not the leader, and no leader is known".into()))
                 }
@@ -355,6 +390,7 @@ impl ControlClient {
     /// When no member answers.
     pub async fn new_request(&self) -> Result<RequestId, ControlError> {
         if self.revision() == 0 {
+            self.renew_once().await;
             let answer = self
                 .ask(self.inner.config.deadline, |channel| async move {
                     AdminClient::new(channel).identify(pb::IdentifyRequest {}).await
@@ -547,6 +583,7 @@ impl ControlClient {
     /// # Errors
     /// See [`ControlError`].
     pub async fn status(&self, allow_stale: bool) -> Result<ClusterStatus, ControlError> {
+        self.renew_once().await;
         let fresh = self
             .ask(self.inner.config.deadline, |c| async move {
                 let mut admin = AdminClient::new(c).max_decoding_message_size(MAX_MESSAGE);
@@ -764,8 +801,16 @@ impl ControlClient {
     /// The first member that refused or did not answer, by address; [`Refusal::OtherCluster`] where a member
     /// belongs to another cluster.
     pub async fn init(definition: &ClusterDefinition) -> Result<(), ControlError> {
+        Self::init_as(&Tls::default(), definition).await
+    }
+
+    /// Like [`Self::init`], for members that already have certificates.
+    ///
+    /// # Errors
+    /// As [`Self::init`].
+    pub async fn init_as(tls: &Tls, definition: &ClusterDefinition) -> Result<(), ControlError> {
         let asked = definition.members.iter().map(async |member| {
-            let client = Self::new(ControlConfig::new([member.control_addr.clone()]));
+            let client = Self::new(ControlConfig { tls: tls.clone(), ..ControlConfig::new([&member.control_addr]) });
             let asked = client.ask(client.inner.config.deadline, |c| {
                 let message = pb::InitRequest { definition: Some(definition.clone().into()) };
                 async move { AdminClient::new(c).init(message).await }

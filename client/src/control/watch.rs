@@ -49,7 +49,14 @@ impl ControlClient {
         // Finds a member that answers, or says why none does.
         self.new_request().await?;
         let (sender, mut receiver) = watch::channel(None);
-        tokio::spawn(follow(self.clone(), sender));
+        let client = self.clone();
+        tokio::spawn(async move {
+            // A process that follows the metadata may run for years.
+            tokio::select! {
+                () = follow(client.clone(), sender) => {}
+                () = client.tls().keep_renewed(|| client.members()) => {}
+            }
+        });
         let deadline = self.deadline();
         let came = tokio::time::timeout(deadline, receiver.wait_for(Option::is_some)).await.is_ok();
         if !came {

@@ -2,14 +2,64 @@
 
 use super::*;
 
+macro_rules! wire_enum {
+    ($name:ident, $field:literal, [$($variant:ident),*]) => {
+        impl From<$name> for i32 {
+            fn from(value: $name) -> Self {
+                match value { $($name::$variant => pb::$name::$variant as Self),* }
+            }
+        }
+        impl TryFrom<i32> for $name {
+            type Error = BadMessage;
+            fn try_from(value: i32) -> Checked<Self> {
+                match pb::$name::try_from(value) {
+                    $(Ok(pb::$name::$variant) => Ok(Self::$variant),)*
+                    _ => Err(BadMessage::new($field, "is not one of the known values")),
+                }
+            }
+        }
+    };
+}
+wire_enum!(TokenRole, "token role", [Node, Client]);
+wire_enum!(TlsMode, "TLS mode", [Off, Accept, Dial, Required]);
+
 impl TryFrom<pb::SecurityView> for SecurityView {
     type Error = BadMessage;
-    fn try_from(_: pb::SecurityView) -> Checked<Self> {
-        Ok(Self {})
+    fn try_from(pb: pb::SecurityView) -> Checked<Self> {
+        pb.admins.iter().try_for_each(|name| check_name("admin", name))?;
+        Ok(Self { secure: pb.secure, tokens: all(pb.tokens)?, admins: pb.admins, revoked: all(pb.revoked)? })
     }
 }
 impl From<SecurityView> for pb::SecurityView {
-    fn from(_: SecurityView) -> Self {
-        Self {}
+    fn from(v: SecurityView) -> Self {
+        Self { secure: v.secure, tokens: into_all(v.tokens), admins: v.admins, revoked: into_all(v.revoked) }
+    }
+}
+
+impl TryFrom<pb::TokenInfo> for TokenInfo {
+    type Error = BadMessage;
+    fn try_from(pb: pb::TokenInfo) -> Checked<Self> {
+        let pb::TokenInfo { id, role, admin, vote, uses_left, expires_unix_ms, revoked } = pb;
+        check_name("token id", &id)?;
+        Ok(Self { id, role: role.try_into()?, admin, vote, uses_left, expires_unix_ms, revoked })
+    }
+}
+impl From<TokenInfo> for pb::TokenInfo {
+    fn from(token: TokenInfo) -> Self {
+        let TokenInfo { id, role, admin, vote, uses_left, expires_unix_ms, revoked } = token;
+        Self { id, role: role.into(), admin, vote, uses_left, expires_unix_ms, revoked }
+    }
+}
+
+impl TryFrom<pb::Revocation> for Revocation {
+    type Error = BadMessage;
+    fn try_from(pb: pb::Revocation) -> Checked<Self> {
+        let principal = pb.principal.parse().map_err(|why: String| BadMessage::new("principal", why))?;
+        Ok(Self { principal, revision: pb.revision })
+    }
+}
+impl From<Revocation> for pb::Revocation {
+    fn from(r: Revocation) -> Self {
+        Self { principal: r.principal.path(), revision: r.revision }
     }
 }

@@ -1,0 +1,18 @@
+//! gRPC over [`Tls`](super::Tls).
+//!
+//! - `channel`: the client's connector;
+//! - `incoming`: the server's acceptor;
+//! - `guard`: authorises each call;
+//! - `enrol`: the service through which `enable-tls` moves one daemon over;
+//! - `renew`: gets a new certificate from a storage node.
+
+mod channel;
+mod enrol;
+mod guard;
+mod incoming;
+mod renew;
+
+pub use self::channel::Dial;
+pub use self::enrol::Enrol;
+pub use self::guard::{GuardLayer, caller, denial, describe, is_removal};
+pub use self::incoming::Incoming;

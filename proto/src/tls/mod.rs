@@ -1,0 +1,65 @@
+//! Mutual TLS between md99's processes. `docs/security.md` describes the model.
+//!
+//! - [`Tls`]: one process identity, with its mode and its knowledge of the membership;
+//! - `identity`: what a certificate says, and who is at the other end of a connection;
+//! - `admission`: which peers are admitted, as pure functions;
+//! - [`policy`]: which role may call which gRPC method;
+//! - `credentials`: the credential directory, and the rustls configurations built from it;
+//! - `verifier`: checks certificates against the CA's hash;
+//! - `authority`: the CA, which only storage nodes hold;
+//! - `token`: the text form of a join token;
+//! - `seal`: encrypts secrets that raft stores;
+//! - `stream`: handshakes on TCP connections;
+//! - `grpc`: tonic's connector, acceptor and authorisation layer, and the service behind `enable-tls`.
+
+mod admission;
+mod authority;
+mod credentials;
+mod grpc;
+mod handle;
+mod identity;
+pub mod policy;
+mod seal;
+mod stream;
+#[cfg(test)]
+mod tests;
+mod token;
+mod verifier;
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+pub use self::admission::{Denied, MAX_CLOCK_SKEW_MS, check_clock};
+pub use self::authority::{Authority, LIFETIME_MS, Pending, RENEW_AFTER_MS};
+pub use self::credentials::{CredentialDir, CredentialError, identity_in};
+pub use self::grpc::{Dial, Enrol, GuardLayer, Incoming, caller, denial, describe, is_removal};
+pub use self::handle::Tls;
+pub use self::identity::{Expect, Identity, Peer};
+pub use self::seal::Keyring;
+pub use self::stream::{HANDSHAKE_BYTE, Stream, TlsError, server_name};
+pub use self::token::{BadToken, Token};
+
+/// A SHA-256 hash.
+pub type Hash = [u8; 32];
+
+/// SHA-256.
+pub fn sha256(bytes: &[u8]) -> Hash {
+    let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, bytes);
+    digest.as_ref().try_into().expect("SHA-256 has 32 bytes")
+}
+
+/// The wall clock.
+pub fn unix_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+}
+
+fn random<const N: usize>() -> [u8; N] {
+    let mut bytes = [0; N];
+    aws_lc_rs::rand::fill(&mut bytes).expect("the system provides random numbers");
+    bytes
+}
+
+/// Times beyond the year 9999 become its last second.
+fn date_time(unix_ms: u64) -> time::OffsetDateTime {
+    const LAST_SECOND: u64 = 253_402_300_799;
+    time::OffsetDateTime::from_unix_timestamp((unix_ms / 1000).min(LAST_SECOND) as i64).expect("within range")
+}
