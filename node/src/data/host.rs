@@ -1,26 +1,28 @@
 //! Connects the data plane to the control plane. Creates and opens the replicas that the metadata places on this node,
 //! and deletes those that have a tombstone.
 
+mod guard;
+mod usage;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use proto::cluster::{ClusterView, PoolDetail};
+use proto::cluster::ClusterView;
 use proto::id::{Incarnation, NodeId, ReplicaId};
 use proto::level::FeatureLevel;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::plane::{DataConfig, DataPlane, PoolPlace, PoolSpec, ReplicaSpec};
-use super::pool::LvmPool;
+use super::plane::{DataConfig, DataPlane, PoolPlace, PoolSpec, ReplicaProblem, ReplicaSpec};
+use super::pool::{LvmPool, diagnosis};
 use crate::control::agent::{HostFuture, PoolUsage, assignments};
 use crate::control::config::{PoolConfig, PoolIo};
 use crate::control::daemon::{HostContext, StartHost};
 use crate::control::driver::Shown;
 use crate::control::{ReplicaAssignment, ReplicaHost, ReplicaWish};
 use crate::lvm::Placed;
-use crate::lvm::health::PoolReport;
 use crate::store::EngineKind;
 
 /// A failed open is retried after this time.
@@ -46,7 +48,7 @@ async fn start(context: HostContext) -> Result<Arc<dyn ReplicaHost>, String> {
     let node = config.id;
     let data = DataConfig { listener: data_listener, cluster, node, incarnation, pools, threads: None, engine };
     let plane = Arc::new(DataPlane::start(data).await.map_err(|error| error.to_string())?);
-    let replicas = Arc::new(Replicas { plane, node, shown, failures: Mutex::default() });
+    let replicas = Arc::new(Replicas::new(plane, node, shown));
     let mut tasks = JoinSet::new();
     for pool in replicas.plane.lvm_pools() {
         tasks.spawn(maintain(replicas.clone(), pool.clone()));
@@ -77,9 +79,22 @@ struct Replicas {
     shown: watch::Receiver<Shown>,
     /// Why the latest attempt to open or delete a replica failed.
     failures: Mutex<BTreeMap<ReplicaId, String>>,
+    /// Why a replica whose files were tampered with is not safe yet.
+    unrescued: Mutex<BTreeMap<ReplicaId, String>>,
+    /// The directory pools' current findings, each of which has been logged.
+    logged: Mutex<BTreeSet<(String, String)>>,
 }
 
 impl Replicas {
+    fn new(plane: Arc<DataPlane>, node: NodeId, shown: watch::Receiver<Shown>) -> Self {
+        let (failures, unrescued, logged) = Default::default();
+        Self { plane, node, shown, failures, unrescued, logged }
+    }
+
+    fn unrescued(&self) -> MutexGuard<'_, BTreeMap<ReplicaId, String>> {
+        self.unrescued.lock().expect("not poisoned")
+    }
+
     fn view(&self) -> Arc<ClusterView> {
         self.shown.borrow().view.clone()
     }
@@ -97,44 +112,29 @@ impl Replicas {
     }
 
     /// Records a failure for `status`. Returns whether it is new.
-    fn failed(&self, assignment: &ReplicaAssignment, verb: &str, error: &impl std::fmt::Display) -> bool {
-        let message = format!("cannot {verb} a replica of volume {}: {error}", assignment.volume_name);
+    fn failed(&self, assignment: &ReplicaAssignment, verb: &str, error: &ReplicaProblem) -> bool {
+        let message =
+            diagnosis::explain(&format!("cannot {verb} a replica of volume {}", assignment.volume_name), error);
         self.failures().insert(assignment.replica, message.clone()) != Some(message)
     }
 
-    async fn usage(&self) -> Vec<PoolUsage> {
-        let directories = self.plane.pool_usage().await.into_iter().map(|pool| PoolUsage {
-            path: self.plane.pool_path(&pool.name).map_or_else(String::new, |path| path.display().to_string()),
-            name: pool.name,
-            kind: "file".to_owned(),
-            capacity: pool.capacity,
-            free: pool.free,
-            detail: PoolDetail::default(),
-        });
-        let mut pools: Vec<PoolUsage> = directories.collect();
-        for pool in self.plane.lvm_pools() {
-            let settings = pool.settings();
-            let reports = match supports_lvm(&self.view()) {
-                true => pool.describe(|| self.placed()).await,
-                false => vec![PoolReport::unusable(&settings.name, &settings.target, "needs `cluster finish-upgrade`")],
-            };
-            pools.extend(reports.into_iter().map(|PoolReport { name, path, capacity, free, detail }| PoolUsage {
-                name,
-                kind: "lvm".to_owned(),
-                path,
-                capacity,
-                free,
-                detail,
-            }));
+    /// Opens a replica that has existed. Returns false if that failed.
+    async fn open(&self, placed: &ReplicaAssignment) -> bool {
+        let is_placed = || {
+            let now = self.shown.borrow();
+            let same = |other: &ReplicaAssignment| (other.replica, &other.wish) == (placed.replica, &placed.wish);
+            now.confirmed && assignments(&now.view, self.node).iter().any(same)
+        };
+        let opened = self.plane.open_replica(spec(placed), is_placed).await;
+        match &opened {
+            Ok(()) => _ = self.failures().remove(&placed.replica),
+            Err(error) if self.failed(placed, "open", error) => {
+                let (volume, replica) = (&placed.volume_name, placed.replica);
+                tracing::error!(%volume, %replica, %error, "replica can't be opened");
+            }
+            Err(_) => {}
         }
-        let assigned = self.assigned();
-        let mut failures = self.failures();
-        failures.retain(|replica, _| assigned.iter().any(|assignment| assignment.replica == *replica));
-        for pool in &mut pools {
-            let here = assigned.iter().filter(|assignment| assignment.pool == pool.name);
-            pool.detail.problems.extend(here.filter_map(|assignment| failures.get(&assignment.replica).cloned()));
-        }
-        pools
+        opened.is_ok()
     }
 }
 
@@ -144,8 +144,7 @@ fn supports_lvm(view: &ClusterView) -> bool {
 
 impl Drop for Host {
     fn drop(&mut self) {
-        self.tasks.abort_all();
-        self.replicas.plane.stop_and_wait();
+        self.replicas.plane.stop_and_restore(|| self.tasks.abort_all());
     }
 }
 
@@ -214,13 +213,14 @@ async fn maintain(replicas: Arc<Replicas>, pool: Arc<LvmPool>) {
     }
 }
 
-/// Runs [`open_placed`] for each pool that has replicas, configured or not. A hung disk then holds up no other pool.
+/// Runs [`open_placed`] and a guard for each pool that has replicas, configured or not. A hung disk then holds up no other pool.
 async fn start_openers(replicas: Arc<Replicas>) {
     let mut shown = replicas.shown.clone();
     let (mut pools, mut openers) = (BTreeSet::new(), JoinSet::new());
     loop {
         for assignment in replicas.assigned() {
             if pools.insert(assignment.pool.clone()) {
+                openers.spawn(guard::guard(replicas.clone(), assignment.pool.clone()));
                 openers.spawn(open_placed(replicas.clone(), assignment.pool));
             }
         }
@@ -249,23 +249,9 @@ async fn open_placed(replicas: Arc<Replicas>, pool: String) {
             if placed.wish != (ReplicaWish::Keep { created: true }) || open.contains(&placed.replica) {
                 continue;
             }
-            let is_placed = || {
-                let now = shown.borrow();
-                let same = |other: &ReplicaAssignment| (other.replica, &other.wish) == (placed.replica, &placed.wish);
-                now.confirmed && assignments(&now.view, node).iter().any(same)
-            };
-            match plane.open_replica(spec(&placed), is_placed).await {
-                Ok(()) => {
-                    open.insert(placed.replica);
-                    replicas.failures().remove(&placed.replica);
-                }
-                Err(error) => {
-                    failed = true;
-                    if replicas.failed(&placed, "open", &error) {
-                        let (volume, replica) = (&placed.volume_name, placed.replica);
-                        tracing::error!(%volume, %replica, %error, "replica can't be opened");
-                    }
-                }
+            match replicas.open(&placed).await {
+                true => _ = open.insert(placed.replica),
+                false => failed = true,
             }
         }
         let lvm_round = async { lvm_rounds.as_mut()?.changed().await.ok() };
@@ -303,7 +289,7 @@ mod tests {
         let plane = Arc::new(DataPlane::start(config).await.unwrap());
         let shown = |confirmed| Shown { view: Arc::new(Bench::ready().machine.view(false)), leader: None, confirmed };
         let (show, shows) = watch::channel(shown(false));
-        let replicas = Replicas { plane: plane.clone(), node: NodeId(1), shown: shows, failures: Mutex::default() };
+        let replicas = Replicas::new(plane.clone(), NodeId(1), shows);
         let opener = tokio::spawn(start_openers(Arc::new(replicas)));
         let await_state = async |wanted: fn(&ReplicaState) -> bool| {
             let until = Instant::now() + Duration::from_secs(10);

@@ -1,5 +1,7 @@
 //! Starts and stops the data plane, and creates, opens and deletes replicas.
 
+mod rescue;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -13,6 +15,7 @@ use proto::limits::{BLOCK_SIZE, MAX_MIRROR_SIZE};
 use tokio::runtime::LocalOptions;
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
 
+pub(super) use self::rescue::Need;
 use super::pool::{self, Backend, LvmPool, LvmProblem, Pool, Purpose, blocking};
 pub use super::pool::{PoolPlace, PoolSpec, PoolStat};
 use super::shard::{self, Command, Failed, How, ShardConfig};
@@ -21,7 +24,9 @@ use crate::lvm::Placed;
 use crate::lvm::tags::Owner;
 use crate::replica::layout::{Layout, PAGE};
 use crate::replica::{Create, OpenError, ReplicaIds};
-use crate::store::{self, EngineKind, FileProblem, Found, LayoutVersion, ReplicaFiles, StoreSpec, VolumeDescriptor};
+use crate::store::{
+    self, EngineKind, FilePair, FileProblem, Found, LayoutVersion, ReplicaFiles, StoreSpec, VolumeDescriptor,
+};
 
 /// Threads that serve volumes, unless the configuration says otherwise.
 const MAX_THREADS: usize = 4;
@@ -160,6 +165,8 @@ pub struct DataPlane {
     accepting: tokio::task::JoinHandle<()>,
     /// A lock for each replica that is being created, opened or deleted. A hung disk holds up no other replica.
     changing: Mutex<BTreeMap<ReplicaId, Weak<tokio::sync::Mutex<()>>>>,
+    /// The pool and the files of each replica that has been opened. The data threads own the files.
+    opened: Mutex<BTreeMap<ReplicaId, (String, Weak<FilePair>)>>,
 }
 
 impl DataPlane {
@@ -184,8 +191,8 @@ impl DataPlane {
         let (threads, mut commands): (Vec<_>, Vec<_>) = (0..n).map(|_| mpsc::channel(COMMANDS)).unzip();
         let listener = tokio::net::TcpListener::from_std(config.listener).map_err(StartError::Listener)?;
         let accepting = tokio::spawn(server::accept(listener, cluster, threads.clone()));
-        let (handles, changing) = (Mutex::default(), Mutex::default());
-        let plane = Self { cluster, addr, pools, threads, stop, handles, accepting, changing };
+        let (handles, changing, opened) = Default::default();
+        let plane = Self { cluster, addr, pools, threads, stop, handles, accepting, changing, opened };
         for (i, commands) in commands.drain(..).enumerate() {
             let (started, start) = oneshot::channel();
             let (config, stopped) = (shard_config.clone(), stopped.clone());
@@ -329,10 +336,7 @@ impl DataPlane {
 
     /// The directory of a pool, for messages.
     pub fn pool_path(&self, name: &str) -> Option<&Path> {
-        match &self.pool(name).ok()?.backend {
-            Backend::Directory(pool) => Some(pool.path()),
-            Backend::Lvm(_) | Backend::Memory(_) => None,
-        }
+        Some(self.directory(name)?.path())
     }
 
     pub(super) fn lvm_pools(&self) -> impl Iterator<Item = &Arc<LvmPool>> {
@@ -445,11 +449,17 @@ impl DataPlane {
 
     async fn open(&self, spec: &ReplicaSpec, files: ReplicaFiles, how: How) -> Result<(), ReplicaProblem> {
         let asked = spec.clone();
+        let watched = match &files {
+            ReplicaFiles::File(files) => Arc::downgrade(files),
+            ReplicaFiles::Mem(_) => Weak::new(),
+        };
         let opened = self.ask(spec.volume, |done| Command::Open { spec: asked, files, how, done }).await?;
         opened.map_err(|failed| match failed {
             Failed::Open(error) => ReplicaProblem::Open { replica: spec.replica, pool: spec.pool.clone(), error },
             Failed::Closed => ReplicaProblem::Stopping,
-        })
+        })?;
+        self.opened.lock().expect("not poisoned").insert(spec.replica, (spec.pool.clone(), watched));
+        Ok(())
     }
 }
 

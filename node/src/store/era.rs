@@ -94,6 +94,13 @@ pub(super) fn end(key: &str) {
     }
 }
 
+/// Continues a generation in a copy of the files that has all of their writes. If that fails, the copy starts a new one.
+pub(super) fn pass_on(key: &str, copy_key: &str) {
+    if let (Some(from), Some(to)) = (path(key), path(copy_key)) {
+        _ = std::fs::rename(from, to);
+    }
+}
+
 /// Ends every generation whose key begins with `prefix`.
 pub(super) fn end_all(prefix: &str) {
     let entries = DIR.iter().filter_map(|dir| std::fs::read_dir(dir).ok()).flatten().flatten();

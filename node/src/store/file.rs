@@ -26,6 +26,7 @@ use rustix::io::{Errno, ReadWriteFlags};
 
 use super::medium::Medium;
 use super::open::{IoMode, open_private};
+use super::tamper::Observed;
 use super::{container, device};
 use crate::replica::layout::Layout;
 use crate::replica::{DiskData, DiskIo, FileKind, FileLengths, Format, ReplicaIds};
@@ -59,6 +60,7 @@ pub struct FilePair {
     device: u64,
     direct: bool,
     container: Option<Container>,
+    pub(super) observed: Observed,
 }
 
 /// What is particular to layout 4.
@@ -134,6 +136,8 @@ pub enum FileProblem {
          If the disk is new, create that file, and the node recreates them"
     )]
     Unmounted { path: PathBuf },
+    #[error("{path} is not a mount point, and the pool has require_mount")]
+    NotMountPoint { path: PathBuf },
     #[error("{path} says that this is {found}: are two disks' mount points swapped? If not, empty that file")]
     OtherPool { path: PathBuf, found: String },
     #[error(
@@ -245,6 +249,7 @@ impl FilePair {
             device,
             direct: false,
             container: None,
+            observed: Observed::new(&data_stat, &meta_stat),
         }
     }
 
@@ -284,6 +289,14 @@ impl FilePair {
     /// The current length of a container. Unlike `fstat`, seeking also works for a block device.
     pub(super) fn container_len(&self) -> io::Result<u64> {
         Ok(rustix::fs::seek(&self.data, SeekFrom::End(0))?)
+    }
+
+    pub(super) fn layout(&self) -> &Layout {
+        &self.layout
+    }
+
+    pub(super) fn replica(&self) -> ReplicaId {
+        self.replica
     }
 
     pub(super) fn dir(&self) -> &Path {
@@ -512,7 +525,7 @@ impl FilePair {
     }
 }
 
-fn era_key(meta: &std::fs::Metadata) -> String {
+pub(super) fn era_key(meta: &std::fs::Metadata) -> String {
     // A device node is identified by its device number.
     if meta.rdev() != 0 {
         return format!("{:x}-{:x}", meta.rdev(), meta.ino());

@@ -6,6 +6,7 @@
 //! - [`descriptor`]: the volume descriptor that each replica carries;
 //! - `device`, `medium`, `aligned`: block devices and direct I/O;
 //! - [`era`]: page-cache generations, which tell whether earlier processes' unsynced writes still exist;
+//! - `tamper`: detects and undoes what other programs do to open replicas' files;
 //! - [`mem`]: replica files in memory with fault injection, for tests;
 //! - [`engine`]: executes [`DiskIo`](crate::replica::DiskIo) for one data thread, through blocking threads
 //!   ([`blocking`]) or io_uring ([`uring`]).
@@ -27,6 +28,7 @@ mod grow;
 mod medium;
 pub mod mem;
 mod open;
+mod tamper;
 #[cfg(test)]
 mod tests;
 pub mod uring;
@@ -38,6 +40,7 @@ pub use engine::{Engine, EngineKind, EngineWaiter, Finished};
 pub use file::{FilePair, FileProblem, Found};
 pub use mem::{MemFiles, MemPool};
 pub use open::{DeviceState, IoMode, LayoutVersion, StoreSpec, open_device, open_in_directory};
+pub use tamper::{Tampering, discard_partial_copies};
 
 use std::io;
 use std::sync::Arc;
@@ -115,6 +118,9 @@ pub(crate) fn outcome(
 ) -> Result<DiskData, DiskError> {
     result.map_err(|error| {
         tracing::warn!(path = %files.path(file).display(), offset, %error, "{what} failed");
+        if error.kind() != io::ErrorKind::Unsupported {
+            files.observed.failed(&error);
+        }
         disk_error(&error)
     })
 }

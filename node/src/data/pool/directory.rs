@@ -8,11 +8,14 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
+use proto::cluster::PoolDetail;
 use proto::id::ReplicaId;
 
-use super::{Purpose, blocking};
+use super::diagnosis::{self, CREATED, is_mount_point};
+use super::{PoolStat, Purpose, blocking};
 use crate::data::{ReplicaProblem, ReplicaSpec};
 use crate::lvm::tags::Owner;
 use crate::store::file::{self, Usage};
@@ -20,12 +23,16 @@ use crate::store::{self, FilePair, FileProblem, Found, IoMode};
 
 /// The timeout for checking that a pool's directory exists.
 const DISK_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long `status` mentions that replica files were tampered with.
+const TAMPERING_SHOWN: Duration = Duration::from_secs(3_600);
 
 #[derive(Debug)]
 pub(in crate::data) struct DirectoryPool {
-    name: String,
     path: PathBuf,
     io: IoMode,
+    require_mount: bool,
+    /// When replica files were last rescued, and what had been done to them.
+    tampering: Mutex<Option<(Instant, &'static str)>>,
     /// The marker file's contents.
     mark: String,
     /// A replica was opened here, so the marker must exist before another one is created.
@@ -37,9 +44,17 @@ pub(in crate::data) struct DirectoryPool {
 }
 
 impl DirectoryPool {
-    pub(super) async fn start(name: &str, path: PathBuf, io: IoMode, owner: Owner) -> Self {
+    pub(super) async fn start(name: &str, path: PathBuf, io: IoMode, require_mount: bool, owner: Owner) -> Self {
         let dir = path.clone();
-        let make = move || DirBuilder::new().recursive(true).mode(0o700).create(dir);
+        let make = move || {
+            store::discard_partial_copies(&dir);
+            if require_mount || dir.is_dir() {
+                return Ok(());
+            }
+            create_directory(&dir)?;
+            // The file keeps the warning alive across restarts.
+            std::fs::write(dir.join(CREATED), "")
+        };
         let failure = match tokio::time::timeout(DISK_TIMEOUT, tokio::task::spawn_blocking(make)).await {
             Ok(Ok(made)) => made.err().map(|error| error.to_string()),
             _ => Some("the disk does not respond".to_owned()),
@@ -48,9 +63,10 @@ impl DirectoryPool {
             tracing::error!(pool = %name, path = %path.display(), %error, "cannot use the pool");
         }
         Self {
-            name: name.to_owned(),
             path,
             io,
+            require_mount,
+            tampering: Mutex::default(),
             mark: format!("pool {name} of node {} of cluster {}\n", owner.node, owner.cluster),
             used: AtomicBool::new(false),
             unmounted: AtomicBool::new(false),
@@ -68,6 +84,7 @@ impl DirectoryPool {
         purpose: Purpose,
     ) -> Result<(FilePair, Found), ReplicaProblem> {
         let _turn = self.changing.lock().await;
+        self.must_be_mount_point().await?;
         let Purpose::Open { may_rebuild } = purpose else {
             if self.used.load(Ordering::Acquire) || self.unmounted.load(Ordering::Acquire) {
                 self.must_be_mounted().await?;
@@ -98,15 +115,54 @@ impl DirectoryPool {
 
     /// `None` if the pool is not mounted or cannot be measured.
     pub(super) async fn usage(&self) -> Option<Usage> {
+        self.must_be_mount_point().await.ok()?;
         if self.unmounted.load(Ordering::Acquire) && self.must_be_mounted().await.is_err() {
             return None;
         }
         let dir = self.path.clone();
-        let usage = tokio::task::spawn_blocking(move || file::usage(&dir)).await;
-        let warn = |error: &io::Error| {
-            tracing::warn!(pool = %self.name, path = %self.path.display(), %error, "cannot measure the pool");
+        // `examine` reports why a pool cannot be measured.
+        tokio::task::spawn_blocking(move || file::usage(&dir)).await.ok()?.ok()
+    }
+
+    /// The pool's problems and notes. `placed` is the size of its replicas when fully written.
+    pub(in crate::data) async fn examine(self: Arc<Self>, stat: PoolStat, placed: u64) -> PoolDetail {
+        let examine = move || {
+            let is_suspect = self.unmounted.load(Ordering::Acquire);
+            let identity = check_mount_point(&self.path, self.require_mount)
+                .and_then(|()| if is_suspect { file::must_be_marked(&self.path, &self.mark) } else { Ok(()) });
+            let mut detail = diagnosis::examine(&self.path, identity, &stat, placed);
+            let tampering = *self.tampering.lock().expect("not poisoned");
+            detail.notes.extend(tampering.filter(|(at, _)| at.elapsed() < TAMPERING_SHOWN).map(|(_, what)| {
+                format!(
+                    "replica files were {what} under the running node in the last hour, and have been restored; next: \
+                     stop the program that did it; `journalctl -u md99-node` has the time"
+                )
+            }));
+            detail
         };
-        usage.unwrap_or_else(|error| Err(io::Error::other(error))).inspect_err(warn).ok()
+        tokio::task::spawn_blocking(examine).await.unwrap_or_default()
+    }
+
+    pub(in crate::data) fn note_tampering(&self, what: &'static str) {
+        *self.tampering.lock().expect("not poisoned") = Some((Instant::now(), what));
+    }
+
+    /// Checks that the displaced `files` may be put back. If they were deleted from this very file system, a missing
+    /// directory or marker went with them, and is recreated. Blocks.
+    pub(in crate::data) fn reclaim(&self, files: &FilePair) -> Result<(), FileProblem> {
+        check_mount_point(&self.path, self.require_mount)?;
+        match file::must_be_marked(&self.path, &self.mark) {
+            Err(FileProblem::Unmounted { .. }) if files.was_deleted_here() => {
+                create_directory(&self.path).map_err(|source| FileProblem::Io { path: self.path.clone(), source })?;
+                file::mark(&self.path, &self.mark)
+            }
+            marked => marked,
+        }
+    }
+
+    async fn must_be_mount_point(&self) -> Result<(), ReplicaProblem> {
+        let dir = self.path.clone();
+        if self.require_mount { blocking(move || check_mount_point(&dir, true)).await } else { Ok(()) }
     }
 
     async fn open(&self, spec: &ReplicaSpec, create: bool) -> Result<(FilePair, Found), ReplicaProblem> {
@@ -134,4 +190,15 @@ impl DirectoryPool {
         self.unmounted.store(checked.is_err(), Ordering::Release);
         checked
     }
+}
+
+fn check_mount_point(dir: &Path, is_required: bool) -> Result<(), FileProblem> {
+    if is_required && !is_mount_point(dir) { Err(FileProblem::NotMountPoint { path: dir.to_owned() }) } else { Ok(()) }
+}
+
+/// Creates `dir` and its parents durably.
+fn create_directory(dir: &Path) -> io::Result<()> {
+    let missing = dir.ancestors().take_while(|dir| !dir.exists()).count();
+    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    dir.canonicalize()?.ancestors().skip(1).take(missing).try_for_each(|parent| std::fs::File::open(parent)?.sync_all())
 }

@@ -1,6 +1,7 @@
 //! Where a node keeps replicas. Each kind of pool finds, creates and deletes their storage; the
 //! [`DataPlane`](super::DataPlane) formats and opens it.
 
+pub(super) mod diagnosis;
 mod directory;
 mod lvm;
 mod memory;
@@ -10,6 +11,7 @@ use std::sync::Arc;
 
 use proto::id::ReplicaId;
 
+pub use diagnosis::is_mount_point;
 pub(super) use directory::DirectoryPool;
 pub use lvm::{LvmPool, LvmProblem};
 
@@ -38,6 +40,8 @@ pub enum PoolPlace {
     Directory(PathBuf),
     /// Files, with direct I/O.
     DirectDirectory(PathBuf),
+    /// Files in a directory that is used only while it is a mount point.
+    MountPoint(PathBuf, IoMode),
     /// Logical volumes.
     Lvm(Target),
     /// For tests.
@@ -74,7 +78,7 @@ pub(super) struct Pool {
 
 #[derive(Debug)]
 pub(super) enum Backend {
-    Directory(DirectoryPool),
+    Directory(Arc<DirectoryPool>),
     Lvm(Arc<LvmPool>),
     Memory(MemPool),
 }
@@ -82,10 +86,13 @@ pub(super) enum Backend {
 impl Pool {
     /// Never fails: one failed disk must not keep the other pools, or the node's vote, from the cluster.
     pub(super) async fn start(spec: PoolSpec, owner: Owner) -> Self {
-        let directory = async |path, io| Backend::Directory(DirectoryPool::start(&spec.name, path, io, owner).await);
+        let directory = async |path, io, require_mount| {
+            Backend::Directory(Arc::new(DirectoryPool::start(&spec.name, path, io, require_mount, owner).await))
+        };
         let backend = match spec.place.clone() {
-            PoolPlace::Directory(path) => directory(path, IoMode::Buffered).await,
-            PoolPlace::DirectDirectory(path) => directory(path, IoMode::Direct).await,
+            PoolPlace::Directory(path) => directory(path, IoMode::Buffered, false).await,
+            PoolPlace::DirectDirectory(path) => directory(path, IoMode::Direct, false).await,
+            PoolPlace::MountPoint(path, io) => directory(path, io, true).await,
             PoolPlace::Lvm(target) => {
                 let settings = Settings { name: spec.name.clone(), target, owner, capacity: spec.capacity };
                 Backend::Lvm(Arc::new(LvmPool::new(settings)))

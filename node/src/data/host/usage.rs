@@ -1,0 +1,90 @@
+//! Measures a node's pools, and says what is wrong with them and with their replicas.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use proto::cluster::PoolDetail;
+
+use super::guard::need;
+use super::{Replicas, supports_lvm};
+use crate::control::ReplicaAssignment;
+use crate::control::agent::PoolUsage;
+use crate::data::plane::Need;
+use crate::data::pool::diagnosis;
+use crate::lvm::health::PoolReport;
+use crate::replica::FileKind;
+use crate::store::FileProblem;
+
+/// An I/O error explains an eviction for this long. Gateways retry a failing replica at least twice in that time.
+const ERROR_AGE: Duration = Duration::from_secs(90);
+
+impl Replicas {
+    pub(super) async fn usage(&self) -> Vec<PoolUsage> {
+        let assigned = self.assigned();
+        let mut pools = Vec::new();
+        for stat in self.plane.pool_usage().await {
+            let placed = assigned.iter().filter(|replica| replica.pool == stat.name).map(|replica| replica.size).sum();
+            let (path, detail) = match self.plane.directory(&stat.name) {
+                Some(pool) => (pool.path().display().to_string(), pool.clone().examine(stat.clone(), placed).await),
+                None => (String::new(), PoolDetail::default()),
+            };
+            let (name, kind) = (stat.name, "file".to_owned());
+            pools.push(PoolUsage { name, kind, path, capacity: stat.capacity, free: stat.free, detail });
+        }
+        self.log_new_findings(&pools);
+        for pool in self.plane.lvm_pools() {
+            let settings = pool.settings();
+            let reports = match supports_lvm(&self.view()) {
+                true => pool.describe(|| self.placed()).await,
+                false => vec![PoolReport::unusable(&settings.name, &settings.target, "needs `cluster finish-upgrade`")],
+            };
+            pools.extend(reports.into_iter().map(|PoolReport { name, path, capacity, free, detail }| PoolUsage {
+                name,
+                kind: "lvm".to_owned(),
+                path,
+                capacity,
+                free,
+                detail,
+            }));
+        }
+        let assigned = self.assigned();
+        self.failures().retain(|replica, _| assigned.iter().any(|assignment| assignment.replica == *replica));
+        pools.iter_mut().for_each(|pool| self.add_replica_problems(pool, &assigned));
+        pools
+    }
+
+    fn add_replica_problems(&self, pool: &mut PoolUsage, assigned: &[ReplicaAssignment]) {
+        let here = || assigned.iter().filter(|assignment| assignment.pool == pool.name);
+        let failures: Vec<String> = here().filter_map(|placed| self.failures().get(&placed.replica).cloned()).collect();
+        let problems = &mut pool.detail.problems;
+        match &failures[..] {
+            _ if pool.kind == "lvm" => problems.extend(failures),
+            // A problem of the whole directory explains its replicas' failures.
+            _ if pool.detail.closed && !problems.is_empty() => {}
+            [first, _, ..] => problems.push(format!("{} replicas fail; the first: {first}", failures.len())),
+            _ => problems.extend(failures),
+        }
+        problems.extend(here().find_map(|placed| self.unrescued().get(&placed.replica).cloned()));
+        if problems.is_empty() {
+            let view = self.view();
+            let error = self.plane.open_files(&pool.name).into_iter().find_map(|(replica, files)| {
+                let errno = files.recent_error(ERROR_AGE)?;
+                let placed = here().find(|placed| placed.replica == replica)?;
+                (need(&view, placed) == Need::Evicted)
+                    .then(|| FileProblem::Io { path: files.path(FileKind::Data), source: errno.into() })
+            });
+            problems.extend(error.as_ref().map(diagnosis::describe));
+        }
+    }
+
+    fn log_new_findings(&self, pools: &[PoolUsage]) {
+        let of = |pool: &PoolUsage| {
+            let findings = pool.detail.problems.iter().chain(&pool.detail.notes);
+            findings.map(|finding| (pool.name.clone(), finding.clone())).collect::<Vec<_>>()
+        };
+        let current: BTreeSet<_> = pools.iter().flat_map(of).collect();
+        let mut logged = self.logged.lock().expect("not poisoned");
+        current.difference(&logged).for_each(|(pool, finding)| tracing::warn!(%pool, "{finding}"));
+        *logged = current;
+    }
+}
