@@ -6,7 +6,7 @@ pub use crate::commands::gateway::{ListArgs, RemoveArgs, daemon, list, remove};
 
 use std::time::{Duration, Instant};
 
-use proto::cluster::{ClusterStatus, ClusterView};
+use proto::cluster::{ClusterStatus, ClusterView, GatewayStatus};
 use proto::id::VolumeId;
 use proto::pb::gateway_client::GatewayClient;
 use proto::pb::{StatsRequest, VolumeStats};
@@ -18,6 +18,8 @@ use crate::status;
 
 /// Timeout for connecting to a gateway, and for its keep-alives.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a gateway may take to show that it runs, before its next lease renewal is awaited instead.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Connects to a gateway's control service.
 ///
@@ -57,21 +59,46 @@ pub fn is_new(status: &ClusterStatus) -> bool {
     led_ms < status::SILENT_AFTER_MS
 }
 
-/// Fetches the status for [`choose`]. A new leader has heard from no gateway yet, so this waits until it has, or should have.
+/// Fetches a status in which [`is_up`] holds for exactly the gateways that were running when this call began. A new leader
+/// has not heard from them yet, and a gateway that has just died counts as up for a few seconds more.
 ///
 /// # Errors
 /// If no quorum answers.
 pub async fn status_with_gateways(cluster: &Cluster) -> Outcome<ClusterStatus> {
-    let deadline = Instant::now() + Duration::from_millis(2 * status::SILENT_AFTER_MS);
+    let began = Instant::now();
+    let mut answering = None;
     loop {
+        let waited = began.elapsed();
         let status = cluster.status(false).await?;
-        let gateways = &status.view.gateways;
-        let is_known = gateways.is_empty() || gateways.iter().any(|gateway| is_up(&status, &gateway.name));
-        if is_known || !is_new(&status) || Instant::now() >= deadline {
+        if answering.is_none() {
+            answering = Some(answering_gateways(&status).await);
+        }
+        let is_certain = |gateway: &GatewayStatus| match is_up(&status, &gateway.name) {
+            true => {
+                answering.iter().flatten().any(|name| *name == gateway.name)
+                    || gateway.heard_unix_ms.is_some_and(|heard| is_within(&status, heard, waited))
+            }
+            false => !is_new(&status),
+        };
+        if status.gateways.iter().all(is_certain) || waited >= Duration::from_millis(2 * status::SILENT_AFTER_MS) {
             return Ok(status);
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
+}
+
+/// Whether a time in `status` lies less than `span` before it.
+pub(crate) fn is_within(status: &ClusterStatus, unix_ms: u64, span: Duration) -> bool {
+    u128::from(status.now_unix_ms.saturating_sub(unix_ms)) < span.as_millis()
+}
+
+/// The gateways that count as up and also answer this host. Asking them is quicker than awaiting their next renewal.
+async fn answering_gateways(status: &ClusterStatus) -> Vec<String> {
+    let asked = status.view.gateways.iter().filter(|gateway| is_up(status, &gateway.name)).map(async |gateway| {
+        let answer = volume_stats(&gateway.name, &gateway.control_addr, VolumeId::default());
+        matches!(tokio::time::timeout(PROBE_TIMEOUT, answer).await, Ok(Ok(_))).then(|| gateway.name.clone())
+    });
+    futures::future::join_all(asked).await.into_iter().flatten().collect()
 }
 
 /// Chooses the gateway for a volume: `asked` if given, otherwise the running gateway with the fewest exports.

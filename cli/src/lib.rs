@@ -12,6 +12,7 @@ pub mod gateway;
 mod host;
 pub mod html;
 pub mod load;
+mod output;
 pub mod render;
 pub mod size;
 pub mod status;
@@ -118,8 +119,14 @@ enum Command {
 
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
-    // Usage errors end here with status 2, `--help` and `--version` with 0.
-    let cli = Cli::parse();
+    let cli = match Cli::try_parse() {
+        Ok(cli) => cli,
+        Err(usage) if usage.use_stderr() => usage.exit(),
+        Err(help) => {
+            output::record(help.print());
+            return output::finish(Ok(()));
+        }
+    };
     let daemon = matches!(cli.command, Command::Node(_) | Command::Gateway(_));
     let outcome = log_to_stderr(cli.log.as_deref(), daemon).and_then(|()| {
         if matches!(cli.command, Command::Gateway(_)) {
@@ -138,13 +145,7 @@ pub fn main() -> ExitCode {
         runtime.shutdown_background();
         outcome
     });
-    match outcome {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            eprintln!("error: {failure}");
-            ExitCode::from(failure.status())
-        }
-    }
+    output::finish(outcome)
 }
 
 fn log_to_stderr(filter: Option<&str>, daemon: bool) -> Outcome {

@@ -8,12 +8,14 @@ use comfy_table::{ContentArrangement, Table, presets};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde::Serialize;
 
-/// Prints a line to standard output. Exits quietly if the pipe is closed, as by `| head`.
+/// Prints a line to standard output. If that fails, the command runs to its end and then fails.
 pub fn line(text: impl std::fmt::Display) {
-    let mut out = std::io::stdout().lock();
-    if writeln!(out, "{text}").and_then(|()| out.flush()).is_err() {
-        std::process::exit(0);
-    }
+    crate::output::write(&format!("{text}\n"));
+}
+
+/// Prints a line to standard error. Unlike `eprintln!`, it does not panic if that fails.
+pub fn aside(text: impl std::fmt::Display) {
+    _ = writeln!(std::io::stderr(), "{text}");
 }
 
 /// Prints a value as JSON.
@@ -24,7 +26,7 @@ pub fn json(value: &impl Serialize) {
 /// Warns that the following output may be out of date.
 pub fn warn_stale(stale: bool) {
     if stale {
-        eprintln!("warning: stale, no quorum: showing one member's last known state");
+        aside("warning: stale, no quorum: showing one member's last known state");
     }
 }
 
@@ -111,7 +113,7 @@ impl Progress {
                     .as_ref()
                     .is_none_or(|(when, printed)| *printed != text && when.elapsed() >= LINE_INTERVAL);
                 if due {
-                    eprintln!("{} {text}", self.what);
+                    aside(format!("{} {text}", self.what));
                     self.printed = Some((Instant::now(), text));
                 }
             }

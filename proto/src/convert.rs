@@ -473,7 +473,7 @@ impl TryFrom<pb::RenewLeaseReply> for Renewals {
 }
 impl From<Renewals> for pb::RenewLeaseReply {
     fn from(r: Renewals) -> Self {
-        Self { results: into_all(r.results), revision: r.revision }
+        Self { results: into_all(r.results), revision: r.revision, has_reports: false }
     }
 }
 
@@ -601,7 +601,7 @@ mod tests {
 
     #[test]
     fn an_unknown_report_does_not_end_a_lease() {
-        let report = pb::SessionReport { mirrors: vec![pb::MirrorReport::default()] };
+        let report = pb::SessionReport { mirrors: vec![pb::MirrorReport::default()], ..Default::default() };
         let renewal = pb::SessionRenewal { volume: volume().id.into(), epoch: 7, report: Some(report) };
         let understood = SessionRenewal { volume: volume().id, epoch: Epoch(7), report: None };
         assert_eq!(SessionRenewal::try_from(renewal), Ok(understood));

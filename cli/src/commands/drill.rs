@@ -205,9 +205,8 @@ pub async fn run(config: Option<&Path>, args: DrillArgs) -> Outcome {
     publish(&args, results)
 }
 
-/// Writes the report and prints the results. A closed standard output must not hide a failure's exit status.
+/// Writes the report and prints the results.
 fn publish(args: &DrillArgs, mut results: Results) -> Outcome {
-    use std::io::Write;
     if let Some(path) = &args.report {
         match std::fs::write(path, report::page(&results)) {
             Ok(()) => say(format!("wrote {}", path.display())),
@@ -215,7 +214,7 @@ fn publish(args: &DrillArgs, mut results: Results) -> Outcome {
         }
     }
     let text = if args.json { format!("{:#}", results.json()) } else { results.text() };
-    let _ = writeln!(std::io::stdout(), "{text}");
+    render::line(text);
     results.verdict()
 }
 

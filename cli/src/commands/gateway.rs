@@ -11,7 +11,7 @@ use serde_json::json;
 use crate::config::Cluster;
 use crate::daemon::{DaemonArgs, StopSignals, end_on_panic, open_many_files};
 use crate::failure::{Failure, Outcome};
-use crate::gateway::is_up;
+use crate::gateway::{is_up, status_with_gateways};
 use crate::{render, status};
 
 /// `cluster list-gateways`.
@@ -78,7 +78,7 @@ pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
 pub async fn remove(config: Option<&Path>, args: RemoveArgs) -> Outcome {
     let cluster = Cluster::find(config)?;
     let name = &args.name;
-    if is_up(&cluster.status(false).await?, name) {
+    if is_up(&status_with_gateways(&cluster).await?, name) {
         return Err(Failure::new(format!("{name} is up")).next("stop it first, or it will register again"));
     }
     let removed = cluster.control.remove_gateway(name).await;

@@ -1,23 +1,31 @@
 //! `cluster status`.
 
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Args;
+use proto::cluster::ClusterStatus;
 
 use crate::config::Cluster;
 use crate::failure::Outcome;
-use crate::status::{as_json, text};
-use crate::{render, versions};
+use crate::status::{as_json, is_provisional, summary, text};
+use crate::volume::POLL_INTERVAL;
+use crate::{gateway, output, render, versions};
 
 /// How long to wait for a quorum before showing one member's local state.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long to wait for reports that are on their way, and how long while the leader is new.
+const REPORT_TIMEOUT: Duration = Duration::from_millis(1_500);
+const ELECTION_REPORT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Refresh interval of `--watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Arguments of `status`.
 #[derive(Debug, Args)]
 pub struct StatusArgs {
+    /// Show every finding, member, volume and replica; the default view fits a screen
+    #[arg(long)]
+    all: bool,
     /// Refresh every second until interrupted
     #[arg(long)]
     watch: bool,
@@ -33,14 +41,11 @@ pub struct StatusArgs {
 pub async fn run(config: Option<&Path>, args: StatusArgs) -> Outcome {
     let cluster = Cluster::with_patience(config, QUORUM_TIMEOUT)?;
     loop {
-        let mut status = cluster.status(true).await;
-        if let Ok(status) = &mut status {
-            versions::complete(status).await;
-        }
-        let shown = match (status, args.json, args.watch) {
+        let shown = match (fetch(&cluster).await, args.json, args.watch) {
             (Ok(status), true, true) => as_json(&status).to_string(),
             (Ok(status), true, false) => format!("{:#}", as_json(&status)),
-            (Ok(status), false, _) => text(&status),
+            (Ok(status), false, _) if args.all => text(&status),
+            (Ok(status), false, _) => summary(&status),
             // Keep watching until the members return.
             (Err(failure), false, true) => failure.to_string(),
             (Err(failure), _, _) => return Err(failure),
@@ -50,12 +55,26 @@ pub async fn run(config: Option<&Path>, args: StatusArgs) -> Outcome {
             render::line("\x1b[H\x1b[2J\x1b[3J");
         }
         render::line(shown);
-        if !args.watch {
+        if !args.watch || output::has_failed() {
             return Ok(());
         }
         if !args.json {
             render::line("");
         }
         tokio::time::sleep(WATCH_INTERVAL).await;
+    }
+}
+
+/// Asks again while a finding is provisional, so that an election or an export raises no false alarm.
+async fn fetch(cluster: &Cluster) -> Outcome<ClusterStatus> {
+    let mut first_answer = None;
+    loop {
+        let mut status = cluster.status(true).await?;
+        let timeout = if gateway::is_new(&status) { ELECTION_REPORT_TIMEOUT } else { REPORT_TIMEOUT };
+        if !is_provisional(&status) || first_answer.get_or_insert_with(Instant::now).elapsed() >= timeout {
+            versions::complete(&mut status).await;
+            return Ok(status);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

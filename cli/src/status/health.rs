@@ -4,20 +4,21 @@ use std::fmt;
 
 use proto::cluster::*;
 
-use super::{name, pools};
-use crate::{render, size};
+use super::report::Report;
+use super::{advice, healing, membership, name, pools, security, volumes};
+use crate::render;
 
 /// A gateway or owner counts as silent after this long without contact. It normally renews every second.
 pub const SILENT_AFTER_MS: u64 = 3_500;
-/// A directory pool is nearly full when less than 1/`NEARLY_FULL` of it is free.
-const NEARLY_FULL: u64 = 20;
+/// A new leader has heard from every running member after this long.
+const ROLL_CALL_MS: u64 = 1_500;
 
 /// The cluster's overall health, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Health {
     /// Every member, gateway and replica is working.
     Healthy,
-    /// All volumes are served, but something is missing or resynchronising.
+    /// No I/O is blocked, but something is missing, slow, failing or resynchronising.
     Degraded,
     /// Some I/O is blocked.
     Waiting,
@@ -41,15 +42,8 @@ impl fmt::Display for Health {
 pub struct Verdict {
     /// The worst health among the findings.
     pub health: Health,
-    /// One sentence for each finding.
+    /// One sentence for each finding, with its cause and the next step. The worst come first.
     pub why: Vec<String>,
-}
-
-impl Verdict {
-    fn note(&mut self, health: Health, why: String) {
-        self.health = self.health.max(health);
-        self.why.push(why);
-    }
 }
 
 /// What is known of a volume's owner.
@@ -78,102 +72,70 @@ pub fn owner<'a>(status: &'a ClusterStatus, volume: &VolumeInfo) -> Owner<'a> {
 
 /// Judges the cluster's health.
 pub fn judge(status: &ClusterStatus) -> Verdict {
-    let mut verdict = Verdict { health: Health::Healthy, why: Vec::new() };
+    let report = examine(status);
+    Verdict { health: report.health(), why: report.findings.iter().map(ToString::to_string).collect() }
+}
+
+/// Whether a finding may only mean that a report is on its way, as just after an election or an export.
+pub fn is_provisional(status: &ClusterStatus) -> bool {
+    examine(status).findings.iter().any(|finding| finding.is_provisional)
+}
+
+pub(super) fn examine(status: &ClusterStatus) -> Report {
+    let mut report = Report::default();
+    let parts = [quorum, members, gateways, pools::add, volumes::add, membership::add, security::add, healing::add];
+    parts.iter().for_each(|add| add(status, &mut report));
+    report.sort();
+    report
+}
+
+/// How long the answering member has been the leader.
+fn led_ms(status: &ClusterStatus) -> u64 {
+    status.leader_since_unix_ms.map_or(u64::MAX, |since| status.now_unix_ms.saturating_sub(since))
+}
+
+/// Whether the leader was elected too recently to have heard from every gateway.
+pub(super) fn awaits_gateways(status: &ClusterStatus) -> bool {
+    led_ms(status) < SILENT_AFTER_MS
+}
+
+fn quorum(status: &ClusterStatus, report: &mut Report) {
     if status.stale {
         let by = name(&status.view, status.answered_by);
-        verdict.note(
+        report.problem(
             Health::NoQuorum,
-            format!("stale, no quorum: showing {by}'s last known state; cluster changes are blocked"),
+            format!("stale, no quorum: showing {by}'s last known state; I/O and cluster changes are blocked"),
+            "run `systemctl start md99-node` on stopped nodes, start the witnesses, and check the network",
         );
     }
+}
+
+fn members(status: &ClusterStatus, report: &mut Report) {
     for member in status.members.iter().filter(|member| !member.up) {
         let name = name(&status.view, member.id);
-        let why = match member.since_unix_ms {
-            Some(since) => format!("{name} has been down for {}", render::ago(status.now_unix_ms, since)),
-            None => format!("{name} is down"),
+        // Followers do not hear each other, so only the time since the election counts.
+        let what = match (member.since_unix_ms, status.leader_since_unix_ms) {
+            (Some(since), led) if Some(since) >= led => {
+                format!("{name} has been down for {}", render::ago(status.now_unix_ms, since))
+            }
+            (_, Some(led)) => format!("{name} has been down for at least {}", render::ago(status.now_unix_ms, led)),
+            (_, None) => format!("{name} is down"),
         };
-        verdict.note(Health::Degraded, why);
+        let finding = report.problem(Health::Degraded, what, advice::start_member(&status.view, member.id));
+        finding.like("members", "down").provisional_if(led_ms(status) < ROLL_CALL_MS);
+    }
+}
+
+fn gateways(status: &ClusterStatus, report: &mut Report) {
+    if status.view.gateways.is_empty() {
+        let what = "the cluster has no gateway, so no volume can be served";
+        report.problem(Health::Degraded, what, advice::start_gateway("a client host"));
     }
     for gateway in status.gateways.iter().filter(|gateway| !heard(status, gateway.heard_unix_ms)) {
-        verdict.note(Health::Degraded, format!("{} is silent", gateway.name));
-    }
-    // A pool whose replicas are fully written needs no more space.
-    let may_grow = |pool: &&Pool| placed_in(&status.view, pool) > pool.capacity.saturating_sub(pool.free);
-    let full = status.view.pools.iter().filter(|pool| !pools::is_lvm(pool) && pool.free < pool.capacity / NEARLY_FULL);
-    for pool in full.filter(may_grow) {
-        let (node, free) = (name(&status.view, pool.node), size::show(pool.free));
-        verdict.note(Health::Degraded, format!("pool {} of {node} is nearly full: {free} left", pool.name));
-    }
-    for pool in &status.view.pools {
-        pools::problems(&status.view, pool).into_iter().for_each(|problem| verdict.note(Health::Degraded, problem));
-        pools::notes(&status.view, pool).into_iter().for_each(|note| verdict.note(Health::Healthy, note));
-    }
-    for volume in &status.view.volumes {
-        judge_volume(status, volume, &mut verdict);
-    }
-    verdict
-}
-
-/// The total size of a pool's replicas when fully written.
-fn placed_in(view: &ClusterView, pool: &Pool) -> u64 {
-    let mirrors = view.volumes.iter().flat_map(|volume| &volume.mirrors);
-    let here = |mirror: &&MirrorInfo| mirror.replicas.iter().any(|r| r.node == pool.node && r.pool == pool.name);
-    mirrors.filter(here).map(|mirror| mirror.size).sum()
-}
-
-fn judge_volume(status: &ClusterStatus, volume: &VolumeInfo, verdict: &mut Verdict) {
-    let name = &volume.name;
-    if volume.state == VolumeState::Deleting {
-        return;
-    }
-    for replica in volume.mirrors.iter().flat_map(|mirror| &mirror.replicas) {
-        if let Some(failure) = &replica.failure {
-            let node = self::name(&status.view, replica.node);
-            verdict.note(
-                Health::Degraded,
-                format!("volume {name}: {node} cannot create replica {}: {failure}", replica.id),
-            );
-        }
-    }
-    match owner(status, volume) {
-        Owner::None => {
-            if let (Some(gateway), VolumeState::Ready) = (&volume.export, volume.state) {
-                verdict.note(Health::Waiting, format!("volume {name} is waiting for {gateway} to open it"));
-            } else if volume.session.state != SessionState::Never {
-                let why = "not open, so a lost replica would not be resynchronised";
-                verdict.note(Health::Healthy, format!("volume {name} is {why}"));
-            }
-        }
-        // A stale answer never has a report, and the missing quorum is already noted.
-        Owner::Silent(_) if status.stale => {}
-        Owner::Silent(_) => {
-            let gateway = volume.session.owner().unwrap_or_default();
-            verdict.note(Health::Waiting, format!("volume {name} is waiting: its owner {gateway} is silent"));
-        }
-        Owner::Heard(session) => {
-            for (index, mirror) in session.report.mirrors.iter().enumerate() {
-                if let Some(waiting) = &mirror.waiting {
-                    verdict.note(Health::Waiting, format!("volume {name}: mirror {index} is waiting: {waiting}"));
-                }
-            }
-        }
-    }
-    let session = last_report(status, volume);
-    let standings: Vec<Standing<'_>> = volume
-        .mirrors
-        .iter()
-        .flat_map(|mirror| mirror.replicas.iter().map(move |replica| standing(mirror, replica, session)))
-        .collect();
-    for (words, is) in [
-        ("resynchronising", (|s| matches!(s, Standing::Joining(_))) as fn(&Standing<'_>) -> bool),
-        ("missing", |s| matches!(s, Standing::Missing(_))),
-        ("refused", |s| matches!(s, Standing::Refused(_))),
-        ("not in sync", |s| matches!(s, Standing::NotInSync)),
-    ] {
-        let n = standings.iter().filter(|standing| is(standing)).count();
-        if n > 0 {
-            verdict.note(Health::Degraded, format!("volume {name}: {n} of {} replicas {words}", standings.len()));
-        }
+        let name = &gateway.name;
+        let next = format!("{}, or `cluster remove-gateway {name}`", advice::start_gateway(name));
+        let finding = report.problem(Health::Degraded, format!("{name} is silent: it is stopped or cut off"), next);
+        finding.like("gateways", "silent").provisional_if(awaits_gateways(status));
     }
 }
 
@@ -182,51 +144,6 @@ pub(crate) fn last_report<'a>(status: &'a ClusterStatus, volume: &VolumeInfo) ->
     match owner(status, volume) {
         Owner::Heard(session) | Owner::Silent(Some(session)) => Some(session),
         _ => None,
-    }
-}
-
-/// A replica's state, combined from raft and the owner's report. The owner learns first that a replica is failing, and
-/// raft that it left the in-sync set, so the worse of the two applies.
-pub(super) enum Standing<'a> {
-    Failed(&'a str),
-    Creating,
-    /// Created, but no in-sync set is committed yet.
-    Ready,
-    /// In the committed set. `true` if the owner's report confirms it.
-    InSync(bool),
-    /// Not in the committed set, and the owner has reported no reason.
-    NotInSync,
-    Joining(&'a ReplicaReport),
-    Missing(&'a ReplicaReport),
-    Refused(&'a ReplicaReport),
-}
-
-pub(super) fn standing<'a>(
-    mirror: &'a MirrorInfo,
-    replica: &'a ReplicaInfo,
-    session: Option<&'a SessionStatus>,
-) -> Standing<'a> {
-    if let Some(failure) = &replica.failure {
-        return Standing::Failed(failure);
-    }
-    if !replica.ready {
-        return Standing::Creating;
-    }
-    let reports = session.into_iter().flat_map(|session| &session.report.mirrors);
-    let report = reports
-        .filter(|known| known.mirror == mirror.id)
-        .flat_map(|known| &known.replicas)
-        .find(|known| known.replica == replica.id);
-    match report.map(|report| (report.condition, report)) {
-        Some((ReplicaCondition::Joining, report)) => return Standing::Joining(report),
-        Some((ReplicaCondition::Missing, report)) => return Standing::Missing(report),
-        Some((ReplicaCondition::Refused, report)) => return Standing::Refused(report),
-        Some((ReplicaCondition::InSync, _)) | None => {}
-    }
-    match mirror.in_sync.version.0 {
-        0 => Standing::Ready,
-        _ if mirror.in_sync.members.contains(&replica.id) => Standing::InSync(report.is_some()),
-        _ => Standing::NotInSync,
     }
 }
 

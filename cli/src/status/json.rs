@@ -3,7 +3,7 @@
 use proto::cluster::*;
 use serde_json::{Value, json};
 
-use super::health::{Owner, heard, judge, owner};
+use super::health::{Owner, examine, heard, owner};
 use super::name;
 use crate::versions;
 
@@ -26,7 +26,7 @@ pub fn volume_json(status: &ClusterStatus, volume: &VolumeInfo) -> Value {
 
 /// The whole status as JSON.
 pub fn as_json(status: &ClusterStatus) -> Value {
-    let verdict = judge(status);
+    let report = examine(status);
     let view = &status.view;
     let members: Vec<Value> = view
         .members
@@ -55,8 +55,8 @@ pub fn as_json(status: &ClusterStatus) -> Value {
         })
         .collect();
     let mut value = json!({
-        "health": verdict.health.to_string(),
-        "why": verdict.why,
+        "health": report.health().to_string(),
+        "why": report.findings.iter().map(ToString::to_string).collect::<Vec<_>>(),
         "stale": status.stale,
         "cluster": view.id,
         "name": view.name,
@@ -73,5 +73,6 @@ pub fn as_json(status: &ClusterStatus) -> Value {
         "volumes": view.volumes.iter().map(|volume| volume_json(status, volume)).collect::<Vec<_>>(),
     });
     versions::add_cluster_json(&mut value, status);
+    value.as_object_mut().expect("built above").extend(report.keys);
     value
 }

@@ -1,16 +1,29 @@
-//! Interprets and renders a status answer, without I/O. `health` and [`pools`] judge it; `text` and `json` render it.
+//! Interprets and renders a status answer, without I/O.
+//!
+//! `health` runs the parts that judge the answer, and each adds its findings to a `report`. `summary`, `text` and `json`
+//! render the result.
 
+mod advice;
+mod healing;
 mod health;
 mod json;
 mod lookup;
+mod membership;
 pub mod pools;
+mod replicas;
+mod report;
+mod security;
+mod summary;
 mod text;
+mod volumes;
 
 pub(crate) use health::last_report;
-pub use health::{Health, Owner, SILENT_AFTER_MS, Verdict, judge, owner};
+pub use health::{Health, Owner, SILENT_AFTER_MS, Verdict, is_provisional, judge, owner};
 pub use json::{as_json, volume_json};
 pub use lookup::{allotted, member_state, name, place, place_of};
+pub use summary::summary;
 pub use text::{gateway_table, member_table, mirror_table, owner_words, text};
+pub use volumes::is_serving;
 
 // These paths are part of the released API.
 #[doc(hidden)]

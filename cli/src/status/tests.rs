@@ -6,7 +6,7 @@ use proto::level::{FeatureLevel, Software};
 use serde_json::Value;
 use uuid::Uuid;
 
-fn status() -> ClusterStatus {
+pub(super) fn status() -> ClusterStatus {
     let replica = |n: u128, node| ReplicaInfo {
         id: ReplicaId(Uuid::from_u128(n)),
         node: NodeId(node),
@@ -101,12 +101,141 @@ fn status() -> ClusterStatus {
                     waiting: None,
                     in_flight: 0,
                     dirty_regions: 2,
+                    io: MirrorIo::default(),
                 }],
+                ..SessionReport::default()
             },
         }],
         answered_by: NodeId(1),
         now_unix_ms: 100_000,
     }
+}
+
+/// Asserts the health, that the findings contain `words`, and that each names a command.
+#[track_caller]
+pub(super) fn finds(status: &ClusterStatus, health: Health, words: &[&str]) {
+    let verdict = judge(status);
+    assert_eq!(verdict.health, health, "{verdict:?}");
+    assert!(words.iter().all(|word| verdict.why.iter().any(|why| why.contains(word))), "{words:?} in {verdict:?}");
+    assert!(verdict.why.iter().all(|why| why.contains("; next: ") && why.contains('`')), "{verdict:?}");
+}
+
+fn lose_replica(status: &mut ClusterStatus, index: usize, reason: &str) {
+    for session in &mut status.sessions {
+        let replica = &mut session.report.mirrors[0].replicas[index];
+        (replica.condition, replica.reason) = (ReplicaCondition::Missing, reason.into());
+    }
+}
+
+/// 64 nodes, 8 gateways and 200 volumes.
+fn large() -> ClusterStatus {
+    let mut status = status();
+    for id in 4..=64 {
+        let member = Member { id: NodeId(id), name: format!("node-{id}"), ..status.view.members[0].clone() };
+        status.view.members.push(member);
+        status.members.push(MemberStatus { id: NodeId(id), ..status.members[0].clone() });
+    }
+    for name in (2..=8).map(|number| format!("gateway-{number}")) {
+        status.view.gateways.push(GatewayInfo { name: name.clone(), ..status.view.gateways[0].clone() });
+        status.gateways.push(GatewayStatus { name, ..status.gateways[0].clone() });
+    }
+    for number in 2..=200 {
+        let id = VolumeId(Uuid::from_u128(100 + number));
+        status.view.volumes.push(VolumeInfo { id, name: format!("v{number}"), ..status.view.volumes[0].clone() });
+        status.sessions.push(SessionStatus { volume: id, ..status.sessions[0].clone() });
+    }
+    status
+}
+
+#[test]
+fn the_default_view_fits_a_screen_and_expands_only_what_is_unhealthy() {
+    let fitting = |status: &ClusterStatus, words: &[&str]| {
+        let shown = summary(status);
+        assert!(shown.lines().count() <= summary::MAX_LINES, "{shown}");
+        assert!(words.iter().all(|word| shown.contains(word)), "{words:?} in {shown}");
+        shown
+    };
+    fitting(&status(), &["node-3", "gateway-1", "volume tank"]);
+    let mut status = large();
+    assert!(!fitting(&status, &["nodes: 64 up", "volumes: 200 healthy"]).contains("v77"));
+    status.view.volumes[76].mirrors[0].in_sync.members.pop();
+    assert!(!fitting(&status, &["199 healthy, 1 unhealthy", "volume v77: 1 GiB", "node-3/pool-1"]).contains("v78"));
+    status.members[1].up = false;
+    lose_replica(&mut status, 1, "connection lost");
+    fitting(&status, &["node-2 has been down", "node-2 is down (and 199 more volumes)", "63 up, 1 down"]);
+    status.members[1..].iter_mut().for_each(|member| member.up = false);
+    status.gateways.iter_mut().for_each(|gateway| gateway.heard_unix_ms = None);
+    for (number, session) in status.sessions.iter_mut().enumerate() {
+        session.report.warnings.push(format!("warning {number}"));
+    }
+    fitting(&status, &["(and 62 more members)", "more findings are not shown"]);
+    assert!(text(&status).contains("warning 199") && text(&status).contains("volume v200: 1 GiB"));
+}
+
+#[test]
+fn health_follows_whether_requests_complete() {
+    let with = |oldest_ms, stalled_ms| {
+        let mut status = status();
+        let slowest = Some(ReplicaId(Uuid::from_u128(3)));
+        status.sessions[0].report.mirrors[0].io = MirrorIo { oldest_ms, stalled_ms, slowest };
+        status
+    };
+    finds(&with(1_600, 1_600), Health::Healthy, &[]);
+    finds(&with(9_000, 20), Health::Degraded, &["is slow, with a request open for 9 s: node-3/pool-1"]);
+    finds(&with(9_000, 7_000), Health::Waiting, &["has completed no request for 7 s: node-3/pool-1"]);
+    let mut blocked = status();
+    blocked.sessions[0].report.blocked = Some("its lease has expired".into());
+    finds(&blocked, Health::Waiting, &["volume tank is waiting: its lease has expired"]);
+}
+
+#[test]
+fn a_cluster_without_a_gateway_is_not_healthy() {
+    let mut status = status();
+    (status.view.gateways, status.gateways, status.view.volumes) = Default::default();
+    finds(&status, Health::Degraded, &["no gateway"]);
+}
+
+#[test]
+fn a_missing_replica_is_explained_by_its_network_or_its_pool() {
+    let mut status = status();
+    lose_replica(&mut status, 2, "connection lost");
+    finds(&status, Health::Degraded, &["gateway-1 has no connection to node-3 at 127.0.0.1:2"]);
+    lose_replica(&mut status, 2, "refused a copy");
+    finds(&status, Health::Degraded, &["node-3: refused a copy"]);
+    let detail = Some(PoolDetail { problems: vec!["is full; next: run `df`".into()], ..PoolDetail::default() });
+    let (name, kind, path) = ("pool-1".into(), "file".into(), "/srv".into());
+    status.view.pools.push(Pool { node: NodeId(3), name, kind, path, capacity: 9, free: 0, detail });
+    finds(&status, Health::Degraded, &["1 of 3 replicas missing: pool pool-1 of node-3: is full; next: repair"]);
+    assert!(!text(&status).contains("refused a copy"));
+}
+
+#[test]
+fn a_gateways_warning_stays_on_one_line() {
+    let mut status = status();
+    status.sessions[0].report.warnings.push("two hosts are named a\n\x1b[2Jb".into());
+    finds(&status, Health::Degraded, &["volume tank: two hosts are named a??[2Jb; next: read"]);
+}
+
+#[test]
+fn findings_are_provisional_only_until_a_new_leader_should_have_heard_everything() {
+    let mut status = status();
+    status.sessions.clear();
+    status.gateways[0].heard_unix_ms = None;
+    (status.members[1].up, status.members[1].since_unix_ms) = (false, Some(10));
+    finds(&status, Health::Waiting, &["node-2 has been down for at least 10 s", "its owner gateway-1 is silent"]);
+    assert!(!is_provisional(&status));
+    status.leader_since_unix_ms = Some(99_900);
+    assert!(is_provisional(&status));
+}
+
+#[test]
+fn a_new_volume_is_healthy_while_it_opens_but_not_if_it_never_does() {
+    let mut status = status();
+    status.sessions.clear();
+    status.view.volumes[0].session = VolumeSession { epoch: Epoch(0), state: SessionState::Never, settled: true };
+    finds(&status, Health::Waiting, &["gateway-1 has not opened it"]);
+    status.view.volumes[0].created_unix_ms = 99_000;
+    finds(&status, Health::Healthy, &[]);
 }
 
 #[test]
@@ -122,7 +251,7 @@ fn pool_problems_degrade_health_and_notes_do_not() {
         let (name, kind, path) = ("disk".into(), "lvm".into(), "vg".into());
         status.view.pools.push(Pool { node: NodeId(1), name, kind, path, capacity: 0, free: 0, detail });
         let Verdict { health, why } = judge(&status);
-        format!("{health} {}", why.join("; "))
+        format!("{health} {}", why[0].trim_end_matches("; next: read `journalctl -u md99-node` on node-1"))
     };
     let noted = PoolDetail { notes: vec!["kept".into()], ..PoolDetail::default() };
     assert_eq!(verdict(FeatureLevel::LVM_POOLS, Some(noted)), "HEALTHY pool disk of node-1: kept");
@@ -160,6 +289,7 @@ fn the_worst_finding_decides_health_and_all_are_listed() {
     let mut degraded = status();
     degraded.members[1].up = false;
     degraded.members[1].since_unix_ms = Some(88_000);
+    degraded.leader_since_unix_ms = Some(50_000);
     let replica = &mut degraded.sessions[0].report.mirrors[0].replicas[1];
     replica.condition = ReplicaCondition::Missing;
     replica.since_unix_ms = 88_000;
@@ -167,7 +297,7 @@ fn the_worst_finding_decides_health_and_all_are_listed() {
     assert_eq!(judge(&degraded).health, Health::Degraded);
     let shown = text(&degraded);
     assert!(shown.contains("node-2 has been down for 12 s"), "{shown}");
-    assert!(shown.contains("missing for 12 s (connection lost)"), "{shown}");
+    assert!(shown.contains("missing for 12 s (node-2 is down)"), "{shown}");
 
     let mut waiting = degraded.clone();
     waiting.sessions[0].report.mirrors[0].waiting = Some("no replica can be reached".into());
@@ -184,9 +314,9 @@ fn the_worst_finding_decides_health_and_all_are_listed() {
 fn a_replica_that_left_the_set_is_not_called_in_sync_by_an_older_report() {
     let mut left = status();
     left.view.volumes[0].mirrors[0].in_sync.members.pop();
-    assert_eq!(judge(&left).why, ["volume tank: 1 of 3 replicas not in sync"]);
+    finds(&left, Health::Degraded, &["volume tank: 1 of 3 replicas not in sync"]);
     left.sessions[0].report.mirrors.clear();
-    assert_eq!(judge(&left).health, Health::Degraded, "before the first report too");
+    assert!(text(&left).contains("1 of 3 replicas not in sync"), "before the first report too");
 }
 
 #[test]

@@ -4,15 +4,22 @@ use std::time::Duration;
 
 use proto::cluster::*;
 
-use super::health::{Owner, Standing, heard, judge, last_report, owner, standing};
+use super::health::{Owner, examine, heard, last_report, owner};
+use super::replicas::{Standing, cause, standing};
+use super::report::Report;
 use super::{allotted, member_state, name, place};
 use crate::{render, size, versions};
 
 /// Describes a replica's state.
-fn standing_words(now_unix_ms: u64, standing: &Standing<'_>) -> String {
+pub(super) fn standing_words(
+    status: &ClusterStatus,
+    volume: &VolumeInfo,
+    replica: &ReplicaInfo,
+    standing: &Standing<'_>,
+) -> String {
     let since = |word: &str, report: &ReplicaReport| {
-        let reason = if report.reason.is_empty() { String::new() } else { format!(" ({})", report.reason) };
-        format!("{word} for {}{reason}", render::ago(now_unix_ms, report.since_unix_ms))
+        let (cause, _) = cause(status, volume, replica, standing);
+        format!("{word} for {} ({cause})", render::ago(status.now_unix_ms, report.since_unix_ms))
     };
     match standing {
         Standing::Failed(failure) => format!("cannot be created: {failure}"),
@@ -45,6 +52,7 @@ pub fn mirror_table(status: &ClusterStatus, volume: &VolumeInfo) -> String {
         let report = session.and_then(|session| session.report.mirrors.iter().find(|known| known.mirror == mirror.id));
         let serves = match report {
             Some(MirrorReport { waiting: Some(waiting), .. }) => format!("waiting: {waiting}"),
+            Some(report) if report.io.is_stalled() => "stalled".into(),
             Some(_) => "serving".into(),
             None => "-".into(),
         };
@@ -56,7 +64,7 @@ pub fn mirror_table(status: &ClusterStatus, volume: &VolumeInfo) -> String {
                 first(serves.clone()),
                 first(dirty.clone()),
                 place(&status.view, replica),
-                standing_words(status.now_unix_ms, &standing(mirror, replica, session)),
+                standing_words(status, volume, replica, &standing(mirror, replica, session)),
             ]
         })
     });
@@ -81,12 +89,11 @@ pub fn owner_words(status: &ClusterStatus, volume: &VolumeInfo) -> String {
     }
 }
 
-/// The whole status as text.
-pub fn text(status: &ClusterStatus) -> String {
-    let verdict = judge(status);
+/// The lines that begin every view: the health, at most `findings` findings, the leader and the versions.
+pub(super) fn header(status: &ClusterStatus, report: &Report, findings: usize) -> Vec<String> {
     let view = &status.view;
-    let mut out = vec![format!("{}  cluster {} ({})", verdict.health, view.name, view.id)];
-    out.extend(verdict.why.iter().map(|why| format!("  - {why}")));
+    let mut out = vec![format!("{}  cluster {} ({})", report.health(), view.name, view.id)];
+    out.extend(report.digest(findings).iter().map(|why| format!("  - {why}")));
     let leads = match (status.stale, status.leader) {
         (false, Some(leader)) => match status.leader_since_unix_ms {
             Some(since) => {
@@ -98,32 +105,33 @@ pub fn text(status: &ClusterStatus) -> String {
     };
     out.push(format!("{leads}, term {}, revision {}", status.term, view.revision));
     out.extend(versions::lines(status));
-    out.push(String::new());
-    out.push(member_table(status, |_| true));
+    out.extend(report.lines.iter().cloned());
+    out
+}
+
+/// A volume's size, state, export and session.
+pub(super) fn volume_line(status: &ClusterStatus, volume: &VolumeInfo) -> String {
+    let export = volume.export.as_deref().map_or("not exported".into(), |gateway| format!("exported by {gateway}"));
+    let recovery = if volume.recover_unix_ms.is_some() { "; a forced recovery is pending" } else { "" };
+    let (size, owner) = (size::show(volume.size), owner_words(status, volume));
+    format!("volume {}: {size}, {}, {export}, {owner}{recovery}", volume.name, volume.state)
+}
+
+/// The whole status as text.
+pub fn text(status: &ClusterStatus) -> String {
+    let (view, report) = (&status.view, examine(status));
+    let mut sections = vec![header(status, &report, usize::MAX).join("\n"), member_table(status, |_| true)];
     if !view.gateways.is_empty() {
-        out.push(String::new());
-        out.push(gateway_table(status));
+        sections.push(gateway_table(status));
     }
+    sections.extend(report.details);
     for volume in &view.volumes {
-        let export = volume.export.as_deref().map_or("not exported".into(), |gateway| format!("exported by {gateway}"));
-        out.push(String::new());
-        out.push(format!(
-            "volume {}: {}, {}, {}, {}",
-            volume.name,
-            size::show(volume.size),
-            volume.state,
-            export,
-            owner_words(status, volume)
-        ));
-        if volume.recover_unix_ms.is_some() {
-            out.push("  a forced recovery is pending".into());
-        }
-        out.push(mirror_table(status, volume));
+        sections.push(format!("{}\n{}", volume_line(status, volume), mirror_table(status, volume)));
     }
     if view.volumes.is_empty() {
-        out.push("\nno volumes".into());
+        sections.push("no volumes".into());
     }
-    out.join("\n")
+    sections.join("\n\n")
 }
 
 /// The table of members, with the totals of their pools.
@@ -151,7 +159,16 @@ pub fn member_table(status: &ClusterStatus, wanted: impl Fn(&Member) -> bool) ->
 
 /// The table of gateways and their exports.
 pub fn gateway_table(status: &ClusterStatus) -> String {
-    let rows = status.view.gateways.iter().map(|gateway| {
+    short_gateway_table(status, |_| true, usize::MAX)
+}
+
+/// The table of the `wanted` gateways. It counts a gateway's exports if there are more than `max_names`.
+pub(super) fn short_gateway_table(
+    status: &ClusterStatus,
+    wanted: impl Fn(&GatewayInfo) -> bool,
+    max_names: usize,
+) -> String {
+    let rows = status.view.gateways.iter().filter(|gateway| wanted(gateway)).map(|gateway| {
         let known =
             status.gateways.iter().find(|known| known.name == gateway.name).and_then(|known| known.heard_unix_ms);
         let state = match (status.stale, heard(status, known)) {
@@ -168,7 +185,11 @@ pub fn gateway_table(status: &ClusterStatus) -> String {
             since,
             gateway.control_addr.clone(),
             gateway.portal.clone(),
-            if exports.is_empty() { "-".into() } else { exports.join(", ") },
+            match exports.len() {
+                0 => "-".into(),
+                count if count > max_names => format!("{count} volumes"),
+                _ => exports.join(", "),
+            },
         ]
     });
     render::table(["GATEWAY", "STATE", "HEARD", "CONTROL", "PORTAL", "VOLUMES"], rows)

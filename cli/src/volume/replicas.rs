@@ -133,9 +133,15 @@ pub(crate) async fn wait_freed(cluster: &Cluster, deleted: VolumeId) -> Outcome 
         let status = cluster.status(false).await?;
         let Some(left) = status.view.volume(deleted) else { return Ok(()) };
         let waiting: Vec<&ReplicaInfo> = left.mirrors.iter().flat_map(|mirror| &mirror.replicas).collect();
-        if only_down_nodes_remain(&status, &waiting, &mut only_down_since) || timer.has_expired(&status.view, &waiting)
-        {
+        if only_down_nodes_remain(&status, &waiting, &mut only_down_since) {
             return Ok(());
+        }
+        if timer.has_expired(&status.view, &waiting) {
+            let is_up = |replica: &&ReplicaInfo| status::member_state(&status, replica.node).0 != "down";
+            let Some(stuck) = waiting.into_iter().find(is_up) else { return Ok(()) };
+            let (place, node) = (status::place(&status.view, stuck), status::name(&status.view, stuck.node));
+            return Err(Failure::new(format!("{place} has not deleted its replica"))
+                .next(format!("repair that pool as `cluster show-node {node}` says; the node keeps trying")));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

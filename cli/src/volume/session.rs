@@ -19,6 +19,8 @@ use crate::{gateway, render, status};
 
 /// Timeout for a gateway to open or close a volume, which may include waiting for a lease to expire.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(40);
+/// How long an exported volume's mirrors may take to accept I/O: a little more than an older owner's lease.
+const OPENING_TIMEOUT: Duration = Duration::from_millis(proto::limits::LEASE_MS + 2_000);
 /// Timeout for the trial login.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// From another host, a loopback portal may reach a different target. After this long, the owner's report is trusted.
@@ -26,19 +28,35 @@ const LOOPBACK_TIMEOUT: Duration = Duration::from_secs(3);
 /// An owner that stays silent for this long counts as gone.
 const GONE_AFTER: Duration = Duration::from_secs(8);
 
-/// Waits until this gateway serves the volume to initiators.
+/// Waits until this gateway serves the volume to initiators. If replicas then still block its I/O, that is a warning.
 pub(crate) async fn wait_served(cluster: &Cluster, name: &str, gateway: &str) -> Outcome {
     let started = Instant::now();
+    let (mut heard, mut offered) = (started, None);
     let mut progress = render::Progress::new(format!("volume {name}:"));
     loop {
+        let waited = started.elapsed();
         let status = cluster.status(false).await?;
         let volume = find(&status, name)?;
         let owner = volume.session.owner();
-        if owner == Some(gateway) && is_offered(&status, volume, started.elapsed()).await {
-            return Ok(());
+        if owner == Some(gateway) && is_offered(&status, volume, waited).await {
+            if status::is_serving(&status, volume) {
+                return Ok(());
+            }
+            if offered.get_or_insert_with(Instant::now).elapsed() > OPENING_TIMEOUT {
+                progress.done();
+                render::aside(format!(
+                    "warning: volume {name} is exported, but its I/O waits; `cluster status` says why"
+                ));
+                return Ok(());
+            }
         }
-        if started.elapsed() > SESSION_TIMEOUT {
+        if gateway::is_up(&status, gateway) {
+            heard = Instant::now();
+        }
+        let is_gone = heard.elapsed() > GONE_AFTER;
+        if is_gone || waited > SESSION_TIMEOUT {
             let why = match owner {
+                _ if is_gone => "it is stopped or cut off".to_owned(),
                 Some(other) if other != gateway => format!("{other} has it open"),
                 _ => status::owner_words(&status, volume),
             };
@@ -50,12 +68,15 @@ pub(crate) async fn wait_served(cluster: &Cluster, name: &str, gateway: &str) ->
     }
 }
 
-/// Whether a login to the volume succeeds. If the portal is unreachable from this host, trusts the owner's report.
+/// Whether a login to the volume succeeds. If the portal is unreachable from this host, trusts a report that the
+/// owner sent within the time `waited`. An older one may be the last of a gateway that has died since.
 async fn is_offered(status: &ClusterStatus, volume: &VolumeInfo, waited: Duration) -> bool {
     let Some(gateway) = volume.export.as_ref().and_then(|name| status.view.gateway(name)) else { return false };
     let portal = gateway.portal.to_socket_addrs().ok().and_then(|mut addrs| addrs.next());
-    let Some(portal) = portal else { return true };
-    let is_heard = matches!(status::owner(status, volume), Owner::Heard(_));
+    let is_heard = status.session(volume).is_some_and(|session| {
+        gateway::is_within(status, session.heard_unix_ms, waited.min(Duration::from_millis(status::SILENT_AFTER_MS)))
+    });
+    let Some(portal) = portal else { return is_heard };
     let initiator = "iqn.2026-11.io.md99:cluster".to_owned();
     let options = Options { initiator, login_timeout: LOGIN_TIMEOUT, ..Options::new(iqn(&volume.name)) };
     match Session::connect(portal, &options).await {

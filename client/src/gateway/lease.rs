@@ -5,23 +5,26 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use proto::cluster::{
-    MirrorReport, RenewalOutcome, RenewalResult, ReplicaCondition, ReplicaReport, SessionRenewal, SessionReport,
-};
+use proto::cluster::{RenewalOutcome, RenewalResult, SessionRenewal};
 use proto::id::{Epoch, VolumeId};
 use proto::limits::LEASE_RENEW_MS;
 use tokio::sync::{Notify, mpsc};
 
+use super::report::{Facts, Reporter};
 use super::{decide, unix_ms};
 use crate::clock::now_ms;
 use crate::control::ControlClient;
-use crate::mirror::{MirrorStatus, ReplicaStatus, Standing};
+use crate::mirror::MirrorStatus;
 use crate::volume::VolumeCommand;
 
 /// Deadline of one renewal. A lease outlasts several attempts.
 const RENEW_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Delay after a renewal that got no response.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// Delay after a renewal while the leader's report on a session is missing, or about to be outdated.
+const REPORT_DELAY: Duration = Duration::from_millis(50);
+/// A new session counts as about to serve for this long.
+const OPENING_MS: u64 = 1_000;
 
 /// The state that the renewal task shares with an open volume.
 #[derive(Clone)]
@@ -33,19 +36,30 @@ pub(crate) struct Lease {
     /// The mirrors' last published status. Each renewal reports it to the leader.
     pub status: Arc<Mutex<Vec<MirrorStatus>>>,
     pub commands: mpsc::UnboundedSender<VolumeCommand>,
+    /// Sentences for `status`, each as `CAUSE; next: STEP`. They degrade the cluster's health while they are reported.
+    pub warnings: Vec<String>,
+    opened_ms: u64,
 }
 
 impl Lease {
     pub(crate) fn new(volume: VolumeId, epoch: Epoch, commands: mpsc::UnboundedSender<VolumeCommand>) -> Self {
-        Self { volume, epoch, until: Arc::default(), status: Arc::default(), commands }
+        let (until, status, warnings) = Default::default();
+        Self { volume, epoch, until, status, commands, warnings, opened_ms: now_ms() }
     }
 
     pub(crate) fn status(&self) -> Vec<MirrorStatus> {
         self.status.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn renewal(&self) -> SessionRenewal {
-        SessionRenewal { volume: self.volume, epoch: self.epoch, report: Some(report(&self.status())) }
+    /// The session's part of a renewal, and whether the session is about to serve.
+    fn renewal(&self, reporter: &mut Reporter, now: u64) -> (SessionRenewal, bool) {
+        let (volume, epoch, mirrors) =
+            (self.volume, self.epoch, self.status.lock().unwrap_or_else(PoisonError::into_inner));
+        let facts =
+            Facts { mirrors: &mirrors, lease_until: self.until.load(Ordering::Acquire), warnings: &self.warnings };
+        let waits = mirrors.is_empty() || mirrors.iter().any(|mirror| mirror.waits.is_some());
+        let report = reporter.report((volume, epoch), now, &facts);
+        (SessionRenewal { volume, epoch, report }, waits && now < self.opened_ms + OPENING_MS)
     }
 
     /// Applies the result of a renewal sent at `sent_ms`. A late result for an earlier session is ignored (R3).
@@ -71,10 +85,12 @@ impl Lease {
 /// The request is also the gateway's heartbeat, so it is sent even if no session is open.
 pub(crate) async fn renew(control: &ControlClient, gateway: &str, leases: impl Fn() -> Vec<Lease>, renew_now: &Notify) {
     let mut last_error = String::new();
+    let mut reporter = Reporter::new(now_ms(), unix_ms());
     loop {
-        let renewals: Vec<_> = leases().iter().map(Lease::renewal).collect();
         // The lease counts from before the request is sent.
         let sent_ms = now_ms();
+        let (renewals, opening): (Vec<_>, Vec<_>) =
+            leases().iter().map(|lease| lease.renewal(&mut reporter, sent_ms)).unzip();
         let pause = match control.renew_leases(gateway, renewals, RENEW_TIMEOUT).await {
             Ok(answer) => {
                 last_error.clear();
@@ -84,9 +100,11 @@ pub(crate) async fn renew(control: &ControlClient, gateway: &str, leases: impl F
                         lease.apply(result, sent_ms);
                     }
                 }
-                Duration::from_millis(LEASE_RENEW_MS)
+                let is_urgent = reporter.on_renewed(false) || opening.contains(&true);
+                if is_urgent { REPORT_DELAY } else { Duration::from_millis(LEASE_RENEW_MS) }
             }
             Err(error) => {
+                reporter.on_renewed(false);
                 if last_error != error.to_string() {
                     tracing::warn!(%error, "leases not renewed");
                     last_error = error.to_string();
@@ -99,49 +117,6 @@ pub(crate) async fn renew(control: &ControlClient, gateway: &str, leases: impl F
             () = renew_now.notified() => {}
         }
     }
-}
-
-fn report(mirrors: &[MirrorStatus]) -> SessionReport {
-    let (now, unix) = (now_ms(), unix_ms());
-    let mirrors = mirrors.iter().map(|mirror| MirrorReport {
-        mirror: mirror.mirror,
-        replicas: mirror.replicas.iter().map(|r| replica_report(r, now, unix)).collect(),
-        waiting: mirror.waits.clone(),
-        in_flight: mirror.in_flight as u64,
-        dirty_regions: mirror.dirty_regions as u64,
-    });
-    SessionReport { mirrors: mirrors.collect() }
-}
-
-fn replica_report(replica: &ReplicaStatus, now: u64, unix: u64) -> ReplicaReport {
-    let mut report = ReplicaReport {
-        replica: replica.replica,
-        condition: ReplicaCondition::InSync,
-        since_unix_ms: unix.saturating_sub(now.saturating_sub(replica.since)),
-        regions_todo: 0,
-        regions_total: 0,
-        bytes_copied: 0,
-        bytes_per_second: 0,
-        eta_ms: None,
-        reason: String::new(),
-    };
-    match &replica.standing {
-        Standing::InSync => {}
-        Standing::Leaving(reason) | Standing::Missing(reason) => {
-            report.condition = ReplicaCondition::Missing;
-            report.reason = reason.to_string();
-        }
-        Standing::Joining { todo, total, copied_bytes, started } => {
-            report.condition = ReplicaCondition::Joining;
-            (report.regions_todo, report.regions_total) = (*todo as u64, *total as u64);
-            report.bytes_copied = *copied_bytes;
-            let elapsed = now.saturating_sub(*started).max(1);
-            report.bytes_per_second = copied_bytes * 1_000 / elapsed;
-            let done = (total - todo) as u64;
-            report.eta_ms = (done > 0).then(|| elapsed * *todo as u64 / done);
-        }
-    }
-    report
 }
 
 #[cfg(test)]

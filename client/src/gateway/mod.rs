@@ -6,6 +6,7 @@
 //! - `owner`: the successive sessions of one volume: open, serve, close;
 //! - [`session`]: the control-plane steps of a session, shared with the client library;
 //! - `lease`: renews the leases of all sessions in one request (R3);
+//! - `report`: what those requests tell the leader about each volume;
 //! - `threads`: the threads that run volumes, their links and their iSCSI connections;
 //! - `service`: the gRPC service for the command line.
 
@@ -13,6 +14,7 @@ mod config;
 pub mod decide;
 pub(crate) mod lease;
 mod owner;
+mod report;
 mod service;
 pub mod session;
 mod threads;

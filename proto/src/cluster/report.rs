@@ -8,6 +8,11 @@ use super::{ClusterView, VolumeInfo};
 use crate::id::{Epoch, MirrorId, NodeId, ReplicaId, VolumeId};
 use crate::level::Software;
 
+/// A request that is open for this long is slow. A failover takes less than half of it.
+pub const SLOW_REQUEST_MS: u64 = 4_000;
+/// Further warnings about one volume are dropped.
+pub const MAX_WARNINGS: usize = 8;
+
 /// A replica's state, as the session's owner reports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -69,6 +74,31 @@ pub struct MirrorReport {
     pub in_flight: u64,
     /// Regions that are dirty.
     pub dirty_regions: u64,
+    /// Whether its requests complete.
+    #[serde(default)]
+    pub io: MirrorIo,
+}
+
+/// The progress of a mirror's requests. It is all zero while none is open.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MirrorIo {
+    /// The age of the oldest open request.
+    pub oldest_ms: u64,
+    /// How long no request has completed while that one was open.
+    pub stalled_ms: u64,
+    /// The replica that has left a request unanswered the longest.
+    pub slowest: Option<ReplicaId>,
+}
+
+impl MirrorIo {
+    /// Whether a request has been open for [`SLOW_REQUEST_MS`].
+    pub fn is_slow(&self) -> bool {
+        self.oldest_ms >= SLOW_REQUEST_MS
+    }
+    /// Whether no other request has completed in that time either.
+    pub fn is_stalled(&self) -> bool {
+        self.stalled_ms >= SLOW_REQUEST_MS
+    }
 }
 
 /// An owner's report on its volume. Only the leader stores it, in memory.
@@ -76,6 +106,30 @@ pub struct MirrorReport {
 pub struct SessionReport {
     /// In stripe order.
     pub mirrors: Vec<MirrorReport>,
+    /// Why all of the volume's I/O waits, whatever the mirrors do.
+    #[serde(default)]
+    pub blocked: Option<String>,
+    /// Conditions that degrade the cluster's health, each as `CAUSE; next: STEP`. At most [`MAX_WARNINGS`].
+    #[serde(default)]
+    pub warnings: Vec<String>,
+    /// When the report was sent, on the clock of its other times; 0 if unknown.
+    #[serde(default)]
+    pub sent_unix_ms: u64,
+}
+
+impl SessionReport {
+    /// The report with its times on the clock of a host that received it at `received_unix_ms`.
+    #[must_use]
+    pub fn on_clock(mut self, received_unix_ms: u64) -> Self {
+        if self.sent_unix_ms != 0 {
+            for replica in self.mirrors.iter_mut().flat_map(|mirror| &mut mirror.replicas) {
+                let age = self.sent_unix_ms.saturating_sub(replica.since_unix_ms);
+                replica.since_unix_ms = received_unix_ms.saturating_sub(age);
+            }
+            self.sent_unix_ms = received_unix_ms;
+        }
+        self
+    }
 }
 
 /// A member as the leader sees it.

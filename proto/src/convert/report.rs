@@ -46,6 +46,11 @@ impl TryFrom<pb::MirrorReport> for MirrorReport {
             waiting: filled(text("waiting", pb.waiting)?),
             in_flight: pb.in_flight,
             dirty_regions: pb.dirty_regions,
+            io: MirrorIo {
+                oldest_ms: pb.oldest_ms,
+                stalled_ms: pb.stalled_ms,
+                slowest: Uuid::from_slice(&pb.slowest).ok().map(ReplicaId),
+            },
         })
     }
 }
@@ -57,6 +62,9 @@ impl From<MirrorReport> for pb::MirrorReport {
             waiting: m.waiting.unwrap_or_default(),
             in_flight: m.in_flight,
             dirty_regions: m.dirty_regions,
+            oldest_ms: m.io.oldest_ms,
+            stalled_ms: m.io.stalled_ms,
+            slowest: m.io.slowest.map(Into::into).unwrap_or_default(),
         }
     }
 }
@@ -64,12 +72,26 @@ impl From<MirrorReport> for pb::MirrorReport {
 impl TryFrom<pb::SessionReport> for SessionReport {
     type Error = BadMessage;
     fn try_from(pb: pb::SessionReport) -> Checked<Self> {
-        Ok(Self { mirrors: all(pb.mirrors)? })
+        let cut = |mut text: String| {
+            text.truncate(text.floor_char_boundary(MAX_TEXT));
+            text
+        };
+        Ok(Self {
+            mirrors: all(pb.mirrors)?,
+            blocked: filled(cut(pb.blocked)),
+            warnings: pb.warnings.into_iter().take(MAX_WARNINGS).map(cut).collect(),
+            sent_unix_ms: pb.sent_unix_ms,
+        })
     }
 }
 impl From<SessionReport> for pb::SessionReport {
     fn from(s: SessionReport) -> Self {
-        Self { mirrors: into_all(s.mirrors) }
+        Self {
+            mirrors: into_all(s.mirrors),
+            blocked: s.blocked.unwrap_or_default(),
+            warnings: s.warnings,
+            sent_unix_ms: s.sent_unix_ms,
+        }
     }
 }
 

@@ -489,7 +489,11 @@ pub fn command_seeds() -> Vec<Vec<u8>> {
             waiting: "for nothing".into(),
             in_flight: 1,
             dirty_regions: 2,
+            ..Default::default()
         }],
+        warnings: vec!["careful".into()],
+        sent_unix_ms: 7,
+        ..Default::default()
     };
     let renewal = pb::SessionRenewal { volume: volume(), epoch: 1, report: Some(report) };
     let renew = pb::RenewLeaseRequest { gateway: "a".into(), sessions: vec![renewal.clone(), renewal], software: None };

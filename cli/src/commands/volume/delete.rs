@@ -45,8 +45,8 @@ pub async fn delete(config: Option<&Path>, args: DeleteArgs) -> Outcome {
     }
     let attempt = format!("deleting volume {}", args.name);
     cluster.control.delete_volume(volume.id).await.map_err(|error| Failure::control(&attempt, &error))?;
-    // The deletion is committed even if this wait fails.
-    let _ = wait_freed(&cluster, volume.id).await;
-    eprintln!("volume {} is deleted; nodes that are down free its space when they return", args.name);
+    let unfreed = format!("volume {} is deleted, but its space is not free yet", args.name);
+    wait_freed(&cluster, volume.id).await.map_err(|failure| failure.while_doing(&unfreed))?;
+    render::aside(format!("volume {} is deleted; nodes that are down free its space when they return", args.name));
     Ok(())
 }

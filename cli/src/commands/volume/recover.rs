@@ -11,7 +11,7 @@ use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
 use crate::status::Owner;
 use crate::volume::{POLL_INTERVAL, find};
-use crate::{render, size, status};
+use crate::{gateway, render, size, status};
 
 /// Timeout for the owner to complete a forced recovery.
 const RECOVER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -32,7 +32,7 @@ pub struct RecoverArgs {
 /// Always without `--force`, after listing the data at risk. With it, if the owner does not complete the recovery.
 pub async fn recover(config: Option<&Path>, args: RecoverArgs) -> Outcome {
     let cluster = Cluster::find(config)?;
-    let before = cluster.status(false).await?;
+    let before = gateway::status_with_gateways(&cluster).await?;
     let volume = find(&before, &args.name)?;
     let losses = data_at_risk(&before, volume);
     if losses.is_empty() {

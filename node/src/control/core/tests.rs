@@ -617,9 +617,15 @@ fn retried_open_does_not_return_an_ended_session() {
 #[test]
 fn only_the_leader_keeps_reports_and_only_from_registered_gateways() {
     let mut rig = Rig::leader();
-    let mirror =
-        MirrorReport { mirror: MirrorId::default(), replicas: vec![], waiting: None, in_flight: 0, dirty_regions: 0 };
-    let report = SessionReport { mirrors: vec![mirror; MAX_REPORT_MIRRORS + 1] };
+    let mirror = MirrorReport {
+        mirror: MirrorId::default(),
+        replicas: vec![],
+        waiting: None,
+        in_flight: 0,
+        dirty_regions: 0,
+        io: MirrorIo::default(),
+    };
+    let report = SessionReport { mirrors: vec![mirror; MAX_REPORT_MIRRORS + 1], ..SessionReport::default() };
     let sessions = vec![SessionRenewal { volume: VOLUME, epoch: Epoch(1), report: Some(report) }];
     for gateway in ["a", "nobody"] {
         rig.ask(Request::Renew { gateway: gateway.into(), sessions: sessions.clone() });

@@ -1,0 +1,30 @@
+//! The next steps that several findings share.
+
+use proto::cluster::*;
+use proto::id::NodeId;
+
+use super::name;
+
+pub(super) fn start_member(view: &ClusterView, id: NodeId) -> String {
+    let command = match view.member(id).map(|member| member.role) {
+        Some(Role::Witness) => "systemctl start --all 'md99-witness@*'",
+        _ => "systemctl start md99-node",
+    };
+    format!("run `{command}` on {}, or check its network", name(view, id))
+}
+
+pub(super) fn node_log(view: &ClusterView, id: NodeId) -> String {
+    format!("read `journalctl -u md99-node` on {}", name(view, id))
+}
+
+pub(super) fn gateway_log(gateway: &str) -> String {
+    format!("read `journalctl -u md99-gateway` on {gateway}")
+}
+
+pub(super) fn start_gateway(gateway: &str) -> String {
+    format!("run `systemctl start md99-gateway` on {gateway}")
+}
+
+pub(super) fn check_disk(view: &ClusterView, id: NodeId) -> String {
+    format!("check the disks of {} with `dmesg` and `iostat -x 1`, and the network to it", name(view, id))
+}
