@@ -104,6 +104,12 @@ mutants! {
     LogNeverCut: "R11", "raft/core", "the raft log is never compacted";
     ActOnOldNews: "R12", "control/core", "a node creates replicas from its log before confirming that the log is current";
     SendBeforePersist: "raft", "raft/core", "votes and acknowledgements are sent before they are durable";
+    NoJointConsensus: "raft", "metadata/state/membership", "the voters change in one step";
+    IdReused: "raft", "metadata/state/membership", "a new member gets the id of a removed one";
+    RemovedWithReplicas: "raft", "metadata/state/membership", "a node is removed while it holds replicas";
+    RemovedHeard: "raft", "raft/core/members", "a member without a leader accepts messages from a removed member";
+    PromotedUnready: "raft", "control/core/members", "a learner gets a vote before it has caught up";
+    DeadVoterKept: "raft", "control/core/members", "a dead voter is never replaced";
     SnapshotForgets: "raft", "metadata/snapshot", "a state machine restored from a snapshot forgets which commands it has answered";
 }
 

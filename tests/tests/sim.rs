@@ -3,7 +3,7 @@
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use tests::sim::{Counters, Setup, run_seed};
+use tests::sim::{Counters, Setup, World, run_scenario, run_seed};
 
 /// Requests per seed.
 const OPS: u64 = 1000;
@@ -39,6 +39,20 @@ fn no_seed_loses_or_mixes_data() {
     assert!(total.faults.len() > 28, "faults of every class are injected: {total:?}");
     assert!(total.joins > 100 && total.power_ons > 20 && total.set_changes > 150, "{total:?}");
     assert!(total.terms > 100 && total.recreated > 5 && total.spoiled > 20, "{total:?}");
+}
+
+#[test]
+fn members_join_and_leave_under_faults() {
+    let total = run((1..=12).collect(), |seed| Setup::mixed(seed, OPS).with_changing_members());
+    assert!(total.voter_changes > 20 && total.removals > 5, "{total:?}");
+}
+
+#[test]
+fn a_voter_that_stays_dead_is_replaced() {
+    for seed in 1..=3 {
+        let ran = run_scenario(Setup::quiet(seed).with_changing_members(), World::lose_a_voter_for_good);
+        ran.unwrap_or_else(|failure| panic!("{failure}"));
+    }
 }
 
 #[test]

@@ -4,6 +4,8 @@
 //!
 //! Each request has a ticket and is answered exactly once, within [`REQUEST_MS`].
 
+mod members;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use proto::cluster::*;
@@ -14,6 +16,7 @@ use proto::mutant::{self, Mutant};
 use raft::prelude::Message;
 use uuid::Uuid;
 
+use self::members::is_reconfiguration;
 use super::lease::{BootMs, LeaseTable};
 use super::upgrade::{Versions, init_request};
 use crate::metadata::command::{LeaseVerdict, PlannedMirror, PlannedReplica};
@@ -188,6 +191,8 @@ pub struct ControlCore {
     proposed_level: Option<u64>,
     /// The feature level of the latest snapshot.
     snapshot_level: FeatureLevel,
+    /// Raft's configuration has changed since the latest snapshot. A new member can start only from one that lists it.
+    is_snapshot_outdated: bool,
     /// See [`Self::is_confirmed`]. Set once a command that this process requested has been applied locally.
     is_confirmed: bool,
     shown: (u64, Option<u64>, bool),
@@ -207,8 +212,9 @@ impl ControlCore {
             false => Metadata::decode(&snapshot.data)?,
         };
         assert!(machine.applied() == raft.applied(), "snapshot of {} at {}", machine.applied(), raft.applied());
-        Ok(Self {
+        let mut core = Self {
             id,
+            is_snapshot_outdated: false,
             versions: Versions::new(id, definition.id),
             proposed_level: None,
             snapshot_level: machine.feature_level(),
@@ -226,7 +232,9 @@ impl ControlCore {
             is_confirmed: false,
             shown: (0, None, false),
             confirmed: Vec::new(),
-        })
+        };
+        core.follow_roster()?;
+        Ok(core)
     }
 
     /// The locally applied metadata.
@@ -286,7 +294,7 @@ impl ControlCore {
             Input::Request(ticket, request) => self.request(now, ticket, request, out),
             Input::Unreachable(id) => self.raft.unreachable(id),
             Input::SnapshotSent(id, arrived) => self.raft.snapshot_sent(id, arrived),
-            Input::Software(id, software) => self.versions.member_reported(&self.definition, NodeId(id), software),
+            Input::Software(id, software) => self.versions.member_reported(&self.machine, NodeId(id), software),
         }
         self.drain_raft(now, out)
     }
@@ -311,25 +319,30 @@ impl ControlCore {
             self.answer(ticket, Err(Refusal::unavailable(why)), out);
         }
         self.retry_rounds(now);
+        self.propose_reconfiguration(now);
         self.propose_initial_level();
     }
 
     fn message(&mut self, now: Now, message: Message, out: &mut Vec<Output>) {
         use raft::eraftpb::MessageType::{MsgPropose, MsgSnapshot};
         let kind = message.get_msg_type();
+        let mut roster = None;
         let unreadable = match kind {
             // A proposal that this program could not read must not get into the log.
             MsgPropose => message
                 .entries
                 .iter()
-                .any(|entry| Proposal::decode(&entry.data).is_err())
+                .any(|entry| !Proposal::decode(&entry.data).is_ok_and(|sent| !is_reconfiguration(&sent.command)))
                 .then(|| "unreadable proposal".to_owned()),
             // raft-rs cannot undo an accepted snapshot, so check first that it holds the state at its index.
             MsgSnapshot => {
                 let snapshot = message.get_snapshot();
                 let index = snapshot.get_metadata().index;
                 match Metadata::decode(&snapshot.data) {
-                    Ok(machine) if machine.applied() == index => None,
+                    Ok(machine) if machine.applied() == index => {
+                        roster = machine.roster();
+                        None
+                    }
                     Ok(machine) => Some(format!("state of index {} in a snapshot of index {index}", machine.applied())),
                     Err(bad) => Some(bad.to_string()),
                 }
@@ -342,10 +355,11 @@ impl ControlCore {
         let from = message.from;
         let checked = match unreadable {
             Some(why) => Err(crate::raft::core::BadMessage { from, kind: format!("{kind:?}"), why }),
-            None => self.raft.message(message),
+            None => self.raft.message_with_roster(message, roster.as_ref()),
         };
         match checked {
             Err(bad) => out.push(Output::BadMessage(bad)),
+            Ok(()) if !self.raft.roster().members.contains(&from) => {}
             Ok(()) => {
                 let heard = self.heard.entry(from).or_insert(Heard { at: 0, up: false, since_unix_ms: None });
                 heard.at = now.boot_ms;
@@ -424,6 +438,9 @@ impl ControlCore {
             self.versions.check_raise(&self.machine, level, |id| self.is_up(id))?;
         }
         self.machine.admit(&command)?;
+        if is_reconfiguration(&command) {
+            return Err(Refusal::invalid("request", "only the leader changes the voters"));
+        }
         self.form_first();
         let proposal = Proposal { request, command };
         let bytes = proposal.encode().map_err(|bad| Refusal::invalid("request", bad))?;
@@ -581,7 +598,8 @@ impl ControlCore {
                 self.finish_round(now, number, index, out);
             }
             // A snapshot at the new level makes an older program stop at start-up, before it opens any replica.
-            if self.raft.wants_snapshot() || self.snapshot_level < self.machine.feature_level() {
+            let is_outdated = std::mem::take(&mut self.is_snapshot_outdated);
+            if self.raft.wants_snapshot() || is_outdated || self.snapshot_level < self.machine.feature_level() {
                 self.snapshot_level = self.machine.feature_level();
                 let mut compacted = Vec::new();
                 self.raft.compact(self.machine.encode(), &mut compacted);
@@ -665,7 +683,7 @@ impl ControlCore {
     fn restore(&mut self, bytes: &[u8]) -> Result<(), CoreError> {
         self.machine = Metadata::decode(bytes)?;
         self.snapshot_level = self.machine.feature_level();
-        Ok(())
+        self.follow_roster().map(drop)
     }
 
     fn apply(&mut self, now: Now, entry: Committed, out: &mut Vec<Output>) -> Result<(), CoreError> {
@@ -684,6 +702,7 @@ impl ControlCore {
             _ => (None, None),
         };
         let answer = self.machine.apply(index, term, proposal);
+        self.is_snapshot_outdated |= self.follow_roster()?;
         if let Some((volume, judged)) = opening {
             self.leases.opened(volume, request, judged);
         }

@@ -1,10 +1,9 @@
 //! Runs a member: locks its directory, listens, forms or rejoins its cluster, and serves until shutdown.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::future::Future;
 use std::net::{SocketAddr, TcpListener};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,7 +16,6 @@ use proto::pb::healing_server::HealingServer;
 use proto::pb::membership_server::MembershipServer;
 use proto::pb::raft_server::RaftServer;
 use proto::pb::security_server::SecurityServer;
-use rustix::fs::{FlockOperation, flock};
 use rustix::net::sockopt;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
@@ -30,6 +28,7 @@ use super::agent::{HostFuture, NodeAgent, ReplicaHost};
 use super::config::{ConfigError, NodeConfig, reached_at};
 use super::core::ControlCore;
 use super::driver::{self, ControlHandle, DriverError, Shown};
+use super::identity::{self, Identity, LOG_FILE, lock};
 use super::relay::{Relay, Way};
 use super::service::{InitRequest, Services};
 use crate::metadata::Command;
@@ -72,6 +71,16 @@ pub enum DaemonError {
     /// The directory's identity file is damaged or contradicts the configuration.
     #[error("{path}: {why}")]
     Identity { path: PathBuf, why: String },
+    /// The cluster has removed this member.
+    #[error(
+        "this member was removed from cluster {cluster} and cannot return: stop and disable its service; \
+         to use this host again, delete {dir} and run `cluster join`"
+    )]
+    Removed {
+        /// The cluster's name.
+        cluster: String,
+        dir: PathBuf,
+    },
     /// A listen address cannot be bound.
     #[error("{name} cannot listen on {addr}: {source}")]
     Listen {
@@ -166,26 +175,29 @@ async fn run_locked(
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), DaemonError> {
     let config = Arc::new(config);
-    let known = identity(&config)?;
+    let known = identity::load(&config)?;
     let (init, mut inits) = mpsc::channel(1);
     let services = Services::new(config.clone(), init);
     let (close, closed) = oneshot::channel();
     let mut server = Abort(serve(&config, listeners.control, services.clone(), closed)?);
     tokio::pin!(shutdown);
 
-    let (definition, tell) = match known {
-        Some(definition) => (definition, None),
+    let (identity, tell) = match known {
+        Some(identity) => (identity, None),
         None => {
             tracing::info!(member = %config.name, "waits for `cluster init`");
             tokio::select! {
                 () = &mut shutdown => return Ok(()),
                 ended = &mut server.0 => return served(ended),
-                (definition, tell) = first_definition(&config, &mut inits) => (definition, Some(tell)),
+                (definition, tell) = first_definition(&config, &mut inits) => {
+                    (Identity::fixed(config.id, definition), Some(tell))
+                }
             }
         }
     };
-    remember(&config, &definition)?;
-    let (handle, mut task) = start_core(&config, &definition)?;
+    identity.store(&config.dir)?;
+    let definition = identity.definition.clone();
+    let (handle, mut task) = start_core(&config, &identity)?;
     services.formed(definition.id, handle.clone());
     if let Some(tell) = tell {
         let _ = tell.send(Ok(()));
@@ -209,6 +221,7 @@ async fn run_locked(
     };
     tokio::pin!(work);
     let mut is_working = true;
+    let (mut shown, mut is_fixed) = (handle.shown(), !identity.voters_from_log);
     loop {
         tokio::select! {
             () = &mut shutdown => break,
@@ -218,7 +231,14 @@ async fn run_locked(
                 is_working = false;
             }
             ended = &mut server.0 => return served(ended),
-            ended = &mut task => return Ok(joined(ended)?),
+            ended = &mut task => return stopped(&config, identity, joined(ended)),
+            // If this member loses its log from now on, it must not assume the voters of its definition.
+            true = async { shown.wait_for(|shown| shown.view.membership.is_dynamic()).await.is_ok() }, if is_fixed => {
+                is_fixed = false;
+                if let Err(error) = (Identity { voters_from_log: true, ..identity.clone() }).store(&config.dir) {
+                    tracing::warn!(%error, "cannot record that the voters have changed");
+                }
+            }
             // A repeated `init` that arrived before this member was marked as formed.
             Some((other, tell)) = inits.recv() => {
                 let same = other.id == definition.id;
@@ -237,6 +257,16 @@ async fn run_locked(
     let _ = close.send(());
     let _ = tokio::time::timeout(Duration::from_millis(500), &mut server.0).await;
     Ok(())
+}
+
+/// Handles the driver's end. A removal is recorded, so that the next start fails before it opens a pool.
+fn stopped(config: &NodeConfig, identity: Identity, ended: Result<(), DriverError>) -> Result<(), DaemonError> {
+    let Err(DriverError::Removed) = ended else { return Ok(ended?) };
+    let cluster = identity.definition.name.clone();
+    if let Err(error) = (Identity { removed: true, ..identity }).store(&config.dir) {
+        tracing::warn!(%error, "cannot record the removal");
+    }
+    Err(DaemonError::Removed { cluster, dir: config.dir.clone() })
 }
 
 async fn serve_replicas(
@@ -342,12 +372,15 @@ async fn first_definition(
 
 fn start_core(
     config: &NodeConfig,
-    definition: &ClusterDefinition,
+    identity: &Identity,
 ) -> Result<(ControlHandle, JoinHandle<Result<(), DriverError>>), DaemonError> {
-    let path = config.dir.join("raft.redb");
+    let (path, definition) = (config.dir.join(LOG_FILE), &identity.definition);
     let mut store = RedbStore::open(&path, definition.id, config.id)?;
-    let (voters, preferred) = voters(definition);
-    let log = store.load()?.into_log(&voters).map_err(|why| LogError::Damaged { path, why })?;
+    let loaded = store.load()?;
+    // A snapshot or an entry that names the voters replaces these.
+    let awaits_voters = identity.voters_from_log && loaded.snapshot.is_empty() && loaded.entries.is_empty();
+    let (voters, preferred) = if awaits_voters { Default::default() } else { voters(definition) };
+    let log = loaded.into_log(&voters).map_err(|why| LogError::Damaged { path, why })?;
     let nonce = Uuid::new_v4().as_u64_pair().0;
     let raft = RaftCore::new(CoreConfig::new(config.id.0, voters, preferred), log, nonce)
         .map_err(|error| DriverError::Core(error.into()))?;
@@ -368,76 +401,4 @@ pub fn voters(definition: &ClusterDefinition) -> (Vec<u64>, Vec<u64>) {
     voters.sort_unstable();
     let witnesses = definition.members.iter().filter(|member| member.role == Role::Witness);
     (voters, witnesses.map(|member| member.id.0).collect())
-}
-
-/// Locks the directory while the returned file is open. The kernel releases the lock however the process ends.
-fn lock(config: &NodeConfig) -> Result<File, DaemonError> {
-    let at = |path: &Path| {
-        let path = path.to_owned();
-        move |source| DaemonError::Dir { path, source }
-    };
-    std::fs::create_dir_all(&config.dir).map_err(at(&config.dir))?;
-    let path = config.dir.join("lock");
-    let file = File::options().create(true).truncate(false).write(true).open(&path).map_err(at(&path))?;
-    match flock(&file, FlockOperation::NonBlockingLockExclusive) {
-        Ok(()) => Ok(file),
-        Err(rustix::io::Errno::WOULDBLOCK) => {
-            Err(DaemonError::Locked { dir: config.dir.clone(), name: config.name.clone() })
-        }
-        Err(errno) => Err(at(&path)(errno.into())),
-    }
-}
-
-#[derive(serde::Serialize, serde::Deserialize)]
-struct Identity {
-    member: NodeId,
-    definition: ClusterDefinition,
-}
-
-/// The cluster definition from the directory or the configuration. If both have one, they must agree.
-fn identity(config: &NodeConfig) -> Result<Option<ClusterDefinition>, DaemonError> {
-    let path = config.dir.join("member.json");
-    let wrong = |why: String| DaemonError::Identity { path: path.clone(), why };
-    let text = match std::fs::read(&path) {
-        Ok(text) => text,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(config.cluster.clone()),
-        Err(source) => return Err(DaemonError::Dir { path, source }),
-    };
-    let found: Identity = serde_json::from_slice(&text).map_err(|error| wrong(error.to_string()))?;
-    let wanted = config.cluster.as_ref().map_or(found.definition.id, |cluster| cluster.id);
-    if found.member != config.id || found.definition.id != wanted {
-        return Err(DaemonError::Foreign {
-            dir: config.dir.clone(),
-            found: found.definition.id,
-            found_member: found.member,
-            wanted,
-            member: config.id,
-        });
-    }
-    config.fits(&found.definition).map_err(wrong)?;
-    match &config.cluster {
-        // Addresses may change after the cluster is formed, but the voters may not.
-        Some(new) if voters(new) == voters(&found.definition) => Ok(Some(new.clone())),
-        Some(_) => Err(wrong("the configuration names other voters than the cluster was formed with".into())),
-        None => Ok(Some(found.definition)),
-    }
-}
-
-/// Makes the member's identity durable before it acts in the cluster. An up-to-date file is not rewritten, because a
-/// member must be able to start on a full disk.
-fn remember(config: &NodeConfig, definition: &ClusterDefinition) -> Result<(), DaemonError> {
-    let path = config.dir.join("member.json");
-    let new = config.dir.join("member.json.new");
-    let identity = Identity { member: config.id, definition: definition.clone() };
-    let written = || {
-        let text = serde_json::to_vec_pretty(&identity)?;
-        if std::fs::read(&path).is_ok_and(|old| old == text) {
-            return File::open(&config.dir)?.sync_all();
-        }
-        std::fs::write(&new, text)?;
-        File::open(&new)?.sync_all()?;
-        std::fs::rename(&new, &path)?;
-        File::open(&config.dir)?.sync_all()
-    };
-    written().map_err(|source: std::io::Error| DaemonError::Dir { path: path.clone(), source })
 }

@@ -37,6 +37,9 @@ pub enum DriverError {
     /// The log holds something that this version does not understand.
     #[error(transparent)]
     Core(#[from] CoreError),
+    /// The cluster has removed this member.
+    #[error("this member has been removed from the cluster")]
+    Removed,
 }
 
 enum Event {
@@ -102,6 +105,10 @@ impl ControlHandle {
     pub async fn messages(&self, from: u64, control_addr: String, messages: Vec<Message>) -> bool {
         // The sender may have moved, and cannot inform the leader until it gets replies.
         if !control_addr.is_empty() {
+            // A leader or candidate may have joined after this member's last applied entry.
+            if !messages.is_empty() {
+                self.transport.add_peer(from, &control_addr);
+            }
             self.transport.update([(from, &*control_addr)], true);
         }
         self.events.send(Event::Messages(messages)).await.is_ok()
@@ -167,6 +174,8 @@ pub fn start(
     };
     let driver = Driver {
         core,
+        is_wildcard: own_addr.is_empty(),
+        greetings: 0,
         receiver,
         transport: transport.clone(),
         persists: Some(persists),
@@ -220,6 +229,9 @@ fn write(
 
 struct Driver {
     core: ControlCore,
+    /// The member listens on a wildcard address, so it announces the address in the metadata.
+    is_wildcard: bool,
+    greetings: usize,
     receiver: mpsc::Receiver<Event>,
     transport: Transport,
     /// The channel is unbounded, but raft limits a leader's uncommitted entries, and followers acknowledge only written
@@ -236,41 +248,80 @@ impl Driver {
         let mut ticks = tokio::time::interval(TICK * TICKS_AT_ONCE);
         // A process that was frozen must not mistake the missed ticks for its peers' silence.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        self.update_peers();
         loop {
-            tokio::select! {
-                            event = self.receiver.recv() => {
-                                let Some(event) = event else { return Ok(()) };
-                                let input = match event {
-                                    Event::Messages(messages) => Input::Messages(messages),
-            Event::Software(id, software) => Input::Software(id, software),
-                                    Event::Request(request, answer) => {
-                                        self.last_ticket += 1;
-                                        self.answers.insert(self.last_ticket, answer);
-                                        Input::Request(self.last_ticket, request)
-                                    }
-                                    Event::Delivery(Delivery::Unreachable(id)) => Input::Unreachable(id),
-                                    Event::Delivery(Delivery::Snapshot(id, arrived)) => Input::SnapshotSent(id, arrived),
-                                    Event::Persisted(number) => Input::Persisted(number),
-                                    Event::LogFailed(error) => return Err(error.into()),
-                                    Event::Stop => {
-                                        if let (Some(words), Some(persists)) = (self.core.last_words(), &self.persists) {
-                                            let _ = persists.send(words);
-                                        }
-                                        self.persists = None;
-                                        return Ok(());
-                                    }
-                                };
-                                self.step(input)?;
-                            }
-                            _ = ticks.tick() => (0..TICKS_AT_ONCE).try_for_each(|_| self.step(Input::Tick))?,
-                        }
+            let event = tokio::select! {
+                event = self.receiver.recv() => event,
+                _ = ticks.tick() => {
+                    self.tick()?;
+                    continue;
+                }
+            };
+            let input = match event {
+                None => return Ok(()),
+                Some(Event::Messages(messages)) => Input::Messages(messages),
+                Some(Event::Software(id, software)) => Input::Software(id, software),
+                Some(Event::Request(request, answer)) => {
+                    self.last_ticket += 1;
+                    self.answers.insert(self.last_ticket, answer);
+                    Input::Request(self.last_ticket, request)
+                }
+                Some(Event::Delivery(Delivery::Unreachable(id))) => Input::Unreachable(id),
+                Some(Event::Delivery(Delivery::Snapshot(id, arrived))) => Input::SnapshotSent(id, arrived),
+                Some(Event::Delivery(Delivery::Removed)) => return Err(DriverError::Removed),
+                Some(Event::Persisted(number)) => Input::Persisted(number),
+                Some(Event::LogFailed(error)) => return Err(error.into()),
+                Some(Event::Stop) => {
+                    if let (Some(words), Some(persists)) = (self.core.last_words(), &self.persists) {
+                        let _ = persists.send(words);
+                    }
+                    self.persists = None;
+                    return Ok(());
+                }
+            };
+            self.step(input)?;
         }
+    }
+
+    fn tick(&mut self) -> Result<(), DriverError> {
+        // A learner never campaigns, and a returning voter's peers may all have lost their votes.
+        let raft = self.core.raft();
+        if raft.leader().is_none() && (raft.roster().voters.is_empty() || self.core.machine().membership().is_dynamic())
+        {
+            self.greetings = self.greetings.wrapping_add(1);
+            self.transport.greet(self.greetings);
+        }
+        (0..TICKS_AT_ONCE).try_for_each(|_| self.step(Input::Tick))
+    }
+
+    /// Makes the transport's peers and addresses follow the metadata.
+    fn update_peers(&self) {
+        let (machine, own) = (self.core.machine(), self.core.id());
+        let members = machine.members();
+        if machine.membership().is_dynamic() {
+            let leader = self.core.raft().leader();
+            self.transport.retain(|id| members.contains_key(&NodeId(id)) || leader == Some(id));
+            for member in members.values() {
+                match member.id == own {
+                    true if self.is_wildcard => self.transport.announce(&member.control_addr),
+                    true => {}
+                    false => self.transport.add_peer(member.id.0, &member.control_addr),
+                }
+            }
+        }
+        // Older metadata may hold addresses from before the configuration changed.
+        let addresses = members.values().map(|member| (member.id.0, &*member.control_addr));
+        self.transport.update(addresses, self.core.is_confirmed());
     }
 
     fn step(&mut self, input: Input) -> Result<(), DriverError> {
         let mut outputs = std::mem::take(&mut self.outputs);
         let stepped = self.core.step(now(), input, &mut outputs);
-        let mut changed = false;
+        let changed = outputs.iter().any(|output| matches!(output, Output::Changed));
+        if changed {
+            // The messages below may be for a new member.
+            self.update_peers();
+        }
         for output in outputs.drain(..) {
             match output {
                 Output::Send(messages) => self.send(messages),
@@ -286,17 +337,16 @@ impl Driver {
                         let _ = sender.send(answer);
                     }
                 }
-                Output::Changed => changed = true,
+                Output::Changed => {}
                 Output::BadMessage(bad) => tracing::warn!(member = %self.core.id(), "{bad}"),
             }
         }
         self.outputs = outputs;
         if changed {
-            // Older metadata may hold addresses from before the configuration changed.
-            let members = self.core.machine().members().values();
-            let addresses = members.map(|member| (member.id.0, &*member.control_addr));
-            self.transport.update(addresses, self.core.is_confirmed());
             self.show.send_replace(show(&self.core));
+        }
+        if self.core.machine().is_removed(self.core.id()) {
+            return Err(DriverError::Removed);
         }
         Ok(stepped?)
     }
@@ -306,6 +356,7 @@ impl Driver {
             match lost {
                 Delivery::Unreachable(id) => self.core.unreachable(id),
                 Delivery::Snapshot(id, _) => self.core.snapshot_lost(id),
+                Delivery::Removed => {}
             }
         }
     }

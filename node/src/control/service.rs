@@ -144,6 +144,9 @@ impl Raft for Services {
         let mut is_first = true;
         while let Some(batch) = batches.message().await? {
             match transport::decode(*cluster, self.config.id, &batch) {
+                Ok(_) if handle.shown().borrow().view.is_removed(NodeId(batch.from)) => {
+                    return Err(transport::removed_status());
+                }
                 Ok(messages) => {
                     // A stream comes from one process, so one report is enough.
                     if std::mem::take(&mut is_first) {

@@ -14,6 +14,9 @@ use uuid::Uuid;
 
 use crate::metadata::{Command, Metadata, Proposal};
 
+/// When this many members have reported their software, the reports of unknown ones are dropped.
+const MAX_REPORTS: usize = 256;
+
 /// The request that forms a cluster. Every leader uses the same one, so it is carried out once.
 pub(super) fn init_request(cluster: ClusterId) -> RequestId {
     RequestId { id: Uuid::new_v5(&cluster.0, b"init with feature levels"), since: 0 }
@@ -44,9 +47,12 @@ impl Versions {
         }
     }
 
-    /// Records a peer's report. Reports from strangers are dropped, which bounds the table.
-    pub(super) fn member_reported(&mut self, definition: &ClusterDefinition, id: NodeId, software: Software) {
-        if id != self.own && definition.members.iter().any(|member| member.id == id) {
+    /// Records a peer's report. The peer may have joined after this member's last applied entry.
+    pub(super) fn member_reported(&mut self, machine: &Metadata, id: NodeId, software: Software) {
+        if self.members.len() >= MAX_REPORTS {
+            self.members.retain(|id, _| *id == self.own || machine.members().contains_key(id));
+        }
+        if id != self.own {
             self.members.insert(id, software);
         }
     }
@@ -123,7 +129,7 @@ mod tests {
         let mut versions = Versions::new(NodeId(1), definition().id);
         for id in 2..=5 {
             let software = if old.contains(&id) { Software::unreported() } else { Software::current() };
-            versions.member_reported(&definition(), NodeId(id), software);
+            versions.member_reported(&Metadata::default(), NodeId(id), software);
         }
         versions
     }
@@ -162,7 +168,7 @@ mod tests {
         let (machine, level) = (Bench::ready().machine, FeatureLevel::SUPPORTED);
         let mut versions = versions(&[]);
         assert_eq!(versions.check_raise(&machine, level, ALL_UP), Ok(()));
-        versions.member_reported(&definition(), NodeId(2), Software::unreported());
+        versions.member_reported(&machine, NodeId(2), Software::unreported());
         let refusal = versions.check_raise(&machine, level, |id| id != NodeId(4)).unwrap_err().to_string();
         assert!(
             refusal.contains("node-2 runs 0.1.0") && refusal.contains("witness-4 cannot be confirmed"),

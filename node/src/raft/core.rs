@@ -15,11 +15,15 @@
 //! persisted and the log is truncated. A short tail is kept, so that a follower that lags slightly needs no snapshot. A
 //! restart loads the snapshot and applies the log again as it is committed.
 
+mod members;
+
 use proto::mutant::{self, Mutant};
 use raft::prelude::*;
 use raft::{StateRole, Storage};
 
+pub use self::members::NOT_A_MEMBER;
 use super::memory_log::MemoryLog;
+use super::roster::Roster;
 
 /// Longest log entry that is accepted from a peer.
 const MAX_ENTRY: usize = 1 << 20;
@@ -38,7 +42,7 @@ const PREFERRED_TICKS: u64 = 30;
 pub struct CoreConfig {
     /// Its own id.
     pub id: u64,
-    /// All voters.
+    /// The voters until [`RaftCore::reconfigure`] is called. With none, the member waits for a leader's snapshot.
     pub voters: Vec<u64>,
     /// Voters that should lead, given a choice (witnesses).
     pub preferred: Vec<u64>,
@@ -149,6 +153,9 @@ pub enum NotProposed {
 pub struct RaftCore {
     node: RawNode<MemoryLog>,
     config: CoreConfig,
+    roster: Roster,
+    /// Whether `roster` came from the log rather than from `config`.
+    is_dynamic: bool,
     /// Number of persists that have not been reported yet.
     outstanding: u64,
     /// The persist with a snapshot from the leader that is not durable yet.
@@ -195,6 +202,8 @@ impl RaftCore {
         let node = RawNode::new(&settings, log, &super::logger::logger())?;
         Ok(Self {
             node,
+            roster: Roster::fixed(&config.voters, &config.preferred),
+            is_dynamic: false,
             config,
             outstanding: 0,
             installing: None,
@@ -246,17 +255,18 @@ impl RaftCore {
     pub fn tick(&mut self, heard_lately: impl Fn(u64) -> bool) {
         // Before a campaign, raft-rs scans the entries that it considers unapplied. Until an installed snapshot is
         // durable, those entries are gone, and raft-rs would panic.
-        if self.installing.is_some() {
+        if self.installing.is_some() || self.must_not_campaign() {
             return;
         }
         self.node.tick();
+        self.forget_silent_leader();
         self.ticks_leaderless = if self.leader().is_none() { self.ticks_leaderless + 1 } else { 0 };
         self.prefer(heard_lately);
     }
 
     /// Periodically transfers leadership to a preferred voter that has caught up, so that losing a storage node costs
     /// no election. A leader whose disk hangs transfers to any voter, because it cannot confirm a lease before it has
-    /// applied what the others have committed.
+    /// applied what the others have committed. So does a leader that is about to lose its vote.
     fn prefer(&mut self, heard_lately: impl Fn(u64) -> bool) {
         const AFTER: u64 = 10;
         const AGAIN: u64 = 10;
@@ -268,17 +278,17 @@ impl RaftCore {
         self.ticks_writing = if self.outstanding == 0 { 0 } else { self.ticks_writing + 1 };
         let turn = |ticks: u64, after| ticks >= after && (ticks - after).is_multiple_of(AGAIN);
         // Its own vote is unavailable too, so the others must form a quorum.
-        let others = self.config.voters.iter().filter(|id| **id != self.config.id);
-        let hangs = self.leads()
-            && turn(self.ticks_writing, HANGS)
-            && others.clone().filter(|id| heard_lately(**id)).count() > self.config.voters.len() / 2;
-        let prefers = turn(self.ticks_leading, AFTER) && !self.config.preferred.contains(&self.config.id);
+        let (own, roster) = (self.config.id, &self.roster);
+        let hangs =
+            self.leads() && turn(self.ticks_writing, HANGS) && roster.is_quorum(|id| id != own && heard_lately(id));
+        let prefers = turn(self.ticks_leading, AFTER) && !roster.preferred.contains(&own);
         if !(hangs || prefers) || !self.committed_in_term() {
             return;
         }
         let last = self.node.raft.raft_log.last_index();
-        let caught_up = |id: &&u64| **id != self.config.id && heard_lately(**id) && self.matched(**id) + BEHIND >= last;
-        let mut all = self.config.preferred.iter().chain(others.filter(|_| hangs));
+        let caught_up = |id: &&u64| **id != own && heard_lately(**id) && self.matched(**id) + BEHIND >= last;
+        let takes_any = hangs || !roster.voters.contains(&own);
+        let mut all = roster.preferred.iter().chain(roster.voters.iter().filter(|_| takes_any));
         if let Some(to) = all.find(caught_up).copied() {
             self.node.transfer_leader(to);
         }
@@ -309,8 +319,16 @@ impl RaftCore {
     ///
     /// # Errors
     /// The message was dropped, or revealed that this voter has lost entries.
-    pub fn message(&mut self, mut message: Message) -> Result<(), BadMessage> {
-        if let Err(why) = self.check(&message) {
+    pub fn message(&mut self, message: Message) -> Result<(), BadMessage> {
+        self.message_with_roster(message, None)
+    }
+
+    /// Like [`Self::message`]. If the message is a snapshot whose state names the voters, `roster` holds them.
+    ///
+    /// # Errors
+    /// As [`Self::message`].
+    pub fn message_with_roster(&mut self, mut message: Message, roster: Option<&Roster>) -> Result<(), BadMessage> {
+        if let Err(why) = self.check(&message, roster) {
             let kind = format!("{:?}", message.get_msg_type());
             return Err(BadMessage { from: message.from, kind, why });
         }
@@ -329,7 +347,7 @@ impl RaftCore {
         // A follower would forward the proposal under its original sender's id. Treat it as lost; the sender retries.
         let for_leader = message.get_msg_type() == MessageType::MsgPropose;
         // As in `tick`, no campaign may start now. The leader's transfer times out.
-        let too_early = self.installing.is_some() && message.get_msg_type() == MessageType::MsgTimeoutNow;
+        let too_early = (self.installing.is_some() || self.must_not_campaign()) && kind == MessageType::MsgTimeoutNow;
         if too_early || for_leader && !self.leads() {
             return Ok(());
         }
@@ -371,24 +389,28 @@ impl RaftCore {
         true
     }
 
-    fn check(&self, m: &Message) -> Result<(), String> {
+    fn check(&self, m: &Message, roster: Option<&Roster>) -> Result<(), String> {
         use MessageType::*;
         let refuse = |why: String| Err(why);
         if m.to != self.config.id {
             return refuse(format!("is for {}", m.to));
         }
-        if m.from == self.config.id || !self.config.voters.contains(&m.from) {
-            return refuse("sender is not another voter".into());
+        if !self.hears(m.from) {
+            return refuse(NOT_A_MEMBER.into());
         }
         let highest = m.index.max(m.commit).max(m.reject_hint);
         if m.term > self.term().saturating_add(1 << 32) || highest > u64::MAX / 2 {
             return refuse(format!("term {}, a log of {highest} entries", m.term));
         }
-        if m.entries.len() > MAX_MESSAGE_ENTRIES || m.entries.iter().any(|e| e.data.len() > MAX_ENTRY) {
+        if m.entries.len() > MAX_MESSAGE_ENTRIES || m.entries.iter().any(|e| e.data.len() + e.context.len() > MAX_ENTRY)
+        {
             return refuse(format!("{} entries, or one too long", m.entries.len()));
         }
-        // Membership is fixed, so the log has only normal entries.
-        if m.entries.iter().any(|e| e.get_entry_type() != EntryType::EntryNormal) {
+        // Only a leader appends configuration changes, and each carries a command.
+        let is_change = |e: &Entry| {
+            m.get_msg_type() == MsgAppend && e.get_entry_type() == EntryType::EntryConfChangeV2 && !e.context.is_empty()
+        };
+        if m.entries.iter().any(|e| e.get_entry_type() != EntryType::EntryNormal && !is_change(e)) {
             return refuse("has an entry that changes membership".into());
         }
         // Only local messages and forwarded proposals have term 0.
@@ -427,18 +449,17 @@ impl RaftCore {
             MsgSnapshot => {
                 let metadata = m.get_snapshot().get_metadata();
                 let members = metadata.get_conf_state();
-                let mut voters = members.voters.clone();
-                voters.sort_unstable();
                 let (index, term) = (metadata.index, metadata.term);
                 if index == 0 || index > u64::MAX / 2 || term == 0 || term > m.term {
                     return refuse(format!("snapshot of {index} in term {term}"));
                 }
-                // raft-rs panics where these don't fit together.
-                let only_voters = members.learners.is_empty()
-                    && members.learners_next.is_empty()
-                    && members.voters_outgoing.is_empty()
-                    && !members.auto_leave;
-                if voters != self.config.voters || !only_voters {
+                // raft-rs panics on an inconsistent configuration. It ignores a snapshot that is out of date.
+                let fits = match roster {
+                    Some(roster) => roster.matches(members),
+                    None if self.is_dynamic => index < self.node.raft.raft_log.committed,
+                    None => self.roster.matches(members),
+                };
+                if !fits {
                     return refuse(format!("snapshot for members {members:?}"));
                 }
             }
@@ -549,7 +570,10 @@ impl RaftCore {
             let committed = committed.into_iter().map(|mut entry| Committed {
                 index: entry.index,
                 term: entry.term,
-                data: entry.take_data().to_vec(),
+                data: match entry.get_entry_type() {
+                    EntryType::EntryNormal => entry.take_data().to_vec(),
+                    _ => entry.take_context().to_vec(),
+                },
             });
             out.push(Output::Apply(committed.collect()));
         }
@@ -581,8 +605,10 @@ impl RaftCore {
         let metadata = snapshot.mut_metadata();
         metadata.index = index;
         metadata.term = term;
-        metadata.set_conf_state(self.log().conf_state().clone());
-        let compact_to = index.saturating_sub(self.config.tail_entries).max(self.log().before().0);
+        metadata.set_conf_state(self.roster.conf_state());
+        // Without entry 1, an empty log can start only from a snapshot. Its member then never acts on early voters.
+        let at_least = self.log().before().0.max(self.is_dynamic.into());
+        let compact_to = index.saturating_sub(self.config.tail_entries).max(at_least);
         self.node.mut_store().compact(snapshot.clone(), compact_to);
         let before = self.log().before();
         // The snapshot needs a matching commit index, so both go in one write.

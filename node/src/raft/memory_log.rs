@@ -48,7 +48,7 @@ impl MemoryLog {
         Ok(Self { conf_state, hard_state, entries, before, snapshot, bytes })
     }
 
-    /// The voters.
+    /// The configuration that the log was loaded with.
     pub fn conf_state(&self) -> &ConfState {
         &self.conf_state
     }

@@ -23,6 +23,10 @@ const QUEUE: usize = 256;
 pub const MAX_BATCH: usize = 4096;
 /// Longest batch accepted, in bytes: a snapshot with every remembered answer stays far below.
 pub const MAX_BATCH_BYTES: usize = 64 << 20;
+/// Most peers. A further sender that the metadata does not list gets no reply.
+const MAX_PEERS: usize = 256;
+/// The gRPC header that marks [`removed_status`].
+const REMOVED_HEADER: &str = "md99-removed";
 /// Addresses of one peer that are tried in turn.
 const MAX_ADDRESSES: usize = 3;
 /// Delay between connection attempts.
@@ -41,13 +45,31 @@ pub enum Delivery {
     Unreachable(u64),
     /// A snapshot to this peer was sent (`true`) or lost.
     Snapshot(u64, bool),
+    /// A peer replied that the cluster has removed this member.
+    Removed,
+}
+
+/// The status with which a member refuses a removed member's call. The removed member then stops.
+pub fn removed_status() -> tonic::Status {
+    let mut status = tonic::Status::permission_denied("this member has been removed from the cluster");
+    status.metadata_mut().insert(REMOVED_HEADER, tonic::metadata::MetadataValue::from_static("1"));
+    status
 }
 
 /// The peers' queues. Cheap to clone.
 #[derive(Clone)]
 pub struct Transport {
-    queues: Arc<BTreeMap<u64, mpsc::Sender<Vec<Message>>>>,
+    queues: Arc<Mutex<BTreeMap<u64, Queue>>>,
     addresses: Addresses,
+    own_addr: Arc<Mutex<String>>,
+    /// Starts the task for one peer. The task ends when its queue is dropped.
+    spawn: Arc<dyn Fn(u64) -> Queue + Send + Sync>,
+}
+
+type Queue = mpsc::Sender<Vec<Message>>;
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Each peer's candidate addresses, the most likely first.
@@ -63,21 +85,56 @@ impl Transport {
         peers: BTreeMap<u64, String>,
         report: impl Fn(Delivery) + Clone + Send + Sync + 'static,
     ) -> Self {
-        let known = peers.iter().map(|(peer, addr)| (*peer, vec![addr.clone()]));
-        let addresses: Addresses = Arc::new(Mutex::new(known.collect()));
-        let queues = peers.into_keys().map(|to| {
-            let (sender, receiver) = mpsc::channel(QUEUE);
-            let (own_addr, addresses, report) = (own_addr.to_owned(), addresses.clone(), report.clone());
-            let peer = Peer { cluster, own, own_addr, to, addresses, report };
-            tokio::spawn(peer.run(receiver));
-            (to, sender)
-        });
-        Self { queues: Arc::new(queues.collect()), addresses }
+        let (addresses, own_addr) = (Addresses::default(), Arc::new(Mutex::new(own_addr.to_owned())));
+        let spawn = {
+            let (addresses, own_addr) = (addresses.clone(), own_addr.clone());
+            move |to| {
+                let (sender, receiver) = mpsc::channel(QUEUE);
+                let (own_addr, addresses, report) = (own_addr.clone(), addresses.clone(), report.clone());
+                let peer = Peer { cluster, own, own_addr, to, addresses, report };
+                tokio::spawn(peer.run(receiver));
+                sender
+            }
+        };
+        let transport = Self { queues: Arc::default(), addresses, own_addr, spawn: Arc::new(spawn) };
+        peers.iter().for_each(|(id, addr)| transport.add_peer(*id, addr));
+        transport
+    }
+
+    /// Starts a task for this peer, unless it has one.
+    pub fn add_peer(&self, id: u64, addr: &str) {
+        let mut queues = locked(&self.queues);
+        if queues.len() < MAX_PEERS && !queues.contains_key(&id) {
+            locked(&self.addresses).insert(id, vec![addr.to_owned()]);
+            queues.insert(id, (self.spawn)(id));
+        }
+    }
+
+    /// Ends the tasks of the peers that do not satisfy `keep`.
+    pub fn retain(&self, keep: impl Fn(u64) -> bool) {
+        let mut queues = locked(&self.queues);
+        queues.retain(|id, _| keep(*id));
+        locked(&self.addresses).retain(|id, _| keep(*id));
+    }
+
+    /// Changes the address that this member announces.
+    pub fn announce(&self, own_addr: &str) {
+        own_addr.clone_into(&mut locked(&self.own_addr));
+    }
+
+    /// Sends an empty batch to one peer; successive `turn`s reach all peers. The peer learns this member's address, and
+    /// replies if this member has been removed.
+    pub fn greet(&self, turn: usize) {
+        let queues = locked(&self.queues);
+        if let Some(queue) = queues.values().nth(turn % queues.len().max(1)) {
+            // A full queue holds batches that serve the same purpose.
+            let _ = queue.try_send(Vec::new());
+        }
     }
 
     /// Adds addresses for the next connection attempts. `is_certain` means that they are current, and are tried first.
     pub fn update<'a>(&self, addresses: impl IntoIterator<Item = (u64, &'a str)>, is_certain: bool) {
-        let mut known = self.addresses.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = locked(&self.addresses);
         for (id, addr) in addresses {
             let Some(known) = known.get_mut(&id) else { continue };
             match known.iter().position(|known| known == addr) {
@@ -97,9 +154,9 @@ impl Transport {
         for message in messages {
             by_peer.entry(message.to).or_default().push(message);
         }
-        let mut lost = Vec::new();
+        let (queues, mut lost) = (locked(&self.queues), Vec::new());
         for (to, batch) in by_peer {
-            let Some(Err(refused)) = self.queues.get(&to).map(|queue| queue.try_send(batch)) else { continue };
+            let Some(Err(refused)) = queues.get(&to).map(|queue| queue.try_send(batch)) else { continue };
             lost.push(Delivery::Unreachable(to));
             if has_snapshot(&refused.into_inner()) {
                 lost.push(Delivery::Snapshot(to, false));
@@ -116,7 +173,7 @@ fn has_snapshot(messages: &[Message]) -> bool {
 struct Peer<F> {
     cluster: ClusterId,
     own: NodeId,
-    own_addr: String,
+    own_addr: Arc<Mutex<String>>,
     to: u64,
     addresses: Addresses,
     report: F,
@@ -125,7 +182,7 @@ struct Peer<F> {
 impl<F: Fn(Delivery) + Clone + Send + Sync + 'static> Peer<F> {
     async fn run(self, mut queue: mpsc::Receiver<Vec<Message>>) {
         while let Some(first) = queue.recv().await {
-            let addr = self.known()[&self.to][0].clone();
+            let Some(addr) = self.known().get(&self.to).map(|known| known[0].clone()) else { return };
             let (why, was_heard) = match connect(&addr).await {
                 Ok(channel) => {
                     let begun = Instant::now();
@@ -155,7 +212,15 @@ impl<F: Fn(Delivery) + Clone + Send + Sync + 'static> Peer<F> {
     }
 
     fn known(&self) -> MutexGuard<'_, BTreeMap<u64, Vec<String>>> {
-        self.addresses.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.addresses)
+    }
+
+    /// Describes the end of a stream, and reports it if it says that this member has been removed.
+    fn ended(&self, ended: &Result<tonic::Response<pb::RaftStreamEnd>, tonic::Status>) -> String {
+        if ended.as_ref().is_err_and(|status| status.metadata().contains_key(REMOVED_HEADER)) {
+            (self.report)(Delivery::Removed);
+        }
+        format!("{ended:?}")
     }
 
     fn lost(&self, messages: &[Message]) {
@@ -181,7 +246,7 @@ impl<F: Fn(Delivery) + Clone + Send + Sync + 'static> Peer<F> {
             tokio::select! {
                 ended = &mut call => {
                     self.lost(&batch);
-                    return Some(format!("{ended:?}"));
+                    return Some(self.ended(&ended));
                 }
                 sent = sender.send(self.encode(&batch)) => if sent.is_err() {
                     self.lost(&batch);
@@ -192,7 +257,7 @@ impl<F: Fn(Delivery) + Clone + Send + Sync + 'static> Peer<F> {
                 (self.report)(Delivery::Snapshot(self.to, true));
             }
             tokio::select! {
-                ended = &mut call => return Some(format!("{ended:?}")),
+                ended = &mut call => return Some(self.ended(&ended)),
                 next = queue.recv() => batch = next?,
             }
             // Send everything that is queued in one batch.
@@ -212,7 +277,7 @@ impl<F: Fn(Delivery) + Clone + Send + Sync + 'static> Peer<F> {
             from: self.own.0,
             to: self.to,
             messages: encoded.map(Into::into).collect(),
-            control_addr: self.own_addr.clone(),
+            control_addr: locked(&self.own_addr).clone(),
             software: Some(Software::current().into()),
         }
     }

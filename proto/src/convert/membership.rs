@@ -2,14 +2,141 @@
 
 use super::*;
 
+/// Maximum length of an applicant's key in bytes.
+const MAX_KEY: usize = 128;
+/// Maximum length of a host label or an address in bytes: a DNS name and a port.
+const MAX_HOST: usize = 260;
+
+fn printable(field: &'static str, text: &str, most: usize) -> Checked<()> {
+    match (1..=most).contains(&text.len()) && text.chars().all(|c| c.is_ascii_graphic()) {
+        true => Ok(()),
+        false => Err(BadMessage::new(field, format!("must have 1 to {most} printable characters and no spaces"))),
+    }
+}
+
+fn check_address(field: &'static str, addr: &str) -> Checked<()> {
+    printable(field, addr, MAX_HOST)?;
+    let host = address_host(addr);
+    let has_port = addr.rsplit_once(':').is_some_and(|(_, port)| port.parse::<std::num::NonZeroU16>().is_ok());
+    let is_host = match host.parse::<std::net::IpAddr>() {
+        Ok(ip) => !ip.is_unspecified(),
+        Err(_) => !host.is_empty() && host.chars().all(|c| c.is_ascii_alphanumeric() || ".-_".contains(c)),
+    };
+    match has_port && is_host {
+        true => Ok(()),
+        false => Err(BadMessage::new(field, format!("{addr:?} is not a HOST:PORT that other members can reach"))),
+    }
+}
+
+impl Applicant {
+    /// Checks the rules that do not depend on the cluster's state.
+    ///
+    /// # Errors
+    /// The first invalid field.
+    pub fn check(&self) -> Checked<()> {
+        printable("join key", &self.key, MAX_KEY)?;
+        self.host.iter().try_for_each(|host| printable("host", host, MAX_HOST))?;
+        let has_node = self.members.iter().any(|member| member.role == Role::Node);
+        if self.members.len() > if has_node { 1 } else { MAX_HOST_WITNESSES } {
+            let why = format!("a host joins with one storage node, or with at most {MAX_HOST_WITNESSES} witnesses");
+            return Err(BadMessage::new("members", why));
+        }
+        for member in &self.members {
+            check_name("member name", &member.name)?;
+            check_address("control address", &member.control_addr)?;
+            match member.role {
+                Role::Node => check_address("data address", &member.data_addr)?,
+                Role::Witness if member.data_addr.is_empty() => {}
+                Role::Witness => return Err(BadMessage::new("data address", "a witness has none")),
+            }
+        }
+        Ok(())
+    }
+}
+
+impl TryFrom<pb::Applicant> for Applicant {
+    type Error = BadMessage;
+    fn try_from(pb: pb::Applicant) -> Checked<Self> {
+        let applicant = Self { key: pb.key, host: filled(pb.host), members: all(pb.members)? };
+        applicant.check().map(|()| applicant)
+    }
+}
+impl From<Applicant> for pb::Applicant {
+    fn from(a: Applicant) -> Self {
+        Self { key: a.key, host: a.host.unwrap_or_default(), members: into_all(a.members) }
+    }
+}
+
+impl TryFrom<pb::NewMember> for NewMember {
+    type Error = BadMessage;
+    fn try_from(pb: pb::NewMember) -> Checked<Self> {
+        Ok(Self { role: pb.role().try_into()?, name: pb.name, control_addr: pb.control_addr, data_addr: pb.data_addr })
+    }
+}
+impl From<NewMember> for pb::NewMember {
+    fn from(m: NewMember) -> Self {
+        let role = pb::Role::from(m.role).into();
+        Self { name: m.name, role, control_addr: m.control_addr, data_addr: m.data_addr }
+    }
+}
+
+impl TryFrom<pb::PoolSettings> for PoolSettings {
+    type Error = BadMessage;
+    fn try_from(pb: pb::PoolSettings) -> Checked<Self> {
+        let pb::PoolSettings { location, lvm, direct_io, require_mount, capacity } = pb;
+        Ok(Self {
+            location: text("pool location", location)?,
+            lvm,
+            direct_io,
+            require_mount,
+            capacity: present(capacity),
+        })
+    }
+}
+impl From<PoolSettings> for pb::PoolSettings {
+    fn from(s: PoolSettings) -> Self {
+        let PoolSettings { location, lvm, direct_io, require_mount, capacity } = s;
+        Self { location, lvm, direct_io, require_mount, capacity: capacity.unwrap_or(0) }
+    }
+}
+
 impl TryFrom<pb::MembershipView> for MembershipView {
     type Error = BadMessage;
-    fn try_from(_: pb::MembershipView) -> Checked<Self> {
-        Ok(Self {})
+    fn try_from(pb: pb::MembershipView) -> Checked<Self> {
+        let ids = |ids: Vec<u64>| ids.into_iter().map(NodeId).collect();
+        let enrolments = pb.enrolments.into_iter().map(|e| {
+            Ok(Enrolment { id: NodeId(e.id), key: text("join key", e.key)?, host: filled(text("host", e.host)?) })
+        });
+        let removed =
+            pb.removed.into_iter().map(|r| Ok(RemovedMember { id: NodeId(r.id), name: text("member name", r.name)? }));
+        let pool_changes = pb.pool_changes.into_iter().map(|c| {
+            let added = c.added.map(PoolSettings::try_from).transpose()?;
+            Ok(PoolChange { node: NodeId(c.node), name: text("pool name", c.name)?, added })
+        });
+        Ok(Self {
+            voters: ids(pb.voters),
+            outgoing: ids(pb.outgoing),
+            leaving: ids(pb.leaving),
+            last_id: NodeId(pb.last_id),
+            enrolments: enrolments.collect::<Checked<_>>()?,
+            removed: removed.collect::<Checked<_>>()?,
+            pool_changes: pool_changes.collect::<Checked<_>>()?,
+        })
     }
 }
 impl From<MembershipView> for pb::MembershipView {
-    fn from(_: MembershipView) -> Self {
-        Self {}
+    fn from(v: MembershipView) -> Self {
+        let ids = |ids: Vec<NodeId>| ids.into_iter().map(|id| id.0).collect();
+        let enrolment = |e: Enrolment| pb::Enrolment { id: e.id.0, key: e.key, host: e.host.unwrap_or_default() };
+        let change = |c: PoolChange| pb::PoolChange { node: c.node.0, name: c.name, added: c.added.map(Into::into) };
+        Self {
+            voters: ids(v.voters),
+            outgoing: ids(v.outgoing),
+            leaving: ids(v.leaving),
+            last_id: v.last_id.0,
+            enrolments: v.enrolments.into_iter().map(enrolment).collect(),
+            removed: v.removed.into_iter().map(|r| pb::RemovedMember { id: r.id.0, name: r.name }).collect(),
+            pool_changes: v.pool_changes.into_iter().map(change).collect(),
+        }
     }
 }

@@ -48,6 +48,8 @@ checkers! {
     Files: "R12: replica files are created only for an existing volume, and can be opened";
     DirtyLeft: "no region is dirty once all faults have healed";
     MembersAgree: "raft members that have applied the same entries have the same state";
+    Voters: "the voters change by joint consensus, have caught up, replace a dead voter, and settle after healing";
+    Removed: "a removed member held no replica, its messages are refused, and its id is not reused";
     Raft: "no raft member stops with an error or sends an invalid message";
     Assertion: "the code's own assertions hold";
 }

@@ -8,6 +8,7 @@
 //! - `net`, `disk`: the simulated network and disks;
 //! - `voter`, `node`, `gateway`, `ask`: replacements for the drivers;
 //! - `operator`: administrative commands; `work`: initiators; `faults`: fault injection;
+//! - `membership`: joins, removals and changes of voters;
 //! - `liveness`: runs with one fault at a time, which check that I/O keeps working;
 //! - `volume`, `history`: check that a single disk could have given the replies that initiators saw;
 //! - `invariants`: checks of the rules in `docs/design/replication.md`; `checker`: the names of the checks;
@@ -22,6 +23,7 @@ mod gateway;
 pub mod history;
 mod invariants;
 mod liveness;
+mod membership;
 #[cfg(feature = "mutants")]
 pub mod mutants;
 mod net;

@@ -29,11 +29,16 @@ pub struct Plan {
     pub often: bool,
     /// A scripted scenario to run instead, for mutants that random faults almost never expose.
     pub story: Option<fn(&mut World)>,
+    /// Members join and leave.
+    pub churn: bool,
 }
 
 impl Plan {
     fn new(meant: &'static [Checker]) -> Self {
-        Self { meant, wants: &[], only: false, often: false, story: None }
+        Self { meant, wants: &[], only: false, often: false, story: None, churn: false }
+    }
+    fn churn(self) -> Self {
+        Self { churn: true, ..self }
     }
     fn wants(self, wants: &'static [Fault]) -> Self {
         Self { wants, ..self }
@@ -130,6 +135,10 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::SendBeforePersist => {
             plan(&[MembersAgree, Raft, Epochs, SetVersions, Leases]).wants(&[KillNode, KillWitness])
         }
+        Mutant::NoJointConsensus | Mutant::PromotedUnready => plan(&[Voters]).churn(),
+        Mutant::IdReused | Mutant::RemovedWithReplicas => plan(&[Removed]).churn(),
+        Mutant::RemovedHeard => plan(&[Removed]).wants(&[KillWitness, IsolateLeader]).churn(),
+        Mutant::DeadVoterKept => plan(&[Voters]).scripted(World::lose_a_voter_for_good).churn(),
         Mutant::SnapshotForgets => plan(&[MembersAgree]),
         Mutant::MadeUpRead => plan(&[]),
     }
@@ -150,6 +159,11 @@ pub struct Hunt {
 /// The set-up of a seed, adjusted to include the faults that the mutant needs.
 pub fn setup_for(mutant: Mutant, seed: u64, ops: u64) -> Setup {
     let plan = plan(mutant);
+    let setup = faults_for(plan, seed, ops);
+    if plan.churn { setup.with_changing_members() } else { setup }
+}
+
+fn faults_for(plan: Plan, seed: u64, ops: u64) -> Setup {
     if plan.story.is_some() {
         // Enough blocks for two map pages per replica.
         return Setup { blocks: 1600, ..Setup::quiet(seed) };

@@ -37,6 +37,9 @@ impl World {
         if self.operator.asking || self.now < self.operator.not_before {
             return;
         }
+        if let Some(request) = self.member_change() {
+            return self.order(request);
+        }
         let since = self.truth.applied;
         let Some(volume) = self.truth.living().cloned() else {
             if self.truth.pools < self.setup.nodes || self.truth.gateways < self.gateways.len() {

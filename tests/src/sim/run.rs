@@ -149,6 +149,7 @@ impl World {
         self.read_everything();
         self.close_cleanly();
         self.check_equal();
+        self.check_membership_settles();
         self.check_members_agree();
     }
 

@@ -5,8 +5,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use node::control::core::{ControlCore, Input, Now, Output, Reply, Request};
-use node::control::daemon::voters;
-use node::raft::core::{CoreConfig, Persist, RaftCore};
+use node::raft::core::{CoreConfig, NOT_A_MEMBER, Persist, RaftCore};
 use node::raft::log_store::{LogStore, MemoryStore};
 use proto::cluster::{ClusterDefinition, Member as MemberInfo, Refusal, Role, VolumeInfo, VolumeState};
 use proto::id::{NodeId, ReplicaId, VolumeId};
@@ -43,7 +42,7 @@ enum Asker {
 pub struct Member {
     pub(super) core: Option<ControlCore>,
     /// The durable log.
-    store: MemoryStore,
+    pub(super) store: MemoryStore,
     /// Writes queued for the log thread.
     writing: VecDeque<Persist>,
     /// Number of queued writes in the current transaction.
@@ -82,9 +81,10 @@ impl Truth {
     }
 }
 
-/// The cluster of this run: nodes first, then witnesses.
+/// The members that form the cluster: nodes first, then witnesses.
 pub fn definition(setup: &Setup) -> ClusterDefinition {
-    let members = (0..setup.nodes + setup.witnesses).map(|m| MemberInfo {
+    let founders = if setup.founders == 0 { setup.nodes + setup.witnesses } else { setup.founders };
+    let members = (0..founders).map(|m| MemberInfo {
         id: NodeId(m as u64 + 1),
         name: format!("member-{m}"),
         role: if m < setup.nodes { Role::Node } else { Role::Witness },
@@ -117,7 +117,7 @@ impl World {
 
     pub fn start_member(&mut self, member: usize) {
         let definition = self.definition.clone();
-        let (ids, preferred) = voters(&definition);
+        let (ids, preferred) = self.first_voters(member);
         let mut config = CoreConfig::new(member as u64 + 1, ids.clone(), preferred);
         // raft-rs draws its jitter from the thread's random source: a range of one tick leaves it no choice.
         config.min_election_tick = self.rng.between(5, 9) as usize;
@@ -133,6 +133,7 @@ impl World {
         let life = m.life;
         let first = self.rng.below(TICK);
         self.after(first, Event::MemberTick { member, life });
+        self.report_software(member);
     }
 
     /// Kills the process, which loses everything that is not durable. The current log transaction is all or nothing.
@@ -235,6 +236,9 @@ impl World {
                         self.after(MS, Event::Agent { node: member, process });
                     }
                 }
+                Output::BadMessage(bad) if self.setup.founders > 0 && bad.why == NOT_A_MEMBER => {
+                    self.churn.refused += 1
+                }
                 // Only a voter that lost acknowledged entries may see a bad message.
                 Output::BadMessage(bad) if self.voters_restored => self.log(|| format!("member {member}: {bad}")),
                 Output::BadMessage(bad) => self.fail(Checker::Raft, format!("member {member}: {bad}")),
@@ -320,7 +324,7 @@ impl World {
     pub(super) fn raft_arrives(&mut self, message: u64, to: usize, life: u32) {
         let message = self.messages.remove(&message).expect("a message arrives once");
         if self.members[to].life == life {
-            self.member_step(to, Input::Messages(vec![message]));
+            self.deliver_raft(to, message);
         }
     }
 
@@ -353,6 +357,7 @@ impl World {
         {
             return self.fail(checker, what);
         }
+        self.check_membership(member);
         self.volumes_changed();
         for (volume, mirror, replica) in entered(&before, &self.truth) {
             self.check_entered(volume, mirror, replica);

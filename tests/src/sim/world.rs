@@ -16,6 +16,7 @@
 //! - Control plane: isolated voters and leaders, temporary loss of quorum, lost, late and repeated requests, stale
 //!   views.
 //! - Initiators: overlapping requests, partial blocks, aborts and bursts of hundreds of requests.
+//! - Membership: joins, removals, removed members that keep running, and outages after which a voter is replaced.
 //! - The operator moves the volume, or deletes it and creates another with the same name on the same space.
 //!
 //! A third of the seeds inject one fault at a time and check that I/O keeps working; see `liveness`.
@@ -40,7 +41,7 @@
 //! Acknowledged but unflushed writes may be lost only if all of a mirror's caches are lost and the acknowledging
 //! session has ended. The mirror's history may then roll back to the flushed state, once per POWER ON (R9).
 //!
-//! Growing a volume, moving a replica and changing the voters are not simulated, because md99 has no such commands.
+//! Growing a volume and moving a replica are not simulated, because md99 has no such commands.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{Hash, Hasher};
@@ -58,6 +59,7 @@ use super::ask::{Ask, OPERATOR_TICK};
 use super::checker::Checker;
 use super::faults::Fault;
 use super::gateway::Gateway;
+use super::membership::Churn;
 use super::net::{Net, Packet, Party, Way};
 use super::node::{Node, Replica};
 use super::operator::Operator;
@@ -77,6 +79,8 @@ pub struct Setup {
     pub seed: u64,
     pub nodes: usize,
     pub witnesses: usize,
+    /// How many members form the cluster; the others join it (see `membership`). 0: the members never change.
+    pub founders: usize,
     pub gateways: usize,
     /// Size of the volume in blocks.
     pub blocks: u64,
@@ -118,7 +122,8 @@ impl Setup {
         let setup = Self::before_layout_4(seed, ops);
         let mut rng = Rng::new(seed ^ 0x4a7u64 << 32);
         let all = (1 << setup.nodes) - 1;
-        Self { layout_4_nodes: if rng.chance(350) { all } else { 1 + rng.below(all - 1) }, ..setup }
+        let setup = Self { layout_4_nodes: if rng.chance(350) { all } else { 1 + rng.below(all - 1) }, ..setup };
+        if !setup.patient && rng.chance(200) { setup.with_changing_members() } else { setup }
     }
 
     /// Like [`Self::of_seed`], with layout 3 everywhere. Some regression seeds need this variant.
@@ -162,6 +167,7 @@ impl Setup {
             nodes,
             // A cluster has at most five voters.
             witnesses: if rng.chance(850) { 5 - nodes } else { 0 },
+            founders: 0,
             gateways: 2,
             blocks,
             chunk_blocks,
@@ -209,6 +215,7 @@ impl Setup {
             seed,
             nodes: 3,
             witnesses: 2,
+            founders: 0,
             gateways: 2,
             blocks: 700,
             chunk_blocks: 64,
@@ -400,6 +407,9 @@ pub struct Counters {
     pub refusing: u64,
     /// Raft terms.
     pub terms: u64,
+    pub voter_changes: u64,
+    /// Members that were removed.
+    pub removals: u64,
 }
 
 impl Counters {
@@ -433,6 +443,8 @@ impl Counters {
             (&mut self.recreated, other.recreated),
             (&mut self.refusing, other.refusing),
             (&mut self.terms, other.terms),
+            (&mut self.voter_changes, other.voter_changes),
+            (&mut self.removals, other.removals),
         ];
         for (mine, theirs) in pairs {
             *mine += theirs;
@@ -449,13 +461,14 @@ pub struct World {
     queued: u64,
     pub(super) net: Net,
     pub nodes: Vec<Node>,
-    /// The voters: nodes first, then witnesses.
+    /// The raft members: nodes first, then witnesses.
     pub members: Vec<Member>,
     pub gateways: Vec<Gateway>,
     pub replicas: Vec<Replica>,
     pub(super) replica_at: BTreeMap<ReplicaId, usize>,
     pub volumes: Vec<Volume>,
     pub(super) operator: Operator,
+    pub(super) churn: Churn,
     pub(super) definition: ClusterDefinition,
     pub truth: Truth,
     /// Hashes of the applied state at some log indices.
@@ -539,6 +552,7 @@ impl World {
             replica_at: BTreeMap::new(),
             volumes: Vec::new(),
             operator: Operator::default(),
+            churn: Churn::default(),
             definition: definition(&setup),
             truth: Truth::default(),
             hashes: BTreeMap::new(),

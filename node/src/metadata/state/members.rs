@@ -51,7 +51,8 @@ impl Metadata {
         if let Some(other) = pools.iter().find(|pool| pool.node != node) {
             return Err(Refusal::invalid("pool", format!("{} is reported by another node", other.name)));
         }
-        let new: BTreeMap<_, _> = pools.into_iter().map(|pool| ((node, pool.name.clone()), pool)).collect();
+        let pools = pools.into_iter().filter(|pool| !self.is_pool_removed(pool));
+        let new: BTreeMap<_, _> = pools.map(|pool| ((node, pool.name.clone()), pool)).collect();
         let old: BTreeMap<_, _> = self.pools.extract_if(.., |(of, _), _| *of == node).collect();
         change.0 |= old != new;
         self.pools.extend(new);

@@ -1,0 +1,200 @@
+//! Chooses the voters. The leader applies the result by joint consensus.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use proto::cluster::{ClusterStatus, MAX_VOTERS, Member, MembershipView, Role, failures_survived};
+use proto::id::NodeId;
+
+/// A voter that is silent for this long is replaced or demoted, if that lets the cluster survive more failures.
+pub const DEAD_AFTER_MS: u64 = 30_000;
+
+/// A member's condition, as the leader sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Liveness {
+    /// Up, and its log has caught up.
+    Ready,
+    /// Behind, or briefly down. It keeps its vote but does not get one.
+    Unready,
+    /// Silent for [`DEAD_AFTER_MS`].
+    Dead,
+}
+
+/// The facts about one member.
+#[derive(Clone, Copy, Debug)]
+pub struct Candidate<'a> {
+    pub id: NodeId,
+    pub role: Role,
+    /// The failure domain.
+    pub host: &'a str,
+    pub votes: bool,
+    pub leads: bool,
+    /// The member is being removed.
+    pub leaving: bool,
+    pub liveness: Liveness,
+}
+
+impl<'a> Candidate<'a> {
+    /// The facts about `member`.
+    pub fn new(member: &'a Member, state: &'a MembershipView, leader: Option<NodeId>, liveness: Liveness) -> Self {
+        Self {
+            id: member.id,
+            role: member.role,
+            host: state.host_of(member),
+            votes: !state.is_dynamic() || state.voters.contains(&member.id),
+            leads: leader == Some(member.id),
+            leaving: state.leaving.contains(&member.id),
+            liveness,
+        }
+    }
+
+    fn is_eligible(&self) -> bool {
+        !self.leaving && (self.liveness == Liveness::Ready || self.votes && self.liveness == Liveness::Unready)
+    }
+}
+
+/// The voters that the cluster should change to, sorted, or `None` if the current voters should stay.
+///
+/// Voters are compared by these criteria, in order:
+///
+/// 1. More host failures survived.
+/// 2. More member failures survived.
+/// 3. No witness votes while an eligible storage node does not.
+/// 4. No change.
+/// 5. Fewer voters, because an even number survives no more than the odd number below it.
+pub fn pick(members: &[Candidate<'_>]) -> Option<Vec<NodeId>> {
+    let current: Vec<&Candidate<'_>> = members.iter().filter(|member| member.votes).collect();
+    let spread = spread(members);
+    let is_one_host = members.iter().all(|member| member.host == members[0].host);
+    let is_safe = |voters: &&[&Candidate<'_>]| {
+        let count = |counts: &dyn Fn(&Candidate<'_>) -> bool| voters.iter().filter(|voter| counts(voter)).count();
+        // A gateway host is switched off more readily than a server, so it must not hold a quorum.
+        let holds_quorum = |host| count(&|voter| voter.role == Role::Witness && voter.host == host) > voters.len() / 2;
+        count(&|voter| voter.liveness == Liveness::Ready) > voters.len() / 2
+            && (is_one_host || !voters.iter().any(|voter| holds_quorum(voter.host)))
+    };
+    let stay = Some(&current[..]).filter(|current| current.iter().all(|voter| !voter.leaving));
+    let options = (1..=spread.len()).map(|size| &spread[..size]).filter(is_safe).chain(stay);
+    let ids = |voters: &[&Candidate<'_>]| voters.iter().map(|voter| voter.id).collect::<BTreeSet<_>>();
+    let best = options.max_by_key(|voters| {
+        let (chosen, quorum) = (ids(voters), voters.len() / 2 + 1);
+        let alive = || voters.iter().filter(|voter| voter.liveness != Liveness::Dead).map(|voter| voter.host);
+        let is_idle = |member: &Candidate<'_>| member.is_eligible() && !chosen.contains(&member.id);
+        let passes_over_node = voters.iter().any(|voter| voter.role == Role::Witness)
+            && members.iter().any(|member| member.role == Role::Node && is_idle(member));
+        let (hosts, spare) = (failures_survived(alive(), quorum, |_| true), alive().count().checked_sub(quorum));
+        (hosts, spare, !passes_over_node, chosen == ids(&current), Reverse(voters.len()))
+    })?;
+    Some(ids(best)).filter(|best| *best != ids(&current)).map(Vec::from_iter)
+}
+
+/// Up to [`MAX_VOTERS`] eligible members, ordered so that every prefix is spread over as many hosts as possible.
+fn spread<'a, 'b>(members: &'a [Candidate<'b>]) -> Vec<&'a Candidate<'b>> {
+    let mut chosen: Vec<&Candidate<'_>> = Vec::new();
+    for _ in 0..MAX_VOTERS {
+        let rest = members.iter().filter(|member| member.is_eligible() && chosen.iter().all(|c| c.id != member.id));
+        let next = rest.min_by_key(|member| {
+            let on_host = chosen.iter().filter(|other| other.host == member.host).count();
+            (on_host, member.role, !member.votes, member.liveness != Liveness::Ready, !member.leads, member.id)
+        });
+        chosen.extend(next);
+    }
+    chosen
+}
+
+/// Whether the leader has finished changing the voters for the members that are up now.
+pub fn is_settled(status: &ClusterStatus) -> bool {
+    let state = &status.view.membership;
+    let candidate = |member| {
+        let is_up = |member: &Member| status.members.iter().any(|known| known.id == member.id && known.up);
+        Candidate::new(member, state, status.leader, if is_up(member) { Liveness::Ready } else { Liveness::Unready })
+    };
+    let members: Vec<_> = status.view.members.iter().map(candidate).collect();
+    !status.stale && state.outgoing.is_empty() && state.leaving.is_empty() && pick(&members).is_none()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each word is a member, with ids from 1. Its letter is the host: upper case for a storage node, lower case for a
+    /// witness. `*` votes, `!` is dead, `?` is unready and `-` is leaving.
+    fn picked(members: &str) -> Option<String> {
+        let hosts = members.to_lowercase();
+        let members = (1..).zip(members.split(' ').zip(hosts.split(' '))).map(|(id, (word, host))| Candidate {
+            id: NodeId(id),
+            role: if word == host { Role::Witness } else { Role::Node },
+            host: &host[..1],
+            votes: word.contains('*'),
+            leads: false,
+            leaving: word.contains('-'),
+            liveness: match (word.contains('!'), word.contains('?')) {
+                (true, _) => Liveness::Dead,
+                (_, true) => Liveness::Unready,
+                _ => Liveness::Ready,
+            },
+        });
+        pick(&members.collect::<Vec<_>>()).map(|voters| voters.iter().map(NodeId::to_string).collect())
+    }
+
+    #[track_caller]
+    fn check(cases: &[(&str, Option<&str>)]) {
+        for (members, voters) in cases {
+            assert_eq!(picked(members).as_deref(), *voters, "{members}");
+        }
+    }
+
+    #[test]
+    fn a_growing_cluster_keeps_an_odd_number_of_voters() {
+        check(&[
+            ("A* B", None),
+            ("A* B C?", None),
+            ("A* B C", Some("123")),
+            ("A* B* C* D", None),
+            ("A* B* C* D E F G", Some("12345")),
+            ("A* B* C* D* E* F G", None),
+            ("A* B* C* D*", None),
+        ]);
+    }
+
+    #[test]
+    fn witnesses_give_way_to_other_hosts_and_to_storage_nodes() {
+        check(&[
+            ("A* x x", None),
+            ("A* x x B", Some("124")),
+            ("A* B* C* x x", Some("12345")),
+            ("A* B* C* x* x* y", Some("12346")),
+            ("A* B* C* x* x* D", Some("12346")),
+            ("A* B* C* x* x D* E", Some("12367")),
+            ("A* B* C* a a", None),
+            ("A* A* A* a a", Some("12345")),
+            ("A* A* B* B C", Some("12345")),
+        ]);
+    }
+
+    #[test]
+    fn a_dead_voter_is_replaced_if_the_cluster_then_survives_more() {
+        check(&[
+            ("A*? B* C* D", None),
+            ("A*! B* C* D", Some("234")),
+            ("A*! B* C*", None),
+            ("A*! B* C* D* E* x", Some("23456")),
+            ("A*! B* C* D* E*", None),
+            ("A*! B*! C* D* E*", Some("345")),
+            ("A* B* C* x*! x*!", Some("123")),
+            ("A*! B* C* x* x*", Some("234")),
+            ("A*! B*! C* x* x*", None),
+        ]);
+    }
+
+    #[test]
+    fn a_leaving_voter_hands_over_only_to_a_ready_quorum() {
+        check(&[
+            ("A*- B", Some("2")),
+            ("A*- B?", None),
+            ("A*- B* C*? D", Some("234")),
+            ("A*? B*- C*", Some("3")),
+            ("A* B* C* D* E*-", Some("123")),
+        ]);
+    }
+}
