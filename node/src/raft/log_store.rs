@@ -31,6 +31,8 @@ const CACHE: usize = 1 << 20;
 
 /// Disk space reserved for the log, so that replicas which fill the file system cannot stop the voter.
 const ROOM: u64 = 16 << 20;
+/// `statfs` types of file systems that write every change to newly allocated blocks.
+const COPY_ON_WRITE: [(u32, &str); 2] = [(0x9123_683e, "btrfs"), (0x2fc1_2fc1, "ZFS")];
 
 /// An error of the log.
 #[derive(Debug, thiserror::Error)]
@@ -173,6 +175,13 @@ impl Room {
         }
         Ok(())
     }
+
+    /// Why the reservation does not protect the log, although `fallocate` succeeds.
+    fn why_void(&self) -> Option<String> {
+        let kind = rustix::fs::fstatfs(&self.0).ok()?.f_type as u32;
+        let (_, name) = COPY_ON_WRITE.iter().find(|(magic, _)| *magic == kind)?;
+        Some(format!("{name} needs free space even to rewrite a block"))
+    }
 }
 
 impl Drop for Room {
@@ -193,8 +202,9 @@ impl RedbStore {
         let same = file.try_clone().map_err(|e| fail(redb::Error::Io(e)))?;
         let database = Database::builder().set_cache_size(CACHE).create_file(same).map_err(|e| fail(e.into()))?;
         let store = Self { database, room: Room(file), path: path.into() };
-        if let Err(error) = store.room.keep() {
-            tracing::info!(path = %path.display(), %error, "cannot reserve space for the raft log");
+        if let Some(cause) = store.room.keep().err().map(|error| error.to_string()).or_else(|| store.room.why_void()) {
+            tracing::warn!(path = %path.display(), %cause, "no space is reserved for the raft log, so this member stops if \
+                its file system fills up: keep `dir` apart from the pools, or on ZFS in a dataset with a reservation");
         }
         let mut owner = cluster.to_bytes().to_vec();
         owner.extend_from_slice(&member.0.to_le_bytes());
