@@ -215,8 +215,7 @@ impl Dev {
                     members: self.cluster_config().members,
                     listen: part.control.to_string(),
                     portal: part.data.expect("a gateway has a portal").to_string(),
-                    threads: None,
-                    insecure: false,
+                    ..Default::default()
                 };
                 toml::to_string(&config)
             }

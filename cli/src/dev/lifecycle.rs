@@ -66,7 +66,7 @@ pub struct Up {
     pub base_port: Option<u16>,
     /// iSCSI portal of gateway-1; further gateways use the next ports; port 0 chooses a free one [default:
     /// 127.0.0.1:3260]
-    #[arg(long)]
+    #[arg(long, value_name = "HOST:PORT", value_parser = proto::runtime::address::resolve_listen)]
     pub portal: Option<SocketAddr>,
 }
 

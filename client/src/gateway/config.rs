@@ -1,12 +1,13 @@
 //! The gateway's configuration.
 
 use std::io;
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::net::{IpAddr, SocketAddr};
 
+use proto::runtime::address;
 use serde::{Deserialize, Serialize};
 
 /// A gateway's configuration file (TOML).
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GatewayConfig {
     /// Unique in the cluster; a restarted gateway keeps it, and with it its volumes.
@@ -17,6 +18,9 @@ pub struct GatewayConfig {
     pub listen: String,
     /// `host:port` where initiators log in.
     pub portal: String,
+    /// `host` or `host:port` where initiators reach the portal, if NAT or a forwarded port lies in between.
+    #[serde(default)]
+    pub advertise: Option<String>,
     /// Threads that serve volumes; by default one per CPU, up to four.
     #[serde(default)]
     pub threads: Option<usize>,
@@ -59,10 +63,25 @@ impl GatewayConfig {
         self.addr("portal", &self.portal)
     }
 
+    /// `advertise` as `host:port`, with the portal's port by default. The name is not resolved, because it only has to
+    /// be valid for initiators.
+    ///
+    /// # Errors
+    /// If the key is not an address that an initiator could connect to.
+    pub fn advertised(&self) -> Result<Option<String>, GatewayError> {
+        let Some(text) = &self.advertise else { return Ok(None) };
+        let port = address::split(&self.portal).map_or(0, |(_, port)| port);
+        let is_usable = |addr: &String| {
+            let is_wildcard = |host: &str| host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified());
+            address::split(addr).is_some_and(|(host, port)| port != 0 && !is_wildcard(host))
+        };
+        let usable = [text.clone(), format!("{text}:{port}"), format!("[{text}]:{port}")].into_iter().find(is_usable);
+        let why = format!("{text:?} is not a HOST or HOST:PORT that initiators can connect to");
+        usable.map(Some).ok_or(GatewayError::Config { field: "advertise", why })
+    }
+
     fn addr(&self, field: &'static str, text: &str) -> Result<SocketAddr, GatewayError> {
-        let bad = |why: String| GatewayError::Config { field, why: format!("{text:?}: {why}") };
-        let mut found = text.to_socket_addrs().map_err(|e| bad(e.to_string()))?;
-        let addr = found.next().ok_or_else(|| bad("resolves to no address".into()))?;
+        let addr = address::resolve_listen(text).map_err(|why| GatewayError::Config { field, why })?;
         if !addr.ip().is_loopback() && !self.insecure {
             return Err(GatewayError::Insecure { field, addr });
         }
@@ -75,14 +94,29 @@ mod tests {
     use super::*;
 
     #[test]
+    fn advertise_takes_the_port_of_the_portal_by_default() {
+        for (text, expected) in [
+            ("nat.example.com", Some("nat.example.com:3260")),
+            ("192.0.2.1:13260", Some("192.0.2.1:13260")),
+            ("2001:db8::1", Some("[2001:db8::1]:3260")),
+            ("0.0.0.0", None),
+            ("host:0", None),
+            ("a,b", None),
+        ] {
+            let config =
+                GatewayConfig { portal: "0.0.0.0:3260".into(), advertise: Some(text.into()), ..Default::default() };
+            assert_eq!(config.advertised().ok().flatten().as_deref(), expected, "{text}");
+        }
+    }
+
+    #[test]
     fn non_loopback_address_requires_insecure() {
         let mut config = GatewayConfig {
             name: "g".into(),
             members: vec!["127.0.0.1:1".into()],
             listen: "127.0.0.1:2".into(),
             portal: "0.0.0.0:3260".into(),
-            threads: None,
-            insecure: false,
+            ..Default::default()
         };
         assert!(config.listen_addr().is_ok());
         assert!(matches!(config.portal_addr(), Err(GatewayError::Insecure { field: "portal", .. })));

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use proto::cluster::{ClusterDefinition, Role};
 use proto::convert::check_name;
 use proto::id::NodeId;
+use proto::runtime::address;
 use serde::{Deserialize, Serialize};
 
 use crate::lvm::Target;
@@ -25,7 +26,7 @@ use crate::lvm::Target;
 ///     [[pools]]
 ///     name = "pool-1"
 ///     path = "/srv/md99/pool-1"
-///     capacity = 107374182400             # bytes; default: the file system's size
+///     capacity = "100G"                   # default: the file system's size
 ///
 ///     [[pools]]
 ///     name = "disks"
@@ -55,9 +56,11 @@ pub struct NodeConfig {
     pub role: Role,
     /// The directory for the raft log and the member's identity.
     pub dir: PathBuf,
-    /// The gRPC listen address.
+    /// The gRPC listen address. A host name in the file is resolved when the file is read.
+    #[serde(deserialize_with = "address::listen")]
     pub control_listen: SocketAddr,
     /// The replica protocol's listen address. Storage nodes only.
+    #[serde(default, deserialize_with = "address::optional_listen")]
     pub data_listen: Option<SocketAddr>,
     /// Allows listening on non-loopback addresses, without transport security.
     #[serde(default)]
@@ -83,6 +86,7 @@ pub struct PoolConfig {
     /// How replicas in a directory are read and written; buffered by default. LVM pools always use direct I/O.
     pub io: Option<PoolIo>,
     /// Total bytes available to replicas. The default is the size of the file system or thin pool.
+    #[serde(default, deserialize_with = "proto::runtime::size::optional")]
     pub capacity: Option<u64>,
 }
 
@@ -273,18 +277,29 @@ impl NodeConfig {
             found.extend(pool.problems(&self.pools[..at]));
         }
         found.extend(self.exposed().map(|(key, addr)| self.not_loopback(key, addr)));
+        for (key, addr) in self.listeners().filter(|(_, addr)| addr.ip() == address::DEBIAN_HOST_ADDRESS) {
+            let message = format!(
+                "{addr} is a loopback address, which other hosts cannot reach; \
+                 give this host's network address here, or for its name in /etc/hosts"
+            );
+            found.push(ConfigProblem { fatal: false, ..ConfigProblem::error(key, message) });
+        }
         if let Some(Err(why)) = self.cluster.as_ref().map(|definition| self.fits(definition)) {
             found.push(ConfigProblem::error("cluster.members", why));
         }
         found
     }
 
-    /// The listen addresses, with their keys, that would need `insecure = true`.
-    fn exposed(&self) -> impl Iterator<Item = (&'static str, SocketAddr)> {
+    /// The listen addresses, with their keys.
+    fn listeners(&self) -> impl Iterator<Item = (&'static str, SocketAddr)> {
         [("control_listen", Some(self.control_listen)), ("data_listen", self.data_listen)]
             .into_iter()
             .filter_map(|(key, addr)| Some((key, addr?)))
-            .filter(|(_, addr)| !addr.ip().is_loopback() && !self.insecure)
+    }
+
+    /// The listeners that would need `insecure = true`.
+    fn exposed(&self) -> impl Iterator<Item = (&'static str, SocketAddr)> {
+        self.listeners().filter(|(_, addr)| !addr.ip().is_loopback() && !self.insecure)
     }
 
     fn not_loopback(&self, key: &str, addr: SocketAddr) -> ConfigProblem {
@@ -355,6 +370,16 @@ pub mod tests {
         }
         let trusted = GOOD.replace("127.0.0.1:1", "0.0.0.0:1").replace("id = 1", "id = 1\ninsecure = true");
         NodeConfig::parse(&trusted).unwrap();
+    }
+
+    #[test]
+    fn host_names_and_sizes_with_units_are_accepted() {
+        let with = |host, capacity| {
+            let pools = format!("pools = [{{name = 'a', path = '/a', capacity = {capacity}}}]");
+            NodeConfig::parse(&(GOOD.replace("127.0.0.1", host) + &pools)).unwrap()
+        };
+        assert_eq!(with("localhost", "'1.5G'"), with("127.0.0.1", "1610612736"));
+        assert!(with("127.0.1.1", "1").problems()[0].message.contains("/etc/hosts"));
     }
 
     #[test]

@@ -20,6 +20,10 @@ use crate::store::container_bytes;
 /// Largest chunk size, in bytes. An initiator's request does not usefully span more.
 pub const MAX_CHUNK: u32 = 16 << 20;
 
+/// Largest mirror in a directory pool, in bytes. A replica's file also holds its metadata, and a file on ext4 must be
+/// smaller than 16 TiB.
+pub const MAX_FILE_MIRROR_SIZE: u64 = MAX_MIRROR_SIZE - (32 << 30);
+
 /// Unallocated bytes per node and pool.
 pub type Space = BTreeMap<NodeId, BTreeMap<String, u64>>;
 
@@ -62,6 +66,23 @@ pub fn rooms(view: &ClusterView) -> Rooms {
         }
     }
     rooms
+}
+
+/// Removes the directory pools if the volume's replicas are too large for files.
+fn pools_for_size(spec: &VolumeSpec, rooms: &Rooms) -> Result<Rooms, Refusal> {
+    let (size, mut rooms) = (mirror_size(spec, 0), rooms.clone());
+    if size > MAX_FILE_MIRROR_SIZE {
+        rooms.values_mut().for_each(|pools| pools.retain(|_, room| room.extent_bytes > 0));
+        if rooms.values().filter(|pools| !pools.is_empty()).count() < spec.replicas as usize {
+            let why = format!(
+                "a mirror would have {} GiB, but at most {} GiB fit in a directory pool; use more --stripes",
+                size.div_ceil(1 << 30),
+                MAX_FILE_MIRROR_SIZE >> 30
+            );
+            return Err(Refusal::invalid("size", why));
+        }
+    }
+    Ok(rooms)
 }
 
 /// One mirror's size and the placement of its replicas.
@@ -132,6 +153,7 @@ pub fn place(spec: &VolumeSpec, space: &Space) -> Result<Vec<MirrorPlan>, Refusa
 /// Any error of [`check_spec`], [`Refusal::TooFewNodes`], or [`Refusal::NoSpace`] with the sizes.
 pub fn place_in(spec: &VolumeSpec, rooms: &Rooms) -> Result<Vec<MirrorPlan>, Refusal> {
     check_spec(spec)?;
+    let rooms = pools_for_size(spec, rooms)?;
     let mut left: Vec<(NodeId, BTreeMap<String, Room>)> =
         rooms.iter().filter(|(_, pools)| !pools.is_empty()).map(|(id, pools)| (*id, pools.clone())).collect();
     left.sort_by_key(|(_, pools)| std::cmp::Reverse(pools.values().map(|room| room.bytes).max()));

@@ -1,6 +1,8 @@
 //! Operating-system support that the node and the client share on the data path. Unlike the rest of this crate, it
 //! makes system calls, reads clocks and keeps per-thread state.
 
+pub mod address;
 pub mod buffer;
 pub mod busy_poll;
+pub mod size;
 pub mod socket;

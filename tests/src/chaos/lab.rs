@@ -181,6 +181,7 @@ impl Lab {
                 portal: member.portal().to_string(),
                 threads: Some(1),
                 insecure: true,
+                ..Default::default()
             })?
         } else {
             let storage = member.kind == Kind::Node;

@@ -70,7 +70,8 @@ impl<'a> Document<'a> {
         let written = || source.split_once('=').map(|(key, _)| key.trim().escape_debug().to_string());
         let key = parsed.or_else(written).unwrap_or_default();
         self.patched.push(key.clone());
-        let message = format!("invalid TOML: {message}");
+        let advice = missing_quotes(source).filter(|_| !message.contains("duplicate"));
+        let message = format!("invalid TOML: {}", advice.as_deref().unwrap_or(message));
         self.problems.push(Problem { line, key, severity: Severity::Error, message });
     }
 
@@ -169,6 +170,23 @@ impl<'a> Document<'a> {
     }
 }
 
+/// Explains a line that assigns bare text, which the parser reports as a malformed number or date.
+fn missing_quotes(line: &str) -> Option<String> {
+    let (key, value) = line.split('#').next()?.split_once('=')?;
+    let (key, value) = (key.trim(), value.trim());
+    if value.is_empty() || value.contains(['"', '\'', '{']) || DeValue::parse(value).is_ok() {
+        return None;
+    }
+    if ["true", "false", "yes", "no", "on", "off"].contains(&value.to_lowercase().as_str()) {
+        return Some("a boolean is `true` or `false`".into());
+    }
+    let quoted = match value.strip_prefix('[').filter(|_| value.parse::<std::net::SocketAddr>().is_err()) {
+        Some(items) => format!("{:?}", items.strip_suffix(']')?.split(',').map(str::trim).collect::<Vec<_>>()),
+        None => format!("{value:?}"),
+    };
+    Some(format!("a string needs quotes: {} = {quoted}", key.escape_debug()))
+}
+
 /// Replaces Rust's type names in a serde message.
 fn reword(error: &str) -> String {
     let names = [
@@ -178,7 +196,6 @@ fn reword(error: &str) -> String {
         ("invalid type: map", "invalid type: table"),
         ("invalid type: sequence", "invalid type: array"),
         ("unknown variant", "unknown value"),
-        ("invalid socket address syntax", "expected an IP address and a port, such as \"10.0.0.1:7400\""),
     ];
     let error =
         error.split_once("expected struct ").map_or(error.into(), |(start, _)| format!("{start}expected a table"));

@@ -62,7 +62,7 @@ impl Kind {
     pub fn detect(document: &Document) -> Self {
         let count = |keys: &[&str]| keys.iter().filter(|key| document.get(key).is_some()).count();
         let member = count(&["id", "role", "dir", "control_listen", "data_listen", "pools", "cluster", "insecure"]);
-        let gateway = count(&["members", "listen", "portal", "threads", "insecure"]);
+        let gateway = count(&["members", "listen", "portal", "advertise", "threads", "insecure"]);
         let cluster = count(&["members", "id"]);
         if member < gateway.max(cluster) {
             return if gateway > cluster { Self::Gateway } else { Self::Cluster };
@@ -121,6 +121,11 @@ fn gateway(document: &mut Document, config: &GatewayConfig) {
         document.report("name", Error, bad.to_string());
     }
     members(document, &config.members);
+    if let Err(GatewayError::Config { field, why }) = config.advertised()
+        && !document.is_patched("portal")
+    {
+        document.report(field, Error, why);
+    }
     // Unlike `listen_addr`, `portal_addr` checks nothing but the address.
     let mut resolve = |key: &'static str, text: &str| {
         let why = match (GatewayConfig { portal: text.to_owned(), ..config.clone() }).portal_addr() {

@@ -64,12 +64,12 @@ fn all_kinds_of_problem_in_a_node_file_are_reported_together() {
             "name = node-1",
             "role = 'node'",
             "contol_listen = '10.0.0.1:7400'",
-            "data_listen = 'server:7401'",
+            "data_listen = 'server'",
             "speed = 9",
             "[[pools]]",
             "name = 'a'",
             "path = '/a'",
-            "capacity = '1GiB'",
+            "capacity = '1 gig'",
             "[[pools]]",
             "name = 'a'",
             "lvm = '/dev/vg'",
@@ -83,9 +83,9 @@ fn all_kinds_of_problem_in_a_node_file_are_reported_together() {
             (2, "name", "invalid TOML"),
             (4, "contol_listen", "did you mean `control_listen`?"),
             (4, "control_listen", "insecure = true"),
-            (5, "data_listen", "IP address and a port"),
+            (5, "data_listen", "HOST:PORT"),
             (6, "speed", "the keys here are id, name"),
-            (10, "pools[0].capacity", "non-negative integer"),
+            (10, "pools[0].capacity", "unknown unit"),
             (12, "pools[1].name", "two pools are named a"),
             (13, "pools[1].lvm", "/dev/vg"),
             (14, "pools[2].name", "missing"),
@@ -121,6 +121,20 @@ fn all_problems_in_a_gateway_file_are_reported_together() {
 #[test]
 fn a_cluster_file_needs_an_id_and_a_member() {
     assert_problems(&["name = 'a'", "id = 'x'", "members = []"], &[(2, "id", "UUID"), (3, "members", "at least one")]);
+}
+
+#[test]
+fn a_value_without_quotes_is_shown_with_them() {
+    assert_problems(
+        &["name = gw1", "members = [a:1, b:2]", "listen = 10.0.0.8:7410 # ours", "portal = [::1]:1", "insecure = yes"],
+        &[
+            (1, "name", r#"needs quotes: name = "gw1""#),
+            (2, "members", r#"members = ["a:1", "b:2"]"#),
+            (3, "listen", r#"listen = "10.0.0.8:7410""#),
+            (4, "portal", r#"portal = "[::1]:1""#),
+            (5, "insecure", "`true` or `false`"),
+        ],
+    );
 }
 
 #[test]

@@ -25,7 +25,7 @@ enum Switch {
 pub struct CreateArgs {
     /// The volume's name: letters, digits, '.' and '-'
     name: String,
-    /// The volume's size, such as 75GiB: a multiple of 4KiB
+    /// The volume's size, such as 75G or 1.5T (binary), 500GB (decimal), or bytes
     #[arg(long, value_parser = size::parse_blocks)]
     size: u64,
     /// Replicas per mirror, each on a different node
@@ -105,7 +105,7 @@ pub async fn create(config: Option<&Path>, args: CreateArgs) -> Outcome {
     render::line(format!(
         "volume {}: {}, {mirrors} mirrors of {replicas} {copies}",
         volume.name,
-        size::show(volume.size)
+        size::show_exactly(volume.size)
     ));
     if export.is_some() {
         print_target(&after, volume);

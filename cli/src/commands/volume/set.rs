@@ -24,7 +24,7 @@ pub struct SetArgs {
 struct Limit(Option<u64>);
 
 fn limit(text: &str) -> Result<Limit, size::BadSize> {
-    if text == "none" { Ok(Limit(None)) } else { size::parse(text).map(|bytes| Limit(Some(bytes))) }
+    if text == "none" { Ok(Limit(None)) } else { size::parse_rate(text).map(|bytes| Limit(Some(bytes))) }
 }
 
 /// `cluster set-volume`.

@@ -158,3 +158,17 @@ fn chunk_is_at_least_one_block() {
         assert_eq!(place(&asked, &space(3, 1, 1 << 30)).is_ok(), placed, "chunks of {chunk_size}");
     }
 }
+
+#[test]
+fn a_mirror_that_no_ext4_file_can_hold_is_refused_in_directory_pools() {
+    let fits_ext4 = |size| container_bytes(size / BLOCK_SIZE) <= (16 << 40) - 4096;
+    assert!(fits_ext4(MAX_FILE_MIRROR_SIZE) && !fits_ext4(MAX_FILE_MIRROR_SIZE + BLOCK_SIZE));
+    let pools = space(3, 1, 1 << 50);
+    assert!(place(&spec(MAX_FILE_MIRROR_SIZE, 3, 1), &pools).is_ok());
+    assert!(place(&spec(MAX_MIRROR_SIZE, 3, 2), &pools).is_ok());
+    let refusal = place(&spec(MAX_MIRROR_SIZE, 3, 1), &pools).unwrap_err().to_string();
+    assert!(refusal.contains("at most 16352 GiB"), "{refusal}");
+    let group = Room { bytes: 1 << 50, extent_bytes: 4 << 20 };
+    let groups = Rooms::from([(NodeId(1), [("vg".to_owned(), group)].into())]);
+    assert!(place_in(&spec(MAX_MIRROR_SIZE, 1, 1), &groups).is_ok());
+}
