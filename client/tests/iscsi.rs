@@ -19,6 +19,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 
+mod initiators;
 mod memory;
 use memory::{Hold, Memory};
 
@@ -90,6 +91,8 @@ fn discovery_names_every_target_and_the_address_connected_to() {
         assert_eq!(found.len(), 301, "more than one data segment of text");
         assert!(found.iter().any(|t| t.name == iqn("tank")));
         assert!(found.iter().all(|t| t.addresses == [format!("{},1", fixture.portal)]));
+        fixture.registry.advertise("nat.example:13260".into());
+        assert_eq!(discover(fixture.portal).await.unwrap()[0].addresses, ["nat.example:13260,1"]);
         // A newer target has replaced this name. Only its own owner can remove it.
         fixture.registry.remove(&iqn("tank"), &sender);
         assert_eq!(discover(fixture.portal).await.unwrap().len(), 301);

@@ -1,7 +1,7 @@
 //! Drives a session between its socket and the device, on the device's thread. Each connection is one task. On each
 //! wake-up it processes all pending input and sends all responses with one system call.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
 use std::rc::Rc;
@@ -13,7 +13,7 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 use super::pdu::wire::Receiver;
-use super::session::{Clear, End, IscsiSession, Outputs, PING_AFTER};
+use super::session::{Clear, End, IscsiSession, Outputs, SAMPLE_INTERVAL};
 use crate::block::{BlockDevice, BlockOutcome, CompletionSink, DeviceState};
 
 /// Unsent bytes at which the connection stops reading, so that an initiator that does not read gets back-pressure.
@@ -53,12 +53,21 @@ pub(super) struct Inbox {
     outcomes: RefCell<Vec<(u64, BlockOutcome)>>,
     events: RefCell<Vec<Event>>,
     waker: RefCell<Option<Waker>>,
+    /// The session's [`IscsiSession::overdue_at`], for newer logins to read.
+    pub(super) overdue_at: Cell<Option<Instant>>,
+    /// Whether the connection is closed, so that the session only awaits its commands.
+    closed: Cell<bool>,
 }
 
 impl Inbox {
     pub(super) fn push(&self, event: Event) {
         self.events.borrow_mut().push(event);
         self.wake();
+    }
+
+    /// Whether the connection is open and no ping is overdue.
+    pub(super) fn is_responsive(&self, now: Instant) -> bool {
+        !self.closed.get() && self.overdue_at.get().is_none_or(|at| now < at)
     }
 
     fn wake(&self) {
@@ -95,8 +104,11 @@ impl Connection<'_> {
         let mut state = self.state.clone();
         let mut cleared = Vec::new();
         let end = loop {
-            // A ping response does not interrupt this sleep but does move the deadline, so cap the sleep.
-            let deadline = self.session.deadline().min(Instant::now() + PING_AFTER);
+            let mut deadline = self.session.deadline();
+            self.inbox.overdue_at.set(self.session.overdue_at());
+            if self.session.overdue_at().is_some() {
+                deadline = deadline.min(Instant::now() + SAMPLE_INTERVAL);
+            }
             let deadline = tokio::time::Instant::from_std(deadline);
             tokio::select! {
                 biased;
@@ -105,7 +117,11 @@ impl Connection<'_> {
                     break End::Gone;
                 },
                 () = tokio::time::sleep_until(deadline) => {
-                    if self.session.tick(Instant::now(), &mut self.out) {
+                    let now = Instant::now();
+                    if let Ok(unacknowledged) = proto::socket::unacknowledged(&self.stream) {
+                        self.session.acknowledged(now, self.out.wire.written().saturating_sub(unacknowledged));
+                    }
+                    if self.session.tick(now, &mut self.out) {
                         break self.out.close.unwrap_or(End::Silent);
                     }
                 }
@@ -117,6 +133,7 @@ impl Connection<'_> {
         // R4: the session is not over until the commands that hold range locks have finished.
         let Connection { stream, session, out, inbox, device, .. } = &mut self;
         let _ = rustix::net::shutdown(&*stream, rustix::net::Shutdown::Both);
+        inbox.closed.set(true);
         session.end(out);
         std::future::poll_fn(|cx| {
             inbox.waker.borrow_mut().replace(cx.waker().clone());
@@ -237,6 +254,8 @@ impl Connection<'_> {
             Poll::Ready(Ok(_)) => {}
         }
         let now = Instant::now();
+        self.session.heard(now);
+        self.inbox.overdue_at.set(None);
         loop {
             match self.receiver.next(|bhs| self.session.place(bhs)) {
                 Ok(Some(pdu)) => self.session.receive(now, pdu, &mut self.out),

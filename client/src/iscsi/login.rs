@@ -198,6 +198,16 @@ impl Login {
         }
     }
 
+    /// Whether a Login Request has arrived.
+    pub(super) fn has_begun(&self) -> bool {
+        self.first.is_some()
+    }
+
+    /// What the initiator has declared so far.
+    pub(super) fn identity(&self) -> &Identity {
+        &self.identity
+    }
+
     /// Handles a request and its data segment.
     pub fn step(&mut self, request: &request::Login, segment: &[u8], targets: &dyn Targets) -> Next {
         self.try_step(request, segment, targets).unwrap_or_else(|(status, reason)| {
@@ -395,6 +405,10 @@ impl Login {
                 if self.identified || value.is_empty() || value.len() > MAX_NAME {
                     return Err(wrong("initiator or target name is empty, too long, or not in the first request"));
                 }
+                // RFC 3722 §6.2. Names appear in logs and on terminals.
+                if value.contains(char::is_control) {
+                    return Err(wrong("initiator or target name contains a control character"));
+                }
                 // §4.2.7.2: names are compared in their normalized form, which is lower case for the ASCII in use.
                 let name = value.to_lowercase();
                 match key {
@@ -405,7 +419,7 @@ impl Login {
             }
             "SessionType" => return Ok(None),
             "InitiatorAlias" => {
-                value.chars().take(255).collect::<String>().clone_into(&mut self.identity.alias);
+                self.identity.alias = value.chars().filter(|c| !c.is_control()).take(255).collect();
                 return Ok(None);
             }
             "AuthMethod" => {

@@ -6,15 +6,18 @@
 //! - [`session`]: the full-feature phase, also without I/O. [`task`] is the state of one command.
 //! - [`server`]: accepts connections on a portal, runs logins and discovery on any thread, and hands each logged-in
 //!   connection to its target's thread.
+//! - `registry`: the targets and sessions of all portals. `conflicts` detects hosts that share an initiator name.
 //! - [`target`]: the sessions of one volume, on the volume's thread.
 //! - [`connection`]: drives a session between its socket and the device.
 //!
 //! A session has one connection (MaxConnections=1) and ErrorRecoveryLevel 0. Any connection error ends the session,
 //! and the initiator logs in again.
 
+mod conflicts;
 pub mod connection;
 pub mod login;
 pub mod pdu;
+mod registry;
 pub mod server;
 pub mod session;
 pub mod target;

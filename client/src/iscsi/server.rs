@@ -1,21 +1,22 @@
 //! Portals: accept connections, run the login, answer discovery, and hand logged-in connections to their target's
 //! thread. A portal may run on any thread. It shares only the [`Registry`] with the targets' threads.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::Semaphore;
 
-use super::login::{Agreed, DEFAULT_SEGMENT, Login, Next, Targets, status};
+use super::login::{Agreed, DEFAULT_SEGMENT, Identity, Login, Next, status};
 use super::pdu::response::{self, Body};
 use super::pdu::wire::{Digests, Pdu, Receiver, Sender};
 use super::pdu::{CmdSn, NO_TAG, Request, Response};
+use super::registry::Tsih;
+pub use super::registry::{MAX_ALL_SESSIONS, Registry, ToCome};
 use super::session::send_target;
 use super::text::{Incoming, Outgoing};
 
@@ -25,8 +26,6 @@ pub const LOGIN_TIME: Duration = Duration::from_secs(15);
 pub const DISCOVERY_TIME: Duration = Duration::from_secs(60);
 /// Maximum connections in login or discovery per portal. Further ones wait in the listen queue.
 pub const MAX_LOGINS: usize = 64;
-/// Maximum sessions over all targets. Further logins are refused with "out of resources".
-pub const MAX_ALL_SESSIONS: usize = 4096;
 /// Delay after `accept` fails, typically for lack of file descriptors or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -39,7 +38,8 @@ pub struct LoggedIn {
     pub(super) agreed: Agreed,
     pub(super) leftover: BytesMut,
     pub(super) peer: SocketAddr,
-    pub(super) local: SocketAddr,
+    /// The portal's TargetAddress.
+    pub(super) portal: String,
     pub(super) tsih: Tsih,
 }
 
@@ -52,140 +52,6 @@ impl LoggedIn {
     /// The initiator's address.
     pub fn peer(&self) -> SocketAddr {
         self.peer
-    }
-}
-
-/// Targets that may be added soon. Logins to them get "service unavailable" instead of the final "not found".
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ToCome {
-    /// The set of targets is not known yet.
-    Any,
-    /// The targets with these lower-case names.
-    These(BTreeSet<String>),
-}
-
-impl Default for ToCome {
-    fn default() -> Self {
-        Self::These(BTreeSet::new())
-    }
-}
-
-#[derive(Default)]
-struct State {
-    targets: BTreeMap<String, mpsc::UnboundedSender<LoggedIn>>,
-    to_come: ToCome,
-    sessions: BTreeSet<u16>,
-    last_tsih: u16,
-}
-
-/// The available targets and the TSIHs of live sessions. Clones share their state.
-#[derive(Clone)]
-pub struct Registry {
-    state: Arc<Mutex<State>>,
-    portal_group_tag: u16,
-}
-
-/// A target session identifying handle, released on drop.
-pub(super) struct Tsih {
-    registry: Registry,
-    tsih: u16,
-}
-
-impl Tsih {
-    pub(super) fn get(&self) -> u16 {
-        self.tsih
-    }
-}
-
-impl Drop for Tsih {
-    fn drop(&mut self) {
-        self.registry.state().sessions.remove(&self.tsih);
-    }
-}
-
-impl Registry {
-    /// An empty registry for portals of this group; use [`PORTAL_GROUP_TAG`](super::PORTAL_GROUP_TAG).
-    pub fn new(portal_group_tag: u16) -> Self {
-        Registry { state: Arc::default(), portal_group_tag }
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        // Nothing panics under this lock, and the maps would be consistent even then.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Adds a target, replacing any of the same name. Logged-in connections go to `sender`, and the receiving thread
-    /// passes each to [`Target::serve`](super::target::Target::serve). [`MAX_ALL_SESSIONS`] bounds the queue.
-    pub fn add(&self, iqn: &str, sender: mpsc::UnboundedSender<LoggedIn>) {
-        self.state().targets.insert(iqn.to_lowercase(), sender);
-    }
-
-    /// Stops logins to the target registered with `sender`. A newer target of the same name is kept. Existing sessions
-    /// continue; see [`Target::close`](super::target::Target::close).
-    pub fn remove(&self, iqn: &str, sender: &mpsc::UnboundedSender<LoggedIn>) {
-        let (mut state, iqn) = (self.state(), iqn.to_lowercase());
-        if state.targets.get(&iqn).is_some_and(|known| known.same_channel(sender)) {
-            state.targets.remove(&iqn);
-        }
-    }
-
-    /// Sets which targets may be added soon.
-    pub fn expect(&self, to_come: ToCome) {
-        self.state().to_come = to_come;
-    }
-
-    /// The names for discovery. They include expected targets, because initiators forget or log out of unlisted ones.
-    fn names(&self) -> BTreeSet<String> {
-        let state = self.state();
-        let to_come = match &state.to_come {
-            ToCome::Any => None,
-            ToCome::These(names) => Some(names),
-        };
-        state.targets.keys().chain(to_come.into_iter().flatten()).cloned().collect()
-    }
-
-    fn tsih(&self) -> Option<Tsih> {
-        let mut state = self.state();
-        if state.sessions.len() >= MAX_ALL_SESSIONS {
-            return None;
-        }
-        loop {
-            state.last_tsih = state.last_tsih.wrapping_add(1);
-            let tsih = state.last_tsih;
-            if tsih != 0 && state.sessions.insert(tsih) {
-                drop(state);
-                return Some(Tsih { registry: self.clone(), tsih });
-            }
-        }
-    }
-
-    fn hand_over(&self, name: &str, login: LoggedIn) -> Result<(), Box<LoggedIn>> {
-        let sender = self.state().targets.get(name).cloned();
-        match sender {
-            Some(sender) => sender.send(login).map_err(|e| Box::new(e.0)),
-            None => Err(Box::new(login)),
-        }
-    }
-}
-
-impl Targets for Registry {
-    fn has_target(&self, name: &str) -> bool {
-        self.state().targets.contains_key(name)
-    }
-
-    fn are_known(&self) -> bool {
-        self.state().to_come != ToCome::Any
-    }
-
-    fn may_come(&self, name: &str) -> bool {
-        match &self.state().to_come {
-            ToCome::Any => true,
-            ToCome::These(names) => names.contains(name),
-        }
-    }
-
-    fn has_session(&self, tsih: u16) -> bool {
-        self.state().sessions.contains(&tsih)
     }
 }
 
@@ -206,6 +72,8 @@ impl Portal {
         // A restarted gateway binds again while connections of the old one linger.
         socket.set_reuse_address(true)?;
         socket.set_nonblocking(true)?;
+        // Accepted sockets inherit it.
+        proto::socket::select_congestion_control(&socket);
         socket.bind(&addr.into())?;
         socket.listen(128)?;
         Ok(Portal { listener: TcpListener::from_std(socket.into())?, registry })
@@ -275,6 +143,8 @@ enum Failure {
     Refused(&'static str),
     #[error("connection closed before the login was finished")]
     Closed,
+    #[error("timed out")]
+    TimedOut,
 }
 
 struct LoginConnection {
@@ -303,33 +173,44 @@ impl LoginConnection {
 }
 
 async fn handle_connection(stream: TcpStream, peer: SocketAddr, registry: Registry) {
-    let result = match tokio::time::timeout(LOGIN_TIME, login(stream, peer, &registry)).await {
-        Ok(Ok(Some((connection, agreed, local)))) => discovery(connection, *agreed, local, &registry).await,
-        Ok(Ok(None)) => Ok(()),
-        Ok(Err(failure)) => Err(failure),
-        Err(_) => Err(Failure::Refused("login timed out")),
-    };
-    match result {
-        Ok(()) => {}
-        // Port scanners and health checks connect without sending anything.
-        Err(Failure::Closed) => tracing::debug!(%peer, "connection closed before the login was finished"),
-        Err(failure) => tracing::warn!(%peer, %failure, "login failed"),
+    let peer = canonical(peer);
+    let mut state = Login::new(registry.portal_group_tag);
+    let logged_in = tokio::time::timeout(LOGIN_TIME, login(stream, peer, &mut state, &registry)).await;
+    match logged_in.unwrap_or(Err(Failure::TimedOut)) {
+        Ok(None) => {}
+        Ok(Some((connection, agreed, portal))) => {
+            if let Err(failure) = discovery(connection, *agreed, &portal, &registry).await {
+                tracing::debug!(%peer, %failure, "discovery session ended");
+            }
+        }
+        Err(failure) => {
+            let Identity { initiator, target, .. } = state.identity();
+            // Port scanners and health checks send nothing, or something other than iSCSI, or leave early.
+            if matches!(failure, Failure::Refused(_) | Failure::TimedOut) && state.has_begun() {
+                tracing::warn!(%peer, initiator, target = target.as_deref(), %failure, "login failed");
+            } else {
+                tracing::debug!(%peer, %failure, "connection ended without a login");
+            }
+        }
     }
+}
+
+/// A dual-stack portal sees IPv4-mapped addresses. Initiators and operators expect the plain IPv4 form.
+fn canonical(addr: SocketAddr) -> SocketAddr {
+    SocketAddr::new(addr.ip().to_canonical(), addr.port())
 }
 
 /// Runs the login. Returns a discovery session to the caller, and hands a normal session to its target.
 async fn login(
     stream: TcpStream,
     peer: SocketAddr,
+    login: &mut Login,
     registry: &Registry,
-) -> Result<Option<(LoginConnection, Box<Agreed>, SocketAddr)>, Failure> {
+) -> Result<Option<(LoginConnection, Box<Agreed>, String)>, Failure> {
     proto::socket::tune(&stream)?;
-    // A dual-stack portal sees IPv4-mapped addresses. Initiators expect the plain IPv4 form.
-    let local = stream.local_addr()?;
-    let local = SocketAddr::new(local.ip().to_canonical(), local.port());
+    let portal = registry.address(canonical(stream.local_addr()?));
     let receiver = Receiver::new(BytesMut::new(), Digests::default(), DEFAULT_SEGMENT as usize);
     let mut connection = LoginConnection { stream, receiver, wire: Sender::new(Digests::default()) };
-    let mut login = Login::new(registry.portal_group_tag);
     loop {
         let Some(pdu) = connection.next().await? else { return Err(Failure::Closed) };
         let Ok(Request::Login(request)) = Request::decode(&pdu.bhs) else {
@@ -355,7 +236,7 @@ async fn login(
                     let digests = agreed.parameters.digests;
                     connection.receiver.set(digests, super::login::OUR_SEGMENT as usize);
                     connection.wire.set(digests);
-                    return Ok(Some((connection, agreed, local)));
+                    return Ok(Some((connection, agreed, portal)));
                 };
                 let login = LoggedIn {
                     stream: connection.stream.into_std()?,
@@ -364,7 +245,7 @@ async fn login(
                     agreed: *agreed,
                     leftover: connection.receiver.into_leftover(),
                     peer,
-                    local,
+                    portal,
                     tsih,
                 };
                 // If the target was removed since the lookup, close the connection. The initiator retries.
@@ -389,7 +270,7 @@ const DISCOVERY_WINDOW: u32 = 8;
 async fn discovery(
     mut connection: LoginConnection,
     agreed: Agreed,
-    local: SocketAddr,
+    portal: &str,
     registry: &Registry,
 ) -> Result<(), Failure> {
     let mut stat_sn = agreed.stat_sn;
@@ -402,7 +283,7 @@ async fn discovery(
             Ok(Ok(Some(pdu))) => pdu,
             Ok(Ok(None)) => return Ok(()),
             Ok(Err(failure)) => return Err(failure),
-            Err(_) => return Err(Failure::Refused("discovery session timed out")),
+            Err(_) => return Err(Failure::TimedOut),
         };
         let request = Request::decode(&pdu.bhs).map_err(|_| Failure::Refused("unknown opcode in discovery"))?;
         let mut step = |cmd_sn: CmdSn, immediate: bool| {
@@ -424,7 +305,7 @@ async fn discovery(
                         }
                         let wanted = value.to_lowercase();
                         for name in registry.names().iter().filter(|name| wanted == "all" || wanted == **name) {
-                            send_target(&mut outgoing, name, &local.to_string());
+                            send_target(&mut outgoing, name, portal);
                         }
                     }
                 }

@@ -14,7 +14,7 @@ use super::login::status;
 use super::pdu::response::Body;
 use super::pdu::wire::{Digests, Receiver, Sender};
 use super::server::LoggedIn;
-use super::session::{Clear, End, IscsiSession, Outputs};
+use super::session::{Clear, End, IscsiSession, Outputs, PING_OVERDUE};
 use crate::block::BlockDevice;
 use crate::scsi::losses::Past;
 use crate::scsi::unit::Nexus;
@@ -25,6 +25,9 @@ pub const MAX_SESSIONS: usize = 256;
 
 /// Maximum initiators with a loss history. At the limit, those without a session are forgotten.
 const MAX_HISTORIES: usize = 4096;
+
+/// Interval at which a login checks whether an older session has answered its ping.
+const PING_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A session as shown in status output.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,7 +44,7 @@ pub struct SessionStatus {
 
 /// Initiator name and ISID, which identify a session for reinstatement (RFC 7143 §6.3.5). The target and the portal
 /// group are fixed.
-type Key = (String, [u8; 6]);
+pub(super) type Key = (String, [u8; 6]);
 
 struct Entry {
     key: Key,
@@ -49,6 +52,14 @@ struct Entry {
     inbox: Rc<Inbox>,
     /// Whether the session still waits for an older one with the same key.
     waits: bool,
+    /// Whether a newer login has ended the session because its ping was overdue.
+    abandoned: bool,
+}
+
+impl Entry {
+    fn is_from(&self, initiator: &str, peer: SocketAddr) -> bool {
+        self.status.initiator == initiator && self.status.peer.ip() == peer.ip()
+    }
 }
 
 /// A target with one logical unit.
@@ -110,9 +121,9 @@ impl Target {
     /// when the device is dropped too.
     ///
     /// An older session of the same initiator port is ended first, and its commands awaited, before the last login
-    /// response is sent (RFC 7143 §6.3.5, R4).
+    /// response is sent (RFC 7143 §6.3.5, R4). So is any session that this initiator has abandoned.
     pub async fn serve(self: Rc<Self>, login: LoggedIn) {
-        let LoggedIn { stream, mut response, text, agreed, leftover, peer, local, tsih } = login;
+        let LoggedIn { stream, mut response, text, agreed, leftover, peer, portal, tsih } = login;
         let mut stream = match stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream)) {
             Ok(stream) => stream,
             Err(error) => {
@@ -145,19 +156,25 @@ impl Target {
             peer,
             tsih: tsih.get(),
         };
-        self.sessions.borrow_mut().insert(id, Entry { key: key.clone(), status, inbox: inbox.clone(), waits: true });
+        let entry = Entry { key: key.clone(), status, inbox: inbox.clone(), waits: true, abandoned: false };
+        self.sessions.borrow_mut().insert(id, entry);
         let registered = Registered(&self, id);
         for (_, older) in self.sessions.borrow().range(..id).filter(|(_, entry)| entry.key == key) {
             older.inbox.push(Event::End(End::Reinstated));
+            if !older.waits && older.inbox.is_responsive(Instant::now()) {
+                tsih.evicted(&self.iqn, &key, older.status.peer.ip(), peer.ip());
+            }
         }
         self.changed.notify_waiters();
+        self.end_abandoned(&key, peer).await;
         loop {
             let changed = self.changed.notified();
             let (older, newer) = {
                 let sessions = self.sessions.borrow();
                 let same = |(_, entry): &(&u64, &Entry)| entry.key == key;
+                let abandoned = |entry: &Entry| entry.abandoned && entry.is_from(&key.0, peer);
                 // An older session that is still waiting ends itself when it sees this one.
-                (sessions.range(..id).any(|e| same(&e)), sessions.range(id + 1..).any(|e| same(&e)))
+                (sessions.range(..id).any(|e| same(&e) || abandoned(e.1)), sessions.range(id + 1..).any(|e| same(&e)))
             };
             if newer || self.closed.get() {
                 return;
@@ -178,7 +195,7 @@ impl Target {
         }
         let now = Instant::now();
         let nexus = Nexus::new(*state.borrow_and_update(), self.history_of(&agreed.identity.initiator));
-        let session = IscsiSession::new(&agreed, &self.iqn, local.to_string(), self.device.info(), nexus, now);
+        let session = IscsiSession::new(&agreed, &self.iqn, portal, self.device.info(), nexus, now);
         let (exp_cmd_sn, max_cmd_sn) = session.window();
         response.exp_cmd_sn = exp_cmd_sn;
         response.max_cmd_sn = max_cmd_sn;
@@ -202,12 +219,38 @@ impl Target {
         let end = connection.run().await;
         let initiator = &agreed.identity.initiator;
         match end {
-            End::Protocol(_) | End::Wire(_) | End::Silent => {
+            End::Protocol(_) | End::Wire(_) | End::Silent | End::Abandoned => {
                 tracing::warn!(target = %self.iqn, %initiator, %peer, reason = ?end, "session ended");
             }
             _ => tracing::info!(target = %self.iqn, %initiator, %peer, reason = ?end, "session closed"),
         }
         drop(registered);
+    }
+
+    /// Ends this host's sessions under other ISIDs whose ping is overdue. An initiator that reconnects with a new ISID
+    /// may have left writes in its old socket, and they must not overwrite what it sends from now on. A ping that is
+    /// about to become overdue is awaited.
+    async fn end_abandoned(&self, key: &Key, peer: SocketAddr) {
+        let limit = Instant::now() + PING_OVERDUE;
+        loop {
+            let (now, mut undecided) = (Instant::now(), false);
+            for entry in self.sessions.borrow_mut().values_mut() {
+                if entry.key == *key || entry.abandoned || !entry.is_from(&key.0, peer) {
+                    continue;
+                }
+                match entry.inbox.overdue_at.get() {
+                    Some(at) if at <= now => {
+                        entry.abandoned = true;
+                        entry.inbox.push(Event::End(End::Abandoned));
+                    }
+                    at => undecided |= at.is_some_and(|at| at <= limit),
+                }
+            }
+            if !undecided {
+                return;
+            }
+            tokio::time::sleep(PING_POLL_INTERVAL).await;
+        }
     }
 
     /// Closes the target: refuses new sessions, tells each initiator that its connection will be dropped, and finishes

@@ -12,8 +12,9 @@
 //! `management` tracks task management functions. Aborts follow R4: a command that has not reached the device is
 //! dropped. Any other command is awaited before the function, logout or reinstatement that aborted it is answered.
 //!
-//! `text_exchange` answers text requests.
+//! `text_exchange` answers text requests, and `liveness` decides whether the initiator is still there.
 
+mod liveness;
 mod management;
 mod task_set;
 mod text_exchange;
@@ -21,11 +22,13 @@ mod transfer;
 mod window;
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use proto::buffer;
 
+use self::liveness::{Due, Liveness};
+pub use self::liveness::{PING_AFTER, PING_OVERDUE, PING_TIMEOUT, SAMPLE_INTERVAL};
 pub use self::management::{Clear, Others};
 use self::management::{Management, Scope, response};
 use self::task_set::TaskSet;
@@ -53,14 +56,6 @@ pub const MAX_MANAGEMENT: usize = 16;
 /// Maximum bytes of read and write data for a session's admitted commands. Further commands wait. Each waiting
 /// command may also hold up to FirstBurstLength of unsolicited data.
 pub const MEMORY: u64 = 32 << 20;
-/// Idle time after which the target pings the initiator (§11.19).
-pub const PING_AFTER: Duration = Duration::from_secs(3);
-/// Time after an unanswered ping at which the target drops the connection.
-///
-/// When the network recovers, the initiator's TCP stack may deliver old commands. They must not be executed after
-/// another path, connection or host has taken over, so the target has to time out first. open-iscsi times out after
-/// 5 s + 5 s, and libiscsi after 15 s.
-pub const PING_TIMEOUT: Duration = Duration::from_secs(6);
 
 const _: () = assert!(MEMORY >= unit::MAX_TRANSFER_BLOCKS as u64 * crate::block::SECTOR);
 
@@ -89,6 +84,8 @@ pub enum End {
     Silent,
     /// The same initiator port logged in again (§6.3.5).
     Reinstated,
+    /// A ping was overdue when the same initiator logged in again from the same address.
+    Abandoned,
     /// An initiator issued TARGET COLD RESET.
     ColdReset,
     /// The target is closing.
@@ -130,8 +127,7 @@ pub struct IscsiSession {
     /// Initiator task tag of a logout that waits for aborted tasks.
     logout: Option<u32>,
     closing: bool,
-    last_activity: Instant,
-    ping_sent: Option<Instant>,
+    liveness: Liveness,
     /// A failed flush has reported data loss: the ExpStatSN that acknowledges its response, and the loss count.
     unacknowledged_loss: Option<(u32, u64)>,
 }
@@ -154,8 +150,7 @@ impl IscsiSession {
             next_tag: 1,
             logout: None,
             closing: false,
-            last_activity: now,
-            ping_sent: None,
+            liveness: Liveness::new(now),
             unacknowledged_loss: None,
         }
     }
@@ -215,8 +210,7 @@ impl IscsiSession {
 
     /// Handles a PDU from the initiator.
     pub fn receive(&mut self, now: Instant, pdu: Pdu, out: &mut Outputs) {
-        self.last_activity = now;
-        self.ping_sent = None;
+        self.heard(now);
         if out.close.is_some() || self.closing {
             return;
         }
@@ -445,9 +439,7 @@ impl IscsiSession {
     }
 
     /// Call after bytes were written to the socket. Releases the memory of the responses that were sent.
-    pub fn written(&mut self, now: Instant, out: &mut Outputs) {
-        // An initiator that accepts data is alive, even if its answer to a ping is queued behind unread commands.
-        self.last_activity = now;
+    pub fn written(&mut self, _now: Instant, out: &mut Outputs) {
         if self.tasks.release_sent(out.wire.written()) {
             self.admit(out);
         }
@@ -606,27 +598,41 @@ impl IscsiSession {
         self.nexus.update(state);
     }
 
+    /// Call when bytes have arrived, even if they complete no PDU.
+    pub fn heard(&mut self, now: Instant) {
+        self.liveness.heard(now);
+    }
+
+    /// Reports how many bytes of the output stream the initiator's TCP has acknowledged. Call it before each
+    /// [`tick`](Self::tick), and every [`SAMPLE_INTERVAL`] while a ping is in flight.
+    pub fn acknowledged(&mut self, now: Instant, bytes: u64) {
+        self.liveness.acknowledged(now, bytes);
+    }
+
+    /// When the ping in flight is overdue, unless the initiator makes progress first. `None` without such a ping.
+    pub fn overdue_at(&self) -> Option<Instant> {
+        self.liveness.overdue_at()
+    }
+
     /// When [`tick`](Self::tick) is next due.
     pub fn deadline(&self) -> Instant {
-        self.ping_sent.map_or(self.last_activity + PING_AFTER, |sent| sent + PING_TIMEOUT)
+        self.liveness.deadline()
     }
 
     /// Pings an idle initiator. Returns true if a ping has timed out; the driver must then drop the connection
     /// without sending pending output.
     #[must_use]
     pub fn tick(&mut self, now: Instant, out: &mut Outputs) -> bool {
-        if now < self.deadline() {
-            return false;
+        let due = self.liveness.due(now);
+        if due == Due::Ping {
+            let start = out.wire.queued();
+            if !self.closing && out.close.is_none() {
+                let ttt = self.transfer_tags.allocate();
+                self.send(Body::NopIn { lun: 0, itt: NO_TAG, ttt }, [], false, out);
+            }
+            self.liveness.pinged(now, start..out.wire.queued());
         }
-        if self.ping_sent.is_some() {
-            return true;
-        }
-        self.ping_sent = Some(now);
-        if !self.closing && out.close.is_none() {
-            let ttt = self.transfer_tags.allocate();
-            self.send(Body::NopIn { lun: 0, itt: NO_TAG, ttt }, [], false, out);
-        }
-        false
+        due == Due::Drop
     }
 }
 

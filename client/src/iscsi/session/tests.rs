@@ -615,7 +615,7 @@ fn write_with_all_its_data_still_waits_for_admission() {
 }
 
 #[test]
-fn initiator_that_reads_its_data_is_not_pinged() {
+fn writing_to_the_socket_is_not_hearing_from_the_initiator() {
     let mut b = fixture();
     let began = b.now;
     b.command(sn(0), 1, &READ, 512, true);
@@ -624,7 +624,8 @@ fn initiator_that_reads_its_data_is_not_pinged() {
     b.now += PING_AFTER / 2;
     assert_eq!(b.sent().len(), 1);
     assert!(!b.session.tick(began + PING_AFTER, &mut b.out));
-    assert!(b.sent().is_empty(), "a ping could be stuck behind unsent data");
+    assert!(matches!(b.sent()[..], [Response { body: Body::NopIn { .. }, .. }]));
+    assert!(b.session.tick(began + PING_AFTER + PING_TIMEOUT, &mut b.out));
 }
 
 #[test]
