@@ -132,7 +132,12 @@ pub async fn run(config: GatewayConfig, shutdown: impl Future<Output = ()>) -> R
 }
 
 async fn renew_leases(shared: Arc<Shared>) {
-    let leases = || shared.sessions().values().map(|session| session.lease.clone()).collect();
+    let with_warnings = |session: &owner::OpenSession| {
+        let mut lease = session.lease.clone();
+        lease.warnings = shared.registry.warnings(&iqn(&session.volume.name));
+        lease
+    };
+    let leases = || shared.sessions().values().map(with_warnings).collect();
     lease::renew(&shared.control, &shared.config.name, leases, &shared.renew).await;
 }
 
