@@ -127,7 +127,7 @@ impl TryFrom<pb::MembershipView> for MembershipView {
 impl From<MembershipView> for pb::MembershipView {
     fn from(v: MembershipView) -> Self {
         let ids = |ids: Vec<NodeId>| ids.into_iter().map(|id| id.0).collect();
-        let enrolment = |e: Enrolment| pb::Enrolment { id: e.id.0, key: e.key, host: e.host.unwrap_or_default() };
+        let enrolment = |e: Enrolment| pb::MemberEnrolment { id: e.id.0, key: e.key, host: e.host.unwrap_or_default() };
         let change = |c: PoolChange| pb::PoolChange { node: c.node.0, name: c.name, added: c.added.map(Into::into) };
         Self {
             voters: ids(v.voters),
