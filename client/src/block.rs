@@ -3,6 +3,7 @@
 //! Both sides run on the volume's thread, so nothing here is `Send`. The device pushes completions into the
 //! requester's sink, and the requester drains it in batches.
 
+use std::ops::Range;
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -19,7 +20,7 @@ pub struct DeviceInfo {
     pub name: String,
     /// Size in bytes, a multiple of 4096.
     pub bytes: u64,
-    /// The optimal transfer unit in bytes: the stripe's chunk.
+    /// The stripe's chunk in bytes.
     pub chunk: u32,
     /// Whether acknowledged writes may be lost by a power cut until flushed (WCE=1).
     pub write_cache: bool,
@@ -88,4 +89,14 @@ pub trait BlockDevice {
     fn abort(&self, sink: &Rc<dyn CompletionSink>, tag: u64);
     /// Subscribes to the device's state.
     fn watch(&self) -> tokio::sync::watch::Receiver<DeviceState>;
+    /// Bytes in one whole stripe, which has a chunk on every mirror.
+    fn stripe_bytes(&self) -> u64 {
+        self.info().chunk.into()
+    }
+    /// Asks which parts of a range are mapped. The query completes and is aborted like a request, except that it may
+    /// complete inside this call. Its outcome carries an [`Allocation`](crate::allocation::Allocation), which may cover
+    /// only the start of the range. By default nothing is known.
+    fn query_allocation(&self, sink: &Rc<dyn CompletionSink>, tag: u64, _bytes: Range<u64>) {
+        sink.complete(tag, BlockOutcome::Done(Vec::new()));
+    }
 }

@@ -5,6 +5,7 @@
 //! The other modules are the layers beneath it and the gateway. [`iscsi`] never talks to a replica, and [`mirror`]
 //! never sees an initiator. [`block`] is the interface between them.
 
+pub mod allocation;
 pub mod api;
 pub mod block;
 pub mod clock;

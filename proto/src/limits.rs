@@ -10,6 +10,10 @@ pub const REGION_BLOCKS: u64 = REGION_SIZE / BLOCK_SIZE;
 pub const MAX_REQUEST_BLOCKS: u32 = 256;
 /// Maximum blocks per discard or write-zeroes request, which has no payload.
 pub const MAX_DISCARD_BLOCKS: u32 = 1 << 20;
+/// Maximum blocks per allocation query.
+pub const MAX_QUERY_BLOCKS: u32 = 1 << 20;
+/// Maximum runs in the reply to an allocation query. The reply then covers only the start of the range.
+pub const MAX_ALLOCATION_RUNS: usize = 64;
 /// Maximum size of a frame's body in bytes, excluding block data.
 pub const MAX_BODY: u32 = 1 << 20;
 /// Maximum requests in flight per attach. The sender waits at this limit, and a replica closes a connection that

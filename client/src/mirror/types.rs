@@ -4,6 +4,8 @@ use bytes::Bytes;
 use proto::frame::{Reply, Request, SetView};
 use proto::id::{AttachId, BlockIndex, Epoch, MirrorId, NodeId, RegionIndex, ReplicaId, SetVersion};
 
+use crate::allocation::Allocation;
+
 /// One replica of the mirror's definition. Its index in the definition is its *slot*.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaDef {
@@ -54,6 +56,8 @@ pub enum MirrorOp {
     Flush,
     /// Compares a region across the in-sync replicas (verify). With `repair`, also equalises it (scrub).
     Compare { region: RegionIndex, repair: bool },
+    /// Finds which of `count` blocks are mapped, at most `MAX_QUERY_BLOCKS`.
+    Allocation { block: BlockIndex, count: u32 },
 }
 
 /// How a request ended.
@@ -70,6 +74,8 @@ pub enum OpOutcome {
     /// Dropped before it had any effect.
     Aborted,
     Compared(Comparison),
+    /// In the mirror's byte offsets. It covers at least one block.
+    Allocation(Allocation),
 }
 
 /// The result of comparing a region.

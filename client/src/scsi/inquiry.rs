@@ -35,13 +35,18 @@ pub fn standard(present: bool) -> Vec<u8> {
 
 /// A vital product data page; `None` if there is no such page. `iqn` is the target's name.
 pub fn vpd(page: u8, present: bool, info: &DeviceInfo, iqn: &str) -> Option<Vec<u8>> {
+    striped_vpd(page, present, info, iqn, info.chunk.into())
+}
+
+/// Like [`vpd`], for a device whose whole stripe has `stripe_bytes`.
+pub(super) fn striped_vpd(page: u8, present: bool, info: &DeviceInfo, iqn: &str, stripe_bytes: u64) -> Option<Vec<u8>> {
     let body = match page {
         0x00 if present => vec![0x00, 0x80, 0x83, 0xb0, 0xb1, 0xb2],
         0x00 => vec![0x00],
         _ if !present => return None,
         0x80 => info.id.simple().to_string().into_bytes(),
         0x83 => identification(info, iqn),
-        0xb0 => block_limits(info),
+        0xb0 => block_limits(stripe_bytes),
         0xb1 => {
             let mut body = vec![0; 60];
             body[0..2].copy_from_slice(&1_u16.to_be_bytes()); // MEDIUM ROTATION RATE: does not rotate
@@ -85,14 +90,20 @@ fn identification(info: &DeviceInfo, iqn: &str) -> Vec<u8> {
     all
 }
 
-fn block_limits(info: &DeviceInfo) -> Vec<u8> {
+/// The optimal transfer length in logical blocks. Linux sends no longer requests, so it is the fewest whole stripes
+/// that reach 1 MiB. A stripe beyond the maximum transfer length cannot be sent whole.
+fn optimal_blocks(stripe_bytes: u64) -> u32 {
+    let bytes = (1_u64 << 20).next_multiple_of(stripe_bytes.max(SECTOR));
+    (bytes / SECTOR).min(MAX_TRANSFER_BLOCKS.into()) as u32
+}
+
+fn block_limits(stripe_bytes: u64) -> Vec<u8> {
     let mut body = vec![0; 60];
     body[0] = 0x01; // WSNZ: a WRITE SAME of length zero (to the end of the medium) is refused
-    let chunk = info.chunk / SECTOR as u32;
     let mut put = |at: usize, value: u32| body[at - 4..at].copy_from_slice(&value.to_be_bytes());
     // `at` is the field's offset in the page (SBC-4 table 270). The body starts after the 4-byte page header.
     put(8, MAX_TRANSFER_BLOCKS);
-    put(12, chunk.min(MAX_TRANSFER_BLOCKS));
+    put(12, optimal_blocks(stripe_bytes));
     put(20, MAX_UNMAP_BLOCKS);
     put(24, MAX_UNMAP_DESCRIPTORS);
     put(28, BLOCKS_PER_PHYSICAL);
@@ -124,12 +135,19 @@ mod tests {
         assert_eq!((page[1], page[3], page[4]), (0xb0, 60, 1));
         assert_eq!(u16::from_be_bytes([page[6], page[7]]), 8);
         assert_eq!(u32_at(8), MAX_TRANSFER_BLOCKS);
-        assert_eq!(u32_at(12), 512);
+        assert_eq!(u32_at(12), 2048);
         assert_eq!(u32_at(20), MAX_UNMAP_BLOCKS);
         assert_eq!(u32_at(24), MAX_UNMAP_DESCRIPTORS);
         assert_eq!(u32_at(28), 8);
         assert_eq!(u32_at(32), 0x8000_0000);
         assert_eq!(u64::from_be_bytes(page[36..44].try_into().unwrap()), u64::from(MAX_WRITE_SAME_BLOCKS));
+    }
+
+    #[test]
+    fn optimal_transfer_is_whole_stripes_from_1_to_4_mib() {
+        for (stripe_kib, optimal_kib) in [(4, 1024), (768, 1536), (1024, 1024), (1280, 1280), (8192, 4096)] {
+            assert_eq!(optimal_blocks(stripe_kib << 10), optimal_kib * 2, "{stripe_kib} KiB");
+        }
     }
 
     #[test]

@@ -7,18 +7,29 @@
 //! 2. The current volume session lost writes that it had acknowledged itself.
 //!
 //! An initiator that probes the device before using it, as after a boot, starts fresh: earlier losses do not affect it.
+//! A probe counts only for the initiator port (name and ISID) that made it, because unrelated processes share names.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::rc::Rc;
 
 use crate::block::{BlockOutcome, DeviceState};
 
-/// An initiator's loss history, shared by all its sessions.
+/// Ports remembered for one initiator name. Beyond this, the port that has been unused for longest is forgotten, and has
+/// to probe again.
+const MAX_PORTS: usize = 64;
+
+/// The loss history of an initiator name, or of one of its ports.
 #[derive(Debug, Default)]
 pub struct Past {
     /// Whether the initiator started fresh after the volume was opened; `None` until one of its commands shows that.
     started_fresh: Cell<Option<bool>>,
-    /// The number of losses already reported to the initiator by a failed flush.
-    reported: Cell<u64>,
+    /// The number of losses that preceded the last probe.
+    exempt: Cell<u64>,
+    /// The number of losses already reported by a failed flush. A name shares it with its ports.
+    heard: Rc<Cell<u64>>,
+    /// By ISID, in the order of their last logins.
+    ports: RefCell<VecDeque<([u8; 6], Rc<Past>)>>,
 }
 
 /// The loss counters at the arrival of a flush.
@@ -40,11 +51,35 @@ pub enum Verdict {
 }
 
 impl Past {
+    /// The history of a port of this name that has not been seen before.
+    pub(super) fn new_port(&self) -> Rc<Self> {
+        Rc::new(Self { heard: self.heard.clone(), ..Self::default() })
+    }
+
+    /// The history of this name's port with this ISID.
+    pub(super) fn port(&self, isid: [u8; 6]) -> Rc<Self> {
+        let mut ports = self.ports.borrow_mut();
+        let known = ports.iter().position(|(known, _)| *known == isid).and_then(|at| ports.remove(at));
+        let past = known.map_or_else(|| self.new_port(), |(_, past)| past);
+        if ports.len() >= MAX_PORTS
+            && let Some(unused) = ports.iter().position(|(_, past)| Rc::strong_count(past) == 1)
+        {
+            ports.remove(unused);
+        }
+        ports.push_back((isid, past.clone()));
+        past
+    }
+
+    /// The number of losses that no flush has to report any more.
+    fn reported(&self) -> u64 {
+        self.exempt.get().max(self.heard.get())
+    }
+
     /// Records a probe. An initiator that is already known starts fresh only if it has no other session (`alone`).
     pub fn looks(&self, alone: bool, state: DeviceState) {
         if self.started_fresh.get().is_none() || alone {
             self.started_fresh.set(Some(true));
-            self.reported.set(state.power_on);
+            self.exempt.set(state.power_on);
         }
     }
 
@@ -57,12 +92,12 @@ impl Past {
 
     /// Whether a loss has not been reported to the initiator yet.
     pub fn is_behind(&self, state: DeviceState) -> bool {
-        self.reported.get() < state.power_on
+        self.reported() < state.power_on
     }
 
     /// The counters to record when a flush arrives.
     pub fn known(&self, state: DeviceState) -> Known {
-        Known { reported: self.reported.get(), power_on: state.power_on }
+        Known { reported: self.reported(), power_on: state.power_on }
     }
 
     /// Decides the result of a completed flush.
@@ -79,7 +114,7 @@ impl Past {
 
     /// Records that the initiator has acknowledged a failed flush that reported this many losses.
     pub fn hears(&self, losses: u64) {
-        self.reported.set(self.reported.get().max(losses));
+        self.heard.set(self.heard.get().max(losses));
     }
 }
 

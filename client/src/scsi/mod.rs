@@ -2,13 +2,16 @@
 //!
 //! - [`cdb`] parses commands.
 //! - [`unit`](mod@unit) turns commands into device requests, and their outcomes into status.
-//! - [`inquiry`], [`mode`] and [`sense`] encode the data that initiators read.
+//! - [`inquiry`], `lba_status`, [`mode`] and [`sense`] encode the data that initiators read.
+//! - `nexus` holds what is particular to one session: unit attentions, write protection and its probe.
 //! - [`losses`] decides which flushes must fail after a cache loss.
 
 pub mod cdb;
 pub mod inquiry;
+mod lba_status;
 pub mod losses;
 pub mod mode;
+mod nexus;
 pub mod sense;
 pub mod unit;
 

@@ -78,6 +78,11 @@ pub fn sense(
     Ok(data)
 }
 
+/// Sets the WP bit in the header of MODE SENSE data (SBC-4 §6.5.1).
+pub(super) fn set_write_protected(data: &mut [u8], long: bool) {
+    data[if long { 3 } else { 2 }] |= 0x80;
+}
+
 /// Checks a MODE SELECT parameter list. Nothing is changeable, so only the current values are accepted.
 ///
 /// # Errors

@@ -78,6 +78,10 @@ impl Sense {
     pub const RESET: Sense = Sense::new(Key::UnitAttention, 0x2903);
     /// CAPACITY DATA HAS CHANGED.
     pub const CAPACITY_CHANGED: Sense = Sense::new(Key::UnitAttention, 0x2a09);
+    /// MODE PARAMETERS CHANGED.
+    pub const MODE_PARAMETERS_CHANGED: Sense = Sense::new(Key::UnitAttention, 0x2a01);
+    /// WRITE PROTECTED.
+    pub const WRITE_PROTECTED: Sense = Sense::new(Key::DataProtect, 0x2700);
     /// HARDWARE ERROR with INTERNAL TARGET FAILURE, for a failed write.
     pub const WRITE_FAILED: Sense = Sense::new(Key::HardwareError, 0x4400);
     /// SPACE ALLOCATION FAILED WRITE PROTECT.

@@ -2,15 +2,16 @@
 //! device request at a time. All validation precedes any effect.
 
 use std::collections::VecDeque;
-use std::rc::Rc;
+use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
 
 use super::cdb::{self, COMMANDS, Check, Command, Extent};
-use super::losses::{Known, Past, Verdict};
+pub use super::nexus::Nexus;
 use super::sense::{Key, Sense};
-use super::{inquiry, mode, status};
-use crate::block::{BlockOutcome, BlockRequest, DeviceInfo, DeviceState, SECTOR};
+use super::{inquiry, lba_status, mode, status};
+use crate::allocation::Allocation;
+use crate::block::{BlockOutcome, BlockRequest, DeviceInfo, SECTOR};
 
 /// Maximum blocks for READ, WRITE, WRITE AND VERIFY and a comparing VERIFY: 4 MiB. VPD page B0h reports the limit,
 /// and longer commands are refused.
@@ -25,8 +26,6 @@ pub const MAX_WRITE_SAME_BLOCKS: u32 = 65_528;
 pub const BLOCKS_PER_PHYSICAL: u32 = 8;
 /// Size in bytes of the device requests into which VERIFY and WRITE SAME are split.
 pub const PIECE: u32 = 512 * 1024;
-/// Maximum pending unit attentions per nexus. Duplicates are merged.
-const MAX_ATTENTIONS: usize = 8;
 
 const _: () = assert!(PIECE.is_multiple_of(4096) && MAX_TRANSFER_BLOCKS as u64 * SECTOR <= 4 << 20);
 
@@ -68,64 +67,6 @@ impl Reply {
     }
 }
 
-/// Unit attentions of one I_T nexus (SAM-5 §5.14): each is reported once, with the next command.
-#[derive(Clone, Debug)]
-pub struct Nexus {
-    attentions: VecDeque<Sense>,
-    seen: DeviceState,
-    past: Rc<Past>,
-    /// Whether the nexus has sent an INQUIRY or a command that runs an operation.
-    probed_or_used: bool,
-}
-
-impl Nexus {
-    /// A new nexus for an initiator with this loss history.
-    pub fn new(state: DeviceState, past: Rc<Past>) -> Self {
-        let sense = if past.is_behind(state) { Sense::POWER_ON } else { Sense::NEW_NEXUS };
-        Nexus { attentions: VecDeque::from([sense]), seen: state, past, probed_or_used: false }
-    }
-
-    /// The loss counters to record when a flush arrives.
-    pub fn known(&self) -> Known {
-        self.past.known(self.seen)
-    }
-
-    /// Decides the result of a flush that the device has completed.
-    pub fn verdict(&self, known: Known, outcome: &BlockOutcome) -> Verdict {
-        self.past.verdict(known, self.seen, outcome)
-    }
-
-    /// The number of cache losses that this nexus has seen.
-    pub fn losses(&self) -> u64 {
-        self.seen.power_on
-    }
-
-    /// Records that the initiator has acknowledged a failed flush that reported this many losses.
-    pub fn hears(&self, losses: u64) {
-        self.past.hears(losses);
-    }
-
-    /// Queues a unit attention.
-    pub fn attention(&mut self, sense: Sense) {
-        if !self.attentions.contains(&sense) && self.attentions.len() < MAX_ATTENTIONS {
-            self.attentions.push_back(sense);
-        }
-    }
-
-    /// Call when the device's state may have changed.
-    pub fn update(&mut self, state: DeviceState) {
-        if state.power_on != self.seen.power_on {
-            // A power-on unit attention replaces all earlier ones (SAM-5 §5.14.1).
-            self.attentions.clear();
-            self.attention(Sense::POWER_ON);
-        }
-        if state.capacity != self.seen.capacity {
-            self.attention(Sense::CAPACITY_CHANGED);
-        }
-        self.seen = state;
-    }
-}
-
 /// The result of starting a command.
 #[derive(Debug)]
 pub enum Start {
@@ -157,6 +98,7 @@ enum Kind {
     Write { extent: Extent, fua: bool, check: Option<Check>, written: Option<Bytes> },
     Verify { extent: Extent, check: Check, data: Bytes, done: u64 },
     Flush,
+    LbaStatus { lba: u64, allocation: u32 },
     Unmap { len: u32, rest: VecDeque<Extent> },
     WriteSame { extent: Extent, unmap: bool, no_data: bool, pattern: Bytes, done: u64 },
     ModeSelect { info: DeviceInfo, long: bool, len: u32 },
@@ -174,14 +116,13 @@ pub fn start(cdb: &[u8; 16], lun: u64, nexus: &mut Nexus, info: &DeviceInfo, iqn
     // SAM-5 §5.14.4: these three do not report a unit attention, and exist on every LUN.
     match &command {
         Ok(Command::Inquiry { page, allocation }) => {
-            // Only a standard INQUIRY marks a fresh start. A running host rereads VPD pages when an offline device returns.
-            if !std::mem::replace(&mut nexus.probed_or_used, true) && page.is_none() {
-                // The target holds one reference, so two references mean that this is the initiator's only session.
-                nexus.past.looks(Rc::strong_count(&nexus.past) <= 2, nexus.seen);
+            if present {
+                nexus.answered(Command::Inquiry { page: *page, allocation: *allocation });
             }
+            let stripe_bytes = nexus.stripe_bytes.unwrap_or(info.chunk.into());
             let data = match page {
                 None => Some(inquiry::standard(present)),
-                Some(page) => inquiry::vpd(*page, present, info, iqn),
+                Some(page) => inquiry::striped_vpd(*page, present, info, iqn, stripe_bytes),
             };
             return Start::Reply(match data {
                 Some(data) => Reply::bytes(data, *allocation),
@@ -208,24 +149,21 @@ pub fn start(cdb: &[u8; 16], lun: u64, nexus: &mut Nexus, info: &DeviceInfo, iqn
     if !present {
         return Start::Reply(Reply::check(Sense::NO_SUCH_LUN));
     }
-    let started = command.and_then(|command| begin(command, info));
+    let started = command.and_then(|command| begin(command, info, nexus.write_protected));
     if let Ok(Start::Run(operation)) = &started {
-        nexus.probed_or_used = true;
         // Reads do not count: boot firmware reads before it starts the operating system, which then probes the device.
-        if operation.writes() || operation.is_flush() {
-            nexus.past.uses();
-        }
+        nexus.used(operation.writes() || operation.is_flush());
     }
     if let Some(sense) = nexus.attentions.pop_front() {
         return Start::Reply(Reply::check(sense));
     }
-    match started {
-        Ok(start) => start,
-        Err(sense) => Start::Reply(Reply::check(sense)),
+    if let (Ok(command), Ok(Start::Reply(_))) = (command, &started) {
+        nexus.answered(command);
     }
+    started.unwrap_or_else(|sense| Start::Reply(Reply::check(sense)))
 }
 
-fn begin(command: Command, info: &DeviceInfo) -> Result<Start, Sense> {
+fn begin(command: Command, info: &DeviceInfo, write_protected: bool) -> Result<Start, Sense> {
     let blocks = info.bytes / SECTOR;
     let within = |extent: Extent| {
         // An empty extent may start at the end of the device, but not beyond it.
@@ -238,8 +176,11 @@ fn begin(command: Command, info: &DeviceInfo) -> Result<Start, Sense> {
         within(extent)?;
         if extent.count > MAX_TRANSFER_BLOCKS { Err(Sense::in_cdb(length_at(&command))) } else { Ok(()) }
     };
-    let run = |kind| Ok(Start::Run(Operation { kind, blocks }));
     let done = |data, allocation| Ok(Start::Reply(Reply::bytes(data, allocation)));
+    let run = |kind| match (Operation { kind, blocks }) {
+        operation if write_protected && operation.writes() => Err(Sense::WRITE_PROTECTED),
+        operation => Ok(Start::Run(operation)),
+    };
     match command {
         Command::Inquiry { .. } | Command::ReportLuns { .. } | Command::RequestSense { .. } => {
             unreachable!("handled by `start`")
@@ -256,7 +197,11 @@ fn begin(command: Command, info: &DeviceInfo) -> Result<Start, Sense> {
             }
         }
         Command::ModeSense { long, no_descriptor, long_lba, control, page, subpage, allocation } => {
-            done(mode::sense(info, long, no_descriptor, long_lba, control, page, subpage)?, allocation)
+            let mut data = mode::sense(info, long, no_descriptor, long_lba, control, page, subpage)?;
+            if write_protected {
+                mode::set_write_protected(&mut data, long);
+            }
+            done(data, allocation)
         }
         Command::ModeSelect { save: true, .. } => Err(Sense::in_cdb(1)),
         Command::ModeSelect { long, len, .. } => run(Kind::ModeSelect { info: info.clone(), long, len }),
@@ -278,14 +223,7 @@ fn begin(command: Command, info: &DeviceInfo) -> Result<Start, Sense> {
             if lba >= blocks {
                 return Err(Sense::LBA_OUT_OF_RANGE);
             }
-            // Report one descriptor, "mapped or unknown" (SBC-4 §5.7.2.2), without querying the device. qemu sends this
-            // command and shows an error to its user if it is refused.
-            let mut data = vec![0; 24];
-            data[3] = 20;
-            data[8..16].copy_from_slice(&lba.to_be_bytes());
-            let count = u32::try_from(blocks - lba).unwrap_or(u32::MAX);
-            data[16..20].copy_from_slice(&count.to_be_bytes());
-            done(data, allocation)
+            run(Kind::LbaStatus { lba, allocation })
         }
         Command::Read { extent } => {
             transfer(extent)?;
@@ -407,6 +345,13 @@ impl Operation {
         matches!(self.kind, Kind::Flush)
     }
 
+    /// The byte range whose allocation the operation needs. Instead of calling [`start`](Self::start), query the device
+    /// and pass the result to [`outcome`](Self::outcome).
+    pub fn query(&self) -> Option<Range<u64>> {
+        let Kind::LbaStatus { lba, .. } = self.kind else { return None };
+        Some(lba * SECTOR..self.blocks * SECTOR)
+    }
+
     /// Whether the operation changes the medium.
     pub fn writes(&self) -> bool {
         matches!(self.kind, Kind::Write { .. } | Kind::Unmap { .. } | Kind::WriteSame { .. })
@@ -455,6 +400,7 @@ impl Operation {
                 self.verify_next()
             }
             Kind::Flush => Step::Submit(BlockRequest::Flush),
+            Kind::LbaStatus { .. } => self.outcome(BlockOutcome::Done(Vec::new())),
             Kind::Unmap { rest, .. } => match unmap_list(&data, self.blocks) {
                 Ok(list) => {
                     *rest = list;
@@ -537,6 +483,10 @@ impl Operation {
                 *done = at;
                 assert!(at > from, "the device returned no data for a VERIFY read");
                 self.verify_next()
+            }
+            Kind::LbaStatus { lba, allocation } => {
+                let data = lba_status::data(*lba, self.blocks, &Allocation::from_pieces(&pieces), *allocation);
+                Step::Finish(Reply::bytes(data, *allocation))
             }
             Kind::Unmap { .. } => self.unmap_next(),
             Kind::WriteSame { pattern, .. } if pattern.is_empty() => Step::Finish(Reply::good(vec![])),

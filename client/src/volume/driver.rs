@@ -6,6 +6,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -219,6 +220,16 @@ impl Volume {
         }
     }
 
+    /// Starts an initiator's request, unless the device is gone.
+    fn begin(&self, sink: &Rc<dyn CompletionSink>, tag: u64, input: impl FnOnce(u64) -> SessionInput) {
+        if self.state.borrow().gone {
+            return;
+        }
+        busy_poll::asked(1);
+        let id = self.register(Waiter::Initiator { sink: sink.clone(), tag });
+        self.step(input(id), false);
+    }
+
     fn register(&self, waiter: Waiter) -> u64 {
         let mut inner = self.inner.borrow_mut();
         let id = inner.next_request;
@@ -253,7 +264,8 @@ impl Volume {
         for output in outputs.drain(..) {
             match output {
                 SessionOutput::Send { node, channel, attach, tag, request } => {
-                    self.links[&node].push(request.encode(channel, attach, tag));
+                    let link = &self.links[&node];
+                    link.push(request.for_peer(link.capabilities()).encode(channel, attach, tag));
                 }
                 SessionOutput::Ended { id, ended } => {
                     if let Some(waiter) = inner.waiters.remove(&id) {
@@ -350,12 +362,15 @@ impl BlockDevice for Volume {
     }
 
     fn submit(&self, sink: &Rc<dyn CompletionSink>, tag: u64, request: BlockRequest) {
-        if self.state.borrow().gone {
-            return;
-        }
-        busy_poll::asked(1);
-        let id = self.register(Waiter::Initiator { sink: sink.clone(), tag });
-        self.step(SessionInput::Submit { id, request }, false);
+        self.begin(sink, tag, |id| SessionInput::Submit { id, request });
+    }
+
+    fn query_allocation(&self, sink: &Rc<dyn CompletionSink>, tag: u64, bytes: Range<u64>) {
+        self.begin(sink, tag, |id| SessionInput::Allocation { id, bytes });
+    }
+
+    fn stripe_bytes(&self) -> u64 {
+        self.config.stripe.chunk * self.config.stripe.width
     }
 
     fn abort(&self, sink: &Rc<dyn CompletionSink>, tag: u64) {

@@ -2,14 +2,16 @@
 //! lease (R3).
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 
 use bytes::Bytes;
 use proto::frame::{Reply, Request};
 use proto::id::{AttachId, BlockIndex, NodeId, RegionIndex, ReplicaId, SetVersion};
-use proto::limits::{BLOCK_SIZE, MAX_DISCARD_BLOCKS, MAX_REQUEST_BLOCKS};
+use proto::limits::{BLOCK_SIZE, MAX_DISCARD_BLOCKS, MAX_QUERY_BLOCKS, MAX_REQUEST_BLOCKS};
 use proto::mutant::{self, Mutant};
 
 use super::stripe::{Piece, Stripe};
+use crate::allocation::Allocation;
 use crate::block::{BlockOutcome, BlockRequest};
 use crate::mirror::{
     Comparison, Event, Input, Mirror, MirrorConfig, MirrorOp, MirrorStatus, OpOutcome, Output, SetDecision, StopReason,
@@ -24,6 +26,11 @@ pub enum SessionInput {
     },
     Abort {
         id: u64,
+    },
+    /// See [`BlockDevice::query_allocation`](crate::block::BlockDevice::query_allocation).
+    Allocation {
+        id: u64,
+        bytes: Range<u64>,
     },
     /// Compares a region of a mirror across its replicas; with `repair`, equalises it.
     Compare {
@@ -116,6 +123,15 @@ struct Pending {
     outcome: Option<BlockOutcome>,
     compared: Option<Comparison>,
     ops: Vec<(usize, u64)>,
+    query: Option<Box<Query>>,
+}
+
+/// An allocation query's range in the volume, and the results of the mirrors that have answered.
+#[derive(Debug)]
+struct Query {
+    offset: u64,
+    len: u64,
+    mirrors: Vec<(usize, Allocation)>,
 }
 
 /// One mirror operation of a request.
@@ -128,6 +144,9 @@ struct Part {
     skip: usize,
     take: usize,
 }
+
+/// A mirror, its operation, and the bytes to skip and to take of a read's data.
+type PartOp = (usize, MirrorOp, (usize, usize));
 
 /// A volume's mirrors under one session, without I/O. Drive it with [`step`](Self::step).
 pub struct VolumeSession {
@@ -175,6 +194,7 @@ impl VolumeSession {
         }
         match input {
             SessionInput::Submit { id, request } => self.submit(now, id, request, out),
+            SessionInput::Allocation { id, bytes } => self.query(now, id, bytes, out),
             SessionInput::Abort { id } => {
                 let ops = self.requests.get(&id).map(|r| r.ops.clone()).unwrap_or_default();
                 if mutant::is(Mutant::AbortAtOnce) && !ops.is_empty() {
@@ -287,7 +307,7 @@ impl VolumeSession {
     // ---- splitting ------------------------------------------------------------------------------------------
 
     fn submit(&mut self, now: u64, id: u64, request: BlockRequest, out: &mut Vec<SessionOutput>) {
-        let mut ops: Vec<(usize, MirrorOp, (usize, usize))> = Vec::new();
+        let mut ops: Vec<PartOp> = Vec::new();
         match request {
             BlockRequest::Read { offset, len } => {
                 for piece in self.request_pieces(offset, len.into()) {
@@ -312,12 +332,26 @@ impl VolumeSession {
             BlockRequest::WriteZeroes { offset, len, fua } => self.zero_ops(offset, len, fua, false, &mut ops),
             BlockRequest::Flush => ops.extend((0..self.mirrors.len()).map(|m| (m, MirrorOp::Flush, (0, 0)))),
         }
-        self.requests.insert(id, Pending::new(ops.len()));
+        self.start(now, id, Pending::new(ops.len()), ops, out);
+    }
+
+    fn query(&mut self, now: u64, id: u64, bytes: Range<u64>, out: &mut Vec<SessionOutput>) {
+        let offset = bytes.start / BLOCK_SIZE * BLOCK_SIZE;
+        let len = bytes.end.next_multiple_of(BLOCK_SIZE) - offset;
+        let op = |span: Piece| {
+            let count = (span.len / BLOCK_SIZE).min(MAX_QUERY_BLOCKS.into()) as u32;
+            (span.mirror, MirrorOp::Allocation { block: BlockIndex(span.offset / BLOCK_SIZE), count }, (0, 0))
+        };
+        let ops: Vec<_> = self.stripe.spans(offset, len).into_iter().map(op).collect();
+        let query = Some(Box::new(Query { offset, len, mirrors: Vec::new() }));
+        self.start(now, id, Pending { query, ..Pending::new(ops.len()) }, ops, out);
+    }
+
+    fn start(&mut self, now: u64, id: u64, request: Pending, ops: Vec<PartOp>, out: &mut Vec<SessionOutput>) {
         if ops.is_empty() {
-            let request = self.requests.remove(&id).expect("inserted above");
-            self.held.push_back((id, request.end()));
-            return;
+            return self.held.push_back((id, request.end(self.stripe)));
         }
+        self.requests.insert(id, request);
         for (index, (mirror, op, bytes)) in ops.into_iter().enumerate() {
             self.part(now, id, index, mirror, op, bytes, out);
         }
@@ -339,14 +373,7 @@ impl VolumeSession {
         pieces
     }
 
-    fn zero_ops(
-        &self,
-        offset: u64,
-        len: u64,
-        fua: bool,
-        discard: bool,
-        ops: &mut Vec<(usize, MirrorOp, (usize, usize))>,
-    ) {
+    fn zero_ops(&self, offset: u64, len: u64, fua: bool, discard: bool, ops: &mut Vec<PartOp>) {
         for span in self.stripe.spans(offset, len) {
             for part in by_alignment(span) {
                 if part.len < BLOCK_SIZE {
@@ -397,6 +424,9 @@ impl VolumeSession {
                 request.data[part.index] = data.slice(part.skip..part.skip + part.take);
             }
             OpOutcome::Compared(comparison) => request.compared = Some(comparison),
+            OpOutcome::Allocation(allocation) => {
+                request.query.as_mut().expect("the request is a query").mirrors.push((part.mirror, allocation));
+            }
             OpOutcome::Medium { block } => {
                 let offset = self.stripe.volume_offset(part.mirror, block.0 * BLOCK_SIZE);
                 request.failed(BlockOutcome::Medium { offset });
@@ -407,14 +437,15 @@ impl VolumeSession {
         }
         if request.left == 0 {
             let request = self.requests.remove(&part.request).expect("found above");
-            self.held.push_back((part.request, request.end()));
+            self.held.push_back((part.request, request.end(self.stripe)));
         }
     }
 }
 
 impl Pending {
     fn new(parts: usize) -> Self {
-        Self { parts, left: parts, data: Vec::new(), outcome: None, compared: None, ops: Vec::with_capacity(parts) }
+        let ops = Vec::with_capacity(parts);
+        Self { parts, left: parts, data: Vec::new(), outcome: None, compared: None, ops, query: None }
     }
 
     /// Keeps the first failure, except that any other failure replaces an abort.
@@ -424,11 +455,14 @@ impl Pending {
         }
     }
 
-    fn end(self) -> Ended {
+    fn end(self, stripe: Stripe) -> Ended {
         match (self.compared, self.outcome) {
             (Some(comparison), _) => Ended::Compared(comparison),
             (None, Some(outcome)) => Ended::Block(outcome),
-            (None, None) => Ended::Block(BlockOutcome::Done(self.data)),
+            (None, None) => Ended::Block(match self.query {
+                Some(query) => stripe.merge(query.offset, query.len, &query.mirrors).to_outcome(),
+                None => BlockOutcome::Done(self.data),
+            }),
         }
     }
 }

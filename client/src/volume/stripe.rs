@@ -1,5 +1,9 @@
 //! RAID-0: chunk *c* of a volume of *w* mirrors lies in mirror *c mod w*, as its chunk *c / w*.
 
+use proto::limits::MAX_ALLOCATION_RUNS;
+
+use crate::allocation::Allocation;
+
 /// The geometry of a striped volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stripe {
@@ -64,6 +68,25 @@ impl Stripe {
     pub fn volume_offset(self, mirror: usize, offset: u64) -> u64 {
         (offset / self.chunk * self.width + mirror as u64) * self.chunk + offset % self.chunk
     }
+
+    /// The allocation of a volume range, from that of each mirror's [span](Self::spans). It ends where the first mirror's
+    /// knowledge does.
+    pub fn merge(self, offset: u64, len: u64, mirrors: &[(usize, Allocation)]) -> Allocation {
+        let (mut ends, mut at, end) = (Vec::<u64>::new(), offset, offset + len);
+        while at < end && ends.len() < MAX_ALLOCATION_RUNS {
+            let run_end = |(mirror, known): &(usize, Allocation)| {
+                let from = self.bytes_before(at, *mirror as u64);
+                self.volume_offset(*mirror, known.end_of(ends.len().is_multiple_of(2), from))
+            };
+            let next = mirrors.iter().map(run_end).fold(end, u64::min);
+            if next == at && !ends.is_empty() {
+                break;
+            }
+            ends.push(next);
+            at = next;
+        }
+        Allocation { ends }
+    }
 }
 
 #[cfg(test)]
@@ -81,6 +104,29 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn merged_runs_agree_with_every_mirror(
+            width in 1u64..5, chunk in 1u64..4, offset in 0u64..20, len in 1u64..30,
+            lengths in proptest::collection::vec((0u64..4, proptest::collection::vec(1u64..6, 1..6)), 4),
+        ) {
+            let stripe = Stripe { chunk, width };
+            let known = |span: &Piece| {
+                let (first, rest) = &lengths[span.mirror];
+                let mut ends = vec![span.offset + first];
+                rest.iter().for_each(|len| ends.push(ends[ends.len() - 1] + len));
+                (span.mirror, Allocation { ends })
+            };
+            let mirrors: Vec<_> = stripe.spans(offset, len).iter().map(known).collect();
+            let state = |at| {
+                let piece = stripe.pieces(at, 1).next()?;
+                let (_, known) = mirrors.iter().find(|(mirror, _)| *mirror == piece.mirror)?;
+                known.runs(piece.offset).next().map(|(_, mapped)| mapped)
+            };
+            let merged = stripe.merge(offset, len, &mirrors);
+            let found: Vec<_> = merged.runs(offset).flat_map(|(run, mapped)| run.map(move |_| mapped)).collect();
+            prop_assert_eq!(found, (offset..offset + len).map_while(state).collect::<Vec<_>>());
+        }
+
         #[test]
         fn pieces_and_spans_cover_the_same_bytes(
             width in 1u64..6, chunk in 1u64..4, offset in 0u64..200, len in 0u64..200,

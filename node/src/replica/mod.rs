@@ -15,6 +15,7 @@
 //! | `journal` | allocations since the last flush |
 //! | `flush` | making acknowledged writes durable (R9) |
 //! | `io` | reads and writes, and zeroing in layout 3 |
+//! | `allocation` | reporting which blocks are allocated |
 //! | `release` | zeroing and discarding in layout 4 |
 //! | `repair` | hashing, copying and recomputing checksums (R7) |
 //!
@@ -41,6 +42,7 @@
 //! The regions of a damaged map page become dirty and suspect before the page is used. Reads of their unverified
 //! blocks fail with `Checksum` until the blocks are written or repaired.
 
+mod allocation;
 mod attach;
 mod bitset;
 mod dirty_log;

@@ -6,6 +6,7 @@ use proto::frame::{Code, Kind, Reply, Request};
 use proto::id::{AttachId, BlockIndex};
 use proto::limits::{MAX_ATTACH_IN_FLIGHT, MAX_REPLICAS};
 
+use super::allocation::AllocationOp;
 use super::attach::AttachState;
 use super::dirty_log::{MetaPasses, PassWrite, Regions};
 use super::flush::FlushState;
@@ -116,6 +117,7 @@ pub(super) enum Body {
     Hash(HashOp),
     Copy(CopyOp),
     Restamp(RecomputeOp),
+    Allocation(AllocationOp),
 }
 
 /// The purpose of a disk operation.
@@ -326,6 +328,9 @@ impl ReplicaCore {
             Request::Distrust { block, blocks } => {
                 self.repair_request(id, op(Body::Restamp(RecomputeOp::new(block, blocks, true))), out);
             }
+            Request::Allocation { block, count } => {
+                self.advance_allocation(id, op(Body::Allocation(AllocationOp::new(block, count))), out);
+            }
             Request::Hello { .. } | Request::Attach { .. } | Request::Ping | Request::Detach => {
                 unreachable!("answered above")
             }
@@ -345,6 +350,7 @@ impl ReplicaCore {
             Body::Zero(_) => self.advance_zero(id, op, out),
             Body::Release(_) => self.advance_release(id, op, out),
             Body::Hash(_) | Body::Copy(_) | Body::Restamp(_) => self.advance_repair(id, op, out),
+            Body::Allocation(_) => self.advance_allocation(id, op, out),
             Body::Flush | Body::Meta { .. } => unreachable!("a pass completes these requests"),
         }
     }
@@ -377,7 +383,7 @@ impl ReplicaCore {
             Body::Zero(_) => self.punch_done(id, op, piece, result, out),
             Body::Release(_) => self.release_punched(id, op, piece, result.is_err(), out),
             Body::Hash(_) | Body::Copy(_) | Body::Restamp(_) => self.repair_done(id, op, piece, result, out),
-            Body::Flush | Body::Meta { .. } => unreachable!("has no disk operations of its own"),
+            Body::Flush | Body::Meta { .. } | Body::Allocation(_) => unreachable!("has no disk operations of its own"),
         }
     }
 

@@ -12,13 +12,15 @@ use crate::level::FeatureLevel;
 pub struct Capabilities {
     /// The highest feature level that is supported.
     pub level: FeatureLevel,
-    /// One bit for each optional extension of the frames. No bit is assigned yet.
+    /// One bit for each optional extension of the frames.
     pub bits: u64,
 }
 
 impl Capabilities {
+    /// The node answers [`Request::Allocation`](super::Request::Allocation).
+    pub const ALLOCATION: u64 = 1 << 0;
     /// The offer of this build.
-    pub const OURS: Self = Self { level: FeatureLevel::SUPPORTED, bits: 0 };
+    pub const OURS: Self = Self { level: FeatureLevel::SUPPORTED, bits: Self::ALLOCATION };
 
     /// What this build has in common with the sender of this `Hello` request or successful `Hello` reply.
     pub fn negotiate(hello: &Header) -> Self {

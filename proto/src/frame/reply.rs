@@ -6,7 +6,7 @@ use super::body::{BodyReader, assemble};
 use super::request::{put_set, put_sums, read_set};
 use super::{Capabilities, Encoded, FrameError, Header, Kind, SetView};
 use crate::id::{AttachId, AttachNo, BlockIndex, Epoch, Incarnation, RegionIndex};
-use crate::limits::{BLOCK_SIZE, REGION_BLOCKS};
+use crate::limits::{BLOCK_SIZE, MAX_ALLOCATION_RUNS, REGION_BLOCKS};
 
 /// The result code of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -199,6 +199,12 @@ pub enum Reply {
     },
     Regions(RegionWindow),
     Hashes(Vec<BlockHash>),
+    /// The lengths in blocks of alternating runs from `block`. The first run is allocated, and may be empty. The runs
+    /// cover at least one block, and may end before the requested range does.
+    Allocation {
+        block: BlockIndex,
+        runs: Vec<u32>,
+    },
 }
 
 impl Reply {
@@ -211,6 +217,7 @@ impl Reply {
             Self::Read { .. } => Kind::Read,
             Self::Regions(_) => Kind::ListRegions,
             Self::Hashes(_) => Kind::Hashes,
+            Self::Allocation { .. } => Kind::Allocation,
         }
     }
 
@@ -271,6 +278,10 @@ impl Reply {
                     b.put_slice(&w.suspect);
                     b.put_slice(&w.allocated);
                 })
+            }
+            Self::Allocation { block, runs } => {
+                (header.block, header.count) = (block.0, runs.len() as u32);
+                assemble(header, none, runs.len() * 4, |b| runs.iter().for_each(|run| b.put_u32_le(*run)))
             }
             Self::Hashes(hashes) => {
                 header.count = hashes.len() as u32;
@@ -348,6 +359,13 @@ impl Reply {
                     suspect: map()?,
                     allocated: map()?,
                 })
+            }
+            Kind::Allocation => {
+                if header.count as usize > MAX_ALLOCATION_RUNS {
+                    return Err(FrameError::Malformed("run count"));
+                }
+                let runs = (0..header.count).map(|_| b.u32()).collect::<Result<_, _>>()?;
+                Self::Allocation { block: BlockIndex(header.block), runs }
             }
             Kind::Hashes => {
                 if u64::from(header.count) > REGION_BLOCKS {

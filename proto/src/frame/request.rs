@@ -8,7 +8,9 @@ use crate::id::{
     AttachId, AttachNo, BlockIndex, CleanNo, ClusterId, Epoch, FlushNo, MirrorId, RegionIndex, ReplicaId, SetVersion,
     VolumeId,
 };
-use crate::limits::{BLOCK_SIZE, MAX_DISCARD_BLOCKS, MAX_REPLICAS, MAX_REQUEST_BLOCKS, REGION_BLOCKS};
+use crate::limits::{
+    BLOCK_SIZE, MAX_DISCARD_BLOCKS, MAX_QUERY_BLOCKS, MAX_REPLICAS, MAX_REQUEST_BLOCKS, REGION_BLOCKS,
+};
 
 const MAX_NAME: usize = 256;
 /// Maximum regions in one `ListRegions`.
@@ -39,12 +41,13 @@ pub enum Kind {
     Detach = 0x11,
     Restamp = 0x12,
     Distrust = 0x13,
+    Allocation = 0x14,
 }
 
 impl TryFrom<u8> for Kind {
     type Error = FrameError;
     fn try_from(byte: u8) -> Result<Self, FrameError> {
-        const ALL: [Kind; 19] = [
+        const ALL: [Kind; 20] = [
             Kind::Hello,
             Kind::Attach,
             Kind::Read,
@@ -64,6 +67,7 @@ impl TryFrom<u8> for Kind {
             Kind::Detach,
             Kind::Restamp,
             Kind::Distrust,
+            Kind::Allocation,
         ];
         ALL.into_iter().find(|k| *k as u8 == byte).ok_or(FrameError::Kind(byte))
     }
@@ -150,6 +154,8 @@ pub enum Request {
     /// Marks the named blocks bad, because no replica has a good copy (R10). Reads fail with `Checksum` until they are
     /// rewritten, and they are never a repair source.
     Distrust { block: BlockIndex, blocks: [u64; 4] },
+    /// Asks which of `count` blocks are allocated. It needs [`Capabilities::ALLOCATION`]; see [`Request::for_peer`].
+    Allocation { block: BlockIndex, count: u32 },
 }
 
 impl Request {
@@ -175,6 +181,18 @@ impl Request {
             Self::Detach => Kind::Detach,
             Self::Restamp { .. } => Kind::Restamp,
             Self::Distrust { .. } => Kind::Distrust,
+            Self::Allocation { .. } => Kind::Allocation,
+        }
+    }
+
+    /// The form of this request that a peer understands. An older node knows allocation only by region.
+    pub fn for_peer(self, peer: Capabilities) -> Self {
+        match self {
+            Self::Allocation { block, count } if !peer.has(Capabilities::ALLOCATION) => {
+                let (first, end) = (block.0 / REGION_BLOCKS, (block.0 + u64::from(count)).div_ceil(REGION_BLOCKS));
+                Self::ListRegions { first: RegionIndex(first as u32), count: (end - first) as u32 }
+            }
+            request => request,
         }
     }
 
@@ -212,7 +230,7 @@ impl Request {
                     put_set(b, set);
                 })
             }
-            Self::Read { block, count } => {
+            Self::Read { block, count } | Self::Allocation { block, count } => {
                 (header.block, header.count) = (block.0, *count);
                 assemble(header, none, 0, |_| ())
             }
@@ -344,6 +362,7 @@ impl Request {
                 exact("payload", payload.len(), sums.len() * BLOCK_SIZE as usize)?;
                 Self::CopyWrite { replica, block, count, sums, data: payload }
             }
+            Kind::Allocation => Self::Allocation { block, count: range(block, count, MAX_QUERY_BLOCKS)? },
             Kind::Ping => Self::Ping,
             Kind::Detach => Self::Detach,
             Kind::Restamp => Self::Restamp { block, blocks: read_mask(&mut b)? },
@@ -375,6 +394,7 @@ fn kind_name(kind: Kind) -> &'static str {
         Kind::Detach => "detach",
         Kind::Restamp => "restamp",
         Kind::Distrust => "distrust",
+        Kind::Allocation => "allocation",
     }
 }
 

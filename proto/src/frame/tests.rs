@@ -240,6 +240,15 @@ fn requests() -> Vec<(Request, &'static str)> {
                 "0026699c",
             ),
         ),
+        (
+            Request::Allocation { block: BlockIndex(0x100), count: 7 },
+            concat!(
+                "6d643939011400000900000000000000",
+                "07080000000000000201000000000000",
+                "03000000000000000001000000000000",
+                "0700000000000000000000006571f9c8",
+            ),
+        ),
     ]
 }
 
@@ -351,6 +360,16 @@ fn replies() -> Vec<(Reply, &'static str)> {
                 "23833f70",
             ),
         ),
+        (
+            Reply::Allocation { block: BlockIndex(0x100), runs: vec![0, 5] },
+            concat!(
+                "6d643939019400000900000000000000",
+                "07080000000000000201000000000000",
+                "03000000000000000001000000000000",
+                "020000000c00000000000000e1c72707",
+                "00000000050000005b2ffc52",
+            ),
+        ),
     ]
 }
 
@@ -390,7 +409,7 @@ fn golden_requests() {
         assert_eq!((header.channel, header.attach, header.tag, header.is_reply), (9, ATTACH, 0x0807, false));
         assert_eq!(header.payload_len as usize, encoded.payload.len());
     }
-    assert_eq!(kinds.len(), 19, "every kind has its golden bytes");
+    assert_eq!(kinds.len(), 20, "every kind has its golden bytes");
 }
 
 #[test]
@@ -400,6 +419,13 @@ fn golden_replies() {
         assert_eq!(hex(&encoded.head), golden, "{reply:?}");
         assert_eq!(decode_reply(&encoded).as_ref(), Ok(&reply));
     }
+}
+
+#[test]
+fn an_older_node_is_asked_for_the_regions_that_contain_the_blocks() {
+    let query = Request::Allocation { block: BlockIndex(511), count: 258 };
+    assert_eq!(query.clone().for_peer(Capabilities::OURS), query);
+    assert_eq!(query.for_peer(Capabilities::default()), Request::ListRegions { first: RegionIndex(1), count: 3 });
 }
 
 #[test]
@@ -521,7 +547,7 @@ fn block_checksums_are_crc32() {
 
 /// An arbitrary header with a valid checksum.
 fn any_header() -> impl Strategy<Value = [u8; HEADER_LEN]> {
-    (proptest::array::uniform32(any::<u8>()), proptest::array::uniform24(any::<u8>()), 0u8..0x14, any::<bool>())
+    (proptest::array::uniform32(any::<u8>()), proptest::array::uniform24(any::<u8>()), 0u8..0x15, any::<bool>())
         .prop_map(|(a, b, kind, is_reply)| {
             let mut bytes = [0; HEADER_LEN];
             bytes[..32].copy_from_slice(&a);

@@ -11,7 +11,7 @@ use client::volume::{Ended, SessionInput, SessionOutput, Stripe, VolumeSession};
 use node::control::core::{Reply as ControlReply, Request as ControlRequest};
 use node::metadata::Command;
 use proto::cluster::{ClusterView, GatewayInfo, OpenedSession, Refusal, RenewalOutcome, SessionRenewal};
-use proto::frame::{HEADER_LEN, Header, Kind, PeerRole, Reply, Request};
+use proto::frame::{Capabilities, HEADER_LEN, Header, Kind, PeerRole, Reply, Request};
 use proto::id::{AttachId, Epoch, NodeId, ReplicaId, SetVersion, VolumeId};
 use proto::limits::LEASE_RENEW_MS;
 
@@ -550,6 +550,9 @@ impl World {
                 // A link lost in this same step accepts nothing. The session learns of the loss next.
                 if let Some(Link::Up { conn, .. }) = session.links.get(&node) {
                     let conn = *conn;
+                    // Nodes with layout 3 stand for those that offer no capabilities.
+                    let is_old = self.setup.layout_4_nodes >> node & 1 == 0;
+                    let request = request.for_peer(if is_old { Capabilities::default() } else { Capabilities::OURS });
                     self.log(|| {
                         format!(
                             "  gateway {gateway} -> node {node} mirror {channel} {attach} #{tag} {}",

@@ -181,6 +181,12 @@ impl History {
         (record.told_at, record.told, record.values) = (Some(now), told, values);
     }
 
+    /// Sets the sectors of a read, for a request whose reply decides what it is about.
+    pub fn set_range(&mut self, number: Value, first: u64, count: u64) {
+        let record = &mut self.records[number as usize - 1];
+        (record.first, record.count) = (first, count);
+    }
+
     /// The values that the latest read returned.
     pub fn last_read(&self) -> &[Value] {
         let read = self.records.iter().rev().find(|r| r.asked == Asked::Read && r.told == Told::Done);

@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::{BufMut, Bytes, BytesMut};
+use client::allocation::Allocation;
 use client::block::{BlockOutcome, BlockRequest, SECTOR};
 use client::mirror::Standing;
 use client::volume::{Ended, SessionInput};
@@ -32,6 +33,8 @@ pub(super) struct Out {
     fua: bool,
     /// The first sector that a read returns.
     first_sector: u64,
+    /// It is an allocation query.
+    query: bool,
     /// It spans several mirror requests, so an abort may find part of it done.
     split: bool,
     /// The initiator aborted it, and does not learn the outcome.
@@ -178,7 +181,8 @@ impl World {
         let block = (first + self.rng.below(span - count + 1)).min(blocks - count);
         let fua = self.rng.chance(80);
         match self.rng.below(100) {
-            0..36 => self.read(client, gateway, block, count),
+            0..3 => self.query(client, gateway, block, (count * 8).min(blocks - block)),
+            3..36 => self.read(client, gateway, block, count),
             36..40 => {
                 let (first, sectors) = self.odd_range(block, count);
                 self.read_sectors(client, gateway, first, sectors);
@@ -256,6 +260,7 @@ impl World {
             data: None,
             fua: false,
             first_sector: u64::MAX,
+            query: false,
             split: pieces > 1 || odd,
             given_up: false,
             moment,
@@ -281,6 +286,29 @@ impl World {
         out.first_sector = first;
         let request = BlockRequest::Read { offset: first * SECTOR, len: (sectors * SECTOR) as u32 };
         self.submit(client, out, |id| SessionInput::Submit { id, request });
+    }
+
+    /// Asks which blocks are mapped.
+    pub fn query(&mut self, client: usize, gateway: usize, block: u64, count: u64) {
+        let (first, sectors) = (block * BLOCK_SECTORS, count * BLOCK_SECTORS);
+        let number = self.asks(Asked::Read, first, sectors, false);
+        self.log(|| format!("client {client} on gateway {gateway}: {number} query {}", show_range(first, sectors)));
+        let out = Out { first_sector: first, query: true, ..self.out(gateway, number, first, sectors) };
+        let bytes = first * SECTOR..(first + sectors) * SECTOR;
+        self.submit(client, out, |id| SessionInput::Allocation { id, bytes });
+    }
+
+    /// The history checks one unmapped run of a query's reply, as a read that returned zeroes.
+    fn unmapped_values(&mut self, out: &Out, pieces: &[Bytes]) -> Result<Vec<Value>, String> {
+        let runs: Vec<_> = Allocation::from_pieces(pieces).runs(out.first_sector * SECTOR).collect();
+        if runs.last().is_none_or(|(last, _)| last.end > out.blocks.end * BLOCK_SIZE) {
+            return Err(format!("query {} of blocks {:?} returned {runs:?}", out.number, out.blocks));
+        }
+        let unmapped: Vec<_> = runs.into_iter().filter(|(_, mapped)| !mapped).map(|(run, _)| run).collect();
+        let Some(run) = unmapped.get(out.number as usize % unmapped.len().max(1)) else { return Ok(Vec::new()) };
+        let sectors = (run.end - run.start) / SECTOR;
+        self.history_of(out.volume).set_range(out.number, run.start / SECTOR, sectors);
+        Ok(vec![0; sectors as usize])
     }
 
     pub fn write(&mut self, client: usize, gateway: usize, block: u64, count: u64, fua: bool) {
@@ -449,6 +477,9 @@ impl World {
 
     /// Decodes a read's data. The result is empty if it covers an untracked block with invalid contents.
     fn read_values(&mut self, volume: VolumeId, out: &Out, pieces: &[Bytes]) -> Result<Vec<Value>, String> {
+        if out.query {
+            return self.unmapped_values(out, pieces);
+        }
         let mut data = BytesMut::new();
         let data = match pieces {
             [one] => one.clone(),

@@ -81,8 +81,10 @@ pub fn may_start(command: &Command, cx: &mut Context) -> bool {
     if !cx.phase.runs_requests() || command.writes() && writes_wait(cx) {
         return false;
     }
-    let mut ready = !(matches!(command.kind, Kind::Read) && cx.reconciler.holds_reads());
-    if !(cx.reconciler.is_done() || mutant::is(Mutant::ServeUnsettled)) {
+    let mut ready = !(matches!(command.kind, Kind::Read | Kind::Allocation) && cx.reconciler.holds_reads());
+    // A query reports regions that are not reconciled as mapped.
+    let is_query = matches!(command.kind, Kind::Allocation);
+    if !(cx.reconciler.is_done() || is_query || mutant::is(Mutant::ServeUnsettled)) {
         for region in command.regions() {
             ready &= cx.reconciler.demand(region);
         }

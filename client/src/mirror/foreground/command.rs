@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 use proto::frame::{Request, block_sums};
 use proto::id::{BlockIndex, RegionIndex};
-use proto::limits::{BLOCK_SIZE, MAX_DISCARD_BLOCKS, MAX_REQUEST_BLOCKS};
+use proto::limits::{BLOCK_SIZE, MAX_DISCARD_BLOCKS, MAX_QUERY_BLOCKS, MAX_REQUEST_BLOCKS};
 
 use crate::mirror::block_mask::{first_block, regions_of};
 use crate::mirror::replay::Payload;
@@ -12,6 +12,7 @@ use crate::mirror::types::MirrorOp;
 #[derive(Debug)]
 pub enum Kind {
     Read,
+    Allocation,
     Write {
         data: Bytes,
         sums: Vec<u32>,
@@ -47,6 +48,7 @@ impl Command {
     pub fn new(op: MirrorOp, mirror_blocks: u64) -> Self {
         let (kind, block, count, fua) = match op {
             MirrorOp::Read { block, count } => (Kind::Read, block, count, false),
+            MirrorOp::Allocation { block, count } => (Kind::Allocation, block, count, false),
             MirrorOp::Write { block, data, fua } => {
                 let sums = block_sums(&data);
                 let count = sums.len() as u32;
@@ -64,7 +66,11 @@ impl Command {
         let command = Self { kind, block, count, fua };
         let end = command.end();
         assert!(end <= mirror_blocks, "blocks {block}..{end} of a mirror of {mirror_blocks}");
-        let longest = if command.zeroes() { MAX_DISCARD_BLOCKS } else { MAX_REQUEST_BLOCKS };
+        let longest = match command.kind {
+            Kind::Zero { .. } => MAX_DISCARD_BLOCKS,
+            Kind::Allocation => MAX_QUERY_BLOCKS,
+            _ => MAX_REQUEST_BLOCKS,
+        };
         assert!(count <= longest, "a request of {count} blocks");
         command
     }

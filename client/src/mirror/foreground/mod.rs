@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! Queued ─┬─► Locking ─┬─► Reading ──(sub-block write)──► Writing
-//!         │            └─► Writing
+//!         │            ├─► Writing
+//!         │            └─► Querying
 //!         ├─► Flushing
 //!         └─► Comparing
 //! ```
@@ -16,6 +17,7 @@
 //! - `admission`: the queue, and when a request may leave it;
 //! - `read`: one read, with its retries on other members (R10);
 //! - `balance`: which member serves a read;
+//! - `query`: one allocation query;
 //! - `write`: one write, and when it may be acknowledged (R2, R9);
 //! - `context`: the other parts that requests use.
 
@@ -24,6 +26,7 @@ mod balance;
 mod command;
 mod context;
 mod op;
+mod query;
 mod read;
 mod requests;
 mod write;

@@ -3,6 +3,7 @@
 use proto::id::FlushNo;
 
 use super::command::Command;
+use super::query::Query;
 use super::read::Read;
 use super::write::Write;
 
@@ -14,6 +15,7 @@ pub enum Stage {
     Locking,
     Reading(Read),
     Writing(Write),
+    Querying(Query),
     /// Waiting for this flush on every required replica.
     Flushing(FlushNo),
     /// Waiting for the equaliser.
@@ -58,6 +60,7 @@ impl Op {
         match &mut self.stage {
             Stage::Reading(read) => read.on_evicted(slot),
             Stage::Writing(write) => write.on_evicted(slot),
+            Stage::Querying(query) => query.on_evicted(slot),
             _ => {}
         }
     }

@@ -11,8 +11,10 @@ use super::balance::ReadBalancer;
 use super::command::{Command, Kind};
 use super::context::Context;
 use super::op::{Op, Stage};
+use super::query::Query;
 use super::read::{Progress, Read};
 use super::write::Write;
+use crate::allocation::Allocation;
 use crate::mirror::block_mask::region_of;
 use crate::mirror::in_sync::InSyncSet;
 use crate::mirror::limits;
@@ -170,6 +172,9 @@ impl Foreground {
             let progress = read.send(step, cx, &mut self.balancer);
             op.stage = Stage::Reading(read);
             self.on_read_progress(step, cx, id, progress);
+        } else if matches!(op.command.kind, Kind::Allocation) {
+            op.stage = Stage::Querying(Query::new(id, &op.command, cx));
+            self.recheck(step, cx, id);
         } else {
             start_write(step, cx, id, op);
         }
@@ -189,7 +194,18 @@ impl Foreground {
                     self.recheck(step, cx, id);
                 }
             }
+            Stage::Querying(query) => {
+                let result = query.on_reply(cx, slot, &reply);
+                self.on_query_progress(step, cx, id, result);
+            }
             _ => {}
+        }
+    }
+
+    fn on_query_progress(&mut self, step: &mut Step, cx: &mut Context, id: u64, result: Option<Allocation>) {
+        if let Some(allocation) = result {
+            cx.locks.release(LockOwner::Op(id));
+            self.end_unlocked(step, id, OpOutcome::Allocation(allocation));
         }
     }
 
@@ -240,6 +256,10 @@ impl Foreground {
                     self.ops.remove(&id);
                     cx.locks.release(LockOwner::Op(id));
                 }
+            }
+            Stage::Querying(query) => {
+                let result = query.advance(step, cx);
+                self.on_query_progress(step, cx, id, result);
             }
             Stage::Flushing(flush) => {
                 let Some(required) = cx.required_for_ack() else { return };

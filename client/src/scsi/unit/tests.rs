@@ -1,5 +1,10 @@
-use super::*;
+use std::rc::Rc;
+
 use proptest::prelude::*;
+
+use super::*;
+use crate::block::DeviceState;
+use crate::scsi::losses::{Past, Verdict};
 
 fn info() -> DeviceInfo {
     DeviceInfo {
@@ -78,23 +83,93 @@ fn unit_attention_is_reported_once_and_not_by_inquiry() {
     assert_eq!(ask(&[0x00], &mut nexus), Some(Sense::CAPACITY_CHANGED));
 }
 
+const READY: &[u8] = &[0x00];
+const INQUIRY: &[u8] = &[0x12, 0, 0, 0, 96, 0];
+const CAPACITY: &[u8] = &[0x25];
+const READ: &[u8] = &[0x28, 0, 0, 0, 0, 0, 0, 0, 8, 0];
+const WRITE: &[u8] = &[0x2a, 0, 0, 0, 0, 0, 0, 0, 8, 0];
+const PROBE: &[&[u8]] = &[INQUIRY, READY, CAPACITY];
+const LOST: DeviceState = DeviceState { power_on: 1, ..STATE };
+
+fn after(mut nexus: Nexus, commands: &[&[u8]]) -> Nexus {
+    for command in commands {
+        start(&cdb(command), 0, &mut nexus, &info(), "iqn.x");
+    }
+    nexus
+}
+
+fn flush_fails(nexus: &Nexus) -> bool {
+    nexus.verdict(nexus.known(), &BlockOutcome::Done(vec![])) == Verdict::InVain
+}
+
 #[test]
-fn initiator_that_probes_first_starts_fresh() {
-    const READ: &[u8] = &[0x28, 0, 0, 0, 0, 0, 0, 0, 8, 0];
-    const INQUIRY: &[u8] = &[0x12, 0, 0, 0, 96, 0];
-    const READY: &[u8] = &[0x00];
-    let lost = DeviceState { power_on: 1, ..STATE };
-    for (commands, concerned) in [(&[][..], true), (&[READ, INQUIRY], true), (&[READY, INQUIRY, READ], false)] {
-        for begins in [STATE, lost] {
-            let mut nexus = Nexus::new(begins, Rc::default());
-            for command in commands {
-                start(&cdb(command), 0, &mut nexus, &info(), "iqn.x");
-            }
-            nexus.update(lost);
-            let verdict = nexus.verdict(nexus.known(), &BlockOutcome::Done(vec![]));
-            assert_eq!(verdict == Verdict::InVain, concerned, "{commands:?} {begins:?}");
+fn only_a_complete_probe_before_any_io_starts_fresh() {
+    const VPD: &[u8] = &[0x12, 1, 0x80, 0, 96, 0];
+    for (commands, concerned) in [
+        (&[][..], true),
+        (PROBE, false),
+        (&[READY, CAPACITY, INQUIRY], false),
+        (&[INQUIRY, VPD, READY, CAPACITY, READ], false),
+        // libiscsi reconnects.
+        (&[INQUIRY, READY, WRITE], true),
+        (&[INQUIRY, READY, WRITE, CAPACITY], true),
+        // The unit attention fails the READ CAPACITY.
+        (&[INQUIRY, CAPACITY], true),
+        (&[READ, INQUIRY, CAPACITY], true),
+        (&[VPD, INQUIRY, READY, CAPACITY], true),
+    ] {
+        for begins in [STATE, LOST] {
+            let mut nexus = after(Nexus::new(begins, Rc::default()), commands);
+            nexus.update(LOST);
+            assert_eq!(flush_fails(&nexus), concerned, "{commands:?} {begins:?}");
         }
     }
+}
+
+#[test]
+fn a_probe_exempts_only_its_own_port() {
+    let name = Rc::new(Past::default());
+    let login = |port: u8| Nexus::new(LOST, name.clone()).at_port([port; 6]);
+    assert!(!flush_fails(&after(login(1), PROBE)));
+    assert!(flush_fails(&after(login(2), &[INQUIRY, READY, WRITE])), "another process with the same name");
+    assert!(!flush_fails(&after(login(1), &[READY, WRITE])), "the first one reconnects");
+    assert!(!flush_fails(&after(login(2), PROBE)), "the second one's host reboots");
+    login(3).hears(1);
+    assert!(!flush_fails(&login(4)), "the name has had its error");
+}
+
+#[test]
+fn write_protection_refuses_changes_and_shows_in_mode_sense() {
+    let mut nexus = nexus();
+    nexus.set_write_protected(true);
+    let mut ask = |bytes: &[u8]| match start(&cdb(bytes), 0, &mut nexus, &info(), "iqn.x") {
+        Start::Reply(reply) => reply,
+        Start::Run(_) => Reply::good(vec![]),
+    };
+    assert_eq!(ask(READY).sense, Some(Sense::MODE_PARAMETERS_CHANGED));
+    for opcode in [0x2a, 0x2e, 0x41] {
+        assert_eq!(ask(&[opcode, 0, 0, 0, 0, 0, 0, 0, 8, 0]).sense, Some(Sense::WRITE_PROTECTED), "{opcode:#x}");
+    }
+    assert_eq!(ask(&[0x42]).sense, Some(Sense::WRITE_PROTECTED));
+    assert_eq!((ask(READ).sense, ask(&[0x35]).sense), (None, None));
+    assert_eq!(ask(&[0x1a, 0, 0x3f, 0, 4, 0]).data[0][2], 0x90);
+    assert_eq!(ask(&[0x5a, 0, 0x3f, 0, 0, 0, 0, 0, 8, 0]).data[0][3], 0x90);
+}
+
+#[test]
+fn lba_status_starts_at_the_requested_block_and_fits_the_buffer() {
+    let descriptors = |allocation_len, ends: &[u64]| {
+        let mut status = operation(&[0x9e, 0x12, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0, allocation_len]);
+        assert_eq!(status.query(), Some(9 * 512..1 << 30));
+        let Step::Finish(reply) = status.outcome(Allocation { ends: ends.to_vec() }.to_outcome()) else { panic!() };
+        let data = &reply.data[0];
+        assert_eq!(usize::from(data[3]) + 4, data.len());
+        let field = |bytes: &[u8]| bytes.iter().fold(0, |n, byte| n << 8 | u64::from(*byte));
+        data[8..].chunks(16).map(|d| (field(&d[..8]), field(&d[8..12]), d[12])).collect::<Vec<_>>()
+    };
+    assert_eq!(descriptors(255, &[4096, 8192, 16384]), [(9, 7, 1), (16, 16, 0)]);
+    assert_eq!(descriptors(24, &[8192, 16384]), [(9, 7, 0)]);
+    assert_eq!(descriptors(255, &[]), [(9, (1 << 21) - 9, 0)], "an unknown range is mapped");
 }
 
 #[test]
@@ -236,25 +311,6 @@ fn durable_commands_use_fua_or_a_flush() {
 }
 
 #[test]
-fn probe_on_a_second_path_is_not_a_fresh_start() {
-    let lost = DeviceState { power_on: 1, ..STATE };
-    for (command, concerned) in [
-        (&[0x2a, 0, 0, 0, 0, 0, 0, 0, 8, 0][..], true),
-        (&[0x35], true),
-        // Firmware reads, and then the operating system probes.
-        (&[0x28, 0, 0, 0, 0, 0, 0, 0, 8, 0], false),
-    ] {
-        // The target holds a reference too.
-        let past = Rc::new(Past::default());
-        let mut paths = [Nexus::new(lost, past.clone()), Nexus::new(lost, past.clone())];
-        start(&cdb(command), 0, &mut paths[0], &info(), "iqn.x");
-        start(&cdb(&[0x12, 0, 0, 0, 96, 0]), 0, &mut paths[1], &info(), "iqn.x");
-        let verdict = paths[0].verdict(paths[0].known(), &BlockOutcome::Done(vec![]));
-        assert_eq!(verdict == Verdict::InVain, concerned, "{command:02x?}");
-    }
-}
-
-#[test]
 fn unmap_ignores_bytes_beyond_its_list() {
     let mut list = vec![0, 22, 0, 16, 0, 0, 0, 0];
     list.extend([0, 0, 0, 0, 0, 0, 0, 8, 0, 0, 0, 8, 0, 0, 0, 0]);
@@ -277,21 +333,6 @@ fn logins_after_a_loss_get_power_on_until_a_flush_reports_it() {
     assert_eq!(first(lost), Some(Sense::POWER_ON));
     past.hears(1);
     assert_eq!(first(lost), Some(Sense::NEW_NEXUS));
-}
-
-#[test]
-fn rereading_vpd_pages_is_not_a_fresh_start() {
-    let lost = DeviceState { power_on: 1, ..STATE };
-    for (inquiry, verdict) in [([0x12, 1, 0x80, 0, 96, 0], Verdict::InVain), ([0x12, 0, 0, 0, 96, 0], Verdict::Stands)]
-    {
-        let past = Rc::<Past>::default();
-        let mut nexus = Nexus::new(lost, past.clone());
-        nexus.attentions.clear();
-        for bytes in [&inquiry[..], &[0x35]] {
-            start(&cdb(bytes), 0, &mut nexus, &info(), "iqn.x");
-        }
-        assert_eq!(past.verdict(past.known(lost), lost, &BlockOutcome::Done(vec![])), verdict, "{inquiry:02x?}");
-    }
 }
 
 #[test]

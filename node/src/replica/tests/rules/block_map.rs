@@ -162,3 +162,28 @@ fn r10_a_flush_does_not_report_damage_found_before_the_attach() {
     assert_eq!(rig.attach(2, 2).suspect, 3, "it lists them");
     assert_eq!(rig.ask(Request::Flush { flush: FlushNo(1) }), Reply::Done(Kind::Flush));
 }
+
+fn allocation(rig: &mut Rig, block: u64) -> Vec<u32> {
+    match rig.ask(Request::Allocation { block: BlockIndex(block), count: (BLOCKS - block) as u32 }) {
+        Reply::Allocation { runs, .. } => runs,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn allocation_is_exact_to_the_block_and_ends_at_the_run_limit() {
+    let mut rig = Rig::attached();
+    assert_eq!(allocation(&mut rig, 0), [0, BLOCKS as u32]);
+    rig.done(write(766, 6, 1));
+    rig.done(Request::Discard { block: BlockIndex(767), count: 2 });
+    rig.kill();
+    rig.attach(1, 2);
+    assert_eq!(allocation(&mut rig, 700), [0, 66, 1, 2, 3, BLOCKS as u32 - 772]);
+    (0..40).for_each(|i| rig.done(write(2 * i, 1, 1)));
+    assert_eq!(allocation(&mut rig, 0), [1; proto::limits::MAX_ALLOCATION_RUNS]);
+}
+
+#[test]
+fn blocks_under_a_bad_map_page_count_as_allocated() {
+    assert_eq!(allocation(&mut attached_to_a_bad_map_page(), 0)[0], 768);
+}
