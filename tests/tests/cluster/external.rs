@@ -58,6 +58,37 @@ fn libiscsi_tools_find_and_read_a_volume() {
     cluster.verify(VOLUME);
 }
 
+/// The byte ranges that `qemu-img map` reports as data.
+fn mapped(url: &str) -> Vec<(u64, u64)> {
+    let map: Vec<serde_json::Value> =
+        serde_json::from_str(&run("qemu-img", &["map", "-f", "raw", "--output=json", url])).expect("JSON");
+    let number = |extent: &serde_json::Value, key| extent[key].as_u64().expect("a number");
+    map.iter().filter(|extent| extent["data"] == true).map(|extent| (number(extent, "start"), number(extent, "length"))).collect()
+}
+
+#[test]
+fn qemu_maps_what_was_written_and_not_discarded() {
+    const MIB: u64 = 1 << 20;
+    if !have("qemu-img") || !have("qemu-io") {
+        return;
+    }
+    let cluster = TestCluster::up(&[]);
+    let url = cluster.create(VOLUME, "20GiB");
+    assert_eq!(mapped(&url), []);
+    let io = |command| run("qemu-io", &["-f", "raw", "-d", "unmap", "-c", command, &url]);
+    for command in ["write 0 8M", "write 100M 4k", "write 19G 1M", "discard 2M 3M"] {
+        io(command);
+    }
+    let expected = [(0, 2 * MIB), (5 * MIB, 3 * MIB), (100 * MIB, 4096), (19 << 30, MIB)];
+    assert_eq!(mapped(&url), expected);
+
+    // A node that missed a write must not hide it.
+    cluster.kill("node-1");
+    io("write 200M 8M");
+    cluster.start("node-1");
+    assert!(mapped(&url).contains(&(200 * MIB, 8 * MIB)));
+}
+
 fn path(path: &std::path::Path) -> &str {
     path.to_str().expect("a plain path")
 }
