@@ -608,8 +608,9 @@ fn lost_writes_are_reported_once_per_host_and_not_after_a_reboot() {
             fixture.log_out(session).await;
             fixture.memory.change(|state, _| state.power_on += 1);
             let session = fixture.connect().await;
+            session.inquiry(None).await.unwrap();
             if boots {
-                session.inquiry(None).await.unwrap();
+                session.read_capacity16().await.unwrap();
             }
             let flushed = session.sync_cache().await;
             assert_eq!(flushed.is_ok(), boots, "{flushed:?}");

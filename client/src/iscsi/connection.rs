@@ -312,6 +312,9 @@ fn apply_outputs(
     for (tag, request) in out.requests.drain(..) {
         device.submit(sink, tag, request);
     }
+    for (tag, bytes) in out.queries.drain(..) {
+        device.query_allocation(sink, tag, bytes);
+    }
     for tag in out.aborts.drain(..) {
         device.abort(sink, tag);
     }

@@ -194,7 +194,9 @@ impl Target {
             entry.waits = false;
         }
         let now = Instant::now();
-        let nexus = Nexus::new(*state.borrow_and_update(), self.history_of(&agreed.identity.initiator));
+        let nexus = Nexus::new(*state.borrow_and_update(), self.history_of(&agreed.identity.initiator))
+            .at_port(agreed.identity.isid)
+            .with_stripe(self.device.stripe_bytes());
         let session = IscsiSession::new(&agreed, &self.iqn, portal, self.device.info(), nexus, now);
         let (exp_cmd_sn, max_cmd_sn) = session.window();
         response.exp_cmd_sn = exp_cmd_sn;
@@ -213,7 +215,15 @@ impl Target {
                 entry.inbox.push(Event::Clear(clear, token.clone()));
             }
         };
-        let out = Outputs { requests: vec![], aborts: vec![], others: vec![], cleared: vec![], wire, close: None };
+        let out = Outputs {
+            requests: vec![],
+            queries: vec![],
+            aborts: vec![],
+            others: vec![],
+            cleared: vec![],
+            wire,
+            close: None,
+        };
         let device = self.device.clone();
         let connection = Connection { stream, receiver, session, out, inbox, device, state, others: &others };
         let end = connection.run().await;

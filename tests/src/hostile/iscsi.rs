@@ -92,7 +92,15 @@ impl Bench {
         let session =
             IscsiSession::new(agreed, IQN, portal, unit::info(), Nexus::new(unit::state(), Rc::default()), now);
         let wire = Sender::new(digests);
-        let out = Outputs { requests: vec![], aborts: vec![], others: vec![], cleared: vec![], wire, close: None };
+        let out = Outputs {
+            requests: vec![],
+            queries: vec![],
+            aborts: vec![],
+            others: vec![],
+            cleared: vec![],
+            wire,
+            close: None,
+        };
         Self {
             session,
             out,
@@ -121,6 +129,8 @@ impl Bench {
             assert!(self.queue.iter().all(|(other, ..)| *other != tag), "two requests of one command at a time");
             self.queue.push((tag, request, false));
         }
+        // A flush completes as a query does when nothing is known.
+        self.queue.extend(self.out.queries.drain(..).map(|(tag, _)| (tag, BlockRequest::Flush, false)));
         for tag in self.out.aborts.drain(..) {
             self.queue.iter_mut().filter(|(of, ..)| *of == tag).for_each(|(.., aborted)| *aborted = true);
         }

@@ -63,7 +63,10 @@ fn mapped(url: &str) -> Vec<(u64, u64)> {
     let map: Vec<serde_json::Value> =
         serde_json::from_str(&run("qemu-img", &["map", "-f", "raw", "--output=json", url])).expect("JSON");
     let number = |extent: &serde_json::Value, key| extent[key].as_u64().expect("a number");
-    map.iter().filter(|extent| extent["data"] == true).map(|extent| (number(extent, "start"), number(extent, "length"))).collect()
+    map.iter()
+        .filter(|extent| extent["data"] == true)
+        .map(|extent| (number(extent, "start"), number(extent, "length")))
+        .collect()
 }
 
 #[test]

@@ -98,6 +98,8 @@ pub enum End {
 pub struct Outputs {
     /// Requests to submit, with their tags.
     pub requests: Vec<(u64, BlockRequest)>,
+    /// Allocation queries to submit, with their tags.
+    pub queries: Vec<(u64, std::ops::Range<u64>)>,
     /// Tags of requests to abort.
     pub aborts: Vec<u64>,
     /// Task management functions to apply to all other sessions of the target.
@@ -350,7 +352,11 @@ impl IscsiSession {
         if task.is_complete() {
             task.phase = Phase::Executing;
             let data = buffer::freeze(std::mem::take(&mut task.data));
-            let step = task.operation.as_mut().expect("a task without a reply has an operation").start(data);
+            let operation = task.operation.as_mut().expect("a task without a reply has an operation");
+            if let Some(bytes) = operation.query() {
+                return out.queries.push((tag, bytes));
+            }
+            let step = operation.start(data);
             return self.apply(tag, step, out);
         }
         while let Some(task) = self.tasks.get_mut(tag)

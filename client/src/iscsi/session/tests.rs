@@ -33,6 +33,7 @@ fn fixture() -> Fixture {
         IscsiSession::new(&agreed, "iqn.t", "127.0.0.1:1".into(), info, Nexus::new(state, Rc::default()), now);
     let out = Outputs {
         requests: vec![],
+        queries: vec![],
         aborts: vec![],
         others: vec![],
         cleared: vec![],
@@ -556,9 +557,10 @@ fn forbidden_unsolicited_data_fails_only_its_command() {
 #[test]
 fn flush_is_retried_after_an_earlier_loss_but_reports_its_own_failure() {
     let mut b = fixture();
-    // An INQUIRY marks the initiator as newly started.
+    // INQUIRY and READ CAPACITY mark the initiator as newly started.
     b.command(sn(0), 0, &[0x12, 0, 0, 0, 96, 0], 96, true);
-    b.command(sn(1), 1, &[0x35], 0, true);
+    b.command(sn(1), 1, &[0x25], 8, true);
+    b.command(sn(2), 2, &[0x35], 0, true);
     b.sent();
     let state = DeviceState { power_on: 1, own_lost: 0, capacity: 0, gone: false };
     b.session.update(b.session.info.clone(), state);
