@@ -47,6 +47,8 @@ pub struct Facts {
     pub daemons: Vec<Daemon>,
     /// The raft leader's name.
     pub leader: Option<String>,
+    /// The names of the members that have no vote.
+    pub learners: Vec<String>,
     /// All volumes except the scratch volume.
     pub volumes: Vec<Volume>,
     /// The scratch volume, as it is or will be.
@@ -64,7 +66,9 @@ impl Facts {
             }
         }
         let leader = status.leader.map(|id| status::name(&status.view, id));
-        Self { daemons: daemons.to_vec(), leader, volumes, scratch }
+        let learners = status.view.members.iter().filter(|member| !status.view.is_voter(member.id));
+        let learners = learners.map(|member| member.name.clone()).collect();
+        Self { daemons: daemons.to_vec(), leader, learners, volumes, scratch }
     }
 }
 

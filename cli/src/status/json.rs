@@ -36,6 +36,8 @@ pub fn as_json(status: &ClusterStatus) -> Value {
             let mut value = serde_json::to_value(member).expect("plain values");
             value["up"] = json!(known.map(|known| known.up));
             value["since_unix_ms"] = json!(known.and_then(|known| known.since_unix_ms));
+            value["voter"] = json!(view.is_voter(member.id));
+            value["host"] = json!(view.host_of(member));
             value["matched"] = json!(known.map(|known| known.matched));
             versions::add_daemon_json(&mut value, known.and_then(|known| known.software.as_ref()));
             value

@@ -21,6 +21,7 @@ pub(crate) use health::last_report;
 pub use health::{Health, Owner, SILENT_AFTER_MS, Verdict, is_provisional, judge, owner};
 pub use json::{as_json, volume_json};
 pub use lookup::{allotted, member_state, name, place, place_of};
+pub(crate) use membership::survival_line;
 pub use summary::summary;
 pub use text::{gateway_table, member_table, mirror_table, owner_words, text};
 pub use volumes::is_serving;

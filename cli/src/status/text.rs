@@ -152,9 +152,13 @@ pub fn member_table(status: &ClusterStatus, wanted: impl Fn(&Member) -> bool) ->
             if storage { pools.len().to_string() } else { "-".into() },
             if storage { size::show(pools.iter().map(|pool| pool.capacity).sum()) } else { "-".into() },
             if storage { size::show(allotted(view, |node, _| node == member.id)) } else { "-".into() },
+            if view.is_voter(member.id) { "yes" } else { "no" }.into(),
         ]
     });
-    render::table(["MEMBER", "ROLE", "STATE", "SINCE", "CONTROL", "DATA", "POOLS", "CAPACITY", "ALLOTTED"], rows)
+    render::table(
+        ["MEMBER", "ROLE", "STATE", "SINCE", "CONTROL", "DATA", "POOLS", "CAPACITY", "ALLOTTED", "VOTER"],
+        rows,
+    )
 }
 
 /// The table of gateways and their exports.

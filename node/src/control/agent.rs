@@ -18,6 +18,7 @@ use super::config::{NodeConfig, reached_at};
 use super::driver::{ControlHandle, Shown};
 use crate::metadata::Command;
 use crate::metadata::state::MAX_POOLS;
+use crate::metadata::state::membership::MembershipCommand;
 use crate::store::{LayoutVersion, VolumeDescriptor};
 
 /// Interval for measuring pools and retrying failed work.
@@ -209,7 +210,11 @@ impl NodeAgent {
         // An LVM pool that was reported before the feature level rose is a placeholder.
         let is_placeholder = |pool: &Pool| pool.node == self.config.id && pool.kind == "lvm" && pool.detail.is_none();
         let outdated = view.feature_level >= FeatureLevel::LVM_POOLS && view.pools.iter().any(is_placeholder);
-        if (measure || unknown || outdated) && self.measuring.is_empty() {
+        let is_reported =
+            |name: &str| view.pools.iter().any(|p| p.node == self.config.id && p.configured_name() == name);
+        let mut changes = view.membership.pool_changes.iter().filter(|change| change.node == self.config.id);
+        let added = changes.any(|change| change.added.is_some() && !is_reported(&change.name));
+        if (measure || unknown || outdated || added) && self.measuring.is_empty() {
             let (config, handle, host) = (self.config.clone(), self.handle.clone(), host.clone());
             self.measuring.spawn(report_pools(config, handle, host, view.clone()));
         }
@@ -319,6 +324,13 @@ async fn report_pools(
     let unchanged = known.len() == pools.len() && known.iter().zip(&pools).all(|(a, b)| same(a, b));
     if !unchanged {
         carry_out(&config, &handle, Command::ReportPools { node: config.id, pools }).await;
+    }
+    // A removal must stay in the metadata only while the configuration file lists the pool.
+    for change in view.membership.pool_changes.iter().filter(|c| c.node == config.id && c.added.is_none()) {
+        if config.pools.iter().all(|pool| pool.name != change.name) {
+            let closed = MembershipCommand::PoolClosed { node: config.id, name: change.name.clone() };
+            carry_out(&config, &handle, Command::Membership(closed)).await;
+        }
     }
 }
 

@@ -191,7 +191,8 @@ pub struct ControlCore {
     proposed_level: Option<u64>,
     /// The feature level of the latest snapshot.
     snapshot_level: FeatureLevel,
-    /// Raft's configuration has changed since the latest snapshot. A new member can start only from one that lists it.
+    /// The members or their pools have changed since the latest snapshot. A new member can start only from a snapshot
+    /// that lists it, and a restarting node must not reopen a removed pool.
     is_snapshot_outdated: bool,
     /// See [`Self::is_confirmed`]. Set once a command that this process requested has been applied locally.
     is_confirmed: bool,
@@ -701,8 +702,9 @@ impl ControlCore {
             Command::CloseSession { volume, epoch, .. } => (None, Some((*volume, *epoch))),
             _ => (None, None),
         };
+        let is_membership = matches!(proposal.command, Command::Membership(_));
         let answer = self.machine.apply(index, term, proposal);
-        self.is_snapshot_outdated |= self.follow_roster()?;
+        self.is_snapshot_outdated |= self.follow_roster()? || is_membership && answer == Answer::Done;
         if let Some((volume, judged)) = opening {
             self.leases.opened(volume, request, judged);
         }

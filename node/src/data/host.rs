@@ -2,6 +2,7 @@
 //! and deletes those that have a tombstone.
 
 mod guard;
+mod pools;
 mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,6 +16,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use self::pools::{Followed, PoolFollower};
 use super::plane::{DataConfig, DataPlane, PoolPlace, PoolSpec, ReplicaProblem, ReplicaSpec};
 use super::pool::{LvmPool, diagnosis};
 use crate::control::agent::{HostFuture, PoolUsage, assignments};
@@ -43,18 +45,16 @@ async fn start(context: HostContext) -> Result<Arc<dyn ReplicaHost>, String> {
     let HostContext { config, cluster, shown, data_listener } = context;
     let engine = EngineKind::from_env()
         .map_err(|found| format!("MD99_IO is {found:?}; it may be blocking, io_uring or auto"))?;
-    let pools = config.pools.iter().map(pool_spec).collect();
+    let (follower, pools) = PoolFollower::new(config.pools.clone(), &shown.borrow().view, config.id);
     let incarnation = Incarnation(uuid::Uuid::new_v4().as_u64_pair().0);
     let node = config.id;
     let data = DataConfig { listener: data_listener, cluster, node, incarnation, pools, threads: None, engine };
     let plane = Arc::new(DataPlane::start(data).await.map_err(|error| error.to_string())?);
     let replicas = Arc::new(Replicas::new(plane, node, shown));
     let mut tasks = JoinSet::new();
-    for pool in replicas.plane.lvm_pools() {
-        tasks.spawn(maintain(replicas.clone(), pool.clone()));
-    }
-    tasks.spawn(start_openers(replicas.clone()));
-    Ok(Arc::new(Host { replicas, tasks }))
+    let followed = follower.subscribe();
+    tasks.spawn(start_openers(replicas.clone(), follower));
+    Ok(Arc::new(Host { replicas, followed, tasks }))
 }
 
 fn pool_spec(pool: &PoolConfig) -> PoolSpec {
@@ -69,6 +69,7 @@ fn pool_spec(pool: &PoolConfig) -> PoolSpec {
 /// The data plane as the control plane sees it.
 struct Host {
     replicas: Arc<Replicas>,
+    followed: watch::Receiver<Followed>,
     tasks: JoinSet<()>,
 }
 
@@ -181,8 +182,14 @@ impl ReplicaHost for Host {
     }
 
     fn usage(&self) -> HostFuture<Vec<PoolUsage>> {
-        let replicas = self.replicas.clone();
-        Box::pin(async move { Ok(replicas.usage().await) })
+        let (replicas, mut followed) = (self.replicas.clone(), self.followed.clone());
+        Box::pin(async move {
+            // The report must not miss an added pool, or list a removed one.
+            let revision = replicas.view().revision;
+            let followed = followed.wait_for(|followed| followed.revision >= revision).await.map(|now| now.clone());
+            let refused = followed.map_err(|_| "the node is stopping")?.refused;
+            Ok(replicas.usage().await.into_iter().chain(refused.into_values()).collect())
+        })
     }
 }
 
@@ -213,16 +220,23 @@ async fn maintain(replicas: Arc<Replicas>, pool: Arc<LvmPool>) {
     }
 }
 
-/// Runs [`open_placed`] and a guard for each pool that has replicas, configured or not. A hung disk then holds up no other pool.
-async fn start_openers(replicas: Arc<Replicas>) {
+/// Follows the metadata's pools, and runs [`open_placed`] and a guard for each pool that has replicas, open or not. A
+/// hung disk then holds up no other pool.
+async fn start_openers(replicas: Arc<Replicas>, mut follower: PoolFollower) {
     let mut shown = replicas.shown.clone();
-    let (mut pools, mut openers) = (BTreeSet::new(), JoinSet::new());
+    let mut openers = BTreeMap::<String, JoinSet<()>>::new();
     loop {
-        for assignment in replicas.assigned() {
-            if pools.insert(assignment.pool.clone()) {
-                openers.spawn(guard::guard(replicas.clone(), assignment.pool.clone()));
-                openers.spawn(open_placed(replicas.clone(), assignment.pool));
-            }
+        let view = shown.borrow_and_update().view.clone();
+        for changed in follower.follow(&replicas, &view).await {
+            openers.retain(|pool, _| *pool != changed && crate::lvm::disk_number(&changed, pool).is_none());
+        }
+        for assignment in assignments(&view, replicas.node) {
+            openers.entry(assignment.pool).or_insert_with_key(|pool| {
+                let mut tasks = JoinSet::new();
+                tasks.spawn(guard::guard(replicas.clone(), pool.clone()));
+                tasks.spawn(open_placed(replicas.clone(), pool.clone()));
+                tasks
+            });
         }
         if shown.changed().await.is_err() {
             return;
@@ -290,7 +304,8 @@ mod tests {
         let shown = |confirmed| Shown { view: Arc::new(Bench::ready().machine.view(false)), leader: None, confirmed };
         let (show, shows) = watch::channel(shown(false));
         let replicas = Replicas::new(plane.clone(), NodeId(1), shows);
-        let opener = tokio::spawn(start_openers(Arc::new(replicas)));
+        let (follower, _) = PoolFollower::new(Vec::new(), &replicas.view(), NodeId(1));
+        let opener = tokio::spawn(start_openers(Arc::new(replicas), follower));
         let await_state = async |wanted: fn(&ReplicaState) -> bool| {
             let until = Instant::now() + Duration::from_secs(10);
             while !plane.replicas().await.iter().any(|status| wanted(&status.state)) {

@@ -16,7 +16,7 @@ use tokio::runtime::LocalOptions;
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
 
 pub(super) use self::rescue::Need;
-use super::pool::{self, Backend, LvmPool, LvmProblem, Pool, Purpose, blocking};
+use super::pool::{self, Backend, LvmPool, LvmProblem, Pool, PoolList, Purpose, blocking};
 pub use super::pool::{PoolPlace, PoolSpec, PoolStat};
 use super::shard::{self, Command, Failed, How, ShardConfig};
 use super::{server, thread_of};
@@ -155,8 +155,7 @@ pub enum ReplicaProblem {
 pub struct DataPlane {
     cluster: ClusterId,
     addr: SocketAddr,
-    /// Sorted by name.
-    pools: Vec<Pool>,
+    pools: PoolList,
     threads: Vec<mpsc::Sender<Command>>,
     stop: watch::Sender<bool>,
     handles: Mutex<Vec<JoinHandle<()>>>,
@@ -175,12 +174,12 @@ impl DataPlane {
     ///
     /// # Errors
     /// [`StartError`].
-    pub async fn start(config: DataConfig) -> Result<Self, StartError> {
-        let mut pools = Vec::new();
+    pub async fn start(mut config: DataConfig) -> Result<Self, StartError> {
+        let pools = PoolList::default();
+        config.pools.sort_by(|a, b| a.name.cmp(&b.name));
         for spec in config.pools {
             pools.push(Pool::start(spec, Owner { cluster: config.cluster, node: config.node }).await);
         }
-        pools.sort_by(|a, b| a.spec.name.cmp(&b.spec.name));
         config.listener.set_nonblocking(true).map_err(StartError::Listener)?;
         let addr = config.listener.local_addr().map_err(StartError::Listener)?;
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
@@ -327,6 +326,15 @@ impl DataPlane {
     /// Measures every pool but the LVM pools. A pool that cannot be measured has nothing free.
     pub async fn pool_usage(&self) -> Vec<PoolStat> {
         pool::measure(&self.pools).await
+    }
+
+    pub(super) async fn open_pool(&self, spec: PoolSpec, owner: Owner) {
+        self.pools.push(Pool::start(spec, owner).await);
+    }
+
+    /// Stops using a pool that holds no replica.
+    pub(super) fn close_pool(&self, name: &str) {
+        self.pools.close(name);
     }
 
     /// Whether there is a pool of this name.

@@ -174,8 +174,9 @@ fn survives(scenario: Scenario, victims: &[Victim], facts: &Facts) -> Result<(),
     let (gateways, members): (Vec<&Daemon>, Vec<&Daemon>) =
         victims.iter().flat_map(|victim| &victim.affected).partition(|daemon| daemon.kind == Kind::Gateway);
     let lost = members.iter().map(|daemon| daemon.name.as_str()).collect::<Vec<_>>().join(", ");
-    let voters = facts.daemons.iter().filter(|daemon| daemon.kind != Kind::Gateway).count();
-    let left = voters - members.len();
+    let votes = |daemon: &&Daemon| daemon.kind != Kind::Gateway && !facts.learners.contains(&daemon.name);
+    let voters = facts.daemons.iter().filter(votes).count();
+    let left = voters - members.iter().copied().filter(votes).count();
     if left <= voters / 2 {
         return Err(Refusal::Quorum { lost, left, voters });
     }

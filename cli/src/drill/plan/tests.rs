@@ -30,7 +30,7 @@ fn cluster(hosts: &str) -> Facts {
     let leader = named(Kind::Witness).chain(named(Kind::Node)).next();
     let nodes: Vec<String> = named(Kind::Node).take(3).collect();
     let scratch = Volume { name: "scratch".into(), ..tank(1, &[&nodes.join(" ")]) };
-    Facts { daemons, leader, volumes: Vec::new(), scratch }
+    Facts { daemons, leader, learners: Vec::new(), volumes: Vec::new(), scratch }
 }
 
 fn tank(min_in_sync: usize, mirrors: &[&str]) -> Volume {

@@ -197,7 +197,7 @@ fn check_mount_point(dir: &Path, is_required: bool) -> Result<(), FileProblem> {
 }
 
 /// Creates `dir` and its parents durably.
-fn create_directory(dir: &Path) -> io::Result<()> {
+pub(in crate::data) fn create_directory(dir: &Path) -> io::Result<()> {
     let missing = dir.ancestors().take_while(|dir| !dir.exists()).count();
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     dir.canonicalize()?.ancestors().skip(1).take(missing).try_for_each(|parent| std::fs::File::open(parent)?.sync_all())

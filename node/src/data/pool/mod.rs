@@ -3,6 +3,7 @@
 
 pub(super) mod diagnosis;
 mod directory;
+mod list;
 mod lvm;
 mod memory;
 
@@ -12,7 +13,8 @@ use std::sync::Arc;
 use proto::id::ReplicaId;
 
 pub use diagnosis::is_mount_point;
-pub(super) use directory::DirectoryPool;
+pub(super) use directory::{DirectoryPool, create_directory};
+pub(super) use list::PoolList;
 pub use lvm::{LvmPool, LvmProblem};
 
 use super::{ReplicaProblem, ReplicaSpec};
@@ -136,9 +138,9 @@ impl Pool {
 }
 
 /// Measures the directory and memory pools. A pool that cannot be measured has nothing free.
-pub(super) async fn measure(pools: &[Pool]) -> Vec<PoolStat> {
+pub(super) async fn measure(pools: &PoolList) -> Vec<PoolStat> {
     let mut measured = Vec::new();
-    for pool in pools {
+    for pool in pools.iter().collect::<Vec<_>>() {
         let usage = match &pool.backend {
             Backend::Directory(directory) => directory.usage().await,
             Backend::Memory(_) => Some(Usage { device: 0, free: u64::MAX, taken: 0 }),

@@ -1,0 +1,39 @@
+//! `cluster remove-node`.
+
+use clap::Args;
+use serde_json::json;
+
+use super::{find, wait};
+use crate::config::Cluster;
+use crate::failure::{Failure, Outcome};
+use crate::{render, status};
+
+/// Arguments of `remove-node`.
+#[derive(Debug, Args)]
+pub struct RemoveArgs {
+    /// The node or witness; it may be down
+    name: String,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// Removes a member, and waits until another has its vote.
+pub(super) async fn run(cluster: &Cluster, args: RemoveArgs) -> Outcome {
+    let before = cluster.status(false).await?;
+    let (id, name) = (find(&before, &args.name)?.id, &args.name);
+    let removed = cluster.control.remove_member(id, false).await;
+    removed.map_err(|error| Failure::control(&format!("removing {name}"), &error))?;
+    let (after, is_gone) = wait(cluster, |status| status.view.member(id).is_none()).await?;
+    if !is_gone {
+        return Err(Failure::new(format!("{name} keeps its vote, because no other member is ready to take it"))
+            .next("start the members that `cluster status` shows as down; the removal then completes by itself"));
+    }
+    if args.json {
+        render::json(&json!({"removed": name, "id": id}));
+    } else {
+        render::line(format!("{name} is removed, and its daemon stops; disable its service on that host"));
+        render::line(status::survival_line(&after));
+    }
+    Ok(())
+}
