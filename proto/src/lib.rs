@@ -3,6 +3,7 @@
 
 pub mod cluster;
 pub mod convert;
+pub mod flow;
 pub mod frame;
 pub mod id;
 pub mod level;

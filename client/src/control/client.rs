@@ -360,7 +360,8 @@ impl ControlClient {
             }
             Err(why) => return Ok(Tried::Elsewhere(None, why)),
         };
-        match tokio::time::timeout(timeout.min(self.inner.config.try_timeout), ask(channel)).await {
+        let timeout = timeout.min(self.inner.config.try_timeout) + crate::link::congestion_delay();
+        match tokio::time::timeout(timeout, ask(channel)).await {
             Err(_) => Ok(Tried::Doubt("no answer in time".into(), false)),
             Ok(Ok(answer)) => Ok(Tried::Answered(answer.into_inner())),
             Ok(Err(status)) => match status_to_refusal(&status) {

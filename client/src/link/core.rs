@@ -1,19 +1,59 @@
-//! Detects a node that has gone silent while its connection stays open. See "Failure detection" in
-//! `docs/design/control-plane.md`, and R2 in `docs/design/replication.md` for what happens next.
+//! Tells a silent node from a slow network. See "Failure detection" in `docs/design/control-plane.md`, and R2 in
+//! `docs/design/replication.md` for what happens next.
+//!
+//! Only bytes from the node's process count as a sign of life, because the kernel of a frozen process still
+//! acknowledges data. A node that is busy receiving sends keepalives ([`proto::flow::Heartbeat`]).
+
+use proto::flow::{COPYING_TAG, KEEPALIVE_TAG};
+use proto::socket::TcpStats;
+
+use crate::mirror::Congestion;
 
 /// Silence after which a node counts as failed. With the failover that follows, initiators wait about 1.5 s.
 pub const SILENT_MS: u64 = 1_450;
 /// Interval between pings.
 const PING_MS: u64 = 500;
+/// Interval between the pings of a resting link. All of them are due at once, so that they share a wake-up.
+const RESTING_PING_MS: u64 = 2_000;
 /// A longer gap between two checks means that this process was itself paused, so the silence is not the node's fault.
 const LOCAL_PAUSE_MS: u64 = 1_000;
+/// The shortest interval between two samples of TCP's statistics.
+const SAMPLE_MS: u64 = 200;
+/// [`SILENT_MS`] allows for round trips up to this long. Beyond it, the limit grows by four times the excess.
+const TOLERATED_RTT_MS: u64 = 300;
+/// What lost packets add to a round trip: two retransmission timeouts.
+const LOSS_MS: u64 = 600;
+/// Losses count only above this round-trip time and below this rate. A fast network recovers from them at once.
+const LOSSY_RTT_MS: u64 = 20;
+const LOSSY_BYTES_PER_MS: u64 = 1_000;
+/// The most that is added to [`SILENT_MS`], and how long an addition lasts.
+const MAX_GRACE_MS: u64 = 4_000;
+const GRACE_LASTS_MS: u64 = 10_000;
+/// The link has a backlog if the last answered ping was queued this long ago.
+const BACKLOG_MS: u64 = 3 * PING_MS;
+/// More than pings and keepalives amount to. A link advances once it has carried [`ADVANCE_BYTES`] beyond that.
+const CHATTER_BYTES_PER_S: u64 = 400;
+const ADVANCE_BYTES: u64 = 512;
+/// A reply that takes this long to arrive shows that the network is slow.
+const SLOW_REPLY_MS: u64 = 15;
+
+const _: () = assert!(RESTING_PING_MS * 3 <= proto::limits::LEASE_MS, "pings keep the attaches alive (R1)");
 
 /// The action that is due on a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Due {
     Nothing,
+    /// Send a ping whose tag is the current time.
     Ping,
     GiveUp,
+}
+
+/// The counters of a connection at one time.
+#[derive(Clone, Copy, Debug, Default)]
+struct Sample {
+    at: u64,
+    moved_bytes: u64,
+    losses: u64,
 }
 
 /// Tracks the liveness of one connection.
@@ -22,59 +62,135 @@ pub struct Liveness {
     heard: u64,
     pinged: u64,
     checked: u64,
+    /// Nothing has been received since the last ping.
+    awaiting: bool,
+    resting: bool,
+    /// What a congested network adds to [`SILENT_MS`], and when that was measured.
+    grace: (u64, u64),
+    sample: Sample,
+    /// Bytes carried beyond pings and keepalives, since the last report of a backlog.
+    advanced_bytes: u64,
+    /// When the last answered ping was queued. Frames keep their order, so all earlier ones have arrived.
+    carried_until: u64,
+    /// When the reply that is arriving began, or was last reported.
+    partial_since: Option<u64>,
 }
 
 impl Liveness {
     /// A connection made at `now`, in milliseconds.
     pub fn new(now: u64) -> Self {
-        Self { heard: now, pinged: now, checked: now }
+        Self {
+            heard: now,
+            pinged: now,
+            checked: now,
+            awaiting: false,
+            resting: false,
+            grace: (0, now),
+            sample: Sample { at: now, ..Sample::default() },
+            advanced_bytes: 0,
+            carried_until: now,
+            partial_since: None,
+        }
     }
 
     /// Records that data was received.
     pub fn heard(&mut self, now: u64) {
-        self.heard = now;
-        self.checked = now;
+        (self.heard, self.checked, self.awaiting) = (now, now, false);
+    }
+
+    /// Like [`heard`](Self::heard), and reports a reply that arrives slowly. `completed`: the data completed a frame.
+    pub fn on_received(&mut self, now: u64, completed: bool) -> Option<Congestion> {
+        self.heard(now);
+        if completed {
+            self.partial_since = None;
+            return None;
+        }
+        let since = self.partial_since.get_or_insert(now);
+        (now >= *since + SLOW_REPLY_MS).then(|| {
+            *since = now + PING_MS;
+            Congestion::SlowReply
+        })
+    }
+
+    /// Records a ping reply, which may be unsolicited.
+    pub fn on_ping_reply(&mut self, tag: u64) -> Option<Congestion> {
+        match tag {
+            KEEPALIVE_TAG => {}
+            COPYING_TAG => return Some(Congestion::SlowCopies),
+            queued_at => self.carried_until = self.carried_until.max(queued_at.min(self.pinged)),
+        }
+        None
+    }
+
+    /// Whether [`on_sample`](Self::on_sample) is due. Ask only after receiving data: the delays and losses that a dead
+    /// host causes must not extend its own timeout.
+    pub fn wants_sample(&self, now: u64) -> bool {
+        now >= self.sample.at + SAMPLE_MS && (!self.resting || now >= self.pinged + LOSSY_RTT_MS)
+    }
+
+    /// Takes in TCP's statistics, and the bytes received plus those acknowledged so far. Reports a backlog that advances.
+    pub fn on_sample(&mut self, now: u64, stats: &TcpStats, moved_bytes: u64) -> Option<Congestion> {
+        let last = std::mem::replace(&mut self.sample, Sample { at: now, moved_bytes, losses: stats.losses });
+        let (elapsed, moved) = (now.saturating_sub(last.at), moved_bytes.saturating_sub(last.moved_bytes));
+        let lossy = stats.losses > last.losses && stats.rtt_ms >= LOSSY_RTT_MS && moved < elapsed * LOSSY_BYTES_PER_MS;
+        let delay_ms = stats.rtt_ms + if lossy { LOSS_MS } else { 0 };
+        let grace_ms = (4 * delay_ms.saturating_sub(TOLERATED_RTT_MS)).min(MAX_GRACE_MS);
+        if grace_ms >= self.grace.0 || now >= self.grace.1 + GRACE_LASTS_MS {
+            self.grace = (grace_ms, now);
+        }
+        // A node whose disk hangs stops reading and sends keepalives. That is no backlog of the network's.
+        let waiting = now >= self.carried_until + BACKLOG_MS;
+        let advanced = (self.advanced_bytes + moved).saturating_sub(elapsed * CHATTER_BYTES_PER_S / 1_000);
+        self.advanced_bytes = if waiting && advanced < ADVANCE_BYTES { advanced } else { 0 };
+        (waiting && advanced >= ADVANCE_BYTES).then_some(Congestion::Backlog { since: self.carried_until })
+    }
+
+    /// The silence after which the node counts as failed: [`SILENT_MS`], unless the network has lately been congested.
+    pub fn limit_ms(&self) -> u64 {
+        SILENT_MS + self.grace.0
+    }
+
+    /// Whether the link pings rarely, because nothing waits for the node.
+    pub fn is_resting(&self) -> bool {
+        self.resting
+    }
+
+    /// Starts or ends a rest. A request ends it, and then has the usual timeout.
+    pub fn set_resting(&mut self, now: u64, resting: bool) {
+        if self.sleeps() && !resting {
+            (self.heard, self.checked, self.carried_until) = (now, now, now);
+        }
+        self.resting = resting;
+    }
+
+    fn sleeps(&self) -> bool {
+        self.resting && !self.awaiting
     }
 
     /// When [`look`](Self::look) is due next.
     pub fn next(&self) -> u64 {
-        (self.heard + SILENT_MS).min(self.pinged + PING_MS)
+        if self.sleeps() {
+            return (self.pinged + 1).next_multiple_of(RESTING_PING_MS);
+        }
+        (self.heard + self.limit_ms()).min(self.pinged + PING_MS)
     }
 
     /// Checks the timers at `now`.
     pub fn look(&mut self, now: u64) -> Due {
-        if now.saturating_sub(self.checked) > LOCAL_PAUSE_MS {
+        if self.sleeps() || now.saturating_sub(self.checked) > LOCAL_PAUSE_MS {
             self.heard = now;
         }
         self.checked = now;
-        if now.saturating_sub(self.heard) >= SILENT_MS {
+        if now.saturating_sub(self.heard) >= self.limit_ms() {
             return Due::GiveUp;
         }
-        if now.saturating_sub(self.pinged) >= PING_MS {
-            self.pinged = now;
-            return Due::Ping;
+        if now < self.next() {
+            return Due::Nothing;
         }
-        Due::Nothing
+        (self.pinged, self.awaiting) = (now, true);
+        Due::Ping
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn silent_node_times_out_but_a_local_pause_does_not_count() {
-        let mut live = Liveness::new(0);
-        assert_eq!(live.next(), 500);
-        assert_eq!(live.look(250), Due::Nothing);
-        assert_eq!(live.look(500), Due::Ping);
-        assert_eq!(live.look(1_000), Due::Ping);
-        assert_eq!(live.look(1_449), Due::Nothing);
-        assert_eq!(live.next(), 1_450);
-        assert_eq!(live.look(1_450), Due::GiveUp);
-        let mut live = Liveness::new(0);
-        assert_eq!(live.look(30_000), Due::Ping, "this process was stopped");
-        assert_eq!(live.look(30_900), Due::Ping);
-        assert_eq!(live.look(31_500), Due::GiveUp);
-    }
-}
+mod tests;

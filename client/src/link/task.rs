@@ -2,23 +2,26 @@
 //! replies.
 
 use std::cell::{Cell, RefCell};
+use std::convert::Infallible;
 use std::io;
 use std::pin::pin;
-use std::task::Poll;
 use std::time::Duration;
 
 use proto::frame::{Capabilities, Encoded, FrameError, FrameReader, Header, Kind, Outgoing, PeerRole, Reply, Request};
 use proto::id::{AttachId, ClusterId, NodeId, VolumeId};
+use proto::runtime::dial;
+use proto::runtime::wire::{ReceiveError, Wire};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::net::tcp::WriteHalf;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::core::{Due, Liveness};
+use super::core::{Due, Liveness, SILENT_MS};
+use super::shared;
 use crate::clock::now_ms;
+use crate::mirror::Congestion;
 
-/// Timeout for connecting and the handshake.
+/// Timeout for connecting to one address, including the handshake.
 const CONNECT: Duration = Duration::from_millis(1_500);
 /// The first and the longest delay between connection attempts. The delay doubles each time.
 const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
@@ -45,6 +48,8 @@ pub struct LinkQueue {
     up: Cell<bool>,
     capabilities: Cell<Capabilities>,
     frames: RefCell<Outgoing>,
+    /// Requests queued on the current connection, not counting pings.
+    requests: Cell<u64>,
     wake: Notify,
 }
 
@@ -78,6 +83,7 @@ impl LinkQueue {
             return;
         }
         self.frames.borrow_mut().push(frame);
+        self.requests.set(self.requests.get() + 1);
         self.wake.notify_one();
     }
 }
@@ -90,6 +96,8 @@ pub trait LinkEvents {
     fn down(&self, node: NodeId);
     /// Replies that came in together, in order.
     fn replies(&self, node: NodeId, replies: &mut Vec<(Header, Reply)>);
+    /// The network delays the link's requests or replies. Repeated while that lasts.
+    fn congested(&self, _node: NodeId, _congestion: Congestion) {}
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -98,10 +106,10 @@ enum LinkError {
     Io(#[from] io::Error),
     #[error("invalid frame from the node: {0}")]
     Frame(#[from] FrameError),
-    #[error("the node did not respond for {} ms", super::SILENT_MS)]
-    Silent,
-    #[error("connection timed out after {} ms", CONNECT.as_millis())]
-    Connect,
+    #[error(transparent)]
+    Receive(#[from] ReceiveError),
+    #[error("the node did not respond for {0} ms")]
+    Silent(u64),
     #[error("the node refused the handshake: {0:?}")]
     Refused(proto::frame::Code),
     #[error("the node closed the connection")]
@@ -117,16 +125,17 @@ pub async fn run(config: LinkConfig, queue: &LinkQueue, events: &dyn LinkEvents)
     loop {
         queue.moved.set(false);
         let addr = queue.addr.borrow().clone();
-        match connect(&config, &addr).await {
-            Ok((mut stream, reader, capabilities)) => {
+        match dial::connect(&addr, CONNECT, async |stream| handshake(&config, stream).await).await {
+            Ok((wire, capabilities)) => {
                 tracing::debug!(node = %config.node, ?capabilities, "connected");
                 queue.capabilities.set(capabilities);
                 pause = RETRY.0;
                 last_error.clear();
                 queue.frames.borrow_mut().clear();
+                queue.requests.set(0);
                 queue.up.set(true);
                 events.up(config.node);
-                let error = serve(&config, &mut stream, reader, queue, events).await;
+                let Err(error) = serve(config.node, wire, queue, events).await;
                 queue.up.set(false);
                 queue.frames.borrow_mut().clear();
                 tracing::warn!(node = %config.node, volume = %config.volume, %error, "link lost");
@@ -145,130 +154,89 @@ pub async fn run(config: LinkConfig, queue: &LinkQueue, events: &dyn LinkEvents)
     }
 }
 
-async fn connect(config: &LinkConfig, addr: &str) -> Result<(TcpStream, FrameReader, Capabilities), LinkError> {
-    let handshake = async {
-        let mut stream = TcpStream::connect(addr).await?;
-        proto::socket::tune(&stream)?;
-        let hello = Request::Hello {
-            role: PeerRole::Gateway,
-            cluster: config.cluster,
-            volume: config.volume,
-            name: config.name.clone(),
-        };
-        stream.write_all(&hello.encode(0, AttachId::default(), 0).head).await?;
-        let mut reader = FrameReader::default();
-        loop {
-            if stream.read_buf(&mut reader.space()).await? == 0 {
-                return Err(LinkError::Closed);
-            }
-            if let Some((header, reply)) = reader.reply()? {
-                return match reply {
-                    Reply::Done(Kind::Hello) => Ok((stream, reader, Capabilities::negotiate(&header))),
-                    Reply::Failed { code, .. } => Err(LinkError::Refused(code)),
-                    _ => Err(FrameError::Kind(header.kind as u8).into()),
-                };
-            }
+async fn handshake(config: &LinkConfig, mut stream: TcpStream) -> Result<(Wire, Capabilities), LinkError> {
+    let LinkConfig { cluster, volume, name, .. } = config.clone();
+    let hello = Request::Hello { role: PeerRole::Gateway, cluster, volume, name };
+    stream.write_all(&hello.encode(0, AttachId::default(), 0).head).await?;
+    let mut reader = FrameReader::default();
+    loop {
+        if stream.read_buf(&mut reader.space()).await? == 0 {
+            return Err(LinkError::Closed);
         }
-    };
-    tokio::time::timeout(CONNECT, handshake).await.unwrap_or(Err(LinkError::Connect))
+        if let Some((header, reply)) = reader.reply()? {
+            return match reply {
+                Reply::Done(Kind::Hello) => Ok((Wire::plain(stream, reader)?, Capabilities::negotiate(&header))),
+                Reply::Failed { code, .. } => Err(LinkError::Refused(code)),
+                _ => Err(FrameError::Kind(header.kind as u8).into()),
+            };
+        }
+    }
 }
 
-async fn serve(
-    config: &LinkConfig,
-    stream: &mut TcpStream,
-    mut reader: FrameReader,
-    queue: &LinkQueue,
-    events: &dyn LinkEvents,
-) -> LinkError {
-    let mut live = Liveness::new(now_ms());
+async fn serve(node: NodeId, wire: Wire, queue: &LinkQueue, events: &dyn LinkEvents) -> Result<Infallible, LinkError> {
+    let (mut incoming, outgoing) = wire.split(now_ms())?;
+    let (mut live, counted) = (Liveness::new(now_ms()), shared::Counted::new());
     let mut look = pin!(tokio::time::sleep(Duration::ZERO));
-    let mut replies = Vec::new();
-    let (mut incoming, outgoing) = stream.split();
+    let next_look =
+        |live: &Liveness, now| Instant::now() + Duration::from_millis(live.next().saturating_sub(now).max(1));
+    let report = |congestion: Option<Congestion>| congestion.into_iter().for_each(|c| events.congested(node, c));
+    let (mut replies, mut answered) = (Vec::new(), 0);
     loop {
-        let blocked = match send_queued(&outgoing, queue) {
-            Ok(blocked) => blocked,
-            Err(error) => return error.into(),
-        };
-        tokio::select! {
+        let now = now_ms();
+        if live.is_resting() && queue.requests.get() > answered {
+            live.set_resting(now, false);
+            look.as_mut().reset(next_look(&live, now));
+        }
+        outgoing.send(now, &mut queue.frames.borrow_mut())?;
+        let mut received = tokio::select! {
             biased;
-            read = async { incoming.read_buf(&mut reader.space()).await } => match read {
-                Ok(0) => return LinkError::Closed,
-                Ok(_) => {}
-                Err(error) => return error.into(),
-            },
+            received = incoming.receive(FrameReader::reply, &mut replies) => received,
             () = queue.wake.notified() => match queue.moved.get() {
-                true => return LinkError::Moved,
+                true => return Err(LinkError::Moved),
                 false => continue,
-            },
-            ready = outgoing.writable(), if blocked => match ready {
-                Ok(()) => continue,
-                Err(error) => return error.into(),
             },
             () = &mut look => {
                 let now = now_ms();
+                live.set_resting(now, queue.requests.get() <= answered && counted.may_rest());
                 match live.look(now) {
-                    Due::GiveUp => return LinkError::Silent,
-                    Due::Ping => queue.push(Request::Ping.encode(0, AttachId::default(), 0)),
+                    Due::GiveUp => return Err(LinkError::Silent(live.limit_ms())),
+                    Due::Ping => queue.frames.borrow_mut().push(Request::Ping.encode(0, AttachId::default(), now)),
                     Due::Nothing => {}
                 }
-                look.as_mut().reset(Instant::now() + Duration::from_millis(live.next().saturating_sub(now).max(1)));
+                look.as_mut().reset(next_look(&live, now));
                 continue;
             }
-        }
-        // Drain further input: a read that filled its buffer is followed by another.
-        let mut reads = READS_PER_TURN;
-        let ended: Option<LinkError> = loop {
-            let taken = loop {
-                match reader.reply() {
-                    Ok(Some(reply)) if reply.0.kind == Kind::Ping => {}
-                    Ok(Some(reply)) => replies.push(reply),
-                    Ok(None) => break None,
-                    Err(error) => break Some(error.into()),
-                }
-            };
-            reads -= 1;
-            if taken.is_some() || reads == 0 {
-                break taken;
-            }
-            let mut space = reader.space();
-            match now_or_never(incoming.read_buf(&mut space)).await {
-                None => break None,
-                Some(Ok(0)) => break Some(LinkError::Closed),
-                Some(Ok(_)) => {}
-                Some(Err(error)) => break Some(error.into()),
-            }
+            () = outgoing.ready() => continue,
         };
-        live.heard(now_ms());
+        // Drain further input: a read that filled its buffer is followed by another.
+        for _ in 1..READS_PER_TURN {
+            if received.is_err() {
+                break;
+            }
+            let Some(more) = incoming.try_receive(FrameReader::reply, &mut replies).await else { break };
+            received = more;
+        }
+        let now = now_ms();
+        report(live.on_received(now, !replies.is_empty()));
+        for (header, _) in replies.extract_if(.., |(header, _)| header.kind == Kind::Ping) {
+            report(live.on_ping_reply(header.tag));
+        }
+        if live.wants_sample(now) {
+            let stats = outgoing.stats(now);
+            report(live.on_sample(now, &stats, outgoing.acknowledged() + incoming.received()));
+            if live.limit_ms() > SILENT_MS {
+                shared::report_congestion(now);
+            }
+        }
+        if live.is_resting() {
+            look.as_mut().reset(next_look(&live, now));
+        }
         if !replies.is_empty() {
+            answered += replies.len() as u64;
             // Deliver these replies even if the connection has just failed: they are still valid.
-            events.replies(config.node, &mut replies);
+            events.replies(node, &mut replies);
             replies.clear();
         }
-        if let Some(error) = ended {
-            return error;
-        }
+        received?;
     }
-}
-
-/// Polls the future once, and returns its output if it is ready.
-async fn now_or_never<T>(future: impl Future<Output = T>) -> Option<T> {
-    let mut future = pin!(future);
-    std::future::poll_fn(|cx| match future.as_mut().poll(cx) {
-        Poll::Ready(value) => Poll::Ready(Some(value)),
-        Poll::Pending => Poll::Ready(None),
-    })
-    .await
-}
-
-/// Sends queued frames. Returns true if the socket is full.
-fn send_queued(stream: &WriteHalf<'_>, queue: &LinkQueue) -> io::Result<bool> {
-    let mut frames = queue.frames.borrow_mut();
-    while !frames.is_empty() {
-        match frames.write_with(|slices| stream.try_write_vectored(slices)) {
-            Ok(_) => {}
-            Err(e) if e.kind() == io::ErrorKind::WouldBlock => return Ok(true),
-            Err(e) => return Err(e),
-        }
-    }
-    Ok(false)
 }

@@ -19,7 +19,9 @@ use super::resync::Resync;
 use super::status;
 use super::step::Step;
 use super::take_over::{Decision, ForcedRecovery, Plan, Session};
-use super::types::{Event, FaultReason, Input, MirrorConfig, MirrorStatus, Output, SetDecision, StopReason};
+use super::types::{
+    Congestion, Event, FaultReason, Input, MirrorConfig, MirrorStatus, Output, SetDecision, StopReason,
+};
 
 /// One mirror of an open volume. See the [module documentation](super).
 pub struct Mirror {
@@ -76,6 +78,8 @@ impl Mirror {
                 self.replicas[slot].on_link_up(now, urgent);
             }
             Input::LinkDown { slot } => self.replicas.on_link_down(slot),
+            Input::Congested { congestion: Congestion::SlowReply, .. } => self.foreground.on_slow_reply(now),
+            Input::Congested { slot, congestion } => self.replicas.on_congestion(now, slot, congestion),
             Input::Moved { slot, addr } => self.replicas[slot].on_moved(addr),
             Input::Reply { slot, tag, attach, reply } => self.on_reply(step, slot, tag, attach, reply),
             Input::SetDecided(decision) => self.on_set_decided(step, decision),
@@ -292,7 +296,7 @@ impl Mirror {
                 return self
                     .stop(step, self.replicas[slot].fenced_by(Epoch(block), self.cfg.epoch, self.set.version()));
             }
-            Reply::Read { .. } => self.foreground.record_read_latency(slot, step.now.saturating_sub(sent.at)),
+            Reply::Read { .. } => self.foreground.record_read_latency(step.now, slot, step.now.saturating_sub(sent.at)),
             _ => {}
         }
         match (sent.purpose, reply) {

@@ -106,6 +106,8 @@ pub enum Input {
     LinkUp { slot: usize },
     /// The connection was lost or could not be made. Repeated for every failed attempt.
     LinkDown { slot: usize },
+    /// The network delays the slot's requests or replies. Repeated while that lasts.
+    Congested { slot: usize, congestion: Congestion },
     /// The slot's node has a new [`ReplicaDef::data_addr`].
     Moved { slot: usize, addr: String },
     /// The reply to the [`Output::Send`] with this `tag`.
@@ -120,6 +122,17 @@ pub enum Input {
     Close,
     /// Drives timers. Due about every [`super::TICK_MS`].
     Tick,
+}
+
+/// How a slow network affects a link whose node is alive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Congestion {
+    /// The link is moving data, but is known to have carried only what was sent before this time, in either direction.
+    Backlog { since: u64 },
+    /// A reply is arriving slowly.
+    SlowReply,
+    /// The node's copies to other nodes are slow, but advancing.
+    SlowCopies,
 }
 
 /// Raft's answer to a proposed in-sync set.

@@ -25,7 +25,9 @@ use super::stripe::Stripe;
 use crate::block::{BlockDevice, BlockRequest, CompletionSink, DeviceInfo, DeviceState};
 use crate::clock::now_ms;
 use crate::link::{self, LinkConfig, LinkEvents, LinkQueue};
-use crate::mirror::{Comparison, Event, MirrorConfig, MirrorStatus, REST_TICK_MS, SetDecision, StopReason, TICK_MS};
+use crate::mirror::{
+    Comparison, Congestion, Event, MirrorConfig, MirrorStatus, REST_TICK_MS, SetDecision, StopReason, TICK_MS,
+};
 
 /// Interval between status publications.
 const STATUS_INTERVAL_MS: u64 = 500;
@@ -343,6 +345,10 @@ impl LinkEvents for Volume {
 
     fn down(&self, node: NodeId) {
         self.step(SessionInput::LinkDown { node }, true);
+    }
+
+    fn congested(&self, node: NodeId, congestion: Congestion) {
+        self.step(SessionInput::Congested { node, congestion }, true);
     }
 
     fn replies(&self, node: NodeId, replies: &mut Vec<(Header, Reply)>) {

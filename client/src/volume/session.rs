@@ -14,7 +14,8 @@ use super::stripe::{Piece, Stripe};
 use crate::allocation::Allocation;
 use crate::block::{BlockOutcome, BlockRequest};
 use crate::mirror::{
-    Comparison, Event, Input, Mirror, MirrorConfig, MirrorOp, MirrorStatus, OpOutcome, Output, SetDecision, StopReason,
+    Comparison, Congestion, Event, Input, Mirror, MirrorConfig, MirrorOp, MirrorStatus, OpOutcome, Output, SetDecision,
+    StopReason,
 };
 
 /// An input to an open volume. The caller chooses each request's `id`, which must be unique among those in flight.
@@ -44,6 +45,11 @@ pub enum SessionInput {
     },
     LinkDown {
         node: NodeId,
+    },
+    /// The network delays the link to this node.
+    Congested {
+        node: NodeId,
+        congestion: Congestion,
     },
     /// The node's data plane has moved to another `host:port`.
     Moved {
@@ -210,6 +216,9 @@ impl VolumeSession {
             }
             SessionInput::LinkUp { node } => self.for_node(now, node, out, |slot| Input::LinkUp { slot }),
             SessionInput::LinkDown { node } => self.for_node(now, node, out, |slot| Input::LinkDown { slot }),
+            SessionInput::Congested { node, congestion } => {
+                self.for_node(now, node, out, |slot| Input::Congested { slot, congestion });
+            }
             SessionInput::Moved { node, addr } => {
                 self.for_node(now, node, out, |slot| Input::Moved { slot, addr: addr.clone() });
             }

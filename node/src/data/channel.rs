@@ -2,14 +2,15 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use proto::frame::{Encoded, FrameError, FrameReader, Header, Kind, Outgoing, PeerRole, Reply, Request};
+use proto::flow::{Heartbeat, KEEPALIVE_TAG};
+use proto::frame::{Encoded, FrameReader, Header, Kind, Outgoing, PeerRole, Reply, Request};
 use proto::id::{AttachId, VolumeId};
-use tokio::io::AsyncReadExt;
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use proto::runtime::wire::{ReceiveError, Receiver, Sender};
 use tokio::sync::Notify;
 
 use super::now_ms;
@@ -34,8 +35,9 @@ pub(super) struct Conn {
     pub(super) role: PeerRole,
     pub(super) volume: VolumeId,
     pub(super) name: String,
-    stream: OwnedWriteHalf,
+    sender: Sender,
     out: RefCell<Outgoing>,
+    heartbeat: RefCell<Heartbeat>,
     /// Payload bytes of each large request in flight, by channel and tag.
     large: RefCell<BTreeMap<(u32, u64), usize>>,
     large_bytes: Cell<usize>,
@@ -48,14 +50,15 @@ pub(super) struct Conn {
 }
 
 impl Conn {
-    pub(super) fn new(id: ConnId, role: PeerRole, volume: VolumeId, name: String, stream: OwnedWriteHalf) -> Self {
+    pub(super) fn new(id: ConnId, role: PeerRole, volume: VolumeId, name: String, sender: Sender) -> Self {
         Self {
             id,
             role,
             volume,
             name,
-            stream,
+            sender,
             out: RefCell::default(),
+            heartbeat: RefCell::default(),
             large: RefCell::default(),
             large_bytes: Cell::new(0),
             wake: Notify::new(),
@@ -74,6 +77,7 @@ impl Conn {
             self.large_bytes.set(self.large_bytes.get() - bytes);
         }
         self.out.borrow_mut().push(frame);
+        self.heartbeat.borrow_mut().on_replied();
         self.wake_if(!might_read && self.may_read());
     }
 
@@ -103,13 +107,15 @@ impl Conn {
         if self.send().is_err() {
             self.close();
         }
-        self.wake_if(!self.out.borrow().is_empty() || !might_read && self.may_read());
+        self.wake_if(self.sender.is_stalled() || !might_read && self.may_read());
     }
 
-    /// Answers a ping that may be waiting behind unread requests.
-    fn send_keepalive(&self) {
-        self.push((0, 0), Reply::Done(Kind::Ping).encode(0, AttachId::default(), 0));
-        self.flush();
+    /// Sends a gateway an unsolicited ping reply with one of the tags in [`proto::flow`]. Nodes do not expect any.
+    pub(super) fn signal(&self, tag: u64) {
+        if self.role == PeerRole::Gateway && self.out.borrow().bytes() < MAX_QUEUED {
+            self.out.borrow_mut().push(Reply::Done(Kind::Ping).encode(0, AttachId::default(), tag));
+            self.flush();
+        }
     }
 
     /// Ends the connection's task.
@@ -119,17 +125,7 @@ impl Conn {
     }
 
     fn send(&self) -> io::Result<()> {
-        let mut out = self.out.borrow_mut();
-        while !out.is_empty() {
-            match out.write_with(|slices| self.stream.try_write_vectored(slices)) {
-                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-                Ok(_) => {}
-                Err(e) if e.kind() == io::ErrorKind::WouldBlock => return Ok(()),
-                Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
-                Err(e) => return Err(e),
-            }
-        }
-        Ok(())
+        self.sender.send(now_ms(), &mut self.out.borrow_mut())
     }
 
     fn may_read(&self) -> bool {
@@ -142,93 +138,75 @@ impl Conn {
 enum End {
     #[error(transparent)]
     Io(#[from] io::Error),
-    #[error("invalid frame: {0}")]
-    Frame(#[from] FrameError),
-    #[error("closed by the peer")]
-    Closed,
+    #[error(transparent)]
+    Receive(#[from] ReceiveError),
     #[error("closed by this node")]
     Closing,
 }
 
-/// Serves a connection until it ends. `reader` holds the bytes that followed the handshake.
-pub(super) async fn serve(shard: Shard, conn: Rc<Conn>, incoming: OwnedReadHalf, reader: FrameReader) {
-    let end = run(&shard, &conn, incoming, reader).await;
+/// Serves a connection until it ends.
+pub(super) async fn serve(shard: Shard, conn: Rc<Conn>, incoming: Receiver) {
+    let Err(end) = run(&shard, &conn, incoming).await;
     let (volume, peer) = (conn.volume, &conn.name);
     match end {
-        End::Frame(error) => tracing::warn!(%volume, peer, %error, "invalid frame; closing the connection"),
+        End::Receive(ReceiveError::Frame(error)) => {
+            tracing::warn!(%volume, peer, %error, "invalid frame; closing the connection");
+        }
+        End::Receive(ReceiveError::Tls(error)) => {
+            tracing::warn!(%volume, peer, %error, "invalid TLS record; closing the connection");
+        }
         other => tracing::debug!(%volume, peer, end = %other, "connection ended"),
     }
     shard.lost(&conn);
 }
 
-async fn run(shard: &Shard, conn: &Rc<Conn>, mut incoming: OwnedReadHalf, mut reader: FrameReader) -> End {
+async fn run(shard: &Shard, conn: &Rc<Conn>, mut incoming: Receiver) -> Result<Infallible, End> {
     let mut requests = Vec::new();
     let mut reads = 0;
-    loop {
-        // On the first pass, these are the requests that followed the handshake.
-        if let Err(end) = take_all(shard, conn, &mut reader, &mut requests) {
-            return end;
-        }
-        reads += 1;
-        if reads % READS_PER_TURN == 0 {
-            // Let the thread's other sockets and disks make progress.
-            tokio::task::yield_now().await;
-        }
-        loop {
-            if conn.closing.get() {
-                return End::Closing;
-            }
-            // Tokio treats a short read as a drained socket, which saves the system call that would return `EAGAIN`.
-            tokio::select! {
-                biased;
-                read = async { incoming.read_buf(&mut reader.space()).await }, if conn.may_read() => match read {
-                    Ok(0) => return End::Closed,
-                    Ok(_) => break,
-                    Err(error) => return error.into(),
-                },
-                ready = conn.stream.writable(), if !conn.out.borrow().is_empty() => {
-                    if let Err(error) = ready.and_then(|()| conn.send()) {
-                        return error.into();
-                    }
-                }
-                () = conn.wake.notified() => {}
+    while !conn.closing.get() {
+        tokio::select! {
+            biased;
+            received = incoming.receive(FrameReader::request, &mut requests), if conn.may_read() => {
+                let keepalive_due = conn.heartbeat.borrow_mut().on_received(now_ms());
+                // Requests that precede an invalid frame are still served.
+                requests.iter().for_each(|(header, request)| conn.count(header, request));
+                shard.requests(conn, &mut requests);
+                received?;
                 // Queued replies already show that the node is alive.
-                () = async { tokio::time::sleep(KEEPALIVE_INTERVAL).await },
-                    if conn.role == PeerRole::Gateway && !conn.may_read() && conn.out.borrow().is_empty() =>
-                {
-                    conn.send_keepalive();
+                if keepalive_due && !conn.sender.is_stalled() {
+                    conn.signal(KEEPALIVE_TAG);
+                }
+                reads += 1;
+                if reads == READS_PER_TURN {
+                    reads = 0;
+                    // Let the thread's other sockets and disks make progress.
+                    tokio::task::yield_now().await;
+                    // Steady input must not keep replies waiting.
+                    conn.send()?;
                 }
             }
-        }
-    }
-}
-
-/// Passes all complete requests to the shard in one batch. Requests that precede an invalid frame are still served.
-fn take_all(
-    shard: &Shard,
-    conn: &Rc<Conn>,
-    reader: &mut FrameReader,
-    requests: &mut Vec<(Header, Request)>,
-) -> Result<(), End> {
-    let ended = loop {
-        match reader.request() {
-            Ok(Some((header, request))) => {
-                conn.count(&header, &request);
-                requests.push((header, request));
+            () = conn.sender.ready() => {
+                let sent_before = conn.sender.sent();
+                conn.send()?;
+                // The gateway's pings go unread, but it shows that it is there by taking replies.
+                if !conn.may_read() && conn.sender.sent() > sent_before {
+                    shard.requests(conn, &mut requests);
+                }
             }
-            Ok(None) => break Ok(()),
-            Err(error) => break Err(error.into()),
+            () = conn.wake.notified() => {}
+            () = async { tokio::time::sleep(KEEPALIVE_INTERVAL).await }, if !conn.may_read() && !conn.sender.is_stalled() => {
+                conn.signal(KEEPALIVE_TAG);
+            }
         }
-    };
-    if !requests.is_empty() {
-        shard.requests(conn, requests);
     }
-    ended
+    Err(End::Closing)
 }
 
 #[cfg(test)]
 mod tests {
     use proto::id::BlockIndex;
+    use proto::runtime::wire::Wire;
+    use tokio::io::AsyncReadExt;
     use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
@@ -237,7 +215,8 @@ mod tests {
     async fn dropping_below_the_limit_wakes_the_connection() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (near, far) = tokio::join!(TcpStream::connect(listener.local_addr().unwrap()), listener.accept());
-        let (_incoming, outgoing) = near.unwrap().into_split();
+        let (_incoming, outgoing) =
+            Wire::plain(near.unwrap(), FrameReader::default()).unwrap().split(now_ms()).unwrap();
         let conn = Conn::new(ConnId(1), PeerRole::Gateway, VolumeId::default(), "a gateway".into(), outgoing);
         let read = Request::Read { block: BlockIndex(0), count: 256 };
         for tag in 0..32 {
@@ -245,7 +224,11 @@ mod tests {
             conn.count(&Header::decode(frame.head.first_chunk().unwrap()).unwrap(), &read);
         }
         assert!(!conn.may_read());
-        conn.send_keepalive();
+        conn.signal(KEEPALIVE_TAG);
+        if conn.sender.is_stalled() {
+            conn.sender.ready().await;
+            conn.flush();
+        }
         let (mut reader, mut far) = (FrameReader::default(), far.unwrap().0);
         far.read_buf(&mut reader.space()).await.unwrap();
         assert_eq!(reader.reply().unwrap().expect("a whole one").1, Reply::Done(Kind::Ping));
@@ -267,7 +250,8 @@ mod tests {
     async fn r11_a_peer_that_reads_no_replies_gets_backpressure() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (near, _far) = tokio::join!(TcpStream::connect(listener.local_addr().unwrap()), listener.accept());
-        let (_incoming, outgoing) = near.unwrap().into_split();
+        let (_incoming, outgoing) =
+            Wire::plain(near.unwrap(), FrameReader::default()).unwrap().split(now_ms()).unwrap();
         let conn = Conn::new(ConnId(1), PeerRole::Gateway, VolumeId::default(), "a gateway".into(), outgoing);
         let data = bytes::Bytes::from(vec![0; 1 << 20]);
         let answer = Reply::Read { block: BlockIndex(0), sums: proto::frame::block_sums(&data), data };

@@ -13,12 +13,13 @@
 //! - [`shard`]: one data thread: its replicas, their connections, their disks;
 //! - [`channel`]: one connection: frames in, replies out;
 //! - [`server`]: accepts connections and reads their handshake;
-//! - [`peer`]: copies to other nodes.
+//! - [`peer`]: copies to other nodes; [`copy_window`]: their timeouts.
 //!
 //! A volume's replicas and connections live on one thread. They need no locks, and a request that the page cache can
 //! serve is answered in the wake-up that received it.
 
 pub mod channel;
+pub mod copy_window;
 pub mod host;
 pub mod peer;
 pub mod plane;

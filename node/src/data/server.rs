@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use proto::frame::{Capabilities, Code, FrameError, FrameReader, Kind, Reply, Request};
 use proto::id::{AttachId, ClusterId};
+use proto::runtime::wire::Wire;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc::error::SendTimeoutError;
@@ -46,6 +47,7 @@ enum HandshakeError {
 
 /// Accepts until dropped.
 pub(super) async fn accept(listener: TcpListener, cluster: ClusterId, threads: Vec<mpsc::Sender<Command>>) {
+    proto::socket::select_congestion_control(&listener);
     let threads = Arc::new(threads);
     let places = Arc::new(Semaphore::new(MAX_HANDSHAKES));
     loop {
@@ -111,7 +113,7 @@ async fn read_handshake(
     tracing::debug!(?name, %volume, capabilities = ?Capabilities::negotiate(&header), "connection accepted");
     let thread = &threads[thread_of(volume, threads.len())];
     let hello = Hello { role, volume, name, tag: header.tag };
-    let adopt = Command::Adopt { stream: stream.into_std()?, hello, rest: reader };
+    let adopt = Command::Adopt { wire: Wire::plain(stream, reader)?, hello };
     thread.send_timeout(adopt, HANDOVER_TIMEOUT).await.map_err(|error| match error {
         SendTimeoutError::Timeout(_) => HandshakeError::Hangs,
         SendTimeoutError::Closed(_) => HandshakeError::Closed,

@@ -440,7 +440,7 @@ impl World {
                             self.link_down(gateway, volume, node);
                         }
                         Due::Ping if greeted => {
-                            let ping = Request::Ping.encode(0, AttachId::default(), 0);
+                            let ping = Request::Ping.encode(0, AttachId::default(), now);
                             self.send(conn, Way::Forth, Packet::Frame(ping.head, ping.payload));
                         }
                         _ => {}
@@ -480,15 +480,33 @@ impl World {
         self.gateways[gateway].sessions().find_map(found)
     }
 
-    pub(super) fn gateway_receives(&mut self, gateway: usize, conn: u64, packet: Packet) {
+    /// Bytes have arrived on a link. `frame` is the header of the frame that they complete.
+    pub(super) fn gateway_hears(&mut self, gateway: usize, conn: u64, frame: Option<&Header>) {
         let now = self.clock(Party::Gateway(gateway));
+        let Some((volume, at)) = self.link_of(gateway, conn) else { return };
+        let (stats, moved_bytes) = self.bottlenecks.sample(conn, Party::Gateway(gateway), Party::Node(at));
+        let session = self.gateways[gateway].session_mut(volume).expect("found above");
+        let Some(Link::Up { live, .. }) = session.links.get_mut(&at) else { unreachable!("found above") };
+        let reports = [
+            live.on_received(now, frame.is_some()),
+            frame.filter(|header| header.kind == Kind::Ping).and_then(|header| live.on_ping_reply(header.tag)),
+            if live.wants_sample(now) { live.on_sample(now, &stats, moved_bytes) } else { None },
+        ];
+        for congestion in reports.into_iter().flatten() {
+            self.session_step(gateway, volume, SessionInput::Congested { node: NodeId(at as u64 + 1), congestion });
+        }
+    }
+
+    pub(super) fn gateway_receives(&mut self, gateway: usize, conn: u64, packet: Packet) {
+        if let Packet::Frame(head, _) = &packet {
+            self.gateway_hears(gateway, conn, Some(&decode_header(head)));
+        }
         let Some((volume, at)) = self.link_of(gateway, conn) else { return };
         let node = NodeId(at as u64 + 1);
         let session = self.gateways[gateway].session_mut(volume).expect("found above");
-        let Some(Link::Up { live, greeted, .. }) = session.links.get_mut(&at) else { unreachable!("found above") };
+        let Some(Link::Up { greeted, .. }) = session.links.get_mut(&at) else { unreachable!("found above") };
         match packet {
             Packet::Frame(head, payload) => {
-                live.heard(now);
                 let first = !std::mem::replace(greeted, true);
                 let header = decode_header(&head);
                 let Header { channel, tag, attach, kind, .. } = header;

@@ -5,7 +5,7 @@
 //! `VolumeSession` over several mirrors, and use `gateway::decide`.
 //!
 //! - `world`: the event queue, and the list of injected and excluded faults;
-//! - `net`, `disk`: the simulated network and disks;
+//! - `net`, `bottleneck`, `disk`: the simulated network, its slow links, and the disks;
 //! - `voter`, `node`, `gateway`, `ask`: replacements for the drivers;
 //! - `operator`: administrative commands; `work`: initiators; `faults`: fault injection;
 //! - `membership`: joins, removals and changes of voters;
@@ -16,6 +16,7 @@
 //! - `run`: one seed or scenario from start to end; `script`: building blocks for scenarios.
 
 mod ask;
+mod bottleneck;
 mod checker;
 mod disk;
 mod faults;
@@ -37,6 +38,7 @@ mod voter;
 mod work;
 mod world;
 
+pub use bottleneck::Traffic;
 pub use checker::Checker;
 pub use disk::DiskFaults;
 pub use faults::Fault;

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
+use super::bottleneck::Traffic;
 use super::rng::Rng;
 
 /// A process, and the host that it runs on.
@@ -80,6 +81,8 @@ pub struct Net {
     /// The cut directions, each with the number of faults that cut it.
     cuts: BTreeMap<(Party, Party), u32>,
     pub slow: BTreeSet<Party>,
+    /// How long the queue at each bottleneck is, in microseconds.
+    pub queued: BTreeMap<Traffic, u64>,
 }
 
 impl Net {
@@ -123,7 +126,9 @@ impl Net {
     /// Draws a one-way delay.
     pub fn delay(&self, from: Party, to: Party, rng: &mut Rng) -> u64 {
         let slow = if self.slow.contains(&from) || self.slow.contains(&to) { 100 } else { 1 };
-        rng.tail(20, 4_000) * slow
+        let queued =
+            [Traffic::From(from), Traffic::To(to)].iter().filter_map(|traffic| self.queued.get(traffic)).sum::<u64>();
+        rng.tail(20, 4_000) * slow + queued
     }
 
     /// Sends a packet, and returns its arrival time if the connection accepts it.

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use node::control::ReplicaWish;
 use node::control::agent::{ReplicaAssignment, assignments};
 use node::control::core::{Reply as ControlReply, Request as ControlRequest};
+use node::data::copy_window::Due;
 use node::data::plane::{is_unmade, made_as};
 use node::metadata::Command;
 use node::replica::format::PageCodec;
@@ -17,6 +18,7 @@ use node::replica::{
 };
 use node::store::Found;
 use proto::cluster::{Pool, Refusal, RequestId};
+use proto::flow::{COPYING_TAG, Heartbeat, KEEPALIVE_TAG};
 use proto::frame::{Code, CopyTarget, HEADER_LEN, Header, Kind, PeerRole, Reply, Request};
 use proto::id::{AttachId, Incarnation, MirrorId, NodeId, RegionIndex, ReplicaId, VolumeId};
 use proto::limits::{BLOCK_SIZE, REGION_BLOCKS};
@@ -69,6 +71,7 @@ struct Served {
     role: PeerRole,
     /// The replica of each channel.
     channels: BTreeMap<u32, usize>,
+    heartbeat: Heartbeat,
 }
 
 /// The state of one storage node.
@@ -622,6 +625,18 @@ impl World {
         }
     }
 
+    /// Part of a request has arrived.
+    pub(super) fn node_hears(&mut self, node: usize, conn: u64) {
+        let now = self.clock(Party::Node(node));
+        let Some(served) = self.nodes[node].served.get_mut(&conn) else { return };
+        if served.role == PeerRole::Gateway && served.heartbeat.on_received(now) {
+            for replica in served.channels.values().copied().collect::<Vec<_>>() {
+                self.replica_step(replica, Input::Heard { conn: ConnId(conn) });
+            }
+            self.answer_frame(conn, 0, KEEPALIVE_TAG, AttachId::default(), &Reply::Done(Kind::Ping));
+        }
+    }
+
     /// Closes the node's end of an accepted connection.
     pub(super) fn serves_no_more(&mut self, node: usize, conn: u64) {
         let Some(served) = self.nodes[node].served.remove(&conn) else { return };
@@ -635,7 +650,9 @@ impl World {
         let request = Request::decode(&header, &head[HEADER_LEN..], payload).expect("our own frame");
         let Header { channel, tag, attach, kind, .. } = header;
         if let Request::Hello { role, volume, .. } = request {
-            self.nodes[node].served.insert(conn, Served { volume, role, channels: BTreeMap::new() });
+            self.nodes[node]
+                .served
+                .insert(conn, Served { volume, role, channels: BTreeMap::new(), heartbeat: Heartbeat::default() });
             return self.answer_frame(conn, channel, tag, attach, &Reply::Done(kind));
         }
         self.log(|| format!("  node {node} <- conn {conn} {attach} #{tag} {}", show_request(&request)));
@@ -750,7 +767,8 @@ impl World {
         let process = n.process;
         self.fold(&encoded.head);
         self.send(conn, Way::Forth, Packet::Frame(encoded.head, encoded.payload));
-        self.after(COPY_TIMEOUT, Event::CopyLate { node, process, tag });
+        let delay = self.bottlenecks.time_copy(self.now, conn, node, tag).unwrap_or(COPY_TIMEOUT);
+        self.after(delay, Event::CopyLate { node, process, tag });
     }
 
     pub(super) fn peer_dialled(&mut self, node: usize, process: u32, peer: usize, volume: VolumeId, reached: bool) {
@@ -783,6 +801,15 @@ impl World {
         }
         let Some(copy) = self.nodes[node].copies.get(&tag) else { return };
         let (peer, volume) = (copy.peer, copy.volume);
+        if let Some((due @ (Due::Nothing | Due::ReportSlow), delay)) = self.bottlenecks.check_copy(self.now, node, tag)
+        {
+            let is_told = |s: &Served| due == Due::ReportSlow && s.role == PeerRole::Gateway && s.volume == volume;
+            let told = self.nodes[node].served.iter().filter(|(_, served)| is_told(served)).map(|(conn, _)| *conn);
+            for conn in told.collect::<Vec<_>>() {
+                self.answer_frame(conn, 0, COPYING_TAG, AttachId::default(), &Reply::Done(Kind::Ping));
+            }
+            return self.after(delay, Event::CopyLate { node, process, tag });
+        }
         self.counters.late_copies += 1;
         self.log(|| format!("  node {node}: copy {tag} is late"));
         if let Some(Peer::Up(conn)) = self.nodes[node].peers.remove(&(peer, volume)) {

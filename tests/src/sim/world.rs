@@ -4,7 +4,8 @@
 //!
 //! - Network: long-tailed delays, slow hosts, reordering between connections, resets that lose the last packets, and
 //!   refused or unanswered connection attempts. One-way and two-way cuts separate any hosts, and queued data arrives
-//!   when the cut heals. Control messages are lost, duplicated, reordered and delayed by up to 0.8 s.
+//!   when the cut heals. Control messages are lost, duplicated, reordered and delayed by up to 0.8 s. Scenarios can
+//!   also limit a host's bandwidth; see `bottleneck`.
 //! - Processes: SIGKILL of nodes, witnesses and gateways, freezes longer than a lease, clock rates that differ by up to
 //!   1 %, take-overs of a live session, gateway restarts, closes and reopens. A kill preserves the page cache.
 //!   Submitted disk I/O may or may not complete before the next process starts, and a raft log write is atomic.
@@ -56,6 +57,7 @@ use raft::prelude::Message;
 use uuid::Uuid;
 
 use super::ask::{Ask, OPERATOR_TICK};
+use super::bottleneck::Bottlenecks;
 use super::checker::Checker;
 use super::faults::Fault;
 use super::gateway::Gateway;
@@ -377,6 +379,11 @@ pub enum Event {
     Fault,
     /// Does nothing except end a scenario's wait.
     Alarm,
+    Bottlenecks,
+    Trickle {
+        conn: u64,
+        way: Way,
+    },
 }
 
 /// Counts of injected faults and completed work, for the summary.
@@ -460,6 +467,9 @@ pub struct World {
     queue: BTreeMap<(u64, u64), Event>,
     queued: u64,
     pub(super) net: Net,
+    pub(super) bottlenecks: Bottlenecks,
+    /// The longest that the queue at a bottleneck has been, in microseconds.
+    pub longest_queue: u64,
     pub nodes: Vec<Node>,
     /// The raft members: nodes first, then witnesses.
     pub members: Vec<Member>,
@@ -545,6 +555,8 @@ impl World {
             queue: BTreeMap::new(),
             queued: 0,
             net: Net::default(),
+            bottlenecks: Bottlenecks::default(),
+            longest_queue: 0,
             nodes: (0..setup.nodes).map(|_| Node::default()).collect(),
             members: (0..setup.nodes + setup.witnesses).map(|_| Member::default()).collect(),
             gateways: (0..setup.gateways).map(|_| Gateway::default()).collect(),
@@ -680,7 +692,11 @@ impl World {
     }
 
     pub(super) fn send(&mut self, conn: u64, way: Way, packet: Packet) {
-        if let Some(at) = self.net.send(self.now, conn, way, packet, &mut self.rng) {
+        let bytes = if let Packet::Frame(head, payload) = &packet { head.len() + payload.len() } else { 0 };
+        if let Some(at) = self.net.send(self.now, conn, way, packet, &mut self.rng)
+            && let Some(ends) = self.net.conn(conn).map(|conn| conn.ends(way))
+            && !self.bottlenecks.offer(self.now, (conn, way), ends, bytes as u64)
+        {
             self.schedule(at, Event::Deliver { conn, way });
         }
     }
@@ -735,7 +751,7 @@ impl World {
     /// The process that must be running to handle this event.
     fn concerns(&self, event: &Event) -> Option<Party> {
         Some(match event {
-            Event::Deliver { conn, way } => self.net.conn(*conn)?.ends(*way).1,
+            Event::Deliver { conn, way } | Event::Trickle { conn, way } => self.net.conn(*conn)?.ends(*way).1,
             Event::DiskEnds { replica, .. } | Event::ReplicaOpens { replica, .. } => {
                 Party::Node(self.replicas[*replica].node)
             }
@@ -823,6 +839,8 @@ impl World {
             Event::Calm { party } => self.calm(party),
             Event::Fault => self.next_fault(),
             Event::Alarm => {}
+            Event::Bottlenecks => self.advance_bottlenecks(),
+            Event::Trickle { conn, way } => self.trickle(conn, way),
         }
         self.check_continuously();
     }

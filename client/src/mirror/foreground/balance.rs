@@ -11,6 +11,10 @@ use crate::mirror::mask::Mask;
 
 /// After a late read, a replica is avoided for this long unless all others are slow too.
 const SLOW_MS: u64 = 2_000;
+/// How long the network counts as slow after a reply has arrived slowly.
+const SLOW_NETWORK_MS: u64 = 5_000;
+/// How long a prompt reply shows that a replica's own link is fast.
+const PROMPT_MS: u64 = 1_000;
 /// Latencies are counted in this many units per millisecond. The clock has whole milliseconds only, but a read that
 /// takes a tenth of one sees it advance once in ten times, so the mean is right.
 const UNITS_PER_MS: u32 = 256;
@@ -73,11 +77,19 @@ pub struct ReadBalancer {
     chunk_blocks: u64,
     latency: [Latency; MAX_REPLICAS],
     slow_until: [u64; MAX_REPLICAS],
+    prompt_until: [u64; MAX_REPLICAS],
+    slow_network_until: u64,
 }
 
 impl ReadBalancer {
     pub fn new(chunk_blocks: u64) -> Self {
-        Self { chunk_blocks, latency: Default::default(), slow_until: Default::default() }
+        Self {
+            chunk_blocks,
+            latency: Default::default(),
+            slow_until: Default::default(),
+            prompt_until: Default::default(),
+            slow_network_until: 0,
+        }
     }
 
     /// The replica to read `block` from, given each slot's `reads` in flight. `None` only if there is no candidate.
@@ -100,6 +112,19 @@ impl ReadBalancer {
 
     pub fn on_late(&mut self, now: u64, slot: usize) {
         self.slow_until[slot] = now + SLOW_MS;
+    }
+
+    pub fn on_prompt_reply(&mut self, now: u64, slot: usize) {
+        self.prompt_until[slot] = now + PROMPT_MS;
+    }
+
+    pub fn on_slow_network(&mut self, now: u64) {
+        self.slow_network_until = now + SLOW_NETWORK_MS;
+    }
+
+    /// Whether a second read from `slot` may be faster. If the replicas share a slow link, it would only delay the first.
+    pub fn may_hedge_with(&self, now: u64, slot: usize) -> bool {
+        !self.is_slow(now, slot) && (now >= self.slow_network_until || now < self.prompt_until[slot])
     }
 
     pub fn is_slow(&self, now: u64, slot: usize) -> bool {

@@ -190,7 +190,7 @@ impl Read {
             return None;
         }
         balancer.on_late(now, slot);
-        self.pick(now, cx, balancer, self.bad | Mask::one(slot)).filter(|other| !balancer.is_slow(now, *other))
+        self.pick(now, cx, balancer, self.bad | Mask::one(slot)).filter(|other| balancer.may_hedge_with(now, *other))
     }
 
     pub fn send_hedge(&mut self, step: &mut Step, replicas: &mut Replicas, slot: usize) {

@@ -289,8 +289,15 @@ impl Foreground {
 
     // ---- slow replicas --------------------------------------------------------------------------------------
 
-    pub fn record_read_latency(&mut self, slot: usize, took_ms: u64) {
+    pub fn record_read_latency(&mut self, now: u64, slot: usize, took_ms: u64) {
         self.balancer.on_reply(slot, took_ms);
+        if took_ms < LATE_MS {
+            self.balancer.on_prompt_reply(now, slot);
+        }
+    }
+
+    pub fn on_slow_reply(&mut self, now: u64) {
+        self.balancer.on_slow_network(now);
     }
 
     /// Called on every tick.

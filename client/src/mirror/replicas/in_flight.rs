@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use proto::frame::Request;
+use proto::frame::{Kind, Request};
 use proto::id::{FlushNo, RegionIndex, SetVersion};
 use proto::limits::MAX_REPLICAS;
 
 use crate::mirror::limits::{FLUSH_TIMEOUT_MS, REQUEST_TIMEOUT_MS};
+use crate::mirror::types::Congestion;
 
 /// A request in flight for this long at disconnect counts as hung.
 const HUNG_MS: u64 = 1_000;
@@ -38,10 +39,34 @@ pub struct Sent {
     /// When it was sent.
     pub at: u64,
     pub purpose: Purpose,
-    is_read: bool,
+    kind: Kind,
+    /// The last time at which it may still have been on its way to the replica.
+    arrived_at: u64,
+    /// The time for which it or its reply may have waited for the network.
+    waited_ms: u64,
 }
 
 impl Sent {
+    /// The time that counts towards its timeout.
+    pub fn age_ms(&self, now: u64) -> u64 {
+        now.saturating_sub(self.at + self.waited_ms)
+    }
+
+    fn on_congestion(&mut self, now: u64, congestion: Congestion) {
+        let replica_had_ms = match congestion {
+            Congestion::Backlog { since } => {
+                if self.at >= since {
+                    self.arrived_at = now;
+                }
+                // A reply that the replica sent before `since` would have arrived.
+                since.saturating_sub(self.arrived_at)
+            }
+            Congestion::SlowCopies if self.kind == Kind::CopyTo => 0,
+            Congestion::SlowCopies | Congestion::SlowReply => return,
+        };
+        self.waited_ms = self.waited_ms.max(now.saturating_sub(self.at + replica_had_ms));
+    }
+
     /// How long the replica may take to answer.
     ///
     /// `attach_optional`: the mirror can open without the replicas that are still attaching. `is_sole_write`: whether a
@@ -72,8 +97,10 @@ impl InFlight {
     /// Records a request and returns its tag.
     pub fn insert(&mut self, now: u64, slot: usize, purpose: Purpose, request: &Request) -> u64 {
         self.last_tag += 1;
-        let is_read = matches!(request, Request::Read { .. });
-        self.sent.insert(self.last_tag, Sent { slot, at: now, purpose, is_read });
+        self.sent.insert(
+            self.last_tag,
+            Sent { slot, at: now, purpose, kind: request.kind(), arrived_at: now, waited_ms: 0 },
+        );
         self.last_tag
     }
 
@@ -101,6 +128,11 @@ impl InFlight {
         }
     }
 
+    /// Takes the time that requests to `slot` wait for the network off their age.
+    pub fn on_congestion(&mut self, now: u64, slot: usize, congestion: Congestion) {
+        self.sent.values_mut().filter(|sent| sent.slot == slot).for_each(|sent| sent.on_congestion(now, congestion));
+    }
+
     pub fn is_empty(&self) -> bool {
         self.sent.is_empty()
     }
@@ -112,11 +144,11 @@ impl InFlight {
 
     pub fn reads_per_slot(&self) -> [u32; MAX_REPLICAS] {
         let mut reads = [0; MAX_REPLICAS];
-        self.iter().for_each(|sent| reads[sent.slot] += u32::from(sent.is_read));
+        self.iter().for_each(|sent| reads[sent.slot] += u32::from(sent.kind == Kind::Read));
         reads
     }
 
     pub fn has_hung_request(&self, now: u64, slot: usize) -> bool {
-        self.iter().any(|sent| sent.slot == slot && now.saturating_sub(sent.at) >= HUNG_MS)
+        self.iter().any(|sent| sent.slot == slot && sent.age_ms(now) >= HUNG_MS)
     }
 }

@@ -16,7 +16,7 @@ use crate::mirror::limits;
 use crate::mirror::mask::Mask;
 use crate::mirror::region_set::RegionSet;
 use crate::mirror::step::Step;
-use crate::mirror::types::{Event, FaultReason, MirrorConfig, Output};
+use crate::mirror::types::{Congestion, Event, FaultReason, MirrorConfig, Output};
 
 /// The replicas of one mirror, indexed by slot.
 #[derive(Debug)]
@@ -161,12 +161,17 @@ impl Replicas {
         self.in_flight.abandon_reads(id);
     }
 
-    /// Faults every replica with a request older than `timeout_ms` allows. A request that is only queued on a slow link
+    /// See [`InFlight::on_congestion`].
+    pub fn on_congestion(&mut self, now: u64, slot: usize, congestion: Congestion) {
+        self.in_flight.on_congestion(now, slot, congestion);
+    }
+
+    /// Faults every replica with a request older than `timeout_ms` allows. A request that is only queued behind others
     /// gets up to [`limits::FLUSH_TIMEOUT_MS`].
     pub fn check_timeouts(&mut self, now: u64, timeout_ms: impl Fn(&Sent) -> u64) {
         for sent in self.in_flight.iter() {
             let is_queued = || self.slots[sent.slot].attach().is_some_and(|attach| attach.is_queued(now, sent));
-            let age = now.saturating_sub(sent.at);
+            let age = sent.age_ms(now);
             let expired = age > timeout_ms(sent) && !is_queued() || age > limits::FLUSH_TIMEOUT_MS;
             if expired && !self.faults.iter().any(|(slot, _)| *slot == sent.slot) {
                 self.faults.push_back((sent.slot, FaultReason::TimedOut));

@@ -1,7 +1,8 @@
 //! The messages that other threads send to a data thread.
 
-use proto::frame::{FrameReader, PeerRole};
+use proto::frame::PeerRole;
 use proto::id::{ReplicaId, VolumeId};
+use proto::runtime::wire::Wire;
 use tokio::sync::oneshot;
 
 use crate::data::plane::{ReplicaSpec, ReplicaStatus};
@@ -12,8 +13,8 @@ use crate::store::ReplicaFiles;
 pub(in crate::data) type OpenWaiter = oneshot::Sender<Result<(), Failed>>;
 
 pub(in crate::data) enum Command {
-    /// Takes over a connection that has sent its handshake. `rest` holds the bytes that followed.
-    Adopt { stream: std::net::TcpStream, hello: Hello, rest: FrameReader },
+    /// Takes over a connection that has sent its handshake.
+    Adopt { wire: Wire, hello: Hello },
     /// Creates or opens a replica in files that are ready.
     Open { spec: ReplicaSpec, files: ReplicaFiles, how: How, done: OpenWaiter },
     /// Answers `None` if the replica is not on this thread.

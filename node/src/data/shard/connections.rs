@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use proto::frame::Reply;
 use proto::id::AttachId;
-use tokio::net::tcp::OwnedWriteHalf;
+use proto::runtime::wire::Sender;
 
 use super::command::Hello;
 use crate::data::channel::Conn;
@@ -24,7 +24,7 @@ pub(super) struct Connections {
 
 impl Connections {
     /// Registers a connection, unless the limit is reached.
-    pub(super) fn add(&mut self, hello: Hello, outgoing: OwnedWriteHalf) -> Option<Rc<Conn>> {
+    pub(super) fn add(&mut self, hello: Hello, outgoing: Sender) -> Option<Rc<Conn>> {
         self.last_id += 1;
         if self.open.len() >= MAX_CONNS {
             tracing::warn!(limit = MAX_CONNS, "too many connections; closing the new one");

@@ -21,9 +21,10 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use proto::busy_poll;
-use proto::frame::{FrameReader, Header, Kind, Reply, Request};
-use proto::id::{AttachId, ClusterId, Incarnation, ReplicaId};
-use tokio::net::TcpStream;
+use proto::flow::COPYING_TAG;
+use proto::frame::{Header, Kind, Reply, Request};
+use proto::id::{AttachId, ClusterId, Incarnation, ReplicaId, VolumeId};
+use proto::runtime::wire::Wire;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 pub(super) use self::cell::ReplicaCell;
@@ -145,7 +146,7 @@ impl Shard {
         self.with(|thread| f(&mut thread.peers))
     }
 
-    /// Serves a batch of requests from one connection, in order.
+    /// Serves a batch of requests from one connection, in order. An empty batch only shows that the peer is alive (R1).
     pub(super) fn requests(&self, conn: &Rc<Conn>, requests: &mut Vec<(Header, Request)>) {
         self.with(|thread| {
             let now = now_ms();
@@ -154,6 +155,8 @@ impl Shard {
             if renewal_due || work < requests.len() {
                 conn.renewed_ms.set(now);
                 thread.renew_attaches(conn);
+            } else if requests.is_empty() {
+                return;
             }
             requests.drain(..).for_each(|(header, request)| thread.request(conn, &header, request));
             thread.pump();
@@ -170,6 +173,13 @@ impl Shard {
             thread.conns.remove(conn.id);
             thread.end_attaches(conn);
             thread.pump();
+        });
+    }
+
+    /// Tells a volume's gateway that copies are waiting for the network, so that it does not time them out.
+    pub(super) fn copies_are_slow(&self, volume: VolumeId) {
+        self.with(|thread| {
+            thread.conns.iter().filter(|conn| conn.volume == volume).for_each(|conn| conn.signal(COPYING_TAG))
         });
     }
 
@@ -403,7 +413,7 @@ impl Thread {
 
     fn command(&mut self, command: Command) {
         match command {
-            Command::Adopt { stream, hello, rest } => self.adopt(stream, hello, rest),
+            Command::Adopt { wire, hello } => self.adopt(wire, hello),
             Command::Open { spec, files, how, done } => self.open(spec, files, how, done),
             Command::Refuse { spec, reason } => self.replicas.get_or_add(spec).set_refusal_reason(reason),
             Command::Status { replica, done } => _ = done.send(self.replicas.get(replica).map(|cell| cell.status())),
@@ -413,15 +423,15 @@ impl Thread {
         self.pump();
     }
 
-    fn adopt(&mut self, stream: std::net::TcpStream, hello: Hello, rest: FrameReader) {
-        let (incoming, outgoing) = match TcpStream::from_std(stream) {
-            Ok(stream) => stream.into_split(),
+    fn adopt(&mut self, wire: Wire, hello: Hello) {
+        let (incoming, outgoing) = match wire.split(now_ms()) {
+            Ok(halves) => halves,
             Err(error) => return tracing::warn!(%error, "cannot move a connection to its data thread"),
         };
         let tag = hello.tag;
         if let Some(conn) = self.conns.add(hello, outgoing) {
             self.conns.reply(&conn, 0, tag, AttachId::default(), &Reply::Done(Kind::Hello));
-            tokio::task::spawn_local(channel::serve(self.shard(), conn, incoming, rest));
+            tokio::task::spawn_local(channel::serve(self.shard(), conn, incoming));
         }
     }
 

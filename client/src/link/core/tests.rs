@@ -1,0 +1,81 @@
+use super::*;
+
+#[test]
+fn silent_node_times_out_but_a_local_pause_does_not_count() {
+    let mut live = Liveness::new(0);
+    assert_eq!(live.next(), 500);
+    assert_eq!(live.look(250), Due::Nothing);
+    assert_eq!(live.look(500), Due::Ping);
+    assert_eq!(live.look(1_000), Due::Ping);
+    assert_eq!(live.look(1_449), Due::Nothing);
+    assert_eq!(live.next(), 1_450);
+    assert_eq!(live.look(1_450), Due::GiveUp);
+    let mut live = Liveness::new(0);
+    assert_eq!(live.look(30_000), Due::Ping, "this process was stopped");
+    assert_eq!(live.look(30_900), Due::Ping);
+    assert_eq!(live.look(31_500), Due::GiveUp);
+}
+
+/// How long the link outlasts a node that is silent from `now` on.
+fn silence_tolerated(live: &mut Liveness, now: u64) -> u64 {
+    (now..now + 10_000).find(|at| live.look(*at) == Due::GiveUp).expect("the node times out") - now
+}
+
+#[test]
+fn only_a_congested_network_extends_the_timeout() {
+    let cases = [
+        ("an idle LAN", 0, 0, 0, SILENT_MS),
+        ("a full LAN that loses packets", 25, 9, 50_000_000, SILENT_MS),
+        ("a slow link with a short queue", 200, 0, 20_000, SILENT_MS),
+        ("a slow link that loses packets", 50, 1, 20_000, SILENT_MS + 1_400),
+        ("a long queue", 700, 0, 20_000, SILENT_MS + 1_600),
+        ("a very long queue", 9_000, 0, 20_000, SILENT_MS + MAX_GRACE_MS),
+    ];
+    for (case, rtt_ms, losses, moved_bytes, expected) in cases {
+        let mut live = Liveness::new(0);
+        live.heard(500);
+        live.on_sample(500, &TcpStats { rtt_ms, losses, ..TcpStats::default() }, moved_bytes);
+        assert_eq!(silence_tolerated(&mut live, 500), expected, "{case}");
+        live.on_sample(500 + GRACE_LASTS_MS, &TcpStats { losses, ..TcpStats::default() }, moved_bytes);
+        assert_eq!(live.limit_ms(), SILENT_MS, "{case} has passed");
+    }
+}
+
+#[test]
+fn unanswered_pings_are_a_backlog_only_while_data_moves() {
+    let reports = |bytes_per_s: u64, answered: bool| {
+        let mut live = Liveness::new(0);
+        let times = (500..=5_000).step_by(500);
+        let reports = times.filter_map(|now| {
+            live.heard(now);
+            assert_eq!(live.look(now), Due::Ping);
+            live.on_ping_reply(if answered || now == 500 { now } else { KEEPALIVE_TAG });
+            live.on_sample(now, &TcpStats::default(), now * bytes_per_s / 1_000)
+        });
+        reports.collect::<Vec<_>>()
+    };
+    assert_eq!(reports(40_000, false), [Congestion::Backlog { since: 500 }; 7]);
+    assert_eq!(reports(40_000, true), []);
+    assert_eq!(reports(344, false), [], "only pings and keepalives move");
+}
+
+#[test]
+fn a_reply_that_trickles_in_is_reported() {
+    let mut live = Liveness::new(0);
+    let reads = [(100, false), (101, true), (900, false), (912, false), (924, false), (936, false)];
+    let reports = reads.map(|(now, completed)| live.on_received(now, completed));
+    assert_eq!(reports, [None, None, None, None, Some(Congestion::SlowReply), None]);
+}
+
+#[test]
+fn a_resting_link_pings_rarely_and_a_request_gets_the_usual_timeout() {
+    let mut live = Liveness::new(100);
+    live.set_resting(100, true);
+    assert_eq!((live.look(1_999), live.next(), live.look(2_000)), (Due::Nothing, 2_000, Due::Ping));
+    live.heard(2_001);
+    assert_eq!(silence_tolerated(&mut live, 2_001), 1_999 + SILENT_MS);
+    let mut live = Liveness::new(100);
+    live.set_resting(100, true);
+    live.set_resting(1_900, false);
+    assert_eq!(silence_tolerated(&mut live, 1_900), SILENT_MS);
+}
