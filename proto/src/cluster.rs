@@ -414,6 +414,8 @@ pub enum RenewalOutcome {
 pub struct Renewals {
     /// One per session asked for, in the same order.
     pub results: Vec<RenewalResult>,
+    /// The leader has a report on every session that it renewed, so the next renewal may omit unchanged reports.
+    pub has_reports: bool,
     /// The metadata's revision.
     pub revision: u64,
 }

@@ -468,12 +468,12 @@ impl From<SessionRenewal> for pb::SessionRenewal {
 impl TryFrom<pb::RenewLeaseReply> for Renewals {
     type Error = BadMessage;
     fn try_from(pb: pb::RenewLeaseReply) -> Checked<Self> {
-        Ok(Self { results: all(pb.results)?, revision: pb.revision })
+        Ok(Self { results: all(pb.results)?, has_reports: pb.has_reports, revision: pb.revision })
     }
 }
 impl From<Renewals> for pb::RenewLeaseReply {
     fn from(r: Renewals) -> Self {
-        Self { results: into_all(r.results), revision: r.revision, has_reports: false }
+        Self { results: into_all(r.results), revision: r.revision, has_reports: r.has_reports }
     }
 }
 

@@ -100,7 +100,7 @@ pub(crate) async fn renew(control: &ControlClient, gateway: &str, leases: impl F
                         lease.apply(result, sent_ms);
                     }
                 }
-                let is_urgent = reporter.on_renewed(false) || opening.contains(&true);
+                let is_urgent = reporter.on_renewed(answer.has_reports) || opening.contains(&true);
                 if is_urgent { REPORT_DELAY } else { Duration::from_millis(LEASE_RENEW_MS) }
             }
             Err(error) => {

@@ -45,6 +45,13 @@ pub struct Now {
     pub unix_ms: u64,
 }
 
+impl Now {
+    /// An earlier moment on the wall clock as it is set now. Ages then stay right when that clock is stepped.
+    fn wall(self, then: BootMs) -> u64 {
+        self.unix_ms.saturating_sub(self.boot_ms.saturating_sub(then))
+    }
+}
+
 /// Identifies a request until it is answered.
 pub type Ticket = u64;
 
@@ -163,12 +170,14 @@ enum AfterRound {
 struct Heard {
     at: BootMs,
     up: bool,
-    since_unix_ms: Option<u64>,
+    since: Option<BootMs>,
 }
 
 struct Report {
     epoch: Epoch,
-    heard_unix_ms: u64,
+    heard: BootMs,
+    /// When `report` arrived. Renewals omit a report that has not changed.
+    received: BootMs,
     report: SessionReport,
 }
 
@@ -182,9 +191,8 @@ pub struct ControlCore {
     waiting: BTreeMap<Ticket, (BootMs, Waiting)>,
     by_request: BTreeMap<Uuid, BTreeSet<Ticket>>,
     heard: BTreeMap<u64, Heard>,
-    gateways_heard: BTreeMap<String, u64>,
+    gateways_heard: BTreeMap<String, BootMs>,
     reports: BTreeMap<VolumeId, Report>,
-    leading_since_unix_ms: Option<u64>,
     proposed_init: Option<u64>,
     versions: Versions,
     /// The term in which this member proposed a new cluster's level.
@@ -228,7 +236,6 @@ impl ControlCore {
             heard: BTreeMap::new(),
             gateways_heard: BTreeMap::new(),
             reports: BTreeMap::new(),
-            leading_since_unix_ms: None,
             proposed_init: None,
             is_confirmed: false,
             shown: (0, None, false),
@@ -307,7 +314,7 @@ impl ControlCore {
         for heard in self.heard.values_mut() {
             if heard.up && now.boot_ms.saturating_sub(heard.at) > DOWN_AFTER_MS {
                 heard.up = false;
-                heard.since_unix_ms = Some(now.unix_ms);
+                heard.since = Some(now.boot_ms);
             }
         }
         let late: Vec<Ticket> =
@@ -362,11 +369,11 @@ impl ControlCore {
             Err(bad) => out.push(Output::BadMessage(bad)),
             Ok(()) if !self.raft.roster().members.contains(&from) => {}
             Ok(()) => {
-                let heard = self.heard.entry(from).or_insert(Heard { at: 0, up: false, since_unix_ms: None });
+                let heard = self.heard.entry(from).or_insert(Heard { at: 0, up: false, since: None });
                 heard.at = now.boot_ms;
                 if !heard.up {
                     heard.up = true;
-                    heard.since_unix_ms = Some(now.unix_ms);
+                    heard.since = Some(now.boot_ms);
                 }
             }
         }
@@ -514,7 +521,7 @@ impl ControlCore {
 
     fn renew(&mut self, now: Now, ticket: Ticket, gateway: String, sessions: Vec<SessionRenewal>) {
         if self.machine.gateways().contains_key(&gateway) {
-            self.gateways_heard.insert(gateway.clone(), now.unix_ms);
+            self.gateways_heard.insert(gateway.clone(), now.boot_ms);
         }
         let mut asked = Vec::new();
         for renewal in sessions {
@@ -530,7 +537,9 @@ impl ControlCore {
             }
             if let Some(mut report) = report.filter(|_| epoch == known.session.epoch) {
                 report.mirrors.truncate(MAX_REPORT_MIRRORS);
-                self.reports.insert(volume, Report { epoch, heard_unix_ms: now.unix_ms, report });
+                self.reports.insert(volume, Report { epoch, heard: now.boot_ms, received: now.boot_ms, report });
+            } else if let Some(known) = self.reports.get_mut(&volume).filter(|known| known.epoch == epoch) {
+                known.heard = now.boot_ms;
             }
         }
         self.start_round(now, ticket, AfterRound::Renew { gateway, sessions: asked });
@@ -624,7 +633,6 @@ impl ControlCore {
                 self.leases.follow();
                 self.gateways_heard.clear();
                 self.reports.clear();
-                self.leading_since_unix_ms = None;
             }
             self.confirmed.clear();
             // ReadIndex rounds end with leadership. Proposed commands may still be applied, so they keep waiting.
@@ -639,9 +647,6 @@ impl ControlCore {
         // A leader knows all earlier commits only once it has applied an entry of its own term.
         if self.raft.term_of(self.machine.applied()) != Some(self.raft.term()) {
             return;
-        }
-        if self.leases.leading_since().is_none() {
-            self.leading_since_unix_ms = Some(now.unix_ms);
         }
         self.leases.lead(self.raft.term(), now.boot_ms);
         if self.machine.cluster().is_none() {
@@ -788,7 +793,12 @@ impl ControlCore {
             };
             RenewalResult { volume, epoch, outcome }
         });
-        Renewals { results: results.collect(), revision: self.machine.revision() }
+        let results: Vec<_> = results.collect();
+        let has_reports = results.iter().all(|result| {
+            let is_reported = self.reports.get(&result.volume).is_some_and(|report| report.epoch == result.epoch);
+            is_reported || matches!(result.outcome, RenewalOutcome::Refused { .. })
+        });
+        Renewals { results, has_reports, revision: self.machine.revision() }
     }
 
     fn status(&self, now: Now, stale: bool) -> ClusterStatus {
@@ -805,27 +815,27 @@ impl ControlCore {
                 (false, heard) => MemberStatus {
                     id: member.id,
                     up: heard.is_some_and(|heard| heard.up),
-                    since_unix_ms: heard.and_then(|heard| heard.since_unix_ms),
+                    since_unix_ms: heard.and_then(|heard| heard.since).map(|since| now.wall(since)),
                     matched: self.raft.matched(member.id.0),
                     software: self.versions.member(member.id).cloned(),
                 },
             });
         let gateways = self.machine.gateways().keys().map(|name| GatewayStatus {
             name: name.clone(),
-            heard_unix_ms: self.gateways_heard.get(name).copied(),
+            heard_unix_ms: self.gateways_heard.get(name).map(|heard| now.wall(*heard)),
             software: self.versions.gateway(name).cloned(),
         });
         let sessions = self.reports.iter().map(|(volume, report)| SessionStatus {
             volume: *volume,
             epoch: report.epoch,
-            heard_unix_ms: report.heard_unix_ms,
-            report: report.report.clone(),
+            heard_unix_ms: now.wall(report.heard),
+            report: report.report.clone().on_clock(now.wall(report.received)),
         });
         ClusterStatus {
             view: self.machine.view(stale),
             stale,
             leader: self.raft.leader().map(NodeId),
-            leader_since_unix_ms: self.leading_since_unix_ms,
+            leader_since_unix_ms: self.leases.leading_since().map(|since| now.wall(since)),
             term: self.raft.term(),
             applied: self.machine.applied(),
             members: if leads { members.collect() } else { Vec::new() },

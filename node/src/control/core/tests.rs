@@ -614,18 +614,39 @@ fn retried_open_does_not_return_an_ended_session() {
     assert!(matches!(rig.answers[&taken], Err(Refusal::Superseded { .. })), "{:?}", rig.answers[&taken]);
 }
 
+fn mirror_report(since_unix_ms: u64) -> MirrorReport {
+    let replica = proto::pb::ReplicaReport { replica: vec![2; 16], condition: 3, since_unix_ms, ..Default::default() };
+    proto::pb::MirrorReport { mirror: vec![1; 16], replicas: vec![replica], ..Default::default() }.try_into().unwrap()
+}
+
+#[test]
+fn ages_in_the_status_depend_on_neither_the_leaders_nor_the_gateways_wall_clock() {
+    let mut rig = Rig::leader();
+    let renew = |rig: &mut Rig, report| {
+        let sessions = vec![SessionRenewal { volume: VOLUME, epoch: Epoch(1), report }];
+        rig.ask(Request::Renew { gateway: "a".into(), sessions });
+        rig.now.boot_ms += 100;
+    };
+    renew(
+        &mut rig,
+        Some(SessionReport { mirrors: vec![mirror_report(7_000)], sent_unix_ms: 9_000, ..Default::default() }),
+    );
+    renew(&mut rig, None);
+    for unix_ms in [1 << 40, 1 << 20] {
+        rig.now.unix_ms = unix_ms;
+        let status = rig.core.status(rig.now, false);
+        let session = &status.sessions[0];
+        let missing_since = session.report.mirrors[0].replicas[0].since_unix_ms;
+        let times = [status.gateways[0].heard_unix_ms.unwrap(), session.heard_unix_ms, missing_since];
+        assert_eq!(times.map(|time| unix_ms - time), [100, 100, 2_200]);
+        assert_eq!(status.leader_since_unix_ms, Some(unix_ms - 200));
+    }
+}
+
 #[test]
 fn only_the_leader_keeps_reports_and_only_from_registered_gateways() {
     let mut rig = Rig::leader();
-    let mirror = MirrorReport {
-        mirror: MirrorId::default(),
-        replicas: vec![],
-        waiting: None,
-        in_flight: 0,
-        dirty_regions: 0,
-        io: MirrorIo::default(),
-    };
-    let report = SessionReport { mirrors: vec![mirror; MAX_REPORT_MIRRORS + 1], ..SessionReport::default() };
+    let report = SessionReport { mirrors: vec![mirror_report(0); MAX_REPORT_MIRRORS + 1], ..SessionReport::default() };
     let sessions = vec![SessionRenewal { volume: VOLUME, epoch: Epoch(1), report: Some(report) }];
     for gateway in ["a", "nobody"] {
         rig.ask(Request::Renew { gateway: gateway.into(), sessions: sessions.clone() });
