@@ -10,6 +10,7 @@ mod failover;
 mod fencing;
 mod library;
 mod manual;
+mod membership;
 mod pools;
 mod service;
 mod support;
