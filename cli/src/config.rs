@@ -6,6 +6,7 @@ use std::time::Duration;
 use client::control::{ControlClient, ControlConfig};
 use proto::cluster::ClusterStatus;
 use proto::id::ClusterId;
+use proto::tls::Tls;
 use serde::{Deserialize, Serialize};
 
 use crate::failure::{Failure, Outcome};
@@ -23,6 +24,8 @@ pub struct ClusterConfig {
     pub id: ClusterId,
     /// `host:port` of the members' control services. One reachable member is enough.
     pub members: Vec<String>,
+    /// The credential directory of an admin identity. With it, commands use only TLS.
+    pub tls: Option<PathBuf>,
 }
 
 impl ClusterConfig {
@@ -96,8 +99,9 @@ impl Cluster {
     pub fn with_patience(path: Option<&Path>, timeout: Duration) -> Outcome<Self> {
         let path = path.unwrap_or(Path::new(DEFAULT_PATH)).to_owned();
         let config = ClusterConfig::load(&path)?;
+        let tls = Tls::beside(&path, config.tls.as_deref())?;
         let control =
-            ControlClient::new(ControlConfig { deadline: timeout, ..ControlConfig::new(config.members.clone()) });
+            ControlClient::new(ControlConfig { deadline: timeout, tls, ..ControlConfig::new(config.members.clone()) });
         Ok(Self { path, config, control })
     }
 

@@ -10,7 +10,8 @@ use proto::cluster::{ClusterStatus, ClusterView, GatewayStatus};
 use proto::id::VolumeId;
 use proto::pb::gateway_client::GatewayClient;
 use proto::pb::{StatsRequest, VolumeStats};
-use tonic::transport::{Channel, Endpoint};
+use proto::tls::{Dial, Expect, Tls, describe};
+use tonic::transport::Channel;
 
 use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
@@ -21,16 +22,27 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a gateway may take to show that it runs, before its next lease renewal is awaited instead.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Connects to a gateway's control service.
+/// Connects to a gateway's control service in plaintext.
 ///
 /// # Errors
 /// If the gateway is unreachable.
 pub async fn connect(control_addr: &str) -> Result<GatewayClient<Channel>, tonic::transport::Error> {
-    let endpoint = Endpoint::from_shared(format!("http://{control_addr}"))?
-        .connect_timeout(CONNECT_TIMEOUT)
-        .http2_keep_alive_interval(CONNECT_TIMEOUT)
-        .keep_alive_timeout(CONNECT_TIMEOUT);
-    Ok(GatewayClient::new(endpoint.connect().await?))
+    dial(&Tls::default(), None, control_addr).await
+}
+
+/// Like [`connect`], with this identity. With TLS, only gateway `name` is accepted.
+///
+/// # Errors
+/// If the gateway is unreachable.
+pub async fn connect_with(tls: &Tls, name: &str, control_addr: &str) -> Connected {
+    dial(tls, Some(name.to_owned()), control_addr).await
+}
+
+type Connected = Result<GatewayClient<Channel>, tonic::transport::Error>;
+
+async fn dial(tls: &Tls, name: Option<String>, control_addr: &str) -> Connected {
+    let dial = Dial::new(CONNECT_TIMEOUT, CONNECT_TIMEOUT);
+    Ok(GatewayClient::new(tls.connect_channel(control_addr, Expect::Gateway(name), &dial).await?))
 }
 
 /// Fetches a volume's statistics from gateway `name`. Returns `None` if the gateway has not opened the volume.
@@ -38,7 +50,20 @@ pub async fn connect(control_addr: &str) -> Result<GatewayClient<Channel>, tonic
 /// # Errors
 /// If the gateway is unreachable from this host, or another gateway answers at its address.
 pub async fn volume_stats(name: &str, control_addr: &str, volume: VolumeId) -> Result<Option<VolumeStats>, String> {
-    let mut gateway = connect(control_addr).await.map_err(|error| error.to_string())?;
+    volume_stats_with(&Tls::default(), name, control_addr, volume).await
+}
+
+/// Like [`volume_stats`], with this identity.
+///
+/// # Errors
+/// As [`volume_stats`].
+pub async fn volume_stats_with(
+    tls: &Tls,
+    name: &str,
+    control_addr: &str,
+    volume: VolumeId,
+) -> Result<Option<VolumeStats>, String> {
+    let mut gateway = connect_with(tls, name, control_addr).await.map_err(|error| describe(&error))?;
     let stats = gateway.stats(StatsRequest {}).await.map_err(|status| status.message().to_owned())?.into_inner();
     if stats.name != name {
         return Err(format!("{} answers at {control_addr}", stats.name));
@@ -71,7 +96,7 @@ pub async fn status_with_gateways(cluster: &Cluster) -> Outcome<ClusterStatus> {
         let waited = began.elapsed();
         let status = cluster.status(false).await?;
         if answering.is_none() {
-            answering = Some(answering_gateways(&status).await);
+            answering = Some(answering_gateways(cluster.control.tls(), &status).await);
         }
         let is_certain = |gateway: &GatewayStatus| match is_up(&status, &gateway.name) {
             true => {
@@ -93,9 +118,9 @@ pub(crate) fn is_within(status: &ClusterStatus, unix_ms: u64, span: Duration) ->
 }
 
 /// The gateways that count as up and also answer this host. Asking them is quicker than awaiting their next renewal.
-async fn answering_gateways(status: &ClusterStatus) -> Vec<String> {
+async fn answering_gateways(tls: &Tls, status: &ClusterStatus) -> Vec<String> {
     let asked = status.view.gateways.iter().filter(|gateway| is_up(status, &gateway.name)).map(async |gateway| {
-        let answer = volume_stats(&gateway.name, &gateway.control_addr, VolumeId::default());
+        let answer = volume_stats_with(tls, &gateway.name, &gateway.control_addr, VolumeId::default());
         matches!(tokio::time::timeout(PROBE_TIMEOUT, answer).await, Ok(Ok(_))).then(|| gateway.name.clone())
     });
     futures::future::join_all(asked).await.into_iter().flatten().collect()

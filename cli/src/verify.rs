@@ -93,7 +93,9 @@ pub async fn compare(cluster: &Cluster, name: &str, repair: bool, show: bool) ->
         Failure::new(format!("{attempt}: {asked} at {}: {error}", owner.control_addr))
             .next("check that gateway with `cluster list-gateways`, and read its log")
     };
-    let mut client = gateway::connect(&owner.control_addr).await.map_err(|error| gateway_failure(&error))?;
+    let mut client = gateway::connect_with(cluster.control.tls(), &owner.name, &owner.control_addr)
+        .await
+        .map_err(|error| gateway_failure(&proto::tls::describe(&error)))?;
     let id: Vec<u8> = volume.id.into();
     let stream = match repair {
         false => client.verify_volume(pb::VerifyVolumeRequest { volume: id }).await,

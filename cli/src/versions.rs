@@ -16,7 +16,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Asks the daemons themselves for their software if the leader is md99 0.1.0, which does not collect it.
 pub async fn complete(status: &mut ClusterStatus) {
-    if status.members.iter().any(|member| member.software.is_some()) {
+    if status.view.security.secure || status.members.iter().any(|member| member.software.is_some()) {
         return;
     }
     let view = &status.view;

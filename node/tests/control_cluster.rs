@@ -149,6 +149,7 @@ async fn cluster(nodes: u64, witnesses: u64, formed_by_init: bool) -> Cluster {
             control_listen: member.control_addr.parse().unwrap(),
             data_listen: member.data_addr.parse().ok(),
             insecure: false,
+            tls: None,
             pools: Vec::new(),
             cluster: (!formed_by_init).then(|| definition.clone()),
         };
@@ -342,6 +343,7 @@ async fn a_daemon_that_cannot_start_says_why() {
         control_listen: control_listen.parse().unwrap(),
         data_listen: None,
         insecure: false,
+        tls: None,
         pools: Vec::new(),
         cluster: None,
     };
@@ -605,6 +607,7 @@ async fn member_with_an_unreadable_log_exits_with_an_error() {
         control_listen: addr,
         data_listen: Some(addr),
         insecure: false,
+        tls: None,
         pools: Vec::new(),
         cluster: Some(definition.clone()),
     };
@@ -744,6 +747,7 @@ async fn member_refuses_to_start_with_different_voters() {
         control_listen: "127.0.0.1:0".parse().unwrap(),
         data_listen: None,
         insecure: false,
+        tls: None,
         pools: Vec::new(),
         cluster: Some(ClusterDefinition { id, name: "test".into(), members: (1..=voters).map(witness).collect() }),
     };
@@ -766,6 +770,7 @@ async fn member_accepts_only_a_definition_that_includes_it() {
         control_listen: addr,
         data_listen: None,
         insecure: false,
+        tls: None,
         pools: Vec::new(),
         cluster: None,
     };

@@ -312,7 +312,13 @@ impl Demo {
         let (_, volume) = self.volume().await?;
         let gateway = self.running.get().of(Kind::Gateway).next().expect("the demo has a gateway");
         let silent = |error: String| Failure::new(format!("cannot query {}: {error}", gateway.name));
-        let found = crate::gateway::volume_stats(&gateway.name, &gateway.control.to_string(), volume.id).await;
+        let found = crate::gateway::volume_stats_with(
+            self.cluster.control.tls(),
+            &gateway.name,
+            &gateway.control.to_string(),
+            volume.id,
+        )
+        .await;
         let found = found.map_err(silent)?;
         Ok(found.map_or((volume.session.epoch.0, 0), |stats| (stats.epoch, stats.resync_bytes + stats.reconcile_bytes)))
     }

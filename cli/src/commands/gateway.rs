@@ -1,11 +1,12 @@
 //! `cluster gateway`, `list-gateways` and `remove-gateway`.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use client::control::ControlError;
 use client::gateway::{GatewayConfig, GatewayError};
 use proto::cluster::Refusal;
+use proto::tls::Tls;
 use serde_json::json;
 
 use crate::config::Cluster;
@@ -41,11 +42,12 @@ pub async fn daemon(config: Option<&Path>, args: DaemonArgs) -> Outcome {
     let mut config: GatewayConfig =
         toml::from_str(&text).map_err(|error| Failure::path(path, "is not a gateway's configuration", error))?;
     config.insecure |= args.insecure;
+    let tls = credentials(path, &config)?;
     let name = config.name.clone();
     let stop = StopSignals::catch()?;
     end_on_panic();
     open_many_files();
-    client::gateway::run(config, stop.ready_until_stopped()).await.map_err(|error| {
+    client::gateway::run_as(tls, config, stop.ready_until_stopped()).await.map_err(|error| {
         let failure = Failure::new(format!("{name}: {error}"));
         match error {
             GatewayError::Insecure { .. } => failure.next("pass --insecure if the network is trusted"),
@@ -53,6 +55,13 @@ pub async fn daemon(config: Option<&Path>, args: DaemonArgs) -> Outcome {
             _ => failure,
         }
     })
+}
+
+/// Under the packaged unit, the default directory is in the state directory, because `/etc` is read-only.
+fn credentials(file: &Path, config: &GatewayConfig) -> Outcome<Tls> {
+    let state = std::env::var_os("STATE_DIRECTORY").map(PathBuf::from).filter(|dir| dir.ends_with("md99/gateway"));
+    let default = state.map_or_else(|| file.with_extension("tls"), |state| state.join("tls"));
+    Ok(Tls::configured(config.tls.as_deref(), &default)?)
 }
 
 /// `cluster list-gateways`.
@@ -78,7 +87,9 @@ pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
 pub async fn remove(config: Option<&Path>, args: RemoveArgs) -> Outcome {
     let cluster = Cluster::find(config)?;
     let name = &args.name;
-    if is_up(&status_with_gateways(&cluster).await?, name) {
+    let status = status_with_gateways(&cluster).await?;
+    // On a secure cluster the removal revokes its certificate, so it cannot register again.
+    if is_up(&status, name) && !status.view.security.secure {
         return Err(Failure::new(format!("{name} is up")).next("stop it first, or it will register again"));
     }
     let removed = cluster.control.remove_gateway(name).await;

@@ -146,7 +146,7 @@ pub async fn init(config: Option<&Path>, args: InitArgs) -> Outcome {
         }
         None => {
             must_be_new(&members).await?;
-            let new = ClusterConfig { name: args.name, id: ClusterId(Uuid::new_v4()), members: addrs };
+            let new = ClusterConfig { name: args.name, id: ClusterId(Uuid::new_v4()), members: addrs, tls: None };
             if let Some(parent) = path.parent() {
                 std::fs::create_dir_all(parent).map_err(|error| Failure::path(parent, "cannot create it", error))?;
             }

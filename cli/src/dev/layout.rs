@@ -22,8 +22,9 @@ use client::gateway::GatewayConfig;
 use node::control::NodeConfig;
 use node::control::config::{PoolConfig, PoolIo};
 use node::lvm::Target;
-use proto::cluster::{ClusterDefinition, Member, Role};
+use proto::cluster::{ClusterDefinition, Member, Role, is_default};
 use proto::id::{ClusterId, NodeId};
+use proto::tls::Tls;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -90,6 +91,9 @@ struct Plan {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     lvm: Vec<String>,
     io: Option<PoolIo>,
+    /// The cluster was created with certificates.
+    #[serde(default, skip_serializing_if = "is_default")]
+    tls: bool,
     parts: Vec<Part>,
 }
 
@@ -111,6 +115,8 @@ pub struct Shape {
     pub base_port: u16,
     /// The first gateway's portal; port 0 chooses a free port.
     pub portal: SocketAddr,
+    /// All processes use mutual TLS.
+    pub tls: bool,
 }
 
 /// A dev directory, locked while this value lives.
@@ -194,10 +200,15 @@ impl Dev {
             name.chars().map(|c| if c.is_ascii_alphanumeric() || c == '-' { c } else { '-' }).take(40).collect();
         let name = if name.starts_with(|c: char| c.is_ascii_alphanumeric()) { name } else { format!("dev{name}") };
         let (cluster, lvm) = (ClusterId(Uuid::new_v4()), shape.lvm.iter().map(Target::to_string).collect());
-        let plan = Plan { cluster, name, pools: shape.pools, pool_size, lvm, io: shape.io, parts };
+        let plan = Plan { cluster, name, pools: shape.pools, pool_size, lvm, io: shape.io, tls: shape.tls, parts };
         let dev = Self { dir, plan, _lock: lock };
         for part in dev.parts() {
             dev.write_config(part)?;
+        }
+        if shape.tls {
+            let gateways: Vec<&str> = dev.of(Kind::Gateway).map(|part| part.name.as_str()).collect();
+            let dir = |name: &str| dev.tls_dir(dev.part(name).expect("a part of this cluster"));
+            super::tls::provision(&dev.definition(), &gateways, dir, &dev.admin_dir())?;
         }
         dev.cluster_config().save(&dev.config_path())?;
         // Written last, because this file marks a dev directory.
@@ -215,6 +226,7 @@ impl Dev {
                     members: self.cluster_config().members,
                     listen: part.control.to_string(),
                     portal: part.data.expect("a gateway has a portal").to_string(),
+                    tls: self.plan.tls.then(|| self.tls_dir(part)),
                     ..Default::default()
                 };
                 toml::to_string(&config)
@@ -236,6 +248,7 @@ impl Dev {
             control_listen: part.control,
             data_listen: part.data,
             insecure: false,
+            tls: self.plan.tls.then(|| self.tls_dir(part)),
             pools,
             cluster: None,
         })
@@ -273,7 +286,27 @@ impl Dev {
     /// The contents of `cluster.toml`.
     pub fn cluster_config(&self) -> ClusterConfig {
         let members = self.definition().members.into_iter().map(|member| member.control_addr).collect();
-        ClusterConfig { name: self.plan.name.clone(), id: self.plan.cluster, members }
+        ClusterConfig {
+            name: self.plan.name.clone(),
+            id: self.plan.cluster,
+            members,
+            tls: self.plan.tls.then(|| self.admin_dir()),
+        }
+    }
+
+    /// The process's credential directory, which is also where `enable-tls` would put it.
+    fn tls_dir(&self, part: &Part) -> PathBuf {
+        self.home(part).join(if part.kind == Kind::Gateway { "gateway.tls" } else { "state/tls" })
+    }
+    fn admin_dir(&self) -> PathBuf {
+        self.dir.join("cluster.tls")
+    }
+    /// The identity of commands, which is plaintext until `--tls` or `enable-tls` makes one.
+    ///
+    /// # Errors
+    /// If the identity is unreadable.
+    pub fn admin(&self) -> Outcome<Tls> {
+        Ok(Tls::beside(&self.config_path(), self.cluster_config().tls.as_deref())?)
     }
 
     /// The dev directory's path.

@@ -9,7 +9,7 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use client::control::{ControlClient, ControlConfig, ControlError};
 use node::control::config::PoolIo;
 use node::lvm::Target;
-use proto::cluster::{ClusterStatus, Pool, Role};
+use proto::cluster::{ClusterStatus, Pool, Role, TlsMode};
 use rustix::process::Signal;
 use tokio::time::Instant;
 
@@ -68,6 +68,9 @@ pub struct Up {
     /// 127.0.0.1:3260]
     #[arg(long, value_name = "HOST:PORT", value_parser = proto::runtime::address::resolve_listen)]
     pub portal: Option<SocketAddr>,
+    /// Use mutual TLS between all processes; new volumes then admit only allowed initiators
+    #[arg(long)]
+    pub tls: bool,
 }
 
 impl Up {
@@ -84,6 +87,7 @@ impl Up {
             gateways: None,
             base_port: Some(0),
             portal: Some(SocketAddr::from(([127, 0, 0, 1], 0))),
+            tls: false,
         }
     }
 
@@ -119,6 +123,7 @@ impl Up {
             io: self.io,
             base_port: self.base_port.unwrap_or(7400),
             portal,
+            tls: self.tls,
         })
     }
 
@@ -148,6 +153,10 @@ impl Up {
         if let Some(asked) = self.io.filter(|asked| *asked != dev.io()) {
             let word = |io| if io == PoolIo::Direct { "direct" } else { "buffered" };
             return Err(differs(dev, "--io", word(asked), word(dev.io())));
+        }
+        if self.tls && dev.admin()?.identity().is_none() {
+            return Err(Failure::new(format!("{} holds a cluster without TLS", dev.dir().display()))
+                .next("leave --tls out to start it, then run `cluster enable-tls`; or give another --dir"));
         }
         match (self.portal.filter(|portal| portal.port() != 0), portal) {
             (Some(asked), Some(has)) if asked != has => {
@@ -244,13 +253,25 @@ async fn bring_up(dev: &Dev) -> Outcome {
     for part in &members {
         answers(dev, part, until).await?;
     }
-    ControlClient::init(&dev.definition()).await.map_err(|error| Failure::control("forming the cluster", &error))?;
+    form(dev, until).await?;
     let gateways: Vec<&Part> = dev.of(Kind::Gateway).collect();
     for part in &gateways {
         dev.start(part)?;
     }
     progress.at("leader, pools and gateways");
     ready(dev, until).await
+}
+
+async fn form(dev: &Dev, until: Instant) -> Outcome {
+    let admin = dev.admin()?;
+    loop {
+        admin.renew_if_due(&dev.cluster_config().members).await;
+        match ControlClient::init_as(&admin, &dev.definition()).await {
+            // Certificates that expired while the cluster was down are being renewed.
+            Err(ControlError::Denied { .. }) if Instant::now() < until => tokio::time::sleep(POLL_INTERVAL).await,
+            formed => return formed.map_err(|error| Failure::control("forming the cluster", &error)),
+        }
+    }
 }
 
 fn check_running(dev: &Dev, part: &Part) -> Outcome {
@@ -281,6 +302,8 @@ async fn answers(dev: &Dev, part: &Part, until: Instant) -> Outcome {
 async fn ready(dev: &Dev, until: Instant) -> Outcome {
     let mut config = ControlConfig::new(dev.cluster_config().members);
     config.deadline = Duration::from_secs(2);
+    config.tls = dev.admin()?;
+    let is_secure = config.tls.mode() == TlsMode::Required;
     let client = ControlClient::new(config);
     let hand_over = Instant::now() + HAND_OVER_TIMEOUT;
     loop {
@@ -289,6 +312,7 @@ async fn ready(dev: &Dev, until: Instant) -> Outcome {
         }
         let missing = match client.status(false).await {
             Ok(status) => match missing(dev, &status) {
+                None if is_secure && !status.view.security.secure => Some("TLS is not recorded yet".into()),
                 None if Instant::now() < hand_over && !witness_leads(&status) => Some("no witness leads yet".into()),
                 missing => missing,
             },

@@ -8,6 +8,7 @@ pub mod lifecycle;
 mod lvm;
 pub mod ports;
 pub mod process;
+pub mod tls;
 
 pub use layout::{Dev, Part};
 pub use lifecycle::{Up, down, start, up};

@@ -122,7 +122,7 @@ impl Drill {
         let (scenario, fault) = (result.scenario, result.scenario.fault());
         result.iops_before = Some(self.measure(load, recorder).await?);
         let (plan, before) = self.arm(scenario, pending).await?;
-        let copied_before = self.scratch.copied(&before.view).await;
+        let copied_before = self.scratch.copied_as(self.cluster.control.tls(), &before.view).await;
         result.victims = plan.affected_names();
         let mut event = |mark: Mark, kind, text: String| {
             say(format!("  {:5.1} s  {text}", mark.at_s));
@@ -173,7 +173,7 @@ impl Drill {
         }
 
         result.iops_after = Some(self.measure(load, recorder).await?);
-        let copied = copied_before.zip(self.scratch.copied(&before.view).await);
+        let copied = copied_before.zip(self.scratch.copied_as(self.cluster.control.tls(), &before.view).await);
         // A new session counts from zero.
         result.resync_bytes = copied.map(|(old, new)| if old.0 == new.0 { new.1.saturating_sub(old.1) } else { new.1 });
         Ok(())

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use client::iscsi::iqn;
 use proto::cluster::{ClusterStatus, ClusterView, VolumeInfo, VolumeSpec};
+use proto::tls::Tls;
 
 use super::facts::{self, host_of};
 use super::wait::{Poll, Waiter};
@@ -119,8 +120,13 @@ impl Scratch {
 
     /// The epoch of the gateway's session, and the bytes that it has copied between replicas.
     pub async fn copied(&self, view: &ClusterView) -> Option<(u64, u64)> {
+        self.copied_as(&Tls::default(), view).await
+    }
+
+    /// Like [`Self::copied`], asking with this identity.
+    pub async fn copied_as(&self, tls: &Tls, view: &ClusterView) -> Option<(u64, u64)> {
         let (info, gateway) = (self.find(view)?, view.gateway(&self.gateway)?);
-        let stats = gateway::volume_stats(&gateway.name, &gateway.control_addr, info.id).await.ok()??;
+        let stats = gateway::volume_stats_with(tls, &gateway.name, &gateway.control_addr, info.id).await.ok()??;
         Some((stats.epoch, stats.resync_bytes + stats.reconcile_bytes))
     }
 

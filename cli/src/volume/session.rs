@@ -141,7 +141,9 @@ pub(crate) async fn initiators(cluster: &Cluster, volume: &VolumeInfo) -> Outcom
         let status = cluster.status(false).await?;
         let owner = status.view.volume(volume.id).and_then(|volume| volume.session.owner());
         let Some(owner) = owner.and_then(|owner| status.view.gateway(owner)) else { return Ok(Vec::new()) };
-        let why = match gateway::volume_stats(&owner.name, &owner.control_addr, volume.id).await {
+        let why = match gateway::volume_stats_with(cluster.control.tls(), &owner.name, &owner.control_addr, volume.id)
+            .await
+        {
             Ok(found) => {
                 let names: BTreeSet<String> = found.into_iter().flat_map(|stats| stats.initiators).collect();
                 return Ok(names.into_iter().collect());

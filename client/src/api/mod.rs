@@ -27,11 +27,12 @@ mod handle;
 mod owner;
 mod queue;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use proto::cluster::ClusterStatus;
 use proto::id::ClusterId;
+use proto::tls::Tls;
 use serde::Deserialize;
 
 pub use self::error::Error;
@@ -47,6 +48,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(40);
 struct ConfigFile {
     id: ClusterId,
     members: Vec<String>,
+    tls: Option<PathBuf>,
 }
 
 /// A cluster in which volumes can be opened. Open volumes do not depend on it, so it may be dropped first.
@@ -57,7 +59,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects through the `host:port` control addresses of cluster members. One reachable member is enough.
+    /// Connects through the `host:port` control addresses of a plaintext cluster's members. One reachable member is enough.
     ///
     /// # Errors
     /// [`Error::Config`] if `members` is empty; [`Error::NoQuorum`] if no leader responds within 15 seconds.
@@ -65,7 +67,7 @@ impl Client {
         Self::with_config(ControlConfig::new(members)).await
     }
 
-    /// Like [`connect`](Self::connect), with the caller's timeouts for control requests.
+    /// Like [`connect`](Self::connect), with the caller's timeouts and TLS identity.
     ///
     /// # Errors
     /// As for [`connect`](Self::connect).
@@ -83,6 +85,7 @@ impl Client {
     }
 
     /// Connects to the cluster described by a `cluster.toml`, as written by `cluster init` and `cluster dev up`.
+    /// On a secure cluster, the process must be able to read the admin identity that the file names.
     ///
     /// # Errors
     /// [`Error::Config`] if the file is unreadable or invalid, or if its members belong to another cluster;
@@ -94,7 +97,8 @@ impl Client {
             .map_err(|error| invalid(format!("cannot read the cluster configuration: {error}")))?;
         let file: ConfigFile =
             toml::from_str(&text).map_err(|error| invalid(format!("invalid cluster configuration: {error}")))?;
-        let client = Self::connect(file.members).await?;
+        let tls = Tls::beside(path, file.tls.as_deref()).map_err(|error| Error::Config(error.to_string()))?;
+        let client = Self::with_config(ControlConfig { tls, ..ControlConfig::new(file.members) }).await?;
         if client.cluster != file.id {
             return Err(invalid(format!(
                 "describes cluster {}, but its members belong to cluster {}; correct the file",

@@ -2,8 +2,10 @@
 //! leader, retries under one request id and returns validated types. [`ControlClient::watch`] follows the metadata.
 
 mod client;
+mod join;
 pub mod route;
 mod watch;
 
 pub use client::{ControlClient, ControlConfig, ControlError};
+pub use join::{JoinError, JoinPlan, Joined, MemberPlan, join};
 pub use watch::ViewReceiver;

@@ -2,8 +2,10 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 
 use proto::runtime::address;
+use proto::tls::CredentialError;
 use serde::{Deserialize, Serialize};
 
 /// A gateway's configuration file (TOML).
@@ -24,9 +26,11 @@ pub struct GatewayConfig {
     /// Threads that serve volumes; by default one per CPU, up to four.
     #[serde(default)]
     pub threads: Option<usize>,
-    /// Allows listening on addresses other than loopback, although nothing is authenticated or encrypted yet.
+    /// Allows listening on addresses other than loopback without `tls`.
     #[serde(default)]
     pub insecure: bool,
+    /// The credential directory. With it, TLS is required and any address is allowed.
+    pub tls: Option<PathBuf>,
 }
 
 /// Why a gateway cannot start.
@@ -40,6 +44,8 @@ pub enum GatewayError {
     Listen { what: &'static str, addr: SocketAddr, error: io::Error },
     #[error("cannot start threads: {0}")]
     Threads(io::Error),
+    #[error(transparent)]
+    Credentials(#[from] CredentialError),
 }
 
 impl GatewayConfig {
@@ -82,7 +88,7 @@ impl GatewayConfig {
 
     fn addr(&self, field: &'static str, text: &str) -> Result<SocketAddr, GatewayError> {
         let addr = address::resolve_listen(text).map_err(|why| GatewayError::Config { field, why })?;
-        if !addr.ip().is_loopback() && !self.insecure {
+        if !addr.ip().is_loopback() && !self.insecure && self.tls.is_none() {
             return Err(GatewayError::Insecure { field, addr });
         }
         Ok(addr)

@@ -25,9 +25,10 @@ use std::net::{SocketAddr, ToSocketAddrs, UdpSocket};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use proto::cluster::{ClusterView, GatewayInfo, VolumeInfo};
+use proto::cluster::{ClusterView, GatewayInfo, Principal, VolumeInfo};
 use proto::id::VolumeId;
 use proto::pb::gateway_server::GatewayServer;
+use proto::tls::{Enrol, Tls};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 
@@ -78,6 +79,19 @@ impl Shared {
 /// # Errors
 /// Fails if the configuration is invalid or a listener cannot be bound. An unreachable cluster is retried.
 pub async fn run(config: GatewayConfig, shutdown: impl Future<Output = ()>) -> Result<(), GatewayError> {
+    let tls = config.tls.as_ref().map(Tls::open).transpose()?.unwrap_or_default();
+    run_as(tls, config, shutdown).await
+}
+
+/// Like [`run`], with an identity that the caller has opened.
+///
+/// # Errors
+/// As [`run`], and if the identity is not this gateway's.
+pub async fn run_as(tls: Tls, config: GatewayConfig, shutdown: impl Future<Output = ()>) -> Result<(), GatewayError> {
+    let principal = Principal::Gateway(config.name.clone());
+    if let Some((dir, other)) = tls.dir().zip(tls.identity()).filter(|(_, found)| found.principal != principal) {
+        return Err(dir.occupied(&other).into());
+    }
     let portal_addr = config.portal_addr()?;
     let listen_addr = config.listen_addr()?;
     let registry = Registry::new(crate::iscsi::PORTAL_GROUP_TAG);
@@ -94,7 +108,7 @@ pub async fn run(config: GatewayConfig, shutdown: impl Future<Output = ()>) -> R
     })?;
     let threads = threads::Threads::start(config.threads).map_err(GatewayError::Threads)?;
     let shared = Arc::new(Shared {
-        control: ControlClient::new(ControlConfig::new(config.members.clone())),
+        control: ControlClient::new(ControlConfig { tls: tls.clone(), ..ControlConfig::new(config.members.clone()) }),
         registry,
         threads,
         sessions: Mutex::default(),
@@ -110,9 +124,11 @@ pub async fn run(config: GatewayConfig, shutdown: impl Future<Output = ()>) -> R
     };
     let portal = tokio::spawn(portal.run(stopped(stopping.clone())));
     let service = GatewayServer::new(service::Service::new(shared.clone()));
-    let incoming = tokio_stream::wrappers::TcpListenerStream::new(listener);
+    let incoming = tls.incoming(listener);
     let service = tokio::spawn(
         tonic::transport::Server::builder()
+            .layer(tls.guard())
+            .add_service(Enrol::server(tls, principal))
             .add_service(service)
             .serve_with_incoming_shutdown(incoming, stopped(stopping.clone())),
     );
@@ -164,6 +180,7 @@ async fn register(shared: &Shared, portal: SocketAddr, listen: SocketAddr) {
     let mut last_error = String::new();
     loop {
         let registered = async {
+            shared.control.tls().renew_if_due(&shared.config.members).await;
             // Reach a member first: until then this host may not have its address yet.
             shared.control.new_request().await?;
             let reached = |addr| reached_at(addr, &shared.config.members).to_string();

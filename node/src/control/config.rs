@@ -65,6 +65,8 @@ pub struct NodeConfig {
     /// Allows listening on non-loopback addresses, without transport security.
     #[serde(default)]
     pub insecure: bool,
+    /// The credential directory. With it, TLS is required and any address is allowed.
+    pub tls: Option<PathBuf>,
     /// Storage nodes only.
     #[serde(default)]
     pub pools: Vec<PoolConfig>,
@@ -209,8 +211,8 @@ pub enum ConfigError {
     },
     /// The member would listen on a non-loopback address without `insecure = true`.
     #[error(
-        "{name} would listen on {addr}, which is not a loopback address, and there is no transport security yet: \
-         set insecure = true if the network is trusted"
+        "{name} would listen on {addr}, which is not a loopback address, and it has no `tls` directory: \
+         use `cluster init --pool` or `cluster join`, or set insecure = true if the network is trusted"
     )]
     NotLoopback {
         /// The member's name.
@@ -299,7 +301,7 @@ impl NodeConfig {
 
     /// The listeners that would need `insecure = true`.
     fn exposed(&self) -> impl Iterator<Item = (&'static str, SocketAddr)> {
-        self.listeners().filter(|(_, addr)| !addr.ip().is_loopback() && !self.insecure)
+        self.listeners().filter(|(_, addr)| !addr.ip().is_loopback() && !self.insecure && self.tls.is_none())
     }
 
     fn not_loopback(&self, key: &str, addr: SocketAddr) -> ConfigProblem {

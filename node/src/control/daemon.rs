@@ -9,19 +9,9 @@ use std::time::Duration;
 
 use proto::cluster::{ClusterDefinition, Refusal, Role};
 use proto::id::{ClusterId, NodeId};
-use proto::pb::access_server::AccessServer;
-use proto::pb::admin_server::AdminServer;
-use proto::pb::control_server::ControlServer;
-use proto::pb::healing_server::HealingServer;
-use proto::pb::membership_server::MembershipServer;
-use proto::pb::raft_server::RaftServer;
-use proto::pb::security_server::SecurityServer;
-use rustix::net::sockopt;
+use proto::tls::{CredentialError, Tls};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
-use tonic::service::InterceptorLayer;
-use tonic::transport::Server;
-use tonic::transport::server::TcpIncoming;
 use uuid::Uuid;
 
 use super::agent::{HostFuture, NodeAgent, ReplicaHost};
@@ -29,12 +19,11 @@ use super::config::{ConfigError, NodeConfig, reached_at};
 use super::core::ControlCore;
 use super::driver::{self, ControlHandle, DriverError, Shown};
 use super::identity::{self, Identity, LOG_FILE, lock};
-use super::relay::{Relay, Way};
 use super::service::{InitRequest, Services};
+use super::{credentials, server};
 use crate::metadata::Command;
 use crate::raft::core::{CoreConfig, RaftCore};
 use crate::raft::log_store::{LogError, LogStore, RedbStore};
-use crate::raft::transport::MAX_BATCH_BYTES;
 
 /// Why a member failed to start or had to stop.
 #[derive(Debug, thiserror::Error)]
@@ -81,6 +70,9 @@ pub enum DaemonError {
         cluster: String,
         dir: PathBuf,
     },
+    /// The member's TLS credentials are missing or unusable.
+    #[error(transparent)]
+    Credentials(#[from] CredentialError),
     /// A listen address cannot be bound.
     #[error("{name} cannot listen on {addr}: {source}")]
     Listen {
@@ -112,6 +104,8 @@ pub struct HostContext {
     pub shown: watch::Receiver<Shown>,
     /// A non-blocking listener on `data_listen`.
     pub data_listener: TcpListener,
+    /// The node's identity and TLS mode.
+    pub tls: Tls,
 }
 
 /// Starts the replica server once the member has a cluster. This joins the data plane to the control plane.
@@ -177,9 +171,12 @@ async fn run_locked(
     let config = Arc::new(config);
     let known = identity::load(&config)?;
     let (init, mut inits) = mpsc::channel(1);
-    let services = Services::new(config.clone(), init);
+    let tls = credentials::open(&config, known.as_ref().map(|known| known.definition.id))?;
+    let services = Services::new(config.clone(), init).with_tls(tls.clone());
     let (close, closed) = oneshot::channel();
-    let mut server = Abort(serve(&config, listeners.control, services.clone(), closed)?);
+    let server = server::serve(&config, listeners.control, services.clone(), closed);
+    let listen = |source| DaemonError::Listen { name: config.name.clone(), addr: config.control_listen, source };
+    let mut server = Abort(server.map_err(listen)?);
     tokio::pin!(shutdown);
 
     let (identity, tell) = match known {
@@ -197,13 +194,13 @@ async fn run_locked(
     };
     identity.store(&config.dir)?;
     let definition = identity.definition.clone();
-    let (handle, mut task) = start_core(&config, &identity)?;
+    let (handle, mut task) = start_core(&config, &identity, &tls)?;
     services.formed(definition.id, handle.clone());
     if let Some(tell) = tell {
         let _ = tell.send(Ok(()));
     }
     tracing::info!(member = %config.name, cluster = %definition.id, addr = %config.control_listen, "runs");
-    let work = serve_replicas(&config, &definition, &handle, listeners.data, start_host);
+    let work = serve_replicas(&config, &definition, &handle, listeners.data, start_host, tls);
     let work = async {
         match work.await {
             Ok(agent) => {
@@ -219,7 +216,8 @@ async fn run_locked(
             Err(error) => Err(error),
         }
     };
-    tokio::pin!(work);
+    let upkeep = credentials::keep(&services, &handle, config.role);
+    tokio::pin!(work, upkeep);
     let mut is_working = true;
     let (mut shown, mut is_fixed) = (handle.shown(), !identity.voters_from_log);
     loop {
@@ -231,6 +229,7 @@ async fn run_locked(
                 is_working = false;
             }
             ended = &mut server.0 => return served(ended),
+            error = &mut upkeep => return Err(error.into()),
             ended = &mut task => return stopped(&config, identity, joined(ended)),
             // If this member loses its log from now on, it must not assume the voters of its definition.
             true = async { shown.wait_for(|shown| shown.view.membership.is_dynamic()).await.is_ok() }, if is_fixed => {
@@ -275,12 +274,13 @@ async fn serve_replicas(
     handle: &ControlHandle,
     data_listener: Option<TcpListener>,
     start_host: Option<StartHost>,
+    tls: Tls,
 ) -> Result<NodeAgent, DaemonError> {
     let mut host = None;
     if let (Role::Node, Some(start), Some(data_listener)) = (config.role, start_host, data_listener) {
         data_listener.set_nonblocking(true).map_err(|source| DaemonError::Dir { path: config.dir.clone(), source })?;
         let (config, cluster, shown) = (config.clone(), definition.id, handle.shown());
-        let context = HostContext { config, cluster, shown, data_listener };
+        let context = HostContext { config, cluster, shown, data_listener, tls };
         host = Some(start(context).await.map_err(DaemonError::Host)?);
     }
     Ok(NodeAgent::new(config.clone(), handle.clone(), host))
@@ -311,49 +311,6 @@ fn joined<T>(ended: Result<T, tokio::task::JoinError>) -> T {
     }
 }
 
-fn serve(
-    config: &NodeConfig,
-    listener: TcpListener,
-    services: Services,
-    closed: oneshot::Receiver<()>,
-) -> Result<JoinHandle<Served>, DaemonError> {
-    let listen = |source| DaemonError::Listen { name: config.name.clone(), addr: config.control_listen, source };
-    listener.set_nonblocking(true).map_err(listen)?;
-    let listener = tokio::net::TcpListener::from_std(listener).map_err(listen)?;
-    // The kernel detects vanished peers without waking the process. Connections inherit these options.
-    sockopt::set_tcp_user_timeout(&listener, 25_000).map_err(|error| listen(error.into()))?;
-    let incoming = TcpIncoming::from(listener)
-        .with_nodelay(Some(true))
-        .with_keepalive(Some(Duration::from_secs(10)))
-        .with_keepalive_interval(Some(Duration::from_secs(5)))
-        .with_keepalive_retries(Some(3));
-    let way = {
-        let services = services.clone();
-        Way::new(move || services.other_leader())
-    };
-    let check = {
-        let services = services.clone();
-        InterceptorLayer::new(move |request| services.check_cluster(request))
-    };
-    let server = Server::builder()
-        .layer(check)
-        .add_service(RaftServer::new(services.clone()).max_decoding_message_size(MAX_BATCH_BYTES))
-        // A gateway reports on all of its volumes in one message.
-        .add_service(Relay::new(
-            ControlServer::new(services.clone()).max_decoding_message_size(MAX_BATCH_BYTES),
-            way.clone(),
-        ))
-        .add_service(Relay::new(AccessServer::new(services.clone()), way.clone()))
-        .add_service(Relay::new(HealingServer::new(services.clone()), way.clone()))
-        .add_service(Relay::new(MembershipServer::new(services.clone()), way.clone()))
-        .add_service(Relay::new(SecurityServer::new(services.clone()), way.clone()))
-        .add_service(Relay::new(AdminServer::new(services), way))
-        .serve_with_incoming_shutdown(incoming, async {
-            let _ = closed.await;
-        });
-    Ok(tokio::spawn(server))
-}
-
 /// Waits for a cluster definition that includes this member, and refuses any other.
 async fn first_definition(
     config: &NodeConfig,
@@ -373,6 +330,7 @@ async fn first_definition(
 fn start_core(
     config: &NodeConfig,
     identity: &Identity,
+    tls: &Tls,
 ) -> Result<(ControlHandle, JoinHandle<Result<(), DriverError>>), DaemonError> {
     let (path, definition) = (config.dir.join(LOG_FILE), &identity.definition);
     let mut store = RedbStore::open(&path, definition.id, config.id)?;
@@ -392,7 +350,7 @@ fn start_core(
         .map(|member| (member.id.0, member.control_addr.clone()))
         .collect();
     let own_addr = reached_at(config.control_listen).unwrap_or_default();
-    Ok(driver::start(core, store, &own_addr, peers))
+    Ok(driver::start_as(tls.clone(), core, store, &own_addr, peers))
 }
 
 /// The ids of all voters, and the ids of the witnesses among them.

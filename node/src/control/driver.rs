@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use proto::cluster::{ClusterView, Refusal, RequestId};
 use proto::id::NodeId;
 use proto::level::Software;
+use proto::tls::Tls;
 use raft::prelude::Message;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -147,6 +148,17 @@ pub fn start(
     own_addr: &str,
     peers: BTreeMap<u64, String>,
 ) -> (ControlHandle, tokio::task::JoinHandle<Result<(), DriverError>>) {
+    start_as(Tls::default(), core, store, own_addr, peers)
+}
+
+/// Like [`start`], and connects to the peers with this identity.
+pub fn start_as(
+    tls: Tls,
+    core: ControlCore,
+    store: impl LogStore,
+    own_addr: &str,
+    peers: BTreeMap<u64, String>,
+) -> (ControlHandle, tokio::task::JoinHandle<Result<(), DriverError>>) {
     let (events, receiver) = mpsc::channel(QUEUE);
     let (show, shown) = watch::channel(show(&core));
     let reports = events.clone();
@@ -155,7 +167,7 @@ pub fn start(
         let own = core.id();
         // A loss report is dropped if the queue is full, because raft's timeouts find the loss too. A snapshot report
         // is not dropped, because raft sends that peer nothing else until it arrives.
-        Transport::start(machine.id, own, own_addr, peers, move |delivery| {
+        Transport::start_as(tls, machine.id, own, own_addr, peers, move |delivery| {
             if let Err(TrySendError::Full(event)) = reports.try_send(Event::Delivery(delivery))
                 && matches!(delivery, Delivery::Snapshot(..))
             {

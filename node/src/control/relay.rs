@@ -8,11 +8,12 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use proto::pb::RELAY_HEADER;
+use proto::tls::{Dial, Expect, Tls};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service, http};
 use tonic::server::NamedService;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
 /// Timeout for connecting to the leader. It is shorter than a client's timeout for one attempt.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -25,12 +26,19 @@ pub struct Way {
     /// Returns the leader's address, or `None` if this member leads or knows no leader.
     leader: Arc<dyn Fn() -> Option<String> + Send + Sync>,
     last: Arc<Mutex<Option<(String, Channel)>>>,
+    tls: Tls,
 }
 
 impl Way {
     /// Creates a route that asks `leader` for the leader's address.
     pub fn new(leader: impl Fn() -> Option<String> + Send + Sync + 'static) -> Self {
-        Self { leader: Arc::new(leader), last: Arc::default() }
+        Self { leader: Arc::new(leader), last: Arc::default(), tls: Tls::default() }
+    }
+
+    /// Connects to the leader with this identity. The authorisation layer names the original caller in each request.
+    #[must_use]
+    pub fn with_tls(self, tls: Tls) -> Self {
+        Self { tls, ..self }
     }
 
     fn channel(&self) -> Option<Channel> {
@@ -39,14 +47,7 @@ impl Way {
         if let Some((_, channel)) = last.as_ref().filter(|(to, _)| *to == addr) {
             return Some(channel.clone());
         }
-        let endpoint = Endpoint::from_shared(format!("http://{addr}")).ok()?;
-        let channel = endpoint
-            .connect_timeout(CONNECT_TIMEOUT)
-            .tcp_nodelay(true)
-            // Pings are sent only while requests are in flight.
-            .http2_keep_alive_interval(KEEP_ALIVE)
-            .keep_alive_timeout(KEEP_ALIVE)
-            .connect_lazy();
+        let channel = self.tls.channel(&addr, Expect::Member(None), &Dial::new(CONNECT_TIMEOUT, KEEP_ALIVE)).ok()?;
         *last = Some((addr, channel.clone()));
         Some(channel)
     }

@@ -16,6 +16,7 @@ use proto::pb;
 use proto::pb::admin_server::Admin;
 use proto::pb::control_server::Control;
 use proto::pb::raft_server::Raft;
+use proto::tls::{Denied, Tls, caller};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
@@ -44,12 +45,24 @@ pub struct Services {
     /// Set once the member has its cluster.
     formed: Arc<OnceLock<(ClusterId, ControlHandle)>>,
     init: mpsc::Sender<InitRequest>,
+    tls: Tls,
 }
 
 impl Services {
     /// Creates the services of a member that may have no cluster yet. Cluster definitions are sent to `init`.
     pub fn new(config: Arc<NodeConfig>, init: mpsc::Sender<InitRequest>) -> Self {
-        Self { config, formed: Arc::default(), init }
+        Self { config, formed: Arc::default(), init, tls: Tls::default() }
+    }
+
+    /// Gives the services the member's identity.
+    #[must_use]
+    pub fn with_tls(self, tls: Tls) -> Self {
+        Self { tls, ..self }
+    }
+
+    /// The member's identity and TLS mode.
+    pub fn tls(&self) -> &Tls {
+        &self.tls
     }
 
     /// Records that the member has joined its cluster.
@@ -140,9 +153,12 @@ fn unix_ms() -> u64 {
 impl Raft for Services {
     async fn messages(&self, rpc: Rpc<Streaming<pb::RaftBatch>>) -> Answer<pb::RaftStreamEnd> {
         let (cluster, handle) = self.of_cluster()?;
-        let mut batches = rpc.into_inner();
+        let (sender, mut batches) = (caller(&rpc), rpc.into_inner());
         let mut is_first = true;
         while let Some(batch) = batches.message().await? {
+            if !sender.may_act_as_member(NodeId(batch.from)) {
+                return Err(Denied::forbidden(&sender, format!("send raft messages as member {}", batch.from)).into());
+            }
             match transport::decode(*cluster, self.config.id, &batch) {
                 Ok(_) if handle.shown().borrow().view.is_removed(NodeId(batch.from)) => {
                     return Err(transport::removed_status());
@@ -169,6 +185,7 @@ impl Raft for Services {
 #[tonic::async_trait]
 impl Control for Services {
     async fn register_gateway(&self, rpc: Rpc<pb::RegisterGatewayRequest>) -> Answer<pb::Done> {
+        self.bind_gateway(&rpc, rpc.get_ref().gateway.as_ref().map_or("", |gateway| &gateway.name))?;
         let message = rpc.into_inner();
         let request = RequestId::try_from(message.request).map_err(bad)?;
         let gateway = message.gateway.ok_or_else(|| refusal_to_status(Refusal::invalid("gateway", "is missing")))?;
@@ -176,6 +193,7 @@ impl Control for Services {
     }
 
     async fn open_session(&self, rpc: Rpc<pb::OpenSessionRequest>) -> Answer<pb::OpenSessionReply> {
+        self.bind_gateway(&rpc, &rpc.get_ref().gateway)?;
         let message = rpc.into_inner();
         let open = Request::Open {
             request: message.request.try_into().map_err(bad)?,
@@ -190,6 +208,7 @@ impl Control for Services {
     }
 
     async fn close_session(&self, rpc: Rpc<pb::CloseSessionRequest>) -> Answer<pb::Done> {
+        self.bind_session(&rpc, &rpc.get_ref().volume, rpc.get_ref().epoch)?;
         let message = rpc.into_inner();
         let volume = convert::volume_id("volume", &message.volume).map_err(bad)?;
         let command = Command::CloseSession { volume, epoch: Epoch(message.epoch), clean: message.clean };
@@ -197,6 +216,7 @@ impl Control for Services {
     }
 
     async fn renew_lease(&self, rpc: Rpc<pb::RenewLeaseRequest>) -> Answer<pb::RenewLeaseReply> {
+        self.bind_gateway(&rpc, &rpc.get_ref().gateway)?;
         let message = rpc.into_inner();
         if message.sessions.len() > MAX_RENEWALS {
             let why = format!("{} of them, at most {MAX_RENEWALS} are allowed", message.sessions.len());
@@ -211,6 +231,7 @@ impl Control for Services {
     }
 
     async fn change_set(&self, rpc: Rpc<pb::ChangeSetRequest>) -> Answer<pb::ChangeSetReply> {
+        self.bind_session(&rpc, &rpc.get_ref().volume, rpc.get_ref().epoch)?;
         let message = rpc.into_inner();
         let read =
             |ids: &[Vec<u8>]| ids.iter().map(|id| convert::replica_id("member", id)).collect::<Result<Vec<_>, _>>();
@@ -231,6 +252,7 @@ impl Control for Services {
     }
 
     async fn finish_recovery(&self, rpc: Rpc<pb::FinishRecoveryRequest>) -> Answer<pb::Done> {
+        self.bind_session(&rpc, &rpc.get_ref().volume, rpc.get_ref().epoch)?;
         let message = rpc.into_inner();
         let volume = convert::volume_id("volume", &message.volume).map_err(bad)?;
         let command = Command::FinishRecovery { volume, epoch: Epoch(message.epoch) };

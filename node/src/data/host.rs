@@ -42,7 +42,7 @@ pub fn start_host() -> StartHost {
 }
 
 async fn start(context: HostContext) -> Result<Arc<dyn ReplicaHost>, String> {
-    let HostContext { config, cluster, shown, data_listener } = context;
+    let HostContext { config, cluster, shown, data_listener, .. } = context;
     let engine = EngineKind::from_env()
         .map_err(|found| format!("MD99_IO is {found:?}; it may be blocking, io_uring or auto"))?;
     let (follower, pools) = PoolFollower::new(config.pools.clone(), &shown.borrow().view, config.id);

@@ -6,16 +6,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use hyper_util::client::legacy::connect::HttpConnector;
 use proto::id::{ClusterId, NodeId};
 use proto::level::Software;
 use proto::pb;
 use proto::pb::raft_client::RaftClient;
+use proto::tls::{Dial, Expect, Tls};
 use protobuf::Message as _;
 use raft::prelude::{Message, MessageType};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
 /// Maximum queued batches per peer. Further batches are dropped.
 const QUEUE: usize = 256;
@@ -85,13 +85,25 @@ impl Transport {
         peers: BTreeMap<u64, String>,
         report: impl Fn(Delivery) + Clone + Send + Sync + 'static,
     ) -> Self {
+        Self::start_as(Tls::default(), cluster, own, own_addr, peers, report)
+    }
+
+    /// Like [`Self::start`], and connects with this identity.
+    pub fn start_as(
+        tls: Tls,
+        cluster: ClusterId,
+        own: NodeId,
+        own_addr: &str,
+        peers: BTreeMap<u64, String>,
+        report: impl Fn(Delivery) + Clone + Send + Sync + 'static,
+    ) -> Self {
         let (addresses, own_addr) = (Addresses::default(), Arc::new(Mutex::new(own_addr.to_owned())));
         let spawn = {
             let (addresses, own_addr) = (addresses.clone(), own_addr.clone());
             move |to| {
                 let (sender, receiver) = mpsc::channel(QUEUE);
                 let (own_addr, addresses, report) = (own_addr.clone(), addresses.clone(), report.clone());
-                let peer = Peer { cluster, own, own_addr, to, addresses, report };
+                let peer = Peer { tls: tls.clone(), cluster, own, own_addr, to, addresses, report };
                 tokio::spawn(peer.run(receiver));
                 sender
             }
@@ -171,6 +183,7 @@ fn has_snapshot(messages: &[Message]) -> bool {
 }
 
 struct Peer<F> {
+    tls: Tls,
     cluster: ClusterId,
     own: NodeId,
     own_addr: Arc<Mutex<String>>,
@@ -183,7 +196,7 @@ impl<F: Fn(Delivery) + Clone + Send + Sync + 'static> Peer<F> {
     async fn run(self, mut queue: mpsc::Receiver<Vec<Message>>) {
         while let Some(first) = queue.recv().await {
             let Some(addr) = self.known().get(&self.to).map(|known| known[0].clone()) else { return };
-            let (why, was_heard) = match connect(&addr).await {
+            let (why, was_heard) = match connect(&self.tls, NodeId(self.to), &addr).await {
                 Ok(channel) => {
                     let begun = Instant::now();
                     let Some(why) = self.stream(channel, first, &mut queue).await else { return };
@@ -291,18 +304,12 @@ pub fn suspend_connecting(suspended: bool) {
 
 static CONNECTING_SUSPENDED: AtomicBool = AtomicBool::new(false);
 
-async fn connect(addr: &str) -> Result<Channel, String> {
+async fn connect(tls: &Tls, peer: NodeId, addr: &str) -> Result<Channel, String> {
     if CONNECTING_SUSPENDED.load(Ordering::Relaxed) {
         return Err("cut off by a drill".into());
     }
-    let endpoint = Endpoint::from_shared(format!("http://{addr}")).map_err(|error| error.to_string())?;
-    let mut connector = HttpConnector::new();
-    connector.set_nodelay(true);
-    connector.set_connect_timeout(Some(CONNECT));
-    connector.set_tcp_user_timeout(Some(UNHEARD));
-    connector.set_keepalive(Some(UNHEARD));
-    connector.set_keepalive_interval(Some(UNHEARD));
-    let connected = endpoint.connect_timeout(LOOK_UP).connect_with_connector(connector).await;
+    let dial = Dial { connect: CONNECT, overall: LOOK_UP, ping: None, unheard: Some(UNHEARD) };
+    let connected = tls.connect_channel(addr, Expect::Member(Some(peer)), &dial).await;
     connected.map_err(|error| format!("{error:?}"))
 }
 

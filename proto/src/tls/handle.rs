@@ -80,6 +80,16 @@ impl Tls {
         Ok(Self::new(Some(dir), state))
     }
 
+    /// [`Self::configured`] for the configuration file `file`. A relative `key` starts at the file's directory, and the
+    /// default is the file's path with the extension `tls`.
+    ///
+    /// # Errors
+    /// As [`Self::open`].
+    pub fn beside(file: &Path, key: Option<&Path>) -> Result<Self> {
+        let key = key.map(|key| file.parent().unwrap_or(file).join(key));
+        Self::configured(key.as_deref(), &file.with_extension("tls"))
+    }
+
     /// A client without a certificate, which trusts only the CA with this hash.
     pub fn anonymous(ca: Hash) -> Self {
         let anonymous = Some(verifier::client_config(ca, None).expect("the provider supports TLS 1.3"));

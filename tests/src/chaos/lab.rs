@@ -207,6 +207,7 @@ impl Lab {
                 control_listen: member.control(),
                 data_listen: storage.then(|| (member.addr, DATA_PORT).into()),
                 insecure: true,
+                tls: None,
                 pools,
                 cluster: None,
             })?
@@ -230,7 +231,7 @@ impl Lab {
     }
     fn cluster_config(&self) -> ClusterConfig {
         let members = self.definition.members.iter().map(|member| member.control_addr.clone()).collect();
-        ClusterConfig { name: self.definition.name.clone(), id: self.definition.id, members }
+        ClusterConfig { name: self.definition.name.clone(), id: self.definition.id, members, tls: None }
     }
 
     /// The initiators' port.

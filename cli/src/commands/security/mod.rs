@@ -1,4 +1,8 @@
-//! The verbs that manage TLS and join tokens.
+//! The verbs that manage TLS, join tokens and admin identities.
+
+mod admin;
+mod enable_tls;
+mod token;
 
 use std::path::Path;
 
@@ -7,9 +11,32 @@ use clap::Subcommand;
 use crate::failure::Outcome;
 
 #[derive(Debug, Subcommand)]
-pub enum Verb {}
+pub enum Verb {
+    /// Create a token with which hosts join the cluster, and print it
+    CreateToken(token::CreateArgs),
+    /// List join tokens, without their secrets
+    ListTokens(token::ListArgs),
+    /// Make a join token unusable; hosts that have joined with it stay
+    RevokeToken(token::RevokeArgs),
+    /// Create an admin identity from the CA's key; run it as root on a storage node
+    CreateAdmin(admin::CreateArgs),
+    /// List the identities that may administer the cluster
+    ListAdmins(admin::ListArgs),
+    /// Revoke an admin identity, and close its connections
+    RevokeAdmin(admin::RevokeArgs),
+    /// Move a plaintext cluster to mutual TLS while it serves; this cannot be undone
+    EnableTls(enable_tls::EnableArgs),
+}
 
 /// Runs one of these verbs.
-pub async fn run(_config: Option<&Path>, verb: Verb) -> Outcome {
-    match verb {}
+pub async fn run(config: Option<&Path>, verb: Verb) -> Outcome {
+    match verb {
+        Verb::CreateToken(args) => token::create(config, args).await,
+        Verb::ListTokens(args) => token::list(config, args).await,
+        Verb::RevokeToken(args) => token::revoke(config, args).await,
+        Verb::CreateAdmin(args) => admin::create(&args),
+        Verb::ListAdmins(args) => admin::list(config, args).await,
+        Verb::RevokeAdmin(args) => admin::revoke(config, args).await,
+        Verb::EnableTls(args) => enable_tls::run(config, args).await,
+    }
 }

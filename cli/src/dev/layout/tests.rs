@@ -2,6 +2,7 @@ use super::*;
 
 fn shape() -> Shape {
     Shape {
+        tls: false,
         nodes: 3,
         witnesses: 2,
         gateways: 1,
@@ -50,7 +51,8 @@ fn a_foreign_directory_is_refused_by_name() {
     std::fs::write(dir.path().join("letter.txt"), "").unwrap();
     let text = Dev::exists(dir.path()).unwrap_err().to_string();
     assert!(text.contains("letter.txt"), "{text}");
-    let other = ClusterConfig { name: "prod".into(), id: ClusterId(Uuid::new_v4()), members: vec!["a:1".into()] };
+    let other =
+        ClusterConfig { name: "prod".into(), id: ClusterId(Uuid::new_v4()), members: vec!["a:1".into()], tls: None };
     other.save(&dir.path().join("cluster.toml")).unwrap();
     let text = Dev::exists(dir.path()).unwrap_err().to_string();
     assert!(text.contains("prod"), "{text}");

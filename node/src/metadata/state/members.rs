@@ -74,7 +74,8 @@ impl Metadata {
         if let Some(volume) = self.volumes.values().find(serves) {
             return Err(Refusal::invalid("gateway", format!("{name} is to serve volume {}", volume.name)));
         }
-        if self.gateways.remove(&name).is_none() {
+        let had_certificate = self.revoke_gateway(&name)?;
+        if self.gateways.remove(&name).is_none() && !had_certificate {
             return Err(Refusal::not_found(ObjectKind::Gateway, name));
         }
         change.0 = true;

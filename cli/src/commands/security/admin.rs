@@ -1,0 +1,84 @@
+//! `cluster create-admin`, `list-admins` and `revoke-admin`.
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use proto::cluster::Principal;
+use proto::tls::Authority;
+use serde_json::json;
+
+use crate::config::Cluster;
+use crate::failure::{Failure, Outcome};
+use crate::render;
+
+/// `cluster create-admin`.
+#[derive(Debug, Args)]
+pub struct CreateArgs {
+    /// The directory to create for the new identity
+    dir: PathBuf,
+    /// The storage node's credential directory, which holds the CA's key
+    #[arg(long, default_value = "/var/lib/md99/node/tls", value_name = "DIR")]
+    node_tls: PathBuf,
+}
+
+/// `cluster list-admins`.
+#[derive(Debug, Args)]
+pub struct ListArgs {
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// `cluster revoke-admin`.
+#[derive(Debug, Args)]
+pub struct RevokeArgs {
+    /// The identity's name from `list-admins`
+    name: String,
+}
+
+/// This host's name with a random suffix, so that it matches no earlier or revoked identity.
+pub(super) fn new_name() -> String {
+    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let host: String = host.chars().take_while(|c| c.is_ascii_alphanumeric() || *c == '-').take(40).collect();
+    format!("{host}-{:06x}", fastrand::u32(..1 << 24)).trim_start_matches('-').to_owned()
+}
+
+pub fn create(args: &CreateArgs) -> Outcome {
+    let authority = Authority::open(&args.node_tls)?.ok_or_else(|| {
+        Failure::new(format!("{} does not hold the CA's key", args.node_tls.display()))
+            .next("run this on a storage node, and name its credential directory with --node-tls")
+    })?;
+    let admin = Principal::Admin(new_name());
+    authority.provision(&args.dir, &admin)?;
+    let dir = std::path::absolute(&args.dir).unwrap_or_else(|_| args.dir.clone());
+    render::line(format!("{admin} was created; to use it, put tls = {dir:?} in cluster.toml"));
+    Ok(())
+}
+
+pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
+    let cluster = Cluster::find(config)?;
+    let status = cluster.status(true).await?;
+    let own = cluster.control.tls().principal();
+    let is_own = |name: &String| own == Some(Principal::Admin(name.clone()));
+    let names = status.view.security.admins.iter();
+    if args.json {
+        let admins: Vec<_> = names.map(|name| json!({"name": name, "current": is_own(name)})).collect();
+        render::json(&json!({"stale": status.stale, "admins": admins}));
+    } else {
+        render::warn_stale(status.stale);
+        let rows = names.map(|name| [name.clone(), if is_own(name) { "yes" } else { "no" }.into()]);
+        render::line(render::table(["NAME", "CURRENT"], rows));
+    }
+    Ok(())
+}
+
+pub async fn revoke(config: Option<&Path>, args: RevokeArgs) -> Outcome {
+    let (cluster, name) = (Cluster::find(config)?, args.name);
+    if cluster.control.tls().principal() == Some(Principal::Admin(name.clone())) {
+        return Err(Failure::new(format!("this command runs as admin {name}")).next("revoke it with another identity"));
+    }
+    cluster.status(false).await?;
+    cluster.control.revoke_admin(&name).await.map_err(|error| Failure::control("revoking an admin", &error))?;
+    render::line(format!("admin {name} was revoked"));
+    Ok(())
+}

@@ -1,0 +1,286 @@
+//! `cluster enable-tls`. It takes every daemon through one [`TlsMode`] before any daemon enters the next, so any two can
+//! talk at all times. Each daemon stores its mode, so repeating the command continues an interrupted run.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use clap::Args;
+use proto::cluster::{ClusterStatus, Principal, ReplicaCondition, Role, TlsMode};
+use proto::id::VolumeId;
+use proto::level::FeatureLevel;
+use proto::pb;
+use proto::pb::credentials_client::CredentialsClient;
+use proto::pb::enrolment_client::EnrolmentClient;
+use proto::tls::{Dial, Expect, Tls, check_clock, describe, unix_ms};
+use tokio::time::Instant;
+use tonic::transport::Channel;
+use tonic::{Code, Response, Status};
+
+use crate::config::{Cluster, write_whole};
+use crate::failure::{Failure, Outcome};
+use crate::{gateway, render};
+
+const DIAL: Dial = Dial::new(Duration::from_secs(3), Duration::from_secs(5));
+/// How long one daemon may be unavailable.
+const CALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long the volumes may take to recover after one node has closed its plaintext connections.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(300);
+/// A session's report shows the replicas' state from at most this long before the leader received it.
+const REPORT_LAG_MS: u64 = 600;
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const CONTINUE: &str =
+    "correct this, then repeat `cluster enable-tls` to continue; the cluster keeps serving meanwhile";
+
+/// `cluster enable-tls`.
+#[derive(Debug, Args)]
+pub struct EnableArgs {}
+
+/// A member or a gateway, with its last reported state.
+struct Daemon {
+    name: String,
+    addr: String,
+    principal: Principal,
+    state: pb::EnrolmentState,
+    /// This host's clock when `state` arrived.
+    heard_unix_ms: u64,
+}
+
+impl Daemon {
+    fn mode(&self) -> TlsMode {
+        self.state.mode.try_into().unwrap_or_default()
+    }
+
+    fn is_node(&self) -> bool {
+        matches!(self.principal, Principal::Node(_))
+    }
+
+    /// The daemon's present clock.
+    fn unix_ms(&self) -> u64 {
+        self.state.unix_ms.saturating_add(unix_ms().saturating_sub(self.heard_unix_ms))
+    }
+
+    /// Makes a call on a new connection, and repeats it while the daemon is unavailable.
+    async fn call<T>(&self, tls: &Tls, call: impl AsyncFn(Channel) -> Result<Response<T>, Status>) -> Outcome<T> {
+        let failure = |why: String| Failure::new(format!("{} at {}: {why}", self.name, self.addr)).next(CONTINUE);
+        let expected = match &self.principal {
+            Principal::Gateway(name) => Expect::Gateway(Some(name.clone())),
+            member => Expect::Member(member.member_id()),
+        };
+        let until = Instant::now() + CALL_TIMEOUT;
+        loop {
+            let channel =
+                tls.channel(&self.addr, expected.clone(), &DIAL).map_err(|error| failure(describe(&error)))?;
+            match tokio::time::timeout_at(until + POLL_INTERVAL * 10, call(channel)).await {
+                Ok(Ok(answer)) => return Ok(answer.into_inner()),
+                Ok(Err(status)) if status.code() == Code::Unimplemented => {
+                    return Err(failure("its version of md99 has no TLS, so it must be upgraded".into()));
+                }
+                Ok(Err(status)) if status.code() == Code::Unavailable && Instant::now() < until => {}
+                Ok(Err(status)) => return Err(failure(describe(&status))),
+                Err(_) => return Err(failure("no answer in time".into())),
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn update(
+        &mut self,
+        tls: &Tls,
+        call: impl AsyncFn(EnrolmentClient<Channel>) -> Result<Response<pb::EnrolmentState>, Status>,
+    ) -> Outcome {
+        self.state = self.call(tls, async |channel| call(EnrolmentClient::new(channel)).await).await?;
+        self.heard_unix_ms = unix_ms();
+        if self.state.principal != self.principal.path() {
+            return Err(
+                Failure::new(format!("another daemon answers at {}, not {}", self.addr, self.name)).next(CONTINUE)
+            );
+        }
+        Ok(())
+    }
+
+    async fn refresh(&mut self, tls: &Tls) -> Outcome {
+        self.update(tls, async |mut daemon| daemon.prepare(pb::PrepareRequest {}).await).await
+    }
+
+    async fn raise(&mut self, tls: &Tls, mode: TlsMode) -> Outcome {
+        self.update(tls, async |mut daemon| daemon.raise_mode(pb::RaiseModeRequest { mode: mode.into() }).await).await
+    }
+
+    /// Asks this storage node to sign a key.
+    async fn certify(&self, tls: &Tls, principal: &Principal, key: &[u8], unix_ms: u64) -> Outcome<pb::Certificates> {
+        let request = pb::CertifyRequest { principal: principal.path(), public_key: key.to_vec(), unix_ms };
+        self.call(tls, async |channel| CredentialsClient::new(channel).certify(request.clone()).await).await
+    }
+}
+
+pub async fn run(config: Option<&Path>, _: EnableArgs) -> Outcome {
+    let cluster = Cluster::find(config)?;
+    let tls = cluster.control.tls();
+    let status = gateway::status_with_gateways(&cluster).await?;
+    if tls.mode() == TlsMode::Required && status.view.security.secure {
+        render::line("the cluster already uses TLS");
+        return Ok(());
+    }
+    check_ready(&status)?;
+    let mut daemons = daemons(&status);
+    for daemon in &mut daemons {
+        daemon.refresh(tls).await?;
+    }
+    issue_certificates(tls, &mut daemons).await?;
+    tls.raise_mode(TlsMode::Dial)?;
+    for daemon in &mut daemons {
+        wait_for_ca_key(tls, daemon).await?;
+        daemon.raise(tls, TlsMode::Dial).await?;
+    }
+    for daemon in daemons.iter_mut().filter(|daemon| daemon.mode() < TlsMode::Required) {
+        let before = cluster.status(false).await?;
+        daemon.raise(tls, TlsMode::Required).await?;
+        settle(&cluster, &before, daemon).await?;
+        eprintln!("{} requires TLS", daemon.name);
+    }
+    let dir = record_identity(&cluster)?;
+    tls.raise_mode(TlsMode::Required)?;
+    render::line(format!("the cluster uses TLS; this host's admin identity is in {dir}"));
+    Ok(())
+}
+
+/// Refuses to begin unless every daemon can be moved over.
+fn check_ready(status: &ClusterStatus) -> Outcome {
+    let view = &status.view;
+    view.feature_level.require(FeatureLevel::TLS, "TLS").map_err(|refusal| Failure::new(refusal.to_string()))?;
+    if let Some(down) = status.members.iter().find(|member| !member.up) {
+        let name = crate::status::name(view, down.id);
+        return Err(Failure::new(format!("{name} is down, and would be locked out"))
+            .next(format!("start it, or remove it with `cluster remove-node {name}`")));
+    }
+    if let Some(down) =
+        view.gateways.iter().find(|known| !gateway::is_up(status, &known.name) && !gateway::is_new(status))
+    {
+        return Err(Failure::new(format!("{} is down, and would be locked out", down.name))
+            .next(format!("start it, or remove it with `cluster remove-gateway {}`", down.name)));
+    }
+    let mut unexported = view.volumes.iter().filter(|volume| volume.export.is_none());
+    match unexported.find(|volume| matches!(crate::status::owner(status, volume), crate::status::Owner::Heard(_))) {
+        Some(volume) => Err(Failure::new(format!("volume {} is open but not exported", volume.name))
+            .next("wait for its verify or scrub, or stop the program that has opened it through the client library")),
+        None => Ok(()),
+    }
+}
+
+fn daemons(status: &ClusterStatus) -> Vec<Daemon> {
+    let daemon = |name: &String, addr: &String, principal| Daemon {
+        name: name.clone(),
+        addr: addr.clone(),
+        principal,
+        state: pb::EnrolmentState::default(),
+        heard_unix_ms: 0,
+    };
+    let mut members: Vec<_> = status.view.members.iter().collect();
+    members.sort_by_key(|member| (member.role != Role::Node, member.id));
+    let members = members.into_iter().map(|member| daemon(&member.name, &member.control_addr, member.into()));
+    let gateways = status.view.gateways.iter();
+    members.chain(gateways.map(|g| daemon(&g.name, &g.control_addr, Principal::Gateway(g.name.clone())))).collect()
+}
+
+/// Gives this command and every daemon a certificate. Only public keys and certificates cross the network.
+async fn issue_certificates(tls: &Tls, daemons: &mut [Daemon]) -> Outcome {
+    let issuer = daemons.iter().position(|daemon| daemon.state.has_ca_key).unwrap_or(0);
+    let node =
+        daemons.get(issuer).filter(|node| node.is_node()).ok_or_else(|| Failure::new("there is no storage node"))?;
+    let clocks = daemons.iter().map(|daemon| (daemon.name.as_str(), daemon.unix_ms()));
+    for (name, clock) in clocks.chain([("this host", unix_ms())]) {
+        check_clock(name, clock, &node.name, node.unix_ms()).map_err(|refusal| Failure::new(refusal.to_string()))?;
+    }
+    if let Some(other) = daemons.iter().find(|daemon| daemon.mode() > TlsMode::Off && daemon.state.ca != node.state.ca)
+    {
+        return Err(Failure::new(format!("{} has a certificate from another CA than {}", other.name, node.name))
+            .next("stop it, remove its credential directory, start it, and repeat `cluster enable-tls`"));
+    }
+    if tls.mode() == TlsMode::Off {
+        let key = tls.lock_dir()?.0.public_key()?;
+        let issued = node.certify(tls, &Principal::Admin(super::admin::new_name()), &key, unix_ms()).await?;
+        tls.install(&issued.ca, &issued.identity)?;
+    }
+    for at in 0..daemons.len() {
+        let daemon = &daemons[at];
+        if daemon.mode() == TlsMode::Off {
+            let issued =
+                daemons[issuer].certify(tls, &daemon.principal, &daemon.state.public_key, daemon.unix_ms()).await?;
+            daemons[at].update(tls, async |mut daemon| daemon.install(issued.clone()).await).await?;
+            eprintln!("{} has a certificate", daemons[at].name);
+        }
+    }
+    Ok(())
+}
+
+/// Each storage node fetches the CA's key from another one over TLS.
+async fn wait_for_ca_key(tls: &Tls, daemon: &mut Daemon) -> Outcome {
+    let until = Instant::now() + CALL_TIMEOUT;
+    while daemon.is_node() && !daemon.state.has_ca_key {
+        if Instant::now() >= until {
+            return Err(
+                Failure::new(format!("{} cannot fetch the CA's key; its log says why", daemon.name)).next(CONTINUE)
+            );
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+        daemon.refresh(tls).await?;
+    }
+    Ok(())
+}
+
+/// The number of in-sync replicas of each served volume, with the time of its report.
+fn in_sync(status: &ClusterStatus) -> BTreeMap<VolumeId, (usize, u64)> {
+    let counts = status.view.volumes.iter().filter_map(|volume| {
+        let crate::status::Owner::Heard(session) = crate::status::owner(status, volume) else { return None };
+        let replicas = session.report.mirrors.iter().flat_map(|mirror| &mirror.replicas);
+        let count = replicas.filter(|replica| replica.condition == ReplicaCondition::InSync).count();
+        Some((volume.id, (count, session.heard_unix_ms)))
+    });
+    counts.collect()
+}
+
+/// Waits until the cluster is as redundant as before `daemon` closed its plaintext connections.
+async fn settle(cluster: &Cluster, before: &ClusterStatus, daemon: &Daemon) -> Outcome {
+    let (until, mut progress) = (Instant::now() + SETTLE_TIMEOUT, None);
+    let (wanted, mut since_unix_ms) = (in_sync(before), None);
+    loop {
+        let status = cluster.status(false).await.map_err(|failure| failure.next(CONTINUE))?;
+        let since_unix_ms = *since_unix_ms.get_or_insert(status.now_unix_ms + REPORT_LAG_MS);
+        let found = in_sync(&status);
+        let mut served = status.view.volumes.iter().filter(|volume| volume.export.is_some() && daemon.is_node());
+        let behind = served.find(|volume| {
+            let has_recovered =
+                |least| found.get(&volume.id).is_some_and(|now| now.0 >= least && now.1 > since_unix_ms);
+            wanted.get(&volume.id).is_some_and(|(least, _)| !has_recovered(*least))
+        });
+        let waiting = match (behind, status.members.iter().find(|member| !member.up)) {
+            (Some(volume), _) => format!("the replicas of volume {}", volume.name),
+            (None, Some(down)) => crate::status::name(&status.view, down.id),
+            (None, None) if !status.view.security.secure => "the cluster to record its mode".into(),
+            (None, None) => return Ok(()),
+        };
+        if Instant::now() >= until {
+            return Err(Failure::new(format!("timed out after {} waiting for {waiting}", daemon.name)).next(CONTINUE));
+        }
+        if until - Instant::now() < SETTLE_TIMEOUT - CALL_TIMEOUT / 4 {
+            progress.get_or_insert_with(|| render::Progress::new("waiting for")).at(waiting);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Names the admin identity in the cluster file, so that commands never try plaintext again. Returns its directory.
+fn record_identity(cluster: &Cluster) -> Outcome<String> {
+    let dir = cluster.control.tls().lock_dir()?.0.path().to_owned();
+    let dir = std::path::absolute(&dir).unwrap_or(dir).display().to_string();
+    if cluster.config.tls.is_none() {
+        let path = &cluster.path;
+        let text = std::fs::read_to_string(path).map_err(|error| Failure::path(path, "cannot read", error))?;
+        let mut file: toml_edit::DocumentMut =
+            text.parse().map_err(|error| Failure::path(path, "is invalid", error))?;
+        file["tls"] = toml_edit::value(&dir);
+        write_whole(path, &file.to_string())?;
+    }
+    Ok(dir)
+}

@@ -1,0 +1,68 @@
+//! A member's gRPC server: its services, behind the authorisation layer and the relay.
+
+use std::io;
+use std::net::TcpListener;
+
+use proto::cluster::Principal;
+use proto::pb::access_server::AccessServer;
+use proto::pb::admin_server::AdminServer;
+use proto::pb::control_server::ControlServer;
+use proto::pb::credentials_server::CredentialsServer;
+use proto::pb::healing_server::HealingServer;
+use proto::pb::membership_server::MembershipServer;
+use proto::pb::raft_server::RaftServer;
+use proto::tls::Enrol;
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+use tonic::service::InterceptorLayer;
+use tonic::transport::Server;
+
+use super::config::NodeConfig;
+use super::relay::{Relay, Way};
+use super::service::Services;
+use crate::raft::transport::MAX_BATCH_BYTES;
+
+/// Longest request to the `Credentials` service, which callers without a certificate can reach.
+const MAX_CREDENTIALS_BYTES: usize = 64 << 10;
+
+/// Serves on `listener` until `closed` completes.
+pub(super) fn serve(
+    config: &NodeConfig,
+    listener: TcpListener,
+    services: Services,
+    closed: oneshot::Receiver<()>,
+) -> io::Result<JoinHandle<Result<(), tonic::transport::Error>>> {
+    listener.set_nonblocking(true)?;
+    let tls = services.tls().clone();
+    let incoming = tls.incoming(tokio::net::TcpListener::from_std(listener)?);
+    let way = {
+        let services = services.clone();
+        Way::new(move || services.other_leader()).with_tls(tls.clone())
+    };
+    let check = {
+        let services = services.clone();
+        InterceptorLayer::new(move |request| services.check_cluster(request))
+    };
+    let server = Server::builder()
+        .layer(check)
+        .layer(tls.guard())
+        .add_service(RaftServer::new(services.clone()).max_decoding_message_size(MAX_BATCH_BYTES))
+        .add_service(Enrol::server(tls, Principal::member(config.role, config.id)))
+        // A gateway reports on all of its volumes in one message.
+        .add_service(Relay::new(
+            ControlServer::new(services.clone()).max_decoding_message_size(MAX_BATCH_BYTES),
+            way.clone(),
+        ))
+        .add_service(Relay::new(AccessServer::new(services.clone()), way.clone()))
+        .add_service(Relay::new(HealingServer::new(services.clone()), way.clone()))
+        .add_service(Relay::new(MembershipServer::new(services.clone()), way.clone()))
+        .add_service(Relay::new(
+            CredentialsServer::new(services.clone()).max_decoding_message_size(MAX_CREDENTIALS_BYTES),
+            way.clone(),
+        ))
+        .add_service(Relay::new(AdminServer::new(services), way))
+        .serve_with_incoming_shutdown(incoming, async {
+            let _ = closed.await;
+        });
+    Ok(tokio::spawn(server))
+}

@@ -1,0 +1,107 @@
+//! The join call: checks a token, adds the host's identities through raft, and signs their certificates.
+
+use proto::tls::{Pending, sha256};
+
+use super::*;
+use crate::metadata::state::security::unknown_token;
+
+/// How long this node's view may lag behind a token's creation or a join.
+const CATCH_UP: Duration = Duration::from_secs(2);
+/// Most witnesses that a host may offer.
+const MAX_WITNESSES: usize = 2;
+
+impl Services {
+    pub(super) async fn admit_host(&self, mut message: pb::JoinRequest) -> Result<pb::JoinReply, Status> {
+        let authority = self.authority().await?;
+        let hash = sha256(&message.secret);
+        let token = self.find_token(&TokenRecord::id_of(&hash)).await?;
+        self.check_clock("this host", message.unix_ms)?;
+        let (needed, software) = (self.local_view()?.feature_level, convert::sender_software(message.software.take()));
+        if software.level < needed {
+            return Err(invalid(
+                "version",
+                format!("the cluster needs feature level {needed}; upgrade from {software}"),
+            ));
+        }
+        // A host asks for everything that it could use, and gets what the token grants.
+        message.admin.take_if(|_| !token.admin);
+        message.witnesses.truncate(if token.vote { MAX_WITNESSES } else { 0 });
+
+        let nodes = message.node.iter().map(|node| (Role::Node, node));
+        let members: Vec<_> = nodes.chain(message.witnesses.iter().map(|witness| (Role::Witness, witness))).collect();
+        let admin_key = fingerprint(&[&[], &[], &[], message.admin.as_slice()])?;
+        let key = match members.is_empty() && message.gateway.is_none() {
+            true => admin_key.clone(),
+            false => fingerprint(&[message.node.as_slice(), &message.witnesses, message.gateway.as_slice()])?,
+        };
+        let new_member = |(role, joiner): &(Role, &pb::Joiner)| NewMember {
+            name: joiner.name.clone(),
+            role: *role,
+            control_addr: joiner.control_addr.clone(),
+            data_addr: joiner.data_addr.clone(),
+        };
+        let host = filled(message.host.clone());
+        let command = SecurityCommand::Join {
+            hash: hex::encode(hash),
+            unix_ms: unix_ms(),
+            applicant: Applicant { key: key.clone(), host, members: members.iter().map(new_member).collect() },
+            gateway: message.gateway.as_ref().map(|gateway| gateway.name.clone()),
+            admin: message.admin.as_ref().map(|admin| (admin.name.clone(), admin_key)),
+        };
+        let since = self.forward_security(command).await?;
+        let view = self.view_with(|view| view.revision >= since).await?;
+        if view.revision < since {
+            return Err(unavailable(format!("{} has not applied the join yet", self.config.name)));
+        }
+
+        let added = view.joined(&key);
+        let members = members.iter().filter_map(|(_, joiner)| {
+            Some((Principal::from(*added.iter().find(|member| member.name == joiner.name)?), *joiner))
+        });
+        let gateway = message.gateway.iter().map(|joiner| (Principal::Gateway(joiner.name.clone()), joiner));
+        let admin = message.admin.iter().map(|joiner| (Principal::Admin(joiner.name.clone()), joiner));
+        let mut certificates = Vec::new();
+        for (principal, joiner) in members.chain(gateway).chain(admin) {
+            tracing::info!(token = %token.id, %principal, "joined");
+            certificates.push(authority.issue(&principal, since, &joiner.public_key, unix_ms()).map_err(unavailable)?);
+        }
+        Ok(pb::JoinReply { ca: authority.certificate().to_vec(), certificates, view: Some((*view).clone().into()) })
+    }
+
+    /// Looks the token up locally, so that a caller without one cannot add to the raft log.
+    async fn find_token(&self, id: &str) -> Result<TokenInfo, Status> {
+        let find = |view: &ClusterView| view.security.tokens.iter().find(|token| token.id == id).cloned();
+        let view = self.view_with(|view| find(view).is_some()).await?;
+        let is_starting = self.tls().dir().is_some_and(|dir| !Pending::list(dir.path()).is_empty());
+        match find(&view) {
+            Some(token) => Ok(token),
+            None if view.stale || is_starting => Err(unavailable(format!("{} knows no leader", self.config.name))),
+            None => Err(refusal_to_status(unknown_token())),
+        }
+    }
+
+    /// The local view, after waiting briefly for it to meet `condition`.
+    async fn view_with(&self, condition: impl Fn(&ClusterView) -> bool) -> Result<Arc<ClusterView>, Status> {
+        let mut shown = self.handle()?.shown();
+        drop(tokio::time::timeout(CATCH_UP, shown.wait_for(|shown| condition(&shown.view))).await);
+        self.local_view()
+    }
+}
+
+/// Validates the joiners, and hashes their roles, names and keys. A repeated join has the same hash.
+fn fingerprint(by_role: &[&[pb::Joiner]]) -> Result<String, Status> {
+    let mut text = String::new();
+    for (group, joiners) in by_role.iter().enumerate() {
+        for joiner in *joiners {
+            convert::check_name("name", &joiner.name).map_err(bad)?;
+            if !Authority::accepts_key(&joiner.public_key) {
+                return Err(invalid("key", format!("the public key of {} is invalid", joiner.name)));
+            }
+            if [&joiner.control_addr, &joiner.data_addr].iter().any(|addr| addr.len() > convert::MAX_TEXT) {
+                return Err(invalid("address", format!("at most {} bytes are allowed", convert::MAX_TEXT)));
+            }
+            text += &format!("{group} {} {}\n", joiner.name, hex::encode(&joiner.public_key));
+        }
+    }
+    Ok(hex::encode(sha256(text.as_bytes())))
+}
