@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use proto::cluster::{MAX_WARNINGS, MirrorReport, ReplicaCondition, ReplicaReport, SessionReport};
+use proto::cluster::{MAX_WARNINGS, MirrorReport, ReplicaCondition, ReplicaReport, SLOW_REQUEST_MS, SessionReport};
 use proto::frame::Code;
 use proto::id::{Epoch, VolumeId};
 
@@ -64,17 +64,20 @@ impl Reporter {
             waiting: mirror.waits.clone(),
             in_flight: mirror.in_flight as u64,
             dirty_regions: mirror.dirty_regions as u64,
-            io: Default::default(),
+            io: mirror.io,
         });
         let blocked = if (1..=now).contains(&facts.lease_until) {
             Some("its owner's lease renewals are answered too late; next: check the latency to the leader with `ping`")
+        } else if facts.mirrors.first().is_some_and(|mirror| now.saturating_sub(mirror.at) > SLOW_REQUEST_MS) {
+            Some("the gateway's thread for it is not running")
         } else {
             None
         };
+        let failure = facts.mirrors.iter().find_map(|mirror| mirror.failure).map(str::to_owned);
         SessionReport {
             mirrors: mirrors.collect(),
             blocked: blocked.map(str::to_owned),
-            warnings: facts.warnings.iter().cloned().take(MAX_WARNINGS).collect(),
+            warnings: failure.into_iter().chain(facts.warnings.iter().cloned()).take(MAX_WARNINGS).collect(),
             sent_unix_ms: 0,
         }
     }

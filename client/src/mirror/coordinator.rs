@@ -1,5 +1,6 @@
 //! [`Mirror`]: owns the parts, routes inputs to them, and runs them in order until none can make progress.
 
+use proto::cluster::MirrorIo;
 use proto::frame::{AttachInfo, Reply, Request, WhatNext};
 use proto::id::{AttachId, Epoch, RegionIndex};
 use proto::mutant::{self, Mutant};
@@ -136,6 +137,12 @@ impl Mirror {
             copied_bytes: equaliser.copy_log().copied_bytes(),
             compared_bytes: equaliser.compared_bytes(),
             restamped_blocks: equaliser.copy_log().recomputed_blocks(),
+            io: MirrorIo {
+                slowest: replicas.in_flight().iter().next().map(|sent| replicas[sent.slot].def().replica),
+                ..MirrorIo::default()
+            },
+            failure: None,
+            at: 0,
         }
     }
 

@@ -1,6 +1,7 @@
 //! The mirror's public types: its configuration, inputs, outputs and status.
 
 use bytes::Bytes;
+use proto::cluster::MirrorIo;
 use proto::frame::{Reply, Request, SetView};
 use proto::id::{AttachId, BlockIndex, Epoch, MirrorId, NodeId, RegionIndex, ReplicaId, SetVersion};
 
@@ -275,4 +276,10 @@ pub struct MirrorStatus {
     pub compared_bytes: u64,
     /// Blocks that failed their checksum on every replica and were given a new one.
     pub restamped_blocks: u64,
+    /// Whether requests complete. The volume's session fills in the ages, `failure` and `at`.
+    pub io: MirrorIo,
+    /// Why a request failed recently, if one did.
+    pub failure: Option<&'static str>,
+    /// When the status was taken, on the session's clock.
+    pub at: u64,
 }

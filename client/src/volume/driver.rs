@@ -191,10 +191,16 @@ impl Volume {
     fn publish_status(&self) {
         let now = now_ms();
         let mut inner = self.inner.borrow_mut();
-        if now >= inner.status_at {
+        let is_due = now >= inner.status_at;
+        if is_due {
             inner.status_at = now + STATUS_INTERVAL_MS;
             proto::buffer::release_idle();
-            *self.config.status.lock().unwrap_or_else(PoisonError::into_inner) = inner.session.status();
+        }
+        let mut status = self.config.status.lock().unwrap_or_else(PoisonError::into_inner);
+        // Commands wait for the report that a volume serves, so that change is published at once.
+        let mut mirrors = status.iter().zip(inner.session.mirrors());
+        if is_due || mirrors.any(|(known, mirror)| known.waits.is_some() && mirror.at_rest()) {
+            *status = inner.session.status();
         }
     }
 

@@ -3,9 +3,11 @@
 //! - `stripe`: maps volume offsets to mirrors;
 //! - `session`: the state machine that splits requests over the mirrors, merges their results, and completes a request
 //!   only under a live lease (R3);
+//! - `progress`: whether a mirror's requests complete, for `status`;
 //! - `driver`: runs the session on a thread, with its links, requesters and clock.
 
 mod driver;
+mod progress;
 mod session;
 mod stripe;
 

@@ -10,6 +10,7 @@ use proto::id::{AttachId, BlockIndex, NodeId, RegionIndex, ReplicaId, SetVersion
 use proto::limits::{BLOCK_SIZE, MAX_DISCARD_BLOCKS, MAX_QUERY_BLOCKS, MAX_REQUEST_BLOCKS};
 use proto::mutant::{self, Mutant};
 
+use super::progress::Progress;
 use super::stripe::{Piece, Stripe};
 use crate::allocation::Allocation;
 use crate::block::{BlockOutcome, BlockRequest};
@@ -149,6 +150,8 @@ struct Part {
     /// The requested bytes within the whole blocks that a read returns.
     skip: usize,
     take: usize,
+    /// When it was submitted; `None` for a comparison, which no initiator waits for.
+    since: Option<u64>,
 }
 
 /// A mirror, its operation, and the bytes to skip and to take of a read's data.
@@ -168,6 +171,9 @@ pub struct VolumeSession {
     held: VecDeque<(u64, Ended)>,
     closed: Vec<Option<bool>>,
     stopped: bool,
+    progress: Vec<Progress>,
+    /// The time of the last step.
+    now: u64,
     scratch: Vec<Output>,
 }
 
@@ -180,6 +186,8 @@ impl VolumeSession {
         Self {
             stripe,
             closed: vec![None; mirrors.len()],
+            progress: vec![Progress::default(); mirrors.len()],
+            now,
             mirrors: mirrors.into_iter().map(|config| Mirror::new(now, config)).collect(),
             slots,
             nodes,
@@ -198,6 +206,7 @@ impl VolumeSession {
         if self.stopped {
             return;
         }
+        self.now = now;
         match input {
             SessionInput::Submit { id, request } => self.submit(now, id, request, out),
             SessionInput::Allocation { id, bytes } => self.query(now, id, bytes, out),
@@ -251,7 +260,13 @@ impl VolumeSession {
 
     /// The status of each mirror, in stripe order.
     pub fn status(&self) -> Vec<MirrorStatus> {
-        self.mirrors.iter().map(Mirror::status).collect()
+        let status = |(index, (mirror, progress)): (usize, (&Mirror, &Progress))| {
+            let oldest = self.parts.values().filter(|part| part.mirror == index).find_map(|part| part.since);
+            let mut status = mirror.status();
+            progress.add_to(&mut status, self.now, oldest);
+            status
+        };
+        self.mirrors.iter().zip(&self.progress).enumerate().map(status).collect()
     }
 
     /// Whether the volume is idle, so that the tick interval may be [`REST_TICK_MS`](crate::mirror::REST_TICK_MS).
@@ -289,7 +304,10 @@ impl VolumeSession {
                 }
                 // Late replies carry the old attach number, so the mirror ignores them.
                 Output::GiveUp { .. } => {}
-                Output::Complete { id, outcome } => self.part_ended(id, outcome),
+                Output::Complete { id, outcome } => {
+                    self.progress[mirror].on_ended(now, &outcome);
+                    self.part_ended(id, outcome);
+                }
                 Output::ProposeSet { version, members, awaited } => {
                     out.push(SessionOutput::ProposeSet { mirror, version, members, awaited });
                 }
@@ -415,7 +433,8 @@ impl VolumeSession {
     ) {
         let id = self.next_op;
         self.next_op += 1;
-        self.parts.insert(id, Part { request, index, mirror, skip, take });
+        let since = (!matches!(op, MirrorOp::Compare { .. })).then_some(now);
+        self.parts.insert(id, Part { request, index, mirror, skip, take, since });
         self.requests.get_mut(&request).expect("the caller inserted it").ops.push((mirror, id));
         self.mirror(now, mirror, Input::Submit { id, op }, out);
     }

@@ -117,3 +117,24 @@ fn reply_for_an_unknown_mirror_is_ignored() {
     }
     assert!(out.is_empty());
 }
+
+#[test]
+fn the_status_shows_how_long_requests_wait_and_that_they_failed() {
+    let (_, mut session) = served();
+    let write = |id| SessionInput::Submit {
+        id,
+        request: BlockRequest::Write { offset: (id - 1) * 4096, data: vec![7; 4096].into(), fua: false },
+    };
+    assert_eq!((session.status()[0].io.oldest_ms, session.status()[0].failure), (0, None));
+    // No replica answers this write.
+    session.step(1_000, u64::MAX, write(2), &mut Vec::new());
+    session.step(6_000, u64::MAX, SessionInput::Tick, &mut Vec::new());
+    let io = session.status()[0].io;
+    assert!(io.oldest_ms == 5_000 && io.is_stalled() && io.slowest.is_some(), "{io:?}");
+
+    let (mut rig, mut session) = served();
+    give_refusing(&mut session, &mut rig, write(1), Some(Code::NoSpace));
+    assert!(session.status()[0].failure.is_some_and(|failure| failure.contains("out of space")));
+    session.step(20_000, u64::MAX, SessionInput::Tick, &mut Vec::new());
+    assert_eq!(session.status()[0].failure, None);
+}
