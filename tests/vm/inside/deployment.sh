@@ -42,7 +42,7 @@ write_through_mount() {
 volume_is_back() {
     await mountpoint -q $MOUNT
     await healthy
-    journalctl -b -1 -o cat | grep -E "^(Unmounted|Stopping|Stopped) .*(tank|md99)" | tee shutdown.log
+    journalctl -b -1 -o cat | grep -E "^(Unmounted|Stopping|Stopped) (mnt-tank|md99-(volume|gateway|witness))" | tee shutdown.log
     prints '^Unmounted' grep -m 1 -E "^Unmounted|md99-(gateway|witness)" shutdown.log ||
         fail "the gateway or a witness stopped before the volume was unmounted"
     time check_file $MOUNT/large "$1"
