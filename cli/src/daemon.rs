@@ -1,6 +1,8 @@
 //! Flags and signal handling shared by the daemons. The first SIGTERM or Ctrl-C shuts down cleanly, and the second
-//! exits immediately.
+//! exits immediately. SIGHUP is ignored.
 
+use std::backtrace::{Backtrace, BacktraceStatus};
+use std::path::Path;
 use std::process::exit;
 
 use clap::Args;
@@ -9,6 +11,7 @@ use sd_notify::NotifyState;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::failure::{Failure, Outcome};
+use crate::log;
 
 /// `cluster node` and `cluster gateway`.
 #[derive(Debug, Args)]
@@ -72,6 +75,7 @@ impl StopSignals {
     ///
     /// The node and the gateway first poll this future once they listen, before they wait for `init` or for a quorum.
     pub async fn ready_until_stopped(self) {
+        log::flush();
         notify(NotifyState::Ready);
         self.stop().await;
         notify(NotifyState::Stopping);
@@ -89,9 +93,31 @@ impl StopSignals {
         tokio::spawn(async move {
             let second = self.next().await;
             tracing::warn!(signal = second, "exiting without a clean shutdown");
+            log::finish();
             exit(1);
         });
     }
+}
+
+/// Keeps a daemon running at SIGHUP, which log rotation and a closed terminal send. Call it inside the runtime.
+pub(crate) fn ignore_hangups() -> Outcome {
+    let hangups = signal(SignalKind::hangup());
+    let mut hangups = hangups.map_err(|error| Failure::new(format!("cannot catch SIGHUP: {error}")))?;
+    tokio::spawn(async move {
+        while hangups.recv().await.is_some() {
+            tracing::info!("ignoring SIGHUP; restart the daemon to apply a changed configuration");
+        }
+    });
+    Ok(())
+}
+
+/// Reads the configuration file of a `kind` of daemon.
+pub(crate) fn read_config<T: serde::de::DeserializeOwned>(path: &Path, kind: &str) -> Outcome<T> {
+    let text = std::fs::read_to_string(path).map_err(|error| Failure::path(path, "cannot read", error))?;
+    toml::from_str(&text).map_err(|error| {
+        Failure::path(path, &format!("is not a {kind}'s configuration"), error.to_string().trim_end())
+            .next(format!("`cluster check-config {}` explains every problem", path.display()))
+    })
 }
 
 /// Does nothing unless a service manager has set `NOTIFY_SOCKET`.
@@ -126,9 +152,11 @@ pub fn open_many_files() {
 
 /// Makes a panic in any thread abort the process. A half-dead daemon would hold leases and locks without serving.
 pub fn end_on_panic() {
-    let previous_hook = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |panic| {
-        previous_hook(panic);
+    // The default hook would wait for a stalled reader of standard error.
+    std::panic::set_hook(Box::new(|panic| {
+        let (thread, trace) = (std::thread::current(), Backtrace::capture());
+        let trace = if trace.status() == BacktraceStatus::Captured { format!("\n{trace}") } else { String::new() };
+        log::last_words(&format!("thread '{}' {panic}{trace}", thread.name().unwrap_or("unnamed")));
         std::process::abort();
     }));
 }

@@ -12,6 +12,7 @@ pub mod gateway;
 mod host;
 pub mod html;
 pub mod load;
+mod log;
 mod output;
 pub mod render;
 pub mod size;
@@ -24,12 +25,10 @@ pub mod volume;
 #[doc(hidden)]
 pub use commands::{demo, init as cluster, node};
 
-use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
-use tracing_subscriber::EnvFilter;
 
 use failure::{Failure, Outcome};
 
@@ -43,6 +42,9 @@ struct Cli {
     /// Log filter for standard error, such as info or client=debug [default: info for daemons, warn for commands]
     #[arg(long, global = true, env = "MD99_LOG", value_name = "FILTER")]
     log: Option<String>,
+    /// Format of the log
+    #[arg(long, global = true, env = "MD99_LOG_FORMAT", value_enum, default_value = "text", value_name = "FORMAT")]
+    log_format: log::Format,
     #[command(subcommand)]
     command: Command,
 }
@@ -128,10 +130,11 @@ pub fn main() -> ExitCode {
         }
     };
     let daemon = matches!(cli.command, Command::Node(_) | Command::Gateway(_));
-    let outcome = log_to_stderr(cli.log.as_deref(), daemon).and_then(|()| {
+    let outcome = log::init(cli.log.as_deref(), cli.log_format, daemon).and_then(|()| {
         if matches!(cli.command, Command::Gateway(_)) {
             daemon::become_io_flusher();
         }
+        log::start_writer()?;
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         if daemon {
             // Block I/O has its own threads. A second worker for raft and gRPC would only add wake-ups.
@@ -140,26 +143,18 @@ pub fn main() -> ExitCode {
         }
         let runtime = runtime.enable_all().build();
         let runtime = runtime.map_err(|error| Failure::new(format!("cannot start threads: {error}")))?;
-        let outcome = runtime.block_on(run(cli));
+        let outcome = runtime.block_on(async {
+            if daemon {
+                daemon::ignore_hangups()?;
+            }
+            run(cli).await
+        });
         // Everything that needs a clean shutdown is closed, so do not wait for the remaining tasks.
         runtime.shutdown_background();
         outcome
     });
+    log::finish();
     output::finish(outcome)
-}
-
-fn log_to_stderr(filter: Option<&str>, daemon: bool) -> Outcome {
-    let filter = filter.unwrap_or(if daemon { "info" } else { "warn" });
-    let filter = EnvFilter::try_new(filter)
-        .map_err(|error| Failure::usage(format!("--log {filter}: {error}")).next("try --log info"))?;
-    tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(std::io::stderr)
-        // Reporting a failed log write, as on a full disk, would panic.
-        .log_internal_errors(false)
-        .with_ansi(std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none())
-        .init();
-    Ok(())
 }
 
 async fn run(cli: Cli) -> Outcome {
@@ -213,7 +208,7 @@ mod tests {
     fn usage_errors_exit_with_status_2() {
         for wrong in [
             &["cluster", "create-volume", "tank", "--size", "0GiB"][..],
-            &["cluster", "create-volume", "tank", "--size", "1.5GiB"],
+            &["cluster", "create-volume", "tank", "--size", "1,5GiB"],
             &["cluster", "create-volume", "tank", "--size", "6KiB"],
             &["cluster", "create-volume", "tank", "--size", "1GiB", "--replicas", "0"],
             &["cluster", "create-volume", "tank", "--size", "1GiB", "--chunk-size", "12KiB"],

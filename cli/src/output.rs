@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use std::sync::OnceLock;
 
 use crate::failure::{Failure, Outcome};
-use crate::render;
+use crate::log;
 
 /// The first error of a write.
 static FAILED: OnceLock<io::Error> = OnceLock::new();
@@ -57,6 +57,6 @@ pub(crate) fn finish(outcome: Outcome) -> ExitCode {
         (Ok(()), Some(error)) => Failure::new(format!("cannot write to standard output: {error}"))
             .next("send the output elsewhere; any change that the command makes is in place"),
     };
-    render::aside(format!("error: {failure}"));
+    log::last_words(&failure.to_string());
     ExitCode::from(failure.status())
 }

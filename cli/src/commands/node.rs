@@ -8,7 +8,7 @@ use proto::cluster::Role;
 use serde_json::{Value, json};
 
 use crate::config::Cluster;
-use crate::daemon::{DaemonArgs, StopSignals, end_on_panic, open_many_files};
+use crate::daemon::{DaemonArgs, StopSignals, end_on_panic, open_many_files, read_config};
 use crate::failure::{Failure, Outcome};
 pub use crate::render::warn_stale;
 use crate::{render, size, status};
@@ -40,10 +40,11 @@ pub async fn daemon(config: Option<&Path>, args: DaemonArgs) -> Outcome {
     args.apply();
     let path =
         config.ok_or_else(|| Failure::usage("a node needs its configuration").next("give --config node.toml"))?;
-    let text = std::fs::read_to_string(path).map_err(|error| Failure::path(path, "cannot read", error))?;
-    let mut config: NodeConfig =
-        toml::from_str(&text).map_err(|error| Failure::path(path, "is not a node's configuration", error))?;
+    let mut config: NodeConfig = read_config(path, "node")?;
     config.insecure |= args.insecure;
+    for problem in config.problems().iter().filter(|problem| !problem.fatal) {
+        tracing::warn!(name = %problem.key, "{}", problem.message);
+    }
     let name = config.name.clone();
     let stop = StopSignals::catch()?;
     end_on_panic();
