@@ -10,4 +10,4 @@ mod task;
 
 pub use core::{Due, Liveness, SILENT_MS};
 pub(crate) use shared::congestion_delay;
-pub use task::{LinkConfig, LinkEvents, LinkQueue, run};
+pub use task::{LinkConfig, LinkEvents, LinkQueue, run, run_as};

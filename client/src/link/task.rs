@@ -7,12 +7,11 @@ use std::io;
 use std::pin::pin;
 use std::time::Duration;
 
-use proto::frame::{Capabilities, Encoded, FrameError, FrameReader, Header, Kind, Outgoing, PeerRole, Reply, Request};
+use proto::frame::{Capabilities, Encoded, FrameReader, Header, Kind, Outgoing, PeerRole, Reply, Request};
 use proto::id::{AttachId, ClusterId, NodeId, VolumeId};
 use proto::runtime::dial;
-use proto::runtime::wire::{ReceiveError, Wire};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use proto::runtime::wire::{self, Connected, ReceiveError, Wire};
+use proto::tls::{Denied, Expect, Tls};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -104,29 +103,33 @@ pub trait LinkEvents {
 enum LinkError {
     #[error(transparent)]
     Io(#[from] io::Error),
-    #[error("invalid frame from the node: {0}")]
-    Frame(#[from] FrameError),
+    #[error(transparent)]
+    Dismissed(Denied),
     #[error(transparent)]
     Receive(#[from] ReceiveError),
     #[error("the node did not respond for {0} ms")]
     Silent(u64),
-    #[error("the node refused the handshake: {0:?}")]
-    Refused(proto::frame::Code),
-    #[error("the node closed the connection")]
-    Closed,
     #[error("the node's address has changed")]
     Moved,
 }
 
-/// Keeps the link up until the task is dropped.
+/// Keeps a plaintext link up until the task is dropped.
 pub async fn run(config: LinkConfig, queue: &LinkQueue, events: &dyn LinkEvents) {
+    run_as(&Tls::default(), config, queue, events).await;
+}
+
+/// Keeps the link up under the identity `tls` until the task is dropped.
+pub async fn run_as(tls: &Tls, config: LinkConfig, queue: &LinkQueue, events: &dyn LinkEvents) {
+    let (cluster, volume, expected) = (config.cluster, config.volume, Expect::Node(config.node));
+    let hello = Request::Hello { role: PeerRole::Gateway, cluster, volume, name: config.name };
     let mut pause = RETRY.0;
     let mut last_error = String::new();
     loop {
         queue.moved.set(false);
         let addr = queue.addr.borrow().clone();
-        match dial::connect(&addr, CONNECT, async |stream| handshake(&config, stream).await).await {
-            Ok((wire, capabilities)) => {
+        match dial::connect(&addr, CONNECT, async |socket| wire::handshake(socket, tls, &expected, &hello).await).await
+        {
+            Ok(Connected { wire, node, capabilities }) => {
                 tracing::debug!(node = %config.node, ?capabilities, "connected");
                 queue.capabilities.set(capabilities);
                 pause = RETRY.0;
@@ -135,7 +138,11 @@ pub async fn run(config: LinkConfig, queue: &LinkQueue, events: &dyn LinkEvents)
                 queue.requests.set(0);
                 queue.up.set(true);
                 events.up(config.node);
-                let Err(error) = serve(config.node, wire, queue, events).await;
+                let error = tokio::select! {
+                    biased;
+                    denied = tls.dismissed(&node) => LinkError::Dismissed(denied),
+                    Err(error) = serve(config.node, wire, queue, events) => error,
+                };
                 queue.up.set(false);
                 queue.frames.borrow_mut().clear();
                 tracing::warn!(node = %config.node, volume = %config.volume, %error, "link lost");
@@ -151,25 +158,6 @@ pub async fn run(config: LinkConfig, queue: &LinkQueue, events: &dyn LinkEvents)
         events.down(config.node);
         tokio::time::sleep(pause).await;
         pause = (pause * 2).min(RETRY.1);
-    }
-}
-
-async fn handshake(config: &LinkConfig, mut stream: TcpStream) -> Result<(Wire, Capabilities), LinkError> {
-    let LinkConfig { cluster, volume, name, .. } = config.clone();
-    let hello = Request::Hello { role: PeerRole::Gateway, cluster, volume, name };
-    stream.write_all(&hello.encode(0, AttachId::default(), 0).head).await?;
-    let mut reader = FrameReader::default();
-    loop {
-        if stream.read_buf(&mut reader.space()).await? == 0 {
-            return Err(LinkError::Closed);
-        }
-        if let Some((header, reply)) = reader.reply()? {
-            return match reply {
-                Reply::Done(Kind::Hello) => Ok((Wire::plain(stream, reader)?, Capabilities::negotiate(&header))),
-                Reply::Failed { code, .. } => Err(LinkError::Refused(code)),
-                _ => Err(FrameError::Kind(header.kind as u8).into()),
-            };
-        }
     }
 }
 

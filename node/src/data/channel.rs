@@ -11,6 +11,7 @@ use proto::flow::{Heartbeat, KEEPALIVE_TAG};
 use proto::frame::{Encoded, FrameReader, Header, Kind, Outgoing, PeerRole, Reply, Request};
 use proto::id::{AttachId, VolumeId};
 use proto::runtime::wire::{ReceiveError, Receiver, Sender};
+use proto::tls::{Denied, Peer};
 use tokio::sync::Notify;
 
 use super::now_ms;
@@ -142,11 +143,18 @@ enum End {
     Receive(#[from] ReceiveError),
     #[error("closed by this node")]
     Closing,
+    #[error(transparent)]
+    Dismissed(Denied),
 }
 
-/// Serves a connection until it ends.
-pub(super) async fn serve(shard: Shard, conn: Rc<Conn>, incoming: Receiver) {
-    let Err(end) = run(&shard, &conn, incoming).await;
+/// Serves a connection until it ends, or until `identity` is no longer admitted.
+pub(super) async fn serve(shard: Shard, conn: Rc<Conn>, incoming: Receiver, identity: Peer) {
+    let trust = shard.trust();
+    let end = tokio::select! {
+        biased;
+        denied = trust.tls.dismissed(&identity) => End::Dismissed(denied),
+        Err(end) = run(&shard, &conn, incoming) => end,
+    };
     let (volume, peer) = (conn.volume, &conn.name);
     match end {
         End::Receive(ReceiveError::Frame(error)) => {
@@ -155,6 +163,7 @@ pub(super) async fn serve(shard: Shard, conn: Rc<Conn>, incoming: Receiver) {
         End::Receive(ReceiveError::Tls(error)) => {
             tracing::warn!(%volume, peer, %error, "invalid TLS record; closing the connection");
         }
+        End::Dismissed(reason) => tracing::info!(%volume, peer, %reason, "connection closed"),
         other => tracing::debug!(%volume, peer, end = %other, "connection ended"),
     }
     shard.lost(&conn);
@@ -206,6 +215,7 @@ async fn run(shard: &Shard, conn: &Rc<Conn>, mut incoming: Receiver) -> Result<I
 mod tests {
     use proto::id::BlockIndex;
     use proto::runtime::wire::Wire;
+    use proto::tls::Stream;
     use tokio::io::AsyncReadExt;
     use tokio::net::{TcpListener, TcpStream};
 
@@ -216,7 +226,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (near, far) = tokio::join!(TcpStream::connect(listener.local_addr().unwrap()), listener.accept());
         let (_incoming, outgoing) =
-            Wire::plain(near.unwrap(), FrameReader::default()).unwrap().split(now_ms()).unwrap();
+            Wire::new(Stream::Plain(near.unwrap()), FrameReader::default()).unwrap().split(now_ms()).unwrap();
         let conn = Conn::new(ConnId(1), PeerRole::Gateway, VolumeId::default(), "a gateway".into(), outgoing);
         let read = Request::Read { block: BlockIndex(0), count: 256 };
         for tag in 0..32 {
@@ -251,7 +261,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (near, _far) = tokio::join!(TcpStream::connect(listener.local_addr().unwrap()), listener.accept());
         let (_incoming, outgoing) =
-            Wire::plain(near.unwrap(), FrameReader::default()).unwrap().split(now_ms()).unwrap();
+            Wire::new(Stream::Plain(near.unwrap()), FrameReader::default()).unwrap().split(now_ms()).unwrap();
         let conn = Conn::new(ConnId(1), PeerRole::Gateway, VolumeId::default(), "a gateway".into(), outgoing);
         let data = bytes::Bytes::from(vec![0; 1 << 20]);
         let answer = Reply::Read { block: BlockIndex(0), sums: proto::frame::block_sums(&data), data };

@@ -12,7 +12,7 @@
 //! - [`host`]: applies the control plane's placement to the data plane;
 //! - [`shard`]: one data thread: its replicas, their connections, their disks;
 //! - [`channel`]: one connection: frames in, replies out;
-//! - [`server`]: accepts connections and reads their handshake;
+//! - [`server`]: accepts connections and reads their handshake; `trust`: who may connect;
 //! - [`peer`]: copies to other nodes; [`copy_window`]: their timeouts.
 //!
 //! A volume's replicas and connections live on one thread. They need no locks, and a request that the page cache can
@@ -26,11 +26,13 @@ pub mod plane;
 pub mod pool;
 pub mod server;
 pub mod shard;
+mod trust;
 
 pub use plane::{
     DataConfig, DataPlane, PoolPlace, PoolSpec, PoolStat, ReplicaProblem, ReplicaSpec, ReplicaState, ReplicaStatus,
     StartError,
 };
+pub use trust::Trust;
 
 use proto::id::VolumeId;
 

@@ -7,13 +7,12 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use proto::frame::{Capabilities, Code, CopyTarget, FrameError, FrameReader, Kind, Outgoing, PeerRole, Reply, Request};
+use proto::frame::{CopyTarget, FrameError, FrameReader, Kind, Outgoing, PeerRole, Reply, Request};
 use proto::id::{AttachId, ClusterId, VolumeId};
 use proto::limits::MAX_MIRRORS;
 use proto::runtime::dial;
-use proto::runtime::wire::{ReceiveError, Wire};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use proto::runtime::wire::{self, Connected, HandshakeError, ReceiveError, Wire};
+use proto::tls::Denied;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -106,19 +105,29 @@ enum PeerError {
     Connect,
     #[error("no reply for {} s", REPLY_TIMEOUT_MS / 1_000)]
     Silent,
-    #[error("the peer refused the connection: {0:?}")]
-    Refused(Code),
-    #[error("the peer closed the connection")]
-    Closed,
+    #[error(transparent)]
+    Handshake(#[from] HandshakeError),
+    #[error(transparent)]
+    Dismissed(Denied),
+    #[error("no storage node of this cluster is known to have that address")]
+    Stranger,
 }
 
 /// Connects, and sends until the connection is idle or fails. Then fails the remaining copies.
 async fn run(shard: Shard, cluster: ClusterId, key: (String, VolumeId), peer: Rc<Peer>) {
-    let (addr, volume) = (&key.0, key.1);
+    let (addr, volume, trust) = (&key.0, key.1, shard.trust());
     let ended = async {
-        let dialled = dial::connect(addr, CONNECT_TIMEOUT, async |stream| handshake(cluster, volume, stream).await);
-        let wire = tokio::time::timeout(DIAL_TIMEOUT, dialled).await.unwrap_or(Err(PeerError::Connect))?;
-        serve(&shard, volume, wire, &peer).await
+        let expected = trust.expected_at(addr).ok_or(PeerError::Stranger)?;
+        let hello = Request::Hello { role: PeerRole::Node, cluster, volume, name: trust.name() };
+        let handshake = async |socket| wire::handshake(socket, &trust.tls, &expected, &hello).await;
+        let dialled = tokio::time::timeout(DIAL_TIMEOUT, dial::connect(addr, CONNECT_TIMEOUT, handshake)).await;
+        let Connected { wire, node, capabilities } = dialled.map_err(|_| PeerError::Connect)??;
+        tracing::debug!(%addr, ?capabilities, "connected to a peer");
+        tokio::select! {
+            biased;
+            denied = trust.tls.dismissed(&node) => Err(PeerError::Dismissed(denied)),
+            served = serve(&shard, volume, wire, &peer) => served,
+        }
     };
     if let Err(error) = ended.await {
         tracing::warn!(%addr, %volume, %error, "copies to this peer failed");
@@ -127,26 +136,6 @@ async fn run(shard: Shard, cluster: ClusterId, key: (String, VolumeId), peer: Rc
     shard.peers(|peers| peers.forget(&key));
     let lost = peer.sent.take().into_waiters().chain(peer.queue.take().into_iter().map(|(waiter, ..)| waiter));
     shard.copies_ended(lost.map(|waiter| waiter.ended(Err(CopyError::Unreachable))).collect());
-}
-
-async fn handshake(cluster: ClusterId, volume: VolumeId, mut stream: TcpStream) -> Result<Wire, PeerError> {
-    let hello = Request::Hello { role: PeerRole::Node, cluster, volume, name: "a node".to_owned() };
-    stream.write_all(&hello.encode(0, AttachId::default(), 0).head).await?;
-    let mut reader = FrameReader::default();
-    loop {
-        if stream.read_buf(&mut reader.space()).await? == 0 {
-            return Err(PeerError::Closed);
-        }
-        match reader.reply()? {
-            Some((header, Reply::Done(Kind::Hello))) => {
-                tracing::debug!(capabilities = ?Capabilities::negotiate(&header), "connected to a peer");
-                return Ok(Wire::plain(stream, reader)?);
-            }
-            Some((_, Reply::Failed { code, .. })) => return Err(PeerError::Refused(code)),
-            Some(_) => return Err(FrameError::Malformed("unexpected reply to the handshake").into()),
-            None => {}
-        }
-    }
 }
 
 /// Returns when the connection has been idle for [`IDLE`].

@@ -19,7 +19,7 @@ pub(super) use self::rescue::Need;
 use super::pool::{self, Backend, LvmPool, LvmProblem, Pool, PoolList, Purpose, blocking};
 pub use super::pool::{PoolPlace, PoolSpec, PoolStat};
 use super::shard::{self, Command, Failed, How, ShardConfig};
-use super::{server, thread_of};
+use super::{Trust, server, thread_of};
 use crate::lvm::Placed;
 use crate::lvm::tags::Owner;
 use crate::replica::layout::{Layout, PAGE};
@@ -174,7 +174,15 @@ impl DataPlane {
     ///
     /// # Errors
     /// [`StartError`].
-    pub async fn start(mut config: DataConfig) -> Result<Self, StartError> {
+    pub async fn start(config: DataConfig) -> Result<Self, StartError> {
+        Self::start_with(config, Trust::default()).await
+    }
+
+    /// Like [`start`](Self::start), but `trust` secures and limits the connections.
+    ///
+    /// # Errors
+    /// [`StartError`].
+    pub async fn start_with(mut config: DataConfig, trust: Trust) -> Result<Self, StartError> {
         let pools = PoolList::default();
         config.pools.sort_by(|a, b| a.name.cmp(&b.name));
         for spec in config.pools {
@@ -186,10 +194,11 @@ impl DataPlane {
         let n = config.threads.unwrap_or(cores.min(MAX_THREADS)).max(1);
         let (stop, stopped) = watch::channel(false);
         let (cluster, incarnation, engine) = (config.cluster, config.incarnation, config.engine);
-        let shard_config = ShardConfig { cluster, incarnation, engine, map_pages: map_pages() / n };
+        let shard_config =
+            ShardConfig { cluster, trust: trust.clone(), incarnation, engine, map_pages: map_pages() / n };
         let (threads, mut commands): (Vec<_>, Vec<_>) = (0..n).map(|_| mpsc::channel(COMMANDS)).unzip();
         let listener = tokio::net::TcpListener::from_std(config.listener).map_err(StartError::Listener)?;
-        let accepting = tokio::spawn(server::accept(listener, cluster, threads.clone()));
+        let accepting = tokio::spawn(server::accept(listener, cluster, trust, threads.clone()));
         let (handles, changing, opened) = Default::default();
         let plane = Self { cluster, addr, pools, threads, stop, handles, accepting, changing, opened };
         for (i, commands) in commands.drain(..).enumerate() {

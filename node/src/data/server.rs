@@ -5,16 +5,17 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use proto::frame::{Capabilities, Code, FrameError, FrameReader, Kind, Reply, Request};
+use proto::frame::{Capabilities, Code, FrameError, FrameReader, Header, Kind, Reply, Request};
 use proto::id::{AttachId, ClusterId};
-use proto::runtime::wire::Wire;
+use proto::runtime::wire::{Rejection, Wire};
+use proto::tls::{Denied, Stream, TlsError};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc::error::SendTimeoutError;
 use tokio::sync::{Semaphore, mpsc};
 
 use super::shard::{Command, Hello};
-use super::thread_of;
+use super::{Trust, thread_of};
 
 /// How long a connection may take to send its handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -31,6 +32,10 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 enum HandshakeError {
     #[error(transparent)]
     Io(#[from] io::Error),
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    #[error(transparent)]
+    Denied(Denied),
     #[error("invalid frame: {0}")]
     Frame(#[from] FrameError),
     #[error("received {0:?} before the handshake")]
@@ -46,7 +51,12 @@ enum HandshakeError {
 }
 
 /// Accepts until dropped.
-pub(super) async fn accept(listener: TcpListener, cluster: ClusterId, threads: Vec<mpsc::Sender<Command>>) {
+pub(super) async fn accept(
+    listener: TcpListener,
+    cluster: ClusterId,
+    trust: Trust,
+    threads: Vec<mpsc::Sender<Command>>,
+) {
     proto::socket::select_congestion_control(&listener);
     let threads = Arc::new(threads);
     let places = Arc::new(Semaphore::new(MAX_HANDSHAKES));
@@ -60,9 +70,10 @@ pub(super) async fn accept(listener: TcpListener, cluster: ClusterId, threads: V
                 continue;
             }
         };
-        let threads = threads.clone();
+        let (trust, threads) = (trust.clone(), threads.clone());
         tokio::spawn(async move {
-            let greeted = tokio::time::timeout(HANDSHAKE_TIMEOUT, read_handshake(stream, cluster, &threads)).await;
+            let greeted =
+                tokio::time::timeout(HANDSHAKE_TIMEOUT, read_handshake(stream, cluster, &trust, &threads)).await;
             if let Err(error) = greeted.unwrap_or(Err(HandshakeError::Late)) {
                 log(peer, &error);
             }
@@ -80,11 +91,13 @@ fn log(peer: SocketAddr, error: &HandshakeError) {
 }
 
 async fn read_handshake(
-    mut stream: TcpStream,
+    socket: TcpStream,
     cluster: ClusterId,
+    trust: &Trust,
     threads: &[mpsc::Sender<Command>],
 ) -> Result<(), HandshakeError> {
-    proto::socket::tune(&stream)?;
+    proto::socket::tune(&socket)?;
+    let (mut stream, identity) = trust.tls.accept(socket).await?;
     let mut reader = FrameReader::default();
     let (header, request) = loop {
         if stream.read_buf(&mut reader.space()).await? == 0 {
@@ -105,17 +118,27 @@ async fn read_handshake(
     let Request::Hello { role, cluster: theirs, volume, name } = request else {
         return Err(HandshakeError::NotHello(header.kind));
     };
+    if let Err(denied) = trust.authorise(&identity, role, &name) {
+        refuse(stream, &header, &Rejection::from(&denied).reply()).await;
+        return Err(HandshakeError::Denied(denied));
+    }
     if theirs != cluster {
-        let refusal = Reply::Failed { kind: Kind::Hello, code: Code::UnknownReplica, block: 0 };
-        stream.write_all(&refusal.encode(header.channel, AttachId::default(), header.tag).head).await?;
+        refuse(stream, &header, &Reply::Failed { kind: Kind::Hello, code: Code::UnknownReplica, block: 0 }).await;
         return Err(HandshakeError::OtherCluster(theirs));
     }
     tracing::debug!(?name, %volume, capabilities = ?Capabilities::negotiate(&header), "connection accepted");
     let thread = &threads[thread_of(volume, threads.len())];
     let hello = Hello { role, volume, name, tag: header.tag };
-    let adopt = Command::Adopt { wire: Wire::plain(stream, reader)?, hello };
+    let adopt = Command::Adopt { wire: Wire::new(stream, reader)?, hello, identity };
     thread.send_timeout(adopt, HANDOVER_TIMEOUT).await.map_err(|error| match error {
         SendTimeoutError::Timeout(_) => HandshakeError::Hangs,
         SendTimeoutError::Closed(_) => HandshakeError::Closed,
     })
+}
+
+/// Tells the peer why it is refused, if it still listens.
+async fn refuse(mut stream: Stream, hello: &Header, reply: &Reply) {
+    if stream.write_all(&reply.encode(hello.channel, AttachId::default(), hello.tag).head).await.is_ok() {
+        let _ = stream.shutdown().await;
+    }
 }

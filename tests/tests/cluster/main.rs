@@ -13,5 +13,6 @@ mod manual;
 mod membership;
 mod pools;
 mod service;
+mod slow_link;
 mod support;
 mod upgrade;

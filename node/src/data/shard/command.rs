@@ -3,6 +3,7 @@
 use proto::frame::PeerRole;
 use proto::id::{ReplicaId, VolumeId};
 use proto::runtime::wire::Wire;
+use proto::tls::Peer;
 use tokio::sync::oneshot;
 
 use crate::data::plane::{ReplicaSpec, ReplicaStatus};
@@ -14,7 +15,7 @@ pub(in crate::data) type OpenWaiter = oneshot::Sender<Result<(), Failed>>;
 
 pub(in crate::data) enum Command {
     /// Takes over a connection that has sent its handshake.
-    Adopt { wire: Wire, hello: Hello },
+    Adopt { wire: Wire, hello: Hello, identity: Peer },
     /// Creates or opens a replica in files that are ready.
     Open { spec: ReplicaSpec, files: ReplicaFiles, how: How, done: OpenWaiter },
     /// Answers `None` if the replica is not on this thread.

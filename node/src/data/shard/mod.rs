@@ -25,6 +25,7 @@ use proto::flow::COPYING_TAG;
 use proto::frame::{Header, Kind, Reply, Request};
 use proto::id::{AttachId, ClusterId, Incarnation, ReplicaId, VolumeId};
 use proto::runtime::wire::Wire;
+use proto::tls::Peer;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 pub(super) use self::cell::ReplicaCell;
@@ -34,9 +35,9 @@ use self::connections::Connections;
 use self::disk::DiskQueue;
 use self::replicas::Replicas;
 use super::channel::{self, Conn};
-use super::now_ms;
 use super::peer::Peers;
 use super::plane::{ReplicaSpec, StartError};
+use super::{Trust, now_ms};
 use crate::replica::{CopyError, CopyToken, DiskIo, FileKind, FileLengths, Input, Output};
 use crate::store::{Engine, EngineKind, ReplicaFiles};
 
@@ -57,6 +58,7 @@ const FOREGROUND_SHARES: u32 = 8;
 #[derive(Clone, Debug)]
 pub(super) struct ShardConfig {
     pub(super) cluster: ClusterId,
+    pub(super) trust: Trust,
     pub(super) incarnation: Incarnation,
     pub(super) engine: EngineKind,
     /// Block-map pages that the thread's replicas may cache together.
@@ -140,6 +142,10 @@ pub(super) async fn run(
 impl Shard {
     fn with<T>(&self, f: impl FnOnce(&mut Thread) -> T) -> T {
         f(&mut self.0.borrow_mut())
+    }
+
+    pub(super) fn trust(&self) -> Trust {
+        self.with(|thread| thread.config.trust.clone())
     }
 
     pub(super) fn peers<T>(&self, f: impl FnOnce(&mut Peers) -> T) -> T {
@@ -413,7 +419,7 @@ impl Thread {
 
     fn command(&mut self, command: Command) {
         match command {
-            Command::Adopt { wire, hello } => self.adopt(wire, hello),
+            Command::Adopt { wire, hello, identity } => self.adopt(wire, hello, identity),
             Command::Open { spec, files, how, done } => self.open(spec, files, how, done),
             Command::Refuse { spec, reason } => self.replicas.get_or_add(spec).set_refusal_reason(reason),
             Command::Status { replica, done } => _ = done.send(self.replicas.get(replica).map(|cell| cell.status())),
@@ -423,7 +429,7 @@ impl Thread {
         self.pump();
     }
 
-    fn adopt(&mut self, wire: Wire, hello: Hello) {
+    fn adopt(&mut self, wire: Wire, hello: Hello, identity: Peer) {
         let (incoming, outgoing) = match wire.split(now_ms()) {
             Ok(halves) => halves,
             Err(error) => return tracing::warn!(%error, "cannot move a connection to its data thread"),
@@ -431,7 +437,7 @@ impl Thread {
         let tag = hello.tag;
         if let Some(conn) = self.conns.add(hello, outgoing) {
             self.conns.reply(&conn, 0, tag, AttachId::default(), &Reply::Done(Kind::Hello));
-            tokio::task::spawn_local(channel::serve(self.shard(), conn, incoming));
+            tokio::task::spawn_local(channel::serve(self.shard(), conn, incoming, identity));
         }
     }
 

@@ -2,6 +2,7 @@
 //!
 //! Both halves count the socket's own bytes, so pacing and liveness work the same with and without TLS.
 
+mod handshake;
 mod receiver;
 mod sender;
 
@@ -9,11 +10,14 @@ use std::cell::RefCell;
 use std::io;
 use std::rc::Rc;
 
+pub use handshake::{Connected, HandshakeError, Rejection, handshake};
 pub use receiver::{ReceiveError, Receiver};
 pub use sender::Sender;
 use tokio::net::TcpStream;
+use tokio_rustls::TlsStream;
 
 use crate::frame::FrameReader;
+use crate::tls::Stream;
 
 /// The TLS session that the two halves of a connection share.
 type Session = Rc<RefCell<rustls::Connection>>;
@@ -28,12 +32,24 @@ pub struct Wire {
 }
 
 impl Wire {
-    /// A plaintext connection whose handshake `reader` has read.
+    /// Takes over a connection whose handshake `reader` has read.
     ///
     /// # Errors
     /// A system error.
-    pub fn plain(socket: TcpStream, reader: FrameReader) -> io::Result<Self> {
-        Ok(Self { socket: socket.into_std()?, tls: None, reader })
+    pub fn new(stream: Stream, reader: FrameReader) -> io::Result<Self> {
+        fn parts<C: Into<rustls::Connection>>(
+            (socket, session): (TcpStream, C),
+        ) -> (TcpStream, Option<Box<rustls::Connection>>) {
+            (socket, Some(Box::new(session.into())))
+        }
+        let (socket, tls) = match stream {
+            Stream::Plain(socket) => (socket, None),
+            Stream::Tls(stream) => match *stream {
+                TlsStream::Client(stream) => parts(stream.into_inner()),
+                TlsStream::Server(stream) => parts(stream.into_inner()),
+            },
+        };
+        Ok(Self { socket: socket.into_std()?, tls, reader })
     }
 
     /// Binds the connection to this thread's runtime. `now` is on the clock that the sender will be given.
