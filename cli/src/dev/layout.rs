@@ -259,7 +259,10 @@ impl Dev {
         let capacity = Some(self.plan.pool_size).filter(|size| *size > 0);
         if let Some(lvm) = self.plan.lvm.get(node) {
             let name = if lvm.contains('/') { "thin" } else { "disk" }.to_owned();
-            return Ok(vec![PoolConfig { name, path: PathBuf::new(), lvm: Some(lvm.clone()), io: None, capacity }]);
+            return Ok(vec![PoolConfig {
+                lvm: Some(lvm.clone()),
+                ..PoolConfig::directory(name, PathBuf::new(), capacity)
+            }]);
         }
         let directory = |number| {
             let name = format!("pool-{number}");

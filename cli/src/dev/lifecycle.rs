@@ -29,6 +29,8 @@ const GATEWAY_TIMEOUT: Duration = Duration::from_secs(30);
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for a killed process to exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a started member may take to read its state. One that has none waits for `cluster init` instead.
+const STATE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for a leading node to transfer leadership to a witness. The cluster is ready either way.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -371,7 +373,16 @@ pub async fn start(dev: &Dev, part: &Part) -> Outcome {
         return Err(Failure::new(format!("{} is {} already, process {}", part.name, process.state(), process.pid)));
     }
     dev.start(part)?;
-    answers(dev, part, Instant::now() + READY_TIMEOUT).await
+    answers(dev, part, Instant::now() + READY_TIMEOUT).await?;
+    // A member listens before it reads its state, and exits if that is damaged. Once it has, it names its cluster.
+    let (until, addr) = (Instant::now() + STATE_TIMEOUT, part.control.to_string());
+    while part.kind != Kind::Gateway && dev.process(part).is_some() && Instant::now() < until {
+        match tokio::time::timeout(STATE_TIMEOUT / 4, ControlClient::identify(&addr)).await {
+            Ok(Ok((.., Some(_))) | Err(ControlError::Denied { .. })) => break,
+            _ => tokio::time::sleep(POLL_INTERVAL).await,
+        }
+    }
+    check_running(dev, part)
 }
 
 /// Sends a signal. After SIGKILL, waits for the process to exit.

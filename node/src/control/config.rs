@@ -90,6 +90,9 @@ pub struct PoolConfig {
     /// Total bytes available to replicas. The default is the size of the file system or thin pool.
     #[serde(default, deserialize_with = "proto::runtime::size::optional")]
     pub capacity: Option<u64>,
+    /// The directory is used only while it is a mount point, and is never created.
+    #[serde(default, skip_serializing_if = "proto::cluster::is_default")]
+    pub require_mount: bool,
 }
 
 /// The value of a pool's `io` key.
@@ -112,7 +115,7 @@ fn is_empty(path: &Path) -> bool {
 impl PoolConfig {
     /// A directory pool with buffered I/O.
     pub fn directory(name: String, path: PathBuf, capacity: Option<u64>) -> Self {
-        Self { name, path, lvm: None, io: None, capacity }
+        Self { name, path, lvm: None, io: None, capacity, require_mount: false }
     }
 
     /// The volume group or thin pool; `None` for a directory pool or an invalid `lvm` key.
@@ -147,6 +150,12 @@ impl PoolConfig {
         };
         if !is_empty(&self.path) {
             found.push(problem("lvm", format!("pool {name} has both path and lvm: remove one")));
+        }
+        if self.require_mount {
+            found.push(problem(
+                "require_mount",
+                format!("pool {name}: an LVM pool is not mounted; remove require_mount"),
+            ));
         }
         if name.len() > MAX_LVM_POOL_NAME {
             found.push(problem("name", format!("the name of an LVM pool has at most {MAX_LVM_POOL_NAME} characters")));

@@ -25,7 +25,7 @@ use crate::control::daemon::{HostContext, StartHost};
 use crate::control::driver::Shown;
 use crate::control::{ReplicaAssignment, ReplicaHost, ReplicaWish};
 use crate::lvm::Placed;
-use crate::store::EngineKind;
+use crate::store::{EngineKind, IoMode};
 
 /// A failed open is retried after this time.
 const RETRY: Duration = Duration::from_secs(5);
@@ -60,6 +60,10 @@ async fn start(context: HostContext) -> Result<Arc<dyn ReplicaHost>, String> {
 fn pool_spec(pool: &PoolConfig) -> PoolSpec {
     let place = match (pool.lvm_target(), pool.io) {
         (Some(target), _) => PoolPlace::Lvm(target),
+        (None, io) if pool.require_mount => {
+            let io = if io == Some(PoolIo::Direct) { IoMode::Direct } else { IoMode::Buffered };
+            PoolPlace::MountPoint(pool.path.clone(), io)
+        }
         (None, Some(PoolIo::Direct)) => PoolPlace::DirectDirectory(pool.path.clone()),
         (None, Some(PoolIo::Buffered) | None) => PoolPlace::Directory(pool.path.clone()),
     };
