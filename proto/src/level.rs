@@ -113,6 +113,9 @@ impl VolumeInfo {
     ///
     /// Replica layouts and pool kinds are private to the nodes, so level 2 asks nothing new of a gateway.
     pub fn gateway_level(&self) -> FeatureLevel {
+        if self.access.restricted {
+            return FeatureLevel::ACCESS_LISTS;
+        }
         FeatureLevel::BASE
     }
 

@@ -5,11 +5,13 @@
 //! - [`decide`]: pure decisions on the cluster's responses;
 //! - `owner`: the successive sessions of one volume: open, serve, close;
 //! - [`session`]: the control-plane steps of a session, shared with the client library;
+//! - `access`: the volumes' access lists and CHAP secrets;
 //! - `lease`: renews the leases of all sessions in one request (R3);
 //! - `report`: what those requests tell the leader about each volume;
 //! - `threads`: the threads that run volumes, their links and their iSCSI connections;
 //! - `service`: the gRPC service for the command line.
 
+mod access;
 mod config;
 pub mod decide;
 pub(crate) mod lease;
@@ -28,6 +30,7 @@ use std::time::Duration;
 use proto::cluster::{ClusterView, GatewayInfo, Principal, VolumeInfo};
 use proto::id::VolumeId;
 use proto::pb::gateway_server::GatewayServer;
+use proto::pb::initiators_server::InitiatorsServer;
 use proto::tls::{Enrol, Tls};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
@@ -54,6 +57,7 @@ struct Shared {
     config: GatewayConfig,
     control: ControlClient,
     registry: Registry,
+    access: Arc<access::Access>,
     threads: threads::Threads,
     /// Open sessions, by volume.
     sessions: Mutex<BTreeMap<VolumeId, owner::OpenSession>>,
@@ -109,6 +113,7 @@ pub async fn run_as(tls: Tls, config: GatewayConfig, shutdown: impl Future<Outpu
     let threads = threads::Threads::start(config.threads).map_err(GatewayError::Threads)?;
     let shared = Arc::new(Shared {
         control: ControlClient::new(ControlConfig { tls: tls.clone(), ..ControlConfig::new(config.members.clone()) }),
+        access: access::Access::new(config.name.clone(), registry.clone()),
         registry,
         threads,
         sessions: Mutex::default(),
@@ -130,9 +135,11 @@ pub async fn run_as(tls: Tls, config: GatewayConfig, shutdown: impl Future<Outpu
             .layer(tls.guard())
             .add_service(Enrol::server(tls, principal))
             .add_service(service)
+            .add_service(InitiatorsServer::from_arc(shared.access.clone()))
             .serve_with_incoming_shutdown(incoming, stopped(stopping.clone())),
     );
     let leases = tokio::spawn(renew_leases(shared.clone()));
+    let secrets = tokio::spawn(shared.access.clone().fetch_secrets(shared.control.clone()));
     let mut owners = BTreeMap::new();
     tokio::select! {
         () = follow(&shared, portal_addr, listen_addr, &mut owners) => {}
@@ -144,6 +151,7 @@ pub async fn run_as(tls: Tls, config: GatewayConfig, shutdown: impl Future<Outpu
     // Do not wait long for gRPC streams that the command line still has open.
     let _ = tokio::time::timeout(Duration::from_secs(1), service).await;
     leases.abort();
+    secrets.abort();
     Ok(())
 }
 
@@ -236,6 +244,7 @@ fn reconcile(
     let pinned: Vec<VolumeId> = shared.pinned().keys().copied().collect();
     let mut wanted = decide::wants(view, &shared.config.name, |volume| pinned.contains(&volume));
     let is_current = view.revision >= shared.control.revision();
+    shared.access.follow(view, is_current);
     if is_current && !view.stale {
         let exported = view.volumes.iter().filter(|volume| wanted.get(&volume.id) == Some(&Want::Export));
         shared.registry.expect(ToCome::These(exported.map(|volume| iqn(&volume.name)).collect()));

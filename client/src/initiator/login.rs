@@ -16,7 +16,8 @@ use crate::iscsi::text::{Incoming, Outgoing, number};
 
 /// MaxRecvDataSegmentLength until declared (RFC 7143 §13.12).
 const DEFAULT_SEGMENT: usize = 8192;
-/// Maximum exchanges in one login.
+const FIRST_CMD_SN: CmdSn = CmdSn(1);
+/// Maximum exchanges in one step of a login.
 const MAX_EXCHANGES: usize = 32;
 /// How long a discovery may take.
 const DISCOVERY_TIME: Duration = Duration::from_secs(15);
@@ -66,6 +67,57 @@ impl Wire {
     }
 }
 
+/// A login in progress.
+pub(super) struct Exchange<'a> {
+    wire: &'a mut Wire,
+    isid: [u8; 6],
+    exp_stat_sn: u32,
+    max_cmd_sn: CmdSn,
+}
+
+impl Exchange<'_> {
+    /// Sends all of `text` in `stage`, and returns the target's pairs. With `next`, it continues until the target has
+    /// moved on to that stage.
+    pub(super) async fn send(
+        &mut self,
+        stage: u8,
+        next: Option<u8>,
+        text: &mut Outgoing,
+    ) -> Result<Vec<(String, String)>, Error> {
+        let (mut incoming, mut pairs) = (Incoming::default(), Vec::new());
+        for _ in 0..MAX_EXCHANGES {
+            let (segment, more) = text.segment(DEFAULT_SEGMENT);
+            let request = request::Login {
+                transit: !more && next.is_some(),
+                more,
+                stage,
+                next_stage: next.filter(|_| !more).unwrap_or(0),
+                version_max: 0,
+                version_min: 0,
+                isid: self.isid,
+                tsih: 0,
+                itt: 0,
+                cid: 0,
+                cmd_sn: FIRST_CMD_SN,
+                exp_stat_sn: self.exp_stat_sn,
+            };
+            self.wire.send(&Request::Login(request), segment).await?;
+            let (response, pdu) = self.wire.next().await?;
+            let Body::Login(login) = response.body else { return Err(Error::Protocol("no login response")) };
+            if login.status != 0 {
+                return Err(Error::Login { status: login.status });
+            }
+            (self.exp_stat_sn, self.max_cmd_sn) = (response.stat_sn.wrapping_add(1), response.max_cmd_sn);
+            let received = incoming.push(pdu.segment(), login.more).map_err(|_| Error::Protocol("bad login text"))?;
+            pairs.extend(received.unwrap_or_default());
+            if !more && !login.more && next == login.transit.then_some(login.next_stage) {
+                return Ok(pairs);
+            }
+        }
+        Err(Error::Protocol("too many login exchanges"))
+    }
+}
+
 pub(super) async fn open(portal: SocketAddr, options: &Options, discovery: bool) -> Result<(Wire, Terms), Error> {
     let refused = |source| Error::Connect { portal, source };
     let stream = TcpStream::connect(portal).await.map_err(refused)?;
@@ -76,6 +128,13 @@ pub(super) async fn open(portal: SocketAddr, options: &Options, discovery: bool)
     let mut text = Outgoing::default();
     text.pair("InitiatorName", &options.initiator);
     text.pair("SessionType", if discovery { "Discovery" } else { "Normal" });
+    if !discovery {
+        text.pair("TargetName", &options.target);
+    }
+    let mut login = Exchange { wire: &mut wire, isid: options.isid, exp_stat_sn: 0, max_cmd_sn: FIRST_CMD_SN };
+    if let Some(chap) = &options.chap {
+        super::chap::authenticate(&mut login, std::mem::take(&mut text), chap).await?;
+    }
     let digest = |on: bool| if on { "CRC32C,None" } else { "None" };
     let yes = |on: bool| if on { "Yes" } else { "No" };
     text.pair("HeaderDigest", digest(options.header_digest));
@@ -85,7 +144,6 @@ pub(super) async fn open(portal: SocketAddr, options: &Options, discovery: bool)
     text.pair("DefaultTime2Wait", "0");
     text.pair("DefaultTime2Retain", "0");
     if !discovery {
-        text.pair("TargetName", &options.target);
         text.pair("MaxConnections", "1");
         text.pair("InitialR2T", yes(options.initial_r2t));
         text.pair("ImmediateData", yes(options.immediate_data));
@@ -96,61 +154,31 @@ pub(super) async fn open(portal: SocketAddr, options: &Options, discovery: bool)
         text.pair("DataSequenceInOrder", "Yes");
     }
 
+    let pairs = login.send(1, Some(3), &mut text).await?;
     let mut terms = Terms {
         digests: Digests::default(),
         max_send_segment: DEFAULT_SEGMENT,
         first_burst: options.first_burst,
         initial_r2t: true,
         immediate_data: true,
-        cmd_sn: CmdSn(1),
-        max_cmd_sn: CmdSn(1),
-        exp_stat_sn: 0,
+        cmd_sn: FIRST_CMD_SN,
+        max_cmd_sn: login.max_cmd_sn,
+        exp_stat_sn: login.exp_stat_sn,
     };
-    let mut incoming = Incoming::default();
-    for _ in 0..MAX_EXCHANGES {
-        let (segment, more) = text.segment(DEFAULT_SEGMENT);
-        let request = request::Login {
-            transit: !more,
-            more,
-            stage: 1,
-            next_stage: if more { 0 } else { 3 },
-            version_max: 0,
-            version_min: 0,
-            isid: options.isid,
-            tsih: 0,
-            itt: 0,
-            cid: 0,
-            cmd_sn: terms.cmd_sn,
-            exp_stat_sn: terms.exp_stat_sn,
-        };
-        wire.send(&Request::Login(request), segment).await?;
-        let (response, pdu) = wire.next().await?;
-        let Body::Login(login) = response.body else { return Err(Error::Protocol("no login response")) };
-        if login.status != 0 {
-            return Err(Error::Login { status: login.status });
-        }
-        terms.exp_stat_sn = response.stat_sn.wrapping_add(1);
-        terms.max_cmd_sn = response.max_cmd_sn;
-        let pairs = incoming.push(pdu.segment(), login.more).map_err(|_| Error::Protocol("bad login text"))?;
-        for (key, value) in pairs.unwrap_or_default() {
-            let n = number(&value);
-            match (key.as_str(), n) {
-                ("HeaderDigest", _) => terms.digests.header = value == "CRC32C",
-                ("DataDigest", _) => terms.digests.data = value == "CRC32C",
-                ("InitialR2T", _) => terms.initial_r2t = value == "Yes",
-                ("ImmediateData", _) => terms.immediate_data = value == "Yes",
-                ("MaxRecvDataSegmentLength", Some(n @ 512..=0xff_ffff)) => terms.max_send_segment = n as usize,
-                ("FirstBurstLength", Some(n @ 512..=0xff_ffff)) => terms.first_burst = n as u32,
-                _ => {}
-            }
-        }
-        if login.transit && login.next_stage == 3 {
-            wire.sender.set(terms.digests);
-            wire.receiver.set(terms.digests, options.max_recv_segment as usize);
-            return Ok((wire, terms));
+    for (key, value) in pairs {
+        match (key.as_str(), number(&value)) {
+            ("HeaderDigest", _) => terms.digests.header = value == "CRC32C",
+            ("DataDigest", _) => terms.digests.data = value == "CRC32C",
+            ("InitialR2T", _) => terms.initial_r2t = value == "Yes",
+            ("ImmediateData", _) => terms.immediate_data = value == "Yes",
+            ("MaxRecvDataSegmentLength", Some(n @ 512..=0xff_ffff)) => terms.max_send_segment = n as usize,
+            ("FirstBurstLength", Some(n @ 512..=0xff_ffff)) => terms.first_burst = n as u32,
+            _ => {}
         }
     }
-    Err(Error::Protocol("too many login exchanges"))
+    wire.sender.set(terms.digests);
+    wire.receiver.set(terms.digests, options.max_recv_segment as usize);
+    Ok((wire, terms))
 }
 
 pub(super) async fn connect(portal: SocketAddr, options: &Options) -> Result<Driver, Error> {
@@ -163,11 +191,19 @@ pub(super) async fn connect(portal: SocketAddr, options: &Options) -> Result<Dri
 /// # Errors
 /// As for [`Session::connect`](super::Session::connect).
 pub async fn discover(portal: SocketAddr) -> Result<Vec<Found>, Error> {
-    tokio::time::timeout(DISCOVERY_TIME, ask(portal)).await.map_err(|_| Error::LoginTimeout)?
+    discover_as(portal, &Options::new("")).await
 }
 
-async fn ask(portal: SocketAddr) -> Result<Vec<Found>, Error> {
-    let (mut wire, terms) = open(portal, &Options::new(""), true).await?;
+/// Lists the targets that a portal shows to the initiator named in `options`.
+///
+/// # Errors
+/// As for [`Session::connect`](super::Session::connect).
+pub async fn discover_as(portal: SocketAddr, options: &Options) -> Result<Vec<Found>, Error> {
+    tokio::time::timeout(DISCOVERY_TIME, ask(portal, options)).await.map_err(|_| Error::LoginTimeout)?
+}
+
+async fn ask(portal: SocketAddr, options: &Options) -> Result<Vec<Found>, Error> {
+    let (mut wire, terms) = open(portal, options, true).await?;
     let mut request = request::Text {
         immediate: false,
         last: true,

@@ -4,6 +4,7 @@
 //! The initiator never retries after a lost connection. Outstanding commands may or may not have taken effect, and
 //! only the caller knows how to handle that.
 
+mod chap;
 mod driver;
 pub mod lane;
 mod login;
@@ -14,13 +15,14 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use proto::cluster::Chap;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::iscsi::pdu::request::Function;
 use crate::iscsi::pdu::response::Residual;
 use crate::scsi::status;
 
-pub use login::{Found, discover};
+pub use login::{Found, discover, discover_as};
 
 /// Maximum calls queued for the driver. Further callers wait.
 const MAX_QUEUED: usize = 256;
@@ -36,6 +38,8 @@ pub struct Options {
     pub isid: [u8; 6],
     /// TargetName.
     pub target: String,
+    /// CHAP credentials. If they include the target's, the target must authenticate itself.
+    pub chap: Option<Chap>,
     /// Ask for CRC32C over headers.
     pub header_digest: bool,
     /// Ask for CRC32C over data.
@@ -64,6 +68,7 @@ impl Options {
             initiator: "iqn.2026-11.io.md99:initiator".into(),
             isid: [0x80, 0x6d, 0x64, 0x39, 0x39, 1],
             target: target.into(),
+            chap: None,
             header_digest: false,
             data_digest: false,
             initial_r2t: false,
@@ -94,6 +99,9 @@ pub enum Error {
         /// Status-Class and Status-Detail.
         status: u16,
     },
+    /// The target failed mutual CHAP.
+    #[error("the target did not prove that it knows the secret for mutual CHAP")]
+    TargetNotAuthenticated,
     /// Connecting and logging in took too long.
     #[error("the login timed out")]
     LoginTimeout,

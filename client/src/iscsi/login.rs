@@ -1,13 +1,19 @@
 //! The target's side of the login phase (RFC 7143 §6.2, §6.3, §13), as a state machine without I/O. It turns Login
 //! Requests into Login Responses until the login succeeds or is refused.
 //!
-//! The stages are security (CSG 0; only `AuthMethod=None`), operational (CSG 1) and full feature (3). An initiator may
+//! The stages are security (CSG 0; see `authentication`), operational (CSG 1) and full feature (3). An initiator may
 //! start in either of the first two. [`answer`] holds the negotiation rule of each key (§13).
+
+mod authentication;
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use proto::cluster::Chap;
 
+use self::authentication::Authentication;
+use super::access::Grant;
+use super::chap::Challenge;
 use super::pdu::wire::Digests;
 use super::pdu::{CmdSn, Response, request, response};
 use super::text::{self, Incoming, Outgoing};
@@ -40,8 +46,10 @@ const _: () = assert!(OUR_FIRST_BURST <= OUR_MAX_BURST && OUR_SEGMENT >= DEFAULT
 pub mod status {
     /// An initiator error without a more specific code.
     pub const INITIATOR_ERROR: u16 = 0x0200;
-    /// No authentication method in common.
+    /// The initiator did not authenticate as the target requires.
     pub const AUTHENTICATION: u16 = 0x0201;
+    /// The target's access list does not admit the initiator.
+    pub const AUTHORIZATION: u16 = 0x0202;
     /// No such target.
     pub const NOT_FOUND: u16 = 0x0203;
     /// None of the offered versions is supported.
@@ -153,6 +161,17 @@ pub trait Targets {
     }
     /// Whether a session with this TSIH exists.
     fn has_session(&self, tsih: u16) -> bool;
+    /// The terms on which this connection may log in to an existing target.
+    ///
+    /// # Errors
+    /// The login status, and the reason for the log.
+    fn admit(&self, _target: &str, _initiator: &str) -> Result<Grant, (u16, &'static str)> {
+        Ok(Grant::default())
+    }
+    /// The credentials with which this connection may authenticate a discovery session.
+    fn credentials(&self, _initiator: &str) -> Vec<Chap> {
+        Vec::new()
+    }
 }
 
 /// The login of one connection.
@@ -168,6 +187,8 @@ pub struct Login {
     identity: Identity,
     discovery: bool,
     identified: bool,
+    grant: Grant,
+    authentication: Authentication,
     declared_segment: bool,
     sent_portal_group: bool,
     seen: BTreeSet<String>,
@@ -190,12 +211,26 @@ impl Login {
             identity: Identity { initiator: String::new(), alias: String::new(), isid: [0; 6], target: None, cid: 0 },
             discovery: false,
             identified: false,
+            grant: Grant::default(),
+            authentication: Authentication::default(),
             declared_segment: false,
             sent_portal_group: false,
             seen: BTreeSet::new(),
             parameters: Parameters::default(),
             transit: None,
         }
+    }
+
+    /// Provides a fresh random challenge. Without one, CHAP fails.
+    #[must_use]
+    pub fn with_challenge(mut self, challenge: Challenge) -> Self {
+        self.authentication.challenge = Some(challenge);
+        self
+    }
+
+    /// The terms of the login, and whether the target authenticated itself.
+    pub(super) fn terms(&self) -> (&Grant, bool) {
+        (&self.grant, self.authentication.mutual)
     }
 
     /// Whether a Login Request has arrived.
@@ -277,6 +312,9 @@ impl Login {
         if !self.identified {
             self.identify(targets)?;
         }
+        self.authentication.step(&pairs, &mut self.outgoing)?;
+        // Every way to the full-feature phase passes this check, including a login that begins in the second stage.
+        let may_leave = (self.stage > 0 || request.transit) && self.authentication.may_leave()?;
         if !self.discovery && !self.sent_portal_group {
             // §13.9: in the first response of a normal session.
             self.sent_portal_group = true;
@@ -287,7 +325,7 @@ impl Login {
             self.parameters.max_recv_segment = OUR_SEGMENT;
             self.outgoing.pair("MaxRecvDataSegmentLength", &OUR_SEGMENT.to_string());
         }
-        self.transit = request.transit.then_some(request.next_stage);
+        self.transit = (request.transit && may_leave).then_some(request.next_stage);
         Ok(self.answer(request))
     }
 
@@ -345,9 +383,17 @@ impl Login {
         }
         match &self.identity.target {
             _ if self.discovery && !targets.are_known() => Err((status::UNAVAILABLE, "targets are not known yet")),
-            _ if self.discovery => Ok(()),
+            _ if self.discovery => {
+                self.authentication.accepted = targets.credentials(&self.identity.initiator);
+                Ok(())
+            }
             None => Err((status::MISSING_PARAMETER, "TargetName is missing")),
-            Some(name) if targets.has_target(name) => Ok(()),
+            Some(name) if targets.has_target(name) => {
+                self.grant = targets.admit(name, &self.identity.initiator)?;
+                self.authentication.accepted.extend(self.grant.chap.clone());
+                self.authentication.required = self.grant.chap.is_some();
+                Ok(())
+            }
             Some(name) if targets.may_come(name) => Err((status::UNAVAILABLE, "the target is not served yet")),
             Some(_) => Err((status::NOT_FOUND, "no such target")),
         }
@@ -422,15 +468,8 @@ impl Login {
                 self.identity.alias = value.chars().filter(|c| !c.is_control()).take(255).collect();
                 return Ok(None);
             }
-            "AuthMethod" => {
-                if self.stage != 0 {
-                    return Err(wrong("AuthMethod outside the security stage"));
-                }
-                return if value.split(',').any(|method| method == "None") {
-                    Ok(Some("None".into()))
-                } else {
-                    Err((status::AUTHENTICATION, "no authentication method in common"))
-                };
+            _ if authentication::KEYS.contains(&key) => {
+                return if operational { Err(wrong("a security key outside the security stage")) } else { Ok(None) };
             }
             // Declared by targets only (§13.7–§13.9).
             "TargetAlias" | "TargetAddress" | "TargetPortalGroupTag" => return Ok(Some("Reject".into())),

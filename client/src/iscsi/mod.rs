@@ -3,9 +3,10 @@
 //!
 //! - [`pdu`]: PDUs and their encoding.
 //! - [`text`], [`login`]: negotiation, as a state machine without I/O.
+//! - [`access`], [`chap`]: which initiators may log in, and how they prove it.
 //! - [`session`]: the full-feature phase, also without I/O. [`task`] is the state of one command.
 //! - [`server`]: accepts connections on a portal, runs logins and discovery on any thread, and hands each logged-in
-//!   connection to its target's thread.
+//!   connection to its target's thread. `pending` limits the other connections.
 //! - `registry`: the targets and sessions of all portals. `conflicts` detects hosts that share an initiator name.
 //! - [`target`]: the sessions of one volume, on the volume's thread.
 //! - [`connection`]: drives a session between its socket and the device.
@@ -13,10 +14,13 @@
 //! A session has one connection (MaxConnections=1) and ErrorRecoveryLevel 0. Any connection error ends the session,
 //! and the initiator logs in again.
 
+pub mod access;
+pub mod chap;
 mod conflicts;
 pub mod connection;
 pub mod login;
 pub mod pdu;
+mod pending;
 mod registry;
 pub mod server;
 pub mod session;

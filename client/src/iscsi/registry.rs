@@ -1,15 +1,18 @@
-//! The state that portals share with the targets' threads: which targets exist, and which sessions.
+//! The state that portals share with the targets' threads: the targets, their access lists and their sessions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use tokio::sync::mpsc;
+use proto::cluster::Chap;
+use tokio::sync::{mpsc, oneshot};
 
+use super::access::{Grant, Policy};
 use super::conflicts::Conflicts;
-use super::login::Targets;
+use super::login::{Login, Targets, status};
 use super::server::LoggedIn;
+use super::session::End;
 use super::target::Key;
 
 /// Maximum sessions over all targets. Further logins are refused with "out of resources".
@@ -30,17 +33,66 @@ impl Default for ToCome {
     }
 }
 
+/// A session of any target, from its login until its last command has finished.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SessionInfo {
+    /// TargetName.
+    pub target: String,
+    /// InitiatorName.
+    pub initiator: String,
+    /// InitiatorAlias, empty if none.
+    pub alias: String,
+    /// The initiator's address.
+    pub peer: SocketAddr,
+    pub read_only: bool,
+    /// The name that the initiator authenticated with.
+    pub chap_user: Option<String>,
+    /// Whether the target authenticated itself too.
+    pub mutual_chap: bool,
+    /// The time of the login.
+    pub since: Instant,
+    /// Whether the session was revoked or disconnected.
+    pub ending: bool,
+}
+
+struct Session {
+    info: SessionInfo,
+    /// Without the credentials.
+    grant: Grant,
+    end: Option<oneshot::Sender<End>>,
+}
+
+impl Session {
+    fn end(&mut self, why: End) {
+        self.info.ending = true;
+        if let Some(end) = self.end.take() {
+            // The session may be ending by itself.
+            let _ = end.send(why);
+        }
+    }
+}
+
 #[derive(Default)]
 struct State {
     targets: BTreeMap<String, mpsc::UnboundedSender<LoggedIn>>,
     to_come: ToCome,
-    sessions: BTreeSet<u16>,
+    /// By target name. `None` admits any initiator to every target.
+    policies: Option<BTreeMap<String, Policy>>,
+    /// By TSIH. A discovery session, which has no target, is here only during its login.
+    sessions: BTreeMap<u16, Session>,
     last_tsih: u16,
     advertised: Option<String>,
     conflicts: Conflicts,
 }
 
-/// The available targets and the TSIHs of live sessions. Clones share their state.
+impl State {
+    fn admit(&self, target: &str, initiator: &str, address: IpAddr) -> Result<Grant, (u16, &'static str)> {
+        let Some(policies) = &self.policies else { return Ok(Grant::default()) };
+        policies.get(target).ok_or((status::UNAVAILABLE, "the access list is not known yet"))?.admit(initiator, address)
+    }
+}
+
+/// The available targets and their sessions. Clones share their state.
 #[derive(Clone)]
 pub struct Registry {
     state: Arc<Mutex<State>>,
@@ -119,29 +171,84 @@ impl Registry {
         self.state().conflicts.warnings(Instant::now(), iqn)
     }
 
-    /// The names for discovery. They include expected targets, because initiators forget or log out of unlisted ones.
-    pub(super) fn names(&self) -> BTreeSet<String> {
+    /// Replaces the access lists, which are keyed by target name, and ends the sessions that they no longer admit. From
+    /// the first call on, a target without a list admits no login.
+    pub fn restrict(&self, policies: BTreeMap<String, Policy>) {
+        let mut state = self.state();
+        for session in state.sessions.values_mut() {
+            let SessionInfo { target, initiator, peer, .. } = &session.info;
+            if policies.get(target).is_some_and(|policy| !policy.keeps(&mut session.grant, initiator, peer.ip())) {
+                session.end(End::Revoked);
+            }
+        }
+        state.policies = Some(policies);
+    }
+
+    /// The sessions of all targets.
+    pub fn sessions(&self) -> Vec<SessionInfo> {
+        let state = self.state();
+        state.sessions.values().map(|session| &session.info).filter(|info| !info.target.is_empty()).cloned().collect()
+    }
+
+    /// Ends an initiator's sessions at a target, and returns them.
+    pub fn disconnect(&self, target: &str, initiator: &str) -> Vec<SessionInfo> {
+        let mut state = self.state();
+        let named = state.sessions.values_mut().filter(|it| it.info.target == target && it.info.initiator == initiator);
+        let ended = named.map(|session| {
+            session.end(End::Disconnected);
+            session.info.clone()
+        });
+        ended.collect()
+    }
+
+    /// The names that discovery lists for an initiator. They include expected targets, because initiators forget or log
+    /// out of unlisted ones.
+    pub(super) fn names(&self, initiator: &str, address: IpAddr) -> BTreeSet<String> {
         let state = self.state();
         let to_come = match &state.to_come {
             ToCome::Any => None,
             ToCome::These(names) => Some(names),
         };
-        state.targets.keys().chain(to_come.into_iter().flatten()).cloned().collect()
+        let is_listed = |name: &&String| {
+            state.policies.as_ref().is_none_or(|all| all.get(*name).is_some_and(|it| it.lists(initiator, address)))
+        };
+        state.targets.keys().chain(to_come.into_iter().flatten()).filter(is_listed).cloned().collect()
     }
 
-    pub(super) fn tsih(&self) -> Option<Tsih> {
+    /// Registers the session of a finished login. The receiver tells when the session has to end.
+    pub(super) fn enter(
+        &self,
+        login: &Login,
+        peer: SocketAddr,
+    ) -> Result<(Tsih, oneshot::Receiver<End>), (u16, &'static str)> {
+        let (identity, (grant, mutual_chap)) = (login.identity(), login.terms());
         let mut state = self.state();
         if state.sessions.len() >= MAX_ALL_SESSIONS {
-            return None;
+            return Err((status::OUT_OF_RESOURCES, "too many sessions"));
         }
-        loop {
-            state.last_tsih = state.last_tsih.wrapping_add(1);
-            let tsih = state.last_tsih;
-            if tsih != 0 && state.sessions.insert(tsih) {
-                drop(state);
-                return Some(Tsih { registry: self.clone(), tsih });
-            }
+        // Under one lock with `restrict`, so that a login that overlaps a revocation is either refused or ended.
+        if let Some(target) = &identity.target
+            && state.admit(target, &identity.initiator, peer.ip())? != *grant
+        {
+            return Err((status::UNAVAILABLE, "the access list changed during the login"));
         }
+        let info = SessionInfo {
+            target: identity.target.clone().unwrap_or_default(),
+            initiator: identity.initiator.clone(),
+            alias: identity.alias.clone(),
+            peer,
+            read_only: grant.read_only,
+            chap_user: grant.chap.as_ref().map(|chap| chap.initiator.user.clone()),
+            mutual_chap,
+            since: Instant::now(),
+            ending: false,
+        };
+        let mut following = (1..=u16::MAX).map(|step| state.last_tsih.wrapping_add(step));
+        let tsih = following.find(|tsih| *tsih != 0 && !state.sessions.contains_key(tsih)).expect("most are free");
+        let (end, ended) = oneshot::channel();
+        state.sessions.insert(tsih, Session { info, grant: Grant { chap: None, ..grant.clone() }, end: Some(end) });
+        state.last_tsih = tsih;
+        Ok((Tsih { registry: self.clone(), tsih }, ended))
     }
 
     pub(super) fn hand_over(&self, name: &str, login: LoggedIn) -> Result<(), Box<LoggedIn>> {
@@ -170,6 +277,37 @@ impl Targets for Registry {
     }
 
     fn has_session(&self, tsih: u16) -> bool {
-        self.state().sessions.contains(&tsih)
+        self.state().sessions.contains_key(&tsih)
+    }
+}
+
+/// The registry as a connection from one address sees it.
+pub(super) struct SeenFrom<'a>(pub(super) &'a Registry, pub(super) IpAddr);
+
+impl Targets for SeenFrom<'_> {
+    fn has_target(&self, name: &str) -> bool {
+        self.0.has_target(name)
+    }
+
+    fn are_known(&self) -> bool {
+        self.0.are_known()
+    }
+
+    fn may_come(&self, name: &str) -> bool {
+        self.0.may_come(name)
+    }
+
+    fn has_session(&self, tsih: u16) -> bool {
+        self.0.has_session(tsih)
+    }
+
+    fn admit(&self, target: &str, initiator: &str) -> Result<Grant, (u16, &'static str)> {
+        self.0.state().admit(target, initiator, self.1)
+    }
+
+    fn credentials(&self, initiator: &str) -> Vec<Chap> {
+        let state = self.0.state();
+        let policies = state.policies.iter().flat_map(BTreeMap::values);
+        policies.filter_map(|policy| policy.admit(initiator, self.1).ok()?.chap).collect()
     }
 }

@@ -2,30 +2,35 @@
 //! thread. A portal may run on any thread. It shares only the [`Registry`] with the targets' threads.
 
 use std::io::{self, IoSlice};
-use std::net::SocketAddr;
-use std::sync::Arc;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
 
-use super::login::{Agreed, DEFAULT_SEGMENT, Identity, Login, Next, status};
+use super::chap::Challenge;
+use super::login::{Agreed, DEFAULT_SEGMENT, Identity, Login, Next};
 use super::pdu::response::{self, Body};
 use super::pdu::wire::{Digests, Pdu, Receiver, Sender};
 use super::pdu::{CmdSn, NO_TAG, Request, Response};
-use super::registry::Tsih;
-pub use super::registry::{MAX_ALL_SESSIONS, Registry, ToCome};
-use super::session::send_target;
+use super::pending::Pending;
+pub use super::pending::{MAX_LOGINS, MAX_PENDING};
+pub use super::registry::{MAX_ALL_SESSIONS, Registry, SessionInfo, ToCome};
+use super::registry::{SeenFrom, Tsih};
+use super::session::{End, send_target};
 use super::text::{Incoming, Outgoing};
 
 /// Deadline for a login.
 pub const LOGIN_TIME: Duration = Duration::from_secs(15);
 /// Idle timeout of a discovery session.
 pub const DISCOVERY_TIME: Duration = Duration::from_secs(60);
-/// Maximum connections in login or discovery per portal. Further ones wait in the listen queue.
-pub const MAX_LOGINS: usize = 64;
+/// Deadline for a discovery session, however busy it is. Any host can open one.
+pub const DISCOVERY_LIFETIME: Duration = Duration::from_secs(300);
+/// The initiator name of the command line's trial logins. Their refusal is routine, and logged only for debugging.
+pub const PROBE_NAME: &str = "iqn.2026-11.io.md99:cluster";
 /// Delay after `accept` fails, typically for lack of file descriptors or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -41,6 +46,9 @@ pub struct LoggedIn {
     /// The portal's TargetAddress.
     pub(super) portal: String,
     pub(super) tsih: Tsih,
+    pub(super) read_only: bool,
+    /// Tells when the session is revoked or disconnected.
+    pub(super) ended: oneshot::Receiver<End>,
 }
 
 impl LoggedIn {
@@ -89,26 +97,19 @@ impl Portal {
 
     /// Accepts connections until `shutdown` completes. Then drops logins and discovery sessions, but not normal sessions.
     pub async fn run(self, shutdown: impl Future<Output = ()>) {
-        let permits = Arc::new(Semaphore::new(MAX_LOGINS));
-        let mut tasks = tokio::task::JoinSet::new();
+        let mut pending = Pending::default();
         tokio::pin!(shutdown);
         loop {
-            let accept = async {
-                let permit = permits.clone().acquire_owned().await.expect("never closed");
-                (self.listener.accept().await, permit)
-            };
-            let (accepted, permit) = tokio::select! {
-                accepted = accept => accepted,
-                Some(_) = tasks.join_next() => continue,
+            let accepted = tokio::select! {
+                accepted = self.listener.accept() => accepted,
                 () = &mut shutdown => return,
             };
             match accepted {
                 Ok((stream, peer)) => {
-                    let registry = self.registry.clone();
-                    tasks.spawn(async move {
-                        let _permit = permit;
-                        handle_connection(stream, peer, registry).await;
-                    });
+                    let peer = canonical(peer);
+                    pending.spawn(peer.ip(), handle_connection(stream, peer, self.registry.clone()));
+                    // A connection that was closed to make room releases its socket before the next one is accepted.
+                    tokio::task::yield_now().await;
                 }
                 Err(error) => {
                     tracing::warn!(%error, "accept failed");
@@ -173,20 +174,21 @@ impl LoginConnection {
 }
 
 async fn handle_connection(stream: TcpStream, peer: SocketAddr, registry: Registry) {
-    let peer = canonical(peer);
-    let mut state = Login::new(registry.portal_group_tag);
-    let logged_in = tokio::time::timeout(LOGIN_TIME, login(stream, peer, &mut state, &registry)).await;
+    let mut state = Login::new(registry.portal_group_tag).with_challenge(Challenge::random());
+    let logged_in = timeout(LOGIN_TIME, login(stream, peer, &mut state, &registry)).await;
     match logged_in.unwrap_or(Err(Failure::TimedOut)) {
         Ok(None) => {}
         Ok(Some((connection, agreed, portal))) => {
-            if let Err(failure) = discovery(connection, *agreed, &portal, &registry).await {
+            let session = discovery(connection, *agreed, peer.ip(), &portal, &registry);
+            if let Err(failure) = timeout(DISCOVERY_LIFETIME, session).await.unwrap_or(Err(Failure::TimedOut)) {
                 tracing::debug!(%peer, %failure, "discovery session ended");
             }
         }
         Err(failure) => {
             let Identity { initiator, target, .. } = state.identity();
             // Port scanners and health checks send nothing, or something other than iSCSI, or leave early.
-            if matches!(failure, Failure::Refused(_) | Failure::TimedOut) && state.has_begun() {
+            let is_probe = !state.has_begun() || initiator == PROBE_NAME && state.terms().0.entry.is_none();
+            if matches!(failure, Failure::Refused(_) | Failure::TimedOut) && !is_probe {
                 tracing::warn!(%peer, initiator, target = target.as_deref(), %failure, "login failed");
             } else {
                 tracing::debug!(%peer, %failure, "connection ended without a login");
@@ -216,7 +218,7 @@ async fn login(
         let Ok(Request::Login(request)) = Request::decode(&pdu.bhs) else {
             return Err(Failure::Refused("expected a Login Request"));
         };
-        match login.step(&request, pdu.segment(), registry) {
+        match login.step(&request, pdu.segment(), &SeenFrom(registry, peer.ip())) {
             Next::Respond(response, text) => connection.send(response, text).await?,
             Next::Refuse(response, reason) => {
                 connection.send(response, Bytes::new()).await?;
@@ -224,10 +226,13 @@ async fn login(
             }
             Next::Agreed(mut response, text, agreed) => {
                 let Body::Login(body) = &mut response.body else { unreachable!("a login produces Login Responses") };
-                let Some(tsih) = registry.tsih() else {
-                    refuse(body, status::OUT_OF_RESOURCES);
-                    connection.send(response, Bytes::new()).await?;
-                    return Err(Failure::Refused("too many sessions"));
+                let (tsih, ended) = match registry.enter(login, peer) {
+                    Ok(entered) => entered,
+                    Err((status, reason)) => {
+                        refuse(body, status);
+                        connection.send(response, Bytes::new()).await?;
+                        return Err(Failure::Refused(reason));
+                    }
                 };
                 let Some(name) = agreed.identity.target.clone() else {
                     body.tsih = tsih.get();
@@ -247,6 +252,8 @@ async fn login(
                     peer,
                     portal,
                     tsih,
+                    read_only: login.terms().0.read_only,
+                    ended,
                 };
                 // If the target was removed since the lookup, close the connection. The initiator retries.
                 return match registry.hand_over(&name, login) {
@@ -270,6 +277,7 @@ const DISCOVERY_WINDOW: u32 = 8;
 async fn discovery(
     mut connection: LoginConnection,
     agreed: Agreed,
+    address: IpAddr,
     portal: &str,
     registry: &Registry,
 ) -> Result<(), Failure> {
@@ -278,7 +286,7 @@ async fn discovery(
     let segment = agreed.parameters.max_send_segment as usize;
     let (mut incoming, mut outgoing) = (Incoming::default(), Outgoing::default());
     loop {
-        let next = tokio::time::timeout(DISCOVERY_TIME, connection.next()).await;
+        let next = timeout(DISCOVERY_TIME, connection.next()).await;
         let pdu = match next {
             Ok(Ok(Some(pdu))) => pdu,
             Ok(Ok(None)) => return Ok(()),
@@ -304,7 +312,8 @@ async fn discovery(
                             continue;
                         }
                         let wanted = value.to_lowercase();
-                        for name in registry.names().iter().filter(|name| wanted == "all" || wanted == **name) {
+                        let names = registry.names(&agreed.identity.initiator, address);
+                        for name in names.iter().filter(|name| wanted == "all" || wanted == **name) {
                             send_target(&mut outgoing, name, portal);
                         }
                     }

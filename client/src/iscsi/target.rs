@@ -123,7 +123,7 @@ impl Target {
     /// An older session of the same initiator port is ended first, and its commands awaited, before the last login
     /// response is sent (RFC 7143 §6.3.5, R4). So is any session that this initiator has abandoned.
     pub async fn serve(self: Rc<Self>, login: LoggedIn) {
-        let LoggedIn { stream, mut response, text, agreed, leftover, peer, portal, tsih } = login;
+        let LoggedIn { stream, mut response, text, agreed, leftover, peer, portal, tsih, read_only, mut ended } = login;
         let mut stream = match stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream)) {
             Ok(stream) => stream,
             Err(error) => {
@@ -184,6 +184,7 @@ impl Target {
             }
             tokio::select! {
                 () = changed => {}
+                _ = &mut ended => return,
                 gone = state.wait_for(|state| state.gone) => {
                     drop(gone);
                     return;
@@ -197,7 +198,10 @@ impl Target {
         let nexus = Nexus::new(*state.borrow_and_update(), self.history_of(&agreed.identity.initiator))
             .at_port(agreed.identity.isid)
             .with_stripe(self.device.stripe_bytes());
-        let session = IscsiSession::new(&agreed, &self.iqn, portal, self.device.info(), nexus, now);
+        let mut session = IscsiSession::new(&agreed, &self.iqn, portal, self.device.info(), nexus, now);
+        if read_only {
+            session.make_read_only();
+        }
         let (exp_cmd_sn, max_cmd_sn) = session.window();
         response.exp_cmd_sn = exp_cmd_sn;
         response.max_cmd_sn = max_cmd_sn;
@@ -226,7 +230,16 @@ impl Target {
         };
         let device = self.device.clone();
         let connection = Connection { stream, receiver, session, out, inbox, device, state, others: &others };
-        let end = connection.run().await;
+        let inbox = connection.inbox.clone();
+        let mut running = std::pin::pin!(connection.run());
+        let end = tokio::select! {
+            biased;
+            Ok(end) = ended => {
+                inbox.push(Event::End(end));
+                running.await
+            }
+            end = &mut running => end,
+        };
         let initiator = &agreed.identity.initiator;
         match end {
             End::Protocol(_) | End::Wire(_) | End::Silent | End::Abandoned => {

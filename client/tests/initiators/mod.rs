@@ -1,5 +1,6 @@
 //! Initiators behind slow or broken networks, and on several hosts.
 
+mod access;
 mod liveness;
 
 use std::cell::Cell;

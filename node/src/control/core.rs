@@ -424,7 +424,10 @@ impl ControlCore {
                 let admitted = known.map_or(Ok(()), |known| known.admit_gateway(&gateway, &software));
                 admitted.and_then(|()| self.open(now, ticket, request, volume, gateway, take_over))
             }
-            Request::Renew { gateway, sessions } => {
+            Request::Renew { gateway, mut sessions } => {
+                // A volume may have gained a feature, such as an access list, since an older gateway opened it.
+                let volumes = self.machine.volumes();
+                sessions.retain(|it| volumes.get(&it.volume).is_none_or(|it| it.gateway_level() <= software.level));
                 self.versions.gateway_reported(&self.machine, &gateway, software);
                 self.renew(now, ticket, gateway, sessions);
                 Ok(())

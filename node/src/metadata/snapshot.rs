@@ -11,7 +11,6 @@ use proto::mutant::{self, Mutant};
 use serde::{Deserialize, Serialize};
 
 use super::placement::check_spec;
-use super::state::access::AccessState;
 use super::state::healing::HealingState;
 use super::state::membership::MembershipState;
 use super::state::security::SecurityState;
@@ -28,8 +27,6 @@ struct Everything {
     gateways: Vec<GatewayInfo>,
     volumes: Vec<VolumeInfo>,
     settings: Vec<(String, String)>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    access: AccessState,
     #[serde(default, skip_serializing_if = "is_default")]
     healing: HealingState,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -80,7 +77,6 @@ impl Metadata {
             gateways: self.gateways.values().cloned().collect(),
             volumes: self.volumes.values().cloned().collect(),
             settings: self.settings.clone().into_iter().collect(),
-            access: self.access.clone(),
             healing: self.healing.clone(),
             membership: self.membership.clone(),
             security: self.security.clone(),
@@ -114,7 +110,6 @@ impl Metadata {
             gateways: all.gateways.into_iter().map(|gateway| (gateway.name.clone(), gateway)).collect(),
             volumes: all.volumes.into_iter().map(|volume| (volume.id, volume)).collect(),
             settings: all.settings.into_iter().collect(),
-            access: all.access,
             healing: all.healing,
             membership: all.membership,
             security: all.security,

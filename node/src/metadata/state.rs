@@ -50,7 +50,6 @@ pub struct Metadata {
     pub(super) gateways: BTreeMap<String, GatewayInfo>,
     pub(super) volumes: BTreeMap<VolumeId, VolumeInfo>,
     pub(super) settings: BTreeMap<String, String>,
-    pub(super) access: access::AccessState,
     pub(super) healing: healing::HealingState,
     pub(super) membership: membership::MembershipState,
     pub(super) security: security::SecurityState,

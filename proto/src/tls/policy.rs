@@ -35,6 +35,8 @@ pub fn callers(path: &str) -> Callers {
         "Control/ChangeSet" => Callers::Gateways,
         "Control/FinishRecovery" => Callers::Gateways,
 
+        "Access/GetSecrets" => Callers::Gateways,
+
         "Credentials/Join" => Callers::Joiners,
         "Credentials/Renew" => Callers::Renewers,
         "Credentials/FetchAuthority" | "Credentials/ExchangeKeys" => Callers::Nodes,

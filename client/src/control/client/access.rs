@@ -1,5 +1,70 @@
 //! Requests to the `Access` service.
 
+use proto::pb::access_client::AccessClient;
+
 use super::*;
 
-impl ControlClient {}
+impl ControlClient {
+    /// Has a storage node encrypt CHAP credentials for the entry `initiator` of `volume`.
+    ///
+    /// # Errors
+    /// See [`ControlError`].
+    pub async fn seal_chap(&self, volume: VolumeId, initiator: &str, chap: &Chap) -> Result<StoredChap, ControlError> {
+        let mutual = chap.target.as_ref().map(|target| target.secret.clone());
+        let secrets = ChapSecrets { initiator: chap.initiator.secret.clone(), mutual };
+        let reply = self.ask_node(|channel| {
+            let secrets = Some((&secrets).into());
+            let message = pb::SealSecretsRequest { volume: volume.into(), initiator: initiator.into(), secrets };
+            async move { AccessClient::new(channel).seal_secrets(message).await }
+        });
+        Ok(StoredChap {
+            user: chap.initiator.user.clone(),
+            mutual_user: chap.target.as_ref().map(|target| target.user.clone()),
+            generated: false,
+            sealed: reply.await?.sealed,
+        })
+    }
+
+    /// Adds an entry to a volume's access list, or replaces the entry of its name. From then on, only listed initiators
+    /// may log in. Returns the revision, which the gateway has yet to apply.
+    ///
+    /// # Errors
+    /// [`Refusal::Invalid`] if the list is full, or if the cluster or the volume's gateway is too old; otherwise see
+    /// [`ControlError`].
+    pub async fn allow_initiator(&self, volume: VolumeId, entry: AccessEntry) -> Result<u64, ControlError> {
+        let request = Some(self.new_request().await?.into());
+        let message = pb::AllowInitiatorRequest { request, volume: volume.into(), entry: Some(entry.into()) };
+        let done = self.ask(self.deadline(), |channel| {
+            let message = message.clone();
+            async move { AccessClient::new(channel).allow_initiator(message).await }
+        });
+        Ok(self.done(done.await?))
+    }
+
+    /// Removes an entry from a volume's access list. Returns the revision, which the gateway has yet to apply.
+    ///
+    /// # Errors
+    /// [`Refusal::Invalid`] if there is no such entry; otherwise see [`ControlError`].
+    pub async fn revoke_initiator(&self, volume: VolumeId, initiator: &str) -> Result<u64, ControlError> {
+        let request = Some(self.new_request().await?.into());
+        let message = pb::RevokeInitiatorRequest { request, volume: volume.into(), initiator: initiator.into() };
+        let done = self.ask(self.deadline(), |channel| {
+            let message = message.clone();
+            async move { AccessClient::new(channel).revoke_initiator(message).await }
+        });
+        Ok(self.done(done.await?))
+    }
+
+    /// The secrets of the volumes that `gateway` exports at `revision` or later, by [`StoredChap::sealed`].
+    pub(crate) async fn chap_secrets(
+        &self,
+        gateway: &str,
+        revision: u64,
+    ) -> Result<BTreeMap<String, ChapSecrets>, ControlError> {
+        let reply = self.ask_node(|channel| {
+            let message = pb::GetSecretsRequest { gateway: gateway.into(), revision };
+            async move { AccessClient::new(channel).max_decoding_message_size(MAX_MESSAGE).get_secrets(message).await }
+        });
+        reply.await?.secrets.into_iter().map(|(sealed, secrets)| Ok((sealed, self.checked(secrets)?))).collect()
+    }
+}

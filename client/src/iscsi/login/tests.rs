@@ -17,7 +17,7 @@ impl Targets for One {
     }
 }
 
-fn first() -> request::Login {
+pub(super) fn first() -> request::Login {
     request::Login {
         transit: true,
         more: false,
@@ -34,7 +34,7 @@ fn first() -> request::Login {
     }
 }
 
-const NAMES: &str = "InitiatorName=iqn.x:i\0TargetName=iqn.2026-11.io.md99:tank\0SessionType=Normal\0";
+pub(super) const NAMES: &str = "InitiatorName=iqn.x:i\0TargetName=iqn.2026-11.io.md99:tank\0SessionType=Normal\0";
 
 fn status_of(request: request::Login, text: &str) -> u16 {
     match Login::new(1).step(&request, text.as_bytes(), &One) {

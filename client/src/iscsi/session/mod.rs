@@ -86,6 +86,10 @@ pub enum End {
     Reinstated,
     /// A ping was overdue when the same initiator logged in again from the same address.
     Abandoned,
+    /// The access list no longer admits the session.
+    Revoked,
+    /// An administrator ended the session.
+    Disconnected,
     /// An initiator issued TARGET COLD RESET.
     ColdReset,
     /// The target is closing.
@@ -129,6 +133,7 @@ pub struct IscsiSession {
     /// Initiator task tag of a logout that waits for aborted tasks.
     logout: Option<u32>,
     closing: bool,
+    read_only: bool,
     liveness: Liveness,
     /// A failed flush has reported data loss: the ExpStatSN that acknowledges its response, and the loss count.
     unacknowledged_loss: Option<(u32, u64)>,
@@ -152,9 +157,16 @@ impl IscsiSession {
             next_tag: 1,
             logout: None,
             closing: false,
+            read_only: false,
             liveness: Liveness::new(now),
             unacknowledged_loss: None,
         }
+    }
+
+    /// Refuses writes, and confines task management to this session, so that it cannot abort the writes of others.
+    pub fn make_read_only(&mut self) {
+        self.read_only = true;
+        self.nexus.set_write_protected(true);
     }
 
     /// The current ExpCmdSN and MaxCmdSN, as announced in the final login response.
@@ -501,9 +513,8 @@ impl IscsiSession {
             if clear != Clear::TaskSet {
                 self.nexus.attention(Sense::RESET);
             }
-            let id = self.allocate_tag();
-            out.others.push(Others { id, clear });
-            others = Some(id);
+            others = (!self.read_only).then(|| self.allocate_tag());
+            out.others.extend(others.map(|id| Others { id, clear }));
         }
         self.management.add_function(request.itt, scope, awaited, others);
         self.answer_pending(out);

@@ -1,25 +1,148 @@
 //! Which initiators may log in to a volume, as raft stores it.
 
 use proto::cluster::*;
+use proto::id::VolumeId;
+use proto::level::FeatureLevel;
 use serde::{Deserialize, Serialize};
 
 use super::{Answer, Change, Metadata};
 
-/// A change of this part of the metadata.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum AccessCommand {}
+/// Most access entries over all volumes, which bounds views and snapshots. A further one is refused.
+pub const MAX_ALL_ENTRIES: usize = 4096;
 
-/// This part of the metadata.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AccessState {}
+/// A change of a volume's access list.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum AccessCommand {
+    /// Adds an entry or replaces the one of its name, and restricts the volume to its list.
+    Allow { volume: VolumeId, entry: AccessEntry },
+    /// Removes an entry. The volume stays restricted.
+    Revoke { volume: VolumeId, initiator: String },
+}
 
 impl Metadata {
-    pub(super) fn apply_access(&mut self, command: AccessCommand, _: &mut Change) -> Result<Answer, Refusal> {
-        match command {}
+    pub(super) fn apply_access(&mut self, command: AccessCommand, change: &mut Change) -> Result<Answer, Refusal> {
+        let (AccessCommand::Allow { volume: id, .. } | AccessCommand::Revoke { volume: id, .. }) = command;
+        let volume = self.live_volume(id)?;
+        let mut entries = volume.access.entries.clone();
+        let refuse = |why: String| Refusal::invalid(format!("access list of volume {}", volume.name), why);
+        let find = |name: &String| volume.access.entries.binary_search_by(|entry| entry.initiator.cmp(name));
+        match command {
+            AccessCommand::Allow { entry, .. } => {
+                entry.check().map_err(refuse)?;
+                match find(&entry.initiator) {
+                    Ok(at) => entries[at] = entry,
+                    Err(_) if entries.len() >= MAX_ACCESS_ENTRIES => {
+                        return Err(refuse(format!("has {MAX_ACCESS_ENTRIES} entries already; revoke one first")));
+                    }
+                    Err(_) if self.access_entries() >= MAX_ALL_ENTRIES => {
+                        return Err(refuse(format!("the cluster has {MAX_ALL_ENTRIES} entries; revoke one first")));
+                    }
+                    Err(at) => entries.insert(at, entry),
+                }
+            }
+            AccessCommand::Revoke { initiator, .. } => {
+                entries.remove(find(&initiator).map_err(|_| refuse("has no such entry".into()))?);
+            }
+        }
+        change.set(&mut self.volume_mut(id)?.access, VolumeAccess { restricted: true, entries });
+        Ok(Answer::Done)
     }
 
-    /// Checks this part of a decoded snapshot.
+    fn access_entries(&self) -> usize {
+        self.volumes.values().map(|volume| volume.access.entries.len()).sum()
+    }
+
+    /// Checks the access lists of a decoded snapshot.
     pub(in crate::metadata) fn check_access(&self) -> Result<(), String> {
+        for volume in self.volumes.values() {
+            let VolumeAccess { restricted, entries } = &volume.access;
+            let is_valid = entries.len() <= if *restricted { MAX_ACCESS_ENTRIES } else { 0 }
+                && entries.is_sorted_by(|a, b| a.initiator < b.initiator)
+                && entries.iter().all(|entry| entry.check().is_ok())
+                && (!restricted || self.feature_level >= FeatureLevel::ACCESS_LISTS);
+            if !is_valid {
+                return Err(format!("volume {}: invalid access list", volume.id));
+            }
+        }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::level::Software;
+    use uuid::Uuid;
+
+    use super::*;
+    use crate::metadata::state::tests::{Bench, VOLUME};
+    use crate::metadata::{Command, Proposal};
+
+    fn bench() -> Bench {
+        let mut bench = Bench::ready();
+        bench.ok(Command::RaiseFeatureLevel { level: FeatureLevel::ACCESS_LISTS });
+        bench
+    }
+
+    fn allow(name: &str, read_only: bool) -> Command {
+        let entry = AccessEntry { initiator: name.into(), read_only, ..AccessEntry::default() };
+        Command::Access(AccessCommand::Allow { volume: VOLUME, entry })
+    }
+
+    fn revoke(name: &str) -> Command {
+        Command::Access(AccessCommand::Revoke { volume: VOLUME, initiator: name.into() })
+    }
+
+    fn refusal(bench: &mut Bench, command: Command) -> String {
+        let (machine, request) = (&mut bench.machine, RequestId { id: Uuid::new_v4(), since: 0 });
+        let before = machine.volumes.clone();
+        let Answer::Refused(why) = machine.apply(machine.applied + 1, 1, Proposal { request, command }) else {
+            panic!("accepted")
+        };
+        assert_eq!(machine.volumes, before);
+        why.to_string()
+    }
+
+    #[test]
+    fn volume_stays_restricted_without_entries_and_refuses_old_gateways() {
+        let mut bench = bench();
+        let admits_old = |bench: &Bench| bench.machine.volumes[&VOLUME].admit_gateway("a", &Software::unreported());
+        assert!(refusal(&mut bench, revoke("iqn.a")).contains("no such entry") && admits_old(&bench).is_ok());
+        for command in [allow("iqn.b", false), allow("iqn.a", false), allow("iqn.b", true), revoke("iqn.a")] {
+            bench.ok(command);
+        }
+        assert!(matches!(bench.machine.volumes[&VOLUME].access.entries[..], [AccessEntry { read_only: true, .. }]));
+        bench.ok(revoke("iqn.b"));
+        assert_eq!(bench.machine.volumes[&VOLUME].access, VolumeAccess { restricted: true, entries: vec![] });
+        assert!(admits_old(&bench).is_err());
+    }
+
+    #[test]
+    fn invalid_early_and_excess_entries_are_refused() {
+        assert!(refusal(&mut Bench::ready(), allow("iqn.a", false)).contains("finish-upgrade"));
+        let mut bench = bench();
+        assert!(refusal(&mut bench, allow("iqn.A", false)).contains("lower case"));
+        for n in 0..MAX_ACCESS_ENTRIES {
+            bench.ok(allow(&format!("iqn.{n}"), false));
+        }
+        assert!(refusal(&mut bench, allow("iqn.a", false)).contains("revoke one"));
+        bench.ok(allow("iqn.0", true));
+    }
+
+    #[test]
+    fn stored_entry_is_read_and_survives_a_snapshot() {
+        let stored = concat!(
+            "\x03",
+            r#"{"request":{"id":"00000000-0000-0000-0000-000000000001","since":0},"command":{"Access":{"Allow":{"#,
+            r#""volume":"00000000-0000-0000-0000-000000000001","entry":{"initiator":"iqn.a","#,
+            r#""networks":["10.0.0.0/8"],"read_only":true,"#,
+            r#""chap":{"user":"u","mutual_user":"t","generated":false,"sealed":"00"}}}}}}"#
+        );
+        let proposal = Proposal::decode(stored.as_bytes()).unwrap();
+        assert_eq!(proposal.encode().unwrap(), stored.as_bytes());
+        let mut bench = bench();
+        bench.ok(proposal.command);
+        assert_eq!(Metadata::decode(&bench.machine.encode()).unwrap(), bench.machine);
+        bench.machine.volume_mut(VOLUME).unwrap().access.restricted = false;
+        assert!(Metadata::decode(&bench.machine.encode()).is_err(), "its entries would not be enforced");
     }
 }

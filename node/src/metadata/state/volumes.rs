@@ -77,7 +77,7 @@ impl Metadata {
             recover_unix_ms: None,
             resync_limit: None,
             created_unix_ms: unix_ms,
-            access: Default::default(),
+            access: VolumeAccess { restricted: self.security.secure, entries: Vec::new() },
         };
         self.volumes.insert(id, volume);
         change.0 = true;

@@ -1,0 +1,137 @@
+//! Keeps the portal's access lists equal to the metadata, fetches their CHAP secrets, and serves the `Initiators` gRPC
+//! service. Secrets stay in memory, and only for as long as their volume is exported here.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use proto::cluster::{ChapSecrets, ClusterView, VolumeAccess};
+use proto::pb::{self, initiators_server};
+use tokio::sync::Notify;
+use tonic::{Request, Response, Status};
+
+use super::RETRY;
+use crate::control::ControlClient;
+use crate::iscsi::access::Policy;
+use crate::iscsi::server::{Registry, SessionInfo};
+
+#[derive(Default)]
+struct State {
+    /// The revision of `lists`; 0 until a current view has been seen.
+    revision: u64,
+    /// By target name.
+    lists: BTreeMap<String, VolumeAccess>,
+    secrets: BTreeMap<String, ChapSecrets>,
+    /// The targets that lack a secret.
+    awaiting: Vec<String>,
+}
+
+pub(super) struct Access {
+    gateway: String,
+    registry: Registry,
+    state: Mutex<State>,
+    fetch: Notify,
+}
+
+impl Access {
+    /// Refuses all logins until [`Self::follow`] has seen a current view.
+    pub(super) fn new(gateway: String, registry: Registry) -> Arc<Self> {
+        registry.restrict(BTreeMap::new());
+        Arc::new(Self { gateway, registry, state: Mutex::default(), fetch: Notify::new() })
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Applies a view. The first one must be current, because an old one may admit an initiator that has been revoked.
+    pub(super) fn follow(&self, view: &ClusterView, is_current: bool) {
+        let mut state = self.state();
+        if state.revision == view.revision || state.revision == 0 && !is_current {
+            return;
+        }
+        let exported = view.volumes.iter().filter(|volume| volume.export.as_ref() == Some(&self.gateway));
+        state.lists = exported.map(|volume| (crate::iscsi::iqn(&volume.name), volume.access.clone())).collect();
+        state.revision = view.revision;
+        self.enforce(&mut state);
+        if !state.awaiting.is_empty() {
+            self.fetch.notify_one();
+        }
+    }
+
+    fn enforce(&self, State { lists, secrets, awaiting, .. }: &mut State) {
+        let entries = lists.values().flat_map(|list| &list.entries);
+        let used: BTreeSet<_> = entries.filter_map(|entry| Some(&entry.chap.as_ref()?.sealed)).collect();
+        secrets.retain(|sealed, _| used.contains(sealed));
+        let policies: BTreeMap<_, _> =
+            lists.iter().map(|(target, list)| (target.clone(), Policy::new(list.clone(), secrets))).collect();
+        *awaiting = policies.iter().filter(|(_, it)| it.awaits_secrets()).map(|(target, _)| target.clone()).collect();
+        self.registry.restrict(policies);
+    }
+
+    /// Fetches secrets from the storage nodes whenever one is missing. Never returns.
+    pub(super) async fn fetch_secrets(self: Arc<Self>, control: ControlClient) {
+        let mut last_problem = String::new();
+        loop {
+            self.fetch.notified().await;
+            let revision = self.state().revision;
+            let fetched = control.chap_secrets(&self.gateway, revision).await;
+            let problem = {
+                let mut state = self.state();
+                let problem = fetched.map(|secrets| state.secrets.extend(secrets)).err().map(|error| error.to_string());
+                self.enforce(&mut state);
+                // A newer revision has requested its own fetch.
+                if state.awaiting.is_empty() || state.revision != revision {
+                    last_problem.clear();
+                    continue;
+                }
+                problem.unwrap_or_else(|| "the storage node did not provide all of them".into())
+            };
+            if last_problem != problem {
+                tracing::warn!(error = %problem, "CHAP secrets not fetched; their initiators cannot log in yet");
+                last_problem = problem;
+            }
+            tokio::time::sleep(RETRY).await;
+            self.fetch.notify_one();
+        }
+    }
+
+    fn reply(&self, sessions: impl FnOnce() -> Vec<SessionInfo>) -> Response<pb::InitiatorSessions> {
+        // Under this lock, the sessions reflect the revision.
+        let state = self.state();
+        let sessions = sessions().into_iter().map(|session| pb::InitiatorSession {
+            target: session.target,
+            initiator: session.initiator,
+            alias: session.alias,
+            address: session.peer.to_string(),
+            read_only: session.read_only,
+            chap_user: session.chap_user.unwrap_or_default(),
+            mutual_chap: session.mutual_chap,
+            age_ms: session.since.elapsed().as_millis() as u64,
+            ending: session.ending,
+        });
+        Response::new(pb::InitiatorSessions {
+            gateway: self.gateway.clone(),
+            revision: state.revision,
+            awaiting_secrets: state.awaiting.clone(),
+            sessions: sessions.collect(),
+        })
+    }
+}
+
+#[tonic::async_trait]
+impl initiators_server::Initiators for Access {
+    async fn list_sessions(
+        &self,
+        _: Request<pb::ListSessionsRequest>,
+    ) -> Result<Response<pb::InitiatorSessions>, Status> {
+        Ok(self.reply(|| self.registry.sessions()))
+    }
+
+    async fn disconnect_initiator(
+        &self,
+        request: Request<pb::DisconnectInitiatorRequest>,
+    ) -> Result<Response<pb::InitiatorSessions>, Status> {
+        let request = request.into_inner();
+        Ok(self.reply(|| self.registry.disconnect(&request.target, &request.initiator)))
+    }
+}
