@@ -41,8 +41,12 @@ pub async fn connect_with(tls: &Tls, name: &str, control_addr: &str) -> Connecte
 type Connected = Result<GatewayClient<Channel>, tonic::transport::Error>;
 
 async fn dial(tls: &Tls, name: Option<String>, control_addr: &str) -> Connected {
-    let dial = Dial::new(CONNECT_TIMEOUT, CONNECT_TIMEOUT);
-    Ok(GatewayClient::new(tls.connect_channel(control_addr, Expect::Gateway(name), &dial).await?))
+    Ok(GatewayClient::new(channel(tls, name, control_addr).await?))
+}
+
+/// A connection for any of a gateway's services.
+pub(crate) async fn channel(tls: &Tls, name: Option<String>, addr: &str) -> Result<Channel, tonic::transport::Error> {
+    tls.connect_channel(addr, Expect::Gateway(name), &Dial::new(CONNECT_TIMEOUT, CONNECT_TIMEOUT)).await
 }
 
 /// Fetches a volume's statistics from gateway `name`. Returns `None` if the gateway has not opened the volume.

@@ -2,8 +2,10 @@
 //!
 //! [`shape`] defines workloads, and [`over_iscsi`] and [`direct`] run them. [`figures`] records throughput and latency,
 //! and [`pids`] the target's CPU time and memory. [`output`] renders tables and JSON, and [`report`] the HTML page.
+//! [`entry`] admits a benchmark to a restricted volume.
 
 pub mod direct;
+pub mod entry;
 pub mod figures;
 pub mod output;
 pub mod over_iscsi;

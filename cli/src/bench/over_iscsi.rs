@@ -116,6 +116,9 @@ pub async fn run(portals: &[Portal], plan: &Plan<'_>) -> Outcome<Round> {
 pub fn options(portal: &Portal, session: usize) -> Options {
     let mut options = Options::new(&portal.target);
     options.initiator = "iqn.2026-11.io.md99:bench".into();
+    if let Some(entry) = portal.entry.clone() {
+        (options.initiator, options.chap) = (entry.initiator, Some(entry.chap));
+    }
     // The ISID is unique to each session and process.
     let pid = std::process::id().to_be_bytes();
     options.isid = [0x80, pid[1], pid[2], pid[3], (session >> 8) as u8, session as u8];
@@ -215,10 +218,14 @@ impl Portal {
     /// Converts a session error at this portal, adding the next step.
     pub fn failure(&self, error: &client::initiator::Error) -> Failure {
         use client::initiator::Error;
+        use client::iscsi::login::status::{AUTHENTICATION, AUTHORIZATION};
         let failure = Failure::new(format!("{}: {error}", self.url));
         match error {
             Error::Connect { .. } | Error::LoginTimeout => {
                 failure.next("check that something listens there: `cluster list-gateways` shows this cluster's portals")
+            }
+            Error::Login { status: AUTHENTICATION | AUTHORIZATION } => {
+                failure.next("the target has an access list; for a volume of this cluster, give its name instead")
             }
             Error::Login { .. } => failure.next(format!(
                 "check the target's name: `iscsi-ls iscsi://{}` lists what the portal offers",

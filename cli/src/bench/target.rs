@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use serde::Serialize;
 
+use super::entry::Entry;
 use super::figures::{Counts, Figures, Point, Recorder};
 use super::pids::Reading;
 use crate::failure::{Failure, Outcome};
@@ -21,6 +22,8 @@ pub struct Portal {
     pub target: String,
     /// The logical unit number.
     pub lun: u8,
+    /// The access entry to log in with.
+    pub entry: Option<Entry>,
 }
 
 impl Portal {
@@ -40,7 +43,8 @@ impl Portal {
             return Err(bad("it needs a host, a target and a LUN"));
         };
         if host.contains('@') {
-            return Err(bad("names and passwords (CHAP) are not supported"));
+            return Err(Failure::usage("--url: CHAP credentials are not supported, because `ps` would show them")
+                .next("for a volume of this cluster, give its name instead of a URL"));
         }
         let lun = lun.parse().map_err(|_| bad("its LUN is not a number from 0 to 255"))?;
         let with_port = match host.rsplit_once(':') {
@@ -52,7 +56,7 @@ impl Portal {
         if target.is_empty() {
             return Err(bad("it names no target"));
         }
-        Ok(Self { url: url.to_owned(), addr, target: target.to_owned(), lun })
+        Ok(Self { url: url.to_owned(), addr, target: target.to_owned(), lun, entry: None })
     }
 }
 

@@ -14,6 +14,7 @@ use client::initiator::lane::Lane;
 use proto::cluster::ClusterStatus;
 
 use crate::bench::direct::Direct;
+use crate::bench::entry::Entry;
 use crate::bench::output::{self, Machine, Measurement, Report};
 use crate::bench::over_iscsi::{self, Plan};
 use crate::bench::pids;
@@ -204,8 +205,24 @@ pub async fn run(config: Option<&Path>, args: BenchArgs) -> Outcome {
         return Ok(());
     }
     let shapes = args.shapes()?;
-    let targets = find(config, &args).await?;
-    let outcome = on(&args, &shapes, &targets).await;
+    let Some(name) = args.volume.as_ref().filter(|_| !args.direct) else {
+        return run_with(config, &args, &shapes, None).await;
+    };
+    let cluster = Cluster::find(config)?;
+    let status = cluster.status(false).await?;
+    let (portal, volume) = (portal_of(&status, name)?, crate::volume::find(&status, name)?);
+    let entry = Entry::add(&cluster, volume).await?;
+    let outcome = run_with(config, &args, &shapes, Some(Portal { entry: entry.clone(), ..portal })).await;
+    if let Some(entry) = entry {
+        entry.remove(&cluster, volume).await;
+    }
+    outcome
+}
+
+/// `own` is the portal of the volume that `args` names, unless the volume is opened directly.
+async fn run_with(config: Option<&Path>, args: &BenchArgs, shapes: &[Shape], own: Option<Portal>) -> Outcome {
+    let targets = find(config, args, own).await?;
+    let outcome = on(args, shapes, &targets).await;
     for target in targets {
         if let Transport::Direct(direct) = target.transport {
             direct.close().await;
@@ -287,7 +304,7 @@ fn unix_ms() -> u64 {
     since.map_or(0, |d| d.as_millis() as u64)
 }
 
-async fn find(config: Option<&Path>, args: &BenchArgs) -> Outcome<Vec<Target>> {
+async fn find(config: Option<&Path>, args: &BenchArgs, own: Option<Portal>) -> Outcome<Vec<Target>> {
     let portals = args.url.iter().map(|url| Portal::parse(url)).collect::<Outcome<Vec<_>>>()?;
     let number = portals.len() + usize::from(args.volume.is_some());
     let too_many = |what: &str, given: usize, targets: usize| {
@@ -314,15 +331,13 @@ async fn find(config: Option<&Path>, args: &BenchArgs) -> Outcome<Vec<Target>> {
         found.push((portal.url.clone(), Transport::Portal(portal), device_bytes));
     }
     if let Some(volume) = &args.volume {
-        let cluster = Cluster::find(config)?;
-        let (transport, device_bytes) = match args.direct {
-            true => {
-                let direct = Direct::open(&cluster, volume).await?;
+        let (transport, device_bytes) = match own {
+            None => {
+                let direct = Direct::open(&Cluster::find(config)?, volume).await?;
                 let device_bytes = direct.device_bytes;
                 (Transport::Direct(direct), device_bytes)
             }
-            false => {
-                let portal = portal_of(&cluster.status(false).await?, volume)?;
+            Some(portal) => {
                 let device_bytes = size_of(&portal).await?;
                 (Transport::Portal(portal), device_bytes)
             }

@@ -3,6 +3,8 @@
 //! The only persistent state is open-iscsi's node record and the enabled `md99-volume@NAME.service`. Disconnecting, and
 //! logging in at boot, therefore need no answer from the cluster.
 
+mod credentials;
+
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -18,6 +20,7 @@ use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
 use crate::host::disk::{self, Disk, KernelSession};
 use crate::host::iscsiadm::{Iscsiadm, Startup};
+use crate::host::node_record;
 use crate::host::systemctl::VolumeUnit;
 use crate::render;
 
@@ -37,6 +40,8 @@ pub struct ConnectArgs {
     /// The volume
     #[arg(value_parser = volume_name)]
     name: String,
+    #[command(flatten)]
+    secrets: credentials::SecretArgs,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -77,20 +82,36 @@ fn volume_name(text: &str) -> Result<String, String> {
 pub async fn connect(config: Option<&Path>, args: ConnectArgs) -> Outcome {
     let (name, iqn) = (&args.name, iqn(&args.name));
     let iscsiadm = Iscsiadm::for_target(iqn.clone())?;
-    let status = Cluster::find(config)?.status(true).await?;
+    let cluster = Cluster::find(config)?;
+    let status = cluster.status(true).await?;
     let volume = status.view.volume_named(name).ok_or_else(|| {
         Failure::new(format!("there is no volume {name}")).next("`cluster list-volumes` lists the volumes")
     })?;
     let gateway = volume.export.as_ref().and_then(|gateway| status.view.gateway(gateway)).ok_or_else(|| {
         Failure::new(format!("volume {name} is not exported")).next(format!("run `cluster export-volume {name}`"))
     })?;
-    let portal = find_portal(volume, gateway).await?;
-    for session in KernelSession::all(&iqn) {
-        check_reusable(&session, volume, portal)?;
+    let (sessions, recorded) = (KernelSession::all(&iqn), node_record::credentials(&iqn));
+    let mut probe = Options { initiator: "iqn.2026-11.io.md99:connect-volume".into(), ..Options::new(&iqn) };
+    if volume.access.restricted || args.secrets.chap_secret_file.is_some() {
+        probe.initiator = iscsiadm.initiator_name().await?;
+        let chosen =
+            credentials::choose(&cluster, volume, &probe.initiator, &args.secrets, &recorded, !sessions.is_empty());
+        probe.chap = chosen.await?;
+    }
+    let portal = find_portal(volume, gateway, &probe).await?;
+    for session in &sessions {
+        check_reusable(session, volume, portal)?;
     }
 
     let unit = VolumeUnit::find(name).await?;
     iscsiadm.set_record(portal, if unit.is_some() { Startup::Manual } else { Startup::Automatic }).await?;
+    node_record::set_credentials(&iqn, probe.chap.as_ref())?;
+    if !sessions.is_empty() && probe.chap.as_ref().is_some_and(|chap| !recorded.contains(chap)) {
+        render::aside(format!(
+            "warning: the running session lacks the new credentials, so it cannot reconnect; run `cluster \
+             disconnect-volume {name}` and repeat this command as soon as the disk can be released"
+        ));
+    }
     let disk = log_in(&iscsiadm, name).await?;
     let device = device_path(&disk).await?;
     match &unit {
@@ -233,7 +254,7 @@ fn identifies(page: &[u8], volume: &VolumeInfo) -> bool {
 
 /// Returns the gateway's portal after a test login has shown that it serves this very volume to this host. The test
 /// fails faster and more precisely than iscsiadm, and leaves no node record behind.
-async fn find_portal(volume: &VolumeInfo, gateway: &GatewayInfo) -> Outcome<SocketAddr> {
+async fn find_portal(volume: &VolumeInfo, gateway: &GatewayInfo, probe: &Options) -> Outcome<SocketAddr> {
     let (name, gateway_name) = (&volume.name, &gateway.name);
     let failed = |why: &str| {
         Failure::new(format!("cannot reach volume {name} at {}, the portal of {gateway_name}: {why}", gateway.portal))
@@ -242,7 +263,7 @@ async fn find_portal(volume: &VolumeInfo, gateway: &GatewayInfo) -> Outcome<Sock
     let portal = portal.ok_or_else(|| failed("the address does not resolve"))?;
     let deadline = Instant::now() + OPEN_TIMEOUT;
     let why = loop {
-        match timeout(PROBE_TIMEOUT, read_serial_page(portal, name)).await {
+        match timeout(PROBE_TIMEOUT, read_serial_page(portal, probe)).await {
             Ok(Ok(page)) if identifies(&page, volume) => return Ok(portal),
             Ok(Ok(_)) => break "another volume of that name is served there".to_owned(),
             Ok(Err(Error::Login { status: login::status::UNAVAILABLE })) if Instant::now() < deadline => {
@@ -250,6 +271,13 @@ async fn find_portal(volume: &VolumeInfo, gateway: &GatewayInfo) -> Outcome<Sock
             }
             Ok(Err(Error::Login { status: login::status::UNAVAILABLE })) => {
                 return Err(failed("the gateway has not opened the volume").next("see `cluster status`"));
+            }
+            Ok(Err(Error::Login { status: login::status::AUTHORIZATION })) => {
+                let why = format!("its access list does not admit {} from this host's address", probe.initiator);
+                return Err(failed(&why).next(format!("`cluster show-volume {name}` shows the list")));
+            }
+            Ok(Err(Error::Login { status: login::status::AUTHENTICATION } | Error::TargetNotAuthenticated)) => {
+                return Err(failed("CHAP failed").next("give the secrets of this host's entry with --chap-secret-file"));
             }
             Ok(Err(Error::Login { status: login::status::NOT_FOUND })) => break "no such target".to_owned(),
             Ok(Err(Error::Connect { source, .. })) => break source.to_string(),
@@ -267,9 +295,8 @@ async fn find_portal(volume: &VolumeInfo, gateway: &GatewayInfo) -> Outcome<Sock
     }))
 }
 
-async fn read_serial_page(portal: SocketAddr, name: &str) -> Result<bytes::Bytes, Error> {
-    let options = Options { initiator: iqn("connect-volume"), ..Options::new(iqn(name)) };
-    let session = Session::connect(portal, &options).await?;
+async fn read_serial_page(portal: SocketAddr, options: &Options) -> Result<bytes::Bytes, Error> {
+    let session = Session::connect(portal, options).await?;
     let page = session.inquiry(Some(0x80)).await;
     // The answer stands even if the logout fails.
     let _ = session.logout().await;

@@ -132,7 +132,8 @@ async fn all(dir: &Path, args: &DemoArgs, seed: u64) -> Outcome {
     };
     crate::volume::make(&cluster, spec).await?;
     let portal: SocketAddr = gateway.data.expect("a gateway has a portal");
-    let load = LoadSpec { depth: DEPTH, area: Some(AREA), ..LoadSpec::new(portal, iqn(VOLUME), seed) };
+    let chap = crate::volume::access::admit(&cluster, VOLUME, crate::load::INITIATOR).await?;
+    let load = LoadSpec { chap, depth: DEPTH, area: Some(AREA), ..LoadSpec::new(portal, iqn(VOLUME), seed) };
     say(format!("logging in at {portal}; the load works on {}, seed {seed}", size::show(AREA.min(args.size))));
     let mut load = Load::start(load).await.map_err(|error| Failure::new(error.to_string()))?;
     let (size, seconds) = (args.size, args.seconds);

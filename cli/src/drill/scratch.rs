@@ -14,7 +14,7 @@ use super::facts::{self, host_of};
 use super::wait::{Poll, Waiter};
 use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
-use crate::load::{Load, LoadSpec};
+use crate::load::{INITIATOR, Load, LoadSpec};
 use crate::{gateway, status, volume};
 
 const PREFIX: &str = "md99-drill-";
@@ -108,6 +108,7 @@ impl Scratch {
         };
         waiter.until("the gateway to open the scratch volume", opened).await?;
         let spec = LoadSpec {
+            chap: volume::access::admit(cluster, &self.spec.name, INITIATOR).await?,
             depth: QUEUE_DEPTH,
             ping: may_cut_power.then_some(PING_INTERVAL),
             // The drill's own waits bound an outage.

@@ -7,6 +7,8 @@ use client::iscsi::PORTAL_GROUP_TAG;
 use super::tool::Tool;
 use crate::failure::{Failure, Outcome};
 
+const NAME_FILE: &str = "/etc/iscsi/initiatorname.iscsi";
+
 /// Exit statuses, from iscsiadm(8).
 const SESSION_EXISTS: i32 = 15;
 const NO_OBJECTS_FOUND: i32 = 21;
@@ -52,6 +54,23 @@ impl Iscsiadm {
         let tool = Tool::find("iscsiadm")
             .ok_or_else(|| Failure::new("iscsiadm is not installed").next("run `apt-get install open-iscsi`"))?;
         Ok(Self { tool, iqn })
+    }
+
+    /// This host's initiator name, in lower case.
+    pub async fn initiator_name(&self) -> Outcome<String> {
+        let read = || {
+            let text = std::fs::read_to_string(NAME_FILE).ok()?;
+            let name = text.lines().find_map(|line| line.trim().strip_prefix("InitiatorName="))?;
+            proto::cluster::initiator_name(name).ok().filter(|name| name != proto::cluster::ANY_INITIATOR)
+        };
+        if let Some(systemctl) = Tool::find("systemctl").filter(|_| read().is_none()) {
+            // Distributions generate the name when iscsid first starts.
+            let _ = systemctl.run(&["start", "iscsid.service"], &[]).await;
+        }
+        read().ok_or_else(|| {
+            Failure::new(format!("{NAME_FILE} holds no valid InitiatorName"))
+                .next(format!("run `echo InitiatorName=$(iscsi-iname) > {NAME_FILE}`, and restart iscsid"))
+        })
     }
 
     /// The portals of the target's node records.

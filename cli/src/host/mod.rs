@@ -2,5 +2,6 @@
 
 pub mod disk;
 pub mod iscsiadm;
+pub mod node_record;
 pub mod systemctl;
 mod tool;

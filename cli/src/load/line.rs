@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use client::initiator::{Error, Options, Session};
+use proto::cluster::Chap;
 use tokio::sync::{Mutex, watch};
 use tokio::task::AbortHandle;
 
@@ -94,6 +95,13 @@ impl Line {
         options.isid[5] = number;
         options.login_timeout = LOGIN_TIMEOUT;
         Self { portals, options, ping, current: Mutex::default(), reconnects: AtomicU64::new(0) }
+    }
+
+    /// Logs in with these credentials.
+    #[must_use]
+    pub fn with_chap(mut self, chap: Option<Chap>) -> Self {
+        self.options.chap = chap;
+        self
     }
 
     /// Runs a command once, logging in first if necessary.

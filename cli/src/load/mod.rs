@@ -15,4 +15,4 @@ pub mod run;
 pub use history::UnderWay;
 pub use meter::Measured;
 pub use rng::Rng;
-pub use run::{Load, LoadSpec, Mix};
+pub use run::{INITIATOR, Load, LoadSpec, Mix};

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use client::block::SECTOR;
 use client::initiator::{Error, Session};
+use proto::cluster::Chap;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
@@ -17,7 +18,8 @@ use super::meter::{Meter, Slow};
 use super::{Measured, Rng};
 
 /// The initiator's name.
-const INITIATOR: &str = "iqn.2026-11.io.md99:initiator";
+/// The load's initiator name.
+pub const INITIATOR: &str = "iqn.2026-11.io.md99:initiator";
 /// The delay between login attempts.
 const LOGIN_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// The most wrong sectors that are described. The rest are only counted.
@@ -66,6 +68,8 @@ pub struct LoadSpec {
     pub ping: Option<Duration>,
     /// The target's name.
     pub target: String,
+    /// The CHAP credentials of [`INITIATOR`].
+    pub chap: Option<Chap>,
     /// The seed for all choices and data.
     pub seed: u64,
     /// Requests in flight.
@@ -89,6 +93,7 @@ impl LoadSpec {
             sessions: 1,
             ping: None,
             target: target.into(),
+            chap: None,
             seed,
             depth: 8,
             mix: Mix::default(),
@@ -187,7 +192,9 @@ impl Load {
     /// If the target is unreachable.
     pub async fn idle(spec: LoadSpec) -> Result<Self, LoadError> {
         let portals: Vec<SocketAddr> = [spec.portal].into_iter().chain(spec.other_portals.iter().copied()).collect();
-        let line = |number| Line::new(portals.clone(), &spec.target, INITIATOR, number as u8, spec.ping);
+        let line = |number| {
+            Line::new(portals.clone(), &spec.target, INITIATOR, number as u8, spec.ping).with_chap(spec.chap.clone())
+        };
         let shared = Shared {
             lines: (1..=spec.sessions.max(1)).map(line).collect(),
             history: Mutex::new(History::new(spec.seed, 0)),

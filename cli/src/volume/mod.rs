@@ -1,5 +1,6 @@
 //! Operations on volumes that several commands share.
 
+pub mod access;
 mod replicas;
 mod session;
 

@@ -77,7 +77,7 @@ async fn is_offered(status: &ClusterStatus, volume: &VolumeInfo, waited: Duratio
         gateway::is_within(status, session.heard_unix_ms, waited.min(Duration::from_millis(status::SILENT_AFTER_MS)))
     });
     let Some(portal) = portal else { return is_heard };
-    let initiator = "iqn.2026-11.io.md99:cluster".to_owned();
+    let initiator = client::iscsi::server::PROBE_NAME.to_owned();
     let options = Options { initiator, login_timeout: LOGIN_TIMEOUT, ..Options::new(iqn(&volume.name)) };
     match Session::connect(portal, &options).await {
         Ok(session) => {
@@ -85,6 +85,8 @@ async fn is_offered(status: &ClusterStatus, volume: &VolumeInfo, waited: Duratio
             true
         }
         Err(Error::Login { status: login::status::UNAVAILABLE }) => false,
+        // The target consults its access list only once it serves the volume.
+        Err(Error::Login { status: login::status::AUTHORIZATION | login::status::AUTHENTICATION }) => true,
         Err(Error::Login { .. }) => is_heard && portal.ip().is_loopback() && waited > LOOPBACK_TIMEOUT,
         Err(_) => is_heard,
     }

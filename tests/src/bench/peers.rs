@@ -106,7 +106,8 @@ impl Md99 {
         busy_poll: bool,
     ) -> anyhow::Result<Self> {
         let dir = tempfile::Builder::new().prefix("md99-bench-").tempdir_in(under)?;
-        let portal = Portal { url: String::new(), addr: ([127, 0, 0, 1], 0).into(), target: String::new(), lun: 0 };
+        let portal =
+            Portal { url: String::new(), addr: ([127, 0, 0, 1], 0).into(), target: String::new(), lun: 0, entry: None };
         let mut own = Self { program: program.to_owned(), dir, busy_poll, portal };
         let home = own.dir.path().display().to_string();
         // Replica files are sparse, so unused capacity costs nothing.

@@ -17,7 +17,7 @@ use crate::sim::history::{Asked, History, SECTOR, Told, Value, bytes_of, values_
 
 /// Number of contended sectors at the end of the volume.
 pub const SECTORS: u64 = 2048;
-const INITIATOR: &str = "iqn.2026-11.io.md99:racer";
+pub(super) const INITIATOR: &str = "iqn.2026-11.io.md99:racer";
 const WORKERS: usize = 6;
 /// Requests cluster around this many offsets, so that they overlap.
 const SPOTS: u64 = 4;
@@ -95,6 +95,11 @@ impl Race {
         timeout: Duration,
     ) -> Self {
         let line = |number| Line::new(portals.to_vec(), target, INITIATOR, number, Some(ping));
+        Self::start_on(line, device_sectors, seed, timeout)
+    }
+
+    /// Like [`Self::start`], with the session that `line` makes for each worker's number.
+    pub(super) fn start_on(line: impl Fn(u8) -> Line, device_sectors: u64, seed: u64, timeout: Duration) -> Self {
         let shared = Arc::new(Shared {
             lines: (1..=WORKERS as u8).map(line).collect(),
             base: device_sectors - SECTORS,

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use cli::config::Cluster;
+use cli::load::line::Line;
 use cli::load::meter::Slow;
 use cli::load::{Load, LoadSpec, Measured};
 use cli::{render, verify};
@@ -164,7 +165,12 @@ async fn up(options: &Options) -> Result<Chaos> {
     cli::volume::make(&cluster, spec).await.map_err(|failure| anyhow!("{failure}"))?;
     let volume = cluster.control.volume_named(VOLUME).await?.id;
     let portals: Vec<_> = lab.of(Role::Gateway).iter().map(|place| lab.members[*place].portal()).collect();
+    let admit = async |initiator| {
+        cli::volume::access::admit(&cluster, VOLUME, initiator).await.map_err(|failure| anyhow!("{failure}"))
+    };
+    let (chap, racer) = (admit(cli::load::INITIATOR).await?, admit(race::INITIATOR).await?);
     let spec = LoadSpec {
+        chap,
         depth: DEPTH,
         sessions: SESSIONS,
         other_portals: portals[1..].to_vec(),
@@ -176,7 +182,8 @@ async fn up(options: &Options) -> Result<Chaos> {
     };
     let load = Load::start(spec).await?;
     let sectors = load.device_bytes() / SECTOR;
-    let race = Race::start(&portals, &iqn(VOLUME), sectors, options.seed, PING, OUTAGE_TIMEOUT);
+    let line = |number| Line::new(portals.clone(), &iqn(VOLUME), race::INITIATOR, number, Some(PING));
+    let race = Race::start_on(|number| line(number).with_chap(racer.clone()), sectors, options.seed, OUTAGE_TIMEOUT);
     let watch = Watch::start(watched, &lab, VOLUME);
     let ledger = FaultLedger::new(&lab);
     Ok(Chaos {

@@ -9,7 +9,7 @@ use serde_json::json;
 
 use crate::config::Cluster;
 use crate::failure::Outcome;
-use crate::volume::{find, url};
+use crate::volume::{access, find, url};
 use crate::{render, size, status};
 
 /// `cluster list-volumes`.
@@ -87,6 +87,7 @@ pub async fn show(config: Option<&Path>, args: ShowArgs) -> Outcome {
         ("min in sync", volume.min_in_sync.to_string()),
         ("write cache", cache.into()),
         ("resync limit", volume.resync_limit.map_or("none".into(), |limit| format!("{} a second", size::show(limit)))),
+        ("admits", if volume.access.restricted { "listed initiators" } else { "any initiator" }.into()),
         ("session", status::owner_words(&status, volume)),
         ("exported by", volume.export.clone().unwrap_or("none".into())),
     ] {
@@ -94,6 +95,9 @@ pub async fn show(config: Option<&Path>, args: ShowArgs) -> Outcome {
     }
     if volume.export.is_some() {
         print_target(&status, volume);
+    }
+    if !volume.access.entries.is_empty() {
+        render::line(format!("\n{}", access::table(&volume.access.entries)));
     }
     render::line(format!("\n{}", status::mirror_table(&status, volume)));
     Ok(())
@@ -105,4 +109,10 @@ pub(super) fn print_target(status: &ClusterStatus, volume: &VolumeInfo) {
     render::line(format!("IQN     {iqn}"));
     render::line(format!("portal  {}", gateway.portal));
     render::line(format!("URL     {}", url(&gateway.portal, &volume.name)));
+    if volume.access.restricted && volume.access.entries.is_empty() {
+        let name = &volume.name;
+        render::aside(format!(
+            "no initiator may log in yet: run `cluster connect-volume {name}`, or `cluster allow-initiator {name} IQN`"
+        ));
+    }
 }

@@ -1,0 +1,79 @@
+//! Chooses the CHAP credentials with which this host logs in to a restricted volume.
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use proto::cluster::{ANY_INITIATOR, Chap, StoredChap, VolumeInfo};
+
+use crate::commands::access::read_identity;
+use crate::config::Cluster;
+use crate::failure::{Failure, Outcome};
+use crate::volume::access;
+
+/// Secrets for an entry that `allow-initiator` made.
+#[derive(Debug, Args)]
+pub(super) struct SecretArgs {
+    /// File with this host's CHAP secret, if `allow-initiator` set one [default: generate credentials if needed]
+    #[arg(long, value_name = "FILE")]
+    pub(super) chap_secret_file: Option<PathBuf>,
+    /// File with the target's secret, to use mutual CHAP
+    #[arg(long, value_name = "FILE", requires = "chap_secret_file")]
+    mutual_chap_secret_file: Option<PathBuf>,
+}
+
+impl SecretArgs {
+    /// The credentials for an entry with `stored`, if the options give any.
+    pub(super) fn read(&self, stored: Option<&StoredChap>) -> Outcome<Option<Chap>> {
+        let read = |user: Option<&String>, file: &Path, option: &str| {
+            let user = user.ok_or_else(|| {
+                Failure::new(format!("the volume's access list has no such secret for this host: {option}"))
+                    .next("leave the option out, or set the secret with `cluster allow-initiator`")
+            })?;
+            let identity = read_identity(user, file)?;
+            if identity.secret.expose().contains(char::is_whitespace) {
+                return Err(Failure::usage(format!("{option}: open-iscsi cannot store a secret that contains spaces")));
+            }
+            Ok(identity)
+        };
+        let Some(file) = &self.chap_secret_file else { return Ok(None) };
+        let initiator = read(stored.map(|chap| &chap.user), file, "--chap-secret-file")?;
+        let mutual_user = stored.and_then(|chap| chap.mutual_user.as_ref());
+        let target = self.mutual_chap_secret_file.as_ref().map(|it| read(mutual_user, it, "--mutual-chap-secret-file"));
+        Ok(Some(Chap { initiator, target: target.transpose()? }))
+    }
+}
+
+/// The credentials for `host`, this host's initiator name. `recorded` are those in its node records.
+///
+/// A host without an entry gets one. An entry that an administrator made is never changed.
+pub(super) async fn choose(
+    cluster: &Cluster,
+    volume: &VolumeInfo,
+    host: &str,
+    args: &SecretArgs,
+    recorded: &[Chap],
+    is_connected: bool,
+) -> Outcome<Option<Chap>> {
+    let (name, entry) = (&volume.name, volume.access.entry_for(host));
+    let stored = entry.and_then(|entry| entry.chap.as_ref());
+    if let Some(given) = args.read(stored)? {
+        return Ok(Some(given));
+    }
+    if let Some(entry) = entry {
+        let Some(stored) = stored else { return Ok(None) };
+        if let Some(chap) = recorded.iter().find(|chap| chap.initiator.user == stored.user) {
+            return Ok(Some(chap.clone()));
+        }
+        if !stored.generated || entry.initiator == ANY_INITIATOR {
+            return Err(Failure::new(format!("volume {name} requires CHAP user {} of this host", stored.user))
+                .next("give its secret with --chap-secret-file FILE"));
+        }
+        // New credentials would lock out a clone of this host at its next reconnect.
+        let sessions = access::wait_enforced(cluster, name, 0).await.unwrap_or_default();
+        if let Some(other) = sessions.iter().find(|session| session.initiator == host && !is_connected) {
+            return Err(Failure::new(format!("{} uses volume {name} under this host's name, {host}", other.address))
+                .next("give this host its own name from `iscsi-iname` in /etc/iscsi/initiatorname.iscsi"));
+        }
+    }
+    access::admit(cluster, name, host).await
+}
