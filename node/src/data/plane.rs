@@ -475,6 +475,10 @@ impl DataPlane {
             Failed::Open(error) => ReplicaProblem::Open { replica: spec.replica, pool: spec.pool.clone(), error },
             Failed::Closed => ReplicaProblem::Stopping,
         })?;
+        // Later inspections compare the superblock with what this one finds.
+        if let Some(files) = self.directory(&spec.pool).and_then(|_| watched.upgrade()) {
+            blocking(move || Ok(files.inspect())).await?;
+        }
         self.opened.lock().expect("not poisoned").insert(spec.replica, (spec.pool.clone(), watched));
         Ok(())
     }

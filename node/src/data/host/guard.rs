@@ -1,5 +1,7 @@
 //! Watches the files of a directory pool's open replicas, and has them rescued when another program tampers with them.
 
+mod writers;
+
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
@@ -9,6 +11,7 @@ use proto::cluster::ClusterView;
 use proto::id::ReplicaId;
 use tokio::time::Instant;
 
+use self::writers::Writers;
 use super::{Replicas, spec};
 use crate::control::{ReplicaAssignment, ReplicaWish};
 use crate::data::plane::Need;
@@ -19,6 +22,8 @@ use crate::store::Tampering;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Files are inspected at least this often, because overwriting one does not change its directory.
 const INSPECT_INTERVAL: Duration = Duration::from_secs(5);
+/// The shortest time between inspections, however often other programs write to the directory.
+const MIN_PAUSE: Duration = Duration::from_millis(200);
 /// A failed rescue is retried after one to `RETRY_TURNS` times this, by node id. Replicas of one mirror that all closed
 /// at the same moment would evict none of them.
 const RETRY: Duration = Duration::from_secs(10);
@@ -31,11 +36,18 @@ pub(super) async fn guard(replicas: Arc<Replicas>, pool: String) {
     let Some(dir) = replicas.plane.pool_path(&pool).map(std::path::Path::to_owned) else { return };
     let retry = RETRY * (1 + replicas.node.0 % RETRY_TURNS) as u32;
     let mut retry_at = BTreeMap::<ReplicaId, Instant>::new();
-    let (mut last, mut inspect_at) = (None, Instant::now());
+    let (mut last, mut inspect_at) = (None, Instant::now() + INSPECT_INTERVAL);
+    let writers = Writers::new();
     loop {
-        tokio::time::sleep(INTERVAL).await;
-        let dir = dir.clone();
-        let stamp = move || dir.metadata().ok().map(|stat| (stat.dev(), stat.ino(), stat.ctime(), stat.ctime_nsec()));
+        if tokio::time::timeout(INTERVAL, writers.closed()).await.is_ok() {
+            tokio::time::sleep_until(inspect_at - (INSPECT_INTERVAL - MIN_PAUSE)).await;
+            inspect_at = Instant::now();
+        }
+        let (dir, writers) = (dir.clone(), writers.clone());
+        let stamp = move || {
+            writers.watch(&dir);
+            dir.metadata().ok().map(|stat| (stat.dev(), stat.ino(), stat.ctime(), stat.ctime_nsec()))
+        };
         let Ok(stamp) = tokio::task::spawn_blocking(stamp).await else { return };
         if std::mem::replace(&mut last, stamp) == stamp && Instant::now() < inspect_at {
             continue;
