@@ -2,12 +2,14 @@
 //! processes die. Each test brings up its own cluster in a temporary directory on free ports; one at a time, since
 //! some measure how long an initiator waits. A test that fails keeps its directory and prints the ends of the logs.
 
+mod access;
 mod bad_input;
 mod bench;
 mod drill;
 mod external;
 mod failover;
 mod fencing;
+mod initiators;
 mod library;
 mod manual;
 mod membership;
