@@ -6,11 +6,11 @@ use proto::id::NodeId;
 use super::name;
 
 pub(super) fn start_member(view: &ClusterView, id: NodeId) -> String {
-    let command = match view.member(id).map(|member| member.role) {
-        Some(Role::Witness) => "systemctl start --all 'md99-witness@*'",
-        _ => "systemctl start md99-node",
-    };
-    format!("run `{command}` on {}, or check its network", name(view, id))
+    let name = name(view, id);
+    match view.member(id).map(|member| member.role) {
+        Some(Role::Witness) => format!("run `systemctl start md99-witness@{name}` on its host, or check its network"),
+        _ => format!("run `systemctl start md99-node` on {name}, or check its network"),
+    }
 }
 
 pub(super) fn node_log(view: &ClusterView, id: NodeId) -> String {

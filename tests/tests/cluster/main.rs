@@ -9,6 +9,7 @@ mod drill;
 mod external;
 mod failover;
 mod fencing;
+mod health;
 mod initiators;
 mod library;
 mod manual;

@@ -95,7 +95,9 @@ pub(in crate::data) fn describe(problem: &FileProblem) -> String {
 }
 
 fn describe_error(path: &Path, error: &io::Error) -> String {
-    let (shown, word) = (path.display(), quoted(path));
+    // The remedy applies to the whole pool.
+    let is_replica = path.file_prefix().and_then(|id| id.to_str()).is_some_and(|id| uuid::Uuid::try_parse(id).is_ok());
+    let word = quoted(path.parent().filter(|_| is_replica && path.extension().is_some()).unwrap_or(path));
     let (cause, next) = match error.kind() {
         io::ErrorKind::StorageFull => {
             ("its disk is full", format!("free space; `df -h {word}` shows how much is left"))
@@ -112,9 +114,9 @@ fn describe_error(path: &Path, error: &io::Error) -> String {
         io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => {
             ("its directory is gone", format!("put it back, or run `mount {word}`"))
         }
-        _ => ("its disk fails", "look for disk errors with `dmesg`".into()),
+        _ => ("its disk fails", format!("look for errors of {word} with `dmesg`")),
     };
-    format!("{cause} ({shown}: {error}); next: {next}")
+    format!("{cause}: {error}; next: {next}")
 }
 
 /// A path as one word of a shell command.

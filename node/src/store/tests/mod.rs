@@ -3,3 +3,4 @@
 mod grow;
 mod open;
 mod rig;
+mod tamper;
