@@ -174,6 +174,7 @@ mod tests {
     fn mirror_blocks_map_to_volume_offsets() {
         let mirror = |n| MirrorInfo {
             id: MirrorId(Uuid::from_u128(n)),
+            healing: Default::default(),
             size: 1 << 20,
             replicas: Vec::new(),
             in_sync: InSyncSet::default(),
@@ -194,6 +195,7 @@ mod tests {
             resync_limit: None,
             created_unix_ms: 0,
             access: Default::default(),
+            healing: Default::default(),
         };
         assert_eq!(volume_byte(&volume, 0, 0), Some(0));
         assert_eq!(volume_byte(&volume, 0, 63), Some(63 * 4096));

@@ -137,6 +137,7 @@ macro_rules! unit_enum {
     };
 }
 unit_enum!(Role, Role, "role", [Node Node, Witness Witness]);
+unit_enum!(Cause, Cause, "cause", [Rebuild Rebuild, Count Count, Move Move, Drain Drain, Rebalance Rebalance]);
 unit_enum!(VolumeState, VolumeState, "volume state", [Creating Creating, Ready Ready, Deleting Deleting]);
 unit_enum!(PreviousSession, PreviousSession, "previous session", [Never Never, Clean Clean, Unclean Unclean]);
 unit_enum!(
@@ -521,6 +522,7 @@ mod tests {
             state: VolumeState::Ready,
             mirrors: vec![MirrorInfo {
                 id: MirrorId(Uuid::from_u128(2)),
+                healing: Default::default(),
                 size: 1 << 30,
                 replicas: vec![replica(1), replica(2), replica(3)],
                 in_sync: InSyncSet {
@@ -539,6 +541,7 @@ mod tests {
             resync_limit: Some(7),
             created_unix_ms: 6,
             access: Default::default(),
+            healing: Default::default(),
         }
     }
 

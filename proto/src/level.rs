@@ -7,7 +7,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{ClusterStatus, Pool, Refusal, VolumeInfo};
+use crate::cluster::{ClusterStatus, MirrorInfo, Pool, Refusal, VolumeInfo};
 
 /// A set of features. Each level includes all lower levels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -116,7 +116,8 @@ impl VolumeInfo {
         if self.access.restricted {
             return FeatureLevel::ACCESS_LISTS;
         }
-        FeatureLevel::BASE
+        // An older gateway reaches only one replica of a mirror on each node.
+        if self.mirrors.iter().any(MirrorInfo::shares_a_node) { FeatureLevel::HEALING } else { FeatureLevel::BASE }
     }
 
     /// Checks that a gateway that runs `software` may open this volume.

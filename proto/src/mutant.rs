@@ -50,6 +50,9 @@ mutants! {
     RemovedUnflushed: "R2", "mirror/in_sync", "a removal is proposed before the survivors have flushed";
     TooFewMembers: "R2", "mirror/in_sync", "writes are acknowledged below min-in-sync";
     ForgottenRead: "R2", "mirror/foreground/read", "a read in flight to an evicted member is not resent";
+    RedefinedInVersion: "R2", "metadata/state/healing", "a mirror's definition changes without a new set version";
+    RetiredEarly: "R2", "mirror/redefine", "a replica is evicted for a move before its replacement is in sync";
+    FreedWhileDefined: "R2", "metadata/state/healing", "a cancelled change frees a replica that has entered the definition";
     ReplyAfterLease: "R3", "volume/session", "replies are sent after the lease has expired";
     GrantNotNoted: "R3", "control/core", "the leader does not record a lease that it is about to grant";
     NewLeaderForgets: "R3", "control/lease", "a new leader assumes that no earlier leader granted a lease";
@@ -69,6 +72,8 @@ mutants! {
     ClearUnannounced: "R6", "mirror/dirty", "a dirty-bitmap clear covers regions that the previous one did not announce";
     TrustOldImage: "R6", "mirror/replicas/attach", "a rolled-back replica is treated as merely restarted";
     EqualisedStaysDirty: "R6", "mirror/repair/equaliser", "an equalised region stays dirty for ever";
+    RemovedStillCounts: "R6", "mirror/replicas/table", "dirty bits wait for a replica that has left the definition";
+    AddedClean: "R7", "control/agent", "a replica that is added to a mirror starts with clean regions";
     CompareSums: "R7", "replica/repair", "replicas hash their stored checksums instead of their data";
     ListBeforeBarrier: "R7", "mirror/resync", "dirty regions are listed while writes that bypassed the joining replica are in flight";
     JoinBeforeItCounts: "R7", "mirror/replicas/join", "a joining replica is proposed while writes are acknowledged without it";
@@ -83,6 +88,7 @@ mutants! {
     ReleaseToOlder: "R8", "mirror/take_over/decide", "an awaited replica that left before a member restarted is used as a repair source";
     LostBaseForgotten: "R8", "mirror/reconcile", "regions are not blocked again when an awaited replica is lost again";
     AccountedUnseen: "R8", "replica/dirty_log", "regions that became suspect after a session listed them count as accounted for";
+    AwaitedRemoved: "R8", "mirror/redefine, metadata/state/healing", "a replica is removed while blocked regions wait for it";
     StoreSetEarly: "R8", "mirror/in_sync", "members store a set version that raft has not committed";
     OneLeftOut: "R8", "mirror/take_over/decide", "take-over drops a member that has lost nothing";
     SilentLoss: "R8", "mirror/coordinator", "the loss of every cache is not reported to initiators";

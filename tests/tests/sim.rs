@@ -56,6 +56,12 @@ fn a_voter_that_stays_dead_is_replaced() {
 }
 
 #[test]
+fn replicas_move_under_faults() {
+    let total = run((1..=12).collect(), |seed| Setup::mixed(seed, OPS).with_moving_replicas());
+    assert!(total.replicas_added > 20 && total.replicas_removed > 20, "{total:?}");
+}
+
+#[test]
 fn a_seed_always_gives_the_same_run() {
     for seed in [3, 7, 11, 23] {
         let digest = || run_seed(Setup::of_seed(seed, OPS)).map_err(|f| f.to_string()).expect("passes").digest;

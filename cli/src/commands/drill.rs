@@ -33,7 +33,7 @@ const NEW_LEADER_GRACE: Duration = Duration::from_secs(5);
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("backend").args(["dir", "ssh", "break_command", "manual"]))]
 pub struct DrillArgs {
-    /// The scenarios to run [default: all that the cluster can survive]
+    /// The scenarios to run [default: all that the cluster can survive, except lose-node]
     #[arg(value_enum, value_name = "SCENARIO")]
     scenarios: Vec<Scenario>,
     /// List the scenarios and break nothing; with a back end, also show the victims or why one is refused
@@ -136,7 +136,23 @@ impl DrillArgs {
     }
 
     fn wanted(&self) -> &[Scenario] {
-        if self.scenarios.is_empty() { Scenario::all() } else { &self.scenarios }
+        match &self.scenarios[..] {
+            [] if self.list => clap::ValueEnum::value_variants(),
+            [] => Scenario::all(),
+            named => named,
+        }
+    }
+}
+
+/// `lose-node` rehearses the cluster's own settings, so they must start a rebuild while the drill waits.
+fn check_rebuild_starts(view: &proto::cluster::ClusterView, timeout_s: u64) -> Outcome {
+    let allowed = view.feature_level.require(proto::level::FeatureLevel::HEALING, "lose-node");
+    allowed.map_err(|refusal| Failure::new(refusal.to_string()))?;
+    match view.healing.settings.rebuild_after_ms {
+        Some(after_ms) if after_ms < timeout_s * 1_000 => Ok(()),
+        _ => Err(Failure::new(format!("lose-node is refused: no rebuild would start within {timeout_s} s")).next(
+            "raise --timeout above the cluster's rebuild-after, or run `cluster set-cluster --rebuild-after 1m`",
+        )),
     }
 }
 
@@ -176,6 +192,9 @@ pub async fn run(config: Option<&Path>, args: DrillArgs) -> Outcome {
     if args.list {
         list(&args, Some(&plans));
         return Ok(());
+    }
+    if args.scenarios.contains(&Scenario::LoseNode) {
+        check_rebuild_starts(&status.view, args.timeout)?;
     }
     check_other_drills(&facts)?;
     let (plans, skipped) = select(&args, plans)?;

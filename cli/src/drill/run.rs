@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use proto::cluster::ClusterStatus;
+use proto::cluster::{ClusterStatus, VolumeState};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
@@ -151,6 +151,10 @@ impl Drill {
                 self.await_evicted(load, wave).await?;
                 self.await_io(load).await?;
                 self.measure(load, recorder).await?;
+                if scenario == Scenario::LoseNode {
+                    self.await_rebuilt(load, wave).await?;
+                    event(recorder.mark(), EventKind::Healthy, "rebuilt on other nodes".into());
+                }
                 self.check_still_down(&pending.broken).await?;
             }
         }
@@ -241,6 +245,24 @@ impl Drill {
             Ok(present.map_or(Poll::Ready(()), |victim| Poll::Pending(format!("{} is still up", victim.daemon.name))))
         };
         self.waiter.until("the fault to take effect", evicted).await
+    }
+
+    /// Waits until the cluster, with no command, has moved every replica off the victims.
+    async fn await_rebuilt(&self, load: &Load, wave: &[Victim]) -> Outcome {
+        let rebuilt = async || {
+            check(load)?;
+            let view = match self.cluster.status(false).await {
+                Ok(status) => status.view,
+                Err(failure) => return Ok(Poll::Pending(failure.to_string())),
+            };
+            let volumes = view.volumes.iter().filter(|volume| volume.state == VolumeState::Ready);
+            let nodes = volumes.flat_map(|v| &v.mirrors).flat_map(|m| &m.replicas).map(|r| status::name(&view, r.node));
+            Ok(match nodes.filter(|node| wave.iter().any(|victim| victim.daemon.name == *node)).count() {
+                0 => Poll::Ready(()),
+                left => Poll::Pending(format!("{left} are left")),
+            })
+        };
+        self.waiter.until("the replicas to be rebuilt", rebuilt).await
     }
 
     /// Fails if a victim returned during the fault, which would make the figures look better than they are.

@@ -25,12 +25,14 @@ pub enum Scenario {
     RestartGateway,
     /// Kill all nodes, witnesses and gateways, and start them again
     RestartEverything,
+    /// Kill a storage node, and keep it down until its replicas are rebuilt on other nodes; runs only when named
+    LoseNode,
 }
 
 impl Scenario {
-    /// All scenarios, in the order in which a full drill runs them.
+    /// The scenarios of a full drill, in order. `lose-node` is left out, because it moves the replicas of every volume.
     pub fn all() -> &'static [Self] {
-        Self::value_variants()
+        &Self::value_variants()[..Self::LoseNode as usize]
     }
 
     /// One sentence, without a full stop.

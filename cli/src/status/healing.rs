@@ -1,7 +1,222 @@
-//! What `status` says about rebuilds and replica moves.
+//! What `status` says about rebuilds, replica moves, zones and scrubs.
 
-use proto::cluster::ClusterStatus;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use node::healing::progress::{self, Progress};
+use node::healing::{Facts, Presence};
+use proto::cluster::*;
+use proto::limits::REGION_SIZE;
+use serde_json::{Value, json};
 
 use super::report::Report;
+use super::{Health, name, place};
+use crate::render;
 
-pub(super) fn add(_status: &ClusterStatus, _report: &mut Report) {}
+pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
+    let (view, facts) = (&status.view, Facts::of(status));
+    if status.stale || view.feature_level < proto::level::FeatureLevel::HEALING {
+        return;
+    }
+    let volumes: Vec<&VolumeInfo> = view.volumes.iter().filter(|volume| volume.state == VolumeState::Ready).collect();
+    for node in view.healing.maintenance.iter().map(|node| name(view, *node)) {
+        let what = format!("{node} is in maintenance, so its replicas are not rebuilt");
+        let next = format!("run `cluster maintenance {node} off` when the work is done");
+        report.problem(Health::Healthy, what, next).like("nodes", "maintenance");
+    }
+    let outage: Vec<String> = facts.outage().into_iter().map(|node| name(view, node)).collect();
+    if !outage.is_empty() {
+        let what = format!("no rebuild starts, because {} nodes are down at once: {}", outage.len(), outage.join(", "));
+        report.problem(Health::Degraded, what, "bring them back, or give one up with `cluster drain-node NODE`");
+    }
+    for volume in &volumes {
+        add_redundancy(status, &facts, volume, outage.is_empty(), report);
+        add_zones(view, volume, report);
+    }
+    let json = json!({
+        "settings": view.healing.settings,
+        "maintenance": view.healing.maintenance.iter().map(|node| name(view, *node)).collect::<Vec<_>>(),
+        "zones": view.healing.zones.iter().map(|(node, zone)| (name(view, *node), json!(zone))).collect::<Value>(),
+        "changes": add_changes(status, &facts, &volumes, report),
+        "jobs": add_jobs(status, &facts, report),
+        "scrubs": add_scrubs(status, &volumes, report),
+    });
+    report.json("healing", json);
+}
+
+/// A place as `NODE` or `NODE/POOL`.
+pub(crate) fn place_words(view: &ClusterView, place: &Place) -> String {
+    let node = name(view, place.node);
+    place.pool.as_ref().map_or_else(|| node.clone(), |pool| format!("{node}/{pool}"))
+}
+
+/// Names a job, as in "the drain of node-4".
+pub(crate) fn goal_words(view: &ClusterView, goal: &Goal) -> String {
+    match goal {
+        Goal::Drain { from, to: None } => format!("the drain of {}", place_words(view, from)),
+        Goal::Drain { from, to: Some(to) } => {
+            format!("the replacement of {} by {}", place_words(view, from), name(view, *to))
+        }
+        Goal::Move { to, .. } => format!("a move to {}", place_words(view, to)),
+        Goal::Rebalance => "the rebalance".to_owned(),
+    }
+}
+
+pub(crate) fn progress_words(progress: &Progress) -> String {
+    if progress.replicas_left == 0 {
+        return "complete".to_owned();
+    }
+    let left = replicas(progress.replicas_left);
+    let done = format!("{:.0}%, {left} to go", (progress.done * 100.0).clamp(0.0, 99.0));
+    match (&progress.waits, progress.eta_ms) {
+        (Some(waits), _) => format!("{done}, waiting: {waits}"),
+        (None, Some(eta_ms)) => format!("{done}, {} left", span(eta_ms.max(1_000))),
+        (None, None) => done,
+    }
+}
+
+fn replicas(count: usize) -> String {
+    if count == 1 { "1 replica".to_owned() } else { format!("{count} replicas") }
+}
+
+fn span(ms: u64) -> String {
+    render::span(Duration::from_millis(ms))
+}
+
+/// Adds the keys of `progress` to a JSON object.
+fn with_progress(mut object: Value, progress: &Progress) -> Value {
+    object["done"] = json!(progress.done);
+    object["replicas_left"] = json!(progress.replicas_left);
+    object["eta_ms"] = json!(progress.eta_ms);
+    object["waiting"] = json!(progress.waits);
+    object
+}
+
+/// Says when absent replicas will be rebuilt, or why they will not.
+fn add_redundancy(status: &ClusterStatus, facts: &Facts, volume: &VolumeInfo, may_rebuild: bool, report: &mut Report) {
+    let (healing, wanted) = (&status.view.healing, volume.replicas as usize);
+    if let Some(short) = volume.mirrors.iter().find(|mirror| mirror.replicas.len() < wanted) {
+        let why = progress::rebuild_obstacle(facts, volume, short).map_or(String::new(), |why| format!(": {why}"));
+        let what = format!("volume {} has {} of its {wanted} replicas{why}", volume.name, short.replicas.len());
+        let next =
+            format!("wait, add a node, or lower the count with `cluster set-volume {} --replicas N`", volume.name);
+        report.problem(Health::Degraded, what, next).like("volumes", "short");
+    }
+    let is_absent = |mirror: &&MirrorInfo| {
+        let mut replicas = mirror.replicas.iter().filter(|replica| !healing.maintenance.contains(&replica.node));
+        mirror.healing.change.is_none() && replicas.any(|r| facts.presence(volume, mirror, r) == Presence::Absent)
+    };
+    // A new leader has yet to hear from the nodes, and an opening session has yet to reach them.
+    let has_copy = |mirror: &&MirrorInfo| !facts.copies(volume, mirror).is_empty();
+    let Some(mirror) = volume.mirrors.iter().filter(has_copy).find(is_absent).filter(|_| may_rebuild) else { return };
+    let line = match (healing.settings.rebuild_after_ms, progress::rebuild_obstacle(facts, volume, mirror)) {
+        (None, _) => "absent replicas are not rebuilt, because rebuild-after is `never`".to_owned(),
+        (Some(_), Some(why)) => format!("absent replicas cannot be rebuilt: {why}"),
+        (Some(after_ms), None) => format!("replicas that stay absent for {} are rebuilt elsewhere", span(after_ms)),
+    };
+    if !report.lines.contains(&line) {
+        report.line(line);
+    }
+}
+
+fn add_zones(view: &ClusterView, volume: &VolumeInfo, report: &mut Report) {
+    let shared_zone = |mirror: &MirrorInfo| {
+        let nodes: BTreeSet<_> = mirror.replicas.iter().map(|replica| replica.node).collect();
+        let mut seen = BTreeSet::new();
+        nodes.iter().filter_map(|node| view.healing.zones.get(node)).find(|zone| !seen.insert(*zone))
+    };
+    let shared: Vec<_> = volume.mirrors.iter().filter(|m| m.healing.change.is_none()).filter_map(shared_zone).collect();
+    if let Some(zone) = shared.first() {
+        let (count, stripes) = (shared.len(), volume.stripes());
+        let what =
+            format!("volume {}: {count} of {stripes} mirrors have several replicas in one zone ({zone})", volume.name);
+        let next = "add a node in another zone if there are too few, and run `cluster rebalance`";
+        report.problem(Health::Healthy, what, next).like("volumes", "zones");
+    }
+}
+
+fn add_changes(status: &ClusterStatus, facts: &Facts, volumes: &[&VolumeInfo], report: &mut Report) -> Vec<Value> {
+    let (mut json, mut rows, mut automatic) = (Vec::new(), Vec::new(), Vec::new());
+    for volume in volumes {
+        for (index, mirror) in volume.mirrors.iter().enumerate() {
+            let Some(MirrorChange { remove, cause, .. }) = mirror.healing.change else { continue };
+            let from = remove.and_then(|id| mirror.replica(id)).map(|replica| place(&status.view, replica));
+            let to = mirror.added().map(|replica| place(&status.view, replica));
+            let progress = progress::of_change(status, facts, volume, mirror);
+            let (name, why) = (&volume.name, cause.to_string());
+            let entry = json!({ "volume": name, "mirror": index, "cause": why, "from": from, "to": to });
+            json.push(with_progress(entry, &progress));
+            let [from, to] = [from, to].map(|place| place.unwrap_or("-".to_owned()));
+            rows.push([name.clone(), index.to_string(), why, from, to, progress_words(&progress)]);
+            automatic.extend(matches!(cause, Cause::Rebuild | Cause::Count).then_some(progress));
+        }
+    }
+    if !automatic.is_empty() {
+        report.line(format!("rebuilding now: {}", progress_words(&Progress::of_parts(&automatic, automatic.len()))));
+    }
+    if !rows.is_empty() {
+        report.detail(render::table(["VOLUME", "MIRROR", "CHANGE", "FROM", "TO", "PROGRESS"], rows));
+    }
+    json
+}
+
+fn add_jobs(status: &ClusterStatus, facts: &Facts, report: &mut Report) -> Vec<Value> {
+    let (mut json, mut moves) = (Vec::new(), Vec::new());
+    for job in &status.view.healing.jobs {
+        let (what, progress) = (goal_words(&status.view, &job.goal), progress::of_job(status, facts, job));
+        let kind = match job.goal {
+            Goal::Drain { .. } => "drain",
+            Goal::Move { .. } => "move",
+            Goal::Rebalance => "rebalance",
+        };
+        let entry =
+            json!({ "kind": kind, "what": what, "started_unix_ms": job.started_unix_ms, "bytes": job.total_bytes });
+        json.push(with_progress(entry, &progress));
+        match job.goal {
+            Goal::Move { .. } => moves.push(progress),
+            _ => report.line(format!("{}: {}", what.trim_start_matches("the "), progress_words(&progress))),
+        }
+    }
+    if !moves.is_empty() {
+        report.line(format!("moving replicas: {}", progress_words(&Progress::of_parts(&moves, moves.len()))));
+    }
+    json
+}
+
+fn add_scrubs(status: &ClusterStatus, volumes: &[&VolumeInfo], report: &mut Report) -> Vec<Value> {
+    let result = |scrub: &Scrub| {
+        let ago = render::ago(status.now_unix_ms, scrub.finished_unix_ms.unwrap_or_default());
+        match scrub.damaged {
+            0 => format!("{ago} ago, no damage"),
+            damaged => format!("{ago} ago, {} of {damaged} damaged blocks repaired", scrub.repaired),
+        }
+    };
+    let finished = || volumes.iter().filter_map(|volume| Some((&volume.name, volume.healing.last_scrub?)));
+    for (name, scrub) in finished().filter(|(_, scrub)| scrub.damaged > 0) {
+        let (health, next) = match scrub.repaired < scrub.damaged {
+            true => (
+                Health::Degraded,
+                format!("`cluster scrub-volume {name}` lists the blocks; restore them from a backup"),
+            ),
+            false => (Health::Healthy, format!("check the disks; `cluster scrub-volume {name}` scrubs it again")),
+        };
+        report.problem(health, format!("volume {name} was scrubbed {}", result(&scrub)), next).like("volumes", "scrub");
+    }
+    let last = finished().max_by_key(|(_, scrub)| scrub.finished_unix_ms);
+    let last = last.map(|(name, scrub)| format!("last scrub: volume {name}, {}", result(&scrub)));
+    let running = volumes.iter().find_map(|volume| {
+        let regions: u64 = volume.mirrors.iter().map(|mirror| mirror.size.div_ceil(REGION_SIZE)).sum();
+        let percent = volume.healing.scrub?.regions.min(regions) * 100 / regions.max(1);
+        Some(format!("scrubbing volume {}: {percent}%", volume.name))
+    });
+    let parts: Vec<String> = running.into_iter().chain(last).collect();
+    if !parts.is_empty() {
+        report.line(parts.join("; "));
+    }
+    if finished().count() > 1 {
+        report
+            .detail(render::table(["VOLUME", "LAST SCRUB"], finished().map(|(name, it)| [name.clone(), result(&it)])));
+    }
+    let entry = |v: &&VolumeInfo| json!({ "volume": v.name, "running": v.healing.scrub, "last": v.healing.last_scrub });
+    volumes.iter().map(entry).collect()
+}

@@ -4,7 +4,7 @@
 //! render the result.
 
 mod advice;
-mod healing;
+pub(crate) mod healing;
 mod health;
 mod json;
 mod lookup;

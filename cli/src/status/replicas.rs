@@ -83,6 +83,12 @@ pub(super) fn cause(
 ) -> (String, String) {
     let (view, reason) = (&status.view, standing.reason());
     let node = name(view, replica.node);
+    if view.member(replica.node).is_none() {
+        return (
+            format!("{node} was removed"),
+            format!("wait; `cluster show-volume {}` shows the rebuild", volume.name),
+        );
+    }
     if member_state(status, replica.node).0 == "down" {
         return (format!("{node} is down"), advice::start_member(view, replica.node));
     }
@@ -98,10 +104,13 @@ pub(super) fn cause(
     }
     let show = format!("`cluster show-volume {}`", volume.name);
     match standing {
+        Standing::Joining(_) if volume.mirrors.iter().any(|mirror| mirror.added() == Some(replica)) => {
+            (format!("{node} is receiving new replicas"), format!("wait; {show} shows the progress"))
+        }
         Standing::Joining(_) => (format!("{node} missed writes"), format!("wait; {show} shows the progress")),
         Standing::NotInSync if volume.session.owner().is_none() => (
-            format!("{node} missed writes, and only an open volume is resynchronised"),
-            format!("run `cluster export-volume {}`", volume.name),
+            format!("{node} missed writes, and no gateway has opened the volume to resynchronise it"),
+            format!("wait, or run `cluster export-volume {}`", volume.name),
         ),
         Standing::NotInSync => (format!("the owner evicted {node}"), format!("{show} shows why")),
         _ if reason == "request timed out" => {

@@ -17,6 +17,7 @@ pub(super) fn status() -> ClusterStatus {
     let replicas: Vec<ReplicaInfo> = (1..=3).map(|n| replica(n.into(), n)).collect();
     let mirror = MirrorInfo {
         id: MirrorId(Uuid::from_u128(9)),
+        healing: Default::default(),
         size: 1 << 30,
         in_sync: InSyncSet {
             version: SetVersion(1),
@@ -45,6 +46,7 @@ pub(super) fn status() -> ClusterStatus {
         resync_limit: None,
         created_unix_ms: 1,
         access: Default::default(),
+        healing: Default::default(),
     };
     let member = |id| Member {
         id: NodeId(id),

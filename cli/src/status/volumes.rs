@@ -62,12 +62,6 @@ fn is_opening_first_time(status: &ClusterStatus, volume: &VolumeInfo) -> bool {
 fn add_unserved(status: &ClusterStatus, volume: &VolumeInfo, report: &mut Report) {
     let (name, owner) = (&volume.name, volume.session.owner());
     let Some(gateway) = owner.or(volume.export.as_deref()).filter(|_| volume.state == VolumeState::Ready) else {
-        if volume.session.state != SessionState::Never {
-            let what = format!("volume {name} is not open, so a lost replica would not be resynchronised");
-            report
-                .problem(Health::Healthy, what, format!("run `cluster export-volume {name}`"))
-                .like("volumes", "closed");
-        }
         return;
     };
     let is_up = gateway::is_up(status, gateway);
@@ -132,6 +126,11 @@ fn add_replicas(status: &ClusterStatus, volume: &VolumeInfo, report: &mut Report
     let session = last_report(status, volume);
     let mut counts = BTreeMap::<_, usize>::new();
     for mirror in &volume.mirrors {
+        // A replica that comes or goes in a planned change costs no redundancy.
+        let is_sound = |replica: &&ReplicaInfo| standing(mirror, replica, session).trouble().is_none();
+        if mirror.replicas.iter().filter(is_sound).count() >= volume.replicas as usize {
+            continue;
+        }
         for replica in &mirror.replicas {
             let standing = standing(mirror, replica, session);
             if let Some(trouble) = standing.trouble() {

@@ -132,7 +132,7 @@ pub(crate) async fn wait_freed(cluster: &Cluster, deleted: VolumeId) -> Outcome 
     loop {
         let status = cluster.status(false).await?;
         let Some(left) = status.view.volume(deleted) else { return Ok(()) };
-        let waiting: Vec<&ReplicaInfo> = left.mirrors.iter().flat_map(|mirror| &mirror.replicas).collect();
+        let waiting: Vec<&ReplicaInfo> = left.mirrors.iter().flat_map(MirrorInfo::placed).collect();
         if only_down_nodes_remain(&status, &waiting, &mut only_down_since) {
             return Ok(());
         }

@@ -106,7 +106,7 @@ async fn wait_closed(cluster: &Cluster, closing: &VolumeInfo) -> Outcome {
     loop {
         let status = cluster.status(false).await?;
         let Some(volume) = status.view.volume(closing.id) else { return Ok(()) };
-        let Some(owner) = volume.session.owner() else { return Ok(()) };
+        let Some(owner) = volume.session.owner().filter(|_| !volume.is_in_maintenance()) else { return Ok(()) };
         if !matches!(status::owner(&status, volume), Owner::Silent(_)) {
             heard = Instant::now();
         } else if heard.elapsed() >= GONE_AFTER {

@@ -23,7 +23,7 @@ pub(super) enum Admission {
 pub(super) struct Facts {
     volume: String,
     export: Option<String>,
-    /// The gateway named by the open session.
+    /// The gateway named by the open session, unless that is a maintenance session.
     owner: Option<String>,
     /// Time since the leader last heard from that session; `None` if it never has.
     owner_silent_ms: Option<u64>,
@@ -36,10 +36,13 @@ impl Facts {
         let age = |heard_unix_ms: u64| status.now_unix_ms.saturating_sub(heard_unix_ms);
         let report = status.sessions.iter().find(|s| s.volume == volume.id && s.epoch == volume.session.epoch);
         let gateways = status.gateways.iter().filter_map(|g| Some((g.name.clone(), age(g.heard_unix_ms?))));
+        // Only its own gateway's name supersedes a live maintenance session.
+        let is_live = volume.is_in_maintenance() && report.is_some_and(|report| age(report.heard_unix_ms) < LEASE_MS);
+        let gateways = gateways.filter(|(name, _)| !is_live || volume.session.owner() == Some(name));
         Self {
             volume: volume.name.clone(),
             export: volume.export.clone(),
-            owner: volume.session.owner().map(str::to_owned),
+            owner: volume.session.owner().filter(|_| !volume.is_in_maintenance()).map(str::to_owned),
             owner_silent_ms: report.map(|report| age(report.heard_unix_ms)),
             gateway: gateways.min_by_key(|(_, silent_ms)| *silent_ms),
         }

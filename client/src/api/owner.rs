@@ -145,6 +145,10 @@ impl Owner {
                     VolumeEvent::ProposeSet { mirror, version, members, awaited } => {
                         session::propose_set(&self.control, &self.opened, mirror, version, members, awaited, commands);
                     }
+                    VolumeEvent::ProposeRedefinition { mirror, version, members, step } => {
+                        let step = session::Proposal::Redefinition(step);
+                        session::propose(&self.control, &self.opened, mirror, version, members, step, commands);
+                    }
                     VolumeEvent::Closed { clean } => return End::Closed { clean },
                     VolumeEvent::Stopped(reason) => return End::Stopped(reason),
                 },

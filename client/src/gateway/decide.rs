@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use proto::cluster::{ClusterView, InSyncSet, OpenedSession, Refusal, VolumeInfo, VolumeSession, VolumeState};
+use proto::cluster::{
+    ClusterView, InSyncSet, MirrorInfo, OpenedSession, Refusal, VolumeInfo, VolumeSession, VolumeState,
+};
 use proto::id::{Epoch, MirrorId, ReplicaId, SetVersion, VolumeId};
 use proto::limits::{BLOCK_SIZE, CLOCK_DRIFT_PERMILLE};
 
-use crate::mirror::{MirrorConfig, ReplicaDef, SetDecision};
+use crate::mirror::{Desired, MirrorConfig, ReplicaDef, SetDecision};
 
 /// The desired state of a volume on this gateway.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,6 +17,8 @@ pub enum Want {
     Export,
     /// Open only for a verify or scrub.
     Open,
+    /// Open only for repairs, moves and scheduled scrubs, and only while no other session is wanted.
+    Maintain,
     /// Closed.
     Nothing,
 }
@@ -28,6 +32,8 @@ pub fn wants(view: &ClusterView, gateway: &str, pinned: impl Fn(VolumeId) -> boo
         // A volume that is exported elsewhere belongs to that gateway.
         } else if volume.export.is_none() && pinned(volume.id) {
             wanted.insert(volume.id, Want::Open);
+        } else if volume.caretaker() == Some(gateway) {
+            wanted.insert(volume.id, Want::Maintain);
         }
     }
     wanted
@@ -117,6 +123,29 @@ pub fn mirror_configs(
         hash_seed: hash_seed(),
     });
     mirrors.collect()
+}
+
+/// What `view` asks of each mirror of the session `epoch`. `None` if the view is from before or after that session.
+pub fn desired(view: &ClusterView, volume: VolumeId, epoch: Epoch) -> Option<Vec<Desired>> {
+    let volume = view.volume(volume).filter(|volume| volume.session.epoch == epoch)?;
+    let is_filling = |mirror: &MirrorInfo| mirror.added().is_some_and(|added| !mirror.is_in_sync(added.id));
+    // Every owner derives the same equal shares from the metadata.
+    let share = |limit: u64| {
+        let filling = view.volumes.iter().flat_map(|volume| &volume.mirrors).filter(|mirror| is_filling(mirror));
+        (limit / filling.count() as u64).max(1)
+    };
+    let mirrors = volume.mirrors.iter().map(|mirror| Desired {
+        add: mirror.healing.incoming.as_ref().filter(|incoming| incoming.ready).and_then(|incoming| {
+            let data_addr = view.member(incoming.node)?.data_addr.clone();
+            Some(ReplicaDef { replica: incoming.id, node: incoming.node, data_addr })
+        }),
+        remove: mirror.healing.change.and_then(|change| change.remove),
+        replacement: mirror.healing.change.and_then(|change| change.add),
+        replicas: volume.replicas as usize,
+        min_in_sync: volume.min_in_sync as usize,
+        rebuild_limit: view.healing.settings.rebuild_limit.filter(|_| is_filling(mirror)).map(share),
+    });
+    Some(mirrors.collect())
 }
 
 /// Interprets the response to a proposed in-sync set. `None` means that the same request must be repeated (R2).

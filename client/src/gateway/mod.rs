@@ -8,6 +8,7 @@
 //! - `access`: the volumes' access lists and CHAP secrets;
 //! - `lease`: renews the leases of all sessions in one request (R3);
 //! - `report`: what those requests tell the leader about each volume;
+//! - `scrub`: runs a volume's scheduled scrub;
 //! - `threads`: the threads that run volumes, their links and their iSCSI connections;
 //! - `service`: the gRPC service for the command line.
 
@@ -17,6 +18,7 @@ pub mod decide;
 pub(crate) mod lease;
 mod owner;
 mod report;
+mod scrub;
 mod service;
 pub mod session;
 mod threads;

@@ -87,7 +87,13 @@ pub(super) async fn own(
         let _ = tokio::time::timeout(OPEN_RETRY_DELAY, want.changed()).await;
     }
     while *want.borrow_and_update() != Want::Nothing {
-        let mut opening = pin!(session::open(&shared.control, volume, &shared.config.name));
+        let is_maintenance = *want.borrow() == Want::Maintain;
+        let mut opening = pin!(async {
+            match is_maintenance {
+                true => shared.control.open_for_maintenance(volume, &shared.config.name).await,
+                false => session::open(&shared.control, volume, &shared.config.name).await,
+            }
+        });
         let unwanted = async {
             let _ = want.wait_for(|want| *want == Want::Nothing).await;
         };
@@ -130,6 +136,8 @@ pub(super) async fn own(
                         let taken = tokio::time::timeout(VIEW_TIMEOUT, next_session(&mut views, volume, epoch)).await;
                         if let Ok(Some(session)) = taken
                             && session.owner() == Some(&shared.config.name)
+                            // A library client takes a maintenance session over under the same name.
+                            && !is_maintenance
                         {
                             // Without a delay the two would keep taking the volume from each other.
                             tracing::error!(%volume, gateway = %shared.config.name,
@@ -238,6 +246,10 @@ async fn serve(
             event = events.recv() => match event {
                 Some(VolumeEvent::ProposeSet { mirror, version, members, awaited }) => {
                     session::propose_set(&shared.control, &opened, mirror, version, members, awaited, &commands);
+                }
+                Some(VolumeEvent::ProposeRedefinition { mirror, version, members, step }) => {
+                    let step = session::Proposal::Redefinition(step);
+                    session::propose(&shared.control, &opened, mirror, version, members, step, &commands);
                 }
                 Some(VolumeEvent::Stopped(_)) if late => {
                     session::release(&shared.control, id, epoch, false).await;

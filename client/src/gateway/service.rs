@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use proto::cluster::Scrub;
 use proto::convert::volume_id;
 use proto::id::{RegionIndex, ReplicaId, VolumeId};
 use proto::limits::{BLOCK_SIZE, REGION_BLOCKS};
@@ -95,14 +96,14 @@ async fn compare(
 ) -> Result<(), Status> {
     let opened = async {
         loop {
-            let found = shared.sessions().get(&volume).map(|s| (s.volume.clone(), s.commands.clone()));
+            let found = shared.sessions().get(&volume).map(|s| (s.volume.clone(), s.commands.clone(), s.epoch));
             match found {
                 Some(found) => return found,
                 None => tokio::time::sleep(Duration::from_millis(50)).await,
             }
         }
     };
-    let (info, commands) = tokio::time::timeout(OPEN_TIMEOUT, opened)
+    let (info, commands, epoch) = tokio::time::timeout(OPEN_TIMEOUT, opened)
         .await
         .map_err(|_| Status::failed_precondition("this gateway could not open the volume; see its log"))?;
     let regions: Vec<(usize, RegionIndex)> = (info.mirrors.iter().enumerate())
@@ -112,6 +113,7 @@ async fn compare(
         })
         .collect();
     let total: u64 = info.mirrors.iter().map(|m| m.size / BLOCK_SIZE).sum();
+    let started_unix_ms = super::unix_ms();
     let mut summary = pb::VerifySummary::default();
     let mut skipped: BTreeMap<ReplicaId, ()> = BTreeMap::new();
     let mut running: std::collections::VecDeque<(usize, oneshot::Receiver<Comparison>)> = Default::default();
@@ -147,6 +149,12 @@ async fn compare(
             let progress = pb::VerifyProgress { blocks_done: summary.blocks_compared, blocks_total: total };
             send(events, Event::Progress(progress)).await?;
         }
+    }
+    if repair && skipped.is_empty() {
+        // This restarts the schedule. A cluster below feature level 3 has none, and refuses the record.
+        let (finished_unix_ms, damaged, repaired) = (Some(super::unix_ms()), summary.differences, summary.repaired);
+        let scrub = Scrub { started_unix_ms, finished_unix_ms, regions: done, damaged, repaired };
+        let _ = shared.control.record_scrub(volume, epoch, scrub).await;
     }
     summary.skipped = (skipped.into_keys())
         .map(|replica| pb::VerifySkipped { replica: replica.into(), why: "not in sync".into() })

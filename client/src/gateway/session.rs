@@ -6,16 +6,17 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use proto::cluster::{ClusterView, OpenedSession, Refusal};
+use proto::cluster::{ClusterView, OpenedSession, Redefinition, Refusal};
 use proto::id::{Epoch, MirrorId, ReplicaId, SetVersion, VolumeId};
 use tokio::sync::mpsc;
 
 use super::decide;
 use super::lease::Lease;
+use super::scrub::Scrubber;
 use crate::block::DeviceInfo;
 use crate::clock::now_ms;
 use crate::control::{ControlClient, ControlError};
-use crate::mirror::{MirrorStatus, SetDecision};
+use crate::mirror::{Desired, MirrorStatus, SetDecision};
 use crate::volume::{Stripe, VolumeCommand, VolumeConfig};
 
 /// Delay between attempts to get a definite result for a proposed in-sync set.
@@ -52,16 +53,24 @@ pub(crate) async fn release(control: &ControlClient, volume: VolumeId, epoch: Ep
     }
 }
 
-/// Passes metadata changes to an open volume: node addresses, the resync limit and forced recoveries.
+/// Passes metadata changes to an open volume: node addresses, settings, planned changes, scrubs and forced recoveries.
 pub(crate) struct MetadataFollower {
     lease: Lease,
     recovery: decide::Recovery,
     resync_limit: Option<u64>,
+    desired: Vec<Desired>,
+    scrubber: Scrubber,
 }
 
 impl MetadataFollower {
     pub(crate) fn new(lease: &Lease) -> Self {
-        Self { lease: lease.clone(), recovery: decide::Recovery::of(lease.epoch), resync_limit: None }
+        Self {
+            lease: lease.clone(),
+            recovery: decide::Recovery::of(lease.epoch),
+            resync_limit: None,
+            desired: Vec::new(),
+            scrubber: Scrubber::default(),
+        }
     }
 
     pub(crate) fn apply(&mut self, control: &ControlClient, view: &ClusterView) {
@@ -74,6 +83,13 @@ impl MetadataFollower {
         if limit != self.resync_limit {
             self.resync_limit = limit;
             let _ = commands.send(VolumeCommand::LimitResync(limit));
+        }
+        if let Some((volume, desired)) = volume.zip(decide::desired(view, self.lease.volume, self.lease.epoch)) {
+            self.scrubber.follow(control, &self.lease, volume);
+            if desired != self.desired {
+                self.desired.clone_from(&desired);
+                let _ = commands.send(VolumeCommand::Desire(desired));
+            }
         }
         if self.recovery.is_new(volume) {
             let _ = commands.send(VolumeCommand::Recover);
@@ -143,10 +159,29 @@ pub fn propose_set(
     awaited: Vec<ReplicaId>,
     commands: &mpsc::UnboundedSender<VolumeCommand>,
 ) {
+    propose(control, opened, mirror, expected, members, Proposal::Set { awaited }, commands);
+}
+
+/// What a proposal changes, given the members that the in-sync set has afterwards.
+pub(crate) enum Proposal {
+    Set { awaited: Vec<ReplicaId> },
+    Redefinition(Redefinition),
+}
+
+/// Like [`propose_set`], for either kind of proposal.
+pub(crate) fn propose(
+    control: &ControlClient,
+    opened: &OpenedSession,
+    mirror: usize,
+    expected: SetVersion,
+    members: Vec<ReplicaId>,
+    proposal: Proposal,
+    commands: &mpsc::UnboundedSender<VolumeCommand>,
+) {
     let (control, commands) = (control.clone(), commands.clone());
     let (volume, definition, epoch) = (opened.volume.id, opened.volume.mirrors[mirror].id, opened.epoch);
     tokio::spawn(async move {
-        let decision = decide_set(&control, volume, definition, epoch, expected, members, awaited, &commands).await;
+        let decision = decide_set(&control, volume, definition, epoch, expected, members, proposal, &commands).await;
         let _ = commands.send(VolumeCommand::SetDecided { mirror, decision });
     });
 }
@@ -159,7 +194,7 @@ async fn decide_set(
     epoch: Epoch,
     expected: SetVersion,
     members: Vec<ReplicaId>,
-    awaited: Vec<ReplicaId>,
+    proposal: Proposal,
     session: &mpsc::UnboundedSender<VolumeCommand>,
 ) -> SetDecision {
     let request = loop {
@@ -171,8 +206,12 @@ async fn decide_set(
     };
     let mut logged = false;
     loop {
-        let answer =
-            control.change_set(request, volume, mirror, epoch, expected, members.clone(), awaited.clone()).await;
+        let answer = match &proposal {
+            Proposal::Set { awaited } => {
+                control.change_set(request, volume, mirror, epoch, expected, members.clone(), awaited.clone()).await
+            }
+            Proposal::Redefinition(step) => control.redefine(request, volume, mirror, epoch, expected, *step).await,
+        };
         let refusal = match &answer {
             Ok(set) => Some(Ok(set)),
             Err(error) => error.refusal().map(Err),

@@ -13,6 +13,7 @@ use super::mask::Mask;
 use super::phase::{FinalFlush, Phase};
 use super::range_lock::{LockOwner, Locks};
 use super::reconcile::Reconciler;
+use super::redefine::{Redefiner, SlotChange};
 use super::repair::{self, Equaliser, Load};
 use super::replay::ReplayBuffer;
 use super::replicas::{Purpose, Rejection, Replicas};
@@ -21,7 +22,7 @@ use super::status;
 use super::step::Step;
 use super::take_over::{Decision, ForcedRecovery, Plan, Session};
 use super::types::{
-    Congestion, Event, FaultReason, Input, MirrorConfig, MirrorStatus, Output, SetDecision, StopReason,
+    Congestion, Desired, Event, FaultReason, Input, MirrorConfig, MirrorStatus, Output, SetDecision, StopReason,
 };
 
 /// One mirror of an open volume. See the [module documentation](super).
@@ -32,6 +33,7 @@ pub struct Mirror {
     locks: Locks,
     flusher: Flusher,
     set: InSyncSet,
+    redefiner: Redefiner,
     recovery: ForcedRecovery,
     reconciler: Reconciler,
     dirty: DirtyRegions,
@@ -53,6 +55,7 @@ impl Mirror {
             locks: Locks::default(),
             flusher: Flusher::new(),
             set: InSyncSet::new(&cfg, &replicas),
+            redefiner: Redefiner::default(),
             recovery: ForcedRecovery::default(),
             reconciler: Reconciler::default(),
             dirty: DirtyRegions::default(),
@@ -84,6 +87,7 @@ impl Mirror {
             Input::Moved { slot, addr } => self.replicas[slot].on_moved(addr),
             Input::Reply { slot, tag, attach, reply } => self.on_reply(step, slot, tag, attach, reply),
             Input::SetDecided(decision) => self.on_set_decided(step, decision),
+            Input::Desire(desired) => self.on_desired(step, *desired),
             Input::Recover => self.recovery.request(self.phase.is_opening() || !self.reconciler.blocked().is_empty()),
             Input::LimitResync(limit) => self.equaliser.throttle_mut().set_rate_limit(now, limit),
             Input::Close if self.phase.is_closing() => {}
@@ -214,7 +218,7 @@ impl Mirror {
         !self.phase.is_serving() || !self.set.meets_minimum() || !self.reconciler.blocked().is_empty()
     }
 
-    /// Advances the in-sync set, reconciliation and joins.
+    /// Advances the in-sync set, reconciliation, joins and the definition.
     fn advance_membership(&mut self, step: &mut Step) {
         if !self.phase.runs_requests() {
             return;
@@ -229,6 +233,8 @@ impl Mirror {
         if self.phase.is_serving() {
             let (mut resync, writes) = self.resync();
             resync.advance(step, writes);
+            let is_equalising = |slot| self.equaliser.regions_on(slot).next().is_some();
+            self.redefiner.advance(step, &mut self.replicas, &mut self.set, self.reconciler.is_done(), is_equalising);
         }
     }
 
@@ -379,7 +385,24 @@ impl Mirror {
         self.resync().0.start(step, slot);
     }
 
+    fn on_desired(&mut self, step: &mut Step, desired: Desired) {
+        self.cfg.min_in_sync = desired.min_in_sync;
+        self.set.set_minimum(desired.min_in_sync);
+        self.equaliser.throttle_mut().set_rebuild_limit(step.now, desired.rebuild_limit);
+        self.redefiner.desire(desired);
+        step.request_recheck();
+    }
+
     fn on_set_decided(&mut self, step: &mut Step, decision: SetDecision) {
+        match self.redefiner.on_decision(step.now, &decision) {
+            Some(SlotChange::Add(def)) => self.replicas.add(step, def),
+            Some(SlotChange::Remove(slot)) => {
+                // It may have begun to join again.
+                self.evict(step, slot, FaultReason::Retired);
+                self.replicas.remove(step, slot);
+            }
+            None => {}
+        }
         match self.set.on_decision(step, &mut self.replicas, decision) {
             Decided::Ignored => {}
             Decided::Superseded => self.stop(step, StopReason::Superseded),

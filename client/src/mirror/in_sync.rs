@@ -9,6 +9,7 @@
 //! after it, acknowledgements wait until the survivors have stored the new set. While an addition is in doubt, both the
 //! old and the proposed set are required.
 
+use proto::cluster::Redefinition;
 use proto::frame::{Request, SetView};
 use proto::id::{CleanNo, Epoch, FlushNo, SetVersion};
 use proto::mutant::{self, Mutant};
@@ -82,6 +83,10 @@ impl InSyncSet {
     }
 
     // ---- when a write may be acknowledged -------------------------------------------------------------------
+
+    pub fn set_minimum(&mut self, min_in_sync: usize) {
+        self.min_in_sync = min_in_sync;
+    }
 
     /// Whether the set is large enough for writes.
     pub fn meets_minimum(&self) -> bool {
@@ -197,6 +202,13 @@ impl InSyncSet {
         self.change = Some(Change::Proposed { members, awaited });
         let (members, awaited) = (replicas.ids_of(members), replicas.ids_of(awaited));
         step.emit(Output::ProposeSet { version: self.version, members, awaited });
+    }
+
+    /// Proposes a change of the definition. It keeps the set, under a new version.
+    pub fn propose_redefinition(&mut self, step: &mut Step, replicas: &Replicas, redefinition: Redefinition) {
+        self.change = Some(Change::Proposed { members: self.members, awaited: self.awaited });
+        let members = replicas.ids_of(self.members);
+        step.emit(Output::ProposeRedefinition { version: self.version, members, step: redefinition });
     }
 
     pub fn on_decision(&mut self, step: &mut Step, replicas: &mut Replicas, decision: SetDecision) -> Decided {

@@ -13,6 +13,7 @@
 //! | `range_lock` | shared and exclusive locks over blocks | R4 |
 //! | `flush` | numbering and batching flushes | R9 |
 //! | `in_sync` | changing the in-sync set; which replicas an acknowledgement requires | R2 |
+//! | `redefine` | adding replicas to the definition and removing them | R2, R8 |
 //! | `take_over` | deciding which members a session opens with | R8 |
 //! | `reconcile` | holding back regions that may differ between members | R7, R8 |
 //! | `dirty` | tracking dirty regions and clearing their bits | R6 |
@@ -24,7 +25,7 @@
 //! | `status` | the report for operators | R12 |
 //!
 //! Terms used throughout:
-//! - A *slot* is a replica's index in the mirror's definition.
+//! - A *slot* is a replica's index in the session. An added replica takes the slot of a removed one.
 //! - A *member* is a replica in the in-sync set. A *live* replica is an attached member or a joining replica.
 //! - To *evict* a replica is to end its attach: nothing more is sent or accepted under that attach.
 //! - A *suspect* region was dirty when the replica's process started, or lies under a damaged block-map page.
@@ -42,6 +43,7 @@ mod mask;
 mod phase;
 mod range_lock;
 mod reconcile;
+mod redefine;
 mod region_set;
 mod repair;
 mod replay;

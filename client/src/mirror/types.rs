@@ -2,12 +2,13 @@
 
 use bytes::Bytes;
 use proto::cluster::MirrorIo;
+use proto::cluster::Redefinition;
 use proto::frame::{Reply, Request, SetView};
 use proto::id::{AttachId, BlockIndex, Epoch, MirrorId, NodeId, RegionIndex, ReplicaId, SetVersion};
 
 use crate::allocation::Allocation;
 
-/// One replica of the mirror's definition. Its index in the definition is its *slot*.
+/// One replica of the mirror's definition. Its index in [`MirrorConfig::replicas`] is its *slot*.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaDef {
     pub replica: ReplicaId,
@@ -40,6 +41,23 @@ pub struct MirrorConfig {
     pub old_lease_until: u64,
     /// Random for every session. Block hashes are keyed with this seed and a counter (R7).
     pub hash_seed: [u8; 32],
+}
+
+/// What the metadata asks of an open mirror. It may be outdated, so raft checks each step again.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Desired {
+    /// A replica that its node has created, and that is to enter the definition.
+    pub add: Option<ReplicaDef>,
+    /// A replica that is to leave the definition.
+    pub remove: Option<ReplicaId>,
+    /// The replica that must be in sync before `remove` leaves.
+    pub replacement: Option<ReplicaId>,
+    /// Without a replacement, an in-sync replica leaves only if this many others are in sync.
+    pub replicas: usize,
+    /// Replaces [`MirrorConfig::min_in_sync`].
+    pub min_in_sync: usize,
+    /// The mirror's share of the cluster's rebuild limit, in bytes compared per second.
+    pub rebuild_limit: Option<u64>,
 }
 
 /// A volume request, in this mirror's blocks.
@@ -96,6 +114,14 @@ pub struct Comparison {
     pub repaired: u64,
 }
 
+impl Comparison {
+    /// The number of blocks that differ or are bad on some replica.
+    pub fn damaged(&self) -> u64 {
+        let blocks = self.differ.iter().chain(self.bad.iter().map(|(_, block)| block));
+        blocks.collect::<std::collections::BTreeSet<_>>().len() as u64
+    }
+}
+
 /// An event for [`Mirror::step`](super::Mirror::step).
 #[derive(Clone, Debug)]
 pub enum Input {
@@ -113,8 +139,10 @@ pub enum Input {
     Moved { slot: usize, addr: String },
     /// The reply to the [`Output::Send`] with this `tag`.
     Reply { slot: usize, tag: u64, attach: AttachId, reply: Reply },
-    /// The definite answer to the last [`Output::ProposeSet`].
+    /// The definite answer to the last [`Output::ProposeSet`] or [`Output::ProposeRedefinition`].
     SetDecided(SetDecision),
+    /// The plan or the settings in the metadata have changed.
+    Desire(Box<Desired>),
     /// An operator accepts the loss of data that only unreachable replicas may hold (R8).
     Recover,
     /// Limits background equalising, in bytes compared per second. `None` removes the limit.
@@ -177,6 +205,10 @@ pub enum Output {
     Complete { id: u64, outcome: OpOutcome },
     /// Ask raft to replace set `version` with this set. Retry until there is a definite answer (R2).
     ProposeSet { version: SetVersion, members: Vec<ReplicaId>, awaited: Vec<ReplicaId> },
+    /// Ask raft to take this step, if set `version` of these `members` is still current. Retry as for a set (R2).
+    ProposeRedefinition { version: SetVersion, members: Vec<ReplicaId>, step: Redefinition },
+    /// The slot now holds this replica, or none. A new replica's link is down until [`Input::LinkUp`].
+    SlotChanged { slot: usize, replica: Option<ReplicaDef> },
     /// Acknowledged writes may have been lost, and initiators must be told (R8). `own`: they include writes that this
     /// session acknowledged.
     PowerOn { own: bool },
@@ -195,6 +227,12 @@ pub enum Event {
     Lost { replica: ReplicaId, reason: FaultReason },
     #[error("in-sync set version {version}: {members:?}")]
     SetChanged { version: SetVersion, members: Vec<ReplicaId> },
+    #[error("replica {replica} was added to the mirror")]
+    Added { replica: ReplicaId },
+    #[error("replica {replica} is no longer needed, and leaves the in-sync set")]
+    Retiring { replica: ReplicaId },
+    #[error("replica {replica} was removed from the mirror")]
+    Removed { replica: ReplicaId },
     #[error("resyncing replica {replica}: {regions} of {total} regions to compare")]
     Joining { replica: ReplicaId, regions: usize, total: u32 },
     #[error("took over with replicas {kept:?}; {dirty} dirty regions, of which {blocked} are waiting for {awaited:?}")]
@@ -228,6 +266,8 @@ pub enum FaultReason {
     CopyRefused,
     #[error("sent an invalid reply")]
     Nonsense,
+    #[error("being removed")]
+    Retired,
 }
 
 /// A replica's state, for operators.

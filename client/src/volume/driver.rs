@@ -14,10 +14,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use proto::busy_poll;
+use proto::cluster::Redefinition;
 use proto::frame::{Header, Reply};
 use proto::id::{ClusterId, Epoch, NodeId, RegionIndex, ReplicaId, SetVersion, VolumeId};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
 use super::session::{Ended, SessionInput, SessionOutput, VolumeSession};
@@ -26,7 +27,7 @@ use crate::block::{BlockDevice, BlockRequest, CompletionSink, DeviceInfo, Device
 use crate::clock::now_ms;
 use crate::link::{self, LinkConfig, LinkEvents, LinkQueue};
 use crate::mirror::{
-    Comparison, Congestion, Event, MirrorConfig, MirrorStatus, REST_TICK_MS, SetDecision, StopReason, TICK_MS,
+    Comparison, Congestion, Desired, Event, MirrorConfig, MirrorStatus, REST_TICK_MS, SetDecision, StopReason, TICK_MS,
 };
 
 /// Interval between status publications.
@@ -63,6 +64,8 @@ pub enum VolumeCommand {
         node: NodeId,
         addr: String,
     },
+    /// What the metadata asks of each mirror, in stripe order.
+    Desire(Vec<Desired>),
     Recover,
     /// Limits the bytes per second that a resync compares.
     LimitResync(Option<u64>),
@@ -79,6 +82,7 @@ pub enum VolumeCommand {
 #[derive(Debug)]
 pub enum VolumeEvent {
     ProposeSet { mirror: usize, version: SetVersion, members: Vec<ReplicaId>, awaited: Vec<ReplicaId> },
+    ProposeRedefinition { mirror: usize, version: SetVersion, members: Vec<ReplicaId>, step: Redefinition },
     Stopped(StopReason),
     Closed { clean: bool },
 }
@@ -104,7 +108,8 @@ struct Inner {
 pub struct Volume {
     config: VolumeConfig,
     inner: RefCell<Inner>,
-    links: BTreeMap<NodeId, Rc<LinkQueue>>,
+    /// One for each node that has a replica of the volume.
+    links: RefCell<BTreeMap<NodeId, Rc<LinkQueue>>>,
     state: watch::Sender<DeviceState>,
     events: mpsc::UnboundedSender<VolumeEvent>,
     wake: Notify,
@@ -130,7 +135,7 @@ impl Volume {
         Rc::new(Self {
             config,
             inner: RefCell::new(inner),
-            links,
+            links: RefCell::new(links),
             state,
             events,
             wake: Notify::new(),
@@ -142,21 +147,18 @@ impl Volume {
     pub async fn run(self: Rc<Self>, mut commands: mpsc::UnboundedReceiver<VolumeCommand>) {
         // The link tasks hold references to the volume. Dropping this set on return ends them.
         let mut links = JoinSet::new();
-        for (node, queue) in &self.links {
-            let config = LinkConfig {
-                node: *node,
-                cluster: self.config.cluster,
-                volume: self.config.volume,
-                name: self.config.gateway.clone(),
-            };
-            let (volume, queue) = (self.clone(), queue.clone());
-            links.spawn_local(async move { link::run(config, &queue, &*volume).await });
-        }
+        let mut linked = BTreeMap::new();
+        self.run_links(&mut links, &mut linked);
         links.spawn_local(busy_poll::run());
         let mut tick = pin!(tokio::time::sleep(Duration::from_millis(TICK_MS)));
         while !self.state.borrow().gone {
             tokio::select! {
                 command = commands.recv() => match command {
+                    // Only a decision adds or removes a replica.
+                    Some(command @ VolumeCommand::SetDecided { .. }) => {
+                        self.command(command);
+                        self.run_links(&mut links, &mut linked);
+                    }
                     Some(command) => self.command(command),
                     None => break,
                 },
@@ -181,6 +183,26 @@ impl Volume {
             }
         }
         self.end();
+    }
+
+    /// Starts a task for each new link, and ends the tasks of the links that are gone.
+    fn run_links(self: &Rc<Self>, tasks: &mut JoinSet<()>, running: &mut BTreeMap<NodeId, AbortHandle>) {
+        let links = self.links.borrow();
+        running.extract_if(.., |node, _| !links.contains_key(node)).for_each(|(_, task)| task.abort());
+        while tasks.try_join_next().is_some() {}
+        for (node, queue) in links.iter() {
+            if running.contains_key(node) {
+                continue;
+            }
+            let config = LinkConfig {
+                node: *node,
+                cluster: self.config.cluster,
+                volume: self.config.volume,
+                name: self.config.gateway.clone(),
+            };
+            let (volume, queue) = (self.clone(), queue.clone());
+            running.insert(*node, tasks.spawn_local(async move { link::run(config, &queue, &*volume).await }));
+        }
     }
 
     /// The status of each mirror.
@@ -214,11 +236,12 @@ impl Volume {
                 let _ = self.events.send(VolumeEvent::Stopped(StopReason::Superseded));
             }
             VolumeCommand::NodeAt { node, addr } => {
-                if self.links.get(&node).is_some_and(|link| link.node_at(&addr)) {
+                if self.links.borrow().get(&node).is_some_and(|link| link.node_at(&addr)) {
                     self.step(SessionInput::Moved { node, addr }, true);
                 }
             }
             VolumeCommand::LimitResync(limit) => self.step(SessionInput::LimitResync(limit), true),
+            VolumeCommand::Desire(desired) => self.step(SessionInput::Desire(desired), true),
             VolumeCommand::Recover => self.step(SessionInput::Recover, true),
             VolumeCommand::Close => self.step(SessionInput::Close, true),
             VolumeCommand::Compare { mirror, region, repair, answer } => {
@@ -272,7 +295,7 @@ impl Volume {
         for output in outputs.drain(..) {
             match output {
                 SessionOutput::Send { node, channel, attach, tag, request } => {
-                    let link = &self.links[&node];
+                    let link = &self.links.borrow()[&node];
                     link.push(request.for_peer(link.capabilities()).encode(channel, attach, tag));
                 }
                 SessionOutput::Ended { id, ended } => {
@@ -283,6 +306,13 @@ impl Volume {
                 SessionOutput::ProposeSet { mirror, version, members, awaited } => {
                     let _ = self.events.send(VolumeEvent::ProposeSet { mirror, version, members, awaited });
                 }
+                SessionOutput::ProposeRedefinition { mirror, version, members, step } => {
+                    let _ = self.events.send(VolumeEvent::ProposeRedefinition { mirror, version, members, step });
+                }
+                SessionOutput::Connect { node, addr } => {
+                    self.links.borrow_mut().insert(node, Rc::new(LinkQueue::to(addr)));
+                }
+                SessionOutput::Disconnect { node } => _ = self.links.borrow_mut().remove(&node),
                 SessionOutput::PowerOn { own, .. } => self.state.send_modify(|s| {
                     s.power_on += 1;
                     if own {

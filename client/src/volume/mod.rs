@@ -1,6 +1,7 @@
 //! An open volume: a stripe over mirrors, under one session.
 //!
 //! - `stripe`: maps volume offsets to mirrors;
+//! - `routes`: maps replica slots to nodes and channels;
 //! - `session`: the state machine that splits requests over the mirrors, merges their results, and completes a request
 //!   only under a live lease (R3);
 //! - `progress`: whether a mirror's requests complete, for `status`;
@@ -8,6 +9,7 @@
 
 mod driver;
 mod progress;
+mod routes;
 mod session;
 mod stripe;
 

@@ -5,18 +5,20 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use bytes::Bytes;
+use proto::cluster::Redefinition;
 use proto::frame::{Reply, Request};
 use proto::id::{AttachId, BlockIndex, NodeId, RegionIndex, ReplicaId, SetVersion};
 use proto::limits::{BLOCK_SIZE, MAX_DISCARD_BLOCKS, MAX_QUERY_BLOCKS, MAX_REQUEST_BLOCKS};
 use proto::mutant::{self, Mutant};
 
 use super::progress::Progress;
+use super::routes::Routes;
 use super::stripe::{Piece, Stripe};
 use crate::allocation::Allocation;
 use crate::block::{BlockOutcome, BlockRequest};
 use crate::mirror::{
-    Comparison, Congestion, Event, Input, Mirror, MirrorConfig, MirrorOp, MirrorStatus, OpOutcome, Output, SetDecision,
-    StopReason,
+    Comparison, Congestion, Desired, Event, Input, Mirror, MirrorConfig, MirrorOp, MirrorStatus, OpOutcome, Output,
+    SetDecision, StopReason,
 };
 
 /// An input to an open volume. The caller chooses each request's `id`, which must be unique among those in flight.
@@ -68,6 +70,8 @@ pub enum SessionInput {
         mirror: usize,
         decision: SetDecision,
     },
+    /// What the metadata asks of each mirror, in stripe order.
+    Desire(Vec<Desired>),
     Recover,
     /// Limits the bytes per second that a resync of the volume compares.
     LimitResync(Option<u64>),
@@ -95,6 +99,22 @@ pub enum SessionOutput {
         version: SetVersion,
         members: Vec<ReplicaId>,
         awaited: Vec<ReplicaId>,
+    },
+    /// Answer it with [`SessionInput::SetDecided`], like a proposed set.
+    ProposeRedefinition {
+        mirror: usize,
+        version: SetVersion,
+        members: Vec<ReplicaId>,
+        step: Redefinition,
+    },
+    /// The volume has its first replica on this node. Keep a link to this `host:port` from now on.
+    Connect {
+        node: NodeId,
+        addr: String,
+    },
+    /// The volume has no replica left on this node. Close the link.
+    Disconnect {
+        node: NodeId,
     },
     /// The caches of all of a mirror's replicas were lost, along with acknowledged writes (R8). `own` is set if this
     /// session acknowledged some of them, and not only earlier sessions.
@@ -161,9 +181,7 @@ type PartOp = (usize, MirrorOp, (usize, usize));
 pub struct VolumeSession {
     stripe: Stripe,
     mirrors: Vec<Mirror>,
-    /// For each mirror, the replica slot of each node.
-    slots: Vec<BTreeMap<NodeId, usize>>,
-    nodes: Vec<Vec<NodeId>>,
+    routes: Routes,
     requests: BTreeMap<u64, Pending>,
     parts: BTreeMap<u64, Part>,
     next_op: u64,
@@ -181,16 +199,13 @@ impl VolumeSession {
     /// A newly opened session. All links are down until [`SessionInput::LinkUp`].
     pub fn new(now: u64, stripe: Stripe, mirrors: Vec<MirrorConfig>) -> Self {
         assert_eq!(mirrors.len() as u64, stripe.width, "the stripe needs one mirror per column");
-        let nodes: Vec<Vec<NodeId>> = mirrors.iter().map(|m| m.replicas.iter().map(|r| r.node).collect()).collect();
-        let slots = nodes.iter().map(|n| n.iter().enumerate().map(|(i, node)| (*node, i)).collect()).collect();
         Self {
             stripe,
             closed: vec![None; mirrors.len()],
             progress: vec![Progress::default(); mirrors.len()],
             now,
+            routes: Routes::new(&mirrors),
             mirrors: mirrors.into_iter().map(|config| Mirror::new(now, config)).collect(),
-            slots,
-            nodes,
             requests: BTreeMap::new(),
             parts: BTreeMap::new(),
             next_op: 1,
@@ -223,8 +238,14 @@ impl VolumeSession {
                 self.requests.insert(id, Pending::new(1));
                 self.part(now, id, 0, mirror, MirrorOp::Compare { region, repair }, (0, 0), out);
             }
-            SessionInput::LinkUp { node } => self.for_node(now, node, out, |slot| Input::LinkUp { slot }),
-            SessionInput::LinkDown { node } => self.for_node(now, node, out, |slot| Input::LinkDown { slot }),
+            SessionInput::LinkUp { node } => {
+                self.routes.set_linked(node, true);
+                self.for_node(now, node, out, |slot| Input::LinkUp { slot });
+            }
+            SessionInput::LinkDown { node } => {
+                self.routes.set_linked(node, false);
+                self.for_node(now, node, out, |slot| Input::LinkDown { slot });
+            }
             SessionInput::Congested { node, congestion } => {
                 self.for_node(now, node, out, |slot| Input::Congested { slot, congestion });
             }
@@ -232,13 +253,17 @@ impl VolumeSession {
                 self.for_node(now, node, out, |slot| Input::Moved { slot, addr: addr.clone() });
             }
             SessionInput::Reply { node, channel, tag, attach, reply } => {
-                let mirror = channel as usize;
-                if let Some(slot) = self.slots.get(mirror).and_then(|s| s.get(&node)).copied() {
+                if let Some((mirror, slot)) = self.routes.find(node, channel) {
                     self.mirror(now, mirror, Input::Reply { slot, tag, attach, reply }, out);
                 }
             }
             SessionInput::SetDecided { mirror, decision } => {
                 self.mirror(now, mirror, Input::SetDecided(decision), out);
+            }
+            SessionInput::Desire(desired) => {
+                for (mirror, desired) in (0..self.mirrors.len()).zip(desired) {
+                    self.mirror(now, mirror, Input::Desire(Box::new(desired)), out);
+                }
             }
             SessionInput::Recover => self.all(now, &Input::Recover, out),
             SessionInput::LimitResync(limit) => {
@@ -286,21 +311,20 @@ impl VolumeSession {
     }
 
     fn for_node(&mut self, now: u64, node: NodeId, out: &mut Vec<SessionOutput>, input: impl Fn(usize) -> Input) {
-        for mirror in 0..self.mirrors.len() {
-            if let Some(slot) = self.slots[mirror].get(&node).copied() {
-                self.mirror(now, mirror, input(slot), out);
-            }
+        for (mirror, slot) in self.routes.on(node).collect::<Vec<_>>() {
+            self.mirror(now, mirror, input(slot), out);
         }
     }
 
     fn mirror(&mut self, now: u64, mirror: usize, input: Input, out: &mut Vec<SessionOutput>) {
         let mut outputs = std::mem::take(&mut self.scratch);
         self.mirrors[mirror].step(now, input, &mut outputs);
+        let mut linked = None;
         for output in outputs.drain(..) {
             match output {
                 Output::Send { slot, attach, tag, request } => {
-                    let node = self.nodes[mirror][slot];
-                    out.push(SessionOutput::Send { node, channel: mirror as u32, attach, tag, request });
+                    let (node, channel) = self.routes.of(mirror, slot);
+                    out.push(SessionOutput::Send { node, channel, attach, tag, request });
                 }
                 // Late replies carry the old attach number, so the mirror ignores them.
                 Output::GiveUp { .. } => {}
@@ -310,6 +334,19 @@ impl VolumeSession {
                 }
                 Output::ProposeSet { version, members, awaited } => {
                     out.push(SessionOutput::ProposeSet { mirror, version, members, awaited });
+                }
+                Output::ProposeRedefinition { version, members, step } => {
+                    out.push(SessionOutput::ProposeRedefinition { mirror, version, members, step });
+                }
+                Output::SlotChanged { slot, replica: Some(def) } => {
+                    if !self.routes.uses(def.node) {
+                        out.push(SessionOutput::Connect { node: def.node, addr: def.data_addr });
+                    }
+                    self.routes.add(mirror, slot, def.node);
+                    linked = self.routes.is_linked(def.node).then_some(slot);
+                }
+                Output::SlotChanged { slot, replica: None } => {
+                    out.extend(self.routes.remove(mirror, slot).map(|node| SessionOutput::Disconnect { node }));
                 }
                 Output::PowerOn { own } => out.push(SessionOutput::PowerOn { mirror, own }),
                 Output::Stop(reason) => {
@@ -329,6 +366,9 @@ impl VolumeSession {
             }
         }
         self.scratch = outputs;
+        if let Some(slot) = linked {
+            self.mirror(now, mirror, Input::LinkUp { slot }, out);
+        }
     }
 
     // ---- splitting ------------------------------------------------------------------------------------------

@@ -531,6 +531,7 @@ impl Rig {
                 assert!(self.proposals.is_empty(), "a second proposal before the first was decided");
                 self.proposals.push_back(Proposal { version, members, awaited });
             }
+            Output::ProposeRedefinition { .. } | Output::SlotChanged { .. } => panic!("no change was planned"),
             Output::PowerOn { .. } => {
                 self.power_ons += 1;
                 // Unflushed writes may be gone.

@@ -1,5 +1,5 @@
 //! A storage node's agent. It reports the node's addresses and pools, creates the replicas placed on the node, and
-//! deletes the replicas of tombstoned volumes. It never deletes anything else.
+//! deletes the replicas that have a tombstone. It never deletes anything else.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -11,6 +11,7 @@ use std::time::Duration;
 use proto::cluster::{ClusterView, Pool, PoolDetail, VolumeState};
 use proto::id::{ClusterId, MirrorId, NodeId, ReplicaId, VolumeId};
 use proto::level::FeatureLevel;
+use proto::mutant::{self, Mutant};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -41,7 +42,7 @@ pub enum ReplicaWish {
         /// The node has reported the replica as ready.
         created: bool,
     },
-    /// The volume is a tombstone, so the replica should be deleted.
+    /// The replica or its volume is a tombstone, so the replica should be deleted.
     Delete {
         /// The node has reported the replica as ready.
         created: bool,
@@ -63,6 +64,8 @@ pub struct ReplicaAssignment {
     /// Size in bytes.
     pub size: u64,
     pub wish: ReplicaWish,
+    /// It is being added to a mirror that has data, so it must not be created clean (R7).
+    pub is_added: bool,
     /// The volume's geometry.
     pub descriptor: VolumeDescriptor,
     /// The newest replica layout that the cluster's feature level allows.
@@ -103,10 +106,10 @@ pub fn assignments(view: &ClusterView, node: NodeId) -> Vec<ReplicaAssignment> {
     let mut found = Vec::new();
     for volume in &view.volumes {
         for (index, mirror) in (0..).zip(&volume.mirrors) {
-            for replica in mirror.replicas.iter().filter(|replica| replica.node == node) {
-                let wish = match volume.state {
-                    VolumeState::Deleting => ReplicaWish::Delete { created: replica.ready },
-                    _ => ReplicaWish::Keep { created: replica.ready },
+            for replica in mirror.placed().filter(|replica| replica.node == node) {
+                let wish = match volume.state == VolumeState::Deleting || mirror.healing.retired.contains(replica) {
+                    true => ReplicaWish::Delete { created: replica.ready },
+                    false => ReplicaWish::Keep { created: replica.ready },
                 };
                 found.push(ReplicaAssignment {
                     cluster: view.id,
@@ -118,6 +121,7 @@ pub fn assignments(view: &ClusterView, node: NodeId) -> Vec<ReplicaAssignment> {
                     pool: replica.pool.clone(),
                     size: mirror.size,
                     wish,
+                    is_added: mirror.healing.incoming.as_ref() == Some(replica) && !mutant::is(Mutant::AddedClean),
                     descriptor: VolumeDescriptor {
                         name: volume.name.clone(),
                         size_bytes: volume.size,
@@ -250,7 +254,7 @@ impl NodeAgent {
         if is_done || self.failures.contains_key(&replica) && !again || !self.busy.insert(replica) {
             return;
         }
-        let known = view.volumes.iter().flat_map(|volume| &volume.mirrors).flat_map(|mirror| &mirror.replicas);
+        let known = view.volumes.iter().flat_map(|volume| &volume.mirrors).flat_map(|mirror| mirror.placed());
         let told = known.filter(|known| known.id == replica).find_map(|known| known.failure.clone());
         let (config, handle, host) = (self.config.clone(), self.handle.clone(), host.clone());
         self.work.spawn(async move {

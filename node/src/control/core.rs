@@ -20,7 +20,7 @@ use self::members::is_reconfiguration;
 use super::lease::{BootMs, LeaseTable};
 use super::upgrade::{Versions, init_request};
 use crate::metadata::command::{LeaseVerdict, PlannedMirror, PlannedReplica};
-use crate::metadata::placement::{place_in, rooms};
+use crate::metadata::placement::{place_in_zones, rooms};
 use crate::metadata::{Answer, Command, Metadata, Proposal};
 use crate::raft::core::{Committed, Output as RaftOutput, Persist, RaftCore};
 
@@ -479,10 +479,12 @@ impl ControlCore {
             return Err(Refusal::AlreadyExists { kind: ObjectKind::Volume, name: other.name.clone() });
         }
         // Use nodes that are down only if the others are too few or too full.
-        let all = rooms(&self.machine.view(false));
+        let view = self.machine.view(false);
+        let all = rooms(&view);
         let mut up = all.clone();
         up.retain(|node, _| *node == self.id || self.is_up(*node));
-        let plans = place_in(&spec, &up).or_else(|_| place_in(&spec, &all))?;
+        let plans =
+            place_in_zones(&spec, &up, &view.healing).or_else(|_| place_in_zones(&spec, &all, &view.healing))?;
         let mirrors = plans.into_iter().enumerate().map(|(m, plan)| PlannedMirror {
             id: MirrorId(id("mirror", m, 0)),
             size: plan.size,

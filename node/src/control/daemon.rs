@@ -210,7 +210,10 @@ async fn run_locked(
                     // gets it resent.
                     let _ = handle.carry_out(Command::Init { definition: definition.clone() }).await;
                 }
-                agent.run().await;
+                tokio::select! {
+                    () = agent.run() => {}
+                    () = crate::healing::run(handle.clone(), config.id) => {}
+                }
                 Ok(())
             }
             Err(error) => Err(error),

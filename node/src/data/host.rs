@@ -161,7 +161,7 @@ fn spec(assignment: &ReplicaAssignment) -> ReplicaSpec {
         replica: assignment.replica,
         pool: assignment.pool.clone(),
         size_bytes: assignment.size,
-        all_dirty: false,
+        all_dirty: assignment.is_added,
         descriptor: assignment.descriptor.clone(),
         layout: assignment.layout,
     }

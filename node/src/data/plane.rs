@@ -239,7 +239,8 @@ impl DataPlane {
             None => {}
         }
         let (files, found) = self.pool(&spec.pool)?.files(&spec, Purpose::Create).await?;
-        let new = if spec.all_dirty { Create::AllDirty } else { Create::Clean };
+        // Until it has joined, an added replica must say that it holds nothing, or a forced recovery could choose it.
+        let new = if spec.all_dirty { Create::Lost } else { Create::Clean };
         let create = made_as(found, new);
         if !found.meta {
             return self.make(&spec, files, create).await;

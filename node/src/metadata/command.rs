@@ -159,7 +159,7 @@ pub enum Command {
         /// The error message.
         reason: String,
     },
-    /// A node has deleted a replica whose volume is a tombstone.
+    /// A node has deleted a replica that has a tombstone, or whose volume is one.
     ReplicaDeleted { node: NodeId, replica: ReplicaId },
     /// Turns a volume into a tombstone.
     DeleteVolume { volume: VolumeId },

@@ -1,6 +1,6 @@
 //! Placement of a new volume's replicas: a pure function of the metadata, run by the leader.
 //!
-//! - A mirror's replicas go on distinct nodes.
+//! - A mirror's replicas go on distinct nodes, in as many zones as possible.
 //! - The first node is the one whose pool has the most free space. Mirror *m* starts *m* nodes further on. With more
 //!   nodes than replicas, every node gets its share (RAID-1E across nodes). With equally many, each node holds one
 //!   replica of each mirror.
@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 
-use proto::cluster::{ClusterView, Refusal, VolumeSpec};
+use proto::cluster::{ClusterView, HealingView, Refusal, VolumeSpec};
 use proto::convert::check_name;
 use proto::id::NodeId;
 use proto::limits::{BLOCK_SIZE, MAX_MIRROR_SIZE, MAX_MIRRORS, MAX_REPLICAS};
@@ -41,7 +41,7 @@ pub type Rooms = BTreeMap<NodeId, BTreeMap<String, Room>>;
 
 impl Room {
     /// Bytes that a replica of `size` bytes takes. A logical volume also holds the replica's metadata, in whole extents.
-    fn cost(self, size: u64) -> u64 {
+    pub(crate) fn cost(self, size: u64) -> u64 {
         match self.extent_bytes {
             0 => size,
             extent => container_bytes(size / BLOCK_SIZE).div_ceil(extent).saturating_mul(extent),
@@ -49,17 +49,18 @@ impl Room {
     }
 }
 
-/// The pools' capacities less the cost of the replicas placed there. A closed pool has no room.
+/// The pools' capacities less the cost of the replicas placed there. A closed or drained pool has no room.
 pub fn rooms(view: &ClusterView) -> Rooms {
     let mut rooms = Rooms::new();
     for pool in &view.pools {
         let (closed, extent_bytes) =
             pool.detail.as_ref().map_or((false, 0), |detail| (detail.closed, detail.extent_bytes));
+        let closed = closed || view.healing.drain_of(pool.node, &pool.name).is_some();
         let room = Room { bytes: if closed { 0 } else { pool.capacity }, extent_bytes };
         rooms.entry(pool.node).or_default().insert(pool.name.clone(), room);
     }
     for mirror in view.volumes.iter().flat_map(|volume| &volume.mirrors) {
-        for replica in &mirror.replicas {
+        for replica in mirror.placed() {
             if let Some(room) = rooms.get_mut(&replica.node).and_then(|pools| pools.get_mut(&replica.pool)) {
                 room.bytes = room.bytes.saturating_sub(room.cost(mirror.size));
             }
@@ -152,6 +153,14 @@ pub fn place(spec: &VolumeSpec, space: &Space) -> Result<Vec<MirrorPlan>, Refusa
 /// # Errors
 /// Any error of [`check_spec`], [`Refusal::TooFewNodes`], or [`Refusal::NoSpace`] with the sizes.
 pub fn place_in(spec: &VolumeSpec, rooms: &Rooms) -> Result<Vec<MirrorPlan>, Refusal> {
+    place_in_zones(spec, rooms, &HealingView::default())
+}
+
+/// Places a volume's replicas, and spreads each mirror over the zones in `healing`.
+///
+/// # Errors
+/// As [`place_in`].
+pub fn place_in_zones(spec: &VolumeSpec, rooms: &Rooms, healing: &HealingView) -> Result<Vec<MirrorPlan>, Refusal> {
     check_spec(spec)?;
     let rooms = pools_for_size(spec, rooms)?;
     let mut left: Vec<(NodeId, BTreeMap<String, Room>)> =
@@ -169,9 +178,17 @@ pub fn place_in(spec: &VolumeSpec, rooms: &Rooms) -> Result<Vec<MirrorPlan>, Ref
         let remaining = u64::from(spec.stripes - index);
         let room = |at: usize| left[at].1.values().map(|room| room.bytes / room.cost(size)).sum::<u64>().min(remaining);
         let turn = |at: usize| (at + left.len() - index as usize % left.len()) % left.len();
-        let mut taken: Vec<usize> = (0..left.len()).filter(|at| room(*at) > 0).collect();
-        taken.sort_by_key(|at| (std::cmp::Reverse(room(*at)), turn(*at)));
-        taken.truncate(wanted);
+        // Zones of unequal size disturb the turns, so the node with the fewest replicas so far goes first.
+        let earlier = || plans.iter().flat_map(|plan| &plan.places).filter(|_| !healing.zones.is_empty());
+        let load = |at: usize| earlier().filter(|place| place.0 == left[at].0).count();
+        let mut taken: Vec<usize> = Vec::new();
+        while taken.len() < wanted {
+            let neighbours = |at: usize| taken.iter().filter(|it| healing.share_zone(left[**it].0, left[at].0)).count();
+            let free = (0..left.len()).filter(|at| room(*at) > 0 && !taken.contains(at));
+            let rank = |at: &usize| (neighbours(*at), std::cmp::Reverse(room(*at)), load(*at), turn(*at));
+            let Some(best) = free.min_by_key(rank) else { break };
+            taken.push(best);
+        }
         taken.sort_by_key(|at| turn(*at));
         let mut places = Vec::new();
         for at in taken {

@@ -194,7 +194,7 @@ fn check_volume(volume: &VolumeInfo) -> Result<(), String> {
             let replicas = mirror.replicas.len();
             return Err(format!("{} bytes, {replicas} replicas, set version {}", mirror.size, set.version));
         }
-        unique("replica node", mirror.replicas.iter().map(|replica| replica.node))?;
+        unique("replica pool", mirror.replicas.iter().map(|replica| (replica.node, &replica.pool)))?;
         unique("replica", mirror.replicas.iter().map(|replica| replica.id))?;
         // A tombstone loses its replicas one by one, but keeps its last set.
         let defined = |id: &ReplicaId| {

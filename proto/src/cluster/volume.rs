@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{VolumeAccess, is_default};
+use super::{MirrorHealing, VolumeAccess, VolumeHealing, is_default};
 use crate::id::{Epoch, MirrorId, NodeId, ReplicaId, SetVersion, VolumeId};
 
 /// One copy of one mirror.
@@ -42,10 +42,13 @@ pub struct MirrorInfo {
     pub id: MirrorId,
     /// Size in bytes, rounded up to whole chunks.
     pub size: u64,
-    /// On distinct nodes, in the order of creation.
+    /// The definition, in the order of creation. Two share a node only while one replaces the other.
     pub replicas: Vec<ReplicaInfo>,
     /// The replicas that hold every acknowledged write.
     pub in_sync: InSyncSet,
+    /// The planned change, and the replicas outside the definition.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub healing: MirrorHealing,
 }
 
 /// A volume's life-cycle state.
@@ -118,7 +121,7 @@ pub struct VolumeInfo {
     pub name: String,
     /// Bytes that initiators see.
     pub size: u64,
-    /// Replicas per mirror.
+    /// Replicas per mirror. The scheduler adds or removes replicas until each mirror has this many.
     pub replicas: u32,
     /// Bytes per chunk of the stripe.
     pub chunk_size: u32,
@@ -143,6 +146,9 @@ pub struct VolumeInfo {
     /// The initiators that may log in.
     #[serde(default, skip_serializing_if = "is_default")]
     pub access: VolumeAccess,
+    /// Its maintenance session and scrubs.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub healing: VolumeHealing,
 }
 
 impl VolumeInfo {

@@ -47,12 +47,25 @@ impl TryFrom<pb::Mirror> for MirrorInfo {
             size: pb.size,
             replicas: all(pb.replicas)?,
             in_sync: need("in-sync set", pb.in_sync)?.try_into()?,
+            healing: MirrorHealing {
+                change: pb.change.map(TryInto::try_into).transpose()?,
+                incoming: pb.incoming.map(TryInto::try_into).transpose()?,
+                retired: all(pb.retired)?,
+            },
         })
     }
 }
 impl From<MirrorInfo> for pb::Mirror {
     fn from(m: MirrorInfo) -> Self {
-        Self { id: m.id.into(), size: m.size, replicas: into_all(m.replicas), in_sync: Some(m.in_sync.into()) }
+        Self {
+            id: m.id.into(),
+            size: m.size,
+            replicas: into_all(m.replicas),
+            in_sync: Some(m.in_sync.into()),
+            change: m.healing.change.map(Into::into),
+            incoming: m.healing.incoming.map(Into::into),
+            retired: into_all(m.healing.retired),
+        }
     }
 }
 
@@ -103,6 +116,7 @@ impl TryFrom<pb::Volume> for VolumeInfo {
             resync_limit: present(pb.resync_limit),
             created_unix_ms: pb.created_unix_ms,
             access: pb.access.unwrap_or_default().try_into()?,
+            healing: pb.healing.unwrap_or_default().into(),
         })
     }
 }
@@ -124,6 +138,7 @@ impl From<VolumeInfo> for pb::Volume {
             resync_limit: v.resync_limit.unwrap_or(0),
             created_unix_ms: v.created_unix_ms,
             access: Some(v.access.into()),
+            healing: Some(v.healing.into()),
         };
         pb.set_state(v.state.into());
         pb

@@ -34,6 +34,7 @@ pub fn callers(path: &str) -> Callers {
         "Control/RenewLease" => Callers::Gateways,
         "Control/ChangeSet" => Callers::Gateways,
         "Control/FinishRecovery" => Callers::Gateways,
+        "Healing/Redefine" | "Healing/OpenForMaintenance" | "Healing/RecordScrub" => Callers::Gateways,
 
         "Access/GetSecrets" => Callers::Gateways,
 

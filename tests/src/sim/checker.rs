@@ -28,6 +28,7 @@ checkers! {
     Acknowledged: "R2: an acknowledged write is on every replica of the committed in-sync set";
     Refused: "R2: a write fails only if every in-sync replica's disk refused it, and a read is never refused";
     SetVersions: "R2: an in-sync set is never empty, changes only with its version, and is valid when proposed";
+    Redundancy: "R2, R8: a replica leaves a mirror only once it is replaced, out of the set and not awaited";
     ReplyUnderLease: "R3: no reply is sent without a lease";
     Leases: "R3: no older lease is valid when a newer session relies on its expiry";
     Answered: "R4: every request is answered once, and before its session is closed";

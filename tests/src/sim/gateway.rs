@@ -6,10 +6,11 @@ use std::sync::Arc;
 
 use client::gateway::decide::{self, Want};
 use client::link::{Due, Liveness};
-use client::mirror::{Event as MirrorEvent, SetDecision, StopReason, TICK_MS};
+use client::mirror::{Desired, Event as MirrorEvent, SetDecision, StopReason, TICK_MS};
 use client::volume::{Ended, SessionInput, SessionOutput, Stripe, VolumeSession};
 use node::control::core::{Reply as ControlReply, Request as ControlRequest};
 use node::metadata::Command;
+use node::metadata::state::healing::HealingCommand;
 use proto::cluster::{ClusterView, GatewayInfo, OpenedSession, Refusal, RenewalOutcome, SessionRenewal};
 use proto::frame::{Capabilities, HEADER_LEN, Header, Kind, PeerRole, Reply, Request};
 use proto::id::{AttachId, Epoch, NodeId, ReplicaId, SetVersion, VolumeId};
@@ -65,6 +66,8 @@ pub struct Session {
     recovery_at: Option<u64>,
     /// By mirror: whether this session has finished reconciling it, so that its replay buffer is complete (R9).
     settled: Vec<bool>,
+    /// What the mirrors were last asked to do.
+    pub desired: Vec<Desired>,
     /// When it last reported POWER ON.
     pub power_on_at: u64,
     /// By mirror: when it was last below `min_in_sync`; `u64::MAX` while it is.
@@ -155,6 +158,10 @@ impl Gateway {
     }
 }
 
+fn with_software(request: ControlRequest) -> ControlRequest {
+    ControlRequest::FromGateway(proto::level::Software::current(), Box::new(request))
+}
+
 impl World {
     pub fn start_gateway(&mut self, gateway: usize) {
         self.log(|| format!("gateway {gateway} starts"));
@@ -181,7 +188,8 @@ impl World {
 
     /// Whether initiators find the volume here.
     pub fn takes_requests(&self, gateway: usize) -> bool {
-        self.session(gateway).is_some_and(|s| !s.closing)
+        let is_maintained = |volume| self.gateways[gateway].owners[&volume].want == Want::Maintain;
+        self.session(gateway).is_some_and(|s| !s.closing && !is_maintained(s.volume))
     }
 
     /// The session of the volume that initiators use now.
@@ -262,8 +270,14 @@ impl World {
                 let (take_over, since) = (g.take_over, g.contact.revision);
                 let request = self.new_request(since);
                 let name = Gateway::name(gateway);
-                let open = ControlRequest::Open { request, volume, gateway: name, take_over };
-                self.ask(Party::Gateway(gateway), Purpose::Open { volume }, open);
+                let open = match want {
+                    Want::Maintain => ControlRequest::Lead(
+                        request,
+                        Command::Healing(HealingCommand::OpenForMaintenance { volume, gateway: name }),
+                    ),
+                    _ => ControlRequest::Open { request, volume, gateway: name, take_over },
+                };
+                self.ask(Party::Gateway(gateway), Purpose::Open { volume }, with_software(open));
             }
             State::Open(session) => {
                 let seen = view.volume(volume);
@@ -277,11 +291,22 @@ impl World {
                 {
                     session.recovery_at = None;
                 }
+                if self.setup.moves {
+                    self.pass_on_plan(gateway, volume, view);
+                }
                 if want == Want::Nothing {
                     self.close_session_of(gateway, volume);
                 }
             }
             _ => {}
+        }
+    }
+
+    fn pass_on_plan(&mut self, gateway: usize, volume: VolumeId, view: &ClusterView) {
+        let Some(session) = self.gateways[gateway].session_mut(volume) else { return };
+        if let Some(desired) = decide::desired(view, volume, session.epoch).filter(|new| *new != session.desired) {
+            session.desired.clone_from(&desired);
+            self.session_step(gateway, volume, SessionInput::Desire(desired));
         }
     }
 
@@ -410,7 +435,7 @@ impl World {
         let sessions =
             g.sessions().map(|s| SessionRenewal { volume: s.volume, epoch: s.epoch, report: None }).collect();
         let request = ControlRequest::Renew { gateway: Gateway::name(gateway), sessions };
-        self.ask(Party::Gateway(gateway), Purpose::Renew, request);
+        self.ask(Party::Gateway(gateway), Purpose::Renew, with_software(request));
     }
 
     // ---- links ----------------------------------------------------------------------------------------------
@@ -454,7 +479,7 @@ impl World {
     pub(super) fn dialled(&mut self, gateway: usize, volume: VolumeId, number: u64, node: usize, reached: bool) {
         let now = self.clock(Party::Gateway(gateway));
         let Some(session) = self.gateways[gateway].session_mut(volume) else { return };
-        if session.number != number || !matches!(session.links[&node], Link::Dialling) {
+        if session.number != number || !matches!(session.links.get(&node), Some(Link::Dialling)) {
             return;
         }
         if !reached || self.nodes[node].is_down() {
@@ -588,6 +613,23 @@ impl World {
                 self.log(|| format!("gateway {gateway}: mirror {mirror} proposes {members:?} after version {version}"));
                 self.propose(gateway, volume, epoch, mirror, version, members, awaited);
             }
+            SessionOutput::ProposeRedefinition { mirror, version: expected, members, step } => {
+                let epoch = session.epoch;
+                self.log(|| format!("gateway {gateway}: mirror {mirror} proposes {step:?} after version {expected}"));
+                let request = self.new_request(self.gateways[gateway].contact.revision);
+                let command =
+                    HealingCommand::Redefine { volume, mirror: self.mirror_id(volume, mirror), epoch, expected, step };
+                let purpose = Purpose::Propose { volume, epoch, mirror, expected, members };
+                self.ask(Party::Gateway(gateway), purpose, ControlRequest::Lead(request, Command::Healing(command)));
+            }
+            SessionOutput::Connect { node, .. } => {
+                _ = session.links.insert(node.0 as usize - 1, Link::Down { retry_at: 0 })
+            }
+            SessionOutput::Disconnect { node } => {
+                if let Some(Link::Up { conn, .. }) = session.links.remove(&(node.0 as usize - 1)) {
+                    self.close(conn, Way::Forth, false);
+                }
+            }
             SessionOutput::PowerOn { mirror, .. } => {
                 let settled = session.settled[mirror];
                 self.log(|| format!("gateway {gateway}: POWER ON, mirror {mirror}"));
@@ -630,6 +672,7 @@ impl World {
                         let until = &mut session.short_until[mirror];
                         *until = if short { u64::MAX } else { now.min(*until) };
                     }
+                    MirrorEvent::Retiring { .. } => self.check_retiring(gateway, volume, mirror),
                     MirrorEvent::Joining { .. } => self.counters.joins += 1,
                     MirrorEvent::Restamped { region, .. } => self.restamped(volume, mirror, region),
                     MirrorEvent::Distrusted { region, replica, .. } => self.distrusted(volume, region, replica),
@@ -812,6 +855,7 @@ impl World {
             epoch: opened.epoch,
             volume,
             settled: vec![false; mirrors.len()],
+            desired: Vec::new(),
             power_on_at: 0,
             short_until,
             core: VolumeSession::new(now, stripe, mirrors),

@@ -512,7 +512,8 @@ impl World {
 
     /// R11: requests in flight, raft logs, connections and messages are bounded.
     fn check_bounds(&mut self) {
-        let limit = MAX_ATTACH_IN_FLIGHT * self.setup.replicas;
+        let limit =
+            MAX_ATTACH_IN_FLIGHT * if self.setup.moves { proto::limits::MAX_REPLICAS } else { self.setup.replicas };
         for gateway in 0..self.gateways.len() {
             let sent = self.gateways[gateway].most_sent();
             if sent > limit {

@@ -62,9 +62,10 @@ impl World {
         if founders == 0 || founders > 1 && member < founders { voters(&self.definition) } else { Default::default() }
     }
 
-    /// Tells a member the founders' software, so that a fixed cluster reaches the feature level of membership.
+    /// Tells a member the founders' software, so that a fixed cluster reaches feature level 3.
     pub(super) fn report_software(&mut self, member: usize) {
-        for id in 1..=self.setup.founders as u64 {
+        let count = if self.setup.moves { self.members.len() } else { self.setup.founders };
+        for id in 1..=count as u64 {
             self.member_step(member, Input::Software(id, Software::current()));
         }
     }

@@ -9,6 +9,7 @@
 //! - `voter`, `node`, `gateway`, `ask`: replacements for the drivers;
 //! - `operator`: administrative commands; `work`: initiators; `faults`: fault injection;
 //! - `membership`: joins, removals and changes of voters;
+//! - `healing`: rebuilds, moves and changes of the replica count;
 //! - `liveness`: runs with one fault at a time, which check that I/O keeps working;
 //! - `volume`, `history`: check that a single disk could have given the replies that initiators saw;
 //! - `invariants`: checks of the rules in `docs/design/replication.md`; `checker`: the names of the checks;
@@ -21,6 +22,7 @@ mod checker;
 mod disk;
 mod faults;
 mod gateway;
+mod healing;
 pub mod history;
 mod invariants;
 mod liveness;

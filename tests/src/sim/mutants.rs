@@ -31,14 +31,19 @@ pub struct Plan {
     pub story: Option<fn(&mut World)>,
     /// Members join and leave.
     pub churn: bool,
+    /// Replicas move.
+    pub moves: bool,
 }
 
 impl Plan {
     fn new(meant: &'static [Checker]) -> Self {
-        Self { meant, wants: &[], only: false, often: false, story: None, churn: false }
+        Self { meant, wants: &[], only: false, often: false, story: None, churn: false, moves: false }
     }
     fn churn(self) -> Self {
         Self { churn: true, ..self }
+    }
+    fn moves(self) -> Self {
+        Self { moves: true, ..self }
     }
     fn wants(self, wants: &'static [Fault]) -> Self {
         Self { wants, ..self }
@@ -75,6 +80,11 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::RemovedUnflushed => plan(&[Durable]),
         Mutant::TooFewMembers => plan(&[Acknowledged]),
         Mutant::ForgottenRead => plan(&[Waits]).only(&[Reset, StopNode]),
+        Mutant::RedefinedInVersion => plan(&[SetVersions]).moves(),
+        Mutant::RetiredEarly | Mutant::FreedWhileDefined => plan(&[Redundancy]).wants(&[KillNode]).moves(),
+        Mutant::RemovedStillCounts => plan(&[DirtyLeft]).only(&[Reset]).moves(),
+        Mutant::AddedClean => plan(DIFFER).only(&[Close]).moves(),
+        Mutant::AwaitedRemoved => plan(&[Redundancy]).only(&[Orphan]).moves(),
         Mutant::ReplyAfterLease => plan(&[ReplyUnderLease]),
         Mutant::GrantNotNoted => plan(&[Leases]).wants(&[StopGateway]),
         Mutant::NewLeaderForgets => plan(&[Leases]).wants(&[StopGateway]),
@@ -160,6 +170,10 @@ pub struct Hunt {
 pub fn setup_for(mutant: Mutant, seed: u64, ops: u64) -> Setup {
     let plan = plan(mutant);
     let setup = faults_for(plan, seed, ops);
+    if plan.moves {
+        // Every node is a founder that holds pools, and a spare one can receive replicas.
+        return Setup { nodes: 4, witnesses: 1, founders: 0, bad_node: 0, replicas: 3, ..setup }.with_moving_replicas();
+    }
     if plan.churn { setup.with_changing_members() } else { setup }
 }
 

@@ -125,6 +125,8 @@ pub struct Replica {
     pub is_open: bool,
     /// Counts the events that ended a page-cache generation. See `node::store::era`.
     pub era: u64,
+    /// It was added to an existing mirror.
+    is_added: bool,
     /// How to create the replica if its files turn out to be empty.
     unmade: Option<Create>,
     /// The earliest time for the next open.
@@ -273,16 +275,17 @@ impl World {
         }
         if core.machine().pools_of(id).next().is_none() {
             let capacity = self.setup.pool_bytes;
-            let pool = Pool {
+            let pool = |name: &&str| Pool {
                 node: id,
-                name: "p".into(),
+                name: (*name).into(),
                 kind: "file".into(),
                 path: "/p".into(),
                 capacity,
                 free: capacity,
                 detail: None,
             };
-            return self.agent_wants(node, view.revision, Command::ReportPools { node: id, pools: vec![pool] });
+            let pools = self.setup.pools_of(node).iter().map(pool).collect();
+            return self.agent_wants(node, view.revision, Command::ReportPools { node: id, pools });
         }
         for placed in assignments(&view, id) {
             let replica = placed.replica;
@@ -348,6 +351,7 @@ impl World {
             boot: 0,
             is_open: false,
             era: 0,
+            is_added: placed.is_added,
             unmade: None,
             retry_at: 0,
             gone: false,
@@ -372,7 +376,7 @@ impl World {
         let written = (0..r.layout.data_len() / BLOCK_SIZE).any(|page| r.disk.data.cached(page).is_some());
         let found = Found { data: r.files && written, meta: r.files };
         r.unmade = match created {
-            false => Some(made_as(found, Create::Clean)),
+            false => Some(made_as(found, if r.is_added { Create::Lost } else { Create::Clean })),
             true if confirmed => Some(made_as(found, Create::Lost)),
             true => None,
         };

@@ -37,7 +37,7 @@ impl World {
         if self.operator.asking || self.now < self.operator.not_before {
             return;
         }
-        if let Some(request) = self.member_change() {
+        if let Some(request) = self.member_change().or_else(|| self.replica_move()) {
             return self.order(request);
         }
         let since = self.truth.applied;
@@ -53,7 +53,7 @@ impl World {
             return;
         }
         let id = volume.id;
-        let open = matches!(volume.session.state, SessionState::Open { .. });
+        let open = matches!(volume.session.state, SessionState::Open { .. }) && !volume.is_in_maintenance();
         let wanted = match self.operator.recreate {
             false => self.operator.wanted,
             true => self.closer(open),

@@ -142,7 +142,7 @@ impl World {
                 .truth
                 .living()
                 .is_some_and(|v| v.mirrors.iter().all(|m| m.in_sync.members.len() == m.replicas.len()));
-            let checker = if all_in { Checker::DirtyLeft } else { Checker::Waits };
+            let checker = if all_in && self.replicas_are_in_place() { Checker::DirtyLeft } else { Checker::Waits };
             return self.fail(checker, "the mirror does not become equal and clean after healing".to_owned());
         }
         self.check_equal();
@@ -219,9 +219,9 @@ impl World {
     pub fn is_in_order(&mut self) -> bool {
         let Some(session) = self.owner().and_then(|g| self.session(g)) else { return false };
         // The status is expensive, so check the cheap conditions first.
-        let ours = |r: &&super::node::Replica| r.volume == session.volume;
+        let ours = |r: &&super::node::Replica| r.volume == session.volume && !r.gone;
         let clean = |r: &super::node::Replica| r.core.as_ref().is_some_and(|c| c.dirty_regions().0 == 0);
-        if !self.replicas.iter().filter(ours).all(clean) {
+        if !self.replicas_are_in_place() || !self.replicas.iter().filter(ours).all(clean) {
             return false;
         }
         session.core.status().iter().all(|status| {
@@ -283,7 +283,7 @@ impl World {
         }
         for v in self.truth.volumes.values() {
             lines.push(format!("volume {}: {}, {:?}, export {:?}", v.id, v.state, v.session, v.export));
-            lines.extend(v.mirrors.iter().map(|m| format!("  mirror {}: {:?}", m.id, m.in_sync)));
+            lines.extend(v.mirrors.iter().map(|m| format!("  mirror {}: {:?}, {:?}", m.id, m.in_sync, m.healing)));
         }
         lines.push(format!("operator: {:?}", self.operator));
         lines.join("\n")

@@ -165,6 +165,11 @@ impl World {
             self.work.forget(false);
         }
         for volume in &mut self.volumes {
+            let living = self.truth.living().filter(|living| living.id == volume.id);
+            for (known, mirror) in volume.mirrors.iter_mut().zip(living.into_iter().flat_map(|living| &living.mirrors))
+            {
+                known.replicas = mirror.replicas.iter().map(|replica| replica.id).collect();
+            }
             volume.deleted = self.truth.volumes.get(&volume.id).is_none_or(|v| v.state == VolumeState::Deleting);
         }
     }

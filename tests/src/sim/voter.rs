@@ -358,6 +358,7 @@ impl World {
             return self.fail(checker, what);
         }
         self.check_membership(member);
+        self.check_definitions(&before);
         self.volumes_changed();
         for (volume, mirror, replica) in entered(&before, &self.truth) {
             self.check_entered(volume, mirror, replica);

@@ -18,6 +18,8 @@
 //!   views.
 //! - Initiators: overlapping requests, partial blocks, aborts and bursts of hundreds of requests.
 //! - Membership: joins, removals, removed members that keep running, and outages after which a voter is replaced.
+//! - Replicas are rebuilt, moved, drained and rebalanced, also between two pools of a node and in maintenance sessions.
+//!   The replica count changes, and jobs are cancelled.
 //! - The operator moves the volume, or deletes it and creates another with the same name on the same space.
 //!
 //! A third of the seeds inject one fault at a time and check that I/O keeps working; see `liveness`.
@@ -42,7 +44,7 @@
 //! Acknowledged but unflushed writes may be lost only if all of a mirror's caches are lost and the acknowledging
 //! session has ended. The mirror's history may then roll back to the flushed state, once per POWER ON (R9).
 //!
-//! Growing a volume and moving a replica are not simulated, because md99 has no such commands.
+//! Growing a volume is not simulated.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{Hash, Hasher};
@@ -61,6 +63,7 @@ use super::bottleneck::Bottlenecks;
 use super::checker::Checker;
 use super::faults::Fault;
 use super::gateway::Gateway;
+use super::healing::Moves;
 use super::membership::Churn;
 use super::net::{Net, Packet, Party, Way};
 use super::node::{Node, Replica};
@@ -103,6 +106,8 @@ pub struct Setup {
     pub fault_every: u64,
     /// Start injecting faults before the volume exists.
     pub faults_at_once: bool,
+    /// Replicas move; see `healing`.
+    pub moves: bool,
     /// Inject one fault at a time, and require full recovery before the next; see `liveness`.
     pub patient: bool,
     /// Initiators sometimes send bursts of requests.
@@ -125,7 +130,13 @@ impl Setup {
         let mut rng = Rng::new(seed ^ 0x4a7u64 << 32);
         let all = (1 << setup.nodes) - 1;
         let setup = Self { layout_4_nodes: if rng.chance(350) { all } else { 1 + rng.below(all - 1) }, ..setup };
-        if !setup.patient && rng.chance(200) { setup.with_changing_members() } else { setup }
+        if !setup.patient && rng.chance(200) {
+            setup.with_changing_members()
+        } else if !setup.patient && rng.chance(500) {
+            setup.with_moving_replicas()
+        } else {
+            setup
+        }
     }
 
     /// Like [`Self::of_seed`], with layout 3 everywhere. Some regression seeds need this variant.
@@ -183,6 +194,7 @@ impl Setup {
             faults,
             fault_every: rng.pick(&[300 * MS, SECOND, 4 * SECOND]),
             faults_at_once: rng.chance(150),
+            moves: false,
             patient: false,
             bursts: false,
             lulls: false,
@@ -230,6 +242,7 @@ impl Setup {
             faults: Vec::new(),
             fault_every: SECOND,
             faults_at_once: false,
+            moves: false,
             patient: false,
             bursts: false,
             lulls: false,
@@ -410,6 +423,8 @@ pub struct Counters {
     pub spoiled: u64,
     pub given_up: u64,
     pub recreated: u64,
+    pub replicas_added: u64,
+    pub replicas_removed: u64,
     /// Sessions refused because raft's state is older than a replica's.
     pub refusing: u64,
     /// Raft terms.
@@ -448,6 +463,8 @@ impl Counters {
             (&mut self.spoiled, other.spoiled),
             (&mut self.given_up, other.given_up),
             (&mut self.recreated, other.recreated),
+            (&mut self.replicas_added, other.replicas_added),
+            (&mut self.replicas_removed, other.replicas_removed),
             (&mut self.refusing, other.refusing),
             (&mut self.terms, other.terms),
             (&mut self.voter_changes, other.voter_changes),
@@ -478,6 +495,7 @@ pub struct World {
     pub(super) replica_at: BTreeMap<ReplicaId, usize>,
     pub volumes: Vec<Volume>,
     pub(super) operator: Operator,
+    pub(super) moves: Moves,
     pub(super) churn: Churn,
     pub(super) definition: ClusterDefinition,
     pub truth: Truth,
@@ -564,6 +582,7 @@ impl World {
             replica_at: BTreeMap::new(),
             volumes: Vec::new(),
             operator: Operator::default(),
+            moves: Moves::default(),
             churn: Churn::default(),
             definition: definition(&setup),
             truth: Truth::default(),

@@ -90,6 +90,9 @@ pub enum Refusal {
         /// Its min-in-sync.
         needed: usize,
     },
+    /// A volume's replicas could not be rebuilt.
+    #[error("volume {0} has a replica on every storage node, so none could be rebuilt elsewhere")]
+    NoSpareNode(String),
     /// A gateway would go down as a side effect.
     #[error("gateway {gateway}, which serves volume {volume}, would go down with its host")]
     Gateway {
@@ -118,7 +121,7 @@ pub fn plan(scenario: Scenario, method: Method, facts: &Facts) -> Result<Plan, R
     let nodes = preferred_nodes(scenario, facts);
     let (choices, wanted): (Vec<Vec<&Daemon>>, usize) = match scenario {
         Scenario::RestartEverything => return restart_everything(method, facts),
-        Scenario::KillNode | Scenario::FreezeNode | Scenario::CutNode => {
+        Scenario::KillNode | Scenario::FreezeNode | Scenario::CutNode | Scenario::LoseNode => {
             (nodes.iter().map(|node| vec![*node]).collect(), 1)
         }
         Scenario::TwoAtOnce | Scenario::TwoInARow => {
@@ -187,6 +190,10 @@ fn survives(scenario: Scenario, victims: &[Victim], facts: &Facts) -> Result<(),
         let needed = volume.min_in_sync.max(1);
         if let Some(left) = volume.mirrors.iter().map(survivors).min().filter(|left| *left < needed) {
             return Err(Refusal::Replicas { lost, volume: volume.name.clone(), left, needed });
+        }
+        let nodes = facts.daemons.iter().filter(|daemon| daemon.kind == Kind::Node).count();
+        if scenario == Scenario::LoseNode && volume.mirrors.iter().any(|mirror| mirror.len() >= nodes) {
+            return Err(Refusal::NoSpareNode(volume.name.clone()));
         }
         let serving = gateways.iter().find(|gateway| Some(&gateway.name) == volume.gateway.as_ref());
         if let Some(gateway) = serving.filter(|_| !scenario.is_restart()) {

@@ -1,5 +1,122 @@
-//! Requests to the `Healing` service.
+//! Requests to the `Healing` service. All need feature level 3.
+
+use proto::pb::healing_client::HealingClient;
 
 use super::*;
 
-impl ControlClient {}
+/// Sends `$message` to the leader's `$method`, with the usual retries.
+macro_rules! call {
+    ($client:ident.$method:ident($message:expr)) => {{
+        let message = $message;
+        let attempt = |channel| {
+            let message = message.clone();
+            async move { HealingClient::new(channel).$method(message).await }
+        };
+        let reply = $client.ask($client.inner.config.deadline, attempt).await?;
+        $client.saw(reply.revision);
+        reply
+    }};
+}
+
+impl ControlClient {
+    /// Changes the given settings of the cluster. Returns the revision.
+    ///
+    /// # Errors
+    /// [`Refusal::Invalid`] for a value out of range; otherwise see [`ControlError`].
+    pub async fn set_cluster(&self, update: SettingsUpdate) -> Result<u64, ControlError> {
+        let request = Some(self.new_request().await?.into());
+        Ok(call!(self.set_cluster(pb::SetClusterRequest { request, settings: Some(update.into()) })).revision)
+    }
+
+    /// Holds or allows rebuilds of a node's replicas. Returns the revision.
+    ///
+    /// # Errors
+    /// See [`ControlError`].
+    pub async fn set_maintenance(&self, node: NodeId, on: bool) -> Result<u64, ControlError> {
+        let request = Some(self.new_request().await?.into());
+        Ok(call!(self.set_maintenance(pb::SetMaintenanceRequest { request, node: node.0, on })).revision)
+    }
+
+    /// Changes the given settings of a volume. Replicas are added or removed in the background. Returns the revision.
+    ///
+    /// # Errors
+    /// A refusal if the replicas have no room or writes would stop; otherwise see [`ControlError`].
+    pub async fn set_redundancy(
+        &self,
+        volume: VolumeId,
+        replicas: Option<u32>,
+        min_in_sync: Option<u32>,
+    ) -> Result<u64, ControlError> {
+        let request = Some(self.new_request().await?.into());
+        let message = pb::SetRedundancyRequest { request, volume: volume.into(), replicas, min_in_sync };
+        Ok(call!(self.set_redundancy(message)).revision)
+    }
+
+    /// Starts a job for every goal, or for none. Returns the revision.
+    ///
+    /// # Errors
+    /// A refusal that says why a goal cannot be reached; otherwise see [`ControlError`].
+    pub async fn start_jobs(&self, goals: &[Goal]) -> Result<u64, ControlError> {
+        Ok(call!(self.start_jobs(self.jobs_request(goals).await?)).revision)
+    }
+
+    /// Cancels the jobs about the same places or replicas as `goals`. Returns the revision.
+    ///
+    /// # Errors
+    /// See [`ControlError`].
+    pub async fn cancel_jobs(&self, goals: &[Goal]) -> Result<u64, ControlError> {
+        Ok(call!(self.cancel_jobs(self.jobs_request(goals).await?)).revision)
+    }
+
+    async fn jobs_request(&self, goals: &[Goal]) -> Result<pb::JobsRequest, ControlError> {
+        let request = Some(self.new_request().await?.into());
+        Ok(pb::JobsRequest { request, goals: goals.iter().cloned().map(Into::into).collect() })
+    }
+
+    /// Carries out a step of a mirror's planned change (R2). Retry it as [`Self::change_set`] describes.
+    ///
+    /// # Errors
+    /// As [`Self::change_set`]. [`Refusal::SetChanged`] also means that the plan does not allow the step.
+    pub async fn redefine(
+        &self,
+        request: RequestId,
+        volume: VolumeId,
+        mirror: MirrorId,
+        epoch: Epoch,
+        expected: SetVersion,
+        step: Redefinition,
+    ) -> Result<InSyncSet, ControlError> {
+        let (Redefinition::Add(replica) | Redefinition::Remove(replica)) = step;
+        let reply = call!(self.redefine(pb::RedefineRequest {
+            request: Some(request.into()),
+            volume: volume.into(),
+            mirror: mirror.into(),
+            epoch: epoch.0,
+            expected: expected.0,
+            replica: replica.into(),
+            remove: matches!(step, Redefinition::Remove(_)),
+        }));
+        let missing = || self.bad(BadMessage { field: "current set", why: "is missing".into() });
+        self.checked(reply.current.ok_or_else(missing)?)
+    }
+
+    /// Opens the session of a volume's caretaker.
+    ///
+    /// # Errors
+    /// [`Refusal::WrongState`] if `gateway` is no longer the caretaker; otherwise see [`ControlError`].
+    pub async fn open_for_maintenance(&self, volume: VolumeId, gateway: &str) -> Result<OpenedSession, ControlError> {
+        let request = Some(self.new_request().await?.into());
+        let message = pb::OpenForMaintenanceRequest { request, volume: volume.into(), gateway: gateway.into() };
+        self.checked(call!(self.open_for_maintenance(message)))
+    }
+
+    /// Records a scrub's progress or result. Returns the revision.
+    ///
+    /// # Errors
+    /// [`Refusal::Superseded`] when `epoch` is not the open session's; otherwise see [`ControlError`].
+    pub async fn record_scrub(&self, volume: VolumeId, epoch: Epoch, scrub: Scrub) -> Result<u64, ControlError> {
+        let (request, scrub) = (Some(self.new_request().await?.into()), Some(scrub.into()));
+        let message = pb::RecordScrubRequest { request, volume: volume.into(), epoch: epoch.0, scrub };
+        Ok(call!(self.record_scrub(message)).revision)
+    }
+}

@@ -24,6 +24,7 @@ fn volume(n: u128, export: Option<&str>) -> VolumeInfo {
         resync_limit: None,
         created_unix_ms: 0,
         access: Default::default(),
+        healing: Default::default(),
     }
 }
 
@@ -96,7 +97,13 @@ fn forgotten_proposal_result_is_inferred_from_the_metadata() {
     let decided = |epoch: u64, version: u64, members: &[u128]| {
         let members: Vec<ReplicaId> = members.iter().map(|n| replica(*n)).collect();
         let in_sync = InSyncSet { version: SetVersion(version), members, awaited: Vec::new() };
-        let found = proto::cluster::MirrorInfo { id: mirror, size: 1 << 20, replicas: Vec::new(), in_sync };
+        let found = proto::cluster::MirrorInfo {
+            id: mirror,
+            size: 1 << 20,
+            replicas: Vec::new(),
+            in_sync,
+            healing: Default::default(),
+        };
         let known = VolumeInfo {
             session: VolumeSession { epoch: Epoch(epoch), ..volume(1, None).session },
             mirrors: vec![found],

@@ -20,6 +20,8 @@ const CATCH_UP_MS: u64 = 100;
 pub struct Throttle {
     /// The operator's limit, in bytes compared per second.
     rate_limit: Option<u64>,
+    /// The mirror's share of the cluster's rebuild limit. The lower of the two applies.
+    rebuild_limit: Option<u64>,
     /// When the rate limit allows the next region.
     rate_allows_at: u64,
     /// When the next region may start under load.
@@ -36,17 +38,27 @@ impl Throttle {
         self.rate_allows_at = self.rate_allows_at.min(now);
     }
 
+    pub fn set_rebuild_limit(&mut self, now: u64, bytes_per_second: Option<u64>) {
+        if std::mem::replace(&mut self.rebuild_limit, bytes_per_second) != bytes_per_second {
+            self.rate_allows_at = self.rate_allows_at.min(now);
+        }
+    }
+
+    fn limit(&self) -> Option<u64> {
+        self.rate_limit.into_iter().chain(self.rebuild_limit).min()
+    }
+
     pub fn set_busy_mirrors(&mut self, count: u64) {
         self.busy_mirrors = count;
     }
 
     /// Whether a background region may start now.
     pub fn allows(&self, now: u64, under_load: bool) -> bool {
-        (!under_load || now >= self.load_allows_at) && (self.rate_limit.is_none() || now >= self.rate_allows_at)
+        (!under_load || now >= self.load_allows_at) && (self.limit().is_none() || now >= self.rate_allows_at)
     }
 
     pub fn on_start(&mut self, now: u64, bytes: u64) {
-        if let Some(limit) = self.rate_limit {
+        if let Some(limit) = self.limit() {
             self.rate_allows_at = self.rate_allows_at.max(now.saturating_sub(CATCH_UP_MS)) + bytes * 1_000 / limit;
         }
     }

@@ -5,7 +5,8 @@ use std::ops::{Index, IndexMut};
 
 use proto::frame::{Code, RegionWindow, Reply, Request, SetView};
 use proto::id::{AttachId, AttachNo, FlushNo, MirrorId, RegionIndex, ReplicaId};
-use proto::limits::{LEASE_MS, REGION_BLOCKS};
+use proto::limits::{LEASE_MS, MAX_REPLICAS, REGION_BLOCKS};
+use proto::mutant::{self, Mutant};
 
 use super::attach::Attach;
 use super::in_flight::{InFlight, Purpose, Sent};
@@ -16,7 +17,7 @@ use crate::mirror::limits;
 use crate::mirror::mask::Mask;
 use crate::mirror::region_set::RegionSet;
 use crate::mirror::step::Step;
-use crate::mirror::types::{Congestion, Event, FaultReason, MirrorConfig, Output};
+use crate::mirror::types::{Congestion, Event, FaultReason, MirrorConfig, Output, ReplicaDef};
 
 /// The replicas of one mirror, indexed by slot.
 #[derive(Debug)]
@@ -24,6 +25,8 @@ pub struct Replicas {
     mirror: MirrorId,
     regions: u32,
     slots: Vec<Slot>,
+    /// The slots of removed replicas. They have no link and no attach.
+    vacant: Mask,
     next_attach: AttachId,
     in_flight: InFlight,
     /// Replicas to evict before the step ends. Eviction concerns every part, so a part only queues it.
@@ -51,6 +54,7 @@ impl Replicas {
             mirror: cfg.mirror,
             regions: u32::try_from(cfg.blocks.div_ceil(REGION_BLOCKS)).expect("MAX_MIRROR_SIZE bounds the regions"),
             slots: cfg.replicas.iter().map(|def| Slot::new(now, def.clone())).collect(),
+            vacant: Mask::EMPTY,
             next_attach: AttachId { epoch: cfg.epoch, attach: AttachNo(1) },
             in_flight: InFlight::default(),
             faults: VecDeque::new(),
@@ -74,8 +78,18 @@ impl Replicas {
 
     // ---- sets of replicas -----------------------------------------------------------------------------------
 
+    /// The mirror's definition.
     pub fn all(&self) -> Mask {
+        if mutant::is(Mutant::RemovedStillCounts) { self.slots() } else { self.slots() - self.vacant }
+    }
+
+    /// Every slot, vacant or not.
+    pub fn slots(&self) -> Mask {
         (0..self.slots.len()).collect()
+    }
+
+    pub fn slot_of(&self, replica: ReplicaId) -> Option<usize> {
+        (self.slots() - self.vacant).iter().find(|slot| self.slots[*slot].def().replica == replica)
     }
 
     pub fn matching(&self, test: impl Fn(&Slot) -> bool) -> Mask {
@@ -106,8 +120,7 @@ impl Replicas {
     /// If a replica is not in the mirror's definition.
     pub fn mask_of(&self, replicas: &[ReplicaId]) -> Mask {
         let slot_of = |id: &ReplicaId| {
-            let slot = self.slots.iter().position(|slot| slot.def().replica == *id);
-            slot.unwrap_or_else(|| panic!("replica {id} does not belong to mirror {}", self.mirror))
+            self.slot_of(*id).unwrap_or_else(|| panic!("replica {id} does not belong to mirror {}", self.mirror))
         };
         replicas.iter().map(slot_of).collect()
     }
@@ -241,7 +254,7 @@ impl Replicas {
     ) -> Option<Vec<(u64, Sent)>> {
         step.emit(Output::GiveUp { slot, attach: self.slots[slot].attach()?.id() });
         let hung = self.in_flight.has_hung_request(step.now, slot);
-        if self.slots[slot].evict(step.now, reason, hung, serving, in_doubt) {
+        if self.slots[slot].evict(step.now, reason, hung, serving, in_doubt) && reason != FaultReason::Retired {
             step.log(Event::Lost { replica: self.slots[slot].def().replica, reason });
         }
         Some(self.in_flight.remove_slot(slot))
@@ -275,6 +288,31 @@ impl Replicas {
             }
         }
         promoted
+    }
+
+    // ---- changing the definition ----------------------------------------------------------------------------
+
+    /// Raft has added a replica to the definition.
+    pub fn add(&mut self, step: &mut Step, def: ReplicaDef) {
+        let (slot, new) = (self.vacant.iter().next().unwrap_or(self.slots.len()), Slot::new(step.now, def.clone()));
+        assert!(slot < MAX_REPLICAS, "raft has added a replica to a full definition");
+        match self.slots.get_mut(slot) {
+            Some(vacant) => *vacant = new,
+            None => self.slots.push(new),
+        }
+        self.vacant.remove(slot);
+        step.log(Event::Added { replica: def.replica });
+        step.emit(Output::SlotChanged { slot, replica: Some(def) });
+    }
+
+    /// Raft has removed a replica from the definition. Its attach must have ended.
+    pub fn remove(&mut self, step: &mut Step, slot: usize) {
+        assert!(self.slots[slot].attach().is_none(), "a removed replica is still attached");
+        let def = self.slots[slot].def().clone();
+        step.log(Event::Removed { replica: def.replica });
+        self.slots[slot] = Slot::new(step.now, def);
+        self.vacant.insert(slot);
+        step.emit(Output::SlotChanged { slot, replica: None });
     }
 
     // ---- regions --------------------------------------------------------------------------------------------

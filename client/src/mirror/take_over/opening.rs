@@ -114,7 +114,7 @@ impl Opening {
             }),
         };
         Facts {
-            replicas: replicas.all().iter().map(replica).collect(),
+            replicas: replicas.slots().iter().map(replica).collect(),
             version: set.version(),
             members: set.members(),
             awaited: set.awaited(),

@@ -3,6 +3,102 @@
 use proto::pb::healing_server::Healing;
 
 use super::*;
+use crate::healing::{Facts, jobs};
+use crate::metadata::state::healing::{HealingCommand, MAX_JOBS};
+
+impl Services {
+    async fn heal(&self, request: Option<pb::RequestId>, command: HealingCommand) -> Answer<pb::Done> {
+        self.done(request.try_into().map_err(bad)?, Command::Healing(command)).await
+    }
+
+    async fn heal_for(&self, request: Option<pb::RequestId>, command: HealingCommand) -> Result<Reply, Status> {
+        self.ask(Request::Lead(request.try_into().map_err(bad)?, Command::Healing(command))).await
+    }
+
+    /// Checks a request against the leader's status, before anything is proposed.
+    async fn judge<T>(&self, check: impl FnOnce(&Facts) -> Result<T, Refusal>) -> Result<T, Status> {
+        let status = match self.ask(Request::Status).await? {
+            Reply::Status(status) => status,
+            other => return Err(unexpected(&other)),
+        };
+        let allowed = status.view.feature_level.require(FeatureLevel::HEALING, "this request");
+        allowed.and_then(|()| check(&Facts::of(&status))).map_err(refusal_to_status)
+    }
+}
+
+fn goals(goals: Vec<pb::Goal>) -> Result<Vec<Goal>, Status> {
+    if goals.len() > MAX_JOBS {
+        return Err(refusal_to_status(Refusal::invalid("jobs", format!("at most {MAX_JOBS} are allowed"))));
+    }
+    goals.into_iter().map(Goal::try_from).collect::<Result<_, _>>().map_err(bad)
+}
 
 #[tonic::async_trait]
-impl Healing for Services {}
+impl Healing for Services {
+    async fn set_cluster(&self, rpc: Rpc<pb::SetClusterRequest>) -> Answer<pb::Done> {
+        let message = rpc.into_inner();
+        self.heal(message.request, HealingCommand::Configure(message.settings.unwrap_or_default().into())).await
+    }
+
+    async fn set_maintenance(&self, rpc: Rpc<pb::SetMaintenanceRequest>) -> Answer<pb::Done> {
+        let pb::SetMaintenanceRequest { request, node, on } = rpc.into_inner();
+        self.heal(request, HealingCommand::SetMaintenance { node: NodeId(node), on }).await
+    }
+
+    async fn set_redundancy(&self, rpc: Rpc<pb::SetRedundancyRequest>) -> Answer<pb::Done> {
+        let pb::SetRedundancyRequest { request, volume, replicas, min_in_sync } = rpc.into_inner();
+        let volume = convert::volume_id("volume", &volume).map_err(bad)?;
+        self.judge(|facts| jobs::check_redundancy(facts, volume, replicas)).await?;
+        self.heal(request, HealingCommand::SetRedundancy { volume, replicas, min_in_sync }).await
+    }
+
+    async fn start_jobs(&self, rpc: Rpc<pb::JobsRequest>) -> Answer<pb::Done> {
+        let message = rpc.into_inner();
+        let goals = goals(message.goals)?;
+        let jobs = self.judge(|facts| jobs::accept(facts, goals)).await?;
+        self.heal(message.request, HealingCommand::StartJobs(jobs)).await
+    }
+
+    async fn cancel_jobs(&self, rpc: Rpc<pb::JobsRequest>) -> Answer<pb::Done> {
+        let message = rpc.into_inner();
+        self.heal(message.request, HealingCommand::EndJobs(goals(message.goals)?)).await
+    }
+
+    async fn redefine(&self, rpc: Rpc<pb::RedefineRequest>) -> Answer<pb::ChangeSetReply> {
+        self.bind_session(&rpc, &rpc.get_ref().volume, rpc.get_ref().epoch)?;
+        let message = rpc.into_inner();
+        let replica = convert::replica_id("replica", &message.replica).map_err(bad)?;
+        let command = HealingCommand::Redefine {
+            volume: convert::volume_id("volume", &message.volume).map_err(bad)?,
+            mirror: convert::mirror_id("mirror", &message.mirror).map_err(bad)?,
+            epoch: Epoch(message.epoch),
+            expected: SetVersion(message.expected),
+            step: if message.remove { Redefinition::Remove(replica) } else { Redefinition::Add(replica) },
+        };
+        match self.heal_for(message.request, command).await? {
+            Reply::Set(set, revision) => Ok(Response::new(pb::ChangeSetReply { current: Some(set.into()), revision })),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    async fn open_for_maintenance(&self, rpc: Rpc<pb::OpenForMaintenanceRequest>) -> Answer<pb::OpenSessionReply> {
+        self.bind_gateway(&rpc, &rpc.get_ref().gateway)?;
+        let message = rpc.into_inner();
+        let volume = convert::volume_id("volume", &message.volume).map_err(bad)?;
+        let gateway = gateway_name(message.gateway)?.unwrap_or_default();
+        match self.heal_for(message.request, HealingCommand::OpenForMaintenance { volume, gateway }).await? {
+            Reply::Opened(opened) => Ok(Response::new(opened.into())),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    async fn record_scrub(&self, rpc: Rpc<pb::RecordScrubRequest>) -> Answer<pb::Done> {
+        self.bind_session(&rpc, &rpc.get_ref().volume, rpc.get_ref().epoch)?;
+        let message = rpc.into_inner();
+        let volume = convert::volume_id("volume", &message.volume).map_err(bad)?;
+        let mut scrub = Scrub::from(message.scrub.unwrap_or_default());
+        // The schedule runs on the leader's clock.
+        scrub.finished_unix_ms = scrub.finished_unix_ms.map(|_| unix_ms());
+        self.heal(message.request, HealingCommand::RecordScrub { volume, epoch: Epoch(message.epoch), scrub }).await
+    }
+}

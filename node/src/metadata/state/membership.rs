@@ -191,7 +191,7 @@ impl Metadata {
     fn check_vacant(&self, what: &str, drain: &str, is_here: impl Fn(&ReplicaInfo) -> bool) -> Result<(), Refusal> {
         const NAMED: usize = 5;
         let holds = |volume: &&VolumeInfo| {
-            volume.state != VolumeState::Deleting && volume.mirrors.iter().flat_map(|m| &m.replicas).any(&is_here)
+            volume.state != VolumeState::Deleting && volume.mirrors.iter().flat_map(|m| m.kept()).any(&is_here)
         };
         let mut names: Vec<&str> = self.volumes.values().filter(holds).map(|volume| volume.name.as_str()).collect();
         if names.is_empty() {
@@ -203,14 +203,9 @@ impl Metadata {
         Err(Refusal::invalid(what, format!("it holds replicas of {names}{more}; move them with `cluster {drain}`")))
     }
 
-    /// Stops waiting for `node` to delete these replicas of deleted volumes.
+    /// Stops waiting for `node` to delete those of these replicas that have a tombstone.
     fn abandon_replicas(&mut self, node: NodeId, is_here: impl Fn(&ReplicaInfo) -> bool, change: &mut Change) {
-        let deleted = self.volumes.values().filter(|volume| volume.state == VolumeState::Deleting);
-        let replicas = deleted.flat_map(|volume| &volume.mirrors).flat_map(|mirror| &mirror.replicas);
-        for replica in replicas.filter(|replica| is_here(replica)).map(|replica| replica.id).collect::<Vec<_>>() {
-            // The replica belongs to a tombstone on this node, so the call is not refused.
-            let _ = self.replica_deleted(node, replica, change);
-        }
+        self.drop_tombstones(|replica| replica.node == node && is_here(replica), change);
     }
 
     fn reconfigure(&mut self, step: Reconfiguration, change: &mut Change) -> Result<(), Refusal> {

@@ -120,7 +120,7 @@ impl Metadata {
     }
 
     /// The volume, if `epoch` is its open session.
-    fn owned_volume(&mut self, id: VolumeId, epoch: Epoch) -> Result<&mut VolumeInfo, Refusal> {
+    pub(super) fn owned_volume(&mut self, id: VolumeId, epoch: Epoch) -> Result<&mut VolumeInfo, Refusal> {
         let volume = self.volume_mut(id)?;
         if volume.session.epoch != epoch || volume.session.owner().is_none() {
             let gateway = match &volume.session.state {

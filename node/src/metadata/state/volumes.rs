@@ -19,7 +19,7 @@ impl Metadata {
             space.entry(*node).or_default().insert(name.clone(), pool.capacity);
         }
         for mirror in self.volumes.values().flat_map(|volume| &volume.mirrors) {
-            for replica in &mirror.replicas {
+            for replica in mirror.placed() {
                 let pool = space.get_mut(&replica.node).and_then(|pools| pools.get_mut(&replica.pool));
                 if let Some(left) = pool {
                     *left = left.saturating_sub(mirror.size);
@@ -61,6 +61,7 @@ impl Metadata {
                 .map(|r| ReplicaInfo { id: r.id, node: r.node, pool: r.pool, ready: false, failure: None })
                 .collect(),
             in_sync: InSyncSet::default(),
+            healing: Default::default(),
         });
         let volume = VolumeInfo {
             id,
@@ -78,6 +79,7 @@ impl Metadata {
             resync_limit: None,
             created_unix_ms: unix_ms,
             access: VolumeAccess { restricted: self.security.secure, entries: Vec::new() },
+            healing: Default::default(),
         };
         self.volumes.insert(id, volume);
         change.0 = true;
@@ -130,7 +132,12 @@ impl Metadata {
         if let Some(name) = gateway.as_ref().filter(|name| !self.gateways.contains_key(*name)) {
             return Err(Refusal::not_found(ObjectKind::Gateway, name));
         }
-        change.set(&mut self.volume_mut(id)?.export, gateway);
+        let volume = self.volume_mut(id)?;
+        if gateway.is_some() {
+            // The gateway may export the session that it opened for maintenance.
+            change.set(&mut volume.healing.maintenance_epoch, None);
+        }
+        change.set(&mut volume.export, gateway);
         Ok(Answer::Volume(id))
     }
 
@@ -151,6 +158,9 @@ impl Metadata {
 
     pub(super) fn delete_volume(&mut self, volume: VolumeId, change: &mut Change) -> Result<Answer, Refusal> {
         let volume = self.volume_mut(volume)?;
+        if let Some(gateway) = volume.session.owner().filter(|_| volume.is_in_maintenance()) {
+            volume.session.state = SessionState::Closed { gateway: gateway.to_owned(), clean: false };
+        }
         if let SessionState::Open { gateway } = &volume.session.state {
             return Err(Refusal::InUse {
                 volume: volume.name.clone(),
@@ -160,6 +170,7 @@ impl Metadata {
         }
         change.set(&mut volume.state, VolumeState::Deleting);
         change.set(&mut volume.export, None);
+        volume.mirrors.iter_mut().for_each(|mirror| mirror.healing.end_change());
         Ok(Answer::Done)
     }
 
@@ -214,20 +225,15 @@ impl Metadata {
     ) -> Result<Answer, Refusal> {
         let (id, _) = self.replica_of(node, replica)?;
         let volume = self.volume_mut(id)?;
-        if volume.state != VolumeState::Deleting {
+        let is_retired = volume.mirrors.iter().flat_map(|m| &m.healing.retired).any(|found| found.id == replica);
+        if volume.state != VolumeState::Deleting && !is_retired {
             return Err(Refusal::WrongState {
                 kind: ObjectKind::Volume,
                 name: volume.name.clone(),
                 state: volume.state.to_string(),
             });
         }
-        for mirror in &mut volume.mirrors {
-            mirror.replicas.retain(|found| found.id != replica);
-        }
-        if volume.mirrors.iter().all(|mirror| mirror.replicas.is_empty()) {
-            self.volumes.remove(&id);
-        }
-        change.0 = true;
+        self.drop_tombstones(|found| found.id == replica, change);
         Ok(Answer::Done)
     }
 
@@ -235,7 +241,10 @@ impl Metadata {
         let volumes = self.volumes.values_mut();
         volumes
             .flat_map(|volume| volume.mirrors.iter_mut().map(|mirror| (volume.id, mirror)))
-            .flat_map(|(id, mirror)| mirror.replicas.iter_mut().map(move |replica| (id, replica)))
+            .flat_map(|(id, MirrorInfo { replicas, healing, .. })| {
+                let placed = replicas.iter_mut().chain(&mut healing.incoming).chain(&mut healing.retired);
+                placed.map(move |replica| (id, replica))
+            })
             .find(|(_, found)| found.id == replica && found.node == node)
             .ok_or(Refusal::not_found(ObjectKind::Replica, replica))
     }

@@ -1,0 +1,75 @@
+//! Which node and channel lead to each replica slot of a volume, and which nodes are linked.
+
+use std::collections::BTreeSet;
+
+use proto::id::NodeId;
+use proto::limits::{MAX_MIRRORS, MAX_REPLICAS};
+
+use crate::mirror::MirrorConfig;
+
+/// A channel is the mirror's index. While a replica moves between two pools of a node, the node's second replica of the
+/// mirror uses the index plus this.
+const SECOND_CHANNEL: u32 = MAX_MIRRORS as u32;
+
+#[derive(Debug)]
+pub(super) struct Routes {
+    /// By mirror and slot.
+    slots: Vec<[Option<(NodeId, u32)>; MAX_REPLICAS]>,
+    linked: BTreeSet<NodeId>,
+}
+
+impl Routes {
+    pub fn new(mirrors: &[MirrorConfig]) -> Self {
+        let mut routes = Self { slots: vec![[None; MAX_REPLICAS]; mirrors.len()], linked: BTreeSet::new() };
+        for (mirror, config) in mirrors.iter().enumerate() {
+            config.replicas.iter().enumerate().for_each(|(slot, def)| routes.add(mirror, slot, def.node));
+        }
+        routes
+    }
+
+    pub fn add(&mut self, mirror: usize, slot: usize, node: NodeId) {
+        let mut channels = (0..).map(|n| mirror as u32 + n * SECOND_CHANNEL);
+        let channel = channels.find(|channel| self.find(node, *channel).is_none()).expect("the range is endless");
+        self.slots[mirror][slot] = Some((node, channel));
+    }
+
+    /// Returns the slot's node if no other slot uses it. It then counts as unlinked.
+    pub fn remove(&mut self, mirror: usize, slot: usize) -> Option<NodeId> {
+        let (node, _) = self.slots[mirror][slot].take().filter(|(node, _)| !self.uses(*node))?;
+        self.linked.remove(&node);
+        Some(node)
+    }
+
+    /// The node and channel of a slot in the definition.
+    pub fn of(&self, mirror: usize, slot: usize) -> (NodeId, u32) {
+        self.slots[mirror][slot].expect("the slot is in the definition")
+    }
+
+    /// The mirror and slot that a reply belongs to.
+    pub fn find(&self, node: NodeId, channel: u32) -> Option<(usize, usize)> {
+        let mirror = (channel % SECOND_CHANNEL) as usize;
+        Some((mirror, self.slots.get(mirror)?.iter().position(|route| *route == Some((node, channel)))?))
+    }
+
+    /// The mirrors and slots on a node.
+    pub fn on(&self, node: NodeId) -> impl Iterator<Item = (usize, usize)> {
+        let all = (0..self.slots.len()).flat_map(|mirror| (0..MAX_REPLICAS).map(move |slot| (mirror, slot)));
+        all.filter(move |(mirror, slot)| self.slots[*mirror][*slot].is_some_and(|(at, _)| at == node))
+    }
+
+    pub fn uses(&self, node: NodeId) -> bool {
+        self.on(node).next().is_some()
+    }
+
+    pub fn set_linked(&mut self, node: NodeId, linked: bool) {
+        if linked && self.uses(node) {
+            self.linked.insert(node);
+        } else {
+            self.linked.remove(&node);
+        }
+    }
+
+    pub fn is_linked(&self, node: NodeId) -> bool {
+        self.linked.contains(&node)
+    }
+}

@@ -1,0 +1,39 @@
+//! Runs the [`Scheduler`] while this member leads.
+
+use std::time::Duration;
+
+use proto::cluster::RequestId;
+
+use super::{Facts, Scheduler};
+use crate::control::core::{Reply, Request};
+use crate::control::driver::{ControlHandle, now};
+use crate::metadata::Command;
+
+/// The longest time between two steps. A change of the metadata starts the next step early.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The shortest time between two steps.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// Runs until the member's control plane has stopped.
+pub async fn run(handle: ControlHandle, own: proto::id::NodeId) {
+    let mut shown = handle.shown();
+    while shown.wait_for(|shown| shown.leader.as_ref().is_some_and(|(id, _)| *id == own)).await.is_ok() {
+        let (mut scheduler, mut term) = (Scheduler::default(), None);
+        while let Ok(Reply::Status(status)) = handle.ask(Request::StaleStatus).await
+            && status.leader_since_unix_ms.is_some()
+            && *term.get_or_insert(status.term) == status.term
+        {
+            for command in scheduler.step(now().boot_ms, &Facts::of(&status)) {
+                tracing::info!(?command, "scheduled");
+                // No command is retried: the next step decides again from whatever was applied.
+                let request = RequestId { id: uuid::Uuid::new_v4(), since: status.view.revision };
+                if let Err(refusal) = handle.ask(Request::Lead(request, Command::Healing(command))).await {
+                    tracing::info!(%refusal, "the scheduled command was refused");
+                }
+            }
+            tokio::time::sleep(PAUSE).await;
+            let _ = tokio::time::timeout(INTERVAL - PAUSE, shown.changed()).await;
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}

@@ -1,0 +1,162 @@
+//! Checks that an operator's request can be met, so that an impossible one is refused instead of waiting for ever.
+
+use proto::cluster::*;
+use proto::id::{NodeId, VolumeId};
+use proto::limits::MAX_REPLICAS;
+
+use super::facts::{Facts, Presence, mirrors};
+use super::layout::{Layout, projected};
+use super::rebalance;
+
+/// A rebalance is estimated from at most this many moves.
+pub const MAX_ESTIMATED_MOVES: usize = 512;
+
+/// The replicas that a drain or move has yet to replace.
+pub fn subjects<'a>(view: &'a ClusterView, goal: &Goal) -> Vec<(&'a VolumeInfo, &'a MirrorInfo, &'a ReplicaInfo)> {
+    let replicas = mirrors(view).flat_map(|(volume, mirror)| mirror.replicas.iter().map(move |r| (volume, mirror, r)));
+    replicas.filter(|(.., replica)| is_subject(goal, replica)).collect()
+}
+
+pub(super) fn is_subject(goal: &Goal, replica: &ReplicaInfo) -> bool {
+    match goal {
+        Goal::Drain { from, .. } => from.covers(replica.node, &replica.pool),
+        Goal::Move { replica: id, .. } => *id == replica.id,
+        Goal::Rebalance => false,
+    }
+}
+
+/// Makes a job of each goal.
+///
+/// # Errors
+/// A refusal that names the first replica or node in the way.
+pub fn accept(facts: &Facts, goals: Vec<Goal>) -> Result<Vec<Job>, Refusal> {
+    let job = |goal| Job { goal, started_unix_ms: facts.unix_ms, total_bytes: 0 };
+    let mut jobs: Vec<Job> = goals.into_iter().map(job).collect();
+    let mut view = facts.view.clone();
+    view.healing.jobs.extend(jobs.iter().cloned());
+    let mut layout = Layout::new(&view, |node, _| facts.takes_replicas(node));
+    for job in jobs.iter_mut().filter(|job| facts.view.healing.jobs.iter().all(|known| known.goal != job.goal)) {
+        check_places(facts, &job.goal)?;
+        if job.goal == Goal::Rebalance {
+            job.total_bytes = rebalance::plan(facts.view, MAX_ESTIMATED_MOVES).iter().map(|it| it.size).sum();
+        }
+        for (volume, mirror, replica) in subjects(facts.view, &job.goal) {
+            let refuse = |why: String| Err(refusal(volume, mirror, why));
+            let after = projected(mirror);
+            job.total_bytes += mirror.size;
+            let is_surplus = after.replicas.len() > volume.replicas as usize && matches!(job.goal, Goal::Drain { .. });
+            if after.replica(replica.id).is_none() || is_surplus {
+                continue;
+            }
+            if after.replicas.len() == MAX_REPLICAS && facts.presence(volume, mirror, replica) != Presence::Absent {
+                return refuse(format!(
+                    "has {MAX_REPLICAS} replicas, so none can be added before one leaves; \
+                     run `cluster set-volume {} --replicas {}` first",
+                    volume.name,
+                    MAX_REPLICAS - 1
+                ));
+            }
+            match layout.target_for(&job.goal, &after, replica) {
+                Some(spot) => layout.take(&spot, mirror.size, Some(replica)),
+                None => return refuse(no_target(facts, &job.goal, volume, &after, replica)),
+            }
+        }
+    }
+    Ok(jobs)
+}
+
+fn refusal(volume: &VolumeInfo, mirror: &MirrorInfo, why: String) -> Refusal {
+    let index = volume.mirrors.iter().position(|it| it.id == mirror.id).unwrap_or_default();
+    Refusal::invalid(format!("mirror {index} of volume {}", volume.name), why)
+}
+
+/// The member's name, or its id if it has been removed.
+pub(super) fn name(view: &ClusterView, node: NodeId) -> String {
+    view.member(node).map_or_else(|| format!("node {node}"), |member| member.name.clone())
+}
+
+/// Why a replica has nowhere to go.
+fn no_target(facts: &Facts, goal: &Goal, volume: &VolumeInfo, mirror: &MirrorInfo, leaving: &ReplicaInfo) -> String {
+    let size = format!("{} MiB", mirror.size.div_ceil(1 << 20));
+    let (Goal::Move { to: Place { node, .. }, .. } | Goal::Drain { to: Some(node), .. }) = goal else {
+        return format!(
+            "needs another running node with {size} unassigned and no replica of this mirror; \
+             add a node, or lower the count with `cluster set-volume {} --replicas N`",
+            volume.name
+        );
+    };
+    let name = name(facts.view, *node);
+    match mirror.replicas.iter().find(|replica| replica.node == *node) {
+        Some(other) if other != leaving => format!("already has a replica on {name}; choose another node"),
+        Some(_) => format!("is in pool {} of {name}; choose another pool with {size} unassigned", leaving.pool),
+        None => format!("needs {size}, and {name} has no such room in a usable pool; see `cluster show-node {name}`"),
+    }
+}
+
+/// Checks that the goal's places and replica exist, and that its targets take replicas.
+fn check_places(facts: &Facts, goal: &Goal) -> Result<(), Refusal> {
+    let view = facts.view;
+    let has_pool = |place: &Place| view.pools.iter().any(|pool| place.covers(pool.node, &pool.name));
+    let check_node = |node: NodeId| match view.member(node) {
+        None => Err(Refusal::not_found(ObjectKind::Member, node)),
+        Some(member) if member.role != Role::Node => Err(Refusal::invalid(&member.name, "is a witness, without pools")),
+        Some(_) => Ok(()),
+    };
+    goal.nodes().try_for_each(check_node)?;
+    let unknown_pool = |place: &Place| {
+        let pool = place.pool.as_deref().unwrap_or_default();
+        Err(Refusal::not_found(ObjectKind::Pool, format!("{pool} on {}", name(view, place.node))))
+    };
+    let is_empty = subjects(view, goal).is_empty();
+    let targets = match goal {
+        Goal::Drain { from, .. } if from.pool.is_some() && !has_pool(from) && is_empty => return unknown_pool(from),
+        Goal::Drain { from, to } if *to == Some(from.node) => {
+            return Err(Refusal::invalid(name(view, from.node), "cannot replace itself"));
+        }
+        Goal::Drain { to, .. } => Vec::from_iter(*to),
+        Goal::Move { replica, .. } if is_empty => return Err(Refusal::not_found(ObjectKind::Replica, replica)),
+        Goal::Move { to, .. } if to.pool.is_some() && !has_pool(to) => return unknown_pool(to),
+        Goal::Move { to, .. } => vec![to.node],
+        Goal::Rebalance => {
+            let moves = rebalance::plan(view, MAX_ESTIMATED_MOVES);
+            moves.iter().flat_map(|it| [it.from.node, it.to.0]).collect()
+        }
+    };
+    match targets.into_iter().find(|node| !facts.takes_replicas(*node)).map(|node| (node, name(view, node))) {
+        Some((node, name)) if facts.up.contains(&node) => {
+            Err(Refusal::invalid(&name, format!("is in maintenance; run `cluster maintenance {name} off` first")))
+        }
+        Some((_, name)) => Err(Refusal::invalid(name, "is down; start it first")),
+        None => Ok(()),
+    }
+}
+
+/// Checks that the volume's gateway can follow new redundancy settings, and that `replicas` per mirror have room.
+///
+/// # Errors
+/// A refusal that names the gateway or the first mirror without room.
+pub fn check_redundancy(facts: &Facts, volume: VolumeId, replicas: Option<u32>) -> Result<(), Refusal> {
+    let volume = facts.view.volume(volume).ok_or(Refusal::not_found(ObjectKind::Volume, volume))?;
+    if let Some(old) = volume.session.owner().filter(|owner| facts.gateways.get(*owner) == Some(&false)) {
+        return Err(Refusal::invalid(format!("volume {}", volume.name), format!("upgrade gateway {old} first")));
+    }
+    // The state machine refuses a count out of range.
+    let Some(wanted) = replicas.filter(|n| *n > volume.replicas && *n as usize <= MAX_REPLICAS) else { return Ok(()) };
+    let mut layout = Layout::new(facts.view, |_, _| true);
+    for mut mirror in volume.mirrors.iter().map(projected) {
+        while mirror.replicas.len() < wanted as usize {
+            let Some(spot) = layout.target(&mirror, None, |_, _| true) else {
+                let why = format!(
+                    "{wanted} replicas need as many nodes, each with {} MiB unassigned, and only {} qualify; add a node",
+                    mirror.size.div_ceil(1 << 20),
+                    mirror.replicas.len()
+                );
+                return Err(refusal(volume, &mirror, why));
+            };
+            layout.take(&spot, mirror.size, None);
+            let (node, pool) = spot;
+            mirror.replicas.push(ReplicaInfo { id: Default::default(), node, pool, ready: false, failure: None });
+        }
+    }
+    Ok(())
+}

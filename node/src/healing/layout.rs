@@ -1,0 +1,143 @@
+//! How full each pool will be once the changes in progress have finished, and where a further replica fits best.
+
+use std::collections::BTreeMap;
+
+use proto::cluster::*;
+use proto::id::NodeId;
+
+use crate::metadata::placement::{Room, rooms};
+
+/// A node and one of its pools.
+pub(super) type Spot = (NodeId, String);
+
+/// Bytes assigned to replicas, out of a capacity.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Fill {
+    used: u64,
+    capacity: u64,
+}
+
+impl Fill {
+    /// The used fraction after adding `more` bytes, in fixed point.
+    pub fn with(self, more: u64) -> u128 {
+        ((u128::from(self.used) + u128::from(more)) << 48) / u128::from(self.capacity.max(1))
+    }
+}
+
+#[derive(Debug)]
+struct PoolUse {
+    fill: Fill,
+    room: Room,
+    has_problems: bool,
+}
+
+/// The pools that take replicas.
+#[derive(Debug)]
+pub(super) struct Layout<'a> {
+    healing: &'a HealingView,
+    nodes: BTreeMap<NodeId, BTreeMap<String, PoolUse>>,
+}
+
+/// The mirror as it will be after its change.
+pub(super) fn projected(mirror: &MirrorInfo) -> MirrorInfo {
+    let leaving = mirror.healing.change.and_then(|change| change.remove);
+    let replicas = mirror.kept().filter(|replica| Some(replica.id) != leaving).cloned().collect();
+    MirrorInfo { replicas, healing: MirrorHealing::default(), ..mirror.clone() }
+}
+
+impl<'a> Layout<'a> {
+    /// The layout of the pools that are `usable`, and neither closed nor drained.
+    pub fn new(view: &'a ClusterView, usable: impl Fn(NodeId, &str) -> bool) -> Self {
+        let (rooms, mut layout) = (rooms(view), Self { healing: &view.healing, nodes: BTreeMap::new() });
+        for pool in view.pools.iter().filter(|pool| pool.capacity > 0 && usable(pool.node, &pool.name)) {
+            let detail = pool.detail.as_ref();
+            if detail.is_some_and(|detail| detail.closed) || view.healing.drain_of(pool.node, &pool.name).is_some() {
+                continue;
+            }
+            let known = PoolUse {
+                fill: Fill { used: 0, capacity: pool.capacity },
+                room: rooms[&pool.node][&pool.name],
+                has_problems: detail.is_some_and(|detail| !detail.problems.is_empty()),
+            };
+            layout.nodes.entry(pool.node).or_default().insert(pool.name.clone(), known);
+        }
+        for mirror in view.volumes.iter().filter(|v| v.state != VolumeState::Deleting).flat_map(|v| &v.mirrors) {
+            for replica in projected(mirror).replicas {
+                if let Some(pool) = layout.pool_mut(replica.node, &replica.pool) {
+                    pool.fill.used += mirror.size;
+                }
+            }
+        }
+        layout
+    }
+
+    fn pool_mut(&mut self, node: NodeId, pool: &str) -> Option<&mut PoolUse> {
+        self.nodes.get_mut(&node)?.get_mut(pool)
+    }
+
+    /// `None` if the pool takes no replicas.
+    pub fn pool_fill(&self, node: NodeId, pool: &str) -> Option<Fill> {
+        Some(self.nodes.get(&node)?.get(pool)?.fill)
+    }
+
+    pub fn node_fill(&self, node: NodeId) -> Fill {
+        let fills = self.nodes.get(&node).into_iter().flat_map(BTreeMap::values).map(|pool| pool.fill);
+        fills.fold(Fill::default(), |sum, fill| Fill {
+            used: sum.used + fill.used,
+            capacity: sum.capacity.saturating_add(fill.capacity),
+        })
+    }
+
+    /// How many of the mirror's replicas, apart from `except`, are in the zone of `node`.
+    pub fn neighbours(&self, mirror: &MirrorInfo, except: Option<&ReplicaInfo>, node: NodeId) -> usize {
+        mirror.replicas.iter().filter(|r| Some(*r) != except && self.healing.share_zone(r.node, node)).count()
+    }
+
+    /// The best `allowed` pool for a new replica of the mirror, which may replace `leaving`.
+    ///
+    /// It is in the zone with the fewest of the mirror's replicas, has no problems, and is on the emptiest node. The
+    /// node of the replica that leaves comes last.
+    pub fn target(
+        &self,
+        mirror: &MirrorInfo,
+        leaving: Option<&ReplicaInfo>,
+        allowed: impl Fn(NodeId, &str) -> bool,
+    ) -> Option<Spot> {
+        let is_free = |node: NodeId| mirror.replicas.iter().all(|r| r.node != node || Some(r) == leaving);
+        let best_of_node = |(&node, pools): (&NodeId, &BTreeMap<String, PoolUse>)| {
+            let stays = leaving.filter(|leaving| leaving.node == node);
+            let fitting = pools.iter().filter(|(name, pool)| {
+                let fits = pool.room.bytes >= pool.room.cost(mirror.size);
+                fits && allowed(node, name) && stays.is_none_or(|leaving| leaving.pool != **name)
+            });
+            let (name, pool) = fitting.min_by_key(|(_, pool)| (pool.has_problems, pool.fill.with(mirror.size)))?;
+            let neighbours = self.neighbours(mirror, leaving, node);
+            let rank = (neighbours, pool.has_problems, stays.is_some(), self.node_fill(node).with(mirror.size));
+            Some((rank, (node, name.clone())))
+        };
+        self.nodes.iter().filter(|(node, _)| is_free(**node)).filter_map(best_of_node).min().map(|(_, spot)| spot)
+    }
+
+    /// Accounts for a new replica. The one that it replaces keeps its space until it is deleted.
+    pub fn take(&mut self, (node, pool): &Spot, size: u64, leaving: Option<&ReplicaInfo>) {
+        if let Some(pool) = self.pool_mut(*node, pool) {
+            pool.fill.used += size;
+            pool.room.bytes = pool.room.bytes.saturating_sub(pool.room.cost(size));
+        }
+        if let Some(pool) = leaving.and_then(|leaving| self.pool_mut(leaving.node, &leaving.pool)) {
+            pool.fill.used = pool.fill.used.saturating_sub(size);
+        }
+    }
+
+    /// Where a job puts the replacement of `leaving`.
+    pub fn target_for(&self, goal: &Goal, mirror: &MirrorInfo, leaving: &ReplicaInfo) -> Option<Spot> {
+        let on = |wanted: NodeId| self.target(mirror, Some(leaving), |node, _| node == wanted);
+        let anywhere = || self.target(mirror, Some(leaving), |_, _| true);
+        match goal {
+            Goal::Move { to, .. } => self.target(mirror, Some(leaving), |node, pool| to.covers(node, pool)),
+            Goal::Drain { to: Some(to), .. } if mirror.replicas.iter().all(|r| r.node != *to) => on(*to),
+            // A drained pool's replicas stay on their node if they can, which keeps the nodes in balance.
+            Goal::Drain { .. } | Goal::Rebalance => on(leaving.node).or_else(anywhere),
+        }
+    }
+}

@@ -1,0 +1,32 @@
+//! Decides which replicas to rebuild or move, and which volumes to scrub. See `docs/design/healing.md`.
+//!
+//! Nothing here touches data. The scheduler plans changes in the metadata, and each volume's owner carries them out.
+//!
+//! | Part | Job |
+//! |---|---|
+//! | `facts` | what the leader knows about nodes, gateways and sessions |
+//! | `layout` | how full the pools are, and where a replica fits best |
+//! | [`rebalance`] | the moves that even out the cluster |
+//! | [`jobs`] | whether an operator's request can be met |
+//! | [`progress`] | how far a job has come, and what it waits for |
+//! | `needs` | the change that each mirror needs next |
+//! | `upkeep` | maintenance sessions and scheduled scrubs |
+//! | `scheduler` | [`Scheduler`], the state machine that starts and ends changes |
+//! | `driver` | [`run`], the only part with a clock |
+
+mod driver;
+mod facts;
+pub mod jobs;
+mod layout;
+mod needs;
+pub mod progress;
+pub mod rebalance;
+mod scheduler;
+mod upkeep;
+
+pub use driver::run;
+pub use facts::{Facts, Presence};
+pub use scheduler::Scheduler;
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,101 @@
+//! The change that a mirror needs next, and when a change in progress should end.
+
+use std::cmp::Reverse;
+
+use proto::cluster::*;
+
+use super::facts::{Facts, Presence};
+use super::jobs::is_subject;
+use super::layout::Layout;
+
+/// A change to plan.
+#[derive(Clone, Debug)]
+pub(super) struct Need<'a> {
+    pub volume: &'a VolumeInfo,
+    pub mirror: &'a MirrorInfo,
+    pub cause: Cause,
+    pub remove: Option<&'a ReplicaInfo>,
+    pub add: Addition<'a>,
+}
+
+/// Where a [`Need`] adds a replica.
+#[derive(Clone, Debug)]
+pub(super) enum Addition<'a> {
+    None,
+    Anywhere,
+    For(&'a Goal),
+    At(Place),
+}
+
+/// The needs of a mirror without a change, most urgent first. The scheduler plans the first one that has room.
+pub(super) fn of_mirror<'a>(
+    facts: &Facts<'a>,
+    layout: &Layout,
+    volume: &'a VolumeInfo,
+    mirror: &'a MirrorInfo,
+    is_lost: impl Fn(&ReplicaInfo) -> bool,
+) -> Vec<Need<'a>> {
+    let need = |cause, remove, add| Need { volume, mirror, cause, remove, add };
+    let (view, wanted) = (facts.view, volume.replicas as usize);
+    if mirror.replicas.len() > wanted {
+        return vec![need(Cause::Count, surplus(facts, layout, volume, mirror), Addition::None)];
+    }
+    let lost = mirror.replicas.iter().filter(|replica| is_lost(replica));
+    let mut needs: Vec<_> = lost.map(|lost| need(Cause::Rebuild, Some(lost), Addition::Anywhere)).collect();
+    if mirror.replicas.len() < wanted {
+        needs.push(need(Cause::Count, None, Addition::Anywhere));
+    }
+    // A replica of a removed node never returns. Even without a replacement it must go, or no dirty bit is cleared (R6).
+    let gone = mirror.replicas.iter().filter(|r| view.member(r.node).is_none() && !mirror.is_in_sync(r.id));
+    needs.extend(gone.map(|gone| need(Cause::Rebuild, Some(gone), Addition::None)));
+    for goal in view.healing.jobs.iter().map(|job| &job.goal) {
+        let cause = if matches!(goal, Goal::Move { .. }) { Cause::Move } else { Cause::Drain };
+        let subjects = mirror.replicas.iter().filter(|replica| is_subject(goal, replica));
+        needs.extend(subjects.map(|replica| need(cause, Some(replica), Addition::For(goal))));
+    }
+    needs
+}
+
+/// The replica that a mirror with too many misses least.
+fn surplus<'a>(facts: &Facts, layout: &Layout, volume: &VolumeInfo, mirror: &'a MirrorInfo) -> Option<&'a ReplicaInfo> {
+    mirror.replicas.iter().max_by_key(|replica| {
+        (
+            Reverse(facts.presence(volume, mirror, replica)),
+            !mirror.is_in_sync(replica.id),
+            facts.view.healing.jobs.iter().any(|job| is_subject(&job.goal, replica)),
+            mirror.replicas.iter().filter(|other| other.node == replica.node).count(),
+            layout.neighbours(mirror, None, replica.node),
+            layout.node_fill(replica.node).with(0),
+        )
+    })
+}
+
+/// Whether the mirror's change is complete or no longer wanted. The owner ends a change that removes a replica.
+pub(super) fn should_end(facts: &Facts, volume: &VolumeInfo, mirror: &MirrorInfo, change: MirrorChange) -> bool {
+    let (healing, wanted) = (&facts.view.healing, volume.replicas as usize);
+    let leaving = change.remove.and_then(|id| mirror.replica(id));
+    let Some(added) = mirror.added() else {
+        let is_needed = leaving.is_some_and(|r| mirror.is_in_sync(r.id)) && mirror.in_sync.members.len() <= wanted;
+        return is_needed || change.cause == Cause::Count && mirror.replicas.len() <= wanted;
+    };
+    if mirror.is_in_sync(added.id) {
+        return leaving.is_none();
+    }
+    let Some(leaving) = leaving else { return mirror.kept().count() > wanted };
+    let has_job = |is_move: bool| {
+        let mut goals = healing.jobs.iter().map(|job| &job.goal).filter(|goal| is_subject(goal, leaving));
+        goals.any(|goal| match goal {
+            Goal::Move { to, .. } => is_move && to.covers(added.node, &added.pool),
+            _ => !is_move,
+        })
+    };
+    match change.cause {
+        // A replica that returns in time is only resynchronised.
+        Cause::Rebuild | Cause::Count => {
+            facts.presence(volume, mirror, leaving) == Presence::InSync && facts.view.member(leaving.node).is_some()
+        }
+        Cause::Move => !has_job(true),
+        Cause::Drain => !has_job(false),
+        Cause::Rebalance => healing.jobs.iter().all(|job| job.goal != Goal::Rebalance),
+    }
+}

@@ -1,0 +1,237 @@
+//! The state machine that starts and ends changes of mirrors.
+//!
+//! Its only state is timers. Everything else is in the metadata, so a new leader continues where the old one stopped,
+//! except that it times absences from the start.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use proto::cluster::*;
+use proto::id::{NodeId, ReplicaId};
+use proto::level::FeatureLevel;
+use proto::limits::MAX_REPLICAS;
+use uuid::Uuid;
+
+use super::facts::{Facts, Presence, mirrors};
+use super::layout::{Layout, Spot};
+use super::needs::{self, Addition, Need};
+use super::upkeep::{Caretakers, schedule_scrubs};
+use super::{jobs, rebalance};
+use crate::metadata::command::PlannedReplica;
+use crate::metadata::state::healing::{HealingCommand, MAX_RETIRED};
+
+/// Most copies at once that read from or write to one node. Further changes wait.
+pub(super) const MAX_PER_NODE: usize = 4;
+/// The same for one pool.
+pub(super) const MAX_PER_POOL: usize = 2;
+/// Moves of a rebalance that one step considers.
+const LOOKAHEAD: usize = 32;
+/// A new replica gets at least this long to appear, however short `rebuild-after` is.
+const MIN_ARRIVAL_MS: u64 = 15_000;
+/// A pool in which a new replica failed gets no other for this long.
+const AVOID_MS: u64 = 60_000;
+/// A longer gap between two steps means that this process was paused, so it counts as no more absence than this.
+const MAX_STEP_MS: u64 = 5_000;
+
+/// Decides what to rebuild, move and scrub. See the [module documentation](super).
+#[derive(Debug, Default)]
+pub struct Scheduler {
+    stepped_at: Option<u64>,
+    /// How long each replica has been absent in total since it was last in sync. A failing disk that keeps starting a
+    /// resync is therefore replaced too.
+    absent_ms: BTreeMap<ReplicaId, u64>,
+    avoid_until: BTreeMap<Spot, u64>,
+    caretakers: Caretakers,
+}
+
+impl Scheduler {
+    /// Returns the commands to propose, in order. `now_ms` never goes back. A command may be refused or lost.
+    pub fn step(&mut self, now_ms: u64, facts: &Facts) -> Vec<HealingCommand> {
+        let mut out = Vec::new();
+        if facts.view.feature_level < FeatureLevel::HEALING {
+            return out;
+        }
+        let elapsed_ms = self.stepped_at.replace(now_ms).map_or(0, |last| (now_ms - last).min(MAX_STEP_MS));
+        self.count_absences(elapsed_ms, facts);
+        self.avoid_until.retain(|_, until| now_ms < *until);
+        self.end_changes(now_ms, facts, &mut out);
+        let has_rebalance = facts.view.healing.jobs.iter().any(|job| job.goal == Goal::Rebalance);
+        let moves = if has_rebalance { rebalance::plan(facts.view, LOOKAHEAD) } else { Vec::new() };
+        tidy(facts.view, moves.is_empty(), &mut out);
+        let in_progress = mirrors(facts.view).filter(|(_, mirror)| mirror.healing.change.is_some());
+        let mut changing: Vec<&VolumeInfo> = in_progress.map(|(volume, _)| volume).collect();
+        changing.extend(self.start_changes(now_ms, facts, moves, &mut out));
+        self.caretakers.step(now_ms, facts, changing, &mut out);
+        schedule_scrubs(facts, &mut out);
+        out
+    }
+
+    fn count_absences(&mut self, elapsed_ms: u64, facts: &Facts) {
+        let earlier = std::mem::take(&mut self.absent_ms);
+        if !facts.outage().is_empty() {
+            return;
+        }
+        // Without a reachable copy, the gateway is more likely at fault than all of the nodes.
+        for (volume, mirror) in mirrors(facts.view).filter(|(volume, m)| !facts.copies(volume, m).is_empty()) {
+            for replica in mirror.kept().filter(|replica| !facts.view.healing.maintenance.contains(&replica.node)) {
+                let known = earlier.get(&replica.id);
+                let total = match facts.presence(volume, mirror, replica) {
+                    Presence::Absent => Some(known.map_or(0, |known| known + elapsed_ms)),
+                    Presence::Behind => known.copied(),
+                    Presence::InSync => None,
+                };
+                self.absent_ms.extend(total.map(|total| (replica.id, total)));
+            }
+        }
+    }
+
+    /// Whether the replica's node was removed, or the replica is absent and has been for `limit_ms`.
+    fn is_lost(&self, facts: &Facts, of: (&VolumeInfo, &MirrorInfo), it: &ReplicaInfo, limit_ms: Option<u64>) -> bool {
+        let is_overdue = self.absent_ms.get(&it.id).zip(limit_ms).is_some_and(|(absent, limit)| *absent >= limit);
+        facts.view.member(it.node).is_none() || is_overdue && facts.presence(of.0, of.1, it) == Presence::Absent
+    }
+
+    fn end_changes(&mut self, now_ms: u64, facts: &Facts, out: &mut Vec<HealingCommand>) {
+        let healing = &facts.view.healing;
+        let limit_ms = healing.settings.rebuild_after_ms.unwrap_or(HealingSettings::REBUILD_AFTER_MS);
+        for (volume, mirror) in mirrors(facts.view) {
+            let Some(change) = mirror.healing.change else { continue };
+            let failed = mirror.added().filter(|added| !mirror.is_in_sync(added.id)).filter(|added| {
+                added.failure.is_some()
+                    || healing.drain_of(added.node, &added.pool).is_some()
+                    || self.is_lost(facts, (volume, mirror), added, Some(limit_ms.max(MIN_ARRIVAL_MS)))
+            });
+            if let Some(failed) = failed {
+                self.avoid_until.insert((failed.node, failed.pool.clone()), now_ms + AVOID_MS);
+            }
+            if failed.is_some() || needs::should_end(facts, volume, mirror, change) {
+                out.push(HealingCommand::EndChange { volume: volume.id, mirror: mirror.id, change });
+            }
+        }
+    }
+
+    /// Plans the most urgent changes that the limits allow. Returns the volumes that need one, most urgent first.
+    fn start_changes<'a>(
+        &self,
+        now_ms: u64,
+        facts: &Facts<'a>,
+        moves: Vec<rebalance::PlannedMove>,
+        out: &mut Vec<HealingCommand>,
+    ) -> Vec<&'a VolumeInfo> {
+        let is_avoided = |node, pool: &str| self.avoid_until.contains_key(&(node, pool.to_owned()));
+        let mut layout = Layout::new(facts.view, |node, pool| facts.takes_replicas(node) && !is_avoided(node, pool));
+        let (mut load, mut decided, mut waiting) = (Load::of(facts), BTreeSet::new(), Vec::new());
+        for Need { volume, mirror, cause, remove, add } in self.needs(facts, &layout, moves) {
+            let mut spot = match &add {
+                Addition::None => None,
+                Addition::Anywhere => layout.target(mirror, remove, |_, _| true),
+                Addition::For(goal) => remove.and_then(|leaving| layout.target_for(goal, mirror, leaving)),
+                Addition::At(place) => layout.target(mirror, remove, |node, pool| place.covers(node, pool)),
+            };
+            let has_no_room = spot.is_none() && !matches!(add, Addition::None);
+            if has_no_room || mirror.healing.retired.len() >= MAX_RETIRED || !decided.insert(mirror.id) {
+                continue;
+            }
+            waiting.push(volume);
+            // A full definition makes room first, which it may do only with a replica that is out of sync.
+            let is_full = mirror.replicas.len() == MAX_REPLICAS && spot.take().is_some();
+            let is_in_sync = remove.is_some_and(|leaving| mirror.is_in_sync(leaving.id));
+            let is_needed = spot.is_none() && is_in_sync && mirror.in_sync.members.len() <= volume.replicas as usize;
+            let is_ready = facts.sessions.contains_key(&volume.id) && facts.obstacle(volume, mirror).is_none();
+            if is_full && is_in_sync || is_needed || !is_ready {
+                continue;
+            }
+            if let Some(spot) = &spot {
+                if !load.admit(places(facts, volume, mirror, spot.clone())) {
+                    continue;
+                }
+                layout.take(spot, mirror.size, remove);
+            }
+            let add = spot.map(|(node, pool)| {
+                let name = format!("replica {} {now_ms} {node} {pool}", facts.view.revision);
+                PlannedReplica { id: ReplicaId(Uuid::new_v5(&mirror.id.0, name.as_bytes())), node, pool }
+            });
+            let (expected, remove) = (mirror.in_sync.version, remove.map(|leaving| leaving.id));
+            out.push(HealingCommand::PlanChange { volume: volume.id, mirror: mirror.id, expected, add, remove, cause });
+        }
+        waiting
+    }
+
+    /// The needs of all mirrors without a change. Degraded mirrors come first, and of those the ones with fewest copies.
+    fn needs<'a>(&self, facts: &Facts<'a>, layout: &Layout, moves: Vec<rebalance::PlannedMove>) -> Vec<Need<'a>> {
+        let (view, mut needs) = (facts.view, Vec::new());
+        for (volume, mirror) in mirrors(view).filter(|(_, mirror)| mirror.healing.change.is_none()) {
+            let limit_ms = view.healing.settings.rebuild_after_ms;
+            let is_lost = |replica: &ReplicaInfo| self.is_lost(facts, (volume, mirror), replica, limit_ms);
+            needs.extend(needs::of_mirror(facts, layout, volume, mirror, is_lost));
+        }
+        needs.extend(moves.into_iter().filter_map(|planned| {
+            let volume = view.volume(planned.volume)?;
+            let mirror = volume.mirror(planned.mirror).filter(|mirror| facts.is_settled(volume, mirror))?;
+            let remove = mirror.replica(planned.from.id).filter(|replica| **replica == planned.from)?;
+            let add = Addition::At(Place { node: planned.to.0, pool: Some(planned.to.1) });
+            Some(Need { volume, mirror, cause: Cause::Rebalance, remove: Some(remove), add })
+        }));
+        needs.sort_by_cached_key(|need| {
+            let copies = facts.copies(need.volume, need.mirror).len();
+            if copies < need.volume.replicas as usize { copies } else { MAX_REPLICAS }
+        });
+        needs
+    }
+}
+
+/// Ends the jobs that are complete, and forgets removed nodes. `is_balanced`: a rebalance has no move left to start.
+fn tidy(view: &ClusterView, is_balanced: bool, out: &mut Vec<HealingCommand>) {
+    let mut changes = mirrors(view).filter_map(|(_, mirror)| mirror.healing.change);
+    let is_balanced = is_balanced && changes.all(|change| change.cause != Cause::Rebalance);
+    let goals = || view.healing.jobs.iter().map(|job| &job.goal);
+    let is_complete = |goal: &&Goal| match goal {
+        Goal::Drain { .. } => false,
+        Goal::Move { .. } => jobs::subjects(view, goal).is_empty(),
+        Goal::Rebalance => is_balanced,
+    };
+    let complete: Vec<Goal> = goals().filter(is_complete).cloned().collect();
+    if !complete.is_empty() {
+        out.push(HealingCommand::EndJobs(complete));
+    }
+    let mut named: BTreeSet<NodeId> = goals().flat_map(Goal::nodes).collect();
+    named.extend(view.healing.maintenance.iter().chain(view.healing.zones.keys()));
+    for volume in &view.volumes {
+        let deleted = volume.mirrors.iter().flat_map(|m| &m.replicas).filter(|_| volume.state == VolumeState::Deleting);
+        let retired = volume.mirrors.iter().flat_map(|mirror| &mirror.healing.retired);
+        named.extend(deleted.chain(retired).map(|replica| replica.node));
+    }
+    let removed = named.into_iter().filter(|node| view.member(*node).is_none());
+    out.extend(removed.map(|node| HealingCommand::ForgetNode { node }));
+}
+
+/// The pools that a copy to `target` keeps busy. Every in-sync replica hashes the regions that are copied (R7).
+fn places(facts: &Facts, volume: &VolumeInfo, mirror: &MirrorInfo, target: Spot) -> BTreeSet<Spot> {
+    facts.copies(volume, mirror).into_iter().map(|copy| (copy.node, copy.pool.clone())).chain([target]).collect()
+}
+
+/// The pools that each copy in progress keeps busy.
+struct Load(Vec<BTreeSet<Spot>>);
+
+impl Load {
+    /// A change that cannot proceed does not count, so that it holds up no other volume.
+    fn of(facts: &Facts) -> Self {
+        let copying = mirrors(facts.view).filter_map(|(volume, mirror)| {
+            let added = mirror.added().filter(|added| facts.up.contains(&added.node))?;
+            let target = (added.node, added.pool.clone());
+            facts.obstacle(volume, mirror).is_none().then(|| places(facts, volume, mirror, target))
+        });
+        Self(copying.collect())
+    }
+
+    /// Adds a copy if the limits allow it.
+    fn admit(&mut self, places: BTreeSet<Spot>) -> bool {
+        let fits = places.iter().all(|spot| {
+            let on_node = self.0.iter().filter(|copy| copy.iter().any(|(node, _)| *node == spot.0)).count();
+            on_node < MAX_PER_NODE && self.0.iter().filter(|copy| copy.contains(spot)).count() < MAX_PER_POOL
+        });
+        if fits {
+            self.0.push(places);
+        }
+        fits
+    }
+}

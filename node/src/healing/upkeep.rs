@@ -1,0 +1,92 @@
+//! Has gateways open the unexported volumes that need work, and starts scheduled scrubs.
+
+use std::collections::BTreeMap;
+
+use proto::cluster::*;
+use proto::id::VolumeId;
+use proto::limits::LEASE_MS;
+
+use super::facts::{Facts, Presence, volumes};
+use crate::metadata::state::healing::HealingCommand;
+
+/// Most maintenance sessions in the cluster. Further volumes wait.
+const MAX_SESSIONS: usize = 16;
+/// A volume that has had no live session for this long gets a new caretaker.
+const UNSERVED_MS: u64 = 2 * LEASE_MS;
+
+/// Assigns the maintenance sessions.
+#[derive(Debug, Default)]
+pub(super) struct Caretakers {
+    /// Since when each volume that needs a session has had none, or had none since its last assignment.
+    unserved_since: BTreeMap<VolumeId, u64>,
+}
+
+impl Caretakers {
+    /// `changing`: the volumes with a change in progress or waiting, most urgent first.
+    pub fn step(&mut self, now_ms: u64, facts: &Facts, changing: Vec<&VolumeInfo>, out: &mut Vec<HealingCommand>) {
+        let all = || volumes(facts.view);
+        let any_replica = |volume: &VolumeInfo, test: &dyn Fn(&MirrorInfo, &ReplicaInfo) -> bool| {
+            volume.mirrors.iter().any(|m| m.replicas.iter().any(|r| facts.up.contains(&r.node) && test(m, r)))
+        };
+        let behind = all().filter(|v| any_replica(v, &|m, r| facts.presence(v, m, r) != Presence::InSync));
+        let scrubbed = all().filter(|volume| volume.healing.scrub.is_some());
+        // Only a session finds out whether a pool's problem affects the volume.
+        let doubtful = all().filter(|volume| any_replica(volume, &|_, replica| !is_sound(facts.view, replica)));
+        let mut wanted: Vec<VolumeId> = Vec::new();
+        for volume in changing.into_iter().chain(scrubbed).chain(behind).chain(doubtful) {
+            if volume.export.is_none() && wanted.len() < MAX_SESSIONS && !wanted.contains(&volume.id) {
+                wanted.push(volume.id);
+            }
+        }
+        self.unserved_since.retain(|volume, _| wanted.contains(volume) && !facts.sessions.contains_key(volume));
+        for volume in all() {
+            if !wanted.contains(&volume.id) {
+                let assigned = volume.healing.caretaker.as_ref();
+                out.extend(assigned.map(|_| HealingCommand::SetCaretaker { volume: volume.id, caretaker: None }));
+            } else if !facts.sessions.contains_key(&volume.id) {
+                let since = self.unserved_since.entry(volume.id).or_insert(now_ms);
+                let is_free = volume.caretaker().is_none() && volume.session.owner().is_none();
+                if let Some(gateway) = next_gateway(facts, volume).filter(|_| is_free || now_ms >= *since + UNSERVED_MS)
+                {
+                    *since = now_ms;
+                    let caretaker = Some(Caretaker { gateway, epoch: volume.session.epoch });
+                    if caretaker != volume.healing.caretaker {
+                        out.push(HealingCommand::SetCaretaker { volume: volume.id, caretaker });
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn is_sound(view: &ClusterView, replica: &ReplicaInfo) -> bool {
+    let pool = view.pools.iter().find(|pool| pool.node == replica.node && pool.name == replica.pool);
+    pool.is_some_and(|pool| pool.detail.as_ref().is_none_or(|detail| detail.problems.is_empty()))
+}
+
+/// The gateway after the volume's caretaker. The first choice depends on the volume, which spreads the sessions.
+fn next_gateway(facts: &Facts, volume: &VolumeInfo) -> Option<String> {
+    let able: Vec<&String> = facts.gateways.iter().filter(|(_, able)| **able).map(|(name, _)| name).collect();
+    let current = able.iter().position(|name| Some(name.as_str()) == volume.caretaker());
+    let at = current.map_or(usize::from(volume.id.to_bytes()[15]), |at| at + 1);
+    Some(able[at.checked_rem(able.len())?].clone())
+}
+
+/// Starts the scrub that is most overdue. One healthy volume is scrubbed at a time.
+pub(super) fn schedule_scrubs(facts: &Facts, out: &mut Vec<HealingCommand>) {
+    let set = |volume: &VolumeInfo, started_unix_ms| HealingCommand::SetScrub { volume: volume.id, started_unix_ms };
+    let running = || volumes(facts.view).filter(|volume| volume.healing.scrub.is_some());
+    let Some(every_ms) = facts.view.healing.settings.scrub_every_ms else {
+        return out.extend(running().map(|volume| set(volume, None)));
+    };
+    let can_run = |volume: &&VolumeInfo| {
+        volume.mirrors.iter().all(|mirror| facts.is_settled(volume, mirror)) && facts.gateway_obstacle(volume).is_none()
+    };
+    if running().any(|volume| can_run(&volume)) {
+        return;
+    }
+    let last = |v: &VolumeInfo| v.healing.last_scrub.and_then(|it| it.finished_unix_ms).unwrap_or(v.created_unix_ms);
+    let used = volumes(facts.view).filter(|volume| volume.session.state != SessionState::Never);
+    let due = used.filter(|volume| facts.unix_ms >= last(volume).saturating_add(every_ms)).filter(can_run);
+    out.extend(due.min_by_key(|volume| last(volume)).map(|volume| set(volume, Some(facts.unix_ms))));
+}

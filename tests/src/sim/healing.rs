@@ -1,0 +1,198 @@
+//! Rebuilds, moves, drains and changes of the replica count.
+//!
+//! With [`Setup::moves`], the operator gives and cancels random orders while the faults last, and rebuilds start after a
+//! few seconds. The real scheduler plans the changes, from the state of any member that believes it leads.
+
+use std::collections::VecDeque;
+
+use client::mirror::Standing;
+use node::control::core::Request;
+use node::healing::{Facts, Scheduler};
+use node::metadata::Command;
+use node::metadata::state::healing::HealingCommand;
+use proto::cluster::{
+    ClusterView, Goal, Job, MirrorInfo, Place, ReplicaCondition, SettingsUpdate, VolumeInfo, VolumeState,
+};
+use proto::id::{NodeId, ReplicaId, VolumeId};
+use proto::level::FeatureLevel;
+
+use super::checker::Checker;
+use super::gateway::Gateway;
+use super::net::Party;
+use super::voter::Truth;
+use super::world::{MS, SECOND, Setup, World};
+
+/// Interval between two steps of the scheduler.
+const STEP_EVERY: u64 = 300 * MS;
+
+/// The scheduler, and the operator's orders to it.
+#[derive(Debug, Default)]
+pub struct Moves {
+    scheduler: Scheduler,
+    /// The member that runs the scheduler, and its incarnation.
+    leader: (usize, u32),
+    queue: VecDeque<HealingCommand>,
+    step_at: u64,
+    order_at: u64,
+    /// The scheduler's last step found no job and had nothing to do.
+    is_idle: bool,
+}
+
+impl Setup {
+    /// Gives the nodes room for more replicas, and has replicas move.
+    #[must_use]
+    pub fn with_moving_replicas(self) -> Self {
+        Self { moves: true, pool_bytes: 3 * self.pool_bytes, patient: false, ..self }
+    }
+
+    /// The names of a node's pools. The faulty node has one, so that it never corrupts two copies of a block.
+    pub(super) fn pools_of(&self, node: usize) -> &'static [&'static str] {
+        if self.moves && node != self.bad_node { &["p", "q"] } else { &["p"] }
+    }
+}
+
+fn condition(standing: &Standing) -> ReplicaCondition {
+    match standing {
+        Standing::InSync => ReplicaCondition::InSync,
+        Standing::Joining { .. } => ReplicaCondition::Joining,
+        Standing::Leaving(_) | Standing::Missing(_) => ReplicaCondition::Missing,
+    }
+}
+
+impl World {
+    /// The next command of the scheduler or the operator, if one is due.
+    pub(super) fn replica_move(&mut self) -> Option<Request> {
+        if self.setup.moves && self.moves.queue.is_empty() && self.now >= self.moves.step_at {
+            self.moves.step_at = self.now + STEP_EVERY;
+            let leader = *self.leaders().first()?;
+            let view = self.members[leader].core.as_ref()?.machine().view(false);
+            if view.feature_level >= FeatureLevel::HEALING {
+                self.schedule_moves(leader, &view);
+                let order = self.next_order(&view);
+                self.moves.queue.extend(order);
+            }
+            self.moves.is_idle = self.moves.queue.is_empty() && view.healing.jobs.is_empty();
+        }
+        let command = self.moves.queue.pop_front()?;
+        self.log(|| format!("healing: {command:?}"));
+        Some(Request::Lead(self.new_request(self.truth.applied), Command::Healing(command)))
+    }
+
+    fn schedule_moves(&mut self, leader: usize, view: &ClusterView) {
+        let (here, incarnation) = (self.member_party(leader), (leader, self.members[leader].life));
+        if std::mem::replace(&mut self.moves.leader, incarnation) != incarnation {
+            self.moves.scheduler = Scheduler::default();
+        }
+        let is_heard = |party| !self.is_stopped(party) && !self.cut_from_control(party, here);
+        let nodes = (0..self.nodes.len()).filter(|node| self.nodes[*node].up && is_heard(Party::Node(*node)));
+        let gateways = || (0..self.gateways.len()).filter(|g| self.gateways[*g].alive && is_heard(Party::Gateway(*g)));
+        let report = |volume: &VolumeInfo| {
+            let mut sessions = gateways().filter_map(|gateway| self.gateways[gateway].session(volume.id));
+            let mirrors = sessions.find(|session| session.epoch == volume.session.epoch)?.core.status();
+            let replicas = mirrors.into_iter().flat_map(|mirror| mirror.replicas);
+            Some((volume.id, replicas.map(|replica| (replica.replica, condition(&replica.standing))).collect()))
+        };
+        let facts = Facts {
+            view,
+            unix_ms: self.now / MS,
+            up: nodes.map(|node| NodeId(node as u64 + 1)).collect(),
+            gateways: gateways().map(|gateway| (Gateway::name(gateway), true)).collect(),
+            sessions: view.volumes.iter().filter_map(report).collect(),
+        };
+        let commands = self.moves.scheduler.step(self.now / MS, &facts);
+        self.moves.queue.extend(commands);
+    }
+
+    /// Orders bypass the service's checks, so the scheduler also sees goals that cannot be reached.
+    fn next_order(&mut self, view: &ClusterView) -> Option<HealingCommand> {
+        let goals: Vec<Goal> = view.healing.jobs.iter().map(|job| job.goal.clone()).collect();
+        if self.healed {
+            return (!goals.is_empty()).then_some(HealingCommand::EndJobs(goals));
+        }
+        let volume = view.volumes.iter().find(|volume| volume.state == VolumeState::Ready)?;
+        if self.now < self.moves.order_at {
+            return None;
+        }
+        self.moves.order_at = self.now + self.rng.between(100 * MS, 3 * SECOND);
+        if self.operator.wanted.is_none() && self.rng.chance(500) {
+            self.want_on(0, false);
+        }
+        let start = |goal| HealingCommand::StartJobs(vec![Job { goal, started_unix_ms: 0, total_bytes: 0 }]);
+        Some(match self.rng.below(12) {
+            0..4 => {
+                let replicas: Vec<ReplicaId> = volume.mirrors.iter().flat_map(|m| &m.replicas).map(|r| r.id).collect();
+                start(Goal::Move { replica: self.rng.pick(&replicas), to: self.a_place() })
+            }
+            4 => start(Goal::Drain { from: self.a_place(), to: None }),
+            5 => start(Goal::Rebalance),
+            6 | 7 => HealingCommand::EndJobs(goals),
+            8 | 9 => {
+                // Some faults are injected only if the volume was created with more than one replica.
+                let fewest = self.setup.min_in_sync.max(self.setup.replicas.min(2));
+                let replicas = Some(self.rng.between(fewest as u64, self.nodes.len() as u64) as u32);
+                HealingCommand::SetRedundancy { volume: volume.id, replicas, min_in_sync: None }
+            }
+            10 => {
+                let rebuild_after_ms = Some(self.rng.pick(&[1_000, 1_000, 4_000]));
+                HealingCommand::Configure(SettingsUpdate { rebuild_after_ms, ..SettingsUpdate::default() })
+            }
+            _ => {
+                self.want_nowhere();
+                return None;
+            }
+        })
+    }
+
+    fn a_place(&mut self) -> Place {
+        let node = self.rng.below(self.nodes.len() as u64) as usize;
+        let pool = self.rng.pick(self.setup.pools_of(node));
+        Place { node: NodeId(node as u64 + 1), pool: self.rng.chance(500).then(|| pool.to_owned()) }
+    }
+
+    /// Whether every mirror has its number of replicas, on distinct nodes, and every old replica is deleted.
+    pub(super) fn replicas_are_in_place(&self) -> bool {
+        let is_in_place = |volume: &VolumeInfo, mirror: &MirrorInfo| {
+            let count = volume.replicas as usize;
+            mirror.healing.change.is_none() && mirror.placed().count() == count && !mirror.shares_a_node()
+        };
+        let volume = self.truth.living();
+        !self.setup.moves || self.moves.is_idle && volume.is_some_and(|v| v.mirrors.iter().all(|m| is_in_place(v, m)))
+    }
+
+    /// R2: a planned move evicts the old replica only once its replacement is in the committed set.
+    pub(super) fn check_retiring(&mut self, gateway: usize, volume: VolumeId, mirror: usize) {
+        let session = self.gateways[gateway].session(volume).expect("it is stepping");
+        let Some(info) = self.truth.volumes.get(&volume).filter(|v| v.session.epoch == session.epoch) else { return };
+        let (desired, mirror) = (&session.desired[mirror], &info.mirrors[mirror]);
+        let is_spare = mirror.in_sync.members.len() > desired.replicas;
+        if !desired.replacement.map_or(is_spare, |replacement| mirror.is_in_sync(replacement)) {
+            let what = format!("R2: mirror {} evicts a replica that it needs, for {desired:?}", mirror.id);
+            self.fail(Checker::Redundancy, what);
+        }
+    }
+
+    /// Checks the definitions in the newest committed state against those in `before`.
+    pub(super) fn check_definitions(&mut self, before: &Truth) {
+        let Some((was, is)) = before.living().zip(self.truth.living()).filter(|(was, is)| was.id == is.id) else {
+            return;
+        };
+        let mut wrong = None;
+        for (old, new) in was.mirrors.iter().zip(&is.mirrors) {
+            let added = new.replicas.iter().filter(|replica| old.replica(replica.id).is_none()).count();
+            let removed = old.replicas.iter().filter(|replica| new.replica(replica.id).is_none()).count();
+            self.counters.replicas_added += added as u64;
+            self.counters.replicas_removed += removed as u64;
+            let set = &new.in_sync;
+            if added + removed > 0 && set.version == old.in_sync.version {
+                wrong = Some((Checker::SetVersions, "R2: a definition changed without a new version"));
+            } else if set.members.iter().chain(&set.awaited).any(|id| new.replica(*id).is_none()) {
+                wrong = Some((Checker::Redundancy, "R8: an in-sync or awaited replica left the definition"));
+            } else if new.healing.retired.iter().any(|retired| new.replica(retired.id).is_some()) {
+                wrong = Some((Checker::Redundancy, "R2: a replica of the definition has a tombstone"));
+            }
+        }
+        if let Some((checker, what)) = wrong.filter(|_| !self.voters_restored) {
+            self.fail(checker, what.to_owned());
+        }
+    }
+}
