@@ -234,6 +234,13 @@ impl ControlClient {
         self.saw(view.revision);
         self.tls().observe(view);
         let mut known = self.known();
+        // A removed member's host may be gone, and each attempt there would cost a timeout.
+        if view.membership.is_dynamic() && !view.stale && view.revision >= self.revision() {
+            let is_member = |addr: &String| view.members.iter().any(|member| member.control_addr == *addr);
+            let is_wanted = |addr: &String| is_member(addr) || self.inner.config.members.contains(addr);
+            known.addrs.retain(is_wanted);
+            known.channels.retain(|addr, _| is_wanted(addr));
+        }
         let nodes = view.members.iter().filter(|member| member.role == Role::Node);
         known.nodes = nodes.map(|node| node.control_addr.clone()).collect();
         for member in &view.members {

@@ -148,7 +148,8 @@ async fn a_cluster_grows_from_one_node_to_seven_and_shrinks_under_load() {
     cluster.home.ok(&["create-volume", "tank", "--size", "16MiB"]);
     let survives = |s: &Value| s["host_failures_survived"] == 1 && s["storage_host_failures_survived"] == 2;
     cluster.await_status("the count of failures", survives);
-    let load = Load::start(LoadSpec { depth: 2, ..LoadSpec::new(portal, client::iscsi::iqn("tank"), 29) }).await.unwrap();
+    let load =
+        Load::start(LoadSpec { depth: 2, ..LoadSpec::new(portal, client::iscsi::iqn("tank"), 29) }).await.unwrap();
     answered(&load, 100).await;
 
     // Two servers fail at once. The founder also loses its log, and must not form a cluster of its own.
@@ -183,6 +184,18 @@ async fn a_cluster_grows_from_one_node_to_seven_and_shrinks_under_load() {
     cluster.home.verify("tank");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_sole_voter_hands_the_cluster_to_a_learner() {
+    let mut cluster = Growing::found();
+    assert!(cluster.home.fails(&["remove-node", "n1"], 1).contains("last storage node"));
+    cluster.join_node(2).await;
+    cluster.home.ok(&["remove-node", "n1"]);
+    cluster.kill("n1");
+    cluster.kill("n2");
+    cluster.start("n2");
+    cluster.await_status("n2 to lead", |s| s["leader"] == "n2" && s["stale"] == false && s["voters"] == json!(["n2"]));
+}
+
 #[test]
 fn pools_change_on_a_running_node_of_a_fixed_cluster_and_survive_its_restart() {
     let cluster = TestCluster::up(&["--nodes", "1", "--witnesses", "2", "--pools", "1"]);
@@ -192,10 +205,12 @@ fn pools_change_on_a_running_node_of_a_fixed_cluster_and_survive_its_restart() {
         node["pools"].as_array().unwrap().iter().map(|pool| pool["name"].clone()).collect::<Value>()
     };
     assert!(cluster.fails(&["add-pool", "node-1", file.to_str().unwrap()], 1).contains("was not added"));
-    cluster.ok(&["add-pool", "node-1", dir.to_str().unwrap(), "--name", "new"]);
+    cluster.ok(&["add-pool", "node-1", dir.to_str().unwrap(), "--name", "new", "--capacity", "1GiB"]);
     cluster.ok(&["remove-pool", "node-1", "pool-1"]);
     cluster.ok(&["create-volume", "tank", "--size", "8MiB", "--replicas", "1"]);
     assert!(cluster.fails(&["remove-pool", "node-1", "new"], 1).contains("holds replicas of tank"));
+    cluster.ok(&["remove-node", "witness-1"]);
+    cluster.wait_down("witness-1");
 
     cluster.down();
     cluster.dev_up(&[]);
@@ -204,6 +219,4 @@ fn pools_change_on_a_running_node_of_a_fixed_cluster_and_survive_its_restart() {
     cluster.ok(&["delete-volume", "tank", "--yes"]);
     cluster.ok(&["remove-pool", "node-1", "new"]);
     assert_eq!(pools(), json!([]));
-    cluster.ok(&["remove-node", "witness-1"]);
-    cluster.wait_down("witness-1");
 }

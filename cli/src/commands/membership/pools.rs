@@ -101,7 +101,8 @@ pub(super) async fn add(cluster: &Cluster, args: AddArgs) -> Outcome {
     let is_unusable = capacity == 0 || details().filter(|detail| detail.closed).count() == pools.len();
     if is_unusable && parts(&before, id, &name).is_empty() {
         cluster.control.remove_pool(id, &name).await.map_err(failed)?;
-        let why = details().flat_map(|detail| &detail.problems).next().map_or("it has no space", String::as_str);
+        let no_space = "its file system is full or promised to other pools; next: free some space, or give --capacity";
+        let why = details().flat_map(|detail| &detail.problems).next().map_or(no_space, String::as_str);
         return Err(Failure::new(format!("{node} cannot use the pool, so it was not added: {why}")));
     }
     match args.json {

@@ -497,6 +497,73 @@ fn impossible_messages_are_refused() {
     }
 }
 
+fn roster(members: &[u64], voters: &[u64], outgoing: &[u64]) -> Roster {
+    Roster { members: members.into(), voters: voters.into(), outgoing: outgoing.into(), preferred: vec![], last_id: 6 }
+}
+
+#[test]
+fn a_newer_member_is_heard_only_without_another_leader_and_a_removed_one_never() {
+    let (mut core, _) = voter(&[]);
+    core.reconfigure(roster(&[1, 2, 3], &[1, 2, 3], &[])).unwrap();
+    for (from, heard) in [(6, false), (7, true), (7, true), (8, false), (6, false)] {
+        assert_eq!(core.message(message(MessageType::MsgHeartbeat, from, 3)).is_ok(), heard, "{from}");
+    }
+}
+
+#[test]
+fn joint_consensus_commits_only_with_both_majorities() {
+    let (mut core, mut store) = voter(&[]);
+    elect(&mut core, &mut store);
+    core.reconfigure(roster(&[1, 2, 3, 4, 5], &[1, 4, 5], &[1, 2, 3])).unwrap();
+    for (from, applied) in [(4, 0), (5, 0), (2, 1)] {
+        acknowledge(&mut core, from, 1);
+        run_outputs(&mut core, &mut store);
+        assert_eq!(core.applied(), applied, "after {from}");
+    }
+}
+
+#[test]
+fn a_leader_that_loses_its_vote_steps_down_and_never_campaigns() {
+    let (mut core, mut store) = voter(&[]);
+    elect(&mut core, &mut store);
+    core.reconfigure(roster(&[1, 2, 3], &[2, 3], &[1, 2, 3])).unwrap();
+    core.reconfigure(roster(&[1, 2, 3], &[2, 3], &[])).unwrap();
+    run_outputs(&mut core, &mut store);
+    core.message(message(MessageType::MsgHeartbeat, 2, 3)).unwrap();
+    run_outputs(&mut core, &mut store);
+    (0..20).for_each(|_| core.tick(|_| true));
+    assert_eq!((run_outputs(&mut core, &mut store), core.leader()), (vec![], None));
+}
+
+#[test]
+fn a_sole_voter_campaigns_only_once_its_log_is_durable() {
+    let (mut core, mut store) = voter(&[]);
+    core.reconfigure(roster(&[1, 2], &[1], &[])).unwrap();
+    core.message(append((0, 0), 1)).unwrap();
+    let written = asked(&mut core).persists;
+    (0..20).for_each(|_| core.tick(|_| true));
+    assert!(!core.leads());
+    store.write(&written).unwrap();
+    written.iter().for_each(|persist| core.persisted(persist.number));
+    (0..20).for_each(|_| core.tick(|_| true));
+    assert!(core.leads());
+}
+
+#[test]
+fn a_forwarded_configuration_change_and_a_snapshot_that_contradicts_its_state_are_refused() {
+    let (mut core, mut store) = voter(&[]);
+    elect(&mut core, &mut store);
+    let mut proposal = message(MessageType::MsgPropose, 2, 0);
+    let (entry_type, bytes) = (EntryType::EntryConfChangeV2, || vec![1].into());
+    proposal.entries.push(Entry { entry_type, data: bytes(), context: bytes(), ..Entry::default() });
+    assert!(core.message(proposal).is_err());
+    let joint = roster(&[1, 2, 3, 4], &[1, 2, 4], &[1, 2, 3]);
+    let mut sent = snapshot();
+    assert!(core.message_with_roster(sent.clone(), Some(&joint)).is_err());
+    sent.mut_snapshot().mut_metadata().set_conf_state(joint.conf_state());
+    core.message_with_roster(sent, Some(&joint)).unwrap();
+}
+
 /// A number below `most`, or near the maximum.
 fn number(most: u64) -> impl Strategy<Value = u64> {
     prop_oneof![40 => 0..most, 1 => u64::MAX / 2 - 2..u64::MAX / 2 + 3, 1 => Just(u64::MAX)]

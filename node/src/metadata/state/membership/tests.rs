@@ -153,3 +153,26 @@ fn a_snapshot_with_impossible_voters_is_refused() {
         assert!(Metadata::decode(&machine.encode()).is_err());
     }
 }
+
+#[test]
+fn stored_commands_and_state_are_read() {
+    let machine = &mut cluster();
+    for command in [
+        r#"{"Found":{"node":1,"host":"rack-1"}}"#,
+        r#"{"Add":{"key":"k","host":null,"members":[{"name":"d","role":"node","control_addr":"d:1","data_addr":"d:2"}]}}"#,
+        r#"{"AddPool":{"node":6,"name":"q","settings":
+            {"location":"vg","lvm":true,"direct_io":false,"require_mount":false,"capacity":null}}}"#,
+        r#"{"RemovePool":{"node":6,"name":"q"}}"#,
+        r#"{"PoolClosed":{"node":6,"name":"other"}}"#,
+        r#"{"Remove":{"node":5,"force":false}}"#,
+        r#"{"Reconfigure":{"EnterJoint":{"voters":[1,2,3,4,6]}}}"#,
+        r#"{"Reconfigure":"LeaveJoint"}"#,
+        r#"{"Reconfigure":{"Delete":{"node":5}}}"#,
+    ] {
+        run(machine, serde_json::from_str(command).unwrap()).unwrap();
+    }
+    let stored = r#"{"voters":[1,2,3,4,6],"outgoing":[],"leaving":[],"last_id":6,
+        "enrolments":[{"id":1,"key":"","host":"rack-1"},{"id":6,"key":"k","host":null}],
+        "removed":[{"id":5,"name":"witness-5"}],"pool_changes":[{"node":6,"name":"q","added":null}]}"#;
+    assert_eq!(machine.membership, serde_json::from_str(stored).unwrap());
+}
