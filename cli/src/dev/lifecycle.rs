@@ -247,7 +247,7 @@ impl Drop for EndOnDrop {
 async fn bring_up(dev: &Dev) -> Outcome {
     let until = Instant::now() + if dev.lvm().is_empty() { READY_TIMEOUT } else { LVM_READY_TIMEOUT };
     let mut progress = render::Progress::new("starting:");
-    let members: Vec<&Part> = dev.parts().iter().filter(|part| part.kind != Kind::Gateway).collect();
+    let members: Vec<&Part> = remaining(dev).filter(|part| part.kind != Kind::Gateway).collect();
     for part in &members {
         dev.start(part)?;
     }
@@ -264,7 +264,18 @@ async fn bring_up(dev: &Dev) -> Outcome {
     ready(dev, until).await
 }
 
+/// The parts that `remove-node` has not removed.
+fn remaining(dev: &Dev) -> impl Iterator<Item = &Part> {
+    let identity = |part: &Part| node::control::identity::read(&dev.home(part).join("state")).ok().flatten();
+    dev.parts().iter().filter(move |part| !identity(part).is_some_and(|identity| identity.removed))
+}
+
 async fn form(dev: &Dev, until: Instant) -> Outcome {
+    // A cluster that has lost a member was formed long ago, and that member would not answer.
+    if remaining(dev).count() < dev.parts().len() {
+        dev.admin()?.renew_if_due(&dev.cluster_config().members).await;
+        return Ok(());
+    }
     let admin = dev.admin()?;
     loop {
         admin.renew_if_due(&dev.cluster_config().members).await;
@@ -309,7 +320,7 @@ async fn ready(dev: &Dev, until: Instant) -> Outcome {
     let client = ControlClient::new(config);
     let hand_over = Instant::now() + HAND_OVER_TIMEOUT;
     loop {
-        for part in dev.parts() {
+        for part in remaining(dev) {
             check_running(dev, part)?;
         }
         let missing = match client.status(false).await {
@@ -334,7 +345,12 @@ async fn ready(dev: &Dev, until: Instant) -> Outcome {
 
 /// Whether a witness leads, if there is one. Killing a node then causes no election (docs/design/control-plane.md).
 fn witness_leads(status: &ClusterStatus) -> bool {
-    let mut witnesses = status.view.members.iter().filter(|member| member.role == Role::Witness).peekable();
+    let mut witnesses = status
+        .view
+        .members
+        .iter()
+        .filter(|member| member.role == Role::Witness && status.view.is_voter(member.id))
+        .peekable();
     witnesses.peek().is_none() || witnesses.any(|witness| status.leader == Some(witness.id))
 }
 
@@ -344,13 +360,15 @@ fn missing(dev: &Dev, status: &ClusterStatus) -> Option<String> {
             return Some(format!("the leader has not heard from {}", crate::status::name(&status.view, member.id)));
         }
     }
-    for part in dev.of(Kind::Node) {
+    for part in remaining(dev).filter(|part| part.kind == Kind::Node) {
         let Some(member) = status.view.members.iter().find(|member| member.name == part.name) else {
             return Some(format!("{} is not a member yet", part.name));
         };
         let is_measured = |pool: &&Pool| !pools::is_lvm(pool) || pool.detail.is_some();
         let pools = status.view.pools.iter().filter(|pool| pool.node == member.id).filter(is_measured).count();
-        if pools < dev.pools() as usize {
+        let changes = status.view.membership.pool_changes.iter();
+        let removed = changes.filter(|change| change.node == member.id && change.added.is_none()).count();
+        if pools + removed < dev.pools() as usize {
             return Some(format!("{} has reported {pools} of its {} pools", part.name, dev.pools()));
         }
     }

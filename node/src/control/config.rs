@@ -350,7 +350,7 @@ pub fn reached_at(listens: SocketAddr) -> Option<String> {
 }
 
 /// Most voters in a cluster (see `docs/design/control-plane.md`).
-pub const MAX_VOTERS: usize = 5;
+pub const MAX_VOTERS: usize = proto::cluster::MAX_VOTERS;
 
 #[cfg(test)]
 pub mod tests {
