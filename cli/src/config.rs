@@ -100,6 +100,14 @@ impl Cluster {
         let path = path.unwrap_or(Path::new(DEFAULT_PATH)).to_owned();
         let config = ClusterConfig::load(&path)?;
         let tls = Tls::beside(&path, config.tls.as_deref())?;
+        if let Some((dir, other)) = tls.dir().zip(tls.identity()).filter(|(_, found)| found.cluster != config.id) {
+            let (path, dir) = (path.display(), dir.path().display());
+            return Err(Failure::new(format!(
+                "{path} is for cluster {}, but the identity in {dir} belongs to another cluster, {}",
+                config.id, other.cluster
+            ))
+            .next("name this cluster's identity with the file's `tls` key, or remove that directory"));
+        }
         let control =
             ControlClient::new(ControlConfig { deadline: timeout, tls, ..ControlConfig::new(config.members.clone()) });
         Ok(Self { path, config, control })

@@ -115,8 +115,10 @@ fn say(text: impl std::fmt::Display) {
 
 async fn all(dir: &Path, args: &DemoArgs, seed: u64) -> Outcome {
     let began = Instant::now();
-    say("starting three storage nodes, two witnesses and a gateway, as separate processes");
-    let running = EndOnDrop::new(lifecycle::up(&Up::on_free_ports(dir)).await?);
+    say("starting three storage nodes, two witnesses and a gateway, as separate processes with mutual TLS");
+    // An existing dev cluster is started as it is.
+    let up = Up { tls: !Dev::exists(dir)?, ..Up::on_free_ports(dir) };
+    let running = EndOnDrop::new(lifecycle::up(&up).await?);
     let cluster = Cluster::find(Some(&running.get().config_path()))?;
     say(format!("creating volume {VOLUME}: {}, {STRIPES} mirrors of {REPLICAS} replicas", size::show(args.size)));
     let gateway = part(running.get(), "gateway-1");

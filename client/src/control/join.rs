@@ -10,7 +10,8 @@ use proto::level::Software;
 use proto::pb;
 use proto::pb::credentials_client::CredentialsClient;
 use proto::tls::{
-    CredentialDir, CredentialError, Dial, Expect, Identity, Tls, Token, denial, describe, identity_in, unix_ms,
+    CredentialDir, CredentialError, Denied, Dial, Expect, Identity, Tls, TlsError, Token, describe, identity_in,
+    unix_ms,
 };
 use tokio::time::Instant;
 
@@ -144,8 +145,15 @@ async fn call(token: &Token, request: &pb::JoinRequest) -> Result<pb::JoinReply,
             let channel = match tls.connect_channel(addr, Expect::AnyNode, &DIAL).await {
                 Ok(channel) => channel,
                 Err(error) => {
-                    last = format!("{addr}: {}", describe(&error));
-                    wrong = denial(&tonic::Status::from_error(error.into())).map(|why| (addr.clone(), why)).or(wrong);
+                    let why = describe(&error);
+                    last = format!("{addr}: {why}");
+                    match TlsError::behind(&error) {
+                        Some(TlsError::OtherCluster | TlsError::NotTls) => wrong = Some((addr.clone(), why)),
+                        Some(TlsError::Denied(Denied::Expired { .. })) if !in_doubt => {
+                            return Err(JoinError::Refused(Refusal::invalid("clock", why)));
+                        }
+                        _ => {}
+                    }
                     continue;
                 }
             };

@@ -33,6 +33,13 @@ pub enum TlsError {
     Denied(Denied),
 }
 
+impl TlsError {
+    /// The handshake error among the causes of `error`.
+    pub fn behind<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a Self> {
+        std::iter::successors(Some(error), |&cause| cause.source()).find_map(|cause| cause.downcast_ref())
+    }
+}
+
 impl From<io::Error> for TlsError {
     fn from(error: io::Error) -> Self {
         match error.get_ref().and_then(|inner| inner.downcast_ref()) {

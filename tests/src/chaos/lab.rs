@@ -144,6 +144,8 @@ impl Lab {
         for member in &lab.members {
             lab.make_home(member)?;
         }
+        let gateways: Vec<&str> = lab.of(Kind::Gateway).into_iter().map(|place| lab.name(place)).collect();
+        cli::dev::tls::provision(&lab.definition, &gateways, |name| lab.tls_dir(name), &lab.tls_dir("admin"))?;
         lab.cluster_config().save(&lab.config_path()).map_err(|failure| anyhow::anyhow!("{failure}"))?;
         // The daemons run this same executable, even if its file is replaced meanwhile. Under the link's name it acts as the
         // `cluster` command.
@@ -180,7 +182,7 @@ impl Lab {
                 listen: member.control().to_string(),
                 portal: member.portal().to_string(),
                 threads: Some(1),
-                insecure: true,
+                tls: Some(self.tls_dir(&member.name)),
                 ..Default::default()
             })?
         } else {
@@ -206,8 +208,8 @@ impl Lab {
                 dir: home.join("state"),
                 control_listen: member.control(),
                 data_listen: storage.then(|| (member.addr, DATA_PORT).into()),
-                insecure: true,
-                tls: None,
+                insecure: false,
+                tls: Some(self.tls_dir(&member.name)),
                 pools,
                 cluster: None,
             })?
@@ -218,6 +220,9 @@ impl Lab {
 
     fn home(&self, member: &Member) -> PathBuf {
         self.dir.join(&member.name)
+    }
+    fn tls_dir(&self, name: &str) -> PathBuf {
+        self.dir.join(name).join("tls")
     }
     fn config_file(&self, member: &Member) -> PathBuf {
         self.home(member).join("config.toml")
@@ -231,7 +236,12 @@ impl Lab {
     }
     fn cluster_config(&self) -> ClusterConfig {
         let members = self.definition.members.iter().map(|member| member.control_addr.clone()).collect();
-        ClusterConfig { name: self.definition.name.clone(), id: self.definition.id, members, tls: None }
+        ClusterConfig {
+            name: self.definition.name.clone(),
+            id: self.definition.id,
+            members,
+            tls: Some(self.tls_dir("admin")),
+        }
     }
 
     /// The initiators' port.

@@ -126,7 +126,10 @@ async fn up(options: &Options) -> Result<Chaos> {
         Some(ended) => anyhow!("{ended}"),
         None => anyhow!("{what}"),
     };
-    while let Err(error) = ControlClient::init(&lab.definition).await {
+    let timeout = Duration::from_secs(3);
+    let find = || Cluster::with_patience(Some(&lab.config_path()), timeout).map_err(|failure| anyhow!("{failure}"));
+    let (cluster, watched) = (find()?, find()?);
+    while let Err(error) = ControlClient::init_as(cluster.control.tls(), &lab.definition).await {
         if Instant::now() > until {
             return Err(failed(&mut lab, format!("forming the cluster: {error}")));
         }
@@ -135,13 +138,12 @@ async fn up(options: &Options) -> Result<Chaos> {
     for place in lab.of(Role::Gateway) {
         lab.start(place)?;
     }
-    let timeout = Duration::from_secs(3);
-    let find = || Cluster::with_patience(Some(&lab.config_path()), timeout).map_err(|failure| anyhow!("{failure}"));
-    let (cluster, watched) = (find()?, find()?);
     let pools = lab.of(Role::Node).len() * 3;
     loop {
         let ready = cluster.status(false).await.is_ok_and(|status| {
-            status.view.pools.len() == pools && status.view.gateways.len() == lab.of(Role::Gateway).len()
+            status.view.security.secure
+                && status.view.pools.len() == pools
+                && status.view.gateways.len() == lab.of(Role::Gateway).len()
         });
         if ready {
             break;

@@ -118,12 +118,12 @@ pub async fn run(config: Option<&Path>, _: EnableArgs) -> Outcome {
     let cluster = Cluster::find(config)?;
     let tls = cluster.control.tls();
     let status = gateway::status_with_gateways(&cluster).await?;
-    if tls.mode() == TlsMode::Required && status.view.security.secure {
+    let mut daemons = daemons(&status);
+    if tls.mode() == TlsMode::Required && status.view.security.secure && !is_unfinished(tls, &mut daemons).await {
         render::line("the cluster already uses TLS");
         return Ok(());
     }
     check_ready(&status)?;
-    let mut daemons = daemons(&status);
     for daemon in &mut daemons {
         daemon.refresh(tls).await?;
     }
@@ -143,6 +143,15 @@ pub async fn run(config: Option<&Path>, _: EnableArgs) -> Outcome {
     tls.raise_mode(TlsMode::Required)?;
     render::line(format!("the cluster uses TLS; this host's admin identity is in {dir}"));
     Ok(())
+}
+
+/// Whether a daemon that answers still accepts plaintext, as after a run that was interrupted on another host.
+async fn is_unfinished(tls: &Tls, daemons: &mut [Daemon]) -> bool {
+    let asked = daemons.iter_mut().map(async |daemon| {
+        let answer = tokio::time::timeout(DIAL.connect, daemon.refresh(tls)).await;
+        matches!(answer, Ok(Ok(()))) && daemon.mode() < TlsMode::Required
+    });
+    futures::future::join_all(asked).await.contains(&true)
 }
 
 /// Refuses to begin unless every daemon can be moved over.

@@ -59,8 +59,7 @@ pub fn denial(status: &Status) -> Option<String> {
     if matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated) {
         return Some(status.message().to_owned());
     }
-    let mut causes = std::iter::successors(status.source(), |&cause| cause.source());
-    let error = causes.find_map(|cause| cause.downcast_ref::<TlsError>())?;
+    let error = TlsError::behind(status)?;
     (!matches!(error, TlsError::Io(_))).then(|| error.to_string())
 }
 

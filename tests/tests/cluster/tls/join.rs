@@ -40,7 +40,11 @@ pub async fn tokens(cluster: &TestCluster) {
         assert!(error.is_refusal(), "{error}");
         assert_says(error, words);
     }
-    let late = pb::JoinRequest { secret: client.secret().into(), unix_ms: unix_ms() - 3 * DAY_MS - 60_000, ..Default::default() };
+    let late = pb::JoinRequest {
+        secret: client.secret().into(),
+        unix_ms: unix_ms() - 3 * DAY_MS - 60_000,
+        ..Default::default()
+    };
     let channel = refusals::channel(cluster, &Tls::anonymous(client.ca), "node-1");
     assert_says(CredentialsClient::new(channel).join(late).await.unwrap_err().message(), "3 days behind");
     assert_eq!(cluster.json(&["list-tokens", "--all", "--json"]), listed, "a refusal changes nothing");

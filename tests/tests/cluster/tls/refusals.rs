@@ -81,7 +81,10 @@ pub async fn strangers_and_wrong_roles(cluster: &TestCluster) {
 
         for (caller, never) in [
             ("gateway-2", &["Admin/DeleteVolume", "Credentials/CreateToken", "Raft/Messages", "Gateway/ScrubVolume"]),
-            ("witness-2", &["Admin/CreateVolume", "Control/OpenSession", "Credentials/FetchAuthority", "Enrolment/Install"]),
+            (
+                "witness-2",
+                &["Admin/CreateVolume", "Control/OpenSession", "Credentials/FetchAuthority", "Enrolment/Install"],
+            ),
             ("node-3", &["Admin/RecoverVolume", "Control/ChangeSet", "Credentials/Certify", "Membership/AddMembers"]),
             ("admin", &["Raft/Messages", "Credentials/FetchAuthority", "Credentials/ExchangeKeys", "Raft/Messages"]),
         ] {
@@ -105,7 +108,10 @@ pub async fn strangers_and_wrong_roles(cluster: &TestCluster) {
     };
     assert_says(fails_with(plain.clone(), "status"), "requires TLS");
     assert_says(fails_with(format!("{plain}tls = {:?}", foreign_dir.path()), "status"), "another cluster");
-    assert_says(fails_with(format!("{plain}tls = {:?}", tls_dir(cluster, "gateway-1")), "create-token"), "admin identity");
+    assert_says(
+        fails_with(format!("{plain}tls = {:?}", tls_dir(cluster, "gateway-1")), "create-token"),
+        "admin identity",
+    );
 }
 
 /// A valid identity cannot act as another one, directly or through the relay.
