@@ -1,5 +1,7 @@
 //! Changes a volume's access list, and confirms that its gateway enforces the change.
 
+use std::error::Error;
+use std::io;
 use std::time::Duration;
 
 use proto::cluster::*;
@@ -17,16 +19,29 @@ const ENFORCE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for one request to a gateway.
 const ASK_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Why a gateway gave no answer.
+pub(crate) struct Unanswered {
+    pub(crate) why: String,
+    /// Its host refused the connection. After any other failure, it may be cut off but still serve initiators.
+    pub(crate) is_stopped: bool,
+}
+
 /// Asks a gateway for its sessions. With `disconnect`, it closes and returns only the sessions named there.
 pub(crate) async fn ask_gateway(
     cluster: &Cluster,
     gateway: &GatewayInfo,
     disconnect: Option<DisconnectInitiatorRequest>,
-) -> Result<InitiatorSessions, String> {
+) -> Result<InitiatorSessions, Unanswered> {
     let (name, addr) = (&gateway.name, &gateway.control_addr);
+    let mut is_stopped = false;
     let ask = async {
         let channel = gateway::channel(cluster.control.tls(), Some(name.clone()), addr).await;
-        let channel = channel.map_err(|error| error.to_string())?;
+        let channel = channel.map_err(|error| {
+            let causes = std::iter::successors(error.source(), |&cause| cause.source());
+            let cause = causes.filter_map(|cause| cause.downcast_ref::<io::Error>()).last();
+            is_stopped = cause.is_some_and(|cause| cause.kind() == io::ErrorKind::ConnectionRefused);
+            cause.map_or_else(|| error.to_string(), ToString::to_string)
+        })?;
         let reply = match disconnect {
             Some(request) => InitiatorsClient::new(channel).disconnect_initiator(request).await,
             None => InitiatorsClient::new(channel).list_sessions(ListSessionsRequest {}).await,
@@ -36,15 +51,16 @@ pub(crate) async fn ask_gateway(
             _ => status.message().to_owned(),
         })
     };
-    match tokio::time::timeout(ASK_TIMEOUT, ask).await.unwrap_or_else(|_| Err("no answer in time".into())) {
-        Ok(reply) if reply.gateway == *name => Ok(reply),
-        Ok(reply) => Err(format!("{} answers at {addr}, the address of {name}", reply.gateway)),
-        Err(why) => Err(format!("cannot ask {name} at {addr}: {why}")),
-    }
+    let why = match tokio::time::timeout(ASK_TIMEOUT, ask).await.unwrap_or_else(|_| Err("no answer in time".into())) {
+        Ok(reply) if reply.gateway == *name => return Ok(reply),
+        Ok(reply) => format!("{} answers there", reply.gateway),
+        Err(why) => why,
+    };
+    Err(Unanswered { why: format!("cannot ask {name} at {addr}: {why}"), is_stopped })
 }
 
 /// Waits until the volume's gateway enforces the access list of `revision`, and the sessions that it has ended have no
-/// command in flight. Returns the remaining sessions. A gateway that is down has none, and reads the list when it
+/// command in flight. Returns the remaining sessions. A gateway that is stopped has none, and reads the list when it
 /// starts.
 pub(crate) async fn wait_enforced(cluster: &Cluster, name: &str, revision: u64) -> Outcome<Vec<InitiatorSession>> {
     let deadline = Instant::now() + ENFORCE_TIMEOUT;
@@ -63,8 +79,12 @@ pub(crate) async fn wait_enforced(cluster: &Cluster, name: &str, revision: u64) 
                     None => return Ok(sessions),
                 }
             }
-            Err(_) if !gateway::is_up(&status, gateway_name) && !gateway::is_new(&status) => return Ok(Vec::new()),
-            Err(why) => why,
+            Err(Unanswered { is_stopped: true, .. })
+                if !gateway::is_up(&status, gateway_name) && !gateway::is_new(&status) =>
+            {
+                return Ok(Vec::new());
+            }
+            Err(Unanswered { why, .. }) => why,
         };
         if Instant::now() >= deadline {
             return Err(Failure::new(format!("the change to volume {name} is accepted, but not confirmed: {why}"))

@@ -78,7 +78,8 @@ fn libiscsi_and_qemu_get_only_the_access_that_they_were_given() {
 
     let qemu = |initiator: &str, more: &str, args: &[&str]| {
         let target = iqn("tank");
-        let disk = format!("driver=iscsi,transport=tcp,portal={portal},target={target},initiator-name={initiator}{more}");
+        let disk =
+            format!("driver=iscsi,transport=tcp,portal={portal},target={target},initiator-name={initiator}{more}");
         let secret = format!("secret,id=chap,data={SECRET}");
         tool("qemu-io", &[args, &["--object", &secret, "--image-opts", &disk]].concat(), &[])
     };
@@ -89,8 +90,10 @@ fn libiscsi_and_qemu_get_only_the_access_that_they_were_given() {
     // The gateway keeps no secret, and any one node can provide it.
     cluster.kill("node-1");
     cluster.kill("gateway-1");
+    cluster.ok(&["revoke-initiator", "tank", READER]);
     cluster.start("gateway-1");
     wait_for("a login after the restart", || inquire(HOST, &mutual(TARGET_SECRET)).ok());
+    assert!(refusal(READER, &[]).contains("Authorization failure"), "it was revoked while the gateway was stopped");
     assert!(refusal(HOST, &[]).contains("Authentication failure"));
     assert_secrets_are_hidden(&cluster);
     assert!(cluster.log("gateway-1").contains("wrong CHAP user name or secret"));

@@ -58,7 +58,7 @@ pub(super) async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
             Err(_) if !status.stale && !gateway::is_up(&status, name) && !gateway::is_new(&status) => {
                 render::aside(format!("warning: gateway {name} is down"));
             }
-            Err(why) => unknown.push(why),
+            Err(unanswered) => unknown.push(unanswered.why),
         }
     }
     sessions.sort_by(|a, b| (a.0, &a.2.initiator).cmp(&(b.0, &b.2.initiator)));
@@ -101,7 +101,7 @@ pub(super) async fn disconnect(config: Option<&Path>, args: DisconnectArgs) -> O
     let gateway = find(&status, &name)?.export.as_ref().and_then(|it| status.view.gateway(it)).ok_or_else(absent)?;
     let request = DisconnectInitiatorRequest { target: client::iscsi::iqn(&name), initiator: initiator.clone() };
     let ended = access::ask_gateway(&cluster, gateway, Some(request)).await;
-    let ended = ended.map_err(|why| Failure::new(why).next("check `cluster list-gateways`"))?.sessions;
+    let ended = ended.map_err(|it| Failure::new(it.why).next("check `cluster list-gateways`"))?.sessions;
     if ended.is_empty() {
         return Err(absent());
     }
