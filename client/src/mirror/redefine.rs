@@ -79,10 +79,13 @@ impl Redefiner {
     fn removable(&self, replicas: &Replicas, members: Mask) -> Option<usize> {
         let slot = replicas.slot_of(self.desired.remove?)?;
         let others = members - Mask::one(slot);
-        let is_spare = match self.desired.replacement {
-            Some(replacement) => replicas.slot_of(replacement).is_some_and(|it| others.contains(it)),
-            None => others == members || others.len() >= self.desired.replicas,
-        };
+        let Desired { replacement, replicas: wanted, min_in_sync, .. } = self.desired;
+        let is_replaced = replacement.is_none_or(|id| replicas.slot_of(id).is_some_and(|it| others.contains(it)));
+        // While another replica is absent, an in-sync one stays, unless its node has a second copy.
+        let is_exchanged = replacement.is_some() && members == replicas.all();
+        let has_twin = others.iter().any(|other| replicas[other].def().node == replicas[slot].def().node);
+        let needed = if is_exchanged || has_twin { min_in_sync } else { wanted };
+        let is_spare = is_replaced && (others == members || others.len() >= needed);
         (!others.is_empty() && (is_spare || mutant::is(Mutant::RetiredEarly))).then_some(slot)
     }
 

@@ -37,11 +37,18 @@ pub(super) fn of_mirror<'a>(
 ) -> Vec<Need<'a>> {
     let need = |cause, remove, add| Need { volume, mirror, cause, remove, add };
     let (view, wanted) = (facts.view, volume.replicas as usize);
+    let surplus = |among: &dyn Fn(&ReplicaInfo) -> bool| {
+        let candidates = mirror.replicas.iter().filter(|replica| among(replica));
+        candidates.max_by_key(|replica| dispensability(facts, layout, volume, mirror, replica))
+    };
     if mirror.replicas.len() > wanted {
-        return vec![need(Cause::Count, surplus(facts, layout, volume, mirror), Addition::None)];
+        return vec![need(Cause::Count, surplus(&|_| true), Addition::None)];
     }
     let lost = mirror.replicas.iter().filter(|replica| is_lost(replica));
     let mut needs: Vec<_> = lost.map(|lost| need(Cause::Rebuild, Some(lost), Addition::Anywhere)).collect();
+    // An interrupted move between two pools may leave both replicas on the node.
+    let twin = surplus(&|replica| twins(mirror, replica).next().is_some()).filter(|it| is_spare(volume, mirror, it));
+    needs.extend(twin.map(|twin| need(Cause::Count, Some(twin), Addition::None)));
     if mirror.replicas.len() < wanted {
         needs.push(need(Cause::Count, None, Addition::Anywhere));
     }
@@ -56,30 +63,58 @@ pub(super) fn of_mirror<'a>(
     needs
 }
 
-/// The replica that a mirror with too many misses least.
-fn surplus<'a>(facts: &Facts, layout: &Layout, volume: &VolumeInfo, mirror: &'a MirrorInfo) -> Option<&'a ReplicaInfo> {
-    mirror.replicas.iter().max_by_key(|replica| {
-        (
-            Reverse(facts.presence(volume, mirror, replica)),
-            !mirror.is_in_sync(replica.id),
-            facts.view.healing.jobs.iter().any(|job| is_subject(&job.goal, replica)),
-            mirror.replicas.iter().filter(|other| other.node == replica.node).count(),
-            layout.neighbours(mirror, None, replica.node),
-            layout.node_fill(replica.node).with(0),
-        )
-    })
+/// The mirror's other replicas on the same node.
+fn twins<'a>(mirror: &'a MirrorInfo, replica: &ReplicaInfo) -> impl Iterator<Item = &'a ReplicaInfo> {
+    mirror.replicas.iter().filter(|other| other.node == replica.node && other.id != replica.id)
+}
+
+/// Ranks a replica: a mirror with too many gives up the highest.
+fn dispensability(
+    facts: &Facts,
+    layout: &Layout,
+    volume: &VolumeInfo,
+    mirror: &MirrorInfo,
+    replica: &ReplicaInfo,
+) -> impl Ord + use<> {
+    (
+        Reverse(facts.presence(volume, mirror, replica)),
+        !mirror.is_in_sync(replica.id),
+        twins(mirror, replica).count(),
+        facts.view.healing.jobs.iter().any(|job| is_subject(&job.goal, replica)),
+        layout.neighbours(mirror, None, replica.node),
+        layout.node_fill(replica.node).with(0),
+    )
+}
+
+/// Whether the owner would let the replica go, once any replacement is in sync. It applies the same rule to its own
+/// state (`client::mirror::redefine`).
+pub(super) fn is_spare(volume: &VolumeInfo, mirror: &MirrorInfo, replica: &ReplicaInfo) -> bool {
+    let members = mirror.in_sync.members.len();
+    let is_exchanged = mirror.added().is_some() && members == mirror.replicas.len();
+    let has_twin = twins(mirror, replica).any(|twin| mirror.is_in_sync(twin.id));
+    let needed = if is_exchanged || has_twin { volume.min_in_sync } else { volume.replicas };
+    !mirror.is_in_sync(replica.id) || members > needed as usize
 }
 
 /// Whether the mirror's change is complete or no longer wanted. The owner ends a change that removes a replica.
-pub(super) fn should_end(facts: &Facts, volume: &VolumeInfo, mirror: &MirrorInfo, change: MirrorChange) -> bool {
+pub(super) fn should_end(
+    facts: &Facts,
+    volume: &VolumeInfo,
+    mirror: &MirrorInfo,
+    change: MirrorChange,
+    is_lost: impl Fn(&ReplicaInfo) -> bool,
+) -> bool {
     let (healing, wanted) = (&facts.view.healing, volume.replicas as usize);
     let leaving = change.remove.and_then(|id| mirror.replica(id));
+    let is_needed = leaving.is_some_and(|leaving| !is_spare(volume, mirror, leaving));
     let Some(added) = mirror.added() else {
-        let is_needed = leaving.is_some_and(|r| mirror.is_in_sync(r.id)) && mirror.in_sync.members.len() <= wanted;
-        return is_needed || change.cause == Cause::Count && mirror.replicas.len() <= wanted;
+        return is_needed || change.cause == Cause::Count && mirror.replicas.len() <= wanted && !mirror.shares_a_node();
     };
     if mirror.is_in_sync(added.id) {
-        return leaving.is_none();
+        // The old replica stays while others are absent. If they will not return, the new one replaces one of them.
+        let mut absent = mirror.replicas.iter().filter(|replica| !mirror.is_in_sync(replica.id));
+        let is_given_up = |r: &ReplicaInfo| is_lost(r) || healing.drain_of(r.node, &r.pool).is_some();
+        return leaving.is_none() || is_needed && (absent.clone().count() == 0 || absent.any(is_given_up));
     }
     let Some(leaving) = leaving else { return mirror.kept().count() > wanted };
     let has_job = |is_move: bool| {

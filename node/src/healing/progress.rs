@@ -5,7 +5,7 @@ use proto::cluster::*;
 use super::facts::{Facts, Presence, mirrors};
 use super::jobs::{MAX_ESTIMATED_MOVES, name, subjects};
 use super::layout::Layout;
-use super::rebalance;
+use super::{needs, rebalance};
 
 /// The state of a job, or of one mirror's change.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -41,6 +41,10 @@ pub fn of_change(status: &ClusterStatus, facts: &Facts, volume: &VolumeInfo, mir
     let report = mirrors.flat_map(|mirror| &mirror.replicas).find(|report| report.replica == added.id);
     if mirror.is_in_sync(added.id) {
         progress.done = 1.0;
+        let leaving = mirror.healing.change.and_then(|change| mirror.replica(change.remove?));
+        if leaving.is_some_and(|leaving| !needs::is_spare(volume, mirror, leaving)) {
+            progress.waits = Some("the old replica stays until the mirror's other replicas are in sync".to_owned());
+        }
     } else if let Some(report) = report.filter(|report| report.regions_total > 0) {
         progress.done = 1.0 - (report.regions_todo as f64 / report.regions_total as f64).min(1.0);
         progress.eta_ms = report.eta_ms;

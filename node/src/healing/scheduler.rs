@@ -103,7 +103,9 @@ impl Scheduler {
             if let Some(failed) = failed {
                 self.avoid_until.insert((failed.node, failed.pool.clone()), now_ms + AVOID_MS);
             }
-            if failed.is_some() || needs::should_end(facts, volume, mirror, change) {
+            let is_lost =
+                |it: &ReplicaInfo| self.is_lost(facts, (volume, mirror), it, healing.settings.rebuild_after_ms);
+            if failed.is_some() || needs::should_end(facts, volume, mirror, change, is_lost) {
                 out.push(HealingCommand::EndChange { volume: volume.id, mirror: mirror.id, change });
             }
         }
@@ -135,7 +137,7 @@ impl Scheduler {
             // A full definition makes room first, which it may do only with a replica that is out of sync.
             let is_full = mirror.replicas.len() == MAX_REPLICAS && spot.take().is_some();
             let is_in_sync = remove.is_some_and(|leaving| mirror.is_in_sync(leaving.id));
-            let is_needed = spot.is_none() && is_in_sync && mirror.in_sync.members.len() <= volume.replicas as usize;
+            let is_needed = spot.is_none() && remove.is_some_and(|leaving| !needs::is_spare(volume, mirror, leaving));
             let is_ready = facts.sessions.contains_key(&volume.id) && facts.obstacle(volume, mirror).is_none();
             if is_full && is_in_sync || is_needed || !is_ready {
                 continue;

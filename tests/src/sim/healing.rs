@@ -13,7 +13,7 @@ use node::metadata::state::healing::HealingCommand;
 use proto::cluster::{
     ClusterView, Goal, Job, MirrorInfo, Place, ReplicaCondition, SettingsUpdate, VolumeInfo, VolumeState,
 };
-use proto::id::{NodeId, ReplicaId, VolumeId};
+use proto::id::{NodeId, VolumeId};
 use proto::level::FeatureLevel;
 
 use super::checker::Checker;
@@ -23,7 +23,7 @@ use super::voter::Truth;
 use super::world::{MS, SECOND, Setup, World};
 
 /// Interval between two steps of the scheduler.
-const STEP_EVERY: u64 = 300 * MS;
+const STEP_EVERY: u64 = 150 * MS;
 
 /// The scheduler, and the operator's orders to it.
 #[derive(Debug, Default)]
@@ -42,7 +42,10 @@ impl Setup {
     /// Gives the nodes room for more replicas, and has replicas move.
     #[must_use]
     pub fn with_moving_replicas(self) -> Self {
-        Self { moves: true, pool_bytes: 3 * self.pool_bytes, patient: false, ..self }
+        // A witness becomes a spare node.
+        let spare = usize::from(self.nodes == self.replicas && self.witnesses > 0);
+        let (nodes, witnesses) = (self.nodes + spare, self.witnesses - spare);
+        Self { moves: true, nodes, witnesses, pool_bytes: 3 * self.pool_bytes, patient: false, ..self }
     }
 
     /// The names of a node's pools. The faulty node has one, so that it never corrupts two copies of a block.
@@ -113,15 +116,17 @@ impl World {
         if self.now < self.moves.order_at {
             return None;
         }
-        self.moves.order_at = self.now + self.rng.between(100 * MS, 3 * SECOND);
+        self.moves.order_at = self.now + self.rng.between(50 * MS, SECOND);
         if self.operator.wanted.is_none() && self.rng.chance(500) {
             self.want_on(0, false);
         }
         let start = |goal| HealingCommand::StartJobs(vec![Job { goal, started_unix_ms: 0, total_bytes: 0 }]);
         Some(match self.rng.below(12) {
             0..4 => {
-                let replicas: Vec<ReplicaId> = volume.mirrors.iter().flat_map(|m| &m.replicas).map(|r| r.id).collect();
-                start(Goal::Move { replica: self.rng.pick(&replicas), to: self.a_place() })
+                let (at, to) = (self.rng.below(volume.mirrors.len() as u64) as usize, self.a_place());
+                let replicas = &volume.mirrors[at].replicas;
+                let any = &replicas[self.rng.below(replicas.len() as u64) as usize];
+                start(Goal::Move { replica: replicas.iter().find(|it| it.node == to.node).unwrap_or(any).id, to })
             }
             4 => start(Goal::Drain { from: self.a_place(), to: None }),
             5 => start(Goal::Rebalance),
@@ -159,13 +164,14 @@ impl World {
         !self.setup.moves || self.moves.is_idle && volume.is_some_and(|v| v.mirrors.iter().all(|m| is_in_place(v, m)))
     }
 
-    /// R2: a planned move evicts the old replica only once its replacement is in the committed set.
+    /// R2: a planned move evicts the old replica only once its replacement is in the committed set, and never
+    /// stops writes.
     pub(super) fn check_retiring(&mut self, gateway: usize, volume: VolumeId, mirror: usize) {
         let session = self.gateways[gateway].session(volume).expect("it is stepping");
         let Some(info) = self.truth.volumes.get(&volume).filter(|v| v.session.epoch == session.epoch) else { return };
         let (desired, mirror) = (&session.desired[mirror], &info.mirrors[mirror]);
-        let is_spare = mirror.in_sync.members.len() > desired.replicas;
-        if !desired.replacement.map_or(is_spare, |replacement| mirror.is_in_sync(replacement)) {
+        let is_replaced = desired.replacement.is_none_or(|replacement| mirror.is_in_sync(replacement));
+        if !is_replaced || mirror.in_sync.members.len() <= desired.min_in_sync {
             let what = format!("R2: mirror {} evicts a replica that it needs, for {desired:?}", mirror.id);
             self.fail(Checker::Redundancy, what);
         }

@@ -44,6 +44,34 @@ fn a_drained_pool_moves_within_its_node_and_a_replaced_node_to_its_successor() {
 }
 
 #[test]
+fn a_drained_replica_stays_while_another_is_absent_and_the_drain_resumes_once_that_is_rebuilt() {
+    let mut rig = Rig::new(5);
+    rig.create("tank", 1, 3, 3);
+    rig.rebuild_after(20);
+    rig.down.insert(NodeId(2));
+    rig.start(drain(1)).unwrap();
+    rig.run(15);
+    assert_eq!((rig.counts(), rig.mirrors()[0].in_sync.members.len()), (vec![1, 1, 1, 1, 0], 3));
+    rig.run(20);
+    assert_eq!(rig.counts(), [0, 0, 1, 1, 1]);
+}
+
+#[test]
+fn two_replicas_do_not_stay_on_one_node() {
+    let mut rig = Rig::new(3);
+    let volume = rig.create("tank", 1, 2, 2);
+    let goal = Goal::Drain { from: place(1, Some("a")), to: None };
+    rig.copies_finish = false;
+    rig.start(goal.clone()).unwrap();
+    rig.run(2);
+    rig.heal(HealingCommand::EndJobs(vec![goal]));
+    rig.heal(HealingCommand::SetRedundancy { volume, replicas: Some(3), min_in_sync: None });
+    rig.copies_finish = true;
+    rig.run(10);
+    assert_eq!(rig.counts(), [1, 1, 1]);
+}
+
+#[test]
 fn an_impossible_job_is_refused_with_the_reason() {
     let mut rig = Rig::new(6);
     let volume = rig.create("tank", 1, 3, 3);

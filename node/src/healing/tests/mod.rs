@@ -163,7 +163,8 @@ impl Rig {
         for it in &info.mirrors {
             let (mirror, expected) = (it.id, it.in_sync.version);
             let replaced = it.healing.change.filter(|change| change.add.is_none_or(|added| it.is_in_sync(added)));
-            let leaving = replaced.and_then(|change| change.remove);
+            let is_spare = |id: &ReplicaId| super::needs::is_spare(info, it, it.replica(*id).unwrap());
+            let leaving = replaced.and_then(|change| change.remove).filter(is_spare);
             let stays = |r: &&ReplicaInfo| !self.down.contains(&r.node) && (self.copies_finish || it.is_in_sync(r.id));
             let members: BTreeSet<_> = it.replicas.iter().filter(stays).map(|r| r.id).collect();
             let members: Vec<_> = members.into_iter().filter(|id| Some(*id) != leaving).collect();
