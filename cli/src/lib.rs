@@ -15,6 +15,7 @@ pub mod load;
 mod log;
 mod output;
 pub mod render;
+pub mod setup;
 pub mod size;
 pub mod status;
 pub mod verify;
@@ -59,8 +60,10 @@ enum Command {
     Node(daemon::DaemonArgs),
     /// Run a gateway (a daemon)
     Gateway(daemon::DaemonArgs),
-    /// Form a cluster from running nodes and witnesses
-    Init(commands::init::InitArgs),
+    /// Create a cluster with this host as its first storage node, and print the commands that join others
+    Init(Box<commands::init::InitArgs>),
+    /// Add this host to a cluster, as a storage node or as a client with a gateway
+    Join(Box<commands::join::JoinArgs>),
     /// Show the cluster's health, members and volumes
     Status(commands::status::StatusArgs),
     /// Enable the features of a new version once every member runs it; this cannot be undone
@@ -164,7 +167,8 @@ async fn run(cli: Cli) -> Outcome {
         Command::Dev(args) => commands::dev::run(args).await,
         Command::Node(args) => commands::node::daemon(config, args).await,
         Command::Gateway(args) => commands::gateway::daemon(config, args).await,
-        Command::Init(args) => commands::init::init(config, args).await,
+        Command::Init(args) => commands::init::init(config, *args).await,
+        Command::Join(args) => commands::join::run(config, *args).await,
         Command::Status(args) => commands::status::run(config, args).await,
         Command::FinishUpgrade(args) => commands::finish_upgrade::run(config, args).await,
         Command::ListNodes(args) => commands::node::list(config, args).await,

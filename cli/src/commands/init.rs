@@ -4,7 +4,7 @@ use std::net::ToSocketAddrs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 use client::control::ControlClient;
 use proto::cluster::{ClusterDefinition, Member, Role};
 use proto::convert::check_name;
@@ -15,7 +15,9 @@ use uuid::Uuid;
 use crate::config::{Cluster, ClusterConfig, DEFAULT_PATH};
 use crate::failure::{Failure, Outcome};
 use crate::render;
+use crate::setup::{self, HostArgs};
 
+const BY_HAND: &str = "A plaintext cluster of daemons that are already running";
 /// Timeout for a new cluster to elect a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval between checks that the leader has heard from every member.
@@ -23,17 +25,25 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// `cluster init`.
 #[derive(Debug, Args)]
+#[command(group(ArgGroup::new("form").required(true).args(["pools", "nodes"])))]
 pub struct InitArgs {
     /// The cluster's name
     #[arg(long, default_value = "md99")]
     name: String,
     /// A storage node: its name, control address and data address, as in its own configuration; ids count up from 1
     /// in the order given, nodes before witnesses
-    #[arg(long = "node", value_name = "NAME=HOST:PORT,HOST:PORT", required = true, value_parser = parse_node)]
+    #[arg(long = "node", value_name = "NAME=HOST:PORT,HOST:PORT", value_parser = parse_node)]
+    #[arg(help_heading = BY_HAND, conflicts_with_all = ["HostArgs", "node_name"])]
     nodes: Vec<Address>,
     /// A witness: its name and control address
     #[arg(long = "witness", value_name = "NAME=HOST:PORT", value_parser = parse_witness)]
+    #[arg(help_heading = BY_HAND, conflicts_with_all = ["HostArgs", "node_name"])]
     witnesses: Vec<Address>,
+    /// The name of this node [default: the host name]
+    #[arg(long, value_name = "NAME", value_parser = setup::member_name)]
+    node_name: Option<String>,
+    #[command(flatten)]
+    host: HostArgs,
 }
 
 #[derive(Clone, Debug)]
@@ -69,13 +79,40 @@ fn parse_witness(text: &str) -> Result<Address, String> {
     Ok(Address { name, control: parse_address(control)?, data: String::new() })
 }
 
-/// `cluster init`. Writes the cluster file before contacting any member, so that a retry uses the same cluster id.
+/// `cluster init`. Repeating it completes an interrupted attempt.
 ///
 /// # Errors
-/// If the file belongs to another cluster, or a member refuses or does not answer.
+/// If the host or the cluster file belongs to another cluster, or a member refuses or does not answer.
 pub async fn init(config: Option<&Path>, args: InitArgs) -> Outcome {
-    let path: PathBuf = config.unwrap_or(Path::new(DEFAULT_PATH)).to_owned();
     check_name("cluster name", &args.name).map_err(|bad| Failure::usage(format!("--name: {bad}")))?;
+    if args.nodes.is_empty() { found_here(config, args).await } else { form(config, args).await }
+}
+
+/// Creates a cluster with this host as its first node, and prints the commands for the other hosts.
+async fn found_here(config: Option<&Path>, args: InitArgs) -> Outcome {
+    let (installed, [node, client]) = setup::found(&args.host, args.node_name.as_deref(), &args.name).await?;
+    if args.host.json {
+        let mut value = serde_json::json!(installed);
+        (value["node_token"], value["client_token"]) = (node.to_string().into(), client.to_string().into());
+        render::json(&value);
+        return Ok(());
+    }
+    eprintln!("cluster {} ({}) has its first node, {}", installed.cluster, installed.cluster_id, installed.name);
+    installed.print_next_steps(config);
+    let pools: String =
+        args.host.pools.iter().map(|pool| format!(" --pool {}", setup::quote(&pool.to_string()))).collect();
+    render::line("# On two more servers, within an hour:");
+    render::line(format!("cluster join {node}{pools}"));
+    render::line("# Then on the client, which gets an admin identity:");
+    render::line(format!("cluster join {client} --gateway"));
+    render::line("# For further hosts, run `cluster create-token`.");
+    Ok(())
+}
+
+/// Forms a cluster from running members. Writes the cluster file before contacting any of them, so that a retry uses the
+/// same cluster id.
+async fn form(config: Option<&Path>, args: InitArgs) -> Outcome {
+    let path: PathBuf = config.unwrap_or(Path::new(DEFAULT_PATH)).to_owned();
     let all: Vec<(Role, Address)> = args
         .nodes
         .into_iter()

@@ -13,6 +13,7 @@ pub mod gateway;
 pub mod generate;
 pub mod healing;
 pub mod init;
+pub mod join;
 pub mod membership;
 pub mod node;
 pub mod security;

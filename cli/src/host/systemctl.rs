@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::tool::Tool;
+pub(crate) use super::tool::Tool;
 use crate::failure::Outcome;
 
 /// One instance of `md99-volume@.service`.

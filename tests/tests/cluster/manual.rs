@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use crate::service::hosts::{Hosts, tokens};
 use crate::support::*;
 
 fn repository() -> PathBuf {
@@ -50,10 +51,36 @@ fn readme_commands_work() {
     assert!(cluster.dir().join("drill.html").exists());
 }
 
+#[test]
+fn getting_started_works_up_to_the_first_volume() {
+    let Some(hosts) = Hosts::boot(3) else { return };
+    let mut printed = String::new();
+    for (mark, block) in marked_blocks("docs/getting-started.md") {
+        let names: &[&str] = match mark.as_str() {
+            // These hosts have the program already, and no disks.
+            "on: all" | "on: servers" => &[],
+            "on: server1" => &["server1"],
+            "on: others" => &["server2", "server3"],
+            "on: client" => &["client"],
+            other => panic!("unknown marker {other:?}"),
+        };
+        let block = block.replace("lvm:vg0", "/run/pool").replace("75G", "64M");
+        let placeholders = ["NODE_TOKEN", "CLIENT_TOKEN"].into_iter().zip(tokens(&printed));
+        let block = placeholders.fold(block, |block, (placeholder, token)| block.replace(placeholder, &token));
+        // The kernel's initiator does not work in a network namespace.
+        let before_connect = block.split("device=$(cluster connect-volume").next().unwrap();
+        printed.extend(names.iter().map(|name| hosts.ok(name, before_connect)));
+        if before_connect != block {
+            break;
+        }
+    }
+    assert!(printed.contains("HEALTHY") && printed.contains("volume tank: 64 MiB"), "{printed}");
+    hosts.ok("client", "cluster verify-volume tank; cluster check-config /etc/md99/*.toml");
+}
+
 /// Stands in for what needs root or a host of its own. `systemctl enable` starts each unit's daemon in the background.
 const HOST_TOOLS: &str = r#"
 trap 'kill $(jobs -p)' EXIT
-apt-get() { :; }
 vgcreate() { :; }
 ip() { echo "1: lo inet $own_address/8"; }
 systemctl() {
@@ -68,14 +95,14 @@ systemctl() {
 "#;
 
 #[test]
-fn getting_started_works_up_to_the_first_volume() {
+fn a_cluster_can_be_set_up_by_hand() {
     let cluster = TestCluster::empty();
     let dir = cluster.dir().parent().unwrap();
     // Each host gets its own loopback address, so the guide's ports stay as they are.
     let [a, b, ..] = *uuid::Uuid::new_v4().as_bytes();
     let network = format!("127.{}.{b}.", a.max(1));
     let mut script = HOST_TOOLS.to_owned();
-    'guide: for (mark, block) in marked_blocks("docs/getting-started.md") {
+    for (mark, block) in marked_blocks("docs/configuration.md") {
         let hosts: &[u8] = match mark.as_str() {
             "on: all" => &[1, 2, 3, 8],
             "on: servers" => &[1, 2, 3],
@@ -90,18 +117,12 @@ fn getting_started_works_up_to_the_first_volume() {
             let block = block
                 .replace("10.0.0.", &network)
                 .replace("127.0.0.1:3260", "$client:3260")
-                .replace("size=75GiB", "size=64MiB")
+                .replace("75G", "64M")
                 .replace("disks.1", "disks")
                 .replace("/etc/md99", &format!("{host}/etc"))
                 .replace("/var/lib/md99", &format!("{host}/lib"))
                 .replace("lvm = \"md99\"", &format!("path = \"{host}/pool\""));
-            for line in block.lines() {
-                // The kernel's initiator needs root.
-                if line.contains("cluster connect-volume") {
-                    break 'guide;
-                }
-                script += &format!("{line}\n");
-            }
+            script += &block;
         }
     }
     let printed = run_script(dir, &(script + "cluster verify-volume tank\ncluster status"));

@@ -10,6 +10,12 @@ run_block() {
     bash -ec '. ./variables; set -ax; . ./block; set +x; export -p >variables'
 }
 
+only_root_is_an_admin() {
+    equal 'admin identity' "$(stat -c '%U %a' /etc/md99/admin)" 'root 700'
+    equal "gateway's key" "$(stat -c '%U %a' /var/lib/md99/gateway/tls/identity.key)" 'md99 600'
+    refused 'permission denied' runuser -u md99 -- cluster list-volumes
+}
+
 every_drill_passed() {
     jq -c '.scenarios[] | del(.timeline, .events)' drill.json
     equal 'scenarios that passed' "$(jq -c '[.scenarios[] | select(.data_correct and .error == null) | .scenario] | sort' drill.json)" \
@@ -20,7 +26,7 @@ every_drill_passed() {
 drill_refuses_an_unreachable_host() {
     await healthy
     # No guest has this address.
-    refused '10\.0\.0\.77' cluster drill --ssh root --yes --host node-1=10.0.0.77
+    refused '10\.0\.0\.77' cluster drill --ssh root --yes --host server1=10.0.0.77
     equal volumes "$(cluster status --json | jq -c '[.volumes[].name]')" '["tank"]'
 }
 
@@ -70,11 +76,48 @@ upgrade_restarts_nothing() {
 
 purge_keeps_data() {
     local volumes
-    volumes=$(lvs --noheadings -o lv_uuid md99)
+    volumes=$(lvs --noheadings -o lv_uuid vg0)
     apt-get purge -y md99
-    equal 'logical volumes' "$(lvs --noheadings -o lv_uuid md99)" "$volumes"
+    equal 'logical volumes' "$(lvs --noheadings -o lv_uuid vg0)" "$volumes"
     [ -n "$(ls /var/lib/md99/node)" ] || fail "the node's state is gone"
     apt-get install -y ./md99_*.deb
     systemctl enable md99-node
     systemctl restart md99-node
+}
+
+release_volume() {
+    umount $MOUNT || true
+    sed -i "\| $MOUNT |d" /etc/fstab
+    systemctl daemon-reload
+    cluster disconnect-volume tank
+}
+
+wipe_host() {
+    apt-get purge -y md99
+    rm -rf /etc/md99 /var/lib/md99 /run/md99
+    if [ -e /dev/vdb ]; then
+        vgremove --force --force --yes vg0 || true
+        wipefs --all /dev/vd{b..f}
+    fi
+}
+
+host_state() { invocations && find /etc/md99 -type f -printf '%p %T@\n' | sort; }
+
+record_state() { host_state >state; }
+
+state_is_unchanged() { host_state | diff state -; }
+
+volume_with_a_prefix_connects() {
+    local iqn=iqn.2026-01.com.example:lab:tank device
+    await healthy
+    equal 'members and pools' "$(cluster status --json | jq -c '[.members, .pools | length]')" '[5,15]'
+    cluster create-volume tank --size 64M
+    device=$(connect tank)
+    systemctl is-active "md99-volume@$iqn.service"
+    # LVM's filter on a node depends on this link.
+    [ -L "/dev/disk/by-path/io.md99:$(basename "$(readlink -e "$device")")" ]
+    write_file "$device" 8
+    replicas_agree
+    cluster disconnect-volume tank
+    refused 'no active sessions' iscsiadm -m session
 }

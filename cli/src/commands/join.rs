@@ -1,0 +1,99 @@
+//! `cluster join`.
+
+use std::io::Read;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use clap::{ArgGroup, Args};
+use proto::cluster::TokenRole;
+use proto::runtime::address::resolve_listen;
+use proto::tls::Token;
+
+use crate::failure::{Failure, Outcome};
+use crate::render;
+use crate::setup::{self, GatewayOptions, HostArgs};
+
+/// The rest of a token file is ignored.
+const MAX_TOKEN_BYTES: u64 = 4096;
+
+/// `cluster join`.
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("credential").required(true).args(["token", "token_file"])))]
+pub struct JoinArgs {
+    /// The token from `cluster init` or `cluster create-token`
+    token: Option<String>,
+    /// Read the token from FILE, or from standard input for `-`, which keeps it out of the process list
+    #[arg(long, value_name = "FILE")]
+    token_file: Option<PathBuf>,
+    /// Join as a client: a gateway, the witnesses that the cluster needs, and an admin identity if the token grants one
+    #[arg(long, conflicts_with = "pools")]
+    gateway: bool,
+    /// Run no witness on this client, so that the cluster does not depend on it
+    #[arg(long, requires = "gateway", conflicts_with = "pools")]
+    no_vote: bool,
+    /// Where initiators log in to the gateway [default: 127.0.0.1:3260]
+    #[arg(long, value_name = "HOST:PORT", requires = "gateway", conflicts_with = "pools", value_parser = portal)]
+    portal: Option<SocketAddr>,
+    /// Where initiators reach the portal through NAT or a forwarded port
+    #[arg(long, value_name = "HOST[:PORT]", requires = "portal")]
+    advertise: Option<String>,
+    /// The name of this node or gateway [default: the host name]
+    #[arg(long, visible_alias = "node-name", value_parser = setup::member_name)]
+    name: Option<String>,
+    #[command(flatten)]
+    host: HostArgs,
+}
+
+fn portal(text: &str) -> Result<SocketAddr, String> {
+    resolve_listen(text).and_then(|addr| if addr.port() == 0 { Err("the port must not be 0".into()) } else { Ok(addr) })
+}
+
+/// Reads the token. Unlike clap's errors, these never quote it.
+fn token(args: &JoinArgs) -> Outcome<Token> {
+    let mut text = args.token.clone().unwrap_or_default();
+    if let Some(path) = &args.token_file {
+        let read = match path.to_str() {
+            Some("-") => std::io::stdin().take(MAX_TOKEN_BYTES).read_to_string(&mut text),
+            _ => std::fs::File::open(path).and_then(|file| file.take(MAX_TOKEN_BYTES).read_to_string(&mut text)),
+        };
+        read.map_err(|error| Failure::path(path, "cannot read the token", error))?;
+    }
+    text.parse::<Token>().map_err(|bad| Failure::usage(bad.to_string()))
+}
+
+/// `cluster join`. Repeating it completes an interrupted join, and otherwise changes nothing.
+///
+/// # Errors
+/// If the host or the cluster refuses the join, or the daemons do not come up.
+pub async fn run(config: Option<&Path>, args: JoinArgs) -> Outcome {
+    let (token, name) = (token(&args)?, args.name.as_deref());
+    let installed = match (token.role, args.gateway) {
+        (TokenRole::Node, false) if args.host.pools.is_empty() => {
+            return Err(Failure::usage("a storage node needs a pool").next("add --pool, such as --pool lvm:vg0"));
+        }
+        (TokenRole::Node, false) => setup::join_node(&args.host, &token, name).await?,
+        (TokenRole::Client, true) => {
+            let options =
+                GatewayOptions { vote: !args.no_vote, portal: args.portal, advertise: args.advertise.clone() };
+            setup::join_gateway(&args.host, &token, name, options).await?
+        }
+        (TokenRole::Node, true) => {
+            return Err(Failure::usage("this token is for a storage node, not for a gateway")
+                .next("use the client token, or get one with `cluster create-token --role client`"));
+        }
+        (TokenRole::Client, false) => {
+            return Err(Failure::usage("this token is for a client, not for a storage node")
+                .next("join with --gateway, or get a node token with `cluster create-token`"));
+        }
+    };
+    if args.host.json {
+        render::json(&installed);
+        return Ok(());
+    }
+    let mut parts = vec![format!("{} {}", if args.gateway { "gateway" } else { "node" }, installed.name)];
+    parts.extend(installed.witnesses.iter().map(|name| format!("witness {name}")));
+    parts.extend(installed.admin.then(|| "an admin identity".to_owned()));
+    render::aside(format!("this host is in cluster {} with {}", installed.cluster, parts.join(", ")));
+    installed.print_next_steps(config);
+    Ok(())
+}

@@ -1,0 +1,143 @@
+//! Joins this host's node, or its gateway with witnesses, to a cluster.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use client::control::{JoinError, JoinPlan, Joined, MemberPlan, join};
+use client::gateway::GatewayConfig;
+use node::control::identity;
+use proto::cluster::{MAX_NODES, Refusal};
+use proto::tls::Token;
+
+use super::host::{Host, HostArgs, Installed, failure};
+use super::network::{self, GATEWAY_PORTS, NODE_PORTS};
+use super::plan::{Plan, Wish};
+use super::service::Daemon;
+use super::{files, layout};
+use crate::failure::{Failure, Outcome};
+
+/// The portal of a new gateway. Only its own host can log in there.
+const DEFAULT_PORTAL: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 3260);
+
+/// The options of `cluster join --gateway`.
+pub struct GatewayOptions {
+    /// Whether to offer witnesses.
+    pub vote: bool,
+    pub portal: Option<SocketAddr>,
+    pub advertise: Option<String>,
+}
+
+/// Joins as a storage node, and starts it.
+pub async fn join_node(args: &HostArgs, token: &Token, name: Option<&str>) -> Outcome<Installed> {
+    let host = Host::open(args, Daemon::Node).await?;
+    let is_configured = host.config().exists();
+    if !is_configured {
+        let request = |plan: &Plan| {
+            let [control_addr, data_addr] = NODE_PORTS.map(|offset| plan.addr(offset));
+            let node = MemberPlan { name: plan.name.clone(), control_addr, data_addr, tls: host.tls() };
+            JoinPlan { node: Some(node), ..JoinPlan::default() }
+        };
+        let (plan, joined) = enrol(&host, token, name, String::new(), request).await?;
+        plan.pools.create().await?;
+        configure_members(&host, &plan, &joined)?;
+    }
+    let (identity, name) = host.configured(Some(token.cluster), name).await?;
+    host.start(&identity, name, is_configured).await
+}
+
+/// Joins as a gateway with as many witnesses as the cluster needs, and starts them.
+pub async fn join_gateway(
+    args: &HostArgs,
+    token: &Token,
+    name: Option<&str>,
+    options: GatewayOptions,
+) -> Outcome<Installed> {
+    let host = Host::open(args, Daemon::Gateway).await?;
+    let is_configured = host.config().exists();
+    if !is_configured {
+        let may_move = options.portal.is_none() && args.dir.is_some();
+        let portal = network::free_ports(options.portal.unwrap_or(DEFAULT_PORTAL.into()), &[0], may_move, "--portal")?;
+        let draft = GatewayConfig { portal: portal.to_string(), advertise: options.advertise, ..Default::default() };
+        let advertise = draft.advertised().map_err(|error| Failure::usage(format!("--{error}")))?;
+        let request = |plan: &Plan| {
+            let witness = |(daemon, offset): (&Daemon, u16)| MemberPlan {
+                name: daemon.file().into(),
+                control_addr: plan.addr(offset),
+                data_addr: String::new(),
+                tls: host.layout.tls(daemon.file()),
+            };
+            let daemons = host.daemons_of(&plan.name);
+            let offered =
+                daemons.iter().zip(GATEWAY_PORTS).filter(|(daemon, _)| options.vote && **daemon != host.daemon);
+            let gateway = Some((plan.name.clone(), host.tls()));
+            JoinPlan { witnesses: offered.map(witness).collect(), gateway, ..JoinPlan::default() }
+        };
+        let (plan, joined) = enrol(&host, token, name, options.vote.to_string(), request).await?;
+        configure_members(&host, &plan, &joined)?;
+        let (cluster, listen) = (joined.view.definition(), plan.addr(GATEWAY_PORTS[2]));
+        files::gateway(&host, &cluster, (&plan.name, &listen), portal, advertise.as_deref())?;
+    }
+    let (identity, name) = host.configured(Some(token.cluster), name).await?;
+    host.start(&identity, name, is_configured).await
+}
+
+fn configure_members(host: &Host<'_>, plan: &Plan, joined: &Joined) -> Outcome {
+    let cluster = joined.view.definition();
+    files::cluster(host, &cluster)?;
+    joined.members.iter().try_for_each(|member| {
+        files::member(host, member, &plan.pools.pools, |config| identity::join(config, &cluster).map_err(failure))
+    })
+}
+
+/// Makes the join call. After a refusal, the host is as it was before.
+async fn enrol(
+    host: &Host<'_>,
+    token: &Token,
+    name: Option<&str>,
+    options: String,
+    request: impl Fn(&Plan) -> JoinPlan,
+) -> Outcome<(Plan, Joined)> {
+    let mut plan = Plan::make(host, Wish { cluster: Some((token.cluster, &token.addrs)), name, options }).await?;
+    // Several --dir set-ups can share a host name, so each takes the first free number.
+    let (stem, may_number) = (plan.name.clone(), name.is_none() && host.args.dir.is_some());
+    let mut numbers = (2..=MAX_NODES).filter(|_| may_number);
+    loop {
+        let dirs = host.daemons_of(&plan.name).into_iter().map(|daemon| host.layout.state(daemon.file()));
+        let dirs: Vec<PathBuf> = dirs.collect();
+        plan.store(host)?;
+        dirs.iter().try_for_each(|dir| layout::make_dir(dir, 0o700))?;
+        let admin = plan.wants_admin.then(|| (plan.name.clone(), host.layout.admin()));
+        let asked = JoinPlan { host: host.args.failure_domain.clone(), admin, ..request(&plan) };
+        let error = match join(token, &asked).await {
+            Ok(joined) => {
+                let is_taken = |dir: &&PathBuf| joined.members.iter().any(|member| dir.ends_with(&member.name));
+                let own = host.layout.state(host.daemon.file());
+                dirs.iter().filter(|dir| **dir != own && !is_taken(dir)).for_each(discard_keys);
+                return Ok((plan, joined));
+            }
+            Err(error) => error,
+        };
+        let is_taken =
+            matches!(&error, JoinError::Refused(Refusal::AlreadyExists { name, .. }) if name.starts_with(&plan.name));
+        // An earlier attempt may have succeeded, so a repetition keeps the keys unless its name is another host's.
+        if is_taken || error.is_refusal() && !plan.is_resumed {
+            dirs.iter().for_each(discard_keys);
+            if !host.has_admin() {
+                let _ = std::fs::remove_dir_all(host.layout.admin());
+            }
+            layout::remove(&host.journal())?;
+        }
+        let failure = failure(error).while_doing(&format!("{} cannot join", plan.name));
+        match numbers.next() {
+            Some(number) if is_taken => (plan.name, plan.is_resumed) = (format!("{stem}-{number}"), false),
+            _ if is_taken => return Err(failure.next("give --name, or remove the other host from the cluster first")),
+            _ => return Err(failure),
+        }
+    }
+}
+
+/// Removes the unused keys in a daemon's directory, and the directory if that empties it.
+fn discard_keys(dir: impl AsRef<Path>) {
+    let _ = std::fs::remove_dir_all(dir.as_ref().join("tls"));
+    let _ = std::fs::remove_dir(dir);
+}

@@ -1,0 +1,82 @@
+//! Writes a host's configuration files. They hold no secrets.
+
+use std::net::SocketAddr;
+use std::path::Path;
+
+use node::control::NodeConfig;
+use node::control::config::PoolConfig;
+use proto::cluster::{ClusterDefinition, Member, Role};
+use serde::Serialize;
+use toml::Value;
+
+use super::host::{Host, failure};
+use super::layout;
+use super::service::Daemon;
+use crate::config::ClusterConfig;
+use crate::failure::Outcome;
+
+const HEADER: &str = "# Written by `cluster init` or `cluster join`. See /usr/share/doc/md99/configuration.md.\n";
+
+fn string(text: &str) -> Value {
+    text.into()
+}
+
+fn path(path: &Path) -> Value {
+    string(&path.to_string_lossy())
+}
+
+fn addresses(cluster: &ClusterDefinition) -> Vec<String> {
+    cluster.members.iter().map(|member| member.control_addr.clone()).collect()
+}
+
+/// Writes a node's or witness's file, after `prepare` has made its directory ready.
+pub(super) fn member(
+    host: &Host<'_>,
+    member: &Member,
+    pools: &[PoolConfig],
+    prepare: impl FnOnce(&NodeConfig) -> Outcome,
+) -> Outcome {
+    #[derive(Serialize)]
+    struct Pools<'a> {
+        pools: &'a [PoolConfig],
+    }
+    let daemon = if member.role == Role::Node { Daemon::Node } else { Daemon::Witness(member.name.clone()) };
+    let (dir, tls) = (path(&host.layout.state(daemon.file())), path(&host.layout.tls(daemon.file())));
+    let (id, name, role, control) = (member.id.0, string(&member.name), member.role, string(&member.control_addr));
+    let mut text = format!(
+        "{HEADER}id = {id}\nname = {name}\nrole = \"{role}\"\ndir = {dir}\ntls = {tls}\ncontrol_listen = {control}\n"
+    );
+    if role == Role::Node {
+        let pools = toml::to_string(&Pools { pools }).map_err(failure)?;
+        text += &format!("data_listen = {}\n\n{pools}", string(&member.data_addr));
+    }
+    prepare(&NodeConfig::parse(&text).map_err(failure)?)?;
+    layout::write(&host.layout.config(daemon.file()), &text)
+}
+
+/// Writes the gateway's file.
+pub(super) fn gateway(
+    host: &Host<'_>,
+    cluster: &ClusterDefinition,
+    (name, listen): (&str, &str),
+    portal: SocketAddr,
+    advertise: Option<&str>,
+) -> Outcome {
+    let (name, listen, tls, members) =
+        (string(name), string(listen), path(&host.tls()), Value::from(addresses(cluster)));
+    let mut text =
+        format!("{HEADER}name = {name}\ntls = {tls}\nmembers = {members}\nlisten = {listen}\nportal = \"{portal}\"\n");
+    text.extend(advertise.map(|advertise| format!("advertise = {}\n", string(advertise))));
+    layout::write(&host.config(), &text)
+}
+
+/// Writes the cluster file. Without an admin identity, commands use the daemon's, which may only read the status.
+pub(super) fn cluster(host: &Host<'_>, cluster: &ClusterDefinition) -> Outcome {
+    let config = ClusterConfig {
+        tls: Some(if host.has_admin() { host.layout.admin() } else { host.tls() }),
+        name: cluster.name.clone(),
+        id: cluster.id,
+        members: addresses(cluster),
+    };
+    layout::write(&host.layout.config("cluster"), &(HEADER.to_owned() + &toml::to_string(&config).map_err(failure)?))
+}

@@ -1,0 +1,57 @@
+//! Creates a cluster whose only member is this host's node.
+
+use node::control::{NodeConfig, identity};
+use node::metadata::Command;
+use node::metadata::state::security::SecurityCommand;
+use proto::cluster::{ClusterDefinition, Member, Principal, Role, TokenRole, TokenSpec};
+use proto::id::NodeId;
+use proto::tls::{Authority, Token};
+
+use super::host::{Host, HostArgs, Installed, failure};
+use super::network::NODE_PORTS;
+use super::plan::{Plan, Wish};
+use super::service::Daemon;
+use super::{files, layout};
+use crate::config::ClusterConfig;
+use crate::failure::{Failure, Outcome};
+
+const FOUNDER: NodeId = NodeId(1);
+
+/// Creates and starts the cluster `cluster_name`. Returns a token for two nodes, and one for a client with admin rights.
+pub async fn found(args: &HostArgs, name: Option<&str>, cluster_name: &str) -> Outcome<(Installed, [Token; 2])> {
+    let host = Host::open(args, Daemon::Node).await?;
+    if !host.config().exists() {
+        let plan = Plan::make(&host, Wish { cluster: None, name, options: cluster_name.into() }).await?;
+        plan.store(&host)?;
+        plan.pools.create().await?;
+        create(&host, &plan, cluster_name)?;
+    }
+    let (identity, name) = host.configured(None, name).await?;
+    let known = ClusterConfig::load(&host.layout.config("cluster"))?;
+    let is_same = known.name == cluster_name;
+    let authority = Authority::open(host.tls()).map_err(failure)?;
+    let Some(authority) = authority.filter(|_| is_same && identity.principal == Principal::Node(FOUNDER)) else {
+        return Err(Failure::new(format!("this host is already node {name} of cluster {} ({})", known.name, known.id))
+            .next(format!("`cluster create-token` lets other hosts join; or, {}", host.start_over(&[Daemon::Node]))));
+    };
+    let addr = NodeConfig::load(&host.config()).map_err(failure)?.control_listen.to_string();
+    let token = |spec| authority.first_token(host.tls(), &spec, vec![addr.clone()]).map_err(failure);
+    let node = token(TokenSpec { uses: 2, ..TokenSpec::new(TokenRole::Node) })?;
+    let client = token(TokenSpec { admin: true, ..TokenSpec::new(TokenRole::Client) })?;
+    Ok((host.start(&identity, name, false).await?, [node, client]))
+}
+
+fn create(host: &Host<'_>, plan: &Plan, cluster_name: &str) -> Outcome {
+    layout::make_dir(&host.layout.state(Daemon::Node.file()), 0o700)?;
+    let authority = Authority::create(host.tls(), plan.cluster).map_err(failure)?;
+    authority.provision(host.tls(), &Principal::Node(FOUNDER)).map_err(failure)?;
+    authority.provision(host.layout.admin(), &Principal::Admin(plan.name.clone())).map_err(failure)?;
+    let [control_addr, data_addr] = NODE_PORTS.map(|offset| plan.addr(offset));
+    let member = Member { id: FOUNDER, name: plan.name.clone(), role: Role::Node, control_addr, data_addr };
+    let definition = ClusterDefinition { id: plan.cluster, name: cluster_name.into(), members: vec![member.clone()] };
+    files::cluster(host, &definition)?;
+    let first = vec![Command::Security(SecurityCommand::RequireTls)];
+    files::member(host, &member, &plan.pools.pools, |config| {
+        identity::found(config, &definition, host.args.failure_domain.clone(), first).map_err(failure)
+    })
+}

@@ -1,0 +1,117 @@
+//! The choices of one set-up, and the journal that keeps them across a power loss.
+
+use std::net::{IpAddr, SocketAddr};
+
+use proto::id::ClusterId;
+use serde::{Deserialize, Serialize};
+
+use super::host::{Host, MAX_NAME_BYTES, member_name};
+use super::pool::PoolPlan;
+use super::service::Daemon;
+use super::{layout, network};
+use crate::failure::{Failure, Outcome};
+use crate::render;
+
+/// What a command asks for, apart from the options that all set-ups share.
+pub(super) struct Wish<'a> {
+    /// The cluster to join, and its addresses. `None` creates one.
+    pub cluster: Option<(ClusterId, &'a [String])>,
+    pub name: Option<&'a str>,
+    /// Further options that a repetition must not change, in any stable form.
+    pub options: String,
+}
+
+/// Everything that depends on the moment, such as free ports and the new cluster's id.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Plan {
+    pub cluster: ClusterId,
+    pub name: String,
+    /// The address, with the first port.
+    first: SocketAddr,
+    pub pools: PoolPlan,
+    /// Whether to ask for an admin identity.
+    pub wants_admin: bool,
+    options: String,
+    pool_options: String,
+    /// The plan comes from an earlier attempt, which the cluster may have accepted.
+    #[serde(skip)]
+    pub is_resumed: bool,
+}
+
+impl Plan {
+    /// Resumes the journal's plan or makes a new one, and checks its pools. Nothing is written.
+    pub async fn make(host: &Host<'_>, wish: Wish<'_>) -> Outcome<Self> {
+        let args = host.args;
+        let cluster = wish.cluster.map(|(id, _)| id.to_string());
+        let options =
+            format!("{:?}", (cluster, wish.name, &args.address, args.port, &args.failure_domain, &wish.options));
+        let mut plan = match Self::load(host)? {
+            Some(plan) if plan.options == options => plan,
+            Some(plan) => {
+                let what =
+                    format!("the set-up of {} was interrupted, and had another cluster or other options", plan.name);
+                let discard = host.start_over(&host.daemons_of(&plan.name));
+                return Err(Failure::new(what).next(format!("complete it by repeating that command; or, {discard}")));
+            }
+            None => Self::new(host, &wish, options)?,
+        };
+        // The cluster knows nothing of the pools yet, so a repetition may correct them.
+        let pool_options = format!("{:?}", args.pools);
+        if plan.pool_options != pool_options {
+            (plan.pools, plan.pool_options) = (PoolPlan::new(&args.pools).await?, pool_options);
+        }
+        host.check_pools(&plan.pools).await?;
+        Ok(plan)
+    }
+
+    fn new(host: &Host<'_>, wish: &Wish<'_>, options: String) -> Outcome<Self> {
+        let args = host.args;
+        let cluster = wish.cluster.map_or_else(|| ClusterId(uuid::Uuid::new_v4()), |(id, _)| id);
+        let name = wish.name.map_or_else(host_name, |name| Ok(name.to_owned()))?;
+        host.check_unused(cluster, &name)?;
+        let ip: IpAddr = match (&args.address, wish.cluster) {
+            (Some(address), _) => network::given(address)?,
+            (None, Some((_, peers))) => network::towards(peers)?,
+            (None, None) => network::own()?,
+        };
+        if ip.is_loopback() && args.address.is_none() && wish.cluster.is_none() {
+            render::aside("warning: this host has no network address, so no other host can join");
+        }
+        let offsets = if host.daemon == Daemon::Node { &network::NODE_PORTS[..] } else { &network::GATEWAY_PORTS };
+        let first = SocketAddr::new(ip, args.port.unwrap_or(network::FIRST_PORT));
+        let first = network::free_ports(first, offsets, args.port.is_none() && args.dir.is_some(), "--port")?;
+        let (pools, pool_options, wants_admin) = (PoolPlan::default(), String::new(), !host.has_admin());
+        Ok(Self { cluster, name, first, pools, wants_admin, options, pool_options, is_resumed: false })
+    }
+
+    fn load(host: &Host<'_>) -> Outcome<Option<Self>> {
+        let path = host.journal();
+        let text = match std::fs::read(&path) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+            read => read.map_err(|error| Failure::path(&path, "cannot read", error))?,
+        };
+        let plan: Self = serde_json::from_slice(&text).map_err(|error| {
+            Failure::path(&path, "is damaged", error).next(host.start_over(std::slice::from_ref(&host.daemon)))
+        })?;
+        Ok(Some(Self { is_resumed: true, ..plan }))
+    }
+
+    pub fn store(&self, host: &Host<'_>) -> Outcome {
+        layout::write(&host.journal(), &serde_json::to_string_pretty(self).expect("paths were checked to be UTF-8"))
+    }
+
+    /// The address whose port is at `offset` from the first.
+    pub fn addr(&self, offset: u16) -> String {
+        SocketAddr::new(self.first.ip(), self.first.port().saturating_add(offset)).to_string()
+    }
+}
+
+/// The host name without its domain. It leaves room for a number.
+fn host_name() -> Outcome<String> {
+    let full = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let short: String = full.split('.').next().unwrap_or_default().chars().take(MAX_NAME_BYTES - 3).collect();
+    member_name(&short).map_err(|why| {
+        Failure::new(format!("the host name cannot be this host's name in the cluster: {why}"))
+            .next("give a name with --node-name")
+    })
+}

@@ -1,0 +1,109 @@
+//! Waits until the cluster uses a host's daemons.
+
+use std::time::Duration;
+
+use client::control::{ControlClient, ControlConfig, ControlError};
+use node::control::config::PoolConfig;
+use node::control::{NodeConfig, voters};
+use proto::cluster::{ClusterStatus, Pool};
+use proto::tls::Tls;
+use tokio::time::{Instant, sleep};
+
+use super::host::{Host, failure};
+use super::service::Daemon;
+use crate::config::ClusterConfig;
+use crate::failure::{Failure, Outcome};
+use crate::{gateway, render, status};
+
+/// How long one obstacle may last. It exceeds the timeout of an LVM command.
+const TIMEOUT: Duration = Duration::from_secs(90);
+/// How long the whole wait may last, even while the obstacle keeps changing.
+const TOTAL_TIMEOUT: Duration = Duration::from_secs(600);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A client with the identity of the host's own daemon, which may read the status.
+fn client(host: &Host<'_>, cluster: &ClusterConfig) -> Outcome<ControlClient> {
+    let tls = Tls::open(host.tls()).map_err(failure)?;
+    Ok(ControlClient::new(ControlConfig { tls, ..ControlConfig::new(cluster.members.clone()) }))
+}
+
+/// Fails if the cluster refuses the host's identity. A cluster that does not answer may be waiting for this host.
+pub(super) async fn check_member(host: &Host<'_>, cluster: &ClusterConfig, name: &str) -> Outcome {
+    match client(host, cluster)?.status(true).await {
+        Err(error @ ControlError::Denied { .. }) => {
+            Err(Failure::new(format!("cluster {} refuses {name}: {error}", cluster.name))
+                .next(host.start_over(&host.daemons_of(name))))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Waits until the daemons are up, the node's pools are reported, and the voters have been chosen.
+pub(super) async fn wait(host: &Host<'_>, cluster: &ClusterConfig, name: &str, daemons: &[Daemon]) -> Outcome {
+    let control = client(host, cluster)?;
+    let pools =
+        if host.daemon == Daemon::Node { NodeConfig::load(&host.config()).map_err(failure)?.pools } else { vec![] };
+    let mut progress = render::Progress::new("waiting:");
+    let (began, mut since, mut last) = (Instant::now(), Instant::now(), String::new());
+    loop {
+        let why = match control.status(false).await {
+            Ok(status) => match obstacle(&status, name, daemons, &pools) {
+                Some(why) => why,
+                None => {
+                    progress.done();
+                    warn_about_pools(&status, name);
+                    return Ok(());
+                }
+            },
+            Err(ControlError::NoAnswer { tried, .. }) => format!("no leader answers at {tried}"),
+            Err(error) => return Err(Failure::control(&format!("cluster {}", cluster.name), &error)),
+        };
+        if why != last {
+            (since, last) = (Instant::now(), why);
+        }
+        if since.elapsed() > TIMEOUT || began.elapsed() > TOTAL_TIMEOUT {
+            return Err(Failure::new(format!("{name} is configured and started, but {last}")).next(format!(
+                "see `journalctl -u 'md99-*'`, and check that no firewall blocks the ports in {}; then repeat the command",
+                host.config().display()
+            )));
+        }
+        progress.at(last.as_str());
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn pools_of<'a>(status: &'a ClusterStatus, name: &'a str) -> impl Iterator<Item = &'a Pool> {
+    status.view.pools.iter().filter(move |pool| status.view.member(pool.node).is_some_and(|node| node.name == name))
+}
+
+/// What the host is still waiting for.
+fn obstacle(status: &ClusterStatus, name: &str, daemons: &[Daemon], pools: &[PoolConfig]) -> Option<String> {
+    let member = |name: &str| status.view.members.iter().find(|member| member.name == name);
+    for daemon in daemons {
+        let name = if let Daemon::Witness(witness) = daemon { witness } else { name };
+        let is_up = match daemon {
+            Daemon::Gateway => gateway::is_up(status, name),
+            _ => {
+                member(name).is_some_and(|member| status.members.iter().any(|known| known.id == member.id && known.up))
+            }
+        };
+        if !is_up {
+            return Some(format!("the leader has not heard from {name}"));
+        }
+    }
+    let changes = &status.view.membership.pool_changes;
+    let is_changed = |pool: &str| {
+        changes.iter().any(|change| Some(change.node) == member(name).map(|own| own.id) && change.name == pool)
+    };
+    let is_reported = |pool: &str| pools_of(status, name).any(|known| known.configured_name() == pool);
+    if let Some(pool) = pools.iter().find(|pool| !is_reported(&pool.name) && !is_changed(&pool.name)) {
+        return Some(format!("{name} has not reported pool {}", pool.name));
+    }
+    (!voters::is_settled(status)).then(|| "the cluster is still changing its voters".into())
+}
+
+fn warn_about_pools(status: &ClusterStatus, name: &str) {
+    for problem in pools_of(status, name).flat_map(|pool| status::pools::problems(&status.view, pool)) {
+        render::aside(format!("warning: {problem}"));
+    }
+}
