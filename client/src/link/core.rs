@@ -20,15 +20,17 @@ const LOCAL_PAUSE_MS: u64 = 1_000;
 /// The shortest interval between two samples of TCP's statistics.
 const SAMPLE_MS: u64 = 200;
 /// [`SILENT_MS`] allows for round trips up to this long. Beyond it, the limit grows by four times the excess.
-const TOLERATED_RTT_MS: u64 = 300;
+const TOLERATED_RTT_MS: u64 = 400;
 /// What lost packets add to a round trip: two retransmission timeouts.
-const LOSS_MS: u64 = 600;
+const LOSS_MS: u64 = 700;
 /// Losses count only above this round-trip time and below this rate. A fast network recovers from them at once.
 const LOSSY_RTT_MS: u64 = 20;
 const LOSSY_BYTES_PER_MS: u64 = 1_000;
 /// The most that is added to [`SILENT_MS`], and how long an addition lasts.
 const MAX_GRACE_MS: u64 = 4_000;
 const GRACE_LASTS_MS: u64 = 10_000;
+/// What is added while the process's other links are congested.
+const NEARBY_GRACE_MS: u64 = 2_500;
 /// The link has a backlog if the last answered ping was queued this long ago.
 const BACKLOG_MS: u64 = 3 * PING_MS;
 /// More than pings and keepalives amount to. A link advances once it has carried [`ADVANCE_BYTES`] beyond that.
@@ -67,6 +69,7 @@ pub struct Liveness {
     resting: bool,
     /// What a congested network adds to [`SILENT_MS`], and when that was measured.
     grace: (u64, u64),
+    congested_nearby: bool,
     sample: Sample,
     /// Bytes carried beyond pings and keepalives, since the last report of a backlog.
     advanced_bytes: u64,
@@ -86,6 +89,7 @@ impl Liveness {
             awaiting: false,
             resting: false,
             grace: (0, now),
+            congested_nearby: false,
             sample: Sample { at: now, ..Sample::default() },
             advanced_bytes: 0,
             carried_until: now,
@@ -145,9 +149,19 @@ impl Liveness {
         (waiting && advanced >= ADVANCE_BYTES).then_some(Congestion::Backlog { since: self.carried_until })
     }
 
+    /// Whether this link has lately seen long delays or losses.
+    pub fn is_congested(&self) -> bool {
+        self.grace.0 > 0
+    }
+
+    /// Says whether other links are congested. A link whose packets are all dropped has no measurements of its own.
+    pub fn set_congested_nearby(&mut self, congested: bool) {
+        self.congested_nearby = congested;
+    }
+
     /// The silence after which the node counts as failed: [`SILENT_MS`], unless the network has lately been congested.
     pub fn limit_ms(&self) -> u64 {
-        SILENT_MS + self.grace.0
+        SILENT_MS + self.grace.0.max(if self.congested_nearby { NEARBY_GRACE_MS } else { 0 })
     }
 
     /// Whether the link pings rarely, because nothing waits for the node.

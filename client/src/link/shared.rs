@@ -8,7 +8,7 @@ use crate::clock::now_ms;
 /// With more links than this, the idle ones rest, because their pings would cost noticeable CPU time and bandwidth.
 const MAX_ALERT_LINKS: usize = 32;
 /// How long one report of congestion counts.
-const CONGESTION_LASTS_MS: u64 = 2_000;
+const CONGESTION_LASTS_MS: u64 = 4_000;
 /// What control requests may take longer on a congested network. A later lease renewal would be of little use.
 const CONGESTION_DELAY: Duration = Duration::from_secs(2);
 
@@ -40,7 +40,11 @@ pub(super) fn report_congestion(now: u64) {
     CONGESTED_UNTIL.fetch_max(now + CONGESTION_LASTS_MS, Ordering::Relaxed);
 }
 
+pub(super) fn is_congested(now: u64) -> bool {
+    now < CONGESTED_UNTIL.load(Ordering::Relaxed)
+}
+
 /// What to add to the timeout of a control request, which shares the network with the links.
 pub(crate) fn congestion_delay() -> Duration {
-    if now_ms() < CONGESTED_UNTIL.load(Ordering::Relaxed) { CONGESTION_DELAY } else { Duration::ZERO }
+    if is_congested(now_ms()) { CONGESTION_DELAY } else { Duration::ZERO }
 }

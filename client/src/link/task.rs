@@ -15,7 +15,7 @@ use proto::tls::{Denied, Expect, Tls};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::core::{Due, Liveness, SILENT_MS};
+use super::core::{Due, Liveness};
 use super::shared;
 use crate::clock::now_ms;
 use crate::mirror::Congestion;
@@ -186,6 +186,7 @@ async fn serve(node: NodeId, wire: Wire, queue: &LinkQueue, events: &dyn LinkEve
             () = &mut look => {
                 let now = now_ms();
                 live.set_resting(now, queue.requests.get() <= answered && counted.may_rest());
+                live.set_congested_nearby(shared::is_congested(now));
                 match live.look(now) {
                     Due::GiveUp => return Err(LinkError::Silent(live.limit_ms())),
                     Due::Ping => queue.frames.borrow_mut().push(Request::Ping.encode(0, AttachId::default(), now)),
@@ -212,7 +213,7 @@ async fn serve(node: NodeId, wire: Wire, queue: &LinkQueue, events: &dyn LinkEve
         if live.wants_sample(now) {
             let stats = outgoing.stats(now);
             report(live.on_sample(now, &stats, outgoing.acknowledged() + incoming.received()));
-            if live.limit_ms() > SILENT_MS {
+            if live.is_congested() {
                 shared::report_congestion(now);
             }
         }

@@ -2,16 +2,16 @@
 //!
 //! CUBIC fills a bottleneck's buffer until it overflows. On a slow link, that delays or drops everything else that the
 //! host sends, such as lease renewals and raft heartbeats. The pacer therefore limits a connection's unacknowledged
-//! bytes to what the connection delivers in [`QUEUE_MS`], plus a small reserve. Connections that share a bottleneck need
-//! not know of each other: their windows add up to what the bottleneck carries in that time, and the equal reserves
-//! make their shares converge. On a fast network the window soon exceeds the socket's buffer, and has no effect.
+//! bytes to what the connection delivers in a target time. Connections that share a bottleneck need not know of each
+//! other: their windows add up to what the bottleneck carries in that time. A smaller window gets a longer target, so
+//! that their shares converge. On a fast network the window soon exceeds the socket's buffer, and has no effect.
 
 use crate::socket::TcpStats;
 
-/// The queueing delay to aim for.
-const QUEUE_MS: u64 = 100;
-/// The reserve, which the paced connections of one process share.
-const RESERVE_BYTES: u64 = 2_048;
+/// The queueing delay to aim for with windows of [`LARGE_BYTES`] or more. Each halving of them adds the second value.
+const QUEUE_MS: u64 = 80;
+const QUEUE_MS_PER_HALVING: f64 = 16.0;
+const LARGE_BYTES: f64 = 1_048_576.0;
 /// Smaller packets would be mostly headers.
 const MIN_WINDOW_BYTES: u64 = 512;
 /// The window after a pause, in segments: TCP's initial window, which paced connections share down to the second value.
@@ -20,9 +20,9 @@ const INITIAL_SEGMENTS: (u64, u64) = (10, 3);
 const MAX_GROWTH: u64 = 4;
 /// The window shrinks to what was sent in this time, because the network may have become slower during a pause.
 const USAGE_MS: u64 = 1_000;
-/// A delay this far above the target, for this many rounds in which the window shrinks, is due to other traffic.
-const FOREIGN_DELAY_MS: u64 = 100;
-const FOREIGN_ROUNDS: u32 = 6;
+/// If windows this small miss the target for this many rounds, other traffic is filling the queue.
+const STARVED_BYTES: u64 = 4_096;
+const STARVED_ROUNDS: u32 = 4;
 /// The target then rises above that delay, by at most this much. The connection would starve otherwise.
 const MAX_FOREIGN_MS: u64 = 700;
 /// Raised targets end at multiples of this on the wall clock. If md99's connections did not lower them together, they
@@ -59,7 +59,7 @@ pub struct Pacer {
     last_round_ms: u64,
     /// When the current usage period began, and the stream offset at that time.
     usage: (u64, u64),
-    late_rounds: u32,
+    starved_rounds: u32,
     /// The delay that other traffic causes, and until when it counts.
     foreign: (u64, u64),
     /// What the wall clock is ahead of `now`, modulo [`COMPETE_MS`].
@@ -80,7 +80,7 @@ impl Pacer {
             round: None,
             last_round_ms: 0,
             usage: (now, 0),
-            late_rounds: 0,
+            starved_rounds: 0,
             foreign: (0, 0),
             phase_ms: (unix_ms + COMPETE_MS - now % COMPETE_MS) % COMPETE_MS,
         };
@@ -134,9 +134,8 @@ impl Pacer {
         (self.min_rtt_ms, self.observed_at) = (stats.min_rtt_ms, now);
         let Some(round) = self.round.take() else { return };
         let (elapsed, delivered) = (now.saturating_sub(round.began), self.acknowledged - round.acknowledged_before);
-        let target = self.target_ms(now);
-        let fitting =
-            |took_ms: u64| (delivered * target / took_ms.max(1) + RESERVE_BYTES / sharers).max(MIN_WINDOW_BYTES);
+        let target = self.target_ms(now, sharers);
+        let fitting = |took_ms: u64| (delivered * target / took_ms.max(1)).max(MIN_WINDOW_BYTES);
         if self.acknowledged < round.end {
             // Otherwise the peer is not reading, which says nothing about the network.
             if stats.in_transit {
@@ -149,39 +148,38 @@ impl Pacer {
         } else if round.lasted_ms > target {
             let used = self.window.min(delivered.max(self.initial_window(sharers)));
             self.window = ((used + 3 * fitting(round.lasted_ms)) / 4).max(MIN_WINDOW_BYTES);
-            self.end_round(now, round.lasted_ms, target);
+            self.end_round(now, round.lasted_ms, self.window * sharers <= STARVED_BYTES);
         } else if elapsed <= 2 * target {
             self.window = self.window.max(fitting(elapsed).min(delivered * MAX_GROWTH));
-            self.end_round(now, round.lasted_ms, target);
+            self.end_round(now, round.lasted_ms, false);
         }
     }
 
-    fn end_round(&mut self, now: u64, took_ms: u64, target_ms: u64) {
+    fn end_round(&mut self, now: u64, took_ms: u64, starved: bool) {
         self.last_round_ms = took_ms;
-        self.late_rounds = if took_ms > target_ms + FOREIGN_DELAY_MS { self.late_rounds + 1 } else { 0 };
-        if self.late_rounds >= FOREIGN_ROUNDS {
+        self.starved_rounds = if starved { self.starved_rounds + 1 } else { 0 };
+        if self.starved_rounds >= STARVED_ROUNDS {
             let until = now + COMPETE_MS - (now + self.phase_ms) % COMPETE_MS;
-            (self.foreign, self.late_rounds) = (((took_ms * 3 / 2).min(MAX_FOREIGN_MS), until), 0);
+            (self.foreign, self.starved_rounds) = (((took_ms * 3 / 2).min(MAX_FOREIGN_MS), until), 0);
         }
     }
 
     /// How long a round should take.
-    fn target_ms(&self, now: u64) -> u64 {
+    fn target_ms(&self, now: u64, sharers: u64) -> u64 {
+        let halvings = (LARGE_BYTES / (self.window * sharers) as f64).log2().max(0.0);
+        let queue_ms = QUEUE_MS + (halvings * QUEUE_MS_PER_HALVING) as u64;
         let (foreign_ms, until) = self.foreign;
-        self.min_rtt_ms + self.min_rtt_ms / 4 + QUEUE_MS + if now < until { foreign_ms } else { 0 }
+        self.min_rtt_ms + self.min_rtt_ms / 4 + queue_ms + if now < until { foreign_ms } else { 0 }
     }
 
     fn initial_window(&self, sharers: u64) -> u64 {
         self.segment_bytes * (INITIAL_SEGMENTS.0 / sharers).max(INITIAL_SEGMENTS.1)
     }
 
-    /// The free part of the window, in whole segments where possible.
+    /// The free part of the window, unless it would make a needlessly small packet.
     fn room(&self) -> u64 {
-        match self.window.saturating_sub(self.sent - self.acknowledged) {
-            free if free >= self.segment_bytes => free - free % self.segment_bytes,
-            free if free > self.window / 2 => free,
-            _ => 0,
-        }
+        let free = self.window.saturating_sub(self.sent - self.acknowledged);
+        if free >= self.segment_bytes.min(self.window / 2) { free } else { 0 }
     }
 }
 

@@ -64,7 +64,7 @@ pub struct TcpStats {
     /// The smoothed round-trip time plus twice its deviation.
     pub rtt_ms: u64,
     pub min_rtt_ms: u64,
-    /// Segments that were retransmitted or received out of order. It rises with losses in either direction.
+    /// Segments that had to be retransmitted or were received out of order. It rises with losses in either direction.
     pub losses: u64,
 }
 
@@ -81,6 +81,7 @@ pub fn stats(socket: impl AsFd) -> io::Result<TcpStats> {
     const RTTVAR: usize = 72;
     const TOTAL_RETRANS: usize = 100;
     const MIN_RTT: usize = 148;
+    const DSACK_DUPS: usize = 216;
     const RCV_OOOPACK: usize = 224;
     let mut info = [0_u32; RCV_OOOPACK / 4 + 1];
     let (fd, mut length) = (socket.as_fd().as_raw_fd(), size_of_val(&info) as libc::socklen_t);
@@ -97,7 +98,7 @@ pub fn stats(socket: impl AsFd) -> io::Result<TcpStats> {
         segment_bytes: field(SND_MSS),
         rtt_ms: (field(RTT) + 2 * field(RTTVAR)) / 1_000,
         min_rtt_ms: field(MIN_RTT).min(field(RTT)) / 1_000,
-        losses: field(TOTAL_RETRANS) + field(RCV_OOOPACK),
+        losses: field(TOTAL_RETRANS).saturating_sub(field(DSACK_DUPS)) + field(RCV_OOOPACK),
     })
 }
 

@@ -28,7 +28,7 @@ fn only_a_congested_network_extends_the_timeout() {
         ("a full LAN that loses packets", 25, 9, 50_000_000, SILENT_MS),
         ("a slow link with a short queue", 200, 0, 20_000, SILENT_MS),
         ("a slow link that loses packets", 50, 1, 20_000, SILENT_MS + 1_400),
-        ("a long queue", 700, 0, 20_000, SILENT_MS + 1_600),
+        ("a long queue", 800, 0, 20_000, SILENT_MS + 1_600),
         ("a very long queue", 9_000, 0, 20_000, SILENT_MS + MAX_GRACE_MS),
     ];
     for (case, rtt_ms, losses, moved_bytes, expected) in cases {
@@ -39,6 +39,14 @@ fn only_a_congested_network_extends_the_timeout() {
         live.on_sample(500 + GRACE_LASTS_MS, &TcpStats { losses, ..TcpStats::default() }, moved_bytes);
         assert_eq!(live.limit_ms(), SILENT_MS, "{case} has passed");
     }
+}
+
+#[test]
+fn congestion_on_other_links_extends_the_timeout_without_spreading() {
+    let mut live = Liveness::new(0);
+    live.set_congested_nearby(true);
+    assert_eq!(silence_tolerated(&mut live, 0), SILENT_MS + NEARBY_GRACE_MS);
+    assert!(!live.is_congested());
 }
 
 #[test]

@@ -115,8 +115,18 @@ fn the_window_follows_a_change_of_speed() {
 }
 
 #[test]
+fn a_new_sender_gets_its_share_of_a_full_link() {
+    let mut link = Bottleneck::new(100_000, 3, 0);
+    link.run(5_000);
+    link.senders.push((Pacer::new(link.now, link.now, &stats(0, 0)), 0, 0));
+    link.run(3_000);
+    let delivered = link.run(1_000).delivered;
+    assert!(delivered[3] * 3 >= delivered[0], "{delivered:?}");
+}
+
+#[test]
 fn a_queue_that_other_traffic_fills_does_not_starve_the_sender() {
-    for delay_ms in [250, 450] {
+    for delay_ms in [110, 250, 350, 450] {
         let mut link = Bottleneck::new(10_000, 3, 0);
         link.delay_ms = delay_ms;
         let percent = link.run(120_000).percent_of(1_250 * 120_000);
