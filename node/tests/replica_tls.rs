@@ -284,3 +284,15 @@ async fn a_copy_goes_only_to_a_members_address_and_only_if_that_member_answers()
     }
     assert!(seen.lock().unwrap().is_empty(), "the node dialled an address that is no member's");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn silent_connections_do_not_keep_a_gateway_out() {
+    let lab = Lab::new(CLUSTER);
+    let plane = start(1, &lab.identity(&node(1)), vec![]).await;
+    let mut silent = Vec::new();
+    for _ in 0..100 {
+        silent.push(TcpStream::connect(plane.addr()).await.unwrap());
+    }
+    Client::attached(plane.addr(), &lab.identity(&gateway("gw")), "gw").await;
+    assert!(silent[0].try_read(&mut [0]).is_err(), "the gateway had to wait for a silent connection to time out");
+}

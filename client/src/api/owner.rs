@@ -58,7 +58,7 @@ async fn run(client: Client, name: String, reply: OpenReply) {
     let config = session::volume_config(owner_name, &views.borrow(), &opened, &lease.until, &lease.status);
     let (ending, ending_receiver) = watch::channel(None);
     let shared = Shared::new(config.device.clone(), ending_receiver);
-    let volume = Volume::new(config, event_sender);
+    let volume = Volume::with_tls(config, event_sender, control.tls().clone());
     let queue = Queue::new(volume.clone());
     spawn_local(Rc::clone(&queue).retry_deferred());
     let running = spawn_local(volume.run(command_receiver));

@@ -194,6 +194,7 @@ async fn serve(
     tracing::info!(volume = %opened.volume.name, %epoch, old_lease_ms = opened.old_lease_ms, "session opened");
     shared.threads.open(Open {
         config,
+        tls: shared.control.tls().clone(),
         iqn: iqn.clone(),
         events: event_sender,
         commands: command_receiver,

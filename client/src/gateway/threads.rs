@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use proto::tls::Tls;
 use tokio::runtime::LocalOptions;
 use tokio::sync::{mpsc, oneshot};
 
@@ -20,6 +21,7 @@ const TARGET_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A volume to be opened on a thread.
 pub(super) struct Open {
     pub config: VolumeConfig,
+    pub tls: Tls,
     pub iqn: String,
     pub events: mpsc::UnboundedSender<VolumeEvent>,
     pub commands: mpsc::UnboundedReceiver<VolumeCommand>,
@@ -82,8 +84,9 @@ fn run(mut opens: mpsc::UnboundedReceiver<Open>, started: &std::sync::mpsc::Send
 }
 
 async fn serve(open: Open) {
-    let Open { config, iqn, events, commands, mut logins, mut close, commander, mut watchers, mut expulsions } = open;
-    let volume = Volume::new(config, events);
+    let Open { config, tls, iqn, events, commands, mut logins, mut close, commander, mut watchers, mut expulsions } =
+        open;
+    let volume = Volume::with_tls(config, events, tls);
     let target = Target::new(iqn, volume.clone());
     let mut running = tokio::task::spawn_local(Rc::clone(&volume).run(commands));
     let mut closing = false;

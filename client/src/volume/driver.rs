@@ -17,6 +17,7 @@ use proto::busy_poll;
 use proto::cluster::Redefinition;
 use proto::frame::{Header, Reply};
 use proto::id::{ClusterId, Epoch, NodeId, RegionIndex, ReplicaId, SetVersion, VolumeId};
+use proto::tls::Tls;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
@@ -107,6 +108,7 @@ struct Inner {
 /// An open volume; a [`BlockDevice`] for the iSCSI target on the same thread.
 pub struct Volume {
     config: VolumeConfig,
+    tls: Tls,
     inner: RefCell<Inner>,
     /// One for each node that has a replica of the volume.
     links: RefCell<BTreeMap<NodeId, Rc<LinkQueue>>>,
@@ -120,6 +122,11 @@ pub struct Volume {
 impl Volume {
     /// Creates the volume on this thread. [`Self::run`] starts its links.
     pub fn new(config: VolumeConfig, events: mpsc::UnboundedSender<VolumeEvent>) -> Rc<Self> {
+        Self::with_tls(config, events, Tls::default())
+    }
+
+    /// Like [`Self::new`], but the links use this identity instead of plaintext.
+    pub fn with_tls(config: VolumeConfig, events: mpsc::UnboundedSender<VolumeEvent>, tls: Tls) -> Rc<Self> {
         let replicas = config.mirrors.iter().flat_map(|m| &m.replicas);
         let links = replicas.map(|r| (r.node, Rc::new(LinkQueue::to(r.data_addr.clone())))).collect();
         let inner = Inner {
@@ -134,6 +141,7 @@ impl Volume {
         let state = watch::Sender::new(DeviceState { power_on: 0, own_lost: 0, capacity: 0, gone: false });
         Rc::new(Self {
             config,
+            tls,
             inner: RefCell::new(inner),
             links: RefCell::new(links),
             state,
@@ -201,7 +209,10 @@ impl Volume {
                 name: self.config.gateway.clone(),
             };
             let (volume, queue) = (self.clone(), queue.clone());
-            running.insert(*node, tasks.spawn_local(async move { link::run(config, &queue, &*volume).await }));
+            running.insert(
+                *node,
+                tasks.spawn_local(async move { link::run_as(&volume.tls, config, &queue, &*volume).await }),
+            );
         }
     }
 

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use proto::cluster::ClusterView;
+use proto::cluster::{ClusterView, Role};
 use proto::id::{Incarnation, NodeId, ReplicaId};
 use proto::level::FeatureLevel;
 use tokio::sync::watch;
@@ -17,6 +17,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use self::pools::{Followed, PoolFollower};
+use super::Trust;
 use super::plane::{DataConfig, DataPlane, PoolPlace, PoolSpec, ReplicaProblem, ReplicaSpec};
 use super::pool::{LvmPool, diagnosis};
 use crate::control::agent::{HostFuture, PoolUsage, assignments};
@@ -42,14 +43,24 @@ pub fn start_host() -> StartHost {
 }
 
 async fn start(context: HostContext) -> Result<Arc<dyn ReplicaHost>, String> {
-    let HostContext { config, cluster, shown, data_listener, .. } = context;
+    let HostContext { config, cluster, shown, data_listener, tls } = context;
     let engine = EngineKind::from_env()
         .map_err(|found| format!("MD99_IO is {found:?}; it may be blocking, io_uring or auto"))?;
     let (follower, pools) = PoolFollower::new(config.pools.clone(), &shown.borrow().view, config.id);
     let incarnation = Incarnation(uuid::Uuid::new_v4().as_u64_pair().0);
     let node = config.id;
     let data = DataConfig { listener: data_listener, cluster, node, incarnation, pools, threads: None, engine };
-    let plane = Arc::new(DataPlane::start(data).await.map_err(|error| error.to_string())?);
+    let members = shown.clone();
+    let trust = Trust::new(tls, move |addr| {
+        members
+            .borrow()
+            .view
+            .members
+            .iter()
+            .find(|member| member.role == Role::Node && member.data_addr == addr)
+            .map(|member| member.id)
+    });
+    let plane = Arc::new(DataPlane::start_with(data, trust).await.map_err(|error| error.to_string())?);
     let replicas = Arc::new(Replicas::new(plane, node, shown));
     let mut tasks = JoinSet::new();
     let followed = follower.subscribe();

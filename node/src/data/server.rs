@@ -1,5 +1,6 @@
 //! Accepts connections, reads their handshake, and hands each one to the data thread of the volume that it names.
 
+use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,16 +12,18 @@ use proto::runtime::wire::{Rejection, Wire};
 use proto::tls::{Denied, Stream, TlsError};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::SendTimeoutError;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::task::JoinHandle;
 
 use super::shard::{Command, Hello};
 use super::{Trust, thread_of};
 
 /// How long a connection may take to send its handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Connections that have not completed their handshake. Further ones wait in the listen backlog.
-const MAX_HANDSHAKES: usize = 64;
+/// Connections that have not completed their handshake. The oldest is then dropped, so that silent peers cannot keep
+/// others out.
+const MAX_HANDSHAKES: usize = 256;
 /// The largest valid handshake in bytes, including the header and names.
 const MAX_HANDSHAKE_BYTES: usize = 1024;
 /// How long a data thread may take to accept a connection. A thread with a hung disk must not block other connections.
@@ -59,9 +62,8 @@ pub(super) async fn accept(
 ) {
     proto::socket::select_congestion_control(&listener);
     let threads = Arc::new(threads);
-    let places = Arc::new(Semaphore::new(MAX_HANDSHAKES));
+    let mut handshakes = VecDeque::<JoinHandle<()>>::new();
     loop {
-        let place = places.clone().acquire_owned().await.expect("never closed");
         let (stream, peer) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
@@ -70,15 +72,20 @@ pub(super) async fn accept(
                 continue;
             }
         };
+        handshakes.retain(|handshake| !handshake.is_finished());
+        if handshakes.len() >= MAX_HANDSHAKES
+            && let Some(oldest) = handshakes.pop_front()
+        {
+            oldest.abort();
+        }
         let (trust, threads) = (trust.clone(), threads.clone());
-        tokio::spawn(async move {
+        handshakes.push_back(tokio::spawn(async move {
             let greeted =
                 tokio::time::timeout(HANDSHAKE_TIMEOUT, read_handshake(stream, cluster, &trust, &threads)).await;
             if let Err(error) = greeted.unwrap_or(Err(HandshakeError::Late)) {
                 log(peer, &error);
             }
-            drop(place);
-        });
+        }));
     }
 }
 
