@@ -209,6 +209,9 @@ fn a_missing_replica_is_explained_by_its_network_or_its_pool() {
     status.view.pools.push(Pool { node: NodeId(3), name, kind, path, capacity: 9, free: 0, detail });
     finds(&status, Health::Degraded, &["1 of 3 replicas missing: pool pool-1 of node-3: is full; next: repair"]);
     assert!(!text(&status).contains("refused a copy"));
+    let waiting = format!("cannot attach to replica {} on node 3 (refused a copy)", ReplicaId(Uuid::from_u128(3)));
+    status.sessions[0].report.mirrors[0].waiting = Some(waiting);
+    finds(&status, Health::Waiting, &["cannot attach to replica node-3/pool-1 (pool pool-1 of node-3: is full); next"]);
 }
 
 #[test]

@@ -52,7 +52,8 @@ fn is_opening_first_time(status: &ClusterStatus, volume: &VolumeInfo) -> bool {
         && status.now_unix_ms.abs_diff(volume.created_unix_ms) < FIRST_OPEN_MS
         && volume.export.as_ref().is_some_and(|gateway| gateway::is_up(status, gateway))
         && last_report(status, volume).is_none_or(|session| {
-            let is_attaching = |r: &ReplicaReport| r.reason.is_empty() || r.reason == "not reached yet";
+            let is_attaching =
+                |r: &ReplicaReport| matches!(&*r.reason, "" | "not reached yet" | "it waits for its mirror to open");
             let is_opening = |m: &MirrorReport| m.waiting.is_some() && m.replicas.iter().all(is_attaching);
             session.report.mirrors.is_empty() || session.report.mirrors.iter().any(is_opening)
         })
@@ -89,7 +90,8 @@ fn add_io(status: &ClusterStatus, volume: &VolumeInfo, session: &SessionReport, 
                 true => format!("bring that replica back, or see what `cluster recover-volume {name}` would lose"),
                 false => format!("if this lasts, `cluster show-volume {name}` shows which replicas to bring back"),
             };
-            let what = format!("volume {name}: mirror {index} is waiting: {}", with_places(status, volume, waiting));
+            let what =
+                format!("volume {name}: mirror {index} is waiting: {}", with_places(status, volume, mirror, waiting));
             let has_changed = |r: &ReplicaReport| status.now_unix_ms.abs_diff(r.since_unix_ms) < TRANSITION_MS;
             let finding = report.problem(Health::Waiting, what, next);
             let condition: Vec<&str> = waiting.split(' ').skip(1).take(2).collect();
@@ -115,7 +117,10 @@ fn add_slow(status: &ClusterStatus, volume: &VolumeInfo, index: usize, io: &Mirr
             format!("{} is slow to answer", place(&status.view, slowest)),
             advice::check_disk(&status.view, slowest.node),
         ),
-        None => ("its requests are being retried".to_owned(), log.to_owned()),
+        None => (
+            "several replicas are slow to answer, so the gateway's network may be congested".to_owned(),
+            format!("check it with `ss -ti`, and {log}"),
+        ),
     };
     let what = format!("volume {}: mirror {index} {what}: {cause}", volume.name);
     report.problem(health, what, &next).like("mirrors", next);
@@ -149,11 +154,17 @@ fn replicas(volume: &VolumeInfo) -> impl Iterator<Item = &ReplicaInfo> {
     volume.mirrors.iter().flat_map(|mirror| &mirror.replicas)
 }
 
-/// Replaces the ids of replicas in an owner's text by their nodes and pools.
-fn with_places(status: &ClusterStatus, volume: &VolumeInfo, text: &str) -> String {
-    replicas(volume).fold(text.to_owned(), |text, replica| {
-        let place = place(&status.view, replica);
-        text.replace(&format!("{} on node {}", replica.id, replica.node), &place)
-            .replace(&replica.id.to_string(), &place)
+/// Replaces the ids of replicas in an owner's text by their nodes and pools, and their faults by the causes.
+fn with_places(status: &ClusterStatus, volume: &VolumeInfo, report: &MirrorReport, text: &str) -> String {
+    let Some(mirror) = volume.mirror(report.mirror) else { return text.to_owned() };
+    mirror.replicas.iter().fold(text.to_owned(), |mut text, replica| {
+        let id = replica.id.to_string();
+        if let Some((before, rest)) = text.split_once(&format!("{id} on node {} (", replica.node))
+            && let Some((_, after)) = rest.split_once(')')
+        {
+            let (cause, _) = cause(status, volume, replica, &standing(mirror, replica, last_report(status, volume)));
+            text = format!("{before}{id} ({cause}){after}");
+        }
+        text.replace(&id, &place(&status.view, replica))
     })
 }

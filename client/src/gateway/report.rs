@@ -98,7 +98,8 @@ impl Reporter {
             Standing::InSync => {}
             Standing::Leaving(reason) | Standing::Missing(reason) => {
                 report.condition = ReplicaCondition::Missing;
-                report.reason = describe(*reason);
+                report.reason =
+                    if replica.is_attached { "it waits for its mirror to open".into() } else { describe(*reason) };
             }
             Standing::Joining { todo, total, copied_bytes, started } => {
                 report.condition = ReplicaCondition::Joining;

@@ -142,7 +142,7 @@ impl Mirror {
             compared_bytes: equaliser.compared_bytes(),
             restamped_blocks: equaliser.copy_log().recomputed_blocks(),
             io: MirrorIo {
-                slowest: replicas.in_flight().iter().next().map(|sent| replicas[sent.slot].def().replica),
+                slowest: replicas.in_flight().straggler().map(|slot| replicas[slot].def().replica),
                 ..MirrorIo::default()
             },
             failure: None,

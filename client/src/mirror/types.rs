@@ -276,6 +276,8 @@ pub struct ReplicaStatus {
     pub replica: ReplicaId,
     pub node: NodeId,
     pub standing: Standing,
+    /// It has answered the current attach, so the fault in its standing is over.
+    pub is_attached: bool,
     /// When the replica last entered or left service, in milliseconds on the session's clock.
     pub since: u64,
 }

@@ -130,7 +130,7 @@ fn the_status_shows_how_long_requests_wait_and_that_they_failed() {
     session.step(1_000, u64::MAX, write(2), &mut Vec::new());
     session.step(6_000, u64::MAX, SessionInput::Tick, &mut Vec::new());
     let io = session.status()[0].io;
-    assert!(io.oldest_ms == 5_000 && io.is_stalled() && io.slowest.is_some(), "{io:?}");
+    assert!(io.oldest_ms == 5_000 && io.is_stalled() && io.slowest.is_none(), "{io:?}");
 
     let (mut rig, mut session) = served();
     give_refusing(&mut session, &mut rig, write(1), Some(Code::NoSpace));

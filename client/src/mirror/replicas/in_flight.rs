@@ -142,6 +142,13 @@ impl InFlight {
         self.sent.values()
     }
 
+    /// The slot that has left a request unanswered the longest, unless another one is about as late.
+    pub fn straggler(&self) -> Option<usize> {
+        let oldest = self.iter().next()?;
+        let mut as_old = self.iter().take_while(|sent| sent.at < oldest.at + HUNG_MS);
+        as_old.all(|sent| sent.slot == oldest.slot).then_some(oldest.slot)
+    }
+
     pub fn reads_per_slot(&self) -> [u32; MAX_REPLICAS] {
         let mut reads = [0; MAX_REPLICAS];
         self.iter().for_each(|sent| reads[sent.slot] += u32::from(sent.kind == Kind::Read));

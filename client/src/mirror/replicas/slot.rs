@@ -336,7 +336,13 @@ impl Slot {
             None if in_set => Standing::Leaving(self.fault),
             None => Standing::Missing(self.fault),
         };
-        ReplicaStatus { replica: self.def.replica, node: self.def.node, standing, since: self.since }
+        ReplicaStatus {
+            replica: self.def.replica,
+            node: self.def.node,
+            standing,
+            is_attached: self.is_answered(),
+            since: self.since,
+        }
     }
 
     /// The replica, its node and its last fault, for status text.
