@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use client::control::{ControlClient, ControlConfig};
-use proto::cluster::ClusterStatus;
+use proto::cluster::{ClusterStatus, IqnPrefix};
 use proto::id::ClusterId;
 use proto::tls::Tls;
 use serde::{Deserialize, Serialize};
@@ -26,9 +26,16 @@ pub struct ClusterConfig {
     pub members: Vec<String>,
     /// The credential directory of an admin identity. With it, commands use only TLS.
     pub tls: Option<PathBuf>,
+    /// The prefix of target names, if it is not the default. `disconnect-volume` needs it when no member answers.
+    pub iqn_prefix: Option<IqnPrefix>,
 }
 
 impl ClusterConfig {
+    /// A file with only the required keys.
+    pub fn new(name: String, id: ClusterId, members: Vec<String>) -> Self {
+        Self { name, id, members, tls: None, iqn_prefix: None }
+    }
+
     /// Reads and checks a file.
     ///
     /// # Errors

@@ -182,7 +182,7 @@ async fn run(cli: Cli) -> Outcome {
         Command::ExportVolume(args) => commands::volume::export(config, args).await,
         Command::UnexportVolume(args) => commands::volume::unexport(config, args).await,
         Command::ConnectVolume(args) => commands::connect::connect(config, args).await,
-        Command::DisconnectVolume(args) => commands::connect::disconnect(args).await,
+        Command::DisconnectVolume(args) => commands::connect::disconnect(config, args).await,
         Command::SetVolume(args) => commands::volume::set(config, args).await,
         Command::RecoverVolume(args) => commands::volume::recover(config, args).await,
         Command::Access(verb) => commands::access::run(config, verb).await,

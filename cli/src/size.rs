@@ -1,6 +1,6 @@
-//! Sizes on the command line. [`proto::runtime::size`] defines their forms.
+//! Sizes on the command line. [`proto::size`] defines their forms.
 
-pub use proto::runtime::size::{BadSize, parse, parse_blocks, parse_rate, show, show_exactly};
+pub use proto::size::{BadSize, parse, parse_blocks, parse_rate, show, show_exactly};
 
 /// Parses a chunk size.
 ///

@@ -3,6 +3,7 @@
 
 mod access;
 mod healing;
+mod iqn;
 mod membership;
 mod report;
 mod security;
@@ -15,6 +16,7 @@ use uuid::Uuid;
 
 pub use self::access::*;
 pub use self::healing::*;
+pub use self::iqn::*;
 pub use self::membership::*;
 pub use self::report::*;
 pub use self::security::*;
@@ -138,6 +140,8 @@ pub struct ClusterView {
     pub gateways: Vec<GatewayInfo>,
     /// By id.
     pub volumes: Vec<VolumeInfo>,
+    /// The prefix of the volumes' target names.
+    pub iqn_prefix: IqnPrefix,
     /// Voters, failure domains and changes of membership.
     pub membership: MembershipView,
     /// The TLS mode, certificates and join tokens.

@@ -280,6 +280,10 @@ impl TryFrom<pb::ClusterView> for ClusterView {
             pools: all(pb.pools)?,
             gateways: all(pb.gateways)?,
             volumes: all(pb.volumes)?,
+            iqn_prefix: match pb.iqn_prefix.as_str() {
+                "" => IqnPrefix::default(),
+                text => text.parse().map_err(|why: String| BadMessage::new("IQN prefix", why))?,
+            },
             membership: pb.membership.unwrap_or_default().try_into()?,
             security: pb.security.unwrap_or_default().try_into()?,
             healing: pb.healing.unwrap_or_default().try_into()?,
@@ -298,6 +302,7 @@ impl From<ClusterView> for pb::ClusterView {
             pools: into_all(v.pools),
             gateways: into_all(v.gateways),
             volumes: into_all(v.volumes),
+            iqn_prefix: v.iqn_prefix.to_string(),
             membership: Some(v.membership.into()),
             security: Some(v.security.into()),
             healing: Some(v.healing.into()),

@@ -29,6 +29,8 @@ impl FeatureLevel {
     pub const ACCESS_LISTS: Self = Self(3);
     /// Replicas move between pools, and volumes grow.
     pub const HEALING: Self = Self(3);
+    /// A cluster has its own prefix for target names.
+    pub const IQN_PREFIX: Self = Self(3);
     /// The highest level that this build supports.
     pub const SUPPORTED: Self = Self(3);
 

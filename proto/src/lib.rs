@@ -11,6 +11,7 @@ pub mod limits;
 pub mod mutant;
 pub mod pb;
 pub mod runtime;
+pub mod size;
 pub mod tls;
 
 // The paths of md99 0.1.0.

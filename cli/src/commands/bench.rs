@@ -111,12 +111,7 @@ pub struct BenchArgs {
 
 /// Parses a request size, with or without a unit.
 fn parse_block(text: &str) -> Result<u64, String> {
-    let bytes = match text.trim().parse::<u64>() {
-        Ok(bytes) => bytes,
-        Err(_) => size::parse(text).map_err(|bad| bad.to_string())?,
-    };
-    match bytes {
-        0 => Err("the size must not be zero".into()),
+    match size::parse(text).map_err(|bad| bad.to_string())? {
         bytes if !bytes.is_multiple_of(SECTOR) => Err(format!("{bytes} bytes is not a multiple of {SECTOR}")),
         bytes => Ok(bytes),
     }
@@ -378,7 +373,7 @@ fn portal_of(status: &ClusterStatus, name: &str) -> Outcome<Portal> {
         Failure::new(format!("volume {name} is not served"))
             .next(format!("`cluster export-volume {name}` serves it over iSCSI; or give --direct"))
     })?;
-    Portal::parse(&crate::volume::url(&gateway.portal, name))
+    Portal::parse(&crate::volume::target_url(&gateway.portal, &status.view.iqn(name)))
 }
 
 /// Asks for confirmation before overwriting data. Returns whether to prefill the regions.

@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use client::initiator::{Error, Options, Session};
-use client::iscsi::{iqn, login};
-use proto::cluster::{GatewayInfo, VolumeInfo};
+use client::iscsi::{IQN_PREFIX, login};
+use proto::cluster::{GatewayInfo, IqnPrefix, VolumeInfo};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::config::Cluster;
+use crate::config::{Cluster, ClusterConfig, DEFAULT_PATH};
 use crate::failure::{Failure, Outcome};
 use crate::host::disk::{self, Disk, KernelSession};
 use crate::host::iscsiadm::{Iscsiadm, Startup};
@@ -50,8 +50,8 @@ pub struct ConnectArgs {
 /// `cluster disconnect-volume`.
 #[derive(Debug, Args)]
 pub struct DisconnectArgs {
-    /// The volume
-    #[arg(value_parser = volume_name)]
+    /// The volume, or its IQN
+    #[arg(value_parser = volume_or_iqn)]
     name: String,
 }
 
@@ -59,7 +59,7 @@ pub struct DisconnectArgs {
 #[derive(Debug, Args)]
 pub struct SessionArgs {
     action: Action,
-    #[arg(value_parser = volume_name)]
+    #[arg(value_parser = volume_or_iqn)]
     name: String,
 }
 
@@ -75,15 +75,35 @@ fn volume_name(text: &str) -> Result<String, String> {
     proto::convert::check_name("name", text).map(|()| text.to_owned()).map_err(|bad| bad.to_string())
 }
 
+fn volume_or_iqn(text: &str) -> Result<String, String> {
+    match text.rsplit_once(':') {
+        Some((prefix, name)) => Ok(prefix.parse::<IqnPrefix>()?.iqn(&volume_name(name)?)),
+        None => volume_name(text),
+    }
+}
+
+fn target_name(volume_or_iqn: &str, prefix: &IqnPrefix) -> String {
+    if volume_or_iqn.contains(':') { volume_or_iqn.to_owned() } else { prefix.iqn(volume_or_iqn) }
+}
+
+/// The instance of `md99-volume@.service` for a target: the volume's name under the default prefix, and otherwise the
+/// whole IQN. A host can thus connect equally named volumes of several clusters.
+fn instance(iqn: &str) -> &str {
+    iqn.strip_prefix(IQN_PREFIX).filter(|name| !name.contains(':')).unwrap_or(iqn)
+}
+
 /// `cluster connect-volume`. Repeating it changes nothing.
 ///
 /// # Errors
 /// Without root or open-iscsi, if the volume is not served to this host, or if another target has taken its name here.
 pub async fn connect(config: Option<&Path>, args: ConnectArgs) -> Outcome {
-    let (name, iqn) = (&args.name, iqn(&args.name));
-    let iscsiadm = Iscsiadm::for_target(iqn.clone())?;
+    let name = &args.name;
+    // Check this host before contacting the cluster.
+    Iscsiadm::for_target(String::new())?;
     let cluster = Cluster::find(config)?;
     let status = cluster.status(true).await?;
+    let iqn = status.view.iqn(name);
+    let iscsiadm = Iscsiadm::for_target(iqn.clone())?;
     let volume = status.view.volume_named(name).ok_or_else(|| {
         Failure::new(format!("there is no volume {name}")).next("`cluster list-volumes` lists the volumes")
     })?;
@@ -103,7 +123,7 @@ pub async fn connect(config: Option<&Path>, args: ConnectArgs) -> Outcome {
         check_reusable(session, volume, portal)?;
     }
 
-    let unit = VolumeUnit::find(name).await?;
+    let unit = VolumeUnit::find(instance(&iqn)).await?;
     iscsiadm.set_record(portal, if unit.is_some() { Startup::Manual } else { Startup::Automatic }).await?;
     node_record::set_credentials(&iqn, probe.chap.as_ref())?;
     if !sessions.is_empty() && probe.chap.as_ref().is_some_and(|chap| !recorded.contains(chap)) {
@@ -137,13 +157,15 @@ pub async fn connect(config: Option<&Path>, args: ConnectArgs) -> Outcome {
 ///
 /// # Errors
 /// Without root or open-iscsi, or if the device is in use.
-pub async fn disconnect(args: DisconnectArgs) -> Outcome {
+pub async fn disconnect(config: Option<&Path>, args: DisconnectArgs) -> Outcome {
     let name = &args.name;
-    let iscsiadm = Iscsiadm::for_target(iqn(name))?;
-    let was_connected = !KernelSession::all(&iqn(name)).is_empty() || !iscsiadm.records().await?.is_empty();
+    let cluster = ClusterConfig::load(config.unwrap_or(Path::new(DEFAULT_PATH))).ok();
+    let iqn = target_name(name, &cluster.and_then(|cluster| cluster.iqn_prefix).unwrap_or_default());
+    let iscsiadm = Iscsiadm::for_target(iqn.clone())?;
+    let was_connected = !KernelSession::all(&iqn).is_empty() || !iscsiadm.records().await?.is_empty();
     // Log out first: stopping the unit would unmount a device that this command must refuse.
     log_out(&iscsiadm, name).await?;
-    if let Some(unit) = VolumeUnit::find(name).await? {
+    if let Some(unit) = VolumeUnit::find(instance(&iqn)).await? {
         unit.disable().await?;
         // The unit may have been retrying, and succeeded just now.
         log_out(&iscsiadm, name).await?;
@@ -163,7 +185,7 @@ pub async fn disconnect(args: DisconnectArgs) -> Outcome {
 /// For a login, if the volume was never connected. For a logout, if the device is in use.
 pub async fn session(args: SessionArgs) -> Outcome {
     let name = &args.name;
-    let iscsiadm = Iscsiadm::for_target(iqn(name))?;
+    let iscsiadm = Iscsiadm::for_target(target_name(name, &IqnPrefix::default()))?;
     match args.action {
         Action::Login => log_in_when_served(&iscsiadm, name).await,
         Action::Logout => log_out(&iscsiadm, name).await,
@@ -189,7 +211,8 @@ async fn log_in_when_served(iscsiadm: &Iscsiadm, name: &str) -> Outcome {
 
 async fn log_in(iscsiadm: &Iscsiadm, name: &str) -> Outcome<Disk> {
     iscsiadm.login().await?;
-    let scanned = || KernelSession::all(&iqn(name)).into_iter().find_map(|session| Some((session.disk()?, session)));
+    let scanned =
+        || KernelSession::all(iscsiadm.iqn()).into_iter().find_map(|session| Some((session.disk()?, session)));
     let (disk, session) = wait_for(scanned).await.ok_or_else(|| {
         Failure::new(format!("logged in to volume {name}, but the kernel found no disk"))
             .next("see `dmesg` and `cluster status`")
@@ -199,7 +222,7 @@ async fn log_in(iscsiadm: &Iscsiadm, name: &str) -> Outcome<Disk> {
 }
 
 async fn log_out(iscsiadm: &Iscsiadm, name: &str) -> Outcome {
-    let sessions = KernelSession::all(&iqn(name));
+    let sessions = KernelSession::all(iscsiadm.iqn());
     let mut claims = Vec::new();
     for disk in sessions.iter().filter_map(KernelSession::disk) {
         let claim = disk.claim().await;

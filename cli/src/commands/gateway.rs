@@ -10,7 +10,7 @@ use proto::tls::Tls;
 use serde_json::json;
 
 use crate::config::Cluster;
-use crate::daemon::{DaemonArgs, StopSignals, end_on_panic, open_many_files};
+use crate::daemon::{DaemonArgs, StopSignals, end_on_panic, open_many_files, read_config};
 use crate::failure::{Failure, Outcome};
 use crate::gateway::{is_up, status_with_gateways};
 use crate::{render, status};
@@ -38,9 +38,7 @@ pub async fn daemon(config: Option<&Path>, args: DaemonArgs) -> Outcome {
     args.apply();
     let path =
         config.ok_or_else(|| Failure::usage("a gateway needs its configuration").next("give --config gateway.toml"))?;
-    let text = std::fs::read_to_string(path).map_err(|error| Failure::path(path, "cannot read", error))?;
-    let mut config: GatewayConfig =
-        toml::from_str(&text).map_err(|error| Failure::path(path, "is not a gateway's configuration", error))?;
+    let mut config: GatewayConfig = read_config(path, "gateway")?;
     config.insecure |= args.insecure;
     let tls = credentials(path, &config)?;
     let name = config.name.clone();

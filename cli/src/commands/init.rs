@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args};
 use client::control::ControlClient;
-use proto::cluster::{ClusterDefinition, Member, Role};
+use proto::cluster::{ClusterDefinition, ClusterStatus, IqnPrefix, Member, Role};
 use proto::convert::check_name;
 use proto::id::{ClusterId, NodeId};
+use proto::level::FeatureLevel;
 use tokio::time::Instant;
 use uuid::Uuid;
 
@@ -30,6 +31,10 @@ pub struct InitArgs {
     /// The cluster's name
     #[arg(long, default_value = "md99")]
     name: String,
+    /// The volumes' target names are PREFIX:VOLUME; give each cluster that an initiator uses its own prefix [default:
+    /// iqn.2026-11.io.md99]
+    #[arg(long, value_name = "PREFIX")]
+    iqn_prefix: Option<IqnPrefix>,
     /// A storage node: its name, control address and data address, as in its own configuration; ids count up from 1
     /// in the order given, nodes before witnesses
     #[arg(long = "node", value_name = "NAME=HOST:PORT,HOST:PORT", value_parser = parse_node)]
@@ -90,7 +95,8 @@ pub async fn init(config: Option<&Path>, args: InitArgs) -> Outcome {
 
 /// Creates a cluster with this host as its first node, and prints the commands for the other hosts.
 async fn found_here(config: Option<&Path>, args: InitArgs) -> Outcome {
-    let (installed, [node, client]) = setup::found(&args.host, args.node_name.as_deref(), &args.name).await?;
+    let prefix = args.iqn_prefix.unwrap_or_default();
+    let (installed, [node, client]) = setup::found(&args.host, args.node_name.as_deref(), &args.name, &prefix).await?;
     if args.host.json {
         let mut value = serde_json::json!(installed);
         (value["node_token"], value["client_token"]) = (node.to_string().into(), client.to_string().into());
@@ -183,7 +189,7 @@ async fn form(config: Option<&Path>, args: InitArgs) -> Outcome {
         }
         None => {
             must_be_new(&members).await?;
-            let new = ClusterConfig { name: args.name, id: ClusterId(Uuid::new_v4()), members: addrs, tls: None };
+            let new = ClusterConfig::new(args.name, ClusterId(Uuid::new_v4()), addrs);
             if let Some(parent) = path.parent() {
                 std::fs::create_dir_all(parent).map_err(|error| Failure::path(parent, "cannot create it", error))?;
             }
@@ -198,15 +204,24 @@ async fn form(config: Option<&Path>, args: InitArgs) -> Outcome {
         .map_err(|failure| failure.next("start the members that are missing, then repeat the same command"))?;
     let cluster = Cluster::find(Some(&path))?;
     let until = Instant::now() + LEADER_TIMEOUT;
+    let is_formed = |status: &ClusterStatus| {
+        let has_level = args.iqn_prefix.is_none() || status.view.feature_level >= FeatureLevel::IQN_PREFIX;
+        has_level && status.members.iter().all(|member| member.up)
+    };
     let status = loop {
         match cluster.status(false).await {
             // The leader sets the feature level once it has heard from every member.
-            Ok(status) if status.members.iter().all(|member| member.up) || Instant::now() >= until => break status,
+            Ok(status) if is_formed(&status) || Instant::now() >= until => break status,
             Ok(_) => tokio::time::sleep(POLL_INTERVAL).await,
             Err(failure) if Instant::now() >= until => return Err(failure),
             Err(_) => {}
         }
     };
+    if let Some(prefix) = args.iqn_prefix {
+        let set = cluster.control.set_iqn_prefix(&prefix).await;
+        set.map_err(|error| Failure::control("setting the IQN prefix", &error))?;
+        ClusterConfig { iqn_prefix: Some(prefix), ..known }.save(&path)?;
+    }
     let leader = status.leader.map_or("none".into(), |leader| crate::status::name(&status.view, leader));
     eprintln!("cluster {} ({}) is formed; leader: {leader}", definition.name, definition.id);
     render::line(format!("export MD99_CONFIG={}", path.display()));

@@ -294,6 +294,7 @@ impl Dev {
             id: self.plan.cluster,
             members,
             tls: self.plan.tls.then(|| self.admin_dir()),
+            iqn_prefix: None,
         }
     }
 

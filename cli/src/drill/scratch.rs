@@ -6,7 +6,6 @@
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 
-use client::iscsi::iqn;
 use proto::cluster::{ClusterStatus, ClusterView, VolumeInfo, VolumeSpec};
 use proto::tls::Tls;
 
@@ -39,6 +38,7 @@ pub struct Scratch {
     pub spec: VolumeSpec,
     gateway: String,
     portal: SocketAddr,
+    iqn: String,
     /// The nodes that are assumed to hold it until it exists.
     nodes: Vec<String>,
 }
@@ -69,7 +69,7 @@ impl Scratch {
             write_cache: true,
             export: Some(gateway.clone()),
         };
-        Ok(Self { spec, gateway, portal, nodes })
+        Ok(Self { iqn: view.iqn(&spec.name), spec, gateway, portal, nodes })
     }
 
     /// The volume's metadata, once it exists.
@@ -113,7 +113,7 @@ impl Scratch {
             ping: may_cut_power.then_some(PING_INTERVAL),
             // The drill's own waits bound an outage.
             patience: Duration::MAX,
-            ..LoadSpec::new(self.portal, iqn(&self.spec.name), fastrand::u64(..))
+            ..LoadSpec::new(self.portal, &self.iqn, fastrand::u64(..))
         };
         let what = format!("a login to {} at {}", self.gateway, self.portal);
         waiter.bounded(&what, Load::start(spec)).await?.map_err(|error| Failure::new(error.to_string()))

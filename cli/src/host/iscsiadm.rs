@@ -73,6 +73,11 @@ impl Iscsiadm {
         })
     }
 
+    /// The target's name.
+    pub fn iqn(&self) -> &str {
+        &self.iqn
+    }
+
     /// The portals of the target's node records.
     pub async fn records(&self) -> Outcome<Vec<String>> {
         Ok(portals_of(&self.iqn, &self.tool.run(&["-m", "node"], &[NO_OBJECTS_FOUND]).await?))

@@ -4,4 +4,4 @@ pub mod disk;
 pub mod iscsiadm;
 pub mod node_record;
 pub mod systemctl;
-mod tool;
+pub mod tool;

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-pub(crate) use super::tool::Tool;
+use super::tool::Tool;
 use crate::failure::Outcome;
 
 /// One instance of `md99-volume@.service`.

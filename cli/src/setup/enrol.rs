@@ -83,7 +83,7 @@ pub async fn join_gateway(
 
 fn configure_members(host: &Host<'_>, plan: &Plan, joined: &Joined) -> Outcome {
     let cluster = joined.view.definition();
-    files::cluster(host, &cluster)?;
+    files::cluster(host, &cluster, &joined.view.iqn_prefix)?;
     joined.members.iter().try_for_each(|member| {
         files::member(host, member, &plan.pools.pools, |config| identity::join(config, &cluster).map_err(failure))
     })

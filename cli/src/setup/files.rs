@@ -5,7 +5,7 @@ use std::path::Path;
 
 use node::control::NodeConfig;
 use node::control::config::PoolConfig;
-use proto::cluster::{ClusterDefinition, Member, Role};
+use proto::cluster::{ClusterDefinition, IqnPrefix, Member, Role};
 use serde::Serialize;
 use toml::Value;
 
@@ -71,12 +71,13 @@ pub(super) fn gateway(
 }
 
 /// Writes the cluster file. Without an admin identity, commands use the daemon's, which may only read the status.
-pub(super) fn cluster(host: &Host<'_>, cluster: &ClusterDefinition) -> Outcome {
+pub(super) fn cluster(host: &Host<'_>, cluster: &ClusterDefinition, prefix: &IqnPrefix) -> Outcome {
     let config = ClusterConfig {
         tls: Some(if host.has_admin() { host.layout.admin() } else { host.tls() }),
         name: cluster.name.clone(),
         id: cluster.id,
         members: addresses(cluster),
+        iqn_prefix: Some(prefix.clone()).filter(|prefix| *prefix != IqnPrefix::default()),
     };
     layout::write(&host.layout.config("cluster"), &(HEADER.to_owned() + &toml::to_string(&config).map_err(failure)?))
 }

@@ -3,7 +3,7 @@
 use node::control::{NodeConfig, identity};
 use node::metadata::Command;
 use node::metadata::state::security::SecurityCommand;
-use proto::cluster::{ClusterDefinition, Member, Principal, Role, TokenRole, TokenSpec};
+use proto::cluster::{ClusterDefinition, IqnPrefix, Member, Principal, Role, TokenRole, TokenSpec};
 use proto::id::NodeId;
 use proto::tls::{Authority, Token};
 
@@ -18,17 +18,22 @@ use crate::failure::{Failure, Outcome};
 const FOUNDER: NodeId = NodeId(1);
 
 /// Creates and starts the cluster `cluster_name`. Returns a token for two nodes, and one for a client with admin rights.
-pub async fn found(args: &HostArgs, name: Option<&str>, cluster_name: &str) -> Outcome<(Installed, [Token; 2])> {
+pub async fn found(
+    args: &HostArgs,
+    name: Option<&str>,
+    cluster_name: &str,
+    prefix: &IqnPrefix,
+) -> Outcome<(Installed, [Token; 2])> {
     let host = Host::open(args, Daemon::Node).await?;
     if !host.config().exists() {
-        let plan = Plan::make(&host, Wish { cluster: None, name, options: cluster_name.into() }).await?;
+        let plan = Plan::make(&host, Wish { cluster: None, name, options: format!("{cluster_name} {prefix}") }).await?;
         plan.store(&host)?;
         plan.pools.create().await?;
-        create(&host, &plan, cluster_name)?;
+        create(&host, &plan, cluster_name, prefix)?;
     }
     let (identity, name) = host.configured(None, name).await?;
     let known = ClusterConfig::load(&host.layout.config("cluster"))?;
-    let is_same = known.name == cluster_name;
+    let is_same = known.name == cluster_name && known.iqn_prefix.unwrap_or_default() == *prefix;
     let authority = Authority::open(host.tls()).map_err(failure)?;
     let Some(authority) = authority.filter(|_| is_same && identity.principal == Principal::Node(FOUNDER)) else {
         return Err(Failure::new(format!("this host is already node {name} of cluster {} ({})", known.name, known.id))
@@ -41,7 +46,7 @@ pub async fn found(args: &HostArgs, name: Option<&str>, cluster_name: &str) -> O
     Ok((host.start(&identity, name, false).await?, [node, client]))
 }
 
-fn create(host: &Host<'_>, plan: &Plan, cluster_name: &str) -> Outcome {
+fn create(host: &Host<'_>, plan: &Plan, cluster_name: &str, prefix: &IqnPrefix) -> Outcome {
     layout::make_dir(&host.layout.state(Daemon::Node.file()), 0o700)?;
     let authority = Authority::create(host.tls(), plan.cluster).map_err(failure)?;
     authority.provision(host.tls(), &Principal::Node(FOUNDER)).map_err(failure)?;
@@ -49,8 +54,8 @@ fn create(host: &Host<'_>, plan: &Plan, cluster_name: &str) -> Outcome {
     let [control_addr, data_addr] = NODE_PORTS.map(|offset| plan.addr(offset));
     let member = Member { id: FOUNDER, name: plan.name.clone(), role: Role::Node, control_addr, data_addr };
     let definition = ClusterDefinition { id: plan.cluster, name: cluster_name.into(), members: vec![member.clone()] };
-    files::cluster(host, &definition)?;
-    let first = vec![Command::Security(SecurityCommand::RequireTls)];
+    files::cluster(host, &definition, prefix)?;
+    let first = vec![Command::Security(SecurityCommand::RequireTls), Command::SetIqnPrefix { prefix: prefix.clone() }];
     files::member(host, &member, &plan.pools.pools, |config| {
         identity::found(config, &definition, host.args.failure_domain.clone(), first).map_err(failure)
     })

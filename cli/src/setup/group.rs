@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Mode, OFlags};
 
 use crate::failure::{Failure, Outcome};
-use crate::host::systemctl::Tool;
+use crate::host::tool::Tool;
 use crate::render;
 
 /// The name of a new volume group, followed by a number if the name is taken.

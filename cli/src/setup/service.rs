@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::layout::Layout;
 use crate::failure::{Failure, Outcome};
-use crate::host::systemctl::Tool;
+use crate::host::tool::Tool;
 
 /// One daemon of a host.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -15,7 +15,7 @@ pub fn volume_json(status: &ClusterStatus, volume: &VolumeInfo) -> Value {
         Owner::Silent(session) => (false, session),
         Owner::None => (false, None),
     };
-    value["iqn"] = json!(client::iscsi::iqn(&volume.name));
+    value["iqn"] = json!(status.view.iqn(&volume.name));
     value["portal"] =
         json!(volume.export.as_ref().and_then(|name| status.view.gateway(name)).map(|gateway| &gateway.portal));
     value["access"] = crate::volume::access::json(&volume.access);

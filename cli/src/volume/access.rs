@@ -68,7 +68,7 @@ pub(crate) async fn wait_enforced(cluster: &Cluster, name: &str, revision: u64) 
         let status = cluster.status(false).await?;
         let exported = find(&status, name)?.export.as_ref().and_then(|gateway| status.view.gateway(gateway));
         let Some(gateway) = exported else { return Ok(Vec::new()) };
-        let (iqn, gateway_name) = (client::iscsi::iqn(name), &gateway.name);
+        let (iqn, gateway_name) = (status.view.iqn(name), &gateway.name);
         let why = match ask_gateway(cluster, gateway, None).await {
             Ok(reply) if reply.revision < revision => format!("{gateway_name} has not received the change"),
             Ok(reply) if reply.awaiting_secrets.contains(&iqn) => format!("{gateway_name} still lacks a CHAP secret"),

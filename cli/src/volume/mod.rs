@@ -25,9 +25,14 @@ use crate::failure::{Failure, Outcome};
 /// Interval between status requests while waiting.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The URL of a volume's LUN 0, as libiscsi and qemu expect it.
+/// The URL of a volume in a cluster with the default IQN prefix.
 pub fn url(portal: &str, volume: &str) -> String {
-    format!("iscsi://{portal}/{}/0", iqn(volume))
+    target_url(portal, &iqn(volume))
+}
+
+/// The URL of a target's LUN 0, as libiscsi and qemu expect it.
+pub fn target_url(portal: &str, iqn: &str) -> String {
+    format!("iscsi://{portal}/{iqn}/0")
 }
 
 pub(crate) fn find<'a>(status: &'a ClusterStatus, name: &str) -> Outcome<&'a VolumeInfo> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use client::control::ControlError;
 use client::gateway::decide::old_lease_until;
 use client::initiator::{Error, Options, Session};
-use client::iscsi::{iqn, login};
+use client::iscsi::login;
 use proto::cluster::*;
 use tokio::time::Instant;
 
@@ -78,7 +78,7 @@ async fn is_offered(status: &ClusterStatus, volume: &VolumeInfo, waited: Duratio
     });
     let Some(portal) = portal else { return is_heard };
     let initiator = client::iscsi::server::PROBE_NAME.to_owned();
-    let options = Options { initiator, login_timeout: LOGIN_TIMEOUT, ..Options::new(iqn(&volume.name)) };
+    let options = Options { initiator, login_timeout: LOGIN_TIMEOUT, ..Options::new(status.view.iqn(&volume.name)) };
     match Session::connect(portal, &options).await {
         Ok(session) => {
             let _ = session.logout().await;

@@ -2,6 +2,7 @@
 
 mod access;
 mod healing;
+mod iqn;
 mod membership;
 mod security;
 

@@ -50,7 +50,7 @@ impl Access {
             return;
         }
         let exported = view.volumes.iter().filter(|volume| volume.export.as_ref() == Some(&self.gateway));
-        state.lists = exported.map(|volume| (crate::iscsi::iqn(&volume.name), volume.access.clone())).collect();
+        state.lists = exported.map(|volume| (view.iqn(&volume.name), volume.access.clone())).collect();
         state.revision = view.revision;
         self.enforce(&mut state);
         if !state.awaiting.is_empty() {

@@ -39,7 +39,6 @@ use tokio::task::JoinHandle;
 
 use self::decide::Want;
 use crate::control::{ControlClient, ControlConfig, ViewReceiver};
-use crate::iscsi::iqn;
 use crate::iscsi::server::{Portal, Registry, ToCome};
 
 pub use config::{GatewayConfig, GatewayError};
@@ -101,6 +100,9 @@ pub async fn run_as(tls: Tls, config: GatewayConfig, shutdown: impl Future<Outpu
     let portal_addr = config.portal_addr()?;
     let listen_addr = config.listen_addr()?;
     let registry = Registry::new(crate::iscsi::PORTAL_GROUP_TAG);
+    if let Some(advertised) = config.advertised()? {
+        registry.advertise(advertised);
+    }
     registry.expect(ToCome::Any);
     let portal = Portal::bind(portal_addr, registry.clone()).map_err(|error| GatewayError::Listen {
         what: "portal",
@@ -160,7 +162,7 @@ pub async fn run_as(tls: Tls, config: GatewayConfig, shutdown: impl Future<Outpu
 async fn renew_leases(shared: Arc<Shared>) {
     let with_warnings = |session: &owner::OpenSession| {
         let mut lease = session.lease.clone();
-        lease.warnings = shared.registry.warnings(&iqn(&session.volume.name));
+        lease.warnings = shared.registry.warnings(&session.iqn);
         lease
     };
     let leases = || shared.sessions().values().map(with_warnings).collect();
@@ -194,7 +196,8 @@ async fn register(shared: &Shared, portal: SocketAddr, listen: SocketAddr) {
             // Reach a member first: until then this host may not have its address yet.
             shared.control.new_request().await?;
             let reached = |addr| reached_at(addr, &shared.config.members).to_string();
-            let (control_addr, portal) = (reached(listen), reached(portal));
+            let advertised = shared.config.advertised().ok().flatten();
+            let (control_addr, portal) = (reached(listen), advertised.unwrap_or_else(|| reached(portal)));
             shared
                 .control
                 .register_gateway(GatewayInfo { name: shared.config.name.clone(), control_addr, portal })
@@ -249,7 +252,7 @@ fn reconcile(
     shared.access.follow(view, is_current);
     if is_current && !view.stale {
         let exported = view.volumes.iter().filter(|volume| wanted.get(&volume.id) == Some(&Want::Export));
-        shared.registry.expect(ToCome::These(exported.map(|volume| iqn(&volume.name)).collect()));
+        shared.registry.expect(ToCome::These(exported.map(|volume| view.iqn(&volume.name)).collect()));
     }
     for (volume, owner) in &*owners {
         let want = wanted.get(volume).copied().unwrap_or(Want::Nothing);

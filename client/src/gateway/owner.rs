@@ -16,7 +16,6 @@ use super::threads::Open;
 use super::{Shared, session};
 use crate::clock::now_ms;
 use crate::control::ViewReceiver;
-use crate::iscsi::iqn;
 use crate::iscsi::target::SessionStatus;
 use crate::mirror::{MirrorStatus, StopReason};
 use crate::volume::{VolumeCommand, VolumeEvent};
@@ -38,6 +37,8 @@ const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// An open session, as the renewal task and the gRPC service see it.
 pub(super) struct OpenSession {
+    /// The target name.
+    pub iqn: String,
     pub epoch: Epoch,
     pub volume: VolumeInfo,
     pub commands: mpsc::UnboundedSender<VolumeCommand>,
@@ -180,7 +181,7 @@ async fn serve(
     views: &mut ViewReceiver,
 ) -> End {
     let (id, epoch) = (opened.volume.id, opened.epoch);
-    let iqn = iqn(&opened.volume.name);
+    let iqn = views.borrow().iqn(&opened.volume.name);
     let (event_sender, mut events) = mpsc::unbounded_channel();
     let (commands, command_receiver) = mpsc::unbounded_channel();
     let (logins, login_receiver) = mpsc::unbounded_channel();
@@ -205,7 +206,8 @@ async fn serve(
         expulsions,
     });
     let volume = opened.volume.clone();
-    let session = OpenSession { epoch, volume, commands: commands.clone(), lease: lease.clone(), watchers };
+    let session =
+        OpenSession { iqn: iqn.clone(), epoch, volume, commands: commands.clone(), lease: lease.clone(), watchers };
     shared.sessions().insert(id, session);
     shared.renew.notify_one();
     shared.changed.notify_waiters();

@@ -88,7 +88,7 @@ pub struct PoolConfig {
     /// How replicas in a directory are read and written; buffered by default. LVM pools always use direct I/O.
     pub io: Option<PoolIo>,
     /// Total bytes available to replicas. The default is the size of the file system or thin pool.
-    #[serde(default, deserialize_with = "proto::runtime::size::optional")]
+    #[serde(default, deserialize_with = "proto::size::optional")]
     pub capacity: Option<u64>,
     /// The directory is used only while it is a mount point, and is never created.
     #[serde(default, skip_serializing_if = "proto::cluster::is_default")]

@@ -365,6 +365,13 @@ impl Admin for Services {
         self.done(message.request.try_into().map_err(bad)?, Command::RaiseFeatureLevel { level }).await
     }
 
+    async fn set_iqn_prefix(&self, rpc: Rpc<pb::SetIqnPrefixRequest>) -> Answer<pb::Done> {
+        let message = rpc.into_inner();
+        let prefix =
+            message.prefix.parse().map_err(|why: String| refusal_to_status(Refusal::invalid("prefix", why)))?;
+        self.done(message.request.try_into().map_err(bad)?, Command::SetIqnPrefix { prefix }).await
+    }
+
     async fn delete_volume(&self, rpc: Rpc<pb::DeleteVolumeRequest>) -> Answer<pb::Done> {
         let message = rpc.into_inner();
         let volume = convert::volume_id("volume", &message.volume).map_err(bad)?;

@@ -2,7 +2,7 @@
 //! it with ordinary tools matters more than its size. The version byte is the feature level that the command needs
 //! ([`Command::needed_level`]).
 
-use proto::cluster::{ClusterDefinition, GatewayInfo, Pool, RequestId, VolumeSpec};
+use proto::cluster::{ClusterDefinition, GatewayInfo, IqnPrefix, Pool, RequestId, VolumeSpec};
 use proto::id::{Epoch, MirrorId, NodeId, ReplicaId, SetVersion, VolumeId};
 use proto::level::FeatureLevel;
 use serde::{Deserialize, Serialize};
@@ -232,6 +232,8 @@ pub enum Command {
         /// The new level. A lower one than the cluster's changes nothing.
         level: FeatureLevel,
     },
+    /// Sets the prefix of target names, before the first volume exists.
+    SetIqnPrefix { prefix: IqnPrefix },
     /// The TLS mode, certificates and join tokens.
     Security(SecurityCommand),
     /// Voters, failure domains and changes of membership.

@@ -29,6 +29,7 @@ impl Command {
             | Self::SetVolume { .. }
             | Self::RemoveGateway { .. } => FeatureLevel::BASE,
             Self::ReportPools { pools, .. } => pools.iter().map(Pool::needed_level).max().unwrap_or_default(),
+            Self::SetIqnPrefix { .. } => FeatureLevel::IQN_PREFIX,
             Self::Access(_) => FeatureLevel::ACCESS_LISTS,
             Self::Healing(_) => FeatureLevel::HEALING,
             Self::Membership(_) => FeatureLevel::MEMBERSHIP,

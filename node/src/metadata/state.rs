@@ -6,6 +6,7 @@
 pub mod access;
 mod answers;
 pub mod healing;
+mod iqn;
 mod members;
 pub mod membership;
 pub mod security;
@@ -103,6 +104,7 @@ impl Metadata {
             pools: self.pools.values().cloned().collect(),
             gateways: self.gateways.values().cloned().collect(),
             volumes: self.volumes.values().cloned().collect(),
+            iqn_prefix: self.iqn_prefix(),
             security: self.security_view(),
             membership: self.membership_view(),
             healing: self.healing_view(),
@@ -184,6 +186,7 @@ impl Metadata {
             Command::FinishRecovery { volume, epoch } => self.finish_recovery(volume, epoch, change),
             Command::SetVolume { volume, resync_limit } => self.set_volume(volume, resync_limit, change),
             Command::ChangeSetting { key, value } => self.change_setting(key, value, change),
+            Command::SetIqnPrefix { prefix } => self.set_iqn_prefix(prefix, change),
             Command::Security(command) => self.apply_security(command, change),
             Command::Membership(command) => self.apply_membership(command, change),
             Command::Healing(command) => self.apply_healing(command, change),

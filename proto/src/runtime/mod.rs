@@ -5,6 +5,5 @@ pub mod address;
 pub mod buffer;
 pub mod busy_poll;
 pub mod dial;
-pub mod size;
 pub mod socket;
 pub mod wire;

@@ -238,6 +238,7 @@ impl Lab {
         let members = self.definition.members.iter().map(|member| member.control_addr.clone()).collect();
         ClusterConfig {
             name: self.definition.name.clone(),
+            iqn_prefix: None,
             id: self.definition.id,
             members,
             tls: Some(self.tls_dir("admin")),

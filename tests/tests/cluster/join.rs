@@ -6,7 +6,7 @@ use std::process::{Child, Command};
 use cli::load::{Load, LoadSpec};
 use serde_json::Value;
 
-use crate::service::hosts::{Hosts, tokens};
+use crate::hosts::{Hosts, tokens};
 use crate::support::*;
 
 #[test]
@@ -178,7 +178,7 @@ fn a_refused_join_changes_nothing() {
 #[test]
 fn repeating_an_interrupted_command_completes_it() {
     let mut site = Site::new();
-    let init = "init POOL";
+    let init = "init POOL --iqn-prefix iqn.2026-01.com.example";
     // The journal is written first, through `node.new` too.
     site.interrupt("a", init, &["node", "cluster"]);
     let first = site.start("a", init);
@@ -202,5 +202,5 @@ fn repeating_an_interrupted_command_completes_it() {
     assert_eq!((&joined["admin"], joined["witnesses"].as_array().unwrap().len()), (&false.into(), 0));
     let create = || output(site.admin("create-volume tank --size 16M --replicas 2 --gateway d"));
     let created = wait_for("a volume", || Some(create()).filter(|output| output.status.success()));
-    assert!(stdout(&created).contains(":tank"));
+    assert!(stdout(&created).contains("iqn.2026-01.com.example:tank"));
 }

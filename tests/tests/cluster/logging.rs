@@ -4,6 +4,8 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::process::{Child, Stdio};
 
+use client::initiator::{Options, Session};
+use client::iscsi::iqn;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -81,11 +83,17 @@ fn dropped_lines_are_counted_once_the_reader_returns() {
     assert!((1..FLOOD.1 as u64).contains(&dropped), "{dropped}");
 }
 
-#[test]
-fn sighup_and_probes_cost_a_few_lines_of_json() {
+#[tokio::test]
+async fn sighup_and_refused_logins_cost_a_few_lines_of_json() {
     let mut gateway = Gateway::start(&["--log-format", "json"]);
     gateway.signal(Signal::HUP);
-    gateway.probe(200);
+    let options = Options::new(iqn("absent"));
+    for _ in 0..200 {
+        let login = Session::connect(([127, 0, 0, 1], gateway.port).into(), &options).await;
+        assert!(login.is_err());
+    }
+    // The gateway logs a refusal after sending it, but before it serves the next connection.
+    gateway.probe(1);
     gateway.stop();
     let log = std::io::read_to_string(gateway.process.stderr.take().unwrap()).unwrap();
     let lines: Vec<Value> = log.lines().map(|line| serde_json::from_str(line).expect(line)).collect();

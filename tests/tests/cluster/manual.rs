@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::service::hosts::{Hosts, tokens};
+use crate::hosts::{Hosts, tokens};
 use crate::support::*;
 
 fn repository() -> PathBuf {

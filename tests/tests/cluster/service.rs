@@ -96,9 +96,3 @@ fn every_gateway_thread_is_an_io_flusher_or_the_refusal_is_logged_once() {
         assert_eq!(flags & PF_MEMALLOC_NOIO != 0, permitted, "{stat}");
     }
 }
-#[path = "hosts/mod.rs"]
-pub mod hosts;
-#[path = "join.rs"]
-mod join;
-#[path = "logging.rs"]
-mod logging;

@@ -49,11 +49,7 @@ pub(super) async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
     for (name, reply) in gateways.iter().map(|gateway| &gateway.name).zip(replies) {
         match reply {
             Ok(reply) => sessions.extend(reply.sessions.into_iter().filter_map(|session| {
-                Some((
-                    &volumes.iter().find(|volume| client::iscsi::iqn(&volume.name) == session.target)?.name,
-                    name,
-                    session,
-                ))
+                Some((&volumes.iter().find(|volume| view.iqn(&volume.name) == session.target)?.name, name, session))
             })),
             Err(_) if !status.stale && !gateway::is_up(&status, name) && !gateway::is_new(&status) => {
                 render::aside(format!("warning: gateway {name} is down"));
@@ -99,7 +95,7 @@ pub(super) async fn disconnect(config: Option<&Path>, args: DisconnectArgs) -> O
             .next(format!("`cluster list-sessions {name}` lists the sessions"))
     };
     let gateway = find(&status, &name)?.export.as_ref().and_then(|it| status.view.gateway(it)).ok_or_else(absent)?;
-    let request = DisconnectInitiatorRequest { target: client::iscsi::iqn(&name), initiator: initiator.clone() };
+    let request = DisconnectInitiatorRequest { target: status.view.iqn(&name), initiator: initiator.clone() };
     let ended = access::ask_gateway(&cluster, gateway, Some(request)).await;
     let ended = ended.map_err(|it| Failure::new(it.why).next("check `cluster list-gateways`"))?.sessions;
     if ended.is_empty() {

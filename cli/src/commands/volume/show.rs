@@ -3,13 +3,12 @@
 use std::path::Path;
 
 use clap::Args;
-use client::iscsi::iqn;
 use proto::cluster::{ClusterStatus, VolumeInfo};
 use serde_json::json;
 
 use crate::config::Cluster;
 use crate::failure::Outcome;
-use crate::volume::{access, find, url};
+use crate::volume::{access, find, target_url};
 use crate::{render, size, status};
 
 /// `cluster list-volumes`.
@@ -105,10 +104,10 @@ pub async fn show(config: Option<&Path>, args: ShowArgs) -> Outcome {
 
 pub(super) fn print_target(status: &ClusterStatus, volume: &VolumeInfo) {
     let Some(gateway) = volume.export.as_ref().and_then(|name| status.view.gateway(name)) else { return };
-    let iqn = iqn(&volume.name);
+    let iqn = status.view.iqn(&volume.name);
     render::line(format!("IQN     {iqn}"));
     render::line(format!("portal  {}", gateway.portal));
-    render::line(format!("URL     {}", url(&gateway.portal, &volume.name)));
+    render::line(format!("URL     {}", target_url(&gateway.portal, &iqn)));
     if volume.access.restricted && volume.access.entries.is_empty() {
         let name = &volume.name;
         render::aside(format!(

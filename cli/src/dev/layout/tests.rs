@@ -51,8 +51,7 @@ fn a_foreign_directory_is_refused_by_name() {
     std::fs::write(dir.path().join("letter.txt"), "").unwrap();
     let text = Dev::exists(dir.path()).unwrap_err().to_string();
     assert!(text.contains("letter.txt"), "{text}");
-    let other =
-        ClusterConfig { name: "prod".into(), id: ClusterId(Uuid::new_v4()), members: vec!["a:1".into()], tls: None };
+    let other = ClusterConfig::new("prod".into(), ClusterId(Uuid::new_v4()), vec!["a:1".into()]);
     other.save(&dir.path().join("cluster.toml")).unwrap();
     let text = Dev::exists(dir.path()).unwrap_err().to_string();
     assert!(text.contains("prod"), "{text}");
