@@ -20,17 +20,17 @@ const LOCAL_PAUSE_MS: u64 = 1_000;
 /// The shortest interval between two samples of TCP's statistics.
 const SAMPLE_MS: u64 = 200;
 /// [`SILENT_MS`] allows for round trips up to this long. Beyond it, the limit grows by four times the excess.
-const TOLERATED_RTT_MS: u64 = 400;
+const TOLERATED_RTT_MS: u64 = 500;
 /// What lost packets add to a round trip: two retransmission timeouts.
-const LOSS_MS: u64 = 700;
-/// Losses count only above this round-trip time and below this rate. A fast network recovers from them at once.
-const LOSSY_RTT_MS: u64 = 20;
-const LOSSY_BYTES_PER_MS: u64 = 1_000;
+const LOSS_MS: u64 = 800;
+/// A link is slow above this round-trip time and below this rate. Only there do losses cause long pauses.
+const SLOW_RTT_MS: u64 = 20;
+const SLOW_BYTES_PER_MS: u64 = 1_000;
 /// The most that is added to [`SILENT_MS`], and how long an addition lasts.
 const MAX_GRACE_MS: u64 = 4_000;
 const GRACE_LASTS_MS: u64 = 10_000;
-/// What is added while the process's other links are congested.
-const NEARBY_GRACE_MS: u64 = 2_500;
+/// What is added after this host's own queue has dropped a link's packets.
+const HELD_BACK_GRACE_MS: u64 = 2_500;
 /// The link has a backlog if the last answered ping was queued this long ago.
 const BACKLOG_MS: u64 = 3 * PING_MS;
 /// More than pings and keepalives amount to. A link advances once it has carried [`ADVANCE_BYTES`] beyond that.
@@ -48,6 +48,15 @@ pub enum Due {
     /// Send a ping whose tag is the current time.
     Ping,
     GiveUp,
+}
+
+/// What a link has measured. Links share it, because one whose packets are all dropped can measure nothing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Network {
+    /// Data is waiting for a slow link.
+    pub full: bool,
+    /// What delays and losses add to [`SILENT_MS`].
+    pub grace_ms: u64,
 }
 
 /// The counters of a connection at one time.
@@ -69,7 +78,8 @@ pub struct Liveness {
     resting: bool,
     /// What a congested network adds to [`SILENT_MS`], and when that was measured.
     grace: (u64, u64),
-    congested_nearby: bool,
+    full: bool,
+    nearby_grace_ms: u64,
     sample: Sample,
     /// Bytes carried beyond pings and keepalives, since the last report of a backlog.
     advanced_bytes: u64,
@@ -89,7 +99,8 @@ impl Liveness {
             awaiting: false,
             resting: false,
             grace: (0, now),
-            congested_nearby: false,
+            full: false,
+            nearby_grace_ms: 0,
             sample: Sample { at: now, ..Sample::default() },
             advanced_bytes: 0,
             carried_until: now,
@@ -129,14 +140,16 @@ impl Liveness {
     /// Whether [`on_sample`](Self::on_sample) is due. Ask only after receiving data: the delays and losses that a dead
     /// host causes must not extend its own timeout.
     pub fn wants_sample(&self, now: u64) -> bool {
-        now >= self.sample.at + SAMPLE_MS && (!self.resting || now >= self.pinged + LOSSY_RTT_MS)
+        now >= self.sample.at + SAMPLE_MS && (!self.resting || now >= self.pinged + SLOW_RTT_MS)
     }
 
     /// Takes in TCP's statistics, and the bytes received plus those acknowledged so far. Reports a backlog that advances.
     pub fn on_sample(&mut self, now: u64, stats: &TcpStats, moved_bytes: u64) -> Option<Congestion> {
         let last = std::mem::replace(&mut self.sample, Sample { at: now, moved_bytes, losses: stats.losses });
         let (elapsed, moved) = (now.saturating_sub(last.at), moved_bytes.saturating_sub(last.moved_bytes));
-        let lossy = stats.losses > last.losses && stats.rtt_ms >= LOSSY_RTT_MS && moved < elapsed * LOSSY_BYTES_PER_MS;
+        let slow = stats.rtt_ms >= SLOW_RTT_MS && moved < elapsed * SLOW_BYTES_PER_MS;
+        let lossy = slow && stats.losses > last.losses;
+        self.full = slow && stats.unacknowledged > stats.segment_bytes;
         let delay_ms = stats.rtt_ms + if lossy { LOSS_MS } else { 0 };
         let grace_ms = (4 * delay_ms.saturating_sub(TOLERATED_RTT_MS)).min(MAX_GRACE_MS);
         if grace_ms >= self.grace.0 || now >= self.grace.1 + GRACE_LASTS_MS {
@@ -149,19 +162,23 @@ impl Liveness {
         (waiting && advanced >= ADVANCE_BYTES).then_some(Congestion::Backlog { since: self.carried_until })
     }
 
-    /// Whether this link has lately seen long delays or losses.
-    pub fn is_congested(&self) -> bool {
-        self.grace.0 > 0
+    /// What this link has lately measured.
+    pub fn network(&self) -> Network {
+        Network { full: self.full, grace_ms: self.grace.0 }
     }
 
-    /// Says whether other links are congested. A link whose packets are all dropped has no measurements of its own.
-    pub fn set_congested_nearby(&mut self, congested: bool) {
-        self.congested_nearby = congested;
+    /// Takes in what the process's links have measured. `held_back` returns [`TcpStats::held_back`] for this link. That
+    /// counts only on a full network, because a firewall or a missing route has the same effect.
+    pub fn on_nearby(&mut self, now: u64, nearby: Network, held_back: impl FnOnce() -> bool) {
+        self.nearby_grace_ms = nearby.grace_ms;
+        if nearby.full && held_back() {
+            self.grace = (self.grace.0.max(HELD_BACK_GRACE_MS), now);
+        }
     }
 
     /// The silence after which the node counts as failed: [`SILENT_MS`], unless the network has lately been congested.
     pub fn limit_ms(&self) -> u64 {
-        SILENT_MS + self.grace.0.max(if self.congested_nearby { NEARBY_GRACE_MS } else { 0 })
+        SILENT_MS + self.grace.0.max(self.nearby_grace_ms)
     }
 
     /// Whether the link pings rarely, because nothing waits for the node.

@@ -8,6 +8,6 @@ mod core;
 mod shared;
 mod task;
 
-pub use core::{Due, Liveness, SILENT_MS};
+pub use core::{Due, Liveness, Network, SILENT_MS};
 pub(crate) use shared::congestion_delay;
 pub use task::{LinkConfig, LinkEvents, LinkQueue, run, run_as};

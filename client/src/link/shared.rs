@@ -1,19 +1,28 @@
 //! What the links of one process know together: how many they are, and whether their network is congested.
 
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use super::core::Network;
 use crate::clock::now_ms;
 
 /// With more links than this, the idle ones rest, because their pings would cost noticeable CPU time and bandwidth.
 const MAX_ALERT_LINKS: usize = 32;
-/// How long one report of congestion counts.
-const CONGESTION_LASTS_MS: u64 = 4_000;
-/// What control requests may take longer on a congested network. A later lease renewal would be of little use.
-const CONGESTION_DELAY: Duration = Duration::from_secs(2);
+/// How long one report counts.
+const REPORT_LASTS_MS: u64 = 4_000;
+/// The most that is added to the timeout of a control request. A later lease renewal would be of little use.
+const MAX_CONTROL_GRACE_MS: u64 = 2_000;
 
 static LINKS: AtomicUsize = AtomicUsize::new(0);
-static CONGESTED_UNTIL: AtomicU64 = AtomicU64::new(0);
+static REPORTS: Mutex<Reports> = Mutex::new(Reports { full_until: 0, grace_ms: 0, grace_until: 0 });
+
+/// The worst of the recent reports.
+struct Reports {
+    full_until: u64,
+    grace_ms: u64,
+    grace_until: u64,
+}
 
 /// Counts one connected link while it lives.
 pub(super) struct Counted(());
@@ -35,16 +44,24 @@ impl Drop for Counted {
     }
 }
 
-/// Records that a link sees long delays or losses.
-pub(super) fn report_congestion(now: u64) {
-    CONGESTED_UNTIL.fetch_max(now + CONGESTION_LASTS_MS, Ordering::Relaxed);
+/// Records what a link has just measured.
+pub(super) fn report(now: u64, network: Network) {
+    let mut reports = REPORTS.lock().unwrap_or_else(PoisonError::into_inner);
+    if network.full {
+        reports.full_until = now + REPORT_LASTS_MS;
+    }
+    if network.grace_ms >= reports.grace_ms || now >= reports.grace_until {
+        (reports.grace_ms, reports.grace_until) = (network.grace_ms, now + REPORT_LASTS_MS);
+    }
 }
 
-pub(super) fn is_congested(now: u64) -> bool {
-    now < CONGESTED_UNTIL.load(Ordering::Relaxed)
+/// The worst that any link has lately measured.
+pub(super) fn network(now: u64) -> Network {
+    let reports = REPORTS.lock().unwrap_or_else(PoisonError::into_inner);
+    Network { full: now < reports.full_until, grace_ms: if now < reports.grace_until { reports.grace_ms } else { 0 } }
 }
 
 /// What to add to the timeout of a control request, which shares the network with the links.
 pub(crate) fn congestion_delay() -> Duration {
-    if is_congested(now_ms()) { CONGESTION_DELAY } else { Duration::ZERO }
+    Duration::from_millis(network(now_ms()).grace_ms.min(MAX_CONTROL_GRACE_MS))
 }

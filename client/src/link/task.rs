@@ -186,7 +186,7 @@ async fn serve(node: NodeId, wire: Wire, queue: &LinkQueue, events: &dyn LinkEve
             () = &mut look => {
                 let now = now_ms();
                 live.set_resting(now, queue.requests.get() <= answered && counted.may_rest());
-                live.set_congested_nearby(shared::is_congested(now));
+                live.on_nearby(now, shared::network(now), || outgoing.stats(now).held_back);
                 match live.look(now) {
                     Due::GiveUp => return Err(LinkError::Silent(live.limit_ms())),
                     Due::Ping => queue.frames.borrow_mut().push(Request::Ping.encode(0, AttachId::default(), now)),
@@ -213,9 +213,7 @@ async fn serve(node: NodeId, wire: Wire, queue: &LinkQueue, events: &dyn LinkEve
         if live.wants_sample(now) {
             let stats = outgoing.stats(now);
             report(live.on_sample(now, &stats, outgoing.acknowledged() + incoming.received()));
-            if live.is_congested() {
-                shared::report_congestion(now);
-            }
+            shared::report(now, live.network());
         }
         if live.is_resting() {
             look.as_mut().reset(next_look(&live, now));

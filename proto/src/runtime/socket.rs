@@ -58,8 +58,10 @@ pub fn unacknowledged(socket: impl AsFd) -> io::Result<u64> {
 pub struct TcpStats {
     /// See [`unacknowledged`].
     pub unacknowledged: u64,
-    /// Some of these bytes are in the network. Otherwise they wait for the peer's process to read.
+    /// Some of these bytes are in the network.
     pub in_transit: bool,
+    /// None is, although the peer has room: this host's own queue has dropped them. TCP retries only every 500 ms.
+    pub held_back: bool,
     pub segment_bytes: u64,
     /// The smoothed round-trip time plus twice its deviation.
     pub rtt_ms: u64,
@@ -83,7 +85,8 @@ pub fn stats(socket: impl AsFd) -> io::Result<TcpStats> {
     const MIN_RTT: usize = 148;
     const DSACK_DUPS: usize = 216;
     const RCV_OOOPACK: usize = 224;
-    let mut info = [0_u32; RCV_OOOPACK / 4 + 1];
+    const SND_WND: usize = 228;
+    let mut info = [0_u32; SND_WND / 4 + 1];
     let (fd, mut length) = (socket.as_fd().as_raw_fd(), size_of_val(&info) as libc::socklen_t);
     // SAFETY: the pointer and length describe `info`, which outlives the call.
     if unsafe { libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, info.as_mut_ptr().cast(), &raw mut length) }
@@ -92,9 +95,11 @@ pub fn stats(socket: impl AsFd) -> io::Result<TcpStats> {
         return Err(io::Error::last_os_error());
     }
     let field = |offset: usize| u64::from(info[offset / 4]);
+    let (unacknowledged, in_transit) = (unacknowledged(socket)?, field(UNACKED) > 0);
     Ok(TcpStats {
-        unacknowledged: unacknowledged(socket)?,
-        in_transit: field(UNACKED) > 0,
+        unacknowledged,
+        in_transit,
+        held_back: unacknowledged > 0 && !in_transit && field(SND_WND) >= field(SND_MSS),
         segment_bytes: field(SND_MSS),
         rtt_ms: (field(RTT) + 2 * field(RTTVAR)) / 1_000,
         min_rtt_ms: field(MIN_RTT).min(field(RTT)) / 1_000,

@@ -28,7 +28,7 @@ fn only_a_congested_network_extends_the_timeout() {
         ("a full LAN that loses packets", 25, 9, 50_000_000, SILENT_MS),
         ("a slow link with a short queue", 200, 0, 20_000, SILENT_MS),
         ("a slow link that loses packets", 50, 1, 20_000, SILENT_MS + 1_400),
-        ("a long queue", 800, 0, 20_000, SILENT_MS + 1_600),
+        ("a long queue", 900, 0, 20_000, SILENT_MS + 1_600),
         ("a very long queue", 9_000, 0, 20_000, SILENT_MS + MAX_GRACE_MS),
     ];
     for (case, rtt_ms, losses, moved_bytes, expected) in cases {
@@ -42,11 +42,18 @@ fn only_a_congested_network_extends_the_timeout() {
 }
 
 #[test]
-fn congestion_on_other_links_extends_the_timeout_without_spreading() {
-    let mut live = Liveness::new(0);
-    live.set_congested_nearby(true);
-    assert_eq!(silence_tolerated(&mut live, 0), SILENT_MS + NEARBY_GRACE_MS);
-    assert!(!live.is_congested());
+fn a_link_without_measurements_learns_from_the_others() {
+    for (case, full, grace_ms, held_back, expected) in [
+        ("a frozen or dead node behind a full link", true, 0, false, SILENT_MS),
+        ("a local firewall", false, 0, true, SILENT_MS),
+        ("a local queue that overflows", true, 0, true, SILENT_MS + HELD_BACK_GRACE_MS),
+        ("losses on other links", true, 1_400, false, SILENT_MS + 1_400),
+    ] {
+        let mut live = Liveness::new(0);
+        live.on_nearby(0, Network { full, grace_ms }, || held_back);
+        assert_eq!(silence_tolerated(&mut live, 0), expected, "{case}");
+        assert!(held_back || live.network() == Network::default(), "{case} must not be passed on");
+    }
 }
 
 #[test]
