@@ -537,6 +537,10 @@ impl ControlCore {
             if epoch < known.session.epoch {
                 continue;
             }
+            // Another gateway must neither keep this lease alive nor report for it.
+            if epoch == known.session.epoch && known.session.owner().is_some_and(|owner| owner != gateway) {
+                continue;
+            }
             if !mutant::is(Mutant::GrantNotNoted) {
                 self.leases.received(volume, epoch, now.boot_ms);
             }

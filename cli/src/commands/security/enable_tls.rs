@@ -19,6 +19,7 @@ use tonic::{Code, Response, Status};
 
 use crate::config::{Cluster, write_whole};
 use crate::failure::{Failure, Outcome};
+use crate::status::{self, Owner};
 use crate::{gateway, render};
 
 const DIAL: Dial = Dial::new(Duration::from_secs(3), Duration::from_secs(5));
@@ -27,7 +28,9 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long the volumes may take to recover after one node has closed its plaintext connections.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// A session's report shows the replicas' state from at most this long before the leader received it.
-const REPORT_LAG_MS: u64 = 600;
+const REPORT_LAG: Duration = Duration::from_millis(600);
+/// A shorter wait prints no progress.
+const QUIET: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const CONTINUE: &str =
     "correct this, then repeat `cluster enable-tls` to continue; the cluster keeps serving meanwhile";
@@ -133,10 +136,17 @@ pub async fn run(config: Option<&Path>, _: EnableArgs) -> Outcome {
         wait_for_ca_key(tls, daemon).await?;
         daemon.raise(tls, TlsMode::Dial).await?;
     }
+    if daemons.iter().any(|daemon| daemon.mode() == TlsMode::Required) {
+        // The interrupted run may have just closed a node's connections. Replicas that stay away do not hold this up.
+        let volumes = status.view.volumes.iter();
+        let all = volumes.map(|volume| (volume.id, volume.mirrors.iter().map(|mirror| mirror.replicas.len()).sum()));
+        let _ = settle(&cluster, &all.collect(), CALL_TIMEOUT).await;
+    }
     for daemon in daemons.iter_mut().filter(|daemon| daemon.mode() < TlsMode::Required) {
-        let before = cluster.status(false).await?;
+        let before = in_sync(&cluster.status(false).await?).into_iter();
+        let wanted = before.filter(|_| daemon.is_node()).map(|(volume, (count, _))| (volume, count)).collect();
         daemon.raise(tls, TlsMode::Required).await?;
-        settle(&cluster, &before, daemon).await?;
+        settle(&cluster, &wanted, SETTLE_TIMEOUT).await?;
         eprintln!("{} requires TLS", daemon.name);
     }
     let dir = record_identity(&cluster)?;
@@ -159,7 +169,7 @@ fn check_ready(status: &ClusterStatus) -> Outcome {
     let view = &status.view;
     view.feature_level.require(FeatureLevel::TLS, "TLS").map_err(|refusal| Failure::new(refusal.to_string()))?;
     if let Some(down) = status.members.iter().find(|member| !member.up) {
-        let name = crate::status::name(view, down.id);
+        let name = status::name(view, down.id);
         return Err(Failure::new(format!("{name} is down, and would be locked out"))
             .next(format!("start it, or remove it with `cluster remove-node {name}`")));
     }
@@ -170,7 +180,7 @@ fn check_ready(status: &ClusterStatus) -> Outcome {
             .next(format!("start it, or remove it with `cluster remove-gateway {}`", down.name)));
     }
     let mut unexported = view.volumes.iter().filter(|volume| volume.export.is_none());
-    match unexported.find(|volume| matches!(crate::status::owner(status, volume), crate::status::Owner::Heard(_))) {
+    match unexported.find(|volume| matches!(status::owner(status, volume), Owner::Heard(_))) {
         Some(volume) => Err(Failure::new(format!("volume {} is open but not exported", volume.name))
             .next("wait for its verify or scrub, or stop the program that has opened it through the client library")),
         None => Ok(()),
@@ -241,7 +251,7 @@ async fn wait_for_ca_key(tls: &Tls, daemon: &mut Daemon) -> Outcome {
 /// The number of in-sync replicas of each served volume, with the time of its report.
 fn in_sync(status: &ClusterStatus) -> BTreeMap<VolumeId, (usize, u64)> {
     let counts = status.view.volumes.iter().filter_map(|volume| {
-        let crate::status::Owner::Heard(session) = crate::status::owner(status, volume) else { return None };
+        let Owner::Heard(session) = status::owner(status, volume) else { return None };
         let replicas = session.report.mirrors.iter().flat_map(|mirror| &mirror.replicas);
         let count = replicas.filter(|replica| replica.condition == ReplicaCondition::InSync).count();
         Some((volume.id, (count, session.heard_unix_ms)))
@@ -249,30 +259,29 @@ fn in_sync(status: &ClusterStatus) -> BTreeMap<VolumeId, (usize, u64)> {
     counts.collect()
 }
 
-/// Waits until the cluster is as redundant as before `daemon` closed its plaintext connections.
-async fn settle(cluster: &Cluster, before: &ClusterStatus, daemon: &Daemon) -> Outcome {
-    let (until, mut progress) = (Instant::now() + SETTLE_TIMEOUT, None);
-    let (wanted, mut since_unix_ms) = (in_sync(before), None);
+/// The first exported volume that has fewer in-sync replicas than `wanted`, or no report from after `since`.
+fn lagging(status: &ClusterStatus, wanted: &BTreeMap<VolumeId, usize>, since: Instant) -> Option<String> {
+    let (found, age) = (in_sync(status), since.elapsed().saturating_sub(REPORT_LAG));
+    let has_recovered = |volume, least| {
+        found.get(volume).is_some_and(|&(count, heard)| count >= least && gateway::is_within(status, heard, age))
+    };
+    let mut exported = status.view.volumes.iter().filter(|volume| volume.export.is_some());
+    let lags = exported.find(|volume| wanted.get(&volume.id).is_some_and(|least| !has_recovered(&volume.id, *least)));
+    lags.map(|volume| format!("the replicas of volume {}", volume.name))
+}
+
+/// Waits until every member is up and each volume has the `wanted` number of in-sync replicas.
+async fn settle(cluster: &Cluster, wanted: &BTreeMap<VolumeId, usize>, timeout: Duration) -> Outcome {
+    let (began, mut progress) = (Instant::now(), None);
     loop {
         let status = cluster.status(false).await.map_err(|failure| failure.next(CONTINUE))?;
-        let since_unix_ms = *since_unix_ms.get_or_insert(status.now_unix_ms + REPORT_LAG_MS);
-        let found = in_sync(&status);
-        let mut served = status.view.volumes.iter().filter(|volume| volume.export.is_some() && daemon.is_node());
-        let behind = served.find(|volume| {
-            let has_recovered =
-                |least| found.get(&volume.id).is_some_and(|now| now.0 >= least && now.1 > since_unix_ms);
-            wanted.get(&volume.id).is_some_and(|(least, _)| !has_recovered(*least))
-        });
-        let waiting = match (behind, status.members.iter().find(|member| !member.up)) {
-            (Some(volume), _) => format!("the replicas of volume {}", volume.name),
-            (None, Some(down)) => crate::status::name(&status.view, down.id),
-            (None, None) if !status.view.security.secure => "the cluster to record its mode".into(),
-            (None, None) => return Ok(()),
-        };
-        if Instant::now() >= until {
-            return Err(Failure::new(format!("timed out after {} waiting for {waiting}", daemon.name)).next(CONTINUE));
+        let down = status.members.iter().find(|member| !member.up).map(|down| status::name(&status.view, down.id));
+        let unrecorded = (!status.view.security.secure).then(|| "the cluster to record its mode".to_owned());
+        let Some(waiting) = lagging(&status, wanted, began).or(down).or(unrecorded) else { return Ok(()) };
+        if began.elapsed() >= timeout {
+            return Err(Failure::new(format!("timed out waiting for {waiting}")).next(CONTINUE));
         }
-        if until - Instant::now() < SETTLE_TIMEOUT - CALL_TIMEOUT / 4 {
+        if began.elapsed() >= QUIET {
             progress.get_or_insert_with(|| render::Progress::new("waiting for")).at(waiting);
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -7,6 +7,10 @@ use crate::metadata::state::security::unknown_token;
 
 /// How long this node's view may lag behind a token's creation or a join.
 const CATCH_UP: Duration = Duration::from_secs(2);
+/// A token that is no longer usable may still repeat its join, which only raft can tell. Such calls take turns of this
+/// length, so that they cannot flood the log.
+const SPENT_TOKEN_TURN: Duration = Duration::from_millis(200);
+static SPENT_TOKENS: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 /// Most witnesses that a host may offer.
 const MAX_WITNESSES: usize = 2;
 
@@ -15,6 +19,10 @@ impl Services {
         let authority = self.authority().await?;
         let hash = sha256(&message.secret);
         let token = self.find_token(&TokenRecord::id_of(&hash)).await?;
+        if token.obstacle(unix_ms()).is_some() {
+            let _turn = SPENT_TOKENS.lock().await;
+            tokio::time::sleep(SPENT_TOKEN_TURN).await;
+        }
         self.check_clock("this host", message.unix_ms)?;
         let (needed, software) = (self.local_view()?.feature_level, convert::sender_software(message.software.take()));
         if software.level < needed {
