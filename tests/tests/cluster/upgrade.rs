@@ -1,4 +1,4 @@
-//! Upgrades from md99 0.1.0 (commit a64ec05): its stored data, and a rolling upgrade under load.
+//! Upgrades: the data that earlier versions stored, and a rolling upgrade from md99 0.1.0 (commit a64ec05) under load.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -35,11 +35,11 @@ fn configure_members(cluster: &TestCluster) {
 }
 
 /// Unpacks the fixture and moves it to its new directory and to free ports. Only the TOML files are edited.
-fn unpack_fixture() -> TestCluster {
+fn unpack_fixture(version: &str) -> TestCluster {
     let cluster = TestCluster::empty();
     let mut tar = Command::new("tar");
     tar.args(["--extract", "--xz", "--no-same-owner", "--file"]);
-    tar.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/cluster-0.1.0.tar.xz"));
+    tar.arg(format!("{}/fixtures/cluster-{version}.tar.xz", env!("CARGO_MANIFEST_DIR")));
     tar.arg("--directory").arg(cluster.dir().parent().unwrap());
     let unpacked = output(tar);
     assert!(unpacked.status.success(), "tar: {}", stderr(&unpacked));
@@ -97,7 +97,7 @@ async fn check_every_byte(cluster: &TestCluster) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_crashed_cluster_of_0_1_0_keeps_every_byte_through_the_upgrade() {
-    let cluster = unpack_fixture();
+    let cluster = unpack_fixture("0.1.0");
     cluster.dev_up(&[]);
     cluster.ok(&["export-volume", "archive"]);
     check_every_byte(&cluster).await;
@@ -116,6 +116,17 @@ async fn a_crashed_cluster_of_0_1_0_keeps_every_byte_through_the_upgrade() {
     cluster.dev_up(&[]);
     assert_eq!(status(&cluster)["feature_level"], FeatureLevel::SUPPORTED.0);
     check_every_byte(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_crashed_cluster_of_0_3_0_keeps_every_byte_and_its_settings() {
+    let cluster = unpack_fixture("0.3.0");
+    cluster.dev_up(&[]);
+    cluster.ok(&["export-volume", "archive"]);
+    check_every_byte(&cluster).await;
+    assert_eq!(status(&cluster)["feature_level"], 3);
+    assert!(cluster.ok(&["set-cluster"]).contains("never"));
+    assert!(cluster.ok(&["show-volume", "private", "--json"]).contains("iqn.2026-11.io.md99:reader"));
 }
 
 /// Repeats the command until the leader has heard from every member.
