@@ -117,8 +117,7 @@ async fn enrol(
             }
             Err(error) => error,
         };
-        let is_taken =
-            matches!(&error, JoinError::Refused(Refusal::AlreadyExists { name, .. }) if name.starts_with(&plan.name));
+        let is_taken = is_name_taken(&error, &plan.name);
         // An earlier attempt may have succeeded, so a repetition keeps the keys unless its name is another host's.
         if is_taken || error.is_refusal() && !plan.is_resumed {
             dirs.iter().for_each(discard_keys);
@@ -133,6 +132,16 @@ async fn enrol(
             _ if is_taken => return Err(failure.next("give --name, or remove the other host from the cluster first")),
             _ => return Err(failure),
         }
+    }
+}
+
+/// Whether another host has `name`, as the name of a member, a gateway or an admin identity.
+fn is_name_taken(error: &JoinError, name: &str) -> bool {
+    match error {
+        JoinError::Refused(Refusal::AlreadyExists { name: taken, .. }) => taken.starts_with(name),
+        // Raft stores this refusal, so its wording cannot change.
+        JoinError::Refused(refusal) => refusal.to_string().starts_with(&format!("admin {name}: the name is taken")),
+        _ => false,
     }
 }
 

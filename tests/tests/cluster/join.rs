@@ -200,6 +200,9 @@ fn repeating_an_interrupted_command_completes_it() {
     let join = format!("join {} --gateway --no-vote --name d {portal}1", site.token("--role client"));
     let joined = site.start("d", &join);
     assert_eq!((&joined["admin"], joined["witnesses"].as_array().unwrap().len()), (&false.into(), 0));
+    // The first node's admin identity has this machine's name already.
+    let join = format!("join {} --gateway --no-vote {portal}2", site.token("--role client --admin"));
+    assert_eq!(json(site.set_up("e", &join))["name"], format!("{}-2", first["name"].as_str().unwrap()));
     let create = || output(site.admin("create-volume tank --size 16M --replicas 2 --gateway d"));
     let created = wait_for("a volume", || Some(create()).filter(|output| output.status.success()));
     assert!(stdout(&created).contains("iqn.2026-01.com.example:tank"));
