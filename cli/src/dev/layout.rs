@@ -248,6 +248,7 @@ impl Dev {
             control_listen: part.control,
             data_listen: part.data,
             insecure: false,
+            zone: None,
             tls: self.plan.tls.then(|| self.tls_dir(part)),
             pools,
             cluster: None,

@@ -19,6 +19,7 @@ use super::config::{NodeConfig, reached_at};
 use super::driver::{ControlHandle, Shown};
 use crate::metadata::Command;
 use crate::metadata::state::MAX_POOLS;
+use crate::metadata::state::healing::HealingCommand;
 use crate::metadata::state::membership::MembershipCommand;
 use crate::store::{LayoutVersion, VolumeDescriptor};
 
@@ -209,6 +210,10 @@ impl NodeAgent {
                 Ok(shown) => view = shown.view.clone(),
                 Err(_) => return,
             }
+        }
+        let (node, zone) = (self.config.id, self.config.zone.clone());
+        if view.feature_level >= FeatureLevel::HEALING && view.healing.zones.get(&node) != zone.as_ref() {
+            carry_out(&self.config, &self.handle, Command::Healing(HealingCommand::SetZone { node, zone })).await;
         }
         let unknown = !view.pools.iter().any(|pool| pool.node == self.config.id);
         // An LVM pool that was reported before the feature level rose is a placeholder.

@@ -67,6 +67,9 @@ pub struct NodeConfig {
     pub insecure: bool,
     /// The credential directory. With it, TLS is required and any address is allowed.
     pub tls: Option<PathBuf>,
+    /// The rack, room or site. A mirror's replicas are placed in as many zones as possible.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
     /// Storage nodes only.
     #[serde(default)]
     pub pools: Vec<PoolConfig>,
@@ -273,6 +276,9 @@ impl NodeConfig {
         let mut found = Vec::new();
         if let Err(bad) = check_name("name", &self.name) {
             found.push(ConfigProblem::error("name", bad.to_string()));
+        }
+        if let Some(Err(bad)) = self.zone.as_ref().map(|zone| check_name("zone", zone)) {
+            found.push(ConfigProblem::error("zone", bad.to_string()));
         }
         if self.id.0 == 0 {
             found.push(ConfigProblem::error("id", "id is 0, ids begin with 1"));

@@ -78,15 +78,21 @@ pub(super) fn name(view: &ClusterView, node: NodeId) -> String {
 /// Why a replica has nowhere to go.
 fn no_target(facts: &Facts, goal: &Goal, volume: &VolumeInfo, mirror: &MirrorInfo, leaving: &ReplicaInfo) -> String {
     let size = format!("{} MiB", mirror.size.div_ceil(1 << 20));
-    let (Goal::Move { to: Place { node, .. }, .. } | Goal::Drain { to: Some(node), .. }) = goal else {
+    let chosen = match goal {
+        Goal::Move { to, .. } => Some(to.node),
+        // If the new node already holds this mirror, any other node would have done.
+        Goal::Drain { to, .. } => to.filter(|to| mirror.replicas.iter().all(|replica| replica.node != *to)),
+        Goal::Rebalance => None,
+    };
+    let Some(node) = chosen else {
         return format!(
             "needs another running node with {size} unassigned and no replica of this mirror; \
              add a node, or lower the count with `cluster set-volume {} --replicas N`",
             volume.name
         );
     };
-    let name = name(facts.view, *node);
-    match mirror.replicas.iter().find(|replica| replica.node == *node) {
+    let name = name(facts.view, node);
+    match mirror.replicas.iter().find(|replica| replica.node == node) {
         Some(other) if other != leaving => format!("already has a replica on {name}; choose another node"),
         Some(_) => format!("is in pool {} of {name}; choose another pool with {size} unassigned", leaving.pool),
         None => format!("needs {size}, and {name} has no such room in a usable pool; see `cluster show-node {name}`"),

@@ -11,9 +11,10 @@ use node::healing::{Facts, Scheduler};
 use node::metadata::Command;
 use node::metadata::state::healing::HealingCommand;
 use proto::cluster::{
-    ClusterView, Goal, Job, MirrorInfo, Place, ReplicaCondition, SettingsUpdate, VolumeInfo, VolumeState,
+    Cause, ClusterView, Goal, Job, MirrorChange, MirrorInfo, Place, ReplicaCondition, SettingsUpdate, VolumeInfo,
+    VolumeState,
 };
-use proto::id::{NodeId, VolumeId};
+use proto::id::{NodeId, ReplicaId, VolumeId};
 use proto::level::FeatureLevel;
 
 use super::checker::Checker;
@@ -177,6 +178,33 @@ impl World {
         }
     }
 
+    /// The removal of a replica is planned while a blocked region waits for it. It must stay, and then return.
+    ///
+    /// # Panics
+    /// The scenario does not unfold as scripted.
+    pub fn plan_to_remove_an_awaited_replica(&mut self) {
+        self.open();
+        self.leave_two_behind();
+        let info = self.truth.living().expect("the volume exists");
+        let (volume, mirror, set) = (info.id, info.mirrors[0].id, &info.mirrors[0].in_sync);
+        let (remove, cause) = (Some(*set.awaited.first().expect("two are awaited")), Cause::Move);
+        let plan = HealingCommand::PlanChange { volume, mirror, expected: set.version, add: None, remove, cause };
+        self.moves.queue.push_back(plan);
+        let is_planned = |w: &mut Self| w.truth.volumes[&volume].mirrors[0].healing.change.is_some();
+        self.until("the removal is planned", is_planned);
+        self.run_for(3 * SECOND);
+        let change = MirrorChange { add: None, remove, cause };
+        self.moves.queue.push_back(HealingCommand::EndChange { volume, mirror, change });
+        self.until("the plan has ended", |w| !is_planned(w));
+        for node in [1, 2] {
+            self.join_up(Party::Gateway(1), Party::Node(node));
+        }
+    }
+
+    fn has_clean_region(&self, id: ReplicaId) -> bool {
+        self.replica_at.get(&id).is_some_and(|at| self.replicas[*at].watched.dirty.contains(&false))
+    }
+
     /// Checks the definitions in the newest committed state against those in `before`.
     pub(super) fn check_definitions(&mut self, before: &Truth) {
         let Some((was, is)) = before.living().zip(self.truth.living()).filter(|(was, is)| was.id == is.id) else {
@@ -189,12 +217,15 @@ impl World {
             self.counters.replicas_added += added as u64;
             self.counters.replicas_removed += removed as u64;
             let set = &new.in_sync;
+            let enters_clean = |id| old.replica(id).is_none() && self.has_clean_region(id);
             if added + removed > 0 && set.version == old.in_sync.version {
                 wrong = Some((Checker::SetVersions, "R2: a definition changed without a new version"));
             } else if set.members.iter().chain(&set.awaited).any(|id| new.replica(*id).is_none()) {
                 wrong = Some((Checker::Redundancy, "R8: an in-sync or awaited replica left the definition"));
             } else if new.healing.retired.iter().any(|retired| new.replica(retired.id).is_some()) {
                 wrong = Some((Checker::Redundancy, "R2: a replica of the definition has a tombstone"));
+            } else if new.replicas.iter().any(|replica| enters_clean(replica.id)) {
+                wrong = Some((Checker::CleanMeansEqual, "R7: an empty replica enters a mirror with clean regions"));
             }
         }
         if let Some((checker, what)) = wrong.filter(|_| !self.voters_restored) {

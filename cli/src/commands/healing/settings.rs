@@ -41,8 +41,7 @@ fn rate(text: &str) -> Result<u64, String> {
     if text == "none" {
         return Ok(0);
     }
-    // A rate of 0 must not read as `none`. The cluster refuses it as too low.
-    size::parse(text.strip_suffix("/s").unwrap_or(text)).map(|rate| rate.max(1)).map_err(|bad| bad.to_string())
+    size::parse_rate(text).map_err(|bad| bad.to_string())
 }
 
 pub(super) async fn run(cluster: &Cluster, args: SetClusterArgs) -> Outcome {
