@@ -85,9 +85,14 @@ impl World {
             let chosen = self.rng.below(slot as u64) as usize;
             match self.rng.below(10) {
                 0..5 if has_slot => self.join(slot),
-                0..9 => self.removal(chosen)?,
+                0..7 => self.removal(chosen)?,
+                // A voter that is removed while it is down still campaigns when it returns.
+                7..9 => {
+                    self.kill_for(chosen, 5 * SECOND);
+                    self.removal(chosen)?
+                }
                 _ => {
-                    self.kill_for_long(chosen);
+                    self.kill_for(chosen, LONG_OUTAGE);
                     return None;
                 }
             }
@@ -115,11 +120,11 @@ impl World {
         (slot >= self.setup.nodes || holds).then_some(MembershipCommand::Remove { node, force: false })
     }
 
-    fn kill_for_long(&mut self, member: usize) {
+    fn kill_for(&mut self, member: usize, micros: u64) {
         if let Some(witness) = member.checked_sub(self.setup.nodes) {
             self.kill_witness(witness);
             let life = self.members[member].life;
-            self.after(LONG_OUTAGE, Event::WitnessStarts { member, life });
+            self.after(micros, Event::WitnessStarts { member, life });
         }
     }
 

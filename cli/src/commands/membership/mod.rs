@@ -7,7 +7,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use clap::Subcommand;
-use proto::cluster::{ClusterStatus, Member};
+use client::control::ControlError;
+use proto::cluster::{ClusterStatus, Member, Refusal};
+use proto::level::FeatureLevel;
 
 use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
@@ -36,13 +38,25 @@ pub async fn run(config: Option<&Path>, verb: Verb) -> Outcome {
     }
 }
 
+/// The member that a verb is to change.
 fn find<'a>(status: &'a ClusterStatus, name: &str) -> Outcome<&'a Member> {
     let view = &status.view;
+    // A member that runs an older version would not answer the request at all.
+    let supported = view.feature_level.require(FeatureLevel::MEMBERSHIP, "this command");
+    supported.map_err(|refusal| Failure::new(refusal.to_string()))?;
     view.members.iter().find(|member| member.name == name).ok_or_else(|| {
         let was_member = view.membership.removed.iter().any(|removed| removed.name == name);
         let what = if was_member { format!("{name} has been removed") } else { format!("there is no node {name}") };
         Failure::new(what).next("`cluster list-nodes` shows the members")
     })
+}
+
+/// Converts an error of `attempt`, unless its text already names what was refused.
+fn failed(attempt: &str, error: &ControlError) -> Failure {
+    match error.refusal() {
+        Some(refusal @ Refusal::Invalid { .. }) => Failure::new(refusal.to_string()),
+        _ => Failure::control(attempt, error),
+    }
 }
 
 /// Polls the status until `done` holds or [`TIMEOUT`] has passed. Returns the last status, and whether `done` held.

@@ -5,7 +5,7 @@ use proto::cluster::{ClusterStatus, Pool, PoolSettings};
 use proto::id::NodeId;
 use serde_json::json;
 
-use super::{find, wait};
+use super::{failed, find, wait};
 use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
 use crate::{render, size};
@@ -88,7 +88,7 @@ pub(super) async fn add(cluster: &Cluster, args: AddArgs) -> Outcome {
     let is_unused = |name: &String| parts(&before, id, name).is_empty() && changes().all(|known| known.name != *name);
     let unused = || (1..=u16::MAX).map(|n| format!("pool-{n}")).find(is_unused);
     let name = args.name.clone().or(repeated).or_else(unused).unwrap_or_default();
-    let failed = |error| Failure::control(&format!("adding a pool to {node}"), &error);
+    let failed = |error| failed(&format!("adding a pool to {node}"), &error);
     cluster.control.add_pool(id, &name, settings).await.map_err(failed)?;
     let (after, is_reported) = wait(cluster, |status| !parts(status, id, &name).is_empty()).await?;
     if !is_reported {
@@ -117,7 +117,7 @@ pub(super) async fn remove(cluster: &Cluster, args: RemoveArgs) -> Outcome {
     let RemoveArgs { node, pool, json } = args;
     let id = find(&cluster.status(false).await?, &node)?.id;
     let removed = cluster.control.remove_pool(id, &pool).await;
-    removed.map_err(|error| Failure::control(&format!("removing pool {pool}"), &error))?;
+    removed.map_err(|error| failed(&format!("removing pool {pool}"), &error))?;
     match json {
         true => render::json(&json!({"node": node, "removed": pool})),
         false => {

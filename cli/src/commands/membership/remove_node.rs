@@ -3,7 +3,7 @@
 use clap::Args;
 use serde_json::json;
 
-use super::{find, wait};
+use super::{failed, find, wait};
 use crate::commands::healing::loss;
 use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
@@ -40,7 +40,7 @@ pub(super) async fn run(cluster: &Cluster, args: RemoveArgs) -> Outcome {
         .next(format!("bring it back and run `cluster drain-node {name}`, or accept the loss with --yes")));
     }
     let removed = cluster.control.remove_member(id, args.force).await;
-    removed.map_err(|error| Failure::control(&format!("removing {name}"), &error))?;
+    removed.map_err(|error| failed(&format!("removing {name}"), &error))?;
     let (after, is_gone) = wait(cluster, |status| status.view.member(id).is_none()).await?;
     if !is_gone {
         return Err(Failure::new(format!("{name} keeps its vote, because no other member is ready to take it"))
