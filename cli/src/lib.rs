@@ -94,8 +94,14 @@ enum Command {
     DisconnectVolume(commands::connect::DisconnectArgs),
     /// Change a setting of a volume while it is served
     SetVolume(commands::volume::SetArgs),
+    /// Grow a volume while it is served
+    ResizeVolume(commands::volume::ResizeArgs),
     /// Resume a blocked volume without its unreachable replicas; this may lose data
     RecoverVolume(commands::volume::RecoverArgs),
+    /// Form a new quorum from the surviving members, or from their replicas; this may lose data
+    RecoverCluster(commands::recovery::RecoverClusterArgs),
+    /// Assemble a volume into an image from its replicas, with no cluster running
+    ReadReplicas(commands::recovery::ReadReplicasArgs),
     #[command(flatten)]
     Access(commands::access::Verb),
     #[command(flatten)]
@@ -184,7 +190,10 @@ async fn run(cli: Cli) -> Outcome {
         Command::ConnectVolume(args) => commands::connect::connect(config, args).await,
         Command::DisconnectVolume(args) => commands::connect::disconnect(config, args).await,
         Command::SetVolume(args) => commands::volume::set(config, args).await,
+        Command::ResizeVolume(args) => commands::volume::resize(config, args).await,
         Command::RecoverVolume(args) => commands::volume::recover(config, args).await,
+        Command::RecoverCluster(args) => commands::recovery::recover_cluster(config, args).await,
+        Command::ReadReplicas(args) => commands::recovery::read_replicas(&args),
         Command::Access(verb) => commands::access::run(config, verb).await,
         Command::Healing(verb) => commands::healing::run(config, verb).await,
         Command::Membership(verb) => commands::membership::run(config, verb).await,

@@ -193,6 +193,7 @@ mod tests {
             session: VolumeSession { epoch: Epoch(0), state: SessionState::Never, settled: true },
             recover_unix_ms: None,
             resync_limit: None,
+            resize: Default::default(),
             created_unix_ms: 0,
             access: Default::default(),
             healing: Default::default(),

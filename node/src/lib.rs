@@ -6,5 +6,6 @@ pub mod healing;
 pub mod lvm;
 pub mod metadata;
 pub mod raft;
+pub mod recovery;
 pub mod replica;
 pub mod store;

@@ -6,6 +6,7 @@ mod healing;
 mod iqn;
 mod membership;
 mod report;
+mod resize;
 mod security;
 mod volume;
 
@@ -19,6 +20,7 @@ pub use self::healing::*;
 pub use self::iqn::*;
 pub use self::membership::*;
 pub use self::report::*;
+pub use self::resize::*;
 pub use self::security::*;
 pub use self::volume::*;
 use crate::id::{ClusterId, Epoch, MirrorId, NodeId, VolumeId};

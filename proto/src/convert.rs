@@ -5,6 +5,7 @@ mod access;
 mod healing;
 mod membership;
 mod report;
+mod resize;
 mod security;
 mod volume;
 
@@ -544,6 +545,7 @@ mod tests {
             },
             recover_unix_ms: Some(5),
             resync_limit: Some(7),
+            resize: VolumeResize { target: Some(1 << 40), grown: true, ..Default::default() },
             created_unix_ms: 6,
             access: Default::default(),
             healing: Default::default(),

@@ -115,6 +115,10 @@ impl VolumeInfo {
     ///
     /// Replica layouts and pool kinds are private to the nodes, so level 2 asks nothing new of a gateway.
     pub fn gateway_level(&self) -> FeatureLevel {
+        // An older gateway would neither learn of a new size nor grow a replica.
+        if self.resize.grown || self.resize.target.is_some() {
+            return FeatureLevel::HEALING;
+        }
         if self.access.restricted {
             return FeatureLevel::ACCESS_LISTS;
         }

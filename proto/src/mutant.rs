@@ -109,6 +109,11 @@ mutants! {
     FirstBadCopyIsAll: "R10", "mirror/foreground/read", "a block that is bad on one member counts as bad on all";
     LogNeverCut: "R11", "raft/core", "the raft log is never compacted";
     ActOnOldNews: "R12", "control/core", "a node creates replicas from its log before confirming that the log is current";
+    Shrinks: "R13", "metadata/state/resize", "a volume may be given a smaller size";
+    SizeBeforeStorage: "R13", "metadata/state/resize", "the size is committed before any replica has the storage";
+    GrowWithoutDrain: "R13", "replica/growth", "a replica's storage grows while disk operations are in flight";
+    GrowWithoutFlush: "R13", "replica/growth", "a replica's storage grows before its writes are flushed";
+    ReturnsSmall: "R13", "mirror/coordinator", "a replica that missed a resize is not grown when it returns";
     SendBeforePersist: "raft", "raft/core", "votes and acknowledgements are sent before they are durable";
     NoJointConsensus: "raft", "metadata/state/membership", "the voters change in one step";
     IdReused: "raft", "metadata/state/membership", "a new member gets the id of a removed one";

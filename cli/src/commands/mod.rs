@@ -16,6 +16,7 @@ pub mod init;
 pub mod join;
 pub mod membership;
 pub mod node;
+pub mod recovery;
 pub mod security;
 pub mod status;
 pub mod verify;

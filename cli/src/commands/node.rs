@@ -56,10 +56,21 @@ pub async fn daemon(config: Option<&Path>, args: DaemonArgs) -> Outcome {
             member::DaemonError::Config(member::config::ConfigError::NotLoopback { .. }) => {
                 failure.next("pass --insecure if the network is trusted")
             }
+            member::DaemonError::Reseeded => failure.next(format!("it could not restart itself: {}", restart())),
             member::DaemonError::Listen { .. } => failure.next("find the listening process with `ss -ltnp`"),
             _ => failure,
         }
     })
+}
+
+/// Replaces this process by a new run of the same command, under the same pid. Returns only if that fails.
+fn restart() -> std::io::Error {
+    use std::os::unix::process::CommandExt;
+    let mut args = std::env::args_os();
+    match std::env::current_exe() {
+        Ok(program) => std::process::Command::new(program).arg0(args.next().unwrap_or_default()).args(args).exec(),
+        Err(error) => error,
+    }
 }
 
 /// `cluster list-nodes`.

@@ -4,6 +4,7 @@ mod access;
 mod healing;
 mod iqn;
 mod membership;
+mod resize;
 mod security;
 
 use std::collections::BTreeMap;

@@ -244,7 +244,14 @@ async fn serve(
             let _ = close.send(());
             deadline = Some(tokio::time::Instant::now() + CLOSE_TIMEOUT);
         }
-        follower.apply(&shared.control, &views.borrow_and_update());
+        let view = views.borrow_and_update().clone();
+        follower.apply(&shared.control, &view);
+        // The volume has been told its new size, so a verify may now ask for the new regions.
+        if let Some((volume, session)) = view.volume(id).zip(shared.sessions().get_mut(&id))
+            && volume.size > session.volume.size
+        {
+            session.volume = volume.clone();
+        }
         tokio::select! {
             event = events.recv() => match event {
                 Some(VolumeEvent::ProposeSet { mirror, version, members, awaited }) => {

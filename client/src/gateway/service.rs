@@ -205,6 +205,7 @@ impl gateway_server::Gateway for Service {
             let stats = pb::VolumeStats {
                 volume: (*id).into(),
                 epoch: session.epoch.0,
+                size: session.volume.size,
                 resync_bytes: session.status().iter().map(|m| m.copied_bytes).sum(),
                 ..pb::VolumeStats::default()
             };

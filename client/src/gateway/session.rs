@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use proto::cluster::{ClusterView, OpenedSession, Redefinition, Refusal};
 use proto::id::{Epoch, MirrorId, ReplicaId, SetVersion, VolumeId};
+use proto::limits::BLOCK_SIZE;
 use tokio::sync::mpsc;
 
 use super::decide;
@@ -53,7 +54,7 @@ pub(crate) async fn release(control: &ControlClient, volume: VolumeId, epoch: Ep
     }
 }
 
-/// Passes metadata changes to an open volume: node addresses, settings, planned changes, scrubs and forced recoveries.
+/// Passes metadata changes to an open volume: addresses, the size, settings, planned changes, scrubs and forced recoveries.
 pub(crate) struct MetadataFollower {
     lease: Lease,
     recovery: decide::Recovery,
@@ -83,6 +84,10 @@ impl MetadataFollower {
         if limit != self.resync_limit {
             self.resync_limit = limit;
             let _ = commands.send(VolumeCommand::LimitResync(limit));
+        }
+        if let Some(volume) = volume.filter(|volume| volume.resize.grown) {
+            let blocks = volume.mirrors.iter().map(|mirror| mirror.size / BLOCK_SIZE).collect();
+            let _ = commands.send(VolumeCommand::Grow { bytes: volume.size, blocks });
         }
         if let Some((volume, desired)) = volume.zip(decide::desired(view, self.lease.volume, self.lease.epoch)) {
             self.scrubber.follow(control, &self.lease, volume);

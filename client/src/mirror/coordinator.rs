@@ -28,6 +28,8 @@ use super::types::{
 /// One mirror of an open volume. See the [module documentation](super).
 pub struct Mirror {
     cfg: MirrorConfig,
+    /// The volume's size, from the last [`Input::Grow`].
+    volume_bytes: Option<u64>,
     phase: Phase,
     replicas: Replicas,
     locks: Locks,
@@ -51,6 +53,7 @@ impl Mirror {
         assert!(!cfg.replicas.is_empty() && cfg.replicas.len() <= proto::limits::MAX_REPLICAS);
         let replicas = Replicas::new(now, &cfg);
         Self {
+            volume_bytes: None,
             phase: Phase::opening(now, false),
             locks: Locks::default(),
             flusher: Flusher::new(),
@@ -90,6 +93,7 @@ impl Mirror {
             Input::Desire(desired) => self.on_desired(step, *desired),
             Input::Recover => self.recovery.request(self.phase.is_opening() || !self.reconciler.blocked().is_empty()),
             Input::LimitResync(limit) => self.equaliser.throttle_mut().set_rate_limit(now, limit),
+            Input::Grow { blocks, volume_bytes } => self.grow(step, blocks, volume_bytes),
             Input::Close if self.phase.is_closing() => {}
             Input::Close => self.begin_close(step),
             Input::Tick => self.on_tick(step),
@@ -371,7 +375,29 @@ impl Mirror {
         self.flusher.request();
     }
 
-    fn on_attached(&mut self, step: &mut Step, slot: usize, info: AttachInfo) {
+    /// Adopts a larger size. A replica holds later requests until it has grown, and fails them if it cannot, so nothing
+    /// here waits for it.
+    fn grow(&mut self, step: &mut Step, blocks: u64, volume_bytes: u64) {
+        if blocks < self.cfg.blocks || self.volume_bytes >= Some(volume_bytes) {
+            return;
+        }
+        (self.cfg.blocks, self.volume_bytes) = (blocks, Some(volume_bytes));
+        self.replicas.grow(blocks);
+        self.foreground.grow(blocks);
+        self.equaliser.grow(blocks);
+        for slot in self.replicas.matching(|slot| slot.is_answered()).iter() {
+            self.replicas.send(step, slot, Purpose::Grow, Request::Grow { blocks, volume_bytes });
+        }
+    }
+
+    fn on_attached(&mut self, step: &mut Step, slot: usize, mut info: AttachInfo) {
+        // The replica missed a resize.
+        if let Some(volume_bytes) = self.volume_bytes.filter(|_| info.blocks < self.cfg.blocks) {
+            info.blocks = self.cfg.blocks;
+            if !mutant::is(Mutant::ReturnsSmall) {
+                self.replicas.send(step, slot, Purpose::Grow, Request::Grow { blocks: info.blocks, volume_bytes });
+            }
+        }
         match self.replicas[slot].on_attached(info, &self.cfg, self.set.version()) {
             Err(Rejection::Stop(reason)) => self.stop(step, reason),
             Err(Rejection::WrongSize) => self.replicas.fault(slot, FaultReason::Nonsense),

@@ -147,6 +147,9 @@ pub enum Input {
     Recover,
     /// Limits background equalising, in bytes compared per second. `None` removes the limit.
     LimitResync(Option<u64>),
+    /// The committed sizes of the mirror and its volume. Later requests may use the new blocks at once. Until the first
+    /// such input, a replica that is too small is rejected rather than grown.
+    Grow { blocks: u64, volume_bytes: u64 },
     /// Ends the session: finishes open requests, flushes, clears dirty bits and detaches.
     Close,
     /// Drives timers. Due about every [`super::TICK_MS`].

@@ -70,6 +70,11 @@ pub enum VolumeCommand {
     Recover,
     /// Limits the bytes per second that a resync compares.
     LimitResync(Option<u64>),
+    /// The volume's committed size, and that of each mirror. A size that is not larger is ignored.
+    Grow {
+        bytes: u64,
+        blocks: Vec<u64>,
+    },
     Close,
     Compare {
         mirror: usize,
@@ -109,6 +114,8 @@ struct Inner {
 pub struct Volume {
     config: VolumeConfig,
     tls: Tls,
+    /// The size, which may have grown beyond that in `config`.
+    bytes: Cell<u64>,
     inner: RefCell<Inner>,
     /// One for each node that has a replica of the volume.
     links: RefCell<BTreeMap<NodeId, Rc<LinkQueue>>>,
@@ -140,6 +147,7 @@ impl Volume {
         };
         let state = watch::Sender::new(DeviceState { power_on: 0, own_lost: 0, capacity: 0, gone: false });
         Rc::new(Self {
+            bytes: Cell::new(config.device.bytes),
             config,
             tls,
             inner: RefCell::new(inner),
@@ -153,6 +161,8 @@ impl Volume {
 
     /// Runs the volume's links and clock and executes commands until the session has ended.
     pub async fn run(self: Rc<Self>, mut commands: mpsc::UnboundedReceiver<VolumeCommand>) {
+        let blocks = self.config.mirrors.iter().map(|mirror| mirror.blocks).collect();
+        self.step(SessionInput::Grow { bytes: self.bytes.get(), blocks }, true);
         // The link tasks hold references to the volume. Dropping this set on return ends them.
         let mut links = JoinSet::new();
         let mut linked = BTreeMap::new();
@@ -253,6 +263,13 @@ impl Volume {
             }
             VolumeCommand::LimitResync(limit) => self.step(SessionInput::LimitResync(limit), true),
             VolumeCommand::Desire(desired) => self.step(SessionInput::Desire(desired), true),
+            VolumeCommand::Grow { bytes, blocks } if bytes > self.bytes.get() => {
+                tracing::info!(volume = %self.config.device.name, bytes, "volume has grown");
+                self.step(SessionInput::Grow { bytes, blocks }, true);
+                self.bytes.set(bytes);
+                self.state.send_modify(|s| s.capacity += 1);
+            }
+            VolumeCommand::Grow { .. } => {}
             VolumeCommand::Recover => self.step(SessionInput::Recover, true),
             VolumeCommand::Close => self.step(SessionInput::Close, true),
             VolumeCommand::Compare { mirror, region, repair, answer } => {
@@ -411,7 +428,7 @@ impl LinkEvents for Volume {
 
 impl BlockDevice for Volume {
     fn info(&self) -> DeviceInfo {
-        self.config.device.clone()
+        DeviceInfo { bytes: self.bytes.get(), ..self.config.device.clone() }
     }
 
     fn submit(&self, sink: &Rc<dyn CompletionSink>, tag: u64, request: BlockRequest) {

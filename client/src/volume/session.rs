@@ -75,6 +75,11 @@ pub enum SessionInput {
     Recover,
     /// Limits the bytes per second that a resync of the volume compares.
     LimitResync(Option<u64>),
+    /// The volume's committed size, and that of each mirror. See [`Input::Grow`].
+    Grow {
+        bytes: u64,
+        blocks: Vec<u64>,
+    },
     Close,
     Tick,
 }
@@ -270,6 +275,11 @@ impl VolumeSession {
                 // A returning node is stale in every mirror, so the mirrors share the limit.
                 let share = limit.map(|limit| (limit / self.mirrors.len() as u64).max(1));
                 self.all(now, &Input::LimitResync(share), out);
+            }
+            SessionInput::Grow { bytes, blocks } => {
+                for (mirror, blocks) in blocks.into_iter().enumerate() {
+                    self.mirror(now, mirror, Input::Grow { blocks, volume_bytes: bytes }, out);
+                }
             }
             SessionInput::Close => self.all(now, &Input::Close, out),
             SessionInput::Tick => {

@@ -97,6 +97,10 @@ pub trait ReplicaHost: Send + Sync + 'static {
     fn create(&self, assignment: ReplicaAssignment) -> HostFuture<()>;
     /// Deletes a replica, and returns once the deletion is durable. Deleting a missing replica succeeds.
     fn delete(&self, assignment: ReplicaAssignment) -> HostFuture<()>;
+    /// Durably prepares a replica's storage for a mirror of `bytes`, without changing the replica. It may be repeated.
+    fn extend(&self, _assignment: ReplicaAssignment, _bytes: u64) -> HostFuture<()> {
+        Box::pin(async { Err("this node cannot extend replicas".to_owned()) })
+    }
     /// Measures the pools.
     fn usage(&self) -> HostFuture<Vec<PoolUsage>>;
 }
@@ -173,6 +177,11 @@ impl NodeAgent {
         let mut interval = tokio::time::interval(INTERVAL);
         interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut measure = true;
+        // The set ends its task when this future is dropped.
+        let mut extender = JoinSet::new();
+        if let Some(host) = self.host.clone() {
+            extender.spawn(super::resize::extend_storage(self.config.id, self.handle.clone(), host));
+        }
         loop {
             self.once(&mut shown, measure).await;
             measure = loop {

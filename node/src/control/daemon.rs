@@ -73,6 +73,9 @@ pub enum DaemonError {
     /// The member's TLS credentials are missing or unusable.
     #[error(transparent)]
     Credentials(#[from] CredentialError),
+    /// `recover-cluster` has staged a new raft log, which the next start installs.
+    #[error("stopped for `cluster recover-cluster`: start this member again")]
+    Reseeded,
     /// A listen address cannot be bound.
     #[error("{name} cannot listen on {addr}: {source}")]
     Listen {
@@ -142,6 +145,7 @@ pub async fn run(
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), DaemonError> {
     config.check()?;
+    crate::recovery::staged::apply(&config)?;
     let _lock = lock(&config)?;
     let listeners = Listeners::bind(&config)?;
     run_locked(config, listeners, start_host, shutdown).await
@@ -158,6 +162,7 @@ pub async fn run_on(
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), DaemonError> {
     config.check()?;
+    crate::recovery::staged::apply(&config)?;
     let _lock = lock(&config)?;
     run_locked(config, listeners, start_host, shutdown).await
 }
@@ -177,7 +182,13 @@ async fn run_locked(
     let server = server::serve(&config, listeners.control, services.clone(), closed);
     let listen = |source| DaemonError::Listen { name: config.name.clone(), addr: config.control_listen, source };
     let mut server = Abort(server.map_err(listen)?);
-    tokio::pin!(shutdown);
+    let mut ending = Ok(());
+    // The delay lets the reply reach the command.
+    let reseeded = async {
+        services.reseeded.notified().await;
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    };
+    tokio::pin!(shutdown, reseeded);
 
     let (identity, tell) = match known {
         Some(identity) => (identity, None),
@@ -185,6 +196,7 @@ async fn run_locked(
             tracing::info!(member = %config.name, "waits for `cluster init`");
             tokio::select! {
                 () = &mut shutdown => return Ok(()),
+                () = &mut reseeded => return Err(DaemonError::Reseeded),
                 ended = &mut server.0 => return served(ended),
                 (definition, tell) = first_definition(&config, &mut inits) => {
                     (Identity::fixed(config.id, definition), Some(tell))
@@ -226,6 +238,10 @@ async fn run_locked(
     loop {
         tokio::select! {
             () = &mut shutdown => break,
+            () = &mut reseeded => {
+                ending = Err(DaemonError::Reseeded);
+                break;
+            }
             // The work ends when the driver does. The driver reports the cause once it has closed its log.
             worked = &mut work, if is_working => {
                 worked?;
@@ -258,7 +274,7 @@ async fn run_locked(
     // Close the connections, so that clients stop sending requests to a stopped member.
     let _ = close.send(());
     let _ = tokio::time::timeout(Duration::from_millis(500), &mut server.0).await;
-    Ok(())
+    ending
 }
 
 /// Handles the driver's end. A removal is recorded, so that the next start fails before it opens a pool.

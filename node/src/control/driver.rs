@@ -50,6 +50,7 @@ enum Event {
     Delivery(Delivery),
     Persisted(u64),
     LogFailed(LogError),
+    State(oneshot::Sender<(crate::metadata::Metadata, u64)>),
     Stop,
 }
 
@@ -119,6 +120,16 @@ impl ControlHandle {
     pub async fn peer_software(&self, from: u64, software: Software) {
         // It fails only once the driver has ended, which `messages` reports.
         let _ = self.events.send(Event::Software(from, software)).await;
+    }
+
+    /// The metadata that this member has applied, and its raft term.
+    ///
+    /// # Errors
+    /// The member is shutting down.
+    pub async fn state(&self) -> Result<(crate::metadata::Metadata, u64), Refusal> {
+        let (sender, answer) = oneshot::channel();
+        let _ = self.events.send(Event::State(sender)).await;
+        answer.await.map_err(|_| Refusal::unavailable("the member is shutting down"))
     }
 
     /// Follows what this member has applied.
@@ -283,6 +294,10 @@ impl Driver {
                 Some(Event::Delivery(Delivery::Removed)) => return Err(DriverError::Removed),
                 Some(Event::Persisted(number)) => Input::Persisted(number),
                 Some(Event::LogFailed(error)) => return Err(error.into()),
+                Some(Event::State(answer)) => {
+                    let _ = answer.send((self.core.machine().clone(), self.core.raft().term()));
+                    continue;
+                }
                 Some(Event::Stop) => {
                     if let (Some(words), Some(persists)) = (self.core.last_words(), &self.persists) {
                         let _ = persists.send(words);

@@ -18,6 +18,7 @@ pub mod driver;
 pub mod identity;
 pub mod lease;
 pub mod relay;
+pub mod resize;
 mod server;
 pub mod service;
 mod upgrade;

@@ -11,6 +11,7 @@ use proto::pb::credentials_server::CredentialsServer;
 use proto::pb::healing_server::HealingServer;
 use proto::pb::membership_server::MembershipServer;
 use proto::pb::raft_server::RaftServer;
+use proto::pb::recovery_server::RecoveryServer;
 use proto::tls::Enrol;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -53,6 +54,7 @@ pub(super) fn serve(
             ControlServer::new(services.clone()).max_decoding_message_size(MAX_BATCH_BYTES),
             way.clone(),
         ))
+        .add_service(RecoveryServer::new(services.clone()).max_decoding_message_size(MAX_BATCH_BYTES))
         .add_service(Relay::new(AccessServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(HealingServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(MembershipServer::new(services.clone()), way.clone()))

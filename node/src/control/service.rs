@@ -3,6 +3,7 @@
 mod access;
 mod healing;
 mod membership;
+mod recovery;
 mod security;
 
 use std::pin::Pin;
@@ -45,13 +46,15 @@ pub struct Services {
     /// Set once the member has its cluster.
     formed: Arc<OnceLock<(ClusterId, ControlHandle)>>,
     init: mpsc::Sender<InitRequest>,
+    /// Notified when `recover-cluster` has staged a new log.
+    pub(super) reseeded: Arc<tokio::sync::Notify>,
     tls: Tls,
 }
 
 impl Services {
     /// Creates the services of a member that may have no cluster yet. Cluster definitions are sent to `init`.
     pub fn new(config: Arc<NodeConfig>, init: mpsc::Sender<InitRequest>) -> Self {
-        Self { config, formed: Arc::default(), init, tls: Tls::default() }
+        Self { config, formed: Arc::default(), reseeded: Arc::default(), init, tls: Tls::default() }
     }
 
     /// Gives the services the member's identity.
@@ -390,6 +393,18 @@ impl Admin for Services {
         let volume = convert::volume_id("volume", &message.volume).map_err(bad)?;
         let resync_limit = Some(message.resync_limit).filter(|limit| *limit > 0);
         let command = Command::SetVolume { volume, resync_limit };
+        self.volume(Request::Lead(message.request.try_into().map_err(bad)?, command)).await
+    }
+
+    async fn resize_volume(&self, rpc: Rpc<pb::ResizeVolumeRequest>) -> Answer<pb::VolumeReply> {
+        let message = rpc.into_inner();
+        let volume = convert::volume_id("volume", &message.volume).map_err(bad)?;
+        let command = match self.ask(Request::Status).await? {
+            Reply::Status(status) => {
+                super::resize::request(&status, volume, message.size).map_err(refusal_to_status)?
+            }
+            other => return Err(unexpected(&other)),
+        };
         self.volume(Request::Lead(message.request.try_into().map_err(bad)?, command)).await
     }
 

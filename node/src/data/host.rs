@@ -24,6 +24,7 @@ use crate::control::agent::{HostFuture, PoolUsage, assignments};
 use crate::control::config::{PoolConfig, PoolIo};
 use crate::control::daemon::{HostContext, StartHost};
 use crate::control::driver::Shown;
+use crate::control::resize::as_stored;
 use crate::control::{ReplicaAssignment, ReplicaHost, ReplicaWish};
 use crate::lvm::Placed;
 use crate::store::{EngineKind, IoMode};
@@ -120,7 +121,8 @@ impl Replicas {
     }
 
     fn placed(&self) -> Vec<Placed> {
-        self.assigned().iter().map(|assignment| spec(assignment).placed()).collect()
+        let view = self.view();
+        assignments(&view, self.node).iter().map(|assignment| spec(&as_stored(&view, assignment)).placed()).collect()
     }
 
     fn failures(&self) -> MutexGuard<'_, BTreeMap<ReplicaId, String>> {
@@ -180,6 +182,8 @@ fn spec(assignment: &ReplicaAssignment) -> ReplicaSpec {
 
 impl ReplicaHost for Host {
     fn create(&self, assignment: ReplicaAssignment) -> HostFuture<()> {
+        // A creation that is repeated after a resize must find the size that it began with.
+        let assignment = as_stored(&self.replicas.view(), &assignment);
         let plane = self.replicas.plane.clone();
         Box::pin(async move { plane.create_replica(spec(&assignment)).await.map_err(|e| e.to_string()) })
     }
@@ -193,6 +197,21 @@ impl ReplicaHost for Host {
                 replicas.failed(&assignment, "delete", &error);
                 error.to_string()
             })
+        })
+    }
+
+    fn extend(&self, assignment: ReplicaAssignment, bytes: u64) -> HostFuture<()> {
+        let replicas = self.replicas.clone();
+        Box::pin(async move {
+            let extended = replicas.plane.extend_storage(ReplicaSpec { size_bytes: bytes, ..spec(&assignment) }).await;
+            // Before the size is committed, the command that asked for it reports the failure.
+            if let Err(error) = &extended
+                && bytes == assignment.size
+                && replicas.failed(&assignment, "extend", error)
+            {
+                tracing::error!(volume = %assignment.volume_name, replica = %assignment.replica, %error, "cannot extend");
+            }
+            extended.map_err(|error| error.to_string())
         })
     }
 

@@ -88,8 +88,9 @@ impl ReplicaSpec {
         Placed { replica: self.replica, pool: self.pool.clone(), bytes: store::container_bytes(self.blocks()) }
     }
 
+    /// The sizes may differ, because the metadata grows before the replica does.
     fn is_same(&self, other: &Self) -> bool {
-        let ids = |s: &Self| (s.cluster, s.volume, s.mirror, s.replica, s.size_bytes);
+        let ids = |s: &Self| (s.cluster, s.volume, s.mirror, s.replica);
         ids(self) == ids(other)
     }
 }
@@ -284,7 +285,7 @@ impl DataPlane {
         let create = made_as(found, Create::Lost);
         let error = match found.meta {
             false => OpenError::NoSuperblock { empty: true },
-            true => match self.open(spec, files.clone(), How::Open).await {
+            true => match self.open(spec, at_stored_size(&files, spec).await?, How::Open).await {
                 Err(ReplicaProblem::Open { error, .. }) => error,
                 other => return other,
             },
@@ -297,6 +298,23 @@ impl DataPlane {
             }
             error => Err(ReplicaProblem::Open { replica: spec.replica, pool: spec.pool.clone(), error }),
         }
+    }
+
+    /// Prepares the storage of a replica to grow to the size in `spec`. The replica itself does not change.
+    ///
+    /// # Errors
+    /// [`ReplicaProblem`].
+    pub async fn extend_storage(&self, spec: ReplicaSpec) -> Result<(), ReplicaProblem> {
+        let _one = self.change(spec.replica).await;
+        match &self.pool(&spec.pool)?.backend {
+            Backend::Directory(pool) => {
+                let dir = pool.path().to_owned();
+                blocking(move || store::check_room(&dir, spec.replica, spec.blocks())).await?;
+            }
+            Backend::Lvm(pool) => pool.extend(&spec.placed()).await?,
+            Backend::Memory(_) => return Err(ReplicaProblem::Size(spec.size_bytes)),
+        }
+        Ok(())
     }
 
     /// Deletes a replica durably. Deleting it again succeeds. `created` means that the replica has existed, so its
@@ -489,6 +507,12 @@ impl Drop for DataPlane {
     fn drop(&mut self) {
         self.stop_and_wait();
     }
+}
+
+/// The files at the replica's own size, which is less than that in `spec` if the replica missed a resize.
+async fn at_stored_size(files: &ReplicaFiles, spec: &ReplicaSpec) -> Result<ReplicaFiles, ReplicaProblem> {
+    let (files, most_blocks) = (files.clone(), spec.blocks());
+    Ok(blocking(move || files.at_stored_size(most_blocks)).await?)
 }
 
 /// How to create a replica that has no metadata. Existing data is kept, but not trusted.

@@ -126,6 +126,11 @@ impl Lvm {
             Step::ErrorWhenFull(name) => (&["--errorwhenfull", "y"], std::slice::from_ref(name)),
             Step::Activate(names) => (&["--activate", "y", "--ignoreactivationskip"], names),
             Step::Refresh(names) => (&["--refresh"], names),
+            Step::Extend { name, bytes, device } => {
+                let (size, name) = (format!("{bytes}b"), self.full_name(name));
+                let args: Vec<&str> = ["--yes", "--size", &size, &name].into_iter().chain(device.as_deref()).collect();
+                return self.run("lvextend", args).await.map(drop);
+            }
             Step::NumberDisks { remove, add } => {
                 let remove = remove.iter().flat_map(|tag| ["--deltag", tag]);
                 let add = add.iter().flat_map(|tag| ["--addtag", tag]);

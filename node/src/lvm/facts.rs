@@ -56,6 +56,19 @@ impl<'a> Facts<'a> {
         here.flat_map(move |placed| self.volumes_of(placed.replica).map(move |volume| (placed, volume)))
     }
 
+    /// This node's logical volumes in the pool, each with the name under which the cluster knows its pool or disk.
+    pub fn own_volumes(self) -> Vec<(String, &'a LogicalVolume)> {
+        let (name, thin_pool, disks) = (&self.settings.name, self.settings.target.thin_pool(), self.numbered_disks());
+        let pool_of = |volume: &LogicalVolume| match thin_pool {
+            _ if volume.in_pool.as_deref() != thin_pool => None,
+            Some(_) => Some(name.clone()),
+            None => disks.iter().find(|(_, disk)| volume.bytes_on(disk) > 0).map(|(n, _)| tags::disk_name(name, *n)),
+        };
+        let is_own = |volume: &&LogicalVolume| volume.replica.is_some_and(|(owner, _)| owner == self.settings.owner);
+        let usable = self.report.volumes.iter().filter(is_own).filter(|volume| !volume.partial && !volume.unformatted);
+        usable.filter_map(|volume| Some((pool_of(volume)?, volume))).collect()
+    }
+
     /// The replicas placed on disk `number`.
     pub(super) fn placed_on(self, number: u32) -> impl Iterator<Item = &'a Placed> {
         let on_disk = move |placed: &&Placed| tags::disk_number(&self.settings.name, &placed.pool) == Some(number);

@@ -24,6 +24,12 @@ pub enum Step {
     Activate(Vec<String>),
     /// Reloads these logical volumes' tables: a disk that returns may have a new device number.
     Refresh(Vec<String>),
+    /// Extends a logical volume to `bytes`, on the physical volume `device` unless it is thin.
+    Extend {
+        name: String,
+        bytes: u64,
+        device: Option<String>,
+    },
 }
 
 /// The log line for a step that has succeeded.
@@ -37,6 +43,7 @@ impl fmt::Display for Step {
             }
             Self::Activate(names) => write!(f, "activated {}", names.join(", ")),
             Self::Refresh(names) => write!(f, "reloaded {}", names.join(", ")),
+            Self::Extend { name, bytes, .. } => write!(f, "extended {name} to {bytes} bytes"),
         }
     }
 }
@@ -74,6 +81,8 @@ pub enum Obstacle {
          and the node rebuilds it"
     )]
     Shrunk { name: String, bytes: u64, needed: u64 },
+    #[error("the replica has no logical volume: wait until the node has recreated it")]
+    NoVolume,
     #[error("{0} is on a missing disk")]
     OnMissingDisk(String),
     #[error("volume group {0} has a missing disk, and LVM creates nothing in it until that is repaired")]
@@ -105,6 +114,24 @@ impl<'a> Facts<'a> {
             return Err(Obstacle::Shrunk { name, bytes: volume.bytes, needed: placed.bytes });
         }
         Ok(Location::Existing(volume))
+    }
+
+    /// The command that extends a replica's logical volume to `placed.bytes`; `None` if it is long enough. The new
+    /// extents come from the replica's own disk.
+    ///
+    /// # Errors
+    /// [`Obstacle`].
+    pub fn extension(self, placed: &Placed) -> Result<Option<Step>, Obstacle> {
+        let volume = self.only_volume_of(placed.replica)?.ok_or(Obstacle::NoVolume)?;
+        let bytes = self.volume_bytes(placed);
+        if volume.partial {
+            return Err(Obstacle::OnMissingDisk(self.full_name(volume)));
+        }
+        if volume.bytes >= bytes {
+            return Ok(None);
+        }
+        let device = self.device_for(placed, bytes - volume.bytes)?;
+        Ok(Some(Step::Extend { name: volume.name.clone(), bytes, device }))
     }
 
     /// The logical volume to remove for a replica that has a tombstone; `None` if it is gone.
@@ -162,16 +189,21 @@ impl<'a> Facts<'a> {
     }
 
     fn new_volume(self, placed: &Placed) -> Result<NewVolume, Obstacle> {
-        let group = self.report.name.clone();
         if let Some(foreign) = self.report.volume(&tags::volume_name(placed.replica)) {
             return Err(Obstacle::NameTaken(self.full_name(foreign)));
         }
+        let bytes = self.volume_bytes(placed);
+        Ok(NewVolume { replica: placed.replica, bytes, device: self.device_for(placed, bytes)? })
+    }
+
+    /// The physical volume that has `bytes` free for a replica; `None` in a thin pool.
+    fn device_for(self, placed: &Placed, bytes: u64) -> Result<Option<String>, Obstacle> {
+        let group = self.report.name.clone();
         if self.report.is_partial() {
             return Err(Obstacle::PartialGroup(group));
         }
-        let (replica, bytes) = (placed.replica, self.volume_bytes(placed));
         if self.thin_pool()?.is_some() {
-            return Ok(NewVolume { replica, bytes, device: None });
+            return Ok(None);
         }
         let number = tags::disk_number(&self.settings.name, &placed.pool);
         let disk = number.and_then(|number| self.numbered_disks().remove(&number));
@@ -181,6 +213,6 @@ impl<'a> Facts<'a> {
         if free < bytes {
             return Err(Obstacle::NoSpace { group, device, free, needed: bytes });
         }
-        Ok(NewVolume { replica, bytes, device: Some(device) })
+        Ok(Some(device))
     }
 }

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::state::access::AccessCommand;
 use super::state::healing::HealingCommand;
 use super::state::membership::MembershipCommand;
+use super::state::resize::ResizeCommand;
 use super::state::security::SecurityCommand;
 use super::{INSTALL_NEWER, strict};
 
@@ -242,6 +243,8 @@ pub enum Command {
     Healing(HealingCommand),
     /// Which initiators may log in to a volume.
     Access(AccessCommand),
+    /// The growth of a volume.
+    Resize(ResizeCommand),
 }
 
 #[cfg(test)]

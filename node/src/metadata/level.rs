@@ -31,7 +31,7 @@ impl Command {
             Self::ReportPools { pools, .. } => pools.iter().map(Pool::needed_level).max().unwrap_or_default(),
             Self::SetIqnPrefix { .. } => FeatureLevel::IQN_PREFIX,
             Self::Access(_) => FeatureLevel::ACCESS_LISTS,
-            Self::Healing(_) => FeatureLevel::HEALING,
+            Self::Healing(_) | Self::Resize(_) => FeatureLevel::HEALING,
             Self::Membership(_) => FeatureLevel::MEMBERSHIP,
             Self::Security(_) => FeatureLevel::TLS,
             // Level 2 introduced the command. A member that lacks the new level must stop at this entry.

@@ -117,7 +117,9 @@ impl Metadata {
             answers: known.into_iter().map(|known| (known.id, known.answer)).collect(),
             forgotten: all.forgotten,
         };
-        for check in [Self::check_access, Self::check_healing, Self::check_membership, Self::check_security] {
+        for check in
+            [Self::check_access, Self::check_healing, Self::check_membership, Self::check_resize, Self::check_security]
+        {
             check(&metadata).map_err(|why| BadSnapshot::Senseless { why })?;
         }
         Ok(metadata)

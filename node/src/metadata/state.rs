@@ -9,6 +9,8 @@ pub mod healing;
 mod iqn;
 mod members;
 pub mod membership;
+pub mod recovery;
+pub mod resize;
 pub mod security;
 mod sessions;
 mod volumes;
@@ -189,6 +191,7 @@ impl Metadata {
             Command::SetIqnPrefix { prefix } => self.set_iqn_prefix(prefix, change),
             Command::Security(command) => self.apply_security(command, change),
             Command::Membership(command) => self.apply_membership(command, change),
+            Command::Resize(command) => self.apply_resize(command, change),
             Command::Healing(command) => self.apply_healing(command, change),
             Command::Access(command) => self.apply_access(command, change),
         }

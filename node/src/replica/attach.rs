@@ -202,6 +202,7 @@ impl ReplicaCore {
 
     pub(super) fn connection_lost(&mut self, conn: ConnId, out: &mut Vec<Output>) {
         self.attach.pending.take_if(|t| t.from.conn == conn);
+        self.drop_held(conn);
         if self.attach.current.as_ref().is_some_and(|c| c.conn == conn) {
             self.end_attach(AttachEnd::ConnectionLost, out);
         }
@@ -226,7 +227,7 @@ impl ReplicaCore {
 
     /// Ends the current attach. Requests that have not reached the disk are dropped. The next attach waits for the
     /// others.
-    fn end_attach(&mut self, why: AttachEnd, out: &mut Vec<Output>) {
+    pub(super) fn end_attach(&mut self, why: AttachEnd, out: &mut Vec<Output>) {
         let Some(current) = self.attach.current.take() else { return };
         assert!(self.is_open(), "attached while not open");
         out.push(Output::Notice(Notice::AttachEnded { attach: current.id, why }));

@@ -24,6 +24,11 @@ impl BitSet {
         set
     }
 
+    /// Adds clear bits up to `len`.
+    pub(super) fn grow(&mut self, len: u64) {
+        self.bits.grow(len as usize);
+    }
+
     /// The number of set bits, in constant time.
     pub(super) fn ones(&self) -> u64 {
         self.ones as u64

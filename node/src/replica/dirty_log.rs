@@ -65,6 +65,12 @@ impl Regions {
         }
     }
 
+    /// Adds clean regions without map pages.
+    pub(super) fn grow(&mut self, layout: &Layout) {
+        [&mut self.dirty, &mut self.durable, &mut self.suspect].into_iter().for_each(|set| set.grow(layout.regions));
+        self.present.grow(layout.map_pages);
+    }
+
     pub(super) fn begin_change(&mut self, region: u32) {
         self.changes.entry(region).or_default().in_flight += 1;
     }

@@ -137,6 +137,15 @@ pub enum CopyError {
     Refused(Code),
 }
 
+/// Why the driver did not grow the storage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GrowError {
+    /// The storage cannot hold the new size, and nothing was written.
+    NoRoom,
+    /// The replica has the old size or the new one, and must be reopened to find out.
+    Interrupted,
+}
+
 /// An event for the core.
 #[derive(Clone, Debug)]
 pub enum Input {
@@ -150,6 +159,8 @@ pub enum Input {
     DiskDone { op: OpId, result: Result<DiskData, DiskError> },
     /// A peer has answered, or could not be reached.
     CopySent { token: CopyToken, result: Result<(), CopyError> },
+    /// The result of [`Output::Grow`].
+    Grown(Result<(), GrowError>),
     /// A timer tick, expected a few times a second.
     Tick,
     /// The process is shutting down cleanly, so state that exists only in memory must be flushed.
@@ -166,6 +177,9 @@ pub enum Output {
     /// Sends `request`, a [`Request::CopyWrite`], to the peer under `to.attach`. The driver reports the result as
     /// [`Input::CopySent`].
     SendCopy { to: CopyTarget, token: CopyToken, request: Request },
+    /// Grows the storage to `blocks`, and reports [`Input::Grown`]. A new size raises the superblock's generation by one. The core
+    /// has flushed everything, and submits no disk operation meanwhile.
+    Grow { blocks: u64, volume_bytes: u64 },
     /// The peer exceeded a limit (R11). The driver closes the connection and reports it as lost.
     CloseConnection { conn: ConnId, reason: CloseReason },
     /// Opening or creation has completed, and the replica accepts requests.
@@ -232,6 +246,8 @@ pub enum FaultReason {
     MetaWrite(DiskError),
     #[error("blocks could neither be freed nor overwritten with zeroes: {0}")]
     NotZeroed(DiskError),
+    #[error("growing the storage failed")]
+    Growth,
 }
 
 /// Why an attach ended.
@@ -245,6 +261,8 @@ pub enum AttachEnd {
     LeaseOver,
     /// The gateway detached.
     Detached,
+    /// The replica could not grow to the size of its mirror.
+    TooSmall,
 }
 
 /// An event to log or count.

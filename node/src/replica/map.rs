@@ -126,6 +126,16 @@ impl MapCache {
         self.needs_eviction = true;
     }
 
+    /// Whether a page differs from the disk.
+    pub(super) fn has_modified(&self) -> bool {
+        !self.modified.is_empty()
+    }
+
+    /// Whether a failed page read is to be retried.
+    pub(super) fn is_retrying(&self) -> bool {
+        !self.unread.is_empty()
+    }
+
     fn slot(&mut self, page: u64) -> Option<&mut Slot> {
         self.index.get(&page).map(|i| &mut self.slots[*i as usize])
     }
@@ -375,9 +385,11 @@ impl ReplicaCore {
             },
         };
         let (mut map, bad) = self.codec.decode_map(bytes, page);
-        if self.has_old_contents() {
-            // Blocks past the end must be unallocated when the replica grows.
-            (self.layout.blocks - page * MAP_BLOCKS..MAP_BLOCKS).for_each(|at| map.clear(at as usize));
+        // Blocks past the end must be unallocated when the replica grows. A lost page leaves them unverified.
+        let past_end = (self.layout.blocks - page * MAP_BLOCKS) as usize..MAP_BLOCKS as usize;
+        if past_end.clone().any(|at| map.is_allocated(at)) {
+            past_end.for_each(|at| map.clear(at));
+            self.map.slot(page).expect("a loading page has a slot").modified |= !bad.contains(&true);
         }
         // A damaged region stays damaged until its dirty bit is durable (R5), even if the page is readable again. This
         // happens when the disk had no space for the bit.

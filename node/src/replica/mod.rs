@@ -16,6 +16,7 @@
 //! | `flush` | making acknowledged writes durable (R9) |
 //! | `io` | reads and writes, and zeroing in layout 3 |
 //! | `allocation` | reporting which blocks are allocated |
+//! | `growth` | growing under an attach |
 //! | `release` | zeroing and discarding in layout 4 |
 //! | `repair` | hashing, copying and recomputing checksums (R7) |
 //!
@@ -48,6 +49,7 @@ mod bitset;
 mod dirty_log;
 mod flush;
 pub mod format;
+mod growth;
 mod interface;
 mod io;
 mod journal;
@@ -65,7 +67,7 @@ mod tests;
 pub use format::Format;
 pub use interface::{
     AttachEnd, CloseReason, Config, ConnId, CopyError, CopyToken, Create, DiskData, DiskError, DiskIo, FaultReason,
-    FileKind, FileLengths, Input, Notice, OpId, OpenError, OpenReport, Output, ReplicaIds,
+    FileKind, FileLengths, GrowError, Input, Notice, OpId, OpenError, OpenReport, Output, ReplicaIds,
 };
 pub(crate) use repair::MAX_COPIES_OUT;
 pub use repair::block_hash;

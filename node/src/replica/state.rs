@@ -11,6 +11,7 @@ use super::attach::AttachState;
 use super::dirty_log::{MetaPasses, PassWrite, Regions};
 use super::flush::FlushState;
 use super::format::PageCodec;
+use super::growth::Growth;
 use super::interface::{
     CloseReason, Config, ConnId, DiskData, DiskError, DiskIo, FaultReason, FileKind, Input, OpId, Output,
 };
@@ -47,6 +48,7 @@ pub struct ReplicaCore {
     pub(super) flush: FlushState,
     pub(super) journal: Journal,
     pub(super) repair: RepairState,
+    pub(super) growth: Option<Growth>,
     pub(super) ops: ById<u64, Op>,
     ios: ById<u64, Io>,
     /// Requests that are ready to resume.
@@ -152,6 +154,7 @@ impl ReplicaCore {
             flush: FlushState::default(),
             journal: Journal::default(),
             repair: RepairState::default(),
+            growth: None,
             ops: ById::default(),
             ios: ById::default(),
             ready: VecDeque::new(),
@@ -202,6 +205,7 @@ impl ReplicaCore {
             Input::ConnectionLost { conn } => self.connection_lost(conn, out),
             Input::DiskDone { op, result } => self.disk_done(op, result, out),
             Input::CopySent { token, result } => self.copy_sent(token, result, out),
+            Input::Grown(result) => self.grown(result, out),
             Input::Tick => {
                 self.retry_map_reads(out);
                 self.trim_map(out);
@@ -217,7 +221,7 @@ impl ReplicaCore {
             while let Some(id) = self.ready.pop_front() {
                 self.advance(id, out);
             }
-            if !self.is_open() {
+            if !self.is_open() || self.is_storing_growth() {
                 return;
             }
             self.make_room(out);
@@ -226,13 +230,13 @@ impl ReplicaCore {
             self.start_meta_pass(out);
             self.continue_attach(out);
             self.finish_detach(out);
-            if self.ready.is_empty() && !self.passes.can_start() {
+            if self.ready.is_empty() && !self.passes.can_start() && !self.continue_growth(out) {
                 return;
             }
         }
     }
 
-    fn request(&mut self, from: Origin, request: Request, out: &mut Vec<Output>) {
+    pub(super) fn request(&mut self, from: Origin, request: Request, out: &mut Vec<Output>) {
         let kind = request.kind();
         match &mut self.phase {
             Phase::Opening(_) => return self.refuse(from, kind, Code::Busy, 0, out),
@@ -240,6 +244,7 @@ impl ReplicaCore {
             Phase::Open { last_request_ms } => *last_request_ms = self.now,
         }
         self.heard(from.conn);
+        let Some(request) = self.hold(from, request, out) else { return };
         match request {
             Request::Attach { replica, mirror, lease_ms, .. } => {
                 return self.begin_attach(from, replica, mirror, lease_ms, out);
@@ -267,8 +272,11 @@ impl ReplicaCore {
                 if let Request::Detach = request {
                     return self.detach(from.tag);
                 }
-                self.attach.requests += 1;
                 self.attach.last_tag = self.attach.last_tag.max(from.tag);
+                if let Request::Grow { blocks, volume_bytes } = request {
+                    return self.begin_growth(from, blocks, volume_bytes, out);
+                }
+                self.attach.requests += 1;
             }
         }
         let op = |body| Op {
@@ -331,7 +339,7 @@ impl ReplicaCore {
             Request::Allocation { block, count } => {
                 self.advance_allocation(id, op(Body::Allocation(AllocationOp::new(block, count))), out);
             }
-            Request::Hello { .. } | Request::Attach { .. } | Request::Ping | Request::Detach => {
+            Request::Hello { .. } | Request::Attach { .. } | Request::Ping | Request::Detach | Request::Grow { .. } => {
                 unreachable!("answered above")
             }
         }
@@ -470,6 +478,7 @@ impl ReplicaCore {
             self.refuse(op.from, op.kind, code, 0, out);
         }
         self.ready.clear();
+        self.abandon_growth(out);
         if let Some(pending) = self.attach.pending.take() {
             self.refuse(pending.from, Kind::Attach, Code::Faulted, 0, out);
         }

@@ -137,7 +137,9 @@ pub(super) fn store(
     let read_ours = |offset| read(medium, offset).map(|copy| (copy.filter(is_ours), offset));
     let mut copies = [read_ours(offsets[0])?, read_ours(offsets[1])?];
     copies.sort_by_key(|(copy, _)| copy.as_ref().map(|copy| copy.generation));
-    let volume = volume.clone();
+    // A volume never shrinks, but a node's metadata may be older than the last resize.
+    let stored_size = copies[1].0.as_ref().map_or(0, |newest| newest.volume.size_bytes);
+    let volume = VolumeDescriptor { size_bytes: volume.size_bytes.max(stored_size), ..volume.clone() };
     let wanted = match copies[1].0.clone() {
         Some(newest) if newest.volume == volume => newest,
         Some(newest) => StoredDescriptor { generation: newest.generation.saturating_add(1), volume, ..newest },

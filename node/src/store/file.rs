@@ -60,11 +60,11 @@ pub struct FilePair {
     device: u64,
     direct: bool,
     container: Option<Container>,
-    pub(super) observed: Observed,
+    pub(super) observed: std::sync::Arc<Observed>,
 }
 
 /// What is particular to layout 4.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Container {
     pub(super) path: PathBuf,
     pub(super) format: Format,
@@ -249,8 +249,30 @@ impl FilePair {
             device,
             direct: false,
             container: None,
-            observed: Observed::new(&data_stat, &meta_stat),
+            observed: Observed::new(&data_stat, &meta_stat).into(),
         }
+    }
+
+    /// The same open files, and so the same locks, for a replica of `blocks` blocks.
+    pub(super) fn with_blocks(&self, blocks: u64) -> io::Result<Self> {
+        Ok(Self {
+            data: self.data.try_clone()?,
+            meta: self.meta.try_clone()?,
+            layout: Layout::new(blocks),
+            unsynced_data: AtomicU64::new(u64::MAX),
+            map_writes: Writes::new(),
+            meta_writes: Writes::new(),
+            dir: self.dir.clone(),
+            era_key: self.era_key.clone(),
+            container: self.container.clone(),
+            observed: self.observed.clone(),
+            ..*self
+        })
+    }
+
+    /// The size of the replica that these files address, in blocks.
+    pub fn blocks(&self) -> u64 {
+        self.layout.blocks
     }
 
     pub(super) fn set_io_mode(&mut self, io: IoMode) -> Result<(), FileProblem> {
@@ -605,7 +627,8 @@ pub fn delete(dir: &Path, replica: ReplicaId) -> Result<bool, FileProblem> {
     for meta in [&meta, &container].into_iter().filter_map(|path| path.metadata().ok()) {
         super::era::end(&era_key(&meta));
     }
-    for path in [side_file_path(dir, replica), path(dir, replica, FileKind::Data), meta, container] {
+    let [redo, unfinished] = super::grow3::redo_paths(dir, replica);
+    for path in [redo, unfinished, side_file_path(dir, replica), path(dir, replica, FileKind::Data), meta, container] {
         match std::fs::remove_file(&path) {
             Ok(()) => found = true,
             Err(source) if source.kind() == io::ErrorKind::NotFound => {}

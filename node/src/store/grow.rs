@@ -1,4 +1,5 @@
-//! Grows a closed layout 4 replica. A crash at any point leaves the old size or the new one.
+//! Grows a replica whose core is closed or paused. A crash at any point leaves the old size or the new one. `grow3` has the
+//! steps of layout 3, and these are the steps of layout 4:
 //!
 //! ```text
 //! copy the block map, add bitmap pages ─► sync ─► one superblock ─► sync ─► the other ─► sync ─► descriptor
@@ -7,23 +8,53 @@
 //! The first step writes only to space that the old size does not use. The first superblock is the commit point, because its
 //! block count decides where the map is. The new blocks are unallocated and their regions are clean.
 
+use std::fs::File;
 use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 
 use bytes::BytesMut;
+use proto::id::ReplicaId;
+use rustix::fs::SeekFrom;
 
 use super::container::{self, DESCRIPTORS, DIRTY, Header, PRESENCE, SUPERBLOCKS, container_bytes, map_offset};
-use super::descriptor;
-use super::era;
-use super::file::{FilePair, FileProblem, Part};
+use super::file::{self, Container, FilePair, FileProblem, Part};
 use super::medium::Medium;
-use super::open::StoreSpec;
+use super::open::{self, StoreSpec};
+use super::{descriptor, era, grow3};
 use crate::replica::format::PageCodec;
 use crate::replica::layout::{BITMAP_BITS, Layout, PAGE, PageKind};
 use crate::replica::superblock::Superblock;
-use crate::replica::{FileKind, Format};
+use crate::replica::{FileKind, Format, GrowError};
 
 /// Map pages that one write copies: one word of the presence bitmap.
 const COPY_PAGES: u64 = 64;
+
+/// Free space that a growth needs for the guard and the bitmaps.
+const SPARE_BYTES: u64 = 4 << 20;
+
+/// Checks, without changing anything, that a replica in a pool's directory could grow to `blocks`. Blocks.
+///
+/// # Errors
+/// The replica is missing, or its file system is full or does not allow a file of that length.
+pub fn check_room(dir: &Path, replica: ReplicaId, blocks: u64) -> Result<(), FileProblem> {
+    let path = Some(file::container_path(dir, replica)).filter(|path| path.exists());
+    let path = path.unwrap_or_else(|| file::path(dir, replica, FileKind::Data));
+    let check = || {
+        let file = File::open(&path)?;
+        if rustix::fs::seek(&file, SeekFrom::Start(container_bytes(blocks))).is_err() {
+            let why = format!("its file system does not allow a file of {} bytes", container_bytes(blocks));
+            return Err(io::Error::other(why));
+        }
+        // Up to two copies of the block map, which takes a 768th of the written space.
+        let (needed, fs) = (SPARE_BYTES + file.metadata()?.blocks() * 512 / 256, rustix::fs::fstatvfs(&file)?);
+        if fs.f_bavail * fs.f_frsize < needed {
+            return Err(io::Error::other(format!("moving the block map needs {} MiB of free space", needed >> 20)));
+        }
+        Ok(())
+    };
+    check().map_err(|source| FileProblem::opening(&path, source))
+}
 
 impl FilePair {
     /// Grows the replica to `spec.blocks`, the size that these files were opened with. No core may have them open. A device
@@ -32,19 +63,65 @@ impl FilePair {
     /// # Errors
     /// [`FileProblem`]. Layout 3 and shrinking are refused.
     pub fn grow(&self, spec: &StoreSpec) -> Result<(), FileProblem> {
-        let problem = |source| FileProblem::Io { path: self.path(FileKind::Data), source };
         let Some(container) = self.container() else {
-            return Err(problem(io::Error::other("a layout 3 replica cannot grow")));
+            return Err(self.problem(io::Error::other("a layout 3 replica grows only while it is open")));
         };
-        let file = self.part(Part::Data);
-        if container.in_directory && self.container_len().map_err(problem)? < container_bytes(spec.blocks) {
-            file.set_len(container_bytes(spec.blocks)).map_err(problem)?;
-        }
-        let len = self.checked_len(spec)?;
+        let len = self.extend(spec)?;
         // The journal must not count afterwards: map pages that only it names are not copied, and a failed sync may drop
         // writes that it names.
         era::end(self.era_key());
-        grow(file, len, container.format, spec).map_err(problem)
+        grow(self.part(Part::Data), len, container.format, spec).map_err(|source| self.problem(source))
+    }
+
+    /// Carries out a core's [`Output::Grow`](crate::replica::Output::Grow) in either layout, and returns the files to use
+    /// from then on. Blocks.
+    ///
+    /// # Errors
+    /// What the core must be told, and the cause.
+    pub fn grow_flushed(&self, spec: &StoreSpec) -> Result<Self, (GrowError, FileProblem)> {
+        let grown = self.with_blocks(spec.blocks).map_err(|source| (GrowError::NoRoom, self.problem(source)))?;
+        let no_room = |problem| (GrowError::NoRoom, problem);
+        // The descriptor goes first. The size is committed, and whatever reads the replica alone must know of the new blocks.
+        let stored = if let Some(Container { format, .. }) = self.container() {
+            let (file, len) = (self.part(Part::Data), self.extend(spec).map_err(no_room)?);
+            descriptor::store(file, DESCRIPTORS, *format, spec.ids, &spec.volume)
+                .and_then(|()| grow(file, len, *format, spec))
+        } else {
+            open::store_side_file(self.dir(), spec).map_err(no_room)?;
+            let committed = if spec.blocks > self.blocks() { grow3::commit(self, spec.blocks) } else { Ok(()) };
+            committed.and_then(|()| grow3::redo(self, spec.ids.replica))
+        };
+        stored.map(|()| grown).map_err(|source| (GrowError::Interrupted, self.problem(source)))
+    }
+
+    /// Completes an interrupted growth. If the replica then has another size than these files address, and at most
+    /// `most_blocks`, returns the files for that size. No core may have them open. Blocks.
+    ///
+    /// # Errors
+    /// [`FileProblem`].
+    pub fn at_stored_size(&self, most_blocks: u64) -> Result<Option<Self>, FileProblem> {
+        let stored = if self.container().is_some() {
+            let copies = Header::read(self.part(Part::Data)).superblocks.into_iter().flatten();
+            copies.filter(|copy| copy.format == self.disk_format()).max_by_key(|copy| copy.generation)
+        } else {
+            grow3::redo(self, self.replica()).map_err(|source| self.problem(source))?;
+            grow3::superblock(self.part(Part::Meta))
+        };
+        let blocks = stored.map(|copy| copy.blocks).filter(|n| *n != self.blocks() && (1..=most_blocks).contains(n));
+        blocks.map(|blocks| self.with_blocks(blocks)).transpose().map_err(|source| self.problem(source))
+    }
+
+    /// Lengthens a container in a directory, and returns the container's length if it is enough for `spec`.
+    fn extend(&self, spec: &StoreSpec) -> Result<u64, FileProblem> {
+        let (needed, problem) = (container_bytes(spec.blocks), |source| self.problem(source));
+        if self.container().is_some_and(|c| c.in_directory) && self.container_len().map_err(problem)? < needed {
+            self.part(Part::Data).set_len(needed).map_err(problem)?;
+        }
+        self.checked_len(spec)
+    }
+
+    fn problem(&self, source: io::Error) -> FileProblem {
+        FileProblem::Io { path: self.path(FileKind::Data), source }
     }
 }
 
@@ -82,18 +159,31 @@ fn copy_map(medium: &impl Medium, codec: PageCodec, from: &Layout, to: &Layout) 
     if map_offset(from) == map_offset(to) {
         return Ok(());
     }
-    for presence_page in 0..from.presence_pages {
-        let words = container::read_presence(medium, codec, presence_page)?;
-        let first = presence_page * BITMAP_BITS;
-        let starts = (first..from.map_pages.min(first + BITMAP_BITS)).step_by(COPY_PAGES as usize);
-        // Under a damaged presence page, any map page may exist.
-        for (_, page) in starts.enumerate().filter(|(word, _)| words.as_ref().is_none_or(|words| words[*word] != 0)) {
-            let len = COPY_PAGES.min(from.map_pages - page) * PAGE;
-            let bytes = medium.read(map_offset(from) + page * PAGE, len as usize)?;
-            medium.write(map_offset(to) + page * PAGE, &bytes)?;
-        }
+    for (page, len) in present_runs(medium, codec, PRESENCE, from)? {
+        medium.write(map_offset(to) + page * PAGE, &medium.read(map_offset(from) + page * PAGE, len)?)?;
     }
     Ok(())
+}
+
+/// The runs of map pages that include every existing page, as first page and length in bytes. The presence bitmap is at
+/// the offset `presence`.
+pub(super) fn present_runs(
+    medium: &impl Medium,
+    codec: PageCodec,
+    presence: u64,
+    layout: &Layout,
+) -> io::Result<Vec<(u64, usize)>> {
+    let mut runs = Vec::new();
+    for index in 0..layout.presence_pages {
+        let bytes = medium.read_or_zeroes(presence + index * PAGE, PAGE as usize)?;
+        let words = codec.decode_bitmap(&bytes, PageKind::Presence, index);
+        let first = index * BITMAP_BITS;
+        let starts = (first..layout.map_pages.min(first + BITMAP_BITS)).step_by(COPY_PAGES as usize).enumerate();
+        // Under a damaged presence page, any map page may exist.
+        let present = starts.filter(|(word, _)| words.as_ref().is_none_or(|words| words[*word] != 0));
+        runs.extend(present.map(|(_, page)| (page, (COPY_PAGES.min(layout.map_pages - page) * PAGE) as usize)));
+    }
+    Ok(runs)
 }
 
 fn add_bitmap_pages(medium: &impl Medium, codec: PageCodec, from: &Layout, to: &Layout) -> io::Result<()> {

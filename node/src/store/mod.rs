@@ -2,7 +2,8 @@
 //!
 //! - [`file`]: creates, locks, opens and deletes a replica's files;
 //! - `open`: opens and formats a replica in either layout, in a directory or on a device;
-//! - [`container`]: the offsets of layout 4; `grow` enlarges such a replica;
+//! - [`container`]: the offsets of layout 4;
+//! - `grow`, `grow3`: enlarge a replica in layout 4 and in layout 3;
 //! - [`descriptor`]: the volume descriptor that each replica carries;
 //! - `device`, `medium`, `aligned`: block devices and direct I/O;
 //! - [`era`]: page-cache generations, which tell whether earlier processes' unsynced writes still exist;
@@ -25,8 +26,10 @@ pub mod engine;
 pub mod era;
 pub mod file;
 mod grow;
+mod grow3;
 mod medium;
 pub mod mem;
+pub mod offline;
 mod open;
 mod tamper;
 #[cfg(test)]
@@ -38,6 +41,7 @@ pub use descriptor::VolumeDescriptor;
 pub use device::forget_device;
 pub use engine::{Engine, EngineKind, EngineWaiter, Finished};
 pub use file::{FilePair, FileProblem, Found};
+pub use grow::check_room;
 pub use mem::{MemFiles, MemPool};
 pub use open::{DeviceState, IoMode, LayoutVersion, StoreSpec, open_device, open_in_directory};
 pub use tamper::{Tampering, discard_partial_copies};
@@ -64,6 +68,23 @@ impl ReplicaFiles {
             Self::File(files) => files.lengths(),
             Self::Mem(files) => Ok(files.lengths()),
         }
+    }
+
+    /// The size in blocks that a core must use, unless the files are in memory.
+    pub fn blocks(&self) -> Option<u64> {
+        match self {
+            Self::File(files) => Some(files.blocks()),
+            Self::Mem(_) => None,
+        }
+    }
+
+    /// See [`FilePair::at_stored_size`].
+    ///
+    /// # Errors
+    /// [`FileProblem`].
+    pub fn at_stored_size(&self, most_blocks: u64) -> Result<Self, FileProblem> {
+        let Self::File(files) = self else { return Ok(self.clone()) };
+        Ok(files.at_stored_size(most_blocks)?.map_or_else(|| self.clone(), |files| Self::File(files.into())))
     }
 
     /// The format that a core must use.

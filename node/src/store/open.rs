@@ -236,7 +236,7 @@ fn refuse_foreign(header: &Header, spec: &StoreSpec, path: &Path, in_directory: 
     }
 }
 
-fn store_side_file(dir: &Path, spec: &StoreSpec) -> Result<(), FileProblem> {
+pub(super) fn store_side_file(dir: &Path, spec: &StoreSpec) -> Result<(), FileProblem> {
     let path = file::side_file_path(dir, spec.ids.replica);
     let is_new = !path.exists();
     let stored = open_private(&path, true)

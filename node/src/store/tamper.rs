@@ -55,6 +55,11 @@ impl Observed {
         Self { inodes, last: Mutex::default(), restored: Mutex::default(), error: Mutex::default() }
     }
 
+    /// Holds inspections back while the result lives, for changes that would look like tampering.
+    pub(super) fn pause(&self) -> impl Sized {
+        self.last.lock().expect("not poisoned")
+    }
+
     pub(super) fn failed(&self, error: &io::Error) {
         *self.error.lock().expect("not poisoned") = Errno::from_io_error(error).map(|errno| (Instant::now(), errno));
     }

@@ -149,6 +149,9 @@ pub struct VolumeInfo {
     /// Its maintenance session and scrubs.
     #[serde(default, skip_serializing_if = "is_default")]
     pub healing: VolumeHealing,
+    /// The state of its growth.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub resize: super::VolumeResize,
 }
 
 impl VolumeInfo {

@@ -42,12 +42,13 @@ pub enum Kind {
     Restamp = 0x12,
     Distrust = 0x13,
     Allocation = 0x14,
+    Grow = 0x15,
 }
 
 impl TryFrom<u8> for Kind {
     type Error = FrameError;
     fn try_from(byte: u8) -> Result<Self, FrameError> {
-        const ALL: [Kind; 20] = [
+        const ALL: [Kind; 21] = [
             Kind::Hello,
             Kind::Attach,
             Kind::Read,
@@ -68,6 +69,7 @@ impl TryFrom<u8> for Kind {
             Kind::Restamp,
             Kind::Distrust,
             Kind::Allocation,
+            Kind::Grow,
         ];
         ALL.into_iter().find(|k| *k as u8 == byte).ok_or(FrameError::Kind(byte))
     }
@@ -156,6 +158,9 @@ pub enum Request {
     Distrust { block: BlockIndex, blocks: [u64; 4] },
     /// Asks which of `count` blocks are allocated. It needs [`Capabilities::ALLOCATION`]; see [`Request::for_peer`].
     Allocation { block: BlockIndex, count: u32 },
+    /// Durably grows the replica to `blocks`, and records the volume's size in its descriptor. Later requests wait for it.
+    /// Only a resize causes it, so every node that receives it has feature level 3.
+    Grow { blocks: u64, volume_bytes: u64 },
 }
 
 impl Request {
@@ -182,6 +187,7 @@ impl Request {
             Self::Restamp { .. } => Kind::Restamp,
             Self::Distrust { .. } => Kind::Distrust,
             Self::Allocation { .. } => Kind::Allocation,
+            Self::Grow { .. } => Kind::Grow,
         }
     }
 
@@ -293,6 +299,10 @@ impl Request {
                 header.block = block.0;
                 assemble(header, none, 32, |b| blocks.iter().for_each(|w| b.put_u64_le(*w)))
             }
+            Self::Grow { blocks, volume_bytes } => {
+                header.block = *blocks;
+                assemble(header, none, 8, |b| b.put_u64_le(*volume_bytes))
+            }
             Self::MarkAllDirty | Self::Ping | Self::Detach => assemble(header, none, 0, |_| ()),
         }
     }
@@ -363,6 +373,7 @@ impl Request {
                 Self::CopyWrite { replica, block, count, sums, data: payload }
             }
             Kind::Allocation => Self::Allocation { block, count: range(block, count, MAX_QUERY_BLOCKS)? },
+            Kind::Grow => Self::Grow { blocks: header.block, volume_bytes: b.u64()? },
             Kind::Ping => Self::Ping,
             Kind::Detach => Self::Detach,
             Kind::Restamp => Self::Restamp { block, blocks: read_mask(&mut b)? },
@@ -395,6 +406,7 @@ fn kind_name(kind: Kind) -> &'static str {
         Kind::Restamp => "restamp",
         Kind::Distrust => "distrust",
         Kind::Allocation => "allocation",
+        Kind::Grow => "grow",
     }
 }
 

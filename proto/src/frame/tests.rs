@@ -241,6 +241,16 @@ fn requests() -> Vec<(Request, &'static str)> {
             ),
         ),
         (
+            Request::Grow { blocks: 0x100, volume_bytes: 5 << 20 },
+            concat!(
+                "6d643939011500000900000000000000",
+                "07080000000000000201000000000000",
+                "03000000000000000001000000000000",
+                "000000000c00000000000000b53ecdc9",
+                "00005000000000009ed7ac69",
+            ),
+        ),
+        (
             Request::Allocation { block: BlockIndex(0x100), count: 7 },
             concat!(
                 "6d643939011400000900000000000000",
@@ -409,7 +419,7 @@ fn golden_requests() {
         assert_eq!((header.channel, header.attach, header.tag, header.is_reply), (9, ATTACH, 0x0807, false));
         assert_eq!(header.payload_len as usize, encoded.payload.len());
     }
-    assert_eq!(kinds.len(), 20, "every kind has its golden bytes");
+    assert_eq!(kinds.len(), 21, "every kind has its golden bytes");
 }
 
 #[test]
@@ -547,7 +557,7 @@ fn block_checksums_are_crc32() {
 
 /// An arbitrary header with a valid checksum.
 fn any_header() -> impl Strategy<Value = [u8; HEADER_LEN]> {
-    (proptest::array::uniform32(any::<u8>()), proptest::array::uniform24(any::<u8>()), 0u8..0x15, any::<bool>())
+    (proptest::array::uniform32(any::<u8>()), proptest::array::uniform24(any::<u8>()), 0u8..0x16, any::<bool>())
         .prop_map(|(a, b, kind, is_reply)| {
             let mut bytes = [0; HEADER_LEN];
             bytes[..32].copy_from_slice(&a);

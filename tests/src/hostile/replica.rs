@@ -164,6 +164,8 @@ impl Rig {
                 Output::Opened(report) => self.opened = Some(Ok(report)),
                 Output::OpenFailed(error) => self.opened = Some(Err(error)),
                 Output::Faulted(_) => self.faulted = true,
+                // This disk has a fixed size.
+                Output::Grow { .. } => self.step(Input::Grown(Err(node::replica::GrowError::NoRoom))),
                 Output::EraOver | Output::Notice(_) => {}
             }
         }

@@ -48,6 +48,8 @@ checkers! {
     Quiet: "R8: a fault-free hand-over or reopen loses no replica and no data";
     Files: "R12: replica files are created only for an existing volume, and can be opened";
     DirtyLeft: "no region is dirty once all faults have healed";
+    Growth: "R13: a volume never shrinks, and grows only once each mirror has the storage; a replica's disk grows only \
+        while the replica is drained and flushed";
     MembersAgree: "raft members that have applied the same entries have the same state";
     Voters: "the voters change by joint consensus, have caught up, replace a dead voter, and settle after healing";
     Removed: "a removed member held no replica, its messages are refused, and its id is not reused";

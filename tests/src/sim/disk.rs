@@ -81,12 +81,12 @@ impl SimFile {
 
     /// The contents that a read returns.
     pub fn cached(&self, page: u64) -> &Content {
-        self.pages[page as usize].cached()
+        self.pages.get(page as usize).map_or(&None, Page::cached)
     }
 
     /// The contents on the medium.
     pub fn durable(&self, page: u64) -> &Content {
-        &self.pages[page as usize].durable
+        self.pages.get(page as usize).map_or(&None, |page| &page.durable)
     }
 
     /// Whether the page held data that was punched.
@@ -377,6 +377,30 @@ impl Disk {
     /// Whether data writes are in flight. Punches do not count, because a replica sweeps unallocated blocks on its own.
     pub fn writes_in_flight(&self) -> bool {
         self.in_flight.values().any(|f| matches!(f.io, DiskIo::Write { file: FileKind::Data, .. }))
+    }
+
+    /// Whether any operation is in flight.
+    pub fn is_busy(&self) -> bool {
+        !self.in_flight.is_empty()
+    }
+
+    /// Whether written data is not on the medium yet.
+    pub fn has_unsynced_data(&self) -> bool {
+        self.data.unsynced.iter().any(|page| self.data.cached(*page).is_some())
+    }
+
+    /// Lengthens the files. The simulator's replicas are too small for their block maps to move.
+    pub fn resize(&mut self, layout: &Layout) {
+        assert_eq!(self.map_at * PAGE, layout.map(0));
+        self.data.pages.resize((layout.data_len() / PAGE) as usize, Page::default());
+        self.meta.pages.resize((layout.meta_len() / PAGE) as usize, Page::default());
+    }
+
+    /// Replaces both superblocks, and syncs the meta file.
+    pub fn store_superblocks(&mut self, superblock: Vec<u8>) {
+        let superblock = Bytes::from(superblock);
+        [0, PAGE].into_iter().for_each(|offset| self.meta.write(offset, &superblock));
+        self.meta.sync(self.meta.seq, u64::MAX, &mut |_, _| SilentFault::None);
     }
 
     /// Submits an operation. Returns its duration and the pages that it has already changed.

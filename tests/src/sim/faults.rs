@@ -543,6 +543,7 @@ impl World {
                 // Restored files have a new inode.
                 r.era += 1;
                 (r.watched.old, r.watched.lost_at) = (true, now);
+                self.files_replaced(replica);
                 self.log(|| format!("replica {replica} is rolled back"));
                 self.cache_lost(replica);
             }

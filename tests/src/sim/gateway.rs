@@ -53,6 +53,8 @@ pub struct Session {
     pub epoch: Epoch,
     pub volume: VolumeId,
     pub core: VolumeSession,
+    /// The volume's size as the session knows it.
+    pub blocks: u64,
     links: BTreeMap<usize, Link>,
     /// On the gateway's clock.
     pub lease_until: u64,
@@ -286,6 +288,7 @@ impl World {
                     session.recovery_at = Some(now);
                     self.recover_here(gateway, volume);
                 }
+                seen.into_iter().for_each(|info| self.follow_size(gateway, info));
                 if asked.is_none()
                     && let Some(session) = self.gateways[gateway].session_mut(volume)
                 {
@@ -856,6 +859,7 @@ impl World {
             volume,
             settled: vec![false; mirrors.len()],
             desired: Vec::new(),
+            blocks: 0,
             power_on_at: 0,
             short_until,
             core: VolumeSession::new(now, stripe, mirrors),
@@ -871,7 +875,20 @@ impl World {
         let g = &mut self.gateways[gateway];
         g.owners.get_mut(&volume).expect("it was opening").state = State::Open(Box::new(session));
         g.renew_at = 0;
+        self.follow_size(gateway, &opened.volume);
         self.tend_links(gateway, volume, now);
+    }
+
+    fn follow_size(&mut self, gateway: usize, info: &proto::cluster::VolumeInfo) {
+        let (bytes, in_blocks) = (info.size, |bytes| bytes / proto::limits::BLOCK_SIZE);
+        let Some(session) = self.gateways[gateway].session_mut(info.id).filter(|s| s.blocks < in_blocks(bytes)) else {
+            return;
+        };
+        session.blocks = in_blocks(bytes);
+        if info.resize.grown {
+            let blocks = info.mirrors.iter().map(|mirror| in_blocks(mirror.size)).collect();
+            self.session_step(gateway, info.id, SessionInput::Grow { bytes, blocks });
+        }
     }
 
     /// A request's outcome reaches its initiator.

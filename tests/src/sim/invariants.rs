@@ -77,6 +77,13 @@ impl Watched {
             maps,
         }
     }
+
+    /// Follows a disk that has grown. [`World::disk_moved`] then reads the new dirty bits.
+    pub fn resize(&mut self, layout: &Layout) {
+        self.page = None;
+        self.dirty.resize(layout.regions as usize, true);
+        self.maps.resize(layout.map_pages as usize, (None, vec![false; MAP_BLOCKS as usize]));
+    }
 }
 
 /// Why a block's durable contents are unknown.
@@ -546,13 +553,13 @@ impl World {
         let clean: Vec<usize> = of_mirror
             .filter(|r| {
                 let r = &self.replicas[*r];
-                !r.gone && !r.watched.old && !r.watched.dirty[region as usize]
+                !r.gone && !r.watched.old && r.watched.dirty.get(region as usize) == Some(&false)
             })
             .collect();
         let first = region * REGION_BLOCKS;
-        let last = (first + REGION_BLOCKS).min(known.mirrors[mirror].blocks);
         for pair in clean.windows(2) {
             let (a, b) = (&self.replicas[pair[0]], &self.replicas[pair[1]]);
+            let last = (first + REGION_BLOCKS).min(a.blocks).min(b.blocks);
             let (of_a, of_b) = (durable_blocks(a, first..last), durable_blocks(b, first..last));
             // Silent corruption shows in checksums, not in dirty bits. After a disk failure, other copies may have been
             // marked bad on purpose. All copies are bad if every replica refused a write.

@@ -64,7 +64,11 @@ impl World {
 
     /// Tells a member the founders' software, so that a fixed cluster reaches feature level 3.
     pub(super) fn report_software(&mut self, member: usize) {
-        let count = if self.setup.moves { self.members.len() } else { self.setup.founders };
+        let count = if self.setup.moves || self.setup.resizes && self.setup.founders == 0 {
+            self.members.len()
+        } else {
+            self.setup.founders
+        };
         for id in 1..=count as u64 {
             self.member_step(member, Input::Software(id, Software::current()));
         }

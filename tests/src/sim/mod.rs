@@ -32,6 +32,7 @@ pub mod mutants;
 mod net;
 mod node;
 mod operator;
+mod resize;
 pub(crate) mod rng;
 mod run;
 mod script;

@@ -27,6 +27,8 @@ pub struct Plan {
     pub only: bool,
     /// Inject faults at a high rate.
     pub often: bool,
+    /// The volume grows.
+    pub resizes: bool,
     /// A scripted scenario to run instead, for mutants that random faults almost never expose.
     pub story: Option<fn(&mut World)>,
     /// Members join and leave.
@@ -37,7 +39,7 @@ pub struct Plan {
 
 impl Plan {
     fn new(meant: &'static [Checker]) -> Self {
-        Self { meant, wants: &[], only: false, often: false, story: None, churn: false, moves: false }
+        Self { meant, wants: &[], only: false, often: false, story: None, churn: false, moves: false, resizes: false }
     }
     fn churn(self) -> Self {
         Self { churn: true, ..self }
@@ -50,6 +52,9 @@ impl Plan {
     }
     fn only(self, wants: &'static [Fault]) -> Self {
         Self { wants, only: true, ..self }
+    }
+    fn resizes(self) -> Self {
+        Self { resizes: true, ..self }
     }
     fn often(self) -> Self {
         Self { often: true, ..self }
@@ -149,6 +154,10 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::IdReused | Mutant::RemovedWithReplicas => plan(&[Removed]).churn(),
         Mutant::RemovedHeard => plan(&[Removed]).wants(&[KillWitness, IsolateLeader]).churn(),
         Mutant::DeadVoterKept => plan(&[Voters]).scripted(World::lose_a_voter_for_good).churn(),
+        Mutant::Shrinks | Mutant::SizeBeforeStorage | Mutant::GrowWithoutDrain | Mutant::GrowWithoutFlush => {
+            plan(&[Growth]).resizes()
+        }
+        Mutant::ReturnsSmall => plan(&[Waits]).wants(&[KillNode]).resizes(),
         Mutant::SnapshotForgets => plan(&[MembersAgree]),
         Mutant::MadeUpRead => plan(&[]),
     }
@@ -184,6 +193,9 @@ fn faults_for(plan: Plan, seed: u64, ops: u64) -> Setup {
     }
     // Combine the required faults with a mix of all the others.
     let mut setup = if plan.wants.is_empty() { Setup::of_seed(seed, ops) } else { Setup::mixed(seed, ops) };
+    if plan.resizes && !setup.resizes {
+        setup = setup.with_resizes();
+    }
     if plan.only {
         setup.faults.clear();
     }

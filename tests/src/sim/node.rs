@@ -28,6 +28,7 @@ use super::checker::Checker;
 use super::disk::{Changed, Disk, DiskFaults};
 use super::invariants::Watched;
 use super::net::{Packet, Party, Way};
+use super::resize::Growth;
 use super::voter::control_addr;
 use super::world::{Event, MS, SECOND, World, cluster_id};
 
@@ -134,6 +135,7 @@ pub struct Replica {
     /// The replica was deleted because of its tombstone.
     pub gone: bool,
     pub watched: Watched,
+    pub growth: Growth,
     /// A backup of its files, for the fault that restores a stale replica.
     pub image: Option<(Disk, Watched)>,
 }
@@ -219,6 +221,7 @@ impl World {
 
     /// Drops the core. Each of its disk operations takes effect or is dropped before another core opens the files (R1).
     fn end_core(&mut self, replica: usize) {
+        self.interrupt_growth(replica);
         let r = &mut self.replicas[replica];
         r.boot += 1;
         r.core = None;
@@ -287,13 +290,20 @@ impl World {
             let pools = self.setup.pools_of(node).iter().map(pool).collect();
             return self.agent_wants(node, view.revision, Command::ReportPools { node: id, pools });
         }
+        if let Some(report) = self.extend_storage(node, &view) {
+            return self.agent_wants(node, view.revision, report);
+        }
         for placed in assignments(&view, id) {
             let replica = placed.replica;
             match placed.wish {
                 ReplicaWish::Keep { created } => {
+                    let placed = if created { placed } else { node::control::resize::as_stored(&view, &placed) };
                     let at = self.enlist(node, &placed);
-                    let r = &self.replicas[at];
-                    if r.core.is_none() && self.now >= r.retry_at && (created || confirmed) {
+                    let r = &mut self.replicas[at];
+                    r.growth.placed = placed.size / BLOCK_SIZE;
+                    // A replica is not opened while the node's metadata is older than its size.
+                    let may_open = (created || confirmed) && r.growth.placed >= r.blocks;
+                    if r.core.is_none() && self.now >= r.retry_at && may_open {
                         self.open_files(at, created, confirmed);
                     }
                     if !created && self.replicas[at].is_open {
@@ -356,6 +366,7 @@ impl World {
             retry_at: 0,
             gone: false,
             watched: Watched::new(&layout),
+            growth: Growth::default(),
             image: None,
         });
         let at = self.replicas.len() - 1;
@@ -390,6 +401,8 @@ impl World {
     }
 
     fn make_files(&mut self, replica: usize, create: Create) {
+        self.set_size(replica, self.replicas[replica].growth.placed.max(self.replicas[replica].blocks));
+        self.files_replaced(replica);
         let r = &mut self.replicas[replica];
         r.files = true;
         match r.disk.format {
@@ -474,7 +487,7 @@ impl World {
         }
         self.after(TICK, Event::NodeTick { node, process });
         let waits = |r: &usize| self.replicas[*r].core.is_none() && self.now >= self.replicas[*r].retry_at;
-        if self.replicas_of(node).iter().any(waits) {
+        if self.setup.resizes || self.replicas_of(node).iter().any(waits) {
             self.agent(node, process);
         }
     }
@@ -531,6 +544,7 @@ impl World {
                     self.answer_frame(conn.0, channel, tag, attach, &reply);
                 }
                 Output::Disk { op, io } => self.begin_disk(replica, op, io),
+                Output::Grow { blocks, .. } => self.begin_growth(replica, blocks),
                 Output::SendCopy { to, token, request } => self.begin_copy(replica, &to, token, request),
                 Output::CloseConnection { conn, reason } => {
                     self.fail(Checker::Bounds, format!("R11: node {node} closes connection {}: {reason}", conn.0));
@@ -584,6 +598,7 @@ impl World {
     }
 
     fn begin_disk(&mut self, replica: usize, op: OpId, io: DiskIo) {
+        self.check_not_growing(replica);
         self.log(|| format!("  replica {replica} disk {} {}", op.0, show_io(&io)));
         let r = &mut self.replicas[replica];
         let faults = &mut self.nodes[r.node].faults;

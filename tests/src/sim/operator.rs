@@ -28,6 +28,7 @@ pub struct Operator {
     deleting: bool,
     open_since: Option<u64>,
     pub(super) recover: bool,
+    pub(super) resize_at: u64,
     not_before: u64,
 }
 
@@ -51,6 +52,9 @@ impl World {
         };
         if volume.state != VolumeState::Ready {
             return;
+        }
+        if let Some(request) = self.size_change(&volume) {
+            return self.order(request);
         }
         let id = volume.id;
         let open = matches!(volume.session.state, SessionState::Open { .. }) && !volume.is_in_maintenance();

@@ -173,6 +173,13 @@ impl World {
 
     /// A block with no good copy stays bad until it is rewritten (R10), and blocks joins until then.
     fn write_damaged_again(&mut self) {
+        let knows_size = |w: &mut World| {
+            let is_settled = w.truth.living().is_some_and(|v| v.resize.target.is_none());
+            is_settled && w.owner().is_some_and(|owner| w.blocks_at(owner) == w.current().blocks)
+        };
+        if self.setup.resizes && !self.run_until(ANSWERED_WITHIN, knows_size) {
+            return self.fail(Checker::Waits, "a resize does not end after healing".to_owned());
+        }
         for block in self.damaged_blocks() {
             // A gateway that requested the session before healing may get it only now.
             if !self.run_until(10 * SECOND, |w| w.is_serving()) {
@@ -218,6 +225,9 @@ impl World {
     /// Every replica is in sync, nothing is dirty and nothing is in progress.
     pub fn is_in_order(&mut self) -> bool {
         let Some(session) = self.owner().and_then(|g| self.session(g)) else { return false };
+        if !self.has_its_size(session.volume) {
+            return false;
+        }
         // The status is expensive, so check the cheap conditions first.
         let ours = |r: &&super::node::Replica| r.volume == session.volume && !r.gone;
         let clean = |r: &super::node::Replica| r.core.as_ref().is_some_and(|c| c.dirty_regions().0 == 0);

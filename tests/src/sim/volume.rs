@@ -92,6 +92,21 @@ impl Volume {
         }
     }
 
+    /// Adopts a larger size. What a disk did to the padding of the mirrors now concerns blocks of the volume.
+    pub(super) fn grow(&mut self, info: &VolumeInfo, mirror_of: &[usize]) {
+        let old = std::mem::replace(&mut self.blocks, info.size / BLOCK_SIZE);
+        self.mirrors.iter_mut().zip(&info.mirrors).for_each(|(known, mirror)| known.blocks = mirror.size / BLOCK_SIZE);
+        self.suspect.resize(self.blocks as usize, !self.unreadable.is_empty());
+        self.ended_at.resize(self.blocks as usize, 0);
+        for (replica, at) in self.doubted.clone() {
+            let Some(block) = self.block_of(mirror_of[replica], at).filter(|block| *block >= old) else { continue };
+            self.suspect[block as usize] = true;
+            if self.rot.contains(&(replica, at)) {
+                self.history.give_up_block(block);
+            }
+        }
+    }
+
     /// The mirror and its block that hold a block of the volume.
     pub fn place(&self, block: u64) -> (usize, u64) {
         let piece = self.stripe.pieces(block * BLOCK_SIZE, BLOCK_SIZE).next().expect("a block is not empty");
@@ -164,6 +179,8 @@ impl World {
             // A frozen gateway may have acknowledged a write to the previous volume after its deletion.
             self.work.forget(false);
         }
+        let resized: Vec<VolumeInfo> = self.truth.volumes.values().filter(|v| v.resize.grown).cloned().collect();
+        resized.iter().for_each(|info| self.size_changed(info));
         for volume in &mut self.volumes {
             let living = self.truth.living().filter(|living| living.id == volume.id);
             for (known, mirror) in volume.mirrors.iter_mut().zip(living.into_iter().flat_map(|living| &living.mirrors))

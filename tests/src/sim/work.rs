@@ -147,7 +147,7 @@ impl World {
         let most = CLIENTS + count;
         let known = self.work.clients.len().max(most);
         self.work.clients.resize(known, None);
-        let blocks = self.current().blocks;
+        let blocks = (0..self.gateways.len()).map(|gateway| self.blocks_at(gateway)).min().expect("there are gateways");
         let first = self.rng.below(blocks);
         let everything = self.rng.chance(200);
         for client in CLIENTS..most {
@@ -170,8 +170,13 @@ impl World {
         ages.max_by_key(|(_, age)| *age)
     }
 
+    /// The size of the volume as a gateway's initiators see it.
+    pub(super) fn blocks_at(&self, gateway: usize) -> u64 {
+        self.session(gateway).map_or(self.current().blocks, |session| session.blocks)
+    }
+
     fn ask_something(&mut self, client: usize, gateway: usize) {
-        let blocks = self.current().blocks;
+        let blocks = self.blocks_at(gateway);
         let longest = self.rng.pick(&[1, 4, 16, 64]);
         let count = self.rng.between(1, longest).min(blocks);
         // Half of the requests go to a few blocks, so that they overlap.

@@ -20,7 +20,7 @@
 //! - Membership: joins, removals, removed members that keep running, and outages after which a voter is replaced.
 //! - Replicas are rebuilt, moved, drained and rebalanced, also between two pools of a node and in maintenance sessions.
 //!   The replica count changes, and jobs are cancelled.
-//! - The operator moves the volume, or deletes it and creates another with the same name on the same space.
+//! - The operator grows or moves the volume, or deletes it and creates another with the same name on the same space.
 //!
 //! A third of the seeds inject one fault at a time and check that I/O keeps working; see `liveness`.
 //!
@@ -43,8 +43,6 @@
 //!
 //! Acknowledged but unflushed writes may be lost only if all of a mirror's caches are lost and the acknowledging
 //! session has ended. The mirror's history may then roll back to the flushed state, once per POWER ON (R9).
-//!
-//! Growing a volume is not simulated.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{Hash, Hasher};
@@ -110,6 +108,8 @@ pub struct Setup {
     pub moves: bool,
     /// Inject one fault at a time, and require full recovery before the next; see `liveness`.
     pub patient: bool,
+    /// The operator grows the volume; see `resize`.
+    pub resizes: bool,
     /// Initiators sometimes send bursts of requests.
     pub bursts: bool,
     /// Initiators sometimes pause long enough for dirty bits to be cleared.
@@ -126,6 +126,11 @@ pub struct Setup {
 impl Setup {
     /// The parameters that a seed selects.
     pub fn of_seed(seed: u64, ops: u64) -> Self {
+        Self::before_resizes(seed, ops).sometimes_resized()
+    }
+
+    /// Like [`Self::of_seed`], with a volume that keeps its size.
+    fn before_resizes(seed: u64, ops: u64) -> Self {
         let setup = Self::before_layout_4(seed, ops);
         let mut rng = Rng::new(seed ^ 0x4a7u64 << 32);
         let all = (1 << setup.nodes) - 1;
@@ -196,6 +201,7 @@ impl Setup {
             faults_at_once: rng.chance(150),
             moves: false,
             patient: false,
+            resizes: false,
             bursts: false,
             lulls: false,
             bad_node: rng.below(nodes as u64) as usize,
@@ -244,6 +250,7 @@ impl Setup {
             faults_at_once: false,
             moves: false,
             patient: false,
+            resizes: false,
             bursts: false,
             lulls: false,
             bad_node: 0,
@@ -277,6 +284,10 @@ pub enum Event {
         op: u64,
     },
     ReplicaOpens {
+        replica: usize,
+        boot: u32,
+    },
+    Grown {
         replica: usize,
         boot: u32,
     },
@@ -771,7 +782,7 @@ impl World {
     fn concerns(&self, event: &Event) -> Option<Party> {
         Some(match event {
             Event::Deliver { conn, way } | Event::Trickle { conn, way } => self.net.conn(*conn)?.ends(*way).1,
-            Event::DiskEnds { replica, .. } | Event::ReplicaOpens { replica, .. } => {
+            Event::DiskEnds { replica, .. } | Event::Grown { replica, .. } | Event::ReplicaOpens { replica, .. } => {
                 Party::Node(self.replicas[*replica].node)
             }
             Event::NodeTick { node, .. }
@@ -808,6 +819,7 @@ impl World {
             Event::Deliver { conn, way } => self.deliver(conn, way),
             Event::DiskEnds { replica, boot, op } => self.disk_ends(replica, boot, OpId(op)),
             Event::ReplicaOpens { replica, boot } => self.replica_opens(replica, boot),
+            Event::Grown { replica, boot } => self.end_growth(replica, boot),
             Event::NodeTick { node, process } => self.node_tick(node, process),
             Event::NodeStarts { node, process } => {
                 if self.nodes[node].process == process && self.nodes[node].is_down() {

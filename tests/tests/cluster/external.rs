@@ -76,13 +76,13 @@ fn qemu_maps_what_was_written_and_not_discarded() {
         return;
     }
     let cluster = TestCluster::up(&[]);
-    let url = cluster.create(VOLUME, "20GiB");
+    let url = cluster.create(VOLUME, "6GiB");
     assert_eq!(mapped(&url), []);
     let io = |command| run("qemu-io", &["-f", "raw", "-d", "unmap", "-c", command, &url]);
-    for command in ["write 0 8M", "write 100M 4k", "write 19G 1M", "discard 2M 3M"] {
+    for command in ["write 0 8M", "write 100M 4k", "write 5G 1M", "discard 2M 3M"] {
         io(command);
     }
-    let expected = [(0, 2 * MIB), (5 * MIB, 3 * MIB), (100 * MIB, 4096), (19 << 30, MIB)];
+    let expected = [(0, 2 * MIB), (5 * MIB, 3 * MIB), (100 * MIB, 4096), (5 << 30, MIB)];
     assert_eq!(mapped(&url), expected);
 
     // A node that missed a write must not hide it.

@@ -20,6 +20,8 @@ mod logging;
 mod manual;
 mod membership;
 mod pools;
+mod recovery;
+mod resize;
 mod service;
 mod slow_link;
 mod support;

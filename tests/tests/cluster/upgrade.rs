@@ -79,8 +79,10 @@ fn fixture_images() -> [(&'static str, Vec<u8>); 2] {
     [("archive", archive), ("tank", tank)]
 }
 
-async fn check_every_byte(cluster: &TestCluster) {
-    for (volume, image) in fixture_images() {
+/// Checks the fixture's volumes, each of which has grown by `grown` bytes.
+async fn check_every_byte(cluster: &TestCluster, grown: usize) {
+    for (volume, mut image) in fixture_images() {
+        image.resize(image.len() + grown, 0);
         cluster.wait_in_sync(volume);
         let session = Session::connect(cluster.portal("gateway-1"), &Options::new(iqn(volume))).await.unwrap();
         session.test_unit_ready().await.ok(); // Clears a pending unit attention.
@@ -100,7 +102,8 @@ async fn a_crashed_cluster_of_0_1_0_keeps_every_byte_through_the_upgrade() {
     let cluster = unpack_fixture("0.1.0");
     cluster.dev_up(&[]);
     cluster.ok(&["export-volume", "archive"]);
-    check_every_byte(&cluster).await;
+    check_every_byte(&cluster, 0).await;
+    assert!(cluster.fails(&["resize-volume", "archive", "--size", "+4MiB"], 1).contains("finish-upgrade"));
     let before = status(&cluster);
     assert_eq!(before["feature_level"], 1);
     assert!(before["upgrade_next"].as_str().unwrap().contains("cluster finish-upgrade"), "{before:#}");
@@ -111,11 +114,15 @@ async fn a_crashed_cluster_of_0_1_0_keeps_every_byte_through_the_upgrade() {
     cluster.start("witness-2");
     finish_upgrade(&cluster);
     assert!(cluster.ok(&["finish-upgrade"]).contains("already"));
+    // These replicas have layout 3.
+    for (volume, _) in fixture_images() {
+        cluster.ok(&["resize-volume", volume, "--size", "+4MiB"]);
+    }
 
     cluster.down();
     cluster.dev_up(&[]);
     assert_eq!(status(&cluster)["feature_level"], FeatureLevel::SUPPORTED.0);
-    check_every_byte(&cluster).await;
+    check_every_byte(&cluster, 4 * MIB).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -123,7 +130,7 @@ async fn a_crashed_cluster_of_0_3_0_keeps_every_byte_and_its_settings() {
     let cluster = unpack_fixture("0.3.0");
     cluster.dev_up(&[]);
     cluster.ok(&["export-volume", "archive"]);
-    check_every_byte(&cluster).await;
+    check_every_byte(&cluster, 0).await;
     assert_eq!(status(&cluster)["feature_level"], 3);
     assert!(cluster.ok(&["set-cluster"]).contains("never"));
     assert!(cluster.ok(&["show-volume", "private", "--json"]).contains("iqn.2026-11.io.md99:reader"));

@@ -4,6 +4,7 @@ mod create;
 mod delete;
 mod export;
 mod recover;
+mod resize;
 mod set;
 mod show;
 
@@ -11,5 +12,6 @@ pub use create::{CreateArgs, create};
 pub use delete::{DeleteArgs, delete};
 pub use export::{ExportArgs, UnexportArgs, export, unexport};
 pub use recover::{RecoverArgs, recover};
+pub use resize::{ResizeArgs, resize};
 pub use set::{SetArgs, set};
 pub use show::{ListArgs, ShowArgs, list, show};

@@ -57,6 +57,10 @@ impl Foreground {
         }
     }
 
+    pub fn grow(&mut self, mirror_blocks: u64) {
+        self.mirror_blocks = mirror_blocks;
+    }
+
     pub fn len(&self) -> usize {
         self.ops.len()
     }

@@ -208,6 +208,11 @@ impl Equaliser {
         }
     }
 
+    /// Runs that have started keep their length: the new blocks start out equal.
+    pub fn grow(&mut self, mirror_blocks: u64) {
+        self.mirror_blocks = mirror_blocks;
+    }
+
     fn region_bytes(&self, region: RegionIndex) -> u64 {
         u64::from(block_count(region, self.mirror_blocks)) * BLOCK_SIZE
     }

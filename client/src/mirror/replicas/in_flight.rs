@@ -29,6 +29,7 @@ pub enum Purpose {
     ClearSuspect,
     StoreSet(SetVersion),
     MarkAllDirty,
+    Grow,
     Detach,
 }
 
@@ -42,7 +43,7 @@ pub struct Sent {
     kind: Kind,
     /// The last time at which it may still have been on its way to the replica.
     arrived_at: u64,
-    /// The time for which it or its reply may have waited for the network.
+    /// The time for which it or its reply may have waited for the network, or for its replica to grow.
     waited_ms: u64,
 }
 
@@ -78,6 +79,7 @@ impl Sent {
             | Purpose::Flush(_)
             | Purpose::ClearDirty
             | Purpose::StoreSet(_)
+            | Purpose::Grow
             | Purpose::MarkAllDirty => FLUSH_TIMEOUT_MS,
             // Such a write is FUA. Faulting the last member would only make the mirror reopen and send it again.
             Purpose::Op(id) if is_sole_write(id, self.slot) => FLUSH_TIMEOUT_MS,
@@ -110,6 +112,11 @@ impl InFlight {
 
     pub fn remove(&mut self, tag: u64) {
         self.sent.remove(&tag);
+    }
+
+    /// Restarts the timeouts of the requests to `slot`, because its replica has held them back.
+    pub fn restart(&mut self, now: u64, slot: usize) {
+        self.sent.values_mut().filter(|sent| sent.slot == slot).for_each(|sent| sent.waited_ms = now - sent.at);
     }
 
     /// Removes every request to `slot` and returns them with their tags.

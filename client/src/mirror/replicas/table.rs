@@ -52,7 +52,7 @@ impl Replicas {
     pub fn new(now: u64, cfg: &MirrorConfig) -> Self {
         Self {
             mirror: cfg.mirror,
-            regions: u32::try_from(cfg.blocks.div_ceil(REGION_BLOCKS)).expect("MAX_MIRROR_SIZE bounds the regions"),
+            regions: region_count(cfg.blocks),
             slots: cfg.replicas.iter().map(|def| Slot::new(now, def.clone())).collect(),
             vacant: Mask::EMPTY,
             next_attach: AttachId { epoch: cfg.epoch, attach: AttachNo(1) },
@@ -65,6 +65,10 @@ impl Replicas {
     /// The number of regions in each replica.
     pub fn regions(&self) -> u32 {
         self.regions
+    }
+
+    pub fn grow(&mut self, blocks: u64) {
+        self.regions = region_count(blocks);
     }
 
     /// The attach of a slot that the caller knows to be attached.
@@ -157,6 +161,9 @@ impl Replicas {
         }
         self.in_flight.remove(tag);
         current.on_progress(now, &sent);
+        if sent.purpose == Purpose::Grow {
+            self.in_flight.restart(now, slot);
+        }
         Some(sent)
     }
 
@@ -179,11 +186,14 @@ impl Replicas {
         self.in_flight.on_congestion(now, slot, congestion);
     }
 
-    /// Faults every replica with a request older than `timeout_ms` allows. A request that is only queued behind others
-    /// gets up to [`limits::FLUSH_TIMEOUT_MS`].
+    /// Faults every replica with a request older than `timeout_ms` allows. A request that is only queued behind others,
+    /// or held by a replica that grows, gets up to [`limits::FLUSH_TIMEOUT_MS`].
     pub fn check_timeouts(&mut self, now: u64, timeout_ms: impl Fn(&Sent) -> u64) {
+        let growing: Mask =
+            self.in_flight.iter().filter(|sent| sent.purpose == Purpose::Grow).map(|sent| sent.slot).collect();
         for sent in self.in_flight.iter() {
-            let is_queued = || self.slots[sent.slot].attach().is_some_and(|attach| attach.is_queued(now, sent));
+            let is_behind = || self.slots[sent.slot].attach().is_some_and(|attach| attach.is_queued(now, sent));
+            let is_queued = || growing.contains(sent.slot) || is_behind();
             let age = sent.age_ms(now);
             let expired = age > timeout_ms(sent) && !is_queued() || age > limits::FLUSH_TIMEOUT_MS;
             if expired && !self.faults.iter().any(|(slot, _)| *slot == sent.slot) {
@@ -353,6 +363,10 @@ impl Replicas {
             self.send(step, slot, Purpose::ClearSuspect, Request::Settle { entries: entries.to_vec() });
         }
     }
+}
+
+fn region_count(blocks: u64) -> u32 {
+    u32::try_from(blocks.div_ceil(REGION_BLOCKS)).expect("MAX_MIRROR_SIZE bounds the regions")
 }
 
 fn transmit(

@@ -213,6 +213,18 @@ impl LvmPool {
         Ok(name)
     }
 
+    /// Extends a replica's logical volume to `placed.bytes`, unless it is that long already.
+    pub(in crate::data) async fn extend(&self, placed: &Placed) -> Result<(), LvmProblem> {
+        self.await_progress(Progress::Activated).await?;
+        let (_turn, report) = self.take_turn().await?;
+        let Some(step) = self.facts(&report, &[]).extension(placed)? else { return Ok(()) };
+        self.lvm.apply(&step).await?;
+        tracing::info!(pool = %self.settings.name, lvm = %self.settings.target, "{step}");
+        // An older report would make the volume look shrunk once the new size is committed.
+        self.refresh().await;
+        self.latest_report().map(drop)
+    }
+
     pub(super) async fn delete(&self, replica: ReplicaId) -> Result<(), LvmProblem> {
         let (_turn, report) = self.take_turn().await?;
         if let Some(volume) = self.facts(&report, &[]).removal(replica)? {

@@ -205,6 +205,13 @@ impl ReplicaCell {
         inner.waiters.push(waiter);
     }
 
+    /// Takes the same files at another size. No disk operation may be in flight.
+    pub(super) fn replace_files(&self, files: ReplicaFiles) {
+        if let Some(known) = &mut self.inner.borrow_mut().files {
+            *known = files;
+        }
+    }
+
     /// Starts a new core, and returns its first outputs.
     pub(super) fn start(
         &self,
@@ -216,7 +223,8 @@ impl ReplicaCell {
         let spec = &self.spec;
         let ids = ReplicaIds { cluster: spec.cluster, volume: spec.volume, mirror: spec.mirror, replica: spec.replica };
         let (era, format) = (self.core_files().era(), self.core_files().disk_format());
-        let config = Config { ids, blocks: spec.blocks(), incarnation, era, map_cache_pages };
+        let blocks = self.core_files().blocks().unwrap_or(spec.blocks());
+        let config = Config { ids, blocks, incarnation, era, map_cache_pages };
         let mut out = Vec::new();
         let core = match how {
             How::Create(create) => ReplicaCore::create_as(format, config, create, &mut out),

@@ -8,12 +8,14 @@
 //! - `cell`: one replica and its life cycle;
 //! - `replicas`: the table of replicas, and request routing;
 //! - `connections`: the table of connections, and reply batching;
-//! - `disk`: disk operations in flight.
+//! - `disk`: disk operations in flight;
+//! - `growth`: growing the storage under a paused core.
 
 mod cell;
 mod command;
 mod connections;
 mod disk;
+mod growth;
 mod replicas;
 
 use std::cell::RefCell;
@@ -24,6 +26,7 @@ use proto::busy_poll;
 use proto::flow::COPYING_TAG;
 use proto::frame::{Header, Kind, Reply, Request};
 use proto::id::{AttachId, ClusterId, Incarnation, ReplicaId, VolumeId};
+use proto::limits::{BLOCK_SIZE, MAX_MIRROR_SIZE};
 use proto::runtime::wire::Wire;
 use proto::tls::Peer;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
@@ -366,6 +369,7 @@ impl Thread {
                         });
                     }
                 }
+                Output::Grow { blocks, volume_bytes } => self.grow(cell.clone(), blocks, volume_bytes),
                 Output::CloseConnection { conn, reason } => {
                     if let Some(conn) = self.conns.get(conn) {
                         let spec = cell.spec();
@@ -390,20 +394,25 @@ impl Thread {
         tokio::task::spawn_local(async move {
             let dropped = tokio::task::spawn_blocking(move || {
                 files.drop_cache();
-                files.lengths()
+                // The fault may have interrupted a growth.
+                let files = files.at_stored_size(MAX_MIRROR_SIZE / BLOCK_SIZE).map_err(std::io::Error::other)?;
+                files.lengths().map(|lengths| (files, lengths))
             });
-            let lengths = dropped.await.expect("the task does not panic");
-            shard.with(|thread| thread.cache_dropped(&cell, lengths));
+            let found = dropped.await.expect("the task does not panic");
+            shard.with(|thread| thread.cache_dropped(&cell, found));
         });
     }
 
-    fn cache_dropped(&mut self, cell: &Rc<ReplicaCell>, lengths: std::io::Result<FileLengths>) {
+    fn cache_dropped(&mut self, cell: &Rc<ReplicaCell>, found: std::io::Result<(ReplicaFiles, FileLengths)>) {
         cell.io_completed();
         if !cell.is_faulted() {
             return cell.finish_close();
         }
-        match lengths {
-            Ok(lengths) => self.start(cell, How::Open, lengths),
+        match found {
+            Ok((files, lengths)) => {
+                cell.replace_files(files);
+                self.start(cell, How::Open, lengths);
+            }
             Err(error) => {
                 tracing::warn!(replica = %cell.spec().replica, %error, "cannot get the size of the replica's files");
                 cell.refuse(error.to_string());

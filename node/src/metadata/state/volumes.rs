@@ -77,6 +77,7 @@ impl Metadata {
             session: VolumeSession { epoch: Epoch(0), state: SessionState::Never, settled: true },
             recover_unix_ms: None,
             resync_limit: None,
+            resize: Default::default(),
             created_unix_ms: unix_ms,
             access: VolumeAccess { restricted: self.security.secure, entries: Vec::new() },
             healing: Default::default(),

@@ -97,6 +97,8 @@ pub struct Rig {
     pub sent: Vec<(CopyToken, Request)>,
     pub closed: Vec<ConnId>,
     pub faulted: Option<FaultReason>,
+    /// The size that the core last asked its storage to grow to.
+    pub growing: Option<u64>,
     pub opened: Option<Result<OpenReport, OpenError>>,
     pub notices: Vec<Notice>,
     /// Answers disk operations with an error.
@@ -194,6 +196,7 @@ impl Rig {
             sent: Vec::new(),
             closed: Vec::new(),
             faulted: None,
+            growing: None,
             opened: None,
             notices: Vec::new(),
             fail: Box::new(|_| None),
@@ -333,6 +336,7 @@ impl Rig {
                 Output::OpenFailed(error) => self.opened = Some(Err(error)),
                 Output::Faulted(reason) => self.faulted = Some(reason),
                 Output::EraOver => self.era += 1,
+                Output::Grow { blocks, .. } => self.growing = Some(blocks),
                 Output::Notice(notice) => self.notices.push(notice),
             }
         }

@@ -1,6 +1,7 @@
 //! Both layouts on real files and loop devices.
 
 mod grow;
+mod grow_attached;
 mod open;
 mod rig;
 mod tamper;

@@ -90,6 +90,12 @@ impl Replica {
                     self.core.step(0, Input::DiskDone { op, result: Ok(self.files.execute(&io).unwrap()) }, &mut out);
                     pending.extend(out);
                 }
+                Output::Grow { blocks, .. } => {
+                    let mut out = Vec::new();
+                    self.files = self.files.grow_flushed(&spec(blocks)).unwrap();
+                    self.core.step(0, Input::Grown(Ok(())), &mut out);
+                    pending.extend(out);
+                }
                 Output::Notice(_) => {}
                 other => answer = Some(other),
             }

@@ -7,6 +7,7 @@ mod copies;
 mod dirty_bits;
 mod disk_errors;
 mod flush;
+mod growth;
 mod in_sync_set;
 mod zeroes;
 

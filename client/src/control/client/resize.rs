@@ -1,0 +1,22 @@
+//! The request that grows a volume.
+
+use super::*;
+
+impl ControlClient {
+    /// Asks for a volume to have `size` bytes. The size changes once the nodes have extended their storage; until then
+    /// the volume's `resize` shows the request. Repeating the call stops the wait for nodes that have gone down since.
+    ///
+    /// # Errors
+    /// The size is smaller than the volume, a pool lacks room, or no member answers.
+    pub async fn resize_volume(&self, volume: VolumeId, size: u64) -> Result<VolumeInfo, ControlError> {
+        let request = self.new_request().await?;
+        let message = pb::ResizeVolumeRequest { request: Some(request.into()), volume: volume.into(), size };
+        let reply = self
+            .ask(self.inner.config.deadline, |c| {
+                let message = message.clone();
+                async move { AdminClient::new(c).resize_volume(message).await }
+            })
+            .await?;
+        self.volume_reply(reply)
+    }
+}

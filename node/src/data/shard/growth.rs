@@ -1,0 +1,37 @@
+//! Grows a replica's storage on another thread, while its core is paused.
+
+use std::rc::Rc;
+
+use super::{ReplicaCell, Thread};
+use crate::replica::{GrowError, Input};
+use crate::store::ReplicaFiles;
+
+impl Thread {
+    /// Carries out [`Output::Grow`](crate::replica::Output::Grow).
+    pub(super) fn grow(&self, cell: Rc<ReplicaCell>, blocks: u64, volume_bytes: u64) {
+        let (shard, files, mut spec) = (self.shard(), cell.core_files().clone(), cell.spec().store_spec());
+        (spec.blocks, spec.volume.size_bytes) = (blocks, volume_bytes.max(spec.volume.size_bytes));
+        let (volume, replica) = (spec.ids.volume, spec.ids.replica);
+        let work = move || {
+            let ReplicaFiles::File(files) = files else { return Err(GrowError::NoRoom) };
+            files.grow_flushed(&spec).map_err(|(error, cause)| {
+                tracing::error!(%volume, %replica, blocks, %cause, "cannot grow the replica");
+                error
+            })
+        };
+        cell.io_started();
+        tokio::task::spawn_local(async move {
+            let grown = tokio::task::spawn_blocking(work).await.expect("the task does not panic");
+            cell.io_completed();
+            let result = grown.map(|files| {
+                tracing::info!(%volume, %replica, blocks, "replica has grown");
+                cell.replace_files(ReplicaFiles::File(files.into()));
+            });
+            shard.with(|thread| {
+                thread.input(&cell, Input::Grown(result));
+                cell.finish_close();
+                thread.pump();
+            });
+        });
+    }
+}

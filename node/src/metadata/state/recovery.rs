@@ -1,0 +1,53 @@
+//! Builds the first state of a recovered cluster. This is no command: the result replaces every survivor's log.
+
+use proto::cluster::*;
+use proto::id::NodeId;
+use proto::level::FeatureLevel;
+
+use super::{Change, Metadata};
+
+/// How a recovery changes the metadata.
+#[derive(Clone, Debug)]
+pub struct Recovered {
+    /// The cluster, and the members to add if they are unknown.
+    pub definition: ClusterDefinition,
+    /// Sorted.
+    pub voters: Vec<NodeId>,
+    /// The members to remove.
+    pub lost: Vec<NodeId>,
+    /// Ids to retire beyond the highest known one, because lost entries may have assigned them.
+    pub retired_ids: u64,
+    /// The volumes to add or replace.
+    pub volumes: Vec<VolumeInfo>,
+    /// The prefix of target names, for metadata that has no volumes.
+    pub iqn_prefix: Option<IqnPrefix>,
+    /// The log index of the result.
+    pub index: u64,
+}
+
+impl Metadata {
+    /// This state after a recovery.
+    ///
+    /// # Errors
+    /// The result would be inconsistent.
+    pub fn recovered(mut self, recovered: Recovered) -> Result<Self, Refusal> {
+        let Recovered { definition, voters, lost, retired_ids, volumes, iqn_prefix, index } = recovered;
+        self.cluster.get_or_insert((definition.id, definition.name));
+        self.feature_level = self.feature_level.max(FeatureLevel::MEMBERSHIP);
+        if let Some(prefix) = iqn_prefix.filter(|_| self.volumes.is_empty()) {
+            self.set_iqn_prefix(prefix, &mut Change(false))?;
+        }
+        (self.applied, self.revision) = (index, index);
+        self.volumes.extend(volumes.into_iter().map(|volume| (volume.id, volume)));
+        for member in definition.members {
+            self.members.entry(member.id).or_insert(member);
+        }
+        let state = &mut self.membership;
+        let last = self.members.keys().copied().fold(state.last_id, NodeId::max);
+        state.last_id = NodeId(last.0.saturating_add(retired_ids));
+        // `force_voters` removes every voter that it does not keep.
+        (state.voters, state.outgoing) = (voters.clone(), lost);
+        self.force_voters(&voters)?;
+        Self::decode(&self.encode()).map_err(|bad| Refusal::invalid("the recovered metadata", bad.to_string()))
+    }
+}

@@ -1,0 +1,157 @@
+//! Recovering a volume's exact contents after the cluster, or its metadata, is lost.
+
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+
+use bytes::Bytes;
+use client::initiator::{Options, Session};
+use client::iscsi::iqn;
+
+use crate::support::*;
+
+const VOLUME: &str = "tank";
+const SIZE: usize = 24 << 20;
+
+/// A volume, and what it must contain.
+struct Filled {
+    cluster: TestCluster,
+    expected: Vec<u8>,
+}
+
+impl Filled {
+    async fn new(args: &[&str]) -> Self {
+        let cluster = TestCluster::up(args);
+        cluster.create(VOLUME, "24MiB");
+        cluster.ok(&["allow-initiator", VOLUME, "*"]);
+        let mut filled = Self { cluster, expected: vec![0; SIZE] };
+        filled.write(512, 3 << 20, 1).await;
+        filled.write(SIZE - 4096, 4096, 2).await;
+        filled
+    }
+
+    async fn connect(&self) -> Session {
+        let (portal, options) = (self.cluster.portal("gateway-1"), Options::new(iqn(VOLUME)));
+        let retry = async {
+            loop {
+                match Session::connect(portal, &options).await {
+                    Ok(session) => return session,
+                    Err(_) => tokio::time::sleep(std::time::Duration::from_millis(100)).await,
+                }
+            }
+        };
+        tokio::time::timeout(WAIT_TIMEOUT, retry).await.expect("the volume is served")
+    }
+
+    /// Writes durably.
+    async fn write(&mut self, offset: usize, len: usize, seed: u64) {
+        let (mut rng, data) = (cli::load::Rng::new(seed), &mut self.expected[offset..][..len]);
+        data.chunks_mut(8).for_each(|word| word.copy_from_slice(&rng.draw().to_le_bytes()));
+        let data = Bytes::copy_from_slice(data);
+        let session = self.connect().await;
+        session.write(offset as u64 / 512, data, false).await.unwrap();
+        session.sync_cache().await.unwrap();
+        session.logout().await.unwrap();
+    }
+
+    /// Runs `read-replicas` on the pools of these nodes. Returns the image if it succeeds, and its standard error.
+    fn read_replicas(&self, nodes: &[&str]) -> (Option<Vec<u8>>, String) {
+        let image = self.cluster.dir().join("image");
+        let mut command = program(&["read-replicas", "--output"]);
+        command.arg(&image).args(nodes.iter().map(|node| self.cluster.home(node).join("pools")));
+        let result = output(command);
+        let contents = std::fs::read(&image).ok().filter(|_| result.status.success());
+        let _ = std::fs::remove_file(image);
+        (contents, stderr(&result))
+    }
+
+    /// Overwrites the first data block of each of a node's replicas.
+    fn corrupt(&self, node: &str) {
+        let entries = |dir: PathBuf| std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+        let files = entries(self.cluster.home(node).join("pools")).flat_map(entries);
+        for path in files.filter(|path| path.extension().is_some_and(|it| it == "replica")) {
+            let file = std::fs::File::options().write(true).open(path).unwrap();
+            file.write_all_at(b"damage", node::store::container::DATA_OFFSET + 1024).unwrap();
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn read_replicas_takes_the_newest_good_copy_of_every_block() {
+    let mut volume = Filled::new(&[]).await;
+    let all = ["node-1", "node-2", "node-3"];
+    assert!(volume.read_replicas(&all).1.contains("stop its node"));
+    let old = volume.expected.clone();
+    volume.cluster.kill("node-1");
+    volume.write(1 << 20, 4 << 20, 3).await;
+    volume.cluster.down();
+
+    let (image, said) = volume.read_replicas(&all);
+    assert!(image == Some(volume.expected.clone()) && !said.contains("warning"), "{said}");
+    let (image, warning) = volume.read_replicas(&["node-1"]);
+    assert!(image == Some(old) && warning.contains("may be stale"), "{warning}");
+    volume.corrupt("node-2");
+    assert!(volume.read_replicas(&all).0 == Some(volume.expected.clone()));
+    let (image, error) = volume.read_replicas(&["node-2"]);
+    assert!(image.is_none() && error.contains("5 blocks"), "{error}");
+}
+
+impl Filled {
+    async fn check(&self) {
+        let session = self.connect().await;
+        for (index, expected) in (0..).zip(self.expected.chunks(1 << 20)) {
+            assert!(session.read(index << 11, 1 << 11).await.unwrap() == expected, "MiB {index}");
+        }
+    }
+
+    /// Shows the plan, which must change nothing, and then applies it. Returns the plan.
+    fn recover(&self) -> String {
+        let shown = output(self.cluster.command(&["recover-cluster"]));
+        assert!(!shown.status.success() && stderr(&shown).contains("nothing was done"), "{}", stderr(&shown));
+        self.cluster.ok(&["recover-cluster", "--force"]);
+        stdout(&shown)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_recovers_from_the_loss_of_three_of_five_voters() {
+    let mut volume = Filled::new(&[]).await;
+    assert!(volume.cluster.ok(&["recover-cluster", "--force"]).contains("nothing to recover"));
+    ["node-1", "witness-1", "witness-2"].into_iter().for_each(|part| volume.cluster.kill(part));
+    let plan = volume.recover();
+    assert!(plan.contains("remove node-1, witness-1, witness-2 for good"), "{plan}");
+    volume.check().await;
+    volume.write(1 << 20, 4 << 20, 3).await;
+
+    // A lost member that returns learns of its removal, and stops.
+    let dir = volume.cluster.dir().to_str().unwrap();
+    output(program(&["dev", "start", "node-1", "--dir", dir]));
+    wait_for("node-1 to stop", || volume.cluster.log("node-1").contains("cannot return").then_some(()));
+    volume.check().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_with_tls_recovers_from_the_loss_of_every_raft_log() {
+    let mut volume = Filled::new(&["--tls"]).await;
+    volume.cluster.ok(&["resize-volume", VOLUME, "--size", "30MiB"]);
+    volume.expected.resize(30 << 20, 0);
+    volume.cluster.kill("node-1");
+    volume.write(23 << 20, 4 << 20, 3).await;
+    let members = ["node-1", "node-2", "node-3", "witness-1", "witness-2"];
+    members[1..].iter().for_each(|part| volume.cluster.kill(part));
+    for part in members {
+        std::fs::remove_file(volume.cluster.home(part).join("state/raft.redb")).unwrap();
+    }
+    members.into_iter().for_each(|part| volume.cluster.start(part));
+    let plan = volume.recover();
+    assert!(plan.contains("volume tank (30 MiB): recover it from its replicas"), "{plan}");
+    assert!(volume.cluster.volume(VOLUME)["export"].is_null());
+    wait_for("the gateway to register", || {
+        output(volume.cluster.command(&["export-volume", VOLUME])).status.success().then_some(())
+    });
+    let (portal, options) = (volume.cluster.portal("gateway-1"), Options::new(iqn(VOLUME)));
+    assert!(Session::connect(portal, &options).await.is_err(), "its access list is empty");
+    volume.cluster.ok(&["allow-initiator", VOLUME, "*"]);
+    volume.check().await;
+    volume.cluster.wait_in_sync(VOLUME);
+    volume.cluster.verify(VOLUME);
+}
