@@ -309,8 +309,14 @@ impl Login {
             return Ok(Next::Respond(self.response(request, false, false, 0), Bytes::new()));
         };
         self.negotiate(&pairs)?;
-        if !self.identified {
-            self.identify(targets)?;
+        if !self.identified
+            && let Err(refusal) = self.identify(targets)
+        {
+            if refusal.0 == status::MISSING_PARAMETER {
+                // No access list applies without the names, so an unacceptable AuthMethod is reported first.
+                self.authentication.step(&pairs, &mut self.outgoing)?;
+            }
+            return Err(refusal);
         }
         self.authentication.step(&pairs, &mut self.outgoing)?;
         // Every way to the full-feature phase passes this check, including a login that begins in the second stage.
