@@ -13,11 +13,12 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 use super::pdu::wire::Receiver;
-use super::session::{Clear, End, IscsiSession, Outputs, SAMPLE_INTERVAL};
+use super::session::{Clear, End, IscsiSession, MEMORY, Outputs, SAMPLE_INTERVAL};
 use crate::block::{BlockDevice, BlockOutcome, CompletionSink, DeviceState};
 
-/// Unsent bytes at which the connection stops reading, so that an initiator that does not read gets back-pressure.
-const MAX_UNWRITTEN: u64 = 8 << 20;
+/// Unsent bytes at which the connection stops reading, so that an initiator that does not read gets back-pressure. Read
+/// data alone does not reach it, so pings are still answered on a slow link.
+const MAX_UNWRITTEN: u64 = MEMORY + (2 << 20);
 /// Reads per wake-up, so that one connection does not monopolise the thread.
 const READS_PER_TURN: usize = 16;
 /// Slices per vectored write.
@@ -199,7 +200,8 @@ impl Connection<'_> {
                     }
                 }
             }
-            if readable && reads > 0 && self.out.close.is_none() && self.out.wire.pending() < MAX_UNWRITTEN {
+            let unwritten = self.out.wire.pending() + self.session.backlog_bytes();
+            if readable && reads > 0 && self.out.close.is_none() && unwritten < MAX_UNWRITTEN {
                 match self.read(cx) {
                     Poll::Ready(Ok(())) => progress = true,
                     Poll::Ready(Err(end)) => {

@@ -13,7 +13,9 @@
 //! dropped. Any other command is awaited before the function, logout or reinstatement that aborted it is answered.
 //!
 //! `text_exchange` answers text requests, and `liveness` decides whether the initiator is still there.
+//! `backlog` holds responses while the socket is full.
 
+mod backlog;
 mod liveness;
 mod management;
 mod task_set;
@@ -27,6 +29,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use proto::buffer;
 
+use self::backlog::{Backlog, Unsent, WIRE_BYTES};
 use self::liveness::{Due, Liveness};
 pub use self::liveness::{PING_AFTER, PING_OVERDUE, PING_TIMEOUT, SAMPLE_INTERVAL};
 pub use self::management::{Clear, Others};
@@ -128,6 +131,7 @@ pub struct IscsiSession {
     transfer_tags: TransferTags,
     management: Management,
     text: TextResponder,
+    backlog: Backlog,
     stat_sn: u32,
     next_tag: u64,
     /// Initiator task tag of a logout that waits for aborted tasks.
@@ -153,6 +157,7 @@ impl IscsiSession {
             transfer_tags: TransferTags::new(),
             management: Management::default(),
             text: TextResponder::new(portal),
+            backlog: Backlog::default(),
             stat_sn: agreed.stat_sn,
             next_tag: 1,
             logout: None,
@@ -190,6 +195,15 @@ impl IscsiSession {
     }
 
     fn send(&mut self, body: Body, data: impl IntoIterator<Item = Bytes>, with_status: bool, out: &mut Outputs) {
+        if self.backlog.is_empty() && out.wire.pending() < WIRE_BYTES {
+            self.send_now(body, data, with_status, out);
+        } else {
+            self.backlog.push(Unsent { body, data: data.into_iter().collect(), with_status });
+        }
+    }
+
+    /// Sends a PDU ahead of the backlog.
+    fn send_now(&mut self, body: Body, data: impl IntoIterator<Item = Bytes>, with_status: bool, out: &mut Outputs) {
         let (exp_cmd_sn, max_cmd_sn) = self.window();
         let response = Response { stat_sn: self.stat_sn, exp_cmd_sn, max_cmd_sn, body };
         if with_status {
@@ -273,7 +287,14 @@ impl IscsiSession {
             Request::NopOut(nop) if nop.itt == NO_TAG => {}
             Request::NopOut(nop) => {
                 data.truncate(self.parameters.max_send_segment as usize);
-                self.send(Body::NopIn { lun: nop.lun, itt: nop.itt, ttt: NO_TAG }, [buffer::freeze(data)], true, out);
+                // A response that this answer overtakes gets the next higher StatSN.
+                if let Some((stat_sn, _)) = &mut self.unacknowledged_loss
+                    && stat_sn.wrapping_sub(self.stat_sn).cast_signed() > 0
+                {
+                    *stat_sn = stat_sn.wrapping_add(1);
+                }
+                let answer = Body::NopIn { lun: nop.lun, itt: nop.itt, ttt: NO_TAG };
+                self.send_now(answer, [buffer::freeze(data)], true, out);
             }
             Request::TaskManagement(function) => {
                 if let Err(response) = self.manage(&function, out) {
@@ -423,7 +444,8 @@ impl IscsiSession {
                 let step = operation.outcome(if reports_loss { BlockOutcome::WriteFailed } else { outcome });
                 self.apply(tag, step, out);
                 if reports_loss {
-                    self.unacknowledged_loss = Some((self.stat_sn, self.nexus.losses()));
+                    let acknowledged = self.stat_sn.wrapping_add(self.backlog.statuses());
+                    self.unacknowledged_loss = Some((acknowledged, self.nexus.losses()));
                 }
             }
             Phase::Aborting => {
@@ -442,7 +464,7 @@ impl IscsiSession {
         let parameters = self.parameters.clone();
         task.answer(reply, &parameters, |body, data, with_status| self.send(body, data, with_status, out));
         if holds_memory {
-            self.tasks.charge_unsent(out.wire.queued(), task.memory);
+            self.tasks.charge_unsent(out.wire.queued() + self.backlog.data_bytes(), task.memory);
         }
         self.admit(out);
     }
@@ -456,11 +478,22 @@ impl IscsiSession {
         task
     }
 
-    /// Call after bytes were written to the socket. Releases the memory of the responses that were sent.
+    /// Call after bytes were written to the socket. Queues further responses, and releases the memory of those
+    /// that were sent.
     pub fn written(&mut self, _now: Instant, out: &mut Outputs) {
+        while out.wire.pending() < WIRE_BYTES
+            && let Some(Unsent { body, data, with_status }) = self.backlog.pop()
+        {
+            self.send_now(body, data, with_status, out);
+        }
         if self.tasks.release_sent(out.wire.written()) {
             self.admit(out);
         }
+    }
+
+    /// Bytes of memory in responses that have yet to reach [`Outputs::wire`].
+    pub fn backlog_bytes(&self) -> u64 {
+        self.backlog.memory_bytes()
     }
 
     // --- aborting ---
@@ -645,7 +678,7 @@ impl IscsiSession {
             let start = out.wire.queued();
             if !self.closing && out.close.is_none() {
                 let ttt = self.transfer_tags.allocate();
-                self.send(Body::NopIn { lun: 0, itt: NO_TAG, ttt }, [], false, out);
+                self.send_now(Body::NopIn { lun: 0, itt: NO_TAG, ttt }, [], false, out);
             }
             self.liveness.pinged(now, start..out.wire.queued());
         }

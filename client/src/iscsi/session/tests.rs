@@ -98,7 +98,12 @@ impl Fixture {
 
     /// What was sent since the last call.
     fn sent(&mut self) -> Vec<Response> {
-        let mut receiver = Receiver::new(bytes_of(&mut self.out.wire), Digests::default(), 1 << 20);
+        let mut bytes = bytes_of(&mut self.out.wire);
+        while !self.session.backlog.is_empty() {
+            self.session.written(self.now, &mut self.out);
+            bytes.extend_from_slice(&bytes_of(&mut self.out.wire));
+        }
+        let mut receiver = Receiver::new(bytes, Digests::default(), 1 << 20);
         let mut sent = Vec::new();
         while let Some(pdu) = receiver.next(|_| Vec::new()).unwrap() {
             sent.push(Response::decode(&pdu.bhs).unwrap());
@@ -628,6 +633,22 @@ fn writing_to_the_socket_is_not_hearing_from_the_initiator() {
     assert!(!b.session.tick(began + PING_AFTER, &mut b.out));
     assert!(matches!(b.sent()[..], [Response { body: Body::NopIn { .. }, .. }]));
     assert!(b.session.tick(began + PING_AFTER + PING_TIMEOUT, &mut b.out));
+}
+
+#[test]
+fn answer_to_a_ping_overtakes_unsent_read_data() {
+    let mut b = fixture();
+    let mut cdb = READ;
+    cdb[7..9].copy_from_slice(&[0x08, 0]); // 1 MiB
+    b.command(sn(0), 1, &cdb, 1 << 20, true);
+    let tag = b.out.requests[0].0;
+    b.session.complete(tag, BlockOutcome::Done(vec![vec![0; 1 << 20].into()]), &mut b.out);
+    let nop = request::NopOut { immediate: true, lun: 0, itt: 2, ttt: NO_TAG, cmd_sn: sn(1), exp_stat_sn: 0 };
+    b.receive(Request::NopOut(nop), &[]);
+    let sent = b.sent();
+    let answer = sent.iter().position(|pdu| matches!(pdu.body, Body::NopIn { .. })).unwrap();
+    assert!(answer as u64 * 4096 <= WIRE_BYTES, "{answer} PDUs came first");
+    assert_eq!((sent.len(), sent[256].stat_sn), (257, sent[answer].stat_sn + 1), "StatSN follows the order sent");
 }
 
 #[test]
