@@ -24,9 +24,7 @@ use crate::lvm::Placed;
 use crate::lvm::tags::Owner;
 use crate::replica::layout::{Layout, PAGE};
 use crate::replica::{Create, OpenError, ReplicaIds};
-use crate::store::{
-    self, EngineKind, FilePair, FileProblem, Found, LayoutVersion, ReplicaFiles, StoreSpec, VolumeDescriptor,
-};
+use crate::store::{self, EngineKind, FileProblem, Found, LayoutVersion, ReplicaFiles, StoreSpec, VolumeDescriptor};
 
 /// Threads that serve volumes, unless the configuration says otherwise.
 const MAX_THREADS: usize = 4;
@@ -166,7 +164,7 @@ pub struct DataPlane {
     /// A lock for each replica that is being created, opened or deleted. A hung disk holds up no other replica.
     changing: Mutex<BTreeMap<ReplicaId, Weak<tokio::sync::Mutex<()>>>>,
     /// The pool and the files of each replica that has been opened. The data threads own the files.
-    opened: Mutex<BTreeMap<ReplicaId, (String, Weak<FilePair>)>>,
+    opened: Mutex<BTreeMap<ReplicaId, (String, store::Watched)>>,
 }
 
 impl DataPlane {
@@ -331,7 +329,7 @@ impl DataPlane {
     ) -> Result<(), ReplicaProblem> {
         let pool = self.pool(pool)?;
         let _one = self.change(replica).await;
-        self.ask(volume, |done| Command::Close { replica, done }).await?;
+        self.ask(volume, |done| Command::Retire { replica, done }).await?;
         pool.delete(replica, created).await
     }
 
@@ -486,11 +484,17 @@ impl DataPlane {
     async fn open(&self, spec: &ReplicaSpec, files: ReplicaFiles, how: How) -> Result<(), ReplicaProblem> {
         let asked = spec.clone();
         let watched = match &files {
-            ReplicaFiles::File(files) => Arc::downgrade(files),
-            ReplicaFiles::Mem(_) => Weak::new(),
+            ReplicaFiles::File(files) => files.watch(),
+            ReplicaFiles::Mem(_) => store::Watched::default(),
         };
-        let opened = self.ask(spec.volume, |done| Command::Open { spec: asked, files, how, done }).await?;
-        opened.map_err(|failed| match failed {
+        let guard =
+            || self.opened.lock().expect("not poisoned").insert(spec.replica, (spec.pool.clone(), watched.clone()));
+        let opened = self.ask(spec.volume, |done| Command::Open { spec: asked, files, how, done }).await;
+        if matches!(opened, Err(ReplicaProblem::Hangs)) {
+            // The open may still complete, and a retry then finds the replica open.
+            guard();
+        }
+        opened?.map_err(|failed| match failed {
             Failed::Open(error) => ReplicaProblem::Open { replica: spec.replica, pool: spec.pool.clone(), error },
             Failed::Closed => ReplicaProblem::Stopping,
         })?;
@@ -498,7 +502,7 @@ impl DataPlane {
         if let Some(files) = self.directory(&spec.pool).and_then(|_| watched.upgrade()) {
             blocking(move || Ok(files.inspect())).await?;
         }
-        self.opened.lock().expect("not poisoned").insert(spec.replica, (spec.pool.clone(), watched));
+        guard();
         Ok(())
     }
 }

@@ -46,8 +46,10 @@ pub fn check_room(dir: &Path, replica: ReplicaId, blocks: u64) -> Result<(), Fil
             let why = format!("its file system does not allow a file of {} bytes", container_bytes(blocks));
             return Err(io::Error::other(why));
         }
-        // Up to two copies of the block map, which takes a 768th of the written space.
-        let (needed, fs) = (SPARE_BYTES + file.metadata()?.blocks() * 512 / 256, rustix::fs::fstatvfs(&file)?);
+        // Up to two copies of the block map, which takes a 768th of the file. Each page is copied with its whole run.
+        let stat = file.metadata()?;
+        let map_bytes = (stat.len() / 768).min(stat.blocks() * 512 * COPY_PAGES);
+        let (needed, fs) = (SPARE_BYTES + 2 * map_bytes, rustix::fs::fstatvfs(&file)?);
         if fs.f_bavail * fs.f_frsize < needed {
             return Err(io::Error::other(format!("moving the block map needs {} MiB of free space", needed >> 20)));
         }

@@ -44,7 +44,7 @@ pub use file::{FilePair, FileProblem, Found};
 pub use grow::check_room;
 pub use mem::{MemFiles, MemPool};
 pub use open::{DeviceState, IoMode, LayoutVersion, StoreSpec, open_device, open_in_directory};
-pub use tamper::{Tampering, discard_partial_copies};
+pub use tamper::{Tampering, Watched, discard_partial_copies};
 
 use std::io;
 use std::sync::Arc;

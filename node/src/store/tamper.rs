@@ -5,7 +5,7 @@ use std::fs::{File, Metadata};
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use rustix::fs::SeekFrom;
@@ -47,12 +47,31 @@ pub(super) struct Observed {
     /// Whether a copy has taken the files' place. The lock is held during the copy.
     restored: Mutex<bool>,
     error: Mutex<Option<(Instant, Errno)>>,
+    /// The pair in use. A growth replaces it.
+    current: Mutex<Weak<FilePair>>,
+}
+
+/// Finds a replica's open files at their current size, without keeping them open.
+#[derive(Clone, Debug, Default)]
+pub struct Watched(Weak<Observed>);
+
+impl Watched {
+    /// Whether the files are still open.
+    pub fn is_open(&self) -> bool {
+        self.0.strong_count() > 0
+    }
+
+    /// The files, unless they have been closed.
+    pub fn upgrade(&self) -> Option<Arc<FilePair>> {
+        self.0.upgrade()?.current.lock().expect("not poisoned").upgrade()
+    }
 }
 
 impl Observed {
     pub(super) fn new(data: &Metadata, meta: &Metadata) -> Self {
         let inodes = [inode(data), inode(meta)];
-        Self { inodes, last: Mutex::default(), restored: Mutex::default(), error: Mutex::default() }
+        let (last, restored, error, current) = Default::default();
+        Self { inodes, last, restored, error, current }
     }
 
     /// Holds inspections back while the result lives, for changes that would look like tampering.
@@ -70,6 +89,12 @@ fn inode(stat: &Metadata) -> (u64, u64) {
 }
 
 impl FilePair {
+    /// Makes every [`Watched`] of these files find this pair.
+    pub fn watch(self: &Arc<Self>) -> Watched {
+        *self.observed.current.lock().expect("not poisoned") = Arc::downgrade(self);
+        Watched(Arc::downgrade(&self.observed))
+    }
+
     /// The last I/O error on these files, if it is younger than `max_age`.
     pub fn recent_error(&self, max_age: Duration) -> Option<Errno> {
         let error = *self.observed.error.lock().expect("not poisoned");

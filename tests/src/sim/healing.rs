@@ -183,7 +183,11 @@ impl World {
     /// # Panics
     /// The scenario does not unfold as scripted.
     pub fn plan_to_remove_an_awaited_replica(&mut self) {
+        // The owner follows plans, but the scheduler never runs.
+        (self.setup.moves, self.moves.step_at, self.moves.is_idle) = (true, u64::MAX, true);
         self.open();
+        (0..self.members.len()).for_each(|member| self.report_software(member));
+        self.run_for(SECOND);
         self.leave_two_behind();
         let info = self.truth.living().expect("the volume exists");
         let (volume, mirror, set) = (info.id, info.mirrors[0].id, &info.mirrors[0].in_sync);

@@ -75,7 +75,7 @@ fn qemu_maps_what_was_written_and_not_discarded() {
     if !have("qemu-img") || !have("qemu-io") {
         return;
     }
-    let cluster = TestCluster::up(&[]);
+    let cluster = TestCluster::up(&["--pool-size", "2GiB"]);
     let url = cluster.create(VOLUME, "6GiB");
     assert_eq!(mapped(&url), []);
     let io = |command| run("qemu-io", &["-f", "raw", "-d", "unmap", "-c", command, &url]);

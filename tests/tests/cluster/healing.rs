@@ -165,6 +165,7 @@ async fn moves_survive_restarts_and_follow_the_settings() {
     wait_for("the move", || (healing(&cluster)["jobs"] == json!([])).then_some(()));
     assert!(place(1).0 == node && place(1).1 != pool, "{:?}", replicas(&cluster, VOLUME));
 
+    cluster.wait_in_sync(VOLUME);
     cluster.ok(&["set-volume", VOLUME, "--resync-limit", "1GiB", "--min-in-sync", "2"]);
     cluster.ok(&["set-volume", VOLUME, "--replicas", "4"]);
     assert!(cluster.fails(&["set-volume", VOLUME, "--replicas", "5"], 1).contains("add a node"));

@@ -36,6 +36,14 @@ async fn a_volume_grows_under_load_and_an_absent_replica_follows() {
     answered(&load, 100).await;
     assert!(!cluster.log("gateway-1").contains("faulted"), "no replica leaves the in-sync set");
 
+    // A grown replica is still guarded against the deletion of its file.
+    let pool = std::fs::read_dir(cluster.home("node-1").join("pools/pool-1")).unwrap();
+    let file =
+        pool.map(|entry| entry.unwrap().path()).find(|path| path.extension() == Some("replica".as_ref())).unwrap();
+    std::fs::remove_file(&file).unwrap();
+    wait_for("the file to return", || file.exists().then_some(()));
+    cluster.wait_in_sync(VOLUME);
+
     cluster.kill("node-2");
     assert!(cluster.ok(&["resize-volume", VOLUME, "--size", "+100MiB"]).contains("node-2"));
     use_new_size(&session, 200 * MIB).await;

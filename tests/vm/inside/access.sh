@@ -74,7 +74,8 @@ connect_volume_uses_given_or_generated_credentials() {
     # The kernel reconnects with the credentials in the record.
     cluster disconnect-initiator guarded "$(own_name)"
     await has_sessions .chap_user "$user"
-    contents "${device##*/}" 1 | cmp -n $((1024 * 1024)) - <(dd if="$device" bs=1M count=1 iflag=direct status=none)
+    contents "${device##*/}" 1 >written-data
+    dd if="$device" bs=1M count=1 iflag=direct status=none | cmp -n $((1024 * 1024)) - written-data
     equal 'records that other users can read' "$(find /etc/iscsi/nodes -type f -perm /077)" ''
     cluster disconnect-volume guarded
     cluster delete-volume guarded --yes

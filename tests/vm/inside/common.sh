@@ -84,7 +84,7 @@ check_file() { contents "${1##*/}" "$2" | cmp - "$1"; }
 
 # Fails the test if replicas differ. A slow guest may drop a replica at any time, so that is only a reason to repeat.
 compared_all_replicas() {
-    cluster verify-volume tank --json >verify.json || true
+    cluster verify-volume "$1" --json >verify.json || true
     [ -s verify.json ] || return 1
     equal 'blocks that differ' "$(jq .differences verify.json)" 0
     jq -e .equal verify.json
@@ -92,5 +92,5 @@ compared_all_replicas() {
 
 replicas_agree() {
     await healthy
-    await compared_all_replicas
+    await compared_all_replicas "${1-tank}"
 }

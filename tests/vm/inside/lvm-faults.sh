@@ -31,7 +31,7 @@ unusable_volume_groups_are_refused() {
     refused 'install the lvm2 package' env PATH=/nowhere "${up[@]}" a,b,c/pool
     refused 'needs root' setpriv --reuid=nobody --regid=nogroup --clear-groups "${up[@]}" a,b,c/pool
     cat "$DEV_DIR/node-1/node.toml" - >twice.toml <<<$'[[pools]]\nname = "again"\nlvm = "a"'
-    refused 'twice|same|already' cluster check-config twice.toml
+    refused 'both use a' cluster check-config twice.toml
     [ ! -e /tmp/refused/dev.toml ] || fail "a refused cluster was created"
     equal 'volume groups' "$(vgs -o vg_name,vg_seqno)" "$before"
 }

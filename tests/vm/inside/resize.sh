@@ -47,7 +47,7 @@ mounted_ext4_grows_online() {
     dev start node-1
     dev start node-3
     await healthy
-    cluster verify-volume grown
+    replicas_agree grown
 
     refused 'cannot shrink' cluster resize-volume grown --size 48MiB
     refused 'pool' cluster resize-volume grown --size 2GiB

@@ -38,7 +38,7 @@ impl DataPlane {
     /// The files of the open replicas in `pool`.
     pub(in crate::data) fn open_files(&self, pool: &str) -> Vec<(ReplicaId, Arc<FilePair>)> {
         let mut all = self.opened.lock().expect("not poisoned");
-        all.retain(|_, (_, files)| files.strong_count() > 0);
+        all.retain(|_, (_, files)| files.is_open());
         let here = all.iter().filter(|(_, (name, _))| name == pool);
         here.filter_map(|(replica, (_, files))| Some((*replica, files.upgrade()?))).collect()
     }

@@ -207,6 +207,9 @@ impl ReplicaCell {
 
     /// Takes the same files at another size. No disk operation may be in flight.
     pub(super) fn replace_files(&self, files: ReplicaFiles) {
+        if let ReplicaFiles::File(pair) = &files {
+            pair.watch();
+        }
         if let Some(known) = &mut self.inner.borrow_mut().files {
             *known = files;
         }

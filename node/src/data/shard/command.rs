@@ -26,6 +26,8 @@ pub(in crate::data) enum Command {
     Refuse { spec: ReplicaSpec, reason: String },
     /// Closes a replica, and answers when its last disk operation has completed.
     Close { replica: ReplicaId, done: oneshot::Sender<()> },
+    /// Like `Close`, for a replica that has a tombstone.
+    Retire { replica: ReplicaId, done: oneshot::Sender<()> },
 }
 
 /// A connection's handshake.

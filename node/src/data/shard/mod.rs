@@ -433,7 +433,8 @@ impl Thread {
             Command::Refuse { spec, reason } => self.replicas.get_or_add(spec).set_refusal_reason(reason),
             Command::Status { replica, done } => _ = done.send(self.replicas.get(replica).map(|cell| cell.status())),
             Command::List { done } => _ = done.send(self.replicas.all().iter().map(|cell| cell.status()).collect()),
-            Command::Close { replica, done } => self.close(replica, done),
+            Command::Close { replica, done } => self.close(replica, false, done),
+            Command::Retire { replica, done } => self.close(replica, true, done),
         }
         self.pump();
     }
@@ -470,15 +471,19 @@ impl Thread {
         }
     }
 
-    fn close(&mut self, replica: ReplicaId, done: oneshot::Sender<()>) {
+    fn close(&mut self, replica: ReplicaId, retired: bool, done: oneshot::Sender<()>) {
         let Some(cell) = self.replicas.remove(replica) else {
             let _ = done.send(());
             return;
         };
         cell.begin_close(done);
-        // Requests in flight will get no reply, so their connections are closed.
+        // Requests in flight will get no reply, so their connections are closed. Nothing waits for an idle replica that
+        // has left its mirror, and closing would evict the volume's other replicas on this node.
+        let is_unused = retired && !cell.has_io_in_flight();
         for conn in self.conns.iter() {
-            if conn.channels.borrow().values().any(|known| Rc::ptr_eq(known, &cell)) {
+            if is_unused {
+                conn.channels.borrow_mut().retain(|_, known| !Rc::ptr_eq(known, &cell));
+            } else if conn.channels.borrow().values().any(|known| Rc::ptr_eq(known, &cell)) {
                 conn.close();
             }
         }
