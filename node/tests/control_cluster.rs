@@ -629,7 +629,13 @@ async fn member_with_an_unreadable_log_exits_with_an_error() {
         software: None,
     };
     let mut leader = pb::raft_client::RaftClient::connect(format!("http://{addr}")).await.unwrap();
-    let call = tokio::spawn(async move { leader.messages(stream::iter([batch]).chain(stream::pending())).await });
+    let call = tokio::spawn(async move {
+        // The member refuses streams until it has opened its log.
+        for _ in 0..400 {
+            let _ = leader.messages(stream::iter([batch.clone()]).chain(stream::pending())).await;
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    });
     let (_stop, ended) = alone.running.take().unwrap();
     let ended = tokio::time::timeout(Duration::from_secs(20), ended).await.expect("it ends by itself").unwrap();
     assert!(ended.unwrap_err().to_string().contains("log entry 1"));

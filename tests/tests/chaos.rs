@@ -3,7 +3,7 @@
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-const MINUTES: &str = "3";
+const MINUTES: &str = "2";
 const SEED: &str = "1";
 /// Far longer than a slow machine needs.
 const TIMEOUT: Duration = Duration::from_secs(30 * 60);

@@ -3,7 +3,7 @@
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Condvar, Mutex};
 use std::time::{Duration, Instant};
 
 use cli::load::{Load, LoadSpec};
@@ -19,7 +19,28 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The program under test.
 pub const PROGRAM: &str = env!("CARGO_BIN_EXE_cluster-under-test");
 
-static TURN: Mutex<()> = Mutex::new(());
+/// Tests that run at once. They mostly wait, but more clusters than this would starve each other on two cores.
+const MAX_RUNNING: usize = 2;
+
+static RUNNING: Mutex<usize> = Mutex::new(0);
+static ENDED: Condvar = Condvar::new();
+
+/// One test's permission to run a cluster.
+struct Turn;
+
+impl Turn {
+    fn wait() -> Self {
+        *ENDED.wait_while(RUNNING.lock().unwrap(), |running| *running == MAX_RUNNING).unwrap() += 1;
+        Self
+    }
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        *RUNNING.lock().unwrap() -= 1;
+        ENDED.notify_one();
+    }
+}
 
 /// A command that ignores this host's own configuration.
 pub fn program(args: &[&str]) -> Command {
@@ -111,7 +132,7 @@ pub fn taken_port() -> (TcpListener, u16) {
 pub struct TestCluster {
     home: PathBuf,
     temporary: Option<tempfile::TempDir>,
-    _turn: Option<MutexGuard<'static, ()>>,
+    _turn: Option<Turn>,
 }
 
 impl TestCluster {
@@ -124,7 +145,7 @@ impl TestCluster {
 
     /// A cluster whose directory does not exist yet.
     pub fn empty() -> Self {
-        let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+        let turn = Turn::wait();
         let temporary = tempfile::Builder::new().prefix("md99-test-").tempdir().expect("a temporary directory");
         let home = temporary.path().join("dev");
         Self { home, temporary: Some(temporary), _turn: Some(turn) }
