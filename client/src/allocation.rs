@@ -20,7 +20,9 @@ impl Allocation {
     /// The non-empty runs from the byte offset `from`, and whether each is mapped.
     pub fn runs(&self, mut from: u64) -> impl Iterator<Item = (Range<u64>, bool)> {
         self.ends.iter().enumerate().filter_map(move |(i, &end)| {
-            (end > from).then(|| (std::mem::replace(&mut from, end)..end, i.is_multiple_of(2)))
+            let run = from..end;
+            from = from.max(end);
+            (!run.is_empty()).then_some((run, i.is_multiple_of(2)))
         })
     }
 

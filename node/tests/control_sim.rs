@@ -39,6 +39,7 @@ impl Random {
 }
 
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant)]
 enum Event {
     Tick(usize),
     Deliver(usize, Message),

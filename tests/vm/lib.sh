@@ -145,6 +145,15 @@ await_boot() {
         [ $SECONDS -lt $deadline ] || die "$1 did not boot within $BOOT_TIMEOUT_S s"
         sleep 2
     done
+    correct_clock "$1"
+}
+
+# A guest that boots on a busy host may misjudge the frequency of its TSC many times over. The HPET is slower, but right.
+correct_clock() {
+    local ahead_s
+    ahead_s=$(($(on "$1" date +%s </dev/null) - $(date +%s)))
+    [ "${ahead_s#-}" -gt 30 ] || return 0
+    on "$1" "echo hpet >/sys/devices/system/clocksource/clocksource0/current_clocksource; date -s @$(date +%s)" </dev/null
 }
 
 copy_scripts() { tar -c -C "$here" inside | on "$1" 'tar -x -m -C /root && sync'; }

@@ -60,7 +60,7 @@ pub fn is_superseded(current: Option<&VolumeSession>, epoch: Epoch) -> bool {
 }
 
 /// Whether raft has forgotten an epoch that a replica knows. A new epoch exceeds every epoch that raft has issued, so
-/// this means that the voters were restored from an old image (R8).
+/// this means that the voters were restored from an old backup (R8).
 pub fn is_forgotten(opened: Epoch, fenced: Epoch) -> bool {
     opened <= fenced
 }

@@ -112,7 +112,7 @@ pub(super) async fn own(
                 // so that the volume can be deleted.
                 tracing::error!(
                     %volume, epoch = %opened.epoch, known = %fenced,
-                    "volume not served: a replica knows a newer session than the metadata, which was restored from an old image"
+                    "volume not served: a replica knows a newer session than the metadata, which was restored from an old backup"
                 );
                 session::release(&shared.control, volume, opened.epoch, false).await;
                 let _ = want.wait_for(|want| *want == Want::Nothing).await;
@@ -246,7 +246,7 @@ async fn serve(
         }
         let view = views.borrow_and_update().clone();
         follower.apply(&shared.control, &view);
-        // The volume has been told its new size, so a verify may now ask for the new regions.
+        // The volume has its new size, so a verify may now ask for the new regions.
         if let Some((volume, session)) = view.volume(id).zip(shared.sessions().get_mut(&id))
             && volume.size > session.volume.size
         {

@@ -126,7 +126,8 @@ mod tests {
     fn session_ends_when_its_own_terms_are_withdrawn() {
         let (own, any, other) = (("iqn.a", "", false), ("*", "", false), ("iqn.b", "", false));
         // Successive lists, after a login without one. Only the last may end the session.
-        let table: [(&[&[(&str, &str, bool)]], bool); 7] = [
+        type List<'a> = &'a [(&'a str, &'a str, bool)];
+        let table: [(&[List], bool); 7] = [
             (&[&[other]], true),
             (&[&[other], &[own], &[own, other]], true),
             (&[&[any], &[any, own], &[own]], true),

@@ -192,7 +192,7 @@ pub enum StopReason {
     Fenced { replica: ReplicaId, epoch: Epoch },
     #[error(
         "replica {replica} has epoch {epoch} and set version {version}, which is newer than the cluster metadata: \
-         the voters were restored from an old image"
+         the voters were restored from an old backup"
     )]
     MetadataIsOld { replica: ReplicaId, epoch: Epoch, version: SetVersion },
 }

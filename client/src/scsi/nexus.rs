@@ -60,7 +60,7 @@ impl Nexus {
         Nexus { attentions: VecDeque::from([sense]), ..self }
     }
 
-    /// Refuses or allows commands that change the medium. An initiator that is in session is told of a change.
+    /// Refuses or allows commands that change the medium. A logged-in initiator gets a unit attention.
     pub fn set_write_protected(&mut self, protected: bool) {
         let is_new = self.attentions.iter().any(|sense| [Sense::POWER_ON, Sense::NEW_NEXUS].contains(sense));
         if std::mem::replace(&mut self.write_protected, protected) != protected && !is_new {

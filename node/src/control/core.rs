@@ -126,6 +126,7 @@ pub enum Input {
 
 /// An action for the driver. Actions must be performed in order.
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "boxing the reply would change a released type")]
 pub enum Output {
     /// Send these messages immediately.
     Send(Vec<Message>),

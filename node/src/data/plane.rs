@@ -516,7 +516,7 @@ impl Drop for DataPlane {
 /// The files at the replica's own size, which is less than that in `spec` if the replica missed a resize.
 async fn at_stored_size(files: &ReplicaFiles, spec: &ReplicaSpec) -> Result<ReplicaFiles, ReplicaProblem> {
     let (files, most_blocks) = (files.clone(), spec.blocks());
-    Ok(blocking(move || files.at_stored_size(most_blocks)).await?)
+    blocking(move || files.at_stored_size(most_blocks)).await
 }
 
 /// How to create a replica that has no metadata. Existing data is kept, but not trusted.

@@ -48,7 +48,7 @@ impl<'a> Sources<'a> {
     pub fn of(standing: &Standing<'a, OfflineReplica>) -> Option<Self> {
         let all = || standing.in_sync.iter().chain(&standing.stale).copied();
         let newest = all().next()?;
-        // A member from an older image of its disk lags behind the others in one of these numbers (R6).
+        // A stale replica lags behind the others in one of these numbers (R6).
         let is_current = |replica: &&OfflineReplica| {
             let (its, best) = (replica.superblock(), newest.superblock());
             let is_member = standing.in_sync.iter().any(|member| member.id() == replica.id());

@@ -37,13 +37,16 @@ pub enum Tampering {
     Overwritten,
 }
 
+/// A file's ctime, in seconds and nanoseconds.
+type ChangeTime = (i64, i64);
+
 /// What has been observed of a replica's open files.
 #[derive(Debug)]
 pub(super) struct Observed {
     /// Device and inode of the data file and of the meta file.
     inodes: [(u64, u64); 2],
     /// The files' change times at the last inspection, and the superblock's generation then.
-    last: Mutex<([(i64, i64); 2], Option<u64>)>,
+    last: Mutex<([ChangeTime; 2], Option<u64>)>,
     /// Whether a copy has taken the files' place. The lock is held during the copy.
     restored: Mutex<bool>,
     error: Mutex<Option<(Instant, Errno)>>,

@@ -43,7 +43,7 @@ impl fmt::Display for ReplicaCondition {
 pub struct ReplicaReport {
     /// The replica's id.
     pub replica: ReplicaId,
-    /// Its state.
+    /// In sync, joining, missing or refused.
     pub condition: ReplicaCondition,
     /// When it entered that state.
     pub since_unix_ms: u64,
@@ -66,7 +66,7 @@ pub struct ReplicaReport {
 pub struct MirrorReport {
     /// The mirror's id.
     pub mirror: MirrorId,
-    /// Its replicas.
+    /// One report for each replica of the definition.
     pub replicas: Vec<ReplicaReport>,
     /// Why its I/O waits (R12); `None` while it is serving.
     pub waiting: Option<String>,

@@ -23,7 +23,7 @@ type Result<T, E = CredentialError> = std::result::Result<T, E>;
 
 /// A cheap handle to one identity. The default is plaintext.
 ///
-/// The mode and the certificate change while the process runs, so ask the handle anew for each connection.
+/// The mode and the certificate change while the process runs, so ask the handle again for each connection.
 #[derive(Clone, Default)]
 pub struct Tls(Arc<Inner>);
 

@@ -4,9 +4,8 @@
 # Every target is written over this length first, so that no read is answered without a disk.
 SPAN_MIB=120
 RAMP_S=6
-SEQUENTIAL_S=20
-# fio counts the time in which the longest queue drains, which takes seconds at these rates, so this run is longer.
-RANDOM_S=120
+# fio counts the time in which the longest queue drains. That takes seconds at these rates, so the runs are long.
+RUN_S=120
 # Requests in flight, over all disks. A sequential request is 1 MiB.
 SEQUENTIAL_DEPTH=15
 RANDOM_DEPTH=120
@@ -19,20 +18,20 @@ wipe_disks() {
     wipefs -aq "${disks[@]}"
 }
 
-# read_rate RW BLOCK_SIZE DEPTH SECONDS DEVICE...: prints KiB/s. The depth and the span are shared among the devices.
+# read_rate RW BLOCK_SIZE DEPTH DEVICE...: prints KiB/s. The depth and the span are shared among the devices.
 read_rate() {
-    local devices=("${@:5}") jobs=() device
+    local devices=("${@:4}") jobs=() device
     for device in "${devices[@]}"; do jobs+=(--name=read "--filename=$device"); done
     fio --output-format=json --group_reporting --thread --direct=1 --ioengine=libaio --rw="$1" --bs="$2" \
         --iodepth=$(($3 / ${#devices[@]})) --size=$((SPAN_MIB / ${#devices[@]}))M --norandommap \
-        --time_based --ramp_time=$RAMP_S --runtime="$4" "${jobs[@]}" >fio.json
+        --time_based --ramp_time=$RAMP_S --runtime=$RUN_S "${jobs[@]}" >fio.json
     jq '.jobs[0].read.bw' fio.json
 }
 
 measure() {
     mkdir -p results
-    read_rate read 1M $SEQUENTIAL_DEPTH $SEQUENTIAL_S "${@:2}" >"results/$1.sequential"
-    read_rate randread 4k $RANDOM_DEPTH $RANDOM_S "${@:2}" >"results/$1.random"
+    read_rate read 1M $SEQUENTIAL_DEPTH "${@:2}" >"results/$1.sequential"
+    read_rate randread 4k $RANDOM_DEPTH "${@:2}" >"results/$1.random"
 }
 
 fill() {

@@ -137,7 +137,7 @@ fn waiting_nodes(status: &ClusterStatus, volume: &VolumeInfo) -> String {
 async fn wait_served(cluster: &Cluster, status: &ClusterStatus, volume: &VolumeInfo) -> Outcome {
     let Some(owner) = volume.session.owner().and_then(|owner| status.view.gateway(owner)) else { return Ok(()) };
     let started = Instant::now();
-    // A gateway that cannot be asked from this host follows the metadata all the same.
+    // A gateway that cannot be asked from this host still follows the metadata.
     while let Ok(Some(stats)) =
         gateway::volume_stats_with(cluster.control.tls(), &owner.name, &owner.control_addr, volume.id).await
         && stats.size < volume.size

@@ -23,7 +23,7 @@ const QUIET_STEPS: u32 = 3_600;
 /// How long a stopping node waits for the last inspection of a pool.
 const EXIT_INSPECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Whether a replica's contents may be given up, according to the metadata.
+/// Whether a replica's contents may be discarded, according to the metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::data) enum Need {
     /// It may hold the only copy of some writes.

@@ -144,7 +144,7 @@ impl LvmPool {
             Ok((files, found))
         };
         let opened = blocking(open).await?;
-        // A recreated volume may hold an old image of the same replica. Its tag goes after the format, so that a crash
+        // A recreated volume may hold a stale copy of the same replica. Its tag goes after the format, so that a crash
         // repeats the format, and before the first write, so that no crash erases data.
         if let Some(name) = unformatted {
             self.lvm.mark_formatted(&name).await.map_err(LvmProblem::from)?;
