@@ -1,4 +1,4 @@
-//! The data port under TLS: who is admitted, where copies go, and what the network sees.
+//! The data port under TLS: which peers are admitted, where copies go, and what the network sees.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};

@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn the_gateway_is_told_only_of_copies_that_are_under_way() {
+    fn only_copies_in_progress_are_reported_to_the_gateway() {
         let mut window = CopyWindow::default();
         window.insert(0, ());
         assert_eq!(window.check(250, 40), Due::ReportSlow);

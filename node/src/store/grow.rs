@@ -79,7 +79,7 @@ impl FilePair {
     /// from then on. Blocks.
     ///
     /// # Errors
-    /// What the core must be told, and the cause.
+    /// The error to report to the core, and its cause.
     pub fn grow_flushed(&self, spec: &StoreSpec) -> Result<Self, (GrowError, FileProblem)> {
         let grown = self.with_blocks(spec.blocks).map_err(|source| (GrowError::NoRoom, self.problem(source)))?;
         let no_room = |problem| (GrowError::NoRoom, problem);

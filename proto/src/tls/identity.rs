@@ -1,4 +1,4 @@
-//! What a certificate says, and who is at the other end of a connection.
+//! What a certificate says, and the identity of a connection's peer.
 
 use std::fmt;
 

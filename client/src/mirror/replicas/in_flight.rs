@@ -43,7 +43,7 @@ pub struct Sent {
     kind: Kind,
     /// The last time at which it may still have been on its way to the replica.
     arrived_at: u64,
-    /// The time for which it or its reply may have waited for the network, or for its replica to grow.
+    /// How long the request or its reply may have waited for the network, or for its replica to grow.
     waited_ms: u64,
 }
 
