@@ -82,6 +82,10 @@ impl Site {
             let words: Vec<&str> = line.as_str().unwrap().split(' ').skip(1).collect();
             let log = std::fs::File::create(format!("{}.log", words[2])).unwrap();
             self.daemons.push(program(&words).stderr(log).spawn().unwrap());
+            // The next host shares the address, and takes the first ports that are free.
+            let config: toml::Table = std::fs::read_to_string(words[2]).unwrap().parse().unwrap();
+            let addr = config.get("control_listen").unwrap_or_else(|| &config["listen"]).as_str().unwrap();
+            wait_for("the daemon to listen", || std::net::TcpStream::connect(addr).ok());
         }
         installed
     }
