@@ -110,6 +110,14 @@ enum Command {
     Membership(commands::membership::Verb),
     #[command(flatten)]
     Security(commands::security::Verb),
+    #[command(flatten)]
+    Monitoring(commands::monitoring::Verb),
+    #[command(flatten)]
+    Events(commands::events::Verb),
+    #[command(flatten)]
+    Encryption(commands::encryption::Verb),
+    #[command(flatten)]
+    Image(commands::image::Verb),
     /// Compare all replicas of a volume block by block; exit 1 if they differ
     VerifyVolume(commands::verify::VerifyArgs),
     /// Rehearse failures under a verifying load, and report what each does to I/O
@@ -198,6 +206,10 @@ async fn run(cli: Cli) -> Outcome {
         Command::Healing(verb) => commands::healing::run(config, verb).await,
         Command::Membership(verb) => commands::membership::run(config, verb).await,
         Command::Security(verb) => commands::security::run(config, verb).await,
+        Command::Monitoring(verb) => commands::monitoring::run(config, verb).await,
+        Command::Events(verb) => commands::events::run(config, verb).await,
+        Command::Encryption(verb) => commands::encryption::run(config, verb).await,
+        Command::Image(verb) => commands::image::run(config, verb).await,
         Command::VerifyVolume(args) => commands::verify::verify(config, args).await,
         Command::Drill(args) => commands::drill::run(config, *args).await,
         Command::Bench(args) => commands::bench::run(config, *args).await,

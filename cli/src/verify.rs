@@ -194,6 +194,7 @@ mod tests {
             recover_unix_ms: None,
             resync_limit: None,
             resize: Default::default(),
+            options: Default::default(),
             created_unix_ms: 0,
             access: Default::default(),
             healing: Default::default(),

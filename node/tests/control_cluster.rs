@@ -208,6 +208,7 @@ impl Cluster {
             min_in_sync: 1,
             write_cache: true,
             export: None,
+            options: Default::default(),
         };
         self.client.create_volume(spec).await.unwrap()
     }
@@ -323,6 +324,7 @@ async fn invalid_requests_are_refused_with_their_cause() {
         min_in_sync: 1,
         write_cache: true,
         export: None,
+        options: Default::default(),
     };
     let refused = |spec| async { cluster.client.create_volume(spec).await.unwrap_err().to_string() };
     assert_eq!(refused(spec(3, 1 << 20)).await, "3 replicas need as many storage nodes with pools, and there are 2");

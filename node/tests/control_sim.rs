@@ -516,6 +516,7 @@ impl World {
             min_in_sync: 1,
             write_cache: true,
             export: None,
+            options: Default::default(),
         };
         let Ok(Reply::Volume(volume, _)) = self.must(Request::Create(request, spec)) else { panic!() };
         for replica in &volume.mirrors[0].replicas {

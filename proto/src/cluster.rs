@@ -2,13 +2,19 @@
 //! from gRPC messages.
 
 mod access;
+mod encryption;
+mod failover;
 mod healing;
 mod iqn;
 mod membership;
+mod options;
+mod qos;
 mod report;
 mod resize;
+mod scsi;
 mod security;
 mod volume;
+mod write_path;
 
 use std::fmt;
 
@@ -16,13 +22,19 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 pub use self::access::*;
+pub use self::encryption::*;
+pub use self::failover::*;
 pub use self::healing::*;
 pub use self::iqn::*;
 pub use self::membership::*;
+pub use self::options::*;
+pub use self::qos::*;
 pub use self::report::*;
 pub use self::resize::*;
+pub use self::scsi::*;
 pub use self::security::*;
 pub use self::volume::*;
+pub use self::write_path::*;
 use crate::id::{ClusterId, Epoch, MirrorId, NodeId, VolumeId};
 use crate::level::FeatureLevel;
 

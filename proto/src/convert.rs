@@ -2,15 +2,22 @@
 //! checked here before it is used.
 
 mod access;
+mod encryption;
+mod failover;
 mod healing;
 mod membership;
+mod options;
+mod qos;
 mod report;
 mod resize;
+mod scsi;
 mod security;
 mod volume;
+mod write_path;
 
 use uuid::Uuid;
 
+pub use self::options::{optional, unless_default};
 use crate::cluster::*;
 use crate::id::*;
 use crate::level::{FeatureLevel, Software};
@@ -546,6 +553,7 @@ mod tests {
             recover_unix_ms: Some(5),
             resync_limit: Some(7),
             resize: VolumeResize { target: Some(1 << 40), grown: true, ..Default::default() },
+            options: Default::default(),
             created_unix_ms: 6,
             access: Default::default(),
             healing: Default::default(),

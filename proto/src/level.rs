@@ -31,6 +31,14 @@ impl FeatureLevel {
     pub const HEALING: Self = Self(3);
     /// A cluster has its own prefix for target names.
     pub const IQN_PREFIX: Self = Self(3);
+    /// Volume options: limits, the write path, SCSI properties, a second gateway and encryption.
+    pub const VOLUME_OPTIONS: Self = Self(3);
+    /// Persistent reservations.
+    pub const RESERVATIONS: Self = Self(3);
+    /// The list of events.
+    pub const EVENTS: Self = Self(3);
+    /// Remote gateways, and leases whose length is set by the session grant.
+    pub const REMOTE_GATEWAYS: Self = Self(3);
     /// The highest level that this build supports.
     pub const SUPPORTED: Self = Self(3);
 
@@ -115,6 +123,10 @@ impl VolumeInfo {
     ///
     /// Replica layouts and pool kinds are private to the nodes, so level 2 asks nothing new of a gateway.
     pub fn gateway_level(&self) -> FeatureLevel {
+        // An older gateway would ignore the options, and would write plaintext to an encrypted volume.
+        if !crate::cluster::is_default(&self.options) {
+            return FeatureLevel::VOLUME_OPTIONS;
+        }
         // An older gateway would neither learn of a new size nor grow a replica.
         if self.resize.grown || self.resize.target.is_some() {
             return FeatureLevel::HEALING;

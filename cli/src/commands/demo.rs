@@ -131,6 +131,7 @@ async fn all(dir: &Path, args: &DemoArgs, seed: u64) -> Outcome {
         min_in_sync: 1,
         write_cache: true,
         export: Some(gateway.name.clone()),
+        options: Default::default(),
     };
     crate::volume::make(&cluster, spec).await?;
     let portal: SocketAddr = gateway.data.expect("a gateway has a portal");

@@ -68,6 +68,7 @@ impl Scratch {
             min_in_sync: 1,
             write_cache: true,
             export: Some(gateway.clone()),
+            options: Default::default(),
         };
         Ok(Self { iqn: view.iqn(&spec.name), spec, gateway, portal, nodes })
     }

@@ -45,6 +45,7 @@ pub(super) fn status() -> ClusterStatus {
         recover_unix_ms: None,
         resync_limit: None,
         resize: Default::default(),
+        options: Default::default(),
         created_unix_ms: 1,
         access: Default::default(),
         healing: Default::default(),

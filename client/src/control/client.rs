@@ -1,9 +1,14 @@
 //! Control requests to the cluster's members: finds the leader, and retries unanswered requests on other members.
 
 mod access;
+mod events;
 mod healing;
 mod iqn;
 mod membership;
+mod options;
+mod partners;
+mod remote;
+mod reservations;
 mod resize;
 mod security;
 
@@ -656,6 +661,7 @@ impl ControlClient {
             min_in_sync: spec.min_in_sync,
             write_cache: spec.write_cache,
             export: spec.export.unwrap_or_default(),
+            options: proto::convert::unless_default(spec.options),
         };
         let reply = self
             .ask(self.inner.config.deadline, |c| {

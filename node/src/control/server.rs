@@ -8,10 +8,14 @@ use proto::pb::access_server::AccessServer;
 use proto::pb::admin_server::AdminServer;
 use proto::pb::control_server::ControlServer;
 use proto::pb::credentials_server::CredentialsServer;
+use proto::pb::events_server::EventsServer;
 use proto::pb::healing_server::HealingServer;
 use proto::pb::membership_server::MembershipServer;
+use proto::pb::partners_server::PartnersServer;
 use proto::pb::raft_server::RaftServer;
 use proto::pb::recovery_server::RecoveryServer;
+use proto::pb::remote_server::RemoteServer;
+use proto::pb::reservations_server::ReservationsServer;
 use proto::tls::Enrol;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -56,6 +60,10 @@ pub(super) fn serve(
         ))
         .add_service(RecoveryServer::new(services.clone()).max_decoding_message_size(MAX_BATCH_BYTES))
         .add_service(Relay::new(AccessServer::new(services.clone()), way.clone()))
+        .add_service(Relay::new(EventsServer::new(services.clone()), way.clone()))
+        .add_service(Relay::new(ReservationsServer::new(services.clone()), way.clone()))
+        .add_service(Relay::new(PartnersServer::new(services.clone()), way.clone()))
+        .add_service(Relay::new(RemoteServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(HealingServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(MembershipServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(

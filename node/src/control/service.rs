@@ -1,9 +1,13 @@
 //! The gRPC services. They validate messages, pass them to the core, and map refusals to gRPC statuses.
 
 mod access;
+mod events;
 mod healing;
 mod membership;
+mod partners;
 mod recovery;
+mod remote;
+mod reservations;
 mod security;
 
 use std::pin::Pin;
@@ -348,6 +352,7 @@ impl Admin for Services {
             min_in_sync: message.min_in_sync,
             write_cache: message.write_cache,
             export: gateway_name(message.export)?,
+            options: convert::optional(message.options).map_err(bad)?,
         };
         self.volume(Request::Create(request, spec)).await
     }
@@ -405,6 +410,14 @@ impl Admin for Services {
             }
             other => return Err(unexpected(&other)),
         };
+        self.volume(Request::Lead(message.request.try_into().map_err(bad)?, command)).await
+    }
+
+    async fn change_options(&self, rpc: Rpc<pb::ChangeOptionsRequest>) -> Answer<pb::VolumeReply> {
+        let message = rpc.into_inner();
+        let volume = convert::volume_id("volume", &message.volume).map_err(bad)?;
+        let change = Box::new(convert::optional(message.change).map_err(bad)?);
+        let command = Command::ChangeOptions { volume, change };
         self.volume(Request::Lead(message.request.try_into().map_err(bad)?, command)).await
     }
 

@@ -2,14 +2,18 @@
 //! it with ordinary tools matters more than its size. The version byte is the feature level that the command needs
 //! ([`Command::needed_level`]).
 
-use proto::cluster::{ClusterDefinition, GatewayInfo, IqnPrefix, Pool, RequestId, VolumeSpec};
+use proto::cluster::{ClusterDefinition, GatewayInfo, IqnPrefix, OptionsChange, Pool, RequestId, VolumeSpec};
 use proto::id::{Epoch, MirrorId, NodeId, ReplicaId, SetVersion, VolumeId};
 use proto::level::FeatureLevel;
 use serde::{Deserialize, Serialize};
 
 use super::state::access::AccessCommand;
+use super::state::events::EventsCommand;
 use super::state::healing::HealingCommand;
 use super::state::membership::MembershipCommand;
+use super::state::partners::PartnersCommand;
+use super::state::remote::RemoteCommand;
+use super::state::reservations::ReservationsCommand;
 use super::state::resize::ResizeCommand;
 use super::state::security::SecurityCommand;
 use super::{INSTALL_NEWER, strict};
@@ -245,6 +249,16 @@ pub enum Command {
     Access(AccessCommand),
     /// The growth of a volume.
     Resize(ResizeCommand),
+    /// Gateways that accept no inbound connection.
+    Remote(RemoteCommand),
+    /// Take-overs between the two gateways of a volume.
+    Partners(PartnersCommand),
+    /// Persistent reservations.
+    Reservations(ReservationsCommand),
+    /// The list of events in the cluster.
+    Events(EventsCommand),
+    /// Changes the options of a volume.
+    ChangeOptions { volume: VolumeId, change: Box<OptionsChange> },
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! The feature level that each command needs, and the rule that admits a command at the cluster's level.
 
-use proto::cluster::{Pool, Refusal};
+use proto::cluster::{Pool, Refusal, is_default};
 use proto::level::FeatureLevel;
 
 use super::{Command, Metadata};
@@ -11,6 +11,8 @@ impl Command {
     pub fn needed_level(&self) -> FeatureLevel {
         // No wildcard: a new command must state its level.
         match self {
+            Self::CreateVolume { spec, .. } if !is_default(&spec.options) => FeatureLevel::VOLUME_OPTIONS,
+            Self::ChangeOptions { .. } => FeatureLevel::VOLUME_OPTIONS,
             Self::Init { .. }
             | Self::UpdateMember { .. }
             | Self::RegisterGateway { .. }
@@ -30,6 +32,10 @@ impl Command {
             | Self::RemoveGateway { .. } => FeatureLevel::BASE,
             Self::ReportPools { pools, .. } => pools.iter().map(Pool::needed_level).max().unwrap_or_default(),
             Self::SetIqnPrefix { .. } => FeatureLevel::IQN_PREFIX,
+            Self::Events(_) => FeatureLevel::EVENTS,
+            Self::Reservations(_) => FeatureLevel::RESERVATIONS,
+            Self::Partners(_) => FeatureLevel::VOLUME_OPTIONS,
+            Self::Remote(_) => FeatureLevel::REMOTE_GATEWAYS,
             Self::Access(_) => FeatureLevel::ACCESS_LISTS,
             Self::Healing(_) | Self::Resize(_) => FeatureLevel::HEALING,
             Self::Membership(_) => FeatureLevel::MEMBERSHIP,

@@ -117,9 +117,14 @@ impl Metadata {
             answers: known.into_iter().map(|known| (known.id, known.answer)).collect(),
             forgotten: all.forgotten,
         };
-        for check in
-            [Self::check_access, Self::check_healing, Self::check_membership, Self::check_resize, Self::check_security]
-        {
+        for check in [
+            Self::check_access,
+            Self::check_healing,
+            Self::check_membership,
+            Self::check_options,
+            Self::check_resize,
+            Self::check_security,
+        ] {
             check(&metadata).map_err(|why| BadSnapshot::Senseless { why })?;
         }
         Ok(metadata)
@@ -185,6 +190,7 @@ fn check_volume(volume: &VolumeInfo) -> Result<(), String> {
         min_in_sync: volume.min_in_sync,
         write_cache: volume.write_cache,
         export: None,
+        options: volume.options.clone(),
     };
     check_spec(&spec).map_err(|refusal| refusal.to_string())?;
     if volume.session.epoch.0 > MAX_COUNTER {

@@ -5,11 +5,16 @@
 
 pub mod access;
 mod answers;
+pub mod events;
 pub mod healing;
 mod iqn;
 mod members;
 pub mod membership;
+mod options;
+pub mod partners;
 pub mod recovery;
+pub mod remote;
+pub mod reservations;
 pub mod resize;
 pub mod security;
 mod sessions;
@@ -187,12 +192,17 @@ impl Metadata {
             Command::RecoverVolume { volume, unix_ms } => self.recover_volume(volume, unix_ms, change),
             Command::FinishRecovery { volume, epoch } => self.finish_recovery(volume, epoch, change),
             Command::SetVolume { volume, resync_limit } => self.set_volume(volume, resync_limit, change),
+            Command::ChangeOptions { volume, change: asked } => self.change_options(volume, *asked, change),
             Command::ChangeSetting { key, value } => self.change_setting(key, value, change),
             Command::SetIqnPrefix { prefix } => self.set_iqn_prefix(prefix, change),
             Command::Security(command) => self.apply_security(command, change),
             Command::Membership(command) => self.apply_membership(command, change),
             Command::Resize(command) => self.apply_resize(command, change),
             Command::Healing(command) => self.apply_healing(command, change),
+            Command::Events(command) => self.apply_events(command, change),
+            Command::Reservations(command) => self.apply_reservations(command, change),
+            Command::Partners(command) => self.apply_partners(command, change),
+            Command::Remote(command) => self.apply_remote(command, change),
             Command::Access(command) => self.apply_access(command, change),
         }
     }

@@ -81,6 +81,7 @@ impl<'a, T: Labelled> FoundVolume<'a, T> {
             min_in_sync: 1,
             write_cache: true,
             export: None,
+            options: Default::default(),
         });
         specs.filter(|spec| check_spec(spec).is_ok()).min_by_key(|spec| Reverse(spec.size))
     }

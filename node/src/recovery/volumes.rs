@@ -98,6 +98,7 @@ fn describe(
         access: Default::default(),
         healing: Default::default(),
         resize: Default::default(),
+        options: Default::default(),
     })
 }
 

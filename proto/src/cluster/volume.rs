@@ -152,6 +152,9 @@ pub struct VolumeInfo {
     /// The state of its growth.
     #[serde(default, skip_serializing_if = "is_default")]
     pub resize: super::VolumeResize,
+    /// Limits, encryption and other options.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub options: super::VolumeOptions,
 }
 
 impl VolumeInfo {
@@ -184,4 +187,7 @@ pub struct VolumeSpec {
     pub write_cache: bool,
     /// The gateway that is to serve it.
     pub export: Option<String>,
+    /// Limits, encryption and other options.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub options: super::VolumeOptions,
 }

@@ -163,6 +163,7 @@ async fn up(options: &Options) -> Result<Chaos> {
         min_in_sync: 1,
         write_cache: true,
         export: Some(lab.name(first).to_owned()),
+        options: Default::default(),
     };
     cli::volume::make(&cluster, spec).await.map_err(|failure| anyhow!("{failure}"))?;
     let volume = cluster.control.volume_named(VOLUME).await?.id;

@@ -336,6 +336,7 @@ fn understand(kind: u8, bytes: &[u8], machine: &Metadata) -> Result<Option<Reque
                 min_in_sync: m.min_in_sync,
                 write_cache: m.write_cache,
                 export: filled(m.export),
+                options: Default::default(),
             };
             Request::Create(m.request.try_into()?, spec)
         }
@@ -469,6 +470,7 @@ pub fn command_seeds() -> Vec<Vec<u8>> {
             min_in_sync: 1,
             write_cache: true,
             export: "a".into(),
+            options: None,
         };
         item(7, &message.encode_to_vec())
     };
@@ -810,6 +812,7 @@ fn commands() -> Vec<Command> {
         min_in_sync: 1,
         write_cache: true,
         export: None,
+        options: Default::default(),
     };
     let planned = |n| PlannedReplica { id: replica(n), node: NodeId(n), pool: "p1".into() };
     let mirrors = vec![PlannedMirror { id: mirror, size: 1 << 20, replicas: (1..=3).map(planned).collect() }];

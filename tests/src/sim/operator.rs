@@ -103,6 +103,7 @@ impl World {
             min_in_sync: setup.min_in_sync as u32,
             write_cache: setup.write_cache,
             export: None,
+            options: Default::default(),
         }
     }
 

@@ -49,6 +49,8 @@ pub struct CreateArgs {
     /// Do not export the volume
     #[arg(long, action = ArgAction::SetTrue)]
     no_export: bool,
+    #[command(flatten)]
+    options: super::options::Create,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -64,6 +66,7 @@ fn spec(args: &CreateArgs, export: Option<String>) -> VolumeSpec {
         min_in_sync: args.min_in_sync,
         write_cache: args.write_cache == Switch::On,
         export,
+        options: Default::default(),
     }
 }
 
@@ -93,7 +96,9 @@ pub async fn create(config: Option<&Path>, args: CreateArgs) -> Outcome {
     let closed = before.view.pools.iter().filter(|pool| pools::is_closed(&before.view, pool));
     let problems = closed.flat_map(|pool| pools::problems(&before.view, pool));
     let problems: String = problems.map(|problem| format!("\n  - {problem}")).collect();
-    make(&cluster, spec(&args, export.clone())).await.map_err(|failure| failure.and(&problems))?;
+    let mut spec = spec(&args, export.clone());
+    spec.options = args.options.options(&before, &spec).map_err(|failure| failure.while_doing(&attempt))?;
+    make(&cluster, spec).await.map_err(|failure| failure.and(&problems))?;
     let after = cluster.status(false).await?;
     let volume = find(&after, &args.name)?;
     if args.json {

@@ -3,6 +3,7 @@
 mod create;
 mod delete;
 mod export;
+mod options;
 mod recover;
 mod resize;
 mod set;

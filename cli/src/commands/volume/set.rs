@@ -3,8 +3,10 @@
 use std::path::Path;
 
 use clap::{ArgGroup, Args, value_parser};
+use proto::cluster::is_default;
 use proto::limits::MAX_REPLICAS;
 
+use super::options;
 use crate::commands::healing::wait;
 use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
@@ -29,6 +31,8 @@ pub struct SetArgs {
     /// Do not wait until replicas have been added or removed
     #[arg(long, requires = "replicas")]
     no_wait: bool,
+    #[command(flatten)]
+    options: options::Set,
 }
 
 /// Bytes per second; `None` is unlimited.
@@ -47,6 +51,14 @@ pub async fn set(config: Option<&Path>, args: SetArgs) -> Outcome {
     let cluster = Cluster::find(config)?;
     let status = cluster.status(false).await?;
     let volume = find(&status, &args.name)?;
+    let change = args.options.change(&status, volume)?;
+    if !is_default(&change) {
+        let changed = cluster.control.change_options(volume.id, change.clone()).await;
+        let changed = changed.map_err(|error| Failure::control(&format!("changing volume {}", args.name), &error))?;
+        for line in options::describe_changed(&changed, &change) {
+            render::line(format!("volume {}: {line}", args.name));
+        }
+    }
     if let Some(Limit(limit)) = args.resync_limit {
         let attempt = format!("setting the resync limit of volume {}", args.name);
         cluster.control.set_volume(volume.id, limit).await.map_err(|error| Failure::control(&attempt, &error))?;

@@ -92,6 +92,9 @@ pub async fn show(config: Option<&Path>, args: ShowArgs) -> Outcome {
     ] {
         render::line(format!("  {what:<12} {value}"));
     }
+    for line in super::options::describe(volume) {
+        render::line(format!("  {line}"));
+    }
     if volume.export.is_some() {
         print_target(&status, volume);
     }

@@ -23,6 +23,7 @@ fn volume(n: u128, export: Option<&str>) -> VolumeInfo {
         recover_unix_ms: None,
         resync_limit: None,
         resize: Default::default(),
+        options: Default::default(),
         created_unix_ms: 0,
         access: Default::default(),
         healing: Default::default(),

@@ -10,6 +10,7 @@ fn spec(size: u64, replicas: u32, stripes: u32) -> VolumeSpec {
         min_in_sync: 1,
         write_cache: true,
         export: None,
+        options: Default::default(),
     }
 }
 

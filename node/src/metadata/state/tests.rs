@@ -54,6 +54,7 @@ pub(crate) fn spec() -> VolumeSpec {
         min_in_sync: 1,
         write_cache: true,
         export: None,
+        options: Default::default(),
     }
 }
 

@@ -81,7 +81,9 @@ impl Metadata {
             created_unix_ms: unix_ms,
             access: VolumeAccess { restricted: self.security.secure, entries: Vec::new() },
             healing: Default::default(),
+            options: spec.options,
         };
+        super::options::check(&volume)?;
         self.volumes.insert(id, volume);
         change.0 = true;
         Ok(Answer::Volume(id))

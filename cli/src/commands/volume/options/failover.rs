@@ -1,0 +1,32 @@
+//! A volume's second gateway and its floating address, in the volume verbs.
+
+use clap::Args;
+use proto::cluster::{ClusterStatus, FailoverChange, FailoverOptions, VolumeInfo, VolumeSpec};
+
+use crate::failure::Outcome;
+
+#[derive(Debug, Args)]
+#[group(skip)]
+pub struct Create {}
+
+impl Create {
+    pub fn options(&self, _: &ClusterStatus, _: &VolumeSpec) -> Outcome<FailoverOptions> {
+        Ok(FailoverOptions::default())
+    }
+}
+
+/// Each flag belongs to the group `setting`.
+#[derive(Debug, Args)]
+#[group(skip)]
+pub struct Set {}
+
+impl Set {
+    pub fn change(&self, _: &ClusterStatus, _: &VolumeInfo) -> Outcome<FailoverChange> {
+        Ok(FailoverChange::default())
+    }
+}
+
+/// The options in words, one line each.
+pub fn describe(_: &VolumeInfo) -> Vec<String> {
+    Vec::new()
+}

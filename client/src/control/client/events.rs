@@ -1,0 +1,5 @@
+//! Requests to the `Events` service.
+
+use super::*;
+
+impl ControlClient {}

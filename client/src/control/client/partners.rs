@@ -1,0 +1,5 @@
+//! Requests to the `Partners` service.
+
+use super::*;
+
+impl ControlClient {}

@@ -1,0 +1,5 @@
+//! Requests to the `Remote` service.
+
+use super::*;
+
+impl ControlClient {}

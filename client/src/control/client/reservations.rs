@@ -1,0 +1,5 @@
+//! Requests to the `Reservations` service.
+
+use super::*;
+
+impl ControlClient {}

@@ -1,0 +1,47 @@
+//! Changes and validates the options of a volume.
+
+mod encryption;
+mod failover;
+mod qos;
+mod scsi;
+mod write_path;
+
+use proto::cluster::*;
+use proto::id::VolumeId;
+use proto::level::FeatureLevel;
+
+use super::{Answer, Change, Metadata};
+
+/// Validates the options of a volume against each other and against the volume.
+pub(super) fn check(volume: &VolumeInfo) -> Result<(), Refusal> {
+    [qos::check, write_path::check, scsi::check, failover::check, encryption::check]
+        .iter()
+        .try_for_each(|check| check(volume))
+}
+
+impl Metadata {
+    pub(super) fn change_options(
+        &mut self,
+        id: VolumeId,
+        asked: OptionsChange,
+        change: &mut Change,
+    ) -> Result<Answer, Refusal> {
+        let mut volume = self.live_volume(id)?.clone();
+        qos::change(self, &mut volume, asked.qos)?;
+        write_path::change(self, &mut volume, asked.write_path)?;
+        scsi::change(self, &mut volume, asked.scsi)?;
+        failover::change(self, &mut volume, asked.failover)?;
+        encryption::change(self, &mut volume, asked.encryption)?;
+        check(&volume)?;
+        change.set(self.volume_mut(id)?, volume);
+        Ok(Answer::Volume(id))
+    }
+
+    /// Checks the options in a decoded snapshot.
+    pub(in crate::metadata) fn check_options(&self) -> Result<(), String> {
+        self.volumes.values().filter(|volume| !is_default(&volume.options)).try_for_each(|volume| {
+            let allowed = self.feature_level.require(FeatureLevel::VOLUME_OPTIONS, "an option");
+            allowed.and_then(|()| check(volume)).map_err(|refusal| format!("volume {}: {refusal}", volume.id))
+        })
+    }
+}

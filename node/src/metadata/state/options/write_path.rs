@@ -1,0 +1,15 @@
+//! How a volume's writes reach its replicas, as raft stores it.
+
+use proto::cluster::*;
+
+use super::Metadata;
+
+/// Applies `change` to a copy of a volume, which [`check`] then validates.
+pub(super) fn change(_: &Metadata, _volume: &mut VolumeInfo, _change: WritePathChange) -> Result<(), Refusal> {
+    Ok(())
+}
+
+/// Validates a volume that is new, changed, or decoded from a snapshot.
+pub(super) fn check(_volume: &VolumeInfo) -> Result<(), Refusal> {
+    Ok(())
+}
