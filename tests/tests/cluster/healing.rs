@@ -44,7 +44,8 @@ fn files(cluster: &TestCluster, node: &str) -> String {
 struct Joined(Child);
 
 impl Joined {
-    async fn start(cluster: &TestCluster, name: &str) -> Self {
+    /// `keys` are further lines of its configuration.
+    async fn start(cluster: &TestCluster, name: &str, keys: &str) -> Self {
         let [control_addr, data_addr] = [taken_port(), taken_port()].map(|(_, port)| format!("127.0.0.1:{port}"));
         let (home, addresses) =
             (cluster.home(name), format!("control_listen = {control_addr:?}\ndata_listen = {data_addr:?}"));
@@ -54,7 +55,7 @@ impl Joined {
         let view = control.add_members(Applicant { key: name.into(), host: None, members }).await.expect("it joins");
         let (id, dir, pool) = (view.joined(name)[0].id, home.join("state"), home.join("pool"));
         let text = format!(
-            "id = {id}\nname = {name:?}\nrole = 'node'\ndir = {dir:?}\n{addresses}\npools = [{{name = 'a', path = {pool:?}, capacity = '1GiB'}}]"
+            "id = {id}\nname = {name:?}\nrole = 'node'\ndir = {dir:?}\n{addresses}\n{keys}\npools = [{{name = 'a', path = {pool:?}, capacity = '1GiB'}}]"
         );
         std::fs::create_dir_all(pool).expect("a new directory");
         std::fs::write(home.join("config.toml"), &text).expect("a new file");
@@ -113,7 +114,7 @@ async fn a_cluster_grows_from_three_nodes_to_five_rebalances_and_shrinks_again()
     let cluster = TestCluster::up(&["--pools", "1", "--pool-size", "1GiB"]);
     cluster.create(VOLUME, "20MiB");
     let load = start(&cluster).await;
-    let _joined = [Joined::start(&cluster, "n4").await, Joined::start(&cluster, "n5").await];
+    let _joined = [Joined::start(&cluster, "n4", "").await, Joined::start(&cluster, "n5", "").await];
     wait_for("five pools", || cluster.json(&["status", "--json"])["pools"][4].is_object().then_some(()));
     let spread = || counts(&cluster, VOLUME).into_values().collect::<Vec<_>>();
 
@@ -189,4 +190,50 @@ async fn moves_survive_restarts_and_follow_the_settings() {
     assert!(effects.contains("no data is lost"), "{effects}");
     wait_for("the rebuild", || (0..3).all(|at| place(at).0 != victim).then_some(()));
     cluster.wait_in_sync(VOLUME);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replicas_spread_over_zones_and_a_node_is_replaced() {
+    let cluster = TestCluster::up(&["--nodes", "1", "--witnesses", "2", "--pools", "1", "--pool-size", "1GiB"]);
+    let pools = |count: usize| {
+        let has_all = || cluster.json(&["status", "--json"])["pools"].as_array().map(Vec::len) == Some(count);
+        wait_for("the new pools", || has_all().then_some(()));
+    };
+    let join = async |name, zone| Joined::start(&cluster, name, &format!("zone = '{zone}'")).await;
+    let _first = [join("a1", "a").await, join("a2", "a").await];
+    pools(3);
+    wait_for("the zones", || healing(&cluster)["zones"].as_object().filter(|zones| zones.len() == 2).map(drop));
+    cluster.ok(&["create-volume", VOLUME, "--size", "16MiB", "--stripes", "1"]);
+    let is_crowded = || stdout(&output(cluster.command(&["status"]))).contains("several replicas in one zone (a)");
+    assert!(is_crowded());
+    let load = start(&cluster).await;
+    let holders = || {
+        let (members, counts) = (cluster.json(&["status", "--json"])["members"].take(), counts(&cluster, VOLUME));
+        let holds = |member: &&Value| counts.contains_key(&member["id"].as_u64().expect("an id"));
+        members.as_array().expect("members").iter().filter(holds).map(|it| it["name"].clone()).collect::<Vec<_>>()
+    };
+
+    let _second = join("b1", "b").await;
+    pools(4);
+    wait_for("the zone", || healing(&cluster)["zones"]["b1"].is_string().then_some(()));
+    cluster.ok(&["rebalance"]);
+    assert!(!is_crowded() && holders().contains(&json!("b1")), "{:?}", holders());
+    finish(load).await;
+
+    // The limit keeps the maintenance session busy until the library takes the volume from it.
+    let _third = join("b2", "b").await;
+    pools(5);
+    cluster.ok(&["unexport-volume", VOLUME]);
+    cluster.ok(&["set-cluster", "--rebuild-limit", "1MiB"]);
+    cluster.ok(&["replace-node", "b1", "b2", "--no-wait"]);
+    wait_for("the new replica", || (replicas(&cluster, VOLUME).len() == 4).then_some(()));
+    let client = client::Client::from_config_file(cluster.home("cluster.toml")).await.unwrap();
+    let volume = client.open(VOLUME).await.unwrap();
+    volume.write(0, vec![7; 4096]).await.unwrap();
+    volume.close().await.unwrap();
+    cluster.ok(&["set-cluster", "--rebuild-limit", "none"]);
+    cluster.ok(&["replace-node", "b1", "b2"]);
+    assert!(holders().contains(&json!("b2")) && !holders().contains(&json!("b1")), "{:?}", holders());
+    cluster.ok(&["remove-node", "b1"]);
+    cluster.verify(VOLUME);
 }
