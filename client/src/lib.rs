@@ -16,6 +16,7 @@ pub mod iscsi;
 pub mod link;
 pub mod mirror;
 pub mod scsi;
+pub mod stats;
 pub mod volume;
 
 pub use api::{Client, Error, LocalVolume, VolumeHandle};

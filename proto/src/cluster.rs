@@ -3,6 +3,7 @@
 
 mod access;
 mod encryption;
+mod events;
 mod failover;
 mod healing;
 mod iqn;
@@ -23,6 +24,7 @@ use uuid::Uuid;
 
 pub use self::access::*;
 pub use self::encryption::*;
+pub use self::events::*;
 pub use self::failover::*;
 pub use self::healing::*;
 pub use self::iqn::*;

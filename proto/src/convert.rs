@@ -12,6 +12,7 @@ mod report;
 mod resize;
 mod scsi;
 mod security;
+mod stats;
 mod volume;
 mod write_path;
 

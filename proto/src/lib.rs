@@ -12,6 +12,7 @@ pub mod mutant;
 pub mod pb;
 pub mod runtime;
 pub mod size;
+pub mod stats;
 pub mod tls;
 
 // The paths of md99 0.1.0.

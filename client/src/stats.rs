@@ -1,0 +1,120 @@
+//! Fetches live statistics from every daemon of a cluster. It needs a view, which may be stale, and no quorum.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures::future::join_all;
+use proto::cluster::{ClusterView, GatewayInfo, Member};
+use proto::convert::BadMessage;
+use proto::id::NodeId;
+use proto::pb::SampleRequest;
+use proto::pb::gateway_statistics_client::GatewayStatisticsClient;
+use proto::pb::member_statistics_client::MemberStatisticsClient;
+use proto::stats::{GatewaySample, MemberSample};
+use proto::tls::{Dial, Expect, Tls, describe};
+use tonic::transport::Channel;
+use tonic::{Code, Response, Status};
+
+/// Timeouts for establishing a connection, and for its pings.
+const DIAL: Dial = Dial::new(Duration::from_secs(3), Duration::from_secs(3));
+/// Largest sample accepted. A gateway with 1,024 volumes of 32 mirrors stays below it.
+const MAX_MESSAGE: usize = 64 << 20;
+
+/// Each daemon's sample, or the reason that it gave none.
+#[derive(Clone, Debug, Default)]
+pub struct ClusterSample {
+    pub gateways: BTreeMap<String, Result<GatewaySample, String>>,
+    pub members: BTreeMap<NodeId, Result<MemberSample, String>>,
+}
+
+/// Keeps one connection to each daemon.
+pub struct Sampler {
+    tls: Tls,
+    /// By the daemon's name and address.
+    channels: Mutex<BTreeMap<(String, String), Channel>>,
+}
+
+impl Sampler {
+    /// A sampler with this identity, which must be an admin's on a cluster with TLS.
+    pub fn new(tls: Tls) -> Self {
+        Self { tls, channels: Mutex::default() }
+    }
+
+    /// Asks all daemons at once, and waits at most `timeout`.
+    pub async fn sample(&self, view: &ClusterView, timeout: Duration) -> ClusterSample {
+        let (gateways, members) = tokio::join!(self.gateways(view, timeout), self.members(view, timeout));
+        ClusterSample { gateways, members }
+    }
+
+    /// Like [`Self::sample`], for the gateways only.
+    pub async fn gateways(
+        &self,
+        view: &ClusterView,
+        timeout: Duration,
+    ) -> BTreeMap<String, Result<GatewaySample, String>> {
+        self.forget_removed(view);
+        let samples = join_all(view.gateways.iter().map(|gateway| self.gateway(gateway, timeout))).await;
+        view.gateways.iter().map(|gateway| gateway.name.clone()).zip(samples).collect()
+    }
+
+    /// Like [`Self::sample`], for the nodes and witnesses only.
+    pub async fn members(
+        &self,
+        view: &ClusterView,
+        timeout: Duration,
+    ) -> BTreeMap<NodeId, Result<MemberSample, String>> {
+        self.forget_removed(view);
+        let samples = join_all(view.members.iter().map(|member| self.member(member, timeout))).await;
+        view.members.iter().map(|member| member.id).zip(samples).collect()
+    }
+
+    async fn gateway(&self, gateway: &GatewayInfo, timeout: Duration) -> Result<GatewaySample, String> {
+        let GatewayInfo { name, control_addr, .. } = gateway;
+        let channel = self.channel(name, control_addr, Expect::Gateway(Some(name.clone())))?;
+        let mut stub = GatewayStatisticsClient::new(channel).max_decoding_message_size(MAX_MESSAGE);
+        let sample: GatewaySample = checked(timeout, stub.sample(SampleRequest {})).await?;
+        if sample.name == *name { Ok(sample) } else { Err(format!("another gateway answers at {control_addr}")) }
+    }
+
+    async fn member(&self, member: &Member, timeout: Duration) -> Result<MemberSample, String> {
+        let Member { id, name, control_addr, .. } = member;
+        let channel = self.channel(name, control_addr, Expect::Member(Some(*id)))?;
+        let mut stub = MemberStatisticsClient::new(channel).max_decoding_message_size(MAX_MESSAGE);
+        let sample: MemberSample = checked(timeout, stub.sample(SampleRequest {})).await?;
+        if sample.id == *id { Ok(sample) } else { Err(format!("another member answers at {control_addr}")) }
+    }
+
+    fn channels(&self) -> MutexGuard<'_, BTreeMap<(String, String), Channel>> {
+        self.channels.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn channel(&self, name: &str, addr: &str, expected: Expect) -> Result<Channel, String> {
+        let (mut channels, key) = (self.channels(), (name.to_owned(), addr.to_owned()));
+        if let Some(channel) = channels.get(&key) {
+            return Ok(channel.clone());
+        }
+        let channel = self.tls.channel(addr, expected, &DIAL).map_err(|error| format!("{addr}: {error}"))?;
+        channels.insert(key, channel.clone());
+        Ok(channel)
+    }
+
+    fn forget_removed(&self, view: &ClusterView) {
+        self.channels().retain(|(_, addr), _| {
+            view.members.iter().any(|member| member.control_addr == *addr)
+                || view.gateways.iter().any(|gateway| gateway.control_addr == *addr)
+        });
+    }
+}
+
+async fn checked<P, T: TryFrom<P, Error = BadMessage>>(
+    timeout: Duration,
+    call: impl Future<Output = Result<Response<P>, Status>>,
+) -> Result<T, String> {
+    match tokio::time::timeout(timeout, call).await {
+        Ok(Ok(sample)) => T::try_from(sample.into_inner()).map_err(|bad| format!("invalid sample: {bad}")),
+        Ok(Err(status)) if status.code() == Code::Unimplemented => Err("its version has no live statistics".into()),
+        Ok(Err(status)) => Err(describe(&status)),
+        Err(_) => Err(format!("no answer within {} ms", timeout.as_millis())),
+    }
+}
