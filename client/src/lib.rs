@@ -10,6 +10,7 @@ pub mod api;
 pub mod block;
 pub mod clock;
 pub mod control;
+pub mod crypt;
 pub mod gateway;
 pub mod initiator;
 pub mod iscsi;

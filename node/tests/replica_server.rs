@@ -783,6 +783,7 @@ fn volume_on(replicas: &[(u128, SocketAddr)], member: u128) -> VolumeConfig {
         epoch: Epoch(2),
         gateway: "test".to_owned(),
         device: DeviceInfo { id: id(2), name: "tank".to_owned(), bytes: SIZE, chunk: 65536, write_cache: true },
+        encryption: Default::default(),
         stripe: Stripe { chunk: 65536, width: 1 },
         mirrors: vec![mirror],
         lease_until: Arc::new(AtomicU64::new(u64::MAX)),

@@ -145,6 +145,7 @@ macro_rules! unit_enum {
         }
     };
 }
+unit_enum!(SecretKind, SecretKind, "secret kind", [Passphrase Passphrase, KeyFile KeyFile, Command Command]);
 unit_enum!(Role, Role, "role", [Node Node, Witness Witness]);
 unit_enum!(Cause, Cause, "cause", [Rebuild Rebuild, Count Count, Move Move, Drain Drain, Rebalance Rebalance]);
 unit_enum!(VolumeState, VolumeState, "volume state", [Creating Creating, Ready Ready, Deleting Deleting]);

@@ -41,6 +41,7 @@ pub async fn daemon(config: Option<&Path>, args: DaemonArgs) -> Outcome {
     let mut config: GatewayConfig = read_config(path, "gateway")?;
     config.insecure |= args.insecure;
     let tls = credentials(path, &config)?;
+    config.state.get_or_insert_with(|| packaged_state().unwrap_or_else(|| path.with_extension("state")));
     let name = config.name.clone();
     let stop = StopSignals::catch()?;
     end_on_panic();
@@ -55,10 +56,14 @@ pub async fn daemon(config: Option<&Path>, args: DaemonArgs) -> Outcome {
     })
 }
 
+/// The state directory that the packaged unit provides.
+fn packaged_state() -> Option<PathBuf> {
+    std::env::var_os("STATE_DIRECTORY").map(PathBuf::from).filter(|dir| dir.ends_with("md99/gateway"))
+}
+
 /// Under the packaged unit, the default directory is in the state directory, because `/etc` is read-only.
 fn credentials(file: &Path, config: &GatewayConfig) -> Outcome<Tls> {
-    let state = std::env::var_os("STATE_DIRECTORY").map(PathBuf::from).filter(|dir| dir.ends_with("md99/gateway"));
-    let default = state.map_or_else(|| file.with_extension("tls"), |state| state.join("tls"));
+    let default = packaged_state().map_or_else(|| file.with_extension("tls"), |state| state.join("tls"));
     Ok(Tls::configured(config.tls.as_deref(), &default)?)
 }
 

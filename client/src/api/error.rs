@@ -26,6 +26,17 @@ pub enum Error {
     /// that holds a session in that gateway's name.
     #[error("volume {volume} is open on {gateway} and can have only one owner; {}", in_use_hint(volume, *exported))]
     InUse { volume: String, gateway: String, exported: bool },
+    /// The volume is encrypted, and [`open`](super::Client::open) has no key.
+    #[error("volume {volume} is encrypted, so it can be opened only with a key")]
+    Locked { volume: String },
+    /// A key was given, but the metadata says that the volume is plain or has another key. Nothing was written.
+    #[error(
+        "the cluster says that volume {volume} is not encrypted with this key; check `cluster show-volume {volume}`"
+    )]
+    KeyMismatch { volume: String },
+    /// The secret opens none of the volume's key slots.
+    #[error("cannot unlock volume {volume}: {cause}")]
+    Key { volume: String, cause: crate::crypt::KeyError },
     /// A session is opened in the name of a running gateway, and none is running.
     #[error("no gateway is up, and a session is opened in a gateway's name; start one with `cluster gateway`")]
     NoGateway,

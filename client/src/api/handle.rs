@@ -76,7 +76,7 @@ impl Shared {
     }
 
     /// The error for a call that the volume's thread dropped.
-    async fn end_reason(&self) -> Error {
+    pub(super) async fn end_reason(&self) -> Error {
         self.ended().await.err().unwrap_or(Error::Closed)
     }
 }

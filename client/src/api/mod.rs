@@ -17,17 +17,20 @@
 //! The private parts:
 //!
 //! - `admission`: decides whether a volume may be opened, and in which gateway's name;
+//! - `allocation`: the query for the mapped parts of a volume;
 //! - `owner`: the thread that owns one open volume, from opening the session to releasing it;
 //! - `queue`: requests in flight on that thread;
 //! - `handle`: the caller's side of a request.
 
 mod admission;
+mod allocation;
 mod error;
 mod handle;
 mod owner;
 mod queue;
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use proto::cluster::ClusterStatus;
@@ -39,6 +42,7 @@ pub use self::error::Error;
 pub use self::handle::{LocalVolume, MAX_TRANSFER_BYTES, VolumeHandle};
 use crate::block::SECTOR;
 use crate::control::{ControlClient, ControlConfig};
+use crate::crypt::{Secret, VolumeKey};
 
 /// How long an opened volume may take to start serving. The previous owner's lease may have to expire first.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(40);
@@ -114,10 +118,38 @@ impl Client {
     /// once that client's lease has expired. If this future is dropped, the volume is closed in the background.
     ///
     /// # Errors
-    /// [`Error::UnknownVolume`], [`Error::InUse`], [`Error::NoGateway`], [`Error::NoQuorum`], or
+    /// [`Error::UnknownVolume`], [`Error::InUse`], [`Error::Locked`], [`Error::NoGateway`], [`Error::NoQuorum`], or
     /// [`Error::NotServing`] after 40 seconds.
     pub async fn open(&self, name: &str) -> Result<VolumeHandle, Error> {
-        let volume = owner::spawn(self.clone(), name).await?;
+        self.open_as(name, None).await
+    }
+
+    /// Like [`open`](Self::open), for an encrypted volume. `secret` must open one of its key slots.
+    ///
+    /// # Errors
+    /// [`Error::Key`], [`Error::KeyMismatch`] if the volume is not encrypted, or as for [`open`](Self::open).
+    pub async fn open_encrypted(&self, name: &str, secret: &Secret) -> Result<VolumeHandle, Error> {
+        let status = self.status(&ControlClient::new(self.config.clone())).await?;
+        let volume = status.view.volume_named(name).ok_or_else(|| Error::UnknownVolume { volume: name.into() })?;
+        let (keys, secret) = (volume.options.encryption.clone(), secret.clone());
+        if !keys.is_encrypted() {
+            return Err(Error::KeyMismatch { volume: name.into() });
+        }
+        let key = tokio::task::spawn_blocking(move || VolumeKey::recover(&keys, &secret)).await;
+        let key = key.map_err(|error| Error::Thread(error.to_string()))?;
+        self.open_with_key(name, key.map_err(|cause| Error::Key { volume: name.into(), cause })?.into()).await
+    }
+
+    /// Like [`open_encrypted`](Self::open_encrypted), with a key that the caller has recovered.
+    ///
+    /// # Errors
+    /// [`Error::KeyMismatch`], or as for [`open`](Self::open).
+    pub async fn open_with_key(&self, name: &str, key: Arc<VolumeKey>) -> Result<VolumeHandle, Error> {
+        self.open_as(name, Some(key)).await
+    }
+
+    async fn open_as(&self, name: &str, key: Option<Arc<VolumeKey>>) -> Result<VolumeHandle, Error> {
+        let volume = owner::spawn(self.clone(), name, key).await?;
         // A read completes only when the mirror is serving and the lease is live.
         match tokio::time::timeout(OPEN_TIMEOUT, volume.read(0, SECTOR as usize)).await {
             Ok(Ok(_) | Err(Error::Medium { .. })) => Ok(volume),

@@ -2,6 +2,7 @@
 //! so the session is closed properly whatever happens to the caller's futures and runtime.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use proto::cluster::OpenedSession;
@@ -15,6 +16,7 @@ use super::handle::{LocalVolume, Message, Shared, VolumeHandle};
 use super::queue::Queue;
 use super::{Client, Error};
 use crate::control::{ControlClient, ViewReceiver};
+use crate::crypt::{Encryption, VolumeKey};
 use crate::gateway::lease::{self, Lease};
 use crate::gateway::session::{self, MetadataFollower};
 use crate::mirror::StopReason;
@@ -30,11 +32,11 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
 type OpenReply = oneshot::Sender<Result<VolumeHandle, Error>>;
 
 /// Starts the thread and waits until it has opened the session.
-pub(super) async fn spawn(client: Client, name: &str) -> Result<VolumeHandle, Error> {
+pub(super) async fn spawn(client: Client, name: &str, key: Option<Arc<VolumeKey>>) -> Result<VolumeHandle, Error> {
     let (reply, handle) = oneshot::channel();
     let name = name.to_owned();
     let thread = move || match Builder::new_current_thread().enable_all().build_local(LocalOptions::default()) {
-        Ok(runtime) => runtime.block_on(run(client, name, reply)),
+        Ok(runtime) => runtime.block_on(run(client, name, key, reply)),
         Err(error) => drop(reply.send(Err(Error::Thread(error.to_string())))),
     };
     std::thread::Builder::new()
@@ -44,10 +46,10 @@ pub(super) async fn spawn(client: Client, name: &str) -> Result<VolumeHandle, Er
     handle.await.map_err(|_| Error::Thread("it panicked".into()))?
 }
 
-async fn run(client: Client, name: String, reply: OpenReply) {
+async fn run(client: Client, name: String, key: Option<Arc<VolumeKey>>, reply: OpenReply) {
     // A control client's connections run on the runtime that made them, so this thread needs its own.
     let control = ControlClient::new(client.config.clone());
-    let (gateway, opened, views) = match open(&client, &control, &name, &reply).await {
+    let (gateway, opened, views) = match open(&client, &control, &name, key.as_deref(), &reply).await {
         Ok(session) => session,
         Err(error) => return drop(reply.send(Err(error))),
     };
@@ -55,7 +57,8 @@ async fn run(client: Client, name: String, reply: OpenReply) {
     let (commands, command_receiver) = mpsc::unbounded_channel();
     let lease = Lease::new(opened.volume.id, opened.epoch, commands);
     let owner_name = format!("client-{}", std::process::id());
-    let config = session::volume_config(owner_name, &views.borrow(), &opened, &lease.until, &lease.status);
+    let mut config = session::volume_config(owner_name, &views.borrow(), &opened, &lease.until, &lease.status);
+    config.encryption = key.map_or(config.encryption, Encryption::Key);
     let (ending, ending_receiver) = watch::channel(None);
     let shared = Shared::new(config.device.clone(), ending_receiver);
     let volume = Volume::with_tls(config, event_sender, control.tls().clone());
@@ -87,12 +90,18 @@ async fn open(
     client: &Client,
     control: &ControlClient,
     name: &str,
+    key: Option<&VolumeKey>,
     reply: &OpenReply,
 ) -> Result<(String, OpenedSession, ViewReceiver), Error> {
     let mut status = client.status(control).await?;
     let wait_until = Instant::now() + ADMISSION_WAIT;
     let (volume, gateway) = loop {
         let volume = status.view.volume_named(name).ok_or_else(|| Error::UnknownVolume { volume: name.into() })?;
+        match key.map(VolumeKey::id) {
+            id if id == volume.options.encryption.key_id => {}
+            Some(_) => return Err(Error::KeyMismatch { volume: name.into() }),
+            None => return Err(Error::Locked { volume: name.into() }),
+        }
         if let Admission::Open(gateway) =
             admission::decide(Facts::gather(&status, volume), Instant::now() >= wait_until)?
         {

@@ -36,7 +36,7 @@ struct InFlight {
 }
 
 pub(super) struct Queue {
-    device: Rc<dyn BlockDevice>,
+    pub(super) device: Rc<dyn BlockDevice>,
     state: watch::Receiver<DeviceState>,
     next_tag: Cell<u64>,
     in_flight: RefCell<FxHashMap<u64, InFlight>>,

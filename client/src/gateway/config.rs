@@ -31,6 +31,11 @@ pub struct GatewayConfig {
     pub insecure: bool,
     /// The credential directory. With it, TLS is required and any address is allowed.
     pub tls: Option<PathBuf>,
+    /// The directory for the local socket and the record of encrypted volumes.
+    pub state: Option<PathBuf>,
+    /// The volumes to unlock without an operator.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unlock: Vec<super::UnlockConfig>,
 }
 
 /// Why a gateway cannot start.

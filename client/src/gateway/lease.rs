@@ -38,13 +38,15 @@ pub(crate) struct Lease {
     pub commands: mpsc::UnboundedSender<VolumeCommand>,
     /// Sentences for `status`, each as `CAUSE; next: STEP`. They degrade the cluster's health while they are reported.
     pub warnings: Vec<String>,
+    /// Why the volume is locked, in the same form.
+    pub locked: Option<String>,
     opened_ms: u64,
 }
 
 impl Lease {
     pub(crate) fn new(volume: VolumeId, epoch: Epoch, commands: mpsc::UnboundedSender<VolumeCommand>) -> Self {
         let (until, status, warnings) = Default::default();
-        Self { volume, epoch, until, status, commands, warnings, opened_ms: now_ms() }
+        Self { volume, epoch, until, status, commands, warnings, locked: None, opened_ms: now_ms() }
     }
 
     pub(crate) fn status(&self) -> Vec<MirrorStatus> {
@@ -55,8 +57,12 @@ impl Lease {
     fn renewal(&self, reporter: &mut Reporter, now: u64) -> (SessionRenewal, bool) {
         let (volume, epoch, mirrors) =
             (self.volume, self.epoch, self.status.lock().unwrap_or_else(PoisonError::into_inner));
-        let facts =
-            Facts { mirrors: &mirrors, lease_until: self.until.load(Ordering::Acquire), warnings: &self.warnings };
+        let facts = Facts {
+            mirrors: &mirrors,
+            lease_until: self.until.load(Ordering::Acquire),
+            warnings: &self.warnings,
+            locked: self.locked.as_deref(),
+        };
         let waits = mirrors.is_empty() || mirrors.iter().any(|mirror| mirror.waits.is_some());
         let report = reporter.report((volume, epoch), now, &facts);
         (SessionRenewal { volume, epoch, report }, waits && now < self.opened_ms + OPENING_MS)

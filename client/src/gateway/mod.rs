@@ -6,6 +6,7 @@
 //! - `owner`: the successive sessions of one volume: open, serve, close;
 //! - [`session`]: the control-plane steps of a session, shared with the client library;
 //! - `access`: the volumes' access lists and CHAP secrets;
+//! - `keys`: the keys of encrypted volumes, which arrive through the [`local`] socket;
 //! - `lease`: renews the leases of all sessions in one request (R3);
 //! - `report`: what those requests tell the leader about each volume;
 //! - `scrub`: runs a volume's scheduled scrub;
@@ -15,7 +16,9 @@
 mod access;
 mod config;
 pub mod decide;
+mod keys;
 pub(crate) mod lease;
+pub mod local;
 mod owner;
 mod report;
 mod scrub;
@@ -26,11 +29,11 @@ mod threads;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs, UdpSocket};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use proto::cluster::{ClusterView, GatewayInfo, Principal, VolumeInfo};
-use proto::id::VolumeId;
+use proto::id::{ClusterId, VolumeId};
 use proto::pb::gateway_server::GatewayServer;
 use proto::pb::initiators_server::InitiatorsServer;
 use proto::tls::{Enrol, Tls};
@@ -42,6 +45,7 @@ use crate::control::{ControlClient, ControlConfig, ViewReceiver};
 use crate::iscsi::server::{Portal, Registry, ToCome};
 
 pub use config::{GatewayConfig, GatewayError};
+pub use keys::UnlockConfig;
 
 /// How long shutdown waits for the sessions to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(25);
@@ -59,6 +63,9 @@ struct Shared {
     control: ControlClient,
     registry: Registry,
     access: Arc<access::Access>,
+    keys: keys::Keys,
+    /// Set once the cluster has been reached.
+    cluster: OnceLock<ClusterId>,
     threads: threads::Threads,
     /// Open sessions, by volume.
     sessions: Mutex<BTreeMap<VolumeId, owner::OpenSession>>,
@@ -118,6 +125,8 @@ pub async fn run_as(tls: Tls, config: GatewayConfig, shutdown: impl Future<Outpu
     let shared = Arc::new(Shared {
         control: ControlClient::new(ControlConfig { tls: tls.clone(), ..ControlConfig::new(config.members.clone()) }),
         access: access::Access::new(config.name.clone(), registry.clone()),
+        keys: keys::Keys::open(&config)?,
+        cluster: OnceLock::new(),
         registry,
         threads,
         sessions: Mutex::default(),
@@ -127,6 +136,7 @@ pub async fn run_as(tls: Tls, config: GatewayConfig, shutdown: impl Future<Outpu
         started_unix_ms: unix_ms(),
         config,
     });
+    let _local = local::listen(&shared);
     let (stop, stopping) = watch::channel(false);
     let stopped = |mut stopping: watch::Receiver<bool>| async move {
         let _ = stopping.wait_for(|stop| *stop).await;
@@ -163,6 +173,7 @@ async fn renew_leases(shared: Arc<Shared>) {
     let with_warnings = |session: &owner::OpenSession| {
         let mut lease = session.lease.clone();
         lease.warnings = shared.registry.warnings(&session.iqn);
+        lease.locked = shared.keys.why_locked(&session.volume);
         lease
     };
     let leases = || shared.sessions().values().map(with_warnings).collect();
@@ -223,6 +234,8 @@ async fn follow(shared: &Arc<Shared>, portal: SocketAddr, listen: SocketAddr, ow
         tokio::time::sleep(RETRY).await;
     };
     tracing::info!(gateway = %shared.config.name, %portal, %listen, "serving");
+    shared.cluster.get_or_init(|| views.borrow().id);
+    let _unlocking = keys::unlock_configured(shared, &views);
     let mut first = true;
     loop {
         let is_known = reconcile(shared, &views.borrow_and_update(), &views, owners, &mut first);

@@ -11,6 +11,7 @@ use proto::limits::LEASE_MS;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::decide::{self, Want};
+use super::keys::SessionKey;
 use super::lease::Lease;
 use super::threads::Open;
 use super::{Shared, session};
@@ -191,7 +192,9 @@ async fn serve(
     let mut close = Some(close);
     let lease = Lease::new(id, epoch, commands.clone());
     let name = shared.config.name.clone();
-    let config = session::volume_config(name, &views.borrow(), &opened, &lease.until, &lease.status);
+    let mut config = session::volume_config(name, &views.borrow(), &opened, &lease.until, &lease.status);
+    let mut key = SessionKey::new(&shared.keys, &opened.volume);
+    config.encryption = key.encryption.clone();
     tracing::info!(volume = %opened.volume.name, %epoch, old_lease_ms = opened.old_lease_ms, "session opened");
     shared.threads.open(Open {
         config,
@@ -217,7 +220,7 @@ async fn serve(
     let mut deadline = None;
     let mut late = false;
     let end = loop {
-        let wanted = *want.borrow_and_update();
+        let wanted = key.limit(*want.borrow_and_update(), &commands);
         // Unexporting must end the iSCSI sessions, even if a verify or scrub still needs the volume.
         let unexported = exported && wanted != Want::Export;
         exported = wanted == Want::Export;
@@ -275,6 +278,7 @@ async fn serve(
             },
             Ok(()) = want.changed() => {}
             () = views.changed() => {}
+            () = key.changed() => shared.renew.notify_one(),
             () = tokio::time::sleep(next_check), if exported => {}
             () = until(deadline) => {
                 if late {

@@ -14,6 +14,7 @@ pub(super) struct Facts<'a> {
     /// When the lease expires; 0 until the first grant.
     pub lease_until: u64,
     pub warnings: &'a [String],
+    pub locked: Option<&'a str>,
 }
 
 /// Reports on the sessions of one gateway, and leaves out what the leader has already. Idle volumes then add next to
@@ -78,6 +79,7 @@ impl Reporter {
             mirrors: mirrors.collect(),
             blocked: blocked.map(str::to_owned),
             warnings: failure.into_iter().chain(facts.warnings.iter().cloned()).take(MAX_WARNINGS).collect(),
+            locked: facts.locked.map(str::to_owned),
             sent_unix_ms: 0,
         }
     }
@@ -131,7 +133,7 @@ mod tests {
     use super::*;
 
     const SESSION: (VolumeId, Epoch) = (VolumeId(uuid::Uuid::nil()), Epoch(1));
-    const QUIET: Facts<'_> = Facts { mirrors: &[], lease_until: 9_000, warnings: &[] };
+    const QUIET: Facts<'_> = Facts { mirrors: &[], lease_until: 9_000, warnings: &[], locked: None };
 
     #[test]
     fn a_report_is_sent_only_if_it_has_changed_or_the_leader_lacks_it() {

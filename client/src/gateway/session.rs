@@ -17,6 +17,7 @@ use super::scrub::Scrubber;
 use crate::block::DeviceInfo;
 use crate::clock::now_ms;
 use crate::control::{ControlClient, ControlError};
+use crate::crypt::Encryption;
 use crate::mirror::{Desired, MirrorStatus, SetDecision};
 use crate::volume::{Stripe, VolumeCommand, VolumeConfig};
 
@@ -119,6 +120,7 @@ async fn finish_recovery(control: ControlClient, lease: Lease) {
 }
 
 /// Builds the volume's configuration for a newly opened session. `name` identifies the owner in the nodes' logs.
+/// An encrypted volume is locked until the caller sets its key.
 pub fn volume_config(
     name: String,
     view: &ClusterView,
@@ -140,6 +142,7 @@ pub fn volume_config(
             chunk: volume.chunk_size,
             write_cache: volume.write_cache,
         },
+        encryption: Encryption::without_key(volume),
         stripe: Stripe { chunk, width: volume.mirrors.len() as u64 },
         mirrors: decide::mirror_configs(view, opened, now_ms(), hash_seed),
         lease_until: lease_until.clone(),

@@ -26,6 +26,7 @@ use super::session::{Ended, SessionInput, SessionOutput, VolumeSession};
 use super::stripe::Stripe;
 use crate::block::{BlockDevice, BlockRequest, CompletionSink, DeviceInfo, DeviceState};
 use crate::clock::now_ms;
+use crate::crypt::{Encryption, VolumeKey};
 use crate::link::{self, LinkConfig, LinkEvents, LinkQueue};
 use crate::mirror::{
     Comparison, Congestion, Desired, Event, MirrorConfig, MirrorStatus, REST_TICK_MS, SetDecision, StopReason, TICK_MS,
@@ -43,6 +44,7 @@ pub struct VolumeConfig {
     /// The gateway's name.
     pub gateway: String,
     pub device: DeviceInfo,
+    pub encryption: Encryption,
     pub stripe: Stripe,
     pub mirrors: Vec<MirrorConfig>,
     /// When the session's lease expires, on the clock of [`now_ms`]. The renewal task writes it.
@@ -68,6 +70,8 @@ pub enum VolumeCommand {
     /// What the metadata asks of each mirror, in stripe order.
     Desire(Vec<Desired>),
     Recover,
+    /// Gives a locked volume its key.
+    Unlock(Arc<VolumeKey>),
     /// Limits the bytes per second that a resync compares.
     LimitResync(Option<u64>),
     /// The volume's committed size, and that of each mirror. A size that is not larger is ignored.
@@ -137,7 +141,8 @@ impl Volume {
         let replicas = config.mirrors.iter().flat_map(|m| &m.replicas);
         let links = replicas.map(|r| (r.node, Rc::new(LinkQueue::to(r.data_addr.clone())))).collect();
         let inner = Inner {
-            session: VolumeSession::new(now_ms(), config.stripe, config.mirrors.clone()),
+            session: VolumeSession::new(now_ms(), config.stripe, config.mirrors.clone())
+                .with_encryption(config.encryption.clone()),
             waiters: BTreeMap::new(),
             next_request: 1,
             outputs: Vec::new(),
@@ -270,6 +275,7 @@ impl Volume {
                 self.state.send_modify(|s| s.capacity += 1);
             }
             VolumeCommand::Grow { .. } => {}
+            VolumeCommand::Unlock(key) => self.step(SessionInput::Unlock(key), true),
             VolumeCommand::Recover => self.step(SessionInput::Recover, true),
             VolumeCommand::Close => self.step(SessionInput::Close, true),
             VolumeCommand::Compare { mirror, region, repair, answer } => {

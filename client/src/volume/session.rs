@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use proto::cluster::Redefinition;
@@ -16,6 +17,7 @@ use super::routes::Routes;
 use super::stripe::{Piece, Stripe};
 use crate::allocation::Allocation;
 use crate::block::{BlockOutcome, BlockRequest};
+use crate::crypt::{Encryption, Layer, VolumeKey};
 use crate::mirror::{
     Comparison, Congestion, Desired, Event, Input, Mirror, MirrorConfig, MirrorOp, MirrorStatus, OpOutcome, Output,
     SetDecision, StopReason,
@@ -80,6 +82,8 @@ pub enum SessionInput {
         bytes: u64,
         blocks: Vec<u64>,
     },
+    /// Gives a locked session its key.
+    Unlock(Arc<VolumeKey>),
     Close,
     Tick,
 }
@@ -184,6 +188,7 @@ type PartOp = (usize, MirrorOp, (usize, usize));
 
 /// A volume's mirrors under one session, without I/O. Drive it with [`step`](Self::step).
 pub struct VolumeSession {
+    encryption: Layer,
     stripe: Stripe,
     mirrors: Vec<Mirror>,
     routes: Routes,
@@ -205,6 +210,7 @@ impl VolumeSession {
     pub fn new(now: u64, stripe: Stripe, mirrors: Vec<MirrorConfig>) -> Self {
         assert_eq!(mirrors.len() as u64, stripe.width, "the stripe needs one mirror per column");
         Self {
+            encryption: Layer::Plain,
             stripe,
             closed: vec![None; mirrors.len()],
             progress: vec![Progress::default(); mirrors.len()],
@@ -218,6 +224,12 @@ impl VolumeSession {
             stopped: false,
             scratch: Vec::new(),
         }
+    }
+
+    /// Sets how a new session treats the volume's contents. They are plain by default.
+    #[must_use]
+    pub fn with_encryption(self, encryption: Encryption) -> Self {
+        Self { encryption: encryption.into(), ..self }
     }
 
     /// Handles an input at `now`. The lease is live while `now < lease_until`. The clock must have been read
@@ -281,6 +293,7 @@ impl VolumeSession {
                     self.mirror(now, mirror, Input::Grow { blocks, volume_bytes: bytes }, out);
                 }
             }
+            SessionInput::Unlock(key) => self.encryption.unlock(key),
             SessionInput::Close => self.all(now, &Input::Close, out),
             SessionInput::Tick => {
                 let busy = self.mirrors.iter().filter(|mirror| mirror.has_background()).count() as u64;
@@ -384,6 +397,10 @@ impl VolumeSession {
     // ---- splitting ------------------------------------------------------------------------------------------
 
     fn submit(&mut self, now: u64, id: u64, request: BlockRequest, out: &mut Vec<SessionOutput>) {
+        let request = match self.encryption.on_submit(id, request) {
+            Ok(request) => request,
+            Err(outcome) => return self.held.push_back((id, Ended::Block(outcome))),
+        };
         let mut ops: Vec<PartOp> = Vec::new();
         match request {
             BlockRequest::Read { offset, len } => {
@@ -426,7 +443,7 @@ impl VolumeSession {
 
     fn start(&mut self, now: u64, id: u64, request: Pending, ops: Vec<PartOp>, out: &mut Vec<SessionOutput>) {
         if ops.is_empty() {
-            return self.held.push_back((id, request.end(self.stripe)));
+            return self.end(id, request);
         }
         self.requests.insert(id, request);
         for (index, (mirror, op, bytes)) in ops.into_iter().enumerate() {
@@ -515,8 +532,16 @@ impl VolumeSession {
         }
         if request.left == 0 {
             let request = self.requests.remove(&part.request).expect("found above");
-            self.held.push_back((part.request, request.end(self.stripe)));
+            self.end(part.request, request);
         }
+    }
+
+    fn end(&mut self, id: u64, request: Pending) {
+        let mut ended = request.end(self.stripe);
+        if let Ended::Block(outcome) = &mut ended {
+            self.encryption.on_ended(id, outcome);
+        }
+        self.held.push_back((id, ended));
     }
 }
 

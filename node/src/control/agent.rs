@@ -134,6 +134,8 @@ pub fn assignments(view: &ClusterView, node: NodeId) -> Vec<ReplicaAssignment> {
                         stripe_width: volume.stripes() as u32,
                         stripe_position: index,
                         replicas: volume.replicas,
+                        logical_block_bytes: 0,
+                        encryption: volume.options.encryption.clone(),
                     },
                     layout,
                 });

@@ -136,7 +136,7 @@ impl Replicas {
         self.failures().insert(assignment.replica, message.clone()) != Some(message)
     }
 
-    /// Opens a replica that has existed. Returns false if that failed.
+    /// Opens a replica that has existed, and updates its key slots. Returns false if that failed.
     async fn open(&self, placed: &ReplicaAssignment) -> bool {
         let is_placed = || {
             let now = self.shown.borrow();
@@ -144,6 +144,15 @@ impl Replicas {
             now.confirmed && assignments(&now.view, self.node).iter().any(same)
         };
         let opened = self.plane.open_replica(spec(placed), is_placed).await;
+        if opened.is_ok()
+            && placed.descriptor.encryption.is_encrypted()
+            && let Err(error) = self.plane.store_keys(&spec(placed)).await
+        {
+            if self.failed(placed, "store the key slots in", &error) {
+                tracing::error!(volume = %placed.volume_name, replica = %placed.replica, %error, "key slots not stored");
+            }
+            return false;
+        }
         match &opened {
             Ok(()) => _ = self.failures().remove(&placed.replica),
             Err(error) if self.failed(placed, "open", error) => {
@@ -283,7 +292,8 @@ async fn start_openers(replicas: Arc<Replicas>, mut follower: PoolFollower) {
 async fn open_placed(replicas: Arc<Replicas>, pool: String) {
     let (plane, node, mut shown) = (&replicas.plane, replicas.node, replicas.shown.clone());
     let mut lvm_rounds = plane.lvm_pools().find(|lvm| lvm.settings().serves(&pool)).map(|lvm| lvm.rounds());
-    let mut open: BTreeSet<ReplicaId> = BTreeSet::new();
+    // The open replicas, each with the generation of its key slots.
+    let mut open: BTreeSet<(ReplicaId, u64)> = BTreeSet::new();
     let mut recheck_at = Instant::now();
     loop {
         // Recheck on a timer, however often the metadata changes.
@@ -294,11 +304,12 @@ async fn open_placed(replicas: Arc<Replicas>, pool: String) {
         let view = shown.borrow_and_update().view.clone();
         let mut failed = false;
         for placed in assignments(&view, node).into_iter().filter(|placed| placed.pool == pool) {
-            if placed.wish != (ReplicaWish::Keep { created: true }) || open.contains(&placed.replica) {
+            let current = (placed.replica, placed.descriptor.encryption.generation);
+            if placed.wish != (ReplicaWish::Keep { created: true }) || open.contains(&current) {
                 continue;
             }
             match replicas.open(&placed).await {
-                true => _ = open.insert(placed.replica),
+                true => _ = open.insert(current),
                 false => failed = true,
             }
         }

@@ -315,6 +315,14 @@ impl DataPlane {
         Ok(())
     }
 
+    /// Brings the wrapped keys that are stored with an open replica up to date.
+    pub(super) async fn store_keys(&self, spec: &ReplicaSpec) -> Result<(), ReplicaProblem> {
+        let _one = self.change(spec.replica).await;
+        let files = self.opened.lock().expect("not poisoned").get(&spec.replica).and_then(|(_, files)| files.upgrade());
+        let (Some(files), spec) = (files, spec.store_spec()) else { return Ok(()) };
+        blocking(move || files.store_keys(&spec)).await
+    }
+
     /// Deletes a replica durably. Deleting it again succeeds. `created` means that the replica has existed, so its
     /// absence may mean that the pool is not mounted.
     ///

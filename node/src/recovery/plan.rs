@@ -176,6 +176,25 @@ mod tests {
     }
 
     #[test]
+    fn an_encrypted_volume_returns_with_the_newest_keys_of_any_replica() {
+        let stored = include_str!("../../../tests/fixtures/key-slots.json");
+        let keys: proto::cluster::EncryptionOptions = serde_json::from_str(stored).unwrap();
+        for has_log in [true, false] {
+            let mut reports = [1, 2, 3].map(|id| node(id, 1, &[1, 2, 3], has_log));
+            for (report, generation) in reports[1..].iter_mut().zip([5, 4]) {
+                let found = &mut report.replicas[0].label.volume.as_mut().unwrap().encryption;
+                found.clone_from(&keys);
+                (found.generation, found.slots[0].number) = (generation, generation as u32);
+                *report = proto::pb::InspectReply::from(report.clone()).try_into().unwrap();
+            }
+            let (plan, volume) = recover(&reports);
+            let recovered = volume.options.encryption;
+            assert_eq!((recovered.key_id, recovered.slots[0].number), (keys.key_id, 5));
+            assert!(recovered.generation > 5 && Metadata::decode(&plan.metadata.encode()).is_ok());
+        }
+    }
+
+    #[test]
     fn a_recreated_replica_never_counts_as_in_sync() {
         let mut recreated = node(2, 0, &[], true);
         recreated.replicas[0].label.superblock.rebuilt = true;

@@ -1,7 +1,7 @@
 //! What one surviving member reports for a recovery.
 
 use proto::cluster::{Member, Refusal};
-use proto::convert::check_name;
+use proto::convert::{BadMessage, check_name, optional, unless_default};
 use proto::id::NodeId;
 use proto::pb;
 
@@ -48,6 +48,8 @@ impl From<Survivor> for pb::InspectReply {
             stripe_width: it.stripe_width,
             stripe_position: it.stripe_position,
             replicas: it.replicas,
+            logical_block_bytes: it.logical_block_bytes,
+            encryption: unless_default(it.encryption),
         };
         let replica = |FoundReplica { pool, label, .. }| pb::FoundReplica {
             pool,
@@ -70,13 +72,17 @@ impl TryFrom<pb::InspectReply> for Survivor {
 
     fn try_from(pb: pb::InspectReply) -> Result<Self, Refusal> {
         let member = Member::try_from(pb.member.unwrap_or_default())?;
-        let volume = |it: pb::FoundVolume| VolumeDescriptor {
-            name: it.name,
-            size_bytes: it.size,
-            chunk_bytes: it.chunk_size,
-            stripe_width: it.stripe_width,
-            stripe_position: it.stripe_position,
-            replicas: it.replicas,
+        let volume = |it: pb::FoundVolume| {
+            Ok::<_, BadMessage>(VolumeDescriptor {
+                name: it.name,
+                size_bytes: it.size,
+                chunk_bytes: it.chunk_size,
+                stripe_width: it.stripe_width,
+                stripe_position: it.stripe_position,
+                replicas: it.replicas,
+                logical_block_bytes: it.logical_block_bytes,
+                encryption: optional(it.encryption)?,
+            })
         };
         let replica = |it: pb::FoundReplica| {
             check_name("pool", &it.pool)?;
@@ -85,7 +91,7 @@ impl TryFrom<pb::InspectReply> for Survivor {
             Ok(FoundReplica {
                 node: member.id,
                 pool: it.pool,
-                label: Label { superblock, volume: it.volume.map(volume) },
+                label: Label { superblock, volume: it.volume.map(volume).transpose()? },
             })
         };
         Ok(Self {

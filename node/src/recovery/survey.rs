@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use proto::cluster::{InSyncSet, VolumeSpec};
+use proto::cluster::{EncryptionOptions, InSyncSet, VolumeOptions, VolumeSpec};
 use proto::id::{MirrorId, ReplicaId, SetVersion, VolumeId};
 
 use crate::metadata::placement::check_spec;
@@ -69,9 +69,10 @@ impl<'a, T: Labelled> FoundVolume<'a, T> {
         self.mirrors.get(&id).map_or(&[], Vec::as_slice)
     }
 
-    /// The volume's shape, with the largest size that a descriptor has. The descriptors do not record the other settings,
-    /// so those have their defaults. `None` without a valid descriptor.
+    /// The volume's shape, with the largest size and the newest keys that a descriptor has. The descriptors do not record the
+    /// other settings, so those have their defaults. `None` without a valid descriptor.
     pub fn spec(&self) -> Option<VolumeSpec> {
+        let encryption = self.keys();
         let specs = self.replicas().filter_map(|replica| replica.label().volume.as_ref()).map(|volume| VolumeSpec {
             name: volume.name.clone(),
             size: volume.size_bytes,
@@ -81,9 +82,15 @@ impl<'a, T: Labelled> FoundVolume<'a, T> {
             min_in_sync: 1,
             write_cache: true,
             export: None,
-            options: Default::default(),
+            options: VolumeOptions { encryption: encryption.clone(), ..Default::default() },
         });
         specs.filter(|spec| check_spec(spec).is_ok()).min_by_key(|spec| Reverse(spec.size))
+    }
+
+    /// The newest keys in any descriptor. The volume is plain only if no descriptor has keys.
+    pub fn keys(&self) -> EncryptionOptions {
+        let keys = self.replicas().filter_map(|replica| Some(&replica.label().volume.as_ref()?.encryption));
+        keys.max_by_key(|keys| (keys.is_encrypted(), keys.generation)).cloned().unwrap_or_default()
     }
 
     /// The mirror at a position of the stripe, if a descriptor names it.

@@ -18,9 +18,9 @@ const UNKNOWN_OWNER: &str = "recover-cluster";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
     Metadata,
-    /// The metadata, but the replicas know a later session, set or size.
+    /// The metadata, but the replicas know a later session, set, size or key slot.
     Corrected,
-    /// The replicas' descriptors. The volume starts unexported, with default settings.
+    /// The replicas' descriptors. The volume starts unexported, with its keys and default settings.
     Replicas,
     /// Only replicas know the volume, and a mirror has none. They stay on their disks.
     Incomplete,
@@ -98,7 +98,7 @@ fn describe(
         access: Default::default(),
         healing: Default::default(),
         resize: Default::default(),
-        options: Default::default(),
+        options: spec.options,
     })
 }
 
@@ -116,6 +116,14 @@ fn correct(
     volume.session = VolumeSession { epoch, state: SessionState::Closed { gateway, clean: false }, settled: false };
     (volume.state, volume.recover_unix_ms, volume.resize.target) = (VolumeState::Ready, None, None);
     volume.size = volume.size.max(size);
+    let (keys, stored) = (&mut volume.options.encryption, found.keys());
+    if (stored.is_encrypted(), stored.generation) > (keys.is_encrypted(), keys.generation) {
+        (*keys, is_outdated) = (stored, true);
+    }
+    if keys.is_encrypted() {
+        // An absent replica may have a later generation, which must not outrank the changes that follow.
+        keys.generation = keys.generation.saturating_add(MARGIN);
+    }
 
     let sizes: Vec<u64> = volume.mirrors_at(volume.size).map(|(_, size)| size).collect();
     let mut risks = Vec::new();

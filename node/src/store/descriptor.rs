@@ -12,13 +12,21 @@
 //!  56  mirror          16 bytes     136  replicas         u32
 //!  72  replica         16 bytes     140  name length      u32, bytes
 //!  88  format id       16 bytes     144  name             256 bytes, UTF-8
+//!                                   400  logical block    u32, bytes; 0 means 512
 //!
-//!  4096  reserved for key slots   16380  CRC-32 of bytes 0..16380
+//!  4096  length of the keys   u32; 0 for a plain volume
+//!  4100  the keys             `EncryptionOptions` as JSON
+//! 16380  CRC-32 of bytes 0..16380
 //! ```
 
+mod key_slots;
+
+use std::collections::BTreeMap;
 use std::io;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use bytes::{Buf, BufMut};
+use proto::cluster::EncryptionOptions;
 use proto::id::{ClusterId, MirrorId, ReplicaId, VolumeId};
 use proto::limits::BLOCK_SIZE;
 use uuid::Uuid;
@@ -34,6 +42,7 @@ pub(super) const SIDE_FILE_COPIES: [u64; 2] = [0, DESCRIPTOR_BYTES as u64];
 
 const MAGIC: [u8; 8] = *b"md99desc";
 const MAX_NAME_BYTES: usize = 256;
+const LOGICAL_BLOCK: usize = 400;
 const KEY_SLOTS: usize = 4096;
 const CHECKSUM: usize = DESCRIPTOR_BYTES - 4;
 
@@ -52,6 +61,10 @@ pub struct VolumeDescriptor {
     pub stripe_position: u32,
     /// The number of replicas in each mirror.
     pub replicas: u32,
+    /// The logical block size that initiators see; 0 means 512.
+    pub logical_block_bytes: u32,
+    /// The wrapped keys of an encrypted volume.
+    pub encryption: EncryptionOptions,
 }
 
 /// One copy as it is stored.
@@ -62,8 +75,6 @@ pub struct StoredDescriptor {
     pub format: Format,
     pub ids: ReplicaIds,
     pub volume: VolumeDescriptor,
-    /// The reserved area, which updates preserve.
-    key_slots: Vec<u8>,
 }
 
 impl StoredDescriptor {
@@ -87,8 +98,15 @@ impl StoredDescriptor {
         bytes.put_u32_le(volume.replicas);
         bytes.put_u32_le(name.len() as u32);
         bytes.put_slice(name.as_bytes());
+        bytes.resize(LOGICAL_BLOCK, 0);
+        bytes.put_u32_le(volume.logical_block_bytes);
         bytes.resize(KEY_SLOTS, 0);
-        bytes.put_slice(&self.key_slots);
+        if volume.encryption.is_encrypted() {
+            // The most slots take about 3 KiB.
+            let keys = serde_json::to_vec(&volume.encryption).expect("plain values");
+            bytes.put_u32_le(keys.len() as u32);
+            bytes.put_slice(&keys);
+        }
         bytes.resize(CHECKSUM, 0);
         bytes.put_u32_le(crc32fast::hash(&bytes));
         bytes
@@ -104,6 +122,11 @@ impl StoredDescriptor {
         let [_block_bytes, chunk_bytes, stripe_width, stripe_position, replicas, name_len] =
             [(); 6].map(|()| fields.get_u32_le());
         let name = str::from_utf8(fields[..MAX_NAME_BYTES].get(..name_len as usize)?).ok()?.to_owned();
+        let (logical_block_bytes, mut keys) = ((&body[LOGICAL_BLOCK..]).get_u32_le(), &body[KEY_SLOTS..]);
+        let encryption = match keys.get_u32_le() as usize {
+            0 => EncryptionOptions::default(),
+            len => serde_json::from_slice(keys.get(..len)?).ok().filter(EncryptionOptions::is_encrypted)?,
+        };
         Some(Self {
             generation,
             format: Format::from_stored(version, format_id)?,
@@ -113,8 +136,16 @@ impl StoredDescriptor {
                 mirror: MirrorId(mirror),
                 replica: ReplicaId(replica),
             },
-            volume: VolumeDescriptor { name, size_bytes, chunk_bytes, stripe_width, stripe_position, replicas },
-            key_slots: body[KEY_SLOTS..].to_vec(),
+            volume: VolumeDescriptor {
+                name,
+                size_bytes,
+                chunk_bytes,
+                stripe_width,
+                stripe_position,
+                replicas,
+                logical_block_bytes,
+                encryption,
+            },
         })
     }
 }
@@ -122,6 +153,16 @@ impl StoredDescriptor {
 /// Reads one copy; `None` if it is missing or damaged.
 pub(super) fn read(medium: &impl Medium, offset: u64) -> io::Result<Option<StoredDescriptor>> {
     Ok(StoredDescriptor::decode(&medium.read_or_zeroes(offset, DESCRIPTOR_BYTES)?))
+}
+
+/// Keeps a growth and a change of keys from updating one descriptor at once. A hung disk holds up no other replica.
+fn lock_of(replica: ReplicaId) -> Arc<Mutex<()>> {
+    static LOCKS: Mutex<BTreeMap<ReplicaId, Weak<Mutex<()>>>> = Mutex::new(BTreeMap::new());
+    let mut locks = LOCKS.lock().unwrap_or_else(PoisonError::into_inner);
+    locks.retain(|_, lock| lock.strong_count() > 0);
+    let lock = locks.get(&replica).and_then(Weak::upgrade).unwrap_or_default();
+    locks.insert(replica, Arc::downgrade(&lock));
+    lock
 }
 
 /// Makes both copies describe `volume`, durably. Writes nothing if they already do. One copy is valid at every moment.
@@ -133,17 +174,24 @@ pub(super) fn store(
     ids: ReplicaIds,
     volume: &VolumeDescriptor,
 ) -> io::Result<()> {
+    let lock = lock_of(ids.replica);
+    let _alone = lock.lock().unwrap_or_else(PoisonError::into_inner);
     let is_ours = |copy: &StoredDescriptor| (copy.format, copy.ids) == (format, ids);
     let read_ours = |offset| read(medium, offset).map(|copy| (copy.filter(is_ours), offset));
     let mut copies = [read_ours(offsets[0])?, read_ours(offsets[1])?];
     copies.sort_by_key(|(copy, _)| copy.as_ref().map(|copy| copy.generation));
-    // A volume never shrinks, but a node's metadata may be older than the last resize.
-    let stored_size = copies[1].0.as_ref().map_or(0, |newest| newest.volume.size_bytes);
-    let volume = VolumeDescriptor { size_bytes: volume.size_bytes.max(stored_size), ..volume.clone() };
+    // A node's metadata may be older than the last resize or change of keys.
+    let mut volume = volume.clone();
+    if let Some(StoredDescriptor { volume: stored, .. }) = &copies[1].0 {
+        volume.size_bytes = volume.size_bytes.max(stored.size_bytes);
+        if stored.encryption.generation > volume.encryption.generation {
+            volume.encryption.clone_from(&stored.encryption);
+        }
+    }
     let wanted = match copies[1].0.clone() {
         Some(newest) if newest.volume == volume => newest,
         Some(newest) => StoredDescriptor { generation: newest.generation.saturating_add(1), volume, ..newest },
-        None => StoredDescriptor { generation: 1, format, ids, volume, key_slots: Vec::new() },
+        None => StoredDescriptor { generation: 1, format, ids, volume },
     };
     for (_, offset) in copies.iter().filter(|(copy, _)| copy.as_ref() != Some(&wanted)) {
         medium.write(*offset, &wanted.encode())?;

@@ -115,6 +115,9 @@ pub struct SessionReport {
     /// When the report was sent, on the clock of its other times; 0 if unknown.
     #[serde(default)]
     pub sent_unix_ms: u64,
+    /// Why the owner cannot serve an encrypted volume, as `CAUSE; next: STEP`.
+    #[serde(default)]
+    pub locked: Option<String>,
 }
 
 impl SessionReport {

@@ -81,6 +81,7 @@ impl TryFrom<pb::SessionReport> for SessionReport {
             blocked: filled(cut(pb.blocked)),
             warnings: pb.warnings.into_iter().take(MAX_WARNINGS).map(cut).collect(),
             sent_unix_ms: pb.sent_unix_ms,
+            locked: filled(cut(pb.locked)),
         })
     }
 }
@@ -91,6 +92,7 @@ impl From<SessionReport> for pb::SessionReport {
             blocked: s.blocked.unwrap_or_default(),
             warnings: s.warnings,
             sent_unix_ms: s.sent_unix_ms,
+            locked: s.locked.unwrap_or_default(),
         }
     }
 }

@@ -862,7 +862,7 @@ impl World {
             blocks: 0,
             power_on_at: 0,
             short_until,
-            core: VolumeSession::new(now, stripe, mirrors),
+            core: VolumeSession::new(now, stripe, mirrors).with_encryption(self.encryption(volume)),
             links,
             lease_until: 0,
             ops: BTreeMap::new(),

@@ -20,6 +20,7 @@ mod ask;
 mod bottleneck;
 mod checker;
 mod disk;
+mod encryption;
 mod faults;
 mod gateway;
 mod healing;

@@ -110,6 +110,8 @@ pub struct Setup {
     pub patient: bool,
     /// The operator grows the volume; see `resize`.
     pub resizes: bool,
+    /// The gateways encrypt the volume.
+    pub encrypted: bool,
     /// Initiators sometimes send bursts of requests.
     pub bursts: bool,
     /// Initiators sometimes pause long enough for dirty bits to be cleared.
@@ -126,7 +128,8 @@ pub struct Setup {
 impl Setup {
     /// The parameters that a seed selects.
     pub fn of_seed(seed: u64, ops: u64) -> Self {
-        Self::before_resizes(seed, ops).sometimes_resized()
+        let encrypted = Rng::new(seed ^ 0xc47u64 << 32).chance(300);
+        Self { encrypted, ..Self::before_resizes(seed, ops).sometimes_resized() }
     }
 
     /// Like [`Self::of_seed`], with a volume that keeps its size.
@@ -202,6 +205,7 @@ impl Setup {
             moves: false,
             patient: false,
             resizes: false,
+            encrypted: false,
             bursts: false,
             lulls: false,
             bad_node: rng.below(nodes as u64) as usize,
@@ -251,6 +255,7 @@ impl Setup {
             moves: false,
             patient: false,
             resizes: false,
+            encrypted: false,
             bursts: false,
             lulls: false,
             bad_node: 0,

@@ -121,6 +121,9 @@ fn gateway(document: &mut Document, config: &GatewayConfig) {
         document.report("name", Error, bad.to_string());
     }
     members(document, &config.members);
+    if let Err(GatewayError::Config { field, why }) = config.check_unlock() {
+        document.report(field, Error, why);
+    }
     if let Err(GatewayError::Config { field, why }) = config.advertised()
         && !document.is_patched("portal")
     {

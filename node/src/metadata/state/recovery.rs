@@ -34,6 +34,9 @@ impl Metadata {
         let Recovered { definition, voters, lost, retired_ids, volumes, iqn_prefix, index } = recovered;
         self.cluster.get_or_insert((definition.id, definition.name));
         self.feature_level = self.feature_level.max(FeatureLevel::MEMBERSHIP);
+        if volumes.iter().any(|volume| !is_default(&volume.options)) {
+            self.feature_level = self.feature_level.max(FeatureLevel::VOLUME_OPTIONS);
+        }
         if let Some(prefix) = iqn_prefix.filter(|_| self.volumes.is_empty()) {
             self.set_iqn_prefix(prefix, &mut Change(false))?;
         }

@@ -34,6 +34,7 @@ pub fn spec(blocks: u64) -> StoreSpec {
             stripe_width: 5,
             stripe_position: 2,
             replicas: 3,
+            ..Default::default()
         },
     }
 }

@@ -1,0 +1,93 @@
+//! Unlocks the volumes that the gateway's configuration lists.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use proto::cluster::VolumeInfo;
+use serde::{Deserialize, Serialize};
+use tokio::task::{JoinSet, spawn_blocking};
+
+use crate::control::ViewReceiver;
+use crate::crypt::{Secret, VolumeKey, forbid_core_dumps};
+use crate::gateway::{GatewayConfig, GatewayError, Shared};
+
+/// The shortest and longest pause after a failed attempt. It doubles each time.
+const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+
+/// An `[[unlock]]` table: a volume, and either a key file or a key command.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct UnlockConfig {
+    /// The volume's name.
+    pub volume: String,
+    pub key_file: Option<PathBuf>,
+    /// A shell command that prints the secret.
+    pub key_command: Option<String>,
+}
+
+impl GatewayConfig {
+    /// Checks the `unlock` entries, without reading their keys.
+    ///
+    /// # Errors
+    /// If an entry has an invalid or repeated name, or not exactly one source.
+    pub fn check_unlock(&self) -> Result<(), GatewayError> {
+        for (index, UnlockConfig { volume, key_file, key_command }) in self.unlock.iter().enumerate() {
+            let why = match proto::convert::check_name("volume", volume) {
+                Err(bad) => bad.to_string(),
+                _ if key_file.is_some() == key_command.is_some() => {
+                    format!("volume {volume} needs either key_file or key_command")
+                }
+                _ if self.unlock[..index].iter().any(|it| it.volume == *volume) => {
+                    format!("volume {volume} is listed twice")
+                }
+                Ok(()) => continue,
+            };
+            return Err(GatewayError::Config { field: "unlock", why });
+        }
+        Ok(())
+    }
+}
+
+/// Starts a task for each entry. Dropping the result ends them.
+pub(in crate::gateway) fn unlock_configured(shared: &Arc<Shared>, views: &ViewReceiver) -> JoinSet<()> {
+    shared.config.unlock.iter().map(|entry| follow(shared.clone(), entry.clone(), views.clone())).collect()
+}
+
+/// Unlocks each volume of the entry's name once, so that `lock-volume` holds until the gateway restarts.
+async fn follow(shared: Arc<Shared>, entry: UnlockConfig, mut views: ViewReceiver) {
+    let (mut unlocked, mut pause, mut last_error) = (None, RETRY.0, String::new());
+    loop {
+        let volume = views.borrow_and_update().volume_named(&entry.volume).cloned();
+        let key_id = |volume: &VolumeInfo| volume.options.encryption.key_id;
+        let Some(volume) = volume.filter(|volume| key_id(volume).is_some() && key_id(volume) != unlocked) else {
+            views.changed().await;
+            continue;
+        };
+        let is_locked = shared.keys.why_locked(&volume).is_some();
+        match if is_locked { attempt(&shared, &entry, &volume).await } else { Ok(()) } {
+            Ok(()) => (unlocked, pause) = (key_id(&volume), RETRY.0),
+            Err(error) => {
+                shared.keys.failing().insert(volume.id);
+                if error != last_error {
+                    tracing::error!(volume = %volume.name, %error, "cannot unlock; retrying");
+                    last_error = error;
+                }
+                tokio::time::sleep(pause).await;
+                pause = (pause * 2).min(RETRY.1);
+            }
+        }
+    }
+}
+
+async fn attempt(shared: &Shared, entry: &UnlockConfig, volume: &VolumeInfo) -> Result<(), String> {
+    forbid_core_dumps();
+    let printed = match &entry.key_command {
+        Some(command) => Some(Secret::from_command(command, &entry.volume).await),
+        None => None,
+    };
+    let (path, keys) = (entry.key_file.clone().unwrap_or_default(), volume.options.encryption.clone());
+    let recover = move || VolumeKey::recover(&keys, &printed.unwrap_or_else(|| Secret::from_file(&path))?);
+    let key = spawn_blocking(recover).await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
+    shared.keys.unlock(&entry.volume, volume.id, key, false).await
+}

@@ -1,0 +1,37 @@
+//! Updates the wrapped keys in the descriptor of an open replica.
+
+use std::fs::OpenOptions;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::OpenOptionsExt;
+
+use rustix::fs::OFlags;
+
+use crate::store::container::DESCRIPTORS;
+use crate::store::descriptor;
+use crate::store::file::{FilePair, FileProblem, Part};
+use crate::store::open::{self, StoreSpec};
+
+impl FilePair {
+    /// Stores the keys of `spec` durably, unless both copies of the descriptor have them or newer ones. Blocks.
+    ///
+    /// # Errors
+    /// [`FileProblem`].
+    pub fn store_keys(&self, spec: &StoreSpec) -> Result<(), FileProblem> {
+        let Some(container) = self.container() else { return open::store_side_file(self.dir(), spec) };
+        let (shared, wanted) = (self.part(Part::Data), spec.volume.encryption.generation);
+        let stored = |offset| descriptor::read(shared, offset).ok().flatten();
+        if DESCRIPTORS
+            .map(stored)
+            .iter()
+            .all(|it| it.as_ref().is_some_and(|it| it.volume.encryption.generation >= wanted))
+        {
+            return Ok(());
+        }
+        // The kernel reports a writeback error once to each open file. A sync of the core's file would take that report.
+        let flags = if self.is_direct() { OFlags::DIRECT } else { OFlags::empty() };
+        let path = format!("/proc/self/fd/{}", shared.as_raw_fd());
+        let file = OpenOptions::new().read(true).write(true).custom_flags(flags.bits() as i32).open(path);
+        file.and_then(|file| descriptor::store(&file, DESCRIPTORS, container.format, spec.ids, &spec.volume))
+            .map_err(|source| FileProblem::Io { path: container.path.clone(), source })
+    }
+}

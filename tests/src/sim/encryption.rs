@@ -1,0 +1,29 @@
+//! Encrypted volumes. The history checks their plaintext, and the checks of the disks expect ciphertext.
+
+use std::borrow::Cow;
+
+use client::crypt::{Encryption, KEY_BYTES, VolumeKey, Xts};
+use proto::id::VolumeId;
+
+use super::history::BLOCK_SECTORS;
+use super::world::World;
+
+impl World {
+    /// Each volume has its own key, which depends only on the seed.
+    fn key(&self, volume: VolumeId) -> Option<VolumeKey> {
+        let bytes: [u8; KEY_BYTES] = std::array::from_fn(|i| volume.to_bytes()[i % 16] ^ i as u8);
+        self.setup.encrypted.then(|| VolumeKey::from_bytes(&bytes).expect("the halves differ"))
+    }
+
+    pub(super) fn encryption(&self, volume: VolumeId) -> Encryption {
+        self.key(volume).map_or(Encryption::Plain, |key| Encryption::Key(key.into()))
+    }
+
+    /// What the replicas must hold after `data` has been written at this block of the volume.
+    pub(super) fn as_stored<'a>(&self, volume: VolumeId, block: u64, data: &'a [u8]) -> Cow<'a, [u8]> {
+        let Some(key) = self.key(volume) else { return data.into() };
+        let mut stored = vec![0; data.len()];
+        Xts::encrypting(&key).apply(block * BLOCK_SECTORS, data, &mut stored);
+        stored.into()
+    }
+}
