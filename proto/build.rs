@@ -6,6 +6,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     files.retain(|file| file.extension().is_some_and(|extension| extension == "proto"));
     files.sort();
     let descriptors = protox::compile(files, ["proto"])?;
-    tonic_prost_build::configure().emit_rerun_if_changed(false).bytes(".md99.v1.RaftBatch").compile_fds(descriptors)?;
+    tonic_prost_build::configure()
+        .emit_rerun_if_changed(false)
+        .bytes(".md99.v1.RaftBatch")
+        .bytes(".md99.v1.LinkCommand")
+        .bytes(".md99.v1.LinkAnswer")
+        .compile_fds(descriptors)?;
     Ok(())
 }

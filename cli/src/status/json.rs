@@ -18,6 +18,8 @@ pub fn volume_json(status: &ClusterStatus, volume: &VolumeInfo) -> Value {
     value["iqn"] = json!(status.view.iqn(&volume.name));
     value["portal"] =
         json!(volume.export.as_ref().and_then(|name| status.view.gateway(name)).map(|gateway| &gateway.portal));
+    value["partner"] = json!(volume.partner());
+    value["portals"] = json!(status.view.portals(volume));
     value["access"] = crate::volume::access::json(&volume.access);
     value["owner_heard"] = json!(heard);
     value["owner_heard_unix_ms"] = json!(session.map(|session| session.heard_unix_ms));

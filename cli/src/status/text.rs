@@ -112,9 +112,10 @@ pub(super) fn header(status: &ClusterStatus, report: &Report, findings: usize) -
 /// A volume's size, state, export and session.
 pub(super) fn volume_line(status: &ClusterStatus, volume: &VolumeInfo) -> String {
     let export = volume.export.as_deref().map_or("not exported".into(), |gateway| format!("exported by {gateway}"));
+    let partner = volume.partner().map(|partner| format!(" with partner {partner}")).unwrap_or_default();
     let recovery = if volume.recover_unix_ms.is_some() { "; a forced recovery is pending" } else { "" };
     let (size, owner) = (size::show(volume.size), owner_words(status, volume));
-    format!("volume {}: {size}, {}, {export}, {owner}{recovery}", volume.name, volume.state)
+    format!("volume {}: {size}, {}, {export}{partner}, {owner}{recovery}", volume.name, volume.state)
 }
 
 /// The whole status as text.
@@ -181,8 +182,9 @@ pub(super) fn short_gateway_table(
             (_, false) => "silent",
         };
         let since = known.map_or("-".into(), |heard| format!("{} ago", render::ago(status.now_unix_ms, heard)));
-        let exports = status.view.volumes.iter().filter(|volume| volume.export.as_ref() == Some(&gateway.name));
-        let exports: Vec<&str> = exports.map(|volume| volume.name.as_str()).collect();
+        let exports = status.view.volumes.iter().filter(|volume| volume.is_served_by(&gateway.name));
+        let role = |volume: &VolumeInfo| if volume.partner() == Some(&gateway.name) { " (partner)" } else { "" };
+        let exports: Vec<String> = exports.map(|volume| format!("{}{}", volume.name, role(volume))).collect();
         [
             gateway.name.clone(),
             state.into(),

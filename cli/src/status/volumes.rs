@@ -43,7 +43,19 @@ fn add_volume(status: &ClusterStatus, volume: &VolumeInfo, report: &mut Report) 
         Owner::Heard(session) if !session.report.mirrors.is_empty() => add_io(status, volume, &session.report, report),
         _ => add_unserved(status, volume, report),
     }
+    add_partner(status, volume, report);
     add_replicas(status, volume, report);
+}
+
+fn add_partner(status: &ClusterStatus, volume: &VolumeInfo, report: &mut Report) {
+    let Some(partner) = volume.partner().filter(|partner| !status.stale && !gateway::is_up(status, partner)) else {
+        return;
+    };
+    let (name, cause) = (&volume.name, format!("its partner {partner} is silent"));
+    let next =
+        format!("{}, or choose another with `cluster export-volume {name} --ha`", advice::start_gateway(partner));
+    let finding = report.problem(Health::Degraded, format!("volume {name} cannot fail over: {cause}"), next);
+    finding.like("volumes", cause).provisional_if(awaits_gateways(status));
 }
 
 fn is_opening_first_time(status: &ClusterStatus, volume: &VolumeInfo) -> bool {

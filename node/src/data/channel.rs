@@ -15,6 +15,7 @@ use proto::tls::{Denied, Peer};
 use tokio::sync::Notify;
 
 use super::now_ms;
+use super::presence::Presence;
 use super::shard::{ReplicaCell, Shard};
 use crate::replica::ConnId;
 
@@ -172,11 +173,14 @@ pub(super) async fn serve(shard: Shard, conn: Rc<Conn>, incoming: Receiver, iden
 async fn run(shard: &Shard, conn: &Rc<Conn>, mut incoming: Receiver) -> Result<Infallible, End> {
     let mut requests = Vec::new();
     let mut reads = 0;
+    let presence = Presence::new(conn.volume, &conn.name);
     while !conn.closing.get() {
         tokio::select! {
             biased;
             received = incoming.receive(FrameReader::request, &mut requests), if conn.may_read() => {
-                let keepalive_due = conn.heartbeat.borrow_mut().on_received(now_ms());
+                let now = now_ms();
+                presence.heard(now);
+                let keepalive_due = conn.heartbeat.borrow_mut().on_received(now);
                 // Requests that precede an invalid frame are still served.
                 requests.iter().for_each(|(header, request)| conn.count(header, request));
                 shard.requests(conn, &mut requests);

@@ -13,6 +13,7 @@
 //! - [`shard`]: one data thread: its replicas, their connections, their disks;
 //! - [`channel`]: one connection: frames in, replies out;
 //! - [`server`]: accepts connections and reads their handshake; `trust`: who may connect;
+//! - `presence`: when each gateway was last heard;
 //! - [`peer`]: copies to other nodes; [`copy_window`]: their timeouts.
 //!
 //! A volume's replicas and connections live on one thread. They need no locks, and a request that the page cache can
@@ -24,6 +25,7 @@ pub mod host;
 pub mod peer;
 pub mod plane;
 pub mod pool;
+pub(crate) mod presence;
 pub mod server;
 pub mod shard;
 mod trust;

@@ -36,6 +36,8 @@ pub fn callers(path: &str) -> Callers {
         "Control/FinishRecovery" => Callers::Gateways,
         "Healing/Redefine" | "Healing/OpenForMaintenance" | "Healing/RecordScrub" => Callers::Gateways,
 
+        "Partners/TakeOver" | "Partners/LastHeard" | "Forwarding/Link" => Callers::Gateways,
+
         "Access/GetSecrets" => Callers::Gateways,
 
         "Credentials/Join" => Callers::Joiners,

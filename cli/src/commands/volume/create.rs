@@ -6,6 +6,7 @@ use clap::{ArgAction, Args, ValueEnum};
 use proto::cluster::VolumeSpec;
 use proto::limits::{MAX_MIRRORS, MAX_REPLICAS};
 
+use super::gateways::Gateways;
 use super::show::print_target;
 use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
@@ -43,11 +44,10 @@ pub struct CreateArgs {
     /// off: every write is durable before it is acknowledged
     #[arg(long, value_enum, default_value = "on")]
     write_cache: Switch,
-    /// The gateway to export it from [default: the running gateway with the fewest exports]
-    #[arg(long, conflicts_with = "no_export")]
-    gateway: Option<String>,
+    #[command(flatten)]
+    gateways: Gateways,
     /// Do not export the volume
-    #[arg(long, action = ArgAction::SetTrue)]
+    #[arg(long, action = ArgAction::SetTrue, conflicts_with_all = ["gateway", "ha"])]
     no_export: bool,
     #[command(flatten)]
     options: super::options::Create,
@@ -83,20 +83,23 @@ pub async fn create(config: Option<&Path>, args: CreateArgs) -> Outcome {
         )));
     }
     proto::convert::check_name("name", &args.name).map_err(|bad| Failure::usage(bad.to_string()))?;
+    args.gateways.check(false)?;
     let cluster = Cluster::find(config)?;
     let attempt = format!("creating volume {}", args.name);
     let before = gateway::status_with_gateways(&cluster).await.map_err(|failure| failure.while_doing(&attempt))?;
     let export = match args.no_export {
         true => None,
-        false => {
-            Some(gateway::choose(&before, args.gateway.as_deref()).map_err(|failure| failure.while_doing(&attempt))?)
-        }
+        false => Some(args.gateways.owner(&before, None).map_err(|failure| failure.while_doing(&attempt))?),
     };
     // A refusal for lack of space does not say why a pool has none.
     let closed = before.view.pools.iter().filter(|pool| pools::is_closed(&before.view, pool));
     let problems = closed.flat_map(|pool| pools::problems(&before.view, pool));
     let problems: String = problems.map(|problem| format!("\n  - {problem}")).collect();
     let mut spec = spec(&args, export.clone());
+    if let Some(owner) = &export {
+        let partner = args.gateways.partner(&before, owner, None);
+        spec.options.failover.partner = partner.map_err(|failure| failure.while_doing(&attempt))?;
+    }
     spec.options = args.options.options(&before, &spec).map_err(|failure| failure.while_doing(&attempt))?;
     make(&cluster, spec).await.map_err(|failure| failure.and(&problems))?;
     let after = cluster.status(false).await?;

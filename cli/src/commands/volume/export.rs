@@ -3,7 +3,9 @@
 use std::path::Path;
 
 use clap::Args;
+use proto::cluster::{FailoverChange, IpNet, OptionsChange, is_default};
 
+use super::gateways::{Gateways, check_level};
 use super::show::print_target;
 use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
@@ -15,12 +17,31 @@ use crate::{gateway, render, status};
 pub struct ExportArgs {
     /// The volume
     name: String,
-    /// The gateway to export it from [default: the running gateway with the fewest exports]
-    #[arg(long)]
-    gateway: Option<String>,
+    #[command(flatten)]
+    gateways: Gateways,
+    /// Drop the partner gateway
+    #[arg(long, conflicts_with = "ha")]
+    no_ha: bool,
+    /// An address that the owner holds, for initiators without multipath; `none` drops it
+    #[arg(long, value_name = "ADDR/PREFIX", value_parser = floating_ip)]
+    floating_ip: Option<FloatingIp>,
     /// Print JSON
     #[arg(long)]
     json: bool,
+}
+
+/// `None` drops the address.
+#[derive(Clone, Copy, Debug)]
+struct FloatingIp(Option<IpNet>);
+
+fn floating_ip(text: &str) -> Result<FloatingIp, &'static str> {
+    match text {
+        "none" => Ok(FloatingIp(None)),
+        _ => text
+            .parse()
+            .map(|ip| FloatingIp(Some(ip)))
+            .map_err(|_| "expected an address such as 10.0.0.50/24, or `none`"),
+    }
 }
 
 /// `cluster unexport-volume`.
@@ -35,19 +56,28 @@ pub struct UnexportArgs {
 /// # Errors
 /// If the volume or gateway does not exist, or the gateway does not open the volume.
 pub async fn export(config: Option<&Path>, args: ExportArgs) -> Outcome {
+    args.gateways.check(args.no_ha)?;
     let cluster = Cluster::find(config)?;
     let before = gateway::status_with_gateways(&cluster).await?;
     let volume = find(&before, &args.name)?;
-    let gateway = match (&volume.export, &args.gateway) {
-        (Some(current), None) if gateway::is_up(&before, current) || gateway::is_new(&before) => current.clone(),
-        (_, asked) => gateway::choose(&before, asked.as_deref())?,
+    let gateway = args.gateways.owner(&before, Some(volume))?;
+    let known = &volume.options.failover;
+    let change = FailoverChange {
+        partner: args.gateways.partner(&before, &gateway, Some(volume))?,
+        no_partner: args.no_ha && known.partner.is_some(),
+        floating_ip: args.floating_ip.and_then(|ip| ip.0),
+        no_floating_ip: matches!(args.floating_ip, Some(FloatingIp(None))) && known.floating_ip.is_some(),
+        ..Default::default()
     };
     let attempt = format!("exporting volume {} by {gateway}", args.name);
-    cluster
-        .control
-        .export_volume(volume.id, Some(&gateway))
-        .await
-        .map_err(|error| Failure::control(&attempt, &error))?;
+    let exported = if is_default(&change) {
+        cluster.control.export_volume(volume.id, Some(&gateway)).await
+    } else {
+        check_level(&before, &gateway)?;
+        let failover = FailoverChange { owner: Some(gateway.clone()), ..change };
+        cluster.control.change_options(volume.id, OptionsChange { failover, ..Default::default() }).await
+    };
+    exported.map_err(|error| Failure::control(&attempt, &error))?;
     wait_served(&cluster, &args.name, &gateway).await?;
     let after = cluster.status(false).await?;
     let volume = find(&after, &args.name)?;

@@ -3,6 +3,7 @@
 mod create;
 mod delete;
 mod export;
+mod gateways;
 mod options;
 mod recover;
 mod resize;

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use clap::Args;
-use proto::cluster::{ClusterStatus, VolumeInfo};
+use proto::cluster::{ClusterStatus, PortalRole, VolumeInfo, VolumePortal};
 use serde_json::json;
 
 use crate::config::Cluster;
@@ -53,7 +53,11 @@ pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
             volume.stripes().to_string(),
             volume.replicas.to_string(),
             if committed { format!("{in_sync}/{replicas}") } else { "-".into() },
-            volume.export.clone().unwrap_or("-".into()),
+            volume
+                .gateways()
+                .map(str::to_owned)
+                .reduce(|owner, partner| format!("{owner},{partner}"))
+                .unwrap_or("-".into()),
             status::owner_words(&status, volume),
         ]
     });
@@ -106,11 +110,22 @@ pub async fn show(config: Option<&Path>, args: ShowArgs) -> Outcome {
 }
 
 pub(super) fn print_target(status: &ClusterStatus, volume: &VolumeInfo) {
-    let Some(gateway) = volume.export.as_ref().and_then(|name| status.view.gateway(name)) else { return };
+    let portals = status.view.portals(volume);
+    if portals.is_empty() {
+        return;
+    }
     let iqn = status.view.iqn(&volume.name);
     render::line(format!("IQN     {iqn}"));
-    render::line(format!("portal  {}", gateway.portal));
-    render::line(format!("URL     {}", target_url(&gateway.portal, &iqn)));
+    for VolumePortal { gateway, address, role, .. } in &portals {
+        let role = match role {
+            _ if portals.len() == 1 => String::new(),
+            PortalRole::Owner => format!(" ({gateway}, owner)"),
+            PortalRole::Partner => format!(" ({gateway}, partner)"),
+            PortalRole::Floating => " (floating)".into(),
+        };
+        render::line(format!("portal  {address}{role}"));
+        render::line(format!("URL     {}", target_url(address, &iqn)));
+    }
     if volume.access.restricted && volume.access.entries.is_empty() {
         let name = &volume.name;
         render::aside(format!(

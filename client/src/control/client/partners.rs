@@ -1,5 +1,40 @@
 //! Requests to the `Partners` service.
 
+use proto::pb::partners_client::PartnersClient;
+
 use super::*;
 
-impl ControlClient {}
+impl ControlClient {
+    /// Makes the partner `gateway` the volume's owner, and lets it replace the session `replaces`. Returns the revision.
+    ///
+    /// # Errors
+    /// [`Refusal::Superseded`] if there is a newer session; otherwise see [`ControlError`].
+    pub async fn take_over(
+        &self,
+        volume: VolumeId,
+        gateway: &str,
+        replaces: Epoch,
+        deadline: Duration,
+    ) -> Result<u64, ControlError> {
+        let request = Some(self.new_request().await?.into());
+        let message =
+            pb::TakeOverRequest { request, volume: volume.into(), gateway: gateway.into(), replaces: replaces.0 };
+        let done = self.ask(deadline, |channel| {
+            let message = message.clone();
+            async move { PartnersClient::new(channel).take_over(message).await }
+        });
+        Ok(self.done(done.await?))
+    }
+
+    /// Asks the node at `addr` how long `gateway` has been silent on the volume's data connection. `Ok(None)` means
+    /// that the gateway has no connection. There is no timeout.
+    ///
+    /// # Errors
+    /// Why the node did not answer.
+    pub async fn last_heard(&self, addr: &str, volume: VolumeId, gateway: &str) -> Result<Option<u64>, String> {
+        let headers = RoutingHeaders { cluster: self.inner.cluster.get().copied(), relayed: false };
+        let mut node = PartnersClient::new(InterceptedService::new(self.channel(addr)?, headers));
+        let reply = node.last_heard(pb::LastHeardRequest { volume: volume.into(), gateway: gateway.into() }).await;
+        reply.map(|reply| reply.into_inner().silent_ms).map_err(|status| transport_error(&status))
+    }
+}

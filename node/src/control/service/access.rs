@@ -90,7 +90,7 @@ impl Access for Services {
             return Err(refusal_to_status(Refusal::unavailable("this node's metadata is not current")));
         }
         let (mut secrets, mut failure) = (HashMap::new(), None);
-        for volume in view.volumes.iter().filter(|volume| volume.export.as_ref() == Some(&message.gateway)) {
+        for volume in view.volumes.iter().filter(|volume| volume.is_served_by(&message.gateway)) {
             for entry in &volume.access.entries {
                 let Some(chap) = &entry.chap else { continue };
                 let sealed = hex::decode(&chap.sealed).unwrap_or_default();

@@ -69,14 +69,17 @@ impl Metadata {
     }
 
     pub(super) fn remove_gateway(&mut self, name: String, change: &mut Change) -> Result<Answer, Refusal> {
-        let serves =
-            |v: &&VolumeInfo| v.export.as_deref() == Some(name.as_str()) || v.session.owner() == Some(name.as_str());
+        let serves = |v: &&VolumeInfo| v.is_served_by(&name) || v.session.owner() == Some(name.as_str());
         if let Some(volume) = self.volumes.values().find(serves) {
             return Err(Refusal::invalid("gateway", format!("{name} is to serve volume {}", volume.name)));
         }
         let had_certificate = self.revoke_gateway(&name)?;
         if self.gateways.remove(&name).is_none() && !had_certificate {
             return Err(Refusal::not_found(ObjectKind::Gateway, name));
+        }
+        // A volume that is not exported still remembers its partner.
+        for volume in self.volumes.values_mut() {
+            volume.options.failover.partner.take_if(|partner| *partner == name);
         }
         change.0 = true;
         Ok(Answer::Done)

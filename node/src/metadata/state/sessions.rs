@@ -33,9 +33,12 @@ impl Metadata {
         if verdict.term != term || verdict.epoch != session.epoch {
             return Err(Refusal::Rejudge { epoch: session.epoch });
         }
+        let is_promoted =
+            volume.options.failover.replaces == Some(session.epoch) && volume.export.as_ref() == Some(&gateway);
         if let Some(owner) = session.owner().filter(|owner| *owner != gateway)
             && !verdict.ended
             && !take_over
+            && !is_promoted
         {
             return Err(Refusal::InUse {
                 volume: volume.name.clone(),
@@ -54,6 +57,7 @@ impl Metadata {
         volume.session = VolumeSession { epoch, state, settled: verdict.ended };
         // An earlier forced recovery did not accept the loss of data that the new session may wait for.
         volume.recover_unix_ms = None;
+        volume.options.failover.replaces = None;
         change.0 = true;
         Ok(Answer::Opened { volume: id, epoch, previous, old_ended: verdict.ended })
     }

@@ -120,7 +120,7 @@ impl Bench {
         answer
     }
 
-    fn refused(&mut self, command: Command) -> Refusal {
+    pub(crate) fn refused(&mut self, command: Command) -> Refusal {
         let revision = self.machine.revision;
         let answer = self.run(command);
         assert_eq!(self.machine.revision, revision, "a refused command changes nothing");

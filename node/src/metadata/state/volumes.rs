@@ -48,7 +48,8 @@ impl Metadata {
         if self.volumes.len() >= MAX_VOLUMES {
             return Err(Refusal::invalid("volume", format!("there are {MAX_VOLUMES} already")));
         }
-        if let Some(name) = spec.export.as_ref().filter(|name| !self.gateways.contains_key(*name)) {
+        let mut gateways = spec.export.iter().chain(&spec.options.failover.partner);
+        if let Some(name) = gateways.find(|name| !self.gateways.contains_key(*name)) {
             return Err(Refusal::not_found(ObjectKind::Gateway, name));
         }
         self.check_plan(&spec, &mirrors)?;
@@ -136,11 +137,10 @@ impl Metadata {
             return Err(Refusal::not_found(ObjectKind::Gateway, name));
         }
         let volume = self.volume_mut(id)?;
-        if gateway.is_some() {
-            // The gateway may export the session that it opened for maintenance.
-            change.set(&mut volume.healing.maintenance_epoch, None);
-        }
-        change.set(&mut volume.export, gateway);
+        let mut exported = volume.clone();
+        let partner = super::partners::partner_of(volume, gateway.as_deref());
+        super::partners::assign(&mut exported, gateway, partner);
+        change.set(volume, exported);
         Ok(Answer::Volume(id))
     }
 

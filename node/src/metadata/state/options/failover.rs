@@ -2,14 +2,47 @@
 
 use proto::cluster::*;
 
+use super::super::partners::{assign, partner_of};
 use super::Metadata;
 
 /// Applies `change` to a copy of a volume, which [`check`] then validates.
-pub(super) fn change(_: &Metadata, _volume: &mut VolumeInfo, _change: FailoverChange) -> Result<(), Refusal> {
+pub(super) fn change(metadata: &Metadata, volume: &mut VolumeInfo, change: FailoverChange) -> Result<(), Refusal> {
+    if let Some(unknown) = change.owner.iter().chain(&change.partner).find(|name| !metadata.gateways.contains_key(*name)) {
+        return Err(Refusal::not_found(ObjectKind::Gateway, unknown));
+    }
+    if change.owner.is_some() || change.partner.is_some() || change.no_partner {
+        let owner = change.owner.or_else(|| volume.export.clone());
+        let kept = partner_of(volume, owner.as_deref());
+        assign(volume, owner, change.partner.or(kept).filter(|_| !change.no_partner));
+    }
+    if let Some(ip) = change.floating_ip {
+        let holds = |other: &&VolumeInfo| {
+            let is_same = other.options.failover.floating_ip.is_some_and(|known| known.addr() == ip.addr());
+            is_same && other.id != volume.id && other.state != VolumeState::Deleting
+        };
+        if let Some(other) = metadata.volumes.values().find(holds) {
+            let why = format!("{} belongs to volume {}; each volume needs its own address", ip.addr(), other.name);
+            return Err(Refusal::invalid("floating-ip", why));
+        }
+    }
+    let failover = &mut volume.options.failover;
+    failover.floating_ip = change.floating_ip.or(failover.floating_ip).filter(|_| !change.no_floating_ip);
+    failover.initiator_timeout_secs = change.initiator_timeout_secs.or(failover.initiator_timeout_secs);
     Ok(())
 }
 
 /// Validates a volume that is new, changed, or decoded from a snapshot.
-pub(super) fn check(_volume: &VolumeInfo) -> Result<(), Refusal> {
+pub(super) fn check(volume: &VolumeInfo) -> Result<(), Refusal> {
+    let failover = &volume.options.failover;
+    if failover.partner.is_some() && failover.partner == volume.export {
+        return Err(Refusal::invalid("partner", "is also the owner; name two different gateways"));
+    }
+    if failover.initiator_timeout_secs.is_some_and(|secs| !INITIATOR_TIMEOUTS_SECS.contains(&secs)) {
+        let (least, most) = INITIATOR_TIMEOUTS_SECS.into_inner();
+        return Err(Refusal::invalid("initiator-timeout", format!("must be from {least} to {most} seconds")));
+    }
+    if failover.floating_ip.is_some_and(|ip| ip.addr().is_unspecified() || ip.addr().is_multicast()) {
+        return Err(Refusal::invalid("floating-ip", "is not the address of a single host"));
+    }
     Ok(())
 }
