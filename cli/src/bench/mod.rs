@@ -2,7 +2,7 @@
 //!
 //! [`shape`] defines workloads, and [`over_iscsi`] and [`direct`] run them. [`figures`] records throughput and latency,
 //! and [`pids`] the target's CPU time and memory. [`output`] renders tables and JSON, and [`report`] the HTML page.
-//! [`entry`] admits a benchmark to a restricted volume.
+//! [`entry`] admits a benchmark to a restricted volume. [`sweep`] varies the concurrency and plots the result.
 
 pub mod direct;
 pub mod entry;
@@ -12,6 +12,7 @@ pub mod over_iscsi;
 pub mod pids;
 pub mod report;
 pub mod shape;
+pub mod sweep;
 pub mod target;
 
 // These paths are part of the released API.

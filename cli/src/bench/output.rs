@@ -28,6 +28,8 @@ pub struct Report {
     pub rounds: u32,
     /// Whether the regions were prefilled.
     pub filled: bool,
+    /// Whether the shapes are those of the sweep over concurrency.
+    pub sweep: bool,
     /// Whether a signal ended the run.
     pub interrupted: bool,
     /// The host's load average at the end.

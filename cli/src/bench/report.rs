@@ -47,6 +47,7 @@ pub fn page(report: &Report) -> String {
         targets => Value::from_iter(targets),
         has_pids => report.targets.iter().any(|target| !target.pids.is_empty()),
         rows => Value::from_iter(report.measurements.iter().map(row)),
+        sweeps => super::sweep::figures(report),
         shapes => Value::from_iter(shapes.iter().map(|of| section(report, of))),
     };
     html::page(&title, include_str!("report.html"), context)

@@ -20,6 +20,7 @@ use crate::bench::over_iscsi::{self, Plan};
 use crate::bench::pids;
 use crate::bench::report;
 use crate::bench::shape::{self, Shape};
+use crate::bench::sweep;
 use crate::bench::target::{Portal, Round};
 use crate::config::Cluster;
 use crate::daemon::StopSignals;
@@ -37,7 +38,7 @@ const ROUNDS: u32 = 3;
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("targets").args(["volume", "url", "list"]).required(true).multiple(true))]
 #[command(group = ArgGroup::new("own").args(["block_size", "read_percent", "random", "sequential", "queue_depth", "fua"])
-    .multiple(true).conflicts_with_all(["shape", "all"]))]
+    .multiple(true).conflicts_with_all(["shape", "all", "sweep"]))]
 pub struct BenchArgs {
     /// The volume
     volume: Option<String>,
@@ -59,6 +60,9 @@ pub struct BenchArgs {
     /// Run all named shapes
     #[arg(long)]
     all: bool,
+    /// Plot IOPS for 1, 20 and 40 synchronous writers and readers of 512 B, 1 KiB and 10 KiB
+    #[arg(long, conflicts_with_all = ["shape", "all"])]
+    sweep: bool,
     /// List the named shapes and exit
     #[arg(long, exclusive = true)]
     list: bool,
@@ -167,6 +171,9 @@ impl BenchArgs {
             }
             return Ok(vec![Shape::custom(block, percent, self.sequential, depth.into(), self.fua)]);
         }
+        if self.sweep {
+            return Ok(sweep::shapes());
+        }
         if self.all {
             return Ok(shape::named());
         }
@@ -255,6 +262,7 @@ async fn on(args: &BenchArgs, shapes: &[Shape], targets: &[Target]) -> Outcome {
         sessions: args.sessions,
         rounds: args.rounds(targets.len()),
         filled: fill,
+        sweep: args.sweep,
         interrupted: false,
         load_average_after: String::new(),
         targets: targets.iter().map(Target::describe).collect(),
@@ -267,7 +275,7 @@ async fn on(args: &BenchArgs, shapes: &[Shape], targets: &[Target]) -> Outcome {
     report.judge();
     match args.json {
         true => render::json(&report),
-        false => render::line(report.table()),
+        false => render::line([sweep::charts(&report), vec![report.table()]].concat().join("\n\n")),
     }
     if let Some(path) = &args.report {
         std::fs::write(path, report::page(&report)).map_err(|error| Failure::path(path, "cannot write", error))?;
@@ -495,6 +503,7 @@ mod tests {
         for wrong in [
             &["tank", "--shape", "mixed", "--queue-depth", "4"][..],
             &["tank", "--all", "--shape", "mixed"],
+            &["tank", "--sweep", "--queue-depth", "4"],
             &["tank", "--random", "--sequential"],
             &["tank", "--block-size", "513"],
             &["tank", "--block-size", "0"],

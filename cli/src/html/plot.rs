@@ -63,16 +63,20 @@ pub struct Plot {
 impl Plot {
     /// The `<svg>` element.
     pub(crate) fn svg(&self) -> Value {
+        let step_s = round_step(self.seconds.max(1e-3) / 7.0, &[1.0, 2.0, 5.0]);
+        let times = (0..=(self.seconds / step_s) as u32).map(|n| f64::from(n) * step_s);
+        self.svg_over(times.map(|at_s| (at_s, if at_s == 0.0 { "0 s".into() } else { time(at_s * 1e6) })))
+    }
+
+    /// Like [`Self::svg`], with these positions and labels on the horizontal axis, which then need not be time.
+    pub(crate) fn svg_over(&self, ticks: impl IntoIterator<Item = (f64, String)>) -> Value {
+        let columns = ticks.into_iter().map(|(at, label)| context! { x => self.x(at), label });
         let values: Vec<f64> = self.lines.iter().flat_map(|line| line.points.iter().flatten()).map(|p| p.1).collect();
         let scale = match self.axis {
             Axis::Rate => Scale::linear(&values),
             Axis::Latency => Scale::logarithmic(&values),
         };
         let rows = scale.ticks.iter().map(|(value, label)| context! { y => scale.y(*value), label });
-        let step_s = round_step(self.seconds.max(1e-3) / 7.0, &[1.0, 2.0, 5.0]);
-        let columns = (0..=(self.seconds / step_s) as u32).map(|n| f64::from(n) * step_s).map(|at_s| {
-            context! { x => self.x(at_s), label => if at_s == 0.0 { "0 s".into() } else { time(at_s * 1e6) } }
-        });
         let bands = self.bands.iter().map(|(class, period)| {
             context! { class, x => self.x(period.start), width => tenths(self.x(period.end) - self.x(period.start)) }
         });
