@@ -15,6 +15,8 @@ use crate::failure::{Failure, Outcome};
 /// The gateway holds commands while the cluster is unavailable, and the kernel's default of 30 s would fail them after a
 /// few retries. NOP-Out pings detect a dead gateway regardless of this timeout.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+/// dm-multipath retries a command that times out, and multipathd waits this long for its own commands.
+const PATH_COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 /// Opening a disk can block while its gateway is unreachable.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -55,9 +57,6 @@ impl KernelSession {
 
     /// Makes I/O wait instead of fail during an outage.
     pub fn queue_during_outages(&self, disk: &Disk) -> Outcome {
-        let set = |path: PathBuf, value: &str| {
-            fs::write(&path, value).map_err(|error| Failure::path(&path, "cannot write", error))
-        };
         // A session that was opened by hand does not have the node record's timeout yet.
         if attribute(&self.dir, "recovery_tmo") != "off" {
             set(self.dir.join("recovery_tmo"), "off")?;
@@ -66,7 +65,11 @@ impl KernelSession {
     }
 }
 
-/// A SCSI disk, by its sysfs directory.
+fn set(path: PathBuf, value: &str) -> Outcome {
+    fs::write(&path, value).map_err(|error| Failure::path(&path, "cannot write", error))
+}
+
+/// A SCSI disk or a multipath map, by its sysfs directory.
 #[derive(Debug)]
 pub struct Disk(PathBuf);
 
@@ -76,18 +79,36 @@ impl Disk {
         node(&self.0)
     }
 
+    /// The last part of [`Self::node`].
+    pub fn name(&self) -> &str {
+        name(&self.0)
+    }
+
+    /// A map's name in `/dev/mapper`.
+    pub fn mapper_name(&self) -> String {
+        attribute(&self.0, "dm/name")
+    }
+
+    /// The multipath map that holds this disk as a path.
+    pub fn map(&self) -> Option<Self> {
+        self.holders().find(|dir| attribute(dir, "dm/uuid").starts_with("mpath-")).map(Self)
+    }
+
+    /// Sets the command timeout of a path under dm-multipath.
+    pub fn set_path_timeout(&self) -> Outcome {
+        set(self.0.join("device/timeout"), &PATH_COMMAND_TIMEOUT.as_secs().to_string())
+    }
+
     /// The Unit Serial Number page (VPD 80h) that the kernel read at login.
     pub fn serial_page(&self) -> Option<Vec<u8>> {
         fs::read(self.0.join("device/vpd_pg80")).ok()
     }
 
-    /// The link that udev derives from the volume's id. With dm-multipath, it points to the map that holds the disk.
+    /// The link that udev derives from the volume's id.
     pub fn stable_path(&self) -> Option<PathBuf> {
-        let holders = children(&self.0.join("holders")).filter(|dir| attribute(dir, "dm/uuid").starts_with("mpath-"));
-        let nodes: Vec<PathBuf> = holders.map(|dir| node(&dir)).chain([self.node()]).collect();
         children(Path::new("/dev/disk/by-id"))
             .filter(|link| name(link).starts_with("wwn-"))
-            .find(|link| fs::canonicalize(link).is_ok_and(|target| nodes.contains(&target)))
+            .find(|link| fs::canonicalize(link).is_ok_and(|target| target == self.node()))
     }
 
     /// Fails if the disk or one of its partitions is in use. Otherwise the returned exclusive handle, if any, keeps
@@ -98,6 +119,10 @@ impl Disk {
             return Err(Failure::new(uses.join("; ")).next("unmount or release it, then repeat the command"));
         }
         // The kernel also knows of users that the tables omit, such as a mount in a container.
+        if self.holders().any(|dir| is_mapped_partition(&dir)) {
+            // The partitions hold a map exclusively. Removing it fails if one of them is in use.
+            return Ok(None);
+        }
         let node = self.node();
         let flags = OFlags::RDONLY | OFlags::EXCL | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let open = tokio::task::spawn_blocking(move || rustix::fs::open(node, flags, Mode::empty()));
@@ -110,9 +135,14 @@ impl Disk {
         }
     }
 
+    fn holders(&self) -> impl Iterator<Item = PathBuf> {
+        children(&self.0.join("holders"))
+    }
+
     /// One sentence for each use of the disk or of a partition.
     fn uses(&self, users: &Users) -> Vec<String> {
         let partitions = children(&self.0).filter(|dir| dir.join("partition").exists());
+        let partitions = partitions.chain(self.holders().filter(|dir| is_mapped_partition(dir)));
         let mut uses = Vec::new();
         for dir in std::iter::once(self.0.clone()).chain(partitions) {
             let (node, number) = (node(&dir), attribute(&dir, "dev"));
@@ -127,7 +157,7 @@ impl Disk {
             if users.swaps.contains(&number) {
                 add("in use as swap".into());
             }
-            for holder in children(&dir.join("holders")) {
+            for holder in children(&dir.join("holders")).filter(|dir| !is_mapped_partition(dir)) {
                 let mapped = attribute(&holder, "dm/name");
                 add(format!("held by {}", if mapped.is_empty() { name(&holder) } else { &mapped }));
             }
@@ -137,6 +167,13 @@ impl Disk {
         }
         uses
     }
+}
+
+/// Whether this is a partition that kpartx made of a multipath map.
+fn is_mapped_partition(dir: &Path) -> bool {
+    attribute(dir, "dm/uuid")
+        .split_once('-')
+        .is_some_and(|(kind, of)| kind.starts_with("part") && of.starts_with("mpath-"))
 }
 
 /// Whether udev runs on this host, and so creates the links in `/dev/disk`.
@@ -253,6 +290,9 @@ mod tests {
         check(&[], Users { swaps: vec!["8:18".into()], ..Users::default() }, &["/dev/sdb2 is in use as swap"]);
         check(&[("sdb1/holders/dm-0/dm/name", "vg-lv")], Users::default(), &["/dev/sdb1 is held by vg-lv"]);
         check(&[("holders/md0/dev", "9:0")], Users::default(), &["/dev/sdb is held by md0"]);
+        let partition = [("holders/dm-1/dm/uuid", "part1-mpath-36"), ("holders/dm-1/dev", "253:1")];
+        check(&partition, Users::default(), &[]);
+        check(&partition, mounted("253:1", "/dev/mapper/36-part1"), &["/dev/dm-1 is mounted on /mnt"]);
         let writer = Users { writers: vec![("/dev/sdb".into(), 42)], ..Users::default() };
         check(&[], writer, &["/dev/sdb is open for writing in process 42"]);
     }

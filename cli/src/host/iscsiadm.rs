@@ -2,8 +2,6 @@
 
 use std::net::SocketAddr;
 
-use client::iscsi::PORTAL_GROUP_TAG;
-
 use super::tool::Tool;
 use crate::failure::{Failure, Outcome};
 
@@ -27,6 +25,11 @@ const SETTINGS: [(&str, &str); 8] = [
     ("node.session.queue_depth", "128"),
     ("node.session.cmds_max", "256"),
 ];
+
+/// What differs with two gateways: a path must fail quickly, and dm-multipath queues the I/O instead. Together, the two
+/// timeouts must exceed the volume's initiator timeout.
+const PATH_SETTINGS: [(&str, &str); 2] =
+    [("node.session.timeo.replacement_timeout", "5"), ("node.conn[0].timeo.noop_out_timeout", "5")];
 
 /// Whether `open-iscsi.service` logs in at boot.
 #[derive(Clone, Copy, Debug)]
@@ -83,20 +86,22 @@ impl Iscsiadm {
         Ok(portals_of(&self.iqn, &self.tool.run(&["-m", "node"], &[NO_OBJECTS_FOUND]).await?))
     }
 
-    /// Leaves exactly one node record for the target, at `portal` and with our timeouts.
-    pub async fn set_record(&self, portal: SocketAddr, startup: Startup) -> Outcome {
-        let (portal, records) = (portal.to_string(), self.records().await?);
-        for other in records.iter().filter(|record| **record != portal) {
+    /// Leaves exactly one node record for each portal and its group tag, with our timeouts.
+    pub async fn set_records(&self, portals: &[(SocketAddr, u16)], is_multipath: bool, startup: Startup) -> Outcome {
+        let records = self.records().await?;
+        for other in records.iter().filter(|record| portals.iter().all(|(portal, _)| portal.to_string() != **record)) {
             self.node(&["-p", other, "-o", "delete"], &[]).await?;
         }
-        if !records.contains(&portal) {
-            self.node(&["-p", &format!("{portal},{PORTAL_GROUP_TAG}"), "-o", "new"], &[]).await?;
+        for (portal, tag) in portals.iter().filter(|(portal, _)| !records.contains(&portal.to_string())) {
+            self.node(&["-p", &format!("{portal},{tag}"), "-o", "new"], &[]).await?;
         }
         let startup = match startup {
             Startup::Automatic => "automatic",
             Startup::Manual => "manual",
         };
         let settings = SETTINGS.into_iter().chain([("node.startup", startup)]);
+        let of_path = |name| PATH_SETTINGS.into_iter().find(|(known, _)| is_multipath && *known == name);
+        let settings = settings.map(|setting| of_path(setting.0).unwrap_or(setting));
         let mut args = vec!["-o", "update"];
         args.extend(settings.flat_map(|(name, value)| ["-n", name, "-v", value]));
         self.node(&args, &[]).await
@@ -107,9 +112,9 @@ impl Iscsiadm {
         self.node(&["-o", "delete"], &[NO_OBJECTS_FOUND]).await
     }
 
-    /// Logs in as the node record says, unless the session exists.
-    pub async fn login(&self) -> Outcome {
-        self.node(&["--login"], &[SESSION_EXISTS]).await
+    /// Logs in as the portal's node record says, unless the session exists.
+    pub async fn login(&self, portal: &str) -> Outcome {
+        self.node(&["-p", portal, "--login"], &[SESSION_EXISTS]).await
     }
 
     /// Ends a session, even one that has lost its connection.

@@ -1,0 +1,200 @@
+//! `cluster connect-volume` and `disconnect-volume`: a volume as a disk of this host.
+//!
+//! The only persistent state is open-iscsi's node records, dm-multipath's list of devices and the enabled `md99-volume@NAME.service`. Disconnecting, and
+//! logging in at boot, therefore need no answer from the cluster.
+
+mod credentials;
+mod portals;
+mod session;
+
+use std::path::Path;
+
+use clap::{Args, ValueEnum};
+use client::initiator::Options;
+use client::iscsi::IQN_PREFIX;
+use proto::cluster::IqnPrefix;
+use serde_json::json;
+
+use self::session::{device_path, log_in, log_in_when_served, log_out};
+use crate::config::{Cluster, ClusterConfig, DEFAULT_PATH};
+use crate::failure::{Failure, Outcome};
+use crate::host::disk::KernelSession;
+use crate::host::iscsiadm::{Iscsiadm, Startup};
+use crate::host::multipath::Multipath;
+use crate::host::node_record;
+use crate::host::systemctl::VolumeUnit;
+use crate::render;
+
+/// `cluster connect-volume`.
+#[derive(Debug, Args)]
+pub struct ConnectArgs {
+    /// The volume
+    #[arg(value_parser = volume_name)]
+    name: String,
+    #[command(flatten)]
+    secrets: credentials::SecretArgs,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// `cluster disconnect-volume`.
+#[derive(Debug, Args)]
+pub struct DisconnectArgs {
+    /// The volume, or its IQN
+    #[arg(value_parser = volume_or_iqn)]
+    name: String,
+}
+
+/// `cluster volume-session`, which `md99-volume@.service` runs.
+#[derive(Debug, Args)]
+pub struct SessionArgs {
+    action: Action,
+    #[arg(value_parser = volume_or_iqn)]
+    name: String,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Action {
+    /// Log in with the existing node record, retrying until the volume is served
+    Login,
+    /// The same for every path of a volume with two gateways
+    Complete,
+    /// Log out unless the device is in use, and keep the node record
+    Logout,
+}
+
+fn volume_name(text: &str) -> Result<String, String> {
+    proto::convert::check_name("name", text).map(|()| text.to_owned()).map_err(|bad| bad.to_string())
+}
+
+fn volume_or_iqn(text: &str) -> Result<String, String> {
+    match text.rsplit_once(':') {
+        Some((prefix, name)) => Ok(prefix.parse::<IqnPrefix>()?.iqn(&volume_name(name)?)),
+        None => volume_name(text),
+    }
+}
+
+fn target_name(volume_or_iqn: &str, prefix: &IqnPrefix) -> String {
+    if volume_or_iqn.contains(':') { volume_or_iqn.to_owned() } else { prefix.iqn(volume_or_iqn) }
+}
+
+/// The instance of `md99-volume@.service` for a target: the volume's name under the default prefix, and otherwise the
+/// whole IQN. A host can thus connect equally named volumes of several clusters.
+fn instance(iqn: &str) -> &str {
+    iqn.strip_prefix(IQN_PREFIX).filter(|name| !name.contains(':')).unwrap_or(iqn)
+}
+
+/// `cluster connect-volume`. Repeating it changes nothing.
+///
+/// # Errors
+/// Without root or open-iscsi, if the volume is not served to this host, or if another target has taken its name here.
+pub async fn connect(config: Option<&Path>, args: ConnectArgs) -> Outcome {
+    let name = &args.name;
+    // Check this host before contacting the cluster.
+    Iscsiadm::for_target(String::new())?;
+    let cluster = Cluster::find(config)?;
+    let status = cluster.status(true).await?;
+    let iqn = status.view.iqn(name);
+    let iscsiadm = Iscsiadm::for_target(iqn.clone())?;
+    let volume = status.view.volume_named(name).ok_or_else(|| {
+        Failure::new(format!("there is no volume {name}")).next("`cluster list-volumes` lists the volumes")
+    })?;
+    let chosen = portals::choose(&status.view, volume)?;
+    let multipath = if chosen.len() > 1 { Some(Multipath::find()?) } else { None };
+    let (sessions, recorded) = (KernelSession::all(&iqn), node_record::credentials(&iqn));
+    let mut probe = Options { initiator: "iqn.2026-11.io.md99:connect-volume".into(), ..Options::new(&iqn) };
+    if volume.access.restricted || args.secrets.chap_secret_file.is_some() {
+        probe.initiator = iscsiadm.initiator_name().await?;
+        let chosen =
+            credentials::choose(&cluster, volume, &probe.initiator, &args.secrets, &recorded, !sessions.is_empty());
+        probe.chap = chosen.await?;
+    }
+    let portals = portals::check(volume, &chosen, &probe).await?;
+    for session in &sessions {
+        portals::check_reusable(session, volume, &portals)?;
+    }
+    if let Some(multipath) = &multipath {
+        session::check_paths_are_free(&sessions, name).await?;
+        multipath.configure().await?;
+        // A session keeps the timeouts of its login, and those of a single path never let it fail.
+        if sessions.iter().filter_map(KernelSession::disk).all(|disk| disk.map().is_none()) {
+            log_out(&iscsiadm, name, false).await?;
+        }
+    }
+
+    let unit = VolumeUnit::find(instance(&iqn)).await?;
+    let startup = if unit.is_some() { Startup::Manual } else { Startup::Automatic };
+    iscsiadm.set_records(&portals.all, multipath.is_some(), startup).await?;
+    node_record::set_credentials(&iqn, probe.chap.as_ref())?;
+    if !sessions.is_empty() && probe.chap.as_ref().is_some_and(|chap| !recorded.contains(chap)) {
+        render::aside(format!(
+            "warning: the running session lacks the new credentials, so it cannot reconnect; run `cluster \
+             disconnect-volume {name}` and repeat this command as soon as the disk can be released"
+        ));
+    }
+    let portal = portals.reachable[0];
+    let disk = log_in(&iscsiadm, name, &portal.to_string(), multipath.as_ref()).await?;
+    for other in &portals.reachable[1..] {
+        log_in(&iscsiadm, name, &other.to_string(), multipath.as_ref()).await?;
+    }
+    let device = device_path(&disk).await?;
+    match &unit {
+        Some(unit) => unit.enable().await?,
+        None => eprintln!(
+            "warning: md99-volume@.service is not available; after a reboot, open-iscsi tries to log in only briefly \
+             and with the kernel's default command timeout"
+        ),
+    }
+
+    if args.json {
+        let unit = unit.as_ref().map(VolumeUnit::name);
+        render::json(&json!({
+            "volume": name, "device": device, "kernel_device": disk.node(), "iqn": iqn, "portal": portal, "unit": unit,
+            "portals": portals.all.iter().map(|(portal, _)| portal).collect::<Vec<_>>(), "multipath": multipath.is_some(),
+        }));
+    } else {
+        render::line(device.display());
+    }
+    Ok(())
+}
+
+/// `cluster disconnect-volume`. Repeating it changes nothing.
+///
+/// # Errors
+/// Without root or open-iscsi, or if the device is in use.
+pub async fn disconnect(config: Option<&Path>, args: DisconnectArgs) -> Outcome {
+    let name = &args.name;
+    let cluster = ClusterConfig::load(config.unwrap_or(Path::new(DEFAULT_PATH))).ok();
+    let iqn = target_name(name, &cluster.and_then(|cluster| cluster.iqn_prefix).unwrap_or_default());
+    let iscsiadm = Iscsiadm::for_target(iqn.clone())?;
+    let was_connected = !KernelSession::all(&iqn).is_empty() || !iscsiadm.records().await?.is_empty();
+    // Log out first: stopping the unit would unmount a device that this command must refuse.
+    log_out(&iscsiadm, name, true).await?;
+    if let Some(unit) = VolumeUnit::find(instance(&iqn)).await? {
+        unit.disable().await?;
+        // The unit may have been retrying, and succeeded just now.
+        log_out(&iscsiadm, name, true).await?;
+        let fstab = std::fs::read_to_string("/etc/fstab").unwrap_or_default();
+        if fstab.lines().any(|line| !line.trim_start().starts_with('#') && line.contains(unit.name())) {
+            eprintln!("warning: /etc/fstab still has a line for volume {name}");
+        }
+    }
+    iscsiadm.delete_records().await?;
+    eprintln!("volume {name} {}", if was_connected { "is disconnected" } else { "was not connected to this host" });
+    Ok(())
+}
+
+/// `cluster volume-session`.
+///
+/// # Errors
+/// For a login, if the volume was never connected. For a logout, if the device is in use.
+pub async fn session(args: SessionArgs) -> Outcome {
+    let name = &args.name;
+    let iscsiadm = Iscsiadm::for_target(target_name(name, &IqnPrefix::default()))?;
+    match args.action {
+        Action::Login => log_in_when_served(&iscsiadm, name, 1).await,
+        Action::Complete => log_in_when_served(&iscsiadm, name, usize::MAX).await,
+        Action::Logout => log_out(&iscsiadm, name, false).await,
+    }
+}

@@ -1,0 +1,128 @@
+//! Logs this host in to a volume's portals and out again, and finds the resulting device.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep};
+
+use crate::failure::{Failure, Outcome};
+use crate::host::disk::{self, Disk, KernelSession};
+use crate::host::iscsiadm::Iscsiadm;
+use crate::host::multipath::Multipath;
+
+/// Limit for the kernel to scan the disk, and again for udev to link it.
+const DEVICE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Pause between login attempts at boot.
+const RETRY_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Logs in with the existing node records, until `wanted` paths or all of them are up. The servers may boot long after this
+/// host, so only stopping the unit ends the attempts.
+pub(super) async fn log_in_when_served(iscsiadm: &Iscsiadm, name: &str, wanted: usize) -> Outcome {
+    let portals = iscsiadm.records().await?;
+    if portals.is_empty() {
+        return Err(Failure::new(format!("volume {name} is not connected to this host"))
+            .next(format!("run `cluster connect-volume {name}`")));
+    }
+    let multipath = if portals.len() > 1 { Some(Multipath::find()?) } else { None };
+    let persist = async |portal: &String| {
+        let mut reported = String::new();
+        while let Err(failure) = log_in(iscsiadm, name, portal, multipath.as_ref()).await {
+            if reported != failure.to_string() {
+                reported = failure.to_string();
+                eprintln!("waiting for volume {name} at {portal}: {reported}");
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    };
+    portals.iter().map(persist).collect::<FuturesUnordered<_>>().take(wanted).count().await;
+    Ok(())
+}
+
+/// Logs in to one portal, and returns the volume's device.
+pub(super) async fn log_in(
+    iscsiadm: &Iscsiadm,
+    name: &str,
+    portal: &str,
+    multipath: Option<&Multipath>,
+) -> Outcome<Disk> {
+    iscsiadm.login(portal).await?;
+    let is_here =
+        |session: &KernelSession| session.portal.is_none_or(|at| portal.parse().ok().is_none_or(|it| at == it));
+    let sessions = || KernelSession::all(iscsiadm.iqn()).into_iter().filter(is_here);
+    let (disk, session) = wait_for(|| sessions().find_map(|it| Some((it.disk()?, it)))).await.ok_or_else(|| {
+        Failure::new(format!("logged in to volume {name}, but the kernel found no disk"))
+            .next("see `dmesg` and `cluster status`")
+    })?;
+    let Some(multipath) = multipath else {
+        session.queue_during_outages(&disk)?;
+        return Ok(disk.map().unwrap_or(disk));
+    };
+    disk.set_path_timeout()?;
+    if disk.map().is_none() {
+        multipath.add(&disk).await?;
+    }
+    wait_for(|| disk.map()).await.ok_or_else(|| {
+        Failure::new(format!("{} is a path to volume {name}, but dm-multipath did not take it", disk.node().display()))
+            .next("see `multipath -v3` and the blacklist in /etc/multipath.conf, then repeat the command")
+    })
+}
+
+/// Refuses to add a second path while the first is in use as a plain disk, which dm-multipath could not take over.
+pub(super) async fn check_paths_are_free(sessions: &[KernelSession], name: &str) -> Outcome {
+    for disk in sessions.iter().filter_map(KernelSession::disk).filter(|disk| disk.map().is_none()) {
+        let what = format!("volume {name} has two gateways now, so dm-multipath must take over its disk");
+        disk.claim().await.map_err(|failure| failure.while_doing(&what))?;
+    }
+    Ok(())
+}
+
+/// Ends every session, unless the device is in use. With `for_good`, dm-multipath forgets the volume too.
+pub(super) async fn log_out(iscsiadm: &Iscsiadm, name: &str, for_good: bool) -> Outcome {
+    let refused = |failure: Failure| failure.while_doing(&format!("cannot disconnect volume {name}"));
+    let sessions = KernelSession::all(iscsiadm.iqn());
+    let disks: Vec<Disk> = sessions.iter().filter_map(KernelSession::disk).collect();
+    let mut claims = Vec::new();
+    if let Some(map) = disks.iter().find_map(Disk::map) {
+        let multipath = Multipath::find()?;
+        // An open map cannot be removed, so the claim is only a check.
+        drop(map.claim().await.map_err(refused)?);
+        if for_good {
+            multipath.forget(&disks[0]).await?;
+        }
+        multipath.remove(&map).await.map_err(refused)?;
+    } else {
+        for disk in &disks {
+            claims.push(disk.claim().await.map_err(refused)?);
+        }
+    }
+    for session in sessions {
+        iscsiadm.logout(session.id).await?;
+    }
+    Ok(())
+}
+
+pub(super) async fn device_path(disk: &Disk) -> Outcome<PathBuf> {
+    let node = disk.node();
+    if !disk::has_udev() {
+        eprintln!("warning: udev is not running, so there is no stable path; {} can change", node.display());
+        return Ok(node);
+    }
+    wait_for(|| disk.stable_path()).await.ok_or_else(|| {
+        Failure::new(format!("the volume is connected as {}, but udev made no link for it", node.display()))
+            .next("see `journalctl -u systemd-udevd`, then repeat the command")
+    })
+}
+
+async fn wait_for<T>(find: impl Fn() -> Option<T>) -> Option<T> {
+    let deadline = Instant::now() + DEVICE_TIMEOUT;
+    loop {
+        let found = find();
+        if found.is_some() || Instant::now() >= deadline {
+            return found;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
