@@ -76,6 +76,11 @@ pub trait CompletionSink {
     /// Receives the outcome of the request submitted with `tag`. It is called exactly once per request, never from
     /// inside `submit`, and not at all once the device is gone.
     fn complete(&self, tag: u64, outcome: BlockOutcome);
+    /// Identifies the origin of the request that is being submitted with `tag`. Origins get equal shares of a volume's
+    /// limits. By default each sink is one origin.
+    fn requester(&self, _tag: u64) -> u64 {
+        std::ptr::from_ref(self).addr() as u64
+    }
 }
 
 /// A block device, served by one thread.

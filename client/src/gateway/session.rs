@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use proto::cluster::{ClusterView, OpenedSession, Redefinition, Refusal};
+use proto::cluster::{ClusterView, OpenedSession, QosOptions, Redefinition, Refusal};
 use proto::id::{Epoch, MirrorId, ReplicaId, SetVersion, VolumeId};
 use proto::limits::BLOCK_SIZE;
 use tokio::sync::mpsc;
@@ -60,6 +60,7 @@ pub(crate) struct MetadataFollower {
     lease: Lease,
     recovery: decide::Recovery,
     resync_limit: Option<u64>,
+    qos: QosOptions,
     desired: Vec<Desired>,
     scrubber: Scrubber,
 }
@@ -70,6 +71,7 @@ impl MetadataFollower {
             lease: lease.clone(),
             recovery: decide::Recovery::of(lease.epoch),
             resync_limit: None,
+            qos: QosOptions::default(),
             desired: Vec::new(),
             scrubber: Scrubber::default(),
         }
@@ -85,6 +87,10 @@ impl MetadataFollower {
         if limit != self.resync_limit {
             self.resync_limit = limit;
             let _ = commands.send(VolumeCommand::LimitResync(limit));
+        }
+        if let Some(qos) = volume.map(|volume| &volume.options.qos).filter(|qos| **qos != self.qos) {
+            self.qos.clone_from(qos);
+            let _ = commands.send(VolumeCommand::Limit(qos.clone()));
         }
         if let Some(volume) = volume.filter(|volume| volume.resize.grown) {
             let blocks = volume.mirrors.iter().map(|mirror| mirror.size / BLOCK_SIZE).collect();

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use proto::busy_poll;
-use proto::cluster::Redefinition;
+use proto::cluster::{QosOptions, Redefinition};
 use proto::frame::{Header, Reply};
 use proto::id::{ClusterId, Epoch, NodeId, RegionIndex, ReplicaId, SetVersion, VolumeId};
 use proto::tls::Tls;
@@ -72,6 +72,8 @@ pub enum VolumeCommand {
     Recover,
     /// Gives a locked volume its key.
     Unlock(Arc<VolumeKey>),
+    /// Replaces the limits on IOPS and bandwidth.
+    Limit(QosOptions),
     /// Limits the bytes per second that a resync compares.
     LimitResync(Option<u64>),
     /// The volume's committed size, and that of each mirror. A size that is not larger is ignored.
@@ -128,6 +130,8 @@ pub struct Volume {
     wake: Notify,
     /// The volume is idle and ticks slowly until the next input.
     idle: Cell<bool>,
+    /// When the volume's task is to release throttled requests; `u64::MAX` if there are none.
+    release_at: Cell<u64>,
 }
 
 impl Volume {
@@ -161,6 +165,7 @@ impl Volume {
             events,
             wake: Notify::new(),
             idle: Cell::new(false),
+            release_at: Cell::new(u64::MAX),
         })
     }
 
@@ -175,7 +180,11 @@ impl Volume {
         links.spawn_local(busy_poll::run());
         let mut tick = pin!(tokio::time::sleep(Duration::from_millis(TICK_MS)));
         while !self.state.borrow().gone {
+            let release_at = self.release_at.get();
+            let release =
+                async { tokio::time::sleep(Duration::from_millis(release_at.saturating_sub(now_ms()))).await };
             tokio::select! {
+                () = release, if release_at < u64::MAX => self.step(SessionInput::Release, true),
                 command = commands.recv() => match command {
                     // Only a decision adds or removes a replica.
                     Some(command @ VolumeCommand::SetDecided { .. }) => {
@@ -266,6 +275,7 @@ impl Volume {
                     self.step(SessionInput::Moved { node, addr }, true);
                 }
             }
+            VolumeCommand::Limit(limits) => self.step(SessionInput::Limit(limits), true),
             VolumeCommand::LimitResync(limit) => self.step(SessionInput::LimitResync(limit), true),
             VolumeCommand::Desire(desired) => self.step(SessionInput::Desire(desired), true),
             VolumeCommand::Grow { bytes, blocks } if bytes > self.bytes.get() => {
@@ -367,6 +377,10 @@ impl Volume {
                 SessionOutput::Log { mirror, event } => self.log(mirror, &event),
             }
         }
+        let release_at = inner.session.release_at().unwrap_or(u64::MAX);
+        if release_at < self.release_at.replace(release_at) {
+            self.wake.notify_one();
+        }
         inner.outputs = outputs;
         inner.stepping = false;
     }
@@ -438,7 +452,7 @@ impl BlockDevice for Volume {
     }
 
     fn submit(&self, sink: &Rc<dyn CompletionSink>, tag: u64, request: BlockRequest) {
-        self.begin(sink, tag, |id| SessionInput::Submit { id, request });
+        self.begin(sink, tag, |id| SessionInput::SubmitFor { id, requester: sink.requester(tag), request });
     }
 
     fn query_allocation(&self, sink: &Rc<dyn CompletionSink>, tag: u64, bytes: Range<u64>) {

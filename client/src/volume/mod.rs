@@ -4,6 +4,7 @@
 //! - `routes`: maps replica slots to nodes and channels;
 //! - `session`: the state machine that splits requests over the mirrors, merges their results, and completes a request
 //!   only under a live lease (R3);
+//! - `throttle`: holds requests to the limits on IOPS and bandwidth;
 //! - `progress`: whether a mirror's requests complete, for `status`;
 //! - `driver`: runs the session on a thread, with its links, requesters and clock.
 
@@ -12,6 +13,7 @@ mod progress;
 mod routes;
 mod session;
 mod stripe;
+mod throttle;
 
 pub use driver::{Volume, VolumeCommand, VolumeConfig, VolumeEvent};
 pub use session::{Ended, SessionInput, SessionOutput, VolumeSession};

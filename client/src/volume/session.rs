@@ -6,15 +6,17 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use proto::cluster::Redefinition;
+use proto::cluster::{QosOptions, Redefinition};
 use proto::frame::{Reply, Request};
 use proto::id::{AttachId, BlockIndex, NodeId, RegionIndex, ReplicaId, SetVersion};
 use proto::limits::{BLOCK_SIZE, MAX_DISCARD_BLOCKS, MAX_QUERY_BLOCKS, MAX_REQUEST_BLOCKS};
 use proto::mutant::{self, Mutant};
+use proto::stats::ThrottleSample;
 
 use super::progress::Progress;
 use super::routes::Routes;
 use super::stripe::{Piece, Stripe};
+use super::throttle::{Submission, Throttle};
 use crate::allocation::Allocation;
 use crate::block::{BlockOutcome, BlockRequest};
 use crate::crypt::{Encryption, Layer, VolumeKey};
@@ -30,6 +32,16 @@ pub enum SessionInput {
         id: u64,
         request: BlockRequest,
     },
+    /// Like `Submit`. Requesters get equal shares of the limits.
+    SubmitFor {
+        id: u64,
+        requester: u64,
+        request: BlockRequest,
+    },
+    /// Replaces the limits on IOPS and bandwidth.
+    Limit(QosOptions),
+    /// Starts the throttled requests that are due; see [`VolumeSession::release_at`].
+    Release,
     Abort {
         id: u64,
     },
@@ -192,6 +204,7 @@ pub struct VolumeSession {
     stripe: Stripe,
     mirrors: Vec<Mirror>,
     routes: Routes,
+    throttle: Throttle,
     requests: BTreeMap<u64, Pending>,
     parts: BTreeMap<u64, Part>,
     next_op: u64,
@@ -217,6 +230,7 @@ impl VolumeSession {
             now,
             routes: Routes::new(&mirrors),
             mirrors: mirrors.into_iter().map(|config| Mirror::new(now, config)).collect(),
+            throttle: Throttle::default(),
             requests: BTreeMap::new(),
             parts: BTreeMap::new(),
             next_op: 1,
@@ -240,8 +254,20 @@ impl VolumeSession {
         }
         self.now = now;
         match input {
-            SessionInput::Submit { id, request } => self.submit(now, id, request, out),
+            SessionInput::Submit { id, request } => self.admit(now, Submission { id, requester: 0, request }, out),
+            SessionInput::SubmitFor { id, requester, request } => {
+                self.admit(now, Submission { id, requester, request }, out)
+            }
+            SessionInput::Limit(limits) => {
+                self.throttle.set(now, &limits);
+                self.release(now, out);
+            }
+            SessionInput::Release => self.release(now, out),
             SessionInput::Allocation { id, bytes } => self.query(now, id, bytes, out),
+            SessionInput::Abort { id } if self.throttle.abort(now, id) => {
+                self.held.push_back((id, Ended::Block(BlockOutcome::Aborted)));
+                self.release(now, out);
+            }
             SessionInput::Abort { id } => {
                 let ops = self.requests.get(&id).map(|r| r.ops.clone()).unwrap_or_default();
                 if mutant::is(Mutant::AbortAtOnce) && !ops.is_empty() {
@@ -294,8 +320,14 @@ impl VolumeSession {
                 }
             }
             SessionInput::Unlock(key) => self.encryption.unlock(key),
-            SessionInput::Close => self.all(now, &Input::Close, out),
+            SessionInput::Close => {
+                self.throttle.set(now, &QosOptions::default());
+                self.release(now, out);
+                self.all(now, &Input::Close, out);
+            }
             SessionInput::Tick => {
+                self.release(now, out);
+                self.throttle.prune(now);
                 let busy = self.mirrors.iter().filter(|mirror| mirror.has_background()).count() as u64;
                 self.mirrors.iter_mut().for_each(|mirror| mirror.rest_for(busy));
                 self.all(now, &Input::Tick, out);
@@ -317,9 +349,23 @@ impl VolumeSession {
         self.mirrors.iter().zip(&self.progress).enumerate().map(status).collect()
     }
 
+    /// The effect of the limits.
+    pub fn throttling(&self, now: u64) -> ThrottleSample {
+        self.throttle.sample(now)
+    }
+
+    /// When [`SessionInput::Release`] is due; `None` if no request is throttled. Ticks release requests too, in larger
+    /// batches.
+    pub fn release_at(&self) -> Option<u64> {
+        self.throttle.release_at_ms().filter(|_| !self.stopped)
+    }
+
     /// Whether the volume is idle, so that the tick interval may be [`REST_TICK_MS`](crate::mirror::REST_TICK_MS).
     pub fn at_rest(&self) -> bool {
-        self.requests.is_empty() && self.held.is_empty() && self.mirrors.iter().all(Mirror::at_rest)
+        self.requests.is_empty()
+            && self.throttle.is_empty()
+            && self.held.is_empty()
+            && self.mirrors.iter().all(Mirror::at_rest)
     }
 
     /// The mirrors, in stripe order, for inspection by the simulator's checkers.
@@ -391,6 +437,23 @@ impl VolumeSession {
         self.scratch = outputs;
         if let Some(slot) = linked {
             self.mirror(now, mirror, Input::LinkUp { slot }, out);
+        }
+    }
+
+    // ---- throttling -----------------------------------------------------------------------------------------
+
+    fn admit(&mut self, now: u64, submission: Submission, out: &mut Vec<SessionOutput>) {
+        if !self.throttle.applies_to(&submission.request) {
+            return self.submit(now, submission.id, submission.request, out);
+        }
+        for Submission { id, request, .. } in self.throttle.submit(now, submission) {
+            self.submit(now, id, request, out);
+        }
+    }
+
+    fn release(&mut self, now: u64, out: &mut Vec<SessionOutput>) {
+        for Submission { id, request, .. } in self.throttle.release(now) {
+            self.submit(now, id, request, out);
         }
     }
 

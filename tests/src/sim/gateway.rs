@@ -876,6 +876,7 @@ impl World {
         g.owners.get_mut(&volume).expect("it was opening").state = State::Open(Box::new(session));
         g.renew_at = 0;
         self.follow_size(gateway, &opened.volume);
+        self.session_step(gateway, volume, SessionInput::Limit(self.setup.qos.clone()));
         self.tend_links(gateway, volume, now);
     }
 

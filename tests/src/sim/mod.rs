@@ -10,6 +10,7 @@
 //! - `operator`: administrative commands; `work`: initiators; `faults`: fault injection;
 //! - `membership`: joins, removals and changes of voters;
 //! - `healing`: rebuilds, moves and changes of the replica count;
+//! - `limits`: limits on IOPS and bandwidth;
 //! - `liveness`: runs with one fault at a time, which check that I/O keeps working;
 //! - `volume`, `history`: check that a single disk could have given the replies that initiators saw;
 //! - `invariants`: checks of the rules in `docs/design/replication.md`; `checker`: the names of the checks;
@@ -26,6 +27,7 @@ mod gateway;
 mod healing;
 pub mod history;
 mod invariants;
+mod limits;
 mod liveness;
 mod membership;
 #[cfg(feature = "mutants")]

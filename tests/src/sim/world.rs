@@ -112,6 +112,8 @@ pub struct Setup {
     pub resizes: bool,
     /// The gateways encrypt the volume.
     pub encrypted: bool,
+    /// The limits that each session starts with.
+    pub qos: proto::cluster::QosOptions,
     /// Initiators sometimes send bursts of requests.
     pub bursts: bool,
     /// Initiators sometimes pause long enough for dirty bits to be cleared.
@@ -129,7 +131,7 @@ impl Setup {
     /// The parameters that a seed selects.
     pub fn of_seed(seed: u64, ops: u64) -> Self {
         let encrypted = Rng::new(seed ^ 0xc47u64 << 32).chance(300);
-        Self { encrypted, ..Self::before_resizes(seed, ops).sometimes_resized() }
+        Self { encrypted, ..Self::before_resizes(seed, ops).sometimes_resized().sometimes_limited() }
     }
 
     /// Like [`Self::of_seed`], with a volume that keeps its size.
@@ -206,6 +208,7 @@ impl Setup {
             patient: false,
             resizes: false,
             encrypted: false,
+            qos: Default::default(),
             bursts: false,
             lulls: false,
             bad_node: rng.below(nodes as u64) as usize,
@@ -256,6 +259,7 @@ impl Setup {
             patient: false,
             resizes: false,
             encrypted: false,
+            qos: Default::default(),
             bursts: false,
             lulls: false,
             bad_node: 0,

@@ -1,0 +1,240 @@
+//! Holds a volume's requests to its limits, and shares the limits fairly between requesters.
+//!
+//! A request waits here before it is split. It holds no range lock and no place in a mirror's window, so it can always
+//! be aborted, and `status` does not take it for a stall. The requesters' own windows bound the queues (R11).
+//!
+//! Fairness is start-time fair queueing: each requester has a clock that advances by the cost of its requests, and the
+//! requester with the earliest clock goes next.
+
+mod bucket;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+
+use proto::cluster::{LimitKind, QosOptions};
+use proto::stats::ThrottleSample;
+
+use self::bucket::{Bucket, MS, Nanos};
+use crate::block::BlockRequest;
+
+/// How much unused share a requester keeps. It may also overdraw the buckets by this much while it is behind the
+/// others. Without that, a requester with one request in flight would get only one request per timer tick.
+const CATCH_UP: Nanos = 10 * MS;
+
+/// Indexes of queues and clocks.
+const READ: usize = 0;
+const WRITE: usize = 1;
+const TOTAL: usize = 2;
+
+/// A request and its origin.
+#[derive(Debug)]
+pub(super) struct Submission {
+    pub id: u64,
+    pub requester: u64,
+    pub request: BlockRequest,
+}
+
+#[derive(Debug)]
+struct Waiting {
+    submission: Submission,
+    /// Its place in the order of arrival.
+    number: u64,
+    since_ms: u64,
+}
+
+#[derive(Debug, Default)]
+struct Requester {
+    queues: [VecDeque<Waiting>; 2],
+    /// The service received in each direction, and in total.
+    clocks: [Nanos; 3],
+}
+
+impl Requester {
+    /// The next request of a direction. It may pass earlier requests of the other direction unless it overlaps one.
+    fn next(&self, direction: usize) -> Option<&Waiting> {
+        let next = self.queues[direction].front()?;
+        let bytes = extent(&next.submission.request);
+        let earlier = self.queues[1 - direction].iter().take_while(|other| other.number < next.number);
+        let mut earlier = earlier.map(|other| extent(&other.submission.request));
+        (!earlier.any(|other| overlap(&other, &bytes))).then_some(next)
+    }
+}
+
+/// The limits of one volume.
+#[derive(Debug, Default)]
+pub(super) struct Throttle {
+    buckets: Vec<Bucket>,
+    /// Those that wait, or have had more than their share lately.
+    requesters: BTreeMap<u64, Requester>,
+    /// The latest clocks at which a request started.
+    clocks: [Nanos; 3],
+    arrivals: u64,
+    waiting: u64,
+    delayed: u64,
+    delayed_ms: u64,
+}
+
+impl Throttle {
+    /// Replaces the limits. Call [`Self::release`] next.
+    pub(super) fn set(&mut self, now_ms: u64, options: &QosOptions) {
+        let mut old = std::mem::take(&mut self.buckets);
+        for (kind, rate) in &options.limits {
+            let new = Bucket::new(nanos(now_ms), *kind, *rate, options.burst_ms);
+            self.buckets.push(match old.iter().position(|old| old.kind == *kind) {
+                Some(at) => new.after(old.swap_remove(at)),
+                None => new,
+            });
+        }
+        // Costs under the old limits say nothing about shares of the new ones.
+        self.requesters.values_mut().for_each(|requester| requester.clocks = self.clocks);
+    }
+
+    /// Whether a request has to go through [`Self::submit`]. Flushes are never limited.
+    pub(super) fn applies_to(&self, request: &BlockRequest) -> bool {
+        !self.buckets.is_empty() && !matches!(request, BlockRequest::Flush)
+    }
+
+    /// Queues a request, and returns the requests that may start now.
+    pub(super) fn submit(&mut self, now_ms: u64, submission: Submission) -> Vec<Submission> {
+        let (id, direction) = (submission.id, direction(&submission.request));
+        let requester = self.requesters.entry(submission.requester).or_default();
+        for (own, common) in requester.clocks.iter_mut().zip(self.clocks) {
+            *own = (*own).max(common - CATCH_UP);
+        }
+        self.arrivals += 1;
+        self.waiting += 1;
+        requester.queues[direction].push_back(Waiting { submission, number: self.arrivals, since_ms: now_ms });
+        let released = self.release(now_ms);
+        self.delayed += u64::from(released.iter().all(|released| released.id != id));
+        released
+    }
+
+    /// Removes a waiting request. Returns whether there was one.
+    pub(super) fn abort(&mut self, now_ms: u64, id: u64) -> bool {
+        let mut queues = self.requesters.values_mut().flat_map(|requester| &mut requester.queues);
+        let found = queues.find_map(|queue| queue.remove(queue.iter().position(|next| next.submission.id == id)?));
+        found.map(|waiting| self.end_wait(now_ms, waiting)).is_some()
+    }
+
+    /// Returns the requests that may start now.
+    pub(super) fn release(&mut self, now_ms: u64) -> Vec<Submission> {
+        let mut released = Vec::new();
+        while let Some((key, direction)) = self.choose(nanos(now_ms)) {
+            let requester = self.requesters.get_mut(&key).expect("it was chosen");
+            let waiting = requester.queues[direction].pop_front().expect("it was chosen");
+            let bytes = transferred(&waiting.submission.request);
+            let mut costs = [0; 3];
+            for bucket in self.buckets.iter_mut().filter(|bucket| counts(bucket.kind, direction)) {
+                let clock = if counts(bucket.kind, 1 - direction) { TOTAL } else { direction };
+                costs[clock] = costs[clock].max(bucket.charge(nanos(now_ms), bytes));
+            }
+            for clock in [direction, TOTAL] {
+                self.clocks[clock] = self.clocks[clock].max(requester.clocks[clock]);
+                requester.clocks[clock] += costs[clock];
+            }
+            released.push(self.end_wait(now_ms, waiting));
+        }
+        released
+    }
+
+    /// Forgets idle requesters that have nothing left to make up for.
+    pub(super) fn prune(&mut self, now_ms: u64) {
+        let is_rested = self.buckets.iter().all(|bucket| bucket.ready_at() + CATCH_UP < nanos(now_ms));
+        let common = self.clocks;
+        self.requesters.retain(|_, requester| {
+            let has_spent = requester.clocks.iter().zip(common).any(|(own, common)| *own > (common - CATCH_UP).max(0));
+            requester.queues.iter().any(|queue| !queue.is_empty()) || has_spent && !is_rested
+        });
+    }
+
+    /// When [`Self::release`] is due; `None` if no request waits.
+    pub(super) fn release_at_ms(&self) -> Option<u64> {
+        if self.waiting == 0 {
+            return None;
+        }
+        let waits = |direction: &usize| self.nominee(*direction).is_some();
+        let at = [READ, WRITE].into_iter().filter(waits).map(|direction| self.ready_at(direction)).min()?;
+        Some((at.max(0) as u64).div_ceil(MS as u64))
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.waiting == 0
+    }
+
+    pub(super) fn sample(&self, now_ms: u64) -> ThrottleSample {
+        let limits = self.buckets.iter().map(|bucket| bucket.sample(nanos(now_ms))).collect();
+        ThrottleSample { waiting: self.waiting, delayed: self.delayed, delayed_us: self.delayed_ms * 1_000, limits }
+    }
+
+    fn end_wait(&mut self, now_ms: u64, waiting: Waiting) -> Submission {
+        self.waiting -= 1;
+        self.delayed_ms += now_ms.saturating_sub(waiting.since_ms);
+        waiting.submission
+    }
+
+    fn ready_at(&self, direction: usize) -> Nanos {
+        let buckets = self.buckets.iter().filter(|bucket| counts(bucket.kind, direction));
+        buckets.map(Bucket::ready_at).max().unwrap_or(0)
+    }
+
+    /// The clock that orders the requests of a direction: its own if it has a limit of its own.
+    fn clock_of(&self, direction: usize) -> usize {
+        let is_own = |bucket: &Bucket| !counts(bucket.kind, 1 - direction);
+        if self.buckets.iter().any(is_own) { direction } else { TOTAL }
+    }
+
+    /// The requester that is next in a direction, and the number of its request.
+    fn nominee(&self, direction: usize) -> Option<(u64, &Requester, u64)> {
+        let clock = self.clock_of(direction);
+        let all = self.requesters.iter().filter_map(|(key, next)| Some((*key, next, next.next(direction)?.number)));
+        all.min_by_key(|(_, requester, number)| (requester.clocks[clock], *number))
+    }
+
+    /// The requester and direction of the request that starts next, if the limits allow one.
+    fn choose(&self, now: Nanos) -> Option<(u64, usize)> {
+        let allowed = |direction: usize| {
+            let wait = self.ready_at(direction) - now;
+            let (key, requester, number) = (wait <= CATCH_UP).then(|| self.nominee(direction))??;
+            let clock = self.clock_of(direction);
+            let is_behind = requester.clocks[clock] < self.clocks[clock];
+            (wait <= 0 || is_behind).then_some((requester.clocks[TOTAL], number, key, direction))
+        };
+        [READ, WRITE].into_iter().filter_map(allowed).min().map(|(_, _, key, direction)| (key, direction))
+    }
+}
+
+fn nanos(ms: u64) -> Nanos {
+    ms as Nanos * MS
+}
+
+fn counts(kind: LimitKind, direction: usize) -> bool {
+    if direction == READ { kind.counts_reads() } else { kind.counts_writes() }
+}
+
+fn direction(request: &BlockRequest) -> usize {
+    if matches!(request, BlockRequest::Read { .. }) { READ } else { WRITE }
+}
+
+/// The bytes of the volume that a request touches.
+pub(super) fn extent(request: &BlockRequest) -> Range<u64> {
+    match request {
+        BlockRequest::Read { offset, len } => *offset..offset + u64::from(*len),
+        BlockRequest::Write { offset, data, .. } => *offset..offset + data.len() as u64,
+        BlockRequest::Discard { offset, len } | BlockRequest::WriteZeroes { offset, len, .. } => *offset..offset + len,
+        BlockRequest::Flush => 0..0,
+    }
+}
+
+pub(super) fn overlap(a: &Range<u64>, b: &Range<u64>) -> bool {
+    a.start < b.end && b.start < a.end
+}
+
+fn transferred(request: &BlockRequest) -> u64 {
+    match request {
+        BlockRequest::Read { len, .. } => (*len).into(),
+        BlockRequest::Write { data, .. } => data.len() as u64,
+        BlockRequest::Discard { .. } | BlockRequest::WriteZeroes { .. } | BlockRequest::Flush => 0,
+    }
+}
