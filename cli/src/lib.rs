@@ -11,6 +11,8 @@ pub mod failure;
 pub mod gateway;
 mod host;
 pub mod html;
+mod image;
+mod keys;
 pub mod load;
 mod log;
 mod output;
@@ -201,7 +203,7 @@ async fn run(cli: Cli) -> Outcome {
         Command::ResizeVolume(args) => commands::volume::resize(config, args).await,
         Command::RecoverVolume(args) => commands::volume::recover(config, args).await,
         Command::RecoverCluster(args) => commands::recovery::recover_cluster(config, args).await,
-        Command::ReadReplicas(args) => commands::recovery::read_replicas(&args),
+        Command::ReadReplicas(args) => commands::recovery::read_replicas(&args).await,
         Command::Access(verb) => commands::access::run(config, verb).await,
         Command::Healing(verb) => commands::healing::run(config, verb).await,
         Command::Membership(verb) => commands::membership::run(config, verb).await,

@@ -80,7 +80,12 @@ pub fn owner_words(status: &ClusterStatus, volume: &VolumeInfo) -> String {
             let how = if *clean { "cleanly" } else { "with regions left to reconcile" };
             format!("closed {how} by {gateway} (epoch {epoch})")
         }
-        (Owner::Heard(_), SessionState::Open { gateway }) => format!("open on {gateway} (epoch {epoch})"),
+        (Owner::Heard(session), SessionState::Open { gateway }) => {
+            format!(
+                "open on {gateway} (epoch {epoch}){}",
+                if session.report.locked.is_some() { ", locked" } else { "" }
+            )
+        }
         (Owner::Silent(Some(session)), SessionState::Open { gateway }) => {
             let ago = render::ago(status.now_unix_ms, session.heard_unix_ms);
             format!("open on {gateway} (epoch {epoch}), last heard {ago} ago")

@@ -92,6 +92,12 @@ fn add_unserved(status: &ClusterStatus, volume: &VolumeInfo, report: &mut Report
 fn add_io(status: &ClusterStatus, volume: &VolumeInfo, session: &SessionReport, report: &mut Report) {
     let name = &volume.name;
     let gateway_log = advice::gateway_log(volume.session.owner().unwrap_or_default());
+    if let Some(locked) = session.locked.as_ref().filter(|_| volume.export.is_some()) {
+        let cause = locked.split(';').next().unwrap_or_default();
+        report
+            .relay(Health::Waiting, &format!("volume {name} is locked: {locked}"), &gateway_log)
+            .like("volumes", cause);
+    }
     if let Some(blocked) = &session.blocked {
         let finding = report.relay(Health::Waiting, &format!("volume {name} is waiting: {blocked}"), &gateway_log);
         finding.like("volumes", blocked).provisional_if(true);

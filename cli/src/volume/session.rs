@@ -28,7 +28,8 @@ const LOOPBACK_TIMEOUT: Duration = Duration::from_secs(3);
 /// An owner that stays silent for this long counts as gone.
 const GONE_AFTER: Duration = Duration::from_secs(8);
 
-/// Waits until this gateway serves the volume to initiators. If replicas then still block its I/O, that is a warning.
+/// Waits until this gateway serves the volume to initiators, or reports that it is locked. If replicas then still block
+/// its I/O, that is a warning.
 pub(crate) async fn wait_served(cluster: &Cluster, name: &str, gateway: &str) -> Outcome {
     let started = Instant::now();
     let (mut heard, mut offered) = (started, None);
@@ -38,6 +39,9 @@ pub(crate) async fn wait_served(cluster: &Cluster, name: &str, gateway: &str) ->
         let status = cluster.status(false).await?;
         let volume = find(&status, name)?;
         let owner = volume.session.owner();
+        if owner == Some(gateway) && crate::keys::why_locked(&status, volume).is_some() {
+            return Ok(());
+        }
         if owner == Some(gateway) && is_offered(&status, volume, waited).await {
             if status::is_serving(&status, volume) {
                 return Ok(());

@@ -1,5 +1,9 @@
 //! The verbs that copy a volume from or to an image file.
 
+mod export;
+mod import;
+mod live;
+
 use std::path::Path;
 
 use clap::Subcommand;
@@ -7,9 +11,17 @@ use clap::Subcommand;
 use crate::failure::Outcome;
 
 #[derive(Debug, Subcommand)]
-pub enum Verb {}
+pub enum Verb {
+    /// Copy a raw image into a new volume, or over an existing one
+    ImportImage(Box<import::ImportArgs>),
+    /// Copy a volume to a raw, sparse image or to a LUKS image
+    ExportImage(export::ExportArgs),
+}
 
 /// Runs one of these verbs.
-pub async fn run(_config: Option<&Path>, verb: Verb) -> Outcome {
-    match verb {}
+pub async fn run(config: Option<&Path>, verb: Verb) -> Outcome {
+    match verb {
+        Verb::ImportImage(args) => import::run(config, *args).await,
+        Verb::ExportImage(args) => export::run(config, args).await,
+    }
 }

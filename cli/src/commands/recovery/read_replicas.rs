@@ -1,16 +1,16 @@
 //! `cluster read-replicas`.
 
-use std::collections::BTreeSet;
-use std::fs::File;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use client::crypt::Cipher;
 use client::volume::Stripe;
 use node::recovery::image::{Block, Sources};
 use node::recovery::survey::{self, FoundVolume};
+use node::replica::layout::MAP_BLOCKS;
 use node::store::FileProblem;
 use node::store::offline::{OfflineReplica, replica_path};
 use proto::cluster::VolumeSpec;
@@ -18,7 +18,8 @@ use proto::limits::BLOCK_SIZE;
 use rustix::process::{Resource, Rlimit};
 
 use crate::failure::{Failure, Outcome};
-use crate::{render, size};
+use crate::image::{Destination, LuksArgs, PIECE_BYTES, Writer};
+use crate::keys::SecretArgs;
 
 /// How many levels of subdirectories are searched for replica files.
 const MAX_DEPTH: u32 = 4;
@@ -31,7 +32,7 @@ pub struct ReadReplicasArgs {
     /// Replica files, logical volumes, or directories to search for either; they are only read
     #[arg(required = true, value_name = "PATH")]
     paths: Vec<PathBuf>,
-    /// The raw, sparse image to create
+    /// The raw, sparse image to create; - is standard output
     #[arg(long, value_name = "IMAGE")]
     output: PathBuf,
     /// The volume's name or id, if the paths hold several volumes
@@ -40,29 +41,32 @@ pub struct ReadReplicasArgs {
     /// Write the image even if a whole mirror is missing; its chunks read as zeroes
     #[arg(long)]
     partial: bool,
+    #[command(flatten)]
+    luks: LuksArgs,
+    #[command(flatten)]
+    secret: SecretArgs,
 }
 
 /// `cluster read-replicas`.
 ///
 /// # Errors
 /// If no image can be written, or if parts of the image that was written are missing or unverified.
-pub fn read_replicas(args: &ReadReplicasArgs) -> Outcome {
-    let output = &args.output;
-    if output.symlink_metadata().is_ok() {
-        return Err(Failure::new(format!("{} already exists", output.display())).next("name a new file with --output"));
-    }
+pub async fn read_replicas(args: &ReadReplicasArgs) -> Outcome {
+    let mut destination = Destination::check(&args.output)?;
     let replicas = open_all(&args.paths)?;
     let (spec, volume) = select(&replicas, args.volume.as_deref())?;
-    let mirrors: Vec<_> = (0..spec.stripes).map(|position| sources(&spec, &volume, position)).collect();
+    let mirrors: Vec<_> = (0..spec.stripes).map(|position| sources(&spec, &volume, position, &destination)).collect();
     let lost: Vec<_> = (0..mirrors.len()).filter(|i| mirrors[*i].is_none()).map(|i| i.to_string()).collect();
     let lost =
         (!lost.is_empty()).then(|| format!("no replica holds mirror {} of volume {}", lost.join(", "), spec.name));
     if let Some(lost) = lost.as_ref().filter(|_| !args.partial) {
         return Err(Failure::new(lost).next("add the other pools' paths, or accept the gaps with --partial"));
     }
-    let image = write_image(&spec, &mirrors, output).map_err(|error| Failure::path(output, "cannot write", error))?;
-    let (size, data) = (size::show(spec.size), size::show(image.data_bytes));
-    render::line(format!("wrote volume {} to {}: {size}, of which {data} is data", spec.name, output.display()));
+    let (key, luks) = args.luks.keys(&spec.name, &spec.options.encryption, &args.secret).await?;
+    let writer = destination.start(&spec.name, spec.size, luks)?;
+    let written = write_image(&spec, &mirrors, key.map(Cipher::new), writer);
+    let (data_bytes, image) = written.map_err(|error| destination.failure(error))?;
+    destination.finish(&spec.name, spec.size, data_bytes)?;
     let damage = [
         describe(image.bad, "had no good copy, and read as zeroes"),
         describe(image.unverified, "match no checksum, possibly because a crash interrupted their write"),
@@ -153,11 +157,16 @@ fn select<'a>(
 }
 
 /// Chooses the replicas of one mirror, and reports the choice and its risk.
-fn sources<'a>(spec: &VolumeSpec, volume: &FoundVolume<'a, OfflineReplica>, position: u32) -> Option<Sources<'a>> {
+fn sources<'a>(
+    spec: &VolumeSpec,
+    volume: &FoundVolume<'a, OfflineReplica>,
+    position: u32,
+    destination: &Destination,
+) -> Option<Sources<'a>> {
     let standing = survey::standing(volume.mirror(volume.mirror_at(position)?), None);
     let sources = Sources::of(&standing)?;
     let paths: Vec<_> = sources.current.iter().map(|replica| replica.path.display().to_string()).collect();
-    render::line(format!("mirror {position}: reading {}", paths.join(", ")));
+    destination.say(format!("mirror {position}: reading {}", paths.join(", ")));
     let found = standing.in_sync.len() + standing.stale.len();
     let expected = (spec.replicas as usize).max(standing.in_sync.len() + standing.missing.len());
     if standing.in_sync.is_empty() {
@@ -169,70 +178,71 @@ fn sources<'a>(spec: &VolumeSpec, volume: &FoundVolume<'a, OfflineReplica>, posi
     Some(sources)
 }
 
-/// An image's contents, as they are written.
+/// The byte ranges of the volume that are not known to be right.
 #[derive(Default)]
-struct Image {
-    /// Adjacent blocks that are not written yet, and their offset.
-    run: (u64, Vec<u8>),
-    data_bytes: u64,
-    /// Byte ranges of the volume.
+struct Damage {
     bad: Vec<Range<u64>>,
     unverified: Vec<Range<u64>>,
 }
 
-impl Image {
-    fn add(&mut self, file: &File, offset: u64, block: Block) -> io::Result<()> {
+/// Puts the blocks of all mirrors in the volume's order.
+#[derive(Default)]
+struct Assembly {
+    /// Runs of adjacent blocks that are not written yet, by their offset in the volume.
+    runs: BTreeMap<u64, Vec<u8>>,
+    damage: Damage,
+}
+
+impl Assembly {
+    fn add(&mut self, offset: u64, block: Block) {
         let ranges = match block {
             Block::Verified(_) => None,
-            Block::Unverified(_) => Some(&mut self.unverified),
-            Block::Bad => Some(&mut self.bad),
+            Block::Unverified(_) => Some(&mut self.damage.unverified),
+            Block::Bad => Some(&mut self.damage.bad),
         };
         if let Some(ranges) = ranges {
             let start = ranges.pop_if(|last| last.end == offset).map_or(offset, |last| last.start);
             ranges.push(start..offset + BLOCK_SIZE);
         }
-        let (Block::Verified(bytes) | Block::Unverified(bytes)) = block else { return Ok(()) };
-        if offset != self.run.0 + self.run.1.len() as u64 || self.run.1.len() >= 1 << 20 {
-            self.start_run(file, offset)?;
+        let (Block::Verified(bytes) | Block::Unverified(bytes)) = block else { return };
+        match self.runs.range_mut(..offset).next_back() {
+            Some((start, run)) if start + run.len() as u64 == offset && run.len() < PIECE_BYTES => run.extend(bytes),
+            _ => _ = self.runs.insert(offset, bytes.to_vec()),
         }
-        self.run.1.extend_from_slice(bytes);
-        self.data_bytes += BLOCK_SIZE;
-        Ok(())
-    }
-
-    fn start_run(&mut self, file: &File, offset: u64) -> io::Result<()> {
-        file.write_all_at(&self.run.1, std::mem::replace(&mut self.run.0, offset))?;
-        self.run.1.clear();
-        Ok(())
     }
 }
 
-/// The image gets its name only when it is complete and durable.
-fn write_image(spec: &VolumeSpec, mirrors: &[Option<Sources>], output: &Path) -> io::Result<Image> {
-    let dir = output.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let unfinished = tempfile::Builder::new().prefix("md99-unfinished-").tempfile_in(dir)?;
-    let file = unfinished.as_file();
-    file.set_len(spec.size)?;
+/// Returns how many bytes of the image are data.
+fn write_image(
+    spec: &VolumeSpec,
+    mirrors: &[Option<Sources>],
+    mut cipher: Option<Cipher>,
+    mut writer: Writer,
+) -> io::Result<(u64, Damage)> {
     let stripe = Stripe { chunk: spec.chunk_size.into(), width: spec.stripes.into() };
-    let mut image = Image::default();
+    let mut assembly = Assembly::default();
     let pages = mirrors.iter().flatten().map(Sources::pages).max().unwrap_or(0);
-    let (mut progress, mut shown) = (render::Progress::new(format!("volume {}:", spec.name)), 0);
     for page in 0..pages {
         for (mirror, sources) in mirrors.iter().enumerate().filter_map(|(i, sources)| Some((i, sources.as_ref()?))) {
-            sources.read_page(page, |block, contents| match stripe.volume_offset(mirror, block * BLOCK_SIZE) {
-                offset if offset < spec.size => image.add(file, offset, contents),
-                _ => Ok(()),
+            sources.read_page(page, |block, contents| {
+                let offset = stripe.volume_offset(mirror, block * BLOCK_SIZE);
+                if offset < spec.size {
+                    assembly.add(offset, contents);
+                }
+                Ok(())
             })?;
         }
-        if std::mem::replace(&mut shown, page * 100 / pages) != shown {
-            progress.at(format!("{shown} % read"));
+        // The first mirror's next page begins with the lowest offset that has not been read.
+        let unread =
+            if page + 1 < pages { stripe.volume_offset(0, (page + 1) * MAP_BLOCKS * BLOCK_SIZE) } else { spec.size };
+        for (offset, run) in assembly.runs.extract_if(..unread, |_, _| true) {
+            match &mut cipher {
+                Some(cipher) => writer.write(offset, &cipher.decrypt(offset, &run))?,
+                None => writer.write(offset, &run)?,
+            }
         }
     }
-    image.start_run(file, 0)?;
-    file.sync_all()?;
-    unfinished.persist_noclobber(output)?;
-    File::open(dir)?.sync_all()?;
-    Ok(image)
+    Ok((writer.finish()?, assembly.damage))
 }
 
 fn describe(mut ranges: Vec<Range<u64>>, what: &str) -> Option<String> {

@@ -1,15 +1,18 @@
 //! `cluster create-volume`.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use clap::{ArgAction, Args, ValueEnum};
-use proto::cluster::VolumeSpec;
+use client::crypt::VolumeKey;
+use proto::cluster::{ClusterStatus, VolumeInfo, VolumeSpec};
 use proto::limits::{MAX_MIRRORS, MAX_REPLICAS};
 
 use super::gateways::Gateways;
 use super::show::print_target;
 use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
+use crate::keys::{self, LocalGateways};
 use crate::status::pools;
 use crate::volume::{find, make};
 use crate::{gateway, render, size, status};
@@ -29,6 +32,17 @@ pub struct CreateArgs {
     /// The volume's size, such as 75G or 1.5T (binary), 500GB (decimal), or bytes
     #[arg(long, value_parser = size::parse_blocks)]
     size: u64,
+    #[command(flatten)]
+    settings: Settings,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// The flags that describe a new volume, apart from its name and size.
+#[derive(Debug, Args)]
+#[group(skip)]
+pub(crate) struct Settings {
     /// Replicas per mirror, each on a different node
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=MAX_REPLICAS as i64))]
     replicas: u32,
@@ -50,23 +64,75 @@ pub struct CreateArgs {
     #[arg(long, action = ArgAction::SetTrue, conflicts_with_all = ["gateway", "ha"])]
     no_export: bool,
     #[command(flatten)]
-    options: super::options::Create,
-    /// Print JSON
-    #[arg(long)]
-    json: bool,
+    pub options: super::options::Create,
 }
 
-fn spec(args: &CreateArgs, export: Option<String>) -> VolumeSpec {
-    VolumeSpec {
-        name: args.name.clone(),
-        size: args.size,
-        replicas: args.replicas,
-        stripes: args.stripes,
-        chunk_size: args.chunk_size,
-        min_in_sync: args.min_in_sync,
-        write_cache: args.write_cache == Switch::On,
-        export,
-        options: Default::default(),
+/// A volume that has just been created.
+pub(crate) struct NewVolume {
+    /// The gateway that was chosen for it.
+    pub owner: Option<String>,
+    pub key: Option<Arc<VolumeKey>>,
+}
+
+impl Settings {
+    /// Checks what needs no cluster.
+    pub(crate) fn check(&self, name: &str) -> Outcome {
+        if self.min_in_sync > self.replicas {
+            let (least, replicas) = (self.min_in_sync, self.replicas);
+            return Err(Failure::usage(format!("--min-in-sync {least} is more than --replicas {replicas}")));
+        }
+        proto::convert::check_name("name", name).map_err(|bad| Failure::usage(bad.to_string()))?;
+        self.gateways.check(false)
+    }
+
+    fn spec(&self, name: &str, size: u64) -> VolumeSpec {
+        VolumeSpec {
+            name: name.into(),
+            size,
+            replicas: self.replicas,
+            stripes: self.stripes,
+            chunk_size: self.chunk_size,
+            min_in_sync: self.min_in_sync,
+            write_cache: self.write_cache == Switch::On,
+            export: None,
+            options: Default::default(),
+        }
+    }
+
+    /// Creates the volume, and gives its key to this host's gateways. Unless `export` is set, the caller exports it.
+    pub(crate) async fn make(&self, cluster: &Cluster, name: &str, size: u64, export: bool) -> Outcome<NewVolume> {
+        let (mut spec, mut local) = (self.spec(name, size), LocalGateways::find(cluster, name).await);
+        let prepare = async {
+            let before = gateway::status_with_gateways(cluster).await?;
+            let mut owner = None;
+            if !self.no_export {
+                // Only a gateway on this host can be given the key.
+                let mut near = local.names().into_iter().filter(|_| self.options.encryption.is_wanted());
+                let near = near.find(|name| gateway::is_up(&before, name)).filter(|_| self.gateways.is_unnamed());
+                let chosen = near.map_or_else(|| self.gateways.owner(&before, None), |name| Ok(name.into()))?;
+                spec.options.failover.partner = self.gateways.partner(&before, &chosen, None)?;
+                owner = Some(chosen);
+            }
+            spec.export = owner.clone().filter(|_| export);
+            spec.options = self.options.options(&before, &spec)?;
+            let key = self.options.encryption.generate(&before, &mut spec).await?;
+            Ok((before, NewVolume { owner, key }))
+        };
+        let attempt = format!("creating volume {name}");
+        let (before, new) = prepare.await.map_err(|failure: Failure| failure.while_doing(&attempt))?;
+        // A refusal for lack of space does not say why a pool has none.
+        let closed = before.view.pools.iter().filter(|pool| pools::is_closed(&before.view, pool));
+        let problems = closed.flat_map(|pool| pools::problems(&before.view, pool));
+        let problems: String = problems.map(|problem| format!("\n  - {problem}")).collect();
+        make(cluster, spec).await.map_err(|failure| failure.and(&problems))?;
+        if let Some(key) = &new.key {
+            let status = cluster.status(false).await?;
+            let volume = find(&status, name)?;
+            local.retain(|gateway| volume.export.is_none() || volume.is_served_by(gateway));
+            local.unlock(volume, key, true).await?;
+            keys::wait_unlocked(cluster, name, &local).await?;
+        }
+        Ok(new)
     }
 }
 
@@ -76,49 +142,27 @@ fn spec(args: &CreateArgs, export: Option<String>) -> VolumeSpec {
 /// If the cluster refuses, or nodes do not create their replicas, in which case the volume is removed. If the gateway
 /// does not open the volume, the command fails but the volume remains.
 pub async fn create(config: Option<&Path>, args: CreateArgs) -> Outcome {
-    if args.min_in_sync > args.replicas {
-        return Err(Failure::usage(format!(
-            "--min-in-sync {} is more than --replicas {}",
-            args.min_in_sync, args.replicas
-        )));
-    }
-    proto::convert::check_name("name", &args.name).map_err(|bad| Failure::usage(bad.to_string()))?;
-    args.gateways.check(false)?;
+    args.settings.check(&args.name)?;
     let cluster = Cluster::find(config)?;
-    let attempt = format!("creating volume {}", args.name);
-    let before = gateway::status_with_gateways(&cluster).await.map_err(|failure| failure.while_doing(&attempt))?;
-    let export = match args.no_export {
-        true => None,
-        false => Some(args.gateways.owner(&before, None).map_err(|failure| failure.while_doing(&attempt))?),
-    };
-    // A refusal for lack of space does not say why a pool has none.
-    let closed = before.view.pools.iter().filter(|pool| pools::is_closed(&before.view, pool));
-    let problems = closed.flat_map(|pool| pools::problems(&before.view, pool));
-    let problems: String = problems.map(|problem| format!("\n  - {problem}")).collect();
-    let mut spec = spec(&args, export.clone());
-    if let Some(owner) = &export {
-        let partner = args.gateways.partner(&before, owner, None);
-        spec.options.failover.partner = partner.map_err(|failure| failure.while_doing(&attempt))?;
-    }
-    spec.options = args.options.options(&before, &spec).map_err(|failure| failure.while_doing(&attempt))?;
-    make(&cluster, spec).await.map_err(|failure| failure.and(&problems))?;
+    args.settings.make(&cluster, &args.name, args.size, true).await?;
     let after = cluster.status(false).await?;
     let volume = find(&after, &args.name)?;
-    if args.json {
-        render::json(&status::volume_json(&after, volume));
-        return Ok(());
-    }
-    let (mirrors, replicas) = (volume.stripes(), volume.replicas);
-    let copies = if replicas == 1 { "replica" } else { "replicas" };
-    render::line(format!(
-        "volume {}: {}, {mirrors} mirrors of {replicas} {copies}",
-        volume.name,
-        size::show_exactly(volume.size)
-    ));
-    if export.is_some() {
-        print_target(&after, volume);
-    } else {
-        eprintln!("not served yet: `cluster export-volume {}`", volume.name);
+    match args.json {
+        true => render::json(&status::volume_json(&after, volume)),
+        false => print_created(&after, volume),
     }
     Ok(())
+}
+
+pub(crate) fn print_created(status: &ClusterStatus, volume: &VolumeInfo) {
+    let (mirrors, replicas) = (volume.stripes(), volume.replicas);
+    let copies = if replicas == 1 { "replica" } else { "replicas" };
+    let encrypted = if volume.options.encryption.is_encrypted() { ", encrypted" } else { "" };
+    let (name, size) = (&volume.name, size::show_exactly(volume.size));
+    render::line(format!("volume {name}: {size}, {mirrors} mirrors of {replicas} {copies}{encrypted}"));
+    if volume.export.is_some() {
+        print_target(status, volume);
+    } else {
+        eprintln!("not served yet: `cluster export-volume {name}`");
+    }
 }

@@ -6,6 +6,7 @@ use clap::Args;
 
 use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
+use crate::keys::LocalGateways;
 use crate::volume::{close, find, initiators, wait_freed};
 use crate::{render, size};
 
@@ -45,6 +46,11 @@ pub async fn delete(config: Option<&Path>, args: DeleteArgs) -> Outcome {
     }
     let attempt = format!("deleting volume {}", args.name);
     cluster.control.delete_volume(volume.id).await.map_err(|error| Failure::control(&attempt, &error))?;
+    if volume.options.encryption.is_encrypted()
+        && let Err(failure) = LocalGateways::find(&cluster, &args.name).await.forget(volume).await
+    {
+        render::aside(format!("warning: {failure}"));
+    }
     let unfreed = format!("volume {} is deleted, but its space is not free yet", args.name);
     wait_freed(&cluster, volume.id).await.map_err(|failure| failure.while_doing(&unfreed))?;
     render::aside(format!("volume {} is deleted; nodes that are down free its space when they return", args.name));

@@ -33,6 +33,11 @@ impl Gateways {
         }
     }
 
+    /// Whether the choice of the owner is left to the command.
+    pub(super) fn is_unnamed(&self) -> bool {
+        self.gateway.is_empty()
+    }
+
     /// The gateway that is to own a new volume, or the existing `volume`.
     pub(super) fn owner(&self, status: &ClusterStatus, volume: Option<&VolumeInfo>) -> Outcome<String> {
         if let Some(asked) = self.gateway.first() {

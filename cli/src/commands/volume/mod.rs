@@ -11,6 +11,7 @@ mod set;
 mod show;
 
 pub use create::{CreateArgs, create};
+pub(crate) use create::{Settings, print_created};
 pub use delete::{DeleteArgs, delete};
 pub use export::{ExportArgs, UnexportArgs, export, unexport};
 pub use recover::{RecoverArgs, recover};

@@ -126,6 +126,7 @@ pub(super) fn print_target(status: &ClusterStatus, volume: &VolumeInfo) {
         render::line(format!("portal  {address}{role}"));
         render::line(format!("URL     {}", target_url(address, &iqn)));
     }
+    crate::keys::warn_if_locked(status, volume);
     if volume.access.restricted && volume.access.entries.is_empty() {
         let name = &volume.name;
         render::aside(format!(

@@ -2,7 +2,7 @@
 //!
 //! - `ring`: decides which volumes may be served;
 //! - `session`: passes a key to an open session, or closes it;
-//! - `startup`: unlocks the volumes that the configuration lists.
+//! - `startup`: unlocks the volumes that the configuration lists, and wipes the keys of deleted ones.
 
 mod ring;
 mod session;

@@ -1,4 +1,4 @@
-//! Unlocks the volumes that the gateway's configuration lists.
+//! Follows the metadata: unlocks the volumes that the configuration lists, and wipes the keys of deleted volumes.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -49,9 +49,29 @@ impl GatewayConfig {
     }
 }
 
-/// Starts a task for each entry. Dropping the result ends them.
+/// Starts the tasks. Dropping the result ends them.
 pub(in crate::gateway) fn unlock_configured(shared: &Arc<Shared>, views: &ViewReceiver) -> JoinSet<()> {
-    shared.config.unlock.iter().map(|entry| follow(shared.clone(), entry.clone(), views.clone())).collect()
+    let entries = shared.config.unlock.iter();
+    let mut tasks: JoinSet<()> = entries.map(|entry| follow(shared.clone(), entry.clone(), views.clone())).collect();
+    tasks.spawn(wipe_deleted(shared.clone(), views.clone()));
+    tasks
+}
+
+/// The record stays, because only the servers say that the volume is gone.
+async fn wipe_deleted(shared: Arc<Shared>, mut views: ViewReceiver) {
+    let mut previous = views.borrow_and_update();
+    loop {
+        views.changed().await;
+        let view = views.borrow_and_update();
+        for volume in previous.volumes.iter().filter(|volume| view.volume(volume.id).is_none()) {
+            let mut ring = shared.keys.ring();
+            if ring.key(&volume.name).is_some_and(|key| Some(key.id()) == volume.options.encryption.key_id) {
+                ring.remove(&volume.name);
+                shared.keys.changed.send_replace(());
+            }
+        }
+        previous = view;
+    }
 }
 
 /// Unlocks each volume of the entry's name once, so that `lock-volume` holds until the gateway restarts.

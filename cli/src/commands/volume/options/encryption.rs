@@ -1,21 +1,57 @@
 //! A volume's encryption and its wrapped keys, in the volume verbs.
 
-use clap::Args;
-use proto::cluster::{ClusterStatus, EncryptionChange, EncryptionOptions, VolumeInfo, VolumeSpec};
+use std::sync::Arc;
 
-use crate::failure::Outcome;
+use clap::Args;
+use client::crypt::VolumeKey;
+use proto::cluster::{ClusterStatus, EncryptionChange, EncryptionOptions, VolumeInfo, VolumeSpec};
+use proto::level::FeatureLevel;
+
+use crate::failure::{Failure, Outcome};
+use crate::keys::{self, CostArgs, SecretArgs};
 
 #[derive(Debug, Args)]
 #[group(skip)]
-pub struct Create {}
+pub struct Create {
+    /// Encrypt the volume in its gateway, under a passphrase unless a flag gives another secret; those flags imply this one
+    #[arg(long)]
+    encrypt: bool,
+    #[command(flatten)]
+    pub secret: SecretArgs,
+    #[command(flatten)]
+    cost: CostArgs,
+}
 
 impl Create {
+    /// Whether any flag asks for encryption.
+    pub fn is_wanted(&self) -> bool {
+        self.encrypt || self.secret.is_given() || self.cost.is_given()
+    }
+
+    /// If encryption is wanted, generates the key and puts its first slot into `spec`.
+    pub async fn generate(&self, status: &ClusterStatus, spec: &mut VolumeSpec) -> Outcome<Option<Arc<VolumeKey>>> {
+        if !self.is_wanted() {
+            return Ok(None);
+        }
+        // Refuse what can be foreseen before the user types a passphrase.
+        let allowed = status.view.feature_level.require(FeatureLevel::VOLUME_OPTIONS, "encryption");
+        allowed.map_err(|refusal| Failure::new(refusal.to_string()))?;
+        if status.view.volume_named(&spec.name).is_some() {
+            return Err(Failure::new("it already exists").next("choose another name, or delete the old one first"));
+        }
+        let secret = self.secret.new_secret(&spec.name, &format!("volume {}", spec.name)).await?;
+        let key = VolumeKey::generate();
+        spec.options.encryption = key.options(&secret, self.cost.cost(&secret))?;
+        Ok(Some(key.into()))
+    }
+
+    /// [`Self::generate`] fills these in once the other flags have been checked.
     pub fn options(&self, _: &ClusterStatus, _: &VolumeSpec) -> Outcome<EncryptionOptions> {
         Ok(EncryptionOptions::default())
     }
 }
 
-/// Each flag belongs to the group `setting`.
+/// A volume's encryption is fixed, and its slots have verbs of their own.
 #[derive(Debug, Args)]
 #[group(skip)]
 pub struct Set {}
@@ -27,6 +63,8 @@ impl Set {
 }
 
 /// The options in words, one line each.
-pub fn describe(_: &VolumeInfo) -> Vec<String> {
-    Vec::new()
+pub fn describe(volume: &VolumeInfo) -> Vec<String> {
+    let keys = &volume.options.encryption;
+    let line = format!("{:<12} encrypted with aes-xts-plain64; key slots {}", "encryption", keys::slots(keys));
+    keys.is_encrypted().then_some(line).into_iter().collect()
 }

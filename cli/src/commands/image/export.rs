@@ -1,0 +1,114 @@
+//! `cluster export-image`.
+
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use clap::Args;
+use client::VolumeHandle;
+use futures::{StreamExt, TryStreamExt, stream};
+use tokio::sync::mpsc;
+
+use super::live;
+use crate::config::Cluster;
+use crate::failure::{Failure, Outcome};
+use crate::image::{DEPTH, Destination, LuksArgs, PIECE_BYTES, Writer, with_volume};
+use crate::keys::{LocalGateways, SecretArgs};
+use crate::render;
+use crate::volume::{find, initiators};
+
+/// How much is read where the allocation is unknown, before it is asked for again.
+const UNKNOWN_BYTES: u64 = 64 << 20;
+
+#[derive(Debug, Args)]
+pub struct ExportArgs {
+    /// The volume
+    name: String,
+    /// The image to create; - is standard output
+    file: PathBuf,
+    /// Read the volume although initiators are logged in; if they write, the image is inconsistent
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    luks: LuksArgs,
+    #[command(flatten)]
+    secret: SecretArgs,
+}
+
+pub async fn run(config: Option<&Path>, args: ExportArgs) -> Outcome {
+    let (mut destination, name) = (Destination::check(&args.file)?, &args.name);
+    let cluster = Cluster::find(config)?;
+    let before = cluster.status(false).await?;
+    let volume = find(&before, name)?;
+    LocalGateways::find(&cluster, name).await.check_record(volume)?;
+    let users = async || match initiators(&cluster, volume).await?.join(", ") {
+        users if users.is_empty() || args.force => Ok(users),
+        users => Err(Failure::new(format!("volume {name} is in use and may be being written: {users} is logged in"))
+            .next("disconnect it first, or accept an image that may be inconsistent with --force")),
+    };
+    users().await?;
+    let (key, luks) = args.luks.keys(name, &volume.options.encryption, &args.secret).await?;
+    // Typing a passphrase takes time, in which the volume may have been connected, moved or resized.
+    let (users, status) = (users().await?, cluster.status(false).await?);
+    let volume = find(&status, name)?;
+    let writer = destination.start(name, volume.size, luks)?;
+    let data_bytes = if users.is_empty() {
+        with_volume(&cluster, volume, key, async |handle| copy(handle, volume.size, writer, &destination).await).await?
+    } else {
+        render::aside(format!("warning: {users} is logged in, so the image may be inconsistent"));
+        let work = async |source: &live::Reader| copy(source, volume.size, writer, &destination).await;
+        live::with_reader(&cluster, &status.view, volume, work).await?
+    };
+    destination.finish(name, volume.size, data_bytes)
+}
+
+/// A volume that can be read.
+pub(super) trait Source {
+    async fn read(&self, bytes: Range<u64>) -> Outcome<Bytes>;
+
+    /// The runs from the start of `bytes`, and whether each may hold data. Empty if that is unknown.
+    async fn runs(&self, _bytes: Range<u64>) -> Outcome<Vec<(Range<u64>, bool)>> {
+        Ok(Vec::new())
+    }
+}
+
+impl Source for VolumeHandle {
+    async fn read(&self, bytes: Range<u64>) -> Outcome<Bytes> {
+        Ok(VolumeHandle::read(self, bytes.start, (bytes.end - bytes.start) as usize).await?)
+    }
+
+    async fn runs(&self, bytes: Range<u64>) -> Outcome<Vec<(Range<u64>, bool)>> {
+        Ok(self.allocation(bytes.clone()).await?.runs(bytes.start).collect())
+    }
+}
+
+/// Returns how many bytes of the image are data. Another thread writes it, so that a full pipe cannot block signals.
+async fn copy(source: &impl Source, size: u64, mut writer: Writer, destination: &Destination) -> Outcome<u64> {
+    // `None` ends a complete image. Without it, a failed copy is not padded to its full length.
+    let (sender, mut pieces) = mpsc::channel::<Option<(u64, Bytes)>>(DEPTH);
+    let writing = tokio::task::spawn_blocking(move || {
+        while let Some((offset, bytes)) = pieces.blocking_recv().ok_or(std::io::ErrorKind::Interrupted)? {
+            writer.write(offset, &bytes)?;
+        }
+        writer.finish()
+    });
+    let mut at = 0;
+    while at < size && !sender.is_closed() {
+        let mut runs = source.runs(at..size).await?;
+        if runs.is_empty() {
+            runs.push((at..size.min(at + UNKNOWN_BYTES), true));
+        }
+        at = runs[runs.len() - 1].0.end;
+        let ranges = runs.into_iter().filter(|(_, is_mapped)| *is_mapped).flat_map(|(run, _)| {
+            run.clone().step_by(PIECE_BYTES).map(move |start| start..run.end.min(start + PIECE_BYTES as u64))
+        });
+        let read = async |range: Range<u64>| Ok::<_, Failure>((range.start, source.read(range).await?));
+        let mut reads = stream::iter(ranges).map(|range| read(range)).buffered(DEPTH);
+        // If the writer has failed, its error is reported below.
+        while let Some(piece) = reads.try_next().await?
+            && sender.send(Some(piece)).await.is_ok()
+        {}
+    }
+    let _ = sender.send(None).await;
+    writing.await.expect("the writer does not panic").map_err(|error| destination.failure(error))
+}

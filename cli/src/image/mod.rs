@@ -1,0 +1,70 @@
+//! Image files, for `import-image`, `export-image` and `read-replicas`.
+//!
+//! - `input`: reads a raw image as runs of data and of zeroes;
+//! - `output`: writes a raw or LUKS image to a new file or a pipe;
+//! - `luks`: the LUKS1 header;
+//! - `exclusive`: opens a volume while no initiator can use it.
+
+mod exclusive;
+mod input;
+mod luks;
+mod output;
+
+use std::ops::Range;
+
+pub use exclusive::with_volume;
+pub use input::{Input, Run};
+pub use luks::{Luks, LuksArgs};
+pub use output::{Destination, Writer};
+
+use crate::{render, size};
+
+/// Bytes in one read or write.
+pub const PIECE_BYTES: usize = 1 << 20;
+/// Requests in flight.
+pub const DEPTH: usize = 16;
+const BLOCK: usize = proto::limits::BLOCK_SIZE as usize;
+
+/// Splits `bytes` into runs of blocks, and says whether each run is all zeroes.
+fn runs(bytes: &[u8]) -> impl Iterator<Item = (Range<usize>, bool)> {
+    let is_zero = |block: &[u8]| *block == [0; BLOCK][..block.len()];
+    let mut at = 0;
+    std::iter::from_fn(move || {
+        let zeroes = is_zero(bytes[at..].chunks(BLOCK).next()?);
+        let len: usize = bytes[at..].chunks(BLOCK).take_while(|it| is_zero(it) == zeroes).map(<[u8]>::len).sum();
+        at += len;
+        Some((at - len..at, zeroes))
+    })
+}
+
+/// Shows how far a copy has got.
+pub struct Meter {
+    progress: render::Progress,
+    total: Option<u64>,
+}
+
+impl Meter {
+    pub fn new(volume: &str, total: Option<u64>) -> Self {
+        Self { progress: render::Progress::new(format!("volume {volume}:")), total }
+    }
+
+    pub fn at(&mut self, bytes: u64) {
+        self.progress.at(match self.total {
+            Some(total) => format!("{} % of {} copied", bytes.min(total) * 100 / total.max(1), size::show(total)),
+            None => format!("{} copied", size::show(bytes)),
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_byte_makes_its_block_data() {
+        let mut bytes = vec![0; 4 * BLOCK + 512];
+        (bytes[2 * BLOCK - 1], bytes[2 * BLOCK]) = (1, 1);
+        let expected = [(0..BLOCK, true), (BLOCK..3 * BLOCK, false), (3 * BLOCK..bytes.len(), true)];
+        assert_eq!(runs(&bytes).collect::<Vec<_>>(), expected);
+    }
+}

@@ -1,0 +1,161 @@
+//! Finds the cluster's gateways on this host by their local sockets, and locks and unlocks volumes there.
+
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use client::crypt::VolumeKey;
+use client::gateway::local::{self, Reply, Request, SOCKET_FILE};
+use proto::cluster::VolumeInfo;
+
+use crate::config::Cluster;
+use crate::failure::{Failure, Outcome};
+
+/// The state directory of the packaged unit.
+const PACKAGED_STATE: &str = "/var/lib/md99/gateway";
+/// Lists further state directories, as `PATH` does.
+const STATE_VARIABLE: &str = "MD99_GATEWAY_STATE";
+/// Further entries of a directory are not searched.
+const MAX_ENTRIES: usize = 256;
+
+/// A state directory, and the user that may run the gateway there, besides root and this process's user.
+struct Place {
+    dir: PathBuf,
+    user: u32,
+}
+
+impl Place {
+    async fn ask(&self, request: &Request) -> std::io::Result<Reply> {
+        let own = rustix::process::geteuid().as_raw();
+        local::ask(&self.dir, |user| [0, own, self.user].contains(&user), request).await
+    }
+}
+
+/// The named directories belong to their gateways. Other users may be able to create a directory beside the cluster file,
+/// so a gateway there must run as that file's owner.
+fn places(cluster_file: &Path) -> Vec<Place> {
+    let owner = |path: &Path| path.metadata().map_or(0, |stat| stat.uid());
+    let subdirectories = |dir: &Path| {
+        let entries = std::fs::read_dir(dir).into_iter().flatten().flatten().take(MAX_ENTRIES);
+        entries
+            .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()))
+            .map(|it| it.path())
+            .collect::<Vec<_>>()
+    };
+    let listed = std::env::var_os(STATE_VARIABLE).unwrap_or_default();
+    let named = std::env::split_paths(&listed).filter(|dir| dir.is_dir()).chain([PACKAGED_STATE.into()]);
+    let beside = subdirectories(&cluster_file.with_file_name("."));
+    let below: Vec<_> = beside.iter().flat_map(|dir| subdirectories(dir)).collect();
+    let found = beside.into_iter().chain(below).filter(|dir| dir.join(SOCKET_FILE).exists());
+    let found = found.map(|dir| Place { dir, user: owner(cluster_file) });
+    named.map(|dir| Place { user: owner(&dir), dir }).chain(found).collect()
+}
+
+/// The running gateways of one cluster on this host, with what each knows about one volume.
+pub struct LocalGateways {
+    volume: String,
+    gateways: Vec<(Place, Reply)>,
+    /// Why a socket that exists could not be used.
+    problem: Option<String>,
+}
+
+impl LocalGateways {
+    /// Needs no answer from the cluster.
+    pub async fn find(cluster: &Cluster, volume: &str) -> Self {
+        let mut found = Self { volume: volume.into(), gateways: Vec::new(), problem: None };
+        for place in places(&cluster.path) {
+            match place.ask(&Request::Status { name: volume.into() }).await {
+                Ok(reply) if reply.cluster != Some(cluster.config.id) || found.contains(&reply.gateway) => {}
+                Ok(reply) => found.gateways.push((place, reply)),
+                Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) => {}
+                Err(error) => found.problem = Some(format!(" ({}: {error})", place.dir.display())),
+            }
+        }
+        found.gateways.sort_by(|(_, a), (_, b)| a.gateway.cmp(&b.gateway));
+        found
+    }
+
+    /// Keeps only the gateway `wanted`, if one is named. At least one gateway must remain.
+    pub fn require(mut self, wanted: Option<&str>) -> Outcome<Self> {
+        self.retain(|name| wanted.is_none_or(|wanted| wanted == name));
+        if !self.gateways.is_empty() {
+            return Ok(self);
+        }
+        let (which, problem) =
+            (wanted.map(|name| format!(" named {name}")).unwrap_or_default(), self.problem.unwrap_or_default());
+        Err(Failure::new(format!("no gateway{which} of this cluster answers on this host{problem}")).next(format!(
+            "keys never cross the network, so run this as root on the gateway's host; {STATE_VARIABLE} names a `state` \
+             directory in an unusual place"
+        )))
+    }
+
+    pub fn retain(&mut self, keep: impl Fn(&str) -> bool) {
+        self.gateways.retain(|(_, reply)| keep(&reply.gateway));
+    }
+
+    pub fn names(&self) -> Vec<&str> {
+        self.gateways.iter().map(|(_, reply)| reply.gateway.as_str()).collect()
+    }
+
+    pub fn contains(&self, gateway: &str) -> bool {
+        self.names().contains(&gateway)
+    }
+
+    pub fn any_locked(&self) -> bool {
+        self.gateways.iter().any(|(_, reply)| !reply.unlocked)
+    }
+
+    /// Whether a gateway has recorded the volume as encrypted.
+    pub fn is_recorded(&self) -> bool {
+        self.gateways.iter().any(|(_, reply)| reply.recorded.is_some())
+    }
+
+    /// Refuses metadata that disagrees with a gateway's record.
+    pub fn check_record(&self, volume: &VolumeInfo) -> Outcome {
+        let (name, key_id) = (&self.volume, volume.options.encryption.key_id);
+        match self.gateways.iter().find(|(_, reply)| reply.recorded.is_some() && reply.recorded != key_id) {
+            None => Ok(()),
+            Some((_, Reply { gateway, .. })) => {
+                let claim = if key_id.is_some() { "has another key" } else { "is not encrypted" };
+                Err(Failure::new(format!(
+                    "the cluster says that volume {name} {claim}, which disagrees with {gateway}'s record"
+                ))
+                .next(format!(
+                    "if you have recreated the volume, run `cluster lock-volume {name} --forget`; otherwise distrust \
+                         the servers"
+                )))
+            }
+        }
+    }
+
+    /// Gives each gateway the key. `is_new` says that this command has generated it.
+    pub async fn unlock(&self, volume: &VolumeInfo, key: &VolumeKey, is_new: bool) -> Outcome {
+        let request = Request::Unlock { name: self.volume.clone(), volume: volume.id, key: key.into(), is_new };
+        self.tell("unlocking", &request).await
+    }
+
+    /// Returns once each gateway has wiped the key.
+    pub async fn lock(&self, force: bool, forget: bool) -> Outcome {
+        self.tell("locking", &Request::Lock { name: self.volume.clone(), force, forget }).await
+    }
+
+    /// Removes the key and the record of a volume that has been deleted, so that its name can be used again.
+    pub async fn forget(mut self, deleted: &VolumeInfo) -> Outcome {
+        self.gateways.retain(|(_, reply)| reply.recorded == deleted.options.encryption.key_id);
+        self.lock(true, true).await
+    }
+
+    async fn tell(&self, doing: &str, request: &Request) -> Outcome {
+        for (place, Reply { gateway, .. }) in &self.gateways {
+            let error = place.ask(request).await.map_or_else(|error| Some(error.to_string()), |reply| reply.error);
+            if let Some(error) = error {
+                let failure = match error.split_once("; next: ") {
+                    Some((cause, next)) => Failure::new(cause).next(next),
+                    None => Failure::new(error).next(format!("see {gateway}'s log")),
+                };
+                return Err(failure.while_doing(&format!("{doing} volume {} on {gateway}", self.volume)));
+            }
+        }
+        Ok(())
+    }
+}
