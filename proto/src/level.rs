@@ -21,6 +21,8 @@ impl FeatureLevel {
     pub const LAYOUT_4: Self = Self(2);
     /// LVM pools, and the health fields in pool reports.
     pub const LVM_POOLS: Self = Self(2);
+    /// New replicas use layout 5, which has a write log.
+    pub const LAYOUT_5: Self = Self(3);
     /// Members join and leave, and the voters come from the log.
     pub const MEMBERSHIP: Self = Self(3);
     /// Certificates and join tokens.

@@ -66,6 +66,8 @@ mutants! {
     AbortAtOnce: "R4", "volume/session", "an abort is answered without waiting for the request";
     ReleasedTwice: "R4", "mirror/foreground/requests", "a read's lock is released twice";
     DirtyWithoutSync: "R5", "replica/dirty_log", "a region is changed when its dirty bit is written but not synced";
+    LoggedRegionClean: "R5", "replica/write_log", "a region counts as clean while its write is only in the log";
+    FlushPastLog: "R6", "replica/write_log", "a flush begins before the logged blocks are written in place";
     CleanAsBoolean: "R6", "mirror/dirty, replica/dirty_log", "a dirty bit is cleared regardless of the flush number";
     CleanWithoutAll: "R6", "mirror/dirty", "dirty bits are cleared while a replica is out of sync";
     CleanUnsettled: "R6", "mirror/dirty", "dirty bits are cleared before reconciliation is done";
@@ -94,6 +96,13 @@ mutants! {
     SilentLoss: "R8", "mirror/coordinator", "the loss of every cache is not reported to initiators";
     FlushAtOnce: "R9", "replica/flush", "a flush is acknowledged without a sync";
     FuaIgnored: "R9", "replica/io", "a FUA write is acknowledged before it is durable";
+    RecordNotSynced: "R9", "replica/write_log", "a logged write is acknowledged before its record is durable";
+    LogNotReplayed: "R9", "replica/write_log", "opening a replica ignores its write log";
+    LogErasedEarly: "R9", "replica/write_log", "the log is erased before its blocks are durable in place";
+    LogBypassed: "R9", "replica/write_log", "a block changes in place while an older record names it";
+    ReadPastLog: "R9", "replica/write_log", "reads and hashes miss the blocks that are only in the log";
+    OldLapReplayed: "R9", "replica/log_record", "a replay continues into the records of an earlier lap";
+    TornRecordReplayed: "R9", "replica/log_record", "a record is replayed although its data is incomplete";
     ReplayNothing: "R9", "mirror/take_over/decide", "the replay buffer is not replayed";
     ReplayNotBelieved: "R9", "mirror/replay", "data loss is reported although the replay buffer is complete";
     KeptTooShort: "R9", "mirror/replay", "a write leaves the replay buffer once one member has flushed it";

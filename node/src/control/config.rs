@@ -88,7 +88,8 @@ pub struct PoolConfig {
     pub path: PathBuf,
     /// `VG` or `VG/THINPOOL`, instead of `path`.
     pub lvm: Option<String>,
-    /// How replicas in a directory are read and written; buffered by default. LVM pools always use direct I/O.
+    /// How replicas in a directory are read and written. The default is direct I/O, except on tmpfs and on file systems that
+    /// lack it. LVM pools always use direct I/O.
     pub io: Option<PoolIo>,
     /// Total bytes available to replicas. The default is the size of the file system or thin pool.
     #[serde(default, deserialize_with = "proto::size::optional")]

@@ -73,11 +73,12 @@ fn pool_spec(pool: &PoolConfig) -> PoolSpec {
     let place = match (pool.lvm_target(), pool.io) {
         (Some(target), _) => PoolPlace::Lvm(target),
         (None, io) if pool.require_mount => {
-            let io = if io == Some(PoolIo::Direct) { IoMode::Direct } else { IoMode::Buffered };
+            let io = io.map_or(IoMode::Auto, |io| if io == PoolIo::Direct { IoMode::Direct } else { IoMode::Buffered });
             PoolPlace::MountPoint(pool.path.clone(), io)
         }
         (None, Some(PoolIo::Direct)) => PoolPlace::DirectDirectory(pool.path.clone()),
-        (None, Some(PoolIo::Buffered) | None) => PoolPlace::Directory(pool.path.clone()),
+        (None, Some(PoolIo::Buffered)) => PoolPlace::BufferedDirectory(pool.path.clone()),
+        (None, None) => PoolPlace::Directory(pool.path.clone()),
     };
     PoolSpec { name: pool.name.clone(), place, capacity: pool.capacity }
 }

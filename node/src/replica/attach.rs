@@ -101,7 +101,7 @@ impl ReplicaCore {
         // A wanted flush may belong to a request of an ended attach that overwrote blocks marked bad. Later requests
         // see those blocks as good, so a later process must see them as good too.
         let drained = idle && !self.passes.is_running() && !self.flush.is_running() && !self.flush.wanted;
-        if pending.storing.is_some() || !drained || !journal_settled {
+        if pending.storing.is_some() || !drained || !journal_settled || !self.log.is_empty() {
             return;
         }
         let id = pending.from.attach;
@@ -231,7 +231,7 @@ impl ReplicaCore {
         let Some(current) = self.attach.current.take() else { return };
         assert!(self.is_open(), "attached while not open");
         out.push(Output::Notice(Notice::AttachEnded { attach: current.id, why }));
-        let mut ids: Vec<u64> = self.ops.keys().copied().collect();
+        let mut ids: Vec<u64> = self.ops.iter().filter(|(_, op)| !op.internal).map(|(id, _)| *id).collect();
         ids.sort_unstable();
         for id in ids {
             let mut op = self.ops.remove(&id).expect("listed");

@@ -255,12 +255,17 @@ impl ReplicaCore {
         false
     }
 
-    /// Queues the region's dirty bit and, if needed, its initial map page.
-    fn mark(&mut self, region: u64) {
+    /// Queues the region's dirty bit for the next pass.
+    pub(super) fn mark_dirty(&mut self, region: u64) {
         self.regions.dirty.set(region);
         if !self.regions.durable.get(region) {
             self.passes.dirty_pages.insert(region / BITMAP_BITS);
         }
+    }
+
+    /// Queues the region's dirty bit and, if needed, its initial map page.
+    fn mark(&mut self, region: u64) {
+        self.mark_dirty(region);
         let map_page = region / MAP_REGIONS;
         let initialising = self.passes.running.as_ref().is_some_and(|p| p.init.contains(&map_page));
         if !self.regions.present.get(map_page) && !initialising {
@@ -276,11 +281,8 @@ impl ReplicaCore {
                 self.attach.newly_suspect = true;
                 self.attach.found_bad.insert(region);
             }
-            self.regions.dirty.set(region);
             self.regions.suspect.set(region);
-            if !self.regions.durable.get(region) {
-                self.passes.dirty_pages.insert(region / BITMAP_BITS);
-            }
+            self.mark_dirty(region);
         }
     }
 

@@ -9,7 +9,8 @@
 //! A pass covers every write acknowledged before it starts: the data write has completed, and the pass takes a snapshot
 //! of the map pages with its checksums. Pages that allocate blocks are written only after the data is durable (R10). A
 //! crash could otherwise leave the allocation without the data, and expose the block's earlier contents. If nothing was
-//! allocated, the data sync and the map writes run concurrently.
+//! allocated, layout 3 syncs the data while it writes the map pages. A container instead gets both syncs at once after those
+//! writes, and the store merges them into one.
 //!
 //! A pass may also run without a request, to free map cache or journal pages or to shut down. See `map` and `journal`.
 
@@ -73,6 +74,8 @@ struct FlushPass {
     released: bool,
     /// Writes of map pages in flight.
     writing: u32,
+    /// The data sync is needed, and has not been submitted.
+    data_waits: bool,
     data_synced: bool,
     meta: MetaSync,
     presence_stored: bool,
@@ -93,6 +96,11 @@ impl FlushState {
     pub(super) fn is_due(&self) -> bool {
         self.running.is_some() || self.wanted || !self.pending.is_empty()
     }
+    /// Adds a flush request to the next pass.
+    pub(super) fn request(&mut self, id: u64, flush: FlushNo) {
+        self.next = self.next.max(flush);
+        self.pending.push(id);
+    }
     /// Resets the flush numbers for a new attach.
     pub(super) fn restart(&mut self) {
         assert!(self.running.is_none(), "a flush of an older attach is still running");
@@ -111,8 +119,9 @@ impl ReplicaCore {
         if mutant::is(Mutant::FlushAtOnce) {
             return self.finish(op, Reply::Done(Kind::Flush), out);
         }
-        self.flush.next = flush;
-        self.flush.pending.push(id);
+        if self.log.may_flush_or_wait(id, flush) {
+            self.flush.request(id, flush);
+        }
         self.ops.insert(id, op);
     }
 
@@ -143,14 +152,21 @@ impl ReplicaCore {
             data_first,
             released: std::mem::take(&mut self.flush.released),
             writing: 0,
+            data_waits: unsynced,
             data_synced: !unsynced,
             meta: MetaSync::Writing,
             presence_stored,
         });
-        if unsynced {
-            self.disk(Io::FlushSync(FileKind::Data), DiskIo::Sync { file: FileKind::Data, map: false }, out);
+        if data_first || !self.has_old_contents() {
+            self.sync_data(out);
         }
         self.continue_flush(out);
+    }
+
+    fn sync_data(&mut self, out: &mut Vec<Output>) {
+        if self.flush.running.as_mut().is_some_and(|pass| std::mem::take(&mut pass.data_waits)) {
+            self.disk(Io::FlushSync(FileKind::Data), DiskIo::Sync { file: FileKind::Data, map: false }, out);
+        }
     }
 
     /// Handles the completion of one of this pass's map writes.
@@ -176,7 +192,7 @@ impl ReplicaCore {
         let pass = self.flush.running.as_mut().expect("the pass of this sync");
         match file {
             FileKind::Data => pass.data_synced = true,
-            FileKind::Meta => pass.meta = MetaSync::Done,
+            FileKind::Meta | FileKind::Log => pass.meta = MetaSync::Done,
         }
         self.continue_flush(out);
     }
@@ -191,6 +207,9 @@ impl ReplicaCore {
             let held = std::mem::take(&mut pass.held);
             pass.writing += held.len() as u32;
             held.into_iter().for_each(|(first, count, bytes)| self.write_map(first, count, bytes, true, out));
+        }
+        if self.flush.running.as_ref().is_some_and(|pass| pass.writing == 0) {
+            self.sync_data(out);
         }
         let pass = self.flush.running.as_mut().expect("seen above");
         if pass.meta == MetaSync::Writing && pass.held.is_empty() && pass.writing == 0 {

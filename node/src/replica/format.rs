@@ -1,4 +1,4 @@
-//! The two on-disk formats, and how each encodes bitmap pages and map pages.
+//! The on-disk formats, and how each encodes bitmap pages and map pages.
 //!
 //! Layout 3 lives in sparse files, where unwritten and punched space reads as zeroes. Layout 4 may live on a device, where
 //! such space holds arbitrary old data. A layout 4 replica may therefore recompute a block's checksum only if it knows that
@@ -38,6 +38,8 @@ pub enum Format {
     /// One container. The id is drawn at random whenever a container is formatted, so that pages left by an earlier
     /// replica are invalid even if that replica had the same id.
     V4(Uuid),
+    /// Layout 4 with a write log.
+    V5(Uuid),
 }
 
 impl Format {
@@ -46,25 +48,35 @@ impl Format {
         match self {
             Self::V3 => layout::LAYOUT_VERSION,
             Self::V4(_) => 4,
+            Self::V5(_) => 5,
         }
     }
 
     /// The format id as it is stored; zero for layout 3.
     pub fn id(self) -> Uuid {
+        self.container_id().unwrap_or_default()
+    }
+
+    fn container_id(self) -> Option<Uuid> {
         match self {
-            Self::V3 => Uuid::nil(),
-            Self::V4(id) => id,
+            Self::V3 => None,
+            Self::V4(id) | Self::V5(id) => Some(id),
         }
     }
 
     /// The format with this stored version and id, if the version is known.
     pub fn from_stored(version: u32, id: Uuid) -> Option<Self> {
-        [Self::V3, Self::V4(id)].into_iter().find(|format| format.version() == version)
+        [Self::V3, Self::V4(id), Self::V5(id)].into_iter().find(|format| format.version() == version)
     }
 
     /// Whether unallocated blocks may hold old data, even after a punch.
     pub fn has_old_contents(self) -> bool {
         self != Self::V3
+    }
+
+    /// Whether acknowledged writes may exist only in a write log.
+    pub fn has_log(self) -> bool {
+        matches!(self, Self::V5(_))
     }
 }
 
@@ -78,7 +90,9 @@ pub struct PageCodec {
 impl PageCodec {
     /// Appends a bitmap page. Missing words are zero.
     pub fn encode_bitmap(self, out: &mut BytesMut, kind: PageKind, index: u64, mut words: impl Iterator<Item = u64>) {
-        let Format::V4(id) = self.format else { return layout::encode_bitmap(out, kind, index, self.replica, words) };
+        let Some(id) = self.format.container_id() else {
+            return layout::encode_bitmap(out, kind, index, self.replica, words);
+        };
         for sector in 0..SECTORS {
             let mut bits = [0; SECTOR - SECTOR_HEADER];
             for (to, word) in bits.as_chunks_mut::<8>().0.iter_mut().zip(&mut words) {
@@ -92,7 +106,7 @@ impl PageCodec {
 
     /// The words of a bitmap page, or `None` if any part of it is damaged.
     pub fn decode_bitmap(self, page: &[u8], kind: PageKind, index: u64) -> Option<Vec<u64>> {
-        let Format::V4(id) = self.format else {
+        let Some(id) = self.format.container_id() else {
             return layout::decode_bitmap(page, kind, index, self.replica).map(Iterator::collect);
         };
         let mut words = Vec::with_capacity(BITMAP_WORDS);
@@ -109,7 +123,7 @@ impl PageCodec {
 
     /// Appends a map page.
     pub fn encode_map(self, out: &mut BytesMut, index: u64, map: &MapPage) {
-        let Format::V4(id) = self.format else { return layout::encode_map(out, index, self.replica, map) };
+        let Some(id) = self.format.container_id() else { return layout::encode_map(out, index, self.replica, map) };
         let start = out.len();
         layout::encode_map(out, index, ReplicaId(id), map);
         let page = &mut out[start..];
@@ -123,7 +137,7 @@ impl PageCodec {
 
     /// Decodes a map page, and tells which of its regions are damaged.
     pub fn decode_map(self, page: &[u8], index: u64) -> (Box<MapPage>, [bool; MAP_REGIONS as usize]) {
-        let Format::V4(id) = self.format else { return layout::decode_map(page, index, self.replica) };
+        let Some(id) = self.format.container_id() else { return layout::decode_map(page, index, self.replica) };
         let (mut map, damaged) = layout::decode_map(page, index, ReplicaId(id));
         if !layout::is_intact(page, PageKind::Map, index, ReplicaId(id)) {
             if !mutant::is(Mutant::OldContentsTrusted) {

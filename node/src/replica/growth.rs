@@ -72,7 +72,7 @@ impl ReplicaCore {
     pub(super) fn continue_growth(&mut self, out: &mut Vec<Output>) -> bool {
         let Some(&Growth { stage, blocks, volume_bytes, .. }) = self.growth.as_ref() else { return false };
         let is_busy = !self.is_quiet() || !self.ops.is_empty() || self.flush.is_due() || self.map.is_retrying();
-        if is_busy && !mutant::is(Mutant::GrowWithoutDrain) {
+        if (is_busy || !self.log.is_empty()) && !mutant::is(Mutant::GrowWithoutDrain) {
             return false;
         }
         let is_flushed = stage == Stage::Flushing && !self.map.has_modified();

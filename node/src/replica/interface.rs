@@ -75,13 +75,15 @@ pub struct FileLengths {
     pub meta: u64,
 }
 
-/// A replica's two files.
+/// The files that a core addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum FileKind {
     /// Block *n* at *n* × 4096, nothing else.
     Data,
     /// Superblocks, allocation journal, bitmaps and block map. A store may keep the block map elsewhere; see [`super`].
     Meta,
+    /// The write log, in layout 5 only. See [`super::log_record`].
+    Log,
 }
 
 impl fmt::Display for FileKind {
@@ -89,6 +91,7 @@ impl fmt::Display for FileKind {
         f.write_str(match self {
             Self::Data => "data file",
             Self::Meta => "meta file",
+            Self::Log => "write log",
         })
     }
 }
@@ -105,9 +108,11 @@ pub enum DiskIo {
     Write { file: FileKind, offset: u64, bytes: Bytes },
     /// Frees a range of the data file. In layout 3 it then reads as zeroes; in layout 4 it may hold anything.
     Punch { offset: u64, len: u64 },
-    /// Makes all completed writes to the file durable. For the meta file, this includes the block map only if `map` is
-    /// set.
+    /// Makes all completed writes to the file durable. For the meta file, this includes the block map and the write
+    /// log only if `map` is set.
     Sync { file: FileKind, map: bool },
+    /// Writes to the write log. These bytes, and no others, are durable when the operation completes.
+    Commit { offset: u64, bytes: Bytes },
 }
 
 /// The result of a successful disk operation.
@@ -165,6 +170,8 @@ pub enum Input {
     Tick,
     /// The process is shutting down cleanly, so state that exists only in memory must be flushed.
     Ending,
+    /// Ends a batch of inputs; see [`super::ReplicaCore::plug`].
+    Unplug,
 }
 
 /// An action for the driver.
@@ -248,6 +255,8 @@ pub enum FaultReason {
     NotZeroed(DiskError),
     #[error("growing the storage failed")]
     Growth,
+    #[error("a write in the log could not be written in place: {0}")]
+    NotApplied(DiskError),
 }
 
 /// Why an attach ended.

@@ -9,12 +9,13 @@ use proto::mutant::{self, Mutant};
 use super::dirty_log::{Waiter, regions_of, runs};
 use super::interface::{DiskData, DiskError, DiskIo, FaultReason, FileKind, Notice, Output};
 use super::layout::{MAP_BLOCKS, MAP_REGIONS};
+use super::log_record::LoggedBlock;
 use super::map::{Snapshot, locate};
 use super::release::ReleaseOp;
 use super::state::{Body, Changing, Io, Op, ReplicaCore};
 
 /// The contents of unallocated blocks.
-static ZEROES: [u8; MAX_REQUEST_BLOCKS as usize * BLOCK_SIZE as usize] =
+pub(super) static ZEROES: [u8; MAX_REQUEST_BLOCKS as usize * BLOCK_SIZE as usize] =
     [0; MAX_REQUEST_BLOCKS as usize * BLOCK_SIZE as usize];
 /// Most blocks in one punch, so that a large discard does not become one long disk operation.
 pub(super) const MAX_PUNCH_BLOCKS: u64 = (64 << 20) / BLOCK_SIZE;
@@ -71,8 +72,15 @@ impl WriteOp {
     pub(super) fn new(block: BlockIndex, fua: bool, sums: Vec<u32>, data: Bytes) -> Self {
         Self { block, fua, sums, data, sequential: false, failed: None }
     }
-    fn count(&self) -> u64 {
+    pub(super) fn count(&self) -> u64 {
         self.sums.len() as u64
+    }
+    /// Gives up the data, block by block.
+    pub(super) fn take_blocks(&mut self) -> impl Iterator<Item = (u64, LoggedBlock)> {
+        let mut data = std::mem::take(&mut self.data);
+        let blocks =
+            self.sums.iter().map(move |sum| LoggedBlock { sum: *sum, data: data.split_to(BLOCK_SIZE as usize) });
+        (self.block.0..).zip(blocks)
     }
 }
 
@@ -117,7 +125,11 @@ impl ReplicaCore {
         }
         let read = body!(op, Read);
         let (block, count) = (read.block, u64::from(read.count));
-        if !self.map_or_wait(block, count, id, out) {
+        let blocks = block.0..block.0 + count;
+        if let Some((sums, data)) = self.log.read(blocks.clone()) {
+            return self.finish(op, Reply::Read { block, sums, data }, out);
+        }
+        if !self.log.applied_or_wait(blocks, id) || !self.map_or_wait(block, count, id, out) {
             self.ops.insert(id, op);
             return;
         }
@@ -179,11 +191,17 @@ impl ReplicaCore {
         if let Some(i) = blocks.zip(&write.sums).position(|(bytes, sum)| block_sum(bytes) != *sum) {
             return self.fail(op, Code::BadData, block.0 + i as u64, out);
         }
-        let (first, last) = regions_of(block, count);
+        write.sequential = self.regions.follow_stream(block, block.0 + count);
+        self.begin_write(&mut op);
+        self.advance_write(id, op, out);
+    }
+
+    /// Counts a write as a change in flight (R6).
+    pub(super) fn begin_write(&mut self, op: &mut Op) {
+        let write = body!(op, Write);
+        let (first, last) = regions_of(write.block, write.count());
         (first..=last).for_each(|region| self.regions.begin_change(region));
         op.changing = Changing::Span(first, last);
-        write.sequential = self.regions.follow_stream(block, block.0 + count);
-        self.advance_write(id, op, out);
     }
 
     pub(super) fn advance_write(&mut self, id: u64, mut op: Op, out: &mut Vec<Output>) {
@@ -193,6 +211,21 @@ impl ReplicaCore {
         }
         let write = body!(op, Write);
         let (block, count) = (write.block, write.count());
+        let blocks = block.0..block.0 + count;
+        if write.fua && self.may_log(blocks.clone(), out) {
+            if !self.map_or_wait(block, count, id, out) {
+                self.ops.insert(id, op);
+                return;
+            }
+            let map = self.snapshot(block, count);
+            if (0..count as usize).all(|i| map.allocated(i) && !map.unverified(i)) {
+                return self.log_write(id, op);
+            }
+        }
+        if !op.internal && !self.log.may_bypass_or_wait(blocks, id) {
+            self.ops.insert(id, op);
+            return;
+        }
         let (first, last) = regions_of(block, count);
         // The regions must be durably dirty before the write (R5). The map pages load concurrently.
         let pages = (locate(block.0).0, locate(block.0 + count - 1).0);

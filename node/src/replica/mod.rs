@@ -14,19 +14,21 @@
 //! | `map` | the cache of allocation bits and checksums (R10) |
 //! | `journal` | allocations since the last flush |
 //! | `flush` | making acknowledged writes durable (R9) |
+//! | `write_log`, [`log_record`] | small FUA writes in layout 5 (R9) |
 //! | `io` | reads and writes, and zeroing in layout 3 |
 //! | `allocation` | reporting which blocks are allocated |
 //! | `growth` | growing under an attach |
 //! | `release` | zeroing and discarding in layout 4 |
 //! | `repair` | hashing, copying and recomputing checksums (R7) |
 //!
-//! `docs/design/replication.md` states the rules. `docs/design/on-disk-format.md` describes both layouts, and what a
+//! `docs/design/replication.md` states the rules. `docs/design/on-disk-format.md` describes the layouts, and what a
 //! crash can leave.
 //!
 //! # Metadata
 //!
-//! The core addresses a data file and a meta file in both layouts. The store maps them to real storage: it puts the
-//! block map behind the data, and in layout 4 it puts everything in one container.
+//! The core addresses a data file and a meta file in every layout. The store maps them to real storage: it puts the
+//! block map behind the data, and in layout 4 it puts everything in one container. Layout 5 is layout 4 with a write log, so
+//! whatever is said of layout 4 holds for it too.
 //!
 //! Loading a metadata page checks its checksum, kind, index and owner, so a misplaced or foreign page counts as
 //! damaged. A block's checksum and allocation bit share a page, so one write makes both durable and they cannot
@@ -54,6 +56,7 @@ mod interface;
 mod io;
 mod journal;
 pub mod layout;
+pub mod log_record;
 mod map;
 mod open;
 mod phase;
@@ -63,6 +66,7 @@ mod state;
 pub mod superblock;
 #[cfg(test)]
 mod tests;
+mod write_log;
 
 pub use format::Format;
 pub use interface::{

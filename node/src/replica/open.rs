@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! create: bitmaps, journal ─► sync both files ─► superblocks ─► sync ─► opened
-//! open:   sync meta ─► superblocks ─► bitmaps ─► map pages under a bad presence page ─► bad superblock copy rewritten
-//!         ─► journal ─► dirty regions without a map page punched ─► opened
+//! open:   sync meta ─► superblocks ─► bitmaps ─► map pages under a bad presence page ─► write log
+//!         ─► bad superblock copy and missing dirty bits rewritten ─► journal ─► dirty regions without a map page punched ─► opened
 //! unreadable journal: the page-cache generation ends, and this process keeps no journal
 //! journal without a page of this generation: erased, because it lacks this process's writes
 //! journal that names blocks of dirty regions:
@@ -30,6 +30,7 @@ use super::interface::{
     Config, Create, DiskData, DiskError, DiskIo, FileKind, FileLengths, OpenError, OpenReport, Output,
 };
 use super::layout::{self, BITMAP_BITS, BITMAP_WORDS, JOURNAL_SLOTS, MAP_BLOCKS, MAP_REGIONS, PAGE, PageKind};
+use super::log_record::LogReader;
 use super::phase::Phase;
 use super::state::{Io, ReplicaCore};
 use super::superblock::{BadCopy, Superblock};
@@ -58,6 +59,7 @@ pub(super) struct Opening {
     new: bool,
     /// The replica is being recreated around its presence bitmap and block map, which have not been read yet.
     keeps_map: bool,
+    log: Option<LogReader>,
     report: OpenReport,
 }
 
@@ -70,6 +72,7 @@ enum Stage {
     Superblocks,
     Bitmaps,
     LostPresence,
+    Log,
     Repair,
     LastSync,
     Journal,
@@ -100,6 +103,7 @@ impl Opening {
             named: Vec::new(),
             new: stage == Stage::NewBitmaps,
             keeps_map: false,
+            log: None,
             report,
         }
     }
@@ -230,6 +234,14 @@ impl ReplicaCore {
             }
             Stage::Bitmaps => self.load_bitmaps(piece, result.ok(), out),
             Stage::LostPresence => self.probe_map_pages(result.ok()),
+            // The log may hold the only copy of acknowledged writes, so the replica stays closed while it is unreadable (R12).
+            Stage::Log => match result {
+                Ok(DiskData::Read(bytes)) => self.opening().log.as_mut().expect("it is being read").feed(bytes.into()),
+                other => {
+                    let error = other.err().unwrap_or(DiskError::Io);
+                    return self.open_failed(OpenError::Disk { file: FileKind::Log, error }, out);
+                }
+            },
             Stage::Journal => match result {
                 Ok(DiskData::Read(bytes)) => self.load_journal(&bytes),
                 // A later process might read the journal, take its pages for current, and wrongly report an intact
@@ -294,7 +306,7 @@ impl ReplicaCore {
             Stage::Bitmaps => {
                 let lost = std::mem::take(&mut self.opening().pieces);
                 if lost.is_empty() {
-                    return self.repair(out);
+                    return self.read_log(out);
                 }
                 self.opening().stage = Stage::LostPresence;
                 self.opening().pieces = lost;
@@ -303,13 +315,14 @@ impl ReplicaCore {
             Stage::LostPresence => {
                 // Read one run at a time, starting from the end. The pages may total 100 MiB.
                 let Some((first, count)) = self.opening().pieces.last().copied() else {
-                    return self.repair(out);
+                    return self.read_log(out);
                 };
                 self.opening().ios = 1;
                 let offset = self.layout.map(first);
                 let read = DiskIo::Read { file: FileKind::Meta, offset, len: (count * PAGE) as u32 };
                 self.disk(Io::Open(0), read, out);
             }
+            Stage::Log => self.read_log(out),
             Stage::LastSync => match std::mem::take(&mut self.opening().keeps_map) {
                 true => self.read_bitmaps(out),
                 false => self.read_journal(out),
@@ -458,6 +471,22 @@ impl ReplicaCore {
             let bad = (page * MAP_REGIONS..self.layout.regions).zip(bad).filter(|(_, bad)| *bad);
             self.mark_suspect(bad.map(|(region, _)| region));
         }
+    }
+
+    /// Reads the next part of the write log. Its blocks are applied once the replica is open, and before it is attached.
+    fn read_log(&mut self, out: &mut Vec<Output>) {
+        let (format, blocks) = (self.codec.format, self.layout.blocks);
+        if !format.has_log() {
+            return self.repair(out);
+        }
+        let opening = self.opening();
+        let reader = opening.log.take().unwrap_or_else(|| LogReader::new(format.id(), blocks));
+        let Some((offset, len)) = reader.next_read() else {
+            self.replay_log(reader.into_blocks());
+            return self.repair(out);
+        };
+        (opening.stage, opening.ios, opening.log) = (Stage::Log, 1, Some(reader));
+        self.disk(Io::Open(0), DiskIo::Read { file: FileKind::Log, offset, len }, out);
     }
 
     /// Rewrites a damaged superblock copy, and any dirty bits that are not on disk. A region must not be swept before

@@ -83,7 +83,9 @@ impl ReplicaCore {
         let Changing::List(regions) = &op.changing else { unreachable!("a release lists its regions") };
         let release = body!(op, Release);
         if release.stage == Stage::MarkingDirty {
-            if !self.may_change_or_wait(regions.iter().map(|r| u64::from(*r)), false, Waiter::Op(id)) {
+            if !self.log.may_bypass_or_wait(release.next..release.end, id)
+                || !self.may_change_or_wait(regions.iter().map(|r| u64::from(*r)), false, Waiter::Op(id))
+            {
                 self.ops.insert(id, op);
                 return;
             }

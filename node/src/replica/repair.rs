@@ -232,7 +232,7 @@ impl ReplicaCore {
             self.ops.insert(id, op);
             return;
         }
-        if !self.map_or_wait(block, count, id, out) {
+        if !self.log.applied_or_wait(block.0..block.0 + count, id) || !self.map_or_wait(block, count, id, out) {
             self.ops.insert(id, op);
             return;
         }
@@ -302,7 +302,7 @@ impl ReplicaCore {
         let job = body!(op, Copy);
         if job.map.is_none() {
             let (block, count) = (job.block, named_len(&job.mask));
-            if !self.map_or_wait(block, count, id, out) {
+            if !self.log.applied_or_wait(block.0..block.0 + count, id) || !self.map_or_wait(block, count, id, out) {
                 self.ops.insert(id, op);
                 return;
             }
@@ -432,7 +432,8 @@ impl ReplicaCore {
         let distrust = job.distrust;
         let wanted = |r: &u64| distrust || self.regions.present.get(*r / super::layout::MAP_REGIONS);
         let regions: Vec<u64> = (u64::from(first)..=u64::from(last)).filter(wanted).collect();
-        if !self.may_change_or_wait(regions.into_iter(), false, Waiter::Op(id))
+        if !self.log.may_bypass_or_wait(block.0..block.0 + count, id)
+            || !self.may_change_or_wait(regions.into_iter(), false, Waiter::Op(id))
             || !self.map_or_wait(block, count, id, out)
         {
             self.ops.insert(id, op);

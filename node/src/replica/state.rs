@@ -24,6 +24,7 @@ use super::phase::Phase;
 use super::release::ReleaseOp;
 use super::repair::{CopyOp, HashOp, MAX_COPIES_OUT, RecomputeOp, RepairState};
 use super::superblock::Superblock;
+use super::write_log::WriteLog;
 
 /// Limit on concurrent incoming copies from peers. Further copies are refused with `Busy`.
 pub(super) const MAX_INCOMING_COPIES: usize = (MAX_REPLICAS - 1) * MAX_COPIES_OUT;
@@ -47,12 +48,15 @@ pub struct ReplicaCore {
     pub(super) attach: AttachState,
     pub(super) flush: FlushState,
     pub(super) journal: Journal,
+    pub(super) log: WriteLog,
     pub(super) repair: RepairState,
     pub(super) growth: Option<Growth>,
     pub(super) ops: ById<u64, Op>,
     ios: ById<u64, Io>,
     /// Requests that are ready to resume.
     pub(super) ready: VecDeque<u64>,
+    /// More inputs follow at once; see [`Self::plug`].
+    plugged: bool,
     next: u64,
 }
 
@@ -100,7 +104,31 @@ pub(super) struct Op {
     pub(super) pinned: Option<(u64, u64)>,
     /// The request holds a repair slot.
     pub(super) repairing: bool,
+    /// The write log has issued the request. It belongs to no attach, and gets no reply.
+    pub(super) internal: bool,
     pub(super) body: Body,
+}
+
+impl Op {
+    fn new(from: Origin, kind: Kind, body: Body) -> Self {
+        Self {
+            from,
+            kind,
+            ios: 0,
+            ended: false,
+            changing: Changing::Nothing,
+            touched: false,
+            pinned: None,
+            repairing: false,
+            internal: false,
+            body,
+        }
+    }
+
+    pub(super) fn internal(body: Body) -> Self {
+        let from = Origin { conn: ConnId(0), channel: 0, tag: 0, attach: AttachId::default() };
+        Self { internal: true, ..Self::new(from, Kind::Write, body) }
+    }
 }
 
 #[derive(Debug)]
@@ -134,6 +162,8 @@ pub(super) enum Io {
     Sweep { page: u64, at: u64, count: u64 },
     FlushSync(FileKind),
     Journal,
+    LogFill,
+    LogCommit,
 }
 
 impl ReplicaCore {
@@ -153,11 +183,13 @@ impl ReplicaCore {
             attach: AttachState::default(),
             flush: FlushState::default(),
             journal: Journal::default(),
+            log: WriteLog::default(),
             repair: RepairState::default(),
             growth: None,
             ops: ById::default(),
             ios: ById::default(),
             ready: VecDeque::new(),
+            plugged: false,
             next: 1,
         }
     }
@@ -193,6 +225,17 @@ impl ReplicaCore {
         self.map.set_limit(pages);
     }
 
+    /// Uses only this many pages of the write log, so that a test reaches its end sooner. Call it before the first request.
+    pub fn set_log_pages(&mut self, pages: u64) {
+        self.log.set_pages(pages);
+    }
+
+    /// Begins a batch of inputs, which [`Input::Unplug`] must end. Log records, journal writes and passes wait until then, so
+    /// that the whole batch shares them. Returns false if a batch had begun already.
+    pub fn plug(&mut self) -> bool {
+        !std::mem::replace(&mut self.plugged, true)
+    }
+
     /// Handles one input and appends the resulting actions to `out`. `now_ms` comes from a monotonic clock.
     pub fn step(&mut self, now_ms: u64, input: Input, out: &mut Vec<Output>) {
         self.now = self.now.max(now_ms);
@@ -210,7 +253,8 @@ impl ReplicaCore {
                 self.retry_map_reads(out);
                 self.trim_map(out);
             }
-            Input::Ending => self.flush.wanted = true,
+            Input::Ending => (self.flush.wanted, self.log.checkpoint_wanted) = (true, true),
+            Input::Unplug => self.plugged = false,
         }
         self.run_until_blocked(out);
     }
@@ -221,8 +265,13 @@ impl ReplicaCore {
             while let Some(id) = self.ready.pop_front() {
                 self.advance(id, out);
             }
-            if !self.is_open() || self.is_storing_growth() {
+            if self.plugged || !self.is_open() || self.is_storing_growth() {
                 return;
+            }
+            self.advance_log(out);
+            // The log may have faulted the replica, or have issued writes that should join the passes below.
+            if !self.is_open() || !self.ready.is_empty() {
+                continue;
             }
             self.make_room(out);
             self.start_journal_write(out);
@@ -279,17 +328,7 @@ impl ReplicaCore {
                 self.attach.requests += 1;
             }
         }
-        let op = |body| Op {
-            from,
-            kind,
-            ios: 0,
-            ended: false,
-            changing: Changing::Nothing,
-            touched: false,
-            pinned: None,
-            repairing: false,
-            body,
-        };
+        let op = |body| Op::new(from, kind, body);
         let id = self.number();
         match request {
             Request::Read { block, count } => self.read(id, op(Body::Read(ReadOp::new(block, count))), out),
@@ -377,6 +416,8 @@ impl ReplicaCore {
             Io::MapWrite { first, count, flush } => self.map_written(first, count, flush, result, out),
             Io::Sweep { page, at, count } => self.swept(page, at, count, result.is_err(), out),
             Io::Journal => self.journal_written(result, out),
+            Io::LogFill => self.log_filled(result.is_err(), out),
+            Io::LogCommit => self.log_committed(result.is_err(), out),
             Io::FlushSync(file) => self.flush_synced(file, result, out),
         }
     }
@@ -433,7 +474,9 @@ impl ReplicaCore {
     /// Completes a request. It sends no reply if the request's attach has ended.
     pub(super) fn finish(&mut self, mut op: Op, answer: Reply, out: &mut Vec<Output>) {
         assert_eq!(op.ios, 0, "{:?} answered with disk operations in flight", op.kind);
-        if !op.ended {
+        if op.internal {
+            self.internal_op_done(&answer, out);
+        } else if !op.ended {
             out.push(reply(op.from, answer));
         }
         self.release(&mut op);
@@ -448,7 +491,7 @@ impl ReplicaCore {
         if std::mem::take(&mut op.repairing) {
             self.free_repair_slot();
         }
-        if !op.ended {
+        if !op.ended && !op.internal {
             op.ended = true;
             let count = if op.kind == Kind::CopyWrite { &mut self.attach.copies } else { &mut self.attach.requests };
             *count = count.checked_sub(1).expect("requests in flight are counted");
@@ -472,8 +515,8 @@ impl ReplicaCore {
         self.phase.enter(Phase::Faulted);
         let mut ids: Vec<u64> = self.ops.keys().copied().collect();
         ids.sort_unstable();
-        let ops: Vec<Op> = ids.iter().filter_map(|id| self.ops.remove(id)).filter(|op| !op.ended).collect();
-        for op in ops {
+        let ops: Vec<Op> = ids.iter().filter_map(|id| self.ops.remove(id)).collect();
+        for op in ops.iter().filter(|op| !op.ended && !op.internal) {
             let code = if op.kind == Kind::Flush { Code::FlushFailed } else { Code::Faulted };
             self.refuse(op.from, op.kind, code, 0, out);
         }

@@ -1,9 +1,9 @@
-//! Layout 4: where the parts of a replica lie in its container, which is a block device or one file.
+//! Layouts 4 and 5: where the parts of a replica lie in its container, which is a block device or one file.
 //!
 //! ```text
 //!         0  descriptor, copy 0          1 MiB     dirty bitmap, with room for the largest replica
 //!    16 KiB  superblock, copy 0          3.25 MiB  presence bitmap, likewise
-//!    64 KiB  allocation journal          4 MiB     reserved for a write log
+//!    64 KiB  allocation journal          4 MiB     write log; unused in layout 4
 //!   512 KiB  descriptor, copy 1          8 MiB     data
 //!   528 KiB  superblock, copy 1          then      padding, the block map, and a guard of at least 1 MiB
 //! ```
@@ -19,6 +19,7 @@ use super::descriptor::{self, StoredDescriptor};
 use super::medium::Medium;
 use crate::replica::format::PageCodec;
 use crate::replica::layout::{BITMAP_BITS, JOURNAL_SLOTS, Layout, MAP_REGIONS, PAGE, PageKind};
+use crate::replica::log_record::LOG_PAGES;
 use crate::replica::superblock::{BadCopy, Superblock};
 use crate::replica::{FileKind, FileLengths};
 
@@ -43,6 +44,7 @@ const MAX_REGIONS: u64 = MAX_MIRROR_SIZE / REGION_SIZE;
 const _: () = assert!(JOURNAL + JOURNAL_SLOTS * PAGE <= DESCRIPTORS[1]);
 const _: () = assert!(DIRTY + MAX_REGIONS.div_ceil(BITMAP_BITS) * PAGE <= PRESENCE);
 const _: () = assert!(PRESENCE + MAX_REGIONS.div_ceil(MAP_REGIONS).div_ceil(BITMAP_BITS) * PAGE <= WRITE_LOG);
+const _: () = assert!(WRITE_LOG + LOG_PAGES * PAGE <= DATA_OFFSET);
 
 /// The least size of a container for a replica of `blocks` blocks: a multiple of 1 MiB.
 pub fn container_bytes(blocks: u64) -> u64 {
@@ -59,13 +61,14 @@ pub fn map_offset(layout: &Layout) -> u64 {
     DATA_OFFSET + layout.data_len().next_multiple_of(step)
 }
 
-/// Translates a range of one of the core's two files to an offset in the container.
+/// Translates a range of one of the core's files to an offset in the container.
 ///
 /// # Panics
 /// If the range does not lie within one part.
 pub(super) fn place(layout: &Layout, file: FileKind, offset: u64, len: u64) -> u64 {
     let (start, end, target) = match file {
         FileKind::Data => (0, layout.data_len(), DATA_OFFSET),
+        FileKind::Log => (0, LOG_PAGES * PAGE, WRITE_LOG),
         FileKind::Meta if offset >= layout.map(0) => (layout.map(0), layout.meta_len(), map_offset(layout)),
         FileKind::Meta if offset >= layout.presence(0) => (layout.presence(0), layout.map(0), PRESENCE),
         FileKind::Meta if offset >= layout.dirty(0) => (layout.dirty(0), layout.presence(0), DIRTY),

@@ -71,7 +71,7 @@ pub struct Engine {
     /// Syncs that wait for another sync of the same file. The kernel reports a writeback error to only one of several
     /// concurrent syncs (R9).
     queued_syncs: VecDeque<(u64, Arc<FilePair>, DiskIo)>,
-    /// A sync that may run inline.
+    /// A sync or commit that may run inline.
     held: Option<(u64, Arc<FilePair>, DiskIo)>,
     /// Maps a sync to another one that it covers, and that completes with it.
     merged: HashMap<u64, u64>,
@@ -168,7 +168,8 @@ impl Engine {
         };
         match io {
             _ if files.is_direct() => None,
-            DiskIo::Read { .. } | DiskIo::Write { .. } | DiskIo::Sync { .. } if files.in_memory() => {
+            DiskIo::Punch { .. } => None,
+            _ if files.in_memory() => {
                 let (what, file, offset) = describe(io);
                 Some(outcome(files, what, file, offset, files.execute(io)))
             }
@@ -195,7 +196,7 @@ impl Engine {
 
     /// Queues an operation. It starts with the next [`kick`](Self::kick) at the latest.
     pub fn submit(&mut self, number: u64, files: &Arc<FilePair>, io: DiskIo) {
-        if !matches!(io, DiskIo::Sync { .. }) {
+        if !matches!(io, DiskIo::Sync { .. } | DiskIo::Commit { .. }) {
             return self.dispatch(number, files.clone(), io);
         }
         match self.disk {
@@ -204,6 +205,7 @@ impl Engine {
             _ => {}
         }
         if let Some((first, held, DiskIo::Sync { file: FileKind::Data, .. })) = &self.held
+            && matches!(io, DiskIo::Sync { .. })
             && Arc::ptr_eq(held, files)
             && files.data_has_all()
             && !self.merged.contains_key(first)
@@ -251,14 +253,18 @@ impl Engine {
     }
 
     /// Whether the held sync should run inline, which saves two thread switches. It must cover only a few small writes,
-    /// the disk must be fast and otherwise idle, and no replica on another disk may be kept waiting.
+    /// the disk must be fast and otherwise idle, and no replica on another disk may be kept waiting. A logical volume can be
+    /// suspended for any time, and its commits need no second thread.
     fn may_sync_inline(&self) -> bool {
-        let Some((number, files, _)) = &self.held else { return false };
+        let Some((number, files, io)) = &self.held else { return false };
+        let is_small = match io {
+            DiskIo::Commit { bytes, .. } => bytes.len() as u64 <= MAX_INLINE_SYNC,
+            _ => self.merged.contains_key(number) && files.has_unsynced_at_most(MAX_INLINE_SYNC),
+        };
         self.in_flight == 0
-            && !files.is_direct()
             && self.queued_syncs.is_empty()
-            && self.merged.contains_key(number)
-            && files.has_unsynced_at_most(MAX_INLINE_SYNC)
+            && is_small
+            && !files.is_block_device()
             && matches!(self.disk, Disk::One(_))
             && self.inline_syncs.allows(Instant::now())
     }
@@ -309,6 +315,8 @@ impl Engine {
 /// A mask of the files that an operation syncs: 1 for the data file, 2 for the meta file.
 fn synced_by(files: &FilePair, io: &DiskIo) -> u8 {
     match io {
+        // On a file, a commit ends with a sync of its range, which consumes the writeback errors of the whole file.
+        DiskIo::Commit { .. } => u8::from(!files.is_block_device()),
         DiskIo::Sync { .. } if files.container().is_some() => 1,
         DiskIo::Sync { file: FileKind::Data, .. } => 1,
         DiskIo::Sync { file: FileKind::Meta, map } => 2 | u8::from(*map),

@@ -12,7 +12,7 @@
 //! files; see [`container`].
 
 use std::fs::File;
-use std::io::{self, IoSliceMut};
+use std::io::{self, IoSlice, IoSliceMut};
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -24,6 +24,7 @@ use proto::id::ReplicaId;
 use rustix::fs::{Advice, FallocateFlags, FlockOperation, OFlags, SeekFrom};
 use rustix::io::{Errno, ReadWriteFlags};
 
+use super::aligned::AlignedBuf;
 use super::medium::Medium;
 use super::open::{IoMode, open_private};
 use super::tamper::Observed;
@@ -178,7 +179,7 @@ pub fn side_file_path(dir: &Path, replica: ReplicaId) -> PathBuf {
 pub fn path(dir: &Path, replica: ReplicaId, file: FileKind) -> PathBuf {
     let suffix = match file {
         FileKind::Data => "data",
-        FileKind::Meta => "meta",
+        FileKind::Meta | FileKind::Log => "meta",
     };
     dir.join(format!("{replica}.{suffix}"))
 }
@@ -276,13 +277,17 @@ impl FilePair {
     }
 
     pub(super) fn set_io_mode(&mut self, io: IoMode) -> Result<(), FileProblem> {
-        if io == IoMode::Direct {
-            for (file, kind) in [(&self.data, FileKind::Data), (&self.meta, FileKind::Meta)] {
-                let set = rustix::fs::fcntl_setfl(file, OFlags::DIRECT);
-                set.map_err(|error| FileProblem::NoDirectIo { path: self.path(kind), source: error.into() })?;
-            }
-            (self.direct, self.in_memory) = (true, false);
+        if io == IoMode::Buffered || io == IoMode::Auto && self.in_memory {
+            return Ok(());
         }
+        for (file, kind) in [(&self.data, FileKind::Data), (&self.meta, FileKind::Meta)] {
+            match rustix::fs::fcntl_setfl(file, OFlags::DIRECT) {
+                Ok(()) => {}
+                Err(_) if io == IoMode::Auto && kind == FileKind::Data => return Ok(()),
+                Err(error) => return Err(FileProblem::NoDirectIo { path: self.path(kind), source: error.into() }),
+            }
+        }
+        (self.direct, self.in_memory) = (true, false);
         Ok(())
     }
 
@@ -394,13 +399,14 @@ impl FilePair {
             _ if len > end.saturating_sub(offset) => panic!("{len} bytes at {offset} of the {file} reach past {end}"),
             (FileKind::Data, _) => (&self.data, offset),
             (FileKind::Meta, None) => (&self.meta, offset),
+            (FileKind::Log, _) => panic!("layout 3 has no write log"),
         }
     }
 
     /// Records a completed write, even a failed one. Call this before the core receives the completion.
     pub(crate) fn wrote(&self, file: FileKind, offset: u64, len: usize) {
         match file {
-            FileKind::Data => {
+            FileKind::Data | FileKind::Log => {
                 let add = |known: u64| Some(known.saturating_add(len as u64));
                 let _ = self.unsynced_data.fetch_update(Ordering::AcqRel, Ordering::Acquire, add);
             }
@@ -506,6 +512,11 @@ impl FilePair {
                 self.wrote(*file, *offset, bytes.len());
                 result.map(|()| DiskData::None)
             }
+            DiskIo::Commit { offset, bytes } => {
+                let (file, at) = self.place(FileKind::Log, *offset, bytes.len() as u64);
+                let aligned = if self.direct { AlignedBuf::copy_if_unaligned(bytes) } else { None };
+                write_durably(file, at, aligned.as_deref().unwrap_or(bytes)).map(|()| DiskData::None)
+            }
             DiskIo::Punch { offset, len } if self.is_block_device() => {
                 let (file, offset) = self.place(FileKind::Data, *offset, *len);
                 device::discard(file, offset, *len).map(|()| DiskData::None)
@@ -545,6 +556,19 @@ impl FilePair {
             }
         }
     }
+}
+
+/// Writes with `RWF_DSYNC`, which syncs only this range, and uses FUA where the disk has it.
+fn write_durably(file: &File, offset: u64, bytes: &[u8]) -> io::Result<()> {
+    let mut done = 0;
+    while done < bytes.len() {
+        let (rest, at) = ([IoSlice::new(&bytes[done..])], offset + done as u64);
+        match rustix::io::retry_on_intr(|| rustix::io::pwritev2(file, &rest, at, ReadWriteFlags::DSYNC))? {
+            0 => return Err(io::ErrorKind::WriteZero.into()),
+            n => done += n,
+        }
+    }
+    Ok(())
 }
 
 pub(super) fn era_key(meta: &std::fs::Metadata) -> String {

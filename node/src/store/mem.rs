@@ -67,7 +67,7 @@ impl MemFiles {
     fn file(&self, file: FileKind) -> std::sync::MutexGuard<'_, Vec<u8>> {
         match file {
             FileKind::Data => self.data.lock(),
-            FileKind::Meta => self.meta.lock(),
+            FileKind::Meta | FileKind::Log => self.meta.lock(),
         }
         .expect("not poisoned")
     }
@@ -129,6 +129,8 @@ impl MemFiles {
                 Ok(DiskData::None)
             }
             DiskIo::Sync { .. } => Ok(DiskData::None),
+            // These files have layout 3, which has no write log.
+            DiskIo::Commit { .. } => Err(DiskError::Io),
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! - [`file`]: creates, locks, opens and deletes a replica's files;
 //! - `open`: opens and formats a replica in either layout, in a directory or on a device;
-//! - [`container`]: the offsets of layout 4;
+//! - [`container`]: the offsets of layouts 4 and 5;
 //! - `grow`, `grow3`: enlarge a replica in layout 4 and in layout 3;
 //! - [`descriptor`]: the volume descriptor that each replica carries;
 //! - `device`, `medium`, `aligned`: block devices and direct I/O;
@@ -14,7 +14,7 @@
 //!
 //! The data thread runs an operation inline if the page cache can serve it at once: a small buffered write is a memory
 //! copy, and a read with `RWF_NOWAIT` never waits for a disk. After the kernel has throttled a write, writes go to the
-//! backend for a while. Direct I/O never runs inline.
+//! backend for a while. With direct I/O, only a lone sync or commit runs inline.
 
 mod aligned;
 mod allowance;
@@ -153,5 +153,6 @@ pub(crate) fn describe(io: &DiskIo) -> (&'static str, FileKind, u64) {
         DiskIo::Write { file, offset, .. } => ("write", *file, *offset),
         DiskIo::Punch { offset, .. } => ("punch", FileKind::Data, *offset),
         DiskIo::Sync { file, .. } => ("sync", *file, 0),
+        DiskIo::Commit { offset, .. } => ("durable write", FileKind::Log, *offset),
     }
 }

@@ -1,11 +1,13 @@
-//! Reads a replica in either layout without a core, and never writes to it. Everything here blocks.
+//! Reads a replica in any layout without a core, and never writes to it. The write log is applied in memory.
+//! Everything here blocks.
 
+use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use proto::limits::{BLOCK_SIZE, MAX_MIRROR_SIZE};
+use proto::limits::{BLOCK_SIZE, MAX_MIRROR_SIZE, REGION_BLOCKS};
 use rustix::fs::{FlockOperation, OFlags};
 
 use super::container::{self, Header};
@@ -15,6 +17,7 @@ use super::grow3;
 use super::medium::Medium;
 use crate::replica::format::PageCodec;
 use crate::replica::layout::{BITMAP_BITS, Layout, MAP_BLOCKS, MapPage, PAGE, PageKind};
+use crate::replica::log_record::{LogReader, LoggedBlock};
 use crate::replica::superblock::Superblock;
 use crate::replica::{FileKind, Format};
 
@@ -40,6 +43,8 @@ pub struct OfflineReplica {
     /// The pages of each bitmap; `None` if a page is damaged or unreadable.
     dirty: Vec<Option<Vec<u64>>>,
     presence: Vec<Option<Vec<u64>>>,
+    /// The blocks in the write log, which are at least as new as those in place.
+    logged: BTreeMap<u64, LoggedBlock>,
 }
 
 /// The path by which a file in a pool's directory is opened, if it belongs to a replica. Layout 3 has several files.
@@ -100,9 +105,25 @@ impl OfflineReplica {
         let descriptor = descriptors.into_iter().flatten().filter(is_its_own).max_by_key(|copy| copy.generation);
         let (path, layout) = (path.to_owned(), Layout::new(superblock.blocks));
         let label = Label { superblock, volume: descriptor.map(|copy| copy.volume) };
-        let mut replica = Self { path, label, data, meta, is_redo, layout, dirty: Vec::new(), presence: Vec::new() };
+        let mut replica = Self {
+            path,
+            label,
+            data,
+            meta,
+            is_redo,
+            layout,
+            dirty: Vec::new(),
+            presence: Vec::new(),
+            logged: BTreeMap::new(),
+        };
         replica.dirty = replica.bitmap(PageKind::Dirty, layout.dirty(0), layout.dirty_pages);
         replica.presence = replica.bitmap(PageKind::Presence, layout.presence(0), layout.presence_pages);
+        let format = replica.label.superblock.format;
+        if format.has_log() {
+            let read = |offset, len: u32| replica.read(FileKind::Log, offset, len.into());
+            let logged = LogReader::new(format.id(), layout.blocks).read_all(read);
+            replica.logged = logged.map_err(|source| FileProblem::Io { path: replica.path.clone(), source })?;
+        }
         Ok(replica)
     }
 
@@ -121,35 +142,47 @@ impl OfflineReplica {
             (None, _) => (&self.data, container::place(layout, file, offset, len)),
             (Some(_), FileKind::Data) => (&self.data, offset),
             (Some(meta), FileKind::Meta) if offset < map || self.is_redo => (meta, offset),
-            (Some(_), FileKind::Meta) => (&self.data, layout.data_len() + offset - map),
+            (Some(_), _) => (&self.data, layout.data_len() + offset - map),
         };
         Medium::read(file, offset, len as usize)
     }
 
-    /// Reads blocks as they are on the disk, whether or not they are allocated. Stops at the replica's end.
+    /// Reads blocks as they are on the disk or in its log, whether or not they are allocated. Stops at the replica's end.
     ///
     /// # Errors
     /// The disk fails, or the first block is beyond the end.
     pub fn read_blocks(&self, first: u64, count: u64) -> io::Result<Vec<u8>> {
-        match count.min(self.layout.blocks.saturating_sub(first)) {
-            0 => Err(io::ErrorKind::UnexpectedEof.into()),
-            count => self.read(FileKind::Data, first * BLOCK_SIZE, count * BLOCK_SIZE),
+        let count = count.min(self.layout.blocks.saturating_sub(first));
+        if count == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
         }
+        let mut bytes = self.read(FileKind::Data, first * BLOCK_SIZE, count * BLOCK_SIZE)?;
+        for (block, logged) in self.logged.range(first..first + count) {
+            bytes[((block - first) * BLOCK_SIZE) as usize..][..logged.data.len()].copy_from_slice(&logged.data);
+        }
+        Ok(bytes)
     }
 
     /// Whether a region may have unflushed writes (R5).
     pub fn is_dirty(&self, region: u64) -> bool {
-        region < self.layout.regions && is_set(&self.dirty, region)
+        let mut logged = self.logged.range(region * REGION_BLOCKS..(region + 1) * REGION_BLOCKS);
+        region < self.layout.regions && (is_set(&self.dirty, region) || logged.next().is_some())
     }
 
     /// A page of the block map; `None` if all its blocks are unallocated. The blocks of a damaged page are unverified.
     pub fn map_page(&self, index: u64) -> Option<Box<MapPage>> {
-        if index >= self.layout.map_pages || !is_set(&self.presence, index) {
+        if index >= self.layout.map_pages {
             return None;
         }
-        let bytes = self.read(FileKind::Meta, self.layout.map(index), PAGE).unwrap_or_default();
-        let (mut map, _) = self.codec().decode_map(&bytes, index);
         let first = index * MAP_BLOCKS;
+        let logged = self.logged.range(first..first + MAP_BLOCKS);
+        let mut map = if is_set(&self.presence, index) {
+            let bytes = self.read(FileKind::Meta, self.layout.map(index), PAGE).unwrap_or_default();
+            self.codec().decode_map(&bytes, index).0
+        } else {
+            logged.clone().next().map(|_| MapPage::empty())?
+        };
+        logged.for_each(|(block, logged)| map.set((block - first) as usize, logged.sum));
         ((self.layout.blocks - first) as usize..map.sums.len()).for_each(|at| map.clear(at));
         Some(map)
     }

@@ -25,6 +25,8 @@ pub enum IoMode {
     #[default]
     Buffered,
     Direct,
+    /// Direct, except on tmpfs and on file systems that do not support it.
+    Auto,
 }
 
 /// The layout for a new replica.
@@ -33,6 +35,14 @@ pub enum LayoutVersion {
     #[default]
     V3,
     V4,
+    V5,
+}
+
+impl LayoutVersion {
+    /// A new format for a container, whose oldest layout is 4.
+    fn container_format(self) -> Format {
+        if self == Self::V5 { Format::V5(Uuid::new_v4()) } else { Format::V4(Uuid::new_v4()) }
+    }
 }
 
 /// The replica that the storage should hold.
@@ -70,9 +80,9 @@ pub fn open_in_directory(
     let path = file::container_path(dir, replica);
     let has_pair =
         exists(&file::path(dir, replica, FileKind::Meta))? || exists(&file::path(dir, replica, FileKind::Data))?;
-    if exists(&path)? || !has_pair && create == Some(LayoutVersion::V4) {
+    if exists(&path)? || !has_pair && create.is_some_and(|layout| layout != LayoutVersion::V3) {
         let file = open_private(&path, create.is_some()).map_err(|source| FileProblem::opening(&path, source))?;
-        return open_container(file, &path, spec, io, DeviceState::Made, true);
+        return open_container(file, &path, spec, io, DeviceState::Made, create.unwrap_or_default(), true);
     }
     let (mut files, found) = FilePair::open(dir, replica, Layout::new(spec.blocks), create.is_some())?;
     files.set_io_mode(io)?;
@@ -85,13 +95,18 @@ pub fn open_in_directory(
     Ok((files, found))
 }
 
-/// Opens a block device exclusively for direct I/O, in layout 4. A regular file may stand in for the device. Brings the
-/// descriptor of an existing replica up to date.
+/// Opens a block device exclusively for direct I/O. A regular file may stand in for the device. `layout` applies if the
+/// device has to be formatted. Brings the descriptor of an existing replica up to date.
 ///
 /// # Errors
 /// [`FileProblem`], which names the device.
-pub fn open_device(path: &Path, spec: &StoreSpec, state: DeviceState) -> Result<(FilePair, Found), FileProblem> {
-    open_container(device::open_exclusive(path)?, path, spec, IoMode::Direct, state, false)
+pub fn open_device(
+    path: &Path,
+    spec: &StoreSpec,
+    state: DeviceState,
+    layout: LayoutVersion,
+) -> Result<(FilePair, Found), FileProblem> {
+    open_container(device::open_exclusive(path)?, path, spec, IoMode::Direct, state, layout, false)
 }
 
 fn open_container(
@@ -100,6 +115,7 @@ fn open_container(
     spec: &StoreSpec,
     io: IoMode,
     state: DeviceState,
+    layout: LayoutVersion,
     in_directory: bool,
 ) -> Result<(FilePair, Found), FileProblem> {
     let problem = |source| FileProblem::Io { path: path.to_owned(), source };
@@ -109,7 +125,7 @@ fn open_container(
     } else {
         file::lock(&file, path)?;
     }
-    let container = Container { path: path.to_owned(), format: Format::V4(Uuid::new_v4()), is_device, in_directory };
+    let container = Container { path: path.to_owned(), format: layout.container_format(), is_device, in_directory };
     let layout = Layout::new(spec.blocks);
     let mut files = FilePair::of_container(file, container, spec.ids.replica, layout).map_err(problem)?;
     files.set_io_mode(io)?;

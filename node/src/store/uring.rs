@@ -18,7 +18,7 @@ use io_uring::{IoUring, cqueue, opcode, squeue, types};
 use rustc_hash::FxHashMap;
 use rustix::event::EventfdFlags;
 use rustix::fs::FallocateFlags;
-use rustix::io::Errno;
+use rustix::io::{Errno, ReadWriteFlags};
 use tokio::io::unix::AsyncFd;
 
 use super::aligned::AlignedBuf;
@@ -212,7 +212,9 @@ impl UringEngine {
         let step = if let DiskIo::Sync { file, map } = &io { Some(files.sync_step(*file, *map)) } else { None };
         let aligned = match &io {
             DiskIo::Read { .. } if files.is_direct() => Some(AlignedBuf::new(len)),
-            DiskIo::Write { bytes, .. } if files.is_direct() => AlignedBuf::copy_if_unaligned(bytes),
+            DiskIo::Write { bytes, .. } | DiskIo::Commit { bytes, .. } if files.is_direct() => {
+                AlignedBuf::copy_if_unaligned(bytes)
+            }
             _ => None,
         };
         let bytes = if aligned.is_some() { Vec::new() } else { proto::buffer::take(len) };
@@ -325,10 +327,17 @@ impl Running {
                 };
                 opcode::Read::new(fd, to, left).offset(at).build()
             }
-            DiskIo::Write { file, offset, bytes } => {
-                let (file, offset) = self.files.place(*file, *offset, bytes.len() as u64);
+            DiskIo::Write { offset, bytes, .. } | DiskIo::Commit { offset, bytes } => {
+                let (file, flags) = match &self.io {
+                    DiskIo::Write { file, .. } => (*file, ReadWriteFlags::empty()),
+                    _ => (FileKind::Log, ReadWriteFlags::DSYNC),
+                };
+                let (file, offset) = self.files.place(file, *offset, bytes.len() as u64);
                 let (at, rest) = (offset + self.done as u64, &self.aligned.as_deref().unwrap_or(bytes)[self.done..]);
-                opcode::Write::new(fd(file), rest.as_ptr(), rest.len() as u32).offset(at).build()
+                opcode::Write::new(fd(file), rest.as_ptr(), rest.len() as u32)
+                    .offset(at)
+                    .rw_flags(flags.bits() as _)
+                    .build()
             }
             DiskIo::Punch { offset, len } => {
                 let (file, offset) = self.files.place(FileKind::Data, *offset, *len);
@@ -351,7 +360,7 @@ impl Running {
         }
         let wanted = match &self.io {
             DiskIo::Read { len, .. } => *len as usize,
-            DiskIo::Write { bytes, .. } => bytes.len(),
+            DiskIo::Write { bytes, .. } | DiskIo::Commit { bytes, .. } => bytes.len(),
             DiskIo::Punch { .. } | DiskIo::Sync { .. } => 0,
         };
         if let Some(step) = self.step.filter(|_| result == 0) {
@@ -375,7 +384,9 @@ impl Running {
                 unsafe { self.bytes.set_len(self.done) };
                 Ok(DiskData::Read(std::mem::take(&mut self.bytes)))
             }
-            (DiskIo::Write { bytes, .. }, _) if self.done < bytes.len() => Err(io::ErrorKind::WriteZero.into()),
+            (DiskIo::Write { bytes, .. } | DiskIo::Commit { bytes, .. }, _) if self.done < bytes.len() => {
+                Err(io::ErrorKind::WriteZero.into())
+            }
             _ => Ok(DiskData::None),
         };
         let (what, file, offset) = describe(&self.io);

@@ -41,7 +41,7 @@ impl Files {
     fn file(&mut self, file: FileKind) -> &mut BTreeMap<u64, Bytes> {
         match file {
             FileKind::Data => &mut self.data,
-            FileKind::Meta => &mut self.meta,
+            FileKind::Meta | FileKind::Log => &mut self.meta,
         }
     }
 
@@ -80,6 +80,7 @@ impl Files {
                 pages.iter().for_each(|page| drop(self.data.remove(page)));
             }
             DiskIo::Sync { .. } => {}
+            DiskIo::Commit { .. } => unreachable!("layout 3 has no write log"),
         }
         DiskData::None
     }

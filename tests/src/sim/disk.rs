@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use node::replica::layout::Layout;
+use node::replica::log_record::{LogReader, LoggedBlock};
 use node::replica::{DiskData, DiskError, DiskIo, FileKind, Format, OpId};
 
 use super::rng::Rng;
@@ -12,6 +13,9 @@ use super::rng::Rng;
 pub const PAGE: u64 = 4096;
 /// Bytes that a disk writes atomically.
 pub const SECTOR: usize = 512;
+
+/// Pages of the write log. It is short, so that it often fills up.
+pub const LOG_PAGES: u64 = 66;
 
 /// A page's bytes; `None`: unwritten or punched. That reads as zeroes in layout 3, and as old contents in layout 4.
 pub type Content = Option<Bytes>;
@@ -171,6 +175,16 @@ impl SimFile {
         spoiled
     }
 
+    /// Makes the newest versions of these pages durable, and no others.
+    fn sync_range(&mut self, pages: std::ops::Range<u64>) {
+        for at in pages {
+            let page = &mut self.pages[at as usize];
+            (page.durable, page.stranded) = (page.cached().clone(), None);
+            page.volatile.clear();
+            self.unsynced.remove(&at);
+        }
+    }
+
     /// Models a failed sync: the pages look clean, but are never written.
     fn strand(&mut self, mark: u64) {
         let pages = &mut self.pages;
@@ -297,6 +311,9 @@ pub type Changed = Option<(FileKind, std::ops::Range<u64>)>;
 pub struct Disk {
     pub data: SimFile,
     pub meta: SimFile,
+    log: SimFile,
+    /// The blocks that a replay of the durable log would write.
+    logged: BTreeMap<u64, LoggedBlock>,
     pub format: Format,
     /// The first page of the block map.
     map_at: u64,
@@ -325,6 +342,7 @@ impl Disk {
     pub fn with_format(mut self, format: Format) -> Self {
         let unwritten = if format.has_old_contents() { OLD_CONTENTS } else { 0 };
         (self.format, self.data.unwritten, self.meta.unwritten) = (format, unwritten, unwritten);
+        self.read_log();
         self
     }
 
@@ -337,6 +355,8 @@ impl Disk {
         Self {
             data: SimFile::new(data),
             meta: SimFile::new(meta),
+            log: SimFile { unwritten: OLD_CONTENTS, ..SimFile::new(LOG_PAGES * PAGE) },
+            logged: BTreeMap::new(),
             format: Format::V3,
             map_at: map_at / PAGE,
             in_flight: BTreeMap::new(),
@@ -351,6 +371,7 @@ impl Disk {
         match file {
             FileKind::Data => &self.data,
             FileKind::Meta => &self.meta,
+            FileKind::Log => &self.log,
         }
     }
 
@@ -358,7 +379,25 @@ impl Disk {
         match file {
             FileKind::Data => &mut self.data,
             FileKind::Meta => &mut self.meta,
+            FileKind::Log => &mut self.log,
         }
+    }
+
+    /// A block's contents after a replay of the log. With `durable`, the cache is lost first.
+    pub fn block(&self, block: u64, durable: bool) -> Option<&Bytes> {
+        let in_place = if durable { self.data.durable(block) } else { self.data.cached(block) };
+        self.logged.get(&block).map(|logged| &logged.data).or(in_place.as_ref())
+    }
+
+    /// Follows a change of the durable log.
+    fn read_log(&mut self) {
+        let page = |at| self.log.durable(at).as_deref().unwrap_or(&[OLD_CONTENTS; PAGE as usize]);
+        let read = |offset: u64, len: u32| {
+            let pages: Vec<&[u8]> = (offset / PAGE..(offset + u64::from(len)) / PAGE).map(page).collect();
+            Ok::<_, std::convert::Infallible>(pages.concat())
+        };
+        let Ok(logged) = LogReader::new(self.format.id(), self.data.pages.len() as u64).read_all(read);
+        self.logged = logged;
     }
 
     /// A copy of the durable contents, as a backup would take.
@@ -370,8 +409,8 @@ impl Disk {
             }
             copy
         };
-        Self { data: durable(&self.data), meta: durable(&self.meta), ..Self::of_bytes(0, 0, self.map_at * PAGE) }
-            .with_format(self.format)
+        let (data, meta, log) = (durable(&self.data), durable(&self.meta), durable(&self.log));
+        Self { data, meta, log, ..Self::of_bytes(0, 0, self.map_at * PAGE) }.with_format(self.format)
     }
 
     /// Whether data writes are in flight. Punches do not count, because a replica sweeps unallocated blocks on its own.
@@ -379,14 +418,19 @@ impl Disk {
         self.in_flight.values().any(|f| matches!(f.io, DiskIo::Write { file: FileKind::Data, .. }))
     }
 
+    /// Whether a record or an erasure of the write log is in flight.
+    pub fn is_committing(&self) -> bool {
+        self.in_flight.values().any(|f| matches!(f.io, DiskIo::Commit { .. }))
+    }
+
     /// Whether any operation is in flight.
     pub fn is_busy(&self) -> bool {
         !self.in_flight.is_empty()
     }
 
-    /// Whether written data is not on the medium yet.
+    /// Whether written data is not in its place on the medium yet.
     pub fn has_unsynced_data(&self) -> bool {
-        self.data.unsynced.iter().any(|page| self.data.cached(*page).is_some())
+        !self.logged.is_empty() || self.data.unsynced.iter().any(|page| self.data.cached(*page).is_some())
     }
 
     /// Lengthens the files. The simulator's replicas are too small for their block maps to move.
@@ -408,9 +452,9 @@ impl Disk {
         let faults = *host;
         self.betrays = (faults.lost_writes, faults.misdirected);
         let is_data =
-            !matches!(&io, DiskIo::Write { file: FileKind::Meta, .. } | DiskIo::Read { file: FileKind::Meta, .. });
+            matches!(&io, DiskIo::Write { file: FileKind::Data, .. } | DiskIo::Read { file: FileKind::Data, .. });
         let (mut micros, failing) = match &io {
-            DiskIo::Sync { .. } => {
+            DiskIo::Sync { .. } | DiskIo::Commit { .. } => {
                 let failing = std::mem::take(&mut host.fail_sync).then_some(DiskError::Io);
                 (rng.tail(300, 20_000), failing)
             }
@@ -418,7 +462,9 @@ impl Disk {
                 let errors = if is_data { faults.read_errors } else { faults.meta_read_errors };
                 (rng.tail(20, 3_000), ((is_data || errors > 0) && rng.chance(errors)).then_some(DiskError::Io))
             }
-            DiskIo::Write { offset, bytes, .. } if faults.full && (is_data || self.meta.grows(*offset, bytes)) => {
+            DiskIo::Write { file, offset, bytes }
+                if faults.full && (is_data || self.file(*file).grows(*offset, bytes)) =>
+            {
                 (rng.tail(20, 3_000), Some(DiskError::NoSpace))
             }
             DiskIo::Write { .. } => {
@@ -450,6 +496,7 @@ impl Disk {
     /// Formats a layout 4 container, durably: only the superblocks are erased.
     pub fn format_container(&mut self, format: Format) {
         self.format = format;
+        self.read_log();
         self.meta.write(0, &Bytes::from_static(&[0; 2 * PAGE as usize]));
         self.meta.sync(self.meta.seq, u64::MAX, &mut |_, _| SilentFault::None);
     }
@@ -481,9 +528,22 @@ impl Disk {
                 self.file_mut(file).strand(flight.mark);
                 return (Err(error), None);
             }
+            if let DiskIo::Commit { .. } = flight.io {
+                self.perform_in_part(&flight.io, rng);
+                if rng.chance(500) {
+                    self.log.strand(self.log.seq);
+                }
+                return (Err(error), None);
+            }
             // A failed write may have been partly applied.
             let changed = if rng.chance(500) { self.perform_in_part(&flight.io, rng) } else { None };
             return (Err(error), changed);
+        }
+        if let DiskIo::Commit { offset, bytes } = &flight.io {
+            self.log.write(*offset, bytes);
+            self.log.sync_range(offset / PAGE..(offset + bytes.len() as u64) / PAGE);
+            self.read_log();
+            return (Ok(DiskData::None), None);
         }
         if let Some(data) = flight.early {
             return (Ok(data), None);
@@ -504,6 +564,11 @@ impl Disk {
                 let pages = offset / PAGE..(offset + bytes.len() as u64) / PAGE;
                 (DiskData::None, Some((*file, pages)))
             }
+            // Only its completion makes it durable.
+            DiskIo::Commit { offset, bytes } => {
+                self.log.write(*offset, bytes);
+                (DiskData::None, None)
+            }
             // Some discards leave the data in place, as for part of a thin chunk.
             DiskIo::Punch { offset, .. } if self.format.has_old_contents() && (offset / PAGE).is_multiple_of(3) => {
                 (DiskData::None, None)
@@ -521,6 +586,10 @@ impl Disk {
 
     fn sync(&mut self, file: FileKind, map: bool, mark: u64, rng: Option<&mut Rng>) {
         let end = if file == FileKind::Meta && !map { self.map_at } else { u64::MAX };
+        if file == FileKind::Meta && map && !self.log.unsynced.is_empty() {
+            self.log.sync(self.log.seq, u64::MAX, &mut |_, _| SilentFault::None);
+            self.read_log();
+        }
         let (lost, misdirected) = self.betrays;
         let betrays = lost + misdirected > 0;
         let (Some(rng), FileKind::Data, true) = (rng, file, betrays || self.rotten) else {
@@ -549,7 +618,11 @@ impl Disk {
 
     /// Applies some pages of a failed or interrupted write.
     fn perform_in_part(&mut self, io: &DiskIo, rng: &mut Rng) -> Changed {
-        let DiskIo::Write { file, offset, bytes } = io else { return None };
+        let (file, offset, bytes) = match io {
+            DiskIo::Write { file, offset, bytes } => (file, offset, bytes),
+            DiskIo::Commit { offset, bytes } => (&FileKind::Log, offset, bytes),
+            _ => return None,
+        };
         let first = offset / PAGE;
         let target = self.file_mut(*file);
         target.seq += 1;
@@ -578,7 +651,9 @@ impl Disk {
                 continue;
             }
             changed.push(match flight.io {
-                DiskIo::Write { .. } if rng.chance(300) => self.perform_in_part(&flight.io, rng),
+                DiskIo::Write { .. } | DiskIo::Commit { .. } if rng.chance(300) => {
+                    self.perform_in_part(&flight.io, rng)
+                }
                 _ => self.perform(&flight).1,
             });
         }
@@ -589,11 +664,16 @@ impl Disk {
     pub fn drop_clean(&mut self) {
         self.data.drop_clean();
         self.meta.drop_clean();
+        self.log.drop_clean();
     }
 
     /// Loses the page cache, after a power cut or a failed sync.
     pub fn lose_cache(&mut self, rng: &mut Rng) {
         self.data.lose(rng);
         self.meta.lose(rng);
+        if self.format.has_log() {
+            self.log.lose(rng);
+            self.read_log();
+        }
     }
 }

@@ -355,9 +355,7 @@ impl World {
                 continue;
             }
             let doubted = known.is_doubted(replica, at) || known.history.is_given_up(covered.block);
-            let disk = &self.replicas[replica].disk.data;
-            let page = if durable { disk.durable(at) } else { disk.cached(at) };
-            if !doubted && page.as_ref() != Some(&covered.data) {
+            if !doubted && self.replicas[replica].disk.block(at, durable) != Some(&covered.data) {
                 let kept = if durable { "flushed" } else { "acknowledged" };
                 return self.fail(
                     Checker::Entered,
@@ -386,7 +384,7 @@ impl World {
             for (covered, _) in self.work.acknowledged(volume) {
                 let (at_mirror, at) = known.place(covered.block);
                 let doubted = known.is_doubted(replica, at) || known.history.is_given_up(covered.block);
-                if at_mirror != mirror || doubted || r.disk.data.durable(at).as_ref() == Some(&covered.data) {
+                if at_mirror != mirror || doubted || r.disk.block(at, true) == Some(&covered.data) {
                     continue;
                 }
                 let number = covered.number;
@@ -471,8 +469,8 @@ impl World {
             let durable = durable || members.len() == 1;
             for replica in members {
                 let r = &self.replicas[replica];
-                let page = if durable { r.disk.data.durable(at) } else { r.disk.data.cached(at) };
-                if page.as_ref().is_some_and(|bytes| bytes[..] == *expected) || r.watched.lost_at > asked_at {
+                if r.disk.block(at, durable).is_some_and(|bytes| bytes[..] == *expected) || r.watched.lost_at > asked_at
+                {
                     continue;
                 }
                 let known = self.volume(volume);

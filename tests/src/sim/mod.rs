@@ -43,6 +43,7 @@ mod volume;
 mod voter;
 mod work;
 mod world;
+mod write_log;
 
 pub use bottleneck::Traffic;
 pub use checker::Checker;

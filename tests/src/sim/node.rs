@@ -25,7 +25,7 @@ use proto::limits::{BLOCK_SIZE, REGION_BLOCKS};
 use uuid::Uuid;
 
 use super::checker::Checker;
-use super::disk::{Changed, Disk, DiskFaults};
+use super::disk::{Changed, Disk, DiskFaults, LOG_PAGES};
 use super::invariants::Watched;
 use super::net::{Packet, Party, Way};
 use super::resize::Growth;
@@ -39,6 +39,8 @@ const COPY_TIMEOUT: u64 = 3 * SECOND;
 pub const DIAL_TIMEOUT: u64 = 1_500 * MS;
 /// The map cache limit. It is small, so that pages are often evicted and reloaded.
 const CACHE_PAGES: usize = 2;
+/// The number of the event that ends a batch of requests. No disk operation has it.
+const UNPLUG: OpId = OpId(0);
 /// Delay before reopening a faulted replica, and between failed attempts.
 const REOPEN: u64 = 500 * MS;
 /// Delay before the agent retries a command that was not applied.
@@ -346,7 +348,11 @@ impl World {
         }
         let blocks = placed.size / BLOCK_SIZE;
         let layout = Layout::new(blocks);
-        let format = if self.setup.layout_4_nodes >> node & 1 == 1 { Format::V4(Uuid::nil()) } else { Format::V3 };
+        let format = match self.setup.layout_4_nodes >> node & 1 {
+            0 => Format::V3,
+            _ if (self.setup.seed / 2 + node as u64) % 5 < 5 => Format::V4(Uuid::nil()),
+            _ => Format::V5(Uuid::nil()),
+        };
         self.replicas.push(Replica {
             node,
             id: placed.replica,
@@ -409,6 +415,7 @@ impl World {
             Format::V3 => r.disk.wipe_meta(),
             format if create == Create::Rebuilt => r.disk.format_container(format),
             Format::V4(_) => r.disk.format_container(Format::V4(Uuid::from_u64_pair(self.rng.next(), 1))),
+            Format::V5(_) => r.disk.format_container(Format::V5(Uuid::from_u64_pair(self.rng.next(), 1))),
         }
         let (lost_at, lacks) = (r.watched.lost_at, r.watched.lacks);
         r.watched = Watched::new(&r.layout);
@@ -457,10 +464,11 @@ impl World {
         };
         let lengths = FileLengths { data: r.disk.data.bytes(), meta: r.disk.meta.bytes() };
         let mut out = Vec::new();
-        r.core = Some(match create {
+        let core = r.core.insert(match create {
             Some(create) => ReplicaCore::create_as(r.disk.format, config, create, &mut out),
             None => ReplicaCore::open_as(r.disk.format, config, lengths, &mut out),
         });
+        core.set_log_pages(LOG_PAGES);
         r.is_open = false;
         self.log(|| format!("replica {replica} opens, {create:?}"));
         self.replica_outputs(replica, out);
@@ -496,6 +504,9 @@ impl World {
         if self.replicas[replica].boot != boot {
             return;
         }
+        if op == UNPLUG {
+            return self.replica_step(replica, Input::Unplug);
+        }
         let r = &mut self.replicas[replica];
         let touched = r.disk.touches(op);
         let syncs = r.disk.is_sync(op);
@@ -516,9 +527,17 @@ impl World {
 
     pub(super) fn replica_step(&mut self, replica: usize, input: Input) {
         let now = self.clock(Party::Node(self.replicas[replica].node));
-        let Some(core) = &mut self.replicas[replica].core else { return };
+        let r = &mut self.replicas[replica];
+        let Some(core) = &mut r.core else { return };
+        // The real driver plugs a core for each batch of inputs.
+        let may_plug = r.disk.format.has_log() && !matches!(input, Input::Unplug);
+        let (plugged, boot) = (may_plug && self.rng.chance(200) && core.plug(), r.boot);
         let mut out = std::mem::take(&mut self.scratch);
         core.step(now, input, &mut out);
+        if plugged {
+            let micros = self.rng.below(200);
+            self.after(micros, Event::DiskEnds { replica, boot, op: UNPLUG.0 });
+        }
         self.replica_outputs(replica, out);
     }
 
@@ -876,6 +895,7 @@ fn show_io(io: &DiskIo) -> String {
     match io {
         DiskIo::Write { file, offset, bytes } => format!("write {file} page {}+{}", offset / 4096, bytes.len() / 4096),
         DiskIo::Read { file, offset, len } => format!("read {file} page {}+{}", offset / 4096, len / 4096),
+        DiskIo::Commit { offset, bytes } => format!("commit log page {}+{}", offset / 4096, bytes.len() / 4096),
         DiskIo::Punch { offset, len } => format!("punch page {}+{}", offset / 4096, len / 4096),
         DiskIo::Sync { file: FileKind::Meta, map: false } => "sync meta file but for the map".to_owned(),
         DiskIo::Sync { file, .. } => format!("sync {file}"),

@@ -27,8 +27,8 @@ pub struct AddArgs {
     /// Most bytes that replicas may take [default: the size of the file system or thin pool]
     #[arg(long, value_name = "SIZE", value_parser = size::parse)]
     capacity: Option<u64>,
-    /// How replicas in a directory are read and written
-    #[arg(long, value_parser = ["buffered", "direct"], default_value = "buffered")]
+    /// How replicas in a directory are read and written; direct I/O is skipped on tmpfs and where it is unsupported
+    #[arg(long, value_parser = ["buffered", "direct"], default_value = "direct")]
     io: String,
     /// Use the directory only while it is a mount point
     #[arg(long)]
@@ -65,7 +65,7 @@ impl AddArgs {
         if self.capacity == Some(0) || lvm && self.require_mount {
             return Err(Failure::usage("--capacity must be above 0, and --require-mount is only for a directory"));
         }
-        let (direct_io, require_mount) = (self.io == "direct", self.require_mount);
+        let (direct_io, require_mount) = (!lvm && self.io == "direct", self.require_mount);
         Ok(PoolSettings { location: location.into(), lvm, direct_io, require_mount, capacity: self.capacity })
     }
 }

@@ -77,7 +77,7 @@ impl PoolFollower {
             // A pool that has been in use may be unmounted now, so its directory must not be prepared again.
             let is_new = !view.pools.iter().any(|p| p.node == owner.node && p.name == *name && p.capacity > 0)
                 && replicas.assigned().iter().all(|replica| replica.pool != *name);
-            if let (true, PoolPlace::Directory(dir) | PoolPlace::DirectDirectory(dir) | PoolPlace::MountPoint(dir, _)) =
+            if let (true, PoolPlace::Directory(dir) | PoolPlace::BufferedDirectory(dir) | PoolPlace::MountPoint(dir, _)) =
                 (is_new, &spec.place)
                 && let Err(problem) = prepare(dir, !matches!(spec.place, PoolPlace::MountPoint(..)), owner).await
             {
@@ -115,9 +115,9 @@ fn added_spec(name: &str, settings: &PoolSettings) -> Option<PoolSpec> {
     let dir = PathBuf::from(&settings.location);
     let place = match (settings.lvm, settings.require_mount, settings.direct_io) {
         (true, ..) => PoolPlace::Lvm(settings.location.parse().ok()?),
-        (_, true, direct) => PoolPlace::MountPoint(dir, if direct { IoMode::Direct } else { IoMode::Buffered }),
-        (_, _, true) => PoolPlace::DirectDirectory(dir),
-        _ => PoolPlace::Directory(dir),
+        (_, true, direct) => PoolPlace::MountPoint(dir, if direct { IoMode::Auto } else { IoMode::Buffered }),
+        (_, _, true) => PoolPlace::Directory(dir),
+        _ => PoolPlace::BufferedDirectory(dir),
     };
     Some(PoolSpec { name: name.to_owned(), place, capacity: settings.capacity })
 }

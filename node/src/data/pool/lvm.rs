@@ -130,14 +130,14 @@ impl LvmPool {
         purpose: Purpose,
     ) -> Result<(FilePair, Found), ReplicaProblem> {
         let Provided { path, mapper_uuid, state, unformatted } = self.provide(&spec.placed(), purpose).await?;
-        let (spec, erase) = (spec.store_spec(), unformatted.is_some());
+        let (layout, spec, erase) = (spec.layout, spec.store_spec(), unformatted.is_some());
         let open = move || {
             match mapper_uuid.map_or(Ok(false), |uuid| device::is_another_volume(&path, &uuid)) {
                 Ok(false) => {}
                 Ok(true) => return Err(FileProblem::Missing { path }),
                 Err(source) => return Err(FileProblem::Io { path, source }),
             }
-            let (files, found) = store::open_device(&path, &spec, state)?;
+            let (files, found) = store::open_device(&path, &spec, state, layout)?;
             if erase {
                 files.format(&spec, Create::Lost)?;
             }

@@ -38,8 +38,10 @@ pub struct PoolSpec {
 /// Where a pool keeps its replicas.
 #[derive(Clone, Debug)]
 pub enum PoolPlace {
-    /// Files, through the page cache.
+    /// Files, with direct I/O unless the file system is tmpfs or lacks it.
     Directory(PathBuf),
+    /// Files, through the page cache.
+    BufferedDirectory(PathBuf),
     /// Files, with direct I/O.
     DirectDirectory(PathBuf),
     /// Files in a directory that is used only while it is a mount point.
@@ -92,7 +94,8 @@ impl Pool {
             Backend::Directory(Arc::new(DirectoryPool::start(&spec.name, path, io, require_mount, owner).await))
         };
         let backend = match spec.place.clone() {
-            PoolPlace::Directory(path) => directory(path, IoMode::Buffered, false).await,
+            PoolPlace::Directory(path) => directory(path, IoMode::Auto, false).await,
+            PoolPlace::BufferedDirectory(path) => directory(path, IoMode::Buffered, false).await,
             PoolPlace::DirectDirectory(path) => directory(path, IoMode::Direct, false).await,
             PoolPlace::MountPoint(path, io) => directory(path, io, true).await,
             PoolPlace::Lvm(target) => {

@@ -191,6 +191,11 @@ impl ReplicaCell {
         }
     }
 
+    /// See [`ReplicaCore::plug`].
+    pub(super) fn plug(&self) -> bool {
+        self.inner.borrow_mut().state.core().is_some_and(ReplicaCore::plug)
+    }
+
     pub(super) fn set_cache_limit(&self, map_pages: usize) {
         if let Some(core) = self.inner.borrow_mut().state.core() {
             core.set_cache_limit(map_pages);

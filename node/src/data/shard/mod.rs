@@ -84,6 +84,8 @@ struct Thread {
     peers: Peers,
     /// A reusable buffer for the cores' outputs.
     out: Vec<Output>,
+    /// The cores that have had an input in this batch.
+    plugged: Vec<Rc<ReplicaCell>>,
     ticks: u32,
 }
 
@@ -112,6 +114,7 @@ pub(super) async fn run(
             disk: DiskQueue::new(engine, background_due.clone()),
             peers: Peers::default(),
             out: Vec::new(),
+            plugged: Vec::new(),
             ticks: 0,
         })
     }));
@@ -287,7 +290,13 @@ impl Thread {
 
     /// Processes completions until the thread would have to wait.
     fn pump(&mut self) {
-        while self.disk.poll(|| self.conns.flush()) {
+        loop {
+            while let Some(cell) = self.plugged.pop() {
+                self.input(&cell, Input::Unplug);
+            }
+            if !self.disk.poll(|| self.conns.flush()) {
+                return;
+            }
             while let Some((cell, op, result)) = self.disk.next_completion() {
                 self.input(&cell, Input::DiskDone { op, result });
                 cell.finish_close();
@@ -344,6 +353,9 @@ impl Thread {
     }
 
     fn input(&mut self, cell: &Rc<ReplicaCell>, input: Input) {
+        if matches!(input, Input::Request { .. } | Input::DiskDone { .. }) && cell.plug() {
+            self.plugged.push(cell.clone());
+        }
         let mut out = std::mem::take(&mut self.out);
         cell.step(input, &mut out);
         self.execute(cell, &mut out);

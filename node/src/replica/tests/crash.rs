@@ -47,7 +47,7 @@ impl History {
 }
 
 enum Pending {
-    Write { block: u64, count: u64 },
+    Write { block: u64, count: u64, fua: bool },
     Flush { no: u64, answered: Vec<u64> },
     Other,
 }
@@ -77,6 +77,7 @@ struct World {
 impl World {
     fn new(format: Format, seed: u64) -> Self {
         let mut rig = Rig::create_as(format, Create::Clean);
+        rig.core.set_log_pages(0);
         // Odd seeds use a cache smaller than the map, so that pages are constantly written back and reloaded.
         rig.cache_pages = if seed.is_multiple_of(2) { 64 } else { 2 };
         rig.core.set_cache_limit(rig.cache_pages);
@@ -99,7 +100,9 @@ impl World {
 
     fn range(&mut self) -> Option<(u64, u64)> {
         let count = if self.rng.u8(..100) < 80 { 1 + self.rng.u64(..4) } else { 1 + self.rng.u64(..200) };
-        let block = self.rng.u64(..BLOCKS - count + 1);
+        // The write log takes only overwrites, so its requests crowd into a few blocks.
+        let end = if self.rig.format.has_log() && self.rng.bool() { 24 + count } else { BLOCKS };
+        let block = self.rng.u64(..end - count + 1);
         (block..block + count).all(|b| !self.locked.contains(&b)).then_some((block, count))
     }
 
@@ -114,7 +117,7 @@ impl World {
                     self.locked.insert(b);
                     self.model[b as usize].send(content);
                 });
-                let fua = self.rng.u8(..100) < 10;
+                let fua = self.rng.u8(..100) < if self.rig.format.has_log() { 60 } else { 10 };
                 let request = if zero {
                     Request::WriteZeroes { block: BlockIndex(block), count: count as u32, fua }
                 } else {
@@ -122,7 +125,7 @@ impl World {
                     Request::Write { block: BlockIndex(block), fua, sums: block_sums(&data), data }
                 };
                 let tag = self.rig.send(request);
-                self.pending.push((tag, Pending::Write { block, count }));
+                self.pending.push((tag, Pending::Write { block, count, fua }));
             }
             55..65 => {
                 self.flush_no += 1;
@@ -163,11 +166,15 @@ impl World {
                 continue;
             };
             match pending {
-                Pending::Write { block, count } => {
+                Pending::Write { block, count, fua } => {
                     assert!(matches!(reply, Reply::Done(_)), "{reply:?}");
                     for b in block..block + count {
                         self.locked.remove(&b);
-                        self.model[b as usize].answer();
+                        let history = &mut self.model[b as usize];
+                        history.answer();
+                        if fua {
+                            history.flushed(history.answered);
+                        }
                     }
                 }
                 Pending::Flush { no, answered } => {
@@ -284,9 +291,9 @@ fn seeds() -> std::ops::Range<u64> {
     first..first + n
 }
 
-/// Every seed on both layouts.
+/// Every seed on every layout.
 fn runs() -> impl Iterator<Item = (u64, Format)> {
-    let runs = seeds().flat_map(|seed| [(seed, Format::V3), (seed, V4)]);
+    let runs = seeds().flat_map(|seed| [(seed, Format::V3), (seed, V4), (seed, V5)]);
     runs.inspect(|(seed, format)| println!("seed {seed}, layout {}", format.version()))
 }
 

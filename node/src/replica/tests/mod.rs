@@ -8,3 +8,4 @@ mod layout4;
 mod rig;
 mod rules;
 mod structures;
+mod write_log;

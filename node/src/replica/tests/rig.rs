@@ -16,6 +16,7 @@ use super::super::*;
 pub const BLOCKS: u64 = 7 * 256 - 64;
 pub const B: usize = 4096;
 pub const V4: Format = Format::V4(Uuid::from_u128(5));
+pub const V5: Format = Format::V5(Uuid::from_u128(5));
 /// Fills unwritten and punched space in layout 4.
 pub const OLD: u8 = 0xee;
 
@@ -69,6 +70,10 @@ impl SimFile {
         }
         self.current = self.durable.clone();
     }
+    /// Makes the next crash lose every unsynced change.
+    pub fn lose_unsynced(&mut self) {
+        self.unsynced.clear();
+    }
     /// Drops the changes that have not completed.
     pub fn forget_unfinished(&mut self) {
         self.unsynced.retain(|c| c.ended);
@@ -90,6 +95,7 @@ pub struct Rig {
     pub format: Format,
     pub data: SimFile,
     pub meta: SimFile,
+    pub log: SimFile,
     pub now: u64,
     /// Disk operations in flight.
     pub queue: Vec<(OpId, DiskIo)>,
@@ -190,6 +196,7 @@ impl Rig {
             format,
             data: SimFile::new(layout.data_len(), fill_of(format)),
             meta: SimFile::new(layout.meta_len(), fill_of(format)),
+            log: SimFile::new(if format.has_log() { log_record::LOG_PAGES * B as u64 } else { 0 }, OLD),
             now: 0,
             queue: Vec::new(),
             replies: BTreeMap::new(),
@@ -253,6 +260,7 @@ impl Rig {
     pub fn power_cut(&mut self, rng: &mut Rng) {
         self.data.crash(rng);
         self.meta.crash(rng);
+        self.log.crash(rng);
         self.era += 1;
         self.reopen();
     }
@@ -261,6 +269,7 @@ impl Rig {
     pub fn kill(&mut self) {
         self.data.keep();
         self.meta.keep();
+        self.log.keep();
         self.reopen();
     }
 
@@ -280,6 +289,7 @@ impl Rig {
         match file {
             FileKind::Data => &mut self.data,
             FileKind::Meta => &mut self.meta,
+            FileKind::Log => &mut self.log,
         }
     }
 
@@ -294,7 +304,8 @@ impl Rig {
                     self.check_data_before_allocation(&io);
                     self.trace.push(io.clone());
                     match &io {
-                        DiskIo::Write { file, offset, bytes } => {
+                        DiskIo::Write { offset, bytes, .. } | DiskIo::Commit { offset, bytes } => {
+                            let file = if let DiskIo::Write { file, .. } = &io { *file } else { FileKind::Log };
                             let (offset, len) = (*offset as usize, bytes.len());
                             let change = Change {
                                 offset,
@@ -305,7 +316,7 @@ impl Rig {
                                 op,
                                 syncs: Vec::new(),
                             };
-                            self.file(*file).unsynced.push(change);
+                            self.file(file).unsynced.push(change);
                         }
                         DiskIo::Punch { offset, len } => {
                             let (offset, len) = (*offset as usize, *len as usize);
@@ -399,6 +410,13 @@ impl Rig {
                 let at = *offset as usize;
                 file.current[at..at + bytes.len()].copy_from_slice(bytes);
                 file.unsynced.iter_mut().find(|c| c.op == op).expect("was begun").ended = true;
+            }
+            DiskIo::Commit { offset, bytes } => {
+                let range = *offset as usize..*offset as usize + bytes.len();
+                self.log.current[range.clone()].copy_from_slice(bytes);
+                self.log.durable[range.clone()].copy_from_slice(bytes);
+                // No earlier write to these pages can reach the medium afterwards.
+                self.log.unsynced.retain(|c| c.offset >= range.end || c.offset + c.len <= range.start);
             }
             DiskIo::Punch { offset, len } => {
                 let (at, len) = (*offset as usize, *len as usize);

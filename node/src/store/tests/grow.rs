@@ -59,7 +59,7 @@ impl Recorder {
 }
 
 fn start(path: &Path, blocks: u64) -> Result<Replica, OpenError> {
-    let (files, found) = open_device(path, &spec(blocks), DeviceState::Made).unwrap();
+    let (files, found) = open_device(path, &spec(blocks), DeviceState::Made, LayoutVersion::V5).unwrap();
     assert!(found.meta);
     Replica::start((files, found), &spec(blocks))
 }
@@ -68,7 +68,9 @@ fn crash_at_every_step(old: u64, new: u64) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("lv");
     used_device(&path, old + 1024);
-    let mut replica = Replica::start(open_device(&path, &spec(old), DeviceState::New).unwrap(), &spec(old)).unwrap();
+    let mut replica =
+        Replica::start(open_device(&path, &spec(old), DeviceState::New, LayoutVersion::V5).unwrap(), &spec(old))
+            .unwrap();
     replica.write(0, 1, 1);
     replica.write(old - 1, 1, 2);
     let format = replica.files.disk_format();
@@ -93,7 +95,7 @@ fn crash_at_every_step(old: u64, new: u64) {
             drop(replica);
 
             recorder.crash(cut, keeps);
-            open_device(&path, &spec(new), DeviceState::Made).unwrap().0.grow(&spec(new)).unwrap();
+            open_device(&path, &spec(new), DeviceState::Made, LayoutVersion::V5).unwrap().0.grow(&spec(new)).unwrap();
             let mut replica = start(&path, new).unwrap();
             assert_eq!([0, old - 1, old, new - 1].map(|block| replica.read(block)), [1, 2, 0, 0], "cut at {cut}");
         }

@@ -26,7 +26,7 @@ fn in_directory(dir: &Path, io: IoMode, layout: LayoutVersion) -> Replica {
 }
 
 fn on_device(path: &Path, state: DeviceState) -> Replica {
-    Replica::start(open_device(path, &spec(BLOCKS), state).unwrap(), &spec(BLOCKS)).unwrap()
+    Replica::start(open_device(path, &spec(BLOCKS), state, LayoutVersion::V5).unwrap(), &spec(BLOCKS)).unwrap()
 }
 
 /// A used device that now holds a replica whose block 5 is full of ones.
@@ -66,7 +66,7 @@ fn opening_repairs_and_updates_the_descriptor() {
         drop(in_directory(dir.path(), IoMode::Buffered, layout));
         let (path, offsets) = match layout {
             LayoutVersion::V3 => (file::side_file_path(dir.path(), replica), SIDE_FILE_COPIES),
-            LayoutVersion::V4 => (file::container_path(dir.path(), replica), DESCRIPTORS),
+            LayoutVersion::V4 | LayoutVersion::V5 => (file::container_path(dir.path(), replica), DESCRIPTORS),
         };
         let mut spec = spec(BLOCKS);
         overwrite(&path, 144, b"x");
@@ -105,8 +105,11 @@ fn an_earlier_replica_on_the_device_is_blank_only_during_creation() {
     let (_dir, path) = written_device();
     let mut other = spec(BLOCKS);
     other.ids.replica = ReplicaId(Uuid::from_u128(9));
-    assert!(matches!(open_device(&path, &other, DeviceState::Made), Err(FileProblem::Foreign { .. })));
-    assert_eq!(open_device(&path, &other, DeviceState::Unfinished).unwrap().1, BLANK);
+    assert!(matches!(
+        open_device(&path, &other, DeviceState::Made, LayoutVersion::V5),
+        Err(FileProblem::Foreign { .. })
+    ));
+    assert_eq!(open_device(&path, &other, DeviceState::Unfinished, LayoutVersion::V5).unwrap().1, BLANK);
     assert_eq!(on_device(&path, DeviceState::Unfinished).read(5), 1);
     assert_eq!(on_device(&path, DeviceState::New).read(5), 0);
 }
@@ -114,8 +117,12 @@ fn an_earlier_replica_on_the_device_is_blank_only_during_creation() {
 #[test]
 fn a_half_created_container_is_blank() {
     let (_dir, path) = written_device();
-    open_device(&path, &spec(BLOCKS), DeviceState::New).unwrap().0.format(&spec(BLOCKS), Create::Clean).unwrap();
-    assert_eq!(open_device(&path, &spec(BLOCKS), DeviceState::Unfinished).unwrap().1, BLANK);
+    open_device(&path, &spec(BLOCKS), DeviceState::New, LayoutVersion::V5)
+        .unwrap()
+        .0
+        .format(&spec(BLOCKS), Create::Clean)
+        .unwrap();
+    assert_eq!(open_device(&path, &spec(BLOCKS), DeviceState::Unfinished, LayoutVersion::V5).unwrap().1, BLANK);
 }
 
 #[test]
@@ -123,7 +130,10 @@ fn data_outlives_the_loss_of_both_superblocks_or_both_descriptors() {
     for (offsets, meta) in [(SUPERBLOCKS, false), (DESCRIPTORS, true)] {
         let (_dir, path) = written_device();
         offsets.iter().for_each(|offset| overwrite(&path, *offset, b"damage"));
-        assert_eq!(open_device(&path, &spec(BLOCKS), DeviceState::Made).unwrap().1, Found { data: true, meta });
+        assert_eq!(
+            open_device(&path, &spec(BLOCKS), DeviceState::Made, LayoutVersion::V5).unwrap().1,
+            Found { data: true, meta }
+        );
         let mut replica = on_device(&path, DeviceState::Made);
         assert_eq!([4, 5].map(|block| replica.read(block)), [0, 1]);
     }
@@ -134,7 +144,10 @@ fn a_shrunk_device_is_refused_and_an_extended_one_works() {
     let (_dir, path) = written_device();
     let resize = |len| File::options().write(true).open(&path).unwrap().set_len(len).unwrap();
     resize(container_bytes(BLOCKS) - 4096);
-    assert!(matches!(open_device(&path, &spec(BLOCKS), DeviceState::Made), Err(FileProblem::TooShort { .. })));
+    assert!(matches!(
+        open_device(&path, &spec(BLOCKS), DeviceState::Made, LayoutVersion::V5),
+        Err(FileProblem::TooShort { .. })
+    ));
     resize(container_bytes(BLOCKS) + (4 << 20));
     assert_eq!(on_device(&path, DeviceState::Made).read(5), 1);
 }
@@ -220,7 +233,10 @@ async fn a_block_device_is_exclusive_returns_space_and_has_an_era_per_activation
         era_keys.push(on_device(&device.0, DeviceState::Made).files.era_key().to_owned());
         let mut replica = on_device(&device.0, DeviceState::Made);
         assert_eq!(replica.files.era_key(), era_keys.last().unwrap(), "the next process keeps the era");
-        assert!(matches!(open_device(&device.0, &spec(BLOCKS), DeviceState::Made), Err(FileProblem::Locked { .. })));
+        assert!(matches!(
+            open_device(&device.0, &spec(BLOCKS), DeviceState::Made, LayoutVersion::V5),
+            Err(FileProblem::Locked { .. })
+        ));
         replica.write(256, 256, 2);
         let taken = || backing.metadata().unwrap().blocks() * 512;
         let before = taken();

@@ -1,0 +1,396 @@
+//! The write log of layout 5, which makes small FUA writes durable with one disk operation (R9).
+//!
+//! ```text
+//! FUA write ─► queue ─► commit one record ─► answer ─► pending ─► applied: written in place, like any other write
+//! checkpoint: apply everything ─► flush pass ─► erase page 0 ─► the next lap starts at page 0
+//! ```
+//!
+//! Writes that arrive during a commit share the next record. A record holds data and checksums, and stands for its regions'
+//! dirty bits until they are durable (R5). Opening a replica applies all records again. Four rules make that safe:
+//!
+//! 1. A pending block is newer than the disk. A read gets it from memory, and other readers wait until it is applied.
+//! 2. A change that bypasses the log waits for a checkpoint if a record names one of its blocks. A replay would undo it.
+//! 3. A flush waits until the pending blocks are applied, so that it can clear their dirty bits (R6).
+//! 4. An attach and a growth begin with an empty log.
+//!
+//! An acknowledged write cannot be refused later, so a failure to apply it faults the replica. The log therefore takes only
+//! overwrites, which need no new space, and its own pages are filled with zeroes before their first use.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
+
+use bytes::{Bytes, BytesMut};
+use proto::frame::{Code, Kind, Reply};
+use proto::id::{BlockIndex, FlushNo};
+use proto::limits::{BLOCK_SIZE, MAX_REQUEST_BLOCKS, REGION_BLOCKS};
+use proto::mutant::{self, Mutant};
+
+use super::dirty_log::runs;
+use super::interface::{DiskError, DiskIo, FaultReason, FileKind, Output};
+use super::io::{WriteOp, ZEROES, body};
+use super::layout::PAGE;
+use super::log_record::{self, LOG_PAGES, LoggedBlock, MAX_RECORD_BLOCKS};
+use super::state::{Body, Io, Op, ReplicaCore};
+
+/// The largest write that is logged, in blocks. For a larger one, writing the data twice costs more than a flush pass.
+const MAX_WRITE_BLOCKS: u64 = 8;
+/// The same for a write over logged blocks, which would otherwise need a checkpoint. Database logs rewrite their last block.
+const MAX_REWRITE_BLOCKS: u64 = 64;
+/// Pending blocks at which applying starts. The blocks of a batch share the sync of their dirty bits.
+const APPLY_BLOCKS: usize = 32;
+/// Pending blocks at which commits wait (R11).
+const MAX_PENDING_BLOCKS: usize = 128;
+/// Most blocks that are applied at once. Only a replay has more.
+const MAX_BATCH_BLOCKS: usize = MAX_REQUEST_BLOCKS as usize;
+/// A lap ends after this time. It is shorter than the time until the gateway clears a dirty bit, which a replay would set again.
+const MAX_LAP_MS: u64 = 2_000;
+/// The pause after a failure to fill the log's pages. Writes bypass the log meanwhile.
+const FILL_RETRY_MS: u64 = 60_000;
+
+const _: () = assert!(MAX_PENDING_BLOCKS + MAX_RECORD_BLOCKS as usize <= MAX_BATCH_BLOCKS);
+
+#[derive(Debug)]
+pub(super) struct WriteLog {
+    stage: Stage,
+    space: Space,
+    /// The pages that a lap may use, and the first free one.
+    pages: u64,
+    head: u64,
+    laps: u64,
+    lap_began_ms: u64,
+    /// Writes that wait for the next record.
+    queue: VecDeque<u64>,
+    /// The blocks that the records of this lap name.
+    named: BTreeSet<u64>,
+    pending: Batch,
+    applying: Batch,
+    /// The internal writes that apply that batch.
+    applying_writes: usize,
+    /// Requests that wait for the end of the lap.
+    checkpoint_waiters: Vec<u64>,
+    pub(super) checkpoint_wanted: bool,
+    /// Why an internal write failed.
+    failure: Option<Code>,
+}
+
+#[derive(Debug)]
+enum Stage {
+    Idle,
+    /// A record with these writes and blocks is being written.
+    Committing(Vec<u64>, Vec<(u64, LoggedBlock)>),
+    /// The steps of a checkpoint.
+    Draining,
+    Flushing,
+    Erasing,
+}
+
+/// Whether the log's pages are allocated on the medium.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Space {
+    Unknown { retry_at_ms: u64 },
+    Filling { next_page: u64 },
+    Ready,
+}
+
+/// Blocks that are durable only in the log, and the requests that wait until they are applied.
+#[derive(Debug, Default)]
+struct Batch {
+    blocks: BTreeMap<u64, LoggedBlock>,
+    /// A request, and its number if it is a flush.
+    waiters: Vec<(u64, Option<FlushNo>)>,
+}
+
+impl Default for WriteLog {
+    fn default() -> Self {
+        Self {
+            stage: Stage::Idle,
+            space: Space::Unknown { retry_at_ms: 0 },
+            pages: LOG_PAGES,
+            head: 0,
+            laps: 0,
+            lap_began_ms: 0,
+            queue: VecDeque::new(),
+            named: BTreeSet::new(),
+            pending: Batch::default(),
+            applying: Batch::default(),
+            applying_writes: 0,
+            checkpoint_waiters: Vec::new(),
+            checkpoint_wanted: false,
+            failure: None,
+        }
+    }
+}
+
+impl WriteLog {
+    /// Whether a replay would find nothing.
+    pub(super) fn is_empty(&self) -> bool {
+        self.named.is_empty()
+    }
+
+    pub(super) fn set_pages(&mut self, pages: u64) {
+        self.pages = pages.clamp(MAX_REWRITE_BLOCKS + 1, LOG_PAGES);
+    }
+
+    fn names(&self, blocks: Range<u64>) -> bool {
+        self.named.range(blocks).next().is_some()
+    }
+
+    fn has_unapplied(&self, blocks: &Range<u64>) -> bool {
+        [&self.pending, &self.applying].iter().any(|batch| batch.blocks.range(blocks.clone()).next().is_some())
+    }
+
+    /// The checksums and data of a range whose blocks are all unapplied (rule 1).
+    pub(super) fn read(&self, blocks: Range<u64>) -> Option<(Vec<u32>, Bytes)> {
+        let newest = |block| self.pending.blocks.get(&block).or_else(|| self.applying.blocks.get(&block));
+        let logged: Option<Vec<_>> = blocks.map(newest).collect();
+        logged.filter(|_| !mutant::is(Mutant::ReadPastLog)).map(|logged| join(&logged))
+    }
+
+    /// Returns whether none of the blocks is unapplied. Otherwise request `id` resumes when they are applied (rule 1).
+    pub(super) fn applied_or_wait(&mut self, blocks: Range<u64>, id: u64) -> bool {
+        let is_applied = !self.has_unapplied(&blocks) || mutant::is(Mutant::ReadPastLog);
+        if !is_applied {
+            self.newest_batch().waiters.push((id, None));
+        }
+        is_applied
+    }
+
+    /// Returns whether no block is unapplied. Otherwise the flush begins when those blocks are applied (rule 3).
+    pub(super) fn may_flush_or_wait(&mut self, id: u64, flush: FlushNo) -> bool {
+        let is_applied = !self.has_unapplied(&(0..u64::MAX)) || mutant::is(Mutant::FlushPastLog);
+        if !is_applied {
+            self.newest_batch().waiters.push((id, Some(flush)));
+        }
+        is_applied
+    }
+
+    fn newest_batch(&mut self) -> &mut Batch {
+        if self.pending.blocks.is_empty() { &mut self.applying } else { &mut self.pending }
+    }
+
+    /// Returns whether the blocks may change without a record. Otherwise request `id` resumes after a checkpoint (rule 2).
+    pub(super) fn may_bypass_or_wait(&mut self, blocks: Range<u64>, id: u64) -> bool {
+        let may_bypass = !self.names(blocks) || mutant::is(Mutant::LogBypassed);
+        if !may_bypass {
+            self.checkpoint_waiters.push(id);
+            self.checkpoint_wanted = true;
+        }
+        may_bypass
+    }
+}
+
+/// The checksums and data of consecutive blocks.
+fn join(blocks: &[&LoggedBlock]) -> (Vec<u32>, Bytes) {
+    let sums = blocks.iter().map(|block| block.sum).collect();
+    if let [only] = blocks {
+        return (sums, only.data.clone());
+    }
+    let mut data = BytesMut::with_capacity(blocks.len() * BLOCK_SIZE as usize);
+    blocks.iter().for_each(|block| data.extend_from_slice(&block.data));
+    (sums, data.freeze())
+}
+
+fn region_of(block: u64) -> u32 {
+    (block / REGION_BLOCKS) as u32
+}
+
+impl ReplicaCore {
+    /// Whether the log can take a FUA write of these blocks, provided that they are allocated.
+    pub(super) fn may_log(&mut self, blocks: Range<u64>, out: &mut Vec<Output>) -> bool {
+        let count = blocks.end - blocks.start;
+        let fits = count <= MAX_WRITE_BLOCKS || count <= MAX_REWRITE_BLOCKS && self.log.names(blocks);
+        if !fits || !self.codec.format.has_log() {
+            return false;
+        }
+        if matches!(self.log.space, Space::Unknown { retry_at_ms } if retry_at_ms <= self.now) && self.log.is_empty() {
+            self.fill_log(0, out);
+        }
+        self.log.space == Space::Ready
+    }
+
+    fn fill_log(&mut self, page: u64, out: &mut Vec<Output>) {
+        let len = ((self.log.pages - page) * PAGE).min(ZEROES.len() as u64);
+        self.log.space = Space::Filling { next_page: page + len / PAGE };
+        let bytes = Bytes::from_static(&ZEROES[..len as usize]);
+        self.disk(Io::LogFill, DiskIo::Write { file: FileKind::Log, offset: page * PAGE, bytes }, out);
+    }
+
+    pub(super) fn log_filled(&mut self, failed: bool, out: &mut Vec<Output>) {
+        match self.log.space {
+            _ if failed => self.log.space = Space::Unknown { retry_at_ms: self.now + FILL_RETRY_MS },
+            Space::Filling { next_page } if next_page < self.log.pages => self.fill_log(next_page, out),
+            _ => self.log.space = Space::Ready,
+        }
+    }
+
+    /// Queues a write for the next record.
+    pub(super) fn log_write(&mut self, id: u64, mut op: Op) {
+        op.touched = true;
+        self.ops.insert(id, op);
+        self.log.queue.push_back(id);
+    }
+
+    /// Takes the blocks that opening has found in the log. Their regions become dirty, as if they had been written in place.
+    pub(super) fn replay_log(&mut self, blocks: BTreeMap<u64, LoggedBlock>) {
+        if !mutant::is(Mutant::LogNotReplayed) {
+            self.log.named.extend(blocks.keys());
+            blocks.into_iter().for_each(|(block, logged)| self.add_pending(block, logged));
+        }
+        self.log.checkpoint_wanted = true;
+    }
+
+    /// A pending block counts as a change in flight (R6), and its region is listed as dirty.
+    fn add_pending(&mut self, block: u64, logged: LoggedBlock) {
+        if self.log.pending.blocks.insert(block, logged).is_none() {
+            self.regions.begin_change(region_of(block));
+        }
+        if !mutant::is(Mutant::LoggedRegionClean) {
+            self.mark_dirty(region_of(block).into());
+        }
+    }
+
+    /// Starts the commit, the batch and the step of a checkpoint that are due.
+    pub(super) fn advance_log(&mut self, out: &mut Vec<Output>) {
+        if let Some(code) = self.log.failure.take() {
+            let error = if code == Code::NoSpace { DiskError::NoSpace } else { DiskError::Io };
+            return self.fault(FaultReason::NotApplied(error), out);
+        }
+        if matches!(self.log.stage, Stage::Idle) {
+            let is_due = std::mem::take(&mut self.log.checkpoint_wanted)
+                || self.now >= self.log.lap_began_ms + MAX_LAP_MS
+                || self.attach.pending.is_some()
+                || self.growth.is_some();
+            if is_due && !self.log.is_empty() {
+                self.log.stage = Stage::Draining;
+            } else if !self.log.queue.is_empty() && self.log.pending.blocks.len() < MAX_PENDING_BLOCKS {
+                self.commit_record(out);
+            }
+        }
+        let log = &self.log;
+        let is_draining = matches!(log.stage, Stage::Draining);
+        if log.applying_writes > 0 {
+            return;
+        }
+        if log.pending.blocks.is_empty() {
+            if is_draining {
+                self.flush_applied(out);
+            }
+        } else if is_draining || log.pending.blocks.len() >= APPLY_BLOCKS || !log.pending.waiters.is_empty() {
+            self.apply_batch();
+        }
+    }
+
+    /// Writes a record with as many queued writes as fit. Begins a checkpoint if none fits.
+    fn commit_record(&mut self, out: &mut Vec<Output>) {
+        let room = self.log.pages.saturating_sub(self.log.head + 1).min(MAX_RECORD_BLOCKS);
+        let (mut writes, mut blocks) = (Vec::new(), Vec::new());
+        while let Some(&id) = self.log.queue.front() {
+            // The write may have ended with its attach.
+            if let Some(op) = self.ops.get_mut(&id) {
+                let write = body!(op, Write);
+                if blocks.len() as u64 + write.count() > room {
+                    break;
+                }
+                blocks.extend(write.take_blocks());
+                op.ios = 1;
+                writes.push(id);
+            }
+            self.log.queue.pop_front();
+        }
+        let log = &mut self.log;
+        if writes.is_empty() {
+            log.stage = if log.queue.is_empty() { Stage::Idle } else { Stage::Draining };
+            return;
+        }
+        if log.head == 0 {
+            (log.laps, log.lap_began_ms) = (log.laps + 1, self.now);
+        }
+        let lap = [self.attach.held.epoch.0, self.attach.held.attach.0, log.laps];
+        let (offset, bytes) = (log.head * PAGE, log_record::encode(self.codec.format.id(), lap, log.head, &mut blocks));
+        log.head += bytes.len() as u64 / PAGE;
+        log.named.extend(blocks.iter().map(|(block, _)| *block));
+        log.stage = Stage::Committing(writes, blocks);
+        let commit = match mutant::is(Mutant::RecordNotSynced) {
+            true => DiskIo::Write { file: FileKind::Log, offset, bytes },
+            false => DiskIo::Commit { offset, bytes },
+        };
+        self.disk(Io::LogCommit, commit, out);
+    }
+
+    /// Handles the completion of a record or of the erasure. A failure is a failed sync, which is never retried (R2).
+    pub(super) fn log_committed(&mut self, failed: bool, out: &mut Vec<Output>) {
+        if failed {
+            return self.fault(FaultReason::Sync(FileKind::Log), out);
+        }
+        let Stage::Committing(writes, blocks) = std::mem::replace(&mut self.log.stage, Stage::Idle) else {
+            (self.log.head, self.log.checkpoint_wanted) = (0, false);
+            self.log.named.clear();
+            return self.ready.extend(self.log.checkpoint_waiters.drain(..));
+        };
+        blocks.into_iter().for_each(|(block, logged)| self.add_pending(block, logged));
+        for id in writes {
+            let mut op = self.ops.remove(&id).expect("a request outlives its disk operations");
+            op.ios = 0;
+            self.finish(op, Reply::Done(Kind::Write), out);
+        }
+    }
+
+    /// Turns pending blocks into internal writes.
+    fn apply_batch(&mut self) {
+        let mut batch = std::mem::take(&mut self.log.pending);
+        if let Some(&first_left) = batch.blocks.keys().nth(MAX_BATCH_BLOCKS) {
+            let waiters = std::mem::take(&mut batch.waiters);
+            self.log.pending = Batch { blocks: batch.blocks.split_off(&first_left), waiters };
+        }
+        for (first, count) in runs(batch.blocks.keys().copied()) {
+            let blocks: Vec<_> = batch.blocks.range(first..first + count).map(|(_, logged)| logged).collect();
+            let (sums, data) = join(&blocks);
+            let mut op = Op::internal(Body::Write(WriteOp::new(BlockIndex(first), false, sums, data)));
+            self.begin_write(&mut op);
+            (first..first + count).for_each(|block| self.regions.end_change(region_of(block), false, FlushNo(0)));
+            let id = self.number();
+            self.ops.insert(id, op);
+            self.ready.push_back(id);
+            self.log.applying_writes += 1;
+        }
+        self.log.applying = batch;
+    }
+
+    /// Makes the applied blocks and their checksums durable, so that the records are no longer needed.
+    fn flush_applied(&mut self, out: &mut Vec<Output>) {
+        if mutant::is(Mutant::LogErasedEarly) {
+            return self.erase_log(out);
+        }
+        self.log.stage = Stage::Flushing;
+        let id = self.number();
+        self.flush_write(id, Op::internal(Body::Flush));
+    }
+
+    fn erase_log(&mut self, out: &mut Vec<Output>) {
+        self.log.stage = Stage::Erasing;
+        let bytes = Bytes::from_static(&ZEROES[..PAGE as usize]);
+        self.disk(Io::LogCommit, DiskIo::Commit { offset: 0, bytes }, out);
+    }
+
+    /// Handles the end of an internal write, or of a checkpoint's flush.
+    pub(super) fn internal_op_done(&mut self, answer: &Reply, out: &mut Vec<Output>) {
+        if let Reply::Failed { code, .. } = answer {
+            self.log.failure = Some(*code);
+            return;
+        }
+        if matches!(self.log.stage, Stage::Flushing) {
+            return self.erase_log(out);
+        }
+        self.log.applying_writes -= 1;
+        if self.log.applying_writes > 0 {
+            return;
+        }
+        for (id, flush) in std::mem::take(&mut self.log.applying).waiters {
+            match flush {
+                Some(flush) if self.ops.contains_key(&id) => self.flush.request(id, flush),
+                Some(_) => {}
+                None => self.ready.push_back(id),
+            }
+        }
+    }
+}

@@ -1,0 +1,42 @@
+//! Scripted scenarios for the write log.
+
+use super::world::World;
+
+impl World {
+    /// The last in-sync replica loses power while acknowledged writes are only in its log. With `torn`, it is also committing a
+    /// record. The blocks are read before any other replica returns.
+    ///
+    /// # Panics
+    /// The scenario does not unfold as scripted.
+    pub fn lose_power_with_writes_in_the_log(&mut self, torn: bool) {
+        self.open();
+        let Some(replica) = self.replicas.iter().position(|r| r.disk.format.has_log()) else { return };
+        let node = self.replicas[replica].node;
+        let others = (0..3).filter(|other| *other != node);
+        others.clone().for_each(|other| self.kill_node(other, false));
+        self.until("only one node is left", |w| w.in_sync() == [node]);
+        self.write(0, 0, 0, 64, true);
+        self.answered();
+        for _ in 0..4 {
+            // After a restart, the first writes bypass the log while its pages are filled.
+            for block in 0..4 {
+                self.write(0, 0, block, 1, true);
+                self.answered();
+            }
+            if torn {
+                self.write(0, 0, 8, 8, true);
+                self.until("a record is in flight", |w| w.replicas[replica].disk.is_committing() || w.idle());
+            }
+            self.kill_node(node, true);
+            // The gateway must not send the write again.
+            self.kill_gateway(0);
+            self.start_node(node);
+            self.start_gateway(0);
+            self.want_on(0, true);
+            self.until("it serves again", |w| w.is_serving());
+            self.read(1, 0, 0, 16);
+            self.answered();
+        }
+        others.for_each(|other| self.start_node(other));
+    }
+}
