@@ -2,6 +2,7 @@
 
 pub mod control;
 pub mod data;
+mod events;
 pub mod healing;
 pub mod lvm;
 pub mod metadata;

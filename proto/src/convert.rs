@@ -3,6 +3,7 @@
 
 mod access;
 mod encryption;
+mod events;
 mod failover;
 mod healing;
 mod membership;

@@ -127,7 +127,7 @@ impl ControlError {
 /// A channel to a member that adds the routing headers.
 pub type Via = InterceptedService<Channel, RoutingHeaders>;
 
-/// Adds the cluster id and relay headers to each request.
+/// Adds the cluster id, user and relay headers to each request.
 #[derive(Clone, Copy)]
 pub struct RoutingHeaders {
     cluster: Option<ClusterId>,
@@ -140,6 +140,9 @@ impl Interceptor for RoutingHeaders {
         if let Some(cluster) = self.cluster {
             let id = MetadataValue::try_from(cluster.to_string()).expect("a UUID is ASCII");
             request.metadata_mut().insert(pb::CLUSTER_HEADER, id);
+        }
+        if let Some(user) = &*events::USER {
+            request.metadata_mut().insert(USER_HEADER, user.clone());
         }
         if self.relayed {
             request.metadata_mut().insert(pb::RELAY_HEADER, MetadataValue::from_static("1"));

@@ -54,7 +54,7 @@ impl Lease {
     }
 
     /// The session's part of a renewal, and whether the session is about to serve.
-    fn renewal(&self, reporter: &mut Reporter, now: u64) -> (SessionRenewal, bool) {
+    pub(super) fn renewal(&self, reporter: &mut Reporter, now: u64) -> (SessionRenewal, bool) {
         let (volume, epoch, mirrors) =
             (self.volume, self.epoch, self.status.lock().unwrap_or_else(PoisonError::into_inner));
         let facts = Facts {

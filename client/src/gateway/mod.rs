@@ -11,6 +11,7 @@
 //! - `report`: what those requests tell the leader about each volume;
 //! - `scrub`: runs a volume's scheduled scrub;
 //! - `threads`: the threads that run volumes, their links and their iSCSI connections;
+//! - `observer`: samples the live statistics;
 //! - `service`: the gRPC service for the command line.
 
 mod access;
@@ -19,6 +20,7 @@ pub mod decide;
 mod keys;
 pub(crate) mod lease;
 pub mod local;
+mod observer;
 mod owner;
 mod report;
 mod scrub;
@@ -35,6 +37,7 @@ use std::time::Duration;
 use proto::cluster::{ClusterView, GatewayInfo, Principal, VolumeInfo};
 use proto::id::{ClusterId, VolumeId};
 use proto::pb::gateway_server::GatewayServer;
+use proto::pb::gateway_statistics_server::GatewayStatisticsServer;
 use proto::pb::initiators_server::InitiatorsServer;
 use proto::tls::{Enrol, Tls};
 use tokio::sync::{Notify, watch};
@@ -46,6 +49,7 @@ use crate::iscsi::server::{Portal, Registry, ToCome};
 
 pub use config::{GatewayConfig, GatewayError};
 pub use keys::UnlockConfig;
+pub use observer::Observer;
 
 /// How long shutdown waits for the sessions to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(25);
@@ -75,11 +79,22 @@ struct Shared {
     /// Triggers an immediate renewal after a session opens.
     renew: Notify,
     started_unix_ms: u64,
+    /// The same moment on the monotonic clock.
+    started_us: u64,
+    /// Set once the gateway has reached the cluster.
+    views: OnceLock<ViewReceiver>,
 }
 
 impl Shared {
     fn sessions(&self) -> MutexGuard<'_, BTreeMap<VolumeId, owner::OpenSession>> {
         self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+    /// The session's lease, with the conditions that its report mentions.
+    fn lease_to_report(&self, session: &owner::OpenSession) -> lease::Lease {
+        let mut lease = session.lease.clone();
+        lease.warnings = self.registry.warnings(&session.iqn);
+        lease.locked = self.keys.why_locked(&session.volume);
+        lease
     }
     fn pinned(&self) -> MutexGuard<'_, BTreeMap<VolumeId, usize>> {
         self.pinned.lock().unwrap_or_else(PoisonError::into_inner)
@@ -100,6 +115,18 @@ pub async fn run(config: GatewayConfig, shutdown: impl Future<Output = ()>) -> R
 /// # Errors
 /// As [`run`], and if the identity is not this gateway's.
 pub async fn run_as(tls: Tls, config: GatewayConfig, shutdown: impl Future<Output = ()>) -> Result<(), GatewayError> {
+    run_observed(tls, config, |_| shutdown).await
+}
+
+/// Like [`run_as`]. Once the gateway listens, it calls `shutdown` with a reader of its statistics.
+///
+/// # Errors
+/// As [`run_as`].
+pub async fn run_observed<F: Future<Output = ()>>(
+    tls: Tls,
+    config: GatewayConfig,
+    shutdown: impl FnOnce(Observer) -> F,
+) -> Result<(), GatewayError> {
     let principal = Principal::Gateway(config.name.clone());
     if let Some((dir, other)) = tls.dir().zip(tls.identity()).filter(|(_, found)| found.principal != principal) {
         return Err(dir.occupied(&other).into());
@@ -134,9 +161,12 @@ pub async fn run_as(tls: Tls, config: GatewayConfig, shutdown: impl Future<Outpu
         changed: Notify::new(),
         renew: Notify::new(),
         started_unix_ms: unix_ms(),
+        started_us: crate::clock::now_us(),
+        views: OnceLock::new(),
         config,
     });
     let _local = local::listen(&shared);
+    let shutdown = shutdown(Observer(shared.clone()));
     let (stop, stopping) = watch::channel(false);
     let stopped = |mut stopping: watch::Receiver<bool>| async move {
         let _ = stopping.wait_for(|stop| *stop).await;
@@ -149,6 +179,7 @@ pub async fn run_as(tls: Tls, config: GatewayConfig, shutdown: impl Future<Outpu
             .layer(tls.guard())
             .add_service(Enrol::server(tls, principal))
             .add_service(service)
+            .add_service(GatewayStatisticsServer::new(Observer(shared.clone())))
             .add_service(InitiatorsServer::from_arc(shared.access.clone()))
             .serve_with_incoming_shutdown(incoming, stopped(stopping.clone())),
     );
@@ -170,13 +201,7 @@ pub async fn run_as(tls: Tls, config: GatewayConfig, shutdown: impl Future<Outpu
 }
 
 async fn renew_leases(shared: Arc<Shared>) {
-    let with_warnings = |session: &owner::OpenSession| {
-        let mut lease = session.lease.clone();
-        lease.warnings = shared.registry.warnings(&session.iqn);
-        lease.locked = shared.keys.why_locked(&session.volume);
-        lease
-    };
-    let leases = || shared.sessions().values().map(with_warnings).collect();
+    let leases = || shared.sessions().values().map(|session| shared.lease_to_report(session)).collect();
     lease::renew(&shared.control, &shared.config.name, leases, &shared.renew).await;
 }
 
@@ -233,6 +258,7 @@ async fn follow(shared: &Arc<Shared>, portal: SocketAddr, listen: SocketAddr, ow
         }
         tokio::time::sleep(RETRY).await;
     };
+    let _ = shared.views.set(views.clone());
     tracing::info!(gateway = %shared.config.name, %portal, %listen, "serving");
     shared.cluster.get_or_init(|| views.borrow().id);
     let _unlocking = keys::unlock_configured(shared, &views);

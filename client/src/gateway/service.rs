@@ -201,23 +201,28 @@ impl gateway_server::Gateway for Service {
     }
 
     async fn stats(&self, _: Request<pb::StatsRequest>) -> Result<Response<pb::GatewayStats>, Status> {
-        let measured = |(id, session): (&VolumeId, &OpenSession)| {
-            let stats = pb::VolumeStats {
-                volume: (*id).into(),
-                epoch: session.epoch.0,
-                size: session.volume.size,
-                resync_bytes: session.status().iter().map(|m| m.copied_bytes).sum(),
-                ..pb::VolumeStats::default()
-            };
-            (stats, session.initiators())
-        };
-        let measured: Vec<_> = self.shared.sessions().iter().map(measured).collect();
+        let ask = |session: &OpenSession| (session.counters(), session.initiators());
+        let asked: Vec<_> = self.shared.sessions().values().map(ask).collect();
         let mut volumes = Vec::new();
-        for (mut stats, initiators) in measured {
-            let initiators = initiators.await.unwrap_or_default();
-            stats.iscsi_sessions = initiators.len() as u32;
-            stats.initiators = initiators.into_iter().map(|session| session.initiator).collect();
-            volumes.push(stats);
+        for (counters, initiators) in asked {
+            let (Ok(sample), Ok(initiators)) = (counters.await, initiators.await) else { continue };
+            volumes.push(pb::VolumeStats {
+                volume: sample.volume.into(),
+                epoch: sample.epoch.0,
+                size: sample.size,
+                reads: sample.read.ops,
+                read_bytes: sample.read.bytes,
+                writes: sample.write.ops,
+                written_bytes: sample.write.bytes,
+                flushes: sample.flush.ops,
+                // This field has always counted every copy.
+                resync_bytes: sample.resync_bytes + sample.reconcile_bytes,
+                reconcile_bytes: sample.reconcile_bytes,
+                longest_stall_us: sample.longest_stall_us,
+                checksum_errors: sample.checksum_errors,
+                iscsi_sessions: initiators.len() as u32,
+                initiators: initiators.into_iter().map(|session| session.initiator).collect(),
+            });
         }
         Ok(Response::new(pb::GatewayStats {
             name: self.shared.config.name.clone(),

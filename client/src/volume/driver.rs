@@ -17,15 +17,17 @@ use proto::busy_poll;
 use proto::cluster::{QosOptions, Redefinition};
 use proto::frame::{Header, Reply};
 use proto::id::{ClusterId, Epoch, NodeId, RegionIndex, ReplicaId, SetVersion, VolumeId};
+use proto::stats::VolumeSample;
 use proto::tls::Tls;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
+use super::counters::{Counted, Counters};
 use super::session::{Ended, SessionInput, SessionOutput, VolumeSession};
 use super::stripe::Stripe;
 use crate::block::{BlockDevice, BlockRequest, CompletionSink, DeviceInfo, DeviceState};
-use crate::clock::now_ms;
+use crate::clock::{now_ms, now_us};
 use crate::crypt::{Encryption, VolumeKey};
 use crate::link::{self, LinkConfig, LinkEvents, LinkQueue};
 use crate::mirror::{
@@ -82,6 +84,8 @@ pub enum VolumeCommand {
         blocks: Vec<u64>,
     },
     Close,
+    /// Reads the counters. The sample has no report and no initiators.
+    Sample(oneshot::Sender<VolumeSample>),
     Compare {
         mirror: usize,
         region: RegionIndex,
@@ -100,14 +104,21 @@ pub enum VolumeEvent {
 }
 
 enum Waiter {
-    Initiator { sink: Rc<dyn CompletionSink>, tag: u64 },
+    Initiator { sink: Rc<dyn CompletionSink>, tag: u64, counted: Option<Counted> },
     Compare(oneshot::Sender<Comparison>),
+}
+
+impl Waiter {
+    fn counted(&self) -> Option<Counted> {
+        if let Self::Initiator { counted, .. } = self { *counted } else { None }
+    }
 }
 
 struct Inner {
     session: VolumeSession,
     waiters: BTreeMap<u64, Waiter>,
     next_request: u64,
+    counters: Counters,
     outputs: Vec<SessionOutput>,
     /// Completions waiting for delivery. Those that arise inside `submit` are delivered by the volume's task.
     deferred: Vec<(Waiter, Ended)>,
@@ -149,6 +160,7 @@ impl Volume {
                 .with_encryption(config.encryption.clone()),
             waiters: BTreeMap::new(),
             next_request: 1,
+            counters: Counters::default(),
             outputs: Vec::new(),
             deferred: Vec::new(),
             status_at: 0,
@@ -245,6 +257,14 @@ impl Volume {
         self.inner.borrow().session.status()
     }
 
+    /// The volume's counters since the session began.
+    pub fn sample(&self) -> VolumeSample {
+        let throttle = self.inner.borrow().session.throttling(now_ms());
+        let counted = self.inner.borrow().counters.sample(now_us(), throttle.waiting, &self.status());
+        let VolumeConfig { volume, epoch, ref device, .. } = self.config;
+        VolumeSample { volume, epoch, name: device.name.clone(), size: self.bytes.get(), throttle, ..counted }
+    }
+
     fn publish_status(&self) {
         let now = now_ms();
         let mut inner = self.inner.borrow_mut();
@@ -288,6 +308,7 @@ impl Volume {
             VolumeCommand::Unlock(key) => self.step(SessionInput::Unlock(key), true),
             VolumeCommand::Recover => self.step(SessionInput::Recover, true),
             VolumeCommand::Close => self.step(SessionInput::Close, true),
+            VolumeCommand::Sample(answer) => _ = answer.send(self.sample()),
             VolumeCommand::Compare { mirror, region, repair, answer } => {
                 let id = self.register(Waiter::Compare(answer));
                 self.step(SessionInput::Compare { id, mirror, region, repair }, true);
@@ -296,12 +317,18 @@ impl Volume {
     }
 
     /// Starts an initiator's request, unless the device is gone.
-    fn begin(&self, sink: &Rc<dyn CompletionSink>, tag: u64, input: impl FnOnce(u64) -> SessionInput) {
+    fn begin(
+        &self,
+        sink: &Rc<dyn CompletionSink>,
+        tag: u64,
+        counted: Option<Counted>,
+        input: impl FnOnce(u64) -> SessionInput,
+    ) {
         if self.state.borrow().gone {
             return;
         }
         busy_poll::asked(1);
-        let id = self.register(Waiter::Initiator { sink: sink.clone(), tag });
+        let id = self.register(Waiter::Initiator { sink: sink.clone(), tag, counted });
         self.step(input(id), false);
     }
 
@@ -334,8 +361,8 @@ impl Volume {
         }
         let mut outputs = std::mem::take(&mut inner.outputs);
         // Read the clock once, after the input arrived (R3).
-        let now = now_ms();
-        inner.session.step(now, self.config.lease_until.load(Ordering::Acquire), input, &mut outputs);
+        let now_us = now_us();
+        inner.session.step(now_us / 1_000, self.config.lease_until.load(Ordering::Acquire), input, &mut outputs);
         for output in outputs.drain(..) {
             match output {
                 SessionOutput::Send { node, channel, attach, tag, request } => {
@@ -344,6 +371,7 @@ impl Volume {
                 }
                 SessionOutput::Ended { id, ended } => {
                     if let Some(waiter) = inner.waiters.remove(&id) {
+                        inner.counters.end(now_us, waiter.counted(), &ended);
                         inner.deferred.push((waiter, ended));
                     }
                 }
@@ -374,7 +402,12 @@ impl Volume {
                 SessionOutput::Closed { clean } => {
                     let _ = self.events.send(VolumeEvent::Closed { clean });
                 }
-                SessionOutput::Log { mirror, event } => self.log(mirror, &event),
+                SessionOutput::Log { mirror, event } => {
+                    if let Event::BadBlock { replica, .. } = event {
+                        inner.counters.damaged(replica);
+                    }
+                    self.log(mirror, &event);
+                }
             }
         }
         let release_at = inner.session.release_at().unwrap_or(u64::MAX);
@@ -407,7 +440,7 @@ impl Volume {
         drop(inner);
         for (waiter, ended) in ended {
             match (waiter, ended) {
-                (Waiter::Initiator { sink, tag }, Ended::Block(outcome)) => sink.complete(tag, outcome),
+                (Waiter::Initiator { sink, tag, .. }, Ended::Block(outcome)) => sink.complete(tag, outcome),
                 (Waiter::Compare(answer), Ended::Compared(comparison)) => {
                     let _ = answer.send(comparison);
                 }
@@ -452,11 +485,16 @@ impl BlockDevice for Volume {
     }
 
     fn submit(&self, sink: &Rc<dyn CompletionSink>, tag: u64, request: BlockRequest) {
-        self.begin(sink, tag, |id| SessionInput::SubmitFor { id, requester: sink.requester(tag), request });
+        let counted = self.inner.borrow_mut().counters.begin(now_us, &request);
+        self.begin(sink, tag, Some(counted), |id| SessionInput::SubmitFor {
+            id,
+            requester: sink.requester(tag),
+            request,
+        });
     }
 
     fn query_allocation(&self, sink: &Rc<dyn CompletionSink>, tag: u64, bytes: Range<u64>) {
-        self.begin(sink, tag, |id| SessionInput::Allocation { id, bytes });
+        self.begin(sink, tag, None, |id| SessionInput::Allocation { id, bytes });
     }
 
     fn stripe_bytes(&self) -> u64 {
@@ -465,7 +503,7 @@ impl BlockDevice for Volume {
 
     fn abort(&self, sink: &Rc<dyn CompletionSink>, tag: u64) {
         let found = self.inner.borrow().waiters.iter().find_map(|(id, waiter)| match waiter {
-            Waiter::Initiator { sink: s, tag: t } if *t == tag && Rc::ptr_eq(s, sink) => Some(*id),
+            Waiter::Initiator { sink: s, tag: t, .. } if *t == tag && Rc::ptr_eq(s, sink) => Some(*id),
             _ => None,
         });
         if let Some(id) = found {

@@ -6,8 +6,10 @@
 //!   only under a live lease (R3);
 //! - `throttle`: holds requests to the limits on IOPS and bandwidth;
 //! - `progress`: whether a mirror's requests complete, for `status`;
+//! - `counters`: the statistics of its requests;
 //! - `driver`: runs the session on a thread, with its links, requesters and clock.
 
+mod counters;
 mod driver;
 mod progress;
 mod routes;

@@ -12,6 +12,7 @@ use proto::cluster::{ClusterView, Pool, PoolDetail, VolumeState};
 use proto::id::{ClusterId, MirrorId, NodeId, ReplicaId, VolumeId};
 use proto::level::FeatureLevel;
 use proto::mutant::{self, Mutant};
+use proto::stats::{PoolSample, ReplicaSample};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -103,6 +104,10 @@ pub trait ReplicaHost: Send + Sync + 'static {
     }
     /// Measures the pools.
     fn usage(&self) -> HostFuture<Vec<PoolUsage>>;
+    /// The statistics of the pools and replicas. It touches no disk.
+    fn sample(&self) -> HostFuture<(Vec<PoolSample>, Vec<ReplicaSample>)> {
+        Box::pin(async { Ok(Default::default()) })
+    }
 }
 
 /// The replicas placed on `node`.

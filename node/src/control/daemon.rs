@@ -144,6 +144,18 @@ pub async fn run(
     start_host: Option<StartHost>,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), DaemonError> {
+    run_observed(config, start_host, |_| shutdown).await
+}
+
+/// Like [`run`]. Once the member listens, it calls `shutdown` with its services, which can sample its statistics.
+///
+/// # Errors
+/// As [`run`].
+pub async fn run_observed<F: Future<Output = ()> + Send>(
+    config: NodeConfig,
+    start_host: Option<StartHost>,
+    shutdown: impl FnOnce(Services) -> F + Send,
+) -> Result<(), DaemonError> {
     config.check()?;
     crate::recovery::staged::apply(&config)?;
     let _lock = lock(&config)?;
@@ -164,14 +176,14 @@ pub async fn run_on(
     config.check()?;
     crate::recovery::staged::apply(&config)?;
     let _lock = lock(&config)?;
-    run_locked(config, listeners, start_host, shutdown).await
+    run_locked(config, listeners, start_host, |_| shutdown).await
 }
 
-async fn run_locked(
+async fn run_locked<F: Future<Output = ()> + Send>(
     config: NodeConfig,
     listeners: Listeners,
     start_host: Option<StartHost>,
-    shutdown: impl Future<Output = ()> + Send,
+    shutdown: impl FnOnce(Services) -> F + Send,
 ) -> Result<(), DaemonError> {
     let config = Arc::new(config);
     let known = identity::load(&config)?;
@@ -188,6 +200,7 @@ async fn run_locked(
         services.reseeded.notified().await;
         tokio::time::sleep(Duration::from_millis(200)).await;
     };
+    let shutdown = shutdown(services.clone());
     tokio::pin!(shutdown, reseeded);
 
     let (identity, tell) = match known {
@@ -212,7 +225,7 @@ async fn run_locked(
         let _ = tell.send(Ok(()));
     }
     tracing::info!(member = %config.name, cluster = %definition.id, addr = %config.control_listen, "runs");
-    let work = serve_replicas(&config, &definition, &handle, listeners.data, start_host, tls);
+    let work = serve_replicas(&config, &definition, &handle, listeners.data, start_host, &services);
     let work = async {
         match work.await {
             Ok(agent) => {
@@ -225,6 +238,7 @@ async fn run_locked(
                 tokio::select! {
                     () = agent.run() => {}
                     () = crate::healing::run(handle.clone(), config.id) => {}
+                    () = crate::events::run(handle.clone(), services.clone()) => {}
                 }
                 Ok(())
             }
@@ -293,14 +307,14 @@ async fn serve_replicas(
     handle: &ControlHandle,
     data_listener: Option<TcpListener>,
     start_host: Option<StartHost>,
-    tls: Tls,
+    services: &Services,
 ) -> Result<NodeAgent, DaemonError> {
     let mut host = None;
     if let (Role::Node, Some(start), Some(data_listener)) = (config.role, start_host, data_listener) {
         data_listener.set_nonblocking(true).map_err(|source| DaemonError::Dir { path: config.dir.clone(), source })?;
         let (config, cluster, shown) = (config.clone(), definition.id, handle.shown());
-        let context = HostContext { config, cluster, shown, data_listener, tls };
-        host = Some(start(context).await.map_err(DaemonError::Host)?);
+        let context = HostContext { config, cluster, shown, data_listener, tls: services.tls().clone() };
+        services.hosts(host.insert(start(context).await.map_err(DaemonError::Host)?));
     }
     Ok(NodeAgent::new(config.clone(), handle.clone(), host))
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use proto::cluster::{ClusterView, Refusal, RequestId};
+use proto::cluster::{ClusterEvent, ClusterView, EventQuery, Refusal, RequestId};
 use proto::id::NodeId;
 use proto::level::Software;
 use proto::tls::Tls;
@@ -51,6 +51,7 @@ enum Event {
     Persisted(u64),
     LogFailed(LogError),
     State(oneshot::Sender<(crate::metadata::Metadata, u64)>),
+    List(EventQuery, oneshot::Sender<(Vec<ClusterEvent>, u64)>),
     Stop,
 }
 
@@ -91,7 +92,11 @@ impl ControlHandle {
     /// Only final refusals.
     pub async fn carry_out(&self, command: Command) -> Result<Reply, Refusal> {
         let since = self.shown.borrow().view.revision;
-        let request = RequestId { id: uuid::Uuid::new_v4(), since };
+        self.carry_out_as(RequestId { id: uuid::Uuid::new_v4(), since }, command).await
+    }
+
+    /// Like [`Self::carry_out`], under this request id.
+    pub(crate) async fn carry_out_as(&self, request: RequestId, command: Command) -> Result<Reply, Refusal> {
         loop {
             match self.ask(Request::Forward(request, command.clone())).await {
                 Err(refusal) if refusal.may_retry() && !self.events.is_closed() => {
@@ -129,6 +134,13 @@ impl ControlHandle {
     pub async fn state(&self) -> Result<(crate::metadata::Metadata, u64), Refusal> {
         let (sender, answer) = oneshot::channel();
         let _ = self.events.send(Event::State(sender)).await;
+        answer.await.map_err(|_| Refusal::unavailable("the member is shutting down"))
+    }
+
+    /// The cluster's events that this member has applied, and the revision up to which they cover the metadata.
+    pub(crate) async fn events(&self, query: EventQuery) -> Result<(Vec<ClusterEvent>, u64), Refusal> {
+        let (sender, answer) = oneshot::channel();
+        let _ = self.events.send(Event::List(query, sender)).await;
         answer.await.map_err(|_| Refusal::unavailable("the member is shutting down"))
     }
 
@@ -296,6 +308,11 @@ impl Driver {
                 Some(Event::LogFailed(error)) => return Err(error.into()),
                 Some(Event::State(answer)) => {
                     let _ = answer.send((self.core.machine().clone(), self.core.raft().term()));
+                    continue;
+                }
+                Some(Event::List(query, answer)) => {
+                    let events = self.core.machine().events();
+                    let _ = answer.send((events.list(query), events.through()));
                     continue;
                 }
                 Some(Event::Stop) => {

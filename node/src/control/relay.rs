@@ -15,6 +15,8 @@ use tonic::codegen::{BoxFuture, Service, http};
 use tonic::server::NamedService;
 use tonic::transport::Channel;
 
+use crate::events::audit::Call;
+
 /// Timeout for connecting to the leader. It is shorter than a client's timeout for one attempt.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Keep-alive interval and timeout. A connection that is silent for both is re-established.
@@ -89,7 +91,7 @@ where
         // Remove the header, so that a request is relayed at most once and cannot loop.
         let asked = request.headers_mut().remove(RELAY_HEADER).is_some();
         let Some(mut leader) = asked.then(|| self.way.channel()).flatten() else {
-            return Box::pin(self.own.call(request));
+            return Box::pin(Call::scope(Call::of(&request), self.own.call(request)));
         };
         Box::pin(async move {
             let answer = match poll_fn(|cx| leader.poll_ready(cx)).await {

@@ -10,6 +10,7 @@ use proto::pb::control_server::ControlServer;
 use proto::pb::credentials_server::CredentialsServer;
 use proto::pb::events_server::EventsServer;
 use proto::pb::healing_server::HealingServer;
+use proto::pb::member_statistics_server::MemberStatisticsServer;
 use proto::pb::membership_server::MembershipServer;
 use proto::pb::partners_server::PartnersServer;
 use proto::pb::raft_server::RaftServer;
@@ -59,6 +60,7 @@ pub(super) fn serve(
             way.clone(),
         ))
         .add_service(RecoveryServer::new(services.clone()).max_decoding_message_size(MAX_BATCH_BYTES))
+        .add_service(MemberStatisticsServer::new(services.clone()))
         .add_service(Relay::new(AccessServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(EventsServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(ReservationsServer::new(services.clone()), way.clone()))

@@ -9,6 +9,7 @@ mod recovery;
 mod remote;
 mod reservations;
 mod security;
+mod stats;
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -53,12 +54,14 @@ pub struct Services {
     /// Notified when `recover-cluster` has staged a new log.
     pub(super) reseeded: Arc<tokio::sync::Notify>,
     tls: Tls,
+    sources: Arc<stats::Sources>,
 }
 
 impl Services {
     /// Creates the services of a member that may have no cluster yet. Cluster definitions are sent to `init`.
     pub fn new(config: Arc<NodeConfig>, init: mpsc::Sender<InitRequest>) -> Self {
-        Self { config, formed: Arc::default(), reseeded: Arc::default(), init, tls: Tls::default() }
+        let (formed, reseeded, tls, sources) = Default::default();
+        Self { config, formed, reseeded, init, tls, sources }
     }
 
     /// Gives the services the member's identity.
@@ -106,7 +109,7 @@ impl Services {
     }
 
     async fn ask(&self, request: Request) -> Result<Reply, Status> {
-        self.handle()?.ask(request).await.map_err(refusal_to_status)
+        events::ask_and_record(self.handle()?, request).await.map_err(refusal_to_status)
     }
 
     async fn done(&self, request: RequestId, command: Command) -> Answer<pb::Done> {

@@ -12,6 +12,7 @@ use std::time::Duration;
 use proto::cluster::{ClusterView, Role};
 use proto::id::{Incarnation, NodeId, ReplicaId};
 use proto::level::FeatureLevel;
+use proto::stats::{PoolSample, ReplicaSample};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -101,12 +102,14 @@ struct Replicas {
     unrescued: Mutex<BTreeMap<ReplicaId, String>>,
     /// The directory pools' current findings, each of which has been logged.
     logged: Mutex<BTreeSet<(String, String)>>,
+    /// The pools' space at the last measurement.
+    measured: Mutex<Vec<PoolSample>>,
 }
 
 impl Replicas {
     fn new(plane: Arc<DataPlane>, node: NodeId, shown: watch::Receiver<Shown>) -> Self {
-        let (failures, unrescued, logged) = Default::default();
-        Self { plane, node, shown, failures, unrescued, logged }
+        let (failures, unrescued, logged, measured) = Default::default();
+        Self { plane, node, shown, failures, unrescued, logged, measured }
     }
 
     fn unrescued(&self) -> MutexGuard<'_, BTreeMap<ReplicaId, String>> {
@@ -232,7 +235,25 @@ impl ReplicaHost for Host {
             let revision = replicas.view().revision;
             let followed = followed.wait_for(|followed| followed.revision >= revision).await.map(|now| now.clone());
             let refused = followed.map_err(|_| "the node is stopping")?.refused;
-            Ok(replicas.usage().await.into_iter().chain(refused.into_values()).collect())
+            let pools = replicas.usage().await;
+            let space = |pool: &PoolUsage| PoolSample {
+                name: pool.name.clone(),
+                capacity: pool.capacity,
+                free: pool.free,
+                ..PoolSample::default()
+            };
+            *replicas.measured.lock().expect("not poisoned") = pools.iter().map(space).collect();
+            Ok(pools.into_iter().chain(refused.into_values()).collect())
+        })
+    }
+
+    fn sample(&self) -> HostFuture<(Vec<PoolSample>, Vec<ReplicaSample>)> {
+        let replicas = self.replicas.clone();
+        Box::pin(async move {
+            let mut disks = replicas.plane.sample().await;
+            let mut pools = replicas.measured.lock().expect("not poisoned").clone();
+            pools.iter_mut().for_each(|pool| pool.disk = disks.pools.remove(&pool.name).unwrap_or_default());
+            Ok((pools, disks.replicas))
         })
     }
 }

@@ -1,6 +1,7 @@
 //! Starts and stops the data plane, and creates, opens and deletes replicas.
 
 mod rescue;
+mod sample;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,6 +17,7 @@ use tokio::runtime::LocalOptions;
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
 
 pub(super) use self::rescue::Need;
+pub use self::sample::DiskSample;
 use super::pool::{self, Backend, LvmPool, LvmProblem, Pool, PoolList, Purpose, blocking};
 pub use super::pool::{PoolPlace, PoolSpec, PoolStat};
 use super::shard::{self, Command, Failed, How, ShardConfig};

@@ -11,6 +11,7 @@ use proto::mutant::{self, Mutant};
 use serde::{Deserialize, Serialize};
 
 use super::placement::check_spec;
+use super::state::events::EventLog;
 use super::state::healing::HealingState;
 use super::state::membership::MembershipState;
 use super::state::security::SecurityState;
@@ -33,6 +34,8 @@ struct Everything {
     membership: MembershipState,
     #[serde(default, skip_serializing_if = "is_default")]
     security: SecurityState,
+    #[serde(default, skip_serializing_if = "is_default")]
+    events: EventLog,
     /// Oldest first.
     answers: Vec<Remembered>,
     forgotten: u64,
@@ -80,6 +83,7 @@ impl Metadata {
             healing: self.healing.clone(),
             membership: self.membership.clone(),
             security: self.security.clone(),
+            events: self.events.clone(),
             answers: answers.collect(),
             forgotten: self.forgotten,
         };
@@ -113,12 +117,14 @@ impl Metadata {
             healing: all.healing,
             membership: all.membership,
             security: all.security,
+            events: all.events,
             answer_order: known.iter().map(|known| (known.id, known.index)).collect(),
             answers: known.into_iter().map(|known| (known.id, known.answer)).collect(),
             forgotten: all.forgotten,
         };
         for check in [
             Self::check_access,
+            Self::check_events,
             Self::check_healing,
             Self::check_membership,
             Self::check_options,

@@ -61,6 +61,7 @@ pub struct Metadata {
     pub(super) healing: healing::HealingState,
     pub(super) membership: membership::MembershipState,
     pub(super) security: security::SecurityState,
+    pub(super) events: events::EventLog,
     pub(super) answers: BTreeMap<Uuid, Answer>,
     /// The remembered request ids with their log indexes, oldest first.
     pub(super) answer_order: VecDeque<(Uuid, u64)>,

@@ -1,5 +1,69 @@
 //! Requests to the `Events` service.
 
+use std::sync::LazyLock;
+
+use proto::convert::refusal_to_status;
+use proto::pb::events_client::EventsClient;
+use tonic::metadata::Ascii;
+
 use super::*;
 
-impl ControlClient {}
+/// How long to look for a leader before a stale list will do.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// `USER@HOST` of this process. It is the only identity that a cluster without TLS can list with a command.
+pub(super) static USER: LazyLock<Option<MetadataValue<Ascii>>> = LazyLock::new(|| {
+    let user = ["SUDO_USER", "USER"].into_iter().find_map(|key| std::env::var(key).ok());
+    let user = user.unwrap_or_else(|| format!("uid-{}", rustix::process::getuid().as_raw()));
+    event_text(&format!("{user}@{}", rustix::system::uname().nodename().to_string_lossy())).parse().ok()
+});
+
+/// Makes the answer of a member without this service final.
+fn refuse_if_unknown(status: tonic::Status) -> tonic::Status {
+    let why = "needs a newer md99; upgrade every member, then run `cluster finish-upgrade`";
+    match status.code() {
+        tonic::Code::Unimplemented => refusal_to_status(Refusal::invalid("the list of events", why)),
+        _ => status,
+    }
+}
+
+impl ControlClient {
+    /// Lists events. Without a quorum, the list is that of the member with the newest event, and is marked stale.
+    ///
+    /// # Errors
+    /// The cluster's feature level is too low, or no member answers.
+    pub async fn events(&self, query: EventQuery) -> Result<EventPage, ControlError> {
+        self.renew_once().await;
+        let list = |channel, stale| async move {
+            let message = pb::ListEventsRequest { after: query.after, limit: query.limit, stale };
+            let mut events = EventsClient::new(channel).max_decoding_message_size(MAX_MESSAGE);
+            events.list_events(message).await.map_err(refuse_if_unknown)
+        };
+        let error = match self.ask(self.deadline().min(QUORUM_TIMEOUT), |channel| list(channel, false)).await {
+            Err(error @ ControlError::NoAnswer { .. }) => error,
+            answer => return answer.map(Into::into),
+        };
+        let asked = self.members().into_iter().map(|addr| async move {
+            match self.try_once(&Route::to(addr), self.try_timeout(), &mut |channel| list(channel, true)).await {
+                Ok(Tried::Answered(page)) => Some(EventPage::from(page)),
+                _ => None,
+            }
+        });
+        let pages = futures::future::join_all(asked).await.into_iter().flatten();
+        pages.max_by_key(|page| page.events.last().map(|event| event.seq)).ok_or(error)
+    }
+
+    /// Lists a command that a gateway carried out on a volume, under this client's identity.
+    ///
+    /// # Errors
+    /// The cluster's feature level is too low, or no quorum answers soon.
+    pub async fn note_command(&self, volume: &str, message: &str) -> Result<(), ControlError> {
+        let request = Some(self.new_request().await?.into());
+        let message = pb::NoteCommandRequest { request, volume: volume.into(), message: message.into() };
+        let noted = self.ask(self.deadline().min(QUORUM_TIMEOUT), |channel| {
+            let message = message.clone();
+            async move { EventsClient::new(channel).note_command(message).await.map_err(refuse_if_unknown) }
+        });
+        noted.await.map(drop)
+    }
+}

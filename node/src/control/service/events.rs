@@ -1,8 +1,56 @@
-//! The `Events` gRPC service.
+//! The `Events` gRPC service, and the recording of administrative commands.
 
 use proto::pb::events_server::Events;
 
 use super::*;
+use crate::events::audit;
+use crate::metadata::state::events::EventsCommand;
+
+fn record(event: ClusterEvent) -> Command {
+    Command::Events(EventsCommand::Record { events: vec![event], through: 0 })
+}
+
+/// Asks the core. If an admin's command takes effect, it is recorded before the admin gets the reply. The record's id
+/// derives from the request's, so a retry at another leader records the command once.
+pub(super) async fn ask_and_record(handle: &ControlHandle, request: Request) -> Result<Reply, Refusal> {
+    let view = || handle.shown().borrow().view.clone();
+    let Some((asked, event)) = audit::Call::current().and_then(|call| call.describe(&request, &view())) else {
+        return handle.ask(request).await;
+    };
+    let (handle, event) = (handle.clone(), ClusterEvent { unix_ms: unix_ms(), ..event });
+    // A task of its own, so that the admin cannot avoid the record by disconnecting.
+    let task = tokio::spawn(async move {
+        let reply = handle.ask(request).await?;
+        let id = RequestId { id: uuid::Uuid::new_v5(&asked.id, b"event"), ..asked };
+        if handle.shown().borrow().view.feature_level >= FeatureLevel::EVENTS {
+            let recording = tokio::spawn(async move { handle.carry_out_as(id, record(event)).await });
+            let _ = tokio::time::timeout(audit::RECORD_TIMEOUT, recording).await;
+        }
+        Ok(reply)
+    });
+    task.await.unwrap_or_else(|_| Err(Refusal::unavailable("the member is shutting down")))
+}
 
 #[tonic::async_trait]
-impl Events for Services {}
+impl Events for Services {
+    async fn list_events(&self, rpc: Rpc<pb::ListEventsRequest>) -> Answer<pb::EventPage> {
+        let pb::ListEventsRequest { after, limit, stale } = rpc.into_inner();
+        if !stale {
+            // The leader has applied every committed event once it answers this.
+            self.ask(Request::Status).await?;
+        }
+        let handle = self.handle()?;
+        let level = handle.shown().borrow().view.feature_level;
+        level.require(FeatureLevel::EVENTS, "the list of events").map_err(refusal_to_status)?;
+        let (events, _) = handle.events(EventQuery { after, limit }).await.map_err(refusal_to_status)?;
+        Ok(Response::new(EventPage { events, stale }.into()))
+    }
+
+    async fn note_command(&self, rpc: Rpc<pb::NoteCommandRequest>) -> Answer<pb::Done> {
+        let pb::NoteCommandRequest { request, volume, message } = rpc.into_inner();
+        convert::check_name("volume", &volume).map_err(bad)?;
+        let event = ClusterEvent::new(Severity::Info, EventKind::Command, message).of_volume(&volume);
+        let caller = audit::Call::current().map(|call| call.caller);
+        self.done(request.try_into().map_err(bad)?, record(ClusterEvent { unix_ms: unix_ms(), caller, ..event })).await
+    }
+}

@@ -6,13 +6,15 @@
 //!
 //! A failed open leads back to `Refused`, or to `Faulted` if it is retried. Every state can lead to `Closed`.
 
-use std::cell::{Ref, RefCell};
+use std::cell::{Ref, RefCell, RefMut};
 
 use proto::frame::Code;
 use proto::id::Incarnation;
+use proto::stats::ReplicaSample;
 use tokio::sync::oneshot;
 
 use super::command::{Failed, How, OpenWaiter};
+use super::counters::DiskCounters;
 use crate::data::now_ms;
 use crate::data::plane::{ReplicaSpec, ReplicaState, ReplicaStatus};
 use crate::replica::{
@@ -30,6 +32,7 @@ const PAUSE_RESET_MS: u64 = 120_000;
 pub(in crate::data) struct ReplicaCell {
     spec: ReplicaSpec,
     inner: RefCell<Inner>,
+    counters: RefCell<DiskCounters>,
 }
 
 struct Inner {
@@ -121,7 +124,11 @@ impl ReplicaCell {
             reopen_pause_ms: MIN_REOPEN_PAUSE_MS,
             faulted_at_ms: 0,
         };
-        Self { spec, inner: RefCell::new(inner) }
+        Self { spec, inner: RefCell::new(inner), counters: RefCell::default() }
+    }
+
+    pub(super) fn counters(&self) -> RefMut<'_, DiskCounters> {
+        self.counters.borrow_mut()
     }
 
     pub(super) fn spec(&self) -> &ReplicaSpec {
@@ -343,6 +350,16 @@ impl ReplicaCell {
         ReplicaStatus { spec: self.spec.clone(), state, dirty_regions: dirty, suspect_regions: suspect }
     }
 
+    pub(super) fn sample(&self) -> ReplicaSample {
+        let ReplicaStatus { spec: ReplicaSpec { replica, volume, pool, .. }, state, dirty_regions, .. } = self.status();
+        let problem = match state {
+            ReplicaState::Open => String::new(),
+            ReplicaState::Opening => "it is being opened".into(),
+            ReplicaState::Faulted { reason } | ReplicaState::Refused { reason } => reason,
+        };
+        ReplicaSample { replica, volume, pool, problem, dirty_regions, disk: self.counters().sample() }
+    }
+
     pub(super) fn log(&self, notice: Notice) {
         let (volume, replica) = (self.spec.volume, self.spec.replica);
         match notice {
@@ -352,6 +369,7 @@ impl ReplicaCell {
                 tracing::warn!(%volume, %replica, %region, "the block map is bad: the region is dirty and suspect");
             }
             Notice::ChecksumMismatch { block } => {
+                self.counters().checksum_errors += 1;
                 tracing::warn!(%volume, %replica, %block, "a block does not match its checksum");
             }
             Notice::ReadFailed { block } => tracing::warn!(%volume, %replica, %block, "read failed"),

@@ -6,7 +6,7 @@ use proto::runtime::wire::Wire;
 use proto::tls::Peer;
 use tokio::sync::oneshot;
 
-use crate::data::plane::{ReplicaSpec, ReplicaStatus};
+use crate::data::plane::{DiskSample, ReplicaSpec, ReplicaStatus};
 use crate::replica::{Create, OpenError};
 use crate::store::ReplicaFiles;
 
@@ -22,6 +22,8 @@ pub(in crate::data) enum Command {
     Status { replica: ReplicaId, done: oneshot::Sender<Option<ReplicaStatus>> },
     /// Lists all replicas of this thread.
     List { done: oneshot::Sender<Vec<ReplicaStatus>> },
+    /// Reads the thread's disk statistics.
+    Sample { done: oneshot::Sender<DiskSample> },
     /// Records why a replica cannot be opened. Its requests are refused.
     Refuse { spec: ReplicaSpec, reason: String },
     /// Closes a replica, and answers when its last disk operation has completed.

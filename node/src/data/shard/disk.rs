@@ -6,6 +6,7 @@ use std::rc::Rc;
 use tokio::sync::Notify;
 
 use super::cell::ReplicaCell;
+use super::counters::Counted;
 use crate::replica::{DiskData, DiskError, DiskIo, OpId};
 use crate::store::{Engine, Finished, ReplicaFiles};
 
@@ -14,7 +15,7 @@ type Completion = (Rc<ReplicaCell>, OpId, Result<DiskData, DiskError>);
 pub(super) struct DiskQueue {
     engine: Engine,
     /// Operations in the engine, by the number that they were submitted with.
-    running: HashMap<u64, (Rc<ReplicaCell>, OpId)>,
+    running: HashMap<u64, (Rc<ReplicaCell>, OpId, Counted)>,
     last_number: u64,
     /// Completions that the cores have not received yet.
     completed: VecDeque<Completion>,
@@ -50,14 +51,15 @@ impl DiskQueue {
     }
 
     fn start(&mut self, cell: &Rc<ReplicaCell>, op: OpId, io: DiskIo) {
-        let files = cell.core_files();
+        let (files, counted) = (cell.core_files(), cell.counters().begin(&io));
         if let Some(result) = self.engine.in_place(&files, &io) {
+            cell.counters().end(&counted, result.is_ok());
             self.completed.push_back((cell.clone(), op, result));
             return;
         }
         let ReplicaFiles::File(pair) = &*files else { unreachable!("I/O on memory always runs inline") };
         self.last_number += 1;
-        self.running.insert(self.last_number, (cell.clone(), op));
+        self.running.insert(self.last_number, (cell.clone(), op, counted));
         self.engine.submit(self.last_number, pair, io);
     }
 
@@ -73,7 +75,8 @@ impl DiskQueue {
             self.engine.sync_here(&mut self.finished);
         }
         for (number, result) in self.finished.drain(..) {
-            let (cell, op) = self.running.remove(&number).expect("a completed operation was submitted");
+            let (cell, op, counted) = self.running.remove(&number).expect("a completed operation was submitted");
+            cell.counters().end(&counted, result.is_ok());
             self.completed.push_back((cell, op, result));
         }
         !self.completed.is_empty()

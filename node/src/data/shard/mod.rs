@@ -9,11 +9,13 @@
 //! - `replicas`: the table of replicas, and request routing;
 //! - `connections`: the table of connections, and reply batching;
 //! - `disk`: disk operations in flight;
+//! - `counters`: their statistics;
 //! - `growth`: growing the storage under a paused core.
 
 mod cell;
 mod command;
 mod connections;
+mod counters;
 mod disk;
 mod growth;
 mod replicas;
@@ -445,6 +447,7 @@ impl Thread {
             Command::Refuse { spec, reason } => self.replicas.get_or_add(spec).set_refusal_reason(reason),
             Command::Status { replica, done } => _ = done.send(self.replicas.get(replica).map(|cell| cell.status())),
             Command::List { done } => _ = done.send(self.replicas.all().iter().map(|cell| cell.status()).collect()),
+            Command::Sample { done } => _ = done.send(self.replicas.sample()),
             Command::Close { replica, done } => self.close(replica, false, done),
             Command::Retire { replica, done } => self.close(replica, true, done),
         }

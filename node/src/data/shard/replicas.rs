@@ -5,10 +5,11 @@ use std::rc::Rc;
 
 use proto::frame::{Code, PeerRole, Request};
 use proto::id::ReplicaId;
+use proto::stats::DiskStats;
 
 use super::cell::ReplicaCell;
 use crate::data::channel::{Conn, MAX_CHANNELS};
-use crate::data::plane::ReplicaSpec;
+use crate::data::plane::{DiskSample, ReplicaSpec};
 
 /// Block-map pages that each replica may cache, however many replicas there are.
 const MIN_MAP_PAGES: usize = 64;
@@ -17,11 +18,13 @@ pub(super) struct Replicas {
     cells: BTreeMap<ReplicaId, Rc<ReplicaCell>>,
     /// Block-map pages that all of them may cache together.
     map_pages: usize,
+    /// The statistics of removed replicas, by pool.
+    removed: BTreeMap<String, DiskStats>,
 }
 
 impl Replicas {
     pub(super) fn new(map_pages: usize) -> Self {
-        Self { cells: BTreeMap::new(), map_pages }
+        Self { cells: BTreeMap::new(), map_pages, removed: BTreeMap::new() }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -50,7 +53,16 @@ impl Replicas {
     }
 
     pub(super) fn remove(&mut self, replica: ReplicaId) -> Option<Rc<ReplicaCell>> {
-        self.cells.remove(&replica)
+        let cell = self.cells.remove(&replica)?;
+        self.removed.entry(cell.spec().pool.clone()).or_default().merge(&cell.counters().sample());
+        Some(cell)
+    }
+
+    pub(super) fn sample(&self) -> DiskSample {
+        let replicas: Vec<_> = self.cells.values().map(|cell| cell.sample()).collect();
+        let mut pools = self.removed.clone();
+        replicas.iter().for_each(|replica| pools.entry(replica.pool.clone()).or_default().merge(&replica.disk));
+        DiskSample { replicas, pools }
     }
 
     pub(super) fn close_all(&mut self) {

@@ -7,7 +7,9 @@ use super::Metadata;
 
 /// Applies `change` to a copy of a volume, which [`check`] then validates.
 pub(super) fn change(metadata: &Metadata, volume: &mut VolumeInfo, change: FailoverChange) -> Result<(), Refusal> {
-    if let Some(unknown) = change.owner.iter().chain(&change.partner).find(|name| !metadata.gateways.contains_key(*name)) {
+    if let Some(unknown) =
+        change.owner.iter().chain(&change.partner).find(|name| !metadata.gateways.contains_key(*name))
+    {
         return Err(Refusal::not_found(ObjectKind::Gateway, unknown));
     }
     if change.owner.is_some() || change.partner.is_some() || change.no_partner {

@@ -1,0 +1,210 @@
+//! Describes administrative commands, with the caller's identity. A description never holds a secret.
+
+use std::time::Duration;
+
+use proto::cluster::*;
+use proto::id::{NodeId, VolumeId};
+use proto::size::show;
+use proto::tls::Peer;
+use proto::tls::policy::{self, Callers};
+use serde_json::Value;
+use tonic::codegen::http;
+
+use super::node_name;
+use crate::control::core::Request;
+use crate::metadata::Command;
+use crate::metadata::state::access::AccessCommand;
+use crate::metadata::state::healing::HealingCommand;
+use crate::metadata::state::membership::MembershipCommand;
+use crate::metadata::state::resize::ResizeCommand;
+use crate::metadata::state::security::SecurityCommand;
+
+/// How long a command's reply waits for its record. The member goes on trying after that.
+pub(crate) const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
+
+tokio::task_local! {
+    static CALL: Option<Call>;
+}
+
+/// A call of a gRPC method that only admins may use.
+#[derive(Clone)]
+pub(crate) struct Call {
+    pub caller: String,
+    method: String,
+}
+
+impl Call {
+    /// The call that an authorised request makes, if its method is for admins only.
+    pub fn of<B>(request: &http::Request<B>) -> Option<Self> {
+        let path = request.uri().path();
+        if policy::callers(path) != Callers::Admins {
+            return None;
+        }
+        let user = request.headers().get(USER_HEADER).and_then(|user| user.to_str().ok());
+        let caller = match (request.extensions().get::<Peer>().and_then(Peer::principal), user) {
+            (Some(principal), _) => principal.to_string(),
+            (None, Some(user)) => format!("{user:.128} (unverified)"),
+            (None, None) => "unknown".into(),
+        };
+        Some(Self { caller: event_text(&caller), method: path.rsplit('/').next().unwrap_or_default().into() })
+    }
+
+    /// Makes `call` the current one while `handler` runs.
+    pub fn scope<F: Future>(call: Option<Self>, handler: F) -> impl Future<Output = F::Output> {
+        CALL.scope(call, handler)
+    }
+
+    /// The call that this task handles.
+    pub fn current() -> Option<Self> {
+        CALL.try_with(Clone::clone).ok().flatten()
+    }
+
+    /// The event for a request that changes the metadata. `view` is the state before it.
+    pub fn describe(self, request: &Request, view: &ClusterView) -> Option<(RequestId, ClusterEvent)> {
+        let (id, event) = match request {
+            Request::Lead(_, Command::Events(_)) => return None,
+            Request::Create(id, VolumeSpec { name, size, replicas, .. }) => {
+                (id, did(format!("created volume {name} of {} with {replicas} replicas", show(*size))).of_volume(name))
+            }
+            Request::Lead(id, command) | Request::Forward(id, command) => {
+                (id, Names(view).command(command).unwrap_or_else(|| did(format!("called {}", self.method))))
+            }
+            _ => return None,
+        };
+        Some((*id, ClusterEvent { caller: Some(self.caller), ..event }))
+    }
+}
+
+fn did(message: impl AsRef<str>) -> ClusterEvent {
+    ClusterEvent::new(Severity::Info, EventKind::Command, message)
+}
+
+/// The fields of `value` that are set, as `path=value`.
+fn settings(value: impl serde::Serialize) -> String {
+    fn visit(path: &str, value: &Value, found: &mut Vec<String>) {
+        match value {
+            // It may hold wrapped keys.
+            _ if path == ".encryption" => found.extend((*value != serde_json::json!({})).then(|| "encryption".into())),
+            Value::Object(fields) => {
+                fields.iter().for_each(|(key, value)| visit(&format!("{path}.{key}"), value, found))
+            }
+            // In a map, the entry itself is the change.
+            Value::Null if path.matches('.').count() <= 2 => {}
+            Value::Null => found.push(format!("{}=none", &path[1..])),
+            value => found.push(format!("{}={value}", path.trim_start_matches('.'))),
+        }
+    }
+    let mut found = Vec::new();
+    visit("", &serde_json::to_value(value).unwrap_or_default(), &mut found);
+    found.join(", ")
+}
+
+/// Puts commands into words, with the names that a view gives their objects.
+struct Names<'a>(&'a ClusterView);
+
+impl Names<'_> {
+    /// `{}` in `message` stands for the volume.
+    fn volume(&self, id: &VolumeId, message: impl AsRef<str>) -> ClusterEvent {
+        let name = self.0.volume(*id).map_or_else(|| id.to_string(), |volume| volume.name.clone());
+        did(message.as_ref().replacen("{}", &format!("volume {name}"), 1)).of_volume(&name)
+    }
+
+    /// `{}` in `message` stands for the node.
+    fn node(&self, id: &NodeId, message: impl AsRef<str>) -> ClusterEvent {
+        let name = node_name(self.0, *id);
+        did(message.as_ref().replacen("{}", &name, 1)).of_node(&name)
+    }
+
+    fn command(&self, command: &Command) -> Option<ClusterEvent> {
+        Some(match command {
+            Command::DeleteVolume { volume } => self.volume(volume, "deleted {}"),
+            Command::ExportVolume { volume, gateway: None } => self.volume(volume, "unexported {}"),
+            Command::ExportVolume { volume, gateway: Some(gateway) } => {
+                self.volume(volume, format!("exported {{}} on {gateway}")).of_node(gateway)
+            }
+            Command::RecoverVolume { volume, .. } => ClusterEvent {
+                severity: Severity::Error,
+                ..self.volume(volume, "forced the recovery of {}, accepting the loss of data")
+            },
+            Command::SetVolume { volume, resync_limit } => {
+                let limit = resync_limit.map_or("none".into(), |limit| format!("{}/s", show(limit)));
+                self.volume(volume, format!("set the resync limit of {{}} to {limit}"))
+            }
+            Command::ChangeOptions { volume, change } => {
+                self.volume(volume, format!("changed {{}}: {}", settings(change)))
+            }
+            Command::Resize(ResizeCommand::Request { volume, size, .. }) => {
+                self.volume(volume, format!("asked to resize {{}} to {}", show(*size)))
+            }
+            Command::Access(AccessCommand::Allow { volume, entry }) => {
+                let mode = if entry.read_only { "read-only" } else { "read-write" };
+                self.volume(volume, format!("opened {{}} {mode} to initiator {}", entry.initiator))
+            }
+            Command::Access(AccessCommand::Revoke { volume, initiator }) => {
+                self.volume(volume, format!("closed {{}} to initiator {initiator}"))
+            }
+            Command::RemoveGateway { name } => did(format!("removed gateway {name}")).of_node(name),
+            Command::RaiseFeatureLevel { level } => did(format!("raised the feature level to {level}")),
+            Command::SetIqnPrefix { prefix } => did(format!("set the IQN prefix to {prefix}")),
+            Command::Membership(command) => self.membership(command)?,
+            Command::Healing(command) => self.healing(command)?,
+            Command::Security(command) => did(match command {
+                SecurityCommand::RequireTls => "required TLS".into(),
+                SecurityCommand::CreateToken { token, .. } => {
+                    format!("created join token {} for a {}", token.info.id, token.info.role)
+                }
+                SecurityCommand::RevokeToken { id } => format!("revoked join token {id}"),
+                SecurityCommand::AddAdmin { name } => format!("added admin {name}"),
+                SecurityCommand::RevokeAdmin { name } => format!("revoked admin {name}"),
+                _ => return None,
+            }),
+            _ => return None,
+        })
+    }
+
+    fn membership(&self, command: &MembershipCommand) -> Option<ClusterEvent> {
+        Some(match command {
+            MembershipCommand::Add(applicant) => {
+                did(format!("added {}", Vec::from_iter(applicant.members.iter().map(|new| &*new.name)).join(", ")))
+            }
+            MembershipCommand::Remove { node, force } => {
+                self.node(node, if *force { "removed {} by force" } else { "removed {}" })
+            }
+            MembershipCommand::AddPool { node, name, settings } => {
+                self.node(node, format!("added a pool to {{}}: {name} at {}", settings.location))
+            }
+            MembershipCommand::RemovePool { node, name } => self.node(node, format!("removed pool {name} of {{}}")),
+            _ => return None,
+        })
+    }
+
+    fn healing(&self, command: &HealingCommand) -> Option<ClusterEvent> {
+        Some(match command {
+            HealingCommand::Configure(update) => did(format!("changed the cluster's settings: {}", settings(update))),
+            HealingCommand::SetMaintenance { node, on } => {
+                self.node(node, if *on { "started the maintenance of {}" } else { "ended the maintenance of {}" })
+            }
+            HealingCommand::SetRedundancy { volume, replicas, min_in_sync } => {
+                let changed = settings(serde_json::json!({"replicas": replicas, "min_in_sync": min_in_sync}));
+                self.volume(volume, format!("changed {{}}: {changed}"))
+            }
+            HealingCommand::StartJobs(jobs) => did(format!("started {}", self.goals(jobs.iter().map(|job| &job.goal)))),
+            HealingCommand::EndJobs(goals) => did(format!("cancelled {}", self.goals(goals.iter()))),
+            _ => return None,
+        })
+    }
+
+    fn goals<'a>(&self, goals: impl Iterator<Item = &'a Goal>) -> String {
+        let place = |place: &Place| match &place.pool {
+            Some(pool) => format!("{}/{pool}", node_name(self.0, place.node)),
+            None => node_name(self.0, place.node),
+        };
+        let words = goals.map(|goal| match goal {
+            Goal::Drain { from, to: None } => format!("the drain of {}", place(from)),
+            Goal::Drain { from, to: Some(to) } => format!("the drain of {} to {}", place(from), node_name(self.0, *to)),
+            Goal::Move { replica, to } => format!("the move of replica {replica} to {}", place(to)),
+            Goal::Rebalance => "a rebalance".into(),
+        });
+        words.collect::<Vec<_>>().join(", ")
+    }
+}

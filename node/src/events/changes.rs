@@ -1,0 +1,173 @@
+//! The events between two views of the metadata. Commands are not among them, because a view does not show the caller.
+
+use proto::cluster::Severity::{Error, Info, Warning};
+use proto::cluster::*;
+use proto::id::{NodeId, ReplicaId, VolumeId};
+
+use super::node_name;
+
+/// Something that happened between two views.
+pub(super) enum Change {
+    Event(ClusterEvent),
+    Replicas(SetChange),
+}
+
+/// A volume's replicas on one node have left or entered their in-sync sets.
+pub(super) struct SetChange {
+    pub volume: VolumeId,
+    pub node: NodeId,
+    pub has_left: bool,
+    /// Each with its mirror's position in the stripe.
+    pub replicas: Vec<(usize, ReplicaId)>,
+    pub volume_name: String,
+    pub node_name: String,
+    /// Why they left, as far as is known.
+    pub cause: Option<String>,
+}
+
+impl SetChange {
+    pub fn event(mut self) -> ClusterEvent {
+        self.replicas.sort_unstable();
+        let mirrors: Vec<String> = self.replicas.iter().map(|(mirror, _)| mirror.to_string()).collect();
+        let (replica, mirror, is) =
+            if mirrors.len() == 1 { ("replica", "mirror", "is") } else { ("replicas", "mirrors", "are") };
+        let Self { volume_name: volume, node_name: node, .. } = &self;
+        let subject = format!("the {replica} of volume {volume} on {node} ({mirror} {})", mirrors.join(", "));
+        let cause = self.cause.as_deref().unwrap_or("the volume's owner could not use it for a short time");
+        let (severity, message) = match self.has_left {
+            true => (Warning, format!("{subject} left the in-sync set: {cause}")),
+            false => (Info, format!("{subject} {is} in sync again")),
+        };
+        ClusterEvent::new(severity, EventKind::Replica, message).of_volume(volume).of_node(node)
+    }
+}
+
+pub(super) fn between(old: &ClusterView, new: &ClusterView) -> Vec<Change> {
+    let mut found: Vec<Change> = members(old, new).chain(pools(old, new)).map(Change::Event).collect();
+    for volume in new.volumes.iter().filter(|volume| volume.state == VolumeState::Ready) {
+        let Ok(at) = old.volumes.binary_search_by_key(&volume.id, |volume| volume.id) else { continue };
+        let before = &old.volumes[at];
+        let events = [session(before, volume), scrub(before, volume)].into_iter().flatten();
+        found.extend(events.map(|event| Change::Event(event.of_volume(&volume.name))));
+        for (index, pair) in before.mirrors.iter().zip(&volume.mirrors).enumerate().filter(|(_, (a, b))| a != b) {
+            found.extend(set_changes(new, volume, index, pair).map(Change::Replicas));
+            found.extend(repairs(new, volume, index, pair).map(Change::Event));
+        }
+    }
+    found
+}
+
+fn members<'a>(old: &'a ClusterView, new: &'a ClusterView) -> impl Iterator<Item = ClusterEvent> + 'a {
+    let event = |kind, name: &str, what: &str| ClusterEvent::new(Info, kind, format!("{name} {what}")).of_node(name);
+    let joined = new.members.iter().filter(|member| old.member(member.id).is_none());
+    let left = old.members.iter().filter(|member| new.member(member.id).is_none());
+    let gateways = new.gateways.iter().filter(|gateway| old.gateway(&gateway.name).is_none());
+    (joined.map(move |member| event(EventKind::Member, &member.name, &format!("joined as a {}", member.role))))
+        .chain(left.map(move |member| event(EventKind::Member, &member.name, "left the cluster")))
+        .chain(gateways.map(move |gateway| event(EventKind::Gateway, &gateway.name, "joined as a gateway")))
+}
+
+/// A problem's wording changes with its figures, so only its beginning and its end are events.
+fn pools<'a>(old: &'a ClusterView, new: &'a ClusterView) -> impl Iterator<Item = ClusterEvent> + 'a {
+    fn problem(pool: &Pool) -> Option<&str> {
+        pool.detail.as_ref()?.problems.first()?.split("; next: ").next()
+    }
+    new.pools.iter().filter_map(|pool| {
+        let before = old.pools.binary_search_by_key(&(pool.node, &pool.name), |known| (known.node, &known.name));
+        let (severity, what) = match (before.ok().and_then(|at| problem(&old.pools[at])), problem(pool)) {
+            (None, Some(problem)) => (Warning, format!(": {problem}")),
+            (Some(_), None) => (Info, " works again".into()),
+            _ => return None,
+        };
+        let node = node_name(new, pool.node);
+        Some(ClusterEvent::new(severity, EventKind::Pool, format!("pool {} of {node}{what}", pool.name)).of_node(&node))
+    })
+}
+
+fn session(old: &VolumeInfo, new: &VolumeInfo) -> Option<ClusterEvent> {
+    let (name, epoch) = (&new.name, new.session.epoch);
+    if epoch == old.session.epoch && new.session.state == old.session.state {
+        return None;
+    }
+    let (severity, gateway, what) = match (&new.session.state, old.session.owner()) {
+        (SessionState::Open { gateway }, Some(previous)) if !old.is_in_maintenance() => {
+            let previous = if previous == gateway.as_str() { "its own earlier session" } else { previous };
+            (Warning, gateway, format!("took over volume {name} from {previous}"))
+        }
+        (SessionState::Open { gateway }, _) if new.is_in_maintenance() => {
+            (Info, gateway, format!("opened volume {name} for maintenance"))
+        }
+        (SessionState::Open { gateway }, _) => (Info, gateway, format!("opened volume {name}")),
+        (SessionState::Closed { gateway, clean: true }, _) => (Info, gateway, format!("closed volume {name}")),
+        (SessionState::Closed { gateway, .. }, _) => {
+            (Warning, gateway, format!("closed volume {name} with dirty regions"))
+        }
+        (SessionState::Never, _) => return None,
+    };
+    Some(ClusterEvent::new(severity, EventKind::Session, format!("{gateway} {what} (epoch {epoch})")).of_node(gateway))
+}
+
+fn scrub(old: &VolumeInfo, new: &VolumeInfo) -> Option<ClusterEvent> {
+    let scrub = new.healing.last_scrub.as_ref().filter(|_| new.healing.last_scrub != old.healing.last_scrub)?;
+    let (severity, found) = match (scrub.damaged, scrub.repaired) {
+        (0, _) => (Info, "no damage".into()),
+        (damaged, repaired) => (
+            if repaired < damaged { Error } else { Warning },
+            format!("{damaged} damaged blocks and repaired {repaired}"),
+        ),
+    };
+    Some(ClusterEvent::new(severity, EventKind::Repair, format!("a scrub of volume {} found {found}", new.name)))
+}
+
+/// The replicas that left or entered the in-sync set. Those that a planned change removes or adds are left to [`repairs`].
+fn set_changes<'a>(
+    view: &'a ClusterView,
+    volume: &'a VolumeInfo,
+    index: usize,
+    (old, new): (&'a MirrorInfo, &'a MirrorInfo),
+) -> impl Iterator<Item = SetChange> + 'a {
+    new.replicas.iter().filter_map(move |replica| {
+        // The first set has every replica that was created in time.
+        let was_in_sync = old.is_in_sync(replica.id) || old.in_sync.version.0 == 0 && new.in_sync.version.0 > 0;
+        let is_planned = [old, new].into_iter().filter_map(|mirror| mirror.healing.change).any(|change| {
+            let is_replaced = change.add.is_none_or(|added| new.is_in_sync(added));
+            change.add == Some(replica.id) && !was_in_sync || change.remove == Some(replica.id) && is_replaced
+        });
+        (was_in_sync != new.is_in_sync(replica.id) && !is_planned).then(|| SetChange {
+            volume: volume.id,
+            node: replica.node,
+            has_left: was_in_sync,
+            replicas: vec![(index, replica.id)],
+            volume_name: volume.name.clone(),
+            node_name: node_name(view, replica.node),
+            cause: None,
+        })
+    })
+}
+
+/// The end and the beginning of planned changes of a mirror's definition.
+fn repairs(
+    view: &ClusterView,
+    volume: &VolumeInfo,
+    index: usize,
+    (old, new): (&MirrorInfo, &MirrorInfo),
+) -> impl Iterator<Item = ClusterEvent> {
+    let describe = |change: MirrorChange, outcome: &str| {
+        let find = |id: Option<ReplicaId>| old.placed().chain(new.placed()).find(|replica| Some(replica.id) == id);
+        let (from, to) = (find(change.remove), find(change.add));
+        let places = [("from", from), ("to", to)].into_iter().filter_map(|(word, replica)| {
+            replica.map(|replica| format!(" {word} {}/{}", node_name(view, replica.node), replica.pool))
+        });
+        let (name, cause, places) = (&volume.name, change.cause, places.collect::<String>());
+        let message = format!("volume {name}, mirror {index}: {cause}{places} {outcome}");
+        let event = ClusterEvent::new(Info, EventKind::Repair, message).of_volume(name);
+        ClusterEvent { node: to.or(from).map(|replica| node_name(view, replica.node)), ..event }
+    };
+    let (before, after) = (old.healing.change, new.healing.change);
+    let ended = before.filter(|_| before != after).map(|change| {
+        let is_done =
+            change.add.is_none_or(|id| new.is_in_sync(id)) && change.remove.is_none_or(|id| new.replica(id).is_none());
+        describe(change, if is_done { "finished" } else { "was abandoned" })
+    });
+    ended.into_iter().chain(after.filter(|_| before != after).map(|change| describe(change, "started")))
+}

@@ -1,0 +1,25 @@
+//! Fills the cluster's list of events, which `metadata::state::events` stores.
+//!
+//! - `changes`: the events between two views of the metadata, as a pure function;
+//! - `chronicle`: the state machine that adds causes, elections and outages, and decides what the leader records;
+//! - `driver`: runs it in every member, and records the damaged blocks that a node finds;
+//! - `audit`: describes administrative commands, with the caller's identity.
+//!
+//! No decision of the cluster depends on an event, and no event delays a change of the metadata.
+
+pub(crate) mod audit;
+mod changes;
+mod chronicle;
+mod driver;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use driver::run;
+use proto::cluster::ClusterView;
+use proto::id::NodeId;
+
+/// A member's name, even if it has been removed.
+fn node_name(view: &ClusterView, id: NodeId) -> String {
+    let removed = || view.membership.removed.iter().find(|removed| removed.id == id).map(|removed| &removed.name);
+    view.member(id).map(|member| &member.name).or_else(removed).cloned().unwrap_or_else(|| format!("member {id}"))
+}
