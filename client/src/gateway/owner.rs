@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::decide::{self, Want};
 use super::keys::SessionKey;
 use super::lease::Lease;
-use super::threads::Open;
+use super::threads::{Open, UnitLink};
 use super::{Shared, session};
 use crate::clock::now_ms;
 use crate::control::ViewReceiver;
@@ -200,6 +200,7 @@ async fn serve(
         config,
         tls: shared.control.tls().clone(),
         iqn: iqn.clone(),
+        unit: UnitLink::new(&shared.control, &opened, views),
         events: event_sender,
         commands: command_receiver,
         logins: login_receiver,

@@ -1,6 +1,8 @@
 //! The threads that run volumes. A volume's links, state machine and iSCSI connections share one thread, so a request
 //! crosses no threads between the initiator's socket and the replicas' sockets.
 
+mod unit;
+
 use std::io;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,6 +13,7 @@ use proto::tls::Tls;
 use tokio::runtime::LocalOptions;
 use tokio::sync::{mpsc, oneshot};
 
+pub(super) use self::unit::UnitLink;
 use crate::iscsi::server::LoggedIn;
 use crate::iscsi::target::{SessionStatus, Target};
 use crate::volume::{Volume, VolumeCommand, VolumeConfig, VolumeEvent};
@@ -23,6 +26,7 @@ pub(super) struct Open {
     pub config: VolumeConfig,
     pub tls: Tls,
     pub iqn: String,
+    pub unit: UnitLink,
     pub events: mpsc::UnboundedSender<VolumeEvent>,
     pub commands: mpsc::UnboundedReceiver<VolumeCommand>,
     pub logins: mpsc::UnboundedReceiver<LoggedIn>,
@@ -84,10 +88,21 @@ fn run(mut opens: mpsc::UnboundedReceiver<Open>, started: &std::sync::mpsc::Send
 }
 
 async fn serve(open: Open) {
-    let Open { config, tls, iqn, events, commands, mut logins, mut close, commander, mut watchers, mut expulsions } =
-        open;
+    let Open {
+        config,
+        tls,
+        iqn,
+        unit,
+        events,
+        commands,
+        mut logins,
+        mut close,
+        commander,
+        mut watchers,
+        mut expulsions,
+    } = open;
     let volume = Volume::with_tls(config, events, tls);
-    let target = Target::new(iqn, volume.clone());
+    let target = Target::of_unit(iqn, unit.start(volume.clone()));
     let mut running = tokio::task::spawn_local(Rc::clone(&volume).run(commands));
     let mut closing = false;
     loop {

@@ -14,7 +14,10 @@ use tokio::sync::watch;
 
 use super::pdu::wire::Receiver;
 use super::session::{Clear, End, IscsiSession, MEMORY, Outputs, SAMPLE_INTERVAL};
-use crate::block::{BlockDevice, BlockOutcome, CompletionSink, DeviceState};
+use crate::block::{BlockDevice, BlockOutcome, DeviceState};
+use crate::scsi::arbiter::Request;
+use crate::scsi::unit::Reply;
+use crate::scsi::{Path, Requester};
 
 /// Unsent bytes at which the connection stops reading, so that an initiator that does not read gets back-pressure. Read
 /// data alone does not reach it, so pings are still answered on a slow link.
@@ -51,7 +54,7 @@ impl Drop for Token {
 /// A connection's queue of completions and events.
 #[derive(Default)]
 pub(super) struct Inbox {
-    outcomes: RefCell<Vec<(u64, BlockOutcome)>>,
+    outcomes: RefCell<Vec<(u64, Result<BlockOutcome, Reply>)>>,
     events: RefCell<Vec<Event>>,
     waker: RefCell<Option<Waker>>,
     /// The session's [`IscsiSession::overdue_at`], for newer logins to read.
@@ -78,9 +81,9 @@ impl Inbox {
     }
 }
 
-impl CompletionSink for Inbox {
-    fn complete(&self, tag: u64, outcome: BlockOutcome) {
-        self.outcomes.borrow_mut().push((tag, outcome));
+impl Requester for Inbox {
+    fn ended(&self, tag: u64, result: Result<BlockOutcome, Reply>) {
+        self.outcomes.borrow_mut().push((tag, result));
         self.wake();
     }
 }
@@ -93,6 +96,8 @@ pub(super) struct Connection<'a> {
     pub(super) out: Outputs,
     pub(super) inbox: Rc<Inbox>,
     pub(super) device: Rc<dyn BlockDevice>,
+    /// Carries all the session's requests, and returns their results to `inbox`.
+    pub(super) path: Path,
     pub(super) state: watch::Receiver<DeviceState>,
     /// Forwards a task management function to all other sessions of the target.
     pub(super) others: &'a dyn Fn(Clear, Rc<Token>),
@@ -101,7 +106,6 @@ pub(super) struct Connection<'a> {
 impl Connection<'_> {
     /// Serves until the session has ended and the device has finished all its commands. Returns why it ended.
     pub(super) async fn run(mut self) -> End {
-        let sink: Rc<dyn CompletionSink> = self.inbox.clone();
         let mut state = self.state.clone();
         let mut cleared = Vec::new();
         let end = loop {
@@ -113,7 +117,7 @@ impl Connection<'_> {
             let deadline = tokio::time::Instant::from_std(deadline);
             tokio::select! {
                 biased;
-                end = std::future::poll_fn(|cx| self.poll(cx, &sink, &mut cleared)) => break end,
+                end = std::future::poll_fn(|cx| self.poll(cx, &mut cleared)) => break end,
                 changed = state.changed() => if changed.is_err() || state.borrow().gone {
                     break End::Gone;
                 },
@@ -132,19 +136,19 @@ impl Connection<'_> {
             return end;
         }
         // R4: the session is not over until the commands that hold range locks have finished.
-        let Connection { stream, session, out, inbox, device, .. } = &mut self;
+        let Connection { stream, session, out, inbox, path, .. } = &mut self;
         let _ = rustix::net::shutdown(&*stream, rustix::net::Shutdown::Both);
         inbox.closed.set(true);
         session.end(out);
         std::future::poll_fn(|cx| {
             inbox.waker.borrow_mut().replace(cx.waker().clone());
             loop {
-                apply_outputs(out, device, &sink, inbox, &mut cleared, None);
+                apply_outputs(out, path, inbox, &mut cleared, None);
                 let outcomes = std::mem::take(&mut *inbox.outcomes.borrow_mut());
                 let events = std::mem::take(&mut *inbox.events.borrow_mut());
                 let quiet = outcomes.is_empty() && events.is_empty();
                 for (tag, outcome) in outcomes {
-                    session.complete(tag, outcome, out);
+                    session.ended(tag, outcome, out);
                 }
                 for event in events {
                     if let Event::Clear(clear, token) = event {
@@ -162,12 +166,7 @@ impl Connection<'_> {
         end
     }
 
-    fn poll(
-        &mut self,
-        cx: &mut Context<'_>,
-        sink: &Rc<dyn CompletionSink>,
-        cleared: &mut Vec<(u64, Rc<Token>)>,
-    ) -> Poll<End> {
+    fn poll(&mut self, cx: &mut Context<'_>, cleared: &mut Vec<(u64, Rc<Token>)>) -> Poll<End> {
         self.inbox.waker.borrow_mut().replace(cx.waker().clone());
         let mut reads = READS_PER_TURN;
         let mut readable = true;
@@ -182,7 +181,7 @@ impl Connection<'_> {
             let events = std::mem::take(&mut *self.inbox.events.borrow_mut());
             let mut progress = !outcomes.is_empty() || !events.is_empty();
             for (tag, outcome) in outcomes {
-                self.session.complete(tag, outcome, &mut self.out);
+                self.session.ended(tag, outcome, &mut self.out);
             }
             let mut events = events.into_iter();
             while let Some(event) = events.next() {
@@ -212,7 +211,7 @@ impl Connection<'_> {
                 }
                 reads -= 1;
             }
-            apply_outputs(&mut self.out, &self.device, sink, &self.inbox, cleared, Some(self.others));
+            apply_outputs(&mut self.out, &self.path, &self.inbox, cleared, Some(self.others));
             // Check before every write: a superseded gateway must not respond (R1).
             if self.state.borrow().gone {
                 return Poll::Ready(End::Gone);
@@ -305,20 +304,22 @@ fn clear_for(
 
 fn apply_outputs(
     out: &mut Outputs,
-    device: &Rc<dyn BlockDevice>,
-    sink: &Rc<dyn CompletionSink>,
+    path: &Path,
     inbox: &Rc<Inbox>,
     cleared: &mut Vec<(u64, Rc<Token>)>,
     others: Option<&dyn Fn(Clear, Rc<Token>)>,
 ) {
     for (tag, request) in out.requests.drain(..) {
-        device.submit(sink, tag, request);
+        path.submit(tag, Request::Block(request));
     }
     for (tag, bytes) in out.queries.drain(..) {
-        device.query_allocation(sink, tag, bytes);
+        path.submit(tag, Request::Allocation(bytes));
+    }
+    for (tag, ask) in out.asks.drain(..) {
+        path.submit(tag, Request::Ask(ask));
     }
     for tag in out.aborts.drain(..) {
-        device.abort(sink, tag);
+        path.abort(tag);
     }
     for done in out.cleared.drain(..) {
         cleared.retain(|(id, _)| *id != done);

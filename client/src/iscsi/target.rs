@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use proto::cluster::{NexusId, ScsiOptions};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 
@@ -16,6 +17,7 @@ use super::pdu::wire::{Digests, Receiver, Sender};
 use super::server::LoggedIn;
 use super::session::{Clear, End, IscsiSession, Outputs, PING_OVERDUE};
 use crate::block::BlockDevice;
+use crate::scsi::LogicalUnit;
 use crate::scsi::losses::Past;
 use crate::scsi::unit::Nexus;
 
@@ -66,6 +68,7 @@ impl Entry {
 pub struct Target {
     iqn: String,
     device: Rc<dyn BlockDevice>,
+    unit: Rc<LogicalUnit>,
     sessions: RefCell<BTreeMap<u64, Entry>>,
     next: Cell<u64>,
     changed: Notify,
@@ -87,9 +90,15 @@ impl Drop for Registered<'_> {
 impl Target {
     /// A target for `device`. `iqn` must be lower case, the form in which names are compared.
     pub fn new(iqn: impl Into<String>, device: Rc<dyn BlockDevice>) -> Rc<Self> {
+        Self::of_unit(iqn, LogicalUnit::new(device, ScsiOptions::default(), None))
+    }
+
+    /// Like [`Self::new`], for a logical unit that has options, or stores its reservations.
+    pub fn of_unit(iqn: impl Into<String>, unit: Rc<LogicalUnit>) -> Rc<Self> {
         Rc::new(Target {
             iqn: iqn.into(),
-            device,
+            device: unit.device().clone(),
+            unit,
             sessions: RefCell::default(),
             next: Cell::new(0),
             changed: Notify::new(),
@@ -109,6 +118,11 @@ impl Target {
     /// The target's name.
     pub fn iqn(&self) -> &str {
         &self.iqn
+    }
+
+    /// See [`LogicalUnit::set_port_groups`].
+    pub fn set_port_groups(&self, ports: Vec<(u16, bool)>) {
+        self.unit.set_port_groups(ports);
     }
 
     /// The logged-in sessions.
@@ -195,9 +209,11 @@ impl Target {
             entry.waits = false;
         }
         let now = Instant::now();
-        let nexus = Nexus::new(*state.borrow_and_update(), self.history_of(&agreed.identity.initiator))
+        let mut nexus = Nexus::new(*state.borrow_and_update(), self.history_of(&agreed.identity.initiator))
             .at_port(agreed.identity.isid)
             .with_stripe(self.device.stripe_bytes());
+        let nexus_id = NexusId { initiator: key.0.clone(), isid: key.1, portal_group: super::PORTAL_GROUP_TAG };
+        let path = self.unit.attach(&mut nexus, nexus_id, inbox.clone());
         let mut session = IscsiSession::new(&agreed, &self.iqn, portal, self.device.info(), nexus, now);
         if read_only {
             session.make_read_only();
@@ -222,6 +238,7 @@ impl Target {
         let out = Outputs {
             requests: vec![],
             queries: vec![],
+            asks: vec![],
             aborts: vec![],
             others: vec![],
             cleared: vec![],
@@ -229,7 +246,7 @@ impl Target {
             close: None,
         };
         let device = self.device.clone();
-        let connection = Connection { stream, receiver, session, out, inbox, device, state, others: &others };
+        let connection = Connection { stream, receiver, session, out, inbox, device, path, state, others: &others };
         let inbox = connection.inbox.clone();
         let mut running = std::pin::pin!(connection.run());
         let end = tokio::select! {

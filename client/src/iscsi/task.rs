@@ -75,6 +75,8 @@ pub struct Task {
     pub memory: u64,
     /// The loss counters when the command arrived. Only flushes use them.
     pub known: Known,
+    /// Whether the response has its sense data in descriptor format.
+    pub descriptor_sense: bool,
 }
 
 impl Task {
@@ -101,6 +103,7 @@ impl Task {
             r2t_sn: 0,
             memory,
             known: Known::default(),
+            descriptor_sense: false,
         }
     }
 
@@ -202,11 +205,8 @@ impl Task {
             return;
         }
         let sense = reply.sense.map_or(vec![], |sense| {
-            let fixed = sense.fixed();
-            let mut segment = Vec::with_capacity(2 + fixed.len());
-            segment.extend((fixed.len() as u16).to_be_bytes());
-            segment.extend(fixed);
-            vec![Bytes::from(segment)]
+            let data = sense.encode(self.descriptor_sense);
+            vec![Bytes::from([&(data.len() as u16).to_be_bytes()[..], &data].concat())]
         });
         let body = Body::Command { itt, response: 0, status: reply.status, exp_data_sn: self.r2t_sn, residual };
         emit(body, sense, true);

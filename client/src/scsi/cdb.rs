@@ -3,6 +3,7 @@
 //! [`COMMANDS`] is the single table of commands. It is used to refuse unsupported commands, to refuse reserved bits
 //! with a field pointer, and to answer REPORT SUPPORTED OPERATION CODES.
 
+use super::be;
 use super::sense::Sense;
 
 /// A row of the command table.
@@ -28,40 +29,70 @@ const F: u8 = 0xff;
 
 /// Every command that the logical unit supports.
 pub const COMMANDS: &[Row] = &[
-    row(0x00, &[0x00, 0, 0, 0, 0, 0]),                   // TEST UNIT READY
-    row(0x03, &[0x03, 1, 0, 0, F, 0]),                   // REQUEST SENSE
-    row(0x08, &[0x08, 0x1f, F, F, F, 0]),                // READ (6)
-    row(0x0a, &[0x0a, 0x1f, F, F, F, 0]),                // WRITE (6)
-    row(0x12, &[0x12, 0x01, F, F, F, 0]),                // INQUIRY
-    row(0x15, &[0x15, 0x11, 0, 0, F, 0]),                // MODE SELECT (6)
-    row(0x1a, &[0x1a, 0x08, F, F, F, 0]),                // MODE SENSE (6)
-    row(0x1b, &[0x1b, 0x01, 0, 0x0f, 0xf7, 0]),          // START STOP UNIT
-    row(0x1e, &[0x1e, 0, 0, 0, 0x03, 0]),                // PREVENT ALLOW MEDIUM REMOVAL
-    row(0x25, &[0x25, 0x01, F, F, F, F, 0, 0, 0x01, 0]), // READ CAPACITY (10)
-    row(0x28, &[0x28, 0x1a, F, F, F, F, 0x3f, F, F, 0]), // READ (10)
-    row(0x2a, &[0x2a, 0x1a, F, F, F, F, 0x3f, F, F, 0]), // WRITE (10)
-    row(0x2e, &[0x2e, 0x16, F, F, F, F, 0x3f, F, F, 0]), // WRITE AND VERIFY (10)
-    row(0x2f, &[0x2f, 0x16, F, F, F, F, 0x3f, F, F, 0]), // VERIFY (10)
-    row(0x35, &[0x35, 0x06, F, F, F, F, 0x3f, F, F, 0]), // SYNCHRONIZE CACHE (10)
-    row(0x41, &[0x41, 0x1e, F, F, F, F, 0x3f, F, F, 0]), // WRITE SAME (10)
-    row(0x42, &[0x42, 0x01, 0, 0, 0, 0, 0x3f, F, F, 0]), // UNMAP
-    row(0x55, &[0x55, 0x11, 0, 0, 0, 0, 0, F, F, 0]),    // MODE SELECT (10)
-    row(0x5a, &[0x5a, 0x18, F, F, 0, 0, 0, F, F, 0]),    // MODE SENSE (10)
+    row(0x00, &[0x00, 0, 0, 0, 0, 0]),                         // TEST UNIT READY
+    row(0x03, &[0x03, 1, 0, 0, F, 0]),                         // REQUEST SENSE
+    row(0x08, &[0x08, 0x1f, F, F, F, 0]),                      // READ (6)
+    row(0x0a, &[0x0a, 0x1f, F, F, F, 0]),                      // WRITE (6)
+    row(0x12, &[0x12, 0x01, F, F, F, 0]),                      // INQUIRY
+    row(0x15, &[0x15, 0x11, 0, 0, F, 0]),                      // MODE SELECT (6)
+    row(0x16, &[0x16, 0, 0, 0, 0, 0]),                         // RESERVE (6)
+    row(0x17, &[0x17, 0, 0, 0, 0, 0]),                         // RELEASE (6)
+    row(0x1a, &[0x1a, 0x08, F, F, F, 0]),                      // MODE SENSE (6)
+    row(0x1b, &[0x1b, 0x01, 0, 0x0f, 0xf7, 0]),                // START STOP UNIT
+    row(0x1e, &[0x1e, 0, 0, 0, 0x03, 0]),                      // PREVENT ALLOW MEDIUM REMOVAL
+    row(0x25, &[0x25, 0x01, F, F, F, F, 0, 0, 0x01, 0]),       // READ CAPACITY (10)
+    row(0x28, &[0x28, 0x1a, F, F, F, F, 0x3f, F, F, 0]),       // READ (10)
+    row(0x2a, &[0x2a, 0x1a, F, F, F, F, 0x3f, F, F, 0]),       // WRITE (10)
+    row(0x2e, &[0x2e, 0x16, F, F, F, F, 0x3f, F, F, 0]),       // WRITE AND VERIFY (10)
+    row(0x2f, &[0x2f, 0x16, F, F, F, F, 0x3f, F, F, 0]),       // VERIFY (10)
+    row(0x34, &[0x34, 0x02, F, F, F, F, 0x3f, F, F, 0]),       // PRE-FETCH (10)
+    row(0x35, &[0x35, 0x06, F, F, F, F, 0x3f, F, F, 0]),       // SYNCHRONIZE CACHE (10)
+    row(0x37, &[0x37, 0, 0x1f, 0, 0, 0, 0, F, F, 0]),          // READ DEFECT DATA (10)
+    row(0x41, &[0x41, 0x1e, F, F, F, F, 0x3f, F, F, 0]),       // WRITE SAME (10)
+    row(0x42, &[0x42, 0x01, 0, 0, 0, 0, 0x3f, F, F, 0]),       // UNMAP
+    action(0x48, 0x01, &[0x48, 0xa1, 0, 0, 0, 0, 0, F, F, 0]), // SANITIZE: OVERWRITE
+    action(0x48, 0x02, &[0x48, 0xa2, 0, 0, 0, 0, 0, 0, 0, 0]), // SANITIZE: BLOCK ERASE
+    action(0x48, 0x1f, &[0x48, 0xbf, 0, 0, 0, 0, 0, 0, 0, 0]), // SANITIZE: EXIT FAILURE MODE
+    row(0x4d, &[0x4d, 0, F, F, 0, F, F, F, F, 0]),             // LOG SENSE
+    row(0x55, &[0x55, 0x11, 0, 0, 0, 0, 0, F, F, 0]),          // MODE SELECT (10)
+    row(0x56, &[0x56, 0, 0, 0, 0, 0, 0, 0, 0, 0]),             // RESERVE (10)
+    row(0x57, &[0x57, 0, 0, 0, 0, 0, 0, 0, 0, 0]),             // RELEASE (10)
+    row(0x5a, &[0x5a, 0x18, F, F, 0, 0, 0, F, F, 0]),          // MODE SENSE (10)
+    action(0x5e, 0x00, &[0x5e, 0x00, 0, 0, 0, 0, 0, F, F, 0]), // PERSISTENT RESERVE IN: READ KEYS
+    action(0x5e, 0x01, &[0x5e, 0x01, 0, 0, 0, 0, 0, F, F, 0]), // READ RESERVATION
+    action(0x5e, 0x02, &[0x5e, 0x02, 0, 0, 0, 0, 0, F, F, 0]), // REPORT CAPABILITIES
+    action(0x5e, 0x03, &[0x5e, 0x03, 0, 0, 0, 0, 0, F, F, 0]), // READ FULL STATUS
+    action(0x5f, 0x00, &[0x5f, 0x00, F, 0, 0, F, F, F, F, 0]), // PERSISTENT RESERVE OUT: REGISTER
+    action(0x5f, 0x01, &[0x5f, 0x01, F, 0, 0, F, F, F, F, 0]), // RESERVE
+    action(0x5f, 0x02, &[0x5f, 0x02, F, 0, 0, F, F, F, F, 0]), // RELEASE
+    action(0x5f, 0x03, &[0x5f, 0x03, F, 0, 0, F, F, F, F, 0]), // CLEAR
+    action(0x5f, 0x04, &[0x5f, 0x04, F, 0, 0, F, F, F, F, 0]), // PREEMPT
+    action(0x5f, 0x05, &[0x5f, 0x05, F, 0, 0, F, F, F, F, 0]), // PREEMPT AND ABORT
+    action(0x5f, 0x06, &[0x5f, 0x06, F, 0, 0, F, F, F, F, 0]), // REGISTER AND IGNORE EXISTING KEY
+    action(0x5f, 0x07, &[0x5f, 0x07, F, 0, 0, F, F, F, F, 0]), // REGISTER AND MOVE
+    action(0x83, 0x00, &[0x83, 0x00, 0, 0, 0, 0, 0, 0, 0, 0, F, F, F, F, 0, 0]), // EXTENDED COPY (LID1)
+    action(0x84, 0x00, &[0x84, 0x00, F, 0, 0, 0, 0, 0, 0, 0, F, F, F, F, 0, 0]), // RECEIVE COPY RESULTS: COPY STATUS
+    action(0x84, 0x03, &[0x84, 0x03, F, 0, 0, 0, 0, 0, 0, 0, F, F, F, F, 0, 0]), // OPERATING PARAMETERS
     row(0x88, &[0x88, 0x1a, F, F, F, F, F, F, F, F, F, F, F, F, 0x3f, 0]), // READ (16)
+    row(0x89, &[0x89, 0x1a, F, F, F, F, F, F, F, F, 0, 0, 0, F, 0x3f, 0]), // COMPARE AND WRITE
     row(0x8a, &[0x8a, 0x1a, F, F, F, F, F, F, F, F, F, F, F, F, 0x3f, 0]), // WRITE (16)
+    row(0x8b, &[0x8b, 0x1a, F, F, F, F, F, F, F, F, F, F, F, F, 0x3f, 0]), // ORWRITE (16)
     row(0x8e, &[0x8e, 0x16, F, F, F, F, F, F, F, F, F, F, F, F, 0x3f, 0]), // WRITE AND VERIFY (16)
     row(0x8f, &[0x8f, 0x16, F, F, F, F, F, F, F, F, F, F, F, F, 0x3f, 0]), // VERIFY (16)
+    row(0x90, &[0x90, 0x02, F, F, F, F, F, F, F, F, F, F, F, F, 0x3f, 0]), // PRE-FETCH (16)
     row(0x91, &[0x91, 0x06, F, F, F, F, F, F, F, F, F, F, F, F, 0x3f, 0]), // SYNCHRONIZE CACHE (16)
     row(0x93, &[0x93, 0x1f, F, F, F, F, F, F, F, F, F, F, F, F, 0x3f, 0]), // WRITE SAME (16)
     action(0x9e, 0x12, &[0x9e, 0x12, F, F, F, F, F, F, F, F, F, F, F, F, 0, 0]), // GET LBA STATUS
     action(0x9e, 0x10, &[0x9e, 0x10, F, F, F, F, F, F, F, F, F, F, F, F, 0x01, 0]), // READ CAPACITY (16)
-    row(0xa0, &[0xa0, 0, F, 0, 0, 0, F, F, F, F, 0, 0]), // REPORT LUNS
+    row(0xa0, &[0xa0, 0, F, 0, 0, 0, F, F, F, F, 0, 0]),       // REPORT LUNS
+    action(0xa3, 0x0a, &[0xa3, 0x2a, 0, 0, 0, 0, F, F, F, F, 0, 0]), // REPORT TARGET PORT GROUPS
     action(0xa3, 0x0c, &[0xa3, 0x0c, 0x87, F, F, F, F, F, F, F, 0, 0]), // REPORT SUPPORTED OPERATION CODES
     action(0xa3, 0x0d, &[0xa3, 0x0d, 0x80, 0, 0, 0, F, F, F, F, 0, 0]), // REPORT SUPPORTED TASK MANAGEMENT
     row(0xa8, &[0xa8, 0x1a, F, F, F, F, F, F, F, F, 0x3f, 0]), // READ (12)
     row(0xaa, &[0xaa, 0x1a, F, F, F, F, F, F, F, F, 0x3f, 0]), // WRITE (12)
     row(0xae, &[0xae, 0x16, F, F, F, F, F, F, F, F, 0x3f, 0]), // WRITE AND VERIFY (12)
     row(0xaf, &[0xaf, 0x16, F, F, F, F, F, F, F, F, 0x3f, 0]), // VERIFY (12)
+    row(0xb7, &[0xb7, 0x1f, F, F, F, F, F, F, F, F, 0, 0]),    // READ DEFECT DATA (12)
 ];
 
 /// A range of logical blocks: `count` may be zero.
@@ -127,10 +158,45 @@ pub enum Command {
     ReportOpcodes { timeouts: bool, options: u8, opcode: u8, action: u16, allocation: u32 },
     /// REPORT SUPPORTED TASK MANAGEMENT FUNCTIONS.
     ReportTaskManagement { long: bool, allocation: u32 },
+    /// REPORT TARGET PORT GROUPS; `extended` asks for the longer header.
+    ReportPortGroups { extended: bool, allocation: u32 },
+    /// COMPARE AND WRITE.
+    CompareAndWrite { extent: Extent, fua: bool },
+    /// ORWRITE.
+    OrWrite { extent: Extent, fua: bool },
+    /// PRE-FETCH.
+    PreFetch { extent: Extent },
+    /// READ DEFECT DATA; `long` is the 12-byte form, and `lists` has the requested lists and their format.
+    ReadDefects { long: bool, lists: u8, allocation: u32 },
+    /// SANITIZE with this service action.
+    Sanitize { action: u8, immediate: bool, len: u32 },
+    /// LOG SENSE, from the parameter code `first`.
+    LogSense { control: u8, page: u8, subpage: u8, first: u16, allocation: u32 },
+    /// RESERVE.
+    Reserve,
+    /// RELEASE.
+    Release,
+    /// PERSISTENT RESERVE IN with this service action.
+    ReserveIn { action: u8, allocation: u32 },
+    /// PERSISTENT RESERVE OUT with this service action.
+    ReserveOut { action: u8, scope_and_type: u8, len: u32 },
+    /// EXTENDED COPY.
+    ExtendedCopy { len: u32 },
+    /// RECEIVE COPY RESULTS: the status of the copy with this list identifier.
+    CopyStatus { list: u8, allocation: u32 },
+    /// RECEIVE COPY RESULTS: the operating parameters.
+    CopyParameters { allocation: u32 },
 }
 
-fn be(cdb: &[u8], at: usize, len: usize) -> u64 {
-    cdb[at..at + len].iter().fold(0, |n, &b| n << 8 | u64::from(b))
+/// Whether a command of unknown outcome may be sent again. A second COMPARE AND WRITE, for example, would compare against
+/// the data of the first.
+pub fn is_repeatable(cdb: &[u8; 16]) -> bool {
+    !matches!(cdb[0], 0x48 | 0x5f | 0x83 | 0x89 | 0x8b)
+}
+
+/// Whether a command is a RESERVE. Its reservation ends with the nexus, and is not passed to the volume's next owner.
+pub fn is_reserve(cdb: &[u8; 16]) -> bool {
+    matches!(cdb[0], 0x16 | 0x56)
 }
 
 /// The row of a CDB's operation code and service action.
@@ -234,6 +300,29 @@ impl Command {
             0x9e if cdb[1] & 0x1f == 0x12 => Command::GetLbaStatus { lba: extent.lba, allocation: extent.count },
             0x9e => Command::ReadCapacity16 { allocation: u32_at(10) },
             0xa0 => Command::ReportLuns { select: cdb[2], allocation: u32_at(6) },
+            0x16 | 0x56 => Command::Reserve,
+            0x17 | 0x57 => Command::Release,
+            0x34 | 0x90 => Command::PreFetch { extent },
+            0x37 => Command::ReadDefects { long: false, lists: cdb[2], allocation: u16_at(7) },
+            0xb7 => Command::ReadDefects { long: true, lists: cdb[1], allocation: u32_at(6) },
+            0x48 => Command::Sanitize { action: cdb[1] & 0x1f, immediate: cdb[1] & 0x80 != 0, len: u16_at(7) },
+            0x4d => Command::LogSense {
+                control: cdb[2] >> 6,
+                page: cdb[2] & 0x3f,
+                subpage: cdb[3],
+                first: u16_at(5) as u16,
+                allocation: u16_at(7),
+            },
+            0x5e => Command::ReserveIn { action: cdb[1], allocation: u16_at(7) },
+            0x5f => Command::ReserveOut { action: cdb[1], scope_and_type: cdb[2], len: u32_at(5) },
+            0x83 => Command::ExtendedCopy { len: u32_at(10) },
+            0x84 if cdb[1] == 0 => Command::CopyStatus { list: cdb[2], allocation: u32_at(10) },
+            0x84 => Command::CopyParameters { allocation: u32_at(10) },
+            0x89 => Command::CompareAndWrite { extent, fua: cdb[1] & 8 != 0 },
+            0x8b => Command::OrWrite { extent, fua: cdb[1] & 8 != 0 },
+            0xa3 if cdb[1] & 0x1f == 0x0a => {
+                Command::ReportPortGroups { extended: cdb[1] & 0x20 != 0, allocation: u32_at(6) }
+            }
             0xa3 if cdb[1] & 0x1f == 0x0c => Command::ReportOpcodes {
                 timeouts: cdb[2] & 0x80 != 0,
                 options: cdb[2] & 7,

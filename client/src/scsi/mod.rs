@@ -1,19 +1,33 @@
-//! The SCSI command set of a direct-access block device (SPC-5, SBC-4). There is no I/O and no iSCSI here.
+//! The SCSI command set of a direct-access block device (SPC-5, SBC-4). There is no iSCSI here, and only `driver` has I/O.
 //!
 //! - [`cdb`] parses commands.
-//! - [`unit`](mod@unit) turns commands into device requests, and their outcomes into status.
-//! - [`inquiry`], `lba_status`, [`mode`] and [`sense`] encode the data that initiators read.
+//! - [`unit`](mod@unit) validates a command, and `operation` turns it into requests and their outcomes into status.
+//! - [`arbiter`] orders the requests of all nexuses, and `driver` connects it to the device and to raft.
+//! - `state` is what all nexuses share, and [`change`] decides how commands change it.
+//! - [`reservation`], `copy` and [`sanitize`] implement the commands with parameter lists of their own.
+//! - [`inquiry`], `lba_status`, `log`, [`mode`] and [`sense`] encode the data that initiators read.
 //! - `nexus` holds what is particular to one session: unit attentions, write protection and its probe.
 //! - [`losses`] decides which flushes must fail after a cache loss.
 
+pub mod arbiter;
 pub mod cdb;
+pub mod change;
+mod copy;
+mod driver;
 pub mod inquiry;
 mod lba_status;
+mod log;
 pub mod losses;
 pub mod mode;
 mod nexus;
+mod operation;
+pub mod reservation;
+pub mod sanitize;
 pub mod sense;
+mod state;
 pub mod unit;
+
+pub use driver::{LogicalUnit, Path, Requester};
 
 /// Status codes (SAM-5 §5.3.1).
 pub mod status {
@@ -21,8 +35,15 @@ pub mod status {
     pub const GOOD: u8 = 0x00;
     /// Sense data describes the error.
     pub const CHECK_CONDITION: u8 = 0x02;
+    /// A reservation excludes the initiator.
+    pub const RESERVATION_CONFLICT: u8 = 0x18;
     /// The logical unit cannot queue more commands from this initiator.
     pub const TASK_SET_FULL: u8 = 0x28;
     /// Another initiator has aborted the command.
     pub const TASK_ABORTED: u8 = 0x40;
+}
+
+/// The big-endian number in `len` bytes from `at`.
+fn be(bytes: &[u8], at: usize, len: usize) -> u64 {
+    bytes[at..at + len].iter().fold(0, |n, &b| n << 8 | u64::from(b))
 }

@@ -1,13 +1,28 @@
 //! Mode pages (SPC-5 §7.5, SBC-4 §6.5): read-write error recovery 01h, caching 08h, control 0Ah, informational
-//! exceptions control 1Ch. Nothing in them can be changed.
+//! exceptions control 1Ch. Only D_SENSE and SWP in the control page can be changed.
 
+use super::be;
 use super::sense::Sense;
-use crate::block::{DeviceInfo, SECTOR};
+use super::state::UnitState;
+use crate::block::DeviceInfo;
 
 /// DPOFUA: DPO and FUA are supported.
 const DEVICE_SPECIFIC: u8 = 0x10;
 
-fn pages(info: &DeviceInfo, page: u8, changeable: bool) -> Option<Vec<u8>> {
+/// The changeable bits of the control page: each one's byte and mask.
+const D_SENSE: (usize, u8) = (2, 0x04);
+const SWP: (usize, u8) = (4, 0x08);
+
+/// The values of the changeable bits.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Modes {
+    pub descriptor_sense: bool,
+    pub write_protect: bool,
+}
+
+const CHANGEABLE: Modes = Modes { descriptor_sense: true, write_protect: true };
+
+fn pages(info: &DeviceInfo, page: u8, modes: Modes, changeable: bool) -> Option<Vec<u8>> {
     let mut recovery = vec![0x01, 0x0a, 0xc0, 0, 0, 0, 0, 0, 0, 0, 0, 0]; // AWRE, ARRE
     let mut caching = vec![0; 20];
     caching[..3].copy_from_slice(&[0x08, 0x12, if info.write_cache { 0x04 } else { 0 }]);
@@ -17,6 +32,9 @@ fn pages(info: &DeviceInfo, page: u8, changeable: bool) -> Option<Vec<u8>> {
         for page in [&mut recovery, &mut caching, &mut control, &mut exceptions] {
             page[2..].fill(0);
         }
+    }
+    for ((at, mask), is_set) in [(D_SENSE, modes.descriptor_sense), (SWP, modes.write_protect)] {
+        control[at] |= if is_set { mask } else { 0 };
     }
     match page {
         0x01 => Some(recovery),
@@ -41,25 +59,40 @@ pub fn sense(
     page: u8,
     subpage: u8,
 ) -> Result<Vec<u8>, Sense> {
+    sense_of(&UnitState::default(), info, long, no_descriptor, long_lba, control, page, subpage)
+}
+
+/// Like [`sense`], for a logical unit in this state.
+pub(super) fn sense_of(
+    unit: &UnitState,
+    info: &DeviceInfo,
+    long: bool,
+    no_descriptor: bool,
+    long_lba: bool,
+    control: u8,
+    page: u8,
+    subpage: u8,
+) -> Result<Vec<u8>, Sense> {
     if control == 3 {
         return Err(Sense::NO_SAVING);
     }
     if subpage != 0 && !(subpage == 0xff && page == 0x3f) {
         return Err(Sense::in_cdb(3));
     }
-    let pages = pages(info, page, control == 1).ok_or(Sense::in_cdb(2))?;
-    let blocks = info.bytes / SECTOR;
+    let modes = [unit.modes(), CHANGEABLE, Modes::default()][usize::from(control % 3)];
+    let pages = pages(info, page, modes, control == 1).ok_or(Sense::in_cdb(2))?;
+    let blocks = info.bytes / u64::from(unit.block_bytes);
     let descriptor = match (no_descriptor, long && long_lba) {
         (true, _) => vec![],
         (false, false) => {
             let mut d = u32::try_from(blocks).unwrap_or(u32::MAX).to_be_bytes().to_vec();
-            d.extend((SECTOR as u32).to_be_bytes());
+            d.extend(unit.block_bytes.to_be_bytes());
             d
         }
         (false, true) => {
             let mut d = blocks.to_be_bytes().to_vec();
             d.extend([0; 4]);
-            d.extend((SECTOR as u32).to_be_bytes());
+            d.extend(unit.block_bytes.to_be_bytes());
             d
         }
     };
@@ -83,13 +116,19 @@ pub(super) fn set_write_protected(data: &mut [u8], long: bool) {
     data[if long { 3 } else { 2 }] |= 0x80;
 }
 
-/// Checks a MODE SELECT parameter list. Nothing is changeable, so only the current values are accepted.
+/// Checks a MODE SELECT parameter list.
 ///
 /// # Errors
-/// The list is truncated or changes a value.
+/// The list is truncated or changes a value that is not changeable.
 pub fn select(info: &DeviceInfo, long: bool, list: &[u8]) -> Result<(), Sense> {
+    selected(&UnitState::default(), info, long, list).map(drop)
+}
+
+/// Like [`select`], for a logical unit in this state. Returns the values that the list asks for.
+pub(super) fn selected(unit: &UnitState, info: &DeviceInfo, long: bool, list: &[u8]) -> Result<Modes, Sense> {
+    let mut modes = unit.modes();
     if list.is_empty() {
-        return Ok(());
+        return Ok(modes);
     }
     let (header, descriptors) = match long {
         true if list.len() >= 8 => (8, usize::from(u16::from_be_bytes([list[6], list[7]]))),
@@ -100,17 +139,26 @@ pub fn select(info: &DeviceInfo, long: bool, list: &[u8]) -> Result<(), Sense> {
     if at > list.len() {
         return Err(Sense::PARAMETER_LENGTH);
     }
+    // Either form of block descriptor ends with the block length.
+    if matches!(descriptors, 8 | 16) && ![0, unit.block_bytes.into()].contains(&be(list, at - 3, 3)) {
+        return Err(Sense::in_list(at as u16 - 3));
+    }
     while at < list.len() {
         let number = list[at] & 0x3f;
-        let current =
-            if number == 0x3f { None } else { pages(info, number, false) }.ok_or(Sense::in_list(at as u16))?;
-        let Some(given) = list.get(at..at + current.len()) else { return Err(Sense::PARAMETER_LENGTH) };
-        if let Some(wrong) = (1..current.len()).find(|&i| given[i] != current[i]) {
+        let page =
+            |modes| pages(info, number, modes, false).filter(|_| number != 0x3f).ok_or(Sense::in_list(at as u16));
+        let Some(given) = list.get(at..at + page(modes)?.len()) else { return Err(Sense::PARAMETER_LENGTH) };
+        if number == 0x0a {
+            let is_set = |(at, mask): (usize, u8)| given[at] & mask != 0;
+            modes = Modes { descriptor_sense: is_set(D_SENSE), write_protect: is_set(SWP) };
+        }
+        let allowed = page(modes)?;
+        if let Some(wrong) = (1..given.len()).find(|&i| given[i] != allowed[i]) {
             return Err(Sense::in_list((at + wrong) as u16));
         }
-        at += current.len();
+        at += given.len();
     }
-    Ok(())
+    Ok(modes)
 }
 
 #[cfg(test)]

@@ -1,15 +1,19 @@
 //! The logical unit's state for one I_T nexus.
 
+use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
+
+use proto::cluster::NexusId;
 
 use super::cdb::Command;
 use super::losses::{Known, Past, Verdict};
 use super::sense::Sense;
+use super::state::{Attached, UnitState};
 use crate::block::{BlockOutcome, DeviceState};
 
 /// Maximum pending unit attentions per nexus. Duplicates are merged.
-const MAX_ATTENTIONS: usize = 8;
+const MAX_ATTENTIONS: usize = 12;
 
 /// How far a session has come in probing the device, as a booting host or a new process does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,6 +37,9 @@ pub struct Nexus {
     pub(super) write_protected: bool,
     /// See [`BlockDevice::stripe_bytes`](crate::block::BlockDevice::stripe_bytes); `None` means one chunk.
     pub(super) stripe_bytes: Option<u64>,
+    /// The state that all nexuses share. It is private to this nexus until the nexus is attached to a logical unit.
+    pub(super) unit: Rc<RefCell<UnitState>>,
+    pub(super) attached: Rc<Attached>,
 }
 
 impl Nexus {
@@ -40,7 +47,38 @@ impl Nexus {
     pub fn new(state: DeviceState, past: Rc<Past>) -> Self {
         let probe = Probe::Open { inquiry: false, capacity: false };
         let (name, past, attentions) = (past.clone(), past.new_port(), VecDeque::new());
-        Nexus { attentions, seen: state, name, past, probe, write_protected: false, stripe_bytes: None }.logged_in()
+        let unit = Rc::<RefCell<UnitState>>::default();
+        let attached = unit.borrow_mut().attach(NexusId { portal_group: 1, ..NexusId::default() });
+        let (write_protected, stripe_bytes) = (false, None);
+        Nexus { attentions, seen: state, name, past, probe, write_protected, stripe_bytes, unit, attached }.logged_in()
+    }
+
+    /// Continues a session that outlived the volume's previous owner, so that the initiator is not told of a new nexus.
+    #[must_use]
+    pub fn resumed(mut self) -> Self {
+        self.attentions.retain(|sense| *sense != Sense::NEW_NEXUS);
+        self
+    }
+
+    /// Call for a logical unit reset or target reset from this nexus. It ends a RESERVE, unless the nexus is read-only.
+    pub fn reset_unit(&mut self) {
+        self.attention(Sense::RESET);
+        if !self.write_protected {
+            self.unit.borrow_mut().reserved_by = None;
+        }
+    }
+
+    /// The D_SENSE bit, for [`Sense::encode`].
+    pub fn descriptor_sense(&self) -> bool {
+        self.unit.borrow().record.descriptor_sense
+    }
+
+    /// Takes the oldest unit attention, including those that other nexuses have caused.
+    pub(super) fn next_attention(&mut self) -> Option<Sense> {
+        for sense in self.attached.attentions.take() {
+            self.attention(sense);
+        }
+        self.attentions.pop_front()
     }
 
     /// Continues the history of earlier sessions with this ISID, so that a probe outlasts a reconnect.

@@ -6,6 +6,8 @@
 pub enum Key {
     /// No error.
     NoSense = 0x0,
+    /// The logical unit cannot be accessed now.
+    NotReady = 0x2,
     /// The medium has a defect.
     MediumError = 0x3,
     /// The device failed.
@@ -16,6 +18,8 @@ pub enum Key {
     UnitAttention = 0x6,
     /// The blocks may not be written.
     DataProtect = 0x7,
+    /// An EXTENDED COPY has failed.
+    CopyAborted = 0xa,
     /// The command was aborted.
     AbortedCommand = 0xb,
     /// Data compared unequal.
@@ -42,12 +46,14 @@ pub struct Sense {
     pub information: Option<u64>,
     /// The invalid field.
     pub field: Option<Field>,
+    /// The completed part of a long operation, in 65,536ths.
+    pub progress: Option<u16>,
 }
 
 impl Sense {
     /// Sense of a key and an additional sense code with qualifier.
     pub const fn new(key: Key, code: u16) -> Self {
-        Sense { key, code, information: None, field: None }
+        Sense { key, code, information: None, field: None, progress: None }
     }
 
     /// NO ADDITIONAL SENSE INFORMATION.
@@ -87,6 +93,28 @@ impl Sense {
     /// SPACE ALLOCATION FAILED WRITE PROTECT.
     pub const NO_SPACE: Sense = Sense::new(Key::DataProtect, 0x2707);
 
+    /// LOGICAL UNIT SOFTWARE WRITE PROTECTED.
+    pub const SOFTWARE_PROTECTED: Sense = Sense::new(Key::DataProtect, 0x2702);
+    /// RESERVATIONS PREEMPTED.
+    pub const RESERVATIONS_PREEMPTED: Sense = Sense::new(Key::UnitAttention, 0x2a03);
+    /// RESERVATIONS RELEASED.
+    pub const RESERVATIONS_RELEASED: Sense = Sense::new(Key::UnitAttention, 0x2a04);
+    /// REGISTRATIONS PREEMPTED.
+    pub const REGISTRATIONS_PREEMPTED: Sense = Sense::new(Key::UnitAttention, 0x2a05);
+    /// ASYMMETRIC ACCESS STATE CHANGED.
+    pub const ACCESS_STATE_CHANGED: Sense = Sense::new(Key::UnitAttention, 0x2a06);
+    /// INVALID RELEASE OF PERSISTENT RESERVATION.
+    pub const INVALID_RELEASE: Sense = Sense::new(Key::IllegalRequest, 0x2604);
+    /// INSUFFICIENT REGISTRATION RESOURCES.
+    pub const TOO_MANY_REGISTRATIONS: Sense = Sense::new(Key::IllegalRequest, 0x5504);
+    /// SANITIZE COMMAND FAILED.
+    pub const SANITIZE_FAILED: Sense = Sense::new(Key::MediumError, 0x3103);
+
+    /// LOGICAL UNIT NOT READY, SANITIZE IN PROGRESS.
+    pub const fn sanitizing(progress: u16) -> Self {
+        Sense { progress: Some(progress), ..Sense::new(Key::NotReady, 0x041b) }
+    }
+
     /// INVALID FIELD IN CDB at this byte.
     pub const fn in_cdb(byte: u16) -> Self {
         Sense { field: Some(Field { in_cdb: true, byte }), ..Sense::new(Key::IllegalRequest, 0x2400) }
@@ -103,9 +131,20 @@ impl Sense {
     }
 
     fn key_specific(&self) -> [u8; 3] {
-        let Some(field) = self.field else { return [0; 3] };
-        let [high, low] = field.byte.to_be_bytes();
-        [0x80 | u8::from(field.in_cdb) << 6, high, low]
+        let (flags, value) = match (self.field, self.progress) {
+            (Some(field), _) => (0x80 | u8::from(field.in_cdb) << 6, field.byte),
+            (None, Some(progress)) => (0x80, progress),
+            (None, None) => (0, 0),
+        };
+        let [high, low] = value.to_be_bytes();
+        [flags, high, low]
+    }
+
+    /// The sense data of a response, given the D_SENSE bit. Resets and MODE PARAMETERS CHANGED always have the fixed
+    /// format, because the initiator may not know that bit then (SPC-5 §4.4.1).
+    pub fn encode(&self, descriptor: bool) -> Vec<u8> {
+        let is_fixed = !descriptor || self.code >> 8 == 0x29 || *self == Sense::MODE_PARAMETERS_CHANGED;
+        if is_fixed { self.fixed().to_vec() } else { self.descriptor() }
     }
 
     /// Fixed format, 18 bytes (SPC-5 §4.4.3). As specified there, INFORMATION is omitted if it exceeds 32 bits.
@@ -131,7 +170,7 @@ impl Sense {
             bytes.extend([0x00, 0x0a, 0x80, 0]);
             bytes.extend(information.to_be_bytes());
         }
-        if self.field.is_some() {
+        if self.field.is_some() || self.progress.is_some() {
             let [a, b, c] = self.key_specific();
             bytes.extend([0x02, 0x06, 0, 0, a, b, c, 0]);
         }

@@ -1,17 +1,20 @@
 //! The logical unit. [`start`] validates a command, and either replies or returns an [`Operation`] that submits one
 //! device request at a time. All validation precedes any effect.
+//!
+//! The limits count 512-byte blocks. A unit with 4096-byte blocks has the same limits in bytes.
 
 use std::collections::VecDeque;
-use std::ops::Range;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 
 use super::cdb::{self, COMMANDS, Check, Command, Extent};
 pub use super::nexus::Nexus;
-use super::sense::{Key, Sense};
-use super::{inquiry, lba_status, mode, status};
-use crate::allocation::Allocation;
-use crate::block::{BlockOutcome, BlockRequest, DeviceInfo, SECTOR};
+use super::operation::Kind;
+pub use super::operation::{Operation, Step, failure};
+use super::sense::Sense;
+use super::state::Access;
+use super::{copy, inquiry, log, mode, reservation, sanitize, status};
+use crate::block::{DeviceInfo, SECTOR};
 
 /// Maximum blocks for READ, WRITE, WRITE AND VERIFY and a comparing VERIFY: 4 MiB. VPD page B0h reports the limit,
 /// and longer commands are refused.
@@ -22,12 +25,19 @@ pub const MAX_UNMAP_BLOCKS: u32 = 1024 * 1024;
 pub const MAX_UNMAP_DESCRIPTORS: u32 = 256;
 /// Maximum blocks for one WRITE SAME: just under 32 MiB, because a non-zero pattern is written out in full.
 pub const MAX_WRITE_SAME_BLOCKS: u32 = 65_528;
+/// Maximum logical blocks, of either size, for one COMPARE AND WRITE. The CDB allows no more.
+pub const MAX_COMPARE_BLOCKS: u8 = 255;
 /// Logical blocks per 4 KiB physical block.
 pub const BLOCKS_PER_PHYSICAL: u32 = 8;
-/// Size in bytes of the device requests into which VERIFY and WRITE SAME are split.
+/// Size in bytes of the device requests into which VERIFY, WRITE SAME and EXTENDED COPY are split.
 pub const PIECE: u32 = 512 * 1024;
 
 const _: () = assert!(PIECE.is_multiple_of(4096) && MAX_TRANSFER_BLOCKS as u64 * SECTOR <= 4 << 20);
+
+/// Converts a count of 512-byte blocks to blocks of `block_bytes`.
+pub(super) fn in_blocks(sectors: u32, block_bytes: u64) -> u32 {
+    (u64::from(sectors) * SECTOR / block_bytes) as u32
+}
 
 /// The reply to a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,7 +61,16 @@ impl Reply {
         Reply { status: status::CHECK_CONDITION, sense: Some(sense), data: vec![] }
     }
 
-    fn bytes(mut data: Vec<u8>, allocation: u32) -> Self {
+    /// A status without sense or data.
+    pub fn status(status: u8) -> Self {
+        Reply { status, sense: None, data: vec![] }
+    }
+
+    pub(super) fn conflict() -> Self {
+        Reply::status(status::RESERVATION_CONFLICT)
+    }
+
+    pub(super) fn bytes(mut data: Vec<u8>, allocation: u32) -> Self {
         data.truncate(allocation as usize);
         Reply::good(vec![data.into()])
     }
@@ -76,34 +95,6 @@ pub enum Start {
     Run(Operation),
 }
 
-/// An operation's next step.
-#[derive(Debug, PartialEq, Eq)]
-pub enum Step {
-    /// Submit this request, and pass its outcome to [`Operation::outcome`].
-    Submit(BlockRequest),
-    /// The command is complete.
-    Finish(Reply),
-}
-
-/// A command in progress.
-#[derive(Debug)]
-pub struct Operation {
-    kind: Kind,
-    blocks: u64,
-}
-
-#[derive(Debug)]
-enum Kind {
-    Read(Extent),
-    Write { extent: Extent, fua: bool, check: Option<Check>, written: Option<Bytes> },
-    Verify { extent: Extent, check: Check, data: Bytes, done: u64 },
-    Flush,
-    LbaStatus { lba: u64, allocation: u32 },
-    Unmap { len: u32, rest: VecDeque<Extent> },
-    WriteSame { extent: Extent, unmap: bool, no_data: bool, pattern: Bytes, done: u64 },
-    ModeSelect { info: DeviceInfo, long: bool, len: u32 },
-}
-
 /// Whether a LUN in SAM's 8-byte form is LUN 0, in peripheral or flat addressing (SAM-5 §4.7).
 pub fn is_lun_zero(lun: u64) -> bool {
     lun == 0 || lun == 0x4000 << 48
@@ -119,10 +110,14 @@ pub fn start(cdb: &[u8; 16], lun: u64, nexus: &mut Nexus, info: &DeviceInfo, iqn
             if present {
                 nexus.answered(Command::Inquiry { page: *page, allocation: *allocation });
             }
-            let stripe_bytes = nexus.stripe_bytes.unwrap_or(info.chunk.into());
+            let facts = inquiry::Facts {
+                stripe_bytes: nexus.stripe_bytes.unwrap_or(info.chunk.into()),
+                block_bytes: nexus.unit.borrow().block_bytes,
+                port: nexus.attached.id.portal_group,
+            };
             let data = match page {
                 None => Some(inquiry::standard(present)),
-                Some(page) => inquiry::striped_vpd(*page, present, info, iqn, stripe_bytes),
+                Some(page) => inquiry::vpd_with(*page, present, info, iqn, facts),
             };
             return Start::Reply(match data {
                 Some(data) => Reply::bytes(data, *allocation),
@@ -140,7 +135,8 @@ pub fn start(cdb: &[u8; 16], lun: u64, nexus: &mut Nexus, info: &DeviceInfo, iqn
             return Start::Reply(Reply::bytes(data, *allocation));
         }
         Ok(Command::RequestSense { descriptor, allocation }) => {
-            let sense = if present { nexus.attentions.pop_front().unwrap_or(Sense::NONE) } else { Sense::NO_SUCH_LUN };
+            let sense = if present { nexus.next_attention() } else { Some(Sense::NO_SUCH_LUN) };
+            let sense = sense.or_else(|| nexus.unit.borrow().sanitize_sense()).unwrap_or(Sense::NONE);
             let data = if *descriptor { sense.descriptor() } else { sense.fixed().to_vec() };
             return Start::Reply(Reply::bytes(data, *allocation));
         }
@@ -149,13 +145,17 @@ pub fn start(cdb: &[u8; 16], lun: u64, nexus: &mut Nexus, info: &DeviceInfo, iqn
     if !present {
         return Start::Reply(Reply::check(Sense::NO_SUCH_LUN));
     }
-    let started = command.and_then(|command| begin(command, info, nexus.write_protected));
+    let started = command.and_then(|command| begin(command, info, nexus));
     if let Ok(Start::Run(operation)) = &started {
         // Reads do not count: boot firmware reads before it starts the operating system, which then probes the device.
         nexus.used(operation.writes() || operation.is_flush());
     }
-    if let Some(sense) = nexus.attentions.pop_front() {
+    if let Some(sense) = nexus.next_attention() {
         return Start::Reply(Reply::check(sense));
+    }
+    // The arbiter repeats this check for each request, because the command's data may arrive after a preemption.
+    if let Ok(Err(reply)) = command.map(|command| nexus.unit.borrow().admit(&nexus.attached, access(command))) {
+        return Start::Reply(reply);
     }
     if let (Ok(command), Ok(Start::Reply(_))) = (command, &started) {
         nexus.answered(command);
@@ -163,8 +163,29 @@ pub fn start(cdb: &[u8; 16], lun: u64, nexus: &mut Nexus, info: &DeviceInfo, iqn
     started.unwrap_or_else(|sense| Start::Reply(Reply::check(sense)))
 }
 
-fn begin(command: Command, info: &DeviceInfo, write_protected: bool) -> Result<Start, Sense> {
-    let blocks = info.bytes / SECTOR;
+/// What a command needs of the logical unit (SPC-4 table 66, SBC-3 table 13).
+fn access(command: Command) -> Access {
+    use Command::*;
+    match command {
+        Inquiry { .. } | ReportLuns { .. } | RequestSense { .. } | LogSense { .. } => Access::Always,
+        ReportPortGroups { .. } | ReportOpcodes { .. } | ReportTaskManagement { .. } => Access::Always,
+        ReadCapacity10 | ReadCapacity16 { .. } | Release => Access::Identify,
+        TestUnitReady | PreventRemoval | Reserve | StartStop { start: true, .. } => Access::Status,
+        ReserveIn { .. } | ReserveOut { .. } => Access::Persistent,
+        ModeSense { .. } | ReadDefects { .. } => Access::Inspect,
+        Read { .. } | Verify { .. } | PreFetch { .. } | GetLbaStatus { .. } => Access::Read,
+        ModeSelect { .. } | StartStop { .. } | SynchronizeCache { .. } => Access::Manage,
+        CopyStatus { .. } | CopyParameters { .. } => Access::Manage,
+        Sanitize { .. } => Access::Sanitize,
+        Write { .. } | WriteVerify { .. } | WriteSame { .. } | Unmap { .. } => Access::Write,
+        CompareAndWrite { .. } | OrWrite { .. } | ExtendedCopy { .. } => Access::Write,
+    }
+}
+
+fn begin(command: Command, info: &DeviceInfo, nexus: &Nexus) -> Result<Start, Sense> {
+    let (unit, write_protected) = (nexus.unit.borrow(), nexus.write_protected);
+    let block = u64::from(unit.block_bytes);
+    let blocks = info.bytes / block;
     let within = |extent: Extent| {
         // An empty extent may start at the end of the device, but not beyond it.
         match extent.lba.checked_add(u64::from(extent.count)) {
@@ -174,10 +195,14 @@ fn begin(command: Command, info: &DeviceInfo, write_protected: bool) -> Result<S
     };
     let transfer = |extent: Extent| {
         within(extent)?;
-        if extent.count > MAX_TRANSFER_BLOCKS { Err(Sense::in_cdb(length_at(&command))) } else { Ok(()) }
+        if extent.count > in_blocks(MAX_TRANSFER_BLOCKS, block) {
+            Err(Sense::in_cdb(length_at(&command)))
+        } else {
+            Ok(())
+        }
     };
     let done = |data, allocation| Ok(Start::Reply(Reply::bytes(data, allocation)));
-    let run = |kind| match (Operation { kind, blocks }) {
+    let run = |kind| match Operation::new(kind, blocks, block, nexus) {
         operation if write_protected && operation.writes() => Err(Sense::WRITE_PROTECTED),
         operation => Ok(Start::Run(operation)),
     };
@@ -197,25 +222,27 @@ fn begin(command: Command, info: &DeviceInfo, write_protected: bool) -> Result<S
             }
         }
         Command::ModeSense { long, no_descriptor, long_lba, control, page, subpage, allocation } => {
-            let mut data = mode::sense(info, long, no_descriptor, long_lba, control, page, subpage)?;
-            if write_protected {
+            let mut data = mode::sense_of(&unit, info, long, no_descriptor, long_lba, control, page, subpage)?;
+            if write_protected || unit.protection().is_some() {
                 mode::set_write_protected(&mut data, long);
             }
             done(data, allocation)
         }
         Command::ModeSelect { save: true, .. } => Err(Sense::in_cdb(1)),
-        Command::ModeSelect { long, len, .. } => run(Kind::ModeSelect { info: info.clone(), long, len }),
+        Command::ModeSelect { long, len, .. } => {
+            run(Kind::ModeSelect { info: info.clone(), long, len, may_change: !write_protected })
+        }
         Command::ReadCapacity10 => {
             let last = u32::try_from(blocks - 1).unwrap_or(u32::MAX);
             let mut data = last.to_be_bytes().to_vec();
-            data.extend((SECTOR as u32).to_be_bytes());
+            data.extend(unit.block_bytes.to_be_bytes());
             done(data, 8)
         }
         Command::ReadCapacity16 { allocation } => {
             let mut data = (blocks - 1).to_be_bytes().to_vec();
-            data.extend((SECTOR as u32).to_be_bytes());
-            // No protection; 2^3 logical blocks per physical; LBPME and LBPRZ; aligned at 0.
-            data.extend([0, BLOCKS_PER_PHYSICAL.trailing_zeros() as u8, 0xc0, 0]);
+            data.extend(unit.block_bytes.to_be_bytes());
+            // No protection; the exponent of the logical blocks per physical block; LBPME and LBPRZ; aligned at 0.
+            data.extend([0, in_blocks(BLOCKS_PER_PHYSICAL, block).trailing_zeros() as u8, 0xc0, 0]);
             data.resize(32, 0);
             done(data, allocation)
         }
@@ -250,10 +277,51 @@ fn begin(command: Command, info: &DeviceInfo, write_protected: bool) -> Result<S
         Command::Unmap { len } => run(Kind::Unmap { len, rest: VecDeque::new() }),
         Command::WriteSame { extent, unmap, no_data } => {
             within(extent)?;
-            if extent.count == 0 || extent.count > MAX_WRITE_SAME_BLOCKS {
+            // A count of zero means the rest of the medium (SBC-4 §5.50).
+            let count = if extent.count == 0 { blocks - extent.lba } else { extent.count.into() };
+            if count == 0 {
+                return Err(Sense::LBA_OUT_OF_RANGE);
+            }
+            if count > in_blocks(MAX_WRITE_SAME_BLOCKS, block).into() {
                 return Err(Sense::in_cdb(length_at(&command)));
             }
+            let extent = Extent { count: count as u32, ..extent };
             run(Kind::WriteSame { extent, unmap, no_data, pattern: Bytes::new(), done: 0 })
+        }
+        Command::CompareAndWrite { extent, fua } => {
+            within(extent)?;
+            run(Kind::CompareAndWrite { extent, fua })
+        }
+        Command::OrWrite { extent, fua } => {
+            transfer(extent)?;
+            run(Kind::OrWrite { extent, fua })
+        }
+        // GOOD, unlike CONDITION MET, says that the blocks were not all placed in a cache (SBC-4 §5.9).
+        Command::PreFetch { extent } => within(extent).and_then(|()| done(vec![], 0)),
+        // A bad block is repaired from another replica, so both lists are always empty.
+        Command::ReadDefects { long, lists, allocation } => {
+            done(vec![0, lists, 0, 0, 0, 0, 0, 0], allocation.min(if long { 8 } else { 4 }))
+        }
+        Command::Sanitize { action: sanitize::OVERWRITE, len, .. } if !(5..=block + 4).contains(&len.into()) => {
+            Err(Sense::in_cdb(7))
+        }
+        Command::Sanitize { action, immediate, len } => run(Kind::Sanitize { action, immediate, len }),
+        Command::LogSense { control, page, subpage, first, allocation } => {
+            done(log::page(&unit.counters, control, page, subpage, first)?, allocation)
+        }
+        // A read-only initiator must not be able to lock the writers out.
+        Command::Reserve | Command::ReserveOut { .. } if write_protected => Err(Sense::WRITE_PROTECTED),
+        Command::Reserve | Command::Release => run(Kind::Reserve(command == Command::Reserve)),
+        Command::ReserveIn { action, allocation } => run(Kind::ReserveIn { action, allocation }),
+        Command::ReserveOut { len, .. } if len > reservation::MAX_LIST_BYTES => Err(Sense::PARAMETER_LENGTH),
+        Command::ReserveOut { action, scope_and_type, len } => run(Kind::ReserveOut { action, scope_and_type, len }),
+        Command::ExtendedCopy { len: 0 } => done(vec![], 0),
+        Command::ExtendedCopy { len } if len > copy::MAX_LIST_BYTES => Err(Sense::PARAMETER_LENGTH),
+        Command::ExtendedCopy { len } => run(Kind::Copy { info: info.clone(), len, job: None }),
+        Command::CopyStatus { list, allocation } => done(copy::status(&nexus.attached, list)?, allocation),
+        Command::CopyParameters { allocation } => done(copy::parameters(block), allocation),
+        Command::ReportPortGroups { extended, allocation } => {
+            done(inquiry::port_groups(&unit.ports, extended), allocation)
         }
         Command::ReportOpcodes { timeouts, options, opcode, action, allocation } => {
             done(report_opcodes(timeouts, options, opcode, action)?, allocation)
@@ -312,261 +380,6 @@ fn report_opcodes(timeouts: bool, options: u8, opcode: u8, action: u16) -> Resul
         data.extend(TIMEOUTS);
     }
     Ok(data)
-}
-
-/// The reply for a failed request, or `None` for a successful one. This is the only mapping from device outcomes to
-/// SCSI sense.
-pub fn failure(outcome: &BlockOutcome) -> Option<Reply> {
-    let sense = match outcome {
-        BlockOutcome::Done(_) => return None,
-        BlockOutcome::Medium { offset } => Sense::medium(offset / SECTOR),
-        BlockOutcome::WriteFailed => Sense::WRITE_FAILED,
-        BlockOutcome::NoSpace => Sense::NO_SPACE,
-        BlockOutcome::Aborted => Sense::new(Key::AbortedCommand, 0),
-    };
-    Some(Reply::check(sense))
-}
-
-impl Operation {
-    /// Bytes that the initiator must send.
-    pub fn data_out(&self) -> u32 {
-        let bytes = |extent: &Extent| extent.count * SECTOR as u32;
-        match &self.kind {
-            Kind::Write { extent, .. } | Kind::Verify { extent, check: Check::Bytes, .. } => bytes(extent),
-            Kind::Verify { extent, check: Check::OneBlock, .. } if extent.count > 0 => SECTOR as u32,
-            Kind::Unmap { len, .. } | Kind::ModeSelect { len, .. } => *len,
-            Kind::WriteSame { no_data: false, .. } => SECTOR as u32,
-            _ => 0,
-        }
-    }
-
-    /// Whether the operation is a cache flush.
-    pub fn is_flush(&self) -> bool {
-        matches!(self.kind, Kind::Flush)
-    }
-
-    /// The byte range whose allocation the operation needs. Instead of calling [`start`](Self::start), query the device
-    /// and pass the result to [`outcome`](Self::outcome).
-    pub fn query(&self) -> Option<Range<u64>> {
-        let Kind::LbaStatus { lba, .. } = self.kind else { return None };
-        Some(lba * SECTOR..self.blocks * SECTOR)
-    }
-
-    /// Whether the operation changes the medium.
-    pub fn writes(&self) -> bool {
-        matches!(self.kind, Kind::Write { .. } | Kind::Unmap { .. } | Kind::WriteSame { .. })
-    }
-
-    /// Whether the initiator must announce exactly [`data_out`](Self::data_out) bytes. For other commands the excess
-    /// is a residual.
-    pub fn is_exact(&self) -> bool {
-        matches!(self.kind, Kind::WriteSame { .. })
-    }
-
-    /// Bytes sent to the initiator on success.
-    pub fn data_in(&self) -> u32 {
-        match &self.kind {
-            Kind::Read(extent) => extent.count * SECTOR as u32,
-            _ => 0,
-        }
-    }
-
-    /// Starts the operation with the initiator's data. The data is shorter than [`data_out`](Self::data_out) if the
-    /// expected transfer length was too small. A write then writes only the whole blocks that arrived.
-    pub fn start(&mut self, data: Bytes) -> Step {
-        let complete = data.len() >= self.data_out() as usize;
-        match &mut self.kind {
-            Kind::Read(extent) if extent.count == 0 => Step::Finish(Reply::good(vec![])),
-            Kind::Read(extent) => {
-                Step::Submit(BlockRequest::Read { offset: extent.lba * SECTOR, len: extent.count * SECTOR as u32 })
-            }
-            Kind::Write { extent, fua, written, .. } => {
-                let whole = data.len() - data.len() % SECTOR as usize;
-                let data = data.slice(..whole);
-                extent.count = (whole / SECTOR as usize) as u32;
-                if whole == 0 {
-                    return Step::Finish(Reply::good(vec![]));
-                }
-                *written = Some(data.clone());
-                Step::Submit(BlockRequest::Write { offset: extent.lba * SECTOR, data, fua: *fua })
-            }
-            Kind::Verify { extent, check, data: expected, .. } => {
-                if *check == Check::Bytes {
-                    extent.count = extent.count.min((data.len() / SECTOR as usize) as u32);
-                } else if !complete {
-                    return Step::Finish(Reply::check(Sense::PARAMETER_LENGTH));
-                }
-                *expected = data;
-                self.verify_next()
-            }
-            Kind::Flush => Step::Submit(BlockRequest::Flush),
-            Kind::LbaStatus { .. } => self.outcome(BlockOutcome::Done(Vec::new())),
-            Kind::Unmap { rest, .. } => match unmap_list(&data, self.blocks) {
-                Ok(list) => {
-                    *rest = list;
-                    self.unmap_next()
-                }
-                Err(sense) => Step::Finish(Reply::check(sense)),
-            },
-            Kind::WriteSame { extent, unmap, no_data, pattern, .. } => {
-                if !complete {
-                    return Step::Finish(Reply::check(Sense::PARAMETER_LENGTH));
-                }
-                let (offset, len) = (extent.lba * SECTOR, u64::from(extent.count) * SECTOR);
-                if *no_data || data.iter().all(|&b| b == 0) {
-                    return Step::Submit(match *unmap {
-                        true => BlockRequest::Discard { offset, len },
-                        false => BlockRequest::WriteZeroes { offset, len, fua: false },
-                    });
-                }
-                // Unmapped blocks read as zeroes, so a non-zero pattern is written even with UNMAP set (SBC-4 §5.50).
-                let mut piece = BytesMut::with_capacity(len.min(u64::from(PIECE)) as usize);
-                while (piece.len() as u64) < len.min(u64::from(PIECE)) {
-                    piece.extend_from_slice(&data[..SECTOR as usize]);
-                }
-                *pattern = piece.freeze();
-                self.pattern_next()
-            }
-            Kind::ModeSelect { info, long, .. } => {
-                if !complete {
-                    return Step::Finish(Reply::check(Sense::PARAMETER_LENGTH));
-                }
-                Step::Finish(match mode::select(info, *long, &data) {
-                    Ok(()) => Reply::good(vec![]),
-                    Err(sense) => Reply::check(sense),
-                })
-            }
-        }
-    }
-
-    /// Continues after the submitted request has completed.
-    pub fn outcome(&mut self, outcome: BlockOutcome) -> Step {
-        if let Some(reply) = failure(&outcome) {
-            return Step::Finish(reply);
-        }
-        let BlockOutcome::Done(pieces) = outcome else { unreachable!("failures are handled above") };
-        match &mut self.kind {
-            Kind::Read(extent) => {
-                let got: u64 = pieces.iter().map(|p| p.len() as u64).sum();
-                let asked = u64::from(extent.count) * SECTOR;
-                assert_eq!(got, asked, "the device answered a read of {asked} bytes with {got}");
-                Step::Finish(Reply::good(pieces))
-            }
-            Kind::Write { check: None, .. } | Kind::Flush | Kind::ModeSelect { .. } => {
-                Step::Finish(Reply::good(vec![]))
-            }
-            Kind::Write { extent, check: Some(check), written, .. } => {
-                let data = written.take().expect("saved when the write was submitted");
-                self.kind = Kind::Verify { extent: *extent, check: *check, data, done: 0 };
-                self.verify_next()
-            }
-            Kind::Verify { extent, check, data, done } => {
-                let from = *done;
-                let mut at = from;
-                for piece in &pieces {
-                    let differs = match check {
-                        Check::Medium => None,
-                        Check::Bytes => first_difference(piece, &data[at as usize..]),
-                        Check::OneBlock => piece
-                            .iter()
-                            .enumerate()
-                            .find_map(|(i, b)| (*b != data[(at as usize + i) % SECTOR as usize]).then_some(i)),
-                    };
-                    if let Some(differs) = differs {
-                        // SBC-4 §5.36: INFORMATION is the offset in the data-out buffer of the first difference.
-                        let information = Some(at + differs as u64);
-                        return Step::Finish(Reply::check(Sense { information, ..Sense::MISCOMPARE }));
-                    }
-                    at += piece.len() as u64;
-                }
-                let _ = extent;
-                *done = at;
-                assert!(at > from, "the device returned no data for a VERIFY read");
-                self.verify_next()
-            }
-            Kind::LbaStatus { lba, allocation } => {
-                let data = lba_status::data(*lba, self.blocks, &Allocation::from_pieces(&pieces), *allocation);
-                Step::Finish(Reply::bytes(data, *allocation))
-            }
-            Kind::Unmap { .. } => self.unmap_next(),
-            Kind::WriteSame { pattern, .. } if pattern.is_empty() => Step::Finish(Reply::good(vec![])),
-            Kind::WriteSame { done, extent, .. } => {
-                let all = u64::from(extent.count) * SECTOR;
-                *done = (*done + u64::from(PIECE)).min(all);
-                self.pattern_next()
-            }
-        }
-    }
-
-    fn verify_next(&mut self) -> Step {
-        let Kind::Verify { extent, done, .. } = &self.kind else { unreachable!("verifying") };
-        let left = u64::from(extent.count) * SECTOR - done;
-        if left == 0 {
-            return Step::Finish(Reply::good(vec![]));
-        }
-        let len = left.min(u64::from(PIECE)) as u32;
-        Step::Submit(BlockRequest::Read { offset: extent.lba * SECTOR + done, len })
-    }
-
-    fn pattern_next(&mut self) -> Step {
-        let Kind::WriteSame { extent, pattern, done, .. } = &self.kind else { unreachable!("writing a pattern") };
-        let left = u64::from(extent.count) * SECTOR - done;
-        if left == 0 {
-            return Step::Finish(Reply::good(vec![]));
-        }
-        let data = pattern.slice(..left.min(u64::from(PIECE)) as usize);
-        Step::Submit(BlockRequest::Write { offset: extent.lba * SECTOR + done, data, fua: false })
-    }
-
-    fn unmap_next(&mut self) -> Step {
-        let Kind::Unmap { rest, .. } = &mut self.kind else { unreachable!("unmapping") };
-        match rest.pop_front() {
-            Some(extent) => Step::Submit(BlockRequest::Discard {
-                offset: extent.lba * SECTOR,
-                len: u64::from(extent.count) * SECTOR,
-            }),
-            None => Step::Finish(Reply::good(vec![])),
-        }
-    }
-}
-
-fn first_difference(a: &[u8], b: &[u8]) -> Option<usize> {
-    if b.len() >= a.len() && a == &b[..a.len()] {
-        return None;
-    }
-    a.iter().zip(b).position(|(a, b)| a != b)
-}
-
-/// The extents of an UNMAP parameter list (SBC-4 §5.35.2), all validated before any is used. Empty ones are omitted.
-fn unmap_list(list: &[u8], blocks: u64) -> Result<VecDeque<Extent>, Sense> {
-    if list.is_empty() {
-        return Ok(VecDeque::new());
-    }
-    let Some(header) = list.get(..8) else { return Err(Sense::PARAMETER_LENGTH) };
-    let len = usize::from(u16::from_be_bytes([header[2], header[3]]));
-    let descriptors = &list[8..(8 + len).min(list.len())];
-    let mut extents = VecDeque::new();
-    let mut total = 0_u64;
-    for (i, d) in descriptors.chunks_exact(16).enumerate() {
-        if i as u32 >= MAX_UNMAP_DESCRIPTORS {
-            return Err(Sense::in_list(2));
-        }
-        let extent = Extent {
-            lba: u64::from_be_bytes(d[..8].try_into().expect("8 bytes")),
-            count: u32::from_be_bytes(d[8..12].try_into().expect("4 bytes")),
-        };
-        if extent.lba.checked_add(u64::from(extent.count)).is_none_or(|end| end > blocks) {
-            return Err(Sense::LBA_OUT_OF_RANGE);
-        }
-        total += u64::from(extent.count);
-        if total > u64::from(MAX_UNMAP_BLOCKS) {
-            return Err(Sense::in_list(8 + 16 * i as u16 + 8));
-        }
-        if extent.count > 0 {
-            extents.push_back(extent);
-        }
-    }
-    Ok(extents)
 }
 
 #[cfg(test)]

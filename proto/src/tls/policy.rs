@@ -39,6 +39,7 @@ pub fn callers(path: &str) -> Callers {
         "Partners/TakeOver" | "Partners/LastHeard" | "Forwarding/Link" => Callers::Gateways,
 
         "Access/GetSecrets" => Callers::Gateways,
+        "Reservations/StoreRecord" => Callers::Gateways,
 
         "Credentials/Join" => Callers::Joiners,
         "Credentials/Renew" => Callers::Renewers,

@@ -95,6 +95,7 @@ impl Bench {
         let out = Outputs {
             requests: vec![],
             queries: vec![],
+            asks: vec![],
             aborts: vec![],
             others: vec![],
             cleared: vec![],
@@ -131,6 +132,8 @@ impl Bench {
         }
         // A flush completes as a query does when nothing is known.
         self.queue.extend(self.out.queries.drain(..).map(|(tag, _)| (tag, BlockRequest::Flush, false)));
+        // It also stands for a successful request to the arbiter, which `unit` tests.
+        self.queue.extend(self.out.asks.drain(..).map(|(tag, _)| (tag, BlockRequest::Flush, false)));
         for tag in self.out.aborts.drain(..) {
             self.queue.iter_mut().filter(|(of, ..)| *of == tag).for_each(|(.., aborted)| *aborted = true);
         }

@@ -5,10 +5,12 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use client::block::{BlockOutcome, BlockRequest, DeviceInfo, DeviceState, SECTOR};
+use client::scsi::arbiter::{Arbiter, Input, Output, Request};
 use client::scsi::cdb::COMMANDS;
 use client::scsi::sense::Key;
 use client::scsi::status;
 use client::scsi::unit::{self, Nexus, Reply, Start, Step};
+use proto::cluster::{NexusId, ScsiOptions};
 
 use super::source::{Seen, Source};
 use crate::sim::rng::Rng;
@@ -98,6 +100,35 @@ impl Unit {
     }
 }
 
+/// Runs one request through the arbiter until nothing is left to do.
+fn arbitrate(
+    arbiter: &mut Arbiter,
+    input: Input,
+    mut device: impl FnMut(&BlockRequest) -> BlockOutcome,
+) -> Result<BlockOutcome, Reply> {
+    let (mut inputs, mut now, mut ended) = (vec![input], 0, None);
+    while let Some(input) = inputs.pop() {
+        let mut outputs = Vec::new();
+        arbiter.step(now, input, &mut outputs);
+        for output in outputs {
+            match output {
+                Output::Submit { id, request, .. } => inputs.push(Input::Completed { id, outcome: device(&request) }),
+                Output::Store(record) => {
+                    assert_eq!(record.reservations.check(), Ok(()), "raft would refuse {record:?}");
+                    inputs.push(Input::Stored(true));
+                }
+                Output::Sleep { id, until } => {
+                    now = until;
+                    inputs.push(Input::Wake { id });
+                }
+                Output::Ended { result, .. } => assert!(ended.replace(result).is_none(), "a request ended twice"),
+                Output::Query { .. } | Output::Abort { .. } => unreachable!("neither was asked for"),
+            }
+        }
+    }
+    ended.expect("the request has ended")
+}
+
 /// Checks the invariants of every reply.
 pub fn check_reply(reply: &Reply, data_in: u32) {
     assert_eq!(reply.status == status::CHECK_CONDITION, reply.sense.is_some(), "{reply:?}");
@@ -115,6 +146,8 @@ pub fn run(input: &[u8], seen: &mut Seen) {
     let mut rng = Rng::new(source.u8().into());
     let mut unit = Unit::new();
     let mut nexus = Nexus::new(state(), Rc::default());
+    let mut arbiter = Arbiter::new(ScsiOptions::default());
+    let number = arbiter.attach(&mut nexus, NexusId { portal_group: 1, ..NexusId::default() });
     let mut commands = 0;
     while !source.is_empty() && commands < 64 {
         commands += 1;
@@ -164,6 +197,13 @@ pub fn run(input: &[u8], seen: &mut Seen) {
                             seen.note((cdb[0], std::mem::discriminant(&request)));
                             step = operation.outcome(unit.perhaps(&mut rng, &request));
                         }
+                        Step::Ask(ask) => {
+                            let input = Input::Submit { nexus: number, tag: 0, request: Request::Ask(ask) };
+                            step = match arbitrate(&mut arbiter, input, |request| unit.perhaps(&mut rng, request)) {
+                                Ok(outcome) => operation.outcome(outcome),
+                                Err(reply) => Step::Finish(reply),
+                            };
+                        }
                         Step::Finish(reply) => {
                             check_reply(&reply, data_in);
                             let illegal = reply.sense.is_some_and(|sense| sense.key == Key::IllegalRequest);
@@ -200,7 +240,22 @@ pub fn examples() -> Vec<(Vec<u8>, Vec<u8>)> {
     list.extend([0, 0, 0, 0, 0, 0, 0, 64, 0, 0, 0, 1, 0, 0, 0, 0]);
     let caching = [&[0, 0, 0, 0, 0x08, 0x12, 0x04][..], &[0; 17]].concat();
     let caching_long = [&[0, 0, 0, 0, 0, 0, 0, 8][..], &[0; 8], &[0x08, 0x12, 0x04], &[0; 17]].concat();
+    // Registers the key 1, and then acts with it on the key 1.
+    let keys = |own| [&[0; 7][..], &[own], &[0; 7], &[1], &[0; 8]].concat();
+    let mut copy = vec![0; 76];
+    for (at, byte) in [(3, 32), (11, 28), (16, 0xe4), (20, 1), (21, 3), (23, 8), (24, 0x30), (31, 7)] {
+        copy[at] = byte;
+    }
+    for (at, byte) in [(48, 2), (51, 24), (58, 8), (75, 9)] {
+        copy[at] = byte;
+    }
     let mut examples = vec![
+        (vec![0x5f, 6, 0, 0, 0, 0, 0, 0, 24, 0], keys(0)),
+        (vec![0x5f, 1, 5, 0, 0, 0, 0, 0, 24, 0], keys(1)),
+        (vec![0x5f, 5, 1, 0, 0, 0, 0, 0, 24, 0], keys(1)),
+        (vec![0x83, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 76, 0, 0], copy),
+        (vec![0x89, 0, 0, 0, 0, 0, 0, 0, 0, 8, 0, 0, 0, 1, 0, 0], vec![0; 1024]),
+        (vec![0x48, 1, 0, 0, 0, 0, 0, 0, 6, 0], vec![1, 0, 0, 2, 7, 9]),
         (vec![0x2a, 0, 0, 0, 0, 8, 0, 0, 2, 0], vec![7; 1024]),
         (vec![0x2f, 2, 0, 0, 0, 8, 0, 0, 2, 0], vec![7; 1024]),
         (vec![0xaf, 6, 0, 0, 0, 8, 0, 0, 0, 2, 0, 0], vec![7; 512]),

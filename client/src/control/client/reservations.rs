@@ -1,5 +1,23 @@
 //! Requests to the `Reservations` service.
 
+use proto::cluster::UnitRecord;
+use proto::pb::reservations_client::ReservationsClient;
+
 use super::*;
 
-impl ControlClient {}
+impl ControlClient {
+    /// Replaces a volume's record with its next version. The call may be repeated while its result is in doubt.
+    ///
+    /// # Errors
+    /// [`Refusal::Superseded`] when `epoch` is not the open session's; otherwise see [`ControlError`].
+    pub async fn store_record(&self, volume: VolumeId, epoch: Epoch, record: UnitRecord) -> Result<(), ControlError> {
+        let (request, record) = (Some(self.new_request().await?.into()), Some(record.into()));
+        let message = pb::StoreRecordRequest { request, volume: volume.into(), epoch: epoch.0, record };
+        let reply = self.ask(self.deadline(), |channel| {
+            let message = message.clone();
+            async move { ReservationsClient::new(channel).store_record(message).await }
+        });
+        self.saw(reply.await?.revision);
+        Ok(())
+    }
+}

@@ -45,6 +45,7 @@ use super::pdu::wire::{Pdu, Sender};
 use super::pdu::{Bhs, CmdSn, NO_TAG, Request, Response, request};
 use super::task::{Phase, Task};
 use crate::block::{BlockOutcome, BlockRequest, DeviceInfo, DeviceState};
+use crate::scsi::arbiter::Ask;
 use crate::scsi::losses::Verdict;
 use crate::scsi::sense::Sense;
 use crate::scsi::status;
@@ -107,6 +108,8 @@ pub struct Outputs {
     pub requests: Vec<(u64, BlockRequest)>,
     /// Allocation queries to submit, with their tags.
     pub queries: Vec<(u64, std::ops::Range<u64>)>,
+    /// Requests to submit that only the logical unit's arbiter can serve, with their tags.
+    pub asks: Vec<(u64, Ask)>,
     /// Tags of requests to abort.
     pub aborts: Vec<u64>,
     /// Task management functions to apply to all other sessions of the target.
@@ -347,7 +350,7 @@ impl IscsiSession {
         let mut task = match start {
             Start::Reply(reply) => Task::new(command, None, Some(reply)),
             Start::Run(operation) if operation.is_exact() && command.expected_len > operation.data_out() => {
-                Task::new(command, None, Some(Reply::check(Sense::PARAMETER_LENGTH)))
+                Task::new(command, None, Some(Reply::check(operation.wrong_length())))
             }
             Start::Run(operation) => Task::new(command, Some(operation), None),
         };
@@ -422,7 +425,19 @@ impl IscsiSession {
     fn apply(&mut self, tag: u64, step: Step, out: &mut Outputs) {
         match step {
             Step::Submit(request) => out.requests.push((tag, request)),
+            Step::Ask(ask) => out.asks.push((tag, ask)),
             Step::Finish(reply) => self.finish(tag, reply, out),
+        }
+    }
+
+    /// Handles the end of a request: its outcome, or the reply with which the logical unit ends its command.
+    pub fn ended(&mut self, tag: u64, result: Result<BlockOutcome, Reply>, out: &mut Outputs) {
+        match result {
+            Err(reply) if self.tasks.get_mut(tag).is_some_and(|task| task.phase == Phase::Executing) => {
+                self.finish(tag, reply, out);
+                self.answer_pending(out);
+            }
+            result => self.complete(tag, result.unwrap_or(BlockOutcome::Aborted), out),
         }
     }
 
@@ -460,7 +475,8 @@ impl IscsiSession {
     /// Sends a command's data and status, and removes its task.
     fn finish(&mut self, tag: u64, reply: Reply, out: &mut Outputs) {
         let holds_memory = self.tasks.is_admitted(tag) && !reply.is_empty();
-        let task = self.remove(tag);
+        let mut task = self.remove(tag);
+        task.descriptor_sense = self.nexus.descriptor_sense();
         let parameters = self.parameters.clone();
         task.answer(reply, &parameters, |body, data, with_status| self.send(body, data, with_status, out));
         if holds_memory {
@@ -544,7 +560,7 @@ impl IscsiSession {
         let mut others = None;
         if let Scope::Target(clear) = scope {
             if clear != Clear::TaskSet {
-                self.nexus.attention(Sense::RESET);
+                self.nexus.reset_unit();
             }
             others = (!self.read_only).then(|| self.allocate_tag());
             out.others.extend(others.map(|id| Others { id, clear }));

@@ -34,6 +34,7 @@ fn fixture() -> Fixture {
     let out = Outputs {
         requests: vec![],
         queries: vec![],
+        asks: vec![],
         aborts: vec![],
         others: vec![],
         cleared: vec![],

@@ -24,7 +24,7 @@ fn commands_are_parsed_or_refused() {
         (&[0x2f, 0x04, 0, 0, 0, 0, 0, 0, 1, 0], Err(Sense::in_cdb(1))),
         (&[0x42, 1, 0, 0, 0, 0, 0, 0, 24, 0], Err(Sense::in_cdb(1))),
         (&[0x9e, 0x13], Err(Sense::in_cdb(1))),
-        (&[0x37, 0], Err(Sense::INVALID_OPCODE)),
+        (&[0x9c, 0], Err(Sense::INVALID_OPCODE)),
         (&[0x12, 0, 0x80, 0, 96, 0], Err(Sense::in_cdb(2))),
     ] {
         assert_eq!(Command::parse(&cdb(bytes)), expected, "{bytes:02x?}");

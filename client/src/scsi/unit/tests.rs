@@ -3,8 +3,10 @@ use std::rc::Rc;
 use proptest::prelude::*;
 
 use super::*;
-use crate::block::DeviceState;
+use crate::allocation::Allocation;
+use crate::block::{BlockOutcome, BlockRequest, DeviceState};
 use crate::scsi::losses::{Past, Verdict};
+use crate::scsi::sense::Key;
 
 fn info() -> DeviceInfo {
     DeviceInfo {

@@ -1,20 +1,32 @@
-//! Persistent reservations, as raft stores them.
+//! Persistent reservations and the other state that initiators set, as raft stores them.
 
 use proto::cluster::*;
+use proto::id::{Epoch, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use super::{Answer, Change, Metadata};
 
 /// A change of this part of the metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ReservationsCommand {}
+pub enum ReservationsCommand {
+    /// The owner of the session `epoch` replaces the volume's record with its next version. Repeating it is harmless.
+    Store { volume: VolumeId, epoch: Epoch, record: UnitRecord },
+}
 
 impl Metadata {
     pub(super) fn apply_reservations(
         &mut self,
         command: ReservationsCommand,
-        _: &mut Change,
+        change: &mut Change,
     ) -> Result<Answer, Refusal> {
-        match command {}
+        let ReservationsCommand::Store { volume, epoch, record } = command;
+        record.reservations.check().map_err(|why| Refusal::invalid("reservation table", why))?;
+        let volume = self.owned_volume(volume, epoch)?;
+        let current = &mut volume.options.scsi.record;
+        if record != *current && current.version.checked_add(1) != Some(record.version) {
+            return Err(Refusal::invalid("record version", "does not follow the stored one"));
+        }
+        change.set(current, record);
+        Ok(Answer::Done)
     }
 }

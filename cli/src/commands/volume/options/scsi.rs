@@ -4,29 +4,70 @@ use clap::Args;
 use proto::cluster::{ClusterStatus, ScsiChange, ScsiOptions, VolumeInfo, VolumeSpec};
 
 use crate::failure::Outcome;
+use crate::size;
 
 #[derive(Debug, Args)]
 #[group(skip)]
-pub struct Create {}
+pub struct Create {
+    /// Logical block size that initiators see: 512 or 4096. It cannot be changed later, and ESXi needs 512
+    #[arg(long, visible_alias = "logical-block-size", value_name = "BYTES", default_value = "512", value_parser = block_size)]
+    block_size: u32,
+    /// Refuse writes from every initiator
+    #[arg(long)]
+    read_only: bool,
+}
+
+fn block_size(text: &str) -> Result<u32, &'static str> {
+    match size::parse(text) {
+        Ok(bytes @ (512 | 4096)) => Ok(bytes as u32),
+        _ => Err("the logical block size must be 512 or 4096"),
+    }
+}
 
 impl Create {
     pub fn options(&self, _: &ClusterStatus, _: &VolumeSpec) -> Outcome<ScsiOptions> {
-        Ok(ScsiOptions::default())
+        let logical_block_bytes = (self.block_size != 512).then_some(self.block_size);
+        Ok(ScsiOptions { logical_block_bytes, read_only: self.read_only, ..ScsiOptions::default() })
     }
 }
 
 /// Each flag belongs to the group `setting`.
 #[derive(Debug, Args)]
 #[group(skip)]
-pub struct Set {}
+pub struct Set {
+    /// Refuse writes from every initiator, including those that are logged in
+    #[arg(long, group = "setting", conflicts_with = "read_write")]
+    read_only: bool,
+    /// Allow writes again
+    #[arg(long, group = "setting")]
+    read_write: bool,
+}
 
 impl Set {
     pub fn change(&self, _: &ClusterStatus, _: &VolumeInfo) -> Outcome<ScsiChange> {
-        Ok(ScsiChange::default())
+        Ok(ScsiChange { read_only: (self.read_only || self.read_write).then_some(self.read_only) })
     }
 }
 
 /// The options in words, one line each.
-pub fn describe(_: &VolumeInfo) -> Vec<String> {
-    Vec::new()
+pub fn describe(volume: &VolumeInfo) -> Vec<String> {
+    let options = &volume.options.scsi;
+    let (record, table) = (&options.record, &options.record.reservations);
+    let access = if options.read_only { "read-only" } else { "read-write" };
+    let mut lines = vec![format!("{access}, with {}-byte logical blocks", options.block_bytes())];
+    if record.write_protect {
+        lines.push("an initiator has set software write protection; `sdparm --clear=SWP DEVICE` removes it".into());
+    }
+    if record.sanitizing {
+        lines.push("a SANITIZE is running or has failed; `sg_requests DEVICE` tells which".into());
+    }
+    lines.extend(table.reservation.iter().map(|reservation| format!("persistent reservation: {}", reservation.kind)));
+    lines.extend(table.registrations.iter().map(|registration| {
+        let nexus = &registration.nexus;
+        let role = if table.is_holder(nexus) { "holder" } else { "registrant" };
+        // The initiator chose its name, which may contain control characters.
+        let port = nexus.initiator_port().escape_debug().to_string();
+        format!("reservation key {:#x}: {role} {port} at target port {}", registration.key, nexus.portal_group)
+    }));
+    lines
 }

@@ -1,0 +1,84 @@
+//! Connects a volume's logical unit to the metadata: stores its records in raft, and passes option changes to it.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use proto::cluster::{OpenedSession, ScsiOptions, UnitRecord};
+use proto::id::{Epoch, VolumeId};
+use proto::level::FeatureLevel;
+use tokio::sync::mpsc;
+
+use crate::block::BlockDevice;
+use crate::control::{ControlClient, ViewReceiver};
+use crate::scsi::LogicalUnit;
+
+/// Delay between attempts to store a record.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The volume thread's end of the connection.
+pub(in crate::gateway) struct UnitLink {
+    volume: VolumeId,
+    /// The options that came with the session, and their revision.
+    options: ScsiOptions,
+    revision: u64,
+    views: ViewReceiver,
+    records: mpsc::UnboundedSender<UnitRecord>,
+    stored: mpsc::UnboundedReceiver<bool>,
+}
+
+impl UnitLink {
+    /// Spawns the task that stores the session's records. It ends when the logical unit does.
+    pub(in crate::gateway) fn new(control: &ControlClient, opened: &OpenedSession, views: &ViewReceiver) -> Self {
+        let ((records, mut to_store), (answers, stored)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
+        let (control, volume, epoch, seen) = (control.clone(), opened.volume.id, opened.epoch, views.clone());
+        tokio::spawn(async move {
+            while let Some(record) = to_store.recv().await {
+                let allowed = seen.borrow().feature_level.require(FeatureLevel::RESERVATIONS, "this SCSI command");
+                match &allowed {
+                    Ok(()) => tokio::select! {
+                        () = store(&control, volume, epoch, record) => {}
+                        () = answers.closed() => return,
+                    },
+                    Err(refusal) => tracing::warn!(%volume, "{refusal}"),
+                }
+                let _ = answers.send(allowed.is_ok());
+            }
+        });
+        let options = opened.volume.options.scsi.clone();
+        Self { volume, options, revision: opened.revision, views: views.clone(), records, stored }
+    }
+
+    /// Creates the logical unit on this thread, with a task that serves it until the device is gone.
+    pub(super) fn start(self, device: Rc<dyn BlockDevice>) -> Rc<LogicalUnit> {
+        let Self { volume, options, revision, mut views, records, mut stored } = self;
+        let mut state = device.watch();
+        let started = LogicalUnit::new(device, options, Some(records));
+        let unit = started.clone();
+        tokio::task::spawn_local(async move {
+            loop {
+                let view = views.borrow_and_update();
+                if let Some(volume) = view.volume(volume).filter(|_| view.revision >= revision) {
+                    unit.set_read_only(volume.options.scsi.read_only);
+                }
+                tokio::select! {
+                    Some(is_stored) = stored.recv() => unit.stored(is_stored),
+                    () = views.changed() => {}
+                    _ = state.wait_for(|state| state.gone) => return,
+                }
+            }
+        });
+        started
+    }
+}
+
+/// Repeats the request until it succeeds. Even a refusal leaves an earlier attempt in doubt, and a superseded session
+/// ends by its lease, so the initiator is never told that the command failed.
+async fn store(control: &ControlClient, volume: VolumeId, epoch: Epoch, record: UnitRecord) {
+    let mut is_logged = false;
+    while let Err(error) = control.store_record(volume, epoch, record.clone()).await {
+        if !std::mem::replace(&mut is_logged, true) {
+            tracing::warn!(%volume, %error, "reservations not stored yet");
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}

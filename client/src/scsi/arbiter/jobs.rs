@@ -1,0 +1,67 @@
+//! The arbiter's requests in order of arrival, each with a fair lock on its byte range.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+struct Entry<T> {
+    job: T,
+    bytes: Range<u64>,
+    exclusive: bool,
+    /// The number of older jobs whose locks conflict with this one.
+    blockers: usize,
+}
+
+impl<T> Entry<T> {
+    fn conflicts(&self, other: &Self) -> bool {
+        (self.exclusive || other.exclusive)
+            && self.bytes.start.max(other.bytes.start) < self.bytes.end.min(other.bytes.end)
+    }
+}
+
+/// Jobs by id. Adding or removing one searches the others only while an exclusive lock exists.
+pub(super) struct Jobs<T> {
+    entries: BTreeMap<u64, Entry<T>>,
+    last_id: u64,
+    exclusive: usize,
+}
+
+impl<T> Jobs<T> {
+    pub(super) fn new() -> Self {
+        Self { entries: BTreeMap::new(), last_id: 0, exclusive: 0 }
+    }
+
+    /// Adds a job. Returns its id, and whether it has its lock.
+    pub(super) fn add(&mut self, job: T, bytes: Range<u64>, exclusive: bool) -> (u64, bool) {
+        let mut entry = Entry { job, bytes, exclusive, blockers: 0 };
+        self.exclusive += usize::from(exclusive);
+        if self.exclusive > 0 {
+            entry.blockers = self.entries.values().filter(|older| older.conflicts(&entry)).count();
+        }
+        self.last_id += 1;
+        let is_locked = entry.blockers == 0;
+        self.entries.insert(self.last_id, entry);
+        (self.last_id, is_locked)
+    }
+
+    /// Removes a job, and appends the ids of the jobs that get their locks to `granted`.
+    pub(super) fn remove(&mut self, id: u64, granted: &mut impl Extend<u64>) -> T {
+        let entry = self.entries.remove(&id).expect("a job ends once");
+        if self.exclusive > 0 {
+            for (newer_id, newer) in self.entries.range_mut(id..).filter(|(_, newer)| newer.conflicts(&entry)) {
+                newer.blockers -= 1;
+                granted.extend((newer.blockers == 0).then_some(*newer_id));
+            }
+        }
+        self.exclusive -= usize::from(entry.exclusive);
+        entry.job
+    }
+
+    pub(super) fn get_mut(&mut self, id: u64) -> Option<&mut T> {
+        self.entries.get_mut(&id).map(|entry| &mut entry.job)
+    }
+
+    /// The ids of the jobs that satisfy `filter`, oldest first.
+    pub(super) fn ids(&self, filter: impl Fn(&T) -> bool) -> Vec<u64> {
+        self.entries.iter().filter(|(_, entry)| filter(&entry.job)).map(|(id, _)| *id).collect()
+    }
+}
