@@ -41,7 +41,7 @@ pub async fn daemon(config: Option<&Path>, args: DaemonArgs) -> Outcome {
     let mut config: GatewayConfig = read_config(path, "gateway")?;
     config.insecure |= args.insecure;
     let tls = credentials(path, &config)?;
-    config.state.get_or_insert_with(|| packaged_state().unwrap_or_else(|| path.with_extension("state")));
+    config.state = Some(state_directory(path, &config));
     let name = config.name.clone();
     let stop = StopSignals::catch()?;
     end_on_panic();
@@ -54,6 +54,13 @@ pub async fn daemon(config: Option<&Path>, args: DaemonArgs) -> Outcome {
             _ => failure,
         }
     })
+}
+
+/// By default it is the gateway's own directory, where the unit and `cluster join` keep its credentials.
+fn state_directory(file: &Path, config: &GatewayConfig) -> PathBuf {
+    let joined = config.tls.as_deref().filter(|tls| tls.ends_with("gateway/tls")).and_then(Path::parent);
+    let known = config.state.clone().or_else(packaged_state).or(joined.map(Path::to_owned));
+    known.unwrap_or_else(|| file.with_extension("state"))
 }
 
 /// The state directory that the packaged unit provides.

@@ -104,8 +104,8 @@ pub async fn unlock_for_login(
 ) -> Outcome {
     let (name, keys) = (&volume.name, &volume.options.encryption);
     let mut local = LocalGateways::find(cluster, name).await;
-    local.retain(|gateway| volume.export.is_none() || volume.is_served_by(gateway));
     local.check_record(volume)?;
+    local.retain(|gateway| volume.export.is_none() || volume.is_served_by(gateway));
     if args.is_given() || keys.is_encrypted() && local.any_locked() {
         local.unlock(volume, &open(name, keys, args).await?.key, false).await?;
     }

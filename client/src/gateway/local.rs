@@ -57,6 +57,8 @@ pub struct Reply {
     /// The id of the key in the gateway's record.
     pub recorded: Option<KeyId>,
     pub unlocked: bool,
+    /// The gateway's configuration unlocks the volume.
+    pub configured: bool,
     /// Why the request failed, as `CAUSE` or `CAUSE; next: STEP`.
     pub error: Option<String>,
 }
@@ -176,7 +178,9 @@ async fn serve(shared: Arc<Shared>, mut stream: UnixStream) -> io::Result<()> {
     };
     let (recorded, unlocked) = shared.keys.state(name);
     let cluster = shared.control.tls().identity().map(|it| it.cluster).or(shared.cluster.get().copied());
-    let reply = Reply { gateway: shared.config.name.clone(), cluster, recorded, unlocked, error: done.err() };
+    let configured = shared.config.unlock.iter().any(|entry| entry.volume.eq_ignore_ascii_case(name));
+    let reply =
+        Reply { gateway: shared.config.name.clone(), cluster, recorded, unlocked, configured, error: done.err() };
     drop(request);
     send(&mut stream, &reply).await
 }

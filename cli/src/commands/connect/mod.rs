@@ -23,7 +23,7 @@ use crate::host::iscsiadm::{Iscsiadm, Startup};
 use crate::host::multipath::Multipath;
 use crate::host::node_record;
 use crate::host::systemctl::VolumeUnit;
-use crate::render;
+use crate::{keys, render};
 
 /// `cluster connect-volume`.
 #[derive(Debug, Args)]
@@ -33,6 +33,8 @@ pub struct ConnectArgs {
     name: String,
     #[command(flatten)]
     secrets: credentials::SecretArgs,
+    #[command(flatten)]
+    key: keys::SecretArgs,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -102,6 +104,7 @@ pub async fn connect(config: Option<&Path>, args: ConnectArgs) -> Outcome {
     })?;
     let chosen = portals::choose(&status.view, volume)?;
     let multipath = if chosen.len() > 1 { Some(Multipath::find()?) } else { None };
+    keys::unlock_for_login(&cluster, &status, volume, &args.key).await?;
     let (sessions, recorded) = (KernelSession::all(&iqn), node_record::credentials(&iqn));
     let mut probe = Options { initiator: "iqn.2026-11.io.md99:connect-volume".into(), ..Options::new(&iqn) };
     if volume.access.restricted || args.secrets.chap_secret_file.is_some() {

@@ -101,7 +101,7 @@ impl Settings {
 
     /// Creates the volume, and gives its key to this host's gateways. Unless `export` is set, the caller exports it.
     pub(crate) async fn make(&self, cluster: &Cluster, name: &str, size: u64, export: bool) -> Outcome<NewVolume> {
-        let (mut spec, mut local) = (self.spec(name, size), LocalGateways::find(cluster, name).await);
+        let (mut spec, local) = (self.spec(name, size), LocalGateways::find(cluster, name).await);
         let prepare = async {
             let before = gateway::status_with_gateways(cluster).await?;
             let mut owner = None;
@@ -128,7 +128,6 @@ impl Settings {
         if let Some(key) = &new.key {
             let status = cluster.status(false).await?;
             let volume = find(&status, name)?;
-            local.retain(|gateway| volume.export.is_none() || volume.is_served_by(gateway));
             local.unlock(volume, key, true).await?;
             keys::wait_unlocked(cluster, name, &local).await?;
         }
