@@ -1,7 +1,6 @@
 //! Encrypted volumes. The history checks their plaintext, and the checks of the disks expect ciphertext.
 
-use std::borrow::Cow;
-
+use bytes::Bytes;
 use client::crypt::{Encryption, KEY_BYTES, VolumeKey, Xts};
 use proto::id::VolumeId;
 
@@ -20,10 +19,10 @@ impl World {
     }
 
     /// What the replicas must hold after `data` has been written at this block of the volume.
-    pub(super) fn as_stored<'a>(&self, volume: VolumeId, block: u64, data: &'a [u8]) -> Cow<'a, [u8]> {
-        let Some(key) = self.key(volume) else { return data.into() };
+    pub(super) fn as_stored(&self, volume: VolumeId, block: u64, data: Bytes) -> Bytes {
+        let Some(key) = self.key(volume) else { return data };
         let mut stored = vec![0; data.len()];
-        Xts::encrypting(&key).apply(block * BLOCK_SECTORS, data, &mut stored);
+        Xts::encrypting(&key).apply(block * BLOCK_SECTORS, &data, &mut stored);
         stored.into()
     }
 }

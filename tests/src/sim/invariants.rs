@@ -459,7 +459,7 @@ impl World {
         if self.truth.volumes.get(&volume).is_none_or(|v| v.session.epoch != epoch) {
             return;
         }
-        for (i, expected) in self.as_stored(volume, block, data).chunks(PAGE as usize).enumerate() {
+        for (i, expected) in data.chunks(PAGE as usize).enumerate() {
             if self.volume(volume).history.is_given_up(block + i as u64) {
                 continue;
             }

@@ -515,6 +515,7 @@ impl World {
             other.volume == volume && other.blocks.start < out.blocks.end && out.blocks.start < other.blocks.end
         };
         if let Some(data) = out.data.take() {
+            let data = self.as_stored(volume, out.blocks.start, data);
             if !out.given_up {
                 self.check_enough(volume, epoch, out.number, out.blocks.start, out.moment);
             }
