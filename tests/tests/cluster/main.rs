@@ -16,6 +16,7 @@ mod initiators;
 mod input;
 mod join;
 mod library;
+mod limits;
 mod logging;
 mod manual;
 mod membership;

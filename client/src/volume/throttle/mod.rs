@@ -19,9 +19,8 @@ use proto::stats::ThrottleSample;
 use self::bucket::{Bucket, MS, Nanos};
 use crate::block::BlockRequest;
 
-/// How much unused share a requester keeps. It may also overdraw the buckets by this much while it is behind the
-/// others. Without that, a requester with one request in flight would get only one request per timer tick.
-const CATCH_UP: Nanos = 10 * MS;
+/// The least value of [`Throttle::catch_up`]. It covers several timer ticks.
+const MIN_CATCH_UP: Nanos = 10 * MS;
 
 /// Indexes of queues and clocks.
 const READ: usize = 0;
@@ -62,6 +61,16 @@ impl Requester {
     }
 }
 
+/// The requester that is next in one direction.
+struct Nominee {
+    key: u64,
+    direction: usize,
+    /// When the limits allow its request.
+    ready_at: Nanos,
+    /// The lower goes first if both directions are allowed.
+    rank: (Nanos, u64),
+}
+
 /// The limits of one volume.
 #[derive(Debug, Default)]
 pub(super) struct Throttle {
@@ -70,6 +79,8 @@ pub(super) struct Throttle {
     requesters: BTreeMap<u64, Requester>,
     /// The latest clocks at which a request started.
     clocks: [Nanos; 3],
+    /// The highest cost of a request since the volume last rested.
+    highest_cost: Nanos,
     arrivals: u64,
     waiting: u64,
     delayed: u64,
@@ -87,6 +98,7 @@ impl Throttle {
                 None => new,
             });
         }
+        self.highest_cost = 0;
         // Costs under the old limits say nothing about shares of the new ones.
         self.requesters.values_mut().for_each(|requester| requester.clocks = self.clocks);
     }
@@ -99,9 +111,10 @@ impl Throttle {
     /// Queues a request, and returns the requests that may start now.
     pub(super) fn submit(&mut self, now_ms: u64, submission: Submission) -> Vec<Submission> {
         let (id, direction) = (submission.id, direction(&submission.request));
+        let catch_up = self.catch_up();
         let requester = self.requesters.entry(submission.requester).or_default();
         for (own, common) in requester.clocks.iter_mut().zip(self.clocks) {
-            *own = (*own).max(common - CATCH_UP);
+            *own = (*own).max(common - catch_up);
         }
         self.arrivals += 1;
         self.waiting += 1;
@@ -121,7 +134,8 @@ impl Throttle {
     /// Returns the requests that may start now.
     pub(super) fn release(&mut self, now_ms: u64) -> Vec<Submission> {
         let mut released = Vec::new();
-        while let Some((key, direction)) = self.choose(nanos(now_ms)) {
+        let allowed = |nominee: &Nominee| nominee.ready_at <= nanos(now_ms);
+        while let Some(Nominee { key, direction, .. }) = self.nominees().filter(allowed).min_by_key(|next| next.rank) {
             let requester = self.requesters.get_mut(&key).expect("it was chosen");
             let waiting = requester.queues[direction].pop_front().expect("it was chosen");
             let bytes = transferred(&waiting.submission.request);
@@ -133,6 +147,7 @@ impl Throttle {
             for clock in [direction, TOTAL] {
                 self.clocks[clock] = self.clocks[clock].max(requester.clocks[clock]);
                 requester.clocks[clock] += costs[clock];
+                self.highest_cost = self.highest_cost.max(costs[clock]);
             }
             released.push(self.end_wait(now_ms, waiting));
         }
@@ -141,10 +156,13 @@ impl Throttle {
 
     /// Forgets idle requesters that have nothing left to make up for.
     pub(super) fn prune(&mut self, now_ms: u64) {
-        let is_rested = self.buckets.iter().all(|bucket| bucket.ready_at() + CATCH_UP < nanos(now_ms));
-        let common = self.clocks;
+        let is_rested = self.buckets.iter().all(|bucket| bucket.ready_at() + MIN_CATCH_UP < nanos(now_ms));
+        if is_rested {
+            self.highest_cost = 0;
+        }
+        let (common, catch_up) = (self.clocks, self.catch_up());
         self.requesters.retain(|_, requester| {
-            let has_spent = requester.clocks.iter().zip(common).any(|(own, common)| *own > (common - CATCH_UP).max(0));
+            let has_spent = requester.clocks.iter().zip(common).any(|(own, common)| *own > (common - catch_up).max(0));
             requester.queues.iter().any(|queue| !queue.is_empty()) || has_spent && !is_rested
         });
     }
@@ -154,8 +172,7 @@ impl Throttle {
         if self.waiting == 0 {
             return None;
         }
-        let waits = |direction: &usize| self.nominee(*direction).is_some();
-        let at = [READ, WRITE].into_iter().filter(waits).map(|direction| self.ready_at(direction)).min()?;
+        let at = self.nominees().map(|nominee| nominee.ready_at).min()?;
         Some((at.max(0) as u64).div_ceil(MS as u64))
     }
 
@@ -185,23 +202,28 @@ impl Throttle {
         if self.buckets.iter().any(is_own) { direction } else { TOTAL }
     }
 
-    /// The requester that is next in a direction, and the number of its request.
-    fn nominee(&self, direction: usize) -> Option<(u64, &Requester, u64)> {
-        let clock = self.clock_of(direction);
-        let all = self.requesters.iter().filter_map(|(key, next)| Some((*key, next, next.next(direction)?.number)));
-        all.min_by_key(|(_, requester, number)| (requester.clocks[clock], *number))
+    /// How much unused share a requester keeps. It may also overdraw the buckets by this much while it is behind the
+    /// others. Otherwise a requester with one request in flight would get only one request for each timer tick, or for
+    /// each large request of another.
+    fn catch_up(&self) -> Nanos {
+        MIN_CATCH_UP + 2 * self.highest_cost
     }
 
-    /// The requester and direction of the request that starts next, if the limits allow one.
-    fn choose(&self, now: Nanos) -> Option<(u64, usize)> {
-        let allowed = |direction: usize| {
-            let wait = self.ready_at(direction) - now;
-            let (key, requester, number) = (wait <= CATCH_UP).then(|| self.nominee(direction))??;
+    fn nominees(&self) -> impl Iterator<Item = Nominee> + use<> {
+        let nominee = |direction: usize| {
             let clock = self.clock_of(direction);
-            let is_behind = requester.clocks[clock] < self.clocks[clock];
-            (wait <= 0 || is_behind).then_some((requester.clocks[TOTAL], number, key, direction))
+            let all =
+                self.requesters.iter().filter_map(|(key, it)| Some((*key, it.clocks, it.next(direction)?.number)));
+            let (key, clocks, number) = all.min_by_key(|(_, clocks, number)| (clocks[clock], *number))?;
+            let advance = if clocks[clock] < self.clocks[clock] { self.catch_up() } else { 0 };
+            Some(Nominee {
+                key,
+                direction,
+                ready_at: self.ready_at(direction) - advance,
+                rank: (clocks[TOTAL], number),
+            })
         };
-        [READ, WRITE].into_iter().filter_map(allowed).min().map(|(_, _, key, direction)| (key, direction))
+        [READ, WRITE].map(nominee).into_iter().flatten()
     }
 }
 

@@ -109,6 +109,8 @@ fn requesters_share_a_limit_equally_whatever_their_depth_and_size() {
     deep((Iops, 20_000)).stream(2, 1, read(0, 4_096)).expect(2, &[10_000, 10_000]);
     deep((Iops, 90)).stream(2, 1, write(0, 512)).stream(3, 4, read(0, 512)).expect(20, &[30, 30, 30]);
     deep((ReadBandwidth, 8 << 20)).stream(2, 1, read(0, 4_096)).expect(10, &[64, 1_024]);
+    let large = Rig::new(&[(Bandwidth, 8 << 20)], 0).stream(1, 8, write(0, 1 << 20));
+    large.stream(2, 1, read(0, 4_096)).expect(30, &[4, 1_024]);
 }
 
 #[test]
