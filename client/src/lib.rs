@@ -11,6 +11,7 @@ pub mod block;
 pub mod clock;
 pub mod control;
 pub mod crypt;
+pub mod forward;
 pub mod gateway;
 pub mod initiator;
 pub mod iscsi;

@@ -118,7 +118,9 @@ fn add_io(status: &ClusterStatus, volume: &VolumeInfo, session: &SessionReport, 
             add_slow(status, volume, index, &mirror.io, &gateway_log, report);
         }
     }
-    for warning in &session.warnings {
+    // A silent partner has a finding of its own.
+    let is_partner_silent = volume.partner().is_some_and(|partner| !gateway::is_up(status, partner));
+    for warning in session.warnings.iter().filter(|it| !(is_partner_silent && it.starts_with("its partner"))) {
         let condition = warning.split([':', ';']).next().unwrap_or_default();
         report.relay(Health::Degraded, &format!("volume {name}: {warning}"), &gateway_log).like("volumes", condition);
     }

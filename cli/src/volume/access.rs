@@ -59,14 +59,25 @@ pub(crate) async fn ask_gateway(
     Err(Unanswered { why: format!("cannot ask {name} at {addr}: {why}"), is_stopped })
 }
 
-/// Waits until the volume's gateway enforces the access list of `revision`, and the sessions that it has ended have no
+/// Waits until the volume's gateways enforce the access list of `revision`, and the sessions that they have ended have no
 /// command in flight. Returns the remaining sessions. A gateway that is stopped has none, and reads the list when it
 /// starts.
 pub(crate) async fn wait_enforced(cluster: &Cluster, name: &str, revision: u64) -> Outcome<Vec<InitiatorSession>> {
+    let mut sessions = wait_enforced_by(cluster, name, revision, |volume| volume.export.as_deref()).await?;
+    sessions.extend(wait_enforced_by(cluster, name, revision, VolumeInfo::partner).await?);
+    Ok(sessions)
+}
+
+async fn wait_enforced_by(
+    cluster: &Cluster,
+    name: &str,
+    revision: u64,
+    role: fn(&VolumeInfo) -> Option<&str>,
+) -> Outcome<Vec<InitiatorSession>> {
     let deadline = Instant::now() + ENFORCE_TIMEOUT;
     loop {
         let status = cluster.status(false).await?;
-        let exported = find(&status, name)?.export.as_ref().and_then(|gateway| status.view.gateway(gateway));
+        let exported = role(find(&status, name)?).and_then(|gateway| status.view.gateway(gateway));
         let Some(gateway) = exported else { return Ok(Vec::new()) };
         let (iqn, gateway_name) = (status.view.iqn(name), &gateway.name);
         let why = match ask_gateway(cluster, gateway, None).await {
@@ -79,8 +90,11 @@ pub(crate) async fn wait_enforced(cluster: &Cluster, name: &str, revision: u64) 
                     None => return Ok(sessions),
                 }
             }
-            Err(Unanswered { is_stopped: true, .. })
-                if !gateway::is_up(&status, gateway_name) && !gateway::is_new(&status) =>
+            // The owner enforces the list on forwarded commands too, so a partner that is cut off cannot evade it.
+            Err(Unanswered { is_stopped, .. })
+                if (is_stopped || find(&status, name)?.partner() == Some(gateway_name))
+                    && !gateway::is_up(&status, gateway_name)
+                    && !gateway::is_new(&status) =>
             {
                 return Ok(Vec::new());
             }

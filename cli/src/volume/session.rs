@@ -42,8 +42,10 @@ pub(crate) async fn wait_served(cluster: &Cluster, name: &str, gateway: &str) ->
         if owner == Some(gateway) && crate::keys::why_locked(&status, volume).is_some() {
             return Ok(());
         }
-        if owner == Some(gateway) && is_offered(&status, volume, waited).await {
+        if owner == Some(gateway) && is_offered(&status, volume, gateway, waited).await {
             if status::is_serving(&status, volume) {
+                progress.done();
+                wait_for_partner(&status, volume).await;
                 return Ok(());
             }
             if offered.get_or_insert_with(Instant::now).elapsed() > OPENING_TIMEOUT {
@@ -72,10 +74,24 @@ pub(crate) async fn wait_served(cluster: &Cluster, name: &str, gateway: &str) ->
     }
 }
 
-/// Whether a login to the volume succeeds. If the portal is unreachable from this host, trusts a report that the
+/// Waits until the volume's partner accepts logins. The volume is served without it, so a failure is only a warning.
+async fn wait_for_partner(status: &ClusterStatus, volume: &VolumeInfo) {
+    let Some(partner) = volume.partner() else { return };
+    let started = Instant::now();
+    while gateway::is_up(status, partner) && started.elapsed() < GONE_AFTER {
+        if is_offered(status, volume, partner, GONE_AFTER).await {
+            return;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    let name = &volume.name;
+    render::aside(format!("warning: the partner {partner} does not serve volume {name}; `cluster status` says why"));
+}
+
+/// Whether a login to the volume at this gateway succeeds. If the portal is unreachable from this host, trusts a report that the
 /// owner sent within the time `waited`. An older one may be the last of a gateway that has died since.
-async fn is_offered(status: &ClusterStatus, volume: &VolumeInfo, waited: Duration) -> bool {
-    let Some(gateway) = volume.export.as_ref().and_then(|name| status.view.gateway(name)) else { return false };
+async fn is_offered(status: &ClusterStatus, volume: &VolumeInfo, gateway: &str, waited: Duration) -> bool {
+    let Some(gateway) = status.view.gateway(gateway).filter(|_| volume.is_served_by(gateway)) else { return false };
     let portal = gateway.portal.to_socket_addrs().ok().and_then(|mut addrs| addrs.next());
     let is_heard = status.session(volume).is_some_and(|session| {
         gateway::is_within(status, session.heard_unix_ms, waited.min(Duration::from_millis(status::SILENT_AFTER_MS)))
@@ -88,7 +104,7 @@ async fn is_offered(status: &ClusterStatus, volume: &VolumeInfo, waited: Duratio
             let _ = session.logout().await;
             true
         }
-        Err(Error::Login { status: login::status::UNAVAILABLE }) => false,
+        Err(Error::Login { status: login::status::UNAVAILABLE | login::status::MOVED_TEMPORARILY }) => false,
         // The target consults its access list only once it serves the volume.
         Err(Error::Login { status: login::status::AUTHORIZATION | login::status::AUTHENTICATION }) => true,
         Err(Error::Login { .. }) => is_heard && portal.ip().is_loopback() && waited > LOOPBACK_TIMEOUT,

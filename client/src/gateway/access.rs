@@ -1,4 +1,4 @@
-//! Keeps the portal's access lists equal to the metadata, fetches their CHAP secrets, and serves the `Initiators` gRPC
+//! Keeps the portal's access lists and routes equal to the metadata, fetches their CHAP secrets, and serves the `Initiators` gRPC
 //! service. Secrets stay in memory, and only for as long as their volume is exported here.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,6 +12,7 @@ use tonic::{Request, Response, Status};
 use super::RETRY;
 use crate::control::ControlClient;
 use crate::iscsi::access::Policy;
+use crate::iscsi::route::Route;
 use crate::iscsi::server::{Registry, SessionInfo};
 
 #[derive(Default)]
@@ -49,9 +50,10 @@ impl Access {
         if state.revision == view.revision || state.revision == 0 && !is_current {
             return;
         }
-        let exported = view.volumes.iter().filter(|volume| volume.export.as_ref() == Some(&self.gateway));
+        let exported = view.volumes.iter().filter(|volume| volume.is_served_by(&self.gateway));
         state.lists = exported.map(|volume| (view.iqn(&volume.name), volume.access.clone())).collect();
         state.revision = view.revision;
+        self.registry.route(Route::all(view, &self.gateway));
         self.enforce(&mut state);
         if !state.awaiting.is_empty() {
             self.fetch.notify_one();

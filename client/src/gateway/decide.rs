@@ -8,6 +8,7 @@ use proto::cluster::{
 use proto::id::{Epoch, MirrorId, ReplicaId, SetVersion, VolumeId};
 use proto::limits::{BLOCK_SIZE, CLOCK_DRIFT_PERMILLE};
 
+use crate::block::DeviceInfo;
 use crate::mirror::{Desired, MirrorConfig, ReplicaDef, SetDecision};
 
 /// The desired state of a volume on this gateway.
@@ -89,6 +90,12 @@ impl Recovery {
         }
         new
     }
+}
+
+/// The volume as a block device.
+pub fn device_info(volume: &VolumeInfo) -> DeviceInfo {
+    let (id, name) = (volume.id.0, volume.name.clone());
+    DeviceInfo { id, name, bytes: volume.size, chunk: volume.chunk_size, write_cache: volume.write_cache }
 }
 
 /// The mirrors' configurations for a session that opened at `now`.

@@ -49,10 +49,6 @@ impl Lease {
         Self { volume, epoch, until, status, commands, warnings, locked: None, opened_ms: now_ms() }
     }
 
-    pub(crate) fn status(&self) -> Vec<MirrorStatus> {
-        self.status.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
     /// The session's part of a renewal, and whether the session is about to serve.
     pub(super) fn renewal(&self, reporter: &mut Reporter, now: u64) -> (SessionRenewal, bool) {
         let (volume, epoch, mirrors) =

@@ -4,6 +4,7 @@
 //! - `run` (here): registers the gateway, follows the metadata and keeps one owner task per volume to serve;
 //! - [`decide`]: pure decisions on the cluster's responses;
 //! - `owner`: the successive sessions of one volume: open, serve, close;
+//! - `partner`: the fronts of volumes with two gateways, and take-overs; `door`, `forwarding`: their links;
 //! - [`session`]: the control-plane steps of a session, shared with the client library;
 //! - `access`: the volumes' access lists and CHAP secrets;
 //! - `keys`: the keys of encrypted volumes, which arrive through the [`local`] socket;
@@ -17,24 +18,27 @@
 mod access;
 mod config;
 pub mod decide;
+mod door;
+mod forwarding;
 mod keys;
 pub(crate) mod lease;
 pub mod local;
 mod observer;
 mod owner;
+mod partner;
 mod report;
 mod scrub;
 mod service;
 pub mod session;
 mod threads;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs, UdpSocket};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use proto::cluster::{ClusterView, GatewayInfo, Principal, VolumeInfo};
+use proto::cluster::{ClusterView, GatewayInfo, Principal, VolumeInfo, VolumeState};
 use proto::id::{ClusterId, VolumeId};
 use proto::pb::gateway_server::GatewayServer;
 use proto::pb::gateway_statistics_server::GatewayStatisticsServer;
@@ -73,6 +77,10 @@ struct Shared {
     threads: threads::Threads,
     /// Open sessions, by volume.
     sessions: Mutex<BTreeMap<VolumeId, owner::OpenSession>>,
+    doors: watch::Sender<door::Doors>,
+    /// The volumes that this gateway offers to initiators under a valid lease.
+    leased: watch::Sender<BTreeSet<VolumeId>>,
+    promotions: partner::Promotions,
     /// Reference counts of the volumes that a verify or scrub holds open, exported or not.
     pinned: Mutex<BTreeMap<VolumeId, usize>>,
     changed: Notify,
@@ -93,6 +101,7 @@ impl Shared {
     fn lease_to_report(&self, session: &owner::OpenSession) -> lease::Lease {
         let mut lease = session.lease.clone();
         lease.warnings = self.registry.warnings(&session.iqn);
+        lease.warnings.extend(self.doors.borrow().get(&lease.volume).and_then(|door| door.warning(lease.volume)));
         lease.locked = self.keys.why_locked(&session.volume);
         lease
     }
@@ -157,6 +166,9 @@ pub async fn run_observed<F: Future<Output = ()>>(
         registry,
         threads,
         sessions: Mutex::default(),
+        doors: watch::Sender::default(),
+        leased: watch::Sender::default(),
+        promotions: partner::Promotions::default(),
         pinned: Mutex::default(),
         changed: Notify::new(),
         renew: Notify::new(),
@@ -179,17 +191,21 @@ pub async fn run_observed<F: Future<Output = ()>>(
             .layer(tls.guard())
             .add_service(Enrol::server(tls, principal))
             .add_service(service)
+            .add_service(forwarding::Service::server(shared.clone()))
             .add_service(GatewayStatisticsServer::new(Observer(shared.clone())))
             .add_service(InitiatorsServer::from_arc(shared.access.clone()))
             .serve_with_incoming_shutdown(incoming, stopped(stopping.clone())),
     );
     let leases = tokio::spawn(renew_leases(shared.clone()));
     let secrets = tokio::spawn(shared.access.clone().fetch_secrets(shared.control.clone()));
-    let mut owners = BTreeMap::new();
+    let (mut owners, mut fronts) = (BTreeMap::new(), partner::Fronts::default());
     tokio::select! {
-        () = follow(&shared, portal_addr, listen_addr, &mut owners) => {}
+        () = follow(&shared, portal_addr, listen_addr, &mut owners, &mut fronts) => {}
+        () = door::follow_leases(&shared.doors, &shared.leased) => {}
         () = shutdown => tracing::info!("closing"),
     }
+    shared.leased.send_replace(BTreeSet::new());
+    fronts.close().await;
     close(&shared, owners).await;
     let _ = stop.send(true);
     let _ = portal.await;
@@ -249,7 +265,13 @@ async fn register(shared: &Shared, portal: SocketAddr, listen: SocketAddr) {
 }
 
 /// Registers and then keeps an owner task for every volume that should be open here. Never returns.
-async fn follow(shared: &Arc<Shared>, portal: SocketAddr, listen: SocketAddr, owners: &mut BTreeMap<VolumeId, Owner>) {
+async fn follow(
+    shared: &Arc<Shared>,
+    portal: SocketAddr,
+    listen: SocketAddr,
+    owners: &mut BTreeMap<VolumeId, Owner>,
+    fronts: &mut partner::Fronts,
+) {
     register(shared, portal, listen).await;
     let mut views = loop {
         match shared.control.watch().await {
@@ -262,15 +284,17 @@ async fn follow(shared: &Arc<Shared>, portal: SocketAddr, listen: SocketAddr, ow
     tracing::info!(gateway = %shared.config.name, %portal, %listen, "serving");
     shared.cluster.get_or_init(|| views.borrow().id);
     let _unlocking = keys::unlock_configured(shared, &views);
-    let mut first = true;
+    let (mut first, mut keys) = (true, shared.keys.watch());
     loop {
         let is_known = reconcile(shared, &views.borrow_and_update(), &views, owners, &mut first);
+        fronts.reconcile(shared, &views.borrow(), &views);
         if !is_known {
             register(shared, portal, listen).await;
         }
         tokio::select! {
             () = views.changed() => {}
             () = shared.changed.notified() => {}
+            Ok(()) = keys.changed() => {}
         }
     }
 }
@@ -287,10 +311,14 @@ fn reconcile(
     owners.retain(|_, owner| !owner.want.is_closed());
     let pinned: Vec<VolumeId> = shared.pinned().keys().copied().collect();
     let mut wanted = decide::wants(view, &shared.config.name, |volume| pinned.contains(&volume));
+    wanted.extend(shared.promotions.after(view.revision).into_iter().map(|volume| (volume, Want::Export)));
     let is_current = view.revision >= shared.control.revision();
     shared.access.follow(view, is_current);
     if is_current && !view.stale {
-        let exported = view.volumes.iter().filter(|volume| wanted.get(&volume.id) == Some(&Want::Export));
+        let exported = view
+            .volumes
+            .iter()
+            .filter(|volume| volume.state == VolumeState::Ready && volume.is_served_by(&shared.config.name));
         shared.registry.expect(ToCome::These(exported.map(|volume| view.iqn(&volume.name)).collect()));
     }
     for (volume, owner) in &*owners {

@@ -11,6 +11,7 @@ use proto::limits::LEASE_MS;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::decide::{self, Want};
+use super::door::Door;
 use super::keys::SessionKey;
 use super::lease::Lease;
 use super::threads::{Open, UnitLink};
@@ -18,7 +19,7 @@ use super::{Shared, session};
 use crate::clock::now_ms;
 use crate::control::ViewReceiver;
 use crate::iscsi::target::SessionStatus;
-use crate::mirror::{MirrorStatus, StopReason};
+use crate::mirror::StopReason;
 use crate::volume::{VolumeCommand, VolumeEvent};
 
 /// Delay between attempts to open a volume.
@@ -48,10 +49,6 @@ pub(super) struct OpenSession {
 }
 
 impl OpenSession {
-    pub(super) fn status(&self) -> Vec<MirrorStatus> {
-        self.lease.status()
-    }
-
     /// The logged-in initiators. The receiver fails if the volume closes first.
     pub(super) fn initiators(&self) -> oneshot::Receiver<Vec<SessionStatus>> {
         let (watcher, initiators) = oneshot::channel();
@@ -107,6 +104,7 @@ pub(super) async fn own(
                 Err(_) => continue,
             },
         };
+        let is_refused = opened.as_ref().is_err_and(|error| error.refusal().is_some());
         match opened {
             Ok(opened) if decide::is_forgotten(opened.epoch, fenced) => {
                 // Retrying would eventually reach a high enough epoch by accident, so stop here. Release this session
@@ -156,11 +154,24 @@ pub(super) async fn own(
                 }
             }
         }
-        let gone = views.borrow_and_update().volume(volume).is_none();
-        if gone {
+        if views.borrow().volume(volume).is_none() {
             return;
         }
-        let _ = tokio::time::timeout(OPEN_RETRY_DELAY, want.changed()).await;
+        tokio::select! {
+            _ = tokio::time::timeout(OPEN_RETRY_DELAY, want.changed()) => {}
+            // Initiators wait during a swap, so the open follows the other gateway's close at once.
+            () = next_close(&mut views, volume), if is_refused => {}
+        }
+    }
+}
+
+/// Waits for a new view in which the volume has no open session.
+async fn next_close(views: &mut ViewReceiver, volume: VolumeId) {
+    loop {
+        views.changed().await;
+        if views.borrow_and_update().volume(volume).is_none_or(|known| known.session.owner().is_none()) {
+            return;
+        }
     }
 }
 
@@ -196,7 +207,10 @@ async fn serve(
     let mut key = SessionKey::new(&shared.keys, &opened.volume);
     config.encryption = key.encryption.clone();
     tracing::info!(volume = %opened.volume.name, %epoch, old_lease_ms = opened.old_lease_ms, "session opened");
+    let (door, doorway) = Door::new(&opened, &lease, views);
     shared.threads.open(Open {
+        doorway,
+        has_front: opened.volume.partner().is_some(),
         config,
         tls: shared.control.tls().clone(),
         iqn: iqn.clone(),
@@ -236,6 +250,9 @@ async fn serve(
                 true => shared.registry.add(&iqn, logins.clone()),
                 false => shared.registry.remove(&iqn, &logins),
             }
+            shared
+                .doors
+                .send_modify(|doors| _ = if offered { doors.insert(id, door.clone()) } else { doors.remove(&id) });
             if exported && !offered {
                 tracing::warn!(volume = %opened.volume.name, "cut off from the cluster: dropping initiators so that they fail over");
                 let _ = expel.send(());
@@ -292,6 +309,7 @@ async fn serve(
         }
     };
     shared.registry.remove(&iqn, &logins);
+    shared.doors.send_if_modified(|doors| doors.remove(&id).is_some());
     shared.sessions().remove(&id);
     end
 }

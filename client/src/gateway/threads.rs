@@ -9,11 +9,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use proto::id::VolumeId;
 use proto::tls::Tls;
 use tokio::runtime::LocalOptions;
 use tokio::sync::{mpsc, oneshot};
 
 pub(super) use self::unit::UnitLink;
+use super::door::Doorway;
 use crate::iscsi::server::LoggedIn;
 use crate::iscsi::target::{SessionStatus, Target};
 use crate::volume::{Volume, VolumeCommand, VolumeConfig, VolumeEvent};
@@ -27,6 +29,9 @@ pub(super) struct Open {
     pub tls: Tls,
     pub iqn: String,
     pub unit: UnitLink,
+    pub doorway: Doorway,
+    /// The volume has a front, and shares its thread.
+    pub has_front: bool,
     pub events: mpsc::UnboundedSender<VolumeEvent>,
     pub commands: mpsc::UnboundedReceiver<VolumeCommand>,
     pub logins: mpsc::UnboundedReceiver<LoggedIn>,
@@ -39,9 +44,12 @@ pub(super) struct Open {
     pub expulsions: mpsc::UnboundedReceiver<()>,
 }
 
+/// Spawns a task on the thread that runs it.
+type Job = Box<dyn FnOnce() + Send>;
+
 /// The volume threads. They exit when this is dropped.
 pub(super) struct Threads {
-    senders: Vec<mpsc::UnboundedSender<Open>>,
+    senders: Vec<mpsc::UnboundedSender<Job>>,
     next: AtomicUsize,
 }
 
@@ -51,9 +59,9 @@ impl Threads {
         let count = threads.unwrap_or(available.min(4)).max(1);
         let senders = (0..count)
             .map(|i| {
-                let (sender, opens) = mpsc::unbounded_channel();
+                let (sender, jobs) = mpsc::unbounded_channel();
                 let (started, start) = std::sync::mpsc::channel();
-                thread::Builder::new().name(format!("volumes-{i}")).spawn(move || run(opens, &started))?;
+                thread::Builder::new().name(format!("volumes-{i}")).spawn(move || run(jobs, &started))?;
                 start.recv().map_err(io::Error::other)??;
                 Ok(sender)
             })
@@ -63,13 +71,25 @@ impl Threads {
 
     /// Opens a volume on the next thread, in round-robin order.
     pub(super) fn open(&self, open: Open) {
-        let turn = self.next.fetch_add(1, Ordering::Relaxed) % self.senders.len();
-        assert!(self.senders[turn].send(open).is_ok(), "volume threads run as long as the gateway");
+        match open.has_front {
+            true => self.spawn(open.config.volume, || serve(open)),
+            false => self.spawn_on(self.next.fetch_add(1, Ordering::Relaxed), || serve(open)),
+        }
+    }
+
+    /// Runs a task on the thread that this volume's id selects.
+    pub(super) fn spawn<F: Future + 'static>(&self, volume: VolumeId, task: impl FnOnce() -> F + Send + 'static) {
+        self.spawn_on(volume.0.as_bytes()[0].into(), task);
+    }
+
+    fn spawn_on<F: Future + 'static>(&self, turn: usize, task: impl FnOnce() -> F + Send + 'static) {
+        let job = Box::new(|| drop(tokio::task::spawn_local(task())));
+        assert!(self.senders[turn % self.senders.len()].send(job).is_ok(), "volume threads run as long as the gateway");
     }
 }
 
 /// A thread's main function. Reports through `started` whether its runtime could be built.
-fn run(mut opens: mpsc::UnboundedReceiver<Open>, started: &std::sync::mpsc::Sender<io::Result<()>>) {
+fn run(mut jobs: mpsc::UnboundedReceiver<Job>, started: &std::sync::mpsc::Sender<io::Result<()>>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build_local(LocalOptions::default());
     let runtime = match runtime {
         Ok(runtime) => runtime,
@@ -81,8 +101,8 @@ fn run(mut opens: mpsc::UnboundedReceiver<Open>, started: &std::sync::mpsc::Send
     };
     let _ = started.send(Ok(()));
     runtime.block_on(async {
-        while let Some(open) = opens.recv().await {
-            tokio::task::spawn_local(serve(open));
+        while let Some(job) = jobs.recv().await {
+            job();
         }
     });
 }
@@ -93,6 +113,8 @@ async fn serve(open: Open) {
         tls,
         iqn,
         unit,
+        doorway,
+        has_front: _,
         events,
         commands,
         mut logins,
@@ -103,6 +125,7 @@ async fn serve(open: Open) {
     } = open;
     let volume = Volume::with_tls(config, events, tls);
     let target = Target::of_unit(iqn, unit.start(volume.clone()));
+    doorway.start(target.clone());
     let mut running = tokio::task::spawn_local(Rc::clone(&volume).run(commands));
     let mut closing = false;
     loop {

@@ -6,15 +6,17 @@ use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncReadExt, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
+use super::front::Forwarded;
 use super::pdu::wire::Receiver;
 use super::session::{Clear, End, IscsiSession, MEMORY, Outputs, SAMPLE_INTERVAL};
 use crate::block::{BlockDevice, BlockOutcome, DeviceState};
+use crate::forward::{Call, Return};
 use crate::scsi::arbiter::Request;
 use crate::scsi::unit::Reply;
 use crate::scsi::{Path, Requester};
@@ -37,7 +39,15 @@ pub(super) enum Event {
     End(End),
     /// Finish the commands that have started, and accept no new ones.
     Close,
+    /// For the back half of a forwarded session.
+    Call(Call),
+    /// For the front half.
+    Return(Return),
+    /// See [`IscsiSession::forsake`].
+    Forsake,
 }
+
+type Outcomes = Vec<(u64, Result<BlockOutcome, Reply>)>;
 
 /// Shared by all sessions that clear their tasks for one function. Dropping the last reference notifies the requester.
 pub(super) struct Token {
@@ -54,7 +64,7 @@ impl Drop for Token {
 /// A connection's queue of completions and events.
 #[derive(Default)]
 pub(super) struct Inbox {
-    outcomes: RefCell<Vec<(u64, Result<BlockOutcome, Reply>)>>,
+    outcomes: RefCell<Outcomes>,
     events: RefCell<Vec<Event>>,
     waker: RefCell<Option<Waker>>,
     /// The session's [`IscsiSession::overdue_at`], for newer logins to read.
@@ -67,6 +77,24 @@ impl Inbox {
     pub(super) fn push(&self, event: Event) {
         self.events.borrow_mut().push(event);
         self.wake();
+    }
+
+    /// Ends the back half of a forwarded session. The calls that it has not taken yet never start.
+    pub(super) fn end(&self, end: End) {
+        self.events.borrow_mut().retain(|event| !matches!(event, Event::Call(_)));
+        self.push(Event::End(end));
+    }
+
+    /// Removes a forwarded command that the session has not taken yet. Returns whether there was one.
+    pub(super) fn recall(&self, tag: u64) -> bool {
+        let is_it = |event: &mut Event| matches!(event, Event::Call(Call::Command(command)) if command.tag == tag);
+        self.events.borrow_mut().extract_if(.., is_it).next().is_some()
+    }
+
+    /// Takes everything that is queued. The task is woken when more arrives.
+    pub(super) fn take(&self, cx: &Context<'_>) -> (Outcomes, Vec<Event>) {
+        self.waker.borrow_mut().get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());
+        (self.outcomes.take(), self.events.take())
     }
 
     /// Whether the connection is open and no ping is overdue.
@@ -98,6 +126,10 @@ pub(super) struct Connection<'a> {
     pub(super) device: Rc<dyn BlockDevice>,
     /// Carries all the session's requests, and returns their results to `inbox`.
     pub(super) path: Path,
+    /// Set if the session forwards its commands instead.
+    pub(super) forwarded: Option<Forwarded>,
+    /// See [`IscsiSession::limit_silence`].
+    pub(super) silence_limit: watch::Receiver<Option<Duration>>,
     pub(super) state: watch::Receiver<DeviceState>,
     /// Forwards a task management function to all other sessions of the target.
     pub(super) others: &'a dyn Fn(Clear, Rc<Token>),
@@ -106,7 +138,8 @@ pub(super) struct Connection<'a> {
 impl Connection<'_> {
     /// Serves until the session has ended and the device has finished all its commands. Returns why it ended.
     pub(super) async fn run(mut self) -> End {
-        let mut state = self.state.clone();
+        let (mut state, mut limit) = (self.state.clone(), self.silence_limit.clone());
+        self.session.limit_silence(*limit.borrow_and_update());
         let mut cleared = Vec::new();
         let end = loop {
             let mut deadline = self.session.deadline();
@@ -121,6 +154,11 @@ impl Connection<'_> {
                 changed = state.changed() => if changed.is_err() || state.borrow().gone {
                     break End::Gone;
                 },
+                Ok(()) = limit.changed() => {
+                    // The initiator gets the whole of its new timeout.
+                    self.session.heard(Instant::now());
+                    self.session.limit_silence(*limit.borrow_and_update());
+                }
                 () = tokio::time::sleep_until(deadline) => {
                     let now = Instant::now();
                     if let Ok(unacknowledged) = proto::socket::unacknowledged(&self.stream) {
@@ -136,23 +174,25 @@ impl Connection<'_> {
             return end;
         }
         // R4: the session is not over until the commands that hold range locks have finished.
-        let Connection { stream, session, out, inbox, path, .. } = &mut self;
+        let Connection { stream, session, out, inbox, path, forwarded, .. } = &mut self;
         let _ = rustix::net::shutdown(&*stream, rustix::net::Shutdown::Both);
         inbox.closed.set(true);
         session.end(out);
         std::future::poll_fn(|cx| {
-            inbox.waker.borrow_mut().replace(cx.waker().clone());
             loop {
+                forwarded.iter_mut().for_each(|forwarded| forwarded.flush(session));
                 apply_outputs(out, path, inbox, &mut cleared, None);
-                let outcomes = std::mem::take(&mut *inbox.outcomes.borrow_mut());
-                let events = std::mem::take(&mut *inbox.events.borrow_mut());
+                let (outcomes, events) = inbox.take(cx);
                 let quiet = outcomes.is_empty() && events.is_empty();
                 for (tag, outcome) in outcomes {
                     session.ended(tag, outcome, out);
                 }
                 for event in events {
-                    if let Event::Clear(clear, token) = event {
-                        clear_for(session, clear, token, &mut cleared, out);
+                    match event {
+                        Event::Clear(clear, token) => clear_for(session, clear, token, &mut cleared, out),
+                        Event::Return(result) => session.returned(result, out),
+                        Event::Forsake => session.forsake(out),
+                        _ => {}
                     }
                 }
                 if quiet {
@@ -167,18 +207,19 @@ impl Connection<'_> {
     }
 
     fn poll(&mut self, cx: &mut Context<'_>, cleared: &mut Vec<(u64, Rc<Token>)>) -> Poll<End> {
-        self.inbox.waker.borrow_mut().replace(cx.waker().clone());
         let mut reads = READS_PER_TURN;
         let mut readable = true;
         let mut lost = None;
         loop {
+            if self.session.expires_at().is_some_and(|at| Instant::now() >= at) {
+                return Poll::Ready(End::Silent);
+            }
             // Apply a state change first, because the completions below may have happened after it.
             if self.state.has_changed().unwrap_or(false) {
                 let now = *self.state.borrow_and_update();
                 self.session.update(self.device.info(), now);
             }
-            let outcomes = std::mem::take(&mut *self.inbox.outcomes.borrow_mut());
-            let events = std::mem::take(&mut *self.inbox.events.borrow_mut());
+            let (outcomes, events) = self.inbox.take(cx);
             let mut progress = !outcomes.is_empty() || !events.is_empty();
             for (tag, outcome) in outcomes {
                 self.session.ended(tag, outcome, &mut self.out);
@@ -193,6 +234,9 @@ impl Connection<'_> {
                         self.inbox.events.borrow_mut().extend(events);
                         return Poll::Ready(end);
                     }
+                    Event::Return(result) => self.session.returned(result, &mut self.out),
+                    Event::Forsake => self.session.forsake(&mut self.out),
+                    Event::Call(_) => unreachable!("a session with a connection is no back half"),
                     Event::Close => {
                         self.session.close(&mut self.out);
                         self.out.close = self.out.close.or(Some(End::Closed));
@@ -222,6 +266,8 @@ impl Connection<'_> {
                 Poll::Ready(Err(_)) => return Poll::Ready(lost.unwrap_or(End::Lost)),
                 Poll::Pending => {}
             }
+            // Sending responses frees memory, which may admit further commands.
+            self.forwarded.iter_mut().for_each(|forwarded| forwarded.flush(&mut self.session));
             if let Some(end) = lost {
                 return Poll::Ready(end);
             }
@@ -255,6 +301,9 @@ impl Connection<'_> {
             Poll::Ready(Ok(_)) => {}
         }
         let now = Instant::now();
+        if self.session.expires_at().is_some_and(|at| now >= at) {
+            return Poll::Ready(Err(End::Silent));
+        }
         self.session.heard(now);
         self.inbox.overdue_at.set(None);
         loop {
@@ -289,7 +338,7 @@ impl Connection<'_> {
     }
 }
 
-fn clear_for(
+pub(super) fn clear_for(
     session: &mut IscsiSession,
     clear: Clear,
     token: Rc<Token>,
@@ -302,7 +351,7 @@ fn clear_for(
     session.clear(id, clear, out);
 }
 
-fn apply_outputs(
+pub(super) fn apply_outputs(
     out: &mut Outputs,
     path: &Path,
     inbox: &Rc<Inbox>,

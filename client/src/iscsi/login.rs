@@ -44,6 +44,8 @@ const _: () = assert!(OUR_FIRST_BURST <= OUR_MAX_BURST && OUR_SEGMENT >= DEFAULT
 
 /// Status-Class and Status-Detail of a refused login (RFC 7143 §11.13.5).
 pub mod status {
+    /// Another gateway serves the target for now. The response carries its TargetAddress.
+    pub const MOVED_TEMPORARILY: u16 = 0x0101;
     /// An initiator error without a more specific code.
     pub const INITIATOR_ERROR: u16 = 0x0200;
     /// The initiator did not authenticate as the target requires.
@@ -159,6 +161,14 @@ pub trait Targets {
     fn are_known(&self) -> bool {
         true
     }
+    /// The portal group through which this connection reaches a target, if it is not the portal's default.
+    fn portal_group(&self, _target: &str) -> Option<u16> {
+        None
+    }
+    /// The TargetAddress of a target that another gateway serves.
+    fn redirect(&self, _target: &str) -> Option<String> {
+        None
+    }
     /// Whether a session with this TSIH exists.
     fn has_session(&self, tsih: u16) -> bool;
     /// The terms on which this connection may log in to an existing target.
@@ -195,6 +205,7 @@ pub struct Login {
     parameters: Parameters,
     /// T and NSG of a request whose response did not fit in one segment.
     transit: Option<u8>,
+    redirect: Option<String>,
 }
 
 impl Login {
@@ -218,6 +229,7 @@ impl Login {
             seen: BTreeSet::new(),
             parameters: Parameters::default(),
             transit: None,
+            redirect: None,
         }
     }
 
@@ -241,6 +253,16 @@ impl Login {
     /// What the initiator has declared so far.
     pub(super) fn identity(&self) -> &Identity {
         &self.identity
+    }
+
+    /// The portal group of a normal session.
+    pub(super) fn portal_group_tag(&self) -> u16 {
+        self.portal_group_tag
+    }
+
+    /// The data segment that goes with a [`Next::Refuse`]. Only a redirect has one (RFC 7143 §11.13.5).
+    pub fn refusal_text(&self) -> Bytes {
+        self.redirect.as_ref().map_or_else(Bytes::new, |address| format!("TargetAddress={address}\0").into())
     }
 
     /// Handles a request and its data segment.
@@ -395,13 +417,20 @@ impl Login {
             }
             None => Err((status::MISSING_PARAMETER, "TargetName is missing")),
             Some(name) if targets.has_target(name) => {
+                self.portal_group_tag = targets.portal_group(name).unwrap_or(self.portal_group_tag);
                 self.grant = targets.admit(name, &self.identity.initiator)?;
                 self.authentication.accepted.extend(self.grant.chap.clone());
                 self.authentication.required = self.grant.chap.is_some();
                 Ok(())
             }
             Some(name) if targets.may_come(name) => Err((status::UNAVAILABLE, "the target is not served yet")),
-            Some(_) => Err((status::NOT_FOUND, "no such target")),
+            Some(name) => {
+                self.redirect = targets.redirect(name);
+                Err(match self.redirect {
+                    Some(_) => (status::MOVED_TEMPORARILY, "another gateway serves the target"),
+                    None => (status::NOT_FOUND, "no such target"),
+                })
+            }
         }
     }
 

@@ -10,23 +10,30 @@
 //! - `registry`: the targets and sessions of all portals. `conflicts` detects hosts that share an initiator name.
 //! - [`target`]: the sessions of one volume, on the volume's thread.
 //! - [`connection`]: drives a session between its socket and the device.
+//! - [`front`], `back`: the two ends of a link that carries [forwarded](crate::forward) commands.
+//! - [`route`]: portal groups and redirects.
 //!
 //! A session has one connection (MaxConnections=1) and ErrorRecoveryLevel 0. Any connection error ends the session,
 //! and the initiator logs in again.
 
 pub mod access;
+mod back;
 pub mod chap;
 mod conflicts;
 pub mod connection;
+pub mod front;
 pub mod login;
 pub mod pdu;
 mod pending;
 mod registry;
+pub mod route;
 pub mod server;
 pub mod session;
 pub mod target;
 pub mod task;
 pub mod text;
+
+pub use back::Link;
 
 /// The prefix of all target names.
 pub const IQN_PREFIX: &str = "iqn.2026-11.io.md99:";
@@ -36,5 +43,5 @@ pub fn iqn(volume: &str) -> String {
     format!("{IQN_PREFIX}{}", volume.to_ascii_lowercase())
 }
 
-/// The tag of the only portal group. All portals reach the same targets (RFC 7143 §4.2.7.1).
+/// The portal group tag of a target that has only ever had one gateway (RFC 7143 §4.2.7.1).
 pub const PORTAL_GROUP_TAG: u16 = 1;

@@ -5,15 +5,17 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use proto::cluster::Chap;
+use proto::cluster::{Chap, FLOATING_TAG};
 use tokio::sync::{mpsc, oneshot};
 
 use super::access::{Grant, Policy};
 use super::conflicts::Conflicts;
 use super::login::{Login, Targets, status};
+use super::route::Route;
 use super::server::LoggedIn;
 use super::session::End;
 use super::target::Key;
+use crate::forward::Initiator;
 
 /// Maximum sessions over all targets. Further logins are refused with "out of resources".
 pub const MAX_ALL_SESSIONS: usize = 4096;
@@ -75,6 +77,9 @@ impl Session {
 #[derive(Default)]
 struct State {
     targets: BTreeMap<String, mpsc::UnboundedSender<LoggedIn>>,
+    /// The targets whose sessions forward their commands. They take precedence, except at a floating address.
+    fronts: BTreeMap<String, mpsc::UnboundedSender<LoggedIn>>,
+    routes: BTreeMap<String, Route>,
     to_come: ToCome,
     /// By target name. `None` admits any initiator to every target.
     policies: Option<BTreeMap<String, Policy>>,
@@ -86,6 +91,10 @@ struct State {
 }
 
 impl State {
+    fn receiver(&self, target: &str, tag: u16) -> Option<&mpsc::UnboundedSender<LoggedIn>> {
+        self.fronts.get(target).filter(|_| tag != FLOATING_TAG).or(self.targets.get(target))
+    }
+
     fn admit(&self, target: &str, initiator: &str, address: IpAddr) -> Result<Grant, (u16, &'static str)> {
         let Some(policies) = &self.policies else { return Ok(Grant::default()) };
         policies.get(target).ok_or((status::UNAVAILABLE, "the access list is not known yet"))?.admit(initiator, address)
@@ -151,6 +160,19 @@ impl Registry {
         }
     }
 
+    /// Sends a target's logins to a [front](super::front) instead, or with `None` stops doing so.
+    pub fn set_front(&self, iqn: &str, sender: Option<mpsc::UnboundedSender<LoggedIn>>) {
+        match sender {
+            Some(sender) => self.state().fronts.insert(iqn.to_lowercase(), sender),
+            None => self.state().fronts.remove(&iqn.to_lowercase()),
+        };
+    }
+
+    /// Replaces the routes, which are keyed by target name.
+    pub fn route(&self, routes: BTreeMap<String, Route>) {
+        self.state().routes = routes;
+    }
+
     /// Sets which targets may be added soon.
     pub fn expect(&self, to_come: ToCome) {
         self.state().to_come = to_come;
@@ -201,18 +223,13 @@ impl Registry {
         ended.collect()
     }
 
-    /// The names that discovery lists for an initiator. They include expected targets, because initiators forget or log
-    /// out of unlisted ones.
-    pub(super) fn names(&self, initiator: &str, address: IpAddr) -> BTreeSet<String> {
-        let state = self.state();
-        let to_come = match &state.to_come {
-            ToCome::Any => None,
-            ToCome::These(names) => Some(names),
-        };
-        let is_listed = |name: &&String| {
-            state.policies.as_ref().is_none_or(|all| all.get(*name).is_some_and(|it| it.lists(initiator, address)))
-        };
-        state.targets.keys().chain(to_come.into_iter().flatten()).filter(is_listed).cloned().collect()
+    /// Whether the access list allows a nexus that the other gateway has admitted. That gateway's list may be old.
+    /// `grant` is `None` for a new login, and is kept between calls.
+    pub(super) fn allows_forwarded(&self, target: &str, initiator: &Initiator, grant: &mut Option<Grant>) -> bool {
+        let (state, address) = (self.state(), initiator.peer.ip());
+        let Some(policy) = state.policies.as_ref().and_then(|all| all.get(target)) else { return true };
+        (grant.is_some() || policy.lists(&initiator.name, address))
+            && policy.keeps(grant.get_or_insert_with(|| Grant::of(initiator)), &initiator.name, address)
     }
 
     /// Registers the session of a finished login. The receiver tells when the session has to end.
@@ -252,7 +269,7 @@ impl Registry {
     }
 
     pub(super) fn hand_over(&self, name: &str, login: LoggedIn) -> Result<(), Box<LoggedIn>> {
-        let sender = self.state().targets.get(name).cloned();
+        let sender = self.state().receiver(name, login.portal_group_tag).cloned();
         match sender {
             Some(sender) => sender.send(login).map_err(|e| Box::new(e.0)),
             None => Err(Box::new(login)),
@@ -281,33 +298,91 @@ impl Targets for Registry {
     }
 }
 
-/// The registry as a connection from one address sees it.
-pub(super) struct SeenFrom<'a>(pub(super) &'a Registry, pub(super) IpAddr);
+impl Grant {
+    pub(super) fn of(initiator: &Initiator) -> Self {
+        Self { read_only: initiator.read_only, ..Self::default() }
+    }
+}
+
+/// The registry as one connection sees it.
+pub(super) struct SeenFrom<'a> {
+    pub(super) registry: &'a Registry,
+    pub(super) peer: IpAddr,
+    /// The address that the initiator connected to.
+    pub(super) local: SocketAddr,
+}
+
+impl SeenFrom<'_> {
+    /// The names that discovery lists for an initiator. They include expected targets, because initiators forget or log
+    /// out of unlisted ones. A floating address lists only its own target, because it moves with that one.
+    pub(super) fn names(&self, initiator: &str) -> BTreeSet<String> {
+        let state = self.registry.state();
+        let to_come = match &state.to_come {
+            ToCome::Any => None,
+            ToCome::These(names) => Some(names),
+        };
+        let floating = state.routes.iter().find(|(_, route)| route.tag(self.local.ip()) == Some(FLOATING_TAG));
+        let is_listed = |name: &&String| {
+            floating.is_none_or(|(only, _)| only == *name)
+                && state
+                    .policies
+                    .as_ref()
+                    .is_none_or(|all| all.get(*name).is_some_and(|it| it.lists(initiator, self.peer)))
+        };
+        let names = state.targets.keys().chain(state.fronts.keys()).chain(to_come.into_iter().flatten());
+        names.filter(is_listed).cloned().collect()
+    }
+
+    /// A target's TargetAddress values: this portal's, and then the other gateway's.
+    pub(super) fn addresses(&self, target: &str) -> Vec<String> {
+        let tag = self.portal_group(target).unwrap_or(self.registry.portal_group_tag);
+        if tag == FLOATING_TAG {
+            return vec![format!("{},{tag}", self.local)];
+        }
+        let mut addresses = vec![format!("{},{tag}", self.registry.address(self.local))];
+        if let Some(Route::Here { other, .. }) = self.registry.state().routes.get(target) {
+            addresses.extend(other.clone());
+        }
+        addresses
+    }
+}
 
 impl Targets for SeenFrom<'_> {
     fn has_target(&self, name: &str) -> bool {
-        self.0.has_target(name)
+        let tag = self.portal_group(name).unwrap_or_default();
+        self.registry.state().receiver(name, tag).is_some()
     }
 
     fn are_known(&self) -> bool {
-        self.0.are_known()
+        self.registry.are_known()
     }
 
     fn may_come(&self, name: &str) -> bool {
-        self.0.may_come(name)
+        self.registry.may_come(name)
+    }
+
+    fn portal_group(&self, target: &str) -> Option<u16> {
+        self.registry.state().routes.get(target)?.tag(self.local.ip())
+    }
+
+    fn redirect(&self, target: &str) -> Option<String> {
+        match self.registry.state().routes.get(target)? {
+            Route::Elsewhere(address) => Some(address.clone()),
+            Route::Here { .. } => None,
+        }
     }
 
     fn has_session(&self, tsih: u16) -> bool {
-        self.0.has_session(tsih)
+        self.registry.has_session(tsih)
     }
 
     fn admit(&self, target: &str, initiator: &str) -> Result<Grant, (u16, &'static str)> {
-        self.0.state().admit(target, initiator, self.1)
+        self.registry.state().admit(target, initiator, self.peer)
     }
 
     fn credentials(&self, initiator: &str) -> Vec<Chap> {
-        let state = self.0.state();
+        let state = self.registry.state();
         let policies = state.policies.iter().flat_map(BTreeMap::values);
-        policies.filter_map(|policy| policy.admit(initiator, self.1).ok()?.chap).collect()
+        policies.filter_map(|policy| policy.admit(initiator, self.peer).ok()?.chap).collect()
     }
 }

@@ -2,7 +2,7 @@
 //! thread. A portal may run on any thread. It shares only the [`Registry`] with the targets' threads.
 
 use std::io::{self, IoSlice};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -20,7 +20,7 @@ use super::pending::Pending;
 pub use super::pending::{MAX_LOGINS, MAX_PENDING};
 pub use super::registry::{MAX_ALL_SESSIONS, Registry, SessionInfo, ToCome};
 use super::registry::{SeenFrom, Tsih};
-use super::session::{End, send_target};
+use super::session::{End, send_addresses};
 use super::text::{Incoming, Outgoing};
 
 /// Deadline for a login.
@@ -45,6 +45,9 @@ pub struct LoggedIn {
     pub(super) peer: SocketAddr,
     /// The portal's TargetAddress.
     pub(super) portal: String,
+    pub(super) portal_group_tag: u16,
+    /// The target's addresses, each with its portal group tag.
+    pub(super) addresses: Vec<String>,
     pub(super) tsih: Tsih,
     pub(super) read_only: bool,
     /// Tells when the session is revoked or disconnected.
@@ -144,6 +147,8 @@ enum Failure {
     Refused(&'static str),
     #[error("connection closed before the login was finished")]
     Closed,
+    #[error("redirected to the gateway that serves the target")]
+    Redirected,
     #[error("timed out")]
     TimedOut,
 }
@@ -178,8 +183,8 @@ async fn handle_connection(stream: TcpStream, peer: SocketAddr, registry: Regist
     let logged_in = timeout(LOGIN_TIME, login(stream, peer, &mut state, &registry)).await;
     match logged_in.unwrap_or(Err(Failure::TimedOut)) {
         Ok(None) => {}
-        Ok(Some((connection, agreed, portal))) => {
-            let session = discovery(connection, *agreed, peer.ip(), &portal, &registry);
+        Ok(Some((connection, agreed, local))) => {
+            let session = discovery(connection, *agreed, SeenFrom { registry: &registry, peer: peer.ip(), local });
             if let Err(failure) = timeout(DISCOVERY_LIFETIME, session).await.unwrap_or(Err(Failure::TimedOut)) {
                 tracing::debug!(%peer, %failure, "discovery session ended");
             }
@@ -208,9 +213,10 @@ async fn login(
     peer: SocketAddr,
     login: &mut Login,
     registry: &Registry,
-) -> Result<Option<(LoginConnection, Box<Agreed>, String)>, Failure> {
+) -> Result<Option<(LoginConnection, Box<Agreed>, SocketAddr)>, Failure> {
     proto::socket::tune(&stream)?;
-    let portal = registry.address(canonical(stream.local_addr()?));
+    let local = canonical(stream.local_addr()?);
+    let seen = SeenFrom { registry, peer: peer.ip(), local };
     let receiver = Receiver::new(BytesMut::new(), Digests::default(), DEFAULT_SEGMENT as usize);
     let mut connection = LoginConnection { stream, receiver, wire: Sender::new(Digests::default()) };
     loop {
@@ -218,11 +224,12 @@ async fn login(
         let Ok(Request::Login(request)) = Request::decode(&pdu.bhs) else {
             return Err(Failure::Refused("expected a Login Request"));
         };
-        match login.step(&request, pdu.segment(), &SeenFrom(registry, peer.ip())) {
+        match login.step(&request, pdu.segment(), &seen) {
             Next::Respond(response, text) => connection.send(response, text).await?,
             Next::Refuse(response, reason) => {
-                connection.send(response, Bytes::new()).await?;
-                return Err(Failure::Refused(reason));
+                let redirect = login.refusal_text();
+                connection.send(response, redirect.clone()).await?;
+                return Err(if redirect.is_empty() { Failure::Refused(reason) } else { Failure::Redirected });
             }
             Next::Agreed(mut response, text, agreed) => {
                 let Body::Login(body) = &mut response.body else { unreachable!("a login produces Login Responses") };
@@ -241,7 +248,7 @@ async fn login(
                     let digests = agreed.parameters.digests;
                     connection.receiver.set(digests, super::login::OUR_SEGMENT as usize);
                     connection.wire.set(digests);
-                    return Ok(Some((connection, agreed, portal)));
+                    return Ok(Some((connection, agreed, local)));
                 };
                 let login = LoggedIn {
                     stream: connection.stream.into_std()?,
@@ -250,7 +257,9 @@ async fn login(
                     agreed: *agreed,
                     leftover: connection.receiver.into_leftover(),
                     peer,
-                    portal,
+                    portal: registry.address(local),
+                    portal_group_tag: login.portal_group_tag(),
+                    addresses: seen.addresses(&name),
                     tsih,
                     read_only: login.terms().0.read_only,
                     ended,
@@ -274,13 +283,7 @@ fn refuse(body: &mut response::Login, status: u16) {
 const DISCOVERY_WINDOW: u32 = 8;
 
 /// A discovery session: text, pings and logout (RFC 7143 §4.3).
-async fn discovery(
-    mut connection: LoginConnection,
-    agreed: Agreed,
-    address: IpAddr,
-    portal: &str,
-    registry: &Registry,
-) -> Result<(), Failure> {
+async fn discovery(mut connection: LoginConnection, agreed: Agreed, seen: SeenFrom<'_>) -> Result<(), Failure> {
     let mut stat_sn = agreed.stat_sn;
     let mut exp_cmd_sn = agreed.cmd_sn;
     let segment = agreed.parameters.max_send_segment as usize;
@@ -312,9 +315,9 @@ async fn discovery(
                             continue;
                         }
                         let wanted = value.to_lowercase();
-                        let names = registry.names(&agreed.identity.initiator, address);
+                        let names = seen.names(&agreed.identity.initiator);
                         for name in names.iter().filter(|name| wanted == "all" || wanted == **name) {
-                            send_target(&mut outgoing, name, portal);
+                            send_addresses(&mut outgoing, name, &seen.addresses(name));
                         }
                     }
                 }

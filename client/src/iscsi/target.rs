@@ -6,20 +6,23 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use proto::cluster::{NexusId, ScsiOptions};
+use proto::cluster::{FailoverOptions, NexusId, ScsiOptions};
 use tokio::net::TcpStream;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot, watch};
 
 use super::connection::{Connection, Event, Inbox, Token};
-use super::login::status;
+use super::front::Front;
+use super::login::{Identity, status};
 use super::pdu::response::Body;
 use super::pdu::wire::{Digests, Receiver, Sender};
+use super::registry::Tsih;
 use super::server::LoggedIn;
 use super::session::{Clear, End, IscsiSession, Outputs, PING_OVERDUE};
-use crate::block::BlockDevice;
-use crate::scsi::LogicalUnit;
+use crate::block::{BlockDevice, DeviceState};
+use crate::forward::{Initiator, Timeouts};
 use crate::scsi::losses::Past;
 use crate::scsi::unit::Nexus;
+use crate::scsi::{LogicalUnit, Path};
 
 /// Maximum sessions per target, including those that wait for an older session to end. Further logins are refused
 /// with "out of resources".
@@ -44,12 +47,12 @@ pub struct SessionStatus {
     pub tsih: u16,
 }
 
-/// Initiator name and ISID, which identify a session for reinstatement (RFC 7143 §6.3.5). The target and the portal
-/// group are fixed.
+/// Initiator name and ISID, which identify a session for reinstatement within a portal group (RFC 7143 §6.3.5).
 pub(super) type Key = (String, [u8; 6]);
 
 struct Entry {
     key: Key,
+    portal_group: u16,
     status: SessionStatus,
     inbox: Rc<Inbox>,
     /// Whether the session still waits for an older one with the same key.
@@ -75,10 +78,33 @@ pub struct Target {
     closed: Cell<bool>,
     /// Loss history by initiator name, because some initiators use a new ISID for every login.
     histories: RefCell<BTreeMap<String, Rc<Past>>>,
+    silence_limit: watch::Sender<Option<Duration>>,
+    /// By portal group. Dropping a sender ends its link.
+    links: RefCell<BTreeMap<u16, oneshot::Sender<()>>>,
 }
 
 /// Removes the entry when the session's future ends or is dropped.
-struct Registered<'a>(&'a Target, u64);
+pub(super) struct Registered<'a>(&'a Target, u64);
+
+impl Registered<'_> {
+    /// Creates the session's nexus, and connects it to the logical unit.
+    pub(super) fn attach(&self, state: DeviceState) -> (Nexus, Path) {
+        let (target, sessions) = (self.0, self.0.sessions.borrow());
+        let Entry { key: (initiator, isid), portal_group, inbox, .. } = &sessions[&self.1];
+        let nexus = Nexus::new(state, target.history_of(initiator));
+        let mut nexus = nexus.at_port(*isid).with_stripe(target.device.stripe_bytes());
+        let id = NexusId { initiator: initiator.clone(), isid: *isid, portal_group: *portal_group };
+        let path = target.unit.attach(&mut nexus, id, inbox.clone());
+        (nexus, path)
+    }
+
+    /// Passes a task management function to all other sessions of the target.
+    pub(super) fn clear_others(&self, clear: Clear, token: &Rc<Token>) {
+        for (_, entry) in self.0.sessions.borrow().iter().filter(|(other, entry)| **other != self.1 && !entry.waits) {
+            entry.inbox.push(Event::Clear(clear, token.clone()));
+        }
+    }
+}
 
 impl Drop for Registered<'_> {
     fn drop(&mut self) {
@@ -104,6 +130,8 @@ impl Target {
             changed: Notify::new(),
             closed: Cell::new(false),
             histories: RefCell::default(),
+            silence_limit: watch::Sender::new(None),
+            links: RefCell::default(),
         })
     }
 
@@ -125,7 +153,36 @@ impl Target {
         self.unit.set_port_groups(ports);
     }
 
-    /// The logged-in sessions.
+    /// Sets the volume's initiator timeout; see [`IscsiSession::limit_silence`].
+    pub fn limit_silence(&self, limit: Option<Duration>) {
+        self.silence_limit.send_if_modified(|known| std::mem::replace(known, limit) != limit);
+    }
+
+    pub(super) fn link_timeout_ms(&self) -> u64 {
+        Timeouts::of(self.silence_limit.borrow().unwrap_or_else(|| FailoverOptions::default().initiator_timeout()))
+            .link_ms
+    }
+
+    /// Ends a portal group's link. The result completes when the new one must end in turn.
+    pub(super) fn replace_link(&self, portal_group: u16) -> oneshot::Receiver<()> {
+        let (sender, receiver) = oneshot::channel();
+        self.links.borrow_mut().insert(portal_group, sender);
+        receiver
+    }
+
+    pub(super) fn device(&self) -> &dyn BlockDevice {
+        &*self.device
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.closed.get()
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.sessions.borrow().len() >= MAX_SESSIONS
+    }
+
+    /// The logged-in sessions, including forwarded ones.
     pub fn sessions(&self) -> Vec<SessionStatus> {
         self.sessions.borrow().values().map(|entry| entry.status.clone()).collect()
     }
@@ -137,7 +194,25 @@ impl Target {
     /// An older session of the same initiator port is ended first, and its commands awaited, before the last login
     /// response is sent (RFC 7143 §6.3.5, R4). So is any session that this initiator has abandoned.
     pub async fn serve(self: Rc<Self>, login: LoggedIn) {
-        let LoggedIn { stream, mut response, text, agreed, leftover, peer, portal, tsih, read_only, mut ended } = login;
+        self.serve_at(login, None).await;
+    }
+
+    /// Like [`Self::serve`]. With `front`, the session forwards its commands.
+    pub(super) async fn serve_at(self: Rc<Self>, login: LoggedIn, front: Option<Rc<Front>>) {
+        let LoggedIn {
+            stream,
+            mut response,
+            text,
+            agreed,
+            leftover,
+            peer,
+            portal,
+            portal_group_tag,
+            addresses,
+            tsih,
+            read_only,
+            mut ended,
+        } = login;
         let mut stream = match stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream)) {
             Ok(stream) => stream,
             Err(error) => {
@@ -150,7 +225,7 @@ impl Target {
             return;
         }
         let Body::Login(body) = &mut response.body else { unreachable!("the server passes login responses") };
-        if self.closed.get() || self.sessions.borrow().len() >= MAX_SESSIONS {
+        if self.closed.get() || self.is_full() {
             body.status = if self.closed.get() { status::UNAVAILABLE } else { status::OUT_OF_RESOURCES };
             body.transit = false;
             let mut wire = Sender::new(Digests::default());
@@ -160,61 +235,20 @@ impl Target {
             return;
         }
         body.tsih = tsih.get();
-        let key: Key = (agreed.identity.initiator.clone(), agreed.identity.isid);
+        let Identity { initiator, alias, isid, .. } = agreed.identity.clone();
+        let status = SessionStatus { initiator: initiator.clone(), alias: alias.clone(), peer, tsih: tsih.get() };
         let inbox = Rc::new(Inbox::default());
-        let id = self.next.get();
-        self.next.set(id + 1);
-        let status = SessionStatus {
-            initiator: agreed.identity.initiator.clone(),
-            alias: agreed.identity.alias.clone(),
-            peer,
-            tsih: tsih.get(),
+        let Some(entered) = self.enter(status, isid, portal_group_tag, &inbox, Some(&tsih), &mut ended).await else {
+            return;
         };
-        let entry = Entry { key: key.clone(), status, inbox: inbox.clone(), waits: true, abandoned: false };
-        self.sessions.borrow_mut().insert(id, entry);
-        let registered = Registered(&self, id);
-        for (_, older) in self.sessions.borrow().range(..id).filter(|(_, entry)| entry.key == key) {
-            older.inbox.push(Event::End(End::Reinstated));
-            if !older.waits && older.inbox.is_responsive(Instant::now()) {
-                tsih.evicted(&self.iqn, &key, older.status.peer.ip(), peer.ip());
-            }
-        }
-        self.changed.notify_waiters();
-        self.end_abandoned(&key, peer).await;
-        loop {
-            let changed = self.changed.notified();
-            let (older, newer) = {
-                let sessions = self.sessions.borrow();
-                let same = |(_, entry): &(&u64, &Entry)| entry.key == key;
-                let abandoned = |entry: &Entry| entry.abandoned && entry.is_from(&key.0, peer);
-                // An older session that is still waiting ends itself when it sees this one.
-                (sessions.range(..id).any(|e| same(&e) || abandoned(e.1)), sessions.range(id + 1..).any(|e| same(&e)))
-            };
-            if newer || self.closed.get() {
-                return;
-            }
-            if !older {
-                break;
-            }
-            tokio::select! {
-                () = changed => {}
-                _ = &mut ended => return,
-                gone = state.wait_for(|state| state.gone) => {
-                    drop(gone);
-                    return;
-                }
-            }
-        }
-        if let Some(entry) = self.sessions.borrow_mut().get_mut(&id) {
-            entry.waits = false;
-        }
-        let now = Instant::now();
-        let mut nexus = Nexus::new(*state.borrow_and_update(), self.history_of(&agreed.identity.initiator))
-            .at_port(agreed.identity.isid)
-            .with_stripe(self.device.stripe_bytes());
-        let nexus_id = NexusId { initiator: key.0.clone(), isid: key.1, portal_group: super::PORTAL_GROUP_TAG };
-        let path = self.unit.attach(&mut nexus, nexus_id, inbox.clone());
-        let mut session = IscsiSession::new(&agreed, &self.iqn, portal, self.device.info(), nexus, now);
+        let (nexus, path) = entered.attach(*state.borrow_and_update());
+        let mut session = IscsiSession::new(&agreed, &self.iqn, portal, self.device.info(), nexus, Instant::now());
+        session.set_addresses(addresses);
+        let silence_limit = self.silence_limit.subscribe();
+        let forwarded = front.map(|front| {
+            session.forward();
+            front.login(entered.1, Initiator { name: initiator, alias, isid, peer, read_only }, inbox.clone())
+        });
         if read_only {
             session.make_read_only();
         }
@@ -230,23 +264,22 @@ impl Target {
             super::login::OUR_SEGMENT.max(agreed.parameters.max_recv_segment) as usize,
         );
         tracing::info!(target = %self.iqn, initiator = %agreed.identity.initiator, %peer, tsih = tsih.get(), "session started");
-        let others = |clear: Clear, token: Rc<Token>| {
-            for (_, entry) in self.sessions.borrow().iter().filter(|(other, entry)| **other != id && !entry.waits) {
-                entry.inbox.push(Event::Clear(clear, token.clone()));
-            }
-        };
-        let out = Outputs {
-            requests: vec![],
-            queries: vec![],
-            asks: vec![],
-            aborts: vec![],
-            others: vec![],
-            cleared: vec![],
-            wire,
-            close: None,
-        };
+        let others = |clear: Clear, token: Rc<Token>| entered.clear_others(clear, &token);
+        let out = Outputs { wire, ..Outputs::default() };
         let device = self.device.clone();
-        let connection = Connection { stream, receiver, session, out, inbox, device, path, state, others: &others };
+        let connection = Connection {
+            stream,
+            receiver,
+            session,
+            out,
+            inbox,
+            device,
+            path,
+            forwarded,
+            silence_limit,
+            state,
+            others: &others,
+        };
         let inbox = connection.inbox.clone();
         let mut running = std::pin::pin!(connection.run());
         let end = tokio::select! {
@@ -264,7 +297,57 @@ impl Target {
             }
             _ => tracing::info!(target = %self.iqn, %initiator, %peer, reason = ?end, "session closed"),
         }
-        drop(registered);
+    }
+
+    /// Registers a session, ends the older ones that it replaces, and awaits their commands. Returns `None` if the
+    /// session must not start, which includes the completion of `ended`.
+    pub(super) async fn enter(
+        &self,
+        status: SessionStatus,
+        isid: [u8; 6],
+        portal_group: u16,
+        inbox: &Rc<Inbox>,
+        tsih: Option<&Tsih>,
+        mut ended: impl Future + Unpin,
+    ) -> Option<Registered<'_>> {
+        let (key, peer, id) = ((status.initiator.clone(), isid), status.peer, self.next.get());
+        self.next.set(id + 1);
+        let entry =
+            Entry { key: key.clone(), portal_group, status, inbox: inbox.clone(), waits: true, abandoned: false };
+        self.sessions.borrow_mut().insert(id, entry);
+        let registered = Registered(self, id);
+        let same = |(_, entry): &(&u64, &Entry)| entry.key == key && entry.portal_group == portal_group;
+        for (_, older) in self.sessions.borrow().range(..id).filter(same) {
+            older.inbox.push(Event::End(End::Reinstated));
+            if let Some(tsih) = tsih.filter(|_| !older.waits && older.inbox.is_responsive(Instant::now())) {
+                tsih.evicted(&self.iqn, &key, older.status.peer.ip(), peer.ip());
+            }
+        }
+        self.changed.notify_waiters();
+        self.end_abandoned(&key, peer).await;
+        let mut state = self.device.watch();
+        loop {
+            let changed = self.changed.notified();
+            let (older, newer) = {
+                let sessions = self.sessions.borrow();
+                let abandoned = |entry: &Entry| entry.abandoned && entry.is_from(&key.0, peer);
+                // An older session that is still waiting ends itself when it sees this one.
+                (sessions.range(..id).any(|e| same(&e) || abandoned(e.1)), sessions.range(id + 1..).any(|e| same(&e)))
+            };
+            if newer || self.closed.get() {
+                return None;
+            }
+            if !older {
+                break;
+            }
+            tokio::select! {
+                () = changed => {}
+                _ = &mut ended => return None,
+                _ = state.wait_for(|state| state.gone) => return None,
+            }
+        }
+        self.sessions.borrow_mut().get_mut(&id)?.waits = false;
+        Some(registered)
     }
 
     /// Ends this host's sessions under other ISIDs whose ping is overdue. An initiator that reconnects with a new ISID
@@ -316,10 +399,11 @@ impl Target {
         }
     }
 
-    /// Drops all connections without responding. The sessions' futures still await their commands.
+    /// Drops all connections and links without responding. The sessions' futures still await their commands.
     pub fn expel(&self) {
         for entry in self.sessions.borrow().values() {
-            entry.inbox.push(Event::End(End::Closed));
+            entry.inbox.end(End::Closed);
         }
+        self.links.take();
     }
 }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use super::login::Parameters;
 use super::pdu::response::{Body, DataIn, Residual};
 use super::pdu::{CmdSn, request};
+use crate::forward::{Answer, MAX_DATA};
 use crate::scsi::losses::Known;
 use crate::scsi::status;
 use crate::scsi::unit::{Operation, Reply};
@@ -77,6 +78,8 @@ pub struct Task {
     pub known: Known,
     /// Whether the response has its sense data in descriptor format.
     pub descriptor_sense: bool,
+    /// The write data of a forwarded command, which replaces `data`.
+    pub whole: Option<Bytes>,
 }
 
 impl Task {
@@ -104,7 +107,25 @@ impl Task {
             memory,
             known: Known::default(),
             descriptor_sense: false,
+            whole: None,
         }
+    }
+
+    /// A task that collects its data and is then forwarded. Only the owner knows how much data the CDB specifies.
+    pub(super) fn to_forward(command: request::Command) -> Self {
+        let len = command.expected_len.min(MAX_DATA);
+        Task { wanted: if command.write { len } else { 0 }, memory: len.into(), ..Self::new(command, None, None) }
+    }
+
+    /// Takes all the write data of a forwarded command, and drops anything beyond `wanted`.
+    pub(super) fn take_whole(&mut self, mut data: Bytes) {
+        self.unsolicited = data.len() as u32;
+        data.truncate(self.wanted as usize);
+        self.whole = Some(data);
+    }
+
+    pub(super) fn is_aborting(&self) -> bool {
+        self.phase == Phase::Aborting
     }
 
     /// The command's CmdSN.
@@ -130,7 +151,7 @@ impl Task {
 
     /// Whether all write data has arrived.
     pub fn is_complete(&self) -> bool {
-        !self.more_unsolicited && !self.lent && self.data.len() == self.wanted as usize
+        self.whole.is_some() || !self.more_unsolicited && !self.lent && self.data.len() == self.wanted as usize
     }
 
     /// The next R2T, if more data is needed and MaxOutstandingR2T allows it.
@@ -155,7 +176,12 @@ impl Task {
 
     /// Emits the response PDUs: Data-Ins with the status in the last one for a successful read, or else a SCSI
     /// Response (RFC 7143 §11.4, §11.7). The last argument of `emit` says whether the PDU carries the status.
-    pub fn answer(&self, reply: Reply, parameters: &Parameters, mut emit: impl FnMut(Body, Vec<Bytes>, bool)) {
+    pub fn answer(&self, reply: Reply, parameters: &Parameters, emit: impl FnMut(Body, Vec<Bytes>, bool)) {
+        self.emit(self.outcome(reply), parameters, emit);
+    }
+
+    /// What the response to this reply carries.
+    pub(super) fn outcome(&self, reply: Reply) -> Answer {
         let command = &self.command;
         let good = reply.status == status::GOOD;
         // §11.4.5: the residual compares the expected length with the command's actual length.
@@ -168,11 +194,24 @@ impl Task {
         };
         let expected = if command.read || command.write { command.expected_len } else { 0 };
         let residual = Residual::of(expected, real);
-        let itt = command.itt;
-        let mut sn = 0;
-        if good && command.read && command.expected_len > 0 && !reply.is_empty() {
-            let total = reply.len().min(command.expected_len.into()) as u32;
-            let mut pieces = reply.data.into_iter();
+        let sense = reply.sense.map_or_else(Bytes::new, |sense| {
+            let data = sense.encode(self.descriptor_sense);
+            [&(data.len() as u16).to_be_bytes()[..], &data].concat().into()
+        });
+        let (mut data, mut room) = (reply.data, if good && command.read { expected as usize } else { 0 });
+        for piece in &mut data {
+            piece.truncate(room);
+            room -= piece.len();
+        }
+        Answer { status: reply.status, residual, sense, data, reports_loss: false }
+    }
+
+    /// Like [`answer`](Self::answer), for an outcome that may come from another gateway.
+    pub(super) fn emit(&self, answer: Answer, parameters: &Parameters, mut emit: impl FnMut(Body, Vec<Bytes>, bool)) {
+        let (itt, residual, mut sn) = (self.command.itt, answer.residual, 0);
+        let total = answer.data.iter().map(Bytes::len).sum::<usize>().min(self.command.expected_len as usize) as u32;
+        if total > 0 {
+            let mut pieces = answer.data.into_iter();
             let mut piece = Bytes::new();
             let mut at = 0;
             while at < total {
@@ -204,11 +243,8 @@ impl Task {
             }
             return;
         }
-        let sense = reply.sense.map_or(vec![], |sense| {
-            let data = sense.encode(self.descriptor_sense);
-            vec![Bytes::from([&(data.len() as u16).to_be_bytes()[..], &data].concat())]
-        });
-        let body = Body::Command { itt, response: 0, status: reply.status, exp_data_sn: self.r2t_sn, residual };
+        let sense = if answer.sense.is_empty() { vec![] } else { vec![answer.sense] };
+        let body = Body::Command { itt, response: 0, status: answer.status, exp_data_sn: self.r2t_sn, residual };
         emit(body, sense, true);
     }
 }

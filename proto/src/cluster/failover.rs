@@ -116,6 +116,12 @@ impl VolumeInfo {
         self.gateways().any(|name| name == gateway)
     }
 
+    /// The portal group tag of the owner or the partner. It stays the same for as long as the gateway is either.
+    pub fn tag_of(&self, gateway: &str) -> Option<u16> {
+        let tags = [self.options.failover.owner_tag(), self.options.failover.partner_tag()];
+        self.gateways().zip(tags).find_map(|(name, tag)| (name == gateway).then_some(tag))
+    }
+
     /// The target port groups in the order of their tags, each with whether it is active/optimised.
     pub fn port_groups(&self) -> Vec<(u16, bool)> {
         let failover = &self.options.failover;

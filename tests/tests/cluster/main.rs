@@ -20,6 +20,7 @@ mod limits;
 mod logging;
 mod manual;
 mod membership;
+mod partners;
 mod pools;
 mod recovery;
 mod resize;

@@ -42,7 +42,7 @@ pub(super) async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
         Some(name) => vec![find(&status, name)?],
         None => view.volumes.iter().filter(|volume| volume.session.owner().is_some()).collect(),
     };
-    let exports = |name: &String| volumes.iter().any(|volume| volume.export.as_ref() == Some(name));
+    let exports = |name: &String| volumes.iter().any(|volume| volume.is_served_by(name));
     let gateways: Vec<_> = view.gateways.iter().filter(|gateway| exports(&gateway.name)).collect();
     let replies = futures::future::join_all(gateways.iter().map(|it| access::ask_gateway(&cluster, it, None))).await;
     let (mut sessions, mut unknown) = (Vec::new(), Vec::new());
@@ -94,10 +94,14 @@ pub(super) async fn disconnect(config: Option<&Path>, args: DisconnectArgs) -> O
         Failure::new(format!("{initiator} is not logged in to volume {name}"))
             .next(format!("`cluster list-sessions {name}` lists the sessions"))
     };
-    let gateway = find(&status, &name)?.export.as_ref().and_then(|it| status.view.gateway(it)).ok_or_else(absent)?;
+    let volume = find(&status, &name)?;
+    let is_asked = |it: &&str| volume.partner() != Some(it) || gateway::is_up(&status, it) || gateway::is_new(&status);
     let request = DisconnectInitiatorRequest { target: status.view.iqn(&name), initiator: initiator.clone() };
-    let ended = access::ask_gateway(&cluster, gateway, Some(request)).await;
-    let ended = ended.map_err(|it| Failure::new(it.why).next("check `cluster list-gateways`"))?.sessions;
+    let mut ended = Vec::new();
+    for gateway in volume.gateways().filter(is_asked).filter_map(|it| status.view.gateway(it)) {
+        let reply = access::ask_gateway(&cluster, gateway, Some(request.clone())).await;
+        ended.extend(reply.map_err(|it| Failure::new(it.why).next("check `cluster list-gateways`"))?.sessions);
+    }
     if ended.is_empty() {
         return Err(absent());
     }

@@ -5,7 +5,8 @@ use proto::pb::partners_client::PartnersClient;
 use super::*;
 
 impl ControlClient {
-    /// Makes the partner `gateway` the volume's owner, and lets it replace the session `replaces`. Returns the revision.
+    /// Makes the partner `gateway` the owner instead of `from`, and lets it replace the session `replaces`. Returns
+    /// the revision.
     ///
     /// # Errors
     /// [`Refusal::Superseded`] if there is a newer session; otherwise see [`ControlError`].
@@ -13,12 +14,18 @@ impl ControlClient {
         &self,
         volume: VolumeId,
         gateway: &str,
+        from: &str,
         replaces: Epoch,
         deadline: Duration,
     ) -> Result<u64, ControlError> {
         let request = Some(self.new_request().await?.into());
-        let message =
-            pb::TakeOverRequest { request, volume: volume.into(), gateway: gateway.into(), replaces: replaces.0 };
+        let message = pb::TakeOverRequest {
+            request,
+            volume: volume.into(),
+            gateway: gateway.into(),
+            from: from.into(),
+            replaces: replaces.0,
+        };
         let done = self.ask(deadline, |channel| {
             let message = message.clone();
             async move { PartnersClient::new(channel).take_over(message).await }

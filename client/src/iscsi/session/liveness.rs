@@ -41,11 +41,23 @@ pub(super) struct Liveness {
     ping: Option<Ping>,
     /// When the acknowledged position of the output stream was last sampled, and its value.
     sample: (Instant, u64),
+    /// Replaces the default times if the initiator has another path. It also covers time in which this process was
+    /// frozen, because the commands that wait in the socket may have been repeated on that path.
+    pub(super) limit: Option<Duration>,
 }
 
 impl Liveness {
     pub(super) fn new(now: Instant) -> Self {
-        Self { progress: now, ping: None, sample: (now, 0) }
+        Self { progress: now, ping: None, sample: (now, 0), limit: None }
+    }
+
+    fn ping_after(&self) -> Duration {
+        self.limit.map_or(PING_AFTER, |limit| PING_AFTER.min(limit / 3))
+    }
+
+    /// From when no command may start, whatever arrives then. `None` without a limit.
+    pub(super) fn expires_at(&self) -> Option<Instant> {
+        self.limit.map(|limit| self.progress + limit)
     }
 
     /// Bytes have arrived. They need not complete a PDU, and the answer to a ping may be far behind them.
@@ -71,7 +83,7 @@ impl Liveness {
 
     /// When the ping in flight will have been unanswered for `wait`. Progress restarts the wait.
     fn unanswered_for(&self, wait: Duration) -> Option<Instant> {
-        self.ping.as_ref().map(|ping| ping.sent.max(self.progress + PING_AFTER) + wait)
+        self.ping.as_ref().map(|ping| ping.sent.max(self.progress + self.ping_after()) + wait)
     }
 
     pub(super) fn overdue_at(&self) -> Option<Instant> {
@@ -79,14 +91,15 @@ impl Liveness {
     }
 
     pub(super) fn deadline(&self) -> Instant {
-        self.unanswered_for(PING_TIMEOUT).unwrap_or(self.progress + PING_AFTER)
+        let unanswered = self.unanswered_for(PING_TIMEOUT).map(|at| self.expires_at().unwrap_or(at));
+        unanswered.unwrap_or(self.progress + self.ping_after())
     }
 
     pub(super) fn due(&self, now: Instant) -> Due {
         match &self.ping {
             _ if now < self.deadline() => Due::Nothing,
-            None => Due::Ping,
-            Some(_) => Due::Drop,
+            None if self.expires_at().is_none_or(|at| now < at) => Due::Ping,
+            _ => Due::Drop,
         }
     }
 }
@@ -129,6 +142,15 @@ mod tests {
     #[test]
     fn acknowledged_ping_does_not_count_as_an_answer() {
         assert_eq!(dropped_after(|elapsed| if elapsed > PING_AFTER { QUEUED + 48 } else { QUEUED }), Some(BOUND));
+    }
+
+    #[test]
+    fn limit_also_counts_the_time_before_a_late_ping() {
+        let (start, limit) = (Instant::now(), Duration::from_secs(6));
+        let mut liveness = Liveness { limit: Some(limit), ..Liveness::new(start) };
+        assert_eq!((liveness.due(start + limit / 3), liveness.due(start + limit)), (Due::Ping, Due::Drop));
+        liveness.pinged(start + limit / 2, 0..48);
+        assert_eq!(liveness.deadline(), start + limit);
     }
 
     #[test]

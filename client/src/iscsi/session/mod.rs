@@ -13,9 +13,10 @@
 //! dropped. Any other command is awaited before the function, logout or reinstatement that aborted it is answered.
 //!
 //! `text_exchange` answers text requests, and `liveness` decides whether the initiator is still there.
-//! `backlog` holds responses while the socket is full.
+//! `backlog` holds responses while the socket is full. `forwarding` splits a session between two gateways.
 
 mod backlog;
+mod forwarding;
 mod liveness;
 mod management;
 mod task_set;
@@ -24,27 +25,29 @@ mod transfer;
 mod window;
 
 use std::collections::BTreeSet;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use proto::buffer;
 
 use self::backlog::{Backlog, Unsent, WIRE_BYTES};
+use self::forwarding::Half;
 use self::liveness::{Due, Liveness};
 pub use self::liveness::{PING_AFTER, PING_OVERDUE, PING_TIMEOUT, SAMPLE_INTERVAL};
 pub use self::management::{Clear, Others};
 use self::management::{Management, Scope, response};
 use self::task_set::TaskSet;
 use self::text_exchange::TextResponder;
-pub use self::text_exchange::send_target;
+pub use self::text_exchange::{send_addresses, send_target};
 use self::transfer::TransferTags;
 use self::window::CommandWindow;
 use super::login::{Agreed, Parameters};
 use super::pdu::response::Body;
-use super::pdu::wire::{Pdu, Sender};
+use super::pdu::wire::{Digests, Pdu, Sender};
 use super::pdu::{Bhs, CmdSn, NO_TAG, Request, Response, request};
 use super::task::{Phase, Task};
 use crate::block::{BlockOutcome, BlockRequest, DeviceInfo, DeviceState};
+use crate::forward::{Answer, Call, Return, WholeCommand};
 use crate::scsi::arbiter::Ask;
 use crate::scsi::losses::Verdict;
 use crate::scsi::sense::Sense;
@@ -100,6 +103,8 @@ pub enum End {
     Closed,
     /// The device is gone, so nothing more may be sent (R1).
     Gone,
+    /// The link that carried its commands has ended.
+    Unlinked,
 }
 
 /// Actions for the driver, to be performed in the order of the fields.
@@ -120,6 +125,13 @@ pub struct Outputs {
     pub wire: Sender,
     /// Close the connection once `wire` has been sent.
     pub close: Option<End>,
+}
+
+impl Default for Outputs {
+    fn default() -> Self {
+        let (requests, queries, asks, aborts, others, cleared) = Default::default();
+        Self { requests, queries, asks, aborts, others, cleared, wire: Sender::new(Digests::default()), close: None }
+    }
 }
 
 /// A session in the full-feature phase.
@@ -144,6 +156,7 @@ pub struct IscsiSession {
     liveness: Liveness,
     /// A failed flush has reported data loss: the ExpStatSN that acknowledges its response, and the loss count.
     unacknowledged_loss: Option<(u32, u64)>,
+    half: Half,
 }
 
 impl IscsiSession {
@@ -168,6 +181,7 @@ impl IscsiSession {
             read_only: false,
             liveness: Liveness::new(now),
             unacknowledged_loss: None,
+            half: Half::Whole,
         }
     }
 
@@ -175,6 +189,11 @@ impl IscsiSession {
     pub fn make_read_only(&mut self) {
         self.read_only = true;
         self.nexus.set_write_protected(true);
+    }
+
+    /// Sets the TargetAddress values for SendTargets, each with its portal group tag.
+    pub fn set_addresses(&mut self, addresses: Vec<String>) {
+        self.text.addresses = addresses;
     }
 
     /// The current ExpCmdSN and MaxCmdSN, as announced in the final login response.
@@ -253,7 +272,10 @@ impl IscsiSession {
         if let Some((stat_sn, losses)) = self.unacknowledged_loss
             && bhs.exp_stat_sn().wrapping_sub(stat_sn) < 1 << 31
         {
-            self.nexus.hears(losses);
+            match &mut self.half {
+                Half::Front(calls) => calls.push(Call::LossHeard),
+                _ => self.nexus.hears(losses),
+            }
             self.unacknowledged_loss = None;
         }
         let Ok(request) = Request::decode(&bhs) else {
@@ -329,6 +351,10 @@ impl IscsiSession {
         if !command.immediate {
             self.window.command_started();
         }
+        self.enqueue(tag, task, out);
+    }
+
+    fn enqueue(&mut self, tag: u64, task: Task, out: &mut Outputs) {
         self.tasks.insert(tag, task);
         self.admit(out);
         // A command that already has its reply does not wait for admission.
@@ -341,18 +367,21 @@ impl IscsiSession {
     fn new_task(&mut self, command: request::Command, data: Vec<u8>) -> Task {
         let forbidden_data = transfer::has_forbidden_data(&command, data.len(), &self.parameters);
         let start = if forbidden_data {
-            Start::Reply(Reply::check(Sense::UNSOLICITED_DATA))
+            Some(Start::Reply(Reply::check(Sense::UNSOLICITED_DATA)))
         } else if command.read && command.write {
-            Start::Reply(Reply::check(Sense::in_cdb(0))) // no bidirectional command is supported
+            Some(Start::Reply(Reply::check(Sense::in_cdb(0)))) // no bidirectional command is supported
+        } else if let Half::Front(_) = self.half {
+            None
         } else {
-            unit::start(&command.cdb, command.lun, &mut self.nexus, &self.info, &self.iqn)
+            Some(unit::start(&command.cdb, command.lun, &mut self.nexus, &self.info, &self.iqn))
         };
         let mut task = match start {
-            Start::Reply(reply) => Task::new(command, None, Some(reply)),
-            Start::Run(operation) if operation.is_exact() && command.expected_len > operation.data_out() => {
+            None => Task::to_forward(command),
+            Some(Start::Reply(reply)) => Task::new(command, None, Some(reply)),
+            Some(Start::Run(operation)) if operation.is_exact() && command.expected_len > operation.data_out() => {
                 Task::new(command, None, Some(Reply::check(operation.wrong_length())))
             }
-            Start::Run(operation) => Task::new(command, Some(operation), None),
+            Some(Start::Run(operation)) => Task::new(command, Some(operation), None),
         };
         task.unsolicited = data.len() as u32;
         task.known = self.nexus.known();
@@ -387,7 +416,10 @@ impl IscsiSession {
         }
         if task.is_complete() {
             task.phase = Phase::Executing;
-            let data = buffer::freeze(std::mem::take(&mut task.data));
+            let data = task.whole.take().unwrap_or_else(|| buffer::freeze(std::mem::take(&mut task.data)));
+            if let Half::Front(calls) = &mut self.half {
+                return calls.push(Call::Command(WholeCommand::of(tag, task, data)));
+            }
             let operation = task.operation.as_mut().expect("a task without a reply has an operation");
             if let Some(bytes) = operation.query() {
                 return out.queries.push((tag, bytes));
@@ -461,6 +493,13 @@ impl IscsiSession {
                 if reports_loss {
                     let acknowledged = self.stat_sn.wrapping_add(self.backlog.statuses());
                     self.unacknowledged_loss = Some((acknowledged, self.nexus.losses()));
+                    if let Half::Back { returns, .. } = &mut self.half {
+                        for result in returns {
+                            if let Return::Answer { tag: answered, answer } = result {
+                                answer.reports_loss |= *answered == tag;
+                            }
+                        }
+                    }
                 }
             }
             Phase::Aborting => {
@@ -474,11 +513,21 @@ impl IscsiSession {
 
     /// Sends a command's data and status, and removes its task.
     fn finish(&mut self, tag: u64, reply: Reply, out: &mut Outputs) {
-        let holds_memory = self.tasks.is_admitted(tag) && !reply.is_empty();
-        let mut task = self.remove(tag);
+        let task = self.tasks.get_mut(tag).expect("a task is finished once");
         task.descriptor_sense = self.nexus.descriptor_sense();
+        let answer = task.outcome(reply);
+        self.deliver(tag, answer, out);
+    }
+
+    fn deliver(&mut self, tag: u64, answer: Answer, out: &mut Outputs) {
+        let holds_memory = self.tasks.is_admitted(tag) && !answer.data.is_empty();
+        let task = self.remove(tag);
+        if let Half::Back { returns, .. } = &mut self.half {
+            returns.push(Return::Answer { tag, answer });
+            return self.admit(out);
+        }
         let parameters = self.parameters.clone();
-        task.answer(reply, &parameters, |body, data, with_status| self.send(body, data, with_status, out));
+        task.emit(answer, &parameters, |body, data, with_status| self.send(body, data, with_status, out));
         if holds_memory {
             self.tasks.charge_unsent(out.wire.queued() + self.backlog.data_bytes(), task.memory);
         }
@@ -522,7 +571,10 @@ impl IscsiSession {
             return false;
         }
         if std::mem::replace(&mut task.phase, Phase::Aborting) == Phase::Executing {
-            out.aborts.push(tag);
+            match &mut self.half {
+                Half::Front(calls) => calls.push(Call::Abort(tag)),
+                _ => out.aborts.push(tag),
+            }
         }
         true
     }
@@ -540,6 +592,9 @@ impl IscsiSession {
             self.finish(tag, Reply { status: status::TASK_ABORTED, sense: None, data: Vec::new() }, out);
         } else {
             self.remove(tag);
+            if let Half::Back { returns, .. } = &mut self.half {
+                returns.push(Return::Aborted(tag));
+            }
         }
     }
 
@@ -558,7 +613,10 @@ impl IscsiSession {
             return Err(response::NO_TASK);
         }
         let mut others = None;
-        if let Scope::Target(clear) = scope {
+        if let (Scope::Target(clear), Half::Front(calls)) = (scope, &mut self.half) {
+            calls.push(Call::Manage { id: self.next_tag, clear });
+            others = Some(self.allocate_tag());
+        } else if let Scope::Target(clear) = scope {
             if clear != Clear::TaskSet {
                 self.nexus.reset_unit();
             }
@@ -595,7 +653,10 @@ impl IscsiSession {
     /// Answers the functions, barriers and logout whose tasks have all ended.
     fn answer_pending(&mut self, out: &mut Outputs) {
         while let Some((itt, scope)) = self.management.take_completed() {
-            self.send(Body::TaskManagement { itt, response: response::COMPLETE }, [], true, out);
+            match &mut self.half {
+                Half::Back { returns, functions, .. } => returns.extend(functions.remove(&itt).map(Return::Managed)),
+                _ => self.send(Body::TaskManagement { itt, response: response::COMPLETE }, [], true, out),
+            }
             if scope == Scope::Target(Clear::Cold) {
                 out.close = out.close.or(Some(End::ColdReset));
             }
@@ -662,6 +723,17 @@ impl IscsiSession {
     pub fn update(&mut self, info: DeviceInfo, state: DeviceState) {
         self.info = info;
         self.nexus.update(state);
+    }
+
+    /// Drops the initiator after this much silence instead of the default, even if this process was frozen meanwhile.
+    pub fn limit_silence(&mut self, limit: Option<Duration>) {
+        self.liveness.limit = limit;
+    }
+
+    /// When the limit of [`limit_silence`](Self::limit_silence) is reached. From then on, the driver must end the
+    /// session instead of giving it any input: the initiator may have repeated its commands on another path.
+    pub fn expires_at(&self) -> Option<Instant> {
+        self.liveness.expires_at()
     }
 
     /// Call when bytes have arrived, even if they complete no PDU.

@@ -17,14 +17,14 @@ struct Exchange {
 }
 
 pub(super) struct TextResponder {
-    /// The address that the initiator connected to.
-    portal: String,
+    /// The target's addresses, each with its portal group tag.
+    pub(super) addresses: Vec<String>,
     exchange: Option<Exchange>,
 }
 
 impl TextResponder {
     pub(super) fn new(portal: String) -> Self {
-        Self { portal, exchange: None }
+        Self { addresses: vec![format!("{portal},{PORTAL_GROUP_TAG}")], exchange: None }
     }
 
     /// The response to a Text Request and its data segment, or `None` if the request violates the protocol.
@@ -48,7 +48,7 @@ impl TextResponder {
                 match (key.as_str(), value.as_str()) {
                     // §6.3: a normal session may ask only about its own target.
                     ("SendTargets", name) if name.is_empty() || name.eq_ignore_ascii_case(iqn) => {
-                        send_target(&mut exchange.outgoing, iqn, &self.portal);
+                        send_addresses(&mut exchange.outgoing, iqn, &self.addresses);
                     }
                     ("SendTargets", _) => exchange.outgoing.pair("SendTargets", "Reject"),
                     // §13.12: this key may be declared again after login.
@@ -72,6 +72,11 @@ impl TextResponder {
 
 /// Appends a target's record to a SendTargets response (RFC 7143 Appendix C).
 pub fn send_target(text: &mut Outgoing, iqn: &str, portal: &str) {
+    send_addresses(text, iqn, &[format!("{portal},{PORTAL_GROUP_TAG}")]);
+}
+
+/// Like [`send_target`], for addresses that include their portal group tags.
+pub fn send_addresses(text: &mut Outgoing, iqn: &str, addresses: &[String]) {
     text.pair("TargetName", iqn);
-    text.pair("TargetAddress", &format!("{portal},{PORTAL_GROUP_TAG}"));
+    addresses.iter().for_each(|address| text.pair("TargetAddress", address));
 }

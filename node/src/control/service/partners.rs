@@ -13,6 +13,7 @@ impl Partners for Services {
         let command = PartnersCommand::TakeOver {
             volume: convert::volume_id("volume", &message.volume).map_err(bad)?,
             gateway: gateway_name(message.gateway)?.unwrap_or_default(),
+            from: gateway_name(message.from)?.unwrap_or_default(),
             replaces: Epoch(message.replaces),
         };
         self.done(message.request.try_into().map_err(bad)?, Command::Partners(command)).await

@@ -14,6 +14,8 @@ pub enum PartnersCommand {
         volume: VolumeId,
         /// The partner.
         gateway: String,
+        /// The owner that was found gone. An operator may have replaced it meanwhile.
+        from: String,
         /// The session whose owner was found gone. A request that arrives after a newer session is refused.
         replaces: Epoch,
     },
@@ -44,7 +46,7 @@ pub(super) fn assign(volume: &mut VolumeInfo, owner: Option<String>, partner: Op
 
 impl Metadata {
     pub(super) fn apply_partners(&mut self, command: PartnersCommand, change: &mut Change) -> Result<Answer, Refusal> {
-        let PartnersCommand::TakeOver { volume, gateway, replaces } = command;
+        let PartnersCommand::TakeOver { volume, gateway, from, replaces } = command;
         let id = self.live_volume(volume)?.id;
         let volume = self.volume_mut(id)?;
         let epoch = volume.session.epoch;
@@ -52,11 +54,11 @@ impl Metadata {
             let gateway = volume.session.owner().unwrap_or_default().to_owned();
             return Err(Refusal::Superseded { volume: volume.name.clone(), gateway, epoch });
         }
-        if volume.partner() != Some(&gateway) {
-            return Err(Refusal::invalid("gateway", format!("{gateway} is not the partner of volume {}", volume.name)));
+        if !volume.gateways().eq([from.as_str(), gateway.as_str()]) {
+            let why = format!("{gateway} is not the partner of {from} for volume {}", volume.name);
+            return Err(Refusal::invalid("gateway", why));
         }
-        let former = volume.export.clone();
-        assign(volume, Some(gateway), former);
+        assign(volume, Some(gateway), Some(from));
         volume.options.failover.replaces = Some(epoch);
         change.0 = true;
         Ok(Answer::Done)
@@ -115,7 +117,12 @@ mod tests {
     fn take_over_replaces_only_the_epoch_that_it_names() {
         let (mut bench, volume) = pair();
         let take_over = |gateway: &str, epoch| {
-            Command::Partners(PartnersCommand::TakeOver { volume, gateway: gateway.into(), replaces: Epoch(epoch) })
+            Command::Partners(PartnersCommand::TakeOver {
+                volume,
+                gateway: gateway.into(),
+                from: "a".into(),
+                replaces: Epoch(epoch),
+            })
         };
         assert!(matches!(bench.open("b", false, false), Answer::Refused(Refusal::InUse { .. })));
         assert!(matches!(bench.refused(take_over("b", 0)), Refusal::Superseded { .. }));

@@ -1,0 +1,345 @@
+//! The front's end of a volume's links: keeps each command until it is answered, and decides its fate when a link ends.
+//!
+//! | How a nexus left its link | What happens to it |
+//! |---|---|
+//! | The owner closed and drained it | It resumes at the next owner, with all its commands. |
+//! | The owner ended it otherwise | Its session is dropped. |
+//! | The link failed, and the next one has a newer epoch | It resumes. The replicas fence the commands of the old link (R1). |
+//! | The link failed, and the next one has the same epoch | Its session is dropped. The old link's commands may still run. |
+//! | The link failed during a command that must not be repeated | Its session is dropped, without a status. |
+//! | The link inside the owner's process failed | Its session is dropped (R1). |
+
+use std::collections::{BTreeMap, VecDeque};
+
+use proto::id::Epoch;
+
+use super::*;
+use crate::iscsi::session::Clear;
+use crate::scsi::cdb;
+
+/// A link counts as dead after this much silence, and gets no further commands until it speaks again.
+const SILENT_MS: u64 = 1_500;
+/// Bytes of unanswered commands on a link between two gateways. Further commands wait, so that beats are not delayed.
+const WINDOW_BYTES: u64 = 16 << 20;
+/// A command without write data that reads at most this much never waits for the window. Path checks are such commands.
+const SMALL_BYTES: u64 = 4096;
+
+/// An event for [`Forwarder::step`].
+#[derive(Clone, Debug)]
+pub enum Input {
+    /// A session has started. The caller chooses a number that it never reuses.
+    Login {
+        nexus: u64,
+        initiator: Initiator,
+    },
+    /// Calls of a session, whose initiator counts as present until `alive_until`.
+    Calls {
+        nexus: u64,
+        calls: Vec<Call>,
+        alive_until: u64,
+    },
+    Logout {
+        nexus: u64,
+    },
+    /// A new link replaces any other. `local`: this gateway is the owner.
+    Linked {
+        local: bool,
+    },
+    Reply(Reply),
+    Unlinked,
+    /// This gateway is no usable path, so all sessions are dropped.
+    Withdraw,
+    Tick,
+}
+
+/// An action for the driver.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Output {
+    Send(Request),
+    Return {
+        nexus: u64,
+        result: Return,
+    },
+    /// Close the session's connection. Its open calls get no result.
+    Drop {
+        nexus: u64,
+    },
+    /// Close the link.
+    Unlink,
+}
+
+/// A link that has had its first beat.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LinkState {
+    /// The owner's session.
+    pub epoch: Epoch,
+    pub local: bool,
+    /// The owner was heard recently, and had a lease then.
+    pub healthy: bool,
+}
+
+struct Link {
+    local: bool,
+    /// `None` until the first beat.
+    epoch: Option<Epoch>,
+    leased: bool,
+    heard: u64,
+    window_used: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Place {
+    /// It has never been on a link.
+    New,
+    Linked,
+    /// The owner of this epoch closed, and left none of its commands running.
+    Drained(Epoch),
+    /// Its link to the owner of this epoch failed.
+    Orphaned(Epoch),
+}
+
+struct Pending {
+    command: WholeCommand,
+    /// An owner may have started it.
+    sent: bool,
+    aborted: bool,
+}
+
+impl Pending {
+    fn bytes(&self) -> u64 {
+        self.command.expected_len.min(MAX_DATA).into()
+    }
+}
+
+struct Nexus {
+    initiator: Initiator,
+    place: Place,
+    alive_until: u64,
+    /// It has sent a RESERVE, which no new owner knows about.
+    has_reserved: bool,
+    commands: BTreeMap<u64, Pending>,
+    functions: BTreeMap<u64, Clear>,
+}
+
+/// The sessions of one volume at one gateway. Times are in milliseconds.
+#[derive(Default)]
+pub struct Forwarder {
+    link: Option<Link>,
+    nexuses: BTreeMap<u64, Nexus>,
+    /// The commands of linked nexuses that have yet to be sent, as nexus and tag.
+    queue: VecDeque<(u64, u64)>,
+}
+
+impl Forwarder {
+    /// The current link.
+    pub fn link(&self, now: u64) -> Option<LinkState> {
+        let link = self.link.as_ref()?;
+        Some(LinkState { epoch: link.epoch?, local: link.local, healthy: link.leased && now < link.heard + SILENT_MS })
+    }
+
+    /// Handles an input at `now`, which must have been read after the input arrived.
+    pub fn step(&mut self, now: u64, timeouts: Timeouts, input: Input, out: &mut Vec<Output>) {
+        // This comes first, because the replies that a frozen gateway finds when it wakes are old.
+        if self.link.as_ref().is_some_and(|link| now >= link.heard + timeouts.link_ms) {
+            self.unlink(out);
+        }
+        match input {
+            Input::Login { nexus, initiator } => {
+                let (commands, functions) = Default::default();
+                let alive_until = now + timeouts.session.as_millis() as u64;
+                let new = Nexus { initiator, place: Place::New, alive_until, has_reserved: false, commands, functions };
+                self.nexuses.insert(nexus, new);
+                if let Some(link) = self.link(now) {
+                    self.open(now, nexus, link.epoch, out);
+                }
+            }
+            Input::Calls { nexus, calls, alive_until } => {
+                self.nexuses.entry(nexus).and_modify(|known| known.alive_until = alive_until);
+                calls.into_iter().for_each(|call| self.call(nexus, call, out));
+            }
+            Input::Logout { nexus } => self.remove(nexus, out),
+            Input::Linked { local } => {
+                self.unlink(out);
+                self.link = Some(Link { local, epoch: None, leased: false, heard: now, window_used: 0 });
+            }
+            Input::Reply(reply) => self.reply(now, reply, out),
+            Input::Unlinked => self.unlink(out),
+            Input::Withdraw => self.numbers().into_iter().for_each(|nexus| self.drop_session(nexus, out)),
+            Input::Tick => {}
+        }
+        self.send_queued(now, out);
+    }
+
+    fn numbers(&self) -> Vec<u64> {
+        self.nexuses.keys().copied().collect()
+    }
+
+    fn call(&mut self, id: u64, call: Call, out: &mut Vec<Output>) {
+        let Some(nexus) = self.nexuses.get_mut(&id) else { return };
+        let is_linked = nexus.place == Place::Linked;
+        match &call {
+            Call::Command(command) => {
+                let pending = Pending { command: command.clone(), sent: false, aborted: false };
+                let is_small = !command.write && pending.bytes() <= SMALL_BYTES;
+                nexus.commands.insert(command.tag, pending);
+                match (is_linked, is_small && !self.queue.is_empty()) {
+                    (true, true) => self.queue.push_front((id, command.tag)),
+                    (true, false) => self.queue.push_back((id, command.tag)),
+                    (false, _) => {}
+                }
+                return;
+            }
+            Call::Abort(tag) => match nexus.commands.get_mut(tag) {
+                Some(pending) if pending.sent => pending.aborted = true,
+                Some(_) => {
+                    nexus.commands.remove(tag);
+                    self.queue.retain(|queued| *queued != (id, *tag));
+                    return out.push(Output::Return { nexus: id, result: Return::Aborted(*tag) });
+                }
+                // Its answer is on its way to the session.
+                None => return,
+            },
+            Call::Manage { id, clear } => _ = nexus.functions.insert(*id, *clear),
+            Call::LossHeard => {}
+        }
+        if is_linked {
+            out.push(Output::Send(Request::Call { nexus: id, call }));
+        }
+    }
+
+    fn send_queued(&mut self, now: u64, out: &mut Vec<Output>) {
+        while let Some(link) = self.link.as_mut().filter(|link| now < link.heard + SILENT_MS)
+            && let Some(&(id, tag)) = self.queue.front()
+        {
+            let nexus = self.nexuses.get_mut(&id).expect("a nexus takes its commands out of the queue when it leaves");
+            if nexus.is_silent(now) {
+                self.drop_session(id, out);
+                continue;
+            }
+            let pending = nexus.commands.get_mut(&tag).expect("an aborted command leaves the queue");
+            let is_small = !pending.command.write && pending.bytes() <= SMALL_BYTES;
+            if link.window_used >= WINDOW_BYTES && !link.local && !is_small {
+                return;
+            }
+            self.queue.pop_front();
+            link.window_used += pending.bytes();
+            pending.sent = true;
+            nexus.has_reserved |= cdb::is_reserve(&pending.command.cdb);
+            out.push(Output::Send(Request::Call { nexus: id, call: Call::Command(pending.command.clone()) }));
+        }
+    }
+
+    fn reply(&mut self, now: u64, reply: Reply, out: &mut Vec<Output>) {
+        let Some(link) = &mut self.link else { return };
+        link.heard = now;
+        match reply {
+            Reply::Beat { stamp, epoch, leased } => {
+                link.leased = leased;
+                out.push(Output::Send(Request::Echo(stamp)));
+                if link.epoch.replace(epoch).is_none() {
+                    self.numbers().into_iter().for_each(|id| self.open(now, id, epoch, out));
+                }
+            }
+            Reply::Return { nexus: id, result } => {
+                let Some(nexus) = self.nexuses.get_mut(&id).filter(|it| it.place == Place::Linked) else { return };
+                let is_open = match &result {
+                    Return::Answer { tag, .. } | Return::Aborted(tag) => {
+                        let ended = nexus.commands.extract_if(*tag..=*tag, |_, pending| pending.sent).next();
+                        ended.map(|(_, pending)| link.window_used -= pending.bytes()).is_some()
+                    }
+                    Return::Managed(id) => nexus.functions.remove(id).is_some(),
+                };
+                out.extend(is_open.then_some(Output::Return { nexus: id, result }));
+            }
+            Reply::Ended { nexus: id, drained } => match link.epoch.filter(|_| drained) {
+                Some(epoch) => {
+                    if self.leave(id, Place::Drained(epoch)) {
+                        self.nexuses.get_mut(&id).expect("it has just left").take_back(id, out);
+                    }
+                }
+                None => self.drop_session(id, out),
+            },
+        }
+    }
+
+    /// Puts a nexus on the current link, or drops its session.
+    fn open(&mut self, now: u64, id: u64, epoch: Epoch, out: &mut Vec<Output>) {
+        let nexus = self.nexuses.get_mut(&id).expect("listed by the caller");
+        match nexus.place {
+            _ if nexus.is_silent(now) => return self.drop_session(id, out),
+            Place::Orphaned(old) if epoch <= old => {
+                return self.drop_session(id, out);
+            }
+            Place::Drained(old) if epoch <= old => return,
+            _ => {}
+        }
+        let resumed = std::mem::replace(&mut nexus.place, Place::Linked) != Place::New;
+        let resumed = resumed && !std::mem::take(&mut nexus.has_reserved);
+        out.push(Output::Send(Request::Open { nexus: id, initiator: nexus.initiator.clone(), resumed }));
+        nexus.take_back(id, out);
+        for (&function, &clear) in &nexus.functions {
+            out.push(Output::Send(Request::Call { nexus: id, call: Call::Manage { id: function, clear } }));
+        }
+        for (tag, pending) in &mut nexus.commands {
+            pending.command.held = true;
+            self.queue.push_back((id, *tag));
+        }
+    }
+
+    /// Takes a nexus off the link. Returns whether it was on it.
+    fn leave(&mut self, id: u64, place: Place) -> bool {
+        let Some(nexus) = self.nexuses.get_mut(&id).filter(|nexus| nexus.place == Place::Linked) else { return false };
+        nexus.place = place;
+        self.queue.retain(|(queued, _)| *queued != id);
+        if let Some(link) = &mut self.link {
+            link.window_used -= nexus.commands.values().filter(|it| it.sent).map(Pending::bytes).sum::<u64>();
+        }
+        true
+    }
+
+    fn unlink(&mut self, out: &mut Vec<Output>) {
+        let Some(link) = self.link.take() else { return };
+        out.push(Output::Unlink);
+        for id in self.numbers() {
+            if !self.leave(id, Place::Orphaned(link.epoch.unwrap_or_default())) {
+                continue;
+            }
+            // A second try would compare against the first one's write, or find its own registration.
+            let is_in_doubt = |it: &Pending| it.sent && !it.aborted && !cdb::is_repeatable(&it.command.cdb);
+            if link.local || self.nexuses[&id].commands.values().any(is_in_doubt) {
+                self.drop_session(id, out);
+            }
+        }
+    }
+
+    fn drop_session(&mut self, id: u64, out: &mut Vec<Output>) {
+        if self.nexuses.contains_key(&id) {
+            self.remove(id, out);
+            out.push(Output::Drop { nexus: id });
+        }
+    }
+
+    fn remove(&mut self, id: u64, out: &mut Vec<Output>) {
+        if self.leave(id, Place::New) {
+            out.push(Output::Send(Request::Close { nexus: id }));
+        }
+        self.nexuses.remove(&id);
+    }
+}
+
+impl Nexus {
+    /// The initiator may have given up this path, and repeated its commands on the other one.
+    fn is_silent(&self, now: u64) -> bool {
+        now >= self.alive_until
+    }
+
+    /// Call once no earlier owner can run the commands any more. Completes the aborts that were waiting for that.
+    fn take_back(&mut self, id: u64, out: &mut Vec<Output>) {
+        self.commands.values_mut().for_each(|pending| pending.sent = false);
+        let aborted = self.commands.extract_if(.., |_, pending| pending.aborted);
+        out.extend(aborted.map(|(tag, _)| Output::Return { nexus: id, result: Return::Aborted(tag) }));
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,143 @@
+//! Carries a link between two gateways in a gRPC stream. The control listener provides TLS and the peer's identity.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use proto::cluster::GatewayInfo;
+use proto::id::VolumeId;
+use proto::pb::forwarding_client::ForwardingClient;
+use proto::pb::forwarding_server::{Forwarding, ForwardingServer};
+use proto::pb::{self, link_request};
+use proto::tls::{Denied, Dial, Expect, caller, describe};
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tokio_stream::{Stream, StreamExt};
+use tonic::{Response, Status, Streaming};
+
+use super::Shared;
+use super::door::Ends;
+use crate::clock::now_ms;
+use crate::control::ViewReceiver;
+use crate::forward::{MAX_DATA, Reply, Request};
+
+/// The longest message: a command's data, and room for the rest.
+const MAX_MESSAGE: usize = MAX_DATA as usize + (1 << 20);
+/// How long the owner lets a link wait for the volume to open.
+const OPENING_TIMEOUT: Duration = Duration::from_secs(1);
+/// Deadline for establishing a link.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
+const DIAL: Dial = Dial::new(Duration::from_secs(1), Duration::from_secs(20));
+/// How long a gateway that is no longer the partner may finish the commands that have started.
+const DISMISSAL_TIMEOUT: Duration = Duration::from_secs(6);
+
+pub(super) struct Service(Arc<Shared>);
+
+impl Service {
+    pub(super) fn server(shared: Arc<Shared>) -> ForwardingServer<Self> {
+        ForwardingServer::new(Self(shared)).max_decoding_message_size(MAX_MESSAGE)
+    }
+}
+
+/// Waits until `gateway` serves the volume, and returns its portal group tag; or with `false`, until it no longer does.
+async fn until_serving_is(wanted: bool, views: &mut ViewReceiver, volume: VolumeId, gateway: &str) -> u16 {
+    loop {
+        let view = views.borrow_and_update();
+        let found = view.volume(volume).and_then(|volume| volume.tag_of(gateway));
+        if found.is_some() == wanted {
+            return found.unwrap_or_default();
+        }
+        views.changed().await;
+    }
+}
+
+#[tonic::async_trait]
+impl Forwarding for Service {
+    type LinkStream = Pin<Box<dyn Stream<Item = Result<pb::LinkReply, Status>> + Send>>;
+
+    async fn link(
+        &self,
+        rpc: tonic::Request<Streaming<pb::LinkRequest>>,
+    ) -> Result<Response<Self::LinkStream>, Status> {
+        let (shared, peer) = (self.0.clone(), caller(&rpc));
+        let mut incoming = rpc.into_inner();
+        let first = timeout(DIAL_TIMEOUT, incoming.message()).await.ok().transpose()?.flatten();
+        let Some(link_request::Kind::Hello(pb::LinkHello { volume, gateway })) = first.and_then(|it| it.kind) else {
+            return Err(Status::invalid_argument("a link must begin with its handshake"));
+        };
+        if !peer.may_act_as_gateway(&gateway) {
+            return Err(Denied::forbidden(&peer, "forward commands in the name of another gateway").into());
+        }
+        let volume =
+            proto::convert::volume_id("volume", &volume).map_err(|bad| Status::invalid_argument(bad.to_string()))?;
+        let mut doors = shared.doors.subscribe();
+        let opened = async { doors.wait_for(|all| all.contains_key(&volume)).await.ok()?.get(&volume).cloned() };
+        let Ok(Some(door)) = timeout(OPENING_TIMEOUT, opened).await else {
+            return Err(Status::unavailable("it does not serve the volume"));
+        };
+        let mut views = door.views.clone();
+        let Ok(tag) = timeout(OPENING_TIMEOUT, until_serving_is(true, &mut views, volume, &gateway)).await else {
+            return Err(Status::failed_precondition("it has another partner"));
+        };
+        if gateway == shared.config.name {
+            return Err(Status::failed_precondition("it has the caller's own name"));
+        }
+        let (requests, replies) = door.link(tag, Some(shared.registry.clone()));
+        tokio::spawn(async move {
+            let pump = async {
+                while let Ok(Some(message)) = incoming.message().await {
+                    door.partner_heard_ms.store(now_ms(), Ordering::Relaxed);
+                    match Request::try_from(message) {
+                        Ok(request) => _ = requests.send(request),
+                        Err(why) => return tracing::warn!(%volume, gateway, why, "invalid message; closing the link"),
+                    }
+                }
+            };
+            let replaced = async {
+                until_serving_is(false, &mut views, volume, &gateway).await;
+                sleep(DISMISSAL_TIMEOUT).await;
+            };
+            tokio::select! {
+                () = pump => {}
+                () = replaced => {}
+                () = requests.closed() => {}
+                _ = shared.control.tls().dismissed(&peer) => {}
+            }
+        });
+        Ok(Response::new(Box::pin(UnboundedReceiverStream::new(replies).map(|reply| Ok(reply.into())))))
+    }
+}
+
+/// Opens a link to the volume's owner. It lasts until the caller drops the receiver.
+pub(super) async fn dial(shared: &Shared, owner: &GatewayInfo, volume: VolumeId) -> Result<Ends, String> {
+    let (requests, outgoing) = mpsc::unbounded_channel::<Request>();
+    let hello = pb::LinkHello { volume: volume.into(), gateway: shared.config.name.clone() };
+    let hello = pb::LinkRequest { nexus: 0, kind: Some(link_request::Kind::Hello(hello)) };
+    let outgoing = tokio_stream::once(hello).chain(UnboundedReceiverStream::new(outgoing).map(pb::LinkRequest::from));
+    let dialled = async {
+        let expected = Expect::Gateway(Some(owner.name.clone()));
+        let channel = shared.control.tls().connect_channel(&owner.control_addr, expected, &DIAL).await;
+        let client = ForwardingClient::new(channel.map_err(|error| describe(&error))?);
+        let linked = client.max_decoding_message_size(MAX_MESSAGE).link(outgoing).await;
+        linked.map(Response::into_inner).map_err(|status| describe(&status))
+    };
+    let mut incoming = timeout(DIAL_TIMEOUT, dialled).await.map_err(|_| "no answer in time")??;
+    let (replies, receiver) = mpsc::unbounded_channel();
+    tokio::spawn(async move {
+        let pump = async {
+            while let Ok(Some(message)) = incoming.message().await {
+                match Reply::try_from(message) {
+                    Ok(reply) => _ = replies.send(reply),
+                    Err(why) => return tracing::warn!(%volume, why, "invalid message; closing the link"),
+                }
+            }
+        };
+        tokio::select! {
+            () = pump => {}
+            () = replies.closed() => {}
+        }
+    });
+    Ok((requests, receiver))
+}

@@ -1,0 +1,188 @@
+//! The owner's end of a link: runs each forwarded nexus as a session of the target, without a connection.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::task::Poll;
+use std::time::{Duration, Instant};
+
+use proto::id::Epoch;
+use tokio::sync::mpsc;
+use tokio::time::MissedTickBehavior;
+
+use super::access::Grant;
+use super::connection::{Event, Inbox, apply_outputs, clear_for};
+use super::registry::Registry;
+use super::session::{End, IscsiSession, Outputs};
+use super::target::{SessionStatus, Target};
+use crate::clock::now_ms;
+use crate::forward::{BEAT_MS, Call, Initiator, LinkLease, Reply, Request, Return};
+
+/// Requests that are taken from the link at once.
+const BATCH: usize = 256;
+
+/// The owner's end of a link.
+pub struct Link {
+    /// The portal group of the front.
+    pub tag: u16,
+    pub requests: mpsc::UnboundedReceiver<Request>,
+    pub replies: mpsc::UnboundedSender<Reply>,
+    /// Set if the front is another gateway, whose access lists may be old.
+    pub registry: Option<Registry>,
+}
+
+struct Nexus {
+    initiator: Initiator,
+    inbox: Rc<Inbox>,
+    grant: Option<Grant>,
+}
+
+impl Target {
+    /// Serves a link until it ends or expires, and then ends its nexuses. Spawn it on the device's thread.
+    pub async fn serve_link(self: Rc<Self>, link: Link, epoch: Epoch, is_leased: impl Fn() -> bool) {
+        let Link { tag, mut requests, replies, registry } = link;
+        let (mut replaced, mut state) = (self.replace_link(tag), self.device().watch());
+        let (mut lease, mut nexuses) = (LinkLease::new(now_ms()), BTreeMap::<u64, Nexus>::new());
+        let is_allowed = |nexus: &mut Nexus| {
+            registry.as_ref().is_none_or(|it| it.allows_forwarded(self.iqn(), &nexus.initiator, &mut nexus.grant))
+        };
+        let mut beat = tokio::time::interval(Duration::from_millis(BEAT_MS));
+        beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut batch = Vec::new();
+        let is_expired = 'link: loop {
+            tokio::select! {
+                biased;
+                _ = &mut replaced => break false,
+                _ = state.wait_for(|state| state.gone) => break false,
+                _ = beat.tick() => {
+                    if lease.is_expired(now_ms(), self.link_timeout_ms()) {
+                        break true;
+                    }
+                    let _ = replies.send(Reply::Beat { stamp: now_ms(), epoch, leased: is_leased() });
+                    for (_, revoked) in nexuses.extract_if(.., |_, nexus| !is_allowed(nexus)) {
+                        revoked.inbox.end(End::Revoked);
+                    }
+                }
+                count = requests.recv_many(&mut batch, BATCH) => if count == 0 {
+                    break false;
+                },
+            }
+            let (now, timeout_ms) = (now_ms(), self.link_timeout_ms());
+            for request in batch.drain(..) {
+                if !lease.admits(now, timeout_ms, &request) {
+                    break 'link true;
+                }
+                match request {
+                    Request::Echo(_) => {}
+                    Request::Open { nexus: number, initiator, resumed } => {
+                        let grant = resumed.then(|| Grant::of(&initiator));
+                        let mut nexus = Nexus { initiator: initiator.clone(), inbox: Rc::default(), grant };
+                        if !is_allowed(&mut nexus) || self.is_full() || nexuses.contains_key(&number) {
+                            let _ = replies.send(Reply::Ended { nexus: number, drained: false });
+                            continue;
+                        }
+                        let way = Way { number, tag, inbox: nexus.inbox.clone(), replies: replies.downgrade() };
+                        tokio::task::spawn_local(self.clone().serve_nexus(way, initiator, resumed));
+                        // A nexus whose session has ended leaves only this reference to its inbox.
+                        nexuses.retain(|_, nexus| Rc::strong_count(&nexus.inbox) > 1);
+                        nexuses.insert(number, nexus);
+                    }
+                    Request::Call { nexus: number, call } => {
+                        let open = nexuses.get(&number).map(|it| &it.inbox).filter(|it| Rc::strong_count(it) > 1);
+                        match (open, call) {
+                            (Some(inbox), Call::Abort(tag)) if inbox.recall(tag) => {
+                                let _ = replies.send(Reply::Return { nexus: number, result: Return::Aborted(tag) });
+                            }
+                            (Some(inbox), call) => inbox.push(Event::Call(call)),
+                            (None, _) => {}
+                        }
+                    }
+                    Request::Close { nexus } => nexuses.remove(&nexus).map_or((), |it| it.inbox.end(End::Logout)),
+                }
+            }
+        };
+        if is_expired {
+            tracing::warn!(target = %self.iqn(), portal_group = tag, "link timed out; ending its sessions");
+        }
+        nexuses.values().for_each(|nexus| nexus.inbox.end(End::Unlinked));
+    }
+
+    async fn serve_nexus(self: Rc<Self>, way: Way, initiator: Initiator, resumed: bool) {
+        let Way { number, tag, inbox, replies } = way;
+        let send = |reply| _ = replies.upgrade().map(|link| link.send(reply));
+        let Initiator { name, alias, isid, peer, .. } = initiator.clone();
+        let status = SessionStatus { initiator: name, alias, peer, tsih: 0 };
+        let mut state = self.device().watch();
+        let Some(entered) = self.enter(status, isid, tag, &inbox, None, std::future::pending::<()>()).await else {
+            if !state.borrow().gone {
+                send(Reply::Ended { nexus: number, drained: self.is_closed() });
+            }
+            return;
+        };
+        let (nexus, path) = entered.attach(*state.borrow_and_update());
+        let mut session =
+            IscsiSession::back(&initiator, resumed, self.iqn(), self.device().info(), nexus, Instant::now());
+        let (mut out, mut cleared, mut has_ended) = (Outputs::default(), Vec::new(), false);
+        let mut watched = state.clone();
+        let running = std::future::poll_fn(|cx| {
+            loop {
+                if state.has_changed().unwrap_or(false) {
+                    let now = *state.borrow_and_update();
+                    session.update(self.device().info(), now);
+                }
+                let (outcomes, events) = inbox.take(cx);
+                let mut is_quiet = outcomes.is_empty() && events.is_empty();
+                let mut ended = None;
+                outcomes.into_iter().for_each(|(tag, outcome)| session.ended(tag, outcome, &mut out));
+                for event in events {
+                    match event {
+                        Event::Call(call) if ended.is_none() => session.call(call, &mut out),
+                        Event::Clear(clear, token) => clear_for(&mut session, clear, token, &mut cleared, &mut out),
+                        Event::OthersDone(id) => session.others_done(id, &mut out),
+                        Event::End(_) => ended = Some(false),
+                        Event::Close => {
+                            session.close(&mut out);
+                            out.close = out.close.or(Some(End::Closed));
+                        }
+                        Event::Call(_) | Event::Return(_) | Event::Forsake => {}
+                    }
+                }
+                apply_outputs(
+                    &mut out,
+                    &path,
+                    &inbox,
+                    &mut cleared,
+                    Some(&|clear, token| entered.clear_others(clear, &token)),
+                );
+                // A superseded gateway must not respond (R1). The front sees the link end instead.
+                if state.borrow().gone {
+                    return Poll::Ready(());
+                }
+                let results = session.take_returns().into_iter().filter(|_| !has_ended);
+                results.for_each(|result| send(Reply::Return { nexus: number, result }));
+                let closed = out.close.filter(|end| *end != End::Closed || session.is_idle());
+                if let Some(drained) = ended.or(closed.map(|end| end == End::Closed)).filter(|_| !has_ended) {
+                    send(Reply::Ended { nexus: number, drained });
+                    session.end(&mut out);
+                    (has_ended, is_quiet) = (true, false);
+                }
+                if is_quiet {
+                    // R4: the nexus is not over until the commands that hold range locks have finished.
+                    return if has_ended && session.is_drained() { Poll::Ready(()) } else { Poll::Pending };
+                }
+            }
+        });
+        tokio::select! {
+            () = running => {}
+            _ = watched.wait_for(|state| state.gone) => {}
+        }
+    }
+}
+
+/// A nexus's place on its link.
+struct Way {
+    number: u64,
+    tag: u16,
+    inbox: Rc<Inbox>,
+    /// Weak, so that the front sees the link end while the nexus still awaits its commands.
+    replies: mpsc::WeakUnboundedSender<Reply>,
+}
