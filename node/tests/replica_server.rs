@@ -778,6 +778,8 @@ fn volume_on(replicas: &[(u128, SocketAddr)], member: u128) -> VolumeConfig {
         hash_seed: [7; 32],
     };
     VolumeConfig {
+        write_path: proto::cluster::WritePath::Auto,
+        remote: false,
         cluster: ClusterId(id(1)),
         volume: VolumeId(id(2)),
         epoch: Epoch(2),

@@ -19,6 +19,8 @@ pub const MAX_BODY: u32 = 1 << 20;
 /// Maximum requests in flight per attach. The sender waits at this limit, and a replica closes a connection that
 /// exceeds it.
 pub const MAX_ATTACH_IN_FLIGHT: usize = 256;
+/// Maximum connections from an open volume to one node.
+pub const MAX_LANES: usize = 4;
 /// Maximum replicas per mirror.
 pub const MAX_REPLICAS: usize = 5;
 /// Maximum mirrors per volume.

@@ -53,6 +53,7 @@ mutants! {
     RedefinedInVersion: "R2", "metadata/state/healing", "a mirror's definition changes without a new set version";
     RetiredEarly: "R2", "mirror/redefine", "a replica is evicted for a move before its replacement is in sync";
     FreedWhileDefined: "R2", "metadata/state/healing", "a cancelled change frees a replica that has entered the definition";
+    TimeoutBeforeSupply: "R2", "mirror/replicas/in_flight", "a replica times out while it waits for a relayed payload";
     ReplyAfterLease: "R3", "volume/session", "replies are sent after the lease has expired";
     GrantNotNoted: "R3", "control/core", "the leader does not record a lease that it is about to grant";
     NewLeaderForgets: "R3", "control/lease", "a new leader assumes that no earlier leader granted a lease";
@@ -65,6 +66,7 @@ mutants! {
     EqualiseWithoutLock: "R4", "mirror/repair/equaliser", "a region is equalised without its lock";
     AbortAtOnce: "R4", "volume/session", "an abort is answered without waiting for the request";
     ReleasedTwice: "R4", "mirror/foreground/requests", "a read's lock is released twice";
+    SecondCopyWritten: "R4", "data/matcher", "a late copy of a relayed payload is written again";
     DirtyWithoutSync: "R5", "replica/dirty_log", "a region is changed when its dirty bit is written but not synced";
     LoggedRegionClean: "R5", "replica/write_log", "a region counts as clean while its write is only in the log";
     FlushPastLog: "R6", "replica/write_log", "a flush begins before the logged blocks are written in place";
@@ -107,6 +109,8 @@ mutants! {
     ReplayNotBelieved: "R9", "mirror/replay", "data loss is reported although the replay buffer is complete";
     KeptTooShort: "R9", "mirror/replay", "a write leaves the replay buffer once one member has flushed it";
     LastMemberCaches: "R9", "mirror/in_sync", "the last member's writes are acknowledged before they are durable";
+    FlushCountsFromHeader: "R9", "mirror/foreground/write", "a flush covers a write whose header, but not payload, preceded it";
+    RelayedSumsRecomputed: "R10", "data/matcher", "a relayed payload is not verified against its header's checksums";
     SumsUnchecked: "R10", "replica/io, mirror/foreground/read", "reads are not verified against their checksums";
     AllocatedAhead: "R10", "replica/flush", "an allocation is written before its data is durable";
     DistrustedTaken: "R10", "replica/repair", "a block marked bad may become a repair source";
@@ -117,6 +121,8 @@ mutants! {
     BadMapUntold: "R10", "replica/flush", "a damaged map page is not reported to the gateway";
     FirstBadCopyIsAll: "R10", "mirror/foreground/read", "a block that is bad on one member counts as bad on all";
     LogNeverCut: "R11", "raft/core", "the raft log is never compacted";
+    EarlyPayloadsUnbounded: "R11", "data/matcher", "payloads wait for their headers without a limit";
+    LostRelayUnnoticed: "R12", "mirror/replicas/relayed", "the gateway never supplies a payload that a relay has lost";
     ActOnOldNews: "R12", "control/core", "a node creates replicas from its log before confirming that the log is current";
     Shrinks: "R13", "metadata/state/resize", "a volume may be given a smaller size";
     SizeBeforeStorage: "R13", "metadata/state/resize", "the size is committed before any replica has the storage";

@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use proto::cluster::{ClusterView, OpenedSession, QosOptions, Redefinition, Refusal};
+use proto::cluster::{ClusterView, OpenedSession, QosOptions, Redefinition, Refusal, WritePath};
 use proto::id::{Epoch, MirrorId, ReplicaId, SetVersion, VolumeId};
 use proto::limits::BLOCK_SIZE;
 use tokio::sync::mpsc;
@@ -61,6 +61,7 @@ pub(crate) struct MetadataFollower {
     recovery: decide::Recovery,
     resync_limit: Option<u64>,
     qos: QosOptions,
+    write_path: Option<WritePath>,
     desired: Vec<Desired>,
     scrubber: Scrubber,
 }
@@ -72,6 +73,7 @@ impl MetadataFollower {
             recovery: decide::Recovery::of(lease.epoch),
             resync_limit: None,
             qos: QosOptions::default(),
+            write_path: None,
             desired: Vec::new(),
             scrubber: Scrubber::default(),
         }
@@ -91,6 +93,11 @@ impl MetadataFollower {
         if let Some(qos) = volume.map(|volume| &volume.options.qos).filter(|qos| **qos != self.qos) {
             self.qos.clone_from(qos);
             let _ = commands.send(VolumeCommand::Limit(qos.clone()));
+        }
+        if let Some(path) = volume.map(|volume| volume.options.write_path.path)
+            && self.write_path.replace(path) != Some(path)
+        {
+            let _ = commands.send(VolumeCommand::WritePath(path));
         }
         if let Some(volume) = volume.filter(|volume| volume.resize.grown) {
             let blocks = volume.mirrors.iter().map(|mirror| mirror.size / BLOCK_SIZE).collect();
@@ -151,6 +158,8 @@ pub fn volume_config(
         encryption: Encryption::without_key(volume),
         stripe: Stripe { chunk, width: volume.mirrors.len() as u64 },
         mirrors: decide::mirror_configs(view, opened, now_ms(), hash_seed),
+        write_path: volume.options.write_path.path,
+        remote: false,
         lease_until: lease_until.clone(),
         status: status.clone(),
     }

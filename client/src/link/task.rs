@@ -7,23 +7,31 @@ use std::io;
 use std::pin::pin;
 use std::time::Duration;
 
-use proto::frame::{Capabilities, Encoded, FrameReader, Header, Kind, Outgoing, PeerRole, Reply, Request};
+use futures::future::select_all;
+use proto::frame::{Capabilities, Code, Encoded, FrameReader, Header, Kind, PeerRole, Reply, Request};
 use proto::id::{AttachId, ClusterId, NodeId, VolumeId};
+use proto::limits::MAX_LANES;
 use proto::runtime::dial;
-use proto::runtime::wire::{self, Connected, ReceiveError, Wire};
+use proto::runtime::wire::{self, Connected, HandshakeError, ReceiveError, Wire};
 use proto::tls::{Denied, Expect, Tls};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::core::{Due, Liveness};
+use super::gauge::Gauge;
+use super::lanes::Lanes;
 use super::shared;
 use crate::clock::now_ms;
-use crate::mirror::Congestion;
+use crate::mirror::{Congestion, Reach};
 
 /// Timeout for connecting to one address, including the handshake.
 const CONNECT: Duration = Duration::from_millis(1_500);
 /// The first and the longest delay between connection attempts. The delay doubles each time.
 const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
+/// How often a link with several lanes checks whether they are still needed.
+const LANES_POLL: Duration = Duration::from_millis(20);
+/// The delay after a failed attempt to connect more lanes.
+const LANES_RETRY: Duration = Duration::from_secs(30);
 /// Reads per wake-up before yielding to other tasks.
 const READS_PER_TURN: usize = 8;
 
@@ -46,10 +54,11 @@ pub struct LinkQueue {
     moved: Cell<bool>,
     up: Cell<bool>,
     capabilities: Cell<Capabilities>,
-    frames: RefCell<Outgoing>,
-    /// Requests queued on the current connection, not counting pings.
-    requests: Cell<u64>,
-    wake: Notify,
+    lanes: RefCell<Lanes>,
+    /// Wakes the task of each lane.
+    wake: [Notify; MAX_LANES],
+    /// The link has become busy enough for more lanes.
+    busy: Notify,
 }
 
 impl LinkQueue {
@@ -65,7 +74,7 @@ impl LinkQueue {
         if moved {
             self.addr.replace(addr.to_owned());
             self.moved.set(true);
-            self.wake.notify_one();
+            self.wake[0].notify_one();
         }
         moved
     }
@@ -81,9 +90,22 @@ impl LinkQueue {
         if !self.up.get() {
             return;
         }
-        self.frames.borrow_mut().push(frame);
-        self.requests.set(self.requests.get() + 1);
-        self.wake.notify_one();
+        if let Some(lane) = self.lanes.borrow_mut().push(frame) {
+            self.wake[lane].notify_one();
+        }
+    }
+
+    /// Runs a function that may queue frames on any lane.
+    fn change_lanes(&self, change: impl FnOnce(&mut Lanes)) {
+        change(&mut self.lanes.borrow_mut());
+        self.wake.iter().for_each(Notify::notify_one);
+    }
+
+    /// Polls for a condition, which only a link with several lanes needs.
+    async fn until(&self, holds: impl Fn(&Lanes) -> bool) {
+        while !holds(&self.lanes.borrow()) {
+            tokio::time::sleep(LANES_POLL).await;
+        }
     }
 }
 
@@ -97,6 +119,8 @@ pub trait LinkEvents {
     fn replies(&self, node: NodeId, replies: &mut Vec<(Header, Reply)>);
     /// The network delays the link's requests or replies. Repeated while that lasts.
     fn congested(&self, _node: NodeId, _congestion: Congestion) {}
+    /// What the link is like. Called before [`up`](Self::up), and after each change.
+    fn reach(&self, _node: NodeId, _reach: Reach) {}
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -111,6 +135,8 @@ enum LinkError {
     Silent(u64),
     #[error("the node's address has changed")]
     Moved,
+    #[error("the node refused a further connection: {0:?}")]
+    Lane(Code),
 }
 
 /// Keeps a plaintext link up until the task is dropped.
@@ -127,24 +153,29 @@ pub async fn run_as(tls: &Tls, config: LinkConfig, queue: &LinkQueue, events: &d
     loop {
         queue.moved.set(false);
         let addr = queue.addr.borrow().clone();
-        match dial::connect(&addr, CONNECT, async |socket| wire::handshake(socket, tls, &expected, &hello).await).await
-        {
+        let handshake = async |socket| wire::handshake(socket, tls, &expected, &hello).await;
+        let connect = async || dial::connect(&addr, CONNECT, &handshake).await;
+        match connect().await {
             Ok(Connected { wire, node, capabilities }) => {
                 tracing::debug!(node = %config.node, ?capabilities, "connected");
                 queue.capabilities.set(capabilities);
                 pause = RETRY.0;
                 last_error.clear();
-                queue.frames.borrow_mut().clear();
-                queue.requests.set(0);
+                let key = capabilities.has(Capabilities::LANES).then(|| uuid::Uuid::new_v4().as_u64_pair().1);
+                queue.lanes.replace(Lanes::new(key));
+                let (is_local, stats) = wire.path();
+                let gauge = capabilities.has(Capabilities::RELAY).then(|| Gauge::new(now_ms(), is_local, &stats));
+                events.reach(config.node, gauge.as_ref().map_or(Reach::DirectOnly, Gauge::reach));
                 queue.up.set(true);
                 events.up(config.node);
                 let error = tokio::select! {
                     biased;
                     denied = tls.dismissed(&node) => LinkError::Dismissed(denied),
-                    Err(error) = serve(config.node, wire, queue, events) => error,
+                    Err(error) = serve(config.node, (0, wire), gauge, queue, events) => error,
+                    Err(error) = spread(config.node, &connect, queue, events) => error,
                 };
                 queue.up.set(false);
-                queue.frames.borrow_mut().clear();
+                queue.lanes.take();
                 tracing::warn!(node = %config.node, volume = %config.volume, %error, "link lost");
             }
             Err(error) => {
@@ -161,35 +192,84 @@ pub async fn run_as(tls: &Tls, config: LinkConfig, queue: &LinkQueue, events: &d
     }
 }
 
-async fn serve(node: NodeId, wire: Wire, queue: &LinkQueue, events: &dyn LinkEvents) -> Result<Infallible, LinkError> {
+/// Runs further lanes whenever the link is busy. A lane that fails while it is in use fails the link.
+async fn spread(
+    node: NodeId,
+    connect: &impl AsyncFn() -> Result<Connected, HandshakeError>,
+    queue: &LinkQueue,
+    events: &dyn LinkEvents,
+) -> Result<Infallible, LinkError> {
+    loop {
+        let width = queue.lanes.borrow().wanted();
+        if width == 1 {
+            queue.busy.notified().await;
+            continue;
+        }
+        queue.change_lanes(|lanes| lanes.announce(0));
+        queue.until(Lanes::is_settled).await;
+        let connected = match futures::future::try_join_all((1..width).map(|_| connect())).await {
+            Ok(connected) => connected,
+            Err(error) => {
+                tracing::info!(%node, %error, "cannot open more connections to the node; using one");
+                tokio::time::sleep(LANES_RETRY).await;
+                continue;
+            }
+        };
+        tracing::debug!(%node, width, "using several connections");
+        queue.change_lanes(|lanes| lanes.set_width(width));
+        let tasks = (1..).zip(connected).map(|(lane, to)| Box::pin(serve(node, (lane, to.wire), None, queue, events)));
+        let narrowed = async {
+            queue.until(|lanes| lanes.is_settled() && lanes.wanted() == 1).await;
+            queue.change_lanes(|lanes| lanes.set_width(1));
+            queue.until(Lanes::is_narrow).await;
+        };
+        tokio::select! {
+            (failed, ..) = select_all(tasks) => return failed,
+            () = narrowed => queue.lanes.borrow_mut().on_narrowed(),
+        }
+    }
+}
+
+/// Moves the frames of one lane.
+async fn serve(
+    node: NodeId,
+    (lane, wire): (usize, Wire),
+    mut gauge: Option<Gauge>,
+    queue: &LinkQueue,
+    events: &dyn LinkEvents,
+) -> Result<Infallible, LinkError> {
     let (mut incoming, outgoing) = wire.split(now_ms())?;
     let (mut live, counted) = (Liveness::new(now_ms()), shared::Counted::new());
     let mut look = pin!(tokio::time::sleep(Duration::ZERO));
     let next_look =
         |live: &Liveness, now| Instant::now() + Duration::from_millis(live.next().saturating_sub(now).max(1));
     let report = |congestion: Option<Congestion>| congestion.into_iter().for_each(|c| events.congested(node, c));
-    let (mut replies, mut answered) = (Vec::new(), 0);
+    let is_idle = || queue.lanes.borrow().is_idle(lane);
+    let mut replies = Vec::new();
     loop {
         let now = now_ms();
-        if live.is_resting() && queue.requests.get() > answered {
+        if live.is_resting() && !is_idle() {
             live.set_resting(now, false);
             look.as_mut().reset(next_look(&live, now));
         }
-        outgoing.send(now, &mut queue.frames.borrow_mut())?;
+        if queue.lanes.borrow_mut().review(now) {
+            queue.busy.notify_one();
+        }
+        queue.lanes.borrow_mut().send(lane, |frames| outgoing.send(now, frames))?;
         let mut received = tokio::select! {
             biased;
             received = incoming.receive(FrameReader::reply, &mut replies) => received,
-            () = queue.wake.notified() => match queue.moved.get() {
+            () = queue.wake[lane].notified() => match queue.moved.get() {
                 true => return Err(LinkError::Moved),
                 false => continue,
             },
             () = &mut look => {
                 let now = now_ms();
-                live.set_resting(now, queue.requests.get() <= answered && counted.may_rest());
+                live.set_resting(now, is_idle() && counted.may_rest());
                 live.on_nearby(now, shared::network(now), || outgoing.stats(now).held_back);
                 match live.look(now) {
                     Due::GiveUp => return Err(LinkError::Silent(live.limit_ms())),
-                    Due::Ping => queue.frames.borrow_mut().push(Request::Ping.encode(0, AttachId::default(), now)),
+                    Due::Ping => queue.lanes.borrow_mut().frames(lane).push(Request::Ping.encode(0, AttachId::default(), now)),
                     Due::Nothing => {}
                 }
                 look.as_mut().reset(next_look(&live, now));
@@ -212,14 +292,31 @@ async fn serve(node: NodeId, wire: Wire, queue: &LinkQueue, events: &dyn LinkEve
         }
         if live.wants_sample(now) {
             let stats = outgoing.stats(now);
-            report(live.on_sample(now, &stats, outgoing.acknowledged() + incoming.received()));
+            let moved_bytes = outgoing.acknowledged() + incoming.received();
+            report(live.on_sample(now, &stats, moved_bytes));
             shared::report(now, live.network());
+            // One of several lanes shows only a part of the link's rate.
+            if let Some(gauge) = gauge.as_mut().filter(|_| queue.lanes.borrow().is_narrow()) {
+                let before = gauge.reach();
+                gauge.on_sample(now, &stats, moved_bytes);
+                if gauge.reach() != before {
+                    events.reach(node, gauge.reach());
+                }
+            }
         }
         if live.is_resting() {
             look.as_mut().reset(next_look(&live, now));
         }
+        for (header, reply) in &replies {
+            if let Reply::Failed { kind: Kind::Lane, code, .. } = reply {
+                return Err(LinkError::Lane(*code));
+            }
+            if queue.lanes.borrow_mut().on_reply(lane, header.kind, header.payload_len as usize) {
+                queue.wake.iter().for_each(Notify::notify_one);
+            }
+        }
+        replies.retain(|(header, _)| header.kind != Kind::Lane);
         if !replies.is_empty() {
-            answered += replies.len() as u64;
             // Deliver these replies even if the connection has just failed: they are still valid.
             events.replies(node, &mut replies);
             replies.clear();

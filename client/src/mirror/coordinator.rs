@@ -87,6 +87,8 @@ impl Mirror {
             Input::LinkDown { slot } => self.replicas.on_link_down(slot),
             Input::Congested { congestion: Congestion::SlowReply, .. } => self.foreground.on_slow_reply(now),
             Input::Congested { slot, congestion } => self.replicas.on_congestion(now, slot, congestion),
+            Input::Reach { slot, reach } => self.replicas.set_reach(slot, reach),
+            Input::WritePath { path, position } => self.replicas.set_write_path(path, position),
             Input::Moved { slot, addr } => self.replicas[slot].on_moved(addr),
             Input::Reply { slot, tag, attach, reply } => self.on_reply(step, slot, tag, attach, reply),
             Input::SetDecided(decision) => self.on_set_decided(step, decision),
@@ -205,7 +207,8 @@ impl Mirror {
                 || step.needs_recheck()
                 || self.equaliser.needs_poll())
             {
-                return;
+                // This comes last, so that the flush for an eviction does not wait behind the payloads.
+                return self.replicas.supply_stranded(step);
             }
         }
     }
@@ -299,6 +302,7 @@ impl Mirror {
             _ => false,
         };
         let is_sole_write = |id, slot| self.set.members() == Mask::one(slot) && self.foreground.is_writing(id);
+        self.replicas.check_relays(step);
         self.replicas.check_timeouts(step.now, |sent| sent.timeout_ms(attach_optional, is_sole_write));
         let (foreground, mut cx) = self.foreground();
         foreground.hedge_late_reads(step, &mut cx);
@@ -306,7 +310,7 @@ impl Mirror {
 
     /// Passes a reply to the part that sent the request.
     fn on_reply(&mut self, step: &mut Step, slot: usize, tag: u64, attach: AttachId, reply: Reply) {
-        let Some(sent) = self.replicas.accept_reply(step.now, slot, tag, attach) else { return };
+        let Some(sent) = self.replicas.accept_reply(step, slot, tag, attach, &reply) else { return };
         match reply {
             // With these codes, `block` carries the epoch in which the replica is attached.
             Reply::Failed { code, block, .. } if code.what_next() == WhatNext::Stop => {

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use proto::cluster::MirrorIo;
-use proto::cluster::Redefinition;
+use proto::cluster::{Redefinition, WritePath};
 use proto::frame::{Reply, Request, SetView};
 use proto::id::{AttachId, BlockIndex, Epoch, MirrorId, NodeId, RegionIndex, ReplicaId, SetVersion};
 
@@ -135,6 +135,10 @@ pub enum Input {
     LinkDown { slot: usize },
     /// The network delays the slot's requests or replies. Repeated while that lasts.
     Congested { slot: usize, congestion: Congestion },
+    /// What the link to the slot's node is like. It is [`Reach::DirectOnly`] until the first such input.
+    Reach { slot: usize, reach: Reach },
+    /// The volume's write path, and the mirror's index in the stripe.
+    WritePath { path: WritePath, position: usize },
     /// The slot's node has a new [`ReplicaDef::data_addr`].
     Moved { slot: usize, addr: String },
     /// The reply to the [`Output::Send`] with this `tag`.
@@ -154,6 +158,19 @@ pub enum Input {
     Close,
     /// Drives timers. Due about every [`super::TICK_MS`].
     Tick,
+}
+
+/// What the link to a node is like, for the choice between direct and relayed writes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Reach {
+    /// The node is too old to take part in a relay.
+    #[default]
+    DirectOnly,
+    /// The node runs on the gateway's host.
+    Local,
+    Lan,
+    /// The link is slow or distant.
+    Slow,
 }
 
 /// How a slow network affects a link whose node is alive.
@@ -248,6 +265,10 @@ pub enum Event {
     Distrusted { region: RegionIndex, blocks: u32, replica: ReplicaId },
     #[error("block {block} of replica {replica} fails its checksum")]
     BadBlock { replica: ReplicaId, block: BlockIndex },
+    #[error(
+        "a write that node {from} was to relay to node {to} was lost, late or corrupt; avoiding that route for {pause_ms} ms"
+    )]
+    RelayFailed { from: NodeId, to: NodeId, pause_ms: u64 },
 }
 
 /// Why a replica is not in use.

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use proto::busy_poll;
-use proto::cluster::{QosOptions, Redefinition};
+use proto::cluster::{QosOptions, Redefinition, WritePath};
 use proto::frame::{Header, Reply};
 use proto::id::{ClusterId, Epoch, NodeId, RegionIndex, ReplicaId, SetVersion, VolumeId};
 use proto::stats::VolumeSample;
@@ -31,7 +31,8 @@ use crate::clock::{now_ms, now_us};
 use crate::crypt::{Encryption, VolumeKey};
 use crate::link::{self, LinkConfig, LinkEvents, LinkQueue};
 use crate::mirror::{
-    Comparison, Congestion, Desired, Event, MirrorConfig, MirrorStatus, REST_TICK_MS, SetDecision, StopReason, TICK_MS,
+    Comparison, Congestion, Desired, Event, MirrorConfig, MirrorStatus, REST_TICK_MS, Reach, SetDecision, StopReason,
+    TICK_MS,
 };
 
 /// Interval between status publications.
@@ -49,6 +50,9 @@ pub struct VolumeConfig {
     pub encryption: Encryption,
     pub stripe: Stripe,
     pub mirrors: Vec<MirrorConfig>,
+    pub write_path: WritePath,
+    /// The gateway is far from the nodes, whatever its links measure. [`WritePath::Auto`] then relays every write.
+    pub remote: bool,
     /// When the session's lease expires, on the clock of [`now_ms`]. The renewal task writes it.
     pub lease_until: Arc<AtomicU64>,
     /// The mirrors' status, published for reports.
@@ -78,6 +82,7 @@ pub enum VolumeCommand {
     Limit(QosOptions),
     /// Limits the bytes per second that a resync compares.
     LimitResync(Option<u64>),
+    WritePath(WritePath),
     /// The volume's committed size, and that of each mirror. A size that is not larger is ignored.
     Grow {
         bytes: u64,
@@ -185,6 +190,7 @@ impl Volume {
     pub async fn run(self: Rc<Self>, mut commands: mpsc::UnboundedReceiver<VolumeCommand>) {
         let blocks = self.config.mirrors.iter().map(|mirror| mirror.blocks).collect();
         self.step(SessionInput::Grow { bytes: self.bytes.get(), blocks }, true);
+        self.step(SessionInput::WritePath(self.config.write_path), true);
         // The link tasks hold references to the volume. Dropping this set on return ends them.
         let mut links = JoinSet::new();
         let mut linked = BTreeMap::new();
@@ -297,6 +303,7 @@ impl Volume {
             }
             VolumeCommand::Limit(limits) => self.step(SessionInput::Limit(limits), true),
             VolumeCommand::LimitResync(limit) => self.step(SessionInput::LimitResync(limit), true),
+            VolumeCommand::WritePath(path) => self.step(SessionInput::WritePath(path), true),
             VolumeCommand::Desire(desired) => self.step(SessionInput::Desire(desired), true),
             VolumeCommand::Grow { bytes, blocks } if bytes > self.bytes.get() => {
                 tracing::info!(volume = %self.config.device.name, bytes, "volume has grown");
@@ -466,6 +473,11 @@ impl LinkEvents for Volume {
 
     fn congested(&self, node: NodeId, congestion: Congestion) {
         self.step(SessionInput::Congested { node, congestion }, true);
+    }
+
+    fn reach(&self, node: NodeId, reach: Reach) {
+        let reach = if self.config.remote && reach != Reach::DirectOnly { Reach::Slow } else { reach };
+        self.step(SessionInput::Reach { node, reach }, true);
     }
 
     fn replies(&self, node: NodeId, replies: &mut Vec<(Header, Reply)>) {

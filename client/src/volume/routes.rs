@@ -1,11 +1,11 @@
 //! Which node and channel lead to each replica slot of a volume, and which nodes are linked.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use proto::id::NodeId;
 use proto::limits::{MAX_MIRRORS, MAX_REPLICAS};
 
-use crate::mirror::MirrorConfig;
+use crate::mirror::{MirrorConfig, Reach};
 
 /// A channel is the mirror's index. While a replica moves between two pools of a node, the node's second replica of the
 /// mirror uses the index plus this.
@@ -16,11 +16,13 @@ pub(super) struct Routes {
     /// By mirror and slot.
     slots: Vec<[Option<(NodeId, u32)>; MAX_REPLICAS]>,
     linked: BTreeSet<NodeId>,
+    reach: BTreeMap<NodeId, Reach>,
 }
 
 impl Routes {
     pub fn new(mirrors: &[MirrorConfig]) -> Self {
-        let mut routes = Self { slots: vec![[None; MAX_REPLICAS]; mirrors.len()], linked: BTreeSet::new() };
+        let mut routes =
+            Self { slots: vec![[None; MAX_REPLICAS]; mirrors.len()], linked: BTreeSet::new(), reach: BTreeMap::new() };
         for (mirror, config) in mirrors.iter().enumerate() {
             config.replicas.iter().enumerate().for_each(|(slot, def)| routes.add(mirror, slot, def.node));
         }
@@ -36,6 +38,7 @@ impl Routes {
     /// Returns the slot's node if no other slot uses it. It then counts as unlinked.
     pub fn remove(&mut self, mirror: usize, slot: usize) -> Option<NodeId> {
         let (node, _) = self.slots[mirror][slot].take().filter(|(node, _)| !self.uses(*node))?;
+        self.reach.remove(&node);
         self.linked.remove(&node);
         Some(node)
     }
@@ -67,6 +70,14 @@ impl Routes {
         } else {
             self.linked.remove(&node);
         }
+    }
+
+    pub fn set_reach(&mut self, node: NodeId, reach: Reach) {
+        self.reach.insert(node, reach);
+    }
+
+    pub fn reach(&self, node: NodeId) -> Reach {
+        self.reach.get(&node).copied().unwrap_or_default()
     }
 
     pub fn is_linked(&self, node: NodeId) -> bool {

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use proto::cluster::{QosOptions, Redefinition};
+use proto::cluster::{QosOptions, Redefinition, WritePath};
 use proto::frame::{Reply, Request};
 use proto::id::{AttachId, BlockIndex, NodeId, RegionIndex, ReplicaId, SetVersion};
 use proto::limits::{BLOCK_SIZE, MAX_DISCARD_BLOCKS, MAX_QUERY_BLOCKS, MAX_REQUEST_BLOCKS};
@@ -22,7 +22,7 @@ use crate::block::{BlockOutcome, BlockRequest};
 use crate::crypt::{Encryption, Layer, VolumeKey};
 use crate::mirror::{
     Comparison, Congestion, Desired, Event, Input, Mirror, MirrorConfig, MirrorOp, MirrorStatus, OpOutcome, Output,
-    SetDecision, StopReason,
+    Reach, SetDecision, StopReason,
 };
 
 /// An input to an open volume. The caller chooses each request's `id`, which must be unique among those in flight.
@@ -68,6 +68,12 @@ pub enum SessionInput {
         node: NodeId,
         congestion: Congestion,
     },
+    /// What the link to this node is like. Until the first such input, writes to the node are not relayed.
+    Reach {
+        node: NodeId,
+        reach: Reach,
+    },
+    WritePath(WritePath),
     /// The node's data plane has moved to another `host:port`.
     Moved {
         node: NodeId,
@@ -292,6 +298,15 @@ impl VolumeSession {
             SessionInput::Congested { node, congestion } => {
                 self.for_node(now, node, out, |slot| Input::Congested { slot, congestion });
             }
+            SessionInput::Reach { node, reach } => {
+                self.routes.set_reach(node, reach);
+                self.for_node(now, node, out, |slot| Input::Reach { slot, reach });
+            }
+            SessionInput::WritePath(path) => {
+                for position in 0..self.mirrors.len() {
+                    self.mirror(now, position, Input::WritePath { path, position }, out);
+                }
+            }
             SessionInput::Moved { node, addr } => {
                 self.for_node(now, node, out, |slot| Input::Moved { slot, addr: addr.clone() });
             }
@@ -412,7 +427,7 @@ impl VolumeSession {
                         out.push(SessionOutput::Connect { node: def.node, addr: def.data_addr });
                     }
                     self.routes.add(mirror, slot, def.node);
-                    linked = self.routes.is_linked(def.node).then_some(slot);
+                    linked = self.routes.is_linked(def.node).then_some((slot, self.routes.reach(def.node)));
                 }
                 Output::SlotChanged { slot, replica: None } => {
                     out.extend(self.routes.remove(mirror, slot).map(|node| SessionOutput::Disconnect { node }));
@@ -435,7 +450,8 @@ impl VolumeSession {
             }
         }
         self.scratch = outputs;
-        if let Some(slot) = linked {
+        if let Some((slot, reach)) = linked {
+            self.mirror(now, mirror, Input::Reach { slot, reach }, out);
             self.mirror(now, mirror, Input::LinkUp { slot }, out);
         }
     }

@@ -94,11 +94,18 @@ impl Conn {
     fn count(&self, header: &Header, request: &Request) {
         let bytes = match request {
             Request::Read { count, .. } => *count as usize * proto::limits::BLOCK_SIZE as usize,
+            // It counts once it has met its header. A second copy is never answered.
+            Request::Payload { .. } => return,
             _ => header.payload_len as usize,
         };
+        self.count_bytes((header.channel, header.tag), bytes);
+    }
+
+    /// Counts the payload of the request with this channel and tag, until it is answered.
+    pub(super) fn count_bytes(&self, request: (u32, u64), bytes: usize) {
         if bytes >= MIN_COUNTED_BYTES {
             // A correct gateway never reuses a tag in flight. Duplicates count once.
-            let before = self.large.borrow_mut().insert((header.channel, header.tag), bytes).unwrap_or_default();
+            let before = self.large.borrow_mut().insert(request, bytes).unwrap_or_default();
             self.large_bytes.set(self.large_bytes.get() + bytes - before);
         }
     }
@@ -128,6 +135,11 @@ impl Conn {
 
     fn send(&self) -> io::Result<()> {
         self.sender.send(now_ms(), &mut self.out.borrow_mut())
+    }
+
+    /// Whether relayed payloads, which bypass this connection's back-pressure, have taken it far beyond its limit.
+    pub(super) fn is_overloaded(&self) -> bool {
+        self.large_bytes.get() >= 2 * MAX_QUEUED
     }
 
     fn may_read(&self) -> bool {

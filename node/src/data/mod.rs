@@ -14,14 +14,17 @@
 //! - [`channel`]: one connection: frames in, replies out;
 //! - [`server`]: accepts connections and reads their handshake; `trust`: who may connect;
 //! - `presence`: when each gateway was last heard;
-//! - [`peer`]: copies to other nodes; [`copy_window`]: their timeouts.
+//! - [`peer`]: copies to other nodes; [`copy_window`]: their timeouts;
+//! - [`matcher`]: joins the headers and payloads of relayed writes; `forward`: sends payloads on to other nodes.
 //!
 //! A volume's replicas and connections live on one thread. They need no locks, and a request that the page cache can
 //! serve is answered in the wake-up that received it.
 
 pub mod channel;
 pub mod copy_window;
+mod forward;
 pub mod host;
+pub mod matcher;
 pub mod peer;
 pub mod plane;
 pub mod pool;

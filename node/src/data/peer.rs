@@ -17,8 +17,8 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::copy_window::{CopyWindow, Due, REPLY_TIMEOUT_MS};
-use super::now_ms;
 use super::shard::{CopyEnded, ReplicaCell, Shard};
+use super::{Trust, now_ms};
 use crate::replica::{CopyError, CopyToken, MAX_COPIES_OUT};
 
 /// The timeout for connecting to one address, including the handshake.
@@ -94,7 +94,7 @@ impl Peers {
 }
 
 #[derive(Debug, thiserror::Error)]
-enum PeerError {
+pub(super) enum PeerError {
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error("invalid frame: {0}")]
@@ -111,17 +111,31 @@ enum PeerError {
     Dismissed(Denied),
     #[error("no storage node of this cluster is known to have that address")]
     Stranger,
+    #[error("the node is too old to take relayed writes")]
+    NoRelay,
+    #[error("the node has stopped receiving")]
+    Stalled,
+}
+
+/// Connects to the storage node that the metadata lists at `addr`.
+pub(super) async fn connect(
+    trust: &Trust,
+    cluster: ClusterId,
+    volume: VolumeId,
+    addr: &str,
+) -> Result<Connected, PeerError> {
+    let expected = trust.expected_at(addr).ok_or(PeerError::Stranger)?;
+    let hello = Request::Hello { role: PeerRole::Node, cluster, volume, name: trust.name() };
+    let handshake = async |socket| wire::handshake(socket, &trust.tls, &expected, &hello).await;
+    let dialled = tokio::time::timeout(DIAL_TIMEOUT, dial::connect(addr, CONNECT_TIMEOUT, handshake)).await;
+    Ok(dialled.map_err(|_| PeerError::Connect)??)
 }
 
 /// Connects, and sends until the connection is idle or fails. Then fails the remaining copies.
 async fn run(shard: Shard, cluster: ClusterId, key: (String, VolumeId), peer: Rc<Peer>) {
     let (addr, volume, trust) = (&key.0, key.1, shard.trust());
     let ended = async {
-        let expected = trust.expected_at(addr).ok_or(PeerError::Stranger)?;
-        let hello = Request::Hello { role: PeerRole::Node, cluster, volume, name: trust.name() };
-        let handshake = async |socket| wire::handshake(socket, &trust.tls, &expected, &hello).await;
-        let dialled = tokio::time::timeout(DIAL_TIMEOUT, dial::connect(addr, CONNECT_TIMEOUT, handshake)).await;
-        let Connected { wire, node, capabilities } = dialled.map_err(|_| PeerError::Connect)??;
+        let Connected { wire, node, capabilities } = connect(&trust, cluster, volume, addr).await?;
         tracing::debug!(%addr, ?capabilities, "connected to a peer");
         tokio::select! {
             biased;

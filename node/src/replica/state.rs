@@ -299,7 +299,12 @@ impl ReplicaCore {
                 return self.begin_attach(from, replica, mirror, lease_ms, out);
             }
             Request::Ping => return out.push(reply(from, Reply::Done(Kind::Ping))),
-            Request::Hello { .. } => return self.refuse(from, kind, Code::Invalid, 0, out),
+            // The driver handles these.
+            Request::Hello { .. }
+            | Request::WriteHeader { .. }
+            | Request::Payload { .. }
+            | Request::PayloadCheck
+            | Request::Lane { .. } => return self.refuse(from, kind, Code::Invalid, 0, out),
             Request::CopyWrite { replica, .. } => {
                 if let Err((code, block)) = self.check_copy(from, replica) {
                     return self.refuse(from, kind, code, block, out);
@@ -378,7 +383,15 @@ impl ReplicaCore {
             Request::Allocation { block, count } => {
                 self.advance_allocation(id, op(Body::Allocation(AllocationOp::new(block, count))), out);
             }
-            Request::Hello { .. } | Request::Attach { .. } | Request::Ping | Request::Detach | Request::Grow { .. } => {
+            Request::Hello { .. }
+            | Request::Attach { .. }
+            | Request::Ping
+            | Request::Detach
+            | Request::Grow { .. }
+            | Request::WriteHeader { .. }
+            | Request::Payload { .. }
+            | Request::PayloadCheck
+            | Request::Lane { .. } => {
                 unreachable!("answered above")
             }
         }

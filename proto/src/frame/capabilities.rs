@@ -19,8 +19,12 @@ pub struct Capabilities {
 impl Capabilities {
     /// The node answers [`Request::Allocation`](super::Request::Allocation).
     pub const ALLOCATION: u64 = 1 << 0;
+    /// The node takes a write as a header and a payload, and forwards payloads.
+    pub const RELAY: u64 = 1 << 1;
+    /// The node answers [`Request::Lane`](super::Request::Lane).
+    pub const LANES: u64 = 1 << 2;
     /// The offer of this build.
-    pub const OURS: Self = Self { level: FeatureLevel::SUPPORTED, bits: Self::ALLOCATION };
+    pub const OURS: Self = Self { level: FeatureLevel::SUPPORTED, bits: Self::ALLOCATION | Self::RELAY | Self::LANES };
 
     /// What this build has in common with the sender of this `Hello` request or successful `Hello` reply.
     pub fn negotiate(hello: &Header) -> Self {

@@ -36,7 +36,7 @@ pub use header::{FLAG_FUA, HEADER_LEN, Header, REPLY_BIT};
 pub use outgoing::Outgoing;
 pub use reader::FrameReader;
 pub use reply::{AttachInfo, BlockHash, Code, KnownSum, RegionWindow, Reply, WhatNext};
-pub use request::{CleanEntry, CopyTarget, Kind, PeerRole, Request, SetView};
+pub use request::{CleanEntry, CopyTarget, Kind, PeerRole, RelayTarget, Request, SetView};
 
 /// Why received bytes are not a valid frame. The receiver closes the connection.
 #[derive(Debug, thiserror::Error, PartialEq, Eq, Clone)]
@@ -68,4 +68,18 @@ pub struct Encoded {
     pub head: bytes::Bytes,
     /// Block data; empty for most frames.
     pub payload: bytes::Bytes,
+}
+
+impl Encoded {
+    /// # Panics
+    /// If `head` does not begin with a valid header.
+    pub fn kind(&self) -> Kind {
+        Kind::try_from(self.head[5] & !REPLY_BIT).expect("an encoded frame has a valid kind")
+    }
+
+    /// # Panics
+    /// If `head` is shorter than a header.
+    pub fn channel(&self) -> u32 {
+        u32::from_le_bytes([self.head[8], self.head[9], self.head[10], self.head[11]])
+    }
 }

@@ -208,6 +208,12 @@ pub enum Reply {
 }
 
 impl Reply {
+    /// A replica's request for the payload of a [`WriteHeader`](super::Request::WriteHeader). It has the header's tag, and
+    /// the write's own reply is still to come.
+    pub fn payload_missing() -> Self {
+        Self::Failed { kind: Kind::Payload, code: Code::Busy, block: 0 }
+    }
+
     /// The kind of the request that this answers.
     pub fn kind(&self) -> Kind {
         match self {

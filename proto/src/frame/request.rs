@@ -43,12 +43,23 @@ pub enum Kind {
     Distrust = 0x13,
     Allocation = 0x14,
     Grow = 0x15,
+    WriteHeader = 0x16,
+    Payload = 0x17,
+    PayloadCheck = 0x18,
+    Lane = 0x19,
+}
+
+impl Kind {
+    /// Whether a request of this kind gets a reply of its own. The others belong to a [`Request::WriteHeader`].
+    pub fn is_answered(self) -> bool {
+        !matches!(self, Self::Payload | Self::PayloadCheck)
+    }
 }
 
 impl TryFrom<u8> for Kind {
     type Error = FrameError;
     fn try_from(byte: u8) -> Result<Self, FrameError> {
-        const ALL: [Kind; 21] = [
+        const ALL: [Kind; 25] = [
             Kind::Hello,
             Kind::Attach,
             Kind::Read,
@@ -70,6 +81,10 @@ impl TryFrom<u8> for Kind {
             Kind::Distrust,
             Kind::Allocation,
             Kind::Grow,
+            Kind::WriteHeader,
+            Kind::Payload,
+            Kind::PayloadCheck,
+            Kind::Lane,
         ];
         ALL.into_iter().find(|k| *k as u8 == byte).ok_or(FrameError::Kind(byte))
     }
@@ -111,6 +126,16 @@ pub struct CopyTarget {
     pub replica: ReplicaId,
     /// The attach under which the destination takes the copy.
     pub attach: AttachId,
+}
+
+/// A replica that a payload is forwarded to, and the write header that it has for the payload.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RelayTarget {
+    /// `host:port` of the replica's node.
+    pub addr: String,
+    pub replica: ReplicaId,
+    pub attach: AttachId,
+    pub tag: u64,
 }
 
 /// A request. Block data comes with one checksum per block, and ranges are whole blocks within the replica.
@@ -161,6 +186,15 @@ pub enum Request {
     /// Durably grows the replica to `blocks`, and records the volume's size in its descriptor. Later requests wait for it.
     /// Only a resize causes it, so every node that receives it has feature level 3.
     Grow { blocks: u64, volume_bytes: u64 },
+    /// A `Write` whose data follows in a `Payload`, from the gateway or from another node. It is answered like a `Write`.
+    /// This and the next two requests need [`Capabilities::RELAY`].
+    WriteHeader { block: BlockIndex, fua: bool, sums: Vec<u32> },
+    /// The data for the `WriteHeader` with the same attach and tag. The node also sends it on to `forward`.
+    Payload { replica: ReplicaId, data: Bytes, forward: Vec<RelayTarget> },
+    /// Gets [`Reply::payload_missing`](super::Reply::payload_missing) if the `WriteHeader` with this tag still waits.
+    PayloadCheck,
+    /// Makes the connection this lane of the gateway's link `link`. Lane 0 comes first. It needs [`Capabilities::LANES`].
+    Lane { link: u64, lane: u32 },
 }
 
 impl Request {
@@ -188,6 +222,10 @@ impl Request {
             Self::Distrust { .. } => Kind::Distrust,
             Self::Allocation { .. } => Kind::Allocation,
             Self::Grow { .. } => Kind::Grow,
+            Self::WriteHeader { .. } => Kind::WriteHeader,
+            Self::Payload { .. } => Kind::Payload,
+            Self::PayloadCheck => Kind::PayloadCheck,
+            Self::Lane { .. } => Kind::Lane,
         }
     }
 
@@ -303,7 +341,23 @@ impl Request {
                 header.block = *blocks;
                 assemble(header, none, 8, |b| b.put_u64_le(*volume_bytes))
             }
-            Self::MarkAllDirty | Self::Ping | Self::Detach => assemble(header, none, 0, |_| ()),
+            Self::WriteHeader { block, fua, sums } => {
+                (header.block, header.count) = (block.0, sums.len() as u32);
+                header.flags = if *fua { FLAG_FUA } else { 0 };
+                assemble(header, none, sums.len() * 4, |b| put_sums(b, sums))
+            }
+            Self::Payload { replica, data, forward } => {
+                header.count = forward.len() as u32;
+                assemble(header, data.clone(), 16 + forward.len() * 80, |b| {
+                    b.put_slice(&replica.to_bytes());
+                    forward.iter().for_each(|target| put_relay_target(b, target));
+                })
+            }
+            Self::Lane { link, lane } => {
+                (header.block, header.count) = (*link, *lane);
+                assemble(header, none, 0, |_| ())
+            }
+            Self::MarkAllDirty | Self::Ping | Self::Detach | Self::PayloadCheck => assemble(header, none, 0, |_| ()),
         }
     }
 
@@ -316,7 +370,7 @@ impl Request {
         let block = BlockIndex(header.block);
         let count = header.count;
         let fua = header.flags & FLAG_FUA != 0;
-        if !matches!(header.kind, Kind::Write | Kind::CopyWrite) && !payload.is_empty() {
+        if !matches!(header.kind, Kind::Write | Kind::CopyWrite | Kind::Payload) && !payload.is_empty() {
             return Err(FrameError::Malformed("unexpected payload"));
         }
         let mut b = BodyReader::new(body, kind_name(header.kind))?;
@@ -374,6 +428,16 @@ impl Request {
             }
             Kind::Allocation => Self::Allocation { block, count: range(block, count, MAX_QUERY_BLOCKS)? },
             Kind::Grow => Self::Grow { blocks: header.block, volume_bytes: b.u64()? },
+            Kind::WriteHeader => {
+                Self::WriteHeader { block, fua, sums: b.sums(range(block, count, MAX_REQUEST_BLOCKS)?)? }
+            }
+            Kind::Payload => Self::Payload {
+                replica: ReplicaId(b.uuid()?),
+                data: payload,
+                forward: read_relay_targets(&mut b, count)?,
+            },
+            Kind::PayloadCheck => Self::PayloadCheck,
+            Kind::Lane => Self::Lane { link: header.block, lane: count },
             Kind::Ping => Self::Ping,
             Kind::Detach => Self::Detach,
             Kind::Restamp => Self::Restamp { block, blocks: read_mask(&mut b)? },
@@ -407,6 +471,10 @@ fn kind_name(kind: Kind) -> &'static str {
         Kind::Distrust => "distrust",
         Kind::Allocation => "allocation",
         Kind::Grow => "grow",
+        Kind::WriteHeader => "write header",
+        Kind::Payload => "payload",
+        Kind::PayloadCheck => "payload check",
+        Kind::Lane => "lane",
     }
 }
 
@@ -449,6 +517,24 @@ pub(super) fn read_set(b: &mut BodyReader<'_>) -> Result<SetView, FrameError> {
     }
     let members = (0..n).map(|_| b.uuid().map(ReplicaId)).collect::<Result<_, _>>()?;
     Ok(SetView { version, members, clean })
+}
+
+fn put_relay_target(b: &mut bytes::BytesMut, target: &RelayTarget) {
+    b.put_slice(&target.replica.to_bytes());
+    [target.attach.epoch.0, target.attach.attach.0, target.tag].into_iter().for_each(|n| b.put_u64_le(n));
+    put_text(b, &target.addr);
+}
+
+fn read_relay_targets(b: &mut BodyReader<'_>, count: u32) -> Result<Vec<RelayTarget>, FrameError> {
+    let limit = MAX_REPLICAS as u64 - 1;
+    if u64::from(count) > limit {
+        return Err(FrameError::TooLong { what: "relay targets", found: count.into(), limit });
+    }
+    let target = |_| {
+        let (replica, attach) = (ReplicaId(b.uuid()?), AttachId { epoch: Epoch(b.u64()?), attach: AttachNo(b.u64()?) });
+        Ok(RelayTarget { replica, attach, tag: b.u64()?, addr: b.text(MAX_NAME)? })
+    };
+    (0..count).map(target).collect()
 }
 
 fn read_mask(b: &mut BodyReader<'_>) -> Result<[u64; 4], FrameError> {

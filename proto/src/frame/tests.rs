@@ -241,6 +241,50 @@ fn requests() -> Vec<(Request, &'static str)> {
             ),
         ),
         (
+            Request::WriteHeader { block: BlockIndex(0x100), fua: true, sums: vec![0x0a0b] },
+            concat!(
+                "6d643939011601000900000000000000",
+                "07080000000000000201000000000000",
+                "03000000000000000001000000000000",
+                "010000000800000000000000a60083b1",
+                "0b0a0000cbddd2fb",
+            ),
+        ),
+        (
+            Request::Payload {
+                replica: ReplicaId(id(0xa1)),
+                data: block(0x55),
+                forward: vec![RelayTarget { addr: "n:1".into(), replica: ReplicaId(id(0xa3)), attach: ATTACH, tag: 4 }],
+            },
+            concat!(
+                "6d643939011700000900000000000000",
+                "07080000000000000201000000000000",
+                "03000000000000000000000000000000",
+                "010000004100000000100000eee0336f",
+                "a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a3a3a3a3a3a3a3a3a3a3a3a3a3a3a3a3",
+                "02010000000000000300000000000000040000000000000003006e3a31f1853f",
+                "fc",
+            ),
+        ),
+        (
+            Request::PayloadCheck,
+            concat!(
+                "6d643939011800000900000000000000",
+                "07080000000000000201000000000000",
+                "03000000000000000000000000000000",
+                "000000000000000000000000334ae128",
+            ),
+        ),
+        (
+            Request::Lane { link: 0x100, lane: 2 },
+            concat!(
+                "6d643939011900000900000000000000",
+                "07080000000000000201000000000000",
+                "03000000000000000001000000000000",
+                "020000000000000000000000e4e73b31",
+            ),
+        ),
+        (
             Request::Grow { blocks: 0x100, volume_bytes: 5 << 20 },
             concat!(
                 "6d643939011500000900000000000000",
@@ -557,7 +601,7 @@ fn block_checksums_are_crc32() {
 
 /// An arbitrary header with a valid checksum.
 fn any_header() -> impl Strategy<Value = [u8; HEADER_LEN]> {
-    (proptest::array::uniform32(any::<u8>()), proptest::array::uniform24(any::<u8>()), 0u8..0x16, any::<bool>())
+    (proptest::array::uniform32(any::<u8>()), proptest::array::uniform24(any::<u8>()), 0u8..0x1a, any::<bool>())
         .prop_map(|(a, b, kind, is_reply)| {
             let mut bytes = [0; HEADER_LEN];
             bytes[..32].copy_from_slice(&a);

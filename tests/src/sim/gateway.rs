@@ -540,6 +540,7 @@ impl World {
                 let Header { channel, tag, attach, kind, .. } = header;
                 let reply = Reply::decode(&header, &head[HEADER_LEN..], payload).expect("our own frame");
                 if first {
+                    self.announce_reach(gateway, volume, at);
                     self.session_step(gateway, volume, SessionInput::LinkUp { node });
                 } else if kind != Kind::Ping {
                     self.log(|| format!("  gateway {gateway} <- node {at} {attach} #{tag} {}", show_reply(&reply)));
@@ -606,6 +607,7 @@ impl World {
                         )
                     });
                     let encoded = request.encode(channel, attach, tag);
+                    self.relays.gateway_bytes += encoded.payload.len() as u64;
                     self.fold(&encoded.head);
                     self.send(conn, Way::Forth, Packet::Frame(encoded.head, encoded.payload));
                 }

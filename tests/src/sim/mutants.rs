@@ -13,6 +13,7 @@ use proto::mutant::{self, Mutant};
 
 use super::checker::Checker;
 use super::faults::Fault;
+use super::relay::RelaySetup;
 use super::run::{Failure, run_scenario, run_seed};
 use super::world::{MS, Setup, World};
 
@@ -153,6 +154,14 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::PunchBeforeMap => plan(&[OldContents]),
         Mutant::BadMapUntold => plan(&[DirtyLeft]).scripted(World::write_under_a_bad_page),
         Mutant::FirstBadCopyIsAll => plan(&[Medium]).wants(&[BitFlips]),
+        Mutant::TimeoutBeforeSupply => plan(&[Quiet]).scripted(World::relay_through_a_hung_node),
+        Mutant::SecondCopyWritten => plan(DIFFER).scripted(World::overwrite_before_a_second_copy),
+        Mutant::FlushCountsFromHeader => plan(&[Register]).scripted(World::flush_before_a_relayed_payload),
+        Mutant::RelayedSumsRecomputed => plan(&[Acknowledged, NobodyWrote, CleanMeansEqual])
+            .scripted(|world| world.write_through_a_faulty_relay(RelaySetup { corrupt: 1000, ..RelaySetup::SOUND })),
+        Mutant::EarlyPayloadsUnbounded => plan(&[Bounds]).scripted(World::overflow_the_relay_buffer),
+        Mutant::LostRelayUnnoticed => plan(&[Waits])
+            .scripted(|world| world.write_through_a_faulty_relay(RelaySetup { lost: 1000, ..RelaySetup::SOUND })),
         Mutant::LogNeverCut => plan(&[Bounds]),
         Mutant::ActOnOldNews => plan(&[Files]).wants(&[Recreate, KillNode]),
         Mutant::SendBeforePersist => {

@@ -8,6 +8,7 @@ use node::control::ReplicaWish;
 use node::control::agent::{ReplicaAssignment, assignments};
 use node::control::core::{Reply as ControlReply, Request as ControlRequest};
 use node::data::copy_window::Due;
+use node::data::matcher::Matcher;
 use node::data::plane::{is_unmade, made_as};
 use node::metadata::Command;
 use node::replica::format::PageCodec;
@@ -158,7 +159,7 @@ pub fn data_addr(node: usize) -> String {
     format!("node-{node}:7400")
 }
 
-fn node_of(addr: &str) -> usize {
+pub(super) fn node_of(addr: &str) -> usize {
     addr.trim_start_matches("node-").trim_end_matches(":7400").parse().expect("an address of ours")
 }
 
@@ -190,6 +191,7 @@ impl World {
         self.log(|| format!("node {node} {}", if power { "loses power" } else { "is killed" }));
         self.unstop(Party::Node(node));
         self.kill_member(node);
+        self.relays.matchers.remove(&node);
         let n = &mut self.nodes[node];
         n.process += 1;
         n.up = false;
@@ -493,6 +495,7 @@ impl World {
         for replica in self.replicas_of(node) {
             self.replica_step(replica, Input::Tick);
         }
+        self.tick_matcher(node);
         self.after(TICK, Event::NodeTick { node, process });
         let waits = |r: &usize| self.replicas[*r].core.is_none() && self.now >= self.replicas[*r].retry_at;
         if self.setup.resizes || self.replicas_of(node).iter().any(waits) {
@@ -610,7 +613,7 @@ impl World {
         }
     }
 
-    fn answer_frame(&mut self, conn: u64, channel: u32, tag: u64, attach: AttachId, reply: &Reply) {
+    pub(super) fn answer_frame(&mut self, conn: u64, channel: u32, tag: u64, attach: AttachId, reply: &Reply) {
         let encoded = reply.encode(channel, attach, tag);
         self.fold(&encoded.head);
         self.send(conn, Way::Back, Packet::Frame(encoded.head, encoded.payload));
@@ -729,8 +732,12 @@ impl World {
                     served.channels.insert(channel, replica);
                 }
                 self.replica_step(replica, Input::Heard { conn: ConnId(conn) });
+                if Matcher::handles(kind) {
+                    return self.match_request(replica, role, conn, &header, request);
+                }
                 self.replica_step(replica, Input::Request { conn: ConnId(conn), channel, tag, attach, request });
             }
+            Err(_) if !kind.is_answered() => {}
             Err(code) => {
                 self.answer_frame(conn, channel, tag, attach, &Reply::Failed { kind, code, block: 0 });
             }
@@ -871,6 +878,8 @@ pub fn show_request(request: &Request) -> String {
         Request::CopyWrite { block, count, sums, .. } => {
             format!("CopyWrite {block}+{count}{}", if sums.is_empty() { " unallocated" } else { "" })
         }
+        Request::WriteHeader { block, sums, .. } => format!("WriteHeader {block}+{}", sums.len()),
+        Request::Payload { forward, .. } => format!("Payload, to forward to {} replicas", forward.len()),
         Request::Hashes { block, count, .. } => format!("Hashes {block}+{count}"),
         Request::CopyTo { block, blocks, target } => {
             let n: u32 = blocks.iter().map(|w| w.count_ones()).sum();

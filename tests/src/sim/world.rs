@@ -6,6 +6,7 @@
 //!   refused or unanswered connection attempts. One-way and two-way cuts separate any hosts, and queued data arrives
 //!   when the cut heals. Control messages are lost, duplicated, reordered and delayed by up to 0.8 s. Scenarios can
 //!   also limit a host's bandwidth; see `bottleneck`.
+//! - Relays: half of the seeds relay writes. Payloads are lost, late, duplicated or corrupt, or overflow the buffer.
 //! - Processes: SIGKILL of nodes, witnesses and gateways, freezes longer than a lease, clock rates that differ by up to
 //!   1 %, take-overs of a live session, gateway restarts, closes and reopens. A kill preserves the page cache.
 //!   Submitted disk I/O may or may not complete before the next process starts, and a raft log write is atomic.
@@ -66,6 +67,7 @@ use super::membership::Churn;
 use super::net::{Net, Packet, Party, Way};
 use super::node::{Node, Replica};
 use super::operator::Operator;
+use super::relay::{RelaySetup, Relays};
 use super::rng::Rng;
 use super::volume::Volume;
 use super::voter::{Member, Truth, definition};
@@ -114,6 +116,8 @@ pub struct Setup {
     pub encrypted: bool,
     /// The limits that each session starts with.
     pub qos: proto::cluster::QosOptions,
+    /// Without it, no node can relay.
+    pub relay: Option<RelaySetup>,
     /// Initiators sometimes send bursts of requests.
     pub bursts: bool,
     /// Initiators sometimes pause long enough for dirty bits to be cleared.
@@ -131,7 +135,10 @@ impl Setup {
     /// The parameters that a seed selects.
     pub fn of_seed(seed: u64, ops: u64) -> Self {
         let encrypted = Rng::new(seed ^ 0xc47u64 << 32).chance(300);
-        Self { encrypted, ..Self::before_resizes(seed, ops).sometimes_resized().sometimes_limited() }
+        Self {
+            encrypted,
+            ..Self::before_resizes(seed, ops).sometimes_resized().sometimes_relayed().sometimes_limited()
+        }
     }
 
     /// Like [`Self::of_seed`], with a volume that keeps its size.
@@ -207,6 +214,7 @@ impl Setup {
             moves: false,
             patient: false,
             resizes: false,
+            relay: None,
             encrypted: false,
             qos: Default::default(),
             bursts: false,
@@ -258,6 +266,7 @@ impl Setup {
             moves: false,
             patient: false,
             resizes: false,
+            relay: None,
             encrypted: false,
             qos: Default::default(),
             bursts: false,
@@ -412,6 +421,10 @@ pub enum Event {
     Fault,
     /// Does nothing except end a scenario's wait.
     Alarm,
+    Relayed {
+        node: usize,
+        payload: u64,
+    },
     Bottlenecks,
     Trickle {
         conn: u64,
@@ -505,6 +518,7 @@ pub struct World {
     queued: u64,
     pub(super) net: Net,
     pub(super) bottlenecks: Bottlenecks,
+    pub relays: Relays,
     /// The longest that the queue at a bottleneck has been, in microseconds.
     pub longest_queue: u64,
     pub nodes: Vec<Node>,
@@ -594,6 +608,7 @@ impl World {
             queued: 0,
             net: Net::default(),
             bottlenecks: Bottlenecks::default(),
+            relays: Relays::default(),
             longest_queue: 0,
             nodes: (0..setup.nodes).map(|_| Node::default()).collect(),
             members: (0..setup.nodes + setup.witnesses).map(|_| Member::default()).collect(),
@@ -797,6 +812,7 @@ impl World {
             Event::NodeTick { node, .. }
             | Event::Agent { node, .. }
             | Event::CopyLate { node, .. }
+            | Event::Relayed { node, .. }
             | Event::PeerDialled { node, .. } => Party::Node(*node),
             Event::MemberTick { member, .. }
             | Event::LogWritten { member, .. }
@@ -879,6 +895,7 @@ impl World {
             Event::Calm { party } => self.calm(party),
             Event::Fault => self.next_fault(),
             Event::Alarm => {}
+            Event::Relayed { node, payload } => self.relay_arrives(node, payload),
             Event::Bottlenecks => self.advance_bottlenecks(),
             Event::Trickle { conn, way } => self.trickle(conn, way),
         }

@@ -23,6 +23,7 @@ mod membership;
 mod partners;
 mod pools;
 mod recovery;
+mod relay;
 mod resize;
 mod service;
 mod slow_link;

@@ -34,6 +34,8 @@ pub struct Write {
     resends: u8,
     /// If the set shrank to one member after the write was sent: the flush that makes it durable there (R9).
     durable_by: Option<FlushNo>,
+    /// The first flush to begin after the write was sent. It may pass a relayed payload, so it covers nothing (R9).
+    next_flush: FlushNo,
     /// Its outcome has been decided.
     decided: bool,
 }
@@ -46,10 +48,7 @@ impl Write {
         for region in command.regions() {
             cx.dirty.begin_change(cx.replicas, region, targets, true);
         }
-        let request = command.write_request();
-        for slot in targets.iter() {
-            cx.replicas.send(step, slot, Purpose::Op(id), request.clone());
-        }
+        cx.replicas.send_write(step, targets, Purpose::Op(id), &command.write_request());
         Self {
             id,
             sent: targets,
@@ -59,6 +58,7 @@ impl Write {
             refusal: Code::WriteFailed,
             resends,
             durable_by: None,
+            next_flush: cx.flusher.next(),
             decided: false,
         }
     }
@@ -173,7 +173,9 @@ impl Write {
         if !durable || !cx.replay.is_empty() {
             // Only a flush frees the buffer entry, and an initiator that writes with FUA may never send one.
             cx.flusher.add_unflushed(now, if durable { 0 } else { u64::from(command.count) * BLOCK_SIZE });
-            cx.replay.push(command.block, command.count, command.payload(), cx.flusher.next());
+            let covered_by =
+                if mutant::is(Mutant::FlushCountsFromHeader) { self.next_flush } else { cx.flusher.next() };
+            cx.replay.push(command.block, command.count, command.payload(), covered_by);
         }
         true
     }

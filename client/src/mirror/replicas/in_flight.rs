@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use proto::frame::{Kind, Request};
 use proto::id::{FlushNo, RegionIndex, SetVersion};
 use proto::limits::MAX_REPLICAS;
+use proto::mutant::{self, Mutant};
 
 use crate::mirror::limits::{FLUSH_TIMEOUT_MS, REQUEST_TIMEOUT_MS};
 use crate::mirror::types::Congestion;
@@ -45,12 +46,14 @@ pub struct Sent {
     arrived_at: u64,
     /// How long the request or its reply may have waited for the network, or for its replica to grow.
     waited_ms: u64,
+    /// Its payload is with a relay, so the delay is not this replica's.
+    suspended: bool,
 }
 
 impl Sent {
     /// The time that counts towards its timeout.
     pub fn age_ms(&self, now: u64) -> u64 {
-        now.saturating_sub(self.at + self.waited_ms)
+        if self.suspended { 0 } else { now.saturating_sub(self.at + self.waited_ms) }
     }
 
     fn on_congestion(&mut self, now: u64, congestion: Congestion) {
@@ -101,7 +104,7 @@ impl InFlight {
         self.last_tag += 1;
         self.sent.insert(
             self.last_tag,
-            Sent { slot, at: now, purpose, kind: request.kind(), arrived_at: now, waited_ms: 0 },
+            Sent { slot, at: now, purpose, kind: request.kind(), arrived_at: now, waited_ms: 0, suspended: false },
         );
         self.last_tag
     }
@@ -112,6 +115,18 @@ impl InFlight {
 
     pub fn remove(&mut self, tag: u64) {
         self.sent.remove(&tag);
+    }
+
+    /// Stops the timeout of a write until [`resume`](Self::resume).
+    pub fn suspend(&mut self, tag: u64) {
+        self.sent.entry(tag).and_modify(|sent| sent.suspended = !mutant::is(Mutant::TimeoutBeforeSupply));
+    }
+
+    /// Times a write as if it had been sent at `now`.
+    pub fn resume(&mut self, now: u64, tag: u64) {
+        self.sent
+            .entry(tag)
+            .and_modify(|sent| *sent = Sent { at: now, arrived_at: now, waited_ms: 0, suspended: false, ..*sent });
     }
 
     /// Restarts the timeouts of the requests to `slot`, because its replica has held them back.
@@ -140,6 +155,10 @@ impl InFlight {
         self.sent.values_mut().filter(|sent| sent.slot == slot).for_each(|sent| sent.on_congestion(now, congestion));
     }
 
+    pub fn len(&self) -> usize {
+        self.sent.len()
+    }
+
     pub fn is_empty(&self) -> bool {
         self.sent.is_empty()
     }
@@ -151,8 +170,9 @@ impl InFlight {
 
     /// The slot that has left a request unanswered the longest, unless another one is about as late.
     pub fn straggler(&self) -> Option<usize> {
-        let oldest = self.iter().next()?;
-        let mut as_old = self.iter().take_while(|sent| sent.at < oldest.at + HUNG_MS);
+        let timed = || self.iter().filter(|sent| !sent.suspended);
+        let oldest = timed().next()?;
+        let mut as_old = timed().take_while(|sent| sent.at < oldest.at + HUNG_MS);
         as_old.all(|sent| sent.slot == oldest.slot).then_some(oldest.slot)
     }
 

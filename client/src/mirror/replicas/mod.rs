@@ -5,14 +5,18 @@
 //! - `attach`: one attach, and what the replica reported under it;
 //! - `join`: the progress of a joining replica, and what an absent replica has missed;
 //! - `listing`: a replica's region bitmaps, fetched in windows;
-//! - `in_flight`: unanswered requests and their timeouts.
+//! - `in_flight`: unanswered requests and their timeouts;
+//! - `writer`: sends writes, directly or through a relay; `routing` chooses, and `relayed` tracks the forwarded payloads.
 
 mod attach;
 mod in_flight;
 mod join;
 mod listing;
+mod relayed;
+mod routing;
 mod slot;
 mod table;
+mod writer;
 
 pub use in_flight::{Purpose, Sent};
 pub use join::JoinStage;

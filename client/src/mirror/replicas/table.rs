@@ -3,7 +3,8 @@
 use std::collections::VecDeque;
 use std::ops::{Index, IndexMut};
 
-use proto::frame::{Code, RegionWindow, Reply, Request, SetView};
+use proto::cluster::WritePath;
+use proto::frame::{Code, Kind, RegionWindow, Reply, Request, SetView};
 use proto::id::{AttachId, AttachNo, FlushNo, MirrorId, RegionIndex, ReplicaId};
 use proto::limits::{LEASE_MS, MAX_REPLICAS, REGION_BLOCKS};
 use proto::mutant::{self, Mutant};
@@ -13,11 +14,12 @@ use super::in_flight::{InFlight, Purpose, Sent};
 use super::join::JoinStage;
 use super::listing::Progress;
 use super::slot::{REATTACH_MS, Slot};
+use super::writer::{Table, Writer};
 use crate::mirror::limits;
 use crate::mirror::mask::Mask;
 use crate::mirror::region_set::RegionSet;
 use crate::mirror::step::Step;
-use crate::mirror::types::{Congestion, Event, FaultReason, MirrorConfig, Output, ReplicaDef};
+use crate::mirror::types::{Congestion, Event, FaultReason, MirrorConfig, Output, Reach, ReplicaDef};
 
 /// The replicas of one mirror, indexed by slot.
 #[derive(Debug)]
@@ -29,6 +31,7 @@ pub struct Replicas {
     vacant: Mask,
     next_attach: AttachId,
     in_flight: InFlight,
+    writer: Writer,
     /// Replicas to evict before the step ends. Eviction concerns every part, so a part only queues it.
     faults: VecDeque<(usize, FaultReason)>,
     /// When the attaches of the last reopening were due.
@@ -57,6 +60,7 @@ impl Replicas {
             vacant: Mask::EMPTY,
             next_attach: AttachId { epoch: cfg.epoch, attach: AttachNo(1) },
             in_flight: InFlight::default(),
+            writer: Writer::new(cfg),
             faults: VecDeque::new(),
             reopened_at: None,
         }
@@ -149,10 +153,29 @@ impl Replicas {
         transmit(&mut self.in_flight, step, slot, attach, purpose, request)
     }
 
+    /// Sends a write to each of `targets`. Its payload may travel through one of them.
+    pub fn send_write(&mut self, step: &mut Step, targets: Mask, purpose: Purpose, request: &Request) {
+        let (writer, table) = self.writer();
+        writer.send(step, table, targets, purpose, request);
+    }
+
     /// Matches a reply to its request. `None`: the reply must be ignored.
-    pub fn accept_reply(&mut self, now: u64, slot: usize, tag: u64, attach: AttachId) -> Option<Sent> {
+    pub fn accept_reply(
+        &mut self,
+        step: &mut Step,
+        slot: usize,
+        tag: u64,
+        attach: AttachId,
+        reply: &Reply,
+    ) -> Option<Sent> {
+        let now = step.now;
         // Replies count only within their attach (R1).
         let current = self.slots[slot].attach_mut().filter(|current| current.id() == attach)?;
+        if reply.kind() == Kind::Payload {
+            let (writer, table) = self.writer();
+            writer.on_missing(step, table, slot, tag);
+            return None;
+        }
         current.on_tag_answered(tag);
         let sent = self.in_flight.get(tag)?;
         if sent.slot != slot {
@@ -164,7 +187,8 @@ impl Replicas {
         if sent.purpose == Purpose::Grow {
             self.in_flight.restart(now, slot);
         }
-        Some(sent)
+        let (writer, table) = self.writer();
+        writer.on_reply(step, table, tag, &sent, reply).then_some(sent)
     }
 
     pub fn in_flight(&self) -> &InFlight {
@@ -200,6 +224,34 @@ impl Replicas {
                 self.faults.push_back((sent.slot, FaultReason::TimedOut));
             }
         }
+    }
+
+    // ---- relays ---------------------------------------------------------------------------------------------
+
+    fn writer(&mut self) -> (&mut Writer, Table<'_>) {
+        (&mut self.writer, Table { slots: &self.slots, in_flight: &mut self.in_flight })
+    }
+
+    /// `position`: the mirror's index in the stripe.
+    pub fn set_write_path(&mut self, path: WritePath, position: usize) {
+        self.writer.router.set_path(path);
+        self.writer.position = position as u64;
+    }
+
+    pub fn set_reach(&mut self, slot: usize, reach: Reach) {
+        self.writer.router.set_reach(slot, reach);
+    }
+
+    /// See [`Writer::check_late`].
+    pub fn check_relays(&mut self, step: &mut Step) {
+        let (writer, table) = self.writer();
+        writer.check_late(step, table);
+    }
+
+    /// See [`Writer::supply_stranded`].
+    pub fn supply_stranded(&mut self, step: &mut Step) {
+        let (writer, table) = self.writer();
+        writer.supply_stranded(step, table);
     }
 
     // ---- attaching and evicting -----------------------------------------------------------------------------
@@ -267,6 +319,7 @@ impl Replicas {
         if self.slots[slot].evict(step.now, reason, hung, serving, in_doubt) && reason != FaultReason::Retired {
             step.log(Event::Lost { replica: self.slots[slot].def().replica, reason });
         }
+        self.writer.on_evicted(slot);
         Some(self.in_flight.remove_slot(slot))
     }
 
@@ -282,6 +335,7 @@ impl Replicas {
             }
         }
         self.in_flight.clear();
+        self.writer.reset();
         self.faults.clear();
     }
 
@@ -322,6 +376,7 @@ impl Replicas {
         step.log(Event::Removed { replica: def.replica });
         self.slots[slot] = Slot::new(step.now, def);
         self.vacant.insert(slot);
+        self.writer.router.forget(slot);
         step.emit(Output::SlotChanged { slot, replica: None });
     }
 

@@ -9,7 +9,7 @@
 use std::cell::{Ref, RefCell, RefMut};
 
 use proto::frame::Code;
-use proto::id::Incarnation;
+use proto::id::{AttachId, Incarnation};
 use proto::stats::ReplicaSample;
 use tokio::sync::oneshot;
 
@@ -189,6 +189,10 @@ impl ReplicaCell {
 
     pub(super) fn is_for_hashes(&self, op: OpId) -> bool {
         self.inner.borrow_mut().state.core().is_some_and(|core| core.is_for_hashes(op))
+    }
+
+    pub(super) fn current_attach(&self) -> Option<AttachId> {
+        self.inner.borrow_mut().state.core().and_then(|core| core.current_attach())
     }
 
     /// Passes an input to the core, if there is one.

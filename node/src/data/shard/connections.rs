@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use proto::frame::Reply;
+use proto::frame::{Code, Header, Kind, PeerRole, Reply};
 use proto::id::AttachId;
 use proto::runtime::wire::Sender;
 
 use super::command::Hello;
+use super::lanes::Lanes;
 use crate::data::channel::Conn;
 use crate::replica::ConnId;
 
@@ -18,6 +19,7 @@ const MAX_CONNS: usize = 1024;
 pub(super) struct Connections {
     open: BTreeMap<ConnId, Rc<Conn>>,
     last_id: u64,
+    lanes: Lanes,
     /// Connections with replies that were queued since the last flush.
     unflushed: Vec<Rc<Conn>>,
 }
@@ -37,6 +39,34 @@ impl Connections {
 
     pub(super) fn remove(&mut self, id: ConnId) {
         self.open.remove(&id);
+        self.lanes.remove(id).into_iter().filter_map(|lane| self.get(lane)).for_each(|lane| lane.close());
+    }
+
+    /// Makes `conn` a lane of a gateway's link.
+    pub(super) fn join(&mut self, conn: &Conn, link: u64, lane: u32) -> Result<(), Code> {
+        if conn.role != PeerRole::Gateway {
+            return Err(Code::Invalid);
+        }
+        let is_same_peer =
+            |id| self.open.get(&id).is_some_and(|first| first.volume == conn.volume && first.name == conn.name);
+        self.lanes.join(conn.id, link, lane, is_same_peer)
+    }
+
+    /// The connection that owns the channels of `conn`: its link's lane 0, or itself.
+    pub(super) fn owner(&self, conn: &Rc<Conn>) -> Rc<Conn> {
+        self.get(self.lanes.owner(conn.id)).unwrap_or_else(|| conn.clone())
+    }
+
+    /// Records the connection that a request to a replica has arrived on.
+    pub(super) fn on_request(&mut self, via: &Conn, header: &Header) {
+        if header.kind.is_answered() {
+            self.lanes.on_request(via.id, (header.channel, header.tag));
+        }
+    }
+
+    /// The connection that will carry the reply to a request of `owner`.
+    pub(super) fn carrier(&self, owner: ConnId, channel: u32, tag: u64) -> Option<Rc<Conn>> {
+        self.get(self.lanes.carrier(owner, (channel, tag)))
     }
 
     pub(super) fn get(&self, id: ConnId) -> Option<Rc<Conn>> {
@@ -47,8 +77,13 @@ impl Connections {
         self.open.values()
     }
 
-    /// Queues a reply for the next [`flush`](Self::flush).
+    /// Queues a reply for the next [`flush`](Self::flush), on the lane of `conn` that brought the request.
     pub(super) fn reply(&mut self, conn: &Rc<Conn>, channel: u32, tag: u64, attach: AttachId, reply: &Reply) {
+        let via = match reply.kind() {
+            Kind::Ping | Kind::Lane | Kind::Payload => conn.id,
+            _ => self.lanes.on_reply(conn.id, (channel, tag)),
+        };
+        let Some(conn) = (if via == conn.id { Some(conn) } else { self.open.get(&via) }) else { return };
         conn.push((channel, tag), reply.encode(channel, attach, tag));
         if !self.unflushed.iter().any(|known| known.id == conn.id) {
             self.unflushed.push(conn.clone());

@@ -8,6 +8,8 @@
 //! - `cell`: one replica and its life cycle;
 //! - `replicas`: the table of replicas, and request routing;
 //! - `connections`: the table of connections, and reply batching;
+//! - `lanes`: the connections that form one link of a gateway;
+//! - `relay`: relayed writes;
 //! - `disk`: disk operations in flight;
 //! - `counters`: their statistics;
 //! - `growth`: growing the storage under a paused core.
@@ -18,6 +20,8 @@ mod connections;
 mod counters;
 mod disk;
 mod growth;
+mod lanes;
+mod relay;
 mod replicas;
 
 use std::cell::RefCell;
@@ -40,6 +44,8 @@ use self::connections::Connections;
 use self::disk::DiskQueue;
 use self::replicas::Replicas;
 use super::channel::{self, Conn};
+use super::forward::Forwarders;
+use super::matcher::Matcher;
 use super::peer::Peers;
 use super::plane::{ReplicaSpec, StartError};
 use super::{Trust, now_ms};
@@ -84,6 +90,8 @@ struct Thread {
     conns: Connections,
     disk: DiskQueue,
     peers: Peers,
+    matcher: Matcher,
+    forwarders: Forwarders,
     /// A reusable buffer for the cores' outputs.
     out: Vec<Output>,
     /// The cores that have had an input in this batch.
@@ -115,6 +123,8 @@ pub(super) async fn run(
             conns: Connections::default(),
             disk: DiskQueue::new(engine, background_due.clone()),
             peers: Peers::default(),
+            matcher: Matcher::default(),
+            forwarders: Forwarders::default(),
             out: Vec::new(),
             plugged: Vec::new(),
             ticks: 0,
@@ -161,9 +171,9 @@ impl Shard {
     }
 
     /// Serves a batch of requests from one connection, in order. An empty batch only shows that the peer is alive (R1).
-    pub(super) fn requests(&self, conn: &Rc<Conn>, requests: &mut Vec<(Header, Request)>) {
+    pub(super) fn requests(&self, via: &Rc<Conn>, requests: &mut Vec<(Header, Request)>) {
         self.with(|thread| {
-            let now = now_ms();
+            let (now, conn) = (now_ms(), &thread.conns.owner(via));
             let renewal_due = now.saturating_sub(conn.renewed_ms.get()) >= LIVENESS_INTERVAL_MS;
             let work = requests.iter().filter(|(_, request)| !matches!(request, Request::Ping)).count();
             if renewal_due || work < requests.len() {
@@ -172,7 +182,7 @@ impl Shard {
             } else if requests.is_empty() {
                 return;
             }
-            requests.drain(..).for_each(|(header, request)| thread.request(conn, &header, request));
+            requests.drain(..).for_each(|(header, request)| thread.request(conn, via, &header, request));
             thread.pump();
             // This comes last, because an inline sync would use up the busy-poll period.
             if work > 0 {
@@ -325,6 +335,7 @@ impl Thread {
                 self.input(&cell, Input::Tick);
             }
         }
+        self.tick_matcher(now);
         self.pump();
         self.ticks = self.ticks.wrapping_add(1);
         if self.ticks.is_multiple_of(RELEASE_TICKS) {
@@ -341,17 +352,26 @@ impl Thread {
         conn.channels.take().values().for_each(|cell| self.input(cell, Input::ConnectionLost { conn: conn.id }));
     }
 
-    fn request(&mut self, conn: &Rc<Conn>, header: &Header, request: Request) {
-        let (channel, tag, attach) = (header.channel, header.tag, header.attach);
-        if matches!(request, Request::Ping) {
-            return self.conns.reply(conn, channel, tag, attach, &Reply::Done(Kind::Ping));
-        }
-        match self.replicas.route(conn, channel, &request) {
-            Ok(cell) => self.input(&cell, Input::Request { conn: conn.id, channel, tag, attach, request }),
-            Err(code) => {
-                self.conns.reply(conn, channel, tag, attach, &Reply::Failed { kind: request.kind(), code, block: 0 });
-            }
-        }
+    /// Serves a request that has arrived on `via`, which is `conn` or one of its lanes.
+    fn request(&mut self, conn: &Rc<Conn>, via: &Rc<Conn>, header: &Header, request: Request) {
+        let Header { kind, channel, tag, attach, .. } = *header;
+        let result = match request {
+            Request::Ping => Ok(()),
+            Request::Lane { link, lane } => self.conns.join(via, link, lane),
+            request => match self.replicas.route(conn, channel, &request) {
+                Ok(cell) => {
+                    self.conns.on_request(via, header);
+                    if Matcher::handles(kind) {
+                        return self.relay(conn, via, &cell, header, request);
+                    }
+                    return self.input(&cell, Input::Request { conn: conn.id, channel, tag, attach, request });
+                }
+                Err(_) if !kind.is_answered() => return,
+                Err(code) => Err(code),
+            },
+        };
+        let reply = result.map_or_else(|code| Reply::Failed { kind, code, block: 0 }, |()| Reply::Done(kind));
+        self.conns.reply(via, channel, tag, attach, &reply);
     }
 
     fn input(&mut self, cell: &Rc<ReplicaCell>, input: Input) {

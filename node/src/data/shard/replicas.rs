@@ -84,7 +84,9 @@ impl Replicas {
         let cell = match (request, conn.role) {
             (Request::Hello { .. }, _) => Err(Code::Invalid),
             (Request::Attach { replica, .. }, PeerRole::Gateway) => self.bind_channel(conn, channel, *replica),
-            (Request::CopyWrite { replica, .. }, PeerRole::Node) => self.in_volume_of(conn, *replica).cloned(),
+            (Request::CopyWrite { replica, .. } | Request::Payload { replica, .. }, PeerRole::Node) => {
+                self.in_volume_of(conn, *replica).cloned()
+            }
             (Request::CopyWrite { .. }, _) | (_, PeerRole::Node) => Err(Code::Invalid),
             (_, PeerRole::Gateway) => conn.channels.borrow().get(&channel).cloned().ok_or(Code::NotAttached),
         }?;

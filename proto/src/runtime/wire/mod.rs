@@ -17,6 +17,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 
 use crate::frame::FrameReader;
+use crate::socket::{self, TcpStats};
 use crate::tls::Stream;
 
 /// The TLS session that the two halves of a connection share.
@@ -50,6 +51,13 @@ impl Wire {
             },
         };
         Ok(Self { socket: socket.into_std()?, tls, reader })
+    }
+
+    /// Whether both ends are on this host, and what TCP has measured during the handshake.
+    pub fn path(&self) -> (bool, TcpStats) {
+        let ends = self.socket.local_addr().ok().zip(self.socket.peer_addr().ok());
+        let is_local = ends.is_some_and(|(near, far)| near.ip() == far.ip() || far.ip().to_canonical().is_loopback());
+        (is_local, socket::stats(&self.socket).unwrap_or_default())
     }
 
     /// Binds the connection to this thread's runtime. `now` is on the clock that the sender will be given.
