@@ -245,6 +245,7 @@ impl World {
         self.write(0, 0, 0, 8, false);
         self.answered();
         self.run_for(3 * SECOND);
+        self.until("nothing is dirty", |w| w.is_in_order());
         self.check_equal();
     }
 
