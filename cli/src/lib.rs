@@ -15,6 +15,7 @@ mod image;
 mod keys;
 pub mod load;
 mod log;
+mod metrics;
 mod output;
 pub mod render;
 pub mod setup;

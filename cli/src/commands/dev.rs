@@ -100,6 +100,9 @@ pub async fn run(args: DevArgs) -> Outcome {
                 let portal = part.data.expect("a gateway has a portal");
                 eprintln!("{} serves initiators at {portal}", part.name);
             }
+            for (name, addr) in dev.parts().iter().filter_map(|part| Some((&part.name, part.metrics?))) {
+                eprintln!("{name} serves metrics at http://{addr}/metrics");
+            }
             render::line(format!("export MD99_CONFIG={}", shell_word(&dev.config_path().display().to_string())));
             Ok(())
         }
@@ -150,6 +153,7 @@ fn ps(dev: &Dev, json: bool) {
                     "control": part.control,
                     "data": if part.kind == Kind::Node { part.data } else { None },
                     "portal": if part.kind == Kind::Gateway { part.data } else { None },
+                    "metrics": part.metrics,
                     "config": dev.config_file(part),
                     "log": dev.log_file(part),
                 })

@@ -13,6 +13,7 @@ use crate::config::Cluster;
 use crate::daemon::{DaemonArgs, StopSignals, end_on_panic, open_many_files, read_config};
 use crate::failure::{Failure, Outcome};
 use crate::gateway::{is_up, status_with_gateways};
+use crate::metrics::{self, Source};
 use crate::{render, status};
 
 /// `cluster list-gateways`.
@@ -46,7 +47,12 @@ pub async fn daemon(config: Option<&Path>, args: DaemonArgs) -> Outcome {
     let stop = StopSignals::catch()?;
     end_on_panic();
     open_many_files();
-    client::gateway::run_as(tls, config, stop.ready_until_stopped()).await.map_err(|error| {
+    let run = async {
+        let listen = config.metrics_addr()?;
+        let shutdown = |observer| metrics::serve_until(listen, Source::Gateway(observer), stop.ready_until_stopped());
+        client::gateway::run_observed(tls, config, shutdown).await
+    };
+    run.await.map_err(|error| {
         let failure = Failure::new(format!("{name}: {error}"));
         match error {
             GatewayError::Insecure { .. } => failure.next("pass --insecure if the network is trusted"),

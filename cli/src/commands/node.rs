@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use crate::config::Cluster;
 use crate::daemon::{DaemonArgs, StopSignals, end_on_panic, open_many_files, read_config};
 use crate::failure::{Failure, Outcome};
+use crate::metrics::{self, Source};
 pub use crate::render::warn_stale;
 use crate::{render, size, status};
 
@@ -50,7 +51,9 @@ pub async fn daemon(config: Option<&Path>, args: DaemonArgs) -> Outcome {
     end_on_panic();
     open_many_files();
     let host = (config.role == Role::Node).then(node::data::host::start_host);
-    member::run(config, host, stop.ready_until_stopped()).await.map_err(|error| {
+    let listen = config.metrics_listen;
+    let shutdown = |services| metrics::serve_until(listen, Source::Member(services), stop.ready_until_stopped());
+    member::daemon::run_observed(config, host, shutdown).await.map_err(|error| {
         let failure = Failure::new(format!("{name}: {error}"));
         match error {
             member::DaemonError::Config(member::config::ConfigError::NotLoopback { .. }) => {

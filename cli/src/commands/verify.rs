@@ -48,6 +48,8 @@ pub async fn verify(config: Option<&Path>, args: VerifyArgs) -> Outcome {
 pub async fn scrub(config: Option<&Path>, args: ScrubArgs) -> Outcome {
     let cluster = Cluster::find(config)?;
     let found = compare(&cluster, &args.name, true, !args.json).await?;
+    // The scrub has run even if the cluster cannot list that.
+    let _ = cluster.control.note_command(&args.name, &format!("scrubbed volume {}", args.name)).await;
     print_result(&args.name, &found, true, args.json)
 }
 

@@ -4,6 +4,7 @@
 //! DIR/dev.toml            the processes and their addresses
 //!     dev.lock            held by the running `cluster dev` command
 //!     cluster.toml        for MD99_CONFIG
+//!     prometheus.yml      a scrape configuration for all processes
 //!     node-1/node.toml    its configuration, and beside it:
 //!            log          standard output and error
 //!            pid          pid file, while it runs
@@ -77,6 +78,9 @@ pub struct Part {
     /// A node's replica server or a gateway's portal.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data: Option<SocketAddr>,
+    /// Where it serves metrics. A cluster that an older md99 created has none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub metrics: Option<SocketAddr>,
 }
 
 /// The contents of `dev.toml`.
@@ -211,9 +215,16 @@ impl Dev {
             super::tls::provision(&dev.definition(), &gateways, dir, &dev.admin_dir())?;
         }
         dev.cluster_config().save(&dev.config_path())?;
+        write_whole(&dev.dir.join("prometheus.yml"), &dev.scrape_config())?;
         // Written last, because this file marks a dev directory.
         write_whole(&dev.dir.join(FILE), &toml::to_string(&dev.plan).expect("plain values"))?;
         Ok(dev)
+    }
+
+    fn scrape_config(&self) -> String {
+        let targets: Vec<_> = self.parts().iter().filter_map(|part| Some(part.metrics?.to_string())).collect();
+        let job = "scrape_configs:\n  - job_name: md99\n    scrape_interval: 5s\n    static_configs:";
+        format!("{job}\n      - targets: {targets:?}\n")
     }
 
     fn write_config(&self, part: &Part) -> Outcome {
@@ -226,6 +237,7 @@ impl Dev {
                     members: self.cluster_config().members,
                     listen: part.control.to_string(),
                     portal: part.data.expect("a gateway has a portal").to_string(),
+                    metrics_listen: part.metrics.map(|addr| addr.to_string()),
                     tls: self.plan.tls.then(|| self.tls_dir(part)),
                     ..Default::default()
                 };
@@ -247,6 +259,7 @@ impl Dev {
             dir: home.join("state"),
             control_listen: part.control,
             data_listen: part.data,
+            metrics_listen: part.metrics,
             insecure: false,
             zone: None,
             tls: self.plan.tls.then(|| self.tls_dir(part)),
@@ -448,8 +461,9 @@ fn place(shape: &Shape) -> Outcome<Vec<Part>> {
     let (nodes, witnesses, gateways) = (shape.nodes as u16, shape.witnesses as u16, shape.gateways as u16);
     let portals = if shape.portal.port() == 0 { gateways } else { 0 };
     let count = nodes * 2 + witnesses + gateways + portals;
+    let daemons = nodes + witnesses + gateways;
     let base = match shape.base_port {
-        0 => ports::free_run(count)?,
+        0 => ports::free_run(count + daemons)?,
         base => base,
     };
     let mut next = base;
@@ -463,10 +477,22 @@ fn place(shape: &Shape) -> Outcome<Vec<Part>> {
     };
     let mut parts = Vec::new();
     for number in 1..=nodes {
-        parts.push(Part { name: format!("node-{number}"), kind: Kind::Node, control: port()?, data: Some(port()?) });
+        parts.push(Part {
+            name: format!("node-{number}"),
+            kind: Kind::Node,
+            control: port()?,
+            data: Some(port()?),
+            metrics: None,
+        });
     }
     for number in 1..=witnesses {
-        parts.push(Part { name: format!("witness-{number}"), kind: Kind::Witness, control: port()?, data: None });
+        parts.push(Part {
+            name: format!("witness-{number}"),
+            kind: Kind::Witness,
+            control: port()?,
+            data: None,
+            metrics: None,
+        });
     }
     for number in 1..=gateways {
         let control = port()?;
@@ -479,7 +505,13 @@ fn place(shape: &Shape) -> Outcome<Vec<Part>> {
                 SocketAddr::new(shape.portal.ip(), port)
             }
         };
-        parts.push(Part { name: format!("gateway-{number}"), kind: Kind::Gateway, control, data: Some(portal) });
+        parts.push(Part {
+            name: format!("gateway-{number}"),
+            kind: Kind::Gateway,
+            control,
+            data: Some(portal),
+            metrics: None,
+        });
     }
     let mut seen: Vec<(SocketAddr, String)> = Vec::new();
     for (addr, purpose) in parts.iter().flat_map(addresses) {
@@ -489,6 +521,12 @@ fn place(shape: &Shape) -> Outcome<Vec<Part>> {
         }
         ports::check_free(addr, &purpose)?;
         seen.push((addr, purpose));
+    }
+    // The ports after a given --base-port may be meant for another cluster, so metrics use any free ones.
+    let first = if shape.base_port == 0 { base + count } else { ports::free_run(daemons)? };
+    let unused = (first..u16::MAX).filter(|port| seen.iter().all(|(addr, _)| addr.port() != *port));
+    for (part, port) in parts.iter_mut().zip(unused) {
+        part.metrics = Some(SocketAddr::from(([127, 0, 0, 1], port)));
     }
     Ok(parts)
 }

@@ -23,6 +23,9 @@ pub struct GatewayConfig {
     /// `host` or `host:port` where initiators reach the portal, if NAT or a forwarded port lies in between.
     #[serde(default)]
     pub advertise: Option<String>,
+    /// `host:port` where `cluster gateway` serves Prometheus metrics, over plain HTTP.
+    #[serde(default)]
+    pub metrics_listen: Option<String>,
     /// Threads that serve volumes; by default one per CPU, up to four.
     #[serde(default)]
     pub threads: Option<usize>,
@@ -72,6 +75,14 @@ impl GatewayConfig {
     /// As for [`Self::listen_addr`].
     pub fn portal_addr(&self) -> Result<SocketAddr, GatewayError> {
         self.addr("portal", &self.portal)
+    }
+
+    /// Where it serves metrics, if anywhere.
+    ///
+    /// # Errors
+    /// As for [`Self::listen_addr`].
+    pub fn metrics_addr(&self) -> Result<Option<SocketAddr>, GatewayError> {
+        self.metrics_listen.as_ref().map(|text| self.addr("metrics_listen", text)).transpose()
     }
 
     /// `advertise` as `host:port`, with the portal's port by default. The name is not resolved, because it only has to

@@ -62,6 +62,9 @@ pub struct NodeConfig {
     /// The replica protocol's listen address. Storage nodes only.
     #[serde(default, deserialize_with = "address::optional_listen")]
     pub data_listen: Option<SocketAddr>,
+    /// Where `cluster node` serves Prometheus metrics, over plain HTTP.
+    #[serde(default, deserialize_with = "address::optional_listen")]
+    pub metrics_listen: Option<SocketAddr>,
     /// Allows listening on non-loopback addresses, without transport security.
     #[serde(default)]
     pub insecure: bool,
@@ -310,9 +313,13 @@ impl NodeConfig {
 
     /// The listen addresses, with their keys.
     fn listeners(&self) -> impl Iterator<Item = (&'static str, SocketAddr)> {
-        [("control_listen", Some(self.control_listen)), ("data_listen", self.data_listen)]
-            .into_iter()
-            .filter_map(|(key, addr)| Some((key, addr?)))
+        [
+            ("control_listen", Some(self.control_listen)),
+            ("data_listen", self.data_listen),
+            ("metrics_listen", self.metrics_listen),
+        ]
+        .into_iter()
+        .filter_map(|(key, addr)| Some((key, addr?)))
     }
 
     /// The listeners that would need `insecure = true`.

@@ -210,6 +210,7 @@ impl Lab {
                 data_listen: storage.then(|| (member.addr, DATA_PORT).into()),
                 insecure: false,
                 zone: None,
+                metrics_listen: None,
                 tls: Some(self.tls_dir(&member.name)),
                 pools,
                 cluster: None,

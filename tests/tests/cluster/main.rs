@@ -21,6 +21,7 @@ mod logging;
 mod manual;
 mod membership;
 mod partners;
+mod monitoring;
 mod pools;
 mod recovery;
 mod relay;

@@ -107,11 +107,11 @@ fn member(document: &mut Document, config: &NodeConfig) {
     for problem in config.problems().into_iter().filter(|p| !(compares_substitute && p.key.starts_with("cluster"))) {
         document.report(&problem.key, if problem.fatal { Error } else { Warning }, problem.message);
     }
-    if let Some(data_listen) = config.data_listen {
-        distinct(document, ("control_listen", config.control_listen), ("data_listen", data_listen));
-        if config.pools.is_empty() && config.role == Role::Node {
-            document.report("pools", Warning, "this node has no pools, so it can store no replicas");
-        }
+    let keyed = |key: &'static str, addr: Option<SocketAddr>| Some((key, addr?));
+    let (data, metrics) = (keyed("data_listen", config.data_listen), keyed("metrics_listen", config.metrics_listen));
+    all_distinct(document, [Some(("control_listen", config.control_listen)), data, metrics]);
+    if data.is_some() && config.pools.is_empty() && config.role == Role::Node {
+        document.report("pools", Warning, "this node has no pools, so it can store no replicas");
     }
 }
 
@@ -140,9 +140,9 @@ fn gateway(document: &mut Document, config: &GatewayConfig) {
         document.report(key, Error, why);
         None
     };
-    if let (Some(listen), Some(portal)) = (resolve("listen", &config.listen), resolve("portal", &config.portal)) {
-        distinct(document, listen, portal);
-    }
+    let (listen, portal) = (resolve("listen", &config.listen), resolve("portal", &config.portal));
+    let metrics = config.metrics_listen.as_ref().and_then(|text| resolve("metrics_listen", text));
+    all_distinct(document, [listen, portal, metrics]);
 }
 
 /// One usable member is enough to reach the cluster.
@@ -157,6 +157,13 @@ fn members(document: &mut Document, members: &[String]) {
     let severity = if members.iter().any(is_usable) { Warning } else { Error };
     for (index, addr) in members.iter().enumerate().filter(|(_, addr)| !is_usable(addr)) {
         document.report(&format!("members[{index}]"), severity, format!("{addr:?} is not HOST:PORT"));
+    }
+}
+
+fn all_distinct(document: &mut Document, listeners: [Option<(&str, SocketAddr)>; 3]) {
+    let listeners: Vec<_> = listeners.into_iter().flatten().collect();
+    for (at, later) in listeners.iter().enumerate() {
+        listeners[..at].iter().for_each(|earlier| distinct(document, *earlier, *later));
     }
 }
 

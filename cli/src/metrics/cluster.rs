@@ -1,0 +1,97 @@
+//! The metrics of the whole cluster, which only the leader has. They agree with `cluster status`.
+
+use proto::cluster::*;
+
+use super::page::{Labels, Page, Value, seconds};
+use super::replica_labels;
+use crate::gateway;
+use crate::status::{self, Health, Owner};
+
+pub(super) fn add_health(page: &mut Page, health: Health) {
+    let help = "0 healthy, 1 degraded, 2 I/O is waiting, 3 no quorum. A member without a leader reports 3.";
+    page.gauge("cluster_health", help, &Labels::default(), health as u64);
+}
+
+pub(super) fn add(page: &mut Page, status: &ClusterStatus) {
+    let (view, none) = (&status.view, Labels::default());
+    add_health(page, status::judge(status).health);
+    page.gauge("cluster_leader_info", "The leader.", &none.and("node", status::name(view, status.answered_by)), 1);
+    page.gauge("cluster_raft_term", "The raft term, which rises with each election.", &none, status.term);
+    page.gauge("cluster_feature_level", "The feature level.", &none, u64::from(view.feature_level.0));
+    let json = status::as_json(status);
+    for (scope, key) in [
+        ("host", "host_failures_survived"),
+        ("storage_host", "storage_host_failures_survived"),
+        ("quorum", "quorum_host_failures_survived"),
+    ] {
+        let help = "How many more hosts may fail: any hosts, storage hosts, or counting only the quorum.";
+        page.gauge("cluster_survivable_failures", help, &none.and("scope", scope), json[key].as_u64().unwrap_or(0));
+    }
+    for member in &view.members {
+        let is_up = status.members.iter().any(|known| known.id == member.id && known.up);
+        let labels = none.and("node", &member.name).and("role", member.role);
+        page.gauge("cluster_member_up", "1 if the leader hears the node or witness.", &labels, is_up);
+    }
+    for GatewayInfo { name, .. } in &view.gateways {
+        let is_up = gateway::is_up(status, name);
+        page.gauge("cluster_gateway_up", "1 if the leader hears the gateway.", &none.and("gateway", name), is_up);
+    }
+    for volume in view.volumes.iter().filter(|volume| volume.state == VolumeState::Ready) {
+        add_volume(page, status, volume);
+        volume.mirrors.iter().for_each(|mirror| add_replicas(page, status, volume, mirror));
+    }
+}
+
+fn add_volume(page: &mut Page, status: &ClusterStatus, volume: &VolumeInfo) {
+    let labels = &Labels::default().and("volume", &volume.name);
+    page.gauge("volume_size_bytes", "The volume's size.", labels, volume.size);
+    page.gauge("volume_replicas", "Replicas that each mirror should have.", labels, u64::from(volume.replicas));
+    let in_sync = |mirror: &MirrorInfo| mirror.replicas.iter().filter(|replica| is_in_sync(mirror, replica)).count();
+    let fewest = volume.mirrors.iter().map(in_sync).min().unwrap_or(0) as u64;
+    page.gauge("volume_replicas_in_sync", "In-sync replicas of the mirror that has the fewest.", labels, fewest);
+    if volume.export.is_some() {
+        page.gauge(
+            "volume_serving",
+            "1 if the exported volume accepts I/O.",
+            labels,
+            status::is_serving(status, volume),
+        );
+    }
+    if let Some(scrub) = &volume.healing.last_scrub {
+        let finished = scrub.finished_unix_ms.unwrap_or(0) / 1_000;
+        page.gauge("volume_last_scrub_timestamp_seconds", "When the last scrub finished.", labels, finished);
+        let left = scrub.damaged.saturating_sub(scrub.repaired);
+        page.gauge("volume_unrepaired_blocks", "Damaged blocks that the last scrub could not repair.", labels, left);
+    }
+}
+
+/// A mirror that has never been opened has no in-sync set, and its replicas are equal.
+fn is_in_sync(mirror: &MirrorInfo, replica: &ReplicaInfo) -> bool {
+    mirror.is_in_sync(replica.id) || mirror.in_sync.version.0 == 0 && replica.ready
+}
+
+fn add_replicas(page: &mut Page, status: &ClusterStatus, volume: &VolumeInfo, mirror: &MirrorInfo) {
+    let reports = match status::owner(status, volume) {
+        Owner::Heard(session) => session.report.mirrors.iter().find(|report| report.mirror == mirror.id),
+        _ => None,
+    };
+    for replica in &mirror.replicas {
+        let labels = &replica_labels(&status.view, volume, replica.id).unwrap_or_default();
+        let report = reports.and_then(|reports| reports.replicas.iter().find(|report| report.replica == replica.id));
+        let state = match report.map(|report| report.condition) {
+            Some(ReplicaCondition::InSync) | None if is_in_sync(mirror, replica) => "in-sync".into(),
+            Some(ReplicaCondition::InSync) | None => "stale".into(),
+            Some(other) => other.to_string(),
+        };
+        let help = "1, with the replica's state as a label: in-sync, joining, missing, refused or stale.";
+        page.gauge("replica_state", help, &labels.and("state", state), 1);
+        let Some(join) = report.filter(|report| report.condition == ReplicaCondition::Joining) else { continue };
+        let done = Value::Real(1.0 - join.regions_todo as f64 / join.regions_total.max(1) as f64);
+        page.gauge("replica_resync_progress_ratio", "The share of the resync that is done.", labels, done);
+        page.gauge("replica_resync_remaining_regions", "Regions of 1 MiB left to resync.", labels, join.regions_todo);
+        if let Some(left_ms) = join.eta_ms {
+            let left = seconds(left_ms.saturating_mul(1_000));
+            page.gauge("replica_resync_remaining_seconds", "Estimated time until the resync ends.", labels, left);
+        }
+    }
+}
