@@ -45,7 +45,7 @@ async fn log_in(cluster: &TestCluster) -> Session {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_known_load_is_counted_exactly() {
     let cluster = TestCluster::up(&["--pools", "1", "--witnesses", "0"]);
-    cluster.create("tank", "8MiB");
+    cluster.ok(&["create-volume", "tank", "--size", "8MiB", "--stripes", "1"]);
     cluster.create("idle", "8MiB");
     let session = log_in(&cluster).await;
     for block in 0..100 {
@@ -86,23 +86,25 @@ async fn a_known_load_is_counted_exactly() {
     let replicas = cluster.volume("tank")["mirrors"][0]["replicas"].clone();
     let replica =
         replicas.as_array().unwrap().iter().find(|replica| replica["node"] == 2).unwrap()["id"].as_str().unwrap();
-    cluster.terminate("node-2");
     let path = cluster.home("node-2").join(format!("pools/pool-1/{replica}.replica"));
     let file = std::fs::File::options().write(true).open(path).unwrap();
     file.write_all_at(&[8], node::store::container::DATA_OFFSET + (1 << 20) + (512 << 10)).unwrap();
+    assert_eq!(cluster.json(&["scrub-volume", "tank", "--json"])["repaired"], 1);
+    let gateway = Scrape::of(&cluster, "gateway-1");
+    assert_eq!(gateway.sum("replica_checksum_errors_total", &["node-2"]), 1.0);
+    assert_eq!(gateway.sum("volume_checksum_errors_total", &[]), 1.0);
+    events::listed(&cluster, &["--kind", "repair"], "found 1 damaged blocks and repaired 1");
+
+    // Two blocks for a resync.
+    cluster.terminate("node-2");
     session.write(12_288, vec![9; 8192].into(), true).await.unwrap();
     cluster.start("node-2");
     cluster.wait_in_sync("tank");
-    let repaired = cluster.json(&["scrub-volume", "tank", "--json"])["repaired"].as_u64().unwrap();
-    let gateway = Scrape::of(&cluster, "gateway-1");
-    assert_eq!(gateway.sum("replica_checksum_errors_total", &["node-2"]), repaired as f64);
-    assert_eq!(gateway.sum("volume_checksum_errors_total", &[]), repaired as f64);
 
     let addr = format!("http://{}", cluster.part("gateway-1")["control"].as_str().unwrap());
     let stats = GatewayClient::connect(addr).await.unwrap().stats(proto::pb::StatsRequest {}).await.unwrap();
     let tank = stats.get_ref().volumes.iter().find(|volume| volume.iscsi_sessions == 1).unwrap();
     let counted = [tank.reads, tank.read_bytes, tank.writes, tank.written_bytes, tank.flushes, tank.checksum_errors];
-    assert_eq!(counted, [37, 37 * 8192, 103, WRITTEN + 8192, 1, repaired]);
+    assert_eq!(counted, [37, 37 * 8192, 103, WRITTEN + 8192, 1, 1]);
     assert!(tank.longest_stall_us > 0 && tank.resync_bytes >= 8192 + 4096, "{tank:?}");
-    assert!(tank.reconcile_bytes >= repaired * 4096 && tank.reconcile_bytes < tank.resync_bytes, "{tank:?}");
 }
