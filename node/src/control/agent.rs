@@ -139,7 +139,7 @@ pub fn assignments(view: &ClusterView, node: NodeId) -> Vec<ReplicaAssignment> {
                         stripe_width: volume.stripes() as u32,
                         stripe_position: index,
                         replicas: volume.replicas,
-                        logical_block_bytes: 0,
+                        logical_block_bytes: volume.options.scsi.logical_block_bytes.unwrap_or(0),
                         encryption: volume.options.encryption.clone(),
                     },
                     layout,

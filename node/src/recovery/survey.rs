@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use proto::cluster::{EncryptionOptions, InSyncSet, VolumeOptions, VolumeSpec};
+use proto::cluster::{EncryptionOptions, InSyncSet, ScsiOptions, VolumeOptions, VolumeSpec};
 use proto::id::{MirrorId, ReplicaId, SetVersion, VolumeId};
 
 use crate::metadata::placement::check_spec;
@@ -69,8 +69,8 @@ impl<'a, T: Labelled> FoundVolume<'a, T> {
         self.mirrors.get(&id).map_or(&[], Vec::as_slice)
     }
 
-    /// The volume's shape, with the largest size and the newest keys that a descriptor has. The descriptors do not record the
-    /// other settings, so those have their defaults. `None` without a valid descriptor.
+    /// The volume's shape and logical block size, with the largest size and the newest keys that a descriptor has. The
+    /// descriptors do not record the other settings, so those have their defaults. `None` without a valid descriptor.
     pub fn spec(&self) -> Option<VolumeSpec> {
         let encryption = self.keys();
         let specs = self.replicas().filter_map(|replica| replica.label().volume.as_ref()).map(|volume| VolumeSpec {
@@ -82,7 +82,14 @@ impl<'a, T: Labelled> FoundVolume<'a, T> {
             min_in_sync: 1,
             write_cache: true,
             export: None,
-            options: VolumeOptions { encryption: encryption.clone(), ..Default::default() },
+            options: VolumeOptions {
+                encryption: encryption.clone(),
+                scsi: ScsiOptions {
+                    logical_block_bytes: Some(volume.logical_block_bytes).filter(|bytes| *bytes != 0),
+                    ..Default::default()
+                },
+                ..Default::default()
+            },
         });
         specs.filter(|spec| check_spec(spec).is_ok()).min_by_key(|spec| Reverse(spec.size))
     }

@@ -87,6 +87,9 @@ async fn overwrite(cluster: &Cluster, volume: &VolumeInfo, input: Input, args: &
             .next("leave out --size, or choose another name"));
     }
     check_fits(&input, name, volume.size)?;
+    if volume.options.scsi.read_only {
+        return Err(Failure::new(format!("volume {name} is read-only")).next("change that with `cluster set-volume`"));
+    }
     LocalGateways::find(cluster, name).await.check_record(volume)?;
     if !args.yes && !render::confirmed(&format!("Overwrite volume {name} with {}?", input.name)) {
         return Err(Failure::new(format!("volume {name} already exists, and was not overwritten"))

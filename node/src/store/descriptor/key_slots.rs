@@ -35,3 +35,30 @@ impl FilePair {
             .map_err(|source| FileProblem::Io { path: container.path.clone(), source })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use proto::cluster::EncryptionOptions;
+
+    use super::*;
+    use crate::replica::{Format, ReplicaIds};
+    use crate::store::VolumeDescriptor;
+
+    #[test]
+    fn stored_keys_are_replaced_only_by_newer_ones() {
+        let keys: EncryptionOptions =
+            serde_json::from_str(include_str!("../../../../tests/fixtures/key-slots.json")).unwrap();
+        let keys = |generation| EncryptionOptions { generation, ..keys.clone() };
+        let file = tempfile::tempfile().unwrap();
+        let (cluster, volume, mirror, replica) = Default::default();
+        let ids = ReplicaIds { cluster, volume, mirror, replica };
+        for (encryption, expected) in [(keys(2), 2), (keys(1), 2), (EncryptionOptions::default(), 2), (keys(3), 3)] {
+            let volume = VolumeDescriptor { encryption, logical_block_bytes: 4096, ..Default::default() };
+            descriptor::store(&file, DESCRIPTORS, Format::V3, ids, &volume).unwrap();
+            for offset in DESCRIPTORS {
+                let stored = descriptor::read(&file, offset).unwrap().unwrap().volume;
+                assert_eq!(stored, VolumeDescriptor { encryption: keys(expected), ..volume.clone() });
+            }
+        }
+    }
+}
