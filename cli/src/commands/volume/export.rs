@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use clap::Args;
-use proto::cluster::{FailoverChange, IpNet, OptionsChange, is_default};
+use proto::cluster::{FailoverChange, IpNet, OptionsChange, ScsiChange, is_default};
 
 use super::gateways::{Gateways, check_level};
 use super::show::print_target;
@@ -25,6 +25,12 @@ pub struct ExportArgs {
     /// An address that the owner holds, for initiators without multipath; `none` drops it
     #[arg(long, value_name = "ADDR/PREFIX", value_parser = floating_ip)]
     floating_ip: Option<FloatingIp>,
+    /// Refuse writes from every initiator, until --read-write
+    #[arg(long, conflicts_with = "read_write")]
+    read_only: bool,
+    /// Allow writes again
+    #[arg(long)]
+    read_write: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -70,6 +76,12 @@ pub async fn export(config: Option<&Path>, args: ExportArgs) -> Outcome {
         ..Default::default()
     };
     let attempt = format!("exporting volume {} by {gateway}", args.name);
+    // Set first, so that a read-only export is never writable.
+    if (args.read_only || args.read_write) && args.read_only != volume.options.scsi.read_only {
+        let scsi = super::options::check_level(&before, ScsiChange { read_only: Some(args.read_only) })?;
+        let changed = cluster.control.change_options(volume.id, OptionsChange { scsi, ..Default::default() }).await;
+        changed.map_err(|error| Failure::control(&attempt, &error))?;
+    }
     let exported = if is_default(&change) {
         cluster.control.export_volume(volume.id, Some(&gateway)).await
     } else {

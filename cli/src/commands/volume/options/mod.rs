@@ -71,7 +71,7 @@ impl Set {
 }
 
 /// An older member would ignore the options instead of refusing them.
-fn check_level<T: Default + PartialEq>(status: &ClusterStatus, value: T) -> Outcome<T> {
+pub(super) fn check_level<T: Default + PartialEq>(status: &ClusterStatus, value: T) -> Outcome<T> {
     if !is_default(&value) {
         let allowed = status.view.feature_level.require(FeatureLevel::VOLUME_OPTIONS, "this option");
         allowed.map_err(|refusal: Refusal| Failure::new(refusal.to_string()))?;
