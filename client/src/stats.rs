@@ -47,14 +47,19 @@ impl Sampler {
         ClusterSample { gateways, members }
     }
 
-    /// Like [`Self::sample`], for the gateways only.
+    /// Like [`Self::sample`], for the gateways only. The logins at a partner are moved to the owner's volume.
     pub async fn gateways(
         &self,
         view: &ClusterView,
         timeout: Duration,
     ) -> BTreeMap<String, Result<GatewaySample, String>> {
         self.forget_removed(view);
-        let samples = join_all(view.gateways.iter().map(|gateway| self.gateway(gateway, timeout))).await;
+        let mut samples = join_all(view.gateways.iter().map(|gateway| self.gateway(gateway, timeout))).await;
+        let forwarding = samples.iter_mut().flatten().flat_map(|sample| std::mem::take(&mut sample.forwarding));
+        let mut logins: BTreeMap<_, _> = forwarding.map(|volume| (volume.name, volume.initiators)).collect();
+        for volume in samples.iter_mut().flatten().flat_map(|sample| &mut sample.volumes) {
+            volume.initiators.extend(logins.remove(&volume.name).unwrap_or_default());
+        }
         view.gateways.iter().map(|gateway| gateway.name.clone()).zip(samples).collect()
     }
 

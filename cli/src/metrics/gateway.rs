@@ -22,6 +22,11 @@ pub(super) async fn scrape(observer: &Observer) -> Page {
     let mut page = daemon_page(view.as_deref(), &sample.name, "gateway", sample.started_unix_ms, observer.tls());
     add_unresponsive(&mut page, &sample.name, !sample.unresponsive.is_empty());
     let window_s = sample.uptime_us.saturating_sub(earlier.uptime_us) as f64 / 1e6;
+    let logins = sample.volumes.iter().map(|volume| (&volume.name, &volume.initiators));
+    for (name, initiators) in logins.chain(sample.forwarding.iter().map(|volume| (&volume.name, &volume.initiators))) {
+        let labels = Labels::default().and("volume", name).and("gateway", &sample.name);
+        page.gauge("volume_initiators", "iSCSI sessions at this gateway.", &labels, initiators.len() as u64);
+    }
     for volume in &sample.volumes {
         let labels = Labels::default().and("volume", &volume.name).and("gateway", &sample.name);
         requests(&mut page, &labels, volume);
@@ -51,7 +56,6 @@ fn requests(page: &mut Page, labels: &Labels, volume: &VolumeSample) {
         }
     }
     page.gauge("volume_queue_depth", "Open requests, including throttled ones.", labels, volume.queue_depth);
-    page.gauge("volume_initiators", "Logged-in iSCSI sessions.", labels, volume.initiators.len() as u64);
     let help = "Periods of at least a second in which requests were open and none completed.";
     page.counter("volume_stalls_total", help, labels, volume.stalls);
     page.counter("volume_stalled_seconds_total", "Total length of the stalls.", labels, seconds(volume.stalled_us));

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use proto::cluster::ClusterView;
 use proto::pb::{self, gateway_statistics_server::GatewayStatistics};
-use proto::stats::{GatewaySample, InitiatorSample, VolumeSample};
+use proto::stats::{ForwardingSample, GatewaySample, InitiatorSample, VolumeSample};
 use proto::tls::Tls;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
@@ -78,6 +78,13 @@ impl Observer {
                 Ok(Err(_)) => {}
                 Err(_) => sample.unresponsive.push(name),
             }
+        }
+        if let Some(view) = self.view().filter(|_| !initiators.is_empty()) {
+            let partnered = view.volumes.iter().filter(|it| it.options.failover.partner.as_ref() == Some(&sample.name));
+            sample.forwarding.extend(partnered.filter_map(|volume| {
+                let initiators = initiators.remove(&view.iqn(&volume.name).to_lowercase())?;
+                Some(ForwardingSample { name: volume.name.clone(), initiators })
+            }));
         }
         sample
     }

@@ -145,6 +145,7 @@ impl Mirror {
             dirty_regions: self.dirty.len(),
             unsettled: reconciler.remaining(),
             copied_bytes: equaliser.copy_log().copied_bytes(),
+            reconciled_bytes: equaliser.copy_log().reconciled_bytes(),
             compared_bytes: equaliser.compared_bytes(),
             restamped_blocks: equaliser.copy_log().recomputed_blocks(),
             io: MirrorIo {

@@ -338,6 +338,8 @@ pub struct MirrorStatus {
     pub unsettled: usize,
     /// Bytes copied between replicas since the session opened.
     pub copied_bytes: u64,
+    /// The part of `copied_bytes` that went to replicas that were not joining.
+    pub reconciled_bytes: u64,
     /// Bytes compared between replicas since the session opened.
     pub compared_bytes: u64,
     /// Blocks that failed their checksum on every replica and were given a new one.

@@ -114,7 +114,8 @@ impl Counters {
             stalled_us: stalls.total_us,
             longest_stall_us: stalls.longest_us,
             current_stall_us: if gap_us >= STALL_US && self.open > throttled { gap_us } else { 0 },
-            resync_bytes: mirrors.iter().map(|mirror| mirror.copied_bytes).sum(),
+            resync_bytes: mirrors.iter().map(|mirror| mirror.copied_bytes - mirror.reconciled_bytes).sum(),
+            reconcile_bytes: mirrors.iter().map(|mirror| mirror.reconciled_bytes).sum(),
             checksum_errors: self.damage.values().sum(),
             damage: self.damage.iter().map(|(&replica, &blocks)| ReplicaDamage { replica, blocks }).collect(),
             ..VolumeSample::default()

@@ -83,14 +83,10 @@ fn did(message: impl AsRef<str>) -> ClusterEvent {
 fn settings(value: impl serde::Serialize) -> String {
     fn visit(path: &str, value: &Value, found: &mut Vec<String>) {
         match value {
-            // It may hold wrapped keys.
-            _ if path == ".encryption" => found.extend((*value != serde_json::json!({})).then(|| "encryption".into())),
             Value::Object(fields) => {
                 fields.iter().for_each(|(key, value)| visit(&format!("{path}.{key}"), value, found))
             }
-            // In a map, the entry itself is the change.
-            Value::Null if path.matches('.').count() <= 2 => {}
-            Value::Null => found.push(format!("{}=none", &path[1..])),
+            Value::Null => {}
             value => found.push(format!("{}={value}", path.trim_start_matches('.'))),
         }
     }
@@ -129,6 +125,15 @@ impl Names<'_> {
             Command::SetVolume { volume, resync_limit } => {
                 let limit = resync_limit.map_or("none".into(), |limit| format!("{}/s", show(limit)));
                 self.volume(volume, format!("set the resync limit of {{}} to {limit}"))
+            }
+            // The change holds a wrapped key, so its fields are not listed.
+            Command::ChangeOptions { volume, change } if !is_default(&change.encryption) => {
+                let message = match (&change.encryption.add, change.encryption.remove) {
+                    (Some(_), Some(slot)) => format!("replaced key {slot} of {{}}"),
+                    (None, Some(slot)) => format!("removed key {slot} of {{}}"),
+                    (_, None) => "added a key to {}".into(),
+                };
+                self.volume(volume, message)
             }
             Command::ChangeOptions { volume, change } => {
                 self.volume(volume, format!("changed {{}}: {}", settings(change)))

@@ -80,7 +80,8 @@ macro_rules! messages {
 messages! {
     Histogram { counts, sum }
     OpStats { ops, bytes, errors, latency_us, size_bytes }
-    GatewaySample { name, started_unix_ms, uptime_us, volumes, unresponsive }
+    GatewaySample { name, started_unix_ms, uptime_us, volumes, unresponsive, forwarding }
+    ForwardingSample { name, initiators }
     VolumeSample {
         volume, name, epoch, size, read, write, flush, discard, queue_depth, stalls, stalled_us, longest_stall_us,
         current_stall_us, resync_bytes, reconcile_bytes, checksum_errors, damage, throttle, report, initiators

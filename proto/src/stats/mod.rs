@@ -82,6 +82,15 @@ pub struct GatewaySample {
     pub volumes: Vec<VolumeSample>,
     /// The names of open volumes whose thread did not answer in time.
     pub unresponsive: Vec<String>,
+    pub forwarding: Vec<ForwardingSample>,
+}
+
+/// The logins at a volume's partner gateway. The owner counts their requests.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct ForwardingSample {
+    /// The volume's name.
+    pub name: String,
+    pub initiators: Vec<InitiatorSample>,
 }
 
 /// One open volume, since its session began.

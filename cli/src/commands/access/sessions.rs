@@ -105,6 +105,8 @@ pub(super) async fn disconnect(config: Option<&Path>, args: DisconnectArgs) -> O
     if ended.is_empty() {
         return Err(absent());
     }
+    // The sessions have ended even if the cluster cannot list that.
+    let _ = cluster.control.note_command(&name, &format!("disconnected {initiator} from volume {name}")).await;
     access::wait_enforced(&cluster, &name, 0).await?;
     for session in ended {
         render::aside(format!("disconnected {initiator} at {} from volume {name}", session.address));

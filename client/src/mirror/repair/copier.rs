@@ -27,6 +27,7 @@ pub struct CopyLog {
     /// The (source, target) slots whose nodes could not reach each other, and when that was found.
     unroutable: BTreeMap<(usize, usize), u64>,
     copied_bytes: u64,
+    reconciled_bytes: u64,
     recomputed_blocks: u64,
 }
 
@@ -41,6 +42,11 @@ impl CopyLog {
         self.copied_bytes
     }
 
+    /// The bytes copied to replicas that were not joining.
+    pub fn reconciled_bytes(&self) -> u64 {
+        self.reconciled_bytes
+    }
+
     /// Blocks that matched no checksum and were given a new one.
     pub fn recomputed_blocks(&self) -> u64 {
         self.recomputed_blocks
@@ -49,8 +55,9 @@ impl CopyLog {
     fn count_copied(&mut self, replicas: &mut Replicas, target: usize, blocks: u32) {
         let bytes = u64::from(blocks) * BLOCK_SIZE;
         self.copied_bytes += bytes;
-        if let Some(join) = replicas[target].join_mut() {
-            join.count_copied(bytes);
+        match replicas[target].join_mut() {
+            Some(join) => join.count_copied(bytes),
+            None => self.reconciled_bytes += bytes,
         }
     }
 }
