@@ -1,10 +1,12 @@
-//! Microbenchmarks of PDU framing, CDB parsing and a mirror's range locks. Run them with `cargo bench -p client`.
+//! Microbenchmarks of PDU framing, CDB parsing, a mirror's range locks and the cipher.
+//! Run them with `cargo bench -p client`.
 
 use std::hint::black_box;
 use std::io::IoSlice;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use client::crypt::{Cipher, VolumeKey};
 use client::iscsi::pdu::response::{Body, Residual};
 use client::iscsi::pdu::wire::{Digests, Receiver, Sender};
 use client::iscsi::pdu::{CmdSn, Request, Response, request};
@@ -134,12 +136,24 @@ fn locks(c: &mut Criterion) {
     group.finish();
 }
 
+fn cipher(c: &mut Criterion) {
+    let mut group = c.benchmark_group("cipher");
+    let mut cipher = Cipher::new(VolumeKey::generate().into());
+    for len in [4 << 10, 1 << 20] {
+        let data = vec![7; len];
+        group.throughput(Throughput::Bytes(len as u64));
+        group.bench_function(format!("encrypt {len}"), |b| b.iter(|| cipher.encrypt(0, black_box(&data))));
+        group.bench_function(format!("decrypt {len}"), |b| b.iter(|| cipher.decrypt(0, black_box(&data))));
+    }
+    group.finish();
+}
+
 criterion_group! {
     name = benches;
     config = Criterion::default()
         .sample_size(30)
         .warm_up_time(Duration::from_millis(300))
         .measurement_time(Duration::from_millis(1500));
-    targets = pdus, wire, locks
+    targets = pdus, wire, locks, cipher
 }
 criterion_main!(benches);
