@@ -41,6 +41,8 @@ pub(super) struct Chronicle {
     leader: Option<NodeId>,
     /// The leader before the current one, and when this member lost it.
     previous: Option<(NodeId, u64)>,
+    /// When this member last found itself leading.
+    elected_ms: u64,
     /// The daemons that are on record as down. Only the leader keeps it current.
     down: BTreeSet<(EventKind, String)>,
     /// When this leader first saw each daemon. One that has just joined or registered has not been heard yet.
@@ -64,6 +66,7 @@ impl Chronicle {
     /// This member has begun to lead. The list holds `recorded`, and covers the metadata up to revision `through`.
     pub fn on_elected(&mut self, now: Now, status: &ClusterStatus, recorded: &[ClusterEvent], through: u64) {
         self.pending.retain(|pending| pending.revision > through);
+        self.elected_ms = now.boot_ms;
         self.down.clear();
         self.seen_ms.clear();
         for event in recorded.iter().filter(|event| matches!(event.kind, EventKind::Member | EventKind::Gateway)) {
@@ -83,7 +86,7 @@ impl Chronicle {
     /// Takes the leader's status. Returns the events to record now, and the revision up to which the list is then complete.
     pub fn on_status(&mut self, now: Now, status: &ClusterStatus) -> (Vec<ClusterEvent>, u64) {
         let age_ms = |unix_ms: u64| status.now_unix_ms.saturating_sub(unix_ms);
-        let led_ms = status.leader_since_unix_ms.map_or(0, age_ms);
+        let led_ms = now.boot_ms.saturating_sub(self.elected_ms);
         for member in &status.members {
             self.judge(now, EventKind::Member, &node_name(&status.view, member.id), !member.up);
         }
