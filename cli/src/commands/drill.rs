@@ -33,7 +33,7 @@ const NEW_LEADER_GRACE: Duration = Duration::from_secs(5);
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("backend").args(["dir", "ssh", "break_command", "manual"]))]
 pub struct DrillArgs {
-    /// The scenarios to run [default: all that the cluster can survive, except lose-node]
+    /// The scenarios to run [default: all that the cluster can survive, except lose-node and lose-gateway]
     #[arg(value_enum, value_name = "SCENARIO")]
     scenarios: Vec<Scenario>,
     /// List the scenarios and break nothing; with a back end, also show the victims or why one is refused
@@ -186,7 +186,10 @@ pub async fn run(config: Option<&Path>, args: DrillArgs) -> Outcome {
     let status = healthy_status(&cluster).await?;
     let backend = args.backend(&status);
     let daemons = facts::locate(&status.view, &args.host)?;
-    let scratch = Scratch::design(&status, args.size, args.gateway.as_deref())?;
+    let mut scratch = Scratch::design(&status, args.size, args.gateway.as_deref())?;
+    if args.scenarios.contains(&Scenario::LoseGateway) {
+        scratch.add_partner(&status);
+    }
     let facts = Facts::gather(&cluster, &status, &daemons, scratch.facts(&status.view)).await;
     let plans: Vec<_> = args.wanted().iter().map(|scenario| plan::plan(*scenario, backend.method(), &facts)).collect();
     if args.list {

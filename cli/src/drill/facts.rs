@@ -36,6 +36,8 @@ pub struct Volume {
     pub mirrors: Vec<Vec<String>>,
     /// The gateway that serves it.
     pub gateway: Option<String>,
+    /// The gateway that would take over.
+    pub partner: Option<String>,
     /// An initiator is logged in, or the gateway could not be asked.
     pub in_use: bool,
 }
@@ -87,6 +89,7 @@ impl Volume {
             min_in_sync: info.min_in_sync as usize,
             mirrors: mirrors.collect(),
             gateway: info.session.owner().map(str::to_owned).or_else(|| info.export.clone()),
+            partner: info.partner().map(str::to_owned),
             in_use: false,
         }
     }

@@ -275,8 +275,12 @@ impl Drill {
         }
     }
 
-    /// Whether the leader sees this member as up, and whether it holds an in-sync scratch replica.
+    /// Whether the leader sees this member as up, and whether it holds an in-sync scratch replica. For a gateway, the second
+    /// is whether it owns the scratch volume.
     fn presence(&self, status: &ClusterStatus, daemon: &Daemon) -> (bool, bool) {
+        if daemon.kind == Kind::Gateway {
+            return (false, self.scratch.facts(&status.view).gateway.as_ref() == Some(&daemon.name));
+        }
         let up = status.members.iter().any(|member| member.up && status::name(&status.view, member.id) == daemon.name);
         (up, self.scratch.facts(&status.view).mirrors.iter().flatten().any(|node| *node == daemon.name))
     }

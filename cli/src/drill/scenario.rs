@@ -27,10 +27,13 @@ pub enum Scenario {
     RestartEverything,
     /// Kill a storage node, and keep it down until its replicas are rebuilt on other nodes; runs only when named
     LoseNode,
+    /// Kill a gateway and all else on its host, so that a second gateway takes over; runs only when named
+    LoseGateway,
 }
 
 impl Scenario {
-    /// The scenarios of a full drill, in order. `lose-node` is left out, because it moves the replicas of every volume.
+    /// The scenarios of a full drill, in order. `lose-node` and `lose-gateway` are left out, because they move replicas or
+    /// owners for good.
     pub fn all() -> &'static [Self] {
         &Self::value_variants()[..Self::LoseNode as usize]
     }

@@ -38,6 +38,7 @@ pub struct Scratch {
     pub spec: VolumeSpec,
     gateway: String,
     portal: SocketAddr,
+    partner_portal: Option<SocketAddr>,
     iqn: String,
     /// The nodes that are assumed to hold it until it exists.
     nodes: Vec<String>,
@@ -70,7 +71,15 @@ impl Scratch {
             export: Some(gateway.clone()),
             options: Default::default(),
         };
-        Ok(Self { iqn: view.iqn(&spec.name), spec, gateway, portal, nodes })
+        Ok(Self { iqn: view.iqn(&spec.name), spec, gateway, portal, partner_portal: None, nodes })
+    }
+
+    /// Gives it a second gateway, if one is running.
+    pub fn add_partner(&mut self, status: &ClusterStatus) {
+        let others =
+            status.view.gateways.iter().filter(|it| it.name != self.gateway && gateway::is_up(status, &it.name));
+        let found = others.filter_map(|it| Some((it.name.clone(), portal_of(&it.portal, &it.control_addr)?))).next();
+        (self.spec.options.failover.partner, self.partner_portal) = found.unzip();
     }
 
     /// The volume's metadata, once it exists.
@@ -85,6 +94,7 @@ impl Scratch {
             min_in_sync: 1,
             mirrors: vec![self.nodes.clone()],
             gateway: Some(self.gateway.clone()),
+            partner: self.spec.options.failover.partner.clone(),
             in_use: false,
         })
     }
@@ -110,6 +120,7 @@ impl Scratch {
         waiter.until("the gateway to open the scratch volume", opened).await?;
         let spec = LoadSpec {
             chap: volume::access::admit(cluster, &self.spec.name, INITIATOR).await?,
+            other_portals: Vec::from_iter(self.partner_portal),
             depth: QUEUE_DEPTH,
             ping: may_cut_power.then_some(PING_INTERVAL),
             // The drill's own waits bound an outage.
@@ -127,7 +138,8 @@ impl Scratch {
 
     /// Like [`Self::copied`], asking with this identity.
     pub async fn copied_as(&self, tls: &Tls, view: &ClusterView) -> Option<(u64, u64)> {
-        let (info, gateway) = (self.find(view)?, view.gateway(&self.gateway)?);
+        let info = self.find(view)?;
+        let gateway = view.gateway(info.export.as_ref()?)?;
         let stats = gateway::volume_stats_with(tls, &gateway.name, &gateway.control_addr, info.id).await.ok()??;
         Some((stats.epoch, stats.resync_bytes + stats.reconcile_bytes))
     }

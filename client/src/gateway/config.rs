@@ -26,6 +26,9 @@ pub struct GatewayConfig {
     /// `host:port` where `cluster gateway` serves Prometheus metrics, over plain HTTP.
     #[serde(default)]
     pub metrics_listen: Option<String>,
+    /// A program that moves a volume's floating address to this host, where announcing it is not enough.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub floating_ip_command: Option<PathBuf>,
     /// Threads that serve volumes; by default one per CPU, up to four.
     #[serde(default)]
     pub threads: Option<usize>,

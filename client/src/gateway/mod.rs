@@ -7,6 +7,7 @@
 //! - `partner`: the fronts of volumes with two gateways, and take-overs; `door`, `forwarding`: their links;
 //! - [`session`]: the control-plane steps of a session, shared with the client library;
 //! - `access`: the volumes' access lists and CHAP secrets;
+//! - `floating`: holds the floating addresses of the volumes that it owns;
 //! - `keys`: the keys of encrypted volumes, which arrive through the [`local`] socket;
 //! - `lease`: renews the leases of all sessions in one request (R3);
 //! - `report`: what those requests tell the leader about each volume;
@@ -19,6 +20,7 @@ mod access;
 mod config;
 pub mod decide;
 mod door;
+mod floating;
 mod forwarding;
 mod keys;
 pub(crate) mod lease;
@@ -80,6 +82,7 @@ struct Shared {
     doors: watch::Sender<door::Doors>,
     /// The volumes that this gateway offers to initiators under a valid lease.
     leased: watch::Sender<BTreeSet<VolumeId>>,
+    floating_problems: floating::Problems,
     promotions: partner::Promotions,
     /// Reference counts of the volumes that a verify or scrub holds open, exported or not.
     pinned: Mutex<BTreeMap<VolumeId, usize>>,
@@ -102,6 +105,7 @@ impl Shared {
         let mut lease = session.lease.clone();
         lease.warnings = self.registry.warnings(&session.iqn);
         lease.warnings.extend(self.doors.borrow().get(&lease.volume).and_then(|door| door.warning(lease.volume)));
+        lease.warnings.extend(self.floating_problems.of(lease.volume));
         lease.locked = self.keys.why_locked(&session.volume);
         lease
     }
@@ -168,6 +172,7 @@ pub async fn run_observed<F: Future<Output = ()>>(
         sessions: Mutex::default(),
         doors: watch::Sender::default(),
         leased: watch::Sender::default(),
+        floating_problems: floating::Problems::default(),
         promotions: partner::Promotions::default(),
         pinned: Mutex::default(),
         changed: Notify::new(),
@@ -196,6 +201,7 @@ pub async fn run_observed<F: Future<Output = ()>>(
             .add_service(InitiatorsServer::from_arc(shared.access.clone()))
             .serve_with_incoming_shutdown(incoming, stopped(stopping.clone())),
     );
+    let floating = tokio::spawn(floating::follow(shared.clone(), portal_addr, stopped(stopping.clone())));
     let leases = tokio::spawn(renew_leases(shared.clone()));
     let secrets = tokio::spawn(shared.access.clone().fetch_secrets(shared.control.clone()));
     let (mut owners, mut fronts) = (BTreeMap::new(), partner::Fronts::default());
@@ -209,6 +215,7 @@ pub async fn run_observed<F: Future<Output = ()>>(
     close(&shared, owners).await;
     let _ = stop.send(true);
     let _ = portal.await;
+    let _ = floating.await;
     // Do not wait long for gRPC streams that the command line still has open.
     let _ = tokio::time::timeout(Duration::from_secs(1), service).await;
     leases.abort();

@@ -10,6 +10,7 @@ mod encryption;
 mod external;
 mod failover;
 mod fencing;
+mod floating;
 mod healing;
 mod health;
 mod hosts;

@@ -130,6 +130,13 @@ pub fn plan(scenario: Scenario, method: Method, facts: &Facts) -> Result<Plan, R
                 |pair: &Vec<&Daemon>| !method.may_cut_power() || pair[0].failure_domain != pair[1].failure_domain;
             (pairs.filter(apart).collect(), 2)
         }
+        Scenario::LoseGateway => {
+            named(&facts.scratch.partner, true, "second gateway")?;
+            let owner = named(&facts.scratch.gateway, true, "gateway")?;
+            // Over ssh, a kill hits one service, so each daemon of the host is a victim.
+            let shares_host = |daemon: &&Daemon| method == Method::Ssh && daemon.failure_domain == owner.failure_domain;
+            (vec![facts.daemons.iter().filter(|daemon| *daemon == owner || shares_host(daemon)).collect()], 1)
+        }
         Scenario::LoseLeader => (vec![vec![named(&facts.leader, false, "raft leader")?]], 1),
         Scenario::RestartGateway => (vec![vec![named(&facts.scratch.gateway, true, "gateway")?]], 1),
     };
@@ -195,8 +202,9 @@ fn survives(scenario: Scenario, victims: &[Victim], facts: &Facts) -> Result<(),
         if scenario == Scenario::LoseNode && volume.mirrors.iter().any(|mirror| mirror.len() >= nodes) {
             return Err(Refusal::NoSpareNode(volume.name.clone()));
         }
+        let has_partner = volume.partner.as_ref().is_some_and(|name| gateways.iter().all(|hit| hit.name != *name));
         let serving = gateways.iter().find(|gateway| Some(&gateway.name) == volume.gateway.as_ref());
-        if let Some(gateway) = serving.filter(|_| !scenario.is_restart()) {
+        if let Some(gateway) = serving.filter(|_| !scenario.is_restart() && !has_partner) {
             return Err(Refusal::Gateway { gateway: gateway.name.clone(), volume: volume.name.clone() });
         }
     }

@@ -35,7 +35,7 @@ fn cluster(hosts: &str) -> Facts {
 
 fn tank(min_in_sync: usize, mirrors: &[&str]) -> Volume {
     let mirrors = mirrors.iter().map(|nodes| nodes.split(' ').map(str::to_owned).collect()).collect();
-    Volume { name: "tank".into(), min_in_sync, mirrors, gateway: Some("g1".into()), in_use: false }
+    Volume { name: "tank".into(), min_in_sync, mirrors, gateway: Some("g1".into()), partner: None, in_use: false }
 }
 
 /// The daemons that go down, wave by wave, or the refusal.
@@ -121,4 +121,18 @@ fn power_is_not_cut_everywhere_while_a_volume_is_in_use() {
         let refusal = plan(RestartEverything, method, &facts).err();
         assert_eq!(refusal, refused.then(|| Refusal::InUse("tank".into())), "{method:?}");
     }
+}
+
+#[test]
+fn a_gateway_is_lost_with_its_host_if_every_volume_has_a_partner() {
+    let mut facts = cluster("n1 g1 | n2 g2 | n3 | w1 w2 drill");
+    assert_eq!(outcome(LoseGateway, Ssh, &facts), "the cluster has no second gateway");
+    facts.scratch.partner = Some("g2".into());
+    for (method, victims) in [(Dev, "g1"), (Ssh, "n1 g1"), (Command, "n1 g1")] {
+        assert_eq!(outcome(LoseGateway, method, &facts), victims);
+    }
+    facts.volumes.push(tank(1, &["n1 n2 n3"]));
+    assert_eq!(outcome(LoseGateway, Ssh, &facts), "gateway g1, which serves volume tank, would go down with its host");
+    facts.volumes[0].partner = Some("g2".into());
+    assert_eq!(outcome(LoseGateway, Ssh, &facts), "n1 g1");
 }

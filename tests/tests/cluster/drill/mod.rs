@@ -282,3 +282,13 @@ async fn wrong_data_fails_the_drill() {
     let results = running.finish(1);
     assert_eq!((&results["scenarios"][0]["data_correct"], &results["passed"]), (&json!(false), &json!(false)));
 }
+
+#[test]
+fn a_partner_takes_over_from_a_lost_gateway() {
+    let cluster = TestCluster::up(&["--gateways", "2"]);
+    let results =
+        Running::start(drill(&cluster, &["--dir", cluster.dir().to_str().unwrap(), "lose-gateway"])).finish(0);
+    let result = &results["scenarios"][0];
+    assert_eq!((&result["victims"], &result["data_correct"]), (&json!(["gateway-1"]), &json!(true)));
+    println!("longest stall {} ms", result["longest_stall_ms"]);
+}

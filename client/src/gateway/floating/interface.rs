@@ -1,0 +1,123 @@
+//! This host's network interfaces and their addresses, through iproute2.
+
+use std::net::IpAddr;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use ipnet::IpNet;
+use serde::Deserialize;
+
+/// A program that runs longer is killed.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Characters of a program's error output that are reported.
+const MAX_ERROR: usize = 160;
+const IP: &str = "ip";
+
+/// An entry of `ip -json address`.
+#[derive(Debug, Deserialize)]
+pub(super) struct Interface {
+    #[serde(rename = "ifindex")]
+    pub index: u32,
+    #[serde(rename = "ifname")]
+    pub name: String,
+    #[serde(default)]
+    link_type: String,
+    #[serde(default)]
+    address: String,
+    #[serde(default)]
+    addr_info: Vec<Address>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Address {
+    local: IpAddr,
+    prefixlen: u8,
+    /// It has a lifetime.
+    #[serde(default)]
+    dynamic: bool,
+    #[serde(default)]
+    noprefixroute: bool,
+}
+
+impl Interface {
+    /// The interface whose network contains `floating`.
+    pub async fn for_address(floating: IpNet) -> Result<Option<Self>, String> {
+        choose(&run(Path::new(IP), &["-json", "address", "show"]).await?, floating)
+    }
+
+    /// The Ethernet address, if it has one.
+    pub fn mac(&self) -> Option<[u8; 6]> {
+        hex::decode(self.address.replace(':', "")).ok().filter(|_| self.link_type == "ether")?.try_into().ok()
+    }
+
+    /// Adds the address, or extends its life. It is deprecated, so the host does not choose it for its own connections.
+    pub async fn add(&self, address: IpNet, lifetime: Duration) -> Result<(), String> {
+        let (text, seconds) = (address.to_string(), lifetime.as_secs().to_string());
+        let mut args = vec!["address", "replace", &text, "dev", &self.name, "noprefixroute"];
+        args.extend(["valid_lft", &seconds, "preferred_lft", "0"]);
+        args.extend(address.addr().is_ipv6().then_some("nodad"));
+        run(Path::new(IP), &args).await.map(drop).map_err(|why| match why.contains("not permitted") {
+            true => "it lacks CAP_NET_ADMIN; install the drop-in floating-ip.conf, as the manual describes".into(),
+            false => why,
+        })
+    }
+
+    pub async fn remove(&self, address: IpNet) -> Result<(), String> {
+        run(Path::new(IP), &["address", "delete", &address.to_string(), "dev", &self.name]).await.map(drop)
+    }
+}
+
+fn choose(listing: &str, floating: IpNet) -> Result<Option<Interface>, String> {
+    let all: Vec<Interface> = serde_json::from_str(listing).map_err(|error| format!("`ip -json address`: {error}"))?;
+    let ip = floating.addr();
+    // Taking one of the host's own addresses would give it a lifetime, and remove it at the next failover.
+    let is_own = |known: &Address| known.local == ip && !(known.dynamic && known.noprefixroute);
+    if let Some(owner) = all.iter().find(|interface| interface.addr_info.iter().any(is_own)) {
+        return Err(format!("it is the host's own address on {}; choose an unused one", owner.name));
+    }
+    let is_near = |known: &Address| {
+        known.local != ip && IpNet::new(known.local, known.prefixlen).is_ok_and(|net| net.contains(&ip))
+    };
+    Ok(all.into_iter().find(|interface| interface.addr_info.iter().any(is_near)))
+}
+
+/// Runs a program without a shell, and returns its output. Dropping the future kills it.
+pub(super) async fn run(program: &Path, args: &[&str]) -> Result<String, String> {
+    let failed = |why: String| format!("{} {why}", program.display());
+    let mut command = tokio::process::Command::new(program);
+    command.args(args).env("LC_ALL", "C").stdin(Stdio::null()).kill_on_drop(true);
+    let output = tokio::time::timeout(TIMEOUT, command.output())
+        .await
+        .map_err(|_| failed(format!("did not finish within {} s", TIMEOUT.as_secs())))?
+        .map_err(|error| failed(format!("could not be started: {error}")))?;
+    if output.status.success() {
+        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+    }
+    let said: String = String::from_utf8_lossy(&output.stderr).trim().chars().take(MAX_ERROR).collect();
+    Err(failed(format!("failed ({}): {said}", output.status)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LISTING: &str = r#"[
+        {"ifindex":1,"ifname":"lo","link_type":"loopback","address":"00:00:00:00:00:00",
+         "addr_info":[{"local":"127.0.0.1","prefixlen":8}]},
+        {"ifindex":2,"ifname":"eth0","link_type":"ether","address":"52:54:00:00:00:0a","addr_info":[
+            {"local":"10.0.0.4","prefixlen":24,"dynamic":true},
+            {"local":"10.0.0.50","prefixlen":24,"dynamic":true,"noprefixroute":true},
+            {"local":"fd00::4","prefixlen":64}]}]"#;
+
+    #[test]
+    fn the_interface_is_the_one_on_the_network_of_the_address() {
+        let chosen = |address: &str| choose(LISTING, address.parse().unwrap());
+        for address in ["10.0.0.50/24", "10.0.0.51/32", "fd00::50/64"] {
+            assert_eq!(chosen(address).unwrap().unwrap().mac(), Some([0x52, 0x54, 0, 0, 0, 10]));
+        }
+        assert_eq!(chosen("127.0.0.9/8").unwrap().unwrap().mac(), None);
+        assert!(chosen("192.0.2.1/24").unwrap().is_none());
+        assert!(chosen("10.0.0.4/24").unwrap_err().contains("own address"));
+    }
+}

@@ -1,0 +1,209 @@
+//! Floating addresses. The gateway holds a volume's address while it owns the volume with a valid lease.
+//!
+//! The address only leads initiators to the owner. Fencing does not depend on it (R1).
+
+mod announce;
+mod interface;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use ipnet::IpNet;
+use proto::id::VolumeId;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+
+use self::interface::{Interface, run};
+use super::Shared;
+use crate::iscsi::server::Portal;
+
+/// The kernel removes an address that is not renewed for this long, so a killed or frozen gateway does not keep it.
+const LIFETIME: Duration = Duration::from_secs(3);
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+/// The first renewals are announced. They outlast the previous owner's copy of the address, which may still answer ARP.
+const ANNOUNCEMENTS: u32 = 8;
+/// `floating_ip_command` is repeated at this interval, which corrects a late move by the previous owner.
+const COMMAND_INTERVAL: Duration = Duration::from_secs(60);
+const COMMAND_RETRY: Duration = Duration::from_secs(3);
+
+/// Why addresses are not held, for `cluster status`.
+#[derive(Default)]
+pub(super) struct Problems(Mutex<BTreeMap<(VolumeId, Step), String>>);
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Step {
+    Address,
+    Command,
+}
+
+impl Problems {
+    fn all(&self) -> MutexGuard<'_, BTreeMap<(VolumeId, Step), String>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn of(&self, volume: VolumeId) -> Vec<String> {
+        self.all().range((volume, Step::Address)..=(volume, Step::Command)).map(|(_, why)| why.clone()).collect()
+    }
+}
+
+/// One address of one volume.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Floating {
+    volume: VolumeId,
+    name: String,
+    address: IpNet,
+}
+
+/// A task that holds an address until the sender is dropped.
+struct Holder(watch::Sender<()>, JoinHandle<()>);
+
+impl Holder {
+    async fn release(self) {
+        drop(self.0);
+        let _ = self.1.await;
+    }
+}
+
+/// Holds the addresses of the leased volumes, and releases them all once `stop` completes. `portal` is the address of the
+/// gateway's own portal.
+pub(super) async fn follow(shared: Arc<Shared>, portal: SocketAddr, stop: impl Future<Output = ()>) {
+    let mut held = BTreeMap::new();
+    tokio::select! {
+        () = keep_up(&shared, portal, &mut held) => {}
+        () = stop => {}
+    }
+    futures::future::join_all(held.into_values().map(Holder::release)).await;
+}
+
+async fn keep_up(shared: &Arc<Shared>, portal: SocketAddr, held: &mut BTreeMap<Floating, Holder>) {
+    let mut leased = shared.leased.subscribe();
+    // A gateway has a view before it has a lease.
+    drop(leased.wait_for(|leased| !leased.is_empty()).await);
+    let Some(mut views) = shared.views.get().cloned() else { return };
+    loop {
+        let view = views.borrow_and_update();
+        let floating = |id: &VolumeId| {
+            let volume = view.volume(*id)?;
+            Some(Floating { volume: *id, name: volume.name.clone(), address: volume.options.failover.floating_ip? })
+        };
+        let wanted: Vec<Floating> = leased.borrow_and_update().iter().filter_map(floating).collect();
+        // Release first, because an address may pass from one volume to another.
+        let unwanted: Vec<_> = held.extract_if(.., |floating, _| !wanted.contains(floating)).collect();
+        futures::future::join_all(unwanted.into_iter().map(|(_, holder)| holder.release())).await;
+        for floating in wanted {
+            held.entry(floating.clone()).or_insert_with(|| {
+                let (keep, released) = watch::channel(());
+                Holder(keep, tokio::spawn(hold(shared.clone(), floating, portal, released)))
+            });
+        }
+        tokio::select! {
+            () = views.changed() => {}
+            _ = leased.changed() => {}
+        }
+    }
+}
+
+async fn hold(shared: Arc<Shared>, floating: Floating, portal: SocketAddr, mut released: watch::Receiver<()>) {
+    let report = |step: Step, outcome: Result<(), String>| {
+        let mut problems = shared.floating_problems.all();
+        let Err(why) = outcome else { return drop(problems.remove(&(floating.volume, step))) };
+        let why = format!("{} cannot take the floating address {}: {why}", shared.config.name, floating.address);
+        if problems.insert((floating.volume, step), why.clone()).as_ref() != Some(&why) {
+            tracing::warn!(volume = floating.name, "{why}");
+        }
+    };
+    let mut local = Local { shared: &shared, address: floating.address, portal, interface: None, listener: None };
+    let renew = async {
+        let mut announced = 0;
+        loop {
+            let outcome = local.renew(announced < ANNOUNCEMENTS).await;
+            announced = if outcome.is_ok() { announced.saturating_add(1) } else { 0 };
+            report(Step::Address, outcome);
+            sleep(RENEWAL_INTERVAL).await;
+        }
+    };
+    let command = async {
+        let Some(program) = &shared.config.floating_ip_command else { return std::future::pending().await };
+        loop {
+            let outcome = move_here(program, &floating).await;
+            let pause = if outcome.is_ok() { COMMAND_INTERVAL } else { COMMAND_RETRY };
+            report(Step::Command, outcome);
+            sleep(pause).await;
+        }
+    };
+    tokio::select! {
+        () = renew => {}
+        () = command => {}
+        _ = released.changed() => {}
+    }
+    local.release().await;
+    [Step::Address, Step::Command].into_iter().for_each(|step| report(step, Ok(())));
+}
+
+/// Runs `floating_ip_command`.
+async fn move_here(program: &Path, floating: &Floating) -> Result<(), String> {
+    let interface = Interface::for_address(floating.address).await.ok().flatten();
+    let interface = interface.as_ref().map_or("", |interface| &interface.name);
+    run(program, &[&floating.address.addr().to_string(), &floating.name, interface]).await.map(drop)
+}
+
+/// The address on this host.
+struct Local<'a> {
+    shared: &'a Shared,
+    address: IpNet,
+    portal: SocketAddr,
+    interface: Option<Interface>,
+    listener: Option<JoinHandle<()>>,
+}
+
+impl Local<'_> {
+    async fn renew(&mut self, announce: bool) -> Result<(), String> {
+        // A gateway that serves only its own host must stay that way, whatever the cluster says.
+        if self.portal.ip().is_loopback() && !self.address.addr().is_loopback() {
+            return Err("its portal is on loopback; give `portal` a network address".into());
+        }
+        if self.interface.is_none() {
+            self.interface = Interface::for_address(self.address).await?;
+        }
+        let interface = match &self.interface {
+            Some(interface) => interface,
+            // The cloud translates such an address, and only the command moves it.
+            None if self.shared.config.floating_ip_command.is_some() => return Ok(()),
+            None => return Err("no interface is on its network; choose another address".into()),
+        };
+        if let Err(why) = interface.add(self.address, LIFETIME).await {
+            // The interface may have been replaced.
+            self.interface = None;
+            return Err(why);
+        }
+        let ip = self.address.addr();
+        let is_covered = self.portal.ip().is_unspecified() && (self.portal.is_ipv6() || ip.is_ipv4());
+        if self.listener.is_none() && !is_covered {
+            let addr = SocketAddr::new(ip, self.portal.port());
+            let portal = Portal::bind(addr, self.shared.registry.clone());
+            let portal = portal.map_err(|error| format!("cannot listen on {addr}: {error}"))?;
+            self.listener = Some(tokio::spawn(portal.run(std::future::pending())));
+            tracing::info!(%addr, interface = interface.name, "floating address taken");
+        }
+        match announce {
+            true => announce::announce(interface, ip).map_err(|error| format!("cannot announce it: {error}")),
+            false => Ok(()),
+        }
+    }
+
+    async fn release(self) {
+        if let Some(listener) = self.listener {
+            listener.abort();
+            let _ = listener.await;
+        }
+        if let Some(interface) = self.interface {
+            // If this fails, the address expires.
+            let _ = interface.remove(self.address).await;
+            tracing::info!(address = %self.address, "floating address released");
+        }
+    }
+}
