@@ -91,12 +91,11 @@ impl CopyJob {
         let descriptors = rest.get(..be(header, 8, 4) as usize).ok_or(Sense::PARAMETER_LENGTH)?;
         let mut is_ours = Vec::new();
         for (at, cscd) in split(cscds, HEADER_BYTES, CSCD, UNSUPPORTED_CSCD, TOO_MANY_CSCDS)? {
-            // LU ID TYPE and PERIPHERAL DEVICE TYPE must be zero. The NUL bit lies between them.
-            if cscd[1] & 0xdf != 0 {
+            // The PERIPHERAL DEVICE TYPE must be that of a disk. The bits above it are obsolete.
+            if cscd[1] & 0x1f != 0 {
                 return Err(Sense::in_list(at + 1));
             }
-            let names_us = cscd[1] == 0
-                && (cscd[4] & 0x0f, cscd[5] & 0x3f) == (designator[0], designator[1])
+            let names_us = (cscd[4] & 0x0f, cscd[5] & 0x3f) == (designator[0], designator[1])
                 && cscd[7..].starts_with(&designator[3..]);
             if names_us && ![0, block].contains(&be(cscd, 29, 3)) {
                 return Err(Sense::in_list(at + 29));

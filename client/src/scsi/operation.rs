@@ -70,6 +70,7 @@ pub(super) enum Kind {
         extent: Extent,
         unmap: bool,
         no_data: bool,
+        ignores_data: bool,
         pattern: Bytes,
         done: u64,
     },
@@ -245,9 +246,9 @@ impl Operation {
                 }
                 Err(sense) => Step::Finish(Reply::check(sense)),
             },
-            Kind::WriteSame { extent, unmap, no_data, pattern, .. } => {
+            Kind::WriteSame { extent, unmap, ignores_data, pattern, .. } => {
                 let (offset, len) = (extent.lba * block, u64::from(extent.count) * block);
-                if *no_data || data.iter().all(|&b| b == 0) {
+                if *ignores_data || data.iter().all(|&b| b == 0) {
                     return Step::Submit(match *unmap {
                         true => BlockRequest::Discard { offset, len },
                         false => BlockRequest::WriteZeroes { offset, len, fua: false },
@@ -408,7 +409,8 @@ pub(super) fn first_difference(a: &[u8], b: &[u8]) -> Option<usize> {
     a.iter().zip(b).position(|(a, b)| a != b)
 }
 
-/// The extents of an UNMAP parameter list (SBC-4 §5.35.2), all validated before any is used. Empty ones are omitted.
+/// The extents of an UNMAP parameter list (SBC-4 §5.35.2), all validated before any is used. Empty ones are omitted,
+/// and adjacent ones are joined, so that the parts of a physical block can free it.
 fn unmap_list(list: &[u8], blocks: u64, block: u64) -> Result<VecDeque<Extent>, Sense> {
     if list.is_empty() {
         return Ok(VecDeque::new());
@@ -416,7 +418,7 @@ fn unmap_list(list: &[u8], blocks: u64, block: u64) -> Result<VecDeque<Extent>, 
     let Some(header) = list.get(..8) else { return Err(Sense::PARAMETER_LENGTH) };
     let len = usize::from(u16::from_be_bytes([header[2], header[3]]));
     let descriptors = &list[8..(8 + len).min(list.len())];
-    let mut extents = VecDeque::new();
+    let mut extents = VecDeque::<Extent>::new();
     let mut total = 0_u64;
     for (i, d) in descriptors.chunks_exact(16).enumerate() {
         if i as u32 >= MAX_UNMAP_DESCRIPTORS {
@@ -433,8 +435,9 @@ fn unmap_list(list: &[u8], blocks: u64, block: u64) -> Result<VecDeque<Extent>, 
         if total > u64::from(in_blocks(MAX_UNMAP_BLOCKS, block)) {
             return Err(Sense::in_list(8 + 16 * i as u16 + 8));
         }
-        if extent.count > 0 {
-            extents.push_back(extent);
+        match extents.back_mut() {
+            Some(last) if last.lba + u64::from(last.count) == extent.lba => last.count += extent.count,
+            _ => extents.extend((extent.count > 0).then_some(extent)),
         }
     }
     Ok(extents)

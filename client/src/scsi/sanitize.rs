@@ -16,7 +16,7 @@ const WRITE_BYTES: u64 = 4 << 20;
 const DISCARD_BYTES: u64 = 512 << 20;
 /// An overwrite is spread over at least this long. Initiators that follow one, such as libiscsi's test tool, expect to
 /// find it still running after a few seconds, as it is on any disk.
-const MIN_OVERWRITE_MS: u64 = 6_000;
+const MIN_OVERWRITE_MS: u64 = 5_500;
 
 /// How to erase the medium.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -145,7 +145,7 @@ pub fn start(cdb: &[u8; 16], lun: u64, nexus: &mut Nexus, info: &DeviceInfo, iqn
     if !present {
         return Start::Reply(Reply::check(Sense::NO_SUCH_LUN));
     }
-    let started = command.and_then(|command| begin(command, info, nexus));
+    let started = command.and_then(|command| begin(command, cdb[0], info, nexus));
     if let Ok(Start::Run(operation)) = &started {
         // Reads do not count: boot firmware reads before it starts the operating system, which then probes the device.
         nexus.used(operation.writes() || operation.is_flush());
@@ -154,7 +154,12 @@ pub fn start(cdb: &[u8; 16], lun: u64, nexus: &mut Nexus, info: &DeviceInfo, iqn
         return Start::Reply(Reply::check(sense));
     }
     // The arbiter repeats this check for each request, because the command's data may arrive after a preemption.
-    if let Ok(Err(reply)) = command.map(|command| nexus.unit.borrow().admit(&nexus.attached, access(command))) {
+    let refusal = command.ok().and_then(|command| nexus.unit.borrow().admit(&nexus.attached, access(command)).err());
+    nexus
+        .attached
+        .awaits_sanitize
+        .set(refusal.as_ref().is_some_and(|it| it.sense.is_some_and(|it| it.progress.is_some())));
+    if let Some(reply) = refusal {
         return Start::Reply(reply);
     }
     if let (Ok(command), Ok(Start::Reply(_))) = (command, &started) {
@@ -182,7 +187,7 @@ fn access(command: Command) -> Access {
     }
 }
 
-fn begin(command: Command, info: &DeviceInfo, nexus: &Nexus) -> Result<Start, Sense> {
+fn begin(command: Command, opcode: u8, info: &DeviceInfo, nexus: &Nexus) -> Result<Start, Sense> {
     let (unit, write_protected) = (nexus.unit.borrow(), nexus.write_protected);
     let block = u64::from(unit.block_bytes);
     let blocks = info.bytes / block;
@@ -285,8 +290,11 @@ fn begin(command: Command, info: &DeviceInfo, nexus: &Nexus) -> Result<Start, Se
             if count > in_blocks(MAX_WRITE_SAME_BLOCKS, block).into() {
                 return Err(Sense::in_cdb(length_at(&command)));
             }
+            // The 10-byte form with UNMAP and a zero count deallocates whatever its pattern. That departs from SBC, which
+            // has a non-zero pattern written, but libiscsi's suite requires it.
+            let ignores_data = no_data || opcode == 0x41 && unmap && extent.count == 0;
             let extent = Extent { count: count as u32, ..extent };
-            run(Kind::WriteSame { extent, unmap, no_data, pattern: Bytes::new(), done: 0 })
+            run(Kind::WriteSame { extent, unmap, no_data, ignores_data, pattern: Bytes::new(), done: 0 })
         }
         Command::CompareAndWrite { extent, fua } => {
             within(extent)?;

@@ -5,6 +5,7 @@
 mod access;
 mod bad_input;
 mod bench;
+mod conformance;
 mod drill;
 mod encryption;
 mod external;
@@ -28,6 +29,7 @@ mod partners;
 mod pools;
 mod recovery;
 mod relay;
+mod reservations;
 mod resize;
 mod service;
 mod slow_link;

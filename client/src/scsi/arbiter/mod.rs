@@ -186,6 +186,9 @@ impl Arbiter {
 
     /// Connects a new nexus to the logical unit, and returns its number.
     pub fn attach(&mut self, nexus: &mut Nexus, id: NexusId) -> u64 {
+        if self.unit.borrow_mut().pollers.remove(&id.initiator) {
+            nexus.attentions.retain(|sense| *sense != Sense::NEW_NEXUS);
+        }
         (nexus.unit, nexus.attached) = (self.unit.clone(), self.unit.borrow_mut().attach(id));
         nexus.attached.number
     }
@@ -200,11 +203,7 @@ impl Arbiter {
                     .into_iter()
                     .for_each(|id| self.abort(id, out));
             }
-            Input::Detach { nexus } => {
-                let mut unit = self.unit.borrow_mut();
-                unit.nexuses.remove(&nexus);
-                unit.reserved_by.take_if(|holder| *holder == nexus);
-            }
+            Input::Detach { nexus } => self.unit.borrow_mut().detach(nexus),
             Input::Completed { id, outcome } => self.completed(now, id, outcome, out),
             Input::Stored(is_stored) => match self.storing.take() {
                 Some((id, plan)) if is_stored => self.apply(now, id, plan, out),

@@ -1,0 +1,142 @@
+//! libiscsi's conformance suite, `iscsi-test-cu`.
+//!
+//! Each suite gets its own process, because a test that fails can damage later ones in the same process. A test that the
+//! tool calls "passed" counts as skipped if it printed `[SKIPPED]`, and one without a result counts as failed.
+
+use std::collections::BTreeMap;
+use std::process::Command;
+use std::sync::Mutex;
+
+use crate::support::*;
+
+const TOOL: &str = "iscsi-test-cu";
+const MAX_SKIPPED: usize = 25;
+/// This test ends by sleeping for a minute, so it runs once, beside all the others.
+const SLEEPER: &str = "Sanitize.Reset";
+/// This test asks for the status of LBA 9, and expects a descriptor that begins at LBA 16. SBC-3 §5.6.2 requires the first
+/// descriptor to contain the requested LBA.
+const CONTRADICTS_SBC: &str = "GetLBAStatus.UnmapSingle";
+
+/// The tests that may be skipped, by the start of their names, and the words with which the manual says why.
+const NOT_OFFERED: &[(&str, &str)] = &[
+    ("WriteAtomic16.", "WRITE ATOMIC"),
+    ("PreventAllow.", "Removable media"),
+    ("NoMedia.", "Removable media"),
+    ("StartStopUnit.", "Removable media"),
+    ("Sanitize.CryptoErase", "CRYPTOGRAPHIC ERASE"),
+    ("Sanitize.Readonly", "CRYPTOGRAPHIC ERASE"),
+    ("Sanitize.Reservations", "CRYPTOGRAPHIC ERASE"),
+];
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Verdict {
+    Passed,
+    Skipped,
+    /// With the test's messages about failures.
+    Failed(String),
+}
+
+type Verdicts = BTreeMap<String, Verdict>;
+
+fn tool(args: &[&str]) -> String {
+    let mut command = Command::new(TOOL);
+    command.args(args);
+    stdout(&output(command))
+}
+
+/// Judges the part of the log that belongs to one test.
+fn judge(log: &str) -> Verdict {
+    let ends = |line: &str, word: &str| line.starts_with(word) || line.contains(&format!("...{word}"));
+    let mut before_pass = log.lines().take_while(|line| !ends(line, "passed"));
+    if log.lines().any(|line| ends(line, "FAILED")) || !log.lines().any(|line| ends(line, "passed")) {
+        let messages = log.lines().filter(|line| line.contains("FAILED") || line.contains(".c:"));
+        Verdict::Failed(messages.take(4).collect::<Vec<_>>().join("\n"))
+    } else if before_pass.any(|line| line.contains("[SKIPPED]")) {
+        Verdict::Skipped
+    } else {
+        Verdict::Passed
+    }
+}
+
+/// Runs the tests that `pattern`, a suite or a test, selects from `tests`.
+fn run(tests: &[String], pattern: &str, urls: &[String]) -> Verdicts {
+    let selection = format!("ALL.{pattern}");
+    let args = ["--dataloss", "--allow-sanitize", "-V", "-t", &selection];
+    let log = tool(&args.into_iter().chain(urls.iter().map(String::as_str)).collect::<Vec<_>>());
+    let log = log.split("\nRun Summary").next().unwrap_or_default();
+    let selected = tests.iter().filter_map(|test| {
+        let (suite, name) = test.split_once('.').filter(|(suite, _)| *suite == pattern || test == pattern)?;
+        let own = log.split("\n  Test: ").find(|part| part.starts_with(&format!("{name} ")));
+        Some((format!("{suite}.{name}"), judge(own.unwrap_or_default())))
+    });
+    selected.collect()
+}
+
+/// Creates a volume on both gateways, and returns the owner's URL and the partner's.
+fn create(cluster: &TestCluster, name: &str, flags: &[&str]) -> Vec<String> {
+    let args = ["create-volume", name, "--size", "64MiB", "--gateway", "gateway-1", "--gateway", "gateway-2"];
+    cluster.ok(&[&args, flags].concat());
+    let url = |gateway| format!("iscsi://{}/{}/0", cluster.portal(gateway), client::iscsi::iqn(name));
+    ["gateway-1", "gateway-2"].map(url).into()
+}
+
+#[test]
+fn libiscsi_suite_passes_with_all_nodes_and_with_one_dead() {
+    if !have(TOOL) {
+        return;
+    }
+    let listed = tool(&["-l"]);
+    let names = listed.lines().filter_map(|line| line.strip_prefix("ALL.")).filter(|name| name.contains('.'));
+    let tests: Vec<String> = names.map(str::to_owned).collect();
+    assert!(tests.len() > 200, "{listed}");
+    let (sanitize, others): (Vec<_>, Vec<_>) = tests.iter().partition(|test| test.starts_with("Sanitize."));
+    let mut patterns: Vec<_> = sanitize.iter().map(|test| test.as_str()).filter(|test| *test != SLEEPER).collect();
+    patterns.extend(others.iter().filter_map(|test| test.split('.').next()));
+    patterns.dedup();
+
+    let cluster = TestCluster::up(&["--gateways", "2"]);
+    // Several tests sleep, so three volumes are tested at once.
+    let volumes = ["one", "two", "three"].map(|name| create(&cluster, name, &[]));
+    // The limit keeps the overwrite running for as long as the test looks at it, also on a busy machine.
+    let slept = create(&cluster, "slept", &["--bandwidth-limit", "3MiB"]);
+    let protected = create(&cluster, "protected", &["--read-only"]);
+    // Most tests use only the first URL, which is that of the gateway `first`.
+    let round = |first: usize| {
+        let queue = Mutex::new(patterns.iter());
+        let next = || queue.lock().unwrap().next();
+        let work = |volume: &[String]| {
+            let verdicts = std::iter::from_fn(next).flat_map(|pattern| {
+                let urls = if *pattern == "ReadOnly" { &protected[..] } else { volume };
+                run(&tests, pattern, &[urls[first].clone(), urls[1 - first].clone()])
+            });
+            verdicts.collect::<Verdicts>()
+        };
+        std::thread::scope(|scope| {
+            let workers = volumes.each_ref().map(|volume| scope.spawn(move || work(volume)));
+            workers.into_iter().flat_map(|worker| worker.join().unwrap()).collect::<Verdicts>()
+        })
+    };
+    let (healthy, degraded) = std::thread::scope(|scope| {
+        let sleeper = scope.spawn(|| run(&tests, SLEEPER, &slept));
+        let mut healthy = round(0);
+        cluster.kill("node-2");
+        let degraded = round(1);
+        healthy.extend(sleeper.join().unwrap());
+        (healthy, degraded)
+    });
+    assert_eq!(healthy.len(), tests.len());
+
+    let manual = include_str!("../../../docs/scsi.md").split("## Not offered").nth(1).expect("the manual lists them");
+    for (round, verdicts) in [("all nodes", healthy), ("one node dead", degraded)] {
+        let is_excused =
+            |test: &str| NOT_OFFERED.iter().any(|(start, why)| test.starts_with(start) && manual.contains(why));
+        let wrong = verdicts.iter().filter(|(test, verdict)| match verdict {
+            Verdict::Passed => false,
+            Verdict::Skipped => !is_excused(test),
+            Verdict::Failed(_) => *test != CONTRADICTS_SBC,
+        });
+        assert_eq!(wrong.collect::<Vec<_>>(), [], "with {round}");
+        let skipped = verdicts.values().filter(|verdict| **verdict == Verdict::Skipped).count();
+        assert!(skipped <= MAX_SKIPPED, "{skipped} tests were skipped with {round}");
+    }
+}
