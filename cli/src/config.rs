@@ -106,6 +106,7 @@ impl Cluster {
     pub fn with_patience(path: Option<&Path>, timeout: Duration) -> Outcome<Self> {
         let path = path.unwrap_or(Path::new(DEFAULT_PATH)).to_owned();
         let config = ClusterConfig::load(&path)?;
+        crate::remote::use_recorded_servers(&path)?;
         let tls = Tls::beside(&path, config.tls.as_deref())?;
         if let Some((dir, other)) = tls.dir().zip(tls.identity()).filter(|(_, found)| found.cluster != config.id) {
             let (path, dir) = (path.display(), dir.path().display());

@@ -130,7 +130,8 @@ async fn answering_gateways(tls: &Tls, status: &ClusterStatus) -> Vec<String> {
     futures::future::join_all(asked).await.into_iter().flatten().collect()
 }
 
-/// Chooses the gateway for a volume: `asked` if given, otherwise the running gateway with the fewest exports.
+/// Chooses the gateway for a volume: `asked` if given, otherwise the running gateway with the fewest exports. A
+/// remote gateway is chosen only by name.
 ///
 /// # Errors
 /// If no suitable gateway is up.
@@ -145,13 +146,15 @@ pub fn choose(status: &ClusterStatus, asked: Option<&str>) -> Outcome<String> {
             }
         };
     }
-    let up = view.gateways.iter().filter(|gateway| is_up(status, &gateway.name));
+    let up = view.gateways.iter().filter(|gateway| is_up(status, &gateway.name) && !gateway.is_remote());
     match up.min_by_key(|gateway| (exports(view, &gateway.name), gateway.name.clone())) {
         Some(gateway) => Ok(gateway.name.clone()),
         None if view.gateways.is_empty() => {
             Err(Failure::new("the cluster has no gateway")
                 .next("start one with `cluster gateway`, or pass --no-export"))
         }
+        None if view.gateways.iter().all(|gateway| gateway.is_remote()) => Err(Failure::new("all gateways are remote")
+            .next("run the command on a remote gateway's host, name one with --gateway, or pass --no-export")),
         None => Err(Failure::new("no gateway is up")
             .next("start one (`cluster list-gateways` shows them), name one with --gateway, or pass --no-export")),
     }

@@ -17,6 +17,7 @@ pub mod load;
 mod log;
 mod metrics;
 mod output;
+pub mod remote;
 pub mod render;
 pub mod setup;
 pub mod size;

@@ -84,7 +84,8 @@ pub async fn compare(cluster: &Cluster, name: &str, repair: bool, show: bool) ->
     // If the volume has no owner, its exporting gateway or any other opens it for the comparison.
     let asked = match volume.session.owner().or(volume.export.as_deref()) {
         Some(gateway) => gateway.to_owned(),
-        None => gateway::choose(&status, None).map_err(|failure| failure.while_doing(&attempt))?,
+        None => gateway::choose(&status, crate::remote::own_gateway(cluster).as_deref())
+            .map_err(|failure| failure.while_doing(&attempt))?,
     };
     let Some(owner) = status.view.gateway(&asked) else {
         return Err(Failure::new(format!("{attempt}: its owner {asked} is not registered")));
@@ -190,7 +191,12 @@ mod tests {
             state: VolumeState::Ready,
             mirrors: (0..5).map(mirror).collect(),
             export: None,
-            session: VolumeSession { epoch: Epoch(0), state: SessionState::Never, settled: true },
+            session: VolumeSession {
+                epoch: Epoch(0),
+                state: SessionState::Never,
+                settled: true,
+                remote_lease_ms: None,
+            },
             recover_unix_ms: None,
             resync_limit: None,
             resize: Default::default(),

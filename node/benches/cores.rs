@@ -112,6 +112,7 @@ impl Lab {
             min_in_sync: 1,
             write_cache: true,
             old_lease_until: 0,
+            lease_ms: proto::limits::LEASE_MS,
             hash_seed: [5; 32],
         };
         let mirror = Mirror::new(0, config);

@@ -775,6 +775,7 @@ fn volume_on(replicas: &[(u128, SocketAddr)], member: u128) -> VolumeConfig {
         min_in_sync: 1,
         write_cache: true,
         old_lease_until: 0,
+        lease_ms: proto::limits::LEASE_MS,
         hash_seed: [7; 32],
     };
     VolumeConfig {

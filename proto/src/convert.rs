@@ -552,6 +552,7 @@ mod tests {
                 epoch: Epoch(7),
                 state: SessionState::Closed { gateway: "gateway-1".into(), clean: false },
                 settled: false,
+                remote_lease_ms: None,
             },
             recover_unix_ms: Some(5),
             resync_limit: Some(7),

@@ -60,6 +60,8 @@ mutants! {
     TakeOverInLease: "R3", "mirror/take_over/opening", "a new owner does not wait for the previous owner's lease to end";
     ServedWithoutOne: "R3", "mirror/reconcile", "regions are served while an absent member could still be their repair source";
     ReadBeforeRemoval: "R3", "mirror/take_over/decide", "reads are served before a missing member's removal is committed";
+    RemoteLeaseCutShort: "R3", "metadata/state/sessions", "a session opens while a remote gateway's lease is live";
+    ReadAheadKeepsOldData: "R3", "volume/distance/read_ahead", "a write leaves data in the read-ahead cache";
     ReadJoining: "R3", "mirror/foreground/read", "a joining replica is read";
     WritesShareLocks: "R4", "mirror/foreground/requests", "writes take shared locks";
     UnlockEarly: "R4", "mirror/foreground/write", "a write is unlocked before a joining replica has answered it";

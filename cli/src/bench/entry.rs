@@ -35,6 +35,9 @@ impl Entry {
 
     /// Removes the entry, or warns.
     pub(crate) async fn remove(self, cluster: &Cluster, volume: &VolumeInfo) {
+        if crate::remote::OwnGateway::exporting(cluster, volume).is_some() {
+            return;
+        }
         if let Err(error) = cluster.control.revoke_initiator(volume.id, &self.initiator).await {
             let (name, initiator) = (&volume.name, &self.initiator);
             render::aside(format!(

@@ -44,6 +44,9 @@ pub async fn daemon(config: Option<&Path>, args: DaemonArgs) -> Outcome {
     let tls = credentials(path, &config)?;
     config.state = Some(state_directory(path, &config));
     let name = config.name.clone();
+    if config.remote {
+        tokio::spawn(crate::remote::follow_recorded_servers(path.to_owned()));
+    }
     let stop = StopSignals::catch()?;
     end_on_panic();
     open_many_files();

@@ -47,6 +47,9 @@ pub struct InitArgs {
     /// The name of this node [default: the host name]
     #[arg(long, value_name = "NAME", value_parser = setup::member_name)]
     node_name: Option<String>,
+    /// Where other hosts reach this node, if it is behind NAT or its address may change
+    #[arg(long, value_name = "HOST[:PORT]", conflicts_with_all = ["nodes", "witnesses"])]
+    advertise: Option<String>,
     #[command(flatten)]
     host: HostArgs,
 }
@@ -94,7 +97,8 @@ pub async fn init(config: Option<&Path>, args: InitArgs) -> Outcome {
 }
 
 /// Creates a cluster with this host as its first node, and prints the commands for the other hosts.
-async fn found_here(config: Option<&Path>, args: InitArgs) -> Outcome {
+async fn found_here(config: Option<&Path>, mut args: InitArgs) -> Outcome {
+    args.host.advertise = args.advertise.take();
     let prefix = args.iqn_prefix.unwrap_or_default();
     let (installed, [node, client]) = setup::found(&args.host, args.node_name.as_deref(), &args.name, &prefix).await?;
     if args.host.json {

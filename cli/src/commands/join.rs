@@ -31,11 +31,14 @@ pub struct JoinArgs {
     /// Run no witness on this client, so that the cluster does not depend on it
     #[arg(long, requires = "gateway", conflicts_with = "pools")]
     no_vote: bool,
+    /// Join from a distant host that is often offline: outbound connections only, no vote, and a portal for this host alone
+    #[arg(long, requires = "gateway", conflicts_with_all = ["pools", "address", "advertise"])]
+    remote: bool,
     /// Where initiators log in to the gateway [default: 127.0.0.1:3260]
     #[arg(long, value_name = "HOST:PORT", requires = "gateway", conflicts_with = "pools", value_parser = portal)]
     portal: Option<SocketAddr>,
-    /// Where initiators reach the portal through NAT or a forwarded port
-    #[arg(long, value_name = "HOST[:PORT]", requires = "portal")]
+    /// Where other hosts reach this node, or initiators reach the portal, through NAT or a forwarded port
+    #[arg(long, value_name = "HOST[:PORT]")]
     advertise: Option<String>,
     /// The name of this node or gateway [default: the host name]
     #[arg(long, visible_alias = "node-name", value_parser = setup::member_name)]
@@ -65,7 +68,20 @@ fn token(args: &JoinArgs) -> Outcome<Token> {
 ///
 /// # Errors
 /// If the host or the cluster refuses the join, or the daemons do not come up.
-pub async fn run(config: Option<&Path>, args: JoinArgs) -> Outcome {
+pub async fn run(config: Option<&Path>, mut args: JoinArgs) -> Outcome {
+    if !args.gateway {
+        args.host.advertise = args.advertise.take();
+    } else if args.advertise.is_some() && args.portal.is_none() {
+        return Err(Failure::usage("--advertise applies to a gateway's portal").next("add --portal HOST:PORT"));
+    }
+    if args.remote {
+        if args.portal.is_some_and(|portal| !portal.ip().is_loopback()) {
+            return Err(
+                Failure::usage("a remote gateway's portal must be on loopback").next("use --portal 127.0.0.1:PORT")
+            );
+        }
+        args.host.use_loopback();
+    }
     let (token, name) = (token(&args)?, args.name.as_deref());
     let installed = match (token.role, args.gateway) {
         (TokenRole::Node, false) if args.host.pools.is_empty() => {
@@ -73,8 +89,12 @@ pub async fn run(config: Option<&Path>, args: JoinArgs) -> Outcome {
         }
         (TokenRole::Node, false) => setup::join_node(&args.host, &token, name).await?,
         (TokenRole::Client, true) => {
-            let options =
-                GatewayOptions { vote: !args.no_vote, portal: args.portal, advertise: args.advertise.clone() };
+            let options = GatewayOptions {
+                vote: !args.no_vote && !args.remote,
+                remote: args.remote,
+                portal: args.portal,
+                advertise: args.advertise.clone(),
+            };
             setup::join_gateway(&args.host, &token, name, options).await?
         }
         (TokenRole::Node, true) => {

@@ -261,6 +261,7 @@ impl Dev {
             data_listen: part.data,
             metrics_listen: part.metrics,
             insecure: false,
+            advertise: None,
             zone: None,
             tls: self.plan.tls.then(|| self.tls_dir(part)),
             pools,

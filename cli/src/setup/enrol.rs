@@ -23,6 +23,7 @@ const DEFAULT_PORTAL: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 3260);
 pub struct GatewayOptions {
     /// Whether to offer witnesses.
     pub vote: bool,
+    pub remote: bool,
     pub portal: Option<SocketAddr>,
     pub advertise: Option<String>,
 }
@@ -33,7 +34,7 @@ pub async fn join_node(args: &HostArgs, token: &Token, name: Option<&str>) -> Ou
     let is_configured = host.config().exists();
     if !is_configured {
         let request = |plan: &Plan| {
-            let [control_addr, data_addr] = NODE_PORTS.map(|offset| plan.addr(offset));
+            let [control_addr, data_addr] = NODE_PORTS.map(|offset| plan.public_addr(offset));
             let node = MemberPlan { name: plan.name.clone(), control_addr, data_addr, tls: host.tls() };
             JoinPlan { node: Some(node), ..JoinPlan::default() }
         };
@@ -75,7 +76,7 @@ pub async fn join_gateway(
         let (plan, joined) = enrol(&host, token, name, options.vote.to_string(), request).await?;
         configure_members(&host, &plan, &joined)?;
         let (cluster, listen) = (joined.view.definition(), plan.addr(GATEWAY_PORTS[2]));
-        files::gateway(&host, &cluster, (&plan.name, &listen), portal, advertise.as_deref())?;
+        files::gateway(&host, &cluster, (&plan.name, &listen), portal, advertise.as_deref(), options.remote)?;
     }
     let (identity, name) = host.configured(Some(token.cluster), name).await?;
     host.start(&identity, name, is_configured).await
@@ -85,7 +86,7 @@ fn configure_members(host: &Host<'_>, plan: &Plan, joined: &Joined) -> Outcome {
     let cluster = joined.view.definition();
     files::cluster(host, &cluster, &joined.view.iqn_prefix)?;
     joined.members.iter().try_for_each(|member| {
-        files::member(host, member, &plan.pools.pools, |config| identity::join(config, &cluster).map_err(failure))
+        files::member(host, member, plan, |config| identity::join(config, &cluster).map_err(failure))
     })
 }
 

@@ -11,6 +11,8 @@ use toml::Value;
 
 use super::host::{Host, failure};
 use super::layout;
+use super::network::NODE_PORTS;
+use super::plan::Plan;
 use super::service::Daemon;
 use crate::config::ClusterConfig;
 use crate::failure::Outcome;
@@ -33,7 +35,7 @@ fn addresses(cluster: &ClusterDefinition) -> Vec<String> {
 pub(super) fn member(
     host: &Host<'_>,
     member: &Member,
-    pools: &[PoolConfig],
+    plan: &Plan,
     prepare: impl FnOnce(&NodeConfig) -> Outcome,
 ) -> Outcome {
     #[derive(Serialize)]
@@ -42,13 +44,18 @@ pub(super) fn member(
     }
     let daemon = if member.role == Role::Node { Daemon::Node } else { Daemon::Witness(member.name.clone()) };
     let (dir, tls) = (path(&host.layout.state(daemon.file())), path(&host.layout.tls(daemon.file())));
-    let (id, name, role, control) = (member.id.0, string(&member.name), member.role, string(&member.control_addr));
+    let [control, data] = match plan.advertise {
+        Some(_) => NODE_PORTS.map(|offset| string(&plan.addr(offset))),
+        None => [string(&member.control_addr), string(&member.data_addr)],
+    };
+    let (id, name, role) = (member.id.0, string(&member.name), member.role);
     let mut text = format!(
         "{HEADER}id = {id}\nname = {name}\nrole = \"{role}\"\ndir = {dir}\ntls = {tls}\ncontrol_listen = {control}\n"
     );
     if role == Role::Node {
-        let pools = toml::to_string(&Pools { pools }).map_err(failure)?;
-        text += &format!("data_listen = {}\n\n{pools}", string(&member.data_addr));
+        text.extend(plan.advertise.as_deref().map(|advertise| format!("advertise = {}\n", string(advertise))));
+        let pools = toml::to_string(&Pools { pools: &plan.pools.pools }).map_err(failure)?;
+        text += &format!("data_listen = {data}\n\n{pools}");
     }
     prepare(&NodeConfig::parse(&text).map_err(failure)?)?;
     layout::write(&host.layout.config(daemon.file()), &text)
@@ -61,12 +68,14 @@ pub(super) fn gateway(
     (name, listen): (&str, &str),
     portal: SocketAddr,
     advertise: Option<&str>,
+    remote: bool,
 ) -> Outcome {
     let (name, listen, tls, members) =
         (string(name), string(listen), path(&host.tls()), Value::from(addresses(cluster)));
     let mut text =
         format!("{HEADER}name = {name}\ntls = {tls}\nmembers = {members}\nlisten = {listen}\nportal = \"{portal}\"\n");
     text.extend(advertise.map(|advertise| format!("advertise = {}\n", string(advertise))));
+    text.extend(remote.then_some("remote = true\n"));
     layout::write(&host.config(), &text)
 }
 

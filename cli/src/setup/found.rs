@@ -39,7 +39,8 @@ pub async fn found(
         return Err(Failure::new(format!("this host is already node {name} of cluster {} ({})", known.name, known.id))
             .next(format!("`cluster create-token` lets other hosts join; or, {}", host.start_over(&[Daemon::Node]))));
     };
-    let addr = NodeConfig::load(&host.config()).map_err(failure)?.control_listen.to_string();
+    let config = NodeConfig::load(&host.config()).map_err(failure)?;
+    let addr = config.address_of(config.control_listen).unwrap_or_else(|| config.control_listen.to_string());
     let token = |spec| authority.first_token(host.tls(), &spec, vec![addr.clone()]).map_err(failure);
     let node = token(TokenSpec { uses: 2, ..TokenSpec::new(TokenRole::Node) })?;
     let client = token(TokenSpec { admin: true, ..TokenSpec::new(TokenRole::Client) })?;
@@ -51,12 +52,12 @@ fn create(host: &Host<'_>, plan: &Plan, cluster_name: &str, prefix: &IqnPrefix) 
     let authority = Authority::create(host.tls(), plan.cluster).map_err(failure)?;
     authority.provision(host.tls(), &Principal::Node(FOUNDER)).map_err(failure)?;
     authority.provision(host.layout.admin(), &Principal::Admin(plan.name.clone())).map_err(failure)?;
-    let [control_addr, data_addr] = NODE_PORTS.map(|offset| plan.addr(offset));
+    let [control_addr, data_addr] = NODE_PORTS.map(|offset| plan.public_addr(offset));
     let member = Member { id: FOUNDER, name: plan.name.clone(), role: Role::Node, control_addr, data_addr };
     let definition = ClusterDefinition { id: plan.cluster, name: cluster_name.into(), members: vec![member.clone()] };
     files::cluster(host, &definition, prefix)?;
     let first = vec![Command::Security(SecurityCommand::RequireTls), Command::SetIqnPrefix { prefix: prefix.clone() }];
-    files::member(host, &member, &plan.pools.pools, |config| {
+    files::member(host, &member, plan, |config| {
         identity::found(config, &definition, host.args.failure_domain.clone(), first).map_err(failure)
     })
 }

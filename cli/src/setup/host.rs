@@ -51,6 +51,16 @@ pub struct HostArgs {
     /// Print JSON
     #[arg(long)]
     pub json: bool,
+    /// Where other hosts reach a node, if not at its own address. The command sets it.
+    #[arg(skip)]
+    pub advertise: Option<String>,
+}
+
+impl HostArgs {
+    /// Makes the daemons listen only on loopback.
+    pub fn use_loopback(&mut self) {
+        self.address = Some(std::net::Ipv4Addr::LOCALHOST.to_string());
+    }
 }
 
 /// Parses the name of a host's node or gateway.

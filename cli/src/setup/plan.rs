@@ -1,8 +1,9 @@
 //! The choices of one set-up, and the journal that keeps them across a power loss.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use proto::id::ClusterId;
+use proto::runtime::address;
 use serde::{Deserialize, Serialize};
 
 use super::host::{Host, MAX_NAME_BYTES, member_name};
@@ -28,6 +29,9 @@ pub(super) struct Plan {
     pub name: String,
     /// The address, with the first port.
     first: SocketAddr,
+    /// Where other hosts reach the first port, if not at that address.
+    #[serde(default)]
+    pub advertise: Option<String>,
     pub pools: PoolPlan,
     /// Whether to ask for an admin identity.
     pub wants_admin: bool,
@@ -44,7 +48,8 @@ impl Plan {
         let args = host.args;
         let cluster = wish.cluster.map(|(id, _)| id.to_string());
         let options =
-            format!("{:?}", (cluster, wish.name, &args.address, args.port, &args.failure_domain, &wish.options));
+            format!("{:?}", (cluster, wish.name, &args.address, args.port, &args.failure_domain, &wish.options))
+                + args.advertise.as_deref().unwrap_or_default();
         let mut plan = match Self::load(host)? {
             Some(plan) if plan.options == options => plan,
             Some(plan) => {
@@ -71,6 +76,11 @@ impl Plan {
         host.check_unused(cluster, &name)?;
         let ip: IpAddr = match (&args.address, wish.cluster) {
             (Some(address), _) => network::given(address)?,
+            // The host's own address may change behind the advertised one.
+            (None, _) if args.advertise.as_ref().is_some_and(|text| text.matches(':').count() > 1) => {
+                Ipv6Addr::UNSPECIFIED.into()
+            }
+            (None, _) if args.advertise.is_some() => Ipv4Addr::UNSPECIFIED.into(),
             (None, Some((_, peers))) => network::towards(peers)?,
             (None, None) => network::own()?,
         };
@@ -80,8 +90,13 @@ impl Plan {
         let offsets = if host.daemon == Daemon::Node { &network::NODE_PORTS[..] } else { &network::GATEWAY_PORTS };
         let first = SocketAddr::new(ip, args.port.unwrap_or(network::FIRST_PORT));
         let first = network::free_ports(first, offsets, args.port.is_none() && args.dir.is_some(), "--port")?;
+        let advertise = args.advertise.as_ref().map(|text| {
+            let usable = address::with_port(text, first.port()).filter(|addr| address::beside(addr, 0, 1).is_some());
+            usable.ok_or_else(|| Failure::usage(format!("--advertise {text:?} is not a usable HOST or HOST:PORT")))
+        });
+        let advertise = advertise.transpose()?;
         let (pools, pool_options, wants_admin) = (PoolPlan::default(), String::new(), !host.has_admin());
-        Ok(Self { cluster, name, first, pools, wants_admin, options, pool_options, is_resumed: false })
+        Ok(Self { cluster, name, first, advertise, pools, wants_admin, options, pool_options, is_resumed: false })
     }
 
     fn load(host: &Host<'_>) -> Outcome<Option<Self>> {
@@ -98,6 +113,12 @@ impl Plan {
 
     pub fn store(&self, host: &Host<'_>) -> Outcome {
         layout::write(&host.journal(), &serde_json::to_string_pretty(self).expect("paths were checked to be UTF-8"))
+    }
+
+    /// Where other hosts reach [`Self::addr`].
+    pub fn public_addr(&self, offset: u16) -> String {
+        let advertised = self.advertise.as_ref().and_then(|first| address::beside(first, 0, offset));
+        advertised.unwrap_or_else(|| self.addr(offset))
     }
 
     /// The address whose port is at `offset` from the first.

@@ -131,7 +131,9 @@ fn gateways(status: &ClusterStatus, report: &mut Report) {
         let what = "the cluster has no gateway, so no volume can be served";
         report.problem(Health::Degraded, what, advice::start_gateway("a client host"));
     }
-    for gateway in status.gateways.iter().filter(|gateway| !heard(status, gateway.heard_unix_ms)) {
+    // A remote gateway is expected to be away much of the time.
+    let near = status.gateways.iter().filter(|gateway| !status.view.is_remote(&gateway.name));
+    for gateway in near.filter(|gateway| !heard(status, gateway.heard_unix_ms)) {
         let name = &gateway.name;
         let next = format!("{}, or `cluster remove-gateway {name}`", advice::start_gateway(name));
         let finding = report.problem(Health::Degraded, format!("{name} is silent: it is stopped or cut off"), next);

@@ -53,6 +53,7 @@ pub fn as_json(status: &ClusterStatus) -> Value {
             let known = status.gateways.iter().find(|known| known.name == gateway.name);
             let heard_ms = known.and_then(|known| known.heard_unix_ms);
             let mut value = serde_json::to_value(gateway).expect("plain values");
+            value["remote"] = json!(gateway.is_remote());
             value["heard_unix_ms"] = json!(heard_ms);
             value["up"] = if status.stale { Value::Null } else { json!(heard(status, heard_ms)) };
             versions::add_daemon_json(&mut value, known.and_then(|known| known.software.as_ref()));

@@ -97,9 +97,12 @@ fn members(status: &ClusterStatus) -> Section {
 fn gateways(status: &ClusterStatus) -> Section {
     let all = &status.view.gateways;
     let is_silent = |gateway: &GatewayInfo| !status.stale && !gateway::is_up(status, &gateway.name);
+    let away = all.iter().filter(|gateway| is_silent(gateway) && gateway.is_remote()).count();
+    let is_silent = |gateway: &GatewayInfo| is_silent(gateway) && !gateway.is_remote();
     let silent = all.iter().filter(|gateway| is_silent(gateway)).count();
+    let away_words = if away > 0 { format!(", {away} away") } else { String::new() };
     Section {
-        totals: format!("gateways: {}", tally(status, all.len(), "up", (silent, "silent"))),
+        totals: format!("gateways: {}{away_words}", tally(status, all.len() - away, "up", (silent, "silent"))),
         unhealthy: rows(&short_gateway_table(status, is_silent, MAX_EXPORT_NAMES)),
         heading: 1,
         whole: rows(&short_gateway_table(status, |_| true, MAX_EXPORT_NAMES)),

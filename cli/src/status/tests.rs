@@ -41,6 +41,7 @@ pub(super) fn status() -> ClusterStatus {
             epoch: Epoch(4),
             state: SessionState::Open { gateway: "gateway-1".into() },
             settled: true,
+            remote_lease_ms: None,
         },
         recover_unix_ms: None,
         resync_limit: None,
@@ -239,7 +240,8 @@ fn findings_are_provisional_only_until_a_new_leader_should_have_heard_everything
 fn a_new_volume_is_healthy_while_it_opens_but_not_if_it_never_does() {
     let mut status = status();
     status.sessions.clear();
-    status.view.volumes[0].session = VolumeSession { epoch: Epoch(0), state: SessionState::Never, settled: true };
+    status.view.volumes[0].session =
+        VolumeSession { epoch: Epoch(0), state: SessionState::Never, settled: true, remote_lease_ms: None };
     finds(&status, Health::Waiting, &["gateway-1 has not opened it"]);
     status.view.volumes[0].created_unix_ms = 99_000;
     finds(&status, Health::Healthy, &[]);

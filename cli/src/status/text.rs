@@ -184,6 +184,7 @@ pub(super) fn short_gateway_table(
         let state = match (status.stale, heard(status, known)) {
             (true, _) => "unknown",
             (_, true) => "up",
+            (_, false) if gateway.is_remote() => "away",
             (_, false) => "silent",
         };
         let since = known.map_or("-".into(), |heard| format!("{} ago", render::ago(status.now_unix_ms, heard)));

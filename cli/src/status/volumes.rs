@@ -78,6 +78,10 @@ fn add_unserved(status: &ClusterStatus, volume: &VolumeInfo, report: &mut Report
         return;
     };
     let is_up = gateway::is_up(status, gateway);
+    if !is_up && status.view.is_remote(gateway) && volume.export.as_deref().is_none_or(|export| export == gateway) {
+        // Its only initiator is away with it.
+        return;
+    }
     let (cause, next) = match (is_up, owner) {
         (true, _) => (format!("{gateway} has not opened it"), advice::gateway_log(gateway)),
         (false, _) => (

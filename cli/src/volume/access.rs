@@ -13,6 +13,7 @@ use super::{POLL_INTERVAL, find};
 use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
 use crate::gateway;
+use crate::remote::OwnGateway;
 
 /// Timeout for a gateway to enforce a change. It exceeds the time after which a dead gateway counts as down.
 const ENFORCE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -126,13 +127,17 @@ pub(crate) async fn allow(
 }
 
 /// Allows `initiator` on a restricted volume, with generated credentials for mutual CHAP. An existing entry keeps its
-/// other terms. Returns `None`, and changes nothing, if the volume admits any initiator.
+/// other terms. Returns `None`, and changes nothing, if the volume admits any initiator. This host's remote
+/// gateway needs no entry, so its local credentials are returned.
 ///
 /// # Errors
 /// If the volume does not exist, or the cluster refuses the entry.
 pub async fn admit(cluster: &Cluster, name: &str, initiator: &str) -> Outcome<Option<Chap>> {
     let status = cluster.status(false).await?;
     let volume = find(&status, name)?;
+    if let Some(own) = OwnGateway::exporting(cluster, volume) {
+        return own.credentials().map(Some);
+    }
     if !volume.access.restricted {
         return Ok(None);
     }

@@ -6,7 +6,7 @@ mod session;
 
 pub use replicas::make;
 pub(crate) use replicas::wait_freed;
-pub(crate) use session::{close, initiators, wait_served};
+pub(crate) use session::{close, initiators, wait_closed, wait_served};
 
 // These paths are part of the released API.
 #[doc(hidden)]

@@ -119,7 +119,7 @@ pub(crate) async fn close(cluster: &Cluster, volume: &VolumeInfo) -> Outcome {
 }
 
 /// Waits until no gateway has the volume open.
-async fn wait_closed(cluster: &Cluster, closing: &VolumeInfo) -> Outcome {
+pub(crate) async fn wait_closed(cluster: &Cluster, closing: &VolumeInfo) -> Outcome {
     let (started, name) = (Instant::now(), &closing.name);
     let mut heard = started;
     let mut progress = render::Progress::new(format!("volume {name}:"));

@@ -27,7 +27,7 @@ pub(super) struct Facts {
     owner: Option<String>,
     /// Time since the leader last heard from that session; `None` if it never has.
     owner_silent_ms: Option<u64>,
-    /// The gateway heard most recently, and the time since then.
+    /// The gateway heard most recently, a remote one only if no other is up, and the time since then.
     gateway: Option<(String, u64)>,
 }
 
@@ -44,7 +44,8 @@ impl Facts {
             export: volume.export.clone(),
             owner: volume.session.owner().filter(|_| !volume.is_in_maintenance()).map(str::to_owned),
             owner_silent_ms: report.map(|report| age(report.heard_unix_ms)),
-            gateway: gateways.min_by_key(|(_, silent_ms)| *silent_ms),
+            gateway: gateways
+                .min_by_key(|(name, silent_ms)| (*silent_ms >= LEASE_MS, status.view.is_remote(name), *silent_ms)),
         }
     }
 }

@@ -96,7 +96,11 @@ async fn follow_one(
 ) -> Result<(), String> {
     let channel = client.channel(addr)?;
     let mut control = ControlStub::new(channel).max_decoding_message_size(MAX_MESSAGE);
-    let stream = tokio::time::timeout(client.try_timeout(), control.watch(pb::WatchRequest {})).await;
+    let stream = tokio::time::timeout(
+        client.try_timeout() + crate::link::congestion_delay(),
+        control.watch(pb::WatchRequest {}),
+    )
+    .await;
     let mut stream = stream.map_err(|_| "no answer")?.map_err(|status| status.to_string())?.into_inner();
     loop {
         let known_revision = client.revision();

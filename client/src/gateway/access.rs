@@ -29,15 +29,17 @@ struct State {
 pub(super) struct Access {
     gateway: String,
     registry: Registry,
+    /// On a remote gateway, this replaces every access list.
+    local: Option<Policy>,
     state: Mutex<State>,
     fetch: Notify,
 }
 
 impl Access {
     /// Refuses all logins until [`Self::follow`] has seen a current view.
-    pub(super) fn new(gateway: String, registry: Registry) -> Arc<Self> {
+    pub(super) fn new(gateway: String, registry: Registry, local: Option<Policy>) -> Arc<Self> {
         registry.restrict(BTreeMap::new());
-        Arc::new(Self { gateway, registry, state: Mutex::default(), fetch: Notify::new() })
+        Arc::new(Self { gateway, registry, local, state: Mutex::default(), fetch: Notify::new() })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -53,7 +55,10 @@ impl Access {
         let exported = view.volumes.iter().filter(|volume| volume.is_served_by(&self.gateway));
         state.lists = exported.map(|volume| (view.iqn(&volume.name), volume.access.clone())).collect();
         state.revision = view.revision;
-        self.registry.route(Route::all(view, &self.gateway));
+        // The servers could use a route to send this host's initiators to a portal of their own.
+        if self.local.is_none() {
+            self.registry.route(Route::all(view, &self.gateway));
+        }
         self.enforce(&mut state);
         if !state.awaiting.is_empty() {
             self.fetch.notify_one();
@@ -61,6 +66,9 @@ impl Access {
     }
 
     fn enforce(&self, State { lists, secrets, awaiting, .. }: &mut State) {
+        if let Some(local) = &self.local {
+            return self.registry.restrict(lists.keys().map(|target| (target.clone(), local.clone())).collect());
+        }
         let entries = lists.values().flat_map(|list| &list.entries);
         let used: BTreeSet<_> = entries.filter_map(|entry| Some(&entry.chap.as_ref()?.sealed)).collect();
         secrets.retain(|sealed, _| used.contains(sealed));

@@ -1,7 +1,7 @@
 //! The gateway's configuration.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use proto::runtime::address;
@@ -29,6 +29,9 @@ pub struct GatewayConfig {
     /// A program that moves a volume's floating address to this host, where announcing it is not enough.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub floating_ip_command: Option<PathBuf>,
+    /// Accept no connection from other hosts, and admit only this host's credentials at the portal. Needs `tls`.
+    #[serde(default, skip_serializing_if = "proto::cluster::is_default")]
+    pub remote: bool,
     /// Threads that serve volumes; by default one per CPU, up to four.
     #[serde(default)]
     pub threads: Option<usize>,
@@ -96,17 +99,18 @@ impl GatewayConfig {
     pub fn advertised(&self) -> Result<Option<String>, GatewayError> {
         let Some(text) = &self.advertise else { return Ok(None) };
         let port = address::split(&self.portal).map_or(0, |(_, port)| port);
-        let is_usable = |addr: &String| {
-            let is_wildcard = |host: &str| host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified());
-            address::split(addr).is_some_and(|(host, port)| port != 0 && !is_wildcard(host))
-        };
-        let usable = [text.clone(), format!("{text}:{port}"), format!("[{text}]:{port}")].into_iter().find(is_usable);
         let why = format!("{text:?} is not a HOST or HOST:PORT that initiators can connect to");
-        usable.map(Some).ok_or(GatewayError::Config { field: "advertise", why })
+        address::with_port(text, port).map(Some).ok_or(GatewayError::Config { field: "advertise", why })
     }
 
     fn addr(&self, field: &'static str, text: &str) -> Result<SocketAddr, GatewayError> {
         let addr = address::resolve_listen(text).map_err(|why| GatewayError::Config { field, why })?;
+        if self.remote && self.tls.is_none() {
+            return Err(GatewayError::Config { field: "remote", why: "needs tls; use `cluster join --remote`".into() });
+        }
+        if self.remote && !addr.ip().is_loopback() {
+            return Err(GatewayError::Config { field, why: "a remote gateway listens only on loopback".into() });
+        }
         if !addr.ip().is_loopback() && !self.insecure && self.tls.is_none() {
             return Err(GatewayError::Insecure { field, addr });
         }

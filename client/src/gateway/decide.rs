@@ -127,6 +127,7 @@ pub fn mirror_configs(
         min_in_sync: volume.min_in_sync as usize,
         write_cache: volume.write_cache,
         old_lease_until,
+        lease_ms: volume.session.lease_ms(),
         hash_seed: hash_seed(),
     });
     mirrors.collect()

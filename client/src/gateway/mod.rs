@@ -11,6 +11,7 @@
 //! - `keys`: the keys of encrypted volumes, which arrive through the [`local`] socket;
 //! - `lease`: renews the leases of all sessions in one request (R3);
 //! - `report`: what those requests tell the leader about each volume;
+//! - `remote`: the calls and the portal of a gateway that accepts no inbound connection;
 //! - `scrub`: runs a volume's scheduled scrub;
 //! - `threads`: the threads that run volumes, their links and their iSCSI connections;
 //! - `observer`: samples the live statistics;
@@ -28,6 +29,7 @@ pub mod local;
 mod observer;
 mod owner;
 mod partner;
+mod remote;
 mod report;
 mod scrub;
 mod service;
@@ -56,6 +58,7 @@ use crate::iscsi::server::{Portal, Registry, ToCome};
 pub use config::{GatewayConfig, GatewayError};
 pub use keys::UnlockConfig;
 pub use observer::Observer;
+pub use remote::portal_credentials;
 
 /// How long shutdown waits for the sessions to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(25);
@@ -161,10 +164,12 @@ pub async fn run_observed<F: Future<Output = ()>>(
         addr: listen_addr,
         error,
     })?;
+    let local_policy = remote::prepare(&config)?;
+    let listen_addr = if config.remote { listener.local_addr().unwrap_or(listen_addr) } else { listen_addr };
     let threads = threads::Threads::start(config.threads).map_err(GatewayError::Threads)?;
     let shared = Arc::new(Shared {
         control: ControlClient::new(ControlConfig { tls: tls.clone(), ..ControlConfig::new(config.members.clone()) }),
-        access: access::Access::new(config.name.clone(), registry.clone()),
+        access: access::Access::new(config.name.clone(), registry.clone(), local_policy),
         keys: keys::Keys::open(&config)?,
         cluster: OnceLock::new(),
         registry,
@@ -196,18 +201,22 @@ pub async fn run_observed<F: Future<Output = ()>>(
             .layer(tls.guard())
             .add_service(Enrol::server(tls, principal))
             .add_service(service)
-            .add_service(forwarding::Service::server(shared.clone()))
+            // The servers own the CA, so they could pose as a remote gateway's partner and read its plaintext.
+            .add_optional_service((!shared.config.remote).then(|| forwarding::Service::server(shared.clone())))
             .add_service(GatewayStatisticsServer::new(Observer(shared.clone())))
             .add_service(InitiatorsServer::from_arc(shared.access.clone()))
             .serve_with_incoming_shutdown(incoming, stopped(stopping.clone())),
     );
-    let floating = tokio::spawn(floating::follow(shared.clone(), portal_addr, stopped(stopping.clone())));
+    // A floating address would open a remote gateway's portal to the network, at the servers' request.
+    let floating = floating::follow(shared.clone(), portal_addr, stopped(stopping.clone()));
+    let floating = (!shared.config.remote).then(|| tokio::spawn(floating));
     let leases = tokio::spawn(renew_leases(shared.clone()));
     let secrets = tokio::spawn(shared.access.clone().fetch_secrets(shared.control.clone()));
     let (mut owners, mut fronts) = (BTreeMap::new(), partner::Fronts::default());
     tokio::select! {
         () = follow(&shared, portal_addr, listen_addr, &mut owners, &mut fronts) => {}
         () = door::follow_leases(&shared.doors, &shared.leased) => {}
+        () = remote::take_calls(&shared.control, &shared.config.name, portal_addr, listen_addr), if shared.config.remote => {}
         () = shutdown => tracing::info!("closing"),
     }
     shared.leased.send_replace(BTreeSet::new());
@@ -215,7 +224,9 @@ pub async fn run_observed<F: Future<Output = ()>>(
     close(&shared, owners).await;
     let _ = stop.send(true);
     let _ = portal.await;
-    let _ = floating.await;
+    if let Some(floating) = floating {
+        let _ = floating.await;
+    }
     // Do not wait long for gRPC streams that the command line still has open.
     let _ = tokio::time::timeout(Duration::from_secs(1), service).await;
     leases.abort();
@@ -254,6 +265,10 @@ async fn register(shared: &Shared, portal: SocketAddr, listen: SocketAddr) {
             shared.control.tls().renew_if_due(&shared.config.members).await;
             // Reach a member first: until then this host may not have its address yet.
             shared.control.new_request().await?;
+            if shared.config.remote {
+                // It registers each time that it begins to take calls.
+                return Ok(0);
+            }
             let reached = |addr| reached_at(addr, &shared.config.members).to_string();
             let advertised = shared.config.advertised().ok().flatten();
             let (control_addr, portal) = (reached(listen), advertised.unwrap_or_else(|| reached(portal)));

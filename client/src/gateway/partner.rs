@@ -44,6 +44,7 @@ impl Fronts {
     pub(super) fn reconcile(&mut self, shared: &Arc<Shared>, view: &ClusterView, views: &ViewReceiver) {
         let serves = |volume: &&VolumeInfo| {
             volume.state == VolumeState::Ready
+                && !shared.config.remote
                 && volume.is_served_by(&shared.config.name)
                 && shared.keys.why_locked(volume).is_none()
         };

@@ -159,7 +159,7 @@ pub fn volume_config(
         stripe: Stripe { chunk, width: volume.mirrors.len() as u64 },
         mirrors: decide::mirror_configs(view, opened, now_ms(), hash_seed),
         write_path: volume.options.write_path.path,
-        remote: false,
+        remote: volume.session.is_remote(),
         lease_until: lease_until.clone(),
         status: status.clone(),
     }

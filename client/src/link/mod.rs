@@ -12,5 +12,5 @@ mod shared;
 mod task;
 
 pub use core::{Due, Liveness, Network, SILENT_MS};
-pub(crate) use shared::congestion_delay;
+pub(crate) use shared::{congestion_delay, expect_pauses};
 pub use task::{LinkConfig, LinkEvents, LinkQueue, run, run_as};

@@ -39,6 +39,8 @@ pub struct MirrorConfig {
     pub write_cache: bool,
     /// When the previous owner's lease ends, in milliseconds on the session's clock (R3). 0 if it has ended.
     pub old_lease_until: u64,
+    /// The length of the session's leases. A replica that hears nothing for this long ends its attach (R1).
+    pub lease_ms: u64,
     /// Random for every session. Block hashes are keyed with this seed and a counter (R7).
     pub hash_seed: [u8; 32],
 }

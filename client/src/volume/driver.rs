@@ -51,7 +51,7 @@ pub struct VolumeConfig {
     pub stripe: Stripe,
     pub mirrors: Vec<MirrorConfig>,
     pub write_path: WritePath,
-    /// The gateway is far from the nodes, whatever its links measure. [`WritePath::Auto`] then relays every write.
+    /// The session is a remote gateway's. It reads ahead, and [`WritePath::Auto`] relays every write.
     pub remote: bool,
     /// When the session's lease expires, on the clock of [`now_ms`]. The renewal task writes it.
     pub lease_until: Arc<AtomicU64>,
@@ -160,9 +160,10 @@ impl Volume {
     pub fn with_tls(config: VolumeConfig, events: mpsc::UnboundedSender<VolumeEvent>, tls: Tls) -> Rc<Self> {
         let replicas = config.mirrors.iter().flat_map(|m| &m.replicas);
         let links = replicas.map(|r| (r.node, Rc::new(LinkQueue::to(r.data_addr.clone())))).collect();
+        let session = VolumeSession::new(now_ms(), config.stripe, config.mirrors.clone())
+            .with_encryption(config.encryption.clone());
         let inner = Inner {
-            session: VolumeSession::new(now_ms(), config.stripe, config.mirrors.clone())
-                .with_encryption(config.encryption.clone()),
+            session: if config.remote { session.at_a_distance(config.device.bytes) } else { session },
             waiters: BTreeMap::new(),
             next_request: 1,
             counters: Counters::default(),

@@ -5,11 +5,13 @@
 //! - `session`: the state machine that splits requests over the mirrors, merges their results, and completes a request
 //!   only under a live lease (R3);
 //! - `throttle`: holds requests to the limits on IOPS and bandwidth;
+//! - `distance`: read-ahead and other savings for a remote gateway;
 //! - `progress`: whether a mirror's requests complete, for `status`;
 //! - `counters`: the statistics of its requests;
 //! - `driver`: runs the session on a thread, with its links, requesters and clock.
 
 mod counters;
+mod distance;
 mod driver;
 mod progress;
 mod routes;

@@ -13,6 +13,7 @@ use proto::limits::{BLOCK_SIZE, MAX_DISCARD_BLOCKS, MAX_QUERY_BLOCKS, MAX_REQUES
 use proto::mutant::{self, Mutant};
 use proto::stats::ThrottleSample;
 
+use super::distance::{Action, Distance};
 use super::progress::Progress;
 use super::routes::Routes;
 use super::stripe::{Piece, Stripe};
@@ -25,7 +26,8 @@ use crate::mirror::{
     Reach, SetDecision, StopReason,
 };
 
-/// An input to an open volume. The caller chooses each request's `id`, which must be unique among those in flight.
+/// An input to an open volume. The caller chooses each request's `id`, which must be unique among those in flight
+/// and below 2^63.
 #[derive(Clone, Debug)]
 pub enum SessionInput {
     Submit {
@@ -211,6 +213,8 @@ pub struct VolumeSession {
     mirrors: Vec<Mirror>,
     routes: Routes,
     throttle: Throttle,
+    /// Set on a remote gateway.
+    distance: Option<Distance>,
     requests: BTreeMap<u64, Pending>,
     parts: BTreeMap<u64, Part>,
     next_op: u64,
@@ -237,6 +241,7 @@ impl VolumeSession {
             routes: Routes::new(&mirrors),
             mirrors: mirrors.into_iter().map(|config| Mirror::new(now, config)).collect(),
             throttle: Throttle::default(),
+            distance: None,
             requests: BTreeMap::new(),
             parts: BTreeMap::new(),
             next_op: 1,
@@ -252,6 +257,13 @@ impl VolumeSession {
         Self { encryption: encryption.into(), ..self }
     }
 
+    /// Turns on read-ahead and the other savings for a distant link. The session must be
+    /// [remote](proto::cluster::VolumeSession::is_remote), because cached reads rely on that (R3).
+    #[must_use]
+    pub fn at_a_distance(self, volume_bytes: u64) -> Self {
+        Self { distance: Some(Distance::new(volume_bytes, self.stripe.chunk)), ..self }
+    }
+
     /// Handles an input at `now`. The lease is live while `now < lease_until`. The clock must have been read
     /// after the input arrived (R3).
     pub fn step(&mut self, now: u64, lease_until: u64, input: SessionInput, out: &mut Vec<SessionOutput>) {
@@ -259,6 +271,7 @@ impl VolumeSession {
             return;
         }
         self.now = now;
+        let mut complete = self.held.len();
         match input {
             SessionInput::Submit { id, request } => self.admit(now, Submission { id, requester: 0, request }, out),
             SessionInput::SubmitFor { id, requester, request } => {
@@ -274,15 +287,10 @@ impl VolumeSession {
                 self.held.push_back((id, Ended::Block(BlockOutcome::Aborted)));
                 self.release(now, out);
             }
-            SessionInput::Abort { id } => {
-                let ops = self.requests.get(&id).map(|r| r.ops.clone()).unwrap_or_default();
-                if mutant::is(Mutant::AbortAtOnce) && !ops.is_empty() {
-                    self.held.push_back((id, Ended::Block(BlockOutcome::Aborted)));
-                }
-                for (mirror, op) in ops {
-                    self.mirror(now, mirror, Input::Abort { id: op }, out);
-                }
-            }
+            SessionInput::Abort { id } => match &mut self.distance {
+                Some(distance) => distance.abort(id),
+                None => self.abort(now, id, out),
+            },
             SessionInput::Compare { id, mirror, region, repair } => {
                 self.requests.insert(id, Pending::new(1));
                 self.part(now, id, 0, mirror, MirrorOp::Compare { region, repair }, (0, 0), out);
@@ -323,13 +331,17 @@ impl VolumeSession {
                     self.mirror(now, mirror, Input::Desire(Box::new(desired)), out);
                 }
             }
-            SessionInput::Recover => self.all(now, &Input::Recover, out),
+            SessionInput::Recover => {
+                self.distance.iter_mut().for_each(|distance| distance.read_ahead().forget());
+                self.all(now, &Input::Recover, out);
+            }
             SessionInput::LimitResync(limit) => {
                 // A returning node is stale in every mirror, so the mirrors share the limit.
                 let share = limit.map(|limit| (limit / self.mirrors.len() as u64).max(1));
                 self.all(now, &Input::LimitResync(share), out);
             }
             SessionInput::Grow { bytes, blocks } => {
+                self.distance.iter_mut().for_each(|distance| distance.read_ahead().set_size(bytes));
                 for (mirror, blocks) in blocks.into_iter().enumerate() {
                     self.mirror(now, mirror, Input::Grow { blocks, volume_bytes: bytes }, out);
                 }
@@ -338,16 +350,20 @@ impl VolumeSession {
             SessionInput::Close => {
                 self.throttle.set(now, &QosOptions::default());
                 self.release(now, out);
+                self.distance.iter_mut().for_each(Distance::close);
+                self.run_distance(now, &mut complete, out);
                 self.all(now, &Input::Close, out);
             }
             SessionInput::Tick => {
                 self.release(now, out);
                 self.throttle.prune(now);
+                self.distance.iter_mut().for_each(|distance| distance.read_ahead().expire(now));
                 let busy = self.mirrors.iter().filter(|mirror| mirror.has_background()).count() as u64;
                 self.mirrors.iter_mut().for_each(|mirror| mirror.rest_for(busy));
                 self.all(now, &Input::Tick, out);
             }
         }
+        self.run_distance(now, &mut complete, out);
         if (now < lease_until || mutant::is(Mutant::ReplyAfterLease)) && !self.stopped {
             out.extend(self.held.drain(..).map(|(id, ended)| SessionOutput::Ended { id, ended }));
         }
@@ -432,7 +448,10 @@ impl VolumeSession {
                 Output::SlotChanged { slot, replica: None } => {
                     out.extend(self.routes.remove(mirror, slot).map(|node| SessionOutput::Disconnect { node }));
                 }
-                Output::PowerOn { own } => out.push(SessionOutput::PowerOn { mirror, own }),
+                Output::PowerOn { own } => {
+                    self.distance.iter_mut().for_each(|distance| distance.read_ahead().forget());
+                    out.push(SessionOutput::PowerOn { mirror, own });
+                }
                 Output::Stop(reason) => {
                     // Complete nothing more, not even the requests that have finished (R1).
                     self.stopped = true;
@@ -456,20 +475,51 @@ impl VolumeSession {
         }
     }
 
-    // ---- throttling -----------------------------------------------------------------------------------------
+    // ---- before splitting -----------------------------------------------------------------------------------
 
     fn admit(&mut self, now: u64, submission: Submission, out: &mut Vec<SessionOutput>) {
         if !self.throttle.applies_to(&submission.request) {
-            return self.submit(now, submission.id, submission.request, out);
+            return self.pass_on(now, submission, out);
         }
-        for Submission { id, request, .. } in self.throttle.submit(now, submission) {
-            self.submit(now, id, request, out);
+        for released in self.throttle.submit(now, submission) {
+            self.pass_on(now, released, out);
         }
     }
 
     fn release(&mut self, now: u64, out: &mut Vec<SessionOutput>) {
-        for Submission { id, request, .. } in self.throttle.release(now) {
-            self.submit(now, id, request, out);
+        for released in self.throttle.release(now) {
+            self.pass_on(now, released, out);
+        }
+    }
+
+    fn pass_on(&mut self, now: u64, Submission { id, request, .. }: Submission, out: &mut Vec<SessionOutput>) {
+        match &mut self.distance {
+            Some(distance) => distance.submit(now, id, request),
+            None => self.submit(now, id, request, out),
+        }
+    }
+
+    /// Gives the distance layer the new outcomes and executes its actions, until there are none left. The first
+    /// `complete` entries of `held` have already been through it.
+    fn run_distance(&mut self, now: u64, complete: &mut usize, out: &mut Vec<SessionOutput>) {
+        while let Some(distance) = self.distance.as_mut().filter(|_| !self.stopped) {
+            for (id, ended) in self.held.split_off(*complete) {
+                match ended {
+                    Ended::Block(outcome) => distance.on_ended(now, id, outcome),
+                    compared @ Ended::Compared(_) => self.held.push_back((id, compared)),
+                }
+            }
+            *complete = self.held.len();
+            match distance.next_action() {
+                Some(Action::Start(id, request)) => self.submit(now, id, request, out),
+                Some(Action::Query(id, bytes)) => self.query(now, id, bytes, out),
+                Some(Action::Abort(id)) => self.abort(now, id, out),
+                Some(Action::End(id, outcome)) => {
+                    self.held.push_back((id, Ended::Block(outcome)));
+                    *complete += 1;
+                }
+                None => return,
+            }
         }
     }
 
@@ -506,6 +556,16 @@ impl VolumeSession {
             BlockRequest::Flush => ops.extend((0..self.mirrors.len()).map(|m| (m, MirrorOp::Flush, (0, 0)))),
         }
         self.start(now, id, Pending::new(ops.len()), ops, out);
+    }
+
+    fn abort(&mut self, now: u64, id: u64, out: &mut Vec<SessionOutput>) {
+        let ops = self.requests.get(&id).map(|r| r.ops.clone()).unwrap_or_default();
+        if mutant::is(Mutant::AbortAtOnce) && !ops.is_empty() {
+            self.held.push_back((id, Ended::Block(BlockOutcome::Aborted)));
+        }
+        for (mirror, op) in ops {
+            self.mirror(now, mirror, Input::Abort { id: op }, out);
+        }
     }
 
     fn query(&mut self, now: u64, id: u64, bytes: Range<u64>, out: &mut Vec<SessionOutput>) {

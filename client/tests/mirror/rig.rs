@@ -101,6 +101,7 @@ fn config(replicas: usize, blocks: u64) -> MirrorConfig {
         min_in_sync: 1,
         write_cache: true,
         old_lease_until: 0,
+        lease_ms: proto::limits::LEASE_MS,
         hash_seed: [7; 32],
     }
 }

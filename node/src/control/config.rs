@@ -65,6 +65,10 @@ pub struct NodeConfig {
     /// Where `cluster node` serves Prometheus metrics, over plain HTTP.
     #[serde(default, deserialize_with = "address::optional_listen")]
     pub metrics_listen: Option<SocketAddr>,
+    /// `host` or `host:port` where others reach `control_listen`, if NAT lies in between or the address may change. The
+    /// data port keeps its distance from the control port.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub advertise: Option<String>,
     /// Allows listening on non-loopback addresses, without transport security.
     #[serde(default)]
     pub insecure: bool,
@@ -284,6 +288,14 @@ impl NodeConfig {
         if let Some(Err(bad)) = self.zone.as_ref().map(|zone| check_name("zone", zone)) {
             found.push(ConfigProblem::error("zone", bad.to_string()));
         }
+        if let Some(text) = &self.advertise
+            && self.listeners().any(|(_, listen)| self.address_of(listen).is_none())
+        {
+            found.push(ConfigProblem::error(
+                "advertise",
+                format!("advertise {text:?} is not a usable HOST or HOST:PORT"),
+            ));
+        }
         if self.id.0 == 0 {
             found.push(ConfigProblem::error("id", "id is 0, ids begin with 1"));
         }
@@ -309,6 +321,13 @@ impl NodeConfig {
             found.push(ConfigProblem::error("cluster.members", why));
         }
         found
+    }
+
+    /// The address at which others reach one of this member's listeners. `None` if the configuration does not say.
+    pub fn address_of(&self, listen: SocketAddr) -> Option<String> {
+        let Some(advertise) = &self.advertise else { return reached_at(listen) };
+        let control_port = self.control_listen.port();
+        address::beside(&address::with_port(advertise, control_port)?, control_port, listen.port())
     }
 
     /// The listen addresses, with their keys.

@@ -11,7 +11,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use proto::cluster::*;
 use proto::id::*;
 use proto::level::{FeatureLevel, Software};
-use proto::limits::LEASE_MS;
 use proto::mutant::{self, Mutant};
 use raft::prelude::Message;
 use uuid::Uuid;
@@ -543,7 +542,9 @@ impl ControlCore {
                 continue;
             }
             if !mutant::is(Mutant::GrantNotNoted) {
-                self.leases.received(volume, epoch, now.boot_ms);
+                // A session that is not applied yet may turn out to have the longest lease.
+                let lease_ms = if epoch == known.session.epoch { known.session.lease_ms() } else { REMOTE_LEASE_MS };
+                self.leases.received_for(volume, epoch, lease_ms, now.boot_ms);
             }
             if let Some(mut report) = report.filter(|_| epoch == known.session.epoch) {
                 report.mirrors.truncate(MAX_REPORT_MIRRORS);
@@ -796,10 +797,9 @@ impl ControlCore {
     fn renewals(&self, gateway: &str, sessions: Vec<(VolumeId, Epoch)>) -> Renewals {
         let results = sessions.into_iter().map(|(volume, epoch)| {
             let current = self.machine.volumes().get(&volume).map(|volume| &volume.session);
-            let granted = current.is_some_and(|current| self.leases.may_grant(volume, epoch, gateway, current));
-            let outcome = match granted {
-                true => RenewalOutcome::Granted { lease_ms: LEASE_MS },
-                false => RenewalOutcome::Refused { current: current.cloned() },
+            let outcome = match current.filter(|current| self.leases.may_grant(volume, epoch, gateway, current)) {
+                Some(session) => RenewalOutcome::Granted { lease_ms: session.lease_ms() },
+                None => RenewalOutcome::Refused { current: current.cloned() },
             };
             RenewalResult { volume, epoch, outcome }
         });

@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 use uuid::Uuid;
 
 use super::agent::{HostFuture, NodeAgent, ReplicaHost};
-use super::config::{ConfigError, NodeConfig, reached_at};
+use super::config::{ConfigError, NodeConfig};
 use super::core::ControlCore;
 use super::driver::{self, ControlHandle, DriverError, Shown};
 use super::identity::{self, Identity, LOG_FILE, lock};
@@ -382,7 +382,7 @@ fn start_core(
         .filter(|member| member.id != config.id)
         .map(|member| (member.id.0, member.control_addr.clone()))
         .collect();
-    let own_addr = reached_at(config.control_listen).unwrap_or_default();
+    let own_addr = config.address_of(config.control_listen).unwrap_or_default();
     Ok(driver::start_as(tls.clone(), core, store, &own_addr, peers))
 }
 

@@ -33,6 +33,9 @@
 //! *Epochs.* A take-over opens a session while the older lease is still valid, and the new owner waits for that lease
 //! itself (R3). It may close its session before then. Leases are therefore kept per epoch, and a close removes only its
 //! own. The wait reported to the owner of epoch *e* is that of the longest lease of any epoch below *e*.
+//!
+//! *Lengths.* A remote gateway's session has a longer lease period. No session opens until that lease has ended, so only
+//! the latest session can have one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,7 +49,11 @@ use uuid::Uuid;
 pub type BootMs = u64;
 
 /// The lease period as the leader counts it. It adds twice the assumed drift: one clock may be slow and the other fast.
-pub const FULL_LEASE_MS: u64 = LEASE_MS + LEASE_MS * 2 * CLOCK_DRIFT_PERMILLE / 1000 + 1;
+pub const FULL_LEASE_MS: u64 = with_drift(LEASE_MS);
+
+const fn with_drift(lease_ms: u64) -> u64 {
+    lease_ms + lease_ms * 2 * CLOCK_DRIFT_PERMILLE / 1000 + 1
+}
 
 /// A member's lease table. It is empty unless the member leads.
 #[derive(Debug, Default)]
@@ -81,10 +88,15 @@ impl LeaseTable {
 
     /// Records a renewal request. Call this before the quorum round begins.
     pub fn received(&mut self, volume: VolumeId, epoch: Epoch, now: BootMs) {
+        self.received_for(volume, epoch, LEASE_MS, now);
+    }
+
+    /// Like [`Self::received`], for a session with leases of this length.
+    pub fn received_for(&mut self, volume: VolumeId, epoch: Epoch, lease_ms: u64, now: BootMs) {
         let leases = self.until.entry(volume).or_default();
         leases.retain(|_, until| *until > now);
         let until = leases.entry(epoch).or_default();
-        *until = (*until).max(now + FULL_LEASE_MS);
+        *until = (*until).max(now + with_drift(lease_ms));
     }
 
     /// Whether to grant a renewal whose quorum round has ended. `current` is the volume's session, in state applied up
@@ -114,7 +126,10 @@ impl LeaseTable {
             SessionState::Closed { .. } => session.settled,
             SessionState::Open { .. } => false,
         };
+        let may_be_inherited = |since| now < since + with_drift(session.lease_ms());
+        let has_long_lease = session.is_remote() && session.owner().is_some();
         self.older_lease_ms(volume, session.epoch.next(), settled, now) == 0
+            && !(has_long_lease && self.leading_since().is_some_and(may_be_inherited))
     }
 
     /// Records that this leader is proposing an open that supersedes `old`. Returns `false` if the same request is

@@ -55,13 +55,14 @@ pub struct Services {
     pub(super) reseeded: Arc<tokio::sync::Notify>,
     tls: Tls,
     sources: Arc<stats::Sources>,
+    switchboard: remote::Switchboard,
 }
 
 impl Services {
     /// Creates the services of a member that may have no cluster yet. Cluster definitions are sent to `init`.
     pub fn new(config: Arc<NodeConfig>, init: mpsc::Sender<InitRequest>) -> Self {
-        let (formed, reseeded, tls, sources) = Default::default();
-        Self { config, formed, reseeded, init, tls, sources }
+        let (formed, reseeded, tls, sources, switchboard) = Default::default();
+        Self { config, formed, reseeded, init, tls, sources, switchboard }
     }
 
     /// Gives the services the member's identity.

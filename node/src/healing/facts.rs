@@ -91,6 +91,18 @@ impl<'a> Facts<'a> {
         if down.len() >= 2 && 3 * down.len() > counted.len() { down } else { Vec::new() }
     }
 
+    /// The gateways that may open the volume for maintenance. A remote gateway is the last resort, and only for a volume
+    /// that it was the last to open.
+    pub fn caretakers(&self, volume: &VolumeInfo) -> Vec<&String> {
+        let able = self.gateways.iter().filter(|(_, able)| **able).map(|(name, _)| name);
+        let (mut remote, near): (Vec<_>, Vec<_>) = able.partition(|name| self.view.is_remote(name));
+        remote.retain(|name| match &volume.session.state {
+            SessionState::Open { gateway } | SessionState::Closed { gateway, .. } => gateway == *name,
+            SessionState::Never => false,
+        });
+        if near.is_empty() { remote } else { near }
+    }
+
     /// Why no gateway can change or scrub the volume, if none can.
     pub fn gateway_obstacle(&self, volume: &VolumeInfo) -> Option<String> {
         let owner = volume.session.owner().filter(|_| self.sessions.contains_key(&volume.id));
@@ -98,7 +110,7 @@ impl<'a> Facts<'a> {
             Some((_, Some(true))) => None,
             Some((name, Some(false))) => Some(format!("gateway {name} must be upgraded first")),
             Some((name, None)) => Some(format!("gateway {name} is down")),
-            None if self.gateways.values().any(|able| *able) => None,
+            None if !self.caretakers(volume).is_empty() => None,
             None => Some("no up-to-date gateway is running".to_owned()),
         }
     }

@@ -66,7 +66,7 @@ fn is_sound(view: &ClusterView, replica: &ReplicaInfo) -> bool {
 
 /// The gateway after the volume's caretaker. The first choice depends on the volume, which spreads the sessions.
 fn next_gateway(facts: &Facts, volume: &VolumeInfo) -> Option<String> {
-    let able: Vec<&String> = facts.gateways.iter().filter(|(_, able)| **able).map(|(name, _)| name).collect();
+    let able = facts.caretakers(volume);
     let current = able.iter().position(|name| Some(name.as_str()) == volume.caretaker());
     let at = current.map_or(usize::from(volume.id.to_bytes()[15]), |at| at + 1);
     Some(able[at.checked_rem(able.len())?].clone())

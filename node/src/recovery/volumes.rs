@@ -91,7 +91,7 @@ fn describe(
         write_cache: spec.write_cache,
         state: VolumeState::Ready,
         export: None,
-        session: VolumeSession { epoch: Epoch(0), state: SessionState::Never, settled: true },
+        session: VolumeSession { epoch: Epoch(0), state: SessionState::Never, settled: true, remote_lease_ms: None },
         recover_unix_ms: None,
         resync_limit: None,
         created_unix_ms: unix_ms,
@@ -113,7 +113,12 @@ fn correct(
     let mut is_outdated = epoch > volume.session.epoch || size > volume.size;
     let gateway = volume.session.owner().unwrap_or(UNKNOWN_OWNER).to_owned();
     let epoch = Epoch(epoch.max(volume.session.epoch).0.saturating_add(MARGIN));
-    volume.session = VolumeSession { epoch, state: SessionState::Closed { gateway, clean: false }, settled: false };
+    volume.session = VolumeSession {
+        epoch,
+        state: SessionState::Closed { gateway, clean: false },
+        settled: false,
+        remote_lease_ms: None,
+    };
     (volume.state, volume.recover_unix_ms, volume.resize.target) = (VolumeState::Ready, None, None);
     volume.size = volume.size.max(size);
     let (keys, stored) = (&mut volume.options.encryption, found.keys());

@@ -100,6 +100,9 @@ pub struct VolumeSession {
     pub state: SessionState,
     /// All older leases had expired when this session was opened.
     pub settled: bool,
+    /// The length of its leases, if a remote gateway opened it. See [`Self::lease_ms`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remote_lease_ms: Option<u32>,
 }
 
 impl VolumeSession {

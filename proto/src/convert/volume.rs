@@ -81,7 +81,7 @@ impl TryFrom<pb::Session> for VolumeSession {
             pb::SessionState::ClosedUnclean => SessionState::Closed { gateway, clean: false },
             pb::SessionState::Unspecified => return Err(BadMessage::new("session state", "is not known")),
         };
-        Ok(Self { epoch: Epoch(pb.epoch), state, settled: pb.settled })
+        Ok(Self { epoch: Epoch(pb.epoch), state, settled: pb.settled, remote_lease_ms: pb.remote_lease_ms })
     }
 }
 impl From<VolumeSession> for pb::Session {
@@ -92,7 +92,7 @@ impl From<VolumeSession> for pb::Session {
             SessionState::Closed { gateway, clean: true } => (pb::SessionState::ClosedClean, gateway),
             SessionState::Closed { gateway, clean: false } => (pb::SessionState::ClosedUnclean, gateway),
         };
-        Self { epoch: s.epoch.0, state: state.into(), gateway, settled: s.settled }
+        Self { epoch: s.epoch.0, state: state.into(), gateway, settled: s.settled, remote_lease_ms: s.remote_lease_ms }
     }
 }
 

@@ -15,6 +15,20 @@ pub fn split(text: &str) -> Option<(&str, u16)> {
     is_valid.then_some((host.trim_matches(['[', ']']), port.parse().ok()?))
 }
 
+/// `HOST` or `HOST:PORT` as `HOST:PORT`. Returns `None` unless other hosts could connect to it.
+pub fn with_port(text: &str, default_port: u16) -> Option<String> {
+    let is_wildcard = |host: &str| host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified());
+    let is_usable = |addr: &String| split(addr).is_some_and(|(host, port)| port != 0 && !is_wildcard(host));
+    [text.to_owned(), format!("{text}:{default_port}"), format!("[{text}]:{default_port}")].into_iter().find(is_usable)
+}
+
+/// The address of port `other` on a host whose port `first` is reached at `addr`. Forwarded ports keep their distance.
+pub fn beside(addr: &str, first: u16, other: u16) -> Option<String> {
+    let (host, port) = addr.rsplit_once(':')?;
+    let port = i32::from(port.parse::<u16>().ok()?) + i32::from(other) - i32::from(first);
+    u16::try_from(port).ok().filter(|port| *port != 0).map(|port| format!("{host}:{port}"))
+}
+
 /// Whether this host has the address.
 pub fn is_local(ip: IpAddr) -> bool {
     UdpSocket::bind((ip, 0)).is_ok()

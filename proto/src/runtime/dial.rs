@@ -31,7 +31,7 @@ pub async fn connect<T, E: From<io::Error>>(
     limit: Duration,
     handshake: impl AsyncFn(TcpStream) -> Result<T, E>,
 ) -> Result<T, E> {
-    NAMES.connect(addr, limit, handshake).await
+    super::redirect::with(addr, |addr| async move { NAMES.connect(&addr, limit, handshake).await }).await
 }
 
 /// What is known about one name.

@@ -5,5 +5,6 @@ pub mod address;
 pub mod buffer;
 pub mod busy_poll;
 pub mod dial;
+pub mod redirect;
 pub mod socket;
 pub mod wire;

@@ -31,7 +31,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 pub use self::admission::{Denied, MAX_CLOCK_SKEW_MS, check_clock};
 pub use self::authority::{Authority, LIFETIME_MS, Pending, RENEW_AFTER_MS};
 pub use self::credentials::{CredentialDir, CredentialError, identity_in};
-pub use self::grpc::{Dial, Enrol, GuardLayer, Incoming, caller, denial, describe, is_removal};
+pub use self::grpc::{Dial, Enrol, GuardLayer, Incoming, caller, denial, describe, is_removal, tunnel};
 pub use self::handle::Tls;
 pub use self::identity::{Expect, Identity, Peer};
 pub use self::seal::Keyring;

@@ -38,6 +38,8 @@ pub fn callers(path: &str) -> Callers {
 
         "Partners/TakeOver" | "Partners/LastHeard" | "Forwarding/Link" => Callers::Gateways,
 
+        "Remote/Listen" | "Remote/Answer" | "Remote/SetRemoteExport" => Callers::Gateways,
+
         "Access/GetSecrets" => Callers::Gateways,
         "Reservations/StoreRecord" => Callers::Gateways,
 

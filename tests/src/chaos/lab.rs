@@ -209,6 +209,7 @@ impl Lab {
                 control_listen: member.control(),
                 data_listen: storage.then(|| (member.addr, DATA_PORT).into()),
                 insecure: false,
+                advertise: None,
                 zone: None,
                 metrics_listen: None,
                 tls: Some(self.tls_dir(&member.name)),

@@ -394,7 +394,9 @@ impl World {
         }
         g.registering = true;
         let since = g.contact.revision;
-        let info = GatewayInfo { name: Gateway::name(gateway), control_addr: String::new(), portal: String::new() };
+        let (name, is_remote) = (Gateway::name(gateway), self.setup.remote && gateway == 0);
+        let control_addr = if is_remote { GatewayInfo::address_via(&name, "member:1") } else { String::new() };
+        let info = GatewayInfo { name, control_addr, portal: String::new() };
         let request = self.new_request(since);
         let command = Command::RegisterGateway { gateway: info };
         self.ask(Party::Gateway(gateway), Purpose::Register, ControlRequest::Lead(request, command));
@@ -855,16 +857,18 @@ impl World {
         let stripe = Stripe { chunk: u64::from(opened.volume.chunk_size), width: mirrors.len() as u64 };
         let sets = opened.volume.mirrors.iter().map(|m| m.in_sync.members.len());
         let short_until = sets.map(|n| if n < self.setup.min_in_sync { u64::MAX } else { 0 }).collect();
+        let (width, core) =
+            (mirrors.len(), VolumeSession::new(now, stripe, mirrors).with_encryption(self.encryption(volume)));
         let session = Session {
             number: self.counters.sessions,
             epoch: opened.epoch,
             volume,
-            settled: vec![false; mirrors.len()],
+            settled: vec![false; width],
             desired: Vec::new(),
             blocks: 0,
             power_on_at: 0,
             short_until,
-            core: VolumeSession::new(now, stripe, mirrors).with_encryption(self.encryption(volume)),
+            core: if opened.volume.session.is_remote() { core.at_a_distance(opened.volume.size) } else { core },
             links,
             lease_until: 0,
             ops: BTreeMap::new(),

@@ -12,6 +12,7 @@
 //! - `membership`: joins, removals and changes of voters;
 //! - `healing`: rebuilds, moves and changes of the replica count;
 //! - `limits`: limits on IOPS and bandwidth;
+//! - `remote`: a remote gateway and its read-ahead;
 //! - `liveness`: runs with one fault at a time, which check that I/O keeps working;
 //! - `volume`, `history`: check that a single disk could have given the replies that initiators saw;
 //! - `invariants`: checks of the rules in `docs/design/replication.md`; `checker`: the names of the checks;
@@ -37,6 +38,7 @@ mod net;
 mod node;
 mod operator;
 mod relay;
+mod remote;
 mod resize;
 pub(crate) mod rng;
 mod run;

@@ -34,16 +34,31 @@ pub struct Plan {
     pub story: Option<fn(&mut World)>,
     /// Members join and leave.
     pub churn: bool,
+    /// Gateway 0 is remote.
+    pub remote: bool,
     /// Replicas move.
     pub moves: bool,
 }
 
 impl Plan {
     fn new(meant: &'static [Checker]) -> Self {
-        Self { meant, wants: &[], only: false, often: false, story: None, churn: false, moves: false, resizes: false }
+        Self {
+            meant,
+            wants: &[],
+            only: false,
+            often: false,
+            story: None,
+            churn: false,
+            moves: false,
+            remote: false,
+            resizes: false,
+        }
     }
     fn churn(self) -> Self {
         Self { churn: true, ..self }
+    }
+    fn remote(self) -> Self {
+        Self { remote: true, ..self }
     }
     fn moves(self) -> Self {
         Self { moves: true, ..self }
@@ -97,6 +112,8 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::TakeOverInLease => plan(&[Register]).only(&[Strand]),
         Mutant::ReadBeforeRemoval => plan(&[Register]).scripted(World::read_without_what_a_dead_owner_wrote),
         Mutant::ServedWithoutOne => plan(&[Register]).scripted(World::read_what_a_lost_member_lacks),
+        Mutant::RemoteLeaseCutShort => plan(&[Register]).remote().scripted(World::take_over_from_a_reader),
+        Mutant::ReadAheadKeepsOldData => plan(&[Register]).remote().scripted(World::overwrite_what_was_read_ahead),
         Mutant::ReadJoining => plan(&[Register]),
         Mutant::WritesShareLocks => plan(DIFFER),
         Mutant::UnlockEarly => plan(DIFFER).only(&[Reset, SlowDisk]).often(),
@@ -206,7 +223,7 @@ pub fn setup_for(mutant: Mutant, seed: u64, ops: u64) -> Setup {
 fn faults_for(plan: Plan, seed: u64, ops: u64) -> Setup {
     if plan.story.is_some() {
         // Enough blocks for two map pages per replica.
-        return Setup { blocks: 1600, ..Setup::quiet(seed) };
+        return Setup { blocks: 1600, remote: plan.remote, ..Setup::quiet(seed) };
     }
     // Combine the required faults with a mix of all the others.
     let mut setup = if plan.wants.is_empty() { Setup::of_seed(seed, ops) } else { Setup::mixed(seed, ops) };

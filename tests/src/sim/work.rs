@@ -69,6 +69,8 @@ pub struct Work {
     settled: Vec<Covered>,
     /// The latest of those that a flush has covered.
     flushed: VecDeque<(VolumeId, Covered)>,
+    /// Where the sequential reader continues.
+    pub(super) next_read: u64,
     think: u64,
     /// Initiators pause until this time.
     quiet_until: u64,
@@ -87,6 +89,7 @@ impl Work {
             settled: Vec::new(),
             flushed: VecDeque::new(),
             think: [50, 300, 1000][(setup.seed % 3) as usize] * MS,
+            next_read: 0,
             quiet_until: 0,
         }
     }
@@ -187,6 +190,7 @@ impl World {
         let fua = self.rng.chance(80);
         match self.rng.below(100) {
             0..3 => self.query(client, gateway, block, (count * 8).min(blocks - block)),
+            3..30 if self.setup.remote => self.read_on(client, gateway),
             3..36 => self.read(client, gateway, block, count),
             36..40 => {
                 let (first, sectors) = self.odd_range(block, count);

@@ -118,6 +118,8 @@ pub struct Setup {
     pub qos: proto::cluster::QosOptions,
     /// Without it, no node can relay.
     pub relay: Option<RelaySetup>,
+    /// Gateway 0 is remote, and many reads are sequential.
+    pub remote: bool,
     /// Initiators sometimes send bursts of requests.
     pub bursts: bool,
     /// Initiators sometimes pause long enough for dirty bits to be cleared.
@@ -137,7 +139,11 @@ impl Setup {
         let encrypted = Rng::new(seed ^ 0xc47u64 << 32).chance(300);
         Self {
             encrypted,
-            ..Self::before_resizes(seed, ops).sometimes_resized().sometimes_relayed().sometimes_limited()
+            ..Self::before_resizes(seed, ops)
+                .sometimes_resized()
+                .sometimes_relayed()
+                .sometimes_limited()
+                .sometimes_remote()
         }
     }
 
@@ -217,6 +223,7 @@ impl Setup {
             relay: None,
             encrypted: false,
             qos: Default::default(),
+            remote: false,
             bursts: false,
             lulls: false,
             bad_node: rng.below(nodes as u64) as usize,
@@ -269,6 +276,7 @@ impl Setup {
             relay: None,
             encrypted: false,
             qos: Default::default(),
+            remote: false,
             bursts: false,
             lulls: false,
             bad_node: 0,

@@ -30,6 +30,7 @@ mod pools;
 mod recovery;
 mod relay;
 mod reservations;
+mod remote;
 mod resize;
 mod service;
 mod slow_link;

@@ -23,6 +23,7 @@ use crate::host::iscsiadm::{Iscsiadm, Startup};
 use crate::host::multipath::Multipath;
 use crate::host::node_record;
 use crate::host::systemctl::VolumeUnit;
+use crate::remote::OwnGateway;
 use crate::{keys, render};
 
 /// `cluster connect-volume`.
@@ -33,6 +34,9 @@ pub struct ConnectArgs {
     name: String,
     #[command(flatten)]
     secrets: credentials::SecretArgs,
+    /// The new address of a server that has moved, for this host's remote gateway; may be repeated
+    #[arg(long, value_name = "HOST[:PORT]")]
+    server: Vec<String>,
     #[command(flatten)]
     key: keys::SecretArgs,
     /// Print JSON
@@ -96,18 +100,32 @@ pub async fn connect(config: Option<&Path>, args: ConnectArgs) -> Outcome {
     // Check this host before contacting the cluster.
     Iscsiadm::for_target(String::new())?;
     let cluster = Cluster::find(config)?;
-    let status = cluster.status(true).await?;
+    let own = OwnGateway::beside(&cluster.path);
+    for server in &args.server {
+        let needs_remote = || Failure::usage("--server needs a remote gateway").next("see `cluster join --remote`");
+        own.as_ref().ok_or_else(needs_remote)?.record_server(&cluster, server).await?;
+    }
+    let status = cluster.status(true).await.map_err(|failure| match own {
+        Some(_) => failure.next("switch the servers on; if one has a new address, give it with --server ADDR"),
+        None => failure,
+    })?;
     let iqn = status.view.iqn(name);
     let iscsiadm = Iscsiadm::for_target(iqn.clone())?;
     let volume = status.view.volume_named(name).ok_or_else(|| {
         Failure::new(format!("there is no volume {name}")).next("`cluster list-volumes` lists the volumes")
     })?;
-    let chosen = portals::choose(&status.view, volume)?;
+    let chosen = match &own {
+        Some(own) => vec![own.portal()?],
+        None => portals::choose(&status.view, volume)?,
+    };
     let multipath = if chosen.len() > 1 { Some(Multipath::find()?) } else { None };
     keys::unlock_for_login(&cluster, &status, volume, &args.key).await?;
     let (sessions, recorded) = (KernelSession::all(&iqn), node_record::credentials(&iqn));
     let mut probe = Options { initiator: "iqn.2026-11.io.md99:connect-volume".into(), ..Options::new(&iqn) };
-    if volume.access.restricted || args.secrets.chap_secret_file.is_some() {
+    if let Some(own) = &own {
+        own.export(&cluster, name).await?;
+        probe.chap = Some(own.credentials()?);
+    } else if volume.access.restricted || args.secrets.chap_secret_file.is_some() {
         probe.initiator = iscsiadm.initiator_name().await?;
         let chosen =
             credentials::choose(&cluster, volume, &probe.initiator, &args.secrets, &recorded, !sessions.is_empty());
@@ -162,7 +180,7 @@ pub async fn connect(config: Option<&Path>, args: ConnectArgs) -> Outcome {
     Ok(())
 }
 
-/// `cluster disconnect-volume`. Repeating it changes nothing.
+/// `cluster disconnect-volume`. A remote gateway also flushes and closes the volume. Repeating it changes nothing.
 ///
 /// # Errors
 /// Without root or open-iscsi, or if the device is in use.
@@ -185,7 +203,10 @@ pub async fn disconnect(config: Option<&Path>, args: DisconnectArgs) -> Outcome 
     }
     iscsiadm.delete_records().await?;
     eprintln!("volume {name} {}", if was_connected { "is disconnected" } else { "was not connected to this host" });
-    Ok(())
+    match OwnGateway::beside(config.unwrap_or(Path::new(DEFAULT_PATH))) {
+        Some(own) => own.close(&Cluster::find(config)?, name.rsplit(':').next().unwrap_or(name)).await,
+        None => Ok(()),
+    }
 }
 
 /// `cluster volume-session`.

@@ -109,7 +109,8 @@ impl Settings {
                 // Only a gateway on this host can be given the key.
                 let mut near = local.names().into_iter().filter(|_| self.options.encryption.is_wanted());
                 let near = near.find(|name| gateway::is_up(&before, name)).filter(|_| self.gateways.is_unnamed());
-                let chosen = near.map_or_else(|| self.gateways.owner(&before, None), |name| Ok(name.into()))?;
+                let chosen =
+                    near.map_or_else(|| self.gateways.owner(cluster, &before, None), |name| Ok(name.into()))?;
                 spec.options.failover.partner = self.gateways.partner(&before, &chosen, None)?;
                 owner = Some(chosen);
             }

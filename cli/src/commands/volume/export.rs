@@ -66,7 +66,7 @@ pub async fn export(config: Option<&Path>, args: ExportArgs) -> Outcome {
     let cluster = Cluster::find(config)?;
     let before = gateway::status_with_gateways(&cluster).await?;
     let volume = find(&before, &args.name)?;
-    let gateway = args.gateways.owner(&before, Some(volume))?;
+    let gateway = args.gateways.owner(&cluster, &before, Some(volume))?;
     let known = &volume.options.failover;
     let change = FailoverChange {
         partner: args.gateways.partner(&before, &gateway, Some(volume))?,

@@ -5,6 +5,7 @@ use proto::cluster::{ClusterStatus, GatewayInfo, VolumeInfo};
 use proto::level::FeatureLevel;
 use proto::runtime::address;
 
+use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
 use crate::gateway;
 
@@ -39,13 +40,21 @@ impl Gateways {
     }
 
     /// The gateway that is to own a new volume, or the existing `volume`.
-    pub(super) fn owner(&self, status: &ClusterStatus, volume: Option<&VolumeInfo>) -> Outcome<String> {
+    pub(super) fn owner(
+        &self,
+        cluster: &Cluster,
+        status: &ClusterStatus,
+        volume: Option<&VolumeInfo>,
+    ) -> Outcome<String> {
         if let Some(asked) = self.gateway.first() {
             return gateway::choose(status, Some(asked));
         }
         let is_up = |name: &&str| gateway::is_up(status, name) || gateway::is_new(status);
         if let Some(current) = volume.and_then(|volume| volume.gateways().find(is_up)) {
             return Ok(current.to_owned());
+        }
+        if let Some(own) = crate::remote::own_gateway(cluster) {
+            return gateway::choose(status, Some(&own));
         }
         // A volume that was unexported keeps its partner, so another gateway is the better owner.
         let partner = volume.and_then(|volume| volume.options.failover.partner.as_deref());
@@ -71,6 +80,10 @@ impl Gateways {
             }
             None => return Ok(None),
         };
+        if let Some(remote) = [owner, &partner].into_iter().find(|name| status.view.is_remote(name)) {
+            return Err(Failure::new(format!("{remote} is a remote gateway, which cannot share a volume"))
+                .next("name two other gateways, or only this one"));
+        }
         [owner, &partner].into_iter().try_for_each(|name| check_level(status, name))?;
         Ok(Some(partner))
     }
@@ -82,7 +95,8 @@ fn other_than(status: &ClusterStatus, name: &str) -> Option<String> {
     let host = |gateway: &GatewayInfo| address::split(&gateway.control_addr).map(|(host, _)| host.to_owned());
     let taken = view.gateway(name).and_then(host);
     let served = |name: &str| view.volumes.iter().filter(|volume| volume.is_served_by(name)).count();
-    let others = view.gateways.iter().filter(|it| it.name != name && gateway::is_up(status, &it.name));
+    let others =
+        view.gateways.iter().filter(|it| it.name != name && !it.is_remote() && gateway::is_up(status, &it.name));
     others.min_by_key(|it| (host(it) == taken, served(&it.name), &it.name)).map(|it| it.name.clone())
 }
 

@@ -19,7 +19,7 @@ fn volume(n: u128, export: Option<&str>) -> VolumeInfo {
         state: VolumeState::Ready,
         mirrors: Vec::new(),
         export: export.map(str::to_owned),
-        session: VolumeSession { epoch: Epoch(0), state: SessionState::Never, settled: true },
+        session: VolumeSession { epoch: Epoch(0), state: SessionState::Never, settled: true, remote_lease_ms: None },
         recover_unix_ms: None,
         resync_limit: None,
         resize: Default::default(),
@@ -68,7 +68,7 @@ fn verify_does_not_open_a_volume_exported_by_another_gateway() {
 
 #[test]
 fn session_is_superseded_when_replaced_or_closed() {
-    let session = |epoch, state| VolumeSession { epoch: Epoch(epoch), state, settled: true };
+    let session = |epoch, state| VolumeSession { epoch: Epoch(epoch), state, settled: true, remote_lease_ms: None };
     let open = |gateway: &str| SessionState::Open { gateway: gateway.into() };
     let closed = SessionState::Closed { gateway: "a".into(), clean: false };
     assert!(!is_superseded(Some(&session(2, open("a"))), Epoch(2)), "a take-over may be in progress");

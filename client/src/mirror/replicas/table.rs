@@ -6,7 +6,7 @@ use std::ops::{Index, IndexMut};
 use proto::cluster::WritePath;
 use proto::frame::{Code, Kind, RegionWindow, Reply, Request, SetView};
 use proto::id::{AttachId, AttachNo, FlushNo, MirrorId, RegionIndex, ReplicaId};
-use proto::limits::{LEASE_MS, MAX_REPLICAS, REGION_BLOCKS};
+use proto::limits::{MAX_REPLICAS, REGION_BLOCKS};
 use proto::mutant::{self, Mutant};
 
 use super::attach::Attach;
@@ -25,6 +25,7 @@ use crate::mirror::types::{Congestion, Event, FaultReason, MirrorConfig, Output,
 #[derive(Debug)]
 pub struct Replicas {
     mirror: MirrorId,
+    lease_ms: u32,
     regions: u32,
     slots: Vec<Slot>,
     /// The slots of removed replicas. They have no link and no attach.
@@ -55,6 +56,7 @@ impl Replicas {
     pub fn new(now: u64, cfg: &MirrorConfig) -> Self {
         Self {
             mirror: cfg.mirror,
+            lease_ms: cfg.lease_ms as u32,
             regions: region_count(cfg.blocks),
             slots: cfg.replicas.iter().map(|def| Slot::new(now, def.clone())).collect(),
             vacant: Mask::EMPTY,
@@ -262,7 +264,7 @@ impl Replicas {
             if self.slots[slot].attach_if_due(step.now, urgent, self.next_attach) {
                 self.next_attach.attach = self.next_attach.attach.next();
                 let (replica, mirror) = (self.slots[slot].def().replica, self.mirror);
-                let request = Request::Attach { replica, mirror, lease_ms: LEASE_MS as u32, set: set(self) };
+                let request = Request::Attach { replica, mirror, lease_ms: self.lease_ms, set: set(self) };
                 self.send(step, slot, Purpose::Attach, request);
             }
         }

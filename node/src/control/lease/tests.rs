@@ -5,12 +5,12 @@ const R: Uuid = Uuid::from_u128(2);
 
 fn open(epoch: u64, gateway: &str) -> VolumeSession {
     let state = SessionState::Open { gateway: gateway.into() };
-    VolumeSession { epoch: Epoch(epoch), state, settled: true }
+    VolumeSession { epoch: Epoch(epoch), state, settled: true, remote_lease_ms: None }
 }
 
 fn closed(epoch: u64, settled: bool) -> VolumeSession {
     let state = SessionState::Closed { gateway: "a".into(), clean: true };
-    VolumeSession { epoch: Epoch(epoch), state, settled }
+    VolumeSession { epoch: Epoch(epoch), state, settled, remote_lease_ms: None }
 }
 
 /// A leader that has led long enough for all earlier leaders' grants to expire.
@@ -37,7 +37,7 @@ fn a_new_leader_assumes_that_open_sessions_have_a_lease() {
 fn new_leader_trusts_closed_sessions_only_if_settled() {
     let mut table = LeaseTable::default();
     table.lead(5, NOW);
-    let never = VolumeSession { epoch: Epoch(0), state: SessionState::Never, settled: true };
+    let never = VolumeSession { epoch: Epoch(0), state: SessionState::Never, settled: true, remote_lease_ms: None };
     assert!(table.ended(V, &never, NOW));
     assert!(table.ended(V, &closed(1, true), NOW));
     assert!(!table.ended(V, &closed(1, false), NOW), "a taken-over lease may outlive the closed session");
@@ -110,4 +110,14 @@ fn expired_leases_are_dropped() {
     table.received(V, Epoch(1), NOW);
     table.tick(NOW + FULL_LEASE_MS);
     assert!(table.until.is_empty());
+}
+
+#[test]
+fn a_remote_session_is_given_its_long_lease_by_this_leader_and_by_earlier_ones() {
+    let remote = VolumeSession { remote_lease_ms: Some(15_000), ..open(1, "a") };
+    let mut table = LeaseTable::default();
+    table.lead(1, NOW);
+    assert!(!table.ended(V, &remote, NOW + 15_300) && table.ended(V, &remote, NOW + 15_301));
+    table.received_for(V, Epoch(1), remote.lease_ms(), NOW + 20_000);
+    assert!(!table.ended(V, &remote, NOW + 35_300) && table.ended(V, &remote, NOW + 35_301));
 }

@@ -3,7 +3,6 @@
 use proto::pb::recovery_server::Recovery;
 
 use super::*;
-use crate::control::config::reached_at;
 use crate::control::identity;
 use crate::lvm::tags::Owner;
 use crate::metadata::Metadata;
@@ -33,7 +32,7 @@ impl Recovery for Services {
         // A wildcard listener is reached at the address in the identity file, or else where this request arrived.
         let addr = |listens: std::net::SocketAddr, listed: Option<&String>| {
             let arrived = std::net::SocketAddr::new(local.unwrap_or(listens).ip(), listens.port());
-            reached_at(listens).or_else(|| listed.cloned()).unwrap_or_else(|| arrived.to_string())
+            config.address_of(listens).or_else(|| listed.cloned()).unwrap_or_else(|| arrived.to_string())
         };
         let member = Member {
             id: config.id,

@@ -20,7 +20,7 @@ impl Metadata {
         if !self.gateways.contains_key(&gateway) {
             return Err(Refusal::not_found(ObjectKind::Gateway, gateway));
         }
-        let id = self.live_volume(volume)?.id;
+        let (id, remote_lease_ms) = (self.live_volume(volume)?.id, self.remote_lease_ms(&gateway));
         let volume = self.volume_mut(id)?;
         if volume.state != VolumeState::Ready {
             return Err(Refusal::WrongState {
@@ -35,10 +35,11 @@ impl Metadata {
         }
         let is_promoted =
             volume.options.failover.replaces == Some(session.epoch) && volume.export.as_ref() == Some(&gateway);
-        if let Some(owner) = session.owner().filter(|owner| *owner != gateway)
+        // R3: a remote gateway answers reads from its cache, so attaching to the replicas would not fence it.
+        let must_wait = session.is_remote() && !mutant::is(Mutant::RemoteLeaseCutShort);
+        if let Some(owner) = session.owner()
             && !verdict.ended
-            && !take_over
-            && !is_promoted
+            && (must_wait || owner != gateway && !take_over && !is_promoted)
         {
             return Err(Refusal::InUse {
                 volume: volume.name.clone(),
@@ -54,7 +55,7 @@ impl Metadata {
         let reused = mutant::is(Mutant::EpochReused) && session.owner() == Some(&gateway);
         let epoch = if reused { session.epoch } else { session.epoch.next() };
         let state = SessionState::Open { gateway };
-        volume.session = VolumeSession { epoch, state, settled: verdict.ended };
+        volume.session = VolumeSession { epoch, state, settled: verdict.ended, remote_lease_ms };
         // An earlier forced recovery did not accept the loss of data that the new session may wait for.
         volume.recover_unix_ms = None;
         volume.options.failover.replaces = None;

@@ -75,7 +75,12 @@ impl Metadata {
             state: VolumeState::Creating,
             mirrors: mirrors.collect(),
             export: spec.export,
-            session: VolumeSession { epoch: Epoch(0), state: SessionState::Never, settled: true },
+            session: VolumeSession {
+                epoch: Epoch(0),
+                state: SessionState::Never,
+                settled: true,
+                remote_lease_ms: None,
+            },
             recover_unix_ms: None,
             resync_limit: None,
             resize: Default::default(),

@@ -4,13 +4,15 @@
 //! - `incoming`: the server's acceptor;
 //! - `guard`: authorises each call;
 //! - `enrol`: the service through which `enable-tls` moves one daemon over;
-//! - `renew`: gets a new certificate from a storage node.
+//! - `renew`: gets a new certificate from a storage node;
+//! - `tunnel`: connections to a remote gateway.
 
 mod channel;
 mod enrol;
 mod guard;
 mod incoming;
 mod renew;
+pub mod tunnel;
 
 pub use self::channel::Dial;
 pub use self::enrol::Enrol;

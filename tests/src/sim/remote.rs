@@ -1,0 +1,68 @@
+//! Remote gateways in the simulator: their long leases, read-ahead and probed discards.
+
+use super::net::Party;
+use super::rng::Rng;
+use super::world::{SECOND, Setup, World};
+
+impl Setup {
+    /// Makes gateway 0 remote. Its long lease delays take-overs beyond the deadlines of `liveness`.
+    #[must_use]
+    pub fn with_remote_gateway(self) -> Self {
+        Self { remote: true, patient: false, ..self }
+    }
+
+    /// Uses a random stream of its own.
+    pub(super) fn sometimes_remote(self) -> Self {
+        if !self.patient && Rng::new(self.seed ^ 0x4e3u64 << 32).chance(150) {
+            self.with_remote_gateway()
+        } else {
+            self
+        }
+    }
+}
+
+impl World {
+    /// The next blocks of a sequential reader, which the clients take turns to be. It competes with their writes.
+    pub(super) fn read_on(&mut self, client: usize, gateway: usize) {
+        let blocks = self.blocks_at(gateway);
+        let block = if self.work.next_read < blocks { self.work.next_read } else { 0 };
+        let count = self.rng.between(1, 24).min(blocks - block);
+        self.work.next_read = block + count;
+        self.read(client, gateway, block, count);
+    }
+
+    /// Gateway 0 reads the first blocks in order, and has the following ones in its cache afterwards.
+    pub fn start_reading_ahead(&mut self) {
+        self.open();
+        self.write(0, 0, 0, 200, true);
+        self.answered();
+        for block in [0, 16] {
+            self.read(0, 0, block, 16);
+            self.answered();
+        }
+        self.run_for(SECOND / 2);
+    }
+
+    /// Overwrites a block that was read ahead, and reads it.
+    pub fn overwrite_what_was_read_ahead(&mut self) {
+        self.start_reading_ahead();
+        self.write(0, 0, 40, 1, false);
+        self.answered();
+        self.read(0, 0, 32, 16);
+        self.answered();
+    }
+
+    /// Gateway 1 takes over and writes as early as it can. Gateway 0 does not learn of it, and reads from its cache.
+    pub fn take_over_from_a_reader(&mut self) {
+        self.start_reading_ahead();
+        self.cut(Party::Control, Party::Gateway(0));
+        self.want_on(1, true);
+        self.until("the other gateway has opened the volume", |w| w.takes_requests(1));
+        self.write(1, 1, 40, 1, false);
+        self.answered();
+        if self.takes_requests(0) {
+            self.read(0, 0, 32, 16);
+        }
+        self.run_for(SECOND);
+    }
+}
