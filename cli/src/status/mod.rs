@@ -9,6 +9,7 @@ mod health;
 mod json;
 mod lookup;
 mod membership;
+pub(crate) mod overview;
 pub mod pools;
 mod replicas;
 mod report;
@@ -32,3 +33,9 @@ pub use crate::commands::status::{StatusArgs, run};
 
 #[cfg(test)]
 mod tests;
+
+/// A healthy cluster of three nodes with volume `tank`.
+#[cfg(test)]
+pub(crate) fn example() -> proto::cluster::ClusterStatus {
+    tests::status()
+}

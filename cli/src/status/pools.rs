@@ -33,7 +33,7 @@ pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
 }
 
 /// A pool whose replicas are fully written needs no more space.
-fn is_nearly_full(view: &ClusterView, pool: &Pool) -> bool {
+pub(crate) fn is_nearly_full(view: &ClusterView, pool: &Pool) -> bool {
     let mirrors = view.volumes.iter().flat_map(|volume| &volume.mirrors);
     let here = |mirror: &&MirrorInfo| mirror.replicas.iter().any(|r| r.node == pool.node && r.pool == pool.name);
     !is_lvm(pool)

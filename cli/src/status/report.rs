@@ -15,8 +15,8 @@ pub(super) const NEXT: &str = "; next: ";
 pub(super) struct Finding {
     pub health: Health,
     /// The object, its state and the cause.
-    what: String,
-    next: Option<String>,
+    pub what: String,
+    pub next: Option<String>,
     /// The plural of the object's kind, and a key that is equal for findings with one cause.
     likeness: Option<(&'static str, String)>,
     /// It may only mean that a report is still on its way.
@@ -102,8 +102,13 @@ impl Report {
 
     /// The findings in at most `limit` lines.
     pub fn digest(&self, limit: usize) -> Vec<String> {
+        self.condensed(limit).iter().map(Finding::to_string).collect()
+    }
+
+    /// At most `limit` findings. If there are more, those with one cause are merged, and the last counts the rest.
+    pub fn condensed(&self, limit: usize) -> Vec<Finding> {
         if self.findings.len() <= limit {
-            return self.findings.iter().map(Finding::to_string).collect();
+            return self.findings.clone();
         }
         let mut groups: Vec<(&Finding, usize)> = Vec::new();
         for finding in &self.findings {
@@ -117,13 +122,16 @@ impl Report {
         let merged = groups.into_iter().map(|(first, count)| match &first.likeness {
             Some((objects, _)) if count > 1 => {
                 let what = format!("{} (and {} more {objects})", first.what, count - 1);
-                Finding { what, ..first.clone() }.to_string()
+                Finding { what, ..first.clone() }
             }
-            _ => first.to_string(),
+            _ => first.clone(),
         });
-        let hidden: usize = hidden.iter().map(|(_, count)| count).sum();
-        let rest =
-            (hidden > 0).then(|| format!("{hidden} more findings are not shown{NEXT}run `cluster status --all`"));
+        let count: usize = hidden.iter().map(|(_, count)| count).sum();
+        let rest = hidden.first().map(|(worst, _)| Finding {
+            what: format!("{count} more findings are not shown"),
+            next: Some("run `cluster status --all`".to_owned()),
+            ..(*worst).clone()
+        });
         merged.chain(rest).collect()
     }
 }

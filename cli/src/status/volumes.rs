@@ -33,7 +33,7 @@ pub fn is_serving(status: &ClusterStatus, volume: &VolumeInfo) -> bool {
     !report.mirrors.is_empty() && report.blocked.is_none() && report.mirrors.iter().all(|m| m.waiting.is_none())
 }
 
-fn add_volume(status: &ClusterStatus, volume: &VolumeInfo, report: &mut Report) {
+pub(super) fn add_volume(status: &ClusterStatus, volume: &VolumeInfo, report: &mut Report) {
     if volume.state == VolumeState::Deleting || is_opening_first_time(status, volume) {
         return;
     }

@@ -21,6 +21,7 @@ mod input;
 mod join;
 mod library;
 mod limits;
+mod live;
 mod logging;
 mod manual;
 mod membership;

@@ -1,5 +1,9 @@
 //! The verbs that show the cluster live.
 
+mod dashboard;
+mod iostat;
+mod top;
+
 use std::path::Path;
 
 use clap::Subcommand;
@@ -7,9 +11,20 @@ use clap::Subcommand;
 use crate::failure::Outcome;
 
 #[derive(Debug, Subcommand)]
-pub enum Verb {}
+pub enum Verb {
+    /// Show the load on volumes, nodes and pools live in the terminal
+    Top,
+    /// Print the load on volumes, nodes and pools as lines
+    Iostat(iostat::IostatArgs),
+    /// Serve a live, read-only web page about the cluster
+    Dashboard(dashboard::DashboardArgs),
+}
 
 /// Runs one of these verbs.
-pub async fn run(_config: Option<&Path>, verb: Verb) -> Outcome {
-    match verb {}
+pub async fn run(config: Option<&Path>, verb: Verb) -> Outcome {
+    match verb {
+        Verb::Top => top::run(config).await,
+        Verb::Iostat(args) => iostat::run(config, args).await,
+        Verb::Dashboard(args) => dashboard::run(config, args).await,
+    }
 }

@@ -1,0 +1,85 @@
+//! Where the dashboard may listen, and the names that it answers to.
+//!
+//! The Host check defeats DNS rebinding, in which a foreign page points its own name at this server and reads the answers.
+
+use std::net::IpAddr;
+
+use axum::http::uri::Authority;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::server::ParsedCertificate;
+
+use super::Certificate;
+use crate::failure::{Failure, Outcome};
+
+/// Refuses to serve other hosts without both TLS and a token.
+pub(crate) fn check_exposure(listen: IpAddr, has_tls: bool, has_token: bool) -> Outcome {
+    let missing = match (has_tls, has_token) {
+        _ if listen.to_canonical().is_loopback() => return Ok(()),
+        (true, true) => return Ok(()),
+        (true, false) => "--token-file FILE",
+        (false, true) => "--tls-cert FILE --tls-key FILE",
+        (false, false) => "--tls-cert FILE --tls-key FILE --token-file FILE",
+    };
+    Err(Failure::usage(format!("{listen} is not a loopback address, so the dashboard needs TLS and a login token"))
+        .next(format!("add {missing}, or listen on loopback and forward the port with `ssh -L`")))
+}
+
+/// The accepted values of the Host header. Any port is accepted, because a tunnel may change it.
+pub(crate) struct Hosts {
+    listen: IpAddr,
+    names: Vec<String>,
+    certificate: Option<CertificateDer<'static>>,
+}
+
+impl Hosts {
+    pub fn new(listen: IpAddr, names: Vec<String>, certificate: Option<&Certificate>) -> Self {
+        Self { listen, names, certificate: certificate.map(|certificate| certificate.leaf.clone()) }
+    }
+
+    pub fn parse_name(text: &str) -> Result<String, &'static str> {
+        ServerName::try_from(text).map(|_| text.to_owned()).map_err(|_| "give a host name without a scheme or a port")
+    }
+
+    pub(super) fn accepts(&self, header: &str) -> bool {
+        let Some(authority) = header.parse::<Authority>().ok().filter(|_| !header.contains('@')) else { return false };
+        let host = authority.host().trim_start_matches('[').trim_end_matches(']');
+        let is_own = |ip: IpAddr| ip.is_loopback() || ip == self.listen || self.listen.is_unspecified();
+        host.parse().is_ok_and(is_own)
+            || self.names.iter().map(String::as_str).chain(["localhost"]).any(|name| name.eq_ignore_ascii_case(host))
+            || self.is_certified(host)
+    }
+
+    fn is_certified(&self, host: &str) -> bool {
+        let certificate = self.certificate.as_ref().and_then(|der| ParsedCertificate::try_from(der).ok());
+        let both = certificate.zip(ServerName::try_from(host).ok());
+        both.is_some_and(|(certificate, name)| rustls::client::verify_server_name(&certificate, &name).is_ok())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_loopback_is_served_without_both_tls_and_a_token() {
+        let is_allowed = |ip: &str, tls, token| check_exposure(ip.parse().unwrap(), tls, token).is_ok();
+        assert!(is_allowed("127.0.0.1", false, false) && is_allowed("::1", false, false));
+        for ip in ["0.0.0.0", "::", "192.0.2.1", "::ffff:192.0.2.1"] {
+            let verdicts =
+                [(false, false), (true, false), (false, true), (true, true)].map(|(a, b)| is_allowed(ip, a, b));
+            assert_eq!(verdicts, [false, false, false, true], "{ip}");
+        }
+    }
+
+    #[test]
+    fn only_the_servers_own_names_are_accepted() {
+        let hosts = Hosts::new("192.0.2.1".parse().unwrap(), vec!["san.example".into()], None);
+        for own in ["localhost", "LOCALHOST:1", "127.0.0.1:8099", "[::1]:8099", "192.0.2.1:443", "San.Example:8099"] {
+            assert!(hosts.accepts(own), "{own}");
+        }
+        for other in ["", "a.example", "localhost.a.example", "127.0.0.1.a.example", "a.example@localhost", "192.0.2.2"]
+        {
+            assert!(!hosts.accepts(other), "{other}");
+        }
+    }
+}

@@ -1,0 +1,17 @@
+//! The live state of a cluster, for `top`, `iostat` and the dashboard.
+//!
+//! [`Watch`] polls the members and gateways, and records their answers in `observed`. Without I/O, `rates` turns counters
+//! into rates, `assemble` and `volumes` turn the observations into a [`Snapshot`], and `tables` lays it out as text.
+
+mod assemble;
+mod observed;
+mod rates;
+pub(crate) mod snapshot;
+pub(crate) mod tables;
+#[cfg(test)]
+pub(crate) mod tests;
+mod volumes;
+mod watch;
+
+pub(crate) use snapshot::Snapshot;
+pub(crate) use watch::Watch;

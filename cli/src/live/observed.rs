@@ -1,0 +1,107 @@
+//! The latest answers of the members and gateways.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use proto::cluster::{ClusterEvent, ClusterStatus};
+use proto::id::{NodeId, VolumeId};
+use proto::stats::{GatewaySample, MemberSample, PoolSample, VolumeSample};
+
+use super::rates::{Meter, Reading};
+
+/// A daemon, and the meters of its volumes or pools. A daemon that does not answer has no figures.
+#[derive(Debug)]
+pub(super) enum Daemon<T> {
+    Answers(T),
+    Silent { since: Instant, why: String },
+}
+
+impl<T> Daemon<T> {
+    pub fn answer(&self) -> Option<&T> {
+        match self {
+            Self::Answers(answer) => Some(answer),
+            Self::Silent { .. } => None,
+        }
+    }
+}
+
+pub(super) type Pools = BTreeMap<String, (PoolSample, Meter)>;
+pub(super) type Volumes = BTreeMap<VolumeId, (VolumeSample, Meter)>;
+
+#[derive(Debug, Default)]
+pub(super) struct Observed {
+    /// The name in the cluster file.
+    pub name: String,
+    /// The shortest time over which a rate is measured.
+    pub min_window: Duration,
+    /// The last status, and when it arrived.
+    pub status: Option<(ClusterStatus, Instant)>,
+    /// Why the last request for a status failed.
+    pub status_error: Option<String>,
+    pub members: BTreeMap<NodeId, Daemon<Pools>>,
+    pub gateways: BTreeMap<String, Daemon<Volumes>>,
+    /// The oldest come first.
+    pub events: Vec<ClusterEvent>,
+    /// Since when there have been provisional findings.
+    pub provisional_since: Option<Instant>,
+}
+
+impl Observed {
+    pub fn record_status(&mut self, now: Instant, answer: Result<ClusterStatus, String>) {
+        self.status_error = answer.map(|status| self.status = Some((status, now))).err();
+    }
+
+    pub fn record_members(&mut self, now: Instant, answers: BTreeMap<NodeId, Result<MemberSample, String>>) {
+        record(&mut self.members, now, answers, |mut before: Pools, sample| {
+            let (generation, uptime_us) = ((sample.started_unix_ms, 0), sample.uptime_us);
+            let pools = sample.pools.into_iter().map(|pool| {
+                let reading = Reading {
+                    generation,
+                    uptime_us,
+                    read: pool.disk.read.clone(),
+                    write: pool.disk.write.clone(),
+                    limits: Vec::new(),
+                };
+                let meter = before.remove(&pool.name).map(|(_, meter)| meter);
+                (pool.name.clone(), (pool, Meter::advance(meter, reading, self.min_window)))
+            });
+            pools.collect()
+        });
+    }
+
+    pub fn record_gateways(&mut self, now: Instant, answers: BTreeMap<String, Result<GatewaySample, String>>) {
+        record(&mut self.gateways, now, answers, |mut before: Volumes, sample| {
+            let volumes = sample.volumes.into_iter().map(|volume| {
+                let reading = Reading {
+                    generation: (sample.started_unix_ms, volume.epoch.0),
+                    uptime_us: sample.uptime_us,
+                    read: volume.read.clone(),
+                    write: volume.write.clone(),
+                    limits: volume.throttle.limits.clone(),
+                };
+                let meter = before.remove(&volume.volume).map(|(_, meter)| meter);
+                (volume.volume, (volume, Meter::advance(meter, reading, self.min_window)))
+            });
+            volumes.collect()
+        });
+    }
+}
+
+/// Replaces `daemons` by those in `answers`. `update` combines a daemon's previous figures with its new sample.
+fn record<K: Ord, S, T: Default>(
+    daemons: &mut BTreeMap<K, Daemon<T>>,
+    now: Instant,
+    answers: BTreeMap<K, Result<S, String>>,
+    update: impl Fn(T, S) -> T,
+) {
+    let mut before = std::mem::take(daemons);
+    for (key, answer) in answers {
+        let daemon = match (before.remove(&key), answer) {
+            (Some(Daemon::Answers(figures)), Ok(sample)) => Daemon::Answers(update(figures, sample)),
+            (_, Ok(sample)) => Daemon::Answers(update(T::default(), sample)),
+            (Some(Daemon::Silent { since, .. }), Err(why)) => Daemon::Silent { since, why },
+            (_, Err(why)) => Daemon::Silent { since: now, why },
+        };
+        daemons.insert(key, daemon);
+    }
+}

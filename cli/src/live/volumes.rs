@@ -1,0 +1,183 @@
+//! The volumes of a snapshot, with their replicas, limits, rebuilds and initiators.
+
+use std::collections::BTreeMap;
+
+use node::healing::Facts;
+use node::healing::progress::{self, Progress};
+use proto::cluster::{self, ClusterStatus, MirrorInfo, ReplicaInfo, ReplicaReport, SessionStatus, VolumeInfo};
+use proto::id::NodeId;
+use proto::stats::{LimitScope, LimitUnit, VolumeSample};
+
+use super::observed::{Daemon, Volumes};
+use super::rates::Meter;
+use super::snapshot::*;
+use crate::status::overview::{Overview, replica_state};
+use crate::status::{self, Health};
+
+/// The progress of each replica that receives data, and their total rate, by node and kind of work.
+type Copies = BTreeMap<(String, String), (Vec<Progress>, u64)>;
+
+pub(super) struct Context<'a> {
+    status: &'a ClusterStatus,
+    facts: Facts<'a>,
+    gateways: &'a BTreeMap<String, Daemon<Volumes>>,
+    nodes: BTreeMap<NodeId, MemberState>,
+    /// A leader has confirmed the status recently.
+    is_current: bool,
+    with_provisional: bool,
+}
+
+impl<'a> Context<'a> {
+    pub fn new(
+        status: &'a ClusterStatus,
+        gateways: &'a BTreeMap<String, Daemon<Volumes>>,
+        nodes: BTreeMap<NodeId, MemberState>,
+        is_current: bool,
+        with_provisional: bool,
+    ) -> Self {
+        Self { status, facts: Facts::of(status), gateways, nodes, is_current, with_provisional }
+    }
+
+    pub fn add_volumes(&self, snapshot: &mut Snapshot) {
+        let mut volumes: Vec<&VolumeInfo> = self.status.view.volumes.iter().collect();
+        // A deleted volume's name may be in use again, and a look-up by name must find the new volume.
+        volumes.sort_by_key(|volume| (&volume.name, volume.state == cluster::VolumeState::Deleting));
+        volumes.into_iter().for_each(|volume| self.add_volume(volume, snapshot));
+    }
+
+    fn add_volume(&self, volume: &VolumeInfo, snapshot: &mut Snapshot) {
+        let holders = self.gateways.iter().filter_map(|(name, daemon)| Some((name, daemon.answer()?.get(&volume.id)?)));
+        for (gateway, (sample, _)) in holders.clone() {
+            snapshot.initiators.extend(sample.initiators.iter().map(|login| Initiator {
+                name: login.name.clone(),
+                alias: login.alias.clone(),
+                address: login.address.clone(),
+                volume: volume.name.clone(),
+                gateway: gateway.clone(),
+                read_only: login.read_only,
+                age_ms: login.age_ms,
+            }));
+        }
+        // An earlier owner may not have noticed yet that its session has ended.
+        let open = holders.map(|(_, open)| open).filter(|(sample, _)| sample.epoch >= volume.session.epoch);
+        let (sample, meter) = open.max_by_key(|(sample, _)| sample.epoch).map(|(a, b)| (a, b)).unzip();
+        let session = status::last_report(self.status, volume);
+        let mut copies = Copies::new();
+        let mirrors = volume.mirrors.iter().map(|mirror| self.mirror(volume, mirror, session, &mut copies)).collect();
+        let overview = Overview::of_volume(self.status, volume, self.with_provisional);
+        snapshot.volumes.push(Volume {
+            name: volume.name.clone(),
+            size: volume.size,
+            chunk_size: volume.chunk_size,
+            replicas: volume.replicas,
+            state: self.state(volume, overview.health, sample),
+            gateway: volume.session.owner().or(volume.export.as_deref()).map(str::to_owned),
+            io: meter.and_then(|meter| meter.io),
+            p99_latency_us: meter.and_then(|meter| meter.p99_latency_us),
+            queue_depth: sample.map(|sample| sample.queue_depth),
+            limits: limits(volume, meter),
+            findings: overview.findings,
+            mirrors,
+        });
+        snapshot.rebuilds.extend(copies.into_iter().map(|((node, kind), (parts, bytes_per_second))| {
+            let (volume, replicas) = (volume.name.clone(), parts.len());
+            let Progress { done, eta_ms, waits: waiting, .. } = Progress::of_parts(&parts, replicas);
+            Rebuild { volume, node, kind, replicas, done, bytes_per_second, eta_ms, waiting }
+        }));
+    }
+
+    fn state(&self, volume: &VolumeInfo, health: Health, sample: Option<&VolumeSample>) -> VolumeState {
+        match (volume.state, health) {
+            (cluster::VolumeState::Creating, _) => VolumeState::Creating,
+            (cluster::VolumeState::Deleting, _) => VolumeState::Deleting,
+            _ if !self.is_current => match sample.is_some_and(|sample| sample.report.blocked.is_some()) {
+                true => VolumeState::Waiting,
+                false => VolumeState::Unknown,
+            },
+            (_, Health::Waiting | Health::NoQuorum) => VolumeState::Waiting,
+            (_, Health::Degraded) => VolumeState::Degraded,
+            (_, Health::Healthy) if volume.export.is_none() => VolumeState::Unexported,
+            (_, Health::Healthy) => VolumeState::Healthy,
+        }
+    }
+
+    fn mirror(
+        &self,
+        volume: &VolumeInfo,
+        mirror: &MirrorInfo,
+        session: Option<&SessionStatus>,
+        copies: &mut Copies,
+    ) -> Mirror {
+        let report = session.and_then(|session| session.report.mirrors.iter().find(|it| it.mirror == mirror.id));
+        let mut replicas: Vec<&ReplicaInfo> = mirror.replicas.iter().collect();
+        replicas.sort_by_key(|replica| replica.node);
+        let replicas = replicas.into_iter().map(|replica| {
+            let node = status::name(&self.status.view, replica.node);
+            let (state, cause) =
+                match (replica_state(self.status, volume, mirror, replica, session), self.loss(replica)) {
+                    ((ReplicaState::InSync, _), Some(loss)) => (ReplicaState::Missing, Some(format!("{node} {loss}"))),
+                    (judged, _) => judged,
+                };
+            let report = report.and_then(|report| report.replicas.iter().find(|it| it.replica == replica.id));
+            let report = report.filter(|_| state == ReplicaState::Resyncing);
+            let work = match mirror.healing.change.filter(|change| change.add == Some(replica.id)) {
+                Some(change) if state != ReplicaState::InSync => {
+                    let kind = if change.cause == cluster::Cause::Count {
+                        "addition".into()
+                    } else {
+                        change.cause.to_string()
+                    };
+                    Some((kind, progress::of_change(self.status, &self.facts, volume, mirror)))
+                }
+                _ => report.map(|report| ("resync".to_owned(), resync_progress(report))),
+            };
+            let done = report.and(work.as_ref()).map(|(_, progress)| progress.done);
+            if let Some((kind, progress)) = work {
+                let (parts, rate) = copies.entry((node.clone(), kind)).or_default();
+                parts.push(progress);
+                *rate = rate.saturating_add(report.map_or(0, |report| report.bytes_per_second));
+            }
+            Replica { node, pool: replica.pool.clone(), state, cause, done }
+        });
+        Mirror { replicas: replicas.collect(), waiting: report.and_then(|report| report.waiting.clone()) }
+    }
+
+    /// Why a replica is of no use although it is in the in-sync set, which changes only with a session and a quorum.
+    fn loss(&self, replica: &ReplicaInfo) -> Option<&'static str> {
+        match self.nodes.get(&replica.node) {
+            Some(MemberState::Down) => Some("is down"),
+            Some(MemberState::Unreachable) if !self.is_current => Some("does not answer"),
+            _ => None,
+        }
+    }
+}
+
+fn resync_progress(report: &ReplicaReport) -> Progress {
+    let left = if report.regions_total == 0 { 1.0 } else { report.regions_todo as f64 / report.regions_total as f64 };
+    let waits = (report.bytes_per_second == 0 && !report.reason.is_empty()).then(|| report.reason.clone());
+    Progress { replicas_left: 1, done: 1.0 - left.min(1.0), eta_ms: report.eta_ms, waits }
+}
+
+/// The configured limits, with their use if the gateway has reported it.
+fn limits(volume: &VolumeInfo, meter: Option<&Meter>) -> Vec<Limit> {
+    let limits = volume.options.qos.limits.iter().map(|(kind, limit)| {
+        let (unit, resource) =
+            if kind.is_bandwidth() { (LimitUnit::Bytes, "bandwidth") } else { (LimitUnit::Operations, "iops") };
+        let (scope, direction) = match (kind.counts_reads(), kind.counts_writes()) {
+            (true, true) => (LimitScope::All, "total"),
+            (true, false) => (LimitScope::Read, "read"),
+            (false, _) => (LimitScope::Write, "write"),
+        };
+        let found = meter.and_then(|meter| meter.shares.iter().find(|(it, _)| (it.unit, it.scope) == (unit, scope)));
+        let burst = found.filter(|(bucket, _)| bucket.burst_capacity > 0);
+        Limit {
+            resource,
+            direction,
+            limit: *limit,
+            permitted: found.map(|(bucket, _)| bucket.permitted),
+            share_in_use: found.map(|(_, share)| *share),
+            burst_balance: burst.map(|(bucket, _)| bucket.burst_balance as f64 / bucket.burst_capacity as f64),
+        }
+    });
+    limits.collect()
+}

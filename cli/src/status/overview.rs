@@ -1,0 +1,74 @@
+//! What `status` knows, in the form that the live views need.
+
+use proto::cluster::*;
+
+use super::health::examine;
+use super::replicas::{Standing, cause, standing};
+use super::report::Report;
+use super::{Health, advice, volumes};
+use crate::live::snapshot::{Finding, ReplicaState};
+
+/// With more findings than this, those with one cause are merged, and the rest are counted.
+const MAX_FINDINGS: usize = 12;
+
+/// The verdict on a cluster or a volume.
+pub(crate) struct Overview {
+    pub health: Health,
+    pub findings: Vec<Finding>,
+    /// The lines under the header of `status`.
+    pub notes: Vec<String>,
+    pub host_failures_survived: Option<u64>,
+    /// Some findings are provisional, whether or not they are included.
+    pub has_provisional: bool,
+}
+
+impl Overview {
+    pub fn of_cluster(status: &ClusterStatus, with_provisional: bool) -> Self {
+        Self::of(examine(status), with_provisional)
+    }
+
+    pub fn of_volume(status: &ClusterStatus, volume: &VolumeInfo, with_provisional: bool) -> Self {
+        let mut report = Report::default();
+        volumes::add_volume(status, volume, &mut report);
+        report.sort();
+        Self::of(report, with_provisional)
+    }
+
+    fn of(mut report: Report, with_provisional: bool) -> Self {
+        let has_provisional = report.findings.iter().any(|finding| finding.is_provisional);
+        report.findings.retain(|finding| with_provisional || !finding.is_provisional);
+        let findings = report.condensed(MAX_FINDINGS).into_iter();
+        Self {
+            health: report.health(),
+            findings: findings.map(|it| Finding { health: it.health, cause: it.what, next: it.next }).collect(),
+            host_failures_survived: report.keys.get("host_failures_survived").and_then(|hosts| hosts.as_u64()),
+            notes: report.lines,
+            has_provisional,
+        }
+    }
+}
+
+/// The next step for a member that does not answer.
+pub(crate) fn start_member(view: &ClusterView, member: &Member) -> String {
+    advice::start_member(view, member.id)
+}
+
+/// A replica's state, and the cause unless the state is a healthy one.
+pub(crate) fn replica_state(
+    status: &ClusterStatus,
+    volume: &VolumeInfo,
+    mirror: &MirrorInfo,
+    replica: &ReplicaInfo,
+    session: Option<&SessionStatus>,
+) -> (ReplicaState, Option<String>) {
+    let standing = standing(mirror, replica, session);
+    let state = match standing {
+        Standing::InSync(_) => ReplicaState::InSync,
+        Standing::Creating | Standing::Ready => ReplicaState::Creating,
+        Standing::Joining(_) => ReplicaState::Resyncing,
+        Standing::NotInSync => ReplicaState::OutOfSync,
+        Standing::Missing(_) => ReplicaState::Missing,
+        Standing::Failed(_) | Standing::Refused(_) => ReplicaState::Failed,
+    };
+    (state, standing.trouble().map(|_| cause(status, volume, replica, &standing).0))
+}

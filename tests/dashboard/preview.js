@@ -1,0 +1,104 @@
+// Serves the dashboard's files on loopback with a generated cluster, so that work on the page needs no Rust build.
+//
+//   node tests/dashboard/preview.js NODES VOLUMES [healthy|degraded|no-quorum]
+
+import { readFileSync, readdirSync } from "node:fs";
+import { createServer } from "node:http";
+
+const [nodeCount, volumeCount] = [Number(process.argv[2] ?? 3), Number(process.argv[3] ?? 2)];
+const scene = process.argv[4] ?? "degraded";
+const WEB = new URL("../../cli/src/dashboard/web/", import.meta.url);
+const GIB = 2 ** 30;
+/** @type {Record<string, string>} */
+const TYPES = { html: "text/html", css: "text/css", js: "text/javascript", svg: "image/svg+xml" };
+
+/** @template T @param {number} length @param {(index: number) => T} make */
+const list = (length, make) => Array.from({ length }, (_, index) => make(index));
+
+/** A repeatable number from 0 to 1. @param {number} seed */
+const noise = (seed) => Math.abs(Math.sin(seed * 12.9898) * 43758.5453) % 1;
+
+/** @param {number} scale @param {number} second @returns {Io} */
+function io(scale, second) {
+  const [reads, writes] = [0, 2].map((phase) => scale * (3 - phase + Math.sin(second / 25 + phase) / 2 + noise(second + phase) / 4));
+  return {
+    read_iops: reads, write_iops: writes, read_bytes_per_second: reads * 16384, write_bytes_per_second: writes * 32768,
+    read_latency_us: 180 + 40 * noise(second + scale), write_latency_us: 520 + 150 * noise(second - scale),
+  };
+}
+
+/** @returns {Snapshot} */
+function snapshot() {
+  const [now, second] = [Date.now(), Math.floor(Date.now() / 1000)];
+  const [down, joining] = scene === "healthy" ? ["", ""] : ["node-2", "node-3"];
+  const hasQuorum = scene !== "no-quorum";
+  /** @type {Finding[]} */
+  const findings = down ? [{ health: "DEGRADED", cause: `${down} has been down for 42 s`, next: `run \`systemctl start md99-node\` on ${down}, or check its network` }] : [];
+  /** @type {Volume[]} */
+  const volumes = list(volumeCount, (index) => {
+    const mirrors = list(index % 50 === 7 ? 21 : 5, (mirror) => ({
+      replicas: list(3, (copy) => {
+        const place = { node: `node-${(index * 7 + mirror * 3 + copy) % nodeCount + 1}`, pool: `pool-${mirror % 5 + 1}` };
+        if (place.node === down) return { ...place, state: /** @type {const} */ ("missing"), cause: `${down} is down` };
+        if (place.node === joining && mirror < 2) return { ...place, state: /** @type {const} */ ("resyncing"), done: noise(index + mirror + 1) };
+        return { ...place, state: /** @type {const} */ ("in-sync") };
+      }),
+    }));
+    const isSound = mirrors.every((mirror) => mirror.replicas.every((replica) => replica.state === "in-sync"));
+    return {
+      name: `${["postgres", "vm-images", "mail", "build-cache"][index % 4]}-${index + 1}`, size: 50 * GIB * (1 + index % 9), chunk_size: 262144,
+      replicas: 3, state: !hasQuorum ? "unknown" : isSound ? "healthy" : "degraded", gateway: "gateway-1", io: io(3000 * noise(index + 1), second),
+      p99_latency_us: 1900, queue_depth: 12, mirrors, findings: isSound ? [] : findings,
+      limits: index % 3 ? [] : [{ resource: "iops", direction: "total", limit: 20000, permitted: 20000, share_in_use: noise(index + 1), burst_balance: 0.7 }],
+    };
+  });
+  /** @param {string} name @param {Member["role"]} role @param {number} index @returns {Member} */
+  const member = (name, role, index) => ({
+    name, role, address: `192.0.2.${index + 1}:7400`, state: name === down ? "down" : "up", zone: role === "node" ? `rack-${index % 4 + 1}` : null,
+    in_maintenance: false, io: role === "witness" || name === down ? null : io(1500, second + index),
+    pools: list(role === "node" ? 5 : 0, (pool) => ({
+      name: `pool-${pool + 1}`, kind: "lvm", replicas: 9, has_problem: false, io: io(300, second + pool),
+      space: { capacity: 2000 * GIB, used: 1700 * GIB * noise(index + 1), allotted: 1800 * GIB },
+    })),
+  });
+  return {
+    cluster: "production", unix_ms: now, health: !hasQuorum ? "NO QUORUM" : down ? "DEGRADED" : "HEALTHY",
+    stale: hasQuorum ? null : "the cluster has no quorum, so this is node-1's last known state",
+    leader: hasQuorum ? "witness-1" : null, host_failures_survived: hasQuorum ? 1 : null, findings, notes: [], io: io(1500 * volumeCount, second),
+    space: { capacity: nodeCount * 10000 * GIB, used: nodeCount * 4200 * GIB, allotted: nodeCount * 9000 * GIB },
+    members: [
+      ...list(nodeCount, (index) => member(`node-${index + 1}`, "node", index)),
+      member("witness-1", "witness", 100), member("witness-2", "witness", 101), member("gateway-1", "gateway", 102),
+    ],
+    volumes,
+    rebuilds: volumes.flatMap(({ name, mirrors }) => {
+      const parts = mirrors.flatMap((mirror) => mirror.replicas).filter((replica) => replica.state === "resyncing");
+      const rebuild = { volume: name, node: joining, kind: "resync", replicas: parts.length, bytes_per_second: 2e8, eta_ms: 95_000, waiting: null };
+      return parts.length ? [{ ...rebuild, done: parts[0].done ?? 0 }] : [];
+    }),
+    initiators: volumes.map(({ name }, index) => ({
+      name: `iqn.2004-10.com.example:host-${index + 1}`, alias: `host-${index + 1}`, address: `198.51.100.${index % 250 + 1}:50412`, volume: name,
+      gateway: "gateway-1", read_only: false, age_ms: 9e6 * noise(index + 1),
+    })),
+    events: list(120, (index) => ({
+      unix_ms: now - now % 60_000 - index * 977_000, severity: index % 4 ? "info" : "warning", volume: "postgres-1", node: "node-3", caller: null,
+      message: index % 4 ? "the replica on node-3 is in sync again" : "the replica on node-3 left the in-sync set: connection lost",
+    })),
+  };
+}
+
+/** @returns {Point[]} */
+const points = () => list(300, (index) => {
+  const second = Math.floor(Date.now() / 1000) - 299 + index;
+  return [second * 1000, ...Object.values(io(1500 * volumeCount, second))];
+});
+
+const server = createServer((request, response) => {
+  const name = (request.url ?? "/").split("?")[0].slice(1) || "index.html";
+  if (name.startsWith("api/")) response.end(JSON.stringify(name === "api/snapshot" ? snapshot() : points()));
+  else if (!readdirSync(WEB).includes(name)) response.writeHead(404).end();
+  else response.writeHead(200, { "content-type": TYPES[name.split(".")[1]] ?? "text/plain" }).end(readFileSync(new URL(name, WEB)));
+});
+server.listen(0, "127.0.0.1", () => {
+  console.log(`http://127.0.0.1:${/** @type {import("node:net").AddressInfo} */ (server.address()).port}/`);
+});
