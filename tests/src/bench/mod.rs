@@ -3,7 +3,8 @@
 //! The initiator and the whole cluster share the machine's CPUs, and the targets alternate round by round. Only ratios
 //! are meaningful, because latency at depth 1 varies by a factor of two with the scheduler's placement.
 //!
-//! - [`fanout`]: the bound for writes, which is one sender and a TCP sink for each replica;
+//! - `disk`: replicas on a disk beside that disk's own limit, which is the default comparison;
+//! - [`fanout`]: the bound for writes on tmpfs, which is one sender and a TCP sink for each replica;
 //! - [`peers`]: md99 clusters, and the bound for reads, which is tgtd with one copy in memory;
 //! - [`ceph`]: a small Ceph cluster, if Ceph is installed;
 //! - [`run`]: the measurements and their order;
@@ -11,6 +12,7 @@
 
 mod awkward;
 pub mod ceph;
+mod disk;
 pub mod fanout;
 pub mod peers;
 pub mod results;
@@ -29,9 +31,9 @@ pub struct Options {
     pub fanout: PathBuf,
     /// Other `cluster` programs to compare with, as (name, path).
     pub also: Vec<(String, PathBuf)>,
-    /// The parts to run; empty means all.
+    /// The parts to run; empty means [`run::DEFAULT_PARTS`].
     pub only: Vec<String>,
-    /// About five minutes, with fewer and shorter rounds.
+    /// Fewer and shorter rounds.
     pub quick: bool,
     /// Number of rounds.
     pub rounds: usize,

@@ -17,6 +17,8 @@ use serde_json::Value;
 const SPARE_MIB: u64 = 1 << 20;
 /// The name of each cluster's volume.
 const VOLUME: &str = "bench";
+/// The name under which the load logs in.
+const INITIATOR: &str = "iqn.2026-11.io.md99:bench";
 /// Timeout for every command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 /// tgtd's data segment and burst length. Its default is only 8 KiB.
@@ -81,6 +83,7 @@ pub struct Md99 {
     program: PathBuf,
     dir: tempfile::TempDir,
     busy_poll: bool,
+    tls: bool,
     /// The portal of its first volume.
     pub portal: Portal,
 }
@@ -105,25 +108,34 @@ impl Md99 {
         write_cache: bool,
         busy_poll: bool,
     ) -> anyhow::Result<Self> {
+        Self::start_as(program, under, size, write_cache, busy_poll, false)
+    }
+
+    /// Like [`Self::start`], with TLS between the daemons.
+    ///
+    /// # Errors
+    /// The cluster does not start.
+    pub fn start_with_tls(program: &Path, under: &Path, size: u64) -> anyhow::Result<Self> {
+        Self::start_as(program, under, size, true, true, true)
+    }
+
+    fn start_as(
+        program: &Path,
+        under: &Path,
+        size: u64,
+        write_cache: bool,
+        busy_poll: bool,
+        tls: bool,
+    ) -> anyhow::Result<Self> {
         let dir = tempfile::Builder::new().prefix("md99-bench-").tempdir_in(under)?;
         let portal =
             Portal { url: String::new(), addr: ([127, 0, 0, 1], 0).into(), target: String::new(), lun: 0, entry: None };
-        let mut own = Self { program: program.to_owned(), dir, busy_poll, portal };
-        let home = own.dir.path().display().to_string();
+        let mut own = Self { program: program.to_owned(), dir, busy_poll, tls, portal };
         // Replica files are sparse, so unused capacity costs nothing.
         let pool = format!("{}MiB", (size >> 20).max(64) + SPARE_MIB);
-        own.command(&[
-            "dev",
-            "up",
-            "--dir",
-            &home,
-            "--base-port",
-            "0",
-            "--portal",
-            "127.0.0.1:0",
-            "--pool-size",
-            &pool,
-        ])?;
+        let mut up = vec!["up", "--base-port", "0", "--portal", "127.0.0.1:0", "--pool-size", &pool];
+        up.extend(tls.then_some("--tls"));
+        own.dev(&up)?;
         let cache = if write_cache { "on" } else { "off" };
         own.portal = own.volume(VOLUME, size, &["--write-cache", cache])?;
         Ok(own)
@@ -136,9 +148,33 @@ impl Md99 {
     pub fn volume(&self, name: &str, size: u64, options: &[&str]) -> anyhow::Result<Portal> {
         let size = format!("{}MiB", size >> 20);
         self.command(&[&["create-volume", name, "--size", &size], options].concat())?;
+        if self.tls {
+            self.command(&["allow-initiator", name, INITIATOR])?;
+        }
         let text = self.command(&["show-volume", name])?;
         let url = text.lines().find_map(|line| line.strip_prefix("URL")).context("the volume has no URL")?;
         Portal::parse(url.trim()).map_err(|failure| anyhow::anyhow!("{failure}"))
+    }
+
+    /// Deletes a volume.
+    ///
+    /// # Errors
+    /// The cluster refuses.
+    pub fn delete_volume(&self, name: &str) -> anyhow::Result<()> {
+        self.command(&["delete-volume", name, "--yes"]).map(drop)
+    }
+
+    /// Drops the replicas' clean pages from the page cache.
+    ///
+    /// # Errors
+    /// A directory or file cannot be read.
+    pub fn drop_page_cache(&self) -> anyhow::Result<()> {
+        let entries = |dir: PathBuf| dir.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
+        let pools = entries(self.dir.path().to_owned()).flat_map(|home| entries(home.join("pools")));
+        for file in pools.flat_map(entries) {
+            rustix::fs::fadvise(std::fs::File::open(file)?, 0, None, rustix::fs::Advice::DontNeed)?;
+        }
+        Ok(())
     }
 
     fn config(&self) -> PathBuf {
@@ -280,10 +316,22 @@ impl Tgtd {
     /// # Errors
     /// tgtd is missing or does not start.
     pub fn with_file(under: &Path, size: u64) -> anyhow::Result<Self> {
+        Self::with_flags(under, size, "")
+    }
+
+    /// Like [`Self::with_file`], bypassing the page cache.
+    ///
+    /// # Errors
+    /// tgtd is missing or does not start.
+    pub fn with_direct_io(under: &Path, size: u64) -> anyhow::Result<Self> {
+        Self::with_flags(under, size, " --bsoflags direct")
+    }
+
+    fn with_flags(under: &Path, size: u64, flags: &str) -> anyhow::Result<Self> {
         Self::start(under, |dir| {
             let lun = dir.join("lun");
             std::fs::File::create(&lun)?.set_len(size)?;
-            Ok(format!("--bstype rdwr -b {}", lun.display()))
+            Ok(format!("--bstype rdwr -b {}{flags}", lun.display()))
         })
     }
 

@@ -20,6 +20,12 @@ pub enum By {
     Ceph,
     /// A recorded figure for Ceph on another machine, which is only a rough guide.
     Anchor,
+    /// The disk by fio, where it is the lower limit.
+    Disk,
+    /// The same build on tmpfs, where that is the lower limit.
+    Tmpfs,
+    /// The same writes to allocated blocks.
+    Overwrites,
     /// The best result in the same series.
     Best,
     /// No reference: the figure itself has an upper limit.
@@ -73,6 +79,9 @@ impl Line {
             By::Tgtd => "tgtd",
             By::Ceph => "Ceph",
             By::Anchor => "Ceph, as published",
+            By::Disk => "disk",
+            By::Tmpfs => "tmpfs",
+            By::Overwrites => "overwrites",
             By::Best => "the best of these",
             By::AtMost => "",
         };

@@ -22,12 +22,14 @@ use super::results::{By, Line, Results, medians};
 
 /// The parts of a run.
 pub const PARTS: [&str; 11] =
-    ["compare", "rest", "awkward", "slow", "durable", "stalls", "resync", "yield", "scale", "threads", "dirty"];
+    ["disk", "rest", "stalls", "resync", "compare", "awkward", "slow", "yield", "scale", "threads", "dirty"];
+/// The parts that run unless others are selected. They keep their replicas on a disk, and the others on tmpfs.
+pub const DEFAULT_PARTS: [&str; 4] = ["disk", "rest", "stalls", "resync"];
 /// Name of the measured cluster in the results.
 pub(super) const MD99: &str = "md99";
-const TGTD: &str = "tgtd";
+pub(super) const TGTD: &str = "tgtd";
 const FANOUT: &str = "fan-out";
-const CEPH: &str = "Ceph";
+pub(super) const CEPH: &str = "Ceph";
 /// Sampling interval of the time series, short enough to resolve a resync.
 const INTERVAL: Duration = Duration::from_millis(100);
 /// How long a load runs before a fault is injected.
@@ -43,10 +45,9 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(300);
 const RESYNC_RATE: f64 = 20.0;
 /// The cluster counts as idle after this long without I/O.
 const IDLE_AFTER: Duration = Duration::from_secs(12);
-/// Fallback IOPS when Ceph is not installed: Ceph 16.2 with three copies behind tgt on two CPUs. `CEPH_MEMORY` is in
-/// memory at depths 1 and 32, and `CEPH_DURABLE` is on disk at depth 1.
+/// Fallback IOPS when Ceph is not installed: Ceph 16.2 with three copies behind tgt on two CPUs, in memory, at
+/// depths 1 and 32.
 const CEPH_MEMORY: (f64, f64) = (1094.0, 1886.0);
-const CEPH_DURABLE: f64 = 439.0;
 /// The shapes that are compared with the fan-out, as (name, bytes, queue depth).
 const FANOUTS: [(&str, usize, usize); 4] =
     [("randwrite1", 4 << 10, 1), ("randwrite32", 4 << 10, 32), ("mixed", 64 << 10, 16), ("seqwrite", 1 << 20, 8)];
@@ -77,10 +78,10 @@ pub(super) fn shape(name: &str) -> Shape {
 }
 
 /// Starts Ceph, if it is installed.
-fn ceph(under: &Path, store: Store, size: u64) -> Option<Ceph> {
+pub(super) fn ceph(under: &Path, store: Store, size: u64) -> Option<Ceph> {
     say("starting Ceph");
     let ceph = Ceph::start(under, store, size);
-    ceph.inspect_err(|error| say(&format!("Ceph did not start; comparing with its recorded figures: {error:#}"))).ok()
+    ceph.inspect_err(|error| say(&format!("Ceph did not start: {error:#}"))).ok()
 }
 
 /// Name, portal and processes of each cluster.
@@ -95,14 +96,14 @@ fn targets(md99: &Md99, others: &[(String, Md99)]) -> anyhow::Result<Vec<(String
 /// A target does not start, or a request fails.
 pub async fn run(options: &Options) -> anyhow::Result<Results> {
     let mut run = Run { options, never: Arc::default(), seed: 1, results: Results::default() };
-    let wants = |part: &str| options.only.is_empty() || options.only.iter().any(|only| only == part);
-    if ["compare", "rest", "awkward", "slow", "stalls", "resync", "yield"].iter().any(|part| wants(part)) {
-        say("starting three nodes, two witnesses and a gateway in memory");
-        let size = options.region * 2;
-        let md99 = Md99::start(&options.program, &options.memory, size, true)?;
-        run.fill(&md99.portal, options.region).await?;
-        if wants("compare") {
-            run.compare(&md99).await?;
+    let wants = |part: &str| match options.only.is_empty() {
+        true => DEFAULT_PARTS.contains(&part),
+        false => options.only.iter().any(|only| only == part),
+    };
+    if DEFAULT_PARTS.into_iter().any(wants) {
+        let md99 = run.filled_cluster(&options.disk).await?;
+        if wants("disk") {
+            run.on_disk(&md99).await?;
         }
         if wants("rest") {
             run.rest(&md99).await?;
@@ -113,6 +114,12 @@ pub async fn run(options: &Options) -> anyhow::Result<Results> {
         if wants("resync") {
             run.resync(&md99).await?;
         }
+    }
+    if ["compare", "awkward", "slow", "yield"].into_iter().any(wants) {
+        let md99 = run.filled_cluster(&options.memory).await?;
+        if wants("compare") {
+            run.compare(&md99).await?;
+        }
         if wants("yield") {
             run.yields(&md99).await?;
         }
@@ -122,9 +129,6 @@ pub async fn run(options: &Options) -> anyhow::Result<Results> {
         if wants("awkward") {
             run.awkward(&md99).await?;
         }
-    }
-    if wants("durable") {
-        run.durable().await?;
     }
     if wants("scale") {
         run.scale().await?;
@@ -139,6 +143,13 @@ pub async fn run(options: &Options) -> anyhow::Result<Results> {
 }
 
 impl Run<'_> {
+    async fn filled_cluster(&mut self, under: &Path) -> anyhow::Result<Md99> {
+        say(&format!("starting three nodes, two witnesses and a gateway in {}", under.display()));
+        let md99 = Md99::start(&self.options.program, under, self.options.region * 2, true)?;
+        self.fill(&md99.portal, self.options.region).await?;
+        Ok(md99)
+    }
+
     pub async fn load(&mut self, portal: &Portal, shape: &Shape, region: u64, length: Length) -> anyhow::Result<Round> {
         self.seed += 1;
         self.sessions(std::slice::from_ref(portal), shape, region, length, 1, self.seed).await
@@ -152,8 +163,19 @@ impl Run<'_> {
         shape: &Shape,
         region: u64,
     ) -> anyhow::Result<Round> {
+        self.watched_for(portal, pids, shape, region, self.options.time).await
+    }
+
+    pub async fn watched_for(
+        &mut self,
+        portal: &Portal,
+        pids: &[u32],
+        shape: &Shape,
+        region: u64,
+        time: Duration,
+    ) -> anyhow::Result<Round> {
         let before = Reading::take(pids);
-        let mut round = self.load(portal, shape, region, Length::Time(self.options.time)).await?;
+        let mut round = self.load(portal, shape, region, Length::Time(time)).await?;
         round.processes(&before, &Reading::take(pids));
         Ok(round)
     }
@@ -206,11 +228,15 @@ impl Run<'_> {
     }
 
     /// Runs the fan-out in a separate process.
-    fn fanout(&self, bytes: usize, depth: usize, sync: bool) -> anyhow::Result<Figures> {
-        let dir = if sync { &self.options.disk } else { &self.options.memory };
+    fn fanout(&self, bytes: usize, depth: usize) -> anyhow::Result<Figures> {
         let mut command = Command::new(&self.options.fanout);
-        command.arg("--dir").arg(dir).args(["--bytes", &bytes.to_string(), "--depth", &depth.to_string()]);
-        command.args(["--seconds", &self.options.time.as_secs_f64().to_string()]).args(sync.then_some("--sync"));
+        command.arg("--dir").arg(&self.options.memory).args([
+            "--bytes",
+            &bytes.to_string(),
+            "--depth",
+            &depth.to_string(),
+        ]);
+        command.args(["--seconds", &self.options.time.as_secs_f64().to_string()]);
         let output = command.output().context("cannot start the fan-out")?;
         ensure!(output.status.success(), "the fan-out: {}", String::from_utf8_lossy(&output.stderr).trim());
         let found: serde_json::Value = serde_json::from_slice(&output.stdout)?;
@@ -238,7 +264,7 @@ impl Run<'_> {
     }
 
     /// Starts a cluster of each of the other programs.
-    fn others(&self, under: &Path, size: u64, write_cache: bool) -> anyhow::Result<Vec<(String, Md99)>> {
+    pub fn others(&self, under: &Path, size: u64, write_cache: bool) -> anyhow::Result<Vec<(String, Md99)>> {
         let start = |(name, program): &(String, PathBuf)| {
             say(&format!("starting {name}: {}", program.display()));
             Ok((name.clone(), Md99::start(program, under, size, write_cache)?))
@@ -271,7 +297,7 @@ impl Run<'_> {
                     rounds.push((shape.name.clone(), name.clone(), round.figures, round.counts.errors));
                 }
                 if let Some((_, bytes, depth)) = FANOUTS.iter().find(|(name, _, _)| *name == shape.name) {
-                    rounds.push((shape.name.clone(), FANOUT.into(), self.fanout(*bytes, *depth, false)?, 0));
+                    rounds.push((shape.name.clone(), FANOUT.into(), self.fanout(*bytes, *depth)?, 0));
                 }
             }
         }
@@ -477,39 +503,5 @@ impl Run<'_> {
             let alone = f64::midpoint(alone.figures.iops, again.figures.iops);
             Ok(((1.0 - mean / alone) * 100.0, self.changed() / f64::from(1 << 20) / (in_sync - joined)))
         })
-    }
-
-    async fn durable(&mut self) -> anyhow::Result<()> {
-        let options = self.options;
-        say(&format!("starting a cluster on the disk, in {}, with --write-cache off", options.disk.display()));
-        let region = options.region.min(256 << 20);
-        let md99 = Md99::start(&options.program, &options.disk, region * 2, false)?;
-        let others = self.others(&options.disk, region * 2, false)?;
-        let ceph = ceph(&options.disk, Store::Disk, region);
-        let mut targets = targets(&md99, &others)?;
-        targets.extend(ceph.as_ref().map(|ceph| (CEPH.into(), ceph.tgtd.portal.clone(), ceph.pids())));
-        for (_, portal, _) in &targets {
-            self.fill(portal, region).await?;
-        }
-        let mut rounds = Vec::new();
-        for number in 1..=options.rounds {
-            for (shape, depth) in [(shape("randwrite1"), 1), (shape("randwrite32"), 32)] {
-                say(&format!("durable, round {number} of {}: {}", options.rounds, shape.name));
-                let name = format!("{} durable", shape.name);
-                for (target, portal, pids) in &targets {
-                    let round = self.watched(portal, pids, &shape, region).await?;
-                    rounds.push((name.clone(), target.clone(), round.figures, round.counts.errors));
-                }
-                rounds.push((name, FANOUT.into(), self.fanout(4 << 10, depth, true)?, 0));
-            }
-        }
-        self.results.measured.extend(medians(&rounds));
-        let one = "randwrite1 durable";
-        let own = self.results.find(one, MD99).map_or(0.0, |figures| figures.iops);
-        self.against_ceph("durable 4k write QD1", one, CEPH_DURABLE, (5.0, 8.0));
-        let bound = self.results.find(one, FANOUT).map_or(0.0, |figures| figures.iops);
-        let percent = own / bound.max(1e-9) * 100.0;
-        self.note(format!("{percent:.0} % of a fan-out that syncs each message ({bound:.0} IOPS)"));
-        Ok(())
     }
 }

@@ -9,7 +9,11 @@ use tests::bench::{Options, run};
 
 const USAGE: &str = "usage: tests/bench/run [--quick] [--only PART,PART..] [--rounds N] [--seconds S] [--kills N] \
                      [--program CLUSTER_PROGRAM] [--also NAME=CLUSTER_PROGRAM] [--disk DIR] [--no-record]
-parts: compare, rest, awkward, slow, durable, stalls, resync, yield, scale, threads, dirty";
+parts on a disk, which are the default: disk, rest, stalls, resync
+parts on tmpfs: compare, awkward, slow, yield, scale, threads, dirty";
+
+/// The `statfs` type of tmpfs.
+const TMPFS: u64 = 0x0102_1994;
 
 struct Args {
     options: Options,
@@ -28,10 +32,10 @@ fn parse() -> Result<Args, String> {
         also: Vec::new(),
         only: Vec::new(),
         quick,
-        rounds: if quick { 1 } else { 5 },
-        time: Duration::from_millis(if quick { 1500 } else { 4000 }),
-        kills: if quick { 3 } else { 20 },
-        hangs: if quick { 1 } else { 3 },
+        rounds: if quick { 1 } else { 3 },
+        time: Duration::from_millis(if quick { 1000 } else { 2000 }),
+        kills: if quick { 3 } else { 6 },
+        hangs: 1,
         region: if quick { 512 << 20 } else { 1 << 30 },
         missed: if quick { 64 << 20 } else { 256 << 20 },
         rest: Duration::from_secs(10),
@@ -50,7 +54,8 @@ fn parse() -> Result<Args, String> {
         let number = || value.parse::<f64>().map_err(|error| format!("{word} {value}: {error}"));
         match word.as_str() {
             "--only" => {
-                for part in value.split(',') {
+                // `disk` has replaced the part `durable`.
+                for part in value.split(',').map(|part| if part == "durable" { "disk" } else { part }) {
                     if !run::PARTS.contains(&part) {
                         return Err(format!("no part {part}\n{USAGE}"));
                     }
@@ -82,13 +87,17 @@ fn main() -> ExitCode {
         }
     };
     let options = &args.options;
+    if rustix::fs::statfs(&options.disk).is_ok_and(|fs| u64::try_from(fs.f_type) == Ok(TMPFS)) {
+        eprintln!("bench: {} is on tmpfs; give --disk a directory on a disk", options.disk.display());
+        return ExitCode::from(2);
+    }
     let parameters = format!(
-        "Three replicas, five mirrors, one session; {} rounds of {} s on {} MiB; replicas in {}, or in {} for durable writes.",
+        "Three replicas, five mirrors, one session; {} rounds of {} s on {} MiB; the disk holds {}, and tmpfs {}.",
         options.rounds,
         options.time.as_secs_f64(),
         options.region >> 20,
-        options.memory.display(),
         options.disk.display(),
+        options.memory.display(),
     );
     let mut about = About::look(parameters);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().expect("threads start");
