@@ -56,7 +56,7 @@ pub struct Up {
     /// Keep replicas in LVM instead of files: one VG or VG/THINPOOL for each node (needs root)
     #[arg(long, value_name = "VG,...", value_delimiter = ',', conflicts_with_all = ["pools", "io"])]
     pub lvm: Vec<Target>,
-    /// How replica files are read and written [default: buffered]
+    /// How replica files are read and written [default: direct, except on tmpfs and where it is unsupported]
     #[arg(long, value_parser = PossibleValuesParser::new(["buffered", "direct"])
         .map(|mode| if mode == "direct" { PoolIo::Direct } else { PoolIo::Buffered }))]
     pub io: Option<PoolIo>,

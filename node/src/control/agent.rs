@@ -112,7 +112,11 @@ pub trait ReplicaHost: Send + Sync + 'static {
 
 /// The replicas placed on `node`.
 pub fn assignments(view: &ClusterView, node: NodeId) -> Vec<ReplicaAssignment> {
-    let layout = if view.feature_level >= FeatureLevel::LAYOUT_4 { LayoutVersion::V4 } else { LayoutVersion::V3 };
+    let layout = match view.feature_level {
+        level if level >= FeatureLevel::LAYOUT_5 => LayoutVersion::V5,
+        level if level >= FeatureLevel::LAYOUT_4 => LayoutVersion::V4,
+        _ => LayoutVersion::V3,
+    };
     let mut found = Vec::new();
     for volume in &view.volumes {
         for (index, mirror) in (0..).zip(&volume.mirrors) {

@@ -224,6 +224,8 @@ pub struct OpenReport {
     pub rebuilt: bool,
     /// The number of blocks that were recovered from the allocation journal after a kill. They are now unverified.
     pub journal_blocks: u64,
+    /// Acknowledged records of the write log were corrupted, so the replica needs a full resync.
+    pub lost_log_records: bool,
 }
 
 /// Why a replica could not be opened.

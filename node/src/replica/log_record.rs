@@ -9,8 +9,8 @@
 //! 24  lap                       3 × u64
 //! ```
 //!
-//! The log ends before the first record that is incomplete or belongs to another lap than page 0. Only one record is written at
-//! a time, so a crash can tear only the last one, which was not acknowledged.
+//! The log consists of the records that have the lap of page 0. Only one record is written at a time, so a crash can tear only
+//! the last one, which was not acknowledged. An invalid record that another one follows was corrupted later (R10).
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ use proto::frame::block_sum;
 use proto::mutant::{self, Mutant};
 use uuid::Uuid;
 
-use super::layout::PAGE;
+use super::layout::{PAGE, SECTOR};
 
 /// Pages in the log.
 pub const LOG_PAGES: u64 = 1024;
@@ -68,83 +68,133 @@ pub(super) fn encode(format_id: Uuid, lap: Lap, page: u64, blocks: &mut [(u64, L
     record
 }
 
+/// What a replay must do.
+#[derive(Debug, Default)]
+pub struct LogContents {
+    /// The newest contents of each block. A block that was corrupted in the log does not match its checksum.
+    pub blocks: BTreeMap<u64, LoggedBlock>,
+    /// The header of an acknowledged record is damaged, so unknown blocks have lost writes.
+    pub has_lost_writes: bool,
+}
+
 /// Follows the records of a log. The caller reads the ranges that it asks for.
 #[derive(Debug)]
 pub struct LogReader {
     format_id: Uuid,
     replica_blocks: u64,
     lap: Option<Lap>,
-    /// The next page to read, or `None` at the end of the log.
-    page: Option<u64>,
-    /// The blocks and checksums of the header before `page`. Empty if a header is next.
-    entries: Vec<(u64, u32)>,
-    blocks: BTreeMap<u64, LoggedBlock>,
+    /// The first page of the next read, and what it holds. `None` at the end of the log.
+    next: Option<(u64, Part)>,
+    /// The blocks of a record with wrong data. They count only if another record follows.
+    doubtful: Vec<(u64, LoggedBlock)>,
+    contents: LogContents,
+}
+
+#[derive(Debug)]
+enum Part {
+    Header,
+    /// The data of these blocks, with these checksums.
+    Data(Vec<(u64, u32)>),
+    /// All pages after an invalid header.
+    Rest,
 }
 
 impl LogReader {
     /// A reader for the log of a replica with this format id and size.
     pub fn new(format_id: Uuid, replica_blocks: u64) -> Self {
-        Self { format_id, replica_blocks, lap: None, page: Some(0), entries: Vec::new(), blocks: BTreeMap::new() }
+        let next = Some((0, Part::Header));
+        Self { format_id, replica_blocks, lap: None, next, doubtful: Vec::new(), contents: LogContents::default() }
     }
 
     /// The offset and length of the next read, in bytes. `None` at the end of the log.
     pub fn next_read(&self) -> Option<(u64, u32)> {
-        self.page.map(|page| (page * PAGE, (self.entries.len().max(1) * PAGE_BYTES) as u32))
+        let (page, part) = self.next.as_ref()?;
+        let pages = match part {
+            Part::Header => 1,
+            Part::Data(entries) => entries.len() as u64,
+            Part::Rest => LOG_PAGES - page,
+        };
+        Some((page * PAGE, (pages * PAGE) as u32))
     }
 
     /// Takes the bytes that [`next_read`](Self::next_read) asked for.
-    pub fn feed(&mut self, bytes: Bytes) {
-        let Some(page) = self.page else { return };
-        let is_valid = if self.entries.is_empty() { self.take_header(page, &bytes) } else { self.take_data(&bytes) };
-        self.page = Some(page + bytes.len() as u64 / PAGE).filter(|next| is_valid && *next < LOG_PAGES);
+    pub fn feed(&mut self, bytes: &Bytes) {
+        let Some((page, part)) = self.next.take() else { return };
+        let next = match part {
+            Part::Header => self.take_header(page, bytes).map(|part| (page + 1, part)),
+            Part::Data(entries) => {
+                self.take_data(&entries, bytes);
+                Some((page + entries.len() as u64, Part::Header))
+            }
+            Part::Rest => {
+                let mut pages = (page..).zip(bytes.chunks_exact(PAGE_BYTES));
+                let found = pages.find(|(page, bytes)| self.decode_header(*page, bytes).is_some());
+                self.contents.has_lost_writes |= found.is_some();
+                found.map(|(page, _)| (page, Part::Header))
+            }
+        };
+        self.next = next.filter(|(page, _)| *page < LOG_PAGES);
     }
 
-    /// The newest contents of each block in the log.
-    pub fn into_blocks(self) -> BTreeMap<u64, LoggedBlock> {
-        self.blocks
+    /// The result, once [`next_read`](Self::next_read) returns `None`.
+    pub fn finish(self) -> LogContents {
+        self.contents
     }
 
     /// Reads the whole log with `read`, which takes an offset and a length.
     ///
     /// # Errors
     /// The first error of `read`.
-    pub fn read_all<E>(
-        mut self,
-        mut read: impl FnMut(u64, u32) -> Result<Vec<u8>, E>,
-    ) -> Result<BTreeMap<u64, LoggedBlock>, E> {
+    pub fn read_all<E>(mut self, mut read: impl FnMut(u64, u32) -> Result<Vec<u8>, E>) -> Result<LogContents, E> {
         while let Some((offset, len)) = self.next_read() {
-            self.feed(read(offset, len)?.into());
+            self.feed(&read(offset, len)?.into());
         }
-        Ok(self.blocks)
+        Ok(self.finish())
     }
 
-    fn take_header(&mut self, page: u64, bytes: &[u8]) -> bool {
-        if bytes.len() != PAGE_BYTES || bytes[..4] != MAGIC || bytes[4..8] != crc32fast::hash(&bytes[8..]).to_le_bytes()
-        {
-            return false;
-        }
-        let mut fields = &bytes[8..];
+    /// The lap and the entries of a valid header of this log.
+    fn decode_header(&self, page: u64, bytes: &[u8]) -> Option<(Lap, Vec<(u64, u32)>)> {
+        let (checksum, mut fields) = bytes.strip_prefix(&MAGIC).filter(|_| bytes.len() == PAGE_BYTES)?.split_at(4);
+        let is_intact = checksum == crc32fast::hash(fields).to_le_bytes();
         let (format_id, lap) = (Uuid::from_u128(fields.get_u128()), [(); 3].map(|()| fields.get_u64_le()));
         let (at, count) = (u64::from(fields.get_u32_le()), u64::from(fields.get_u32_le()));
-        let is_same_lap = *self.lap.get_or_insert(lap) == lap || mutant::is(Mutant::OldLapReplayed);
+        let is_same_lap = self.lap.is_none_or(|first| first == lap) || mutant::is(Mutant::OldLapReplayed);
         let fits = (1..=MAX_RECORD_BLOCKS).contains(&count) && page + count < LOG_PAGES;
-        if (format_id, at) != (self.format_id, page) || !is_same_lap || !fits {
-            return false;
+        if !is_intact || (format_id, at) != (self.format_id, page) || !is_same_lap || !fits {
+            return None;
         }
-        let mut entries = &bytes[ENTRIES..];
-        self.entries = (0..count).map(|_| (entries.get_u64_le(), entries.get_u32_le())).collect();
-        self.entries.iter().all(|(block, _)| *block < self.replica_blocks)
+        let mut fields = &bytes[ENTRIES..];
+        let entries: Vec<_> = (0..count).map(|_| (fields.get_u64_le(), fields.get_u32_le())).collect();
+        entries.iter().all(|(block, _)| *block < self.replica_blocks).then_some((lap, entries))
     }
 
-    fn take_data(&mut self, bytes: &Bytes) -> bool {
-        let entries = std::mem::take(&mut self.entries);
-        let pages = bytes.chunks_exact(PAGE_BYTES);
-        let is_whole = pages.clone().map(block_sum).eq(entries.iter().map(|(_, sum)| *sum));
-        if !is_whole && !mutant::is(Mutant::TornRecordReplayed) {
-            return false;
+    /// Returns what follows the page.
+    fn take_header(&mut self, page: u64, bytes: &[u8]) -> Option<Part> {
+        if let Some((lap, entries)) = self.decode_header(page, bytes) {
+            self.lap = Some(lap);
+            self.contents.blocks.extend(self.doubtful.drain(..));
+            return Some(Part::Data(entries));
         }
-        let logged = |((block, sum), data)| (block, LoggedBlock { sum, data: bytes.slice_ref(data) });
-        self.blocks.extend(entries.into_iter().zip(pages).map(logged));
-        true
+        if page > 0 {
+            return Some(Part::Rest);
+        }
+        // Page 0 alternates between zeroes and a header, so a torn write leaves a sector of zeroes among the fields. The lap is
+        // unknown after any other damage, and no further record can be told from an outdated one.
+        if bytes.len() == PAGE_BYTES && bytes[8..24] == *self.format_id.as_bytes() {
+            let count = u64::from((&bytes[52..]).get_u32_le()).min(MAX_RECORD_BLOCKS) as usize;
+            let mut sectors = bytes[..ENTRIES + count * ENTRY_BYTES].chunks(SECTOR);
+            self.contents.has_lost_writes = sectors.all(|sector| sector.iter().any(|byte| *byte != 0));
+        }
+        None
+    }
+
+    fn take_data(&mut self, entries: &[(u64, u32)], bytes: &Bytes) {
+        let logged =
+            |(&(block, sum), data): (&(u64, u32), &[u8])| (block, LoggedBlock { sum, data: bytes.slice_ref(data) });
+        self.doubtful = entries.iter().zip(bytes.chunks_exact(PAGE_BYTES)).map(logged).collect();
+        let is_whole = self.doubtful.iter().all(|(_, logged)| block_sum(&logged.data) == logged.sum);
+        if is_whole || mutant::is(Mutant::TornRecordReplayed) {
+            self.contents.blocks.extend(self.doubtful.drain(..));
+        }
     }
 }

@@ -92,6 +92,7 @@ impl Opening {
             dirty: 0,
             rebuilt: false,
             journal_blocks: 0,
+            lost_log_records: false,
         };
         let copies = [Err(BadCopy::Zero), Err(BadCopy::Zero)];
         Self {
@@ -236,7 +237,7 @@ impl ReplicaCore {
             Stage::LostPresence => self.probe_map_pages(result.ok()),
             // The log may hold the only copy of acknowledged writes, so the replica stays closed while it is unreadable (R12).
             Stage::Log => match result {
-                Ok(DiskData::Read(bytes)) => self.opening().log.as_mut().expect("it is being read").feed(bytes.into()),
+                Ok(DiskData::Read(bytes)) => self.opening().log.as_mut().expect("it is being read").feed(&bytes.into()),
                 other => {
                     let error = other.err().unwrap_or(DiskError::Io);
                     return self.open_failed(OpenError::Disk { file: FileKind::Log, error }, out);
@@ -482,11 +483,26 @@ impl ReplicaCore {
         let opening = self.opening();
         let reader = opening.log.take().unwrap_or_else(|| LogReader::new(format.id(), blocks));
         let Some((offset, len)) = reader.next_read() else {
-            self.replay_log(reader.into_blocks());
+            let contents = reader.finish();
+            self.replay_log(contents.blocks);
+            if contents.has_lost_writes {
+                self.report_loss();
+            }
             return self.repair(out);
         };
         (opening.stage, opening.ios, opening.log) = (Stage::Log, 1, Some(reader));
         self.disk(Io::Open(0), DiskIo::Read { file: FileKind::Log, offset, len }, out);
+    }
+
+    /// Unknown blocks are outdated although they match their checksums, so the replica counts as recreated (R10). `repair`
+    /// stores that before the log is erased.
+    fn report_loss(&mut self) {
+        (0..self.layout.regions).for_each(|region| self.mark_dirty(region));
+        self.superblock.rebuilt = true;
+        self.superblock.generation += 1;
+        let report = &mut self.opening().report;
+        report.repaired_superblock.get_or_insert(1);
+        report.lost_log_records = true;
     }
 
     /// Rewrites a damaged superblock copy, and any dirty bits that are not on disk. A region must not be swept before

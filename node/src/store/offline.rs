@@ -34,6 +34,8 @@ pub struct Label {
 pub struct OfflineReplica {
     pub path: PathBuf,
     pub label: Label,
+    /// Its write log is corrupted, so it may return outdated blocks that match their checksums.
+    pub has_lost_writes: bool,
     data: File,
     /// In layout 3: the meta file, or the redo file of an interrupted growth.
     meta: Option<File>,
@@ -115,6 +117,7 @@ impl OfflineReplica {
             dirty: Vec::new(),
             presence: Vec::new(),
             logged: BTreeMap::new(),
+            has_lost_writes: false,
         };
         replica.dirty = replica.bitmap(PageKind::Dirty, layout.dirty(0), layout.dirty_pages);
         replica.presence = replica.bitmap(PageKind::Presence, layout.presence(0), layout.presence_pages);
@@ -122,7 +125,8 @@ impl OfflineReplica {
         if format.has_log() {
             let read = |offset, len: u32| replica.read(FileKind::Log, offset, len.into());
             let logged = LogReader::new(format.id(), layout.blocks).read_all(read);
-            replica.logged = logged.map_err(|source| FileProblem::Io { path: replica.path.clone(), source })?;
+            let log = logged.map_err(|source| FileProblem::Io { path: replica.path.clone(), source })?;
+            (replica.logged, replica.has_lost_writes) = (log.blocks, log.has_lost_writes);
         }
         Ok(replica)
     }

@@ -389,15 +389,23 @@ impl Disk {
         self.logged.get(&block).map(|logged| &logged.data).or(in_place.as_ref())
     }
 
+    /// Corrupts a page of the log on the medium. Returns false if the page is not at rest.
+    pub fn flip_in_log(&mut self, page: u64, rng: &mut Rng) -> bool {
+        let flipped = self.log.flip(page, PAGE as usize, rng);
+        self.read_log();
+        flipped
+    }
+
     /// Follows a change of the durable log.
     fn read_log(&mut self) {
         let page = |at| self.log.durable(at).as_deref().unwrap_or(&[OLD_CONTENTS; PAGE as usize]);
         let read = |offset: u64, len: u32| {
-            let pages: Vec<&[u8]> = (offset / PAGE..(offset + u64::from(len)) / PAGE).map(page).collect();
+            let pages: Vec<&[u8]> =
+                (offset / PAGE..LOG_PAGES.min((offset + u64::from(len)) / PAGE)).map(page).collect();
             Ok::<_, std::convert::Infallible>(pages.concat())
         };
         let Ok(logged) = LogReader::new(self.format.id(), self.data.pages.len() as u64).read_all(read);
-        self.logged = logged;
+        self.logged = logged.blocks;
     }
 
     /// A copy of the durable contents, as a backup would take.

@@ -352,7 +352,7 @@ impl World {
         let layout = Layout::new(blocks);
         let format = match self.setup.layout_4_nodes >> node & 1 {
             0 => Format::V3,
-            _ if (self.setup.seed / 2 + node as u64) % 5 < 5 => Format::V4(Uuid::nil()),
+            _ if (self.setup.seed / 2 + node as u64) % 5 == 4 => Format::V4(Uuid::nil()),
             _ => Format::V5(Uuid::nil()),
         };
         self.replicas.push(Replica {

@@ -1,8 +1,39 @@
 //! Scripted scenarios for the write log.
 
-use super::world::World;
+use super::world::{SECOND, World};
 
 impl World {
+    /// Every node and the gateway lose power while acknowledged writes are in the logs, and the header of a record is corrupted
+    /// on one node. That node returns first.
+    ///
+    /// # Panics
+    /// The scenario does not unfold as scripted.
+    pub fn corrupt_a_record_before_a_power_cut(&mut self) {
+        self.open();
+        let Some(replica) = self.replicas.iter().position(|r| r.disk.format.has_log()) else { return };
+        let node = self.replicas[replica].node;
+        self.write(0, 0, 0, 64, true);
+        self.answered();
+        self.write(0, 0, 0, 1, true);
+        self.answered();
+        self.until("nothing is dirty", |w| w.is_in_order());
+        for block in 0..3 {
+            self.write(0, 0, block, 1, true);
+            self.answered();
+        }
+        self.kill_gateway(0);
+        (0..3).for_each(|node| self.kill_node(node, true));
+        assert!(self.replicas[replica].disk.flip_in_log(2, &mut self.rng), "the second record is at rest");
+        self.distrust(replica, 1..2);
+        self.start_node(node);
+        self.run_for(SECOND);
+        (0..3).filter(|other| *other != node).for_each(|other| self.start_node(other));
+        self.want_on(1, true);
+        self.until("it serves again", |w| w.is_serving());
+        self.read(1, 1, 0, 4);
+        self.answered();
+    }
+
     /// The last in-sync replica loses power while acknowledged writes are only in its log. With `torn`, it is also committing a
     /// record. The blocks are read before any other replica returns.
     ///

@@ -100,7 +100,12 @@ fn open_all(paths: &[PathBuf]) -> Outcome<Vec<OfflineReplica>> {
     let mut replicas = Vec::new();
     for file in files {
         match OfflineReplica::open(&file, true) {
-            Ok(replica) => replicas.push(replica),
+            Ok(replica) => {
+                if replica.has_lost_writes {
+                    warn(format!("{}: its write log is corrupted, so it may lack its last writes", file.display()));
+                }
+                replicas.push(replica);
+            }
             Err(problem @ FileProblem::Locked { .. }) => {
                 return Err(
                     Failure::new(problem.to_string()).next("stop its node, so that the replica does not change")

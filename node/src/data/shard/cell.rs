@@ -261,6 +261,10 @@ impl ReplicaCell {
         if let Some(copy) = report.repaired_superblock {
             tracing::warn!(volume = %spec.volume, replica = %spec.replica, copy, "superblock copy repaired");
         }
+        if report.lost_log_records {
+            tracing::error!(volume = %spec.volume, replica = %spec.replica,
+                "the write log is corrupted and has lost writes; the replica needs a full resync");
+        }
         if report.bad_bitmap_pages > 0 {
             let pages = report.bad_bitmap_pages;
             tracing::warn!(volume = %spec.volume, replica = %spec.replica, pages, "bad bitmap pages: all dirty");

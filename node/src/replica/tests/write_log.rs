@@ -114,6 +114,57 @@ fn a_torn_record_ends_the_log() {
     }
 }
 
+/// Three records of one block each, for blocks 10 to 12, of which one page is corrupted before a power cut.
+fn corrupted(page: usize) -> Rig {
+    let mut rig = ready();
+    (10..13).for_each(|block| rig.done(fua(block, 1, 2)));
+    rig.log.durable[page * B + 70] ^= 1;
+    lose_everything_unsynced(&mut rig);
+    rig
+}
+
+#[test]
+fn corrupted_data_in_the_log_makes_only_its_block_unreadable() {
+    let mut rig = corrupted(3);
+    let blocks = [10, 11, 12].map(|block| rig.bytes(block, 1));
+    assert_eq!(blocks, [Ok(pattern(10, 1, 2)), Err(Code::Checksum), Ok(pattern(12, 1, 2))]);
+}
+
+#[test]
+fn a_corrupted_header_in_the_log_is_reported_as_a_loss() {
+    for page in [0, 2] {
+        let mut rig = corrupted(page);
+        assert!(matches!(&rig.opened, Some(Ok(report)) if report.lost_log_records));
+        assert_eq!(
+            rig.bytes(12, 1) == Ok(pattern(12, 1, 2)),
+            page > 0,
+            "later records are replayed if the lap is known"
+        );
+        lose_everything_unsynced(&mut rig);
+        let info = rig.attach(9, 1);
+        assert_eq!((info.rebuilt, info.suspect), (true, 7));
+    }
+}
+
+#[test]
+fn a_torn_erasure_is_not_a_loss() {
+    for sector in [0, 1] {
+        let mut rig = ready();
+        rig.core.plug();
+        (0..64).for_each(|block| _ = rig.send(fua(block, 1, 2)));
+        rig.step(Input::Unplug);
+        rig.run();
+        rig.done(fua(0, 1, 3));
+        let header = rig.log.durable[..B].to_vec();
+        rig.step(Input::Ending);
+        rig.run();
+        rig.log.durable[sector * 512..][..512].copy_from_slice(&header[sector * 512..][..512]);
+        lose_everything_unsynced(&mut rig);
+        assert!(matches!(&rig.opened, Some(Ok(report)) if !report.rebuilt));
+        assert_eq!(rig.bytes(0, 2), Ok([pattern(0, 1, 3), pattern(1, 1, 2)].concat().into()));
+    }
+}
+
 #[test]
 fn an_idle_or_stopping_replica_empties_its_log() {
     for (input, wait_ms) in [(Input::Tick, 2_000), (Input::Ending, 0)] {
@@ -170,6 +221,10 @@ fn a_write_that_cannot_be_applied_faults_the_replica_and_stays_in_the_log() {
     rig.fail = Box::new(|io| matches!(io, DiskIo::Write { file: FileKind::Data, .. }).then_some(DiskError::Io));
     assert_eq!(failed(&rig.ask(Request::Flush { flush: FlushNo(2) })), Code::FlushFailed);
     assert_eq!(rig.faulted, Some(FaultReason::NotApplied(DiskError::Io)));
+    rig.fail = Box::new(|io| matches!(io, DiskIo::Write { file: FileKind::Data, .. }).then_some(DiskError::NoSpace));
+    rig.data.lose_unsynced();
+    rig.reopen();
+    assert_eq!(rig.faulted, Some(FaultReason::NotApplied(DiskError::NoSpace)), "the replay fails too");
     rig.fail = Box::new(|_| None);
     lose_everything_unsynced(&mut rig);
     assert_eq!(rig.bytes(10, 1), Ok(pattern(10, 1, 2)));
