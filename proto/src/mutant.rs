@@ -18,7 +18,7 @@ macro_rules! mutants {
             /// All faults, ordered by rule.
             pub const ALL: &[Self] = &[$(Self::$name),*];
 
-            /// The rule that the fault breaks, or `raft`.
+            /// The rule that the fault breaks, `SCSI` or `raft`.
             pub fn rule(self) -> &'static str {
                 match self { $(Self::$name => $rule,)* Self::MadeUpRead => "R12" }
             }
@@ -131,6 +131,13 @@ mutants! {
     GrowWithoutDrain: "R13", "replica/growth", "a replica's storage grows while disk operations are in flight";
     GrowWithoutFlush: "R13", "replica/growth", "a replica's storage grows before its writes are flushed";
     ReturnsSmall: "R13", "mirror/coordinator", "a replica that missed a resize is not grown when it returns";
+    CompareUnlocked: "SCSI", "scsi/arbiter", "COMPARE AND WRITE does not lock its range";
+    CheckedOnArrival: "SCSI", "scsi/arbiter", "a write is checked against the reservation only when its command arrives";
+    PreemptWithoutDrain: "SCSI", "scsi/arbiter", "a preemption is answered while preempted writes are in flight";
+    PreemptSparesTasks: "SCSI", "scsi/operation", "PREEMPT AND ABORT spares commands that wait for their data";
+    ReservationNotStored: "SCSI", "scsi/arbiter", "a change of the reservations is not stored in raft";
+    StaleReport: "SCSI", "scsi/arbiter", "a superseded owner reports its reservations";
+    StaleReservation: "SCSI", "metadata/state/reservations", "a superseded owner changes the reservations";
     SendBeforePersist: "raft", "raft/core", "votes and acknowledgements are sent before they are durable";
     NoJointConsensus: "raft", "metadata/state/membership", "the voters change in one step";
     IdReused: "raft", "metadata/state/membership", "a new member gets the id of a removed one";

@@ -62,6 +62,12 @@ fn replicas_move_under_faults() {
 }
 
 #[test]
+fn reservations_and_compare_and_write_hold_under_faults() {
+    let total = run((1..=8).collect(), |seed| Setup::mixed(seed, OPS).with_reservations());
+    assert!(total.swaps > 50 && total.preemptions > 10, "{total:?}");
+}
+
+#[test]
 fn a_seed_always_gives_the_same_run() {
     for seed in [3, 7, 11, 23] {
         let digest = || run_seed(Setup::of_seed(seed, OPS)).map_err(|f| f.to_string()).expect("passes").digest;

@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use bytes::{Bytes, BytesMut};
+use proto::mutant::{self, Mutant};
 
 use super::arbiter::{Ask, Update};
 use super::cdb::{Check, Extent};
@@ -185,7 +186,7 @@ impl Operation {
 
     /// TASK ABORTED, if a PREEMPT AND ABORT has named the nexus since the command arrived.
     fn preempted(&self) -> Option<Step> {
-        let is_aborted = self.nexus.aborts.get() != self.aborts;
+        let is_aborted = self.nexus.aborts.get() != self.aborts && !mutant::is(Mutant::PreemptSparesTasks);
         is_aborted.then(|| Step::Finish(Reply::status(status::TASK_ABORTED)))
     }
 

@@ -44,6 +44,11 @@ pub enum Purpose {
     Close {
         volume: VolumeId,
     },
+    /// Stores a logical unit's record.
+    Store {
+        volume: VolumeId,
+        epoch: Epoch,
+    },
     FinishRecovery,
     Operator,
 }

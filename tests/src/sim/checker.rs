@@ -50,6 +50,9 @@ checkers! {
     DirtyLeft: "no region is dirty once all faults have healed";
     Growth: "R13: a volume never shrinks, and grows only once each mirror has the storage; a replica's disk grows only \
         while the replica is drained and flushed";
+    Atomic: "COMPARE AND WRITE is atomic across nexuses and owners, and writes nothing if it reports a miscompare";
+    Reservations: "reservations are in raft before they are answered, only the owner changes them, and no report is stale";
+    Preempted: "once a preemption is answered, no write of an excluded host is in flight or succeeds";
     MembersAgree: "raft members that have applied the same entries have the same state";
     Voters: "the voters change by joint consensus, have caught up, replace a dead voter, and settle after healing";
     Removed: "a removed member held no replica, its messages are refused, and its id is not reused";

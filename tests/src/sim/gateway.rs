@@ -55,6 +55,8 @@ pub struct Session {
     pub core: VolumeSession,
     /// The volume's size as the session knows it.
     pub blocks: u64,
+    /// The options that came with the session.
+    pub scsi: proto::cluster::ScsiOptions,
     links: BTreeMap<usize, Link>,
     /// On the gateway's clock.
     pub lease_until: u64,
@@ -811,6 +813,7 @@ impl World {
                     owner.state = State::Idle { retry_at: now + OPEN_AGAIN_MS };
                 }
             }
+            Purpose::Store { volume, epoch } => self.store_answered((volume, epoch), answer),
             Purpose::FinishRecovery | Purpose::Operator => {}
         }
     }
@@ -866,6 +869,7 @@ impl World {
             settled: vec![false; width],
             desired: Vec::new(),
             blocks: 0,
+            scsi: opened.volume.options.scsi.clone(),
             power_on_at: 0,
             short_until,
             core: if opened.volume.session.is_remote() { core.at_a_distance(opened.volume.size) } else { core },

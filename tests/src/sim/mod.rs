@@ -13,6 +13,7 @@
 //! - `healing`: rebuilds, moves and changes of the replica count;
 //! - `limits`: limits on IOPS and bandwidth;
 //! - `remote`: a remote gateway and its read-ahead;
+//! - `scsi`: clustered hosts, with COMPARE AND WRITE and persistent reservations;
 //! - `liveness`: runs with one fault at a time, which check that I/O keeps working;
 //! - `volume`, `history`: check that a single disk could have given the replies that initiators saw;
 //! - `invariants`: checks of the rules in `docs/design/replication.md`; `checker`: the names of the checks;
@@ -43,6 +44,7 @@ mod resize;
 pub(crate) mod rng;
 mod run;
 mod script;
+mod scsi;
 mod volume;
 mod voter;
 mod work;

@@ -193,6 +193,12 @@ pub fn plan(mutant: Mutant) -> Plan {
         }
         Mutant::ReturnsSmall => plan(&[Waits]).wants(&[KillNode]).resizes(),
         Mutant::SnapshotForgets => plan(&[MembersAgree]),
+        Mutant::CompareUnlocked => plan(&[Atomic]).only(&[Reset]),
+        Mutant::CheckedOnArrival | Mutant::PreemptWithoutDrain | Mutant::PreemptSparesTasks => {
+            plan(&[Preempted]).only(&[SlowDisk, SlowHost]).often()
+        }
+        Mutant::ReservationNotStored => plan(&[Reservations]).only(&[Reset]),
+        Mutant::StaleReport | Mutant::StaleReservation => plan(&[Reservations]).only(&[TakeOver, StopGateway]).often(),
         Mutant::MadeUpRead => plan(&[]),
     }
 }
@@ -230,6 +236,8 @@ fn faults_for(plan: Plan, seed: u64, ops: u64) -> Setup {
     if plan.resizes && !setup.resizes {
         setup = setup.with_resizes();
     }
+    setup.reservations |=
+        [Checker::Atomic, Checker::Reservations, Checker::Preempted].iter().any(|it| plan.meant.contains(it));
     if plan.only {
         setup.faults.clear();
     }

@@ -120,9 +120,15 @@ impl World {
             let at = self.rng.below(100 * MS);
             self.after(at, Event::Client { client });
         }
+        if self.setup.reservations {
+            self.start_hosts();
+        }
     }
 
     pub(super) fn client(&mut self, client: usize) {
+        if client >= super::scsi::DELIVERY {
+            return self.scsi_event(client);
+        }
         // A burst's clients send only one request each.
         if client >= CLIENTS || self.work.clients[client].is_some() {
             return;
@@ -401,6 +407,7 @@ impl World {
         let mut out = self.work.clients[client].take().expect("its client waits for it");
         let number = out.number;
         self.counters.completed += 1;
+        self.scsi_completed(client, &ended);
         let mut values = Vec::new();
         let mut show = String::new();
         let told = match ended {
@@ -581,7 +588,7 @@ impl World {
     }
 
     pub fn idle(&self) -> bool {
-        self.work.is_idle()
+        self.work.is_idle() && self.hosts.is_idle()
     }
 }
 

@@ -112,6 +112,8 @@ pub struct Setup {
     pub patient: bool,
     /// The operator grows the volume; see `resize`.
     pub resizes: bool,
+    /// Clustered hosts share some sectors; see `scsi`.
+    pub reservations: bool,
     /// The gateways encrypt the volume.
     pub encrypted: bool,
     /// The limits that each session starts with.
@@ -141,6 +143,7 @@ impl Setup {
             encrypted,
             ..Self::before_resizes(seed, ops)
                 .sometimes_resized()
+                .sometimes_reserved()
                 .sometimes_relayed()
                 .sometimes_limited()
                 .sometimes_remote()
@@ -220,6 +223,7 @@ impl Setup {
             moves: false,
             patient: false,
             resizes: false,
+            reservations: false,
             relay: None,
             encrypted: false,
             qos: Default::default(),
@@ -273,6 +277,7 @@ impl Setup {
             moves: false,
             patient: false,
             resizes: false,
+            reservations: false,
             relay: None,
             encrypted: false,
             qos: Default::default(),
@@ -473,6 +478,9 @@ pub struct Counters {
     pub voter_changes: u64,
     /// Members that were removed.
     pub removals: u64,
+    /// Successful COMPARE AND WRITE commands, and preemptions that removed a registration.
+    pub swaps: u64,
+    pub preemptions: u64,
 }
 
 impl Counters {
@@ -510,6 +518,8 @@ impl Counters {
             (&mut self.terms, other.terms),
             (&mut self.voter_changes, other.voter_changes),
             (&mut self.removals, other.removals),
+            (&mut self.swaps, other.swaps),
+            (&mut self.preemptions, other.preemptions),
         ];
         for (mine, theirs) in pairs {
             *mine += theirs;
@@ -562,6 +572,7 @@ pub struct World {
     pub(super) views: BTreeMap<u64, Arc<ClusterView>>,
     pub(super) next_answer: u64,
     pub(super) work: Work,
+    pub(super) hosts: super::scsi::Hosts,
     pub(super) moments: u64,
     /// By volume and mirror: the replicas of the last proposed set, with their attaches at that time.
     pub(super) proposed: BTreeMap<(VolumeId, usize), Vec<(ReplicaId, AttachId)>>,
@@ -641,6 +652,7 @@ impl World {
             views: BTreeMap::new(),
             next_answer: 0,
             work: Work::new(&setup),
+            hosts: Default::default(),
             moments: 0,
             proposed: BTreeMap::new(),
             shrunk_at: BTreeMap::new(),

@@ -17,6 +17,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use proto::cluster::{NexusId, ScsiOptions, UnitRecord};
+use proto::mutant::{self, Mutant};
 
 use self::jobs::Jobs;
 use super::change::{self, Change, Plan};
@@ -261,7 +262,7 @@ impl Arbiter {
             return out.push(Output::Ended { nexus: number, tag, result: Err(Reply::check(sense)) });
         }
         let nexus = Some(unit.nexuses[&number].clone());
-        let exclusive = matches!(request, Request::Ask(Ask::Update(_)));
+        let exclusive = matches!(request, Request::Ask(Ask::Update(_))) && !mutant::is(Mutant::CompareUnlocked);
         let job = Job { nexus, tag, access, aborted: false, stage: Stage::Blocked(request) };
         let (id, is_locked) = self.jobs.add(job, offset..offset + len, exclusive);
         self.granted.extend(is_locked.then_some(id));
@@ -270,7 +271,7 @@ impl Arbiter {
     /// Whether a job may go to the device now.
     fn admit(&mut self, id: u64) -> Result<(), Reply> {
         let job = self.jobs.get_mut(id).expect("the job has not ended");
-        let nexus = job.nexus.as_ref();
+        let nexus = job.nexus.as_ref().filter(|_| !mutant::is(Mutant::CheckedOnArrival));
         nexus.map_or(Ok(()), |nexus| self.unit.borrow().admit(nexus, job.access))
     }
 
@@ -298,6 +299,7 @@ impl Arbiter {
                 let read = BlockRequest::Read { offset: update.offset, len: update.data.len() as u32 };
                 (Stage::Reading(update), read)
             }
+            Request::Ask(Ask::Confirm) if mutant::is(Mutant::StaleReport) => return self.end(id, DONE, out),
             Request::Ask(Ask::Confirm) => (Stage::Confirming { then: None, failures: 0 }, BlockRequest::Flush),
             Request::Ask(Ask::Change(change)) => {
                 (Stage::Confirming { then: Some(change), failures: 0 }, BlockRequest::Flush)
@@ -388,7 +390,7 @@ impl Arbiter {
         };
         match planned {
             Err(reply) => self.end(id, Err(reply), out),
-            Ok(plan) if plan.record == self.unit.borrow().record => {
+            Ok(plan) if plan.record == self.unit.borrow().record || mutant::is(Mutant::ReservationNotStored) => {
                 self.apply(now, id, plan, out);
             }
             Ok(mut plan) => {
@@ -428,7 +430,7 @@ impl Arbiter {
             self.jobs.ids(is_preempted).into_iter().for_each(|preempted| self.abort(preempted, out));
         }
         let writes = self.jobs.ids(|job| is_preempted(job) && job.access == Access::Write);
-        if writes.is_empty() {
+        if writes.is_empty() || mutant::is(Mutant::PreemptWithoutDrain) {
             return self.end(id, DONE, out);
         }
         self.job(id).stage = Stage::Draining(writes);

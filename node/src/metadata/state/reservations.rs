@@ -2,6 +2,7 @@
 
 use proto::cluster::*;
 use proto::id::{Epoch, VolumeId};
+use proto::mutant::{self, Mutant};
 use serde::{Deserialize, Serialize};
 
 use super::{Answer, Change, Metadata};
@@ -21,7 +22,8 @@ impl Metadata {
     ) -> Result<Answer, Refusal> {
         let ReservationsCommand::Store { volume, epoch, record } = command;
         record.reservations.check().map_err(|why| Refusal::invalid("reservation table", why))?;
-        let volume = self.owned_volume(volume, epoch)?;
+        let unchecked = mutant::is(Mutant::StaleReservation);
+        let volume = if unchecked { self.volume_mut(volume)? } else { self.owned_volume(volume, epoch)? };
         let current = &mut volume.options.scsi.record;
         if record != *current && current.version.checked_add(1) != Some(record.version) {
             return Err(Refusal::invalid("record version", "does not follow the stored one"));
