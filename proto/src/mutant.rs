@@ -138,6 +138,10 @@ mutants! {
     ReservationNotStored: "SCSI", "scsi/arbiter", "a change of the reservations is not stored in raft";
     StaleReport: "SCSI", "scsi/arbiter", "a superseded owner reports its reservations";
     StaleReservation: "SCSI", "metadata/state/reservations", "a superseded owner changes the reservations";
+    LinkNeverExpires: "HA", "forward/link_lease", "the owner accepts commands that have stalled on a link";
+    SilentInitiatorKept: "HA", "forward/forwarder", "commands are forwarded although their initiator has timed out";
+    SessionOutlivesLink: "HA", "forward/forwarder", "a session continues on a new link under the same epoch";
+    CompareRepeated: "HA", "forward/forwarder", "a COMPARE AND WRITE of unknown outcome is repeated";
     SendBeforePersist: "raft", "raft/core", "votes and acknowledgements are sent before they are durable";
     NoJointConsensus: "raft", "metadata/state/membership", "the voters change in one step";
     IdReused: "raft", "metadata/state/membership", "a new member gets the id of a removed one";

@@ -68,6 +68,13 @@ fn reservations_and_compare_and_write_hold_under_faults() {
 }
 
 #[test]
+fn two_gateways_forward_and_take_over_under_faults() {
+    let total = run((1..=8).collect(), |seed| Setup::of_pair(seed, OPS));
+    assert!(total.forwarded > 2_000 && total.take_overs > 5, "{total:?}");
+    run_scenario(Setup::quiet(1), World::fail_each_gateway).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
+#[test]
 fn a_seed_always_gives_the_same_run() {
     for seed in [3, 7, 11, 23] {
         let digest = || run_seed(Setup::of_seed(seed, OPS)).map_err(|f| f.to_string()).expect("passes").digest;

@@ -12,6 +12,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use proto::id::Epoch;
+use proto::mutant::{self, Mutant};
 
 use super::*;
 use crate::iscsi::session::Clear;
@@ -267,7 +268,7 @@ impl Forwarder {
         let nexus = self.nexuses.get_mut(&id).expect("listed by the caller");
         match nexus.place {
             _ if nexus.is_silent(now) => return self.drop_session(id, out),
-            Place::Orphaned(old) if epoch <= old => {
+            Place::Orphaned(old) if epoch <= old && !mutant::is(Mutant::SessionOutlivesLink) => {
                 return self.drop_session(id, out);
             }
             Place::Drained(old) if epoch <= old => return,
@@ -306,7 +307,9 @@ impl Forwarder {
             }
             // A second try would compare against the first one's write, or find its own registration.
             let is_in_doubt = |it: &Pending| it.sent && !it.aborted && !cdb::is_repeatable(&it.command.cdb);
-            if link.local || self.nexuses[&id].commands.values().any(is_in_doubt) {
+            if link.local
+                || self.nexuses[&id].commands.values().any(is_in_doubt) && !mutant::is(Mutant::CompareRepeated)
+            {
                 self.drop_session(id, out);
             }
         }
@@ -330,7 +333,7 @@ impl Forwarder {
 impl Nexus {
     /// The initiator may have given up this path, and repeated its commands on the other one.
     fn is_silent(&self, now: u64) -> bool {
-        now >= self.alive_until
+        now >= self.alive_until && !mutant::is(Mutant::SilentInitiatorKept)
     }
 
     /// Call once no earlier owner can run the commands any more. Completes the aborts that were waiting for that.

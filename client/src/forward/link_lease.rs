@@ -4,6 +4,8 @@
 //! sent after *s*, and the owner accepts it only until *s* plus the timeout. This holds wherever the delay was: in the
 //! network, or in either process while it was frozen. Only the owner's clock is read.
 
+use proto::mutant::{self, Mutant};
+
 use super::Request;
 
 /// For how long the owner accepts a link's messages. Times are in milliseconds.
@@ -21,7 +23,7 @@ impl LinkLease {
 
     /// Whether the link must end, together with its nexuses.
     pub fn is_expired(&self, now: u64, timeout_ms: u64) -> bool {
-        now >= self.echoed + timeout_ms
+        now >= self.echoed + timeout_ms && !mutant::is(Mutant::LinkNeverExpires)
     }
 
     /// Whether a message that has just been received may be used. If not, the link must end.

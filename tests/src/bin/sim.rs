@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use tests::sim::{Counters, Outcome, Setup, run_seed};
 
-const USAGE: &str = "usage: sim [--seeds N] [--from SEED] [--ops K] [--threads T] [--replay SEED [--trace]] \
+const USAGE: &str = "usage: sim [--seeds N] [--from SEED] [--ops K] [--threads T] [--pairs] [--replay SEED [--trace]] \
                      [--mutants | --mutant NAME [--replay SEED [--healthy]]]";
 #[cfg(not(feature = "mutants"))]
 const NO_MUTANTS: &str = "no faults are planted in this program; build and run one that has them:\n  \
@@ -22,6 +22,8 @@ struct Args {
     threads: usize,
     replay: Option<u64>,
     trace: bool,
+    /// Every seed runs a volume with two gateways, instead of every fifth.
+    pairs: bool,
     mutants: bool,
     /// Plant only this fault.
     mutant: Option<String>,
@@ -33,8 +35,18 @@ fn parse() -> Result<Args, String> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let (mut seeds, mut ops) = (None, None);
     let (replay, mutant) = (None, None);
-    let mut args =
-        Args { seeds: 0, from: 1, ops: 0, threads, replay, trace: false, mutants: false, mutant, healthy: false };
+    let mut args = Args {
+        seeds: 0,
+        from: 1,
+        ops: 0,
+        threads,
+        replay,
+        trace: false,
+        pairs: false,
+        mutants: false,
+        mutant,
+        healthy: false,
+    };
     let mut words = std::env::args().skip(1);
     while let Some(word) = words.next() {
         if word == "--mutant" {
@@ -52,6 +64,7 @@ fn parse() -> Result<Args, String> {
             "--ops" => ops = Some(number()?),
             "--threads" => args.threads = (number()? as usize).max(1),
             "--replay" => args.replay = Some(number()?),
+            "--pairs" => args.pairs = true,
             "--trace" => args.trace = true,
             "--mutants" => args.mutants = true,
             "--healthy" => args.healthy = true,
@@ -150,7 +163,8 @@ fn run_all(args: &Args, seeds: Range<u64>, mut tell: impl FnMut(u64, Ran)) {
                     if seed >= seeds.end {
                         return;
                     }
-                    let setup = Setup { trace: args.trace, ..Setup::of_seed(seed, args.ops) };
+                    let of = if args.pairs || seed.is_multiple_of(5) { Setup::of_pair } else { Setup::of_seed };
+                    let setup = Setup { trace: args.trace, ..of(seed, args.ops) };
                     if seeds.end - seeds.start == 1 {
                         println!("{setup:?}");
                     }

@@ -53,6 +53,9 @@ checkers! {
     Atomic: "COMPARE AND WRITE is atomic across nexuses and owners, and writes nothing if it reports a miscompare";
     Reservations: "reservations are in raft before they are answered, only the owner changes them, and no report is stale";
     Preempted: "once a preemption is answered, no write of an excluded host is in flight or succeeds";
+    Ghost: "a write that a host has repeated on its other path never overwrites a later one";
+    Forwarded: "through either gateway, a command fails only as its reservation says, COMPARE AND WRITE never meets its \
+        own write, and no session outlives its link within one epoch";
     MembersAgree: "raft members that have applied the same entries have the same state";
     Voters: "the voters change by joint consensus, have caught up, replace a dead voter, and settle after healing";
     Removed: "a removed member held no replica, its messages are refused, and its id is not reused";

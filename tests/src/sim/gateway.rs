@@ -21,6 +21,7 @@ use super::checker::Checker;
 use super::faults::Fault;
 use super::net::{Packet, Party, Way};
 use super::node::{decode_header, show_reply, show_request};
+use super::pair::UNIT;
 use super::world::{Event, MS, SECOND, World};
 
 const REDIAL_MS: u64 = 250;
@@ -64,6 +65,11 @@ pub struct Session {
     pub ops: BTreeMap<u64, usize>,
     pub next_op: u64,
     pub closing: bool,
+    /// A close waits until `pair` has drained its nexuses, and sets `wants_close` meanwhile.
+    pub held_open: bool,
+    pub wants_close: bool,
+    /// The results of the logical unit's requests, until `pair` takes them.
+    pub unit_results: Vec<(u64, Ended)>,
     close_until: u64,
     /// The forced recovery that was passed on.
     recovery: decide::Recovery,
@@ -116,7 +122,7 @@ pub struct Gateway {
     pub(super) contact: Contact,
     registered: bool,
     registering: bool,
-    view: Option<Arc<ClusterView>>,
+    pub(super) view: Option<Arc<ClusterView>>,
     follows: usize,
     /// Since when the watched member has lagged behind the others.
     lags_since: Option<u64>,
@@ -340,6 +346,9 @@ impl World {
         let now = self.clock(Party::Gateway(gateway));
         let running = self.gateways[gateway].session_mut(volume).filter(|s| !s.closing);
         if let Some(session) = running {
+            if session.held_open {
+                return session.wants_close = true;
+            }
             session.closing = true;
             session.close_until = now + CLOSE_TIMEOUT_MS;
             self.log(|| format!("gateway {gateway} closes"));
@@ -367,7 +376,7 @@ impl World {
             self.counters.copied_bytes += status.copied_bytes;
             self.counters.restamped += status.restamped_blocks;
         }
-        self.dropped(volume, session.ops.into_values());
+        self.dropped(volume, session.ops.into_values().filter(|client| *client != UNIT));
     }
 
     pub(super) fn gateway_tick(&mut self, gateway: usize, boot: u32) {
@@ -878,6 +887,9 @@ impl World {
             ops: BTreeMap::new(),
             next_op: 1,
             closing: false,
+            held_open: false,
+            wants_close: false,
+            unit_results: Vec::new(),
             close_until: 0,
             recovery: decide::Recovery::of(opened.epoch),
             recovery_at: None,
@@ -913,6 +925,9 @@ impl World {
             return self
                 .fail(Checker::ReplyUnderLease, format!("R3: gateway {gateway} answers request {id} without a lease"));
         }
-        self.answered_by(volume, epoch, client, ended);
+        match self.gateways[gateway].session_mut(volume).filter(|_| client == UNIT) {
+            Some(session) => session.unit_results.push((id, ended)),
+            None => self.answered_by(volume, epoch, client, ended),
+        }
     }
 }

@@ -14,6 +14,7 @@
 //! - `limits`: limits on IOPS and bandwidth;
 //! - `remote`: a remote gateway and its read-ahead;
 //! - `scsi`: clustered hosts, with COMPARE AND WRITE and persistent reservations;
+//! - `pair`: a volume with two gateways, under multipath initiators;
 //! - `liveness`: runs with one fault at a time, which check that I/O keeps working;
 //! - `volume`, `history`: check that a single disk could have given the replies that initiators saw;
 //! - `invariants`: checks of the rules in `docs/design/replication.md`; `checker`: the names of the checks;
@@ -38,6 +39,7 @@ pub mod mutants;
 mod net;
 mod node;
 mod operator;
+mod pair;
 mod relay;
 mod remote;
 mod resize;

@@ -106,6 +106,8 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::RemovedStillCounts => plan(&[DirtyLeft]).only(&[Reset]).moves(),
         Mutant::AddedClean => plan(&[CleanMeansEqual]).only(&[Close]).moves(),
         Mutant::AwaitedRemoved => plan(&[Redundancy]).scripted(World::plan_to_remove_an_awaited_replica),
+        Mutant::LinkNeverExpires | Mutant::SilentInitiatorKept => plan(&[Ghost]).scripted(World::fail_each_gateway),
+        Mutant::SessionOutlivesLink | Mutant::CompareRepeated => plan(&[Forwarded]).scripted(World::fail_each_gateway),
         Mutant::ReplyAfterLease => plan(&[ReplyUnderLease]),
         Mutant::GrantNotNoted => plan(&[Leases]).wants(&[StopGateway]),
         Mutant::NewLeaderForgets => plan(&[Leases]).wants(&[StopGateway]),

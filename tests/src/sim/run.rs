@@ -53,6 +53,9 @@ impl std::fmt::Display for Failure {
 /// # Errors
 /// The first violation.
 pub fn run_seed(setup: Setup) -> Result<Outcome, Box<Failure>> {
+    if setup.pair {
+        return run_scenario(setup, World::run_pair);
+    }
     run_scenario(setup, |world| {
         if !world.setup.faults_at_once && !world.run_until(READY_WITHIN, |w| w.is_ready()) {
             return world.fail(Checker::Waits, "no volume is ready although nothing has failed".to_owned());

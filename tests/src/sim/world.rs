@@ -110,6 +110,8 @@ pub struct Setup {
     pub moves: bool,
     /// Inject one fault at a time, and require full recovery before the next; see `liveness`.
     pub patient: bool,
+    /// The volume has two gateways; see `pair`.
+    pub pair: bool,
     /// The operator grows the volume; see `resize`.
     pub resizes: bool,
     /// Clustered hosts share some sectors; see `scsi`.
@@ -222,6 +224,7 @@ impl Setup {
             faults_at_once: rng.chance(150),
             moves: false,
             patient: false,
+            pair: false,
             resizes: false,
             reservations: false,
             relay: None,
@@ -276,6 +279,7 @@ impl Setup {
             faults_at_once: false,
             moves: false,
             patient: false,
+            pair: false,
             resizes: false,
             reservations: false,
             relay: None,
@@ -478,6 +482,9 @@ pub struct Counters {
     pub voter_changes: u64,
     /// Members that were removed.
     pub removals: u64,
+    /// Commands that a pair of gateways completed, and its requests to take over.
+    pub forwarded: u64,
+    pub take_overs: u64,
     /// Successful COMPARE AND WRITE commands, and preemptions that removed a registration.
     pub swaps: u64,
     pub preemptions: u64,
@@ -518,6 +525,8 @@ impl Counters {
             (&mut self.terms, other.terms),
             (&mut self.voter_changes, other.voter_changes),
             (&mut self.removals, other.removals),
+            (&mut self.forwarded, other.forwarded),
+            (&mut self.take_overs, other.take_overs),
             (&mut self.swaps, other.swaps),
             (&mut self.preemptions, other.preemptions),
         ];
