@@ -97,7 +97,7 @@ impl Page {
     pub fn histogram(&mut self, name: &str, help: &'static str, labels: &Labels, values: &Histogram, scale: &Scale) {
         let bound = |exponent: usize| ((1_u64 << exponent) as f64 / scale.divisor, values.up_to(exponent));
         let (count, mut below) = (values.count(), 0);
-        let cumulative = scale.exponents.clone().into_iter().flatten().map(bound).chain([(f64::MAX, count)]);
+        let cumulative = scale.exponents.clone().into_iter().flatten().map(bound).chain([(f64::INFINITY, count)]);
         let buckets = cumulative.map(|(bound, up_to)| (bound, up_to - std::mem::replace(&mut below, up_to))).collect();
         let value = Value::Histogram { sum: values.sum as f64 / scale.divisor, count, buckets };
         self.add(name, help, MetricType::Histogram, labels, value);

@@ -73,6 +73,7 @@ async fn a_known_load_is_counted_exactly() {
         ["\"512.0\"", "\"4096.0\"", "\"524288.0\"", "\"1048576.0\""].map(writes_up_to),
         [1.0, 101.0, 101.0, 102.0]
     );
+    assert_eq!(writes_up_to("\"+Inf\""), 102.0);
     assert!(gateway.sum("volume_latency_seconds_sum", &[]) > 0.0);
     assert_eq!(gateway.sum("volume_operations_total", &["\"idle\""]), 0.0);
     assert_eq!(["volume_queue_depth", "volume_initiators"].map(|name| gateway.sum(name, &[])), [0.0, 1.0]);

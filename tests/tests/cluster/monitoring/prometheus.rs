@@ -59,7 +59,7 @@ impl Prometheus {
     }
 
     fn await_series(&self, query: &str) {
-        wait_for(query, || self.query(query).pop());
+        wait_for(query, || self.query(query).into_iter().find(|series| series["value"][1] != "NaN"));
     }
 
     fn await_alert(&self, name: &str, labels: &str) {
@@ -133,6 +133,8 @@ async fn alerts_fire_and_the_dashboard_has_data_when_a_node_dies_and_a_pool_fill
     prometheus.await_series("md99_replica_resync_remaining_seconds");
     let queries = dashboard_queries();
     assert!(queries.len() > 30);
+    // A rate needs a request between two scrapes of the volume.
+    session.read(0, 8).await.unwrap();
     queries.iter().for_each(|query| prometheus.await_series(query));
     for name in metric_names(&deployed("alerts.yml")) {
         prometheus.await_series(name);
