@@ -463,7 +463,7 @@ fn golden_requests() {
         assert_eq!((header.channel, header.attach, header.tag, header.is_reply), (9, ATTACH, 0x0807, false));
         assert_eq!(header.payload_len as usize, encoded.payload.len());
     }
-    assert_eq!(kinds.len(), 21, "every kind has its golden bytes");
+    assert_eq!(kinds.len(), 25, "every kind has its golden bytes");
 }
 
 #[test]

@@ -245,6 +245,9 @@ impl World {
         self.write(0, 0, 0, 8, false);
         self.answered();
         self.run_for(3 * SECOND);
+        // The region needs a flush after any stray write, or it would never be compared as clean.
+        self.write(0, 0, 16, 1, false);
+        self.answered();
         self.until("nothing is dirty", |w| w.is_in_order());
         self.check_equal();
     }
