@@ -185,10 +185,7 @@ impl OwnGateway {
                 ended.map_err(|error| Failure::control("ending its export", &error))?;
             }
             wait_closed(cluster, volume).await?;
-            let local = LocalGateways::find(cluster, name).await;
-            if local.is_recorded() {
-                local.lock(false, false).await?;
-            }
+            LocalGateways::find(cluster, name).await.lock_after_use().await?;
             let status = cluster.status(false).await?;
             render::aside(match find(&status, name)?.session.state {
                 SessionState::Closed { clean: false, .. } => format!(

@@ -139,6 +139,12 @@ impl LocalGateways {
         self.tell("locking", &Request::Lock { name: self.volume.clone(), force, forget }).await
     }
 
+    /// Locks the volume after its use, except where the configuration unlocks it for unattended use.
+    pub async fn lock_after_use(mut self) -> Outcome {
+        self.gateways.retain(|(_, reply)| reply.unlocked && !reply.configured);
+        self.lock(false, false).await
+    }
+
     /// Removes the key and the record of a volume that has been deleted, so that its name can be used again.
     pub async fn forget(mut self, deleted: &VolumeInfo) -> Outcome {
         self.gateways.retain(|(_, reply)| reply.recorded == deleted.options.encryption.key_id);

@@ -105,7 +105,14 @@ pub async fn unlock_for_login(
     let (name, keys) = (&volume.name, &volume.options.encryption);
     let mut local = LocalGateways::find(cluster, name).await;
     local.check_record(volume)?;
-    local.retain(|gateway| volume.export.is_none() || volume.is_served_by(gateway));
+    // A remote gateway must get the key, and so record the volume, wherever the servers say that it is exported.
+    let remote = crate::remote::own_gateway(cluster);
+    local.retain(|gateway| {
+        volume.export.is_none() || volume.is_served_by(gateway) || remote.as_deref() == Some(gateway)
+    });
+    if remote.is_some() {
+        local = local.require(remote.as_deref())?;
+    }
     if args.is_given() || keys.is_encrypted() && local.any_locked() {
         local.unlock(volume, &open(name, keys, args).await?.key, false).await?;
     }

@@ -10,6 +10,7 @@ use tokio::sync::Notify;
 use tonic::{Request, Response, Status};
 
 use super::RETRY;
+use super::keys::Keys;
 use crate::control::ControlClient;
 use crate::iscsi::access::Policy;
 use crate::iscsi::route::Route;
@@ -47,18 +48,24 @@ impl Access {
     }
 
     /// Applies a view. The first one must be current, because an old one may admit an initiator that has been revoked.
-    pub(super) fn follow(&self, view: &ClusterView, is_current: bool) {
+    pub(super) fn follow(&self, view: &ClusterView, is_current: bool, keys: &Keys) {
         let mut state = self.state();
-        if state.revision == view.revision || state.revision == 0 && !is_current {
+        if state.revision == 0 && !is_current {
+            return;
+        }
+        // The servers could use a route to send this host's initiators to a portal of their own, which takes plaintext.
+        if self.local.is_none() {
+            let is_recorded = |target: &str| target.rsplit(':').next().is_some_and(|name| keys.state(name).0.is_some());
+            let mut routes = Route::all(view, &self.gateway);
+            routes.retain(|target, route| !(matches!(route, Route::Elsewhere(_)) && is_recorded(target)));
+            self.registry.route(routes);
+        }
+        if state.revision == view.revision {
             return;
         }
         let exported = view.volumes.iter().filter(|volume| volume.is_served_by(&self.gateway));
         state.lists = exported.map(|volume| (view.iqn(&volume.name), volume.access.clone())).collect();
         state.revision = view.revision;
-        // The servers could use a route to send this host's initiators to a portal of their own.
-        if self.local.is_none() {
-            self.registry.route(Route::all(view, &self.gateway));
-        }
         self.enforce(&mut state);
         if !state.awaiting.is_empty() {
             self.fetch.notify_one();

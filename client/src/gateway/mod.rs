@@ -335,7 +335,7 @@ fn reconcile(
     let mut wanted = decide::wants(view, &shared.config.name, |volume| pinned.contains(&volume));
     wanted.extend(shared.promotions.after(view.revision).into_iter().map(|volume| (volume, Want::Export)));
     let is_current = view.revision >= shared.control.revision();
-    shared.access.follow(view, is_current);
+    shared.access.follow(view, is_current, &shared.keys);
     if is_current && !view.stale {
         let exported = view
             .volumes

@@ -6,8 +6,9 @@ use std::process::Command;
 
 use bytes::Bytes;
 use client::crypt::{Secret, VolumeKey};
-use client::initiator::{Options, Session};
+use client::initiator::{Error, Options, Session};
 use client::iscsi::iqn;
+use client::iscsi::login::status::MOVED_TEMPORARILY;
 
 use crate::support::*;
 
@@ -208,4 +209,20 @@ async fn a_partner_serves_and_takes_over_only_with_the_key() {
     cluster.kill("gateway-1");
     wait_for("the partner to take over", || (cluster.volume("safe")["export"] == "gateway-2").then_some(()));
     assert!(login_at(&cluster, "gateway-2", "safe").await.read(0, 8).await.unwrap() == data);
+
+    // A gateway redirects logins to a plain volume's owner, but not those to a volume in its record.
+    cluster.ok(&["export-volume", "safe", "--no-ha"]);
+    cluster.ok(&["create-volume", "plain", "--size", "4M", "--stripes", "1", "--gateway", "gateway-2"]);
+    cluster.start("gateway-1");
+    let is_redirected = async |volume| {
+        let login = Session::connect(cluster.portal("gateway-1"), &Options::new(iqn(volume))).await;
+        matches!(login, Err(Error::Login { status: MOVED_TEMPORARILY }))
+    };
+    let redirected = async {
+        while !is_redirected("plain").await {
+            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+        }
+    };
+    tokio::time::timeout(WAIT_TIMEOUT, redirected).await.expect("the plain volume is redirected");
+    assert!(!is_redirected("safe").await);
 }

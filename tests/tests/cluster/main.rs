@@ -31,6 +31,7 @@ mod pools;
 mod recovery;
 mod relay;
 mod remote;
+mod remote_backup;
 mod reservations;
 mod resize;
 mod service;

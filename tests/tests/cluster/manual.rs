@@ -12,7 +12,7 @@ fn repository() -> PathBuf {
 }
 
 /// The shell blocks of a page that follow an HTML comment, each with the comment's text.
-fn marked_blocks(page: &str) -> Vec<(String, String)> {
+pub fn marked_blocks(page: &str) -> Vec<(String, String)> {
     let text = std::fs::read_to_string(repository().join(page)).unwrap();
     let blocks = text.split("<!-- ").skip(1).filter_map(|rest| {
         let (mark, rest) = rest.split_once(" -->\n```sh\n")?;

@@ -11,6 +11,7 @@ use crate::bench::entry::Entry;
 use crate::config::Cluster;
 use crate::daemon::StopSignals;
 use crate::failure::{Failure, Outcome};
+use crate::remote::OwnGateway;
 
 const READ_16: u8 = 0x88;
 
@@ -42,12 +43,17 @@ pub(super) async fn with_reader<T>(
     let mut stop = StopSignals::catch()?;
     let entry = Entry::add(cluster, volume).await?;
     let run = async {
-        let portal = volume.export.as_ref().and_then(|name| view.gateway(name)).map_or("", |gateway| &gateway.portal);
+        // Beside a remote gateway, the servers must not choose the portal.
+        let portal = match OwnGateway::beside(&cluster.path) {
+            Some(own) => Some(own.portal()?),
+            None => view.portals(volume).into_iter().next(),
+        };
+        let portal = portal.map(|portal| portal.address).unwrap_or_default();
         let failed = |why: String| {
             Failure::new(format!("cannot log in to volume {} at {portal}: {why}", volume.name))
                 .next("repeat the command on the gateway's host")
         };
-        let addr = tokio::net::lookup_host(portal).await.ok().and_then(|mut found| found.next());
+        let addr = tokio::net::lookup_host(&portal).await.ok().and_then(|mut found| found.next());
         let addr = addr.ok_or_else(|| failed("the address does not resolve".into()))?;
         let mut options = Options::new(view.iqn(&volume.name));
         options.initiator = format!("iqn.2026-11.io.md99:export-image:{}", std::process::id());
