@@ -118,8 +118,11 @@ struct Pair {
 impl Pair {
     /// Gives the volume its partner, and waits until the hosts have registered.
     fn start(world: &mut World) -> Option<Self> {
-        world.work.paused = true;
+        (world.work.paused, world.setup.pair) = (true, true);
+        (0..world.members.len()).for_each(|member| world.report_software(member));
         world.run_until(30 * SECOND, World::is_serving).then_some(())?;
+        // The cluster reaches feature level 3 meanwhile.
+        world.run_for(SECOND);
         let volume = world.current().id;
         let failover = FailoverChange { partner: Some(Gateway::name(1)), ..Default::default() };
         let change = Box::new(OptionsChange { failover, ..Default::default() });
