@@ -234,6 +234,7 @@ async fn replicas_spread_over_zones_and_a_node_is_replaced() {
     cluster.ok(&["set-cluster", "--rebuild-limit", "none"]);
     cluster.ok(&["replace-node", "b1", "b2"]);
     assert!(holders().contains(&json!("b2")) && !holders().contains(&json!("b1")), "{:?}", holders());
-    cluster.ok(&["remove-node", "b1"]);
+    cluster.ok(&["export-volume", VOLUME]);
+    cluster.wait_in_sync(VOLUME);
     cluster.verify(VOLUME);
 }
