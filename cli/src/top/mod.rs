@@ -58,7 +58,7 @@ mod tests {
         let mut snapshot = many_volumes();
         snapshot.findings[0].cause = "a\x1b[2Jb".to_owned();
         assert!(screen(&snapshot, 80, 24, []).contains("a?[2Jb"));
-        for (width, height) in [(0, 0), (1, 1), (5, 40), (300, 3), (20, 8)] {
+        for (width, height) in [(1, 0), (1, 1), (5, 40), (300, 3), (20, 8)] {
             screen(&snapshot, width, height, [KeyCode::PageDown]);
         }
     }

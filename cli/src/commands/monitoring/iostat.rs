@@ -72,7 +72,9 @@ pub(super) async fn run(config: Option<&Path>, args: IostatArgs) -> Outcome {
         if args.json {
             render::line(as_json(&snapshot, &kinds));
         } else if args.volume.is_some() {
-            render::line(Kind::Volumes.table(&snapshot).lines()[usize::from(report % HEADER_EVERY != 0)..].join("\n"));
+            render::line(
+                Kind::Volumes.table(&snapshot).lines()[usize::from(!report.is_multiple_of(HEADER_EVERY))..].join("\n"),
+            );
         } else {
             let tables: Vec<String> = kinds.iter().map(|kind| kind.table(&snapshot).lines().join("\n")).collect();
             render::line(format!("{}{}", if report == 0 { "" } else { "\n" }, tables.join("\n\n")));
