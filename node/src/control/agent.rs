@@ -16,7 +16,7 @@ use proto::stats::{PoolSample, ReplicaSample};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::config::{NodeConfig, reached_at};
+use super::config::NodeConfig;
 use super::driver::{ControlHandle, Shown};
 use crate::metadata::Command;
 use crate::metadata::state::MAX_POOLS;
@@ -259,10 +259,10 @@ impl NodeAgent {
     /// lost and replaced.
     async fn addresses(&self, view: &ClusterView, confirm: bool) {
         let Some(member) = view.member(self.config.id) else { return };
-        let reached = |addr, known: &String| reached_at(addr).unwrap_or_else(|| known.clone());
+        let reached = |addr, known: &String| self.config.address_of(addr).unwrap_or_else(|| known.clone());
         let control_addr = reached(self.config.control_listen, &member.control_addr);
         let data_addr = self.config.data_listen.map_or_else(String::new, |addr| reached(addr, &member.data_addr));
-        if confirm && is_foreign_address(&control_addr) {
+        if confirm && self.config.advertise.is_none() && is_foreign_address(&control_addr) {
             tracing::warn!(node = %self.config.name, addr = %control_addr, "others look for this node at an address that \
                 this machine does not have: if it has moved, set control_listen and data_listen to its new one");
         }

@@ -35,7 +35,7 @@ impl World {
     pub fn start_reading_ahead(&mut self) {
         self.open();
         self.write(0, 0, 0, 200, true);
-        self.answered();
+        self.until("nothing is dirty", |w| w.idle() && w.is_in_order());
         for block in [0, 16] {
             self.read(0, 0, block, 16);
             self.answered();
@@ -56,6 +56,7 @@ impl World {
     pub fn take_over_from_a_reader(&mut self) {
         self.start_reading_ahead();
         self.cut(Party::Control, Party::Gateway(0));
+        self.cut(Party::Gateway(0), Party::Control);
         self.want_on(1, true);
         self.until("the other gateway has opened the volume", |w| w.takes_requests(1));
         self.write(1, 1, 40, 1, false);
