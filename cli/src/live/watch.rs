@@ -125,9 +125,10 @@ impl Watch {
 
     /// Without a quorum, asks members that are known to answer. Each dead host would cost a timeout.
     async fn fetch_status(&self) -> Outcome<ClusterStatus> {
-        if let Ok(status) = self.cluster.status(false).await {
-            return Ok(status);
-        }
+        let failure = match self.cluster.status(false).await {
+            Ok(status) => return Ok(status),
+            Err(failure) => failure,
+        };
         let Cluster { path, config, control } = &self.cluster;
         let answers = |id| self.observed().members.get(&id).is_some_and(|daemon| daemon.answer().is_some());
         let members = self.daemons().members.into_iter().filter(|member| answers(member.id));
@@ -135,6 +136,6 @@ impl Watch {
         let defaults = ControlConfig::new(if addrs.is_empty() { config.members.clone() } else { addrs });
         let control =
             ControlClient::new(ControlConfig { deadline: LAST_QUORUM_TIMEOUT, tls: control.tls().clone(), ..defaults });
-        Cluster { path: path.clone(), config: config.clone(), control }.status(true).await
+        Cluster { path: path.clone(), config: config.clone(), control }.status(true).await.map_err(|_| failure)
     }
 }
