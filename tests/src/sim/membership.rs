@@ -64,7 +64,7 @@ impl World {
 
     /// Tells a member the founders' software, so that a fixed cluster reaches feature level 3.
     pub(super) fn report_software(&mut self, member: usize) {
-        let is_needed = self.setup.resizes || self.setup.remote;
+        let is_needed = self.setup.resizes || self.setup.remote || self.setup.reservations;
         let count = if self.setup.moves || self.setup.pair || is_needed && self.setup.founders == 0 {
             self.members.len()
         } else {
