@@ -186,7 +186,6 @@ impl OwnGateway {
             }
             wait_closed(cluster, volume).await?;
             LocalGateways::find(cluster, name).await.lock_after_use().await?;
-            let status = cluster.status(false).await?;
             render::aside(match find(&status, name)?.session.state {
                 SessionState::Closed { clean: false, .. } => format!(
                     "warning: volume {name} is closed, but its replicas may differ until it is next opened; `cluster \

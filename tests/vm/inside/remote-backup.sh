@@ -26,6 +26,11 @@ seconds() {
 # record WHAT EXPRESSION COMPARISON
 record() { awk "BEGIN { v = $2; printf \"%-52s %6.2f (goal $3) %s\n\", \"$1\", v, (v $3) ? \"ok\" : \"MISSED\" }" >>results; }
 
+# The cluster's health is no guide here, because the host's disk may be nearly full.
+all_nodes_ready() { [ "$(cluster status --json | jq '.pools | length')" = 3 ]; }
+
+all_in_sync() { cluster show-volume backup3 --json | jq -e 'all(.mirrors[]; (.in_sync.members | length) == 3)'; }
+
 sent_bytes() { cat /sys/class/net/eth0/statistics/tx_bytes; }
 
 join_cluster() {
@@ -37,7 +42,7 @@ join_cluster() {
     cluster join "$1" --gateway --remote --dir /srv/laptop
     systemd-run --unit md99-laptop --setenv MD99_NO_BUSY_POLL=true cluster gateway --config /srv/laptop/gateway.toml
     await prints ' up ' cluster list-gateways
-    await healthy
+    await all_nodes_ready
     head -c 32 /dev/urandom >key
     chmod 600 key
 }
@@ -98,7 +103,7 @@ survive_outage() {
     sleep "$1"
     shape 10 50
     wait $!
-    await healthy
+    await all_in_sync
 }
 
 disconnect_and_connect() {

@@ -127,7 +127,12 @@ pub(super) fn print_target(status: &ClusterStatus, volume: &VolumeInfo) {
         render::line(format!("URL     {}", target_url(address, &iqn)));
     }
     crate::keys::warn_if_locked(status, volume);
-    if volume.access.restricted && volume.access.entries.is_empty() {
+    if let Some(remote) = volume.export.as_ref().filter(|gateway| status.view.is_remote(gateway)) {
+        render::aside(format!(
+            "only {remote}'s own host may log in: run `cluster connect-volume {}` there",
+            volume.name
+        ));
+    } else if volume.access.restricted && volume.access.entries.is_empty() {
         let name = &volume.name;
         render::aside(format!(
             "no initiator may log in yet: run `cluster connect-volume {name}`, or `cluster allow-initiator {name} IQN`"
