@@ -70,7 +70,6 @@ mutants! {
     ReleasedTwice: "R4", "mirror/foreground/requests", "a read's lock is released twice";
     SecondCopyWritten: "R4", "data/matcher", "a late copy of a relayed payload is written again";
     DirtyWithoutSync: "R5", "replica/dirty_log", "a region is changed when its dirty bit is written but not synced";
-    LoggedRegionClean: "R5", "replica/write_log", "a region counts as clean while its write is only in the log";
     FlushPastLog: "R6", "replica/write_log", "a flush begins before the logged blocks are written in place";
     CleanAsBoolean: "R6", "mirror/dirty, replica/dirty_log", "a dirty bit is cleared regardless of the flush number";
     CleanWithoutAll: "R6", "mirror/dirty", "dirty bits are cleared while a replica is out of sync";
@@ -114,6 +113,7 @@ mutants! {
     FlushCountsFromHeader: "R9", "mirror/foreground/write", "a flush covers a write whose header, but not payload, preceded it";
     RelayedSumsRecomputed: "R10", "data/matcher", "a relayed payload is not verified against its header's checksums";
     SumsUnchecked: "R10", "replica/io, mirror/foreground/read", "reads are not verified against their checksums";
+    DamagedRecordEndsLog: "R10", "replica/log_record", "a corrupted header silently ends the replay of the write log";
     AllocatedAhead: "R10", "replica/flush", "an allocation is written before its data is durable";
     DistrustedTaken: "R10", "replica/repair", "a block marked bad may become a repair source";
     TornMapIsAllBad: "R10", "replica/layout", "a partly damaged map page counts as wholly damaged";

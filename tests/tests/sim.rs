@@ -3,7 +3,7 @@
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use tests::sim::{Counters, Setup, World, run_scenario, run_seed};
+use tests::sim::{Counters, Moment, Setup, World, run_scenario, run_seed};
 
 /// Requests per seed.
 const OPS: u64 = 1000;
@@ -51,6 +51,18 @@ fn members_join_and_leave_under_faults() {
 fn a_voter_that_stays_dead_is_replaced() {
     for seed in 1..=3 {
         let ran = run_scenario(Setup::quiet(seed).with_changing_members(), World::lose_a_voter_for_good);
+        ran.unwrap_or_else(|failure| panic!("{failure}"));
+    }
+}
+
+#[test]
+fn logged_writes_survive_power_cuts_and_a_corrupted_record() {
+    for seed in 1..=2 {
+        for moment in [Moment::InTheLog, Moment::Committing, Moment::Erased] {
+            let ran = run_scenario(Setup::quiet(seed), |world| world.lose_power_after_logged_writes(moment));
+            ran.unwrap_or_else(|failure| panic!("{moment:?}: {failure}"));
+        }
+        let ran = run_scenario(Setup::quiet(seed), World::corrupt_a_record_before_a_power_cut);
         ran.unwrap_or_else(|failure| panic!("{failure}"));
     }
 }

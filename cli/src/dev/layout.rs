@@ -354,7 +354,7 @@ impl Dev {
     }
     /// How its directory pools are read and written.
     pub fn io(&self) -> PoolIo {
-        self.plan.io.unwrap_or(PoolIo::Buffered)
+        self.plan.io.unwrap_or(PoolIo::Direct)
     }
     /// Processes of this kind.
     pub fn of(&self, kind: Kind) -> impl Iterator<Item = &Part> {

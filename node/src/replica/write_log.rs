@@ -244,9 +244,7 @@ impl ReplicaCore {
         if self.log.pending.blocks.insert(block, logged).is_none() {
             self.regions.begin_change(region_of(block));
         }
-        if !mutant::is(Mutant::LoggedRegionClean) {
-            self.mark_dirty(region_of(block).into());
-        }
+        self.mark_dirty(region_of(block).into());
     }
 
     /// Starts the commit, the batch and the step of a checkpoint that are due.

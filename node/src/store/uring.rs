@@ -121,12 +121,8 @@ impl UringWaiter {
             ready = self.event.readable() => ready?,
             () = self.threads.wait() => return Ok(()),
         };
-        let mut count = [0; 8];
-        match rustix::io::read(self.event.get_ref(), &mut count) {
-            Ok(_) => {}
-            Err(Errno::AGAIN | Errno::INTR) => ready.clear_ready(),
-            Err(error) => return Err(error.into()),
-        }
+        // The eventfd is watched edge-triggered, and every completion is a new edge, so its count need not be read.
+        ready.clear_ready();
         Ok(())
     }
 }

@@ -61,3 +61,4 @@ pub use net::Party;
 pub use relay::RelaySetup;
 pub use run::{Failure, Outcome, run_scenario, run_seed, run_story};
 pub use world::{Counters, MS, SECOND, Setup, World};
+pub use write_log::Moment;

@@ -16,6 +16,7 @@ use super::faults::Fault;
 use super::relay::RelaySetup;
 use super::run::{Failure, run_scenario, run_seed};
 use super::world::{MS, Setup, World};
+use super::write_log::Moment;
 
 /// How to detect one mutant.
 #[derive(Clone, Copy, Debug)]
@@ -86,6 +87,8 @@ pub fn plan(mutant: Mutant) -> Plan {
     use Fault::*;
     /// The checkers that detect diverged replicas, on their disks or through reads.
     const DIFFER: &[Checker] = &[Register, CleanMeansEqual, Acknowledged, Entered];
+    /// The checkers that detect the loss of a durable write.
+    const LOST: &[Checker] = &[Register, Durable, Acknowledged, Medium, NobodyWrote];
     let plan = Plan::new;
     match mutant {
         Mutant::SkipAttachCheck => plan(&[Fenced]),
@@ -150,14 +153,16 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::SilentLoss => plan(&[Register]).wants(&[PowerCutAll, TakeOver]),
         Mutant::FlushAtOnce => plan(&[Durable]),
         Mutant::FuaIgnored => plan(&[Durable]),
-        Mutant::LoggedRegionClean => plan(DIFFER),
         Mutant::FlushPastLog => plan(&[DirtyLeft, CleanMeansEqual]),
-        Mutant::RecordNotSynced | Mutant::LogErasedEarly => plan(&[Durable, Register]),
         Mutant::LogBypassed | Mutant::OldLapReplayed => plan(&[Acknowledged, Durable]),
-        Mutant::ReadPastLog => plan(&[Register]),
-        Mutant::LogNotReplayed => plan(&[Register]).scripted(|world| world.lose_power_with_writes_in_the_log(false)),
-        Mutant::TornRecordReplayed => plan(&[Register, Medium, NobodyWrote, OldContents])
-            .scripted(|world| world.lose_power_with_writes_in_the_log(true)),
+        Mutant::RecordNotSynced | Mutant::LogNotReplayed | Mutant::ReadPastLog => {
+            plan(LOST).scripted(|world| world.lose_power_after_logged_writes(Moment::InTheLog))
+        }
+        Mutant::TornRecordReplayed => {
+            plan(LOST).scripted(|world| world.lose_power_after_logged_writes(Moment::Committing))
+        }
+        Mutant::LogErasedEarly => plan(LOST).scripted(|world| world.lose_power_after_logged_writes(Moment::Erased)),
+        Mutant::DamagedRecordEndsLog => plan(DIFFER).scripted(World::corrupt_a_record_before_a_power_cut),
         Mutant::ReplayNothing => plan(&[Register]).wants(&[PowerCutAll]),
         Mutant::ReplayNotBelieved => plan(&[PowerOn]).wants(&[PowerCutAll]),
         Mutant::KeptTooShort => plan(&[Register, Entered]).only(&[PowerCutAll]).often(),

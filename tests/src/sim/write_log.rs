@@ -2,6 +2,17 @@
 
 use super::world::{SECOND, World};
 
+/// When the power is cut.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Moment {
+    /// Acknowledged writes are only in the log.
+    InTheLog,
+    /// Another record is being written too.
+    Committing,
+    /// A checkpoint has erased the log.
+    Erased,
+}
+
 impl World {
     /// Every node and the gateway lose power while acknowledged writes are in the logs, and the header of a record is corrupted
     /// on one node. That node returns first.
@@ -34,12 +45,11 @@ impl World {
         self.answered();
     }
 
-    /// The last in-sync replica loses power while acknowledged writes are only in its log. With `torn`, it is also committing a
-    /// record. The blocks are read before any other replica returns.
+    /// The last in-sync replica loses power after logged writes. The blocks are read before any other replica returns.
     ///
     /// # Panics
     /// The scenario does not unfold as scripted.
-    pub fn lose_power_with_writes_in_the_log(&mut self, torn: bool) {
+    pub fn lose_power_after_logged_writes(&mut self, moment: Moment) {
         self.open();
         let Some(replica) = self.replicas.iter().position(|r| r.disk.format.has_log()) else { return };
         let node = self.replicas[replica].node;
@@ -54,7 +64,11 @@ impl World {
                 self.write(0, 0, block, 1, true);
                 self.answered();
             }
-            if torn {
+            self.read(1, 0, 3, 1);
+            self.answered();
+            if moment == Moment::Erased {
+                self.run_for(3 * SECOND);
+            } else if moment == Moment::Committing {
                 self.write(0, 0, 8, 8, true);
                 self.until("a record is in flight", |w| w.replicas[replica].disk.is_committing() || w.idle());
             }

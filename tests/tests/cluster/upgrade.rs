@@ -136,6 +136,29 @@ async fn a_crashed_cluster_of_0_3_0_keeps_every_byte_and_its_settings() {
     assert!(cluster.ok(&["show-volume", "private", "--json"]).contains("iqn.2026-11.io.md99:reader"));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn writes_that_are_only_in_the_logs_of_layout_5_are_read_offline_and_replayed() {
+    let cluster = unpack_fixture("layout-5");
+    let mut expected = vec![1; MIB];
+    for (byte, block, count) in [(2, 1, 3), (3, 2, 1), (4, 255, 1)] {
+        expected[block * 4096..][..count * 4096].fill(byte);
+    }
+    let pool = cluster.home("node-1").join("pools/pool-1");
+    let mut files = pool.read_dir().unwrap().map(|entry| entry.unwrap().path());
+    let replica = files.find(|path| path.extension().is_some_and(|it| it == "replica")).unwrap();
+    let in_place = || std::fs::read(&replica).unwrap()[8 * MIB..9 * MIB].to_vec();
+    assert!(in_place() == vec![1; MIB], "the writes are only in the log");
+
+    let image = cluster.dir().join("image");
+    cluster.ok(&["read-replicas", "--output", image.to_str().unwrap(), pool.to_str().unwrap()]);
+    assert!(std::fs::read(image).unwrap() == expected, "read-replicas applies the log");
+
+    cluster.dev_up(&[]);
+    cluster.wait_in_sync("logged");
+    cluster.verify("logged");
+    assert!(in_place() == expected, "opening the replica applies the log");
+}
+
 /// Repeats the command until the leader has heard from every member.
 fn finish_upgrade(cluster: &TestCluster) {
     wait_for("finish-upgrade", || output(cluster.command(&["finish-upgrade"])).status.success().then_some(()));
