@@ -351,6 +351,11 @@ impl Disk {
         Self::of_bytes(0, 0, 0)
     }
 
+    /// Replaces the files. The disk still counts as rotten, because what it corrupted may have been copied to other replicas.
+    pub fn replace(&mut self, new: Self) {
+        *self = Self { rotten: self.rotten, ..new };
+    }
+
     fn of_bytes(data: u64, meta: u64, map_at: u64) -> Self {
         Self {
             data: SimFile::new(data),

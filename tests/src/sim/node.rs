@@ -435,7 +435,7 @@ impl World {
         let r = &mut self.replicas[at];
         r.gone = true;
         r.files = false;
-        r.disk = Disk::gone();
+        r.disk.replace(Disk::gone());
     }
 
     /// Deletes a replica's files while its node is down.
@@ -446,7 +446,7 @@ impl World {
         let r = &mut self.replicas[replica];
         assert!(r.core.is_none(), "files are lost under a running process");
         r.files = false;
-        r.disk = Disk::new(&r.layout).with_format(r.disk.format);
+        r.disk.replace(Disk::new(&r.layout).with_format(r.disk.format));
         r.watched = Watched::new(&r.layout);
         r.watched.lost_at = now;
         self.cache_lost(replica);
