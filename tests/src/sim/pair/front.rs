@@ -123,6 +123,8 @@ impl Front {
         if now > std::mem::replace(&mut self.stepped_at, now) + LATE_TIMER_MS {
             self.woke_at = now;
         }
+        // The link's previous state has lasted until now.
+        self.standby.on_link(now, self.forwarder.link(now));
         self.tend_link(world, volume, backs);
         for nexus in self.sessions.keys().copied().collect::<Vec<_>>() {
             self.tend_session(world, nexus, hosts.is_stalled(self.gateway, world.now));

@@ -157,11 +157,14 @@ impl Pair {
             self.fronts[gateway].follow_process(world, gateway);
             Back::follow_session(&mut self.backs[gateway], world, gateway, self.volume);
         }
-        for gateway in 0..2 {
-            if world.gateways[gateway].alive && !world.is_stopped(Party::Gateway(gateway)) {
-                self.backs[gateway].iter_mut().for_each(|back| back.step(world, &self.hosts));
-                self.fronts[gateway].step(world, self.volume, &mut self.backs, &self.hosts);
-            }
+        let runs = |gateway: &usize| world.gateways[*gateway].alive && !world.is_stopped(Party::Gateway(*gateway));
+        let running: Vec<usize> = (0..2).filter(runs).collect();
+        // The owner goes first, so that what has stalled on an old link arrives before a new link replaces it.
+        for &gateway in &running {
+            self.backs[gateway].iter_mut().for_each(|back| back.step(world, &self.hosts));
+        }
+        for &gateway in &running {
+            self.fronts[gateway].step(world, self.volume, &mut self.backs, &self.hosts);
         }
         self.hosts.step(world, &mut self.fronts);
     }
