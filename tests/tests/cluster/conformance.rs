@@ -90,11 +90,13 @@ fn libiscsi_suite_passes_with_all_nodes_and_with_one_dead() {
     let tests: Vec<String> = names.map(str::to_owned).collect();
     assert!(tests.len() > 200, "{listed}");
     let (sanitize, others): (Vec<_>, Vec<_>) = tests.iter().partition(|test| test.starts_with("Sanitize."));
+    // With two URLs, `Sanitize.Reservations` leaves a RESERVE on its second session, so those tests each get a process.
     let mut patterns: Vec<_> = sanitize.iter().map(|test| test.as_str()).filter(|test| *test != SLEEPER).collect();
     patterns.extend(others.iter().filter_map(|test| test.split('.').next()));
     patterns.dedup();
 
-    let cluster = TestCluster::up(&["--gateways", "2"]);
+    // Each round sends some 55,000 commands, mostly one at a time, so the disk must not be in their way.
+    let cluster = TestCluster::up(&["--gateways", "2", "--io", "buffered"]);
     // Several tests sleep, so three volumes are tested at once.
     let volumes = ["one", "two", "three"].map(|name| create(&cluster, name, &[]));
     // The limit keeps the overwrite running for as long as the test looks at it, also on a busy machine.
