@@ -177,7 +177,8 @@ async fn serve(shared: Arc<Shared>, mut stream: UnixStream) -> io::Result<()> {
         Request::Lock { name, force, forget } => (name, lock(&shared, name, *force, *forget).await),
     };
     let (recorded, unlocked) = shared.keys.state(name);
-    let cluster = shared.control.tls().identity().map(|it| it.cluster).or(shared.cluster.get().copied());
+    let cluster = shared.control.tls().identity().map(|it| it.cluster);
+    let cluster = cluster.or_else(|| shared.views.get().map(|views| views.borrow().id));
     let configured = shared.config.unlock.iter().any(|entry| entry.volume.eq_ignore_ascii_case(name));
     let reply =
         Reply { gateway: shared.config.name.clone(), cluster, recorded, unlocked, configured, error: done.err() };

@@ -43,7 +43,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use proto::cluster::{ClusterView, GatewayInfo, Principal, VolumeInfo, VolumeState};
-use proto::id::{ClusterId, VolumeId};
+use proto::id::VolumeId;
 use proto::pb::gateway_server::GatewayServer;
 use proto::pb::gateway_statistics_server::GatewayStatisticsServer;
 use proto::pb::initiators_server::InitiatorsServer;
@@ -77,8 +77,6 @@ struct Shared {
     registry: Registry,
     access: Arc<access::Access>,
     keys: keys::Keys,
-    /// Set once the cluster has been reached.
-    cluster: OnceLock<ClusterId>,
     threads: threads::Threads,
     /// Open sessions, by volume.
     sessions: Mutex<BTreeMap<VolumeId, owner::OpenSession>>,
@@ -171,7 +169,6 @@ pub async fn run_observed<F: Future<Output = ()>>(
         control: ControlClient::new(ControlConfig { tls: tls.clone(), ..ControlConfig::new(config.members.clone()) }),
         access: access::Access::new(config.name.clone(), registry.clone(), local_policy),
         keys: keys::Keys::open(&config)?,
-        cluster: OnceLock::new(),
         registry,
         threads,
         sessions: Mutex::default(),
@@ -304,7 +301,6 @@ async fn follow(
     };
     let _ = shared.views.set(views.clone());
     tracing::info!(gateway = %shared.config.name, %portal, %listen, "serving");
-    shared.cluster.get_or_init(|| views.borrow().id);
     let _unlocking = keys::unlock_configured(shared, &views);
     let (mut first, mut keys) = (true, shared.keys.watch());
     loop {

@@ -129,8 +129,11 @@ async fn servers_hold_only_ciphertext_and_heal_it_without_the_key() {
         echo "$PASSPHRASE" | refused 'no gateway of this cluster answers on this host' cluster unlock-volume safe
         cluster delete-volume safe --yes; cluster create-volume SAFE --size 4M --stripes 1"#,
     );
+    let epoch = || cluster.volume("SAFE")["session"]["epoch"].clone();
+    let before = epoch();
     cluster.kill("gateway-1");
     cluster.start("gateway-1");
+    wait_for("the restarted gateway to open the volume", || (epoch() != before).then_some(()));
     assert_not_served(&cluster, "SAFE", "disagrees").await;
     shell(&cluster, "echo secret >image; refused disagrees cluster import-image image SAFE --yes");
     cluster.ok(&["lock-volume", "SAFE", "--forget"]);

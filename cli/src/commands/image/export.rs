@@ -102,8 +102,8 @@ async fn copy(source: &impl Source, size: u64, mut writer: Writer, destination: 
         let ranges = runs.into_iter().filter(|(_, is_mapped)| *is_mapped).flat_map(|(run, _)| {
             run.clone().step_by(PIECE_BYTES).map(move |start| start..run.end.min(start + PIECE_BYTES as u64))
         });
-        let read = async |range: Range<u64>| Ok::<_, Failure>((range.start, source.read(range).await?));
-        let mut reads = stream::iter(ranges).map(|range| read(range)).buffered(DEPTH);
+        let read = |range: Range<u64>| async move { Ok::<_, Failure>((range.start, source.read(range).await?)) };
+        let mut reads = stream::iter(ranges).map(read).buffered(DEPTH);
         // If the writer has failed, its error is reported below.
         while let Some(piece) = reads.try_next().await?
             && sender.send(Some(piece)).await.is_ok()

@@ -131,20 +131,9 @@ async fn copy(input: Input, volume: &VolumeHandle, is_new: bool) -> Outcome<(u64
     let (sender, mut runs) = mpsc::channel(DEPTH);
     let send = move |run| sender.blocking_send(run).map_err(|_| io::Error::from(io::ErrorKind::Interrupted));
     let reading = tokio::task::spawn_blocking(move || input.read(send));
-    let store = async |run: Run| {
-        let (end, data_bytes) = match &run {
-            Run::Data(offset, bytes) => (offset + bytes.len() as u64, bytes.len() as u64),
-            Run::Zeroes(range) => (range.end, 0),
-        };
-        match run {
-            _ if end > volume.size() => return Err(too_large(&image, volume.name(), volume.size())),
-            Run::Data(offset, bytes) => volume.write(offset, bytes).await?,
-            Run::Zeroes(_) if is_new => {}
-            Run::Zeroes(range) => volume.discard(range.start, range.end - range.start).await?,
-        }
-        Ok((end, data_bytes))
-    };
-    let mut stored = stream::poll_fn(|context| runs.poll_recv(context)).map(|run| store(run)).buffered(DEPTH);
+    let mut stored = stream::poll_fn(|context| runs.poll_recv(context))
+        .map(|run| store(run, &image, volume, is_new))
+        .buffered(DEPTH);
     let mut data_bytes = 0;
     while let Some((end, bytes)) = stored.try_next().await? {
         data_bytes += bytes;
@@ -154,4 +143,19 @@ async fn copy(input: Input, volume: &VolumeHandle, is_new: bool) -> Outcome<(u64
     let len = len.map_err(|error| Failure::new(format!("{image}: cannot read: {error}")))?;
     volume.flush().await?;
     Ok((len, data_bytes))
+}
+
+/// Returns the run's end, and how many bytes of data it has.
+async fn store(run: Run, image: &str, volume: &VolumeHandle, is_new: bool) -> Outcome<(u64, u64)> {
+    let (end, data_bytes) = match &run {
+        Run::Data(offset, bytes) => (offset + bytes.len() as u64, bytes.len() as u64),
+        Run::Zeroes(range) => (range.end, 0),
+    };
+    match run {
+        _ if end > volume.size() => return Err(too_large(image, volume.name(), volume.size())),
+        Run::Data(offset, bytes) => volume.write(offset, bytes).await?,
+        Run::Zeroes(_) if is_new => {}
+        Run::Zeroes(range) => volume.discard(range.start, range.end - range.start).await?,
+    }
+    Ok((end, data_bytes))
 }
