@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 use std::process::Command;
-use std::sync::Mutex;
 
 use crate::support::*;
 
@@ -13,7 +12,7 @@ const TOOL: &str = "iscsi-test-cu";
 const MAX_SKIPPED: usize = 25;
 /// This test ends by sleeping for a minute, so it runs once, beside all the others.
 const SLEEPER: &str = "Sanitize.Reset";
-/// This test asks for the status of LBA 9, and expects a descriptor that begins at LBA 16. SBC-3 §5.6.2 requires the first
+/// This test asks for the status of LBA 9, and expects a descriptor that begins at LBA 16. SBC-3 requires the first
 /// descriptor to contain the requested LBA.
 const CONTRADICTS_SBC: &str = "GetLBAStatus.UnmapSingle";
 
@@ -72,6 +71,15 @@ fn run(tests: &[String], pattern: &str, urls: &[String]) -> Verdicts {
     selected.collect()
 }
 
+/// Which of three volumes a suite or test uses. Their shares take about equally long.
+fn lane_of(pattern: &str) -> usize {
+    match pattern {
+        _ if ["Sanitize", "Verify", "MultipathIO"].iter().any(|start| pattern.starts_with(start)) => 0,
+        _ if pattern < "U" => 1,
+        _ => 2,
+    }
+}
+
 /// Creates a volume on both gateways, and returns the owner's URL and the partner's.
 fn create(cluster: &TestCluster, name: &str, flags: &[&str]) -> Vec<String> {
     let args = ["create-volume", name, "--size", "64MiB", "--gateway", "gateway-1", "--gateway", "gateway-2"];
@@ -104,17 +112,21 @@ fn libiscsi_suite_passes_with_all_nodes_and_with_one_dead() {
     let protected = create(&cluster, "protected", &["--read-only"]);
     // Most tests use only the first URL, which is that of the gateway `first`.
     let round = |first: usize| {
-        let queue = Mutex::new(patterns.iter());
-        let next = || queue.lock().unwrap().next();
-        let work = |volume: &[String]| {
-            let verdicts = std::iter::from_fn(next).flat_map(|pattern| {
-                let urls = if *pattern == "ReadOnly" { &protected[..] } else { volume };
-                run(&tests, pattern, &[urls[first].clone(), urls[1 - first].clone()])
-            });
-            verdicts.collect::<Verdicts>()
+        let work = |lane: usize| {
+            let mut verdicts = Verdicts::new();
+            for pattern in patterns.iter().copied().filter(|pattern| lane_of(pattern) == lane) {
+                let urls = if pattern == "ReadOnly" { &protected } else { &volumes[lane] };
+                let urls = [urls[first].clone(), urls[1 - first].clone()];
+                if pattern == "MultipathIO" {
+                    // One of its tests expects zeroes in a block that it does not initialise.
+                    run(&tests, "Sanitize.BlockErase", &urls);
+                }
+                verdicts.extend(run(&tests, pattern, &urls));
+            }
+            verdicts
         };
         std::thread::scope(|scope| {
-            let workers = volumes.each_ref().map(|volume| scope.spawn(move || work(volume)));
+            let workers = [0, 1, 2].map(|lane| scope.spawn(move || work(lane)));
             workers.into_iter().flat_map(|worker| worker.join().unwrap()).collect::<Verdicts>()
         })
     };
