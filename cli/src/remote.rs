@@ -185,6 +185,8 @@ impl OwnGateway {
                 ended.map_err(|error| Failure::control("ending its export", &error))?;
             }
             wait_closed(cluster, volume).await?;
+            // Look before locking, which would end a maintenance session that has opened since.
+            let status = cluster.status(false).await?;
             LocalGateways::find(cluster, name).await.lock_after_use().await?;
             render::aside(match find(&status, name)?.session.state {
                 SessionState::Closed { clean: false, .. } => format!(
