@@ -71,7 +71,6 @@ pub(super) enum Kind {
         extent: Extent,
         unmap: bool,
         no_data: bool,
-        ignores_data: bool,
         pattern: Bytes,
         done: u64,
     },
@@ -247,9 +246,9 @@ impl Operation {
                 }
                 Err(sense) => Step::Finish(Reply::check(sense)),
             },
-            Kind::WriteSame { extent, unmap, ignores_data, pattern, .. } => {
+            Kind::WriteSame { extent, unmap, no_data, pattern, .. } => {
                 let (offset, len) = (extent.lba * block, u64::from(extent.count) * block);
-                if *ignores_data || data.iter().all(|&b| b == 0) {
+                if *no_data || data.iter().all(|&b| b == 0) {
                     return Step::Submit(match *unmap {
                         true => BlockRequest::Discard { offset, len },
                         false => BlockRequest::WriteZeroes { offset, len, fua: false },

@@ -145,7 +145,7 @@ pub fn start(cdb: &[u8; 16], lun: u64, nexus: &mut Nexus, info: &DeviceInfo, iqn
     if !present {
         return Start::Reply(Reply::check(Sense::NO_SUCH_LUN));
     }
-    let started = command.and_then(|command| begin(command, cdb[0], info, nexus));
+    let started = command.and_then(|command| begin(command, info, nexus));
     if let Ok(Start::Run(operation)) = &started {
         // Reads do not count: boot firmware reads before it starts the operating system, which then probes the device.
         nexus.used(operation.writes() || operation.is_flush());
@@ -187,7 +187,7 @@ fn access(command: Command) -> Access {
     }
 }
 
-fn begin(command: Command, opcode: u8, info: &DeviceInfo, nexus: &Nexus) -> Result<Start, Sense> {
+fn begin(command: Command, info: &DeviceInfo, nexus: &Nexus) -> Result<Start, Sense> {
     let (unit, write_protected) = (nexus.unit.borrow(), nexus.write_protected);
     let block = u64::from(unit.block_bytes);
     let blocks = info.bytes / block;
@@ -290,11 +290,8 @@ fn begin(command: Command, opcode: u8, info: &DeviceInfo, nexus: &Nexus) -> Resu
             if count > in_blocks(MAX_WRITE_SAME_BLOCKS, block).into() {
                 return Err(Sense::in_cdb(length_at(&command)));
             }
-            // The 10-byte form with UNMAP and a zero count deallocates whatever its pattern. That departs from SBC, which
-            // has a non-zero pattern written, but libiscsi's suite requires it.
-            let ignores_data = no_data || opcode == 0x41 && unmap && extent.count == 0;
             let extent = Extent { count: count as u32, ..extent };
-            run(Kind::WriteSame { extent, unmap, no_data, ignores_data, pattern: Bytes::new(), done: 0 })
+            run(Kind::WriteSame { extent, unmap, no_data, pattern: Bytes::new(), done: 0 })
         }
         Command::CompareAndWrite { extent, fua } => {
             within(extent)?;

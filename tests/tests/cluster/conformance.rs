@@ -12,9 +12,9 @@ const TOOL: &str = "iscsi-test-cu";
 const MAX_SKIPPED: usize = 25;
 /// This test ends by sleeping for a minute, so it runs once, beside all the others.
 const SLEEPER: &str = "Sanitize.Reset";
-/// This test asks for the status of LBA 9, and expects a descriptor that begins at LBA 16. SBC-3 requires the first
-/// descriptor to contain the requested LBA.
-const CONTRADICTS_SBC: &str = "GetLBAStatus.UnmapSingle";
+/// Tests that fail because they expect what SBC forbids. The first asks for the status of LBA 9, and expects a descriptor
+/// that begins at LBA 16. The second sends a pattern of FFh with UNMAP, and expects to read zeroes.
+const CONTRADICT_SBC: [&str; 2] = ["GetLBAStatus.UnmapSingle", "WriteSame10.UnmapUntilEnd"];
 
 /// The tests that may be skipped, by the start of their names, and the words with which the manual says why.
 const NOT_OFFERED: &[(&str, &str)] = &[
@@ -147,7 +147,7 @@ fn libiscsi_suite_passes_with_all_nodes_and_with_one_dead() {
         let wrong = verdicts.iter().filter(|(test, verdict)| match verdict {
             Verdict::Passed => false,
             Verdict::Skipped => !is_excused(test),
-            Verdict::Failed(_) => *test != CONTRADICTS_SBC,
+            Verdict::Failed(_) => !CONTRADICT_SBC.contains(&test.as_str()),
         });
         assert_eq!(wrong.collect::<Vec<_>>(), [], "with {round}");
         let skipped = verdicts.values().filter(|verdict| **verdict == Verdict::Skipped).count();

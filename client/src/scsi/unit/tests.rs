@@ -213,8 +213,9 @@ fn write_same_with_a_zero_count_reaches_the_end() {
     let write = Step::Submit(BlockRequest::Write { offset, data: pattern.clone(), fua: false });
     assert_eq!(operation(&[0x41, 0, 0, 0x1f, 0xff, 0xff]).start(pattern.clone()), write);
     assert_eq!(operation(&[0x93, 8, 0, 0, 0, 0, 0, 0x1f, 0xff, 0xff]).start(pattern.clone()), write);
+    assert_eq!(operation(&[0x41, 8, 0, 0x1f, 0xff, 0xff]).start(pattern), write, "UNMAP does not drop a pattern");
     let discard = Step::Submit(BlockRequest::Discard { offset, len: 512 });
-    assert_eq!(operation(&[0x41, 8, 0, 0x1f, 0xff, 0xff]).start(pattern), discard);
+    assert_eq!(operation(&[0x41, 8, 0, 0x1f, 0xff, 0xff]).start(vec![0; 512].into()), discard);
 }
 
 #[test]
