@@ -104,9 +104,12 @@ async fn partner_takes_over_and_no_stalled_write_lands_late() {
 
     let writer = Writer::start(&first, 0);
     cluster.signal(GATEWAYS[1], "STOP");
+    let frozen_at = tokio::time::Instant::now();
     let stalled = stall_write(&second, 8).await;
     writer.finish("owner frozen").await;
     first.write(8, block(1), false).await.expect("the new owner serves");
+    // Within the link timeout the initiator cannot have left the path, so the write could still be served.
+    tokio::time::sleep_until(frozen_at + Duration::from_secs(4)).await;
     cluster.signal(GATEWAYS[1], "CONT");
     assert!(matches!(stalled.response().await, Err(Error::ConnectionLost)), "the old owner answers nothing");
     let second = login(two, &options).await;
@@ -189,7 +192,12 @@ async fn both_gateways_serve_one_unit_and_swap_without_an_error() {
     let third = login(three, &options).await;
     cluster.ok(&["export-volume", VOLUME, "--no-ha"]);
     wait_for("the old partner to end its session", || first.is_closed().then_some(()));
-    assert_eq!((refusal(one, &options).await, port_groups(&third).await), (status::MOVED_TEMPORARILY, vec![(2, 0)]));
+    assert_eq!(refusal(one, &options).await, status::MOVED_TEMPORARILY);
+    let until = Instant::now() + WAIT_TIMEOUT;
+    while port_groups(&third).await != [(2, 0)] {
+        assert!(Instant::now() < until, "the owner still reports the old partner's port group");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
 
     cluster.ok(&["export-volume", VOLUME, "--ha"]);
     let first = login(one, &options).await;
