@@ -137,7 +137,7 @@ fn bad_arguments_are_refused_before_a_cluster_is_contacted() {
         assert_contains(&fails(program(&[&["drill"], args].concat()), 2), &[expected]);
     }
     assert_contains(&fails(program(&["drill", "--manual", "--report", "/"]), 1), &["cannot write the report"]);
-    assert_eq!(stdout(&output(program(&["drill", "--list"]))).lines().count(), 10);
+    assert_eq!(stdout(&output(program(&["drill", "--list"]))).lines().count(), 11);
 }
 
 #[tokio::test(flavor = "multi_thread")]
