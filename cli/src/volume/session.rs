@@ -104,7 +104,7 @@ async fn is_offered(status: &ClusterStatus, volume: &VolumeInfo, gateway: &str, 
             let _ = session.logout().await;
             true
         }
-        Err(Error::Login { status: login::status::UNAVAILABLE | login::status::MOVED_TEMPORARILY }) => false,
+        Err(Error::Login { status: login::status::UNAVAILABLE }) => false,
         // The target consults its access list only once it serves the volume.
         Err(Error::Login { status: login::status::AUTHORIZATION | login::status::AUTHENTICATION }) => true,
         Err(Error::Login { .. }) => is_heard && portal.ip().is_loopback() && waited > LOOPBACK_TIMEOUT,

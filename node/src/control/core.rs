@@ -106,6 +106,7 @@ pub enum Reply {
 
 /// An event for [`ControlCore::step`].
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "control requests are rare")]
 pub enum Input {
     /// 100 ms have passed.
     Tick,

@@ -43,6 +43,7 @@ pub enum DriverError {
     Removed,
 }
 
+#[allow(clippy::large_enum_variant, reason = "control requests are rare")]
 enum Event {
     Messages(Vec<Message>),
     Request(Request, oneshot::Sender<Result<Reply, Refusal>>),

@@ -123,6 +123,7 @@ pub struct PlannedReplica {
 
 /// One change of the metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(clippy::large_enum_variant, reason = "control requests are rare")]
 pub enum Command {
     /// Defines the cluster. It is the first command of every log, and repeating it changes nothing.
     Init {
