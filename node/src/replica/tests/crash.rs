@@ -1,6 +1,6 @@
 //! Random requests, crashes and reopens from a printed seed, checked against a model of every block.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use proto::frame::{CleanEntry, Code, Reply, Request, block_sums};
 use proto::id::*;
@@ -47,8 +47,17 @@ impl History {
 }
 
 enum Pending {
-    Write { block: u64, count: u64, fua: bool },
-    Flush { no: u64, answered: Vec<u64> },
+    Write {
+        block: u64,
+        count: u64,
+        fua: bool,
+    },
+    Flush {
+        no: u64,
+        answered: Vec<u64>,
+    },
+    /// What each block may return. Reads take no lock, so that includes the writes that begin before the reply.
+    Read(BTreeMap<u64, BTreeSet<Content>>),
     Other,
 }
 
@@ -117,6 +126,13 @@ impl World {
                     self.locked.insert(b);
                     self.model[b as usize].send(content);
                 });
+                for (_, pending) in &mut self.pending {
+                    if let Pending::Read(possible) = pending {
+                        for (_, contents) in possible.range_mut(block..block + count) {
+                            contents.insert(content);
+                        }
+                    }
+                }
                 let fua = self.rng.u8(..100) < if self.rig.format.has_log() { 60 } else { 10 };
                 let request = if zero {
                     Request::WriteZeroes { block: BlockIndex(block), count: count as u32, fua }
@@ -145,7 +161,8 @@ impl World {
             72..78 => {
                 let Some((block, count)) = self.range() else { return };
                 let tag = self.rig.send(read(block, count as u32));
-                self.pending.push((tag, Pending::Other));
+                let possible = (block..block + count).map(|b| (b, self.model[b as usize].possible())).collect();
+                self.pending.push((tag, Pending::Read(possible)));
             }
             _ => {
                 for _ in 0..1 + self.rng.u64(..6) {
@@ -183,10 +200,11 @@ impl World {
                     // R9: a crash may not lose what was acknowledged before the flush was sent.
                     self.model.iter_mut().zip(answered).for_each(|(history, n)| history.flushed(n));
                 }
-                Pending::Other => {
+                Pending::Other => {}
+                Pending::Read(possible) => {
                     if let Reply::Read { data, block, .. } = reply {
                         for (b, bytes) in (block.0..).zip(data.chunks_exact(B)) {
-                            let found = content_of(b, bytes, &self.model[b as usize].possible());
+                            let found = content_of(b, bytes, &possible[&b]);
                             assert!(found.is_some(), "block {b} reads as something it never held");
                         }
                     }
