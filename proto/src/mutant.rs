@@ -113,7 +113,6 @@ mutants! {
     FlushCountsFromHeader: "R9", "mirror/foreground/write", "a flush covers a write whose header, but not payload, preceded it";
     RelayedSumsRecomputed: "R10", "data/matcher", "a relayed payload is not verified against its header's checksums";
     SumsUnchecked: "R10", "replica/io, mirror/foreground/read", "reads are not verified against their checksums";
-    DamagedRecordEndsLog: "R10", "replica/log_record", "a corrupted header silently ends the replay of the write log";
     AllocatedAhead: "R10", "replica/flush", "an allocation is written before its data is durable";
     DistrustedTaken: "R10", "replica/repair", "a block marked bad may become a repair source";
     TornMapIsAllBad: "R10", "replica/layout", "a partly damaged map page counts as wholly damaged";

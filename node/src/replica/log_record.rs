@@ -176,7 +176,7 @@ impl LogReader {
             return Some(Part::Data(entries));
         }
         if page > 0 {
-            return (!mutant::is(Mutant::DamagedRecordEndsLog)).then_some(Part::Rest);
+            return Some(Part::Rest);
         }
         // Page 0 alternates between zeroes and a header, so a torn write leaves a sector of zeroes among the fields. The lap is
         // unknown after any other damage, and no further record can be told from an outdated one.

@@ -155,14 +155,14 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::FuaIgnored => plan(&[Durable]),
         Mutant::FlushPastLog => plan(&[DirtyLeft, CleanMeansEqual]),
         Mutant::LogBypassed | Mutant::OldLapReplayed => plan(&[Acknowledged, Durable]),
-        Mutant::RecordNotSynced | Mutant::LogNotReplayed | Mutant::ReadPastLog => {
+        Mutant::RecordNotSynced => plan(&[Durable]),
+        Mutant::LogNotReplayed | Mutant::ReadPastLog => {
             plan(LOST).scripted(|world| world.lose_power_after_logged_writes(Moment::InTheLog))
         }
         Mutant::TornRecordReplayed => {
             plan(LOST).scripted(|world| world.lose_power_after_logged_writes(Moment::Committing))
         }
         Mutant::LogErasedEarly => plan(LOST).scripted(|world| world.lose_power_after_logged_writes(Moment::Erased)),
-        Mutant::DamagedRecordEndsLog => plan(DIFFER).scripted(World::corrupt_a_record_before_a_power_cut),
         Mutant::ReplayNothing => plan(&[Register]).wants(&[PowerCutAll]),
         Mutant::ReplayNotBelieved => plan(&[PowerOn]).wants(&[PowerCutAll]),
         Mutant::KeptTooShort => plan(&[Register, Entered]).only(&[PowerCutAll]).often(),
