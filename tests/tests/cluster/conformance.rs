@@ -37,10 +37,9 @@ enum Verdict {
 
 type Verdicts = BTreeMap<String, Verdict>;
 
+/// Runs the tool. On a busy machine, one suite can take minutes against an unoptimised build.
 fn tool(args: &[&str]) -> String {
-    let mut command = Command::new(TOOL);
-    command.args(args);
-    stdout(&output(command))
+    stdout(&Command::new("timeout").args(["600", TOOL]).args(args).output().expect("the tool starts"))
 }
 
 /// Judges the part of the log that belongs to one test.
