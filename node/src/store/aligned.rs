@@ -40,7 +40,7 @@ impl AlignedBuf {
 
     /// An aligned copy of `bytes`, or `None` if they are aligned already.
     pub(super) fn copy_if_unaligned(bytes: &[u8]) -> Option<Self> {
-        (!bytes.as_ptr().addr().is_multiple_of(ALIGNMENT)).then(|| {
+        (!is_aligned(bytes)).then(|| {
             let mut copy = Self::new(bytes.len());
             copy.copy_from_slice(bytes);
             copy
@@ -53,6 +53,10 @@ impl AlignedBuf {
         bytes.extend_from_slice(self);
         bytes
     }
+}
+
+pub(super) fn is_aligned(bytes: &[u8]) -> bool {
+    bytes.as_ptr().addr().is_multiple_of(ALIGNMENT)
 }
 
 fn class_of(len: usize) -> usize {

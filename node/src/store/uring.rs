@@ -21,7 +21,7 @@ use rustix::fs::FallocateFlags;
 use rustix::io::{Errno, ReadWriteFlags};
 use tokio::io::unix::AsyncFd;
 
-use super::aligned::AlignedBuf;
+use super::aligned::{AlignedBuf, is_aligned};
 use super::blocking::{BlockingEngine, Sink};
 use super::engine::Finished;
 use super::file::SyncStep;
@@ -99,7 +99,7 @@ struct Running {
     io: DiskIo,
     /// A read's buffer, with capacity for the whole read.
     bytes: Vec<u8>,
-    /// With direct I/O, the buffer that the kernel uses in place of `bytes` or of a write's unaligned bytes.
+    /// With direct I/O, the buffer that the kernel uses in place of unaligned bytes.
     aligned: Option<AlignedBuf>,
     /// Bytes read or written so far.
     done: usize,
@@ -206,14 +206,14 @@ impl UringEngine {
         *self.held.entry(key_of(&files)).or_default() += 1;
         let len = if let DiskIo::Read { len, .. } = &io { *len as usize } else { 0 };
         let step = if let DiskIo::Sync { file, map } = &io { Some(files.sync_step(*file, *map)) } else { None };
+        let bytes = proto::buffer::take(len);
         let aligned = match &io {
-            DiskIo::Read { .. } if files.is_direct() => Some(AlignedBuf::new(len)),
+            DiskIo::Read { .. } if files.is_direct() && !is_aligned(&bytes) => Some(AlignedBuf::new(len)),
             DiskIo::Write { bytes, .. } | DiskIo::Commit { bytes, .. } if files.is_direct() => {
                 AlignedBuf::copy_if_unaligned(bytes)
             }
             _ => None,
         };
-        let bytes = if aligned.is_some() { Vec::new() } else { proto::buffer::take(len) };
         self.slots[slot as usize] = Some(Running { number, files, io, bytes, aligned, done: 0, step });
         self.push(slot);
     }
@@ -371,8 +371,9 @@ impl Running {
         let ended = match (&self.io, result) {
             (_, ..0) => Err(io::Error::from_raw_os_error(-result)),
             (DiskIo::Read { len, .. }, _) if self.done < *len as usize => Err(io::ErrorKind::UnexpectedEof.into()),
-            (DiskIo::Read { .. }, _) if self.aligned.is_some() => {
-                Ok(DiskData::Read(self.aligned.as_ref().expect("checked above").to_reply_buffer()))
+            (DiskIo::Read { .. }, _) if let Some(aligned) = &self.aligned => {
+                self.bytes.extend_from_slice(aligned);
+                Ok(DiskData::Read(std::mem::take(&mut self.bytes)))
             }
             (DiskIo::Read { len, .. }, _) => {
                 assert!(self.done == *len as usize && self.bytes.capacity() >= self.done, "read past the buffer");

@@ -40,6 +40,11 @@ fn class_for(len: usize) -> Option<usize> {
     (SMALLEST..=LARGEST).contains(&len).then(|| (len.next_power_of_two() / SMALLEST).ilog2() as usize)
 }
 
+/// Whether buffers of exactly this capacity are pooled.
+pub(super) fn is_pooled(capacity: usize) -> bool {
+    capacity.is_power_of_two() && (SMALLEST..=LARGEST).contains(&capacity)
+}
+
 /// An empty buffer with room for at least `len` bytes.
 pub fn take(len: usize) -> Vec<u8> {
     let mut buffer = take_any(len);
@@ -79,12 +84,7 @@ fn take_any(len: usize) -> Vec<u8> {
 
 /// Converts the buffer to shared bytes. Its memory returns to a pool when the last handle is dropped.
 pub fn freeze(buffer: Vec<u8>) -> Bytes {
-    let capacity = buffer.capacity();
-    if class_for(capacity).is_some() && capacity.is_power_of_two() {
-        Bytes::from_owner(Pooled(buffer))
-    } else {
-        Bytes::from(buffer)
-    }
+    if is_pooled(buffer.capacity()) { Bytes::from_owner(Pooled(buffer)) } else { Bytes::from(buffer) }
 }
 
 /// Frees the buffers that this thread has not needed since the last call. Call it about once a second.

@@ -2,6 +2,7 @@
 //! makes system calls, reads clocks and keeps per-thread state.
 
 pub mod address;
+pub mod allocator;
 pub mod buffer;
 pub mod busy_poll;
 pub mod dial;

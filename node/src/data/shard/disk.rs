@@ -1,8 +1,9 @@
 //! A data thread's disk operations, from a core's request to its completion.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::rc::Rc;
 
+use rustc_hash::FxHashMap;
 use tokio::sync::Notify;
 
 use super::cell::ReplicaCell;
@@ -15,7 +16,7 @@ type Completion = (Rc<ReplicaCell>, OpId, Result<DiskData, DiskError>);
 pub(super) struct DiskQueue {
     engine: Engine,
     /// Operations in the engine, by the number that they were submitted with.
-    running: HashMap<u64, (Rc<ReplicaCell>, OpId, Counted)>,
+    running: FxHashMap<u64, (Rc<ReplicaCell>, OpId, Counted)>,
     last_number: u64,
     /// Completions that the cores have not received yet.
     completed: VecDeque<Completion>,
@@ -31,7 +32,7 @@ impl DiskQueue {
     pub(super) fn new(engine: Engine, background_due: Rc<Notify>) -> Self {
         Self {
             engine,
-            running: HashMap::new(),
+            running: FxHashMap::default(),
             last_number: 0,
             completed: VecDeque::new(),
             finished: Vec::new(),
