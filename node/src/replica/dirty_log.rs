@@ -21,8 +21,10 @@ use super::interface::{DiskData, DiskError, DiskIo, FaultReason, FileKind, Outpu
 use super::layout::{BITMAP_BITS, BITMAP_WORDS, Layout, MAP_REGIONS, MapPage, PAGE, PageKind};
 use super::state::{Body, ById, Changing, Io, Op, ReplicaCore};
 
-/// Regions marked dirty ahead of a sequential stream (R5), so that the stream waits for one sync per this many MiB.
+/// Regions marked dirty ahead of a sequential stream (R5). They share one sync.
 const MARK_AHEAD: u64 = 8;
+/// The next regions are marked when the stream is this close to a clean one, so that it need not wait for that sync.
+const MARK_EARLY: u64 = 3;
 /// The number of sequential streams that are tracked.
 const STREAMS: usize = 8;
 
@@ -159,6 +161,8 @@ pub(super) enum Waiter {
     Attach(AttachId),
     /// The running flush pass, for its presence bits.
     Flush,
+    /// A sequential stream that has not reached the marked regions yet.
+    Stream,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -244,15 +248,29 @@ impl ReplicaCore {
             running.waiters.push(waiter);
         } else {
             if ahead {
-                for region in last + 1..(last + 1 + MARK_AHEAD).min(self.layout.regions) {
-                    if !self.may_change(region) {
-                        self.mark(region);
-                    }
-                }
+                self.mark_ahead(last);
             }
             self.passes.waiters.push(waiter);
         }
         false
+    }
+
+    /// A sequential stream has reached the end of a region, and is now in `region`.
+    pub(super) fn keep_marking_ahead(&mut self, region: u64) {
+        let soon = (region + MARK_EARLY).min(self.layout.regions - 1);
+        let is_covered = self.passes.running.as_ref().is_some_and(|pass| pass.covers(soon, &self.regions));
+        if !self.may_change(soon) && !is_covered && !self.passes.waiters.contains(&Waiter::Stream) {
+            self.mark_ahead(region);
+            self.passes.waiters.push(Waiter::Stream);
+        }
+    }
+
+    fn mark_ahead(&mut self, of: u64) {
+        for region in of + 1..(of + 1 + MARK_AHEAD).min(self.layout.regions) {
+            if !self.may_change(region) {
+                self.mark(region);
+            }
+        }
     }
 
     /// Queues the region's dirty bit for the next pass.
@@ -453,6 +471,7 @@ impl ReplicaCore {
             Waiter::Attach(id) => self.attach_stored(id, out),
             Waiter::Page(page) => self.bad_page_marked(page, out),
             Waiter::Flush => self.flush_presence_stored(pass.failed_presence, out),
+            Waiter::Stream => {}
             Waiter::Op(id) => {
                 let Some(op) = self.ops.remove(&id) else { return };
                 let Body::Meta { cleaned } = &op.body else {

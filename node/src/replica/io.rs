@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use proto::frame::{Code, Reply, block_sum, zero_block_sum};
 use proto::id::BlockIndex;
-use proto::limits::{BLOCK_SIZE, MAX_DISCARD_BLOCKS, MAX_REQUEST_BLOCKS};
+use proto::limits::{BLOCK_SIZE, MAX_DISCARD_BLOCKS, MAX_REQUEST_BLOCKS, REGION_BLOCKS};
 use proto::mutant::{self, Mutant};
 
 use super::dirty_log::{Waiter, regions_of, runs};
@@ -243,6 +243,9 @@ impl ReplicaCore {
         let durable = (first..=last).all(|region| self.regions.durable.get(region.into()));
         assert!(durable, "R5: write to block {block} of a region that is not durably dirty");
         (pages.0..=pages.1).for_each(|page| self.map.pin(page));
+        if write.sequential && (block.0 + count) / REGION_BLOCKS > u64::from(first) {
+            self.keep_marking_ahead(last.into());
+        }
         op.pinned = Some(pages);
         op.touched = true;
         op.ios = 1;

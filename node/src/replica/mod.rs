@@ -20,6 +20,7 @@
 //! | `growth` | growing under an attach |
 //! | `release` | zeroing and discarding in layout 4 |
 //! | `repair` | hashing, copying and recomputing checksums (R7) |
+//! | `hashed` | keeping hashed data for the copy that follows |
 //!
 //! `docs/design/replication.md` states the rules. `docs/design/on-disk-format.md` describes the layouts, and what a
 //! crash can leave.
@@ -52,6 +53,7 @@ mod dirty_log;
 mod flush;
 pub mod format;
 mod growth;
+mod hashed;
 mod interface;
 mod io;
 mod journal;

@@ -6,6 +6,7 @@
 
 use std::collections::VecDeque;
 
+use bytes::Bytes;
 use highway::{HighwayHash, HighwayHasher, Key};
 use proto::buffer;
 use proto::frame::{BlockHash, Code, CopyTarget, KnownSum, Reply, Request, block_sum, block_sums, zero_block_sum};
@@ -14,6 +15,7 @@ use proto::limits::{BLOCK_SIZE, REGION_BLOCKS};
 use proto::mutant::{self, Mutant};
 
 use super::dirty_log::{Waiter, regions_of};
+use super::hashed::{Hashed, Runs};
 use super::interface::{CopyError, CopyToken, DiskData, DiskError, DiskIo, FileKind, Notice, Output};
 use super::io::body;
 use super::map::{Snapshot, locate};
@@ -22,7 +24,7 @@ use super::state::{Body, ById, Changing, Io, Op, ReplicaCore};
 /// Limit on concurrent repair requests. Further requests wait.
 const MAX_REPAIRS: usize = 4;
 /// Most blocks in one piece of a hash or copy. A piece fits in the CPU cache.
-const PIECE_BLOCKS: u64 = 16;
+const PIECE_BLOCKS: u64 = 64;
 /// Concurrent reads of one hash request.
 const MAX_HASH_WINDOW: u32 = 4;
 /// Pieces of one copy that are being read or sent. The window is large because, after random writes, most pieces are a
@@ -37,6 +39,7 @@ pub(super) struct RepairState {
     queue: VecDeque<u64>,
     /// Copy messages in flight, by token: the request and its piece.
     sent: ById<u64, (u64, u32)>,
+    pub(super) hashed: Hashed,
 }
 
 /// Consecutive blocks in the same state.
@@ -59,6 +62,8 @@ pub(super) struct HashOp {
     next: usize,
     map: Option<Snapshot>,
     hashes: Vec<BlockHash>,
+    /// The data that is kept for a copy.
+    kept: Runs,
 }
 
 #[derive(Debug)]
@@ -69,6 +74,8 @@ pub(super) struct CopyOp {
     pieces: Vec<Piece>,
     /// A snapshot from the start of the copy.
     map: Option<Snapshot>,
+    /// The data that the preceding hash has read.
+    kept: Runs,
     /// The number of pieces started. The next field counts those still in flight.
     next: usize,
     in_flight: u32,
@@ -87,13 +94,33 @@ pub(super) struct RecomputeOp {
 
 impl HashOp {
     pub(super) fn new(block: BlockIndex, count: u32, key: [u8; 32]) -> Self {
-        Self { block, count, key, pieces: Vec::new(), next: 0, map: None, hashes: Vec::new() }
+        Self { block, count, key, pieces: Vec::new(), next: 0, map: None, hashes: Vec::new(), kept: Runs::default() }
     }
 }
 
 impl CopyOp {
     pub(super) fn new(block: BlockIndex, mask: [u64; 4], target: CopyTarget) -> Self {
-        Self { block, mask, target, pieces: Vec::new(), map: None, next: 0, in_flight: 0, failed: None }
+        Self {
+            block,
+            mask,
+            target,
+            pieces: Vec::new(),
+            map: None,
+            kept: Runs::default(),
+            next: 0,
+            in_flight: 0,
+            failed: None,
+        }
+    }
+
+    /// The checksums of a piece's data, or the first block that does not match the block map.
+    fn verify(&self, piece: Piece, data: &[u8]) -> Result<Vec<u32>, BlockIndex> {
+        let (map, sums) = (self.map.as_ref().expect("snapshot taken before the read"), block_sums(data));
+        let bad = (piece.at as usize..).zip(&sums).find(|(at, sum)| map.unverified(*at) || map.sums[*at] != **sum);
+        match bad {
+            Some((at, _)) => Err(BlockIndex(self.block.0 + at as u64)),
+            None => Ok(sums),
+        }
     }
 }
 
@@ -254,6 +281,7 @@ impl ReplicaCore {
         job.next += todo.len();
         op.ios += todo.len() as u32;
         if op.ios == 0 {
+            self.repair.hashed.replace(block.0, std::mem::take(&mut job.kept));
             let hashes = std::mem::take(&mut job.hashes);
             return self.finish(op, Reply::Hashes(hashes), out);
         }
@@ -281,7 +309,10 @@ impl ReplicaCore {
                         sum: map.sum(i),
                     };
                 }
-                drop(buffer::freeze(bytes));
+                let bytes = buffer::freeze(bytes);
+                if self.repair.hashed.is_keeping(self.now) {
+                    job.kept.add(job.block.0 + piece.at, bytes);
+                }
             }
             None if piece.count == 1 => {
                 let (hash, sum) = ([0; 16], map.sum(piece.at as usize));
@@ -308,6 +339,8 @@ impl ReplicaCore {
             }
             let map = self.snapshot(block, count);
             job.pieces = pieces(count, |i| is_named(&job.mask, i), &map);
+            let allocated = job.pieces.iter().filter(|piece| piece.on_disk).map(|piece| piece.count).sum();
+            job.kept = self.repair.hashed.on_copy(self.now, block.0, allocated);
             job.map = Some(map);
         }
         self.continue_copy(id, op, out);
@@ -321,19 +354,14 @@ impl ReplicaCore {
             let (index, piece) = (job.next, job.pieces[job.next]);
             job.next += 1;
             job.in_flight += 1;
-            if piece.on_disk {
-                reads.push((index, piece));
+            if !piece.on_disk {
+                self.send_piece(id, job, index as u32, Vec::new(), Bytes::new(), out);
+            } else if let Some(data) = job.kept.get(job.block.0 + piece.at, piece.count)
+                && let Ok(sums) = job.verify(piece, &data)
+            {
+                self.send_piece(id, job, index as u32, sums, data, out);
             } else {
-                let token = self.number();
-                self.repair.sent.insert(token, (id, index as u32));
-                let request = Request::CopyWrite {
-                    replica: job.target.replica,
-                    block: BlockIndex(job.block.0 + piece.at),
-                    count: piece.count as u32,
-                    sums: Vec::new(),
-                    data: bytes::Bytes::new(),
-                };
-                out.push(Output::SendCopy { to: job.target.clone(), token: CopyToken(token), request });
+                reads.push((index, piece));
             }
         }
         if job.in_flight == 0 {
@@ -362,27 +390,18 @@ impl ReplicaCore {
         match bytes {
             Some(bytes) if job.failed.is_none() => {
                 assert_eq!(bytes.len() as u64, piece.count * BLOCK_SIZE, "the disk returned the wrong length");
-                let map = job.map.as_ref().expect("snapshot taken before the read");
-                let sums = block_sums(&bytes);
-                let bad = |at: &usize| map.unverified(*at) || sums[at - piece.at as usize] != map.sums[*at];
-                if let Some(at) = (piece.at as usize..).take(piece.count as usize).find(bad) {
-                    let block = BlockIndex(job.block.0 + at as u64);
-                    out.push(Output::Notice(Notice::ChecksumMismatch { block }));
-                    job.failed = Some((Code::Checksum, block.0));
-                    job.in_flight -= 1;
-                    return self.continue_copy(id, op, out);
+                match job.verify(piece, &bytes) {
+                    Ok(sums) => {
+                        self.send_piece(id, job, index, sums, buffer::freeze(bytes), out);
+                        self.ops.insert(id, op);
+                    }
+                    Err(block) => {
+                        out.push(Output::Notice(Notice::ChecksumMismatch { block }));
+                        job.failed = Some((Code::Checksum, block.0));
+                        job.in_flight -= 1;
+                        self.continue_copy(id, op, out);
+                    }
                 }
-                let token = self.number();
-                self.repair.sent.insert(token, (id, index));
-                let request = Request::CopyWrite {
-                    replica: job.target.replica,
-                    block,
-                    count: piece.count as u32,
-                    sums,
-                    data: buffer::freeze(bytes),
-                };
-                out.push(Output::SendCopy { to: job.target.clone(), token: CopyToken(token), request });
-                self.ops.insert(id, op);
             }
             Some(_) => {
                 job.in_flight -= 1;
@@ -395,6 +414,15 @@ impl ReplicaCore {
                 self.continue_copy(id, op, out);
             }
         }
+    }
+
+    /// Without checksums and data, the piece is one of zeroes.
+    fn send_piece(&mut self, id: u64, job: &CopyOp, index: u32, sums: Vec<u32>, data: Bytes, out: &mut Vec<Output>) {
+        let (piece, token) = (job.pieces[index as usize], self.number());
+        self.repair.sent.insert(token, (id, index));
+        let block = BlockIndex(job.block.0 + piece.at);
+        let request = Request::CopyWrite { replica: job.target.replica, block, count: piece.count as u32, sums, data };
+        out.push(Output::SendCopy { to: job.target.clone(), token: CopyToken(token), request });
     }
 
     pub(super) fn copy_sent(&mut self, token: CopyToken, result: Result<(), CopyError>, out: &mut Vec<Output>) {

@@ -230,6 +230,11 @@ impl ReplicaCore {
         self.log.set_pages(pages);
     }
 
+    /// Keeps hashed data after copies of as few as this many blocks, so that a test with small writes uses such data.
+    pub fn set_bulk_copy_blocks(&mut self, blocks: u64) {
+        self.repair.hashed.bulk_blocks = blocks;
+    }
+
     /// Begins a batch of inputs, which [`Input::Unplug`] must end. Log records, journal writes and passes wait until then, so
     /// that the whole batch shares them. Returns false if a batch had begun already.
     pub fn plug(&mut self) -> bool {
@@ -252,6 +257,7 @@ impl ReplicaCore {
             Input::Tick => {
                 self.retry_map_reads(out);
                 self.trim_map(out);
+                self.repair.hashed.expire(self.now);
             }
             Input::Ending => (self.flush.wanted, self.log.checkpoint_wanted) = (true, true),
             Input::Unplug => self.plugged = false,

@@ -471,6 +471,7 @@ impl World {
             None => ReplicaCore::open_as(r.disk.format, config, lengths, &mut out),
         });
         core.set_log_pages(LOG_PAGES);
+        core.set_bulk_copy_blocks(1);
         r.is_open = false;
         self.log(|| format!("replica {replica} opens, {create:?}"));
         self.replica_outputs(replica, out);

@@ -30,6 +30,53 @@ fn a_copy_sends_the_disk_contents_and_completes_with_the_last_reply() {
     assert_eq!(rig.reply(tag), Some(&Reply::Done(Kind::CopyTo)));
 }
 
+/// Copies the first `count` blocks of a region. Returns the data that was sent, and the number of disk reads.
+fn copy_region(rig: &mut Rig, region: u64, count: u32) -> (Vec<u8>, usize) {
+    rig.trace.clear();
+    let blocks =
+        std::array::from_fn(|word| u64::MAX.unbounded_shr(64 - count.saturating_sub(word as u32 * 64).min(64)));
+    let tag = rig.send(Request::CopyTo { block: BlockIndex(region * 256), blocks, target: target() });
+    rig.run();
+    let mut pieces = std::collections::BTreeMap::new();
+    for (token, request) in std::mem::take(&mut rig.sent) {
+        let Request::CopyWrite { block, data, .. } = request else { panic!("{request:?}") };
+        pieces.insert(block, data);
+        rig.step(Input::CopySent { token, result: Ok(()) });
+    }
+    assert_eq!(rig.reply(tag), Some(&Reply::Done(Kind::CopyTo)));
+    (pieces.into_values().flatten().collect(), rig.trace.iter().filter(|io| matches!(io, DiskIo::Read { .. })).count())
+}
+
+/// A replica with six full regions, which has just been the source of a rebuild.
+fn rebuild_source() -> Rig {
+    let mut rig = Rig::attached();
+    (0..6).for_each(|region| rig.done(write(region * 256, 256, 1)));
+    hashes(&mut rig, 0, 256);
+    assert_eq!(copy_region(&mut rig, 0, 256).1, 4, "nothing is kept before the first copy");
+    rig
+}
+
+#[test]
+fn a_rebuild_copies_what_it_has_hashed_without_reading_it_again() {
+    let mut rig = rebuild_source();
+    (1..6).for_each(|region| _ = hashes(&mut rig, region * 256, 256));
+    assert_eq!(copy_region(&mut rig, 2, 256), (pattern(512, 256, 1).to_vec(), 0));
+    assert_eq!(copy_region(&mut rig, 3, 70), (pattern(768, 70, 1).to_vec(), 0));
+    assert_eq!(copy_region(&mut rig, 1, 256).1, 4, "only four regions are kept");
+    rig.now += 1_000;
+    rig.step(Input::Tick);
+    hashes(&mut rig, 0, 256);
+    assert_eq!([0, 5].map(|region| copy_region(&mut rig, region, 1).1), [1, 1], "nothing is kept after the rebuild");
+}
+
+#[test]
+fn r10_a_copy_does_not_send_hashed_data_that_has_been_overwritten() {
+    let mut rig = rebuild_source();
+    hashes(&mut rig, 256, 256);
+    rig.done(write(256, 1, 2));
+    assert_eq!(copy_region(&mut rig, 1, 256), ([pattern(256, 1, 2), pattern(257, 255, 1)].concat(), 1));
+}
+
 #[test]
 fn r10_a_copy_does_not_send_corrupt_blocks() {
     let mut rig = Rig::attached();
@@ -170,8 +217,8 @@ fn r7_a_piece_that_may_still_arrive_overrides_a_later_read_error() {
 #[test]
 fn a_hash_of_an_ended_attach_remains_until_its_reads_complete() {
     let mut rig = Rig::attached();
-    rig.done(write(0, 64, 1));
-    rig.send(Request::Hashes { block: BlockIndex(0), count: 64, key: [7; 32] });
+    rig.done(write(0, 256, 1));
+    rig.send(Request::Hashes { block: BlockIndex(0), count: 256, key: [7; 32] });
     assert_eq!(rig.queue.len(), 4, "pieces that are being read");
     rig.step(Input::ConnectionLost { conn: ConnId(1) });
     rig.run();

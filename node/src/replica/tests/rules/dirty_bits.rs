@@ -69,6 +69,21 @@ fn r5_a_sequential_stream_marks_ahead() {
 }
 
 #[test]
+fn r5_a_sequential_stream_marks_regions_before_it_has_to_wait_for_them() {
+    let mut rig = Rig::attached();
+    rig.done(write(0, 1, 1));
+    rig.done(write(1, 254, 1));
+    assert_eq!(rig.regions().0, 1, "the stream is still inside its region");
+    let tag = rig.send(write(255, 1, 1));
+    rig.run_only(|io| is_data(io) || is_journal(io));
+    assert_eq!(rig.reply(tag), Some(&Reply::Done(Kind::Write)));
+    rig.run();
+    rig.trace.clear();
+    rig.done(write(256, 256, 1));
+    assert!(rig.trace.iter().all(|io| is_data(io) || is_journal(io)), "{:?}", rig.trace);
+}
+
+#[test]
 fn r5_a_region_marked_during_a_pass_waits_for_the_next() {
     let mut rig = Rig::attached();
     rig.send(write(0, 1, 1));
