@@ -290,8 +290,9 @@ impl DirtyRegions {
             .filter(|(region, _)| clears.binary_search_by_key(region, |(cleared, _)| *cleared).is_err())
             .take(limits::MAX_CLEAN_REGIONS / 2)
             .collect();
-        let (clears, announces) =
+        let (mut clears, announces) =
             if mutant::is(Mutant::ClearUnannounced) { (announces, vec![]) } else { (clears, announces) };
+        let named = self.with_marked_ahead(&mut clears, replicas.regions(), &is_equalising);
         if clears.is_empty() && announces.is_empty() {
             self.next_check_at = now + CLEAR_EVERY_MS;
             // Unlike a write, equalising a region triggers no flush of its own.
@@ -304,7 +305,6 @@ impl DirtyRegions {
         // A replica that is evicted before it answers receives this number when it re-enters the set.
         let number = self.last_clear.next();
         self.last_clear = number;
-        let named = self.with_marked_ahead(&clears, replicas.regions(), &is_equalising);
         for slot in all.iter() {
             let flush = replicas.attach(slot).flushed();
             let entries = named.iter().map(|region| CleanEntry { region: *region, flush }).collect();
@@ -313,24 +313,25 @@ impl DirtyRegions {
         self.in_flight = Some(Clear { number, pending: all, failed: false, clears, announces });
     }
 
-    /// The regions in `clears`, plus the unchanged regions after each that replicas may have marked ahead.
+    /// The regions in `clears`, plus the unchanged regions after each that replicas may have marked ahead. A region
+    /// whose followers cannot be named now is removed from `clears`, because nothing would name them after it is forgotten.
     fn with_marked_ahead(
         &self,
-        clears: &Snapshot,
+        clears: &mut Snapshot,
         region_count: u32,
         is_equalising: impl Fn(RegionIndex) -> bool,
     ) -> BTreeSet<RegionIndex> {
         let mut named = BTreeSet::new();
-        for (region, _) in clears {
-            named.insert(*region);
+        clears.retain(|(region, _)| {
             let ahead = (region.0 + 1..region_count.min(region.0 + 1 + MARKED_AHEAD)).map(RegionIndex);
-            for next in ahead.filter(|next| !self.contains(*next) && !is_equalising(*next)) {
-                // Half of the request is reserved for regions that are known to be dirty.
-                if named.len() < limits::MAX_CLEAN_REGIONS / 2 {
-                    named.insert(next);
-                }
+            let ahead = ahead.filter(|next| !self.contains(*next));
+            let has_room = named.len() + (MARKED_AHEAD as usize) < limits::MAX_CLEAN_REGIONS;
+            let fits = has_room && !ahead.clone().any(&is_equalising);
+            if fits {
+                named.extend(ahead.chain([*region]));
             }
-        }
+            fits
+        });
         named
     }
 }
@@ -338,6 +339,17 @@ impl DirtyRegions {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_region_is_cleared_only_together_with_those_marked_ahead_of_it() {
+        let mut dirty = DirtyRegions::default();
+        (0..1_000).for_each(|n| dirty.mark(RegionIndex(n * 10)));
+        let mut clears: Snapshot = dirty.regions.clone().into_iter().collect();
+        let named = dirty.with_marked_ahead(&mut clears, 10_000, |region| region == RegionIndex(13));
+        let cleared: Vec<u32> = clears.iter().map(|(region, _)| region.0).collect();
+        assert_eq!((&cleared[..2], cleared.len()), (&[0, 20][..], limits::MAX_CLEAN_REGIONS / 9));
+        assert!(named.iter().map(|region| region.0).eq(cleared.iter().flat_map(|first| *first..first + 9)));
+    }
 
     #[test]
     fn idle_threshold_grows_while_cleared_regions_are_rewritten_and_then_shrinks() {

@@ -371,8 +371,8 @@ impl Running {
         let ended = match (&self.io, result) {
             (_, ..0) => Err(io::Error::from_raw_os_error(-result)),
             (DiskIo::Read { len, .. }, _) if self.done < *len as usize => Err(io::ErrorKind::UnexpectedEof.into()),
-            (DiskIo::Read { .. }, _) if let Some(aligned) = &self.aligned => {
-                self.bytes.extend_from_slice(aligned);
+            (DiskIo::Read { .. }, _) if self.aligned.is_some() => {
+                self.bytes.extend_from_slice(self.aligned.as_ref().expect("checked above"));
                 Ok(DiskData::Read(std::mem::take(&mut self.bytes)))
             }
             (DiskIo::Read { len, .. }, _) => {

@@ -138,6 +138,7 @@ pub(super) async fn run(
                 tokio::time::sleep(TICK).await;
             }
             disks.with(Thread::pump);
+            busy_poll::answered();
         }
     });
     tokio::task::spawn_local(shard.clone().run_background(background_due));
