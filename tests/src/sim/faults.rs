@@ -539,7 +539,8 @@ impl World {
             let now = self.moment();
             let r = &mut self.replicas[replica];
             if let Some((disk, watched)) = r.image.clone() {
-                (r.disk, r.watched) = (disk, watched);
+                r.disk.replace(disk);
+                r.watched = watched;
                 // Restored files have a new inode.
                 r.era += 1;
                 (r.watched.old, r.watched.lost_at) = (true, now);

@@ -17,9 +17,9 @@ const RECREATED_WITHIN: u64 = 60 * SECOND;
 /// After healing every request completes within this.
 const ANSWERED_WITHIN: u64 = 60 * SECOND;
 /// After healing, the operator forces a recovery of a mirror that has been blocked this long.
-const OPERATOR_AFTER: u64 = 20 * SECOND;
+pub(super) const OPERATOR_AFTER: u64 = 20 * SECOND;
 /// Maximum number of forced recoveries. A session that ends before it has reconciled passes its regions to the next.
-const OPERATOR_CALLS: usize = 3;
+pub(super) const OPERATOR_CALLS: usize = 3;
 /// Limit for all replicas to become in sync and clean after healing.
 const EQUAL_WITHIN: u64 = 120 * SECOND;
 
@@ -120,14 +120,9 @@ impl World {
             if self.run_until(OPERATOR_AFTER, well) {
                 break;
             }
-            if !self.blocked_on().is_empty() {
-                if self.setup.patient {
-                    // After single faults, the returning replicas always have the data that blocked regions need.
-                    let what = "a mirror waits for an operator though everything is back".to_owned();
-                    return self.fail(Checker::Waits, what);
-                }
-                self.counters.recovers += 1;
-                self.operator.recover = true;
+            self.recover_if_blocked();
+            if self.failure().is_some() {
+                return;
             }
         }
         if !self.run_until(ANSWERED_WITHIN, |w| w.idle() && w.is_serving()) {
@@ -154,6 +149,19 @@ impl World {
         self.check_equal();
         self.check_membership_settles();
         self.check_members_agree();
+    }
+
+    /// The operator forces a recovery if a mirror asks for one.
+    pub(super) fn recover_if_blocked(&mut self) {
+        if self.blocked_on().is_empty() {
+            return;
+        }
+        if self.setup.patient {
+            // After single faults, the returning replicas always have the data that blocked regions need.
+            return self.fail(Checker::Waits, "a mirror waits for an operator though everything is back".to_owned());
+        }
+        self.counters.recovers += 1;
+        self.operator.recover = true;
     }
 
     fn check_histories(&mut self) {

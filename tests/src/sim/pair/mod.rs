@@ -30,6 +30,7 @@ use super::faults::Fault;
 use super::gateway::Gateway;
 use super::net::Party;
 use super::rng::Rng;
+use super::run::{OPERATOR_AFTER, OPERATOR_CALLS};
 use super::world::{MS, SECOND, Setup, World};
 
 /// Stands for a client in a session's table of requests, if the request comes from the logical unit.
@@ -247,7 +248,12 @@ impl Pair {
         // Anything that was stalled arrives first.
         self.run_for(world, 3 * SECOND);
         self.hosts.finish();
-        self.expect(world, 90 * SECOND, "the hosts have finished after healing", |pair| pair.hosts.is_finished());
+        for _ in 0..OPERATOR_CALLS {
+            if !self.run_until(world, OPERATOR_AFTER, |pair| pair.hosts.is_finished()) {
+                world.recover_if_blocked();
+            }
+        }
+        self.expect(world, 30 * SECOND, "the hosts have finished after healing", |pair| pair.hosts.is_finished());
         drop(self);
         for gateway in 0..2 {
             let volume = world.current().id;
