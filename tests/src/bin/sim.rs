@@ -17,7 +17,7 @@ const NO_MUTANTS: &str = "no faults are planted in this program; build and run o
 
 struct Args {
     seeds: u64,
-    from: u64,
+    from: Option<u64>,
     ops: u64,
     threads: usize,
     replay: Option<u64>,
@@ -37,7 +37,7 @@ fn parse() -> Result<Args, String> {
     let (replay, mutant) = (None, None);
     let mut args = Args {
         seeds: 0,
-        from: 1,
+        from: None,
         ops: 0,
         threads,
         replay,
@@ -60,7 +60,7 @@ fn parse() -> Result<Args, String> {
         };
         match word.as_str() {
             "--seeds" => seeds = Some(number()?),
-            "--from" => args.from = number()?,
+            "--from" => args.from = Some(number()?),
             "--ops" => ops = Some(number()?),
             "--threads" => args.threads = (number()? as usize).max(1),
             "--replay" => args.replay = Some(number()?),
@@ -88,7 +88,7 @@ fn look_for_mutants(args: &Args) -> ExitCode {
     use proto::mutant::Mutant;
     use std::collections::BTreeSet;
     use tests::sim::Checker;
-    use tests::sim::mutants::{Plan, hunt, plan, run_healthy, run_planted, setup_for};
+    use tests::sim::mutants::{Plan, first_seed, hunt, plan, run_healthy, run_planted, setup_for};
 
     let named = |m: &&Mutant| args.mutant.as_ref().is_none_or(|name| format!("{m:?}").eq_ignore_ascii_case(name));
     let chosen: Vec<Mutant> = Mutant::ALL.iter().filter(named).copied().collect();
@@ -110,18 +110,18 @@ fn look_for_mutants(args: &Args) -> ExitCode {
     let began = Instant::now();
     println!(
         "{:22} {:4} {:>5}  {:16} {:44} found before, by others",
-        "mutant", "rule", "seeds", "caught by", "faults added"
+        "mutant", "rule", "seed", "caught by", "faults added"
     );
     let (mut escaped, mut used) = (Vec::new(), BTreeSet::new());
     for mutant in chosen {
-        let hunt = hunt(mutant, args.from, args.seeds, args.ops, args.threads);
+        let hunt = hunt(mutant, args.from.unwrap_or_else(|| first_seed(mutant)), args.seeds, args.ops, args.threads);
         let Plan { wants, only, often, story, .. } = plan(mutant);
         let mut wants: Vec<&str> = wants.iter().map(|fault| fault.name()).collect();
         let more = [only.then_some("nothing else"), often.then_some("often"), story.map(|_| "a story of its own")];
         wants.extend(more.iter().flatten());
         let others: Vec<String> = hunt.others.iter().map(|(by, n)| format!("{by:?} {n}")).collect();
-        let (seeds, by) = match hunt.caught {
-            Some((seed, by)) => ((seed - args.from + 1).to_string(), format!("{by:?}")),
+        let (seed, by) = match hunt.caught {
+            Some((seed, by)) => (seed.to_string(), format!("{by:?}")),
             None => ("-".to_owned(), "nobody".to_owned()),
         };
         used.extend(hunt.others.keys().copied().chain(hunt.caught.map(|(_, by)| by)));
@@ -133,7 +133,7 @@ fn look_for_mutants(args: &Args) -> ExitCode {
             seeds => format!("; fails without it too: {seeds:?}"),
         };
         let (name, rule) = (format!("{mutant:?}"), mutant.rule());
-        println!("{name:22} {rule:4} {seeds:>5}  {by:16} {:44} {}{unsound}", wants.join(", "), others.join(", "));
+        println!("{name:22} {rule:4} {seed:>5}  {by:16} {:44} {}{unsound}", wants.join(", "), others.join(", "));
     }
     let took = began.elapsed().as_secs_f64();
     println!("{} mutants of {} requests a seed, in {took:.0} s; not caught: {escaped:?}", Mutant::ALL.len(), args.ops);
@@ -198,7 +198,8 @@ fn main() -> ExitCode {
     if args.mutants {
         return look_for_mutants(&args);
     }
-    let seeds = args.replay.map_or(args.from..args.from + args.seeds, |seed| seed..seed + 1);
+    let from = args.from.unwrap_or(1);
+    let seeds = args.replay.map_or(from..from + args.seeds, |seed| seed..seed + 1);
     let count = seeds.end - seeds.start;
     let began = Instant::now();
     let (mut failed, mut seconds, mut total) = (Vec::new(), 0, Counters::default());

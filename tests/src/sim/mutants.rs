@@ -210,6 +210,32 @@ pub fn plan(mutant: Mutant) -> Plan {
     }
 }
 
+/// The seed at which the search begins. These seeds have detected a mutant that few seeds detect. If a change makes one
+/// miss, the search only takes longer, and `sim --mutants` prints the next.
+pub fn first_seed(mutant: Mutant) -> u64 {
+    match mutant {
+        Mutant::SkipCopyCheck => 281,
+        Mutant::AttachWithoutDrain => 29,
+        Mutant::IgnoreDoubt => 62,
+        Mutant::StaleSetChange => 34,
+        Mutant::RemovedUnflushed => 14,
+        Mutant::TooFewMembers => 67,
+        Mutant::ForgottenRead => 29,
+        Mutant::NewLeaderForgets => 23,
+        Mutant::TakeOverInLease => 11,
+        Mutant::CompareSums => 98,
+        Mutant::ServeUnsettled => 35,
+        Mutant::OneLeftOut => 78,
+        Mutant::SilentLoss => 59,
+        Mutant::RecordNotSynced => 30,
+        Mutant::ReplayNothing => 13,
+        Mutant::KeptTooShort => 11,
+        Mutant::BadMapReadsAsZeroes => 78,
+        Mutant::PreemptSparesTasks => 18,
+        _ => 1,
+    }
+}
+
 /// The result of searching for one mutant.
 #[derive(Clone, Debug)]
 pub struct Hunt {
