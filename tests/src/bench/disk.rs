@@ -103,18 +103,25 @@ impl Run<'_> {
                 self.fill(portal, region).await?;
             }
         }
-        let mut memory = self.compare_with_the_bound(&targets).await?;
-        memory = memory.max(self.longest_write(md99).await?);
+        let memory = self.compare_with_the_bound(&targets).await?.max(self.longest_write(md99).await?);
         self.first_writes(md99).await?;
-        self.line("resident memory under load, all daemons", By::AtMost, memory, "MiB", None, (400.0, 200.0));
-        self.note("two volumes, on disk".into());
+        self.line(
+            "resident memory under load, all daemons",
+            By::AtMost,
+            mib(memory.shared_once),
+            "MiB",
+            None,
+            (400.0, 200.0),
+        );
+        let sum = mib(memory.sum);
+        self.note(format!("two volumes; {sum:.0} MiB if each daemon counts the program file that they share"));
         md99.delete_volume("durable")?;
         Ok(())
     }
 
-    /// Returns md99's highest resident memory, in MiB.
-    async fn compare_with_the_bound(&mut self, targets: &[Target<'_>]) -> anyhow::Result<f64> {
-        let (options, mut rounds, mut memory) = (self.options, Vec::new(), 0.0_f64);
+    /// Returns md99's highest memory use.
+    async fn compare_with_the_bound(&mut self, targets: &[Target<'_>]) -> anyhow::Result<Memory> {
+        let (options, mut rounds, mut memory) = (self.options, Vec::new(), Memory::default());
         let dir = tempfile::Builder::new().prefix("md99-fio-").tempdir_in(&options.disk)?;
         let fio = |shape: &Shape, extra: &[String]| fio(dir.path(), options.region * COPIES, shape, extra);
         fio(&Shape::fill(1 << 20), &[])?;
@@ -136,12 +143,12 @@ impl Run<'_> {
                     }
                     let shape = Shape { fua: case.durable && target.needs_fua, ..shape.clone() };
                     let round = self.watched(portal, &target.pids, &shape, options.region).await?;
+                    if target.name == MD99 {
+                        memory = memory.max(Memory::of(&target.pids)?);
+                    }
                     // Unflushed writes must not slow the next target.
                     if shape.writes() && !case.durable {
                         rustix::fs::syncfs(std::fs::File::open(&options.disk)?)?;
-                    }
-                    if target.name == MD99 {
-                        memory = memory.max(resident_mib(&round.figures));
                     }
                     rounds.push((case.name(), target.name.clone(), round.figures, round.counts.errors));
                 }
@@ -164,14 +171,14 @@ impl Run<'_> {
         self.note(notes.join("; "));
     }
 
-    /// Returns the resident memory after the loads, in MiB.
-    async fn longest_write(&mut self, md99: &Md99) -> anyhow::Result<f64> {
+    /// Returns the highest memory use at the end of a load.
+    async fn longest_write(&mut self, md99: &Md99) -> anyhow::Result<Memory> {
         let (time, pids) = (self.options.time * SUSTAINED_ROUNDS, md99.pids()?);
-        let (mut longest, mut memory, mut each) = (0.0_f64, 0.0_f64, Vec::new());
+        let (mut longest, mut memory, mut each) = (0.0_f64, Memory::default(), Vec::new());
         for name in ["randwrite32", "seqwrite"] {
             say(&format!("sustained load: {name}"));
             let figures = self.watched_for(&md99.portal, &pids, &shape(name), self.options.region, time).await?.figures;
-            (longest, memory) = (longest.max(figures.max_us / 1e3), memory.max(resident_mib(&figures)));
+            (longest, memory) = (longest.max(figures.max_us / 1e3), memory.max(Memory::of(&pids)?));
             each.push(format!("{name} {:.0} ms", figures.max_us / 1e3));
         }
         self.line("longest write under sustained load", By::AtMost, longest, "ms", None, (1000.0, 250.0));
@@ -201,8 +208,28 @@ impl Run<'_> {
     }
 }
 
-fn resident_mib(figures: &Figures) -> f64 {
-    figures.target_resident_bytes.unwrap_or(0.0) / f64::from(1 << 20)
+/// The resident memory of several processes of one program, in KiB.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Memory {
+    /// The pages of the program and its libraries count once, because the processes share them.
+    shared_once: u64,
+    sum: u64,
+}
+
+impl Memory {
+    fn of(pids: &[u32]) -> anyhow::Result<Self> {
+        let (mut sum, mut files) = (0, Vec::new());
+        for pid in pids {
+            let status = procfs::process::Process::new(*pid as i32)?.status()?;
+            sum += status.vmrss.unwrap_or(0);
+            files.extend(status.rssfile);
+        }
+        Ok(Self { shared_once: sum - files.iter().sum::<u64>() + files.iter().max().unwrap_or(&0), sum })
+    }
+}
+
+fn mib(kib: u64) -> f64 {
+    kib as f64 / 1024.0
 }
 
 /// Runs a shape with direct I/O on a file of `size` bytes in `dir`. Returns the share of one of the copies for writes.
