@@ -11,26 +11,55 @@ const PAGE: usize = 4096;
 /// a node works without it, and then copies each payload once more.
 pub struct PageAligned;
 
-fn aligned(layout: Layout) -> Layout {
-    if buffer::is_pooled(layout.size()) { layout.align_to(PAGE).unwrap_or(layout) } else { layout }
+/// The larger block that holds an aligned buffer, or `None` if the layout is left to the system.
+///
+/// The system's own aligned allocation is of no use: glibc then maps each large buffer anew, and the page faults cost a gateway
+/// a quarter of its write rate.
+fn padded(layout: Layout) -> Option<Layout> {
+    let is_buffer = buffer::is_pooled(layout.size()) && layout.align() <= PAGE;
+    is_buffer.then(|| Layout::from_size_align(layout.size() + PAGE, size_of::<*mut u8>()).ok()).flatten()
 }
 
-// SAFETY: `aligned` keeps the size, never lowers the alignment and depends only on its argument. Each block is therefore freed
-// with the layout that it was allocated with.
+// SAFETY: `padded` depends only on its argument, so each block is freed as it was allocated. A padded block is aligned for a
+// pointer, so its next page boundary is between one pointer and one page into it. That leaves room for the buffer behind the
+// boundary, and for the block's address before it.
 unsafe impl GlobalAlloc for PageAligned {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: the caller guarantees a non-zero size.
-        unsafe { System.alloc(aligned(layout)) }
+        // SAFETY: the caller guarantees a non-zero size, and the pointers stay within the block; see above.
+        unsafe {
+            let Some(padded) = padded(layout) else { return System.alloc(layout) };
+            let block = System.alloc(padded);
+            if block.is_null() {
+                return block;
+            }
+            let buffer = block.add(PAGE - block.addr() % PAGE);
+            buffer.cast::<*mut u8>().sub(1).write(block);
+            buffer
+        }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: as above.
-        unsafe { System.alloc_zeroed(aligned(layout)) }
+        // SAFETY: the caller guarantees a non-zero size, and `alloc` returns that many bytes or null.
+        unsafe {
+            if padded(layout).is_none() {
+                return System.alloc_zeroed(layout);
+            }
+            let buffer = self.alloc(layout);
+            if !buffer.is_null() {
+                buffer.write_bytes(0, layout.size());
+            }
+            buffer
+        }
     }
 
-    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        // SAFETY: the caller passes the layout that it allocated with.
-        unsafe { System.dealloc(block, aligned(layout)) }
+    unsafe fn dealloc(&self, buffer: *mut u8, layout: Layout) {
+        // SAFETY: the caller passes the layout that it allocated with, so `alloc` has stored the address of a padded block.
+        unsafe {
+            match padded(layout) {
+                Some(padded) => System.dealloc(buffer.cast::<*mut u8>().sub(1).read(), padded),
+                None => System.dealloc(buffer, layout),
+            }
+        }
     }
 
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
@@ -65,6 +94,8 @@ mod tests {
         }
         bytes.shrink_to(32 << 10);
         assert_eq!((bytes.as_ptr().addr() % PAGE, &bytes[..]), (0, &[7; 100][..]));
-        assert_eq!(buffer::take_filled(70_000).as_ptr().addr() % PAGE, 0);
+        drop(bytes);
+        let zeroes = vec![0u8; 32 << 10];
+        assert!(zeroes.as_ptr().addr().is_multiple_of(PAGE) && zeroes.iter().all(|byte| *byte == 0));
     }
 }
