@@ -383,7 +383,12 @@ impl World {
         }
         let elsewhere = |(other, _): &&(usize, u64)| *other != replica && self.replicas[*other].mirror == r.mirror;
         let spoiled: Vec<u64> = known.rot.iter().filter(elsewhere).map(|(_, block)| *block).collect();
-        spoiled.into_iter().for_each(|block| self.torn_beside_rot(replica, block));
+        // A killed process also loses the checksums of its unflushed writes. Beside a corrupt copy, none can be verified.
+        for block in spoiled {
+            if !has_its_sum(&self.replicas[replica], block) {
+                self.distrust(replica, block..block + 1);
+            }
+        }
     }
 
     /// No replica had a valid copy, so one was accepted (R7). If a disk had corrupted that copy, all copies were

@@ -55,10 +55,13 @@ async fn replica_files_that_are_removed_or_replaced_under_running_nodes_are_rest
     await_finding(&cluster, "HEALTHY", &["node-1", "removed or replaced"]);
     assert!(files[0].metadata().unwrap().blocks() * 512 < 12 << 20, "the copy is sparse");
 
-    fs::rename(&older, &files[0]).unwrap();
+    // An overwrite shows only until the next write of the superblock, so no clear or eviction may be due.
+    let is_clean = || cluster.json(&["show-volume", "tank", "--json"])["report"]["mirrors"][0]["dirty_regions"] == 0;
+    wait_for("clean replicas", || is_clean().then_some(()));
     fs::copy(&old, &files[1]).unwrap();
-    wait_for("the impostor to be set aside", || files[0].with_added_extension("displaced").exists().then_some(()));
     await_finding(&cluster, "HEALTHY", &["node-2", "overwritten"]);
+    fs::rename(&older, &files[0]).unwrap();
+    wait_for("the impostor to be set aside", || files[0].with_added_extension("displaced").exists().then_some(()));
     cluster.wait_in_sync("tank");
     cluster.verify("tank");
 
