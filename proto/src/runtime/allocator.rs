@@ -13,7 +13,7 @@ pub struct PageAligned;
 
 /// The larger block that holds an aligned buffer, or `None` if the layout is left to the system.
 ///
-/// The system's own aligned allocation is of no use: glibc then maps each large buffer anew, and the page faults cost a gateway
+/// This avoids `posix_memalign`, with which glibc calls `mmap` for every large buffer. The page faults would cost a gateway
 /// a quarter of its write rate.
 fn padded(layout: Layout) -> Option<Layout> {
     let is_buffer = buffer::is_pooled(layout.size()) && layout.align() <= PAGE;
