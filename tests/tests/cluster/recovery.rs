@@ -110,6 +110,13 @@ impl Filled {
         self.cluster.ok(&["recover-cluster", "--force"]);
         stdout(&shown)
     }
+
+    /// Waits until the gateway has replaced its session from before the recovery. Until then it accepts logins to that
+    /// session, and closes their connections when it learns that the session has ended.
+    fn wait_reopened(&self) {
+        let opened = || self.cluster.log("gateway-1").matches("session opened").count();
+        wait_for("the gateway to open a new session", || (opened() > 1).then_some(()));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -119,6 +126,7 @@ async fn a_cluster_recovers_from_the_loss_of_three_of_five_voters() {
     ["node-1", "witness-1", "witness-2"].into_iter().for_each(|part| volume.cluster.kill(part));
     let plan = volume.recover();
     assert!(plan.contains("remove node-1, witness-1, witness-2 for good"), "{plan}");
+    volume.wait_reopened();
     volume.check().await;
     volume.write(1 << 20, 4 << 20, 3).await;
 
@@ -148,6 +156,7 @@ async fn a_cluster_with_tls_recovers_from_the_loss_of_every_raft_log() {
     wait_for("the gateway to register", || {
         output(volume.cluster.command(&["export-volume", VOLUME])).status.success().then_some(())
     });
+    volume.wait_reopened();
     let (portal, options) = (volume.cluster.portal("gateway-1"), Options::new(iqn(VOLUME)));
     assert!(Session::connect(portal, &options).await.is_err(), "its access list is empty");
     volume.cluster.ok(&["allow-initiator", VOLUME, "*"]);
