@@ -22,8 +22,10 @@ fn padded(layout: Layout) -> Option<Layout> {
 
 // SAFETY: `padded` depends only on its argument, so each block is freed as it was allocated. A padded block is aligned for a
 // pointer, so its next page boundary is between one pointer and one page into it. That leaves room for the buffer behind the
-// boundary, and for the block's address before it.
+// boundary, and for the block's address before it. No method may be inlined: the compiler assumes that nothing lies before
+// an allocation, and would discard the read of that address.
 unsafe impl GlobalAlloc for PageAligned {
+    #[inline(never)]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         // SAFETY: the caller guarantees a non-zero size, and the pointers stay within the block; see above.
         unsafe {
@@ -38,6 +40,7 @@ unsafe impl GlobalAlloc for PageAligned {
         }
     }
 
+    #[inline(never)]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         // SAFETY: the caller guarantees a non-zero size, and `alloc` returns that many bytes or null.
         unsafe {
@@ -52,6 +55,7 @@ unsafe impl GlobalAlloc for PageAligned {
         }
     }
 
+    #[inline(never)]
     unsafe fn dealloc(&self, buffer: *mut u8, layout: Layout) {
         // SAFETY: the caller passes the layout that it allocated with, so `alloc` has stored the address of a padded block.
         unsafe {
@@ -62,6 +66,7 @@ unsafe impl GlobalAlloc for PageAligned {
         }
     }
 
+    #[inline(never)]
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         // SAFETY: the caller guarantees that `block` has `layout`, and that `size` is non-zero and valid for its alignment.
         unsafe {
