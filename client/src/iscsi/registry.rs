@@ -366,10 +366,7 @@ impl Targets for SeenFrom<'_> {
     }
 
     fn redirect(&self, target: &str) -> Option<String> {
-        match self.registry.state().routes.get(target)? {
-            Route::Elsewhere(address) => Some(address.clone()),
-            Route::Here { .. } => None,
-        }
+        self.registry.state().routes.get(target)?.redirect(self.local).map(str::to_owned)
     }
 
     fn has_session(&self, tsih: u16) -> bool {

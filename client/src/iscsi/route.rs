@@ -1,7 +1,7 @@
 //! Where a target is served: the portal group of a login, the addresses that discovery lists, and redirects.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use proto::cluster::{ClusterView, FLOATING_TAG, PortalRole, VolumePortal};
 use proto::runtime::address;
@@ -56,5 +56,25 @@ impl Route {
             Self::Here { tag, .. } => Some(*tag),
             Self::Elsewhere(_) => None,
         }
+    }
+
+    /// The TargetAddress to which a login at `local` is redirected. Gateways on different hosts can have the same loopback
+    /// portal, and a redirect to that portal would return here without end.
+    pub(super) fn redirect(&self, local: SocketAddr) -> Option<&str> {
+        let Self::Elsewhere(address) = self else { return None };
+        let portal = address.split(',').next().and_then(|portal| portal.parse().ok());
+        (portal != Some(local)).then_some(address)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_login_is_not_redirected_to_the_portal_that_it_reached() {
+        let route = Route::Elsewhere("127.0.0.1:3260,1".into());
+        assert_eq!(route.redirect("127.0.0.1:3260".parse().unwrap()), None);
+        assert_eq!(route.redirect("127.0.0.1:3261".parse().unwrap()), Some("127.0.0.1:3260,1"));
     }
 }
