@@ -20,6 +20,8 @@ pub const DRAIN: Duration = Duration::from_secs(60);
 pub const DRAIN_STOPPED: Duration = Duration::from_secs(2);
 /// A round ends after this many errors.
 pub const MAX_ERRORS: u64 = 1000;
+/// A login fails after this many redirects.
+const MAX_REDIRECTS: u8 = 4;
 
 /// The parameters of one round.
 #[derive(Clone, Debug)]
@@ -114,7 +116,7 @@ pub async fn run(portals: &[Portal], plan: &Plan<'_>) -> Outcome<Round> {
 
 /// The login options of one session.
 pub fn options(portal: &Portal, session: usize) -> Options {
-    let mut options = Options::new(&portal.target);
+    let mut options = Options { max_redirects: MAX_REDIRECTS, ..Options::new(&portal.target) };
     options.initiator = "iqn.2026-11.io.md99:bench".into();
     if let Some(entry) = portal.entry.clone() {
         (options.initiator, options.chap) = (entry.initiator, Some(entry.chap));

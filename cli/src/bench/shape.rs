@@ -68,6 +68,11 @@ impl Shape {
         self.read_percent < 100
     }
 
+    /// Whether every request consists of whole sectors of `sector` bytes.
+    pub fn is_aligned_to(&self, sector: u64) -> bool {
+        [self.block_size, self.stride, self.offset].iter().all(|bytes| bytes.is_multiple_of(sector))
+    }
+
     /// The number of distinct offsets in a region of `region` bytes.
     pub fn slots(&self, region: u64) -> u64 {
         region.saturating_sub(self.offset) / self.stride

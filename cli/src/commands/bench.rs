@@ -129,6 +129,8 @@ struct Target {
     transport: Transport,
     pids: Vec<u32>,
     device_bytes: u64,
+    /// The logical block size in bytes.
+    sector: u64,
     region: u64,
 }
 
@@ -236,6 +238,13 @@ async fn run_with(config: Option<&Path>, args: &BenchArgs, shapes: &[Shape], own
 async fn on(args: &BenchArgs, shapes: &[Shape], targets: &[Target]) -> Outcome {
     for target in targets {
         for shape in shapes {
+            if !shape.is_aligned_to(target.sector) {
+                return Err(Failure::usage(format!(
+                    "{}: its sectors have {} bytes, and shape {} needs smaller ones",
+                    target.name, target.sector, shape.name
+                ))
+                .next("choose other shapes with --shape, or give a multiple of the sector size with --block-size"));
+            }
             if shape.slots(target.region) < u64::from(args.sessions) {
                 return Err(Failure::usage(format!(
                     "{}: a region of {} is too small for shape {}",
@@ -328,48 +337,54 @@ async fn find(config: Option<&Path>, args: &BenchArgs, own: Option<Portal>) -> O
     {
         return Err(Failure::usage(format!("two targets are called {name}")).next("name them with --name"));
     }
-    let mut found: Vec<(String, Transport, u64)> = Vec::new();
+    let mut found: Vec<(String, Transport, Geometry)> = Vec::new();
     for portal in portals {
-        let device_bytes = size_of(&portal).await?;
-        found.push((portal.url.clone(), Transport::Portal(portal), device_bytes));
+        let geometry = geometry_of(&portal).await?;
+        found.push((portal.url.clone(), Transport::Portal(portal), geometry));
     }
     if let Some(volume) = &args.volume {
-        let (transport, device_bytes) = match own {
+        let (transport, geometry) = match own {
             None => {
                 let direct = Direct::open(&Cluster::find(config)?, volume).await?;
-                let device_bytes = direct.device_bytes;
-                (Transport::Direct(direct), device_bytes)
+                let geometry = Geometry { device_bytes: direct.device_bytes, sector: SECTOR };
+                (Transport::Direct(direct), geometry)
             }
             Some(portal) => {
-                let device_bytes = size_of(&portal).await?;
-                (Transport::Portal(portal), device_bytes)
+                let geometry = geometry_of(&portal).await?;
+                (Transport::Portal(portal), geometry)
             }
         };
-        found.insert(0, (format!("volume {volume}"), transport, device_bytes));
+        found.insert(0, (format!("volume {volume}"), transport, geometry));
     }
     let mut targets = Vec::new();
-    for (index, (name, (what, transport, device_bytes))) in names.into_iter().zip(found).enumerate() {
+    for (index, (name, (what, transport, geometry))) in names.into_iter().zip(found).enumerate() {
+        let Geometry { device_bytes, sector } = geometry;
         let pids = pids.get(index).cloned().unwrap_or_default();
         let region = args.region.min(device_bytes) / FILL_BLOCK * FILL_BLOCK;
-        targets.push(Target { name, what, transport, pids, device_bytes, region });
+        targets.push(Target { name, what, transport, pids, device_bytes, sector, region });
     }
     Ok(targets)
 }
 
+/// The sizes of a device and of its logical blocks, in bytes.
+struct Geometry {
+    device_bytes: u64,
+    sector: u64,
+}
+
 /// Logs in and reads the LUN's capacity.
-async fn size_of(portal: &Portal) -> Outcome<u64> {
+async fn geometry_of(portal: &Portal) -> Outcome<Geometry> {
     let options = over_iscsi::options(portal, 0);
     let (lane, capacity) = Lane::connect(portal.addr, &options, portal.lun, 1, SECTOR as usize, &[0])
         .await
         .map_err(|error| portal.failure(&error))?;
     tokio::task::block_in_place(|| lane.log_out());
-    if u64::from(capacity.block_len) != SECTOR {
-        return Err(Failure::new(format!(
-            "{}: its sector size is {} bytes; only {SECTOR} is supported",
-            portal.url, capacity.block_len
-        )));
+    let sector = u64::from(capacity.block_len);
+    if !sector.is_power_of_two() || !(SECTOR..=FILL_BLOCK).contains(&sector) {
+        let why = format!("{}: its sector size of {sector} bytes is not supported", portal.url);
+        return Err(Failure::new(why).next(format!("format the LUN with sectors of {SECTOR} or 4096 bytes")));
     }
-    Ok(capacity.blocks * SECTOR)
+    Ok(Geometry { device_bytes: capacity.blocks.saturating_mul(sector), sector })
 }
 
 /// The portal that exports a volume.

@@ -126,6 +126,8 @@ pub struct Lane {
     terms: Terms,
     slots: Vec<Slot>,
     bytes: usize,
+    /// The device's logical block size in units of 512 bytes.
+    block_sectors: u64,
     out: VecDeque<Queued>,
     buffer: Box<[u8]>,
     start: usize,
@@ -175,6 +177,7 @@ impl Lane {
             terms,
             slots: (0..depth.max(1)).map(slot).collect(),
             bytes,
+            block_sectors: 1,
             out: VecDeque::new(),
             buffer,
             start: 0,
@@ -200,7 +203,9 @@ impl Lane {
             return Err(Error::Protocol("READ CAPACITY data is too short"));
         }
         let number = self.slots[0].read[..12].iter().fold(0u128, |n, &b| n << 8 | u128::from(b));
-        Ok(Capacity { blocks: (number >> 32) as u64 + 1, block_len: number as u32 })
+        let capacity = Capacity { blocks: (number >> 32) as u64 + 1, block_len: number as u32 };
+        self.block_sectors = (u64::from(capacity.block_len) / SECTOR).max(1);
+        Ok(capacity)
     }
 
     /// Runs one command while no other is in flight.
@@ -231,7 +236,7 @@ impl Lane {
         &mut self.slots[slot].write
     }
 
-    /// Starts a command in a free slot.
+    /// Starts a command in a free slot. Its offset and the lane's length must be multiples of the device's logical block size.
     ///
     /// # Panics
     /// If the slot is in use.
@@ -252,9 +257,9 @@ impl Lane {
                 0
             }
         };
-        cdb[2..10].copy_from_slice(&lba.to_be_bytes());
+        cdb[2..10].copy_from_slice(&(lba / self.block_sectors).to_be_bytes());
         if io != Io::Flush {
-            cdb[10..14].copy_from_slice(&((self.bytes as u64 / SECTOR) as u32).to_be_bytes());
+            cdb[10..14].copy_from_slice(&((self.bytes as u64 / SECTOR / self.block_sectors) as u32).to_be_bytes());
         }
         self.slots[slot].busy = true;
         self.slots[slot].got = 0;

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use proto::runtime::address;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -16,6 +17,10 @@ use crate::iscsi::text::{Incoming, Outgoing, number};
 
 /// MaxRecvDataSegmentLength until declared (RFC 7143 §13.12).
 const DEFAULT_SEGMENT: usize = 8192;
+/// The port of a TargetAddress that names none (RFC 7143 §13.8).
+const DEFAULT_PORT: u16 = 3260;
+/// The Status-Class of a redirect (RFC 7143 §11.13.5).
+const REDIRECTION: u16 = 1;
 const FIRST_CMD_SN: CmdSn = CmdSn(1);
 /// Maximum exchanges in one step of a login.
 const MAX_EXCHANGES: usize = 32;
@@ -35,9 +40,19 @@ pub(super) struct Wire {
     pub(super) stream: TcpStream,
     pub(super) receiver: Receiver,
     sender: Sender,
+    /// The TargetAddress to which the target has redirected the login.
+    moved_to: Option<String>,
 }
 
 impl Wire {
+    async fn connect(portal: SocketAddr) -> Result<Self, Error> {
+        let refused = |source| Error::Connect { portal, source };
+        let stream = TcpStream::connect(portal).await.map_err(refused)?;
+        stream.set_nodelay(true).map_err(refused)?;
+        let receiver = Receiver::new(BytesMut::new(), Digests::default(), DEFAULT_SEGMENT);
+        Ok(Self { stream, receiver, sender: Sender::new(Digests::default()), moved_to: None })
+    }
+
     async fn send(&mut self, request: &Request, data: Bytes) -> Result<(), Error> {
         self.sender.push(request.encode(), [data]);
         while !self.sender.is_empty() {
@@ -104,6 +119,10 @@ impl Exchange<'_> {
             self.wire.send(&Request::Login(request), segment).await?;
             let (response, pdu) = self.wire.next().await?;
             let Body::Login(login) = response.body else { return Err(Error::Protocol("no login response")) };
+            if login.status >> 8 == REDIRECTION {
+                let mut pairs = incoming.push(pdu.segment(), false).into_iter().flatten().flatten();
+                self.wire.moved_to = pairs.find_map(|(key, value)| (key == "TargetAddress").then_some(value));
+            }
             if login.status != 0 {
                 return Err(Error::Login { status: login.status });
             }
@@ -118,20 +137,34 @@ impl Exchange<'_> {
     }
 }
 
-pub(super) async fn open(portal: SocketAddr, options: &Options, discovery: bool) -> Result<(Wire, Terms), Error> {
-    let refused = |source| Error::Connect { portal, source };
-    let stream = TcpStream::connect(portal).await.map_err(refused)?;
-    stream.set_nodelay(true).map_err(refused)?;
-    let receiver = Receiver::new(BytesMut::new(), Digests::default(), DEFAULT_SEGMENT);
-    let mut wire = Wire { stream, receiver, sender: Sender::new(Digests::default()) };
+/// Connects and logs in, following redirects as far as `options` allows.
+pub(super) async fn open(mut portal: SocketAddr, options: &Options, discovery: bool) -> Result<(Wire, Terms), Error> {
+    let mut redirects_left = options.max_redirects;
+    loop {
+        let mut wire = Wire::connect(portal).await?;
+        let negotiated = negotiate(&mut wire, options, discovery).await;
+        let Some(moved_to) = wire.moved_to.take().filter(|_| redirects_left > 0) else {
+            return Ok((wire, negotiated?));
+        };
+        redirects_left -= 1;
+        portal = resolve(&moved_to).await.ok_or(Error::Protocol("a redirect to an address that does not resolve"))?;
+    }
+}
 
+/// The portal of a TargetAddress, which has the form `HOST[:PORT][,TAG]`.
+async fn resolve(target_address: &str) -> Option<SocketAddr> {
+    let portal = address::with_port(target_address.split(',').next()?, DEFAULT_PORT)?;
+    tokio::net::lookup_host(portal).await.ok()?.next()
+}
+
+async fn negotiate(wire: &mut Wire, options: &Options, discovery: bool) -> Result<Terms, Error> {
     let mut text = Outgoing::default();
     text.pair("InitiatorName", &options.initiator);
     text.pair("SessionType", if discovery { "Discovery" } else { "Normal" });
     if !discovery {
         text.pair("TargetName", &options.target);
     }
-    let mut login = Exchange { wire: &mut wire, isid: options.isid, exp_stat_sn: 0, max_cmd_sn: FIRST_CMD_SN };
+    let mut login = Exchange { wire, isid: options.isid, exp_stat_sn: 0, max_cmd_sn: FIRST_CMD_SN };
     if let Some(chap) = &options.chap {
         super::chap::authenticate(&mut login, std::mem::take(&mut text), chap).await?;
     }
@@ -178,7 +211,7 @@ pub(super) async fn open(portal: SocketAddr, options: &Options, discovery: bool)
     }
     wire.sender.set(terms.digests);
     wire.receiver.set(terms.digests, options.max_recv_segment as usize);
-    Ok((wire, terms))
+    Ok(terms)
 }
 
 pub(super) async fn connect(portal: SocketAddr, options: &Options) -> Result<Driver, Error> {

@@ -59,6 +59,8 @@ pub struct Options {
     /// Deadline for connecting and logging in. A target responds late while it waits for an older session's commands
     /// (R4).
     pub login_timeout: Duration,
+    /// How many redirects a login follows. One more is reported as [`Error::Login`].
+    pub max_redirects: u8,
 }
 
 impl Options {
@@ -78,6 +80,7 @@ impl Options {
             first_burst: 256 * 1024,
             max_outstanding_r2t: 4,
             login_timeout: Duration::from_secs(15),
+            max_redirects: 0,
         }
     }
 }

@@ -63,6 +63,23 @@ fn check(measurement: &Value, rounds: usize) {
 }
 
 #[test]
+fn bench_follows_a_redirect_to_a_volume_with_4096_byte_sectors() {
+    let cluster = TestCluster::up(&["--gateways", "2", "--witnesses", "0", "--pools", "1"]);
+    cluster.ok(&["create-volume", VOLUME, "--size", "8MiB", "--block-size", "4096", "--gateway", "gateway-1"]);
+    let url = format!("iscsi://{}/{}/0", cluster.portal("gateway-2"), client::iscsi::iqn(VOLUME));
+    let bench =
+        |shape| cluster.command(&["bench", "--url", &url, "--shape", shape, "--seconds", "1", "--yes", "--json"]);
+
+    let refused =
+        wait_for("gateway-2 to redirect", || Some(output(bench("write512"))).filter(|it| it.status.code() == Some(2)));
+    says(&stderr(&refused), &["4096 bytes", "write512", "--shape"]);
+    // The region is the whole device, so a block address in the wrong unit would be out of range.
+    let ran = output(bench("mixed"));
+    assert!(ran.status.success(), "{}", stderr(&ran));
+    check(&serde_json::from_slice::<Value>(&ran.stdout).expect("JSON")["measurements"][0], 1);
+}
+
+#[test]
 fn bench_measures_a_volume_and_overwrites_only_its_region() {
     let cluster = TestCluster::up(&[]);
     let url = cluster.create(VOLUME, "24MiB");
