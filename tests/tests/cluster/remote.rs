@@ -53,7 +53,8 @@ fn a_laptop_uses_one_server_through_address_changes_and_then_disconnects() {
     hosts.ok("client", "cluster create-volume backup --size 64M --replicas 1 --stripes 1");
     let other = hosts.run("server1", "cluster create-volume other --size 16M --replicas 1");
     assert!(stderr(&other).contains("remote"), "the laptop is no default: {}", stderr(&other));
-    hosts.ok("server1", "cluster allow-initiator backup iqn.2026-11.io.md99:initiator");
+    let allowed = hosts.run("server1", "cluster allow-initiator backup iqn.2026-11.io.md99:initiator");
+    assert!(allowed.status.success() && stderr(&allowed).contains("admits only its own host"), "{}", stderr(&allowed));
 
     // The runtime's threads inherit the laptop's network, so it cannot start earlier.
     tokio::runtime::Runtime::new().unwrap().block_on(async {

@@ -71,6 +71,11 @@ impl AllowArgs {
     }
 }
 
+/// The gateway that serves the volume, if it is a remote one. Such a gateway ignores access lists.
+fn remote_owner<'a>(status: &ClusterStatus, volume: &'a VolumeInfo) -> Option<&'a str> {
+    volume.export.as_deref().filter(|gateway| status.view.is_remote(gateway))
+}
+
 pub(super) async fn allow(config: Option<&Path>, args: AllowArgs) -> Outcome {
     let chap = args.chap()?;
     let AllowArgs { volume: name, initiator, network: networks, read_only, .. } = args;
@@ -87,6 +92,13 @@ pub(super) async fn allow(config: Option<&Path>, args: AllowArgs) -> Outcome {
     let status = cluster.status(false).await?;
     let after = &find(&status, &name)?.access;
     render::line(access::table(&after.entries));
+    if let Some(gateway) = remote_owner(&status, before) {
+        render::aside(format!(
+            "warning: remote gateway {gateway} admits only its own host, so this list applies once another gateway \
+             serves volume {name}"
+        ));
+        return Ok(());
+    }
     if !before.access.restricted {
         render::aside(format!("volume {name} now admits only these initiators"));
     }
@@ -126,7 +138,12 @@ pub(super) async fn revoke(config: Option<&Path>, args: RevokeArgs) -> Outcome {
     let revoked = cluster.control.revoke_initiator(volume.id, &initiator).await;
     let revision = revoked.map_err(|error| Failure::control(&format!("revoking {initiator}"), &error))?;
     access::wait_enforced(&cluster, &name, revision).await?;
-    render::aside(format!("removed {initiator} from the access list of volume {name}, and ended its sessions"));
+    let removed = format!("removed {initiator} from the access list of volume {name}");
+    if let Some(gateway) = remote_owner(&status, volume) {
+        render::aside(format!("{removed}; remote gateway {gateway} ignores that list, and admits only its own host"));
+        return Ok(());
+    }
+    render::aside(format!("{removed}, and ended its sessions"));
     if initiator != ANY_INITIATOR && volume.access.entry(ANY_INITIATOR).is_some() {
         render::aside("warning: it can still log in on the terms of the entry '*'");
     }
