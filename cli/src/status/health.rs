@@ -10,8 +10,6 @@ use crate::render;
 
 /// A gateway or owner counts as silent after this long without contact. It normally renews every second.
 pub const SILENT_AFTER_MS: u64 = 3_500;
-/// A new leader has heard from every running member after this long.
-const ROLL_CALL_MS: u64 = 1_500;
 
 /// The cluster's overall health, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -122,7 +120,7 @@ fn members(status: &ClusterStatus, report: &mut Report) {
             (_, None) => format!("{name} is down"),
         };
         let finding = report.problem(Health::Degraded, what, advice::start_member(&status.view, member.id));
-        finding.like("members", "down").provisional_if(led_ms(status) < ROLL_CALL_MS);
+        finding.like("members", "down").provisional_if(status.is_leader_new());
     }
 }
 

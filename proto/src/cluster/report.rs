@@ -206,4 +206,10 @@ impl ClusterStatus {
     pub fn session(&self, volume: &VolumeInfo) -> Option<&SessionStatus> {
         self.sessions.iter().find(|session| session.volume == volume.id && session.epoch == volume.session.epoch)
     }
+
+    /// Whether the leader is so new that it may count a running member as down, because that member has not answered yet.
+    pub fn is_leader_new(&self) -> bool {
+        const ROLL_CALL_MS: u64 = 1_500;
+        self.leader_since_unix_ms.is_some_and(|since| self.now_unix_ms.saturating_sub(since) < ROLL_CALL_MS)
+    }
 }

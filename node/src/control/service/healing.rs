@@ -21,6 +21,10 @@ impl Services {
             Reply::Status(status) => status,
             other => return Err(unexpected(&other)),
         };
+        if status.is_leader_new() && status.members.iter().any(|member| !member.up) {
+            // The client repeats the request, which would otherwise be refused because of a node that is running.
+            return Err(refusal_to_status(Refusal::unavailable("the new leader has not heard from every member yet")));
+        }
         let allowed = status.view.feature_level.require(FeatureLevel::HEALING, "this request");
         allowed.and_then(|()| check(&Facts::of(&status))).map_err(refusal_to_status)
     }
