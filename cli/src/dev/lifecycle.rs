@@ -10,6 +10,7 @@ use client::control::{ControlClient, ControlConfig, ControlError};
 use node::control::config::PoolIo;
 use node::lvm::Target;
 use proto::cluster::{ClusterStatus, Pool, Role, TlsMode};
+use proto::level::FeatureLevel;
 use rustix::process::Signal;
 use tokio::time::Instant;
 
@@ -181,12 +182,13 @@ fn differs(dev: &Dev, flag: &str, asked: &str, has: &str) -> Failure {
 /// cluster does not become ready.
 pub async fn up(args: &Up) -> Outcome<Dev> {
     let shape = args.shape()?;
-    let dev = match Dev::exists(&args.dir)? {
-        false => {
+    let is_new = !Dev::exists(&args.dir)?;
+    let dev = match is_new {
+        true => {
             lvm::check_host(&shape.lvm).await?;
             Dev::create(&args.dir, &shape)?
         }
-        true => {
+        false => {
             let dev = Dev::open(&args.dir)?;
             args.check_matches(&dev)?;
             let running: Vec<&str> =
@@ -208,7 +210,7 @@ pub async fn up(args: &Up) -> Outcome<Dev> {
         }
     };
     let dev = EndOnDrop(Some(dev));
-    bring_up(dev.get()).await?;
+    bring_up(dev.get(), is_new).await?;
     Ok(dev.keep())
 }
 
@@ -244,7 +246,7 @@ impl Drop for EndOnDrop {
     }
 }
 
-async fn bring_up(dev: &Dev) -> Outcome {
+async fn bring_up(dev: &Dev, is_new: bool) -> Outcome {
     let until = Instant::now() + if dev.lvm().is_empty() { READY_TIMEOUT } else { LVM_READY_TIMEOUT };
     let mut progress = render::Progress::new("starting:");
     let members: Vec<&Part> = remaining(dev).filter(|part| part.kind != Kind::Gateway).collect();
@@ -261,7 +263,7 @@ async fn bring_up(dev: &Dev) -> Outcome {
         dev.start(part)?;
     }
     progress.at("leader, pools and gateways");
-    ready(dev, until).await
+    ready(dev, is_new, until).await
 }
 
 /// The parts that `remove-node` has not removed.
@@ -311,8 +313,9 @@ async fn answers(dev: &Dev, part: &Part, until: Instant) -> Outcome {
     }
 }
 
-/// Waits until there is a leader, every node has reported its pools and every gateway has registered.
-async fn ready(dev: &Dev, until: Instant) -> Outcome {
+/// Waits until there is a leader, every node has reported its pools and every gateway has registered. A new cluster must also
+/// have reached the highest feature level.
+async fn ready(dev: &Dev, is_new: bool, until: Instant) -> Outcome {
     let mut config = ControlConfig::new(dev.cluster_config().members);
     config.deadline = Duration::from_secs(2);
     config.tls = dev.admin()?;
@@ -326,6 +329,9 @@ async fn ready(dev: &Dev, until: Instant) -> Outcome {
         let missing = match client.status(false).await {
             Ok(status) => match missing(dev, &status) {
                 None if is_secure && !status.view.security.secure => Some("TLS is not recorded yet".into()),
+                None if is_new && status.view.feature_level < FeatureLevel::SUPPORTED => {
+                    Some("the feature level has not risen yet".into())
+                }
                 None if Instant::now() < hand_over && !witness_leads(&status) => Some("no witness leads yet".into()),
                 missing => missing,
             },
@@ -403,10 +409,10 @@ pub async fn start(dev: &Dev, part: &Part) -> Outcome {
     check_running(dev, part)
 }
 
-/// Sends a signal. After SIGKILL, waits for the process to exit.
+/// Sends a signal. After SIGKILL or SIGSTOP, waits for the process to exit or stop.
 ///
 /// # Errors
-/// If the process is down or does not exit.
+/// If the process is down, or does not exit after SIGKILL.
 pub fn kill(dev: &Dev, part: &Part, signal: Signal) -> Outcome {
     let down = || {
         Failure::new(format!("{} is down", part.name)).next(format!(
@@ -421,6 +427,10 @@ pub fn kill(dev: &Dev, part: &Part, signal: Signal) -> Outcome {
     }
     if signal == Signal::KILL && !process.wait_down(KILL_TIMEOUT) {
         return Err(Failure::new(format!("{} (process {}) did not exit after SIGKILL", part.name, process.pid)));
+    }
+    if signal == Signal::STOP {
+        // A process in uninterruptible sleep stops when it wakes, so a timeout is no failure.
+        process.wait_stopped(KILL_TIMEOUT);
     }
     Ok(())
 }

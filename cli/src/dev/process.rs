@@ -137,9 +137,18 @@ impl Identity {
 
     /// Waits until the process is down. Returns `false` if `timeout` expires first.
     pub fn wait_down(&self, timeout: Duration) -> bool {
+        self.wait(timeout, |state| state == State::Down)
+    }
+
+    /// Waits until the process is stopped or down. Returns `false` if `timeout` expires first.
+    pub fn wait_stopped(&self, timeout: Duration) -> bool {
+        self.wait(timeout, |state| state != State::Running)
+    }
+
+    fn wait(&self, timeout: Duration, is_done: impl Fn(State) -> bool) -> bool {
         let until = Instant::now() + timeout;
         loop {
-            if self.state() == State::Down {
+            if is_done(self.state()) {
                 return true;
             }
             if Instant::now() >= until {
