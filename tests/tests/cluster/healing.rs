@@ -46,7 +46,8 @@ struct Joined(Child);
 impl Joined {
     /// `keys` are further lines of its configuration.
     async fn start(cluster: &TestCluster, name: &str, keys: &str) -> Self {
-        let [control_addr, data_addr] = [taken_port(), taken_port()].map(|(_, port)| format!("127.0.0.1:{port}"));
+        let first = cli::dev::ports::free_run(2).expect("two free ports");
+        let [control_addr, data_addr] = [first, first + 1].map(|port| format!("127.0.0.1:{port}"));
         let (home, addresses) =
             (cluster.home(name), format!("control_listen = {control_addr:?}\ndata_listen = {data_addr:?}"));
         let members = vec![NewMember { name: name.into(), role: Role::Node, control_addr, data_addr }];
@@ -188,7 +189,10 @@ async fn moves_survive_restarts_and_follow_the_settings() {
     cluster.kill(&victim);
     let effects = cluster.json(&["remove-node", &victim, "--force", "--json"])["effects"].to_string();
     assert!(effects.contains("no data is lost"), "{effects}");
-    wait_for("the rebuild", || (0..3).all(|at| place(at).0 != victim).then_some(()));
+    wait_for("the rebuild", || {
+        let counts = counts(&cluster, VOLUME);
+        (counts.len() == 3 && counts.keys().all(|id| format!("node-{id}") != victim)).then_some(())
+    });
     cluster.wait_in_sync(VOLUME);
 }
 

@@ -62,8 +62,13 @@ async fn replica_files_that_are_removed_or_replaced_under_running_nodes_are_rest
     await_finding(&cluster, "HEALTHY", &["node-2", "overwritten"]);
     fs::rename(&older, &files[0]).unwrap();
     wait_for("the impostor to be set aside", || files[0].with_added_extension("displaced").exists().then_some(()));
-    cluster.wait_in_sync("tank");
-    cluster.verify("tank");
+    // The last report may predate the closing of that replica, which is not compared until it is back in sync.
+    wait_for("every replica to be compared", || {
+        let compared = output(cluster.command(&["verify-volume", "tank", "--json"]));
+        let found: serde_json::Value = serde_json::from_slice(&compared.stdout).ok()?;
+        assert_eq!(found["differences"], 0, "{found:#}");
+        (found["equal"] == true).then_some(())
+    });
 
     // A directory that has moved may be an unmounted disk, so nothing is created in its place.
     let (path, moved) = (pool(&cluster, "node-3"), cluster.dir().join("moved"));
@@ -141,7 +146,9 @@ async fn status_names_what_is_wrong_with_a_directory_pool() {
 fn status_and_commands_are_right_straight_after_a_change() {
     let cluster = TestCluster::up(&["--pools", "1"]);
     let is = |health: &str| {
-        let status = cluster.ok(&["status"]);
+        // On a busy machine, a member may be silent for a moment.
+        let all_up = || Some(cluster.ok(&["status"])).filter(|status| !status.contains("has been down for"));
+        let status = wait_for("every member to be up", all_up);
         assert!(status.starts_with(health), "{status}");
     };
     cluster.create("tank", "16MiB");

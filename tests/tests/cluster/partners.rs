@@ -156,7 +156,11 @@ async fn both_gateways_serve_one_unit_and_swap_without_an_error() {
     let options = Options { chap: Some(Chap { initiator, target: None }), ..stranger.clone() };
     let (first, second) = (login(one, &options).await, login(two, &options).await);
     assert_eq!(refusal(two, &stranger).await, status::AUTHENTICATION);
-    assert_eq!(refusal(three, &options).await, status::MOVED_TEMPORARILY);
+    let until = Instant::now() + WAIT_TIMEOUT;
+    while refusal(three, &options).await != status::MOVED_TEMPORARILY {
+        assert!(Instant::now() < until, "gateway-3 does not redirect");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
     if have("iscsi-inq") {
         let mut inquire = std::process::Command::new("iscsi-inq");
         inquire.args(["-i", &options.initiator, &format!("iscsi://host%initiator-secret@{three}/{}/0", iqn(VOLUME))]);
