@@ -20,8 +20,9 @@ use proto::level::FeatureLevel;
 use super::checker::Checker;
 use super::gateway::Gateway;
 use super::net::Party;
+use super::setup::Setup;
 use super::voter::Truth;
-use super::world::{MS, SECOND, Setup, World};
+use super::world::{MS, SECOND, World};
 
 /// Interval between two steps of the scheduler.
 const STEP_EVERY: u64 = 150 * MS;

@@ -5,7 +5,8 @@ use proto::cluster::{LimitKind, QosOptions};
 use proto::stats::ThrottleSample;
 
 use super::rng::Rng;
-use super::world::{Setup, World};
+use super::setup::Setup;
+use super::world::World;
 
 impl Setup {
     /// Gives a fifth of the seeds limits that bursts and large requests reach. They are too high to make a request

@@ -20,8 +20,9 @@ use proto::level::Software;
 use super::checker::Checker;
 use super::node::data_addr;
 use super::rng::Rng;
+use super::setup::Setup;
 use super::voter::control_addr;
-use super::world::{Event, MS, SECOND, Setup, World};
+use super::world::{Event, MS, SECOND, World};
 
 /// Slots for members that join after the nodes.
 const EXTRA_SLOTS: usize = 6;

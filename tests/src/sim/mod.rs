@@ -5,6 +5,7 @@
 //! `VolumeSession` over several mirrors, and use `gateway::decide`.
 //!
 //! - `world`: the event queue, and the list of injected and excluded faults;
+//! - `setup`: the parameters of a run; `counters`: its statistics;
 //! - `net`, `bottleneck`, `disk`: the simulated network, its slow links, and the disks;
 //! - `voter`, `node`, `gateway`, `ask`: replacements for the drivers;
 //! - `operator`: administrative commands; `work`: initiators; `faults`: fault injection;
@@ -24,6 +25,7 @@
 mod ask;
 mod bottleneck;
 mod checker;
+mod counters;
 mod disk;
 mod encryption;
 mod faults;
@@ -47,6 +49,7 @@ pub(crate) mod rng;
 mod run;
 mod script;
 mod scsi;
+mod setup;
 mod volume;
 mod voter;
 mod work;
@@ -55,10 +58,12 @@ mod write_log;
 
 pub use bottleneck::Traffic;
 pub use checker::Checker;
+pub use counters::Counters;
 pub use disk::DiskFaults;
 pub use faults::Fault;
 pub use net::Party;
 pub use relay::RelaySetup;
 pub use run::{Failure, Outcome, run_scenario, run_seed, run_story};
-pub use world::{Counters, MS, SECOND, Setup, World};
+pub use setup::Setup;
+pub use world::{MS, SECOND, World};
 pub use write_log::Moment;

@@ -15,7 +15,8 @@ use super::checker::Checker;
 use super::faults::Fault;
 use super::relay::RelaySetup;
 use super::run::{Failure, run_scenario, run_seed};
-use super::world::{MS, Setup, World};
+use super::setup::Setup;
+use super::world::{MS, World};
 use super::write_log::Moment;
 
 /// How to detect one mutant.

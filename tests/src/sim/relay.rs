@@ -18,7 +18,8 @@ use super::checker::Checker;
 use super::net::Party;
 use super::node::{decode_header, node_of};
 use super::rng::Rng;
-use super::world::{Event, MS, SECOND, Setup, World};
+use super::setup::Setup;
+use super::world::{Event, MS, SECOND, World};
 
 /// How a run relays. Rates are per thousand payloads.
 #[derive(Clone, Copy, Debug)]

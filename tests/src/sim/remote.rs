@@ -2,7 +2,8 @@
 
 use super::net::Party;
 use super::rng::Rng;
-use super::world::{SECOND, Setup, World};
+use super::setup::Setup;
+use super::world::{SECOND, World};
 
 impl Setup {
     /// Makes gateway 0 remote. Its long lease delays take-overs beyond the deadlines of `liveness`.

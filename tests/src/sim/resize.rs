@@ -16,7 +16,8 @@ use proto::limits::BLOCK_SIZE;
 
 use super::checker::Checker;
 use super::rng::Rng;
-use super::world::{Event, MS, SECOND, Setup, World};
+use super::setup::Setup;
+use super::world::{Event, MS, SECOND, World};
 
 /// A volume grows by at most this many blocks in all.
 const MOST_GROWTH: u64 = 1_200;

@@ -6,7 +6,9 @@ use client::mirror::Standing;
 use proto::cluster::VolumeState;
 
 use super::checker::Checker;
-use super::world::{Counters, SECOND, Setup, World};
+use super::counters::Counters;
+use super::setup::Setup;
+use super::world::{SECOND, World};
 
 /// Faults stop after this long, even if the load is not finished.
 const FAULTS_FOR: u64 = 600 * SECOND;

@@ -26,7 +26,8 @@ use super::checker::Checker;
 use super::history::{BLOCK_SECTORS, Value, bytes_of};
 use super::net::Party;
 use super::rng::Rng;
-use super::world::{Event, MS, Setup, World};
+use super::setup::Setup;
+use super::world::{Event, MS, World};
 
 /// Each two hosts share a reservation key, like the two paths of one machine.
 const HOSTS: usize = 6;

@@ -16,7 +16,8 @@ use raft::prelude::Message;
 use super::checker::Checker;
 use super::net::Party;
 use super::node::data_addr;
-use super::world::{Event, MS, Setup, World, cluster_id};
+use super::setup::Setup;
+use super::world::{Event, MS, World, cluster_id};
 
 /// One raft tick.
 const TICK: u64 = 100 * MS;

@@ -13,7 +13,8 @@ use proto::limits::{BLOCK_SIZE, REGION_BLOCKS};
 use super::checker::Checker;
 use super::history::{Asked, BLOCK_SECTORS, Told, Value, bytes_of, values_of};
 use super::net::Party;
-use super::world::{Event, MS, Setup, World};
+use super::setup::Setup;
+use super::world::{Event, MS, World};
 
 /// Number of clients. They compete for the same blocks.
 const CLIENTS: usize = 14;

@@ -31,7 +31,8 @@ use super::gateway::Gateway;
 use super::net::Party;
 use super::rng::Rng;
 use super::run::{OPERATOR_AFTER, OPERATOR_CALLS};
-use super::world::{MS, SECOND, Setup, World};
+use super::setup::Setup;
+use super::world::{MS, SECOND, World};
 
 /// Stands for a client in a session's table of requests, if the request comes from the logical unit.
 pub(super) const UNIT: usize = usize::MAX;

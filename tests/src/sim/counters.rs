@@ -1,0 +1,90 @@
+//! The statistics of one or more runs.
+
+use std::collections::BTreeMap;
+
+/// Counts of injected faults and completed work, for the summary.
+#[derive(Clone, Debug, Default)]
+pub struct Counters {
+    pub faults: BTreeMap<&'static str, u64>,
+    pub events: u64,
+    pub sessions: u64,
+    pub lost: u64,
+    pub set_changes: u64,
+    pub joins: u64,
+    pub power_ons: u64,
+    pub recovers: u64,
+    pub late_copies: u64,
+    pub held_replies: u64,
+    pub copied_bytes: u64,
+    pub restamped: u64,
+    pub completed: u64,
+    pub unanswered: u64,
+    pub medium: u64,
+    pub aborted: u64,
+    pub failed_writes: u64,
+    /// Blocks that a disk corrupted silently. The next field counts those that the checker stopped tracking.
+    pub spoiled: u64,
+    pub given_up: u64,
+    pub recreated: u64,
+    pub replicas_added: u64,
+    pub replicas_removed: u64,
+    /// Sessions refused because raft's state is older than a replica's.
+    pub refusing: u64,
+    /// Raft terms.
+    pub terms: u64,
+    pub voter_changes: u64,
+    /// Members that were removed.
+    pub removals: u64,
+    /// Commands that a pair of gateways completed, and its requests to take over.
+    pub forwarded: u64,
+    pub take_overs: u64,
+    /// Successful COMPARE AND WRITE commands, and preemptions that removed a registration.
+    pub swaps: u64,
+    pub preemptions: u64,
+}
+
+impl Counters {
+    pub fn fault(&mut self, name: &'static str) {
+        *self.faults.entry(name).or_default() += 1;
+    }
+
+    pub fn add(&mut self, other: &Self) {
+        for (name, n) in &other.faults {
+            *self.faults.entry(name).or_default() += n;
+        }
+        let pairs = [
+            (&mut self.events, other.events),
+            (&mut self.sessions, other.sessions),
+            (&mut self.lost, other.lost),
+            (&mut self.set_changes, other.set_changes),
+            (&mut self.joins, other.joins),
+            (&mut self.power_ons, other.power_ons),
+            (&mut self.recovers, other.recovers),
+            (&mut self.late_copies, other.late_copies),
+            (&mut self.held_replies, other.held_replies),
+            (&mut self.copied_bytes, other.copied_bytes),
+            (&mut self.restamped, other.restamped),
+            (&mut self.completed, other.completed),
+            (&mut self.unanswered, other.unanswered),
+            (&mut self.medium, other.medium),
+            (&mut self.aborted, other.aborted),
+            (&mut self.failed_writes, other.failed_writes),
+            (&mut self.spoiled, other.spoiled),
+            (&mut self.given_up, other.given_up),
+            (&mut self.recreated, other.recreated),
+            (&mut self.replicas_added, other.replicas_added),
+            (&mut self.replicas_removed, other.replicas_removed),
+            (&mut self.refusing, other.refusing),
+            (&mut self.terms, other.terms),
+            (&mut self.voter_changes, other.voter_changes),
+            (&mut self.removals, other.removals),
+            (&mut self.forwarded, other.forwarded),
+            (&mut self.take_overs, other.take_overs),
+            (&mut self.swaps, other.swaps),
+            (&mut self.preemptions, other.preemptions),
+        ];
+        for (mine, theirs) in pairs {
+            *mine += theirs;
+        }
+    }
+}

@@ -1,0 +1,233 @@
+//! The parameters of a run, and how a seed chooses them.
+
+use super::faults::Fault;
+use super::relay::RelaySetup;
+use super::rng::Rng;
+use super::world::{MS, SECOND};
+
+/// The parameters of a run.
+#[derive(Clone, Debug)]
+pub struct Setup {
+    pub seed: u64,
+    pub nodes: usize,
+    pub witnesses: usize,
+    /// How many members form the cluster; the others join it (see `membership`). 0: the members never change.
+    pub founders: usize,
+    pub gateways: usize,
+    /// Size of the volume in blocks.
+    pub blocks: u64,
+    pub chunk_blocks: u64,
+    /// Number of mirrors.
+    pub stripes: usize,
+    /// Replicas per mirror.
+    pub replicas: usize,
+    pub write_cache: bool,
+    pub min_in_sync: usize,
+    /// Capacity of each node's pool.
+    pub pool_bytes: u64,
+    /// Requests that initiators send before the faults end.
+    pub ops: u64,
+    /// The fault classes to inject.
+    pub faults: Vec<Fault>,
+    /// Mean time between faults, in microseconds.
+    pub fault_every: u64,
+    /// Start injecting faults before the volume exists.
+    pub faults_at_once: bool,
+    /// Replicas move; see `healing`.
+    pub moves: bool,
+    /// Inject one fault at a time, and require full recovery before the next; see `liveness`.
+    pub patient: bool,
+    /// The volume has two gateways; see `pair`.
+    pub pair: bool,
+    /// The operator grows the volume; see `resize`.
+    pub resizes: bool,
+    /// Clustered hosts share some sectors; see `scsi`.
+    pub reservations: bool,
+    /// The gateways encrypt the volume.
+    pub encrypted: bool,
+    /// The limits that each session starts with.
+    pub qos: proto::cluster::QosOptions,
+    /// Without it, no node can relay.
+    pub relay: Option<RelaySetup>,
+    /// Gateway 0 is remote, and many reads are sequential.
+    pub remote: bool,
+    /// Initiators sometimes send bursts of requests.
+    pub bursts: bool,
+    /// Initiators sometimes pause long enough for dirty bits to be cleared.
+    pub lulls: bool,
+    /// The node whose disks corrupt data silently and lose files.
+    pub bad_node: usize,
+    /// One bit per node: its replicas use layout 4, on disks that are full of old contents.
+    pub layout_4_nodes: u64,
+    /// Clock rates are within this many parts per thousand of true time.
+    pub drift_permille: u64,
+    pub trace: bool,
+}
+
+impl Setup {
+    /// The parameters that a seed selects.
+    pub fn of_seed(seed: u64, ops: u64) -> Self {
+        let encrypted = Rng::new(seed ^ 0xc47u64 << 32).chance(300);
+        Self {
+            encrypted,
+            ..Self::before_resizes(seed, ops)
+                .sometimes_resized()
+                .sometimes_reserved()
+                .sometimes_relayed()
+                .sometimes_limited()
+                .sometimes_remote()
+        }
+    }
+
+    /// Like [`Self::of_seed`], with a volume that keeps its size.
+    fn before_resizes(seed: u64, ops: u64) -> Self {
+        let setup = Self::before_layout_4(seed, ops);
+        let mut rng = Rng::new(seed ^ 0x4a7u64 << 32);
+        let all = (1 << setup.nodes) - 1;
+        let setup = Self { layout_4_nodes: if rng.chance(350) { all } else { 1 + rng.below(all - 1) }, ..setup };
+        if !setup.patient && rng.chance(200) {
+            setup.with_changing_members()
+        } else if !setup.patient && rng.chance(500) {
+            setup.with_moving_replicas()
+        } else {
+            setup
+        }
+    }
+
+    /// Like [`Self::of_seed`], with layout 3 everywhere. Some regression seeds need this variant.
+    pub fn before_layout_4(seed: u64, ops: u64) -> Self {
+        let mut setup = Self::before_lulls(seed, ops);
+        let mut rng = Rng::new(seed ^ 0x1a7u64 << 32);
+        setup.lulls = rng.chance(300);
+        if rng.chance(80) {
+            // More map pages than a replica caches.
+            let blocks = rng.between(1_600, 4_000);
+            setup.pool_bytes = setup.pool_bytes * blocks / setup.blocks;
+            setup.blocks = blocks;
+        }
+        setup.possible()
+    }
+
+    /// Like [`Self::before_layout_4`], without pauses and large volumes. Some regression seeds need this variant.
+    pub fn before_lulls(seed: u64, ops: u64) -> Self {
+        let mut setup = Self::before_metadata_errors(seed, ops);
+        if Rng::new(seed ^ 0x3e7u64 << 32).chance(80) {
+            setup.faults.push(Fault::MetadataErrors);
+        }
+        setup.possible()
+    }
+
+    /// Like [`Self::before_lulls`], without metadata I/O errors. Some regression seeds need this variant.
+    pub fn before_metadata_errors(seed: u64, ops: u64) -> Self {
+        Self::mixed(seed, ops).more().possible()
+    }
+
+    /// Many faults at once. Each run uses a subset of the classes, because together they mask each other.
+    pub fn mixed(seed: u64, ops: u64) -> Self {
+        let mut rng = Rng::new(seed ^ 0x5e7u64 << 32);
+        let faults: Vec<Fault> = Fault::ALL.into_iter().filter(|_| rng.chance(300)).collect();
+        let nodes: usize = if rng.chance(700) { 3 } else { rng.pick(&[4, 5]) };
+        let blocks = rng.between(200, 900);
+        let stripes = rng.pick(&[1, 1, 2, 3]);
+        let chunk_blocks = rng.pick(&[16, 64, 256]);
+        Self {
+            seed,
+            nodes,
+            // A cluster has at most five voters.
+            witnesses: if rng.chance(850) { 5 - nodes } else { 0 },
+            founders: 0,
+            gateways: 2,
+            blocks,
+            chunk_blocks,
+            stripes,
+            replicas: if rng.chance(850) { 3 } else { rng.pick(&[1, 2, nodes]) },
+            write_cache: rng.chance(850),
+            min_in_sync: if rng.chance(850) { 1 } else { 2 },
+            // Usually too small for a second volume until the first is deleted.
+            pool_bytes: (blocks + chunk_blocks * stripes as u64) * 4096 * rng.pick(&[1, 1, 3]),
+            ops,
+            faults,
+            fault_every: rng.pick(&[300 * MS, SECOND, 4 * SECOND]),
+            faults_at_once: rng.chance(150),
+            moves: false,
+            patient: false,
+            pair: false,
+            resizes: false,
+            reservations: false,
+            relay: None,
+            encrypted: false,
+            qos: Default::default(),
+            remote: false,
+            bursts: false,
+            lulls: false,
+            bad_node: rng.below(nodes as u64) as usize,
+            layout_4_nodes: 0,
+            drift_permille: rng.below(5),
+            trace: false,
+        }
+        .possible()
+    }
+
+    /// Uses a separate random stream, so that the choices above stay the same for every seed.
+    fn more(mut self) -> Self {
+        let mut rng = Rng::new(self.seed ^ 0x9a7u64 << 32);
+        self.bursts = rng.chance(200);
+        self.patient = rng.chance(350);
+        let rare = Fault::RARE.into_iter().filter(|_| rng.chance(80));
+        self.faults.extend(rare);
+        if self.patient {
+            self.faults_at_once = false;
+            // Each rare fault gets three times the usual weight.
+            let rare = [Fault::RARE; 3].into_iter().flatten();
+            let all: Vec<Fault> = Fault::ALL.into_iter().chain(rare).collect();
+            self.faults = (0..rng.between(1, 3)).map(|_| rng.pick(&all)).collect();
+        }
+        self
+    }
+
+    /// A quiet cluster of three nodes for a scenario.
+    pub fn quiet(seed: u64) -> Self {
+        Self {
+            seed,
+            nodes: 3,
+            witnesses: 2,
+            founders: 0,
+            gateways: 2,
+            blocks: 700,
+            chunk_blocks: 64,
+            stripes: 1,
+            replicas: 3,
+            write_cache: true,
+            min_in_sync: 1,
+            pool_bytes: 64 << 20,
+            ops: 0,
+            faults: Vec::new(),
+            fault_every: SECOND,
+            faults_at_once: false,
+            moves: false,
+            patient: false,
+            pair: false,
+            resizes: false,
+            reservations: false,
+            relay: None,
+            encrypted: false,
+            qos: Default::default(),
+            remote: false,
+            bursts: false,
+            lulls: false,
+            bad_node: 0,
+            layout_4_nodes: if seed.is_multiple_of(2) { 0b010 } else { 0b101 },
+            drift_permille: 0,
+            trace: false,
+        }
+    }
+
+    fn possible(mut self) -> Self {
+        self.min_in_sync = self.min_in_sync.min(self.replicas);
+        if self.replicas == 1 {
+            self.faults.retain(|fault| ![Fault::ReadErrors, Fault::MetadataErrors].contains(fault));
+            self.patient &= !self.faults.is_empty();
+        }
+        self
+    }
+}
