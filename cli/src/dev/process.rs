@@ -211,17 +211,26 @@ fn detached(executable: &Path) -> Command {
     command
 }
 
-/// A private directory in memory, for a user other than root who has no `XDG_RUNTIME_DIR` (in a container, or after
-/// `su`). A node records its page-cache generations there. Without them, killing all nodes loses unflushed writes.
+/// A runtime directory for a user other than root who has no `XDG_RUNTIME_DIR` (in a container, or after `su`). A node
+/// records its page-cache generations there. Without them, killing all nodes loses unflushed writes.
 fn fallback_runtime_dir() -> Option<PathBuf> {
-    let user = rustix::process::geteuid();
-    let is_own = |dir: &Path| dir.symlink_metadata().is_ok_and(|found| found.is_dir() && found.uid() == user.as_raw());
-    if user.is_root() || std::env::var_os("XDG_RUNTIME_DIR").is_some_and(|dir| is_own(dir.as_ref())) {
+    if rustix::process::geteuid().is_root()
+        || std::env::var_os("XDG_RUNTIME_DIR").is_some_and(|dir| is_own(dir.as_ref()))
+    {
         return None;
     }
-    let dir = PathBuf::from(format!("/dev/shm/md99-{}", user.as_raw()));
+    private_dir()
+}
+
+/// This user's private directory in memory, which is created if necessary.
+pub(super) fn private_dir() -> Option<PathBuf> {
+    let dir = PathBuf::from(format!("/dev/shm/md99-{}", rustix::process::geteuid().as_raw()));
     let _ = std::fs::DirBuilder::new().mode(0o700).create(&dir);
     is_own(&dir).then_some(dir)
+}
+
+fn is_own(dir: &Path) -> bool {
+    dir.symlink_metadata().is_ok_and(|found| found.is_dir() && found.uid() == rustix::process::geteuid().as_raw())
 }
 
 /// The path of this program.
