@@ -5,20 +5,12 @@
 //! The other modules are the layers beneath it and the gateway. [`iscsi`] never talks to a replica, and [`mirror`]
 //! never sees an initiator. [`block`] is the interface between them.
 
-pub mod allocation;
 pub mod api;
-pub mod block;
-pub mod clock;
 pub mod control;
-pub mod crypt;
-pub mod forward;
 pub mod gateway;
-pub mod initiator;
-pub mod iscsi;
-pub mod link;
-pub mod mirror;
-pub mod scsi;
 pub mod stats;
-pub mod volume;
 
 pub use api::{Client, Error, LocalVolume, VolumeHandle};
+pub use client_block::{allocation, block, clock};
+pub use client_engine::{crypt, link, mirror, volume};
+pub use client_iscsi::{forward, initiator, iscsi, scsi};

@@ -13,7 +13,7 @@ use cli::load::line::{Line, LineError};
 use tokio::sync::{RwLock, watch};
 use tokio::task::JoinSet;
 
-use crate::sim::history::{Asked, History, SECTOR, Told, Value, bytes_of, values_of};
+use oracle::history::{Asked, History, SECTOR, Told, Value, bytes_of, values_of};
 
 /// Number of contended sectors at the end of the volume.
 pub const SECTORS: u64 = 2048;

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use super::mutate::mutate;
 use super::source::Seen;
 use super::{Target, memory};
-use crate::sim::rng::Rng;
+use oracle::rng::Rng;
 
 /// An input counts as an infinite loop after this many seconds of CPU time. Normal inputs take milliseconds. CPU time
 /// is used because the machine may be slow or busy.

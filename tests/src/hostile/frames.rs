@@ -10,7 +10,7 @@ use proto::limits::{BLOCK_SIZE, MAX_BODY, MAX_REQUEST_BLOCKS};
 use uuid::Uuid;
 
 use super::source::{Seen, Source};
-use crate::sim::rng::Rng;
+use oracle::rng::Rng;
 
 /// A decoder's memory limit: one raw frame and its decoded parts, and the same for the next frame in the buffer.
 pub const MEMORY: usize = 4 * (MAX_BODY as usize + MAX_REQUEST_BLOCKS as usize * BLOCK_SIZE as usize) + (256 << 10);

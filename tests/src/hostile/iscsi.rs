@@ -21,7 +21,7 @@ use client::scsi::unit::Nexus;
 
 use super::source::{Seen, Source};
 use super::unit::{self, Unit};
-use crate::sim::rng::Rng;
+use oracle::rng::Rng;
 
 /// The name of the only target.
 const IQN: &str = "iqn.2026-11.io.md99:tank";

@@ -1,7 +1,7 @@
 //! Mutations: flip bits, change numbers, move, cut, repeat or splice pieces, insert dictionary words, and rearrange
 //! whole records.
 
-use crate::sim::rng::Rng;
+use oracle::rng::Rng;
 
 /// Longest input.
 pub const MAX_INPUT: usize = 48 << 10;

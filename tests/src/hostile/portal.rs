@@ -17,7 +17,7 @@ use tokio::task::{LocalSet, spawn_local};
 use super::iscsi;
 use super::source::{Seen, Source};
 use super::unit::{self, Unit};
-use crate::sim::rng::Rng;
+use oracle::rng::Rng;
 
 /// A session, and the sockets' buffers.
 pub const MEMORY: usize = iscsi::MEMORY + (4 << 20);

@@ -19,7 +19,7 @@ use proto::limits::BLOCK_SIZE;
 
 use super::frames::{self, MEND, attach, ids, set};
 use super::source::{Seen, Source};
-use crate::sim::rng::Rng;
+use oracle::rng::Rng;
 
 /// Four regions, the last one short; two map pages.
 const BLOCKS: u64 = 1000;

@@ -13,7 +13,7 @@ use client::scsi::unit::{self, Nexus, Reply, Start, Step};
 use proto::cluster::{NexusId, ScsiOptions};
 
 use super::source::{Seen, Source};
-use crate::sim::rng::Rng;
+use oracle::rng::Rng;
 
 /// Size of the device, which exceeds the longest transfer.
 pub const BYTES: u64 = 6 << 20;

@@ -1,0 +1,140 @@
+//! Splitting a volume request into mirror requests, and joining the results.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use client_block::block::{BlockOutcome, BlockRequest};
+use client_engine::volume::{Ended, SessionInput, SessionOutput, Stripe, VolumeSession};
+use proto::frame::{Code, Kind, Reply, Request};
+use proto::id::{AttachId, BlockIndex, NodeId};
+
+use super::rig::Rig;
+
+/// Steps the session, lets the replicas answer, and returns the finished requests.
+fn give(session: &mut VolumeSession, rig: &mut Rig, input: SessionInput) -> Vec<Ended> {
+    give_refusing(session, rig, input, None)
+}
+
+/// Like `give`, but every replica refuses a write to block 0 with `refusal`.
+fn give_refusing(session: &mut VolumeSession, rig: &mut Rig, input: SessionInput, refusal: Option<Code>) -> Vec<Ended> {
+    let (mut inputs, mut all) = (VecDeque::from([input]), Vec::new());
+    while let Some(input) = inputs.pop_front() {
+        let mut out = Vec::new();
+        session.step(1_000, u64::MAX, input, &mut out);
+        for output in out {
+            match output {
+                SessionOutput::Send { node, channel, attach, tag, request } => {
+                    let reply = match (&request, refusal) {
+                        (Request::Write { block: BlockIndex(0), .. }, Some(code)) => {
+                            Reply::Failed { kind: Kind::Write, code, block: 0 }
+                        }
+                        _ => rig.replicas[node.0 as usize - 1].answer(attach, &request),
+                    };
+                    inputs.push_back(SessionInput::Reply { node, channel, tag, attach, reply });
+                }
+                SessionOutput::Ended { ended, .. } => all.push(ended),
+                _ => {}
+            }
+        }
+    }
+    all
+}
+
+/// A volume of one mirror, with all replicas connected.
+fn served() -> (Rig, VolumeSession) {
+    let mut rig = Rig::before(3, 1024);
+    let mut session = VolumeSession::new(1_000, Stripe { chunk: 4 << 20, width: 1 }, vec![rig.raft.clone()]);
+    for node in 1..=3 {
+        give(&mut session, &mut rig, SessionInput::LinkUp { node: NodeId(node) });
+    }
+    (rig, session)
+}
+
+#[test]
+fn the_pieces_of_a_long_request_follow_one_another() {
+    let (mut rig, mut session) = served();
+    let data: Bytes = (0..4u32 << 20).map(|i| (i / 512 % 251) as u8).collect::<Vec<u8>>().into();
+    let request = BlockRequest::Write { offset: 0, data: data.clone(), fua: false };
+    let ended = give(&mut session, &mut rig, SessionInput::Submit { id: 1, request });
+    assert_eq!(ended, [Ended::Block(BlockOutcome::Done(Vec::new()))]);
+    let len = (2 << 20) + 512;
+    let request = BlockRequest::Read { offset: 512, len };
+    let ended = give(&mut session, &mut rig, SessionInput::Submit { id: 2, request });
+    let [Ended::Block(BlockOutcome::Done(pieces))] = &ended[..] else { panic!("the request failed") };
+    assert!(pieces.concat() == data[512..512 + len as usize]);
+}
+
+#[test]
+fn an_abort_reaches_every_piece_of_a_request() {
+    let mut rig = Rig::before(3, 1024);
+    let mut session = VolumeSession::new(1_000, Stripe { chunk: 4 << 20, width: 1 }, vec![rig.raft.clone()]);
+    // No replica is connected, so both pieces wait.
+    let request = BlockRequest::Read { offset: 0, len: 2 << 20 };
+    assert!(give(&mut session, &mut rig, SessionInput::Submit { id: 1, request }).is_empty());
+    let ended = give(&mut session, &mut rig, SessionInput::Abort { id: 1 });
+    assert_eq!(ended, [Ended::Block(BlockOutcome::Aborted)]);
+}
+
+#[test]
+fn a_volume_is_closed_when_all_of_its_mirrors_are() {
+    let mut rig = Rig::before(3, 1024);
+    // The first mirror has reached no replica, so it closes at once.
+    let mut first = rig.raft.clone();
+    first.replicas.iter_mut().for_each(|replica| replica.node = NodeId(replica.node.0 + 3));
+    let mirrors = vec![first, rig.raft.clone()];
+    let mut session = VolumeSession::new(1_000, Stripe { chunk: 4096, width: 2 }, mirrors);
+    for node in 1..=3 {
+        give(&mut session, &mut rig, SessionInput::LinkUp { node: NodeId(node) });
+    }
+    let request = BlockRequest::Write { offset: 4096, data: vec![7; 4096].into(), fua: false };
+    let ended = give(&mut session, &mut rig, SessionInput::Submit { id: 1, request });
+    assert_eq!(ended, [Ended::Block(BlockOutcome::Done(Vec::new()))]);
+    let mut out = Vec::new();
+    session.step(1_000, u64::MAX, SessionInput::Close, &mut out);
+    let closed = out.iter().any(|output| matches!(output, SessionOutput::Closed { .. }));
+    assert!(!closed, "the second one has yet to flush");
+}
+
+#[test]
+fn a_request_fails_if_one_of_its_pieces_does() {
+    for (code, outcome) in [(Code::NoSpace, BlockOutcome::NoSpace), (Code::WriteFailed, BlockOutcome::WriteFailed)] {
+        let (mut rig, mut session) = served();
+        // Every disk refuses the first of two.
+        let request = BlockRequest::Write { offset: 0, data: vec![7; 2 << 20].into(), fua: false };
+        let ended = give_refusing(&mut session, &mut rig, SessionInput::Submit { id: 1, request }, Some(code));
+        assert_eq!(ended, [Ended::Block(outcome)]);
+    }
+}
+
+#[test]
+fn reply_for_an_unknown_mirror_is_ignored() {
+    let rig = Rig::before(3, 1024);
+    let mut session = VolumeSession::new(1_000, Stripe { chunk: 4 << 20, width: 1 }, vec![rig.raft.clone()]);
+    let mut out = Vec::new();
+    for (node, channel) in [(1, 1), (4, 0)] {
+        let (node, attach, reply) = (NodeId(node), AttachId::default(), Reply::Done(Kind::Write));
+        session.step(1_000, u64::MAX, SessionInput::Reply { node, channel, tag: 1, attach, reply }, &mut out);
+    }
+    assert!(out.is_empty());
+}
+
+#[test]
+fn the_status_shows_how_long_requests_wait_and_that_they_failed() {
+    let (_, mut session) = served();
+    let write = |id| SessionInput::Submit {
+        id,
+        request: BlockRequest::Write { offset: (id - 1) * 4096, data: vec![7; 4096].into(), fua: false },
+    };
+    assert_eq!((session.status()[0].io.oldest_ms, session.status()[0].failure), (0, None));
+    // No replica answers this write.
+    session.step(1_000, u64::MAX, write(2), &mut Vec::new());
+    session.step(6_000, u64::MAX, SessionInput::Tick, &mut Vec::new());
+    let io = session.status()[0].io;
+    assert!(io.oldest_ms == 5_000 && io.is_stalled() && io.slowest.is_none(), "{io:?}");
+
+    let (mut rig, mut session) = served();
+    give_refusing(&mut session, &mut rig, write(1), Some(Code::NoSpace));
+    assert!(session.status()[0].failure.is_some_and(|failure| failure.contains("out of space")));
+    session.step(20_000, u64::MAX, SessionInput::Tick, &mut Vec::new());
+    assert_eq!(session.status()[0].failure, None);
+}

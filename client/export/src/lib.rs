@@ -1,0 +1,1 @@
+//! The rules about all hosts of a volume, whichever protocol they speak.

@@ -1,0 +1,69 @@
+//! A deterministic simulation of a whole cluster in one thread. The production state machines run on virtual time,
+//! network and disks, and one seed determines the whole run.
+//!
+//! Nodes and witnesses run `ControlCore` (raft-rs, the metadata and the lease table) and `ReplicaCore`. Gateways run
+//! `VolumeSession` over several mirrors, and use `gateway::decide`.
+//!
+//! - `world`: the event queue, and the list of injected and excluded faults;
+//! - `setup`: the parameters of a run; `counters`: its statistics;
+//! - `net`, `bottleneck`, `disk`: the simulated network, its slow links, and the disks;
+//! - `voter`, `node`, `gateway`, `ask`: replacements for the drivers;
+//! - `operator`: administrative commands; `work`: initiators; `faults`: fault injection;
+//! - `relay`: relayed writes, and the faults of their path;
+//! - `membership`: joins, removals and changes of voters;
+//! - `healing`: rebuilds, moves and changes of the replica count;
+//! - `limits`: limits on IOPS and bandwidth;
+//! - `remote`: a remote gateway and its read-ahead;
+//! - `scsi`: clustered hosts, with COMPARE AND WRITE and persistent reservations;
+//! - `pair`: a volume with two gateways, under multipath initiators;
+//! - `liveness`: runs with one fault at a time, which check that I/O keeps working;
+//! - `volume`, `history`: check that a single disk could have given the replies that initiators saw;
+//! - `invariants`: checks of the rules in `docs/design/replication.md`; `checker`: the names of the checks;
+//! - `mutants`: checks that planted faults are detected;
+//! - `run`: one seed or scenario from start to end; `script`: building blocks for scenarios.
+
+mod ask;
+mod bottleneck;
+mod checker;
+mod counters;
+mod disk;
+mod encryption;
+mod faults;
+mod gateway;
+mod healing;
+mod invariants;
+mod limits;
+mod liveness;
+mod membership;
+#[cfg(feature = "mutants")]
+pub mod mutants;
+mod net;
+mod node;
+mod operator;
+mod pair;
+mod relay;
+mod remote;
+mod resize;
+mod run;
+mod script;
+mod scsi;
+mod setup;
+mod volume;
+mod voter;
+mod work;
+mod world;
+mod write_log;
+
+pub use bottleneck::Traffic;
+pub use checker::Checker;
+pub use counters::Counters;
+pub use disk::DiskFaults;
+pub use faults::Fault;
+pub use net::Party;
+pub use oracle::history;
+use oracle::rng;
+pub use relay::RelaySetup;
+pub use run::{Failure, Outcome, run_scenario, run_seed, run_story};
+pub use setup::Setup;
+pub use world::{MS, SECOND, World};
+pub use write_log::Moment;

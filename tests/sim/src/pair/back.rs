@@ -1,0 +1,273 @@
+//! The owner's side of a pair: its links, the nexuses on them, and the logical unit above its volume session.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Instant;
+
+use client::block::{BlockRequest, DeviceState};
+use client::forward::{BEAT_MS, LinkLease, Reply, Request};
+use client::gateway::decide::device_info;
+use client::iscsi::session::{IscsiSession, Outputs};
+use client::scsi::arbiter::{self, Arbiter, Input, Output};
+use client::scsi::unit::Nexus;
+use client::volume::{Ended, SessionInput};
+use node::control::core::Request as ControlRequest;
+use node::metadata::Command;
+use node::metadata::state::reservations::ReservationsCommand;
+use proto::cluster::{NexusId, UnitRecord};
+use proto::id::{Epoch, VolumeId};
+use proto::limits::{BLOCK_SIZE, LEASE_MS};
+
+use super::initiator::Hosts;
+use super::{Socket, UNIT, timeouts};
+use crate::ask::Purpose;
+use crate::checker::Checker;
+use crate::net::Party;
+use crate::world::World;
+
+/// How long a closing owner waits for the commands that have started.
+const DRAIN_MS: u64 = 5_000;
+
+struct Link {
+    socket: Socket<Reply, Request>,
+    lease: LinkLease,
+    beat_at: u64,
+}
+
+struct Half {
+    /// The gateway that forwards it, and its number there. `None` once it has ended.
+    place: Option<(usize, u64)>,
+    session: IscsiSession,
+    out: Outputs,
+}
+
+/// Times are on the gateway's clock.
+pub(super) struct Back {
+    gateway: usize,
+    volume: VolumeId,
+    epoch: Epoch,
+    opened_at: u64,
+    closing_since: Option<u64>,
+    /// By the gateway at the other end.
+    links: BTreeMap<usize, Link>,
+    /// By the arbiter's number.
+    halves: BTreeMap<u64, Half>,
+    /// Every nexus that this session has had.
+    seen: BTreeSet<(usize, u64)>,
+    arbiter: Arbiter,
+    /// The arbiter's ids of the volume session's requests.
+    requests: BTreeMap<u64, u64>,
+    storing: Option<UnitRecord>,
+    sleeping: Vec<(u64, u64)>,
+}
+
+impl Back {
+    /// Makes `back` belong to the gateway's current volume session, if it has one.
+    pub(super) fn follow_session(back: &mut Option<Self>, world: &mut World, gateway: usize, volume: VolumeId) {
+        let opened_at = world.clock(Party::Gateway(gateway));
+        let is_killed = !world.gateways[gateway].alive;
+        let session = world.gateways[gateway].session_mut(volume);
+        if let Some(old) = back.take_if(|back| session.as_ref().is_none_or(|session| session.epoch != back.epoch)) {
+            old.links.values().filter(|_| is_killed).for_each(|link| link.socket.reset());
+        }
+        let Some(session) = session.filter(|session| back.is_none() && !session.closing) else { return };
+        session.held_open = true;
+        let mut arbiter = Arbiter::new(session.scsi.clone());
+        arbiter.step(opened_at, Input::Ports(vec![(1, gateway == 0), (2, gateway == 1)]), &mut Vec::new());
+        let (closing_since, links, halves, seen, requests, storing, sleeping) = Default::default();
+        let epoch = session.epoch;
+        *back = Some(Self {
+            gateway,
+            volume,
+            epoch,
+            opened_at,
+            closing_since,
+            links,
+            halves,
+            seen,
+            arbiter,
+            requests,
+            storing,
+            sleeping,
+        });
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.closing_since.is_none()
+    }
+
+    fn now(&self, world: &World) -> u64 {
+        world.clock(Party::Gateway(self.gateway))
+    }
+
+    pub(super) fn accept(&mut self, world: &World, from: usize, socket: Socket<Reply, Request>) {
+        self.end_link(from);
+        self.links.insert(from, Link { socket, lease: LinkLease::new(self.now(world)), beat_at: 0 });
+    }
+
+    fn end_link(&mut self, from: usize) {
+        self.links.remove(&from);
+        self.end_halves(|place| place.0 == from);
+    }
+
+    fn end_halves(&mut self, is_ended: impl Fn((usize, u64)) -> bool) {
+        for half in self.halves.values_mut() {
+            if half.place.take_if(|place| is_ended(*place)).is_some() {
+                half.session.end(&mut half.out);
+            }
+        }
+    }
+
+    pub(super) fn step(&mut self, world: &mut World, hosts: &Hosts) {
+        let now = self.now(world);
+        let Some(session) = world.gateways[self.gateway].session_mut(self.volume) else { return };
+        let leased = now < session.lease_until.max(self.opened_at + LEASE_MS);
+        let (wants_close, completed) = (session.wants_close, std::mem::take(&mut session.unit_results));
+        let mut inputs = VecDeque::new();
+        for (request, ended) in completed {
+            let (Some(id), Ended::Block(outcome)) = (self.requests.remove(&request), ended) else { unreachable!() };
+            inputs.push_back(Input::Completed { id, outcome });
+        }
+        let stored = &world.truth.volumes[&self.volume];
+        if self
+            .storing
+            .take_if(|record| stored.options.scsi.record == *record && stored.session.epoch == self.epoch)
+            .is_some()
+        {
+            inputs.push_back(Input::Stored(true));
+        }
+        inputs.extend(self.sleeping.extract_if(.., |(_, until)| *until <= now).map(|(id, _)| Input::Wake { id }));
+        for from in 0..2 {
+            self.tend_link(world, from, leased);
+        }
+        if wants_close && self.is_open() {
+            self.closing_since = Some(now);
+            self.halves.values_mut().for_each(|half| half.session.close(&mut half.out));
+        }
+        loop {
+            self.tend_halves(&mut inputs);
+            let Some(input) = inputs.pop_front() else { break };
+            let mut outputs = Vec::new();
+            self.arbiter.step(now, input, &mut outputs);
+            outputs.into_iter().for_each(|output| self.apply(world, hosts, output));
+        }
+        if self.closing_since.is_some_and(|since| self.halves.is_empty() || now >= since + DRAIN_MS) {
+            (0..2).for_each(|from| self.end_link(from));
+            world.gateways[self.gateway].session_mut(self.volume).into_iter().for_each(|it| it.held_open = false);
+            world.close_session(self.gateway);
+        }
+    }
+
+    fn tend_link(&mut self, world: &mut World, from: usize, leased: bool) {
+        let (now, timeout_ms) = (self.now(world), timeouts().link_ms);
+        let is_cut = world.net.is_cut(Party::Gateway(from), Party::Gateway(self.gateway));
+        while let Some(link) = self.links.get_mut(&from) {
+            match if is_cut { None } else { link.socket.receive() } {
+                Some(Some(request)) if link.lease.admits(now, timeout_ms, &request) => {
+                    self.request(world, from, request)
+                }
+                None if !link.lease.is_expired(now, timeout_ms) => {
+                    if now >= link.beat_at {
+                        link.beat_at = now + BEAT_MS;
+                        link.socket.send(Reply::Beat { stamp: now, epoch: self.epoch, leased });
+                    }
+                    return;
+                }
+                _ => self.end_link(from),
+            }
+            // Like the driver, let a command start before the next message is read.
+            if self.halves.values().any(|half| half.place.is_some() && !half.out.requests.is_empty()) {
+                return;
+            }
+        }
+    }
+
+    fn request(&mut self, world: &mut World, from: usize, request: Request) {
+        match request {
+            Request::Echo(_) => {}
+            Request::Open { nexus, .. } if !self.is_open() => {
+                self.links[&from].socket.send(Reply::Ended { nexus, drained: true })
+            }
+            Request::Open { nexus: number, initiator, resumed } => {
+                if !self.seen.insert((from, number)) {
+                    world.fail(Checker::Forwarded, format!("a session of gateway {from} outlives its link"));
+                }
+                let state = DeviceState { power_on: 0, own_lost: 0, capacity: 0, gone: false };
+                let mut nexus = Nexus::new(state, Default::default());
+                let id =
+                    NexusId { initiator: initiator.name.clone(), isid: initiator.isid, portal_group: from as u16 + 1 };
+                let (attached, info) =
+                    (self.arbiter.attach(&mut nexus, id), device_info(&world.truth.volumes[&self.volume]));
+                // A back half has no timers, so the real clock does not affect the run.
+                let session = IscsiSession::back(&initiator, resumed, "iqn.sim:tank", info, nexus, Instant::now());
+                self.halves.insert(attached, Half { place: Some((from, number)), session, out: Outputs::default() });
+            }
+            Request::Call { nexus, call } => {
+                if let Some(half) = self.halves.values_mut().find(|half| half.place == Some((from, nexus))) {
+                    half.session.call(call, &mut half.out);
+                }
+            }
+            Request::Close { nexus } => self.end_halves(|place| place == (from, nexus)),
+        }
+    }
+
+    /// Passes the sessions' requests to the arbiter, and their results to the links.
+    fn tend_halves(&mut self, inputs: &mut VecDeque<Input>) {
+        self.halves.retain(|&nexus, Half { place, session, out }| {
+            let requests = out.requests.drain(..).map(|(tag, request)| (tag, arbiter::Request::Block(request)));
+            let asks = out.asks.drain(..).map(|(tag, ask)| (tag, arbiter::Request::Ask(ask)));
+            inputs.extend(requests.chain(asks).map(|(tag, request)| Input::Submit { nexus, tag, request }));
+            inputs.extend(out.aborts.drain(..).map(|tag| Input::Abort { nexus, tag }));
+            let results = session.take_returns();
+            if let Some((from, number)) = *place {
+                let socket = &self.links[&from].socket;
+                results.into_iter().for_each(|result| socket.send(Reply::Return { nexus: number, result }));
+                if self.closing_since.is_some() && session.is_idle() {
+                    socket.send(Reply::Ended { nexus: number, drained: true });
+                    *place = None;
+                }
+            }
+            let is_over = place.is_none() && session.is_drained();
+            inputs.extend(is_over.then_some(Input::Detach { nexus }));
+            !is_over
+        });
+    }
+
+    fn apply(&mut self, world: &mut World, hosts: &Hosts, output: Output) {
+        let (gateway, volume, epoch) = (self.gateway, self.volume, self.epoch);
+        match output {
+            Output::Submit { id, request, .. } => {
+                // Only the replicas stop an older session's writes, so those show in what the hosts read.
+                if let BlockRequest::Write { offset, data, .. } = &request
+                    && world.truth.volumes[&volume].session.epoch == epoch
+                {
+                    hosts.check_write(world, (offset / BLOCK_SIZE) as usize, data);
+                }
+                let Some(session) = world.gateways[gateway].session_mut(volume).filter(|it| !it.closing) else {
+                    return;
+                };
+                let number = session.next_op;
+                session.next_op += 1;
+                session.ops.insert(number, UNIT);
+                self.requests.insert(number, id);
+                world.session_step(gateway, volume, SessionInput::Submit { id: number, request });
+            }
+            Output::Abort { id, .. } => {
+                if let Some((&id, _)) = self.requests.iter().find(|(_, known)| **known == id) {
+                    world.session_step(gateway, volume, SessionInput::Abort { id });
+                }
+            }
+            Output::Store(record) => {
+                self.storing = Some(record.clone());
+                let request = world.new_request(world.gateways[gateway].contact.revision);
+                let command = Command::Reservations(ReservationsCommand::Store { volume, epoch, record });
+                world.ask(Party::Gateway(gateway), Purpose::Operator, ControlRequest::Lead(request, command));
+            }
+            Output::Sleep { id, until } => self.sleeping.push((id, until)),
+            Output::Ended { nexus, tag, result } => {
+                let half = self.halves.get_mut(&nexus).expect("a nexus outlives its requests");
+                half.session.ended(tag, result, &mut half.out);
+            }
+            Output::Query { .. } => unreachable!("the hosts send no GET LBA STATUS"),
+        }
+    }
+}

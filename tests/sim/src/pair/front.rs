@@ -1,0 +1,210 @@
+//! A gateway's front: its sessions, its link to the owner, and its take-overs.
+
+use std::collections::BTreeMap;
+
+use client::forward::{Call, Forwarder, Initiator, Input, Output, Reply, Request, Return, Sighting, Standby};
+use node::control::core::Request as ControlRequest;
+use node::metadata::Command;
+use node::metadata::state::partners::PartnersCommand;
+use proto::cluster::VolumeInfo;
+use proto::id::VolumeId;
+use proto::limits::LEASE_MS;
+
+use super::back::Back;
+use super::initiator::{Hosts, ToHost, ToTarget};
+use super::{Socket, timeouts};
+use crate::ask::Purpose;
+use crate::gateway::Gateway;
+use crate::net::Party;
+use crate::world::World;
+
+const PING_MS: u64 = 2_000;
+const REDIAL_MS: u64 = 100;
+/// Interval between requests to take over. Earlier ones may still arrive later.
+const TAKE_OVER_MS: u64 = 2_000;
+/// A process that wakes from a freeze runs its timers in any order, so an expired session may last this much longer.
+const LATE_TIMER_MS: u64 = 1_000;
+
+struct Session {
+    host: usize,
+    socket: Socket<ToHost, ToTarget>,
+    heard: u64,
+    pinged: u64,
+}
+
+impl Session {
+    fn alive_until(&self) -> u64 {
+        self.heard + timeouts().session.as_millis() as u64
+    }
+}
+
+/// Times are on the gateway's clock.
+#[derive(Default)]
+pub(super) struct Front {
+    gateway: usize,
+    boot: u32,
+    forwarder: Forwarder,
+    standby: Standby,
+    sessions: BTreeMap<u64, Session>,
+    next_nexus: u64,
+    /// With the gateway at its other end.
+    link: Option<(Socket<Request, Reply>, usize)>,
+    /// When each node last heard the other gateway, while they have a connection.
+    heard_by: BTreeMap<usize, u64>,
+    dial_at: u64,
+    take_over_at: u64,
+    stepped_at: u64,
+    woke_at: u64,
+}
+
+impl Front {
+    /// Starts afresh if the process has ended. This runs even while the gateway is frozen.
+    pub(super) fn follow_process(&mut self, world: &World, gateway: usize) {
+        let boot = world.gateways[gateway].boot;
+        if self.boot != boot {
+            *self = Self { gateway, boot, next_nexus: u64::from(boot) << 32, ..Self::default() };
+        }
+        let (other, now) = (Party::Gateway(1 - gateway), world.clock(Party::Gateway(gateway)));
+        if world.session(1 - gateway).is_none() {
+            self.heard_by.clear();
+        } else if !world.is_stopped(other) {
+            let reached = (0..world.nodes.len()).filter(|node| !world.net.is_cut(other, Party::Node(*node)));
+            self.heard_by.extend(reached.map(|node| (node, now)));
+        }
+    }
+
+    fn now(&self, world: &World) -> u64 {
+        world.clock(Party::Gateway(self.gateway))
+    }
+
+    fn input(&mut self, world: &World, input: Input) {
+        let mut out = Vec::new();
+        self.forwarder.step(self.now(world), timeouts(), input, &mut out);
+        for output in out {
+            match output {
+                Output::Send(request) => self.link.iter().for_each(|(socket, _)| socket.send(request.clone())),
+                Output::Return { nexus, result: Return::Answer { tag, answer } } => {
+                    self.sessions[&nexus].socket.send(Some((tag, answer)));
+                }
+                Output::Return { result, .. } => unreachable!("{result:?} answers no call of the hosts"),
+                Output::Drop { nexus } => drop(self.sessions.remove(&nexus)),
+                Output::Unlink => self.link = None,
+            }
+        }
+    }
+
+    fn end_session(&mut self, world: &World, nexus: u64) {
+        self.sessions.remove(&nexus);
+        self.input(world, Input::Logout { nexus });
+    }
+
+    /// A host logs in, if this gateway is a path.
+    pub(super) fn login(&mut self, world: &World, host: usize) -> Option<Socket<ToTarget, ToHost>> {
+        let now = self.now(world);
+        if world.is_stopped(Party::Gateway(self.gateway)) || !self.standby.is_path(now) {
+            return None;
+        }
+        if let Some((&older, _)) = self.sessions.iter().find(|(_, session)| session.host == host) {
+            self.end_session(world, older);
+        }
+        let ((socket, theirs), nexus) = (Socket::pair(), self.next_nexus);
+        self.next_nexus += 1;
+        self.sessions.insert(nexus, Session { host, socket, heard: now, pinged: now });
+        let (name, peer) = (format!("iqn.sim:host-{host}"), ([10, 0, 0, host as u8], 1).into());
+        let initiator = Initiator { name, alias: String::new(), isid: [0; 6], peer, read_only: false };
+        self.input(world, Input::Login { nexus, initiator });
+        Some(theirs)
+    }
+
+    pub(super) fn step(&mut self, world: &mut World, volume: VolumeId, backs: &mut [Option<Back>; 2], hosts: &Hosts) {
+        let Some(view) = world.gateways[self.gateway].view.clone() else { return };
+        let Some(volume) = view.volume(volume).filter(|volume| volume.partner().is_some()) else { return };
+        let now = self.now(world);
+        if now > std::mem::replace(&mut self.stepped_at, now) + LATE_TIMER_MS {
+            self.woke_at = now;
+        }
+        // The link's previous state has lasted until now.
+        self.standby.on_link(now, self.forwarder.link(now));
+        self.tend_link(world, volume, backs);
+        for nexus in self.sessions.keys().copied().collect::<Vec<_>>() {
+            self.tend_session(world, nexus, hosts.is_stalled(self.gateway, world.now));
+        }
+        let link = self.forwarder.link(now);
+        self.standby.on_link(now, link);
+        if link.is_none_or(|link| !link.healthy) && volume.partner() == Some(&Gateway::name(self.gateway)) {
+            self.stand_by(world, volume);
+        }
+        let input = if self.standby.is_path(now) { Input::Tick } else { Input::Withdraw };
+        self.input(world, input);
+    }
+
+    fn tend_session(&mut self, world: &World, nexus: u64, is_stalled: bool) {
+        let now = self.now(world);
+        while let Some(session) = self.sessions.get_mut(&nexus) {
+            let arrived = if is_stalled { None } else { session.socket.receive() };
+            let is_expired = now >= session.alive_until();
+            match arrived {
+                Some(Some(command)) if !is_expired => {
+                    session.heard = now;
+                    let (calls, alive_until) =
+                        (command.map(Call::Command).into_iter().collect(), session.alive_until());
+                    self.input(world, Input::Calls { nexus, calls, alive_until });
+                }
+                None if !is_expired || now < self.woke_at + LATE_TIMER_MS => {
+                    if now >= session.heard.max(session.pinged) + PING_MS {
+                        session.pinged = now;
+                        session.socket.send(None);
+                    }
+                    return;
+                }
+                _ => self.end_session(world, nexus),
+            }
+        }
+    }
+
+    fn tend_link(&mut self, world: &World, volume: &VolumeInfo, backs: &mut [Option<Back>; 2]) {
+        let (now, this, other) = (self.now(world), self.gateway, 1 - self.gateway);
+        while let Some((socket, to)) = &self.link
+            && !world.net.is_cut(Party::Gateway(*to), Party::Gateway(this))
+            && let Some(arrived) = socket.receive()
+        {
+            self.input(world, arrived.map_or(Input::Unlinked, Input::Reply));
+        }
+        let is_open = |gateway: usize| backs[gateway].as_ref().is_some_and(Back::is_open);
+        let (here, there) = (Party::Gateway(this), Party::Gateway(other));
+        let reaches = !world.net.is_cut(here, there) && !world.net.is_cut(there, here) && !world.is_stopped(there);
+        let to = match &self.link {
+            Some((_, to)) if *to == this => return,
+            _ if is_open(this) => this,
+            None if now >= self.dial_at && reaches && is_open(other) => other,
+            _ => return,
+        };
+        let (socket, theirs) = Socket::pair();
+        backs[to].as_mut().expect("it is open").accept(world, this, theirs);
+        world.log(|| format!("gateway {this} links to gateway {to}; owner {:?}", volume.export));
+        self.input(world, Input::Linked { local: to == this });
+        (self.link, self.dial_at) = (Some((socket, to)), now + REDIAL_MS);
+    }
+
+    fn stand_by(&mut self, world: &mut World, volume: &VolumeInfo) {
+        let (now, this) = (self.now(world), Party::Gateway(self.gateway));
+        let answers = |node: &usize| {
+            let party = Party::Node(*node);
+            let is_cut = world.net.is_cut(this, party) || world.net.is_cut(party, this);
+            !is_cut && !world.nodes[*node].is_down() && !world.is_stopped(party)
+        };
+        let sighting = |node: usize| Sighting(self.heard_by.get(&node).map(|heard| now.saturating_sub(*heard)));
+        let sightings: Vec<_> = (0..world.nodes.len()).filter(answers).map(sighting).collect();
+        // Under faults, this stands for the leader's word on the owner's lease, and may be wrong.
+        let unheard = (world.faults_on && self.standby.suspect_ms(now) > LEASE_MS).then_some(volume.session.epoch);
+        let verdict = self.standby.on_sightings(now, volume, &sightings).or(unheard);
+        let Some(replaces) = verdict.filter(|_| now >= self.take_over_at) else { return };
+        self.take_over_at = now + TAKE_OVER_MS;
+        world.log(|| format!("gateway {} asks to replace epoch {replaces}", self.gateway));
+        world.counters.take_overs += 1;
+        let (gateway, from) = (Gateway::name(self.gateway), Gateway::name(1 - self.gateway));
+        let command = Command::Partners(PartnersCommand::TakeOver { volume: volume.id, gateway, from, replaces });
+        let request = world.new_request(world.gateways[self.gateway].contact.revision);
+        world.ask(this, Purpose::Operator, ControlRequest::Lead(request, command));
+    }
+}
