@@ -45,7 +45,7 @@ static DAEMON: OnceLock<DaemonLog> = OnceLock::new();
 /// that its threads inherit.
 pub fn init(filter: Option<&str>, format: Format, is_daemon: bool) -> Outcome {
     let filter = filter.unwrap_or(if is_daemon { "info" } else { "warn" });
-    let mut filter = EnvFilter::try_new(filter)
+    let mut filter = EnvFilter::try_new(with_crate_names(filter))
         .map_err(|error| Failure::usage(format!("--log {filter}: {error}")).next("try --log info"))?;
     let is_debugging = filter.max_level_hint() >= Some(LevelFilter::DEBUG);
     let mut limiter = None;
@@ -66,6 +66,18 @@ pub fn init(filter: Option<&str>, format: Format, is_daemon: bool) -> Outcome {
     };
     tracing_subscriber::registry().with(lines).with(limiter).with(filter).init();
     Ok(())
+}
+
+/// Translates the public paths of `client`'s modules into the crates that log under their own names.
+fn with_crate_names(filter: &str) -> String {
+    let crates = [
+        ("client_engine", ["crypt", "link", "mirror", "volume"]),
+        ("client_iscsi", ["forward", "initiator", "iscsi", "scsi"]),
+    ];
+    let modules = crates.iter().flat_map(|(name, modules)| modules.map(|module| (name, module)));
+    modules.fold(filter.to_owned(), |filter, (name, module)| {
+        filter.replace(&format!("client::{module}"), &format!("{name}::{module}"))
+    })
 }
 
 /// Starts the thread that writes a daemon's log.
@@ -120,4 +132,15 @@ pub fn last_words(error: &str) {
     };
     log.queue.push(format!("{line}\n").as_bytes());
     flush();
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_filter_may_name_a_module_by_its_public_path() {
+        assert_eq!(
+            super::with_crate_names("client=info,client::mirror::dirty=debug,client::gateway=warn,client::scsi"),
+            "client=info,client_engine::mirror::dirty=debug,client::gateway=warn,client_iscsi::scsi"
+        );
+    }
 }
