@@ -1,5 +1,6 @@
 //! `cluster.toml`, which tells every command how to reach its cluster.
 
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -41,7 +42,7 @@ impl ClusterConfig {
     /// # Errors
     /// If the file is missing, is invalid or lists no member.
     pub fn load(path: &Path) -> Outcome<Self> {
-        let text = std::fs::read_to_string(path).map_err(|error| {
+        let text = proto::file::read_text(path).map_err(|error| {
             let missing = error.kind() == std::io::ErrorKind::NotFound;
             let failure = Failure::path(path, "cannot read the cluster's configuration", error);
             match missing {
@@ -69,15 +70,13 @@ impl ClusterConfig {
     }
 }
 
-/// Replaces a small file atomically.
+/// Replaces a small file atomically and durably. An existing file keeps its mode.
 ///
 /// # Errors
 /// If the file cannot be written or renamed.
 pub fn write_whole(path: &Path, text: &str) -> Outcome {
-    let beside = path.with_extension("new");
-    std::fs::write(&beside, text)
-        .and_then(|()| std::fs::rename(&beside, path))
-        .map_err(|error| Failure::path(path, "cannot write", error))
+    let mode = std::fs::metadata(path).map_or(0o644, |old| old.permissions().mode() & 0o777);
+    proto::file::replace(path, text.as_bytes(), mode).map_err(|error| Failure::path(path, "cannot write", error))
 }
 
 /// The cluster that a command works on.

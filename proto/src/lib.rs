@@ -1,8 +1,10 @@
 //! What md99's processes share: identifiers, limits, the replica protocol's frames and the gRPC services. Only
-//! [`runtime`] and [`tls`] touch the operating system.
+//! `file`, [`runtime`] and [`tls`] touch the operating system.
 
 pub mod cluster;
 pub mod convert;
+#[doc(hidden)]
+pub mod file;
 pub mod flow;
 pub mod frame;
 pub mod id;

@@ -15,6 +15,7 @@
 //! ```
 
 use std::fs::File;
+use std::io::{Read, Seek, SeekFrom};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -142,7 +143,7 @@ impl Dev {
             return Err(no_cluster(&dir, "it has no dev.toml"));
         }
         let lock = lock(&dir)?;
-        let text = std::fs::read_to_string(&file).map_err(|error| Failure::path(&file, "cannot read", error))?;
+        let text = proto::file::read_text(&file).map_err(|error| Failure::path(&file, "cannot read", error))?;
         let plan: Plan = toml::from_str(&text).map_err(|error| Failure::path(&file, "is damaged", error))?;
         Ok(Self { dir, plan, _lock: lock })
     }
@@ -412,7 +413,12 @@ impl Dev {
 
     /// The last lines of a part's log, for error messages.
     pub fn log_tail(&self, part: &Part) -> String {
-        let text = std::fs::read(self.log_file(part)).unwrap_or_default();
+        const TAIL_BYTES: u64 = 16 << 10;
+        let mut text = Vec::new();
+        _ = std::fs::File::open(self.log_file(part)).and_then(|mut log| {
+            log.seek(SeekFrom::Start(log.metadata()?.len().saturating_sub(TAIL_BYTES)))?;
+            log.take(TAIL_BYTES).read_to_end(&mut text)
+        });
         let text = String::from_utf8_lossy(&text);
         let lines: Vec<&str> = text.lines().collect();
         lines[lines.len().saturating_sub(5)..].iter().map(|line| format!("\n    {line}")).collect()

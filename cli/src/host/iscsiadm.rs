@@ -62,7 +62,7 @@ impl Iscsiadm {
     /// This host's initiator name, in lower case.
     pub async fn initiator_name(&self) -> Outcome<String> {
         let read = || {
-            let text = std::fs::read_to_string(NAME_FILE).ok()?;
+            let text = proto::file::read_text(NAME_FILE).ok()?;
             let name = text.lines().find_map(|line| line.trim().strip_prefix("InitiatorName="))?;
             proto::cluster::initiator_name(name).ok().filter(|name| name != proto::cluster::ANY_INITIATOR)
         };

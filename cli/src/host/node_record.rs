@@ -3,7 +3,6 @@
 //! `iscsiadm` takes a secret only as an argument, which every user could read with `ps`. So this module edits the
 //! record's file, which is a list of `key = value` lines that only root can read.
 
-use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use proto::cluster::{Chap, ChapIdentity, ChapSecret};
@@ -27,7 +26,7 @@ fn files(iqn: &str) -> Vec<(&'static str, PathBuf)> {
 }
 
 fn read(file: &Path) -> Outcome<Zeroizing<String>> {
-    std::fs::read_to_string(file).map(Zeroizing::new).map_err(|error| Failure::path(file, "cannot read", error))
+    proto::file::read_text(file).map(Zeroizing::new).map_err(|error| Failure::path(file, "cannot read", error))
 }
 
 /// The credentials in each of the target's records that has any.
@@ -47,15 +46,10 @@ pub fn set_credentials(iqn: &str, chap: Option<&Chap>) -> Outcome {
         if parse(&old).as_ref() == chap {
             continue;
         }
-        // Beside the record, open-iscsi would take a leftover temporary file for another record. Its mode is 0600.
-        let replace = || {
-            let mut new = tempfile::NamedTempFile::new_in(database)?;
-            new.write_all(with_credentials(&old, chap).as_bytes())?;
-            new.as_file().sync_all()?;
-            new.persist(&file)?;
-            std::fs::File::open(file.parent().unwrap_or(&file))?.sync_all()
-        };
-        replace().map_err(|error: std::io::Error| Failure::path(&file, "cannot write", error))?;
+        // Beside the record, open-iscsi would take a leftover temporary file for another record.
+        let temporary = Path::new(database).join(format!(".md99-{}", std::process::id()));
+        proto::file::replace_via(&temporary, &file, with_credentials(&old, chap).as_bytes(), 0o600)
+            .map_err(|error| Failure::path(&file, "cannot write", error))?;
     }
     Ok(())
 }

@@ -1,11 +1,13 @@
 //! Where a host's files are, and how they are written so that a power loss leaves each either complete or absent.
 
 use std::fs::{self, File, Permissions};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
+
+use proto::file::sync_parent;
 
 use crate::failure::{Failure, Outcome};
 
@@ -77,10 +79,6 @@ pub fn absolute(path: &Path) -> Outcome<PathBuf> {
     }
 }
 
-fn sync_parent(path: &Path) -> io::Result<()> {
-    path.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
-}
-
 /// Creates a directory and its parents durably, whatever the umask is. An existing directory keeps its mode.
 pub fn make_dir(dir: &Path, mode: u32) -> Outcome {
     if dir.is_dir() {
@@ -93,16 +91,7 @@ pub fn make_dir(dir: &Path, mode: u32) -> Outcome {
 
 /// Replaces a file atomically and durably. The file is readable by everyone, so it must hold no secret.
 pub fn write(path: &Path, text: &str) -> Outcome {
-    let beside = path.with_extension("new");
-    let written = || {
-        let mut file = File::create(&beside)?;
-        file.set_permissions(Permissions::from_mode(0o644))?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&beside, path)?;
-        sync_parent(path)
-    };
-    written().map_err(|error| Failure::path(path, "cannot write", error))
+    proto::file::replace(path, text.as_bytes(), 0o644).map_err(|error| Failure::path(path, "cannot write", error))
 }
 
 /// Removes a file durably, if it exists.

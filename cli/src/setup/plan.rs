@@ -101,7 +101,7 @@ impl Plan {
 
     fn load(host: &Host<'_>) -> Outcome<Option<Self>> {
         let path = host.journal();
-        let text = match std::fs::read(&path) {
+        let text = match proto::file::read(&path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             read => read.map_err(|error| Failure::path(&path, "cannot read", error))?,
         };

@@ -184,7 +184,7 @@ fn check_directory(path: &Path, is_sandboxed: bool) -> Outcome {
     }
     tempfile::tempfile_in(existing)
         .map_err(|error| unusable(format!("cannot write to {}: {error}", real.display())))?;
-    match std::fs::read_to_string(path.join(MARKER)).unwrap_or_default().trim() {
+    match proto::file::read_text(path.join(MARKER)).unwrap_or_default().trim() {
         "" => Ok(()),
         owner => Err(unusable(format!("it is already {}", owner.escape_debug()))
             .next("choose another directory, or empty this one if its replicas are no longer needed")),

@@ -2,9 +2,8 @@
 //! admits only credentials that never leave this host.
 
 use std::collections::BTreeMap;
-use std::io::{self, Write};
+use std::io;
 use std::net::SocketAddr;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use proto::cluster::*;
@@ -27,7 +26,7 @@ const MAX_CALLS: usize = 64;
 /// If the gateway has never run, or this user may not read the directory.
 pub fn portal_credentials(dir: &Path) -> io::Result<Chap> {
     let identity = |(user, file): (&str, &str)| {
-        let secret = ChapSecret::new(std::fs::read_to_string(dir.join(file))?.trim_end()).map_err(io::Error::other)?;
+        let secret = ChapSecret::new(proto::file::read_text(dir.join(file))?.trim_end()).map_err(io::Error::other)?;
         io::Result::Ok(ChapIdentity { user: user.into(), secret })
     };
     Ok(Chap { initiator: identity(INITIATOR)?, target: Some(identity(TARGET)?) })
@@ -45,12 +44,7 @@ pub(super) fn prepare(config: &GatewayConfig) -> Result<Option<Policy>, GatewayE
 /// secrets at the first start.
 fn portal_policy(dir: &Path) -> io::Result<Policy> {
     for path in [INITIATOR, TARGET].map(|(_, file)| dir.join(file)).iter().filter(|path| !path.exists()) {
-        let beside = path.with_extension("new");
-        let mut file = std::fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(&beside)?;
-        writeln!(file, "{}", ChapSecret::generate().expose())?;
-        file.sync_all()?;
-        std::fs::rename(&beside, path)?;
-        std::fs::File::open(dir)?.sync_all()?;
+        proto::file::replace(path, format!("{}\n", ChapSecret::generate().expose()).as_bytes(), 0o600)?;
     }
     let Chap { initiator, target } = portal_credentials(dir)?;
     let mutual_user = Some(TARGET.0.to_owned());

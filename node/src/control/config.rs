@@ -247,7 +247,7 @@ impl NodeConfig {
     /// # Errors
     /// See [`ConfigError`].
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
-        let text = std::fs::read_to_string(path).map_err(|source| ConfigError::Read { path: path.into(), source })?;
+        let text = proto::file::read_text(path).map_err(|source| ConfigError::Read { path: path.into(), source })?;
         Self::parse_file(&text, path)
     }
 

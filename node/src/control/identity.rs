@@ -91,15 +91,13 @@ impl Identity {
     /// Makes the identity durable. An up-to-date file is not rewritten, because a member must be able to start on a
     /// full disk.
     pub(super) fn store(&self, dir: &Path) -> Result<(), DaemonError> {
-        let (path, new) = (dir.join(FILE), dir.join("member.json.new"));
+        let path = dir.join(FILE);
         let written = || {
             let text = self.encode()?;
-            if !std::fs::read(&path).is_ok_and(|old| old == text) {
-                std::fs::write(&new, text)?;
-                File::open(&new)?.sync_all()?;
-                std::fs::rename(&new, &path)?;
+            if proto::file::read(&path).is_ok_and(|old| old == text) {
+                return proto::file::sync_parent(&path);
             }
-            File::open(dir)?.sync_all()
+            proto::file::replace(&path, &text, 0o644)
         };
         written().map_err(|source| DaemonError::Dir { path: path.clone(), source })
     }
@@ -111,7 +109,7 @@ impl Identity {
 /// The identity file is unreadable or damaged.
 pub fn read(dir: &Path) -> Result<Option<Identity>, DaemonError> {
     let path = dir.join(FILE);
-    match std::fs::read(&path) {
+    match proto::file::read(&path) {
         Ok(text) => Identity::decode(&text).map(Some).map_err(|why| DaemonError::Identity { path, why }),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(source) => Err(DaemonError::Dir { path, source }),

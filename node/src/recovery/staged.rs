@@ -4,9 +4,10 @@
 //! so a crash at any point leaves the old log or the new one. The file is the raft term (u64, little-endian), followed by a
 //! snapshot.
 
-use std::fs::File;
-use std::io::{self, Write};
+use std::io;
 use std::path::Path;
+
+use proto::file;
 
 use crate::control::config::NodeConfig;
 use crate::control::daemon::DaemonError;
@@ -14,18 +15,15 @@ use crate::control::identity;
 use crate::metadata::Metadata;
 
 const FILE: &str = "recovered.snapshot";
+/// Far more than the largest metadata. A larger file is refused.
+const MAX_BYTES: u64 = 256 << 20;
 
 /// Stores the metadata durably. Blocks.
 ///
 /// # Errors
 /// The directory cannot be written.
 pub fn store(dir: &Path, metadata: &Metadata, term: u64) -> io::Result<()> {
-    let unfinished = dir.join("recovered.new");
-    let mut file = File::create(&unfinished)?;
-    file.write_all(&[&term.to_le_bytes()[..], &metadata.encode()].concat())?;
-    file.sync_all()?;
-    std::fs::rename(unfinished, dir.join(FILE))?;
-    File::open(dir)?.sync_all()
+    file::replace(&dir.join(FILE), &[&term.to_le_bytes()[..], &metadata.encode()].concat(), 0o600)
 }
 
 /// Replaces the member's log if metadata is staged. The member must not be running. Blocks.
@@ -35,7 +33,7 @@ pub fn store(dir: &Path, metadata: &Metadata, term: u64) -> io::Result<()> {
 pub fn apply(config: &NodeConfig) -> Result<(), DaemonError> {
     let path = config.dir.join(FILE);
     let at_path = |source| DaemonError::Dir { path: path.clone(), source };
-    let bytes = match std::fs::read(&path) {
+    let bytes = match file::read_at_most(&path, MAX_BYTES) {
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => return Ok(()),
         bytes => bytes.map_err(at_path)?,
     };
@@ -43,5 +41,5 @@ pub fn apply(config: &NodeConfig) -> Result<(), DaemonError> {
     let metadata = Metadata::decode(snapshot).map_err(|bad| at_path(io::Error::other(bad)))?;
     identity::reseed(config, &metadata, u64::from_le_bytes(*term))?;
     tracing::warn!(member = %config.name, revision = metadata.revision(), "replaced the raft log for `recover-cluster`");
-    std::fs::remove_file(&path).and_then(|()| File::open(&config.dir)?.sync_all()).map_err(at_path)
+    std::fs::remove_file(&path).and_then(|()| file::sync_parent(&path)).map_err(at_path)
 }

@@ -71,7 +71,7 @@ pub(super) fn present(key: &str) -> Era {
 }
 
 fn read_or_create(path: &Path) -> io::Result<Era> {
-    match std::fs::read(path) {
+    match proto::file::read(path) {
         Ok(bytes) if bytes.len() == 16 => return Ok(bytes.try_into().expect("sixteen bytes")),
         // A process was killed while it wrote the file.
         Ok(_) => {}

@@ -615,7 +615,7 @@ fn is_mark_of(found: &str, whose: &str) -> bool {
 /// [`FileProblem`], which names the file.
 pub fn mark(dir: &Path, whose: &str) -> Result<(), FileProblem> {
     let path = dir.join(MARKER);
-    let found = std::fs::read_to_string(&path);
+    let found = proto::file::read_text(&path);
     if found.as_ref().is_ok_and(|found| found == whose) {
         return Ok(());
     }
@@ -633,7 +633,7 @@ pub fn mark(dir: &Path, whose: &str) -> Result<(), FileProblem> {
 /// [`FileProblem::Unmounted`] if the marker is missing, and [`FileProblem::OtherPool`] if it belongs to another pool.
 pub fn must_be_marked(dir: &Path, whose: &str) -> Result<(), FileProblem> {
     let path = dir.join(MARKER);
-    match std::fs::read_to_string(&path) {
+    match proto::file::read_text(&path) {
         Ok(found) if is_mark_of(&found, whose) => Ok(()),
         Ok(found) => Err(FileProblem::OtherPool { path, found: found.trim().to_owned() }),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Err(FileProblem::Unmounted { path }),

@@ -185,7 +185,7 @@ impl Pending {
     /// The readable records in a node's credential directory, each with its file. Delete the file after the commit.
     pub fn list(node_dir: &Path) -> Vec<(PathBuf, Self)> {
         let files = std::fs::read_dir(node_dir.join(PENDING)).into_iter().flatten().flatten().map(|file| file.path());
-        let read = |path: PathBuf| Some((path.clone(), serde_json::from_slice(&std::fs::read(path).ok()?).ok()?));
+        let read = |path: PathBuf| Some((path.clone(), serde_json::from_slice(&crate::file::read(path).ok()?).ok()?));
         files.filter(|path| path.extension().is_some_and(|extension| extension == "json")).filter_map(read).collect()
     }
 }

@@ -8,9 +8,9 @@
 //! | `mode` | The [`TlsMode`]. Without the file, TLS is required |
 //! | `ca.key`, `sealing.keys`, `pending/` | Storage nodes only |
 
-use std::fs::{DirBuilder, File, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::fs::{DirBuilder, File};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -176,7 +176,7 @@ impl CredentialDir {
     }
 
     pub(super) fn read(&self, name: &str) -> Result<Option<Zeroizing<String>>> {
-        match std::fs::read_to_string(self.0.join(name)) {
+        match crate::file::read_text(self.0.join(name)) {
             Ok(text) => Ok(Some(Zeroizing::new(text))),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
@@ -189,17 +189,8 @@ impl CredentialDir {
     pub(super) fn write(&self, name: &str, text: &str, permissions: u32) -> Result<()> {
         // Two commands may renew one admin certificate at the same time.
         let temporary = self.0.join(format!(".{name}.{}", hex::encode(super::random::<4>())));
-        let written = self.create().and_then(|()| {
-            let mut file = OpenOptions::new().write(true).create_new(true).mode(permissions).open(&temporary)?;
-            file.write_all(text.as_bytes())?;
-            file.sync_all()?;
-            std::fs::rename(&temporary, self.0.join(name))?;
-            File::open(&self.0)?.sync_all()
-        });
-        written.map_err(|error| {
-            let _ = std::fs::remove_file(&temporary);
-            self.error(name, format!("cannot write: {error}"))
-        })
+        let replace = |()| crate::file::replace_via(&temporary, &self.0.join(name), text.as_bytes(), permissions);
+        self.create().and_then(replace).map_err(|error| self.error(name, format!("cannot write: {error}")))
     }
 
     fn create(&self) -> io::Result<()> {

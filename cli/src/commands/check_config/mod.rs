@@ -7,8 +7,7 @@ mod rules;
 #[cfg(test)]
 mod tests;
 
-use std::fs::File;
-use std::io::Read;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -19,9 +18,6 @@ use self::document::Document;
 use self::rules::Kind;
 use crate::failure::{Failure, Outcome};
 use crate::render;
-
-/// A larger file is refused.
-const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// `cluster check-config`.
 #[derive(Debug, Args)]
@@ -94,14 +90,10 @@ pub fn run(args: CheckArgs) -> Outcome {
 }
 
 fn read(path: &Path) -> Outcome<String> {
-    let mut bytes = Vec::new();
-    File::open(path)
-        .and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes))
-        .map_err(|error| Failure::path(path, "cannot read", error))?;
-    if bytes.len() as u64 > MAX_FILE_BYTES {
-        return Err(Failure::path(path, "is not a configuration file", "it is larger than 1 MiB"));
-    }
-    String::from_utf8(bytes).map_err(|error| Failure::path(path, "is not a configuration file", error))
+    proto::file::read_text(path).map_err(|error| match error.kind() {
+        ErrorKind::FileTooLarge | ErrorKind::InvalidData => Failure::path(path, "is not a configuration file", error),
+        _ => Failure::path(path, "cannot read", error),
+    })
 }
 
 /// Returns the problems in line order.

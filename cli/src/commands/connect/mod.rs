@@ -196,7 +196,7 @@ pub async fn disconnect(config: Option<&Path>, args: DisconnectArgs) -> Outcome 
         unit.disable().await?;
         // The unit may have been retrying, and succeeded just now.
         log_out(&iscsiadm, name, true).await?;
-        let fstab = std::fs::read_to_string("/etc/fstab").unwrap_or_default();
+        let fstab = proto::file::read_text("/etc/fstab").unwrap_or_default();
         if fstab.lines().any(|line| !line.trim_start().starts_with('#') && line.contains(unit.name())) {
             eprintln!("warning: /etc/fstab still has a line for volume {name}");
         }

@@ -294,7 +294,7 @@ fn record_identity(cluster: &Cluster) -> Outcome<String> {
     let dir = std::path::absolute(&dir).unwrap_or(dir).display().to_string();
     if cluster.config.tls.is_none() {
         let path = &cluster.path;
-        let text = std::fs::read_to_string(path).map_err(|error| Failure::path(path, "cannot read", error))?;
+        let text = proto::file::read_text(path).map_err(|error| Failure::path(path, "cannot read", error))?;
         let mut file: toml_edit::DocumentMut =
             text.parse().map_err(|error| Failure::path(path, "is invalid", error))?;
         file["tls"] = toml_edit::value(&dir);

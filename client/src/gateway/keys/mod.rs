@@ -9,10 +9,8 @@ mod session;
 mod startup;
 
 use std::collections::BTreeSet;
-use std::fs::{File, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
+use std::io;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use proto::cluster::VolumeInfo;
@@ -47,7 +45,7 @@ impl Keys {
         config.check_unlock()?;
         let path = config.state.as_ref().map(|dir| dir.join(RECORD_FILE));
         let read = |path: &PathBuf| {
-            let record = match std::fs::read(path) {
+            let record = match proto::file::read(path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Record::new()),
                 bytes => bytes.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)),
             };
@@ -145,17 +143,10 @@ impl Keys {
     async fn store(&self, record: &Record) -> Result<(), String> {
         let Some(path) = self.path.clone().filter(|_| self.ring().record != *record) else { return Ok(()) };
         let text = serde_json::to_vec_pretty(record).expect("plain values");
-        let write = move || replace(&path, &text).map_err(|error| format!("cannot write {}: {error}", path.display()));
+        let write = move || {
+            proto::file::replace(&path, &text, 0o600)
+                .map_err(|error| format!("cannot write {}: {error}", path.display()))
+        };
         tokio::task::spawn_blocking(write).await.map_err(|error| error.to_string())?
     }
-}
-
-/// Replaces a file atomically and durably.
-fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let beside = path.with_extension("new");
-    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&beside)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    std::fs::rename(beside, path)?;
-    path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
 }
