@@ -41,8 +41,12 @@ impl FeatureLevel {
     pub const EVENTS: Self = Self(3);
     /// Remote gateways, and leases whose length is set by the session grant.
     pub const REMOTE_GATEWAYS: Self = Self(3);
+    /// A host adopts the pools of an earlier installation.
+    pub const POOL_ADOPTION: Self = Self(4);
+    /// A program's session has an identity of its own.
+    pub const LIBRARY_SESSIONS: Self = Self(4);
     /// The highest level that this build supports.
-    pub const SUPPORTED: Self = Self(3);
+    pub const SUPPORTED: Self = Self(4);
 
     /// Reads a level from a message. md99 0.1.0 leaves the field at 0.
     pub fn from_wire(level: u32) -> Self {
