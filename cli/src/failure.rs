@@ -8,12 +8,49 @@ use proto::cluster::{ObjectKind, Refusal};
 
 use crate::size;
 
+/// The kinds of failure, by what the caller can do next. `--json` prints them as codes, such as `not-found`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum ErrorKind {
+    /// The request is malformed, whatever the cluster's state.
+    Usage,
+    /// The cluster does not accept the request's values.
+    Invalid,
+    /// The name is taken.
+    AlreadyExists,
+    /// The volume, node, pool, gateway or other object does not exist.
+    NotFound,
+    /// The pools lack space, or there are too few nodes.
+    NoSpace,
+    /// An initiator, a session or a replica still uses the object.
+    InUse,
+    /// The object's present state does not allow the request.
+    WrongState,
+    /// The caller's identity or secret is refused.
+    Denied,
+    /// The feature level or a daemon's version is too low.
+    NeedsUpgrade,
+    /// The request destroys data or risks it, and was not confirmed.
+    NeedsConfirmation,
+    /// There is no quorum, or a daemon that the request needs is down. The request may still have taken effect.
+    Unavailable,
+    /// The cluster has accepted the change, but a daemon has not applied it in time.
+    TimedOut,
+    /// A signal or another request ended the operation.
+    Interrupted,
+    /// Replicas differ, or fail their checksums.
+    Damaged,
+    /// Any other failure.
+    Failed,
+}
+
 /// Why a command failed.
 #[derive(Debug)]
 pub struct Failure {
     what: String,
     next: Option<String>,
-    status: u8,
+    kind: ErrorKind,
 }
 
 /// The result of a command.
@@ -22,17 +59,29 @@ pub type Outcome<T = ()> = Result<T, Failure>;
 impl Failure {
     /// `what` names the object and the cause.
     pub fn new(what: impl Into<String>) -> Self {
-        Self { what: what.into(), next: None, status: 1 }
+        Self { what: what.into(), next: None, kind: ErrorKind::Failed }
     }
 
     /// A usage error, with exit status 2.
     pub fn usage(what: impl Into<String>) -> Self {
-        Self { status: 2, ..Self::new(what) }
+        Self::new(what).of_kind(ErrorKind::Usage)
     }
 
     /// A failed operation on `path`.
     pub fn path(path: &Path, attempt: &str, error: impl fmt::Display) -> Self {
         Self::new(format!("{}: {attempt}: {error}", path.display()))
+    }
+
+    /// Sets the code that `--json` prints.
+    #[must_use]
+    pub fn of_kind(mut self, kind: ErrorKind) -> Self {
+        self.kind = kind;
+        self
+    }
+
+    /// The `error` object of `--json`.
+    pub(crate) fn json(&self) -> serde_json::Value {
+        serde_json::json!({"code": self.kind, "message": self.what, "next": self.next})
     }
 
     /// Sets the suggested next step.
@@ -58,7 +107,7 @@ impl Failure {
 
     /// The process's exit status.
     pub fn status(&self) -> u8 {
-        self.status
+        if self.kind == ErrorKind::Usage { 2 } else { 1 }
     }
 
     /// Converts the control plane's error for the operation `attempt`.
@@ -77,7 +126,22 @@ impl Failure {
                 Self::new(error.to_string()).next("check that all members run the same version of md99")
             }
         };
-        failure.while_doing(attempt)
+        failure.of_kind(kind_of(error)).while_doing(attempt)
+    }
+}
+
+fn kind_of(error: &ControlError) -> ErrorKind {
+    match error {
+        ControlError::NoAnswer { .. } => ErrorKind::Unavailable,
+        ControlError::Denied { .. } => ErrorKind::Denied,
+        ControlError::BadAnswer { .. } => ErrorKind::Failed,
+        ControlError::Refused(Refusal::NotFound { .. }) => ErrorKind::NotFound,
+        ControlError::Refused(Refusal::AlreadyExists { .. }) => ErrorKind::AlreadyExists,
+        ControlError::Refused(Refusal::InUse { .. }) => ErrorKind::InUse,
+        ControlError::Refused(Refusal::TooFewNodes { .. } | Refusal::NoSpace { .. }) => ErrorKind::NoSpace,
+        ControlError::Refused(Refusal::Invalid { .. } | Refusal::OtherCluster { .. }) => ErrorKind::Invalid,
+        ControlError::Refused(refusal) if refusal.may_retry() => ErrorKind::Unavailable,
+        ControlError::Refused(_) => ErrorKind::WrongState,
     }
 }
 

@@ -10,6 +10,7 @@ pub mod dev;
 pub mod drill;
 pub mod failure;
 pub mod gateway;
+mod help;
 mod host;
 pub mod html;
 mod image;
@@ -33,16 +34,18 @@ pub mod volume;
 #[doc(hidden)]
 pub use commands::{demo, init as cluster, node};
 
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use futures::future::LocalBoxFuture;
 
 use failure::{Failure, Outcome};
 
 /// md99: replicated block volumes from ordinary servers, over iSCSI.
 #[derive(Debug, Parser)]
-#[command(name = "cluster", version, about, max_term_width = 110, arg_required_else_help = true)]
+#[command(name = "cluster", version, about, max_term_width = help::WIDTH, arg_required_else_help = true)]
 struct Cli {
     /// Cluster file [default: /etc/md99/cluster.toml]; for `node` and `gateway`, the daemon's own configuration
     #[arg(long, global = true, env = "MD99_CONFIG", value_name = "FILE")]
@@ -143,9 +146,28 @@ enum Command {
     Generate(commands::generate::GenerateArgs),
 }
 
+/// The whole command line.
+fn command() -> clap::Command {
+    help::complete(Cli::command())
+}
+
+/// Parses the arguments, and selects the form of the output.
+fn parse(args: &[OsString]) -> Result<Cli, clap::Error> {
+    let mut command = command();
+    let matches = command.try_get_matches_from_mut(args).inspect_err(|error| {
+        if error.use_stderr() && help::mentions_json(&command, args) {
+            output::usage_as_json(error);
+        }
+    })?;
+    if help::wants_json(&matches) {
+        output::select_json();
+    }
+    Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
+}
+
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
-    let cli = match Cli::try_parse() {
+    let cli = match parse(&std::env::args_os().collect::<Vec<_>>()) {
         Ok(cli) => cli,
         Err(usage) if usage.use_stderr() => usage.exit(),
         Err(help) => {
@@ -171,7 +193,7 @@ pub fn main() -> ExitCode {
             if daemon {
                 daemon::ignore_hangups()?;
             }
-            run(cli).await
+            run(cli.config.as_deref(), cli.command).await
         });
         // Everything that needs a clean shutdown is closed, so do not wait for the remaining tasks.
         runtime.shutdown_background();
@@ -181,49 +203,49 @@ pub fn main() -> ExitCode {
     output::finish(outcome)
 }
 
-async fn run(cli: Cli) -> Outcome {
-    let config: Option<&Path> = cli.config.as_deref();
-    match cli.command {
-        Command::Demo(args) => commands::demo::run(args).await,
-        Command::Dev(args) => commands::dev::run(args).await,
-        Command::Node(args) => commands::node::daemon(config, args).await,
-        Command::Gateway(args) => commands::gateway::daemon(config, args).await,
-        Command::Init(args) => commands::init::init(config, *args).await,
-        Command::Join(args) => commands::join::run(config, *args).await,
-        Command::Status(args) => commands::status::run(config, args).await,
-        Command::FinishUpgrade(args) => commands::finish_upgrade::run(config, args).await,
-        Command::ListNodes(args) => commands::node::list(config, args).await,
-        Command::ShowNode(args) => commands::node::show(config, args).await,
-        Command::ListGateways(args) => commands::gateway::list(config, args).await,
-        Command::RemoveGateway(args) => commands::gateway::remove(config, args).await,
-        Command::CreateVolume(args) => commands::volume::create(config, args).await,
-        Command::ListVolumes(args) => commands::volume::list(config, args).await,
-        Command::ShowVolume(args) => commands::volume::show(config, args).await,
-        Command::DeleteVolume(args) => commands::volume::delete(config, args).await,
-        Command::ExportVolume(args) => commands::volume::export(config, args).await,
-        Command::UnexportVolume(args) => commands::volume::unexport(config, args).await,
-        Command::ConnectVolume(args) => commands::connect::connect(config, args).await,
-        Command::DisconnectVolume(args) => commands::connect::disconnect(config, args).await,
-        Command::SetVolume(args) => commands::volume::set(config, args).await,
-        Command::ResizeVolume(args) => commands::volume::resize(config, args).await,
-        Command::RecoverVolume(args) => commands::volume::recover(config, args).await,
-        Command::RecoverCluster(args) => commands::recovery::recover_cluster(config, args).await,
-        Command::ReadReplicas(args) => commands::recovery::read_replicas(&args).await,
-        Command::Access(verb) => commands::access::run(config, verb).await,
-        Command::Healing(verb) => commands::healing::run(config, verb).await,
-        Command::Membership(verb) => commands::membership::run(config, verb).await,
-        Command::Security(verb) => commands::security::run(config, verb).await,
-        Command::Monitoring(verb) => commands::monitoring::run(config, verb).await,
-        Command::Events(verb) => commands::events::run(config, verb).await,
-        Command::Encryption(verb) => commands::encryption::run(config, verb).await,
-        Command::Image(verb) => commands::image::run(config, verb).await,
-        Command::VerifyVolume(args) => commands::verify::verify(config, args).await,
-        Command::Drill(args) => commands::drill::run(config, *args).await,
-        Command::Bench(args) => commands::bench::run(config, *args).await,
-        Command::ScrubVolume(args) => commands::verify::scrub(config, args).await,
-        Command::CheckConfig(args) => commands::check_config::run(args),
-        Command::VolumeSession(args) => commands::connect::session(args).await,
-        Command::Generate(args) => commands::generate::run(Cli::command(), args),
+/// Each verb's future is boxed. One future for all verbs would be slow to compile.
+fn run(config: Option<&Path>, verb: Command) -> LocalBoxFuture<'_, Outcome> {
+    match verb {
+        Command::Demo(args) => Box::pin(commands::demo::run(args)),
+        Command::Dev(args) => Box::pin(commands::dev::run(args)),
+        Command::Node(args) => Box::pin(commands::node::daemon(config, args)),
+        Command::Gateway(args) => Box::pin(commands::gateway::daemon(config, args)),
+        Command::Init(args) => Box::pin(commands::init::init(config, *args)),
+        Command::Join(args) => Box::pin(commands::join::run(config, *args)),
+        Command::Status(args) => Box::pin(commands::status::run(config, args)),
+        Command::FinishUpgrade(args) => Box::pin(commands::finish_upgrade::run(config, args)),
+        Command::ListNodes(args) => Box::pin(commands::node::list(config, args)),
+        Command::ShowNode(args) => Box::pin(commands::node::show(config, args)),
+        Command::ListGateways(args) => Box::pin(commands::gateway::list(config, args)),
+        Command::RemoveGateway(args) => Box::pin(commands::gateway::remove(config, args)),
+        Command::CreateVolume(args) => Box::pin(commands::volume::create(config, args)),
+        Command::ListVolumes(args) => Box::pin(commands::volume::list(config, args)),
+        Command::ShowVolume(args) => Box::pin(commands::volume::show(config, args)),
+        Command::DeleteVolume(args) => Box::pin(commands::volume::delete(config, args)),
+        Command::ExportVolume(args) => Box::pin(commands::volume::export(config, args)),
+        Command::UnexportVolume(args) => Box::pin(commands::volume::unexport(config, args)),
+        Command::ConnectVolume(args) => Box::pin(commands::connect::connect(config, args)),
+        Command::DisconnectVolume(args) => Box::pin(commands::connect::disconnect(config, args)),
+        Command::SetVolume(args) => Box::pin(commands::volume::set(config, args)),
+        Command::ResizeVolume(args) => Box::pin(commands::volume::resize(config, args)),
+        Command::RecoverVolume(args) => Box::pin(commands::volume::recover(config, args)),
+        Command::RecoverCluster(args) => Box::pin(commands::recovery::recover_cluster(config, args)),
+        Command::ReadReplicas(args) => Box::pin(async move { commands::recovery::read_replicas(&args).await }),
+        Command::Access(verb) => Box::pin(commands::access::run(config, verb)),
+        Command::Healing(verb) => Box::pin(commands::healing::run(config, verb)),
+        Command::Membership(verb) => Box::pin(commands::membership::run(config, verb)),
+        Command::Security(verb) => Box::pin(commands::security::run(config, verb)),
+        Command::Monitoring(verb) => Box::pin(commands::monitoring::run(config, verb)),
+        Command::Events(verb) => Box::pin(commands::events::run(config, verb)),
+        Command::Encryption(verb) => Box::pin(commands::encryption::run(config, verb)),
+        Command::Image(verb) => Box::pin(commands::image::run(config, verb)),
+        Command::VerifyVolume(args) => Box::pin(commands::verify::verify(config, args)),
+        Command::Drill(args) => Box::pin(commands::drill::run(config, *args)),
+        Command::Bench(args) => Box::pin(commands::bench::run(config, *args)),
+        Command::ScrubVolume(args) => Box::pin(commands::verify::scrub(config, args)),
+        Command::CheckConfig(args) => Box::pin(async { commands::check_config::run(args) }),
+        Command::VolumeSession(args) => Box::pin(commands::connect::session(args)),
+        Command::Generate(args) => Box::pin(async { commands::generate::run(command(), args) }),
     }
 }
 
@@ -233,7 +255,7 @@ mod tests {
 
     #[test]
     fn the_command_line_is_consistent() {
-        Cli::command().debug_assert();
+        command().debug_assert();
     }
 
     #[test]

@@ -8,9 +8,17 @@ use comfy_table::{ContentArrangement, Table, presets};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde::Serialize;
 
+use crate::output;
+
 /// Prints a line to standard output. If that fails, the command runs to its end and then fails.
+///
+/// If the command changes something and was given `--json`, the line goes to standard error.
 pub fn line(text: impl std::fmt::Display) {
-    crate::output::write(&format!("{text}\n"));
+    if output::is_json() {
+        aside(text);
+    } else {
+        output::write(&format!("{text}\n"));
+    }
 }
 
 /// Prints a line to standard error. Unlike `eprintln!`, it does not panic if that fails.
@@ -18,9 +26,21 @@ pub fn aside(text: impl std::fmt::Display) {
     _ = writeln!(std::io::stderr(), "{text}");
 }
 
-/// Prints a value as JSON.
+/// Prints a value as JSON. A command that changes something prints it when it ends, as its result.
 pub fn json(value: &impl Serialize) {
-    line(serde_json::to_string_pretty(value).expect("output is plain values"));
+    let text = serde_json::to_string_pretty(value).expect("output is plain values");
+    if output::is_json() {
+        output::replace_result(Some(text));
+    } else {
+        line(text);
+    }
+}
+
+/// Sets the result of a command that changes something. Without `--json`, it does nothing.
+pub(crate) fn result(value: &impl Serialize) {
+    if output::is_json() {
+        json(value);
+    }
 }
 
 /// Warns that the following output may be out of date.

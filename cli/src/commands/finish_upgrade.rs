@@ -38,11 +38,13 @@ pub async fn run(config: Option<&Path>, args: FinishUpgradeArgs) -> Outcome {
             _ => Failure::control("finishing the upgrade", &error),
         })?;
     }
-    render::line(match (args.json, level > before) {
-        (true, _) => format!("{:#}", json!({ "previous_feature_level": before, "feature_level": level })),
-        (false, true) => format!("feature level raised from {before} to {level}; members can no longer be rolled back"),
-        (false, false) => format!("the cluster is already at feature level {level}"),
-    });
+    if args.json {
+        render::json(&json!({ "previous_feature_level": before, "feature_level": level }));
+    } else if level > before {
+        render::line(format!("feature level raised from {before} to {level}; members can no longer be rolled back"));
+    } else {
+        render::line(format!("the cluster is already at feature level {level}"));
+    }
     Ok(())
 }
 

@@ -122,5 +122,6 @@ pub async fn remove(config: Option<&Path>, args: RemoveArgs) -> Outcome {
         }
     })?;
     render::line(format!("{name} was removed"));
+    render::result(&json!({"removed": name}));
     Ok(())
 }

@@ -8,7 +8,7 @@ use clap::{Arg, Args, Command, Subcommand};
 use clap_complete::Shell;
 
 use crate::failure::{Failure, Outcome};
-use crate::render;
+use crate::{help, render};
 
 const REGENERATE: &str = "cargo run -- generate reference > docs/commands.md";
 
@@ -72,15 +72,20 @@ fn reference(root: Command) -> String {
          ```\ncluster COMMAND --help\nman cluster-COMMAND\n```\n\n\
          The exit status is 0 for success, 1 for failure and 2 for wrong usage. Output that cannot be written is a\n\
          failure. Errors go to standard error. [Sizes](configuration.md#sizes-and-addresses) are written like `10G`, `1.5T`\n\
-         or `10GB`, or in bytes.\n\n| Command | Purpose |\n|---|---|\n"
+         or `10GB`, or in bytes. [Scripting](scripting.md) describes `--json` and the error codes.\n"
     );
-    for command in visible(&root) {
-        let (name, about) = (command.get_name(), command.get_about().map(ToString::to_string).unwrap_or_default());
-        let _ = writeln!(page, "| [`{name}`](#cluster-{name}) | {} |", cell(&about));
+    for group in help::GROUPS {
+        let _ = writeln!(page, "\n| {} | |\n|---|---|", group.title);
+        for command in help::members(&root, group) {
+            let (name, about) = (command.get_name(), command.get_about().map(ToString::to_string).unwrap_or_default());
+            let _ = writeln!(page, "| [`{name}`](#cluster-{name}) | {} |", cell(&about));
+        }
     }
     page.push_str("\nEvery command takes these options:\n");
     arguments(&mut page, root.get_arguments().filter(|arg| arg.is_global_set()));
-    visible(&root).for_each(|command| section(&mut page, command, "##"));
+    for command in help::GROUPS.iter().flat_map(|group| help::members(&root, group)) {
+        section(&mut page, command, "##");
+    }
     page
 }
 
@@ -128,15 +133,12 @@ fn cell(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
-    use crate::Cli;
 
     #[test]
     fn the_command_reference_is_current() {
         let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/commands.md")).unwrap();
-        assert!(page == reference(Cli::command()), "docs/commands.md is stale; run: {REGENERATE}");
+        assert!(page == reference(crate::command()), "docs/commands.md is stale; run: {REGENERATE}");
     }
 
     #[test]
@@ -144,7 +146,7 @@ mod tests {
         let temporary = tempfile::tempdir().unwrap();
         let dir = temporary.path();
         for what in [What::Man { dir: dir.into() }, What::Completions { dir: dir.into() }] {
-            run(Cli::command(), GenerateArgs { what }).unwrap();
+            run(crate::command(), GenerateArgs { what }).unwrap();
         }
         assert!(dir.join("cluster-dev-up.1").exists() && !dir.join("cluster-generate.1").exists());
         for file in ["cluster.1", "cluster.bash", "_cluster", "cluster.fish"] {

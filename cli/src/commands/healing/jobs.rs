@@ -59,8 +59,8 @@ pub struct RebalanceArgs {
     /// Only list the moves
     #[arg(long, conflicts_with_all = ["cancel", "no_wait"])]
     dry_run: bool,
-    /// With --dry-run, print JSON
-    #[arg(long, requires = "dry_run")]
+    /// Print JSON
+    #[arg(long)]
     json: bool,
     #[command(flatten)]
     job: JobArgs,
