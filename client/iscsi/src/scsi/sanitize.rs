@@ -14,9 +14,6 @@ const BLOCK_ERASE: u8 = 0x02;
 /// Bytes in each write of an overwrite, and in each discard of a block erase.
 const WRITE_BYTES: u64 = 4 << 20;
 const DISCARD_BYTES: u64 = 512 << 20;
-/// An overwrite is spread over at least this long. Initiators that follow one, such as libiscsi's test tool, expect to
-/// find it still running after a few seconds, as it is on any disk.
-const MIN_OVERWRITE_MS: u64 = 5_500;
 
 /// How to erase the medium.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,8 +49,6 @@ pub(super) fn parse(action: u8, immediate: bool, list: &[u8], bytes: u64, block:
 /// What a sanitize operation does next.
 pub(super) enum Next {
     Submit(BlockRequest),
-    /// Ask again at this time.
-    Wait(u64),
     Done,
 }
 
@@ -61,15 +56,14 @@ pub(super) enum Next {
 #[derive(Debug)]
 pub(super) struct Sanitizer {
     erase: Erase,
-    started_ms: u64,
     /// Bytes submitted, over all passes.
     done: u64,
     needs_flush: bool,
 }
 
 impl Sanitizer {
-    pub(super) fn new(now: u64, erase: Erase) -> Self {
-        Self { erase, started_ms: now, done: 0, needs_flush: false }
+    pub(super) fn new(erase: Erase) -> Self {
+        Self { erase, done: 0, needs_flush: false }
     }
 
     /// The submitted part of `whole`.
@@ -82,15 +76,11 @@ impl Sanitizer {
         self.share(u16::MAX.into()) as u16
     }
 
-    pub(super) fn next(&mut self, now: u64) -> Next {
+    pub(super) fn next(&mut self) -> Next {
         if std::mem::take(&mut self.needs_flush) {
             return Next::Submit(BlockRequest::Flush);
         }
         let Erase { bytes, ref pattern, passes, inverts } = self.erase;
-        let due = self.started_ms + self.share(MIN_OVERWRITE_MS);
-        if pattern.is_some() && now < due {
-            return Next::Wait(due);
-        }
         let (pass, offset) = (self.done / bytes, self.done % bytes);
         if pass == passes {
             return Next::Done;

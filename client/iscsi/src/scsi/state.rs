@@ -1,7 +1,7 @@
 //! The state that all nexuses of a logical unit share, and the rule that admits a command.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use proto::cluster::{NexusId, ScsiOptions, UnitRecord};
@@ -11,9 +11,6 @@ use super::log::Counters;
 use super::mode::Modes;
 use super::sense::Sense;
 use super::unit::Reply;
-
-/// Most names in [`UnitState::pollers`]. Further ones are not remembered.
-const MAX_POLLERS: usize = 256;
 
 /// What a command needs of the logical unit. Each kind is refused in more cases than the one before, except that
 /// `Manage` and `Sanitize` are allowed after a failed sanitize operation.
@@ -47,8 +44,6 @@ pub(super) struct Attached {
     pub attentions: RefCell<Vec<Sense>>,
     /// How often a PREEMPT AND ABORT has named the nexus.
     pub aborts: Cell<u64>,
-    /// Its latest command was refused with SANITIZE IN PROGRESS.
-    pub awaits_sanitize: Cell<bool>,
     /// The nexus's latest copy for each list identifier.
     pub copies: RefCell<BTreeMap<u8, Rc<Cell<Progress>>>>,
 }
@@ -67,10 +62,6 @@ pub(super) struct UnitState {
     pub ports: Vec<(u16, bool)>,
     pub counters: Counters,
     pub nexuses: BTreeMap<u64, Rc<Attached>>,
-    /// The initiators that lost a session while they waited for a sanitize operation. One that sleeps between its polls,
-    /// as libiscsi does, misses pings and logs in again for each poll. It would see the unit attention of a new nexus
-    /// every time, and never the end of the operation, so its next nexus has none.
-    pub pollers: BTreeSet<String>,
     last_number: u64,
 }
 
@@ -91,26 +82,22 @@ impl UnitState {
             ports: vec![(1, true)],
             counters: Counters::default(),
             nexuses: BTreeMap::new(),
-            pollers: BTreeSet::new(),
             last_number: 0,
         }
     }
 
     pub(super) fn attach(&mut self, id: NexusId) -> Rc<Attached> {
         self.last_number += 1;
-        let (attentions, aborts, awaits_sanitize, copies) = Default::default();
-        let attached = Rc::new(Attached { number: self.last_number, id, attentions, aborts, awaits_sanitize, copies });
+        let (attentions, aborts, copies) = Default::default();
+        let attached = Rc::new(Attached { number: self.last_number, id, attentions, aborts, copies });
         self.nexuses.insert(self.last_number, attached.clone());
         attached
     }
 
     /// Handles the loss of a nexus.
     pub(super) fn detach(&mut self, number: u64) {
-        let lost = self.nexuses.remove(&number);
-        // The next nexus must learn that a RESERVE has ended.
-        let had_reserved = self.reserved_by.take_if(|holder| *holder == number).is_some();
-        let poller = lost.filter(|it| it.awaits_sanitize.get() && !had_reserved && self.pollers.len() < MAX_POLLERS);
-        self.pollers.extend(poller.map(|nexus| nexus.id.initiator.clone()));
+        self.nexuses.remove(&number);
+        self.reserved_by.take_if(|holder| *holder == number);
     }
 
     /// Raises a unit attention for the nexuses that `concerns` selects.

@@ -155,10 +155,6 @@ pub fn start(cdb: &[u8; 16], lun: u64, nexus: &mut Nexus, info: &DeviceInfo, iqn
     }
     // The arbiter repeats this check for each request, because the command's data may arrive after a preemption.
     let refusal = command.ok().and_then(|command| nexus.unit.borrow().admit(&nexus.attached, access(command)).err());
-    nexus
-        .attached
-        .awaits_sanitize
-        .set(refusal.as_ref().is_some_and(|it| it.sense.is_some_and(|it| it.progress.is_some())));
     if let Some(reply) = refusal {
         return Start::Reply(reply);
     }

@@ -111,6 +111,7 @@ pub enum Output {
     },
     /// Commit this record under the session's epoch. Never answer while the result is in doubt.
     Store(UnitRecord),
+    /// No longer produced.
     Sleep {
         id: u64,
         until: u64,
@@ -187,15 +188,12 @@ impl Arbiter {
 
     /// Connects a new nexus to the logical unit, and returns its number.
     pub fn attach(&mut self, nexus: &mut Nexus, id: NexusId) -> u64 {
-        if self.unit.borrow_mut().pollers.remove(&id.initiator) {
-            nexus.attentions.retain(|sense| *sense != Sense::NEW_NEXUS);
-        }
         (nexus.unit, nexus.attached) = (self.unit.clone(), self.unit.borrow_mut().attach(id));
         nexus.attached.number
     }
 
-    /// Handles an input at `now`, in milliseconds.
-    pub fn step(&mut self, now: u64, input: Input, out: &mut Vec<Output>) {
+    /// Handles an input. No decision depends on the time.
+    pub fn step(&mut self, _now: u64, input: Input, out: &mut Vec<Output>) {
         match input {
             Input::Submit { nexus, tag, request } => self.submit(nexus, tag, request, out),
             Input::Abort { nexus, tag } => {
@@ -205,14 +203,14 @@ impl Arbiter {
                     .for_each(|id| self.abort(id, out));
             }
             Input::Detach { nexus } => self.unit.borrow_mut().detach(nexus),
-            Input::Completed { id, outcome } => self.completed(now, id, outcome, out),
+            Input::Completed { id, outcome } => self.completed(id, outcome, out),
             Input::Stored(is_stored) => match self.storing.take() {
-                Some((id, plan)) if is_stored => self.apply(now, id, plan, out),
+                Some((id, plan)) if is_stored => self.apply(id, plan, out),
                 // The command is as unknown as it was before the upgrade began.
                 Some((id, _)) => self.end(id, Err(Reply::check(Sense::INVALID_OPCODE)), out),
                 None => {}
             },
-            Input::Wake { id } => self.sanitize(now, id, out),
+            Input::Wake { .. } => {}
             Input::ReadOnly(read_only) => {
                 let mut unit = self.unit.borrow_mut();
                 if std::mem::replace(&mut unit.read_only, read_only) != read_only {
@@ -229,11 +227,11 @@ impl Arbiter {
         }
         loop {
             if let Some(id) = self.granted.pop_front() {
-                self.begin(now, id, out);
+                self.begin(id, out);
             } else if self.storing.is_none()
                 && let Some(id) = self.changes.pop_front()
             {
-                self.decide(now, id, out);
+                self.decide(id, out);
             } else {
                 return;
             }
@@ -276,10 +274,10 @@ impl Arbiter {
     }
 
     /// Starts a job that has got its lock, unless it was aborted in the same step.
-    fn begin(&mut self, now: u64, id: u64, out: &mut Vec<Output>) {
+    fn begin(&mut self, id: u64, out: &mut Vec<Output>) {
         let Some(job) = self.jobs.get_mut(id) else { return };
         if let Stage::Sanitizing(_) = job.stage {
-            return self.sanitize(now, id, out);
+            return self.sanitize(id, out);
         }
         let (nexus, stage) = (job.number(), std::mem::replace(&mut job.stage, Stage::Submitted { bytes: 0 }));
         let Stage::Blocked(request) = stage else { unreachable!("a job begins once") };
@@ -309,7 +307,7 @@ impl Arbiter {
         out.push(Output::Submit { nexus, id, request });
     }
 
-    fn completed(&mut self, now: u64, id: u64, outcome: BlockOutcome, out: &mut Vec<Output>) {
+    fn completed(&mut self, id: u64, outcome: BlockOutcome, out: &mut Vec<Output>) {
         let job = self.job(id);
         let (nexus, access, is_done) = (job.number(), job.access, matches!(outcome, BlockOutcome::Done(_)));
         match std::mem::replace(&mut job.stage, Stage::Storing) {
@@ -334,7 +332,7 @@ impl Arbiter {
             Stage::Confirming { .. } => self.end(id, Ok(outcome), out),
             stage @ Stage::Sanitizing(_) if is_done => {
                 job.stage = stage;
-                self.sanitize(now, id, out);
+                self.sanitize(id, out);
             }
             Stage::Sanitizing(_) => self.end(id, Err(Reply::check(Sense::SANITIZE_FAILED)), out),
             _ => unreachable!("job {id} has no request in flight"),
@@ -381,7 +379,7 @@ impl Arbiter {
         self.changes.push_back(id);
     }
 
-    fn decide(&mut self, now: u64, id: u64, out: &mut Vec<Output>) {
+    fn decide(&mut self, id: u64, out: &mut Vec<Output>) {
         let job = self.jobs.get_mut(id).expect("a queued job has not ended");
         let Stage::Queued(change) = std::mem::replace(&mut job.stage, Stage::Storing) else { unreachable!("queued") };
         let planned = match &job.nexus {
@@ -391,7 +389,7 @@ impl Arbiter {
         match planned {
             Err(reply) => self.end(id, Err(reply), out),
             Ok(plan) if plan.record == self.unit.borrow().record || mutant::is(Mutant::ReservationNotStored) => {
-                self.apply(now, id, plan, out);
+                self.apply(id, plan, out);
             }
             Ok(mut plan) => {
                 plan.record.version += 1;
@@ -401,7 +399,7 @@ impl Arbiter {
         }
     }
 
-    fn apply(&mut self, now: u64, id: u64, plan: Plan, out: &mut Vec<Output>) {
+    fn apply(&mut self, id: u64, plan: Plan, out: &mut Vec<Output>) {
         let number = self.job(id).number();
         let mut unit = self.unit.borrow_mut();
         unit.record = plan.record;
@@ -417,7 +415,7 @@ impl Arbiter {
         }
         drop(unit);
         if let Some((erase, immediate)) = plan.erase {
-            let stage = Stage::Sanitizing(Sanitizer::new(now, erase));
+            let stage = Stage::Sanitizing(Sanitizer::new(erase));
             let job = Job { nexus: None, tag: 0, access: Access::Always, aborted: false, stage };
             let (operation, is_locked) = self.jobs.add(job, 0..u64::MAX, true);
             self.granted.extend(is_locked.then_some(operation));
@@ -438,12 +436,11 @@ impl Arbiter {
     }
 
     /// Takes a sanitize operation's next step.
-    fn sanitize(&mut self, now: u64, id: u64, out: &mut Vec<Output>) {
+    fn sanitize(&mut self, id: u64, out: &mut Vec<Output>) {
         let Some(Job { stage: Stage::Sanitizing(sanitizer), .. }) = self.jobs.get_mut(id) else { return };
         self.unit.borrow_mut().sanitized = Some(sanitizer.progress());
-        match sanitizer.next(now) {
+        match sanitizer.next() {
             Next::Submit(request) => out.push(Output::Submit { nexus: 0, id, request }),
-            Next::Wait(until) => out.push(Output::Sleep { id, until }),
             Next::Done => self.enqueue(id, Change::EndSanitize),
         }
     }

@@ -25,7 +25,6 @@ struct Rig {
     data: Vec<u8>,
     record: UnitRecord,
     last_tag: u64,
-    now: u64,
 }
 
 impl Rig {
@@ -39,7 +38,7 @@ impl Rig {
         });
         let (operations, replies, pending, record) = Default::default();
         let (nexuses, data) = (nexuses.into(), vec![0; BYTES]);
-        Self { arbiter, nexuses, operations, replies, pending, data, record, last_tag: 0, now: 0 }
+        Self { arbiter, nexuses, operations, replies, pending, data, record, last_tag: 0 }
     }
 
     /// A command arrives without its data. Returns its tag.
@@ -75,7 +74,7 @@ impl Rig {
 
     fn step(&mut self, input: Input) {
         let mut outputs = Vec::new();
-        self.arbiter.step(self.now, input, &mut outputs);
+        self.arbiter.step(0, input, &mut outputs);
         for output in outputs {
             match output {
                 Output::Ended { tag, result: Ok(outcome), .. } => self.advance(tag, |it| it.outcome(outcome)),
@@ -109,10 +108,6 @@ impl Rig {
                 assert_eq!(record.version, self.record.version + 1);
                 self.record = record;
                 Input::Stored(true)
-            }
-            Output::Sleep { id, until } => {
-                self.now = until;
-                Input::Wake { id }
             }
             other => panic!("{other:?}"),
         };
@@ -278,6 +273,20 @@ fn sanitize_outlives_its_command_and_fails_if_the_owner_changes() {
     assert_eq!(rig.run(2, read()).status, GOOD);
     assert_eq!(successor.run(1, read()).sense, Some(Sense::SANITIZE_FAILED));
     assert_eq!([successor.run(1, plain(&[0x48, 0x1f])).status, successor.run(1, read()).status], [GOOD; 2]);
+}
+
+#[test]
+fn new_nexus_gets_its_unit_attention_during_a_sanitize() {
+    let mut rig = Rig::new(ScsiOptions::default());
+    rig.send(1, plain(&[0x48, 0x82]));
+    (0..2).for_each(|_| rig.complete(0));
+    let refused = rig.send(3, plain(&[0]));
+    assert_eq!(rig.replies[&refused].sense, Some(Sense::sanitizing(0)));
+    rig.step(Input::Detach { nexus: 3 });
+    let mut nexus = Nexus::new(DeviceState { power_on: 0, own_lost: 0, capacity: 0, gone: false }, Rc::default());
+    rig.arbiter.attach(&mut nexus, NexusId { initiator: "iqn.x:3".into(), isid: [0; 6], portal_group: 3 });
+    rig.nexuses.push(nexus);
+    assert_eq!(rig.run(4, plain(&[0])).sense, Some(Sense::NEW_NEXUS));
 }
 
 #[test]
