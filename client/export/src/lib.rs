@@ -1,1 +1,38 @@
-//! The rules about all hosts of a volume, whichever protocol they speak.
+//! The rules about all hosts of a volume, whichever protocol they speak. `docs/design/export.md` explains the design.
+//!
+//! A front end turns its protocol's commands into requests to an [`Export`], and turns each [`Refusal`] and [`Notice`]
+//! into its protocol's status. It never submits to the device itself.
+//!
+//! For a whole gateway, on any thread:
+//!
+//! - [`access`] applies an access list, and [`table`] lists the sessions and ends those that a list no longer admits.
+//!
+//! For one volume, on its thread:
+//!
+//! - [`logins`] ends a host's stale session before its successor writes.
+//! - [`arbiter`] orders the requests of all sessions, and `driver` connects it to the device and to raft.
+//! - [`state`] is what all sessions share, and `session` is one session's view of it.
+//! - [`change`] decides how commands change that state, with [`reservation`] and [`sanitize`].
+//! - [`losses`] decides which flushes must fail after a cache loss.
+//!
+//! This crate is internal. Programs use the items that `client` re-exports.
+
+pub mod access;
+pub mod arbiter;
+pub mod change;
+mod driver;
+mod host;
+pub mod logins;
+pub mod losses;
+pub mod reservation;
+pub mod sanitize;
+mod session;
+pub mod state;
+mod status;
+pub mod table;
+
+use client_block::block;
+pub use driver::{Export, Path, Requester};
+pub use host::Host;
+pub use session::HostSession;
+pub use status::{Notice, Refusal, Termination};

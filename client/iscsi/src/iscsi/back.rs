@@ -11,7 +11,7 @@ use tokio::time::MissedTickBehavior;
 
 use super::access::Grant;
 use super::connection::{Event, Inbox, apply_outputs, clear_for};
-use super::registry::Registry;
+use super::registry::{Registry, forwarded_grant};
 use super::session::{End, IscsiSession, Outputs};
 use super::target::{SessionStatus, Target};
 use crate::clock::now_ms;
@@ -74,7 +74,7 @@ impl Target {
                 match request {
                     Request::Echo(_) => {}
                     Request::Open { nexus: number, initiator, resumed } => {
-                        let grant = resumed.then(|| Grant::of(&initiator));
+                        let grant = resumed.then(|| forwarded_grant(&initiator));
                         let mut nexus = Nexus { initiator: initiator.clone(), inbox: Rc::default(), grant };
                         if !is_allowed(&mut nexus) || self.is_full() || nexuses.contains_key(&number) {
                             let _ = replies.send(Reply::Ended { nexus: number, drained: false });

@@ -8,13 +8,15 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
+use client_export::Termination;
+use client_export::logins::Transport;
 use tokio::io::{AsyncReadExt, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 use super::front::Forwarded;
 use super::pdu::wire::Receiver;
-use super::session::{Clear, End, IscsiSession, MEMORY, Outputs, SAMPLE_INTERVAL};
+use super::session::{Clear, End, IscsiSession, MEMORY, Outputs, PING_OVERDUE, SAMPLE_INTERVAL};
 use crate::block::{BlockDevice, BlockOutcome, DeviceState};
 use crate::forward::{Call, Return};
 use crate::scsi::arbiter::Request;
@@ -68,7 +70,7 @@ pub(super) struct Inbox {
     events: RefCell<Vec<Event>>,
     waker: RefCell<Option<Waker>>,
     /// The session's [`IscsiSession::overdue_at`], for newer logins to read.
-    pub(super) overdue_at: Cell<Option<Instant>>,
+    overdue_at: Cell<Option<Instant>>,
     /// Whether the connection is closed, so that the session only awaits its commands.
     closed: Cell<bool>,
 }
@@ -106,6 +108,18 @@ impl Inbox {
         if let Some(waker) = self.waker.borrow_mut().take() {
             waker.wake();
         }
+    }
+}
+
+impl Transport for Inbox {
+    const KEEP_ALIVE_GRACE: Duration = PING_OVERDUE;
+
+    fn terminate(&self, why: Termination) {
+        self.push(Event::End(why.into()));
+    }
+
+    fn overdue_at(&self) -> Option<Instant> {
+        self.overdue_at.get()
     }
 }
 

@@ -7,7 +7,7 @@
 //! - [`session`]: the full-feature phase, also without I/O. [`task`] is the state of one command.
 //! - [`server`]: accepts connections on a portal, runs logins and discovery on any thread, and hands each logged-in
 //!   connection to its target's thread. `pending` limits the other connections.
-//! - `registry`: the targets and sessions of all portals. `conflicts` detects hosts that share an initiator name.
+//! - `registry`: the targets of all portals. `conflicts` detects hosts that share an initiator name.
 //! - [`target`]: the sessions of one volume, on the volume's thread.
 //! - [`connection`]: drives a session between its socket and the device.
 //! - [`front`], `back`: the two ends of a link that carries [forwarded](crate::forward) commands.

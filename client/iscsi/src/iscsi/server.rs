@@ -6,6 +6,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use client_export::Termination;
+pub use client_export::table::{MAX_ALL_SESSIONS, SessionInfo};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
@@ -18,9 +20,9 @@ use super::pdu::wire::{Digests, Pdu, Receiver, Sender};
 use super::pdu::{CmdSn, NO_TAG, Request, Response};
 use super::pending::Pending;
 pub use super::pending::{MAX_LOGINS, MAX_PENDING};
-pub use super::registry::{MAX_ALL_SESSIONS, Registry, SessionInfo, ToCome};
+pub use super::registry::{PendingTargets, PendingTargets as ToCome, Registry};
 use super::registry::{SeenFrom, Tsih};
-use super::session::{End, send_addresses};
+use super::session::send_addresses;
 use super::text::{Incoming, Outgoing};
 
 /// Deadline for a login.
@@ -51,7 +53,7 @@ pub struct LoggedIn {
     pub(super) tsih: Tsih,
     pub(super) read_only: bool,
     /// Tells when the session is revoked or disconnected.
-    pub(super) ended: oneshot::Receiver<End>,
+    pub(super) ended: oneshot::Receiver<Termination>,
 }
 
 impl LoggedIn {

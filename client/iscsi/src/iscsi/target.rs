@@ -1,14 +1,16 @@
-//! A target on its volume's thread: admits and reinstates sessions, and relays task management between them.
+//! A target on its volume's thread: starts sessions, and relays task management between them.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use client_export::Host;
+use client_export::logins::{Admitted, Logins};
+pub use client_export::logins::{MAX_SESSIONS, SessionStatus};
 use proto::cluster::{FailoverOptions, NexusId, ScsiOptions};
 use tokio::net::TcpStream;
-use tokio::sync::{Notify, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 
 use super::connection::{Connection, Event, Inbox, Token};
 use super::front::Front;
@@ -17,99 +19,49 @@ use super::pdu::response::Body;
 use super::pdu::wire::{Digests, Receiver, Sender};
 use super::registry::Tsih;
 use super::server::LoggedIn;
-use super::session::{Clear, End, IscsiSession, Outputs, PING_OVERDUE};
+use super::session::{Clear, End, IscsiSession, Outputs};
 use crate::block::{BlockDevice, DeviceState};
 use crate::forward::{Initiator, Timeouts};
-use crate::scsi::losses::Past;
 use crate::scsi::unit::Nexus;
 use crate::scsi::{LogicalUnit, Path};
 
-/// Maximum sessions per target, including those that wait for an older session to end. Further logins are refused
-/// with "out of resources".
-pub const MAX_SESSIONS: usize = 256;
-
-/// Maximum initiators with a loss history. At the limit, those without a session are forgotten.
-const MAX_HISTORIES: usize = 4096;
-
-/// Interval at which a login checks whether an older session has answered its ping.
-const PING_POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-/// A session as shown in status output.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SessionStatus {
-    /// InitiatorName.
-    pub initiator: String,
-    /// InitiatorAlias, empty if none.
-    pub alias: String,
-    /// The initiator's address.
-    pub peer: SocketAddr,
-    /// Target session identifying handle.
-    pub tsih: u16,
-}
-
 /// Initiator name and ISID, which identify a session for reinstatement within a portal group (RFC 7143 §6.3.5).
 pub(super) type Key = (String, [u8; 6]);
-
-struct Entry {
-    key: Key,
-    portal_group: u16,
-    status: SessionStatus,
-    inbox: Rc<Inbox>,
-    /// Whether the session still waits for an older one with the same key.
-    waits: bool,
-    /// Whether a newer login has ended the session because its ping was overdue.
-    abandoned: bool,
-}
-
-impl Entry {
-    fn is_from(&self, initiator: &str, peer: SocketAddr) -> bool {
-        self.status.initiator == initiator && self.status.peer.ip() == peer.ip()
-    }
-}
 
 /// A target with one logical unit.
 pub struct Target {
     iqn: String,
     device: Rc<dyn BlockDevice>,
     unit: Rc<LogicalUnit>,
-    sessions: RefCell<BTreeMap<u64, Entry>>,
-    next: Cell<u64>,
-    changed: Notify,
-    closed: Cell<bool>,
-    /// Loss history by initiator name, because some initiators use a new ISID for every login.
-    histories: RefCell<BTreeMap<String, Rc<Past>>>,
+    logins: Logins<Inbox>,
     silence_limit: watch::Sender<Option<Duration>>,
     /// By portal group. Dropping a sender ends its link.
     links: RefCell<BTreeMap<u16, oneshot::Sender<()>>>,
 }
 
-/// Removes the entry when the session's future ends or is dropped.
-pub(super) struct Registered<'a>(&'a Target, u64);
+/// A session that may start. It counts as ended when this is dropped.
+pub(super) struct Registered<'a> {
+    target: &'a Target,
+    admitted: Admitted<'a, Inbox>,
+    id: NexusId,
+    inbox: Rc<Inbox>,
+}
 
 impl Registered<'_> {
     /// Creates the session's nexus, and connects it to the logical unit.
     pub(super) fn attach(&self, state: DeviceState) -> (Nexus, Path) {
-        let (target, sessions) = (self.0, self.0.sessions.borrow());
-        let Entry { key: (initiator, isid), portal_group, inbox, .. } = &sessions[&self.1];
-        let nexus = Nexus::new(state, target.history_of(initiator));
-        let mut nexus = nexus.at_port(*isid).with_stripe(target.device.stripe_bytes());
-        let id = NexusId { initiator: initiator.clone(), isid: *isid, portal_group: *portal_group };
-        let path = target.unit.attach(&mut nexus, id, inbox.clone());
+        let Self { target, id, inbox, .. } = self;
+        let nexus = Nexus::with_history(state, target.unit.0.history_of(&Host::Iscsi(id.clone())));
+        let mut nexus = nexus.at_port(id.isid).with_stripe(target.device.stripe_bytes());
+        let path = target.unit.attach(&mut nexus, id.clone(), inbox.clone());
         (nexus, path)
     }
 
     /// Passes a task management function to all other sessions of the target.
     pub(super) fn clear_others(&self, clear: Clear, token: &Rc<Token>) {
-        for (_, entry) in self.0.sessions.borrow().iter().filter(|(other, entry)| **other != self.1 && !entry.waits) {
-            entry.inbox.push(Event::Clear(clear, token.clone()));
+        for inbox in self.admitted.others() {
+            inbox.push(Event::Clear(clear, token.clone()));
         }
-    }
-}
-
-impl Drop for Registered<'_> {
-    fn drop(&mut self) {
-        self.0.sessions.borrow_mut().remove(&self.1);
-        self.0.changed.notify_waiters();
     }
 }
 
@@ -124,23 +76,11 @@ impl Target {
         Rc::new(Target {
             iqn: iqn.into(),
             device: unit.device().clone(),
+            logins: Logins::new(unit.device().watch()),
             unit,
-            sessions: RefCell::default(),
-            next: Cell::new(0),
-            changed: Notify::new(),
-            closed: Cell::new(false),
-            histories: RefCell::default(),
             silence_limit: watch::Sender::new(None),
             links: RefCell::default(),
         })
-    }
-
-    fn history_of(&self, initiator: &str) -> Rc<Past> {
-        let mut histories = self.histories.borrow_mut();
-        if histories.len() >= MAX_HISTORIES && !histories.contains_key(initiator) {
-            histories.retain(|_, history| Rc::strong_count(history) > 1);
-        }
-        histories.entry(initiator.to_owned()).or_default().clone()
     }
 
     /// The target's name.
@@ -175,16 +115,16 @@ impl Target {
     }
 
     pub(super) fn is_closed(&self) -> bool {
-        self.closed.get()
+        self.logins.is_closed()
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.sessions.borrow().len() >= MAX_SESSIONS
+        self.logins.is_full()
     }
 
     /// The logged-in sessions, including forwarded ones.
     pub fn sessions(&self) -> Vec<SessionStatus> {
-        self.sessions.borrow().values().map(|entry| entry.status.clone()).collect()
+        self.logins.statuses()
     }
 
     /// Serves a connection until its session has ended and the device has finished all its commands. Spawn it on the
@@ -225,8 +165,8 @@ impl Target {
             return;
         }
         let Body::Login(body) = &mut response.body else { unreachable!("the server passes login responses") };
-        if self.closed.get() || self.is_full() {
-            body.status = if self.closed.get() { status::UNAVAILABLE } else { status::OUT_OF_RESOURCES };
+        if self.is_closed() || self.is_full() {
+            body.status = if self.is_closed() { status::UNAVAILABLE } else { status::OUT_OF_RESOURCES };
             body.transit = false;
             let mut wire = Sender::new(Digests::default());
             wire.push(response.encode(), []);
@@ -247,7 +187,11 @@ impl Target {
         let silence_limit = self.silence_limit.subscribe();
         let forwarded = front.map(|front| {
             session.forward();
-            front.login(entered.1, Initiator { name: initiator, alias, isid, peer, read_only }, inbox.clone())
+            front.login(
+                entered.admitted.number(),
+                Initiator { name: initiator, alias, isid, peer, read_only },
+                inbox.clone(),
+            )
         });
         if read_only {
             session.make_read_only();
@@ -285,7 +229,7 @@ impl Target {
         let end = tokio::select! {
             biased;
             Ok(end) = ended => {
-                inbox.push(Event::End(end));
+                inbox.push(Event::End(end.into()));
                 running.await
             }
             end = &mut running => end,
@@ -308,101 +252,36 @@ impl Target {
         portal_group: u16,
         inbox: &Rc<Inbox>,
         tsih: Option<&Tsih>,
-        mut ended: impl Future + Unpin,
+        ended: impl Future + Unpin,
     ) -> Option<Registered<'_>> {
-        let (key, peer, id) = ((status.initiator.clone(), isid), status.peer, self.next.get());
-        self.next.set(id + 1);
-        let entry =
-            Entry { key: key.clone(), portal_group, status, inbox: inbox.clone(), waits: true, abandoned: false };
-        self.sessions.borrow_mut().insert(id, entry);
-        let registered = Registered(self, id);
-        let same = |(_, entry): &(&u64, &Entry)| entry.key == key && entry.portal_group == portal_group;
-        for (_, older) in self.sessions.borrow().range(..id).filter(same) {
-            older.inbox.push(Event::End(End::Reinstated));
-            if let Some(tsih) = tsih.filter(|_| !older.waits && older.inbox.is_responsive(Instant::now())) {
-                tsih.evicted(&self.iqn, &key, older.status.peer.ip(), peer.ip());
+        let (key, address) = ((status.initiator.clone(), isid), status.peer.ip());
+        let id = NexusId { initiator: status.initiator.clone(), isid, portal_group };
+        let on_replace = |older: &SessionStatus, inbox: &Inbox| {
+            if let Some(tsih) = tsih.filter(|_| inbox.is_responsive(Instant::now())) {
+                tsih.evicted(&self.iqn, &key, older.peer.ip(), address);
             }
-        }
-        self.changed.notify_waiters();
-        self.end_abandoned(&key, peer).await;
-        let mut state = self.device.watch();
-        loop {
-            let changed = self.changed.notified();
-            let (older, newer) = {
-                let sessions = self.sessions.borrow();
-                let abandoned = |entry: &Entry| entry.abandoned && entry.is_from(&key.0, peer);
-                // An older session that is still waiting ends itself when it sees this one.
-                (sessions.range(..id).any(|e| same(&e) || abandoned(e.1)), sessions.range(id + 1..).any(|e| same(&e)))
-            };
-            if newer || self.closed.get() {
-                return None;
-            }
-            if !older {
-                break;
-            }
-            tokio::select! {
-                () = changed => {}
-                _ = &mut ended => return None,
-                _ = state.wait_for(|state| state.gone) => return None,
-            }
-        }
-        self.sessions.borrow_mut().get_mut(&id)?.waits = false;
-        Some(registered)
-    }
-
-    /// Ends this host's sessions under other ISIDs whose ping is overdue. An initiator that reconnects with a new ISID
-    /// may have left writes in its old socket, and they must not overwrite what it sends from now on. A ping that is
-    /// about to become overdue is awaited.
-    async fn end_abandoned(&self, key: &Key, peer: SocketAddr) {
-        let limit = Instant::now() + PING_OVERDUE;
-        loop {
-            let (now, mut undecided) = (Instant::now(), false);
-            for entry in self.sessions.borrow_mut().values_mut() {
-                if entry.key == *key || entry.abandoned || !entry.is_from(&key.0, peer) {
-                    continue;
-                }
-                match entry.inbox.overdue_at.get() {
-                    Some(at) if at <= now => {
-                        entry.abandoned = true;
-                        entry.inbox.push(Event::End(End::Abandoned));
-                    }
-                    at => undecided |= at.is_some_and(|at| at <= limit),
-                }
-            }
-            if !undecided {
-                return;
-            }
-            tokio::time::sleep(PING_POLL_INTERVAL).await;
-        }
+        };
+        let admitted = self.logins.enter(Host::Iscsi(id.clone()), status, inbox.clone(), on_replace, ended).await?;
+        Some(Registered { target: self, admitted, id, inbox: inbox.clone() })
     }
 
     /// Closes the target: refuses new sessions, tells each initiator that its connection will be dropped, and finishes
     /// the commands that have started. Returns when all connections are closed, or after `timeout`. Commands that are
     /// still in flight then get no response, though their session's future still awaits them.
     pub async fn close(&self, timeout: Duration) {
-        self.closed.set(true);
-        self.changed.notify_waiters();
-        for entry in self.sessions.borrow().values() {
-            entry.inbox.push(Event::Close);
+        self.logins.close();
+        for inbox in self.logins.transports() {
+            inbox.push(Event::Close);
         }
-        let all_gone = async {
-            loop {
-                let changed = self.changed.notified();
-                if self.sessions.borrow().is_empty() {
-                    return;
-                }
-                changed.await;
-            }
-        };
-        if tokio::time::timeout(timeout, all_gone).await.is_err() {
+        if tokio::time::timeout(timeout, self.logins.drained()).await.is_err() {
             self.expel();
         }
     }
 
     /// Drops all connections and links without responding. The sessions' futures still await their commands.
     pub fn expel(&self) {
-        for entry in self.sessions.borrow().values() {
-            entry.inbox.end(End::Closed);
+        for inbox in self.logins.transports() {
+            inbox.end(End::Closed);
         }
         self.links.take();
     }

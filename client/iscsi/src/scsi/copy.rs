@@ -1,14 +1,13 @@
 //! EXTENDED COPY (LID1) within one logical unit, and RECEIVE COPY RESULTS (SPC-4 §6.4, §6.18).
 
-use std::cell::Cell;
-use std::collections::VecDeque;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
 use bytes::Bytes;
 
 use super::be;
 use super::sense::{Key, Sense};
-use super::state::Attached;
 use super::unit::{PIECE, Reply, Step};
 use crate::block::BlockRequest;
 
@@ -43,6 +42,9 @@ pub(super) struct Progress {
     succeeded: bool,
 }
 
+/// A nexus's latest copy for each list identifier.
+pub(super) type Copies = RefCell<BTreeMap<u8, Rc<Cell<Progress>>>>;
+
 /// What is left of a segment, in bytes.
 #[derive(Clone, Copy, Debug)]
 struct Segment {
@@ -70,18 +72,12 @@ pub(super) struct CopyJob {
 
 impl CopyJob {
     /// Validates a whole parameter list for the unit with this `designator`, which has `blocks` blocks of `block` bytes.
-    pub(super) fn new(
-        list: &[u8],
-        designator: &[u8],
-        blocks: u64,
-        block: u64,
-        nexus: &Attached,
-    ) -> Result<Self, Sense> {
+    pub(super) fn new(list: &[u8], designator: &[u8], blocks: u64, block: u64, copies: &Copies) -> Result<Self, Sense> {
         let header = list.get(..HEADER_BYTES).ok_or(Sense::PARAMETER_LENGTH)?;
         let progress = Rc::<Cell<Progress>>::default();
         // LIST ID USAGE 11b means that the list has no identifier.
         if header[1] & 0x18 != 0x18 {
-            nexus.copies.borrow_mut().insert(header[0], progress.clone());
+            copies.borrow_mut().insert(header[0], progress.clone());
         }
         if be(header, 12, 4) != 0 {
             return Err(INLINE_DATA);
@@ -174,8 +170,8 @@ fn split(
 }
 
 /// The COPY STATUS data of a nexus's latest copy with this list identifier.
-pub(super) fn status(nexus: &Attached, list: u8) -> Result<Vec<u8>, Sense> {
-    let copies = nexus.copies.borrow();
+pub(super) fn status(copies: &Copies, list: u8) -> Result<Vec<u8>, Sense> {
+    let copies = copies.borrow();
     let shared = copies.get(&list).ok_or(Sense::in_cdb(2))?;
     let progress = shared.get();
     // A job that has dropped its reference without succeeding has failed or was aborted.

@@ -38,27 +38,39 @@ pub fn standard(present: bool) -> Vec<u8> {
 
 /// A vital product data page; `None` if there is no such page. `iqn` is the target's name.
 pub fn vpd(page: u8, present: bool, info: &DeviceInfo, iqn: &str) -> Option<Vec<u8>> {
-    vpd_with(page, present, info, iqn, Facts { stripe_bytes: info.chunk.into(), block_bytes: SECTOR as u32, port: 1 })
+    vpd_with(
+        page,
+        present,
+        info,
+        iqn,
+        UnitProperties { stripe_bytes: info.chunk.into(), block_bytes: SECTOR as u32, port: 1 },
+    )
 }
 
 /// What the pages need to know beyond a [`DeviceInfo`].
 #[derive(Clone, Copy)]
-pub(super) struct Facts {
+pub(super) struct UnitProperties {
     pub stripe_bytes: u64,
     pub block_bytes: u32,
     /// The portal group tag of the port that received the command.
     pub port: u16,
 }
 
-/// Like [`vpd`], with these facts.
-pub(super) fn vpd_with(page: u8, present: bool, info: &DeviceInfo, iqn: &str, facts: Facts) -> Option<Vec<u8>> {
+/// Like [`vpd`], with these properties.
+pub(super) fn vpd_with(
+    page: u8,
+    present: bool,
+    info: &DeviceInfo,
+    iqn: &str,
+    properties: UnitProperties,
+) -> Option<Vec<u8>> {
     let body = match page {
         0x00 if present => vec![0x00, 0x80, 0x83, 0xb0, 0xb1, 0xb2],
         0x00 => vec![0x00],
         _ if !present => return None,
         0x80 => info.id.simple().to_string().into_bytes(),
-        0x83 => identification(info, iqn, facts.port),
-        0xb0 => block_limits(facts),
+        0x83 => identification(info, iqn, properties.port),
+        0xb0 => block_limits(properties),
         0xb1 => {
             let mut body = vec![0; 60];
             body[0..2].copy_from_slice(&1_u16.to_be_bytes()); // MEDIUM ROTATION RATE: does not rotate
@@ -115,7 +127,7 @@ fn optimal_blocks(stripe_bytes: u64) -> u32 {
     (bytes / SECTOR).min(MAX_TRANSFER_BLOCKS.into()) as u32
 }
 
-fn block_limits(Facts { stripe_bytes, block_bytes, .. }: Facts) -> Vec<u8> {
+fn block_limits(UnitProperties { stripe_bytes, block_bytes, .. }: UnitProperties) -> Vec<u8> {
     let blocks = |sectors| in_blocks(sectors, block_bytes.into());
     let mut body = vec![0; 60];
     body[1] = MAX_COMPARE_BLOCKS;

@@ -1,34 +1,10 @@
 //! Log pages (SPC-5 §7.3): the write and read error counters 02h and 03h, and informational exceptions 2Fh.
 
+use client_export::state::{Counter, Counters};
+
 use super::sense::Sense;
-use crate::block::BlockOutcome;
 
 const PAGES: [u8; 4] = [0x00, 0x02, 0x03, 0x2f];
-
-/// The requests in one direction since the gateway opened the volume.
-#[derive(Clone, Copy, Debug, Default)]
-struct Counter {
-    bytes: u64,
-    errors: u64,
-}
-
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Counters {
-    read: Counter,
-    written: Counter,
-}
-
-impl Counters {
-    /// Counts a request that transfers `bytes`.
-    pub(super) fn count(&mut self, is_read: bool, bytes: u64, outcome: &BlockOutcome) {
-        let counter = if is_read { &mut self.read } else { &mut self.written };
-        match outcome {
-            BlockOutcome::Done(_) => counter.bytes += bytes,
-            BlockOutcome::Aborted => {}
-            _ => counter.errors += 1,
-        }
-    }
-}
 
 /// A log page, from the parameter code `first`. Only the cumulative values (`control` 01b) are ever above zero.
 pub(super) fn page(counters: &Counters, control: u8, page: u8, subpage: u8, first: u16) -> Result<Vec<u8>, Sense> {

@@ -1,13 +1,13 @@
-//! The SCSI command set of a direct-access block device (SPC-5, SBC-4). There is no iSCSI here, and only `driver` has I/O.
+//! The SCSI command set of a direct-access block device (SPC-5, SBC-4). There is no iSCSI and no I/O here. The rules
+//! about all nexuses of a logical unit are in the export layer, `client_export`.
 //!
 //! - [`cdb`] parses commands.
 //! - [`unit`](mod@unit) validates a command, and `operation` turns it into requests and their outcomes into status.
-//! - [`arbiter`] orders the requests of all nexuses, and `driver` connects it to the device and to raft.
-//! - `state` is what all nexuses share, and [`change`] decides how commands change it.
-//! - [`reservation`], `copy` and [`sanitize`] implement the commands with parameter lists of their own.
+//! - [`reservation`], `copy` and [`sanitize`] handle the commands with parameter lists of their own.
 //! - [`inquiry`], `lba_status`, `log`, [`mode`] and [`sense`] encode the data that initiators read.
-//! - `nexus` holds what is particular to one session: unit attentions, write protection and its probe.
-//! - [`losses`] decides which flushes must fail after a cache loss.
+//! - `nexus` holds what is particular to one session: unit attentions and its probe.
+//! - `translation` maps the export layer's refusals and notices to status and sense.
+//! - [`arbiter`], [`change`], `driver` and [`losses`] present that layer in SCSI's types.
 
 pub mod arbiter;
 pub mod cdb;
@@ -24,7 +24,7 @@ mod operation;
 pub mod reservation;
 pub mod sanitize;
 pub mod sense;
-mod state;
+mod translation;
 pub mod unit;
 
 pub use driver::{LogicalUnit, Path, Requester};

@@ -1,9 +1,11 @@
 //! Mode pages (SPC-5 §7.5, SBC-4 §6.5): read-write error recovery 01h, caching 08h, control 0Ah, informational
 //! exceptions control 1Ch. Only D_SENSE and SWP in the control page can be changed.
 
+pub use client_export::change::Settings as Modes;
+use client_export::state::ExportState;
+
 use super::be;
 use super::sense::Sense;
-use super::state::UnitState;
 use crate::block::DeviceInfo;
 
 /// DPOFUA: DPO and FUA are supported.
@@ -12,13 +14,6 @@ const DEVICE_SPECIFIC: u8 = 0x10;
 /// The changeable bits of the control page: each one's byte and mask.
 const D_SENSE: (usize, u8) = (2, 0x04);
 const SWP: (usize, u8) = (4, 0x08);
-
-/// The values of the changeable bits.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Modes {
-    pub descriptor_sense: bool,
-    pub write_protect: bool,
-}
 
 const CHANGEABLE: Modes = Modes { descriptor_sense: true, write_protect: true };
 
@@ -59,12 +54,12 @@ pub fn sense(
     page: u8,
     subpage: u8,
 ) -> Result<Vec<u8>, Sense> {
-    sense_of(&UnitState::default(), info, long, no_descriptor, long_lba, control, page, subpage)
+    sense_of(&ExportState::default(), info, long, no_descriptor, long_lba, control, page, subpage)
 }
 
 /// Like [`sense`], for a logical unit in this state.
 pub(super) fn sense_of(
-    unit: &UnitState,
+    unit: &ExportState,
     info: &DeviceInfo,
     long: bool,
     no_descriptor: bool,
@@ -79,20 +74,20 @@ pub(super) fn sense_of(
     if subpage != 0 && !(subpage == 0xff && page == 0x3f) {
         return Err(Sense::in_cdb(3));
     }
-    let modes = [unit.modes(), CHANGEABLE, Modes::default()][usize::from(control % 3)];
+    let modes = [unit.settings(), CHANGEABLE, Modes::default()][usize::from(control % 3)];
     let pages = pages(info, page, modes, control == 1).ok_or(Sense::in_cdb(2))?;
-    let blocks = info.bytes / u64::from(unit.block_bytes);
+    let blocks = info.bytes / u64::from(unit.block_bytes());
     let descriptor = match (no_descriptor, long && long_lba) {
         (true, _) => vec![],
         (false, false) => {
             let mut d = u32::try_from(blocks).unwrap_or(u32::MAX).to_be_bytes().to_vec();
-            d.extend(unit.block_bytes.to_be_bytes());
+            d.extend(unit.block_bytes().to_be_bytes());
             d
         }
         (false, true) => {
             let mut d = blocks.to_be_bytes().to_vec();
             d.extend([0; 4]);
-            d.extend(unit.block_bytes.to_be_bytes());
+            d.extend(unit.block_bytes().to_be_bytes());
             d
         }
     };
@@ -121,12 +116,12 @@ pub(super) fn set_write_protected(data: &mut [u8], long: bool) {
 /// # Errors
 /// The list is truncated or changes a value that is not changeable.
 pub fn select(info: &DeviceInfo, long: bool, list: &[u8]) -> Result<(), Sense> {
-    selected(&UnitState::default(), info, long, list).map(drop)
+    selected(&ExportState::default(), info, long, list).map(drop)
 }
 
 /// Like [`select`], for a logical unit in this state. Returns the values that the list asks for.
-pub(super) fn selected(unit: &UnitState, info: &DeviceInfo, long: bool, list: &[u8]) -> Result<Modes, Sense> {
-    let mut modes = unit.modes();
+pub(super) fn selected(unit: &ExportState, info: &DeviceInfo, long: bool, list: &[u8]) -> Result<Modes, Sense> {
+    let mut modes = unit.settings();
     if list.is_empty() {
         return Ok(modes);
     }
@@ -140,7 +135,7 @@ pub(super) fn selected(unit: &UnitState, info: &DeviceInfo, long: bool, list: &[
         return Err(Sense::PARAMETER_LENGTH);
     }
     // Either form of block descriptor ends with the block length.
-    if matches!(descriptors, 8 | 16) && ![0, unit.block_bytes.into()].contains(&be(list, at - 3, 3)) {
+    if matches!(descriptors, 8 | 16) && ![0, unit.block_bytes().into()].contains(&be(list, at - 3, 3)) {
         return Err(Sense::in_list(at as u16 - 3));
     }
     while at < list.len() {

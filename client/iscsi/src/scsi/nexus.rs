@@ -1,15 +1,15 @@
 //! The logical unit's state for one I_T nexus.
 
-use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use proto::cluster::NexusId;
+use client_export::losses::{FlushVerdict, LossHistory};
+use client_export::{HostSession, Notice};
 
 use super::cdb::Command;
+use super::copy::Copies;
 use super::losses::{Known, Past, Verdict};
 use super::sense::Sense;
-use super::state::{Attached, UnitState};
 use crate::block::{BlockOutcome, DeviceState};
 
 /// Maximum pending unit attentions per nexus. Duplicates are merged.
@@ -31,26 +31,46 @@ pub struct Nexus {
     pub(super) attentions: VecDeque<Sense>,
     seen: DeviceState,
     /// The history of the initiator's name, and that of this session's port.
-    name: Rc<Past>,
-    past: Rc<Past>,
+    name: Rc<LossHistory>,
+    history: Rc<LossHistory>,
     probe: Probe,
-    pub(super) write_protected: bool,
     /// See [`BlockDevice::stripe_bytes`](crate::block::BlockDevice::stripe_bytes); `None` means one chunk.
     pub(super) stripe_bytes: Option<u64>,
-    /// The state that all nexuses share. It is private to this nexus until the nexus is attached to a logical unit.
-    pub(super) unit: Rc<RefCell<UnitState>>,
-    pub(super) attached: Rc<Attached>,
+    /// It belongs to no export until the nexus is attached to a logical unit.
+    pub(super) session: HostSession,
+    pub(super) copies: Rc<Copies>,
 }
 
 impl Nexus {
     /// A new nexus for an initiator with this loss history.
     pub fn new(state: DeviceState, past: Rc<Past>) -> Self {
-        let probe = Probe::Open { inquiry: false, capacity: false };
-        let (name, past, attentions) = (past.clone(), past.new_port(), VecDeque::new());
-        let unit = Rc::<RefCell<UnitState>>::default();
-        let attached = unit.borrow_mut().attach(NexusId { portal_group: 1, ..NexusId::default() });
-        let (write_protected, stripe_bytes) = (false, None);
-        Nexus { attentions, seen: state, name, past, probe, write_protected, stripe_bytes, unit, attached }.logged_in()
+        Self::with_history(state, past.0.clone())
+    }
+
+    /// Like [`Self::new`], with the history that the export keeps for the initiator's name.
+    pub(crate) fn with_history(state: DeviceState, name: Rc<LossHistory>) -> Self {
+        let nexus = Nexus {
+            attentions: VecDeque::new(),
+            seen: state,
+            history: name.new_port(),
+            name,
+            probe: Probe::Open { inquiry: false, capacity: false },
+            stripe_bytes: None,
+            session: HostSession::default(),
+            copies: Rc::default(),
+        };
+        nexus.logged_in()
+    }
+
+    /// Makes the nexus a session of an export.
+    pub(super) fn connect(&mut self, session: HostSession) {
+        session.set_read_only(self.session.is_read_only());
+        self.session = session;
+    }
+
+    /// The tag of the portal group that the initiator logged in to.
+    pub(super) fn portal_group(&self) -> u16 {
+        self.session.host().registrant().map_or(1, |id| id.portal_group)
     }
 
     /// Continues a session that outlived the volume's previous owner, so that the initiator is not told of a new nexus.
@@ -63,20 +83,18 @@ impl Nexus {
     /// Call for a logical unit reset or target reset from this nexus. It ends a RESERVE, unless the nexus is read-only.
     pub fn reset_unit(&mut self) {
         self.attention(Sense::RESET);
-        if !self.write_protected {
-            self.unit.borrow_mut().reserved_by = None;
-        }
+        self.session.reset();
     }
 
     /// The D_SENSE bit, for [`Sense::encode`].
     pub fn descriptor_sense(&self) -> bool {
-        self.unit.borrow().record.descriptor_sense
+        self.session.shared().settings().descriptor_sense
     }
 
     /// Takes the oldest unit attention, including those that other nexuses have caused.
     pub(super) fn next_attention(&mut self) -> Option<Sense> {
-        for sense in self.attached.attentions.take() {
-            self.attention(sense);
+        for notice in self.session.take_notices() {
+            self.attention(notice.into());
         }
         self.attentions.pop_front()
     }
@@ -84,7 +102,7 @@ impl Nexus {
     /// Continues the history of earlier sessions with this ISID, so that a probe outlasts a reconnect.
     #[must_use]
     pub fn at_port(self, isid: [u8; 6]) -> Self {
-        Nexus { past: self.name.port(isid), ..self }.logged_in()
+        Nexus { history: self.name.port(super::be(&isid, 0, isid.len())), ..self }.logged_in()
     }
 
     /// Sets the stripe length from which the optimal transfer length derives.
@@ -94,16 +112,17 @@ impl Nexus {
     }
 
     fn logged_in(self) -> Self {
-        let sense = if self.past.is_behind(self.seen) { Sense::POWER_ON } else { Sense::NEW_NEXUS };
+        let sense = if self.history.is_behind(self.seen) { Sense::POWER_ON } else { Sense::NEW_NEXUS };
         Nexus { attentions: VecDeque::from([sense]), ..self }
     }
 
     /// Refuses or allows commands that change the medium. A logged-in initiator gets a unit attention.
     pub fn set_write_protected(&mut self, protected: bool) {
         let is_new = self.attentions.iter().any(|sense| [Sense::POWER_ON, Sense::NEW_NEXUS].contains(sense));
-        if std::mem::replace(&mut self.write_protected, protected) != protected && !is_new {
+        if self.session.is_read_only() != protected && !is_new {
             self.attention(Sense::MODE_PARAMETERS_CHANGED);
         }
+        self.session.set_read_only(protected);
     }
 
     /// Notes a command that succeeded without the device.
@@ -120,7 +139,7 @@ impl Nexus {
         }
         if *inquiry && *capacity {
             self.probe = Probe::Over;
-            self.past.looks(true, self.seen);
+            self.history.record_probe(true, self.seen);
         }
     }
 
@@ -128,22 +147,24 @@ impl Nexus {
     pub(super) fn used(&mut self, changes: bool) {
         self.probe = Probe::Over;
         if changes {
-            self.past.uses();
+            self.history.record_write();
         }
     }
 
     /// The loss counters to record when a flush arrives.
     pub fn known(&self) -> Known {
-        self.past.known(self.seen)
+        self.history.stamp(self.seen)
     }
 
     /// Decides the result of a flush that the device has completed.
     pub fn verdict(&self, known: Known, outcome: &BlockOutcome) -> Verdict {
-        match self.past.verdict(known, self.seen, outcome) {
-            // A loss is reported once for each name, and that report must reach a session that writes.
-            Verdict::InVain if self.write_protected => Verdict::Stands,
-            verdict => verdict,
-        }
+        self.flush_verdict(known, outcome).into()
+    }
+
+    /// Like [`Self::verdict`], in the export layer's type.
+    pub(crate) fn flush_verdict(&self, stamp: Known, outcome: &BlockOutcome) -> FlushVerdict {
+        let verdict = self.history.verdict(stamp, self.seen, outcome);
+        if self.session.is_read_only() { verdict.for_reader() } else { verdict }
     }
 
     /// The number of cache losses that this nexus has seen.
@@ -153,7 +174,7 @@ impl Nexus {
 
     /// Records that the initiator has acknowledged a failed flush that reported this many losses.
     pub fn hears(&self, losses: u64) {
-        self.past.hears(losses);
+        self.history.acknowledge(losses);
     }
 
     /// Queues a unit attention.
@@ -165,13 +186,12 @@ impl Nexus {
 
     /// Call when the device's state may have changed.
     pub fn update(&mut self, state: DeviceState) {
-        if state.power_on != self.seen.power_on {
-            // A power-on unit attention replaces all earlier ones (SAM-5 §5.14.1).
-            self.attentions.clear();
-            self.attention(Sense::POWER_ON);
-        }
-        if state.capacity != self.seen.capacity {
-            self.attention(Sense::CAPACITY_CHANGED);
+        for notice in Notice::between(self.seen, state) {
+            if notice == Notice::CacheLost {
+                // A power-on unit attention replaces all earlier ones (SAM-5 §5.14.1).
+                self.attentions.clear();
+            }
+            self.attention(notice.into());
         }
         self.seen = state;
     }

@@ -1,21 +1,20 @@
 //! A command in progress. It submits one request at a time, and turns the last outcome into its reply.
 
-use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::rc::Rc;
 
 use bytes::{Bytes, BytesMut};
-use proto::mutant::{self, Mutant};
+use client_export::HostSession;
+use client_export::arbiter::first_difference;
 
 use super::arbiter::{Ask, Update};
 use super::cdb::{Check, Extent};
 use super::change::Change;
-use super::copy::CopyJob;
+use super::copy::{Copies, CopyJob};
 use super::sense::{Key, Sense};
-use super::state::{Attached, UnitState};
 use super::unit::{MAX_UNMAP_BLOCKS, MAX_UNMAP_DESCRIPTORS, Nexus, PIECE, Reply, in_blocks};
-use super::{inquiry, lba_status, mode, reservation, sanitize, status};
+use super::{inquiry, lba_status, mode, reservation, sanitize};
 use crate::allocation::Allocation;
 use crate::block::{BlockOutcome, BlockRequest, DeviceInfo, SECTOR};
 
@@ -37,9 +36,8 @@ pub struct Operation {
     /// The size of the logical unit, and the bytes in each of its blocks.
     blocks: u64,
     block: u64,
-    unit: Rc<RefCell<UnitState>>,
-    nexus: Rc<Attached>,
-    /// [`Attached::aborts`] when the command arrived.
+    session: HostSession,
+    /// [`HostSession::aborts`] when the command arrived.
     aborts: u64,
 }
 
@@ -107,6 +105,7 @@ pub(super) enum Kind {
     Copy {
         info: DeviceInfo,
         len: u32,
+        copies: Rc<Copies>,
         job: Option<Box<CopyJob>>,
     },
 }
@@ -130,8 +129,7 @@ fn failure_with(outcome: &BlockOutcome, block_bytes: u64) -> Option<Reply> {
 
 impl Operation {
     pub(super) fn new(kind: Kind, blocks: u64, block: u64, nexus: &Nexus) -> Self {
-        let (unit, nexus) = (nexus.unit.clone(), nexus.attached.clone());
-        Self { kind, blocks, block, unit, aborts: nexus.aborts.get(), nexus }
+        Self { kind, blocks, block, session: nexus.session.clone(), aborts: nexus.session.aborts() }
     }
 
     /// Bytes that the initiator must send.
@@ -185,8 +183,7 @@ impl Operation {
 
     /// TASK ABORTED, if a PREEMPT AND ABORT has named the nexus since the command arrived.
     fn preempted(&self) -> Option<Step> {
-        let is_aborted = self.nexus.aborts.get() != self.aborts && !mutant::is(Mutant::PreemptSparesTasks);
-        is_aborted.then(|| Step::Finish(Reply::status(status::TASK_ABORTED)))
+        self.session.check_aborts(self.aborts).err().map(|refusal| Step::Finish(refusal.into()))
     }
 
     /// Bytes sent to the initiator on success.
@@ -263,9 +260,9 @@ impl Operation {
                 self.pattern_next()
             }
             Kind::ModeSelect { info, long, may_change, .. } => {
-                let unit = self.unit.borrow();
+                let unit = self.session.shared();
                 match mode::selected(&unit, info, *long, &data) {
-                    Ok(modes) if modes == unit.modes() => Step::Finish(Reply::good(vec![])),
+                    Ok(modes) if modes == unit.settings() => Step::Finish(Reply::good(vec![])),
                     Ok(_) if !*may_change => Step::Finish(Reply::check(Sense::WRITE_PROTECTED)),
                     modes => ask(modes.map(Change::Modes)),
                 }
@@ -290,8 +287,8 @@ impl Operation {
             Kind::Sanitize { action, immediate, .. } => {
                 ask(sanitize::parse(*action, *immediate, &data, self.blocks * block, block))
             }
-            Kind::Copy { info, job, .. } => {
-                match CopyJob::new(&data, &inquiry::naa_designator(info), self.blocks, block, &self.nexus) {
+            Kind::Copy { info, copies, job, .. } => {
+                match CopyJob::new(&data, &inquiry::naa_designator(info), self.blocks, block, copies) {
                     Ok(new) => job.insert(Box::new(new)).next(),
                     Err(sense) => Step::Finish(Reply::check(sense)),
                 }
@@ -322,7 +319,7 @@ impl Operation {
             | Kind::ReserveOut { .. }
             | Kind::Sanitize { .. } => Step::Finish(Reply::good(vec![])),
             Kind::ReserveIn { action, allocation } => {
-                let data = reservation::report(*action, &self.unit.borrow().record.reservations);
+                let data = reservation::report(*action, &self.session.shared().record().reservations);
                 Step::Finish(Reply::bytes(data, *allocation))
             }
             Kind::Copy { job, .. } => job.as_mut().expect("created at the start").done(pieces),
@@ -400,13 +397,6 @@ impl Operation {
             None => Step::Finish(Reply::good(vec![])),
         }
     }
-}
-
-pub(super) fn first_difference(a: &[u8], b: &[u8]) -> Option<usize> {
-    if b.len() >= a.len() && a == &b[..a.len()] {
-        return None;
-    }
-    a.iter().zip(b).position(|(a, b)| a != b)
 }
 
 /// The extents of an UNMAP parameter list (SBC-4 §5.35.2), all validated before any is used. Empty ones are omitted,

@@ -6,13 +6,13 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use client_export::state::Access;
 
 use super::cdb::{self, COMMANDS, Check, Command, Extent};
 pub use super::nexus::Nexus;
 use super::operation::Kind;
 pub use super::operation::{Operation, Step, failure};
 use super::sense::Sense;
-use super::state::Access;
 use super::{copy, inquiry, log, mode, reservation, sanitize, status};
 use crate::block::{DeviceInfo, SECTOR};
 
@@ -66,10 +66,6 @@ impl Reply {
         Reply { status, sense: None, data: vec![] }
     }
 
-    pub(super) fn conflict() -> Self {
-        Reply::status(status::RESERVATION_CONFLICT)
-    }
-
     pub(super) fn bytes(mut data: Vec<u8>, allocation: u32) -> Self {
         data.truncate(allocation as usize);
         Reply::good(vec![data.into()])
@@ -110,14 +106,14 @@ pub fn start(cdb: &[u8; 16], lun: u64, nexus: &mut Nexus, info: &DeviceInfo, iqn
             if present {
                 nexus.answered(Command::Inquiry { page: *page, allocation: *allocation });
             }
-            let facts = inquiry::Facts {
+            let properties = inquiry::UnitProperties {
                 stripe_bytes: nexus.stripe_bytes.unwrap_or(info.chunk.into()),
-                block_bytes: nexus.unit.borrow().block_bytes,
-                port: nexus.attached.id.portal_group,
+                block_bytes: nexus.session.shared().block_bytes(),
+                port: nexus.portal_group(),
             };
             let data = match page {
                 None => Some(inquiry::standard(present)),
-                Some(page) => inquiry::vpd_with(*page, present, info, iqn, facts),
+                Some(page) => inquiry::vpd_with(*page, present, info, iqn, properties),
             };
             return Start::Reply(match data {
                 Some(data) => Reply::bytes(data, *allocation),
@@ -136,7 +132,8 @@ pub fn start(cdb: &[u8; 16], lun: u64, nexus: &mut Nexus, info: &DeviceInfo, iqn
         }
         Ok(Command::RequestSense { descriptor, allocation }) => {
             let sense = if present { nexus.next_attention() } else { Some(Sense::NO_SUCH_LUN) };
-            let sense = sense.or_else(|| nexus.unit.borrow().sanitize_sense()).unwrap_or(Sense::NONE);
+            let sanitize = nexus.session.shared().unfinished_sanitize();
+            let sense = sense.or_else(|| Reply::from(sanitize?).sense).unwrap_or(Sense::NONE);
             let data = if *descriptor { sense.descriptor() } else { sense.fixed().to_vec() };
             return Start::Reply(Reply::bytes(data, *allocation));
         }
@@ -153,10 +150,8 @@ pub fn start(cdb: &[u8; 16], lun: u64, nexus: &mut Nexus, info: &DeviceInfo, iqn
     if let Some(sense) = nexus.next_attention() {
         return Start::Reply(Reply::check(sense));
     }
-    // The arbiter repeats this check for each request, because the command's data may arrive after a preemption.
-    let refusal = command.ok().and_then(|command| nexus.unit.borrow().admit(&nexus.attached, access(command)).err());
-    if let Some(reply) = refusal {
-        return Start::Reply(reply);
+    if let Some(refusal) = command.ok().and_then(|command| nexus.session.admit(access(command)).err()) {
+        return Start::Reply(refusal.into());
     }
     if let (Ok(command), Ok(Start::Reply(_))) = (command, &started) {
         nexus.answered(command);
@@ -184,8 +179,8 @@ fn access(command: Command) -> Access {
 }
 
 fn begin(command: Command, info: &DeviceInfo, nexus: &Nexus) -> Result<Start, Sense> {
-    let (unit, write_protected) = (nexus.unit.borrow(), nexus.write_protected);
-    let block = u64::from(unit.block_bytes);
+    let (unit, write_protected) = (nexus.session.shared(), nexus.session.is_read_only());
+    let block = u64::from(unit.block_bytes());
     let blocks = info.bytes / block;
     let within = |extent: Extent| {
         // An empty extent may start at the end of the device, but not beyond it.
@@ -236,12 +231,12 @@ fn begin(command: Command, info: &DeviceInfo, nexus: &Nexus) -> Result<Start, Se
         Command::ReadCapacity10 => {
             let last = u32::try_from(blocks - 1).unwrap_or(u32::MAX);
             let mut data = last.to_be_bytes().to_vec();
-            data.extend(unit.block_bytes.to_be_bytes());
+            data.extend(unit.block_bytes().to_be_bytes());
             done(data, 8)
         }
         Command::ReadCapacity16 { allocation } => {
             let mut data = (blocks - 1).to_be_bytes().to_vec();
-            data.extend(unit.block_bytes.to_be_bytes());
+            data.extend(unit.block_bytes().to_be_bytes());
             // No protection; the exponent of the logical blocks per physical block; LBPME and LBPRZ; aligned at 0.
             data.extend([0, in_blocks(BLOCKS_PER_PHYSICAL, block).trailing_zeros() as u8, 0xc0, 0]);
             data.resize(32, 0);
@@ -308,7 +303,7 @@ fn begin(command: Command, info: &DeviceInfo, nexus: &Nexus) -> Result<Start, Se
         }
         Command::Sanitize { action, immediate, len } => run(Kind::Sanitize { action, immediate, len }),
         Command::LogSense { control, page, subpage, first, allocation } => {
-            done(log::page(&unit.counters, control, page, subpage, first)?, allocation)
+            done(log::page(unit.counters(), control, page, subpage, first)?, allocation)
         }
         // A read-only initiator must not be able to lock the writers out.
         Command::Reserve | Command::ReserveOut { .. } if write_protected => Err(Sense::WRITE_PROTECTED),
@@ -318,11 +313,13 @@ fn begin(command: Command, info: &DeviceInfo, nexus: &Nexus) -> Result<Start, Se
         Command::ReserveOut { action, scope_and_type, len } => run(Kind::ReserveOut { action, scope_and_type, len }),
         Command::ExtendedCopy { len: 0 } => done(vec![], 0),
         Command::ExtendedCopy { len } if len > copy::MAX_LIST_BYTES => Err(Sense::PARAMETER_LENGTH),
-        Command::ExtendedCopy { len } => run(Kind::Copy { info: info.clone(), len, job: None }),
-        Command::CopyStatus { list, allocation } => done(copy::status(&nexus.attached, list)?, allocation),
+        Command::ExtendedCopy { len } => {
+            run(Kind::Copy { info: info.clone(), len, copies: nexus.copies.clone(), job: None })
+        }
+        Command::CopyStatus { list, allocation } => done(copy::status(&nexus.copies, list)?, allocation),
         Command::CopyParameters { allocation } => done(copy::parameters(block), allocation),
         Command::ReportPortGroups { extended, allocation } => {
-            done(inquiry::port_groups(&unit.ports, extended), allocation)
+            done(inquiry::port_groups(unit.ports(), extended), allocation)
         }
         Command::ReportOpcodes { timeouts, options, opcode, action, allocation } => {
             done(report_opcodes(timeouts, options, opcode, action)?, allocation)

@@ -28,6 +28,8 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use client_export::Termination;
+use client_export::losses::FlushVerdict;
 use proto::buffer;
 
 use self::backlog::{Backlog, Unsent, WIRE_BYTES};
@@ -49,7 +51,6 @@ use super::task::{Phase, Task};
 use crate::block::{BlockOutcome, BlockRequest, DeviceInfo, DeviceState};
 use crate::forward::{Answer, Call, Return, WholeCommand};
 use crate::scsi::arbiter::Ask;
-use crate::scsi::losses::Verdict;
 use crate::scsi::sense::Sense;
 use crate::scsi::status;
 use crate::scsi::unit::{self, Nexus, Reply, Start, Step};
@@ -105,6 +106,17 @@ pub enum End {
     Gone,
     /// The link that carried its commands has ended.
     Unlinked,
+}
+
+impl From<Termination> for End {
+    fn from(why: Termination) -> Self {
+        match why {
+            Termination::Reinstated => Self::Reinstated,
+            Termination::Abandoned => Self::Abandoned,
+            Termination::Revoked => Self::Revoked,
+            Termination::Disconnected => Self::Disconnected,
+        }
+    }
 }
 
 /// Actions for the driver, to be performed in the order of the fields.
@@ -479,15 +491,16 @@ impl IscsiSession {
         match task.phase {
             Phase::Executing => {
                 let operation = task.operation.as_mut().expect("the operation submitted the request");
-                let verdict = match operation.is_flush() {
-                    true => self.nexus.verdict(task.known, &outcome),
-                    false => Verdict::Stands,
+                let verdict = if operation.is_flush() {
+                    self.nexus.flush_verdict(task.known, &outcome)
+                } else {
+                    FlushVerdict::Stands
                 };
-                if verdict == Verdict::Again {
+                if verdict == FlushVerdict::Repeat {
                     task.known = self.nexus.known();
                     return out.requests.push((tag, BlockRequest::Flush));
                 }
-                let reports_loss = verdict == Verdict::InVain;
+                let reports_loss = verdict == FlushVerdict::Fails;
                 let step = operation.outcome(if reports_loss { BlockOutcome::WriteFailed } else { outcome });
                 self.apply(tag, step, out);
                 if reports_loss {

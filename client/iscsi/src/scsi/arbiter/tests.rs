@@ -1,9 +1,13 @@
 //! Whole commands from several nexuses, against a device and a raft log that complete nothing until told to.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+
+use bytes::Bytes;
 
 use super::*;
 use crate::block::{DeviceInfo, DeviceState};
+use crate::scsi::sense::Sense;
 use crate::scsi::unit::{self, Operation, Start, Step};
 use crate::scsi::{inquiry, status};
 

@@ -1,82 +1,38 @@
-use ReservationType::*;
-use proptest::prelude::*;
+use proto::cluster::{Registration, Reservation, ReservationType};
 
 use super::*;
+use crate::scsi::sense::Sense;
+use crate::scsi::status;
 
 fn nexus(n: u8) -> NexusId {
     NexusId { initiator: format!("iqn.x:{n}"), isid: [n; 6], portal_group: 1 }
 }
 
-fn register(key: u64) -> Action {
-    Action::Register { key, aptpl: false, all_ports: false }
-}
-
-fn preempt(key: u64, kind: ReservationType) -> Action {
-    Action::Preempt { key, kind: Some(kind), abort: false }
-}
-
-/// A command with the sender's own key.
-fn send(table: &ReservationTable, n: u8, action: Action) -> Result<Effect, Reply> {
-    decide(table, &nexus(n), &Request { key: Some(table.key_of(&nexus(n)).unwrap_or(0)), action }, &[1, 2])
-}
-
-/// Nexuses 1, 2 and 3 with the keys 10, 20 and 20, and a reservation that nexus 2 has taken.
-fn reserved(kind: ReservationType) -> ReservationTable {
-    let commands = [(1, register(10)), (2, register(20)), (3, register(20)), (2, Action::Reserve(kind))];
-    commands.into_iter().fold(ReservationTable::default(), |table, (n, action)| send(&table, n, action).unwrap().table)
+/// Nexuses 1 and 2 with the keys 10 and 20, and a reservation that nexus 2 holds.
+fn reserved() -> ReservationTable {
+    let registrations = [1, 2].map(|n| Registration { nexus: nexus(n), key: 10 * u64::from(n) }).into();
+    let reservation = Some(Reservation { kind: ReservationType::WriteExclusive, holder: Some(nexus(2)) });
+    ReservationTable { registrations, reservation, ..ReservationTable::default() }
 }
 
 #[test]
-fn registration_is_keyed_by_name_isid_and_portal_group() {
-    let table = reserved(WriteExclusive);
-    for other in [NexusId { isid: [9; 6], ..nexus(1) }, NexusId { portal_group: 2, ..nexus(1) }, nexus(4)] {
-        let request = Request { key: Some(10), action: Action::Clear };
-        assert_eq!(decide(&table, &other, &request, &[1, 2]), Err(Reply::conflict()), "{other:?}");
-    }
-    let both = send(&table, 4, Action::Register { key: 40, aptpl: true, all_ports: true }).unwrap().table;
-    assert_eq!((both.key_of(&NexusId { portal_group: 2, ..nexus(4) }), both.aptpl), (Some(40), true));
-}
-
-#[test]
-fn refusals_follow_spc() {
-    let table = reserved(WriteExclusive);
-    for (n, action, reply) in [
-        (4, Action::Reserve(WriteExclusive), Reply::conflict()),
-        (3, Action::Reserve(WriteExclusive), Reply::conflict()),
-        (2, Action::Reserve(ExclusiveAccess), Reply::conflict()),
-        (2, Action::Release(Some(ExclusiveAccess)), Reply::check(Sense::INVALID_RELEASE)),
-        (1, preempt(0, WriteExclusive), Reply::check(Sense::in_list(8))),
-        (1, preempt(99, WriteExclusive), Reply::conflict()),
+fn refusals_name_the_invalid_field() {
+    let move_to = |key, n| Action::Move { key, to: nexus(n), unregister: false, aptpl: false };
+    for (action, reply) in [
+        (Action::Reserve(ReservationType::ExclusiveAccess), Reply::status(status::RESERVATION_CONFLICT)),
+        (Action::Release(None), Reply::check(Sense::INVALID_RELEASE)),
+        (Action::Preempt { key: 20, kind: None, abort: false }, Reply::check(Sense::in_cdb(2))),
+        (move_to(0, 1), Reply::check(Sense::in_list(8))),
+        (move_to(7, 2), Reply::check(Sense::in_list(18))),
     ] {
-        assert_eq!(send(&table, n, action.clone()), Err(reply), "{n} {action:?}");
-    }
-    assert_eq!(send(&table, 1, Action::Release(None)).unwrap().table, table, "only the holder releases");
-}
-
-#[test]
-fn preempting_the_holder_removes_every_path_with_its_key() {
-    let effect = send(&reserved(WriteExclusive), 1, preempt(20, ExclusiveAccess)).unwrap();
-    assert_eq!((effect.preempted, effect.released), (vec![nexus(2), nexus(3)], true));
-    assert_eq!(effect.table.reservation, Some(Reservation { kind: ExclusiveAccess, holder: Some(nexus(1)) }));
-    assert_eq!(effect.table.generation, 4);
-    let own = send(&reserved(WriteExclusive), 3, preempt(20, WriteExclusive)).unwrap();
-    assert!(own.table.is_holder(&nexus(3)) && own.preempted == [nexus(2)] && !own.released);
-}
-
-#[test]
-fn reservation_ends_with_its_last_holder() {
-    for kind in ReservationType::ALL {
-        let effect = send(&reserved(kind), 2, register(0)).unwrap();
-        assert_eq!(effect.table.reservation.is_some(), kind.is_all_registrants(), "{kind}");
-        assert_eq!(effect.released, kind.admits_registrants() && !kind.is_all_registrants(), "{kind}");
-        let rest = [1, 3].into_iter().fold(effect.table, |table, n| send(&table, n, register(0)).unwrap().table);
-        assert_eq!(rest.reservation, None, "{kind}");
+        let request = Request { key: Some(20), action };
+        assert_eq!(decide(&reserved(), &nexus(2), &request, &[1]), Err(reply), "{request:?}");
     }
 }
 
 #[test]
 fn reservation_moves_to_the_port_that_full_status_names() {
-    let table = reserved(WriteExclusive);
+    let table = reserved();
     let status = report(3, &table);
     let id = &status[32..32 + usize::from(status[31])];
     assert_eq!(&id[4..29], b"iqn.x:1,i,0x010101010101\0");
@@ -84,34 +40,4 @@ fn reservation_moves_to_the_port_that_full_status_names() {
     list.extend(id);
     let moved = decide(&table, &nexus(2), &parse(7, 0, &list).unwrap(), &[1]).unwrap().table;
     assert!(moved.is_holder(&nexus(1)) && moved.key_of(&nexus(2)).is_none());
-}
-
-#[test]
-fn registrations_are_limited() {
-    let registration = |n| Registration { nexus: NexusId { portal_group: n as u16, ..nexus(9) }, key: 1 };
-    let full =
-        ReservationTable { registrations: (0..MAX_REGISTRATIONS).map(registration).collect(), ..Default::default() };
-    assert_eq!(send(&full, 1, register(1)), Err(Reply::check(Sense::TOO_MANY_REGISTRATIONS)));
-}
-
-proptest! {
-    #[test]
-    fn raft_accepts_every_table_that_commands_produce(
-        commands in proptest::collection::vec((1_u8..4, 0_u8..7, 0_u64..3, 0_usize..6, any::<bool>()), 1..40),
-    ) {
-        let mut table = ReservationTable::default();
-        for (n, action, key, kind, flag) in commands {
-            let kind = ReservationType::ALL[kind];
-            let action = match action {
-                0 | 1 => Action::Register { key, aptpl: false, all_ports: flag },
-                2 => Action::Reserve(kind),
-                3 => Action::Release(Some(kind)),
-                4 => preempt(key, kind),
-                5 => Action::Move { key, to: nexus(n % 3 + 1), unregister: flag, aptpl: false },
-                _ => Action::Clear,
-            };
-            table = send(&table, n, action).map_or(table, |effect| effect.table);
-            prop_assert_eq!(table.check(), Ok(()));
-        }
-    }
 }

@@ -1,6 +1,6 @@
 //! The arbiter's requests in order of arrival, each with a fair lock on its byte range.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 struct Entry<T> {
@@ -44,12 +44,14 @@ impl<T> Jobs<T> {
     }
 
     /// Removes a job, and appends the ids of the jobs that get their locks to `granted`.
-    pub(super) fn remove(&mut self, id: u64, granted: &mut impl Extend<u64>) -> T {
+    pub(super) fn remove(&mut self, id: u64, granted: &mut VecDeque<u64>) -> T {
         let entry = self.entries.remove(&id).expect("a job ends once");
         if self.exclusive > 0 {
             for (newer_id, newer) in self.entries.range_mut(id..).filter(|(_, newer)| newer.conflicts(&entry)) {
                 newer.blockers -= 1;
-                granted.extend((newer.blockers == 0).then_some(*newer_id));
+                if newer.blockers == 0 {
+                    granted.push_back(*newer_id);
+                }
             }
         }
         self.exclusive -= usize::from(entry.exclusive);

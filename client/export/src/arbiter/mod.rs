@@ -1,0 +1,483 @@
+//! Orders the requests of all sessions of a volume, as a state machine without I/O.
+//!
+//! - Each request is checked against the reservations at the moment it goes to the device.
+//! - An [`Update`] locks its range against all other requests. It reads once and then issues an ordinary write, so a
+//!   mirror that reopens repeats only the write, and never compares against a part of it.
+//! - A [`Change`] first flushes the device. That proves that this gateway still owns the volume, and that no earlier
+//!   owner can write any more (R1). Changes are then decided one at a time, and take effect once raft has stored them.
+//!
+//! The sessions' command windows bound the number of requests.
+
+mod jobs;
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use proto::cluster::{ScsiOptions, UnitRecord};
+use proto::mutant::{self, Mutant};
+
+use self::jobs::Jobs;
+use crate::block::{BlockOutcome, BlockRequest};
+use crate::change::{self, Change, Plan};
+use crate::sanitize::Sanitizer;
+use crate::state::{Access, ExportState, SessionState};
+use crate::{Host, HostSession, Notice, Refusal};
+
+/// Flushes that may fail before the command that needs one does. Each loss of a mirror's caches fails one.
+const MAX_FLUSH_FAILURES: u32 = 8;
+
+/// An atomic read-modify-write cycle.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Update {
+    pub offset: u64,
+    /// For a compare-and-write, what the range must hold. Without it, `data` is ORed into the range.
+    pub expected: Option<Bytes>,
+    pub data: Bytes,
+    pub fua: bool,
+}
+
+/// A request that the device cannot serve by itself.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Ask {
+    Update(Update),
+    /// Completes once the shared state is known to be current.
+    Confirm,
+    Change(Change),
+}
+
+/// A request of a session.
+#[derive(Debug)]
+pub enum Request {
+    Block(BlockRequest),
+    /// See [`BlockDevice::query_allocation`](crate::block::BlockDevice::query_allocation).
+    Allocation(Range<u64>),
+    Ask(Ask),
+}
+
+/// An input to the arbiter. `session` is a number from [`HostSession::number`], and `tag` is the session's own.
+#[derive(Debug)]
+pub enum Input {
+    Submit {
+        session: u64,
+        tag: u64,
+        request: Request,
+    },
+    /// As with a device, a request that may already have an effect runs to completion.
+    Abort {
+        session: u64,
+        tag: u64,
+    },
+    /// The session has ended.
+    Disconnect {
+        session: u64,
+    },
+    /// The device has completed a request.
+    Completed {
+        id: u64,
+        outcome: BlockOutcome,
+    },
+    /// The answer to [`Output::Store`]: false if the cluster's feature level is too low to store a record.
+    Stored(bool),
+    ReadOnly(bool),
+    /// Each port's tag, and whether it is optimised.
+    Ports(Vec<(u16, bool)>),
+}
+
+/// An action for the arbiter's driver. The session 0 is the export itself.
+#[derive(Debug)]
+pub enum Output {
+    Submit {
+        session: u64,
+        id: u64,
+        request: BlockRequest,
+    },
+    Query {
+        session: u64,
+        id: u64,
+        bytes: Range<u64>,
+    },
+    Abort {
+        session: u64,
+        id: u64,
+    },
+    /// Commit this record under the session's epoch. Never answer while the result is in doubt.
+    Store(UnitRecord),
+    /// The session has a new notice.
+    Notify {
+        session: u64,
+    },
+    /// A request has ended: with an outcome, or with the refusal that ends its command.
+    Ended {
+        session: u64,
+        tag: u64,
+        result: Result<BlockOutcome, Refusal>,
+    },
+}
+
+enum Stage {
+    /// Waiting for its lock.
+    Blocked(Request),
+    /// The device has a request that transfers this many bytes, and its outcome ends the job.
+    Submitted {
+        bytes: u64,
+    },
+    Reading(Update),
+    /// An abort does not reach this write, because it could tear the update.
+    Writing {
+        bytes: u64,
+    },
+    Confirming {
+        then: Option<Change>,
+        failures: u32,
+    },
+    Queued(Change),
+    Storing,
+    /// A preemption waits for these jobs.
+    Draining(Vec<u64>),
+    AwaitingSanitize,
+    Sanitizing(Sanitizer),
+}
+
+struct Job {
+    /// `None` for a sanitize operation, which outlives its command.
+    session: Option<Rc<SessionState>>,
+    tag: u64,
+    access: Access,
+    aborted: bool,
+    stage: Stage,
+}
+
+impl Job {
+    fn number(&self) -> u64 {
+        self.session.as_ref().map_or(0, |session| session.number)
+    }
+}
+
+/// The state machine. Drive it with [`step`](Self::step).
+pub struct Arbiter {
+    state: Rc<RefCell<ExportState>>,
+    jobs: Jobs<Job>,
+    /// Jobs that have got their locks during this step.
+    granted: VecDeque<u64>,
+    /// The `Queued` jobs, in order.
+    changes: VecDeque<u64>,
+    storing: Option<(u64, Plan)>,
+    /// The `Draining` jobs.
+    draining: Vec<u64>,
+}
+
+const DONE: Result<BlockOutcome, Refusal> = Ok(BlockOutcome::Done(Vec::new()));
+
+impl Arbiter {
+    /// An arbiter with the options that came with the volume's session.
+    pub fn new(options: ScsiOptions) -> Self {
+        Self {
+            state: Rc::new(RefCell::new(ExportState::new(options))),
+            jobs: Jobs::new(),
+            granted: VecDeque::new(),
+            changes: VecDeque::new(),
+            storing: None,
+            draining: Vec::new(),
+        }
+    }
+
+    /// Starts a session.
+    pub fn connect(&mut self, host: Host) -> HostSession {
+        HostSession::new(self.state.clone(), host)
+    }
+
+    /// Handles an input.
+    pub fn step(&mut self, input: Input, out: &mut Vec<Output>) {
+        match input {
+            Input::Submit { session, tag, request } => self.submit(session, tag, request, out),
+            Input::Abort { session, tag } => {
+                self.jobs
+                    .ids(|job| job.tag == tag && job.number() == session)
+                    .into_iter()
+                    .for_each(|id| self.abort(id, out));
+            }
+            Input::Disconnect { session } => self.state.borrow_mut().remove_session(session),
+            Input::Completed { id, outcome } => self.completed(id, outcome, out),
+            Input::Stored(is_stored) => match self.storing.take() {
+                Some((id, plan)) if is_stored => self.apply(id, plan, out),
+                Some((id, _)) => self.end(id, Err(Refusal::Unsupported), out),
+                None => {}
+            },
+            Input::ReadOnly(read_only) => {
+                let mut state = self.state.borrow_mut();
+                if std::mem::replace(&mut state.read_only, read_only) != read_only {
+                    notify(state.announce(Notice::SettingsChanged, |_| true), out);
+                }
+            }
+            Input::Ports(ports) => {
+                let mut state = self.state.borrow_mut();
+                if state.ports != ports {
+                    state.ports = ports;
+                    notify(state.announce(Notice::PortsChanged, |_| true), out);
+                }
+            }
+        }
+        loop {
+            if let Some(id) = self.granted.pop_front() {
+                self.begin(id, out);
+            } else if self.storing.is_none()
+                && let Some(id) = self.changes.pop_front()
+            {
+                self.decide(id, out);
+            } else {
+                return;
+            }
+        }
+    }
+
+    fn job(&mut self, id: u64) -> &mut Job {
+        self.jobs.get_mut(id).expect("the job has not ended")
+    }
+
+    fn submit(&mut self, number: u64, tag: u64, request: Request, out: &mut Vec<Output>) {
+        let (access, offset, len) = match &request {
+            Request::Block(BlockRequest::Read { offset, len }) => (Access::Read, *offset, u64::from(*len)),
+            Request::Block(BlockRequest::Write { offset, data, .. })
+            | Request::Ask(Ask::Update(Update { offset, data, .. })) => (Access::Write, *offset, data.len() as u64),
+            Request::Block(BlockRequest::Discard { offset, len } | BlockRequest::WriteZeroes { offset, len, .. }) => {
+                (Access::Write, *offset, *len)
+            }
+            Request::Block(BlockRequest::Flush) => (Access::Manage, 0, 0),
+            Request::Allocation(_) => (Access::Read, 0, 0),
+            Request::Ask(Ask::Confirm | Ask::Change(_)) => (Access::Always, 0, 0),
+        };
+        let state = self.state.borrow();
+        // A sanitize operation locks everything, and no request may wait for it.
+        if let Some(progress) = state.sanitized {
+            return out.push(Output::Ended { session: number, tag, result: Err(Refusal::Sanitizing { progress }) });
+        }
+        let session = Some(state.sessions[&number].clone());
+        let exclusive = matches!(request, Request::Ask(Ask::Update(_))) && !mutant::is(Mutant::CompareUnlocked);
+        let job = Job { session, tag, access, aborted: false, stage: Stage::Blocked(request) };
+        let (id, is_locked) = self.jobs.add(job, offset..offset + len, exclusive);
+        if is_locked {
+            self.granted.push_back(id);
+        }
+    }
+
+    /// Whether a job may go to the device now.
+    fn admit(&mut self, id: u64) -> Result<(), Refusal> {
+        let job = self.jobs.get_mut(id).expect("the job has not ended");
+        let Some(session) = job.session.as_ref().filter(|_| !mutant::is(Mutant::CheckedOnArrival)) else {
+            return Ok(());
+        };
+        self.state.borrow().admit(session, job.access)?;
+        if job.access == Access::Write && session.read_only.get() { Err(Refusal::ReadOnly) } else { Ok(()) }
+    }
+
+    /// Starts a job that has got its lock, unless it was aborted in the same step.
+    fn begin(&mut self, id: u64, out: &mut Vec<Output>) {
+        let Some(job) = self.jobs.get_mut(id) else { return };
+        if let Stage::Sanitizing(_) = job.stage {
+            return self.sanitize(id, out);
+        }
+        let (session, stage) = (job.number(), std::mem::replace(&mut job.stage, Stage::Submitted { bytes: 0 }));
+        let Stage::Blocked(request) = stage else { unreachable!("a job begins once") };
+        if let Err(refusal) = self.admit(id) {
+            return self.end(id, Err(refusal), out);
+        }
+        let (stage, request) = match request {
+            Request::Allocation(bytes) => return out.push(Output::Query { session, id, bytes }),
+            Request::Block(request @ BlockRequest::Read { len, .. }) => {
+                (Stage::Submitted { bytes: len.into() }, request)
+            }
+            Request::Block(BlockRequest::Write { offset, data, fua }) => {
+                (Stage::Submitted { bytes: data.len() as u64 }, BlockRequest::Write { offset, data, fua })
+            }
+            Request::Block(request) => (Stage::Submitted { bytes: 0 }, request),
+            Request::Ask(Ask::Update(update)) => {
+                let read = BlockRequest::Read { offset: update.offset, len: update.data.len() as u32 };
+                (Stage::Reading(update), read)
+            }
+            Request::Ask(Ask::Confirm) if mutant::is(Mutant::StaleReport) => return self.end(id, DONE, out),
+            Request::Ask(Ask::Confirm) => (Stage::Confirming { then: None, failures: 0 }, BlockRequest::Flush),
+            Request::Ask(Ask::Change(change)) => {
+                (Stage::Confirming { then: Some(change), failures: 0 }, BlockRequest::Flush)
+            }
+        };
+        self.job(id).stage = stage;
+        out.push(Output::Submit { session, id, request });
+    }
+
+    fn completed(&mut self, id: u64, outcome: BlockOutcome, out: &mut Vec<Output>) {
+        let job = self.job(id);
+        let (session, access, is_done) = (job.number(), job.access, matches!(outcome, BlockOutcome::Done(_)));
+        match std::mem::replace(&mut job.stage, Stage::Storing) {
+            Stage::Submitted { bytes } | Stage::Writing { bytes } => {
+                self.state.borrow_mut().counters.count(access == Access::Read, bytes, &outcome);
+                self.end(id, Ok(outcome), out);
+            }
+            Stage::Reading(_) | Stage::Confirming { .. } if job.aborted => self.end(id, Ok(BlockOutcome::Aborted), out),
+            Stage::Reading(update) => {
+                let BlockOutcome::Done(pieces) = outcome else { return self.end(id, Ok(outcome), out) };
+                job.stage = Stage::Writing { bytes: update.data.len() as u64 };
+                match self.admit(id).and_then(|()| update.write(pieces.concat())) {
+                    Ok(request) => out.push(Output::Submit { session, id, request }),
+                    Err(refusal) => self.end(id, Err(refusal), out),
+                }
+            }
+            Stage::Confirming { then, failures } if !is_done && failures < MAX_FLUSH_FAILURES => {
+                job.stage = Stage::Confirming { then, failures: failures + 1 };
+                out.push(Output::Submit { session, id, request: BlockRequest::Flush });
+            }
+            Stage::Confirming { then: Some(change), .. } if is_done => self.enqueue(id, change),
+            Stage::Confirming { .. } => self.end(id, Ok(outcome), out),
+            stage @ Stage::Sanitizing(_) if is_done => {
+                job.stage = stage;
+                self.sanitize(id, out);
+            }
+            Stage::Sanitizing(_) => self.end(id, Err(Refusal::SanitizeFailed), out),
+            _ => unreachable!("job {id} has no request in flight"),
+        }
+    }
+
+    fn abort(&mut self, id: u64, out: &mut Vec<Output>) {
+        let Some(job) = self.jobs.get_mut(id) else { return };
+        job.aborted = true;
+        match job.stage {
+            Stage::Submitted { .. } | Stage::Reading(_) | Stage::Confirming { .. } => {
+                out.push(Output::Abort { session: job.number(), id });
+            }
+            Stage::Blocked(_) | Stage::Queued(_) | Stage::AwaitingSanitize => {
+                self.changes.retain(|queued| *queued != id);
+                self.end(id, Ok(BlockOutcome::Aborted), out);
+            }
+            Stage::Writing { .. } | Stage::Storing | Stage::Draining(_) | Stage::Sanitizing(_) => {}
+        }
+    }
+
+    fn end(&mut self, id: u64, result: Result<BlockOutcome, Refusal>, out: &mut Vec<Output>) {
+        let job = self.jobs.remove(id, &mut self.granted);
+        if job.session.is_some() {
+            out.push(Output::Ended { session: job.number(), tag: job.tag, result });
+        } else {
+            self.state.borrow_mut().sanitized = None;
+            for command in self.jobs.ids(|job| matches!(job.stage, Stage::AwaitingSanitize)) {
+                self.end(command, result.clone(), out);
+            }
+        }
+        let drained = self.draining.extract_if(.., |preemption| {
+            let Some(Job { stage: Stage::Draining(writes), .. }) = self.jobs.get_mut(*preemption) else { return false };
+            writes.retain(|write| *write != id);
+            writes.is_empty()
+        });
+        drained.collect::<Vec<_>>().into_iter().for_each(|preemption| self.end(preemption, DONE, out));
+    }
+
+    // ---- changes of the shared state ------------------------------------------------------------------------
+
+    fn enqueue(&mut self, id: u64, change: Change) {
+        self.job(id).stage = Stage::Queued(change);
+        self.changes.push_back(id);
+    }
+
+    fn decide(&mut self, id: u64, out: &mut Vec<Output>) {
+        let job = self.jobs.get_mut(id).expect("a queued job has not ended");
+        let Stage::Queued(change) = std::mem::replace(&mut job.stage, Stage::Storing) else { unreachable!("queued") };
+        let planned = match &job.session {
+            Some(session) => change::plan(&self.state.borrow(), session, change),
+            None => Ok(Plan::end_sanitize(&self.state.borrow())),
+        };
+        match planned {
+            Err(refusal) => self.end(id, Err(refusal), out),
+            Ok(plan) if plan.record == self.state.borrow().record || mutant::is(Mutant::ReservationNotStored) => {
+                self.apply(id, plan, out);
+            }
+            Ok(mut plan) => {
+                plan.record.version += 1;
+                out.push(Output::Store(plan.record.clone()));
+                self.storing = Some((id, plan));
+            }
+        }
+    }
+
+    fn apply(&mut self, id: u64, plan: Plan, out: &mut Vec<Output>) {
+        let number = self.job(id).number();
+        let mut state = self.state.borrow_mut();
+        state.record = plan.record;
+        for (notice, recipients) in &plan.notices {
+            notify(state.announce(*notice, |host| recipients.contains(host)), out);
+        }
+        if let Some(reserves) = plan.reserves {
+            state.reserved_by = (reserves && state.sessions.contains_key(&number)).then_some(number);
+        }
+        if plan.erase.is_some() {
+            state.sanitized = Some(0);
+        }
+        for session in state.sessions.values().filter(|session| plan.aborts && session.host.is_among(&plan.drains)) {
+            session.aborts.update(|aborts| aborts + 1);
+        }
+        drop(state);
+        if let Some((erase, immediate)) = plan.erase {
+            let stage = Stage::Sanitizing(Sanitizer::new(erase));
+            let job = Job { session: None, tag: 0, access: Access::Always, aborted: false, stage };
+            let (operation, is_locked) = self.jobs.add(job, 0..u64::MAX, true);
+            if is_locked {
+                self.granted.push_back(operation);
+            }
+            if !immediate && !self.job(id).aborted {
+                return self.job(id).stage = Stage::AwaitingSanitize;
+            }
+        }
+        let is_preempted = |job: &Job| job.session.as_ref().is_some_and(|session| session.host.is_among(&plan.drains));
+        if plan.aborts {
+            self.jobs.ids(is_preempted).into_iter().for_each(|preempted| self.abort(preempted, out));
+        }
+        let writes = self.jobs.ids(|job| is_preempted(job) && job.access == Access::Write);
+        if writes.is_empty() || mutant::is(Mutant::PreemptWithoutDrain) {
+            return self.end(id, DONE, out);
+        }
+        self.job(id).stage = Stage::Draining(writes);
+        self.draining.push(id);
+    }
+
+    /// Takes a sanitize operation's next step.
+    fn sanitize(&mut self, id: u64, out: &mut Vec<Output>) {
+        let Some(Job { stage: Stage::Sanitizing(sanitizer), .. }) = self.jobs.get_mut(id) else { return };
+        self.state.borrow_mut().sanitized = Some(sanitizer.progress());
+        match sanitizer.next_request() {
+            Some(request) => out.push(Output::Submit { session: 0, id, request }),
+            None => self.enqueue(id, Change::EndSanitize),
+        }
+    }
+}
+
+fn notify(sessions: Vec<u64>, out: &mut Vec<Output>) {
+    out.extend(sessions.into_iter().map(|session| Output::Notify { session }));
+}
+
+/// The offset of the first byte that differs, within the shorter slice.
+pub fn first_difference(a: &[u8], b: &[u8]) -> Option<usize> {
+    if b.len() >= a.len() && a == &b[..a.len()] {
+        return None;
+    }
+    a.iter().zip(b).position(|(a, b)| a != b)
+}
+
+impl Update {
+    /// The write that follows a read of `found`, unless the data compares unequal.
+    fn write(self, mut found: Vec<u8>) -> Result<BlockRequest, Refusal> {
+        let Self { offset, expected, mut data, fua } = self;
+        assert_eq!(found.len(), data.len(), "the device answered a read with another length");
+        match expected.map(|expected| first_difference(&found, &expected)) {
+            Some(Some(at)) => return Err(Refusal::Miscompare { offset: at as u64 }),
+            Some(None) => {}
+            None => {
+                found.iter_mut().zip(&data).for_each(|(old, new)| *old |= new);
+                data = found.into();
+            }
+        }
+        Ok(BlockRequest::Write { offset, data, fua })
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,167 @@
+//! Runs the [`Arbiter`] on the device's thread, between the sessions, the device and raft.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::{Rc, Weak};
+
+use proto::cluster::{ScsiOptions, UnitRecord};
+use tokio::sync::{mpsc, watch};
+
+use crate::arbiter::{Arbiter, Input, Output, Request};
+use crate::block::{BlockDevice, BlockOutcome, CompletionSink, DeviceState};
+use crate::losses::{Histories, LossHistory};
+use crate::{Host, HostSession, Refusal};
+
+/// The completion queue of a session. Its methods may be called from inside any method of [`Path`] or [`Export`], so
+/// they must only queue their work.
+pub trait Requester {
+    /// Receives the outcome of the request submitted with `tag`, or the refusal that ends its command.
+    fn ended(&self, tag: u64, result: Result<BlockOutcome, Refusal>);
+    /// [`HostSession::take_notices`] has a notice. A protocol that reports notices with the next command ignores this.
+    fn notified(&self) {}
+}
+
+/// Returns the device's completions to the arbiter.
+struct Completions(Weak<Export>);
+
+impl CompletionSink for Completions {
+    fn complete(&self, id: u64, outcome: BlockOutcome) {
+        if let Some(export) = self.0.upgrade() {
+            export.step(Input::Completed { id, outcome });
+        }
+    }
+}
+
+struct Queues {
+    requester: Rc<dyn Requester>,
+    /// Each session has its own, so that the device can share its limits fairly between them.
+    sink: Rc<dyn CompletionSink>,
+}
+
+/// An open volume, shared by the sessions of all front ends.
+pub struct Export {
+    device: Rc<dyn BlockDevice>,
+    arbiter: RefCell<Arbiter>,
+    sessions: RefCell<BTreeMap<u64, Queues>>,
+    histories: Histories,
+    own_sink: Rc<dyn CompletionSink>,
+    store: Option<mpsc::UnboundedSender<UnitRecord>>,
+    scratch: Cell<Vec<Output>>,
+}
+
+impl Export {
+    /// An export with these options. It sends each new record to `store`, one at a time, and then waits for
+    /// [`stored`](Self::stored). Without a `store`, the record lives in memory only.
+    pub fn new(
+        device: Rc<dyn BlockDevice>,
+        options: ScsiOptions,
+        store: Option<mpsc::UnboundedSender<UnitRecord>>,
+    ) -> Rc<Self> {
+        Rc::new_cyclic(|export| Self {
+            device,
+            arbiter: RefCell::new(Arbiter::new(options)),
+            sessions: RefCell::default(),
+            histories: Histories::default(),
+            own_sink: Rc::new(Completions(export.clone())),
+            store,
+            scratch: Cell::default(),
+        })
+    }
+
+    /// The device, for its size and state. Requests must go through a [`Path`].
+    pub fn device(&self) -> &Rc<dyn BlockDevice> {
+        &self.device
+    }
+
+    /// Subscribes to the device's state. Once the device is gone, no session may send another response (R1).
+    pub fn watch(&self) -> watch::Receiver<DeviceState> {
+        self.device.watch()
+    }
+
+    /// Starts a session. All its requests must go through the returned path.
+    pub fn connect(self: &Rc<Self>, host: Host, requester: Rc<dyn Requester>) -> (HostSession, Path) {
+        let session = self.arbiter.borrow_mut().connect(host);
+        let number = session.number();
+        let sink = Rc::new(Completions(Rc::downgrade(self)));
+        self.sessions.borrow_mut().insert(number, Queues { requester, sink });
+        (session, Path { export: self.clone(), number })
+    }
+
+    /// The loss history that all of a host's sessions share.
+    pub fn history_of(&self, host: &Host) -> Rc<LossHistory> {
+        self.histories.of(host)
+    }
+
+    /// See [`Input::Stored`].
+    pub fn stored(&self, is_stored: bool) {
+        self.step(Input::Stored(is_stored));
+    }
+
+    /// Refuses or allows writes from all sessions.
+    pub fn set_read_only(&self, read_only: bool) {
+        self.step(Input::ReadOnly(read_only));
+    }
+
+    /// Sets each port's tag, and whether it is optimised. A change raises a notice.
+    pub fn set_ports(&self, ports: Vec<(u16, bool)>) {
+        self.step(Input::Ports(ports));
+    }
+
+    fn sink(&self, session: u64) -> Rc<dyn CompletionSink> {
+        self.sessions.borrow().get(&session).map_or(&self.own_sink, |queues| &queues.sink).clone()
+    }
+
+    /// Nothing is borrowed while the device is called, because it may complete a query inside the call.
+    fn step(&self, input: Input) {
+        let mut outputs = self.scratch.take();
+        self.arbiter.borrow_mut().step(input, &mut outputs);
+        for output in outputs.drain(..) {
+            match output {
+                Output::Submit { session, id, request } => self.device.submit(&self.sink(session), id, request),
+                Output::Query { session, id, bytes } => self.device.query_allocation(&self.sink(session), id, bytes),
+                Output::Abort { session, id } => self.device.abort(&self.sink(session), id),
+                Output::Ended { session, tag, result } => {
+                    if let Some(queues) = self.sessions.borrow().get(&session) {
+                        queues.requester.ended(tag, result);
+                    }
+                }
+                Output::Notify { session } => {
+                    if let Some(queues) = self.sessions.borrow().get(&session) {
+                        queues.requester.notified();
+                    }
+                }
+                Output::Store(record) => match &self.store {
+                    // The receiver lives as long as the volume's session.
+                    Some(store) => drop(store.send(record)),
+                    None => self.stored(true),
+                },
+            }
+        }
+        self.scratch.set(outputs);
+    }
+}
+
+/// One session's access to its volume. Dropping it ends the session.
+pub struct Path {
+    export: Rc<Export>,
+    number: u64,
+}
+
+impl Path {
+    /// Submits a request. The requester receives exactly one result for it, unless the device is gone.
+    pub fn submit(&self, tag: u64, request: Request) {
+        self.export.step(Input::Submit { session: self.number, tag, request });
+    }
+
+    /// See [`BlockDevice::abort`].
+    pub fn abort(&self, tag: u64) {
+        self.export.step(Input::Abort { session: self.number, tag });
+    }
+}
+
+impl Drop for Path {
+    fn drop(&mut self) {
+        self.export.sessions.borrow_mut().remove(&self.number);
+        self.export.step(Input::Disconnect { session: self.number });
+    }
+}
