@@ -1,20 +1,19 @@
-//! Keeps the portal's access lists and routes equal to the metadata, fetches their CHAP secrets, and serves the `Initiators` gRPC
-//! service. Secrets stay in memory, and only for as long as their volume is exported here.
+//! Keeps the session table's access lists equal to the metadata, fetches their CHAP secrets, and serves the `Initiators`
+//! gRPC service. Secrets stay in memory, and only for as long as their volume is exported here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use client_export::access::Policy;
+use client_export::table::{SessionInfo, SessionTable};
 use proto::cluster::{ChapSecrets, ClusterView, VolumeAccess};
 use proto::pb::{self, initiators_server};
 use tokio::sync::Notify;
 use tonic::{Request, Response, Status};
 
 use super::RETRY;
-use super::keys::Keys;
+use super::front_end::FrontEnds;
 use crate::control::ControlClient;
-use crate::iscsi::access::Policy;
-use crate::iscsi::route::Route;
-use crate::iscsi::server::{Registry, SessionInfo};
 
 #[derive(Default)]
 struct State {
@@ -29,7 +28,7 @@ struct State {
 
 pub(super) struct Access {
     gateway: String,
-    registry: Registry,
+    table: SessionTable,
     /// On a remote gateway, this replaces every access list.
     local: Option<Policy>,
     state: Mutex<State>,
@@ -38,9 +37,9 @@ pub(super) struct Access {
 
 impl Access {
     /// Refuses all logins until [`Self::follow`] has seen a current view.
-    pub(super) fn new(gateway: String, registry: Registry, local: Option<Policy>) -> Arc<Self> {
-        registry.restrict(BTreeMap::new());
-        Arc::new(Self { gateway, registry, local, state: Mutex::default(), fetch: Notify::new() })
+    pub(super) fn new(gateway: String, table: SessionTable, local: Option<Policy>) -> Arc<Self> {
+        table.restrict(BTreeMap::new());
+        Arc::new(Self { gateway, table, local, state: Mutex::default(), fetch: Notify::new() })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -48,33 +47,31 @@ impl Access {
     }
 
     /// Applies a view. The first one must be current, because an old one may admit an initiator that has been revoked.
-    pub(super) fn follow(&self, view: &ClusterView, is_current: bool, keys: &Keys) {
+    /// Returns false if it has ignored the view for that reason.
+    pub(super) fn follow(&self, view: &ClusterView, is_current: bool, front_ends: &FrontEnds) -> bool {
         let mut state = self.state();
         if state.revision == 0 && !is_current {
-            return;
-        }
-        // The servers could use a route to send this host's initiators to a portal of their own, which takes plaintext.
-        if self.local.is_none() {
-            let is_recorded = |target: &str| target.rsplit(':').next().is_some_and(|name| keys.state(name).0.is_some());
-            let mut routes = Route::all(view, &self.gateway);
-            routes.retain(|target, route| !(matches!(route, Route::Elsewhere(_)) && is_recorded(target)));
-            self.registry.route(routes);
+            return false;
         }
         if state.revision == view.revision {
-            return;
+            return true;
         }
-        let exported = view.volumes.iter().filter(|volume| volume.is_served_by(&self.gateway));
-        state.lists = exported.map(|volume| (view.iqn(&volume.name), volume.access.clone())).collect();
+        state.lists.clear();
+        for volume in view.volumes.iter().filter(|volume| volume.is_served_by(&self.gateway)) {
+            let targets = front_ends.target_names(view, volume);
+            state.lists.extend(targets.into_iter().map(|target| (target, volume.access.clone())));
+        }
         state.revision = view.revision;
         self.enforce(&mut state);
         if !state.awaiting.is_empty() {
             self.fetch.notify_one();
         }
+        true
     }
 
     fn enforce(&self, State { lists, secrets, awaiting, .. }: &mut State) {
         if let Some(local) = &self.local {
-            return self.registry.restrict(lists.keys().map(|target| (target.clone(), local.clone())).collect());
+            return self.table.restrict(lists.keys().map(|target| (target.clone(), local.clone())).collect());
         }
         let entries = lists.values().flat_map(|list| &list.entries);
         let used: BTreeSet<_> = entries.filter_map(|entry| Some(&entry.chap.as_ref()?.sealed)).collect();
@@ -82,7 +79,7 @@ impl Access {
         let policies: BTreeMap<_, _> =
             lists.iter().map(|(target, list)| (target.clone(), Policy::new(list.clone(), secrets))).collect();
         *awaiting = policies.iter().filter(|(_, it)| it.awaits_secrets()).map(|(target, _)| target.clone()).collect();
-        self.registry.restrict(policies);
+        self.table.restrict(policies);
     }
 
     /// Fetches secrets from the storage nodes whenever one is missing. Never returns.
@@ -141,7 +138,7 @@ impl initiators_server::Initiators for Access {
         &self,
         _: Request<pb::ListSessionsRequest>,
     ) -> Result<Response<pb::InitiatorSessions>, Status> {
-        Ok(self.reply(|| self.registry.sessions()))
+        Ok(self.reply(|| self.table.sessions()))
     }
 
     async fn disconnect_initiator(
@@ -149,6 +146,6 @@ impl initiators_server::Initiators for Access {
         request: Request<pb::DisconnectInitiatorRequest>,
     ) -> Result<Response<pb::InitiatorSessions>, Status> {
         let request = request.into_inner();
-        Ok(self.reply(|| self.registry.disconnect(&request.target, &request.initiator)))
+        Ok(self.reply(|| self.table.disconnect(&request.target, &request.initiator)))
     }
 }

@@ -43,15 +43,23 @@ pub(super) struct Door {
 impl Door {
     /// Returns the door, and its other side for the volume's thread.
     pub(super) fn new(opened: &OpenedSession, lease: &Lease, views: &ViewReceiver) -> (Self, Doorway) {
+        Self::with_lease(opened, &lease.until, views)
+    }
+
+    pub(super) fn with_lease(
+        opened: &OpenedSession,
+        lease_until: &Arc<AtomicU64>,
+        views: &ViewReceiver,
+    ) -> (Self, Doorway) {
         let (links, arriving) = mpsc::unbounded_channel();
         let door = Self {
             links,
-            lease_until: lease.until.clone(),
+            lease_until: lease_until.clone(),
             views: views.clone(),
             partner_heard_ms: Arc::new(now_ms().into()),
         };
         let (volume, revision, epoch) = (opened.volume.clone(), opened.revision, opened.epoch);
-        (door, Doorway { volume, revision, epoch, lease_until: lease.until.clone(), views: views.clone(), arriving })
+        (door, Doorway { volume, revision, epoch, lease_until: lease_until.clone(), views: views.clone(), arriving })
     }
 
     /// Opens a link for the portal group `tag`, which ends that group's previous link. With `registry`, the access list

@@ -6,6 +6,7 @@
 //! - `owner`: the successive sessions of one volume: open, serve, close;
 //! - `partner`: the fronts of volumes with two gateways, and take-overs; `door`, `forwarding`: their links;
 //! - [`session`]: the control-plane steps of a session, shared with the client library;
+//! - `front_end`: the protocols through which hosts reach the volumes;
 //! - `access`: the volumes' access lists and CHAP secrets;
 //! - `floating`: holds the floating addresses of the volumes that it owns;
 //! - `keys`: the keys of encrypted volumes, which arrive through the [`local`] socket;
@@ -23,6 +24,7 @@ pub mod decide;
 mod door;
 mod floating;
 mod forwarding;
+mod front_end;
 mod keys;
 pub(crate) mod lease;
 pub mod local;
@@ -42,7 +44,8 @@ use std::net::{SocketAddr, ToSocketAddrs, UdpSocket};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use proto::cluster::{ClusterView, GatewayInfo, Principal, VolumeInfo, VolumeState};
+use client_export::table::SessionTable;
+use proto::cluster::{ClusterView, GatewayInfo, Principal, VolumeInfo};
 use proto::id::VolumeId;
 use proto::pb::gateway_server::GatewayServer;
 use proto::pb::gateway_statistics_server::GatewayStatisticsServer;
@@ -53,7 +56,7 @@ use tokio::task::JoinHandle;
 
 use self::decide::Want;
 use crate::control::{ControlClient, ControlConfig, ViewReceiver};
-use crate::iscsi::server::{Portal, Registry, ToCome};
+use crate::iscsi::server::{PendingTargets, Portal, Registry};
 
 pub use config::{GatewayConfig, GatewayError};
 pub use keys::UnlockConfig;
@@ -74,6 +77,8 @@ struct Owner {
 struct Shared {
     config: GatewayConfig,
     control: ControlClient,
+    front_ends: front_end::FrontEnds,
+    /// The iSCSI targets.
     registry: Registry,
     access: Arc<access::Access>,
     keys: keys::Keys,
@@ -147,11 +152,12 @@ pub async fn run_observed<F: Future<Output = ()>>(
     }
     let portal_addr = config.portal_addr()?;
     let listen_addr = config.listen_addr()?;
-    let registry = Registry::new(crate::iscsi::PORTAL_GROUP_TAG);
+    let table = SessionTable::default();
+    let registry = Registry::with_table(crate::iscsi::PORTAL_GROUP_TAG, table.clone());
     if let Some(advertised) = config.advertised()? {
         registry.advertise(advertised);
     }
-    registry.expect(ToCome::Any);
+    registry.expect(PendingTargets::Any);
     let portal = Portal::bind(portal_addr, registry.clone()).map_err(|error| GatewayError::Listen {
         what: "portal",
         addr: portal_addr,
@@ -165,14 +171,17 @@ pub async fn run_observed<F: Future<Output = ()>>(
     let local_policy = remote::prepare(&config)?;
     let listen_addr = if config.remote { listener.local_addr().unwrap_or(listen_addr) } else { listen_addr };
     let threads = threads::Threads::start(config.threads).map_err(GatewayError::Threads)?;
+    let doors = watch::Sender::default();
+    let iscsi = front_end::Iscsi::new(&config, registry.clone(), doors.clone());
     let shared = Arc::new(Shared {
         control: ControlClient::new(ControlConfig { tls: tls.clone(), ..ControlConfig::new(config.members.clone()) }),
-        access: access::Access::new(config.name.clone(), registry.clone(), local_policy),
+        access: access::Access::new(config.name.clone(), table, local_policy),
+        front_ends: front_end::FrontEnds(vec![Box::new(iscsi)]),
         keys: keys::Keys::open(&config)?,
         registry,
         threads,
         sessions: Mutex::default(),
-        doors: watch::Sender::default(),
+        doors,
         leased: watch::Sender::default(),
         floating_problems: floating::Problems::default(),
         promotions: partner::Promotions::default(),
@@ -331,13 +340,8 @@ fn reconcile(
     let mut wanted = decide::wants(view, &shared.config.name, |volume| pinned.contains(&volume));
     wanted.extend(shared.promotions.after(view.revision).into_iter().map(|volume| (volume, Want::Export)));
     let is_current = view.revision >= shared.control.revision();
-    shared.access.follow(view, is_current, &shared.keys);
-    if is_current && !view.stale {
-        let exported = view
-            .volumes
-            .iter()
-            .filter(|volume| volume.state == VolumeState::Ready && volume.is_served_by(&shared.config.name));
-        shared.registry.expect(ToCome::These(exported.map(|volume| view.iqn(&volume.name)).collect()));
+    if shared.access.follow(view, is_current, &shared.front_ends) {
+        shared.front_ends.follow(view, is_current, &shared.keys);
     }
     for (volume, owner) in &*owners {
         let want = wanted.get(volume).copied().unwrap_or(Want::Nothing);

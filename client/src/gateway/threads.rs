@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use proto::cluster::VolumeInfo;
 use proto::id::VolumeId;
 use proto::tls::Tls;
 use tokio::runtime::LocalOptions;
@@ -77,6 +78,20 @@ impl Threads {
         }
     }
 
+    /// Runs the task of an open volume on the next thread, in round-robin order. A volume with a partner shares the thread
+    /// of its front instead.
+    pub(super) fn spawn_volume<F: Future + 'static>(
+        &self,
+        volume: &VolumeInfo,
+        task: impl FnOnce() -> F + Send + 'static,
+    ) {
+        if volume.partner().is_some() {
+            self.spawn(volume.id, task);
+        } else {
+            self.spawn_on(self.next.fetch_add(1, Ordering::Relaxed), task);
+        }
+    }
+
     /// Runs a task on the thread that this volume's id selects.
     pub(super) fn spawn<F: Future + 'static>(&self, volume: VolumeId, task: impl FnOnce() -> F + Send + 'static) {
         self.spawn_on(volume.0.as_bytes()[0].into(), task);
@@ -124,7 +139,7 @@ async fn serve(open: Open) {
         mut expulsions,
     } = open;
     let volume = Volume::with_tls(config, events, tls);
-    let target = Target::of_unit(iqn, unit.start(volume.clone()));
+    let target = Target::of_unit(iqn, crate::scsi::LogicalUnit::of_export(unit.start(volume.clone())));
     doorway.start(target.clone());
     let mut running = tokio::task::spawn_local(Rc::clone(&volume).run(commands));
     let mut closing = false;

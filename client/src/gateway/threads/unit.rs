@@ -1,8 +1,9 @@
-//! Connects a volume's logical unit to the metadata: stores its records in raft, and passes option changes to it.
+//! Connects a volume's export to the metadata: stores its records in raft, and passes option changes to it.
 
 use std::rc::Rc;
 use std::time::Duration;
 
+use client_export::Export;
 use proto::cluster::{OpenedSession, ScsiOptions, UnitRecord};
 use proto::id::{Epoch, VolumeId};
 use proto::level::FeatureLevel;
@@ -10,7 +11,6 @@ use tokio::sync::mpsc;
 
 use crate::block::BlockDevice;
 use crate::control::{ControlClient, ViewReceiver};
-use crate::scsi::LogicalUnit;
 
 /// Delay between attempts to store a record.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -27,7 +27,7 @@ pub(in crate::gateway) struct UnitLink {
 }
 
 impl UnitLink {
-    /// Spawns the task that stores the session's records. It ends when the logical unit does.
+    /// Spawns the task that stores the session's records. It ends when the export does.
     pub(in crate::gateway) fn new(control: &ControlClient, opened: &OpenedSession, views: &ViewReceiver) -> Self {
         let ((records, mut to_store), (answers, stored)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
         let (control, volume, epoch, seen) = (control.clone(), opened.volume.id, opened.epoch, views.clone());
@@ -48,20 +48,20 @@ impl UnitLink {
         Self { volume, options, revision: opened.revision, views: views.clone(), records, stored }
     }
 
-    /// Creates the logical unit on this thread, with a task that serves it until the device is gone.
-    pub(super) fn start(self, device: Rc<dyn BlockDevice>) -> Rc<LogicalUnit> {
+    /// Creates the export on this thread, with a task that serves it until the device is gone.
+    pub(in crate::gateway) fn start(self, device: Rc<dyn BlockDevice>) -> Rc<Export> {
         let Self { volume, options, revision, mut views, records, mut stored } = self;
         let mut state = device.watch();
-        let started = LogicalUnit::new(device, options, Some(records));
-        let unit = started.clone();
+        let started = Export::new(device, options, Some(records));
+        let export = started.clone();
         tokio::task::spawn_local(async move {
             loop {
                 let view = views.borrow_and_update();
                 if let Some(volume) = view.volume(volume).filter(|_| view.revision >= revision) {
-                    unit.set_read_only(volume.options.scsi.read_only);
+                    export.set_read_only(volume.options.scsi.read_only);
                 }
                 tokio::select! {
-                    Some(is_stored) = stored.recv() => unit.stored(is_stored),
+                    Some(is_stored) = stored.recv() => export.stored(is_stored),
                     () = views.changed() => {}
                     _ = state.wait_for(|state| state.gone) => return,
                 }

@@ -1,0 +1,128 @@
+//! iSCSI as a front end: a volume's target, the links that carry forwarded commands to it, and the portal's routes.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+
+use client_export::Export;
+use futures::future::LocalBoxFuture;
+use proto::cluster::{ClusterView, OpenedSession, VolumeInfo, VolumeState};
+use proto::id::VolumeId;
+use tokio::sync::{mpsc, watch};
+
+use super::{FrontEnd, Offer, Server, Start};
+use crate::control::ViewReceiver;
+use crate::gateway::GatewayConfig;
+use crate::gateway::door::{Door, Doors};
+use crate::gateway::keys::Keys;
+use crate::iscsi::route::Route;
+use crate::iscsi::server::{LoggedIn, PendingTargets, Registry};
+use crate::iscsi::target::{SessionStatus, Target};
+use crate::scsi::LogicalUnit;
+
+pub(in crate::gateway) struct Iscsi {
+    gateway: String,
+    is_remote: bool,
+    registry: Registry,
+    doors: watch::Sender<Doors>,
+}
+
+impl Iscsi {
+    pub(in crate::gateway) fn new(config: &GatewayConfig, registry: Registry, doors: watch::Sender<Doors>) -> Self {
+        Self { gateway: config.name.clone(), is_remote: config.remote, registry, doors }
+    }
+}
+
+impl FrontEnd for Iscsi {
+    fn target_name(&self, view: &ClusterView, volume: &VolumeInfo) -> String {
+        view.iqn(&volume.name)
+    }
+
+    fn follow(&self, view: &ClusterView, is_current: bool, keys: &Keys) {
+        // The servers could use a route to send this host's initiators to a portal of their own, which takes plaintext.
+        if !self.is_remote {
+            let is_recorded = |target: &str| target.rsplit(':').next().is_some_and(|name| keys.state(name).0.is_some());
+            let mut routes = Route::all(view, &self.gateway);
+            routes.retain(|target, route| matches!(route, Route::Here { .. }) || !is_recorded(target));
+            self.registry.route(routes);
+        }
+        if is_current && !view.stale {
+            let exported =
+                view.volumes.iter().filter(|it| it.state == VolumeState::Ready && it.is_served_by(&self.gateway));
+            self.registry.expect(PendingTargets::These(exported.map(|volume| view.iqn(&volume.name)).collect()));
+        }
+    }
+
+    fn open(
+        &self,
+        opened: &OpenedSession,
+        lease_until: &Arc<AtomicU64>,
+        views: &ViewReceiver,
+    ) -> (Box<dyn Offer>, Start) {
+        let iqn = views.borrow().iqn(&opened.volume.name);
+        let (logins, mut arriving) = mpsc::unbounded_channel();
+        let (door, doorway) = Door::with_lease(opened, lease_until, views);
+        let offer = IscsiOffer {
+            volume: opened.volume.id,
+            iqn: iqn.clone(),
+            registry: self.registry.clone(),
+            logins,
+            doors: self.doors.clone(),
+            door,
+        };
+        let start = move |export: Rc<Export>| -> Rc<dyn Server> {
+            let target = Target::of_unit(iqn, LogicalUnit::of_export(export));
+            doorway.start(target.clone());
+            let serving = target.clone();
+            tokio::task::spawn_local(async move {
+                while let Some(login) = arriving.recv().await {
+                    tokio::task::spawn_local(serving.clone().serve(login));
+                }
+            });
+            target
+        };
+        (Box::new(offer), Box::new(start))
+    }
+}
+
+struct IscsiOffer {
+    volume: VolumeId,
+    iqn: String,
+    registry: Registry,
+    logins: mpsc::UnboundedSender<LoggedIn>,
+    doors: watch::Sender<Doors>,
+    door: Door,
+}
+
+impl Offer for IscsiOffer {
+    fn set(&self, is_offered: bool) {
+        if is_offered {
+            self.registry.add(&self.iqn, self.logins.clone());
+            self.doors.send_modify(|all| drop(all.insert(self.volume, self.door.clone())));
+        } else {
+            self.registry.remove(&self.iqn, &self.logins);
+            self.doors.send_if_modified(|all| all.remove(&self.volume).is_some());
+        }
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        let mut warnings = self.registry.warnings(&self.iqn);
+        warnings.extend(self.doors.borrow().get(&self.volume).and_then(|door| door.warning(self.volume)));
+        warnings
+    }
+}
+
+impl Server for Target {
+    fn sessions(&self) -> Vec<SessionStatus> {
+        Target::sessions(self)
+    }
+
+    fn expel(&self) {
+        Target::expel(self);
+    }
+
+    fn close(&self, timeout: Duration) -> LocalBoxFuture<'_, ()> {
+        Box::pin(Target::close(self, timeout))
+    }
+}
