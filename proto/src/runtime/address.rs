@@ -34,6 +34,18 @@ pub fn is_local(ip: IpAddr) -> bool {
     UdpSocket::bind((ip, 0)).is_ok()
 }
 
+/// Whether a host name or an IP address means this host. It blocks while DNS answers.
+#[doc(hidden)]
+pub fn is_this_host(host: &str) -> bool {
+    // Connecting a UDP socket selects a route without sending anything. Binding proves nothing with `ip_nonlocal_bind`.
+    let is_own = |addr: SocketAddr| {
+        let socket = UdpSocket::bind(if addr.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" });
+        let source = socket.and_then(|socket| socket.connect(addr).and_then(|()| socket.local_addr()));
+        addr.ip().is_loopback() || source.is_ok_and(|source| source.ip() == addr.ip())
+    };
+    (host, 1).to_socket_addrs().is_ok_and(|mut found| found.any(is_own))
+}
+
 /// Resolves an address to listen on. Among a name's addresses it prefers this host's own, then any that other hosts can
 /// reach, then IPv4. It blocks while DNS answers.
 ///
