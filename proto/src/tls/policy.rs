@@ -27,6 +27,11 @@ pub fn callers(path: &str) -> Callers {
         "Raft/Messages" => Callers::Members,
 
         "Admin/Identify" | "Admin/Status" | "Control/Watch" => Callers::Identities,
+        // What `events`, `iostat`, `top` and `list-sessions` read. None of it is secret.
+        "Events/ListEvents" | "Gateway/Stats" | "Initiators/ListSessions" => Callers::Identities,
+        "GatewayStatistics/Sample" | "MemberStatistics/Sample" => Callers::Identities,
+        // It only carries a TLS connection to a remote gateway, which authorises each call itself.
+        "Remote/Call" => Callers::Identities,
 
         "Control/RegisterGateway" => Callers::Gateways,
         "Control/OpenSession" => Callers::Gateways,
