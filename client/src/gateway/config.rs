@@ -1,7 +1,7 @@
 //! The gateway's configuration.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use proto::runtime::address;
@@ -29,6 +29,10 @@ pub struct GatewayConfig {
     /// A program that moves a volume's floating address to this host, where announcing it is not enough.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub floating_ip_command: Option<PathBuf>,
+    /// The local addresses to which a cloud translates floating addresses. A login at any of them belongs to the floating
+    /// portal.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub floating_nat_addresses: Vec<IpAddr>,
     /// Accept no connection from other hosts, and admit only this host's credentials at the portal. Needs `tls`.
     #[serde(default, skip_serializing_if = "proto::cluster::is_default")]
     pub remote: bool,
