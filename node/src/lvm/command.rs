@@ -2,15 +2,19 @@
 
 use std::ffi::OsString;
 use std::io;
+use std::path::Path;
 use std::process::{Output, Stdio};
-use std::sync::Arc;
+use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use proto::id::NodeId;
 use rustix::process::{Pid, Signal};
 use tokio::sync::{Mutex, OnceCell};
 
+use super::overrides::HostSettings;
 use super::plan::{NewVolume, Step};
 use super::report::{self, Report};
+use super::scan::{self, Numbers, Scope};
 use super::tags::{self, Owner};
 use super::target::Target;
 
@@ -18,10 +22,8 @@ use super::target::Target;
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Most characters of LVM's error output that an error keeps.
 const MAX_MESSAGE_CHARS: usize = 300;
-/// LVM raises its own priority to -18 by default, and would take a busy processor from the data threads and raft.
-const NORMAL_PRIORITY: &str = "activation/process_priority=0";
-/// A filter that rejects the iSCSI disks of md99 volumes.
-const REJECT_MD99_DISKS: &str = r#"["r|^/dev/disk/by-path/.*io[.]md99:|"]"#;
+/// LVM's warning about a second device with the same physical volume, such as a cloned disk.
+const DUPLICATE_WARNING: &str = "Not using device";
 
 /// Why an LVM command did not succeed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -46,28 +48,55 @@ pub struct Lvm {
     timeout: Duration,
     /// Locked until the previous command has exited, so that hung commands do not pile up.
     running: Arc<Mutex<()>>,
-    /// The value of `--config` for every command.
-    overrides: OnceCell<String>,
+    host: OnceCell<HostSettings>,
+    /// The devices of the volume group, if the latest report has found them all.
+    own: std::sync::Mutex<Option<Numbers>>,
 }
 
 impl Lvm {
     /// Uses the `lvm` in `PATH`.
     pub fn new(target: Target) -> Self {
-        Self { target, program: "lvm".into(), timeout: TIMEOUT, running: Arc::default(), overrides: OnceCell::new() }
+        Self {
+            target,
+            program: "lvm".into(),
+            timeout: TIMEOUT,
+            running: Arc::default(),
+            host: OnceCell::new(),
+            own: Default::default(),
+        }
     }
 
-    /// Reports the whole volume group with one command.
+    /// Reports the whole volume group. It reads only the group's own disks, unless it has to search for one of them.
     ///
     /// # Errors
     /// [`LvmError`].
     pub async fn report(&self) -> Result<Report, LvmError> {
+        let is_known = self.own().is_some();
+        for scope in [Scope::Own, Scope::Labelled].into_iter().skip(usize::from(!is_known)) {
+            match self.report_on(scope).await {
+                Ok(report) if report.disks.iter().all(|disk| disk.device.is_some()) => return Ok(report),
+                Ok(_) | Err(LvmError::NoGroup(_) | LvmError::Failed { .. }) => *self.own() = None,
+                Err(error) => return Err(error),
+            }
+        }
+        self.report_on(Scope::All).await
+    }
+
+    /// Takes one report, and remembers the group's devices if it has found them all.
+    async fn report_on(&self, scope: Scope) -> Result<Report, LvmError> {
         let mut args = vec!["--reportformat", "json", "--units", "b", "--nosuffix", "--binary"];
         for (part, fields) in report::FIELDS {
             args.extend(["--configreport", part, "-o", fields]);
         }
         args.push(self.target.group());
-        let json = self.run("fullreport", args).await?;
-        Report::parse(&json).map_err(|error| failed("fullreport", &format!("unexpected output: {error}")))
+        let output = self.run(scope, "fullreport", args).await?;
+        let report = Report::parse(&output.stdout);
+        let report = report.map_err(|error| failed("fullreport", &format!("unexpected output: {error}")))?;
+        let numbers = report.disks.iter().map(|disk| scan::number_of(Path::new(disk.device.as_deref()?)));
+        // LVM refuses to use a group with a duplicate disk, so later commands must see the duplicate too.
+        let has_duplicate = String::from_utf8_lossy(&output.stderr).contains(DUPLICATE_WARNING);
+        *self.own() = numbers.collect::<Option<Numbers>>().filter(|_| !has_duplicate);
+        Ok(report)
     }
 
     /// The names (`VG/LV`) of the logical volumes with this tag, in any volume group of the host.
@@ -75,8 +104,9 @@ impl Lvm {
     /// # Errors
     /// [`LvmError`].
     pub async fn find_anywhere(&self, tag: &str) -> Result<Vec<String>, LvmError> {
-        let json = self.run("lvs", ["--reportformat", "json", "-o", "lv_full_name", &format!("@{tag}")]).await?;
-        report::full_names(&json).map_err(|error| failed("lvs", &format!("unexpected output: {error}")))
+        let output =
+            self.run(Scope::All, "lvs", ["--reportformat", "json", "-o", "lv_full_name", &format!("@{tag}")]).await?;
+        report::full_names(&output.stdout).map_err(|error| failed("lvs", &format!("unexpected output: {error}")))
     }
 
     /// Creates and activates a replica's logical volume. The tags are part of the same metadata update.
@@ -97,7 +127,7 @@ impl Lvm {
         }
         args.push(self.target.group());
         args.extend(new.device.as_deref());
-        self.run("lvcreate", args).await.map(drop)
+        self.change("lvcreate", args).await
     }
 
     /// Removes [`tags::UNFORMATTED`] from a logical volume.
@@ -105,7 +135,7 @@ impl Lvm {
     /// # Errors
     /// [`LvmError`].
     pub async fn mark_formatted(&self, name: &str) -> Result<(), LvmError> {
-        self.run("lvchange", ["--deltag", tags::UNFORMATTED, &self.full_name(name)]).await.map(drop)
+        self.change("lvchange", ["--deltag", tags::UNFORMATTED, &self.full_name(name)]).await
     }
 
     /// Removes a logical volume. Selecting it by UUID spares another one that has taken its name since the report.
@@ -113,7 +143,7 @@ impl Lvm {
     /// # Errors
     /// [`LvmError`].
     pub async fn remove(&self, uuid: &str) -> Result<(), LvmError> {
-        self.run("lvremove", ["--yes", "--select", &format!("lv_uuid=\"{uuid}\""), self.target.group()]).await.map(drop)
+        self.change("lvremove", ["--yes", "--select", &format!("lv_uuid=\"{uuid}\""), self.target.group()]).await
     }
 
     /// Carries out one step of maintenance.
@@ -129,39 +159,92 @@ impl Lvm {
             Step::Extend { name, bytes, device } => {
                 let (size, name) = (format!("{bytes}b"), self.full_name(name));
                 let args: Vec<&str> = ["--yes", "--size", &size, &name].into_iter().chain(device.as_deref()).collect();
-                return self.run("lvextend", args).await.map(drop);
+                return self.change("lvextend", args).await;
             }
-            Step::NumberDisks { remove, add } => {
-                let remove = remove.iter().flat_map(|tag| ["--deltag", tag]);
-                let add = add.iter().flat_map(|tag| ["--addtag", tag]);
-                let args: Vec<&str> = remove.chain(add).chain([self.target.group()]).collect();
-                return self.run("vgchange", args).await.map(drop);
-            }
+            Step::NumberDisks { remove, add } => return self.change_group_tags(remove, add).await,
         };
         let names: Vec<String> = names.iter().map(|name| self.full_name(name)).collect();
         let args: Vec<&str> = options.iter().copied().chain(names.iter().map(String::as_str)).collect();
-        self.run("lvchange", args).await.map(drop)
+        match step {
+            Step::ErrorWhenFull(_) => self.change("lvchange", args).await,
+            _ => self.run(Scope::Own, "lvchange", args).await.map(drop),
+        }
+    }
+
+    /// Gives these logical volumes of node `from` to node `to`, in one metadata update each.
+    ///
+    /// # Errors
+    /// [`LvmError`].
+    #[doc(hidden)]
+    pub async fn retag(&self, names: &[String], from: NodeId, to: NodeId) -> Result<(), LvmError> {
+        if names.is_empty() || from == to {
+            return Ok(());
+        }
+        let (old, new) = (tags::node_tag(from), tags::node_tag(to));
+        let names: Vec<String> = names.iter().map(|name| self.full_name(name)).collect();
+        let mut args = vec!["--deltag", &old, "--addtag", &new];
+        args.extend(names.iter().map(String::as_str));
+        self.change("lvchange", args).await
+    }
+
+    /// Changes the volume group's tags.
+    ///
+    /// # Errors
+    /// [`LvmError`].
+    #[doc(hidden)]
+    pub async fn change_group_tags(&self, remove: &[String], add: &[String]) -> Result<(), LvmError> {
+        let remove = remove.iter().flat_map(|tag| ["--deltag", tag]);
+        let add = add.iter().flat_map(|tag| ["--addtag", tag]);
+        let args: Vec<&str> = remove.chain(add).chain([self.target.group()]).collect();
+        self.change("vgchange", args).await
     }
 
     fn full_name(&self, name: &str) -> String {
         format!("{}/{name}", self.target.group())
     }
 
-    /// Runs a command with md99's settings, and returns its standard output.
-    async fn run(&self, name: &str, args: impl IntoIterator<Item = &str>) -> Result<Vec<u8>, LvmError> {
+    /// Runs a command that changes the metadata. It must see a disk that has just been added to the group, or it would
+    /// record that disk as missing.
+    async fn change(&self, name: &str, args: impl IntoIterator<Item = &str>) -> Result<(), LvmError> {
+        self.run(Scope::Labelled, name, args).await.map(drop)
+    }
+
+    /// Runs a command with md99's settings, on the devices in `scope`.
+    async fn run(&self, scope: Scope, name: &str, args: impl IntoIterator<Item = &str>) -> Result<Output, LvmError> {
         let mut args: Vec<&str> = args.into_iter().collect();
-        let read_settings = || async {
-            let changed = self.execute("config", ["--typeconfig", "diff"]).await?;
-            Ok::<_, LvmError>(overrides(&String::from_utf8_lossy(&changed)))
-        };
-        args.extend(["--config", self.overrides.get_or_try_init(read_settings).await?]);
+        let overrides = self.overrides(scope, name).await?;
+        args.extend(["--config", &overrides]);
         self.execute(name, args).await
     }
 
-    async fn execute(&self, name: &str, args: impl IntoIterator<Item = &str>) -> Result<Vec<u8>, LvmError> {
-        let timed_out = || LvmError::Timeout { command: name.to_owned(), seconds: self.timeout.as_secs() };
+    /// The value of `--config` for the command `name`. Until a report has found the whole group, its own devices are unknown,
+    /// and [`Scope::Own`] means all devices.
+    async fn overrides(&self, scope: Scope, name: &str) -> Result<String, LvmError> {
+        let read_settings = || async {
+            let changed = self.execute("config", ["--typeconfig", "diff"]).await?;
+            Ok::<_, LvmError>(HostSettings::parse(&String::from_utf8_lossy(&changed.stdout)))
+        };
+        let host = *self.host.get_or_try_init(read_settings).await?;
+        let listing = tokio::task::spawn_blocking(|| scan::devices(Path::new("/")));
+        let devices = tokio::time::timeout(self.timeout, listing).await.map_err(|_| self.timed_out(name))?;
+        let devices = devices.unwrap_or_else(|error| Err(io::Error::other(error)));
+        let devices = devices.map_err(|error| failed(name, &format!("cannot list /sys/class/block: {error}")))?;
+        let own = self.own().clone();
+        let scope = if scope == Scope::Own && own.is_none() { Scope::All } else { scope };
+        Ok(host.overrides(&scan::filter(&devices, scope, &own.unwrap_or_default(), host.scans_logical_volumes)))
+    }
+
+    fn own(&self) -> MutexGuard<'_, Option<Numbers>> {
+        self.own.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn timed_out(&self, name: &str) -> LvmError {
+        LvmError::Timeout { command: name.to_owned(), seconds: self.timeout.as_secs() }
+    }
+
+    async fn execute(&self, name: &str, args: impl IntoIterator<Item = &str>) -> Result<Output, LvmError> {
         let turn = tokio::time::timeout(self.timeout, self.running.clone().lock_owned());
-        let turn = turn.await.map_err(|_| timed_out())?;
+        let turn = turn.await.map_err(|_| self.timed_out(name))?;
         let mut command = tokio::process::Command::new(&self.program);
         command.arg(name).args(args).env("LC_ALL", "C").env("LVM_SUPPRESS_FD_WARNINGS", "1");
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
@@ -176,7 +259,7 @@ impl Lvm {
             child.wait_with_output().await
         });
         match tokio::time::timeout(self.timeout, exited).await {
-            Ok(Ok(Ok(output))) if output.status.success() => Ok(output.stdout),
+            Ok(Ok(Ok(output))) if output.status.success() => Ok(output),
             Ok(Ok(Ok(output))) => Err(self.explain(name, &output)),
             Ok(Ok(Err(error))) => Err(failed(name, &error.to_string())),
             Ok(Err(error)) => Err(failed(name, &error.to_string())),
@@ -185,7 +268,7 @@ impl Lvm {
                 if let Some(group) = group {
                     let _ = rustix::process::kill_process_group(group, Signal::TERM);
                 }
-                Err(timed_out())
+                Err(self.timed_out(name))
             }
         }
     }
@@ -204,19 +287,6 @@ impl Lvm {
             message if message.is_empty() => failed(name, &output.status.to_string()),
             message => failed(name, &message),
         }
-    }
-}
-
-/// The settings to override, given those that the host has changed from LVM's defaults.
-///
-/// LVM reads every disk. If this host is also a client, that read can wait for a replica that waits for LVM. The
-/// administrator's own filters stay in force, so md99's goes into a key that the host has not set.
-fn overrides(changed: &str) -> String {
-    let is_set =
-        |key: &str| changed.lines().any(|line| line.split_once('=').is_some_and(|(name, _)| name.trim() == key));
-    match ["global_filter", "filter"].into_iter().find(|key| !is_set(key)) {
-        Some(key) => format!("{NORMAL_PRIORITY} devices/{key}={REJECT_MD99_DISKS}"),
-        None => NORMAL_PRIORITY.to_owned(),
     }
 }
 
@@ -248,19 +318,11 @@ mod tests {
         }
     }
 
-    #[test]
-    fn the_hosts_own_filters_are_not_overridden() {
-        let (global, local) = ("devices {\n\tglobal_filter=\"r|sdz|\"\n}\n", "devices {\n\tfilter=\"r|sdy|\"\n}\n");
-        assert!(overrides("").contains(" devices/global_filter=") && overrides(local) == overrides(""));
-        assert!(overrides(global).contains(" devices/filter="));
-        assert_eq!(overrides(&format!("{global}{local}")), NORMAL_PRIORITY);
-    }
-
     #[tokio::test]
     async fn a_hung_command_is_terminated_and_the_next_one_runs() {
         let mut lvm = Lvm { timeout: Duration::from_millis(200), ..shell() };
         assert!(matches!(lvm.execute("-c", ["sleep 600; true"]).await, Err(LvmError::Timeout { .. })));
         lvm.timeout = TIMEOUT;
-        assert_eq!(lvm.execute("-c", ["echo ok"]).await.unwrap(), b"ok\n");
+        assert_eq!(lvm.execute("-c", ["echo ok"]).await.unwrap().stdout, b"ok\n");
     }
 }

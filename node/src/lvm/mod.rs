@@ -1,6 +1,7 @@
 //! LVM as storage for replicas: one logical volume each, found by its tags.
 //!
-//! - [`command`] runs `lvm`, and [`report`] parses its JSON;
+//! - [`command`] runs `lvm`, and [`report`] parses its JSON. `overrides` has the settings of each command, and `scan`
+//!   the devices that it may read;
 //! - [`Facts`] joins a report with the cluster's placement. The decisions are pure functions of it: [`plan`] (open,
 //!   create, remove, activate), `disks` (disk numbers) and [`health`] (capacity and problems);
 //! - [`tags`] has the names and tags, and [`device`] checks an active volume's block device.
@@ -12,8 +13,10 @@ pub mod device;
 mod disks;
 mod facts;
 pub mod health;
+mod overrides;
 pub mod plan;
 pub mod report;
+mod scan;
 pub mod tags;
 mod target;
 #[cfg(test)]

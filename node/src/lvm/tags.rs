@@ -5,6 +5,7 @@
 //! | logical volume | `md99.cluster=UUID`, `md99.node=ID`, `md99.replica=UUID` | it holds this replica |
 //! | logical volume | `md99.unformatted` | it replaces a lost one and still has the extents' old contents |
 //! | volume group | `md99.disk.N=PV_UUID` | this physical volume is disk N |
+//! | volume group | `md99.owner=CLUSTER/NODE/POOL[/THINPOOL]` | this pool has claimed the group or thin pool |
 
 use proto::id::{ClusterId, NodeId, ReplicaId};
 
@@ -26,7 +27,7 @@ pub struct Owner {
 impl Owner {
     /// The tags of this node's logical volume for `replica`.
     pub(super) fn tags(self, replica: ReplicaId) -> [String; 3] {
-        [format!("{CLUSTER}{}", self.cluster.0), format!("{NODE}{}", self.node.0), replica_tag(replica)]
+        [format!("{CLUSTER}{}", self.cluster.0), node_tag(self.node), replica_tag(replica)]
     }
 }
 
@@ -36,6 +37,10 @@ pub(super) fn parse(tags: &[String]) -> Option<(Owner, ReplicaId)> {
     let cluster = ClusterId(value(CLUSTER)?.parse().ok()?);
     let node = NodeId(value(NODE)?.parse().ok()?);
     Some((Owner { cluster, node }, ReplicaId(value(REPLICA)?.parse().ok()?)))
+}
+
+pub(super) fn node_tag(node: NodeId) -> String {
+    format!("{NODE}{}", node.0)
 }
 
 /// The tag that identifies a replica's logical volume.
