@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use client::control::{JoinError, JoinPlan, Joined, MemberPlan, join};
 use client::gateway::GatewayConfig;
-use node::control::identity;
+use node::daemon::identity;
 use proto::cluster::{MAX_NODES, Refusal};
 use proto::tls::Token;
 

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use node::control::NodeConfig;
-use node::control::config::PoolConfig;
+use node::daemon::config::PoolConfig;
 use proto::cluster::{ClusterDefinition, IqnPrefix, Member, Role};
 use serde::Serialize;
 use toml::Value;

@@ -7,7 +7,7 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use node::control::config::PoolConfig;
+use node::daemon::config::PoolConfig;
 use node::lvm::Target;
 use node::lvm::command::Lvm;
 use node::lvm::plan::Obstacle;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use client::control::{ControlClient, ControlConfig, ControlError};
-use node::control::config::PoolConfig;
 use node::control::{NodeConfig, voters};
+use node::daemon::config::PoolConfig;
 use proto::cluster::{ClusterStatus, Pool};
 use proto::tls::Tls;
 use tokio::time::{Instant, sleep};

@@ -1,24 +1,17 @@
-//! The control plane's part in growing a volume: the leader's checks, and the task that extends a node's storage.
+//! The control plane's part in growing a volume: the leader's checks, and the sizes that a node's storage needs.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::time::Duration;
 
 use proto::cluster::{ClusterStatus, ClusterView, Refusal, VolumeInfo, VolumeResize};
-use proto::id::{NodeId, ReplicaId, VolumeId};
+use proto::id::{NodeId, VolumeId};
 use proto::level::FeatureLevel;
 use proto::limits::BLOCK_SIZE;
-use tokio::task::JoinSet;
 
-use super::agent::{ReplicaAssignment, ReplicaHost, ReplicaWish, assignments};
-use super::driver::ControlHandle;
+use crate::daemon::agent::{ReplicaAssignment, ReplicaWish, assignments};
 use crate::metadata::Command;
 use crate::metadata::placement::rooms;
 use crate::metadata::state::resize::{ResizeCommand, check_size};
-use crate::store::container_bytes;
-
-/// Delay before a failed extension is tried again.
-const RETRY_DELAY: Duration = Duration::from_secs(5);
+use crate::pool::footprint::container_bytes;
 
 /// The command that asks for `size` bytes, if the cluster can provide them.
 ///
@@ -85,42 +78,4 @@ pub fn extensions(view: &ClusterView, node: NodeId) -> Vec<(ReplicaAssignment, u
 pub fn as_stored(view: &ClusterView, assignment: &ReplicaAssignment) -> ReplicaAssignment {
     let known = view.volume(assignment.volume).and_then(|volume| volume.resize.storage.get(&assignment.replica));
     ReplicaAssignment { size: known.map_or(assignment.size, |known| assignment.size.min(*known)), ..assignment.clone() }
-}
-
-/// Extends the storage of this node's replicas as the metadata asks, and reports the results. Runs until dropped.
-pub(super) async fn extend_storage(node: NodeId, handle: ControlHandle, host: Arc<dyn ReplicaHost>) {
-    let mut shown = handle.shown();
-    // Each replica has its own task, so that a hung disk holds up no other.
-    let (mut tasks, mut running) = (JoinSet::<ReplicaId>::new(), Vec::new());
-    loop {
-        let view = shown.borrow_and_update().view.clone();
-        for (assignment, bytes) in extensions(&view, node) {
-            let (volume, replica, handle, host) = (assignment.volume, assignment.replica, handle.clone(), host.clone());
-            if running.contains(&replica) {
-                continue;
-            }
-            running.push(replica);
-            let is_requested = view.volume(volume).is_some_and(|volume| volume.resize.target.is_some());
-            tasks.spawn(async move {
-                let failure = host.extend(assignment, bytes).await.err();
-                let mut pause = failure.is_some();
-                // After the commit, a failure decides nothing, and shows among the pool's problems.
-                if is_requested || failure.is_none() {
-                    let report = Command::Resize(ResizeCommand::Extended { volume, replica, bytes, failure });
-                    pause |= handle.carry_out(report).await.is_err();
-                }
-                if pause {
-                    tokio::time::sleep(RETRY_DELAY).await;
-                }
-                replica
-            });
-        }
-        tokio::select! {
-            changed = shown.changed() => if changed.is_err() { return },
-            Some(ended) = tasks.join_next() => {
-                let ended = ended.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
-                running.retain(|replica| *replica != ended);
-            }
-        }
-    }
 }

@@ -52,7 +52,7 @@ pub struct Services {
     formed: Arc<OnceLock<(ClusterId, ControlHandle)>>,
     init: mpsc::Sender<InitRequest>,
     /// Notified when `recover-cluster` has staged a new log.
-    pub(super) reseeded: Arc<tokio::sync::Notify>,
+    pub(crate) reseeded: Arc<tokio::sync::Notify>,
     tls: Tls,
     sources: Arc<stats::Sources>,
     switchboard: remote::Switchboard,

@@ -21,12 +21,12 @@ use self::pools::{Followed, PoolFollower};
 use super::Trust;
 use super::plane::{DataConfig, DataPlane, PoolPlace, PoolSpec, ReplicaProblem, ReplicaSpec};
 use super::pool::{LvmPool, diagnosis};
-use crate::control::agent::{HostFuture, PoolUsage, assignments};
-use crate::control::config::{PoolConfig, PoolIo};
-use crate::control::daemon::{HostContext, StartHost};
 use crate::control::driver::Shown;
 use crate::control::resize::as_stored;
-use crate::control::{ReplicaAssignment, ReplicaHost, ReplicaWish};
+use crate::daemon::agent::{HostFuture, PoolUsage, assignments};
+use crate::daemon::agent::{ReplicaAssignment, ReplicaHost, ReplicaWish};
+use crate::daemon::config::{PoolConfig, PoolIo};
+use crate::daemon::{HostContext, StartHost};
 use crate::lvm::Placed;
 use crate::store::{EngineKind, IoMode};
 

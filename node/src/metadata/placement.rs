@@ -15,7 +15,7 @@ use proto::convert::check_name;
 use proto::id::NodeId;
 use proto::limits::{BLOCK_SIZE, MAX_MIRROR_SIZE, MAX_MIRRORS, MAX_REPLICAS};
 
-use crate::store::container_bytes;
+use crate::pool::footprint::container_bytes;
 
 /// Largest chunk size, in bytes. An initiator's request does not usefully span more.
 pub const MAX_CHUNK: u32 = 16 << 20;

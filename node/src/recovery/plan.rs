@@ -118,7 +118,7 @@ mod tests {
 
     use super::super::report::FoundReplica;
     use super::*;
-    use crate::control::agent::assignments;
+    use crate::daemon::agent::assignments;
     use crate::metadata::state::tests::{Bench, VOLUME, rid};
     use crate::replica::superblock::Superblock;
     use crate::replica::{Format, ReplicaIds};

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use super::report::FoundReplica;
-use crate::control::config::NodeConfig;
+use crate::daemon::config::NodeConfig;
 use crate::lvm::command::Lvm;
 use crate::lvm::plan::Step;
 use crate::lvm::tags::Owner;

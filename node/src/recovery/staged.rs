@@ -9,9 +9,9 @@ use std::path::Path;
 
 use proto::file;
 
-use crate::control::config::NodeConfig;
-use crate::control::daemon::DaemonError;
-use crate::control::identity;
+use crate::daemon::DaemonError;
+use crate::daemon::config::NodeConfig;
+use crate::daemon::identity;
 use crate::metadata::Metadata;
 
 const FILE: &str = "recovered.snapshot";

@@ -17,6 +17,8 @@ use proto::limits::{MAX_MIRROR_SIZE, REGION_SIZE};
 
 use super::descriptor::{self, StoredDescriptor};
 use super::medium::Medium;
+use crate::pool::footprint::GUARD;
+pub use crate::pool::footprint::{DATA_OFFSET, container_bytes, map_offset};
 use crate::replica::format::PageCodec;
 use crate::replica::layout::{BITMAP_BITS, JOURNAL_SLOTS, Layout, MAP_REGIONS, PAGE, PageKind};
 use crate::replica::log_record::LOG_PAGES;
@@ -26,8 +28,6 @@ use crate::replica::{FileKind, FileLengths};
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
 
-/// Block *n* of the replica is at this offset plus *n* × 4096.
-pub const DATA_OFFSET: u64 = 8 * MIB;
 /// Offsets of the two copies of the volume descriptor.
 pub const DESCRIPTORS: [u64; 2] = [0, 512 * KIB];
 /// Offsets of the two copies of the superblock.
@@ -36,7 +36,6 @@ const JOURNAL: u64 = 64 * KIB;
 pub(super) const DIRTY: u64 = MIB;
 pub(super) const PRESENCE: u64 = 3 * MIB + 256 * KIB;
 const WRITE_LOG: u64 = 4 * MIB;
-const GUARD: u64 = MIB;
 /// The first bytes of a container, which hold all of the core's meta file except the block map.
 pub(super) const HEADER_BYTES: u32 = WRITE_LOG as u32;
 
@@ -45,21 +44,6 @@ const _: () = assert!(JOURNAL + JOURNAL_SLOTS * PAGE <= DESCRIPTORS[1]);
 const _: () = assert!(DIRTY + MAX_REGIONS.div_ceil(BITMAP_BITS) * PAGE <= PRESENCE);
 const _: () = assert!(PRESENCE + MAX_REGIONS.div_ceil(MAP_REGIONS).div_ceil(BITMAP_BITS) * PAGE <= WRITE_LOG);
 const _: () = assert!(WRITE_LOG + LOG_PAGES * PAGE <= DATA_OFFSET);
-
-/// The least size of a container for a replica of `blocks` blocks: a multiple of 1 MiB.
-pub fn container_bytes(blocks: u64) -> u64 {
-    let layout = Layout::new(blocks);
-    (map_offset(&layout) + layout.map_pages * PAGE).next_multiple_of(MIB) + GUARD
-}
-
-/// Where the block map begins.
-///
-/// The data is padded to a multiple of a power of two that exceeds the map's length. A larger replica therefore has its map
-/// either in the same place or entirely behind the old one, so growing never overwrites the map that is in use.
-pub fn map_offset(layout: &Layout) -> u64 {
-    let step = (layout.data_len().next_power_of_two() / 512).max(MIB);
-    DATA_OFFSET + layout.data_len().next_multiple_of(step)
-}
 
 /// Translates a range of one of the core's files to an offset in the container.
 ///

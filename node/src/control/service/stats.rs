@@ -29,7 +29,7 @@ impl Default for Sources {
 
 impl Services {
     /// Records that the node's replica server has started.
-    pub(in crate::control) fn hosts(&self, host: &Arc<dyn ReplicaHost>) {
+    pub(crate) fn hosts(&self, host: &Arc<dyn ReplicaHost>) {
         let _ = self.sources.host.set(Arc::downgrade(host));
     }
 

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use self::writers::Writers;
 use super::{Replicas, spec};
-use crate::control::{ReplicaAssignment, ReplicaWish};
+use crate::daemon::agent::{ReplicaAssignment, ReplicaWish};
 use crate::data::plane::Need;
 use crate::data::pool::diagnosis;
 use crate::store::Tampering;

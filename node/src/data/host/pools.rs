@@ -11,8 +11,8 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::{Replicas, maintain, pool_spec};
-use crate::control::agent::PoolUsage;
-use crate::control::config::PoolConfig;
+use crate::daemon::agent::PoolUsage;
+use crate::daemon::config::PoolConfig;
 use crate::data::plane::{PoolPlace, PoolSpec};
 use crate::data::pool::create_directory;
 use crate::lvm::tags::Owner;

@@ -7,8 +7,8 @@ use proto::cluster::PoolDetail;
 
 use super::guard::need;
 use super::{Replicas, supports_lvm};
-use crate::control::ReplicaAssignment;
-use crate::control::agent::PoolUsage;
+use crate::daemon::agent::PoolUsage;
+use crate::daemon::agent::ReplicaAssignment;
 use crate::data::plane::Need;
 use crate::data::pool::diagnosis;
 use crate::lvm::health::PoolReport;

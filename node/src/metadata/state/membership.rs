@@ -249,7 +249,7 @@ impl Metadata {
     }
 
     /// Makes these members the voters without a quorum, and removes every other voter. The result must replace the log
-    /// of each remaining member (see [`crate::control::identity::reseed`]).
+    /// of each remaining member (see [`crate::daemon::identity::reseed`]).
     ///
     /// # Errors
     /// Unless `voters` are 1 to [`MAX_VOTERS`] members, sorted.

@@ -52,7 +52,7 @@ impl Services {
     }
 
     /// Exchanges the keys of a cluster without a CA with every storage node that answers.
-    pub(in crate::control) async fn exchange_sealing_keys(&self) -> Result<(), Status> {
+    pub(crate) async fn exchange_sealing_keys(&self) -> Result<(), Status> {
         let ours = self.add_sealing_keys(pb::SealingKeys::default()).await?;
         let exchanges = self.clients_of(self.tls(), &self.local_view()?.members).into_iter().map(|mut node| {
             let ours = ours.clone();
@@ -64,7 +64,7 @@ impl Services {
     }
 
     /// Copies the CA's key from another storage node, always over TLS.
-    pub(in crate::control) async fn fetch_ca_key(&self, nodes: &[Member]) -> Result<(), Status> {
+    pub(crate) async fn fetch_ca_key(&self, nodes: &[Member]) -> Result<(), Status> {
         let mut last = unavailable("no other storage node is known");
         for mut node in self.clients_of(&self.tls().insisting(), nodes) {
             match tokio::time::timeout(FETCH_TIMEOUT, node.fetch_authority(pb::FetchAuthorityRequest {})).await {

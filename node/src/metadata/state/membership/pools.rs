@@ -6,8 +6,9 @@ use proto::cluster::*;
 use proto::convert::check_name;
 use proto::id::NodeId;
 
-use crate::lvm::Target;
 use crate::metadata::state::{Change, MAX_POOLS, Metadata};
+use crate::pool::disk_number;
+use crate::pool::target::Target;
 
 /// Longest name of an added pool. The rest of a name's length is for the number of a disk.
 const MAX_POOL_NAME: usize = 48;
@@ -86,7 +87,7 @@ impl Metadata {
         }
         // A volume group that the node cannot read is reported without its disks.
         let listed: Vec<String> = self.pools_of(node).map(|pool| pool.name.clone()).collect();
-        let is_unlisted_disk = |pool: &String| crate::lvm::disk_number(&name, pool).is_some() && !listed.contains(pool);
+        let is_unlisted_disk = |pool: &String| disk_number(&name, pool).is_some() && !listed.contains(pool);
         let is_here = |replica: &ReplicaInfo| {
             replica.node == node
                 && (replica.pool == name || parts.contains(&replica.pool) || is_unlisted_disk(&replica.pool))

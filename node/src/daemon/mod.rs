@@ -1,102 +1,45 @@
 //! Runs a member: locks its directory, listens, forms or rejoins its cluster, and serves until shutdown.
+//!
+//! The daemon joins the control plane ([`crate::control`]) to the data plane ([`crate::data`]).
+//!
+//! - [`config`]: the configuration file;
+//! - [`identity`]: the member's directory and its owner;
+//! - `server`: serves the gRPC services behind TLS and authorisation;
+//! - `credentials`: keeps the member's certificate and keys current;
+//! - [`agent`]: a storage node's own requests, such as reporting pools and creating replicas;
+//! - `extender`: extends its storage for a resize.
+
+pub mod agent;
+pub mod config;
+mod credentials;
+mod error;
+mod extender;
+pub mod identity;
+mod server;
 
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::net::{SocketAddr, TcpListener};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use proto::cluster::{ClusterDefinition, Refusal, Role};
-use proto::id::{ClusterId, NodeId};
-use proto::tls::{CredentialError, Tls};
+use proto::id::ClusterId;
+use proto::tls::Tls;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use uuid::Uuid;
 
-use super::agent::{HostFuture, NodeAgent, ReplicaHost};
-use super::config::{ConfigError, NodeConfig};
-use super::core::ControlCore;
-use super::driver::{self, ControlHandle, DriverError, Shown};
-use super::identity::{self, Identity, LOG_FILE, lock};
-use super::service::{InitRequest, Services};
-use super::{credentials, server};
+use self::agent::{HostFuture, NodeAgent, ReplicaHost};
+use self::config::NodeConfig;
+pub use self::error::DaemonError;
+use self::identity::{Identity, LOG_FILE, lock};
+use crate::control::core::ControlCore;
+use crate::control::driver::{self, ControlHandle, DriverError, Shown};
+use crate::control::service::{InitRequest, Services};
 use crate::metadata::Command;
 use crate::raft::core::{CoreConfig, RaftCore};
 use crate::raft::log_store::{LogError, LogStore, RedbStore};
-
-/// Why a member failed to start or had to stop.
-#[derive(Debug, thiserror::Error)]
-pub enum DaemonError {
-    /// The configuration is unreadable or invalid.
-    #[error(transparent)]
-    Config(#[from] ConfigError),
-    /// An I/O error in the member's directory.
-    #[error("{path}: {source}")]
-    Dir { path: PathBuf, source: std::io::Error },
-    /// Another process uses the directory.
-    #[error("{dir} is in use by another process: is {name} running already?")]
-    Locked {
-        dir: PathBuf,
-        /// The member's name.
-        name: String,
-    },
-    /// The directory belongs to another member or another cluster.
-    #[error(
-        "{dir} belongs to member {found_member} of cluster {found}, \
-         and this is member {member} of cluster {wanted}: use another directory"
-    )]
-    Foreign {
-        dir: PathBuf,
-        /// The cluster recorded in the directory.
-        found: ClusterId,
-        /// The member recorded in the directory.
-        found_member: NodeId,
-        /// The configured cluster.
-        wanted: ClusterId,
-        /// The configured member.
-        member: NodeId,
-    },
-    /// The directory's identity file is damaged or contradicts the configuration.
-    #[error("{path}: {why}")]
-    Identity { path: PathBuf, why: String },
-    /// The cluster has removed this member.
-    #[error(
-        "this member was removed from cluster {cluster} and cannot return: stop and disable its service; \
-         to use this host again, delete {dir} and run `cluster join`"
-    )]
-    Removed {
-        /// The cluster's name.
-        cluster: String,
-        dir: PathBuf,
-    },
-    /// The member's TLS credentials are missing or unusable.
-    #[error(transparent)]
-    Credentials(#[from] CredentialError),
-    /// `recover-cluster` has staged a new raft log, which the next start installs.
-    #[error("stopped for `cluster recover-cluster`: start this member again")]
-    Reseeded,
-    /// A listen address cannot be bound.
-    #[error("{name} cannot listen on {addr}: {source}")]
-    Listen {
-        /// The member's name.
-        name: String,
-        addr: SocketAddr,
-        source: std::io::Error,
-    },
-    /// The raft log cannot be opened.
-    #[error(transparent)]
-    Log(#[from] LogError),
-    /// The control core or its log failed.
-    #[error(transparent)]
-    Driver(#[from] DriverError),
-    /// The replica server failed to start.
-    #[error("replicas: {0}")]
-    Host(String),
-    /// The gRPC server failed.
-    #[error("gRPC server: {0}")]
-    Serve(#[from] tonic::transport::Error),
-}
 
 /// The replica server's start-up parameters.
 pub struct HostContext {

@@ -9,8 +9,8 @@ use proto::level::FeatureLevel;
 use proto::tls::{CredentialDir, CredentialError, Pending, Tls, describe, unix_ms};
 
 use super::config::NodeConfig;
-use super::driver::ControlHandle;
-use super::service::Services;
+use crate::control::driver::ControlHandle;
+use crate::control::service::Services;
 use crate::metadata::Command;
 use crate::metadata::state::security::SecurityCommand;
 

@@ -42,7 +42,7 @@ use crate::lvm::Target;
 ///     control_addr = "127.0.0.1:7400"
 ///     data_addr = "127.0.0.1:7401"
 /// "#;
-/// let config = node::control::NodeConfig::parse(text).unwrap();
+/// let config = node::daemon::config::NodeConfig::parse(text).unwrap();
 /// assert_eq!(config.pools[0].name, "pool-1");
 /// ```
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

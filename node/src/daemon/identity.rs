@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::config::NodeConfig;
-use super::daemon::{DaemonError, voters};
+use super::{DaemonError, voters};
 use crate::metadata::state::membership::MembershipCommand;
 use crate::metadata::{Answer, Command, Metadata, Proposal};
 use crate::raft::core::Persist;
@@ -276,7 +276,7 @@ mod tests {
     use proto::id::ClusterId;
 
     use super::*;
-    use crate::control::config::tests::GOOD;
+    use crate::daemon::config::tests::GOOD;
 
     const CLUSTER: &str = r#"{"id": "00000000-0000-0000-0000-00000000004d", "name": "test", "members": [
         {"id": 1, "name": "node-1", "role": "node", "control_addr": "127.0.0.1:1", "data_addr": "127.0.0.1:2"}]}"#;

@@ -24,8 +24,8 @@ use tonic::service::InterceptorLayer;
 use tonic::transport::Server;
 
 use super::config::NodeConfig;
-use super::relay::{Relay, Way};
-use super::service::Services;
+use crate::control::relay::{Relay, Way};
+use crate::control::service::Services;
 use crate::raft::transport::MAX_BATCH_BYTES;
 
 /// Longest request to the `Credentials` service, which callers without a certificate can reach.

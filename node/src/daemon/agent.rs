@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::config::NodeConfig;
-use super::driver::{ControlHandle, Shown};
+use crate::control::driver::{ControlHandle, Shown};
 use crate::metadata::Command;
 use crate::metadata::state::MAX_POOLS;
 use crate::metadata::state::healing::HealingCommand;
@@ -191,7 +191,7 @@ impl NodeAgent {
         // The set ends its task when this future is dropped.
         let mut extender = JoinSet::new();
         if let Some(host) = self.host.clone() {
-            extender.spawn(super::resize::extend_storage(self.config.id, self.handle.clone(), host));
+            extender.spawn(super::extender::extend_storage(self.config.id, self.handle.clone(), host));
         }
         loop {
             self.once(&mut shown, measure).await;
@@ -400,9 +400,9 @@ async fn carry_out(config: &NodeConfig, handle: &ControlHandle, command: Command
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::control::config::tests::GOOD;
     use crate::control::core::ControlCore;
     use crate::control::driver;
+    use crate::daemon::config::tests::GOOD;
     use crate::metadata::state::tests::{Bench, definition};
     use crate::raft::core::{CoreConfig, RaftCore};
     use crate::raft::log_store::{LogStore, MemoryStore};

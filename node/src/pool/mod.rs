@@ -1,0 +1,12 @@
+//! What both the metadata and the storage back ends must know about pools. There is no I/O.
+//!
+//! - [`target`]: the names of volume groups and thin pools;
+//! - [`footprint`]: the space that a replica takes on a device.
+
+pub mod footprint;
+pub mod target;
+
+/// The number of the disk that `name` stands for, if it names a disk of the thick pool `pool`: `pool.3` is disk 3.
+pub fn disk_number(pool: &str, name: &str) -> Option<u32> {
+    name.strip_prefix(pool)?.strip_prefix('.')?.parse().ok()
+}
