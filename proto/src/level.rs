@@ -129,6 +129,10 @@ impl VolumeInfo {
     ///
     /// Replica layouts and pool kinds are private to the nodes, so level 2 asks nothing new of a gateway.
     pub fn gateway_level(&self) -> FeatureLevel {
+        // An older gateway would neither close a borrowed volume nor keep an incomplete one from its hosts.
+        if self.is_withheld() {
+            return FeatureLevel::LIBRARY_SESSIONS;
+        }
         // An older gateway would ignore the options, and would write plaintext to an encrypted volume.
         if !crate::cluster::is_default(&self.options) {
             return FeatureLevel::VOLUME_OPTIONS;

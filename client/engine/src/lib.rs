@@ -4,6 +4,8 @@
 pub mod crypt;
 pub mod link;
 pub mod mirror;
+#[doc(hidden)]
+pub mod owner;
 pub mod volume;
 
 use client_block::{allocation, block, clock};

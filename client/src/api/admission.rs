@@ -1,10 +1,14 @@
-//! Decides whether a client may open a volume, and in which gateway's name.
+//! Decides whether a client may open a volume, and under which name.
 //!
-//! The cluster opens sessions only for registered gateways, so a client borrows a gateway's name. The leader lets a
-//! gateway replace its own session, and therefore cannot keep two clients apart. These checks do that. They only
-//! prevent accidents: if two clients race past them, the later session fences the earlier one (R1, R3).
+//! From feature level 4 a client has a name of its own, and raft refuses it while another owner's lease may be live.
+//! These checks then only tell a busy volume from one that is about to be free.
+//!
+//! Below that level the cluster opens sessions only for registered gateways, so a client uses a gateway's name. The
+//! leader lets a gateway replace its own session, and therefore cannot keep two clients apart. These checks do that. If
+//! two clients race past them, the later session fences the earlier one (R1, R3).
 
-use proto::cluster::{ClusterStatus, VolumeInfo};
+use proto::cluster::{ClusterStatus, VolumeInfo, is_library_client};
+use proto::level::FeatureLevel;
 use proto::limits::LEASE_MS;
 
 use super::Error;
@@ -12,8 +16,10 @@ use super::Error;
 /// The outcome of [`decide`].
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Admission {
-    /// Open the session in this gateway's name.
+    /// Open the session under this name.
     Open(String),
+    /// Make the gateways close the volume first.
+    Claim,
     /// The leader may not have heard from a live owner or gateway yet. Read the status again.
     Undecided,
 }
@@ -22,8 +28,14 @@ pub(super) enum Admission {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Facts {
     volume: String,
+    /// The client's own name, if the feature level allows it.
+    own_name: Option<String>,
+    may_borrow: bool,
     export: Option<String>,
-    /// The gateway named by the open session, unless that is a maintenance session.
+    /// The library client that has claimed the volume.
+    claim: Option<String>,
+    is_in_maintenance: bool,
+    /// The owner of the open session, unless that is a maintenance session.
     owner: Option<String>,
     /// Time since the leader last heard from that session; `None` if it never has.
     owner_silent_ms: Option<u64>,
@@ -32,7 +44,7 @@ pub(super) struct Facts {
 }
 
 impl Facts {
-    pub(super) fn gather(status: &ClusterStatus, volume: &VolumeInfo) -> Self {
+    pub(super) fn gather(status: &ClusterStatus, volume: &VolumeInfo, own_name: &str, may_borrow: bool) -> Self {
         let age = |heard_unix_ms: u64| status.now_unix_ms.saturating_sub(heard_unix_ms);
         let report = status.sessions.iter().find(|s| s.volume == volume.id && s.epoch == volume.session.epoch);
         let gateways = status.gateways.iter().filter_map(|g| Some((g.name.clone(), age(g.heard_unix_ms?))));
@@ -41,7 +53,11 @@ impl Facts {
         let gateways = gateways.filter(|(name, _)| !is_live || volume.session.owner() == Some(name));
         Self {
             volume: volume.name.clone(),
+            own_name: (status.view.feature_level >= FeatureLevel::LIBRARY_SESSIONS).then(|| own_name.to_owned()),
+            may_borrow,
             export: volume.export.clone(),
+            claim: volume.healing.claim.clone(),
+            is_in_maintenance: volume.is_in_maintenance(),
             owner: volume.session.owner().filter(|_| !volume.is_in_maintenance()).map(str::to_owned),
             owner_silent_ms: report.map(|report| age(report.heard_unix_ms)),
             gateway: gateways
@@ -53,21 +69,31 @@ impl Facts {
 /// `waited` says that every live owner and gateway has had time to reach the leader. The result is then definite.
 pub(super) fn decide(facts: Facts, waited: bool) -> Result<Admission, Error> {
     let volume = facts.volume;
-    if let Some(gateway) = facts.export {
+    let is_exported = facts.export.is_some();
+    if let Some(gateway) = facts.export.filter(|_| !facts.may_borrow || facts.own_name.is_none()) {
         return Err(Error::InUse { volume, gateway, exported: true });
     }
-    if let Some(gateway) = facts.owner {
+    let is_claimed = facts.claim.is_some();
+    if let Some(client) = facts.claim.filter(|client| Some(client) != facts.own_name.as_ref()) {
+        return Err(Error::InUse { volume, gateway: client, exported: false });
+    }
+    // The gateway of an exported or claimed volume closes it for the client.
+    if let Some(owner) = facts.owner.filter(|owner| is_library_client(owner) || !is_exported && !is_claimed) {
         match facts.owner_silent_ms {
-            Some(silent_ms) if silent_ms < LEASE_MS => return Err(Error::InUse { volume, gateway, exported: false }),
+            Some(silent_ms) if silent_ms < LEASE_MS => {
+                return Err(Error::InUse { volume, gateway: owner, exported: false });
+            }
             None if !waited => return Ok(Admission::Undecided),
             // The owner exited without closing its session.
             _ => {}
         }
     }
-    match facts.gateway {
-        Some((gateway, silent_ms)) if silent_ms < LEASE_MS => Ok(Admission::Open(gateway)),
-        None if !waited => Ok(Admission::Undecided),
-        _ => Err(Error::NoGateway),
+    match (facts.own_name, facts.gateway) {
+        (Some(_), _) if (is_exported || facts.is_in_maintenance) && !is_claimed => Ok(Admission::Claim),
+        (Some(own_name), _) => Ok(Admission::Open(own_name)),
+        (None, Some((gateway, silent_ms))) if silent_ms < LEASE_MS => Ok(Admission::Open(gateway)),
+        (None, None) if !waited => Ok(Admission::Undecided),
+        (None, _) => Err(Error::NoGateway),
     }
 }
 
@@ -75,16 +101,19 @@ pub(super) fn decide(facts: Facts, waited: bool) -> Result<Admission, Error> {
 mod tests {
     use super::*;
 
+    fn in_use(owner: &str, exported: bool) -> Result<Admission, Error> {
+        Err(Error::InUse { volume: "v".into(), gateway: owner.into(), exported })
+    }
+
     #[test]
-    fn only_a_volume_without_a_live_owner_is_opened() {
+    fn below_level_4_only_a_volume_without_a_live_owner_is_opened_in_a_gateways_name() {
         let free = Facts { volume: "v".into(), gateway: Some(("g".into(), 10)), ..Facts::default() };
         let owned = |owner_silent_ms| Facts { owner: Some("o".into()), owner_silent_ms, ..free.clone() };
         let open = || Ok(Admission::Open("g".into()));
-        let in_use = |exported| Err(Error::InUse { volume: "v".into(), gateway: "o".into(), exported });
         for (facts, waited, expected) in [
             (free.clone(), false, open()),
-            (Facts { export: Some("o".into()), ..free.clone() }, true, in_use(true)),
-            (owned(Some(LEASE_MS - 1)), true, in_use(false)),
+            (Facts { export: Some("o".into()), may_borrow: true, ..free.clone() }, true, in_use("o", true)),
+            (owned(Some(LEASE_MS - 1)), true, in_use("o", false)),
             (owned(Some(LEASE_MS)), false, open()),
             (owned(None), false, Ok(Admission::Undecided)),
             (owned(None), true, open()),
@@ -93,6 +122,26 @@ mod tests {
             (Facts { gateway: Some(("g".into(), LEASE_MS)), ..free.clone() }, false, Err(Error::NoGateway)),
         ] {
             assert_eq!(decide(facts.clone(), waited), expected, "{facts:?}, waited: {waited}");
+        }
+    }
+
+    #[test]
+    fn client_with_its_own_name_needs_no_gateway_and_claims_only_from_gateways() {
+        let some = |name: &str| Some(name.to_owned());
+        let free = Facts { volume: "v".into(), own_name: some("me@h"), may_borrow: true, ..Facts::default() };
+        let served = Facts { export: some("g"), owner: some("g"), owner_silent_ms: Some(0), ..free.clone() };
+        let open = || Ok(Admission::Open("me@h".into()));
+        for (facts, expected) in [
+            (free.clone(), open()),
+            (Facts { is_in_maintenance: true, ..free }, Ok(Admission::Claim)),
+            (served.clone(), Ok(Admission::Claim)),
+            (Facts { claim: some("me@h"), ..served.clone() }, open()),
+            (Facts { claim: some("other@h"), ..served.clone() }, in_use("other@h", false)),
+            (Facts { owner: some("other@h"), ..served.clone() }, in_use("other@h", false)),
+            (Facts { export: None, ..served.clone() }, in_use("g", false)),
+            (Facts { may_borrow: false, ..served }, in_use("g", true)),
+        ] {
+            assert_eq!(decide(facts.clone(), false), expected, "{facts:?}");
         }
     }
 }

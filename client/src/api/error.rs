@@ -22,8 +22,8 @@ pub enum Error {
     /// No volume has this name.
     #[error("there is no volume {volume}; `cluster list-volumes` shows what exists")]
     UnknownVolume { volume: String },
-    /// The volume has another owner: `gateway` if it is `exported`, or else a verify, a scrub or another client
-    /// that holds a session in that gateway's name.
+    /// The volume has another owner: `gateway` if it is `exported`, or else the gateway that runs a verify or a
+    /// scrub, or another client.
     #[error("volume {volume} is open on {gateway} and can have only one owner; {}", in_use_hint(volume, *exported))]
     InUse { volume: String, gateway: String, exported: bool },
     /// The volume is encrypted, and [`open`](super::Client::open) has no key.
@@ -37,8 +37,10 @@ pub enum Error {
     /// The secret opens none of the volume's key slots.
     #[error("cannot unlock volume {volume}: {cause}")]
     Key { volume: String, cause: crate::crypt::KeyError },
-    /// A session is opened in the name of a running gateway, and none is running.
-    #[error("no gateway is up, and a session is opened in a gateway's name; start one with `cluster gateway`")]
+    /// Below feature level 4 a session is opened in the name of a running gateway, and none is running.
+    #[error(
+        "no gateway is up, and below feature level 4 a session needs one; start a gateway, or run `cluster finish-upgrade`"
+    )]
     NoGateway,
     /// The session opened, but the volume did not start serving. The session was closed again.
     #[error("volume {volume} is not serving after {} s; `cluster status` shows which replicas are down", waited.as_secs())]
@@ -77,7 +79,8 @@ pub enum Error {
     WritesLost,
 
     // The session has ended. Writes that were in flight may or may not have taken effect.
-    /// Another owner has opened the volume and fenced this session (R1).
+    /// Another owner has opened the volume and fenced this session (R1), or a borrowed volume has returned to its
+    /// gateway because the lease lapsed.
     #[error("volume {volume} was taken over by another owner; open it again when it is free")]
     Superseded { volume: String },
     /// The volume stopped for a reason that needs an operator (R8).

@@ -30,6 +30,7 @@ pub(super) type Ending = Option<Result<(), Error>>;
 pub(super) enum Message {
     Submit(Submission),
     Run(Box<dyn FnOnce(LocalVolume) -> LocalBoxFuture<'static, ()> + Send>),
+    SetIncomplete(bool, oneshot::Sender<Result<(), Error>>),
     Close,
 }
 
@@ -181,6 +182,21 @@ impl VolumeHandle {
         drop(self.thread.send(Message::Run(Box::new(run))));
         match result.await {
             Ok(output) => Ok(output.unwrap_or_else(|panic| resume_unwind(panic))),
+            Err(_) => Err(self.shared.end_reason().await),
+        }
+    }
+
+    /// Records in the cluster whether the volume holds an unfinished import. No gateway serves it while it does. Set
+    /// the mark before the first write, and clear it after a flush. It needs feature level 4.
+    ///
+    /// # Errors
+    /// [`Error::NoQuorum`], [`Error::Cluster`], or the reason why the session ended.
+    #[doc(hidden)]
+    pub async fn set_incomplete(&self, incomplete: bool) -> Result<(), Error> {
+        let (reply, result) = oneshot::channel();
+        drop(self.thread.send(Message::SetIncomplete(incomplete, reply)));
+        match result.await {
+            Ok(result) => result,
             Err(_) => Err(self.shared.end_reason().await),
         }
     }

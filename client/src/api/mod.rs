@@ -16,8 +16,9 @@
 //!
 //! The private parts:
 //!
-//! - `admission`: decides whether a volume may be opened, and in which gateway's name;
+//! - `admission`: decides whether a volume may be opened, and under which name;
 //! - `allocation`: the query for the mapped parts of a volume;
+//! - `opening`: obtains the session, and first claims a volume that a gateway has open;
 //! - `owner`: the thread that owns one open volume, from opening the session to releasing it;
 //! - `queue`: requests in flight on that thread;
 //! - `handle`: the caller's side of a request.
@@ -26,6 +27,7 @@ mod admission;
 mod allocation;
 mod error;
 mod handle;
+mod opening;
 mod owner;
 mod queue;
 
@@ -40,6 +42,7 @@ use serde::Deserialize;
 
 pub use self::error::Error;
 pub use self::handle::{LocalVolume, MAX_TRANSFER_BYTES, VolumeHandle};
+use self::opening::OpenRequest;
 use crate::block::SECTOR;
 use crate::control::{ControlClient, ControlConfig};
 use crate::crypt::{Secret, VolumeKey};
@@ -118,10 +121,10 @@ impl Client {
     /// once that client's lease has expired. If this future is dropped, the volume is closed in the background.
     ///
     /// # Errors
-    /// [`Error::UnknownVolume`], [`Error::InUse`], [`Error::Locked`], [`Error::NoGateway`], [`Error::NoQuorum`], or
-    /// [`Error::NotServing`] after 40 seconds.
+    /// [`Error::UnknownVolume`], [`Error::InUse`], [`Error::Locked`], [`Error::NoQuorum`], [`Error::NotServing`] after
+    /// 40 seconds, or below feature level 4 [`Error::NoGateway`].
     pub async fn open(&self, name: &str) -> Result<VolumeHandle, Error> {
-        self.open_as(name, None).await
+        self.open_as(OpenRequest { volume: name.into(), key: None, may_borrow: false }).await
     }
 
     /// Like [`open`](Self::open), for an encrypted volume. `secret` must open one of its key slots.
@@ -145,18 +148,28 @@ impl Client {
     /// # Errors
     /// [`Error::KeyMismatch`], or as for [`open`](Self::open).
     pub async fn open_with_key(&self, name: &str, key: Arc<VolumeKey>) -> Result<VolumeHandle, Error> {
-        self.open_as(name, Some(key)).await
+        self.open_as(OpenRequest { volume: name.into(), key: Some(key), may_borrow: false }).await
     }
 
-    async fn open_as(&self, name: &str, key: Option<Arc<VolumeKey>>) -> Result<VolumeHandle, Error> {
-        let volume = owner::spawn(self.clone(), name, key).await?;
+    /// Like [`open`](Self::open) or [`open_with_key`](Self::open_with_key), but also takes an exported volume from its
+    /// gateways, which ends the sessions of its initiators. The export stays in place. The gateways serve the volume
+    /// again when it is closed here, or when this client has not renewed its lease for 6 seconds.
+    ///
+    /// # Errors
+    /// As for those methods. Below feature level 4, an exported volume is still [`Error::InUse`].
+    pub async fn borrow_volume(&self, name: &str, key: Option<Arc<VolumeKey>>) -> Result<VolumeHandle, Error> {
+        self.open_as(OpenRequest { volume: name.into(), key, may_borrow: true }).await
+    }
+
+    async fn open_as(&self, request: OpenRequest) -> Result<VolumeHandle, Error> {
+        let volume = owner::spawn(self.clone(), request).await?;
         // A read completes only when the mirror is serving and the lease is live.
         match tokio::time::timeout(OPEN_TIMEOUT, volume.read(0, SECTOR as usize)).await {
             Ok(Ok(_) | Err(Error::Medium { .. })) => Ok(volume),
             Ok(Err(error)) => Err(error),
             Err(_) => {
                 let _ = volume.close().await;
-                Err(Error::NotServing { volume: name.to_owned(), waited: OPEN_TIMEOUT })
+                Err(Error::NotServing { volume: volume.name().to_owned(), waited: OPEN_TIMEOUT })
             }
         }
     }

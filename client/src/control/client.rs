@@ -4,6 +4,7 @@ mod access;
 mod events;
 mod healing;
 mod iqn;
+mod library;
 mod membership;
 mod options;
 mod partners;

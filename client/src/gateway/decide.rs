@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+pub use client_engine::owner::{Want, is_forgotten};
 use proto::cluster::{
     ClusterView, InSyncSet, MirrorInfo, OpenedSession, Refusal, VolumeInfo, VolumeSession, VolumeState,
 };
@@ -11,25 +12,13 @@ use proto::limits::{BLOCK_SIZE, CLOCK_DRIFT_PERMILLE};
 use crate::block::DeviceInfo;
 use crate::mirror::{Desired, MirrorConfig, ReplicaDef, SetDecision};
 
-/// The desired state of a volume on this gateway.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Want {
-    /// Open and offered to initiators.
-    Export,
-    /// Open only for a verify or scrub.
-    Open,
-    /// Open only for repairs, moves and scheduled scrubs, and only while no other session is wanted.
-    Maintain,
-    /// Closed.
-    Nothing,
-}
-
 /// The volumes that this gateway should have open. `pinned` says whether a verify or scrub needs a volume.
 pub fn wants(view: &ClusterView, gateway: &str, pinned: impl Fn(VolumeId) -> bool) -> BTreeMap<VolumeId, Want> {
     let mut wanted = BTreeMap::new();
-    for volume in view.volumes.iter().filter(|v| v.state == VolumeState::Ready) {
+    for volume in view.volumes.iter().filter(|v| v.state == VolumeState::Ready && v.borrower().is_none()) {
         if volume.export.as_deref() == Some(gateway) {
-            wanted.insert(volume.id, Want::Export);
+            // An incomplete volume stays open, so that it is still resynchronised and moved.
+            wanted.insert(volume.id, if volume.is_incomplete() { Want::Open } else { Want::Export });
         // A volume that is exported elsewhere belongs to that gateway.
         } else if volume.export.is_none() && pinned(volume.id) {
             wanted.insert(volume.id, Want::Open);
@@ -38,6 +27,21 @@ pub fn wants(view: &ClusterView, gateway: &str, pinned: impl Fn(VolumeId) -> boo
         }
     }
     wanted
+}
+
+/// Limits what is wanted of the session `opened`. The wish may come from a view that is older than the session.
+pub(super) fn limit_to_session(wanted: Want, opened: &OpenedSession, view: &ClusterView) -> Want {
+    let current = view.volume(opened.volume.id).filter(|_| view.revision >= opened.revision);
+    let current = current.unwrap_or(&opened.volume);
+    // A session addresses a replica by its node, so only a new session finds a replica that another node has adopted.
+    let has_moved = opened.volume.mirrors.iter().zip(&current.mirrors).any(|(old, new)| {
+        old.replicas.iter().any(|old| new.replicas.iter().any(|new| new.id == old.id && new.node != old.node))
+    });
+    match wanted {
+        _ if has_moved => Want::Nothing,
+        Want::Export if current.is_incomplete() => Want::Open,
+        wanted => wanted,
+    }
 }
 
 /// When a lease expires on its holder's clock, if it was requested at `sent` and granted for `lease_ms` (R3).
@@ -58,12 +62,6 @@ pub fn old_lease_until(now: u64, old_lease_ms: u64) -> u64 {
 /// this session's, and its lease simply expires.
 pub fn is_superseded(current: Option<&VolumeSession>, epoch: Epoch) -> bool {
     current.is_none_or(|c| c.epoch != epoch || c.owner().is_none())
-}
-
-/// Whether raft has forgotten an epoch that a replica knows. A new epoch exceeds every epoch that raft has issued, so
-/// this means that the voters were restored from an old backup (R8).
-pub fn is_forgotten(opened: Epoch, fenced: Epoch) -> bool {
-    opened <= fenced
 }
 
 /// Tracks a session's forced recoveries. Each is forwarded once, because it covers only what is blocked at that time.

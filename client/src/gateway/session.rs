@@ -1,6 +1,8 @@
 //! The control-plane steps of a volume session, shared by the gateway and the client library: open the session,
 //! configure the volume, follow the metadata, commit in-sync sets, release the session. [`decide`] interprets the
-//! individual responses.
+//! individual responses, and `driver` runs an open session.
+
+pub(crate) mod driver;
 
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
@@ -26,7 +28,7 @@ const PROPOSE_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Delay between attempts to release a session or to finish a recovery.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Opens a session under a new epoch in the name of `gateway`, unless another gateway's lease may be live (R1).
+/// Opens a session under a new epoch in the name of `gateway`, unless another owner's lease may be live (R1).
 pub(crate) async fn open(
     control: &ControlClient,
     volume: VolumeId,
@@ -56,7 +58,7 @@ pub(crate) async fn release(control: &ControlClient, volume: VolumeId, epoch: Ep
 }
 
 /// Passes metadata changes to an open volume: addresses, the size, settings, planned changes, scrubs and forced recoveries.
-pub(crate) struct MetadataFollower {
+struct MetadataFollower {
     lease: Lease,
     recovery: decide::Recovery,
     resync_limit: Option<u64>,
@@ -67,7 +69,7 @@ pub(crate) struct MetadataFollower {
 }
 
 impl MetadataFollower {
-    pub(crate) fn new(lease: &Lease) -> Self {
+    fn new(lease: &Lease) -> Self {
         Self {
             lease: lease.clone(),
             recovery: decide::Recovery::of(lease.epoch),
@@ -79,7 +81,7 @@ impl MetadataFollower {
         }
     }
 
-    pub(crate) fn apply(&mut self, control: &ControlClient, view: &ClusterView) {
+    fn apply(&mut self, control: &ControlClient, view: &ClusterView) {
         let commands = &self.lease.commands;
         for member in &view.members {
             let _ = commands.send(VolumeCommand::NodeAt { node: member.id, addr: member.data_addr.clone() });
@@ -186,13 +188,13 @@ pub fn propose_set(
 }
 
 /// What a proposal changes, given the members that the in-sync set has afterwards.
-pub(crate) enum Proposal {
+enum Proposal {
     Set { awaited: Vec<ReplicaId> },
     Redefinition(Redefinition),
 }
 
 /// Like [`propose_set`], for either kind of proposal.
-pub(crate) fn propose(
+fn propose(
     control: &ControlClient,
     opened: &OpenedSession,
     mirror: usize,

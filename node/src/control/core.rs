@@ -16,10 +16,11 @@ use raft::prelude::Message;
 use uuid::Uuid;
 
 use self::members::is_reconfiguration;
-use super::lease::{BootMs, LeaseTable};
+use super::lease::{BootMs, Borrowers, LeaseTable};
 use super::upgrade::{Versions, init_request};
 use crate::metadata::command::{LeaseVerdict, PlannedMirror, PlannedReplica};
 use crate::metadata::placement::{place_in_zones, rooms};
+use crate::metadata::state::LibraryCommand;
 use crate::metadata::{Answer, Command, Metadata, Proposal};
 use crate::raft::core::{Committed, Output as RaftOutput, Persist, RaftCore};
 
@@ -189,6 +190,7 @@ pub struct ControlCore {
     raft: RaftCore,
     machine: Metadata,
     leases: LeaseTable,
+    borrowers: Borrowers,
     waiting: BTreeMap<Ticket, (BootMs, Waiting)>,
     by_request: BTreeMap<Uuid, BTreeSet<Ticket>>,
     heard: BTreeMap<u64, Heard>,
@@ -232,6 +234,7 @@ impl ControlCore {
             raft,
             machine,
             leases: LeaseTable::default(),
+            borrowers: Borrowers::default(),
             waiting: BTreeMap::new(),
             by_request: BTreeMap::new(),
             heard: BTreeMap::new(),
@@ -330,6 +333,18 @@ impl ControlCore {
         self.retry_rounds(now);
         self.propose_reconfiguration(now);
         self.propose_initial_level();
+        self.drop_lapsed_claims(now);
+    }
+
+    /// Returns the volumes of silent borrowers to their gateways.
+    fn drop_lapsed_claims(&mut self, now: Now) {
+        let volumes = self.leases.leading_since().into_iter().flat_map(|_| self.machine.volumes().values());
+        for (volume, client) in self.borrowers.tick(volumes.filter_map(|it| Some((it.id, it.borrower()?)))) {
+            let id = Uuid::new_v5(&volume.0, format!("{client} lapsed at {}", now.boot_ms).as_bytes());
+            let request = RequestId { id, since: self.machine.revision() };
+            let command = Command::Library(LibraryCommand::DropClaim { volume, client });
+            self.propose_own(&Proposal { request, command });
+        }
     }
 
     fn message(&mut self, now: Now, message: Message, out: &mut Vec<Output>) {
@@ -421,11 +436,13 @@ impl ControlCore {
                 self.plan(now, id, spec).and_then(|command| self.propose(now, ticket, id, command))
             }
             Request::Open { request, volume, gateway, take_over } => {
+                self.borrowers.heard(&gateway);
                 let known = self.machine.volumes().get(&volume);
                 let admitted = known.map_or(Ok(()), |known| known.admit_gateway(&gateway, &software));
                 admitted.and_then(|()| self.open(now, ticket, request, volume, gateway, take_over))
             }
             Request::Renew { gateway, mut sessions } => {
+                self.borrowers.heard(&gateway);
                 // A volume may have gained a feature, such as an access list, since an older gateway opened it.
                 let volumes = self.machine.volumes();
                 sessions.retain(|it| volumes.get(&it.volume).is_none_or(|it| it.gateway_level() <= software.level));

@@ -37,6 +37,8 @@
 //! *Lengths.* A remote gateway's session has a longer lease period. No session opens until that lease has ended, so only
 //! the latest session can have one.
 
+mod borrowers;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use proto::cluster::{SessionState, VolumeSession};
@@ -44,6 +46,8 @@ use proto::id::{Epoch, VolumeId};
 use proto::limits::{CLOCK_DRIFT_PERMILLE, LEASE_MS};
 use proto::mutant::{self, Mutant};
 use uuid::Uuid;
+
+pub(super) use self::borrowers::Borrowers;
 
 /// Milliseconds of CLOCK_BOOTTIME.
 pub type BootMs = u64;

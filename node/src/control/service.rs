@@ -3,6 +3,7 @@
 mod access;
 mod events;
 mod healing;
+mod library;
 mod membership;
 mod partners;
 mod recovery;
@@ -209,7 +210,11 @@ impl Control for Services {
         let open = Request::Open {
             request: message.request.try_into().map_err(bad)?,
             volume: convert::volume_id("volume", &message.volume).map_err(bad)?,
-            gateway: gateway_name(message.gateway)?.unwrap_or_default(),
+            gateway: if is_library_client(&message.gateway) {
+                library::client_name(message.gateway)?
+            } else {
+                gateway_name(message.gateway)?.unwrap_or_default()
+            },
             take_over: message.take_over,
         };
         match self.ask(from_gateway(message.software, open)).await? {

@@ -10,6 +10,7 @@ use proto::pb::control_server::ControlServer;
 use proto::pb::credentials_server::CredentialsServer;
 use proto::pb::events_server::EventsServer;
 use proto::pb::healing_server::HealingServer;
+use proto::pb::library_server::LibraryServer;
 use proto::pb::member_statistics_server::MemberStatisticsServer;
 use proto::pb::membership_server::MembershipServer;
 use proto::pb::partners_server::PartnersServer;
@@ -65,6 +66,7 @@ pub(super) fn serve(
         .add_service(Relay::new(EventsServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(ReservationsServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(PartnersServer::new(services.clone()), way.clone()))
+        .add_service(Relay::new(LibraryServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(RemoteServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(HealingServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(MembershipServer::new(services.clone()), way.clone()))

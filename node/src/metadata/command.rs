@@ -7,6 +7,7 @@ use proto::id::{Epoch, MirrorId, NodeId, ReplicaId, SetVersion, VolumeId};
 use proto::level::FeatureLevel;
 use serde::{Deserialize, Serialize};
 
+use super::state::LibraryCommand;
 use super::state::access::AccessCommand;
 use super::state::events::EventsCommand;
 use super::state::healing::HealingCommand;
@@ -254,6 +255,8 @@ pub enum Command {
     Remote(RemoteCommand),
     /// Take-overs between the two gateways of a volume.
     Partners(PartnersCommand),
+    /// Volumes that library clients borrow, and unfinished imports.
+    Library(LibraryCommand),
     /// Persistent reservations.
     Reservations(ReservationsCommand),
     /// The list of events in the cluster.

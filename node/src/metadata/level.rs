@@ -1,6 +1,6 @@
 //! The feature level that each command needs, and the rule that admits a command at the cluster's level.
 
-use proto::cluster::{Pool, Refusal, is_default};
+use proto::cluster::{Pool, Refusal, is_default, is_library_client};
 use proto::level::FeatureLevel;
 
 use super::{Command, Metadata};
@@ -13,6 +13,8 @@ impl Command {
         match self {
             Self::CreateVolume { spec, .. } if !is_default(&spec.options) => FeatureLevel::VOLUME_OPTIONS,
             Self::ChangeOptions { .. } => FeatureLevel::VOLUME_OPTIONS,
+            Self::OpenSession { gateway, .. } if is_library_client(gateway) => FeatureLevel::LIBRARY_SESSIONS,
+            Self::Library(_) => FeatureLevel::LIBRARY_SESSIONS,
             Self::Init { .. }
             | Self::UpdateMember { .. }
             | Self::RegisterGateway { .. }

@@ -29,6 +29,8 @@ use uuid::Uuid;
 
 pub(super) use self::answers::Remembered;
 pub use self::answers::{Answer, MAX_ANSWERS};
+#[doc(hidden)]
+pub use self::sessions::LibraryCommand;
 use super::command::{Command, Proposal};
 
 /// Most volumes, including tombstones. `CreateVolume` is then refused.
@@ -203,6 +205,7 @@ impl Metadata {
             Command::Events(command) => self.apply_events(command, change),
             Command::Reservations(command) => self.apply_reservations(command, change),
             Command::Partners(command) => self.apply_partners(command, change),
+            Command::Library(command) => self.apply_library(command, change),
             Command::Remote(command) => self.apply_remote(command, change),
             Command::Access(command) => self.apply_access(command, change),
         }

@@ -268,7 +268,7 @@ pub struct Scrub {
     pub repaired: u64,
 }
 
-/// A volume's maintenance session and scrubs.
+/// The work on a volume that does not come from its hosts: maintenance sessions, scrubs and imports.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeHealing {
     /// See [`VolumeInfo::caretaker`].
@@ -279,6 +279,14 @@ pub struct VolumeHealing {
     pub scrub: Option<Scrub>,
     /// The last scrub that finished.
     pub last_scrub: Option<Scrub>,
+    /// The library client that waits for the gateways to close the volume. Needs feature level 4.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub claim: Option<String>,
+    /// An import has begun to write and has not finished. Needs feature level 4.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub incomplete: bool,
 }
 
 impl VolumeInfo {

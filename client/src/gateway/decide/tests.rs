@@ -120,3 +120,23 @@ fn forgotten_proposal_result_is_inferred_from_the_metadata() {
     }
     assert_eq!(decided(5, 6, &[1, 2]), Some(SetDecision::Superseded));
 }
+
+#[test]
+fn gateway_closes_a_borrowed_volume_and_does_not_offer_an_incomplete_one() {
+    let mut volumes: Vec<_> = (1..=3).map(|n| volume(n, Some("a"))).collect();
+    volumes[0].healing.claim = Some("copy@host".into());
+    volumes[1].session.state = SessionState::Open { gateway: "copy@host".into() };
+    volumes[2].healing.incomplete = true;
+    assert_eq!(wants(&view(volumes), "a", |_| true), BTreeMap::from([(id(3), Want::Open)]));
+}
+
+#[test]
+fn view_from_before_an_import_does_not_offer_the_incomplete_volume() {
+    let (whole, mut incomplete) = (volume(1, Some("a")), volume(1, Some("a")));
+    incomplete.healing.incomplete = true;
+    let previous = proto::cluster::PreviousSession::Unclean;
+    let opened = OpenedSession { epoch: Epoch(3), volume: incomplete, old_lease_ms: 0, previous, revision: 5 };
+    let limit =
+        |revision| limit_to_session(Want::Export, &opened, &ClusterView { revision, ..view(vec![whole.clone()]) });
+    assert_eq!([4, 6].map(limit), [Want::Open, Want::Export]);
+}

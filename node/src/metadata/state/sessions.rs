@@ -1,9 +1,13 @@
 //! Commands that open and close sessions, change in-sync sets and force a recovery.
 
+mod library;
+
 use proto::cluster::*;
 use proto::id::*;
 use proto::mutant::{self, Mutant};
 
+pub use self::library::LibraryCommand;
+use self::library::in_use;
 use super::{Answer, Change, Metadata};
 use crate::metadata::command::LeaseVerdict;
 
@@ -17,7 +21,7 @@ impl Metadata {
         verdict: LeaseVerdict,
         change: &mut Change,
     ) -> Result<Answer, Refusal> {
-        if !self.gateways.contains_key(&gateway) {
+        if !self.gateways.contains_key(&gateway) && !is_library_client(&gateway) {
             return Err(Refusal::not_found(ObjectKind::Gateway, gateway));
         }
         let (id, remote_lease_ms) = (self.live_volume(volume)?.id, self.remote_lease_ms(&gateway));
@@ -33,19 +37,20 @@ impl Metadata {
         if verdict.term != term || verdict.epoch != session.epoch {
             return Err(Refusal::Rejudge { epoch: session.epoch });
         }
+        if let Some(client) = volume.healing.claim.as_ref().filter(|client| **client != gateway) {
+            return Err(in_use(volume, client));
+        }
         let is_promoted =
             volume.options.failover.replaces == Some(session.epoch) && volume.export.as_ref() == Some(&gateway);
         // R3: a remote gateway answers reads from its cache, so attaching to the replicas would not fence it.
         let must_wait = session.is_remote() && !mutant::is(Mutant::RemoteLeaseCutShort);
+        // A restart or a promotion says that a gateway's session is dead. Neither says that of a library client's.
+        let is_successor = (session.owner() == Some(&gateway) || is_promoted) && session.library_client().is_none();
         if let Some(owner) = session.owner()
             && !verdict.ended
-            && (must_wait || owner != gateway && !take_over && !is_promoted)
+            && (must_wait || !take_over && !is_successor)
         {
-            return Err(Refusal::InUse {
-                volume: volume.name.clone(),
-                gateway: owner.to_owned(),
-                epoch: session.epoch,
-            });
+            return Err(in_use(volume, owner));
         }
         let previous = match session.state {
             SessionState::Never => PreviousSession::Never,
@@ -59,6 +64,7 @@ impl Metadata {
         // An earlier forced recovery did not accept the loss of data that the new session may wait for.
         volume.recover_unix_ms = None;
         volume.options.failover.replaces = None;
+        volume.healing.claim = None;
         change.0 = true;
         Ok(Answer::Opened { volume: id, epoch, previous, old_ended: verdict.ended })
     }

@@ -1,0 +1,143 @@
+//! The driver of one open session, for the gateway and the client library alike. It passes metadata to the volume and
+//! the volume's proposals to the cluster, and applies the decisions of the [`SessionSupervisor`].
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use client_engine::owner::{
+    Conditions, HostAction, SessionEnd, SessionSupervisor, SupervisorInput, SupervisorOutput, Want,
+};
+use proto::cluster::{ClusterView, OpenedSession};
+use tokio::sync::mpsc;
+
+use super::{MetadataFollower, Proposal, propose, volume_config};
+use crate::clock::now_ms;
+use crate::control::{ControlClient, ViewReceiver};
+use crate::gateway::lease::Lease;
+use crate::volume::{VolumeCommand, VolumeConfig, VolumeEvent};
+
+/// The source of a session's requests: a gateway's hosts, or the handles of a library client.
+pub(crate) trait SessionUser {
+    /// What the user wants of the session now. The volume has already been sent the changes in `view`.
+    fn want(&mut self, view: &ClusterView) -> Want;
+
+    /// Waits until [`Self::want`] may have changed. It must be cancellation safe.
+    async fn changed(&mut self);
+
+    fn apply(&mut self, action: HostAction);
+}
+
+/// What the caller needs to run the volume, on a thread of its choice.
+pub(crate) struct VolumeSetup {
+    /// An encrypted volume is locked until the caller sets its key.
+    pub config: VolumeConfig,
+    pub events: mpsc::UnboundedSender<VolumeEvent>,
+    pub commands: mpsc::UnboundedReceiver<VolumeCommand>,
+}
+
+pub(crate) struct SessionDriver<'a> {
+    control: &'a ControlClient,
+    opened: &'a OpenedSession,
+    views: ViewReceiver,
+    events: mpsc::UnboundedReceiver<VolumeEvent>,
+    /// The caller has it renewed.
+    pub lease: Lease,
+}
+
+impl<'a> SessionDriver<'a> {
+    /// `name` identifies the owner to the nodes.
+    pub(crate) fn new(
+        control: &'a ControlClient,
+        name: String,
+        opened: &'a OpenedSession,
+        views: ViewReceiver,
+    ) -> (Self, VolumeSetup) {
+        let (event_sender, events) = mpsc::unbounded_channel();
+        let (command_sender, commands) = mpsc::unbounded_channel();
+        let lease = Lease::new(opened.volume.id, opened.epoch, command_sender);
+        let config = volume_config(name, &views.borrow(), opened, &lease.until, &lease.status);
+        (Self { control, opened, views, events, lease }, VolumeSetup { config, events: event_sender, commands })
+    }
+
+    /// Runs the session to its end, and tells the volume to stop. The caller releases the session.
+    pub(crate) async fn run(mut self, user: &mut impl SessionUser) -> SessionEnd {
+        let mut supervisor = SessionSupervisor::new(now_ms());
+        let mut follower = MetadataFollower::new(&self.lease);
+        let mut outputs = Vec::new();
+        loop {
+            let view = self.views.borrow_and_update();
+            follower.apply(self.control, &view);
+            let conditions = Conditions {
+                want: user.want(&view),
+                lease_until: self.lease.until.load(Ordering::Acquire),
+                has_other_gateway: view.gateways.len() > 1,
+            };
+            supervisor.step(now_ms(), SupervisorInput::Observed(conditions), &mut outputs);
+            for output in std::mem::take(&mut outputs) {
+                match output {
+                    SupervisorOutput::Hosts(action) => user.apply(action),
+                    SupervisorOutput::Abort => {
+                        tracing::warn!(volume = %self.opened.volume.name, "did not close in time");
+                        self.stop_volume();
+                    }
+                    SupervisorOutput::Ended(end) => {
+                        self.stop_volume();
+                        return end;
+                    }
+                }
+            }
+            let input = tokio::select! {
+                biased;
+                Some(event) = self.events.recv() => self.on_event(event),
+                // The volume's task ends without an event only if it panics.
+                () = self.lease.commands.closed() => {
+                    let mut last_events = std::iter::from_fn(|| self.events.try_recv().ok());
+                    let reported = last_events.find_map(|event| ending(&event));
+                    Some(reported.unwrap_or(SupervisorInput::Panicked))
+                }
+                () = self.views.changed() => None,
+                () = wake_at(supervisor.wake_at()) => None,
+                () = user.changed() => None,
+            };
+            if let Some(input) = input {
+                supervisor.step(now_ms(), input, &mut outputs);
+            }
+        }
+    }
+
+    /// Starts a proposal, or returns the volume's report of its end.
+    fn on_event(&self, event: VolumeEvent) -> Option<SupervisorInput> {
+        let (mirror, version, members, proposal) = match event {
+            VolumeEvent::ProposeSet { mirror, version, members, awaited } => {
+                (mirror, version, members, Proposal::Set { awaited })
+            }
+            VolumeEvent::ProposeRedefinition { mirror, version, members, step } => {
+                (mirror, version, members, Proposal::Redefinition(step))
+            }
+            VolumeEvent::Stopped(_) | VolumeEvent::Closed { .. } => return ending(&event),
+        };
+        propose(self.control, self.opened, mirror, version, members, proposal, &self.lease.commands);
+        None
+    }
+
+    fn stop_volume(&self) {
+        // The volume may have stopped by itself.
+        let _ = self.lease.commands.send(VolumeCommand::Supersede);
+    }
+}
+
+fn ending(event: &VolumeEvent) -> Option<SupervisorInput> {
+    match event {
+        VolumeEvent::Stopped(reason) => Some(SupervisorInput::Stopped(reason.clone())),
+        VolumeEvent::Closed { clean } => Some(SupervisorInput::Closed { clean: *clean }),
+        VolumeEvent::ProposeSet { .. } | VolumeEvent::ProposeRedefinition { .. } => None,
+    }
+}
+
+/// Waits until `at_ms` on the clock of [`now_ms`], or for ever.
+pub(crate) async fn wake_at(at_ms: Option<u64>) {
+    match at_ms {
+        Some(at_ms) => tokio::time::sleep(Duration::from_millis(at_ms.saturating_sub(now_ms()))).await,
+        None => std::future::pending().await,
+    }
+}

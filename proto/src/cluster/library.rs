@@ -1,0 +1,39 @@
+//! Sessions of the client library, which open under a name of their own and may borrow an exported volume.
+
+use super::{VolumeInfo, VolumeSession};
+
+/// Whether `owner` names a library client. Such a name is `PROCESS@HOST`, and no gateway's name contains `@`.
+#[doc(hidden)]
+pub fn is_library_client(owner: &str) -> bool {
+    owner.contains('@')
+}
+
+impl VolumeSession {
+    /// The library client that owns the volume now. Below feature level 4 there is none, because a library client
+    /// uses a gateway's name.
+    #[doc(hidden)]
+    pub fn library_client(&self) -> Option<&str> {
+        self.owner().filter(|owner| is_library_client(owner))
+    }
+}
+
+impl VolumeInfo {
+    /// The library client for which the gateways leave the volume closed: it has claimed the volume, or has an exported
+    /// volume open. The gateways resume when the client closes the volume or stops renewing its lease.
+    #[doc(hidden)]
+    pub fn borrower(&self) -> Option<&str> {
+        self.healing.claim.as_deref().or(self.session.library_client().filter(|_| self.export.is_some()))
+    }
+
+    /// Whether an import has begun to write and has not finished. No gateway offers such a volume to hosts.
+    #[doc(hidden)]
+    pub fn is_incomplete(&self) -> bool {
+        self.healing.incomplete
+    }
+
+    /// Whether the gateways keep the volume from hosts, even if it is exported.
+    #[doc(hidden)]
+    pub fn is_withheld(&self) -> bool {
+        self.borrower().is_some() || self.is_incomplete()
+    }
+}
