@@ -3,10 +3,12 @@
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::sync::{Condvar, Mutex};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use cli::load::{Load, LoadSpec};
+use client::initiator::{Options, Session};
+use proto::tls::unix_ms;
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -14,33 +16,11 @@ use serde_json::Value;
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for one awaited condition.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Most polls start a process, so their interval grows from the first of these to the second.
+const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(250));
 
 /// The program under test.
 pub const PROGRAM: &str = env!("CARGO_BIN_EXE_cluster-under-test");
-
-/// Tests that run at once. They mostly wait, but more clusters than this would starve each other on two cores.
-const MAX_RUNNING: usize = 2;
-
-static RUNNING: Mutex<usize> = Mutex::new(0);
-static ENDED: Condvar = Condvar::new();
-
-/// One test's permission to run a cluster.
-struct Turn;
-
-impl Turn {
-    fn wait() -> Self {
-        *ENDED.wait_while(RUNNING.lock().unwrap(), |running| *running == MAX_RUNNING).unwrap() += 1;
-        Self
-    }
-}
-
-impl Drop for Turn {
-    fn drop(&mut self) {
-        *RUNNING.lock().unwrap() -= 1;
-        ENDED.notify_one();
-    }
-}
 
 /// A command that ignores this host's own configuration.
 pub fn program(args: &[&str]) -> Command {
@@ -85,18 +65,49 @@ pub fn fails(command: Command, status: i32) -> String {
     said
 }
 
+/// Asserts that `text` contains each of `parts`.
+#[track_caller]
+pub fn says(text: &str, parts: &[&str]) {
+    for part in parts {
+        assert!(text.contains(part), "{part:?} is not in: {text}");
+    }
+}
+
 /// Polls until `done` returns a value.
 ///
 /// # Panics
 /// After [`WAIT_TIMEOUT`].
+#[track_caller]
 pub fn wait_for<T>(what: &str, mut done: impl FnMut() -> Option<T>) -> T {
+    wait_until(what, || done().ok_or_else(String::new))
+}
+
+/// Like [`wait_for`]. The error describes the current state, and the last one is part of the panic.
+#[track_caller]
+pub fn wait_until<T>(what: &str, mut done: impl FnMut() -> Result<T, String>) -> T {
+    let (until, mut interval) = (Instant::now() + WAIT_TIMEOUT, POLL_INTERVALS.0);
+    loop {
+        match done() {
+            Ok(value) => return value,
+            Err(last) => assert!(Instant::now() < until, "timed out after {WAIT_TIMEOUT:?} waiting for {what}\n{last}"),
+        }
+        std::thread::sleep(interval);
+        interval = POLL_INTERVALS.1.min(interval * 3 / 2);
+    }
+}
+
+/// Logs in as soon as the portal serves the target.
+///
+/// # Panics
+/// After [`WAIT_TIMEOUT`].
+pub async fn wait_login(portal: SocketAddr, options: &Options) -> Session {
     let until = Instant::now() + WAIT_TIMEOUT;
     loop {
-        if let Some(value) = done() {
-            return value;
+        match Session::connect(portal, options).await {
+            Ok(session) => return session,
+            Err(error) => assert!(Instant::now() < until, "no login at {portal}: {error}"),
         }
-        assert!(Instant::now() < until, "timed out after {WAIT_TIMEOUT:?} waiting for {what}");
-        std::thread::sleep(POLL_INTERVAL);
+        tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
@@ -128,15 +139,37 @@ pub fn taken_port() -> (TcpListener, u16) {
     (listener, port)
 }
 
+/// The first of `count` consecutive ports for a daemon. No other test and no outgoing connection takes them, unlike a
+/// port that was bound with port 0 and released.
+pub fn free_ports(count: u16) -> u16 {
+    cli::dev::ports::free_run(count).expect("free ports")
+}
+
 /// A dev cluster in a temporary directory.
 pub struct TestCluster {
     home: PathBuf,
     temporary: Option<tempfile::TempDir>,
-    _turn: Option<Turn>,
+    /// The `--replicas` of [`Self::create`].
+    replicas: &'static str,
+    /// When a process was last signalled or started. An owner's report from before then may be out of date.
+    disturbed_unix_ms: AtomicU64,
 }
 
 impl TestCluster {
-    /// Starts three nodes with five pools each, two witnesses and a gateway. `args` go to `dev up`.
+    /// Starts one node with one pool, and a gateway. A volume needs `--replicas 1`, which [`Self::create`] gives.
+    pub fn one_node(args: &[&str]) -> Self {
+        let mut cluster = Self::up(&[&["--nodes", "1", "--witnesses", "0", "--pools", "1"], args].concat());
+        cluster.replicas = "1";
+        cluster
+    }
+
+    /// Starts three nodes with one pool each, and a gateway. One node may fail, and it may be the raft leader.
+    pub fn three_nodes(args: &[&str]) -> Self {
+        Self::up(&[&["--witnesses", "0", "--pools", "1"], args].concat())
+    }
+
+    /// Starts three nodes with five pools each, two witnesses and a gateway. `args` go to `dev up`. Use it only if two
+    /// members fail at once, or if the test needs witnesses.
     pub fn up(args: &[&str]) -> Self {
         let cluster = Self::empty();
         cluster.dev_up(args);
@@ -145,10 +178,9 @@ impl TestCluster {
 
     /// A cluster whose directory does not exist yet.
     pub fn empty() -> Self {
-        let turn = Turn::wait();
         let temporary = tempfile::Builder::new().prefix("md99-test-").tempdir().expect("a temporary directory");
         let home = temporary.path().join("dev");
-        Self { home, temporary: Some(temporary), _turn: Some(turn) }
+        Self { home, temporary: Some(temporary), replicas: "3", disturbed_unix_ms: AtomicU64::new(0) }
     }
 
     /// Runs `dev up`.
@@ -159,7 +191,10 @@ impl TestCluster {
             all.extend(["--base-port", "0", "--portal", "127.0.0.1:0"]);
         }
         all.extend(args);
-        let output = output(program(&all));
+        let mut command = program(&all);
+        // Several clusters share the CPUs, so a thread that polls only delays the others.
+        command.env("MD99_NO_BUSY_POLL", "true");
+        let output = output(command);
         assert!(output.status.success(), "dev up: {}", stderr(&output));
         assert_eq!(stdout(&output).trim(), format!("export MD99_CONFIG={dir}/cluster.toml"));
     }
@@ -204,6 +239,7 @@ impl TestCluster {
         all.extend(args);
         all.extend(["--dir", self.home.to_str().expect("a plain path")]);
         self.ok(&all);
+        self.disturbed_unix_ms.store(unix_ms(), Ordering::Relaxed);
     }
 
     /// Sends a signal.
@@ -252,7 +288,8 @@ impl TestCluster {
 
     /// Creates a volume of five mirrors and returns its URL.
     pub fn create(&self, name: &str, size: &str) -> String {
-        let said = self.ok(&["create-volume", name, "--size", size, "--gateway", "gateway-1"]);
+        let said =
+            self.ok(&["create-volume", name, "--size", size, "--replicas", self.replicas, "--gateway", "gateway-1"]);
         let url = said.lines().find_map(|line| line.strip_prefix("URL")).expect("a URL is printed");
         url.trim().to_owned()
     }
@@ -278,28 +315,61 @@ impl TestCluster {
             .collect()
     }
 
-    /// Waits until both the metadata and a current report show every replica in sync.
-    pub fn wait_in_sync(&self, name: &str) {
-        let mut last = Value::Null;
-        let until = Instant::now() + WAIT_TIMEOUT;
-        loop {
-            let output = output(self.command(&["show-volume", name, "--json"]));
-            if let Ok(volume) = serde_json::from_slice::<Value>(&output.stdout) {
-                if in_sync(&volume) {
-                    return;
-                }
-                last = volume;
-            }
-            assert!(Instant::now() < until, "volume {name} is not in sync after {WAIT_TIMEOUT:?}: {last:#}");
-            std::thread::sleep(POLL_INTERVAL);
-        }
+    /// Repeats a command, whatever its exit status, until its JSON output satisfies `holds`. Returns that output.
+    #[track_caller]
+    fn wait_json(&self, what: &str, args: &[&str], holds: impl Fn(&Value) -> bool) -> Value {
+        wait_until(what, || {
+            let output = output(self.command(args));
+            let value = serde_json::from_slice(&output.stdout).ok().filter(&holds);
+            value.ok_or_else(|| stdout(&output) + &stderr(&output))
+        })
     }
 
-    /// Compares all replicas; they must be equal.
+    /// Waits until the JSON of `status` satisfies `holds`, and returns it.
+    #[track_caller]
+    pub fn wait_status(&self, what: &str, holds: impl Fn(&Value) -> bool) -> Value {
+        self.wait_json(what, &["status", "--json"], holds)
+    }
+
+    /// Waits until `status` has this health, such as `HEALTHY`, and returns its JSON.
+    #[track_caller]
+    pub fn wait_health(&self, health: &str) -> Value {
+        self.wait_status(health, |status| status["health"] == health)
+    }
+
+    /// Waits until the text of `status` contains `words`.
+    #[track_caller]
+    pub fn wait_status_says(&self, words: &str) {
+        wait_until(words, || {
+            let said = stdout(&output(self.command(&["status"])));
+            if said.contains(words) { Ok(()) } else { Err(said) }
+        });
+    }
+
+    /// Waits until a process's log contains `words`, and returns the log. A daemon writes its log in the background.
+    #[track_caller]
+    pub fn wait_log(&self, part: &str, words: &str) -> String {
+        wait_for(&format!("{part} to log {words:?}"), || Some(self.log(part)).filter(|log| log.contains(words)))
+    }
+
+    /// Waits until every replica is in sync, in the metadata and in a report that is newer than the last fault.
+    #[track_caller]
+    pub fn wait_in_sync(&self, name: &str) {
+        let disturbed = self.disturbed_unix_ms.load(Ordering::Relaxed);
+        self.wait_json(&format!("volume {name} to be in sync"), &["show-volume", name, "--json"], |volume| {
+            in_sync(volume) && volume["owner_heard_unix_ms"].as_u64() >= Some(disturbed)
+        });
+    }
+
+    /// Compares all replicas; they must be equal. It waits for replicas that cannot be compared yet.
+    #[track_caller]
     pub fn verify(&self, name: &str) {
-        let found = self.json(&["verify-volume", name, "--json"]);
-        assert_eq!(found["differences"], 0, "{found:#}");
-        assert_eq!(found["equal"], true, "{found:#}");
+        wait_until("every replica to be compared", || {
+            let output = output(self.command(&["verify-volume", name, "--json"]));
+            let found: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+            assert_eq!(found["differences"], 0, "{}{}", stdout(&output), stderr(&output));
+            if found["equal"] == true { Ok(()) } else { Err(stdout(&output)) }
+        });
     }
 
     /// A process's log.
