@@ -15,6 +15,8 @@ pub mod pb;
 pub mod runtime;
 pub mod size;
 pub mod stats;
+#[doc(hidden)]
+pub mod text;
 pub mod tls;
 
 // The paths of md99 0.1.0.

@@ -6,11 +6,12 @@
 mod limit;
 mod queue;
 
-use std::io::{IsTerminal, stderr};
+use std::io::{self, IsTerminal, Write, stderr};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
+use proto::text::escape_invisible;
 use serde_json::json;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::fmt::writer::BoxMakeWriter;
@@ -41,6 +42,20 @@ struct DaemonLog {
 
 static DAEMON: OnceLock<DaemonLog> = OnceLock::new();
 
+/// Escapes the invisible characters in log lines. The formatter writes each line with one call.
+struct Escaping<W>(W);
+
+impl<W: Write> Write for Escaping<W> {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        self.0.write_all(escape_invisible(&String::from_utf8_lossy(line)).as_bytes())?;
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
 /// Installs the log. A daemon's lines wait until [`start_writer`] is called, so that the daemon can first set the flags
 /// that its threads inherit.
 pub fn init(filter: Option<&str>, format: Format, is_daemon: bool) -> Outcome {
@@ -49,14 +64,14 @@ pub fn init(filter: Option<&str>, format: Format, is_daemon: bool) -> Outcome {
         .map_err(|error| Failure::usage(format!("--log {filter}: {error}")).next("try --log info"))?;
     let is_debugging = filter.max_level_hint() >= Some(LevelFilter::DEBUG);
     let mut limiter = None;
-    let mut writer = BoxMakeWriter::new(stderr);
+    let mut writer = BoxMakeWriter::new(|| Escaping(stderr()));
     if is_daemon {
         let log = DAEMON.get_or_init(|| DaemonLog { queue: Queue::default(), limiter: Limiter::default(), format });
         // No filter hides that lines are missing.
         filter = filter.add_directive(concat!(module_path!(), "=warn").parse().expect("a constant directive"));
         limiter = (!is_debugging).then_some(&log.limiter);
         let queue = &log.queue;
-        writer = BoxMakeWriter::new(move || queue);
+        writer = BoxMakeWriter::new(move || Escaping(queue));
     }
     // Reporting a failed log write, as on a full disk, would panic.
     let lines = fmt::layer().with_writer(writer).log_internal_errors(false);
@@ -130,7 +145,7 @@ pub fn last_words(error: &str) {
             json!({"timestamp": timestamp, "level": "ERROR", "fields": {"message": error}, "target": "cli"}).to_string()
         }
     };
-    log.queue.push(format!("{line}\n").as_bytes());
+    log.queue.push(format!("{}\n", escape_invisible(&line)).as_bytes());
     flush();
 }
 
