@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use client::initiator::{Error, Options, Session};
 use proto::cluster::Chap;
@@ -21,6 +21,7 @@ pub struct Line {
     portals: Vec<SocketAddr>,
     options: Options,
     ping: Option<Duration>,
+    path_timeout: Duration,
     current: Mutex<Current>,
     reconnects: AtomicU64,
 }
@@ -31,6 +32,8 @@ struct Current {
     /// The portal to try next.
     portal: usize,
     made_before: bool,
+    /// When the last session was found to have ended.
+    lost: Option<Instant>,
 }
 
 #[derive(Clone)]
@@ -94,13 +97,28 @@ impl Line {
         options.initiator = initiator.to_owned();
         options.isid[5] = number;
         options.login_timeout = LOGIN_TIMEOUT;
-        Self { portals, options, ping, current: Mutex::default(), reconnects: AtomicU64::new(0) }
+        Self {
+            portals,
+            options,
+            ping,
+            path_timeout: Duration::ZERO,
+            current: Mutex::default(),
+            reconnects: AtomicU64::new(0),
+        }
     }
 
     /// Logs in with these credentials.
     #[must_use]
     pub fn with_chap(mut self, chap: Option<Chap>) -> Self {
         self.options.chap = chap;
+        self
+    }
+
+    /// Sets [`super::LoadSpec::path_timeout`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_path_timeout(mut self, timeout: Duration) -> Self {
+        self.path_timeout = timeout;
         self
     }
 
@@ -129,7 +147,9 @@ impl Line {
         if let Some(held) = current.held.as_ref().filter(|held| !held.is_over()) {
             return Ok(held.clone());
         }
-        current.held = None;
+        if current.held.take().is_some() {
+            current.lost = Some(Instant::now());
+        }
         let portal = self.portals[current.portal % self.portals.len()];
         let limit = LOGIN_TIMEOUT + FIRST_COMMAND_TIMEOUT;
         let made = tokio::time::timeout(limit, Session::connect(portal, &self.options)).await;
@@ -143,7 +163,9 @@ impl Line {
                 Ok(held)
             }
             Err(error) => {
-                current.portal += 1;
+                if current.lost.is_none_or(|lost| lost.elapsed() >= self.path_timeout) {
+                    current.portal += 1;
+                }
                 Err(error)
             }
         }

@@ -17,7 +17,6 @@ use super::line::Line;
 use super::meter::{Meter, Slow};
 use super::{Measured, Rng};
 
-/// The initiator's name.
 /// The load's initiator name.
 pub const INITIATOR: &str = "iqn.2026-11.io.md99:initiator";
 /// The delay between login attempts.
@@ -62,6 +61,9 @@ pub struct LoadSpec {
     pub portal: SocketAddr,
     /// Portals to try in turn when the current one fails.
     pub other_portals: Vec<SocketAddr>,
+    /// How long a lost session is retried at its own portal before the next portal is tried. For a volume with two
+    /// gateways it must exceed the volume's initiator timeout, or a stalled write may land after its repetition.
+    pub path_timeout: Duration,
     /// iSCSI sessions that the workers share.
     pub sessions: usize,
     /// The ping interval, which is also the ping timeout. With `None`, a session fails only when its connection does.
@@ -90,6 +92,7 @@ impl LoadSpec {
         Self {
             portal,
             other_portals: Vec::new(),
+            path_timeout: Duration::ZERO,
             sessions: 1,
             ping: None,
             target: target.into(),
@@ -193,7 +196,9 @@ impl Load {
     pub async fn idle(spec: LoadSpec) -> Result<Self, LoadError> {
         let portals: Vec<SocketAddr> = [spec.portal].into_iter().chain(spec.other_portals.iter().copied()).collect();
         let line = |number| {
-            Line::new(portals.clone(), &spec.target, INITIATOR, number as u8, spec.ping).with_chap(spec.chap.clone())
+            Line::new(portals.clone(), &spec.target, INITIATOR, number as u8, spec.ping)
+                .with_chap(spec.chap.clone())
+                .with_path_timeout(spec.path_timeout)
         };
         let shared = Shared {
             lines: (1..=spec.sessions.max(1)).map(line).collect(),

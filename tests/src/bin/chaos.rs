@@ -10,7 +10,7 @@ use tests::chaos::plan::Kind;
 use tests::chaos::{Options, run};
 
 const USAGE: &str = "usage: chaos [--minutes M] [--seed S] [--dir DIR] [--gateways 1|2] [--only KIND,KIND..] \
-                     [--drills]";
+                     [--drills] [--basic]";
 /// The program passes this to itself once it is inside its namespaces.
 const INSIDE: &str = "--inside";
 
@@ -22,6 +22,7 @@ fn parse() -> Result<(Options, bool), String> {
         gateways: 2,
         only: Vec::new(),
         drills: false,
+        basic: false,
     };
     let mut inside = false;
     let mut words = std::env::args().skip(1);
@@ -41,6 +42,7 @@ fn parse() -> Result<(Options, bool), String> {
                 }
             }
             "--drills" => options.drills = true,
+            "--basic" => options.basic = true,
             INSIDE => inside = true,
             _ => return Err(format!("unknown word {word}\n{USAGE}")),
         }

@@ -13,19 +13,23 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use cli::config::ClusterConfig;
-use client::gateway::GatewayConfig;
+use client::gateway::{GatewayConfig, UnlockConfig};
 use node::control::NodeConfig;
 use node::control::config::PoolConfig;
 use proto::cluster::{ClusterDefinition, Role};
 use proto::id::{ClusterId, NodeId};
 use rustix::process::{Pid, Signal};
 
+use super::run::VOLUME;
+
+/// Nodes and witnesses together.
+const VOTERS: usize = 5;
 /// Size of a node's disk in bytes.
 const DISK: u64 = 384 << 20;
 /// Pools per node, all on its one disk.
-const POOLS: u32 = 3;
-/// Capacity of a pool in bytes.
-const POOL: u64 = 128 << 20;
+pub(super) const POOLS: u32 = 3;
+/// Capacity of a pool in bytes. Replica files are sparse, so it leaves room for resizes beyond the disk's size.
+const POOL: u64 = 8 << 30;
 const CONTROL_PORT: u16 = 7400;
 const DATA_PORT: u16 = 7401;
 const PORTAL_PORT: u16 = 3260;
@@ -106,8 +110,13 @@ const RULES: &str = "table ip chaos {
 }";
 
 impl Lab {
-    /// Assigns names and addresses without creating anything.
+    /// Assigns names and addresses to three nodes, two witnesses and the gateways, without creating anything.
     pub fn new(dir: &Path, gateways: usize) -> Self {
+        Self::with_nodes(dir, 3, gateways)
+    }
+
+    /// Like [`Self::new`], with witnesses for the votes that the nodes leave.
+    pub(super) fn with_nodes(dir: &Path, nodes: usize, gateways: usize) -> Self {
         let named = |kind: Kind, word: &str, count: usize, first: u8| -> Vec<Member> {
             let member = |n: usize| Member {
                 name: format!("{word}-{}", n + 1),
@@ -117,8 +126,8 @@ impl Lab {
             };
             (0..count).map(member).collect()
         };
-        let mut members = named(Kind::Node, "node", 3, 1);
-        members.extend(named(Kind::Witness, "witness", 2, 11));
+        let mut members = named(Kind::Node, "node", nodes, 1);
+        members.extend(named(Kind::Witness, "witness", VOTERS - nodes, 11));
         members.extend(named(Kind::Gateway, "gateway", gateways, 21));
         let voters = members.iter().filter(|member| member.kind != Kind::Gateway);
         let voters = (1..).zip(voters).map(|(id, member)| proto::cluster::Member {
@@ -139,18 +148,26 @@ impl Lab {
     /// # Errors
     /// An external tool fails.
     pub fn set_up(dir: &Path, gateways: usize) -> Result<Self> {
-        let lab = Self::new(dir, gateways);
-        lab.make_network()?;
-        for member in &lab.members {
-            lab.make_home(member)?;
+        Self::new(dir, gateways).create(false)
+    }
+
+    /// Like [`Self::set_up`]. If `is_encrypted`, the gateways unlock the volume with [`Self::key_file`] when they start.
+    pub(super) fn create(self, is_encrypted: bool) -> Result<Self> {
+        self.make_network()?;
+        for member in &self.members {
+            self.make_home(member, is_encrypted)?;
         }
-        let gateways: Vec<&str> = lab.of(Kind::Gateway).into_iter().map(|place| lab.name(place)).collect();
-        cli::dev::tls::provision(&lab.definition, &gateways, |name| lab.tls_dir(name), &lab.tls_dir("admin"))?;
-        lab.cluster_config().save(&lab.config_path()).map_err(|failure| anyhow::anyhow!("{failure}"))?;
+        std::fs::write(
+            self.key_file(),
+            [uuid::Uuid::new_v4(), uuid::Uuid::new_v4()].map(uuid::Uuid::into_bytes).concat(),
+        )?;
+        let gateways: Vec<&str> = self.of(Kind::Gateway).into_iter().map(|place| self.name(place)).collect();
+        cli::dev::tls::provision(&self.definition, &gateways, |name| self.tls_dir(name), &self.tls_dir("admin"))?;
+        self.cluster_config().save(&self.config_path()).map_err(|failure| anyhow::anyhow!("{failure}"))?;
         // The daemons run this same executable, even if its file is replaced meanwhile. Under the link's name it acts as the
         // `cluster` command.
-        std::os::unix::fs::symlink(format!("/proc/{}/exe", std::process::id()), lab.program())?;
-        Ok(lab)
+        std::os::unix::fs::symlink(format!("/proc/{}/exe", std::process::id()), self.program())?;
+        Ok(self)
     }
 
     fn make_network(&self) -> Result<()> {
@@ -172,10 +189,11 @@ impl Lab {
         (0..=self.initiators()).try_for_each(|place| self.nft(place, RULES))
     }
 
-    fn make_home(&self, member: &Member) -> Result<()> {
+    fn make_home(&self, member: &Member, is_encrypted: bool) -> Result<()> {
         let home = self.home(member);
         std::fs::create_dir_all(&home)?;
         let text = if member.kind == Kind::Gateway {
+            let unlock = UnlockConfig { volume: VOLUME.into(), key_file: Some(self.key_file()), key_command: None };
             toml::to_string(&GatewayConfig {
                 name: member.name.clone(),
                 members: self.cluster_config().members,
@@ -183,6 +201,7 @@ impl Lab {
                 portal: member.portal().to_string(),
                 threads: Some(1),
                 tls: Some(self.tls_dir(&member.name)),
+                unlock: if is_encrypted { vec![unlock] } else { Vec::new() },
                 ..Default::default()
             })?
         } else {
@@ -230,7 +249,12 @@ impl Lab {
     fn config_file(&self, member: &Member) -> PathBuf {
         self.home(member).join("config.toml")
     }
-    fn program(&self) -> PathBuf {
+    /// The secret of an encrypted volume.
+    pub(super) fn key_file(&self) -> PathBuf {
+        self.dir.join("volume.key")
+    }
+    /// The `cluster` command.
+    pub(super) fn program(&self) -> PathBuf {
         self.dir.join("cluster")
     }
     /// `cluster.toml`.

@@ -4,9 +4,13 @@
 //! - [`lab`]: namespaces, links, disks and processes, and the faults that can be applied to them;
 //! - [`plan`]: the seeded fault schedule, and the limits of what a cluster must survive;
 //! - [`race`]: initiators with overlapping writes, checked for linearizability as in the simulator;
+//! - `operator`: resizes, moves and drains, which overlap the faults;
 //! - [`watch`]: polls the cluster's status;
 //! - [`run`]: one run from start to verdict;
 //! - [`report`]: the injected faults and the stalls that they caused.
+//!
+//! The cluster uses TLS and CHAP. It has four nodes and a witness, and its volume is encrypted and has two gateways.
+//! [`Options::basic`] selects a simpler cluster.
 //!
 //! The run has private network, mount and pid namespaces, which disappear with it even if it is killed.
 //!
@@ -19,10 +23,12 @@
 //!
 //! Faults that may lose data or fail I/O by design are excluded:
 //!
-//! - While a node's disk is full, and until the node is in sync again, one other node is left alone ([`plan::FaultLedger`]).
+//! - While a node's disk is full, and until the node is in sync again, one replica of every mirror is left alone
+//!   ([`plan::FaultLedger`]).
 //! - The quorum is lost for only seconds at a time, so that the run makes progress. I/O waits meanwhile (R12).
 
 pub mod lab;
+mod operator;
 pub mod plan;
 pub mod race;
 pub mod report;
@@ -47,4 +53,6 @@ pub struct Options {
     pub only: Vec<plan::Kind>,
     /// Run each long fault alone, in sequence, instead of a random plan.
     pub drills: bool,
+    /// Use three nodes and two witnesses, a plain volume on one gateway at a time, and no administrative operations.
+    pub basic: bool,
 }

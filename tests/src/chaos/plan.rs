@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use cli::load::Rng;
 
 use super::lab::{Kind as Role, Lab, Place};
+use super::run::REPLICAS;
 use super::watch::Seen;
 
 /// A fault's effect may show this long after it ends. A node counts as healthy again only if the cluster reports it in
@@ -69,6 +70,10 @@ kinds! {
     FailOverStopped "fail-over-stopped" 3 3_000 14_000,
     FailOverIsolated "fail-over-isolated" 2 3_000 14_000,
     MoveVolume "move-volume" 3 1 2,
+    KillPartner "kill-partner" 3 50 6_000,
+    StopPartner "stop-partner" 3 200 10_000,
+    CutGateways "cut-gateways" 3 500 10_000,
+    CutGatewaysOneWay "cut-gateways-one-way" 3 500 10_000,
 }
 
 /// A randomly drawn fault. Its victims are chosen when it starts.
@@ -198,6 +203,10 @@ impl Draw {
         let other_node = pick(&nodes.iter().copied().filter(|n| *n != node).collect::<Vec<_>>(), 1);
         let leader = || seen.leader.ok_or("the leader is unknown");
         let serving = || seen.serving.ok_or("the serving gateway is unknown");
+        let partner = || {
+            let serving = serving()?;
+            gateways.iter().copied().find(|gateway| *gateway != serving).ok_or("there is one gateway only")
+        };
         let all_but = |place: Place, with_initiators: bool| {
             let end = lab.members.len() + usize::from(with_initiators);
             (0..end).filter(move |other| *other != place)
@@ -258,7 +267,8 @@ impl Draw {
             Kind::FullDisk => actions.fill = Some(node),
             Kind::NoMajority => {
                 let mut away = witnesses;
-                away.push(node);
+                away.extend([node, other_node]);
+                away.truncate(voters.len() / 2 + 1);
                 match one_way {
                     true => actions.stop = away,
                     false => {
@@ -273,12 +283,14 @@ impl Draw {
             Kind::FailOverKilled => actions.kill = vec![serving()?],
             Kind::FailOverStopped => actions.stop = vec![serving()?],
             Kind::MoveVolume => {}
+            Kind::KillPartner => actions.kill = vec![partner()?],
+            Kind::StopPartner => actions.stop = vec![partner()?],
+            Kind::CutGateways => actions.cut = both_ways([(serving()?, partner()?)]),
+            Kind::CutGatewaysOneWay => actions.cut = turned(vec![(serving()?, partner()?)]),
         }
         let fails_over = [Kind::FailOverKilled, Kind::FailOverStopped, Kind::FailOverIsolated, Kind::MoveVolume];
         if fails_over.contains(&self.kind) {
-            let serving = serving()?;
-            let other = gateways.into_iter().find(|gateway| *gateway != serving);
-            actions.export = Some(other.ok_or("there is one gateway only")?);
+            actions.export = Some(partner()?);
         }
         Ok(actions)
     }
@@ -324,9 +336,9 @@ impl FaultLedger {
             entry.faults == 0 && entry.doubt.is_none() && !soft.contains(node) && !hard.contains(node)
         };
         let full = actions.fill.is_some() || self.nodes.iter().any(|node| node.full);
-        // With every other node gone, a full disk is an error for the initiators (R2).
-        if full && !(0..self.nodes.len()).any(|node| sound(&node)) {
-            return Err("no node would be left that is in sync and untouched");
+        // With its other replicas gone, a full disk is an error for a mirror's initiators (R2). Any nodes may hold them.
+        if full && (0..self.nodes.len()).filter(|node| !sound(node)).count() >= REPLICAS {
+            return Err("a mirror might have no replica left that is in sync and untouched");
         }
         if actions.fill.is_some_and(|node| self.busy[node] > 0) {
             return Err("a victim already has a fault");
@@ -439,6 +451,15 @@ mod tests {
         assert!(ledger.allows(&Actions { may_lose_majority: true, ..kill(&[0]) }, &lab).is_ok());
         ledger.begins(&fill(0), &lab);
         assert!(ledger.allows(&Actions { may_lose_majority: true, ..kill(&[1]) }, &lab).is_err());
+    }
+
+    #[test]
+    fn while_a_disk_is_full_two_of_four_nodes_stay_untouched() {
+        let lab = Lab::with_nodes(std::path::Path::new("nowhere"), 4, 2);
+        let mut ledger = FaultLedger::new(&lab);
+        ledger.begins(&Actions { fill: Some(0), ..Actions::default() }, &lab);
+        assert!(ledger.allows(&kill(&[1]), &lab).is_ok());
+        assert!(ledger.allows(&kill(&[1, 2]), &lab).is_err(), "a mirror may be on nodes 0, 1 and 2");
     }
 
     #[test]

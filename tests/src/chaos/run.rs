@@ -1,28 +1,32 @@
 //! One run: start the cluster, inject faults under load, heal, read everything back and give a verdict.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use cli::config::Cluster;
 use cli::load::line::Line;
 use cli::load::meter::Slow;
-use cli::load::{Load, LoadSpec, Measured};
+use cli::load::{Load, LoadSpec, Measured, Rng};
 use cli::{render, verify};
 use client::block::SECTOR;
 use client::control::ControlClient;
 use client::iscsi::iqn;
-use proto::cluster::VolumeSpec;
 use proto::id::VolumeId;
+use tokio::task::JoinHandle;
 
 use super::Options;
-use super::lab::{Kind as Role, Lab, Place};
+use super::lab::{Kind as Role, Lab, POOLS, Place};
+use super::operator::{self, CommandLine, Operation, Operator};
 use super::plan::{Actions, Draw, FaultLedger, Kind, Plan};
 use super::race::{self, Race};
 use super::report::{self, Past};
 use super::watch::{Seen, Watch};
 
-const VOLUME: &str = "chaos";
+pub(super) const VOLUME: &str = "chaos";
+pub(super) const REPLICAS: usize = 3;
+/// The volume's size in bytes before the first resize.
 const SIZE: u64 = 192 << 20;
 const MIRRORS: u32 = 3;
 const CHUNK: u32 = 64 << 10;
@@ -33,6 +37,10 @@ const DEPTH: usize = 9;
 const PAUSE: Duration = Duration::from_millis(4);
 /// Initiators leave a gateway that answers no ping for this long.
 const PING: Duration = Duration::from_secs(3);
+/// The volume's initiator timeout, which bounds how late a stalled write may land.
+const INITIATOR_TIMEOUT: Duration = Duration::from_secs(5);
+/// Initiators wait this long before they change to the other gateway of a pair. It exceeds the initiator timeout.
+const PATH_TIMEOUT: Duration = Duration::from_secs(6);
 /// The longest time that the target may be unreachable.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Faults come in rounds of this length. The cluster must recover after each round.
@@ -56,7 +64,7 @@ pub(super) fn clock(at: SystemTime) -> String {
     jiff::Timestamp::try_from(at).unwrap_or_default().strftime("%H:%M:%S%.3f").to_string()
 }
 
-fn say(text: impl std::fmt::Display) {
+pub(super) fn say(text: impl std::fmt::Display) {
     render::line(format!("{} {text}", clock(SystemTime::now())));
 }
 
@@ -77,6 +85,11 @@ struct Chaos {
     load: Load,
     race: Race,
     ledger: FaultLedger,
+    operator: Arc<Operator>,
+    /// The administrative operation in progress, with its start.
+    operation: Option<(Operation, Instant, JoinHandle<Result<()>>)>,
+    /// The completed operations, each with whether a fault overlapped it.
+    performed: Vec<(Operation, bool)>,
     active: Vec<Active>,
     past: Vec<Past>,
     slow: Vec<Slow>,
@@ -115,7 +128,8 @@ pub async fn run(options: &Options) -> Result<()> {
 }
 
 async fn up(options: &Options) -> Result<Chaos> {
-    let mut lab = Lab::set_up(&options.dir, options.gateways)?;
+    let nodes = if options.basic { 3 } else { 4 };
+    let mut lab = Lab::with_nodes(&options.dir, nodes, options.gateways).create(!options.basic)?;
     let mut voters = lab.of(Role::Node);
     voters.extend(lab.of(Role::Witness));
     for place in &voters {
@@ -128,7 +142,7 @@ async fn up(options: &Options) -> Result<Chaos> {
     };
     let timeout = Duration::from_secs(3);
     let find = || Cluster::with_patience(Some(&lab.config_path()), timeout).map_err(|failure| anyhow!("{failure}"));
-    let (cluster, watched) = (find()?, find()?);
+    let (cluster, watched, operated) = (find()?, find()?, find()?);
     while let Err(error) = ControlClient::init_as(cluster.control.tls(), &lab.definition).await {
         if Instant::now() > until {
             return Err(failed(&mut lab, format!("forming the cluster: {error}")));
@@ -138,10 +152,11 @@ async fn up(options: &Options) -> Result<Chaos> {
     for place in lab.of(Role::Gateway) {
         lab.start(place)?;
     }
-    let pools = lab.of(Role::Node).len() * 3;
+    let pools = nodes * POOLS as usize;
     loop {
         let ready = cluster.status(false).await.is_ok_and(|status| {
             status.view.security.secure
+                && status.view.feature_level == proto::level::FeatureLevel::SUPPORTED
                 && status.view.pools.len() == pools
                 && status.view.gateways.len() == lab.of(Role::Gateway).len()
         });
@@ -153,27 +168,18 @@ async fn up(options: &Options) -> Result<Chaos> {
         }
         tokio::time::sleep(TICK).await;
     }
-    let first = lab.of(Role::Gateway)[0];
-    let spec = VolumeSpec {
-        name: VOLUME.into(),
-        size: SIZE,
-        replicas: 3,
-        stripes: MIRRORS,
-        chunk_size: CHUNK,
-        min_in_sync: 1,
-        write_cache: true,
-        export: Some(lab.name(first).to_owned()),
-        options: Default::default(),
-    };
-    cli::volume::make(&cluster, spec).await.map_err(|failure| anyhow!("{failure}"))?;
+    let commands = CommandLine::of(&lab);
+    create_volume(&commands, &lab, options.basic).await?;
     let volume = cluster.control.volume_named(VOLUME).await?.id;
     let portals: Vec<_> = lab.of(Role::Gateway).iter().map(|place| lab.members[*place].portal()).collect();
     let admit = async |initiator| {
         cli::volume::access::admit(&cluster, VOLUME, initiator).await.map_err(|failure| anyhow!("{failure}"))
     };
     let (chap, racer) = (admit(cli::load::INITIATOR).await?, admit(race::INITIATOR).await?);
+    let path_timeout = if options.basic { Duration::ZERO } else { PATH_TIMEOUT };
     let spec = LoadSpec {
         chap,
+        path_timeout,
         depth: DEPTH,
         sessions: SESSIONS,
         other_portals: portals[1..].to_vec(),
@@ -185,8 +191,17 @@ async fn up(options: &Options) -> Result<Chaos> {
     };
     let load = Load::start(spec).await?;
     let sectors = load.device_bytes() / SECTOR;
-    let line = |number| Line::new(portals.clone(), &iqn(VOLUME), race::INITIATOR, number, Some(PING));
-    let race = Race::start_on(|number| line(number).with_chap(racer.clone()), sectors, options.seed, OUTAGE_TIMEOUT);
+    let line = |initiator, number: u8| {
+        // Half of these sessions begin at the partner.
+        let mut portals = portals.clone();
+        let first = usize::from(number) % portals.len();
+        portals.rotate_left(first);
+        Line::new(portals, &iqn(VOLUME), initiator, number, Some(PING)).with_path_timeout(path_timeout)
+    };
+    let racing = |number| line(race::INITIATOR, number).with_chap(racer.clone());
+    let race = Race::start_on(racing, sectors, options.seed, OUTAGE_TIMEOUT);
+    let line = line(operator::INITIATOR, 1).with_chap(admit(operator::INITIATOR).await?);
+    let operator = Arc::new(Operator { commands, cluster: operated, line });
     let watch = Watch::start(watched, &lab, VOLUME);
     let ledger = FaultLedger::new(&lab);
     Ok(Chaos {
@@ -196,6 +211,9 @@ async fn up(options: &Options) -> Result<Chaos> {
         load,
         race,
         ledger,
+        operator,
+        operation: None,
+        performed: Vec::new(),
         active: Vec::new(),
         past: Vec::new(),
         slow: Vec::new(),
@@ -207,17 +225,39 @@ async fn up(options: &Options) -> Result<Chaos> {
     })
 }
 
+async fn create_volume(commands: &CommandLine, lab: &Lab, is_basic: bool) -> Result<()> {
+    let mut words = format!(
+        "create-volume {VOLUME} --size {SIZE} --replicas {REPLICAS} --stripes {MIRRORS} --chunk-size {CHUNK} \
+         --initiator-timeout {}",
+        INITIATOR_TIMEOUT.as_secs()
+    );
+    for gateway in lab.of(Role::Gateway).into_iter().take(if is_basic { 1 } else { 2 }) {
+        words += &format!(" --gateway {}", lab.name(gateway));
+    }
+    let key_file = lab.key_file().display().to_string();
+    let mut args: Vec<&str> = words.split(' ').collect();
+    if !is_basic {
+        args.extend(["--key-file", &key_file]);
+    }
+    say(args.join(" "));
+    commands.run(&args).await
+}
+
 impl Chaos {
     async fn rounds(&mut self, options: &Options) -> Result<()> {
         let mut plan = Plan::new(options.seed, &options.only);
         let end = Instant::now() + options.lasts;
         self.calm().await?;
+        let mut rng = Rng::new(options.seed);
         let mut crowded = false;
         while Instant::now() < end {
             let round = end.min(Instant::now() + ROUND);
             while Instant::now() < round {
                 let draw = plan.draw();
                 self.wait(draw.gap).await?;
+                if !options.basic {
+                    self.operate(rng.draw());
+                }
                 self.try_it(&draw)?;
                 // Every other round injects one fault at a time, to show the cost of each.
                 while !crowded && !self.active.is_empty() {
@@ -230,6 +270,26 @@ impl Chaos {
             self.calm().await?;
             crowded = !crowded;
         }
+        Ok(())
+    }
+
+    /// Starts the next administrative operation, unless one is in progress.
+    fn operate(&mut self, seed: u64) {
+        if self.operation.is_none() {
+            let (operator, next) = (self.operator.clone(), Operation::ALL[self.performed.len() % Operation::ALL.len()]);
+            let task = tokio::spawn(async move { operator.perform(next, seed).await });
+            self.operation = Some((next, Instant::now(), task));
+        }
+    }
+
+    /// Records the administrative operation if it has ended.
+    async fn collect_operation(&mut self) -> Result<()> {
+        let Some((operation, began, task)) = self.operation.take_if(|(.., task)| task.is_finished()) else {
+            return Ok(());
+        };
+        task.await?.with_context(|| operation.name())?;
+        self.performed.push((operation, !self.active.is_empty() || self.healed > began));
+        say(format!("  done: {}, after {:.1} s", operation.name(), began.elapsed().as_secs_f64()));
         Ok(())
     }
 
@@ -369,6 +429,7 @@ impl Chaos {
             }
             self.load.check()?;
             self.race.check()?;
+            self.collect_operation().await?;
             if let Some(seen) = self.watch.last() {
                 self.ledger.saw(&seen);
             }
@@ -379,19 +440,19 @@ impl Chaos {
         }
     }
 
-    /// Waits until no fault is active, every node is in sync and commands complete. Returns the load's figures since the
-    /// last measurement.
+    /// Waits until no fault or operation is active, every node is in sync and commands complete. Returns the load's
+    /// figures since the last measurement.
     async fn calm(&mut self) -> Result<Measured> {
-        while !self.active.is_empty() {
+        while !self.active.is_empty() || self.operation.is_some() {
             self.wait(TICK).await?;
         }
         let (began, before) = (Instant::now(), self.load.commands());
         let nodes = self.lab.of(Role::Node).len();
-        let well = |seen: &Seen, healed: Instant| seen.asked > healed && seen.is_well(nodes);
+        let well = |seen: &Seen| seen.asked > began && seen.is_well(nodes);
         loop {
             self.wait(TICK).await?;
             let seen = self.watch.last();
-            let calm = seen.as_ref().is_some_and(|seen| well(seen, self.healed)) && self.ledger.is_calm();
+            let calm = seen.as_ref().is_some_and(well) && self.ledger.is_calm();
             if calm && self.load.commands() > before {
                 break;
             }
@@ -421,6 +482,7 @@ impl Chaos {
         tokio::time::timeout(RECOVERY_TIMEOUT, self.load.stop()).await.context("the load's last commands")??;
         tokio::time::timeout(RECOVERY_TIMEOUT, self.race.finish()).await.context("the race's last requests")??;
         self.load.read_back(Some(SIZE - race::SECTORS * SECTOR)).await?;
+        self.operator.read_back(SIZE).await?;
         say("comparing all replicas");
         let found =
             verify::compare(&self.cluster, VOLUME, false, true).await.map_err(|failure| anyhow!("{failure}"))?;
@@ -453,6 +515,12 @@ impl Chaos {
         let past: Vec<Past> = self.past.iter().copied().chain(active).collect();
         let header = ["FAULT", "TIMES", "LONGEST COMMAND, ALONE", "WITH OTHERS"];
         render::line(format!("\n{}", render::table(header, report::stalls(&past, &self.slow))));
+        let operations = Operation::ALL.map(|operation| {
+            let performed = self.performed.iter().filter(|(other, _)| *other == operation);
+            let overlapped = performed.clone().filter(|(_, overlapped)| *overlapped).count();
+            [operation.name().to_owned(), performed.count().to_string(), overlapped.to_string()]
+        });
+        render::line(format!("\n{}\n", render::table(["OPERATION", "COMPLETED", "DURING A FAULT"], operations)));
         self.slow.sort_by_key(|command| std::cmp::Reverse(command.took));
         for command in self.slow.iter().take(LONGEST_LISTED) {
             let issued = SystemTime::now() - command.issued.elapsed();
