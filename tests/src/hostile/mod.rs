@@ -5,7 +5,7 @@
 //! machine's invariants. Each target defines its own input format. On request it corrects checksums and sequence
 //! numbers, because almost every mutated input would otherwise be rejected there.
 //!
-//! - [`drive`]: runs the corpus and then mutations ([`mutate`]). `tests/tests/hostile.rs` runs a short share, the
+//! - [`drive`]: runs the corpus and then mutations ([`mutate`]). This module's tests run a short share, the
 //!   `hostile` program any amount, and `tests/fuzz` the same functions under cargo-fuzz;
 //! - [`memory`]: memory accounting;
 //! - [`frames`], [`replica`]: the replica protocol, requests to a replica, and metadata files;
@@ -23,6 +23,8 @@ pub mod mutate;
 pub mod portal;
 pub mod replica;
 pub mod source;
+#[cfg(test)]
+mod tests;
 pub mod unit;
 
 pub use drive::{Failure, Report, Until, check, corpus, corpus_dir, drive, replay};

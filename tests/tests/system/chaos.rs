@@ -1,9 +1,8 @@
-//! A short chaos run with a fixed seed. For a long one, run `tests/chaos --minutes 60 --seed S`.
+//! Short chaos runs with a fixed seed. For a long one, run `tests/chaos --minutes 60 --seed S`.
 
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-const MINUTES: &str = "2";
 const SEED: &str = "1";
 /// Far longer than a slow machine needs.
 const TIMEOUT: Duration = Duration::from_secs(30 * 60);
@@ -28,13 +27,12 @@ fn have_namespaces() -> bool {
     false
 }
 
-#[test]
-fn nothing_is_lost_while_processes_links_and_disks_fail() {
+fn run(args: &[&str]) {
     if !have_namespaces() {
         return;
     }
     let mut chaos = Command::new(env!("CARGO_BIN_EXE_chaos"));
-    let mut chaos = chaos.args(["--minutes", MINUTES, "--seed", SEED]).stdin(Stdio::null()).spawn().expect("it starts");
+    let mut chaos = chaos.args(args).args(["--seed", SEED]).stdin(Stdio::null()).spawn().expect("it starts");
     let until = Instant::now() + TIMEOUT;
     let status = loop {
         if let Some(status) = chaos.try_wait().expect("a child of ours") {
@@ -48,4 +46,14 @@ fn nothing_is_lost_while_processes_links_and_disks_fail() {
         std::thread::sleep(Duration::from_millis(100));
     };
     assert!(status.success(), "chaos failed; its output gives the reason and the location of the logs");
+}
+
+#[test]
+fn nothing_is_lost_while_processes_links_and_disks_fail() {
+    run(&["--basic", "--minutes", "1"]);
+}
+
+#[test]
+fn an_encrypted_volume_on_two_gateways_loses_nothing_while_it_grows_and_moves_among_faults() {
+    run(&["--minutes", "2"]);
 }

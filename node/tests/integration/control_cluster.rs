@@ -27,6 +27,8 @@ use tonic::server::{Grpc, NamedService, ServerStreamingService};
 use tonic::transport::server::TcpIncoming;
 use uuid::Uuid;
 
+use crate::ports::ReservedPort;
+
 type Kept = Arc<Mutex<BTreeMap<ReplicaId, ReplicaAssignment>>>;
 
 /// A host that records its replicas in memory. While the flag is set, its first pool hangs.
@@ -93,7 +95,7 @@ impl Member {
     }
 
     async fn start(&mut self) {
-        // The member released this port only a moment ago.
+        // The stopped member's tasks may not have closed their listeners yet.
         let started = Instant::now();
         let listeners = loop {
             match Listeners::bind(&self.config) {
@@ -117,6 +119,8 @@ struct Cluster {
     client: ControlClient,
     definition: ClusterDefinition,
     _dir: tempfile::TempDir,
+    /// The members' ports, which stay theirs while they are stopped.
+    _ports: Vec<ReservedPort>,
 }
 
 fn listen() -> TcpListener {
@@ -127,9 +131,16 @@ async fn cluster(nodes: u64, witnesses: u64, formed_by_init: bool) -> Cluster {
     let dir = tempfile::tempdir().unwrap();
     let mut definition = ClusterDefinition { id: ClusterId(Uuid::new_v4()), name: "test".into(), members: Vec::new() };
     let mut bound = Vec::new();
+    let mut ports = Vec::new();
+    let mut listen = || {
+        let port = ReservedPort::new();
+        let listener = port.listen();
+        ports.push(port);
+        listener
+    };
     for id in 1..=nodes + witnesses {
         let role = if id <= nodes { Role::Node } else { Role::Witness };
-        let listeners = Listeners { control: listen(), data: (role == Role::Node).then(listen) };
+        let listeners = Listeners { control: listen(), data: (role == Role::Node).then(&mut listen) };
         definition.members.push(proto::cluster::Member {
             id: NodeId(id),
             name: format!("{role}-{id}"),
@@ -165,7 +176,7 @@ async fn cluster(nodes: u64, witnesses: u64, formed_by_init: bool) -> Cluster {
     }
     let addrs = definition.members.iter().map(|member| member.control_addr.clone());
     let client = ControlClient::new(ControlConfig::new(addrs));
-    Cluster { members, client, definition, _dir: dir }
+    Cluster { members, client, definition, _dir: dir, _ports: ports }
 }
 
 impl Cluster {
@@ -391,7 +402,7 @@ async fn a_daemon_that_cannot_start_says_why() {
     running.await.unwrap().unwrap();
 }
 
-/// This measures the whole process, so run it alone: `cargo test --test control_cluster -- --ignored`.
+/// This measures the whole process, so run it alone: `cargo test -p node --test integration -- --ignored`.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "measures the process: run it alone"]
 async fn five_idle_members_use_little_cpu() {
@@ -739,10 +750,12 @@ async fn node_without_pools_stays_idle() {
     let host = NoPools(measured.clone());
     let start: StartHost = Box::new(move |_| Box::pin(async move { Ok(Arc::new(host) as Arc<dyn ReplicaHost>) }));
     let daemon = tokio::spawn(run(cluster.members[0].config.clone(), Some(start), std::future::pending()));
-    tokio::time::sleep(Duration::from_secs(4)).await;
+    cluster.until("a measurement", |_| (measured.load(Ordering::Relaxed) > 0).then_some(())).await;
+    let (before, began) = (measured.load(Ordering::Relaxed), Instant::now());
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    let (count, seconds) = (measured.load(Ordering::Relaxed) - before, began.elapsed().as_secs_f64());
     daemon.abort();
-    let measured = measured.load(Ordering::Relaxed);
-    assert!((1..20).contains(&measured), "measured {measured} times in 4 s");
+    assert!(f64::from(count) < 5.0 * seconds, "measured {count} times in {seconds:.1} s");
 }
 
 #[tokio::test]

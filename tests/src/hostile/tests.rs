@@ -1,8 +1,8 @@
 //! A short fuzz run: the whole corpus, and mutations from a fixed seed. `cargo run --release -p tests --bin hostile` runs
 //! more, or replays one input.
 
-use tests::hostile::source::Seen;
-use tests::hostile::{TARGETS, Target, Until, drive, find, memory::Counting, replay};
+use super::source::Seen;
+use super::{TARGETS, Target, Until, drive, find, memory::Counting, replay};
 
 #[global_allocator]
 static COUNTING: Counting = Counting;
@@ -17,7 +17,7 @@ fn run(name: &str, inputs: u64) {
 
 #[test]
 fn every_target_is_run_here() {
-    let source = include_str!("hostile.rs");
+    let source = include_str!("tests.rs");
     for target in TARGETS {
         assert!(source.contains(&format!("run(\"{}\"", target.name)), "{}", target.name);
     }

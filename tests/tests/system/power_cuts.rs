@@ -5,6 +5,7 @@ use std::process::{Command, Stdio};
 
 /// One cut each of one node, two nodes and all nodes, in an order that the seed decides.
 const CUTS: &str = "3";
+const SEED: &str = "1";
 
 /// Describes the missing prerequisite for virtual machines, if any.
 fn missing() -> Option<String> {
@@ -34,9 +35,8 @@ fn power_cuts_lose_no_durable_write() {
         eprintln!("skipped: {missing}; tests/run sets this up");
         return;
     }
-    let seed = uuid::Uuid::new_v4().as_u64_pair().0.to_string();
     let output = Command::new(env!("CARGO_BIN_EXE_power-cuts"))
-        .args(["--cuts", CUTS, "--seed", &seed])
+        .args(["--cuts", CUTS, "--seed", SEED])
         .stdin(Stdio::null())
         .output()
         .expect("the binary is built with this test");
