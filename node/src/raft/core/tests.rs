@@ -1,3 +1,5 @@
+use std::collections::BTreeMap;
+
 use super::super::log_store::{LogStore, MemoryStore};
 use super::*;
 use proptest::prelude::*;
@@ -569,12 +571,26 @@ fn number(most: u64) -> impl Strategy<Value = u64> {
     prop_oneof![40 => 0..most, 1 => u64::MAX / 2 - 2..u64::MAX / 2 + 3, 1 => Just(u64::MAX)]
 }
 
+/// Adds the newly committed entries to `known`, and checks the earlier ones against the log and the store. A snapshot may
+/// replace entries, but only together with all that precede them.
+fn check_committed(core: &RaftCore, store: &mut MemoryStore, known: &mut BTreeMap<u64, Entry>) {
+    let (log, committed) = (core.log(), core.node.raft.raft_log.committed);
+    assert!(known.keys().all(|index| *index <= committed), "the commit index fell to {committed}");
+    let first = log.before().0 + 1;
+    for entry in log.entries(first, committed + 1, None, raft::GetEntriesContext::empty(false)).unwrap() {
+        assert_eq!(known.entry(entry.index).or_insert_with(|| entry.clone()), &entry, "a committed entry changed");
+    }
+    let durable = store.load().unwrap();
+    for (index, entry) in known.range(durable.before.0 + 1..) {
+        assert_eq!(durable.entries.iter().find(|stored| stored.index == *index), Some(entry), "in the store");
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 2000, ..ProptestConfig::default() })]
-    /// No message makes raft-rs panic or changes a committed entry.
     #[test]
-    fn no_message_crashes_a_voter(
-        leads in any::<bool>(),
+    fn no_message_crashes_a_voter_or_changes_a_committed_entry(
+        start in 0..3,
         fields in prop::collection::vec(
             (
                 (0..19usize, 0..4u64, 0..6u64, 0..4usize, any::<bool>()),
@@ -585,9 +601,20 @@ proptest! {
         ),
     ) {
         let (mut core, mut store) = voter(&[]);
-        if leads {
+        // A voter with an empty log, a leader with committed entries, or a follower with some.
+        if start == 1 {
             elect(&mut core, &mut store);
+            core.propose(vec![1]).unwrap();
+            run_outputs(&mut core, &mut store);
+            acknowledge(&mut core, 2, 2);
+        } else if start == 2 {
+            core.message(Message { commit: 2, ..append((0, 0), 4) }).unwrap();
         }
+        run_outputs(&mut core, &mut store);
+        let mut committed = BTreeMap::new();
+        check_committed(&core, &mut store, &mut committed);
+        assert_eq!(committed.len(), if start == 0 { 0 } else { 2 });
+        let mut payloads = 2u32..;
         for (
             (kind, from, term, entries, reject),
             (index, log_term, commit, hint),
@@ -607,7 +634,9 @@ proptest! {
             core.read();
             for at in 1..=entries as u64 {
                 let (index, term) = (index.wrapping_add(at), log_term.max(1));
-                let entry = Entry { index, term, data: vec![1].into(), ..Entry::default() };
+                // Every entry is unique, so that a replacement shows even if it has the same term.
+                let data = payloads.next().unwrap().to_le_bytes().to_vec().into();
+                let entry = Entry { index, term: term.max(m.term.min(hint)), data, ..Entry::default() };
                 m.entries.push(entry);
             }
             if KINDS[kind] == MessageType::MsgSnapshot {
@@ -620,6 +649,7 @@ proptest! {
             run_outputs(&mut core, &mut store);
             core.tick(|_| true);
             run_outputs(&mut core, &mut store);
+            check_committed(&core, &mut store, &mut committed);
         }
     }
 }
