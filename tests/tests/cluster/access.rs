@@ -52,7 +52,7 @@ fn libiscsi_and_qemu_get_only_the_access_that_they_were_given() {
     if !have("iscsi-inq") || !have("qemu-io") {
         return;
     }
-    let cluster = TestCluster::up(&["--tls", "--pools", "1"]);
+    let cluster = TestCluster::three_nodes(&["--tls"]);
     let url = cluster.create("tank", "8MiB");
     let portal = cluster.portal("gateway-1");
     let inquire = |initiator, credentials: Credentials| tool("iscsi-inq", &["-i", initiator, &url], credentials);
@@ -96,7 +96,7 @@ fn libiscsi_and_qemu_get_only_the_access_that_they_were_given() {
     assert!(refusal(READER, &[]).contains("Authorization failure"), "it was revoked while the gateway was stopped");
     assert!(refusal(HOST, &[]).contains("Authentication failure"));
     assert_secrets_are_hidden(&cluster);
-    assert!(cluster.log("gateway-1").contains("wrong CHAP user name or secret"));
+    cluster.wait_log("gateway-1", "wrong CHAP user name or secret");
 
     let before = cluster.volume("tank")["access"].clone();
     cluster.ok(&["bench", "tank", "--seconds", "1", "--shape", "randread1"]);
@@ -105,7 +105,7 @@ fn libiscsi_and_qemu_get_only_the_access_that_they_were_given() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sessions_are_listed_disconnected_and_revoked_on_a_plaintext_cluster() {
-    let cluster = TestCluster::up(&["--pools", "1"]);
+    let cluster = TestCluster::one_node(&[]);
     cluster.create("tank", "8MiB");
     let portal = cluster.portal("gateway-1");
     let log_in = async |initiator: &str| {

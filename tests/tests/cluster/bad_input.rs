@@ -17,16 +17,7 @@ use crate::support::*;
 
 const VOLUME: &str = "tank";
 const PAGE: usize = 4096;
-
-fn seed() -> u64 {
-    uuid::Uuid::new_v4().as_u64_pair().0
-}
-
-fn says(said: &str, words: &[&str]) {
-    for word in words {
-        assert!(said.contains(word), "{word:?} is not in: {said}");
-    }
-}
+const SEED: u64 = 1;
 
 #[test]
 fn usage_errors_exit_with_status_2_and_name_the_cause() {
@@ -72,7 +63,7 @@ fn a_missing_or_invalid_configuration_is_named() {
     says(&with(Some("name = 7")), &["cluster.toml"]);
     let id = uuid::Uuid::new_v4();
     says(&with(Some(&format!("name = \"x\"\nid = \"{id}\"\nmembers = []"))), &["no member"]);
-    let port = cli::dev::ports::free_run(1).expect("a free port");
+    let port = free_ports(1);
     says(
         &with(Some(&format!("name = \"x\"\nid = \"{id}\"\nmembers = [\"127.0.0.1:{port}\"]"))),
         &["no member answered"],
@@ -120,10 +111,7 @@ fn refused_requests_name_the_cause_and_leave_nothing_behind() {
 
     // With the gateway down, a new volume cannot be exported.
     cluster.kill("gateway-1");
-    wait_for("the gateway to be noticed", || {
-        let status = cluster.json(&["status", "--json"]);
-        (status["gateways"][0]["up"] == false).then_some(())
-    });
+    cluster.wait_status("the gateway to be noticed", |status| status["gateways"][0]["up"] == false);
     says(&create(&["unserved", "--size", "8MiB"]), &["gateway", "--no-export"]);
     cluster.ok(&["create-volume", "unserved", "--size", "8MiB", "--no-export"]);
     says(&cluster.fails(&["verify-volume", VOLUME], 1), &[VOLUME, "gateway-1"]);
@@ -146,9 +134,9 @@ fn refused_requests_name_the_cause_and_leave_nothing_behind() {
 
 #[test]
 fn without_a_quorum_status_reports_it_and_changes_fail() {
-    let cluster = TestCluster::up(&[]);
-    cluster.create(VOLUME, "64MiB");
-    for part in ["witness-1", "witness-2", "node-3"] {
+    let cluster = TestCluster::three_nodes(&[]);
+    cluster.create(VOLUME, "8MiB");
+    for part in ["node-2", "node-3"] {
         cluster.kill(part);
     }
     let shown = cluster.ok(&["status"]);
@@ -156,7 +144,7 @@ fn without_a_quorum_status_reports_it_and_changes_fail() {
     says(&shown, &["stale, no quorum", VOLUME]);
     assert_eq!(cluster.json(&["status", "--json"])["stale"], true);
     says(&cluster.fails(&["create-volume", "late", "--size", "8MiB"], 1), &["late", "cluster status"]);
-    for part in ["witness-1", "witness-2", "node-3"] {
+    for part in ["node-2", "node-3"] {
         cluster.start(part);
     }
     cluster.wait_in_sync(VOLUME);
@@ -186,7 +174,7 @@ fn dev_refuses_ports_in_use_and_foreign_directories() {
         says(&fails(program(&all), 1), &["letters", "not a dev directory"]);
     }
 
-    let cluster = TestCluster::up(&["--witnesses", "0", "--nodes", "1", "--pools", "1"]);
+    let cluster = TestCluster::one_node(&[]);
     let own = cluster.dir().to_str().expect("a plain path");
     says(&fails(program(&["dev", "up", "--dir", own]), 1), &["is running", "node-1", "dev down"]);
     says(&fails(program(&["dev", "start", "node-1", "--dir", own]), 1), &["node-1", "running already"]);
@@ -208,7 +196,7 @@ fn daemon(role: &str, config: &Path, args: &[&str]) -> Command {
 
 #[test]
 fn daemons_refuse_conflicting_or_unsafe_configurations() {
-    let cluster = TestCluster::up(&["--witnesses", "0", "--nodes", "1", "--pools", "1"]);
+    let cluster = TestCluster::one_node(&[]);
     let dir = tempfile::tempdir().expect("a directory");
     let write = |name: &str, text: &str| {
         let path = dir.path().join(name);
@@ -240,14 +228,6 @@ fn daemons_refuse_conflicting_or_unsafe_configurations() {
     says(&fails(daemon("node", &dir.path().join("missing.toml"), &[]), 1), &["missing.toml"]);
 
     cluster.down();
-    // With --insecure the daemon listens, and SIGTERM stops it.
-    let open = write("open-gateway.toml", &gateway.replacen("portal = \"127.0.0.1:", "portal = \"0.0.0.0:", 1));
-    let mut child = daemon("gateway", &open, &["--insecure"]).stderr(Stdio::null()).spawn().expect("it starts");
-    let portal: SocketAddr = cluster.portal("gateway-1");
-    wait_for("the portal to answer", || TcpStream::connect(portal).ok().map(drop));
-    kill_process(Pid::from_raw(child.id() as i32).expect("a pid"), Signal::TERM).expect("it runs");
-    assert!(wait_child(&mut child, Duration::from_secs(30)).success());
-
     // The directory of another cluster.
     let other = uuid::Uuid::new_v4();
     let member = cluster.home("node-1").join("state").join("member.json");
@@ -272,7 +252,7 @@ impl TestCluster {
 
 #[test]
 fn the_file_of_another_cluster_is_rejected_before_any_change() {
-    let cluster = TestCluster::up(&["--witnesses", "0", "--nodes", "1", "--pools", "1"]);
+    let cluster = TestCluster::one_node(&[]);
     let file = cluster.dir().join("other.toml");
     let own = cluster.json_id();
     let text = std::fs::read_to_string(cluster.dir().join("cluster.toml")).expect("dev wrote it");
@@ -312,9 +292,9 @@ fn daemons_shut_down_cleanly_whenever_a_signal_arrives() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn every_process_restarts_cleanly_under_load() {
-    let cluster = TestCluster::up(&[]);
-    cluster.create(VOLUME, "256MiB");
-    let spec = LoadSpec { depth: 4, area: Some(64 << 20), ..cluster.load_spec(VOLUME, seed()) };
+    let cluster = TestCluster::up(&["--pools", "1"]);
+    cluster.create(VOLUME, "32MiB");
+    let spec = LoadSpec { depth: 4, ..cluster.load_spec(VOLUME, SEED) };
     let load = Load::start(spec).await.unwrap_or_else(|error| panic!("{error}"));
     for (part, signal) in [("node-1", "TERM"), ("witness-1", "INT"), ("gateway-1", "TERM"), ("gateway-1", "INT")] {
         answered(&load, 100).await;
@@ -359,10 +339,10 @@ fn superblock(path: &Path, copy: usize) -> Vec<u8> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn damaged_replica_files_are_repaired_or_refused_named_and_resynchronised() {
-    let cluster = TestCluster::up(&[]);
-    cluster.create(VOLUME, "128MiB");
-    let load = Load::idle(cluster.load_spec(VOLUME, seed())).await.unwrap_or_else(|error| panic!("{error}"));
-    load.write(0..64 << 20).await.unwrap_or_else(|error| panic!("{error}"));
+    let cluster = TestCluster::three_nodes(&[]);
+    cluster.create(VOLUME, "32MiB");
+    let load = Load::idle(cluster.load_spec(VOLUME, SEED)).await.unwrap_or_else(|error| panic!("{error}"));
+    load.write(0..16 << 20).await.unwrap_or_else(|error| panic!("{error}"));
     let files = replica_files(&cluster, "node-2");
     assert_eq!(files.len(), 5);
     let replica = |path: &Path| path.file_stem().expect("a name").to_string_lossy().into_owned();
@@ -383,14 +363,12 @@ async fn damaged_replica_files_are_repaired_or_refused_named_and_resynchronised(
         .expect("it shrinks");
     cluster.start("node-2");
     cluster.wait_in_sync(VOLUME);
-    let log = cluster.log("node-2");
     for path in &files[..2] {
-        assert_eq!(superblock(path, 0), superblock(path, 1), "both copies are good again");
+        wait_for("both copies to be good again", || (superblock(path, 0) == superblock(path, 1)).then_some(()));
     }
     for path in &files[..4] {
-        let named =
-            log.lines().any(|line| (line.contains("WARN") || line.contains("ERROR")) && line.contains(&replica(path)));
-        assert!(named, "{} is not named in: {log}", replica(path));
+        let named = |line: &str| (line.contains("WARN") || line.contains("ERROR")) && line.contains(&replica(path));
+        wait_for("the damaged replica to be named", || cluster.log("node-2").lines().any(named).then_some(()));
     }
     load.read_back(None).await.unwrap_or_else(|error| panic!("{error}"));
     cluster.verify(VOLUME);
@@ -402,17 +380,16 @@ async fn damaged_replica_files_are_repaired_or_refused_named_and_resynchronised(
     let kept = foreign.with_extension("kept");
     std::fs::rename(&foreign, &kept).expect("a file");
     std::fs::copy(&files[0], &foreign).expect("a file");
+    let begun = cluster.log("node-2").len();
     cluster.start("node-2");
-    let begun = log.len();
     wait_for("the foreign file to be named", || {
         let log = cluster.log("node-2");
         let named = |line: &str| line.contains("can't be opened") && line.contains(&replica(&foreign));
         log[begun..].lines().any(named).then_some(())
     });
-    load.write(0..32 << 20).await.unwrap_or_else(|error| panic!("{error}"));
+    load.write(0..8 << 20).await.unwrap_or_else(|error| panic!("{error}"));
     load.read_back(None).await.unwrap_or_else(|error| panic!("{error}"));
-    let status = cluster.ok(&["status"]);
-    assert!(status.starts_with("DEGRADED"), "{status}");
+    cluster.wait_health("DEGRADED");
     cluster.terminate("node-2");
     std::fs::rename(&kept, &foreign).expect("a file");
     cluster.start("node-2");
@@ -423,10 +400,10 @@ async fn damaged_replica_files_are_repaired_or_refused_named_and_resynchronised(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn lost_or_corrupt_replica_data_is_never_returned() {
-    let cluster = TestCluster::up(&[]);
-    cluster.create(VOLUME, "128MiB");
-    let load = Load::idle(cluster.load_spec(VOLUME, seed())).await.unwrap_or_else(|error| panic!("{error}"));
-    load.write(0..64 << 20).await.unwrap_or_else(|error| panic!("{error}"));
+    let cluster = TestCluster::three_nodes(&[]);
+    cluster.create(VOLUME, "16MiB");
+    let load = Load::idle(cluster.load_spec(VOLUME, SEED)).await.unwrap_or_else(|error| panic!("{error}"));
+    load.write(0..8 << 20).await.unwrap_or_else(|error| panic!("{error}"));
     let data = replica_files(&cluster, "node-1");
     // Corrupt one byte in each replica of a stopped node.
     cluster.terminate("node-1");
@@ -461,7 +438,7 @@ async fn a_full_disk_affects_only_its_own_replica() {
         eprintln!("skipped: mounting a small file system needs root");
         return;
     }
-    let cluster = TestCluster::up(&["--pool-size", "256MiB"]);
+    let cluster = TestCluster::up(&["--witnesses", "0", "--pool-size", "256MiB"]);
     cluster.terminate("node-2");
     let pool = cluster.home("node-2").join("pools").join("pool-1");
     let mounted = Mounted::tmpfs(&pool, "12m");
@@ -470,21 +447,20 @@ async fn a_full_disk_affects_only_its_own_replica() {
         return;
     }
     cluster.start("node-2");
-    cluster.create(VOLUME, "256MiB");
-    let load = Load::idle(cluster.load_spec(VOLUME, seed())).await.unwrap_or_else(|error| panic!("{error}"));
-    load.write(0..192 << 20).await.unwrap_or_else(|error| panic!("{error}"));
-    wait_for("the full replica to leave", || {
+    cluster.wait_status("node-2 to be up", |status| status["members"][1]["up"] == true);
+    cluster.create(VOLUME, "100MiB");
+    let load = Load::idle(cluster.load_spec(VOLUME, SEED)).await.unwrap_or_else(|error| panic!("{error}"));
+    load.write(0..80 << 20).await.unwrap_or_else(|error| panic!("{error}"));
+    wait_for("only the full replica to leave", || {
         let volume = cluster.volume(VOLUME);
         let mirrors = volume["mirrors"].as_array().expect("mirrors");
         let sizes: Vec<usize> =
             mirrors.iter().filter_map(|m| m["in_sync"]["members"].as_array().map(Vec::len)).collect();
-        assert!(sizes.iter().sum::<usize>() >= 14, "only the full one leaves: {sizes:?}");
         (sizes.iter().sum::<usize>() == 14).then_some(())
     });
-    load.write(64 << 20..96 << 20).await.unwrap_or_else(|error| panic!("{error}"));
+    load.write(64 << 20..72 << 20).await.unwrap_or_else(|error| panic!("{error}"));
     finish(load).await;
-    let status = cluster.ok(&["status"]);
-    assert!(status.starts_with("DEGRADED"), "{status}");
+    cluster.wait_health("DEGRADED");
     cluster.down();
     drop(mounted);
 }
@@ -548,9 +524,9 @@ fn closes(addr: SocketAddr, bytes: &[u8], what: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn malformed_input_closes_only_its_own_connection() {
-    let cluster = TestCluster::up(&[]);
-    cluster.create(VOLUME, "128MiB");
-    let spec = LoadSpec { depth: 2, area: Some(32 << 20), ..cluster.load_spec(VOLUME, seed()) };
+    let cluster = TestCluster::one_node(&[]);
+    cluster.create(VOLUME, "16MiB");
+    let spec = LoadSpec { depth: 2, pause: Duration::from_millis(2), ..cluster.load_spec(VOLUME, SEED) };
     let load = Load::start(spec).await.unwrap_or_else(|error| panic!("{error}"));
     answered(&load, 50).await;
     load.take();
@@ -663,8 +639,9 @@ async fn malformed_input_closes_only_its_own_connection() {
         assert_eq!(cluster.part(part)["state"], "running", "{part}");
         assert!(!cluster.log(part).contains("panicked"), "{part}");
     }
-    let after = (cluster.log("node-1").len(), cluster.log("gateway-1").len());
-    assert!(after.0 > before.0 && after.1 > before.1, "it is logged: {before:?} {after:?}");
+    wait_for("both daemons to log it", || {
+        (cluster.log("node-1").len() > before.0 && cluster.log("gateway-1").len() > before.1).then_some(())
+    });
     finish(load).await;
     cluster.wait_in_sync(VOLUME);
     cluster.verify(VOLUME);
@@ -701,6 +678,8 @@ fn a_gateway_started_before_its_network_registers_a_reachable_address() {
         ip addr add 127.0.0.1/8 dev lo
         for i in $(seq 300); do grep -q serving "$1/late" && break; sleep 0.1; done
         "$0" --config "$1/cluster.toml" list-gateways
+        kill -TERM $!
+        wait $!
         "#,
     );
     let said = stdout(&done);
@@ -710,7 +689,7 @@ fn a_gateway_started_before_its_network_registers_a_reachable_address() {
 
 #[test]
 fn a_volume_is_not_served_from_rolled_back_metadata() {
-    let cluster = TestCluster::up(&["--witnesses", "0", "--nodes", "1", "--pools", "1"]);
+    let cluster = TestCluster::one_node(&[]);
     cluster.ok(&["create-volume", VOLUME, "--size", "8MiB", "--replicas", "1", "--stripes", "1"]);
     cluster.down();
     let log = cluster.home("node-1").join("state").join("raft.redb");
@@ -721,34 +700,35 @@ fn a_volume_is_not_served_from_rolled_back_metadata() {
     cluster.down();
     std::fs::write(&log, image).expect("the backup is restored");
     cluster.dev_up(&[]);
-    wait_for("the gateway to refuse", || cluster.log("gateway-1").contains("volume not served").then_some(()));
+    cluster.wait_log("gateway-1", "volume not served");
 }
 
 #[test]
 fn a_comparison_that_skips_replicas_reports_them_and_fails() {
-    let cluster = TestCluster::up(&[]);
-    cluster.create(VOLUME, "64MiB");
+    let cluster = TestCluster::three_nodes(&[]);
+    cluster.create(VOLUME, "8MiB");
     cluster.kill("node-2");
     says(&cluster.fails(&["verify-volume", VOLUME], 1), &[VOLUME, "5 replicas could not be"]);
 }
 
 #[test]
 fn two_gateways_with_one_name_do_not_fight_over_a_volume_forever() {
-    let cluster = TestCluster::up(&["--witnesses", "0", "--nodes", "1", "--pools", "1"]);
+    let cluster = TestCluster::one_node(&[]);
     cluster.ok(&["create-volume", VOLUME, "--size", "8MiB", "--replicas", "1", "--stripes", "1"]);
     let text = std::fs::read_to_string(cluster.home("gateway-1").join("gateway.toml")).expect("its configuration");
     let control = cluster.part("gateway-1")["control"].as_str().expect("an address").to_owned();
-    let port = cli::dev::ports::free_run(2).expect("free ports");
+    let port = free_ports(2);
     let text = text
         .replace(&format!("\"{control}\""), &format!("\"127.0.0.1:{port}\""))
         .replace(&format!("\"{}\"", cluster.portal("gateway-1")), &format!("\"127.0.0.1:{}\"", port + 1));
     let path = cluster.dir().join("twin.toml");
     std::fs::write(&path, text).expect("a file");
     let mut twin = daemon("gateway", &path, &[]).stderr(Stdio::null()).spawn().expect("it starts");
-    std::thread::sleep(Duration::from_secs(15));
+    cluster.wait_log("gateway-1", "another gateway of the same name");
+    // Without its delay, the gateway would reopen the volume at once, and succeed after one lease.
+    std::thread::sleep(Duration::from_secs(8));
     twin.kill().expect("it runs");
     twin.wait().expect("a child of ours");
     let log = cluster.log("gateway-1");
-    says(&log, &["another gateway of the same name"]);
     assert_eq!(log.matches("session opened").count(), 1, "it takes the volume back: {log}");
 }

@@ -13,12 +13,6 @@ use crate::support::*;
 const VOLUME: &str = "tank";
 const MIB: u64 = 1 << 20;
 
-fn says(said: &str, words: &[&str]) {
-    for word in words {
-        assert!(said.contains(word), "{word:?} is not in: {said}");
-    }
-}
-
 /// Whether this range of the volume, in MiB, is all zeroes.
 fn is_empty(cluster: &TestCluster, mib: std::ops::Range<u64>) -> bool {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
@@ -64,8 +58,8 @@ fn check(measurement: &Value, rounds: usize) {
 
 #[test]
 fn bench_follows_a_redirect_to_a_volume_with_4096_byte_sectors() {
-    let cluster = TestCluster::up(&["--gateways", "2", "--witnesses", "0", "--pools", "1"]);
-    cluster.ok(&["create-volume", VOLUME, "--size", "8MiB", "--block-size", "4096", "--gateway", "gateway-1"]);
+    let cluster = TestCluster::one_node(&["--gateways", "2"]);
+    cluster.ok(&["create-volume", VOLUME, "--size=8MiB", "--replicas=1", "--block-size=4096", "--gateway=gateway-1"]);
     let url = format!("iscsi://{}/{}/0", cluster.portal("gateway-2"), client::iscsi::iqn(VOLUME));
     let bench =
         |shape| cluster.command(&["bench", "--url", &url, "--shape", shape, "--seconds", "1", "--yes", "--json"]);
@@ -81,7 +75,7 @@ fn bench_follows_a_redirect_to_a_volume_with_4096_byte_sectors() {
 
 #[test]
 fn bench_measures_a_volume_and_overwrites_only_its_region() {
-    let cluster = TestCluster::up(&[]);
+    let cluster = TestCluster::one_node(&[]);
     let url = cluster.create(VOLUME, "24MiB");
 
     // Nothing is written without --yes, or by a read-only shape.
@@ -183,7 +177,7 @@ fn bench_measures_a_volume_and_overwrites_only_its_region() {
 #[test]
 fn unusable_targets_and_options_are_named() {
     let url = "iscsi://127.0.0.1:1/iqn.2026-11.io.md99:tank/0";
-    let port = cli::dev::ports::free_run(1).expect("a free port");
+    let port = free_ports(1);
     let silent = format!("iscsi://127.0.0.1:{port}/iqn.2026-11.io.md99:tank/0");
     for (args, status, words) in [
         (&["bench"][..], 2, &["VOLUME", "--url <URL>"][..]),

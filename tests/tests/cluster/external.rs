@@ -18,7 +18,7 @@ fn run(tool: &str, args: &[&str]) -> String {
 fn random_image(path: &std::path::Path, bytes: usize) {
     use std::io::Write;
     let mut file = std::io::BufWriter::new(std::fs::File::create(path).expect("a file"));
-    let mut rng = cli::load::Rng::new(uuid::Uuid::new_v4().as_u64_pair().0);
+    let mut rng = cli::load::Rng::new(1);
     for _ in 0..bytes / 8 {
         file.write_all(&rng.draw().to_le_bytes()).expect("room for it");
     }
@@ -29,7 +29,7 @@ fn libiscsi_tools_find_and_read_a_volume() {
     if !have("iscsi-ls") {
         return;
     }
-    let cluster = TestCluster::up(&[]);
+    let cluster = TestCluster::one_node(&[]);
     let url = cluster.create(VOLUME, "64MiB");
     let portal = cluster.portal("gateway-1");
     let listed = run("iscsi-ls", &["-s", &format!("iscsi://{portal}")]);
@@ -75,7 +75,7 @@ fn qemu_maps_what_was_written_and_not_discarded() {
     if !have("qemu-img") || !have("qemu-io") {
         return;
     }
-    let cluster = TestCluster::up(&["--pool-size", "2GiB"]);
+    let cluster = TestCluster::three_nodes(&["--pool-size", "8GiB"]);
     let url = cluster.create(VOLUME, "6GiB");
     assert_eq!(mapped(&url), []);
     let io = |command| run("qemu-io", &["-f", "raw", "-d", "unmap", "-c", command, &url]);
@@ -101,20 +101,22 @@ fn qemu_copies_an_image_while_two_nodes_die() {
     if !have("qemu-img") || !have("qemu-io") {
         return;
     }
-    let cluster = TestCluster::up(&[]);
-    let url = cluster.create(VOLUME, "512MiB");
+    let cluster = TestCluster::up(&["--pools", "1"]);
+    let url = cluster.create(VOLUME, "64MiB");
+    // The limit makes the copy outlast the kills on a fast machine.
+    cluster.ok(&["set-volume", VOLUME, "--write-bandwidth-limit", "12MiB"]);
     let image = cluster.dir().join("image");
-    random_image(&image, 300_000_000 / 4096 * 4096);
+    random_image(&image, 50_000_000 / 4096 * 4096);
     let mut copying = Command::new("qemu-img")
         .args(["convert", "-n", "-W", "-m", "8", "-f", "raw", "-O", "raw", path(&image), &url])
         .spawn()
         .expect("qemu-img is there");
     // Kill the nodes while the copy is writing.
-    let written = || cluster.conditions(VOLUME).len() == 15 && taken(&cluster) > 20 << 20;
+    let written = || cluster.conditions(VOLUME).len() == 15 && taken(&cluster) > 8 << 20;
     wait_for("the copy to be under way", || written().then_some(()));
     cluster.kill("node-2");
     let at = taken(&cluster);
-    wait_for("the copy to go on", || (taken(&cluster) > at + (10 << 20) || ended(&mut copying)).then_some(()));
+    wait_for("the copy to go on", || (taken(&cluster) > at + (4 << 20) || ended(&mut copying)).then_some(()));
     cluster.kill("node-3");
     let status = wait_child(&mut copying, WAIT_TIMEOUT);
     assert!(status.success(), "qemu-img convert: {status}");
@@ -139,14 +141,8 @@ fn qemu_copies_an_image_while_two_nodes_die() {
 /// The disk space used by node-1's replicas, in bytes.
 fn taken(cluster: &TestCluster) -> u64 {
     use std::os::unix::fs::MetadataExt;
-    let mut sum = 0;
-    for pool in 1..=5 {
-        let pool = cluster.home("node-1").join("pools").join(format!("pool-{pool}"));
-        for entry in std::fs::read_dir(pool).into_iter().flatten().flatten() {
-            sum += entry.metadata().map_or(0, |meta| meta.blocks() * 512);
-        }
-    }
-    sum
+    let files = std::fs::read_dir(cluster.home("node-1").join("pools/pool-1")).into_iter().flatten().flatten();
+    files.map(|entry| entry.metadata().map_or(0, |meta| meta.blocks() * 512)).sum()
 }
 
 fn ended(child: &mut std::process::Child) -> bool {

@@ -1,7 +1,5 @@
 //! Two gateways and one volume (R1, R3): the gateway that lost the session is fenced.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use client::initiator::{Error, Options, Session};
 use client::iscsi::iqn;
@@ -17,8 +15,8 @@ fn block(fill: u8) -> Bytes {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn a_superseded_gateway_completes_no_io() {
-    let cluster = TestCluster::up(&["--gateways", "2"]);
-    cluster.create(VOLUME, "256MiB");
+    let cluster = TestCluster::three_nodes(&["--gateways", "2"]);
+    cluster.create(VOLUME, "16MiB");
     let options = Options::new(iqn(VOLUME));
     let old = Session::connect(cluster.portal("gateway-1"), &options).await.expect("it is served there");
     // One block in each mirror.
@@ -56,13 +54,12 @@ async fn a_superseded_gateway_completes_no_io() {
             other => panic!("the old gateway answered: {other:?}"),
         }
     }
-    tokio::time::sleep(Duration::from_secs(2)).await;
-    for lba in &lbas {
-        assert_eq!(new.read(*lba, SECTORS).await.expect("it is served"), block(3), "lba {lba}");
-    }
     let refused = Session::connect(cluster.portal("gateway-1"), &options).await;
     assert!(refused.is_err(), "gateway-1 serves it no more");
     cluster.wait_in_sync(VOLUME);
     cluster.verify(VOLUME);
+    for lba in &lbas {
+        assert_eq!(new.read(*lba, SECTORS).await.expect("it is served"), block(3), "lba {lba}");
+    }
     new.logout().await.expect("it is served");
 }

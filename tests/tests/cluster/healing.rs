@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::process::Child;
+use std::time::Duration;
 
 use cli::load::{Load, LoadSpec};
 use node::control::{NodeConfig, identity};
@@ -13,7 +14,8 @@ use crate::support::*;
 const VOLUME: &str = "tank";
 
 async fn start(cluster: &TestCluster) -> Load {
-    let spec = LoadSpec { depth: 2, area: Some(16 << 20), ..cluster.load_spec(VOLUME, 1) };
+    let spec =
+        LoadSpec { depth: 2, area: Some(16 << 20), pause: Duration::from_millis(5), ..cluster.load_spec(VOLUME, 1) };
     let load = Load::start(spec).await.unwrap_or_else(|error| panic!("{error}"));
     answered(&load, 200).await;
     load
@@ -46,7 +48,7 @@ struct Joined(Child);
 impl Joined {
     /// `keys` are further lines of its configuration.
     async fn start(cluster: &TestCluster, name: &str, keys: &str) -> Self {
-        let first = cli::dev::ports::free_run(2).expect("two free ports");
+        let first = free_ports(2);
         let [control_addr, data_addr] = [first, first + 1].map(|port| format!("127.0.0.1:{port}"));
         let (home, addresses) =
             (cluster.home(name), format!("control_listen = {control_addr:?}\ndata_listen = {data_addr:?}"));
@@ -89,17 +91,17 @@ async fn a_node_that_is_killed_for_good_is_healed_without_a_command() {
     let id = *counts(&cluster, "idle").keys().next().expect("a node");
     let victim = format!("node-{id}");
     let lost: Vec<Value> = replicas(&cluster, VOLUME).into_iter().filter(|replica| replica["node"] == id).collect();
-    assert_eq!(cluster.json(&["maintenance", &victim, "--json"])["safe_to_stop"], true);
+    let is_safe = || cluster.json(&["maintenance", &victim, "--json"])["safe_to_stop"] == true;
+    wait_for("the node to be safe to stop", || is_safe().then_some(()));
 
-    load.take();
     cluster.kill(&victim);
     for volume in [VOLUME, "idle"] {
         wait_for("the rebuild", || (!counts(&cluster, volume).contains_key(&id)).then_some(()));
     }
     cluster.wait_in_sync(VOLUME);
     answered(&load, 100).await;
-    println!("longest stall {:.0} ms", load.take().longest_ms);
-    assert_eq!((replicas(&cluster, VOLUME).len(), replicas(&cluster, "idle").len()), (15, 3));
+    let totals = || (replicas(&cluster, VOLUME).len(), replicas(&cluster, "idle").len());
+    wait_for("three replicas of every mirror", || (totals() == (15, 3)).then_some(()));
 
     let is_stored = |replica: &Value| files(&cluster, &victim).contains(replica["id"].as_str().expect("an id"));
     assert!(!lost.is_empty() && lost.iter().all(is_stored));
@@ -121,7 +123,6 @@ async fn a_cluster_grows_from_three_nodes_to_five_rebalances_and_shrinks_again()
 
     assert_eq!(cluster.json(&["rebalance", "--dry-run", "--json"])["moves"].as_array().map(Vec::len), Some(6));
     assert_eq!(spread(), [5, 5, 5]);
-    load.take();
     cluster.ok(&["rebalance"]);
     assert_eq!(spread(), [3; 5]);
     for node in ["n4", "n5"] {
@@ -132,7 +133,6 @@ async fn a_cluster_grows_from_three_nodes_to_five_rebalances_and_shrinks_again()
     assert_eq!(spread(), [5, 5, 5]);
     assert!(cluster.fails(&["drain-node", "node-3"], 1).contains("add a node"));
     answered(&load, 100).await;
-    println!("longest stall {:.0} ms", load.take().longest_ms);
     finish(load).await;
     cluster.verify(VOLUME);
 }
@@ -209,7 +209,7 @@ async fn replicas_spread_over_zones_and_a_node_is_replaced() {
     wait_for("the zones", || healing(&cluster)["zones"].as_object().filter(|zones| zones.len() == 2).map(drop));
     cluster.ok(&["create-volume", VOLUME, "--size", "16MiB", "--stripes", "1"]);
     let is_crowded = || stdout(&output(cluster.command(&["status"]))).contains("several replicas in one zone (a)");
-    assert!(is_crowded());
+    wait_for("the warning", || is_crowded().then_some(()));
     let load = start(&cluster).await;
     let holders = || {
         let (members, counts) = (cluster.json(&["status", "--json"])["members"].take(), counts(&cluster, VOLUME));

@@ -11,7 +11,7 @@ use crate::support::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn shared_initiator_name_is_reported_once_and_probes_not_at_all() {
-    let cluster = TestCluster::up(&["--pools", "1", "--witnesses", "0"]);
+    let cluster = TestCluster::one_node(&[]);
     cluster.create("tank", "8MiB");
     let portal = cluster.portal("gateway-1");
     let http = b"GET /health HTTP/1.1\r\nHost: gateway\r\nUser-Agent: load-balancer\r\n\r\n";
@@ -30,8 +30,8 @@ async fn shared_initiator_name_is_reported_once_and_probes_not_at_all() {
         sessions.push(Session::connect(portal, &clone).await.unwrap());
     }
     let warning = "share the initiator name iqn.2026-01.example:clone";
-    wait_for("the warning", || stdout(&output(cluster.command(&["status"]))).contains(warning).then_some(()));
-    let log = cluster.log("gateway-1");
+    cluster.wait_status_says(warning);
+    let log = cluster.wait_log("gateway-1", warning);
     let warnings: Vec<_> = log.lines().filter(|line| line.contains("WARN") && line.contains("iscsi")).collect();
     assert!(matches!(warnings[..], [line] if line.contains(warning)), "{log}");
 }

@@ -9,8 +9,7 @@ const PREFIX: &str = "iqn.2026-01.com.example:lab";
 
 #[tokio::test]
 async fn sizes_host_names_and_an_iqn_prefix_work_in_one_cluster() {
-    let shape = ["--nodes", "1", "--witnesses", "0", "--pools", "1", "--pool-size", "1g"];
-    let cluster = TestCluster::up(&shape);
+    let cluster = TestCluster::one_node(&["--pool-size", "1g"]);
     let portal = cluster.portal("gateway-1");
     let member = Dev::open(cluster.dir()).unwrap().definition().members.remove(0);
     let name = cli::config::ClusterConfig::load(&cluster.home("cluster.toml")).unwrap().name;

@@ -9,8 +9,8 @@ use crate::support::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_throttled_volume_stays_responsive_and_follows_changes() {
-    let cluster = TestCluster::up(&["--pools", "1"]);
-    cluster.ok(&["create-volume", "slow", "--size", "16MiB", "--bandwidth-limit", "4KiB"]);
+    let cluster = TestCluster::one_node(&[]);
+    cluster.ok(&["create-volume", "slow", "--size", "16MiB", "--replicas", "1", "--bandwidth-limit", "4KiB"]);
     cluster.create("other", "16MiB");
     for bad in [["--iops-limit", "0"], ["--write-iops-limit", "-5"], ["--bandwidth-limit", "9XB"], ["--burst", "-1s"]] {
         for verb in [&["set-volume", "slow"][..], &["create-volume", "new", "--size", "1GiB"]] {

@@ -41,7 +41,7 @@ fn readme_commands_work() {
     }
     let cluster = TestCluster::empty();
     let [(_, block)] = &marked_blocks("README.md")[..] else { panic!("the README has one tested block") };
-    let portal = format!("127.0.0.1:{}", cli::dev::ports::free_run(1).unwrap());
+    let portal = format!("127.0.0.1:{}", free_ports(1));
     let script = block
         .replace("/tmp/md99", cluster.dir().to_str().unwrap())
         .replace("127.0.0.1:3260", &portal)

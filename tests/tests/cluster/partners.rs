@@ -1,6 +1,5 @@
 //! A volume with two gateways: forwarding, take-over, swaps and redirects. Run with `--nocapture` to see the pauses.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
@@ -20,18 +19,6 @@ const GATEWAYS: [&str; 2] = ["gateway-1", "gateway-2"];
 
 fn block(fill: u8) -> Bytes {
     Bytes::from(vec![fill; 4096])
-}
-
-/// Logs in as soon as the gateway is a path.
-async fn login(portal: SocketAddr, options: &Options) -> Session {
-    let until = Instant::now() + WAIT_TIMEOUT;
-    loop {
-        match Session::connect(portal, options).await {
-            Ok(session) => return session,
-            Err(error) => assert!(Instant::now() < until, "no login at {portal}: {error}"),
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
 }
 
 /// Writes and reads back on one session, which must never fail.
@@ -86,20 +73,19 @@ async fn stall_write(session: &Session, lba: u8) -> client::initiator::Issued {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn partner_takes_over_and_no_stalled_write_lands_late() {
-    let cluster = TestCluster::up(&["--gateways", "2", "--witnesses", "0", "--pools", "1"]);
+    let cluster = TestCluster::three_nodes(&["--gateways", "2"]);
     cluster.ok(&["create-volume", VOLUME, "--size", "16MiB", "--gateway", GATEWAYS[0], "--gateway", GATEWAYS[1]]);
     let ([one, two], options) = (GATEWAYS.map(|name| cluster.portal(name)), Options::new(iqn(VOLUME)));
     let owner = || cluster.volume(VOLUME)["export"].clone();
 
-    let second = login(two, &options).await;
+    let second = wait_login(two, &options).await;
     let writer = Writer::start(&second, 0);
     cluster.kill(GATEWAYS[0]);
     writer.finish("owner killed").await;
     assert_eq!((owner(), port_groups(&second).await), (json!(GATEWAYS[1]), vec![(1, 1), (2, 0)]));
-    let says = |text| stdout(&output(cluster.command(&["status"]))).contains(text).then_some(());
-    wait_for("status to name the partner", || says("cannot fail over: its partner gateway-1 is silent"));
+    cluster.wait_status_says("cannot fail over: its partner gateway-1 is silent");
     cluster.start(GATEWAYS[0]);
-    let first = login(one, &options).await;
+    let first = wait_login(one, &options).await;
     assert_eq!(owner(), GATEWAYS[1], "nothing fails back");
 
     let writer = Writer::start(&first, 0);
@@ -112,17 +98,17 @@ async fn partner_takes_over_and_no_stalled_write_lands_late() {
     tokio::time::sleep_until(frozen_at + Duration::from_secs(4)).await;
     cluster.signal(GATEWAYS[1], "CONT");
     assert!(matches!(stalled.response().await, Err(Error::ConnectionLost)), "the old owner answers nothing");
-    let second = login(two, &options).await;
+    let second = wait_login(two, &options).await;
     assert_eq!((owner(), second.read(8, 8).await.unwrap()), (json!(GATEWAYS[0]), block(1)));
 
     // The epoch stays the same here, so only the timeouts stop the stalled write.
     cluster.signal(GATEWAYS[1], "STOP");
     let stalled = stall_write(&second, 8).await;
-    wait_for("the owner to end the link", || cluster.log(GATEWAYS[0]).contains("link timed out").then_some(()));
+    cluster.wait_log(GATEWAYS[0], "link timed out");
     first.write(8, block(2), false).await.expect("the owner serves");
     cluster.signal(GATEWAYS[1], "CONT");
     assert!(matches!(stalled.response().await, Err(Error::ConnectionLost)), "the partner drops its sessions");
-    let second = login(two, &options).await;
+    let second = wait_login(two, &options).await;
     assert_eq!((owner(), second.read(8, 8).await.unwrap()), (json!(GATEWAYS[0]), block(2)));
 
     cluster.wait_in_sync(VOLUME);
@@ -137,8 +123,8 @@ async fn partner_takes_over_and_no_stalled_write_lands_late() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn both_gateways_serve_one_unit_and_swap_without_an_error() {
-    let cluster = TestCluster::up(&["--gateways", "3", "--tls", "--witnesses", "0", "--pools", "1"]);
-    let create = ["create-volume", VOLUME, "--size", "16MiB", "--gateway", GATEWAYS[0]];
+    let cluster = TestCluster::one_node(&["--gateways", "3", "--tls"]);
+    let create = ["create-volume", VOLUME, "--size", "16MiB", "--replicas", "1", "--gateway", GATEWAYS[0]];
     assert!(cluster.fails(&[&create[..], &["--gateway", GATEWAYS[0]]].concat(), 2).contains("twice"));
     cluster.ok(&[&create[..], &["--ha"]].concat());
     assert_eq!(cluster.volume(VOLUME)["partner"], GATEWAYS[1]);
@@ -154,7 +140,7 @@ async fn both_gateways_serve_one_unit_and_swap_without_an_error() {
     };
     let initiator = ChapIdentity { user: "host".into(), secret: ChapSecret::new("initiator-secret").expect("valid") };
     let options = Options { chap: Some(Chap { initiator, target: None }), ..stranger.clone() };
-    let (first, second) = (login(one, &options).await, login(two, &options).await);
+    let (first, second) = (wait_login(one, &options).await, wait_login(two, &options).await);
     assert_eq!(refusal(two, &stranger).await, status::AUTHENTICATION);
     let until = Instant::now() + WAIT_TIMEOUT;
     while refusal(three, &options).await != status::MOVED_TEMPORARILY {
@@ -193,7 +179,7 @@ async fn both_gateways_serve_one_unit_and_swap_without_an_error() {
     let writer = Writer::start(&first, 0);
     cluster.ok(&["export-volume", VOLUME, "--gateway", "gateway-3"]);
     writer.finish("owner replaced").await;
-    let third = login(three, &options).await;
+    let third = wait_login(three, &options).await;
     cluster.ok(&["export-volume", VOLUME, "--no-ha"]);
     wait_for("the old partner to end its session", || first.is_closed().then_some(()));
     assert_eq!(refusal(one, &options).await, status::MOVED_TEMPORARILY);
@@ -204,7 +190,7 @@ async fn both_gateways_serve_one_unit_and_swap_without_an_error() {
     }
 
     cluster.ok(&["export-volume", VOLUME, "--ha"]);
-    let first = login(one, &options).await;
+    let first = wait_login(one, &options).await;
     cluster.ok(&["revoke-initiator", VOLUME, &options.initiator]);
     assert!(first.test_unit_ready().await.is_err() && third.test_unit_ready().await.is_err());
 }

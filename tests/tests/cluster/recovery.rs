@@ -19,8 +19,7 @@ struct Filled {
 }
 
 impl Filled {
-    async fn new(args: &[&str]) -> Self {
-        let cluster = TestCluster::up(args);
+    async fn new(cluster: TestCluster) -> Self {
         cluster.create(VOLUME, "24MiB");
         cluster.ok(&["allow-initiator", VOLUME, "*"]);
         let mut filled = Self { cluster, expected: vec![0; SIZE] };
@@ -30,16 +29,7 @@ impl Filled {
     }
 
     async fn connect(&self) -> Session {
-        let (portal, options) = (self.cluster.portal("gateway-1"), Options::new(iqn(VOLUME)));
-        let retry = async {
-            loop {
-                match Session::connect(portal, &options).await {
-                    Ok(session) => return session,
-                    Err(_) => tokio::time::sleep(std::time::Duration::from_millis(100)).await,
-                }
-            }
-        };
-        tokio::time::timeout(WAIT_TIMEOUT, retry).await.expect("the volume is served")
+        wait_login(self.cluster.portal("gateway-1"), &Options::new(iqn(VOLUME))).await
     }
 
     /// Writes durably.
@@ -77,7 +67,7 @@ impl Filled {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn read_replicas_takes_the_newest_good_copy_of_every_block() {
-    let mut volume = Filled::new(&[]).await;
+    let mut volume = Filled::new(TestCluster::three_nodes(&[])).await;
     let all = ["node-1", "node-2", "node-3"];
     assert!(volume.read_replicas(&all).1.contains("stop its node"));
     let old = volume.expected.clone();
@@ -121,7 +111,7 @@ impl Filled {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_recovers_from_the_loss_of_three_of_five_voters() {
-    let mut volume = Filled::new(&[]).await;
+    let mut volume = Filled::new(TestCluster::up(&["--pools", "1"])).await;
     assert!(volume.cluster.ok(&["recover-cluster", "--force"]).contains("nothing to recover"));
     ["node-1", "witness-1", "witness-2"].into_iter().for_each(|part| volume.cluster.kill(part));
     let plan = volume.recover();
@@ -133,13 +123,13 @@ async fn a_cluster_recovers_from_the_loss_of_three_of_five_voters() {
     // A lost member that returns learns of its removal, and stops.
     let dir = volume.cluster.dir().to_str().unwrap();
     output(program(&["dev", "start", "node-1", "--dir", dir]));
-    wait_for("node-1 to stop", || volume.cluster.log("node-1").contains("cannot return").then_some(()));
+    volume.cluster.wait_log("node-1", "cannot return");
     volume.check().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_with_tls_recovers_from_the_loss_of_every_raft_log() {
-    let mut volume = Filled::new(&["--tls"]).await;
+    let mut volume = Filled::new(TestCluster::up(&["--pools", "1", "--tls"])).await;
     volume.cluster.ok(&["resize-volume", VOLUME, "--size", "30MiB"]);
     volume.expected.resize(30 << 20, 0);
     volume.cluster.kill("node-1");

@@ -42,7 +42,7 @@ async fn await_copies(cluster: &TestCluster, load: &Load, copies: f64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_copy_leaves_the_gateway_and_a_relaying_node_may_be_killed() {
-    let cluster = TestCluster::up(&["--tls"]);
+    let cluster = TestCluster::three_nodes(&["--tls"]);
     cluster.ok(&["create-volume", "tank", "--size", "32MiB", "--write-path", "relay"]);
     cluster.ok(&["allow-initiator", "tank", cli::load::INITIATOR]);
     assert_eq!(cluster.volume("tank")["options"]["write_path"]["path"], "relay");
@@ -133,7 +133,6 @@ fn connections_to(port: u16) -> usize {
 
 #[tokio::test]
 async fn a_link_has_several_connections_only_while_it_is_busy() {
-    let _turn = TestCluster::empty();
     let (cluster, volume, mirror) = (ClusterId::default(), VolumeId::default(), MirrorId::default());
     let replica = |channel: u32| ReplicaId(Uuid::from_u128(u128::from(channel) + 1));
     let plane = DataPlane::start(DataConfig {

@@ -92,5 +92,5 @@ fn a_laptop_uses_one_server_through_address_changes_and_then_disconnects() {
     hosts.ok("server1", "cluster export-volume backup --gateway client");
     hosts.ok("client", "ip link set br0 down");
     wait_for("the laptop to be away", || hosts.ok("server1", "cluster list-gateways").contains("away").then_some(()));
-    assert_eq!(json("status")["health"], "HEALTHY");
+    wait_for("a healthy cluster", || (json("status")["health"] == "HEALTHY").then_some(()));
 }

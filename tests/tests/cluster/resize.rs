@@ -22,9 +22,12 @@ async fn use_new_size(session: &Session, bytes: u64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn a_volume_grows_under_load_and_an_absent_replica_follows() {
-    let cluster = TestCluster::up(&[]);
+    let cluster = TestCluster::up(&["--pools", "1"]);
     cluster.create(VOLUME, "65MiB");
-    let load = Load::start(LoadSpec { depth: 4, ..cluster.load_spec(VOLUME, 1) }).await.unwrap();
+    let load =
+        Load::start(LoadSpec { depth: 4, pause: std::time::Duration::from_millis(5), ..cluster.load_spec(VOLUME, 1) })
+            .await
+            .unwrap();
     let mut options = Options::new(iqn(VOLUME));
     options.initiator = "iqn.2026-11.io.md99:other".into();
     let session = Session::connect(cluster.portal("gateway-1"), &options).await.unwrap();

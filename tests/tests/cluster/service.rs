@@ -6,7 +6,7 @@ use std::process::{Child, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::support::{WAIT_TIMEOUT, program, taken_port, wait_child};
+use crate::support::{WAIT_TIMEOUT, free_ports, program, taken_port, wait_child, wait_for};
 
 const WITNESS: &str = "id = 1\nname = 'w'\nrole = 'witness'\ndir = 'w'\ncontrol_listen = 'ADDRESS'";
 const GATEWAY: &str = "name = 'g'\nmembers = ['SILENT']\nlisten = '127.0.0.1:0'\nportal = 'ADDRESS'";
@@ -57,13 +57,9 @@ impl Drop for Service {
 #[test]
 fn a_daemon_is_ready_once_it_listens_even_without_a_cluster() {
     for (verb, config) in [("node", WITNESS), ("gateway", GATEWAY)] {
-        // Another test may take the port between its release and the daemon's bind.
-        let started = (0..3).find_map(|_| {
-            let port = taken_port().1;
-            let service = Service::start(verb, config, port);
-            (service.notification()? == "READY=1").then_some((service, port))
-        });
-        let (mut service, port) = started.expect("the daemon reports readiness");
+        let port = free_ports(1);
+        let mut service = Service::start(verb, config, port);
+        assert_eq!(service.notification().as_deref(), Some("READY=1"), "{}", service.log());
         TcpStream::connect(("127.0.0.1", port)).expect("a ready daemon listens");
         kill_process(Pid::from_child(&service.daemon), Signal::TERM).unwrap();
         assert_eq!(service.notification().as_deref(), Some("STOPPING=1"));
@@ -89,9 +85,12 @@ fn every_gateway_thread_is_an_io_flusher_or_the_refusal_is_logged_once() {
     assert_eq!(service.notification().as_deref(), Some("READY=1"));
     // Reading the flag needs the same capability as setting it.
     let permitted = rustix::process::is_io_flusher().is_ok();
-    assert_eq!(service.log().matches("PR_SET_IO_FLUSHER").count(), usize::from(!permitted));
+    let refusals = || service.log().matches("PR_SET_IO_FLUSHER").count();
+    wait_for("the refusal to be logged", || (permitted || refusals() > 0).then_some(()));
+    assert_eq!(refusals(), usize::from(!permitted));
     for thread in std::fs::read_dir(format!("/proc/{}/task", service.daemon.id())).unwrap() {
-        let stat = std::fs::read_to_string(thread.unwrap().path().join("stat")).unwrap();
+        // A thread may have ended since the listing.
+        let Ok(stat) = std::fs::read_to_string(thread.unwrap().path().join("stat")) else { continue };
         let flags: u64 = stat.rsplit_once(") ").unwrap().1.split(' ').nth(6).unwrap().parse().unwrap();
         assert_eq!(flags & PF_MEMALLOC_NOIO != 0, permitted, "{stat}");
     }

@@ -46,7 +46,7 @@ fn unpack_fixture(version: &str) -> TestCluster {
 
     let state = NodeConfig::load(&cluster.home("node-1").join("node.toml")).unwrap().dir;
     let old_dir = state.ancestors().nth(2).unwrap().to_str().unwrap();
-    let first_port = cli::dev::ports::free_run(FIXTURE_PORTS.len() as u16).unwrap();
+    let first_port = free_ports(FIXTURE_PORTS.len() as u16);
     let members = MEMBERS.map(|member| format!("{member}/node.toml"));
     for file in members.iter().map(String::as_str).chain(["dev.toml", "cluster.toml", "gateway-1/gateway.toml"]) {
         let path = cluster.dir().join(file);
@@ -225,9 +225,7 @@ async fn replace(cluster: &TestCluster, load: &Load, part: &str, start: impl Fn(
 }
 
 async fn start_load(cluster: &TestCluster, volume: &str) -> Load {
-    let seed = uuid::Uuid::new_v4().as_u64_pair().0;
-    println!("{volume}: seed {seed}");
-    Load::start(LoadSpec { depth: 2, ..cluster.load_spec(volume, seed) }).await.unwrap()
+    Load::start(LoadSpec { depth: 2, ..cluster.load_spec(volume, 1) }).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]

@@ -61,6 +61,15 @@ impl Drop for Running {
     }
 }
 
+/// A cluster that every scenario applies to. A witness leads it, so the scenarios choose the same victims in every run.
+fn healthy_cluster() -> TestCluster {
+    let cluster = TestCluster::up(&["--pools", "1"]);
+    cluster.wait_status("a healthy cluster that a witness leads", |status| {
+        status["health"] == "HEALTHY" && status["leader"].as_str().is_some_and(|leader| leader.starts_with("witness"))
+    });
+    cluster
+}
+
 fn dir(cluster: &TestCluster) -> &str {
     cluster.dir().to_str().unwrap()
 }
@@ -69,25 +78,19 @@ fn drill(cluster: &TestCluster, args: &[&str]) -> Command {
     cluster.command(&[&["drill"], &QUICK[..], args].concat())
 }
 
+fn is_down(status: &Value, name: &str) -> bool {
+    status["members"].as_array().into_iter().flatten().any(|member| member["name"] == name && member["up"] == false)
+}
+
 fn volume_names(cluster: &TestCluster) -> Vec<String> {
     let volumes = cluster.json(&["list-volumes", "--json"]);
     let alive = volumes["volumes"].as_array().unwrap().iter().filter(|volume| volume["state"] != "Deleting");
     alive.map(|volume| volume["name"].as_str().unwrap().to_owned()).collect()
 }
 
-fn wait_healthy(cluster: &TestCluster) {
-    wait_for("a healthy cluster", || {
-        stdout(&output(cluster.command(&["status"]))).starts_with("HEALTHY").then_some(())
-    });
-}
-
-fn assert_contains(text: &str, parts: &[&str]) {
-    parts.iter().for_each(|part| assert!(text.contains(part), "{part:?} is missing from: {text}"));
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_drill_passes_and_leaves_another_volume_intact() {
-    let cluster = TestCluster::up(&[]);
+    let cluster = healthy_cluster();
     cluster.create("tank", "8MiB");
     let mut spec = cluster.load_spec("tank", 1);
     (spec.depth, spec.pause) = (1, Duration::from_millis(50));
@@ -109,13 +112,13 @@ async fn a_full_drill_passes_and_leaves_another_volume_intact() {
         if name.ends_with("-node") || name.starts_with("two-") {
             assert!(figure("resync_bytes") > 0.0, "{name}");
         }
-        // A silent node is found only by a timeout.
+        // A silent node is found only by a timeout. This is a lower bound, which a busy machine cannot break.
         if matches!(name, "freeze-node" | "cut-node") {
             assert!(figure("longest_stall_ms") > 500.0, "{name}: {}", figure("longest_stall_ms"));
         }
     }
     let page = std::fs::read_to_string(page).unwrap();
-    assert_contains(&page, &["Every byte right", "node-3 cut off", "IP_MINTTL", "prefers-color-scheme"]);
+    says(&page, &["Every byte right", "node-3 cut off", "IP_MINTTL", "prefers-color-scheme"]);
     assert_eq!(page.matches("role=\"img\"").count(), 16);
     assert!(!page.contains("<script") && !page.contains("src=") && !page.contains("http"));
     assert_eq!(volume_names(&cluster), ["tank"]);
@@ -134,42 +137,42 @@ fn bad_arguments_are_refused_before_a_cluster_is_contacted() {
         (&["--manual", "--size", "1TiB"], "from 8 MiB to 4 GiB"),
         (&["--manual", "--undo-after", "5"], "longer than --seconds"),
     ] {
-        assert_contains(&fails(program(&[&["drill"], args].concat()), 2), &[expected]);
+        says(&fails(program(&[&["drill"], args].concat()), 2), &[expected]);
     }
-    assert_contains(&fails(program(&["drill", "--manual", "--report", "/"]), 1), &["cannot write the report"]);
+    says(&fails(program(&["drill", "--manual", "--report", "/"]), 1), &["cannot write the report"]);
     assert_eq!(stdout(&output(program(&["drill", "--list"]))).lines().count(), 11);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unsafe_drills_are_refused_without_a_change() {
-    let cluster = TestCluster::up(&["--witnesses", "0"]);
+    let cluster = TestCluster::three_nodes(&[]);
     let dir = dir(&cluster);
     cluster.ok(&["create-volume", "tank", "--size", "8MiB", "--min-in-sync", "3"]);
     let load = Load::idle(cluster.load_spec("tank", 1)).await.unwrap();
     let pids = || ["node-1", "node-2", "node-3", "gateway-1"].map(|name| cluster.part(name)["pid"].clone());
     let before = pids();
-    wait_healthy(&cluster);
+    cluster.wait_health("HEALTHY");
 
     let refused = |args: &[&str]| fails(drill(&cluster, args), 1);
-    assert_contains(&refused(&["--dir", dir, "two-at-once", "restart-gateway"]), &["two-at-once", "1 of 3 votes"]);
-    assert_contains(&refused(&["--dir", dir, "kill-node"]), &["volume tank", "min-in-sync is 3"]);
-    assert_contains(&refused(&["--manual", "restart-everything"]), &["volume tank is in use"]);
-    assert_contains(&refused(&["--break", "true", "--mend", "true", "restart-everything"]), &["volume tank is in use"]);
+    says(&refused(&["--dir", dir, "two-at-once", "restart-gateway"]), &["two-at-once", "1 of 3 votes"]);
+    says(&refused(&["--dir", dir, "kill-node"]), &["volume tank", "min-in-sync is 3"]);
+    says(&refused(&["--manual", "restart-everything"]), &["volume tank is in use"]);
+    says(&refused(&["--break", "true", "--mend", "true", "restart-everything"]), &["volume tank is in use"]);
     let unconfirmed = cluster.fails(&["drill", "--dir", dir], 1);
-    assert_contains(&unconfirmed, &["Skipping lose-leader", "restart-gateway", "tank (in use)", "--yes"]);
+    says(&unconfirmed, &["Skipping lose-leader", "restart-gateway", "tank (in use)", "--yes"]);
     let listed = cluster.json(&["drill", "--dir", dir, "--list", "--json"]);
     assert_eq!(listed["scenarios"][6]["victims"], json!(["gateway-1"]));
     assert_eq!((pids(), volume_names(&cluster)), (before, vec!["tank".to_owned()]));
 
     load.log_out().await;
     cluster.kill("node-2");
-    wait_for("the loss to show", || cluster.ok(&["status"]).contains("node-2 has been down").then_some(()));
-    assert_contains(&refused(&["--dir", dir, "restart-gateway"]), &["needs a healthy cluster"]);
+    cluster.wait_status("the loss to show", |status| is_down(status, "node-2"));
+    says(&refused(&["--dir", dir, "restart-gateway"]), &["needs a healthy cluster"]);
 }
 
 #[test]
 fn ctrl_c_restores_the_victims_and_removes_the_scratch_volume() {
-    let cluster = TestCluster::up(&[]);
+    let cluster = healthy_cluster();
     let mut running = Running::start(drill(&cluster, &["--dir", dir(&cluster), "two-at-once", "kill-node"]));
     running.wait_for_line("node-1, node-2 killed");
     running.signal(Signal::INT);
@@ -183,7 +186,7 @@ fn ctrl_c_restores_the_victims_and_removes_the_scratch_volume() {
 
 #[test]
 fn a_freeze_and_a_cut_undo_themselves_after_sigkill() {
-    let cluster = TestCluster::up(&[]);
+    let cluster = healthy_cluster();
     for (scenario, node, state) in [("freeze-node", "node-2", "stopped"), ("cut-node", "node-3", "running")] {
         let mut running = Running::start(drill(&cluster, &["--dir", dir(&cluster), scenario]));
         if scenario == "cut-node" {
@@ -192,19 +195,17 @@ fn a_freeze_and_a_cut_undo_themselves_after_sigkill() {
         running.wait_for_line(&format!(" s  {node} "));
         // A stopped drill holds the fault for as long as the test needs.
         running.signal(Signal::STOP);
-        wait_for("the fault to show", || {
-            cluster.ok(&["status"]).contains(&format!("{node} has been down")).then_some(())
-        });
+        cluster.wait_status("the fault to show", |status| is_down(status, node));
         assert_eq!(cluster.part(node)["state"], state);
         running.signal(Signal::KILL);
-        wait_healthy(&cluster);
+        cluster.wait_health("HEALTHY");
     }
     assert_eq!(volume_names(&cluster).len(), 2, "a drill deletes only the volume that it created");
 }
 
 #[test]
 fn a_fault_ends_at_its_time_limit_while_the_drill_hangs() {
-    let cluster = TestCluster::up(&[]);
+    let cluster = TestCluster::three_nodes(&[]);
     let _cut = cli::dev::cut::Cut::begin(&cluster.home("node-1"), Duration::from_secs(1)).unwrap();
     cluster.signal("node-2", "STOP");
     let pid_file = cluster.home("node-2").join("pid");
@@ -213,13 +214,13 @@ fn a_fault_ends_at_its_time_limit_while_the_drill_hangs() {
     let mut watchdog = Running::start(watchdog);
     assert!(wait_child(&mut watchdog.child, WAIT_TIMEOUT).success());
     assert_eq!(cluster.part("node-2")["state"], "running");
-    wait_for("the cut to end", || cluster.log("node-1").contains("reconnected to the network").then_some(()));
-    wait_healthy(&cluster);
+    cluster.wait_log("node-1", "reconnected to the network");
+    cluster.wait_health("HEALTHY");
 }
 
 #[test]
 fn break_and_mend_commands_learn_the_victim_from_the_environment() {
-    let cluster = TestCluster::up(&[]);
+    let cluster = healthy_cluster();
     let run = |break_command: &str, mend_command: &str, more: &[&str], status| {
         let mut command =
             drill(&cluster, &[&["kill-node", "--break", break_command, "--mend", mend_command], more].concat());
@@ -234,16 +235,13 @@ fn break_and_mend_commands_learn_the_victim_from_the_environment() {
     assert_eq!(calls(), "kill node node-1 bmc-1\n".repeat(2));
 
     let idle = run("true", note, &["--timeout", "8"], 1);
-    assert_contains(
-        idle["scenarios"][0]["error"].as_str().unwrap(),
-        &["the fault to take effect", "node-1 is still up"],
-    );
+    says(idle["scenarios"][0]["error"].as_str().unwrap(), &["the fault to take effect", "node-1 is still up"]);
     assert_eq!(calls().lines().count(), 3, "--mend runs after a failure too");
 }
 
 #[test]
 fn a_manual_drill_prompts_for_each_step() {
-    let cluster = TestCluster::up(&[]);
+    let cluster = healthy_cluster();
     let mut command = drill(&cluster, &["--manual", "kill-node"]);
     command.stdin(Stdio::piped());
     let mut running = Running::start(command);
@@ -259,12 +257,12 @@ fn a_manual_drill_prompts_for_each_step() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn wrong_data_fails_the_drill() {
-    let cluster = TestCluster::up(&[]);
+    let cluster = healthy_cluster();
     let mut command = drill(&cluster, &["--manual", "kill-node"]);
     command.stdin(Stdio::piped());
     let mut running = Running::start(command);
     running.wait_for_line("Pull the power plug");
-    assert_contains(&fails(drill(&cluster, &["--manual"]), 1), &["another drill is running"]);
+    says(&fails(drill(&cluster, &["--manual"]), 1), &["another drill is running"]);
 
     // A second initiator overwrites the scratch volume behind the drill's back.
     let options = client::initiator::Options::new(client::iscsi::iqn(&volume_names(&cluster)[0]));
@@ -285,10 +283,10 @@ async fn wrong_data_fails_the_drill() {
 
 #[test]
 fn a_partner_takes_over_from_a_lost_gateway() {
-    let cluster = TestCluster::up(&["--gateways", "2"]);
+    let cluster = TestCluster::three_nodes(&["--gateways", "2"]);
+    cluster.wait_health("HEALTHY");
     let results =
         Running::start(drill(&cluster, &["--dir", cluster.dir().to_str().unwrap(), "lose-gateway"])).finish(0);
     let result = &results["scenarios"][0];
     assert_eq!((&result["victims"], &result["data_correct"]), (&json!(["gateway-1"]), &json!(true)));
-    println!("longest stall {} ms", result["longest_stall_ms"]);
 }

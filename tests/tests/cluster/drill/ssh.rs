@@ -50,23 +50,23 @@ impl<'a> Hosts<'a> {
 
 #[test]
 fn faults_go_through_systemd_and_nftables_and_leave_nothing_behind() {
-    let cluster = TestCluster::up(&[]);
+    let cluster = healthy_cluster();
     let hosts = Hosts::new(&cluster);
     let results = Running::start(hosts.drill(&["--ssh", "admin", "cut-node", "restart-everything"])).finish(0);
     assert_eq!(results["scenarios"][1]["victims"].as_array().unwrap().len(), 6);
-    assert_contains(
+    says(
         &hosts.read("calls"),
         &["server-3 nft -f -", "client systemctl start --no-block md99-witness@witness-2.service"],
     );
     let data_port = cluster.part("node-3")["data"].as_str().unwrap().rsplit_once(':').unwrap().1.to_owned();
-    assert_contains(&hosts.read("ruleset"), &["table inet md99_drill", &data_port]);
+    says(&hosts.read("ruleset"), &["table inet md99_drill", &data_port]);
     assert!(hosts.dir.join("sudo-used").exists());
     assert_eq!(hosts.leftovers(), Vec::<PathBuf>::new());
 }
 
 #[test]
 fn the_timer_on_the_host_undoes_a_freeze_after_sigkill() {
-    let cluster = TestCluster::up(&[]);
+    let cluster = healthy_cluster();
     let hosts = Hosts::new(&cluster);
     let mut running = Running::start(hosts.drill(&["--ssh", "root", "freeze-node", "--undo-after", "77"]));
     running.wait_for_line("node-2 frozen");
@@ -76,17 +76,17 @@ fn the_timer_on_the_host_undoes_a_freeze_after_sigkill() {
     let mut timer = hosts.with_mocks(Command::new("sh"));
     timer.arg(&hosts.leftovers()[0]).env("MOCK_HOST", "server-2");
     assert!(output(timer).status.success());
-    assert_contains(&hosts.read("calls"), &["server-2 sleep 77"]);
+    says(&hosts.read("calls"), &["server-2 sleep 77"]);
     assert_eq!(cluster.part("node-2")["state"], "running");
     assert!(!hosts.dir.join("sudo-used").exists());
 }
 
 #[test]
 fn an_unreachable_host_stops_the_drill_before_any_fault() {
-    let cluster = TestCluster::up(&[]);
+    let cluster = healthy_cluster();
     let hosts = Hosts::new(&cluster);
     let said = fails(hosts.drill(&["--ssh", "root", "kill-node", "--host=node-3=unreachable"]), 1);
-    assert_contains(&said, &["ssh root@unreachable (node-3)", "No route to host", "next:"]);
+    says(&said, &["ssh root@unreachable (node-3)", "No route to host", "next:"]);
     assert!(hosts.read("calls").lines().all(|call| call.contains("systemctl is-active")));
     assert!(volume_names(&cluster).is_empty());
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use super::Running;
-use crate::support::WAIT_TIMEOUT;
+use crate::support::{WAIT_TIMEOUT, free_ports};
 
 /// An HTTP client that uses no proxy, follows no redirect, and returns every status as a response.
 pub fn http() -> ureq::Agent {
@@ -26,7 +26,7 @@ impl Browser {
         let home = tempfile::tempdir().unwrap();
         let mut command = Command::new("chromedriver");
         // chromedriver's own choice of a port may be taken for IPv4.
-        let port = cli::dev::ports::free_run(1).unwrap();
+        let port = free_ports(1);
         command.arg(format!("--port={port}")).env("HOME", home.path()).env("TMPDIR", home.path());
         let (driver, _) = Running::server(command, "started successfully");
         let mut args = vec![

@@ -1,5 +1,3 @@
-use std::time::Instant;
-
 use bytes::Bytes;
 use client::initiator::{Options, Session};
 use serde_json::json;
@@ -49,15 +47,9 @@ async fn the_page_follows_a_failure_a_resync_and_the_loss_of_quorum() {
     health("Healthy");
     replicas("in-sync", 6);
 
-    let killed = Instant::now();
     cluster.kill("node-2");
     browser.wait("all('.tile[data-name=node-2]:not([data-state=up])').length === 1");
-    let marked = killed.elapsed();
     health("Degraded");
-    eprintln!(
-        "the page marked the killed node after {marked:.2?}, and was degraded after {:.2?} (goal: 2 s)",
-        killed.elapsed()
-    );
     replicas("missing", 2);
     browser.wait("text('.findings').includes('systemctl start md99-node')");
 

@@ -12,7 +12,7 @@ use crate::support::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn iostat_and_top_show_a_limited_load() {
-    let cluster = TestCluster::up(&["--pools", "1"]);
+    let cluster = TestCluster::three_nodes(&[]);
     cluster.ok(&["create-volume", "tank", "--size", "8MiB", "--iops-limit", "200", "--burst", "2s"]);
     cluster.create("idle", "8MiB");
     let load = Load::start(cluster.load_spec("tank", 1)).await.unwrap();

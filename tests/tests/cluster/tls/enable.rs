@@ -6,8 +6,8 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn serving_cluster_moves_to_tls_and_never_falls_back() {
-    let cluster = TestCluster::up(&[]);
-    cluster.create("tank", "80MiB");
+    let cluster = TestCluster::up(&["--pools", "1"]);
+    cluster.create("tank", "16MiB");
     assert_says(cluster.fails(&["create-token"], 1), "enable-tls");
     cluster.terminate("witness-2");
     wait_for("witness-2 to count as down", || cluster.ok(&["list-nodes"]).contains("down").then_some(()));

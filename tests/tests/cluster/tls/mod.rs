@@ -38,7 +38,7 @@ fn assert_says(text: impl ToString, words: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn secure_cluster_admits_only_its_own_identities_in_their_roles() {
-    let cluster = TestCluster::up(&["--tls", "--gateways", "2"]);
+    let cluster = TestCluster::up(&["--pools", "1", "--tls", "--gateways", "2"]);
     refusals::strangers_and_wrong_roles(&cluster).await;
     refusals::borrowed_names(&cluster).await;
     join::tokens(&cluster).await;
@@ -47,7 +47,7 @@ async fn secure_cluster_admits_only_its_own_identities_in_their_roles() {
 
 #[test]
 fn cluster_starts_and_renews_its_certificates_after_years_switched_off() {
-    let cluster = TestCluster::up(&["--tls"]);
+    let cluster = TestCluster::up(&["--pools", "1", "--tls"]);
     cluster.create("tank", "80MiB");
     cluster.down();
     let authority = Authority::open(tls_dir(&cluster, "node-1")).unwrap().expect("a node has the CA's key");

@@ -195,5 +195,5 @@ pub async fn removed_identities(cluster: &TestCluster) {
         }
     }
     cluster.wait_down("witness-2");
-    assert_says(cluster.log("witness-2"), "removed");
+    cluster.wait_log("witness-2", "removed");
 }
