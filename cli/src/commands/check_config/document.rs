@@ -36,6 +36,13 @@ fn enclosing(key: &str) -> impl Iterator<Item = &str> {
     std::iter::successors(Some(key), |key| key.rfind(['.', '[']).map(|end| &key[..end]))
 }
 
+/// Whether a key's value may hold a secret, such as a command with a password. No message quotes such a value.
+fn may_hold_secret(key: &str) -> bool {
+    let name = key.rsplit('.').next().unwrap_or(key).to_lowercase();
+    key.starts_with("unlock") && name != "volume"
+        || ["key", "secret", "pass", "token", "command"].iter().any(|word| name.contains(word))
+}
+
 /// A parsed file and the problems found in it so far.
 pub struct Document<'a> {
     root: Spanned<DeValue<'a>>,
@@ -80,6 +87,14 @@ impl<'a> Document<'a> {
         self.root.get_ref().get(key).map(Spanned::get_ref)
     }
 
+    /// Replaces the syntax errors by one problem that quotes nothing. Returns false if there is no syntax error.
+    pub fn conceal_syntax_errors(&mut self) -> bool {
+        let Some(line) = self.problems.iter().map(|problem| problem.line).min() else { return false };
+        let message = "invalid TOML, and no key of a configuration file; check the file's name".to_owned();
+        self.problems = vec![Problem { line, key: String::new(), severity: Severity::Error, message }];
+        true
+    }
+
     /// Whether this key, or any key inside it, has a syntax or type error.
     pub fn is_patched(&self, key: &str) -> bool {
         self.patched.iter().flat_map(|patched| enclosing(patched)).any(|patched| patched == key)
@@ -91,6 +106,14 @@ impl<'a> Document<'a> {
             let line = enclosing(key).find_map(|key| self.lines.get(key)).copied().unwrap_or(1);
             self.problems.push(Problem { line, key: key.to_owned(), severity, message: message.into() });
         }
+    }
+
+    /// Like [`Self::report`], for a daemon's own message. That may begin with the key, which a problem already names.
+    pub fn report_from_daemon(&mut self, key: &str, severity: Severity, message: &str) {
+        let name = key.rsplit('.').next().unwrap_or(key);
+        let prefixes = [format!("{name}: "), format!("pool {name}: "), format!("{name} ")];
+        let rest = prefixes.iter().find_map(|prefix| message.strip_prefix(prefix));
+        self.report(key, severity, rest.unwrap_or(message));
     }
 
     /// Records every error of deserializing into `T`, and returns the patched value if there is one.
@@ -119,7 +142,11 @@ impl<'a> Document<'a> {
         }
         let missing = error.strip_prefix("missing field `").map(|rest| rest.trim_end_matches('`'));
         path.extend(missing.map(|key| Step::Key(key.to_owned())));
-        let message = if missing.is_some() { "required key is missing".to_owned() } else { reword(error) };
+        let message = match (missing, error.rsplit_once(", expected ")) {
+            (Some(_), _) => "required key is missing".to_owned(),
+            (None, Some((_, wanted))) if may_hold_secret(&show(&path)) => reword(&format!("expected {wanted}")),
+            (None, _) => reword(error),
+        };
         self.report(&show(&path), Severity::Error, message);
         self.patched.push(show(&path));
 
@@ -180,11 +207,14 @@ fn missing_quotes(line: &str) -> Option<String> {
     if ["true", "false", "yes", "no", "on", "off"].contains(&value.to_lowercase().as_str()) {
         return Some("a boolean is `true` or `false`".into());
     }
+    if may_hold_secret(key) {
+        return Some("a string needs quotes".into());
+    }
     let quoted = match value.strip_prefix('[').filter(|_| value.parse::<std::net::SocketAddr>().is_err()) {
         Some(items) => format!("{:?}", items.strip_suffix(']')?.split(',').map(str::trim).collect::<Vec<_>>()),
         None => format!("{value:?}"),
     };
-    Some(format!("a string needs quotes: {} = {quoted}", key.escape_debug()))
+    Some(format!("a string needs quotes: {quoted}"))
 }
 
 /// Replaces Rust's type names in a serde message.

@@ -100,6 +100,9 @@ fn read(path: &Path) -> Outcome<String> {
 fn check(text: &str, kind: Option<Kind>, insecure: bool) -> (Kind, Vec<Problem>) {
     let mut document = Document::parse(text);
     let kind = kind.unwrap_or_else(|| Kind::detect(&document));
-    kind.check(&mut document, insecure);
+    // A key file or a token that was named by mistake must not be printed.
+    if rules::has_known_key(&document) || !document.conceal_syntax_errors() {
+        kind.check(&mut document, insecure);
+    }
     (kind, document.into_problems())
 }

@@ -40,6 +40,15 @@ const CLUSTER_SUBSTITUTES: &str = r#"
     members = ["127.0.0.1:1"]
 "#;
 
+/// The keys that tell the kinds apart.
+const MEMBER_KEYS: &[&str] = &["id", "role", "dir", "control_listen", "data_listen", "pools", "cluster", "insecure"];
+const GATEWAY_KEYS: &[&str] = &["members", "listen", "portal", "advertise", "threads", "insecure"];
+
+/// Whether the file has any key of a configuration file.
+pub fn has_known_key(document: &Document) -> bool {
+    MEMBER_KEYS.iter().chain(GATEWAY_KEYS).chain(&["name"]).any(|key| document.get(key).is_some())
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Kind {
     Node,
@@ -61,8 +70,8 @@ impl Kind {
     /// Picks the kind that has the most of the file's keys, so that one wrong key does not mislead it.
     pub fn detect(document: &Document) -> Self {
         let count = |keys: &[&str]| keys.iter().filter(|key| document.get(key).is_some()).count();
-        let member = count(&["id", "role", "dir", "control_listen", "data_listen", "pools", "cluster", "insecure"]);
-        let gateway = count(&["members", "listen", "portal", "advertise", "threads", "insecure"]);
+        let member = count(MEMBER_KEYS);
+        let gateway = count(GATEWAY_KEYS);
         let cluster = count(&["members", "id"]);
         if member < gateway.max(cluster) {
             return if gateway > cluster { Self::Gateway } else { Self::Cluster };
@@ -105,7 +114,7 @@ fn member(document: &mut Document, config: &NodeConfig) {
     // Comparing a substitute with the cluster's members would only repeat an error.
     let compares_substitute = ["id", "name", "role", "cluster"].iter().any(|key| document.is_patched(key));
     for problem in config.problems().into_iter().filter(|p| !(compares_substitute && p.key.starts_with("cluster"))) {
-        document.report(&problem.key, if problem.fatal { Error } else { Warning }, problem.message);
+        document.report_from_daemon(&problem.key, if problem.fatal { Error } else { Warning }, &problem.message);
     }
     let keyed = |key: &'static str, addr: Option<SocketAddr>| Some((key, addr?));
     let (data, metrics) = (keyed("data_listen", config.data_listen), keyed("metrics_listen", config.metrics_listen));
@@ -118,7 +127,7 @@ fn member(document: &mut Document, config: &NodeConfig) {
 fn gateway(document: &mut Document, config: &GatewayConfig) {
     // The daemon starts with a bad name, but the cluster refuses to register it.
     if let Err(bad) = check_name("name", &config.name) {
-        document.report("name", Error, bad.to_string());
+        document.report("name", Error, bad.why);
     }
     members(document, &config.members);
     if let Err(GatewayError::Config { field, why }) = config.check_unlock() {
@@ -137,7 +146,7 @@ fn gateway(document: &mut Document, config: &GatewayConfig) {
             Err(GatewayError::Insecure { addr, .. }) => GatewayError::Insecure { field: key, addr }.to_string(),
             Err(other) => other.to_string(),
         };
-        document.report(key, Error, why);
+        document.report_from_daemon(key, Error, &why);
         None
     };
     let (listen, portal) = (resolve("listen", &config.listen), resolve("portal", &config.portal));

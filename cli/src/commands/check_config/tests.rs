@@ -79,7 +79,7 @@ fn all_kinds_of_problem_in_a_node_file_are_reported_together() {
         ],
         &[
             (1, "dir", "missing"),
-            (1, "id", "id is 0"),
+            (1, "id", "is 0"),
             (2, "name", "invalid TOML"),
             (4, "contol_listen", "did you mean `control_listen`?"),
             (4, "control_listen", "insecure = true"),
@@ -128,10 +128,10 @@ fn a_value_without_quotes_is_shown_with_them() {
     assert_problems(
         &["name = gw1", "members = [a:1, b:2]", "listen = 10.0.0.8:7410 # ours", "portal = [::1]:1", "insecure = yes"],
         &[
-            (1, "name", r#"needs quotes: name = "gw1""#),
-            (2, "members", r#"members = ["a:1", "b:2"]"#),
-            (3, "listen", r#"listen = "10.0.0.8:7410""#),
-            (4, "portal", r#"portal = "[::1]:1""#),
+            (1, "name", r#"needs quotes: "gw1""#),
+            (2, "members", r#"quotes: ["a:1", "b:2"]"#),
+            (3, "listen", r#"quotes: "10.0.0.8:7410""#),
+            (4, "portal", r#"quotes: "[::1]:1""#),
             (5, "insecure", "`true` or `false`"),
         ],
     );
@@ -188,4 +188,41 @@ fn checking_stops_after_a_hundred_problems() {
     let text: String = (0..1000).map(|index| format!("key{index} = 1\n")).collect();
     let (_, found) = check(&text, None, false);
     assert!(found.len() == 101 && found.iter().any(|problem| problem.message.contains("stopped checking")));
+}
+
+#[test]
+fn no_message_begins_with_its_key() {
+    for (text, from, to) in [
+        (NODE, "\nrole", "\nzone = 'rack 1'\nrole"),
+        (NODE, "\nrole", "\nadvertise = 'a b'\nrole"),
+        (NODE, "name = \"node-1\"", "name = 'a b'"),
+        (WITNESS, "id = 4", "id = 0"),
+        (NODE, "\n[[pools]]", "\n[[pools]]\nname = 'a b'\npath = '/a'\n[[pools]]"),
+        (GATEWAY, "\nname = ", "\nname = 'a b' #"),
+        (GATEWAY, "insecure = true", ""),
+    ] {
+        let (_, found) = check(&text.replace(from, to), None, false);
+        assert!(!found.is_empty(), "{to}");
+        for Problem { key, message, .. } in found {
+            let name = key.rsplit('.').next().unwrap();
+            assert!(!message.starts_with(name) && !message.contains(&format!("{name}:")), "{key}: {message}");
+        }
+    }
+}
+
+#[test]
+fn no_problem_quotes_a_secret() {
+    for text in [
+        format!("{GATEWAY}\n[[unlock]]\nvolume = 'a'\nkey_command = echo hunter2"),
+        format!("{GATEWAY}\n[[unlock]]\nvolume = 'a'\npassphrase = hunter2"),
+        format!("{GATEWAY}\n[[unlock]]\nvolume = 'a'\npassphrase = 'hunter2'"),
+        format!("{GATEWAY}\n[[unlock]]\nvolume = 'a'\nkey_file = 424242"),
+        format!("unlock = 'hunter2'\n{GATEWAY}"),
+        format!("unlock = ['hunter2']\n{GATEWAY}"),
+        "hunter2\n".to_owned(),
+        "hunter2==\n".to_owned(),
+    ] {
+        let found = serde_json::to_string(&check(&text, None, false).1).unwrap();
+        assert!(found.contains("error") && !found.contains("hunter2") && !found.contains("424242"), "{found}");
+    }
 }
