@@ -10,7 +10,7 @@ use crate::support::*;
 const HOSTILE: &str = "iqn.2026-01.example:\"><img src=x onerror=document.body.remove()><b>&amp;";
 
 /// Starts a dashboard on a free port, and returns its address with a trailing slash.
-fn dashboard(cluster: &TestCluster, args: &[&str]) -> (Running, String) {
+pub fn dashboard(cluster: &TestCluster, args: &[&str]) -> (Running, String) {
     Running::server(cluster.command(&[&["dashboard", "--listen", "127.0.0.1:0"], args].concat()), "://")
 }
 

@@ -1,7 +1,7 @@
 //! The live views: the dashboard in headless Chromium, `top` and `iostat`.
 
-mod browser;
-mod dashboard;
+pub mod browser;
+pub mod dashboard;
 mod terminal;
 
 use std::io::{BufRead, BufReader};
@@ -13,7 +13,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use crate::support::WAIT_TIMEOUT;
 
 /// A process group that is killed when the test ends.
-struct Running(Child);
+pub struct Running(Child);
 
 impl Running {
     /// Starts a server, and returns what follows `prefix` in the first line of its output that has it.
