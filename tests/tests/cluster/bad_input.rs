@@ -139,11 +139,16 @@ fn without_a_quorum_status_reports_it_and_changes_fail() {
     for part in ["node-2", "node-3"] {
         cluster.kill(part);
     }
-    let shown = cluster.ok(&["status"]);
-    assert!(shown.starts_with("NO QUORUM"), "{shown}");
-    says(&shown, &["stale, no quorum", VOLUME]);
-    assert_eq!(cluster.json(&["status", "--json"])["stale"], true);
-    says(&cluster.fails(&["create-volume", "late", "--size", "8MiB"], 1), &["late", "cluster status"]);
+    // Each command waits for its own timeout, so they run at once.
+    std::thread::scope(|scope| {
+        scope.spawn(|| assert_eq!(cluster.json(&["status", "--json"])["stale"], true));
+        scope.spawn(|| {
+            says(&cluster.fails(&["create-volume", "late", "--size", "8MiB"], 1), &["late", "cluster status"])
+        });
+        let shown = cluster.ok(&["status"]);
+        assert!(shown.starts_with("NO QUORUM"), "{shown}");
+        says(&shown, &["stale, no quorum", VOLUME]);
+    });
     for part in ["node-2", "node-3"] {
         cluster.start(part);
     }

@@ -233,8 +233,11 @@ async fn a_clean_restart_copies_nothing() {
         assert_eq!(mirror["dirty_regions"], 0, "{mirror:#}");
     }
     for node in ["node-1", "node-2", "node-3"] {
-        let resident = cluster.part(node)["resident_bytes"].as_u64().expect("it runs");
-        assert!(resident < 40 << 20, "{node} at rest has {resident} bytes resident");
+        // The program's own pages do not count, because their number depends on the build.
+        let pid = cluster.part(node)["pid"].as_i64().expect("it runs");
+        let status = procfs::process::Process::new(pid as i32).and_then(|process| process.status()).expect("it runs");
+        let kib = status.rssanon.expect("Linux reports it");
+        assert!(kib < 32 << 10, "{node} at rest has {kib} KiB of anonymous memory");
     }
     load.read_back(None).await.unwrap_or_else(|error| panic!("{error}"));
     assert_eq!(cluster.copied(VOLUME).await, 0);
@@ -316,8 +319,8 @@ fn a_replacement_server_gets_its_replicas_back() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn an_unexported_volume_serves_no_initiator_during_verification() {
-    let cluster = TestCluster::one_node(&["--pool-size", "8TiB"]);
-    cluster.create(VOLUME, "4TiB");
+    let cluster = TestCluster::one_node(&["--pool-size", "1TiB"]);
+    cluster.create(VOLUME, "256GiB");
     let session = Session::connect(cluster.portal("gateway-1"), &Options::new(iqn(VOLUME))).await.expect("a login");
     session.write_zeroes(0, 8, false).await.expect("it is served");
     let refused = cluster.fails(&["delete-volume", VOLUME, "--yes"], 1);
