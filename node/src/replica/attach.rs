@@ -8,157 +8,150 @@
 
 use std::collections::BTreeSet;
 
-use proto::frame::{AttachInfo, Code, Kind, Reply};
-use proto::id::{AttachId, Epoch, FlushNo, MirrorId, ReplicaId};
+use proto::frame::{Code, Kind, Reply};
+use proto::id::{AttachId, AttachNo, Epoch, FlushNo, RegionIndex};
+use proto::limits::{MAX_ATTACH_IN_FLIGHT, MAX_REPLICAS};
 use proto::mutant::{self, Mutant};
 
-use super::dirty_log::Waiter;
-use super::interface::{AttachEnd, ConnId, Notice, Output};
-use super::state::{Origin, ReplicaCore, reply};
+use super::interface::ConnId;
+use super::ops::MAX_COPIES_OUT;
+use super::requests::Origin;
+
+/// Limit on concurrent incoming copies from peers. Further copies are refused with `Busy`.
+pub(super) const MAX_INCOMING_COPIES: usize = (MAX_REPLICAS - 1) * MAX_COPIES_OUT;
+
+/// The code of a refusal, and its `block` field.
+pub(super) type Refusal = (Code, u64);
 
 /// The current and pending attach, and the history that an attach reply reports.
 #[derive(Debug, Default)]
-pub(super) struct AttachState {
+pub(super) struct Attaches {
     /// The newest attach requested from this process, or the superblock's epoch before the first request.
-    pub(super) newest: AttachId,
+    newest: AttachId,
     /// The newest attach that became current in this process.
-    pub(super) held: AttachId,
+    held: AttachId,
     /// The highest request tag received under `held`.
-    pub(super) last_tag: u64,
+    last_tag: u64,
     /// A gateway has stored the in-sync set since this process started.
-    pub(super) set_stored: bool,
-    /// See [`AttachInfo::accounted`].
-    pub(super) accounted: bool,
+    set_stored: bool,
+    /// See [`proto::frame::AttachInfo::accounted`].
+    accounted: bool,
     /// Regions became suspect during an attach. That session may not know them, so its claim that all losses are
     /// accounted for is ignored.
-    pub(super) newly_suspect: bool,
+    newly_suspect: bool,
     /// Damaged regions that the next flush reply must report to the current attach.
-    pub(super) found_bad: BTreeSet<u64>,
-    pub(super) current: Option<Current>,
-    pub(super) pending: Option<PendingAttach>,
+    found_bad: BTreeSet<u64>,
+    current: Option<Current>,
+    pending: Option<PendingAttach>,
     /// The number of the current attach's requests in flight.
-    pub(super) requests: usize,
+    requests: usize,
     /// The number of incoming copies in flight under the current attach.
-    pub(super) copies: usize,
+    copies: usize,
 }
 
 #[derive(Debug)]
-pub(super) struct Current {
-    pub(super) id: AttachId,
+struct Current {
+    id: AttachId,
     conn: ConnId,
     channel: u32,
     lease_ms: u64,
     last_frame_ms: u64,
     /// The highest flush number requested.
-    pub(super) last_flush: FlushNo,
+    last_flush: FlushNo,
     /// The tag of the `Detach` request, once it has arrived.
     detaching: Option<u64>,
 }
 
 #[derive(Debug)]
-pub(super) struct PendingAttach {
-    pub(super) from: Origin,
+struct PendingAttach {
+    from: Origin,
     lease_ms: u64,
     last_frame_ms: u64,
     /// Set when draining is complete. Holds the previously stored epoch while the new one is written.
     storing: Option<Epoch>,
 }
 
-impl ReplicaCore {
-    pub(super) fn begin_attach(
-        &mut self,
-        from: Origin,
-        replica: ReplicaId,
-        mirror: MirrorId,
-        lease_ms: u32,
-        out: &mut Vec<Output>,
-    ) {
+/// What an attach reply reports of earlier attaches; see [`proto::frame::AttachInfo`].
+#[derive(Debug)]
+pub(super) struct History {
+    pub(super) held: AttachId,
+    pub(super) last_tag: u64,
+    pub(super) stored_epoch: Epoch,
+    pub(super) set_stored: bool,
+    pub(super) accounted: bool,
+}
+
+impl Attaches {
+    /// The replica has opened with this epoch in its superblock.
+    pub(super) fn opened(&mut self, epoch: Epoch) {
+        self.newest = AttachId { epoch, attach: AttachNo(0) };
+    }
+
+    pub(super) fn current(&self) -> Option<AttachId> {
+        self.current.as_ref().map(|current| current.id)
+    }
+
+    pub(super) fn held(&self) -> AttachId {
+        self.held
+    }
+
+    pub(super) fn is_pending(&self) -> bool {
+        self.pending.is_some()
+    }
+
+    /// Makes a requested attach the pending one. Returns the request that it replaces. The caller ends the current attach.
+    pub(super) fn begin(&mut self, now: u64, from: Origin, lease_ms: u32) -> Result<Option<Origin>, Refusal> {
         let id = from.attach;
-        if (replica, mirror) != (self.config.ids.replica, self.config.ids.mirror) {
-            return self.refuse(from, Kind::Attach, Code::UnknownReplica, 0, out);
-        }
         if id.epoch.0 == 0 || id.attach.0 == 0 || lease_ms == 0 {
-            return self.refuse(from, Kind::Attach, Code::Invalid, 0, out);
+            return Err((Code::Invalid, 0));
         }
-        if id <= self.attach.newest {
-            return self.refuse(from, Kind::Attach, Code::Superseded, self.attach.newest.epoch.0, out);
+        if id <= self.newest {
+            return Err((Code::Superseded, self.newest.epoch.0));
         }
-        self.attach.newest = id;
-        self.end_attach(AttachEnd::Superseded(id), out);
-        if let Some(older) = self.attach.pending.take() {
-            self.refuse(older.from, Kind::Attach, Code::Superseded, id.epoch.0, out);
-        }
-        let last_frame_ms = self.now;
-        self.attach.pending = Some(PendingAttach { from, lease_ms: lease_ms.into(), last_frame_ms, storing: None });
+        self.newest = id;
+        let pending = PendingAttach { from, lease_ms: lease_ms.into(), last_frame_ms: now, storing: None };
+        Ok(self.pending.replace(pending).map(|older| older.from))
     }
 
-    /// Advances the pending attach once all older I/O has completed.
-    pub(super) fn continue_attach(&mut self, out: &mut Vec<Output>) {
-        // The new attach reads released blocks as zeroes, so a later process must not find them in the journal.
-        let journal_settled = !self.has_old_contents() || self.journal.is_settled();
-        let Some(pending) = &mut self.attach.pending else { return };
-        let idle = self.ops.is_empty() || mutant::is(Mutant::AttachWithoutDrain);
-        // A wanted flush may belong to a request of an ended attach that overwrote blocks marked bad. Later requests
-        // see those blocks as good, so a later process must see them as good too.
-        let drained = idle && !self.passes.is_running() && !self.flush.is_running() && !self.flush.wanted;
-        if pending.storing.is_some() || !drained || !journal_settled || !self.log.is_empty() {
-            return;
-        }
-        let id = pending.from.attach;
-        let stored = self.superblock.epoch;
+    /// Whether the pending attach waits for older I/O.
+    pub(super) fn is_draining(&self) -> bool {
+        self.pending.as_ref().is_some_and(|pending| pending.storing.is_none())
+    }
+
+    /// All older I/O has completed, and the superblock has epoch `stored`. Returns the pending attach.
+    pub(super) fn drained(&mut self, stored: Epoch) -> AttachId {
+        let pending = self.pending.as_mut().expect("an attach is draining");
         pending.storing = Some(stored);
-        // Flushes are numbered within an attach, and nothing has changed under this one yet.
-        self.regions.forget_changes();
-        self.flush.restart();
-        if id.epoch > stored {
-            self.superblock.epoch = id.epoch;
-        }
-        if id.epoch > stored && !mutant::is(Mutant::EpochNotStored) {
-            self.store_superblock(Waiter::Attach(id));
-        } else {
-            self.attach_stored(id, out);
-        }
+        pending.from.attach
     }
 
-    /// Makes the pending attach current. Its epoch is now in both superblock copies.
-    pub(super) fn attach_stored(&mut self, id: AttachId, out: &mut Vec<Output>) {
-        let Some(pending) = self.attach.pending.take_if(|t| t.from.attach == id) else { return };
-        assert!(self.superblock.epoch >= id.epoch, "attach {id} above the stored epoch {}", self.superblock.epoch);
-        assert!(self.attach.current.is_none(), "two attaches at a time");
-        assert_eq!((self.attach.requests, self.attach.copies), (0, 0), "requests of an older attach");
-        let info = AttachInfo {
-            incarnation: self.config.incarnation,
-            held: std::mem::replace(&mut self.attach.held, id),
-            asked: std::mem::replace(&mut self.attach.last_tag, pending.from.tag),
+    /// Makes the pending attach current, if it is still `id`. Its epoch must be in both superblock copies.
+    pub(super) fn activate(&mut self, id: AttachId) -> Option<(Origin, History)> {
+        let pending = self.pending.take_if(|pending| pending.from.attach == id)?;
+        assert!(self.current.is_none(), "two attaches at a time");
+        self.assert_no_requests();
+        let history = History {
+            held: std::mem::replace(&mut self.held, id),
+            last_tag: std::mem::replace(&mut self.last_tag, pending.from.tag),
             stored_epoch: pending.storing.expect("drained before it was stored"),
-            kept_epoch: self.superblock.kept_epoch,
-            told: self.attach.set_stored,
-            accounted: self.attach.accounted,
-            set: self.superblock.set.clone(),
-            blocks: self.layout.blocks,
-            dirty: self.regions.dirty.ones() as u32,
-            suspect: self.regions.suspect.ones() as u32,
-            kept: self.journal.opened_intact,
-            rebuilt: self.superblock.rebuilt,
+            set_stored: self.set_stored,
+            accounted: self.accounted,
         };
-        self.attach.found_bad.clear();
-        let Origin { conn, channel, .. } = pending.from;
-        self.attach.current = Some(Current {
-            id,
-            conn,
-            channel,
-            lease_ms: pending.lease_ms,
-            last_frame_ms: pending.last_frame_ms,
-            last_flush: FlushNo(0),
-            detaching: None,
-        });
-        out.push(Output::Notice(Notice::Attached(id)));
-        out.push(reply(pending.from, Reply::Attached(info)));
+        self.found_bad.clear();
+        let PendingAttach { from, lease_ms, last_frame_ms, .. } = pending;
+        let Origin { conn, channel, .. } = from;
+        self.current =
+            Some(Current { id, conn, channel, lease_ms, last_frame_ms, last_flush: FlushNo(0), detaching: None });
+        Some((from, history))
+    }
+
+    pub(super) fn assert_no_requests(&self) {
+        assert_eq!((self.requests, self.copies), (0, 0), "requests outlive their attach");
     }
 
     /// Checks that a request belongs to the current attach.
-    pub(super) fn check_attach(&self, from: Origin) -> Result<(), (Code, u64)> {
-        match &self.attach.current {
+    pub(super) fn check(&self, from: Origin) -> Result<(), Refusal> {
+        match &self.current {
             Some(_) if mutant::is(Mutant::SkipAttachCheck) => Ok(()),
             Some(c) if (c.id, c.conn, c.channel) == (from.attach, from.conn, from.channel) && c.detaching.is_none() => {
                 Ok(())
@@ -168,99 +161,118 @@ impl ReplicaCore {
     }
 
     /// Checks that a peer's copy belongs to the current attach. Copies arrive on the peer's own connection.
-    pub(super) fn check_copy(&self, from: Origin, replica: ReplicaId) -> Result<(), (Code, u64)> {
-        if replica != self.config.ids.replica {
-            return Err((Code::UnknownReplica, 0));
-        }
-        match &self.attach.current {
+    fn check_copy(&self, from: Origin) -> Result<(), Refusal> {
+        match &self.current {
             Some(_) if mutant::is(Mutant::SkipCopyCheck) => Ok(()),
             Some(c) if c.id == from.attach && c.detaching.is_none() => Ok(()),
             _ => Err(self.not_attached(from.attach)),
         }
     }
 
-    fn not_attached(&self, id: AttachId) -> (Code, u64) {
-        let newest = self.attach.newest.epoch;
+    /// The refusal for a request of an attach that is not the current one.
+    pub(super) fn not_attached(&self, id: AttachId) -> Refusal {
+        let newest = self.newest.epoch;
         if id.epoch < newest { (Code::Superseded, newest.0) } else { (Code::NotAttached, 0) }
     }
 
-    pub(super) fn heard(&mut self, conn: ConnId) {
-        let now = self.now;
-        if let Some(current) = self.attach.current.as_mut().filter(|c| c.conn == conn) {
+    pub(super) fn heard(&mut self, now: u64, conn: ConnId) {
+        if let Some(current) = self.current.as_mut().filter(|c| c.conn == conn) {
             current.last_frame_ms = now;
         }
-        if let Some(pending) = self.attach.pending.as_mut().filter(|t| t.from.conn == conn) {
+        if let Some(pending) = self.pending.as_mut().filter(|t| t.from.conn == conn) {
             pending.last_frame_ms = now;
         }
     }
 
-    pub(super) fn expire_attach(&mut self, out: &mut Vec<Output>) {
-        if self.attach.current.as_ref().is_some_and(|c| self.now - c.last_frame_ms > c.lease_ms) {
-            self.end_attach(AttachEnd::LeaseOver, out);
+    /// Counts an incoming copy.
+    pub(super) fn admit_copy(&mut self, from: Origin) -> Result<(), Refusal> {
+        self.check_copy(from)?;
+        if self.copies >= MAX_INCOMING_COPIES {
+            return Err((Code::Busy, 0));
         }
+        self.copies += 1;
+        Ok(())
     }
 
-    pub(super) fn connection_lost(&mut self, conn: ConnId, out: &mut Vec<Output>) {
-        self.attach.pending.take_if(|t| t.from.conn == conn);
-        self.drop_held(conn);
-        if self.attach.current.as_ref().is_some_and(|c| c.conn == conn) {
-            self.end_attach(AttachEnd::ConnectionLost, out);
-        }
+    /// Whether the gateway has as many requests in flight as it may.
+    pub(super) fn is_full(&self) -> bool {
+        self.requests >= MAX_ATTACH_IN_FLIGHT
+    }
+
+    /// Counts a request that has passed [`Self::check`]. A growth is not in flight, because it waits for the others.
+    pub(super) fn admit(&mut self, from: Origin, kind: Kind) {
+        self.last_tag = self.last_tag.max(from.tag);
+        self.requests += usize::from(kind != Kind::Grow);
+    }
+
+    /// Stops counting a request or an incoming copy.
+    pub(super) fn release(&mut self, kind: Kind) {
+        let count = if kind == Kind::CopyWrite { &mut self.copies } else { &mut self.requests };
+        *count = count.checked_sub(1).expect("requests in flight are counted");
+    }
+
+    /// Returns whether a flush's number is higher than all earlier ones of the current attach.
+    pub(super) fn admit_flush(&mut self, flush: FlushNo) -> bool {
+        let current = self.current.as_mut().expect("checked");
+        let is_new = flush > current.last_flush;
+        current.last_flush = current.last_flush.max(flush);
+        is_new
+    }
+
+    pub(super) fn has_expired(&self, now: u64) -> bool {
+        self.current.as_ref().is_some_and(|c| now - c.last_frame_ms > c.lease_ms)
+    }
+
+    /// Drops a pending attach of this connection. Returns whether the current attach must end.
+    pub(super) fn connection_lost(&mut self, conn: ConnId) -> bool {
+        self.pending.take_if(|pending| pending.from.conn == conn);
+        self.current.as_ref().is_some_and(|c| c.conn == conn)
     }
 
     pub(super) fn detach(&mut self, tag: u64) {
-        let current = self.attach.current.as_mut().expect("checked");
-        current.detaching = Some(tag);
+        self.current.as_mut().expect("checked").detaching = Some(tag);
     }
 
-    /// Completes a requested detach once the attach's requests and outgoing copies have finished.
-    pub(super) fn finish_detach(&mut self, out: &mut Vec<Output>) {
-        if !self.ops.is_empty() {
-            return;
-        }
-        let Some(current) = self.attach.current.as_ref() else { return };
-        let Some(tag) = current.detaching else { return };
-        let from = Origin { conn: current.conn, channel: current.channel, tag, attach: current.id };
-        self.end_attach(AttachEnd::Detached, out);
-        out.push(reply(from, Reply::Done(Kind::Detach)));
+    /// The `Detach` request of the current attach, once it has arrived.
+    pub(super) fn detaching(&self) -> Option<Origin> {
+        let c = self.current.as_ref()?;
+        Some(Origin { conn: c.conn, channel: c.channel, tag: c.detaching?, attach: c.id })
     }
 
-    /// Ends the current attach. Requests that have not reached the disk are dropped. The next attach waits for the
-    /// others.
-    pub(super) fn end_attach(&mut self, why: AttachEnd, out: &mut Vec<Output>) {
-        let Some(current) = self.attach.current.take() else { return };
-        assert!(self.is_open(), "attached while not open");
-        out.push(Output::Notice(Notice::AttachEnded { attach: current.id, why }));
-        let mut ids: Vec<u64> = self.ops.iter().filter(|(_, op)| !op.internal).map(|(id, _)| *id).collect();
-        ids.sort_unstable();
-        for id in ids {
-            let mut op = self.ops.remove(&id).expect("listed");
-            if !op.ended {
-                let (code, block) = self.not_attached(op.from.attach);
-                self.refuse(op.from, op.kind, code, block, out);
-            }
-            self.abandon(&mut op);
-            if op.ios > 0 {
-                self.ops.insert(id, op);
-            } else {
-                self.release(&mut op);
-            }
-        }
-        if let Some(tag) = current.detaching.filter(|_| why != AttachEnd::Detached) {
-            let from = Origin { conn: current.conn, channel: current.channel, tag, attach: current.id };
-            let (code, block) = self.not_attached(current.id);
-            self.refuse(from, Kind::Detach, code, block, out);
-        }
-        assert_eq!((self.attach.requests, self.attach.copies), (0, 0), "requests outlive their attach");
+    /// Ends the current attach, and returns it.
+    pub(super) fn end(&mut self) -> Option<AttachId> {
+        self.current.take().map(|current| current.id)
     }
 
-    /// Marks a request as ended, so that it sends no further reply.
-    fn abandon(&mut self, op: &mut super::state::Op) {
-        if op.ended {
-            return;
+    /// Drops the pending attach, and returns its request.
+    pub(super) fn take_pending(&mut self) -> Option<Origin> {
+        self.pending.take().map(|pending| pending.from)
+    }
+
+    /// The block map of a region has been found damaged (R10).
+    pub(super) fn found_damage(&mut self, region: u64) {
+        self.accounted = false;
+        if self.current.is_some() {
+            self.newly_suspect = true;
+            self.found_bad.insert(region);
         }
-        op.ended = true;
-        let count = if op.kind == Kind::CopyWrite { &mut self.attach.copies } else { &mut self.attach.requests };
-        *count = count.checked_sub(1).expect("requests in flight are counted");
+    }
+
+    /// A gateway has stored the in-sync set, and claims that all losses are `accounted` for.
+    pub(super) fn set_stored(&mut self, accounted: bool, is_any_suspect: bool) {
+        self.newly_suspect &= is_any_suspect;
+        let unreported = self.newly_suspect && !mutant::is(Mutant::AccountedUnseen);
+        (self.set_stored, self.accounted) = (true, accounted && !unreported);
+    }
+
+    /// A flush reply reports the first run of newly damaged regions. The gateway flushes again to learn of further
+    /// runs.
+    pub(super) fn flush_reply(&mut self) -> Reply {
+        let found = &mut self.found_bad;
+        let Some(first) = found.first().copied().filter(|_| !mutant::is(Mutant::BadMapUntold)) else {
+            return Reply::Done(Kind::Flush);
+        };
+        let count = (first..).take_while(|region| found.remove(region)).count() as u32;
+        Reply::FlushedFoundBad { first: RegionIndex(first as u32), count }
     }
 }

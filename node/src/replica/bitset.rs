@@ -103,6 +103,26 @@ impl BitSet {
     }
 }
 
+/// Groups ascending numbers into consecutive runs of (first, count).
+pub(super) fn runs(numbers: impl Iterator<Item = u64>) -> Vec<(u64, u64)> {
+    let mut runs: Vec<(u64, u64)> = Vec::new();
+    for n in numbers {
+        match runs.last_mut() {
+            Some((first, count)) if *first + *count == n => *count += 1,
+            _ => runs.push((n, 1)),
+        }
+    }
+    runs
+}
+
+/// Adds a block to ascending runs.
+pub(super) fn add_to_runs(runs: &mut Vec<(u64, u32)>, block: u64) {
+    match runs.last_mut() {
+        Some((first, count)) if *first + u64::from(*count) == block => *count += 1,
+        _ => runs.push((block, 1)),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -11,15 +11,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Bytes, BytesMut};
-use proto::frame::{CleanEntry, Code, Kind, RegionWindow, Reply, SetView};
-use proto::id::{AttachId, BlockIndex, CleanNo, FlushNo, RegionIndex};
-use proto::limits::{MAX_REPLICAS, REGION_BLOCKS};
+use proto::frame::RegionWindow;
+use proto::id::{AttachId, BlockIndex, RegionIndex};
 use proto::mutant::{self, Mutant};
 
-use super::bitset::BitSet;
-use super::interface::{DiskData, DiskError, DiskIo, FaultReason, FileKind, Output};
+use super::bitset::{BitSet, runs};
+use super::disk::{Disk, Io};
+use super::format::PageCodec;
+use super::interface::{DiskError, DiskIo, FaultReason, FileKind, Output};
 use super::layout::{BITMAP_BITS, BITMAP_WORDS, Layout, MAP_REGIONS, MapPage, PAGE, PageKind};
-use super::state::{Body, ById, Changing, Io, Op, ReplicaCore};
+use super::superblock::Superblock;
 
 /// Regions marked dirty ahead of a sequential stream (R5). They share one sync.
 const MARK_AHEAD: u64 = 8;
@@ -28,126 +29,39 @@ const MARK_EARLY: u64 = 3;
 /// The number of sequential streams that are tracked.
 const STREAMS: usize = 8;
 
-/// Per-region state.
 #[derive(Debug)]
-pub(super) struct Regions {
-    /// Replicas may differ here.
-    pub(super) dirty: BitSet,
-    /// The dirty bit is known to be durable, so the region may be changed (R5).
-    pub(super) durable: BitSet,
-    /// The region was dirty at start-up or is damaged, and has not been equalised since.
-    pub(super) suspect: BitSet,
-    /// Indexed by map page: the page has been written, so a missing page is a lost one.
-    pub(super) present: BitSet,
-    /// Regions with completed or in-flight changes under the current attach, since their dirty bit was last cleared.
-    changes: ById<u32, Change>,
+pub(super) struct DirtyLog {
+    regions: Regions,
+    queued: Queued,
+    running: Option<Pass>,
     /// End blocks of recent writes, as a ring whose oldest entry is at `next_stream`.
     streams: [u64; STREAMS],
     next_stream: usize,
 }
 
-/// When a region last changed (R6).
-#[derive(Clone, Copy, Debug, Default)]
-struct Change {
-    /// The newest flush that had started when the last change completed.
-    flush: FlushNo,
-    in_flight: u32,
+#[derive(Debug)]
+struct Regions {
+    count: u64,
+    /// Replicas may differ here.
+    dirty: BitSet,
+    /// The dirty bit is known to be durable, so the region may be changed (R5).
+    durable: BitSet,
+    /// The region was dirty at start-up or is damaged, and has not been equalised since.
+    suspect: BitSet,
+    /// Indexed by map page: the page has been written, so a missing page is a lost one.
+    present: BitSet,
 }
 
-impl Regions {
-    pub(super) fn new(layout: &Layout) -> Self {
-        Self {
-            dirty: BitSet::new(layout.regions),
-            durable: BitSet::new(layout.regions),
-            suspect: BitSet::new(layout.regions),
-            present: BitSet::new(layout.map_pages),
-            changes: ById::default(),
-            streams: [u64::MAX; STREAMS],
-            next_stream: 0,
-        }
-    }
-
-    /// Adds clean regions without map pages.
-    pub(super) fn grow(&mut self, layout: &Layout) {
-        [&mut self.dirty, &mut self.durable, &mut self.suspect].into_iter().for_each(|set| set.grow(layout.regions));
-        self.present.grow(layout.map_pages);
-    }
-
-    pub(super) fn begin_change(&mut self, region: u32) {
-        self.changes.entry(region).or_default().in_flight += 1;
-    }
-
-    /// `begun` is the newest flush that has started.
-    pub(super) fn end_change(&mut self, region: u32, changed: bool, begun: FlushNo) {
-        let change = self.changes.get_mut(&region).expect("the change was registered");
-        change.in_flight = change.in_flight.checked_sub(1).expect("changes are counted");
-        if changed {
-            change.flush = begun;
-        }
-        if change.in_flight == 0 && change.flush == FlushNo(0) && !changed {
-            self.changes.remove(&region);
-        }
-    }
-
-    /// Whether nothing has changed the region since flush `flush` began.
-    fn unchanged_since(&self, region: u32, flush: FlushNo) -> bool {
-        mutant::is(Mutant::CleanAsBoolean)
-            || self.changes.get(&region).is_none_or(|c| c.in_flight == 0 && c.flush < flush)
-    }
-
-    /// Drops the change record of a region that has become clean.
-    fn forget_change(&mut self, region: u32) {
-        if self.changes.get(&region).is_some_and(|change| change.in_flight == 0) {
-            self.changes.remove(&region);
-        }
-    }
-
-    pub(super) fn forget_changes(&mut self) {
-        if mutant::is(Mutant::AttachWithoutDrain) {
-            return;
-        }
-        assert!(self.changes.values().all(|c| c.in_flight == 0), "changes in flight at the start of an attach");
-        self.changes.clear();
-    }
-
-    /// Records a write's range, and returns whether the write continues an earlier one.
-    pub(super) fn follow_stream(&mut self, block: BlockIndex, end: u64) -> bool {
-        if let Some(stream) = self.streams.iter_mut().find(|s| **s == block.0) {
-            *stream = end;
-            return true;
-        }
-        self.streams[self.next_stream] = end;
-        self.next_stream = (self.next_stream + 1) % STREAMS;
-        false
-    }
-}
-
-/// The running metadata pass, and the work queued for the next.
+/// The work for the next pass.
 #[derive(Debug, Default)]
-pub(super) struct MetaPasses {
+struct Queued {
     dirty_pages: BTreeSet<u64>,
-    pub(super) presence_pages: BTreeSet<u64>,
+    presence_pages: BTreeSet<u64>,
     init_pages: BTreeSet<u64>,
-    superblock: bool,
     /// Woken after the first sync.
     waiters: Vec<Waiter>,
     /// Woken when both superblock copies are durable.
     superblock_waiters: Vec<Waiter>,
-    running: Option<Pass>,
-}
-
-impl MetaPasses {
-    pub(super) fn is_running(&self) -> bool {
-        self.running.is_some()
-    }
-    /// The next pass writes this page of the dirty bitmap.
-    pub(super) fn rewrite_dirty(&mut self, page: u64) {
-        self.dirty_pages.insert(page);
-    }
-    /// Whether a pass has waiters and none is running.
-    pub(super) fn can_start(&self) -> bool {
-        self.running.is_none() && !(self.waiters.is_empty() && self.superblock_waiters.is_empty())
-    }
 }
 
 /// What waits for a metadata pass.
@@ -188,16 +102,29 @@ struct Pass {
     /// The contents of the dirty pages that this pass writes.
     dirty: BTreeMap<u64, Vec<u64>>,
     init: BTreeSet<u64>,
-    /// Dirty pages whose write failed for lack of space.
-    failed_dirty: BTreeSet<u64>,
     /// The pass writes presence pages.
     presence: bool,
-    failed_presence: bool,
-    /// At least one write failed for lack of space.
-    no_space: bool,
+    shortage: Shortage,
     superblock: Option<Bytes>,
     waiters: Vec<Waiter>,
     superblock_waiters: Vec<Waiter>,
+}
+
+/// The writes of a pass that failed for lack of space.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Shortage {
+    pub(super) any: bool,
+    pub(super) presence: bool,
+    pub(super) dirty_pages: BTreeSet<u64>,
+}
+
+/// What a sync of a pass has achieved.
+#[derive(Debug)]
+pub(super) struct Synced {
+    /// Map pages whose initial, empty version is now durable.
+    pub(super) initialised: BTreeSet<u64>,
+    pub(super) waiters: Vec<Waiter>,
+    pub(super) shortage: Shortage,
 }
 
 impl Pass {
@@ -212,9 +139,111 @@ impl Pass {
     }
 }
 
-impl ReplicaCore {
+/// The state of the regions.
+impl DirtyLog {
+    pub(super) fn new(layout: &Layout) -> Self {
+        let regions = Regions {
+            count: layout.regions,
+            dirty: BitSet::new(layout.regions),
+            durable: BitSet::new(layout.regions),
+            suspect: BitSet::new(layout.regions),
+            present: BitSet::new(layout.map_pages),
+        };
+        Self { regions, queued: Queued::default(), running: None, streams: [u64::MAX; STREAMS], next_stream: 0 }
+    }
+
+    /// Adds clean regions without map pages.
+    pub(super) fn grow(&mut self, layout: &Layout) {
+        let Regions { count, dirty, durable, suspect, present } = &mut self.regions;
+        *count = layout.regions;
+        [dirty, durable, suspect].into_iter().for_each(|set| set.grow(layout.regions));
+        present.grow(layout.map_pages);
+    }
+
+    pub(super) fn dirty(&self) -> &BitSet {
+        &self.regions.dirty
+    }
+
+    pub(super) fn suspect(&self) -> &BitSet {
+        &self.regions.suspect
+    }
+
+    pub(super) fn is_durable(&self, region: u64) -> bool {
+        self.regions.durable.get(region)
+    }
+
+    pub(super) fn has_map_page(&self, page: u64) -> bool {
+        self.regions.present.get(page)
+    }
+
+    /// The bits of `count` regions. `is_in_use` tells whether a region may have an allocated block.
+    pub(super) fn window(&self, first: RegionIndex, count: u32, is_in_use: impl Fn(u64) -> bool) -> RegionWindow {
+        let (start, n) = (u64::from(first.0), u64::from(count));
+        let mut allocated = vec![0u8; n.div_ceil(8) as usize];
+        for i in (0..n).filter(|i| self.has_map_page((start + i) / MAP_REGIONS) && is_in_use(start + i)) {
+            allocated[(i / 8) as usize] |= 1 << (i % 8);
+        }
+        RegionWindow {
+            first,
+            count,
+            dirty: self.regions.dirty.window(start, n).into(),
+            suspect: self.regions.suspect.window(start, n).into(),
+            allocated: allocated.into(),
+        }
+    }
+
+    /// Queues the clearing of a dirty bit (R6). Returns false if the region was clean, or must stay dirty.
+    pub(super) fn clear(&mut self, region: u64) -> bool {
+        // A region that is suspect here had its map page damaged after it was reconciled. The gateway does not know
+        // that yet, so the bit stays set (R10).
+        if self.regions.suspect.get(region) || !self.regions.dirty.clear(region) {
+            return false;
+        }
+        // From here on a write waits until the bit is durable again (R5).
+        self.regions.durable.clear(region);
+        self.queued.dirty_pages.insert(region / BITMAP_BITS);
+        true
+    }
+
+    /// Sets a bit in memory again, because its clearing may not have reached the disk.
+    pub(super) fn undo_clear(&mut self, region: u64) {
+        self.regions.dirty.set(region);
+    }
+
+    pub(super) fn clear_suspect(&mut self, region: u64) {
+        self.regions.suspect.clear(region);
+    }
+
+    /// The region may not change until its dirty bit has been written again.
+    pub(super) fn forget_durable(&mut self, region: u64) {
+        self.regions.durable.clear(region);
+    }
+
+    pub(super) fn mark_all_dirty(&mut self, layout: &Layout, waiter: Waiter) {
+        self.regions.dirty = BitSet::full(layout.regions);
+        self.queued.dirty_pages.extend(0..layout.dirty_pages);
+        self.queued.waiters.push(waiter);
+    }
+
+    /// Queues the presence bit of a map page.
+    pub(super) fn mark_present(&mut self, page: u64) {
+        self.regions.present.set(page);
+        self.queued.presence_pages.insert(page / BITMAP_BITS);
+    }
+
+    /// Records a write's range, and returns whether the write continues an earlier one.
+    pub(super) fn follow_stream(&mut self, block: BlockIndex, end: u64) -> bool {
+        if let Some(stream) = self.streams.iter_mut().find(|s| **s == block.0) {
+            *stream = end;
+            return true;
+        }
+        self.streams[self.next_stream] = end;
+        self.next_stream = (self.next_stream + 1) % STREAMS;
+        false
+    }
+
     /// Whether the region may change, which needs a durable dirty bit and a map page (R5).
-    fn may_change(&self, region: u64) -> bool {
+    pub(super) fn may_change(&self, region: u64) -> bool {
         self.regions.durable.get(region) && self.regions.present.get(region / MAP_REGIONS)
     }
 
@@ -234,7 +263,7 @@ impl ReplicaCore {
                 continue;
             }
             missing = true;
-            if self.passes.running.as_ref().is_some_and(|p| p.covers(region, &self.regions)) {
+            if self.running.as_ref().is_some_and(|p| p.covers(region, &self.regions)) {
                 continue;
             }
             in_running = false;
@@ -244,29 +273,29 @@ impl ReplicaCore {
             return true;
         }
         if in_running {
-            let running = self.passes.running.as_mut().expect("it covers the regions");
+            let running = self.running.as_mut().expect("it covers the regions");
             running.waiters.push(waiter);
         } else {
             if ahead {
                 self.mark_ahead(last);
             }
-            self.passes.waiters.push(waiter);
+            self.queued.waiters.push(waiter);
         }
         false
     }
 
     /// A sequential stream has reached the end of a region, and is now in `region`.
     pub(super) fn keep_marking_ahead(&mut self, region: u64) {
-        let soon = (region + MARK_EARLY).min(self.layout.regions - 1);
-        let is_covered = self.passes.running.as_ref().is_some_and(|pass| pass.covers(soon, &self.regions));
-        if !self.may_change(soon) && !is_covered && !self.passes.waiters.contains(&Waiter::Stream) {
+        let soon = (region + MARK_EARLY).min(self.regions.count - 1);
+        let is_covered = self.running.as_ref().is_some_and(|pass| pass.covers(soon, &self.regions));
+        if !self.may_change(soon) && !is_covered && !self.queued.waiters.contains(&Waiter::Stream) {
             self.mark_ahead(region);
-            self.passes.waiters.push(Waiter::Stream);
+            self.queued.waiters.push(Waiter::Stream);
         }
     }
 
     fn mark_ahead(&mut self, of: u64) {
-        for region in of + 1..(of + 1 + MARK_AHEAD).min(self.layout.regions) {
+        for region in of + 1..(of + 1 + MARK_AHEAD).min(self.regions.count) {
             if !self.may_change(region) {
                 self.mark(region);
             }
@@ -277,7 +306,7 @@ impl ReplicaCore {
     pub(super) fn mark_dirty(&mut self, region: u64) {
         self.regions.dirty.set(region);
         if !self.regions.durable.get(region) {
-            self.passes.dirty_pages.insert(region / BITMAP_BITS);
+            self.queued.dirty_pages.insert(region / BITMAP_BITS);
         }
     }
 
@@ -285,20 +314,15 @@ impl ReplicaCore {
     fn mark(&mut self, region: u64) {
         self.mark_dirty(region);
         let map_page = region / MAP_REGIONS;
-        let initialising = self.passes.running.as_ref().is_some_and(|p| p.init.contains(&map_page));
+        let initialising = self.running.as_ref().is_some_and(|p| p.init.contains(&map_page));
         if !self.regions.present.get(map_page) && !initialising {
-            self.passes.init_pages.insert(map_page);
+            self.queued.init_pages.insert(map_page);
         }
     }
 
     /// Makes regions with a damaged block map dirty and suspect (R10).
     pub(super) fn mark_suspect(&mut self, regions: impl Iterator<Item = u64>) {
         for region in regions {
-            self.attach.accounted = false;
-            if self.attach.current.is_some() {
-                self.attach.newly_suspect = true;
-                self.attach.found_bad.insert(region);
-            }
             self.regions.suspect.set(region);
             self.mark_dirty(region);
         }
@@ -306,18 +330,17 @@ impl ReplicaCore {
 
     /// Queues a write of both superblock copies.
     pub(super) fn store_superblock(&mut self, waiter: Waiter) {
-        self.passes.superblock = true;
-        self.passes.superblock_waiters.push(waiter);
+        self.queued.superblock_waiters.push(waiter);
     }
 
     /// Returns whether any presence bits are not durable yet. If so, the running flush is woken when they are.
     pub(super) fn store_presence(&mut self) -> bool {
-        if !self.passes.presence_pages.is_empty() {
-            self.passes.waiters.push(Waiter::Flush);
+        if !self.queued.presence_pages.is_empty() {
+            self.queued.waiters.push(Waiter::Flush);
             return true;
         }
         // The bits that the running pass writes are not durable yet either.
-        match &mut self.passes.running {
+        match &mut self.running {
             Some(pass) if pass.presence && matches!(pass.stage, Stage::Pages | Stage::PagesSync) => {
                 pass.waiters.push(Waiter::Flush);
                 true
@@ -325,95 +348,147 @@ impl ReplicaCore {
             _ => false,
         }
     }
+}
 
-    /// Takes the queued dirty-bitmap pages, as (index, words, encoded bytes).
-    pub(super) fn take_dirty_pages(&mut self) -> Vec<(u64, Vec<u64>, Bytes)> {
-        let pages = std::mem::take(&mut self.passes.dirty_pages);
+/// Creating and opening.
+impl DirtyLog {
+    /// Sets every bit of a bitmap in memory.
+    pub(super) fn fill(&mut self, kind: PageKind, layout: &Layout) {
+        match kind {
+            PageKind::Dirty => self.regions.dirty = BitSet::full(layout.regions),
+            _ => self.regions.present = BitSet::full(layout.map_pages),
+        }
+    }
+
+    /// Takes a page of a bitmap from the disk. A damaged page counts as all set (R5), and is queued to be rewritten.
+    /// Returns whether it was valid.
+    pub(super) fn load(&mut self, codec: &PageCodec, bytes: &[u8], kind: PageKind, index: u64) -> bool {
+        let (set, queued) = match kind {
+            PageKind::Dirty => (&mut self.regions.dirty, &mut self.queued.dirty_pages),
+            _ => (&mut self.regions.present, &mut self.queued.presence_pages),
+        };
+        let Some(words) = codec.decode_bitmap(bytes, kind, index) else {
+            set.set_range(index * BITMAP_BITS, (index + 1) * BITMAP_BITS);
+            queued.insert(index);
+            return false;
+        };
+        set.replace_words(index as usize * BITMAP_WORDS, words.into_iter());
+        true
+    }
+
+    /// Appends a page of a bitmap.
+    pub(super) fn encode(&self, codec: &PageCodec, bytes: &mut BytesMut, kind: PageKind, index: u64) {
+        let set = if kind == PageKind::Dirty { &self.regions.dirty } else { &self.regions.present };
+        codec.encode_bitmap(bytes, kind, index, set.words(index as usize * BITMAP_WORDS, BITMAP_WORDS));
+    }
+
+    /// Takes the queued pages of the dirty bitmap, as (index, encoded bytes).
+    pub(super) fn take_dirty_pages(&mut self, codec: &PageCodec) -> Vec<(u64, Bytes)> {
+        let pages = std::mem::take(&mut self.queued.dirty_pages);
         let encode = |page| {
             let mut bytes = BytesMut::with_capacity(PAGE as usize);
-            let words: Vec<u64> = self.regions.dirty.words(page as usize * BITMAP_WORDS, BITMAP_WORDS).collect();
-            self.codec.encode_bitmap(&mut bytes, PageKind::Dirty, page, words.iter().copied());
-            (page, words, bytes.freeze())
+            self.encode(codec, &mut bytes, PageKind::Dirty, page);
+            (page, bytes.freeze())
         };
         pages.into_iter().map(encode).collect()
     }
 
-    pub(super) fn start_meta_pass(&mut self, out: &mut Vec<Output>) {
-        if !self.passes.can_start() {
+    /// Every dirty bit was read from the disk or has been written to it.
+    pub(super) fn set_all_durable(&mut self) {
+        self.regions.durable = self.regions.dirty.clone();
+    }
+
+    /// The suspect regions are exactly the dirty ones.
+    pub(super) fn suspect_all_dirty(&mut self) {
+        self.regions.suspect = self.regions.dirty.clone();
+    }
+}
+
+/// The metadata pass.
+impl DirtyLog {
+    pub(super) fn is_running(&self) -> bool {
+        self.running.is_some()
+    }
+
+    /// Whether a pass has waiters and none is running.
+    pub(super) fn can_start(&self) -> bool {
+        self.running.is_none() && !(self.queued.waiters.is_empty() && self.queued.superblock_waiters.is_empty())
+    }
+
+    pub(super) fn start_pass(&mut self, superblock: &mut Superblock, disk: &mut Disk, out: &mut Vec<Output>) {
+        if !self.can_start() {
             return;
         }
+        let (layout, codec) = (disk.layout(), disk.codec());
         let mut pass = Pass {
             stage: Stage::Pages,
             writing: 0,
             dirty: BTreeMap::new(),
-            init: std::mem::take(&mut self.passes.init_pages),
-            failed_dirty: BTreeSet::new(),
-            presence: !self.passes.presence_pages.is_empty(),
-            failed_presence: false,
-            no_space: false,
+            init: std::mem::take(&mut self.queued.init_pages),
+            presence: !self.queued.presence_pages.is_empty(),
+            shortage: Shortage::default(),
             superblock: None,
-            waiters: std::mem::take(&mut self.passes.waiters),
-            superblock_waiters: std::mem::take(&mut self.passes.superblock_waiters),
+            waiters: std::mem::take(&mut self.queued.waiters),
+            superblock_waiters: std::mem::take(&mut self.queued.superblock_waiters),
         };
         let mut writes = Vec::new();
-        for (page, words, bytes) in self.take_dirty_pages() {
-            pass.dirty.insert(page, words);
-            writes.push((PassWrite::Dirty(page), self.layout.dirty(page), bytes));
+        for (page, bytes) in self.take_dirty_pages(codec) {
+            pass.dirty.insert(page, self.regions.dirty.words(page as usize * BITMAP_WORDS, BITMAP_WORDS).collect());
+            writes.push((PassWrite::Dirty(page), layout.dirty(page), bytes));
         }
-        for page in std::mem::take(&mut self.passes.presence_pages) {
+        for page in std::mem::take(&mut self.queued.presence_pages) {
             let mut bytes = BytesMut::new();
-            let words = self.regions.present.words(page as usize * BITMAP_WORDS, BITMAP_WORDS);
-            self.codec.encode_bitmap(&mut bytes, PageKind::Presence, page, words);
-            writes.push((PassWrite::Presence(page), self.layout.presence(page), bytes.freeze()));
+            self.encode(codec, &mut bytes, PageKind::Presence, page);
+            writes.push((PassWrite::Presence(page), layout.presence(page), bytes.freeze()));
         }
         let empty = MapPage::empty();
         for (first, count) in runs(pass.init.iter().copied()) {
             let mut bytes = BytesMut::with_capacity((count * PAGE) as usize);
-            (first..first + count).for_each(|page| self.codec.encode_map(&mut bytes, page, &empty));
-            writes.push((PassWrite::Init { first, count }, self.layout.map(first), bytes.freeze()));
+            (first..first + count).for_each(|page| codec.encode_map(&mut bytes, page, &empty));
+            writes.push((PassWrite::Init { first, count }, layout.map(first), bytes.freeze()));
         }
-        if std::mem::take(&mut self.passes.superblock) {
-            self.superblock.generation += 1;
-            let bytes = Bytes::from(self.superblock.encode());
+        if !pass.superblock_waiters.is_empty() {
+            superblock.generation += 1;
+            let bytes = Bytes::from(superblock.encode());
             pass.superblock = Some(bytes.clone());
-            writes.push((PassWrite::Superblock, self.layout.superblock(0), bytes));
+            writes.push((PassWrite::Superblock, layout.superblock(0), bytes));
         }
         pass.writing = writes.len() as u32;
         assert!(pass.writing > 0, "a pass without anything to write");
-        self.passes.running = Some(pass);
+        self.running = Some(pass);
         for (write, offset, bytes) in writes {
-            self.disk(Io::PassWrite(write), DiskIo::Write { file: FileKind::Meta, offset, bytes }, out);
+            disk.write_meta(Io::PassWrite(write), offset, bytes, out);
         }
     }
 
-    pub(super) fn pass_write_done(
+    /// Handles the completion of a write, and syncs after the last. Returns whether the pass counts as synced without that.
+    pub(super) fn written(
         &mut self,
         write: PassWrite,
-        result: Result<DiskData, DiskError>,
+        error: Option<DiskError>,
+        disk: &mut Disk,
         out: &mut Vec<Output>,
-    ) {
-        let pass = self.passes.running.as_mut().expect("the pass of this write");
+    ) -> Result<bool, FaultReason> {
+        let pass = self.running.as_mut().expect("the pass of this write");
         pass.writing -= 1;
-        pass.no_space |= result == Err(DiskError::NoSpace);
-        match (result, write) {
-            (Ok(_), _) => {}
+        pass.shortage.any |= error == Some(DiskError::NoSpace);
+        match (error, write) {
+            (None, _) => {}
             // After ENOSPC the page is either unchanged, or torn and therefore all dirty. Both states are safe, so the
             // replica need not fault.
-            (Err(DiskError::NoSpace), PassWrite::Dirty(page)) => {
+            (Some(DiskError::NoSpace), PassWrite::Dirty(page)) => {
                 pass.dirty.remove(&page);
-                pass.failed_dirty.insert(page);
-                self.passes.dirty_pages.insert(page);
+                pass.shortage.dirty_pages.insert(page);
+                self.queued.dirty_pages.insert(page);
             }
-            (Err(DiskError::NoSpace), PassWrite::Init { first, count }) => {
-                (first..first + count).for_each(|page| {
-                    pass.init.remove(&page);
-                });
+            (Some(DiskError::NoSpace), PassWrite::Init { first, count }) => {
+                pass.init.retain(|page| !(first..first + count).contains(page));
             }
-            (Err(DiskError::NoSpace), PassWrite::Presence(page)) => {
-                pass.failed_presence = true;
-                self.passes.presence_pages.insert(page);
+            (Some(DiskError::NoSpace), PassWrite::Presence(page)) => {
+                pass.shortage.presence = true;
+                self.queued.presence_pages.insert(page);
             }
-            (Err(error), _) => return self.fault(FaultReason::MetaWrite(error), out),
+            (Some(error), _) => return Err(FaultReason::MetaWrite(error)),
         }
         if pass.writing == 0 {
             pass.stage = match pass.stage {
@@ -421,210 +496,39 @@ impl ReplicaCore {
                 Stage::SecondCopy => Stage::SecondCopySync,
                 Stage::PagesSync | Stage::SecondCopySync => unreachable!("nothing is written during the sync"),
             };
-            let pages_only = pass.stage == Stage::PagesSync && pass.superblock.is_none();
-            if mutant::is(Mutant::DirtyWithoutSync) && pages_only {
-                return self.pass_sync_done(Ok(DiskData::None), out);
+            if mutant::is(Mutant::DirtyWithoutSync) && pass.stage == Stage::PagesSync && pass.superblock.is_none() {
+                return Ok(true);
             }
             let map = !pass.init.is_empty();
-            self.disk(Io::PassSync, DiskIo::Sync { file: FileKind::Meta, map }, out);
+            disk.submit(Io::PassSync, DiskIo::Sync { file: FileKind::Meta, map }, out);
         }
+        Ok(false)
     }
 
-    pub(super) fn pass_sync_done(&mut self, result: Result<DiskData, DiskError>, out: &mut Vec<Output>) {
-        if result.is_err() {
-            return self.fault(FaultReason::Sync(FileKind::Meta), out);
+    /// Handles a successful sync. Wake the waiters, and then call [`Self::write_second_copy`].
+    pub(super) fn synced(&mut self) -> Synced {
+        let mut pass = self.running.take().expect("the pass of this sync");
+        if pass.stage == Stage::SecondCopySync {
+            return Synced { initialised: pass.init, waiters: pass.superblock_waiters, shortage: pass.shortage };
         }
-        let mut pass = self.passes.running.take().expect("the pass of this sync");
-        if pass.stage == Stage::PagesSync {
-            self.pages_durable(&mut pass, out);
-            if let Some(bytes) = pass.superblock.take() {
-                pass.stage = Stage::SecondCopy;
-                pass.writing = 1;
-                self.passes.running = Some(pass);
-                let offset = self.layout.superblock(1);
-                let write = DiskIo::Write { file: FileKind::Meta, offset, bytes };
-                return self.disk(Io::PassWrite(PassWrite::Superblock), write, out);
-            }
-        }
-        for waiter in std::mem::take(&mut pass.superblock_waiters) {
-            self.wake(waiter, &pass, out);
-        }
-    }
-
-    fn pages_durable(&mut self, pass: &mut Pass, out: &mut Vec<Output>) {
         for (page, words) in &pass.dirty {
             // A region whose bit was cleared during the pass, and not set again, stays clear.
             self.regions.durable.add_common(*page as usize * BITMAP_WORDS, words, &self.regions.dirty);
         }
-        for page in std::mem::take(&mut pass.init) {
-            self.regions.present.set(page);
-            self.passes.presence_pages.insert(page / BITMAP_BITS);
-            self.map_initialised(page);
+        let initialised = std::mem::take(&mut pass.init);
+        initialised.iter().for_each(|page| self.mark_present(*page));
+        let synced =
+            Synced { initialised, waiters: std::mem::take(&mut pass.waiters), shortage: pass.shortage.clone() };
+        if pass.superblock.is_some() {
+            self.running = Some(Pass { stage: Stage::SecondCopy, writing: 1, ..pass });
         }
-        for waiter in std::mem::take(&mut pass.waiters) {
-            self.wake(waiter, pass, out);
-        }
+        synced
     }
 
-    fn wake(&mut self, waiter: Waiter, pass: &Pass, out: &mut Vec<Output>) {
-        match waiter {
-            Waiter::Attach(id) => self.attach_stored(id, out),
-            Waiter::Page(page) => self.bad_page_marked(page, out),
-            Waiter::Flush => self.flush_presence_stored(pass.failed_presence, out),
-            Waiter::Stream => {}
-            Waiter::Op(id) => {
-                let Some(op) = self.ops.remove(&id) else { return };
-                let Body::Meta { cleaned } = &op.body else {
-                    let regions = self.waits_for(&op);
-                    self.ops.insert(id, op);
-                    if regions.into_iter().all(|r| self.may_change(r)) || !pass.no_space {
-                        return self.ready.push_back(id);
-                    }
-                    let op = self.ops.remove(&id).expect("inserted above");
-                    if op.ended {
-                        self.ops.insert(id, op);
-                        return;
-                    }
-                    return self.fail(op, Code::NoSpace, 0, out);
-                };
-                let failed = |region: &u32| pass.failed_dirty.contains(&(u64::from(*region) / BITMAP_BITS));
-                let all_failed = op.kind == Kind::MarkAllDirty && !pass.failed_dirty.is_empty();
-                if all_failed || cleaned.iter().any(failed) {
-                    // The disk may still have the bits set, so set them in memory again.
-                    for region in cleaned.clone() {
-                        self.regions.dirty.set(region.into());
-                    }
-                    return self.fail(op, Code::NoSpace, 0, out);
-                }
-                let done = Reply::Done(op.kind);
-                self.finish(op, done, out);
-            }
+    /// Writes the superblock's second copy, if the pass has just made the first one durable.
+    pub(super) fn write_second_copy(&mut self, disk: &mut Disk, out: &mut Vec<Output>) {
+        if let Some(bytes) = self.running.as_mut().and_then(|pass| pass.superblock.take()) {
+            disk.write_meta(Io::PassWrite(PassWrite::Superblock), disk.layout().superblock(1), bytes, out);
         }
     }
-
-    /// The regions that must be durably dirty before the request resumes.
-    fn waits_for(&self, op: &Op) -> Vec<u64> {
-        match &op.changing {
-            Changing::Nothing => Vec::new(),
-            Changing::Span(first, last) => (u64::from(*first)..=u64::from(*last)).collect(),
-            Changing::List(list) => list.iter().map(|r| u64::from(*r)).collect(),
-        }
-    }
-
-    pub(super) fn list_regions(&self, first: RegionIndex, count: u32) -> Reply {
-        let kind = Kind::ListRegions;
-        let (start, n) = (u64::from(first.0), u64::from(count));
-        if n == 0 || start + n > self.layout.regions {
-            return Reply::Failed { kind, code: Code::Invalid, block: 0 };
-        }
-        let mut allocated = vec![0u8; n.div_ceil(8) as usize];
-        for i in (0..n).filter(|i| self.map_region_in_use(start + i)) {
-            allocated[(i / 8) as usize] |= 1 << (i % 8);
-        }
-        Reply::Regions(RegionWindow {
-            first,
-            count,
-            dirty: self.regions.dirty.window(start, n).into(),
-            suspect: self.regions.suspect.window(start, n).into(),
-            allocated: allocated.into(),
-        })
-    }
-
-    /// The regions whose named flush has completed under this attach, and that have not changed since it started (R6).
-    fn eligible<'a>(&'a self, entries: &'a [CleanEntry]) -> impl Iterator<Item = u32> + 'a {
-        entries
-            .iter()
-            .filter(|e| u64::from(e.region.0) < self.layout.regions)
-            .filter(|e| e.flush > FlushNo(0) && e.flush <= self.flush.completed)
-            .filter(|e| self.regions.unchanged_since(e.region.0, e.flush))
-            .map(|e| e.region.0)
-    }
-
-    pub(super) fn clean(&mut self, id: u64, mut op: Op, clean: CleanNo, entries: &[CleanEntry], out: &mut Vec<Output>) {
-        if clean < self.superblock.set.clean {
-            return self.fail(op, Code::Invalid, 0, out);
-        }
-        let mut cleaned: Vec<u32> = self.eligible(entries).collect();
-        // A region that is suspect here had its map page damaged after it was reconciled. The gateway does not know
-        // that yet, so the bit stays set (R10).
-        cleaned
-            .retain(|region| !self.regions.suspect.get((*region).into()) && self.regions.dirty.clear((*region).into()));
-        for region in &cleaned {
-            // From here on a write waits until the bit is durable again (R5).
-            self.regions.durable.clear((*region).into());
-            self.regions.forget_change(*region);
-            self.passes.dirty_pages.insert(u64::from(*region) / BITMAP_BITS);
-        }
-        self.superblock.set.clean = clean;
-        self.update_rebuilt();
-        op.body = Body::Meta { cleaned };
-        self.ops.insert(id, op);
-        self.store_superblock(Waiter::Op(id));
-    }
-
-    /// Clears the suspect flag of regions that were equalised and flushed. Later writes do not make a region suspect.
-    pub(super) fn settle(&mut self, entries: &[CleanEntry]) {
-        let known = |e: &&CleanEntry| u64::from(e.region.0) < self.layout.regions && e.flush <= self.flush.completed;
-        let eligible: Vec<u32> = entries.iter().filter(known).map(|e| e.region.0).collect();
-        for region in eligible {
-            self.regions.suspect.clear(region.into());
-        }
-        self.update_intact();
-    }
-
-    pub(super) fn mark_all_dirty(&mut self, id: u64, op: Op) {
-        self.regions.dirty = BitSet::full(self.layout.regions);
-        self.passes.dirty_pages.extend(0..self.layout.dirty_pages);
-        self.ops.insert(id, op);
-        self.passes.waiters.push(Waiter::Op(id));
-    }
-
-    pub(super) fn store_set(&mut self, id: u64, op: Op, set: SetView, accounted: bool, out: &mut Vec<Output>) {
-        let known = &self.superblock.set;
-        if set.version < known.version || set.members.len() > MAX_REPLICAS {
-            return self.fail(op, Code::Invalid, 0, out);
-        }
-        // The clear number records the last dirty-bitmap clear that this replica received, so it never decreases.
-        let clean = set.clean.max(known.clean);
-        self.superblock.set = SetView { clean, ..set };
-        self.superblock.kept_epoch = self.superblock.epoch;
-        self.attach.newly_suspect &= self.regions.suspect.ones() > 0;
-        let unreported = self.attach.newly_suspect && !mutant::is(Mutant::AccountedUnseen);
-        (self.attach.set_stored, self.attach.accounted) = (true, accounted && !unreported);
-        self.update_rebuilt();
-        self.ops.insert(id, op);
-        self.store_superblock(Waiter::Op(id));
-    }
-
-    /// Clears the `rebuilt` flag once a committed in-sync set includes the replica and no region is suspect.
-    fn update_rebuilt(&mut self) {
-        if self.regions.suspect.ones() == 0 && self.superblock.set.members.contains(&self.config.ids.replica) {
-            self.superblock.rebuilt = false;
-        }
-    }
-
-    /// Whether a region may have an allocated block.
-    fn map_region_in_use(&self, region: u64) -> bool {
-        let page = region / MAP_REGIONS;
-        self.regions.present.get(page)
-            && self.map.get(page).is_none_or(|map| map.region_in_use((region % MAP_REGIONS) as usize))
-    }
-}
-
-/// Groups ascending numbers into consecutive runs of (first, count).
-pub(super) fn runs(numbers: impl Iterator<Item = u64>) -> Vec<(u64, u64)> {
-    let mut runs: Vec<(u64, u64)> = Vec::new();
-    for n in numbers {
-        match runs.last_mut() {
-            Some((first, count)) if *first + *count == n => *count += 1,
-            _ => runs.push((n, 1)),
-        }
-    }
-    runs
-}
-
-/// The first and last region of a block range.
-pub(super) fn regions_of(block: BlockIndex, count: u64) -> (u32, u32) {
-    let (first, last) = (block.0 / REGION_BLOCKS, (block.0 + count - 1) / REGION_BLOCKS);
-    (first as u32, last as u32)
 }

@@ -15,35 +15,37 @@
 //! A pass may also run without a request, to free map cache or journal pages or to shut down. See `map` and `journal`.
 
 use bytes::Bytes;
-use proto::frame::{Code, Kind, Reply};
-use proto::id::{FlushNo, RegionIndex};
+use proto::id::FlushNo;
 use proto::mutant::{self, Mutant};
 
-use super::interface::{DiskData, DiskError, DiskIo, FaultReason, FileKind, Output};
-use super::state::{Body, Io, Op, ReplicaCore};
+use super::dirty_log::DirtyLog;
+use super::disk::{Disk, Io};
+use super::interface::{DiskIo, FileKind, Output};
+use super::journal::Journal;
+use super::map::{MapCache, write_pages};
 
 /// The state of flushes and FUA writes.
 #[derive(Debug)]
-pub(super) struct FlushState {
+pub(super) struct Flusher {
     /// The current attach's highest flush number that has started.
-    pub(super) begun: FlushNo,
+    begun: FlushNo,
     /// The highest flush number that has completed.
-    pub(super) completed: FlushNo,
+    completed: FlushNo,
     /// The highest flush number that waits for the next pass, or 0.
     next: FlushNo,
     pending: Vec<u64>,
     /// A pass is needed even without a request, for example because allocations fill the map cache or the journal.
-    pub(super) wanted: bool,
-    /// Blocks were released since the last pass began; see `release`.
-    pub(super) released: bool,
+    wanted: bool,
+    /// Blocks were released since the last pass began; see `ops::release`.
+    released: bool,
     running: Option<FlushPass>,
     /// The data file may have unsynced writes.
-    pub(super) data_written: bool,
+    data_written: bool,
     /// Map pages have been written since the meta file was last synced.
-    pub(super) meta_written: bool,
+    meta_written: bool,
 }
 
-impl Default for FlushState {
+impl Default for Flusher {
     /// Both files start as unsynced, because an earlier process may have left writes in the page cache.
     fn default() -> Self {
         Self {
@@ -88,7 +90,42 @@ enum MetaSync {
     Done,
 }
 
-impl FlushState {
+/// A pass that has completed.
+#[derive(Debug)]
+pub(super) struct Flushed {
+    pub(super) requests: Vec<u64>,
+    /// The pass has covered the journal pages below this number.
+    pub(super) journal: u64,
+    /// The pass has covered released blocks, which older journal records may name.
+    pub(super) released: bool,
+}
+
+impl Flusher {
+    pub(super) fn begun(&self) -> FlushNo {
+        self.begun
+    }
+    pub(super) fn completed(&self) -> FlushNo {
+        self.completed
+    }
+    /// Asks for a pass, whether or not a request waits for it.
+    pub(super) fn want(&mut self) {
+        self.wanted = true;
+    }
+    pub(super) fn is_wanted(&self) -> bool {
+        self.wanted
+    }
+    /// Blocks were released. The pass must run even if the request's attach ends first: the next attach reads zeroes.
+    pub(super) fn blocks_released(&mut self) {
+        (self.wanted, self.released) = (true, true);
+    }
+    /// A write or a punch of the data file has ended.
+    pub(super) fn data_written(&mut self) {
+        self.data_written = true;
+    }
+    /// Queues a completed change that must be durable before it is acknowledged.
+    pub(super) fn make_durable(&mut self, id: u64) {
+        self.pending.push(id);
+    }
     pub(super) fn is_running(&self) -> bool {
         self.running.is_some()
     }
@@ -107,146 +144,104 @@ impl FlushState {
         self.pending.clear();
         (self.begun, self.completed, self.next) = (FlushNo(0), FlushNo(0), FlushNo(0));
     }
-}
 
-impl ReplicaCore {
-    pub(super) fn flush_request(&mut self, id: u64, op: Op, flush: FlushNo, out: &mut Vec<Output>) {
-        let current = self.attach.current.as_mut().expect("checked");
-        if flush <= current.last_flush {
-            return self.fail(op, Code::Invalid, 0, out);
-        }
-        current.last_flush = flush;
-        if mutant::is(Mutant::FlushAtOnce) {
-            return self.finish(op, Reply::Done(Kind::Flush), out);
-        }
-        if self.log.may_flush_or_wait(id, flush) {
-            self.flush.request(id, flush);
-        }
-        self.ops.insert(id, op);
-    }
-
-    /// Queues a completed write that must be durable before it is acknowledged.
-    pub(super) fn flush_write(&mut self, id: u64, op: Op) {
-        self.flush.pending.push(id);
-        self.ops.insert(id, op);
-    }
-
-    pub(super) fn start_flush_pass(&mut self, out: &mut Vec<Output>) {
+    /// Starts a pass if one is due. Like the completions below, it returns the pass if that has ended.
+    pub(super) fn start_pass(
+        &mut self,
+        map: &mut MapCache,
+        journal: &mut Journal,
+        dirty: &mut DirtyLog,
+        disk: &mut Disk,
+        out: &mut Vec<Output>,
+    ) -> Option<Flushed> {
         // Wait for write-backs, or a page could have two concurrent writes. No new write-back starts while a flush is
         // due.
-        if self.flush.running.is_some() || !self.flush.is_due() || self.map.writing_back > 0 {
-            return;
+        if self.running.is_some() || !self.is_due() || map.is_writing_back() {
+            return None;
         }
-        self.flush.wanted = false;
-        let requests = std::mem::take(&mut self.flush.pending);
-        self.flush.begun = self.flush.begun.max(std::mem::take(&mut self.flush.next));
-        let journal = self.journal.begin_pass();
-        let (held, data_first) = self.take_modified_map();
-        let presence_stored = !self.store_presence();
-        let unsynced = std::mem::take(&mut self.flush.data_written);
-        self.flush.running = Some(FlushPass {
-            number: self.flush.begun,
+        self.wanted = false;
+        let requests = std::mem::take(&mut self.pending);
+        self.begun = self.begun.max(std::mem::take(&mut self.next));
+        let journal = journal.begin_pass();
+        let (held, data_first) = map.take_modified(disk.codec());
+        let presence_stored = !dirty.store_presence();
+        let unsynced = std::mem::take(&mut self.data_written);
+        self.running = Some(FlushPass {
+            number: self.begun,
             journal,
             requests,
             held,
             data_first,
-            released: std::mem::take(&mut self.flush.released),
+            released: std::mem::take(&mut self.released),
             writing: 0,
             data_waits: unsynced,
             data_synced: !unsynced,
             meta: MetaSync::Writing,
             presence_stored,
         });
-        if data_first || !self.has_old_contents() {
-            self.sync_data(out);
+        if data_first || !disk.has_old_contents() {
+            self.sync_data(disk, out);
         }
-        self.continue_flush(out);
+        self.advance(disk, out)
     }
 
-    fn sync_data(&mut self, out: &mut Vec<Output>) {
-        if self.flush.running.as_mut().is_some_and(|pass| std::mem::take(&mut pass.data_waits)) {
-            self.disk(Io::FlushSync(FileKind::Data), DiskIo::Sync { file: FileKind::Data, map: false }, out);
+    fn sync_data(&mut self, disk: &mut Disk, out: &mut Vec<Output>) {
+        if self.running.as_mut().is_some_and(|pass| std::mem::take(&mut pass.data_waits)) {
+            disk.submit(Io::FlushSync(FileKind::Data), DiskIo::Sync { file: FileKind::Data, map: false }, out);
         }
     }
 
-    /// Handles the completion of one of this pass's map writes.
-    pub(super) fn flush_map_written(&mut self, out: &mut Vec<Output>) {
-        let pass = self.flush.running.as_mut().expect("the pass of this write");
-        pass.writing -= 1;
-        self.continue_flush(out);
+    /// Map pages have been written, by the running pass or as a write-back.
+    pub(super) fn map_written(&mut self, by_pass: bool, disk: &mut Disk, out: &mut Vec<Output>) -> Option<Flushed> {
+        self.meta_written = true;
+        if !by_pass {
+            return None;
+        }
+        self.running.as_mut().expect("the pass of this write").writing -= 1;
+        self.advance(disk, out)
     }
 
-    pub(super) fn flush_presence_stored(&mut self, failed: bool, out: &mut Vec<Output>) {
-        if failed {
-            return self.fault(FaultReason::MetaWrite(DiskError::NoSpace), out);
-        }
-        let pass = self.flush.running.as_mut().expect("a flush waits for its presence bits");
-        pass.presence_stored = true;
-        self.continue_flush(out);
+    pub(super) fn presence_stored(&mut self, disk: &mut Disk, out: &mut Vec<Output>) -> Option<Flushed> {
+        self.running.as_mut().expect("a flush waits for its presence bits").presence_stored = true;
+        self.advance(disk, out)
     }
 
-    pub(super) fn flush_synced(&mut self, file: FileKind, result: Result<DiskData, DiskError>, out: &mut Vec<Output>) {
-        if result.is_err() {
-            return self.fault(FaultReason::Sync(file), out);
-        }
-        let pass = self.flush.running.as_mut().expect("the pass of this sync");
+    pub(super) fn synced(&mut self, file: FileKind, disk: &mut Disk, out: &mut Vec<Output>) -> Option<Flushed> {
+        let pass = self.running.as_mut().expect("the pass of this sync");
         match file {
             FileKind::Data => pass.data_synced = true,
             FileKind::Meta | FileKind::Log => pass.meta = MetaSync::Done,
         }
-        self.continue_flush(out);
+        self.advance(disk, out)
     }
 
-    fn continue_flush(&mut self, out: &mut Vec<Output>) {
-        let old_contents = self.has_old_contents();
-        let Some(pass) = &mut self.flush.running else { return };
+    fn advance(&mut self, disk: &mut Disk, out: &mut Vec<Output>) -> Option<Flushed> {
+        let pass = self.running.as_mut()?;
         // Layout 4 does not sweep. A page that allocates blocks without its presence bit would be ignored after a power
         // cut, and would bring those blocks back if the presence page were lost later.
-        let may_allocate = pass.data_synced && (pass.presence_stored || !old_contents);
+        let may_allocate = pass.data_synced && (pass.presence_stored || !disk.has_old_contents());
         if !pass.data_first || may_allocate || mutant::is(Mutant::AllocatedAhead) {
             let held = std::mem::take(&mut pass.held);
             pass.writing += held.len() as u32;
-            held.into_iter().for_each(|(first, count, bytes)| self.write_map(first, count, bytes, true, out));
+            held.into_iter().for_each(|(first, count, bytes)| write_pages(first, count, bytes, true, disk, out));
         }
-        if self.flush.running.as_ref().is_some_and(|pass| pass.writing == 0) {
-            self.sync_data(out);
+        if self.running.as_ref().is_some_and(|pass| pass.writing == 0) {
+            self.sync_data(disk, out);
         }
-        let pass = self.flush.running.as_mut().expect("seen above");
+        let pass = self.running.as_mut().expect("seen above");
         if pass.meta == MetaSync::Writing && pass.held.is_empty() && pass.writing == 0 {
-            if std::mem::take(&mut self.flush.meta_written) {
+            if std::mem::take(&mut self.meta_written) {
                 pass.meta = MetaSync::Syncing;
-                return self.disk(Io::FlushSync(FileKind::Meta), DiskIo::Sync { file: FileKind::Meta, map: true }, out);
+                disk.submit(Io::FlushSync(FileKind::Meta), DiskIo::Sync { file: FileKind::Meta, map: true }, out);
+                return None;
             }
             pass.meta = MetaSync::Done;
         }
         if !(pass.data_synced && pass.meta == MetaSync::Done && pass.presence_stored) {
-            return;
+            return None;
         }
-        let pass = self.flush.running.take().expect("seen above");
-        self.flush.completed = self.flush.completed.max(pass.number);
-        self.journal.flushed(pass.journal);
-        if pass.released && self.journals() {
-            self.journal.drop_flushed_records();
-        }
-        for id in pass.requests {
-            if let Some(Op { body: Body::Release(release), .. }) = self.ops.get_mut(&id) {
-                release.flushed();
-                self.ready.push_back(id);
-            } else if let Some(op) = self.ops.remove(&id) {
-                let done = if op.kind == Kind::Flush { self.flush_reply() } else { Reply::Done(op.kind) };
-                self.finish(op, done, out);
-            }
-        }
-    }
-
-    /// A flush reply reports the first run of newly damaged regions. The gateway flushes again to learn of further
-    /// runs.
-    fn flush_reply(&mut self) -> Reply {
-        let found = &mut self.attach.found_bad;
-        let Some(first) = found.first().copied().filter(|_| !mutant::is(Mutant::BadMapUntold)) else {
-            return Reply::Done(Kind::Flush);
-        };
-        let count = (first..).take_while(|region| found.remove(region)).count() as u32;
-        Reply::FlushedFoundBad { first: RegionIndex(first as u32), count }
+        let pass = self.running.take().expect("seen above");
+        self.completed = self.completed.max(pass.number);
+        Some(Flushed { requests: pass.requests, journal: pass.journal, released: pass.released })
     }
 }

@@ -41,9 +41,10 @@ use std::collections::VecDeque;
 
 use bytes::BytesMut;
 
-use super::interface::{DiskData, DiskError, DiskIo, FaultReason, FileKind, Output};
+use super::disk::{Disk, Io};
+use super::flush::Flusher;
+use super::interface::{Config, Output};
 use super::layout::{self, JOURNAL_PAGES, JOURNAL_RECORDS, JOURNAL_SLOTS, JournalPage, PAGE};
-use super::state::{Body, Io, Op, ReplicaCore};
 
 /// How many of the newest records are searched for one that a new record extends.
 const MERGE_WINDOW: usize = 16;
@@ -65,9 +66,9 @@ pub(super) struct Journal {
     /// The replica still holds every write that it has acknowledged.
     intact: bool,
     /// The value of `intact` when this process opened the replica.
-    pub(super) opened_intact: bool,
+    opened_intact: bool,
     /// A page must be written even without new records, to store `intact` or `oldest`.
-    pub(super) needs_write: bool,
+    needs_write: bool,
     /// Records on the disk may name released blocks, and no page that drops them is being written yet.
     names_released: bool,
 }
@@ -131,7 +132,8 @@ impl Journal {
     }
 
     /// Resumes from the pages that an earlier process of this generation left. Returns their live records.
-    pub(super) fn recover(&mut self, pages: &[JournalPage]) -> Vec<(u64, u32)> {
+    pub(super) fn recover(&mut self, config: &Config, bytes: &[u8]) -> Vec<(u64, u32)> {
+        let pages = decode(config, bytes);
         let Some(newest) = pages.iter().max_by_key(|p| p.number) else { return Vec::new() };
         self.current = newest.number + 1;
         (self.intact, self.opened_intact, self.needs_write) = (newest.whole, newest.whole, false);
@@ -141,117 +143,91 @@ impl Journal {
         self.oldest = live.iter().map(|p| p.number).min().unwrap_or(self.current);
         live.into_iter().flat_map(|p| p.records.iter().copied()).collect()
     }
-}
 
-/// Adds a block to ascending runs.
-pub(super) fn add_to_runs(runs: &mut Vec<(u64, u32)>, block: u64) {
-    match runs.last_mut() {
-        Some((first, count)) if *first + u64::from(*count) == block => *count += 1,
-        _ => runs.push((block, 1)),
-    }
-}
-
-impl ReplicaCore {
-    /// Whether the journal is enabled. It needs a known page-cache generation.
-    pub(super) fn journals(&self) -> bool {
-        self.config.era != [0; 16]
+    /// Whether a page is due even without new records. After [`Self::recover`], it means that no page was found.
+    pub(super) fn needs_write(&self) -> bool {
+        self.needs_write
     }
 
-    /// Queues records for the blocks that a request has just allocated. The request resumes when they are written.
-    pub(super) fn journal(&mut self, id: u64, mut op: Op, fresh: Vec<(u64, u32)>) {
-        // The record counts as a disk operation, so a newer attach waits for it. A later write to the same blocks
-        // allocates nothing, and would not wait for the record itself.
-        op.ios += 1;
-        self.ops.insert(id, op);
-        self.journal.pending.push_back((id, fresh));
+    pub(super) fn was_intact_at_open(&self) -> bool {
+        self.opened_intact
     }
 
-    pub(super) fn start_journal_write(&mut self, out: &mut Vec<Output>) {
-        if !self.journals() {
-            return;
+    /// Marks the replica as intact: it has lost nothing, or every loss has been repaired.
+    pub(super) fn set_intact(&mut self) {
+        if !self.intact {
+            // Start a new page, because both versions of a page must agree on the flag.
+            self.begin_page();
+            (self.intact, self.needs_write) = (true, true);
         }
-        let journal = &mut self.journal;
-        if journal.writing.is_some() || (journal.pending.is_empty() && !journal.needs_write) {
+    }
+
+    /// Queues records for the blocks that a request has just allocated.
+    pub(super) fn queue(&mut self, id: u64, fresh: Vec<(u64, u32)>) {
+        self.pending.push_back((id, fresh));
+    }
+
+    pub(super) fn start_write(&mut self, config: &Config, flush: &mut Flusher, disk: &mut Disk, out: &mut Vec<Output>) {
+        if self.writing.is_some() || (self.pending.is_empty() && !self.needs_write) {
             return;
         }
         let mut ids = Vec::new();
-        while let Some((id, fresh)) = journal.pending.front() {
-            let used = journal.current - journal.oldest;
-            if used >= JOURNAL_PAGES / 2 && !self.flush.is_running() {
-                self.flush.wanted = true;
+        while let Some((id, fresh)) = self.pending.front() {
+            let used = self.current - self.oldest;
+            if used >= JOURNAL_PAGES / 2 && !flush.is_running() {
+                flush.want();
             }
             if used >= JOURNAL_PAGES {
                 break;
             }
-            if journal.records.len() + fresh.len() > JOURNAL_RECORDS {
+            if self.records.len() + fresh.len() > JOURNAL_RECORDS {
                 if !ids.is_empty() {
                     // Write this page's new records before starting another page.
                     break;
                 }
-                journal.begin_page();
+                self.begin_page();
                 continue;
             }
             ids.push(*id);
-            let (_, fresh) = journal.pending.pop_front().expect("seen above");
-            fresh.into_iter().for_each(|(block, count)| journal.add(block, count));
+            let (_, fresh) = self.pending.pop_front().expect("seen above");
+            fresh.into_iter().for_each(|(block, count)| self.add(block, count));
         }
-        let free = journal.current - journal.oldest < JOURNAL_PAGES;
-        if ids.is_empty() && !(journal.needs_write && free) {
+        let free = self.current - self.oldest < JOURNAL_PAGES;
+        if ids.is_empty() && !(self.needs_write && free) {
             return;
         }
-        (journal.needs_write, journal.names_released) = (false, false);
-        journal.writing = Some(ids);
-        let version = journal.versions;
-        journal.versions += 1;
-        let (number, oldest, whole) = (journal.current, journal.oldest, journal.intact);
-        let page = JournalPage { number, oldest, whole, records: journal.records.clone() };
-        self.write_journal_page(&page, version, Io::Journal, out);
-    }
-
-    pub(super) fn write_journal_page(&mut self, page: &JournalPage, version: u64, io: Io, out: &mut Vec<Output>) {
-        let slot = page.number % JOURNAL_PAGES * 2 + version % 2;
+        (self.needs_write, self.names_released) = (false, false);
+        self.writing = Some(ids);
+        let version = self.versions;
+        self.versions += 1;
+        let (number, oldest, whole) = (self.current, self.oldest, self.intact);
+        let page = JournalPage { number, oldest, whole, records: self.records.clone() };
+        let slot = number % JOURNAL_PAGES * 2 + version % 2;
         let mut bytes = BytesMut::with_capacity(PAGE as usize);
-        layout::encode_journal(&mut bytes, slot, self.config.ids.replica, self.config.era, page);
-        let offset = self.layout.journal(slot);
-        self.disk(io, DiskIo::Write { file: FileKind::Meta, offset, bytes: bytes.freeze() }, out);
+        layout::encode_journal(&mut bytes, slot, config.ids.replica, config.era, &page);
+        disk.write_meta(Io::Journal, disk.layout().journal(slot), bytes.freeze(), out);
     }
 
-    pub(super) fn journal_written(&mut self, result: Result<DiskData, DiskError>, out: &mut Vec<Output>) {
-        let ids = self.journal.writing.take().expect("a journal write is in flight");
-        // Creation wrote these pages, so most file systems cannot fail here for lack of space.
-        if let Err(error) = result {
-            return self.fault(FaultReason::MetaWrite(error), out);
-        }
-        for id in ids {
-            let mut op = self.ops.remove(&id).expect("a request outlives its disk operations");
-            op.ios -= 1;
-            match op.body {
-                Body::Release(_) => self.punch_released(id, op, out),
-                _ => self.written(id, op, out),
-            }
-        }
+    /// The write has ended. Returns the requests whose records it held.
+    pub(super) fn written(&mut self) -> Vec<u64> {
+        self.writing.take().expect("a journal write is in flight")
     }
+}
 
-    /// The valid pages of this page-cache generation, including those that are no longer live.
-    pub(super) fn decode_journal(&self, bytes: &[u8]) -> Vec<JournalPage> {
-        if !self.journals() {
-            return Vec::new();
-        }
-        (0..JOURNAL_SLOTS)
-            .zip(bytes.chunks_exact(PAGE as usize))
-            .filter_map(|(slot, page)| layout::decode_journal(page, slot, self.config.ids.replica, self.config.era))
-            // A real page number never gets this high, and incrementing it must not overflow.
-            .filter(|page| page.number <= u64::MAX / 2)
-            .filter(|page| page.number.checked_sub(page.oldest).is_some_and(|n| n < JOURNAL_PAGES))
-            .collect()
+impl Config {
+    /// Whether the journal is enabled. It needs a known page-cache generation.
+    pub(super) fn journals(&self) -> bool {
+        self.era != [0; 16]
     }
+}
 
-    /// Marks the replica as intact once no region is suspect: it has lost nothing, or every loss has been repaired.
-    pub(super) fn update_intact(&mut self) {
-        if self.journals() && !self.journal.intact && self.regions.suspect.ones() == 0 {
-            // Start a new page, because both versions of a page must agree on the flag.
-            self.journal.begin_page();
-            (self.journal.intact, self.journal.needs_write) = (true, true);
-        }
-    }
+/// The valid pages of this page-cache generation, including those that are no longer live.
+fn decode(config: &Config, bytes: &[u8]) -> Vec<JournalPage> {
+    (0..JOURNAL_SLOTS)
+        .zip(bytes.chunks_exact(PAGE as usize))
+        .filter_map(|(slot, page)| layout::decode_journal(page, slot, config.ids.replica, config.era))
+        // A real page number never gets this high, and incrementing it must not overflow.
+        .filter(|page| page.number <= u64::MAX / 2)
+        .filter(|page| page.number.checked_sub(page.oldest).is_some_and(|n| n < JOURNAL_PAGES))
+        .collect()
 }

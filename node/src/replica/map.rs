@@ -21,18 +21,20 @@
 use std::collections::BTreeSet;
 
 use bytes::{Bytes, BytesMut};
-use proto::frame::{Code, KnownSum};
+use proto::frame::KnownSum;
 use proto::id::{BlockIndex, RegionIndex};
 use proto::limits::{BLOCK_SIZE, REGION_BLOCKS};
 use proto::mutant::{self, Mutant};
 
-use super::bitset::BitSet;
-use super::dirty_log::{Waiter, runs};
-use super::interface::{DiskData, DiskError, DiskIo, FaultReason, FileKind, Notice, Output};
-use super::journal::add_to_runs;
+use super::ById;
+use super::bitset::{BitSet, add_to_runs, runs};
+use super::dirty_log::{DirtyLog, Waiter};
+use super::disk::{Disk, Io};
+use super::flush::Flusher;
+use super::format::PageCodec;
+use super::interface::{DiskData, DiskIo, FileKind, Notice, Output};
 use super::layout::{BAD_CHECKSUM, MAP_BLOCKS, MAP_REGIONS, MapPage, PAGE};
-use super::phase::Phase;
-use super::state::{ById, Io, ReplicaCore};
+use super::requests::Requests;
 
 /// Pages that stay cached when a replica has been idle for [`IDLE_MS`].
 const IDLE_PAGES: usize = 64;
@@ -69,9 +71,9 @@ pub(super) struct MapCache {
     /// Pages that differ from the disk.
     modified: BTreeSet<u64>,
     /// Single-page write-backs in flight, outside flushes.
-    pub(super) writing_back: u32,
+    writing_back: u32,
     /// Pages with a region that was dirty when the process started, and that have not been swept since.
-    pub(super) unswept: BitSet,
+    unswept: BitSet,
 }
 
 #[derive(Debug)]
@@ -129,6 +131,25 @@ impl MapCache {
     /// Whether a page differs from the disk.
     pub(super) fn has_modified(&self) -> bool {
         !self.modified.is_empty()
+    }
+
+    /// Whether a page is being written outside a flush.
+    pub(super) fn is_writing_back(&self) -> bool {
+        self.writing_back > 0
+    }
+
+    pub(super) fn grow(&mut self, pages: u64) {
+        self.unswept.grow(pages);
+    }
+
+    /// The page is swept when it is loaded.
+    pub(super) fn sweep_later(&mut self, page: u64) {
+        self.unswept.set(page);
+    }
+
+    /// Whether a region whose page exists may have an allocated block.
+    pub(super) fn may_be_in_use(&self, region: u64) -> bool {
+        self.get(region / MAP_REGIONS).is_none_or(|map| map.region_in_use((region % MAP_REGIONS) as usize))
     }
 
     /// Whether a failed page read is to be retried.
@@ -236,13 +257,13 @@ impl MapCache {
 
 /// A copy of the map entries of up to 256 blocks.
 #[derive(Clone, Debug)]
-pub(super) struct Snapshot {
+pub(super) struct Entries {
     pub(super) sums: Vec<u32>,
     allocated: [u64; 4],
     unverified: [u64; 4],
 }
 
-impl Snapshot {
+impl Entries {
     pub(super) fn allocated(&self, i: usize) -> bool {
         self.allocated[i / 64] & (1 << (i % 64)) != 0
     }
@@ -264,22 +285,31 @@ pub(super) fn locate(block: u64) -> (u64, usize) {
     (block / MAP_BLOCKS, (block % MAP_BLOCKS) as usize)
 }
 
-impl ReplicaCore {
+/// Loading.
+impl MapCache {
     /// Returns whether all existing map pages of these blocks are ready. Otherwise it loads them, and request `id`
     /// resumes when the first missing page is ready.
-    pub(super) fn map_or_wait(&mut self, block: BlockIndex, count: u64, id: u64, out: &mut Vec<Output>) -> bool {
+    pub(super) fn ready_or_wait(
+        &mut self,
+        block: BlockIndex,
+        count: u64,
+        id: u64,
+        dirty: &DirtyLog,
+        disk: &mut Disk,
+        out: &mut Vec<Output>,
+    ) -> bool {
         let (first, last) = (locate(block.0).0, locate(block.0 + count - 1).0);
         let mut waiting = false;
         for page in first..=last {
-            if !self.regions.present.get(page) {
+            if !dirty.has_map_page(page) {
                 continue;
             }
-            if !self.load_map(page, out) {
-                self.map.stalled.push(id);
+            if !self.load(page, disk, out) {
+                self.stalled.push(id);
                 waiting = true;
                 break;
             }
-            let slot = self.map.slot(page).expect("loaded above");
+            let slot = self.slot(page).expect("loaded above");
             slot.used = true;
             if !matches!(slot.state, SlotState::Ready(_)) && !waiting {
                 slot.waiters.push(id);
@@ -296,7 +326,7 @@ impl ReplicaCore {
     /// pages forever.
     fn hold_neighbours(&mut self, first: u64, last: u64, id: u64, waiting: bool) {
         for page in first..=last {
-            let Some(slot) = self.map.slot(page).filter(|s| matches!(s.state, SlotState::Ready(_))) else { continue };
+            let Some(slot) = self.slot(page).filter(|s| matches!(s.state, SlotState::Ready(_))) else { continue };
             slot.waiters.retain(|known| *known != id);
             if waiting {
                 slot.waiters.push(id);
@@ -305,154 +335,176 @@ impl ReplicaCore {
     }
 
     /// Starts loading a page unless it is cached. Returns false if the cache has no room.
-    pub(super) fn load_map(&mut self, page: u64, out: &mut Vec<Output>) -> bool {
-        if self.map.index.contains_key(&page) {
+    pub(super) fn load(&mut self, page: u64, disk: &mut Disk, out: &mut Vec<Output>) -> bool {
+        if self.index.contains_key(&page) {
             return true;
         }
-        if self.map.index.len() >= self.map.hard_limit {
-            self.map.needs_eviction = true;
+        if self.index.len() >= self.hard_limit {
+            self.needs_eviction = true;
             return false;
         }
-        self.map.insert(page, SlotState::Loading);
-        self.read_map(page, None, out);
+        self.insert(page, SlotState::Loading);
+        Self::read(page, None, disk, out);
         true
     }
 
-    fn read_map(&mut self, page: u64, unread_since: Option<u64>, out: &mut Vec<Output>) {
-        let read = DiskIo::Read { file: FileKind::Meta, offset: self.layout.map(page), len: PAGE as u32 };
-        self.disk(Io::MapLoad { page, unread_since }, read, out);
+    fn read(page: u64, unread_since: Option<u64>, disk: &mut Disk, out: &mut Vec<Output>) {
+        let read = DiskIo::Read { file: FileKind::Meta, offset: disk.layout().map(page), len: PAGE as u32 };
+        disk.submit(Io::MapLoad { page, unread_since }, read, out);
     }
 
     /// Retries the page reads that failed.
-    pub(super) fn retry_map_reads(&mut self, out: &mut Vec<Output>) {
-        if self.is_open() {
-            for (page, since) in std::mem::take(&mut self.map.unread) {
-                self.read_map(page, Some(since), out);
-            }
+    pub(super) fn retry_reads(&mut self, disk: &mut Disk, out: &mut Vec<Output>) {
+        for (page, since) in std::mem::take(&mut self.unread) {
+            Self::read(page, Some(since), disk, out);
         }
     }
 
     /// Decides whether to retry a failed read. Returns the time of the first failure if so, and `None` if the page
     /// counts as lost.
-    fn retry_since(&mut self, since: Option<u64>) -> Option<u64> {
-        let Some(since) = since else { return Some(self.now) };
-        if self.map.timed_out_at.is_some_and(|at| self.now < at + SINGLE_RETRY_MS) {
+    fn retry_since(&mut self, now: u64, since: Option<u64>) -> Option<u64> {
+        let Some(since) = since else { return Some(now) };
+        if self.timed_out_at.is_some_and(|at| now < at + SINGLE_RETRY_MS) {
             return None;
         }
-        let again = self.now < since + READ_RETRY_MS;
+        let again = now < since + READ_RETRY_MS;
         if !again {
-            self.map.timed_out_at = Some(self.now);
+            self.timed_out_at = Some(now);
         }
         again.then_some(since)
     }
 
     /// Copies the map entries of at most 256 blocks. Their existing pages must be ready.
-    pub(super) fn snapshot(&self, block: BlockIndex, count: u64) -> Snapshot {
-        assert!((1..=256).contains(&count), "a snapshot of {count} blocks");
-        let mut snapshot = Snapshot { sums: vec![0; count as usize], allocated: [0; 4], unverified: [0; 4] };
+    pub(super) fn entries(&self, block: BlockIndex, count: u64, dirty: &DirtyLog) -> Entries {
+        assert!((1..=256).contains(&count), "the entries of {count} blocks");
+        let mut entries = Entries { sums: vec![0; count as usize], allocated: [0; 4], unverified: [0; 4] };
         let mut page_of = None;
         for i in 0..count as usize {
             let (page, at) = locate(block.0 + i as u64);
             if page_of.is_none_or(|(known, _)| known != page) {
-                let present = self.regions.present.get(page);
-                page_of = Some((page, present.then(|| self.map.get(page).expect("the map page is in memory"))));
+                let present = dirty.has_map_page(page);
+                page_of = Some((page, present.then(|| self.get(page).expect("the map page is in memory"))));
             }
             let Some((_, Some(map))) = page_of else { continue };
-            snapshot.sums[i] = map.sums[at];
-            snapshot.allocated[i / 64] |= u64::from(map.is_allocated(at)) << (i % 64);
-            snapshot.unverified[i / 64] |= u64::from(map.is_unverified(at)) << (i % 64);
+            entries.sums[i] = map.sums[at];
+            entries.allocated[i / 64] |= u64::from(map.is_allocated(at)) << (i % 64);
+            entries.unverified[i / 64] |= u64::from(map.is_unverified(at)) << (i % 64);
         }
-        snapshot
+        entries
     }
 
     /// Caches a page whose initial, empty version has become durable.
-    pub(super) fn map_initialised(&mut self, page: u64) {
-        self.map.insert(page, SlotState::Ready(MapPage::empty()));
+    pub(super) fn initialised(&mut self, page: u64) {
+        self.insert(page, SlotState::Ready(MapPage::empty()));
     }
 
-    pub(super) fn map_loaded(
+    /// Handles the read of a page, whose `data` is `None` if it failed. Returns the regions that were found damaged.
+    pub(super) fn loaded(
         &mut self,
+        now: u64,
         page: u64,
         unread_since: Option<u64>,
-        result: Result<DiskData, DiskError>,
+        data: Option<DiskData>,
+        dirty: &mut DirtyLog,
+        requests: &mut Requests,
+        disk: &mut Disk,
         out: &mut Vec<Output>,
-    ) {
-        let bytes = match &result {
-            Ok(DiskData::Read(bytes)) => bytes.as_slice(),
-            _ => match self.retry_since(unread_since) {
-                Some(since) => return self.map.unread.push((page, since)),
+    ) -> Vec<u64> {
+        let bytes = match &data {
+            Some(DiskData::Read(bytes)) => bytes.as_slice(),
+            _ => match self.retry_since(now, unread_since) {
+                Some(since) => {
+                    self.unread.push((page, since));
+                    return Vec::new();
+                }
                 None => &[],
             },
         };
-        let (mut map, bad) = self.codec.decode_map(bytes, page);
+        let (mut map, bad) = disk.codec().decode_map(bytes, page);
         // Blocks past the end must be unallocated when the replica grows. A lost page leaves them unverified.
-        let past_end = (self.layout.blocks - page * MAP_BLOCKS) as usize..MAP_BLOCKS as usize;
+        let past_end = (disk.layout().blocks - page * MAP_BLOCKS) as usize..MAP_BLOCKS as usize;
         if past_end.clone().any(|at| map.is_allocated(at)) {
             past_end.for_each(|at| map.clear(at));
-            self.map.slot(page).expect("a loading page has a slot").modified |= !bad.contains(&true);
+            self.slot(page).expect("a loading page has a slot").modified |= !bad.contains(&true);
         }
         // A damaged region stays damaged until its dirty bit is durable (R5), even if the page is readable again. This
         // happens when the disk had no space for the bit.
-        let unmarked = |r: u64| self.regions.suspect.get(r) && !self.regions.durable.get(r);
-        let bad: Vec<u64> = (page * MAP_REGIONS..self.layout.regions)
+        let unmarked = |r: u64| dirty.suspect().get(r) && !dirty.is_durable(r);
+        let bad: Vec<u64> = (page * MAP_REGIONS..disk.layout().regions)
             .zip(bad)
             .filter_map(|(r, bad)| (bad || unmarked(r)).then_some(r))
             .collect();
         if bad.is_empty() {
-            return self.sweep(page, map, out);
+            self.sweep(page, map, dirty, requests, disk, out);
+            return bad;
         }
         // The page is lost, torn or corrupt, so its blocks are unverified, never zero. The regions must be durably
         // dirty before the page is used or rewritten (R10).
         for region in &bad {
             out.push(Output::Notice(Notice::BadMap { region: RegionIndex(*region as u32) }));
         }
-        if result.is_err() && self.has_old_contents() {
+        if data.is_none() && disk.has_old_contents() {
             // The page may be intact on a disk that is failing as a whole, and layout 4 cannot recover bad blocks from
             // their data. Rewrite the dirty bits first, so that such a disk faults the replica and the page survives.
             for region in &bad {
-                self.regions.durable.clear(*region);
+                dirty.forget_durable(*region);
             }
         }
-        self.mark_suspect(bad.iter().copied());
-        let regions = bad.clone();
-        self.map.slot(page).expect("a loading page has a slot").state = SlotState::Marking(map, bad);
-        if self.may_change_or_wait(regions.into_iter(), false, Waiter::Page(page)) {
-            self.bad_page_marked(page, out);
+        dirty.mark_suspect(bad.iter().copied());
+        self.slot(page).expect("a loading page has a slot").state = SlotState::Marking(map, bad.clone());
+        if dirty.may_change_or_wait(bad.iter().copied(), false, Waiter::Page(page)) {
+            self.marked(page, dirty, requests, disk, out);
         }
+        bad
     }
 
     /// Punches the unallocated blocks of suspect regions, once per page after start-up.
-    fn sweep(&mut self, page: u64, map: Box<MapPage>, out: &mut Vec<Output>) {
+    fn sweep(
+        &mut self,
+        page: u64,
+        map: Box<MapPage>,
+        dirty: &DirtyLog,
+        requests: &mut Requests,
+        disk: &mut Disk,
+        out: &mut Vec<Output>,
+    ) {
         let first_block = page * MAP_BLOCKS;
         let left_over = |at: &u64| {
             let block = first_block + at;
-            block < self.layout.blocks
+            block < disk.layout().blocks
                 && !map.is_allocated(*at as usize)
-                && self.regions.suspect.get(block / REGION_BLOCKS)
+                && dirty.suspect().get(block / REGION_BLOCKS)
         };
-        let pieces = match self.map.unswept.get(page) {
+        let pieces = match self.unswept.get(page) {
             true => runs((0..MAP_BLOCKS).filter(left_over)),
             false => Vec::new(),
         };
-        self.map.unswept.clear(page);
-        let slot = self.map.slot(page).expect("a loading page has a slot");
+        self.unswept.clear(page);
+        let slot = self.slot(page).expect("a loading page has a slot");
         if pieces.is_empty() {
             slot.state = SlotState::Ready(map);
-            return self.page_ready(page);
+            return self.page_ready(page, requests);
         }
         slot.state = SlotState::Sweeping(map, pieces.len() as u32);
         for (at, count) in pieces {
             let (offset, len) = ((first_block + at) * BLOCK_SIZE, count * BLOCK_SIZE);
-            self.disk(Io::Sweep { page, at, count }, DiskIo::Punch { offset, len }, out);
+            disk.submit(Io::Sweep { page, at, count }, DiskIo::Punch { offset, len }, out);
         }
     }
 
-    pub(super) fn swept(&mut self, page: u64, at: u64, count: u64, failed: bool, out: &mut Vec<Output>) {
-        self.flush.data_written = true;
+    pub(super) fn swept(
+        &mut self,
+        page: u64,
+        at: u64,
+        count: u64,
+        failed: bool,
+        requests: &mut Requests,
+        out: &mut Vec<Output>,
+    ) {
         if failed {
             out.push(Output::Notice(Notice::PunchFailed { block: BlockIndex(page * MAP_BLOCKS + at) }));
         }
-        let slot = self.map.slot(page).expect("a page being swept has a slot");
+        let slot = self.slot(page).expect("a page being swept has a slot");
         let SlotState::Sweeping(map, left) = &mut slot.state else {
             panic!("map page {page} swept while not sweeping")
         };
@@ -461,78 +513,89 @@ impl ReplicaCore {
             (at..at + count).for_each(|i| map.distrust(i as usize));
             slot.modified = true;
         }
-        let slot = self.map.slot(page).expect("seen above");
+        let slot = self.slot(page).expect("seen above");
         if matches!(slot.state, SlotState::Sweeping(_, 0)) {
             let SlotState::Sweeping(map, _) = std::mem::replace(&mut slot.state, SlotState::Absent) else {
                 unreachable!("seen above")
             };
             slot.state = SlotState::Ready(map);
-            self.page_ready(page);
+            self.page_ready(page, requests);
         }
     }
 
     /// Wakes the page's waiters. A page modified during loading joins the modified set only now, because a flush can
     /// write only ready pages.
-    fn page_ready(&mut self, page: u64) {
-        if self.map.slot(page).is_some_and(|slot| slot.modified) {
-            self.map.modified.insert(page);
+    fn page_ready(&mut self, page: u64, requests: &mut Requests) {
+        let slot = self.slot(page).expect("in memory");
+        requests.wake(std::mem::take(&mut slot.waiters));
+        if slot.modified {
+            self.modified.insert(page);
         }
-        self.wake_page(page);
     }
 
-    pub(super) fn bad_page_marked(&mut self, page: u64, out: &mut Vec<Output>) {
-        let slot = self.map.slot(page).expect("a page being marked has a slot");
+    /// The pass that marks a damaged page's regions has ended. Returns the requests that fail for lack of space.
+    pub(super) fn marked(
+        &mut self,
+        page: u64,
+        dirty: &DirtyLog,
+        requests: &mut Requests,
+        disk: &mut Disk,
+        out: &mut Vec<Output>,
+    ) -> Vec<u64> {
+        let slot = self.slot(page).expect("a page being marked has a slot");
         let SlotState::Marking(map, bad) = std::mem::replace(&mut slot.state, SlotState::Absent) else {
             panic!("map page {page} is marked without being bad")
         };
-        if bad.iter().all(|region| self.regions.durable.get(*region)) {
+        if bad.iter().all(|region| dirty.is_durable(*region)) {
             slot.modified = true;
             let map = if mutant::is(Mutant::BadMapReadsAsZeroes) { MapPage::empty() } else { map };
-            return self.sweep(page, map, out);
+            self.sweep(page, map, dirty, requests, disk, out);
+            return Vec::new();
         }
         // The disk has no space for the dirty bits. The page stays damaged on disk, and the next load detects that
         // again.
-        for id in self.map.remove(page) {
-            if let Some(op) = self.ops.remove(&id) {
-                if op.ended || op.ios > 0 {
-                    self.ops.insert(id, op);
-                } else {
-                    self.fail(op, Code::NoSpace, 0, out);
-                }
-            }
-        }
+        self.remove(page)
     }
+}
 
-    fn wake_page(&mut self, page: u64) {
-        let slot = self.map.slot(page).expect("in memory");
-        let waiters = std::mem::take(&mut slot.waiters);
-        self.ready.extend(waiters);
-    }
-
+/// Eviction and writing.
+impl MapCache {
     /// Evicts pages, or starts writing them back, while the cache is over its limit. Call it only at the end of a step,
-    /// when every waiting request is in `ops`.
-    pub(super) fn make_room(&mut self, out: &mut Vec<Output>) {
+    /// when every waiting request is in `requests`.
+    pub(super) fn make_room(
+        &mut self,
+        flush: &mut Flusher,
+        requests: &mut Requests,
+        disk: &mut Disk,
+        out: &mut Vec<Output>,
+    ) {
         // Any step may have made room for stalled requests.
-        if std::mem::take(&mut self.map.needs_eviction) || !self.map.stalled.is_empty() {
-            let limit = self.map.limit;
-            self.shrink_map(limit, out);
-            if self.map.index.len() < self.map.hard_limit {
-                self.ready.extend(std::mem::take(&mut self.map.stalled));
+        if std::mem::take(&mut self.needs_eviction) || !self.stalled.is_empty() {
+            self.shrink(self.limit, flush, requests, disk, out);
+            if self.index.len() < self.hard_limit {
+                requests.wake(std::mem::take(&mut self.stalled));
             }
         }
     }
 
-    fn shrink_map(&mut self, limit: usize, out: &mut Vec<Output>) {
+    fn shrink(
+        &mut self,
+        limit: usize,
+        flush: &mut Flusher,
+        requests: &Requests,
+        disk: &mut Disk,
+        out: &mut Vec<Output>,
+    ) {
         // The first round may only clear the `used` flags.
-        let mut budget = self.map.slots.len() * 2;
-        while self.map.index.len() > limit && budget > 0 {
+        let mut budget = self.slots.len() * 2;
+        while self.index.len() > limit && budget > 0 {
             budget -= 1;
-            self.map.hand = (self.map.hand + 1) % self.map.slots.len();
-            let slot = &mut self.map.slots[self.map.hand];
+            self.hand = (self.hand + 1) % self.slots.len();
+            let slot = &mut self.slots[self.hand];
             if !matches!(slot.state, SlotState::Ready(_)) || slot.pins > 0 || slot.writing {
                 continue;
             }
-            slot.waiters.retain(|id| self.ops.contains_key(id));
+            slot.waiters.retain(|id| requests.get(*id).is_some());
             if !slot.waiters.is_empty() {
                 continue;
             }
@@ -541,44 +604,50 @@ impl ReplicaCore {
                 continue;
             }
             if !slot.modified {
-                self.map.remove(page);
-            } else if self.flush.is_due() {
+                self.remove(page);
+            } else if flush.is_due() {
                 // The flush writes it.
             } else if slot.allocates {
-                self.flush.wanted = true;
+                flush.want();
             } else {
                 // The page can be evicted once it is written. It may reach the disk before its data, in which case a
                 // crash leaves a checksum mismatch in a dirty region.
-                self.map.writing_back += 1;
-                let (bytes, _) = self.encode_map(page, 1);
-                self.write_map(page, 1, bytes, false, out);
+                self.writing_back += 1;
+                let (bytes, _) = self.encode(page, 1, disk.codec());
+                write_pages(page, 1, bytes, false, disk, out);
             }
         }
     }
 
     /// Shrinks the cache of an idle replica.
-    pub(super) fn trim_map(&mut self, out: &mut Vec<Output>) {
-        let Phase::Open { last_request_ms } = self.phase else { return };
-        if self.now - last_request_ms > IDLE_MS && self.map.index.len() > IDLE_PAGES {
-            self.shrink_map(IDLE_PAGES, out);
-            if self.map.index.len() <= IDLE_PAGES {
-                let last_used = self.map.slots.iter().rposition(|s| !matches!(s.state, SlotState::Absent));
-                self.map.slots.truncate(last_used.map_or(0, |i| i + 1));
-                let len = self.map.slots.len() as u32;
-                self.map.free.retain(|i| *i < len);
-                self.map.slots.shrink_to_fit();
+    pub(super) fn trim(
+        &mut self,
+        idle_ms: u64,
+        flush: &mut Flusher,
+        requests: &Requests,
+        disk: &mut Disk,
+        out: &mut Vec<Output>,
+    ) {
+        if idle_ms > IDLE_MS && self.index.len() > IDLE_PAGES {
+            self.shrink(IDLE_PAGES, flush, requests, disk, out);
+            if self.index.len() <= IDLE_PAGES {
+                let last_used = self.slots.iter().rposition(|s| !matches!(s.state, SlotState::Absent));
+                self.slots.truncate(last_used.map_or(0, |i| i + 1));
+                let len = self.slots.len() as u32;
+                self.free.retain(|i| *i < len);
+                self.slots.shrink_to_fit();
             }
         }
     }
 
     /// Encodes all modified pages as runs of (first page, count, bytes). Also returns whether any of them allocates
     /// blocks.
-    pub(super) fn take_modified_map(&mut self) -> (Vec<(u64, u64, Bytes)>, bool) {
+    pub(super) fn take_modified(&mut self, codec: &PageCodec) -> (Vec<(u64, u64, Bytes)>, bool) {
         let (mut taken, mut any_allocates) = (Vec::new(), false);
-        for (first, count) in runs(std::mem::take(&mut self.map.modified).into_iter()) {
+        for (first, count) in runs(std::mem::take(&mut self.modified).into_iter()) {
             for at in (first..first + count).step_by(MAX_WRITE_PAGES as usize) {
                 let n = (first + count - at).min(MAX_WRITE_PAGES);
-                let (bytes, allocates) = self.encode_map(at, n);
+                let (bytes, allocates) = self.encode(at, n, codec);
                 any_allocates |= allocates;
                 taken.push((at, n, bytes));
             }
@@ -587,47 +656,31 @@ impl ReplicaCore {
     }
 
     /// Encodes modified pages and marks them as being written. Also returns whether any of them allocates blocks.
-    fn encode_map(&mut self, first: u64, count: u64) -> (Bytes, bool) {
+    fn encode(&mut self, first: u64, count: u64, codec: &PageCodec) -> (Bytes, bool) {
         let mut bytes = BytesMut::with_capacity((count * PAGE) as usize);
-        let (codec, mut any_allocates) = (self.codec, false);
+        let mut any_allocates = false;
         for page in first..first + count {
-            let slot = self.map.slot(page).expect("a modified page is in memory");
+            let slot = self.slot(page).expect("a modified page is in memory");
             assert!(slot.modified && !slot.writing, "map page {page} has two concurrent writes");
             (slot.modified, slot.writing) = (false, true);
             any_allocates |= std::mem::take(&mut slot.allocates);
             let SlotState::Ready(map) = &slot.state else { panic!("map page {page} written while {:?}", slot.state) };
             codec.encode_map(&mut bytes, page, map);
-            self.map.modified.remove(&page);
+            self.modified.remove(&page);
         }
         (bytes.freeze(), any_allocates)
     }
 
-    pub(super) fn write_map(&mut self, first: u64, count: u64, bytes: Bytes, flush: bool, out: &mut Vec<Output>) {
-        let write = DiskIo::Write { file: FileKind::Meta, offset: self.layout.map(first), bytes };
-        self.disk(Io::MapWrite { first, count, flush }, write, out);
-    }
-
-    pub(super) fn map_written(
-        &mut self,
-        first: u64,
-        count: u64,
-        flush: bool,
-        result: Result<DiskData, DiskError>,
-        out: &mut Vec<Output>,
-    ) {
-        if let Err(error) = result {
-            return self.fault(FaultReason::MetaWrite(error), out);
-        }
+    /// Pages have been written, by a flush or as a write-back.
+    pub(super) fn written(&mut self, first: u64, count: u64, flush: bool) {
         for page in first..first + count {
-            let slot = self.map.slot(page).expect("a page that is written stays in memory");
-            slot.writing = false;
+            self.slot(page).expect("a page that is written stays in memory").writing = false;
         }
-        self.flush.meta_written = true;
-        self.map.needs_eviction = true;
-        if flush {
-            self.flush_map_written(out);
-        } else {
-            self.map.writing_back -= 1;
-        }
+        self.needs_eviction = true;
+        self.writing_back -= u32::from(!flush);
     }
+}
+
+pub(super) fn write_pages(first: u64, count: u64, bytes: Bytes, flush: bool, disk: &mut Disk, out: &mut Vec<Output>) {
+    disk.write_meta(Io::MapWrite { first, count, flush }, disk.layout().map(first), bytes, out);
 }

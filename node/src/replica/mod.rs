@@ -6,21 +6,21 @@
 //! | Module | Job |
 //! |---|---|
 //! | `interface` | inputs, outputs and errors |
-//! | `state`, `phase` | request dispatch and the life cycle |
+//! | `coordinator`, `phase` | dispatch to the parts below, and the life cycle |
 //! | [`layout`], [`mod@format`], [`superblock`] | offsets and encodings |
+//! | `disk`, `requests` | the disk operations and the requests in flight |
 //! | `open` | creating and opening |
 //! | `attach` | fencing (R1) |
-//! | `dirty_log` | dirty bits, and the metadata pass that makes them durable (R5, R6) |
+//! | `dirty_log` | dirty bits, and the metadata pass that makes them durable (R5) |
+//! | `changes` | when a dirty bit may be cleared (R6) |
 //! | `map` | the cache of allocation bits and checksums (R10) |
 //! | `journal` | allocations since the last flush |
 //! | `flush` | making acknowledged writes durable (R9) |
 //! | `write_log`, [`log_record`] | small FUA writes in layout 5 (R9) |
-//! | `io` | reads and writes, and zeroing in layout 3 |
-//! | `allocation` | reporting which blocks are allocated |
 //! | `growth` | growing under an attach |
-//! | `release` | zeroing and discarding in layout 4 |
-//! | `repair` | hashing, copying and recomputing checksums (R7) |
-//! | `hashed` | keeping hashed data for the copy that follows |
+//! | `ops` | one small state machine for each kind of request: reads, writes, zeroing and repair (R7) |
+//!
+//! Each part has private fields, and names the other parts that it uses in its methods' parameters.
 //!
 //! `docs/design/replication.md` states the rules. `docs/design/on-disk-format.md` describes the layouts, and what a
 //! crash can leave.
@@ -46,35 +46,37 @@
 //! The regions of a damaged map page become dirty and suspect before the page is used. Reads of their unverified
 //! blocks fail with `Checksum` until the blocks are written or repaired.
 
-mod allocation;
 mod attach;
 mod bitset;
+mod changes;
+mod coordinator;
 mod dirty_log;
+mod disk;
 mod flush;
 pub mod format;
 mod growth;
-mod hashed;
 mod interface;
-mod io;
 mod journal;
 pub mod layout;
 pub mod log_record;
 mod map;
 mod open;
+mod ops;
 mod phase;
-mod release;
-mod repair;
-mod state;
+mod requests;
 pub mod superblock;
 #[cfg(test)]
 mod tests;
 mod write_log;
 
+pub use coordinator::ReplicaCore;
 pub use format::Format;
 pub use interface::{
     AttachEnd, CloseReason, Config, ConnId, CopyError, CopyToken, Create, DiskData, DiskError, DiskIo, FaultReason,
     FileKind, FileLengths, GrowError, Input, Notice, OpId, OpenError, OpenReport, Output, ReplicaIds,
 };
-pub(crate) use repair::MAX_COPIES_OUT;
-pub use repair::block_hash;
-pub use state::ReplicaCore;
+pub(crate) use ops::MAX_COPIES_OUT;
+pub use ops::block_hash;
+
+/// A fast hash map for small integer keys. It does not resist chosen keys, and nothing may depend on its order.
+type ById<K, V> = rustc_hash::FxHashMap<K, V>;

@@ -19,21 +19,23 @@
 use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
-use proto::frame::SetView;
-use proto::id::{AttachId, AttachNo, BlockIndex, Epoch};
+use proto::id::{BlockIndex, Epoch};
 use proto::limits::{REGION_BLOCKS, REGION_SIZE};
 
-use super::bitset::BitSet;
-use super::dirty_log::runs;
+use super::bitset::runs;
+use super::changes::Changes;
+use super::dirty_log::DirtyLog;
+use super::disk::{Disk, Io};
 use super::format::Format;
 use super::interface::{
     Config, Create, DiskData, DiskError, DiskIo, FileKind, FileLengths, OpenError, OpenReport, Output,
 };
-use super::layout::{self, BITMAP_BITS, BITMAP_WORDS, JOURNAL_SLOTS, MAP_BLOCKS, MAP_REGIONS, PAGE, PageKind};
+use super::journal::Journal;
+use super::layout::{self, BITMAP_BITS, JOURNAL_SLOTS, Layout, MAP_BLOCKS, MAP_REGIONS, PAGE, PageKind};
 use super::log_record::LogReader;
-use super::phase::Phase;
-use super::state::{Io, ReplicaCore};
+use super::map::MapCache;
 use super::superblock::{BadCopy, Superblock};
+use super::write_log::WriteLog;
 
 /// Most pages in one disk operation.
 const PIECE_PAGES: u64 = 256;
@@ -61,6 +63,20 @@ pub(super) struct Opening {
     keeps_map: bool,
     log: Option<LogReader>,
     report: OpenReport,
+    result: Option<Result<OpenReport, OpenError>>,
+}
+
+/// An opening, with the parts that it fills.
+pub(super) struct Opener<'a> {
+    pub(super) state: &'a mut Opening,
+    pub(super) config: &'a mut Config,
+    pub(super) superblock: &'a mut Superblock,
+    pub(super) disk: &'a mut Disk,
+    pub(super) changes: &'a mut Changes,
+    pub(super) dirty: &'a mut DirtyLog,
+    pub(super) map: &'a mut MapCache,
+    pub(super) journal: &'a mut Journal,
+    pub(super) log: &'a mut WriteLog,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,7 +100,7 @@ enum Stage {
 }
 
 impl Opening {
-    fn new(stage: Stage) -> Self {
+    pub(super) fn new() -> Self {
         let report = OpenReport {
             epoch: Epoch(0),
             repaired_superblock: None,
@@ -96,151 +112,109 @@ impl Opening {
         };
         let copies = [Err(BadCopy::Zero), Err(BadCopy::Zero)];
         Self {
-            stage,
+            stage: Stage::FirstSync,
             ios: 0,
             copies,
             unread: None,
             pieces: Vec::new(),
             named: Vec::new(),
-            new: stage == Stage::NewBitmaps,
+            new: false,
             keeps_map: false,
             log: None,
             report,
+            result: None,
         }
+    }
+
+    /// The result, once the replica is open or cannot be opened.
+    pub(super) fn take_result(&mut self) -> Option<Result<OpenReport, OpenError>> {
+        self.result.take()
     }
 }
 
-impl ReplicaCore {
-    /// Creates a layout 3 replica. The files must have the lengths that [`layout::Layout`] gives and read as zeroes,
-    /// except for the data file with [`Create::Rebuilt`]. Ends with [`Output::Opened`] or [`Output::OpenFailed`].
-    pub fn create(config: Config, create: Create, out: &mut Vec<Output>) -> Self {
-        Self::create_as(Format::V3, config, create, out)
-    }
+/// The bitmap and the index of a page, counting dirty pages and then presence pages.
+fn bitmap_page(layout: &Layout, page: u64) -> (PageKind, u64) {
+    page.checked_sub(layout.dirty_pages).map_or((PageKind::Dirty, page), |index| (PageKind::Presence, index))
+}
 
-    /// Like [`create`](Self::create), in the given format. Layout 4 accepts any old contents.
-    pub fn create_as(format: Format, config: Config, create: Create, out: &mut Vec<Output>) -> Self {
-        let superblock = Superblock {
-            generation: 1,
-            ids: config.ids,
-            blocks: config.blocks,
-            epoch: Epoch(0),
-            kept_epoch: Epoch(0),
-            set: SetView::default(),
-            rebuilt: matches!(create, Create::Rebuilt | Create::Lost),
-            format,
-        };
-        let mut core = Self::new(config, superblock, Opening::new(Stage::NewBitmaps));
-        let layout = core.layout;
+impl Opener<'_> {
+    pub(super) fn create(&mut self, create: Create, out: &mut Vec<Output>) {
+        let layout = *self.disk.layout();
+        let is_recreated = matches!(create, Create::Rebuilt | Create::Lost);
+        (self.superblock.generation, self.superblock.rebuilt) = (1, is_recreated);
+        (self.state.stage, self.state.new) = (Stage::NewBitmaps, true);
         if create != Create::Clean {
-            core.regions.dirty = BitSet::full(layout.regions);
+            self.dirty.fill(PageKind::Dirty, &layout);
         }
-        if matches!(create, Create::Rebuilt | Create::Lost) {
-            core.regions.suspect = BitSet::full(layout.regions);
+        if is_recreated {
+            self.dirty.suspect_all_dirty();
         }
-        let keeps_map = create == Create::Rebuilt && format.has_old_contents();
-        core.opening().keeps_map = keeps_map;
+        let keeps_map = create == Create::Rebuilt && self.disk.has_old_contents();
+        self.state.keeps_map = keeps_map;
         if create == Create::Rebuilt && !keeps_map {
             // The map is gone, so every page counts as lost.
-            core.regions.present = BitSet::full(layout.map_pages);
+            self.dirty.fill(PageKind::Presence, &layout);
         }
         // Writing the journal pages now reserves their space.
-        core.opening().ios += 1;
-        let bytes = Bytes::from(vec![0; (JOURNAL_SLOTS * PAGE) as usize]);
-        let write = DiskIo::Write { file: FileKind::Meta, offset: layout.journal(0), bytes };
-        core.disk(Io::Open(0), write, out);
+        self.state.ios += 1;
+        self.disk.write_meta(Io::Open(0), layout.journal(0), vec![0; (JOURNAL_SLOTS * PAGE) as usize].into(), out);
         let mut at = 0;
         let bitmap_pages = layout.dirty_pages + if keeps_map { 0 } else { layout.presence_pages };
         while at < bitmap_pages {
-            let n = core.bitmap_piece(at);
+            let n = self.bitmap_piece(at);
             let mut bytes = BytesMut::with_capacity((n * PAGE) as usize);
-            for page in at..at + n {
-                let (kind, index, set) = match page.checked_sub(layout.dirty_pages) {
-                    None => (PageKind::Dirty, page, &core.regions.dirty),
-                    Some(index) => (PageKind::Presence, index, &core.regions.present),
-                };
-                let words = set.words(index as usize * BITMAP_WORDS, BITMAP_WORDS);
-                core.codec.encode_bitmap(&mut bytes, kind, index, words);
+            for (kind, index) in (at..at + n).map(|page| bitmap_page(&layout, page)) {
+                self.dirty.encode(self.disk.codec(), &mut bytes, kind, index);
             }
-            core.opening().ios += 1;
-            let write = DiskIo::Write { file: FileKind::Meta, offset: layout.dirty(at), bytes: bytes.freeze() };
-            core.disk(Io::Open(0), write, out);
+            self.state.ios += 1;
+            self.disk.write_meta(Io::Open(0), layout.dirty(at), bytes.freeze(), out);
             at += n;
         }
-        core
     }
 
-    /// Opens a layout 3 replica whose files have the given lengths. Ends with [`Output::Opened`] or
-    /// [`Output::OpenFailed`].
-    pub fn open(config: Config, lengths: FileLengths, out: &mut Vec<Output>) -> Self {
-        Self::open_as(Format::V3, config, lengths, out)
-    }
-
-    /// Like [`open`](Self::open), for the format that the store found on the disk.
-    pub fn open_as(format: Format, config: Config, lengths: FileLengths, out: &mut Vec<Output>) -> Self {
-        let superblock = Superblock {
-            generation: 0,
-            ids: config.ids,
-            blocks: config.blocks,
-            epoch: Epoch(0),
-            kept_epoch: Epoch(0),
-            set: SetView::default(),
-            rebuilt: false,
-            format,
-        };
-        let mut core = Self::new(config, superblock, Opening::new(Stage::FirstSync));
-        let layout = core.layout;
+    pub(super) fn open(&mut self, lengths: FileLengths, out: &mut Vec<Output>) {
         // The other lengths are checked after the identity, but reading the identity needs both superblocks.
         if lengths.meta < 2 * PAGE {
-            let error = OpenError::Truncated { file: FileKind::Meta, found: lengths.meta, expected: layout.meta_len() };
-            core.open_failed(error, out);
-            return core;
+            let expected = self.disk.layout().meta_len();
+            return self.fail(OpenError::Truncated { file: FileKind::Meta, found: lengths.meta, expected });
         }
-        core.opening().pieces = vec![(lengths.data, lengths.meta)];
-        core.opening().ios = 1;
-        core.disk(Io::Open(0), DiskIo::Sync { file: FileKind::Meta, map: true }, out);
-        core
+        self.state.pieces = vec![(lengths.data, lengths.meta)];
+        self.state.ios = 1;
+        self.disk.submit(Io::Open(0), DiskIo::Sync { file: FileKind::Meta, map: true }, out);
     }
 
     /// How many bitmap pages one disk operation covers from page `first`, counting dirty pages and then presence pages.
     /// Layout 4 stores the two bitmaps apart, so that each can grow.
     fn bitmap_piece(&self, first: u64) -> u64 {
-        let dirty_pages = self.layout.dirty_pages;
-        let dirty_only = self.codec.format != Format::V3 && first < dirty_pages;
-        let end = dirty_pages + if dirty_only { 0 } else { self.layout.presence_pages };
+        let dirty_pages = self.disk.layout().dirty_pages;
+        let dirty_only = self.disk.format() != Format::V3 && first < dirty_pages;
+        let end = dirty_pages + if dirty_only { 0 } else { self.disk.layout().presence_pages };
         PIECE_PAGES.min(end - first)
     }
 
-    fn opening(&mut self) -> &mut Opening {
-        match &mut self.phase {
-            Phase::Opening(opening) => opening,
-            other => panic!("opening while {other:?}"),
-        }
+    fn fail(&mut self, error: OpenError) {
+        self.state.result = Some(Err(error));
     }
 
-    fn open_failed(&mut self, error: OpenError, out: &mut Vec<Output>) {
-        self.phase.enter(Phase::OpenFailed);
-        out.push(Output::OpenFailed(error));
-    }
-
-    pub(super) fn opening_done(&mut self, piece: u32, result: Result<DiskData, DiskError>, out: &mut Vec<Output>) {
-        self.opening().ios -= 1;
-        match self.opening().stage {
+    pub(super) fn disk_done(&mut self, piece: u32, result: Result<DiskData, DiskError>, out: &mut Vec<Output>) {
+        self.state.ios -= 1;
+        match self.state.stage {
             Stage::Superblocks => {
                 let copy = match &result {
                     Ok(DiskData::Read(bytes)) => self.decode_superblock(bytes),
                     _ => Err(BadCopy::Damaged),
                 };
-                self.opening().unread = self.opening().unread.or(result.err());
-                self.opening().copies[piece as usize] = copy;
+                self.state.unread = self.state.unread.or(result.err());
+                self.state.copies[piece as usize] = copy;
             }
             Stage::Bitmaps => self.load_bitmaps(piece, result.ok(), out),
             Stage::LostPresence => self.probe_map_pages(result.ok()),
             // The log may hold the only copy of acknowledged writes, so the replica stays closed while it is unreadable (R12).
             Stage::Log => match result {
-                Ok(DiskData::Read(bytes)) => self.opening().log.as_mut().expect("it is being read").feed(&bytes.into()),
+                Ok(DiskData::Read(bytes)) => self.state.log.as_mut().expect("it is being read").feed(&bytes.into()),
                 other => {
                     let error = other.err().unwrap_or(DiskError::Io);
-                    return self.open_failed(OpenError::Disk { file: FileKind::Log, error }, out);
+                    return self.fail(OpenError::Disk { file: FileKind::Log, error });
                 }
             },
             Stage::Journal => match result {
@@ -254,7 +228,7 @@ impl ReplicaCore {
             },
             Stage::JournalMap => {
                 if let Err(error) = self.mark_journaled(piece, result, out) {
-                    return self.open_failed(OpenError::Disk { file: FileKind::Meta, error }, out);
+                    return self.fail(OpenError::Disk { file: FileKind::Meta, error });
                 }
             }
             Stage::Sweep if result.is_err() => self.keep_unswept(piece),
@@ -263,94 +237,94 @@ impl ReplicaCore {
             stage => {
                 if let Err(error) = result {
                     let file = if stage == Stage::JournalData { FileKind::Data } else { FileKind::Meta };
-                    return self.open_failed(OpenError::Disk { file, error }, out);
+                    return self.fail(OpenError::Disk { file, error });
                 }
             }
         }
-        if self.opening().ios == 0 {
+        if self.state.ios == 0 {
             self.next_stage(out);
         }
     }
 
     fn next_stage(&mut self, out: &mut Vec<Output>) {
-        match self.opening().stage {
+        match self.state.stage {
             Stage::NewBitmaps => {
-                self.opening().stage = Stage::NewBitmapsSync;
-                self.opening().ios = 2;
+                self.state.stage = Stage::NewBitmapsSync;
+                self.state.ios = 2;
                 for file in [FileKind::Data, FileKind::Meta] {
-                    self.disk(Io::Open(0), DiskIo::Sync { file, map: true }, out);
+                    self.disk.submit(Io::Open(0), DiskIo::Sync { file, map: true }, out);
                 }
             }
             Stage::NewBitmapsSync => {
-                self.opening().stage = Stage::NewSuperblocks;
-                self.opening().ios = 2;
+                self.state.stage = Stage::NewSuperblocks;
+                self.state.ios = 2;
                 (0..2).for_each(|copy| self.write_superblock(copy, out));
             }
             Stage::NewSuperblocks | Stage::Repair => {
-                self.opening().stage = Stage::LastSync;
-                self.opening().ios = 1;
-                self.disk(Io::Open(0), DiskIo::Sync { file: FileKind::Meta, map: true }, out);
+                self.state.stage = Stage::LastSync;
+                self.state.ios = 1;
+                self.disk.submit(Io::Open(0), DiskIo::Sync { file: FileKind::Meta, map: true }, out);
             }
             Stage::FirstSync => {
-                self.opening().stage = Stage::Superblocks;
-                self.opening().ios = 2;
+                self.state.stage = Stage::Superblocks;
+                self.state.ios = 2;
                 for copy in 0..2u8 {
-                    let offset = self.layout.superblock(copy);
+                    let offset = self.disk.layout().superblock(copy);
                     let read = DiskIo::Read { file: FileKind::Meta, offset, len: PAGE as u32 };
-                    self.disk(Io::Open(copy.into()), read, out);
+                    self.disk.submit(Io::Open(copy.into()), read, out);
                 }
             }
             Stage::Superblocks => match self.choose_superblock() {
                 Ok(()) => self.read_bitmaps(out),
-                Err(error) => self.open_failed(error, out),
+                Err(error) => self.fail(error),
             },
             Stage::Bitmaps => {
-                let lost = std::mem::take(&mut self.opening().pieces);
+                let lost = std::mem::take(&mut self.state.pieces);
                 if lost.is_empty() {
                     return self.read_log(out);
                 }
-                self.opening().stage = Stage::LostPresence;
-                self.opening().pieces = lost;
+                self.state.stage = Stage::LostPresence;
+                self.state.pieces = lost;
                 self.next_stage(out);
             }
             Stage::LostPresence => {
                 // Read one run at a time, starting from the end. The pages may total 100 MiB.
-                let Some((first, count)) = self.opening().pieces.last().copied() else {
+                let Some((first, count)) = self.state.pieces.last().copied() else {
                     return self.read_log(out);
                 };
-                self.opening().ios = 1;
-                let offset = self.layout.map(first);
+                self.state.ios = 1;
+                let offset = self.disk.layout().map(first);
                 let read = DiskIo::Read { file: FileKind::Meta, offset, len: (count * PAGE) as u32 };
-                self.disk(Io::Open(0), read, out);
+                self.disk.submit(Io::Open(0), read, out);
             }
             Stage::Log => self.read_log(out),
-            Stage::LastSync => match std::mem::take(&mut self.opening().keeps_map) {
+            Stage::LastSync => match std::mem::take(&mut self.state.keeps_map) {
                 true => self.read_bitmaps(out),
                 false => self.read_journal(out),
             },
             Stage::Journal => {
-                if self.journals() && self.journal.needs_write {
+                if self.config.journals() && self.journal.needs_write() {
                     return self.erase_journal(out);
                 }
-                if self.opening().named.is_empty() {
+                if self.state.named.is_empty() {
                     return self.sweep_unmapped(out);
                 }
-                self.opening().stage = Stage::JournalData;
-                self.opening().ios = 1;
-                self.disk(Io::Open(0), DiskIo::Sync { file: FileKind::Data, map: false }, out);
+                self.state.stage = Stage::JournalData;
+                self.state.ios = 1;
+                self.disk.submit(Io::Open(0), DiskIo::Sync { file: FileKind::Data, map: false }, out);
             }
             Stage::JournalData => {
-                self.opening().stage = Stage::JournalMap;
+                self.state.stage = Stage::JournalMap;
                 self.read_journaled(out);
             }
             Stage::JournalMap => self.read_journaled(out),
             Stage::JournalMeta => self.sweep_unmapped(out),
-            Stage::Sweep => self.opened(out),
+            Stage::Sweep => self.opened(),
         }
     }
 
     fn decode_superblock(&self, bytes: &[u8]) -> Result<Superblock, BadCopy> {
-        let (copy, format) = (Superblock::decode(bytes)?, self.codec.format);
+        let (copy, format) = (Superblock::decode(bytes)?, self.disk.format());
         if copy.format.version() != format.version() {
             return Err(BadCopy::Layout(copy.format.version()));
         }
@@ -358,27 +332,27 @@ impl ReplicaCore {
     }
 
     fn write_superblock(&mut self, copy: u8, out: &mut Vec<Output>) {
-        let offset = self.layout.superblock(copy);
+        let offset = self.disk.layout().superblock(copy);
         let bytes = self.superblock.encode().into();
-        self.disk(Io::Open(0), DiskIo::Write { file: FileKind::Meta, offset, bytes }, out);
+        self.disk.submit(Io::Open(0), DiskIo::Write { file: FileKind::Meta, offset, bytes }, out);
     }
 
     /// Selects the newer valid copy, and checks the replica's identity, size and file lengths.
     fn choose_superblock(&mut self) -> Result<(), OpenError> {
-        let expected = self.config;
-        let layout = self.layout;
-        let (data_len, meta_len) = self.opening().pieces[0];
-        let copies = self.opening().copies.clone();
+        let expected = *self.config;
+        let layout = *self.disk.layout();
+        let (data_len, meta_len) = self.state.pieces[0];
+        let copies = self.state.copies.clone();
         let best = copies.iter().flatten().max_by_key(|c| c.generation);
         let Some(best) = best else {
             // The superblock may be valid but unreadable, so the replica must not be recreated.
-            if let Some(error) = self.opening().unread {
+            if let Some(error) = self.state.unread {
                 return Err(OpenError::Disk { file: FileKind::Meta, error });
             }
             if let Some(BadCopy::Layout(found)) =
                 copies.iter().filter_map(|c| c.as_ref().err()).max_by_key(|bad| matches!(bad, BadCopy::Layout(_)))
             {
-                return Err(OpenError::Layout { found: *found, expected: self.codec.format.version() });
+                return Err(OpenError::Layout { found: *found, expected: self.disk.format().version() });
             }
             let empty = copies.iter().all(|c| matches!(c, Err(BadCopy::Zero)));
             return Err(OpenError::NoSuperblock { empty });
@@ -396,18 +370,18 @@ impl ReplicaCore {
                 return Err(OpenError::Truncated { file, found, expected });
             }
         }
-        self.superblock = best.clone();
+        *self.superblock = best.clone();
         let other = copies.iter().position(|c| c.as_ref() != Ok(best));
-        self.opening().report.repaired_superblock = other.map(|i| i as u8);
+        self.state.report.repaired_superblock = other.map(|i| i as u8);
         Ok(())
     }
 
     fn read_bitmaps(&mut self, out: &mut Vec<Output>) {
-        let layout = self.layout;
+        let layout = *self.disk.layout();
         let pages = layout.dirty_pages + layout.presence_pages;
         let starts = std::iter::successors(Some(0), |at| Some(at + self.bitmap_piece(*at)).filter(|at| *at < pages));
         let pieces: Vec<(u64, u64)> = starts.map(|at| (at, self.bitmap_piece(at))).collect();
-        let opening = self.opening();
+        let opening = &mut *self.state;
         opening.stage = Stage::Bitmaps;
         opening.ios = pieces.len() as u32;
         opening.pieces = Vec::new();
@@ -415,46 +389,36 @@ impl ReplicaCore {
     }
 
     fn read_bitmap_pages(&mut self, first: u64, count: u64, alone: u32, out: &mut Vec<Output>) {
-        let read = DiskIo::Read { file: FileKind::Meta, offset: self.layout.dirty(first), len: (count * PAGE) as u32 };
-        self.disk(Io::Open(first as u32 | alone), read, out);
+        let read =
+            DiskIo::Read { file: FileKind::Meta, offset: self.disk.layout().dirty(first), len: (count * PAGE) as u32 };
+        self.disk.submit(Io::Open(first as u32 | alone), read, out);
     }
 
     /// Decodes the result of a bitmap read. A page that stays unreadable counts as damaged.
     fn load_bitmaps(&mut self, piece: u32, data: Option<DiskData>, out: &mut Vec<Output>) {
-        let layout = self.layout;
+        let layout = *self.disk.layout();
         let first = u64::from(piece & !SINGLE_PAGE);
         let count = if piece & SINGLE_PAGE == 0 { self.bitmap_piece(first) } else { 1 };
         let bytes = match data {
             Some(DiskData::Read(bytes)) => bytes,
             // Layout 4 also retries a single page: without its presence page, all unwritten space becomes bad.
-            _ if count > 1 || piece & SINGLE_PAGE == 0 && self.has_old_contents() => {
-                self.opening().ios += count as u32;
+            _ if count > 1 || piece & SINGLE_PAGE == 0 && self.disk.has_old_contents() => {
+                self.state.ios += count as u32;
                 return (first..first + count).for_each(|page| self.read_bitmap_pages(page, 1, SINGLE_PAGE, out));
             }
             _ => vec![0; PAGE as usize],
         };
         for (page, bytes) in (first..first + count).zip(bytes.chunks_exact(PAGE as usize)) {
-            let (kind, index) = match page.checked_sub(layout.dirty_pages) {
-                None => (PageKind::Dirty, page),
-                Some(index) => (PageKind::Presence, index),
-            };
-            let at = index as usize * BITMAP_WORDS;
-            let set = if kind == PageKind::Dirty { &mut self.regions.dirty } else { &mut self.regions.present };
-            if let Some(words) = self.codec.decode_bitmap(bytes, kind, index) {
-                set.replace_words(at, words.into_iter());
+            let (kind, index) = bitmap_page(&layout, page);
+            if self.dirty.load(self.disk.codec(), bytes, kind, index) {
                 continue;
             }
-            // A damaged dirty page counts as all dirty (R5). For a damaged presence page, each of its map pages is
-            // probed.
-            set.set_range(index * BITMAP_BITS, (index + 1) * BITMAP_BITS);
-            self.opening().report.bad_bitmap_pages += 1;
-            if kind == PageKind::Dirty {
-                self.passes.rewrite_dirty(index);
-            } else {
-                self.passes.presence_pages.insert(index);
+            self.state.report.bad_bitmap_pages += 1;
+            // Each map page under a damaged presence page is probed.
+            if kind == PageKind::Presence {
                 let (first, end) = (index * BITMAP_BITS, ((index + 1) * BITMAP_BITS).min(layout.map_pages));
                 let pieces = (first..end).step_by(PIECE_PAGES as usize).map(|at| (at, PIECE_PAGES.min(end - at)));
-                self.opening().pieces.extend(pieces);
+                self.state.pieces.extend(pieces);
             }
         }
     }
@@ -462,45 +426,45 @@ impl ReplicaCore {
     /// Checks map pages whose presence bits were lost. An invalid page may itself have been lost, so its regions become
     /// dirty and suspect, and its blocks become unverified when it is loaded (R10).
     fn probe_map_pages(&mut self, data: Option<DiskData>) {
-        let (first, count) = self.opening().pieces.pop().expect("a run was being read");
+        let (first, count) = self.state.pieces.pop().expect("a run was being read");
         let bytes = match data {
             Some(DiskData::Read(bytes)) => bytes,
             _ => vec![0; (count * PAGE) as usize],
         };
         for (page, bytes) in (first..first + count).zip(bytes.chunks_exact(PAGE as usize)) {
-            let (_, bad) = self.codec.decode_map(bytes, page);
-            let bad = (page * MAP_REGIONS..self.layout.regions).zip(bad).filter(|(_, bad)| *bad);
-            self.mark_suspect(bad.map(|(region, _)| region));
+            let (_, bad) = self.disk.codec().decode_map(bytes, page);
+            let bad = (page * MAP_REGIONS..self.disk.layout().regions).zip(bad).filter(|(_, bad)| *bad);
+            self.dirty.mark_suspect(bad.map(|(region, _)| region));
         }
     }
 
     /// Reads the next part of the write log. Its blocks are applied once the replica is open, and before it is attached.
     fn read_log(&mut self, out: &mut Vec<Output>) {
-        let (format, blocks) = (self.codec.format, self.layout.blocks);
+        let (format, blocks) = (self.disk.format(), self.disk.layout().blocks);
         if !format.has_log() {
             return self.repair(out);
         }
-        let opening = self.opening();
+        let opening = &mut *self.state;
         let reader = opening.log.take().unwrap_or_else(|| LogReader::new(format.id(), blocks));
         let Some((offset, len)) = reader.next_read() else {
             let contents = reader.finish();
-            self.replay_log(contents.blocks);
+            self.log.replay(contents.blocks, self.changes, self.dirty);
             if contents.has_lost_writes {
                 self.report_loss();
             }
             return self.repair(out);
         };
         (opening.stage, opening.ios, opening.log) = (Stage::Log, 1, Some(reader));
-        self.disk(Io::Open(0), DiskIo::Read { file: FileKind::Log, offset, len }, out);
+        self.disk.submit(Io::Open(0), DiskIo::Read { file: FileKind::Log, offset, len }, out);
     }
 
     /// Unknown blocks are outdated although they match their checksums, so the replica counts as recreated (R10). `repair`
     /// stores that before the log is erased.
     fn report_loss(&mut self) {
-        (0..self.layout.regions).for_each(|region| self.mark_dirty(region));
+        (0..self.disk.layout().regions).for_each(|region| self.dirty.mark_dirty(region));
         self.superblock.rebuilt = true;
         self.superblock.generation += 1;
-        let report = &mut self.opening().report;
+        let report = &mut self.state.report;
         report.repaired_superblock.get_or_insert(1);
         report.lost_log_records = true;
     }
@@ -509,61 +473,63 @@ impl ReplicaCore {
     /// its dirty bit is durable (R5), either now or when its map page is loaded. A damaged presence page is left to the
     /// next metadata pass, because its new contents are safe only together with these dirty bits.
     fn repair(&mut self, out: &mut Vec<Output>) {
-        let copy = self.opening().report.repaired_superblock;
-        let dirty = self.take_dirty_pages();
+        let copy = self.state.report.repaired_superblock;
+        let dirty = self.dirty.take_dirty_pages(self.disk.codec());
         if copy.is_none() && dirty.is_empty() {
             return self.read_journal(out);
         }
-        self.opening().stage = Stage::Repair;
-        self.opening().ios = (dirty.len() + usize::from(copy.is_some())) as u32;
+        self.state.stage = Stage::Repair;
+        self.state.ios = (dirty.len() + usize::from(copy.is_some())) as u32;
         if let Some(copy) = copy {
             self.write_superblock(copy, out);
         }
-        for (page, _, bytes) in dirty {
-            let offset = self.layout.dirty(page);
-            self.disk(Io::Open(0), DiskIo::Write { file: FileKind::Meta, offset, bytes }, out);
+        for (page, bytes) in dirty {
+            let offset = self.disk.layout().dirty(page);
+            self.disk.submit(Io::Open(0), DiskIo::Write { file: FileKind::Meta, offset, bytes }, out);
         }
     }
 
     fn read_journal(&mut self, out: &mut Vec<Output>) {
-        // Every dirty bit was read from the disk or has been written to it.
-        self.regions.durable = self.regions.dirty.clone();
-        self.opening().stage = Stage::Journal;
-        if self.opening().new {
+        self.dirty.set_all_durable();
+        self.state.stage = Stage::Journal;
+        if self.state.new {
             return self.sweep_unmapped(out);
         }
-        if !self.journals() {
+        if !self.config.journals() {
             return self.erase_journal(out);
         }
-        self.opening().ios = 1;
+        self.state.ios = 1;
         let len = (JOURNAL_SLOTS * PAGE) as u32;
-        let read = DiskIo::Read { file: FileKind::Meta, offset: self.layout.journal(0), len };
-        self.disk(Io::Open(0), read, out);
+        let read = DiskIo::Read { file: FileKind::Meta, offset: self.disk.layout().journal(0), len };
+        self.disk.submit(Io::Open(0), read, out);
     }
 
     /// Erases the journal. It will lack this process's writes, so a later process that knows the pages' generation must
     /// not find them. No sync is needed, because losing the page cache ends that generation.
     fn erase_journal(&mut self, out: &mut Vec<Output>) {
-        self.opening().stage = Stage::JournalMeta;
-        self.opening().ios = 1;
+        self.state.stage = Stage::JournalMeta;
+        self.state.ios = 1;
         let bytes = Bytes::from_static(&[0; (JOURNAL_SLOTS * PAGE) as usize]);
-        self.disk(Io::Open(0), DiskIo::Write { file: FileKind::Meta, offset: self.layout.journal(0), bytes }, out);
+        self.disk.submit(
+            Io::Open(0),
+            DiskIo::Write { file: FileKind::Meta, offset: self.disk.layout().journal(0), bytes },
+            out,
+        );
     }
 
     /// Collects the blocks that the journal names in dirty regions. Those in clean regions have been flushed since
     /// (R6).
     fn load_journal(&mut self, bytes: &[u8]) {
-        let pages = self.decode_journal(bytes);
         let mut named: BTreeMap<u64, Vec<(u64, u64)>> = BTreeMap::new();
-        for (first, count) in self.journal.recover(&pages) {
-            if !self.in_range(BlockIndex(first), count.into()) {
+        for (first, count) in self.journal.recover(self.config, bytes) {
+            if !self.disk.in_range(BlockIndex(first), count.into()) {
                 continue;
             }
             let end = first + u64::from(count);
             let (mut at, mut dirty) = (first, Vec::new());
             while at < end {
                 let next = end.min((at / REGION_BLOCKS + 1) * REGION_BLOCKS);
-                if self.regions.dirty.get(at / REGION_BLOCKS) {
+                if self.dirty.dirty().get(at / REGION_BLOCKS) {
                     dirty.push((at, next));
                 }
                 at = next;
@@ -575,28 +541,27 @@ impl ReplicaCore {
         for page in named.keys() {
             // The page's initial version was durable before any of its blocks changed, but its presence bit may not
             // have been.
-            if !self.regions.present.get(*page) {
-                self.regions.present.set(*page);
-                self.passes.presence_pages.insert(page / BITMAP_BITS);
+            if !self.dirty.has_map_page(*page) {
+                self.dirty.mark_present(*page);
             }
         }
-        self.opening().named = named.into_iter().collect();
+        self.state.named = named.into_iter().collect();
     }
 
     /// Reads the next map pages under which the journal names blocks.
     fn read_journaled(&mut self, out: &mut Vec<Output>) {
-        let opening = self.opening();
+        let opening = &mut *self.state;
         let rest = opening.named.len().saturating_sub(PIECE_PAGES as usize);
         let pages: Vec<u64> = opening.named[rest..].iter().map(|(page, _)| *page).collect();
         opening.ios = pages.len() as u32;
         if pages.is_empty() {
             opening.stage = Stage::JournalMeta;
             opening.ios = 1;
-            return self.disk(Io::Open(0), DiskIo::Sync { file: FileKind::Meta, map: true }, out);
+            return self.disk.submit(Io::Open(0), DiskIo::Sync { file: FileKind::Meta, map: true }, out);
         }
         for (i, page) in (rest..).zip(pages) {
-            let read = DiskIo::Read { file: FileKind::Meta, offset: self.layout.map(page), len: PAGE as u32 };
-            self.disk(Io::Open(i as u32), read, out);
+            let read = DiskIo::Read { file: FileKind::Meta, offset: self.disk.layout().map(page), len: PAGE as u32 };
+            self.disk.submit(Io::Open(i as u32), read, out);
         }
     }
 
@@ -611,8 +576,8 @@ impl ReplicaCore {
     ) -> Result<(), DiskError> {
         match result {
             Ok(DiskData::Read(bytes)) => {
-                let (page, named) = self.opening().named[index as usize].clone();
-                let (mut map, bad) = self.codec.decode_map(&bytes, page);
+                let (page, named) = self.state.named[index as usize].clone();
+                let (mut map, bad) = self.disk.codec().decode_map(&bytes, page);
                 let mut marked = 0;
                 for at in named.into_iter().flat_map(|(from, to)| from..to).map(|b| (b % MAP_BLOCKS) as usize) {
                     if !map.is_allocated(at) {
@@ -622,21 +587,21 @@ impl ReplicaCore {
                 }
                 if marked > 0 {
                     let mut bytes = BytesMut::with_capacity(PAGE as usize);
-                    self.codec.encode_map(&mut bytes, page, &map);
+                    self.disk.codec().encode_map(&mut bytes, page, &map);
                     (0..bad.len()).filter(|r| bad[*r]).for_each(|r| layout::keep_bad(&mut bytes, r));
-                    self.opening().report.journal_blocks += marked;
-                    self.opening().ios += 1;
-                    let offset = self.layout.map(page);
+                    self.state.report.journal_blocks += marked;
+                    self.state.ios += 1;
+                    let offset = self.disk.layout().map(page);
                     let write = DiskIo::Write { file: FileKind::Meta, offset, bytes: bytes.freeze() };
-                    self.disk(Io::Open(index), write, out);
+                    self.disk.submit(Io::Open(index), write, out);
                 }
             }
             Ok(DiskData::None) => {}
             Err(error) => return Err(error),
         }
-        if self.opening().ios == 0 {
-            let rest = self.opening().named.len().saturating_sub(PIECE_PAGES as usize);
-            self.opening().named.truncate(rest);
+        if self.state.ios == 0 {
+            let rest = self.state.named.len().saturating_sub(PIECE_PAGES as usize);
+            self.state.named.truncate(rest);
         }
         Ok(())
     }
@@ -644,53 +609,48 @@ impl ReplicaCore {
     /// Punches the dirty regions that have no map page. They may hold unflushed writes whose map page was lost. Their
     /// blocks read as zeroes and must never read as anything else (see `map`).
     fn sweep_unmapped(&mut self, out: &mut Vec<Output>) {
-        if self.has_old_contents() {
-            return self.opened(out);
+        if self.disk.has_old_contents() {
+            return self.opened();
         }
-        self.opening().stage = Stage::Sweep;
-        let new = self.opening().new;
-        let in_doubt: Vec<u64> = (0..self.layout.regions).filter(|r| !new && self.regions.dirty.get(*r)).collect();
+        self.state.stage = Stage::Sweep;
+        let new = self.state.new;
+        let in_doubt: Vec<u64> =
+            (0..self.disk.layout().regions).filter(|r| !new && self.dirty.dirty().get(*r)).collect();
         let (mapped, unmapped): (Vec<u64>, Vec<u64>) =
-            in_doubt.into_iter().partition(|r| self.regions.present.get(r / MAP_REGIONS));
+            in_doubt.into_iter().partition(|r| self.dirty.has_map_page(r / MAP_REGIONS));
         for region in mapped {
-            self.map.unswept.set(region / MAP_REGIONS);
+            self.map.sweep_later(region / MAP_REGIONS);
         }
         let pieces = runs(unmapped.into_iter());
         if pieces.is_empty() {
-            return self.opened(out);
+            return self.opened();
         }
-        let opening = self.opening();
+        let opening = &mut *self.state;
         opening.ios = pieces.len() as u32;
         opening.pieces = pieces.clone();
         for (i, (first, count)) in pieces.into_iter().enumerate() {
             let offset = first * REGION_SIZE;
-            let len = ((first + count) * REGION_SIZE).min(self.layout.data_len()) - offset;
-            self.disk(Io::Open(i as u32), DiskIo::Punch { offset, len }, out);
+            let len = ((first + count) * REGION_SIZE).min(self.disk.layout().data_len()) - offset;
+            self.disk.submit(Io::Open(i as u32), DiskIo::Punch { offset, len }, out);
         }
     }
 
     /// Handles a failed punch by marking the map pages as present. A missing page then counts as lost, and an existing
     /// page is swept when it is loaded.
     fn keep_unswept(&mut self, piece: u32) {
-        let (first, count) = self.opening().pieces[piece as usize];
+        let (first, count) = self.state.pieces[piece as usize];
         for page in first / MAP_REGIONS..=(first + count - 1) / MAP_REGIONS {
-            self.regions.present.set(page);
-            self.passes.presence_pages.insert(page / BITMAP_BITS);
-            self.map.unswept.set(page);
+            self.dirty.mark_present(page);
+            self.map.sweep_later(page);
         }
     }
 
-    fn opened(&mut self, out: &mut Vec<Output>) {
-        let mut report = self.opening().report.clone();
-        if !self.opening().new {
-            self.regions.suspect = self.regions.dirty.clone();
+    fn opened(&mut self) {
+        if !self.state.new {
+            self.dirty.suspect_all_dirty();
         }
-        self.update_intact();
-        report.epoch = self.superblock.epoch;
-        report.dirty = self.regions.dirty.ones();
-        report.rebuilt = self.superblock.rebuilt;
-        self.attach.newest = AttachId { epoch: self.superblock.epoch, attach: AttachNo(0) };
-        self.phase.enter(Phase::Open { last_request_ms: 0 });
-        out.push(Output::Opened(report));
+        let Superblock { epoch, rebuilt, .. } = *self.superblock;
+        let report = OpenReport { epoch, rebuilt, dirty: self.dirty.dirty().ones(), ..self.state.report.clone() };
+        self.state.result = Some(Ok(report));
     }
 }

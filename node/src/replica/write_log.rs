@@ -20,17 +20,21 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
-use proto::frame::{Code, Kind, Reply};
-use proto::id::{BlockIndex, FlushNo};
+use proto::frame::{Code, Reply};
+use proto::id::{AttachId, BlockIndex, FlushNo};
 use proto::limits::{BLOCK_SIZE, MAX_REQUEST_BLOCKS, REGION_BLOCKS};
 use proto::mutant::{self, Mutant};
 
-use super::dirty_log::runs;
+use super::bitset::runs;
+use super::changes::Changes;
+use super::dirty_log::DirtyLog;
+use super::disk::{Disk, Io};
+use super::flush::Flusher;
 use super::interface::{DiskError, DiskIo, FaultReason, FileKind, Output};
-use super::io::{WriteOp, ZEROES, body};
 use super::layout::PAGE;
 use super::log_record::{self, LOG_PAGES, LoggedBlock, MAX_RECORD_BLOCKS};
-use super::state::{Body, Io, Op, ReplicaCore};
+use super::ops::{Body, WriteOp, ZEROES};
+use super::requests::{Changing, Op, OpState, Requests};
 
 /// The largest write that is logged, in blocks. For a larger one, writing the data twice costs more than a flush pass.
 const MAX_WRITE_BLOCKS: u64 = 8;
@@ -68,7 +72,7 @@ pub(super) struct WriteLog {
     applying_writes: usize,
     /// Requests that wait for the end of the lap.
     checkpoint_waiters: Vec<u64>,
-    pub(super) checkpoint_wanted: bool,
+    checkpoint_wanted: bool,
     /// Why an internal write failed.
     failure: Option<Code>,
 }
@@ -129,6 +133,10 @@ impl WriteLog {
 
     pub(super) fn set_pages(&mut self, pages: u64) {
         self.pages = pages.clamp(MAX_REWRITE_BLOCKS + 1, LOG_PAGES);
+    }
+
+    pub(super) fn want_checkpoint(&mut self) {
+        self.checkpoint_wanted = true;
     }
 
     fn names(&self, blocks: Range<u64>) -> bool {
@@ -194,200 +202,219 @@ fn region_of(block: u64) -> u32 {
     (block / REGION_BLOCKS) as u32
 }
 
-impl ReplicaCore {
+/// Committing, applying and checkpoints.
+impl WriteLog {
     /// Whether the log can take a FUA write of these blocks, provided that they are allocated.
-    pub(super) fn may_log(&mut self, blocks: Range<u64>, out: &mut Vec<Output>) -> bool {
+    pub(super) fn may_take(&mut self, now: u64, blocks: Range<u64>, disk: &mut Disk, out: &mut Vec<Output>) -> bool {
         let count = blocks.end - blocks.start;
-        let fits = count <= MAX_WRITE_BLOCKS || count <= MAX_REWRITE_BLOCKS && self.log.names(blocks);
-        if !fits || !self.codec.format.has_log() {
+        let fits = count <= MAX_WRITE_BLOCKS || count <= MAX_REWRITE_BLOCKS && self.names(blocks);
+        if !fits || !disk.format().has_log() {
             return false;
         }
-        if matches!(self.log.space, Space::Unknown { retry_at_ms } if retry_at_ms <= self.now) && self.log.is_empty() {
-            self.fill_log(0, out);
+        if matches!(self.space, Space::Unknown { retry_at_ms } if retry_at_ms <= now) && self.is_empty() {
+            self.fill(0, disk, out);
         }
-        self.log.space == Space::Ready
+        self.space == Space::Ready
     }
 
-    fn fill_log(&mut self, page: u64, out: &mut Vec<Output>) {
-        let len = ((self.log.pages - page) * PAGE).min(ZEROES.len() as u64);
-        self.log.space = Space::Filling { next_page: page + len / PAGE };
+    fn fill(&mut self, page: u64, disk: &mut Disk, out: &mut Vec<Output>) {
+        let len = ((self.pages - page) * PAGE).min(ZEROES.len() as u64);
+        self.space = Space::Filling { next_page: page + len / PAGE };
         let bytes = Bytes::from_static(&ZEROES[..len as usize]);
-        self.disk(Io::LogFill, DiskIo::Write { file: FileKind::Log, offset: page * PAGE, bytes }, out);
+        disk.submit(Io::LogFill, DiskIo::Write { file: FileKind::Log, offset: page * PAGE, bytes }, out);
     }
 
-    pub(super) fn log_filled(&mut self, failed: bool, out: &mut Vec<Output>) {
-        match self.log.space {
-            _ if failed => self.log.space = Space::Unknown { retry_at_ms: self.now + FILL_RETRY_MS },
-            Space::Filling { next_page } if next_page < self.log.pages => self.fill_log(next_page, out),
-            _ => self.log.space = Space::Ready,
+    pub(super) fn filled(&mut self, now: u64, failed: bool, disk: &mut Disk, out: &mut Vec<Output>) {
+        match self.space {
+            _ if failed => self.space = Space::Unknown { retry_at_ms: now + FILL_RETRY_MS },
+            Space::Filling { next_page } if next_page < self.pages => self.fill(next_page, disk, out),
+            _ => self.space = Space::Ready,
         }
     }
 
     /// Queues a write for the next record.
-    pub(super) fn log_write(&mut self, id: u64, mut op: Op) {
-        op.touched = true;
-        self.ops.insert(id, op);
-        self.log.queue.push_back(id);
+    pub(super) fn queue(&mut self, id: u64) {
+        self.queue.push_back(id);
     }
 
     /// Takes the blocks that opening has found in the log. Their regions become dirty, as if they had been written in place.
-    pub(super) fn replay_log(&mut self, blocks: BTreeMap<u64, LoggedBlock>) {
+    pub(super) fn replay(&mut self, blocks: BTreeMap<u64, LoggedBlock>, changes: &mut Changes, dirty: &mut DirtyLog) {
         if !mutant::is(Mutant::LogNotReplayed) {
-            self.log.named.extend(blocks.keys());
-            blocks.into_iter().for_each(|(block, logged)| self.add_pending(block, logged));
+            self.named.extend(blocks.keys());
+            blocks.into_iter().for_each(|(block, logged)| self.add_pending(block, logged, changes, dirty));
         }
-        self.log.checkpoint_wanted = true;
+        self.checkpoint_wanted = true;
     }
 
     /// A pending block counts as a change in flight (R6), and its region is listed as dirty.
-    fn add_pending(&mut self, block: u64, logged: LoggedBlock) {
-        if self.log.pending.blocks.insert(block, logged).is_none() {
-            self.regions.begin_change(region_of(block));
+    fn add_pending(&mut self, block: u64, logged: LoggedBlock, changes: &mut Changes, dirty: &mut DirtyLog) {
+        if self.pending.blocks.insert(block, logged).is_none() {
+            changes.begin(region_of(block));
         }
-        self.mark_dirty(region_of(block).into());
+        dirty.mark_dirty(region_of(block).into());
     }
 
-    /// Starts the commit, the batch and the step of a checkpoint that are due.
-    pub(super) fn advance_log(&mut self, out: &mut Vec<Output>) {
-        if let Some(code) = self.log.failure.take() {
+    /// Starts the commit, the batch and the step of a checkpoint that are due. `attach` is the newest attach that became
+    /// current, and `must_empty` says that an attach or a growth waits (rule 4).
+    pub(super) fn advance(
+        &mut self,
+        now: u64,
+        attach: AttachId,
+        must_empty: bool,
+        changes: &mut Changes,
+        flush: &mut Flusher,
+        requests: &mut Requests,
+        disk: &mut Disk,
+        out: &mut Vec<Output>,
+    ) -> Result<(), FaultReason> {
+        if let Some(code) = self.failure.take() {
             let error = if code == Code::NoSpace { DiskError::NoSpace } else { DiskError::Io };
-            return self.fault(FaultReason::NotApplied(error), out);
+            return Err(FaultReason::NotApplied(error));
         }
-        if matches!(self.log.stage, Stage::Idle) {
-            let is_due = std::mem::take(&mut self.log.checkpoint_wanted)
-                || self.now >= self.log.lap_began_ms + MAX_LAP_MS
-                || self.attach.pending.is_some()
-                || self.growth.is_some();
-            if is_due && !self.log.is_empty() {
-                self.log.stage = Stage::Draining;
-            } else if !self.log.queue.is_empty() && self.log.pending.blocks.len() < MAX_PENDING_BLOCKS {
-                self.commit_record(out);
+        if matches!(self.stage, Stage::Idle) {
+            let is_due =
+                std::mem::take(&mut self.checkpoint_wanted) || now >= self.lap_began_ms + MAX_LAP_MS || must_empty;
+            if is_due && !self.is_empty() {
+                self.stage = Stage::Draining;
+            } else if !self.queue.is_empty() && self.pending.blocks.len() < MAX_PENDING_BLOCKS {
+                self.commit_record(now, attach, requests, disk, out);
             }
         }
-        let log = &self.log;
-        let is_draining = matches!(log.stage, Stage::Draining);
-        if log.applying_writes > 0 {
-            return;
+        let is_draining = matches!(self.stage, Stage::Draining);
+        if self.applying_writes > 0 {
+            return Ok(());
         }
-        if log.pending.blocks.is_empty() {
+        if self.pending.blocks.is_empty() {
             if is_draining {
-                self.flush_applied(out);
+                self.flush_applied(flush, requests, disk, out);
             }
-        } else if is_draining || log.pending.blocks.len() >= APPLY_BLOCKS || !log.pending.waiters.is_empty() {
-            self.apply_batch();
+        } else if is_draining || self.pending.blocks.len() >= APPLY_BLOCKS || !self.pending.waiters.is_empty() {
+            self.apply_batch(changes, requests, disk);
         }
+        Ok(())
     }
 
     /// Writes a record with as many queued writes as fit. Begins a checkpoint if none fits.
-    fn commit_record(&mut self, out: &mut Vec<Output>) {
-        let room = self.log.pages.saturating_sub(self.log.head + 1).min(MAX_RECORD_BLOCKS);
+    fn commit_record(
+        &mut self,
+        now: u64,
+        attach: AttachId,
+        requests: &mut Requests,
+        disk: &mut Disk,
+        out: &mut Vec<Output>,
+    ) {
+        let room = self.pages.saturating_sub(self.head + 1).min(MAX_RECORD_BLOCKS);
         let (mut writes, mut blocks) = (Vec::new(), Vec::new());
-        while let Some(&id) = self.log.queue.front() {
+        while let Some(&id) = self.queue.front() {
             // The write may have ended with its attach.
-            if let Some(op) = self.ops.get_mut(&id) {
-                let write = body!(op, Write);
+            if let Some(Op { state, body: Body::Write(write) }) = requests.get_mut(id) {
                 if blocks.len() as u64 + write.count() > room {
                     break;
                 }
                 blocks.extend(write.take_blocks());
-                op.ios = 1;
+                state.ios = 1;
                 writes.push(id);
             }
-            self.log.queue.pop_front();
+            self.queue.pop_front();
         }
-        let log = &mut self.log;
         if writes.is_empty() {
-            log.stage = if log.queue.is_empty() { Stage::Idle } else { Stage::Draining };
+            self.stage = if self.queue.is_empty() { Stage::Idle } else { Stage::Draining };
             return;
         }
-        if log.head == 0 {
-            (log.laps, log.lap_began_ms) = (log.laps + 1, self.now);
+        if self.head == 0 {
+            (self.laps, self.lap_began_ms) = (self.laps + 1, now);
         }
-        let lap = [self.attach.held.epoch.0, self.attach.held.attach.0, log.laps];
-        let (offset, bytes) = (log.head * PAGE, log_record::encode(self.codec.format.id(), lap, log.head, &mut blocks));
-        log.head += bytes.len() as u64 / PAGE;
-        log.named.extend(blocks.iter().map(|(block, _)| *block));
-        log.stage = Stage::Committing(writes, blocks);
+        let lap = [attach.epoch.0, attach.attach.0, self.laps];
+        let (offset, bytes) = (self.head * PAGE, log_record::encode(disk.format().id(), lap, self.head, &mut blocks));
+        self.head += bytes.len() as u64 / PAGE;
+        self.named.extend(blocks.iter().map(|(block, _)| *block));
+        self.stage = Stage::Committing(writes, blocks);
         let commit = match mutant::is(Mutant::RecordNotSynced) {
             true => DiskIo::Write { file: FileKind::Log, offset, bytes },
             false => DiskIo::Commit { offset, bytes },
         };
-        self.disk(Io::LogCommit, commit, out);
+        disk.submit(Io::LogCommit, commit, out);
     }
 
-    /// Handles the completion of a record or of the erasure. A failure is a failed sync, which is never retried (R2).
-    pub(super) fn log_committed(&mut self, failed: bool, out: &mut Vec<Output>) {
-        if failed {
-            return self.fault(FaultReason::Sync(FileKind::Log), out);
-        }
-        let Stage::Committing(writes, blocks) = std::mem::replace(&mut self.log.stage, Stage::Idle) else {
-            (self.log.head, self.log.checkpoint_wanted) = (0, false);
-            self.log.named.clear();
-            return self.ready.extend(self.log.checkpoint_waiters.drain(..));
+    /// A record or the erasure is durable. Returns the writes to acknowledge.
+    pub(super) fn committed(
+        &mut self,
+        changes: &mut Changes,
+        dirty: &mut DirtyLog,
+        requests: &mut Requests,
+    ) -> Vec<u64> {
+        let Stage::Committing(writes, blocks) = std::mem::replace(&mut self.stage, Stage::Idle) else {
+            (self.head, self.checkpoint_wanted) = (0, false);
+            self.named.clear();
+            requests.wake(self.checkpoint_waiters.drain(..));
+            return Vec::new();
         };
-        blocks.into_iter().for_each(|(block, logged)| self.add_pending(block, logged));
-        for id in writes {
-            let mut op = self.ops.remove(&id).expect("a request outlives its disk operations");
-            op.ios = 0;
-            self.finish(op, Reply::Done(Kind::Write), out);
-        }
+        blocks.into_iter().for_each(|(block, logged)| self.add_pending(block, logged, changes, dirty));
+        writes
     }
 
     /// Turns pending blocks into internal writes.
-    fn apply_batch(&mut self) {
-        let mut batch = std::mem::take(&mut self.log.pending);
+    fn apply_batch(&mut self, changes: &mut Changes, requests: &mut Requests, disk: &mut Disk) {
+        let mut batch = std::mem::take(&mut self.pending);
         if let Some(&first_left) = batch.blocks.keys().nth(MAX_BATCH_BLOCKS) {
             let waiters = std::mem::take(&mut batch.waiters);
-            self.log.pending = Batch { blocks: batch.blocks.split_off(&first_left), waiters };
+            self.pending = Batch { blocks: batch.blocks.split_off(&first_left), waiters };
         }
         for (first, count) in runs(batch.blocks.keys().copied()) {
             let blocks: Vec<_> = batch.blocks.range(first..first + count).map(|(_, logged)| logged).collect();
             let (sums, data) = join(&blocks);
-            let mut op = Op::internal(Body::Write(WriteOp::new(BlockIndex(first), false, sums, data)));
-            self.begin_write(&mut op);
-            (first..first + count).for_each(|block| self.regions.end_change(region_of(block), false, FlushNo(0)));
-            let id = self.number();
-            self.ops.insert(id, op);
-            self.ready.push_back(id);
-            self.log.applying_writes += 1;
+            let mut state = OpState::internal(disk.number());
+            state.begin_changes(Changing::span(BlockIndex(first), count), changes);
+            (first..first + count).for_each(|block| changes.end(region_of(block), false, FlushNo(0)));
+            requests.wake([state.id]);
+            requests.put(Op { state, body: Body::Write(WriteOp::new(BlockIndex(first), false, sums, data)) });
+            self.applying_writes += 1;
         }
-        self.log.applying = batch;
+        self.applying = batch;
     }
 
     /// Makes the applied blocks and their checksums durable, so that the records are no longer needed.
-    fn flush_applied(&mut self, out: &mut Vec<Output>) {
+    fn flush_applied(&mut self, flush: &mut Flusher, requests: &mut Requests, disk: &mut Disk, out: &mut Vec<Output>) {
         if mutant::is(Mutant::LogErasedEarly) {
-            return self.erase_log(out);
+            return self.erase(disk, out);
         }
-        self.log.stage = Stage::Flushing;
-        let id = self.number();
-        self.flush_write(id, Op::internal(Body::Flush));
+        self.stage = Stage::Flushing;
+        let state = OpState::internal(disk.number());
+        flush.make_durable(state.id);
+        requests.put(Op { state, body: Body::Flush });
     }
 
-    fn erase_log(&mut self, out: &mut Vec<Output>) {
-        self.log.stage = Stage::Erasing;
+    fn erase(&mut self, disk: &mut Disk, out: &mut Vec<Output>) {
+        self.stage = Stage::Erasing;
         let bytes = Bytes::from_static(&ZEROES[..PAGE as usize]);
-        self.disk(Io::LogCommit, DiskIo::Commit { offset: 0, bytes }, out);
+        disk.submit(Io::LogCommit, DiskIo::Commit { offset: 0, bytes }, out);
     }
 
     /// Handles the end of an internal write, or of a checkpoint's flush.
-    pub(super) fn internal_op_done(&mut self, answer: &Reply, out: &mut Vec<Output>) {
+    pub(super) fn internal_op_done(
+        &mut self,
+        answer: &Reply,
+        flusher: &mut Flusher,
+        requests: &mut Requests,
+        disk: &mut Disk,
+        out: &mut Vec<Output>,
+    ) {
         if let Reply::Failed { code, .. } = answer {
-            self.log.failure = Some(*code);
+            self.failure = Some(*code);
             return;
         }
-        if matches!(self.log.stage, Stage::Flushing) {
-            return self.erase_log(out);
+        if matches!(self.stage, Stage::Flushing) {
+            return self.erase(disk, out);
         }
-        self.log.applying_writes -= 1;
-        if self.log.applying_writes > 0 {
+        self.applying_writes -= 1;
+        if self.applying_writes > 0 {
             return;
         }
-        for (id, flush) in std::mem::take(&mut self.log.applying).waiters {
+        for (id, flush) in std::mem::take(&mut self.applying).waiters {
             match flush {
-                Some(flush) if self.ops.contains_key(&id) => self.flush.request(id, flush),
+                Some(flush) if requests.get(id).is_some() => flusher.request(id, flush),
                 Some(_) => {}
-                None => self.ready.push_back(id),
+                None => requests.wake([id]),
             }
         }
     }

@@ -83,7 +83,7 @@ fn raising_the_cache_limit_resumes_stalled_requests() {
     rig.flush(1);
     rig.kill();
     rig.attach(1, 2);
-    rig.core.map.set_hard_limit(1);
+    rig.core.map().set_hard_limit(1);
     rig.core.set_cache_limit(64);
     (0..3).for_each(|page| assert!(rig.bytes(page * 768, 1).is_ok()));
 }
@@ -156,7 +156,7 @@ fn with_room_for_one_page() -> Rig {
     rig.flush(1);
     rig.cache_pages = 1;
     rig.kill();
-    rig.core.map.set_hard_limit(2);
+    rig.core.map().set_hard_limit(2);
     rig.attach(1, 2);
     rig.send(write(1600, 1, 1));
     rig.run_only(|io| !is_data_sync(io));
@@ -234,7 +234,7 @@ fn r11_a_map_page_is_evictable_after_its_checksums_are_recomputed() {
     rig.flush(1);
     rig.cache_pages = 1;
     rig.kill();
-    rig.core.map.set_hard_limit(2);
+    rig.core.map().set_hard_limit(2);
     rig.attach(1, 2);
     for page in 0..2 {
         rig.done(Request::Restamp { block: BlockIndex(page * 768), blocks: [1, 0, 0, 0] });
@@ -257,7 +257,7 @@ fn r11_a_map_page_is_evictable_after_its_waiter_has_ended() {
     rig.run_only(|io| !is_second(io));
     rig.step(Input::ConnectionLost { conn: ConnId(1) });
     rig.run();
-    rig.core.map.set_hard_limit(1);
+    rig.core.map().set_hard_limit(1);
     rig.attach(1, 3);
     assert_eq!(rig.bytes(1536, 1).unwrap(), pattern(1536, 1, 1));
 }

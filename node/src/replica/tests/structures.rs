@@ -271,7 +271,7 @@ fn an_idle_replica_shrinks_its_cache_and_reloads_its_map() {
         let mut out = Vec::new();
         core.step(now + 10_001, Input::Tick, &mut out);
         run(&mut core, &mut meta, out);
-        assert!(core.map.len() <= 64, "{} pages", core.map.len());
+        assert!(core.map().len() <= 64, "{} pages", core.map().len());
     }
 }
 

@@ -136,7 +136,7 @@ fn a_cache_full_of_new_allocations_starts_a_flush() {
     rig.cache_pages = 1;
     rig.flush(1);
     rig.kill();
-    rig.core.map.set_hard_limit(2);
+    rig.core.map().set_hard_limit(2);
     rig.attach(1, 2);
     let tags: Vec<u64> = (0..9).map(|i| rig.send(write(i % 3 * 768 + 1 + i, 1, i))).collect();
     rig.run();

@@ -15,8 +15,8 @@ use bytes::Bytes;
 use proto::frame::{CleanEntry, Code, CopyTarget, Kind, KnownSum, Reply, Request, SetView, block_sums, zero_block_sum};
 use proto::id::*;
 
+use super::super::attach::MAX_INCOMING_COPIES;
 use super::super::layout::Layout;
-use super::super::state::MAX_INCOMING_COPIES;
 use super::super::*;
 use super::rig::*;
 

@@ -35,10 +35,10 @@ impl Runs {
 
 /// By region, oldest first.
 #[derive(Debug)]
-pub(super) struct Hashed {
+pub(in crate::replica) struct Hashed {
     regions: VecDeque<(u64, Runs)>,
     keeps_until_ms: u64,
-    pub(super) bulk_blocks: u64,
+    bulk_blocks: u64,
 }
 
 impl Default for Hashed {
@@ -48,6 +48,10 @@ impl Default for Hashed {
 }
 
 impl Hashed {
+    pub(in crate::replica) fn set_bulk_blocks(&mut self, blocks: u64) {
+        self.bulk_blocks = blocks;
+    }
+
     pub(super) fn is_keeping(&self, now: u64) -> bool {
         now < self.keeps_until_ms
     }
@@ -71,7 +75,7 @@ impl Hashed {
         self.take(block)
     }
 
-    pub(super) fn expire(&mut self, now: u64) {
+    pub(in crate::replica) fn expire(&mut self, now: u64) {
         if !self.is_keeping(now) {
             self.regions.clear();
         }

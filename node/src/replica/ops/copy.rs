@@ -1,0 +1,159 @@
+//! Copying blocks to a peer (R7).
+
+use bytes::Bytes;
+use proto::buffer;
+use proto::frame::{Code, CopyTarget, Request, block_sums};
+use proto::id::BlockIndex;
+use proto::limits::BLOCK_SIZE;
+
+use super::hashed::Runs;
+use super::repair::{MAX_COPY_WINDOW, Piece, is_named, named_len, pieces};
+use super::{Context, Next};
+use crate::replica::interface::{CopyError, CopyToken, Notice, Output};
+use crate::replica::map::Entries;
+use crate::replica::requests::OpState;
+
+#[derive(Debug)]
+pub(in crate::replica) struct CopyOp {
+    block: BlockIndex,
+    mask: [u64; 4],
+    target: CopyTarget,
+    pieces: Vec<Piece>,
+    /// The map entries at the start of the copy.
+    map: Option<Entries>,
+    /// The data that the preceding hash has read.
+    kept: Runs,
+    /// The number of pieces started. The next field counts those still in flight.
+    next: usize,
+    in_flight: u32,
+    failed: Option<(Code, u64)>,
+}
+
+impl CopyOp {
+    pub(in crate::replica) fn new(block: BlockIndex, mask: [u64; 4], target: CopyTarget) -> Self {
+        Self {
+            block,
+            mask,
+            target,
+            pieces: Vec::new(),
+            map: None,
+            kept: Runs::default(),
+            next: 0,
+            in_flight: 0,
+            failed: None,
+        }
+    }
+
+    /// The checksums of a piece's data, or the first block that does not match the block map.
+    fn verify(&self, piece: Piece, data: &[u8]) -> Result<Vec<u32>, BlockIndex> {
+        let (map, sums) = (self.map.as_ref().expect("the entries were copied before the read"), block_sums(data));
+        let bad = (piece.at as usize..).zip(&sums).find(|(at, sum)| map.unverified(*at) || map.sums[*at] != **sum);
+        match bad {
+            Some((at, _)) => Err(BlockIndex(self.block.0 + at as u64)),
+            None => Ok(sums),
+        }
+    }
+
+    pub(super) fn begin(&self, cx: &Context) -> Next {
+        if cx.disk.in_range(self.block, named_len(&self.mask)) { Next::Repair } else { Next::Fail(Code::Invalid, 0) }
+    }
+
+    pub(super) fn advance(&mut self, op: &mut OpState, cx: &mut Context) -> Next {
+        if self.map.is_none() {
+            let (block, count) = (self.block, named_len(&self.mask));
+            if !cx.readable_or_wait(block, count, op) {
+                return Next::Wait;
+            }
+            let map = cx.entries(block, count);
+            self.pieces = pieces(count, |i| is_named(&self.mask, i), &map);
+            let allocated = self.pieces.iter().filter(|piece| piece.on_disk).map(|piece| piece.count).sum();
+            self.kept = cx.repairs.hashed().on_copy(cx.now, block.0, allocated);
+            self.map = Some(map);
+        }
+        self.fill_window(op, cx)
+    }
+
+    /// Fills the window with pieces, and replies once the last one has completed.
+    fn fill_window(&mut self, op: &mut OpState, cx: &mut Context) -> Next {
+        let mut reads = Vec::new();
+        while self.failed.is_none() && self.in_flight < MAX_COPY_WINDOW && self.next < self.pieces.len() {
+            let (index, piece) = (self.next, self.pieces[self.next]);
+            self.next += 1;
+            self.in_flight += 1;
+            if !piece.on_disk {
+                self.send(index as u32, Vec::new(), Bytes::new(), op, cx);
+            } else if let Some(data) = self.kept.get(self.block.0 + piece.at, piece.count)
+                && let Ok(sums) = self.verify(piece, &data)
+            {
+                self.send(index as u32, sums, data, op, cx);
+            } else {
+                reads.push((index, piece));
+            }
+        }
+        if self.in_flight == 0 {
+            return self.failed.map_or(Next::Done, |(code, block)| Next::Fail(code, block));
+        }
+        reads.into_iter().for_each(|(index, piece)| piece.read(self.block, index, op, cx));
+        Next::Wait
+    }
+
+    /// Sends a piece that has been read, if it matches its checksums. The gateway chose this repair source by its
+    /// checksums, or had them recomputed, but the disk may have corrupted the data since.
+    pub(super) fn on_data(&mut self, index: u32, bytes: Option<Vec<u8>>, op: &mut OpState, cx: &mut Context) -> Next {
+        let piece = self.pieces[index as usize];
+        match bytes {
+            Some(bytes) if self.failed.is_none() => {
+                assert_eq!(bytes.len() as u64, piece.count * BLOCK_SIZE, "the disk returned the wrong length");
+                match self.verify(piece, &bytes) {
+                    Ok(sums) => {
+                        self.send(index, sums, buffer::freeze(bytes), op, cx);
+                        return Next::Wait;
+                    }
+                    Err(block) => {
+                        cx.notice(Notice::ChecksumMismatch { block });
+                        self.failed = Some((Code::Checksum, block.0));
+                    }
+                }
+            }
+            Some(_) => {}
+            None => {
+                let block = BlockIndex(self.block.0 + piece.at);
+                cx.notice(Notice::ReadFailed { block });
+                self.failed.get_or_insert((Code::ReadFailed, block.0));
+            }
+        }
+        self.in_flight -= 1;
+        self.fill_window(op, cx)
+    }
+
+    /// Without checksums and data, the piece is one of zeroes.
+    fn send(&self, index: u32, sums: Vec<u32>, data: Bytes, op: &OpState, cx: &mut Context) {
+        let (piece, token) = (self.pieces[index as usize], CopyToken(cx.disk.number()));
+        cx.repairs.sending(token, op.id, index);
+        let block = BlockIndex(self.block.0 + piece.at);
+        let request = Request::CopyWrite { replica: self.target.replica, block, count: piece.count as u32, sums, data };
+        cx.out.push(Output::SendCopy { to: self.target.clone(), token, request });
+    }
+
+    /// The peer has answered a piece, or cannot be reached.
+    pub(in crate::replica) fn on_sent(
+        &mut self,
+        index: u32,
+        result: Result<(), CopyError>,
+        op: &mut OpState,
+        cx: &mut Context,
+    ) -> Next {
+        self.in_flight -= 1;
+        if let Err(error) = result {
+            let block = BlockIndex(self.block.0 + self.pieces[index as usize].at);
+            cx.notice(Notice::CopyFailed { block, error });
+            let code = match error {
+                CopyError::Unreachable => Code::PeerUnreachable,
+                CopyError::Refused(_) => Code::PeerRefused,
+            };
+            // This overrides any other error, because the gateway must learn that a piece may still arrive (R7).
+            self.failed = Some((code, block.0));
+        }
+        self.fill_window(op, cx)
+    }
+}

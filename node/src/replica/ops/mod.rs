@@ -1,0 +1,233 @@
+//! What each kind of request does. A request is a small state machine: each step works on the replica's parts through a
+//! [`Context`], and returns what the coordinator does with the request next.
+
+mod allocation;
+mod copy;
+mod hash;
+mod hashed;
+mod read;
+mod recompute;
+mod release;
+mod repair;
+mod write;
+mod zero;
+
+use proto::frame::{Code, Reply};
+use proto::id::BlockIndex;
+use proto::limits::{BLOCK_SIZE, MAX_REQUEST_BLOCKS};
+
+pub(super) use allocation::AllocationOp;
+pub(super) use copy::CopyOp;
+pub(super) use hash::HashOp;
+pub use hash::block_hash;
+pub(super) use read::ReadOp;
+pub(super) use recompute::RecomputeOp;
+use release::ReleaseOp;
+pub(crate) use repair::MAX_COPIES_OUT;
+pub(super) use repair::Repairs;
+pub(super) use write::WriteOp;
+use zero::ZeroOp;
+
+use super::changes::Changes;
+use super::dirty_log::{DirtyLog, Waiter};
+use super::disk::{Disk, Io};
+use super::flush::Flusher;
+use super::interface::{DiskData, DiskError, DiskIo, FaultReason, Notice, Output};
+use super::map::{Entries, MapCache};
+use super::requests::OpState;
+use super::write_log::WriteLog;
+
+/// The contents of unallocated blocks.
+pub(super) static ZEROES: [u8; MAX_REQUEST_BLOCKS as usize * BLOCK_SIZE as usize] =
+    [0; MAX_REQUEST_BLOCKS as usize * BLOCK_SIZE as usize];
+
+#[derive(Debug)]
+pub(super) enum Body {
+    Write(WriteOp),
+    Read(ReadOp),
+    Zero(ZeroOp),
+    /// Replaces `Zero` in layout 4.
+    Release(ReleaseOp),
+    /// Waits for a flush pass.
+    Flush,
+    /// Waits for a metadata pass. `cleaned` lists the regions whose dirty bits the request clears.
+    Meta {
+        cleaned: Vec<u32>,
+    },
+    Hash(HashOp),
+    Copy(CopyOp),
+    Recompute(RecomputeOp),
+    Allocation(AllocationOp),
+}
+
+/// What the coordinator does with a request after a step.
+#[derive(Debug)]
+pub(super) enum Next {
+    /// Keep it. It waits for its disk operations, or has asked a part to wake it.
+    Wait,
+    /// Acknowledge it.
+    Done,
+    Reply(Reply),
+    Fail(Code, u64),
+    /// Resume it when a repair slot is free.
+    Repair,
+    /// Write journal records for these runs of blocks, and then call [`Body::journaled`].
+    Journal(Vec<(u64, u32)>),
+    /// Keep it until a flush pass has made its changes durable.
+    Flush,
+    /// Fault the replica.
+    Fault(FaultReason),
+}
+
+/// The parts that a request works on.
+pub(super) struct Context<'a> {
+    pub(super) now: u64,
+    /// Whether the journal is enabled.
+    pub(super) journals: bool,
+    pub(super) disk: &'a mut Disk,
+    pub(super) changes: &'a mut Changes,
+    pub(super) dirty: &'a mut DirtyLog,
+    pub(super) map: &'a mut MapCache,
+    pub(super) flush: &'a mut Flusher,
+    pub(super) log: &'a mut WriteLog,
+    pub(super) repairs: &'a mut Repairs,
+    pub(super) out: &'a mut Vec<Output>,
+}
+
+impl Body {
+    /// The request that zeroes or discards blocks in this disk's layout.
+    pub(super) fn zeroing(block: BlockIndex, count: u32, fua: bool, disk: &Disk) -> Self {
+        if disk.has_old_contents() {
+            Self::Release(ReleaseOp::new(block, count, fua))
+        } else {
+            Self::Zero(ZeroOp::new(block, count, fua))
+        }
+    }
+
+    /// Checks a new request, and takes its first step.
+    pub(super) fn begin(&mut self, op: &mut OpState, cx: &mut Context) -> Next {
+        match self {
+            Self::Write(write) => write.begin(op, cx),
+            Self::Read(read) => read.begin(op, cx),
+            Self::Zero(zero) => zero.begin(op, cx),
+            Self::Release(release) => release.begin(op, cx),
+            Self::Hash(hash) => hash.begin(cx),
+            Self::Copy(copy) => copy.begin(cx),
+            Self::Recompute(recompute) => recompute.begin(op, cx),
+            Self::Allocation(query) => query.advance(op, cx),
+            Self::Flush | Self::Meta { .. } => unreachable!("the coordinator queues these requests"),
+        }
+    }
+
+    /// Resumes a request that was waiting.
+    pub(super) fn advance(&mut self, op: &mut OpState, cx: &mut Context) -> Next {
+        match self {
+            _ if op.ended => Next::Wait,
+            Self::Write(write) => write.advance(op, cx),
+            Self::Read(read) => read.advance(op, cx),
+            Self::Zero(zero) => zero.advance(op, cx),
+            Self::Release(release) => release.advance(op, cx),
+            Self::Hash(_) | Self::Copy(_) | Self::Recompute(_) if !op.repairing => Next::Wait,
+            Self::Hash(hash) => hash.advance(op, cx),
+            Self::Copy(copy) => copy.advance(op, cx),
+            Self::Recompute(recompute) => recompute.advance(op, cx),
+            Self::Allocation(query) => query.advance(op, cx),
+            Self::Flush | Self::Meta { .. } => unreachable!("a pass completes these requests"),
+        }
+    }
+
+    /// Handles the completion of one of the request's own disk operations.
+    pub(super) fn disk_done(
+        &mut self,
+        piece: u32,
+        result: Result<DiskData, DiskError>,
+        op: &mut OpState,
+        cx: &mut Context,
+    ) -> Next {
+        let read = |result| match result {
+            Ok(DiskData::Read(bytes)) => Some(bytes),
+            Ok(DiskData::None) => panic!("a successful read returned no data"),
+            Err(_) => None,
+        };
+        match self {
+            Self::Write(write) => write.disk_done(piece, result.err(), op, cx),
+            Self::Zero(zero) => zero.disk_done(piece, result.err(), op, cx),
+            Self::Release(release) => release.punched(piece, result.is_err(), op, cx),
+            // The other requests only read.
+            _ if op.ended => Next::Done.once_idle(op),
+            Self::Read(request) => request.on_data(read(result), cx),
+            Self::Hash(hash) => hash.on_data(piece, read(result), op, cx),
+            Self::Copy(copy) => copy.on_data(piece, read(result), op, cx),
+            Self::Recompute(recompute) => recompute.on_data(piece, read(result), op, cx),
+            Self::Flush | Self::Meta { .. } | Self::Allocation(_) => unreachable!("has no disk operations of its own"),
+        }
+    }
+
+    /// Continues a request whose journal records have been written.
+    pub(super) fn journaled(&mut self, op: &mut OpState, cx: &mut Context) -> Next {
+        match self {
+            Self::Write(write) => write.written(op, cx),
+            Self::Release(release) => release.punch(op, cx),
+            other => unreachable!("{other:?} has no journal records"),
+        }
+    }
+}
+
+impl Next {
+    /// Waits instead, while the request has disk operations in flight.
+    fn once_idle(self, op: &OpState) -> Self {
+        if op.ios > 0 { Self::Wait } else { self }
+    }
+}
+
+impl Context<'_> {
+    /// See [`MapCache::ready_or_wait`].
+    fn map_or_wait(&mut self, block: BlockIndex, count: u64, op: &OpState) -> bool {
+        self.map.ready_or_wait(block, count, op.id, self.dirty, self.disk, self.out)
+    }
+
+    /// Returns whether the disk and the block map have these blocks' newest contents. Otherwise the request resumes later.
+    fn readable_or_wait(&mut self, block: BlockIndex, count: u64, op: &OpState) -> bool {
+        self.log.applied_or_wait(block.0..block.0 + count, op.id) && self.map_or_wait(block, count, op)
+    }
+
+    /// Returns whether all regions that the request changes are durably dirty (R5). Otherwise the request resumes later.
+    fn dirty_or_wait(&mut self, op: &OpState, ahead: bool) -> bool {
+        self.dirty.may_change_or_wait(op.changing.regions().map(u64::from), ahead, Waiter::Op(op.id))
+    }
+
+    fn entries(&self, block: BlockIndex, count: u64) -> Entries {
+        self.map.entries(block, count, self.dirty)
+    }
+
+    /// Keeps map pages in the cache until the request ends.
+    fn pin(&mut self, first: u64, last: u64, op: &mut OpState) {
+        (first..=last).for_each(|page| self.map.pin(page));
+        op.pinned = Some((first, last));
+    }
+
+    fn submit(&mut self, piece: u32, what: DiskIo, op: &mut OpState) {
+        op.ios += 1;
+        self.disk.submit(Io::Op { op: op.id, piece }, what, self.out);
+    }
+
+    /// Frees the blocks `from..to`.
+    fn punch(&mut self, piece: u32, from: u64, to: u64, op: &mut OpState) {
+        self.submit(piece, DiskIo::Punch { offset: from * BLOCK_SIZE, len: (to - from) * BLOCK_SIZE }, op);
+    }
+
+    /// The request's change is complete, and only an ordinary flush remains.
+    fn flush_change(&mut self, op: &mut OpState) -> Next {
+        op.end_changes(self.changes, self.flush.begun());
+        Next::Flush
+    }
+
+    fn notice(&mut self, notice: Notice) {
+        self.out.push(Output::Notice(notice));
+    }
+}
+
+/// The code of a failed write to the data file.
+fn write_failure(error: DiskError) -> Code {
+    if error == DiskError::NoSpace { Code::NoSpace } else { Code::WriteFailed }
+}

@@ -1,0 +1,146 @@
+//! Zeroing and discarding blocks in layout 4, where a punched block may hold anything afterwards.
+//!
+//! ```text
+//! clear the blocks in the map ─► flush pass ─► journal page ─► punch ─► answer
+//! ```
+//!
+//! Only the map says that the blocks are zero, so the order matters:
+//!
+//! - The map is durable before the answer. Otherwise a killed process would bring the old data back.
+//! - The map is durable before the punch. Otherwise a power cut could leave an allocated block with foreign contents,
+//!   and equalising would recompute its checksum (R10).
+//! - The journal drops its older records before the punch. Otherwise the next process would treat a punched block as
+//!   written, because a record still names it.
+//!
+//! The punch only returns space, so its failure is harmless.
+
+use proto::frame::{Code, Kind};
+use proto::id::BlockIndex;
+use proto::mutant::{self, Mutant};
+
+use super::zero::{MAX_PUNCH_BLOCKS, begin_zeroing, existed};
+use super::{Context, Next};
+use crate::replica::interface::Notice;
+use crate::replica::layout::MAP_BLOCKS;
+use crate::replica::map::locate;
+use crate::replica::requests::OpState;
+
+/// A request that deallocates blocks.
+#[derive(Debug)]
+pub(in crate::replica) struct ReleaseOp {
+    /// The blocks that are still to be cleared in the map.
+    next: u64,
+    end: u64,
+    fua: bool,
+    /// Cleared blocks to punch, as start and end.
+    punches: Vec<(u64, u64)>,
+    stage: Stage,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    MarkingDirty,
+    Clearing,
+    Flushing,
+    Flushed,
+    Journaling,
+    Punching,
+}
+
+impl ReleaseOp {
+    pub(super) fn new(block: BlockIndex, count: u32, fua: bool) -> Self {
+        Self {
+            next: block.0,
+            end: block.0.saturating_add(count.into()),
+            fua,
+            punches: Vec::new(),
+            stage: Stage::MarkingDirty,
+        }
+    }
+
+    /// The flush pass that this request waited for has ended.
+    pub(in crate::replica) fn flushed(&mut self) {
+        self.stage = Stage::Flushed;
+    }
+
+    fn add_punch(&mut self, start: u64, end: u64) {
+        match self.punches.last_mut() {
+            Some(last) if last.1 == start && end - last.0 <= MAX_PUNCH_BLOCKS => last.1 = end,
+            _ => self.punches.push((start, end)),
+        }
+    }
+
+    pub(super) fn begin(&mut self, op: &mut OpState, cx: &mut Context) -> Next {
+        if !begin_zeroing(BlockIndex(self.next), self.end - self.next, op, cx) {
+            return Next::Fail(Code::Invalid, 0);
+        }
+        self.advance(op, cx)
+    }
+
+    pub(super) fn advance(&mut self, op: &mut OpState, cx: &mut Context) -> Next {
+        match self.stage {
+            Stage::MarkingDirty | Stage::Clearing => self.clear_blocks(op, cx),
+            Stage::Flushed if cx.journals && !self.punches.is_empty() => {
+                self.stage = Stage::Journaling;
+                Next::Journal(Vec::new())
+            }
+            Stage::Flushed => self.punch(op, cx),
+            Stage::Flushing | Stage::Journaling | Stage::Punching => Next::Wait,
+        }
+    }
+
+    fn clear_blocks(&mut self, op: &mut OpState, cx: &mut Context) -> Next {
+        if self.stage == Stage::MarkingDirty {
+            if !cx.log.may_bypass_or_wait(self.next..self.end, op.id) || !cx.dirty_or_wait(op, false) {
+                return Next::Wait;
+            }
+            self.stage = Stage::Clearing;
+        }
+        while self.next < self.end {
+            let (page, at) = locate(self.next);
+            let count = (self.end - self.next).min(MAP_BLOCKS - at as u64);
+            if existed(page, op) {
+                if !cx.map_or_wait(BlockIndex(self.next), count, op) {
+                    return Next::Wait;
+                }
+                let blocks = at..at + count as usize;
+                let map = cx.map.get(page).expect("the map page is in memory");
+                let allocated = blocks.clone().any(|i| map.is_allocated(i));
+                if allocated {
+                    let map = cx.map.modify(page);
+                    blocks.for_each(|i| map.clear(i));
+                    cx.flush.blocks_released();
+                }
+                // A thin pool frees whole chunks only, so a discard also covers blocks that were released earlier.
+                if allocated || op.kind == Kind::Discard {
+                    op.touched = true;
+                    self.add_punch(self.next, self.next + count);
+                }
+            }
+            self.next += count;
+        }
+        if (op.touched || self.fua) && !mutant::is(Mutant::PunchBeforeMap) {
+            self.stage = Stage::Flushing;
+            return Next::Flush;
+        }
+        self.punch(op, cx)
+    }
+
+    /// Punches the cleared blocks. This is safe once no later process can consider them allocated.
+    pub(super) fn punch(&mut self, op: &mut OpState, cx: &mut Context) -> Next {
+        if op.ended || self.punches.is_empty() {
+            return Next::Done;
+        }
+        self.stage = Stage::Punching;
+        (0..).zip(&self.punches).for_each(|(piece, (start, end))| cx.punch(piece, *start, *end, op));
+        Next::Wait
+    }
+
+    pub(super) fn punched(&self, piece: u32, failed: bool, op: &OpState, cx: &mut Context) -> Next {
+        cx.flush.data_written();
+        if failed {
+            cx.notice(Notice::PunchFailed { block: BlockIndex(self.punches[piece as usize].0) });
+        }
+        Next::Done.once_idle(op)
+    }
+}

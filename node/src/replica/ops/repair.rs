@@ -1,0 +1,115 @@
+//! The replica's part in equalising (R7): hashing blocks on disk, copying them to a peer, recomputing checksums, and
+//! marking blocks bad.
+//!
+//! At most [`MAX_REPAIRS`] of these requests run at a time. The rest wait in order, and count as in flight for their
+//! attach. Each request is split into small disk operations, so that foreground requests can run between them.
+
+use std::collections::VecDeque;
+
+use proto::id::BlockIndex;
+use proto::limits::BLOCK_SIZE;
+
+use super::Context;
+use super::hashed::Hashed;
+use crate::replica::ById;
+use crate::replica::interface::{CopyToken, DiskIo, FileKind};
+use crate::replica::map::Entries;
+use crate::replica::requests::{OpState, Requests};
+
+/// Limit on concurrent repair requests. Further requests wait.
+const MAX_REPAIRS: usize = 4;
+/// Most blocks in one piece of a hash or copy. A piece fits in the CPU cache.
+const PIECE_BLOCKS: u64 = 64;
+/// Pieces of one copy that are being read or sent. The window is large because, after random writes, most pieces are a
+/// single block.
+pub(super) const MAX_COPY_WINDOW: u32 = 32;
+/// Limit on one replica's outgoing copy messages in flight.
+pub(crate) const MAX_COPIES_OUT: usize = MAX_REPAIRS * MAX_COPY_WINDOW as usize;
+
+/// The repair slots, and what repair requests share.
+#[derive(Debug, Default)]
+pub(in crate::replica) struct Repairs {
+    running: usize,
+    queue: VecDeque<u64>,
+    /// Copy messages in flight, by token: the request and its piece.
+    sent: ById<u64, (u64, u32)>,
+    hashed: Hashed,
+}
+
+impl Repairs {
+    /// The request is woken once it has a slot.
+    pub(in crate::replica) fn queue(&mut self, id: u64, requests: &mut Requests) {
+        self.queue.push_back(id);
+        self.start(requests);
+    }
+
+    pub(in crate::replica) fn free_slot(&mut self, requests: &mut Requests) {
+        self.running -= 1;
+        self.start(requests);
+    }
+
+    fn start(&mut self, requests: &mut Requests) {
+        while self.running < MAX_REPAIRS {
+            let Some(id) = self.queue.pop_front() else { return };
+            let Some(op) = requests.get_mut(id).filter(|op| !op.state.ended) else { continue };
+            op.state.repairing = true;
+            self.running += 1;
+            requests.wake([id]);
+        }
+    }
+
+    pub(super) fn sending(&mut self, token: CopyToken, id: u64, piece: u32) {
+        self.sent.insert(token.0, (id, piece));
+    }
+
+    /// A copy message has been answered. Returns its request and piece.
+    pub(in crate::replica) fn sent(&mut self, token: CopyToken) -> Option<(u64, u32)> {
+        self.sent.remove(&token.0)
+    }
+
+    pub(in crate::replica) fn hashed(&mut self) -> &mut Hashed {
+        &mut self.hashed
+    }
+}
+
+/// Consecutive blocks in the same state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Piece {
+    /// The first block, relative to the start of the request.
+    pub(super) at: u64,
+    pub(super) count: u64,
+    /// The blocks must be read. Otherwise they are known to be zero.
+    pub(super) on_disk: bool,
+}
+
+impl Piece {
+    /// Reads piece number `index` of a request that starts at `block`.
+    pub(super) fn read(self, block: BlockIndex, index: usize, op: &mut OpState, cx: &mut Context) {
+        let (offset, len) = ((block.0 + self.at) * BLOCK_SIZE, (self.count * BLOCK_SIZE) as u32);
+        cx.submit(index as u32, DiskIo::Read { file: FileKind::Data, offset, len }, op);
+    }
+}
+
+pub(super) fn is_named(mask: &[u64; 4], i: u64) -> bool {
+    mask[(i / 64) as usize] & (1 << (i % 64)) != 0
+}
+
+/// One past the highest set bit of the mask, or 0 if it is empty.
+pub(super) fn named_len(mask: &[u64; 4]) -> u64 {
+    (0..4).rev().find(|w| mask[*w] != 0).map_or(0, |w| w as u64 * 64 + 64 - u64::from(mask[w].leading_zeros()))
+}
+
+/// Splits the blocks of `0..count` that `wanted` selects into pieces.
+pub(super) fn pieces(count: u64, wanted: impl Fn(u64) -> bool, map: &Entries) -> Vec<Piece> {
+    let mut pieces: Vec<Piece> = Vec::new();
+    for at in (0..count).filter(|i| wanted(*i)) {
+        let on_disk = map.allocated(at as usize);
+        match pieces.last_mut() {
+            Some(p) if p.at + p.count == at && p.on_disk == on_disk && (!on_disk || p.count < PIECE_BLOCKS) => {
+                p.count += 1;
+            }
+            _ => pieces.push(Piece { at, count: 1, on_disk }),
+        }
+    }
+    pieces
+}

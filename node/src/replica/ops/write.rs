@@ -1,0 +1,160 @@
+//! Writes from a gateway, from a peer, and from the write log.
+
+use bytes::Bytes;
+use proto::frame::{Code, block_sum};
+use proto::id::BlockIndex;
+use proto::limits::{BLOCK_SIZE, MAX_REQUEST_BLOCKS, REGION_BLOCKS};
+use proto::mutant::{self, Mutant};
+
+use super::{Context, Next, write_failure};
+use crate::replica::bitset::runs;
+use crate::replica::interface::{DiskError, DiskIo, FileKind, Notice};
+use crate::replica::layout::MAP_BLOCKS;
+use crate::replica::log_record::LoggedBlock;
+use crate::replica::map::locate;
+use crate::replica::requests::{Changing, OpState, regions_of};
+
+#[derive(Debug)]
+pub(in crate::replica) struct WriteOp {
+    block: BlockIndex,
+    fua: bool,
+    sums: Vec<u32>,
+    data: Bytes,
+    /// The write continues an earlier one.
+    sequential: bool,
+    /// The write failed with this code. The listed runs of unallocated blocks are being punched.
+    failed: Option<(Code, Vec<(u64, u64)>)>,
+}
+
+impl WriteOp {
+    pub(in crate::replica) fn new(block: BlockIndex, fua: bool, sums: Vec<u32>, data: Bytes) -> Self {
+        Self { block, fua, sums, data, sequential: false, failed: None }
+    }
+    pub(in crate::replica) fn count(&self) -> u64 {
+        self.sums.len() as u64
+    }
+    /// Gives up the data, block by block.
+    pub(in crate::replica) fn take_blocks(&mut self) -> impl Iterator<Item = (u64, LoggedBlock)> {
+        let mut data = std::mem::take(&mut self.data);
+        let blocks =
+            self.sums.iter().map(move |sum| LoggedBlock { sum: *sum, data: data.split_to(BLOCK_SIZE as usize) });
+        (self.block.0..).zip(blocks)
+    }
+
+    pub(super) fn begin(&mut self, op: &mut OpState, cx: &mut Context) -> Next {
+        let (block, count) = (self.block, self.count());
+        if !cx.disk.in_range(block, count)
+            || count > u64::from(MAX_REQUEST_BLOCKS)
+            || self.data.len() as u64 != count * BLOCK_SIZE
+        {
+            return Next::Fail(Code::Invalid, 0);
+        }
+        let blocks = self.data.chunks_exact(BLOCK_SIZE as usize);
+        if let Some(i) = blocks.zip(&self.sums).position(|(bytes, sum)| block_sum(bytes) != *sum) {
+            return Next::Fail(Code::BadData, block.0 + i as u64);
+        }
+        self.sequential = cx.dirty.follow_stream(block, block.0 + count);
+        op.begin_changes(Changing::span(block, count), cx.changes);
+        self.advance(op, cx)
+    }
+
+    pub(super) fn advance(&mut self, op: &mut OpState, cx: &mut Context) -> Next {
+        if op.touched {
+            return Next::Wait;
+        }
+        let (block, count) = (self.block, self.count());
+        let blocks = block.0..block.0 + count;
+        if self.fua && cx.log.may_take(cx.now, blocks.clone(), cx.disk, cx.out) {
+            if !cx.map_or_wait(block, count, op) {
+                return Next::Wait;
+            }
+            let map = cx.entries(block, count);
+            if (0..count as usize).all(|i| map.allocated(i) && !map.unverified(i)) {
+                op.touched = true;
+                cx.log.queue(op.id);
+                return Next::Wait;
+            }
+        }
+        if !op.internal && !cx.log.may_bypass_or_wait(blocks, op.id) {
+            return Next::Wait;
+        }
+        // The regions must be durably dirty before the write (R5). The map pages load concurrently.
+        let pages = (locate(block.0).0, locate(block.0 + count - 1).0);
+        if !cx.dirty_or_wait(op, self.sequential) {
+            for page in (pages.0..=pages.1).filter(|page| cx.dirty.has_map_page(*page)) {
+                cx.map.load(page, cx.disk, cx.out);
+            }
+            return Next::Wait;
+        }
+        if !cx.map_or_wait(block, count, op) {
+            return Next::Wait;
+        }
+        let (first, last) = regions_of(block, count);
+        let durable = (first..=last).all(|region| cx.dirty.is_durable(region.into()));
+        assert!(durable, "R5: write to block {block} of a region that is not durably dirty");
+        cx.pin(pages.0, pages.1, op);
+        if self.sequential && (block.0 + count) / REGION_BLOCKS > u64::from(first) {
+            cx.dirty.keep_marking_ahead(last.into());
+        }
+        op.touched = true;
+        cx.submit(
+            0,
+            DiskIo::Write { file: FileKind::Data, offset: block.0 * BLOCK_SIZE, bytes: self.data.clone() },
+            op,
+        );
+        Next::Wait
+    }
+
+    pub(super) fn disk_done(
+        &mut self,
+        piece: u32,
+        error: Option<DiskError>,
+        op: &mut OpState,
+        cx: &mut Context,
+    ) -> Next {
+        cx.flush.data_written();
+        if let Some((code, punched)) = &self.failed {
+            if error.is_some() {
+                let (first, count) = punched[piece as usize];
+                (first..first + count).map(locate).for_each(|(page, at)| cx.map.modify(page).distrust(at));
+            }
+            return Next::Fail(*code, self.block.0).once_idle(op);
+        }
+        if let Some(error) = error {
+            return self.fail(error, op, cx);
+        }
+        let mut fresh = Vec::new();
+        let mut at = 0;
+        while at < self.sums.len() {
+            let (page, i) = locate(self.block.0 + at as u64);
+            let n = (self.sums.len() - at).min(MAP_BLOCKS as usize - i);
+            if cx.map.set_sums(page, i, &self.sums[at..at + n], &mut fresh) {
+                self.fua = true;
+                cx.flush.want();
+            }
+            at += n;
+        }
+        self.data = Bytes::new();
+        if fresh.is_empty() || !cx.journals { self.written(op, cx) } else { Next::Journal(fresh) }
+    }
+
+    /// The write may have partly succeeded. Unallocated blocks must stay empty on disk too (see `map`).
+    fn fail(&mut self, error: DiskError, op: &mut OpState, cx: &mut Context) -> Next {
+        let (block, code) = (self.block, write_failure(error));
+        cx.notice(Notice::WriteFailed { block, error });
+        let map = cx.entries(block, self.count());
+        let pieces = runs((0..self.count()).filter(|i| !map.allocated(*i as usize)).map(|i| block.0 + i));
+        // Layout 4 never reads an unallocated block, whatever it holds.
+        if pieces.is_empty() || cx.disk.has_old_contents() {
+            return Next::Fail(code, block.0);
+        }
+        (0..).zip(&pieces).for_each(|(piece, (first, count))| cx.punch(piece, *first, first + count, op));
+        self.failed = Some((code, pieces));
+        Next::Wait
+    }
+
+    /// Continues a write whose data and journal records have been written.
+    pub(super) fn written(&self, op: &mut OpState, cx: &mut Context) -> Next {
+        if self.fua && !op.ended && !mutant::is(Mutant::FuaIgnored) { cx.flush_change(op) } else { Next::Done }
+    }
+}

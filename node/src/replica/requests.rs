@@ -1,0 +1,181 @@
+//! The table of requests in flight, and what every request has in common.
+
+use std::collections::VecDeque;
+
+use proto::frame::{Code, Kind, Reply};
+use proto::id::{AttachId, BlockIndex, FlushNo};
+use proto::limits::REGION_BLOCKS;
+
+use super::ById;
+use super::changes::Changes;
+use super::interface::{ConnId, Output};
+use super::ops::Body;
+
+/// The sender of a request, which also receives the reply.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Origin {
+    pub(super) conn: ConnId,
+    pub(super) channel: u32,
+    pub(super) tag: u64,
+    pub(super) attach: AttachId,
+}
+
+impl Origin {
+    pub(super) fn reply(self, reply: Reply) -> Output {
+        let Self { conn, channel, tag, attach } = self;
+        Output::Reply { conn, channel, tag, attach, reply }
+    }
+
+    pub(super) fn refusal(self, kind: Kind, code: Code, block: u64) -> Output {
+        self.reply(Reply::Failed { kind, code, block })
+    }
+}
+
+/// The regions in which a request counts as an in-flight change (R6).
+#[derive(Debug)]
+pub(super) enum Changing {
+    Nothing,
+    Span(u32, u32),
+    List(Vec<u32>),
+}
+
+impl Changing {
+    /// All regions of a block range.
+    pub(super) fn span(block: BlockIndex, count: u64) -> Self {
+        let (first, last) = regions_of(block, count);
+        Self::Span(first, last)
+    }
+
+    pub(super) fn regions(&self) -> impl Iterator<Item = u32> {
+        let (span, list) = match self {
+            Self::Nothing => (None, &[][..]),
+            Self::Span(first, last) => (Some(*first..=*last), &[][..]),
+            Self::List(list) => (None, &list[..]),
+        };
+        span.into_iter().flatten().chain(list.iter().copied())
+    }
+}
+
+/// The first and last region of a block range.
+pub(super) fn regions_of(block: BlockIndex, count: u64) -> (u32, u32) {
+    let (first, last) = (block.0 / REGION_BLOCKS, (block.0 + count - 1) / REGION_BLOCKS);
+    (first as u32, last as u32)
+}
+
+/// A request in flight.
+#[derive(Debug)]
+pub(super) struct Op {
+    pub(super) state: OpState,
+    pub(super) body: Body,
+}
+
+/// A request's identity, and what it holds until it ends.
+#[derive(Debug)]
+pub(super) struct OpState {
+    pub(super) id: u64,
+    pub(super) from: Origin,
+    pub(super) kind: Kind,
+    /// Disk operations in flight.
+    pub(super) ios: u32,
+    /// The request's attach has ended and the request has been refused. It remains until its disk operations complete.
+    pub(super) ended: bool,
+    pub(super) changing: Changing,
+    /// The request has changed the disk or the block map.
+    pub(super) touched: bool,
+    /// First and last map page that the request pins in the cache.
+    pub(super) pinned: Option<(u64, u64)>,
+    /// The request holds a repair slot.
+    pub(super) repairing: bool,
+    /// The write log has issued the request. It belongs to no attach, and gets no reply.
+    pub(super) internal: bool,
+}
+
+impl OpState {
+    pub(super) fn new(id: u64, from: Origin, kind: Kind) -> Self {
+        Self {
+            id,
+            from,
+            kind,
+            ios: 0,
+            ended: false,
+            changing: Changing::Nothing,
+            touched: false,
+            pinned: None,
+            repairing: false,
+            internal: false,
+        }
+    }
+
+    pub(super) fn internal(id: u64) -> Self {
+        let from = Origin { conn: ConnId(0), channel: 0, tag: 0, attach: AttachId::default() };
+        Self { internal: true, ..Self::new(id, from, Kind::Write) }
+    }
+
+    /// Counts the request as an in-flight change of these regions (R6).
+    pub(super) fn begin_changes(&mut self, changing: Changing, changes: &mut Changes) {
+        changing.regions().for_each(|region| changes.begin(region));
+        self.changing = changing;
+    }
+
+    /// Stops counting it. `begun` is the newest flush that has started.
+    pub(super) fn end_changes(&mut self, changes: &mut Changes, begun: FlushNo) {
+        let changing = std::mem::replace(&mut self.changing, Changing::Nothing);
+        changing.regions().for_each(|region| changes.end(region, self.touched, begun));
+    }
+}
+
+/// The requests that wait. A request is taken out while it runs.
+#[derive(Debug, Default)]
+pub(super) struct Requests {
+    waiting: ById<u64, Op>,
+    /// Requests that are ready to resume.
+    ready: VecDeque<u64>,
+}
+
+impl Requests {
+    pub(super) fn put(&mut self, op: Op) {
+        self.waiting.insert(op.state.id, op);
+    }
+
+    pub(super) fn take(&mut self, id: u64) -> Option<Op> {
+        self.waiting.remove(&id)
+    }
+
+    /// Takes a request, one of whose disk operations has completed.
+    pub(super) fn take_completed(&mut self, id: u64) -> Op {
+        let mut op = self.take(id).expect("a request outlives its disk operations");
+        op.state.ios = op.state.ios.checked_sub(1).expect("more disk operations completed than were submitted");
+        op
+    }
+
+    pub(super) fn get(&self, id: u64) -> Option<&Op> {
+        self.waiting.get(&id)
+    }
+
+    pub(super) fn get_mut(&mut self, id: u64) -> Option<&mut Op> {
+        self.waiting.get_mut(&id)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    /// The requests that came from a connection, oldest first.
+    pub(super) fn external(&self) -> Vec<u64> {
+        let mut ids: Vec<u64> = self.waiting.iter().filter(|(_, op)| !op.state.internal).map(|(id, _)| *id).collect();
+        ids.sort_unstable();
+        ids
+    }
+
+    pub(super) fn wake(&mut self, ids: impl IntoIterator<Item = u64>) {
+        self.ready.extend(ids);
+    }
+
+    pub(super) fn next_ready(&mut self) -> Option<u64> {
+        self.ready.pop_front()
+    }
+
+    pub(super) fn has_ready(&self) -> bool {
+        !self.ready.is_empty()
+    }
+}
