@@ -63,17 +63,19 @@ fn r6_a_write_during_a_clear_waits_for_its_new_dirty_bit() {
     let entries = vec![CleanEntry { region: RegionIndex(0), flush: FlushNo(1) }];
     let clean = rig.send(Request::Clean { clean: CleanNo(1), entries });
     let tag = rig.send(write(0, 1, 2));
-    while rig.reply(tag).is_none() {
-        let data_began = rig.queue.iter().any(|(_, io)| is_data(io));
-        if data_began {
-            let mut crashed = rig.meta.durable.clone();
-            let at = Layout::new(BLOCKS).dirty(0) as usize;
-            let page = &mut crashed[at..at + B];
-            let words = layout::decode_bitmap(page, layout::PageKind::Dirty, 0, ids().replica);
-            assert_eq!(words.unwrap().next(), Some(1), "dirty again before the data");
-        }
+    let at = Layout::new(BLOCKS).dirty(0) as usize;
+    // The durable dirty bit, and whether the data write has been submitted, before each completion.
+    let mut states = Vec::new();
+    while !rig.queue.is_empty() {
+        let words = layout::decode_bitmap(&rig.meta.durable[at..at + B], layout::PageKind::Dirty, 0, ids().replica);
+        let has_begun = states.last().is_some_and(|(_, begun)| *begun) || rig.queue.iter().any(|(_, io)| is_data(io));
+        states.push((words.unwrap().next() == Some(1), has_begun));
         rig.end_one(0);
     }
+    states.dedup();
+    states.retain(|state| *state != (true, false));
+    assert_eq!(states, [(false, false), (true, true)], "cleared, and dirty again from before the data until the end");
+    assert_eq!(rig.reply(tag), Some(&Reply::Done(Kind::Write)));
     assert_eq!(rig.reply(clean), Some(&Reply::Done(Kind::Clean)));
 }
 
@@ -113,6 +115,9 @@ fn r6_changing_a_blocks_map_entry_is_a_change() {
         rig.done(request);
         rig.clean(1, &[(0, 1)]);
         assert_eq!(rig.regions().0, 1);
+        rig.flush(2);
+        rig.clean(2, &[(0, 2)]);
+        assert_eq!(rig.regions().0, 0);
     }
 }
 
@@ -136,10 +141,20 @@ fn r6_clearing_and_reconciling_need_a_flush_of_the_current_attach() {
 #[test]
 fn regions_past_the_end_are_neither_cleared_nor_reconciled() {
     let mut rig = Rig::attached();
+    rig.done(Request::MarkAllDirty);
+    rig.power_cut(&mut Rng::with_seed(1));
+    rig.attach(2, 1);
     rig.flush(1);
-    let entries = vec![CleanEntry { region: RegionIndex(7), flush: FlushNo(1) }];
-    rig.done(Request::Clean { clean: CleanNo(1), entries: entries.clone() });
-    rig.done(Request::Settle { entries });
+    let regions = Layout::new(BLOCKS).regions;
+    let entries = |regions: &[u32]| -> Vec<_> {
+        regions.iter().map(|region| CleanEntry { region: RegionIndex(*region), flush: FlushNo(1) }).collect()
+    };
+    let past_the_end = [regions as u32, 64, u32::MAX];
+    rig.done(Request::Settle { entries: entries(&past_the_end) });
+    assert_eq!(rig.core.dirty_regions(), (regions, regions));
+    rig.done(Request::Settle { entries: entries(&(0..regions as u32).collect::<Vec<_>>()) });
+    rig.done(Request::Clean { clean: CleanNo(1), entries: entries(&past_the_end) });
+    assert_eq!(rig.core.dirty_regions(), (regions, 0));
 }
 
 #[test]
@@ -159,11 +174,12 @@ fn r6_a_flush_does_not_cover_writes_after_a_later_unnumbered_pass() {
     let mut rig = Rig::attached();
     rig.done(write(0, 1, 1));
     rig.flush(1);
-    let data = pattern(3, 1, 1);
-    rig.done(Request::Write { block: BlockIndex(3), fua: true, sums: block_sums(&data), data });
+    // The FUA write goes to another region, so that only the last write can keep region 0 dirty.
+    let data = pattern(256, 1, 1);
+    rig.done(Request::Write { block: BlockIndex(256), fua: true, sums: block_sums(&data), data });
     rig.done(write(0, 1, 2));
     rig.clean(1, &[(0, 1)]);
-    assert_eq!(rig.regions().0, 1);
+    assert_eq!(rig.regions().0, 0b11);
 }
 
 #[test]
