@@ -18,10 +18,10 @@ pub mod plan;
 pub mod report;
 mod scan;
 pub mod tags;
-mod target;
 #[cfg(test)]
 mod tests;
 
+use crate::pool::target;
 pub use facts::{Facts, Placed, Settings};
 pub use tags::disk_number;
 pub use target::{BadTarget, Target};

@@ -9,6 +9,8 @@
 
 use proto::id::{ClusterId, NodeId, ReplicaId};
 
+pub use crate::pool::disk_number;
+
 /// See the module's table.
 pub const UNFORMATTED: &str = "md99.unformatted";
 
@@ -66,9 +68,4 @@ pub(super) fn parse_disk_tag(tag: &str) -> Option<(u32, &str)> {
 /// The name under which the cluster knows one disk of the thick pool `pool`.
 pub(super) fn disk_name(pool: &str, number: u32) -> String {
     format!("{pool}.{number}")
-}
-
-/// The number of the disk that `name` stands for, if it names a disk of the thick pool `pool`: `pool.3` is disk 3.
-pub fn disk_number(pool: &str, name: &str) -> Option<u32> {
-    name.strip_prefix(pool)?.strip_prefix('.')?.parse().ok()
 }
