@@ -30,6 +30,8 @@ pub fn callers(path: &str) -> Callers {
         // What `events`, `iostat`, `top` and `list-sessions` read. None of it is secret.
         "Events/ListEvents" | "Gateway/Stats" | "Initiators/ListSessions" => Callers::Identities,
         "GatewayStatistics/Sample" | "MemberStatistics/Sample" => Callers::Identities,
+        // The handler binds the host's name to the certificate.
+        "Hosts/ReportHost" => Callers::Identities,
         // It only carries a TLS connection to a remote gateway, which authorises each call itself.
         "Remote/Call" => Callers::Identities,
 
