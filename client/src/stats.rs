@@ -12,7 +12,7 @@ use proto::pb::SampleRequest;
 use proto::pb::gateway_statistics_client::GatewayStatisticsClient;
 use proto::pb::member_statistics_client::MemberStatisticsClient;
 use proto::stats::{GatewaySample, MemberSample};
-use proto::tls::{Dial, Expect, Tls, describe};
+use proto::tls::{Dial, Expect, Tls, denial, describe};
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
@@ -28,6 +28,17 @@ pub struct ClusterSample {
     pub members: BTreeMap<NodeId, Result<MemberSample, String>>,
 }
 
+/// Why a daemon gave no sample.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NoSample {
+    /// The daemon runs, but one side has refused the other's identity.
+    #[error("{0}")]
+    Denied(String),
+    #[error("{0}")]
+    Unanswered(String),
+}
+
 /// Keeps one connection to each daemon.
 pub struct Sampler {
     tls: Tls,
@@ -36,7 +47,7 @@ pub struct Sampler {
 }
 
 impl Sampler {
-    /// A sampler with this identity, which must be an admin's on a cluster with TLS.
+    /// A sampler with this identity. Daemons before 0.4.0 accept only an admin's on a cluster with TLS.
     pub fn new(tls: Tls) -> Self {
         Self { tls, channels: Mutex::default() }
     }
@@ -53,6 +64,16 @@ impl Sampler {
         view: &ClusterView,
         timeout: Duration,
     ) -> BTreeMap<String, Result<GatewaySample, String>> {
+        in_words(self.try_gateways(view, timeout).await)
+    }
+
+    /// Like [`Self::gateways`], with typed errors.
+    #[doc(hidden)]
+    pub async fn try_gateways(
+        &self,
+        view: &ClusterView,
+        timeout: Duration,
+    ) -> BTreeMap<String, Result<GatewaySample, NoSample>> {
         self.forget_removed(view);
         let mut samples = join_all(view.gateways.iter().map(|gateway| self.gateway(gateway, timeout))).await;
         let forwarding = samples.iter_mut().flatten().flat_map(|sample| std::mem::take(&mut sample.forwarding));
@@ -69,37 +90,54 @@ impl Sampler {
         view: &ClusterView,
         timeout: Duration,
     ) -> BTreeMap<NodeId, Result<MemberSample, String>> {
+        in_words(self.try_members(view, timeout).await)
+    }
+
+    /// Like [`Self::members`], with typed errors.
+    #[doc(hidden)]
+    pub async fn try_members(
+        &self,
+        view: &ClusterView,
+        timeout: Duration,
+    ) -> BTreeMap<NodeId, Result<MemberSample, NoSample>> {
         self.forget_removed(view);
         let samples = join_all(view.members.iter().map(|member| self.member(member, timeout))).await;
         view.members.iter().map(|member| member.id).zip(samples).collect()
     }
 
-    async fn gateway(&self, gateway: &GatewayInfo, timeout: Duration) -> Result<GatewaySample, String> {
+    async fn gateway(&self, gateway: &GatewayInfo, timeout: Duration) -> Result<GatewaySample, NoSample> {
         let GatewayInfo { name, control_addr, .. } = gateway;
         let channel = self.channel(name, control_addr, Expect::Gateway(Some(name.clone())))?;
         let mut stub = GatewayStatisticsClient::new(channel).max_decoding_message_size(MAX_MESSAGE);
         let sample: GatewaySample = checked(timeout, stub.sample(SampleRequest {})).await?;
-        if sample.name == *name { Ok(sample) } else { Err(format!("another gateway answers at {control_addr}")) }
+        if sample.name != *name {
+            return Err(NoSample::Unanswered(format!("another gateway answers at {control_addr}")));
+        }
+        Ok(sample)
     }
 
-    async fn member(&self, member: &Member, timeout: Duration) -> Result<MemberSample, String> {
+    async fn member(&self, member: &Member, timeout: Duration) -> Result<MemberSample, NoSample> {
         let Member { id, name, control_addr, .. } = member;
         let channel = self.channel(name, control_addr, Expect::Member(Some(*id)))?;
         let mut stub = MemberStatisticsClient::new(channel).max_decoding_message_size(MAX_MESSAGE);
         let sample: MemberSample = checked(timeout, stub.sample(SampleRequest {})).await?;
-        if sample.id == *id { Ok(sample) } else { Err(format!("another member answers at {control_addr}")) }
+        if sample.id != *id {
+            return Err(NoSample::Unanswered(format!("another member answers at {control_addr}")));
+        }
+        Ok(sample)
     }
 
     fn channels(&self) -> MutexGuard<'_, BTreeMap<(String, String), Channel>> {
         self.channels.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn channel(&self, name: &str, addr: &str, expected: Expect) -> Result<Channel, String> {
+    fn channel(&self, name: &str, addr: &str, expected: Expect) -> Result<Channel, NoSample> {
         let (mut channels, key) = (self.channels(), (name.to_owned(), addr.to_owned()));
         if let Some(channel) = channels.get(&key) {
             return Ok(channel.clone());
         }
-        let channel = self.tls.channel(addr, expected, &DIAL).map_err(|error| format!("{addr}: {error}"))?;
+        let channel = self.tls.channel(addr, expected, &DIAL);
+        let channel = channel.map_err(|error| NoSample::Unanswered(format!("{addr}: {error}")))?;
         channels.insert(key, channel.clone());
         Ok(channel)
     }
@@ -112,14 +150,25 @@ impl Sampler {
     }
 }
 
+fn in_words<K: Ord, S>(samples: BTreeMap<K, Result<S, NoSample>>) -> BTreeMap<K, Result<S, String>> {
+    samples.into_iter().map(|(key, sample)| (key, sample.map_err(|error| error.to_string()))).collect()
+}
+
 async fn checked<P, T: TryFrom<P, Error = BadMessage>>(
     timeout: Duration,
     call: impl Future<Output = Result<Response<P>, Status>>,
-) -> Result<T, String> {
-    match tokio::time::timeout(timeout, call).await {
-        Ok(Ok(sample)) => T::try_from(sample.into_inner()).map_err(|bad| format!("invalid sample: {bad}")),
-        Ok(Err(status)) if status.code() == Code::Unimplemented => Err("its version has no live statistics".into()),
-        Ok(Err(status)) => Err(describe(&status)),
-        Err(_) => Err(format!("no answer within {} ms", timeout.as_millis())),
-    }
+) -> Result<T, NoSample> {
+    let why = match tokio::time::timeout(timeout, call).await {
+        Ok(Ok(sample)) => match T::try_from(sample.into_inner()) {
+            Ok(sample) => return Ok(sample),
+            Err(bad) => format!("invalid sample: {bad}"),
+        },
+        Ok(Err(status)) if status.code() == Code::Unimplemented => "its version has no live statistics".into(),
+        Ok(Err(status)) => match denial(&status) {
+            Some(why) => return Err(NoSample::Denied(why)),
+            None => describe(&status),
+        },
+        Err(_) => format!("no answer within {} ms", timeout.as_millis()),
+    };
+    Err(NoSample::Unanswered(why))
 }

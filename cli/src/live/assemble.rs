@@ -112,13 +112,14 @@ impl Observed {
             let pools = view.pools.iter().filter(|pool| pool.node == member.id).map(|pool| {
                 let (replicas, allotted) = placed.get(&(pool.node, &*pool.name)).copied().unwrap_or_default();
                 let answer = daemon.and_then(|daemon| daemon.answer()?.get(&pool.name));
-                // Raft records only large changes of the free space.
+                // Raft records only large changes of the free space, so only the node knows how much is used.
                 let measured = answer.map(|(sample, _)| (sample.capacity, sample.free)).filter(|space| space.0 > 0);
-                let (capacity, free) = measured.unwrap_or((pool.capacity, pool.free));
+                let capacity = measured.map_or(pool.capacity, |(capacity, _)| capacity);
+                let used = measured.map(|(capacity, free)| capacity.saturating_sub(free));
                 Pool {
                     name: pool.name.clone(),
                     kind: pool.kind.clone(),
-                    space: Space { capacity, used: capacity.saturating_sub(free), allotted },
+                    space: Space { capacity, used, allotted },
                     replicas,
                     has_problem: !status::pools::problems(view, pool).is_empty()
                         || status::pools::is_nearly_full(view, pool),
@@ -189,6 +190,12 @@ impl RollCall {
             (Some(false), _) => return MemberState::Down,
             (None, None) => return MemberState::Unknown,
             (Some(true), None) | (_, Some(Daemon::Answers(_))) => return MemberState::Up,
+            (_, Some(Daemon::Denies(why))) => {
+                let (cause, next) =
+                    (format!("access to {name}'s figures is denied: {why}"), super::IF_DENIED.to_owned());
+                self.silent.push(Finding { health: Health::Healthy, cause, next: Some(next) });
+                return MemberState::Up;
+            }
             (Some(true), Some(Daemon::Silent { since, why })) if self.now.duration_since(*since) >= LEADER_NOTICES => (
                 MemberState::Up,
                 format!("{name} is up, but this host cannot get its figures: {why}"),
@@ -208,7 +215,7 @@ impl RollCall {
         if self.silent.len() > MAX_SILENT_FINDINGS {
             let more = self.silent.split_off(MAX_SILENT_FINDINGS - 1);
             let (health, count) = (more[0].health, more.len());
-            let cause = format!("{count} more daemons do not answer this host");
+            let cause = format!("{count} more daemons give this host no figures");
             self.silent.push(Finding { health, cause, next: None });
         }
         self.silent

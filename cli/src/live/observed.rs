@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use client::stats::NoSample;
 use proto::cluster::{ClusterEvent, ClusterStatus};
 use proto::id::{NodeId, VolumeId};
 use proto::stats::{GatewaySample, MemberSample, PoolSample, VolumeSample};
@@ -13,14 +14,26 @@ use super::rates::{Meter, Reading};
 #[derive(Debug)]
 pub(super) enum Daemon<T> {
     Answers(T),
-    Silent { since: Instant, why: String },
+    Silent {
+        since: Instant,
+        why: String,
+    },
+    /// It runs, but the call was refused for this reason.
+    Denies(String),
 }
 
 impl<T> Daemon<T> {
     pub fn answer(&self) -> Option<&T> {
         match self {
             Self::Answers(answer) => Some(answer),
-            Self::Silent { .. } => None,
+            Self::Silent { .. } | Self::Denies(_) => None,
+        }
+    }
+
+    fn denial(&self) -> Option<&str> {
+        match self {
+            Self::Denies(why) => Some(why),
+            Self::Answers(_) | Self::Silent { .. } => None,
         }
     }
 }
@@ -51,7 +64,16 @@ impl Observed {
         self.status_error = answer.map(|status| self.status = Some((status, now))).err();
     }
 
-    pub fn record_members(&mut self, now: Instant, answers: BTreeMap<NodeId, Result<MemberSample, String>>) {
+    /// A daemon's reason for refusing this host, if no daemon has given it any figures.
+    pub fn denial(&self) -> Option<&str> {
+        let (members, gateways) = (self.members.values(), self.gateways.values());
+        if members.clone().any(|it| it.answer().is_some()) || gateways.clone().any(|it| it.answer().is_some()) {
+            return None;
+        }
+        members.filter_map(Daemon::denial).chain(gateways.filter_map(Daemon::denial)).next()
+    }
+
+    pub fn record_members(&mut self, now: Instant, answers: BTreeMap<NodeId, Result<MemberSample, NoSample>>) {
         record(&mut self.members, now, answers, |mut before: Pools, sample| {
             let (generation, uptime_us) = ((sample.started_unix_ms, 0), sample.uptime_us);
             let pools = sample.pools.into_iter().map(|pool| {
@@ -69,7 +91,7 @@ impl Observed {
         });
     }
 
-    pub fn record_gateways(&mut self, now: Instant, answers: BTreeMap<String, Result<GatewaySample, String>>) {
+    pub fn record_gateways(&mut self, now: Instant, answers: BTreeMap<String, Result<GatewaySample, NoSample>>) {
         record(&mut self.gateways, now, answers, |mut before: Volumes, sample| {
             let volumes = sample.volumes.into_iter().map(|volume| {
                 let reading = Reading {
@@ -91,7 +113,7 @@ impl Observed {
 fn record<K: Ord, S, T: Default>(
     daemons: &mut BTreeMap<K, Daemon<T>>,
     now: Instant,
-    answers: BTreeMap<K, Result<S, String>>,
+    answers: BTreeMap<K, Result<S, NoSample>>,
     update: impl Fn(T, S) -> T,
 ) {
     let mut before = std::mem::take(daemons);
@@ -99,8 +121,9 @@ fn record<K: Ord, S, T: Default>(
         let daemon = match (before.remove(&key), answer) {
             (Some(Daemon::Answers(figures)), Ok(sample)) => Daemon::Answers(update(figures, sample)),
             (_, Ok(sample)) => Daemon::Answers(update(T::default(), sample)),
-            (Some(Daemon::Silent { since, .. }), Err(why)) => Daemon::Silent { since, why },
-            (_, Err(why)) => Daemon::Silent { since: now, why },
+            (_, Err(NoSample::Denied(why))) => Daemon::Denies(why),
+            (Some(Daemon::Silent { since, .. }), Err(NoSample::Unanswered(why))) => Daemon::Silent { since, why },
+            (_, Err(NoSample::Unanswered(why))) => Daemon::Silent { since: now, why },
         };
         daemons.insert(key, daemon);
     }

@@ -74,7 +74,8 @@ pub(crate) struct Finding {
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub(crate) struct Space {
     pub capacity: u64,
-    pub used: u64,
+    /// The sum over the pools whose nodes answer; `None` if none does.
+    pub used: Option<u64>,
     /// The full size of the replicas, which may be thin.
     pub allotted: u64,
 }
@@ -83,7 +84,7 @@ impl Space {
     pub fn of<'a>(pools: impl IntoIterator<Item = &'a Pool>) -> Self {
         pools.into_iter().fold(Self::default(), |sum, Pool { space, .. }| Self {
             capacity: sum.capacity.saturating_add(space.capacity),
-            used: sum.used.saturating_add(space.used),
+            used: sum.used.into_iter().chain(space.used).reduce(u64::saturating_add),
             allotted: sum.allotted.saturating_add(space.allotted),
         })
     }

@@ -154,8 +154,8 @@ fn pool_row(node: &Member, pool: &Pool) -> Row {
 }
 
 fn space(Space { capacity, used, .. }: Space) -> [Option<String>; 3] {
-    [size::show(used), size::show(capacity), percent(used as f64 / capacity as f64)]
-        .map(|it| (capacity > 0).then_some(it))
+    [used.map(size::show), Some(size::show(capacity)), used.map(|used| percent(used as f64 / capacity as f64))]
+        .map(|cell| cell.filter(|_| capacity > 0))
 }
 
 fn permitted(limit: &Limit) -> String {

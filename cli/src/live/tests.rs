@@ -1,5 +1,6 @@
 use std::time::{Duration, Instant};
 
+use client::stats::NoSample;
 use proto::cluster::{ClusterStatus, LimitKind, ReplicaCondition};
 use proto::id::NodeId;
 use proto::stats::{GatewaySample, LimitSample, MemberSample, OpCounters, VolumeSample};
@@ -45,7 +46,13 @@ impl Scene {
     }
 
     fn silent_nodes(&mut self, silent: &[u64]) -> &mut Self {
-        let answer = |id| if silent.contains(&id) { Err("refused".to_owned()) } else { Ok(MemberSample::default()) };
+        let answer = |id| {
+            if silent.contains(&id) {
+                Err(NoSample::Unanswered("refused".to_owned()))
+            } else {
+                Ok(MemberSample::default())
+            }
+        };
         self.observed.record_members(self.now(), (1..=3).map(|id| (NodeId(id), answer(id))).collect());
         self
     }
@@ -118,6 +125,18 @@ fn a_silent_node_is_unreachable_until_the_leader_has_judged_it() {
     let down = scene.status(Ok(down)).snapshot();
     assert_eq!(down.members[1].state, MemberState::Down);
     assert_eq!(down.volumes[0].mirrors[0].replicas[1].state, ReplicaState::Missing);
+}
+
+#[test]
+fn a_refusal_is_not_reported_as_silence() {
+    let mut scene = Scene::new(status());
+    let denied = (1..=3).map(|id| (NodeId(id), Err(NoSample::Denied("it needs an admin identity".to_owned()))));
+    scene.observed.record_members(scene.now(), denied.collect());
+    let snapshot = scene.snapshot();
+    assert!(snapshot.members.iter().all(|member| member.state == MemberState::Up));
+    assert_eq!(snapshot.findings[0].cause, "access to node-1's figures is denied: it needs an admin identity");
+    assert_eq!(scene.observed.denial(), Some("it needs an admin identity"));
+    assert_eq!(scene.gateway(tank(0)).observed.denial(), None);
 }
 
 #[test]

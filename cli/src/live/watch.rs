@@ -11,7 +11,7 @@ use proto::cluster::{ClusterStatus, ClusterView, EventQuery};
 use super::Snapshot;
 use super::observed::Observed;
 use crate::config::Cluster;
-use crate::failure::Outcome;
+use crate::failure::{ErrorKind, Failure, Outcome};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A cluster with more volumes than this is polled half as often, because its answers are large.
@@ -77,6 +77,17 @@ impl Watch {
         tokio::join!(self.sample_members(), self.sample_gateways());
     }
 
+    /// Takes the first samples, and fails if the daemons refuse to give this host any.
+    pub async fn check_access(&self) -> Outcome {
+        self.sample().await;
+        match self.observed().denial() {
+            Some(why) => Err(Failure::new(format!("access to the statistics is denied: {why}"))
+                .of_kind(ErrorKind::Denied)
+                .next(super::IF_DENIED)),
+            None => Ok(()),
+        }
+    }
+
     pub fn snapshot(&self) -> Snapshot {
         let unix_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
         self.observed().snapshot(Instant::now(), unix_ms)
@@ -114,12 +125,12 @@ impl Watch {
     }
 
     async fn sample_members(&self) {
-        let answers = self.sampler.members(&self.daemons(), SAMPLE_TIMEOUT).await;
+        let answers = self.sampler.try_members(&self.daemons(), SAMPLE_TIMEOUT).await;
         self.observed().record_members(Instant::now(), answers);
     }
 
     async fn sample_gateways(&self) {
-        let answers = self.sampler.gateways(&self.daemons(), SAMPLE_TIMEOUT).await;
+        let answers = self.sampler.try_gateways(&self.daemons(), SAMPLE_TIMEOUT).await;
         self.observed().record_gateways(Instant::now(), answers);
     }
 

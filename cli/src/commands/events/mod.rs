@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
+use client::control::ControlError;
 use jiff::{Span, SpanRelativeTo, Timestamp};
 use proto::cluster::{ClusterEvent, EventKind, EventPage, EventQuery, Severity};
 use serde_json::json;
@@ -92,9 +93,8 @@ fn line(event: &ClusterEvent) -> String {
     format!("{}  {:8}  {:8}  {caller}{}", time.unwrap_or_default(), event.severity, event.kind, event.message)
 }
 
-async fn fetch(cluster: &Cluster, after: u64) -> Outcome<EventPage> {
-    let page = cluster.control.events(EventQuery { after, limit: u64::MAX }).await;
-    page.map_err(|error| Failure::control(&format!("cluster {}", cluster.config.name), &error))
+async fn fetch(cluster: &Cluster, after: u64) -> Result<EventPage, ControlError> {
+    cluster.control.events(EventQuery { after, limit: u64::MAX }).await
 }
 
 /// Runs one of these verbs.
@@ -102,7 +102,8 @@ pub async fn run(config: Option<&Path>, Verb::Events(args): Verb) -> Outcome {
     let cluster = Cluster::with_patience(config, Duration::from_secs(4))?;
     // This checks that the members belong to the file's cluster.
     cluster.status(true).await?;
-    let EventPage { events, stale } = fetch(&cluster, 0).await?;
+    let failed = |error| Failure::control(&format!("cluster {}", cluster.config.name), &error);
+    let EventPage { events, stale } = fetch(&cluster, 0).await.map_err(failed)?;
     let mut last = events.last().map_or(0, |event| event.seq);
     let events = args.select(events);
     let events = &events[events.len().saturating_sub(args.limit.unwrap_or(usize::MAX))..];
@@ -118,7 +119,11 @@ pub async fn run(config: Option<&Path>, Verb::Events(args): Verb) -> Outcome {
     let mut was_stale = stale;
     while args.follow && !output::has_failed() {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let page = fetch(&cluster, last).await.unwrap_or(EventPage { events: Vec::new(), stale: true });
+        let page = match fetch(&cluster, last).await {
+            Ok(page) => page,
+            Err(denied @ ControlError::Denied { .. }) => return Err(failed(denied)),
+            Err(_) => EventPage { events: Vec::new(), stale: true },
+        };
         if !std::mem::replace(&mut was_stale, page.stale) && page.stale {
             render::aside("warning: no quorum answers; waiting for one");
         }

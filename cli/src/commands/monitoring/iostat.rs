@@ -49,7 +49,7 @@ pub(super) async fn run(config: Option<&Path>, args: IostatArgs) -> Outcome {
     watch.follow_status();
     let only = args.only.or(args.volume.as_ref().map(|_| Kind::Volumes));
     let kinds: Vec<Kind> = Kind::ALL.into_iter().filter(|kind| only.is_none_or(|only| only == *kind)).collect();
-    watch.sample().await;
+    watch.check_access().await?;
     let mut ticks = tokio::time::interval(args.interval.unwrap_or(Duration::from_secs(1)));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks.tick().await;

@@ -21,6 +21,7 @@ pub(super) async fn run(config: Option<&Path>) -> Outcome {
     }
     let watch = Watch::new(config, Watch::ONE_SECOND)?;
     watch.connect().await?;
+    watch.check_access().await?;
     watch.follow_status();
     watch.follow_samples();
     let signals = StopSignals::catch()?;
