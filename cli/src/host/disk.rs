@@ -104,10 +104,15 @@ impl Disk {
         fs::read(self.0.join("device/vpd_pg80")).ok()
     }
 
-    /// The link that udev derives from the volume's id.
+    /// Makes udev apply its rules to the device again.
+    pub fn announce_change(&self) -> Outcome {
+        set(self.0.join("uevent"), "change")
+    }
+
+    /// The link that udev derives from the volume's NAA 3 designator. A map may have a second `wwn-` link.
     pub fn stable_path(&self) -> Option<PathBuf> {
         children(Path::new("/dev/disk/by-id"))
-            .filter(|link| name(link).starts_with("wwn-"))
+            .filter(|link| name(link).starts_with("wwn-0x3"))
             .find(|link| fs::canonicalize(link).is_ok_and(|target| target == self.node()))
     }
 

@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use proto::cluster::{ANY_INITIATOR, Chap, StoredChap, VolumeInfo};
+use proto::cluster::{ANY_INITIATOR, Chap, Principal, StoredChap, VolumeInfo};
 
 use crate::commands::access::read_identity;
 use crate::config::Cluster;
-use crate::failure::{Failure, Outcome};
+use crate::failure::{ErrorKind, Failure, Outcome};
 use crate::volume::access;
 
 /// Secrets for an entry that `allow-initiator` made.
@@ -74,6 +74,15 @@ pub(super) async fn choose(
             return Err(Failure::new(format!("{} uses volume {name} under this host's name, {host}", other.address))
                 .next("give this host its own name from `iscsi-iname` in /etc/iscsi/initiatorname.iscsi"));
         }
+    }
+    if cluster.control.tls().principal().is_some_and(|principal| !matches!(principal, Principal::Admin(_))) {
+        return Err(Failure::new(format!(
+            "access denied: this host has no credentials for volume {name}, and no admin identity to create them"
+        ))
+        .of_kind(ErrorKind::Denied)
+        .next(format!(
+            "run `cluster allow-initiator {name} {host}` on a host with an admin identity, then repeat the command"
+        )));
     }
     access::admit(cluster, name, host).await
 }

@@ -1,7 +1,8 @@
 //! `cluster connect-volume` and `disconnect-volume`: a volume as a disk of this host.
 //!
-//! The only persistent state is open-iscsi's node records, dm-multipath's list of devices and the enabled `md99-volume@NAME.service`. Disconnecting, and
-//! logging in at boot, therefore need no answer from the cluster.
+//! The only persistent state is open-iscsi's node records, dm-multipath's list of devices, a note of a deferred
+//! change to multipath, and the enabled `md99-volume@NAME.service`. Disconnecting, and logging in at boot, therefore need
+//! no answer from the cluster.
 
 mod credentials;
 mod portals;
@@ -20,7 +21,7 @@ use crate::config::{Cluster, ClusterConfig, DEFAULT_PATH};
 use crate::failure::{Failure, Outcome};
 use crate::host::disk::KernelSession;
 use crate::host::iscsiadm::{Iscsiadm, Startup};
-use crate::host::multipath::Multipath;
+use crate::host::multipath::{Deferred, Multipath};
 use crate::host::node_record;
 use crate::host::systemctl::VolumeUnit;
 use crate::remote::OwnGateway;
@@ -135,16 +136,31 @@ pub async fn connect(config: Option<&Path>, args: ConnectArgs) -> Outcome {
     for session in &sessions {
         portals::check_reusable(session, volume, &portals)?;
     }
+    let unit = VolumeUnit::find(instance(&iqn)).await?;
+    let (deferred, mut in_use) = (Deferred::for_target(&iqn), None);
     if let Some(multipath) = &multipath {
-        session::check_paths_are_free(&sessions, name).await?;
+        in_use = match session::busy_single_path(&sessions).await {
+            // Only the unit can hand the volume over at boot.
+            Some((_, uses)) if unit.is_none() => {
+                return Err(uses.while_doing(&format!(
+                    "volume {name} has two gateways now, so dm-multipath must take over its disk"
+                )));
+            }
+            found => found.map(|(disk, _)| disk),
+        };
         multipath.configure().await?;
         // A session keeps the timeouts of its login, and those of a single path never let it fail.
-        if sessions.iter().filter_map(KernelSession::disk).all(|disk| disk.map().is_none()) {
+        if in_use.is_none() && sessions.iter().filter_map(KernelSession::disk).all(|disk| disk.map().is_none()) {
             log_out(&iscsiadm, name, false).await?;
         }
     }
+    let is_deferred = in_use.is_some();
+    if is_deferred {
+        deferred.write(volume.id.0)?;
+    } else {
+        deferred.remove()?;
+    }
 
-    let unit = VolumeUnit::find(instance(&iqn)).await?;
     let startup = if unit.is_some() { Startup::Manual } else { Startup::Automatic };
     iscsiadm.set_records(&portals.all, multipath.is_some(), startup).await?;
     node_record::set_credentials(&iqn, probe.chap.as_ref())?;
@@ -155,16 +171,28 @@ pub async fn connect(config: Option<&Path>, args: ConnectArgs) -> Outcome {
         ));
     }
     let portal = portals.reachable[0];
-    let disk = log_in(&iscsiadm, name, &portal.to_string(), multipath.as_ref()).await?;
-    for other in &portals.reachable[1..] {
-        log_in(&iscsiadm, name, &other.to_string(), multipath.as_ref()).await?;
-    }
+    let disk = match in_use {
+        Some(disk) => {
+            render::aside(format!(
+                "warning: volume {name} is in use, so it keeps its single path until the next boot; to get both paths \
+                 sooner, unmount or release it and repeat this command"
+            ));
+            disk
+        }
+        None => {
+            let disk = log_in(&iscsiadm, name, &portal.to_string(), multipath.as_ref()).await?;
+            for other in &portals.reachable[1..] {
+                log_in(&iscsiadm, name, &other.to_string(), multipath.as_ref()).await?;
+            }
+            disk
+        }
+    };
     let device = device_path(&disk).await?;
     match &unit {
         Some(unit) => unit.enable().await?,
-        None => eprintln!(
+        None => render::aside(
             "warning: md99-volume@.service is not available; after a reboot, open-iscsi tries to log in only briefly \
-             and with the kernel's default command timeout"
+             and with the kernel's default command timeout",
         ),
     }
 
@@ -172,7 +200,8 @@ pub async fn connect(config: Option<&Path>, args: ConnectArgs) -> Outcome {
         let unit = unit.as_ref().map(VolumeUnit::name);
         render::json(&json!({
             "volume": name, "device": device, "kernel_device": disk.node(), "iqn": iqn, "portal": portal, "unit": unit,
-            "portals": portals.all.iter().map(|(portal, _)| portal).collect::<Vec<_>>(), "multipath": multipath.is_some(),
+            "portals": portals.all.iter().map(|(portal, _)| portal).collect::<Vec<_>>(),
+            "multipath": multipath.is_some() && !is_deferred, "multipath_at_next_boot": multipath.is_some(),
         }));
     } else {
         render::line(device.display());
@@ -198,11 +227,13 @@ pub async fn disconnect(config: Option<&Path>, args: DisconnectArgs) -> Outcome 
         log_out(&iscsiadm, name, true).await?;
         let fstab = proto::file::read_text("/etc/fstab").unwrap_or_default();
         if fstab.lines().any(|line| !line.trim_start().starts_with('#') && line.contains(unit.name())) {
-            eprintln!("warning: /etc/fstab still has a line for volume {name}");
+            render::aside(format!("warning: /etc/fstab still has a line for volume {name}"));
         }
     }
     iscsiadm.delete_records().await?;
-    eprintln!("volume {name} {}", if was_connected { "is disconnected" } else { "was not connected to this host" });
+    Deferred::for_target(&iqn).remove()?;
+    let state = if was_connected { "is disconnected" } else { "was not connected to this host" };
+    render::aside(format!("volume {name} {state}"));
     match OwnGateway::beside(config.unwrap_or(Path::new(DEFAULT_PATH))) {
         Some(own) => own.close(&Cluster::find(config)?, name.rsplit(':').next().unwrap_or(name)).await,
         None => Ok(()),

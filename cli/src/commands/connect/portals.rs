@@ -112,8 +112,9 @@ async fn try_login(volume: &VolumeInfo, of: &VolumePortal, portal: SocketAddr, p
     };
     Err(failed(&why).next(if portal.ip().is_loopback() {
         format!(
-            "a loopback portal serves only its own host: if {gateway_name} runs elsewhere, give `portal` a network \
-             address in its configuration; otherwise check that it is running"
+            "a loopback portal serves only its own host: if {gateway_name} runs elsewhere, run `cluster set-portal \
+             ADDRESS` there, or use this host's gateway with `cluster export-volume {name} --gateway NAME`; otherwise \
+             check that it is running"
         )
     } else {
         format!("check that {gateway_name} is running (`cluster list-gateways`) and that no firewall blocks the portal")

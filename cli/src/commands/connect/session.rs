@@ -10,7 +10,8 @@ use tokio::time::{Instant, sleep};
 use crate::failure::{Failure, Outcome};
 use crate::host::disk::{self, Disk, KernelSession};
 use crate::host::iscsiadm::Iscsiadm;
-use crate::host::multipath::Multipath;
+use crate::host::multipath::{Deferred, Multipath};
+use crate::render;
 
 /// Limit for the kernel to scan the disk, and again for udev to link it.
 const DEVICE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -27,12 +28,20 @@ pub(super) async fn log_in_when_served(iscsiadm: &Iscsiadm, name: &str, wanted: 
             .next(format!("run `cluster connect-volume {name}`")));
     }
     let multipath = if portals.len() > 1 { Some(Multipath::find()?) } else { None };
+    let deferred = Deferred::for_target(iscsiadm.iqn());
+    if let Some(multipath) = multipath.as_ref().filter(|_| deferred.volume().is_some()) {
+        if !KernelSession::all(iscsiadm.iqn()).is_empty() {
+            // The volume is still in use through its single path.
+            return Ok(());
+        }
+        multipath.claim(&deferred).await?;
+    }
     let persist = async |portal: &String| {
         let mut reported = String::new();
         while let Err(failure) = log_in(iscsiadm, name, portal, multipath.as_ref()).await {
             if reported != failure.to_string() {
                 reported = failure.to_string();
-                eprintln!("waiting for volume {name} at {portal}: {reported}");
+                render::aside(format!("waiting for volume {name} at {portal}: {reported}"));
             }
             sleep(RETRY_INTERVAL).await;
         }
@@ -70,13 +79,14 @@ pub(super) async fn log_in(
     })
 }
 
-/// Refuses to add a second path while the first is in use as a plain disk, which dm-multipath could not take over.
-pub(super) async fn check_paths_are_free(sessions: &[KernelSession], name: &str) -> Outcome {
+/// The plain disk through which the volume is in use, if any, and its uses. dm-multipath cannot take over such a disk.
+pub(super) async fn busy_single_path(sessions: &[KernelSession]) -> Option<(Disk, Failure)> {
     for disk in sessions.iter().filter_map(KernelSession::disk).filter(|disk| disk.map().is_none()) {
-        let what = format!("volume {name} has two gateways now, so dm-multipath must take over its disk");
-        disk.claim().await.map_err(|failure| failure.while_doing(&what))?;
+        if let Err(uses) = disk.claim().await {
+            return Some((disk, uses));
+        }
     }
-    Ok(())
+    None
 }
 
 /// Ends every session, unless the device is in use. With `for_good`, dm-multipath forgets the volume too.
@@ -107,8 +117,15 @@ pub(super) async fn log_out(iscsiadm: &Iscsiadm, name: &str, for_good: bool) -> 
 pub(super) async fn device_path(disk: &Disk) -> Outcome<PathBuf> {
     let node = disk.node();
     if !disk::has_udev() {
-        eprintln!("warning: udev is not running, so there is no stable path; {} can change", node.display());
+        render::aside(format!(
+            "warning: udev is not running, so there is no stable path; {} can change",
+            node.display()
+        ));
         return Ok(node);
+    }
+    if disk.stable_path().is_none() && !disk.mapper_name().is_empty() {
+        // The map may be older than md99's udev rules.
+        disk.announce_change()?;
     }
     wait_for(|| disk.stable_path()).await.ok_or_else(|| {
         Failure::new(format!("the volume is connected as {}, but udev made no link for it", node.display()))
