@@ -20,6 +20,8 @@ pub mod join;
 pub mod membership;
 pub mod monitoring;
 pub mod node;
+#[doc(hidden)]
+pub mod portal;
 pub mod recovery;
 pub mod security;
 pub mod status;

@@ -1,9 +1,26 @@
-//! The systemd unit that logs in to a volume at boot.
+//! The systemd units of a client: the login to a volume at boot, and the gateway.
 
 use std::path::Path;
 
 use super::tool::Tool;
 use crate::failure::Outcome;
+
+const GATEWAY_UNIT: &str = "md99-gateway.service";
+
+fn systemctl() -> Option<Tool> {
+    Tool::find("systemctl").filter(|_| Path::new("/run/systemd/system").is_dir())
+}
+
+/// Restarts the packaged gateway. Returns false, and does nothing, unless its unit is running or trying to.
+pub async fn restart_gateway() -> Outcome<bool> {
+    let Some(systemctl) = systemctl() else { return Ok(false) };
+    let state = systemctl.run(&["show", "--property=ActiveState", "--value", GATEWAY_UNIT], &[]).await?;
+    if !["active", "activating", "failed"].contains(&state.trim()) {
+        return Ok(false);
+    }
+    let restarted = systemctl.run(&["restart", GATEWAY_UNIT], &[]).await;
+    restarted.map(|_| true).map_err(|failure| failure.next(format!("see `journalctl -u {GATEWAY_UNIT}`")))
+}
 
 /// One instance of `md99-volume@.service`.
 pub struct VolumeUnit {
@@ -14,9 +31,7 @@ pub struct VolumeUnit {
 impl VolumeUnit {
     /// `None` if this host does not run systemd or lacks the unit file.
     pub async fn find(volume: &str) -> Outcome<Option<Self>> {
-        let Some(systemctl) = Tool::find("systemctl").filter(|_| Path::new("/run/systemd/system").is_dir()) else {
-            return Ok(None);
-        };
+        let Some(systemctl) = systemctl() else { return Ok(None) };
         // Every character of a volume name is valid in a unit name. Like the IQN, the unit ignores case.
         let name = format!("md99-volume@{}.service", volume.to_ascii_lowercase());
         let state = systemctl.run(&["show", "--property=LoadState", "--value", &name], &[]).await?;
