@@ -18,7 +18,7 @@ use super::Error;
 pub(super) enum Admission {
     /// Open the session under this name.
     Open(String),
-    /// Make the gateways close the volume first.
+    /// Reserve the volume first, which makes the gateways close it.
     Claim,
     /// The leader may not have heard from a live owner or gateway yet. Read the status again.
     Undecided,
@@ -34,7 +34,6 @@ pub(super) struct Facts {
     export: Option<String>,
     /// The library client that has claimed the volume.
     claim: Option<String>,
-    is_in_maintenance: bool,
     /// The owner of the open session, unless that is a maintenance session.
     owner: Option<String>,
     /// Time since the leader last heard from that session; `None` if it never has.
@@ -57,7 +56,6 @@ impl Facts {
             may_borrow,
             export: volume.export.clone(),
             claim: volume.healing.claim.clone(),
-            is_in_maintenance: volume.is_in_maintenance(),
             owner: volume.session.owner().filter(|_| !volume.is_in_maintenance()).map(str::to_owned),
             owner_silent_ms: report.map(|report| age(report.heard_unix_ms)),
             gateway: gateways
@@ -89,7 +87,7 @@ pub(super) fn decide(facts: Facts, waited: bool) -> Result<Admission, Error> {
         }
     }
     match (facts.own_name, facts.gateway) {
-        (Some(_), _) if (is_exported || facts.is_in_maintenance) && !is_claimed => Ok(Admission::Claim),
+        (Some(_), _) if facts.may_borrow && !is_claimed => Ok(Admission::Claim),
         (Some(own_name), _) => Ok(Admission::Open(own_name)),
         (None, Some((gateway, silent_ms))) if silent_ms < LEASE_MS => Ok(Admission::Open(gateway)),
         (None, None) if !waited => Ok(Admission::Undecided),
@@ -126,14 +124,14 @@ mod tests {
     }
 
     #[test]
-    fn client_with_its_own_name_needs_no_gateway_and_claims_only_from_gateways() {
+    fn client_with_its_own_name_needs_no_gateway_and_borrows_only_from_gateways() {
         let some = |name: &str| Some(name.to_owned());
         let free = Facts { volume: "v".into(), own_name: some("me@h"), may_borrow: true, ..Facts::default() };
         let served = Facts { export: some("g"), owner: some("g"), owner_silent_ms: Some(0), ..free.clone() };
         let open = || Ok(Admission::Open("me@h".into()));
         for (facts, expected) in [
-            (free.clone(), open()),
-            (Facts { is_in_maintenance: true, ..free }, Ok(Admission::Claim)),
+            (Facts { may_borrow: false, ..free.clone() }, open()),
+            (free, Ok(Admission::Claim)),
             (served.clone(), Ok(Admission::Claim)),
             (Facts { claim: some("me@h"), ..served.clone() }, open()),
             (Facts { claim: some("other@h"), ..served.clone() }, in_use("other@h", false)),

@@ -18,7 +18,7 @@
 //!
 //! - `admission`: decides whether a volume may be opened, and under which name;
 //! - `allocation`: the query for the mapped parts of a volume;
-//! - `opening`: obtains the session, and first claims a volume that a gateway has open;
+//! - `opening`: obtains the session, and first claims a volume that it borrows;
 //! - `owner`: the thread that owns one open volume, from opening the session to releasing it;
 //! - `queue`: requests in flight on that thread;
 //! - `handle`: the caller's side of a request.
@@ -153,7 +153,8 @@ impl Client {
 
     /// Like [`open`](Self::open) or [`open_with_key`](Self::open_with_key), but also takes an exported volume from its
     /// gateways, which ends the sessions of its initiators. The export stays in place. The gateways serve the volume
-    /// again when it is closed here, or when this client has not renewed its lease for 6 seconds.
+    /// again when it is closed here, or when this client has not renewed its lease for 6 seconds. Until then, no
+    /// export or verify takes the volume over.
     ///
     /// # Errors
     /// As for those methods. Below feature level 4, an exported volume is still [`Error::InUse`].

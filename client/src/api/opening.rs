@@ -25,7 +25,7 @@ const NAME_PART_CHARS: usize = 40;
 pub(super) struct OpenRequest {
     pub volume: String,
     pub key: Option<Arc<VolumeKey>>,
-    /// An exported volume is borrowed, not refused.
+    /// The client claims the volume, so an export neither prevents nor ends its session.
     pub may_borrow: bool,
 }
 

@@ -279,7 +279,7 @@ pub struct VolumeHealing {
     pub scrub: Option<Scrub>,
     /// The last scrub that finished.
     pub last_scrub: Option<Scrub>,
-    /// The library client that waits for the gateways to close the volume. Needs feature level 4.
+    /// See [`VolumeInfo::borrower`]. Needs feature level 4.
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub claim: Option<String>,

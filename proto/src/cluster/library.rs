@@ -18,11 +18,11 @@ impl VolumeSession {
 }
 
 impl VolumeInfo {
-    /// The library client for which the gateways leave the volume closed: it has claimed the volume, or has an exported
-    /// volume open. The gateways resume when the client closes the volume or stops renewing its lease.
+    /// The library client for which the gateways leave the volume closed, even if it is exported. They resume when the
+    /// client closes the volume or stops renewing its lease.
     #[doc(hidden)]
     pub fn borrower(&self) -> Option<&str> {
-        self.healing.claim.as_deref().or(self.session.library_client().filter(|_| self.export.is_some()))
+        self.healing.claim.as_deref()
     }
 
     /// Whether an import has begun to write and has not finished. No gateway offers such a volume to hosts.

@@ -123,11 +123,10 @@ fn forgotten_proposal_result_is_inferred_from_the_metadata() {
 
 #[test]
 fn gateway_closes_a_borrowed_volume_and_does_not_offer_an_incomplete_one() {
-    let mut volumes: Vec<_> = (1..=3).map(|n| volume(n, Some("a"))).collect();
+    let mut volumes: Vec<_> = (1..=2).map(|n| volume(n, Some("a"))).collect();
     volumes[0].healing.claim = Some("copy@host".into());
-    volumes[1].session.state = SessionState::Open { gateway: "copy@host".into() };
-    volumes[2].healing.incomplete = true;
-    assert_eq!(wants(&view(volumes), "a", |_| true), BTreeMap::from([(id(3), Want::Open)]));
+    volumes[1].healing.incomplete = true;
+    assert_eq!(wants(&view(volumes), "a", |_| true), BTreeMap::from([(id(2), Want::Open)]));
 }
 
 #[test]

@@ -44,8 +44,14 @@ impl Metadata {
             volume.options.failover.replaces == Some(session.epoch) && volume.export.as_ref() == Some(&gateway);
         // R3: a remote gateway answers reads from its cache, so attaching to the replicas would not fence it.
         let must_wait = session.is_remote() && !mutant::is(Mutant::RemoteLeaseCutShort);
-        // A restart or a promotion says that a gateway's session is dead. Neither says that of a library client's.
-        let is_successor = (session.owner() == Some(&gateway) || is_promoted) && session.library_client().is_none();
+        let is_successor = if session.library_client().is_some() {
+            // An export takes the volume from a client that has not claimed it.
+            volume.export.as_ref() == Some(&gateway)
+        } else if is_library_client(&gateway) {
+            volume.is_in_maintenance()
+        } else {
+            session.owner() == Some(&gateway) || is_promoted
+        };
         if let Some(owner) = session.owner()
             && !verdict.ended
             && (must_wait || !take_over && !is_successor)
@@ -64,7 +70,6 @@ impl Metadata {
         // An earlier forced recovery did not accept the loss of data that the new session may wait for.
         volume.recover_unix_ms = None;
         volume.options.failover.replaces = None;
-        volume.healing.claim = None;
         change.0 = true;
         Ok(Answer::Opened { volume: id, epoch, previous, old_ended: verdict.ended })
     }
@@ -78,6 +83,7 @@ impl Metadata {
     ) -> Result<Answer, Refusal> {
         let volume = self.owned_volume(volume, epoch)?;
         let gateway = volume.session.owner().unwrap_or_default().to_owned();
+        volume.healing.claim.take_if(|client| *client == gateway);
         change.set(&mut volume.session.state, SessionState::Closed { gateway, clean });
         Ok(Answer::Done)
     }

@@ -9,7 +9,7 @@ use crate::metadata::state::{Answer, Change, Metadata};
 /// A change of this part of the metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LibraryCommand {
-    /// Reserves the volume's next session for `client`. The gateways close the volume, and its export stays.
+    /// Reserves the volume for `client`, until it has closed its session. The gateways close the volume, and its export stays.
     Claim { volume: VolumeId, client: String },
     /// Ends the claim and the session of `client`, if it has either. The leader proposes this for a silent borrower.
     DropClaim { volume: VolumeId, client: String },
@@ -114,17 +114,25 @@ mod tests {
         bench.ok(Command::CloseSession { volume, epoch: Epoch(1), clean: true });
         assert!(is_in_use(bench.open("a", true, true)) && is_in_use(bench.open("other@host", false, true)));
         assert!(matches!(bench.open(CLIENT, false, true), Answer::Opened { .. }));
+        bench.ok(Command::CloseSession { volume, epoch: Epoch(2), clean: true });
         let volume = &bench.machine.volumes()[&volume];
-        assert_eq!(
-            (volume.export.as_deref(), volume.borrower(), &volume.healing.claim),
-            (Some("a"), Some(CLIENT), &None)
-        );
+        assert_eq!((volume.export.as_deref(), volume.borrower()), (Some("a"), None));
     }
 
     #[test]
-    fn live_library_session_is_not_replaced_even_under_its_own_name() {
+    fn live_borrower_is_not_replaced_even_under_its_own_name() {
         let (mut bench, _) = borrowed();
         assert!(["a", CLIENT, "other@host"].into_iter().all(|owner| is_in_use(bench.open(owner, false, false))));
+    }
+
+    #[test]
+    fn session_without_a_claim_yields_only_to_an_export() {
+        let (mut bench, volume) = exported();
+        bench.ok(Command::ExportVolume { volume, gateway: None });
+        assert!(matches!(bench.open(CLIENT, false, true), Answer::Opened { .. }));
+        assert!(["a", CLIENT, "other@host"].into_iter().all(|owner| is_in_use(bench.open(owner, false, false))));
+        bench.ok(Command::ExportVolume { volume, gateway: Some("a".into()) });
+        assert!(matches!(bench.open("a", false, false), Answer::Opened { old_ended: false, .. }));
     }
 
     #[test]
