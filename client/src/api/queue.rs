@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use bytes::Bytes;
+use client_export::losses::{FlushStamp, FlushVerdict, LossHistory};
 use rustc_hash::FxHashMap;
 use tokio::sync::{Notify, OwnedSemaphorePermit, oneshot, watch};
 
@@ -31,13 +32,15 @@ pub(super) fn range_of(request: &BlockRequest) -> (u64, u64) {
 
 struct InFlight {
     submission: Submission,
-    /// [`DeviceState::power_on`] when the request started.
-    power_on: u64,
+    /// The cache losses that preceded the request.
+    stamp: FlushStamp,
 }
 
 pub(super) struct Queue {
     pub(super) device: Rc<dyn BlockDevice>,
     state: watch::Receiver<DeviceState>,
+    /// No loss is ever acknowledged here, so every flush after a loss fails.
+    losses: LossHistory,
     next_tag: Cell<u64>,
     in_flight: RefCell<FxHashMap<u64, InFlight>>,
     /// Requests that overlap a cancelled write, and flushes to repeat.
@@ -51,6 +54,7 @@ impl Queue {
         Rc::new(Self {
             state: device.watch(),
             device,
+            losses: LossHistory::fresh(),
             next_tag: Cell::new(0),
             in_flight: RefCell::default(),
             deferred: RefCell::default(),
@@ -68,8 +72,8 @@ impl Queue {
         }
         let tag = self.next_tag.replace(self.next_tag.get() + 1);
         let request = submission.request.clone();
-        let power_on = self.state.borrow().power_on;
-        self.in_flight.borrow_mut().insert(tag, InFlight { submission, power_on });
+        let stamp = self.losses.stamp(*self.state.borrow());
+        self.in_flight.borrow_mut().insert(tag, InFlight { submission, stamp });
         let sink: Rc<dyn CompletionSink> = self.clone();
         self.device.submit(&sink, tag, request);
     }
@@ -96,7 +100,7 @@ impl Queue {
 
     /// Whether writes that completed in this session were lost with the replicas' caches (R9).
     pub(super) fn has_lost_writes(&self) -> bool {
-        self.state.borrow().own_lost > 0
+        self.losses.has_lost_writes(*self.state.borrow())
     }
 
     /// Starts no further request. Requests in flight still complete.
@@ -114,12 +118,12 @@ impl Queue {
 
 impl CompletionSink for Queue {
     fn complete(&self, tag: u64, outcome: BlockOutcome) {
-        let Some(InFlight { submission, power_on }) = self.in_flight.borrow_mut().remove(&tag) else { return };
+        let Some(InFlight { submission, stamp }) = self.in_flight.borrow_mut().remove(&tag) else { return };
         let is_flush = submission.request == BlockRequest::Flush;
+        let verdict = is_flush.then(|| self.losses.verdict(stamp, *self.state.borrow(), &outcome));
         let result = match outcome {
-            _ if is_flush && self.has_lost_writes() => Err(Error::WritesLost),
-            // The flush failed only to report writes that an earlier session lost.
-            BlockOutcome::WriteFailed if is_flush && self.state.borrow().power_on != power_on => {
+            _ if verdict == Some(FlushVerdict::Fails) => Err(Error::WritesLost),
+            _ if verdict == Some(FlushVerdict::Repeat) => {
                 self.deferred.borrow_mut().push(submission);
                 return self.retry.notify_one();
             }

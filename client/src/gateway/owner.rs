@@ -4,23 +4,21 @@
 use std::sync::Arc;
 
 use client_engine::owner::{HostAction, SequenceInput, SequenceOutput, SessionEnd, SessionSequence};
+use client_export::logins::SessionStatus;
 use futures::future::{Fuse, FutureExt};
 use proto::cluster::{ClusterView, OpenedSession, VolumeInfo};
 use proto::id::{Epoch, VolumeId};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::decide::{self, Want};
-use super::door::Door;
+use super::front_end::ExportHandle;
 use super::keys::SessionKey;
 use super::lease::Lease;
 use super::session::driver::{SessionDriver, SessionUser, VolumeSetup, wake_at};
-use super::threads::{Open, UnitLink};
 use super::{Shared, session};
 use crate::clock::now_ms;
 use crate::control::{ControlError, ViewReceiver};
-use crate::iscsi::server::LoggedIn;
-use crate::iscsi::target::SessionStatus;
-use crate::volume::VolumeCommand;
+use crate::volume::{Volume, VolumeCommand};
 
 /// An open session, as the renewal task and the gRPC service see it.
 pub(super) struct OpenSession {
@@ -30,15 +28,13 @@ pub(super) struct OpenSession {
     pub volume: VolumeInfo,
     pub commands: mpsc::UnboundedSender<VolumeCommand>,
     pub lease: Lease,
-    watchers: mpsc::UnboundedSender<oneshot::Sender<Vec<SessionStatus>>>,
+    pub export: ExportHandle,
 }
 
 impl OpenSession {
     /// The logged-in initiators. The receiver fails if the volume closes first.
     pub(super) fn initiators(&self) -> oneshot::Receiver<Vec<SessionStatus>> {
-        let (watcher, initiators) = oneshot::channel();
-        let _ = self.watchers.send(watcher);
-        initiators
+        self.export.sessions()
     }
 }
 
@@ -126,32 +122,23 @@ async fn serve(
     let key = SessionKey::new(&shared.keys, &opened.volume);
     config.encryption = key.encryption.clone();
     tracing::info!(volume = %opened.volume.name, %epoch, old_lease_ms = opened.old_lease_ms, "session opened");
-    let (logins, login_receiver) = mpsc::unbounded_channel();
-    let (watchers, watcher_receiver) = mpsc::unbounded_channel();
-    let (expel, expulsions) = mpsc::unbounded_channel();
-    let (close, close_receiver) = oneshot::channel();
-    let (door, doorway) = Door::new(opened, &lease, views);
-    shared.threads.open(Open {
-        doorway,
-        has_front: opened.volume.partner().is_some(),
-        config,
-        tls: shared.control.tls().clone(),
-        iqn: iqn.clone(),
-        unit: UnitLink::new(&shared.control, opened, views),
-        events,
-        commands: command_receiver,
-        logins: login_receiver,
-        close: close_receiver,
-        commander: commands.clone(),
-        watchers: watcher_receiver,
-        expulsions,
+    let (export, pending) = shared.front_ends.open(&shared.control, opened, &lease.until, views);
+    let (tls, closer) = (shared.control.tls().clone(), commands.clone());
+    shared.threads.spawn_volume(&opened.volume, move || async move {
+        let volume = Volume::with_tls(config, events, tls);
+        let running = tokio::task::spawn_local(volume.clone().run(command_receiver));
+        tokio::select! {
+            biased;
+            () = pending.serve(volume, move || _ = closer.send(VolumeCommand::Close)) => {}
+            _ = running => {}
+        }
     });
     let volume = opened.volume.clone();
-    let session = OpenSession { iqn: iqn.clone(), epoch, volume, commands: commands.clone(), lease, watchers };
+    let session = OpenSession { iqn, epoch, volume, commands: commands.clone(), lease, export: export.clone() };
     shared.sessions().insert(id, session);
     shared.renew.notify_one();
     shared.changed.notify_waiters();
-    let mut hosts = Hosts { shared, opened, want, key, commands, iqn, logins, door, expel, close: Some(close) };
+    let mut hosts = Hosts { shared, opened, want, key, commands, export };
     let end = driver.run(&mut hosts).await;
     shared.sessions().remove(&id);
     end
@@ -164,11 +151,7 @@ struct Hosts<'a> {
     want: &'a mut watch::Receiver<Want>,
     key: SessionKey<'a>,
     commands: mpsc::UnboundedSender<VolumeCommand>,
-    iqn: String,
-    logins: mpsc::UnboundedSender<LoggedIn>,
-    door: Door,
-    expel: mpsc::UnboundedSender<()>,
-    close: Option<oneshot::Sender<()>>,
+    export: ExportHandle,
 }
 
 impl SessionUser for Hosts<'_> {
@@ -192,21 +175,15 @@ impl SessionUser for Hosts<'_> {
     }
 
     fn apply(&mut self, action: HostAction) {
-        let (shared, volume) = (self.shared, &self.opened.volume);
         match action {
-            HostAction::Offer => {
-                shared.registry.add(&self.iqn, self.logins.clone());
-                shared.doors.send_modify(|doors| _ = doors.insert(volume.id, self.door.clone()));
-            }
-            HostAction::Withdraw => {
-                shared.registry.remove(&self.iqn, &self.logins);
-                shared.doors.send_modify(|doors| _ = doors.remove(&volume.id));
-            }
+            HostAction::Offer => self.export.offer(true),
+            HostAction::Withdraw => self.export.offer(false),
             HostAction::Disconnect => {
-                tracing::warn!(volume = %volume.name, "cut off from the cluster: dropping initiators so that they fail over");
-                let _ = self.expel.send(());
+                let volume = &self.opened.volume.name;
+                tracing::warn!(%volume, "cut off from the cluster: dropping initiators so that they fail over");
+                self.export.expel();
             }
-            HostAction::Close => _ = self.close.take().map(|close| close.send(())),
+            HostAction::Close => self.export.close(),
         }
     }
 }
