@@ -1,10 +1,12 @@
 //! The keys of encrypted volumes, as the commands handle them.
 //!
 //! - `secret`: the flags and prompts that supply a secret;
+//! - `terminal`: the terminal for a key command;
 //! - `local`: the gateways on this host, which are the only ones that a command gives a key.
 
 mod local;
 mod secret;
+mod terminal;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,12 +18,10 @@ use tokio::time::Instant;
 pub use self::local::LocalGateways;
 pub use self::secret::{CostArgs, SecretArgs};
 use crate::config::Cluster;
-use crate::failure::{Failure, Outcome};
+use crate::failure::{ErrorKind, Failure, Outcome};
 use crate::volume::{POLL_INTERVAL, find, wait_served};
 use crate::{gateway, render, status};
 
-/// Attempts to type a passphrase.
-const ATTEMPTS: u32 = 3;
 /// How long a gateway may take to report that it has unlocked a volume.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -43,16 +43,18 @@ pub async fn open(name: &str, keys: &EncryptionOptions, args: &SecretArgs) -> Ou
         return Err(Failure::new(format!("volume {name} is not encrypted"))
             .next("if you created it with a key, distrust the servers; otherwise it needs none"));
     }
-    let mut attempts = if args.is_typed() { ATTEMPTS } else { 1 };
+    let mut attempts = args.attempts();
     loop {
-        let secret = args.existing(name).await?;
+        let secret = args.existing(name, &format!("volume {name}")).await?;
         attempts -= 1;
         match VolumeKey::recover(keys, &secret) {
             Ok(key) => return Ok(Opened { key: key.into(), secret }),
             Err(KeyError::Wrong(_)) if attempts > 0 => render::aside("wrong passphrase; try again"),
             Err(KeyError::Wrong(kind)) => {
                 let slots = format!("repeat the command with the secret of one of its slots: {}", slots(keys));
-                return Err(Failure::new(format!("wrong {kind} for volume {name}")).next(slots));
+                return Err(Failure::new(format!("wrong {kind} for volume {name}"))
+                    .of_kind(ErrorKind::Denied)
+                    .next(slots));
             }
             Err(error) => return Err(Failure::from(error).while_doing(&format!("volume {name}"))),
         }

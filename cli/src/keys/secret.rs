@@ -1,17 +1,22 @@
 //! The flags and prompts that supply a secret. No secret is ever an argument, where `ps` would show it.
 
 use std::fs::File;
-use std::io::{self, IsTerminal, Read};
+use std::io::{self, IsTerminal, Read, Seek};
 use std::os::fd::AsFd;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use client::crypt::{MAX_SECRET_BYTES, Secret, forbid_core_dumps};
+use client::crypt::{MAX_SECRET_BYTES, PassphraseFile, PassphraseLine, Secret, forbid_core_dumps};
 use proto::cluster::{KdfCost, SecretKind};
 use zeroize::Zeroizing;
 
-use crate::failure::{Failure, Outcome};
-use crate::size;
+use super::terminal;
+use crate::failure::{ErrorKind, Failure, Outcome};
+use crate::{render, size};
+
+/// Attempts to type a passphrase.
+const ATTEMPTS: u32 = 3;
 
 /// Where a secret comes from. Without a flag it is a passphrase, from the terminal or from standard input.
 #[derive(Clone, Debug, Default, Args)]
@@ -38,42 +43,75 @@ impl SecretArgs {
     }
 
     /// Whether the user will be asked.
-    pub(super) fn is_typed(&self) -> bool {
+    fn is_typed(&self) -> bool {
         !self.is_given() && (self.stdin_is_taken || io::stdin().is_terminal())
     }
 
-    pub(super) async fn existing(&self, volume: &str) -> Outcome<Secret> {
-        self.fetch(volume, &format!("Passphrase for volume {volume}: ")).await
+    /// How often a wrong secret is asked for.
+    pub(crate) fn attempts(&self) -> u32 {
+        if self.is_typed() { ATTEMPTS } else { 1 }
+    }
+
+    /// The secret of one of the slots of `what`.
+    pub(crate) async fn existing(&self, volume: &str, what: &str) -> Outcome<Secret> {
+        let (secret, file) = self.fetch(volume, &format!("Passphrase for {what}: "), false).await?;
+        if file == PassphraseFile::NotText {
+            render::aside(
+                "warning: the passphrase is not UTF-8 or UTF-16 text, and only its first line is used; if it is a binary \
+                 key, give it as a key file, or replace the slot that was made from that line",
+            );
+        }
+        Ok(secret)
     }
 
     /// The secret for a new slot of `what`. A passphrase is typed twice.
     pub async fn new_secret(&self, volume: &str, what: &str) -> Outcome<Secret> {
-        let secret = self.fetch(volume, &format!("New passphrase for {what}: ")).await?;
-        if self.is_typed() && self.fetch(volume, "Repeat it: ").await? != secret {
+        let (secret, file) = self.fetch(volume, &format!("New passphrase for {what}: "), true).await?;
+        match file {
+            PassphraseFile::OneLine => {}
+            PassphraseFile::SeveralLines => {
+                render::aside("warning: only the first line of the file is the passphrase; a key file is used whole");
+            }
+            PassphraseFile::NotText => {
+                let why =
+                    "the passphrase is not UTF-8 or UTF-16 text, and a binary key would be cut at its first newline";
+                let next = "give a binary key with --key-file (--new-key-file in add-key), or save the text as UTF-8";
+                return Err(Failure::new(why).of_kind(ErrorKind::Invalid).next(next));
+            }
+        }
+        if self.is_typed() && self.fetch(volume, "Repeat it: ", true).await?.0.bytes() != secret.bytes() {
             return Err(Failure::new("the passphrases differ").next("repeat the command"));
         }
         Ok(secret)
     }
 
-    async fn fetch(&self, volume: &str, prompt: &str) -> Outcome<Secret> {
+    /// Returns the secret, and what a passphrase's file holds. Any other source counts as one line.
+    async fn fetch(&self, volume: &str, prompt: &str, is_new: bool) -> Outcome<(Secret, PassphraseFile)> {
         const FLAGS: &str = "give the secret with --key-file, --key-command or --passphrase-file";
         forbid_core_dumps();
         let named = |path: &Path| {
             let path = path.display().to_string();
             move |failure: Failure| failure.while_doing(&path)
         };
-        match (&self.key_file, &self.key_command, &self.passphrase_file) {
+        let secret = match (&self.key_file, &self.key_command, &self.passphrase_file) {
             (Some(path), _, _) => {
-                Secret::read(SecretKind::KeyFile, self.open(path)?).map_err(Failure::from).map_err(named(path))
+                Secret::read(SecretKind::KeyFile, self.open(path)?).map_err(Failure::from).map_err(named(path))?
             }
-            (_, Some(command), _) => Ok(Secret::from_command(command, volume).await?),
-            (_, _, Some(path)) => first_line(self.open(path)?).map_err(named(path)),
+            (_, Some(command), _) => Secret::from_command_on(command, volume, terminal::find()).await?,
+            (_, _, Some(path)) => {
+                let is_stdin = path == Path::new("-");
+                return first_line(self.open(path)?, is_new && !is_stdin).map_err(named(path));
+            }
             _ if self.is_typed() => match rpassword::prompt_password(prompt) {
-                Ok(typed) => Ok(Secret::passphrase(typed)?),
-                Err(error) => Err(Failure::new(format!("cannot ask for a passphrase: {error}")).next(FLAGS)),
+                Ok(typed) => Secret::passphrase(typed)?,
+                Err(error) => return Err(Failure::new(format!("cannot ask for a passphrase: {error}")).next(FLAGS)),
             },
-            _ => first_line(self.open(Path::new("-"))?).map_err(|it| it.while_doing("standard input").next(FLAGS)),
-        }
+            _ => {
+                let line = first_line(self.open(Path::new("-"))?, false);
+                return line.map_err(|it| it.while_doing("standard input").next(FLAGS));
+            }
+        };
+        Ok((secret, PassphraseFile::OneLine))
     }
 
     /// Standard input is read without its buffer, which could not be wiped.
@@ -89,17 +127,24 @@ impl SecretArgs {
     }
 }
 
-/// Reads no further than the newline, so that the next line can be another passphrase.
-fn first_line(mut source: impl Read) -> Outcome<Secret> {
-    let (mut line, mut byte) = (Zeroizing::new(Vec::with_capacity(MAX_SECRET_BYTES + 1)), [0]);
-    while line.len() <= MAX_SECRET_BYTES {
-        match source.read(&mut byte).map_err(|error| Failure::new(format!("cannot read the passphrase: {error}")))? {
-            1 if byte != *b"\n" => line.push(byte[0]),
-            _ => break,
-        }
-    }
-    line.pop_if(|last| *last == b'\r');
-    Ok(Secret::new(SecretKind::Passphrase, std::mem::take(&mut line))?)
+/// Reads one line, and judges the file by what follows it too. The next line of a pipe may be another passphrase, so
+/// only the pipe's last reader looks at it.
+fn first_line(mut file: File, is_last_reader: bool) -> Outcome<(Secret, PassphraseFile)> {
+    let mut rest = Zeroizing::new(vec![0; MAX_SECRET_BYTES]);
+    let mut read = || {
+        let line = PassphraseLine::read(&file)?;
+        let rest_bytes = if file.metadata()?.is_file() {
+            let at = file.stream_position()?;
+            file.read_at(&mut rest, at)?
+        } else if is_last_reader && rustix::io::ioctl_fionread(&file).is_ok_and(|waiting| waiting > 0) {
+            file.read(&mut rest)?
+        } else {
+            0
+        };
+        io::Result::Ok((line, rest_bytes))
+    };
+    let (line, rest_bytes) = read().map_err(|error| Failure::new(format!("cannot read the passphrase: {error}")))?;
+    Ok((Secret::from_line(&line)?, line.judge(&rest[..rest_bytes])))
 }
 
 /// How hard a new slot makes it to guess its secret.
@@ -127,20 +172,5 @@ impl CostArgs {
     pub fn cost(&self, secret: &Secret) -> KdfCost {
         let KdfCost { memory_kib, passes } = secret.default_cost();
         KdfCost { memory_kib: self.kdf_memory.unwrap_or(memory_kib), passes: self.kdf_passes.unwrap_or(passes) }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_passphrase_is_one_line_without_its_ending() {
-        let mut input = &b" one \ntwo\r\nthree"[..];
-        for expected in [" one ", "two", "three"] {
-            assert_eq!(first_line(&mut input).unwrap().bytes(), expected.as_bytes());
-        }
-        assert!(first_line(input).unwrap_err().to_string().contains("is empty"));
-        assert!(first_line(io::repeat(b'x')).unwrap_err().to_string().contains("longer than"));
     }
 }

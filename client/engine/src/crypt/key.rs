@@ -76,7 +76,7 @@ impl VolumeKey {
     pub fn wrap(&self, number: u32, secret: &Secret, cost: KdfCost) -> Result<KeySlot, KeyError> {
         let (mut salt, mut wrapped) = ([0; 32], [0; 80]);
         randomise(&mut salt);
-        let wrapping = wrapping_key(secret, &salt, cost)?;
+        let wrapping = wrapping_key(secret.bytes(), &salt, cost)?;
         let (key, tag) = wrapped.split_at_mut(KEY_BYTES);
         key.copy_from_slice(self.bytes());
         let sealed = wrapping.seal_in_place_separate_tag(nonce(), Aad::from(self.id.0), key);
@@ -93,8 +93,8 @@ impl VolumeKey {
         let Some(id) = keys.key_id else { return Err(error) };
         let mut slots: Vec<_> = keys.slots.iter().collect();
         slots.sort_by_key(|slot| (slot.kind != secret.kind(), slot.cost));
-        for slot in slots {
-            let Ok(wrapping) = wrapping_key(secret, &slot.salt.0, slot.cost).map_err(|cost| error = cost) else {
+        for (spelling, slot) in secret.spellings().flat_map(|spelling| slots.iter().map(move |slot| (spelling, slot))) {
+            let Ok(wrapping) = wrapping_key(spelling, &slot.salt.0, slot.cost).map_err(|cost| error = cost) else {
                 continue;
             };
             let mut buffer = Zeroizing::new(slot.wrapped_key.0);
@@ -125,7 +125,7 @@ fn nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; 12])
 }
 
-fn wrapping_key(secret: &Secret, salt: &[u8], cost: KdfCost) -> Result<LessSafeKey, KeyError> {
+fn wrapping_key(secret: &[u8], salt: &[u8], cost: KdfCost) -> Result<LessSafeKey, KeyError> {
     let params = Params::new(cost.memory_kib, cost.passes, 1, Some(32)).ok().filter(|_| cost.is_valid());
     let params = params.ok_or(KeyError::Cost(cost))?;
     // The library would not wipe its own memory, whose last block determines the result.
@@ -134,7 +134,7 @@ fn wrapping_key(secret: &Secret, salt: &[u8], cost: KdfCost) -> Result<LessSafeK
     memory.resize(params.block_count(), Block::default());
     let mut key = Zeroizing::new([0; 32]);
     Argon2::new(Algorithm::Argon2id, Version::V0x13, params)
-        .hash_password_into_with_memory(secret.bytes(), salt, &mut *key, &mut memory[..])
+        .hash_password_into_with_memory(secret, salt, &mut *key, &mut memory[..])
         .map_err(|_| KeyError::Cost(cost))?;
     Ok(LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &*key).expect("the key has 32 bytes")))
 }

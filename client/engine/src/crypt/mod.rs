@@ -3,16 +3,20 @@
 //! - `xts`: the cipher, and the only unsafe code;
 //! - `key`: the volume key, and the slots that wrap it;
 //! - `secret`: passphrases, key files and key commands;
+//! - `passphrase`: the spellings of a passphrase;
 //! - `layer`: encrypts a session's requests above the stripe, so that the mirrors need no key.
 
 mod key;
 mod layer;
+mod passphrase;
 mod secret;
 mod xts;
 
 pub use key::{KEY_BYTES, KeyError, VolumeKey};
 pub(crate) use layer::Layer;
 pub use layer::{Cipher, Encryption};
+#[doc(hidden)]
+pub use passphrase::{PassphraseFile, PassphraseLine};
 pub use secret::{MAX_SECRET_BYTES, Secret};
 pub use xts::Xts;
 

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::io::Read;
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -11,6 +12,7 @@ use tokio::io::AsyncReadExt;
 use zeroize::Zeroizing;
 
 use super::KeyError;
+use super::passphrase::{self, PassphraseLine};
 
 /// A longer secret is refused.
 pub const MAX_SECRET_BYTES: usize = 64 << 10;
@@ -18,19 +20,23 @@ pub const MAX_SECRET_BYTES: usize = 64 << 10;
 const RANDOM_BYTES: usize = 32;
 /// A key command that takes longer is killed.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
+/// The same for a key command that has a terminal, where it may wait for a person.
+const TERMINAL_COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A secret of 1 to [`MAX_SECRET_BYTES`], which is wiped when it is dropped.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret {
     kind: SecretKind,
     bytes: Zeroizing<Vec<u8>>,
+    /// The other spellings of a passphrase, with which an existing slot may have been made.
+    alternatives: Vec<Zeroizing<Vec<u8>>>,
 }
 
 impl Secret {
     /// # Errors
     /// If `bytes` is empty or too long.
     pub fn new(kind: SecretKind, bytes: Vec<u8>) -> Result<Self, KeyError> {
-        let secret = Self { kind, bytes: Zeroizing::new(bytes) };
+        let secret = Self { kind, bytes: Zeroizing::new(bytes), alternatives: Vec::new() };
         match secret.bytes.len() {
             0 => Err(KeyError::Unusable(format!("the {kind} is empty"))),
             1..=MAX_SECRET_BYTES => Ok(secret),
@@ -38,10 +44,27 @@ impl Secret {
         }
     }
 
+    /// A passphrase. It opens a slot whether its accented letters were typed composed or decomposed.
+    ///
     /// # Errors
     /// As for [`Self::new`].
     pub fn passphrase(text: String) -> Result<Self, KeyError> {
-        Self::new(SecretKind::Passphrase, text.into_bytes())
+        let text = Zeroizing::new(text);
+        Self::spelt(passphrase::spellings(&text, text.as_bytes()))
+    }
+
+    /// The passphrase in a line of a file.
+    ///
+    /// # Errors
+    /// As for [`Self::new`].
+    #[doc(hidden)]
+    pub fn from_line(line: &PassphraseLine) -> Result<Self, KeyError> {
+        Self::spelt(line.spellings())
+    }
+
+    fn spelt(mut spellings: Vec<Zeroizing<Vec<u8>>>) -> Result<Self, KeyError> {
+        let secret = Self::new(SecretKind::Passphrase, std::mem::take(&mut spellings.remove(0)))?;
+        Ok(Self { alternatives: spellings, ..secret })
     }
 
     /// Every byte of a key file, including a final newline. Blocks.
@@ -68,9 +91,20 @@ impl Secret {
     /// # Errors
     /// If the command fails, takes more than a minute, or prints nothing or too much.
     pub async fn from_command(command: &str, volume: &str) -> Result<Self, KeyError> {
+        Self::from_command_on(command, volume, None).await
+    }
+
+    /// Like [`Self::from_command`]. With a `terminal` as its standard input, the command has ten minutes.
+    ///
+    /// # Errors
+    /// As for [`Self::from_command`].
+    #[doc(hidden)]
+    pub async fn from_command_on(command: &str, volume: &str, terminal: Option<OwnedFd>) -> Result<Self, KeyError> {
+        let timeout = if terminal.is_some() { TERMINAL_COMMAND_TIMEOUT } else { COMMAND_TIMEOUT };
+        let input = terminal.map_or_else(Stdio::null, Stdio::from);
         let failed = |why: &dyn fmt::Display| unusable(format!("the key command failed: {why}"));
         let mut shell = tokio::process::Command::new("/bin/sh");
-        shell.args(["-c", command]).env("MD99_VOLUME", volume).stdin(Stdio::null()).stdout(Stdio::piped());
+        shell.args(["-c", command]).env("MD99_VOLUME", volume).stdin(input).stdout(Stdio::piped());
         let mut child = shell.kill_on_drop(true).spawn().map_err(|error| failed(&error))?;
         let run = async {
             let (mut bytes, output) = (buffer(), child.stdout.take().expect("the output is piped"));
@@ -84,8 +118,8 @@ impl Secret {
                 _ => Self::new(SecretKind::Command, std::mem::take(&mut bytes)),
             }
         };
-        let late = |_| Err(failed(&format!("it did not finish within {} s", COMMAND_TIMEOUT.as_secs())));
-        tokio::time::timeout(COMMAND_TIMEOUT, run).await.unwrap_or_else(late)
+        let late = |_| Err(failed(&format!("it did not finish within {} s", timeout.as_secs())));
+        tokio::time::timeout(timeout, run).await.unwrap_or_else(late)
     }
 
     pub fn kind(&self) -> SecretKind {
@@ -94,6 +128,12 @@ impl Secret {
 
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
+    }
+
+    /// The byte strings to try on an existing slot, beginning with [`Self::bytes`].
+    #[doc(hidden)]
+    pub fn spellings(&self) -> impl Iterator<Item = &[u8]> {
+        std::iter::once(&self.bytes).chain(&self.alternatives).map(|bytes| bytes.as_slice())
     }
 
     /// The cost of a new slot for this secret, unless the user chooses one.
