@@ -1,4 +1,4 @@
-//! Reads a raw image from a file, a device or a pipe, as runs of data and of zeroes. Everything here blocks.
+//! Reads a raw or LUKS image from a file, a device or a pipe, as runs of data and of zeroes. Everything here blocks.
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Read, Seek, SeekFrom};
@@ -9,123 +9,221 @@ use std::path::Path;
 
 use bytes::Bytes;
 use client::block::SECTOR;
+use client::crypt::Xts;
 use rustix::io::Errno;
 
-use super::{BLOCK, PIECE_BYTES, runs};
-use crate::failure::{Failure, Outcome};
+use super::format::{self, LUKS_MAGIC, TRAILER_BYTES};
+use super::{BLOCK, LuksHeader, PIECE_BYTES, runs};
+use crate::failure::{ErrorKind, Failure, Outcome};
 
-const CONVERT: &str = "convert it with `qemu-img convert -O raw`";
-const UNPACK: &str = "decompress it into `cluster import-image - NAME`";
-/// Files that are easily mistaken for raw images.
-const SIGNATURES: [(&[u8], &str, &str); 7] = [
-    (b"QFI\xfb", "qcow2", CONVERT),
-    (b"KDMV", "VMDK", CONVERT),
-    (b"vhdxfile", "VHDX", CONVERT),
-    (b"conectix", "VHD", CONVERT),
-    (b"\x1f\x8b\x08", "gzip", UNPACK),
-    (b"\xfd7zXZ\0", "xz", UNPACK),
-    (b"\x28\xb5\x2f\xfd", "zstd", UNPACK),
-];
-
-/// A part of an image. The last one is padded to whole sectors.
+/// A part of an image.
+#[derive(Debug)]
 pub enum Run {
+    /// Whole sectors at this offset.
     Data(u64, Bytes),
+    /// Whole sectors.
     Zeroes(Range<u64>),
+    /// The image's last bytes, if they do not fill their sector.
+    Tail(u64, Bytes),
+}
+
+impl Run {
+    /// The offset after its last byte.
+    pub fn end(&self) -> u64 {
+        match self {
+            Self::Data(offset, bytes) | Self::Tail(offset, bytes) => offset + bytes.len() as u64,
+            Self::Zeroes(range) => range.end,
+        }
+    }
 }
 
 pub struct Input {
     /// For messages.
     pub name: String,
-    /// `None` for a pipe.
+    /// The length without a LUKS header; `None` for a pipe.
     pub len: Option<u64>,
+    /// Decrypts the data of a LUKS image.
+    pub cipher: Option<Xts>,
     file: File,
-    /// The first piece, which has been read already.
-    head: Vec<u8>,
+    /// The next bytes, which have been read from `file` already.
+    buffered: Vec<u8>,
+    /// A pipe's trailer can be checked for another format only once it has been read.
+    must_check_end: bool,
 }
 
 impl Input {
-    /// Opens `path`, or standard input for `-`. Unless `is_raw`, refuses the formats that it recognises.
-    pub fn open(path: &Path, is_raw: bool) -> Outcome<Self> {
-        let (name, file) = match path == Path::new("-") {
-            true => ("standard input".into(), io::stdin().as_fd().try_clone_to_owned().map(File::from)),
-            false => (path.display().to_string(), File::open(path)),
+    /// Opens `path`, or standard input for `-`. Unless `is_raw`, refuses the formats that it recognises, and takes the
+    /// header off a LUKS image. The caller must then set [`Self::cipher`].
+    pub fn open(path: &Path, is_raw: bool) -> Outcome<(Self, Option<LuksHeader>)> {
+        let (name, file) = if path == Path::new("-") {
+            ("standard input".into(), io::stdin().as_fd().try_clone_to_owned().map(File::from))
+        } else {
+            (path.display().to_string(), File::open(path))
         };
-        let failed = |error: io::Error| Failure::new(format!("{name}: cannot read: {error}"));
-        let mut file = file.map_err(failed)?;
+        let file = file.map_err(|error| unreadable(&name, &error))?;
         if file.is_terminal() {
             return Err(
                 Failure::usage("an image is not read from a terminal").next("name a file, or redirect the input")
             );
         }
-        let (len, head) = (length(&mut file).map_err(failed)?, piece(&file).map_err(failed)?);
-        if head.is_empty() {
-            return Err(Failure::new(format!("{name} is empty")));
-        }
-        if let Some((_, format, next)) = SIGNATURES.iter().find(|(magic, ..)| !is_raw && head.starts_with(magic)) {
-            return Err(Failure::new(format!("{name} is in {format} format, not a raw image"))
-                .next(format!("{next}, or copy its bytes as they are with --raw")));
-        }
-        Ok(Self { name, len, file, head })
+        Self::of_file(name, file, is_raw)
     }
 
-    /// Copies a pipe to a sparse file without a name, so that its length is known.
-    pub fn spool(self) -> Outcome<Self> {
+    fn of_file(name: String, mut file: File, is_raw: bool) -> Outcome<(Self, Option<LuksHeader>)> {
+        let len = length(&mut file).map_err(|error| unreadable(&name, &error))?;
+        let mut input = Self { name, len, cipher: None, file, buffered: Vec::new(), must_check_end: false };
+        input.fill(PIECE_BYTES)?;
+        let mut header = None;
+        if !is_raw && input.buffered.starts_with(LUKS_MAGIC) {
+            header = Some(input.take_luks_header()?);
+        } else if !is_raw {
+            input.check_format()?;
+        }
+        if input.buffered.is_empty() {
+            return Err(Failure::new(format!("{} is empty", input.name)).of_kind(ErrorKind::Invalid));
+        }
+        Ok((input, header))
+    }
+
+    fn check_format(&mut self) -> Outcome {
+        format::check_start(&self.name, &self.buffered)?;
+        self.must_check_end = self.len.is_none();
+        let Some(at) = self.len.and_then(|len| len.checked_sub(TRAILER_BYTES as u64)) else { return Ok(()) };
+        let mut trailer = [0; TRAILER_BYTES];
+        self.file.read_exact_at(&mut trailer, at).map_err(|error| unreadable(&self.name, &error))?;
+        format::check_end(&self.name, &trailer)
+    }
+
+    fn take_luks_header(&mut self) -> Outcome<LuksHeader> {
         let name = self.name.clone();
-        let copy = || {
-            let mut file = tempfile::tempfile_in(std::env::var_os("TMPDIR").unwrap_or("/var/tmp".into()))?;
-            let len = self.read(|run| match run {
-                Run::Data(offset, bytes) => file.write_all_at(&bytes, offset),
-                Run::Zeroes(_) => Ok(()),
-            })?;
-            file.set_len(len)?;
-            Ok((length(&mut file)?, piece(&file)?, file))
+        let refused = |why: String| {
+            Failure::new(format!("{name} is a LUKS image that md99 cannot open: {why}"))
+                .of_kind(ErrorKind::Invalid)
+                .next("import the device that `cryptsetup open` makes of it, or copy its bytes as they are with --raw")
         };
-        let (len, head, file) = copy().map_err(|error: io::Error| {
-            Failure::new(format!("{name}: cannot copy to a temporary file: {error}")).next("give the volume's --size")
-        })?;
-        Ok(Self { name, len, file, head })
+        let header_bytes = LuksHeader::length(&self.buffered).map_err(refused)?;
+        let header = LuksHeader::parse(self.take(header_bytes)?).map_err(refused)?;
+        self.len = self.len.map(|len| len.saturating_sub(header_bytes as u64));
+        self.len.map_or(Ok(()), |len| check_whole_sectors(&name, len))?;
+        self.fill(PIECE_BYTES)?;
+        Ok(header)
     }
 
-    /// Passes on each run in ascending order, and returns the end of the last.
-    pub fn read(mut self, mut found: impl FnMut(Run) -> io::Result<()>) -> io::Result<u64> {
-        let (mut at, mut passed, mut bytes) = (0, 0, std::mem::take(&mut self.head));
-        while !bytes.is_empty() {
-            let is_last = bytes.len() < PIECE_BYTES;
-            bytes.resize(bytes.len().next_multiple_of(SECTOR as usize), 0);
-            let padded = Bytes::from(bytes);
-            for (run, _) in runs(&padded).filter(|(_, is_zero)| !is_zero) {
+    /// Copies a pipe to a sparse file without a name, so that its length is known. A LUKS image stays encrypted there.
+    /// `check_len` may refuse the length that the image has reached.
+    pub fn spool(mut self, check_len: impl Fn(u64) -> Outcome) -> Outcome<Self> {
+        let (name, cipher) = (self.name.clone(), self.cipher.take());
+        let failed = |error: io::Error| {
+            Failure::new(format!("{name}: cannot copy to a temporary file: {error}"))
+                .next("set TMPDIR to a directory with enough space, or give the volume's --size")
+        };
+        let file = tempfile::tempfile_in(std::env::var_os("TMPDIR").unwrap_or("/var/tmp".into())).map_err(failed)?;
+        let len = self.read(|run| {
+            check_len(run.end())?;
+            match run {
+                Run::Data(offset, bytes) | Run::Tail(offset, bytes) => {
+                    file.write_all_at(&bytes, offset).map_err(failed)
+                }
+                Run::Zeroes(_) => Ok(()),
+            }
+        })?;
+        file.set_len(len).map_err(failed)?;
+        if cipher.is_some() {
+            check_whole_sectors(&name, len)?;
+        }
+        Ok(Self { name, len: Some(len), cipher, file, buffered: Vec::new(), must_check_end: false })
+    }
+
+    /// Passes on each run in ascending order, and returns the image's length.
+    pub fn read(mut self, mut found: impl FnMut(Run) -> Outcome) -> Outcome<u64> {
+        let (mut at, mut passed, mut trailer) = (0, 0, Vec::new());
+        let tail = loop {
+            let mut piece = self.next_piece(at)?;
+            let is_last = piece.len() < PIECE_BYTES;
+            trailer.extend_from_slice(&piece[piece.len().saturating_sub(TRAILER_BYTES)..]);
+            trailer.drain(..trailer.len().saturating_sub(TRAILER_BYTES));
+            if is_last && self.must_check_end {
+                format::check_end(&self.name, &trailer)?;
+            }
+            let sectors = piece.split_to(piece.len() / SECTOR as usize * SECTOR as usize);
+            for (run, _) in runs(&sectors).filter(|(_, is_zero)| !is_zero) {
                 let start = at + run.start as u64;
                 if passed < start {
                     found(Run::Zeroes(passed..start))?;
                 }
                 passed = at + run.end as u64;
-                found(Run::Data(start, padded.slice(run)))?;
+                found(Run::Data(start, sectors.slice(run)))?;
             }
-            at += padded.len() as u64;
+            at += sectors.len() as u64;
             if is_last {
-                break;
+                break piece;
             }
-            at = self.skip_hole(at)?;
-            bytes = piece(&self.file)?;
-        }
-        if self.len.is_some_and(|len| at < len) {
-            return Err(io::Error::other("it has shrunk"));
+            // A pipe of zeroes may be endless, so the caller must see how far it has got.
+            if self.len.is_none() && passed < at {
+                found(Run::Zeroes(std::mem::replace(&mut passed, at)..at))?;
+            }
+            at = self.skip_hole(at).map_err(|error| unreadable(&self.name, &error))?;
+        };
+        let len = at + tail.len() as u64;
+        if self.len.is_some_and(|expected| len < expected) {
+            return Err(Failure::new(format!("{}: cannot read: it has shrunk", self.name)));
         }
         if passed < at {
             found(Run::Zeroes(passed..at))?;
         }
-        Ok(at)
+        if !tail.is_empty() {
+            found(Run::Tail(at, tail))?;
+        }
+        Ok(len)
     }
 
-    /// Moves to the block with the next data, or to the last block.
+    /// The plaintext at offset `at`, which is short only at the end.
+    fn next_piece(&mut self, at: u64) -> Outcome<Bytes> {
+        let stored = self.take(PIECE_BYTES)?;
+        let Some(cipher) = &mut self.cipher else { return Ok(stored.into()) };
+        check_whole_sectors(&self.name, stored.len() as u64)?;
+        let mut plain = vec![0; stored.len()];
+        cipher.apply(at / SECTOR, &stored, &mut plain);
+        Ok(plain.into())
+    }
+
+    /// The next `len` bytes, or all that remain.
+    fn take(&mut self, len: usize) -> Outcome<Vec<u8>> {
+        self.fill(len)?;
+        let rest = self.buffered.split_off(len.min(self.buffered.len()));
+        Ok(std::mem::replace(&mut self.buffered, rest))
+    }
+
+    /// Reads until `len` bytes are buffered, or the file ends.
+    fn fill(&mut self, len: usize) -> Outcome {
+        let missing = len.saturating_sub(self.buffered.len());
+        self.buffered.reserve(missing);
+        let read = (&self.file).take(missing as u64).read_to_end(&mut self.buffered);
+        read.map(drop).map_err(|error| unreadable(&self.name, &error))
+    }
+
+    /// Moves to the block with the next data, or to the last block. A hole in a LUKS image does not decrypt to zeroes.
     fn skip_hole(&mut self, at: u64) -> io::Result<u64> {
-        let Some(len) = self.len else { return Ok(at) };
+        let Some(len) = self.len.filter(|_| self.cipher.is_none()) else { return Ok(at) };
         let data = match rustix::fs::seek(&self.file, rustix::fs::SeekFrom::Data(at)) {
-            Err(Errno::NXIO) => len,
+            Err(Errno::NXIO) => self.file.metadata()?.len().min(len),
             found => found.unwrap_or(at),
         };
         self.file.seek(SeekFrom::Start((data / BLOCK as u64 * BLOCK as u64).max(at)))
     }
+}
+
+fn unreadable(name: &str, error: &io::Error) -> Failure {
+    Failure::new(format!("{name}: cannot read: {error}"))
+}
+
+fn check_whole_sectors(name: &str, len: u64) -> Outcome {
+    if len.is_multiple_of(SECTOR) {
+        return Ok(());
+    }
+    Err(Failure::new(format!("{name} is a LUKS image that ends inside a sector, so it is incomplete"))
+        .of_kind(ErrorKind::Invalid)
+        .next("copy the image again"))
 }
 
 /// The length of a file or block device that is read from its start.
@@ -138,8 +236,72 @@ fn length(file: &mut File) -> io::Result<Option<u64>> {
     file.rewind().map(|()| Some(len))
 }
 
-/// The next piece, which is short only at the end.
-fn piece(file: &File) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::with_capacity(PIECE_BYTES);
-    file.take(PIECE_BYTES as u64).read_to_end(&mut bytes).map(|_| bytes)
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+    use std::os::fd::OwnedFd;
+
+    use super::*;
+
+    /// `bytes` as a file, and as a pipe.
+    fn sources(bytes: &[u8]) -> [File; 2] {
+        let file = tempfile::tempfile().unwrap();
+        file.write_all_at(bytes, 0).unwrap();
+        let ((reader, mut writer), bytes) = (io::pipe().unwrap(), bytes.to_vec());
+        std::thread::spawn(move || writer.write_all(&bytes));
+        [file, OwnedFd::from(reader).into()]
+    }
+
+    /// The image that the runs add up to, after a pipe has been spooled.
+    fn contents(file: File, is_raw: bool) -> Outcome<Vec<u8>> {
+        let (input, _) = Input::of_file("image".into(), file, is_raw)?;
+        let input = if input.len.is_none() { input.spool(|_| Ok(()))? } else { input };
+        let mut image = Vec::new();
+        input.read(|run| {
+            match &run {
+                Run::Data(_, bytes) | Run::Tail(_, bytes) => image.extend_from_slice(bytes),
+                Run::Zeroes(range) => image.resize(image.len() + (range.end - range.start) as usize, 0),
+            }
+            assert_eq!(image.len() as u64, run.end());
+            Ok(())
+        })?;
+        Ok(image)
+    }
+
+    #[test]
+    fn runs_cover_exactly_the_image() {
+        for len in [1, 512, PIECE_BYTES, 2 * PIECE_BYTES + 700] {
+            let mut image = vec![0; len];
+            image[len / 3] = 1;
+            for source in sources(&image) {
+                assert!(contents(source, false).unwrap() == image, "{len} bytes");
+            }
+        }
+    }
+
+    #[test]
+    fn other_formats_are_refused_by_their_header_or_trailer_unless_raw() {
+        let len = PIECE_BYTES + 100;
+        for (at, magic, format) in [
+            (0, &b"BZh91AY&SY"[..], "bzip2"),
+            (0, b"# Disk DescriptorFile\n", "VMDK"),
+            (64, b"\x7f\x10\xda\xbe", "VDI"),
+            (len - TRAILER_BYTES, b"conectix", "VHD"),
+            (0, b"LUKS\xba\xbe\0\x02", "LUKS2"),
+        ] {
+            let mut image = vec![0; len];
+            image[at..at + magic.len()].copy_from_slice(magic);
+            for source in sources(&image) {
+                assert!(contents(source, false).is_err_and(|it| it.to_string().contains(format)), "{format}");
+            }
+            assert!(sources(&image).into_iter().all(|source| contents(source, true).unwrap() == image));
+        }
+    }
+
+    #[test]
+    fn endless_zeroes_stop_at_the_limit() {
+        let (input, _) = Input::open(Path::new("/dev/zero"), false).unwrap();
+        let limit = |len| if len > 4 << 20 { Err(Failure::new("too long")) } else { Ok(()) };
+        assert!(input.spool(limit).is_err_and(|failure| failure.to_string() == "too long"));
+    }
 }

@@ -10,6 +10,8 @@
 //! 104  first sector of the data     108  key length           u32        2 MiB  data
 //! ```
 
+mod unlock;
+
 use std::num::NonZeroU32;
 use std::sync::Arc;
 
@@ -20,6 +22,7 @@ use client::crypt::{KEY_BYTES, Secret, VolumeKey, Xts, randomise};
 use proto::cluster::EncryptionOptions;
 use zeroize::Zeroizing;
 
+pub use self::unlock::{LuksHeader, LuksSecretArgs};
 use crate::failure::Outcome;
 use crate::keys::{self, Opened, SecretArgs};
 
@@ -33,6 +36,8 @@ const ACTIVE: u32 = 0x00ac_71f3;
 const INACTIVE: u32 = 0x0000_dead;
 /// The key is random, so its digest needs no more than the specification's minimum.
 const MIN_ITERATIONS: u32 = 1000;
+/// More would take hours.
+const MAX_ITERATIONS: u32 = 1_000_000_000;
 
 #[derive(Debug, Args)]
 #[group(skip)]
@@ -42,7 +47,7 @@ pub struct LuksArgs {
     luks: bool,
     /// Iterations of PBKDF2 for each attempt to open the LUKS image
     #[arg(long, value_name = "N", default_value_t = 2_000_000, requires = "luks")]
-    #[arg(value_parser = clap::value_parser!(u32).range(i64::from(MIN_ITERATIONS)..=1_000_000_000))]
+    #[arg(value_parser = clap::value_parser!(u32).range(i64::from(MIN_ITERATIONS)..=i64::from(MAX_ITERATIONS)))]
     luks_iterations: u32,
 }
 
@@ -116,18 +121,29 @@ fn derive<const N: usize>(secret: &[u8], salt: &[u8], iterations: u32) -> Zeroiz
 /// The anti-forensic split: random stripes, and a last one that yields the key only together with all of them.
 fn split(key: &VolumeKey) -> Zeroizing<Vec<u8>> {
     let mut material = Zeroizing::new(vec![0; MATERIAL_BYTES]);
-    let (random, last) = material.split_at_mut(MATERIAL_BYTES - KEY_BYTES);
-    randomise(random);
-    let mix = |sum: &mut [u8], bytes: &[u8]| sum.iter_mut().zip(bytes).for_each(|(sum, byte)| *sum ^= byte);
-    for stripe in random.chunks(KEY_BYTES) {
-        mix(last, stripe);
-        for (part, index) in last.chunks_mut(digest::SHA256_OUTPUT_LEN).zip(0u32..) {
-            let mut hash = digest::Context::new(&digest::SHA256);
-            hash.update(&index.to_be_bytes());
-            hash.update(part);
-            part.copy_from_slice(hash.finish().as_ref());
-        }
-    }
-    mix(last, key.bytes());
+    let last_at = MATERIAL_BYTES - KEY_BYTES;
+    randomise(&mut material[..last_at]);
+    // The last stripe is combined by XOR, so merging with the key in its place yields that stripe.
+    material[last_at..].copy_from_slice(key.bytes());
+    let last = merge(&digest::SHA256, &material);
+    material[last_at..].copy_from_slice(&*last);
     material
+}
+
+/// The inverse of [`split`].
+fn merge(hash: &'static digest::Algorithm, material: &[u8]) -> Zeroizing<[u8; KEY_BYTES]> {
+    let mut key = Zeroizing::new([0; KEY_BYTES]);
+    for (number, stripe) in material.chunks(KEY_BYTES).enumerate() {
+        if number > 0 {
+            for (part, index) in key.chunks_mut(hash.output_len()).zip(0u32..) {
+                let mut context = digest::Context::new(hash);
+                context.update(&index.to_be_bytes());
+                context.update(part);
+                let len = part.len();
+                part.copy_from_slice(&context.finish().as_ref()[..len]);
+            }
+        }
+        key.iter_mut().zip(stripe).for_each(|(mixed, byte)| *mixed ^= byte);
+    }
+    key
 }

@@ -1,21 +1,26 @@
 //! Image files, for `import-image`, `export-image` and `read-replicas`.
 //!
-//! - `input`: reads a raw image as runs of data and of zeroes;
+//! - `input`: reads a raw or LUKS image as runs of data and of zeroes;
+//! - `format`: recognises the formats that are not imported;
 //! - `output`: writes a raw or LUKS image to a new file or a pipe;
 //! - `luks`: the LUKS1 header;
-//! - `exclusive`: opens a volume while no initiator can use it.
+//! - `exclusive`: opens a volume while no initiator can use it;
+//! - `signals`: the signals that end a copy.
 
 mod exclusive;
+mod format;
 mod input;
 mod luks;
 mod output;
+mod signals;
 
 use std::ops::Range;
 
-pub use exclusive::with_volume;
+pub use exclusive::{Exclusive, Written};
 pub use input::{Input, Run};
-pub use luks::{Luks, LuksArgs};
+pub use luks::{Luks, LuksArgs, LuksHeader, LuksSecretArgs};
 pub use output::{Destination, Writer};
+pub use signals::Interrupts;
 
 use crate::{render, size};
 

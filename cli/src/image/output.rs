@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use client::block::SECTOR;
 use client::crypt::Xts;
+use serde_json::json;
 use tempfile::TempPath;
 
 use super::{Luks, Meter, PIECE_BYTES, runs};
@@ -28,12 +29,16 @@ impl Destination {
     pub fn check(path: &Path) -> Outcome<Self> {
         let is_pipe = path.metadata().is_ok_and(|it| it.file_type().is_fifo() || it.file_type().is_char_device());
         let stream = if path == Path::new("-") {
+            if output::is_json() {
+                return Err(Failure::usage("standard output cannot carry both the image and JSON").next("name a file"));
+            }
             output::record(Ok(()));
             Some(io::stdout().as_fd().try_clone_to_owned().map(File::from))
         } else if is_pipe {
             Some(File::options().write(true).open(path))
         } else if path.symlink_metadata().is_ok() {
             return Err(Failure::new(format!("{} already exists", path.display()))
+                .of_kind(crate::failure::ErrorKind::AlreadyExists)
                 .next("name a new file, or give - and redirect the output"));
         } else {
             directory(path).read_dir().map_err(|error| Failure::path(path, "cannot write", error))?;
@@ -75,6 +80,7 @@ impl Destination {
             let named = unfinished.persist_noclobber(&self.path).map_err(|failed| failed.error);
             named.and_then(|()| File::open(directory(&self.path))?.sync_all()).map_err(|error| self.failure(error))?;
         }
+        render::result(&json!({"volume": volume, "image": self.name(), "bytes": size, "data_bytes": data_bytes}));
         let (size, data) = (size::show(size), size::show(data_bytes));
         self.say(format!("wrote volume {volume} to {}: {size}, of which {data} is data", self.name()));
         Ok(())

@@ -7,12 +7,13 @@ use bytes::Bytes;
 use clap::Args;
 use client::VolumeHandle;
 use futures::{StreamExt, TryStreamExt, stream};
+use proto::cluster::VolumeInfo;
 use tokio::sync::mpsc;
 
 use super::live;
 use crate::config::Cluster;
-use crate::failure::{Failure, Outcome};
-use crate::image::{DEPTH, Destination, LuksArgs, PIECE_BYTES, Writer, with_volume};
+use crate::failure::{ErrorKind, Failure, Outcome};
+use crate::image::{DEPTH, Destination, Exclusive, LuksArgs, PIECE_BYTES, Writer};
 use crate::keys::{LocalGateways, SecretArgs};
 use crate::render;
 use crate::volume::{find, initiators};
@@ -26,7 +27,7 @@ pub struct ExportArgs {
     name: String,
     /// The image to create; - is standard output
     file: PathBuf,
-    /// Read the volume although initiators are logged in; if they write, the image is inconsistent
+    /// Read the volume although initiators are logged in or its last import did not finish; the image may be inconsistent
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -41,9 +42,11 @@ pub async fn run(config: Option<&Path>, args: ExportArgs) -> Outcome {
     let before = cluster.status(false).await?;
     let volume = find(&before, name)?;
     LocalGateways::find(&cluster, name).await.check_record(volume)?;
+    check_complete(volume, args.force)?;
     let users = async || match initiators(&cluster, volume).await?.join(", ") {
         users if users.is_empty() || args.force => Ok(users),
         users => Err(Failure::new(format!("volume {name} is in use and may be being written: {users} is logged in"))
+            .of_kind(ErrorKind::InUse)
             .next("disconnect it first, or accept an image that may be inconsistent with --force")),
     };
     users().await?;
@@ -51,15 +54,26 @@ pub async fn run(config: Option<&Path>, args: ExportArgs) -> Outcome {
     // Typing a passphrase takes time, in which the volume may have been connected, moved or resized.
     let (users, status) = (users().await?, cluster.status(false).await?);
     let volume = find(&status, name)?;
+    check_complete(volume, args.force)?;
     let writer = destination.start(name, volume.size, luks)?;
     let data_bytes = if users.is_empty() {
-        with_volume(&cluster, volume, key, async |handle| copy(handle, volume.size, writer, &destination).await).await?
+        let work = async |source: &VolumeHandle| copy(source, volume.size, writer, &destination).await;
+        Exclusive::new(&cluster, &status.view, volume, key).read(work).await?
     } else {
         render::aside(format!("warning: {users} is logged in, so the image may be inconsistent"));
         let work = async |source: &live::Reader| copy(source, volume.size, writer, &destination).await;
         live::with_reader(&cluster, &status.view, volume, work).await?
     };
     destination.finish(name, volume.size, data_bytes)
+}
+
+fn check_complete(volume: &VolumeInfo, force: bool) -> Outcome {
+    if force || !volume.is_incomplete() {
+        return Ok(());
+    }
+    Err(Failure::new(format!("volume {} holds an unfinished import", volume.name))
+        .of_kind(ErrorKind::WrongState)
+        .next("let an import finish first, or copy the volume as it is with --force"))
 }
 
 /// A volume that can be read.

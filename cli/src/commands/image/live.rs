@@ -9,8 +9,8 @@ use proto::cluster::{ClusterView, VolumeInfo};
 use super::export::Source;
 use crate::bench::entry::Entry;
 use crate::config::Cluster;
-use crate::daemon::StopSignals;
 use crate::failure::{Failure, Outcome};
+use crate::image::Interrupts;
 use crate::remote::OwnGateway;
 
 const READ_16: u8 = 0x88;
@@ -40,7 +40,7 @@ pub(super) async fn with_reader<T>(
     volume: &VolumeInfo,
     work: impl AsyncFnOnce(&Reader) -> Outcome<T>,
 ) -> Outcome<T> {
-    let mut stop = StopSignals::catch()?;
+    let mut interrupts = Interrupts::catch()?;
     let entry = Entry::add(cluster, volume).await?;
     let run = async {
         // Beside a remote gateway, the servers must not choose the portal.
@@ -73,10 +73,7 @@ pub(super) async fn with_reader<T>(
         let _ = reader.session.logout().await;
         result
     };
-    let result = tokio::select! {
-        result = run => result,
-        signal = stop.next() => Err(Failure::new(format!("interrupted by {signal}"))),
-    };
+    let result = interrupts.during(run).await;
     if let Some(entry) = entry {
         entry.remove(cluster, volume).await;
     }
