@@ -12,6 +12,7 @@ mod membership;
 mod options;
 mod qos;
 mod reach;
+mod reason;
 mod remote;
 mod report;
 mod resize;
@@ -36,6 +37,7 @@ pub use self::membership::*;
 pub use self::options::*;
 pub use self::qos::*;
 pub use self::reach::*;
+pub use self::reason::*;
 pub use self::remote::*;
 pub use self::report::*;
 pub use self::resize::*;
@@ -128,6 +130,12 @@ pub struct PoolDetail {
     pub problems: Vec<String>,
     /// Conditions that are worth showing but do not degrade health.
     pub notes: Vec<String>,
+    /// The problems and notes with their codes. Reported only from [`FeatureLevel::REASON_CODES`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub reasons: Vec<Reason>,
+    /// The size of the medium, or 0 if the capacity stands for it. Reported from the same level.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub physical_bytes: u64,
 }
 
 /// A gateway that has registered.

@@ -252,12 +252,15 @@ impl TryFrom<pb::PoolDetail> for PoolDetail {
             closed: pb.closed,
             problems: texts("pool problem", pb.problems)?,
             notes: texts("pool note", pb.notes)?,
+            reasons: pb.reasons.into_iter().map(Into::into).collect(),
+            physical_bytes: pb.physical_bytes,
         })
     }
 }
 impl From<PoolDetail> for pb::PoolDetail {
     fn from(d: PoolDetail) -> Self {
-        Self { extent_bytes: d.extent_bytes, closed: d.closed, problems: d.problems, notes: d.notes }
+        let PoolDetail { extent_bytes, closed, problems, notes, reasons, physical_bytes } = d;
+        Self { extent_bytes, closed, problems, notes, reasons: into_all(reasons), physical_bytes }
     }
 }
 

@@ -45,6 +45,10 @@ impl FeatureLevel {
     pub const POOL_ADOPTION: Self = Self(4);
     /// A program's session has an identity of its own.
     pub const LIBRARY_SESSIONS: Self = Self(4);
+    /// Reason codes in pool reports and events, and a pool's physical size.
+    pub const REASON_CODES: Self = Self(4);
+    /// A join token records when it was created.
+    pub const DATED_TOKENS: Self = Self(4);
     /// The highest level that this build supports.
     pub const SUPPORTED: Self = Self(4);
 
@@ -118,6 +122,9 @@ impl Pool {
     ///
     /// A field from a later level raises the result whenever it is set, and is left out of the JSON otherwise.
     pub fn needed_level(&self) -> FeatureLevel {
+        if self.detail.as_ref().is_some_and(|detail| !detail.reasons.is_empty() || detail.physical_bytes > 0) {
+            return FeatureLevel::REASON_CODES;
+        }
         // Below its level, an LVM pool is reported without capacity, so that `status` can say why it is unused.
         let is_base = self.detail.is_none() && (self.kind == "file" || self.capacity == 0);
         if is_base { FeatureLevel::BASE } else { FeatureLevel::LVM_POOLS }

@@ -1,5 +1,5 @@
 //! What md99's processes share: identifiers, limits, the replica protocol's frames and the gRPC services. Only
-//! `file`, [`runtime`] and [`tls`] touch the operating system.
+//! `file`, `host_check`, [`runtime`] and [`tls`] touch the operating system.
 
 pub mod cluster;
 pub mod convert;
@@ -7,6 +7,8 @@ pub mod convert;
 pub mod file;
 pub mod flow;
 pub mod frame;
+#[doc(hidden)]
+pub mod host_check;
 pub mod id;
 pub mod level;
 pub mod limits;
@@ -18,6 +20,8 @@ pub mod stats;
 #[doc(hidden)]
 pub mod text;
 pub mod tls;
+#[doc(hidden)]
+pub mod wall_clock;
 
 // The paths of md99 0.1.0.
 pub use runtime::{buffer, busy_poll, socket};

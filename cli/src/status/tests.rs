@@ -68,6 +68,7 @@ pub(super) fn status() -> ClusterStatus {
         bytes_per_second: 0,
         eta_ms: None,
         reason: String::new(),
+        code: None,
     };
     ClusterStatus {
         view: ClusterView {
@@ -104,6 +105,8 @@ pub(super) fn status() -> ClusterStatus {
                     mirror: MirrorId(Uuid::from_u128(9)),
                     replicas: (1..=3).map(report).collect(),
                     waiting: None,
+                    waiting_code: None,
+                    set_version: Some(SetVersion(1)),
                     in_flight: 0,
                     dirty_regions: 2,
                     io: MirrorIo::default(),
@@ -111,6 +114,7 @@ pub(super) fn status() -> ClusterStatus {
                 ..SessionReport::default()
             },
         }],
+        hosts: Vec::new(),
         answered_by: NodeId(1),
         now_unix_ms: 100_000,
     }

@@ -3,6 +3,7 @@
 mod access;
 mod events;
 mod healing;
+mod hosts;
 mod iqn;
 mod library;
 mod membership;

@@ -218,6 +218,7 @@ pub async fn run_observed<F: Future<Output = ()>>(
     let floating = (!shared.config.remote).then(|| tokio::spawn(floating));
     let leases = tokio::spawn(renew_leases(shared.clone()));
     let secrets = tokio::spawn(shared.access.clone().fetch_secrets(shared.control.clone()));
+    let host_reports = tokio::spawn(shared.control.clone().report_own_host(shared.config.name.clone()));
     let (mut owners, mut fronts) = (BTreeMap::new(), partner::Fronts::default());
     tokio::select! {
         () = follow(&shared, portal_addr, listen_addr, &mut owners, &mut fronts) => {}
@@ -237,6 +238,7 @@ pub async fn run_observed<F: Future<Output = ()>>(
     let _ = tokio::time::timeout(Duration::from_secs(1), service).await;
     leases.abort();
     secrets.abort();
+    host_reports.abort();
     Ok(())
 }
 

@@ -2,14 +2,32 @@
 
 use std::collections::BTreeMap;
 
-use proto::cluster::{MAX_WARNINGS, MirrorReport, ReplicaCondition, ReplicaReport, SLOW_REQUEST_MS, SessionReport};
+use proto::cluster::{
+    MAX_WARNINGS, MirrorReport, Reason, ReasonCode, ReplicaCondition, ReplicaReport, SLOW_REQUEST_MS, SessionReport,
+};
 use proto::frame::Code;
 use proto::id::{Epoch, VolumeId};
 
 use crate::mirror::{FaultReason, MirrorStatus, ReplicaStatus, Standing};
 
 /// What is known of a session at a renewal.
-pub(super) struct Facts<'a> {
+pub(crate) struct SessionSample<'a> {
+    pub mirrors: &'a [MirrorStatus],
+    /// When the lease expires; 0 until the first grant.
+    pub lease_until: u64,
+    pub warnings: Vec<Reason>,
+    pub locked: Option<Reason>,
+}
+
+impl<'a> From<&Facts<'a>> for SessionSample<'a> {
+    fn from(&Facts { mirrors, lease_until, warnings, locked }: &Facts<'a>) -> Self {
+        let warnings = warnings.iter().cloned().map(Reason::from).collect();
+        Self { mirrors, lease_until, warnings, locked: locked.map(|sentence| sentence.to_owned().into()) }
+    }
+}
+
+/// A [`SessionSample`] whose reasons have no codes.
+pub(crate) struct Facts<'a> {
     pub mirrors: &'a [MirrorStatus],
     /// When the lease expires; 0 until the first grant.
     pub lease_until: u64,
@@ -19,7 +37,7 @@ pub(super) struct Facts<'a> {
 
 /// Reports on the sessions of one gateway, and leaves out what the leader has already. Idle volumes then add next to
 /// nothing to a renewal.
-pub(super) struct Reporter {
+pub(crate) struct Reporter {
     /// One moment on the monotonic clock and on the wall clock. Later steps of the wall clock do not affect reports.
     origin: (u64, u64),
     /// The reports that the leader has, or is being sent.
@@ -30,13 +48,18 @@ pub(super) struct Reporter {
 }
 
 impl Reporter {
-    pub(super) fn new(now: u64, unix_ms: u64) -> Self {
+    pub(crate) fn new(now: u64, unix_ms: u64) -> Self {
         Self { origin: (now, unix_ms), sent: BTreeMap::new(), held: BTreeMap::new(), has_omitted: false }
     }
 
     /// The session's report for the next renewal, unless the leader has it.
-    pub(super) fn report(&mut self, session: (VolumeId, Epoch), now: u64, facts: &Facts<'_>) -> Option<SessionReport> {
-        let report = self.build(now, facts);
+    pub(crate) fn report<'a>(
+        &mut self,
+        session: (VolumeId, Epoch),
+        now: u64,
+        sample: impl Into<SessionSample<'a>>,
+    ) -> Option<SessionReport> {
+        let report = self.build(now, sample.into());
         let is_held = self.held.get(&session) == Some(&report);
         let changed = (!is_held).then(|| SessionReport { sent_unix_ms: self.wall(now), ..report.clone() });
         self.has_omitted |= is_held;
@@ -44,9 +67,9 @@ impl Reporter {
         changed
     }
 
-    /// Ends a renewal. `is_complete`: the leader answered that it has a report on every session. Returns whether it may
-    /// lack one that was left out.
-    pub(super) fn on_renewed(&mut self, is_complete: bool) -> bool {
+    /// Ends a renewal. `is_complete`: the leader answered that it has a report on every session. Returns true if the
+    /// leader may lack a report that was left out.
+    pub(crate) fn on_renewed(&mut self, is_complete: bool) -> bool {
         self.held = std::mem::take(&mut self.sent);
         if !is_complete {
             self.held.clear();
@@ -58,28 +81,33 @@ impl Reporter {
         (self.origin.1 + at).saturating_sub(self.origin.0)
     }
 
-    fn build(&self, now: u64, facts: &Facts<'_>) -> SessionReport {
-        let mirrors = facts.mirrors.iter().map(|mirror| MirrorReport {
+    fn build(&self, now: u64, sample: SessionSample<'_>) -> SessionReport {
+        let mirrors = sample.mirrors.iter().map(|mirror| MirrorReport {
             mirror: mirror.mirror,
             replicas: mirror.replicas.iter().map(|replica| self.replica(now, replica)).collect(),
             waiting: mirror.waits.clone(),
+            waiting_code: None,
+            set_version: Some(mirror.set.version),
             in_flight: mirror.in_flight as u64,
             dirty_regions: mirror.dirty_regions as u64,
             io: mirror.io,
         });
-        let blocked = if (1..=now).contains(&facts.lease_until) {
-            Some("its owner's lease renewals are answered too late; next: check the latency to the leader with `ping`")
-        } else if facts.mirrors.first().is_some_and(|mirror| now.saturating_sub(mirror.at) > SLOW_REQUEST_MS) {
-            Some("the gateway's thread for it is not running")
+        let blocked = if (1..=now).contains(&sample.lease_until) {
+            let late = Reason::new(ReasonCode::LeaseLate, "its owner's lease renewals are answered too late");
+            Some(late.with_next("check the latency to the leader with `ping`"))
+        } else if sample.mirrors.first().is_some_and(|mirror| now.saturating_sub(mirror.at) > SLOW_REQUEST_MS) {
+            Some(Reason::new(ReasonCode::ThreadStalled, "the gateway's thread for it is not running"))
         } else {
             None
         };
-        let failure = facts.mirrors.iter().find_map(|mirror| mirror.failure).map(str::to_owned);
+        let failure = sample.mirrors.iter().find_map(|mirror| mirror.failure).map(|text| text.to_owned().into());
+        let warnings: Vec<Reason> = failure.into_iter().chain(sample.warnings).take(MAX_WARNINGS).collect();
         SessionReport {
             mirrors: mirrors.collect(),
-            blocked: blocked.map(str::to_owned),
-            warnings: failure.into_iter().chain(facts.warnings.iter().cloned()).take(MAX_WARNINGS).collect(),
-            locked: facts.locked.map(str::to_owned),
+            blocked: blocked.as_ref().map(Reason::to_string),
+            warnings: warnings.iter().map(Reason::to_string).collect(),
+            locked: sample.locked.as_ref().map(Reason::to_string),
+            reasons: blocked.into_iter().chain(warnings).chain(sample.locked).collect(),
             sent_unix_ms: 0,
         }
     }
@@ -95,13 +123,15 @@ impl Reporter {
             bytes_per_second: 0,
             eta_ms: None,
             reason: String::new(),
+            code: None,
         };
         match &replica.standing {
             Standing::InSync => {}
             Standing::Leaving(reason) | Standing::Missing(reason) => {
                 report.condition = ReplicaCondition::Missing;
-                report.reason =
-                    if replica.is_attached { "it waits for its mirror to open".into() } else { describe(*reason) };
+                let opening = || Reason::new(ReasonCode::MirrorOpening, "it waits for its mirror to open");
+                let Reason { code, cause, .. } = if replica.is_attached { opening() } else { describe(*reason) };
+                (report.code, report.reason) = (Some(code), cause);
             }
             Standing::Joining { todo, total, copied_bytes, started } => {
                 report.condition = ReplicaCondition::Joining;
@@ -117,14 +147,28 @@ impl Reporter {
     }
 }
 
-fn describe(reason: FaultReason) -> String {
-    match reason {
-        FaultReason::Refused(Code::NoSpace) => "its pool is full".into(),
-        FaultReason::Refused(Code::WriteFailed | Code::ReadFailed | Code::FlushFailed) => "its disk fails I/O".into(),
-        FaultReason::Refused(Code::Faulted) => "the node cannot use the replica's storage".into(),
-        FaultReason::Refused(Code::Busy | Code::UnknownReplica) => "the node has not opened the replica yet".into(),
-        FaultReason::CopyRefused => "it cannot store the blocks of its resync".into(),
-        reason => reason.to_string(),
+fn describe(fault: FaultReason) -> Reason {
+    let plain = |code| Reason::new(code, fault.to_string());
+    match fault {
+        FaultReason::NeverSeen => plain(ReasonCode::NotReached),
+        FaultReason::LinkLost => plain(ReasonCode::ConnectionLost),
+        FaultReason::TimedOut => plain(ReasonCode::RequestTimedOut),
+        FaultReason::Refused(Code::NoSpace) => Reason::new(ReasonCode::PoolFull, "its pool is full"),
+        FaultReason::Refused(Code::WriteFailed | Code::ReadFailed | Code::FlushFailed) => {
+            Reason::new(ReasonCode::DiskFailing, "its disk fails I/O")
+        }
+        FaultReason::Refused(Code::Faulted) => {
+            Reason::new(ReasonCode::ReplicaFaulted, "the node cannot use the replica's storage")
+        }
+        FaultReason::Refused(Code::Busy | Code::UnknownReplica) => {
+            Reason::new(ReasonCode::ReplicaNotOpen, "the node has not opened the replica yet")
+        }
+        FaultReason::Refused(_) => plain(ReasonCode::RequestRefused),
+        FaultReason::Restarted => plain(ReasonCode::ReplicaRestarted),
+        FaultReason::CopyInDoubt => plain(ReasonCode::CopyFailed),
+        FaultReason::CopyRefused => Reason::new(ReasonCode::CopyFailed, "it cannot store the blocks of its resync"),
+        FaultReason::Nonsense => plain(ReasonCode::InvalidReply),
+        FaultReason::Retired => plain(ReasonCode::ReplicaRetired),
     }
 }
 
@@ -133,26 +177,31 @@ mod tests {
     use super::*;
 
     const SESSION: (VolumeId, Epoch) = (VolumeId(uuid::Uuid::nil()), Epoch(1));
-    const QUIET: Facts<'_> = Facts { mirrors: &[], lease_until: 9_000, warnings: &[], locked: None };
+    const QUIET: SessionSample<'_> =
+        SessionSample { mirrors: &[], lease_until: 9_000, warnings: Vec::new(), locked: None };
 
     #[test]
     fn a_report_is_sent_only_if_it_has_changed_or_the_leader_lacks_it() {
         let mut reporter = Reporter::new(1_000, 50_000);
-        let mut renew = |facts: &Facts<'_>, is_complete| {
-            let report = reporter.report(SESSION, 2_000, facts);
+        let mut renew = |sample: SessionSample<'_>, is_complete| {
+            let report = reporter.report(SESSION, 2_000, sample);
             (report.map(|report| report.sent_unix_ms), reporter.on_renewed(is_complete))
         };
-        assert_eq!(renew(&QUIET, true), (Some(51_000), false));
-        assert_eq!(renew(&QUIET, true), (None, false));
-        assert_eq!(renew(&QUIET, false), (None, true), "a new leader");
-        assert_eq!(renew(&QUIET, false), (Some(51_000), false), "a leader of an older version");
-        assert_eq!(renew(&QUIET, true), (Some(51_000), false));
-        assert!(renew(&Facts { warnings: &["careful".into()], ..QUIET }, true).0.is_some());
+        assert_eq!(renew(QUIET, true), (Some(51_000), false));
+        assert_eq!(renew(QUIET, true), (None, false));
+        assert_eq!(renew(QUIET, false), (None, true), "a new leader");
+        assert_eq!(renew(QUIET, false), (Some(51_000), false), "a leader of an older version");
+        assert_eq!(renew(QUIET, true), (Some(51_000), false));
+        let warnings = vec![Reason::new(ReasonCode::Other, "careful")];
+        assert!(renew(SessionSample { warnings, ..QUIET }, true).0.is_some());
     }
 
     #[test]
     fn an_expired_lease_blocks_io_but_a_first_one_that_is_still_awaited_does_not() {
-        let blocked = |lease_until| Reporter::new(0, 0).build(5_000, &Facts { lease_until, ..QUIET }).blocked.is_some();
-        assert_eq!([0, 4_000, 6_000].map(blocked), [false, true, false]);
+        let blocked = |lease_until| {
+            let report = Reporter::new(0, 0).build(5_000, SessionSample { lease_until, ..QUIET });
+            report.blocked_reason().map(|reason| reason.code)
+        };
+        assert_eq!([0, 4_000, 6_000].map(blocked), [None, Some(ReasonCode::LeaseLate), None]);
     }
 }

@@ -869,6 +869,7 @@ impl ControlCore {
             members: if leads { members.collect() } else { Vec::new() },
             gateways: if leads { gateways.collect() } else { Vec::new() },
             sessions: sessions.collect(),
+            hosts: Vec::new(),
             answered_by: self.id,
             now_unix_ms: now.unix_ms,
         }

@@ -3,6 +3,7 @@
 mod access;
 mod events;
 mod healing;
+mod hosts;
 mod library;
 mod membership;
 mod partners;
@@ -57,13 +58,14 @@ pub struct Services {
     tls: Tls,
     sources: Arc<stats::Sources>,
     switchboard: remote::Switchboard,
+    hosts: Arc<hosts::HostTable>,
 }
 
 impl Services {
     /// Creates the services of a member that may have no cluster yet. Cluster definitions are sent to `init`.
     pub fn new(config: Arc<NodeConfig>, init: mpsc::Sender<InitRequest>) -> Self {
         let (formed, reseeded, tls, sources, switchboard) = Default::default();
-        Self { config, formed, reseeded, init, tls, sources, switchboard }
+        Self { config, formed, reseeded, init, tls, sources, switchboard, hosts: Arc::default() }
     }
 
     /// Gives the services the member's identity.
@@ -339,7 +341,7 @@ impl Admin for Services {
     async fn status(&self, rpc: Rpc<pb::StatusRequest>) -> Answer<pb::ClusterStatus> {
         let request = if rpc.into_inner().stale { Request::StaleStatus } else { Request::Status };
         match self.ask(request).await? {
-            Reply::Status(status) => Ok(Response::new((*status).into())),
+            Reply::Status(status) => Ok(Response::new(self.with_hosts(*status).into())),
             other => Err(unexpected(&other)),
         }
     }

@@ -22,7 +22,7 @@ pub(super) struct SetChange {
     pub volume_name: String,
     pub node_name: String,
     /// Why they left, as far as is known.
-    pub cause: Option<String>,
+    pub cause: Option<Reason>,
 }
 
 impl SetChange {
@@ -33,12 +33,13 @@ impl SetChange {
             if mirrors.len() == 1 { ("replica", "mirror", "is") } else { ("replicas", "mirrors", "are") };
         let Self { volume_name: volume, node_name: node, .. } = &self;
         let subject = format!("the {replica} of volume {volume} on {node} ({mirror} {})", mirrors.join(", "));
-        let cause = self.cause.as_deref().unwrap_or("the volume's owner could not use it for a short time");
+        let cause = self.cause.as_ref().map_or("the volume's owner could not use it for a short time", |it| &it.cause);
         let (severity, message) = match self.has_left {
             true => (Warning, format!("{subject} left the in-sync set: {cause}")),
             false => (Info, format!("{subject} {is} in sync again")),
         };
-        ClusterEvent::new(severity, EventKind::Replica, message).of_volume(volume).of_node(node)
+        let event = ClusterEvent::new(severity, EventKind::Replica, message).of_volume(volume).of_node(node);
+        ClusterEvent { code: self.cause.as_ref().map(|cause| cause.code), ..event }
     }
 }
 
@@ -69,18 +70,19 @@ fn members<'a>(old: &'a ClusterView, new: &'a ClusterView) -> impl Iterator<Item
 
 /// A problem's wording changes with its figures, so only its beginning and its end are events.
 fn pools<'a>(old: &'a ClusterView, new: &'a ClusterView) -> impl Iterator<Item = ClusterEvent> + 'a {
-    fn problem(pool: &Pool) -> Option<&str> {
-        pool.detail.as_ref()?.problems.first()?.split("; next: ").next()
+    fn problem(pool: &Pool) -> Option<Reason> {
+        pool.detail.as_ref()?.problem_reasons().next()
     }
     new.pools.iter().filter_map(|pool| {
         let before = old.pools.binary_search_by_key(&(pool.node, &pool.name), |known| (known.node, &known.name));
-        let (severity, what) = match (before.ok().and_then(|at| problem(&old.pools[at])), problem(pool)) {
-            (None, Some(problem)) => (Warning, format!(": {problem}")),
-            (Some(_), None) => (Info, " works again".into()),
+        let (severity, what, code) = match (before.ok().and_then(|at| problem(&old.pools[at])), problem(pool)) {
+            (None, Some(problem)) => (Warning, format!(": {}", problem.cause), Some(problem.code)),
+            (Some(_), None) => (Info, " works again".into(), None),
             _ => return None,
         };
         let node = node_name(new, pool.node);
-        Some(ClusterEvent::new(severity, EventKind::Pool, format!("pool {} of {node}{what}", pool.name)).of_node(&node))
+        let event = ClusterEvent::new(severity, EventKind::Pool, format!("pool {} of {node}{what}", pool.name));
+        Some(ClusterEvent { code, ..event.of_node(&node) })
     })
 }
 
@@ -109,14 +111,16 @@ fn session(old: &VolumeInfo, new: &VolumeInfo) -> Option<ClusterEvent> {
 
 fn scrub(old: &VolumeInfo, new: &VolumeInfo) -> Option<ClusterEvent> {
     let scrub = new.healing.last_scrub.as_ref().filter(|_| new.healing.last_scrub != old.healing.last_scrub)?;
-    let (severity, found) = match (scrub.damaged, scrub.repaired) {
-        (0, _) => (Info, "no damage".into()),
-        (damaged, repaired) => (
-            if repaired < damaged { Error } else { Warning },
-            format!("{damaged} damaged blocks and repaired {repaired}"),
-        ),
+    let Scrub { damaged, repaired, .. } = *scrub;
+    let event = |severity, found: &str| {
+        ClusterEvent::new(severity, EventKind::Repair, format!("a scrub of volume {} found {found}", new.name))
     };
-    Some(ClusterEvent::new(severity, EventKind::Repair, format!("a scrub of volume {} found {found}", new.name)))
+    let found = format!("{damaged} damaged blocks and repaired {repaired}");
+    Some(match damaged {
+        0 => event(Info, "no damage"),
+        _ if repaired < damaged => event(Error, &found).because(ReasonCode::BlocksDamaged),
+        _ => event(Warning, &found).because(ReasonCode::BlocksRepaired),
+    })
 }
 
 /// The replicas that left or entered the in-sync set. Those that a planned change removes or adds are left to [`repairs`].

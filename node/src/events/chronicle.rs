@@ -24,8 +24,6 @@ const MERGE_MS: u64 = 500;
 const CAUSE_MS: u64 = 3_000;
 /// A gateway that has not renewed for this long is silent. A new leader waits as long before it judges any daemon.
 const SILENT_MS: u64 = 3_500;
-/// The reported reasons that a dead node would cause too.
-const SYMPTOMS: [&str; 3] = ["connection lost", "not reached yet", "request timed out"];
 
 struct Pending {
     at: Now,
@@ -99,8 +97,8 @@ impl Chronicle {
                 let is_down = self.down.contains(&(EventKind::Member, change.node_name.clone()));
                 let reported = reason(status, change);
                 change.cause = match (change.cause.take().or(reported), is_down) {
-                    (known, true) if known.as_deref().is_none_or(|known| SYMPTOMS.contains(&known)) => {
-                        Some(format!("{} is down", change.node_name))
+                    (known, true) if known.as_ref().is_none_or(|known| known.code.is_symptom_of_dead_node()) => {
+                        Some(Reason::new(ReasonCode::MemberDown, format!("{} is down", change.node_name)))
                     }
                     (known, _) => known,
                 };
@@ -130,7 +128,9 @@ impl Chronicle {
         if (!is_down || now.boot_ms >= seen_ms + SILENT_MS) && self.set_down(kind, name, is_down) {
             let (severity, what) =
                 if is_down { (Warning, "is down: the leader does not hear it") } else { (Info, "is up") };
-            self.push(now, 0, Change::Event(ClusterEvent::new(severity, kind, format!("{name} {what}")).of_node(name)));
+            let code = if kind == EventKind::Gateway { ReasonCode::GatewaySilent } else { ReasonCode::MemberDown };
+            let event = ClusterEvent::new(severity, kind, format!("{name} {what}")).of_node(name);
+            self.push(now, 0, Change::Event(ClusterEvent { code: is_down.then_some(code), ..event }));
         }
     }
 
@@ -139,7 +139,7 @@ impl Chronicle {
         let waited_ms = now.boot_ms.saturating_sub(first.at.boot_ms);
         let is_due = match &first.change {
             Change::Replicas(change) => {
-                let is_explained = change.cause.as_deref().is_some_and(|cause| !SYMPTOMS.contains(&cause));
+                let is_explained = change.cause.as_ref().is_some_and(|cause| !cause.code.is_symptom_of_dead_node());
                 let has_waited = waited_ms >= CAUSE_MS && led_ms > SILENT_MS + 2 * MERGE_MS;
                 waited_ms >= MERGE_MS && (!change.has_left || is_explained || has_waited)
             }
@@ -170,9 +170,9 @@ fn absorb(first: &mut SetChange, later: &SetChange) -> bool {
 }
 
 /// Why the volume's owner does not use these replicas, if it has reported that.
-fn reason(status: &ClusterStatus, change: &SetChange) -> Option<String> {
+fn reason(status: &ClusterStatus, change: &SetChange) -> Option<Reason> {
     let session = status.sessions.iter().find(|session| session.volume == change.volume)?;
     let mut reports = session.report.mirrors.iter().flat_map(|mirror| &mirror.replicas);
     let is_concerned = |report: &&ReplicaReport| change.replicas.iter().any(|(_, id)| *id == report.replica);
-    reports.find(is_concerned).map(|report| report.reason.clone()).filter(|reason| !reason.is_empty())
+    reports.find(is_concerned).and_then(|report| Some(Reason::new(report.code?, &report.reason)))
 }

@@ -104,6 +104,9 @@ async fn watch_damage(services: &Services, sender: &mpsc::Sender<Batch>) {
 
 async fn record(handle: &ControlHandle, mut batches: mpsc::Receiver<Batch>) {
     while let Some((mut left, through)) = batches.recv().await {
+        if handle.shown().borrow().view.feature_level < FeatureLevel::REASON_CODES {
+            left.iter_mut().for_each(|event| event.code = None);
+        }
         while !left.is_empty() {
             let events = left.drain(..left.len().min(MAX_BATCH)).collect();
             let command = EventsCommand::Record { events, through: if left.is_empty() { through } else { 0 } };

@@ -23,15 +23,10 @@ impl Rig {
         let status = ClusterStatus {
             members: view.members.iter().map(up).collect(),
             view,
-            stale: false,
             leader: Some(NodeId(5)),
-            leader_since_unix_ms: None,
             term: 2,
-            applied: 0,
-            gateways: Vec::new(),
-            sessions: Vec::new(),
             answered_by: NodeId(4),
-            now_unix_ms: 0,
+            ..ClusterStatus::default()
         };
         let mut rig = Self { chronicle: Chronicle::default(), status };
         rig.change(|_| ());
@@ -63,11 +58,15 @@ impl Rig {
 
     /// The messages that the leader records in this time.
     fn pass(&mut self, ms: u64) -> Vec<String> {
+        self.events(ms).into_iter().map(|event| event.message).collect()
+    }
+
+    fn events(&mut self, ms: u64) -> Vec<ClusterEvent> {
         let step = |_| {
             self.status.now_unix_ms += 500;
             self.chronicle.on_status(self.now(), &self.status).0
         };
-        (0..ms / 500).flat_map(step).map(|event| event.message).collect()
+        (0..ms / 500).flat_map(step).collect()
     }
 }
 
@@ -100,6 +99,23 @@ fn a_departure_without_a_known_cause_is_recorded_all_the_same() {
     let mut rig = Rig::leader();
     rig.change(evict(0));
     assert!(rig.pass(3_000)[0].ends_with("left the in-sync set: the volume's owner could not use it for a short time"));
+}
+
+#[test]
+fn a_dead_node_replaces_a_reported_cause_by_its_code_and_not_by_its_wording() {
+    for (reported, recorded) in [("request-timed-out", ReasonCode::MemberDown), ("pool-full", ReasonCode::PoolFull)] {
+        let mut rig = Rig::leader();
+        let (replica, reason, code) = (rid(13).into(), "connection lost".into(), reported.into());
+        let replica = proto::pb::ReplicaReport { replica, condition: 3, reason, code, ..Default::default() };
+        let mirror = proto::pb::MirrorReport { mirror: vec![1; 16], replicas: vec![replica], ..Default::default() };
+        let report = SessionReport { mirrors: vec![mirror.try_into().unwrap()], ..SessionReport::default() };
+        let volume = rig.status.view.volumes[0].id;
+        rig.status.sessions.push(SessionStatus { volume, epoch: Epoch(1), heard_unix_ms: 0, report });
+        rig.status.members[2].up = false;
+        rig.change(evict(0));
+        let departure = rig.events(3_000).into_iter().find(|event| event.kind == EventKind::Replica);
+        assert_eq!(departure.unwrap().code, Some(recorded));
+    }
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! How far changes and jobs have come, and what they wait for (R12).
 
 use proto::cluster::*;
+use proto::wall_clock;
 
 use super::facts::{Facts, Presence, mirrors};
 use super::jobs::{MAX_ESTIMATED_MOVES, name, subjects};
@@ -86,8 +87,8 @@ pub fn of_job(status: &ClusterStatus, facts: &Facts, job: &Job) -> Progress {
     let is_stuck = parts.iter().all(|(.., part)| part.waits.is_some());
     let first = parts.first().filter(|_| is_stuck);
     let waits = first.and_then(|(volume, _, part)| Some(format!("volume {}: {}", volume.name, part.waits.as_ref()?)));
-    let elapsed_ms = facts.unix_ms.saturating_sub(job.started_unix_ms) as f64;
-    let eta_ms = (done > 0.0 && !is_stuck).then(|| (elapsed_ms * (1.0 - done) / done) as u64);
+    let elapsed_ms = wall_clock::age_ms(facts.unix_ms, job.started_unix_ms).filter(|_| done > 0.0 && !is_stuck);
+    let eta_ms = elapsed_ms.map(|elapsed_ms| (elapsed_ms as f64 * (1.0 - done) / done) as u64);
     Progress { replicas_left: parts.len(), done, eta_ms, waits }
 }
 

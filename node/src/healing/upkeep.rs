@@ -1,10 +1,12 @@
 //! Has gateways open the unexported volumes that need work, and starts scheduled scrubs.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use proto::cluster::*;
 use proto::id::VolumeId;
 use proto::limits::LEASE_MS;
+use proto::wall_clock;
 
 use super::facts::{Facts, Presence, volumes};
 use crate::metadata::state::healing::HealingCommand;
@@ -87,6 +89,7 @@ pub(super) fn schedule_scrubs(facts: &Facts, out: &mut Vec<HealingCommand>) {
     }
     let last = |v: &VolumeInfo| v.healing.last_scrub.and_then(|it| it.finished_unix_ms).unwrap_or(v.created_unix_ms);
     let used = volumes(facts.view).filter(|volume| volume.session.state != SessionState::Never);
-    let due = used.filter(|volume| facts.unix_ms >= last(volume).saturating_add(every_ms)).filter(can_run);
-    out.extend(due.min_by_key(|volume| last(volume)).map(|volume| set(volume, Some(facts.unix_ms))));
+    let due = used.filter_map(|volume| Some((wall_clock::overdue_ms(facts.unix_ms, last(volume), every_ms)?, volume)));
+    let next = due.filter(|(_, volume)| can_run(volume)).min_by_key(|(overdue_ms, _)| Reverse(*overdue_ms));
+    out.extend(next.map(|(_, volume)| set(volume, Some(facts.unix_ms))));
 }

@@ -34,7 +34,7 @@ impl Command {
             | Self::RemoveGateway { .. } => FeatureLevel::BASE,
             Self::ReportPools { pools, .. } => pools.iter().map(Pool::needed_level).max().unwrap_or_default(),
             Self::SetIqnPrefix { .. } => FeatureLevel::IQN_PREFIX,
-            Self::Events(_) => FeatureLevel::EVENTS,
+            Self::Events(command) => command.needed_level(),
             Self::Reservations(_) => FeatureLevel::RESERVATIONS,
             Self::Partners(_) => FeatureLevel::VOLUME_OPTIONS,
             Self::Remote(_) => FeatureLevel::REMOTE_GATEWAYS,

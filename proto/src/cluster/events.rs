@@ -5,6 +5,9 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use super::ReasonCode;
+use crate::wall_clock;
+
 /// A longer text in an event is truncated to this many bytes.
 pub const MAX_EVENT_TEXT: usize = 400;
 /// The request header in which a client names its user and host. Nothing verifies it.
@@ -37,6 +40,7 @@ macro_rules! words {
         }
     };
 }
+pub(super) use words;
 
 words! {
     /// How much attention an event needs.
@@ -83,13 +87,16 @@ pub struct ClusterEvent {
     /// The identity that gave a command.
     pub caller: Option<String>,
     pub message: String,
+    /// The cause of a problem. Recorded only from [`FeatureLevel::REASON_CODES`](crate::level::FeatureLevel).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub code: Option<ReasonCode>,
 }
 
 impl ClusterEvent {
     /// An event without a time or an object.
     pub fn new(severity: Severity, kind: EventKind, message: impl AsRef<str>) -> Self {
         let message = event_text(message.as_ref());
-        Self { seq: 0, unix_ms: 0, severity, kind, volume: None, node: None, caller: None, message }
+        Self { seq: 0, unix_ms: 0, severity, kind, volume: None, node: None, caller: None, message, code: None }
     }
 
     #[must_use]
@@ -100,6 +107,24 @@ impl ClusterEvent {
     #[must_use]
     pub fn of_node(self, name: &str) -> Self {
         Self { node: Some(event_text(name)), ..self }
+    }
+
+    #[must_use]
+    pub fn because(self, code: ReasonCode) -> Self {
+        Self { code: Some(code), ..self }
+    }
+
+    /// Whether the event happened between these two times. A clock that was ahead does not make it recent.
+    pub fn is_between(&self, since_unix_ms: u64, now_unix_ms: u64) -> bool {
+        self.unix_ms >= since_unix_ms && wall_clock::age_ms(now_unix_ms, self.unix_ms).is_some()
+    }
+
+    /// Puts events in the order in which they happened. Some are recorded a few seconds late, so their times decide,
+    /// except across a clock that was set back.
+    pub fn sort(events: &mut [Self]) {
+        events.sort_by_key(|event| event.seq);
+        let runs = events.chunk_by_mut(|earlier, later| wall_clock::age_ms(later.unix_ms, earlier.unix_ms).is_some());
+        runs.for_each(|run| run.sort_by_key(|event| event.unix_ms));
     }
 
     /// Whether every text is as [`event_text`] leaves it.
@@ -140,5 +165,16 @@ mod tests {
         let event = ClusterEvent::new(Severity::Info, EventKind::Pool, format!("a\x1b\n{}", "é".repeat(999)));
         assert!(event.is_valid() && event.message.starts_with("a??é"));
         assert_eq!(event.message.len(), MAX_EVENT_TEXT - 1);
+    }
+
+    #[test]
+    fn events_from_a_clock_that_was_ahead_keep_their_place_and_are_not_recent() {
+        const YEAR: u64 = 365 * 86_400_000;
+        let event =
+            |(seq, unix_ms)| ClusterEvent { seq, unix_ms, ..ClusterEvent::new(Severity::Info, EventKind::Pool, "") };
+        let mut events = [(1, 1_000), (2, YEAR), (3, 9_000), (4, 6_000), (5, 9_500)].map(event);
+        ClusterEvent::sort(&mut events);
+        assert_eq!(events.each_ref().map(|event| event.seq), [1, 2, 4, 3, 5]);
+        assert_eq!(events.map(|event| event.is_between(7_000, 10_000)), [false, false, false, true, true]);
     }
 }

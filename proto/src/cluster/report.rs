@@ -4,8 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterView, VolumeInfo};
-use crate::id::{Epoch, MirrorId, NodeId, ReplicaId, VolumeId};
+use super::{ClusterView, Principal, Reason, ReasonCode, VolumeInfo};
+use crate::id::{Epoch, MirrorId, NodeId, ReplicaId, SetVersion, VolumeId};
 use crate::level::Software;
 
 /// A request that is open for this long is slow. A failover takes less than half of it.
@@ -59,6 +59,9 @@ pub struct ReplicaReport {
     pub eta_ms: Option<u64>,
     /// Why it is not in sync, or what its join waits for; may be empty.
     pub reason: String,
+    /// The code of `reason`, unless that is empty.
+    #[serde(default)]
+    pub code: Option<ReasonCode>,
 }
 
 /// One mirror in a [`SessionReport`].
@@ -70,6 +73,12 @@ pub struct MirrorReport {
     pub replicas: Vec<ReplicaReport>,
     /// Why its I/O waits (R12); `None` while it is serving.
     pub waiting: Option<String>,
+    /// The code of `waiting`.
+    #[serde(default)]
+    pub waiting_code: Option<ReasonCode>,
+    /// The in-sync set that the replicas' conditions refer to. Older gateways do not report it.
+    #[serde(default)]
+    pub set_version: Option<SetVersion>,
     /// Requests in flight.
     pub in_flight: u64,
     /// Regions that are dirty.
@@ -118,9 +127,27 @@ pub struct SessionReport {
     /// Why the owner cannot serve an encrypted volume, as `CAUSE; next: STEP`.
     #[serde(default)]
     pub locked: Option<String>,
+    /// `blocked`, `warnings` and `locked` with their codes.
+    #[serde(default)]
+    pub reasons: Vec<Reason>,
 }
 
 impl SessionReport {
+    /// [`Self::blocked`] with its code.
+    pub fn blocked_reason(&self) -> Option<Reason> {
+        self.blocked.as_ref().map(|sentence| Reason::find(sentence, &self.reasons))
+    }
+
+    /// [`Self::locked`] with its code.
+    pub fn locked_reason(&self) -> Option<Reason> {
+        self.locked.as_ref().map(|sentence| Reason::find(sentence, &self.reasons))
+    }
+
+    /// [`Self::warnings`] with their codes.
+    pub fn warning_reasons(&self) -> impl Iterator<Item = Reason> {
+        self.warnings.iter().map(|sentence| Reason::find(sentence, &self.reasons))
+    }
+
     /// The report with its times on the clock of a host that received it at `received_unix_ms`.
     #[must_use]
     pub fn on_clock(mut self, received_unix_ms: u64) -> Self {
@@ -174,8 +201,37 @@ pub struct SessionStatus {
     pub report: SessionReport,
 }
 
-/// Everything that `status` shows.
+/// What a daemon has found wrong with its own host.
+#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HostReport {
+    pub daemon: Principal,
+    /// The daemon's wall clock.
+    pub sent_unix_ms: u64,
+    /// At most [`MAX_WARNINGS`].
+    pub reasons: Vec<Reason>,
+}
+
+/// A daemon's host, as the daemon last reported it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HostStatus {
+    /// A member or a gateway.
+    pub daemon: Principal,
+    /// How far its wall clock is ahead of the leader's.
+    pub clock_ahead_ms: i64,
+    /// The faults that will stop it later.
+    pub reasons: Vec<Reason>,
+}
+
+impl HostStatus {
+    /// Whether its clock is so far from the leader's that joins and certificate renewals between them are refused.
+    pub fn has_clock_skew(&self) -> bool {
+        self.clock_ahead_ms.unsigned_abs() > crate::wall_clock::MAX_CLOCK_SKEW_MS
+    }
+}
+
+/// Everything that `status` shows.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterStatus {
     /// The metadata.
     pub view: ClusterView,
@@ -195,6 +251,8 @@ pub struct ClusterStatus {
     pub gateways: Vec<GatewayStatus>,
     /// The sessions that have reported to this leader.
     pub sessions: Vec<SessionStatus>,
+    /// The daemons that have reported on their hosts to this leader in the last seconds.
+    pub hosts: Vec<HostStatus>,
     /// The member that answered.
     pub answered_by: NodeId,
     /// The answering member's clock, which the other times are relative to.

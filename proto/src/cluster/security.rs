@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::{Member, Refusal, Role};
 use crate::convert::check_name;
 use crate::id::NodeId;
+use crate::wall_clock;
 
 /// The security settings and records that raft stores. It holds no secret.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -191,13 +192,28 @@ pub struct TokenInfo {
     pub uses_left: u32,
     pub expires_unix_ms: u64,
     pub revoked: bool,
+    /// Recorded only from [`FeatureLevel::DATED_TOKENS`](crate::level::FeatureLevel).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub created_unix_ms: Option<u64>,
 }
 
 impl TokenInfo {
-    /// Why the token cannot be used at this time: `revoked`, `used up` or `expired`.
+    /// Whether the token was created by a clock that was ahead of this time. A token without a recorded creation is
+    /// taken to have the longest lifetime.
+    pub fn is_future_dated(&self, unix_ms: u64) -> bool {
+        let earliest = self.expires_unix_ms.saturating_sub(TokenSpec::MAX_TTL.as_millis() as u64);
+        wall_clock::age_ms(unix_ms, self.created_unix_ms.unwrap_or(earliest)).is_none()
+    }
+
+    /// Why the token cannot be used at this time: `revoked`, `used up`, `expired` or `future-dated`.
     pub fn obstacle(&self, unix_ms: u64) -> Option<&'static str> {
-        let obstacles =
-            [(self.revoked, "revoked"), (self.uses_left == 0, "used up"), (unix_ms >= self.expires_unix_ms, "expired")];
+        let obstacles = [
+            (self.revoked, "revoked"),
+            (self.uses_left == 0, "used up"),
+            (unix_ms >= self.expires_unix_ms, "expired"),
+            // Joins decide by this in raft, so an undated token must be judged as older members judge it.
+            (self.created_unix_ms.is_some() && self.is_future_dated(unix_ms), "future-dated"),
+        ];
         obstacles.into_iter().find_map(|(applies, why)| applies.then_some(why))
     }
 }
@@ -216,7 +232,16 @@ impl TokenRecord {
         let TokenSpec { role, uses, admin, vote, ttl } = *spec;
         let expires_unix_ms = unix_ms.saturating_add(ttl.as_millis() as u64);
         let id = Self::id_of(hash);
-        let info = TokenInfo { id, role, admin, vote, uses_left: uses, expires_unix_ms, revoked: false };
+        let info = TokenInfo {
+            id,
+            role,
+            admin,
+            vote,
+            uses_left: uses,
+            expires_unix_ms,
+            revoked: false,
+            created_unix_ms: None,
+        };
         Self { hash: hex::encode(hash), info }
     }
 

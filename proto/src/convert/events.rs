@@ -15,13 +15,25 @@ impl From<pb::ClusterEvent> for ClusterEvent {
             node: clean(pb.node),
             caller: clean(pb.caller),
             message: event_text(&pb.message),
+            code: filled(pb.code).map(|code| code.parse().unwrap_or(ReasonCode::Other)),
         }
     }
 }
 impl From<ClusterEvent> for pb::ClusterEvent {
     fn from(event: ClusterEvent) -> Self {
-        let ClusterEvent { seq, unix_ms, severity, kind, volume, node, caller, message } = event;
-        Self { seq, unix_ms, severity: severity.to_string(), kind: kind.to_string(), volume, node, caller, message }
+        let ClusterEvent { seq, unix_ms, severity, kind, volume, node, caller, message, code } = event;
+        let code = code.map(|code| code.to_string()).unwrap_or_default();
+        Self {
+            seq,
+            unix_ms,
+            severity: severity.to_string(),
+            kind: kind.to_string(),
+            volume,
+            node,
+            caller,
+            message,
+            code,
+        }
     }
 }
 

@@ -2,6 +2,76 @@
 
 use super::*;
 
+/// A report is truncated and not refused, because it travels with a lease renewal.
+fn cut(mut text: String) -> String {
+    text.truncate(text.floor_char_boundary(MAX_TEXT));
+    text
+}
+
+/// The code that came beside `text`. An older daemon sends none.
+fn code_of(text: &str, code: &str) -> Option<ReasonCode> {
+    match (text, code) {
+        ("", _) => None,
+        (_, "") => Some(ReasonCode::recognise(text)),
+        _ => Some(code.parse().unwrap_or(ReasonCode::Other)),
+    }
+}
+
+fn code_word(code: Option<ReasonCode>) -> String {
+    code.map(|code| code.to_string()).unwrap_or_default()
+}
+
+fn reasons(sent: Vec<pb::Reason>, most: usize) -> Vec<Reason> {
+    sent.into_iter().take(most).map(Into::into).collect()
+}
+
+impl From<pb::Reason> for Reason {
+    fn from(pb: pb::Reason) -> Self {
+        Self { code: pb.code.parse().unwrap_or(ReasonCode::Other), cause: cut(pb.cause), next: filled(cut(pb.next)) }
+    }
+}
+impl From<Reason> for pb::Reason {
+    fn from(r: Reason) -> Self {
+        Self { code: r.code.to_string(), cause: r.cause, next: r.next.unwrap_or_default() }
+    }
+}
+
+fn daemon(path: &str) -> Checked<Principal> {
+    path.parse().map_err(|why: String| BadMessage::new("daemon", why))
+}
+
+impl TryFrom<pb::HostReport> for HostReport {
+    type Error = BadMessage;
+    fn try_from(pb: pb::HostReport) -> Checked<Self> {
+        Ok(Self {
+            daemon: daemon(&pb.daemon)?,
+            sent_unix_ms: pb.sent_unix_ms,
+            reasons: reasons(pb.reasons, MAX_WARNINGS),
+        })
+    }
+}
+impl From<HostReport> for pb::HostReport {
+    fn from(h: HostReport) -> Self {
+        Self { daemon: h.daemon.path(), sent_unix_ms: h.sent_unix_ms, reasons: into_all(h.reasons) }
+    }
+}
+
+impl TryFrom<pb::HostStatus> for HostStatus {
+    type Error = BadMessage;
+    fn try_from(pb: pb::HostStatus) -> Checked<Self> {
+        Ok(Self {
+            daemon: daemon(&pb.daemon)?,
+            clock_ahead_ms: pb.clock_ahead_ms,
+            reasons: reasons(pb.reasons, MAX_WARNINGS),
+        })
+    }
+}
+impl From<HostStatus> for pb::HostStatus {
+    fn from(h: HostStatus) -> Self {
+        Self { daemon: h.daemon.path(), clock_ahead_ms: h.clock_ahead_ms, reasons: into_all(h.reasons) }
+    }
+}
+
 impl TryFrom<pb::ReplicaReport> for ReplicaReport {
     type Error = BadMessage;
     fn try_from(pb: pb::ReplicaReport) -> Checked<Self> {
@@ -15,6 +85,7 @@ impl TryFrom<pb::ReplicaReport> for ReplicaReport {
             bytes_copied: pb.bytes_copied,
             bytes_per_second: pb.bytes_per_second,
             eta_ms: present(pb.eta_ms),
+            code: code_of(&pb.reason, &pb.code),
             reason: text("reason", pb.reason)?,
         })
     }
@@ -31,6 +102,7 @@ impl From<ReplicaReport> for pb::ReplicaReport {
             bytes_per_second: r.bytes_per_second,
             eta_ms: r.eta_ms.unwrap_or(0),
             reason: r.reason,
+            code: code_word(r.code),
         };
         pb.set_condition(r.condition.into());
         pb
@@ -43,6 +115,8 @@ impl TryFrom<pb::MirrorReport> for MirrorReport {
         Ok(Self {
             mirror: mirror_id("mirror", &pb.mirror)?,
             replicas: all(pb.replicas)?,
+            waiting_code: code_of(&pb.waiting, &pb.waiting_code),
+            set_version: pb.set_version.map(SetVersion),
             waiting: filled(text("waiting", pb.waiting)?),
             in_flight: pb.in_flight,
             dirty_regions: pb.dirty_regions,
@@ -60,6 +134,8 @@ impl From<MirrorReport> for pb::MirrorReport {
             mirror: m.mirror.into(),
             replicas: into_all(m.replicas),
             waiting: m.waiting.unwrap_or_default(),
+            waiting_code: code_word(m.waiting_code),
+            set_version: m.set_version.map(|version| version.0),
             in_flight: m.in_flight,
             dirty_regions: m.dirty_regions,
             oldest_ms: m.io.oldest_ms,
@@ -72,17 +148,18 @@ impl From<MirrorReport> for pb::MirrorReport {
 impl TryFrom<pb::SessionReport> for SessionReport {
     type Error = BadMessage;
     fn try_from(pb: pb::SessionReport) -> Checked<Self> {
-        let cut = |mut text: String| {
-            text.truncate(text.floor_char_boundary(MAX_TEXT));
-            text
-        };
-        Ok(Self {
+        let report = Self {
             mirrors: all(pb.mirrors)?,
             blocked: filled(cut(pb.blocked)),
             warnings: pb.warnings.into_iter().take(MAX_WARNINGS).map(cut).collect(),
             sent_unix_ms: pb.sent_unix_ms,
             locked: filled(cut(pb.locked)),
-        })
+            reasons: reasons(pb.reasons, MAX_WARNINGS + 2),
+        };
+        // Every sentence gets a reason, also in an older gateway's report.
+        let reasons = report.blocked_reason().into_iter().chain(report.warning_reasons()).chain(report.locked_reason());
+        let reasons = reasons.collect();
+        Ok(Self { reasons, ..report })
     }
 }
 impl From<SessionReport> for pb::SessionReport {
@@ -93,6 +170,7 @@ impl From<SessionReport> for pb::SessionReport {
             warnings: s.warnings,
             sent_unix_ms: s.sent_unix_ms,
             locked: s.locked.unwrap_or_default(),
+            reasons: into_all(s.reasons),
         }
     }
 }
@@ -139,6 +217,7 @@ impl TryFrom<pb::ClusterStatus> for ClusterStatus {
                     })
                 })
                 .collect::<Checked<Vec<_>>>()?,
+            hosts: all(pb.hosts)?,
             answered_by: NodeId(pb.answered_by),
             now_unix_ms: pb.now_unix_ms,
         })
@@ -182,9 +261,33 @@ impl From<ClusterStatus> for pb::ClusterStatus {
                     report: Some(s.report.into()),
                 })
                 .collect(),
+            hosts: into_all(s.hosts),
             answered_by: s.answered_by.0,
             leader_since_unix_ms: s.leader_since_unix_ms.unwrap_or(0),
             now_unix_ms: s.now_unix_ms,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn received(code: &str, reasons: Vec<pb::Reason>) -> SessionReport {
+        let (reason, code) = ("connection lost".into(), code.into());
+        let replica = pb::ReplicaReport { replica: vec![2; 16], condition: 3, reason, code, ..Default::default() };
+        let mirror = pb::MirrorReport { mirror: vec![1; 16], replicas: vec![replica], ..Default::default() };
+        let locked = "g lacks its key; next: unlock it".into();
+        pb::SessionReport { mirrors: vec![mirror], locked, reasons, ..Default::default() }.try_into().unwrap()
+    }
+
+    #[test]
+    fn a_report_has_codes_whichever_release_sent_it() {
+        let codes = |report: &SessionReport| (report.mirrors[0].replicas[0].code, report.reasons[0].code);
+        assert_eq!(codes(&received("", Vec::new())), (Some(ReasonCode::ConnectionLost), ReasonCode::KeyMissing));
+        let later = pb::Reason { code: "key-melted".into(), cause: "g lacks its key".into(), next: "unlock it".into() };
+        let report = received("disk-failing", vec![later]);
+        assert_eq!(codes(&report), (Some(ReasonCode::DiskFailing), ReasonCode::Other));
+        assert_eq!(pb::SessionReport::from(report.clone()).try_into(), Ok(report));
     }
 }

@@ -39,15 +39,15 @@ impl From<SecurityView> for pb::SecurityView {
 impl TryFrom<pb::TokenInfo> for TokenInfo {
     type Error = BadMessage;
     fn try_from(pb: pb::TokenInfo) -> Checked<Self> {
-        let pb::TokenInfo { id, role, admin, vote, uses_left, expires_unix_ms, revoked } = pb;
+        let pb::TokenInfo { id, role, admin, vote, uses_left, expires_unix_ms, revoked, created_unix_ms } = pb;
         check_name("token id", &id)?;
-        Ok(Self { id, role: role.try_into()?, admin, vote, uses_left, expires_unix_ms, revoked })
+        Ok(Self { id, role: role.try_into()?, admin, vote, uses_left, expires_unix_ms, revoked, created_unix_ms })
     }
 }
 impl From<TokenInfo> for pb::TokenInfo {
     fn from(token: TokenInfo) -> Self {
-        let TokenInfo { id, role, admin, vote, uses_left, expires_unix_ms, revoked } = token;
-        Self { id, role: role.into(), admin, vote, uses_left, expires_unix_ms, revoked }
+        let TokenInfo { id, role, admin, vote, uses_left, expires_unix_ms, revoked, created_unix_ms } = token;
+        Self { id, role: role.into(), admin, vote, uses_left, expires_unix_ms, revoked, created_unix_ms }
     }
 }
 

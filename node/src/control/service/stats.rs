@@ -51,7 +51,7 @@ impl Services {
     /// The cluster's status, if this member leads and a quorum confirms it.
     pub async fn status_if_leading(&self) -> Option<ClusterStatus> {
         match self.formed.get()?.1.ask(Request::Status).await {
-            Ok(Reply::Status(status)) => Some(*status),
+            Ok(Reply::Status(status)) => Some(self.with_hosts(*status)),
             _ => None,
         }
     }

@@ -64,3 +64,17 @@ fn volumes_are_scrubbed_one_at_a_time_when_they_are_due() {
     rig.run(1);
     assert_eq!(running(&rig), [false, false]);
 }
+
+#[test]
+fn a_volume_that_was_scrubbed_while_the_clock_was_ahead_is_scrubbed_again_once() {
+    let mut rig = Rig::new(3);
+    let volume = rig.create("tank", 1, 3, 3);
+    let mut scrub_starts_after = |finished_unix_ms| {
+        let scrub = Scrub { finished_unix_ms: Some(finished_unix_ms), ..Scrub::default() };
+        rig.heal(HealingCommand::RecordScrub { volume, epoch: Epoch(1), scrub });
+        rig.run(3);
+        rig.volume(volume).healing.scrub.is_some()
+    };
+    assert!(scrub_starts_after(365 * 86_400_000));
+    assert!(!scrub_starts_after(3_000));
+}

@@ -26,6 +26,17 @@ pub enum EventsCommand {
     },
 }
 
+impl EventsCommand {
+    pub(in crate::metadata) fn needed_level(&self) -> FeatureLevel {
+        let Self::Record { events, .. } = self;
+        events.iter().map(needed_level).max().unwrap_or(FeatureLevel::EVENTS)
+    }
+}
+
+fn needed_level(event: &ClusterEvent) -> FeatureLevel {
+    if event.code.is_some() { FeatureLevel::REASON_CODES } else { FeatureLevel::EVENTS }
+}
+
 /// The recent events.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventLog {
@@ -86,7 +97,9 @@ impl Metadata {
             && log.commands.len() <= MAX_COMMANDS
             && log.observations.len() <= MAX_OBSERVATIONS
             && log.last_seq <= u64::MAX / 2
-            && log.commands.iter().chain(&log.observations).all(|event| event.is_valid() && event.seq <= log.last_seq);
+            && log.commands.iter().chain(&log.observations).all(|event| {
+                event.is_valid() && event.seq <= log.last_seq && needed_level(event) <= self.feature_level
+            });
         is_valid.then_some(()).ok_or_else(|| "the list of events is invalid".into())
     }
 }
@@ -120,6 +133,14 @@ mod tests {
         assert_eq!([seqs(0, 2), seqs(last - 1, 2)], [vec![last - 1, last], vec![last]]);
         assert_eq!(machine.view(false), view);
         assert_eq!(&Metadata::decode(&machine.encode()).unwrap(), machine);
+    }
+
+    #[test]
+    fn an_event_has_a_code_only_from_level_4() {
+        let events = vec![ClusterEvent::new(Severity::Warning, EventKind::Pool, "full").because(ReasonCode::PoolFull)];
+        let coded = Command::Events(EventsCommand::Record { events, through: 0 });
+        assert_eq!(coded.needed_level(), FeatureLevel::REASON_CODES);
+        assert_eq!(record(EventKind::Pool, 1).needed_level(), FeatureLevel::EVENTS);
     }
 
     #[test]

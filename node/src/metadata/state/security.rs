@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use proto::cluster::*;
 use proto::convert::check_name;
 use proto::id::NodeId;
+use proto::level::FeatureLevel;
 use serde::{Deserialize, Serialize};
 
 use super::{Answer, Change, MAX_GATEWAYS, Metadata};
@@ -28,7 +29,7 @@ pub enum SecurityCommand {
     /// Stores a token. Repeating it changes nothing.
     CreateToken {
         token: TokenRecord,
-        /// The proposer's clock, by which old tokens are dropped.
+        /// The proposer's clock, which dates the token and decides which old tokens are dropped.
         unix_ms: u64,
     },
     RevokeToken {
@@ -170,7 +171,10 @@ impl Metadata {
         let state = &mut self.security;
         match command {
             SecurityCommand::RequireTls => state.secure = true,
-            SecurityCommand::CreateToken { token, unix_ms } => state.create_token(token, unix_ms)?,
+            SecurityCommand::CreateToken { mut token, unix_ms } => {
+                token.info.created_unix_ms = (self.feature_level >= FeatureLevel::DATED_TOKENS).then_some(unix_ms);
+                state.create_token(token, unix_ms)?;
+            }
             SecurityCommand::RevokeToken { id } => {
                 let missing =
                     || Refusal::invalid("token", format!("there is no {id}; `cluster list-tokens` lists them"));
@@ -299,6 +303,10 @@ impl Metadata {
         }
         if state.tokens.iter().any(|(id, token)| *id != token.info.id || check_name("token id", id).is_err()) {
             return Err("a token has an invalid id".into());
+        }
+        let is_dated = |token: &TokenRecord| token.info.created_unix_ms.is_some();
+        if self.feature_level < FeatureLevel::DATED_TOKENS && state.tokens.values().any(is_dated) {
+            return Err("a token has a field of a later feature level".into());
         }
         let mut named = state.holders.iter().chain(state.revoked.iter().map(|revoked| &revoked.principal));
         named.try_for_each(|principal| principal.path().parse::<Principal>().map(drop))

@@ -11,8 +11,9 @@ use crate::tls::{Authority, Expect, Tls, unix_ms};
 const DIAL: Dial = Dial::new(Duration::from_secs(1), Duration::from_secs(2));
 /// Timeout for asking one node.
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// Intervals between checks, and between attempts while the certificate is due.
-const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
+/// Intervals between checks, and between attempts while the certificate is due. Checks are frequent, because correcting
+/// a clock that was years behind makes the certificate expire at once.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 type Fallible<T> = Result<T, Box<dyn Error + Send + Sync>>;

@@ -125,3 +125,20 @@ fn tokens_are_limited_and_old_ones_are_dropped() {
     apply(&mut bench, another(KEEP_EXPIRED_MS + 1000)).unwrap();
     assert_eq!(bench.machine.security_view().tokens.len(), 1);
 }
+
+#[test]
+fn a_token_from_a_clock_that_was_ahead_is_refused_from_level_4() {
+    const YEAR_MS: u64 = 365 * 24 * HOUR_MS;
+    let mut bench = bench();
+    let spec = TokenSpec::new(TokenRole::Node);
+    create(&mut bench, 1, spec, YEAR_MS).unwrap();
+    assert!(bench.machine.view(false).security.tokens[0].is_future_dated(0), "so that the leader revokes it");
+    assert_eq!(apply(&mut bench, join(1, 0, "a", node("a"), None)), Ok(()), "older members apply this too");
+
+    bench.ok(Command::RaiseFeatureLevel { level: FeatureLevel::DATED_TOKENS });
+    create(&mut bench, 2, spec, YEAR_MS).unwrap();
+    let refusal = apply(&mut bench, join(2, YEAR_MS - HOUR_MS, "b", node("b"), None)).unwrap_err();
+    assert!(refusal.contains("future-dated"), "{refusal}");
+    assert_eq!(apply(&mut bench, join(2, YEAR_MS - 60_000, "b", node("b"), None)), Ok(()), "clocks differ a little");
+    assert_eq!(Metadata::decode(&bench.machine.encode()).unwrap(), bench.machine);
+}

@@ -1,0 +1,33 @@
+//! Requests to the `Hosts` service.
+
+use proto::convert::refusal_to_status;
+use proto::host_check;
+use proto::pb::hosts_client::HostsClient;
+
+use super::*;
+
+/// Makes the answer of a member without this service final.
+fn refuse_if_unknown(status: tonic::Status) -> tonic::Status {
+    match status.code() {
+        tonic::Code::Unimplemented => refusal_to_status(Refusal::invalid("host report", "needs a newer md99")),
+        _ => status,
+    }
+}
+
+impl ControlClient {
+    /// Reports on the host of this gateway to the leader. Never returns.
+    pub(crate) async fn report_own_host(self, gateway: String) {
+        loop {
+            tokio::time::sleep(host_check::INTERVAL).await;
+            let report = host_check::report(Principal::Gateway(gateway.clone()), None, self.tls()).await;
+            let message = pb::HostReport::from(report);
+            let sent = self.ask(host_check::INTERVAL, |channel| {
+                let message = message.clone();
+                async move { HostsClient::new(channel).report_host(message).await.map_err(refuse_if_unknown) }
+            });
+            if let Err(error) = sent.await {
+                tracing::debug!(%error, "host not reported");
+            }
+        }
+    }
+}

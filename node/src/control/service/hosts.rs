@@ -1,0 +1,94 @@
+//! The `Hosts` gRPC service, with which the leader collects what the daemons find wrong with their own hosts.
+//!
+//! The reports bypass raft, because a member whose disk is full cannot write its log.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use proto::host_check;
+use proto::pb::hosts_client::HostsClient;
+use proto::pb::hosts_server::Hosts;
+use proto::tls::{Dial, Expect};
+
+use super::*;
+
+/// A report counts for this long, so that two in a row may be lost.
+const MAX_AGE: Duration = host_check::INTERVAL.saturating_mul(3);
+/// Timeout for a member's report to the leader.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The last report of each member and gateway, and when it arrived.
+#[derive(Default)]
+pub(super) struct HostTable(Mutex<BTreeMap<Principal, (Instant, HostStatus)>>);
+
+impl HostTable {
+    fn current(&self) -> MutexGuard<'_, BTreeMap<Principal, (Instant, HostStatus)>> {
+        let mut reports = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        reports.retain(|_, (arrived, _)| arrived.elapsed() < MAX_AGE);
+        reports
+    }
+
+    fn record(&self, HostReport { daemon, sent_unix_ms, reasons }: HostReport) {
+        let clock_ahead_ms = i64::try_from(sent_unix_ms).unwrap_or(i64::MAX).saturating_sub_unsigned(unix_ms());
+        self.current().insert(daemon.clone(), (Instant::now(), HostStatus { daemon, clock_ahead_ms, reasons }));
+    }
+}
+
+fn is_listed(view: &ClusterView, daemon: &Principal) -> bool {
+    match daemon {
+        Principal::Gateway(name) => view.gateway(name).is_some(),
+        _ => view.members.iter().any(|member| Principal::from(member) == *daemon),
+    }
+}
+
+impl Services {
+    /// Adds the hosts' reports to a status of the core.
+    pub(super) fn with_hosts(&self, mut status: ClusterStatus) -> ClusterStatus {
+        let reports = self.hosts.current();
+        let listed = reports.values().map(|(_, host)| host).filter(|host| is_listed(&status.view, &host.daemon));
+        status.hosts = listed.cloned().collect();
+        status
+    }
+
+    /// Reports on this member's host to the leader. Never returns.
+    pub(crate) async fn report_own_host(&self) {
+        let own = Principal::member(self.config.role, self.config.id);
+        let mut leader = None;
+        loop {
+            let report = host_check::report(own.clone(), Some(self.config.dir.clone()), &self.tls).await;
+            self.hosts.record(report.clone());
+            let addr = self.other_leader();
+            leader.take_if(|(known, _)| Some(&*known) != addr.as_ref());
+            if let (None, Some(addr)) = (&leader, addr) {
+                let channel = self.tls.channel(&addr, Expect::Member(None), &Dial::new(TIMEOUT, MAX_AGE));
+                leader = channel.ok().map(|channel| (addr, HostsClient::new(channel)));
+            }
+            if let Some((_, client)) = &mut leader {
+                // An older leader lacks the service, and `status` already shows a leader that is unreachable.
+                let _ = tokio::time::timeout(TIMEOUT, client.report_host(pb::HostReport::from(report))).await;
+            }
+            tokio::time::sleep(host_check::INTERVAL).await;
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl Hosts for Services {
+    async fn report_host(&self, rpc: Rpc<pb::HostReport>) -> Answer<pb::Done> {
+        let sender = caller(&rpc);
+        let report = HostReport::try_from(rpc.into_inner()).map_err(bad)?;
+        if sender.principal().is_some_and(|sender| *sender != report.daemon) {
+            return Err(Denied::forbidden(&sender, "report on another daemon's host").into());
+        }
+        let shown = self.handle()?.shown().borrow().clone();
+        if shown.leader.as_ref().is_none_or(|(leader, _)| *leader != self.config.id) {
+            return Err(refusal_to_status(Refusal::NotLeader { leader: shown.leader }));
+        }
+        // This bounds the table. A gateway may report before it has registered.
+        if is_listed(&shown.view, &report.daemon) {
+            self.hosts.record(report);
+        }
+        Ok(Response::new(pb::Done { revision: shown.view.revision }))
+    }
+}
