@@ -117,3 +117,29 @@ tests:
           - {labels: '{alertname="Md99DiskErrors",pool="bad"}', value: 1}
           - {labels: '{alertname="Md99ChecksumErrors",pool="bad"}', value: 1}
           - {labels: '{alertname="Md99DiskSlow",pool="bad"}', value: 1}
+
+  - name: an overprovisioned pool is judged by its physical size
+    interval: 1m
+    input_series:
+      - {series: 'md99_pool_capacity_bytes{pool="empty"}', values: 5000x20}
+      - {series: 'md99_pool_physical_bytes{pool="empty"}', values: 100x20}
+      - {series: 'md99_pool_free_bytes{pool="empty"}', values: 100x20}
+      - {series: 'md99_pool_capacity_bytes{pool="filling"}', values: 5000x20}
+      - {series: 'md99_pool_physical_bytes{pool="filling"}', values: 100x20}
+      - {series: 'md99_pool_free_bytes{pool="filling"}', values: 10x20}
+    promql_expr_test:
+      - expr: count by (alertname, pool) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="Md99PoolNearlyFull",pool="filling"}', value: 1}
+
+  - name: a fault of a host is reported once it has lasted
+    interval: 1m
+    input_series:
+      - {series: 'md99_cluster_host_problem{daemon="bad",code="state-disk-nearly-full"}', values: 1x20}
+      - {series: 'md99_cluster_host_problem{daemon="good",code="clock-skew"}', values: 1 1 stale}
+    promql_expr_test:
+      - expr: count by (alertname, daemon) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="Md99HostProblem",daemon="bad"}', value: 1}

@@ -49,6 +49,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "A data thread of {{ $labels.daemon }} does not answer. Check its disks with `dmesg`."
+      - alert: Md99HostProblem
+        expr: max by (cluster, daemon, code) (md99_cluster_host_problem) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The host of {{ $labels.daemon }} has a fault ({{ $labels.code }}). `cluster status` describes it."
       - alert: Md99CertificateExpiring
         expr: min by (cluster, daemon) (md99_certificate_expiry_timestamp_seconds) - time() < 90 * 86400
         for: 1h
@@ -98,16 +104,17 @@ groups:
         annotations:
           summary: "Volume {{ $labels.volume }} runs at its limit. `cluster set-volume` changes it."
 
+  # A node of md99 0.3.0 has no physical size, so its capacity is used.
   - name: md99-pools
     rules:
       - alert: Md99PoolNearlyFull
-        expr: md99_pool_free_bytes / md99_pool_capacity_bytes < 0.15
+        expr: md99_pool_free_bytes / (md99_pool_physical_bytes or md99_pool_capacity_bytes) < 0.15
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "Pool {{ $labels.pool }} of {{ $labels.node }} is over 85 % full. Add space, or run `cluster rebalance`."
       - alert: Md99PoolFull
-        expr: md99_pool_free_bytes / md99_pool_capacity_bytes < 0.05
+        expr: md99_pool_free_bytes / (md99_pool_physical_bytes or md99_pool_capacity_bytes) < 0.05
         for: 1m
         labels: {severity: critical}
         annotations:

@@ -32,7 +32,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 fn json(value: &impl serde::Serialize) -> Bytes {
-    serde_json::to_vec(value).expect("plain values").into()
+    // Compact JSON has no control characters of its own, so this changes only names.
+    proto::text::printable(&serde_json::to_string(value).expect("plain values")).into()
 }
 
 impl Feed {
@@ -73,6 +74,8 @@ impl Feed {
             // If a deleted volume has the same name, it comes second and is skipped.
             history.entry(name.to_owned()).or_insert_with(|| {
                 let mut points = before.remove(name).unwrap_or_default();
+                // After the clock is set back, the earlier points would lie beyond the plot's end.
+                points.retain(|point| point.0 <= snapshot.unix_ms);
                 points.drain(..points.len().saturating_sub(MAX_POINTS - 1));
                 points.push_back(point(snapshot.unix_ms, io));
                 points

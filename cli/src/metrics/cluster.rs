@@ -36,6 +36,15 @@ pub(super) fn add(page: &mut Page, status: &ClusterStatus) {
         let is_up = gateway::is_up(status, name);
         page.gauge("cluster_gateway_up", "1 if the leader hears the gateway.", &none.and("gateway", name), is_up);
     }
+    for host in &status.hosts {
+        let skew = host.has_clock_skew().then_some(ReasonCode::ClockSkew);
+        let role = if host.daemon.member_id().is_some() { "member" } else { "gateway" };
+        let labels = none.and("daemon", status::daemon_name(view, &host.daemon)).and("role", role);
+        for code in host.reasons.iter().map(|reason| reason.code).chain(skew) {
+            let help = "1 for each fault of a daemon's host that will stop the daemon later.";
+            page.gauge("cluster_host_problem", help, &labels.and("code", code), 1);
+        }
+    }
     for volume in view.volumes.iter().filter(|volume| volume.state == VolumeState::Ready) {
         add_volume(page, status, volume);
         volume.mirrors.iter().for_each(|mirror| add_replicas(page, status, volume, mirror));

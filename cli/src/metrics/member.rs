@@ -49,6 +49,11 @@ fn storage(page: &mut Page, labels: &Labels, sample: &MemberSample, view: &Clust
         let allotted = status::allotted(view, |node, name| node == sample.id && name == pool.name);
         page.gauge("pool_allotted_bytes", "Space that the pool's replicas take when fully written.", labels, allotted);
         let known = view.pools.iter().find(|known| known.node == sample.id && known.name == pool.name);
+        let physical = known.and_then(|known| known.detail.as_ref()).map(|detail| detail.physical_bytes);
+        let physical = physical.filter(|bytes| *bytes > 0).unwrap_or(pool.capacity);
+        let help =
+            "The space that the free space is a part of. In an overprovisioned pool it is less than the capacity.";
+        page.gauge("pool_physical_bytes", help, labels, physical);
         let problems = known.map_or(0, |known| pools::problems(view, known).len() as u64);
         page.gauge("pool_problems", "Problems that `cluster show-node` lists for the pool.", labels, problems);
         let help = "Reads from the pool that found a block with a wrong checksum.";

@@ -4,17 +4,19 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use node::healing::progress::{self, Progress};
-use node::healing::{Facts, Presence};
+use node::healing::{ObservedCluster, Presence};
 use proto::cluster::*;
 use proto::limits::REGION_SIZE;
+use proto::wall_clock;
 use serde_json::{Value, json};
 
+use super::finding::Impact;
 use super::report::Report;
 use super::{Health, name, place};
 use crate::render;
 
 pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
-    let (view, facts) = (&status.view, Facts::of(status));
+    let (view, cluster) = (&status.view, ObservedCluster::of(status));
     if status.stale || view.feature_level < proto::level::FeatureLevel::HEALING {
         return;
     }
@@ -22,23 +24,24 @@ pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
     for node in view.healing.maintenance.iter().map(|node| name(view, *node)) {
         let what = format!("{node} is in maintenance, so its replicas are not rebuilt");
         let next = format!("run `cluster maintenance {node} off` when the work is done");
-        report.problem(Health::Healthy, what, next).like("nodes", "maintenance");
+        report.problem(Health::Healthy, ReasonCode::Maintenance, what, next).counted_as("nodes");
     }
-    let outage: Vec<String> = facts.outage().into_iter().map(|node| name(view, node)).collect();
+    let outage: Vec<String> = cluster.outage().into_iter().map(|node| name(view, node)).collect();
     if !outage.is_empty() {
         let what = format!("no rebuild starts, because {} nodes are down at once: {}", outage.len(), outage.join(", "));
-        report.problem(Health::Degraded, what, "bring them back, or give one up with `cluster drain-node NODE`");
+        let next = "bring them back, or give one up with `cluster drain-node NODE`";
+        report.problem(Health::Degraded, ReasonCode::RebuildsHeld, what, next);
     }
     for volume in &volumes {
-        add_redundancy(status, &facts, volume, outage.is_empty(), report);
+        add_redundancy(status, &cluster, volume, outage.is_empty(), report);
         add_zones(view, volume, report);
     }
     let json = json!({
         "settings": view.healing.settings,
         "maintenance": view.healing.maintenance.iter().map(|node| name(view, *node)).collect::<Vec<_>>(),
         "zones": view.healing.zones.iter().map(|(node, zone)| (name(view, *node), json!(zone))).collect::<Value>(),
-        "changes": add_changes(status, &facts, &volumes, report),
-        "jobs": add_jobs(status, &facts, report),
+        "changes": add_changes(status, &cluster, &volumes, report),
+        "jobs": add_jobs(status, &cluster, report),
         "scrubs": add_scrubs(status, &volumes, report),
     });
     report.json("healing", json);
@@ -93,23 +96,29 @@ fn with_progress(mut object: Value, progress: &Progress) -> Value {
 }
 
 /// Says when absent replicas will be rebuilt, or why they will not.
-fn add_redundancy(status: &ClusterStatus, facts: &Facts, volume: &VolumeInfo, may_rebuild: bool, report: &mut Report) {
+fn add_redundancy(
+    status: &ClusterStatus,
+    cluster: &ObservedCluster,
+    volume: &VolumeInfo,
+    may_rebuild: bool,
+    report: &mut Report,
+) {
     let (healing, wanted) = (&status.view.healing, volume.replicas as usize);
     if let Some(short) = volume.mirrors.iter().find(|mirror| mirror.replicas.len() < wanted) {
-        let why = progress::rebuild_obstacle(facts, volume, short).map_or(String::new(), |why| format!(": {why}"));
-        let what = format!("volume {} has {} of its {wanted} replicas{why}", volume.name, short.replicas.len());
+        let why = progress::rebuild_obstacle(cluster, volume, short).unwrap_or_default();
+        let impact = Impact::state(format!("has {} of its {wanted} replicas", short.replicas.len()));
         let next =
             format!("wait, add a node, or lower the count with `cluster set-volume {} --replicas N`", volume.name);
-        report.problem(Health::Degraded, what, next).like("volumes", "short");
+        report.problem(Health::Degraded, ReasonCode::TooFewReplicas, why, next).affecting(&volume.name, impact);
     }
     let is_absent = |mirror: &&MirrorInfo| {
         let mut replicas = mirror.replicas.iter().filter(|replica| !healing.maintenance.contains(&replica.node));
-        mirror.healing.change.is_none() && replicas.any(|r| facts.presence(volume, mirror, r) == Presence::Absent)
+        mirror.healing.change.is_none() && replicas.any(|r| cluster.presence(volume, mirror, r) == Presence::Absent)
     };
     // A new leader has yet to hear from the nodes, and an opening session has yet to reach them.
-    let has_copy = |mirror: &&MirrorInfo| !facts.copies(volume, mirror).is_empty();
+    let has_copy = |mirror: &&MirrorInfo| !cluster.copies(volume, mirror).is_empty();
     let Some(mirror) = volume.mirrors.iter().filter(has_copy).find(is_absent).filter(|_| may_rebuild) else { return };
-    let line = match (healing.settings.rebuild_after_ms, progress::rebuild_obstacle(facts, volume, mirror)) {
+    let line = match (healing.settings.rebuild_after_ms, progress::rebuild_obstacle(cluster, volume, mirror)) {
         (None, _) => "absent replicas are not rebuilt, because rebuild-after is `never`".to_owned(),
         (Some(_), Some(why)) => format!("absent replicas cannot be rebuilt: {why}"),
         (Some(after_ms), None) => format!("replicas that stay absent for {} are rebuilt elsewhere", span(after_ms)),
@@ -128,21 +137,25 @@ fn add_zones(view: &ClusterView, volume: &VolumeInfo, report: &mut Report) {
     let shared: Vec<_> = volume.mirrors.iter().filter(|m| m.healing.change.is_none()).filter_map(shared_zone).collect();
     if let Some(zone) = shared.first() {
         let (count, stripes) = (shared.len(), volume.stripes());
-        let what =
-            format!("volume {}: {count} of {stripes} mirrors have several replicas in one zone ({zone})", volume.name);
+        let what = format!("{count} of {stripes} mirrors have several replicas in one zone ({zone})");
         let next = "add a node in another zone if there are too few, and run `cluster rebalance`";
-        report.problem(Health::Healthy, what, next).like("volumes", "zones");
+        report.problem(Health::Healthy, ReasonCode::ZoneShared, what, next).affecting(&volume.name, Impact::Implied);
     }
 }
 
-fn add_changes(status: &ClusterStatus, facts: &Facts, volumes: &[&VolumeInfo], report: &mut Report) -> Vec<Value> {
+fn add_changes(
+    status: &ClusterStatus,
+    cluster: &ObservedCluster,
+    volumes: &[&VolumeInfo],
+    report: &mut Report,
+) -> Vec<Value> {
     let (mut json, mut rows, mut automatic) = (Vec::new(), Vec::new(), Vec::new());
     for volume in volumes {
         for (index, mirror) in volume.mirrors.iter().enumerate() {
             let Some(MirrorChange { remove, cause, .. }) = mirror.healing.change else { continue };
             let from = remove.and_then(|id| mirror.replica(id)).map(|replica| place(&status.view, replica));
             let to = mirror.added().map(|replica| place(&status.view, replica));
-            let progress = progress::of_change(status, facts, volume, mirror);
+            let progress = progress::of_change(status, cluster, volume, mirror);
             let (name, why) = (&volume.name, cause.to_string());
             let entry = json!({ "volume": name, "mirror": index, "cause": why, "from": from, "to": to });
             json.push(with_progress(entry, &progress));
@@ -160,10 +173,10 @@ fn add_changes(status: &ClusterStatus, facts: &Facts, volumes: &[&VolumeInfo], r
     json
 }
 
-fn add_jobs(status: &ClusterStatus, facts: &Facts, report: &mut Report) -> Vec<Value> {
+fn add_jobs(status: &ClusterStatus, cluster: &ObservedCluster, report: &mut Report) -> Vec<Value> {
     let (mut json, mut moves) = (Vec::new(), Vec::new());
     for job in &status.view.healing.jobs {
-        let (what, progress) = (goal_words(&status.view, &job.goal), progress::of_job(status, facts, job));
+        let (what, progress) = (goal_words(&status.view, &job.goal), progress::of_job(status, cluster, job));
         let kind = match job.goal {
             Goal::Drain { .. } => "drain",
             Goal::Move { .. } => "move",
@@ -184,25 +197,26 @@ fn add_jobs(status: &ClusterStatus, facts: &Facts, report: &mut Report) -> Vec<V
 }
 
 fn add_scrubs(status: &ClusterStatus, volumes: &[&VolumeInfo], report: &mut Report) -> Vec<Value> {
+    let age_ms = |scrub: &Scrub| wall_clock::age_ms(status.now_unix_ms, scrub.finished_unix_ms.unwrap_or_default());
     let result = |scrub: &Scrub| {
-        let ago = render::ago(status.now_unix_ms, scrub.finished_unix_ms.unwrap_or_default());
+        let when = age_ms(scrub).map_or("at a time in the future".into(), |age_ms| format!("{} ago", span(age_ms)));
         match scrub.damaged {
-            0 => format!("{ago} ago, no damage"),
-            damaged => format!("{ago} ago, {} of {damaged} damaged blocks repaired", scrub.repaired),
+            0 => format!("{when}, no damage"),
+            damaged => format!("{when}, {} of {damaged} damaged blocks repaired", scrub.repaired),
         }
     };
     let finished = || volumes.iter().filter_map(|volume| Some((&volume.name, volume.healing.last_scrub?)));
     for (name, scrub) in finished().filter(|(_, scrub)| scrub.damaged > 0) {
-        let (health, next) = match scrub.repaired < scrub.damaged {
-            true => (
-                Health::Degraded,
-                format!("`cluster scrub-volume {name}` lists the blocks; restore them from a backup"),
-            ),
-            false => (Health::Healthy, format!("check the disks; `cluster scrub-volume {name}` scrubs it again")),
+        let finding = if scrub.repaired < scrub.damaged {
+            let next = format!("`cluster scrub-volume {name}` lists the blocks; restore them from a backup");
+            report.problem(Health::Degraded, ReasonCode::BlocksDamaged, "", next)
+        } else {
+            let next = format!("check the disks; `cluster scrub-volume {name}` scrubs it again");
+            report.problem(Health::Healthy, ReasonCode::BlocksRepaired, "", next)
         };
-        report.problem(health, format!("volume {name} was scrubbed {}", result(&scrub)), next).like("volumes", "scrub");
+        finding.affecting(name, Impact::state(format!("was scrubbed {}", result(&scrub)))).with_key(name);
     }
-    let last = finished().max_by_key(|(_, scrub)| scrub.finished_unix_ms);
+    let last = finished().min_by_key(|(_, scrub)| age_ms(scrub).unwrap_or(u64::MAX));
     let last = last.map(|(name, scrub)| format!("last scrub: volume {name}, {}", result(&scrub)));
     let running = volumes.iter().find_map(|volume| {
         let regions: u64 = volume.mirrors.iter().map(|mirror| mirror.size.div_ceil(REGION_SIZE)).sum();

@@ -4,8 +4,9 @@ use std::fmt;
 
 use proto::cluster::*;
 
+use super::finding::Origin;
 use super::report::Report;
-use super::{advice, healing, membership, name, pools, security, volumes};
+use super::{advice, healing, hosts, membership, name, pools, security, volumes};
 use crate::render;
 
 /// A gateway or owner counts as silent after this long without contact. It normally renews every second.
@@ -40,7 +41,7 @@ impl fmt::Display for Health {
 pub struct Verdict {
     /// The worst health among the findings.
     pub health: Health,
-    /// One sentence for each finding, with its cause and the next step. The worst come first.
+    /// One sentence for each cause, with what it affects and the next step. The worst come first.
     pub why: Vec<String>,
 }
 
@@ -71,7 +72,7 @@ pub fn owner<'a>(status: &'a ClusterStatus, volume: &VolumeInfo) -> Owner<'a> {
 /// Judges the cluster's health.
 pub fn judge(status: &ClusterStatus) -> Verdict {
     let report = examine(status);
-    Verdict { health: report.health(), why: report.findings.iter().map(ToString::to_string).collect() }
+    Verdict { health: report.health(), why: report.causes().iter().map(ToString::to_string).collect() }
 }
 
 /// Whether a finding may only mean that a report is on its way, as just after an election or an export.
@@ -81,9 +82,9 @@ pub fn is_provisional(status: &ClusterStatus) -> bool {
 
 pub(super) fn examine(status: &ClusterStatus) -> Report {
     let mut report = Report::default();
-    let parts = [quorum, members, gateways, pools::add, volumes::add, membership::add, security::add, healing::add];
+    let parts =
+        [quorum, members, gateways, hosts::add, pools::add, volumes::add, membership::add, security::add, healing::add];
     parts.iter().for_each(|add| add(status, &mut report));
-    report.sort();
     report
 }
 
@@ -102,6 +103,7 @@ fn quorum(status: &ClusterStatus, report: &mut Report) {
         let by = name(&status.view, status.answered_by);
         report.problem(
             Health::NoQuorum,
+            ReasonCode::NoQuorum,
             format!("stale, no quorum: showing {by}'s last known state; I/O and cluster changes are blocked"),
             "run `systemctl start md99-node` on stopped nodes, start the witnesses, and check the network",
         );
@@ -119,23 +121,32 @@ fn members(status: &ClusterStatus, report: &mut Report) {
             (_, Some(led)) => format!("{name} has been down for at least {}", render::ago(status.now_unix_ms, led)),
             (_, None) => format!("{name} is down"),
         };
-        let finding = report.problem(Health::Degraded, what, advice::start_member(&status.view, member.id));
-        finding.like("members", "down").provisional_if(status.is_leader_new());
+        let finding = report.problem(
+            Health::Degraded,
+            ReasonCode::MemberDown,
+            what,
+            advice::start_member(&status.view, member.id),
+        );
+        finding.with_origin(Origin::Member(member.id)).counted_as("members").provisional_if(status.is_leader_new());
     }
 }
 
 fn gateways(status: &ClusterStatus, report: &mut Report) {
     if status.view.gateways.is_empty() {
         let what = "the cluster has no gateway, so no volume can be served";
-        report.problem(Health::Degraded, what, advice::start_gateway("a client host"));
+        report.problem(Health::Degraded, ReasonCode::NoGateway, what, advice::start_gateway("a client host"));
     }
     // A remote gateway is expected to be away much of the time.
     let near = status.gateways.iter().filter(|gateway| !status.view.is_remote(&gateway.name));
     for gateway in near.filter(|gateway| !heard(status, gateway.heard_unix_ms)) {
         let name = &gateway.name;
         let next = format!("{}, or `cluster remove-gateway {name}`", advice::start_gateway(name));
-        let finding = report.problem(Health::Degraded, format!("{name} is silent: it is stopped or cut off"), next);
-        finding.like("gateways", "silent").provisional_if(awaits_gateways(status));
+        let what = format!("{name} is silent: it is stopped or cut off");
+        let finding = report.problem(Health::Degraded, ReasonCode::GatewaySilent, what, next);
+        finding
+            .with_origin(Origin::Gateway(name.clone()))
+            .counted_as("gateways")
+            .provisional_if(awaits_gateways(status));
     }
 }
 

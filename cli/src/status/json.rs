@@ -3,6 +3,7 @@
 use proto::cluster::*;
 use serde_json::{Value, json};
 
+use super::finding::Finding;
 use super::health::{Owner, examine, heard, owner};
 use super::name;
 use crate::versions;
@@ -30,7 +31,7 @@ pub fn volume_json(status: &ClusterStatus, volume: &VolumeInfo) -> Value {
 /// The whole status as JSON.
 pub fn as_json(status: &ClusterStatus) -> Value {
     let report = examine(status);
-    let view = &status.view;
+    let (view, causes) = (&status.view, report.causes());
     let members: Vec<Value> = view
         .members
         .iter()
@@ -62,7 +63,8 @@ pub fn as_json(status: &ClusterStatus) -> Value {
         .collect();
     let mut value = json!({
         "health": report.health().to_string(),
-        "why": report.findings.iter().map(ToString::to_string).collect::<Vec<_>>(),
+        "why": causes.iter().map(ToString::to_string).collect::<Vec<_>>(),
+        "findings": causes.iter().map(Finding::as_json).collect::<Vec<_>>(),
         "stale": status.stale,
         "cluster": view.id,
         "name": view.name,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use proto::cluster::{ClusterStatus, Role, VolumeState, failures_survived};
+use proto::cluster::{ClusterStatus, ReasonCode, Role, VolumeState, failures_survived};
 use proto::id::NodeId;
 use serde_json::json;
 
@@ -94,6 +94,7 @@ pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
         let what = format!("{} is being removed", name(&status.view, *id));
         report.problem(
             Health::Healthy,
+            ReasonCode::MemberLeaving,
             what,
             "if this lasts, start the members that `cluster list-nodes` shows as down",
         );

@@ -1,11 +1,13 @@
 //! Interprets and renders a status answer, without I/O.
 //!
-//! `health` runs the parts that judge the answer, and each adds its findings to a `report`. `summary`, `text` and `json`
-//! render the result.
+//! `health` runs the parts that judge the answer, and each adds its findings to a `report`. `finding` merges those with
+//! one cause. `summary`, `text` and `json` render the result. The parts decide by reason codes, never by texts.
 
 mod advice;
+mod finding;
 pub(crate) mod healing;
 mod health;
+mod hosts;
 mod json;
 mod lookup;
 mod membership;
@@ -20,6 +22,7 @@ mod volumes;
 
 pub(crate) use health::last_report;
 pub use health::{Health, Owner, SILENT_AFTER_MS, Verdict, is_provisional, judge, owner};
+pub(crate) use hosts::daemon_name;
 pub use json::{as_json, volume_json};
 pub use lookup::{allotted, member_state, name, place, place_of};
 pub(crate) use membership::survival_line;

@@ -8,7 +8,7 @@ use super::report::Report;
 use super::{Health, advice, volumes};
 use crate::live::snapshot::{Finding, ReplicaState};
 
-/// With more findings than this, those with one cause are merged, and the rest are counted.
+/// With more findings than this, the rest are counted.
 const MAX_FINDINGS: usize = 12;
 
 /// The verdict on a cluster or a volume.
@@ -30,17 +30,19 @@ impl Overview {
     pub fn of_volume(status: &ClusterStatus, volume: &VolumeInfo, with_provisional: bool) -> Self {
         let mut report = Report::default();
         volumes::add_volume(status, volume, &mut report);
-        report.sort();
         Self::of(report, with_provisional)
     }
 
     fn of(mut report: Report, with_provisional: bool) -> Self {
         let has_provisional = report.findings.iter().any(|finding| finding.is_provisional);
         report.findings.retain(|finding| with_provisional || !finding.is_provisional);
-        let findings = report.condensed(MAX_FINDINGS).into_iter();
+        let findings = report.condensed(MAX_FINDINGS).into_iter().map(|finding| {
+            let Reason { cause, next, .. } = finding.worded();
+            Finding { health: finding.health, cause, next }
+        });
         Self {
             health: report.health(),
-            findings: findings.map(|it| Finding { health: it.health, cause: it.what, next: it.next }).collect(),
+            findings: findings.collect(),
             host_failures_survived: report.keys.get("host_failures_survived").and_then(|hosts| hosts.as_u64()),
             notes: report.lines,
             has_provisional,
@@ -70,5 +72,5 @@ pub(crate) fn replica_state(
         Standing::Missing(_) => ReplicaState::Missing,
         Standing::Failed(_) | Standing::Refused(_) => ReplicaState::Failed,
     };
-    (state, standing.trouble().map(|_| cause(status, volume, replica, &standing).0))
+    (state, standing.trouble().map(|_| cause(status, volume, replica, &standing).0.cause))
 }

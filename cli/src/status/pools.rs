@@ -1,8 +1,9 @@
-//! What the nodes report about their pools, as sentences.
+//! What the nodes report about their pools.
 
-use proto::cluster::{ClusterStatus, ClusterView, MirrorInfo, Pool};
+use proto::cluster::{ClusterStatus, ClusterView, MirrorInfo, Pool, Reason, ReasonCode};
 use proto::level::FeatureLevel;
 
+use super::finding::Origin;
 use super::report::Report;
 use super::{Health, advice, member_state};
 use crate::{size, status};
@@ -14,20 +15,22 @@ pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
     let view = &status.view;
     // The last report of a node that is down may no longer hold.
     for pool in view.pools.iter().filter(|pool| member_state(status, pool.node).0 != "down") {
-        let problems = problems(view, pool);
+        let problems = problem_reasons(view, pool);
         if problems.is_empty() && is_nearly_full(view, pool) {
             let (node, free) = (status::name(view, pool.node), size::show(pool.free));
             let what = format!("pool {} of {node} is nearly full: {free} left", pool.name);
             let next =
                 format!("free space there, or run `fstrim` on the volumes that `cluster show-node {node}` lists");
-            report.problem(Health::Degraded, what, next).like("pools", "nearly full");
+            report.problem(Health::Degraded, ReasonCode::PoolNearlyFull, what, next).counted_as("pools");
         }
-        for (health, sentences) in [(Health::Degraded, problems), (Health::Healthy, notes(view, pool))] {
-            for sentence in sentences {
-                // After the pool's name comes the condition, and then its particulars.
-                let condition = sentence.split([':', ';']).nth(1).unwrap_or_default();
-                report.relay(health, &sentence, advice::node_log(view, pool.node)).like("pools", condition);
-            }
+        let log = advice::node_log(view, pool.node);
+        // The first problem explains the pool's missing replicas.
+        let mut origin = Some(Origin::Pool(pool.node, pool.name.clone()));
+        for problem in problems {
+            report.relay(Health::Degraded, problem, &log).with_origin(origin.take()).counted_as("pools");
+        }
+        for note in note_reasons(view, pool) {
+            report.relay(Health::Healthy, note, &log).counted_as("pools");
         }
     }
 }
@@ -53,19 +56,25 @@ pub fn is_closed(view: &ClusterView, pool: &Pool) -> bool {
 
 /// The pool's conditions that degrade the cluster's health.
 pub fn problems(view: &ClusterView, pool: &Pool) -> Vec<String> {
-    if awaits_upgrade(view, pool) {
-        let problem = format!(
-            "LVM pools need feature level {}: upgrade every member, then run `cluster finish-upgrade`",
-            FeatureLevel::LVM_POOLS
-        );
-        return vec![sentence(view, pool, &problem)];
-    }
-    pool.detail.iter().flat_map(|detail| &detail.problems).map(|problem| sentence(view, pool, problem)).collect()
+    problem_reasons(view, pool).iter().map(Reason::to_string).collect()
 }
 
 /// The pool's conditions that do not affect health.
 pub fn notes(view: &ClusterView, pool: &Pool) -> Vec<String> {
-    pool.detail.iter().flat_map(|detail| &detail.notes).map(|note| sentence(view, pool, note)).collect()
+    note_reasons(view, pool).iter().map(Reason::to_string).collect()
+}
+
+pub(crate) fn problem_reasons(view: &ClusterView, pool: &Pool) -> Vec<Reason> {
+    if awaits_upgrade(view, pool) {
+        let cause = format!("LVM pools need feature level {}", FeatureLevel::LVM_POOLS);
+        let next = "upgrade every member, then run `cluster finish-upgrade`";
+        return vec![of_pool(view, pool, Reason::new(ReasonCode::UpgradeNeeded, cause).with_next(next))];
+    }
+    pool.detail.iter().flat_map(|detail| detail.problem_reasons()).map(|it| of_pool(view, pool, it)).collect()
+}
+
+fn note_reasons(view: &ClusterView, pool: &Pool) -> Vec<Reason> {
+    pool.detail.iter().flat_map(|detail| detail.note_reasons()).map(|it| of_pool(view, pool, it)).collect()
 }
 
 /// Below this level, raft has no field for a pool's problems.
@@ -73,6 +82,6 @@ fn awaits_upgrade(view: &ClusterView, pool: &Pool) -> bool {
     is_lvm(pool) && view.feature_level < FeatureLevel::LVM_POOLS
 }
 
-fn sentence(view: &ClusterView, pool: &Pool, finding: &str) -> String {
-    format!("pool {} of {}: {finding}", pool.name, status::name(view, pool.node))
+fn of_pool(view: &ClusterView, pool: &Pool, reason: Reason) -> Reason {
+    Reason { cause: format!("pool {} of {}: {}", pool.name, status::name(view, pool.node), reason.cause), ..reason }
 }

@@ -2,11 +2,11 @@
 
 use proto::cluster::*;
 
-use super::report::NEXT;
+use super::finding::Origin;
 use super::{advice, member_state, name, pools};
 
 /// A replica's state, combined from raft and the owner's report. The owner learns first that a replica is failing, and
-/// raft that it left the in-sync set, so the worse of the two applies.
+/// raft that it left the in-sync set, so the worse of the two applies. Raft also learns first that it has entered the set.
 pub(super) enum Standing<'a> {
     Failed(&'a str),
     Creating,
@@ -32,11 +32,16 @@ pub(super) fn standing<'a>(
     if !replica.ready {
         return Standing::Creating;
     }
-    let reports = session.into_iter().flat_map(|session| &session.report.mirrors);
-    let report = reports
-        .filter(|known| known.mirror == mirror.id)
-        .flat_map(|known| &known.replicas)
-        .find(|known| known.replica == replica.id);
+    let reported = session.and_then(|session| session.report.mirrors.iter().find(|known| known.mirror == mirror.id));
+    let report = reported.and_then(|reported| {
+        let report = reported.replicas.iter().find(|known| known.replica == replica.id)?;
+        // A replica that joins is outside the set, which dates an older gateway's report too.
+        let is_outdated = reported
+            .set_version
+            .map_or(report.condition == ReplicaCondition::Joining, |version| version < mirror.in_sync.version);
+        let has_entered = is_outdated && report.condition != ReplicaCondition::InSync && mirror.is_in_sync(replica.id);
+        (!has_entered).then_some(report)
+    });
     match report.map(|report| (report.condition, report)) {
         Some((ReplicaCondition::Joining, report)) => return Standing::Joining(report),
         Some((ReplicaCondition::Missing, report)) => return Standing::Missing(report),
@@ -63,59 +68,72 @@ impl<'a> Standing<'a> {
         }
     }
 
-    /// The reason that the owner or the node gave; may be empty.
-    fn reason(&self) -> &'a str {
+    /// The reason that the owner or the node gave. Its text may be empty.
+    fn reason(&self) -> Reason {
         match *self {
-            Self::Failed(failure) => failure,
-            Self::Joining(report) | Self::Missing(report) | Self::Refused(report) => &report.reason,
-            _ => "",
+            Self::Failed(failure) => Reason { code: ReasonCode::ReplicaNotCreated, ..failure.to_owned().into() },
+            Self::Joining(report) | Self::Missing(report) | Self::Refused(report) => {
+                Reason::new(report.code.unwrap_or(ReasonCode::Other), &report.reason)
+            }
+            _ => Reason::new(ReasonCode::Other, ""),
         }
     }
 }
 
-/// Why a replica is not in sync, and the next step. The owner sees only that requests fail, so the leader's view of the
-/// node and the node's view of its pool come first.
+/// Why a replica is not in sync, and the member or pool that has its own finding for that. The owner sees only that
+/// requests fail, so the leader's view of the node and the node's view of its pool come first.
 pub(super) fn cause(
     status: &ClusterStatus,
     volume: &VolumeInfo,
     replica: &ReplicaInfo,
     standing: &Standing<'_>,
-) -> (String, String) {
-    let (view, reason) = (&status.view, standing.reason());
+) -> (Reason, Option<Origin>) {
+    let (view, reported) = (&status.view, standing.reason());
     let node = name(view, replica.node);
-    if view.member(replica.node).is_none() {
+    let show = format!("`cluster show-volume {}`", volume.name);
+    let Some(member) = view.member(replica.node) else {
+        let removed = Reason::new(ReasonCode::MemberRemoved, format!("{node} was removed"));
+        return (removed.with_next(format!("wait; {show} shows the rebuild")), None);
+    };
+    if member_state(status, member.id).0 == "down" {
+        let down = Reason::new(ReasonCode::MemberDown, format!("{node} is down"));
+        return (down.with_next(advice::start_member(view, member.id)), Some(Origin::Member(member.id)));
+    }
+    if let (Some(gateway), ReasonCode::ConnectionLost | ReasonCode::NotReached) =
+        (volume.session.owner(), reported.code)
+    {
+        let cut = Reason::new(reported.code, format!("{gateway} has no connection to {node} at {}", member.data_addr));
         return (
-            format!("{node} was removed"),
-            format!("wait; `cluster show-volume {}` shows the rebuild", volume.name),
+            cut.with_next(format!("check the route and the firewall, and {}", advice::gateway_log(gateway))),
+            None,
         );
     }
-    if member_state(status, replica.node).0 == "down" {
-        return (format!("{node} is down"), advice::start_member(view, replica.node));
+    let pool = view.pools.iter().find(|pool| pool.node == member.id && pool.name == replica.pool);
+    if let Some(problem) = pool.and_then(|pool| pools::problem_reasons(view, pool).into_iter().next()) {
+        let next = format!("repair that pool as `cluster show-node {node}` says");
+        return (problem.with_next(next), Some(Origin::Pool(member.id, replica.pool.clone())));
     }
-    if let (Some(gateway), "connection lost" | "not reached yet") = (volume.session.owner(), reason) {
-        let addr = view.member(replica.node).map_or("", |member| &member.data_addr);
-        let next = format!("check the route and the firewall, and {}", advice::gateway_log(gateway));
-        return (format!("{gateway} has no connection to {node} at {addr}"), next);
-    }
-    let pool = view.pools.iter().find(|pool| pool.node == replica.node && pool.name == replica.pool);
-    if let Some(problem) = pool.and_then(|pool| pools::problems(view, pool).into_iter().next()) {
-        let what = problem.rsplit_once(NEXT).map_or(&*problem, |(what, _)| what);
-        return (what.to_owned(), format!("repair that pool as `cluster show-node {node}` says"));
-    }
-    let show = format!("`cluster show-volume {}`", volume.name);
-    match standing {
+    let progress = format!("wait; {show} shows the progress");
+    let (code, cause, next) = match standing {
         Standing::Joining(_) if volume.mirrors.iter().any(|mirror| mirror.added() == Some(replica)) => {
-            (format!("{node} is receiving new replicas"), format!("wait; {show} shows the progress"))
+            (ReasonCode::Resyncing, format!("{node} is receiving new replicas"), progress)
         }
-        Standing::Joining(_) => (format!("{node} missed writes"), format!("wait; {show} shows the progress")),
+        Standing::Joining(_) => (ReasonCode::Resyncing, format!("{node} missed writes"), progress),
         Standing::NotInSync if volume.session.owner().is_none() => (
+            ReasonCode::ReplicaStale,
             format!("{node} missed writes, and no gateway has opened the volume to resynchronise it"),
             format!("wait, or run `cluster export-volume {}`", volume.name),
         ),
-        Standing::NotInSync => (format!("the owner evicted {node}"), format!("{show} shows why")),
-        _ if reason == "request timed out" => {
-            (format!("requests to {node} timed out"), advice::check_disk(view, replica.node))
+        Standing::NotInSync => {
+            (ReasonCode::ReplicaStale, format!("the owner evicted {node}"), format!("{show} shows why"))
         }
-        _ => (format!("{node}: {reason}"), advice::node_log(view, replica.node)),
-    }
+        _ if reported.code == ReasonCode::RequestTimedOut => {
+            (reported.code, format!("requests to {node} timed out"), advice::check_disk(view, member.id))
+        }
+        _ => {
+            let next = reported.next.unwrap_or_else(|| advice::node_log(view, member.id));
+            (reported.code, format!("{node}: {}", reported.cause), next)
+        }
+    };
+    (Reason::new(code, cause).with_next(next), None)
 }

@@ -129,10 +129,11 @@ pub(super) fn finds(status: &ClusterStatus, health: Health, words: &[&str]) {
     assert!(verdict.why.iter().all(|why| why.contains("; next: ") && why.contains('`')), "{verdict:?}");
 }
 
-fn lose_replica(status: &mut ClusterStatus, index: usize, reason: &str) {
+fn lose_replica(status: &mut ClusterStatus, index: usize, code: ReasonCode) {
     for session in &mut status.sessions {
         let replica = &mut session.report.mirrors[0].replicas[index];
-        (replica.condition, replica.reason) = (ReplicaCondition::Missing, reason.into());
+        (replica.condition, replica.code) = (ReplicaCondition::Missing, Some(code));
+        replica.reason = "the owner's words".into();
     }
 }
 
@@ -170,14 +171,14 @@ fn the_default_view_fits_a_screen_and_expands_only_what_is_unhealthy() {
     status.view.volumes[76].mirrors[0].in_sync.members.pop();
     assert!(!fitting(&status, &["199 healthy, 1 unhealthy", "volume v77: 1 GiB", "node-3/pool-1"]).contains("v78"));
     status.members[1].up = false;
-    lose_replica(&mut status, 1, "connection lost");
-    fitting(&status, &["node-2 has been down", "node-2 is down (and 199 more volumes)", "63 up, 1 down"]);
+    lose_replica(&mut status, 1, ReasonCode::ConnectionLost);
+    fitting(&status, &["and 197 more: 200 of 600 replicas missing: node-2 has been down", "63 up, 1 down"]);
     status.members[1..].iter_mut().for_each(|member| member.up = false);
     status.gateways.iter_mut().for_each(|gateway| gateway.heard_unix_ms = None);
     for (number, session) in status.sessions.iter_mut().enumerate() {
         session.report.warnings.push(format!("warning {number}"));
     }
-    fitting(&status, &["(and 62 more members)", "more findings are not shown"]);
+    fitting(&status, &["(and 60 more members)", "more findings are not shown"]);
     assert!(text(&status).contains("warning 199") && text(&status).contains("volume v200: 1 GiB"));
 }
 
@@ -207,18 +208,23 @@ fn a_cluster_without_a_gateway_is_not_healthy() {
 #[test]
 fn a_missing_replica_is_explained_by_its_network_or_its_pool() {
     let mut status = status();
-    lose_replica(&mut status, 2, "connection lost");
+    lose_replica(&mut status, 2, ReasonCode::ConnectionLost);
     finds(&status, Health::Degraded, &["gateway-1 has no connection to node-3 at 127.0.0.1:2"]);
-    lose_replica(&mut status, 2, "refused a copy");
-    finds(&status, Health::Degraded, &["node-3: refused a copy"]);
+    lose_replica(&mut status, 2, ReasonCode::CopyFailed);
+    finds(&status, Health::Degraded, &["node-3: the owner's words"]);
     let detail = Some(PoolDetail { problems: vec!["is full; next: run `df`".into()], ..PoolDetail::default() });
     let (name, kind, path) = ("pool-1".into(), "file".into(), "/srv".into());
     status.view.pools.push(Pool { node: NodeId(3), name, kind, path, capacity: 9, free: 0, detail });
-    finds(&status, Health::Degraded, &["1 of 3 replicas missing: pool pool-1 of node-3: is full; next: repair"]);
-    assert!(!text(&status).contains("refused a copy"));
-    let waiting = format!("cannot attach to replica {} on node 3 (refused a copy)", ReplicaId(Uuid::from_u128(3)));
-    status.sessions[0].report.mirrors[0].waiting = Some(waiting);
-    finds(&status, Health::Waiting, &["cannot attach to replica node-3/pool-1 (pool pool-1 of node-3: is full); next"]);
+    finds(&status, Health::Degraded, &["1 of 3 replicas missing: pool pool-1 of node-3: is full; next: run `df`"]);
+    assert_eq!(judge(&status).why.len(), 1);
+    assert!(!text(&status).contains("the owner's words"));
+    let mirror = &mut status.sessions[0].report.mirrors[0];
+    (mirror.waiting, mirror.waiting_code) = (Some("any words".into()), Some(ReasonCode::CannotAttach));
+    finds(
+        &status,
+        Health::Waiting,
+        &["cannot attach to replica node-3/pool-1 (pool pool-1 of node-3: is full); next: bring"],
+    );
 }
 
 #[test]
@@ -306,7 +312,7 @@ fn the_worst_finding_decides_health_and_all_are_listed() {
     let replica = &mut degraded.sessions[0].report.mirrors[0].replicas[1];
     replica.condition = ReplicaCondition::Missing;
     replica.since_unix_ms = 88_000;
-    replica.reason = "connection lost".into();
+    replica.code = Some(ReasonCode::ConnectionLost);
     assert_eq!(judge(&degraded).health, Health::Degraded);
     let shown = text(&degraded);
     assert!(shown.contains("node-2 has been down for 12 s"), "{shown}");
@@ -355,4 +361,103 @@ fn a_joining_replica_shows_progress_rate_and_time_left() {
     (replica.bytes_copied, replica.bytes_per_second, replica.eta_ms) = (10 << 20, 5 << 20, Some(6_000));
     let shown = text(&joining);
     assert!(shown.contains("joining 25%, 10 MiB copied, 5 MiB/s, 6 s left"), "{shown}");
+}
+
+/// The health, code and number of volumes of each finding in the JSON.
+fn findings(status: &ClusterStatus) -> Vec<String> {
+    let json = as_json(status);
+    let brief = |it: &Value| {
+        let (health, code) = (it["health"].as_str().unwrap(), it["code"].as_str().unwrap());
+        format!("{health} {code} {}", it["volumes"].as_array().unwrap().len())
+    };
+    json["findings"].as_array().unwrap().iter().map(brief).collect()
+}
+
+#[test]
+fn a_dead_node_is_one_finding_that_lists_its_volumes() {
+    let mut status = large();
+    status.members[1].up = false;
+    lose_replica(&mut status, 1, ReasonCode::ConnectionLost);
+    assert_eq!(findings(&status), ["DEGRADED member-down 200"]);
+    let cause =
+        "volumes tank, v2, v3 and 197 more: 200 of 600 replicas missing: node-2 has been down for at least 10 s";
+    finds(&status, Health::Degraded, &[cause]);
+
+    for session in &mut status.sessions {
+        let mirror = &mut session.report.mirrors[0];
+        (mirror.waiting, mirror.waiting_code) = (Some("writes need 3".into()), Some(ReasonCode::TooFewInSync));
+    }
+    assert_eq!(findings(&status), ["WAITING too-few-in-sync 200", "DEGRADED member-down 200"]);
+    finds(&status, Health::Waiting, &["and 197 more: 200 mirrors are waiting; the first: writes need 3"]);
+}
+
+#[test]
+fn a_cause_without_a_finding_of_its_own_is_reported_once_too() {
+    let mut status = large();
+    lose_replica(&mut status, 1, ReasonCode::ConnectionLost);
+    lose_replica(&mut status, 2, ReasonCode::RequestTimedOut);
+    assert_eq!(findings(&status), ["DEGRADED connection-lost 200", "DEGRADED request-timed-out 200"]);
+}
+
+#[test]
+fn a_silent_gateway_is_one_finding_with_the_health_of_its_volumes() {
+    let mut status = large();
+    status.view.volumes.truncate(2);
+    status.sessions.clear();
+    status.gateways[0].heard_unix_ms = None;
+    assert_eq!(findings(&status), ["WAITING gateway-silent 2"]);
+    let cause = "each of volumes tank and v2 is waiting: its owner gateway-1 is silent";
+    finds(&status, Health::Waiting, &[cause, "`cluster export-volume tank`"]);
+}
+
+#[test]
+fn a_report_from_before_a_replica_entered_the_set_degrades_nothing() {
+    for (condition, set_version, health) in [
+        (ReplicaCondition::Joining, Some(1), Health::Healthy),
+        (ReplicaCondition::Missing, Some(1), Health::Healthy),
+        (ReplicaCondition::Joining, None, Health::Healthy),
+        (ReplicaCondition::Missing, Some(2), Health::Degraded),
+        (ReplicaCondition::Missing, None, Health::Degraded),
+    ] {
+        let mut status = status();
+        status.view.volumes[0].mirrors[0].in_sync.version = SetVersion(2);
+        let mirror = &mut status.sessions[0].report.mirrors[0];
+        (mirror.replicas[2].condition, mirror.set_version) = (condition, set_version.map(SetVersion));
+        assert_eq!(judge(&status).health, health, "{condition} at version {set_version:?}");
+    }
+}
+
+#[test]
+fn a_fault_of_a_host_degrades_health_unless_there_is_still_time() {
+    for (code, expected) in [
+        (ReasonCode::StateDiskFull, "DEGRADED state-disk-full 0"),
+        (ReasonCode::StateDiskNearlyFull, "HEALTHY state-disk-nearly-full 0"),
+        (ReasonCode::CertificateExpiring, "DEGRADED certificate-expiring 0"),
+        (ReasonCode::CertificateNotRenewed, "HEALTHY certificate-not-renewed 0"),
+    ] {
+        let (mut status, reasons) = (status(), vec![Reason::new(code, "its words")]);
+        status.hosts.push(HostStatus { daemon: Principal::Node(NodeId(2)), clock_ahead_ms: 0, reasons });
+        assert_eq!(findings(&status), [expected]);
+        assert!(judge(&status).why[0].starts_with("node-2: its words; next: "));
+    }
+}
+
+#[test]
+fn a_leader_with_a_wrong_clock_is_one_warning() {
+    let mut status = status();
+    let host =
+        |(id, clock_ahead_ms)| HostStatus { daemon: Principal::Node(NodeId(id)), clock_ahead_ms, reasons: vec![] };
+    status.hosts = [(1, 0), (2, -7_200_000), (3, -7_199_000)].map(host).into();
+    assert_eq!(findings(&status), ["HEALTHY clock-skew 0"]);
+    finds(&status, Health::Healthy, &["the clock of node-2 and node-3 is 2 h 0 min behind that of node-1"]);
+}
+
+#[test]
+fn a_scrub_in_the_future_has_no_age_and_is_not_the_latest() {
+    let mut status = large();
+    let scrub = |finished| Some(Scrub { finished_unix_ms: Some(finished), ..Scrub::default() });
+    status.view.volumes[0].healing.last_scrub = scrub(1 << 40);
+    assert!(summary(&status).contains("last scrub: volume tank, at a time in the future"));
+    status.view.volumes[1].healing.last_scrub = scrub(40_000);
+    assert!(summary(&status).contains("last scrub: volume v2, 1 min 0 s ago"));
 }

@@ -18,7 +18,7 @@ pub(super) fn standing_words(
     standing: &Standing<'_>,
 ) -> String {
     let since = |word: &str, report: &ReplicaReport| {
-        let (cause, _) = cause(status, volume, replica, standing);
+        let cause = cause(status, volume, replica, standing).0.cause;
         format!("{word} for {} ({cause})", render::ago(status.now_unix_ms, report.since_unix_ms))
     };
     match standing {
@@ -98,7 +98,7 @@ pub fn owner_words(status: &ClusterStatus, volume: &VolumeInfo) -> String {
 pub(super) fn header(status: &ClusterStatus, report: &Report, findings: usize) -> Vec<String> {
     let view = &status.view;
     let mut out = vec![format!("{}  cluster {} ({})", report.health(), view.name, view.id)];
-    out.extend(report.digest(findings).iter().map(|why| format!("  - {why}")));
+    out.extend(report.condensed(findings).iter().map(|why| format!("  - {why}")));
     let leads = match (status.stale, status.leader) {
         (false, Some(leader)) => match status.leader_since_unix_ms {
             Some(since) => {

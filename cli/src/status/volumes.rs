@@ -1,10 +1,11 @@
 //! Judges each volume: whether it is served, whether its I/O completes, and whether its replicas are in sync.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use proto::cluster::*;
 
+use super::finding::{Impact, Origin};
 use super::health::{Health, Owner, awaits_gateways, last_report, owner};
 use super::replicas::{cause, standing};
 use super::report::Report;
@@ -54,8 +55,9 @@ fn add_partner(status: &ClusterStatus, volume: &VolumeInfo, report: &mut Report)
     let (name, cause) = (&volume.name, format!("its partner {partner} is silent"));
     let next =
         format!("{}, or choose another with `cluster export-volume {name} --ha`", advice::start_gateway(partner));
-    let finding = report.problem(Health::Degraded, format!("volume {name} cannot fail over: {cause}"), next);
-    finding.like("volumes", cause).provisional_if(awaits_gateways(status));
+    let finding = report.problem(Health::Degraded, ReasonCode::GatewaySilent, cause, next);
+    finding.affecting(name, Impact::state("cannot fail over")).with_origin(Origin::Gateway(partner.to_owned()));
+    finding.provisional_if(awaits_gateways(status));
 }
 
 fn is_opening_first_time(status: &ClusterStatus, volume: &VolumeInfo) -> bool {
@@ -65,7 +67,7 @@ fn is_opening_first_time(status: &ClusterStatus, volume: &VolumeInfo) -> bool {
         && volume.export.as_ref().is_some_and(|gateway| gateway::is_up(status, gateway))
         && last_report(status, volume).is_none_or(|session| {
             let is_attaching =
-                |r: &ReplicaReport| matches!(&*r.reason, "" | "not reached yet" | "it waits for its mirror to open");
+                |r: &ReplicaReport| matches!(r.code, None | Some(ReasonCode::NotReached | ReasonCode::MirrorOpening));
             let is_opening = |m: &MirrorReport| m.waiting.is_some() && m.replicas.iter().all(is_attaching);
             session.report.mirrors.is_empty() || session.report.mirrors.iter().any(is_opening)
         })
@@ -82,59 +84,96 @@ fn add_unserved(status: &ClusterStatus, volume: &VolumeInfo, report: &mut Report
         // Its only initiator is away with it.
         return;
     }
-    let (cause, next) = match (is_up, owner) {
-        (true, _) => (format!("{gateway} has not opened it"), advice::gateway_log(gateway)),
-        (false, _) => (
-            format!("its {} {gateway} is silent", if owner.is_some() { "owner" } else { "gateway" }),
-            format!("{}, or move the volume with `cluster export-volume {name}`", advice::start_gateway(gateway)),
-        ),
+    let finding = if is_up {
+        let cause = format!("{gateway} has not opened it");
+        report.problem(Health::Waiting, ReasonCode::VolumeNotOpened, cause, advice::gateway_log(gateway))
+    } else {
+        let cause = format!("its {} {gateway} is silent", if owner.is_some() { "owner" } else { "gateway" });
+        let next =
+            format!("{}, or move the volume with `cluster export-volume {name}`", advice::start_gateway(gateway));
+        report
+            .problem(Health::Waiting, ReasonCode::GatewaySilent, cause, next)
+            .with_origin(Origin::Gateway(gateway.into()))
     };
-    let finding = report.problem(Health::Waiting, format!("volume {name} is waiting: {cause}"), next);
-    finding.like("volumes", cause).provisional_if(is_up || awaits_gateways(status));
+    finding.affecting(name, Impact::state("is waiting")).provisional_if(is_up || awaits_gateways(status));
 }
 
 fn add_io(status: &ClusterStatus, volume: &VolumeInfo, session: &SessionReport, report: &mut Report) {
     let name = &volume.name;
     let gateway_log = advice::gateway_log(volume.session.owner().unwrap_or_default());
-    if let Some(locked) = session.locked.as_ref().filter(|_| volume.export.is_some()) {
-        let cause = locked.split(';').next().unwrap_or_default();
-        report
-            .relay(Health::Waiting, &format!("volume {name} is locked: {locked}"), &gateway_log)
-            .like("volumes", cause);
+    if let Some(locked) = session.locked_reason().filter(|_| volume.export.is_some()) {
+        report.relay(Health::Waiting, locked, &gateway_log).affecting(name, Impact::state("is locked"));
     }
-    if let Some(blocked) = &session.blocked {
-        let finding = report.relay(Health::Waiting, &format!("volume {name} is waiting: {blocked}"), &gateway_log);
-        finding.like("volumes", blocked).provisional_if(true);
+    if let Some(blocked) = session.blocked_reason() {
+        let finding = report.relay(Health::Waiting, blocked, &gateway_log);
+        finding.affecting(name, Impact::state("is waiting")).with_key(&gateway_log).provisional_if(true);
     }
     for (index, mirror) in session.mirrors.iter().enumerate() {
-        if let Some(waiting) = &mirror.waiting {
-            let next = match waiting.contains("recover-volume") || waiting.starts_with("cannot attach") {
-                true => format!("bring that replica back, or see what `cluster recover-volume {name}` would lose"),
-                false => format!("if this lasts, `cluster show-volume {name}` shows which replicas to bring back"),
-            };
-            let what =
-                format!("volume {name}: mirror {index} is waiting: {}", with_places(status, volume, mirror, waiting));
-            let has_changed = |r: &ReplicaReport| status.now_unix_ms.abs_diff(r.since_unix_ms) < TRANSITION_MS;
-            let finding = report.problem(Health::Waiting, what, next);
-            let condition: Vec<&str> = waiting.split(' ').skip(1).take(2).collect();
-            finding.like("mirrors", condition.join(" ")).provisional_if(mirror.replicas.iter().any(has_changed));
+        if mirror.waiting.is_some() {
+            add_waiting(status, volume, index, mirror, report);
         } else if mirror.io.is_slow() {
             add_slow(status, volume, index, &mirror.io, &gateway_log, report);
         }
     }
     // A silent partner has a finding of its own.
     let is_partner_silent = volume.partner().is_some_and(|partner| !gateway::is_up(status, partner));
-    for warning in session.warnings.iter().filter(|it| !(is_partner_silent && it.starts_with("its partner"))) {
-        let condition = warning.split([':', ';']).next().unwrap_or_default();
-        report.relay(Health::Degraded, &format!("volume {name}: {warning}"), &gateway_log).like("volumes", condition);
+    for warning in session.warning_reasons().filter(|it| !(is_partner_silent && it.code == ReasonCode::PartnerUnlinked))
+    {
+        report.relay(Health::Degraded, warning, &gateway_log).affecting(name, Impact::Implied);
     }
+}
+
+fn add_waiting(
+    status: &ClusterStatus,
+    volume: &VolumeInfo,
+    index: usize,
+    reported: &MirrorReport,
+    report: &mut Report,
+) {
+    let (name, code) = (&volume.name, reported.waiting_code.unwrap_or(ReasonCode::Other));
+    let Some(mirror) = volume.mirror(reported.mirror) else { return };
+    if code == ReasonCode::SetChanging && reported.set_version.is_some_and(|version| version < mirror.in_sync.version) {
+        // The commit has happened since the report.
+        return;
+    }
+    let is_absent = |it: &&ReplicaReport| {
+        matches!(it.condition, ReplicaCondition::Missing | ReplicaCondition::Refused)
+            && it.code != Some(ReasonCode::MirrorOpening)
+    };
+    let absent = || reported.replicas.iter().filter(is_absent).filter_map(|it| mirror.replica(it.replica));
+    let explain = |replica| {
+        let (why, _) = cause(status, volume, replica, &standing(mirror, replica, last_report(status, volume)));
+        format!("{} ({})", place(&status.view, replica), why.cause)
+    };
+    let needed = absent().filter(|it| mirror.is_in_sync(it.id) || mirror.in_sync.awaited.contains(&it.id));
+    let needed: Vec<String> = needed.map(explain).collect();
+    let cause = if code == ReasonCode::CannotAttach && !needed.is_empty() {
+        format!("cannot attach to replica {}", needed.join(", "))
+    } else {
+        let with_place = |text: String, it: &ReplicaInfo| text.replace(&it.id.to_string(), &place(&status.view, it));
+        mirror.replicas.iter().fold(reported.waiting.clone().unwrap_or_default(), with_place)
+    };
+    let next = match code {
+        ReasonCode::CannotAttach | ReasonCode::RegionsBlocked => {
+            format!("bring that replica back, or see what `cluster recover-volume {name}` would lose")
+        }
+        _ => format!("if this lasts, `cluster show-volume {name}` shows which replicas to bring back"),
+    };
+    let nodes: BTreeSet<_> = absent().map(|replica| replica.node).collect();
+    let has_changed = |it: &ReplicaReport| status.now_unix_ms.abs_diff(it.since_unix_ms) < TRANSITION_MS;
+    let finding = report.problem(Health::Waiting, code, cause, next).with_key(format!("{nodes:?}"));
+    finding.affecting(name, Impact::Mirror { index, state: "is waiting".into(), plural: "are waiting" });
+    finding.counted_as("mirrors").provisional_if(reported.replicas.iter().any(has_changed));
 }
 
 fn add_slow(status: &ClusterStatus, volume: &VolumeInfo, index: usize, io: &MirrorIo, log: &str, report: &mut Report) {
     let span = |ms| render::span(Duration::from_millis(ms));
-    let (health, what) = match io.is_stalled() {
-        true => (Health::Waiting, format!("has completed no request for {}", span(io.stalled_ms))),
-        false => (Health::Degraded, format!("is slow, with a request open for {}", span(io.oldest_ms))),
+    let (health, code, state, plural) = if io.is_stalled() {
+        let state = format!("has completed no request for {}", span(io.stalled_ms));
+        (Health::Waiting, ReasonCode::IoStalled, state, "have completed no request for seconds")
+    } else {
+        let state = format!("is slow, with a request open for {}", span(io.oldest_ms));
+        (Health::Degraded, ReasonCode::IoSlow, state, "are slow")
     };
     let (cause, next) = match replicas(volume).find(|replica| Some(replica.id) == io.slowest) {
         Some(slowest) => (
@@ -146,8 +185,8 @@ fn add_slow(status: &ClusterStatus, volume: &VolumeInfo, index: usize, io: &Mirr
             format!("check it with `ss -ti`, and {log}"),
         ),
     };
-    let what = format!("volume {}: mirror {index} {what}: {cause}", volume.name);
-    report.problem(health, what, &next).like("mirrors", next);
+    let finding = report.problem(health, code, cause, &next).with_key(next);
+    finding.affecting(&volume.name, Impact::Mirror { index, state, plural }).counted_as("mirrors");
 }
 
 /// One finding for each state and cause.
@@ -168,27 +207,12 @@ fn add_replicas(status: &ClusterStatus, volume: &VolumeInfo, report: &mut Report
         }
     }
     let total = replicas(volume).count();
-    for ((trouble, (cause, next)), count) in counts {
-        let what = format!("volume {}: {count} of {total} replicas {trouble}: {cause}", volume.name);
-        report.problem(Health::Degraded, what, next).like("volumes", format!("{trouble} {cause}"));
+    for ((state, (reason, origin)), count) in counts {
+        let impact = Impact::Replicas { state, count, total };
+        report.add(Health::Degraded, reason).affecting(&volume.name, impact).with_origin(origin);
     }
 }
 
 fn replicas(volume: &VolumeInfo) -> impl Iterator<Item = &ReplicaInfo> {
     volume.mirrors.iter().flat_map(|mirror| &mirror.replicas)
-}
-
-/// Replaces the ids of replicas in an owner's text by their nodes and pools, and their faults by the causes.
-fn with_places(status: &ClusterStatus, volume: &VolumeInfo, report: &MirrorReport, text: &str) -> String {
-    let Some(mirror) = volume.mirror(report.mirror) else { return text.to_owned() };
-    mirror.replicas.iter().fold(text.to_owned(), |mut text, replica| {
-        let id = replica.id.to_string();
-        if let Some((before, rest)) = text.split_once(&format!("{id} on node {} (", replica.node))
-            && let Some((_, after)) = rest.split_once(')')
-        {
-            let (cause, _) = cause(status, volume, replica, &standing(mirror, replica, last_report(status, volume)));
-            text = format!("{before}{id} ({cause}){after}");
-        }
-        text.replace(&id, &place(&status.view, replica))
-    })
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use proto::cluster::RequestId;
 
-use super::{Facts, Scheduler};
+use super::{ObservedCluster, Scheduler};
 use crate::control::core::{Reply, Request};
 use crate::control::driver::{ControlHandle, now};
 use crate::metadata::Command;
@@ -23,7 +23,7 @@ pub async fn run(handle: ControlHandle, own: proto::id::NodeId) {
             && status.leader_since_unix_ms.is_some()
             && *term.get_or_insert(status.term) == status.term
         {
-            for command in scheduler.step(now().boot_ms, &Facts::of(&status)) {
+            for command in scheduler.step(now().boot_ms, &ObservedCluster::of(&status)) {
                 tracing::info!(?command, "scheduled");
                 // No command is retried: the next step decides again from whatever was applied.
                 let request = RequestId { id: uuid::Uuid::new_v4(), since: status.view.revision };

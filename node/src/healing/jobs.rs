@@ -4,8 +4,8 @@ use proto::cluster::*;
 use proto::id::{NodeId, VolumeId};
 use proto::limits::MAX_REPLICAS;
 
-use super::facts::{Facts, Presence, mirrors};
 use super::layout::{Layout, projected};
+use super::observed::{ObservedCluster, Presence, mirrors};
 use super::rebalance;
 
 /// A rebalance is estimated from at most this many moves.
@@ -29,18 +29,18 @@ pub(super) fn is_subject(goal: &Goal, replica: &ReplicaInfo) -> bool {
 ///
 /// # Errors
 /// A refusal that names the first replica or node in the way.
-pub fn accept(facts: &Facts, goals: Vec<Goal>) -> Result<Vec<Job>, Refusal> {
-    let job = |goal| Job { goal, started_unix_ms: facts.unix_ms, total_bytes: 0 };
+pub fn accept(cluster: &ObservedCluster, goals: Vec<Goal>) -> Result<Vec<Job>, Refusal> {
+    let job = |goal| Job { goal, started_unix_ms: cluster.unix_ms, total_bytes: 0 };
     let mut jobs: Vec<Job> = goals.into_iter().map(job).collect();
-    let mut view = facts.view.clone();
+    let mut view = cluster.view.clone();
     view.healing.jobs.extend(jobs.iter().cloned());
-    let mut layout = Layout::new(&view, |node, _| facts.takes_replicas(node));
-    for job in jobs.iter_mut().filter(|job| facts.view.healing.jobs.iter().all(|known| known.goal != job.goal)) {
-        check_places(facts, &job.goal)?;
+    let mut layout = Layout::new(&view, |node, _| cluster.takes_replicas(node));
+    for job in jobs.iter_mut().filter(|job| cluster.view.healing.jobs.iter().all(|known| known.goal != job.goal)) {
+        check_places(cluster, &job.goal)?;
         if job.goal == Goal::Rebalance {
-            job.total_bytes = rebalance::plan(facts.view, MAX_ESTIMATED_MOVES).iter().map(|it| it.size).sum();
+            job.total_bytes = rebalance::plan(cluster.view, MAX_ESTIMATED_MOVES).iter().map(|it| it.size).sum();
         }
-        for (volume, mirror, replica) in subjects(facts.view, &job.goal) {
+        for (volume, mirror, replica) in subjects(cluster.view, &job.goal) {
             let refuse = |why: String| Err(refusal(volume, mirror, why));
             let after = projected(mirror);
             job.total_bytes += mirror.size;
@@ -48,7 +48,7 @@ pub fn accept(facts: &Facts, goals: Vec<Goal>) -> Result<Vec<Job>, Refusal> {
             if after.replica(replica.id).is_none() || is_surplus {
                 continue;
             }
-            if after.replicas.len() == MAX_REPLICAS && facts.presence(volume, mirror, replica) != Presence::Absent {
+            if after.replicas.len() == MAX_REPLICAS && cluster.presence(volume, mirror, replica) != Presence::Absent {
                 return refuse(format!(
                     "has {MAX_REPLICAS} replicas, so none can be added before one leaves; \
                      run `cluster set-volume {} --replicas {}` first",
@@ -58,7 +58,7 @@ pub fn accept(facts: &Facts, goals: Vec<Goal>) -> Result<Vec<Job>, Refusal> {
             }
             match layout.target_for(&job.goal, &after, replica) {
                 Some(spot) => layout.take(&spot, mirror.size, Some(replica)),
-                None => return refuse(no_target(facts, &job.goal, volume, &after, replica)),
+                None => return refuse(no_target(cluster, &job.goal, volume, &after, replica)),
             }
         }
     }
@@ -76,7 +76,13 @@ pub(super) fn name(view: &ClusterView, node: NodeId) -> String {
 }
 
 /// Why a replica has nowhere to go.
-fn no_target(facts: &Facts, goal: &Goal, volume: &VolumeInfo, mirror: &MirrorInfo, leaving: &ReplicaInfo) -> String {
+fn no_target(
+    cluster: &ObservedCluster,
+    goal: &Goal,
+    volume: &VolumeInfo,
+    mirror: &MirrorInfo,
+    leaving: &ReplicaInfo,
+) -> String {
     let size = format!("{} MiB", mirror.size.div_ceil(1 << 20));
     let chosen = match goal {
         Goal::Move { to, .. } => Some(to.node),
@@ -91,7 +97,7 @@ fn no_target(facts: &Facts, goal: &Goal, volume: &VolumeInfo, mirror: &MirrorInf
             volume.name
         );
     };
-    let name = name(facts.view, node);
+    let name = name(cluster.view, node);
     match mirror.replicas.iter().find(|replica| replica.node == node) {
         Some(other) if other != leaving => format!("already has a replica on {name}; choose another node"),
         Some(_) => format!("is in pool {} of {name}; choose another pool with {size} unassigned", leaving.pool),
@@ -100,8 +106,8 @@ fn no_target(facts: &Facts, goal: &Goal, volume: &VolumeInfo, mirror: &MirrorInf
 }
 
 /// Checks that the goal's places and replica exist, and that its targets take replicas.
-fn check_places(facts: &Facts, goal: &Goal) -> Result<(), Refusal> {
-    let view = facts.view;
+fn check_places(cluster: &ObservedCluster, goal: &Goal) -> Result<(), Refusal> {
+    let view = cluster.view;
     let has_pool = |place: &Place| view.pools.iter().any(|pool| place.covers(pool.node, &pool.name));
     let check_node = |node: NodeId| match view.member(node) {
         None => Err(Refusal::not_found(ObjectKind::Member, node)),
@@ -128,8 +134,8 @@ fn check_places(facts: &Facts, goal: &Goal) -> Result<(), Refusal> {
             moves.iter().flat_map(|it| [it.from.node, it.to.0]).collect()
         }
     };
-    match targets.into_iter().find(|node| !facts.takes_replicas(*node)).map(|node| (node, name(view, node))) {
-        Some((node, name)) if facts.up.contains(&node) => {
+    match targets.into_iter().find(|node| !cluster.takes_replicas(*node)).map(|node| (node, name(view, node))) {
+        Some((node, name)) if cluster.up.contains(&node) => {
             Err(Refusal::invalid(&name, format!("is in maintenance; run `cluster maintenance {name} off` first")))
         }
         Some((_, name)) => Err(Refusal::invalid(name, "is down; start it first")),
@@ -141,14 +147,14 @@ fn check_places(facts: &Facts, goal: &Goal) -> Result<(), Refusal> {
 ///
 /// # Errors
 /// A refusal that names the gateway or the first mirror without room.
-pub fn check_redundancy(facts: &Facts, volume: VolumeId, replicas: Option<u32>) -> Result<(), Refusal> {
-    let volume = facts.view.volume(volume).ok_or(Refusal::not_found(ObjectKind::Volume, volume))?;
-    if let Some(old) = volume.session.owner().filter(|owner| facts.gateways.get(*owner) == Some(&false)) {
+pub fn check_redundancy(cluster: &ObservedCluster, volume: VolumeId, replicas: Option<u32>) -> Result<(), Refusal> {
+    let volume = cluster.view.volume(volume).ok_or(Refusal::not_found(ObjectKind::Volume, volume))?;
+    if let Some(old) = volume.session.owner().filter(|owner| cluster.gateways.get(*owner) == Some(&false)) {
         return Err(Refusal::invalid(format!("volume {}", volume.name), format!("upgrade gateway {old} first")));
     }
     // The state machine refuses a count out of range.
     let Some(wanted) = replicas.filter(|n| *n > volume.replicas && *n as usize <= MAX_REPLICAS) else { return Ok(()) };
-    let mut layout = Layout::new(facts.view, |_, _| true);
+    let mut layout = Layout::new(cluster.view, |_, _| true);
     for mut mirror in volume.mirrors.iter().map(projected) {
         while mirror.replicas.len() < wanted as usize {
             let Some(spot) = layout.target(&mirror, None, |_, _| true) else {

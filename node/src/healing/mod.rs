@@ -4,7 +4,7 @@
 //!
 //! | Part | Job |
 //! |---|---|
-//! | `facts` | what the leader knows about nodes, gateways and sessions |
+//! | `observed` | what the leader knows about nodes, gateways and sessions |
 //! | `layout` | how full the pools are, and where a replica fits best |
 //! | [`rebalance`] | the moves that even out the cluster |
 //! | [`jobs`] | whether an operator's request can be met |
@@ -15,18 +15,22 @@
 //! | `driver` | [`run`], the only part with a clock |
 
 mod driver;
-mod facts;
 pub mod jobs;
 mod layout;
 mod needs;
+mod observed;
 pub mod progress;
 pub mod rebalance;
 mod scheduler;
 mod upkeep;
 
 pub use driver::run;
-pub use facts::{Facts, Presence};
+pub use observed::{ObservedCluster, Presence};
 pub use scheduler::Scheduler;
+
+/// The released name of [`ObservedCluster`].
+#[doc(hidden)]
+pub type Facts<'a> = ObservedCluster<'a>;
 
 #[cfg(test)]
 mod tests;

@@ -4,9 +4,9 @@ use std::cmp::Reverse;
 
 use proto::cluster::*;
 
-use super::facts::{Facts, Presence};
 use super::jobs::is_subject;
 use super::layout::Layout;
+use super::observed::{ObservedCluster, Presence};
 
 /// A change to plan.
 #[derive(Clone, Debug)]
@@ -29,17 +29,17 @@ pub(super) enum Addition<'a> {
 
 /// The needs of a mirror without a change, most urgent first. The scheduler plans the first one that has room.
 pub(super) fn of_mirror<'a>(
-    facts: &Facts<'a>,
+    cluster: &ObservedCluster<'a>,
     layout: &Layout,
     volume: &'a VolumeInfo,
     mirror: &'a MirrorInfo,
     is_lost: impl Fn(&ReplicaInfo) -> bool,
 ) -> Vec<Need<'a>> {
     let need = |cause, remove, add| Need { volume, mirror, cause, remove, add };
-    let (view, wanted) = (facts.view, volume.replicas as usize);
+    let (view, wanted) = (cluster.view, volume.replicas as usize);
     let surplus = |among: &dyn Fn(&ReplicaInfo) -> bool| {
         let candidates = mirror.replicas.iter().filter(|replica| among(replica));
-        candidates.max_by_key(|replica| dispensability(facts, layout, volume, mirror, replica))
+        candidates.max_by_key(|replica| dispensability(cluster, layout, volume, mirror, replica))
     };
     if mirror.replicas.len() > wanted {
         return vec![need(Cause::Count, surplus(&|_| true), Addition::None)];
@@ -70,17 +70,17 @@ fn twins<'a>(mirror: &'a MirrorInfo, replica: &ReplicaInfo) -> impl Iterator<Ite
 
 /// Ranks a replica: a mirror with too many gives up the highest.
 fn dispensability(
-    facts: &Facts,
+    cluster: &ObservedCluster,
     layout: &Layout,
     volume: &VolumeInfo,
     mirror: &MirrorInfo,
     replica: &ReplicaInfo,
 ) -> impl Ord + use<> {
     (
-        Reverse(facts.presence(volume, mirror, replica)),
+        Reverse(cluster.presence(volume, mirror, replica)),
         !mirror.is_in_sync(replica.id),
         twins(mirror, replica).count(),
-        facts.view.healing.jobs.iter().any(|job| is_subject(&job.goal, replica)),
+        cluster.view.healing.jobs.iter().any(|job| is_subject(&job.goal, replica)),
         layout.neighbours(mirror, None, replica.node),
         layout.node_fill(replica.node).with(0),
     )
@@ -98,13 +98,13 @@ pub(super) fn is_spare(volume: &VolumeInfo, mirror: &MirrorInfo, replica: &Repli
 
 /// Whether the mirror's change is complete or no longer wanted. The owner ends a change that removes a replica.
 pub(super) fn should_end(
-    facts: &Facts,
+    cluster: &ObservedCluster,
     volume: &VolumeInfo,
     mirror: &MirrorInfo,
     change: MirrorChange,
     is_lost: impl Fn(&ReplicaInfo) -> bool,
 ) -> bool {
-    let (healing, wanted) = (&facts.view.healing, volume.replicas as usize);
+    let (healing, wanted) = (&cluster.view.healing, volume.replicas as usize);
     let leaving = change.remove.and_then(|id| mirror.replica(id));
     let is_needed = leaving.is_some_and(|leaving| !is_spare(volume, mirror, leaving));
     let Some(added) = mirror.added() else {
@@ -127,7 +127,7 @@ pub(super) fn should_end(
     match change.cause {
         // A replica that returns in time is only resynchronised.
         Cause::Rebuild | Cause::Count => {
-            facts.presence(volume, mirror, leaving) == Presence::InSync && facts.view.member(leaving.node).is_some()
+            cluster.presence(volume, mirror, leaving) == Presence::InSync && cluster.view.member(leaving.node).is_some()
         }
         Cause::Move => !has_job(true),
         Cause::Drain => !has_job(false),

@@ -3,9 +3,9 @@
 use proto::cluster::*;
 use proto::wall_clock;
 
-use super::facts::{Facts, Presence, mirrors};
 use super::jobs::{MAX_ESTIMATED_MOVES, name, subjects};
 use super::layout::Layout;
+use super::observed::{ObservedCluster, Presence, mirrors};
 use super::{needs, rebalance};
 
 /// The state of a job, or of one mirror's change.
@@ -35,8 +35,13 @@ impl Progress {
 }
 
 /// The progress of the mirror's change. A mirror without one has done nothing.
-pub fn of_change(status: &ClusterStatus, facts: &Facts, volume: &VolumeInfo, mirror: &MirrorInfo) -> Progress {
-    let mut progress = Progress { replicas_left: 1, waits: facts.obstacle(volume, mirror), ..Progress::default() };
+pub fn of_change(
+    status: &ClusterStatus,
+    cluster: &ObservedCluster,
+    volume: &VolumeInfo,
+    mirror: &MirrorInfo,
+) -> Progress {
+    let mut progress = Progress { replicas_left: 1, waits: cluster.obstacle(volume, mirror), ..Progress::default() };
     let Some(added) = mirror.added() else { return progress };
     let mirrors = status.session(volume).into_iter().flat_map(|session| &session.report.mirrors);
     let report = mirrors.flat_map(|mirror| &mirror.replicas).find(|report| report.replica == added.id);
@@ -50,35 +55,35 @@ pub fn of_change(status: &ClusterStatus, facts: &Facts, volume: &VolumeInfo, mir
         progress.done = 1.0 - (report.regions_todo as f64 / report.regions_total as f64).min(1.0);
         progress.eta_ms = report.eta_ms;
     } else if let Some(failure) = &added.failure {
-        progress.waits = Some(format!("{} cannot create the replica: {failure}", name(facts.view, added.node)));
-    } else if !facts.up.contains(&added.node) {
-        progress.waits = Some(format!("{} is down", name(facts.view, added.node)));
+        progress.waits = Some(format!("{} cannot create the replica: {failure}", name(cluster.view, added.node)));
+    } else if !cluster.up.contains(&added.node) {
+        progress.waits = Some(format!("{} is down", name(cluster.view, added.node)));
     }
     progress
 }
 
 /// The progress of a job.
-pub fn of_job(status: &ClusterStatus, facts: &Facts, job: &Job) -> Progress {
-    let view = facts.view;
-    let layout = Layout::new(view, |node, _| facts.takes_replicas(node));
+pub fn of_job(status: &ClusterStatus, cluster: &ObservedCluster, job: &Job) -> Progress {
+    let view = cluster.view;
+    let layout = Layout::new(view, |node, _| cluster.takes_replicas(node));
     let waiting = |volume, mirror, has_target: bool| {
         let no_room = (!has_target).then(|| "no running node has room for a replica".to_owned());
-        Progress { replicas_left: 1, waits: facts.obstacle(volume, mirror).or(no_room), ..Progress::default() }
+        Progress { replicas_left: 1, waits: cluster.obstacle(volume, mirror).or(no_room), ..Progress::default() }
     };
     let mut parts: Vec<(&VolumeInfo, u64, Progress)> = Vec::new();
     for (volume, mirror, replica) in subjects(view, &job.goal) {
         let part = match mirror.healing.change.is_some_and(|change| change.remove == Some(replica.id)) {
-            true => of_change(status, facts, volume, mirror),
+            true => of_change(status, cluster, volume, mirror),
             false => waiting(volume, mirror, layout.target_for(&job.goal, mirror, replica).is_some()),
         };
         parts.push((volume, mirror.size, part));
     }
     if job.goal == Goal::Rebalance {
         let moving = mirrors(view).filter(|(_, m)| m.healing.change.is_some_and(|it| it.cause == Cause::Rebalance));
-        parts.extend(moving.map(|(volume, mirror)| (volume, mirror.size, of_change(status, facts, volume, mirror))));
+        parts.extend(moving.map(|(volume, mirror)| (volume, mirror.size, of_change(status, cluster, volume, mirror))));
         for planned in rebalance::plan(view, MAX_ESTIMATED_MOVES) {
             let found = view.volume(planned.volume).and_then(|volume| Some((volume, volume.mirror(planned.mirror)?)));
-            let has_target = facts.takes_replicas(planned.to.0);
+            let has_target = cluster.takes_replicas(planned.to.0);
             parts.extend(found.map(|(volume, mirror)| (volume, mirror.size, waiting(volume, mirror, has_target))));
         }
     }
@@ -87,20 +92,21 @@ pub fn of_job(status: &ClusterStatus, facts: &Facts, job: &Job) -> Progress {
     let is_stuck = parts.iter().all(|(.., part)| part.waits.is_some());
     let first = parts.first().filter(|_| is_stuck);
     let waits = first.and_then(|(volume, _, part)| Some(format!("volume {}: {}", volume.name, part.waits.as_ref()?)));
-    let elapsed_ms = wall_clock::age_ms(facts.unix_ms, job.started_unix_ms).filter(|_| done > 0.0 && !is_stuck);
+    let elapsed_ms = wall_clock::age_ms(cluster.unix_ms, job.started_unix_ms).filter(|_| done > 0.0 && !is_stuck);
     let eta_ms = elapsed_ms.map(|elapsed_ms| (elapsed_ms as f64 * (1.0 - done) / done) as u64);
     Progress { replicas_left: parts.len(), done, eta_ms, waits }
 }
 
 /// Why a mirror without a change will not regain its redundancy by itself, if something is in the way. `None` also if
 /// it has all its replicas.
-pub fn rebuild_obstacle(facts: &Facts, volume: &VolumeInfo, mirror: &MirrorInfo) -> Option<String> {
-    let absent = mirror.replicas.iter().find(|replica| facts.presence(volume, mirror, replica) == Presence::Absent);
+pub fn rebuild_obstacle(cluster: &ObservedCluster, volume: &VolumeInfo, mirror: &MirrorInfo) -> Option<String> {
+    let absent = mirror.replicas.iter().find(|replica| cluster.presence(volume, mirror, replica) == Presence::Absent);
     if mirror.healing.change.is_some() || absent.is_none() && mirror.replicas.len() >= volume.replicas as usize {
         return None;
     }
-    facts.obstacle(volume, mirror).or_else(|| {
-        let target = Layout::new(facts.view, |node, _| facts.takes_replicas(node)).target(mirror, absent, |_, _| true);
+    cluster.obstacle(volume, mirror).or_else(|| {
+        let target =
+            Layout::new(cluster.view, |node, _| cluster.takes_replicas(node)).target(mirror, absent, |_, _| true);
         target.is_none().then(|| "no other node has room".to_owned())
     })
 }

@@ -9,8 +9,8 @@ use proto::cluster::*;
 use proto::id::{MirrorId, NodeId, VolumeId};
 use proto::limits::MAX_REPLICAS;
 
-use super::facts::mirrors;
 use super::layout::{Fill, Layout, Spot, projected};
+use super::observed::mirrors;
 
 /// Fills within this many percent of each other count as equal. The reported capacities vary a little.
 const TOLERANCE_PERCENT: u128 = 5;

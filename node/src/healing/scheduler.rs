@@ -11,9 +11,9 @@ use proto::level::FeatureLevel;
 use proto::limits::MAX_REPLICAS;
 use uuid::Uuid;
 
-use super::facts::{Facts, Presence, mirrors};
 use super::layout::{Layout, Spot};
 use super::needs::{self, Addition, Need};
+use super::observed::{ObservedCluster, Presence, mirrors};
 use super::upkeep::{Caretakers, schedule_scrubs};
 use super::{jobs, rebalance};
 use crate::metadata::command::PlannedReplica;
@@ -45,36 +45,36 @@ pub struct Scheduler {
 
 impl Scheduler {
     /// Returns the commands to propose, in order. `now_ms` never goes back. A command may be refused or lost.
-    pub fn step(&mut self, now_ms: u64, facts: &Facts) -> Vec<HealingCommand> {
+    pub fn step(&mut self, now_ms: u64, cluster: &ObservedCluster) -> Vec<HealingCommand> {
         let mut out = Vec::new();
-        if facts.view.feature_level < FeatureLevel::HEALING {
+        if cluster.view.feature_level < FeatureLevel::HEALING {
             return out;
         }
         let elapsed_ms = self.stepped_at.replace(now_ms).map_or(0, |last| (now_ms - last).min(MAX_STEP_MS));
-        self.count_absences(elapsed_ms, facts);
+        self.count_absences(elapsed_ms, cluster);
         self.avoid_until.retain(|_, until| now_ms < *until);
-        self.end_changes(now_ms, facts, &mut out);
-        let has_rebalance = facts.view.healing.jobs.iter().any(|job| job.goal == Goal::Rebalance);
-        let moves = if has_rebalance { rebalance::plan(facts.view, LOOKAHEAD) } else { Vec::new() };
-        tidy(facts.view, moves.is_empty(), &mut out);
-        let in_progress = mirrors(facts.view).filter(|(_, mirror)| mirror.healing.change.is_some());
+        self.end_changes(now_ms, cluster, &mut out);
+        let has_rebalance = cluster.view.healing.jobs.iter().any(|job| job.goal == Goal::Rebalance);
+        let moves = if has_rebalance { rebalance::plan(cluster.view, LOOKAHEAD) } else { Vec::new() };
+        tidy(cluster.view, moves.is_empty(), &mut out);
+        let in_progress = mirrors(cluster.view).filter(|(_, mirror)| mirror.healing.change.is_some());
         let mut changing: Vec<&VolumeInfo> = in_progress.map(|(volume, _)| volume).collect();
-        changing.extend(self.start_changes(now_ms, facts, moves, &mut out));
-        self.caretakers.step(now_ms, facts, changing, &mut out);
-        schedule_scrubs(facts, &mut out);
+        changing.extend(self.start_changes(now_ms, cluster, moves, &mut out));
+        self.caretakers.step(now_ms, cluster, changing, &mut out);
+        schedule_scrubs(cluster, &mut out);
         out
     }
 
-    fn count_absences(&mut self, elapsed_ms: u64, facts: &Facts) {
+    fn count_absences(&mut self, elapsed_ms: u64, cluster: &ObservedCluster) {
         let earlier = std::mem::take(&mut self.absent_ms);
-        if !facts.outage().is_empty() {
+        if !cluster.outage().is_empty() {
             return;
         }
         // Without a reachable copy, the gateway is more likely at fault than all of the nodes.
-        for (volume, mirror) in mirrors(facts.view).filter(|(volume, m)| !facts.copies(volume, m).is_empty()) {
-            for replica in mirror.kept().filter(|replica| !facts.view.healing.maintenance.contains(&replica.node)) {
+        for (volume, mirror) in mirrors(cluster.view).filter(|(volume, m)| !cluster.copies(volume, m).is_empty()) {
+            for replica in mirror.kept().filter(|replica| !cluster.view.healing.maintenance.contains(&replica.node)) {
                 let known = earlier.get(&replica.id);
-                let total = match facts.presence(volume, mirror, replica) {
+                let total = match cluster.presence(volume, mirror, replica) {
                     Presence::Absent => Some(known.map_or(0, |known| known + elapsed_ms)),
                     Presence::Behind => known.copied(),
                     Presence::InSync => None,
@@ -85,27 +85,33 @@ impl Scheduler {
     }
 
     /// Whether the replica's node was removed, or the replica is absent and has been for `limit_ms`.
-    fn is_lost(&self, facts: &Facts, of: (&VolumeInfo, &MirrorInfo), it: &ReplicaInfo, limit_ms: Option<u64>) -> bool {
+    fn is_lost(
+        &self,
+        cluster: &ObservedCluster,
+        of: (&VolumeInfo, &MirrorInfo),
+        it: &ReplicaInfo,
+        limit_ms: Option<u64>,
+    ) -> bool {
         let is_overdue = self.absent_ms.get(&it.id).zip(limit_ms).is_some_and(|(absent, limit)| *absent >= limit);
-        facts.view.member(it.node).is_none() || is_overdue && facts.presence(of.0, of.1, it) == Presence::Absent
+        cluster.view.member(it.node).is_none() || is_overdue && cluster.presence(of.0, of.1, it) == Presence::Absent
     }
 
-    fn end_changes(&mut self, now_ms: u64, facts: &Facts, out: &mut Vec<HealingCommand>) {
-        let healing = &facts.view.healing;
+    fn end_changes(&mut self, now_ms: u64, cluster: &ObservedCluster, out: &mut Vec<HealingCommand>) {
+        let healing = &cluster.view.healing;
         let limit_ms = healing.settings.rebuild_after_ms.unwrap_or(HealingSettings::REBUILD_AFTER_MS);
-        for (volume, mirror) in mirrors(facts.view) {
+        for (volume, mirror) in mirrors(cluster.view) {
             let Some(change) = mirror.healing.change else { continue };
             let failed = mirror.added().filter(|added| !mirror.is_in_sync(added.id)).filter(|added| {
                 added.failure.is_some()
                     || healing.drain_of(added.node, &added.pool).is_some()
-                    || self.is_lost(facts, (volume, mirror), added, Some(limit_ms.max(MIN_ARRIVAL_MS)))
+                    || self.is_lost(cluster, (volume, mirror), added, Some(limit_ms.max(MIN_ARRIVAL_MS)))
             });
             if let Some(failed) = failed {
                 self.avoid_until.insert((failed.node, failed.pool.clone()), now_ms + AVOID_MS);
             }
             let is_lost =
-                |it: &ReplicaInfo| self.is_lost(facts, (volume, mirror), it, healing.settings.rebuild_after_ms);
-            if failed.is_some() || needs::should_end(facts, volume, mirror, change, is_lost) {
+                |it: &ReplicaInfo| self.is_lost(cluster, (volume, mirror), it, healing.settings.rebuild_after_ms);
+            if failed.is_some() || needs::should_end(cluster, volume, mirror, change, is_lost) {
                 out.push(HealingCommand::EndChange { volume: volume.id, mirror: mirror.id, change });
             }
         }
@@ -115,14 +121,15 @@ impl Scheduler {
     fn start_changes<'a>(
         &self,
         now_ms: u64,
-        facts: &Facts<'a>,
+        cluster: &ObservedCluster<'a>,
         moves: Vec<rebalance::PlannedMove>,
         out: &mut Vec<HealingCommand>,
     ) -> Vec<&'a VolumeInfo> {
         let is_avoided = |node, pool: &str| self.avoid_until.contains_key(&(node, pool.to_owned()));
-        let mut layout = Layout::new(facts.view, |node, pool| facts.takes_replicas(node) && !is_avoided(node, pool));
-        let (mut load, mut decided, mut waiting) = (Load::of(facts), BTreeSet::new(), Vec::new());
-        for Need { volume, mirror, cause, remove, add } in self.needs(facts, &layout, moves) {
+        let mut layout =
+            Layout::new(cluster.view, |node, pool| cluster.takes_replicas(node) && !is_avoided(node, pool));
+        let (mut load, mut decided, mut waiting) = (Load::of(cluster), BTreeSet::new(), Vec::new());
+        for Need { volume, mirror, cause, remove, add } in self.needs(cluster, &layout, moves) {
             let mut spot = match &add {
                 Addition::None => None,
                 Addition::Anywhere => layout.target(mirror, remove, |_, _| true),
@@ -138,18 +145,18 @@ impl Scheduler {
             let is_full = mirror.replicas.len() == MAX_REPLICAS && spot.take().is_some();
             let is_in_sync = remove.is_some_and(|leaving| mirror.is_in_sync(leaving.id));
             let is_needed = spot.is_none() && remove.is_some_and(|leaving| !needs::is_spare(volume, mirror, leaving));
-            let is_ready = facts.sessions.contains_key(&volume.id) && facts.obstacle(volume, mirror).is_none();
+            let is_ready = cluster.sessions.contains_key(&volume.id) && cluster.obstacle(volume, mirror).is_none();
             if is_full && is_in_sync || is_needed || !is_ready {
                 continue;
             }
             if let Some(spot) = &spot {
-                if !load.admit(places(facts, volume, mirror, spot.clone())) {
+                if !load.admit(places(cluster, volume, mirror, spot.clone())) {
                     continue;
                 }
                 layout.take(spot, mirror.size, remove);
             }
             let add = spot.map(|(node, pool)| {
-                let name = format!("replica {} {now_ms} {node} {pool}", facts.view.revision);
+                let name = format!("replica {} {now_ms} {node} {pool}", cluster.view.revision);
                 PlannedReplica { id: ReplicaId(Uuid::new_v5(&mirror.id.0, name.as_bytes())), node, pool }
             });
             let (expected, remove) = (mirror.in_sync.version, remove.map(|leaving| leaving.id));
@@ -159,22 +166,27 @@ impl Scheduler {
     }
 
     /// The needs of all mirrors without a change. Degraded mirrors come first, and of those the ones with fewest copies.
-    fn needs<'a>(&self, facts: &Facts<'a>, layout: &Layout, moves: Vec<rebalance::PlannedMove>) -> Vec<Need<'a>> {
-        let (view, mut needs) = (facts.view, Vec::new());
+    fn needs<'a>(
+        &self,
+        cluster: &ObservedCluster<'a>,
+        layout: &Layout,
+        moves: Vec<rebalance::PlannedMove>,
+    ) -> Vec<Need<'a>> {
+        let (view, mut needs) = (cluster.view, Vec::new());
         for (volume, mirror) in mirrors(view).filter(|(_, mirror)| mirror.healing.change.is_none()) {
             let limit_ms = view.healing.settings.rebuild_after_ms;
-            let is_lost = |replica: &ReplicaInfo| self.is_lost(facts, (volume, mirror), replica, limit_ms);
-            needs.extend(needs::of_mirror(facts, layout, volume, mirror, is_lost));
+            let is_lost = |replica: &ReplicaInfo| self.is_lost(cluster, (volume, mirror), replica, limit_ms);
+            needs.extend(needs::of_mirror(cluster, layout, volume, mirror, is_lost));
         }
         needs.extend(moves.into_iter().filter_map(|planned| {
             let volume = view.volume(planned.volume)?;
-            let mirror = volume.mirror(planned.mirror).filter(|mirror| facts.is_settled(volume, mirror))?;
+            let mirror = volume.mirror(planned.mirror).filter(|mirror| cluster.is_settled(volume, mirror))?;
             let remove = mirror.replica(planned.from.id).filter(|replica| **replica == planned.from)?;
             let add = Addition::At(Place { node: planned.to.0, pool: Some(planned.to.1) });
             Some(Need { volume, mirror, cause: Cause::Rebalance, remove: Some(remove), add })
         }));
         needs.sort_by_cached_key(|need| {
-            let copies = facts.copies(need.volume, need.mirror).len();
+            let copies = cluster.copies(need.volume, need.mirror).len();
             if copies < need.volume.replicas as usize { copies } else { MAX_REPLICAS }
         });
         needs
@@ -207,8 +219,8 @@ fn tidy(view: &ClusterView, is_balanced: bool, out: &mut Vec<HealingCommand>) {
 }
 
 /// The pools that a copy to `target` keeps busy. Every in-sync replica hashes the regions that are copied (R7).
-fn places(facts: &Facts, volume: &VolumeInfo, mirror: &MirrorInfo, target: Spot) -> BTreeSet<Spot> {
-    facts.copies(volume, mirror).into_iter().map(|copy| (copy.node, copy.pool.clone())).chain([target]).collect()
+fn places(cluster: &ObservedCluster, volume: &VolumeInfo, mirror: &MirrorInfo, target: Spot) -> BTreeSet<Spot> {
+    cluster.copies(volume, mirror).into_iter().map(|copy| (copy.node, copy.pool.clone())).chain([target]).collect()
 }
 
 /// The pools that each copy in progress keeps busy.
@@ -216,11 +228,11 @@ struct Load(Vec<BTreeSet<Spot>>);
 
 impl Load {
     /// A change that cannot proceed does not count, so that it holds up no other volume.
-    fn of(facts: &Facts) -> Self {
-        let copying = mirrors(facts.view).filter_map(|(volume, mirror)| {
-            let added = mirror.added().filter(|added| facts.up.contains(&added.node))?;
+    fn of(cluster: &ObservedCluster) -> Self {
+        let copying = mirrors(cluster.view).filter_map(|(volume, mirror)| {
+            let added = mirror.added().filter(|added| cluster.up.contains(&added.node))?;
             let target = (added.node, added.pool.clone());
-            facts.obstacle(volume, mirror).is_none().then(|| places(facts, volume, mirror, target))
+            cluster.obstacle(volume, mirror).is_none().then(|| places(cluster, volume, mirror, target))
         });
         Self(copying.collect())
     }

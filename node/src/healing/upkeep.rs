@@ -8,7 +8,7 @@ use proto::id::VolumeId;
 use proto::limits::LEASE_MS;
 use proto::wall_clock;
 
-use super::facts::{Facts, Presence, volumes};
+use super::observed::{ObservedCluster, Presence, volumes};
 use crate::metadata::state::healing::HealingCommand;
 
 /// Most maintenance sessions in the cluster. Further volumes wait.
@@ -25,30 +25,37 @@ pub(super) struct Caretakers {
 
 impl Caretakers {
     /// `changing`: the volumes with a change in progress or waiting, most urgent first.
-    pub fn step(&mut self, now_ms: u64, facts: &Facts, changing: Vec<&VolumeInfo>, out: &mut Vec<HealingCommand>) {
-        let all = || volumes(facts.view);
+    pub fn step(
+        &mut self,
+        now_ms: u64,
+        cluster: &ObservedCluster,
+        changing: Vec<&VolumeInfo>,
+        out: &mut Vec<HealingCommand>,
+    ) {
+        let all = || volumes(cluster.view);
         let any_replica = |volume: &VolumeInfo, test: &dyn Fn(&MirrorInfo, &ReplicaInfo) -> bool| {
-            volume.mirrors.iter().any(|m| m.replicas.iter().any(|r| facts.up.contains(&r.node) && test(m, r)))
+            volume.mirrors.iter().any(|m| m.replicas.iter().any(|r| cluster.up.contains(&r.node) && test(m, r)))
         };
-        let behind = all().filter(|v| any_replica(v, &|m, r| facts.presence(v, m, r) != Presence::InSync));
+        let behind = all().filter(|v| any_replica(v, &|m, r| cluster.presence(v, m, r) != Presence::InSync));
         let scrubbed = all().filter(|volume| volume.healing.scrub.is_some());
         // Only a session finds out whether a pool's problem affects the volume.
-        let doubtful = all().filter(|volume| any_replica(volume, &|_, replica| !is_sound(facts.view, replica)));
+        let doubtful = all().filter(|volume| any_replica(volume, &|_, replica| !is_sound(cluster.view, replica)));
         let mut wanted: Vec<VolumeId> = Vec::new();
         for volume in changing.into_iter().chain(scrubbed).chain(behind).chain(doubtful) {
             if volume.export.is_none() && wanted.len() < MAX_SESSIONS && !wanted.contains(&volume.id) {
                 wanted.push(volume.id);
             }
         }
-        self.unserved_since.retain(|volume, _| wanted.contains(volume) && !facts.sessions.contains_key(volume));
+        self.unserved_since.retain(|volume, _| wanted.contains(volume) && !cluster.sessions.contains_key(volume));
         for volume in all() {
             if !wanted.contains(&volume.id) {
                 let assigned = volume.healing.caretaker.as_ref();
                 out.extend(assigned.map(|_| HealingCommand::SetCaretaker { volume: volume.id, caretaker: None }));
-            } else if !facts.sessions.contains_key(&volume.id) {
+            } else if !cluster.sessions.contains_key(&volume.id) {
                 let since = self.unserved_since.entry(volume.id).or_insert(now_ms);
                 let is_free = volume.caretaker().is_none() && volume.session.owner().is_none();
-                if let Some(gateway) = next_gateway(facts, volume).filter(|_| is_free || now_ms >= *since + UNSERVED_MS)
+                if let Some(gateway) =
+                    next_gateway(cluster, volume).filter(|_| is_free || now_ms >= *since + UNSERVED_MS)
                 {
                     *since = now_ms;
                     let caretaker = Some(Caretaker { gateway, epoch: volume.session.epoch });
@@ -67,29 +74,31 @@ fn is_sound(view: &ClusterView, replica: &ReplicaInfo) -> bool {
 }
 
 /// The gateway after the volume's caretaker. The first choice depends on the volume, which spreads the sessions.
-fn next_gateway(facts: &Facts, volume: &VolumeInfo) -> Option<String> {
-    let able = facts.caretakers(volume);
+fn next_gateway(cluster: &ObservedCluster, volume: &VolumeInfo) -> Option<String> {
+    let able = cluster.caretakers(volume);
     let current = able.iter().position(|name| Some(name.as_str()) == volume.caretaker());
     let at = current.map_or(usize::from(volume.id.to_bytes()[15]), |at| at + 1);
     Some(able[at.checked_rem(able.len())?].clone())
 }
 
 /// Starts the scrub that is most overdue. One healthy volume is scrubbed at a time.
-pub(super) fn schedule_scrubs(facts: &Facts, out: &mut Vec<HealingCommand>) {
+pub(super) fn schedule_scrubs(cluster: &ObservedCluster, out: &mut Vec<HealingCommand>) {
     let set = |volume: &VolumeInfo, started_unix_ms| HealingCommand::SetScrub { volume: volume.id, started_unix_ms };
-    let running = || volumes(facts.view).filter(|volume| volume.healing.scrub.is_some());
-    let Some(every_ms) = facts.view.healing.settings.scrub_every_ms else {
+    let running = || volumes(cluster.view).filter(|volume| volume.healing.scrub.is_some());
+    let Some(every_ms) = cluster.view.healing.settings.scrub_every_ms else {
         return out.extend(running().map(|volume| set(volume, None)));
     };
     let can_run = |volume: &&VolumeInfo| {
-        volume.mirrors.iter().all(|mirror| facts.is_settled(volume, mirror)) && facts.gateway_obstacle(volume).is_none()
+        volume.mirrors.iter().all(|mirror| cluster.is_settled(volume, mirror))
+            && cluster.gateway_obstacle(volume).is_none()
     };
     if running().any(|volume| can_run(&volume)) {
         return;
     }
     let last = |v: &VolumeInfo| v.healing.last_scrub.and_then(|it| it.finished_unix_ms).unwrap_or(v.created_unix_ms);
-    let used = volumes(facts.view).filter(|volume| volume.session.state != SessionState::Never);
-    let due = used.filter_map(|volume| Some((wall_clock::overdue_ms(facts.unix_ms, last(volume), every_ms)?, volume)));
+    let used = volumes(cluster.view).filter(|volume| volume.session.state != SessionState::Never);
+    let due =
+        used.filter_map(|volume| Some((wall_clock::overdue_ms(cluster.unix_ms, last(volume), every_ms)?, volume)));
     let next = due.filter(|(_, volume)| can_run(volume)).min_by_key(|(overdue_ms, _)| Reverse(*overdue_ms));
-    out.extend(next.map(|(_, volume)| set(volume, Some(facts.unix_ms))));
+    out.extend(next.map(|(_, volume)| set(volume, Some(cluster.unix_ms))));
 }

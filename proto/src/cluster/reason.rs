@@ -10,8 +10,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use super::PoolDetail;
 use super::events::words;
-use super::{Pool, PoolDetail};
 use crate::level::FeatureLevel;
 
 /// Separates the cause from the next step in a sentence.
@@ -206,13 +206,6 @@ impl PoolDetail {
     }
 }
 
-impl Pool {
-    /// The bytes that [`Self::free`] is a part of. An overprovisioned pool has fewer of them than its capacity.
-    pub fn physical_bytes(&self) -> u64 {
-        self.detail.as_ref().map(|detail| detail.physical_bytes).filter(|bytes| *bytes > 0).unwrap_or(self.capacity)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -236,6 +229,13 @@ mod tests {
         detail.restrict_to(FeatureLevel::LVM_POOLS);
         let stored = r#"{"extent_bytes":0,"closed":false,"problems":[],"notes":["restored"]}"#;
         assert_eq!(serde_json::to_string(&detail).unwrap(), stored);
+    }
+
+    #[test]
+    fn the_manual_describes_every_code() {
+        let manual = include_str!("../../../docs/reasons.md");
+        let missing = ReasonCode::WORDS.iter().filter(|code| !manual.contains(&format!("`{code}`")));
+        assert_eq!(missing.collect::<Vec<_>>(), Vec::<&&str>::new());
     }
 
     #[test]

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use cli::load::Load;
+use serde_json::{Value, json};
 
 use crate::support::*;
 
@@ -36,7 +37,7 @@ fn run(program: &str, args: &[&str], path: &Path) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn replica_files_that_are_removed_or_replaced_under_running_nodes_are_restored() {
-    let cluster = TestCluster::up(&["--pools", "1", "--witnesses", "0"]);
+    let cluster = TestCluster::three_nodes(&[]);
     cluster.ok(&["create-volume", "tank", "--size", "16MiB", "--stripes", "1"]);
     let files = NODES.map(|node| replica_file(&cluster, node).unwrap());
     let [older, old] = ["older", "old"].map(|name| cluster.dir().join(name));
@@ -65,7 +66,7 @@ async fn replica_files_that_are_removed_or_replaced_under_running_nodes_are_rest
     // The last report may predate the closing of that replica, which is not compared until it is back in sync.
     wait_for("every replica to be compared", || {
         let compared = output(cluster.command(&["verify-volume", "tank", "--json"]));
-        let found: serde_json::Value = serde_json::from_slice(&compared.stdout).ok()?;
+        let found: Value = serde_json::from_slice(&compared.stdout).ok()?;
         assert_eq!(found["differences"], 0, "{found:#}");
         (found["equal"] == true).then_some(())
     });
@@ -100,7 +101,7 @@ impl Drop for Mount {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn status_names_what_is_wrong_with_a_directory_pool() {
-    let cluster = TestCluster::up(&["--pools", "1", "--witnesses", "0"]);
+    let cluster = TestCluster::three_nodes(&[]);
     let [typo, required] = ["node-1", "node-2"].map(|node| pool(&cluster, node));
     for node in ["node-1", "node-2"] {
         cluster.kill(node);
@@ -121,7 +122,7 @@ async fn status_names_what_is_wrong_with_a_directory_pool() {
         return eprintln!("skipped the rest: this user may not mount a tmpfs");
     }
     let _mount = Mount(required.clone());
-    wait_for("no findings", || (cluster.json(&["status", "--json"])["why"] == serde_json::json!([])).then_some(()));
+    wait_for("no findings", || (cluster.json(&["status", "--json"])["why"] == json!([])).then_some(()));
     cluster.ok(&["create-volume", "tank", "--size", "32MiB", "--stripes", "1"]);
     fs::write(required.join("other"), vec![1; 36 << 20]).unwrap();
     let load = Load::idle(cluster.load_spec("tank", 29)).await.unwrap();
@@ -144,7 +145,7 @@ async fn status_names_what_is_wrong_with_a_directory_pool() {
 
 #[test]
 fn status_and_commands_are_right_straight_after_a_change() {
-    let cluster = TestCluster::up(&["--pools", "1"]);
+    let cluster = TestCluster::three_nodes(&[]);
     let is = |health: &str| {
         // On a busy machine, a member may be silent for a moment.
         let all_up = || Some(cluster.ok(&["status"])).filter(|status| !status.contains("has been down for"));
@@ -175,4 +176,51 @@ fn status_and_commands_are_right_straight_after_a_change() {
     cluster.ok(&["delete-volume", "tank", "--yes"]);
     cluster.ok(&["remove-gateway", "gateway-1"]);
     await_finding(&cluster, "DEGRADED", &["no gateway"]);
+}
+
+/// The code and the volumes of each finding.
+fn causes(status: &Value) -> Value {
+    status["findings"].as_array().into_iter().flatten().map(|it| json!([it["code"], it["volumes"]])).collect()
+}
+
+#[test]
+fn a_dead_node_is_one_finding_and_its_used_space_is_unknown() {
+    let cluster = TestCluster::three_nodes(&[]);
+    let names = ["tank", "vat"];
+    names.iter().for_each(|name| _ = cluster.create(name, "8MiB"));
+    names.iter().for_each(|name| cluster.wait_in_sync(name));
+    cluster.kill("node-2");
+    let expected = [json!([["member-down", ["tank", "vat"]]]), json!([["member-down", ["vat", "tank"]]])];
+    cluster.wait_status("one finding", |status| expected.contains(&causes(status)));
+    wait_until("no figure for node-2", || {
+        let iostat = cluster.json(&["iostat", "--only", "pools", "--json"]);
+        let known: Vec<bool> =
+            iostat["pools"].as_array().unwrap().iter().map(|it| it["space"]["used"].is_u64()).collect();
+        if known == [true, false, true] { Ok(()) } else { Err(iostat.to_string()) }
+    });
+}
+
+#[test]
+fn every_daemon_reports_a_directory_in_which_it_cannot_renew_its_certificate() {
+    let cluster = TestCluster::up(&["--tls", "--nodes", "1", "--pools", "1", "--witnesses", "2"]);
+    let dirs = ["node-1/state/tls", "witness-1/state/tls", "witness-2/state/tls", "gateway-1/gateway.tls"];
+    let dirs = dirs.map(|dir| cluster.dir().join(dir));
+    dirs.iter().for_each(|dir| fs::rename(dir, dir.with_extension("away")).unwrap());
+    let expected: Value = dirs.iter().map(|_| json!(["state-unwritable", []])).collect();
+    assert_eq!(cluster.wait_status("four findings", |status| causes(status) == expected)["health"], "DEGRADED");
+    dirs.iter().for_each(|dir| fs::rename(dir.with_extension("away"), dir).unwrap());
+    cluster.wait_health("HEALTHY");
+}
+
+#[test]
+fn the_end_of_a_move_costs_no_redundancy() {
+    let cluster = TestCluster::up(&["--nodes", "1", "--pools", "2", "--witnesses", "0"]);
+    cluster.ok(&["create-volume", "tank", "--size", "8MiB", "--stripes", "1", "--replicas", "1"]);
+    for _ in 0..3 {
+        let from = cluster.volume("tank")["mirrors"][0]["replicas"][0]["pool"].as_str().unwrap().to_owned();
+        let to = if from == "pool-1" { "node-1/pool-2" } else { "node-1/pool-1" };
+        cluster.ok(&["move-replica", "tank", "--from", &format!("node-1/{from}"), "--to", to]);
+        let status = cluster.json(&["status", "--json"]);
+        assert!(!status["why"].to_string().contains("replicas"), "{}", status["why"]);
+    }
 }

@@ -18,13 +18,13 @@ const stateOf = (member) => (member.in_maintenance && member.state === "up" ? "m
 /** @param {Member} member @returns {Space} */
 const spaceOf = ({ pools }) => ({
   capacity: format.sum(pools, (pool) => pool.space.capacity),
-  used: format.sum(pools, (pool) => pool.space.used),
+  used: pools.some((pool) => pool.space.used !== null) ? format.sum(pools, (pool) => pool.space.used ?? 0) : null,
   allotted: format.sum(pools, (pool) => pool.space.allotted),
 });
 
 /** @param {Space} space */
 const usage = (space) =>
-  space.capacity === 0 ? format.UNKNOWN : [
+  space.capacity === 0 || space.used === null ? format.UNKNOWN : [
     h("span.faint.beside", `${format.bytes(space.used)} of ${format.bytes(space.capacity)}`),
     gauge(usedShare(space), fullness(usedShare(space))),
   ];
@@ -43,7 +43,7 @@ export function tiles(view) {
     return h(`a.tile.${tone(state)}`, { "href": href("nodes", member.name), title, "data-name": member.name, "data-state": state },
       h("div", h("i.dot"), h("span.name", member.name)),
       !isDense && h("p", h("span", roleOf(view, member)), h("span", detail)),
-      member.pools.length > 0 && meter(share, fullness(share)));
+      member.pools.length > 0 && meter(share ?? 0, fullness(share)));
   }));
 }
 

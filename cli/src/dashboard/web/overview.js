@@ -45,10 +45,10 @@ function health(view) {
 function capacity({ space, volumes, members }) {
   const pools = members.flatMap((member) => member.pools.map((pool) => ({ name: `${member.name}/${pool.name}`, share: usedShare(pool.space) })));
   // The list is about as long as the tiles beside it.
-  const fullest = pools.sort((a, b) => b.share - a.share).slice(0, Math.min(Math.ceil(members.length / 8), MAX_POOLS));
+  const fullest = pools.sort((a, b) => (b.share ?? -1) - (a.share ?? -1)).slice(0, Math.min(Math.ceil(members.length / 8), MAX_POOLS));
   return card("Capacity", h("a", { href: "#/pools" }, "All pools"), h("div.capacity",
     h("p", h("strong", format.bytes(space.used)), h("span.faint", ` used of ${format.bytes(space.capacity)}`)),
-    meter(usedShare(space), fullness(usedShare(space))),
+    meter(usedShare(space) ?? 0, fullness(usedShare(space))),
     h("dl",
       fact("Size of volumes", format.bytes(format.sum(volumes, (volume) => volume.size))),
       fact("Allotted to replicas", format.bytes(space.allotted))),

@@ -14,7 +14,7 @@ interface Io {
 }
 
 interface Finding { health: Health; cause: string; next: string | null }
-interface Space { capacity: number; used: number; allotted: number }
+interface Space { capacity: number; used: number | null; allotted: number }
 interface Pool { name: string; kind: string; space: Space; replicas: number; has_problem: boolean; io: Io | null }
 
 interface Member {

@@ -60,10 +60,10 @@ export const gauge = (share, shade) =>
   share === null ? format.UNKNOWN : h("span.gauge", meter(share, shade), h("span", format.percent(share)));
 
 /** @param {Space} space */
-export const usedShare = (space) => space.used / Math.max(space.capacity, 1);
+export const usedShare = (space) => (space.used === null ? null : space.used / Math.max(space.capacity, 1));
 
-/** @param {number} share @returns {Tone} */
-export const fullness = (share) => (share >= 0.95 ? "bad" : share >= 0.8 ? "warn" : "busy");
+/** @param {number | null} share @returns {Tone} */
+export const fullness = (share) => (share === null ? "idle" : share >= 0.95 ? "bad" : share >= 0.8 ? "warn" : "busy");
 
 /** @param {Io | null} io */
 export const iops = (io) => io && io.read_iops + io.write_iops;

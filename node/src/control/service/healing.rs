@@ -3,7 +3,7 @@
 use proto::pb::healing_server::Healing;
 
 use super::*;
-use crate::healing::{Facts, jobs};
+use crate::healing::{ObservedCluster, jobs};
 use crate::metadata::state::healing::{HealingCommand, MAX_JOBS};
 
 impl Services {
@@ -16,7 +16,7 @@ impl Services {
     }
 
     /// Checks a request against the leader's status, before anything is proposed.
-    async fn judge<T>(&self, check: impl FnOnce(&Facts) -> Result<T, Refusal>) -> Result<T, Status> {
+    async fn judge<T>(&self, check: impl FnOnce(&ObservedCluster) -> Result<T, Refusal>) -> Result<T, Status> {
         let status = match self.ask(Request::Status).await? {
             Reply::Status(status) => status,
             other => return Err(unexpected(&other)),
@@ -26,7 +26,7 @@ impl Services {
             return Err(refusal_to_status(Refusal::unavailable("the new leader has not heard from every member yet")));
         }
         let allowed = status.view.feature_level.require(FeatureLevel::HEALING, "this request");
-        allowed.and_then(|()| check(&Facts::of(&status))).map_err(refusal_to_status)
+        allowed.and_then(|()| check(&ObservedCluster::of(&status))).map_err(refusal_to_status)
     }
 }
 
@@ -52,14 +52,14 @@ impl Healing for Services {
     async fn set_redundancy(&self, rpc: Rpc<pb::SetRedundancyRequest>) -> Answer<pb::Done> {
         let pb::SetRedundancyRequest { request, volume, replicas, min_in_sync } = rpc.into_inner();
         let volume = convert::volume_id("volume", &volume).map_err(bad)?;
-        self.judge(|facts| jobs::check_redundancy(facts, volume, replicas)).await?;
+        self.judge(|cluster| jobs::check_redundancy(cluster, volume, replicas)).await?;
         self.heal(request, HealingCommand::SetRedundancy { volume, replicas, min_in_sync }).await
     }
 
     async fn start_jobs(&self, rpc: Rpc<pb::JobsRequest>) -> Answer<pb::Done> {
         let message = rpc.into_inner();
         let goals = goals(message.goals)?;
-        let jobs = self.judge(|facts| jobs::accept(facts, goals)).await?;
+        let jobs = self.judge(|cluster| jobs::accept(cluster, goals)).await?;
         self.heal(message.request, HealingCommand::StartJobs(jobs)).await
     }
 

@@ -65,8 +65,8 @@ fn a_deleted_volume_lasts_until_its_incoming_replica_is_deleted_too() {
     let volume = rig.create("tank", 1, 3, 3);
     rig.start(drain(1)).unwrap();
     let view = rig.view();
-    let facts = rig.facts(&view);
-    rig.scheduler.step(0, &facts).into_iter().for_each(|command| rig.heal(command));
+    let cluster = rig.cluster(&view);
+    rig.scheduler.step(0, &cluster).into_iter().for_each(|command| rig.heal(command));
     rig.ok(Command::CloseSession { volume, epoch: Epoch(1), clean: true });
     rig.ok(Command::DeleteVolume { volume });
     for replica in rig.mirrors()[0].clone().placed() {

@@ -103,7 +103,7 @@ fn the_replica_count_rises_and_falls_and_other_settings_stay() {
     let volume = rig.create("tank", 2, 2, 4);
     let set = |replicas, min_in_sync| HealingCommand::SetRedundancy { volume, replicas, min_in_sync };
     assert!(rig.refused(set(Some(3), Some(3))).to_string().contains("would stop writes"));
-    assert!(jobs::check_redundancy(&rig.facts(&rig.view()), volume, Some(5)).is_err());
+    assert!(jobs::check_redundancy(&rig.cluster(&rig.view()), volume, Some(5)).is_err());
     rig.heal(set(None, Some(2)));
     rig.heal(set(Some(4), None));
     rig.run(12);

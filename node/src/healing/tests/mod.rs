@@ -12,7 +12,7 @@ use proto::id::*;
 use proto::level::FeatureLevel;
 use uuid::Uuid;
 
-use super::{Facts, Scheduler};
+use super::{ObservedCluster, Scheduler};
 use crate::metadata::command::{LeaseVerdict, PlannedMirror, PlannedReplica};
 use crate::metadata::placement::{place_in_zones, rooms};
 use crate::metadata::state::healing::HealingCommand;
@@ -101,9 +101,9 @@ impl Rig {
         self.machine.volumes()[&id].clone()
     }
 
-    fn facts<'a>(&self, view: &'a ClusterView) -> Facts<'a> {
+    fn cluster<'a>(&self, view: &'a ClusterView) -> ObservedCluster<'a> {
         let open = view.volumes.iter().filter(|volume| volume.session.owner().is_some());
-        Facts {
+        ObservedCluster {
             view,
             unix_ms: self.now_ms,
             up: view.members.iter().map(|member| member.id).filter(|id| !self.down.contains(id)).collect(),
@@ -113,7 +113,7 @@ impl Rig {
     }
 
     fn start(&mut self, goal: Goal) -> Result<(), String> {
-        let jobs = super::jobs::accept(&self.facts(&self.view()), vec![goal]).map_err(|no| no.to_string())?;
+        let jobs = super::jobs::accept(&self.cluster(&self.view()), vec![goal]).map_err(|no| no.to_string())?;
         self.heal(HealingCommand::StartJobs(jobs));
         Ok(())
     }
@@ -123,8 +123,8 @@ impl Rig {
         for _ in 0..seconds {
             self.now_ms += 1_000;
             let view = self.view();
-            let facts = self.facts(&view);
-            for command in self.scheduler.step(self.now_ms, &facts) {
+            let cluster = self.cluster(&view);
+            for command in self.scheduler.step(self.now_ms, &cluster) {
                 self.heal(command);
             }
             self.run_nodes();

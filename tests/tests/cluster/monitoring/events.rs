@@ -16,7 +16,7 @@ pub fn listed(cluster: &TestCluster, filter: &[&str], words: &str) -> Value {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn events_name_causes_and_callers_and_survive_a_restart() {
-    let cluster = TestCluster::up(&["--pools", "2", "--witnesses", "0"]);
+    let cluster = TestCluster::three_nodes(&[]);
     cluster.create("tank", "8MiB");
     cluster.create("gone", "8MiB");
     let mut delete = cluster.command(&["delete-volume", "gone", "--yes"]);
@@ -33,7 +33,8 @@ async fn events_name_causes_and_callers_and_survive_a_restart() {
     let leader = leader.as_str().unwrap();
     cluster.kill(leader);
     session.write(0, vec![1; 1 << 20].into(), true).await.unwrap();
-    listed(&cluster, &["--node", leader, "--severity", "warning"], &format!("left the in-sync set: {leader} is down"));
+    let left = format!("left the in-sync set: {leader} is down");
+    assert_eq!(listed(&cluster, &["--node", leader, "--severity", "warning"], &left)["code"], "member-down");
     listed(&cluster, &["--kind", "election"], "succeeding");
     cluster.start(leader);
     listed(&cluster, &["--node", leader], "in sync again");

@@ -44,7 +44,7 @@ async fn log_in(cluster: &TestCluster) -> Session {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_known_load_is_counted_exactly() {
-    let cluster = TestCluster::up(&["--pools", "1", "--witnesses", "0"]);
+    let cluster = TestCluster::three_nodes(&[]);
     cluster.ok(&["create-volume", "tank", "--size", "8MiB", "--stripes", "1"]);
     cluster.create("idle", "8MiB");
     let session = log_in(&cluster).await;

@@ -9,7 +9,7 @@ use proto::limits::LEASE_MS;
 
 /// The metadata, and the liveness that only the leader knows.
 #[derive(Clone, Debug)]
-pub struct Facts<'a> {
+pub struct ObservedCluster<'a> {
     pub view: &'a ClusterView,
     /// The leader's wall clock. It times only the scrubs.
     pub unix_ms: u64,
@@ -31,8 +31,8 @@ pub enum Presence {
     InSync,
 }
 
-impl<'a> Facts<'a> {
-    /// The facts in the leader's status.
+impl<'a> ObservedCluster<'a> {
+    /// Reads the leader's status.
     pub fn of(status: &'a ClusterStatus) -> Self {
         let is_recent = |heard_unix_ms: u64| status.now_unix_ms.saturating_sub(heard_unix_ms) < LEASE_MS;
         let gateways = status.gateways.iter().filter(|gateway| gateway.heard_unix_ms.is_some_and(is_recent));
