@@ -58,12 +58,12 @@ fn add_volume(page: &mut Page, status: &ClusterStatus, volume: &VolumeInfo) {
     let in_sync = |mirror: &MirrorInfo| mirror.replicas.iter().filter(|replica| is_in_sync(mirror, replica)).count();
     let fewest = volume.mirrors.iter().map(in_sync).min().unwrap_or(0) as u64;
     page.gauge("volume_replicas_in_sync", "In-sync replicas of the mirror that has the fewest.", labels, fewest);
-    if volume.export.is_some() {
+    if volume.export.is_some() && volume.borrower().is_none() {
         page.gauge(
             "volume_serving",
             "1 if the exported volume accepts I/O.",
             labels,
-            status::is_serving(status, volume),
+            status::is_serving(status, volume) && !volume.is_incomplete(),
         );
     }
     if let Some(scrub) = &volume.healing.last_scrub {

@@ -18,6 +18,9 @@ pub(super) fn node_log(view: &ClusterView, id: NodeId) -> String {
 }
 
 pub(super) fn gateway_log(gateway: &str) -> String {
+    if is_library_client(gateway) {
+        return format!("read the output of the program {gateway}, or end it with `kill`");
+    }
     format!("read `journalctl -u md99-gateway` on {gateway}")
 }
 

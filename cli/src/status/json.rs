@@ -20,6 +20,8 @@ pub fn volume_json(status: &ClusterStatus, volume: &VolumeInfo) -> Value {
     value["portal"] =
         json!(volume.export.as_ref().and_then(|name| status.view.gateway(name)).map(|gateway| &gateway.portal));
     value["partner"] = json!(volume.partner());
+    value["borrowed_by"] = json!(volume.borrower());
+    value["incomplete"] = json!(volume.is_incomplete());
     value["portals"] = json!(status.view.portals(volume));
     value["access"] = crate::volume::access::json(&volume.access);
     value["owner_heard"] = json!(heard);

@@ -9,6 +9,7 @@ pub(crate) mod healing;
 mod health;
 mod hosts;
 mod json;
+mod library;
 mod lookup;
 mod membership;
 pub(crate) mod overview;

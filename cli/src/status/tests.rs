@@ -461,3 +461,31 @@ fn a_scrub_in_the_future_has_no_age_and_is_not_the_latest() {
     status.view.volumes[1].healing.last_scrub = scrub(40_000);
     assert!(summary(&status).contains("last scrub: volume v2, 1 min 0 s ago"));
 }
+
+#[test]
+fn a_borrowed_volume_is_no_fault_and_an_unfinished_import_is() {
+    let mut status = status();
+    status.sessions.clear();
+    status.view.volumes[0].session.state = SessionState::Open { gateway: "cluster.7.a@host".into() };
+    assert_eq!(findings(&status), ["HEALTHY volume-borrowed 1"]);
+    status.view.volumes[0].healing.incomplete = true;
+    assert_eq!(findings(&status), ["HEALTHY volume-borrowed 1"]);
+    status.view.volumes[0].export = None;
+    status.view.volumes[0].session.state = SessionState::Closed { gateway: "cluster.7.a@host".into(), clean: false };
+    assert_eq!(findings(&status), ["DEGRADED import-incomplete 1"], "the program has stopped");
+
+    let mut reopened = self::status();
+    reopened.view.volumes[0].healing.incomplete = true;
+    assert_eq!(findings(&reopened), ["WAITING import-incomplete 1"]);
+}
+
+#[test]
+fn gateways_that_no_initiator_can_both_reach_degrade_health() {
+    let mut status = large();
+    status.view.volumes[0].options.failover.partner = Some("gateway-2".into());
+    assert_eq!(findings(&status), [""; 0]);
+    status.view.gateways[0].control_addr = "10.0.0.1:3".into();
+    status.view.gateways[1].control_addr = "10.0.0.2:3".into();
+    assert_eq!(findings(&status), ["DEGRADED portals-disjoint 1"]);
+    finds(&status, Health::Degraded, &["volume tank: no initiator can reach both gateway-1 and gateway-2"]);
+}

@@ -9,7 +9,7 @@ use super::finding::{Impact, Origin};
 use super::health::{Health, Owner, awaits_gateways, last_report, owner};
 use super::replicas::{cause, standing};
 use super::report::Report;
-use super::{advice, place};
+use super::{advice, library, place};
 use crate::{gateway, render};
 
 /// A new volume may take this long to open for the first time. It has no initiators yet.
@@ -42,9 +42,13 @@ pub(super) fn add_volume(status: &ClusterStatus, volume: &VolumeInfo, report: &m
         // A stale answer has no reports, and the missing quorum is a finding already.
         _ if status.stale => {}
         Owner::Heard(session) if !session.report.mirrors.is_empty() => add_io(status, volume, &session.report, report),
+        // No gateway is meant to have it open.
+        _ if volume.borrower().or(volume.session.library_client()).is_some() => {}
         _ => add_unserved(status, volume, report),
     }
+    library::add_volume(volume, report);
     add_partner(status, volume, report);
+    add_reach(&status.view, volume, report);
     add_replicas(status, volume, report);
 }
 
@@ -58,6 +62,13 @@ fn add_partner(status: &ClusterStatus, volume: &VolumeInfo, report: &mut Report)
     let finding = report.problem(Health::Degraded, ReasonCode::GatewaySilent, cause, next);
     finding.affecting(name, Impact::state("cannot fail over")).with_origin(Origin::Gateway(partner.to_owned()));
     finding.provisional_if(awaits_gateways(status));
+}
+
+fn add_reach(view: &ClusterView, volume: &VolumeInfo, report: &mut Report) {
+    if let Some(Err(unreachable)) = view.reach(volume) {
+        let finding = report.problem(Health::Degraded, ReasonCode::PortalsDisjoint, &unreachable, unreachable.remedy());
+        finding.affecting(&volume.name, Impact::Implied);
+    }
 }
 
 fn is_opening_first_time(status: &ClusterStatus, volume: &VolumeInfo) -> bool {
@@ -115,10 +126,15 @@ fn add_io(status: &ClusterStatus, volume: &VolumeInfo, session: &SessionReport, 
             add_slow(status, volume, index, &mirror.io, &gateway_log, report);
         }
     }
-    // A silent partner has a finding of its own.
-    let is_partner_silent = volume.partner().is_some_and(|partner| !gateway::is_up(status, partner));
-    for warning in session.warning_reasons().filter(|it| !(is_partner_silent && it.code == ReasonCode::PartnerUnlinked))
-    {
+    // These causes have findings of their own.
+    let is_explained = |warning: &Reason| match warning.code {
+        ReasonCode::PartnerUnlinked => {
+            volume.is_withheld() || volume.partner().is_some_and(|partner| !gateway::is_up(status, partner))
+        }
+        ReasonCode::FloatingAddressFailed => status.view.reach(volume).is_some_and(|reach| reach.is_err()),
+        _ => false,
+    };
+    for warning in session.warning_reasons().filter(|warning| !is_explained(warning)) {
         report.relay(Health::Degraded, warning, &gateway_log).affecting(name, Impact::Implied);
     }
 }

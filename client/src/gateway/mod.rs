@@ -112,7 +112,7 @@ impl Shared {
         lease.warnings = self.registry.warnings(&session.iqn);
         lease.warnings.extend(self.doors.borrow().get(&lease.volume).and_then(|door| door.warning(lease.volume)));
         lease.warnings.extend(self.floating_problems.of(lease.volume));
-        lease.locked = self.keys.why_locked(&session.volume);
+        lease.locked = self.keys.why_locked(&session.volume).map(Into::into);
         lease
     }
     fn pinned(&self) -> MutexGuard<'_, BTreeMap<VolumeId, usize>> {

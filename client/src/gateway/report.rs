@@ -86,7 +86,7 @@ impl Reporter {
             mirror: mirror.mirror,
             replicas: mirror.replicas.iter().map(|replica| self.replica(now, replica)).collect(),
             waiting: mirror.waits.clone(),
-            waiting_code: None,
+            waiting_code: mirror.wait_code,
             set_version: Some(mirror.set.version),
             in_flight: mirror.in_flight as u64,
             dirty_regions: mirror.dirty_regions as u64,
@@ -100,7 +100,7 @@ impl Reporter {
         } else {
             None
         };
-        let failure = sample.mirrors.iter().find_map(|mirror| mirror.failure).map(|text| text.to_owned().into());
+        let failure = sample.mirrors.iter().find_map(|mirror| mirror.failure_reason.clone());
         let warnings: Vec<Reason> = failure.into_iter().chain(sample.warnings).take(MAX_WARNINGS).collect();
         SessionReport {
             mirrors: mirrors.collect(),

@@ -13,6 +13,7 @@ use tonic::codegen::http;
 use super::node_name;
 use crate::control::core::Request;
 use crate::metadata::Command;
+use crate::metadata::state::LibraryCommand;
 use crate::metadata::state::access::AccessCommand;
 use crate::metadata::state::healing::HealingCommand;
 use crate::metadata::state::membership::MembershipCommand;
@@ -151,6 +152,7 @@ impl Names<'_> {
             Command::RemoveGateway { name } => did(format!("removed gateway {name}")).of_node(name),
             Command::RaiseFeatureLevel { level } => did(format!("raised the feature level to {level}")),
             Command::SetIqnPrefix { prefix } => did(format!("set the IQN prefix to {prefix}")),
+            Command::Library(command) => self.library(command),
             Command::Membership(command) => self.membership(command)?,
             Command::Healing(command) => self.healing(command)?,
             Command::Security(command) => did(match command {
@@ -165,6 +167,20 @@ impl Names<'_> {
             }),
             _ => return None,
         })
+    }
+
+    fn library(&self, command: &LibraryCommand) -> ClusterEvent {
+        match command {
+            LibraryCommand::Claim { volume, client } => self.volume(volume, format!("borrowed {{}} for {client}")),
+            LibraryCommand::DropClaim { volume, .. } => self.volume(volume, "returned {}"),
+            LibraryCommand::SetIncomplete { volume, incomplete, .. } => {
+                self.volume(volume, if *incomplete { "began an import into {}" } else { "finished an import into {}" })
+            }
+            LibraryCommand::AcceptIncomplete { volume } => ClusterEvent {
+                severity: Severity::Warning,
+                ..self.volume(volume, "accepted the unfinished import in {}")
+            },
+        }
     }
 
     fn membership(&self, command: &MembershipCommand) -> Option<ClusterEvent> {

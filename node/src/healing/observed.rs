@@ -109,6 +109,7 @@ impl<'a> ObservedCluster<'a> {
         match owner.or(volume.export.as_deref()).map(|name| (name, self.gateways.get(name))) {
             Some((_, Some(true))) => None,
             Some((name, Some(false))) => Some(format!("gateway {name} must be upgraded first")),
+            Some((name, None)) if is_library_client(name) => None,
             Some((name, None)) => Some(format!("gateway {name} is down")),
             None if !self.caretakers(volume).is_empty() => None,
             None => Some("no up-to-date gateway is running".to_owned()),

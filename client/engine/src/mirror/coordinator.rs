@@ -136,11 +136,13 @@ impl Mirror {
     /// The mirror's state, for operators.
     pub fn status(&self) -> MirrorStatus {
         let Self { replicas, set, reconciler, equaliser, .. } = self;
+        let waits = status::wait_reason(&self.phase, replicas, set, reconciler, self.cfg.min_in_sync);
         MirrorStatus {
             mirror: self.cfg.mirror,
             set: set.view(replicas, self.dirty.last_clear()),
             replicas: replicas.all().iter().map(|slot| replicas[slot].status(set.members().contains(slot))).collect(),
-            waits: status::wait_reason(&self.phase, replicas, set, reconciler, self.cfg.min_in_sync),
+            wait_code: waits.as_ref().map(|reason| reason.code),
+            waits: waits.map(|reason| reason.cause),
             in_flight: self.foreground.len(),
             dirty_regions: self.dirty.len(),
             unsettled: reconciler.remaining(),
@@ -153,6 +155,7 @@ impl Mirror {
                 ..MirrorIo::default()
             },
             failure: None,
+            failure_reason: None,
             at: 0,
         }
     }

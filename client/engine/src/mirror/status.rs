@@ -1,5 +1,7 @@
 //! Telling operators what a mirror's requests are waiting for (R12).
 
+use proto::cluster::{Reason, ReasonCode};
+
 use super::in_sync::InSyncSet;
 use super::phase::Phase;
 use super::reconcile::Reconciler;
@@ -12,7 +14,7 @@ pub fn wait_reason(
     set: &InSyncSet,
     reconciler: &Reconciler,
     min_in_sync: usize,
-) -> Option<String> {
+) -> Option<Reason> {
     let (members, blocked) = (set.members(), reconciler.blocked().len());
     Some(match phase {
         Phase::Closed | Phase::Stopped => return None,
@@ -20,21 +22,27 @@ pub fn wait_reason(
             let missing = (members | set.awaited()) - replicas.matching(|slot| slot.is_answered());
             let missing: Vec<_> = missing.iter().map(|slot| replicas[slot].describe_fault()).collect();
             if missing.is_empty() {
-                "replicas are still attaching, or the previous owner's lease has not expired".to_owned()
+                let cause = "replicas are still attaching, or the previous owner's lease has not expired";
+                Reason::new(ReasonCode::MirrorOpening, cause)
             } else {
-                format!("cannot attach to replica {}", missing.join(", "))
+                Reason::new(ReasonCode::CannotAttach, format!("cannot attach to replica {}", missing.join(", ")))
             }
         }
-        Phase::Replaying { .. } => "replaying unflushed writes after every replica restarted".to_owned(),
+        Phase::Replaying { .. } => {
+            Reason::new(ReasonCode::Replaying, "replaying unflushed writes after every replica restarted")
+        }
         _ if set.is_changing() && set.live_members(replicas) != members => {
-            "writes wait for the in-sync set to be committed".to_owned()
+            Reason::new(ReasonCode::SetChanging, "writes wait for the in-sync set to be committed")
         }
         _ if blocked > 0 => {
             let awaited: Vec<_> = replicas.ids_of(set.awaited()).iter().map(ToString::to_string).collect();
-            format!("{blocked} regions wait for replica {} or recover-volume --force", awaited.join(", "))
+            let cause = format!("{blocked} regions wait for replica {} or recover-volume --force", awaited.join(", "));
+            Reason::new(ReasonCode::RegionsBlocked, cause)
         }
         _ if members.len() < min_in_sync => {
-            format!("writes need {min_in_sync} in-sync replicas, but the in-sync set has {}", members.len())
+            let cause =
+                format!("writes need {min_in_sync} in-sync replicas, but the in-sync set has {}", members.len());
+            Reason::new(ReasonCode::TooFewInSync, cause)
         }
         _ => return None,
     })

@@ -1,8 +1,7 @@
 //! The mirror's public types: its configuration, inputs, outputs and status.
 
 use bytes::Bytes;
-use proto::cluster::MirrorIo;
-use proto::cluster::{Redefinition, WritePath};
+use proto::cluster::{MirrorIo, Reason, ReasonCode, Redefinition, WritePath};
 use proto::frame::{Reply, Request, SetView};
 use proto::id::{AttachId, BlockIndex, Epoch, MirrorId, NodeId, RegionIndex, ReplicaId, SetVersion};
 
@@ -333,6 +332,8 @@ pub struct MirrorStatus {
     pub replicas: Vec<ReplicaStatus>,
     /// Why requests are waiting, if they are.
     pub waits: Option<String>,
+    /// The code of `waits`.
+    pub wait_code: Option<ReasonCode>,
     /// Open volume requests.
     pub in_flight: usize,
     pub dirty_regions: usize,
@@ -350,6 +351,8 @@ pub struct MirrorStatus {
     pub io: MirrorIo,
     /// Why a request failed recently, if one did.
     pub failure: Option<&'static str>,
+    /// `failure` with its code.
+    pub failure_reason: Option<Reason>,
     /// When the status was taken, on the session's clock.
     pub at: u64,
 }

@@ -13,7 +13,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-use proto::cluster::VolumeInfo;
+use proto::cluster::{Reason, ReasonCode, VolumeInfo};
 use proto::id::VolumeId;
 use tokio::sync::watch;
 
@@ -73,29 +73,34 @@ impl Keys {
         self.ring().decide(volume).unwrap_or(Encryption::Locked)
     }
 
-    /// Why the volume is not served, as `CAUSE; next: STEP`. The servers read this.
-    pub(super) fn why_locked(&self, volume: &VolumeInfo) -> Option<String> {
+    /// Why the volume is not served. The servers read this.
+    pub(super) fn why_locked(&self, volume: &VolumeInfo) -> Option<Reason> {
         let lock = self.ring().decide(volume).err()?;
         let (gateway, name) = (&self.gateway, &volume.name);
         Some(match lock {
             Lock::NoKey if self.failing().contains(&volume.id) => {
-                format!("{gateway} cannot unlock it with the key in its configuration; next: see {gateway}'s log")
+                let cause = format!("{gateway} cannot unlock it with the key in its configuration");
+                Reason::new(ReasonCode::KeyRejected, cause).with_next(format!("see {gateway}'s log"))
             }
-            Lock::NoKey => format!("{gateway} lacks its key; next: run `cluster unlock-volume {name}` on its host"),
+            Lock::NoKey => Reason::new(ReasonCode::KeyMissing, format!("{gateway} lacks its key"))
+                .with_next(format!("run `cluster unlock-volume {name}` on its host")),
             Lock::Disagrees => self.disagreement(name),
-            Lock::ConfiguredButPlain => format!(
-                "{gateway}'s configuration has a key for it, but the cluster says that it is not encrypted; next: if \
-                 that is right, remove the `unlock` entry and restart {gateway}"
-            ),
+            Lock::ConfiguredButPlain => {
+                let cause = format!(
+                    "{gateway}'s configuration has a key for it, but the cluster says that it is not encrypted"
+                );
+                let next = format!("if that is right, remove the `unlock` entry and restart {gateway}");
+                Reason::new(ReasonCode::KeyUnexpected, cause).with_next(next)
+            }
         })
     }
 
-    fn disagreement(&self, name: &str) -> String {
-        format!(
-            "the cluster's metadata disagrees with {}'s record of its key; next: if you have recreated the volume, run \
-             `cluster lock-volume {name} --forget` on that host; otherwise distrust the servers",
-            self.gateway
-        )
+    fn disagreement(&self, name: &str) -> Reason {
+        let cause = format!("the cluster's metadata disagrees with {}'s record of its key", self.gateway);
+        Reason::new(ReasonCode::KeyMismatch, cause).with_next(format!(
+            "if you have recreated the volume, run `cluster lock-volume {name} --forget` on that host; \
+             otherwise distrust the servers"
+        ))
     }
 
     /// Changes whenever a volume is locked or unlocked.
@@ -113,7 +118,7 @@ impl Keys {
     pub(super) async fn unlock(&self, name: &str, id: VolumeId, key: VolumeKey, is_new: bool) -> Result<(), String> {
         let _one = self.changing.lock().await;
         let record = self.ring().recorded(name, Known { volume: id, key_id: key.id() }, is_new);
-        let record = record.ok_or_else(|| self.disagreement(name))?;
+        let record = record.ok_or_else(|| self.disagreement(name).to_string())?;
         self.store(&record).await?;
         {
             let mut ring = self.ring();
