@@ -4,13 +4,13 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 use rustix::process::Signal;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::daemon::StopSignals;
 use crate::dev::layout::{Dev, Kind, Part};
 use crate::dev::lifecycle::{Up, down, kill, start, up};
 use crate::dev::process::{Identity, State};
-use crate::failure::{Failure, Outcome};
+use crate::failure::{ErrorKind, Failure, Outcome};
 use crate::{render, size};
 
 /// `cluster dev`.
@@ -93,32 +93,40 @@ pub async fn run(args: DevArgs) -> Outcome {
             let dev = tokio::select! {
                 dev = up(&args) => dev?,
                 signal = stop.next() => {
-                    return Err(Failure::new(format!("interrupted by {signal}; the processes were stopped")));
+                    let interrupted = Failure::new(format!("interrupted by {signal}; the processes were stopped"));
+                    return Err(interrupted.of_kind(ErrorKind::Interrupted));
                 }
             };
             for part in dev.of(Kind::Gateway) {
                 let portal = part.data.expect("a gateway has a portal");
-                eprintln!("{} serves initiators at {portal}", part.name);
+                render::aside(format!("{} serves initiators at {portal}", part.name));
             }
             for (name, addr) in dev.parts().iter().filter_map(|part| Some((&part.name, part.metrics?))) {
-                eprintln!("{name} serves metrics at http://{addr}/metrics");
+                render::aside(format!("{name} serves metrics at http://{addr}/metrics"));
             }
             render::line(format!("export MD99_CONFIG={}", shell_word(&dev.config_path().display().to_string())));
+            print_result(&dev);
             Ok(())
         }
         DevCommand::Down(args) => {
             let dev = Dev::open(&args.dir)?;
-            let report = tokio::task::spawn_blocking(move || down(&dev)).await.expect("down does not panic")?;
-            report.iter().for_each(|line| eprintln!("{line}"));
+            let stop = move || down(&dev).map(|report| (dev, report));
+            let (dev, report) = tokio::task::spawn_blocking(stop).await.expect("down does not panic")?;
+            report.iter().for_each(render::aside);
+            print_result(&dev);
             Ok(())
         }
         DevCommand::Kill { name, signal, dir } => {
             let dev = Dev::open(&dir.dir)?;
-            kill(&dev, dev.part(&name)?, signal.signal())
+            kill(&dev, dev.part(&name)?, signal.signal())?;
+            print_result(&dev);
+            Ok(())
         }
         DevCommand::Start { name, dir } => {
             let dev = Dev::open(&dir.dir)?;
-            start(&dev, dev.part(&name)?).await
+            start(&dev, dev.part(&name)?).await?;
+            print_result(&dev);
+            Ok(())
         }
         DevCommand::Ps { json, dir } => {
             ps(&Dev::open(&dir.dir)?, json);
@@ -127,42 +135,60 @@ pub async fn run(args: DevArgs) -> Outcome {
     }
 }
 
+/// Quotes a word for a POSIX shell. Output escapes invisible characters, so `printf` produces those.
 fn shell_word(text: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+,:@%".contains(c);
-    if text.chars().all(plain) { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
+    if text.chars().all(|c| c.is_ascii_alphanumeric() || "/._-+,:@%".contains(c)) {
+        return text.to_owned();
+    }
+    let quote = |c: char| match c.to_string() {
+        _ if c == '\'' => r"'\''".to_owned(),
+        plain if proto::text::escape_invisible(&plain) == plain => plain,
+        invisible => {
+            let octal: String = invisible.bytes().map(|byte| format!("\\{byte:03o}")).collect();
+            format!(r#"'"$(printf '{octal}')"'"#)
+        }
+    };
+    format!("'{}'", text.chars().map(quote).collect::<String>())
+}
+
+/// A part's process, unless it is down, and its state.
+fn observe(dev: &Dev, part: &Part) -> (Option<Identity>, State) {
+    let process = dev.process(part);
+    let state = process.as_ref().map_or(State::Down, Identity::state);
+    (process.filter(|_| state != State::Down), state)
+}
+
+fn processes_json(dev: &Dev) -> Value {
+    let describe = |part: &Part| {
+        let (process, state) = observe(dev, part);
+        json!({
+            "name": part.name,
+            "role": part.kind,
+            "state": state,
+            "pid": process.as_ref().map(|process| process.pid),
+            "resident_bytes": process.as_ref().map(|process| process.resident_bytes()),
+            "control": part.control,
+            "data": if part.kind == Kind::Node { part.data } else { None },
+            "portal": if part.kind == Kind::Gateway { part.data } else { None },
+            "metrics": part.metrics,
+            "config": dev.config_file(part).to_string_lossy(),
+            "log": dev.log_file(part).to_string_lossy(),
+        })
+    };
+    dev.parts().iter().map(describe).collect()
+}
+
+/// The `--json` result of the commands that change something.
+fn print_result(dev: &Dev) {
+    render::result(&json!({ "config": dev.config_path().to_string_lossy(), "processes": processes_json(dev) }));
 }
 
 fn ps(dev: &Dev, json: bool) {
-    let look = |part: &Part| {
-        let process = dev.process(part);
-        let state = process.as_ref().map_or(State::Down, Identity::state);
-        (process.filter(|_| state != State::Down), state)
-    };
     if json {
-        let parts: Vec<_> = dev
-            .parts()
-            .iter()
-            .map(|part| {
-                let (process, state) = look(part);
-                json!({
-                    "name": part.name,
-                    "role": part.kind,
-                    "state": state,
-                    "pid": process.as_ref().map(|process| process.pid),
-                    "resident_bytes": process.as_ref().map(|process| process.resident_bytes()),
-                    "control": part.control,
-                    "data": if part.kind == Kind::Node { part.data } else { None },
-                    "portal": if part.kind == Kind::Gateway { part.data } else { None },
-                    "metrics": part.metrics,
-                    "config": dev.config_file(part),
-                    "log": dev.log_file(part),
-                })
-            })
-            .collect();
-        return render::json(&parts);
+        return render::json(&processes_json(dev));
     }
     let rows = dev.parts().iter().map(|part| {
-        let (process, state) = look(part);
+        let (process, state) = observe(dev, part);
         [
             part.name.clone(),
             part.kind.word().into(),
@@ -185,5 +211,6 @@ mod tests {
     fn paths_are_shell_quoted_only_when_necessary() {
         assert_eq!(shell_word("/tmp/d-1/cluster.toml"), "/tmp/d-1/cluster.toml");
         assert_eq!(shell_word("/tmp/a b/it's"), r"'/tmp/a b/it'\''s'");
+        assert_eq!(shell_word("/a\u{200c}b"), r#"'/a'"$(printf '\342\200\214')"'b'"#);
     }
 }

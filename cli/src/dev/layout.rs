@@ -34,7 +34,7 @@ use uuid::Uuid;
 use super::process::Identity;
 use super::{ports, process};
 use crate::config::{ClusterConfig, write_whole};
-use crate::failure::{Failure, Outcome};
+use crate::failure::{ErrorKind, Failure, Outcome};
 
 const FILE: &str = "dev.toml";
 const LOCK: &str = "dev.lock";
@@ -392,6 +392,7 @@ impl Dev {
             let names: Vec<&str> = self.plan.parts.iter().map(|part| part.name.as_str()).collect();
             Failure::new(format!("{} has no {name}", self.dir.display()))
                 .next(format!("name one of {}", names.join(", ")))
+                .of_kind(ErrorKind::NotFound)
         })
     }
 
@@ -436,6 +437,7 @@ pub fn addresses(part: &Part) -> Vec<(SocketAddr, String)> {
 fn no_cluster(dir: &Path, why: &str) -> Failure {
     Failure::new(format!("{} is not a dev directory: {why}", dir.display()))
         .next(format!("`cluster dev up --dir {}` creates one", dir.display()))
+        .of_kind(ErrorKind::NotFound)
 }
 
 fn lock(dir: &Path) -> Outcome<File> {

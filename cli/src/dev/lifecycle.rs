@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::layout::{Dev, Kind, Part, Shape, addresses};
 use super::{lvm, ports};
-use crate::failure::{Failure, Outcome};
+use crate::failure::{ErrorKind, Failure, Outcome};
 use crate::status::pools;
 use crate::{render, size};
 
@@ -199,9 +199,9 @@ pub async fn up(args: &Up) -> Outcome<Dev> {
                 } else {
                     format!("`cluster dev start NAME --dir {}` starts a process that is down", args.dir.display())
                 };
-                return Err(
-                    Failure::new(format!("{} is running: {}", args.dir.display(), running.join(", "))).next(next)
-                );
+                return Err(Failure::new(format!("{} is running: {}", args.dir.display(), running.join(", ")))
+                    .next(next)
+                    .of_kind(ErrorKind::WrongState));
             }
             for (addr, purpose) in dev.parts().iter().flat_map(addresses) {
                 ports::check_free(addr, &purpose)?;
@@ -343,6 +343,7 @@ async fn ready(dev: &Dev, is_new: bool, until: Instant) -> Outcome {
             Some(_) if Instant::now() < until => tokio::time::sleep(POLL_INTERVAL).await,
             Some(missing) => {
                 return Err(Failure::new(format!("the cluster did not become ready: {missing}"))
+                    .of_kind(ErrorKind::TimedOut)
                     .next(format!("look at the logs: {}/*/log", dev.dir().display())));
             }
         }
@@ -394,7 +395,8 @@ fn missing(dev: &Dev, status: &ClusterStatus) -> Option<String> {
 /// If it is already running, its port is in use, or it exits at start-up.
 pub async fn start(dev: &Dev, part: &Part) -> Outcome {
     if let Some(process) = dev.process(part) {
-        return Err(Failure::new(format!("{} is {} already, process {}", part.name, process.state(), process.pid)));
+        return Err(Failure::new(format!("{} is {} already, process {}", part.name, process.state(), process.pid))
+            .of_kind(ErrorKind::WrongState));
     }
     dev.start(part)?;
     answers(dev, part, Instant::now() + READY_TIMEOUT).await?;
@@ -415,7 +417,7 @@ pub async fn start(dev: &Dev, part: &Part) -> Outcome {
 /// If the process is down, or does not exit after SIGKILL.
 pub fn kill(dev: &Dev, part: &Part, signal: Signal) -> Outcome {
     let down = || {
-        Failure::new(format!("{} is down", part.name)).next(format!(
+        Failure::new(format!("{} is down", part.name)).of_kind(ErrorKind::WrongState).next(format!(
             "`cluster dev start {} --dir {}` starts it",
             part.name,
             dev.dir().display()

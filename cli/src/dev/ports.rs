@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use super::process::private_dir;
-use crate::failure::{Failure, Outcome};
+use crate::failure::{ErrorKind, Failure, Outcome};
 use crate::load::Rng;
 
 /// The lowest port that is chosen automatically.
@@ -29,7 +29,8 @@ pub fn check_free(addr: SocketAddr, purpose: &str) -> Outcome {
             addr.port(),
             addr.ip()
         ))
-        .next("stop the listening process, or choose other ports with --base-port and --portal (0 picks free ones)")),
+        .next("stop the listening process, or choose other ports with --base-port and --portal (0 picks free ones)")
+        .of_kind(ErrorKind::InUse)),
         Err(error) => Err(Failure::new(format!("cannot listen on {addr} for {purpose}: {error}"))),
     }
 }

@@ -192,6 +192,31 @@ fn dev_refuses_ports_in_use_and_foreign_directories() {
     says(&fails(program(&["dev", "up", "--dir", own]), 1), &["in use", "portal of gateway-1"]);
 }
 
+#[test]
+fn dev_commands_give_a_result_or_a_coded_error_as_json() {
+    let cluster = TestCluster::one_node(&["--gateways", "0"]);
+    let dev = |args: &[&str]| {
+        let mut command = program(&[&["dev"], args, &["--json", "--dir"]].concat());
+        command.arg(cluster.dir());
+        serde_json::from_slice::<serde_json::Value>(&output(command).stdout).expect("one JSON document")
+    };
+    for (args, code) in
+        [(&["up"][..], "wrong-state"), (&["start", "node-1"], "wrong-state"), (&["kill", "x"], "not-found")]
+    {
+        assert_eq!(dev(args)["error"]["code"], code, "{args:?}");
+    }
+    for (args, state) in [
+        (&["kill", "node-1"][..], "down"),
+        (&["start", "node-1"], "running"),
+        (&["down"], "down"),
+        (&["up"], "running"),
+    ] {
+        let result = dev(args);
+        assert_eq!(result["processes"][0]["state"], state, "{args:?}: {result:#}");
+        assert_eq!(result["config"].as_str(), cluster.home("cluster.toml").to_str());
+    }
+}
+
 /// A command that runs a daemon outside `cluster dev`.
 fn daemon(role: &str, config: &Path, args: &[&str]) -> Command {
     let mut command = program(&[role, "--config", config.to_str().expect("a plain path")]);
