@@ -35,7 +35,7 @@ fn configure_members(cluster: &TestCluster) {
 }
 
 /// Unpacks the fixture and moves it to its new directory and to free ports. Only the TOML files are edited.
-fn unpack_fixture(version: &str) -> TestCluster {
+pub fn unpack_fixture(version: &str) -> TestCluster {
     let cluster = TestCluster::empty();
     let mut tar = Command::new("tar");
     tar.args(["--extract", "--xz", "--no-same-owner", "--file"]);
