@@ -374,6 +374,7 @@ fn for_raft(node: NodeId, mut usage: Vec<PoolUsage>, level: FeatureLevel) -> Vec
     let pool = |PoolUsage { name, kind, path, capacity, free, mut detail }| {
         shorten(&mut detail.problems);
         shorten(&mut detail.notes);
+        detail.restrict_to(level);
         let detail = (level >= FeatureLevel::LVM_POOLS && detail != PoolDetail::default()).then_some(detail);
         Pool { node, name, kind, path, capacity, free, detail }
     };

@@ -1,9 +1,10 @@
-//! Looks after a member's credentials while it runs: follows the membership, renews the certificate, and on a storage
-//! node fetches the keys and commits the records that were made offline.
+//! Looks after a member's credentials while it runs: follows the membership, renews the certificate, and reports
+//! what would stop a renewal. A storage node also fetches the keys and commits the records that were made offline, and
+//! the leader revokes the tokens of a clock that was ahead.
 
 use std::time::Duration;
 
-use proto::cluster::{Principal, Role, TlsMode};
+use proto::cluster::{ClusterStatus, Principal, Role, TlsMode, TokenInfo};
 use proto::id::ClusterId;
 use proto::level::FeatureLevel;
 use proto::tls::{CredentialDir, CredentialError, Pending, Tls, describe, unix_ms};
@@ -16,7 +17,7 @@ use crate::metadata::state::security::SecurityCommand;
 
 /// The first delay between attempts to fetch the CA's key. It doubles up to [`PENDING_INTERVAL`].
 const FETCH_RETRY: Duration = Duration::from_millis(200);
-/// Interval for looking for records that `create-admin` has left.
+/// Interval for looking for records that `create-admin` has left, and for future-dated tokens.
 const PENDING_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Opens the member's credentials, which must be its own. `cluster` is the member's cluster, if it has one yet.
@@ -41,7 +42,8 @@ pub(super) async fn keep(services: &Services, handle: &ControlHandle, role: Role
                 keep_keys(services, handle, dir).await;
             }
         };
-        tokio::join!(tls.keep_renewed(addrs), record_mode(tls, handle), keys);
+        let tokens = revoke_future_dated_tokens(services, handle);
+        tokio::join!(tls.keep_renewed(addrs), record_mode(tls, handle), keys, tokens, services.report_own_host());
         std::future::pending().await
     };
     tokio::select! {
@@ -87,6 +89,28 @@ async fn record_mode(tls: &Tls, handle: &ControlHandle) {
     available(handle).await;
     while !handle.shown().borrow().view.security.secure && !commit(handle, SecurityCommand::RequireTls).await {
         tokio::time::sleep(FETCH_RETRY).await;
+    }
+}
+
+/// A future-dated token would become valid when its date comes. A leader whose own clock is behind must not revoke good
+/// tokens, so most members have to confirm its clock.
+async fn revoke_future_dated_tokens(services: &Services, handle: &ControlHandle) {
+    let is_suspect = |token: &TokenInfo| !token.revoked && token.uses_left > 0 && token.is_future_dated(unix_ms());
+    loop {
+        tokio::time::sleep(PENDING_INTERVAL).await;
+        let view = handle.shown().borrow().view.clone();
+        if !view.security.tokens.iter().any(is_suspect) {
+            continue;
+        }
+        let Some(ClusterStatus { view, hosts, .. }) = services.status_if_leading().await else { continue };
+        let agreeing = hosts.iter().filter(|host| host.daemon.member_id().is_some() && !host.has_clock_skew());
+        if 2 * agreeing.count() <= view.members.len() {
+            continue;
+        }
+        for token in view.security.tokens.into_iter().filter(is_suspect) {
+            tracing::warn!(token = token.id, "revoking a join token that was created while the clock was ahead");
+            commit(handle, SecurityCommand::RevokeToken { id: token.id }).await;
+        }
     }
 }
 

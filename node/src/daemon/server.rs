@@ -10,6 +10,7 @@ use proto::pb::control_server::ControlServer;
 use proto::pb::credentials_server::CredentialsServer;
 use proto::pb::events_server::EventsServer;
 use proto::pb::healing_server::HealingServer;
+use proto::pb::hosts_server::HostsServer;
 use proto::pb::library_server::LibraryServer;
 use proto::pb::member_statistics_server::MemberStatisticsServer;
 use proto::pb::membership_server::MembershipServer;
@@ -64,6 +65,7 @@ pub(super) fn serve(
         .add_service(MemberStatisticsServer::new(services.clone()))
         .add_service(Relay::new(AccessServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(EventsServer::new(services.clone()), way.clone()))
+        .add_service(Relay::new(HostsServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(ReservationsServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(PartnersServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(LibraryServer::new(services.clone()), way.clone()))
