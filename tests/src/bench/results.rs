@@ -184,7 +184,7 @@ impl Results {
         [vec![shapes, lines], self.notes.clone()].concat().join("\n\n")
     }
 
-    /// Renders the results for the manual.
+    /// Renders the figures for the manual, without the raw rows and the notes.
     pub fn markdown(&self, about: &About) -> String {
         let mut text = String::new();
         let _ = writeln!(text, "Measured on {} at {}.\n", about.date, about.commit);
@@ -201,18 +201,9 @@ impl Results {
             about.stolen_percent,
             about.parameters,
         );
-        let table = |text: &mut String, header: &[&str], rows: Vec<Vec<String>>| {
-            let header: Vec<String> = header.iter().map(|word| word.to_lowercase()).collect();
-            let _ = writeln!(text, "| {} |\n|{}", header.join(" | "), "---|".repeat(header.len()));
-            for row in rows {
-                let _ = writeln!(text, "| {} |", row.join(" | "));
-            }
-            text.push('\n');
-        };
-        table(&mut text, &HEADER, self.lines.iter().map(|line| line.cells().to_vec()).collect());
-        table(&mut text, &SHAPES, self.shape_rows().into_iter().map(Vec::from).collect());
-        for note in &self.notes {
-            let _ = writeln!(text, "- {note}");
+        let _ = writeln!(text, "| {} |\n|{}", HEADER.join(" | ").to_lowercase(), "---|".repeat(HEADER.len()));
+        for line in &self.lines {
+            let _ = writeln!(text, "| {} |", line.cells().join(" | "));
         }
         text
     }
