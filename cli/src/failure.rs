@@ -3,55 +3,13 @@
 use std::fmt;
 use std::path::Path;
 
+use client::admin::Error;
+pub use client::admin::ErrorKind;
 use client::control::ControlError;
-use proto::cluster::{ObjectKind, Refusal};
-
-use crate::size;
-
-/// The kinds of failure, by what the caller can do next. `--json` prints them as codes, such as `not-found`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
-#[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
-pub enum ErrorKind {
-    /// The request is malformed, whatever the cluster's state.
-    Usage,
-    /// The cluster does not accept the request's values.
-    Invalid,
-    /// The name is taken.
-    AlreadyExists,
-    /// The volume, node, pool, gateway or other object does not exist.
-    NotFound,
-    /// The pools lack space, or there are too few nodes.
-    NoSpace,
-    /// An initiator, a session or a replica still uses the object.
-    InUse,
-    /// The object's present state does not allow the request.
-    WrongState,
-    /// The caller's identity or secret is refused.
-    Denied,
-    /// The feature level or a daemon's version is too low.
-    NeedsUpgrade,
-    /// The request destroys data or risks it, and was not confirmed.
-    NeedsConfirmation,
-    /// There is no quorum, or a daemon that the request needs is down. The request may still have taken effect.
-    Unavailable,
-    /// The cluster has accepted the change, but a daemon has not applied it in time.
-    TimedOut,
-    /// A signal or another request ended the operation.
-    Interrupted,
-    /// Replicas differ, or fail their checksums.
-    Damaged,
-    /// Any other failure.
-    Failed,
-}
 
 /// Why a command failed.
 #[derive(Debug)]
-pub struct Failure {
-    what: String,
-    next: Option<String>,
-    kind: ErrorKind,
-}
+pub struct Failure(Error);
 
 /// The result of a command.
 pub type Outcome<T = ()> = Result<T, Failure>;
@@ -59,7 +17,7 @@ pub type Outcome<T = ()> = Result<T, Failure>;
 impl Failure {
     /// `what` names the object and the cause.
     pub fn new(what: impl Into<String>) -> Self {
-        Self { what: what.into(), next: None, kind: ErrorKind::Failed }
+        Self(ErrorKind::Failed.error(what))
     }
 
     /// A usage error, with exit status 2.
@@ -75,109 +33,47 @@ impl Failure {
     /// Sets the code that `--json` prints.
     #[must_use]
     pub fn of_kind(mut self, kind: ErrorKind) -> Self {
-        self.kind = kind;
+        self.0.kind = kind;
         self
     }
 
     /// The `error` object of `--json`.
     pub(crate) fn json(&self) -> serde_json::Value {
-        serde_json::json!({"code": self.kind, "message": self.what, "next": self.next})
+        serde_json::json!({"code": self.0.kind, "message": self.0.message, "next": self.0.next})
     }
 
     /// Sets the suggested next step.
     #[must_use]
-    pub fn next(mut self, next: impl Into<String>) -> Self {
-        self.next = Some(next.into());
-        self
+    pub fn next(self, next: impl Into<String>) -> Self {
+        Self(self.0.next(next))
     }
 
     /// Appends to the cause.
     #[must_use]
-    pub fn and(mut self, more: &str) -> Self {
-        self.what.push_str(more);
-        self
+    pub fn and(self, more: &str) -> Self {
+        Self(self.0.and(more))
     }
 
     /// Prefixes the attempted operation.
     #[must_use]
-    pub fn while_doing(mut self, attempt: &str) -> Self {
-        self.what = format!("{attempt}: {}", self.what);
-        self
+    pub fn while_doing(self, attempt: &str) -> Self {
+        Self(self.0.while_doing(attempt))
     }
 
     /// The process's exit status.
     pub fn status(&self) -> u8 {
-        if self.kind == ErrorKind::Usage { 2 } else { 1 }
+        if self.0.kind == ErrorKind::Usage { 2 } else { 1 }
     }
 
     /// Converts the control plane's error for the operation `attempt`.
     pub fn control(attempt: &str, error: &ControlError) -> Self {
-        let failure = match error {
-            ControlError::Refused(refusal) => refused(refusal),
-            ControlError::NoAnswer { tried, waited_ms, last, in_doubt } => {
-                let doubt = if *in_doubt { "; the request may still have taken effect" } else { "" };
-                Self::new(format!("no member answered within {waited_ms} ms ({last}){doubt}"))
-                    .next(format!("check the members and the leader with `cluster status` (tried: {tried})"))
-            }
-            ControlError::Denied { .. } => {
-                Self::new(error.to_string()).next("check the `tls` key of the file that --config or MD99_CONFIG names")
-            }
-            ControlError::BadAnswer { .. } => {
-                Self::new(error.to_string()).next("check that all members run the same version of md99")
-            }
-        };
-        failure.of_kind(kind_of(error)).while_doing(attempt)
+        Self(Error::control(attempt, error))
     }
 }
 
-fn kind_of(error: &ControlError) -> ErrorKind {
-    match error {
-        ControlError::NoAnswer { .. } => ErrorKind::Unavailable,
-        ControlError::Denied { .. } => ErrorKind::Denied,
-        ControlError::BadAnswer { .. } => ErrorKind::Failed,
-        ControlError::Refused(Refusal::NotFound { .. }) => ErrorKind::NotFound,
-        ControlError::Refused(Refusal::AlreadyExists { .. }) => ErrorKind::AlreadyExists,
-        ControlError::Refused(Refusal::InUse { .. }) => ErrorKind::InUse,
-        ControlError::Refused(Refusal::TooFewNodes { .. } | Refusal::NoSpace { .. }) => ErrorKind::NoSpace,
-        ControlError::Refused(Refusal::Invalid { .. } | Refusal::OtherCluster { .. }) => ErrorKind::Invalid,
-        ControlError::Refused(refusal) if refusal.may_retry() => ErrorKind::Unavailable,
-        ControlError::Refused(_) => ErrorKind::WrongState,
-    }
-}
-
-fn refused(refusal: &Refusal) -> Failure {
-    let failure = Failure::new(refusal.to_string());
-    match refusal {
-        Refusal::NotFound { kind: ObjectKind::Volume, .. } => failure.next("`cluster list-volumes` lists the volumes"),
-        Refusal::NotFound { kind: ObjectKind::Gateway, .. } => {
-            failure.next("`cluster list-gateways` lists the gateways")
-        }
-        Refusal::NotFound { .. } => failure.next("`cluster status` shows what exists"),
-        Refusal::AlreadyExists { .. } => failure.next("choose another name, or delete the old one first"),
-        Refusal::InUse { volume, gateway, .. } => {
-            failure.next(format!("`cluster unexport-volume {volume}` closes it on {gateway}"))
-        }
-        Refusal::TooFewNodes { available, .. } if *available > 0 => {
-            failure.next(format!("add storage nodes, or ask for fewer copies: `--replicas {available}`"))
-        }
-        Refusal::TooFewNodes { .. } => failure.next("start the storage nodes: `cluster list-nodes` shows them"),
-        Refusal::NoSpace { place, wanted, available } => Failure::new(format!(
-            "{place} has {} left, and {} are needed there",
-            size::show(*available),
-            size::show(*wanted)
-        ))
-        .next("choose a smaller --size, or delete volumes; `cluster list-nodes` shows the pools"),
-        Refusal::NotLeader { .. } | Refusal::Unavailable { .. } | Refusal::Rejudge { .. } => {
-            failure.next("check the members and the leader with `cluster status`")
-        }
-        Refusal::OtherCluster { .. } => {
-            failure.next("check the members in the file that --config or MD99_CONFIG names")
-        }
-        Refusal::Superseded { .. }
-        | Refusal::SetChanged { .. }
-        | Refusal::WrongState { .. }
-        | Refusal::Forgotten { .. } => failure.next("check `cluster status`, then repeat the command"),
-        Refusal::Invalid { .. } => failure,
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        Self(error)
     }
 }
 
@@ -189,11 +85,7 @@ impl From<proto::tls::CredentialError> for Failure {
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.what)?;
-        match &self.next {
-            Some(next) => write!(f, "\n  next: {next}"),
-            None => Ok(()),
-        }
+        self.0.fmt(f)
     }
 }
 
@@ -201,6 +93,8 @@ impl std::error::Error for Failure {}
 
 #[cfg(test)]
 mod tests {
+    use proto::cluster::{ObjectKind, Refusal};
+
     use super::*;
 
     #[test]

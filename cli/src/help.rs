@@ -60,6 +60,7 @@ pub(crate) const GROUPS: &[Group] = &[
             "add-pool",
             "remove-pool",
             "list-gateways",
+            "set-portal",
             "remove-gateway",
         ],
     },
@@ -109,8 +110,6 @@ const UNCHANGING: &[&str] = &[
     "node",
     "gateway",
     "demo",
-    "bench",
-    "drill",
 ];
 
 /// Completes the derived command line with the groups and with `--json`.

@@ -1,6 +1,7 @@
 //! The `cluster` command: every daemon and administration verb of md99. [`commands`] holds the verbs, and the other
 //! modules hold what they share. [`load`] and [`dev`] also serve tests.
 
+mod admin;
 pub mod bench;
 pub mod commands;
 pub mod config;
@@ -84,6 +85,8 @@ enum Command {
     ShowNode(commands::node::ShowArgs),
     /// List gateways
     ListGateways(commands::gateway::ListArgs),
+    /// Change the address at which initiators log in to this host's gateway
+    SetPortal(commands::portal::SetPortalArgs),
     /// Remove a retired gateway from the cluster
     RemoveGateway(commands::gateway::RemoveArgs),
     /// Create a volume and export it
@@ -217,6 +220,7 @@ fn run(config: Option<&Path>, verb: Command) -> LocalBoxFuture<'_, Outcome> {
         Command::ListNodes(args) => Box::pin(commands::node::list(config, args)),
         Command::ShowNode(args) => Box::pin(commands::node::show(config, args)),
         Command::ListGateways(args) => Box::pin(commands::gateway::list(config, args)),
+        Command::SetPortal(args) => Box::pin(commands::portal::run(config, args)),
         Command::RemoveGateway(args) => Box::pin(commands::gateway::remove(config, args)),
         Command::CreateVolume(args) => Box::pin(commands::volume::create(config, args)),
         Command::ListVolumes(args) => Box::pin(commands::volume::list(config, args)),

@@ -4,8 +4,10 @@
 use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
 
+pub use client::admin::state::span;
 use comfy_table::{ContentArrangement, Table, presets};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use proto::text::escape_invisible;
 use serde::Serialize;
 
 use crate::output;
@@ -23,7 +25,7 @@ pub fn line(text: impl std::fmt::Display) {
 
 /// Prints a line to standard error. Unlike `eprintln!`, it does not panic if that fails.
 pub fn aside(text: impl std::fmt::Display) {
-    _ = writeln!(std::io::stderr(), "{text}");
+    _ = writeln!(std::io::stderr(), "{}", escape_invisible(&text.to_string()));
 }
 
 /// Prints a value as JSON. A command that changes something prints it when it ends, as its result.
@@ -61,25 +63,13 @@ pub fn table_of(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) ->
     table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
     table.set_header(header);
     for row in rows {
-        table.add_row(row);
+        table.add_row(row.iter().map(|cell| escape_invisible(cell)));
     }
     for column in table.column_iter_mut() {
         column.set_padding((0, 2));
     }
     let text = table.to_string();
     text.lines().map(str::trim_end).collect::<Vec<_>>().join("\n")
-}
-
-/// Formats a duration in its two largest units.
-pub fn span(duration: Duration) -> String {
-    let seconds = duration.as_secs();
-    match seconds {
-        0 => format!("{} ms", duration.as_millis()),
-        1..60 => format!("{seconds} s"),
-        60..3600 => format!("{} min {} s", seconds / 60, seconds % 60),
-        3600..86400 => format!("{} h {} min", seconds / 3600, seconds / 60 % 60),
-        _ => format!("{} d {} h", seconds / 86400, seconds / 3600 % 24),
-    }
 }
 
 /// Formats the time between two readings of one clock.
@@ -92,7 +82,7 @@ pub fn confirmed(question: &str) -> bool {
     if !std::io::stdin().is_terminal() {
         return false;
     }
-    eprint!("{question} [y/N] ");
+    _ = write!(std::io::stderr(), "{} [y/N] ", escape_invisible(question));
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer).is_ok() && matches!(answer.trim(), "y" | "Y" | "yes")
 }
@@ -115,7 +105,7 @@ impl Progress {
             let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr());
             let style = ProgressStyle::with_template("{spinner} {prefix} {msg}").expect("a valid template");
             bar.set_style(style);
-            bar.set_prefix(what.clone());
+            bar.set_prefix(escape_invisible(&what).into_owned());
             bar.enable_steady_tick(Duration::from_millis(120));
             bar
         });
@@ -126,7 +116,7 @@ impl Progress {
     pub fn at(&mut self, text: impl Into<String>) {
         let text = text.into();
         match &self.bar {
-            Some(bar) => bar.set_message(text),
+            Some(bar) => bar.set_message(escape_invisible(&text).into_owned()),
             None => {
                 let due = self
                     .printed

@@ -1,53 +1,15 @@
 //! Which software the daemons run, and the next step of an upgrade, for `status` and `finish-upgrade`.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
-use futures::future::{join, join_all};
+pub use client::admin::highest_level;
 use proto::cluster::ClusterStatus;
-use proto::convert::sender_software;
-use proto::level::{FeatureLevel, Software};
-use proto::pb;
-use proto::pb::admin_client::AdminClient;
+use proto::level::Software;
 use serde_json::{Value, json};
-
-/// How long a daemon may take to report its software when it is asked directly.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Asks the daemons themselves for their software if the leader is md99 0.1.0, which does not collect it.
 pub async fn complete(status: &mut ClusterStatus) {
-    if status.view.security.secure || status.members.iter().any(|member| member.software.is_some()) {
-        return;
-    }
-    let view = &status.view;
-    let members = status.members.iter_mut().filter(|member| member.up).map(async |member| {
-        let Some(known) = view.member(member.id) else { return };
-        member.software = query(async {
-            let mut admin = AdminClient::connect(format!("http://{}", known.control_addr)).await.ok()?;
-            Some(admin.identify(pb::IdentifyRequest {}).await.ok()?.into_inner().software)
-        })
-        .await;
-    });
-    let gateways = status.gateways.iter_mut().filter(|gateway| gateway.heard_unix_ms.is_some()).map(async |gateway| {
-        let Some(known) = view.gateway(&gateway.name) else { return };
-        gateway.software = query(async {
-            let mut service = crate::gateway::connect(&known.control_addr).await.ok()?;
-            Some(service.stats(pb::StatsRequest {}).await.ok()?.into_inner().software)
-        })
-        .await;
-    });
-    join(join_all(members), join_all(gateways)).await;
-}
-
-/// `call` returns `None` if the daemon does not answer, and `Some(None)` if it answers without a version.
-async fn query(call: impl Future<Output = Option<Option<pb::Software>>>) -> Option<Software> {
-    tokio::time::timeout(QUERY_TIMEOUT, call).await.ok().flatten().map(sender_software)
-}
-
-/// The highest level that any member is known to support.
-pub fn highest_level(status: &ClusterStatus) -> FeatureLevel {
-    let levels = status.members.iter().filter_map(|member| Some(member.software.as_ref()?.level));
-    levels.fold(status.view.feature_level, FeatureLevel::max)
+    client::admin::complete_software(status).await;
 }
 
 /// The daemons' names, grouped by their last reported software.

@@ -5,6 +5,8 @@
 //! The other modules are the layers beneath it and the gateway. [`iscsi`] never talks to a replica, and [`mirror`]
 //! never sees an initiator. [`block`] is the interface between them.
 
+#[doc(hidden)]
+pub mod admin;
 pub mod api;
 pub mod control;
 pub mod gateway;

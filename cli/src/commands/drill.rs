@@ -235,8 +235,11 @@ fn publish(args: &DrillArgs, mut results: Results) -> Outcome {
             Err(error) => results.errors.push(Failure::path(path, "cannot write the report", error).to_string()),
         }
     }
-    let text = if args.json { format!("{:#}", results.json()) } else { results.text() };
-    render::line(text);
+    if args.json {
+        render::json(&results.json());
+    } else {
+        render::line(results.text());
+    }
     results.verdict()
 }
 

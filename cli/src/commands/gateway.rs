@@ -3,16 +3,13 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use client::control::ControlError;
 use client::gateway::{GatewayConfig, GatewayError};
-use proto::cluster::Refusal;
 use proto::tls::Tls;
 use serde_json::json;
 
 use crate::config::Cluster;
 use crate::daemon::{DaemonArgs, StopSignals, end_on_panic, open_many_files, read_config};
 use crate::failure::{Failure, Outcome};
-use crate::gateway::{is_up, status_with_gateways};
 use crate::metrics::{self, Source};
 use crate::{render, status};
 
@@ -104,23 +101,8 @@ pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
 /// # Errors
 /// If the gateway is up, still exports a volume, or is unknown.
 pub async fn remove(config: Option<&Path>, args: RemoveArgs) -> Outcome {
-    let cluster = Cluster::find(config)?;
     let name = &args.name;
-    let status = status_with_gateways(&cluster).await?;
-    // On a secure cluster the removal revokes its certificate, so it cannot register again.
-    if is_up(&status, name) && !status.view.security.secure {
-        return Err(Failure::new(format!("{name} is up")).next("stop it first, or it will register again"));
-    }
-    let removed = cluster.control.remove_gateway(name).await;
-    removed.map_err(|error| {
-        let failure = Failure::control(&format!("removing {name}"), &error);
-        match error {
-            ControlError::Refused(Refusal::Invalid { .. }) => {
-                failure.next("serve its volumes elsewhere (`cluster export-volume`), or unexport them")
-            }
-            _ => failure,
-        }
-    })?;
+    Cluster::find(config)?.admin().remove_gateway(name).await?;
     render::line(format!("{name} was removed"));
     render::result(&json!({"removed": name}));
     Ok(())

@@ -7,7 +7,7 @@ use proto::limits::BLOCK_SIZE;
 use serde_json::{Value, json};
 
 use crate::config::Cluster;
-use crate::failure::{Failure, Outcome};
+use crate::failure::Outcome;
 use crate::verify::{Found, compare};
 use crate::{render, size};
 
@@ -48,13 +48,11 @@ pub async fn verify(config: Option<&Path>, args: VerifyArgs) -> Outcome {
 pub async fn scrub(config: Option<&Path>, args: ScrubArgs) -> Outcome {
     let cluster = Cluster::find(config)?;
     let found = compare(&cluster, &args.name, true, !args.json).await?;
-    // The scrub has run even if the cluster cannot list that.
-    let _ = cluster.control.note_command(&args.name, &format!("scrubbed volume {}", args.name)).await;
     print_result(&args.name, &found, true, args.json)
 }
 
 fn print_result(name: &str, found: &Found, repair: bool, as_json: bool) -> Outcome {
-    let left = found.differences - found.repaired.min(found.differences);
+    let verdict = found.check(name, repair);
     if as_json {
         let differences: Vec<Value> = found
             .told
@@ -65,15 +63,17 @@ fn print_result(name: &str, found: &Found, repair: bool, as_json: bool) -> Outco
                        "replicas": difference.replicas, "places": difference.places})
             })
             .collect();
-        let skipped: Vec<Value> =
-            found.skipped.iter().map(|(place, why)| json!({"replica": place, "why": why})).collect();
+        let listed = |replicas: &[(String, String)]| -> Vec<Value> {
+            replicas.iter().map(|(place, why)| json!({"replica": place, "why": why})).collect()
+        };
         render::json(&json!({
             "volume": name, "blocks_compared": found.compared, "differences": found.differences,
-            "repaired": found.repaired, "skipped": skipped, "different_blocks": differences,
-            "equal": left == 0 && found.skipped.is_empty(),
+            "repaired": found.repaired, "skipped": listed(&found.skipped), "ignored": listed(&found.ignored),
+            "different_blocks": differences,
+            "equal": verdict.is_ok(),
         }));
     } else {
-        for (place, why) in &found.skipped {
+        for (place, why) in found.skipped.iter().chain(&found.ignored) {
             render::line(format!("not compared: {place}: {why}"));
         }
         let repaired = if repair { format!(", {} repaired", found.repaired) } else { String::new() };
@@ -84,19 +84,5 @@ fn print_result(name: &str, found: &Found, repair: bool, as_json: bool) -> Outco
             found.differences
         ));
     }
-    if left > 0 {
-        let next = match repair {
-            false => format!("`cluster scrub-volume {name}` repairs what it can"),
-            true => "check the nodes' disks and logs".into(),
-        };
-        return Err(Failure::new(format!("volume {name}: {left} blocks differ between replicas")).next(next));
-    }
-    if !found.skipped.is_empty() {
-        return Err(Failure::new(format!(
-            "volume {name}: no differences found, but {} replicas could not be compared",
-            found.skipped.len()
-        ))
-        .next("bring them back in sync (`cluster status` shows the cause), then repeat the command"));
-    }
-    Ok(())
+    Ok(verdict?)
 }

@@ -1,12 +1,6 @@
-//! Operations on volumes that several commands share.
+//! The operations on volumes that several commands share, with their progress on the terminal.
 
 pub mod access;
-mod replicas;
-mod session;
-
-pub use replicas::make;
-pub(crate) use replicas::wait_freed;
-pub(crate) use session::{close, initiators, wait_closed, wait_served};
 
 // These paths are part of the released API.
 #[doc(hidden)]
@@ -15,15 +9,16 @@ pub use crate::commands::volume::{
     list, recover, set, show, unexport,
 };
 
-use std::time::Duration;
+pub(crate) use client::admin::POLL_INTERVAL;
 
+use client::admin::{Change, state};
 use client::iscsi::iqn;
-use proto::cluster::{ClusterStatus, VolumeInfo};
+use proto::cluster::{ClusterStatus, VolumeInfo, VolumeSpec};
+use proto::id::VolumeId;
 
-use crate::failure::{Failure, Outcome};
-
-/// Interval between status requests while waiting.
-pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+use crate::config::Cluster;
+use crate::daemon::StopSignals;
+use crate::failure::Outcome;
 
 /// The URL of a volume in a cluster with the default IQN prefix.
 pub fn url(portal: &str, volume: &str) -> String {
@@ -36,7 +31,43 @@ pub fn target_url(portal: &str, iqn: &str) -> String {
 }
 
 pub(crate) fn find<'a>(status: &'a ClusterStatus, name: &str) -> Outcome<&'a VolumeInfo> {
-    status.view.volume_named(name).ok_or_else(|| {
-        Failure::new(format!("there is no volume {name}")).next("`cluster list-volumes` lists the volumes")
-    })
+    Ok(state::volume(status, name)?)
+}
+
+/// Creates a volume, and waits until its replicas exist and any export is served. A partly created volume is removed
+/// if a node fails or a signal arrives.
+///
+/// # Errors
+/// As [`create`].
+pub async fn make(cluster: &Cluster, spec: VolumeSpec) -> Outcome {
+    let mut stop = StopSignals::catch()?;
+    Ok(cluster.admin().create_volume(spec, Box::pin(async move { stop.next().await })).await?)
+}
+
+/// Unexports a volume, and waits until it is closed.
+pub(crate) async fn close(cluster: &Cluster, volume: &VolumeInfo) -> Outcome {
+    cluster.admin().unexport_volume(volume).await?;
+    Ok(())
+}
+
+/// The initiators that are logged in to a volume.
+pub(crate) async fn initiators(cluster: &Cluster, volume: &VolumeInfo) -> Outcome<Vec<String>> {
+    Ok(cluster.admin().initiators(volume).await?)
+}
+
+pub(crate) async fn wait_served(cluster: &Cluster, volume: &str, gateway: &str) -> Outcome {
+    wait(cluster, Change::Exported { volume, gateway }).await
+}
+
+pub(crate) async fn wait_closed(cluster: &Cluster, volume: &VolumeInfo) -> Outcome {
+    wait(cluster, Change::Unexported(volume)).await
+}
+
+pub(crate) async fn wait_freed(cluster: &Cluster, deleted: VolumeId) -> Outcome {
+    wait(cluster, Change::Deleted(deleted)).await
+}
+
+async fn wait(cluster: &Cluster, change: Change<'_>) -> Outcome {
+    cluster.admin().wait_applied(change).await?;
+    Ok(())
 }

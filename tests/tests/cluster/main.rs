@@ -27,6 +27,7 @@ mod logging;
 mod manual;
 mod membership;
 mod monitoring;
+mod operations;
 mod partners;
 mod pools;
 mod recovery;

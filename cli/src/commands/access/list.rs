@@ -4,15 +4,16 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use client::admin::{AccessChange, AllowInitiator};
 use ipnet::IpNet;
 use proto::cluster::*;
-use proto::level::FeatureLevel;
+use serde_json::json;
 
 use super::read_identity;
 use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
 use crate::render;
-use crate::volume::{access, find};
+use crate::volume::access;
 
 /// `cluster allow-initiator`.
 #[derive(Debug, Args)]
@@ -71,38 +72,27 @@ impl AllowArgs {
     }
 }
 
-/// The gateway that serves the volume, if it is a remote one. Such a gateway ignores access lists.
-fn remote_owner<'a>(status: &ClusterStatus, volume: &'a VolumeInfo) -> Option<&'a str> {
-    volume.export.as_deref().filter(|gateway| status.view.is_remote(gateway))
-}
-
 pub(super) async fn allow(config: Option<&Path>, args: AllowArgs) -> Outcome {
     let chap = args.chap()?;
+    let has_chap = chap.is_some();
     let AllowArgs { volume: name, initiator, network: networks, read_only, .. } = args;
-    let entry = AccessEntry { initiator: initiator.clone(), networks, read_only, chap: None };
-    entry.check().map_err(Failure::usage)?;
-    let cluster = Cluster::find(config)?;
-    let status = cluster.status(false).await?;
-    let before = find(&status, &name)?;
-    let level = status.view.feature_level.require(FeatureLevel::ACCESS_LISTS, "an access list");
-    level.map_err(|refusal| Failure::new(refusal.to_string()))?;
-    let revision = access::allow(&cluster, before, entry, chap.as_ref(), false).await?;
-    let sessions = access::wait_enforced(&cluster, &name, revision).await?;
-
-    let status = cluster.status(false).await?;
-    let after = &find(&status, &name)?.access;
+    let request = AllowInitiator { volume: name.clone(), initiator: initiator.clone(), networks, read_only, chap };
+    request.entry()?;
+    let AccessChange { before, after, sessions, remote_owner } =
+        Cluster::find(config)?.admin().allow_initiator(request).await?;
+    render::result(&json!({"volume": name, "access": access::json(&after)}));
     render::line(access::table(&after.entries));
-    if let Some(gateway) = remote_owner(&status, before) {
+    if let Some(gateway) = remote_owner {
         render::aside(format!(
             "warning: remote gateway {gateway} admits only its own host, so this list applies once another gateway \
              serves volume {name}"
         ));
         return Ok(());
     }
-    if !before.access.restricted {
+    if !before.restricted {
         render::aside(format!("volume {name} now admits only these initiators"));
     }
-    if chap.is_none() && before.access.entry(&initiator).is_some_and(|old| old.chap.is_some()) {
+    if !has_chap && before.entry(&initiator).is_some_and(|old| old.chap.is_some()) {
         render::aside(format!(
             "warning: {initiator} no longer needs CHAP, because this command replaced its whole entry"
         ));
@@ -124,27 +114,16 @@ pub(super) async fn allow(config: Option<&Path>, args: AllowArgs) -> Outcome {
 
 pub(super) async fn revoke(config: Option<&Path>, args: RevokeArgs) -> Outcome {
     let RevokeArgs { volume: name, initiator } = args;
-    let cluster = Cluster::find(config)?;
-    let status = cluster.status(false).await?;
-    let volume = find(&status, &name)?;
-    if !volume.access.restricted {
-        return Err(Failure::new(format!("volume {name} has no access list, so it admits any initiator"))
-            .next(format!("run `cluster allow-initiator {name} IQN` for each initiator that needs it")));
-    }
-    if volume.access.entry(&initiator).is_none() {
-        return Err(Failure::new(format!("{initiator} is not on the access list of volume {name}"))
-            .next(format!("`cluster show-volume {name}` shows the list")));
-    }
-    let revoked = cluster.control.revoke_initiator(volume.id, &initiator).await;
-    let revision = revoked.map_err(|error| Failure::control(&format!("revoking {initiator}"), &error))?;
-    access::wait_enforced(&cluster, &name, revision).await?;
+    let AccessChange { after, remote_owner, .. } =
+        Cluster::find(config)?.admin().revoke_initiator(&name, &initiator).await?;
+    render::result(&json!({"volume": name, "access": access::json(&after)}));
     let removed = format!("removed {initiator} from the access list of volume {name}");
-    if let Some(gateway) = remote_owner(&status, volume) {
+    if let Some(gateway) = remote_owner {
         render::aside(format!("{removed}; remote gateway {gateway} ignores that list, and admits only its own host"));
         return Ok(());
     }
     render::aside(format!("{removed}, and ended its sessions"));
-    if initiator != ANY_INITIATOR && volume.access.entry(ANY_INITIATOR).is_some() {
+    if initiator != ANY_INITIATOR && after.entry(ANY_INITIATOR).is_some() {
         render::aside("warning: it can still log in on the terms of the entry '*'");
     }
     Ok(())

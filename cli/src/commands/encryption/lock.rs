@@ -4,10 +4,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
+use serde_json::json;
 use tokio::time::Instant;
 
 use crate::config::Cluster;
-use crate::failure::{Failure, Outcome};
+use crate::failure::{ErrorKind, Failure, Outcome};
 use crate::keys::{self, LocalGateways, SecretArgs};
 use crate::render;
 use crate::volume::{POLL_INTERVAL, find};
@@ -52,6 +53,7 @@ pub async fn unlock(config: Option<&Path>, args: UnlockArgs) -> Outcome {
     local.unlock(volume, &key, false).await?;
     drop(key);
     keys::wait_unlocked(&cluster, name, &local).await?;
+    render::result(&json!({"volume": name, "state": "unlocked", "gateways": local.names()}));
     render::line(format!("volume {name} is unlocked on {}", local.names().join(", ")));
     for other in volume.gateways().filter(|gateway| !local.contains(gateway)) {
         render::aside(format!("{other} serves it too, and needs the key as well: unlock it on that gateway's host"));
@@ -64,6 +66,7 @@ pub async fn lock(config: Option<&Path>, args: LockArgs) -> Outcome {
     let local = LocalGateways::find(&cluster, name).await.require(args.gateway.as_deref())?;
     if !local.is_recorded() && !find(&cluster.status(true).await?, name)?.options.encryption.is_encrypted() {
         return Err(Failure::new(format!("volume {name} is not encrypted"))
+            .of_kind(ErrorKind::WrongState)
             .next(format!("`cluster unexport-volume {name}` stops serving it")));
     }
     local.lock(args.force, args.forget).await?;
@@ -78,6 +81,7 @@ pub async fn lock(config: Option<&Path>, args: LockArgs) -> Outcome {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     let state = if args.forget { "forgotten" } else { "locked" };
+    render::result(&json!({"volume": name, "state": state, "gateways": local.names()}));
     render::line(format!("volume {name} is {state} on {}", local.names().join(", ")));
     Ok(())
 }

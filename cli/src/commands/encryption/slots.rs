@@ -3,11 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use proto::cluster::{EncryptionChange, EncryptionOptions, MAX_KEY_SLOTS, OptionsChange, VolumeInfo};
+use client::admin::{free_key_slot, remaining_key_slots};
+use proto::cluster::VolumeInfo;
 use serde_json::json;
 
 use crate::config::Cluster;
-use crate::failure::{Failure, Outcome};
+use crate::failure::{ErrorKind, Failure, Outcome};
 use crate::keys::{self, CostArgs, LocalGateways, SecretArgs};
 use crate::volume::find;
 use crate::{render, size};
@@ -51,31 +52,23 @@ pub struct ListArgs {
 }
 
 async fn encrypted_volume(cluster: &Cluster, name: &str, allow_stale: bool) -> Outcome<VolumeInfo> {
-    let status = cluster.status(allow_stale).await?;
+    let status = cluster.admin().read_status(allow_stale).await?;
     render::warn_stale(status.stale);
     let volume = find(&status, name)?;
     LocalGateways::find(cluster, name).await.check_record(volume)?;
-    match volume.options.encryption.is_encrypted() {
-        true => Ok(volume.clone()),
-        false => Err(Failure::new(format!("volume {name} is not encrypted")).next(format!(
-            "to encrypt a copy: `cluster export-image {name} FILE`, `cluster import-image FILE NEW --encrypt`"
-        ))),
+    if !volume.options.encryption.is_encrypted() {
+        return Err(Failure::new(format!("volume {name} is not encrypted")).of_kind(ErrorKind::WrongState).next(
+            format!("to encrypt a copy: `cluster export-image {name} FILE`, `cluster import-image FILE NEW --encrypt`"),
+        ));
     }
-}
-
-async fn change(cluster: &Cluster, volume: &VolumeInfo, change: EncryptionChange) -> Outcome {
-    let encryption = EncryptionChange { generation: volume.options.encryption.generation, ..change };
-    let changed = cluster.control.change_options(volume.id, OptionsChange { encryption, ..Default::default() }).await;
-    changed.map(drop).map_err(|error| Failure::control(&format!("changing the keys of volume {}", volume.name), &error))
+    Ok(volume.clone())
 }
 
 pub async fn add(config: Option<&Path>, args: AddArgs) -> Outcome {
     let (cluster, name) = (Cluster::find(config)?, &args.name);
     let volume = encrypted_volume(&cluster, name, false).await?;
-    let number = volume.options.encryption.free_slot().ok_or_else(|| {
-        Failure::new(format!("all {MAX_KEY_SLOTS} key slots of volume {name} are in use"))
-            .next(format!("free one with `cluster remove-key {name} SLOT`"))
-    })?;
+    // Refuse what can be foreseen before the user types a passphrase.
+    free_key_slot(&volume)?;
     let key = keys::open(name, &volume.options.encryption, &args.existing).await?.key;
     let (key_file, key_command, passphrase_file) = (args.new_key_file, args.new_key_command, args.new_passphrase_file);
     let new = SecretArgs { key_file, key_command, passphrase_file, stdin_is_taken: false };
@@ -83,31 +76,22 @@ pub async fn add(config: Option<&Path>, args: AddArgs) -> Outcome {
         let flags = "give the new secret with --new-key-file, --new-key-command or --new-passphrase-file";
         if new.is_given() { failure } else { failure.next(flags) }
     })?;
-    let add = Some(key.wrap(number, &secret, args.cost.cost(&secret))?);
-    change(&cluster, &volume, EncryptionChange { add, ..Default::default() }).await?;
-    render::line(format!("volume {name}: added key slot {number} ({})", secret.kind()));
+    let (kind, cost) = (secret.kind(), args.cost.cost(&secret));
+    let number = cluster.admin().add_key(&volume, key, secret, cost).await?;
+    render::result(&json!({"volume": name, "slot": number}));
+    render::line(format!("volume {name}: added key slot {number} ({kind})"));
     Ok(())
 }
 
 pub async fn remove(config: Option<&Path>, args: RemoveArgs) -> Outcome {
     let (cluster, name, number) = (Cluster::find(config)?, &args.name, args.slot);
     let volume = encrypted_volume(&cluster, name, false).await?;
-    let all = &volume.options.encryption;
-    let slots = all.slots.iter().filter(|slot| slot.number != number).cloned().collect();
-    let remaining = EncryptionOptions { slots, ..all.clone() };
-    if remaining == *all {
-        return Err(Failure::new(format!("volume {name} has no key slot {number}"))
-            .next(format!("name one of its slots: {}", keys::slots(all))));
-    }
-    if remaining.slots.is_empty() {
-        return Err(Failure::new(format!("slot {number} is the last key slot of volume {name}"))
-            .next(format!("add another first: `cluster add-key {name}`")));
-    }
-    let opened = keys::open(name, &remaining, &args.remaining).await;
-    opened.map_err(|failure| {
-        failure.while_doing(&format!("removing slot {number} needs the secret of a slot that remains"))
-    })?;
-    change(&cluster, &volume, EncryptionChange { remove: Some(number), ..Default::default() }).await?;
+    let opened =
+        keys::open(name, &remaining_key_slots(&volume, number)?, &args.remaining).await.map_err(|failure| {
+            failure.while_doing(&format!("removing slot {number} needs the secret of a slot that remains"))
+        })?;
+    cluster.admin().remove_key(&volume, number, &opened.key).await?;
+    render::result(&json!({"volume": name, "slot": number}));
     render::line(format!("volume {name}: removed key slot {number}"));
     Ok(())
 }

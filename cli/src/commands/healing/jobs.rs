@@ -1,15 +1,12 @@
 //! `cluster drain-node`, `drain-pool`, `replace-node`, `rebalance` and `move-replica`.
 
 use clap::Args;
+use client::admin::{Admin, Change, JobRequest, Jobs};
 use node::healing::jobs::MAX_ESTIMATED_MOVES;
-use proto::cluster::*;
 use serde_json::json;
 
-use super::{place, wait};
-use crate::config::Cluster;
+use crate::admin::SchedulerEstimator;
 use crate::failure::{Failure, Outcome};
-use crate::status::healing::{goal_words, place_words};
-use crate::volume::find;
 use crate::{render, size, status};
 
 #[derive(Debug, Args)]
@@ -84,51 +81,31 @@ pub struct MoveReplicaArgs {
     job: JobArgs,
 }
 
-pub(super) async fn drain_node(cluster: &Cluster, args: DrainNodeArgs) -> Outcome {
-    let view = cluster.status(false).await?.view;
-    drain(cluster, &view, Place { node: super::node(&view, &args.node)?, pool: None }, None, &args.job).await
+pub(super) async fn drain_node(admin: &Admin, args: DrainNodeArgs) -> Outcome {
+    run(admin, JobRequest::DrainNode { node: args.node }, &args.job).await
 }
 
-pub(super) async fn replace_node(cluster: &Cluster, args: ReplaceNodeArgs) -> Outcome {
-    let view = cluster.status(false).await?.view;
-    let (old, new) = (super::node(&view, &args.old)?, super::node(&view, &args.new)?);
-    drain(cluster, &view, Place { node: old, pool: None }, Some(new), &args.job).await
+pub(super) async fn replace_node(admin: &Admin, args: ReplaceNodeArgs) -> Outcome {
+    run(admin, JobRequest::ReplaceNode { old: args.old, new: args.new }, &args.job).await
 }
 
-pub(super) async fn drain_pool(cluster: &Cluster, args: DrainPoolArgs) -> Outcome {
-    let view = cluster.status(false).await?.view;
-    let from = place(&view, &args.pool.map_or_else(|| args.node.clone(), |pool| format!("{}/{pool}", args.node)))?;
-    if from.pool.is_none() {
-        let next = format!("write NODE POOL; `cluster show-node {}` lists the pools", args.node);
+pub(super) async fn drain_pool(admin: &Admin, args: DrainPoolArgs) -> Outcome {
+    let (node, pool) = match &args.pool {
+        Some(pool) => (args.node.as_str(), pool.as_str()),
+        None => args.node.split_once('/').unwrap_or((args.node.as_str(), "")),
+    };
+    if pool.is_empty() {
+        let next = format!("write NODE POOL; `cluster show-node {node}` lists the pools");
         return Err(Failure::usage("no pool is named").next(next));
     }
-    drain(cluster, &view, from, None, &args.job).await
+    run(admin, JobRequest::DrainPool { node: node.to_owned(), pool: pool.to_owned() }, &args.job).await
 }
 
-async fn drain(
-    cluster: &Cluster,
-    view: &ClusterView,
-    from: Place,
-    to: Option<proto::id::NodeId>,
-    job: &JobArgs,
-) -> Outcome {
-    let name = place_words(view, &from);
-    let done = match from.pool {
-        Some(_) => format!("{name} is empty, and takes no replicas until `cluster drain-pool {name} --cancel`"),
-        None => format!(
-            "{name} is empty, and takes no replicas until `cluster drain-node {name} --cancel`; \
-             `cluster remove-node {name}` removes it"
-        ),
-    };
-    let goal = Goal::Drain { from, to };
-    run(cluster, view, &goal_words(view, &goal), vec![goal], job, &done).await
-}
-
-pub(super) async fn rebalance(cluster: &Cluster, args: RebalanceArgs) -> Outcome {
-    let view = cluster.status(false).await?.view;
+pub(super) async fn rebalance(admin: &Admin, args: RebalanceArgs) -> Outcome {
     if !args.dry_run {
-        return run(cluster, &view, "the rebalance", vec![Goal::Rebalance], &args.job, "the cluster is balanced").await;
+        return run(admin, JobRequest::Rebalance, &args.job).await;
     }
+    let view = admin.status().await?.view;
     let moves = node::healing::rebalance::plan(&view, MAX_ESTIMATED_MOVES);
     let described = moves.iter().filter_map(|planned| {
         let volume = view.volume(planned.volume)?;
@@ -152,58 +129,49 @@ pub(super) async fn rebalance(cluster: &Cluster, args: RebalanceArgs) -> Outcome
     Ok(())
 }
 
-pub(super) async fn move_replica(cluster: &Cluster, args: MoveReplicaArgs) -> Outcome {
-    let status = cluster.status(false).await?;
-    let (view, volume) = (&status.view, find(&status, &args.volume)?);
-    let show = format!("`cluster show-volume {}` lists its mirrors and replicas", volume.name);
-    if let Some(mirror) = args.mirror.filter(|mirror| *mirror >= volume.stripes()) {
-        return Err(Failure::new(format!("volume {} has no mirror {mirror}", volume.name)).next(show));
-    }
-    let from = args.from.as_deref().map(|text| place(view, text)).transpose()?;
-    let to = args.to.as_deref().map(|text| place(view, text)).transpose()?;
-    let mirrors = volume.mirrors.iter().enumerate().filter(|(index, _)| args.mirror.is_none_or(|only| only == *index));
-    let replicas = mirrors.flat_map(|(_, mirror)| {
-        // Repeating the command during a move between two pools of a node must not select the new replica.
-        let is_new = |id| mirror.healing.change.is_some_and(|change| change.add == Some(id));
-        mirror.replicas.iter().filter(move |replica| !is_new(replica.id))
-    });
-    let selected = replicas.filter(|replica| from.as_ref().is_none_or(|from| from.covers(replica.node, &replica.pool)));
-    // A cancellation goes by the replica alone.
-    let to = |replica: &ReplicaInfo| to.clone().unwrap_or(Place { node: replica.node, pool: None });
-    let goals: Vec<Goal> = selected.map(|replica| Goal::Move { replica: replica.id, to: to(replica) }).collect();
-    if goals.is_empty() {
-        let of = args.mirror.map_or(String::new(), |mirror| format!("mirror {mirror} of "));
-        let from = args.from.unwrap_or_default();
-        return Err(Failure::new(format!("{of}volume {} has no replica on {from}", volume.name)).next(show));
-    }
-    let count = if goals.len() == 1 { "1 replica".to_owned() } else { format!("{} replicas", goals.len()) };
-    let done = format!("volume {}: moved {count} to {}", volume.name, args.to.unwrap_or_default());
-    run(cluster, view, &format!("the move of volume {}", volume.name), goals, &args.job, &done).await
+pub(super) async fn move_replica(admin: &Admin, args: MoveReplicaArgs) -> Outcome {
+    let MoveReplicaArgs { volume, from, to, mirror, job } = args;
+    run(admin, JobRequest::MoveReplicas { volume, from, to, mirror }, &job).await
 }
 
-/// Starts and watches the jobs, or cancels them. `what` names them, and `done` is printed when they are complete.
-async fn run(
-    cluster: &Cluster,
-    view: &ClusterView,
-    what: &str,
-    goals: Vec<Goal>,
-    job: &JobArgs,
-    done: &str,
-) -> Outcome {
-    if job.cancel {
-        let is_running = view.healing.jobs.iter().any(|job| goals.iter().any(|goal| goal.same_subject(&job.goal)));
-        let cancelled = cluster.control.cancel_jobs(&goals).await;
-        cancelled.map_err(|error| Failure::control(&format!("cancelling {what}"), &error))?;
-        render::line(if is_running { format!("{what} is cancelled") } else { format!("{what} is not running") });
+/// Starts and watches the jobs of a request, or cancels them.
+async fn run(admin: &Admin, request: JobRequest, flags: &JobArgs) -> Outcome {
+    let result = |jobs: &Jobs, state: &str| render::result(&json!({"job": jobs.title, "state": state}));
+    if flags.cancel {
+        let (jobs, was_running) = admin.cancel_jobs(request).await?;
+        let (state, words) = if was_running { ("cancelled", "cancelled") } else { ("not-running", "not running") };
+        result(&jobs, state);
+        render::line(format!("{} is {words}", jobs.title));
         return Ok(());
     }
-    cluster.control.start_jobs(&goals).await.map_err(|error| Failure::control(&format!("starting {what}"), &error))?;
-    if job.no_wait {
-        render::line(format!("{what} has started; `cluster status` shows its progress"));
+    let jobs = admin.start_jobs(request.clone()).await?;
+    let title = &jobs.title;
+    result(&jobs, "started");
+    if flags.no_wait {
+        render::line(format!("{title} has started; `cluster status` shows its progress"));
         return Ok(());
     }
-    render::aside(format!("{what} has started; it continues if this command is interrupted, and --cancel stops it"));
-    wait::for_jobs(cluster, what, &goals).await?;
-    render::line(done);
+    render::aside(format!("{title} has started; it continues if this command is interrupted, and --cancel stops it"));
+    admin.wait_applied(Change::Jobs(&jobs, &SchedulerEstimator)).await?;
+    result(&jobs, "complete");
+    render::line(completion(&request, &jobs));
     Ok(())
+}
+
+fn completion(request: &JobRequest, jobs: &Jobs) -> String {
+    let name = jobs.drained.as_deref().unwrap_or_default();
+    match request {
+        JobRequest::DrainNode { .. } | JobRequest::ReplaceNode { .. } => format!(
+            "{name} is empty, and takes no replicas until `cluster drain-node {name} --cancel`; \
+             `cluster remove-node {name}` removes it"
+        ),
+        JobRequest::DrainPool { .. } => {
+            format!("{name} is empty, and takes no replicas until `cluster drain-pool {name} --cancel`")
+        }
+        JobRequest::Rebalance => "the cluster is balanced".to_owned(),
+        JobRequest::MoveReplicas { volume, to, .. } => {
+            let replicas = if jobs.goals.len() == 1 { "replica" } else { "replicas" };
+            format!("volume {volume}: moved {} {replicas} to {}", jobs.goals.len(), to.as_deref().unwrap_or_default())
+        }
+    }
 }

@@ -1,14 +1,14 @@
 //! `cluster maintenance`.
 
 use clap::{Args, ValueEnum};
+use client::admin::{Admin, state};
 use node::healing::Facts;
 use proto::cluster::*;
 use proto::id::NodeId;
 use serde_json::json;
 
-use crate::config::Cluster;
-use crate::failure::{Failure, Outcome};
-use crate::{render, status};
+use crate::failure::Outcome;
+use crate::render;
 
 /// `cluster maintenance`.
 #[derive(Debug, Args)]
@@ -30,15 +30,13 @@ enum Switch {
     Off,
 }
 
-pub(super) async fn run(cluster: &Cluster, args: MaintenanceArgs) -> Outcome {
-    let mut status = cluster.status(false).await?;
-    let node = super::member(&status.view, &args.node)?;
-    let name = status::name(&status.view, node);
-    if let Some(state) = args.state {
-        let set = cluster.control.set_maintenance(node, state == Switch::On).await;
-        set.map_err(|error| Failure::control(&format!("switching the maintenance of {name}"), &error))?;
-        status = cluster.status(false).await?;
+pub(super) async fn run(admin: &Admin, args: MaintenanceArgs) -> Outcome {
+    if let Some(switch) = args.state {
+        admin.set_maintenance(&args.node, switch == Switch::On).await?;
     }
+    let status = admin.status().await?;
+    let member = state::member(&status.view, &args.node)?;
+    let (node, name) = (member.id, &member.name);
     let (is_on, risks) = (status.view.healing.maintenance.contains(&node), risks(&Facts::of(&status), node));
     if args.json {
         render::json(&json!({ "node": name, "maintenance": is_on, "safe_to_stop": risks.is_empty(), "risks": risks }));

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use clap::Args;
+use client::admin::Admin;
 use jiff::{Span, SpanRelativeTo};
 use proto::cluster::SettingsUpdate;
 
-use crate::config::Cluster;
-use crate::failure::{Failure, Outcome};
+use crate::failure::Outcome;
 use crate::{render, size};
 
 /// `cluster set-cluster`. As in the request, 0 stands for `never` and `none`.
@@ -44,14 +44,9 @@ fn rate(text: &str) -> Result<u64, String> {
     size::parse_rate(text).map_err(|bad| bad.to_string())
 }
 
-pub(super) async fn run(cluster: &Cluster, args: SetClusterArgs) -> Outcome {
+pub(super) async fn run(admin: &Admin, args: SetClusterArgs) -> Outcome {
     let SetClusterArgs { rebuild_after: rebuild_after_ms, rebuild_limit, scrub_every: scrub_every_ms, json } = args;
-    let update = SettingsUpdate { rebuild_after_ms, rebuild_limit, scrub_every_ms };
-    if update != SettingsUpdate::default() {
-        let set = cluster.control.set_cluster(update).await;
-        set.map_err(|error| Failure::control("changing the cluster's settings", &error))?;
-    }
-    let settings = cluster.status(false).await?.view.healing.settings;
+    let settings = admin.set_cluster(SettingsUpdate { rebuild_after_ms, rebuild_limit, scrub_every_ms }).await?;
     if json {
         render::json(&settings);
         return Ok(());

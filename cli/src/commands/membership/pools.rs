@@ -1,12 +1,10 @@
 //! `cluster add-pool` and `remove-pool`.
 
 use clap::Args;
-use proto::cluster::{ClusterStatus, Pool, PoolSettings};
-use proto::id::NodeId;
+use client::admin::{AddPool, AddedPool, Admin};
+use proto::cluster::PoolSettings;
 use serde_json::json;
 
-use super::{failed, find, wait};
-use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
 use crate::{render, size};
 
@@ -70,59 +68,25 @@ impl AddArgs {
     }
 }
 
-/// The reported pool, or the reported disks of a volume group.
-fn parts<'a>(status: &'a ClusterStatus, node: NodeId, name: &str) -> Vec<&'a Pool> {
-    status.view.pools.iter().filter(|pool| pool.node == node && pool.configured_name() == name).collect()
-}
-
-/// Adds a pool and waits for the node's report. A pool that the node cannot use is removed again.
-pub(super) async fn add(cluster: &Cluster, args: AddArgs) -> Outcome {
-    let settings = args.settings()?;
-    let before = cluster.status(false).await?;
-    let (id, node) = (find(&before, &args.node)?.id, &args.node);
-    if !before.members.iter().any(|member| member.id == id && member.up) {
-        return Err(Failure::new(format!("{node} is down, so it cannot check the pool")).next("start it first"));
-    }
-    let changes = || before.view.membership.pool_changes.iter().filter(|change| change.node == id);
-    let repeated = changes().find(|change| change.added.as_ref() == Some(&settings)).map(|change| change.name.clone());
-    let is_unused = |name: &String| parts(&before, id, name).is_empty() && changes().all(|known| known.name != *name);
-    let unused = || (1..=u16::MAX).map(|n| format!("pool-{n}")).find(is_unused);
-    let name = args.name.clone().or(repeated).or_else(unused).unwrap_or_default();
-    let failed = |error| failed(&format!("adding a pool to {node}"), &error);
-    cluster.control.add_pool(id, &name, settings).await.map_err(failed)?;
-    let (after, is_reported) = wait(cluster, |status| !parts(status, id, &name).is_empty()).await?;
-    if !is_reported {
-        return Err(Failure::new(format!("{node} has not reported pool {name} yet; a disk may be hung"))
-            .next(format!("check `cluster show-node {node}` later, or run `cluster remove-pool {node} {name}`")));
-    }
-    let pools = parts(&after, id, &name);
-    let capacity: u64 = pools.iter().map(|pool| pool.capacity).sum();
-    let details = || pools.iter().filter_map(|pool| pool.detail.as_ref());
-    let is_unusable = capacity == 0 || details().filter(|detail| detail.closed).count() == pools.len();
-    if is_unusable && parts(&before, id, &name).is_empty() {
-        cluster.control.remove_pool(id, &name).await.map_err(failed)?;
-        let no_space = "its file system is full or promised to other pools; next: free some space, or give --capacity";
-        let why = details().flat_map(|detail| &detail.problems).next().map_or(no_space, String::as_str);
-        return Err(Failure::new(format!("{node} cannot use the pool, so it was not added: {why}")));
-    }
-    match args.json {
-        true => render::json(&json!({"node": node, "name": name, "capacity": capacity, "pools": pools})),
-        false => render::line(format!("pool {name} of {node} is ready, with {}", size::show(capacity))),
+pub(super) async fn add(admin: &Admin, args: AddArgs) -> Outcome {
+    let (node, settings) = (&args.node, args.settings()?);
+    let AddedPool { name, capacity_bytes, parts } =
+        admin.add_pool(AddPool { node: node.clone(), name: args.name, settings }).await?;
+    if args.json {
+        render::json(&json!({"node": node, "name": name, "capacity": capacity_bytes, "pools": parts}));
+    } else {
+        render::line(format!("pool {name} of {node} is ready, with {}", size::show(capacity_bytes)));
     }
     Ok(())
 }
 
-/// Removes a pool that holds no replica.
-pub(super) async fn remove(cluster: &Cluster, args: RemoveArgs) -> Outcome {
+pub(super) async fn remove(admin: &Admin, args: RemoveArgs) -> Outcome {
     let RemoveArgs { node, pool, json } = args;
-    let id = find(&cluster.status(false).await?, &node)?.id;
-    let removed = cluster.control.remove_pool(id, &pool).await;
-    removed.map_err(|error| failed(&format!("removing pool {pool}"), &error))?;
-    match json {
-        true => render::json(&json!({"node": node, "removed": pool})),
-        false => {
-            render::line(format!("pool {pool} of {node} is removed; its directory or volume group is left as it is"))
-        }
+    admin.remove_pool(&node, &pool).await?;
+    if json {
+        render::json(&json!({"node": node, "removed": pool}));
+    } else {
+        render::line(format!("pool {pool} of {node} is removed; its directory or volume group is left as it is"));
     }
     Ok(())
 }

@@ -1,13 +1,14 @@
 //! `cluster remove-node`.
 
 use clap::Args;
+use client::admin::{Admin, Loss, MirrorLoss, RemoveNode, damaged_volumes, losses, removable_member};
+use node::healing::Facts;
+use proto::cluster::ReplicaInfo;
+use proto::id::NodeId;
 use serde_json::json;
 
-use super::{failed, find, wait};
-use crate::commands::healing::loss;
-use crate::config::Cluster;
-use crate::failure::{Failure, Outcome};
-use crate::{render, status};
+use crate::failure::Outcome;
+use crate::{render, size, status};
 
 /// Arguments of `remove-node`.
 #[derive(Debug, Args)]
@@ -25,32 +26,44 @@ pub struct RemoveArgs {
     json: bool,
 }
 
-/// Removes a member, and waits until another has its vote.
-pub(super) async fn run(cluster: &Cluster, args: RemoveArgs) -> Outcome {
-    let before = cluster.status(false).await?;
-    let (id, name) = (find(&before, &args.name)?.id, &args.name);
-    let loss = if args.force { loss::of_node(&before, id) } else { loss::Loss::default() };
-    loss.lines.iter().for_each(render::aside);
-    let question = format!("Remove {name}, and lose data of {}?", loss.damaged.join(", "));
-    if !loss.damaged.is_empty() && !args.yes && !render::confirmed(&question) {
-        return Err(Failure::new(format!(
-            "{name} was not removed, because {} would lose data",
-            loss.damaged.join(", ")
-        ))
-        .next(format!("bring it back and run `cluster drain-node {name}`, or accept the loss with --yes")));
-    }
-    let removed = cluster.control.remove_member(id, args.force).await;
-    removed.map_err(|error| failed(&format!("removing {name}"), &error))?;
-    let (after, is_gone) = wait(cluster, |status| status.view.member(id).is_none()).await?;
-    if !is_gone {
-        return Err(Failure::new(format!("{name} keeps its vote, because no other member is ready to take it"))
-            .next("start the members that `cluster status` shows as down; the removal then completes by itself"));
-    }
+pub(super) async fn run(admin: &Admin, args: RemoveArgs) -> Outcome {
+    let (before, name) = (admin.status().await?, &args.name);
+    let id = removable_member(&before.view, name)?.id;
+    let losses = if args.force { losses(&before.view, id) } else { Vec::new() };
+    let (facts, damaged) = (Facts::of(&before), damaged_volumes(&losses));
+    let effects: Vec<String> = losses.iter().map(|loss| describe(&facts, id, loss)).collect();
+    effects.iter().for_each(render::aside);
+    let question = format!("Remove {name}, and lose data of {}?", damaged.join(", "));
+    let accept_data_loss = args.yes || !damaged.is_empty() && render::confirmed(&question);
+    let after = admin.remove_node(RemoveNode { name: name.clone(), force: args.force, accept_data_loss }).await?;
     if args.json {
-        render::json(&json!({"removed": name, "id": id, "effects": loss.lines, "damaged_volumes": loss.damaged}));
+        render::json(&json!({"removed": name, "id": id, "effects": effects, "damaged_volumes": damaged}));
     } else {
         render::line(format!("{name} is removed, and its daemon stops; disable its service on that host"));
         render::line(status::survival_line(&after));
     }
     Ok(())
+}
+
+fn describe(facts: &Facts, node: NodeId, MirrorLoss { volume, mirror: index, loss }: &MirrorLoss<'_>) -> String {
+    let mirror = &volume.mirrors[*index];
+    let places = |replicas: &[&ReplicaInfo]| {
+        replicas.iter().map(|replica| status::place(facts.view, replica)).collect::<Vec<_>>().join(", ")
+    };
+    let recover = format!("`cluster recover-volume {} --force`", volume.name);
+    let effect = match loss {
+        Loss::AllData => "THIS NODE HAS ITS ONLY COPY, which is lost unless the node's pool joins again".to_owned(),
+        Loss::LatestWrites { stale } => format!(
+            "ITS LATEST WRITES ARE ONLY ON THIS NODE; without them, {recover} continues from the stale {}",
+            places(stale)
+        ),
+        Loss::UnflushedWrites => {
+            format!("UNFLUSHED WRITES MAY BE LOST in the regions that wait for this node; {recover} unblocks them")
+        }
+        Loss::Redundancy { in_sync } if facts.copies(volume, mirror).iter().all(|copy| copy.node == node) => {
+            format!("no data is lost, but it waits for {} to return", places(in_sync))
+        }
+        Loss::Redundancy { in_sync } => format!("no data is lost; in sync on {}", places(in_sync)),
+    };
+    format!("volume {} mirror {index} ({}): {effect}", volume.name, size::show(mirror.size))
 }

@@ -48,16 +48,18 @@ pub fn create(args: &CreateArgs) -> Outcome {
         Failure::new(format!("{} does not hold the CA's key", args.node_tls.display()))
             .next("run this on a storage node, and name its credential directory with --node-tls")
     })?;
-    let admin = Principal::Admin(new_name());
+    let name = new_name();
+    let admin = Principal::Admin(name.clone());
     authority.provision(&args.dir, &admin)?;
     let dir = std::path::absolute(&args.dir).unwrap_or_else(|_| args.dir.clone());
+    render::result(&json!({"name": name, "tls": dir.to_string_lossy()}));
     render::line(format!("{admin} was created; to use it, put tls = {dir:?} in cluster.toml"));
     Ok(())
 }
 
 pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
     let cluster = Cluster::find(config)?;
-    let status = cluster.status(true).await?;
+    let status = cluster.admin().read_status(true).await?;
     let own = cluster.control.tls().principal();
     let is_own = |name: &String| own == Some(Principal::Admin(name.clone()));
     let names = status.view.security.admins.iter();
@@ -73,12 +75,9 @@ pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
 }
 
 pub async fn revoke(config: Option<&Path>, args: RevokeArgs) -> Outcome {
-    let (cluster, name) = (Cluster::find(config)?, args.name);
-    if cluster.control.tls().principal() == Some(Principal::Admin(name.clone())) {
-        return Err(Failure::new(format!("this command runs as admin {name}")).next("revoke it with another identity"));
-    }
-    cluster.status(false).await?;
-    cluster.control.revoke_admin(&name).await.map_err(|error| Failure::control("revoking an admin", &error))?;
+    let name = args.name;
+    Cluster::find(config)?.admin().revoke_admin(&name).await?;
+    render::result(&json!({"revoked": name}));
     render::line(format!("admin {name} was revoked"));
     Ok(())
 }

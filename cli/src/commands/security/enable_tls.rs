@@ -6,19 +6,20 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
+use client::admin::state::is_within;
 use proto::cluster::{ClusterStatus, Principal, ReplicaCondition, Role, TlsMode};
 use proto::id::VolumeId;
 use proto::level::FeatureLevel;
 use proto::pb;
 use proto::pb::credentials_client::CredentialsClient;
 use proto::pb::enrolment_client::EnrolmentClient;
-use proto::tls::{Dial, Expect, Tls, check_clock, describe, unix_ms};
+use proto::tls::{Dial, Expect, Tls, check_clock, denial, describe, unix_ms};
 use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 use crate::config::{Cluster, write_whole};
-use crate::failure::{Failure, Outcome};
+use crate::failure::{ErrorKind, Failure, Outcome};
 use crate::status::{self, Owner};
 use crate::{gateway, render};
 
@@ -65,7 +66,11 @@ impl Daemon {
 
     /// Makes a call on a new connection, and repeats it while the daemon is unavailable.
     async fn call<T>(&self, tls: &Tls, call: impl AsyncFn(Channel) -> Result<Response<T>, Status>) -> Outcome<T> {
-        let failure = |why: String| Failure::new(format!("{} at {}: {why}", self.name, self.addr)).next(CONTINUE);
+        let failure = |why: String| {
+            Failure::new(format!("{} at {}: {why}", self.name, self.addr))
+                .of_kind(ErrorKind::Unavailable)
+                .next(CONTINUE)
+        };
         let expected = match &self.principal {
             Principal::Gateway(name) => Expect::Gateway(Some(name.clone())),
             member => Expect::Member(member.member_id()),
@@ -77,9 +82,13 @@ impl Daemon {
             match tokio::time::timeout_at(until + POLL_INTERVAL * 10, call(channel)).await {
                 Ok(Ok(answer)) => return Ok(answer.into_inner()),
                 Ok(Err(status)) if status.code() == Code::Unimplemented => {
-                    return Err(failure("its version of md99 has no TLS, so it must be upgraded".into()));
+                    return Err(failure("its version of md99 has no TLS, so it must be upgraded".into())
+                        .of_kind(ErrorKind::NeedsUpgrade));
                 }
                 Ok(Err(status)) if status.code() == Code::Unavailable && Instant::now() < until => {}
+                Ok(Err(status)) if denial(&status).is_some() => {
+                    return Err(failure(describe(&status)).of_kind(ErrorKind::Denied));
+                }
                 Ok(Err(status)) => return Err(failure(describe(&status))),
                 Err(_) => return Err(failure("no answer in time".into())),
             }
@@ -147,7 +156,7 @@ pub async fn run(config: Option<&Path>, _: EnableArgs) -> Outcome {
         let wanted = before.filter(|_| daemon.is_node()).map(|(volume, (count, _))| (volume, count)).collect();
         daemon.raise(tls, TlsMode::Required).await?;
         settle(&cluster, &wanted, SETTLE_TIMEOUT).await?;
-        eprintln!("{} requires TLS", daemon.name);
+        render::aside(format!("{} requires TLS", daemon.name));
     }
     let dir = record_identity(&cluster)?;
     tls.raise_mode(TlsMode::Required)?;
@@ -167,21 +176,26 @@ async fn is_unfinished(tls: &Tls, daemons: &mut [Daemon]) -> bool {
 /// Refuses to begin unless every daemon can be moved over.
 fn check_ready(status: &ClusterStatus) -> Outcome {
     let view = &status.view;
-    view.feature_level.require(FeatureLevel::TLS, "TLS").map_err(|refusal| Failure::new(refusal.to_string()))?;
+    view.feature_level
+        .require(FeatureLevel::TLS, "TLS")
+        .map_err(|refusal| ErrorKind::NeedsUpgrade.error(refusal.to_string()))?;
     if let Some(down) = status.members.iter().find(|member| !member.up) {
         let name = status::name(view, down.id);
         return Err(Failure::new(format!("{name} is down, and would be locked out"))
+            .of_kind(ErrorKind::Unavailable)
             .next(format!("start it, or remove it with `cluster remove-node {name}`")));
     }
     if let Some(down) =
         view.gateways.iter().find(|known| !gateway::is_up(status, &known.name) && !gateway::is_new(status))
     {
         return Err(Failure::new(format!("{} is down, and would be locked out", down.name))
+            .of_kind(ErrorKind::Unavailable)
             .next(format!("start it, or remove it with `cluster remove-gateway {}`", down.name)));
     }
     let mut unexported = view.volumes.iter().filter(|volume| volume.export.is_none());
     match unexported.find(|volume| matches!(status::owner(status, volume), Owner::Heard(_))) {
         Some(volume) => Err(Failure::new(format!("volume {} is open but not exported", volume.name))
+            .of_kind(ErrorKind::InUse)
             .next("wait for its verify or scrub, or stop the program that has opened it through the client library")),
         None => Ok(()),
     }
@@ -227,7 +241,7 @@ async fn issue_certificates(tls: &Tls, daemons: &mut [Daemon]) -> Outcome {
             let issued =
                 daemons[issuer].certify(tls, &daemon.principal, &daemon.state.public_key, daemon.unix_ms()).await?;
             daemons[at].update(tls, async |mut daemon| daemon.install(issued.clone()).await).await?;
-            eprintln!("{} has a certificate", daemons[at].name);
+            render::aside(format!("{} has a certificate", daemons[at].name));
         }
     }
     Ok(())
@@ -263,7 +277,7 @@ fn in_sync(status: &ClusterStatus) -> BTreeMap<VolumeId, (usize, u64)> {
 fn lagging(status: &ClusterStatus, wanted: &BTreeMap<VolumeId, usize>, since: Instant) -> Option<String> {
     let (found, age) = (in_sync(status), since.elapsed().saturating_sub(REPORT_LAG));
     let has_recovered = |volume, least| {
-        found.get(volume).is_some_and(|&(count, heard)| count >= least && gateway::is_within(status, heard, age))
+        found.get(volume).is_some_and(|&(count, heard)| count >= least && is_within(status, heard, age))
     };
     let mut exported = status.view.volumes.iter().filter(|volume| volume.export.is_some());
     let lags = exported.find(|volume| wanted.get(&volume.id).is_some_and(|least| !has_recovered(&volume.id, *least)));
@@ -279,7 +293,9 @@ async fn settle(cluster: &Cluster, wanted: &BTreeMap<VolumeId, usize>, timeout: 
         let unrecorded = (!status.view.security.secure).then(|| "the cluster to record its mode".to_owned());
         let Some(waiting) = lagging(&status, wanted, began).or(down).or(unrecorded) else { return Ok(()) };
         if began.elapsed() >= timeout {
-            return Err(Failure::new(format!("timed out waiting for {waiting}")).next(CONTINUE));
+            return Err(Failure::new(format!("timed out waiting for {waiting}"))
+                .of_kind(ErrorKind::TimedOut)
+                .next(CONTINUE));
         }
         if began.elapsed() >= QUIET {
             progress.get_or_insert_with(|| render::Progress::new("waiting for")).at(waiting);

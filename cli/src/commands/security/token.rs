@@ -82,13 +82,11 @@ pub async fn create(config: Option<&Path>, args: CreateArgs) -> Outcome {
         RoleName::Node => (TokenRole::Node, "--pool POOL"),
         RoleName::Client => (TokenRole::Client, "--gateway"),
     };
-    let cluster = Cluster::find(config)?;
-    cluster.status(false).await?;
+    let admin = Cluster::find(config)?.admin();
     let spec = TokenSpec { role, uses: args.uses, admin: args.admin, vote: !args.no_vote, ttl: args.ttl };
-    let token =
-        cluster.control.create_token(&spec).await.map_err(|error| Failure::control("creating a token", &error))?;
+    let token = admin.create_token(spec).await?;
     if args.json {
-        let status = cluster.status(false).await?;
+        let status = admin.status().await?;
         let mut shown = json!(status.view.security.tokens.iter().find(|known| known.id == token.id()));
         shown["token"] = token.to_string().into();
         render::json(&shown);
@@ -96,13 +94,15 @@ pub async fn create(config: Option<&Path>, args: CreateArgs) -> Outcome {
         render::line(&token);
         let (id, uses, ttl) = (token.id(), args.uses, render::span(args.ttl));
         let hosts = if uses == 1 { "host" } else { "hosts" };
-        eprintln!("token {id} admits {uses} {hosts} within {ttl}; on the new host, run `cluster join TOKEN {option}`");
+        render::aside(format!(
+            "token {id} admits {uses} {hosts} within {ttl}; on the new host, run `cluster join TOKEN {option}`"
+        ));
     }
     Ok(())
 }
 
 pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
-    let status = Cluster::find(config)?.status(true).await?;
+    let status = Cluster::find(config)?.admin().read_status(true).await?;
     let now = status.now_unix_ms;
     let mut tokens = status.view.security.tokens;
     tokens.retain(|token| args.all || token.obstacle(now).is_none());
@@ -137,9 +137,8 @@ pub async fn revoke(config: Option<&Path>, args: RevokeArgs) -> Outcome {
         Err(BadToken::Prefix) => args.id,
         Err(bad) => return Err(Failure::usage(bad.to_string())),
     };
-    let cluster = Cluster::find(config)?;
-    cluster.status(false).await?;
-    cluster.control.revoke_token(&id).await.map_err(|error| Failure::control("revoking a token", &error))?;
+    Cluster::find(config)?.admin().revoke_token(&id).await?;
+    render::result(&json!({"revoked": id}));
     render::line(format!("token {id} was revoked"));
     Ok(())
 }

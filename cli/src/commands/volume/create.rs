@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use clap::{ArgAction, Args, ValueEnum};
+use client::admin::CreateVolume;
 use client::crypt::VolumeKey;
 use proto::cluster::{ClusterStatus, VolumeInfo, VolumeSpec};
 use proto::limits::{MAX_MIRRORS, MAX_REPLICAS};
@@ -13,9 +14,8 @@ use super::show::print_target;
 use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
 use crate::keys::{self, LocalGateways};
-use crate::status::pools;
 use crate::volume::{find, make};
-use crate::{gateway, render, size, status};
+use crate::{render, size, status};
 
 /// `on` or `off`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -85,8 +85,8 @@ impl Settings {
         self.gateways.check(false)
     }
 
-    fn spec(&self, name: &str, size: u64) -> VolumeSpec {
-        VolumeSpec {
+    fn spec(&self, name: &str, size: u64) -> Outcome<VolumeSpec> {
+        Ok(VolumeSpec {
             name: name.into(),
             size,
             replicas: self.replicas,
@@ -95,44 +95,34 @@ impl Settings {
             min_in_sync: self.min_in_sync,
             write_cache: self.write_cache == Switch::On,
             export: None,
-            options: Default::default(),
-        }
+            options: self.options.options()?,
+        })
     }
 
     /// Creates the volume, and gives its key to this host's gateways. Unless `export` is set, the caller exports it.
     pub(crate) async fn make(&self, cluster: &Cluster, name: &str, size: u64, export: bool) -> Outcome<NewVolume> {
-        let (mut spec, local) = (self.spec(name, size), LocalGateways::find(cluster, name).await);
-        let prepare = async {
-            let before = gateway::status_with_gateways(cluster).await?;
-            let mut owner = None;
-            if !self.no_export {
-                // Only a gateway on this host can be given the key.
-                let mut near = local.names().into_iter().filter(|_| self.options.encryption.is_wanted());
-                let near = near.find(|name| gateway::is_up(&before, name)).filter(|_| self.gateways.is_unnamed());
-                let chosen =
-                    near.map_or_else(|| self.gateways.owner(cluster, &before, None), |name| Ok(name.into()))?;
-                spec.options.failover.partner = self.gateways.partner(&before, &chosen, None)?;
-                owner = Some(chosen);
-            }
-            spec.export = owner.clone().filter(|_| export);
-            spec.options = self.options.options(&before, &spec)?;
-            let key = self.options.encryption.generate(&before, &mut spec).await?;
-            Ok((before, NewVolume { owner, key }))
+        let (admin, encryption) = (cluster.admin(), &self.options.encryption);
+        let attempt = |failure: Failure| failure.while_doing(&format!("creating volume {name}"));
+        let local = LocalGateways::find(cluster, name).await;
+        let mut gateways = self.gateways.request(false);
+        if encryption.is_wanted() {
+            // Only a gateway on this host can be given the key.
+            gateways.preferred = local.names().into_iter().map(str::to_owned).collect();
+        }
+        let request = CreateVolume {
+            spec: self.spec(name, size).map_err(attempt)?,
+            gateways: (!self.no_export).then_some(gateways),
+            encrypted: encryption.is_wanted(),
         };
-        let attempt = format!("creating volume {name}");
-        let (before, new) = prepare.await.map_err(|failure: Failure| failure.while_doing(&attempt))?;
-        // A refusal for lack of space does not say why a pool has none.
-        let closed = before.view.pools.iter().filter(|pool| pools::is_closed(&before.view, pool));
-        let problems = closed.flat_map(|pool| pools::problems(&before.view, pool));
-        let problems: String = problems.map(|problem| format!("\n  - {problem}")).collect();
-        make(cluster, spec).await.map_err(|failure| failure.and(&problems))?;
-        if let Some(key) = &new.key {
-            let status = cluster.status(false).await?;
-            let volume = find(&status, name)?;
-            local.unlock(volume, key, true).await?;
+        let mut spec = admin.plan_volume(request).await?;
+        let key = encryption.generate(&mut spec).await.map_err(attempt)?;
+        let owner = if export { spec.export.clone() } else { spec.export.take() };
+        make(cluster, spec).await?;
+        if let Some(key) = &key {
+            local.unlock(&admin.volume(name).await?, key, true).await?;
             keys::wait_unlocked(cluster, name, &local).await?;
         }
-        Ok(new)
+        Ok(NewVolume { owner, key })
     }
 }
 
@@ -145,11 +135,12 @@ pub async fn create(config: Option<&Path>, args: CreateArgs) -> Outcome {
     args.settings.check(&args.name)?;
     let cluster = Cluster::find(config)?;
     args.settings.make(&cluster, &args.name, args.size, true).await?;
-    let after = cluster.status(false).await?;
+    let after = cluster.admin().status().await?;
     let volume = find(&after, &args.name)?;
-    match args.json {
-        true => render::json(&status::volume_json(&after, volume)),
-        false => print_created(&after, volume),
+    if args.json {
+        render::json(&status::volume_json(&after, volume));
+    } else {
+        print_created(&after, volume);
     }
     Ok(())
 }
@@ -163,6 +154,6 @@ pub(crate) fn print_created(status: &ClusterStatus, volume: &VolumeInfo) {
     if volume.export.is_some() {
         print_target(status, volume);
     } else {
-        eprintln!("not served yet: `cluster export-volume {name}`");
+        render::aside(format!("not served yet: `cluster export-volume {name}`"));
     }
 }

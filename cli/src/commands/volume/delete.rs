@@ -3,11 +3,12 @@
 use std::path::Path;
 
 use clap::Args;
+use client::admin::Change;
+use serde_json::json;
 
 use crate::config::Cluster;
-use crate::failure::{Failure, Outcome};
+use crate::failure::{ErrorKind, Outcome};
 use crate::keys::LocalGateways;
-use crate::volume::{close, find, initiators, wait_freed};
 use crate::{render, size};
 
 /// `cluster delete-volume`.
@@ -25,34 +26,25 @@ pub struct DeleteArgs {
 /// # Errors
 /// If the volume does not exist, is in use or is not closed by its owner, or the user declines.
 pub async fn delete(config: Option<&Path>, args: DeleteArgs) -> Outcome {
-    let cluster = Cluster::find(config)?;
-    let before = cluster.status(false).await?;
-    let volume = find(&before, &args.name)?;
-    let users = initiators(&cluster, volume).await?;
-    if !users.is_empty() {
-        let logged_in = format!("volume {} is in use: {} is logged in", volume.name, users.join(", "));
-        return Err(Failure::new(logged_in).next(format!(
-            "log out there first, or it will log in to the next volume named {0} and write to that; `cluster \
-             unexport-volume {0}` disconnects it",
-            volume.name
-        )));
+    let (cluster, name) = (Cluster::find(config)?, &args.name);
+    let admin = cluster.admin();
+    let volume = admin.volume(name).await?;
+    if !args.yes {
+        admin.check_deletable(&volume).await?;
+        if !render::confirmed(&format!("Delete volume {name} ({}) and everything in it?", size::show(volume.size))) {
+            let declined = ErrorKind::NeedsConfirmation.error(format!("volume {name} was not deleted"));
+            return Err(declined.next("confirm with --yes").into());
+        }
     }
-    let question = format!("Delete volume {} ({}) and everything in it?", volume.name, size::show(volume.size));
-    if !args.yes && !render::confirmed(&question) {
-        return Err(Failure::new(format!("volume {} was not deleted", volume.name)).next("confirm with --yes"));
-    }
-    if volume.export.is_some() || volume.session.owner().is_some() {
-        close(&cluster, volume).await?;
-    }
-    let attempt = format!("deleting volume {}", args.name);
-    cluster.control.delete_volume(volume.id).await.map_err(|error| Failure::control(&attempt, &error))?;
+    admin.delete_volume(&volume).await?;
+    render::result(&json!({"deleted": name, "id": volume.id}));
     if volume.options.encryption.is_encrypted()
-        && let Err(failure) = LocalGateways::find(&cluster, &args.name).await.forget(volume).await
+        && let Err(failure) = LocalGateways::find(&cluster, name).await.forget(&volume).await
     {
         render::aside(format!("warning: {failure}"));
     }
-    let unfreed = format!("volume {} is deleted, but its space is not free yet", args.name);
-    wait_freed(&cluster, volume.id).await.map_err(|failure| failure.while_doing(&unfreed))?;
-    render::aside(format!("volume {} is deleted; nodes that are down free its space when they return", args.name));
+    let freed = admin.wait_applied(Change::Deleted(volume.id)).await;
+    freed.map_err(|error| error.while_doing(&format!("volume {name} is deleted, but its space is not free yet")))?;
+    render::aside(format!("volume {name} is deleted; nodes that are down free its space when they return"));
     Ok(())
 }

@@ -3,14 +3,15 @@
 use std::path::Path;
 
 use clap::Args;
-use proto::cluster::{FailoverChange, IpNet, OptionsChange, ScsiChange, is_default};
+use client::admin::ExportVolume;
+use proto::cluster::IpNet;
 
-use super::gateways::{Gateways, check_level};
+use super::gateways::Gateways;
 use super::show::print_target;
 use crate::config::Cluster;
-use crate::failure::{Failure, Outcome};
-use crate::volume::{close, find, wait_served};
-use crate::{gateway, render, status};
+use crate::failure::Outcome;
+use crate::volume::find;
+use crate::{render, status};
 
 /// `cluster export-volume`.
 #[derive(Debug, Args)]
@@ -31,6 +32,9 @@ pub struct ExportArgs {
     /// Allow writes again
     #[arg(long)]
     read_write: bool,
+    /// Serve the volume although its last import did not finish
+    #[arg(long)]
+    force: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -63,39 +67,19 @@ pub struct UnexportArgs {
 /// If the volume or gateway does not exist, or the gateway does not open the volume.
 pub async fn export(config: Option<&Path>, args: ExportArgs) -> Outcome {
     args.gateways.check(args.no_ha)?;
-    let cluster = Cluster::find(config)?;
-    let before = gateway::status_with_gateways(&cluster).await?;
-    let volume = find(&before, &args.name)?;
-    let gateway = args.gateways.owner(&cluster, &before, Some(volume))?;
-    let known = &volume.options.failover;
-    let change = FailoverChange {
-        partner: args.gateways.partner(&before, &gateway, Some(volume))?,
-        no_partner: args.no_ha && known.partner.is_some(),
-        floating_ip: args.floating_ip.and_then(|ip| ip.0),
-        no_floating_ip: matches!(args.floating_ip, Some(FloatingIp(None))) && known.floating_ip.is_some(),
-        ..Default::default()
+    let request = ExportVolume {
+        volume: args.name.clone(),
+        gateways: args.gateways.request(args.no_ha),
+        floating_ip: args.floating_ip.map(|ip| ip.0),
+        read_only: (args.read_only || args.read_write).then_some(args.read_only),
+        accept_incomplete: args.force,
     };
-    let attempt = format!("exporting volume {} by {gateway}", args.name);
-    // Set first, so that a read-only export is never writable.
-    if (args.read_only || args.read_write) && args.read_only != volume.options.scsi.read_only {
-        let scsi = super::options::check_level(&before, ScsiChange { read_only: Some(args.read_only) })?;
-        let changed = cluster.control.change_options(volume.id, OptionsChange { scsi, ..Default::default() }).await;
-        changed.map_err(|error| Failure::control(&attempt, &error))?;
-    }
-    let exported = if is_default(&change) {
-        cluster.control.export_volume(volume.id, Some(&gateway)).await
+    let status = Cluster::find(config)?.admin().export_volume(request).await?;
+    let volume = find(&status, &args.name)?;
+    if args.json {
+        render::json(&status::volume_json(&status, volume));
     } else {
-        check_level(&before, &gateway)?;
-        let failover = FailoverChange { owner: Some(gateway.clone()), ..change };
-        cluster.control.change_options(volume.id, OptionsChange { failover, ..Default::default() }).await
-    };
-    exported.map_err(|error| Failure::control(&attempt, &error))?;
-    wait_served(&cluster, &args.name, &gateway).await?;
-    let after = cluster.status(false).await?;
-    let volume = find(&after, &args.name)?;
-    match args.json {
-        true => render::json(&status::volume_json(&after, volume)),
-        false => print_target(&after, volume),
+        print_target(&status, volume);
     }
     Ok(())
 }
@@ -105,7 +89,10 @@ pub async fn export(config: Option<&Path>, args: ExportArgs) -> Outcome {
 /// # Errors
 /// If the volume does not exist, or its owner does not close it.
 pub async fn unexport(config: Option<&Path>, args: UnexportArgs) -> Outcome {
-    let cluster = Cluster::find(config)?;
-    let before = cluster.status(false).await?;
-    close(&cluster, find(&before, &args.name)?).await
+    let admin = Cluster::find(config)?.admin();
+    let status = admin.unexport_volume(&admin.volume(&args.name).await?).await?;
+    if let Some(volume) = status.view.volume_named(&args.name) {
+        render::result(&status::volume_json(&status, volume));
+    }
+    Ok(())
 }

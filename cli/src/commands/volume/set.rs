@@ -3,15 +3,16 @@
 use std::path::Path;
 
 use clap::{ArgGroup, Args, value_parser};
+use client::admin::Change;
 use proto::cluster::is_default;
 use proto::limits::MAX_REPLICAS;
 
 use super::options;
-use crate::commands::healing::wait;
+use crate::admin::SchedulerEstimator;
 use crate::config::Cluster;
-use crate::failure::{Failure, Outcome};
+use crate::failure::Outcome;
 use crate::volume::find;
-use crate::{render, size};
+use crate::{output, render, size, status};
 
 /// `cluster set-volume`.
 #[derive(Debug, Args)]
@@ -48,41 +49,39 @@ fn limit(text: &str) -> Result<Limit, size::BadSize> {
 /// # Errors
 /// If the volume does not exist, a setting is refused, or no member answers.
 pub async fn set(config: Option<&Path>, args: SetArgs) -> Outcome {
-    let cluster = Cluster::find(config)?;
-    let status = cluster.status(false).await?;
-    let volume = find(&status, &args.name)?;
-    let change = args.options.change(&status, volume)?;
+    let (admin, name) = (Cluster::find(config)?.admin(), &args.name);
+    let volume = admin.volume(name).await?;
+    let change = args.options.change(&volume)?;
     if !is_default(&change) {
-        let changed = cluster.control.change_options(volume.id, change.clone()).await;
-        let changed = changed.map_err(|error| Failure::control(&format!("changing volume {}", args.name), &error))?;
+        let changed = admin.change_options(name, change.clone()).await?;
         for line in options::describe_changed(&changed, &change) {
-            render::line(format!("volume {}: {line}", args.name));
+            render::line(format!("volume {name}: {line}"));
         }
     }
     if let Some(Limit(limit)) = args.resync_limit {
-        let attempt = format!("setting the resync limit of volume {}", args.name);
-        cluster.control.set_volume(volume.id, limit).await.map_err(|error| Failure::control(&attempt, &error))?;
+        admin.set_resync_limit(name, limit).await?;
         let limit = limit.map_or("without a limit".into(), |limit| format!("at most {} a second", size::show(limit)));
-        render::line(format!("volume {}: a resync compares {limit}", args.name));
+        render::line(format!("volume {name}: a resync compares {limit}"));
     }
-    if args.replicas.is_none() && args.min_in_sync.is_none() {
-        return Ok(());
+    if args.replicas.is_some() || args.min_in_sync.is_some() {
+        admin.set_redundancy(name, args.replicas, args.min_in_sync).await?;
     }
-    let what = format!("volume {}", args.name);
-    let set = cluster.control.set_redundancy(volume.id, args.replicas, args.min_in_sync).await;
-    set.map_err(|error| Failure::control(&format!("changing {what}"), &error))?;
     if let Some(minimum) = args.min_in_sync {
-        render::line(format!("{what}: min-in-sync is {minimum}"));
+        render::line(format!("volume {name}: min-in-sync is {minimum}"));
     }
     match args.replicas {
         Some(count) if args.no_wait => {
-            render::line(format!("{what}: replicas is {count}; `cluster status` shows the progress"))
+            render::line(format!("volume {name}: replicas is {count}; `cluster status` shows the progress"));
         }
         Some(count) => {
-            wait::for_replica_count(&cluster, &what, volume.id).await?;
-            render::line(format!("{what}: replicas is {count}"));
+            admin.wait_applied(Change::ReplicaCount(&volume, &SchedulerEstimator)).await?;
+            render::line(format!("volume {name}: replicas is {count}"));
         }
         None => {}
+    }
+    if output::is_json() {
+        let status = admin.status().await?;
+        render::json(&status::volume_json(&status, find(&status, name)?));
     }
     Ok(())
 }

@@ -3,7 +3,8 @@
 use std::path::Path;
 
 use clap::Args;
-use proto::cluster::{ClusterStatus, PortalRole, VolumeInfo, VolumePortal};
+use client::admin::CallerHost;
+use proto::cluster::{ClusterStatus, PortalRole, Reach, VolumeInfo, VolumePortal};
 use serde_json::json;
 
 use crate::config::Cluster;
@@ -34,7 +35,7 @@ pub struct ShowArgs {
 /// # Errors
 /// If no member answers.
 pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
-    let status = Cluster::find(config)?.status(true).await?;
+    let status = Cluster::find(config)?.admin().read_status(true).await?;
     let volumes = &status.view.volumes;
     if args.json {
         let all: Vec<_> = volumes.iter().map(|volume| status::volume_json(&status, volume)).collect();
@@ -71,7 +72,7 @@ pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
 /// # Errors
 /// If the volume does not exist, or no member answers.
 pub async fn show(config: Option<&Path>, args: ShowArgs) -> Outcome {
-    let status = Cluster::find(config)?.status(true).await?;
+    let status = Cluster::find(config)?.admin().read_status(true).await?;
     let volume = find(&status, &args.name)?;
     if args.json {
         let mut value = status::volume_json(&status, volume);
@@ -132,10 +133,28 @@ pub(super) fn print_target(status: &ClusterStatus, volume: &VolumeInfo) {
             "only {remote}'s own host may log in: run `cluster connect-volume {}` there",
             volume.name
         ));
-    } else if volume.access.restricted && volume.access.entries.is_empty() {
+        return;
+    }
+    warn_if_unreachable(status, volume);
+    if volume.access.restricted && volume.access.entries.is_empty() {
         let name = &volume.name;
         render::aside(format!(
             "no initiator may log in yet: run `cluster connect-volume {name}`, or `cluster allow-initiator {name} IQN`"
         ));
+    }
+}
+
+/// Says so if the URLs do not work from this host.
+fn warn_if_unreachable(status: &ClusterStatus, volume: &VolumeInfo) {
+    match status.view.reach(volume) {
+        Some(Ok(reach @ Reach::HostOf(gateway))) if !CallerHost::find(&status.view.gateways, None).reaches(reach) => {
+            render::aside(format!(
+                "only initiators on {}'s host can use its loopback portal: run `cluster connect-volume {}` there, or \
+                 `cluster set-portal ADDRESS` to serve other hosts",
+                gateway.name, volume.name
+            ));
+        }
+        Some(Err(unreachable)) => render::aside(format!("warning: {unreachable}; {}", unreachable.remedy())),
+        _ => {}
     }
 }

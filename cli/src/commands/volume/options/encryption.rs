@@ -4,10 +4,9 @@ use std::sync::Arc;
 
 use clap::Args;
 use client::crypt::VolumeKey;
-use proto::cluster::{ClusterStatus, EncryptionChange, EncryptionOptions, VolumeInfo, VolumeSpec};
-use proto::level::FeatureLevel;
+use proto::cluster::{VolumeInfo, VolumeSpec};
 
-use crate::failure::{Failure, Outcome};
+use crate::failure::Outcome;
 use crate::keys::{self, CostArgs, SecretArgs};
 
 #[derive(Debug, Args)]
@@ -29,36 +28,14 @@ impl Create {
     }
 
     /// If encryption is wanted, generates the key and puts its first slot into `spec`.
-    pub async fn generate(&self, status: &ClusterStatus, spec: &mut VolumeSpec) -> Outcome<Option<Arc<VolumeKey>>> {
+    pub async fn generate(&self, spec: &mut VolumeSpec) -> Outcome<Option<Arc<VolumeKey>>> {
         if !self.is_wanted() {
             return Ok(None);
-        }
-        // Refuse what can be foreseen before the user types a passphrase.
-        let allowed = status.view.feature_level.require(FeatureLevel::VOLUME_OPTIONS, "encryption");
-        allowed.map_err(|refusal| Failure::new(refusal.to_string()))?;
-        if status.view.volume_named(&spec.name).is_some() {
-            return Err(Failure::new("it already exists").next("choose another name, or delete the old one first"));
         }
         let secret = self.secret.new_secret(&spec.name, &format!("volume {}", spec.name)).await?;
         let key = VolumeKey::generate();
         spec.options.encryption = key.options(&secret, self.cost.cost(&secret))?;
         Ok(Some(key.into()))
-    }
-
-    /// [`Self::generate`] fills these in once the other flags have been checked.
-    pub fn options(&self, _: &ClusterStatus, _: &VolumeSpec) -> Outcome<EncryptionOptions> {
-        Ok(EncryptionOptions::default())
-    }
-}
-
-/// A volume's encryption is fixed, and its slots have verbs of their own.
-#[derive(Debug, Args)]
-#[group(skip)]
-pub struct Set {}
-
-impl Set {
-    pub fn change(&self, _: &ClusterStatus, _: &VolumeInfo) -> Outcome<EncryptionChange> {
-        Ok(EncryptionChange::default())
     }
 }
 

@@ -3,8 +3,6 @@
 use clap::Args;
 use proto::cluster::*;
 
-use crate::failure::Outcome;
-
 fn seconds(text: &str) -> Result<u32, String> {
     let (least, most) = INITIATOR_TIMEOUTS_SECS.into_inner();
     let secs = text.strip_suffix('s').unwrap_or(text).parse().ok();
@@ -20,8 +18,8 @@ pub struct Create {
 }
 
 impl Create {
-    pub fn options(&self, _: &ClusterStatus, spec: &VolumeSpec) -> Outcome<FailoverOptions> {
-        Ok(FailoverOptions { initiator_timeout_secs: self.initiator_timeout, ..spec.options.failover.clone() })
+    pub fn options(&self) -> FailoverOptions {
+        FailoverOptions { initiator_timeout_secs: self.initiator_timeout, ..Default::default() }
     }
 }
 
@@ -35,8 +33,8 @@ pub struct Set {
 }
 
 impl Set {
-    pub fn change(&self, _: &ClusterStatus, _: &VolumeInfo) -> Outcome<FailoverChange> {
-        Ok(FailoverChange { initiator_timeout_secs: self.initiator_timeout, ..Default::default() })
+    pub fn change(&self) -> FailoverChange {
+        FailoverChange { initiator_timeout_secs: self.initiator_timeout, ..Default::default() }
     }
 }
 

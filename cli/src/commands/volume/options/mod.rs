@@ -7,10 +7,9 @@ mod scsi;
 mod write_path;
 
 use clap::Args;
-use proto::cluster::{ClusterStatus, OptionsChange, Refusal, VolumeInfo, VolumeOptions, VolumeSpec, is_default};
-use proto::level::FeatureLevel;
+use proto::cluster::{OptionsChange, VolumeInfo, VolumeOptions, is_default};
 
-use crate::failure::{Failure, Outcome};
+use crate::failure::Outcome;
 
 #[derive(Debug, Args)]
 #[group(skip)]
@@ -28,19 +27,19 @@ pub struct Create {
 }
 
 impl Create {
-    /// The options for the volume `spec`.
-    pub fn options(&self, status: &ClusterStatus, spec: &VolumeSpec) -> Outcome<VolumeOptions> {
-        let options = VolumeOptions {
-            qos: self.qos.options(status, spec)?,
-            write_path: self.write_path.options(status, spec)?,
-            scsi: self.scsi.options(status, spec)?,
-            failover: self.failover.options(status, spec)?,
-            encryption: self.encryption.options(status, spec)?,
-        };
-        check_level(status, options)
+    /// The options of a new volume. Its key slots are added once the other flags have been checked.
+    pub fn options(&self) -> Outcome<VolumeOptions> {
+        Ok(VolumeOptions {
+            qos: self.qos.options()?,
+            write_path: self.write_path.options(),
+            scsi: self.scsi.options(),
+            failover: self.failover.options(),
+            ..Default::default()
+        })
     }
 }
 
+// A volume's encryption is fixed, and its key slots have verbs of their own.
 #[derive(Debug, Args)]
 #[group(skip)]
 pub struct Set {
@@ -52,31 +51,19 @@ pub struct Set {
     scsi: scsi::Set,
     #[command(flatten)]
     failover: failover::Set,
-    #[command(flatten)]
-    encryption: encryption::Set,
 }
 
 impl Set {
     /// The change that the flags ask for.
-    pub fn change(&self, status: &ClusterStatus, volume: &VolumeInfo) -> Outcome<OptionsChange> {
-        let change = OptionsChange {
-            qos: self.qos.change(status, volume)?,
-            write_path: self.write_path.change(status, volume)?,
-            scsi: self.scsi.change(status, volume)?,
-            failover: self.failover.change(status, volume)?,
-            encryption: self.encryption.change(status, volume)?,
-        };
-        check_level(status, change)
+    pub fn change(&self, volume: &VolumeInfo) -> Outcome<OptionsChange> {
+        Ok(OptionsChange {
+            qos: self.qos.change(volume)?,
+            write_path: self.write_path.change(),
+            scsi: self.scsi.change(),
+            failover: self.failover.change(),
+            ..Default::default()
+        })
     }
-}
-
-/// An older member would ignore the options instead of refusing them.
-pub(super) fn check_level<T: Default + PartialEq>(status: &ClusterStatus, value: T) -> Outcome<T> {
-    if !is_default(&value) {
-        let allowed = status.view.feature_level.require(FeatureLevel::VOLUME_OPTIONS, "this option");
-        allowed.map_err(|refusal: Refusal| Failure::new(refusal.to_string()))?;
-    }
-    Ok(value)
 }
 
 /// A volume's options in words, one line each.
@@ -94,7 +81,6 @@ pub fn describe_changed(volume: &VolumeInfo, change: &OptionsChange) -> Vec<Stri
         (is_default(&change.write_path), write_path::describe(volume)),
         (is_default(&change.scsi), scsi::describe(volume)),
         (is_default(&change.failover), failover::describe(volume)),
-        (is_default(&change.encryption), encryption::describe(volume)),
     ];
     groups.into_iter().filter(|(unchanged, _)| !unchanged).flat_map(|(_, lines)| lines).collect()
 }

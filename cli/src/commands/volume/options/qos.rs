@@ -59,14 +59,14 @@ flags!(Create);
 flags!(Set, "setting");
 
 impl Create {
-    pub fn options(&self, _: &ClusterStatus, _: &VolumeSpec) -> Outcome<QosOptions> {
+    pub fn options(&self) -> Outcome<QosOptions> {
         let none = QosOptions::default();
         Ok(none.changed(&self.change_of(&none)?))
     }
 }
 
 impl Set {
-    pub fn change(&self, _: &ClusterStatus, volume: &VolumeInfo) -> Outcome<QosChange> {
+    pub fn change(&self, volume: &VolumeInfo) -> Outcome<QosChange> {
         self.change_of(&volume.options.qos)
     }
 }

@@ -1,9 +1,8 @@
 //! How a volume appears as a SCSI logical unit, in the volume verbs.
 
 use clap::Args;
-use proto::cluster::{ClusterStatus, ScsiChange, ScsiOptions, VolumeInfo, VolumeSpec};
+use proto::cluster::{ScsiChange, ScsiOptions, VolumeInfo};
 
-use crate::failure::Outcome;
 use crate::size;
 
 #[derive(Debug, Args)]
@@ -25,9 +24,9 @@ fn block_size(text: &str) -> Result<u32, &'static str> {
 }
 
 impl Create {
-    pub fn options(&self, _: &ClusterStatus, _: &VolumeSpec) -> Outcome<ScsiOptions> {
+    pub fn options(&self) -> ScsiOptions {
         let logical_block_bytes = (self.block_size != 512).then_some(self.block_size);
-        Ok(ScsiOptions { logical_block_bytes, read_only: self.read_only, ..ScsiOptions::default() })
+        ScsiOptions { logical_block_bytes, read_only: self.read_only, ..ScsiOptions::default() }
     }
 }
 
@@ -44,8 +43,8 @@ pub struct Set {
 }
 
 impl Set {
-    pub fn change(&self, _: &ClusterStatus, _: &VolumeInfo) -> Outcome<ScsiChange> {
-        Ok(ScsiChange { read_only: (self.read_only || self.read_write).then_some(self.read_only) })
+    pub fn change(&self) -> ScsiChange {
+        ScsiChange { read_only: (self.read_only || self.read_write).then_some(self.read_only) }
     }
 }
 

@@ -1,9 +1,7 @@
 //! How a volume's writes reach its replicas, in the volume verbs.
 
 use clap::{Args, ValueEnum};
-use proto::cluster::{ClusterStatus, VolumeInfo, VolumeSpec, WritePath, WritePathChange, WritePathOptions};
-
-use crate::failure::Outcome;
+use proto::cluster::{VolumeInfo, WritePath, WritePathChange, WritePathOptions};
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Choice {
@@ -34,8 +32,8 @@ pub struct Create {
 }
 
 impl Create {
-    pub fn options(&self, _: &ClusterStatus, _: &VolumeSpec) -> Outcome<WritePathOptions> {
-        Ok(WritePathOptions { path: self.write_path.into() })
+    pub fn options(&self) -> WritePathOptions {
+        WritePathOptions { path: self.write_path.into() }
     }
 }
 
@@ -49,8 +47,8 @@ pub struct Set {
 }
 
 impl Set {
-    pub fn change(&self, _: &ClusterStatus, _: &VolumeInfo) -> Outcome<WritePathChange> {
-        Ok(WritePathChange { path: self.write_path.map(WritePath::from) })
+    pub fn change(&self) -> WritePathChange {
+        WritePathChange { path: self.write_path.map(WritePath::from) }
     }
 }
 

@@ -1,0 +1,83 @@
+//! What an operation reports while it runs.
+
+use std::fmt;
+
+use proto::size;
+
+use super::{Difference, Remaining};
+
+/// One report of a running operation.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Event {
+    /// The work on `subject`, such as `volume tank`, has reached `step`. The same step may be reported many times.
+    Progress { subject: String, step: Step },
+    /// The work of the preceding [`Self::Progress`] events has ended, with or without success.
+    ProgressEnded,
+    /// The operation succeeds, but something needs attention.
+    Warning(Warning),
+    /// A verify or scrub has found a block that differs.
+    Difference(Difference),
+}
+
+/// What an operation is waiting for.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Step {
+    CreatingReplicas { created: usize, total: usize },
+    Opening { gateway: String },
+    Closing { gateway: String },
+    ExtendingStorage { nodes: Vec<String> },
+    Recovering,
+    Comparing { done_bytes: u64, total_bytes: u64 },
+    MovingReplicas(Remaining),
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::CreatingReplicas { created, total } => write!(f, "{created} of {total} replicas created"),
+            Self::Opening { gateway } => write!(f, "waiting for {gateway} to open it"),
+            Self::Closing { gateway } => write!(f, "waiting for {gateway} to close it"),
+            Self::ExtendingStorage { nodes } => write!(f, "extending the storage on {}", nodes.join(", ")),
+            Self::Recovering => write!(f, "waiting for its owner to recover it"),
+            Self::Comparing { done_bytes, total_bytes } => {
+                let percent = u128::from(*done_bytes) * 100 / u128::from(*total_bytes).max(1);
+                write!(f, "{percent}% of {} compared", size::show(*total_bytes))
+            }
+            Self::MovingReplicas(remaining) => f.write_str(&remaining.summary),
+        }
+    }
+}
+
+/// A condition that does not make the operation fail.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Warning {
+    /// The volume is exported, but missing replicas block its I/O.
+    IoBlocked { volume: String },
+    /// The owner serves the volume, but its partner does not.
+    PartnerNotServing { volume: String, partner: String },
+    /// The volume is exported, but hosts cannot use it: a library client has borrowed it, or an import has not finished.
+    Withheld { volume: String, borrower: Option<String> },
+    /// The gateway applies the volume's new options once it hears of them.
+    OptionsPending { volume: String, gateway: String },
+}
+
+impl fmt::Display for Warning {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        const SEE_STATUS: &str = "`cluster status` says why";
+        match self {
+            Self::IoBlocked { volume } => write!(f, "volume {volume} is exported, but its I/O waits; {SEE_STATUS}"),
+            Self::PartnerNotServing { volume, partner } => {
+                write!(f, "the partner {partner} does not serve volume {volume}; {SEE_STATUS}")
+            }
+            Self::Withheld { volume, borrower: Some(client) } => {
+                write!(f, "volume {volume} is served once the program {client} has closed it")
+            }
+            Self::Withheld { volume, borrower: None } => {
+                write!(f, "volume {volume} is not served, because it holds an unfinished import")
+            }
+            Self::OptionsPending { volume, gateway } => {
+                write!(f, "{gateway} has not received the change to volume {volume} yet; {SEE_STATUS}")
+            }
+        }
+    }
+}

@@ -1,0 +1,267 @@
+//! Exports and unexports volumes.
+
+use std::time::Duration;
+
+use proto::cluster::*;
+use proto::level::FeatureLevel;
+use tokio::net::TcpStream;
+use tokio::time::Instant;
+
+use super::choice::{CallerHost, Chooser, check_level};
+use super::error::require_level;
+use super::gateways::GONE_AFTER;
+use super::state::{self, Owner, SILENT_AFTER_MS, is_up};
+use super::{Admin, Change, Error, ErrorKind, Event, GatewayRequest, Operation, PartnerRequest, Result, Step, Warning};
+use crate::control::ControlError;
+use crate::gateway::decide::old_lease_until;
+use crate::initiator::{self, Options, Session};
+use crate::iscsi::login;
+
+/// Timeout for a gateway to open or close a volume, which may include waiting for a lease to expire.
+const SESSION_TIMEOUT: Duration = Duration::from_secs(40);
+/// How long an exported volume's mirrors may take to accept I/O: a little more than an older owner's lease.
+const OPENING_TIMEOUT: Duration = Duration::from_millis(proto::limits::LEASE_MS + 2_000);
+/// Timeout for the trial login.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// From another host, a loopback portal may reach a different target. After this long, the owner's report is trusted.
+const LOOPBACK_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A report that the owner sends this long after a new floating address tells whether it could take the address.
+const FLOATING_REPORT_LAG: Duration = Duration::from_secs(2);
+/// Timeout for the trial connection to a floating address. This host may have no route to it.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// A request to serve a volume, or to change how it is served. `None` keeps a setting.
+#[derive(Clone, Debug, Default)]
+pub struct ExportVolume {
+    pub volume: String,
+    pub gateways: GatewayRequest,
+    /// `Some(None)` drops the floating address.
+    pub floating_ip: Option<Option<IpNet>>,
+    pub read_only: Option<bool>,
+    /// Serve the volume although its last import did not finish.
+    pub accept_incomplete: bool,
+}
+
+impl Admin {
+    /// Exports a volume, and returns a status in which it is served.
+    pub fn export_volume(&self, request: ExportVolume) -> Operation<'_, ClusterStatus> {
+        Box::pin(async move {
+            let status = self.status_with_gateways().await?;
+            let volume = state::volume(&status, &request.volume)?;
+            let (owner, failover) = plan(&status, &self.caller_host(&status.view).await, volume, &request)?;
+            let attempt = format!("exporting volume {} by {owner}", volume.name);
+            let failed = |error: ControlError| Error::control(&attempt, &error);
+            // Set first, so that a read-only export is never writable.
+            if request.read_only.is_some_and(|read_only| read_only != volume.options.scsi.read_only) {
+                require_level(&status.view, FeatureLevel::VOLUME_OPTIONS, "this option")?;
+                let change = OptionsChange { scsi: ScsiChange { read_only: request.read_only }, ..Default::default() };
+                self.control.change_options(volume.id, change).await.map_err(failed)?;
+            }
+            if volume.is_incomplete() && request.accept_incomplete {
+                self.control.accept_incomplete(volume.id).await.map_err(failed)?;
+            }
+            if is_default(&failover) {
+                self.control.export_volume(volume.id, Some(&owner)).await.map_err(failed)?;
+            } else {
+                let failover = FailoverChange { owner: Some(owner.clone()), ..failover };
+                let change = OptionsChange { failover, ..Default::default() };
+                self.control.change_options(volume.id, change).await.map_err(failed)?;
+            }
+            self.wait_applied(Change::Exported { volume: &volume.name, gateway: &owner }).await?;
+            if request.floating_ip.flatten().is_some() {
+                return self.wait_applied(Change::FloatingAddress { volume: &volume.name }).await;
+            }
+            self.status().await
+        })
+    }
+
+    /// Stops serving a volume, and returns a status in which it is closed.
+    pub fn unexport_volume<'a>(&'a self, volume: &'a VolumeInfo) -> Operation<'a, ClusterStatus> {
+        Box::pin(async move {
+            let unexported = self.control.export_volume(volume.id, None).await;
+            unexported.map_err(|error| Error::control(&format!("unexporting volume {}", volume.name), &error))?;
+            self.wait_applied(Change::Unexported(volume)).await
+        })
+    }
+
+    /// If replicas still block the I/O of a served volume, that is a warning.
+    pub(super) async fn wait_served(&self, name: &str, gateway: &str) -> Result<ClusterStatus> {
+        let (mut poller, mut heard) = (self.poller(), Instant::now());
+        let mut status = poller.status().await?;
+        let host = self.caller_host(&status.view).await;
+        let mut offered = None;
+        loop {
+            let volume = state::volume(&status, name)?;
+            if volume.is_withheld() {
+                poller.progress.end();
+                let borrower = volume.borrower().map(str::to_owned);
+                self.emit(Event::Warning(Warning::Withheld { volume: name.to_owned(), borrower }));
+                return Ok(status);
+            }
+            let owner = volume.session.owner();
+            if owner == Some(gateway) && state::is_locked(&status, volume) {
+                return Ok(status);
+            }
+            if owner == Some(gateway) && is_offered(&status, &host, volume, gateway, poller.waited()).await {
+                if state::is_serving(&status, volume) {
+                    poller.progress.end();
+                    self.wait_for_partner(&status, &host, volume).await;
+                    return Ok(status);
+                }
+                if offered.get_or_insert_with(Instant::now).elapsed() > OPENING_TIMEOUT {
+                    poller.progress.end();
+                    self.emit(Event::Warning(Warning::IoBlocked { volume: name.to_owned() }));
+                    return Ok(status);
+                }
+            }
+            if is_up(&status, gateway) {
+                heard = Instant::now();
+            }
+            let is_gone = heard.elapsed() > GONE_AFTER;
+            if is_gone || poller.waited() > SESSION_TIMEOUT {
+                let (kind, why) = match owner {
+                    _ if is_gone => (ErrorKind::Unavailable, "it is stopped or cut off".to_owned()),
+                    Some(other) if other != gateway => (ErrorKind::InUse, format!("{other} has it open")),
+                    _ => (ErrorKind::TimedOut, state::owner_words(&status, volume)),
+                };
+                let error = kind.error(format!("volume {name} exists, but {gateway} does not serve it: {why}"));
+                return Err(error.next(format!("check `cluster status` and {gateway}'s log")));
+            }
+            poller.progress.report_volume(name, Step::Opening { gateway: gateway.to_owned() });
+            status = poller.status().await?;
+        }
+    }
+
+    /// Waits until the volume's partner accepts logins. The volume is served without it, so a failure is only a warning.
+    async fn wait_for_partner(&self, status: &ClusterStatus, host: &CallerHost, volume: &VolumeInfo) {
+        let Some(partner) = volume.partner() else { return };
+        let started = Instant::now();
+        while is_up(status, partner) && started.elapsed() < GONE_AFTER {
+            if is_offered(status, host, volume, partner, GONE_AFTER).await {
+                return;
+            }
+            tokio::time::sleep(super::POLL_INTERVAL).await;
+        }
+        let (volume, partner) = (volume.name.clone(), partner.to_owned());
+        self.emit(Event::Warning(Warning::PartnerNotServing { volume, partner }));
+    }
+
+    pub(super) async fn wait_floating(&self, name: &str) -> Result<ClusterStatus> {
+        let mut poller = self.poller();
+        loop {
+            let status = poller.status().await?;
+            let volume = state::volume(&status, name)?;
+            let portal = status.view.portals(volume).into_iter().find(|portal| portal.role == PortalRole::Floating);
+            let Some(portal) = portal.filter(|_| !state::is_locked(&status, volume) && !volume.is_withheld()) else {
+                return Ok(status);
+            };
+            let connected = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(portal.address)).await;
+            let age = poller.waited().saturating_sub(FLOATING_REPORT_LAG);
+            let report = status.session(volume).filter(|it| state::is_within(&status, it.heard_unix_ms, age));
+            if matches!(connected, Ok(Ok(_))) || report.is_none() && poller.waited() > GONE_AFTER {
+                return Ok(status);
+            }
+            let Some(session) = report else { continue };
+            let failure = session.report.warning_reasons().find(|it| it.code == ReasonCode::FloatingAddressFailed);
+            let Some(Reason { cause, next, .. }) = failure else { return Ok(status) };
+            let drop_it = format!("remove the cause, or run `cluster export-volume {name} --floating-ip none`");
+            let error = ErrorKind::Unavailable.error(format!("volume {name} is exported, but {cause}"));
+            return Err(error.next(next.unwrap_or(drop_it)));
+        }
+    }
+
+    pub(super) async fn wait_closed(&self, closing: &VolumeInfo) -> Result<ClusterStatus> {
+        let (name, mut poller, mut heard) = (&closing.name, self.poller(), Instant::now());
+        loop {
+            let status = poller.status().await?;
+            let Some(volume) = status.view.volume(closing.id) else { return Ok(status) };
+            let Some(owner) = volume.session.owner().filter(|_| !volume.is_in_maintenance()) else { return Ok(status) };
+            if !matches!(state::owner(&status, volume), Owner::Silent(_)) {
+                heard = Instant::now();
+            } else if heard.elapsed() >= GONE_AFTER {
+                // The next iteration retries a failure.
+                let _ = self.end_session(volume, owner).await;
+            }
+            if poller.waited() > SESSION_TIMEOUT {
+                let session = state::owner_words(&status, volume);
+                return Err(ErrorKind::TimedOut
+                    .error(format!("volume {name} is no longer exported, but is still {session}"))
+                    .next(format!("if {owner} is down, start it, or export the volume on another gateway first")));
+            }
+            poller.progress.report_volume(name, Step::Closing { gateway: owner.to_owned() });
+        }
+    }
+
+    /// Ends the session of an owner that is gone: opens a new session in its name, waits for the old lease to expire, and
+    /// closes the new session.
+    async fn end_session(&self, volume: &VolumeInfo, owner: &str) -> std::result::Result<(), ControlError> {
+        let control = &self.control;
+        let opened = control.open_session(control.new_request().await?, volume.id, owner, false).await?;
+        tokio::time::sleep(Duration::from_millis(old_lease_until(0, opened.old_lease_ms))).await;
+        control.close_session(control.new_request().await?, volume.id, opened.epoch, false).await?;
+        Ok(())
+    }
+}
+
+/// The volume's next owner, and the change to its other gateway and its floating address.
+pub(super) fn plan(
+    status: &ClusterStatus,
+    host: &CallerHost,
+    volume: &VolumeInfo,
+    request: &ExportVolume,
+) -> Result<(String, FailoverChange)> {
+    if volume.is_incomplete() {
+        // The import may still be running.
+        state::check_no_library_client(status, volume)?;
+        if !request.accept_incomplete {
+            let error = ErrorKind::WrongState.error(format!("volume {} holds an unfinished import", volume.name));
+            return Err(error.next("repeat `cluster import-image`, or serve it as it is with --force"));
+        }
+    }
+    let known = &volume.options.failover;
+    let floating = request.floating_ip.unwrap_or(known.floating_ip);
+    let (owner, partner) = Chooser { status, host, volume: Some(volume), floating }.choose(&request.gateways)?;
+    let change = FailoverChange {
+        partner,
+        no_partner: request.gateways.partner == PartnerRequest::Drop && known.partner.is_some(),
+        floating_ip: request.floating_ip.flatten(),
+        no_floating_ip: request.floating_ip == Some(None) && known.floating_ip.is_some(),
+        ..Default::default()
+    };
+    if !is_default(&change) {
+        check_level(status, &owner)?;
+    }
+    Ok((owner, change))
+}
+
+/// Whether a login to the volume at this gateway succeeds. If the portal is unreachable from this host, trusts a report that
+/// the owner sent within the time `waited`. An older report may be the last of a gateway that has died since.
+async fn is_offered(
+    status: &ClusterStatus,
+    host: &CallerHost,
+    volume: &VolumeInfo,
+    gateway: &str,
+    waited: Duration,
+) -> bool {
+    let Some(gateway) = status.view.gateway(gateway).filter(|_| volume.is_served_by(gateway)) else { return false };
+    let portal = tokio::net::lookup_host(gateway.portal.clone()).await.ok().and_then(|mut addrs| addrs.next());
+    let is_heard = status.session(volume).is_some_and(|session| {
+        state::is_within(status, session.heard_unix_ms, waited.min(Duration::from_millis(SILENT_AFTER_MS)))
+    });
+    // Another host's loopback portal would lead to a gateway on this host.
+    let Some(portal) = portal.filter(|_| host.reaches(gateway.reach())) else { return is_heard };
+    let initiator = crate::iscsi::server::PROBE_NAME.to_owned();
+    let options = Options { initiator, login_timeout: LOGIN_TIMEOUT, ..Options::new(status.view.iqn(&volume.name)) };
+    match Session::connect(portal, &options).await {
+        Ok(session) => {
+            let _ = session.logout().await;
+            true
+        }
+        Err(initiator::Error::Login { status: login::status::UNAVAILABLE }) => false,
+        // The target consults its access list only once it serves the volume.
+        Err(initiator::Error::Login { status: login::status::AUTHORIZATION | login::status::AUTHENTICATION }) => true,
+        Err(initiator::Error::Login { .. }) => is_heard && portal.ip().is_loopback() && waited > LOOPBACK_TIMEOUT,
+        Err(_) => is_heard,
+    }
+}

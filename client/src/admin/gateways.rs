@@ -1,0 +1,228 @@
+//! Requests to gateways, and the removal of a gateway.
+
+use std::collections::BTreeSet;
+use std::error::Error as _;
+use std::io;
+use std::time::Duration;
+
+use futures::future::{BoxFuture, join_all};
+use proto::cluster::{ClusterStatus, GatewayInfo, GatewayStatus, VolumeInfo};
+use proto::id::VolumeId;
+use proto::pb::gateway_client::GatewayClient;
+use proto::pb::initiators_client::InitiatorsClient;
+use proto::pb::{DisconnectInitiatorRequest, InitiatorSessions, ListSessionsRequest, StatsRequest, VolumeStats};
+use proto::tls::{Dial, Expect, Tls, describe};
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use super::state::{self, SILENT_AFTER_MS, is_new, is_up, is_within, may_be_up};
+use super::{Admin, Error, ErrorKind, Operation};
+
+/// Timeout for connecting to a gateway, and for its keep-alives.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for one request about sessions.
+const ASK_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a gateway may take to show that it runs, before its next lease renewal is awaited instead.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+/// An owner that stays silent for this long counts as gone.
+pub(super) const GONE_AFTER: Duration = Duration::from_secs(8);
+
+/// Why a gateway did not carry out a request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Unanswered {
+    pub cause: NoAnswer,
+    pub why: String,
+}
+
+/// The kinds of [`Unanswered`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NoAnswer {
+    /// The gateway runs, and refuses the caller's identity. Repeating the request cannot help.
+    Denied,
+    /// The gateway runs a version that lacks the request.
+    TooOld,
+    /// Its host refused the connection.
+    Stopped,
+    /// The gateway may be cut off from the caller, and still serve initiators.
+    Unreachable,
+}
+
+impl Unanswered {
+    fn unreachable(why: String) -> Self {
+        Self { cause: NoAnswer::Unreachable, why }
+    }
+
+    /// A failed TLS handshake is no denial: it is also how another gateway at the same address shows.
+    pub(super) fn of_connection(error: &tonic::transport::Error) -> Self {
+        let causes = std::iter::successors(error.source(), |&cause| cause.source());
+        let mut causes = causes.filter_map(|cause| cause.downcast_ref::<io::Error>());
+        let is_stopped = causes.any(|cause| cause.kind() == io::ErrorKind::ConnectionRefused);
+        Self { cause: if is_stopped { NoAnswer::Stopped } else { NoAnswer::Unreachable }, why: describe(error) }
+    }
+
+    pub(super) fn of_call(status: &Status) -> Self {
+        let why = status.message().to_owned();
+        match status.code() {
+            Code::PermissionDenied | Code::Unauthenticated => Self { cause: NoAnswer::Denied, why },
+            Code::Unimplemented => Self { cause: NoAnswer::TooOld, why: "its version of md99 is too old".into() },
+            _ => Self::unreachable(why),
+        }
+    }
+
+    /// The error of an operation that needs this gateway's answer.
+    pub(super) fn error(&self, gateway: &GatewayInfo) -> Error {
+        let (name, addr, why) = (&gateway.name, &gateway.control_addr, &self.why);
+        let kind = match self.cause {
+            NoAnswer::Denied => return Error::denied(format!("access denied at {name} ({addr}): {why}")),
+            NoAnswer::TooOld => ErrorKind::NeedsUpgrade,
+            NoAnswer::Stopped | NoAnswer::Unreachable => ErrorKind::Unavailable,
+        };
+        kind.error(format!("cannot ask {name} at {addr}: {why}")).next("check `cluster list-gateways`")
+    }
+}
+
+/// A connection for any of a gateway's services. With TLS and a `name`, only that gateway is accepted.
+pub fn channel<'a>(
+    tls: &'a Tls,
+    name: Option<String>,
+    addr: &'a str,
+) -> BoxFuture<'a, Result<Channel, tonic::transport::Error>> {
+    Box::pin(async move {
+        tls.connect_channel(addr, Expect::Gateway(name), &Dial::new(CONNECT_TIMEOUT, CONNECT_TIMEOUT)).await
+    })
+}
+
+/// Fetches a volume's statistics from gateway `name`. Returns `None` if the gateway has not opened the volume.
+pub fn volume_stats<'a>(
+    tls: &'a Tls,
+    name: &'a str,
+    addr: &'a str,
+    volume: VolumeId,
+) -> BoxFuture<'a, Result<Option<VolumeStats>, Unanswered>> {
+    Box::pin(async move {
+        let channel = channel(tls, Some(name.to_owned()), addr).await;
+        let mut gateway = GatewayClient::new(channel.map_err(|error| Unanswered::of_connection(&error))?);
+        let stats = gateway.stats(StatsRequest {}).await.map_err(|status| Unanswered::of_call(&status))?.into_inner();
+        if stats.name != name {
+            return Err(Unanswered::unreachable(format!("{} answers at {addr}", stats.name)));
+        }
+        let id: Vec<u8> = volume.into();
+        Ok(stats.volumes.into_iter().find(|stats| stats.volume == id))
+    })
+}
+
+impl Admin {
+    /// Asks a gateway for its sessions. With `disconnect`, it closes and returns only the sessions named there.
+    pub fn ask_sessions<'a>(
+        &'a self,
+        gateway: &'a GatewayInfo,
+        disconnect: Option<DisconnectInitiatorRequest>,
+    ) -> BoxFuture<'a, Result<InitiatorSessions, Unanswered>> {
+        let ask = async move {
+            let channel = channel(self.control.tls(), Some(gateway.name.clone()), &gateway.control_addr).await;
+            let mut service = InitiatorsClient::new(channel.map_err(|error| Unanswered::of_connection(&error))?);
+            let reply = match disconnect {
+                Some(request) => service.disconnect_initiator(request).await,
+                None => service.list_sessions(ListSessionsRequest {}).await,
+            };
+            let reply = reply.map_err(|status| Unanswered::of_call(&status))?.into_inner();
+            if reply.gateway != gateway.name {
+                return Err(Unanswered::unreachable(format!("{} answers there", reply.gateway)));
+            }
+            Ok(reply)
+        };
+        Box::pin(async move {
+            let reply = tokio::time::timeout(ASK_TIMEOUT, ask).await;
+            reply.unwrap_or_else(|_| Err(Unanswered::unreachable("no answer in time".into())))
+        })
+    }
+
+    /// Fetches a status in which [`is_up`] holds for exactly the gateways that were running when this call began. A new
+    /// leader has not heard from them yet, and a gateway that has just died counts as up for a few seconds more.
+    pub fn status_with_gateways(&self) -> Operation<'_, ClusterStatus> {
+        Box::pin(async move {
+            let mut poller = self.poller();
+            let mut status = poller.status().await?;
+            let answering = self.answering_gateways(&status).await;
+            loop {
+                let waited = poller.waited();
+                let is_certain = |gateway: &GatewayStatus| {
+                    if !is_up(&status, &gateway.name) {
+                        return !is_new(&status);
+                    }
+                    answering.contains(&gateway.name)
+                        || gateway.heard_unix_ms.is_some_and(|heard| is_within(&status, heard, waited))
+                };
+                if status.gateways.iter().all(is_certain) || waited >= Duration::from_millis(2 * SILENT_AFTER_MS) {
+                    return Ok(status);
+                }
+                status = poller.status().await?;
+            }
+        })
+    }
+
+    /// The gateways that count as up and also answer this host. Asking them is quicker than awaiting their next renewal.
+    async fn answering_gateways(&self, status: &ClusterStatus) -> Vec<String> {
+        let mut probes = Vec::new();
+        for gateway in status.view.gateways.iter().filter(|gateway| is_up(status, &gateway.name)) {
+            let answer = volume_stats(self.control.tls(), &gateway.name, &gateway.control_addr, VolumeId::default());
+            probes.push(async move {
+                matches!(tokio::time::timeout(PROBE_TIMEOUT, answer).await, Ok(Ok(_))).then(|| gateway.name.clone())
+            });
+        }
+        join_all(probes).await.into_iter().flatten().collect()
+    }
+
+    /// The initiators that are logged in to a volume. An owner that is down has none. An owner that is up but does not
+    /// answer this host may have some, so that is an error.
+    pub fn initiators<'a>(&'a self, volume: &'a VolumeInfo) -> Operation<'a, Vec<String>> {
+        Box::pin(async move {
+            let (name, mut poller) = (&volume.name, self.poller());
+            loop {
+                let status = poller.status().await?;
+                let owner = status.view.volume(volume.id).and_then(|volume| volume.session.owner());
+                let Some(owner) = owner.and_then(|owner| status.view.gateway(owner)) else { return Ok(Vec::new()) };
+                let why = match volume_stats(self.control.tls(), &owner.name, &owner.control_addr, volume.id).await {
+                    Ok(found) => {
+                        let names: BTreeSet<String> = found.into_iter().flat_map(|stats| stats.initiators).collect();
+                        return Ok(names.into_iter().collect());
+                    }
+                    Err(unanswered) if unanswered.cause == NoAnswer::Denied => {
+                        return Err(unanswered.error(owner).while_doing(&format!("volume {name}")));
+                    }
+                    Err(unanswered) => unanswered.why,
+                };
+                let owner = &owner.name;
+                if !may_be_up(&status, owner) {
+                    return Ok(Vec::new());
+                }
+                if poller.waited() > GONE_AFTER {
+                    let message = format!("volume {name} may be in use: {owner} is unreachable from this host: {why}");
+                    return Err(ErrorKind::Unavailable.error(message).next(format!(
+                        "repeat this on {owner}'s host, or disconnect all initiators first: `cluster unexport-volume {name}`"
+                    )));
+                }
+            }
+        })
+    }
+
+    /// Removes a gateway that is stopped and serves no volume.
+    pub fn remove_gateway<'a>(&'a self, name: &'a str) -> Operation<'a> {
+        Box::pin(async move {
+            let status = self.status_with_gateways().await?;
+            // On a secure cluster the removal revokes its certificate, so it cannot register again.
+            if state::is_up(&status, name) && !status.view.security.secure {
+                let error = ErrorKind::WrongState.error(format!("{name} is up"));
+                return Err(error.next("stop it first, or it will register again"));
+            }
+            let Err(error) = self.control.remove_gateway(name).await else { return Ok(()) };
+            let serves = |volume: &VolumeInfo| volume.is_served_by(name) || volume.session.owner() == Some(name);
+            let error = Error::control(&format!("removing {name}"), &error);
+            let error = error.narrowed(status.view.volumes.iter().any(serves), ErrorKind::InUse);
+            if error.kind == ErrorKind::InUse {
+                return Err(error.next("serve its volumes elsewhere (`cluster export-volume`), or unexport them"));
+            }
+            Err(error)
+        })
+    }
+}

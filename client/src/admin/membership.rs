@@ -1,0 +1,148 @@
+//! Removes members, and says what that would cost each volume.
+
+use std::time::Duration;
+
+use proto::cluster::*;
+use proto::id::NodeId;
+use proto::level::FeatureLevel;
+
+use super::error::require_level;
+use super::{Admin, Change, Error, ErrorKind, Operation, Result, state};
+use crate::control::ControlError;
+
+/// How long the members may take to carry out a committed change.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A request to remove a node or witness.
+#[derive(Clone, Debug, Default)]
+pub struct RemoveNode {
+    pub name: String,
+    /// Remove a node that still holds replicas.
+    pub force: bool,
+    /// With `force`, also if [`losses`] says that a volume may lose acknowledged writes.
+    pub accept_data_loss: bool,
+}
+
+/// What one mirror loses with a node's replicas.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MirrorLoss<'a> {
+    pub volume: &'a VolumeInfo,
+    /// The mirror's index in the stripe.
+    pub mirror: usize,
+    pub loss: Loss<'a>,
+}
+
+/// The kinds of [`MirrorLoss`], from worst to best.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Loss<'a> {
+    /// The mirror has no other replica.
+    AllData,
+    /// The mirror's other replicas are all stale.
+    LatestWrites { stale: Vec<&'a ReplicaInfo> },
+    /// Blocked regions are waiting for this node.
+    UnflushedWrites,
+    /// Other nodes have the mirror's data.
+    Redundancy { in_sync: Vec<&'a ReplicaInfo> },
+}
+
+/// The loss of each mirror that has a replica on the node.
+pub fn losses(view: &ClusterView, node: NodeId) -> Vec<MirrorLoss<'_>> {
+    let mut losses = Vec::new();
+    for volume in view.volumes.iter().filter(|volume| volume.state == VolumeState::Ready) {
+        for (index, mirror) in volume.mirrors.iter().enumerate() {
+            let (here, mut others): (Vec<_>, Vec<_>) = mirror.replicas.iter().partition(|it| it.node == node);
+            if here.is_empty() {
+                continue;
+            }
+            others.retain(|other| view.member(other.node).is_some());
+            let in_sync: Vec<_> = others.iter().copied().filter(|replica| mirror.is_in_sync(replica.id)).collect();
+            let loss = if others.is_empty() {
+                Loss::AllData
+            } else if in_sync.is_empty() {
+                Loss::LatestWrites { stale: others }
+            } else if here.iter().any(|replica| mirror.in_sync.awaited.contains(&replica.id)) {
+                Loss::UnflushedWrites
+            } else {
+                Loss::Redundancy { in_sync }
+            };
+            losses.push(MirrorLoss { volume, mirror: index, loss });
+        }
+    }
+    losses
+}
+
+/// The names of the volumes that may lose acknowledged writes.
+pub fn damaged_volumes(losses: &[MirrorLoss<'_>]) -> Vec<String> {
+    let damaged = losses.iter().filter(|mirror| !matches!(mirror.loss, Loss::Redundancy { .. }));
+    let mut names: Vec<String> = damaged.map(|mirror| mirror.volume.name.clone()).collect();
+    names.dedup();
+    names
+}
+
+/// The member of this name, in a cluster whose members and pools can change.
+pub fn removable_member<'a>(view: &'a ClusterView, name: &str) -> Result<&'a Member> {
+    require_level(view, FeatureLevel::MEMBERSHIP, "this command")?;
+    view.members.iter().find(|member| member.name == name).ok_or_else(|| {
+        let was_member = view.membership.removed.iter().any(|removed| removed.name == name);
+        let what = if was_member { format!("{name} has been removed") } else { format!("there is no node {name}") };
+        ErrorKind::NotFound.error(what).next("`cluster list-nodes` shows the members")
+    })
+}
+
+/// Converts an error of `attempt`, unless its text already names what was refused.
+pub(super) fn failed(attempt: &str, error: &ControlError) -> Error {
+    match error.refusal() {
+        Some(refusal @ Refusal::Invalid { .. }) => refusal.into(),
+        _ => Error::control(attempt, error),
+    }
+}
+
+/// Whether a volume that is not being deleted has a replica at the place.
+pub(super) fn holds_replicas(view: &ClusterView, place: &Place) -> bool {
+    let volumes = view.volumes.iter().filter(|volume| volume.state != VolumeState::Deleting);
+    let mut replicas = volumes.flat_map(|volume| &volume.mirrors).flat_map(MirrorInfo::kept);
+    replicas.any(|replica| place.covers(replica.node, &replica.pool))
+}
+
+impl Admin {
+    /// Removes a member, and returns a status in which another member has its vote.
+    pub fn remove_node(&self, request: RemoveNode) -> Operation<'_, ClusterStatus> {
+        Box::pin(async move {
+            let RemoveNode { name, force, accept_data_loss } = request;
+            let view = self.status().await?.view;
+            let id = removable_member(&view, &name)?.id;
+            let damaged = damaged_volumes(&losses(&view, id));
+            if force && !accept_data_loss && !damaged.is_empty() {
+                return Err(ErrorKind::NeedsConfirmation
+                    .error(format!("{name} was not removed, because {} would lose data", damaged.join(", ")))
+                    .next(format!(
+                        "if its disks survive, keep them and run `cluster join TOKEN --name {name} --pool POOL` on the \
+                         reinstalled host; otherwise bring it back and run `cluster drain-node {name}`, or accept the \
+                         loss with --yes"
+                    )));
+            }
+            let in_use = !force && holds_replicas(&view, &Place { node: id, pool: None });
+            let removed = self.control.remove_member(id, force).await;
+            removed.map_err(|error| failed(&format!("removing {name}"), &error).narrowed(in_use, ErrorKind::InUse))?;
+            self.wait_applied(Change::MemberRemoved(id)).await
+        })
+    }
+
+    pub(super) async fn wait_removed(&self, id: NodeId) -> Result<ClusterStatus> {
+        let mut poller = self.poller();
+        loop {
+            let status = poller.status().await?;
+            if status.view.member(id).is_none() {
+                return Ok(status);
+            }
+            if poller.waited() >= TIMEOUT {
+                let name = state::name(&status.view, id);
+                return Err(ErrorKind::TimedOut
+                    .error(format!("{name} keeps its vote, because no other member is ready to take it"))
+                    .next(
+                        "start the members that `cluster status` shows as down; the removal then completes by itself",
+                    ));
+            }
+        }
+    }
+}

@@ -1,0 +1,136 @@
+//! Every administrative operation on a cluster, for the command line and for any other front end.
+//!
+//! An operation is a method of [`Admin`]. It takes a typed request, reports its progress as [`Event`]s, and fails with an
+//! [`Error`] whose [`ErrorKind`] says what the caller can do next. It never prints, asks or handles signals.
+//!
+//! | Part | Job |
+//! |---|---|
+//! | `wait` | [`Admin::wait_applied`], and the one loop that polls the status |
+//! | [`state`] | pure questions about a status answer |
+//! | `choice` | which gateways serve a volume |
+//! | [`gateways`] | requests to gateways |
+//! | `volumes`, `exports`, `settings`, `resize`, `recover`, `access`, `keys`, `verify` | operations on a volume |
+//! | `healing`, `membership`, `pools`, `security`, `upgrade` | operations on the cluster |
+
+mod access;
+mod choice;
+mod error;
+mod event;
+mod exports;
+pub mod gateways;
+mod healing;
+mod keys;
+mod membership;
+mod pools;
+mod recover;
+mod resize;
+mod security;
+mod settings;
+pub mod state;
+mod upgrade;
+mod verify;
+mod volumes;
+mod wait;
+
+#[cfg(test)]
+mod tests;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use proto::cluster::{ClusterStatus, VolumeInfo};
+use proto::id::ClusterId;
+
+pub use self::access::{AccessChange, AllowInitiator, ListedSession, SessionList};
+pub use self::choice::{CallerHost, GatewayRequest, PartnerRequest, choose_gateway};
+pub use self::error::{Error, ErrorKind, Result};
+pub use self::event::{Event, Step, Warning};
+pub use self::exports::ExportVolume;
+pub use self::healing::{Estimator, JobRequest, Jobs, Remaining};
+pub use self::keys::{free_key_slot, remaining_key_slots};
+pub use self::membership::{Loss, MirrorLoss, RemoveNode, damaged_volumes, losses, removable_member};
+pub use self::pools::{AddPool, AddedPool};
+pub use self::recover::DataAtRisk;
+pub use self::resize::{NewSize, Resized};
+pub use self::upgrade::{Upgraded, complete_software, highest_level};
+pub use self::verify::{Difference, Found, volume_byte};
+pub use self::volumes::CreateVolume;
+pub use self::wait::{Change, POLL_INTERVAL};
+use crate::control::ControlClient;
+
+/// A running operation. Dropping it ends the wait, but does not undo what the cluster has accepted.
+///
+/// It is boxed so that it is compiled once, in this crate, and not again in every caller.
+pub type Operation<'a, T = ()> = BoxFuture<'a, Result<T>>;
+
+/// Administers one cluster. It is cheap to clone.
+#[derive(Clone)]
+pub struct Admin {
+    control: ControlClient,
+    cluster_id: ClusterId,
+    cluster_name: String,
+    file: Option<PathBuf>,
+    own_gateway: Option<String>,
+    listener: Arc<dyn Fn(Event) + Send + Sync>,
+}
+
+impl Admin {
+    /// Administers the cluster with this id. `name` is only for messages. Events are discarded.
+    pub fn new(control: ControlClient, id: ClusterId, name: &str) -> Self {
+        let listener = Arc::new(drop::<Event>);
+        Self { control, cluster_id: id, cluster_name: name.to_owned(), file: None, own_gateway: None, listener }
+    }
+
+    /// Names the file that describes the cluster, for messages.
+    #[must_use]
+    pub fn with_file(self, file: PathBuf) -> Self {
+        Self { file: Some(file), ..self }
+    }
+
+    /// Names the remote gateway on the caller's host. It is the default gateway for this caller, and for no other.
+    #[must_use]
+    pub fn with_own_gateway(self, own_gateway: Option<String>) -> Self {
+        Self { own_gateway, ..self }
+    }
+
+    /// Passes every event to `listener`. It runs inside the operation, so it should return quickly.
+    #[must_use]
+    pub fn with_listener(self, listener: impl Fn(Event) + Send + Sync + 'static) -> Self {
+        Self { listener: Arc::new(listener), ..self }
+    }
+
+    /// The cluster's status, confirmed by a quorum.
+    pub fn status(&self) -> Operation<'_, ClusterStatus> {
+        self.read_status(false)
+    }
+
+    /// Like [`Self::status`]. With `allow_stale`, one member's last known state stands in if there is no quorum.
+    pub fn read_status(&self, allow_stale: bool) -> Operation<'_, ClusterStatus> {
+        Box::pin(async move {
+            let status = self.control.status(allow_stale).await;
+            let status = status.map_err(|error| Error::control(&format!("cluster {}", self.cluster_name), &error))?;
+            if status.view.id == self.cluster_id {
+                return Ok(status);
+            }
+            let (wanted, found) = (self.cluster_id, format!("{} ({})", status.view.id, status.view.name));
+            let Some(file) = &self.file else {
+                return Err(ErrorKind::Invalid.error(format!("the members belong to cluster {found}, not {wanted}")));
+            };
+            let message = format!(
+                "{}: the file is for cluster {wanted}, but the members it lists belong to cluster {found}",
+                file.display()
+            );
+            Err(ErrorKind::Invalid.error(message).next("correct the file, or name another one with --config"))
+        })
+    }
+
+    /// The volume of this name.
+    pub fn volume<'a>(&'a self, name: &'a str) -> Operation<'a, VolumeInfo> {
+        Box::pin(async move { state::volume(&self.status().await?, name).cloned() })
+    }
+
+    fn emit(&self, event: Event) {
+        (self.listener)(event);
+    }
+}

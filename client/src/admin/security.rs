@@ -1,0 +1,40 @@
+//! Creates and revokes join tokens, and revokes admin identities.
+
+use proto::cluster::{Principal, TokenSpec};
+use proto::tls::Token;
+
+use super::{Admin, Error, ErrorKind, Operation};
+
+impl Admin {
+    /// Creates a join token. The cluster stores only its hash, so it cannot be shown again.
+    pub fn create_token(&self, spec: TokenSpec) -> Operation<'_, Token> {
+        Box::pin(async move {
+            let is_secure = self.status().await?.view.security.secure;
+            let created = self.control.create_token(&spec).await;
+            created
+                .map_err(|error| Error::control("creating a token", &error).narrowed(!is_secure, ErrorKind::WrongState))
+        })
+    }
+
+    /// Makes a token unusable. Hosts that have joined with it stay.
+    pub fn revoke_token<'a>(&'a self, id: &'a str) -> Operation<'a> {
+        Box::pin(async move {
+            let is_known = self.status().await?.view.security.tokens.iter().any(|token| token.id == id);
+            let Err(error) = self.control.revoke_token(id).await else { return Ok(()) };
+            Err(Error::control("revoking a token", &error).narrowed(!is_known, ErrorKind::NotFound))
+        })
+    }
+
+    /// Revokes an admin identity other than the caller's, and closes its connections.
+    pub fn revoke_admin<'a>(&'a self, name: &'a str) -> Operation<'a> {
+        Box::pin(async move {
+            if self.control.tls().principal() == Some(Principal::Admin(name.to_owned())) {
+                let error = ErrorKind::InUse.error(format!("this command runs as admin {name}"));
+                return Err(error.next("revoke it with another identity"));
+            }
+            let is_known = self.status().await?.view.security.admins.iter().any(|admin| admin == name);
+            let Err(error) = self.control.revoke_admin(name).await else { return Ok(()) };
+            Err(Error::control("revoking an admin", &error).narrowed(!is_known, ErrorKind::NotFound))
+        })
+    }
+}

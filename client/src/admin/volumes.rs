@@ -1,0 +1,239 @@
+//! Creates and deletes volumes.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use proto::cluster::*;
+use proto::id::VolumeId;
+use proto::level::FeatureLevel;
+use tokio::time::Instant;
+
+use super::choice::{CallerHost, Chooser};
+use super::error::require_level;
+use super::state::{self, is_member_up};
+use super::{Admin, Change, Error, ErrorKind, GatewayRequest, Operation, Result, Step};
+
+/// Timeout for nodes to create the next replica.
+const CREATE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long to keep waiting once all remaining replicas are on nodes that are down.
+const DOWN_TIMEOUT: Duration = Duration::from_secs(4);
+/// Timeout for nodes to delete the next replica.
+const FREE_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long nodes with LVM pools may take to create or delete the next replica: more than two LVM command timeouts.
+const LVM_STEP_TIMEOUT: Duration = Duration::from_secs(150);
+
+/// A request for a new volume.
+#[derive(Clone, Debug)]
+pub struct CreateVolume {
+    /// The volume. Its export and its partner are filled in from `gateways`.
+    pub spec: VolumeSpec,
+    /// `None` leaves the volume unexported.
+    pub gateways: Option<GatewayRequest>,
+    /// The caller will add key slots to the planned volume's options.
+    pub encrypted: bool,
+}
+
+impl Admin {
+    /// Chooses a new volume's gateways, and refuses what can be foreseen. It changes nothing, so a caller can ask for a
+    /// passphrase before it passes the result to [`Self::create_volume`].
+    pub fn plan_volume(&self, request: CreateVolume) -> Operation<'_, VolumeSpec> {
+        Box::pin(async move {
+            let attempt = format!("creating volume {}", request.spec.name);
+            let status = self.status_with_gateways().await.map_err(|error| error.while_doing(&attempt))?;
+            let host = self.caller_host(&status.view).await;
+            plan(&status, &host, request).map_err(|error| error.while_doing(&attempt))
+        })
+    }
+
+    /// Creates a volume, and waits until its replicas exist and any export is served.
+    ///
+    /// A partly created volume is removed if a node fails, or if `interrupt` completes with its cause. If only the export
+    /// fails, the volume remains.
+    pub fn create_volume<'a>(&'a self, spec: VolumeSpec, mut interrupt: BoxFuture<'a, &'a str>) -> Operation<'a> {
+        Box::pin(async move {
+            let (name, export) = (spec.name.clone(), spec.export.clone());
+            let attempt = format!("creating volume {name}");
+            let volume = match self.control.create_volume(spec).await {
+                Ok(volume) => volume.id,
+                Err(error) => return Err(self.with_closed_pools(Error::control(&attempt, &error)).await),
+            };
+            let created = tokio::select! {
+                created = self.wait_applied(Change::Created(volume)) => created.map(drop),
+                cause = &mut interrupt => Err(ErrorKind::Interrupted.error(format!("interrupted by {cause}"))),
+            };
+            if let Err(error) = created {
+                let error = error.while_doing(&attempt);
+                if let Err(why) = self.control.delete_volume(volume).await {
+                    return Err(error.and(&format!("; the partly created volume could not be removed ({why})")));
+                }
+                // The nodes free the space even if this wait fails.
+                let _ = self.wait_applied(Change::Deleted(volume)).await;
+                return Err(error.and("; the partly created volume was removed"));
+            }
+            let Some(gateway) = &export else { return Ok(()) };
+            tokio::select! {
+                served = self.wait_applied(Change::Exported { volume: &name, gateway }) => served.map(drop),
+                cause = &mut interrupt => {
+                    let message = format!("volume {name} exists; interrupted by {cause} before it was served");
+                    Err(ErrorKind::Interrupted.error(message))
+                }
+            }
+        })
+    }
+
+    /// A refusal for lack of space does not say why a pool has none.
+    async fn with_closed_pools(&self, error: Error) -> Error {
+        if !matches!(error.kind, ErrorKind::NoSpace | ErrorKind::Invalid) {
+            return error;
+        }
+        let Ok(ClusterStatus { view, .. }) = self.status().await else { return error };
+        let closed = view.pools.iter().filter(|pool| state::is_closed(&view, pool));
+        let problems = closed.flat_map(|pool| state::pool_problems(&view, pool));
+        problems.fold(error, |error, problem| error.and(&format!("\n  - {problem}")))
+    }
+
+    /// Refuses if an initiator is logged in to the volume, or a program has it open.
+    pub fn check_deletable<'a>(&'a self, volume: &'a VolumeInfo) -> Operation<'a> {
+        Box::pin(async move {
+            let status = self.status().await?;
+            if let Some(current) = status.view.volume(volume.id) {
+                state::check_no_library_client(&status, current)?;
+            }
+            let (name, users) = (&volume.name, self.initiators(volume).await?);
+            if users.is_empty() {
+                return Ok(());
+            }
+            let error = ErrorKind::InUse.error(format!("volume {name} is in use: {} is logged in", users.join(", ")));
+            Err(error.next(format!(
+                "log out there first, or it will log in to the next volume named {name} and write to that; `cluster \
+                 unexport-volume {name}` disconnects it"
+            )))
+        })
+    }
+
+    /// Closes and deletes a volume that no initiator uses. Its name is free at once, and its space after
+    /// [`Change::Deleted`].
+    pub fn delete_volume<'a>(&'a self, volume: &'a VolumeInfo) -> Operation<'a> {
+        Box::pin(async move {
+            self.check_deletable(volume).await?;
+            if volume.export.is_some() || volume.session.owner().is_some() {
+                self.unexport_volume(volume).await?;
+            }
+            let deleted = self.control.delete_volume(volume.id).await;
+            deleted.map(drop).map_err(|error| Error::control(&format!("deleting volume {}", volume.name), &error))
+        })
+    }
+
+    pub(super) async fn wait_created(&self, id: VolumeId) -> Result<ClusterStatus> {
+        let (mut poller, mut timer) = (self.poller(), ReplicaTimer::new(CREATE_TIMEOUT));
+        loop {
+            let status = poller.status().await?;
+            let Some(volume) = status.view.volume(id) else {
+                return Err(ErrorKind::Interrupted.error("the volume was deleted during creation"));
+            };
+            if volume.state != VolumeState::Creating {
+                return Ok(status);
+            }
+            let replicas: Vec<&ReplicaInfo> = volume.mirrors.iter().flat_map(|mirror| &mirror.replicas).collect();
+            if let Some((replica, failure)) = replicas.iter().find_map(|r| Some((r, r.failure.as_ref()?))) {
+                let place = state::place(&status.view, replica);
+                let error = ErrorKind::Failed.error(format!("{place} cannot create its replica: {failure}"));
+                return Err(error.next("repair or remove that pool, then create the volume again"));
+            }
+            let waiting: Vec<&ReplicaInfo> = replicas.iter().copied().filter(|replica| !replica.ready).collect();
+            if timer.has_expired(&status, &waiting) {
+                return Err(not_created(&status, &waiting));
+            }
+            let step = Step::CreatingReplicas { created: replicas.len() - waiting.len(), total: replicas.len() };
+            poller.progress.report_volume(&volume.name, step);
+        }
+    }
+
+    pub(super) async fn wait_freed(&self, id: VolumeId) -> Result<ClusterStatus> {
+        let (mut poller, mut timer) = (self.poller(), ReplicaTimer::new(FREE_TIMEOUT));
+        loop {
+            let status = poller.status().await?;
+            let Some(left) = status.view.volume(id) else { return Ok(status) };
+            let waiting: Vec<&ReplicaInfo> = left.mirrors.iter().flat_map(MirrorInfo::placed).collect();
+            if timer.has_expired(&status, &waiting) {
+                let Some(stuck) = waiting.into_iter().find(|replica| !is_down(&status, replica)) else {
+                    return Ok(status);
+                };
+                let (place, node) = (state::place(&status.view, stuck), state::name(&status.view, stuck.node));
+                let error = ErrorKind::TimedOut.error(format!("{place} has not deleted its replica"));
+                return Err(
+                    error.next(format!("repair that pool as `cluster show-node {node}` says; the node keeps trying"))
+                );
+            }
+        }
+    }
+}
+
+pub(super) fn plan(status: &ClusterStatus, host: &CallerHost, request: CreateVolume) -> Result<VolumeSpec> {
+    let CreateVolume { mut spec, gateways, encrypted } = request;
+    spec.export = None;
+    spec.options.failover.partner = None;
+    if let Some(gateways) = gateways {
+        let floating = spec.options.failover.floating_ip;
+        let (owner, partner) = Chooser { status, host, volume: None, floating }.choose(&gateways)?;
+        spec.export = Some(owner);
+        spec.options.failover.partner = partner;
+    }
+    if !is_default(&spec.options) {
+        require_level(&status.view, FeatureLevel::VOLUME_OPTIONS, "this option")?;
+    }
+    if encrypted {
+        require_level(&status.view, FeatureLevel::VOLUME_OPTIONS, "encryption")?;
+        if status.view.volume_named(&spec.name).is_some() {
+            let error = ErrorKind::AlreadyExists.error("it already exists");
+            return Err(error.next("choose another name, or delete the old one first"));
+        }
+    }
+    Ok(spec)
+}
+
+fn is_down(status: &ClusterStatus, replica: &ReplicaInfo) -> bool {
+    is_member_up(status, replica.node) == Some(false)
+}
+
+fn not_created(status: &ClusterStatus, waiting: &[&ReplicaInfo]) -> Error {
+    let describe = |replica: &&ReplicaInfo| {
+        let condition = match is_member_up(status, replica.node) {
+            Some(true) => "up",
+            Some(false) => "down",
+            None => "unknown",
+        };
+        format!("{} ({condition})", state::name(&status.view, replica.node))
+    };
+    let nodes = Vec::from_iter(waiting.iter().map(describe).collect::<BTreeSet<_>>());
+    ErrorKind::Unavailable
+        .error(format!("{} did not create their replicas", nodes.join(", ")))
+        .next("start them (`cluster list-nodes` shows them), then create the volume again")
+}
+
+/// Limits a wait for nodes to create or delete replicas.
+struct ReplicaTimer {
+    /// Restarts whenever the number of awaited replicas changes.
+    stall_limit: Duration,
+    awaited: usize,
+    changed: Instant,
+    all_down_since: Option<Instant>,
+}
+
+impl ReplicaTimer {
+    fn new(stall_limit: Duration) -> Self {
+        Self { stall_limit, awaited: 0, changed: Instant::now(), all_down_since: None }
+    }
+
+    fn has_expired(&mut self, status: &ClusterStatus, awaited: &[&ReplicaInfo]) -> bool {
+        if std::mem::replace(&mut self.awaited, awaited.len()) != awaited.len() {
+            self.changed = Instant::now();
+        }
+        let all_down = !awaited.is_empty() && awaited.iter().all(|replica| is_down(status, replica));
+        self.all_down_since = all_down.then(|| self.all_down_since.unwrap_or_else(Instant::now));
+        let uses_lvm = |pool: &Pool| state::is_lvm(pool) && awaited.iter().any(|replica| replica.node == pool.node);
+        let limit = if status.view.pools.iter().any(uses_lvm) { LVM_STEP_TIMEOUT } else { self.stall_limit };
+        self.changed.elapsed() > limit || self.all_down_since.is_some_and(|since| since.elapsed() > DOWN_TIMEOUT)
+    }
+}
