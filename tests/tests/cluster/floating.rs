@@ -1,9 +1,12 @@
-//! qemu on a floating address, while the gateways' hosts fail.
+//! Floating addresses: qemu while the gateways' hosts fail, and Elastic IPs with a mock of `aws`.
 
 use std::io::{BufRead, BufReader, Write};
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Instant;
 
+use client::initiator::{self, Options, Session, discover};
 use serde_json::Value;
 
 use crate::hosts::{Hosts, tokens};
@@ -12,6 +15,8 @@ use crate::support::*;
 const ADDRESS: &str = "10.0.0.50";
 const GATEWAYS: [&str; 2] = ["server2", "server3"];
 const BLOCKS: u32 = 16;
+const AWS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/aws");
+const ELASTIC_IPS: [&str; 3] = ["192.0.2.1", "192.0.2.2", "192.0.2.3"];
 
 /// One qemu-io process, which has to survive every failure.
 struct Qemu {
@@ -124,4 +129,100 @@ fn qemu_follows_the_floating_address_through_every_failure_of_a_gateway() {
 
     admin("export-volume tank --floating-ip none");
     wait_for("the address to go", || (!GATEWAYS.into_iter().any(holds)).then_some(()));
+}
+
+/// The private address with which the mock in `ec2` has associated an Elastic IP.
+fn translation(ec2: &Path, public: &str) -> Option<IpAddr> {
+    let mut files = std::fs::read_dir(ec2).unwrap().flatten();
+    let found = files.find(|file| std::fs::read_to_string(file.path()).is_ok_and(|text| text.trim() == public))?;
+    found.file_name().to_str()?.parse().ok()
+}
+
+#[test]
+fn aws_script_gives_each_elastic_ip_its_own_private_address() {
+    let Some(hosts) = Hosts::boot(1) else { return };
+    let ec2 = tempfile::tempdir().unwrap();
+    hosts.ok("server1", &format!("cp {AWS}/tests/mock-aws /run/bin/aws; ip route add default dev eth0"));
+    let run = |variable: &str, script: &str| {
+        let mock = format!("MOCK_EC2={} MOCK_ADDRESSES='10.0.0.1 10.0.0.11 10.0.0.12 10.0.0.13'", ec2.path().display());
+        hosts.run(
+            "server1",
+            &format!("export {mock} {variable}; move() {{ {AWS}/move-floating-ip $1 tank ''; }}; {script}"),
+        )
+    };
+    let (nat, [first, second, third]) = ("MD99_NAT_ADDRESSES='10.0.0.12 10.0.0.13'", ELASTIC_IPS);
+    let translations = || ELASTIC_IPS.map(|public| translation(ec2.path(), public).map(|ip| ip.to_string()));
+
+    // A gateway takes all its partner's volumes at once.
+    let moved = run(nat, &format!("move {first} & move {second}; wait $!"));
+    assert!(moved.status.success(), "{}", stderr(&moved));
+    let before = translations();
+    let mut used: Vec<_> = before.iter().flatten().collect();
+    used.sort();
+    assert_eq!(used, ["10.0.0.12", "10.0.0.13"]);
+    assert!(run(nat, &format!("move {second}; move {first}")).status.success());
+    let refused = run(nat, &format!("move {third}"));
+    assert!(!refused.status.success() && stderr(&refused).contains("floating_nat_addresses"), "{}", stderr(&refused));
+    assert_eq!(translations(), before, "neither a repeat nor a refusal changes anything");
+
+    for (variable, expected) in [("", "10.0.0.1"), ("MD99_PORTAL_ADDRESS=10.0.0.11", "10.0.0.11")] {
+        assert!(run(variable, &format!("move {third}")).status.success());
+        assert_eq!(translations()[2].as_deref(), Some(expected));
+    }
+}
+
+/// The test plays the cloud's NAT: it connects to the private address with which the Elastic IP is associated.
+#[test]
+fn reservation_holder_keeps_its_access_when_an_elastic_ip_moves() {
+    let Some(hosts) = Hosts::boot(3) else { return };
+    let (ec2, public) = (tempfile::tempdir().unwrap(), ELASTIC_IPS[0]);
+    hosts.ok("server1", "cluster init --pool /run/pool");
+    let admin = |words: &str| hosts.ok("server1", &format!("cluster {words}"));
+    // The second gateway's portal covers its NAT address, and the first has to listen there separately.
+    for (host, number, portal) in [("server2", 2, "10.0.0.2"), ("server3", 3, "0.0.0.0")] {
+        let token = &tokens(&admin("create-token --role client"))[0];
+        hosts.ok(host, &format!("cluster join {token} --gateway --no-vote --no-service --portal {portal}:3260"));
+        let script = format!(
+            r#"ip address add 10.0.0.2{number}/24 dev eth0
+            ip route add default dev eth0
+            cp {AWS}/tests/mock-aws /run/bin/aws
+            echo 'floating_ip_command = "{AWS}/move-floating-ip"' >>/etc/md99/gateway.toml
+            echo 'floating_nat_addresses = ["10.0.0.2{number}"]' >>/etc/md99/gateway.toml
+            export MOCK_EC2={} MOCK_ADDRESSES='10.0.0.{number} 10.0.0.2{number}'
+            cluster gateway --config /etc/md99/gateway.toml >>$LOGS/{host}.log 2>&1 & echo $! >/run/pid"#,
+            ec2.path().display()
+        );
+        hosts.ok(host, &script);
+    }
+    let status = || serde_json::from_str::<Value>(&stdout(&hosts.run("server1", "cluster status --json"))).unwrap();
+    wait_for("the gateways", || status()["gateways"].as_array().filter(|all| all.len() == 2).map(drop));
+    wait_for("health", || (status()["health"] == "HEALTHY").then_some(()));
+    admin("create-volume tank --size 8M --replicas 1 --stripes 1 --gateway server2 --gateway server3");
+    admin("allow-initiator tank '*'");
+    admin(&format!("export-volume tank --floating-ip {public}/32"));
+
+    // Only this thread is in the client's network.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let log_in = |previous: Option<SocketAddr>| {
+        wait_for("a login through the Elastic IP", || {
+            let portal =
+                Some(SocketAddr::new(translation(ec2.path(), public)?, 3260)).filter(|it| Some(*it) != previous)?;
+            let session = runtime.block_on(Session::connect(portal, &Options::new(client::iscsi::iqn("tank"))));
+            Some((portal, session.ok()?))
+        })
+    };
+    let (first_portal, session) = log_in(None);
+    // REGISTER the key 7, and RESERVE as write exclusive.
+    for (action, keys) in [(0, [0, 7, 0]), (1, [7, 0, 0])] {
+        let list = keys.map(u64::to_be_bytes).concat().into();
+        let command = initiator::Command::new(&[0x5f, action, 1, 0, 0, 0, 0, 0, 24]).output(list);
+        runtime.block_on(session.checked(command)).unwrap();
+    }
+    hosts.ok("server2", "kill -KILL $(cat /run/pid)");
+    let (portal, session) = log_in(Some(first_portal));
+    runtime.block_on(session.write(0, vec![1; 512].into(), true)).expect("the holder may write");
+
+    let addresses = |portal| runtime.block_on(discover(portal)).unwrap().remove(0).addresses;
+    assert_eq!(addresses(portal), [format!("{public}:3260,3")]);
+    assert_eq!(addresses("10.0.0.3:3260".parse().unwrap())[0], "10.0.0.3:3260,2", "the own portal keeps its tag");
 }

@@ -41,6 +41,7 @@ struct State {
     routes: BTreeMap<String, Route>,
     pending: PendingTargets,
     advertised: Option<String>,
+    nat_addresses: Vec<IpAddr>,
     conflicts: Conflicts,
 }
 
@@ -131,6 +132,13 @@ impl Registry {
     /// Makes SendTargets give `portal` (`host:port`) instead of the local address, for a portal behind NAT.
     pub fn advertise(&self, portal: String) {
         self.state().advertised = Some(portal);
+    }
+
+    /// Sets the local addresses to which a cloud translates floating addresses. A login at any of them belongs to the
+    /// floating portal group, if its target has one.
+    #[doc(hidden)]
+    pub fn set_nat_addresses(&self, addresses: Vec<IpAddr>) {
+        self.state().nat_addresses = addresses;
     }
 
     /// The TargetAddress for a connection to the address `local`.
@@ -231,26 +239,35 @@ pub(super) struct SeenFrom<'a> {
 
 impl SeenFrom<'_> {
     /// The names that discovery lists for an initiator. They include expected targets, because initiators forget or log
-    /// out of unlisted ones. A floating address lists only its own target, because it moves with that one.
+    /// out of unlisted ones. A floating address lists only its own target, because it moves with that one. A NAT
+    /// address lists every target that it may stand for.
     pub(super) fn names(&self, initiator: &str) -> BTreeSet<String> {
         let state = self.registry.state();
         let pending = match &state.pending {
             PendingTargets::Any => None,
             PendingTargets::These(names) => Some(names),
         };
-        let floating = state.routes.iter().find(|(_, route)| route.tag(self.local.ip()) == Some(FLOATING_TAG));
+        let is_floating = |route: &Route| route.floating_at(self.local.ip(), &state.nat_addresses).is_some();
+        let lists_all = !state.routes.values().any(is_floating);
         let is_listed = |name: &&String| {
-            floating.is_none_or(|(only, _)| only == *name) && self.registry.table.lists(name, initiator, self.peer)
+            (lists_all || state.routes.get(*name).is_some_and(is_floating))
+                && self.registry.table.lists(name, initiator, self.peer)
         };
         let names = state.targets.keys().chain(state.fronts.keys()).chain(pending.into_iter().flatten());
         names.filter(is_listed).cloned().collect()
     }
 
+    /// A target's floating address, if this connection came through it.
+    fn floating_address(&self, target: &str) -> Option<IpAddr> {
+        let state = self.registry.state();
+        state.routes.get(target)?.floating_at(self.local.ip(), &state.nat_addresses)
+    }
+
     /// A target's TargetAddress values: this portal's, and then the other gateway's.
     pub(super) fn addresses(&self, target: &str) -> Vec<String> {
         let tag = self.portal_group(target).unwrap_or(self.registry.portal_group_tag);
-        if tag == FLOATING_TAG {
-            return vec![format!("{},{tag}", self.local)];
+        if let Some(floating) = self.floating_address(target) {
+            return vec![format!("{},{tag}", SocketAddr::new(floating, self.local.port()))];
         }
         let mut addresses = vec![format!("{},{tag}", self.registry.address(self.local))];
         if let Some(Route::Here { other, .. }) = self.registry.state().routes.get(target) {
@@ -275,7 +292,8 @@ impl Targets for SeenFrom<'_> {
     }
 
     fn portal_group(&self, target: &str) -> Option<u16> {
-        self.registry.state().routes.get(target)?.tag(self.local.ip())
+        let state = self.registry.state();
+        state.routes.get(target)?.tag(self.local.ip(), &state.nat_addresses)
     }
 
     fn redirect(&self, target: &str) -> Option<String> {

@@ -17,7 +17,7 @@ pub enum Route {
         /// A connection to this local address belongs to the floating portal group.
         floating: Option<IpAddr>,
     },
-    /// The owner's TargetAddress.
+    /// Another gateway serves the target, and logins are redirected to this TargetAddress.
     Elsewhere(String),
 }
 
@@ -49,13 +49,17 @@ impl Route {
         routes.collect()
     }
 
+    /// The floating address, if a connection to the address `local` came through it. A cloud translates floating addresses
+    /// to `nat_addresses`.
+    pub(super) fn floating_at(&self, local: IpAddr, nat_addresses: &[IpAddr]) -> Option<IpAddr> {
+        let Self::Here { floating, .. } = self else { return None };
+        floating.filter(|floating| *floating == local || nat_addresses.contains(&local))
+    }
+
     /// The portal group of a connection to the address `local`.
-    pub(super) fn tag(&self, local: IpAddr) -> Option<u16> {
-        match self {
-            Self::Here { floating, .. } if *floating == Some(local) => Some(FLOATING_TAG),
-            Self::Here { tag, .. } => Some(*tag),
-            Self::Elsewhere(_) => None,
-        }
+    pub(super) fn tag(&self, local: IpAddr, nat_addresses: &[IpAddr]) -> Option<u16> {
+        let Self::Here { tag, .. } = self else { return None };
+        Some(if self.floating_at(local, nat_addresses).is_some() { FLOATING_TAG } else { *tag })
     }
 
     /// The TargetAddress to which a login at `local` is redirected. Gateways on different hosts can have the same loopback

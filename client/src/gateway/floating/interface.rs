@@ -2,16 +2,13 @@
 
 use std::net::IpAddr;
 use std::path::Path;
-use std::process::Stdio;
 use std::time::Duration;
 
 use ipnet::IpNet;
 use serde::Deserialize;
 
-/// A program that runs longer is killed.
-const TIMEOUT: Duration = Duration::from_secs(60);
-/// Characters of a program's error output that are reported.
-const MAX_ERROR: usize = 160;
+use super::program::run;
+
 const IP: &str = "ip";
 
 /// An entry of `ip -json address`.
@@ -43,7 +40,7 @@ struct Address {
 impl Interface {
     /// The interface whose network contains `floating`.
     pub async fn for_address(floating: IpNet) -> Result<Option<Self>, String> {
-        choose(&run(Path::new(IP), &["-json", "address", "show"]).await?, floating)
+        choose(&run(Path::new(IP), &["-json", "address", "show"], &[]).await?, floating)
     }
 
     /// The Ethernet address, if it has one.
@@ -57,14 +54,14 @@ impl Interface {
         let mut args = vec!["address", "replace", &text, "dev", &self.name, "noprefixroute"];
         args.extend(["valid_lft", &seconds, "preferred_lft", "0"]);
         args.extend(address.addr().is_ipv6().then_some("nodad"));
-        run(Path::new(IP), &args).await.map(drop).map_err(|why| match why.contains("not permitted") {
+        run(Path::new(IP), &args, &[]).await.map(drop).map_err(|why| match why.contains("not permitted") {
             true => "it lacks CAP_NET_ADMIN; install the drop-in floating-ip.conf, as the manual describes".into(),
             false => why,
         })
     }
 
     pub async fn remove(&self, address: IpNet) -> Result<(), String> {
-        run(Path::new(IP), &["address", "delete", &address.to_string(), "dev", &self.name]).await.map(drop)
+        run(Path::new(IP), &["address", "delete", &address.to_string(), "dev", &self.name], &[]).await.map(drop)
     }
 }
 
@@ -80,22 +77,6 @@ fn choose(listing: &str, floating: IpNet) -> Result<Option<Interface>, String> {
         known.local != ip && IpNet::new(known.local, known.prefixlen).is_ok_and(|net| net.contains(&ip))
     };
     Ok(all.into_iter().find(|interface| interface.addr_info.iter().any(is_near)))
-}
-
-/// Runs a program without a shell, and returns its output. Dropping the future kills it.
-pub(super) async fn run(program: &Path, args: &[&str]) -> Result<String, String> {
-    let failed = |why: String| format!("{} {why}", program.display());
-    let mut command = tokio::process::Command::new(program);
-    command.args(args).env("LC_ALL", "C").stdin(Stdio::null()).kill_on_drop(true);
-    let output = tokio::time::timeout(TIMEOUT, command.output())
-        .await
-        .map_err(|_| failed(format!("did not finish within {} s", TIMEOUT.as_secs())))?
-        .map_err(|error| failed(format!("could not be started: {error}")))?;
-    if output.status.success() {
-        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
-    }
-    let said: String = String::from_utf8_lossy(&output.stderr).trim().chars().take(MAX_ERROR).collect();
-    Err(failed(format!("failed ({}): {said}", output.status)))
 }
 
 #[cfg(test)]

@@ -4,9 +4,11 @@
 
 mod announce;
 mod interface;
+mod nat;
+mod program;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -17,7 +19,8 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-use self::interface::{Interface, run};
+use self::interface::Interface;
+use self::nat::Nat;
 use super::Shared;
 use crate::iscsi::server::Portal;
 
@@ -37,6 +40,7 @@ pub(super) struct Problems(Mutex<BTreeMap<(VolumeId, Step), String>>);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Step {
     Address,
+    Reservations,
     Command,
 }
 
@@ -70,16 +74,29 @@ impl Holder {
 
 /// Holds the addresses of the leased volumes, and releases them all once `stop` completes. `portal` is the address of the
 /// gateway's own portal.
-pub(super) async fn follow(shared: Arc<Shared>, portal: SocketAddr, stop: impl Future<Output = ()>) {
-    let mut held = BTreeMap::new();
-    tokio::select! {
-        () = keep_up(&shared, portal, &mut held) => {}
-        () = stop => {}
+pub(super) fn follow(
+    shared: Arc<Shared>,
+    portal: SocketAddr,
+    stop: impl Future<Output = ()>,
+) -> impl Future<Output = ()> {
+    // The portal must know these addresses before it admits the first login.
+    let nat = Arc::new(Nat::new(shared.config.floating_nat_addresses.clone(), portal, shared.registry.clone()));
+    async move {
+        let mut held = BTreeMap::new();
+        tokio::select! {
+            () = keep_up(&shared, portal, &nat, &mut held) => {}
+            () = stop => {}
+        }
+        futures::future::join_all(held.into_values().map(Holder::release)).await;
     }
-    futures::future::join_all(held.into_values().map(Holder::release)).await;
 }
 
-async fn keep_up(shared: &Arc<Shared>, portal: SocketAddr, held: &mut BTreeMap<Floating, Holder>) {
+/// Whether a listener on `portal` also accepts connections to `ip`.
+fn covers(portal: SocketAddr, ip: IpAddr) -> bool {
+    portal.ip().is_unspecified() && (portal.is_ipv6() || ip.is_ipv4())
+}
+
+async fn keep_up(shared: &Arc<Shared>, portal: SocketAddr, nat: &Arc<Nat>, held: &mut BTreeMap<Floating, Holder>) {
     let mut leased = shared.leased.subscribe();
     // A gateway has a view before it has a lease.
     drop(leased.wait_for(|leased| !leased.is_empty()).await);
@@ -97,7 +114,7 @@ async fn keep_up(shared: &Arc<Shared>, portal: SocketAddr, held: &mut BTreeMap<F
         for floating in wanted {
             held.entry(floating.clone()).or_insert_with(|| {
                 let (keep, released) = watch::channel(());
-                Holder(keep, tokio::spawn(hold(shared.clone(), floating, portal, released)))
+                Holder(keep, tokio::spawn(hold(shared.clone(), floating, portal, nat.clone(), released)))
             });
         }
         tokio::select! {
@@ -107,29 +124,47 @@ async fn keep_up(shared: &Arc<Shared>, portal: SocketAddr, held: &mut BTreeMap<F
     }
 }
 
-async fn hold(shared: Arc<Shared>, floating: Floating, portal: SocketAddr, mut released: watch::Receiver<()>) {
+async fn hold(
+    shared: Arc<Shared>,
+    floating: Floating,
+    portal: SocketAddr,
+    nat: Arc<Nat>,
+    mut released: watch::Receiver<()>,
+) {
     let report = |step: Step, outcome: Result<(), String>| {
         let mut problems = shared.floating_problems.all();
         let Err(why) = outcome else { return drop(problems.remove(&(floating.volume, step))) };
-        let why = format!("{} cannot take the floating address {}: {why}", shared.config.name, floating.address);
+        let (gateway, address) = (&shared.config.name, floating.address);
+        let why = match step {
+            Step::Address | Step::Command => format!("{gateway} cannot take the floating address {address}: {why}"),
+            Step::Reservations => {
+                format!("{gateway} cannot recognise logins through the floating address {address}, {why}")
+            }
+        };
         if problems.insert((floating.volume, step), why.clone()).as_ref() != Some(&why) {
             tracing::warn!(volume = floating.name, "{why}");
         }
     };
-    let mut local = Local { shared: &shared, address: floating.address, portal, interface: None, listener: None };
+    let mut local =
+        Local { shared: &shared, address: floating.address, portal, nat: &nat, interface: None, listener: None };
     let renew = async {
         let mut announced = 0;
         loop {
             let outcome = local.renew(announced < ANNOUNCEMENTS).await;
             announced = if outcome.is_ok() { announced.saturating_add(1) } else { 0 };
+            let is_translated = outcome.is_ok() && local.interface.is_none();
             report(Step::Address, outcome);
+            report(
+                Step::Reservations,
+                if is_translated { check_reservations(&shared, &nat, floating.volume) } else { Ok(()) },
+            );
             sleep(RENEWAL_INTERVAL).await;
         }
     };
     let command = async {
         let Some(program) = &shared.config.floating_ip_command else { return std::future::pending().await };
         loop {
-            let outcome = move_here(program, &floating).await;
+            let outcome = move_here(program, &floating, &nat).await;
             let pause = if outcome.is_ok() { COMMAND_INTERVAL } else { COMMAND_RETRY };
             report(Step::Command, outcome);
             sleep(pause).await;
@@ -141,14 +176,26 @@ async fn hold(shared: Arc<Shared>, floating: Floating, portal: SocketAddr, mut r
         _ = released.changed() => {}
     }
     local.release().await;
-    [Step::Address, Step::Command].into_iter().for_each(|step| report(step, Ok(())));
+    [Step::Address, Step::Reservations, Step::Command].into_iter().for_each(|step| report(step, Ok(())));
+}
+
+fn check_reservations(shared: &Shared, nat: &Nat, volume: VolumeId) -> Result<(), String> {
+    if shared.views.get().is_some_and(|views| views.borrow().volume(volume).is_some_and(|it| nat.endangers(it))) {
+        return Err(
+            "so their reservations will not survive a failover; next: set floating_nat_addresses on both gateways"
+                .into(),
+        );
+    }
+    Ok(())
 }
 
 /// Runs `floating_ip_command`.
-async fn move_here(program: &Path, floating: &Floating) -> Result<(), String> {
+async fn move_here(program: &Path, floating: &Floating, nat: &Nat) -> Result<(), String> {
     let interface = Interface::for_address(floating.address).await.ok().flatten();
     let interface = interface.as_ref().map_or("", |interface| &interface.name);
-    run(program, &[&floating.address.addr().to_string(), &floating.name, interface]).await.map(drop)
+    program::run(program, &[&floating.address.addr().to_string(), &floating.name, interface], &nat.variables())
+        .await
+        .map(drop)
 }
 
 /// The address on this host.
@@ -156,6 +203,7 @@ struct Local<'a> {
     shared: &'a Shared,
     address: IpNet,
     portal: SocketAddr,
+    nat: &'a Nat,
     interface: Option<Interface>,
     listener: Option<JoinHandle<()>>,
 }
@@ -172,7 +220,7 @@ impl Local<'_> {
         let interface = match &self.interface {
             Some(interface) => interface,
             // The cloud translates such an address, and only the command moves it.
-            None if self.shared.config.floating_ip_command.is_some() => return Ok(()),
+            None if self.shared.config.floating_ip_command.is_some() => return self.nat.listen(),
             None => return Err("no interface is on its network; choose another address".into()),
         };
         if let Err(why) = interface.add(self.address, LIFETIME).await {
@@ -181,8 +229,7 @@ impl Local<'_> {
             return Err(why);
         }
         let ip = self.address.addr();
-        let is_covered = self.portal.ip().is_unspecified() && (self.portal.is_ipv6() || ip.is_ipv4());
-        if self.listener.is_none() && !is_covered {
+        if self.listener.is_none() && !covers(self.portal, ip) {
             let addr = SocketAddr::new(ip, self.portal.port());
             let portal = Portal::bind(addr, self.shared.registry.clone());
             let portal = portal.map_err(|error| format!("cannot listen on {addr}: {error}"))?;
