@@ -10,8 +10,9 @@ use crate::support::*;
 
 const TOOL: &str = "iscsi-test-cu";
 const MAX_SKIPPED: usize = 25;
-/// This test ends by sleeping for a minute, so it runs once, beside all the others.
-const SLEEPER: &str = "Sanitize.Reset";
+/// A known difference, which is not run. The test fails if its overwrite ends within 3 s. Otherwise it never ends: it sleeps
+/// through the target's pings, logs in again for each poll, and takes the new session's unit attention for an error.
+const NEEDS_SLOW_SANITIZE: &str = "Sanitize.Reset";
 /// Tests that fail because they expect what SBC forbids. The first asks for the status of LBA 9, and expects a descriptor
 /// that begins at LBA 16. The second sends a pattern of FFh with UNMAP, and expects to read zeroes.
 const CONTRADICT_SBC: [&str; 2] = ["GetLBAStatus.UnmapSingle", "WriteSame10.UnmapUntilEnd"];
@@ -88,68 +89,69 @@ fn create(cluster: &TestCluster, name: &str, flags: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn libiscsi_suite_passes_with_all_nodes_and_with_one_dead() {
+fn libiscsi_suite_passes_at_the_owner() {
+    check_suite(0, None);
+}
+
+#[test]
+fn libiscsi_suite_passes_at_the_partner_with_a_dead_node() {
+    check_suite(1, Some("node-2"));
+}
+
+/// Runs the whole suite. Most tests use only the first URL, which is that of the gateway with the index `first`.
+fn check_suite(first: usize, dead_node: Option<&str>) {
     if !have(TOOL) {
         return;
     }
     let listed = tool(&["-l"]);
     let names = listed.lines().filter_map(|line| line.strip_prefix("ALL.")).filter(|name| name.contains('.'));
-    let tests: Vec<String> = names.map(str::to_owned).collect();
+    let tests: Vec<String> = names.filter(|name| *name != NEEDS_SLOW_SANITIZE).map(str::to_owned).collect();
     assert!(tests.len() > 200, "{listed}");
     let (sanitize, others): (Vec<_>, Vec<_>) = tests.iter().partition(|test| test.starts_with("Sanitize."));
     // With two URLs, `Sanitize.Reservations` leaves a RESERVE on its second session, so those tests each get a process.
-    let mut patterns: Vec<_> = sanitize.iter().map(|test| test.as_str()).filter(|test| *test != SLEEPER).collect();
+    let mut patterns: Vec<_> = sanitize.iter().map(|test| test.as_str()).collect();
     patterns.extend(others.iter().filter_map(|test| test.split('.').next()));
     patterns.dedup();
 
-    // Each round sends some 55,000 commands, mostly one at a time, so the disk must not be in their way.
-    let cluster = TestCluster::up(&["--gateways", "2", "--io", "buffered"]);
+    // The suite sends some 55,000 commands, mostly one at a time, so the disk must not be in their way.
+    let cluster = TestCluster::three_nodes(&["--gateways", "2", "--io", "buffered"]);
     // Several tests sleep, so three volumes are tested at once.
     let volumes = ["one", "two", "three"].map(|name| create(&cluster, name, &[]));
-    // The limit keeps the overwrite running for as long as the test looks at it, also on a busy machine.
-    let slept = create(&cluster, "slept", &["--bandwidth-limit", "3MiB"]);
     let protected = create(&cluster, "protected", &["--read-only"]);
-    // Most tests use only the first URL, which is that of the gateway `first`.
-    let round = |first: usize| {
-        let work = |lane: usize| {
-            let mut verdicts = Verdicts::new();
-            for pattern in patterns.iter().copied().filter(|pattern| lane_of(pattern) == lane) {
-                let urls = if pattern == "ReadOnly" { &protected } else { &volumes[lane] };
-                let urls = [urls[first].clone(), urls[1 - first].clone()];
-                if pattern == "MultipathIO" {
-                    // One of its tests expects zeroes in a block that it does not initialise.
-                    run(&tests, "Sanitize.BlockErase", &urls);
-                }
-                verdicts.extend(run(&tests, pattern, &urls));
+    if let Some(node) = dead_node {
+        cluster.kill(node);
+    }
+    let work = &|lane: usize| {
+        let mut verdicts = Verdicts::new();
+        for pattern in patterns.iter().copied().filter(|pattern| lane_of(pattern) == lane) {
+            let urls = if pattern == "ReadOnly" { &protected } else { &volumes[lane] };
+            let urls = [urls[first].clone(), urls[1 - first].clone()];
+            if pattern == "MultipathIO" {
+                // One of its tests expects zeroes in a block that it does not initialise.
+                run(&tests, "Sanitize.BlockErase", &urls);
             }
-            verdicts
-        };
-        std::thread::scope(|scope| {
-            let workers = [0, 1, 2].map(|lane| scope.spawn(move || work(lane)));
-            workers.into_iter().flat_map(|worker| worker.join().unwrap()).collect::<Verdicts>()
-        })
+            verdicts.extend(run(&tests, pattern, &urls));
+        }
+        verdicts
     };
-    let (healthy, degraded) = std::thread::scope(|scope| {
-        let sleeper = scope.spawn(|| run(&tests, SLEEPER, &slept));
-        let mut healthy = round(0);
-        cluster.kill("node-2");
-        let degraded = round(1);
-        healthy.extend(sleeper.join().unwrap());
-        (healthy, degraded)
+    let verdicts: Verdicts = std::thread::scope(|scope| {
+        let workers = [0, 1, 2].map(|lane| scope.spawn(move || work(lane)));
+        workers.into_iter().flat_map(|worker| worker.join().unwrap()).collect()
     });
-    assert_eq!(healthy.len(), tests.len());
+    assert_eq!(verdicts.len(), tests.len());
 
     let manual = include_str!("../../../docs/scsi.md").split("## Not offered").nth(1).expect("the manual lists them");
-    for (round, verdicts) in [("all nodes", healthy), ("one node dead", degraded)] {
-        let is_excused =
-            |test: &str| NOT_OFFERED.iter().any(|(start, why)| test.starts_with(start) && manual.contains(why));
-        let wrong = verdicts.iter().filter(|(test, verdict)| match verdict {
-            Verdict::Passed => false,
-            Verdict::Skipped => !is_excused(test),
-            Verdict::Failed(_) => !CONTRADICT_SBC.contains(&test.as_str()),
-        });
-        assert_eq!(wrong.collect::<Vec<_>>(), [], "with {round}");
-        let skipped = verdicts.values().filter(|verdict| **verdict == Verdict::Skipped).count();
-        assert!(skipped <= MAX_SKIPPED, "{skipped} tests were skipped with {round}");
+    for difference in CONTRADICT_SBC.iter().chain([&NEEDS_SLOW_SANITIZE]) {
+        assert!(manual.contains(&format!("| `{difference}` |")), "the manual does not list {difference}");
     }
+    let is_excused =
+        |test: &str| NOT_OFFERED.iter().any(|(start, why)| test.starts_with(start) && manual.contains(why));
+    let wrong = verdicts.iter().filter(|(test, verdict)| match verdict {
+        Verdict::Passed => false,
+        Verdict::Skipped => !is_excused(test),
+        Verdict::Failed(_) => !CONTRADICT_SBC.contains(&test.as_str()),
+    });
+    assert_eq!(wrong.collect::<Vec<_>>(), []);
+    let skipped = verdicts.values().filter(|verdict| **verdict == Verdict::Skipped).count();
+    assert!(skipped <= MAX_SKIPPED, "{skipped} tests were skipped");
 }

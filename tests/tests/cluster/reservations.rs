@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use client::initiator::{Command, Error, Options, Session};
 use client::iscsi::iqn;
+use client::iscsi::pdu::request::Function;
 use client::scsi::status;
 
 use crate::support::*;
@@ -18,14 +19,7 @@ const TYPE: u8 = 5;
 /// Logs in to a gateway, and waits for it to serve the volume. A host always has the same ISID.
 async fn log_in(cluster: &TestCluster, volume: &str, host: &str, gateway: &str) -> Session {
     let options = Options { initiator: format!("iqn.2026-11.io.md99:{host}"), ..Options::new(iqn(volume)) };
-    let (portal, until) = (cluster.portal(gateway), std::time::Instant::now() + WAIT_TIMEOUT);
-    loop {
-        match Session::connect(portal, &options).await {
-            Ok(session) => return session,
-            Err(error) => assert!(std::time::Instant::now() < until, "{host} at {gateway}: {error}"),
-        }
-        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-    }
+    wait_login(cluster.portal(gateway), &options).await
 }
 
 async fn paths(cluster: &TestCluster, host: &str) -> [Session; 2] {
@@ -118,10 +112,10 @@ async fn reservations_survive_the_owner_and_two_nodes_and_fence_both_paths() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn volume_has_4096_byte_blocks_and_becomes_read_only_under_a_session() {
-    let cluster = TestCluster::up(&[]);
+    let cluster = TestCluster::one_node(&[]);
     let refused = cluster.fails(&["create-volume", VOLUME, "--size", "64MiB", "--block-size", "1024"], 2);
     assert!(refused.contains("512 or 4096"), "{refused}");
-    cluster.ok(&["create-volume", VOLUME, "--size", "64MiB", "--block-size", "4096"]);
+    cluster.ok(&["create-volume", VOLUME, "--size", "64MiB", "--replicas", "1", "--block-size", "4096"]);
     let session = log_in(&cluster, VOLUME, "a", GATEWAYS[0]).await;
     let capacity = session.read_capacity16().await.unwrap();
     assert_eq!((capacity.blocks, capacity.block_len), (16_384, 4096));
@@ -139,4 +133,31 @@ async fn volume_has_4096_byte_blocks_and_becomes_read_only_under_a_session() {
     while let Err(error) = write().await {
         assert!(std::time::Instant::now() < until, "{error}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sanitize_continues_through_resets_and_a_logout() {
+    const IN_PROGRESS: (u8, u16) = (2, 0x041b);
+    let cluster = TestCluster::one_node(&[]);
+    // Under this limit the overwrite would take an hour.
+    cluster.ok(&["create-volume", VOLUME, "--size", "16MiB", "--replicas", "1", "--bandwidth-limit", "4KiB"]);
+    let session = log_in(&cluster, VOLUME, "a", GATEWAYS[0]).await;
+    // OVERWRITE with IMMED: one pass of the byte 5Ah.
+    let overwrite = Command::new(&[0x48, 0x81, 0, 0, 0, 0, 0, 0, 5]).output(vec![1, 0, 0, 1, 0x5a].into());
+    session.checked(overwrite).await.unwrap();
+    for function in [Function::AbortTaskSet, Function::LunReset, Function::TargetWarmReset] {
+        assert_eq!(session.manage(function, u32::MAX).await.unwrap(), 0, "{function:?}");
+    }
+    session.logout().await.unwrap();
+
+    let session = log_in(&cluster, VOLUME, "a", GATEWAYS[0]).await;
+    let test_unit_ready = async || session.execute(Command::new(&[0])).await.unwrap().sense_code();
+    assert_eq!([test_unit_ready().await, test_unit_ready().await], [(6, 0x2900), IN_PROGRESS]);
+    cluster.ok(&["set-volume", VOLUME, "--bandwidth-limit", "none"]);
+    let until = std::time::Instant::now() + WAIT_TIMEOUT;
+    while test_unit_ready().await == IN_PROGRESS {
+        assert!(std::time::Instant::now() < until, "the overwrite does not finish");
+        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+    }
+    assert_eq!(session.read((16 << 20) / 512 - 1, 1).await.unwrap(), sector(0x5a));
 }
