@@ -112,7 +112,7 @@ impl Pending {
     }
 }
 
-struct Nexus {
+struct FrontHalf {
     initiator: Initiator,
     place: Place,
     alive_until: u64,
@@ -126,7 +126,7 @@ struct Nexus {
 #[derive(Default)]
 pub struct Forwarder {
     link: Option<Link>,
-    nexuses: BTreeMap<u64, Nexus>,
+    nexuses: BTreeMap<u64, FrontHalf>,
     /// The commands of linked nexuses that have yet to be sent, as nexus and tag.
     queue: VecDeque<(u64, u64)>,
 }
@@ -148,7 +148,8 @@ impl Forwarder {
             Input::Login { nexus, initiator } => {
                 let (commands, functions) = Default::default();
                 let alive_until = now + timeouts.session.as_millis() as u64;
-                let new = Nexus { initiator, place: Place::New, alive_until, has_reserved: false, commands, functions };
+                let new =
+                    FrontHalf { initiator, place: Place::New, alive_until, has_reserved: false, commands, functions };
                 self.nexuses.insert(nexus, new);
                 if let Some(link) = self.link(now) {
                     self.open(now, nexus, link.epoch, out);
@@ -330,7 +331,7 @@ impl Forwarder {
     }
 }
 
-impl Nexus {
+impl FrontHalf {
     /// The initiator may have given up this path, and repeated its commands on the other one.
     fn is_silent(&self, now: u64) -> bool {
         now >= self.alive_until && !mutant::is(Mutant::SilentInitiatorKept)

@@ -30,7 +30,8 @@ pub struct Link {
     pub registry: Option<Registry>,
 }
 
-struct Nexus {
+/// The link's record of a forwarded nexus.
+struct BackHalf {
     initiator: Initiator,
     inbox: Rc<Inbox>,
     grant: Option<Grant>,
@@ -41,8 +42,8 @@ impl Target {
     pub async fn serve_link(self: Rc<Self>, link: Link, epoch: Epoch, is_leased: impl Fn() -> bool) {
         let Link { tag, mut requests, replies, registry } = link;
         let (mut replaced, mut state) = (self.replace_link(tag), self.device().watch());
-        let (mut lease, mut nexuses) = (LinkLease::new(now_ms()), BTreeMap::<u64, Nexus>::new());
-        let is_allowed = |nexus: &mut Nexus| {
+        let (mut lease, mut nexuses) = (LinkLease::new(now_ms()), BTreeMap::<u64, BackHalf>::new());
+        let is_allowed = |nexus: &mut BackHalf| {
             registry.as_ref().is_none_or(|it| it.allows_forwarded(self.iqn(), &nexus.initiator, &mut nexus.grant))
         };
         let mut beat = tokio::time::interval(Duration::from_millis(BEAT_MS));
@@ -75,13 +76,14 @@ impl Target {
                     Request::Echo(_) => {}
                     Request::Open { nexus: number, initiator, resumed } => {
                         let grant = resumed.then(|| forwarded_grant(&initiator));
-                        let mut nexus = Nexus { initiator: initiator.clone(), inbox: Rc::default(), grant };
+                        let mut nexus = BackHalf { initiator: initiator.clone(), inbox: Rc::default(), grant };
                         if !is_allowed(&mut nexus) || self.is_full() || nexuses.contains_key(&number) {
                             let _ = replies.send(Reply::Ended { nexus: number, drained: false });
                             continue;
                         }
-                        let way = Way { number, tag, inbox: nexus.inbox.clone(), replies: replies.downgrade() };
-                        tokio::task::spawn_local(self.clone().serve_nexus(way, initiator, resumed));
+                        let route =
+                            ReplyRoute { number, tag, inbox: nexus.inbox.clone(), replies: replies.downgrade() };
+                        tokio::task::spawn_local(self.clone().serve_nexus(route, initiator, resumed));
                         // A nexus whose session has ended leaves only this reference to its inbox.
                         nexuses.retain(|_, nexus| Rc::strong_count(&nexus.inbox) > 1);
                         nexuses.insert(number, nexus);
@@ -106,8 +108,8 @@ impl Target {
         nexuses.values().for_each(|nexus| nexus.inbox.end(End::Unlinked));
     }
 
-    async fn serve_nexus(self: Rc<Self>, way: Way, initiator: Initiator, resumed: bool) {
-        let Way { number, tag, inbox, replies } = way;
+    async fn serve_nexus(self: Rc<Self>, route: ReplyRoute, initiator: Initiator, resumed: bool) {
+        let ReplyRoute { number, tag, inbox, replies } = route;
         let send = |reply| _ = replies.upgrade().map(|link| link.send(reply));
         let Initiator { name, alias, isid, peer, .. } = initiator.clone();
         let status = SessionStatus { initiator: name, alias, peer, tsih: 0 };
@@ -143,7 +145,7 @@ impl Target {
                             session.close(&mut out);
                             out.close = out.close.or(Some(End::Closed));
                         }
-                        Event::Call(_) | Event::Return(_) | Event::Forsake => {}
+                        Event::Call(_) | Event::Return(_) | Event::AbandonCalls => {}
                     }
                 }
                 apply_outputs(
@@ -178,8 +180,8 @@ impl Target {
     }
 }
 
-/// A nexus's place on its link.
-struct Way {
+/// Where a nexus's replies go.
+struct ReplyRoute {
     number: u64,
     tag: u16,
     inbox: Rc<Inbox>,

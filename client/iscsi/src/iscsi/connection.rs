@@ -45,8 +45,8 @@ pub(super) enum Event {
     Call(Call),
     /// For the front half.
     Return(Return),
-    /// See [`IscsiSession::forsake`].
-    Forsake,
+    /// See [`IscsiSession::abandon_calls`].
+    AbandonCalls,
 }
 
 type Outcomes = Vec<(u64, Result<BlockOutcome, Reply>)>;
@@ -205,7 +205,7 @@ impl Connection<'_> {
                     match event {
                         Event::Clear(clear, token) => clear_for(session, clear, token, &mut cleared, out),
                         Event::Return(result) => session.returned(result, out),
-                        Event::Forsake => session.forsake(out),
+                        Event::AbandonCalls => session.abandon_calls(out),
                         _ => {}
                     }
                 }
@@ -249,7 +249,7 @@ impl Connection<'_> {
                         return Poll::Ready(end);
                     }
                     Event::Return(result) => self.session.returned(result, &mut self.out),
-                    Event::Forsake => self.session.forsake(&mut self.out),
+                    Event::AbandonCalls => self.session.abandon_calls(&mut self.out),
                     Event::Call(_) => unreachable!("a session with a connection is no back half"),
                     Event::Close => {
                         self.session.close(&mut self.out);

@@ -65,7 +65,7 @@ impl Front {
                 // The link's end arrives with its replies.
                 Output::Send(request) => _ = self.requests.borrow().as_ref().map(|link| link.send(request)),
                 Output::Return { nexus, result } => tell(nexus, Event::Return(result)),
-                Output::Drop { nexus } => tell(nexus, Event::Forsake),
+                Output::Drop { nexus } => tell(nexus, Event::AbandonCalls),
                 Output::Unlink => drop(self.requests.take()),
             }
         }
@@ -109,9 +109,9 @@ impl Drop for Forwarded {
 }
 
 /// The device of a front's target. Its sessions forward every command, so it gets no request.
-struct Elsewhere(DeviceInfo, watch::Sender<DeviceState>);
+struct ForwardedDevice(DeviceInfo, watch::Sender<DeviceState>);
 
-impl BlockDevice for Elsewhere {
+impl BlockDevice for ForwardedDevice {
     fn info(&self) -> DeviceInfo {
         self.0.clone()
     }
@@ -140,7 +140,7 @@ pub async fn run(
     let timeouts = Cell::new(Timeouts::of(initiator_timeout));
     let front = Rc::new(Front { forwarder, timeouts, inboxes, requests, scratch });
     let device = watch::Sender::new(DeviceState { power_on: 0, own_lost: 0, capacity: 0, gone: false });
-    let target = Target::new(iqn, Rc::new(Elsewhere(info, device)));
+    let target = Target::new(iqn, Rc::new(ForwardedDevice(info, device)));
     target.limit_silence(Some(front.timeouts.get().session));
     let mut tick = tokio::time::interval(TICK);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);

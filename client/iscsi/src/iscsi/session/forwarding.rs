@@ -73,8 +73,13 @@ impl IscsiSession {
         self.answer_pending(out);
     }
 
-    /// Call when a front half's calls will get no results. Its connection closes without a status for them.
+    /// The released name of [`Self::abandon_calls`].
     pub fn forsake(&mut self, out: &mut Outputs) {
+        self.abandon_calls(out);
+    }
+
+    /// Call when a front half's calls will get no results. Its connection closes without a status for them.
+    pub fn abandon_calls(&mut self, out: &mut Outputs) {
         out.close = Some(out.close.filter(|end| *end != End::Closed).unwrap_or(End::Unlinked));
         self.tasks.cancel_waiting();
         for tag in self.tasks.tags(|_| true) {
