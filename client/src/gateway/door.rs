@@ -1,4 +1,4 @@
-//! The way in for forwarded commands: connects the links of a volume's two gateways to its open session.
+//! Accepts forwarded commands: connects the links of a volume's two gateways to its open session.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -6,12 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use proto::cluster::{OpenedSession, VolumeInfo};
+use proto::cluster::{OpenedSession, Reason, ReasonCode, VolumeInfo};
 use proto::id::{Epoch, VolumeId};
 use proto::limits::LEASE_MS;
 use tokio::sync::{mpsc, watch};
 
-use super::lease::Lease;
 use crate::clock::now_ms;
 use crate::control::ViewReceiver;
 use crate::forward::{Reply, Request};
@@ -25,14 +24,14 @@ const UNLINKED_MS: u64 = 5_000;
 const GRANT_POLL_MS: u64 = 25;
 
 /// The volumes that this gateway owns and offers to initiators.
-pub(super) type Doors = BTreeMap<VolumeId, Door>;
+pub(super) type Doors = BTreeMap<VolumeId, LinkListener>;
 
 /// The front's end of a link.
 pub(super) type Ends = (mpsc::UnboundedSender<Request>, mpsc::UnboundedReceiver<Reply>);
 
 /// Opens links to one session.
 #[derive(Clone)]
-pub(super) struct Door {
+pub(super) struct LinkListener {
     links: mpsc::UnboundedSender<Link>,
     lease_until: Arc<AtomicU64>,
     pub views: ViewReceiver,
@@ -40,26 +39,25 @@ pub(super) struct Door {
     pub partner_heard_ms: Arc<AtomicU64>,
 }
 
-impl Door {
-    /// Returns the door, and its other side for the volume's thread.
-    pub(super) fn new(opened: &OpenedSession, lease: &Lease, views: &ViewReceiver) -> (Self, Doorway) {
-        Self::with_lease(opened, &lease.until, views)
-    }
-
-    pub(super) fn with_lease(
+impl LinkListener {
+    /// Returns the listener, and its other side for the volume's thread.
+    pub(super) fn new(
         opened: &OpenedSession,
         lease_until: &Arc<AtomicU64>,
         views: &ViewReceiver,
-    ) -> (Self, Doorway) {
+    ) -> (Self, LinkAcceptor) {
         let (links, arriving) = mpsc::unbounded_channel();
-        let door = Self {
+        let listener = Self {
             links,
             lease_until: lease_until.clone(),
             views: views.clone(),
             partner_heard_ms: Arc::new(now_ms().into()),
         };
         let (volume, revision, epoch) = (opened.volume.clone(), opened.revision, opened.epoch);
-        (door, Doorway { volume, revision, epoch, lease_until: lease_until.clone(), views: views.clone(), arriving })
+        (
+            listener,
+            LinkAcceptor { volume, revision, epoch, lease_until: lease_until.clone(), views: views.clone(), arriving },
+        )
     }
 
     /// Opens a link for the portal group `tag`, which ends that group's previous link. With `registry`, the access list
@@ -71,24 +69,24 @@ impl Door {
         (sender, receiver)
     }
 
-    /// The problem with the volume's partner, as `CAUSE; next: STEP`.
-    pub(super) fn warning(&self, volume: VolumeId) -> Option<String> {
+    /// The problem with the volume's partner.
+    pub(super) fn warning(&self, volume: VolumeId) -> Option<Reason> {
         let view = self.views.borrow();
         let Some(partner) = view.volume(volume).and_then(VolumeInfo::partner) else {
             self.partner_heard_ms.store(now_ms(), Ordering::Relaxed);
             return None;
         };
         (now_ms() > self.partner_heard_ms.load(Ordering::Relaxed) + UNLINKED_MS).then(|| {
-            format!(
-                "its partner {partner} has no link to the owner; next: see {partner}'s log, and check that it reaches the \
-                 owner's control address and has the key if the volume is encrypted"
-            )
+            Reason::new(ReasonCode::PartnerUnlinked, format!("its partner {partner} has no link to the owner")).with_next(format!(
+                "see {partner}'s log, and check that it reaches the owner's control address and has the key if the volume \
+                 is encrypted"
+            ))
         })
     }
 }
 
-/// The side of a [`Door`] on the volume's thread.
-pub(super) struct Doorway {
+/// The side of a [`LinkListener`] on the volume's thread.
+pub(super) struct LinkAcceptor {
     /// The volume as it came with the session, and its revision.
     volume: VolumeInfo,
     revision: u64,
@@ -98,8 +96,8 @@ pub(super) struct Doorway {
     arriving: mpsc::UnboundedReceiver<Link>,
 }
 
-impl Doorway {
-    /// Spawns the task that serves links, and keeps the target's ports and timeout current, until the door is gone.
+impl LinkAcceptor {
+    /// Spawns the task that serves links, and keeps the target's ports and timeout current, until the listener is gone.
     pub(super) fn start(self, target: Rc<Target>) {
         let Self { volume, revision, epoch, lease_until, mut views, mut arriving } = self;
         configure(&target, &volume);
@@ -132,15 +130,16 @@ fn configure(target: &Target, volume: &VolumeInfo) {
 }
 
 /// Keeps `leased` equal to the volumes that are offered under a valid lease. Never returns.
-pub(super) async fn follow_leases(doors: &watch::Sender<Doors>, leased: &watch::Sender<BTreeSet<VolumeId>>) {
-    let mut doors = doors.subscribe();
+pub(super) async fn follow_leases(listeners: &watch::Sender<Doors>, leased: &watch::Sender<BTreeSet<VolumeId>>) {
+    let mut listeners = listeners.subscribe();
     loop {
-        let left_ms = |door: &Door| door.lease_until.load(Ordering::Acquire).saturating_sub(now_ms());
-        let left: Vec<_> = doors.borrow_and_update().iter().map(|(volume, door)| (*volume, left_ms(door))).collect();
+        let left_ms = |listener: &LinkListener| listener.lease_until.load(Ordering::Acquire).saturating_sub(now_ms());
+        let left: Vec<_> =
+            listeners.borrow_and_update().iter().map(|(volume, listener)| (*volume, left_ms(listener))).collect();
         let valid: BTreeSet<_> = left.iter().filter(|(_, ms)| *ms > 0).map(|(volume, _)| *volume).collect();
         leased.send_if_modified(|known| std::mem::replace(known, valid.clone()) != valid);
         // A timer stands still while the host is suspended, and a lease does not.
         let pause_ms = left.iter().map(|(_, ms)| (*ms).clamp(GRANT_POLL_MS, 500)).min().unwrap_or(u32::MAX.into());
-        let _ = tokio::time::timeout(Duration::from_millis(pause_ms), doors.changed()).await;
+        let _ = tokio::time::timeout(Duration::from_millis(pause_ms), listeners.changed()).await;
     }
 }

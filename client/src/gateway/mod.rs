@@ -109,9 +109,8 @@ impl Shared {
     /// The session's lease, with the conditions that its report mentions.
     fn lease_to_report(&self, session: &owner::OpenSession) -> lease::Lease {
         let mut lease = session.lease.clone();
-        lease.warnings = self.registry.warnings(&session.iqn);
-        lease.warnings.extend(self.doors.borrow().get(&lease.volume).and_then(|door| door.warning(lease.volume)));
-        lease.warnings.extend(self.floating_problems.of(lease.volume));
+        let warnings = session.export.warnings().into_iter().chain(self.floating_problems.of(lease.volume));
+        lease.warnings = warnings.map(Into::into).collect();
         lease.locked = self.keys.why_locked(&session.volume).map(Into::into);
         lease
     }

@@ -1,49 +1,14 @@
-//! The threads that run volumes. A volume's links, state machine and iSCSI connections share one thread, so a request
-//! crosses no threads between the initiator's socket and the replicas' sockets.
-
-mod unit;
+//! The threads that run volumes. A volume's links, state machine and hosts' connections share one thread, so a request
+//! crosses no threads between the host's socket and the replicas' sockets.
 
 use std::io;
-use std::rc::Rc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
-use std::time::Duration;
 
 use proto::cluster::VolumeInfo;
 use proto::id::VolumeId;
-use proto::tls::Tls;
 use tokio::runtime::LocalOptions;
-use tokio::sync::{mpsc, oneshot};
-
-pub(super) use self::unit::UnitLink;
-use super::door::Doorway;
-use crate::iscsi::server::LoggedIn;
-use crate::iscsi::target::{SessionStatus, Target};
-use crate::volume::{Volume, VolumeCommand, VolumeConfig, VolumeEvent};
-
-/// How long a closing volume waits for iSCSI commands that have started.
-const TARGET_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// A volume to be opened on a thread.
-pub(super) struct Open {
-    pub config: VolumeConfig,
-    pub tls: Tls,
-    pub iqn: String,
-    pub unit: UnitLink,
-    pub doorway: Doorway,
-    /// The volume has a front, and shares its thread.
-    pub has_front: bool,
-    pub events: mpsc::UnboundedSender<VolumeEvent>,
-    pub commands: mpsc::UnboundedReceiver<VolumeCommand>,
-    pub logins: mpsc::UnboundedReceiver<LoggedIn>,
-    /// Ends the target's sessions gracefully, then closes the volume.
-    pub close: oneshot::Receiver<()>,
-    pub commander: mpsc::UnboundedSender<VolumeCommand>,
-    /// Requests for the list of logged-in initiators.
-    pub watchers: mpsc::UnboundedReceiver<oneshot::Sender<Vec<SessionStatus>>>,
-    /// Requests to drop all iSCSI connections.
-    pub expulsions: mpsc::UnboundedReceiver<()>,
-}
+use tokio::sync::mpsc;
 
 /// Spawns a task on the thread that runs it.
 type Job = Box<dyn FnOnce() + Send>;
@@ -68,14 +33,6 @@ impl Threads {
             })
             .collect::<io::Result<_>>()?;
         Ok(Self { senders, next: AtomicUsize::new(0) })
-    }
-
-    /// Opens a volume on the next thread, in round-robin order.
-    pub(super) fn open(&self, open: Open) {
-        match open.has_front {
-            true => self.spawn(open.config.volume, || serve(open)),
-            false => self.spawn_on(self.next.fetch_add(1, Ordering::Relaxed), || serve(open)),
-        }
     }
 
     /// Runs the task of an open volume on the next thread, in round-robin order. A volume with a partner shares the thread
@@ -120,48 +77,4 @@ fn run(mut jobs: mpsc::UnboundedReceiver<Job>, started: &std::sync::mpsc::Sender
             job();
         }
     });
-}
-
-async fn serve(open: Open) {
-    let Open {
-        config,
-        tls,
-        iqn,
-        unit,
-        doorway,
-        has_front: _,
-        events,
-        commands,
-        mut logins,
-        mut close,
-        commander,
-        mut watchers,
-        mut expulsions,
-    } = open;
-    let volume = Volume::with_tls(config, events, tls);
-    let target = Target::of_unit(iqn, crate::scsi::LogicalUnit::of_export(unit.start(volume.clone())));
-    doorway.start(target.clone());
-    let mut running = tokio::task::spawn_local(Rc::clone(&volume).run(commands));
-    let mut closing = false;
-    loop {
-        tokio::select! {
-            _ = &mut running => return,
-            Some(login) = logins.recv() => {
-                tokio::task::spawn_local(target.clone().serve(login));
-            }
-            Some(watcher) = watchers.recv() => {
-                // The requester may have gone.
-                let _ = watcher.send(target.sessions());
-            }
-            Some(()) = expulsions.recv() => target.expel(),
-            _ = &mut close, if !closing => {
-                closing = true;
-                let (target, commander) = (target.clone(), commander.clone());
-                tokio::task::spawn_local(async move {
-                    target.close(TARGET_CLOSE_TIMEOUT).await;
-                    let _ = commander.send(VolumeCommand::Close);
-                });
-            }
-        }
-    }
 }

@@ -7,6 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use proto::cluster::{Reason, ReasonCode};
+
 use super::target::Key;
 
 /// Evictions belong to one conflict while they are less than this far apart. The conflict then counts as resolved.
@@ -31,13 +33,14 @@ struct Evictions {
 }
 
 impl Evictions {
-    fn warning(&self, initiator: &str) -> Option<String> {
+    fn warning(&self, initiator: &str) -> Option<Reason> {
         let addresses = self.addresses.iter().map(IpAddr::to_string).collect::<Vec<_>>().join(", ");
         (self.between_addresses >= BETWEEN_ADDRESSES || self.count >= AT_ONE_ADDRESS).then(|| {
-            format!(
-                "hosts at {addresses} share the initiator name {initiator} and keep ending each other's sessions; next: \
-                 give each host its own name from `iscsi-iname` in /etc/iscsi/initiatorname.iscsi"
-            )
+            let cause = format!(
+                "hosts at {addresses} share the initiator name {initiator} and keep ending each other's sessions"
+            );
+            Reason::new(ReasonCode::InitiatorNameShared, cause)
+                .with_next("give each host its own name from `iscsi-iname` in /etc/iscsi/initiatorname.iscsi")
         })
     }
 }
@@ -56,7 +59,7 @@ impl Conflicts {
         port: &Key,
         old: IpAddr,
         new: IpAddr,
-    ) -> Option<String> {
+    ) -> Option<Reason> {
         self.0.retain(|_, evictions| now < evictions.last + QUIET);
         let key = (target.to_owned(), port.clone());
         if self.0.len() >= MAX_PORTS && !self.0.contains_key(&key) {
@@ -74,7 +77,7 @@ impl Conflicts {
     }
 
     /// The current conflicts at a target.
-    pub(super) fn warnings(&self, now: Instant, target: &str) -> Vec<String> {
+    pub(super) fn warnings(&self, now: Instant, target: &str) -> Vec<Reason> {
         let current = self.0.iter().filter(|((at, _), evictions)| at == target && now < evictions.last + QUIET);
         let distinct: BTreeSet<_> = current.filter_map(|((_, port), evictions)| evictions.warning(&port.0)).collect();
         distinct.into_iter().take(MAX_SHOWN).collect()
@@ -86,7 +89,7 @@ mod tests {
     use super::*;
 
     /// The log lines for `count` evictions, `seconds` apart, among hosts at `addresses` addresses.
-    fn logged(conflicts: &mut Conflicts, start: Instant, count: u32, seconds: u64, addresses: u32) -> Vec<String> {
+    fn logged(conflicts: &mut Conflicts, start: Instant, count: u32, seconds: u64, addresses: u32) -> Vec<Reason> {
         let host = |n: u32| IpAddr::from([10, 0, 0, (n % addresses) as u8]);
         let at = |n| start + Duration::from_secs(seconds) * n;
         let port = ("iqn.x:clone".to_owned(), [0; 6]);
@@ -107,7 +110,10 @@ mod tests {
     fn warning_names_the_hosts_and_ends_with_the_conflict() {
         let (mut conflicts, start) = (Conflicts::default(), Instant::now());
         let logged = logged(&mut conflicts, start, 2, 0, 2);
-        assert!(logged[0].contains("10.0.0.0, 10.0.0.1") && logged[0].contains("iqn.x:clone"), "{logged:?}");
+        assert!(
+            logged[0].cause.contains("10.0.0.0, 10.0.0.1") && logged[0].cause.contains("iqn.x:clone"),
+            "{logged:?}"
+        );
         assert_eq!(conflicts.warnings(start + QUIET / 2, "tank"), logged);
         assert!(conflicts.warnings(start, "other").is_empty());
         assert!(conflicts.warnings(start + QUIET, "tank").is_empty());

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use client_export::Termination;
 use client_export::table::{Candidate, Handle, SessionInfo, SessionTable};
-use proto::cluster::{Chap, FLOATING_TAG};
+use proto::cluster::{Chap, FLOATING_TAG, Reason};
 use tokio::sync::{mpsc, oneshot};
 
 use super::access::{Grant, Policy, refusal};
@@ -148,6 +148,12 @@ impl Registry {
 
     /// Current problems with a target's initiators, each as a sentence with the cause and the next step.
     pub fn warnings(&self, iqn: &str) -> Vec<String> {
+        self.warning_reasons(iqn).into_iter().map(String::from).collect()
+    }
+
+    /// Like [`Self::warnings`], with their codes.
+    #[doc(hidden)]
+    pub fn warning_reasons(&self, iqn: &str) -> Vec<Reason> {
         self.state().conflicts.warnings(Instant::now(), iqn)
     }
 

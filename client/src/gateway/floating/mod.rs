@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use ipnet::IpNet;
+use proto::cluster::{Reason, ReasonCode};
 use proto::id::VolumeId;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -35,7 +36,7 @@ const COMMAND_RETRY: Duration = Duration::from_secs(3);
 
 /// Why addresses are not held, for `cluster status`.
 #[derive(Default)]
-pub(super) struct Problems(Mutex<BTreeMap<(VolumeId, Step), String>>);
+pub(super) struct Problems(Mutex<BTreeMap<(VolumeId, Step), Reason>>);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Step {
@@ -45,11 +46,11 @@ enum Step {
 }
 
 impl Problems {
-    fn all(&self) -> MutexGuard<'_, BTreeMap<(VolumeId, Step), String>> {
+    fn all(&self) -> MutexGuard<'_, BTreeMap<(VolumeId, Step), Reason>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn of(&self, volume: VolumeId) -> Vec<String> {
+    pub(super) fn of(&self, volume: VolumeId) -> Vec<Reason> {
         self.all().range((volume, Step::Address)..=(volume, Step::Command)).map(|(_, why)| why.clone()).collect()
     }
 }
@@ -131,19 +132,29 @@ async fn hold(
     nat: Arc<Nat>,
     mut released: watch::Receiver<()>,
 ) {
-    let report = |step: Step, outcome: Result<(), String>| {
+    let (gateway, address) = (&shared.config.name, floating.address);
+    let report = |step: Step, problem: Option<Reason>| {
         let mut problems = shared.floating_problems.all();
-        let Err(why) = outcome else { return drop(problems.remove(&(floating.volume, step))) };
-        let (gateway, address) = (&shared.config.name, floating.address);
-        let why = match step {
-            Step::Address | Step::Command => format!("{gateway} cannot take the floating address {address}: {why}"),
-            Step::Reservations => {
-                format!("{gateway} cannot recognise logins through the floating address {address}, {why}")
-            }
-        };
+        let Some(why) = problem else { return drop(problems.remove(&(floating.volume, step))) };
         if problems.insert((floating.volume, step), why.clone()).as_ref() != Some(&why) {
             tracing::warn!(volume = floating.name, "{why}");
         }
+    };
+    let not_taken = |why: String| {
+        Reason::new(
+            ReasonCode::FloatingAddressFailed,
+            format!("{gateway} cannot take the floating address {address}: {why}"),
+        )
+    };
+    let lock_out = || {
+        let view = shared.views.get()?.borrow();
+        view.volume(floating.volume).filter(|volume| nat.endangers(volume))?;
+        let cause =
+            format!("reservations that are made through the floating address {address} will not survive a failover");
+        Some(
+            Reason::new(ReasonCode::FloatingAddressFailed, cause)
+                .with_next("set floating_nat_addresses on both gateways"),
+        )
     };
     let mut local =
         Local { shared: &shared, address: floating.address, portal, nat: &nat, interface: None, listener: None };
@@ -153,11 +164,8 @@ async fn hold(
             let outcome = local.renew(announced < ANNOUNCEMENTS).await;
             announced = if outcome.is_ok() { announced.saturating_add(1) } else { 0 };
             let is_translated = outcome.is_ok() && local.interface.is_none();
-            report(Step::Address, outcome);
-            report(
-                Step::Reservations,
-                if is_translated { check_reservations(&shared, &nat, floating.volume) } else { Ok(()) },
-            );
+            report(Step::Address, outcome.err().map(not_taken));
+            report(Step::Reservations, if is_translated { lock_out() } else { None });
             sleep(RENEWAL_INTERVAL).await;
         }
     };
@@ -166,7 +174,7 @@ async fn hold(
         loop {
             let outcome = move_here(program, &floating, &nat).await;
             let pause = if outcome.is_ok() { COMMAND_INTERVAL } else { COMMAND_RETRY };
-            report(Step::Command, outcome);
+            report(Step::Command, outcome.err().map(not_taken));
             sleep(pause).await;
         }
     };
@@ -176,17 +184,7 @@ async fn hold(
         _ = released.changed() => {}
     }
     local.release().await;
-    [Step::Address, Step::Reservations, Step::Command].into_iter().for_each(|step| report(step, Ok(())));
-}
-
-fn check_reservations(shared: &Shared, nat: &Nat, volume: VolumeId) -> Result<(), String> {
-    if shared.views.get().is_some_and(|views| views.borrow().volume(volume).is_some_and(|it| nat.endangers(it))) {
-        return Err(
-            "so their reservations will not survive a failover; next: set floating_nat_addresses on both gateways"
-                .into(),
-        );
-    }
-    Ok(())
+    [Step::Address, Step::Reservations, Step::Command].into_iter().for_each(|step| report(step, None));
 }
 
 /// Runs `floating_ip_command`.

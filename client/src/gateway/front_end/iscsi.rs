@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use client_export::Export;
 use futures::future::LocalBoxFuture;
-use proto::cluster::{ClusterView, OpenedSession, VolumeInfo, VolumeState};
+use proto::cluster::{ClusterView, OpenedSession, Reason, VolumeInfo, VolumeState};
 use proto::id::VolumeId;
 use tokio::sync::{mpsc, watch};
 
 use super::{FrontEnd, Offer, Server, Start};
 use crate::control::ViewReceiver;
 use crate::gateway::GatewayConfig;
-use crate::gateway::door::{Door, Doors};
+use crate::gateway::door::{Doors, LinkListener};
 use crate::gateway::keys::Keys;
 use crate::iscsi::route::Route;
 use crate::iscsi::server::{LoggedIn, PendingTargets, Registry};
@@ -25,12 +25,12 @@ pub(in crate::gateway) struct Iscsi {
     gateway: String,
     is_remote: bool,
     registry: Registry,
-    doors: watch::Sender<Doors>,
+    listeners: watch::Sender<Doors>,
 }
 
 impl Iscsi {
-    pub(in crate::gateway) fn new(config: &GatewayConfig, registry: Registry, doors: watch::Sender<Doors>) -> Self {
-        Self { gateway: config.name.clone(), is_remote: config.remote, registry, doors }
+    pub(in crate::gateway) fn new(config: &GatewayConfig, registry: Registry, listeners: watch::Sender<Doors>) -> Self {
+        Self { gateway: config.name.clone(), is_remote: config.remote, registry, listeners }
     }
 }
 
@@ -62,18 +62,18 @@ impl FrontEnd for Iscsi {
     ) -> (Box<dyn Offer>, Start) {
         let iqn = views.borrow().iqn(&opened.volume.name);
         let (logins, mut arriving) = mpsc::unbounded_channel();
-        let (door, doorway) = Door::with_lease(opened, lease_until, views);
+        let (listener, acceptor) = LinkListener::new(opened, lease_until, views);
         let offer = IscsiOffer {
             volume: opened.volume.id,
             iqn: iqn.clone(),
             registry: self.registry.clone(),
             logins,
-            doors: self.doors.clone(),
-            door,
+            listeners: self.listeners.clone(),
+            listener,
         };
         let start = move |export: Rc<Export>| -> Rc<dyn Server> {
             let target = Target::of_unit(iqn, LogicalUnit::of_export(export));
-            doorway.start(target.clone());
+            acceptor.start(target.clone());
             let serving = target.clone();
             tokio::task::spawn_local(async move {
                 while let Some(login) = arriving.recv().await {
@@ -91,24 +91,24 @@ struct IscsiOffer {
     iqn: String,
     registry: Registry,
     logins: mpsc::UnboundedSender<LoggedIn>,
-    doors: watch::Sender<Doors>,
-    door: Door,
+    listeners: watch::Sender<Doors>,
+    listener: LinkListener,
 }
 
 impl Offer for IscsiOffer {
     fn set(&self, is_offered: bool) {
         if is_offered {
             self.registry.add(&self.iqn, self.logins.clone());
-            self.doors.send_modify(|all| drop(all.insert(self.volume, self.door.clone())));
+            self.listeners.send_modify(|all| drop(all.insert(self.volume, self.listener.clone())));
         } else {
             self.registry.remove(&self.iqn, &self.logins);
-            self.doors.send_if_modified(|all| all.remove(&self.volume).is_some());
+            self.listeners.send_if_modified(|all| all.remove(&self.volume).is_some());
         }
     }
 
-    fn warnings(&self) -> Vec<String> {
-        let mut warnings = self.registry.warnings(&self.iqn);
-        warnings.extend(self.doors.borrow().get(&self.volume).and_then(|door| door.warning(self.volume)));
+    fn warnings(&self) -> Vec<Reason> {
+        let mut warnings = self.registry.warning_reasons(&self.iqn);
+        warnings.extend(self.listeners.borrow().get(&self.volume).and_then(|listener| listener.warning(self.volume)));
         warnings
     }
 }

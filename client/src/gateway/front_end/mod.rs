@@ -2,6 +2,7 @@
 //! alike, and all of them serve a volume through its one [`Export`].
 
 mod iscsi;
+mod record;
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -11,12 +12,12 @@ use std::time::Duration;
 use client_export::Export;
 use client_export::logins::SessionStatus;
 use futures::future::{LocalBoxFuture, join_all};
-use proto::cluster::{ClusterView, OpenedSession, VolumeInfo};
+use proto::cluster::{ClusterView, OpenedSession, Reason, VolumeInfo};
 use tokio::sync::{mpsc, oneshot};
 
 pub(super) use self::iscsi::Iscsi;
+use self::record::RecordStore;
 use super::keys::Keys;
-use super::threads::UnitLink;
 use crate::block::BlockDevice;
 use crate::control::{ControlClient, ViewReceiver};
 
@@ -43,7 +44,7 @@ pub(super) trait Offer: Send + Sync {
     /// Starts or stops taking logins. Existing sessions continue.
     fn set(&self, is_offered: bool);
     /// Current problems, for `cluster status`.
-    fn warnings(&self) -> Vec<String>;
+    fn warnings(&self) -> Vec<Reason>;
 }
 
 /// Starts serving on the volume's thread.
@@ -82,7 +83,7 @@ impl FrontEnds {
     ) -> (ExportHandle, PendingExport) {
         let (offers, starts): (Vec<_>, _) = self.0.iter().map(|it| it.open(opened, lease_until, views)).unzip();
         let (commands, received) = mpsc::unbounded_channel();
-        let pending = PendingExport { record: UnitLink::new(control, opened, views), starts, commands: received };
+        let pending = PendingExport { record: RecordStore::new(control, opened, views), starts, commands: received };
         (ExportHandle { offers: offers.into(), commands }, pending)
     }
 }
@@ -107,7 +108,7 @@ impl ExportHandle {
     }
 
     /// The front ends' current problems with the volume.
-    pub(super) fn warnings(&self) -> Vec<String> {
+    pub(super) fn warnings(&self) -> Vec<Reason> {
         self.offers.iter().flat_map(|offer| offer.warnings()).collect()
     }
 
@@ -136,7 +137,7 @@ impl ExportHandle {
 
 /// The part of an export that goes to the volume's thread.
 pub(super) struct PendingExport {
-    record: UnitLink,
+    record: RecordStore,
     starts: Vec<Start>,
     commands: mpsc::UnboundedReceiver<Command>,
 }

@@ -16,7 +16,7 @@ use crate::control::{ControlClient, ViewReceiver};
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The volume thread's end of the connection.
-pub(in crate::gateway) struct UnitLink {
+pub(super) struct RecordStore {
     volume: VolumeId,
     /// The options that came with the session, and their revision.
     options: ScsiOptions,
@@ -26,9 +26,9 @@ pub(in crate::gateway) struct UnitLink {
     stored: mpsc::UnboundedReceiver<bool>,
 }
 
-impl UnitLink {
+impl RecordStore {
     /// Spawns the task that stores the session's records. It ends when the export does.
-    pub(in crate::gateway) fn new(control: &ControlClient, opened: &OpenedSession, views: &ViewReceiver) -> Self {
+    pub(super) fn new(control: &ControlClient, opened: &OpenedSession, views: &ViewReceiver) -> Self {
         let ((records, mut to_store), (answers, stored)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
         let (control, volume, epoch, seen) = (control.clone(), opened.volume.id, opened.epoch, views.clone());
         tokio::spawn(async move {
@@ -49,7 +49,7 @@ impl UnitLink {
     }
 
     /// Creates the export on this thread, with a task that serves it until the device is gone.
-    pub(in crate::gateway) fn start(self, device: Rc<dyn BlockDevice>) -> Rc<Export> {
+    pub(super) fn start(self, device: Rc<dyn BlockDevice>) -> Rc<Export> {
         let Self { volume, options, revision, mut views, records, mut stored } = self;
         let mut state = device.watch();
         let started = Export::new(device, options, Some(records));
