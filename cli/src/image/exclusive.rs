@@ -67,7 +67,7 @@ impl<'a> Exclusive<'a> {
 
     /// Runs `work`, which only reads.
     pub async fn read<T>(&self, work: impl AsyncFnOnce(&VolumeHandle) -> Outcome<T>) -> Outcome<T> {
-        self.run(self.volume.export.as_deref(), work).await
+        self.run(None, work).await
     }
 
     /// Runs `work`, which writes an image. The volume is not served again unless all of it has become durable.
@@ -94,11 +94,15 @@ impl<'a> Exclusive<'a> {
             self.written.set(Written::All);
             Ok(result)
         };
-        self.run(new_export.or(self.volume.export.as_deref()), write).await
+        self.run(new_export, write).await
     }
 
-    /// Closes the volume and hands it to `gateway`, even if `work` fails or a signal arrives.
-    async fn run<T>(&self, gateway: Option<&str>, work: impl AsyncFnOnce(&VolumeHandle) -> Outcome<T>) -> Outcome<T> {
+    /// Closes the volume and hands it to its gateway, even if `work` fails or a signal arrives.
+    async fn run<T>(
+        &self,
+        new_export: Option<&str>,
+        work: impl AsyncFnOnce(&VolumeHandle) -> Outcome<T>,
+    ) -> Outcome<T> {
         let (name, mut interrupts, mut opened) = (&self.volume.name, Interrupts::catch()?, None);
         let run = async {
             let client = Client::from_config_file(&self.cluster.path).await?;
@@ -115,7 +119,12 @@ impl<'a> Exclusive<'a> {
             Some(handle) => handle.close().await.map_err(Failure::from),
             None => Ok(()),
         };
-        if let Some(gateway) = gateway.filter(|_| self.written() != Written::Part) {
+        let gateway = match self.written() {
+            Written::Nothing => self.volume.export.as_deref(),
+            Written::Part => None,
+            Written::All => new_export.or(self.volume.export.as_deref()),
+        };
+        if let Some(gateway) = gateway {
             let exported = if self.can_borrow { Ok(()) } else { self.export(gateway).await };
             let served = match exported {
                 Ok(()) => interrupts.during(self.wait_resumed()).await,

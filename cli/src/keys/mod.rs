@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use client::crypt::{KeyError, Secret, VolumeKey};
 use proto::cluster::{ClusterStatus, EncryptionOptions, VolumeInfo};
+use proto::text::printable;
 use tokio::time::Instant;
 
 pub use self::local::LocalGateways;
@@ -75,7 +76,7 @@ pub fn why_locked<'a>(status: &'a ClusterStatus, volume: &VolumeInfo) -> Option<
 /// Says so if the volume is locked.
 pub fn warn_if_locked(status: &ClusterStatus, volume: &VolumeInfo) {
     if let Some(why) = why_locked(status, volume) {
-        render::aside(format!("volume {} is locked: {}", volume.name, why.replace(char::is_control, "?")));
+        render::aside(format!("volume {} is locked: {}", volume.name, printable(why)));
     }
 }
 
@@ -119,7 +120,7 @@ pub async fn unlock_for_login(
         local.unlock(volume, &open(name, keys, args).await?.key, false).await?;
     }
     match why_locked(status, volume).filter(|_| !volume.session.owner().is_some_and(|owner| local.contains(owner))) {
-        Some(why) => Err(Failure::new(format!("volume {name} is locked: {}", why.replace(char::is_control, "?")))),
+        Some(why) => Err(Failure::new(format!("volume {name} is locked: {}", printable(why)))),
         None => Ok(()),
     }
 }

@@ -5,12 +5,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use proto::cluster::{RenewalOutcome, RenewalResult, SessionRenewal};
+use proto::cluster::{Reason, RenewalOutcome, RenewalResult, SessionRenewal};
 use proto::id::{Epoch, VolumeId};
 use proto::limits::LEASE_RENEW_MS;
 use tokio::sync::{Notify, mpsc};
 
-use super::report::{Facts, Reporter};
+use super::report::{Reporter, SessionSample};
 use super::{decide, unix_ms};
 use crate::clock::now_ms;
 use crate::control::ControlClient;
@@ -36,31 +36,39 @@ pub(crate) struct Lease {
     /// The mirrors' last published status. Each renewal reports it to the leader.
     pub status: Arc<Mutex<Vec<MirrorStatus>>>,
     pub commands: mpsc::UnboundedSender<VolumeCommand>,
-    /// Sentences for `status`, each as `CAUSE; next: STEP`. They degrade the cluster's health while they are reported.
-    pub warnings: Vec<String>,
-    /// Why the volume is locked, in the same form.
-    pub locked: Option<String>,
+    /// Problems for `status`. They degrade the cluster's health while they are reported.
+    pub warnings: Vec<Reason>,
+    /// Why the volume is locked.
+    pub locked: Option<Reason>,
     opened_ms: u64,
 }
 
 impl Lease {
     pub(crate) fn new(volume: VolumeId, epoch: Epoch, commands: mpsc::UnboundedSender<VolumeCommand>) -> Self {
-        let (until, status, warnings) = Default::default();
-        Self { volume, epoch, until, status, commands, warnings, locked: None, opened_ms: now_ms() }
+        Self {
+            volume,
+            epoch,
+            until: Arc::default(),
+            status: Arc::default(),
+            commands,
+            warnings: Vec::new(),
+            locked: None,
+            opened_ms: now_ms(),
+        }
     }
 
     /// The session's part of a renewal, and whether the session is about to serve.
     pub(super) fn renewal(&self, reporter: &mut Reporter, now: u64) -> (SessionRenewal, bool) {
         let (volume, epoch, mirrors) =
             (self.volume, self.epoch, self.status.lock().unwrap_or_else(PoisonError::into_inner));
-        let facts = Facts {
+        let sample = SessionSample {
             mirrors: &mirrors,
             lease_until: self.until.load(Ordering::Acquire),
-            warnings: &self.warnings,
-            locked: self.locked.as_deref(),
+            warnings: self.warnings.clone(),
+            locked: self.locked.clone(),
         };
         let waits = mirrors.is_empty() || mirrors.iter().any(|mirror| mirror.waits.is_some());
-        let report = reporter.report((volume, epoch), now, &facts);
+        let report = reporter.report((volume, epoch), now, sample);
         (SessionRenewal { volume, epoch, report }, waits && now < self.opened_ms + OPENING_MS)
     }
 

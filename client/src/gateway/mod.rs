@@ -109,8 +109,8 @@ impl Shared {
     /// The session's lease, with the conditions that its report mentions.
     fn lease_to_report(&self, session: &owner::OpenSession) -> lease::Lease {
         let mut lease = session.lease.clone();
-        let warnings = session.export.warnings().into_iter().chain(self.floating_problems.of(lease.volume));
-        lease.warnings = warnings.map(Into::into).collect();
+        lease.warnings = session.export.warnings();
+        lease.warnings.extend(self.floating_problems.of(lease.volume));
         lease.locked = self.keys.why_locked(&session.volume).map(Into::into);
         lease
     }

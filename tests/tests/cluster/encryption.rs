@@ -37,7 +37,7 @@ pub async fn login(cluster: &TestCluster, volume: &str) -> Session {
 }
 
 /// Logs in once the gateway serves the volume.
-async fn login_at(cluster: &TestCluster, gateway: &str, volume: &str) -> Session {
+pub async fn login_at(cluster: &TestCluster, gateway: &str, volume: &str) -> Session {
     let (portal, options) = (cluster.portal(gateway), Options::new(iqn(volume)));
     let retry = async {
         loop {
@@ -70,7 +70,7 @@ fn files_with(dir: &Path, patterns: &[Vec<u8>]) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn servers_hold_only_ciphertext_and_heal_it_without_the_key() {
-    let cluster = TestCluster::up(&[]);
+    let cluster = TestCluster::three_nodes(&[]);
     shell(&cluster, r#"echo "$PASSPHRASE" | cluster create-volume safe --size 4M --stripes 2 --encrypt $cheap"#);
     let mut expected = vec![0; 1 << 20];
     let session = login(&cluster, "safe").await;
@@ -143,7 +143,7 @@ async fn servers_hold_only_ciphertext_and_heal_it_without_the_key() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn key_slots_change_and_survive_the_loss_of_every_raft_log() {
-    let cluster = TestCluster::up(&[]);
+    let cluster = TestCluster::three_nodes(&[]);
     shell(
         &cluster,
         r#"head -c 32 /dev/urandom >first.key; head -c 32 /dev/urandom >safe.key; : >empty
@@ -193,7 +193,7 @@ async fn key_slots_change_and_survive_the_loss_of_every_raft_log() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_partner_serves_and_takes_over_only_with_the_key() {
-    let cluster = TestCluster::up(&["--gateways", "2"]);
+    let cluster = TestCluster::three_nodes(&["--gateways", "2"]);
     shell(
         &cluster,
         "head -c 32 /dev/urandom >key
@@ -228,4 +228,34 @@ async fn a_partner_serves_and_takes_over_only_with_the_key() {
     };
     tokio::time::timeout(WAIT_TIMEOUT, redirected).await.expect("the plain volume is redirected");
     assert!(!is_redirected("safe").await);
+}
+
+#[test]
+fn passphrase_works_however_it_was_saved_and_a_binary_key_is_no_passphrase() {
+    let cluster = TestCluster::one_node(&[]);
+    let script = r#"
+        create() { cluster create-volume safe --size 4M --replicas 1 --stripes 1 --no-export $cheap "$@"; }
+        printf 'A\n\0\377key' >binary
+        refused '--key-file' create --passphrase-file binary
+        printf '\357\273\277cafe\314\201\r\n' >decomposed
+        create --passphrase-file decomposed
+        printf '\377\376c\0a\0f\0\351\0\r\0\n\0' >utf-16
+        cluster unlock-volume safe --passphrase-file utf-16
+        printf 'caf\303\251\n' | cluster unlock-volume safe
+        echo cafe | refused 'wrong passphrase' cluster unlock-volume safe"#;
+    shell(&cluster, script);
+}
+
+#[test]
+fn key_command_reads_from_the_terminal() {
+    if !have("script") {
+        return;
+    }
+    let cluster = TestCluster::one_node(&[]);
+    let script = r#"
+        printf typed >key
+        cluster create-volume safe --size 4M --replicas 1 --stripes 1 --no-export $cheap --key-file key
+        export ASK='[ -t 0 ] && read -r answer && printf %s "$answer"'
+        echo typed | SHELL=/bin/sh script -qec '"$PROGRAM" unlock-volume safe --key-command "$ASK"' /dev/null"#;
+    shell(&cluster, script);
 }

@@ -9,16 +9,16 @@ use client::{Client, Error, VolumeHandle};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use crate::encryption::{login, login_at};
 use crate::support::*;
 
 const VOLUME: &str = "tank";
 const MIB: u64 = 1 << 20;
-const SIZE: u64 = 80 * MIB;
+const SIZE: u64 = 40 * MIB;
 
-/// A cluster with one volume, which gateway-1 exports.
-async fn setup() -> (TestCluster, Client) {
-    let cluster = TestCluster::up(&[]);
-    cluster.create(VOLUME, "80MiB");
+/// Gives the cluster one volume, which a gateway exports.
+async fn setup(cluster: TestCluster) -> (TestCluster, Client) {
+    cluster.create(VOLUME, "40MiB");
     let client = Client::from_config_file(cluster.dir().join("cluster.toml")).await.expect("the cluster is up");
     (cluster, client)
 }
@@ -43,14 +43,15 @@ fn wait_closed_cleanly(cluster: &TestCluster) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn concurrent_io_survives_a_node_failure_and_is_visible_over_iscsi() {
-    let (cluster, client) = setup().await;
+    let (cluster, client) = setup(TestCluster::three_nodes(&[])).await;
     assert_eq!(client.open("nope").await.unwrap_err(), Error::UnknownVolume { volume: "nope".into() });
-    let in_use = |exported| Error::InUse { volume: VOLUME.into(), gateway: "gateway-1".into(), exported };
-    assert_eq!(client.open(VOLUME).await.unwrap_err(), in_use(true));
+    let exported = Error::InUse { volume: VOLUME.into(), gateway: "gateway-1".into(), exported: true };
+    assert_eq!(client.open(VOLUME).await.unwrap_err(), exported);
     cluster.ok(&["unexport-volume", VOLUME]);
     let volume = client.open(VOLUME).await.unwrap();
     assert_eq!((volume.name(), volume.size()), (VOLUME, SIZE));
-    assert_eq!(client.open(VOLUME).await.unwrap_err(), in_use(false));
+    let second = client.open(VOLUME).await.unwrap_err();
+    assert!(matches!(second, Error::InUse { exported: false, .. }), "{second}");
 
     assert_eq!(volume.read(1, 512).await, Err(Error::Misaligned { offset: 1, len: 512 }));
     assert_eq!(volume.write(0, vec![0; 100]).await, Err(Error::Misaligned { offset: 0, len: 100 }));
@@ -96,7 +97,7 @@ async fn concurrent_io_survives_a_node_failure_and_is_visible_over_iscsi() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn cancellation_drop_and_take_over_end_the_session_safely() {
-    let (cluster, client) = setup().await;
+    let (cluster, client) = setup(TestCluster::one_node(&[])).await;
     cluster.ok(&["unexport-volume", VOLUME]);
     // Cancel opens at different stages. None may keep the volume.
     for micros in [0, 2_000, 20_000] {
@@ -124,8 +125,43 @@ async fn cancellation_drop_and_take_over_end_the_session_safely() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
+async fn client_needs_no_running_gateway() {
+    let (cluster, client) = setup(TestCluster::one_node(&[])).await;
+    cluster.terminate("gateway-1");
+    let volume = client.borrow_volume(VOLUME, None).await.unwrap();
+    volume.write(0, vec![7; 4096]).await.unwrap();
+    // A gateway that starts meanwhile leaves the volume to the client.
+    cluster.start("gateway-1");
+    cluster.create("other", "8MiB");
+    volume.write(4096, vec![7; 4096]).await.unwrap();
+    volume.close().await.unwrap();
+    assert_eq!(login(&cluster, VOLUME).await.read(0, 16).await.unwrap(), vec![7; 8192]);
+
+    cluster.ok(&["unexport-volume", VOLUME]);
+    cluster.terminate("gateway-1");
+    assert_eq!(client.open(VOLUME).await.unwrap().read(0, 8192).await.unwrap(), vec![7; 8192]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 3)]
+async fn borrowed_volume_returns_to_both_gateways_in_their_roles() {
+    let (cluster, client) = setup(TestCluster::one_node(&["--gateways", "2"])).await;
+    cluster.ok(&["export-volume", VOLUME, "--gateway", "gateway-1", "--ha"]);
+    let volume = client.borrow_volume(VOLUME, None).await.unwrap();
+    assert!(matches!(client.borrow_volume(VOLUME, None).await, Err(Error::InUse { exported: false, .. })));
+    for gateway in ["gateway-1", "gateway-2"] {
+        assert!(Session::connect(cluster.portal(gateway), &Options::new(iqn(VOLUME))).await.is_err(), "{gateway}");
+    }
+    volume.write(0, vec![7; 4096]).await.unwrap();
+    volume.close().await.unwrap();
+    for gateway in ["gateway-1", "gateway-2"] {
+        assert_eq!(login_at(&cluster, gateway, VOLUME).await.read(0, 8).await.unwrap(), vec![7; 4096]);
+    }
+    assert_eq!(cluster.volume(VOLUME)["export"], "gateway-1");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn wrong_configuration_and_lost_quorum_are_reported() {
-    let cluster = TestCluster::up(&[]);
+    let cluster = TestCluster::three_nodes(&[]);
     let path = cluster.dir().join("cluster.toml");
     let mut file = cli::config::ClusterConfig::load(&path).unwrap();
     file.id = proto::id::ClusterId(uuid::Uuid::from_u128(1));

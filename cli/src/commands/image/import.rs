@@ -79,6 +79,8 @@ pub async fn run(config: Option<&Path>, mut args: ImportArgs) -> Outcome {
     render::result(&result);
     if existing.is_none() {
         print_created(&after, volume);
+    } else if volume.export.is_none() {
+        render::aside(format!("not served yet: `cluster export-volume {name}`"));
     }
     Ok(())
 }
