@@ -129,6 +129,15 @@ cut_power() {
     await_boot "$1"
 }
 
+# Reboots the guest in order, and waits until it is back.
+reboot_guest() {
+    local old
+    old=$(boot_id "$1")
+    on "$1" 'systemd-run --quiet --on-active=2 --timer-property=AccuracySec=1 systemctl reboot'
+    disconnect "$1"
+    await_boot "$1" "$old"
+}
+
 # on GUEST COMMAND: runs a shell command as root, with this function's standard input.
 on() { timeout "$COMMAND_TIMEOUT_S" ssh -F "$dir/ssh_config" "$@"; }
 

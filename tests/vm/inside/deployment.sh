@@ -114,7 +114,7 @@ volume_with_a_prefix_connects() {
     cluster create-volume tank --size 64M
     device=$(connect tank)
     systemctl is-active "md99-volume@$iqn.service"
-    # LVM's filter on a node depends on this link.
+    # The manual's filter for lvm.conf depends on this link.
     [ -L "/dev/disk/by-path/io.md99:$(basename "$(readlink -e "$device")")" ]
     write_file "$device" 8
     replicas_agree

@@ -44,6 +44,7 @@ connect_and_load() {
     device=$(connect tank)
     equal 'the device after a second connect-volume' "$(connect tank)" "$device"
     [[ $(readlink -e "$device") = /dev/dm-* ]] || fail "$device is no multipath device"
+    [[ $device = /dev/disk/by-id/wwn-0x3* ]] || fail "$device is not the path that one gateway gives"
     await has_paths 2
     multipath -ll
     prints "queue_if_no_path.*1 alua" multipath -ll

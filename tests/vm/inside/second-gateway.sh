@@ -1,0 +1,109 @@
+# shellcheck shell=bash
+# The guest's side of tests/vm/second-gateway.
+
+MOUNT=/mnt/tank
+
+install_package_files() {
+    ln -sf /usr/local/bin/cluster /usr/bin/cluster
+    install -m 644 deploy/systemd/*.service /lib/systemd/system
+    install -m 644 deploy/udev/*.rules /lib/udev/rules.d
+    systemd-sysusers - <deploy/systemd/md99.sysusers
+    # Busy-polling would take the emulated CPU away from the other daemons.
+    mkdir -p /etc/systemd/system/md99-.service.d
+    printf '%s\n' '[Service]' Environment=MD99_NO_BUSY_POLL=true >/etc/systemd/system/md99-.service.d/emulation.conf
+    systemctl daemon-reload
+    systemctl enable --now multipathd
+}
+
+client_token() { cluster create-token --role client --no-vote | grep -om 1 'md99-[^ ]*'; }
+
+become_node_and_client() {
+    # Each of these changes the form of LVM's reports or errors.
+    printf '%s\n' report/{compact_output=1,'list_item_separator=";"',buffered=0,prefixes=1} \
+        log/{report_command_log=1,'prefix="lvm: "'} >/etc/lvm/lvmlocal.conf
+    refused 'volume group vg0 does not exist' cluster init --pool lvm:vg0
+    vgcreate vg0 "$(disk pool)"
+    cluster init --pool lvm:vg0
+    client_token | cluster join --token-file - --gateway --no-vote --name first
+    await healthy
+}
+
+set_portal() {
+    equal portal "$(cluster set-portal "$1" --json | jq -c '[.portal, .restarted]')" "[\"$1:3260\",true]"
+    await healthy
+}
+
+mount_from_fstab() {
+    cluster create-volume tank --size 32M --replicas 1 --stripes 1
+    connect tank >device
+    mkfs.ext4 -q "$(<device)"
+    sed -n "s|^/dev/disk/by-id/wwn-[^ ]*\( $MOUNT \)|$(<device)\1|p" docs/initiators.md | grep . >>/etc/fstab
+    systemctl daemon-reload
+    systemctl start mnt-tank.mount
+    write_file $MOUNT/one-gateway 1
+}
+
+mounted_device() { readlink -e "$(findmnt -no SOURCE $MOUNT)"; }
+
+add_second_gateway() {
+    local path
+    path=$(mounted_device)
+    await cluster export-volume tank --gateway first --gateway second
+    equal connect-volume "$(cluster connect-volume tank --json | jq -c '[.device, .multipath, .multipath_at_next_boot]')" \
+        "[\"$(<device)\",false,true]"
+    # If dm-multipath claimed the disk at this event, systemd would unmount it.
+    udevadm trigger --action=change --settle "$path"
+    equal 'claim by dm-multipath' "$(udevadm info --query=property --property=SYSTEMD_READY --value "$path")" ''
+    equal 'mounted device' "$(mounted_device)" "$path"
+    write_file $MOUNT/two-gateways 1
+}
+
+has_two_paths() { [ "$(multipathd show paths format '%t %T' | grep -c 'active *ready')" = 2 ]; }
+
+is_mounted_through_multipath() {
+    local map uuid
+    await mountpoint -q $MOUNT
+    map=$(mounted_device)
+    uuid=$(<"/sys/block/${map##*/}/dm/uuid")
+    [[ $uuid = mpath-* ]] || fail "$map is no multipath device"
+    equal 'target of the link' "$(readlink -e "$(<device)")" "$map"
+    # Earlier releases printed this link, which multipath-tools derives from the WWID.
+    equal 'target of the earlier link' "$(readlink -e "/dev/disk/by-id/wwn-0x${uuid#mpath-?}")" "$map"
+    await has_two_paths
+    multipath -ll
+    check_file $MOUNT/one-gateway 1
+    check_file $MOUNT/two-gateways 1
+    await healthy
+    equal connect-volume "$(connect tank)" "$(<device)"
+    equal 'failed units' "$(systemctl list-units --failed --plain --no-legend)" ''
+}
+
+is_mapped() { [[ $(readlink -e "$1") = /dev/dm-* ]]; }
+
+stack_devices_on_a_volume() {
+    local device
+    cluster create-volume stack --size 16M --replicas 1 --stripes 1 --ha
+    device=$(connect stack)
+    # A partition table with one partition of 8 MiB at 1 MiB.
+    { head -c 446 /dev/zero && printf '\0\0\0\0\x83\0\0\0\0\x08\0\0\0\x40\0\0' && head -c 48 /dev/zero && printf '\x55\xaa'; } |
+        dd of="$device" conv=fsync status=none
+    kpartx -a -p -part "$(readlink -e "$device")"
+    await is_mapped "$device-part1"
+    cryptsetup open --type plain --cipher aes-xts-plain64 --key-size 256 --key-file /root/random "$device-part1" secret
+}
+
+restart_node() {
+    local scan
+    systemctl stop md99-node
+    # A filter on the iSCSI disks is not enough, so this command hangs until the node is back.
+    timeout -s KILL "$AWAIT_TIMEOUT_S" pvs --config 'devices/hints="none" devices/global_filter=["r|io[.]md99:|"]' &
+    scan=$!
+    sleep 20
+    kill -0 $scan || fail "no device waits for the node"
+    systemctl start md99-node
+    await healthy
+    wait $scan
+    if prints 'has not finished' journalctl -b -u md99-node; then fail "an LVM command of the node hung"; fi
+    write_file $MOUNT/after-restart 1
+    dd if=/dev/mapper/secret of=/dev/null bs=4k count=1 iflag=direct
+}
