@@ -5,6 +5,7 @@
 mod access;
 mod bad_input;
 mod bench;
+mod clients;
 mod clocks;
 mod conformance;
 mod drill;
