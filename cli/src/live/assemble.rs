@@ -115,7 +115,10 @@ impl Observed {
                 // Raft records only large changes of the free space, so only the node knows how much is used.
                 let measured = answer.map(|(sample, _)| (sample.capacity, sample.free)).filter(|space| space.0 > 0);
                 let capacity = measured.map_or(pool.capacity, |(capacity, _)| capacity);
-                let used = measured.map(|(capacity, free)| capacity.saturating_sub(free));
+                // An overprovisioned thin pool has less space than its capacity.
+                let physical = pool.detail.as_ref().map(|it| it.physical_bytes).filter(|bytes| *bytes > 0);
+                let size = physical.filter(|_| status::pools::is_lvm(pool)).unwrap_or(capacity);
+                let used = measured.map(|(_, free)| size.saturating_sub(free));
                 Pool {
                     name: pool.name.clone(),
                     kind: pool.kind.clone(),

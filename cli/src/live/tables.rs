@@ -1,5 +1,7 @@
 //! The volumes, nodes and pools of a snapshot as rows of text, for `top` and `iostat`.
 
+pub(crate) use proto::text::printable;
+
 use std::time::Duration;
 
 use clap::ValueEnum;
@@ -175,11 +177,6 @@ fn resync(snapshot: &Snapshot, wanted: impl Fn(&Rebuild) -> bool) -> Option<Stri
         Some(eta_ms) => format!("{done}, {}", render::span(Duration::from_millis(eta_ms.max(1_000)))),
         None => done,
     })
-}
-
-/// Text that cannot control a terminal.
-pub(crate) fn printable(text: &str) -> String {
-    text.replace(char::is_control, "?")
 }
 
 pub(crate) fn count(value: f64) -> String {

@@ -1,6 +1,6 @@
 //! Describes an LVM pool to the cluster: its capacity, and what the operator should know or do.
 
-use proto::cluster::PoolDetail;
+use proto::cluster::{PoolDetail, Reason, ReasonCode};
 
 use super::facts::Facts;
 use super::report::{LogicalVolume, PhysicalVolume, ThinPool};
@@ -25,9 +25,19 @@ pub struct PoolReport {
 impl PoolReport {
     /// A pool that takes no replicas because of `problem`.
     pub fn unusable(name: &str, path: impl ToString, problem: impl ToString) -> Self {
-        let detail = PoolDetail { closed: true, problems: vec![problem.to_string()], ..PoolDetail::default() };
+        Self::closed(name, path, Reason::new(ReasonCode::PoolUnusable, problem.to_string()))
+    }
+
+    fn closed(name: &str, path: impl ToString, problem: Reason) -> Self {
+        let detail = PoolDetail::unusable(problem);
         Self { name: name.to_owned(), path: path.to_string(), capacity: 0, free: 0, detail }
     }
+}
+
+fn detail(closed: bool, problems: impl IntoIterator<Item = Reason>) -> PoolDetail {
+    let mut detail = PoolDetail { closed, ..PoolDetail::default() };
+    problems.into_iter().for_each(|problem| detail.add_problem(problem));
+    detail
 }
 
 impl Facts<'_> {
@@ -49,8 +59,12 @@ impl Facts<'_> {
         }
         let numbered = if target.thin_pool().is_none() { self.numbered_disks() } else { Default::default() };
         let unlisted = self.report.disks.iter().filter(|disk| !numbered.values().any(|listed| listed == disk));
-        pools[0].detail.problems.extend(unlisted.filter_map(|disk| self.missing_disk(disk)).chain(shared));
-        pools[0].detail.notes.extend(self.unknown_volumes().chain(self.enlarged_volumes()));
+        for problem in unlisted.filter_map(|disk| self.missing_disk(disk)).chain(shared) {
+            pools[0].detail.add_problem(problem);
+        }
+        for note in self.unknown_volumes().chain(self.enlarged_volumes()) {
+            pools[0].detail.add_note(Reason::new(ReasonCode::PoolSpaceUnused, note));
+        }
         pools
     }
 
@@ -62,11 +76,7 @@ impl Facts<'_> {
             path: format!("{group}:{}", disk.device.as_deref().unwrap_or("missing")),
             capacity: self.capacity_for(number, disk),
             free: disk.free_bytes,
-            detail: PoolDetail {
-                closed: !disk.allocatable,
-                problems: self.missing_disk(disk).into_iter().collect(),
-                ..PoolDetail::default()
-            },
+            detail: detail(!disk.allocatable, self.missing_disk(disk)),
         });
         let vacant = self.vacant_numbers().into_iter().map(|number| {
             let problem = format!(
@@ -74,14 +84,14 @@ impl Facts<'_> {
                  and the node rebuilds the replicas there",
                 self.needed_by(number).div_ceil(1 << 20)
             );
-            PoolReport::unusable(&name(number), format!("{group}:missing"), problem)
+            PoolReport::closed(&name(number), format!("{group}:missing"), Reason::new(ReasonCode::DiskMissing, problem))
         });
         present.chain(vacant).collect()
     }
 
-    fn missing_disk(self, disk: &PhysicalVolume) -> Option<String> {
+    fn missing_disk(self, disk: &PhysicalVolume) -> Option<Reason> {
         let group = &self.report.name;
-        disk.missing.then(|| match &disk.device {
+        let cause = disk.missing.then(|| match &disk.device {
             Some(device) => {
                 format!(
                     "{device} is back, but LVM still marks it missing: run `vgextend --restoremissing {group} {device}`"
@@ -93,7 +103,8 @@ impl Facts<'_> {
                  `vgextend {group} NEW_DISK`",
                 disk.uuid
             ),
-        })
+        })?;
+        Some(Reason::new(ReasonCode::DiskMissing, cause))
     }
 
     fn thin_report(self, volume: &LogicalVolume, pool: &ThinPool) -> PoolReport {
@@ -102,31 +113,41 @@ impl Facts<'_> {
         let grow_metadata = format!("`lvextend --poolmetadatasize +SIZE {target}`");
         let (data, metadata) = (pool.data_percent.floor(), pool.metadata_percent.floor());
         let failure = match pool.health.as_str() {
-            "out_of_data" => Some(format!("is full, and replicas that need space have left: run {grow_data}")),
-            "metadata_read_only" => Some(format!(
-                "is read-only with its metadata {metadata} % full: run {grow_metadata}; if LVM refuses, stop the node, \
+            "out_of_data" => Some((
+                ReasonCode::PoolFull,
+                format!("is full, and replicas that need space have left: run {grow_data}"),
+            )),
+            "metadata_read_only" => Some((
+                ReasonCode::PoolReadOnly,
+                format!(
+                    "is read-only with its metadata {metadata} % full: run {grow_metadata}; if LVM refuses, stop the node, \
                  deactivate the pool and run `lvconvert --repair {target}`"
+                ),
             )),
-            "failed" => Some(format!(
-                "has failed: check its disks with `dmesg`, stop the node, deactivate the pool and run \
+            "failed" => Some((
+                ReasonCode::DiskFailing,
+                format!(
+                    "has failed: check its disks with `dmesg`, stop the node, deactivate the pool and run \
                  `lvconvert --repair {target}`"
+                ),
             )),
-            _ if !volume.active => Some("is not active".to_owned()),
+            _ if !volume.active => Some((ReasonCode::PoolUnusable, "is not active".to_owned())),
             _ => None,
         };
         let closed = failure.is_some() || data >= 100.0;
         let warnings = [("data", data, grow_data), ("metadata", metadata, grow_metadata)]
             .into_iter()
             .filter(|(_, percent, _)| *percent >= WARN_PERCENT)
-            .map(|(space, percent, remedy)| format!("has used {percent} % of its {space} space: run {remedy}"));
+            .map(|(space, percent, remedy)| format!("has used {percent} % of its {space} space: run {remedy}"))
+            .map(|warning| (ReasonCode::PoolNearlyFull, warning));
         let findings = failure.map_or_else(|| warnings.collect(), |failure| vec![failure]);
-        let problems = findings.into_iter().map(|finding| format!("thin pool {target} {finding}")).collect();
+        let problems = findings.into_iter().map(|(code, text)| Reason::new(code, format!("thin pool {target} {text}")));
         PoolReport {
             name: self.settings.name.clone(),
             path: target.to_string(),
             capacity: self.settings.capacity.unwrap_or(volume.bytes),
             free: (volume.bytes as f64 * (1.0 - pool.data_percent / 100.0)) as u64,
-            detail: PoolDetail { closed, problems, ..PoolDetail::default() },
+            detail: PoolDetail { physical_bytes: volume.bytes, ..detail(closed, problems) },
         }
     }
 
@@ -136,12 +157,14 @@ impl Facts<'_> {
     }
 
     /// Two nodes on the same disks would keep two replicas of a mirror in one failure domain.
-    fn other_node(self) -> Option<String> {
+    fn other_node(self) -> Option<Reason> {
         let own = self.settings.owner;
         let mut owners = self.volumes_in_target().filter_map(|volume| Some(volume.replica?.0));
         let other = owners.find(|owner| owner.cluster == own.cluster && owner.node != own.node)?;
         let target = &self.settings.target;
-        Some(format!("{target} holds replicas of the node with id {}: give each node disks of its own", other.node.0))
+        let cause =
+            format!("{target} holds replicas of the node with id {}: give each node disks of its own", other.node.0);
+        Some(Reason::new(ReasonCode::PoolShared, cause))
     }
 
     fn unknown_volumes(&self) -> impl Iterator<Item = String> {

@@ -67,16 +67,17 @@ fn unix_ms(text: &str) -> Result<u64, String> {
 }
 
 impl EventsArgs {
-    /// The wanted events in the order of their times. A departure is recorded a few seconds late, once its cause is known.
+    /// The wanted events, in the order in which they happened.
     fn select(&self, mut events: Vec<ClusterEvent>) -> Vec<ClusterEvent> {
+        let now = u64::try_from(Timestamp::now().as_millisecond()).unwrap_or(0);
+        ClusterEvent::sort(&mut events);
         events.retain(|event| {
             (self.volume.is_none() || self.volume == event.volume)
                 && (self.node.is_none() || self.node == event.node)
                 && (self.kind.is_empty() || self.kind.contains(&event.kind))
                 && event.severity >= self.severity
-                && self.since.is_none_or(|since| event.unix_ms >= since)
+                && self.since.is_none_or(|since| event.is_between(since, if since > now { u64::MAX } else { now }))
         });
-        events.sort_by_key(|event| event.unix_ms);
         events
     }
 

@@ -36,6 +36,14 @@ fn capacity_is_what_other_volumes_leave() {
 }
 
 #[test]
+fn an_overprovisioned_thin_pool_reports_its_physical_size() {
+    let scene = Scene::load("thin-nearly-full").with(|scene| scene.settings.capacity = Some(500 * MIB));
+    let pool = scene.facts().pools().remove(0);
+    assert_eq!((pool.capacity, pool.detail.physical_bytes), (500 * MIB, 64 * MIB));
+    assert_eq!(pool.detail.reasons[0].code, proto::cluster::ReasonCode::PoolNearlyFull);
+}
+
+#[test]
 fn a_removed_volume_frees_its_space_without_a_new_report() {
     let mut scene = Scene::load("thick").with(|scene| drop(scene.placed.pop()));
     assert_eq!(capacities(&scene), "p.1=236 p.2=252 p.3=220");
