@@ -43,6 +43,8 @@ impl FeatureLevel {
     pub const REMOTE_GATEWAYS: Self = Self(3);
     /// A host adopts the pools of an earlier installation.
     pub const POOL_ADOPTION: Self = Self(4);
+    /// Members report a peer that runs twice.
+    pub const DUPLICATE_MEMBERS: Self = Self(4);
     /// A program's session has an identity of its own.
     pub const LIBRARY_SESSIONS: Self = Self(4);
     /// Reason codes in pool reports and events, and a pool's physical size.

@@ -19,6 +19,8 @@ use crate::render;
 use crate::setup::{self, HostArgs};
 
 const BY_HAND: &str = "A plaintext cluster of daemons that are already running";
+/// The options that set up this host.
+const THIS_HOST: [&str; 8] = ["pools", "address", "port", "failure_domain", "dir", "no_service", "yes", "node_name"];
 /// Timeout for a new cluster to elect a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval between checks that the leader has heard from every member.
@@ -38,11 +40,11 @@ pub struct InitArgs {
     /// A storage node: its name, control address and data address, as in its own configuration; ids count up from 1
     /// in the order given, nodes before witnesses
     #[arg(long = "node", value_name = "NAME=HOST:PORT,HOST:PORT", value_parser = parse_node)]
-    #[arg(help_heading = BY_HAND, conflicts_with_all = ["HostArgs", "node_name"])]
+    #[arg(help_heading = BY_HAND, conflicts_with_all = THIS_HOST)]
     nodes: Vec<Address>,
     /// A witness: its name and control address
     #[arg(long = "witness", value_name = "NAME=HOST:PORT", value_parser = parse_witness)]
-    #[arg(help_heading = BY_HAND, conflicts_with_all = ["HostArgs", "node_name"])]
+    #[arg(help_heading = BY_HAND, conflicts_with_all = THIS_HOST)]
     witnesses: Vec<Address>,
     /// The name of this node [default: the host name]
     #[arg(long, value_name = "NAME", value_parser = setup::member_name)]
@@ -229,6 +231,9 @@ async fn form(config: Option<&Path>, args: InitArgs) -> Outcome {
     let leader = status.leader.map_or("none".into(), |leader| crate::status::name(&status.view, leader));
     eprintln!("cluster {} ({}) is formed; leader: {leader}", definition.name, definition.id);
     render::line(format!("export MD99_CONFIG={}", path.display()));
+    render::result(
+        &serde_json::json!({"cluster": definition.name, "cluster_id": definition.id, "config": path.to_string_lossy()}),
+    );
     Ok(())
 }
 
@@ -266,6 +271,15 @@ async fn must_be_new(members: &[Member]) -> Outcome {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn running_members_are_formed_with_json_but_without_a_hosts_options() {
+        let parses = |option: &str| {
+            let command = InitArgs::augment_args(clap::Command::new("init"));
+            command.try_get_matches_from(["init", "--node", "n=a:1,a:2", option]).is_ok()
+        };
+        assert!(parses("--json") && !parses("--no-service") && !parses("--port=1"));
+    }
 
     #[test]
     fn members_are_given_by_name_and_address() {

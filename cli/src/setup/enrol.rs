@@ -7,14 +7,15 @@ use client::control::{JoinError, JoinPlan, Joined, MemberPlan, join};
 use client::gateway::GatewayConfig;
 use node::daemon::identity;
 use proto::cluster::{MAX_NODES, Refusal};
-use proto::tls::Token;
+use proto::tls::{Token, identity_in};
 
 use super::host::{Host, HostArgs, Installed, failure};
 use super::network::{self, GATEWAY_PORTS, NODE_PORTS};
 use super::plan::{Plan, Wish};
 use super::service::Daemon;
-use super::{files, layout};
-use crate::failure::{Failure, Outcome};
+use super::{files, kept, layout};
+use crate::failure::{ErrorKind, Failure, Outcome};
+use crate::render;
 
 /// The portal of a new gateway. Only its own host can log in there.
 const DEFAULT_PORTAL: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 3260);
@@ -31,15 +32,18 @@ pub struct GatewayOptions {
 /// Joins as a storage node, and starts it.
 pub async fn join_node(args: &HostArgs, token: &Token, name: Option<&str>) -> Outcome<Installed> {
     let host = Host::open(args, Daemon::Node).await?;
-    let is_configured = host.config().exists();
+    let is_configured = host.is_configured();
     if !is_configured {
         let request = |plan: &Plan| {
             let [control_addr, data_addr] = NODE_PORTS.map(|offset| plan.public_addr(offset));
             let node = MemberPlan { name: plan.name.clone(), control_addr, data_addr, tls: host.tls() };
-            JoinPlan { node: Some(node), ..JoinPlan::default() }
+            JoinPlan { node: Some(node), former_node: plan.former_node, ..JoinPlan::default() }
         };
-        let (plan, joined) = enrol(&host, token, name, String::new(), request).await?;
+        let (mut plan, joined) = enrol(&host, token, name, String::new(), request).await?;
         plan.pools.create().await?;
+        if let Some(node) = joined.members.first().filter(|_| plan.former_node.is_some()) {
+            kept::adopt(&mut plan.pools.pools, &plan.kept, &joined.view, node).await?;
+        }
         configure_members(&host, &plan, &joined)?;
     }
     let (identity, name) = host.configured(Some(token.cluster), name).await?;
@@ -54,7 +58,7 @@ pub async fn join_gateway(
     options: GatewayOptions,
 ) -> Outcome<Installed> {
     let host = Host::open(args, Daemon::Gateway).await?;
-    let is_configured = host.config().exists();
+    let is_configured = host.is_configured();
     if !is_configured {
         let may_move = options.portal.is_none() && args.dir.is_some();
         let portal = network::free_ports(options.portal.unwrap_or(DEFAULT_PORTAL.into()), &[0], may_move, "--portal")?;
@@ -86,7 +90,9 @@ fn configure_members(host: &Host<'_>, plan: &Plan, joined: &Joined) -> Outcome {
     let cluster = joined.view.definition();
     files::cluster(host, &cluster, &joined.view.iqn_prefix)?;
     joined.members.iter().try_for_each(|member| {
-        files::member(host, member, plan, |config| identity::join(config, &cluster).map_err(failure))
+        // A reinstalled node stays in its zone.
+        let zone = joined.view.healing.zones.get(&member.id);
+        files::member(host, member, zone, plan, |config| identity::join(config, &cluster).map_err(failure))
     })
 }
 
@@ -100,12 +106,14 @@ async fn enrol(
 ) -> Outcome<(Plan, Joined)> {
     let mut plan = Plan::make(host, Wish { cluster: Some((token.cluster, &token.addrs)), name, options }).await?;
     // Several --dir set-ups can share a host name, so each takes the first free number.
-    let (stem, may_number) = (plan.name.clone(), name.is_none() && host.args.dir.is_some());
+    let (stem, may_number) =
+        (plan.name.clone(), name.is_none() && host.args.dir.is_some() && plan.former_node.is_none());
     let mut numbers = (2..=MAX_NODES).filter(|_| may_number);
     loop {
         let dirs = host.daemons_of(&plan.name).into_iter().map(|daemon| host.layout.state(daemon.file()));
         let dirs: Vec<PathBuf> = dirs.collect();
         plan.store(host)?;
+        let outdated = set_aside(host, &plan)?;
         dirs.iter().try_for_each(|dir| layout::make_dir(dir, 0o700))?;
         let admin = plan.wants_admin.then(|| (plan.name.clone(), host.layout.admin()));
         let asked = JoinPlan { host: host.args.failure_domain.clone(), admin, ..request(&plan) };
@@ -114,6 +122,12 @@ async fn enrol(
                 let is_taken = |dir: &&PathBuf| joined.members.iter().any(|member| dir.ends_with(&member.name));
                 let own = host.layout.state(host.daemon.file());
                 dirs.iter().filter(|dir| **dir != own && !is_taken(dir)).for_each(discard_keys);
+                for (_, old) in outdated {
+                    render::aside(format!(
+                        "the earlier configuration is now {}; copy your changes from it",
+                        old.display()
+                    ));
+                }
                 return Ok((plan, joined));
             }
             Err(error) => error,
@@ -125,14 +139,42 @@ async fn enrol(
             if !host.has_admin() {
                 let _ = std::fs::remove_dir_all(host.layout.admin());
             }
+            outdated.iter().try_for_each(|(config, old)| layout::rename(old, config))?;
             layout::remove(&host.journal())?;
         }
-        let failure = failure(error).while_doing(&format!("{} cannot join", plan.name));
+        let kind = if is_taken { ErrorKind::AlreadyExists } else { kind_of(&error) };
+        let failure = failure(error).of_kind(kind).while_doing(&format!("{} cannot join", plan.name));
         match numbers.next() {
             Some(number) if is_taken => (plan.name, plan.is_resumed) = (format!("{stem}-{number}"), false),
+            _ if is_taken && host.daemon == Daemon::Node && plan.former_node.is_none() => {
+                return Err(failure.next(
+                    "if this host is that node, mount its old pools and give them with --pool; otherwise give --name, \
+                     or remove the other host from the cluster first",
+                ));
+            }
             _ if is_taken => return Err(failure.next("give --name, or remove the other host from the cluster first")),
             _ => return Err(failure),
         }
+    }
+}
+
+/// Renames the files of daemons whose state is gone, and returns each file's old and new path. With the new identities,
+/// they would pass for a finished set-up.
+fn set_aside(host: &Host<'_>, plan: &Plan) -> Outcome<Vec<(PathBuf, PathBuf)>> {
+    let daemons = host.daemons_of(&plan.name);
+    let stateless = daemons.iter().filter(|daemon| matches!(identity_in(host.layout.tls(daemon.file())), Ok(None)));
+    let configs = stateless.map(|daemon| host.layout.config(daemon.file())).filter(|file| files::is_generated(file));
+    let renames: Vec<_> = configs.map(|config| (config.clone(), config.with_added_extension("old"))).collect();
+    renames.iter().try_for_each(|(config, old)| layout::rename(config, old))?;
+    Ok(renames)
+}
+
+fn kind_of(error: &JoinError) -> ErrorKind {
+    match error {
+        JoinError::Credentials(_) => ErrorKind::WrongState,
+        JoinError::Refused(_) | JoinError::WrongCluster { .. } => ErrorKind::Invalid,
+        JoinError::NoAnswer { .. } => ErrorKind::Unavailable,
+        JoinError::Incomplete(_) => ErrorKind::Interrupted,
     }
 }
 

@@ -19,6 +19,11 @@ use crate::failure::Outcome;
 
 const HEADER: &str = "# Written by `cluster init` or `cluster join`. See /usr/share/doc/md99/configuration.md.\n";
 
+/// Whether `init` or `join` wrote this file.
+pub(super) fn is_generated(path: &Path) -> bool {
+    proto::file::read(path).is_ok_and(|text| text.starts_with(HEADER.as_bytes()))
+}
+
 fn string(text: &str) -> Value {
     text.into()
 }
@@ -35,6 +40,7 @@ fn addresses(cluster: &ClusterDefinition) -> Vec<String> {
 pub(super) fn member(
     host: &Host<'_>,
     member: &Member,
+    zone: Option<&String>,
     plan: &Plan,
     prepare: impl FnOnce(&NodeConfig) -> Outcome,
 ) -> Outcome {
@@ -53,6 +59,7 @@ pub(super) fn member(
         "{HEADER}id = {id}\nname = {name}\nrole = \"{role}\"\ndir = {dir}\ntls = {tls}\ncontrol_listen = {control}\n"
     );
     if role == Role::Node {
+        text.extend(zone.map(|zone| format!("zone = {}\n", string(zone))));
         text.extend(plan.advertise.as_deref().map(|advertise| format!("advertise = {}\n", string(advertise))));
         let pools = toml::to_string(&Pools { pools: &plan.pools.pools }).map_err(failure)?;
         text += &format!("data_listen = {data}\n\n{pools}");

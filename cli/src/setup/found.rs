@@ -57,7 +57,7 @@ fn create(host: &Host<'_>, plan: &Plan, cluster_name: &str, prefix: &IqnPrefix) 
     let definition = ClusterDefinition { id: plan.cluster, name: cluster_name.into(), members: vec![member.clone()] };
     files::cluster(host, &definition, prefix)?;
     let first = vec![Command::Security(SecurityCommand::RequireTls), Command::SetIqnPrefix { prefix: prefix.clone() }];
-    files::member(host, &member, plan, |config| {
+    files::member(host, &member, None, plan, |config| {
         identity::found(config, &definition, host.args.failure_domain.clone(), first).map_err(failure)
     })
 }

@@ -54,8 +54,12 @@ pub async fn missing<'a>(group: &str, devices: &'a [PathBuf]) -> Outcome<Vec<&'a
                 }
             }
         } else if !signatures.is_empty() {
-            return Err(Failure::new(format!("{device} is not empty: it holds {}", signatures.join(", ")))
-                .next(format!("choose another device, or destroy its contents with `wipefs --all {device}`")));
+            return Err(Failure::new(format!("{device} is not empty: it holds {}", signatures.join(", "))).next(
+                format!(
+                    "if it has a node's pool, mount it and give that directory; otherwise choose another device, or \
+                 destroy its contents with `wipefs --all {device}`"
+                ),
+            ));
         }
         rustix::fs::open(device, OFlags::RDWR | OFlags::EXCL | OFlags::CLOEXEC, Mode::empty()).map_err(|error| {
             Failure::path(Path::new(device), "cannot be used", error).next(format!("see `lsblk {device}`"))

@@ -13,8 +13,8 @@ use serde::Serialize;
 
 use super::layout::{self, Layout};
 use super::pool::{self, PoolSpec};
-use super::ready;
 use super::service::{Daemon, Systemd, quote};
+use super::{files, ready};
 use crate::config::ClusterConfig;
 use crate::failure::{Failure, Outcome};
 use crate::render;
@@ -47,7 +47,7 @@ pub struct HostArgs {
     no_service: bool,
     /// Overwrite empty block devices without asking
     #[arg(long)]
-    yes: bool,
+    pub(super) yes: bool,
     /// Print JSON
     #[arg(long)]
     pub json: bool,
@@ -131,8 +131,15 @@ impl<'a> Host<'a> {
         matches!(identity_in(self.layout.admin()), Ok(Some(_)))
     }
 
-    pub async fn check_pools(&self, pools: &pool::PoolPlan) -> Outcome {
-        pools.check(self.args.yes, self.systemd.is_some()).await
+    /// Whether the daemons will run in their systemd units.
+    pub fn is_sandboxed(&self) -> bool {
+        self.systemd.is_some()
+    }
+
+    /// Whether the daemon is set up. A generated file does not count once the daemon's state directory has been deleted.
+    pub fn is_configured(&self) -> bool {
+        let has_identity = !matches!(identity_in(self.tls()), Ok(None));
+        self.config().exists() && (has_identity || !files::is_generated(&self.config()))
     }
 
     /// The daemons that a node or gateway of this name can have.

@@ -94,6 +94,11 @@ pub fn write(path: &Path, text: &str) -> Outcome {
     proto::file::replace(path, text.as_bytes(), 0o644).map_err(|error| Failure::path(path, "cannot write", error))
 }
 
+/// Renames a file durably, within its directory.
+pub fn rename(from: &Path, to: &Path) -> Outcome {
+    fs::rename(from, to).and_then(|()| sync_parent(to)).map_err(|error| Failure::path(from, "cannot rename", error))
+}
+
 /// Removes a file durably, if it exists.
 pub fn remove(path: &Path) -> Outcome {
     match fs::remove_file(path) {

@@ -2,11 +2,12 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use proto::id::ClusterId;
+use proto::id::{ClusterId, NodeId};
 use proto::runtime::address;
 use serde::{Deserialize, Serialize};
 
 use super::host::{Host, MAX_NAME_BYTES, member_name};
+use super::kept::{self, KeptPool};
 use super::pool::PoolPlan;
 use super::service::Daemon;
 use super::{layout, network};
@@ -40,6 +41,11 @@ pub(super) struct Plan {
     /// The plan comes from an earlier attempt, which the cluster may have accepted.
     #[serde(skip)]
     pub is_resumed: bool,
+    /// The pools that an earlier node has left, and that node.
+    #[serde(skip)]
+    pub kept: Vec<KeptPool>,
+    #[serde(skip)]
+    pub former_node: Option<NodeId>,
 }
 
 impl Plan {
@@ -65,7 +71,9 @@ impl Plan {
         if plan.pool_options != pool_options {
             (plan.pools, plan.pool_options) = (PoolPlan::new(&args.pools).await?, pool_options);
         }
-        host.check_pools(&plan.pools).await?;
+        plan.kept = plan.pools.inspect(host.is_sandboxed()).await?;
+        plan.former_node = kept::former_node(&plan.kept, wish.cluster.map(|(id, _)| id), plan.is_resumed)?;
+        plan.pools.confirm_devices(args.yes).await?;
         Ok(plan)
     }
 
@@ -96,7 +104,19 @@ impl Plan {
         });
         let advertise = advertise.transpose()?;
         let (pools, pool_options, wants_admin) = (PoolPlan::default(), String::new(), !host.has_admin());
-        Ok(Self { cluster, name, first, advertise, pools, wants_admin, options, pool_options, is_resumed: false })
+        Ok(Self {
+            cluster,
+            name,
+            first,
+            advertise,
+            pools,
+            wants_admin,
+            options,
+            pool_options,
+            is_resumed: false,
+            kept: Vec::new(),
+            former_node: None,
+        })
     }
 
     fn load(host: &Host<'_>) -> Outcome<Option<Self>> {

@@ -3,22 +3,24 @@
 //! [`PoolPlan::new`] and [`PoolPlan::check`] change nothing, so that a later refusal leaves the host as it was.
 
 use std::fmt;
-use std::os::unix::fs::FileTypeExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use node::daemon::config::PoolConfig;
+use node::data::pool::ownership;
 use node::lvm::Target;
 use node::lvm::command::Lvm;
 use node::lvm::plan::Obstacle;
+use node::lvm::report::Report;
+use node::store::FileProblem;
 use serde::{Deserialize, Serialize};
 
+use super::kept::{self, KeptPool};
 use super::{group, layout};
-use crate::failure::{Failure, Outcome};
+use crate::failure::{ErrorKind, Failure, Outcome};
 use crate::render;
 
-/// The file by which a node marks a directory as its pool.
-const MARKER: &str = "md99-pool";
 /// Directories that the node's unit hides or makes read-only.
 const SANDBOXED: [&str; 9] = ["/boot", "/efi", "/etc", "/home", "/root", "/run/user", "/tmp", "/usr", "/var/tmp"];
 
@@ -96,7 +98,7 @@ impl PoolPlan {
 
     fn add(&mut self, kind: &str, path: PathBuf, lvm: Option<&Target>) -> Outcome {
         let lvm = lvm.map(Target::to_string);
-        if self.pools.iter().any(|pool| pool.lvm == lvm && pool.path == path) {
+        if self.pools.iter().any(|pool| pool.lvm == lvm && is_same_directory(&pool.path, &path)) {
             return Err(Failure::usage(format!("--pool {} is given twice", lvm.unwrap_or(path.display().to_string()))));
         }
         let name = match self.pools.iter().filter(|pool| pool.name.starts_with(kind)).count() {
@@ -114,19 +116,35 @@ impl PoolPlan {
     /// # Errors
     /// If a pool cannot be used, or the user declines.
     pub async fn check(&self, yes: bool, is_sandboxed: bool) -> Outcome {
-        for pool in &self.pools {
+        kept::former_node(&self.inspect(is_sandboxed).await?, None, false)?;
+        self.confirm_devices(yes).await
+    }
+
+    /// Checks that every pool is usable, and returns the pools that a node has used before.
+    pub(super) async fn inspect(&self, is_sandboxed: bool) -> Outcome<Vec<KeptPool>> {
+        let mut kept = Vec::new();
+        for (index, pool) in self.pools.iter().enumerate() {
             match pool.lvm_target() {
                 Some(target) if self.new_group.as_ref().is_some_and(|(name, _)| name == target.group()) => {}
-                Some(target) => check_lvm(&target).await?,
-                None => check_directory(&pool.path, is_sandboxed)?,
+                Some(target) => kept.extend(KeptPool::in_lvm(index, &target, &check_lvm(&target).await?)),
+                None => {
+                    check_directory(&pool.path, is_sandboxed)?;
+                    kept.extend(KeptPool::in_directory(index, &pool.path)?);
+                }
             }
         }
+        Ok(kept)
+    }
+
+    /// Asks before devices are overwritten, unless `yes` is set.
+    pub(super) async fn confirm_devices(&self, yes: bool) -> Outcome {
         let Some((name, devices)) = &self.new_group else { return Ok(()) };
         let new = group::missing(name, devices).await?.join(", ");
         if new.is_empty() || yes || render::confirmed(&format!("Overwrite {new} with volume group {name}?")) {
             return Ok(());
         }
         Err(Failure::new(format!("{new} would be overwritten with volume group {name}"))
+            .of_kind(ErrorKind::NeedsConfirmation)
             .next("confirm on a terminal, or repeat the command with --yes"))
     }
 
@@ -153,7 +171,7 @@ pub(super) async fn is_among(spec: &PoolSpec, pools: &[PoolConfig]) -> bool {
     for pool in pools {
         let is_same = match &pool.lvm {
             Some(name) => group::missing(name, std::slice::from_ref(&path)).await.is_ok_and(|new| new.is_empty()),
-            None => pool.path == path,
+            None => is_same_directory(&pool.path, &path),
         };
         if is_same {
             return true;
@@ -162,20 +180,29 @@ pub(super) async fn is_among(spec: &PoolSpec, pools: &[PoolConfig]) -> bool {
     false
 }
 
-async fn check_lvm(target: &Target) -> Outcome {
+/// Whether both paths lead to one directory, through any links and bind mounts.
+fn is_same_directory(a: &Path, b: &Path) -> bool {
+    let inode = |path: &Path| path.metadata().ok().map(|found| (found.dev(), found.ino()));
+    a == b || inode(a).is_some_and(|found| Some(found) == inode(b))
+}
+
+async fn check_lvm(target: &Target) -> Outcome<Report> {
     let unusable = |why: String| Failure::new(format!("--pool lvm:{target}: {why}"));
     let report = Lvm::new(target.clone()).report().await.map_err(|error| unusable(error.to_string()))?;
     if target.thin_pool().is_some_and(|name| report.volume(name).is_none_or(|volume| volume.thin_pool.is_none())) {
         return Err(unusable(Obstacle::NoThinPool(target.to_string()).to_string()));
     }
-    let Some((owner, _)) = report.volumes.iter().find_map(|volume| volume.replica) else { return Ok(()) };
-    let cluster = owner.cluster;
-    Err(unusable(format!("it holds replicas of node {} of cluster {cluster}", owner.node))
-        .next(format!("choose another pool, or destroy them with `lvremove @md99.cluster={}`", cluster.0)))
+    Ok(report)
 }
 
 fn check_directory(path: &Path, is_sandboxed: bool) -> Outcome {
     let unusable = |why: String| Failure::new(format!("--pool {}: {why}", path.display()));
+    ownership::check_path(path).and_then(|()| ownership::check_unused(path)).map_err(|problem| {
+        let is_link = matches!(problem, FileProblem::DanglingLink { .. });
+        let next = if is_link { "mount its disk, or correct the link" } else { "choose another directory" };
+        let kind = if matches!(problem, FileProblem::InUse { .. }) { ErrorKind::InUse } else { ErrorKind::Invalid };
+        unusable(problem.to_string()).of_kind(kind).next(next)
+    })?;
     let existing = path.ancestors().find(|dir| dir.exists()).unwrap_or(path);
     let real = existing.canonicalize().unwrap_or_else(|_| existing.into());
     if let Some(hidden) = SANDBOXED.iter().find(|dir| is_sandboxed && real.starts_with(dir)) {
@@ -184,11 +211,7 @@ fn check_directory(path: &Path, is_sandboxed: bool) -> Outcome {
     }
     tempfile::tempfile_in(existing)
         .map_err(|error| unusable(format!("cannot write to {}: {error}", real.display())))?;
-    match proto::file::read_text(path.join(MARKER)).unwrap_or_default().trim() {
-        "" => Ok(()),
-        owner => Err(unusable(format!("it is already {}", owner.escape_debug()))
-            .next("choose another directory, or empty this one if its replicas are no longer needed")),
-    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -219,6 +242,16 @@ mod tests {
             let error = plan(specs).await.unwrap_err();
             assert!(error.contains(says), "{error}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_directory_is_recognised_through_a_link() {
+        let dir = tempfile::tempdir().unwrap();
+        let (link, dangling) = (dir.path().join("link"), dir.path().join("dangling"));
+        std::os::unix::fs::symlink(dir.path(), &link).unwrap();
+        std::os::unix::fs::symlink("/unmounted/pool", &dangling).unwrap();
+        assert!(plan(&[dir.path().to_str().unwrap(), link.to_str().unwrap()]).await.unwrap_err().contains("twice"));
+        assert!(check_directory(&dangling, false).unwrap_err().to_string().contains("link to /unmounted/pool"));
     }
 
     #[test]

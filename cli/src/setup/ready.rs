@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use super::host::{Host, failure};
 use super::service::Daemon;
 use crate::config::ClusterConfig;
-use crate::failure::{Failure, Outcome};
+use crate::failure::{ErrorKind, Failure, Outcome};
 use crate::{gateway, render, status};
 
 /// How long one obstacle may last. It exceeds the timeout of an LVM command.
@@ -32,6 +32,7 @@ pub(super) async fn check_member(host: &Host<'_>, cluster: &ClusterConfig, name:
     match client(host, cluster)?.status(true).await {
         Err(error @ ControlError::Denied { .. }) => {
             Err(Failure::new(format!("cluster {} refuses {name}: {error}", cluster.name))
+                .of_kind(ErrorKind::Denied)
                 .next(host.start_over(&host.daemons_of(name))))
         }
         _ => Ok(()),
@@ -62,7 +63,7 @@ pub(super) async fn wait(host: &Host<'_>, cluster: &ClusterConfig, name: &str, d
             (since, last) = (Instant::now(), why);
         }
         if since.elapsed() > TIMEOUT || began.elapsed() > TOTAL_TIMEOUT {
-            return Err(Failure::new(format!("{name} is configured and started, but {last}")).next(format!(
+            return Err(Failure::new(format!("{name} is configured and started, but {last}")).of_kind(ErrorKind::TimedOut).next(format!(
                 "see `journalctl -u 'md99-*'`, and check that no firewall blocks the ports in {}; then repeat the command",
                 host.config().display()
             )));

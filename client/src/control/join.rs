@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use proto::cluster::{ClusterView, Member, Principal, Refusal};
 use proto::convert::status_to_refusal;
+use proto::id::NodeId;
 use proto::level::Software;
 use proto::pb;
 use proto::pb::credentials_client::CredentialsClient;
@@ -40,6 +41,8 @@ pub struct JoinPlan {
     /// The label of the host's failure domain. By default the host part of its address is used.
     pub host: Option<String>,
     pub node: Option<MemberPlan>,
+    /// The node whose pools this host has kept. If it is still a member, `node` takes its place and its id.
+    pub former_node: Option<NodeId>,
     /// The cluster takes as many of these as it needs, from the front.
     pub witnesses: Vec<MemberPlan>,
     /// A name and a credential directory.
@@ -130,6 +133,7 @@ pub async fn join(token: &Token, plan: &JoinPlan) -> Result<Joined, JoinError> {
         gateway: plan.gateway.as_ref().map(|(name, dir)| joiner(name, dir)).transpose()?,
         admin: admin.map(|(name, dir)| joiner(name, dir)).transpose()?,
         software: Some(Software::current().into()),
+        former_node: plan.former_node.unwrap_or_default().0,
     };
     let joined = store(plan, call(token, &request).await?).map_err(JoinError::Incomplete)?;
     Ok(Joined { admin: joined.admin || has_admin, ..joined })

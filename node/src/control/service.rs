@@ -33,6 +33,7 @@ use tonic::{Request as Rpc, Response, Status, Streaming};
 use super::config::NodeConfig;
 use super::core::{Reply, Request};
 use super::driver::ControlHandle;
+use crate::daemon::duplicates::InboundStreams;
 use crate::metadata::Command;
 use crate::raft::transport;
 
@@ -59,13 +60,24 @@ pub struct Services {
     sources: Arc<stats::Sources>,
     switchboard: remote::Switchboard,
     hosts: Arc<hosts::HostTable>,
+    pub(crate) raft_streams: InboundStreams,
 }
 
 impl Services {
     /// Creates the services of a member that may have no cluster yet. Cluster definitions are sent to `init`.
     pub fn new(config: Arc<NodeConfig>, init: mpsc::Sender<InitRequest>) -> Self {
         let (formed, reseeded, tls, sources, switchboard) = Default::default();
-        Self { config, formed, reseeded, init, tls, sources, switchboard, hosts: Arc::default() }
+        Self {
+            config,
+            formed,
+            reseeded,
+            init,
+            tls,
+            sources,
+            switchboard,
+            hosts: Arc::default(),
+            raft_streams: InboundStreams::default(),
+        }
     }
 
     /// Gives the services the member's identity.
@@ -169,6 +181,7 @@ impl Raft for Services {
         let (cluster, handle) = self.of_cluster()?;
         let (sender, mut batches) = (caller(&rpc), rpc.into_inner());
         let mut is_first = true;
+        let stream = self.raft_streams.open();
         while let Some(batch) = batches.message().await? {
             if !sender.may_act_as_member(NodeId(batch.from)) {
                 return Err(Denied::forbidden(&sender, format!("send raft messages as member {}", batch.from)).into());
@@ -178,6 +191,7 @@ impl Raft for Services {
                     return Err(transport::removed_status());
                 }
                 Ok(messages) => {
+                    stream.delivered(NodeId(batch.from), &batch.control_addr);
                     // A stream comes from one process, so one report is enough.
                     if std::mem::take(&mut is_first) {
                         handle.peer_software(batch.from, convert::sender_software(batch.software)).await;

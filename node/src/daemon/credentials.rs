@@ -59,7 +59,7 @@ async fn follow(tls: &Tls, handle: &ControlHandle) -> CredentialError {
         tls.observe(&view);
         if view.security.secure && tls.mode() == TlsMode::Off {
             let why = "the cluster requires TLS, and this member has no certificate; \
-                       restore the directory, or remove the member and join it again";
+                       restore the directory, or delete the member's state directory and join it again with its pools";
             return CredentialError {
                 path: tls.dir().map(|dir| dir.path().into()).unwrap_or_default(),
                 why: why.into(),

@@ -26,6 +26,9 @@ pub enum DaemonError {
         /// The member's name.
         name: String,
     },
+    /// systemd would delete the directory, and with it the member's vote.
+    #[error("{dir} is in {tmp}, which systemd deletes when this unit stops: set `dir` to a directory in /var/lib/md99")]
+    PrivateTmp { dir: PathBuf, tmp: &'static str },
     /// The directory belongs to another member or another cluster.
     #[error(
         "{dir} belongs to member {found_member} of cluster {found}, \
@@ -48,7 +51,7 @@ pub enum DaemonError {
     /// The cluster has removed this member.
     #[error(
         "this member was removed from cluster {cluster} and cannot return: stop and disable its service; \
-         to use this host again, delete {dir} and run `cluster join`"
+         to use this host again, delete {dir}, keep the pools, and run `cluster join`"
     )]
     Removed {
         /// The cluster's name.

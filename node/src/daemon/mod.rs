@@ -7,14 +7,18 @@
 //! - `server`: serves the gRPC services behind TLS and authorisation;
 //! - `credentials`: keeps the member's certificate and keys current;
 //! - [`agent`]: a storage node's own requests, such as reporting pools and creating replicas;
-//! - `extender`: extends its storage for a resize.
+//! - `extender`: extends its storage for a resize;
+//! - `duplicates`: reports a peer that runs twice;
+//! - `sandbox`: the directories that systemd deletes when the daemon stops.
 
 pub mod agent;
 pub mod config;
 mod credentials;
+pub(crate) mod duplicates;
 mod error;
 mod extender;
 pub mod identity;
+pub(crate) mod sandbox;
 mod server;
 
 use std::collections::BTreeMap;
@@ -128,6 +132,9 @@ async fn run_locked<F: Future<Output = ()> + Send>(
     start_host: Option<StartHost>,
     shutdown: impl FnOnce(Services) -> F + Send,
 ) -> Result<(), DaemonError> {
+    if let Some(tmp) = sandbox::private_tmp_of(&config.dir) {
+        return Err(DaemonError::PrivateTmp { dir: config.dir, tmp });
+    }
     let config = Arc::new(config);
     let known = identity::load(&config)?;
     let (init, mut inits) = mpsc::channel(1);
@@ -180,6 +187,7 @@ async fn run_locked<F: Future<Output = ()> + Send>(
                 }
                 tokio::select! {
                     () = agent.run() => {}
+                    () = duplicates::report(config.id, services.raft_streams.clone(), handle.clone()) => {}
                     () = crate::healing::run(handle.clone(), config.id) => {}
                     () = crate::events::run(handle.clone(), services.clone()) => {}
                 }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use proto::cluster::{ClusterView, Role};
+use proto::cluster::{ClusterView, Reason, Role};
 use proto::id::{Incarnation, NodeId, ReplicaId};
 use proto::level::FeatureLevel;
 use proto::stats::{PoolSample, ReplicaSample};
@@ -97,9 +97,9 @@ struct Replicas {
     node: NodeId,
     shown: watch::Receiver<Shown>,
     /// Why the latest attempt to open or delete a replica failed.
-    failures: Mutex<BTreeMap<ReplicaId, String>>,
+    failures: Mutex<BTreeMap<ReplicaId, Reason>>,
     /// Why a replica whose files were tampered with is not safe yet.
-    unrescued: Mutex<BTreeMap<ReplicaId, String>>,
+    unrescued: Mutex<BTreeMap<ReplicaId, Reason>>,
     /// The directory pools' current findings, each of which has been logged.
     logged: Mutex<BTreeSet<(String, String)>>,
     /// The pools' space at the last measurement.
@@ -112,7 +112,7 @@ impl Replicas {
         Self { plane, node, shown, failures, unrescued, logged, measured }
     }
 
-    fn unrescued(&self) -> MutexGuard<'_, BTreeMap<ReplicaId, String>> {
+    fn unrescued(&self) -> MutexGuard<'_, BTreeMap<ReplicaId, Reason>> {
         self.unrescued.lock().expect("not poisoned")
     }
 
@@ -129,7 +129,7 @@ impl Replicas {
         assignments(&view, self.node).iter().map(|assignment| spec(&as_stored(&view, assignment)).placed()).collect()
     }
 
-    fn failures(&self) -> MutexGuard<'_, BTreeMap<ReplicaId, String>> {
+    fn failures(&self) -> MutexGuard<'_, BTreeMap<ReplicaId, Reason>> {
         self.failures.lock().expect("not poisoned")
     }
 
@@ -276,6 +276,9 @@ async fn maintain(replicas: Arc<Replicas>, pool: Arc<LvmPool>) {
             }
         }
         let confirmed = shown.borrow().confirmed;
+        if confirmed {
+            pool.claim(&replicas.view()).await;
+        }
         pool.repair(&replicas.placed(), &damaged.into_keys().collect(), confirmed).await;
         // Disks are numbered as soon as the metadata are confirmed.
         let next = tokio::time::timeout(pause, shown.wait_for(|shown| shown.confirmed != confirmed));

@@ -417,6 +417,7 @@ impl DataPlane {
         if let Err(error) = joined.await {
             tracing::error!(%error, "cannot join the data threads");
         }
+        self.pools.iter().for_each(Pool::release);
     }
 
     /// As [`shutdown`](Self::shutdown), but blocks.
@@ -425,6 +426,7 @@ impl DataPlane {
         // This fails only if all threads have exited already.
         let _ = self.stop.send(true);
         std::mem::take(&mut *self.handles.lock().expect("not poisoned")).into_iter().for_each(join);
+        self.pools.iter().for_each(Pool::release);
     }
 
     async fn change(&self, replica: ReplicaId) -> OwnedMutexGuard<()> {

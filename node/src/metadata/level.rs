@@ -40,7 +40,7 @@ impl Command {
             Self::Remote(_) => FeatureLevel::REMOTE_GATEWAYS,
             Self::Access(_) => FeatureLevel::ACCESS_LISTS,
             Self::Healing(_) | Self::Resize(_) => FeatureLevel::HEALING,
-            Self::Membership(_) => FeatureLevel::MEMBERSHIP,
+            Self::Membership(command) => command.needed_level(),
             Self::Security(_) => FeatureLevel::TLS,
             // Level 2 introduced the command. A member that lacks the new level must stop at this entry.
             Self::RaiseFeatureLevel { level } => FeatureLevel(2).max(*level),

@@ -171,7 +171,9 @@ fn correct_mirror(
     });
     if members.is_empty() {
         let Some(stale) = standing.stale.first() else {
-            return Some("no replica survives, so its data is lost".into());
+            return Some(
+                "no replica survives, so its data is lost unless a lost node joins again with its pools".into(),
+            );
         };
         members.push(stale.id());
         risk = Some("no in-sync replica survives; the writes since its newest stale replica left are lost".into());

@@ -50,7 +50,7 @@ static DIR: LazyLock<Option<PathBuf>> = LazyLock::new(|| {
     made
 });
 
-fn path(key: &str) -> Option<PathBuf> {
+pub(super) fn path(key: &str) -> Option<PathBuf> {
     DIR.as_ref().map(|dir| dir.join(key))
 }
 

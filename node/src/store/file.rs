@@ -141,6 +141,14 @@ pub enum FileProblem {
     NotMountPoint { path: PathBuf },
     #[error("{path} says that this is {found}: are two disks' mount points swapped? If not, empty that file")]
     OtherPool { path: PathBuf, found: String },
+    #[error("{path} is in use as {owner}")]
+    InUse { path: PathBuf, owner: String },
+    #[error("{path} holds the replicas of {owner}")]
+    OtherReplicas { path: PathBuf, owner: String },
+    #[error("{path} is a symbolic link to {target}, which does not exist")]
+    DanglingLink { path: PathBuf, target: PathBuf },
+    #[error("{path} is in {tmp}, which is private to the node's unit: systemd deletes it when the node stops")]
+    PrivateTmp { path: PathBuf, tmp: &'static str },
     #[error(
         "{path} has {found} bytes, but its replica needs {expected}: if it was shrunk by hand, extend it again, and the \
          lost part is resynchronised"

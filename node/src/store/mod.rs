@@ -7,6 +7,7 @@
 //! - [`descriptor`]: the volume descriptor that each replica carries;
 //! - `device`, `medium`, `aligned`: block devices and direct I/O;
 //! - [`era`]: page-cache generations, which tell whether earlier processes' unsynced writes still exist;
+//! - `lock`: gives a directory to one pool of this host;
 //! - `tamper`: detects and undoes what other programs do to open replicas' files;
 //! - [`mem`]: replica files in memory with fault injection, for tests;
 //! - [`engine`]: executes [`DiskIo`](crate::replica::DiskIo) for one data thread, through blocking threads
@@ -27,6 +28,7 @@ pub mod era;
 pub mod file;
 mod grow;
 mod grow3;
+pub(crate) mod lock;
 mod medium;
 pub mod mem;
 pub mod offline;

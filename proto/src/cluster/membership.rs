@@ -4,8 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterDefinition, ClusterView, Member, Pool, Role};
-use crate::id::NodeId;
+use super::{
+    ClusterDefinition, ClusterStatus, ClusterView, Member, MirrorInfo, Pool, Reason, ReasonCode, Role, VolumeInfo,
+    VolumeState,
+};
+use crate::id::{NodeId, ReplicaId};
 
 /// Most voters. Further members are learners.
 pub const MAX_VOTERS: usize = 5;
@@ -31,6 +34,36 @@ pub struct MembershipView {
     pub removed: Vec<RemovedMember>,
     /// The differences between the nodes' configuration files and their pools.
     pub pool_changes: Vec<PoolChange>,
+    /// The members that run twice, as each of their peers last reported.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub duplicates: Vec<DuplicateMember>,
+}
+
+/// A member that runs as two processes, because its state was copied.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DuplicateMember {
+    pub node: NodeId,
+    /// The member that hears both processes.
+    pub observer: NodeId,
+    /// The control addresses that the processes announce. They may be equal.
+    pub addrs: [String; 2],
+}
+
+impl DuplicateMember {
+    /// A longer address is truncated.
+    pub const MAX_ADDR_BYTES: usize = 260;
+
+    pub fn reason(&self, view: &ClusterView) -> Reason {
+        let name = view.member(self.node).map_or_else(|| format!("member {}", self.node), |member| member.name.clone());
+        let place = match &self.addrs {
+            [a, b] if a == b => format!("on two hosts that both announce {a}"),
+            [a, b] => format!("at {a} and at {b}"),
+        };
+        let cause = format!("{name} runs twice, {place}: its state directory or its machine was copied");
+        let next = "stop the copy at once, because it can vote a second time and serve old replicas";
+        Reason::new(ReasonCode::StateCopied, cause).with_next(next)
+    }
 }
 
 /// How a member entered the cluster.
@@ -42,6 +75,9 @@ pub struct Enrolment {
     pub key: String,
     /// Its [`Applicant::host`].
     pub host: Option<String>,
+    /// The revision at which a reinstalled host took the member's place. Certificates from before it are invalid.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub adopted_at: Option<u64>,
 }
 
 /// A former member.
@@ -185,6 +221,34 @@ impl ClusterView {
     /// How many witnesses a gateway host should carry if it joins now.
     pub fn witnesses_wanted(&self, host: &str) -> usize {
         self.membership.witnesses_wanted(&self.members, host)
+    }
+
+    /// The volumes that may lose acknowledged writes without the replicas of `node`, which may have been removed.
+    #[doc(hidden)]
+    pub fn volumes_needing(&self, node: NodeId) -> Vec<&VolumeInfo> {
+        let needs = |mirror: &MirrorInfo| !mirror.irreplaceable_on(node, |id| self.member(id).is_some()).is_empty();
+        let living = self.volumes.iter().filter(|volume| volume.state != VolumeState::Deleting);
+        living.filter(|volume| volume.mirrors.iter().any(needs)).collect()
+    }
+}
+
+impl MirrorInfo {
+    /// The replicas on `node` that are awaited (R8), or that are in sync while no replica on another member is.
+    #[doc(hidden)]
+    pub fn irreplaceable_on(&self, node: NodeId, is_member: impl Fn(NodeId) -> bool) -> Vec<ReplicaId> {
+        let has_other = self.replicas.iter().any(|it| it.node != node && is_member(it.node) && self.is_in_sync(it.id));
+        let here = self.replicas.iter().filter(|replica| replica.node == node).map(|replica| replica.id);
+        here.filter(|id| self.in_sync.awaited.contains(id) || self.is_in_sync(*id) && !has_other).collect()
+    }
+}
+
+impl ClusterStatus {
+    /// One report for each member that runs twice. An observer that is down cannot withdraw its report, so it is ignored.
+    #[doc(hidden)]
+    pub fn duplicate_members(&self) -> Vec<&DuplicateMember> {
+        let is_up = |id: NodeId| self.members.iter().any(|member| member.id == id && member.up);
+        let current = self.view.membership.duplicates.iter().filter(|report| is_up(report.observer));
+        current.map(|report| (report.node, report)).collect::<BTreeMap<_, _>>().into_values().collect()
     }
 }
 

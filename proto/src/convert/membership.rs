@@ -105,7 +105,12 @@ impl TryFrom<pb::MembershipView> for MembershipView {
     fn try_from(pb: pb::MembershipView) -> Checked<Self> {
         let ids = |ids: Vec<u64>| ids.into_iter().map(NodeId).collect();
         let enrolments = pb.enrolments.into_iter().map(|e| {
-            Ok(Enrolment { id: NodeId(e.id), key: text("join key", e.key)?, host: filled(text("host", e.host)?) })
+            let (key, host) = (text("join key", e.key)?, filled(text("host", e.host)?));
+            Ok(Enrolment { id: NodeId(e.id), key, host, adopted_at: present(e.adopted_at) })
+        });
+        let duplicates = pb.duplicates.into_iter().map(|d| {
+            let addrs = [text("address", d.first_addr)?, text("address", d.second_addr)?];
+            Ok(DuplicateMember { node: NodeId(d.node), observer: NodeId(d.observer), addrs })
         });
         let removed =
             pb.removed.into_iter().map(|r| Ok(RemovedMember { id: NodeId(r.id), name: text("member name", r.name)? }));
@@ -121,13 +126,25 @@ impl TryFrom<pb::MembershipView> for MembershipView {
             enrolments: enrolments.collect::<Checked<_>>()?,
             removed: removed.collect::<Checked<_>>()?,
             pool_changes: pool_changes.collect::<Checked<_>>()?,
+            duplicates: duplicates.collect::<Checked<_>>()?,
         })
     }
 }
 impl From<MembershipView> for pb::MembershipView {
     fn from(v: MembershipView) -> Self {
         let ids = |ids: Vec<NodeId>| ids.into_iter().map(|id| id.0).collect();
-        let enrolment = |e: Enrolment| pb::MemberEnrolment { id: e.id.0, key: e.key, host: e.host.unwrap_or_default() };
+        let enrolment = |e: Enrolment| pb::MemberEnrolment {
+            id: e.id.0,
+            key: e.key,
+            host: e.host.unwrap_or_default(),
+            adopted_at: e.adopted_at.unwrap_or(0),
+        };
+        let duplicate = |DuplicateMember { node, observer, addrs: [first_addr, second_addr] }| pb::DuplicateMember {
+            node: node.0,
+            observer: observer.0,
+            first_addr,
+            second_addr,
+        };
         let change = |c: PoolChange| pb::PoolChange { node: c.node.0, name: c.name, added: c.added.map(Into::into) };
         Self {
             voters: ids(v.voters),
@@ -137,6 +154,7 @@ impl From<MembershipView> for pb::MembershipView {
             enrolments: v.enrolments.into_iter().map(enrolment).collect(),
             removed: v.removed.into_iter().map(|r| pb::RemovedMember { id: r.id.0, name: r.name }).collect(),
             pool_changes: v.pool_changes.into_iter().map(change).collect(),
+            duplicates: v.duplicates.into_iter().map(duplicate).collect(),
         }
     }
 }

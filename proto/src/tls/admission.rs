@@ -52,21 +52,24 @@ pub(super) struct Roster {
 
 impl Roster {
     pub fn of(view: &ClusterView) -> Self {
+        // The host that adopts a node gets a certificate of that very revision.
+        let replaced = view.membership.enrolments.iter().filter_map(|known| {
+            Some(Revocation { principal: Principal::Node(known.id), revision: known.adopted_at?.saturating_sub(1) })
+        });
         Self {
             revision: view.revision,
             secure: view.security.secure,
             members: view.members.iter().map(Principal::from).collect(),
-            revoked: view.security.revoked.clone(),
+            revoked: view.security.revoked.iter().cloned().chain(replaced).collect(),
         }
     }
 
     /// A member that joined after this revision is not listed yet. It is admitted, because it may be the leader that
     /// brings this process up to date.
     fn has_removed(&self, identity: &Identity) -> bool {
-        match identity.principal.member_id() {
-            Some(_) => self.revision >= identity.since && !self.members.contains(&identity.principal),
-            None => self.revoked.iter().any(|r| r.principal == identity.principal && identity.since <= r.revision),
-        }
+        let is_unlisted = identity.principal.member_id().is_some() && !self.members.contains(&identity.principal);
+        is_unlisted && self.revision >= identity.since
+            || self.revoked.iter().any(|r| r.principal == identity.principal && identity.since <= r.revision)
     }
 
     /// The start of a certificate's validity is not checked, so a host whose clock was reset keeps serving.

@@ -12,7 +12,14 @@ use crate::support::*;
 #[test]
 fn five_commands_make_a_cluster_that_grows_to_seven_nodes_under_load() {
     let Some(hosts) = Hosts::boot(7) else { return };
-    let status = |host: &str| serde_json::from_str::<Value>(&hosts.ok(host, "cluster status --json")).unwrap();
+    let wait_healthy = |host: &str, list: &str, count: usize| {
+        wait_until("a healthy cluster", || {
+            let text = stdout(&hosts.run(host, "cluster status --json"));
+            let status: Value = serde_json::from_str(&text).unwrap_or_default();
+            let is_complete = status[list].as_array().is_some_and(|list| list.len() == count);
+            if is_complete && status["health"] == "HEALTHY" { Ok(()) } else { Err(text) }
+        });
+    };
     let printed = hosts.ok("server1", "umask 077; cluster init --pool /run/pool");
     let [node, client] = &printed.lines().filter(|line| line.starts_with("cluster join")).collect::<Vec<_>>()[..]
     else {
@@ -21,8 +28,7 @@ fn five_commands_make_a_cluster_that_grows_to_seven_nodes_under_load() {
     hosts.ok("server2", node);
     hosts.ok("server3", node);
     hosts.ok("client", &format!("umask 077; {client}"));
-    let formed = status("server3");
-    assert_eq!((&formed["health"], formed["members"].as_array().unwrap().len()), (&"HEALTHY".into(), 5), "{formed:#}");
+    wait_healthy("server3", "members", 5);
     hosts.ok("client", "cluster create-volume tank --size 64M");
 
     let denied =
@@ -43,26 +49,26 @@ fn five_commands_make_a_cluster_that_grows_to_seven_nodes_under_load() {
         answered(&load, 50).await;
         finish(load).await;
     });
-    let grown = status("client");
-    assert_eq!((&grown["health"], grown["pools"].as_array().unwrap().len()), (&"HEALTHY".into(), 7), "{grown:#}");
+    wait_healthy("client", "pools", 7);
     hosts.ok("client", "cluster verify-volume tank; cluster create-volume wide --size 16M --replicas 5");
 }
 
 /// Hosts on one loopback address, each set up with `--dir`.
-struct Site {
-    home: TestCluster,
-    address: String,
-    daemons: Vec<Child>,
+pub struct Site {
+    pub home: TestCluster,
+    pub address: String,
+    /// Each with its host.
+    daemons: Vec<(String, Child)>,
 }
 
 impl Site {
-    fn new() -> Self {
+    pub fn new() -> Self {
         let [a, b, c, ..] = *uuid::Uuid::new_v4().as_bytes();
         let (home, address) = (TestCluster::empty(), format!("127.{}.{b}.{}", a.max(1), c.clamp(1, 254)));
         Self { home, address, daemons: Vec::new() }
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub fn path(&self, name: &str) -> PathBuf {
         self.home.home(name)
     }
 
@@ -76,12 +82,12 @@ impl Site {
     }
 
     /// Sets a host up, and runs the commands that this prints.
-    fn start(&mut self, host: &str, words: &str) -> Value {
+    pub fn start(&mut self, host: &str, words: &str) -> Value {
         let installed = json(self.set_up(host, words));
         for line in installed["start"].as_array().unwrap() {
             let words: Vec<&str> = line.as_str().unwrap().split(' ').skip(1).collect();
             let log = std::fs::File::create(format!("{}.log", words[2])).unwrap();
-            self.daemons.push(program(&words).stderr(log).spawn().unwrap());
+            self.daemons.push((host.into(), program(&words).stderr(log).spawn().unwrap()));
             // The next host shares the address, and takes the first ports that are free.
             let config: toml::Table = std::fs::read_to_string(words[2]).unwrap().parse().unwrap();
             let addr = config.get("control_listen").unwrap_or_else(|| &config["listen"]).as_str().unwrap();
@@ -90,13 +96,20 @@ impl Site {
         installed
     }
 
+    pub fn kill(&mut self, host: &str) {
+        for (_, mut daemon) in self.daemons.extract_if(.., |(of, _)| of == host) {
+            daemon.kill().unwrap();
+            daemon.wait().unwrap();
+        }
+    }
+
     fn admin(&self, words: &str) -> Command {
         let mut command = program(&words.split(' ').collect::<Vec<_>>());
         command.env("MD99_CONFIG", self.path("a/cluster.toml"));
         command
     }
 
-    fn token(&self, options: &str) -> String {
+    pub fn token(&self, options: &str) -> String {
         tokens(&stdout(&output(self.admin(format!("create-token {options}").trim())))).remove(0)
     }
 
@@ -106,7 +119,7 @@ impl Site {
 
     /// Asserts that the set-up is refused with `says`, and that the host's files stay as they were.
     #[track_caller]
-    fn refuses(&self, host: &str, words: &str, says: &str) {
+    pub fn refuses(&self, host: &str, words: &str, says: &str) {
         let files = || {
             let names = std::fs::read_dir(self.path(host)).into_iter().flatten().map(|file| file.unwrap().file_name());
             (names.collect::<std::collections::BTreeSet<_>>(), self.path(&format!("{host}-pool")).exists())
@@ -117,7 +130,7 @@ impl Site {
     }
 
     /// Makes a set-up fail where it is about to write each of `files`, as a power loss would end it there.
-    fn interrupt(&self, host: &str, words: &str, files: &[&str]) {
+    pub fn interrupt(&self, host: &str, words: &str, files: &[&str]) {
         for file in files {
             let obstacle = self.path(host).join(format!("{file}.new"));
             std::fs::create_dir_all(&obstacle).unwrap();
@@ -129,7 +142,7 @@ impl Site {
 
 impl Drop for Site {
     fn drop(&mut self) {
-        for daemon in &mut self.daemons {
+        for (_, daemon) in &mut self.daemons {
             let _ = daemon.kill();
             let _ = daemon.wait();
         }
@@ -164,7 +177,8 @@ fn a_refused_join_changes_nothing() {
     std::fs::write(site.path("other-pool/md99-pool"), "pool files of node 1 of cluster X\n").unwrap();
     site.refuses("b", &format!("join {token} --pool {}", site.path("other-pool").display()), "of cluster X");
     site.refuses("a", "init POOL --name second", "already node a");
-    std::thread::sleep(std::time::Duration::from_secs(1));
+    let id = expiring.parse::<proto::tls::Token>().unwrap().id();
+    wait_for("the token to expire", || (!stdout(&output(site.admin("list-tokens"))).contains(&id)).then_some(()));
     site.refuses("b", &format!("join {expiring} POOL"), "expired");
     assert_eq!(site.members(), 1);
 
@@ -174,9 +188,12 @@ fn a_refused_join_changes_nothing() {
     assert_eq!(names[1], format!("{}-2", names[0]));
     site.refuses("d", &format!("join {token} POOL --name d"), "used up");
     wait_for("the removal", || output(site.admin(&format!("remove-node {}", names[1]))).status.success().then_some(()));
-    wait_child(site.daemons.last_mut().unwrap(), WAIT_TIMEOUT);
+    wait_child(&mut site.daemons.last_mut().unwrap().1, WAIT_TIMEOUT);
     site.refuses("c", &format!("join {} POOL", site.token("")), "removed");
     assert_eq!(site.members(), 2);
+    std::fs::remove_dir_all(site.path("c/node")).unwrap();
+    site.start("c", &format!("join {} POOL", site.token("")));
+    assert_eq!(site.members(), 3);
 }
 
 #[test]

@@ -1,7 +1,6 @@
 //! Members that join and leave, and pools that are added and removed. Each 127.0.0.N stands for a host.
 
 use std::collections::BTreeMap;
-use std::net::TcpListener;
 use std::process::Child;
 
 use cli::load::{Load, LoadSpec};
@@ -22,8 +21,8 @@ struct Growing {
 
 /// Two free addresses on one host.
 fn free_addresses(host: u8) -> [String; 2] {
-    let bind = |_| TcpListener::bind(format!("127.0.0.{host}:0")).unwrap();
-    [0, 1].map(bind).map(|listener| listener.local_addr().unwrap().to_string())
+    let first = free_ports(2);
+    [first, first + 1].map(|port| format!("127.0.0.{host}:{port}"))
 }
 
 impl Growing {
@@ -219,4 +218,37 @@ fn pools_change_on_a_running_node_of_a_fixed_cluster_and_survive_its_restart() {
     cluster.ok(&["delete-volume", "tank", "--yes"]);
     cluster.ok(&["remove-pool", "node-1", "new"]);
     assert_eq!(pools(), json!([]));
+}
+
+#[test]
+fn a_copy_of_a_node_is_reported_while_it_runs() {
+    let cluster = TestCluster::three_nodes(&[]);
+    let (original, copy) = (cluster.home("node-2"), cluster.home("copy"));
+    cluster.terminate("node-2");
+    assert!(std::process::Command::new("cp").arg("-a").args([&original, &copy]).status().unwrap().success());
+    cluster.start("node-2");
+    cluster.wait_health("HEALTHY");
+
+    let path = copy.join("node.toml");
+    let text = std::fs::read_to_string(&path).unwrap().replace(original.to_str().unwrap(), copy.to_str().unwrap());
+    let mut config: toml::Table = text.parse().unwrap();
+    let [control, data] = free_addresses(1);
+    config.extend([("control_listen".into(), control.as_str().into()), ("data_listen".into(), data.into())]);
+    config.remove("metrics_listen");
+    std::fs::write(&path, config.to_string()).unwrap();
+    let log = std::fs::File::create(copy.join("log")).unwrap();
+    let daemon = KillOnDrop(program(&["node", "--config", path.to_str().unwrap()]).stderr(log).spawn().unwrap());
+    cluster.wait_status_says("node-2 runs twice");
+    cluster.wait_status_says(&control);
+    drop(daemon);
+    cluster.wait_health("HEALTHY");
+}
+
+struct KillOnDrop(Child);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
 }

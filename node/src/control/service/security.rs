@@ -33,10 +33,14 @@ impl Services {
         Ok(self.handle()?.shown().borrow().view.clone())
     }
 
-    /// Applies a command through the leader, wherever it is, and returns a revision that includes it.
     async fn forward_security(&self, command: SecurityCommand) -> Result<u64, Status> {
+        self.forward(Command::Security(command)).await
+    }
+
+    /// Applies a command through the leader, wherever it is, and returns a revision that includes it.
+    async fn forward(&self, command: Command) -> Result<u64, Status> {
         let request = RequestId { id: uuid::Uuid::new_v4(), since: self.local_view()?.revision };
-        match self.ask(Request::Forward(request, Command::Security(command))).await? {
+        match self.ask(Request::Forward(request, command)).await? {
             Reply::Done(revision) => Ok(revision),
             other => Err(unexpected(&other)),
         }

@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use proto::cluster::ClusterView;
+use proto::cluster::{ClusterView, Reason, ReasonCode};
 use proto::id::ReplicaId;
 use tokio::time::Instant;
 
@@ -29,8 +29,11 @@ const MIN_PAUSE: Duration = Duration::from_millis(200);
 const RETRY: Duration = Duration::from_secs(10);
 const RETRY_TURNS: u64 = 5;
 
-const RESTORING: &str = "another program removed or changed replica files, and the node is restoring them; next: keep \
-                         the node running until `cluster status` no longer shows this";
+fn restoring() -> Reason {
+    let cause = "another program removed or changed replica files, and the node is restoring them";
+    Reason::new(ReasonCode::PoolTampered, cause)
+        .with_next("keep the node running until `cluster status` no longer shows this")
+}
 
 pub(super) async fn guard(replicas: Arc<Replicas>, pool: String) {
     let Some(dir) = replicas.plane.pool_path(&pool).map(std::path::Path::to_owned) else { return };
@@ -61,7 +64,7 @@ pub(super) async fn guard(replicas: Arc<Replicas>, pool: String) {
             replicas.unrescued().remove(&replica);
         }
         for replica in &tampered {
-            replicas.unrescued().entry(*replica).or_insert_with(|| RESTORING.to_owned());
+            replicas.unrescued().entry(*replica).or_insert_with(restoring);
         }
         for replica in tampered {
             if retry_at.get(&replica).is_some_and(|at| *at > Instant::now()) {
@@ -92,7 +95,7 @@ async fn rescue(replicas: &Replicas, replica: ReplicaId) -> bool {
         Err(error) => {
             let what =
                 format!("do not stop this node, because a replica of volume {volume} lives on only as an open file");
-            let problem = diagnosis::explain(&what, &error);
+            let problem = Reason { code: ReasonCode::PoolTampered, ..diagnosis::explain(&what, &error) };
             if replicas.unrescued().insert(replica, problem.clone()) != Some(problem) {
                 tracing::error!(%volume, %replica, %error, "the replica's files are gone, and cannot be restored");
             }

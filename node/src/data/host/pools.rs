@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use proto::cluster::{ClusterView, PoolDetail, PoolSettings};
+use proto::cluster::{ClusterView, PoolDetail, PoolSettings, Reason, ReasonCode};
 use proto::id::NodeId;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
@@ -14,7 +14,8 @@ use super::{Replicas, maintain, pool_spec};
 use crate::daemon::agent::PoolUsage;
 use crate::daemon::config::PoolConfig;
 use crate::data::plane::{PoolPlace, PoolSpec};
-use crate::data::pool::create_directory;
+use crate::data::pool::ownership::{self, Marker};
+use crate::data::pool::{create_directory, diagnosis};
 use crate::lvm::tags::Owner;
 use crate::store::{FileProblem, IoMode, file};
 
@@ -123,25 +124,33 @@ fn added_spec(name: &str, settings: &PoolSettings) -> Option<PoolSpec> {
 }
 
 /// Checks that a new pool's directory belongs to no other node, and with `create`, creates it.
-async fn prepare(dir: &Path, create: bool, owner: Owner) -> Result<(), String> {
+async fn prepare(dir: &Path, create: bool, owner: Owner) -> Result<(), Reason> {
     let dir = dir.to_owned();
     let prepare = move || {
-        let ours = format!(" of node {} of cluster {}", owner.node, owner.cluster);
-        match file::must_be_marked(&dir, &ours) {
-            Err(FileProblem::OtherPool { path, found }) if !found.ends_with(&ours) => {
-                Err(format!("the directory belongs to {found}; if that pool is gone, delete {}", path.display()))
+        ownership::check_path(&dir).map_err(|problem| diagnosis::describe(&problem))?;
+        let is_own = |found: &str| Marker::parse(found).is_some_and(|marker| marker.owner == owner);
+        match file::must_be_marked(&dir, "") {
+            Err(FileProblem::OtherPool { path, found }) if !is_own(&found) => {
+                if !ownership::replicas_in(&dir).is_empty() {
+                    return Err(diagnosis::describe(&FileProblem::OtherReplicas { path: dir, owner: found }));
+                }
+                let cause = format!("the directory belongs to {found}, and has no replicas");
+                Err(Reason::new(ReasonCode::PoolShared, cause)
+                    .with_next(format!("if that pool is gone, delete {}", path.display())))
             }
-            _ if create => create_directory(&dir).map_err(|error| format!("cannot create {}: {error}", dir.display())),
+            _ if create => create_directory(&dir).map_err(|error| {
+                Reason::new(ReasonCode::PoolUnusable, format!("cannot create {}: {error}", dir.display()))
+            }),
             _ => Ok(()),
         }
     };
     match tokio::time::timeout(DISK_TIMEOUT, tokio::task::spawn_blocking(prepare)).await {
         Ok(Ok(prepared)) => prepared,
-        _ => Err("the disk does not respond".to_owned()),
+        _ => Err(Reason::new(ReasonCode::DiskFailing, "the disk does not respond")),
     }
 }
 
-fn unusable(name: &str, dir: &Path, problem: String) -> PoolUsage {
-    let detail = PoolDetail { closed: true, problems: vec![problem], ..PoolDetail::default() };
+fn unusable(name: &str, dir: &Path, problem: Reason) -> PoolUsage {
+    let detail = PoolDetail::unusable(problem);
     PoolUsage { name: name.into(), kind: "file".into(), path: dir.display().to_string(), capacity: 0, free: 0, detail }
 }

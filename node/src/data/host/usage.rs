@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use proto::cluster::PoolDetail;
+use proto::cluster::{PoolDetail, Reason};
 
 use super::guard::need;
 use super::{Replicas, supports_lvm};
@@ -55,17 +55,22 @@ impl Replicas {
 
     fn add_replica_problems(&self, pool: &mut PoolUsage, assigned: &[ReplicaAssignment]) {
         let here = || assigned.iter().filter(|assignment| assignment.pool == pool.name);
-        let failures: Vec<String> = here().filter_map(|placed| self.failures().get(&placed.replica).cloned()).collect();
-        let problems = &mut pool.detail.problems;
+        let mut failures: Vec<Reason> =
+            here().filter_map(|placed| self.failures().get(&placed.replica).cloned()).collect();
+        let detail = &mut pool.detail;
         match &failures[..] {
-            _ if pool.kind == "lvm" => problems.extend(failures),
+            _ if pool.kind == "lvm" => {}
             // A problem of the whole directory explains its replicas' failures.
-            _ if pool.detail.closed && !problems.is_empty() => {}
-            [first, _, ..] => problems.push(format!("{} replicas fail; the first: {first}", failures.len())),
-            _ => problems.extend(failures),
+            _ if detail.closed && !detail.problems.is_empty() => failures.clear(),
+            [first, _, ..] => {
+                let cause = format!("{} replicas fail; the first: {}", failures.len(), first.cause);
+                failures = vec![Reason { cause, ..first.clone() }];
+            }
+            _ => {}
         }
-        problems.extend(here().find_map(|placed| self.unrescued().get(&placed.replica).cloned()));
-        if problems.is_empty() {
+        failures.extend(here().find_map(|placed| self.unrescued().get(&placed.replica).cloned()));
+        failures.into_iter().for_each(|failure| detail.add_problem(failure));
+        if detail.problems.is_empty() {
             let view = self.view();
             let error = self.plane.open_files(&pool.name).into_iter().find_map(|(replica, files)| {
                 let errno = files.recent_error(ERROR_AGE)?;
@@ -73,7 +78,9 @@ impl Replicas {
                 (need(&view, placed) == Need::Evicted)
                     .then(|| FileProblem::Io { path: files.path(FileKind::Data), source: errno.into() })
             });
-            problems.extend(error.as_ref().map(diagnosis::describe));
+            if let Some(error) = error {
+                detail.add_problem(diagnosis::describe(&error));
+            }
         }
     }
 

@@ -1,4 +1,4 @@
-//! Finds out what is wrong with a directory pool, and words it for `status` as `CAUSE; next: STEP`.
+//! Finds out what is wrong with a directory pool, and gives it a code, a cause and a next step.
 //!
 //! The sentences are stored in raft, so they contain no figure that keeps changing.
 
@@ -6,7 +6,8 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use proto::cluster::PoolDetail;
+use proto::cluster::ReasonCode::*;
+use proto::cluster::{PoolDetail, Reason};
 use rustix::fs::Access;
 
 use crate::data::{PoolStat, ReplicaProblem};
@@ -29,11 +30,10 @@ pub fn is_mount_point(path: &Path) -> bool {
 pub(super) fn examine(dir: &Path, identity: Result<(), FileProblem>, stat: &PoolStat, placed: u64) -> PoolDetail {
     let (mut detail, path) = (PoolDetail::default(), dir.display());
     if dir.join(CREATED).exists() {
-        detail.notes.push(format!(
-            "its path did not exist, so the node created it: {path} may be a typo or a missing mount; next: correct \
-             `path` or set `require_mount = true`, or accept it with `rm {}`",
-            quoted(&dir.join(CREATED))
-        ));
+        let cause = format!("its path did not exist, so the node created it: {path} may be a typo or a missing mount");
+        let marker = quoted(&dir.join(CREATED));
+        let next = format!("correct `path` or set `require_mount = true`, or accept it with `rm {marker}`");
+        detail.add_note(Reason::new(PoolPathCreated, cause).with_next(next));
     }
     let usable = identity.and_then(|()| {
         let fs = rustix::fs::access(dir, Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK)
@@ -42,81 +42,107 @@ pub(super) fn examine(dir: &Path, identity: Result<(), FileProblem>, stat: &Pool
     });
     let fs = match usable {
         Ok(fs) => fs,
-        Err(problem) => return PoolDetail { closed: true, problems: vec![describe(&problem)], ..detail },
+        Err(problem) => {
+            detail.add_problem(describe(&problem));
+            return PoolDetail { closed: true, ..detail };
+        }
     };
+    let size = fs.f_blocks.saturating_mul(fs.f_frsize);
+    if size < stat.capacity {
+        detail.physical_bytes = size;
+    }
     let (free, growth) = (fs.f_bavail.saturating_mul(fs.f_frsize), placed.saturating_sub(stat.taken));
-    let next = format!("next: free space in {path}; `df -h {}` shows how much is left", quoted(dir));
+    let next = format!("free space in {path}; `df -h {}` shows how much is left", quoted(dir));
     if free < FULL_BYTES {
         detail.closed = true;
+        let full = Reason::new(PoolFull, "its file system is full").with_next(next);
         // Replicas that are fully written need no more space.
-        let findings = if growth > 0 { &mut detail.problems } else { &mut detail.notes };
-        findings.push(format!("its file system is full; {next}"));
+        if growth > 0 { detail.add_problem(full) } else { detail.add_note(full) }
     } else if free < growth.min(stat.capacity / NEARLY_FULL) {
-        detail.problems.push(format!("its file system is nearly full, and its replicas can still grow; {next}"));
+        let cause = "its file system is nearly full, and its replicas can still grow";
+        detail.add_problem(Reason::new(PoolNearlyFull, cause).with_next(next));
     } else if fs.f_files > 0 && fs.f_favail == 0 {
         detail.closed = true;
-        let next = format!("next: delete other files; `df -i {}` shows how many are left", quoted(dir));
-        detail.notes.push(format!("its file system has no free inodes, so it takes no new replicas; {next}"));
+        let cause = "its file system has no free inodes, so it takes no new replicas";
+        let next = format!("delete other files; `df -i {}` shows how many are left", quoted(dir));
+        detail.add_note(Reason::new(PoolNoInodes, cause).with_next(next));
     }
     detail
 }
 
 /// `what` went wrong, followed by the cause and the next step.
-pub(in crate::data) fn explain(what: &str, problem: &ReplicaProblem) -> String {
-    match problem {
-        ReplicaProblem::Files(problem) => format!("{what}: {}", describe(problem)),
-        problem => format!("{what}: {problem}"),
-    }
+pub(in crate::data) fn explain(what: &str, problem: &ReplicaProblem) -> Reason {
+    let reason = match problem {
+        ReplicaProblem::Files(problem) => describe(problem),
+        problem => Reason::new(ReplicaFaulted, problem.to_string()),
+    };
+    Reason { cause: format!("{what}: {}", reason.cause), ..reason }
 }
 
 /// The cause and the next step.
-pub(in crate::data) fn describe(problem: &FileProblem) -> String {
+pub(in crate::data) fn describe(problem: &FileProblem) -> Reason {
     let dir_of = |path: &Path| quoted(path.parent().unwrap_or(path));
+    let as_it_is = |code| Reason::new(code, problem.to_string());
     match problem {
         FileProblem::Io { path, source } => describe_error(path, source),
         FileProblem::NotMountPoint { path } => {
-            format!("its disk is not mounted: {problem}; next: run `mount {}`", quoted(path))
+            let cause = format!("its disk is not mounted: {problem}");
+            Reason::new(PoolNotMounted, cause).with_next(format!("run `mount {}`", quoted(path)))
         }
-        FileProblem::Unmounted { path } => format!(
-            "its disk is not mounted, or is new: {} is missing; next: run `mount {}`, or for a new disk `touch {}`",
-            path.display(),
-            dir_of(path),
+        FileProblem::Unmounted { path } => {
+            let cause = format!("its disk is not mounted, or is new: {} is missing", path.display());
+            let next = format!("run `mount {}`, or for a new disk `touch {}`", dir_of(path), quoted(path));
+            Reason::new(PoolNotMounted, cause).with_next(next)
+        }
+        FileProblem::OtherPool { path, found } => {
+            let cause = format!("its disk is swapped with another: {} says \"{found}\"", path.display());
+            let next =
+                format!("correct the mounts (`findmnt -T {}`), or empty that file to reuse the disk", dir_of(path));
+            Reason::new(PoolSwapped, cause).with_next(next)
+        }
+        FileProblem::InUse { .. } => as_it_is(PoolShared).with_next("give each pool a directory of its own"),
+        FileProblem::OtherReplicas { path, .. } => as_it_is(PoolShared).with_next(format!(
+            "give each pool a directory of its own, or correct the mounts (`findmnt -T {}`); a reinstalled node takes \
+             its pools back with `cluster join`",
             quoted(path)
-        ),
-        FileProblem::OtherPool { path, found } => format!(
-            "its disk is swapped with another: {} says \"{found}\"; next: correct the mounts (`findmnt -T {}`), or \
-             empty that file to reuse the disk",
-            path.display(),
-            dir_of(path)
-        ),
-        FileProblem::Locked { path } => format!("{problem}; next: find it with `fuser -v {}`", quoted(path)),
-        problem => problem.to_string(),
+        )),
+        FileProblem::DanglingLink { path, .. } => as_it_is(PoolMissing)
+            .with_next(format!("mount its disk, or correct the link that `ls -l {}` shows", quoted(path))),
+        FileProblem::PrivateTmp { .. } => as_it_is(PoolUnusable).with_next("use a directory such as /srv/md99"),
+        FileProblem::Locked { path } => {
+            as_it_is(PoolLocked).with_next(format!("find it with `fuser -v {}`", quoted(path)))
+        }
+        _ => as_it_is(ReplicaFaulted),
     }
 }
 
-fn describe_error(path: &Path, error: &io::Error) -> String {
+fn describe_error(path: &Path, error: &io::Error) -> Reason {
     // The remedy applies to the whole pool.
     let is_replica = path.file_prefix().and_then(|id| id.to_str()).is_some_and(|id| uuid::Uuid::try_parse(id).is_ok());
     let word = quoted(path.parent().filter(|_| is_replica && path.extension().is_some()).unwrap_or(path));
-    let (cause, next) = match error.kind() {
+    let (code, cause, next) = match error.kind() {
         io::ErrorKind::StorageFull => {
-            ("its disk is full", format!("free space; `df -h {word}` shows how much is left"))
+            (PoolFull, "its disk is full", format!("free space; `df -h {word}` shows how much is left"))
         }
-        io::ErrorKind::QuotaExceeded => ("its disk quota is full", "raise the quota that `repquota -a` shows".into()),
+        io::ErrorKind::QuotaExceeded => {
+            (PoolFull, "its disk quota is full", "raise the quota that `repquota -a` shows".into())
+        }
         io::ErrorKind::ReadOnlyFilesystem => (
+            PoolReadOnly,
             "its file system is read-only",
             format!("look for disk errors with `dmesg`, then remount what `findmnt -T {word}` shows read-write"),
         ),
         io::ErrorKind::PermissionDenied => (
+            PoolNoPermission,
             "the node has no permission to write there",
             format!("run `chown -R {0} {word} && chmod -R u+rwX {word}`", rustix::process::getuid().as_raw()),
         ),
         io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => {
-            ("its directory is gone", format!("put it back, or run `mount {word}`"))
+            (PoolMissing, "its directory is gone", format!("put it back, or run `mount {word}`"))
         }
-        _ => ("its disk fails", format!("look for errors of {word} with `dmesg`")),
+        _ => (DiskFailing, "its disk fails", format!("look for errors of {word} with `dmesg`")),
     };
-    format!("{cause}: {error}; next: {next}")
+    Reason::new(code, format!("{cause}: {error}")).with_next(next)
 }
 
 /// A path as one word of a shell command.
@@ -145,9 +171,9 @@ mod tests {
             (FileProblem::Unmounted { path: path() }, "not mounted"),
             (FileProblem::OtherPool { path: path(), found: "pool b".into() }, "swapped"),
         ] {
-            let sentence = describe(&problem);
-            let (what, next) = sentence.rsplit_once("; next: ").unwrap();
-            assert!(what.contains(cause) && next.contains(r" '/srv/it'\''s; $HOME"), "{sentence}");
+            let reason = describe(&problem);
+            let next = reason.next.as_deref().unwrap();
+            assert!(reason.cause.contains(cause) && next.contains(r" '/srv/it'\''s; $HOME"), "{reason}");
         }
     }
 

@@ -11,14 +11,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use proto::cluster::PoolDetail;
+use proto::cluster::{PoolDetail, Reason, ReasonCode};
 use proto::id::ReplicaId;
 
 use super::diagnosis::{self, CREATED, is_mount_point};
+use super::ownership::{self, Marker};
 use super::{PoolStat, Purpose, blocking};
 use crate::data::{ReplicaProblem, ReplicaSpec};
 use crate::lvm::tags::Owner;
 use crate::store::file::{self, Usage};
+use crate::store::lock::DirectoryLock;
 use crate::store::{self, FilePair, FileProblem, Found, IoMode};
 
 /// The timeout for checking that a pool's directory exists.
@@ -41,12 +43,35 @@ pub(in crate::data) struct DirectoryPool {
     unmounted: AtomicBool,
     /// Creations and deletions take turns, because each may write the marker.
     changing: tokio::sync::Mutex<()>,
+    claim: Arc<Claim>,
+}
+
+/// The pool's hold on its directory.
+#[derive(Debug, Default)]
+struct Claim {
+    /// Held while the directory is examined, which a hung disk can prolong.
+    renewing: Mutex<()>,
+    lock: Mutex<Option<DirectoryLock>>,
+    is_released: AtomicBool,
+}
+
+impl Claim {
+    /// Takes or keeps the directory that is at `dir` now. Blocks.
+    fn renew(&self, dir: &Path, mark: &str) -> Result<(), FileProblem> {
+        let _turn = self.renewing.lock().expect("not poisoned");
+        let held = self.lock.lock().expect("not poisoned").take();
+        let renewed = ownership::claim(dir, mark, held)?;
+        let mut lock = self.lock.lock().expect("not poisoned");
+        *lock = renewed.filter(|_| !self.is_released.load(Ordering::Acquire));
+        Ok(())
+    }
 }
 
 impl DirectoryPool {
     pub(super) async fn start(name: &str, path: PathBuf, io: IoMode, require_mount: bool, owner: Owner) -> Self {
         let dir = path.clone();
         let make = move || {
+            ownership::check_path(&dir).map_err(io::Error::other)?;
             store::discard_partial_copies(&dir);
             if require_mount || dir.is_dir() {
                 return Ok(());
@@ -67,11 +92,17 @@ impl DirectoryPool {
             io,
             require_mount,
             tampering: Mutex::default(),
-            mark: format!("pool {name} of node {} of cluster {}\n", owner.node, owner.cluster),
+            mark: Marker { pool: name.to_owned(), owner }.text(),
             used: AtomicBool::new(false),
             unmounted: AtomicBool::new(false),
             changing: tokio::sync::Mutex::default(),
+            claim: Arc::default(),
         }
+    }
+
+    pub(super) fn release(&self) {
+        self.claim.is_released.store(true, Ordering::Release);
+        self.claim.lock.lock().expect("not poisoned").take();
     }
 
     pub(in crate::data) fn path(&self) -> &Path {
@@ -89,6 +120,7 @@ impl DirectoryPool {
             if self.used.load(Ordering::Acquire) || self.unmounted.load(Ordering::Acquire) {
                 self.must_be_mounted().await?;
             }
+            self.must_own().await?;
             return self.open(spec, true).await;
         };
         let opened = self.open(spec, false).await;
@@ -98,6 +130,7 @@ impl DirectoryPool {
             return opened;
         }
         mounted?;
+        self.must_own().await?;
         tracing::error!(replica = %spec.replica, pool = %spec.pool, path = %path.display(),
             "the replica is lost; recreating it for a resync");
         self.open(spec, true).await
@@ -113,12 +146,13 @@ impl DirectoryPool {
         Ok(())
     }
 
-    /// `None` if the pool is not mounted or cannot be measured.
+    /// `None` if the pool is not mounted, belongs to another pool, or cannot be measured.
     pub(super) async fn usage(&self) -> Option<Usage> {
         self.must_be_mount_point().await.ok()?;
         if self.unmounted.load(Ordering::Acquire) && self.must_be_mounted().await.is_err() {
             return None;
         }
+        self.must_own().await.ok()?;
         let dir = self.path.clone();
         // `examine` reports why a pool cannot be measured.
         tokio::task::spawn_blocking(move || file::usage(&dir)).await.ok()?.ok()
@@ -128,16 +162,19 @@ impl DirectoryPool {
     pub(in crate::data) async fn examine(self: Arc<Self>, stat: PoolStat, placed: u64) -> PoolDetail {
         let examine = move || {
             let is_suspect = self.unmounted.load(Ordering::Acquire);
-            let identity = check_mount_point(&self.path, self.require_mount)
-                .and_then(|()| if is_suspect { file::must_be_marked(&self.path, &self.mark) } else { Ok(()) });
+            let identity = ownership::check_path(&self.path)
+                .and_then(|()| check_mount_point(&self.path, self.require_mount))
+                .and_then(|()| if is_suspect { file::must_be_marked(&self.path, &self.mark) } else { Ok(()) })
+                .and_then(|()| self.claim.renew(&self.path, &self.mark));
             let mut detail = diagnosis::examine(&self.path, identity, &stat, placed);
             let tampering = *self.tampering.lock().expect("not poisoned");
-            detail.notes.extend(tampering.filter(|(at, _)| at.elapsed() < TAMPERING_SHOWN).map(|(_, what)| {
-                format!(
-                    "replica files were {what} under the running node in the last hour, and have been restored; next: \
-                     stop the program that did it; `journalctl -u md99-node` has the time"
-                )
-            }));
+            if let Some((_, what)) = tampering.filter(|(at, _)| at.elapsed() < TAMPERING_SHOWN) {
+                let cause = format!(
+                    "replica files were {what} under the running node in the last hour, and have been restored"
+                );
+                let next = "stop the program that did it; `journalctl -u md99-node` has the time";
+                detail.add_note(Reason::new(ReasonCode::PoolTampered, cause).with_next(next));
+            }
             detail
         };
         tokio::task::spawn_blocking(examine).await.unwrap_or_default()
@@ -158,6 +195,12 @@ impl DirectoryPool {
             }
             marked => marked,
         }
+    }
+
+    /// Existing replicas open without this check, because their own files say what they are, and are locked (R1).
+    async fn must_own(&self) -> Result<(), ReplicaProblem> {
+        let (claim, dir, mark) = (self.claim.clone(), self.path.clone(), self.mark.clone());
+        blocking(move || claim.renew(&dir, &mark)).await
     }
 
     async fn must_be_mount_point(&self) -> Result<(), ReplicaProblem> {

@@ -38,7 +38,9 @@ impl PoolList {
     }
 
     pub(in crate::data) fn close(&self, name: &str) {
-        let named = self.entries().filter(|entry| entry.pool.spec.name == name);
-        named.for_each(|entry| entry.is_closed.store(true, Ordering::Release));
+        for entry in self.entries().filter(|entry| entry.pool.spec.name == name) {
+            entry.is_closed.store(true, Ordering::Release);
+            entry.pool.release();
+        }
     }
 }

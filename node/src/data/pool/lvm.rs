@@ -8,11 +8,13 @@ use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use proto::cluster::{ClusterView, Reason, ReasonCode};
 use proto::id::ReplicaId;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use super::lvm_claim::{self, Claim};
 use super::{Purpose, blocking};
 use crate::data::{ReplicaProblem, ReplicaSpec};
 use crate::lvm::command::{Lvm, LvmError};
@@ -43,6 +45,8 @@ pub enum LvmProblem {
     Inactive(String),
     #[error("its logical volume is gone: the node recreates it once it has reached the cluster's leader")]
     Lost,
+    #[error("{0}")]
+    Claimed(Reason),
 }
 
 /// A volume group or thin pool.
@@ -79,6 +83,8 @@ struct State {
     failures: Vec<LvmError>,
     /// The names of logical volumes that replace lost ones, and when they were created.
     recreated: BTreeMap<String, Instant>,
+    /// Why the pool takes no replicas, if another node has claimed it.
+    rival_claim: Option<Reason>,
 }
 
 /// An active logical volume for a replica.
@@ -177,6 +183,9 @@ impl LvmPool {
                 Ok(Provided::existing(&report, volume, state))
             }
             Location::Absent(new) => {
+                if let Some(why) = self.state().rival_claim.clone() {
+                    return Err(LvmProblem::Claimed(why));
+                }
                 let is_lost = purpose != Purpose::Create;
                 let name = if is_lost { self.recreate(&new).await? } else { self.create(&new, false).await? };
                 let path = report.device_path(&name);
@@ -255,6 +264,21 @@ impl LvmPool {
         facts.replica_volumes().filter_map(|(placed, _)| Some((placed.replica, reason(placed)?))).collect()
     }
 
+    /// Claims the group or thin pool for this node, unless another node has. `view` must be confirmed.
+    pub(in crate::data) async fn claim(&self, view: &ClusterView) {
+        let _turn = self.turn.lock().await;
+        let decide = || self.latest_report().map(|report| lvm_claim::decide(&self.settings, &report, view));
+        if let Ok(Claim::Take { remove, add }) = decide() {
+            match self.lvm.change_group_tags(&remove, &[add]).await {
+                // Another node may have claimed it at the same moment.
+                Ok(()) => self.refresh().await,
+                Err(error) => tracing::warn!(pool = %self.settings.name, %error, "cannot claim the pool"),
+            }
+        }
+        let Ok(claim) = decide() else { return };
+        self.state().rival_claim = if let Claim::Refused(why) = claim { Some(why) } else { None };
+    }
+
     /// The second half: runs the commands that the report calls for. `closed` is the result of the first half.
     pub(in crate::data) async fn repair(&self, placed: &[Placed], closed: &BTreeSet<ReplicaId>, confirmed: bool) {
         let _turn = self.turn.lock().await;
@@ -287,9 +311,16 @@ impl LvmPool {
         };
         let (state, group) = (self.state(), self.settings.target.group());
         let recreated = state.recreated.iter().filter(|(_, at)| at.elapsed() < RECREATED_NOTE);
+        pools.iter_mut().for_each(|pool| pool.detail.closed |= state.rival_claim.is_some());
         let first = &mut pools[0].detail;
-        first.problems.extend(state.failures.iter().map(LvmError::to_string));
-        first.notes.extend(recreated.map(|(name, _)| format!("{group}/{name} was gone and has been recreated")));
+        let failures = state.failures.iter().map(|error| Reason::new(ReasonCode::PoolUnusable, error.to_string()));
+        state.rival_claim.clone().into_iter().chain(failures).for_each(|problem| first.add_problem(problem));
+        for (name, _) in recreated {
+            first.add_note(Reason::new(
+                ReasonCode::PoolTampered,
+                format!("{group}/{name} was gone and has been recreated"),
+            ));
+        }
         pools
     }
 

@@ -5,7 +5,10 @@ pub(super) mod diagnosis;
 mod directory;
 mod list;
 mod lvm;
+mod lvm_claim;
 mod memory;
+#[doc(hidden)]
+pub mod ownership;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -105,6 +108,13 @@ impl Pool {
             PoolPlace::Memory(pool) => Backend::Memory(pool),
         };
         Self { spec, backend }
+    }
+
+    /// Lets another pool take this pool's directory.
+    pub(super) fn release(&self) {
+        if let Backend::Directory(pool) = &self.backend {
+            pool.release();
+        }
     }
 
     /// Whether replicas placed in the cluster's pool `name` belong here.

@@ -3,13 +3,16 @@
 //! A removal has three steps: the member is marked as leaving, it loses its vote, and it is deleted. The deletion is a
 //! separate entry, so a quorum of the new voters knows that the member has no vote before the member stops.
 
+mod adoption;
 mod pools;
 
 use proto::cluster::*;
 use proto::id::NodeId;
+use proto::level::FeatureLevel;
 use proto::mutant::{self, Mutant};
 use serde::{Deserialize, Serialize};
 
+use super::security::SecurityCommand;
 use super::{Answer, Change, Metadata};
 use crate::raft::roster::Roster;
 
@@ -41,6 +44,30 @@ pub enum MembershipCommand {
     RemovePool { node: NodeId, name: String },
     /// A node has closed a removed pool, and its configuration file does not list it.
     PoolClosed { node: NodeId, name: String },
+    /// Joins a storage node that has kept the pools of the node `former`.
+    Adopt {
+        former: NodeId,
+        /// A [`SecurityCommand::Join`].
+        join: Box<SecurityCommand>,
+    },
+    /// Replaces a member's report of the peers that run twice.
+    ReportDuplicates { observer: NodeId, found: Vec<DuplicateMember> },
+}
+
+impl MembershipCommand {
+    pub(in crate::metadata) fn needed_level(&self) -> FeatureLevel {
+        match self {
+            Self::Found { .. }
+            | Self::Add(_)
+            | Self::Remove { .. }
+            | Self::Reconfigure(_)
+            | Self::AddPool { .. }
+            | Self::RemovePool { .. }
+            | Self::PoolClosed { .. } => FeatureLevel::MEMBERSHIP,
+            Self::Adopt { .. } => FeatureLevel::POOL_ADOPTION,
+            Self::ReportDuplicates { .. } => FeatureLevel::DUPLICATE_MEMBERS,
+        }
+    }
 }
 
 /// A change of raft's configuration. It is safe only in a configuration-change entry that the leader appended itself.
@@ -98,7 +125,7 @@ impl Metadata {
                 self.changeable()?;
                 self.begin_change(change);
                 self.membership.enrolments.retain(|known| known.id != node);
-                self.membership.enrolments.push(Enrolment { id: node, key: String::new(), host });
+                self.membership.enrolments.push(Enrolment { id: node, key: String::new(), host, adopted_at: None });
             }
             MembershipCommand::Add(applicant) => _ = self.add_members(applicant, change)?,
             MembershipCommand::Remove { node, force } => self.remove_member(node, force, change)?,
@@ -106,8 +133,32 @@ impl Metadata {
             MembershipCommand::AddPool { node, name, settings } => self.add_pool(node, name, settings, change)?,
             MembershipCommand::RemovePool { node, name } => self.remove_pool(node, name, change)?,
             MembershipCommand::PoolClosed { node, name } => self.pool_closed(node, &name, change),
+            MembershipCommand::Adopt { former, join } => self.adopt(former, *join, change)?,
+            MembershipCommand::ReportDuplicates { observer, found } => {
+                self.report_duplicates(observer, found, change)?
+            }
         }
         Ok(Answer::Done)
+    }
+
+    fn report_duplicates(
+        &mut self,
+        observer: NodeId,
+        found: Vec<DuplicateMember>,
+        change: &mut Change,
+    ) -> Result<(), Refusal> {
+        self.member(observer)?;
+        let is_valid = |report: &DuplicateMember| {
+            report.observer == observer && report.addrs.iter().all(|addr| addr.len() <= DuplicateMember::MAX_ADDR_BYTES)
+        };
+        if !found.iter().all(is_valid) || !self.are_members(&Vec::from_iter(found.iter().map(|report| report.node))) {
+            return Err(Refusal::invalid("duplicates", "must be the observer's own report of distinct members"));
+        }
+        let others = self.membership.duplicates.iter().filter(|known| known.observer != observer);
+        let mut all: Vec<DuplicateMember> = others.cloned().chain(found).collect();
+        all.sort_by_key(|report| (report.observer, report.node));
+        change.set(&mut self.membership.duplicates, all);
+        Ok(())
     }
 
     fn member(&self, id: NodeId) -> Result<&Member, Refusal> {
@@ -160,7 +211,12 @@ impl Metadata {
         for member in added {
             self.begin_change(change);
             self.membership.last_id = self.membership.last_id.max(member.id);
-            self.membership.enrolments.push(Enrolment { id: member.id, key: key.clone(), host: host.clone() });
+            self.membership.enrolments.push(Enrolment {
+                id: member.id,
+                key: key.clone(),
+                host: host.clone(),
+                adopted_at: None,
+            });
             self.members.insert(member.id, member);
         }
         Ok(ids)
@@ -244,6 +300,7 @@ impl Metadata {
         let state = &mut self.membership;
         state.leaving.retain(|leaving| *leaving != id);
         state.enrolments.retain(|enrolment| enrolment.id != id);
+        state.duplicates.retain(|report| report.node != id && report.observer != id);
         state.removed.push(RemovedMember { id, name: member.name });
         state.removed.drain(..state.removed.len().saturating_sub(MAX_REMOVED));
     }
@@ -282,7 +339,12 @@ impl Metadata {
             let MembershipView { voters, outgoing, leaving, last_id, .. } = state;
             return Err(format!("voters {voters:?}, outgoing {outgoing:?}, leaving {leaving:?}, last id {last_id}"));
         }
-        if !is_default(state) && self.feature_level < proto::level::FeatureLevel::MEMBERSHIP {
+        let uses = [
+            (!is_default(state), FeatureLevel::MEMBERSHIP),
+            (state.enrolments.iter().any(|known| known.adopted_at.is_some()), FeatureLevel::POOL_ADOPTION),
+            (!state.duplicates.is_empty(), FeatureLevel::DUPLICATE_MEMBERS),
+        ];
+        if uses.into_iter().any(|(is_used, needed)| is_used && self.feature_level < needed) {
             return Err(format!("changes of membership at feature level {}", self.feature_level));
         }
         Ok(())

@@ -1,8 +1,9 @@
 //! The join call: checks a token, adds the host's identities through raft, and signs their certificates.
 
-use proto::tls::{Pending, sha256};
+use proto::tls::{Dial, Expect, Pending, sha256};
 
 use super::*;
+use crate::metadata::state::membership::MembershipCommand;
 use crate::metadata::state::security::unknown_token;
 
 /// How long this node's view may lag behind a token's creation or a join.
@@ -13,6 +14,9 @@ const SPENT_TOKEN_TURN: Duration = Duration::from_millis(200);
 static SPENT_TOKENS: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 /// Most witnesses that a host may offer.
 const MAX_WITNESSES: usize = 2;
+/// Timeouts of the handshake that shows whether a node still runs.
+const PROBE: Dial = Dial::new(Duration::from_secs(1), Duration::from_secs(2));
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Services {
     pub(super) async fn admit_host(&self, mut message: pb::JoinRequest) -> Result<pb::JoinReply, Status> {
@@ -56,7 +60,12 @@ impl Services {
             gateway: message.gateway.as_ref().map(|gateway| gateway.name.clone()),
             admin: message.admin.as_ref().map(|admin| (admin.name.clone(), admin_key)),
         };
-        let since = self.forward_security(command).await?;
+        let former = NodeId(message.former_node);
+        let since = if former.0 != 0 && self.needs_adoption(former, &key).await? {
+            self.forward(Command::Membership(MembershipCommand::Adopt { former, join: Box::new(command) })).await?
+        } else {
+            self.forward_security(command).await?
+        };
         let view = self.view_with(|view| view.revision >= since).await?;
         if view.revision < since {
             return Err(unavailable(format!("{} has not applied the join yet", self.config.name)));
@@ -74,6 +83,38 @@ impl Services {
             certificates.push(authority.issue(&principal, since, &joiner.public_key, unix_ms()).map_err(unavailable)?);
         }
         Ok(pb::JoinReply { ca: authority.certificate().to_vec(), certificates, view: Some((*view).clone().into()) })
+    }
+
+    /// Whether the cluster has anything to give to a host with the pools of `former`. Refuses if that node still runs,
+    /// because the pools are then shared with it, or are copies.
+    async fn needs_adoption(&self, former: NodeId, key: &str) -> Result<bool, Status> {
+        let view = self.local_view()?;
+        if !view.joined(key).is_empty() {
+            return Ok(false);
+        }
+        let member = view.member(former).filter(|_| !view.membership.leaving.contains(&former));
+        if let Some(Member { name, control_addr, .. }) = member {
+            let handshake = self.tls().connect_channel(control_addr, Expect::Node(former), &PROBE);
+            if tokio::time::timeout(PROBE_TIMEOUT, handshake).await.is_ok_and(|connected| connected.is_ok()) {
+                let why = format!("it belongs to {name}, which is running at {control_addr}; choose another pool");
+                return Err(invalid("pool", why));
+            }
+        }
+        if view.feature_level >= FeatureLevel::POOL_ADOPTION {
+            return Ok(true);
+        }
+        if view.is_removed(former) && view.volumes_needing(former).is_empty() {
+            return Ok(false);
+        }
+        // The level cannot rise while a member is down.
+        let remove = member.map(|member| format!("run `cluster remove-node {} --force`, ", member.name));
+        let why = format!(
+            "the cluster can take it back only at feature level {}; keep it, {}upgrade every member, run \
+             `cluster finish-upgrade`, and repeat this command",
+            FeatureLevel::POOL_ADOPTION,
+            remove.unwrap_or_default()
+        );
+        Err(invalid("pool", why))
     }
 
     /// Looks the token up locally, so that a caller without one cannot add to the raft log.

@@ -1,4 +1,3 @@
-use proto::level::FeatureLevel;
 use uuid::Uuid;
 
 use super::MembershipCommand::*;
@@ -15,7 +14,7 @@ fn cluster() -> Metadata {
 }
 
 /// Applies a command, and checks that the result survives a snapshot and that a refusal changes nothing.
-fn apply(machine: &mut Metadata, command: Command) -> Result<(), String> {
+pub(super) fn apply(machine: &mut Metadata, command: Command) -> Result<(), String> {
     let (index, before) = (machine.applied() + 1, machine.view(false));
     let request = RequestId { id: Uuid::from_u128(index.into()), since: 0 };
     let answer = machine.apply(index, 1, Proposal { request, command });
@@ -25,7 +24,7 @@ fn apply(machine: &mut Metadata, command: Command) -> Result<(), String> {
     Err(refusal.to_string())
 }
 
-fn run(machine: &mut Metadata, command: MembershipCommand) -> Result<(), String> {
+pub(super) fn run(machine: &mut Metadata, command: MembershipCommand) -> Result<(), String> {
     apply(machine, Command::Membership(command))
 }
 
@@ -128,6 +127,27 @@ fn invalid_pools_are_refused() {
             PoolSettings { location: location.into(), lvm, direct_io: false, require_mount: false, capacity: None };
         refuses(machine, AddPool { node: NodeId(node), name: name.into(), settings }, says);
     }
+}
+
+#[test]
+fn each_member_replaces_only_its_own_report_of_duplicates() {
+    let report = |observer, nodes: &[u64]| {
+        let observer = NodeId(observer);
+        let found =
+            nodes.iter().map(|node| DuplicateMember { node: NodeId(*node), observer, addrs: Default::default() });
+        ReportDuplicates { observer, found: found.collect() }
+    };
+    let machine = &mut cluster();
+    refuses(machine, report(1, &[2]), "finish-upgrade");
+    apply(machine, Command::RaiseFeatureLevel { level: FeatureLevel::DUPLICATE_MEMBERS }).unwrap();
+    refuses(machine, report(1, &[2, 2]), "distinct members");
+    refuses(machine, report(1, &[9]), "distinct members");
+    for command in [report(1, &[2]), report(3, &[2, 4]), report(1, &[])] {
+        run(machine, command).unwrap();
+    }
+    assert_eq!(machine.membership.duplicates.iter().map(|it| it.observer.0).collect::<Vec<_>>(), [3, 3]);
+    machine.force_voters(&ids(&[1, 2, 4])).unwrap();
+    assert_eq!(machine.membership.duplicates, [], "the observer was removed");
 }
 
 #[test]

@@ -1,0 +1,182 @@
+//! A host that joins with the pools of an earlier node.
+//!
+//! | The earlier node | The host becomes | Its replicas |
+//! |---|---|---|
+//! | is still a member | that member, with an empty log and a new certificate | all stay as they are |
+//! | was removed | a new member | those that a mirror depends on move to the new id |
+//!
+//! No in-sync set changes. The session's owner judges each replica by what its disk holds, as after any restart (R6 to R8).
+
+use proto::cluster::*;
+use proto::id::NodeId;
+
+use super::check_distinct;
+use crate::metadata::state::security::SecurityCommand;
+use crate::metadata::state::{Change, Metadata};
+
+impl Metadata {
+    /// Applies `join`, which uses the token and is idempotent, for a host that has the pools of `former`.
+    pub(super) fn adopt(&mut self, former: NodeId, join: SecurityCommand, change: &mut Change) -> Result<(), Refusal> {
+        let not_a_node = || Refusal::invalid("join", "only a storage node can adopt pools");
+        let SecurityCommand::Join { applicant, .. } = &join else { return Err(not_a_node()) };
+        let applicant = applicant.clone();
+        applicant.check()?;
+        let new = applicant.members.first().filter(|new| new.role == Role::Node).ok_or_else(not_a_node)?;
+        if !self.joined(&applicant.key).is_empty() {
+            return self.apply_security(join, change).map(drop);
+        }
+        if self.is_removed(former) {
+            self.apply_security(join, change)?;
+            if let Some(heir) = self.joined(&applicant.key).first() {
+                self.inherit_replicas(former, *heir);
+            }
+            return Ok(());
+        }
+        let member = self.successor(former, new)?;
+        self.changeable()?;
+
+        // A join whose key is enrolled adds no member.
+        let before = self.membership.clone();
+        let old = self.membership.enrolments.extract_if(.., |known| known.id == former).next();
+        let host = applicant.host.clone().or(old.and_then(|old| old.host));
+        let adopted_at = Some(self.applied);
+        self.membership.enrolments.push(Enrolment { id: former, key: applicant.key.clone(), host, adopted_at });
+        if let Err(refusal) = self.apply_security(join, change) {
+            self.membership = before;
+            return Err(refusal);
+        }
+        self.begin_change(change);
+        self.members.insert(former, member);
+        // The host's new configuration lists all of its pools.
+        self.membership.pool_changes.retain(|known| known.node != former);
+        Ok(())
+    }
+
+    /// The member `former` at the addresses of the host that takes its place.
+    fn successor(&self, former: NodeId, new: &NewMember) -> Result<Member, Refusal> {
+        let refuse = |why: String| Err(Refusal::invalid("pool", why));
+        let Some(old) = self.members.get(&former).filter(|old| old.role == Role::Node) else {
+            return refuse(format!(
+                "it belongs to node {former}, which this cluster does not know; \
+                 `cluster read-replicas` can save its volumes"
+            ));
+        };
+        let name = &old.name;
+        if self.membership.leaving.contains(&former) {
+            return refuse(format!("it belongs to {name}, which is being removed; repeat the command afterwards"));
+        }
+        if *name != new.name {
+            return refuse(format!(
+                "it belongs to {name}; if this host replaces {name}, repeat the command with --name {name}"
+            ));
+        }
+        let member = Member { control_addr: new.control_addr.clone(), data_addr: new.data_addr.clone(), ..old.clone() };
+        let mut others = self.members.values().filter(|other| other.id != former);
+        others.try_for_each(|other| check_distinct(&member, other))?;
+        Ok(member)
+    }
+
+    /// The scheduler drops or replaces the other replicas of a removed node, and may have begun to.
+    fn inherit_replicas(&mut self, former: NodeId, heir: NodeId) {
+        let is_member = |node| self.members.contains_key(&node);
+        let living = self.volumes.values_mut().filter(|volume| volume.state != VolumeState::Deleting);
+        for mirror in living.flat_map(|volume| &mut volume.mirrors) {
+            let needed = mirror.irreplaceable_on(former, is_member);
+            for replica in mirror.replicas.iter_mut().filter(|replica| needed.contains(&replica.id)) {
+                replica.node = heir;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::id::ReplicaId;
+    use proto::level::FeatureLevel;
+
+    use super::super::tests::{apply, run};
+    use super::super::{MembershipCommand, Reconfiguration};
+    use super::*;
+    use crate::metadata::Command;
+    use crate::metadata::state::tests::{Bench, VOLUME, rid};
+
+    const TOKEN: [u8; 32] = [1; 32];
+
+    /// Three nodes that hold one mirror, two witnesses, and a token for one node.
+    fn cluster(level: FeatureLevel) -> Metadata {
+        let mut bench = Bench::ready();
+        bench.ok(Command::RaiseFeatureLevel { level });
+        let token = TokenRecord::new(&TOKEN, &TokenSpec::new(TokenRole::Node), 0);
+        bench.ok(Command::Security(SecurityCommand::CreateToken { token, unix_ms: 0 }));
+        bench.machine
+    }
+
+    fn adopt(former: u64, key: &str, name: &str, control_addr: &str) -> MembershipCommand {
+        let (control_addr, data_addr) = (control_addr.to_owned(), "new:2".to_owned());
+        let node = NewMember { name: name.into(), role: Role::Node, control_addr, data_addr };
+        let applicant = Applicant { key: key.into(), host: None, members: vec![node] };
+        let join =
+            SecurityCommand::Join { hash: hex::encode(TOKEN), unix_ms: 0, applicant, gateway: None, admin: None };
+        MembershipCommand::Adopt { former: NodeId(former), join: Box::new(join) }
+    }
+
+    #[test]
+    fn a_reinstalled_node_keeps_its_id_vote_and_replicas() {
+        let machine = &mut cluster(FeatureLevel::POOL_ADOPTION);
+        let volumes = machine.volumes().clone();
+        run(machine, adopt(2, "k", "node-2", "new:1")).unwrap();
+        let adopted = machine.view(false);
+        assert_eq!(adopted.joined("k").iter().map(|it| (it.id.0, &*it.data_addr)).collect::<Vec<_>>(), [(2, "new:2")]);
+        assert_eq!((adopted.members.len(), machine.volumes()), (5, &volumes));
+        assert!(adopted.is_voter(NodeId(2)));
+        assert_eq!(adopted.membership.enrolments[0].adopted_at, Some(adopted.revision));
+
+        run(machine, adopt(2, "k", "node-2", "new:1")).unwrap();
+        assert_eq!(machine.view(false), adopted, "a repetition changes nothing");
+        assert!(run(machine, adopt(2, "other key", "node-2", "new:1")).unwrap_err().contains("used up"));
+    }
+
+    #[test]
+    fn invalid_adoptions_are_refused() {
+        let too_old = run(&mut cluster(FeatureLevel::MEMBERSHIP), adopt(2, "k", "node-2", "new:1"));
+        assert!(too_old.unwrap_err().contains("finish-upgrade"));
+        let machine = &mut cluster(FeatureLevel::POOL_ADOPTION);
+        run(machine, MembershipCommand::Remove { node: NodeId(3), force: true }).unwrap();
+        let taken = machine.members()[&NodeId(1)].control_addr.clone();
+        for (command, says) in [
+            (adopt(2, "k", "other", "new:1"), "--name node-2"),
+            (adopt(2, "k", "node-2", &taken), "belongs to node-1"),
+            (adopt(3, "k", "node-3", "new:1"), "being removed"),
+            (adopt(4, "k", "witness-4", "new:1"), "read-replicas"),
+            (adopt(9, "k", "node-9", "new:1"), "read-replicas"),
+        ] {
+            let refusal = run(machine, command).unwrap_err();
+            assert!(refusal.contains(says), "{refusal}");
+        }
+    }
+
+    #[test]
+    fn the_heir_of_a_removed_node_gets_only_replicas_that_a_mirror_depends_on() {
+        let ids = |nodes: &[u128]| nodes.iter().map(|node| rid(10 + node)).collect::<Vec<ReplicaId>>();
+        for (in_sync, awaited, owner) in [(&[2][..], &[][..], 6), (&[1], &[2], 6), (&[1, 2], &[], 2), (&[1], &[], 2)] {
+            let machine = &mut cluster(FeatureLevel::POOL_ADOPTION);
+            let set = &mut machine.volumes.get_mut(&VOLUME).unwrap().mirrors[0].in_sync;
+            (set.members, set.awaited) = (ids(in_sync), ids(awaited));
+            let set = set.clone();
+            run(machine, MembershipCommand::Remove { node: NodeId(2), force: true }).unwrap();
+            for step in [
+                Reconfiguration::EnterJoint { voters: vec![NodeId(1)] },
+                Reconfiguration::LeaveJoint,
+                Reconfiguration::Delete { node: NodeId(2) },
+            ] {
+                apply(machine, Command::Membership(MembershipCommand::Reconfigure(step))).unwrap();
+            }
+            assert_eq!(machine.view(false).volumes_needing(NodeId(2)).len(), usize::from(owner == 6));
+
+            run(machine, adopt(2, "k", "node-2", "new:1")).unwrap();
+            let mirror = &machine.volumes()[&VOLUME].mirrors[0];
+            assert_eq!((mirror.replica(rid(12)).unwrap().node, &mirror.in_sync), (NodeId(owner), &set));
+            assert_eq!(machine.joined("k"), [NodeId(6)]);
+        }
+    }
+}
