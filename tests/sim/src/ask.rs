@@ -1,15 +1,19 @@
 //! Control requests. The client finds the leader by asking, and retries an unanswered attempt at another member under
 //! the same request id.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use client::control::route::{Route, Routes};
 use node::control::core::{Reply, Request};
-use proto::cluster::{Refusal, RequestId};
+use proto::cluster::{ClusterView, Refusal, RequestId};
 use proto::id::{Epoch, ReplicaId, SetVersion, VolumeId};
 use uuid::Uuid;
 
+use super::event::Event;
 use super::net::Party;
 use super::voter::member_of;
-use super::world::{Event, MS, SECOND, World};
+use super::world::{MS, SECOND, World};
 
 /// Timeout of one attempt.
 const TRY: u64 = 1_500 * MS;
@@ -64,12 +68,49 @@ pub struct Ask {
     /// Where it was sent.
     route: Route<usize>,
     /// The member that holds the request now, which may be the target of a relay.
-    pub(super) member: usize,
+    member: usize,
     /// Some reply has arrived, though not a final one.
     heard: bool,
     /// When it was first sent, by the sender's clock. The next field holds the true time.
     pub sent: u64,
     began: u64,
+}
+
+/// The control requests that are open, and the replies and views that are in transit.
+#[derive(Default)]
+pub struct Rpcs {
+    open: BTreeMap<u64, Ask>,
+    last_id: u64,
+    replies: BTreeMap<u64, Result<Reply, Refusal>>,
+    views: BTreeMap<u64, Arc<ClusterView>>,
+    /// Numbers both the replies and the views.
+    last_sent: u64,
+}
+
+impl Rpcs {
+    pub fn sender(&self, id: u64) -> Option<Party> {
+        self.open.get(&id).map(|ask| ask.from)
+    }
+
+    /// The member that holds a request now.
+    pub fn receiver(&self, id: u64) -> Option<usize> {
+        self.open.get(&id).map(|ask| ask.member)
+    }
+
+    pub fn in_flight(&self) -> usize {
+        self.open.len() + self.replies.len()
+    }
+
+    /// Returns the number under which the view arrives.
+    pub fn send_view(&mut self, view: Arc<ClusterView>) -> u64 {
+        self.last_sent += 1;
+        self.views.insert(self.last_sent, view);
+        self.last_sent
+    }
+
+    pub fn receive_view(&mut self, number: u64) -> Arc<ClusterView> {
+        self.views.remove(&number).expect("a view arrives once")
+    }
 }
 
 /// A client's knowledge of the members.
@@ -103,11 +144,11 @@ impl World {
 
     /// Retries a request until it has a final reply or its sender is gone.
     pub(super) fn ask(&mut self, from: Party, purpose: Purpose, request: Request) -> u64 {
-        self.next_ask += 1;
-        let id = self.next_ask;
-        let (sent, began, boot) = (self.clock(from), self.now, self.boot_of(from));
+        self.rpcs.last_id += 1;
+        let id = self.rpcs.last_id;
+        let (sent, began, boot) = (self.clock(from), self.time.now(), self.boot_of(from));
         self.fold(&(id, from, std::mem::discriminant(&purpose)));
-        self.asks.insert(
+        self.rpcs.open.insert(
             id,
             Ask { from, boot, purpose, request, attempt: 0, route: Route::to(0), member: 0, heard: false, sent, began },
         );
@@ -116,20 +157,20 @@ impl World {
     }
 
     fn try_ask(&mut self, id: u64) {
-        let Some(from) = self.asks.get(&id).map(|a| a.from) else { return };
+        let Some(from) = self.rpcs.open.get(&id).map(|a| a.from) else { return };
         let count = self.members.len();
-        let now = self.now / MS;
+        let now = self.time.now() / MS;
         let contact = self.contact(from);
         let route = contact.routes.leader(now).unwrap_or_else(|| {
             contact.next += 1;
             Route::to(contact.next % count)
         });
-        let ask = self.asks.get_mut(&id).expect("found above");
+        let ask = self.rpcs.open.get_mut(&id).expect("found above");
         ask.attempt += 1;
         (ask.route, ask.member, ask.heard) = (route, route.member, false);
         let attempt = ask.attempt;
         let to = self.member_party(route.member);
-        let lost = self.cut_from_control(from, to) || self.faults_on && self.rng.chance(20);
+        let lost = self.cut_from_control(from, to) || self.injector.is_injecting() && self.rng.chance(20);
         if !lost {
             let delay = self.net.delay(from, to, &mut self.rng);
             self.after(delay, Event::AskArrives { ask: id, attempt });
@@ -144,7 +185,7 @@ impl World {
     }
 
     pub(super) fn ask_arrives(&mut self, id: u64, attempt: u32) {
-        let Some(ask) = self.asks.get(&id).filter(|a| a.attempt == attempt) else { return };
+        let Some(ask) = self.rpcs.open.get(&id).filter(|a| a.attempt == attempt) else { return };
         let (member, route, request) = (ask.member, ask.route, ask.request.clone());
         if self.members[member].is_down() {
             // Refused at once.
@@ -155,7 +196,7 @@ impl World {
         if let Some(leader) = leader {
             let (from, to) = (self.member_party(member), self.member_party(leader));
             if !self.cut_from_control(from, to) {
-                self.asks.get_mut(&id).expect("found above").member = leader;
+                self.rpcs.open.get_mut(&id).expect("found above").member = leader;
                 let delay = self.net.delay(from, to, &mut self.rng);
                 self.after(delay, Event::AskArrives { ask: id, attempt });
             }
@@ -165,7 +206,7 @@ impl World {
     }
 
     pub(super) fn send_answer(&mut self, member: usize, id: u64, attempt: u32, answer: Result<Reply, Refusal>) {
-        let Some(ask) = self.asks.get(&id).filter(|a| a.attempt == attempt) else { return };
+        let Some(ask) = self.rpcs.open.get(&id).filter(|a| a.attempt == attempt) else { return };
         // The reply retraces the request's route.
         let relay = Some(ask.route.member).filter(|relay| *relay != member).map(|relay| self.member_party(relay));
         let from = ask.from;
@@ -177,26 +218,26 @@ impl World {
             delay += self.net.delay(party, to, &mut self.rng);
             party = to;
         }
-        if self.faults_on && self.rng.chance(20) {
+        if self.injector.is_injecting() && self.rng.chance(20) {
             return;
         }
-        self.next_answer += 1;
-        self.answers.insert(self.next_answer, answer);
-        self.after(delay, Event::AnswerArrives { ask: id, attempt, answer: self.next_answer });
+        self.rpcs.last_sent += 1;
+        self.rpcs.replies.insert(self.rpcs.last_sent, answer);
+        self.after(delay, Event::AnswerArrives { ask: id, attempt, answer: self.rpcs.last_sent });
     }
 
     /// Retries after an inconclusive attempt.
     pub(super) fn ask_again(&mut self, id: u64, attempt: u32) {
-        let Some(ask) = self.asks.get(&id).filter(|a| a.attempt == attempt) else { return };
+        let Some(ask) = self.rpcs.open.get(&id).filter(|a| a.attempt == attempt) else { return };
         let (from, boot, began, route, heard) = (ask.from, ask.boot, ask.began, ask.route, ask.heard);
         let renews = matches!(ask.purpose, Purpose::Renew);
         // Never ask the same member twice in a row, even if it is the leader.
         if self.boot_of(from) == boot {
-            let now = self.now / MS;
+            let now = self.time.now() / MS;
             self.contact(from).routes.failed(&route, heard, now);
         }
-        if self.boot_of(from) != boot || renews && self.now >= began + RENEWAL {
-            let ask = self.asks.remove(&id).expect("found above");
+        if self.boot_of(from) != boot || renews && self.time.now() >= began + RENEWAL {
+            let ask = self.rpcs.open.remove(&id).expect("found above");
             if self.boot_of(from) == boot {
                 self.renewal_failed(ask);
             }
@@ -206,11 +247,11 @@ impl World {
     }
 
     pub(super) fn answer_arrives(&mut self, id: u64, attempt: u32, answer: u64) {
-        let answer = self.answers.remove(&answer).expect("an answer arrives once");
-        let Some(ask) = self.asks.get(&id).filter(|a| a.attempt == attempt) else { return };
+        let answer = self.rpcs.replies.remove(&answer).expect("an answer arrives once");
+        let Some(ask) = self.rpcs.open.get(&id).filter(|a| a.attempt == attempt) else { return };
         let (from, boot, route) = (ask.from, ask.boot, ask.route);
         if self.boot_of(from) != boot {
-            self.asks.remove(&id);
+            self.rpcs.open.remove(&id);
             return;
         }
         match answer {
@@ -221,11 +262,11 @@ impl World {
                 self.after(micros, Event::TryElsewhere { ask: id, attempt });
             }
             Err(refusal) if refusal.may_retry() => {
-                self.asks.get_mut(&id).expect("found above").heard = true;
+                self.rpcs.open.get_mut(&id).expect("found above").heard = true;
                 self.after(BACK_OFF, Event::AskAgain { ask: id, attempt });
             }
             answer => {
-                let ask = self.asks.remove(&id).expect("found above");
+                let ask = self.rpcs.open.remove(&id).expect("found above");
                 self.contact(from).routes.answered(route);
                 self.log(|| format!("{from:?} #{id} {:?}: {}", ask.purpose, show(&answer)));
                 if let Ok(reply) = &answer {
@@ -242,7 +283,7 @@ impl World {
     }
 
     pub(super) fn try_elsewhere(&mut self, id: u64, attempt: u32) {
-        if self.asks.get(&id).is_some_and(|a| a.attempt == attempt) {
+        if self.rpcs.open.get(&id).is_some_and(|a| a.attempt == attempt) {
             self.try_ask(id);
         }
     }

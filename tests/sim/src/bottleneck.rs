@@ -10,8 +10,9 @@ use node::data::copy_window::{CopyWindow, Due};
 use proto::flow::Pacer;
 use proto::socket::TcpStats;
 
+use super::event::Event;
 use super::net::{Party, Way};
-use super::world::{Event, MS, SECOND, World};
+use super::world::{MS, SECOND, World};
 
 /// The interval at which the queues advance.
 const STEP: u64 = 5 * MS;
@@ -59,6 +60,7 @@ pub struct Bottlenecks {
     flows: BTreeMap<Pipe, Flow>,
     /// The connection and the timeout of each copy that passes one, by node and tag.
     copies: BTreeMap<(usize, u64), (u64, CopyWindow<()>)>,
+    longest_queue: u64,
 }
 
 fn tcp_stats(unacknowledged: u64) -> TcpStats {
@@ -66,6 +68,11 @@ fn tcp_stats(unacknowledged: u64) -> TcpStats {
 }
 
 impl Bottlenecks {
+    /// The longest that a queue has been, in microseconds.
+    pub fn longest_queue(&self) -> u64 {
+        self.longest_queue
+    }
+
     fn between(&self, from: Party, to: Party) -> Option<Traffic> {
         [Traffic::From(from), Traffic::To(to)].into_iter().find(|traffic| self.queues.contains_key(traffic))
     }
@@ -155,14 +162,15 @@ impl World {
         let net = &self.net;
         let is_cut =
             |(conn, way)| net.conn(conn).map(|conn| conn.ends(way)).is_none_or(|(from, to)| net.is_cut(from, to));
-        for ((conn, way), frames) in self.bottlenecks.advance(self.now / MS, is_cut) {
+        for ((conn, way), frames) in self.bottlenecks.advance(self.time.now() / MS, is_cut) {
             if frames == 0 {
                 self.after(0, Event::Trickle { conn, way });
             }
             (0..frames).for_each(|_| self.after(0, Event::Deliver { conn, way }));
         }
         self.net.queued = self.bottlenecks.queues.iter().map(|(traffic, queue)| (*traffic, queue.delay())).collect();
-        self.longest_queue = self.net.queued.values().fold(self.longest_queue, |longest, delay| longest.max(*delay));
+        let longest = &mut self.bottlenecks.longest_queue;
+        *longest = self.net.queued.values().copied().fold(*longest, u64::max);
     }
 
     /// Part of a frame has arrived.

@@ -4,8 +4,9 @@ use client::mirror::Standing;
 use proto::cluster::SessionState;
 
 use super::disk::{DiskFaults, HANGS_FOR, PAGE};
+use super::event::Event;
 use super::net::Party;
-use super::world::{Event, MS, SECOND, World};
+use super::world::{MS, SECOND, World};
 
 /// A class of faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -139,14 +140,61 @@ impl Fault {
     }
 }
 
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Phase {
+    #[default]
+    Before,
+    Injecting,
+    Healed,
+}
+
+/// The progress of a run's faults. Times are in microseconds.
+#[derive(Debug, Default)]
+pub struct Injector {
+    phase: Phase,
+    may_lose_writes: bool,
+    /// A lost or rolled-back replica is returning. The other replicas must stay until this time.
+    returning_until: Option<u64>,
+    responsive_since: Option<u64>,
+}
+
+impl Injector {
+    pub fn is_injecting(&self) -> bool {
+        self.phase == Phase::Injecting
+    }
+
+    pub fn has_healed(&self) -> bool {
+        self.phase == Phase::Healed
+    }
+
+    /// Whether no disk has lost anything yet. Kills alone must lose no acknowledged write.
+    pub fn is_lossless(&self) -> bool {
+        !self.may_lose_writes
+    }
+
+    /// Records that disks may lose unflushed writes from now on. Returns true the first time.
+    pub fn allow_losses(&mut self) -> bool {
+        !std::mem::replace(&mut self.may_lose_writes, true)
+    }
+
+    /// Since when the cluster has been healthy enough to answer every request promptly.
+    pub fn responsive_since(&self) -> Option<u64> {
+        self.responsive_since
+    }
+
+    pub fn expect_responses(&mut self, since: Option<u64>) {
+        self.responsive_since = since;
+    }
+}
+
 impl World {
     pub fn start_faults(&mut self) {
-        self.faults_on = true;
+        self.injector.phase = Phase::Injecting;
         self.after(SECOND, Event::Fault);
     }
 
     pub(super) fn next_fault(&mut self) {
-        if !self.faults_on || self.setup.faults.is_empty() {
+        if !self.injector.is_injecting() || self.setup.faults.is_empty() {
             return;
         }
         let fault = self.rng.pick(&self.setup.faults.clone());
@@ -168,7 +216,7 @@ impl World {
     fn a_gateway(&mut self) -> usize {
         // Usually the serving gateway.
         let any = self.rng.below(self.gateways.len() as u64) as usize;
-        self.operator.wanted.filter(|_| self.rng.chance(800)).unwrap_or(any)
+        self.operator.wanted().filter(|_| self.rng.chance(800)).unwrap_or(any)
     }
 
     /// Draws a duration: usually short, sometimes longer than a lease.
@@ -195,7 +243,7 @@ impl World {
     }
 
     fn stop_for_a_while(&mut self, party: Party) {
-        self.stop(party);
+        self.freeze(party);
         let wait = self.a_while();
         self.after(wait, Event::Resume { party });
     }
@@ -235,7 +283,7 @@ impl World {
             && volume.state == proto::cluster::VolumeState::Ready
             && self.volumes.last().is_some_and(|v| v.id == volume.id)
             && self.net.is_whole()
-            && self.stopped.is_empty()
+            && self.processes.frozen().is_empty()
             && self.nodes.iter().all(|n| n.up && n.faults.is_none())
             && self.replicas.iter().all(|r| r.gone || r.is_open)
     }
@@ -243,15 +291,16 @@ impl World {
     /// While a lost or rolled-back replica returns, faults that would remove the other replicas are held back. A stale
     /// replica is recognisable only next to a current one.
     fn is_held_back(&mut self, fault: Fault) -> bool {
-        if let Some(until) = self.returning_until {
-            let back = self.now > until + 90 * SECOND || self.now + 29 * SECOND > until && self.is_whole();
+        if let Some(until) = self.injector.returning_until {
+            let back =
+                self.time.now() > until + 90 * SECOND || self.time.now() + 29 * SECOND > until && self.is_whole();
             if back {
-                self.returning_until = None;
+                self.injector.returning_until = None;
             }
         }
         // After a while these faults are held back too, so that the replica can finish.
         let gentle = [Fault::KillGateway, Fault::TakeOver, Fault::Close, Fault::Reset, Fault::SlowHost];
-        self.returning_until.is_some_and(|until| self.now > until || !gentle.contains(&fault))
+        self.injector.returning_until.is_some_and(|until| self.time.now() > until || !gentle.contains(&fault))
     }
 
     /// A replica of the current volume on this run's faulty node.
@@ -349,7 +398,7 @@ impl World {
                 2 => self.cut_for_a_while(n, Party::Node((node + 1) % self.nodes.len())),
                 _ => self.cut_for_a_while(Party::Control, g),
             },
-            Fault::Recreate => self.operator.recreate = true,
+            Fault::Recreate => self.want_recreated(),
             Fault::Partition => {
                 let gateways = (0..self.gateways.len()).map(Party::Gateway);
                 let all: Vec<Party> = self.all_members().into_iter().chain(gateways).collect();
@@ -485,7 +534,7 @@ impl World {
                 if let Some(replica) = self.a_bad_replica().filter(|_| self.is_whole()) {
                     self.kill_for_a_while(self.setup.bad_node, true);
                     self.lose_files(replica);
-                    self.returning_until = Some(self.now + 30 * SECOND);
+                    self.injector.returning_until = Some(self.time.now() + 30 * SECOND);
                 }
             }
             Fault::OldImage => {
@@ -496,7 +545,7 @@ impl World {
                     if self.is_whole() {
                         self.kill_for_a_while(node, true);
                         self.restore_images(node);
-                        self.returning_until = Some(self.now + 30 * SECOND);
+                        self.injector.returning_until = Some(self.time.now() + 30 * SECOND);
                     }
                 } else {
                     self.copy_images(node);
@@ -536,7 +585,7 @@ impl World {
         assert!(self.nodes[node].is_down(), "files are restored under a running process");
         self.lose_trust();
         for replica in self.replicas_of(node) {
-            let now = self.moment();
+            let now = self.time.moment();
             let r = &mut self.replicas[replica];
             if let Some((disk, watched)) = r.image.clone() {
                 r.disk.replace(disk);
@@ -555,7 +604,7 @@ impl World {
         self.log(|| format!("{party:?} has recovered"));
         if let Party::Node(node) = party {
             if self.nodes[node].faults.hangs {
-                self.nodes[node].hung_until = self.now + HANGS_FOR.end;
+                self.nodes[node].hung_until = self.time.now() + HANGS_FOR.end;
             }
             self.nodes[node].faults = DiskFaults::default();
             self.net.slow.remove(&party);
@@ -565,13 +614,15 @@ impl World {
     /// Ends all faults: every process runs and every link works.
     pub fn heal(&mut self) {
         self.log(|| "everything heals".to_owned());
-        (self.faults_on, self.healed) = (false, true);
+        self.injector.phase = Phase::Healed;
         self.net.heal_all();
         self.stir_network();
         for node in 0..self.nodes.len() {
             self.calm(Party::Node(node));
         }
-        self.resume_all();
+        for party in self.processes.frozen() {
+            self.thaw(party);
+        }
         for node in 0..self.nodes.len() {
             if self.nodes[node].is_down() {
                 self.start_node(node);
@@ -587,7 +638,7 @@ impl World {
                 self.start_gateway(gateway);
             }
         }
-        let owner = self.operator.wanted.unwrap_or(0);
+        let owner = self.operator.wanted().unwrap_or(0);
         let others = self.gateways.iter().enumerate().any(|(i, g)| i != owner && g.has_sessions());
         self.want_on(owner, others);
     }

@@ -18,11 +18,12 @@ use proto::limits::LEASE_RENEW_MS;
 
 use super::ask::{Ask, Contact, Purpose};
 use super::checker::Checker;
+use super::event::Event;
 use super::faults::Fault;
 use super::net::{Packet, Party, Way};
 use super::node::{decode_header, show_reply, show_request};
 use super::pair::UNIT;
-use super::world::{Event, MS, SECOND, World};
+use super::world::{MS, SECOND, World};
 
 const REDIAL_MS: u64 = 250;
 /// Interval of link liveness checks.
@@ -131,6 +132,8 @@ pub struct Gateway {
     owners: BTreeMap<VolumeId, Owner>,
     /// How the last close ended.
     pub closed_clean: Option<bool>,
+    /// An empty buffer for the outputs of the next step.
+    outputs: Vec<SessionOutput>,
 }
 
 impl Gateway {
@@ -187,7 +190,7 @@ impl World {
             return;
         }
         self.log(|| format!("gateway {gateway} is killed"));
-        self.unstop(Party::Gateway(gateway));
+        self.processes.thaw(Party::Gateway(gateway));
         for volume in self.gateways[gateway].owners.keys().copied().collect::<Vec<_>>() {
             self.end_session(gateway, volume);
         }
@@ -219,23 +222,22 @@ impl World {
         let member = self.gateways[gateway].follows % count;
         let (party, from) = (Party::Gateway(gateway), self.member_party(member));
         let cut = self.cut_from_control(party, from) || self.cut_from_control(from, party);
-        let core = self.members[member].core.as_ref().filter(|_| !cut && !self.is_stopped(from));
+        let core = self.members[member].core.as_ref().filter(|_| !cut && !self.processes.is_frozen(from));
         let known = self.gateways[gateway].view.as_ref().map_or(0, |v| v.revision);
         match core {
             Some(core) if core.raft().leader().is_some() => {
                 let revision = core.machine().revision();
                 let lags = revision <= known && known < self.gateways[gateway].contact.revision;
-                let since = self.gateways[gateway].lags_since.filter(|_| lags).unwrap_or(self.now);
+                let since = self.gateways[gateway].lags_since.filter(|_| lags).unwrap_or(self.time.now());
                 self.gateways[gateway].lags_since = lags.then_some(since);
-                if self.now >= since + LAG {
+                if self.time.now() >= since + LAG {
                     let g = &mut self.gateways[gateway];
                     (g.follows, g.lags_since) = (g.follows + 1, None);
                 } else if revision > known {
                     let view = Arc::new(core.machine().view(false));
                     let delay = self.net.delay(from, party, &mut self.rng);
-                    self.next_answer += 1;
-                    self.views.insert(self.next_answer, view);
-                    self.after(delay, Event::ViewArrives { gateway, boot, view: self.next_answer });
+                    let view = self.rpcs.send_view(view);
+                    self.after(delay, Event::ViewArrives { gateway, boot, view });
                 }
             }
             // It does not answer, or knows no leader.
@@ -244,7 +246,7 @@ impl World {
     }
 
     pub(super) fn view_arrives(&mut self, gateway: usize, boot: u32, view: u64) {
-        let view = self.views.remove(&view).expect("a view arrives once");
+        let view = self.rpcs.receive_view(view);
         let g = &mut self.gateways[gateway];
         if g.boot != boot || g.view.as_ref().is_some_and(|v| v.revision >= view.revision) {
             return;
@@ -423,7 +425,12 @@ impl World {
             self.log(|| format!("gateway {gateway} did not close in time"));
             // A flush on a hung disk times out later than the close does.
             let hangs = self.setup.faults.contains(&Fault::HungDisk);
-            if self.patient_from.is_some_and(|from| self.now + SECOND > from + CLOSE_TIMEOUT_MS * MS) && !hangs {
+            if self
+                .injector
+                .responsive_since()
+                .is_some_and(|from| self.time.now() + SECOND > from + CLOSE_TIMEOUT_MS * MS)
+                && !hangs
+            {
                 self.fail(
                     Checker::Waits,
                     "the session does not close although the cluster is healthy enough".to_owned(),
@@ -583,13 +590,13 @@ impl World {
 
     pub(super) fn session_step(&mut self, gateway: usize, volume: VolumeId, input: SessionInput) {
         let now = self.clock(Party::Gateway(gateway));
+        let mut out = std::mem::take(&mut self.gateways[gateway].outputs);
         let Some(session) = self.gateways[gateway].session_mut(volume) else { return };
-        let mut out = std::mem::take(&mut self.session_scratch);
         session.core.step(now, session.lease_until, input, &mut out);
         let number = session.number;
         if out.iter().any(|output| matches!(output, SessionOutput::PowerOn { .. })) {
             // The flushes that fail with it come first.
-            let now = self.moment();
+            let now = self.time.moment();
             self.gateways[gateway].session_mut(volume).expect("it is stepping").power_on_at = now;
         }
         for output in out.drain(..) {
@@ -599,7 +606,7 @@ impl World {
             self.session_output(gateway, volume, output);
         }
         out.clear();
-        self.session_scratch = out;
+        self.gateways[gateway].outputs = out;
     }
 
     fn session_output(&mut self, gateway: usize, volume: VolumeId, output: SessionOutput) {
@@ -685,7 +692,7 @@ impl World {
                     MirrorEvent::Lost { .. } => self.counters.lost += 1,
                     MirrorEvent::SetChanged { members, .. } => {
                         self.counters.set_changes += 1;
-                        let (short, now) = (members.len() < self.setup.min_in_sync, self.moment());
+                        let (short, now) = (members.len() < self.setup.min_in_sync, self.time.moment());
                         let session = self.gateways[gateway].session_mut(volume).expect("it is stepping");
                         let until = &mut session.short_until[mirror];
                         *until = if short { u64::MAX } else { now.min(*until) };
@@ -713,7 +720,7 @@ impl World {
             StopReason::MetadataIsOld { .. } => {
                 owner.state = State::Refusing;
                 self.counters.refusing += 1;
-                if !self.voters_restored {
+                if !self.consensus.is_restored() {
                     self.fail(Checker::MetadataOld, format!("R8: gateway {gateway} stops: {reason}"));
                 }
             }
@@ -773,7 +780,7 @@ impl World {
                         let owner = self.gateways[gateway].owners.get_mut(&volume).expect("found above");
                         owner.state = State::Refusing;
                         self.counters.refusing += 1;
-                        if !self.voters_restored {
+                        if !self.consensus.is_restored() {
                             self.fail(Checker::MetadataOld, format!("R8: gateway {gateway} finds the metadata old"));
                         }
                     }

@@ -67,8 +67,8 @@ fn condition(standing: &Standing) -> ReplicaCondition {
 impl World {
     /// The next command of the scheduler or the operator, if one is due.
     pub(super) fn replica_move(&mut self) -> Option<Request> {
-        if self.setup.moves && self.moves.queue.is_empty() && self.now >= self.moves.step_at {
-            self.moves.step_at = self.now + STEP_EVERY;
+        if self.setup.moves && self.moves.queue.is_empty() && self.time.now() >= self.moves.step_at {
+            self.moves.step_at = self.time.now() + STEP_EVERY;
             let leader = *self.leaders().first()?;
             let view = self.members[leader].core.as_ref()?.machine().view(false);
             if view.feature_level >= FeatureLevel::HEALING {
@@ -88,7 +88,7 @@ impl World {
         if std::mem::replace(&mut self.moves.leader, incarnation) != incarnation {
             self.moves.scheduler = Scheduler::default();
         }
-        let is_heard = |party| !self.is_stopped(party) && !self.cut_from_control(party, here);
+        let is_heard = |party| !self.processes.is_frozen(party) && !self.cut_from_control(party, here);
         let nodes = (0..self.nodes.len()).filter(|node| self.nodes[*node].up && is_heard(Party::Node(*node)));
         let gateways = || (0..self.gateways.len()).filter(|g| self.gateways[*g].alive && is_heard(Party::Gateway(*g)));
         let report = |volume: &VolumeInfo| {
@@ -99,27 +99,27 @@ impl World {
         };
         let facts = Facts {
             view,
-            unix_ms: self.now / MS,
+            unix_ms: self.time.now() / MS,
             up: nodes.map(|node| NodeId(node as u64 + 1)).collect(),
             gateways: gateways().map(|gateway| (Gateway::name(gateway), true)).collect(),
             sessions: view.volumes.iter().filter_map(report).collect(),
         };
-        let commands = self.moves.scheduler.step(self.now / MS, &facts);
+        let commands = self.moves.scheduler.step(self.time.now() / MS, &facts);
         self.moves.queue.extend(commands);
     }
 
     /// Orders bypass the service's checks, so the scheduler also sees goals that cannot be reached.
     fn next_order(&mut self, view: &ClusterView) -> Option<HealingCommand> {
         let goals: Vec<Goal> = view.healing.jobs.iter().map(|job| job.goal.clone()).collect();
-        if self.healed {
+        if self.injector.has_healed() {
             return (!goals.is_empty()).then_some(HealingCommand::EndJobs(goals));
         }
         let volume = view.volumes.iter().find(|volume| volume.state == VolumeState::Ready)?;
-        if self.now < self.moves.order_at {
+        if self.time.now() < self.moves.order_at {
             return None;
         }
-        self.moves.order_at = self.now + self.rng.between(50 * MS, SECOND);
-        if self.operator.wanted.is_none() && self.rng.chance(500) {
+        self.moves.order_at = self.time.now() + self.rng.between(50 * MS, SECOND);
+        if self.operator.wanted().is_none() && self.rng.chance(500) {
             self.want_on(0, false);
         }
         let start = |goal| HealingCommand::StartJobs(vec![Job { goal, started_unix_ms: 0, total_bytes: 0 }]);
@@ -207,7 +207,7 @@ impl World {
     }
 
     fn has_clean_region(&self, id: ReplicaId) -> bool {
-        self.replica_at.get(&id).is_some_and(|at| self.replicas[*at].watched.dirty.contains(&false))
+        self.replicas.by_id(&id).is_some_and(|r| r.watched.dirty.contains(&false))
     }
 
     /// Checks the definitions in the newest committed state against those in `before`.
@@ -233,7 +233,7 @@ impl World {
                 wrong = Some((Checker::CleanMeansEqual, "R7: an empty replica enters a mirror with clean regions"));
             }
         }
-        if let Some((checker, what)) = wrong.filter(|_| !self.voters_restored) {
+        if let Some((checker, what)) = wrong.filter(|_| !self.consensus.is_restored()) {
             self.fail(checker, what.to_owned());
         }
     }

@@ -15,18 +15,20 @@
 //! | R11 | bounds of requests, copies, logs, connections |
 //! | R12 | through the history, through requests that still wait after healing (`run`), and through requests that wait although enough of the cluster is healthy (`liveness`) |
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use node::replica::FileKind;
 use node::replica::layout::{BITMAP_BITS, Layout, MAP_BLOCKS, PageKind};
 use node::replica::superblock::Superblock;
+use proto::cluster::InSyncSet;
 use proto::frame::block_sum;
 use proto::id::{AttachId, Epoch, ReplicaId, SetVersion, VolumeId};
 use proto::limits::{MAX_ATTACH_IN_FLIGHT, REGION_BLOCKS};
 
 use super::checker::Checker;
 use super::disk::{Content, PAGE, has_old_contents};
-use super::net::Party;
+
 use super::node::Replica;
 use super::world::World;
 
@@ -83,6 +85,23 @@ impl Watched {
         self.page = None;
         self.dirty.resize(layout.regions as usize, true);
         self.maps.resize(layout.map_pages as usize, (None, vec![false; MAP_BLOCKS as usize]));
+    }
+}
+
+/// What the checkers remember of the in-sync sets and dirty bitmaps. Keys are volumes and mirrors.
+#[derive(Default)]
+pub struct SetHistory {
+    /// The replicas of the last proposed set, with their attaches at that time.
+    proposed: BTreeMap<(VolumeId, usize), Vec<(ReplicaId, AttachId)>>,
+    /// When the set last shrank, and the set that remained.
+    shrunk_at: BTreeMap<(VolumeId, usize), (u64, InSyncSet)>,
+    /// Regions that have become clean on a replica during the current event.
+    cleaned: Vec<(VolumeId, usize, u64)>,
+}
+
+impl SetHistory {
+    pub fn on_shrunk(&mut self, volume: VolumeId, mirror: usize, moment: u64, set: InSyncSet) {
+        self.shrunk_at.insert((volume, mirror), (moment, set));
     }
 }
 
@@ -167,12 +186,6 @@ fn same(a: Option<&[u8]>, b: Option<&[u8]>) -> bool {
 }
 
 impl World {
-    /// Advances the logical clock that orders events, and returns it.
-    pub(super) fn moment(&mut self) -> u64 {
-        self.moments += 1;
-        self.moments
-    }
-
     /// Updates the recorded state of a replica's durable dirty bitmap.
     pub(super) fn disk_moved(&mut self, replica: usize) {
         let r = &mut self.replicas[replica];
@@ -192,7 +205,7 @@ impl World {
             // A page that fails its checksum counts as all dirty (R5).
             let dirty = words.as_ref().is_none_or(|w| w[region / 64] >> (region % 64) & 1 == 1);
             if r.watched.dirty[region] && !dirty {
-                self.cleaned.push((r.volume, r.mirror, region as u64));
+                self.sets.cleaned.push((r.volume, r.mirror, region as u64));
             }
             r.watched.dirty[region] = dirty;
         }
@@ -331,17 +344,17 @@ impl World {
     /// Records the current attaches of the replicas in a proposed in-sync set.
     pub(super) fn note_proposed(&mut self, volume: VolumeId, mirror: usize, members: &[ReplicaId]) {
         let attach = |id: &ReplicaId| {
-            let core = self.replicas[*self.replica_at.get(id)?].core.as_ref()?;
+            let core = self.replicas.by_id(id)?.core.as_ref()?;
             Some((*id, core.current_attach()?))
         };
         let attaches = members.iter().filter_map(attach).collect();
-        self.proposed.insert((volume, mirror), attaches);
+        self.sets.proposed.insert((volume, mirror), attaches);
     }
 
     /// R7: a replica that joins the in-sync set holds every acknowledged write, and holds flushed writes durably.
     pub(super) fn check_entered(&mut self, volume: VolumeId, mirror: usize, id: ReplicaId) {
-        let proposed = self.proposed.get(&(volume, mirror)).and_then(|all| all.iter().find(|(r, _)| *r == id));
-        let Some(replica) = self.replica_at.get(&id).copied() else { return };
+        let proposed = self.sets.proposed.get(&(volume, mirror)).and_then(|all| all.iter().find(|(r, _)| *r == id));
+        let Some(replica) = self.replicas.index_of(&id) else { return };
         let attach = self.replicas[replica].core.as_ref().and_then(node::replica::ReplicaCore::current_attach);
         // A replica that lost its attach meanwhile may have lost data, and will be evicted.
         if attach.is_none() || attach != proposed.map(|(_, attach)| *attach) {
@@ -371,7 +384,7 @@ impl World {
     /// R2: after an eviction, the remaining replicas hold every acknowledged write durably. The evicted replica may
     /// have had the only durable copy, and is no longer consulted.
     pub(super) fn check_stayed(&mut self, volume: VolumeId, mirror: usize) {
-        let proposed = self.proposed.get(&(volume, mirror)).cloned().unwrap_or_default();
+        let proposed = self.sets.proposed.get(&(volume, mirror)).cloned().unwrap_or_default();
         let known = self.volume(volume);
         for replica in self.members_of(volume, mirror) {
             let r = &self.replicas[replica];
@@ -401,7 +414,7 @@ impl World {
     fn members_of(&self, volume: VolumeId, mirror: usize) -> Vec<usize> {
         let info = self.truth.volumes.get(&volume).and_then(|v| v.mirrors.get(mirror));
         let members = info.map(|m| m.in_sync.members.clone()).unwrap_or_default();
-        members.iter().filter_map(|id: &ReplicaId| self.replica_at.get(id).copied()).collect()
+        members.iter().filter_map(|id: &ReplicaId| self.replicas.index_of(id)).collect()
     }
 
     /// R2: writes wait while the mirror is below min-in-sync. An earlier write may have completed in time, with its
@@ -412,7 +425,7 @@ impl World {
         }
         let mirror = self.volume(volume).place(block).0;
         let there = self.members_of(volume, mirror).len();
-        let shrunk_at = self.shrunk_at.get(&(volume, mirror)).map_or(0, |(at, _)| *at);
+        let shrunk_at = self.sets.shrunk_at.get(&(volume, mirror)).map_or(0, |(at, _)| *at);
         if there < self.setup.min_in_sync && shrunk_at < asked_at {
             let what = format!("R2: write {number} was acknowledged with {there} in sync");
             self.fail(Checker::Acknowledged, what);
@@ -426,11 +439,13 @@ impl World {
             return;
         }
         let mirror = self.volume(volume).place(block).0;
-        let Some((_, left)) = self.shrunk_at.get(&(volume, mirror)).filter(|(at, _)| *at < asked_at) else { return };
+        let Some((_, left)) = self.sets.shrunk_at.get(&(volume, mirror)).filter(|(at, _)| *at < asked_at) else {
+            return;
+        };
         let version = left.version;
         // An operator may have abandoned those replicas since.
         let members = self.members_of(volume, mirror);
-        let stayed = left.members.iter().filter_map(|id| self.replica_at.get(id).copied());
+        let stayed = left.members.iter().filter_map(|id| self.replicas.index_of(id));
         for replica in stayed.filter(|replica| members.contains(replica)).collect::<Vec<_>>() {
             let known = self.superblock_of(replica).map_or(SetVersion(0), |superblock| superblock.set.version);
             if known < version && self.replicas[replica].watched.lost_at < asked_at {
@@ -493,7 +508,7 @@ impl World {
     }
 
     pub(super) fn check_continuously(&mut self) {
-        for (volume, mirror, region) in std::mem::take(&mut self.cleaned) {
+        for (volume, mirror, region) in std::mem::take(&mut self.sets.cleaned) {
             self.check_clean(volume, mirror, region);
         }
         if self.counters.events.is_multiple_of(SWEEP_EVERY) {
@@ -535,7 +550,7 @@ impl World {
                 return self.fail(Checker::Bounds, what);
             }
         }
-        let (conns, messages) = (self.net.open(), self.messages.len() + self.asks.len() + self.answers.len());
+        let (conns, messages) = (self.net.open(), self.consensus.in_flight() + self.rpcs.in_flight());
         if conns > MAX_CONNS || messages > MAX_MESSAGES {
             self.fail(
                 Checker::Bounds,
@@ -547,7 +562,7 @@ impl World {
     /// R6: where two replicas differ, the region is dirty on at least one of them.
     fn check_clean(&mut self, volume: VolumeId, mirror: usize, region: u64) {
         let known = self.volume(volume);
-        let of_mirror = known.mirrors[mirror].replicas.iter().filter_map(|id| self.replica_at.get(id).copied());
+        let of_mirror = known.mirrors[mirror].replicas.iter().filter_map(|id| self.replicas.index_of(id));
         let clean: Vec<usize> = of_mirror
             .filter(|r| {
                 let r = &self.replicas[*r];
@@ -595,7 +610,7 @@ impl World {
     pub fn check_equal(&mut self) {
         let volume = self.current();
         let mirrors: Vec<(Vec<usize>, u64)> = (volume.mirrors.iter())
-            .map(|m| (m.replicas.iter().filter_map(|id| self.replica_at.get(id).copied()).collect(), m.blocks))
+            .map(|m| (m.replicas.iter().filter_map(|id| self.replicas.index_of(id)).collect(), m.blocks))
             .collect();
         for (mirror, (replicas, blocks)) in mirrors.into_iter().enumerate() {
             for r in &replicas {
@@ -639,9 +654,5 @@ impl World {
             self.counters.spoiled += 1;
             self.spoiled(replica, page);
         }
-    }
-
-    pub(super) fn is_stopped(&self, party: Party) -> bool {
-        self.stopped.contains_key(&party)
     }
 }

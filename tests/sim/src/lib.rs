@@ -4,7 +4,8 @@
 //! Nodes and witnesses run `ControlCore` (raft-rs, the metadata and the lease table) and `ReplicaCore`. Gateways run
 //! `VolumeSession` over several mirrors, and use `gateway::decide`.
 //!
-//! - `world`: the event queue, and the list of injected and excluded faults;
+//! - `world`: the parts of a run, and the list of injected and excluded faults;
+//! - `event`, `timeline`: the event queue and the digest; `processes`: clocks and freezes;
 //! - `setup`: the parameters of a run; `counters`: its statistics;
 //! - `net`, `bottleneck`, `disk`: the simulated network, its slow links, and the disks;
 //! - `voter`, `node`, `gateway`, `ask`: replacements for the drivers;
@@ -28,6 +29,7 @@ mod checker;
 mod counters;
 mod disk;
 mod encryption;
+mod event;
 mod faults;
 mod gateway;
 mod healing;
@@ -41,6 +43,7 @@ mod net;
 mod node;
 mod operator;
 mod pair;
+mod processes;
 mod relay;
 mod remote;
 mod resize;
@@ -48,6 +51,7 @@ mod run;
 mod script;
 mod scsi;
 mod setup;
+mod timeline;
 mod volume;
 mod voter;
 mod work;

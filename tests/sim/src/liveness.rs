@@ -70,22 +70,23 @@ impl Fault {
 impl World {
     /// Injects faults one after another until the work is done.
     pub(super) fn suffer_patiently(&mut self, micros: u64) {
-        let (all, end) = (self.setup.ops, self.now + micros);
+        let (all, end) = (self.setup.ops, self.time.now() + micros);
         // No fault is injected during the first opening, where a silent replica gets the long flush timeout.
-        self.work.budget = self.issued();
+        self.work.set_budget(self.issued());
         if !self.watch(MENDED_WITHIN, Self::is_mended) {
             return self.fail(Checker::Waits, "the volume is not served though nothing has gone wrong".to_owned());
         }
-        while self.issued() < all && self.now < end && self.failure().is_none() {
-            self.work.budget = (self.issued() + self.rng.between(10, 80)).min(all);
+        while self.issued() < all && self.time.now() < end && self.failure().is_none() {
+            let more = self.rng.between(10, 80);
+            self.work.set_budget((self.issued() + more).min(all));
             let calm = self.rng.pick(&[300 * MS, 2 * SECOND, 6 * SECOND]);
             let calm = self.rng.below(calm);
             self.run_for(calm);
             let fault = self.rng.pick(&self.setup.faults.clone());
             self.suffer(fault);
         }
-        self.work.budget = all;
-        self.patient_from = None;
+        self.work.set_budget(all);
+        self.injector.expect_responses(None);
     }
 
     /// Injects one fault and waits for full recovery.
@@ -118,7 +119,7 @@ impl World {
             };
             self.inject(then);
         }
-        self.patient_from = enough.then_some(self.now);
+        self.injector.expect_responses(enough.then_some(self.time.now()));
         self.run_for(2 * SECOND);
         if fault == Fault::Estrange && enough && !self.watch(ESTRANGED_FOR, Self::is_mended) {
             let what = "a replica does not come back while its node can't reach another one".to_owned();
@@ -128,12 +129,12 @@ impl World {
         for node in 0..self.nodes.len() {
             self.calm(Party::Node(node));
         }
-        self.patient_from = Some(self.now);
+        self.injector.expect_responses(Some(self.time.now()));
         if !self.watch(MENDED_WITHIN, Self::is_mended) {
             let what = format!("the cluster did not recover from a single fault: {}", fault.name());
             return self.fail(Checker::Waits, what);
         }
-        self.patient_from = None;
+        self.injector.expect_responses(None);
         if alone && whole && fault.is_of_gateways() {
             let quiet = sets == self.set_versions()
                 && (power_ons, failed) == (self.counters.power_ons, self.counters.failed_writes);
@@ -146,16 +147,16 @@ impl World {
 
     /// Runs with some load until `done` holds, and returns whether it did.
     fn watch(&mut self, micros: u64, done: impl Fn(&mut Self) -> bool) -> bool {
-        let end = self.now + micros;
-        let mut unserved = self.now;
-        while self.now < end && self.failure().is_none() {
+        let end = self.time.now() + micros;
+        let mut unserved = self.time.now();
+        while self.time.now() < end && self.failure().is_none() {
             if done(self) {
                 return true;
             }
             let more = self.rng.below(7);
-            self.work.budget = (self.issued().max(self.work.budget) + more).min(self.setup.ops);
+            self.work.set_budget((self.issued().max(self.work.budget()) + more).min(self.setup.ops));
             self.run_for(LOOK);
-            let Some(from) = self.patient_from else { continue };
+            let Some(from) = self.injector.responsive_since() else { continue };
             if let Some((number, age)) = self.oldest_request(from).filter(|(_, age)| *age > ANSWERED_WITHIN) {
                 let what =
                     format!("request {number} waits for {} s although the cluster is healthy enough", age / SECOND);
@@ -164,10 +165,10 @@ impl World {
             // A gateway that must close first waits for the hung disk's flush.
             let hangs = self.setup.faults.contains(&Fault::HungDisk);
             let served_within = SERVED_WITHIN + if hangs { CLOSE_TIMEOUT_MS * MS } else { 0 };
-            let owner = self.operator.wanted.filter(|g| self.gateways[*g].alive);
+            let owner = self.operator.wanted().filter(|g| self.gateways[*g].alive);
             if owner.is_none_or(|g| self.session(g).is_some_and(super::gateway::Session::is_serving)) {
-                unserved = self.now;
-            } else if self.now - unserved > served_within {
+                unserved = self.time.now();
+            } else if self.time.now() - unserved > served_within {
                 self.fail(Checker::Waits, "the volume is not served although the cluster is healthy enough".to_owned());
             }
         }
@@ -184,8 +185,11 @@ impl World {
     fn is_sound(&mut self) -> bool {
         self.net.is_whole()
             && self.net.slow.is_empty()
-            && self.stopped.is_empty()
-            && self.nodes.iter().all(|n| n.up && (n.faults.is_none() || n.faults.fail_sync) && self.now >= n.hung_until)
+            && self.processes.frozen().is_empty()
+            && self
+                .nodes
+                .iter()
+                .all(|n| n.up && (n.faults.is_none() || n.faults.fail_sync) && self.time.now() >= n.hung_until)
             && self.members.iter().all(|m| !m.is_down())
             && self.gateways.iter().all(|g| g.alive)
     }
@@ -196,7 +200,7 @@ impl World {
         if !ready || !self.is_serving() {
             return false;
         }
-        let Some(session) = self.operator.wanted.and_then(|g| self.session(g)) else { return false };
+        let Some(session) = self.operator.wanted().and_then(|g| self.session(g)) else { return false };
         session
             .core
             .status()

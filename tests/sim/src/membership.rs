@@ -18,11 +18,12 @@ use proto::id::NodeId;
 use proto::level::Software;
 
 use super::checker::Checker;
+use super::event::Event;
 use super::node::data_addr;
 use super::rng::Rng;
 use super::setup::Setup;
 use super::voter::control_addr;
-use super::world::{Event, MS, SECOND, World};
+use super::world::{MS, SECOND, World};
 
 /// Slots for members that join after the nodes.
 const EXTRA_SLOTS: usize = 6;
@@ -57,10 +58,14 @@ impl World {
     pub(super) fn first_voters(&mut self, member: usize) -> (Vec<u64>, Vec<u64>) {
         let founders = self.setup.founders;
         if founders == 1 && member == 0 && self.members[0].life == 0 {
-            let machine = first_state(&self.definition, None, Vec::new()).expect("a valid definition");
+            let machine = first_state(self.consensus.definition(), None, Vec::new()).expect("a valid definition");
             self.members[0].store.write(&[seed(&machine, 1)]).expect("memory is writable");
         }
-        if founders == 0 || founders > 1 && member < founders { voters(&self.definition) } else { Default::default() }
+        if founders == 0 || founders > 1 && member < founders {
+            voters(self.consensus.definition())
+        } else {
+            Default::default()
+        }
     }
 
     /// Tells a member the founders' software, so that a fixed cluster reaches feature level 3.
@@ -86,8 +91,8 @@ impl World {
         let has_slot = slot < self.members.len();
         let command = if slot < self.setup.nodes || has_slot && self.churn.only_joins {
             self.join(slot)
-        } else if self.faults_on && self.now >= self.churn.next_at {
-            self.churn.next_at = self.now + self.rng.between(100 * MS, 4 * SECOND);
+        } else if self.injector.is_injecting() && self.time.now() >= self.churn.next_at {
+            self.churn.next_at = self.time.now() + self.rng.between(100 * MS, 4 * SECOND);
             let chosen = self.rng.below(slot as u64) as usize;
             match self.rng.below(10) {
                 0..5 if has_slot => self.join(slot),

@@ -2,6 +2,7 @@
 //! replicas according to the metadata. Its raft member is in `voter`.
 
 use std::collections::BTreeMap;
+use std::ops::{Deref, DerefMut};
 
 use bytes::Bytes;
 use node::control::ReplicaWish;
@@ -27,11 +28,12 @@ use uuid::Uuid;
 
 use super::checker::Checker;
 use super::disk::{Changed, Disk, DiskFaults, LOG_PAGES};
+use super::event::Event;
 use super::invariants::Watched;
 use super::net::{Packet, Party, Way};
 use super::resize::Growth;
 use super::voter::control_addr;
-use super::world::{Event, MS, SECOND, World, cluster_id};
+use super::world::{MS, SECOND, World, cluster_id};
 
 const TICK: u64 = 250 * MS;
 /// How long a node waits for a peer's reply to a copy.
@@ -150,6 +152,45 @@ impl Replica {
     }
 }
 
+/// Every replica that the run has had. A replica keeps its index after it is deleted.
+#[derive(Default)]
+pub struct Replicas {
+    all: Vec<Replica>,
+    indices: BTreeMap<ReplicaId, usize>,
+    /// An empty buffer for the outputs of the next step.
+    outputs: Vec<Output>,
+}
+
+impl Replicas {
+    pub fn index_of(&self, id: &ReplicaId) -> Option<usize> {
+        self.indices.get(id).copied()
+    }
+
+    pub fn by_id(&self, id: &ReplicaId) -> Option<&Replica> {
+        self.index_of(id).map(|index| &self.all[index])
+    }
+
+    fn add(&mut self, replica: Replica) -> usize {
+        self.indices.insert(replica.id, self.all.len());
+        self.all.push(replica);
+        self.all.len() - 1
+    }
+}
+
+impl Deref for Replicas {
+    type Target = [Replica];
+
+    fn deref(&self) -> &[Replica] {
+        &self.all
+    }
+}
+
+impl DerefMut for Replicas {
+    fn deref_mut(&mut self) -> &mut [Replica] {
+        &mut self.all
+    }
+}
+
 pub fn decode_header(head: &Bytes) -> Header {
     let bytes: &[u8; HEADER_LEN] = head[..HEADER_LEN].try_into().expect("a header's length");
     Header::decode(bytes).expect("our own header")
@@ -166,8 +207,8 @@ pub(super) fn node_of(addr: &str) -> usize {
 impl World {
     /// Starts a node's process: first its raft member, then its replicas as the metadata becomes known.
     pub fn start_node(&mut self, node: usize) {
-        for (conn, way, at) in self.net.refuse_stale(self.now, Party::Node(node), &mut self.rng) {
-            self.schedule(at, Event::Deliver { conn, way });
+        for (conn, way, at) in self.net.refuse_stale(self.time.now(), Party::Node(node), &mut self.rng) {
+            self.time.schedule(at, Event::Deliver { conn, way });
         }
         let incarnation = self.rng.next();
         let n = &mut self.nodes[node];
@@ -189,7 +230,7 @@ impl World {
             return;
         }
         self.log(|| format!("node {node} {}", if power { "loses power" } else { "is killed" }));
-        self.unstop(Party::Node(node));
+        self.processes.thaw(Party::Node(node));
         self.kill_member(node);
         self.relays.matchers.remove(&node);
         let n = &mut self.nodes[node];
@@ -239,7 +280,7 @@ impl World {
 
     fn lose_cache(&mut self, replica: usize) {
         self.lose_trust();
-        let now = self.moment();
+        let now = self.time.moment();
         let r = &mut self.replicas[replica];
         r.disk.lose_cache(&mut self.rng);
         r.watched.lost_at = now;
@@ -252,7 +293,7 @@ impl World {
     /// Ends the replica's page-cache generation, as after a failed sync.
     fn end_era(&mut self, replica: usize) {
         self.lose_trust();
-        let now = self.moment();
+        let now = self.time.moment();
         let r = &mut self.replicas[replica];
         r.era += 1;
         r.watched.lost_at = now;
@@ -307,7 +348,7 @@ impl World {
                     r.growth.placed = placed.size / BLOCK_SIZE;
                     // A replica is not opened while the node's metadata is older than its size.
                     let may_open = (created || confirmed) && r.growth.placed >= r.blocks;
-                    if r.core.is_none() && self.now >= r.retry_at && may_open {
+                    if r.core.is_none() && self.time.now() >= r.retry_at && may_open {
                         self.open_files(at, created, confirmed);
                     }
                     if !created && self.replicas[at].is_open {
@@ -345,8 +386,8 @@ impl World {
 
     /// Returns the simulator's index for a replica placed on this node, registering it if necessary.
     fn enlist(&mut self, node: usize, placed: &ReplicaAssignment) -> usize {
-        if let Some(at) = self.replica_at.get(&placed.replica) {
-            return *at;
+        if let Some(at) = self.replicas.index_of(&placed.replica) {
+            return at;
         }
         let blocks = placed.size / BLOCK_SIZE;
         let layout = Layout::new(blocks);
@@ -355,7 +396,7 @@ impl World {
             _ if (self.setup.seed / 2 + node as u64) % 5 == 4 => Format::V4(Uuid::nil()),
             _ => Format::V5(Uuid::nil()),
         };
-        self.replicas.push(Replica {
+        self.replicas.add(Replica {
             node,
             id: placed.replica,
             volume: placed.volume,
@@ -376,10 +417,7 @@ impl World {
             watched: Watched::new(&layout),
             growth: Growth::default(),
             image: None,
-        });
-        let at = self.replicas.len() - 1;
-        self.replica_at.insert(placed.replica, at);
-        at
+        })
     }
 
     /// Mirrors the real data plane. A new replica is created and an existing one is opened. A replica is recreated only
@@ -404,7 +442,7 @@ impl World {
             (false, Some(create)) => self.make_files(replica, create),
             // The files are gone, and the replica may no longer belong here. It is unavailable until the metadata is
             // confirmed.
-            (false, None) => r.retry_at = self.now + REOPEN,
+            (false, None) => r.retry_at = self.time.now() + REOPEN,
         }
     }
 
@@ -426,7 +464,7 @@ impl World {
     }
 
     fn delete_files(&mut self, replica: ReplicaId) {
-        let Some(at) = self.replica_at.get(&replica).copied() else { return };
+        let Some(at) = self.replicas.index_of(&replica) else { return };
         if self.replicas[at].gone {
             return;
         }
@@ -442,7 +480,7 @@ impl World {
     pub fn lose_files(&mut self, replica: usize) {
         self.lose_trust();
         self.log(|| format!("replica {replica} has lost its files"));
-        let now = self.moment();
+        let now = self.time.moment();
         let r = &mut self.replicas[replica];
         assert!(r.core.is_none(), "files are lost under a running process");
         r.files = false;
@@ -498,7 +536,7 @@ impl World {
         }
         self.tick_matcher(node);
         self.after(TICK, Event::NodeTick { node, process });
-        let waits = |r: &usize| self.replicas[*r].core.is_none() && self.now >= self.replicas[*r].retry_at;
+        let waits = |r: &usize| self.replicas[*r].core.is_none() && self.time.now() >= self.replicas[*r].retry_at;
         if self.setup.resizes || self.replicas_of(node).iter().any(waits) {
             self.agent(node, process);
         }
@@ -531,12 +569,12 @@ impl World {
 
     pub(super) fn replica_step(&mut self, replica: usize, input: Input) {
         let now = self.clock(Party::Node(self.replicas[replica].node));
-        let r = &mut self.replicas[replica];
+        let r = &mut self.replicas.all[replica];
         let Some(core) = &mut r.core else { return };
         // The real driver plugs a core for each batch of inputs.
         let may_plug = r.disk.format.has_log() && !matches!(input, Input::Unplug);
         let (plugged, boot) = (may_plug && self.rng.chance(200) && core.plug(), r.boot);
-        let mut out = std::mem::take(&mut self.scratch);
+        let mut out = std::mem::take(&mut self.replicas.outputs);
         core.step(now, input, &mut out);
         if plugged {
             let micros = self.rng.below(200);
@@ -555,7 +593,7 @@ impl World {
                     });
                     match &reply {
                         Reply::Failed { code: Code::WriteFailed | Code::NoSpace, .. } => {
-                            self.replicas[replica].watched.refused_at = self.moment();
+                            self.replicas[replica].watched.refused_at = self.time.moment();
                         }
                         Reply::Failed { .. } => {}
                         _ => self.check_fenced(replica, attach),
@@ -583,7 +621,7 @@ impl World {
                 Output::OpenFailed(error) => {
                     self.log(|| format!("replica {replica} can't be opened: {error}"));
                     self.end_core(replica);
-                    self.replicas[replica].retry_at = self.now + REOPEN;
+                    self.replicas[replica].retry_at = self.time.now() + REOPEN;
                     if matches!(error, OpenError::Disk { .. }) {
                         self.end_era(replica);
                     }
@@ -609,8 +647,8 @@ impl World {
                 }
             }
         }
-        if self.scratch.capacity() < out.capacity() {
-            self.scratch = out;
+        if self.replicas.outputs.capacity() < out.capacity() {
+            self.replicas.outputs = out;
         }
     }
 
@@ -707,7 +745,7 @@ impl World {
             return self.answer_frame(conn, channel, tag, attach, &Reply::Done(Kind::Ping));
         }
         let here = |id: &ReplicaId| {
-            let at = self.replica_at.get(id).copied();
+            let at = self.replicas.index_of(id);
             at.filter(|r| self.replicas[*r].volume == volume && self.replicas[*r].core.is_some())
         };
         let found = match (&request, role) {
@@ -813,7 +851,7 @@ impl World {
         let process = n.process;
         self.fold(&encoded.head);
         self.send(conn, Way::Forth, Packet::Frame(encoded.head, encoded.payload));
-        let delay = self.bottlenecks.time_copy(self.now, conn, node, tag).unwrap_or(COPY_TIMEOUT);
+        let delay = self.bottlenecks.time_copy(self.time.now(), conn, node, tag).unwrap_or(COPY_TIMEOUT);
         self.after(delay, Event::CopyLate { node, process, tag });
     }
 
@@ -847,7 +885,8 @@ impl World {
         }
         let Some(copy) = self.nodes[node].copies.get(&tag) else { return };
         let (peer, volume) = (copy.peer, copy.volume);
-        if let Some((due @ (Due::Nothing | Due::ReportSlow), delay)) = self.bottlenecks.check_copy(self.now, node, tag)
+        if let Some((due @ (Due::Nothing | Due::ReportSlow), delay)) =
+            self.bottlenecks.check_copy(self.time.now(), node, tag)
         {
             let is_told = |s: &Served| due == Due::ReportSlow && s.role == PeerRole::Gateway && s.volume == volume;
             let told = self.nodes[node].served.iter().filter(|(_, served)| is_told(served)).map(|(conn, _)| *conn);

@@ -6,9 +6,10 @@ use node::metadata::Command;
 use proto::cluster::{Refusal, SessionState, VolumeSpec, VolumeState};
 
 use super::ask::{Contact, OPERATOR_TICK, Purpose};
+use super::event::Event;
 use super::gateway::Gateway;
 use super::net::Party;
-use super::world::{Event, SECOND, World};
+use super::world::{SECOND, World};
 
 /// Delay before retrying a refused command.
 const AGAIN: u64 = SECOND;
@@ -21,21 +22,37 @@ const CLOSER_EVERY: u64 = 10 * SECOND;
 pub struct Operator {
     pub(super) contact: Contact,
     asking: bool,
-    /// The gateway that is to serve the volume.
-    pub(super) wanted: Option<usize>,
+    wanted: Option<usize>,
     /// The volume should be deleted, and another created with the same name on the same space.
-    pub(super) recreate: bool,
+    recreate: bool,
     deleting: bool,
     open_since: Option<u64>,
-    pub(super) recover: bool,
+    recover: bool,
     pub(super) resize_at: u64,
     not_before: u64,
+}
+
+impl Operator {
+    /// The gateway that is to serve the volume.
+    pub fn wanted(&self) -> Option<usize> {
+        self.wanted
+    }
+
+    /// Accepts a take-over instead of moving the volume back.
+    pub fn accept_owner(&mut self, gateway: usize) {
+        self.wanted = Some(gateway);
+    }
+
+    /// Orders `recover-volume --force`.
+    pub fn force_recovery(&mut self) {
+        self.recover = true;
+    }
 }
 
 impl World {
     pub(super) fn operator(&mut self) {
         self.after(OPERATOR_TICK, Event::Operator);
-        if self.operator.asking || self.now < self.operator.not_before {
+        if self.operator.asking || self.time.now() < self.operator.not_before {
             return;
         }
         if let Some(request) = self.member_change().or_else(|| self.replica_move()) {
@@ -72,7 +89,7 @@ impl World {
             self.operator.deleting = true;
             Command::DeleteVolume { volume: id }
         } else if std::mem::take(&mut self.operator.recover) {
-            Command::RecoverVolume { volume: id, unix_ms: self.now / 1000 }
+            Command::RecoverVolume { volume: id, unix_ms: self.time.now() / 1000 }
         } else {
             return;
         };
@@ -87,8 +104,8 @@ impl World {
             self.operator.open_since = None;
             return None;
         }
-        let since = *self.operator.open_since.get_or_insert(self.now);
-        let turn = (self.now - since) / CLOSER_EVERY;
+        let since = *self.operator.open_since.get_or_insert(self.time.now());
+        let turn = (self.time.now() - since) / CLOSER_EVERY;
         (turn % 2 == 1).then_some((turn / 2) as usize % self.gateways.len())
     }
 
@@ -123,7 +140,7 @@ impl World {
             // Retry later: the volume is still open, its space is not free yet, or the gateway has not registered.
             Err(_) => {
                 self.operator.deleting = false;
-                self.operator.not_before = self.now + AGAIN;
+                self.operator.not_before = self.time.now() + AGAIN;
             }
         }
     }

@@ -15,11 +15,12 @@ use proto::frame::{Encoded, HEADER_LEN, Header, PeerRole, RelayTarget, Request};
 use proto::id::{NodeId, VolumeId};
 
 use super::checker::Checker;
+use super::event::Event;
 use super::net::Party;
 use super::node::{decode_header, node_of};
 use super::rng::Rng;
 use super::setup::Setup;
-use super::world::{Event, MS, SECOND, World};
+use super::world::{MS, SECOND, World};
 
 /// How a run relays. Rates are per thousand payloads.
 #[derive(Clone, Copy, Debug)]
@@ -125,7 +126,7 @@ impl World {
     pub(super) fn tick_matcher(&mut self, node: usize) {
         let now = self.clock(Party::Node(node));
         for id in self.relays.matchers.get(&node).map(Matcher::replicas).unwrap_or_default() {
-            let (replica, mut out) = (self.replica_at[&id], Vec::new());
+            let (replica, mut out) = (self.replicas.index_of(&id).expect("it has had a request"), Vec::new());
             let current = self.replicas[replica].core.as_ref().and_then(ReplicaCore::current_attach);
             self.relays.matchers.get_mut(&node).expect("listed above").on_tick(now, id, current, &mut out);
             self.matched(replica, out);
@@ -148,7 +149,7 @@ impl World {
     }
 
     fn forward(&mut self, from: usize, to: &RelayTarget, mut data: Bytes) {
-        let setup = self.setup.relay.filter(|_| !self.healed).unwrap_or(RelaySetup::SOUND);
+        let setup = self.setup.relay.filter(|_| !self.injector.has_healed()).unwrap_or(RelaySetup::SOUND);
         let node = node_of(&to.addr);
         self.relays.forwarded += 1;
         if self.befalls("relay lost", setup.lost) || self.net.is_cut(Party::Node(from), Party::Node(node)) {
@@ -185,7 +186,7 @@ impl World {
         let request = Request::decode(&header, &head[HEADER_LEN..], payload).expect("our own frame");
         self.log(|| format!("  node {node} <- relayed payload {} #{}", header.attach, header.tag));
         if let Request::Payload { replica, .. } = &request
-            && let Some(&replica) = self.replica_at.get(replica).filter(|_| !self.nodes[node].is_down())
+            && let Some(replica) = self.replicas.index_of(replica).filter(|_| !self.nodes[node].is_down())
         {
             self.match_request(replica, PeerRole::Node, 0, &header, request);
         }

@@ -23,15 +23,6 @@ impl Setup {
 }
 
 impl World {
-    /// The next blocks of a sequential reader, which the clients take turns to be. It competes with their writes.
-    pub(super) fn read_on(&mut self, client: usize, gateway: usize) {
-        let blocks = self.blocks_at(gateway);
-        let block = if self.work.next_read < blocks { self.work.next_read } else { 0 };
-        let count = self.rng.between(1, 24).min(blocks - block);
-        self.work.next_read = block + count;
-        self.read(client, gateway, block, count);
-    }
-
     /// Gateway 0 reads the first blocks in order, and has the following ones in its cache afterwards.
     pub fn start_reading_ahead(&mut self) {
         self.open();

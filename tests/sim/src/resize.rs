@@ -15,9 +15,10 @@ use proto::id::{NodeId, VolumeId};
 use proto::limits::BLOCK_SIZE;
 
 use super::checker::Checker;
+use super::event::Event;
 use super::rng::Rng;
 use super::setup::Setup;
-use super::world::{Event, MS, SECOND, World};
+use super::world::{MS, SECOND, World};
 
 /// A volume grows by at most this many blocks in all.
 const MOST_GROWTH: u64 = 1_200;
@@ -54,20 +55,20 @@ impl Setup {
 impl World {
     /// The operator's next request for a size, if one is due. Some ask for less than the volume has.
     pub(super) fn size_change(&mut self, volume: &VolumeInfo) -> Option<Request> {
-        if !self.setup.resizes || self.now < self.operator.resize_at {
+        if !self.setup.resizes || self.time.now() < self.operator.resize_at {
             return None;
         }
         let (blocks, left) = (volume.size / BLOCK_SIZE, self.setup.blocks + MOST_GROWTH);
         let size = match volume.resize.target {
             Some(size) => size,
-            None if self.healed || self.work.issued == 0 => return None,
+            None if self.injector.has_healed() || self.issued() == 0 => return None,
             None if self.rng.chance(150) => (blocks - 1) * BLOCK_SIZE,
             None => {
                 let step = self.rng.pick(&[3, 100, 600]);
                 (blocks + self.rng.between(1, step)).min(left) * BLOCK_SIZE
             }
         };
-        self.operator.resize_at = self.now + self.rng.between(100 * MS, 2 * AGAIN);
+        self.operator.resize_at = self.time.now() + self.rng.between(100 * MS, 2 * AGAIN);
         let down = (0..self.nodes.len()).filter(|node| self.nodes[*node].is_down());
         let absent = down.map(|node| NodeId(node as u64 + 1)).collect();
         let request = self.new_request(self.truth.applied);
@@ -78,12 +79,12 @@ impl World {
     pub(super) fn extend_storage(&mut self, node: usize, view: &ClusterView) -> Option<Command> {
         let (placed, bytes, at) =
             extensions(view, NodeId(node as u64 + 1)).into_iter().find_map(|(placed, bytes)| {
-                let at = self.replica_at.get(&placed.replica).copied()?;
-                (self.now >= self.replicas[at].growth.extend_at).then_some((placed, bytes, at))
+                let at = self.replicas.index_of(&placed.replica)?;
+                (self.time.now() >= self.replicas[at].growth.extend_at).then_some((placed, bytes, at))
             })?;
         let (growth, full) = (&mut self.replicas[at].growth, self.nodes[node].faults.full);
         match full {
-            true => growth.extend_at = self.now + AGAIN,
+            true => growth.extend_at = self.time.now() + AGAIN,
             false => growth.storage = growth.storage.max(bytes / BLOCK_SIZE),
         }
         let (volume, replica, failure) = (placed.volume, placed.replica, full.then(|| "the disk is full".to_owned()));
@@ -102,8 +103,8 @@ impl World {
             return self.fail(Checker::Growth, format!("the volume shrinks from {old} to {new} blocks"));
         }
         for (index, mirror) in info.mirrors.iter().enumerate() {
-            let members = mirror.in_sync.members.iter().filter_map(|id| self.replica_at.get(id));
-            let most = members.map(|at| &self.replicas[*at]).map(|r| r.growth.storage.max(r.blocks)).max();
+            let members = mirror.in_sync.members.iter().filter_map(|id| self.replicas.by_id(id));
+            let most = members.map(|r| r.growth.storage.max(r.blocks)).max();
             let had = self.volume(info.id).mirrors[index].blocks;
             if most.unwrap_or(0).max(had) < mirror.size / BLOCK_SIZE {
                 let what = format!("the size is committed, but no in-sync replica of mirror {index} has the storage");

@@ -113,7 +113,7 @@ impl World {
             return;
         }
         self.heal();
-        self.work.paused = true;
+        self.work.set_paused(true);
         if !self.run_until(RECREATED_WITHIN, |w| w.is_ready() && w.is_recreated()) {
             return self.fail(Checker::Waits, "no volume is ready though everything has healed".to_owned());
         }
@@ -130,12 +130,12 @@ impl World {
         if !self.run_until(ANSWERED_WITHIN, |w| w.idle() && w.is_serving()) {
             return self.fail(Checker::Waits, "requests wait after healing".to_owned());
         }
-        self.work.paused = false;
+        self.work.set_paused(false);
         self.allow(60);
         if !self.run_until(ANSWERED_WITHIN, |w| w.spent() && w.idle()) {
             return self.fail(Checker::Waits, "new requests wait after healing".to_owned());
         }
-        self.work.paused = true;
+        self.work.set_paused(true);
         self.write_damaged_again();
         if !self.run_until(EQUAL_WITHIN, World::is_in_order) {
             let all_in = self
@@ -163,7 +163,7 @@ impl World {
             return self.fail(Checker::Waits, "a mirror waits for an operator though everything is back".to_owned());
         }
         self.counters.recovers += 1;
-        self.operator.recover = true;
+        self.operator.force_recovery();
     }
 
     fn check_histories(&mut self) {
@@ -215,7 +215,7 @@ impl World {
     }
 
     fn owner(&self) -> Option<usize> {
-        self.operator.wanted.filter(|g| self.takes_requests(*g))
+        self.operator.wanted().filter(|g| self.takes_requests(*g))
     }
 
     /// The wanted gateway serves, and no other.

@@ -42,7 +42,7 @@ impl World {
 
     /// Whether a client's request is answered.
     pub fn client_is_idle(&self, client: usize) -> bool {
-        self.work.clients[client].is_none()
+        self.work.request_of(client).is_none()
     }
 
     /// Cuts the link in one direction.
@@ -58,20 +58,9 @@ impl World {
         self.stir_network();
     }
 
-    /// SIGSTOP.
-    pub fn halt(&mut self, party: Party) {
-        self.stop(party);
-    }
-
-    /// SIGCONT.
-    pub fn go_on(&mut self, party: Party) {
-        self.resume(party);
-    }
-
     /// An initiator aborts its request.
     pub fn give_up(&mut self, client: usize) {
-        if let Some(out) = &self.work.clients[client] {
-            let number = out.number;
+        if let Some(number) = self.work.request_of(client) {
             self.abort(client, number);
         }
     }

@@ -23,11 +23,12 @@ use proto::limits::BLOCK_SIZE;
 
 use super::ask::Purpose;
 use super::checker::Checker;
+use super::event::Event;
 use super::history::{BLOCK_SECTORS, Value, bytes_of};
 use super::net::Party;
 use super::rng::Rng;
 use super::setup::Setup;
-use super::world::{Event, MS, World};
+use super::world::{MS, World};
 
 /// Each two hosts share a reservation key, like the two paths of one machine.
 const HOSTS: usize = 6;
@@ -244,7 +245,7 @@ impl World {
     }
 
     fn send_command(&mut self, host: usize) {
-        let ready = !self.volumes.is_empty() && !self.work.paused && !self.spent();
+        let ready = !self.volumes.is_empty() && self.work.may_issue();
         let serving: Vec<usize> = (0..self.gateways.len()).filter(|g| ready && self.served_by(*g).is_some()).collect();
         if serving.is_empty() {
             return;
@@ -338,9 +339,7 @@ impl World {
         if self.session(gateway).is_none() {
             return;
         }
-        let is_free = |client: &usize| self.work.clients.get(*client).is_none_or(Option::is_none);
-        let client = (FIRST_SLOT..).find(is_free).expect("the slots are few");
-        self.work.clients.resize(self.work.clients.len().max(client + 1), None);
+        let client = self.work.idle_client(FIRST_SLOT);
         let number = self.history().len() as Value + 1;
         self.hosts.slots.insert(client, Slot { session, id, number, host, write });
         match request {

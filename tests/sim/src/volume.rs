@@ -220,7 +220,7 @@ impl World {
         let Some(session) = self.gateways[gateway].session(volume) else { return true };
         let status = session.core.mirrors()[mirror].status();
         let mut read = status.replicas.iter().filter(|r| r.standing == Standing::InSync && r.since <= asked_ms);
-        let doubted = |id: &ReplicaId| self.replica_at.get(id).is_some_and(|r| known.is_doubted(*r, at));
+        let doubted = |id: &ReplicaId| self.replicas.index_of(id).is_some_and(|r| known.is_doubted(r, at));
         known.suspect[block as usize] && read.all(|r| doubted(&r.replica))
     }
 
@@ -232,7 +232,7 @@ impl World {
     /// From now on disks may lose unflushed writes. An earlier POWER ON of a mirror that is not reconciled yet now
     /// permits a loss.
     pub(super) fn lose_trust(&mut self) {
-        if !std::mem::take(&mut self.lossless) {
+        if !self.injector.allow_losses() {
             return;
         }
         let Some(id) = self.volumes.last().map(|v| v.id) else { return };
@@ -252,7 +252,7 @@ impl World {
     /// (R6).
     fn all_lack(&self, volume: VolumeId, mirror: usize) -> bool {
         let Some(info) = self.truth.volumes.get(&volume).and_then(|v| v.mirrors.get(mirror)) else { return true };
-        let at = |ids: &[ReplicaId]| ids.iter().filter_map(|id| self.replica_at.get(id).copied()).collect::<Vec<_>>();
+        let at = |ids: &[ReplicaId]| ids.iter().filter_map(|id| self.replicas.index_of(id)).collect::<Vec<_>>();
         let (mut counts, awaited) = (at(&info.in_sync.members), at(&info.in_sync.awaited));
         let newest = counts.iter().map(|r| self.kept_epoch(*r)).max();
         counts.retain(|r| Some(self.kept_epoch(*r)) == newest);
@@ -286,7 +286,7 @@ impl World {
     /// wait for the replica that has them (R8).
     pub(super) fn power_on_said(&mut self, volume: VolumeId, mirror: usize) {
         self.history_of(volume).announce(mirror);
-        if self.lossless {
+        if self.injector.is_lossless() {
             return;
         }
         // Unflushed writes may be lost from now on.
@@ -322,7 +322,7 @@ impl World {
         for (i, mirror) in session.core.mirrors().iter().enumerate().filter(|(_, m)| m.is_settled()) {
             let status = mirror.status();
             let members = status.replicas.iter().filter(|r| r.standing == Standing::InSync);
-            whole.extend(members.filter_map(|r| self.replica_at.get(&r.replica).map(|at| (i, *at))));
+            whole.extend(members.filter_map(|r| self.replicas.index_of(&r.replica).map(|at| (i, at))));
         }
         // One that has lost its cache since is not attached any more.
         let epoch = session.epoch;
@@ -429,7 +429,7 @@ impl World {
 
     /// Blocks with no good in-sync copy were marked bad on a joining replica.
     pub(super) fn distrusted(&mut self, volume: VolumeId, region: RegionIndex, replica: ReplicaId) {
-        let Some(replica) = self.replica_at.get(&replica).copied() else { return };
+        let Some(replica) = self.replicas.index_of(&replica) else { return };
         self.volume_mut(volume).distrusted.insert((replica, region));
     }
 
@@ -437,17 +437,14 @@ impl World {
 
     /// The true time at which a gateway's clock shows this.
     fn true_time(&self, gateway: usize, clock_ms: u64) -> u64 {
-        let party = Party::Gateway(gateway);
-        let ahead = clock_ms as i128 - i128::from(self.clock(party));
-        let drift = i128::from(self.drift.get(&party).copied().unwrap_or_default());
-        (i128::from(self.now) + ahead * 1_000 * 1_000_000 / (1_000_000 + drift)).max(0) as u64
+        self.processes.true_time(Party::Gateway(gateway), self.time.now(), clock_ms)
     }
 
     /// A session opens, and assumes that no older lease is valid after the given time on its own clock.
     pub(super) fn check_opening(&mut self, gateway: usize, volume: VolumeId, epoch: Epoch, old_lease_until: u64) {
-        let alone = if old_lease_until == 0 { self.now } else { self.true_time(gateway, old_lease_until) };
+        let alone = if old_lease_until == 0 { self.time.now() } else { self.true_time(gateway, old_lease_until) };
         let leases = &mut self.volume_mut(volume).leases;
-        if leases.alone_from.insert(epoch, alone).is_some() && !self.voters_restored {
+        if leases.alone_from.insert(epoch, alone).is_some() && !self.consensus.is_restored() {
             return self.fail(Checker::Epochs, format!("R1: epoch {epoch} was given out twice"));
         }
         self.check_leases(volume);
@@ -462,7 +459,7 @@ impl World {
 
     /// The gateway has stopped using the session.
     pub(super) fn lease_over(&mut self, volume: VolumeId, epoch: Epoch) {
-        let now = self.now;
+        let now = self.time.now();
         if let Some(until) = self.volume_mut(volume).leases.until.get_mut(&epoch) {
             *until = now.min(*until);
         }
@@ -479,7 +476,7 @@ impl World {
                 ));
             }
         }
-        if let Some(what) = wrong.filter(|_| !self.voters_restored) {
+        if let Some(what) = wrong.filter(|_| !self.consensus.is_restored()) {
             self.fail(Checker::Leases, what);
         }
     }

@@ -14,10 +14,11 @@ use raft::eraftpb::MessageType;
 use raft::prelude::Message;
 
 use super::checker::Checker;
+use super::event::Event;
 use super::net::Party;
 use super::node::data_addr;
 use super::setup::Setup;
-use super::world::{Event, MS, World, cluster_id};
+use super::world::{MS, World, cluster_id};
 
 /// One raft tick.
 const TICK: u64 = 100 * MS;
@@ -66,6 +67,37 @@ impl Member {
     }
 }
 
+/// What the raft members share.
+pub struct Consensus {
+    definition: ClusterDefinition,
+    /// The messages in transit.
+    messages: BTreeMap<u64, Message>,
+    last_message: u64,
+    /// Hashes of the applied state at some log indices.
+    hashes: BTreeMap<u64, [u8; 32]>,
+    is_restored: bool,
+}
+
+impl Consensus {
+    pub fn new(setup: &Setup) -> Self {
+        let definition = definition(setup);
+        Self { definition, messages: BTreeMap::new(), last_message: 0, hashes: BTreeMap::new(), is_restored: false }
+    }
+
+    pub fn definition(&self) -> &ClusterDefinition {
+        &self.definition
+    }
+
+    pub fn in_flight(&self) -> usize {
+        self.messages.len()
+    }
+
+    /// Whether voters were restored from old logs. From then on only the data is checked, not raft.
+    pub fn is_restored(&self) -> bool {
+        self.is_restored
+    }
+}
+
 /// The newest committed state that any member has applied.
 #[derive(Debug, Default)]
 pub struct Truth {
@@ -83,7 +115,7 @@ impl Truth {
 }
 
 /// The members that form the cluster: nodes first, then witnesses.
-pub fn definition(setup: &Setup) -> ClusterDefinition {
+fn definition(setup: &Setup) -> ClusterDefinition {
     let founders = if setup.founders == 0 { setup.nodes + setup.witnesses } else { setup.founders };
     let members = (0..founders).map(|m| MemberInfo {
         id: NodeId(m as u64 + 1),
@@ -117,7 +149,7 @@ impl World {
     }
 
     pub fn start_member(&mut self, member: usize) {
-        let definition = self.definition.clone();
+        let definition = self.consensus.definition.clone();
         let (ids, preferred) = self.first_voters(member);
         let mut config = CoreConfig::new(member as u64 + 1, ids.clone(), preferred);
         // raft-rs draws its jitter from the thread's random source: a range of one tick leaves it no choice.
@@ -158,7 +190,7 @@ impl World {
     /// Kills a witness.
     pub fn kill_witness(&mut self, witness: usize) {
         self.log(|| format!("witness {witness} is killed"));
-        self.unstop(Party::Witness(witness));
+        self.processes.thaw(Party::Witness(witness));
         self.kill_member(self.setup.nodes + witness);
     }
 
@@ -175,7 +207,7 @@ impl World {
         let m = &mut self.members[member];
         assert!(m.core.is_none(), "a log is restored under a running process");
         m.store = m.image.clone().expect("a copy was made");
-        self.voters_restored = true;
+        self.consensus.is_restored = true;
     }
 
     /// The members that believe they are the leader.
@@ -213,7 +245,7 @@ impl World {
 
     pub(super) fn member_step(&mut self, member: usize, input: Input) {
         let boot_ms = self.clock(self.member_party(member));
-        let now = Now { boot_ms, unix_ms: self.now / MS };
+        let now = Now { boot_ms, unix_ms: self.time.now() / MS };
         let Some(core) = &mut self.members[member].core else { return };
         let before = core.machine().applied();
         let mut out = Vec::new();
@@ -241,7 +273,9 @@ impl World {
                     self.churn.refused += 1
                 }
                 // Only a voter that lost acknowledged entries may see a bad message.
-                Output::BadMessage(bad) if self.voters_restored => self.log(|| format!("member {member}: {bad}")),
+                Output::BadMessage(bad) if self.consensus.is_restored() => {
+                    self.log(|| format!("member {member}: {bad}"))
+                }
                 Output::BadMessage(bad) => self.fail(Checker::Raft, format!("member {member}: {bad}")),
             }
         }
@@ -292,7 +326,7 @@ impl World {
         for message in messages {
             let to = message.to as usize - 1;
             let (a, b) = (self.member_party(from), self.member_party(to));
-            let faulty = self.faults_on;
+            let faulty = self.injector.is_injecting();
             let lost = self.net.is_cut(a, b)
                 || self.net.is_cut(a, Party::Control)
                 || self.net.is_cut(Party::Control, b)
@@ -314,16 +348,16 @@ impl World {
             for _ in 0..copies {
                 let late = if faulty && self.rng.chance(10) { self.rng.below(800 * MS) } else { 0 };
                 let delay = late + self.net.delay(a, b, &mut self.rng);
-                self.next_message += 1;
-                self.messages.insert(self.next_message, message.clone());
+                self.consensus.last_message += 1;
+                self.consensus.messages.insert(self.consensus.last_message, message.clone());
                 let life = self.members[to].life;
-                self.after(delay, Event::RaftArrives { message: self.next_message, to, life });
+                self.after(delay, Event::RaftArrives { message: self.consensus.last_message, to, life });
             }
         }
     }
 
     pub(super) fn raft_arrives(&mut self, message: u64, to: usize, life: u32) {
-        let message = self.messages.remove(&message).expect("a message arrives once");
+        let message = self.consensus.messages.remove(&message).expect("a message arrives once");
         if self.members[to].life == life {
             self.deliver_raft(to, message);
         }
@@ -335,9 +369,9 @@ impl World {
         let core = self.members[member].core.as_ref().expect("it has stepped");
         let machine = core.machine();
         let applied = machine.applied();
-        if applied.is_multiple_of(COMPARE_EVERY) && !self.voters_restored {
+        if applied.is_multiple_of(COMPARE_EVERY) && !self.consensus.is_restored() {
             let hash = machine.hash();
-            let known = *self.hashes.entry(applied).or_insert(hash);
+            let known = *self.consensus.hashes.entry(applied).or_insert(hash);
             if known != hash {
                 return self
                     .fail(Checker::MembersAgree, format!("member {member} differs from another at index {applied}"));
@@ -353,7 +387,7 @@ impl World {
             pools: (0..self.setup.nodes).filter(|n| machine.pools_of(NodeId(*n as u64 + 1)).next().is_some()).count(),
         };
         let before = std::mem::replace(&mut self.truth, truth);
-        if !self.voters_restored
+        if !self.consensus.is_restored()
             && let Err((checker, what)) = check_progress(&before, &self.truth)
         {
             return self.fail(checker, what);
@@ -365,9 +399,9 @@ impl World {
             self.check_entered(volume, mirror, replica);
         }
         for (volume, mirror) in shrunk(&before, &self.truth) {
-            let now = self.moment();
+            let now = self.time.moment();
             let set = self.truth.volumes[&volume].mirrors[mirror].in_sync.clone();
-            self.shrunk_at.insert((volume, mirror), (now, set));
+            self.sets.on_shrunk(volume, mirror, now, set);
             self.check_stayed(volume, mirror);
         }
     }

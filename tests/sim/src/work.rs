@@ -11,10 +11,11 @@ use proto::id::{Epoch, RegionIndex, ReplicaId, VolumeId};
 use proto::limits::{BLOCK_SIZE, REGION_BLOCKS};
 
 use super::checker::Checker;
+use super::event::Event;
 use super::history::{Asked, BLOCK_SECTORS, Told, Value, bytes_of, values_of};
 use super::net::Party;
 use super::setup::Setup;
-use super::world::{Event, MS, World};
+use super::world::{MS, World};
 
 /// Number of clients. They compete for the same blocks.
 const CLIENTS: usize = 14;
@@ -60,18 +61,18 @@ pub(super) struct Covered {
 /// The initiators' side of a run.
 #[derive(Debug)]
 pub struct Work {
-    pub(super) clients: Vec<Option<Out>>,
-    pub issued: u64,
+    clients: Vec<Option<Out>>,
+    issued: u64,
     /// No more requests.
-    pub paused: bool,
+    paused: bool,
     /// Total number of requests that initiators may send.
-    pub budget: u64,
+    budget: u64,
     /// The latest acknowledged writes that no later request has touched.
     settled: Vec<Covered>,
     /// The latest of those that a flush has covered.
     flushed: VecDeque<(VolumeId, Covered)>,
     /// Where the sequential reader continues.
-    pub(super) next_read: u64,
+    next_read: u64,
     think: u64,
     /// Initiators pause until this time.
     quiet_until: u64,
@@ -109,6 +110,36 @@ impl Work {
         }
     }
 
+    pub(super) fn set_paused(&mut self, paused: bool) {
+        self.paused = paused;
+    }
+
+    /// Whether initiators may send another request.
+    pub(super) fn may_issue(&self) -> bool {
+        !self.paused && self.issued < self.budget
+    }
+
+    pub(super) fn budget(&self) -> u64 {
+        self.budget
+    }
+
+    pub(super) fn set_budget(&mut self, budget: u64) {
+        self.budget = budget;
+    }
+
+    /// The number of the request that a client has in flight.
+    pub(super) fn request_of(&self, client: usize) -> Option<Value> {
+        self.clients.get(client)?.as_ref().map(|out| out.number)
+    }
+
+    /// The first client from `first` on that has no request in flight. It is added if necessary.
+    pub(super) fn idle_client(&mut self, first: usize) -> usize {
+        let client = (first..self.clients.len()).find(|client| self.clients[*client].is_none());
+        let client = client.unwrap_or(self.clients.len().max(first));
+        self.clients.resize(self.clients.len().max(client + 1), None);
+        client
+    }
+
     /// No request is in flight.
     pub fn is_idle(&self) -> bool {
         self.clients.iter().all(Option::is_none)
@@ -134,10 +165,10 @@ impl World {
         if client >= CLIENTS || self.work.clients[client].is_some() {
             return;
         }
-        if self.now < self.work.quiet_until {
-            return self.after(self.work.quiet_until - self.now, Event::Client { client });
+        if self.time.now() < self.work.quiet_until {
+            return self.after(self.work.quiet_until - self.time.now(), Event::Client { client });
         }
-        let ready = !self.volumes.is_empty() && !self.work.paused && self.work.issued < self.work.budget;
+        let ready = !self.volumes.is_empty() && self.work.may_issue();
         let serving: Vec<usize> = (0..self.gateways.len()).filter(|g| ready && self.takes_requests(*g)).collect();
         if serving.is_empty() {
             self.after(50 * MS, Event::Client { client });
@@ -176,7 +207,7 @@ impl World {
 
     /// The oldest open request and its age, counted from `from` at the earliest.
     pub(super) fn oldest_request(&self, from: u64) -> Option<(Value, u64)> {
-        let ages = self.work.clients.iter().flatten().map(|o| (o.number, self.now - o.asked_at.max(from)));
+        let ages = self.work.clients.iter().flatten().map(|o| (o.number, self.time.now() - o.asked_at.max(from)));
         ages.max_by_key(|(_, age)| *age)
     }
 
@@ -225,11 +256,20 @@ impl World {
                 self.compare(client, gateway, mirror, (at / REGION_BLOCKS) as u32, repair);
             }
         }
-        if self.faults_on && self.rng.chance(30) {
+        if self.injector.is_injecting() && self.rng.chance(30) {
             let number = self.work.clients[client].as_ref().map_or(0, |o| o.number);
             let after = self.rng.between(0, 500 * MS);
             self.after(after, Event::Abort { client, number });
         }
+    }
+
+    /// The next blocks of a sequential reader, which the clients take turns to be. It competes with their writes.
+    fn read_on(&mut self, client: usize, gateway: usize) {
+        let blocks = self.blocks_at(gateway);
+        let block = if self.work.next_read < blocks { self.work.next_read } else { 0 };
+        let count = self.rng.between(1, 24).min(blocks - block);
+        self.work.next_read = block + count;
+        self.read(client, gateway, block, count);
     }
 
     /// An unaligned sector range within these blocks.
@@ -262,7 +302,7 @@ impl World {
     }
 
     fn out(&mut self, gateway: usize, number: Value, first: u64, sectors: u64) -> Out {
-        let moment = self.moment();
+        let moment = self.time.moment();
         let volume = self.current();
         let blocks = first / BLOCK_SECTORS..(first + sectors).div_ceil(BLOCK_SECTORS);
         let pieces = volume.stripe.pieces(first * SECTOR, sectors * SECTOR).count();
@@ -280,7 +320,7 @@ impl World {
             split: pieces > 1 || odd,
             given_up: false,
             moment,
-            asked_at: self.now,
+            asked_at: self.time.now(),
             asked_ms: self.clock(Party::Gateway(gateway)),
             covers: Vec::new(),
         }
@@ -458,7 +498,7 @@ impl World {
             if told == Told::Done && values.is_empty() && out.first_sector != u64::MAX { Told::Nothing } else { told };
         self.history_of(volume).tell(number, told, values);
         if self.setup.lulls && self.rng.chance(1) {
-            self.work.quiet_until = self.now + self.rng.between(3_500 * MS, 8_000 * MS);
+            self.work.quiet_until = self.time.now() + self.rng.between(3_500 * MS, 8_000 * MS);
         }
         // Short pauses are common, so that requests for the same blocks overlap.
         let longest = if self.rng.chance(400) { 300 } else { self.work.think };
@@ -487,7 +527,7 @@ impl World {
             // A replica that joined since may not have received it.
             let mut asked =
                 status.replicas.iter().filter(|r| r.standing == Standing::InSync && r.since <= out.asked_ms);
-            let refused = |id: &ReplicaId| self.replicas[self.replica_at[id]].watched.refused_at > out.moment;
+            let refused = |id: &ReplicaId| self.replicas.by_id(id).is_some_and(|r| r.watched.refused_at > out.moment);
             asked.all(|r| refused(&r.replica))
         })
     }
@@ -515,7 +555,7 @@ impl World {
 
     fn has_ended(&mut self, out: &Out) {
         if out.first_sector == u64::MAX {
-            let now = self.moment();
+            let now = self.time.moment();
             let blocks = out.blocks.start as usize..out.blocks.end as usize;
             self.volume_mut(out.volume).ended_at[blocks].fill(now);
         }

@@ -45,33 +45,34 @@
 //! Acknowledged but unflushed writes may be lost only if all of a mirror's caches are lost and the acknowledging
 //! session has ended. The mirror's history may then roll back to the flushed state, once per POWER ON (R9).
 
-use std::collections::{BTreeMap, VecDeque};
-use std::hash::{Hash, Hasher};
-use std::sync::Arc;
+use std::hash::Hash;
 
-use client::volume::SessionOutput;
-use node::control::core::{Input as MemberInput, Reply as ControlReply};
-use node::replica::{OpId, Output as ReplicaOutput};
-use proto::cluster::{ClusterDefinition, ClusterView, InSyncSet, Refusal};
-use proto::id::{AttachId, ClusterId, ReplicaId, VolumeId};
-use raft::prelude::Message;
+use node::control::core::Input as MemberInput;
+use node::replica::OpId;
+use proto::id::ClusterId;
 use uuid::Uuid;
 
-use super::ask::{Ask, OPERATOR_TICK};
+use super::ask::{OPERATOR_TICK, Rpcs};
 use super::bottleneck::Bottlenecks;
 use super::checker::Checker;
 use super::counters::Counters;
+use super::event::Event;
+use super::faults::Injector;
 use super::gateway::Gateway;
 use super::healing::Moves;
+use super::invariants::SetHistory;
 use super::membership::Churn;
 use super::net::{Net, Packet, Party, Way};
-use super::node::{Node, Replica};
+use super::node::{Node, Replicas};
 use super::operator::Operator;
+use super::processes::Processes;
 use super::relay::Relays;
 use super::rng::Rng;
+use super::scsi::Hosts;
 use super::setup::Setup;
+use super::timeline::Timeline;
 use super::volume::Volume;
-use super::voter::{Member, Truth, definition};
+use super::voter::{Consensus, Member, Truth};
 use super::work::Work;
 
 /// Microseconds in a millisecond.
@@ -79,230 +80,41 @@ pub const MS: u64 = 1000;
 /// Microseconds in a second.
 pub const SECOND: u64 = 1000 * MS;
 
-/// A scheduled event. `boot`, `process` and `life` identify a process incarnation, and events for an earlier one are
-/// dropped.
-#[derive(Clone, Debug, Hash)]
-pub enum Event {
-    Deliver {
-        conn: u64,
-        way: Way,
-    },
-    DiskEnds {
-        replica: usize,
-        boot: u32,
-        op: u64,
-    },
-    ReplicaOpens {
-        replica: usize,
-        boot: u32,
-    },
-    Grown {
-        replica: usize,
-        boot: u32,
-    },
-    NodeTick {
-        node: usize,
-        process: u32,
-    },
-    NodeStarts {
-        node: usize,
-        process: u32,
-    },
-    Agent {
-        node: usize,
-        process: u32,
-    },
-    CopyLate {
-        node: usize,
-        process: u32,
-        tag: u64,
-    },
-    PeerDialled {
-        node: usize,
-        process: u32,
-        peer: usize,
-        volume: VolumeId,
-        reached: bool,
-    },
-    MemberTick {
-        member: usize,
-        life: u32,
-    },
-    LogWritten {
-        member: usize,
-        life: u32,
-    },
-    RaftArrives {
-        message: u64,
-        to: usize,
-        life: u32,
-    },
-    Unreachable {
-        member: usize,
-        to: u64,
-    },
-    SnapshotSent {
-        member: usize,
-        to: u64,
-        arrived: bool,
-    },
-    WitnessStarts {
-        member: usize,
-        life: u32,
-    },
-    GatewayTick {
-        gateway: usize,
-        boot: u32,
-    },
-    GatewayStarts {
-        gateway: usize,
-        boot: u32,
-    },
-    Follow {
-        gateway: usize,
-        boot: u32,
-    },
-    ViewArrives {
-        gateway: usize,
-        boot: u32,
-        view: u64,
-    },
-    Dialled {
-        gateway: usize,
-        volume: VolumeId,
-        session: u64,
-        node: usize,
-        reached: bool,
-    },
-    AskArrives {
-        ask: u64,
-        attempt: u32,
-    },
-    AnswerArrives {
-        ask: u64,
-        attempt: u32,
-        answer: u64,
-    },
-    AskAgain {
-        ask: u64,
-        attempt: u32,
-    },
-    TryElsewhere {
-        ask: u64,
-        attempt: u32,
-    },
-    Operator,
-    Client {
-        client: usize,
-    },
-    Abort {
-        client: usize,
-        number: u32,
-    },
-    Resume {
-        party: Party,
-    },
-    Heal {
-        from: Party,
-        to: Party,
-    },
-    Calm {
-        party: Party,
-    },
-    Fault,
-    /// Does nothing except end a scenario's wait.
-    Alarm,
-    Relayed {
-        node: usize,
-        payload: u64,
-    },
-    Bottlenecks,
-    Trickle {
-        conn: u64,
-        way: Way,
-    },
-}
-
-/// The state of one run.
+/// The parts of one run. Each part keeps its state private to its module.
 pub struct World {
     pub setup: Setup,
     pub(super) rng: Rng,
-    pub now: u64,
-    queue: BTreeMap<(u64, u64), Event>,
-    queued: u64,
+    pub(super) time: Timeline,
+    pub(super) processes: Processes,
+
+    // The network.
     pub(super) net: Net,
-    pub(super) bottlenecks: Bottlenecks,
+    pub bottlenecks: Bottlenecks,
     pub relays: Relays,
-    /// The longest that the queue at a bottleneck has been, in microseconds.
-    pub longest_queue: u64,
+    pub(super) rpcs: Rpcs,
+
+    // The cluster.
     pub nodes: Vec<Node>,
+    pub(super) replicas: Replicas,
     /// The raft members: nodes first, then witnesses.
-    pub members: Vec<Member>,
+    pub(super) members: Vec<Member>,
+    pub(super) consensus: Consensus,
     pub gateways: Vec<Gateway>,
-    pub replicas: Vec<Replica>,
-    pub(super) replica_at: BTreeMap<ReplicaId, usize>,
-    pub volumes: Vec<Volume>,
+
+    // Its users, and the faults.
     pub(super) operator: Operator,
     pub(super) moves: Moves,
     pub(super) churn: Churn,
-    pub(super) definition: ClusterDefinition,
-    pub truth: Truth,
-    /// Hashes of the applied state at some log indices.
-    pub(super) hashes: BTreeMap<u64, [u8; 32]>,
-    /// Voters were restored from old logs, so only the data is checked from now on, not raft.
-    pub voters_restored: bool,
-    /// No disk has lost anything yet. Kills alone must lose no acknowledged write.
-    pub(super) lossless: bool,
-    /// A lost or rolled-back replica is returning. The other replicas must stay until this time.
-    pub(super) returning_until: Option<u64>,
-    /// Frozen processes and their pending events.
-    pub(super) stopped: BTreeMap<Party, VecDeque<Event>>,
-    /// Each process's clock drift, in parts per million.
-    pub(super) drift: BTreeMap<Party, i64>,
-    pub(super) asks: BTreeMap<u64, Ask>,
-    pub(super) next_ask: u64,
-    /// Raft messages in transit.
-    pub(super) messages: BTreeMap<u64, Message>,
-    pub(super) next_message: u64,
-    pub(super) answers: BTreeMap<u64, Result<ControlReply, Refusal>>,
-    pub(super) views: BTreeMap<u64, Arc<ClusterView>>,
-    pub(super) next_answer: u64,
     pub(super) work: Work,
-    pub(super) hosts: super::scsi::Hosts,
-    pub(super) moments: u64,
-    /// By volume and mirror: the replicas of the last proposed set, with their attaches at that time.
-    pub(super) proposed: BTreeMap<(VolumeId, usize), Vec<(ReplicaId, AttachId)>>,
-    /// When each mirror's set last shrank, and the set that remained.
-    pub(super) shrunk_at: BTreeMap<(VolumeId, usize), (u64, InSyncSet)>,
-    /// Regions that have just become clean on a replica.
-    pub(super) cleaned: Vec<(VolumeId, usize, u64)>,
+    pub(super) hosts: Hosts,
+    pub(super) injector: Injector,
+
+    // The checkers.
+    pub(super) truth: Truth,
+    pub(super) volumes: Vec<Volume>,
+    pub(super) sets: SetHistory,
     pub counters: Counters,
-    pub(super) faults_on: bool,
-    /// Since when the cluster has been healthy enough to answer every request promptly.
-    pub(super) patient_from: Option<u64>,
-    pub(super) healed: bool,
-    pub(super) scratch: Vec<ReplicaOutput>,
-    pub(super) session_scratch: Vec<SessionOutput>,
-    /// A hash over every event so far.
-    digest: u64,
     failure: Option<(Checker, String)>,
-}
-
-/// FNV-1a over words. Unlike a library's hasher, it is guaranteed to stay the same, so recorded digests hold.
-struct Fnv(u64);
-
-impl Hasher for Fnv {
-    fn finish(&self) -> u64 {
-        self.0
-    }
-    fn write(&mut self, bytes: &[u8]) {
-        for piece in bytes.chunks(8) {
-            let mut word = [0; 8];
-            word[..piece.len()].copy_from_slice(piece);
-            // Rotate, so that the high bits affect the low ones.
-            self.0 = (self.0.rotate_left(29) ^ u64::from_le_bytes(word)).wrapping_mul(0x100_0000_01b3);
-        }
-    }
 }
 
 pub fn cluster_id() -> ClusterId {
@@ -312,56 +124,29 @@ pub fn cluster_id() -> ClusterId {
 impl World {
     pub fn new(setup: Setup) -> Self {
         let mut rng = Rng::new(setup.seed);
-        let range = setup.drift_permille * 1000;
-        let parties = (0..setup.nodes).map(Party::Node).chain((0..setup.witnesses).map(Party::Witness));
-        let parties = parties.chain((0..setup.gateways).map(Party::Gateway));
-        let drift = parties.map(|p| (p, rng.between(0, 2 * range) as i64 - range as i64)).collect();
         let mut world = Self {
+            processes: Processes::new(&setup, &mut rng),
             rng,
-            now: 0,
-            queue: BTreeMap::new(),
-            queued: 0,
+            time: Timeline::default(),
             net: Net::default(),
             bottlenecks: Bottlenecks::default(),
             relays: Relays::default(),
-            longest_queue: 0,
+            rpcs: Rpcs::default(),
             nodes: (0..setup.nodes).map(|_| Node::default()).collect(),
+            replicas: Replicas::default(),
             members: (0..setup.nodes + setup.witnesses).map(|_| Member::default()).collect(),
+            consensus: Consensus::new(&setup),
             gateways: (0..setup.gateways).map(|_| Gateway::default()).collect(),
-            replicas: Vec::new(),
-            replica_at: BTreeMap::new(),
-            volumes: Vec::new(),
             operator: Operator::default(),
             moves: Moves::default(),
             churn: Churn::default(),
-            definition: definition(&setup),
-            truth: Truth::default(),
-            hashes: BTreeMap::new(),
-            voters_restored: false,
-            stopped: BTreeMap::new(),
-            drift,
-            asks: BTreeMap::new(),
-            next_ask: 0,
-            messages: BTreeMap::new(),
-            next_message: 0,
-            answers: BTreeMap::new(),
-            views: BTreeMap::new(),
-            next_answer: 0,
             work: Work::new(&setup),
-            hosts: Default::default(),
-            moments: 0,
-            proposed: BTreeMap::new(),
-            shrunk_at: BTreeMap::new(),
-            cleaned: Vec::new(),
+            hosts: Hosts::default(),
+            injector: Injector::default(),
+            truth: Truth::default(),
+            volumes: Vec::new(),
+            sets: SetHistory::default(),
             counters: Counters::default(),
-            faults_on: false,
-            patient_from: None,
-            lossless: true,
-            returning_until: None,
-            healed: false,
-            scratch: Vec::new(),
-            session_scratch: Vec::new(),
-            digest: 0xcbf2_9ce4_8422_2325,
             failure: None,
             setup,
         };
@@ -379,12 +164,17 @@ impl World {
         world
     }
 
+    /// The true time, in microseconds.
+    pub fn now(&self) -> u64 {
+        self.time.now()
+    }
+
     pub fn seconds(&self) -> u64 {
-        self.now / SECOND
+        self.time.now() / SECOND
     }
 
     pub fn digest(&self) -> u64 {
-        self.digest
+        self.time.digest()
     }
 
     pub fn failure(&self) -> Option<&(Checker, String)> {
@@ -394,86 +184,57 @@ impl World {
     /// Records a violation. Only the first one is reported.
     pub(super) fn fail(&mut self, checker: Checker, what: String) {
         self.log(|| format!("FAILED: {checker:?}: {what}"));
-        let what = format!("at {}.{:06} s: {what}", self.now / SECOND, self.now % SECOND);
+        let what = format!("at {}.{:06} s: {what}", self.time.now() / SECOND, self.time.now() % SECOND);
         self.failure.get_or_insert((checker, what));
     }
 
     pub(super) fn log(&self, line: impl FnOnce() -> String) {
         if self.setup.trace {
-            println!("{:>4}.{:06} {}", self.now / SECOND, self.now % SECOND, line());
+            println!("{:>4}.{:06} {}", self.time.now() / SECOND, self.time.now() % SECOND, line());
         }
     }
 
     pub(super) fn fold(&mut self, what: &impl Hash) {
-        let mut fnv = Fnv(self.digest);
-        what.hash(&mut fnv);
-        self.digest = fnv.0;
+        self.time.fold(what);
     }
 
     /// A process's own clock, in milliseconds.
     pub(super) fn clock(&self, party: Party) -> u64 {
-        let drift = self.drift.get(&party).copied().unwrap_or_default();
-        let here = self.now as i64 * (1_000_000 + drift) / 1_000_000;
-        // Clocks also start at different values.
-        let offset = match party {
-            Party::Gateway(i) => 1_000 * (i as u64 + 1),
-            Party::Node(i) => 500_000 * (i as u64 + 1),
-            Party::Witness(i) => 700_000 * (i as u64 + 1),
-            Party::Control | Party::Operator => 0,
-        };
-        here as u64 / MS + offset
-    }
-
-    pub(super) fn schedule(&mut self, at: u64, event: Event) {
-        self.queued += 1;
-        self.queue.insert((at.max(self.now), self.queued), event);
+        self.processes.clock(party, self.time.now())
     }
 
     pub(super) fn after(&mut self, micros: u64, event: Event) {
-        self.schedule(self.now + micros, event);
+        self.time.schedule(self.time.now() + micros, event);
     }
 
-    pub(super) fn stop(&mut self, party: Party) {
-        self.log(|| format!("{party:?} is stopped"));
-        self.stopped.entry(party).or_default();
+    /// SIGSTOP.
+    pub fn freeze(&mut self, party: Party) {
+        self.log(|| format!("{party:?} is frozen"));
+        self.processes.freeze(party);
     }
 
-    pub(super) fn resume(&mut self, party: Party) {
-        let Some(waiting) = self.stopped.remove(&party) else { return };
-        self.log(|| format!("{party:?} goes on"));
-        for event in waiting {
+    /// SIGCONT.
+    pub fn thaw(&mut self, party: Party) {
+        let Some(pending) = self.processes.thaw(party) else { return };
+        self.log(|| format!("{party:?} continues"));
+        for event in pending {
             self.happen(event);
-        }
-    }
-
-    /// Unfreezes a dying process and drops its pending events.
-    pub(super) fn unstop(&mut self, party: Party) {
-        if let Some(waiting) = self.stopped.remove(&party) {
-            // Packets belong to their connections, which handle them when they close.
-            drop(waiting);
-        }
-    }
-
-    pub(super) fn resume_all(&mut self) {
-        let all: Vec<Party> = self.stopped.keys().copied().collect();
-        for party in all {
-            self.resume(party);
         }
     }
 
     pub(super) fn send(&mut self, conn: u64, way: Way, packet: Packet) {
         let bytes = if let Packet::Frame(head, payload) = &packet { head.len() + payload.len() } else { 0 };
-        if let Some(at) = self.net.send(self.now, conn, way, packet, &mut self.rng)
+        if let Some(at) = self.net.send(self.time.now(), conn, way, packet, &mut self.rng)
             && let Some(ends) = self.net.conn(conn).map(|conn| conn.ends(way))
-            && !self.bottlenecks.offer(self.now, (conn, way), ends, bytes as u64)
+            && !self.bottlenecks.offer(self.time.now(), (conn, way), ends, bytes as u64)
         {
-            self.schedule(at, Event::Deliver { conn, way });
+            self.time.schedule(at, Event::Deliver { conn, way });
         }
     }
 
     pub(super) fn close(&mut self, conn: u64, way_out: Way, reset: bool) {
-        if let Some(at) = self.net.close(self.now, conn, way_out, reset, &mut self.rng) {
-            self.schedule(at, Event::Deliver { conn, way: way_out });
+        if let Some(at) = self.net.close(self.time.now(), conn, way_out, reset, &mut self.rng) {
+            self.time.schedule(at, Event::Deliver { conn, way: way_out });
         }
     }
 
@@ -492,8 +253,7 @@ impl World {
         if self.failure.is_some() {
             return false;
         }
-        let Some(((at, _), event)) = self.queue.pop_first() else { return false };
-        self.now = at;
+        let Some(event) = self.time.advance() else { return false };
         self.counters.events += 1;
         self.happen(event);
         true
@@ -501,13 +261,13 @@ impl World {
 
     /// Processes events until `done` holds, for at most `micros`. Returns whether it holds.
     pub fn run_until(&mut self, micros: u64, mut done: impl FnMut(&mut Self) -> bool) -> bool {
-        let end = self.now + micros;
-        self.schedule(end, Event::Alarm);
+        let end = self.time.now() + micros;
+        self.time.schedule(end, Event::Alarm);
         loop {
             if done(self) {
                 return true;
             }
-            if self.now >= end || !self.step() {
+            if self.time.now() >= end || !self.step() {
                 return false;
             }
         }
@@ -539,22 +299,18 @@ impl World {
             | Event::Follow { gateway, .. }
             | Event::ViewArrives { gateway, .. }
             | Event::Dialled { gateway, .. } => Party::Gateway(*gateway),
-            Event::AskArrives { ask, .. } => self.member_party(self.asks.get(ask)?.member),
+            Event::AskArrives { ask, .. } => self.member_party(self.rpcs.receiver(*ask)?),
             Event::AnswerArrives { ask, .. } | Event::AskAgain { ask, .. } | Event::TryElsewhere { ask, .. } => {
-                self.asks.get(ask)?.from
+                self.rpcs.sender(*ask)?
             }
             _ => return None,
         })
     }
 
     fn happen(&mut self, event: Event) {
-        if let Some(party) = self.concerns(&event)
-            && let Some(waiting) = self.stopped.get_mut(&party)
-        {
-            waiting.push_back(event);
-            return;
-        }
-        let now = self.now;
+        let party = self.concerns(&event);
+        let Some(event) = self.processes.defer(party, event) else { return };
+        let now = self.time.now();
         self.fold(&(now, &event));
         match event {
             Event::Deliver { conn, way } => self.deliver(conn, way),
@@ -602,7 +358,7 @@ impl World {
             Event::Operator => self.operator(),
             Event::Client { client } => self.client(client),
             Event::Abort { client, number } => self.abort(client, number),
-            Event::Resume { party } => self.resume(party),
+            Event::Resume { party } => self.thaw(party),
             Event::Heal { from, to } => {
                 self.net.heal(from, to);
                 self.log(|| format!("{from:?} reaches {to:?} again"));

@@ -16,8 +16,8 @@ fn scenario(story: impl FnOnce(&mut World)) {
 /// Keeps eight clients busy with reads and writes of `blocks`, and asserts their total within 5 %.
 #[track_caller]
 fn expect(w: &mut World, seconds: u64, blocks: u64, per_second: u64) {
-    let (before, end) = (w.counters.completed, w.now + seconds * SECOND);
-    while w.now < end {
+    let (before, end) = (w.counters.completed, w.now() + seconds * SECOND);
+    while w.now() < end {
         for client in 0..8 {
             match (w.client_is_idle(client), client % 2) {
                 (false, _) => {}

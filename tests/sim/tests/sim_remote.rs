@@ -52,10 +52,10 @@ fn io_resumes_in_the_same_session_after_minutes_offline_or_asleep() {
             w.read(1, 0, 600, 8);
             set_online(w, false);
             if sleeps {
-                w.halt(GATEWAY);
+                w.freeze(GATEWAY);
             }
             w.run_for(180 * SECOND);
-            w.go_on(GATEWAY);
+            w.thaw(GATEWAY);
             set_online(w, true);
             w.until("the requests complete", |w| w.idle() && w.is_in_order());
             let counters = &w.counters;

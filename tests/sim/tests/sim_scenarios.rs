@@ -427,13 +427,13 @@ fn a_gateway_that_slept_past_its_lease_answers_nothing() {
         w.read(1, 0, 0, 8);
         w.write(2, 0, 8, 8, false);
         // The nodes answer while it sleeps.
-        w.halt(GATEWAY);
+        w.freeze(GATEWAY);
         w.run_for(8 * SECOND);
         w.want_on(1, false);
         w.until("the other serves", |w| w.takes_requests(1));
         w.write(3, 1, 0, 16, false);
         w.until("the write is done", |w| w.client_is_idle(3));
-        w.go_on(GATEWAY);
+        w.thaw(GATEWAY);
         w.run_for(SECOND);
         w.read(3, 1, 0, 16);
         w.answered();
@@ -509,7 +509,7 @@ fn a_write_in_flight_waits_when_the_mirror_falls_below_min_in_sync() {
         fill(w, 64);
         w.kill_node(0, false);
         w.until("two are left", |w| w.in_sync() == [1, 2]);
-        w.halt(B);
+        w.freeze(B);
         w.write(0, 0, 7, 1, false);
         w.until("only c is left", |w| w.in_sync() == [2]);
         w.run_for(2 * SECOND);
@@ -523,7 +523,7 @@ fn a_write_in_flight_waits_when_the_mirror_falls_below_min_in_sync() {
         start(w, 0);
         w.until("the write is done", |w| w.client_is_idle(0));
         assert_eq!(w.in_sync(), [0, 2]);
-        w.go_on(B);
+        w.thaw(B);
     };
     run_scenario(setup, story).unwrap_or_else(|failure| panic!("{failure}"));
 }
@@ -679,10 +679,10 @@ fn reads_do_not_wait_for_a_slow_disk() {
         w.nodes[1].faults.slow = 5_000;
         let mut waited = 0;
         for block in (0..512).step_by(4) {
-            let asked = w.now;
+            let asked = w.now();
             w.read(0, 0, block, 4);
             w.answered();
-            let took = w.now - asked;
+            let took = w.now() - asked;
             assert!(took < 100 * MS, "a read took {took} us");
             waited += u32::from(took > 30 * MS);
         }
@@ -701,10 +701,10 @@ fn a_disk_that_is_somewhat_slower_is_read_now_and_then() {
         let slow_reads = |w: &mut World| {
             let mut slow = 0;
             for block in (0..512).step_by(2) {
-                let asked = w.now;
+                let asked = w.now();
                 w.read(0, 0, block, 2);
                 w.answered();
-                slow += u32::from(w.now - asked > 5 * MS);
+                slow += u32::from(w.now() - asked > 5 * MS);
             }
             slow
         };
@@ -740,7 +740,7 @@ fn an_outage_of_the_whole_mirror_is_followed_by_a_foreign_session() {
         w.open();
         fill(w, 64);
         w.write(0, 0, 0, 16, false);
-        w.halt(GATEWAY);
+        w.freeze(GATEWAY);
         for node in 0..3 {
             w.kill_node(node, true);
         }
@@ -752,7 +752,7 @@ fn an_outage_of_the_whole_mirror_is_followed_by_a_foreign_session() {
         w.until("the other serves", |w| w.takes_requests(1));
         w.write(3, 1, 0, 8, false);
         w.until("the write is done", |w| w.client_is_idle(3));
-        w.go_on(GATEWAY);
+        w.thaw(GATEWAY);
         w.run_for(2 * SECOND);
     });
 }

@@ -38,7 +38,11 @@ fn writes_fill_a_slow_uplink_and_leave_room_for_lease_renewals() {
             w.limit_bandwidth(UPLINK, kbit);
             write(w);
             near_the_ideal(w, 3, kbit, |w| w.idle());
-            assert!(w.longest_queue < 800 * MS, "a queue of {} µs at {kbit} kbit/s", w.longest_queue);
+            assert!(
+                w.bottlenecks.longest_queue() < 800 * MS,
+                "a queue of {} µs at {kbit} kbit/s",
+                w.bottlenecks.longest_queue()
+            );
         });
     }
 }
@@ -72,7 +76,7 @@ fn a_replica_behind_a_slow_link_is_resynced_at_the_first_attempt() {
 
 #[test]
 fn a_frozen_or_unreachable_node_is_evicted_as_fast_as_on_a_fast_link() {
-    let faults: [fn(&mut World); 2] = [|w| w.halt(Party::Node(1)), |w| w.cut(GATEWAY, Party::Node(1))];
+    let faults: [fn(&mut World); 2] = [|w| w.freeze(Party::Node(1)), |w| w.cut(GATEWAY, Party::Node(1))];
     for fault in faults {
         scenario(Setup::quiet(2), UPLINK, |w| {
             w.limit_bandwidth(UPLINK, 1_000);

@@ -67,7 +67,7 @@ impl Front {
         let (other, now) = (Party::Gateway(1 - gateway), world.clock(Party::Gateway(gateway)));
         if world.session(1 - gateway).is_none() {
             self.heard_by.clear();
-        } else if !world.is_stopped(other) {
+        } else if !world.processes.is_frozen(other) {
             let reached = (0..world.nodes.len()).filter(|node| !world.net.is_cut(other, Party::Node(*node)));
             self.heard_by.extend(reached.map(|node| (node, now)));
         }
@@ -101,7 +101,7 @@ impl Front {
     /// A host logs in, if this gateway is a path.
     pub(super) fn login(&mut self, world: &World, host: usize) -> Option<Socket<ToTarget, ToHost>> {
         let now = self.now(world);
-        if world.is_stopped(Party::Gateway(self.gateway)) || !self.standby.is_path(now) {
+        if world.processes.is_frozen(Party::Gateway(self.gateway)) || !self.standby.is_path(now) {
             return None;
         }
         if let Some((&older, _)) = self.sessions.iter().find(|(_, session)| session.host == host) {
@@ -127,7 +127,7 @@ impl Front {
         self.standby.on_link(now, self.forwarder.link(now));
         self.tend_link(world, volume, backs);
         for nexus in self.sessions.keys().copied().collect::<Vec<_>>() {
-            self.tend_session(world, nexus, hosts.is_stalled(self.gateway, world.now));
+            self.tend_session(world, nexus, hosts.is_stalled(self.gateway, world.now()));
         }
         let link = self.forwarder.link(now);
         self.standby.on_link(now, link);
@@ -172,7 +172,8 @@ impl Front {
         }
         let is_open = |gateway: usize| backs[gateway].as_ref().is_some_and(Back::is_open);
         let (here, there) = (Party::Gateway(this), Party::Gateway(other));
-        let reaches = !world.net.is_cut(here, there) && !world.net.is_cut(there, here) && !world.is_stopped(there);
+        let reaches =
+            !world.net.is_cut(here, there) && !world.net.is_cut(there, here) && !world.processes.is_frozen(there);
         let to = match &self.link {
             Some((_, to)) if *to == this => return,
             _ if is_open(this) => this,
@@ -191,12 +192,13 @@ impl Front {
         let answers = |node: &usize| {
             let party = Party::Node(*node);
             let is_cut = world.net.is_cut(this, party) || world.net.is_cut(party, this);
-            !is_cut && !world.nodes[*node].is_down() && !world.is_stopped(party)
+            !is_cut && !world.nodes[*node].is_down() && !world.processes.is_frozen(party)
         };
         let sighting = |node: usize| Sighting(self.heard_by.get(&node).map(|heard| now.saturating_sub(*heard)));
         let sightings: Vec<_> = (0..world.nodes.len()).filter(answers).map(sighting).collect();
         // Under faults, this stands for the leader's word on the owner's lease, and may be wrong.
-        let unheard = (world.faults_on && self.standby.suspect_ms(now) > LEASE_MS).then_some(volume.session.epoch);
+        let unheard =
+            (world.injector.is_injecting() && self.standby.suspect_ms(now) > LEASE_MS).then_some(volume.session.epoch);
         let verdict = self.standby.on_sightings(now, volume, &sightings).or(unheard);
         let Some(replaces) = verdict.filter(|_| now >= self.take_over_at) else { return };
         self.take_over_at = now + TAKE_OVER_MS;

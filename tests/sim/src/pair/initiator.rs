@@ -141,7 +141,7 @@ impl Hosts {
             }
         }
         for lane in 0..self.lanes.len() {
-            if self.lanes[lane].sent.is_none() && world.now >= self.lanes[lane].not_before {
+            if self.lanes[lane].sent.is_none() && world.now() >= self.lanes[lane].not_before {
                 self.lanes[lane].job = self.lanes[lane].job.or_else(|| self.next_job(world, lane));
                 self.send(world, lane);
             }
@@ -153,7 +153,7 @@ impl Hosts {
     }
 
     fn tend_path(&mut self, world: &mut World, host: usize, gateway: usize, front: &mut Front) {
-        let (now, is_stalled) = (world.now, self.is_stalled(gateway, world.now));
+        let (now, is_stalled) = (world.now(), self.is_stalled(gateway, world.now()));
         let path = &mut self.paths[host][gateway];
         if path.socket.is_none() {
             if now >= path.login_at && !is_stalled {
@@ -293,6 +293,6 @@ impl Hosts {
             Job::Reserve { .. } if self.script.is_empty() => 10 * SECOND,
             _ => 400 * MS,
         };
-        (lane.job, lane.in_doubt, lane.not_before) = (None, false, world.now + world.rng.below(longest));
+        (lane.job, lane.in_doubt, lane.not_before) = (None, false, world.now() + world.rng.below(longest));
     }
 }

@@ -120,7 +120,8 @@ struct Pair {
 impl Pair {
     /// Gives the volume its partner, and waits until the hosts have registered.
     fn start(world: &mut World) -> Option<Self> {
-        (world.work.paused, world.setup.pair) = (true, true);
+        world.work.set_paused(true);
+        world.setup.pair = true;
         (0..world.members.len()).for_each(|member| world.report_software(member));
         world.run_until(30 * SECOND, World::is_serving).then_some(())?;
         // The cluster reaches feature level 3 meanwhile.
@@ -145,21 +146,22 @@ impl Pair {
             // The operator accepts a take-over instead of moving the volume back.
             let owner = usize::from(world.truth.volumes[&self.volume].export == Some(Gateway::name(1)));
             if std::mem::replace(&mut self.owner, owner) != owner {
-                world.operator.wanted = Some(owner);
+                world.operator.accept_owner(owner);
             }
             false
         });
-        let now = world.now;
+        let now = world.now();
         for (_, from, to) in self.cuts.extract_if(.., |(until, ..)| *until <= now) {
             world.net.heal(from, to);
             world.stir_network();
         }
-        self.freezes.extract_if(.., |(until, _)| *until <= now).for_each(|(_, party)| world.resume(party));
+        self.freezes.extract_if(.., |(until, _)| *until <= now).for_each(|(_, party)| world.thaw(party));
         for gateway in 0..2 {
             self.fronts[gateway].follow_process(world, gateway);
             Back::follow_session(&mut self.backs[gateway], world, gateway, self.volume);
         }
-        let runs = |gateway: &usize| world.gateways[*gateway].alive && !world.is_stopped(Party::Gateway(*gateway));
+        let runs =
+            |gateway: &usize| world.gateways[*gateway].alive && !world.processes.is_frozen(Party::Gateway(*gateway));
         let running: Vec<usize> = (0..2).filter(runs).collect();
         // The owner goes first, so that what has stalled on an old link arrives before a new link replaces it.
         for &gateway in &running {
@@ -172,8 +174,8 @@ impl Pair {
     }
 
     fn run_until(&mut self, world: &mut World, micros: u64, done: impl Fn(&Self) -> bool) -> bool {
-        let end = world.now + micros;
-        while world.now < end && world.failure().is_none() && !done(self) {
+        let end = world.now() + micros;
+        while world.now() < end && world.failure().is_none() && !done(self) {
             self.step(world);
         }
         done(self)
@@ -191,7 +193,7 @@ impl Pair {
 
     fn cut(&mut self, world: &mut World, from: Party, to: Party, micros: u64) {
         world.net.cut(from, to);
-        self.cuts.push((world.now + micros, from, to));
+        self.cuts.push((world.now() + micros, from, to));
     }
 
     fn cut_link(&mut self, world: &mut World, micros: u64) {
@@ -200,8 +202,8 @@ impl Pair {
     }
 
     fn freeze(&mut self, world: &mut World, gateway: usize, micros: u64) {
-        world.stop(Party::Gateway(gateway));
-        self.freezes.push((world.now + micros, Party::Gateway(gateway)));
+        world.freeze(Party::Gateway(gateway));
+        self.freezes.push((world.now() + micros, Party::Gateway(gateway)));
     }
 
     /// Injects a fault that is particular to a pair. It may last long enough for the hosts to leave a path.
@@ -219,7 +221,7 @@ impl Pair {
                 "link cut one way"
             }
             2 => {
-                self.hosts.stall(gateway, world.now + micros);
+                self.hosts.stall(gateway, world.now() + micros);
                 "path stalls"
             }
             3 => {
@@ -227,7 +229,7 @@ impl Pair {
                 "gateway of a pair frozen"
             }
             _ => {
-                self.hosts.stall(gateway, world.now + micros);
+                self.hosts.stall(gateway, world.now() + micros);
                 for party in
                     (0..world.members.len()).map(|member| world.member_party(member)).chain([other]).collect::<Vec<_>>()
                 {
@@ -263,7 +265,7 @@ impl Pair {
         for _ in 0..5 {
             let completed = world.counters.completed;
             if world.run_until(60 * SECOND, World::is_serving) {
-                world.zero(0, world.operator.wanted.unwrap_or_default(), 0, initiator::BLOCKS, true, false);
+                world.zero(0, world.operator.wanted().unwrap_or_default(), 0, initiator::BLOCKS, true, false);
                 world.run_until(60 * SECOND, |world| world.idle());
             }
             if world.counters.completed > completed {
@@ -280,8 +282,8 @@ impl World {
         let Some(mut pair) = Pair::start(self) else { return };
         self.start_faults();
         // The hosts send about 30 commands a second.
-        let end = self.now + (self.setup.ops * 30 * MS).max(60 * SECOND);
-        while self.now < end && self.failure().is_none() {
+        let end = self.time.now() + (self.setup.ops * 30 * MS).max(60 * SECOND);
+        while self.time.now() < end && self.failure().is_none() {
             let pause = self.rng.between(SECOND, 3 * self.setup.fault_every);
             pair.run_for(self, pause);
             pair.disturb(self);
@@ -305,9 +307,9 @@ impl World {
             pair.run_for(world, 600 * MS);
         };
         let resume = |pair: &mut Pair, world: &mut World, micros: u64, what: &str| {
-            let (owner, end) = (pair.owner, world.now + micros);
+            let (owner, end) = (pair.owner, world.now() + micros);
             pair.expect(world, micros, what, |pair| pair.owner != owner);
-            let (writes, left) = (pair.hosts.writes, end.saturating_sub(world.now));
+            let (writes, left) = (pair.hosts.writes, end.saturating_sub(world.now()));
             pair.expect(world, left, what, |pair| pair.hosts.writes > writes);
         };
 
@@ -341,7 +343,7 @@ impl World {
         let (owner, partner) = settle(&mut pair, self);
         lose_answers(&mut pair, self, SECOND);
         pair.freeze(self, partner, 25 * SECOND);
-        pair.hosts.stall(partner, self.now + 30 * SECOND);
+        pair.hosts.stall(partner, self.time.now() + 30 * SECOND);
         self.kill_gateway(owner);
         self.start_gateway(owner);
         pair.run_for(self, 27 * SECOND);

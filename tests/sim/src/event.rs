@@ -1,0 +1,149 @@
+//! The events of a run. The order of the variants and of their fields is part of every digest.
+
+use proto::id::VolumeId;
+
+use super::net::{Party, Way};
+
+/// A scheduled event. `boot`, `process` and `life` identify a process incarnation, and events for an earlier one are
+/// dropped.
+#[derive(Clone, Debug, Hash)]
+pub enum Event {
+    Deliver {
+        conn: u64,
+        way: Way,
+    },
+    DiskEnds {
+        replica: usize,
+        boot: u32,
+        op: u64,
+    },
+    ReplicaOpens {
+        replica: usize,
+        boot: u32,
+    },
+    Grown {
+        replica: usize,
+        boot: u32,
+    },
+    NodeTick {
+        node: usize,
+        process: u32,
+    },
+    NodeStarts {
+        node: usize,
+        process: u32,
+    },
+    Agent {
+        node: usize,
+        process: u32,
+    },
+    CopyLate {
+        node: usize,
+        process: u32,
+        tag: u64,
+    },
+    PeerDialled {
+        node: usize,
+        process: u32,
+        peer: usize,
+        volume: VolumeId,
+        reached: bool,
+    },
+    MemberTick {
+        member: usize,
+        life: u32,
+    },
+    LogWritten {
+        member: usize,
+        life: u32,
+    },
+    RaftArrives {
+        message: u64,
+        to: usize,
+        life: u32,
+    },
+    Unreachable {
+        member: usize,
+        to: u64,
+    },
+    SnapshotSent {
+        member: usize,
+        to: u64,
+        arrived: bool,
+    },
+    WitnessStarts {
+        member: usize,
+        life: u32,
+    },
+    GatewayTick {
+        gateway: usize,
+        boot: u32,
+    },
+    GatewayStarts {
+        gateway: usize,
+        boot: u32,
+    },
+    Follow {
+        gateway: usize,
+        boot: u32,
+    },
+    ViewArrives {
+        gateway: usize,
+        boot: u32,
+        view: u64,
+    },
+    Dialled {
+        gateway: usize,
+        volume: VolumeId,
+        session: u64,
+        node: usize,
+        reached: bool,
+    },
+    AskArrives {
+        ask: u64,
+        attempt: u32,
+    },
+    AnswerArrives {
+        ask: u64,
+        attempt: u32,
+        answer: u64,
+    },
+    AskAgain {
+        ask: u64,
+        attempt: u32,
+    },
+    TryElsewhere {
+        ask: u64,
+        attempt: u32,
+    },
+    Operator,
+    Client {
+        client: usize,
+    },
+    Abort {
+        client: usize,
+        number: u32,
+    },
+    Resume {
+        party: Party,
+    },
+    Heal {
+        from: Party,
+        to: Party,
+    },
+    Calm {
+        party: Party,
+    },
+    Fault,
+    /// Does nothing except end a scenario's wait.
+    Alarm,
+    Relayed {
+        node: usize,
+        payload: u64,
+    },
+    Bottlenecks,
+    Trickle {
+        conn: u64,
+        way: Way,
+    },
+}
