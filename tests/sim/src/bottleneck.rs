@@ -11,7 +11,7 @@ use proto::flow::Pacer;
 use proto::socket::TcpStats;
 
 use super::event::Event;
-use super::net::{Party, Way};
+use super::net::{Direction, Party};
 use super::world::{MS, SECOND, World};
 
 /// The interval at which the queues advance.
@@ -28,7 +28,7 @@ pub enum Traffic {
 }
 
 /// One direction of a connection.
-type Pipe = (u64, Way);
+type Pipe = (u64, Direction);
 
 #[derive(Debug, Default)]
 struct Queue {
@@ -101,13 +101,16 @@ impl Bottlenecks {
     /// TCP's statistics for a connection, and the bytes that it has moved through bottlenecks.
     pub fn sample(&self, conn: u64, near: Party, far: Party) -> (TcpStats, u64) {
         let rtt_ms = (self.delay(near, far) + self.delay(far, near)) / MS;
-        (TcpStats { rtt_ms, ..tcp_stats(0) }, self.arrived((conn, Way::Forth)) + self.arrived((conn, Way::Back)))
+        (
+            TcpStats { rtt_ms, ..tcp_stats(0) },
+            self.arrived((conn, Direction::Forward)) + self.arrived((conn, Direction::Reverse)),
+        )
     }
 
     /// Starts timing the copy that was last offered on `conn`. Returns the delay until [`check_copy`](Self::check_copy)
     /// is due, or `None` if the copy passes no bottleneck.
     pub fn time_copy(&mut self, now: u64, conn: u64, node: usize, tag: u64) -> Option<u64> {
-        let (flow, mut window) = (self.flows.get(&(conn, Way::Forth))?, CopyWindow::default());
+        let (flow, mut window) = (self.flows.get(&(conn, Direction::Forward))?, CopyWindow::default());
         window.insert(now / MS, ());
         window.on_written(flow.offered);
         self.copies.insert((node, tag), (conn, window));
@@ -116,7 +119,7 @@ impl Bottlenecks {
 
     /// What is due for a copy, and the delay until its next check. `None` if the copy passes no bottleneck.
     pub fn check_copy(&mut self, now: u64, node: usize, tag: u64) -> Option<(Due, u64)> {
-        let arrived = self.arrived((self.copies.get(&(node, tag))?.0, Way::Forth));
+        let arrived = self.arrived((self.copies.get(&(node, tag))?.0, Direction::Forward));
         Some((self.copies.get_mut(&(node, tag))?.1.check(now / MS, arrived), COPY_CHECK))
     }
 
@@ -160,13 +163,14 @@ impl World {
     pub(super) fn advance_bottlenecks(&mut self) {
         self.after(STEP, Event::Bottlenecks);
         let net = &self.net;
-        let is_cut =
-            |(conn, way)| net.conn(conn).map(|conn| conn.ends(way)).is_none_or(|(from, to)| net.is_cut(from, to));
-        for ((conn, way), frames) in self.bottlenecks.advance(self.time.now() / MS, is_cut) {
+        let is_cut = |(conn, direction)| {
+            net.conn(conn).map(|conn| conn.ends(direction)).is_none_or(|(from, to)| net.is_cut(from, to))
+        };
+        for ((conn, direction), frames) in self.bottlenecks.advance(self.time.now() / MS, is_cut) {
             if frames == 0 {
-                self.after(0, Event::Trickle { conn, way });
+                self.after(0, Event::Trickle { conn, direction });
             }
-            (0..frames).for_each(|_| self.after(0, Event::Deliver { conn, way }));
+            (0..frames).for_each(|_| self.after(0, Event::Deliver { conn, direction }));
         }
         self.net.queued = self.bottlenecks.queues.iter().map(|(traffic, queue)| (*traffic, queue.delay())).collect();
         let longest = &mut self.bottlenecks.longest_queue;
@@ -174,8 +178,8 @@ impl World {
     }
 
     /// Part of a frame has arrived.
-    pub(super) fn trickle(&mut self, conn: u64, way: Way) {
-        match self.net.conn(conn).map(|conn| conn.ends(way)).filter(|(from, to)| !self.net.is_cut(*from, *to)) {
+    pub(super) fn trickle(&mut self, conn: u64, direction: Direction) {
+        match self.net.conn(conn).map(|conn| conn.ends(direction)).filter(|(from, to)| !self.net.is_cut(*from, *to)) {
             Some((_, Party::Gateway(gateway))) => self.gateway_hears(gateway, conn, None),
             Some((_, Party::Node(node))) => self.node_hears(node, conn),
             _ => {}

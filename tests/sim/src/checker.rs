@@ -39,7 +39,7 @@ checkers! {
     Durable: "R9: these are on the medium: flushed writes, FUA writes, the last in-sync replica's writes, and writes \
         acknowledged before an eviction";
     PowerOn: "R9: a session that has reconciled never reports the loss of writes that it acknowledged";
-    NobodyWrote: "R10: a read returns only data that was written";
+    InventedData: "R10: a read returns only data that was written";
     Medium: "R10: a medium error occurs only if the block may be lost on every in-sync replica";
     Allocated: "R10: a block that is allocated on the medium has its data there";
     OldContents: "R10: a disk's earlier contents, and its contents after a discard, never count as data";

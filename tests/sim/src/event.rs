@@ -2,7 +2,7 @@
 
 use proto::id::VolumeId;
 
-use super::net::{Party, Way};
+use super::net::{Direction, Party};
 
 /// A scheduled event. `boot`, `process` and `life` identify a process incarnation, and events for an earlier one are
 /// dropped.
@@ -10,7 +10,7 @@ use super::net::{Party, Way};
 pub enum Event {
     Deliver {
         conn: u64,
-        way: Way,
+        direction: Direction,
     },
     DiskEnds {
         replica: usize,
@@ -99,21 +99,21 @@ pub enum Event {
         node: usize,
         reached: bool,
     },
-    AskArrives {
-        ask: u64,
+    RpcArrives {
+        rpc: u64,
         attempt: u32,
     },
     AnswerArrives {
-        ask: u64,
+        rpc: u64,
         attempt: u32,
         answer: u64,
     },
-    AskAgain {
-        ask: u64,
+    RetryRpc {
+        rpc: u64,
         attempt: u32,
     },
-    TryElsewhere {
-        ask: u64,
+    Redirect {
+        rpc: u64,
         attempt: u32,
     },
     Operator,
@@ -131,7 +131,7 @@ pub enum Event {
         from: Party,
         to: Party,
     },
-    Calm {
+    EndFault {
         party: Party,
     },
     Fault,
@@ -144,6 +144,6 @@ pub enum Event {
     Bottlenecks,
     Trickle {
         conn: u64,
-        way: Way,
+        direction: Direction,
     },
 }

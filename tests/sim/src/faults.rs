@@ -42,13 +42,13 @@ pub enum Fault {
     LostWrites,
     Misdirected,
     LoseFiles,
-    OldImage,
+    RollBack,
     /// The remaining faults are combinations that rarely occur by chance. They mask most others, so few seeds use them.
-    Strand,
-    Orphan,
+    IsolateOwner,
+    TakeOverAfterPowerCut,
     HungDisk,
     AllRefuse,
-    Estrange,
+    SeparateNodes,
     MetadataErrors,
 }
 
@@ -85,10 +85,11 @@ impl Fault {
         Self::LostWrites,
         Self::Misdirected,
         Self::LoseFiles,
-        Self::OldImage,
+        Self::RollBack,
     ];
 
-    pub const RARE: [Self; 5] = [Self::Strand, Self::Orphan, Self::HungDisk, Self::AllRefuse, Self::Estrange];
+    pub const RARE: [Self; 5] =
+        [Self::IsolateOwner, Self::TakeOverAfterPowerCut, Self::HungDisk, Self::AllRefuse, Self::SeparateNodes];
 
     pub fn name(self) -> &'static str {
         match self {
@@ -123,18 +124,18 @@ impl Fault {
             Self::LostWrites => "lost writes",
             Self::Misdirected => "misdirected writes",
             Self::LoseFiles => "files of a replica lost",
-            Self::OldImage => "replica rolled back",
-            Self::Strand => "owner cut off with one node, and taken over",
-            Self::Orphan => "take-over that reaches only nodes that have lost power",
+            Self::RollBack => "replica rolled back",
+            Self::IsolateOwner => "owner cut off with one node, and taken over",
+            Self::TakeOverAfterPowerCut => "take-over that reaches only nodes that have lost power",
             Self::HungDisk => "disk hangs",
             Self::AllRefuse => "every disk refuses writes",
-            Self::Estrange => "nodes cut off each other for long, and one restarts",
+            Self::SeparateNodes => "nodes cut off each other for long, and one restarts",
             Self::MetadataErrors => "metadata errors",
         }
     }
 
     /// Whether the fault can make a disk lose written data.
-    fn is_of_a_disk(self) -> bool {
+    fn affects_disk(self) -> bool {
         use Fault::*;
         matches!(self, WriteErrors | PunchErrors | ReadErrors | NoSpace | SyncFails | AllRefuse | MetadataErrors)
     }
@@ -221,7 +222,7 @@ impl World {
 
     /// Draws a duration: usually short, sometimes longer than a lease.
     fn a_while(&mut self) -> u64 {
-        let longest = match self.setup.patient {
+        let longest = match self.setup.single_faults {
             false => self.rng.pick(&[300 * MS, 2 * SECOND, 12 * SECOND]),
             true => self.rng.pick(&[300 * MS, 2 * SECOND, 12 * SECOND, 60 * SECOND]),
         };
@@ -267,7 +268,7 @@ impl World {
     /// Whether the cluster is fully healthy: all replicas are in sync, the volume is closed cleanly or has an owner
     /// that is evicting none, every process runs, and nothing is cut, slow or failing.
     fn is_whole(&self) -> bool {
-        let Some(volume) = self.truth.living() else { return false };
+        let Some(volume) = self.committed.living() else { return false };
         let in_sync = volume.mirrors.iter().all(|m| m.in_sync.members.len() == m.replicas.len());
         let mut sessions = self.gateways.iter().filter_map(|g| g.session(volume.id));
         let kept = match &volume.session.state {
@@ -322,9 +323,9 @@ impl World {
         self.after(micros, Event::Heal { from, to });
     }
 
-    fn calm_in_a_while(&mut self, party: Party) {
+    fn end_fault_later(&mut self, party: Party) {
         let wait = self.a_while();
-        self.after(wait, Event::Calm { party });
+        self.after(wait, Event::EndFault { party });
     }
 
     pub fn inject(&mut self, fault: Fault) {
@@ -332,8 +333,8 @@ impl World {
         let gateway = self.a_gateway();
         let (n, g) = (Party::Node(node), Party::Gateway(gateway));
         self.log(|| format!("fault: {}", fault.name()));
-        if fault.is_of_a_disk() {
-            self.lose_trust();
+        if fault.affects_disk() {
+            self.allow_losses();
         }
         match fault {
             Fault::KillNode => self.kill_for_a_while(node, false),
@@ -420,36 +421,36 @@ impl World {
             Fault::Reset => self.reset_link(gateway, node),
             Fault::SlowHost => {
                 self.net.slow.insert(n);
-                self.calm_in_a_while(n);
+                self.end_fault_later(n);
             }
             Fault::SlowDisk => {
                 self.nodes[node].faults.slow = self.rng.pick(&[10, 100]);
-                self.calm_in_a_while(n);
+                self.end_fault_later(n);
             }
             Fault::WriteErrors => {
                 self.nodes[node].faults.write_errors = self.rng.pick(&[20, 1000]);
-                self.calm_in_a_while(n);
+                self.end_fault_later(n);
             }
             Fault::PunchErrors => {
                 self.nodes[node].faults.punch_errors = self.rng.pick(&[100, 1000]);
-                self.calm_in_a_while(n);
+                self.end_fault_later(n);
             }
             Fault::ReadErrors => {
-                self.distrust_all(node);
+                self.mark_unreadable(node);
                 self.nodes[node].faults.read_errors = self.rng.pick(&[20, 1000]);
-                self.calm_in_a_while(n);
+                self.end_fault_later(n);
             }
             Fault::MetadataErrors => {
                 // A map page that stays unreadable loses its blocks too.
-                self.distrust_all(node);
+                self.mark_unreadable(node);
                 let faults = &mut self.nodes[node].faults;
                 faults.meta_read_errors = self.rng.pick(&[50, 1000]);
                 faults.meta_write_errors = self.rng.pick(&[0, 0, 5, 1000]);
-                self.calm_in_a_while(n);
+                self.end_fault_later(n);
             }
             Fault::NoSpace => {
                 self.nodes[node].faults.full = true;
-                self.calm_in_a_while(n);
+                self.end_fault_later(n);
             }
             Fault::SyncFails => self.nodes[node].faults.fail_sync = true,
             Fault::KillAll => {
@@ -466,7 +467,7 @@ impl World {
                     self.part(&all[i..=i], &all[i + 1..], true);
                 }
             }
-            Fault::Strand => {
+            Fault::IsolateOwner => {
                 let gateways = (0..self.gateways.len()).map(Party::Gateway);
                 let all = self.all_members().into_iter().chain(gateways).chain([Party::Control]);
                 let others: Vec<Party> = all.filter(|party| ![n, g].contains(party)).collect();
@@ -477,7 +478,7 @@ impl World {
                 }
                 self.want_on((gateway + 1) % self.gateways.len(), true);
             }
-            Fault::Orphan => {
+            Fault::TakeOverAfterPowerCut => {
                 let other = (gateway + 1) % self.gateways.len();
                 let wait = self.rng.pick(&[12, 30]);
                 let wait = self.rng.between(6, wait) * SECOND;
@@ -494,17 +495,17 @@ impl World {
             }
             Fault::HungDisk => {
                 self.nodes[node].faults.hangs = true;
-                self.calm_in_a_while(n);
+                self.end_fault_later(n);
             }
             Fault::AllRefuse => {
                 let full = self.rng.chance(500);
                 for node in 0..self.nodes.len() {
                     let faults = &mut self.nodes[node].faults;
                     (faults.full, faults.write_errors) = (full, if full { 0 } else { 1000 });
-                    self.calm_in_a_while(Party::Node(node));
+                    self.end_fault_later(Party::Node(node));
                 }
             }
-            Fault::Estrange => {
+            Fault::SeparateNodes => {
                 let other = Party::Node((node + 1) % self.nodes.len());
                 let wait = self.rng.between(70, 90) * SECOND;
                 self.cut_for(n, other, wait);
@@ -523,13 +524,13 @@ impl World {
             }
             Fault::LostWrites => {
                 self.nodes[self.setup.bad_node].faults.lost_writes = self.rng.pick(&[10, 200]);
-                self.calm_in_a_while(Party::Node(self.setup.bad_node));
+                self.end_fault_later(Party::Node(self.setup.bad_node));
             }
             Fault::Misdirected => {
                 self.nodes[self.setup.bad_node].faults.misdirected = self.rng.pick(&[10, 200]);
-                self.calm_in_a_while(Party::Node(self.setup.bad_node));
+                self.end_fault_later(Party::Node(self.setup.bad_node));
             }
-            Fault::LoseFiles | Fault::OldImage if self.setup.replicas < 2 => {}
+            Fault::LoseFiles | Fault::RollBack if self.setup.replicas < 2 => {}
             Fault::LoseFiles => {
                 if let Some(replica) = self.a_bad_replica().filter(|_| self.is_whole()) {
                     self.kill_for_a_while(self.setup.bad_node, true);
@@ -537,18 +538,18 @@ impl World {
                     self.injector.returning_until = Some(self.time.now() + 30 * SECOND);
                 }
             }
-            Fault::OldImage => {
+            Fault::RollBack => {
                 let node = self.setup.bad_node;
                 let ours = self.replicas_of(node);
                 let has = |r: &usize| self.replicas[*r].image.is_some();
                 if ours.iter().any(has) && self.rng.chance(500) {
                     if self.is_whole() {
                         self.kill_for_a_while(node, true);
-                        self.restore_images(node);
+                        self.roll_back_replicas(node);
                         self.injector.returning_until = Some(self.time.now() + 30 * SECOND);
                     }
                 } else {
-                    self.copy_images(node);
+                    self.back_up_replicas(node);
                 }
             }
         }
@@ -558,21 +559,21 @@ impl World {
     pub fn flip_bit(&mut self, replica: usize, page: u64) -> bool {
         let flipped = self.replicas[replica].disk.data.flip(page, PAGE as usize, &mut self.rng);
         if flipped {
-            self.counters.spoiled += 1;
-            self.spoiled(replica, page);
+            self.counters.corrupted += 1;
+            self.on_corrupted(replica, page);
         }
         flipped
     }
 
     /// Takes a backup of a node's replicas as they are on disk.
-    pub fn copy_images(&mut self, node: usize) {
+    pub fn back_up_replicas(&mut self, node: usize) {
         self.log(|| format!("the replicas of node {node} are copied"));
         for replica in self.replicas_of(node) {
             let r = &mut self.replicas[replica];
             if r.is_open {
-                let mut watched = r.watched.clone();
-                watched.lost_at = 0;
-                r.image = Some((r.disk.durable_copy(), watched));
+                let mut observed = r.observed.clone();
+                observed.lost_at = 0;
+                r.image = Some((r.disk.durable_copy(), observed));
             }
         }
     }
@@ -581,18 +582,18 @@ impl World {
     ///
     /// # Panics
     /// The process is running.
-    pub fn restore_images(&mut self, node: usize) {
+    pub fn roll_back_replicas(&mut self, node: usize) {
         assert!(self.nodes[node].is_down(), "files are restored under a running process");
-        self.lose_trust();
+        self.allow_losses();
         for replica in self.replicas_of(node) {
             let now = self.time.moment();
             let r = &mut self.replicas[replica];
-            if let Some((disk, watched)) = r.image.clone() {
+            if let Some((disk, observed)) = r.image.clone() {
                 r.disk.replace(disk);
-                r.watched = watched;
+                r.observed = observed;
                 // Restored files have a new inode.
-                r.era += 1;
-                (r.watched.old, r.watched.lost_at) = (true, now);
+                r.cache_generation += 1;
+                (r.observed.old, r.observed.lost_at) = (true, now);
                 self.files_replaced(replica);
                 self.log(|| format!("replica {replica} is rolled back"));
                 self.cache_lost(replica);
@@ -600,7 +601,7 @@ impl World {
         }
     }
 
-    pub(super) fn calm(&mut self, party: Party) {
+    pub(super) fn end_fault(&mut self, party: Party) {
         self.log(|| format!("{party:?} has recovered"));
         if let Party::Node(node) = party {
             if self.nodes[node].faults.hangs {
@@ -616,9 +617,9 @@ impl World {
         self.log(|| "everything heals".to_owned());
         self.injector.phase = Phase::Healed;
         self.net.heal_all();
-        self.stir_network();
+        self.resume_delivery();
         for node in 0..self.nodes.len() {
-            self.calm(Party::Node(node));
+            self.end_fault(Party::Node(node));
         }
         for party in self.processes.frozen() {
             self.thaw(party);

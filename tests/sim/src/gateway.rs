@@ -16,18 +16,18 @@ use proto::frame::{Capabilities, HEADER_LEN, Header, Kind, PeerRole, Reply, Requ
 use proto::id::{AttachId, Epoch, NodeId, ReplicaId, SetVersion, VolumeId};
 use proto::limits::LEASE_RENEW_MS;
 
-use super::ask::{Ask, Contact, Purpose};
 use super::checker::Checker;
 use super::event::Event;
 use super::faults::Fault;
-use super::net::{Packet, Party, Way};
+use super::net::{Direction, Packet, Party};
 use super::node::{decode_header, show_reply, show_request};
 use super::pair::UNIT;
+use super::rpc::{Contact, Purpose, Rpc};
 use super::world::{MS, SECOND, World};
 
 const REDIAL_MS: u64 = 250;
 /// Interval of link liveness checks.
-const LOOK_MS: u64 = 100;
+const LIVENESS_CHECK_MS: u64 = 100;
 /// Between attempts to open a volume.
 const OPEN_AGAIN_MS: u64 = 500;
 /// After a renewal that was not answered.
@@ -36,7 +36,7 @@ const RENEW_AGAIN_MS: u64 = 200;
 pub(super) const CLOSE_TIMEOUT_MS: u64 = 20_000;
 /// Interval for polling the metadata, which replaces the real stream of views.
 const VIEW_EVERY: u64 = 200 * MS;
-/// How long the watched member may lag behind revisions that others reported.
+/// How long the observed member may lag behind revisions that others reported.
 const LAG: u64 = 2_000 * MS;
 /// Interval for checking on a forced recovery.
 const RECOVERY_MS: u64 = 500;
@@ -45,7 +45,7 @@ const RECOVERY_MS: u64 = 500;
 enum Link {
     Down { retry_at: u64 },
     Dialling,
-    Up { conn: u64, greeted: bool, live: Liveness, look_at: u64 },
+    Up { conn: u64, has_handshake: bool, live: Liveness, check_at: u64 },
 }
 
 /// One session, from its opening to its end.
@@ -100,13 +100,13 @@ enum State {
     Opening,
     Open(Box<Session>),
     /// The request to close the session is in flight.
-    Giving,
+    Releasing,
     /// Nothing but an operator can help (R8).
     Refusing,
 }
 
 /// A volume that this gateway should serve.
-struct Owner {
+struct VolumeTask {
     want: Want,
     /// The highest epoch that a replica refused us for.
     fenced: Epoch,
@@ -125,11 +125,11 @@ pub struct Gateway {
     registering: bool,
     pub(super) view: Option<Arc<ClusterView>>,
     follows: usize,
-    /// Since when the watched member has lagged behind the others.
+    /// Since when the observed member has lagged behind the others.
     lags_since: Option<u64>,
     renewing: bool,
     renew_at: u64,
-    owners: BTreeMap<VolumeId, Owner>,
+    owners: BTreeMap<VolumeId, VolumeTask>,
     /// How the last close ended.
     pub closed_clean: Option<bool>,
     /// An empty buffer for the outputs of the next step.
@@ -261,7 +261,7 @@ impl World {
         let wanted = decide::wants(&view, &Gateway::name(gateway), |_| false);
         let g = &mut self.gateways[gateway];
         for (volume, want) in &wanted {
-            let fresh = || Owner { want: *want, fenced: Epoch(0), state: State::Idle { retry_at: 0 } };
+            let fresh = || VolumeTask { want: *want, fenced: Epoch(0), state: State::Idle { retry_at: 0 } };
             g.owners.entry(*volume).or_insert_with(fresh);
         }
         for volume in g.owners.keys().copied().collect::<Vec<_>>() {
@@ -289,7 +289,7 @@ impl World {
                     ),
                     _ => ControlRequest::Open { request, volume, gateway: name, take_over },
                 };
-                self.ask(Party::Gateway(gateway), Purpose::Open { volume }, with_software(open));
+                self.call(Party::Gateway(gateway), Purpose::Open { volume }, with_software(open));
             }
             State::Open(session) => {
                 let seen = view.volume(volume);
@@ -371,12 +371,12 @@ impl World {
         for link in session.links.values() {
             if let Link::Up { conn, .. } = link {
                 let reset = self.rng.chance(500);
-                self.close(*conn, Way::Forth, reset);
+                self.close(*conn, Direction::Forward, reset);
             }
         }
         for status in session.core.status() {
             self.counters.copied_bytes += status.copied_bytes;
-            self.counters.restamped += status.restamped_blocks;
+            self.counters.recomputed_checksums += status.restamped_blocks;
         }
         self.dropped(volume, session.ops.into_values().filter(|client| *client != UNIT));
     }
@@ -412,11 +412,11 @@ impl World {
         let info = GatewayInfo { name, control_addr, portal: String::new() };
         let request = self.new_request(since);
         let command = Command::RegisterGateway { gateway: info };
-        self.ask(Party::Gateway(gateway), Purpose::Register, ControlRequest::Lead(request, command));
+        self.call(Party::Gateway(gateway), Purpose::Register, ControlRequest::Lead(request, command));
     }
 
     fn tend_session(&mut self, gateway: usize, volume: VolumeId, now: u64) {
-        self.made_up_for(gateway, volume);
+        self.note_reconciled(gateway, volume);
         let Some(session) = self.gateways[gateway].session_mut(volume) else { return };
         for (settled, mirror) in session.settled.iter_mut().zip(session.core.mirrors()) {
             *settled |= mirror.is_settled();
@@ -444,7 +444,7 @@ impl World {
             let since = self.gateways[gateway].contact.revision;
             let request = self.new_request(since);
             let command = Command::FinishRecovery { volume, epoch };
-            self.ask(Party::Gateway(gateway), Purpose::FinishRecovery, ControlRequest::Lead(request, command));
+            self.call(Party::Gateway(gateway), Purpose::FinishRecovery, ControlRequest::Lead(request, command));
         }
     }
 
@@ -458,7 +458,7 @@ impl World {
         let sessions =
             g.sessions().map(|s| SessionRenewal { volume: s.volume, epoch: s.epoch, report: None }).collect();
         let request = ControlRequest::Renew { gateway: Gateway::name(gateway), sessions };
-        self.ask(Party::Gateway(gateway), Purpose::Renew, with_software(request));
+        self.call(Party::Gateway(gateway), Purpose::Renew, with_software(request));
     }
 
     // ---- links ----------------------------------------------------------------------------------------------
@@ -478,18 +478,18 @@ impl World {
                     let (micros, reached) = self.dial(Party::Gateway(gateway), node);
                     self.after(micros, Event::Dialled { gateway, volume, session: number, node, reached });
                 }
-                Link::Up { conn, live, look_at, greeted } if now >= *look_at => {
-                    *look_at = now + LOOK_MS;
-                    let (conn, greeted) = (*conn, *greeted);
+                Link::Up { conn, live, check_at, has_handshake } if now >= *check_at => {
+                    *check_at = now + LIVENESS_CHECK_MS;
+                    let (conn, has_handshake) = (*conn, *has_handshake);
                     match live.look(now) {
                         Due::GiveUp => {
                             self.log(|| format!("gateway {gateway}: node {node} is silent"));
-                            self.close(conn, Way::Forth, false);
+                            self.close(conn, Direction::Forward, false);
                             self.link_down(gateway, volume, node);
                         }
-                        Due::Ping if greeted => {
+                        Due::Ping if has_handshake => {
                             let ping = Request::Ping.encode(0, AttachId::default(), now);
-                            self.send(conn, Way::Forth, Packet::Frame(ping.head, ping.payload));
+                            self.send(conn, Direction::Forward, Packet::Frame(ping.head, ping.payload));
                         }
                         _ => {}
                     }
@@ -509,9 +509,9 @@ impl World {
             return self.link_down(gateway, volume, node);
         }
         let conn = self.net.connect(Party::Gateway(gateway), Party::Node(node));
-        let up = Link::Up { conn, greeted: false, live: Liveness::new(now), look_at: now + LOOK_MS };
+        let up = Link::Up { conn, has_handshake: false, live: Liveness::new(now), check_at: now + LIVENESS_CHECK_MS };
         session.links.insert(node, up);
-        self.greet(conn, PeerRole::Gateway, volume);
+        self.send_handshake(conn, PeerRole::Gateway, volume);
     }
 
     fn link_down(&mut self, gateway: usize, volume: VolumeId, node: usize) {
@@ -552,10 +552,10 @@ impl World {
         let Some((volume, at)) = self.link_of(gateway, conn) else { return };
         let node = NodeId(at as u64 + 1);
         let session = self.gateways[gateway].session_mut(volume).expect("found above");
-        let Some(Link::Up { greeted, .. }) = session.links.get_mut(&at) else { unreachable!("found above") };
+        let Some(Link::Up { has_handshake, .. }) = session.links.get_mut(&at) else { unreachable!("found above") };
         match packet {
             Packet::Frame(head, payload) => {
-                let first = !std::mem::replace(greeted, true);
+                let first = !std::mem::replace(has_handshake, true);
                 let header = decode_header(&head);
                 let Header { channel, tag, attach, kind, .. } = header;
                 let reply = Reply::decode(&header, &head[HEADER_LEN..], payload).expect("our own frame");
@@ -568,7 +568,7 @@ impl World {
                 }
             }
             Packet::End => {
-                self.close(conn, Way::Forth, false);
+                self.close(conn, Direction::Forward, false);
                 self.link_down(gateway, volume, at);
             }
         }
@@ -580,9 +580,9 @@ impl World {
         let (volume, Some(Link::Up { conn, .. })) = (session.volume, session.links.get(&node)) else { return };
         let conn = *conn;
         self.log(|| format!("gateway {gateway}: connection to node {node} is reset"));
-        self.close(conn, Way::Back, true);
-        self.close(conn, Way::Forth, true);
-        self.serves_no_more(node, conn);
+        self.close(conn, Direction::Reverse, true);
+        self.close(conn, Direction::Forward, true);
+        self.drop_connection(node, conn);
         self.link_down(gateway, volume, node);
     }
 
@@ -629,7 +629,7 @@ impl World {
                     let encoded = request.encode(channel, attach, tag);
                     self.relays.gateway_bytes += encoded.payload.len() as u64;
                     self.fold(&encoded.head);
-                    self.send(conn, Way::Forth, Packet::Frame(encoded.head, encoded.payload));
+                    self.send(conn, Direction::Forward, Packet::Frame(encoded.head, encoded.payload));
                 }
             }
             SessionOutput::Ended { id, ended } => self.reply(gateway, volume, id, ended),
@@ -645,14 +645,14 @@ impl World {
                 let command =
                     HealingCommand::Redefine { volume, mirror: self.mirror_id(volume, mirror), epoch, expected, step };
                 let purpose = Purpose::Propose { volume, epoch, mirror, expected, members };
-                self.ask(Party::Gateway(gateway), purpose, ControlRequest::Lead(request, Command::Healing(command)));
+                self.call(Party::Gateway(gateway), purpose, ControlRequest::Lead(request, Command::Healing(command)));
             }
             SessionOutput::Connect { node, .. } => {
                 _ = session.links.insert(node.0 as usize - 1, Link::Down { retry_at: 0 })
             }
             SessionOutput::Disconnect { node } => {
                 if let Some(Link::Up { conn, .. }) = session.links.remove(&(node.0 as usize - 1)) {
-                    self.close(conn, Way::Forth, false);
+                    self.close(conn, Direction::Forward, false);
                 }
             }
             SessionOutput::PowerOn { mirror, .. } => {
@@ -665,7 +665,7 @@ impl World {
                         format!("R9: gateway {gateway} lost writes that are in the replay buffer of mirror {mirror}"),
                     );
                 }
-                self.power_on_said(volume, mirror);
+                self.on_power_on(volume, mirror);
             }
             SessionOutput::Stop(reason) => self.stopped_session(gateway, volume, &reason),
             SessionOutput::Closed { clean } => {
@@ -680,11 +680,11 @@ impl World {
                 self.gateways[gateway].closed_clean = Some(clean);
                 self.end_session(gateway, volume);
                 let g = &mut self.gateways[gateway];
-                g.owners.get_mut(&volume).expect("it had a session").state = State::Giving;
+                g.owners.get_mut(&volume).expect("it had a session").state = State::Releasing;
                 let since = g.contact.revision;
                 let request = self.new_request(since);
                 let command = Command::CloseSession { volume, epoch, clean };
-                self.ask(Party::Gateway(gateway), Purpose::Close { volume }, ControlRequest::Lead(request, command));
+                self.call(Party::Gateway(gateway), Purpose::Close { volume }, ControlRequest::Lead(request, command));
             }
             SessionOutput::Log { mirror, event } => {
                 self.log(|| format!("gateway {gateway}: mirror {mirror}: {event}"));
@@ -699,8 +699,8 @@ impl World {
                     }
                     MirrorEvent::Retiring { .. } => self.check_retiring(gateway, volume, mirror),
                     MirrorEvent::Joining { .. } => self.counters.joins += 1,
-                    MirrorEvent::Restamped { region, .. } => self.restamped(volume, mirror, region),
-                    MirrorEvent::Distrusted { region, replica, .. } => self.distrusted(volume, region, replica),
+                    MirrorEvent::Restamped { region, .. } => self.on_checksum_recomputed(volume, mirror, region),
+                    MirrorEvent::Distrusted { region, replica, .. } => self.on_marked_bad(volume, region, replica),
                     _ => {}
                 }
             }
@@ -748,23 +748,23 @@ impl World {
         let command =
             Command::ChangeSet { volume, mirror: mirror_id, epoch, expected, members: members.clone(), awaited };
         let purpose = Purpose::Propose { volume, epoch, mirror, expected, members };
-        self.ask(Party::Gateway(gateway), purpose, ControlRequest::Lead(request, command));
+        self.call(Party::Gateway(gateway), purpose, ControlRequest::Lead(request, command));
     }
 
     // ---- answers --------------------------------------------------------------------------------------------
 
-    pub(super) fn renewal_failed(&mut self, ask: Ask) {
-        let Party::Gateway(gateway) = ask.from else { return };
-        let now = self.clock(ask.from);
+    pub(super) fn renewal_failed(&mut self, rpc: Rpc) {
+        let Party::Gateway(gateway) = rpc.from else { return };
+        let now = self.clock(rpc.from);
         let g = &mut self.gateways[gateway];
         g.renewing = false;
         g.renew_at = now + RENEW_AGAIN_MS;
     }
 
-    pub(super) fn gateway_answered(&mut self, gateway: usize, ask: Ask, answer: Result<ControlReply, Refusal>) {
-        let now = self.clock(ask.from);
+    pub(super) fn gateway_answered(&mut self, gateway: usize, rpc: Rpc, answer: Result<ControlReply, Refusal>) {
+        let now = self.clock(rpc.from);
         let g = &mut self.gateways[gateway];
-        match ask.purpose.clone() {
+        match rpc.purpose.clone() {
             Purpose::Register => {
                 g.registering = false;
                 g.registered = answer.is_ok();
@@ -796,7 +796,7 @@ impl World {
                 g.renew_at = now + LEASE_RENEW_MS;
                 if let Ok(ControlReply::Renewed(renewals)) = answer {
                     for result in renewals.results {
-                        self.renewed(gateway, ask.sent, result.volume, result.epoch, &result.outcome);
+                        self.renewed(gateway, rpc.sent, result.volume, result.epoch, &result.outcome);
                     }
                 }
             }
@@ -811,7 +811,7 @@ impl World {
                     // Raft has forgotten the reply, so the committed state shows the outcome.
                     None if matches!(answer, Err(Refusal::Forgotten { .. })) => {
                         let purpose = Purpose::Decided { volume, epoch, mirror, expected, members };
-                        self.ask(Party::Gateway(gateway), purpose, ControlRequest::Status);
+                        self.call(Party::Gateway(gateway), purpose, ControlRequest::Status);
                     }
                     None => self.fail(Checker::SetVersions, format!("a proposed set is refused: {answer:?}")),
                 }
@@ -825,7 +825,7 @@ impl World {
                 }
             }
             Purpose::Close { volume } => {
-                if let Some(owner) = g.owners.get_mut(&volume).filter(|o| matches!(o.state, State::Giving)) {
+                if let Some(owner) = g.owners.get_mut(&volume).filter(|o| matches!(o.state, State::Releasing)) {
                     owner.state = State::Idle { retry_at: now + OPEN_AGAIN_MS };
                 }
             }

@@ -21,7 +21,7 @@ use super::checker::Checker;
 use super::gateway::Gateway;
 use super::net::Party;
 use super::setup::Setup;
-use super::voter::Truth;
+use super::voter::Committed;
 use super::world::{MS, SECOND, World};
 
 /// Interval between two steps of the scheduler.
@@ -47,7 +47,7 @@ impl Setup {
         // A witness becomes a spare node.
         let spare = usize::from(self.nodes == self.replicas && self.witnesses > 0);
         let (nodes, witnesses) = (self.nodes + spare, self.witnesses - spare);
-        Self { moves: true, nodes, witnesses, pool_bytes: 3 * self.pool_bytes, patient: false, ..self }
+        Self { moves: true, nodes, witnesses, pool_bytes: 3 * self.pool_bytes, single_faults: false, ..self }
     }
 
     /// The names of a node's pools. The faulty node has one, so that it never corrupts two copies of a block.
@@ -80,7 +80,7 @@ impl World {
         }
         let command = self.moves.queue.pop_front()?;
         self.log(|| format!("healing: {command:?}"));
-        Some(Request::Lead(self.new_request(self.truth.applied), Command::Healing(command)))
+        Some(Request::Lead(self.new_request(self.committed.applied), Command::Healing(command)))
     }
 
     fn schedule_moves(&mut self, leader: usize, view: &ClusterView) {
@@ -162,7 +162,7 @@ impl World {
             let count = volume.replicas as usize;
             mirror.healing.change.is_none() && mirror.placed().count() == count && !mirror.shares_a_node()
         };
-        let volume = self.truth.living();
+        let volume = self.committed.living();
         !self.setup.moves || self.moves.is_idle && volume.is_some_and(|v| v.mirrors.iter().all(|m| is_in_place(v, m)))
     }
 
@@ -170,7 +170,9 @@ impl World {
     /// stops writes.
     pub(super) fn check_retiring(&mut self, gateway: usize, volume: VolumeId, mirror: usize) {
         let session = self.gateways[gateway].session(volume).expect("it is stepping");
-        let Some(info) = self.truth.volumes.get(&volume).filter(|v| v.session.epoch == session.epoch) else { return };
+        let Some(info) = self.committed.volumes.get(&volume).filter(|v| v.session.epoch == session.epoch) else {
+            return;
+        };
         let (desired, mirror) = (&session.desired[mirror], &info.mirrors[mirror]);
         let is_replaced = desired.replacement.is_none_or(|replacement| mirror.is_in_sync(replacement));
         if !is_replaced || mirror.in_sync.members.len() <= desired.min_in_sync {
@@ -189,30 +191,30 @@ impl World {
         self.open();
         (0..self.members.len()).for_each(|member| self.report_software(member));
         self.run_for(SECOND);
-        self.leave_two_behind();
-        let info = self.truth.living().expect("the volume exists");
+        self.block_region_on_awaited_replicas();
+        let info = self.committed.living().expect("the volume exists");
         let (volume, mirror, set) = (info.id, info.mirrors[0].id, &info.mirrors[0].in_sync);
         let (remove, cause) = (Some(*set.awaited.first().expect("two are awaited")), Cause::Move);
         let plan = HealingCommand::PlanChange { volume, mirror, expected: set.version, add: None, remove, cause };
         self.moves.queue.push_back(plan);
-        let is_planned = |w: &mut Self| w.truth.volumes[&volume].mirrors[0].healing.change.is_some();
+        let is_planned = |w: &mut Self| w.committed.volumes[&volume].mirrors[0].healing.change.is_some();
         self.until("the removal is planned", is_planned);
         self.run_for(3 * SECOND);
         let change = MirrorChange { add: None, remove, cause };
         self.moves.queue.push_back(HealingCommand::EndChange { volume, mirror, change });
         self.until("the plan has ended", |w| !is_planned(w));
         for node in [1, 2] {
-            self.join_up(Party::Gateway(1), Party::Node(node));
+            self.reconnect(Party::Gateway(1), Party::Node(node));
         }
     }
 
     fn has_clean_region(&self, id: ReplicaId) -> bool {
-        self.replicas.by_id(&id).is_some_and(|r| r.watched.dirty.contains(&false))
+        self.replicas.by_id(&id).is_some_and(|r| r.observed.dirty.contains(&false))
     }
 
     /// Checks the definitions in the newest committed state against those in `before`.
-    pub(super) fn check_definitions(&mut self, before: &Truth) {
-        let Some((was, is)) = before.living().zip(self.truth.living()).filter(|(was, is)| was.id == is.id) else {
+    pub(super) fn check_definitions(&mut self, before: &Committed) {
+        let Some((was, is)) = before.living().zip(self.committed.living()).filter(|(was, is)| was.id == is.id) else {
             return;
         };
         let mut wrong = None;

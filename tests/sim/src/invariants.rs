@@ -44,7 +44,7 @@ const MAX_APPLIED: u64 = 200;
 
 /// The checkers' state for one replica.
 #[derive(Clone, Debug)]
-pub struct Watched {
+pub struct Observed {
     /// The dirty bitmap's page on the medium. The following fields decode it.
     page: Content,
     pub dirty: Vec<bool>,
@@ -63,7 +63,7 @@ pub struct Watched {
     maps: Vec<(Content, Vec<bool>)>,
 }
 
-impl Watched {
+impl Observed {
     pub fn new(layout: &Layout) -> Self {
         let dirty = vec![true; layout.regions as usize];
         let maps = vec![(None, vec![false; MAP_BLOCKS as usize]); layout.map_pages as usize];
@@ -80,7 +80,7 @@ impl Watched {
         }
     }
 
-    /// Follows a disk that has grown. [`World::disk_moved`] then reads the new dirty bits.
+    /// Follows a disk that has grown. [`World::note_dirty_bitmap`] then reads the new dirty bits.
     pub fn resize(&mut self, layout: &Layout) {
         self.page = None;
         self.dirty.resize(layout.regions as usize, true);
@@ -131,12 +131,12 @@ fn durable_block(r: &Replica, block: u64) -> Result<Option<&[u8]>, Unreadable> {
 }
 
 /// Whether a block is allocated on the medium and matches its stored checksum.
-pub fn has_its_sum(r: &Replica, block: u64) -> bool {
-    matches_sum(r, block) == Some(true)
+pub fn has_valid_checksum(r: &Replica, block: u64) -> bool {
+    matches_checksum(r, block) == Some(true)
 }
 
 /// Whether a block on the medium matches its stored checksum. `None` if it is unallocated or has no checksum.
-fn matches_sum(r: &Replica, block: u64) -> Option<bool> {
+fn matches_checksum(r: &Replica, block: u64) -> Option<bool> {
     let index = block / MAP_BLOCKS;
     let (map, _) = r.codec().decode_map(map_page(r, index).as_ref()?, index);
     let at = (block % MAP_BLOCKS) as usize;
@@ -187,10 +187,10 @@ fn same(a: Option<&[u8]>, b: Option<&[u8]>) -> bool {
 
 impl World {
     /// Updates the recorded state of a replica's durable dirty bitmap.
-    pub(super) fn disk_moved(&mut self, replica: usize) {
+    pub(super) fn note_dirty_bitmap(&mut self, replica: usize) {
         let r = &mut self.replicas[replica];
-        let page = r.disk.meta.durable(r.watched.dirty_page);
-        let same = match (page, &r.watched.page) {
+        let page = r.disk.meta.durable(r.observed.dirty_page);
+        let same = match (page, &r.observed.page) {
             (Some(a), Some(b)) => a.as_ptr() == b.as_ptr(),
             (None, None) => true,
             _ => false,
@@ -201,16 +201,16 @@ impl World {
         let page = page.clone();
         let words: Option<Vec<u64>> =
             page.as_ref().and_then(|bytes| r.codec().decode_bitmap(bytes, PageKind::Dirty, 0));
-        for region in 0..r.watched.dirty.len() {
+        for region in 0..r.observed.dirty.len() {
             // A page that fails its checksum counts as all dirty (R5).
             let dirty = words.as_ref().is_none_or(|w| w[region / 64] >> (region % 64) & 1 == 1);
-            if r.watched.dirty[region] && !dirty {
+            if r.observed.dirty[region] && !dirty {
                 self.sets.cleaned.push((r.volume, r.mirror, region as u64));
             }
-            r.watched.dirty[region] = dirty;
+            r.observed.dirty[region] = dirty;
         }
-        r.watched.old &= !r.watched.dirty.iter().all(|dirty| *dirty);
-        r.watched.page = page;
+        r.observed.old &= !r.observed.dirty.iter().all(|dirty| *dirty);
+        r.observed.page = page;
     }
 
     /// R5: before anything changes a region on the disk, its dirty bit is durable.
@@ -218,9 +218,9 @@ impl World {
         if file != FileKind::Data {
             return;
         }
-        self.disk_moved(replica);
+        self.note_dirty_bitmap(replica);
         for region in pages.start / REGION_BLOCKS..pages.end.div_ceil(REGION_BLOCKS) {
-            if !self.replicas[replica].watched.dirty[region as usize] {
+            if !self.replicas[replica].observed.dirty[region as usize] {
                 return self.fail(
                     Checker::DirtyFirst,
                     format!(
@@ -257,14 +257,14 @@ impl World {
 
     /// R1: a replica serves no request of an attach older than one that it has answered.
     pub(super) fn check_fenced(&mut self, replica: usize, attach: AttachId) {
-        let newest = self.replicas[replica].watched.attach;
+        let newest = self.replicas[replica].observed.attach;
         if attach < newest {
             return self.fail(
                 Checker::Fenced,
                 format!("R1: replica {replica} served a request of attach {attach} after {newest} was answered"),
             );
         }
-        self.replicas[replica].watched.attach = attach;
+        self.replicas[replica].observed.attach = attach;
     }
 
     /// R10: an allocation reaches the medium only after its data.
@@ -273,7 +273,7 @@ impl World {
         let (codec, mut ahead) = (r.codec(), None);
         for index in 0..r.layout.map_pages {
             let page = r.disk.meta.durable(r.layout.map(index) / PAGE);
-            let (known, allocated) = &mut r.watched.maps[index as usize];
+            let (known, allocated) = &mut r.observed.maps[index as usize];
             let same = match (&page, &known) {
                 (Some(a), Some(b)) => a.as_ptr() == b.as_ptr(),
                 (None, None) => true,
@@ -304,7 +304,7 @@ impl World {
         }
         let Some(block) = ahead else { return };
         let volume = self.replicas[replica].volume;
-        let rot = self.volumes.iter().any(|v| v.id == volume && v.is_doubted(replica, block));
+        let rot = self.volumes.iter().any(|v| v.id == volume && v.may_be_damaged(replica, block));
         if !rot {
             let what =
                 format!("R10: block {block} of replica {replica} is allocated on its disk, but has no data there");
@@ -360,15 +360,15 @@ impl World {
         if attach.is_none() || attach != proposed.map(|(_, attach)| *attach) {
             return;
         }
-        self.replicas[replica].watched.lacks = false;
+        self.replicas[replica].observed.lacks = false;
         for (covered, durable) in self.work.acknowledged(volume) {
             let known = self.volume(volume);
             let (at_mirror, at) = known.place(covered.block);
             if at_mirror != mirror {
                 continue;
             }
-            let doubted = known.is_doubted(replica, at) || known.history.is_given_up(covered.block);
-            if !doubted && self.replicas[replica].disk.block(at, durable) != Some(&covered.data) {
+            let damaged = known.may_be_damaged(replica, at) || known.history.is_given_up(covered.block);
+            if !damaged && self.replicas[replica].disk.block(at, durable) != Some(&covered.data) {
                 let kept = if durable { "flushed" } else { "acknowledged" };
                 return self.fail(
                     Checker::Entered,
@@ -391,13 +391,13 @@ impl World {
             // A replica that was lost meanwhile is evicted too, or has its cache loss repaired. A stale replica that
             // cannot be detected is equalised while it is in the set.
             let attach = r.core.as_ref().and_then(node::replica::ReplicaCore::current_attach);
-            if r.watched.old || attach.is_none() || !proposed.contains(&(r.id, attach.expect("checked"))) {
+            if r.observed.old || attach.is_none() || !proposed.contains(&(r.id, attach.expect("checked"))) {
                 continue;
             }
             for (covered, _) in self.work.acknowledged(volume) {
                 let (at_mirror, at) = known.place(covered.block);
-                let doubted = known.is_doubted(replica, at) || known.history.is_given_up(covered.block);
-                if at_mirror != mirror || doubted || r.disk.block(at, true) == Some(&covered.data) {
+                let damaged = known.may_be_damaged(replica, at) || known.history.is_given_up(covered.block);
+                if at_mirror != mirror || damaged || r.disk.block(at, true) == Some(&covered.data) {
                     continue;
                 }
                 let number = covered.number;
@@ -412,7 +412,7 @@ impl World {
 
     /// The replicas of a mirror's committed in-sync set that have files.
     fn members_of(&self, volume: VolumeId, mirror: usize) -> Vec<usize> {
-        let info = self.truth.volumes.get(&volume).and_then(|v| v.mirrors.get(mirror));
+        let info = self.committed.volumes.get(&volume).and_then(|v| v.mirrors.get(mirror));
         let members = info.map(|m| m.in_sync.members.clone()).unwrap_or_default();
         members.iter().filter_map(|id: &ReplicaId| self.replicas.index_of(id)).collect()
     }
@@ -420,7 +420,7 @@ impl World {
     /// R2: writes wait while the mirror is below min-in-sync. An earlier write may have completed in time, with its
     /// reply delayed by the lease or by another mirror.
     pub(super) fn check_enough(&mut self, volume: VolumeId, epoch: Epoch, number: u32, block: u64, asked_at: u64) {
-        if self.truth.volumes.get(&volume).is_none_or(|v| v.session.epoch != epoch) {
+        if self.committed.volumes.get(&volume).is_none_or(|v| v.session.epoch != epoch) {
             return;
         }
         let mirror = self.volume(volume).place(block).0;
@@ -435,7 +435,7 @@ impl World {
     /// R2: a write that an evicted replica missed is acknowledged only after the remaining replicas have stored the new
     /// set. Otherwise the evicted replica would be trusted after a total power loss and a rollback of the voters.
     pub(super) fn check_set_stored(&mut self, volume: VolumeId, epoch: Epoch, number: u32, block: u64, asked_at: u64) {
-        if self.truth.volumes.get(&volume).is_none_or(|v| v.session.epoch != epoch) {
+        if self.committed.volumes.get(&volume).is_none_or(|v| v.session.epoch != epoch) {
             return;
         }
         let mirror = self.volume(volume).place(block).0;
@@ -448,7 +448,7 @@ impl World {
         let stayed = left.members.iter().filter_map(|id| self.replicas.index_of(id));
         for replica in stayed.filter(|replica| members.contains(replica)).collect::<Vec<_>>() {
             let known = self.superblock_of(replica).map_or(SetVersion(0), |superblock| superblock.set.version);
-            if known < version && self.replicas[replica].watched.lost_at < asked_at {
+            if known < version && self.replicas[replica].observed.lost_at < asked_at {
                 let what = format!(
                     "R2: write {number} was acknowledged while replica {replica} knows the set of version {known}, and \
                      a member has left with {version}"
@@ -471,7 +471,7 @@ impl World {
         durable: bool,
     ) {
         // The replies of a superseded session never reach an initiator.
-        if self.truth.volumes.get(&volume).is_none_or(|v| v.session.epoch != epoch) {
+        if self.committed.volumes.get(&volume).is_none_or(|v| v.session.epoch != epoch) {
             return;
         }
         for (i, expected) in data.chunks(PAGE as usize).enumerate() {
@@ -484,7 +484,8 @@ impl World {
             let durable = durable || members.len() == 1;
             for replica in members {
                 let r = &self.replicas[replica];
-                if r.disk.block(at, durable).is_some_and(|bytes| bytes[..] == *expected) || r.watched.lost_at > asked_at
+                if r.disk.block(at, durable).is_some_and(|bytes| bytes[..] == *expected)
+                    || r.observed.lost_at > asked_at
                 {
                     continue;
                 }
@@ -566,7 +567,7 @@ impl World {
         let clean: Vec<usize> = of_mirror
             .filter(|r| {
                 let r = &self.replicas[*r];
-                !r.gone && !r.watched.old && r.watched.dirty.get(region as usize) == Some(&false)
+                !r.gone && !r.observed.old && r.observed.dirty.get(region as usize) == Some(&false)
             })
             .collect();
         let first = region * REGION_BLOCKS;
@@ -578,7 +579,7 @@ impl World {
             // marked bad on purpose. All copies are bad if every replica refused a write.
             let excused = |block: u64| {
                 let unverified = [a, b].iter().any(|r| durable_block(r, block) == Err(Unreadable::Block));
-                let bad = || [a, b].iter().all(|r| matches_sum(r, block) == Some(false));
+                let bad = || [a, b].iter().all(|r| matches_checksum(r, block) == Some(false));
                 known.rot.contains(&(pair[0], block))
                     || known.rot.contains(&(pair[1], block))
                     || known.block_of(mirror, block).is_some_and(|at| known.suspect[at as usize])
@@ -614,7 +615,7 @@ impl World {
             .collect();
         for (mirror, (replicas, blocks)) in mirrors.into_iter().enumerate() {
             for r in &replicas {
-                if let Some(region) = self.replicas[*r].watched.dirty.iter().position(|d| *d) {
+                if let Some(region) = self.replicas[*r].observed.dirty.iter().position(|d| *d) {
                     return self.fail(
                         Checker::DirtyLeft,
                         format!("region {region} is still dirty on replica {r} after everything"),
@@ -644,15 +645,15 @@ impl World {
     }
 
     /// Records the blocks that a sync silently corrupted or repaired.
-    pub(super) fn disk_betrays(&mut self, replica: usize) {
+    pub(super) fn note_corruption(&mut self, replica: usize) {
         let (healed, spoiled) = self.replicas[replica].disk.take_synced();
         let id = self.replicas[replica].volume;
         if let Some(volume) = self.volumes.iter_mut().find(|v| v.id == id) {
             healed.into_iter().for_each(|page| _ = volume.rot.remove(&(replica, page)));
         }
         for page in spoiled {
-            self.counters.spoiled += 1;
-            self.spoiled(replica, page);
+            self.counters.corrupted += 1;
+            self.on_corrupted(replica, page);
         }
     }
 }

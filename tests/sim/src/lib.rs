@@ -8,7 +8,7 @@
 //! - `event`, `timeline`: the event queue and the digest; `processes`: clocks and freezes;
 //! - `setup`: the parameters of a run; `counters`: its statistics;
 //! - `net`, `bottleneck`, `disk`: the simulated network, its slow links, and the disks;
-//! - `voter`, `node`, `gateway`, `ask`: replacements for the drivers;
+//! - `voter`, `node`, `gateway`, `rpc`: replacements for the drivers;
 //! - `operator`: administrative commands; `work`: initiators; `faults`: fault injection;
 //! - `relay`: relayed writes, and the faults of their path;
 //! - `membership`: joins, removals and changes of voters;
@@ -21,9 +21,8 @@
 //! - `volume`, `history`: check that a single disk could have given the replies that initiators saw;
 //! - `invariants`: checks of the rules in `docs/design/replication.md`; `checker`: the names of the checks;
 //! - `mutants`: checks that planted faults are detected;
-//! - `run`: one seed or scenario from start to end; `script`: building blocks for scenarios.
+//! - `run`: one seed or scenario from start to end; `scenarios`: scripted runs; `script`: their building blocks.
 
-mod ask;
 mod bottleneck;
 mod checker;
 mod counters;
@@ -47,7 +46,9 @@ mod processes;
 mod relay;
 mod remote;
 mod resize;
+mod rpc;
 mod run;
+mod scenarios;
 mod script;
 mod scsi;
 mod setup;

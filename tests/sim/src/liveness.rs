@@ -18,11 +18,11 @@ const SERVED_WITHIN: u64 = 25 * SECOND;
 /// Limit for a fault to end.
 const OVER_WITHIN: u64 = 120 * SECOND;
 /// Limit for full recovery after that.
-const MENDED_WITHIN: u64 = 90 * SECOND;
+const RECOVERED_WITHIN: u64 = 90 * SECOND;
 /// How long two nodes stay separated. A resync through the gateway must finish in this time (R7).
-const ESTRANGED_FOR: u64 = 60 * SECOND;
+const SEPARATED_FOR: u64 = 60 * SECOND;
 /// Polling interval.
-const LOOK: u64 = 250 * MS;
+const POLL_INTERVAL: u64 = 250 * MS;
 
 impl Fault {
     /// Whether the fault leaves the control plane available, and costs each mirror at most one replica.
@@ -50,30 +50,31 @@ impl Fault {
                 | LostWrites
                 | Misdirected
                 | LoseFiles
-                | OldImage
+                | RollBack
                 | HungDisk
-                | Estrange
+                | SeparateNodes
         )
     }
 
     /// Whether every replica stays reachable and keeps its cache.
     fn keeps_caches(self) -> bool {
-        self.is_of_gateways() || matches!(self, Self::Reset | Self::SlowDisk | Self::SlowHost | Self::KillWitness)
+        self.affects_only_gateways()
+            || matches!(self, Self::Reset | Self::SlowDisk | Self::SlowHost | Self::KillWitness)
     }
 
     /// Whether the fault affects only gateways.
-    fn is_of_gateways(self) -> bool {
+    fn affects_only_gateways(self) -> bool {
         matches!(self, Self::TakeOver | Self::Close | Self::KillGateway)
     }
 }
 
 impl World {
     /// Injects faults one after another until the work is done.
-    pub(super) fn suffer_patiently(&mut self, micros: u64) {
+    pub(super) fn inject_single_faults(&mut self, micros: u64) {
         let (all, end) = (self.setup.ops, self.time.now() + micros);
         // No fault is injected during the first opening, where a silent replica gets the long flush timeout.
         self.work.set_budget(self.issued());
-        if !self.watch(MENDED_WITHIN, Self::is_mended) {
+        if !self.watch(RECOVERED_WITHIN, Self::has_recovered) {
             return self.fail(Checker::Waits, "the volume is not served though nothing has gone wrong".to_owned());
         }
         while self.issued() < all && self.time.now() < end && self.failure().is_none() {
@@ -83,14 +84,14 @@ impl World {
             let calm = self.rng.below(calm);
             self.run_for(calm);
             let fault = self.rng.pick(&self.setup.faults.clone());
-            self.suffer(fault);
+            self.inject_and_recover(fault);
         }
         self.work.set_budget(all);
         self.injector.expect_responses(None);
     }
 
     /// Injects one fault and waits for full recovery.
-    fn suffer(&mut self, fault: Fault) {
+    fn inject_and_recover(&mut self, fault: Fault) {
         if self.setup.bursts && self.rng.chance(300) {
             self.burst();
         }
@@ -102,16 +103,16 @@ impl World {
         self.inject(fault);
         let mut enough = fault.leaves_enough() && self.setup.replicas > self.setup.min_in_sync;
         // A node that starts without a route to the leader does not know the latest commits.
-        enough &= fault != Fault::Estrange || self.setup.witnesses > 0;
+        enough &= fault != Fault::SeparateNodes || self.setup.witnesses > 0;
         let alone = !self.rng.chance(300);
         if !alone {
             let wait = self.rng.pick(&[0, 100 * MS, SECOND, 4 * SECOND]);
             self.run_for(wait);
             // Gateway faults may be added to any fault. So may a total power cut, but only if no replica is away: if
             // the others restart without it, only an operator can decide what is lost.
-            let all_dark = fault.keeps_caches() && self.rng.chance(300);
-            enough &= !all_dark;
-            let then = match all_dark {
+            let is_total_power_cut = fault.keeps_caches() && self.rng.chance(300);
+            enough &= !is_total_power_cut;
+            let then = match is_total_power_cut {
                 true => Fault::PowerCutAll,
                 // A close would wait for the hung disk's flush.
                 false if fault == Fault::HungDisk => self.rng.pick(&[Fault::KillGateway, Fault::TakeOver]),
@@ -121,21 +122,21 @@ impl World {
         }
         self.injector.expect_responses(enough.then_some(self.time.now()));
         self.run_for(2 * SECOND);
-        if fault == Fault::Estrange && enough && !self.watch(ESTRANGED_FOR, Self::is_mended) {
+        if fault == Fault::SeparateNodes && enough && !self.watch(SEPARATED_FOR, Self::has_recovered) {
             let what = "a replica does not come back while its node can't reach another one".to_owned();
             return self.fail(Checker::Waits, what);
         }
-        self.watch(OVER_WITHIN, Self::is_sound);
+        self.watch(OVER_WITHIN, Self::is_fault_free);
         for node in 0..self.nodes.len() {
-            self.calm(Party::Node(node));
+            self.end_fault(Party::Node(node));
         }
         self.injector.expect_responses(Some(self.time.now()));
-        if !self.watch(MENDED_WITHIN, Self::is_mended) {
+        if !self.watch(RECOVERED_WITHIN, Self::has_recovered) {
             let what = format!("the cluster did not recover from a single fault: {}", fault.name());
             return self.fail(Checker::Waits, what);
         }
         self.injector.expect_responses(None);
-        if alone && whole && fault.is_of_gateways() {
+        if alone && whole && fault.affects_only_gateways() {
             let quiet = sets == self.set_versions()
                 && (power_ons, failed) == (self.counters.power_ons, self.counters.failed_writes);
             if !quiet {
@@ -155,7 +156,7 @@ impl World {
             }
             let more = self.rng.below(7);
             self.work.set_budget((self.issued().max(self.work.budget()) + more).min(self.setup.ops));
-            self.run_for(LOOK);
+            self.run_for(POLL_INTERVAL);
             let Some(from) = self.injector.responsive_since() else { continue };
             if let Some((number, age)) = self.oldest_request(from).filter(|(_, age)| *age > ANSWERED_WITHIN) {
                 let what =
@@ -177,12 +178,12 @@ impl World {
 
     /// The committed version of each of the volume's sets.
     fn set_versions(&self) -> Vec<u64> {
-        let mirrors = self.truth.living().map(|v| v.mirrors.iter().map(|m| m.in_sync.version.0).collect());
+        let mirrors = self.committed.living().map(|v| v.mirrors.iter().map(|m| m.in_sync.version.0).collect());
         mirrors.unwrap_or_default()
     }
 
     /// Every process runs, every disk works and no link is cut.
-    fn is_sound(&mut self) -> bool {
+    fn is_fault_free(&mut self) -> bool {
         self.net.is_whole()
             && self.net.slow.is_empty()
             && self.processes.frozen().is_empty()
@@ -195,8 +196,8 @@ impl World {
     }
 
     /// The volume is served, with every replica in sync and nothing left to reconcile.
-    fn is_mended(&mut self) -> bool {
-        let ready = self.truth.living().is_some_and(|v| v.state == VolumeState::Ready) && self.is_recreated();
+    fn has_recovered(&mut self) -> bool {
+        let ready = self.committed.living().is_some_and(|v| v.state == VolumeState::Ready) && self.is_recreated();
         if !ready || !self.is_serving() {
             return false;
         }

@@ -49,7 +49,7 @@ impl Setup {
     #[must_use]
     pub fn with_changing_members(self) -> Self {
         let founders = if Rng::new(self.seed ^ 0x29u64 << 32).chance(600) { 1 } else { self.nodes };
-        Self { founders, witnesses: EXTRA_SLOTS, patient: false, ..self }
+        Self { founders, witnesses: EXTRA_SLOTS, single_faults: false, ..self }
     }
 }
 
@@ -110,7 +110,7 @@ impl World {
         } else {
             return None;
         };
-        Some(Request::Lead(self.new_request(self.truth.applied), Command::Membership(command)))
+        Some(Request::Lead(self.new_request(self.committed.applied), Command::Membership(command)))
     }
 
     fn join(&mut self, slot: usize) -> MembershipCommand {
@@ -127,7 +127,7 @@ impl World {
     /// Removes a member without pools. A node with pools is tried only while the cluster must refuse.
     fn removal(&self, slot: usize) -> Option<MembershipCommand> {
         let node = NodeId(slot as u64 + 1);
-        let holds = self.truth.living().is_some_and(|v| v.mirrors[0].replicas.iter().any(|r| r.node == node));
+        let holds = self.committed.living().is_some_and(|v| v.mirrors[0].replicas.iter().any(|r| r.node == node));
         (slot >= self.setup.nodes || holds).then_some(MembershipCommand::Remove { node, force: false })
     }
 

@@ -89,7 +89,7 @@ pub fn plan(mutant: Mutant) -> Plan {
     /// The checkers that detect diverged replicas, on their disks or through reads.
     const DIFFER: &[Checker] = &[Register, CleanMeansEqual, Acknowledged, Entered];
     /// The checkers that detect the loss of a durable write.
-    const LOST: &[Checker] = &[Register, Durable, Acknowledged, Medium, NobodyWrote];
+    const LOST: &[Checker] = &[Register, Durable, Acknowledged, Medium, InventedData];
     let plan = Plan::new;
     match mutant {
         Mutant::SkipAttachCheck => plan(&[Fenced]),
@@ -115,11 +115,11 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::ReplyAfterLease => plan(&[ReplyUnderLease]),
         Mutant::GrantNotNoted => plan(&[Leases]).wants(&[StopGateway]),
         Mutant::NewLeaderForgets => plan(&[Leases]).wants(&[StopGateway]),
-        Mutant::TakeOverInLease => plan(&[Register]).only(&[Strand]),
-        Mutant::ReadBeforeRemoval => plan(&[Register]).scripted(World::read_without_what_a_dead_owner_wrote),
-        Mutant::ServedWithoutOne => plan(&[Register]).scripted(World::read_what_a_lost_member_lacks),
+        Mutant::TakeOverInLease => plan(&[Register]).only(&[IsolateOwner]),
+        Mutant::ReadBeforeRemoval => plan(&[Register]).scripted(World::read_without_partial_write_of_dead_owner),
+        Mutant::ServedWithoutOne => plan(&[Register]).scripted(World::read_write_that_an_unevicted_replica_lacks),
         Mutant::RemoteLeaseCutShort => plan(&[Register]).remote().scripted(World::take_over_from_a_reader),
-        Mutant::ReadAheadKeepsOldData => plan(&[Register]).remote().scripted(World::overwrite_what_was_read_ahead),
+        Mutant::ReadAheadKeepsOldData => plan(&[Register]).remote().scripted(World::overwrite_cached_block),
         Mutant::ReadJoining => plan(&[Register]),
         Mutant::WritesShareLocks => plan(DIFFER),
         Mutant::UnlockEarly => plan(DIFFER).only(&[Reset, SlowDisk]).often(),
@@ -129,25 +129,27 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::DirtyWithoutSync => plan(&[DirtyFirst]),
         Mutant::CleanAsBoolean => plan(&[CleanMeansEqual, DirtyFirst]).wants(&[Close]),
         Mutant::CleanWithoutAll => plan(&[CleanMeansEqual]),
-        Mutant::CleanUnsettled => plan(&[CleanMeansEqual]).scripted(World::clean_while_it_settles),
-        Mutant::ClearUnannounced => plan(DIFFER).only(&[OldImage, Close]),
-        Mutant::TrustOldImage => plan(DIFFER).only(&[OldImage, Close]),
+        Mutant::CleanUnsettled => plan(&[CleanMeansEqual]).scripted(World::clear_dirty_bits_during_reconciliation),
+        Mutant::ClearUnannounced => plan(DIFFER).only(&[RollBack, Close]),
+        Mutant::TrustOldImage => plan(DIFFER).only(&[RollBack, Close]),
         Mutant::EqualisedStaysDirty => plan(&[DirtyLeft]),
         Mutant::CompareSums => plan(DIFFER).wants(&[PowerCut]),
-        Mutant::ListBeforeBarrier => plan(&[Entered]).scripted(World::join_while_a_write_is_out),
+        Mutant::ListBeforeBarrier => plan(&[Entered]).scripted(World::join_with_write_in_flight),
         Mutant::JoinBeforeItCounts => plan(&[Entered]).scripted(|world| world.join_under_writes(false)),
         Mutant::JoinWithoutFlush => plan(&[Entered]).scripted(|world| world.join_under_writes(true)),
         Mutant::AbsenceForgotten => plan(DIFFER),
-        Mutant::LossUnseen => plan(DIFFER).scripted(World::come_back_with_older_files),
+        Mutant::LossUnseen => plan(DIFFER).scripted(World::return_rolled_back),
         Mutant::JoinIgnoresItsOwn => plan(DIFFER).only(&[LoseFiles, Close]),
-        Mutant::KeepTargetOfLateCopy => plan(DIFFER).scripted(World::copy_late_from_a_lost_source),
+        Mutant::KeepTargetOfLateCopy => plan(DIFFER).scripted(World::deliver_copy_after_its_source_is_lost),
         Mutant::ServeUnsettled => plan(&[Register, Medium]).wants(&[TakeOver, PowerCut]),
         Mutant::KeepRestarted => plan(&[Register, Medium]).only(&[PowerCut, KillGateway, TakeOver]).often(),
-        Mutant::GoOnWithRestarted => plan(&[Register]).only(&[Orphan]),
-        Mutant::ReleaseToOlder => plan(&[Register]).scripted(|world| world.read_what_others_have_missed(true)),
-        Mutant::LostBaseForgotten => plan(&[Register, Assertion]).scripted(World::lose_those_that_were_waited_for),
+        Mutant::GoOnWithRestarted => plan(&[Register]).only(&[TakeOverAfterPowerCut]),
+        Mutant::ReleaseToOlder => {
+            plan(&[Register]).scripted(|world| world.read_write_that_awaited_replicas_missed(true))
+        }
+        Mutant::LostBaseForgotten => plan(&[Register, Assertion]).scripted(World::lose_awaited_replicas_again),
         Mutant::AccountedUnseen => {
-            plan(&[Register, Entered]).scripted(|world| world.read_what_was_written_under_a_bad_page(true))
+            plan(&[Register, Entered]).scripted(|world| world.read_write_under_bad_map_page(true))
         }
         Mutant::StoreSetEarly => plan(&[MetadataOld]),
         Mutant::OneLeftOut => plan(&[Quiet]),
@@ -168,21 +170,21 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::ReplayNotBelieved => plan(&[PowerOn]).wants(&[PowerCutAll]),
         Mutant::KeptTooShort => plan(&[Register, Entered]).only(&[PowerCutAll]).often(),
         Mutant::LastMemberCaches => plan(&[Durable]),
-        Mutant::SumsUnchecked => plan(&[NobodyWrote]).wants(&[BitFlips]),
+        Mutant::SumsUnchecked => plan(&[InventedData]).wants(&[BitFlips]),
         Mutant::AllocatedAhead => plan(&[Allocated]),
-        Mutant::DistrustedTaken => plan(&[Register, Durable]).scripted(World::read_what_was_taken_over_as_bad),
-        Mutant::TornMapIsAllBad => plan(&[DirtyLeft, Medium]).scripted(World::tear_the_map_page_of_what_is_clean),
+        Mutant::DistrustedTaken => plan(&[Register, Durable]).scripted(World::read_blocks_marked_bad_in_a_join),
+        Mutant::TornMapIsAllBad => plan(&[DirtyLeft, Medium]).scripted(World::tear_map_page_of_clean_regions),
         Mutant::BadMapReadsAsZeroes => plan(&[Register]).only(&[PowerCut, PowerCutAll, KillGateway]).often(),
         Mutant::OldContentsTrusted => {
-            plan(&[OldContents, NobodyWrote]).scripted(World::lose_a_map_page_over_old_contents)
+            plan(&[OldContents, InventedData]).scripted(World::lose_a_map_page_over_old_contents)
         }
         Mutant::PunchBeforeMap => plan(&[OldContents]),
-        Mutant::BadMapUntold => plan(&[DirtyLeft]).scripted(World::write_under_a_bad_page),
+        Mutant::BadMapUntold => plan(&[DirtyLeft]).scripted(World::write_under_bad_map_page),
         Mutant::FirstBadCopyIsAll => plan(&[Medium]).wants(&[BitFlips]),
         Mutant::TimeoutBeforeSupply => plan(&[Quiet]).scripted(World::relay_through_a_hung_node),
         Mutant::SecondCopyWritten => plan(DIFFER).scripted(World::overwrite_before_a_second_copy),
         Mutant::FlushCountsFromHeader => plan(&[Register]).scripted(World::flush_before_a_relayed_payload),
-        Mutant::RelayedSumsRecomputed => plan(&[Acknowledged, NobodyWrote, CleanMeansEqual])
+        Mutant::RelayedSumsRecomputed => plan(&[Acknowledged, InventedData, CleanMeansEqual])
             .scripted(|world| world.write_through_a_faulty_relay(RelaySetup { corrupt: 1000, ..RelaySetup::SOUND })),
         Mutant::EarlyPayloadsUnbounded => plan(&[Bounds]).scripted(World::overflow_the_relay_buffer),
         Mutant::LostRelayUnnoticed => plan(&[Waits])

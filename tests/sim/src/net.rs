@@ -32,10 +32,10 @@ pub enum Packet {
 
 /// The two directions of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Way {
+pub enum Direction {
     /// From the side that connected.
-    Forth,
-    Back,
+    Forward,
+    Reverse,
 }
 
 #[derive(Debug, Default)]
@@ -59,16 +59,16 @@ pub struct Conn {
 }
 
 impl Conn {
-    fn pipe(&mut self, way: Way) -> &mut Pipe {
-        match way {
-            Way::Forth => &mut self.forth,
-            Way::Back => &mut self.back,
+    fn pipe(&mut self, direction: Direction) -> &mut Pipe {
+        match direction {
+            Direction::Forward => &mut self.forth,
+            Direction::Reverse => &mut self.back,
         }
     }
-    pub fn ends(&self, way: Way) -> (Party, Party) {
-        match way {
-            Way::Forth => (self.dialler, self.listener),
-            Way::Back => (self.listener, self.dialler),
+    pub fn ends(&self, direction: Direction) -> (Party, Party) {
+        match direction {
+            Direction::Forward => (self.dialler, self.listener),
+            Direction::Reverse => (self.listener, self.dialler),
         }
     }
 }
@@ -132,10 +132,10 @@ impl Net {
     }
 
     /// Sends a packet, and returns its arrival time if the connection accepts it.
-    pub fn send(&mut self, now: u64, id: u64, way: Way, packet: Packet, rng: &mut Rng) -> Option<u64> {
-        let (from, to) = self.conns.get(&id)?.ends(way);
+    pub fn send(&mut self, now: u64, id: u64, direction: Direction, packet: Packet, rng: &mut Rng) -> Option<u64> {
+        let (from, to) = self.conns.get(&id)?.ends(direction);
         let delay = self.delay(from, to, rng);
-        let pipe = self.conns.get_mut(&id)?.pipe(way);
+        let pipe = self.conns.get_mut(&id)?.pipe(direction);
         if pipe.ended {
             return None;
         }
@@ -146,14 +146,14 @@ impl Net {
     }
 
     /// The next packet, if it gets through now.
-    pub fn receive(&mut self, id: u64, way: Way) -> Option<Packet> {
+    pub fn receive(&mut self, id: u64, direction: Direction) -> Option<Packet> {
         let conn = self.conns.get_mut(&id)?;
-        let (from, to) = conn.ends(way);
+        let (from, to) = conn.ends(direction);
         if self.cuts.contains_key(&(from, to)) {
             return None;
         }
         let conn = self.conns.get_mut(&id)?;
-        let pipe = conn.pipe(way);
+        let pipe = conn.pipe(direction);
         let packet = pipe.queue.pop_front();
         let deaf = pipe.deaf;
         if conn.forth.ended && conn.back.ended && conn.forth.queue.is_empty() && conn.back.queue.is_empty() {
@@ -163,42 +163,45 @@ impl Net {
     }
 
     /// Closes one end. Its packets in transit still arrive, unless `reset` truncates them.
-    pub fn close(&mut self, now: u64, id: u64, way_out: Way, reset: bool, rng: &mut Rng) -> Option<u64> {
+    pub fn close(&mut self, now: u64, id: u64, outgoing: Direction, reset: bool, rng: &mut Rng) -> Option<u64> {
         let conn = self.conns.get_mut(&id)?;
-        let way_in = if way_out == Way::Forth { Way::Back } else { Way::Forth };
-        conn.pipe(way_in).deaf = true;
-        let out = conn.pipe(way_out);
+        let incoming = if outgoing == Direction::Forward { Direction::Reverse } else { Direction::Forward };
+        conn.pipe(incoming).deaf = true;
+        let out = conn.pipe(outgoing);
         if reset && !out.ended {
             let keep = rng.below(out.queue.len() as u64 + 1) as usize;
             out.queue.truncate(keep);
         }
-        self.send(now, id, way_out, Packet::End, rng)
+        self.send(now, id, outgoing, Packet::End, rng)
     }
 
     /// One end loses power, without notifying the other.
     pub fn fall_silent(&mut self, id: u64, party: Party) {
         if let Some(conn) = self.conns.get_mut(&id) {
-            let (way_out, way_in) =
-                if conn.dialler == party { (Way::Forth, Way::Back) } else { (Way::Back, Way::Forth) };
-            conn.pipe(way_in).deaf = true;
-            conn.pipe(way_out).ended = true;
+            let (outgoing, incoming) = if conn.dialler == party {
+                (Direction::Forward, Direction::Reverse)
+            } else {
+                (Direction::Reverse, Direction::Forward)
+            };
+            conn.pipe(incoming).deaf = true;
+            conn.pipe(outgoing).ended = true;
         }
     }
 
     /// A rebooted host resets the connections that it no longer knows.
-    pub fn refuse_stale(&mut self, now: u64, party: Party, rng: &mut Rng) -> Vec<(u64, Way, u64)> {
+    pub fn refuse_stale(&mut self, now: u64, party: Party, rng: &mut Rng) -> Vec<(u64, Direction, u64)> {
         let mut due = Vec::new();
         for (id, conn) in &mut self.conns {
-            let way = match party {
-                p if conn.dialler == p => Way::Forth,
-                p if conn.listener == p => Way::Back,
+            let direction = match party {
+                p if conn.dialler == p => Direction::Forward,
+                p if conn.listener == p => Direction::Reverse,
                 _ => continue,
             };
-            let pipe = conn.pipe(way);
+            let pipe = conn.pipe(direction);
             if pipe.ended && !matches!(pipe.queue.back(), Some(Packet::End)) {
                 pipe.queue.push_back(Packet::End);
                 pipe.last_at = pipe.last_at.max(now + rng.between(100, 2_000));
-                due.push((*id, way, pipe.last_at));
+                due.push((*id, direction, pipe.last_at));
             }
         }
         due
@@ -210,22 +213,25 @@ impl Net {
     }
 
     /// The connection ends that `party` holds.
-    pub fn of(&self, party: Party) -> Vec<(u64, Way)> {
+    pub fn of(&self, party: Party) -> Vec<(u64, Direction)> {
         self.conns
             .iter()
             .filter_map(|(id, conn)| match party {
-                p if conn.dialler == p => Some((*id, Way::Forth)),
-                p if conn.listener == p => Some((*id, Way::Back)),
+                p if conn.dialler == p => Some((*id, Direction::Forward)),
+                p if conn.listener == p => Some((*id, Direction::Reverse)),
                 _ => None,
             })
             .collect()
     }
 
     /// The queued packets as (connection, direction, count), for delivery after a cut heals.
-    pub fn waiting(&self) -> Vec<(u64, Way, usize)> {
+    pub fn waiting(&self) -> Vec<(u64, Direction, usize)> {
         let mut all = Vec::new();
         for (id, conn) in &self.conns {
-            all.extend([(*id, Way::Forth, conn.forth.queue.len()), (*id, Way::Back, conn.back.queue.len())]);
+            all.extend([
+                (*id, Direction::Forward, conn.forth.queue.len()),
+                (*id, Direction::Reverse, conn.back.queue.len()),
+            ]);
         }
         all.retain(|(_, _, n)| *n > 0);
         all

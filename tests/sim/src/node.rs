@@ -29,8 +29,8 @@ use uuid::Uuid;
 use super::checker::Checker;
 use super::disk::{Changed, Disk, DiskFaults, LOG_PAGES};
 use super::event::Event;
-use super::invariants::Watched;
-use super::net::{Packet, Party, Way};
+use super::invariants::Observed;
+use super::net::{Direction, Packet, Party};
 use super::resize::Growth;
 use super::voter::control_addr;
 use super::world::{MS, SECOND, World, cluster_id};
@@ -130,7 +130,7 @@ pub struct Replica {
     pub boot: u32,
     pub is_open: bool,
     /// Counts the events that ended a page-cache generation. See `node::store::era`.
-    pub era: u64,
+    pub cache_generation: u64,
     /// It was added to an existing mirror.
     is_added: bool,
     /// How to create the replica if its files turn out to be empty.
@@ -139,10 +139,10 @@ pub struct Replica {
     retry_at: u64,
     /// The replica was deleted because of its tombstone.
     pub gone: bool,
-    pub watched: Watched,
+    pub observed: Observed,
     pub growth: Growth,
     /// A backup of its files, for the fault that restores a stale replica.
-    pub image: Option<(Disk, Watched)>,
+    pub image: Option<(Disk, Observed)>,
 }
 
 impl Replica {
@@ -207,8 +207,8 @@ pub(super) fn node_of(addr: &str) -> usize {
 impl World {
     /// Starts a node's process: first its raft member, then its replicas as the metadata becomes known.
     pub fn start_node(&mut self, node: usize) {
-        for (conn, way, at) in self.net.refuse_stale(self.time.now(), Party::Node(node), &mut self.rng) {
-            self.time.schedule(at, Event::Deliver { conn, way });
+        for (conn, direction, at) in self.net.refuse_stale(self.time.now(), Party::Node(node), &mut self.rng) {
+            self.time.schedule(at, Event::Deliver { conn, direction });
         }
         let incarnation = self.rng.next();
         let n = &mut self.nodes[node];
@@ -241,7 +241,7 @@ impl World {
         n.copies.clear();
         (n.wish, n.asked) = (None, None);
         if power {
-            self.lose_trust();
+            self.allow_losses();
             self.nodes[node].boots += 1;
         }
         for replica in self.replicas_of(node) {
@@ -250,12 +250,12 @@ impl World {
                 self.lose_cache(replica);
             }
         }
-        for (conn, way) in self.net.of(Party::Node(node)) {
+        for (conn, direction) in self.net.of(Party::Node(node)) {
             if power {
                 self.net.fall_silent(conn, Party::Node(node));
             } else {
                 let reset = self.rng.chance(500);
-                self.close(conn, way, reset);
+                self.close(conn, direction, reset);
             }
         }
     }
@@ -279,24 +279,24 @@ impl World {
     }
 
     fn lose_cache(&mut self, replica: usize) {
-        self.lose_trust();
+        self.allow_losses();
         let now = self.time.moment();
         let r = &mut self.replicas[replica];
         r.disk.lose_cache(&mut self.rng);
-        r.watched.lost_at = now;
-        self.disk_moved(replica);
+        r.observed.lost_at = now;
+        self.note_dirty_bitmap(replica);
         self.check_allocated(replica);
         self.check_old_contents(replica);
         self.cache_lost(replica);
     }
 
     /// Ends the replica's page-cache generation, as after a failed sync.
-    fn end_era(&mut self, replica: usize) {
-        self.lose_trust();
+    fn end_cache_generation(&mut self, replica: usize) {
+        self.allow_losses();
         let now = self.time.moment();
         let r = &mut self.replicas[replica];
-        r.era += 1;
-        r.watched.lost_at = now;
+        r.cache_generation += 1;
+        r.observed.lost_at = now;
         self.cache_lost(replica);
     }
 
@@ -343,7 +343,7 @@ impl World {
             match placed.wish {
                 ReplicaWish::Keep { created } => {
                     let placed = if created { placed } else { node::control::resize::as_stored(&view, &placed) };
-                    let at = self.enlist(node, &placed);
+                    let at = self.register_replica(node, &placed);
                     let r = &mut self.replicas[at];
                     r.growth.placed = placed.size / BLOCK_SIZE;
                     // A replica is not opened while the node's metadata is older than its size.
@@ -385,7 +385,7 @@ impl World {
     }
 
     /// Returns the simulator's index for a replica placed on this node, registering it if necessary.
-    fn enlist(&mut self, node: usize, placed: &ReplicaAssignment) -> usize {
+    fn register_replica(&mut self, node: usize, placed: &ReplicaAssignment) -> usize {
         if let Some(at) = self.replicas.index_of(&placed.replica) {
             return at;
         }
@@ -409,12 +409,12 @@ impl World {
             core: None,
             boot: 0,
             is_open: false,
-            era: 0,
+            cache_generation: 0,
             is_added: placed.is_added,
             unmade: None,
             retry_at: 0,
             gone: false,
-            watched: Watched::new(&layout),
+            observed: Observed::new(&layout),
             growth: Growth::default(),
             image: None,
         })
@@ -457,9 +457,9 @@ impl World {
             Format::V4(_) => r.disk.format_container(Format::V4(Uuid::from_u64_pair(self.rng.next(), 1))),
             Format::V5(_) => r.disk.format_container(Format::V5(Uuid::from_u64_pair(self.rng.next(), 1))),
         }
-        let (lost_at, lacks) = (r.watched.lost_at, r.watched.lacks);
-        r.watched = Watched::new(&r.layout);
-        (r.watched.lost_at, r.watched.lacks) = (lost_at, lacks);
+        let (lost_at, lacks) = (r.observed.lost_at, r.observed.lacks);
+        r.observed = Observed::new(&r.layout);
+        (r.observed.lost_at, r.observed.lacks) = (lost_at, lacks);
         self.open_core(replica, Some(create));
     }
 
@@ -478,15 +478,15 @@ impl World {
 
     /// Deletes a replica's files while its node is down.
     pub fn lose_files(&mut self, replica: usize) {
-        self.lose_trust();
+        self.allow_losses();
         self.log(|| format!("replica {replica} has lost its files"));
         let now = self.time.moment();
         let r = &mut self.replicas[replica];
         assert!(r.core.is_none(), "files are lost under a running process");
         r.files = false;
         r.disk.replace(Disk::new(&r.layout).with_format(r.disk.format));
-        r.watched = Watched::new(&r.layout);
-        r.watched.lost_at = now;
+        r.observed = Observed::new(&r.layout);
+        r.observed.lost_at = now;
         self.cache_lost(replica);
     }
 
@@ -499,7 +499,7 @@ impl World {
             ids: ReplicaIds { cluster: cluster_id(), volume: r.volume, mirror: r.mirror_id, replica: r.id },
             blocks: r.blocks,
             incarnation: Incarnation(n.incarnation),
-            era: (u128::from(n.boots + 1) << 64 | u128::from(r.era)).to_le_bytes(),
+            era: (u128::from(n.boots + 1) << 64 | u128::from(r.cache_generation)).to_le_bytes(),
             map_cache_pages: CACHE_PAGES,
         };
         let lengths = FileLengths { data: r.disk.data.bytes(), meta: r.disk.meta.bytes() };
@@ -555,12 +555,12 @@ impl World {
         let (result, changed) = r.disk.end(op, &mut self.rng);
         self.log(|| format!("  replica {replica} disk {} {}", op.0, if result.is_ok() { "done" } else { "FAILED" }));
         if let (Err(_), Some((FileKind::Data, pages))) = (&result, &touched) {
-            self.distrust(replica, pages.clone());
+            self.mark_damaged(replica, pages.clone());
         }
         self.disk_changed(replica, changed);
         if syncs {
-            self.disk_moved(replica);
-            self.disk_betrays(replica);
+            self.note_dirty_bitmap(replica);
+            self.note_corruption(replica);
             self.check_allocated(replica);
             self.check_old_contents(replica);
         }
@@ -593,7 +593,7 @@ impl World {
                     });
                     match &reply {
                         Reply::Failed { code: Code::WriteFailed | Code::NoSpace, .. } => {
-                            self.replicas[replica].watched.refused_at = self.time.moment();
+                            self.replicas[replica].observed.refused_at = self.time.moment();
                         }
                         Reply::Failed { .. } => {}
                         _ => self.check_fenced(replica, attach),
@@ -613,7 +613,7 @@ impl World {
                 Output::Opened(report) => {
                     self.replicas[replica].is_open = true;
                     self.log(|| format!("replica {replica} open: {report:?}"));
-                    self.disk_moved(replica);
+                    self.note_dirty_bitmap(replica);
                     self.replica_opened(replica);
                     let process = self.nodes[node].process;
                     self.after(MS, Event::Agent { node, process });
@@ -623,7 +623,7 @@ impl World {
                     self.end_core(replica);
                     self.replicas[replica].retry_at = self.time.now() + REOPEN;
                     if matches!(error, OpenError::Disk { .. }) {
-                        self.end_era(replica);
+                        self.end_cache_generation(replica);
                     }
                     match self.replicas[replica].unmade {
                         Some(create) if is_unmade(&error) => return self.make_files(replica, create),
@@ -635,10 +635,10 @@ impl World {
                 Output::Faulted(reason) => {
                     self.log(|| format!("replica {replica} faulted: {reason}"));
                     let boot = self.replicas[replica].boot;
-                    self.end_era(replica);
+                    self.end_cache_generation(replica);
                     self.after(REOPEN, Event::ReplicaOpens { replica, boot });
                 }
-                Output::EraOver => self.end_era(replica),
+                Output::EraOver => self.end_cache_generation(replica),
                 Output::Notice(notice) => {
                     self.log(|| format!("  replica {replica} {notice:?}"));
                     if let Notice::ReadFailed { block } = notice {
@@ -655,7 +655,7 @@ impl World {
     pub(super) fn answer_frame(&mut self, conn: u64, channel: u32, tag: u64, attach: AttachId, reply: &Reply) {
         let encoded = reply.encode(channel, attach, tag);
         self.fold(&encoded.head);
-        self.send(conn, Way::Back, Packet::Frame(encoded.head, encoded.payload));
+        self.send(conn, Direction::Reverse, Packet::Frame(encoded.head, encoded.payload));
     }
 
     fn begin_disk(&mut self, replica: usize, op: OpId, io: DiskIo) {
@@ -671,17 +671,17 @@ impl World {
 
     // ---- connections ----------------------------------------------------------------------------------------
 
-    pub(super) fn node_receives(&mut self, node: usize, conn: u64, way: Way, packet: Packet) {
+    pub(super) fn node_receives(&mut self, node: usize, conn: u64, direction: Direction, packet: Packet) {
         if self.nodes[node].is_down() {
             return;
         }
-        match (way, packet) {
-            (Way::Forth, Packet::Frame(head, payload)) => self.requested(node, conn, &head, payload),
-            (Way::Forth, Packet::End) => {
-                self.close(conn, Way::Back, false);
-                self.serves_no_more(node, conn);
+        match (direction, packet) {
+            (Direction::Forward, Packet::Frame(head, payload)) => self.requested(node, conn, &head, payload),
+            (Direction::Forward, Packet::End) => {
+                self.close(conn, Direction::Reverse, false);
+                self.drop_connection(node, conn);
             }
-            (Way::Back, Packet::Frame(head, payload)) => {
+            (Direction::Reverse, Packet::Frame(head, payload)) => {
                 let header = decode_header(&head);
                 let reply = Reply::decode(&header, &head[HEADER_LEN..], payload).expect("our own frame");
                 // Tag 0 belongs to the handshake.
@@ -693,8 +693,8 @@ impl World {
                 };
                 self.copy_ended(copy, result);
             }
-            (Way::Back, Packet::End) => {
-                self.close(conn, Way::Forth, false);
+            (Direction::Reverse, Packet::End) => {
+                self.close(conn, Direction::Forward, false);
                 let peers = &mut self.nodes[node].peers;
                 let gone = peers.iter().find(|(_, p)| matches!(p, Peer::Up(c) if *c == conn)).map(|(key, _)| *key);
                 if let Some((peer, volume)) = gone {
@@ -718,7 +718,7 @@ impl World {
     }
 
     /// Closes the node's end of an accepted connection.
-    pub(super) fn serves_no_more(&mut self, node: usize, conn: u64) {
+    pub(super) fn drop_connection(&mut self, node: usize, conn: u64) {
         let Some(served) = self.nodes[node].served.remove(&conn) else { return };
         for replica in served.channels.into_values() {
             self.replica_step(replica, Input::ConnectionLost { conn: ConnId(conn) });
@@ -757,7 +757,7 @@ impl World {
         if let (Ok(replica), Request::Restamp { block, .. }) = (&found, &request) {
             // This also accepts corruption that occurred after the block was hashed.
             let region = RegionIndex((block.0 / REGION_BLOCKS) as u32);
-            self.restamped(volume, self.replicas[*replica].mirror, region);
+            self.on_checksum_recomputed(volume, self.replicas[*replica].mirror, region);
         }
         let found = found.and_then(|r| match self.replicas[r].core {
             Some(_) => Ok(r),
@@ -850,7 +850,7 @@ impl World {
         let encoded = copy.request.encode(0, copy.attach, tag);
         let process = n.process;
         self.fold(&encoded.head);
-        self.send(conn, Way::Forth, Packet::Frame(encoded.head, encoded.payload));
+        self.send(conn, Direction::Forward, Packet::Frame(encoded.head, encoded.payload));
         let delay = self.bottlenecks.time_copy(self.time.now(), conn, node, tag).unwrap_or(COPY_TIMEOUT);
         self.after(delay, Event::CopyLate { node, process, tag });
     }
@@ -865,16 +865,16 @@ impl World {
         }
         let conn = self.net.connect(Party::Node(node), Party::Node(peer));
         self.nodes[node].peers.insert((peer, volume), Peer::Up(conn));
-        self.greet(conn, PeerRole::Node, volume);
+        self.send_handshake(conn, PeerRole::Node, volume);
         for tag in waiting {
             self.send_copy(node, conn, tag);
         }
     }
 
-    pub(super) fn greet(&mut self, conn: u64, role: PeerRole, volume: VolumeId) {
+    pub(super) fn send_handshake(&mut self, conn: u64, role: PeerRole, volume: VolumeId) {
         let hello = Request::Hello { role, cluster: cluster_id(), volume, name: "sim".to_owned() };
         let encoded = hello.encode(0, AttachId::default(), 0);
-        self.send(conn, Way::Forth, Packet::Frame(encoded.head, encoded.payload));
+        self.send(conn, Direction::Forward, Packet::Frame(encoded.head, encoded.payload));
     }
 
     /// Handles a copy timeout by abandoning the connection. The copies sent on it are no longer awaited, but may still
@@ -898,7 +898,7 @@ impl World {
         self.counters.late_copies += 1;
         self.log(|| format!("  node {node}: copy {tag} is late"));
         if let Some(Peer::Up(conn)) = self.nodes[node].peers.remove(&(peer, volume)) {
-            self.close(conn, Way::Forth, false);
+            self.close(conn, Direction::Forward, false);
         }
         self.copies_failed(node, peer, volume);
     }

@@ -5,10 +5,10 @@ use node::control::core::{Reply, Request};
 use node::metadata::Command;
 use proto::cluster::{Refusal, SessionState, VolumeSpec, VolumeState};
 
-use super::ask::{Contact, OPERATOR_TICK, Purpose};
 use super::event::Event;
 use super::gateway::Gateway;
 use super::net::Party;
+use super::rpc::{Contact, OPERATOR_TICK, Purpose};
 use super::world::{SECOND, World};
 
 /// Delay before retrying a refused command.
@@ -58,9 +58,9 @@ impl World {
         if let Some(request) = self.member_change().or_else(|| self.replica_move()) {
             return self.order(request);
         }
-        let since = self.truth.applied;
-        let Some(volume) = self.truth.living().cloned() else {
-            if self.truth.pools < self.setup.nodes || self.truth.gateways < self.gateways.len() {
+        let since = self.committed.applied;
+        let Some(volume) = self.committed.living().cloned() else {
+            if self.committed.pools < self.setup.nodes || self.committed.gateways < self.gateways.len() {
                 return;
             }
             self.operator.deleting = false;
@@ -126,7 +126,7 @@ impl World {
 
     fn order(&mut self, request: Request) {
         self.operator.asking = true;
-        self.ask(Party::Operator, Purpose::Operator, request);
+        self.call(Party::Operator, Purpose::Operator, request);
     }
 
     pub(super) fn operator_answered(&mut self, answer: Result<Reply, Refusal>) {
@@ -164,6 +164,6 @@ impl World {
     }
 
     pub fn is_recreated(&self) -> bool {
-        !self.operator.recreate && self.truth.living().is_some_and(|v| v.state == VolumeState::Ready)
+        !self.operator.recreate && self.committed.living().is_some_and(|v| v.state == VolumeState::Ready)
     }
 }

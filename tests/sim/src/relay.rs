@@ -152,17 +152,17 @@ impl World {
         let setup = self.setup.relay.filter(|_| !self.injector.has_healed()).unwrap_or(RelaySetup::SOUND);
         let node = node_of(&to.addr);
         self.relays.forwarded += 1;
-        if self.befalls("relay lost", setup.lost) || self.net.is_cut(Party::Node(from), Party::Node(node)) {
+        if self.draw_relay_fault("relay lost", setup.lost) || self.net.is_cut(Party::Node(from), Party::Node(node)) {
             return;
         }
-        if self.befalls("relay corrupt", setup.corrupt) {
+        if self.draw_relay_fault("relay corrupt", setup.corrupt) {
             let mut bytes = data.to_vec();
             bytes[self.rng.below(data.len() as u64) as usize] ^= 1;
             data = bytes.into();
         }
         let frame = Request::Payload { replica: to.replica, data, forward: Vec::new() }.encode(0, to.attach, to.tag);
-        let first_is_late = self.befalls("relay late", setup.late);
-        let second = self.befalls("relay duplicated", setup.duplicated).then_some(true);
+        let first_is_late = self.draw_relay_fault("relay late", setup.late);
+        let second = self.draw_relay_fault("relay duplicated", setup.duplicated).then_some(true);
         for (copy, is_late) in (0..).zip([Some(first_is_late), second].into_iter().flatten()) {
             let late = if is_late { self.rng.between(setup.late_micros.0, setup.late_micros.1) } else { 0 };
             let delay = late + self.net.delay(Party::Node(from), Party::Node(node), &mut self.rng);
@@ -172,7 +172,7 @@ impl World {
         }
     }
 
-    fn befalls(&mut self, fault: &'static str, rate: u64) -> bool {
+    fn draw_relay_fault(&mut self, fault: &'static str, rate: u64) -> bool {
         let happens = self.rng.chance(rate);
         if happens {
             self.counters.fault(fault);
@@ -215,7 +215,7 @@ impl World {
         self.write(0, 0, 0, 192, false);
         self.answered_with_evictions(0);
         self.read(0, 0, 0, 192);
-        self.answered();
+        self.await_replies();
     }
 
     /// The relay neither forwards nor answers. Only its own replica may time out.
@@ -234,7 +234,7 @@ impl World {
         self.cut(Party::Gateway(0), Party::Node(2));
         self.write(0, 0, 0, 128, false);
         self.run_for(100 * MS);
-        self.join_up(Party::Gateway(0), Party::Node(2));
+        self.reconnect(Party::Gateway(0), Party::Node(2));
         self.answered_with_evictions(0);
     }
 
@@ -242,15 +242,15 @@ impl World {
     pub fn overwrite_before_a_second_copy(&mut self) {
         self.open_relayed(RelaySetup { duplicated: 1000, late_micros: (SECOND, 2 * SECOND), ..RelaySetup::SOUND });
         self.write(0, 0, 0, 8, false);
-        self.answered();
+        self.await_replies();
         self.setup.relay = Some(RelaySetup::SOUND);
         self.write(0, 0, 0, 8, false);
-        self.answered();
+        self.await_replies();
         self.run_for(3 * SECOND);
         // The region needs a flush after any stray write, or it would never be compared as clean.
         self.write(0, 0, 16, 1, false);
-        self.answered();
-        self.until("nothing is dirty", |w| w.is_in_order());
+        self.await_replies();
+        self.until("nothing is dirty", |w| w.is_clean());
         self.check_equal();
     }
 
@@ -258,15 +258,15 @@ impl World {
     pub fn flush_before_a_relayed_payload(&mut self) {
         self.open_relayed(RelaySetup::SOUND);
         self.write(0, 0, 128, 64, true);
-        self.answered();
+        self.await_replies();
         self.setup.relay = Some(RelaySetup { late: 1000, late_micros: (400 * MS, 401 * MS), ..RelaySetup::SOUND });
         self.write(0, 0, 128, 64, false);
         self.run_for(50 * MS);
         self.flush(1, 0);
-        self.answered();
+        self.await_replies();
         (0..3).for_each(|node| self.kill_node(node, true));
         (0..3).for_each(|node| self.start_node(node));
         self.read(0, 0, 128, 64);
-        self.answered();
+        self.await_replies();
     }
 }

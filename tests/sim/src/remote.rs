@@ -9,12 +9,12 @@ impl Setup {
     /// Makes gateway 0 remote. Its long lease delays take-overs beyond the deadlines of `liveness`.
     #[must_use]
     pub fn with_remote_gateway(self) -> Self {
-        Self { remote: true, patient: false, ..self }
+        Self { remote: true, single_faults: false, ..self }
     }
 
     /// Uses a random stream of its own.
     pub(super) fn sometimes_remote(self) -> Self {
-        if !self.patient && Rng::new(self.seed ^ 0x4e3u64 << 32).chance(150) {
+        if !self.single_faults && Rng::new(self.seed ^ 0x4e3u64 << 32).chance(150) {
             self.with_remote_gateway()
         } else {
             self
@@ -27,21 +27,21 @@ impl World {
     pub fn start_reading_ahead(&mut self) {
         self.open();
         self.write(0, 0, 0, 200, true);
-        self.until("nothing is dirty", |w| w.idle() && w.is_in_order());
+        self.until("nothing is dirty", |w| w.idle() && w.is_clean());
         for block in [0, 16] {
             self.read(0, 0, block, 16);
-            self.answered();
+            self.await_replies();
         }
         self.run_for(SECOND / 2);
     }
 
     /// Overwrites a block that was read ahead, and reads it.
-    pub fn overwrite_what_was_read_ahead(&mut self) {
+    pub fn overwrite_cached_block(&mut self) {
         self.start_reading_ahead();
         self.write(0, 0, 40, 1, false);
-        self.answered();
+        self.await_replies();
         self.read(0, 0, 32, 16);
-        self.answered();
+        self.await_replies();
     }
 
     /// Gateway 1 takes over and writes as early as it can. Gateway 0 does not learn of it, and reads from its cache.
@@ -52,7 +52,7 @@ impl World {
         self.want_on(1, true);
         self.until("the other gateway has opened the volume", |w| w.takes_requests(1));
         self.write(1, 1, 40, 1, false);
-        self.answered();
+        self.await_replies();
         if self.takes_requests(0) {
             self.read(0, 0, 32, 16);
         }

@@ -71,7 +71,7 @@ impl World {
         self.operator.resize_at = self.time.now() + self.rng.between(100 * MS, 2 * AGAIN);
         let down = (0..self.nodes.len()).filter(|node| self.nodes[*node].is_down());
         let absent = down.map(|node| NodeId(node as u64 + 1)).collect();
-        let request = self.new_request(self.truth.applied);
+        let request = self.new_request(self.committed.applied);
         Some(Request::Lead(request, Command::Resize(ResizeCommand::Request { volume: volume.id, size, absent })))
     }
 
@@ -171,8 +171,8 @@ impl World {
         self.set_size(replica, blocks);
         let r = &mut self.replicas[replica];
         r.disk.store_superblocks(Superblock { generation: old.generation + 1, blocks, ..old }.encode());
-        r.watched.old |= std::mem::take(&mut r.growth.is_behind);
-        self.disk_moved(replica);
+        r.observed.old |= std::mem::take(&mut r.growth.is_behind);
+        self.note_dirty_bitmap(replica);
     }
 
     /// Gives a replica's disk another size, without changing its superblocks.
@@ -181,7 +181,7 @@ impl World {
         (r.blocks, r.layout) = (blocks, Layout::new(blocks));
         r.growth.storage = r.growth.storage.max(blocks);
         r.disk.resize(&r.layout);
-        r.watched.resize(&r.layout);
+        r.observed.resize(&r.layout);
     }
 
     /// A replica's files were recreated or restored, at whatever size they now have.
@@ -198,7 +198,7 @@ impl World {
         let volume = self.volume(id);
         let mut replicas =
             self.replicas.iter().filter(|r| r.volume == id && volume.mirrors[r.mirror].replicas.contains(&r.id));
-        self.truth.volumes.get(&id).is_some_and(|v| v.resize.target.is_none())
+        self.committed.volumes.get(&id).is_some_and(|v| v.resize.target.is_none())
             && self.gateways.iter().filter_map(|g| g.session(id)).all(|session| session.blocks == volume.blocks)
             && replicas.all(|r| r.blocks == volume.mirrors[r.mirror].blocks)
     }

@@ -62,8 +62,8 @@ pub fn run_seed(setup: Setup) -> Result<Outcome, Box<Failure>> {
         if !world.setup.faults_at_once && !world.run_until(READY_WITHIN, |w| w.is_ready()) {
             return world.fail(Checker::Waits, "no volume is ready although nothing has failed".to_owned());
         }
-        if world.setup.patient {
-            return world.suffer_patiently(FAULTS_FOR);
+        if world.setup.single_faults {
+            return world.inject_single_faults(FAULTS_FOR);
         }
         world.start_faults();
         world.run_until(FAULTS_FOR, |w| w.spent());
@@ -137,9 +137,9 @@ impl World {
         }
         self.work.set_paused(true);
         self.write_damaged_again();
-        if !self.run_until(EQUAL_WITHIN, World::is_in_order) {
+        if !self.run_until(EQUAL_WITHIN, World::is_clean) {
             let all_in = self
-                .truth
+                .committed
                 .living()
                 .is_some_and(|v| v.mirrors.iter().all(|m| m.in_sync.members.len() == m.replicas.len()));
             let checker = if all_in && self.replicas_are_in_place() { Checker::DirtyLeft } else { Checker::Waits };
@@ -158,7 +158,7 @@ impl World {
         if self.blocked_on().is_empty() {
             return;
         }
-        if self.setup.patient {
+        if self.setup.single_faults {
             // After single faults, the returning replicas always have the data that blocked regions need.
             return self.fail(Checker::Waits, "a mirror waits for an operator though everything is back".to_owned());
         }
@@ -171,7 +171,7 @@ impl World {
             return;
         }
         let wrong = self.volumes.iter().enumerate().find_map(|(i, v)| v.check_history().err().map(|why| (i, why)));
-        self.counters.given_up = self.volumes.iter().map(|v| v.history.given_up() as u64).sum();
+        self.counters.unchecked = self.volumes.iter().map(|v| v.history.given_up() as u64).sum();
         self.counters.terms =
             self.members.iter().filter_map(|m| m.core.as_ref()).map(|c| c.raft().term()).max().unwrap_or(0);
         if let Some((volume, why)) = wrong {
@@ -181,13 +181,13 @@ impl World {
 
     /// There is a volume, and it can be opened.
     pub fn is_ready(&self) -> bool {
-        self.truth.living().is_some_and(|v| v.state == VolumeState::Ready && self.current().id == v.id)
+        self.committed.living().is_some_and(|v| v.state == VolumeState::Ready && self.current().id == v.id)
     }
 
     /// A block with no good copy stays bad until it is rewritten (R10), and blocks joins until then.
     fn write_damaged_again(&mut self) {
         let knows_size = |w: &mut World| {
-            let is_settled = w.truth.living().is_some_and(|v| v.resize.target.is_none());
+            let is_settled = w.committed.living().is_some_and(|v| v.resize.target.is_none());
             is_settled && w.owner().is_some_and(|owner| w.blocks_at(owner) == w.current().blocks)
         };
         if self.setup.resizes && !self.run_until(ANSWERED_WITHIN, knows_size) {
@@ -225,7 +225,7 @@ impl World {
             return false;
         }
         let Some(session) = self.owner().and_then(|g| self.session(g)) else { return false };
-        let epoch = self.truth.volumes.get(&session.volume).map(|v| v.session.epoch);
+        let epoch = self.committed.volumes.get(&session.volume).map(|v| v.session.epoch);
         epoch == Some(session.epoch) && session.is_serving()
     }
 
@@ -236,7 +236,7 @@ impl World {
     }
 
     /// Every replica is in sync, nothing is dirty and nothing is in progress.
-    pub fn is_in_order(&mut self) -> bool {
+    pub fn is_clean(&mut self) -> bool {
         let Some(session) = self.owner().and_then(|g| self.session(g)) else { return false };
         if !self.has_its_size(session.volume) {
             return false;
@@ -304,7 +304,7 @@ impl World {
             });
             lines.push(format!("member {i}: {}", core.as_deref().unwrap_or("down")));
         }
-        for v in self.truth.volumes.values() {
+        for v in self.committed.volumes.values() {
             lines.push(format!("volume {}: {}, {:?}, export {:?}", v.id, v.state, v.session, v.export));
             lines.extend(v.mirrors.iter().map(|m| format!("  mirror {}: {:?}, {:?}", m.id, m.in_sync, m.healing)));
         }

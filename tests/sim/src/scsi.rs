@@ -21,12 +21,12 @@ use proto::cluster::{NexusId, Refusal, ReservationTable, ReservationType, UnitRe
 use proto::id::{Epoch, VolumeId};
 use proto::limits::BLOCK_SIZE;
 
-use super::ask::Purpose;
 use super::checker::Checker;
 use super::event::Event;
 use super::history::{BLOCK_SECTORS, Value, bytes_of};
 use super::net::Party;
 use super::rng::Rng;
+use super::rpc::Purpose;
 use super::setup::Setup;
 use super::world::{MS, World};
 
@@ -155,9 +155,9 @@ impl Setup {
         Self { reservations: true, ..self }
     }
 
-    /// Adds them to some seeds. A patient run has none, because it times every request.
+    /// Adds them to some seeds. A run with single faults has none, because it times every request.
     pub(super) fn sometimes_reserved(self) -> Self {
-        Self { reservations: !self.patient && Rng::new(self.seed ^ 0x5c5u64 << 32).chance(400), ..self }
+        Self { reservations: !self.single_faults && Rng::new(self.seed ^ 0x5c5u64 << 32).chance(400), ..self }
     }
 }
 
@@ -403,7 +403,7 @@ impl World {
         let (gateway, record) = (unit.gateway, unit.storing.clone().expect("a record is being stored"));
         let request = self.new_request(self.gateways[gateway].contact.revision);
         let command = RaftCommand::Reservations(ReservationsCommand::Store { volume, epoch, record });
-        self.ask(Party::Gateway(gateway), Purpose::Store { volume, epoch }, ControlRequest::Lead(request, command));
+        self.call(Party::Gateway(gateway), Purpose::Store { volume, epoch }, ControlRequest::Lead(request, command));
     }
 
     pub(super) fn store_answered(&mut self, session: SessionId, answer: Result<ControlReply, Refusal>) {
@@ -460,7 +460,7 @@ impl World {
                 known.generation = known.generation.max(unit.record.reservations.generation);
                 known.raises += u32::from(action > 2);
                 let committed =
-                    self.truth.volumes.get(&volume).map(|it| it.options.scsi.record.reservations.generation);
+                    self.committed.volumes.get(&volume).map(|it| it.options.scsi.record.reservations.generation);
                 if committed.is_some_and(|generation| generation < known.raises) {
                     self.fail(Checker::Reservations, format!("host {host} gets an answer before raft has its change"));
                 } else if matches!(action, 4 | 5) {

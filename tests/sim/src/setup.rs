@@ -36,7 +36,7 @@ pub struct Setup {
     /// Replicas move; see `healing`.
     pub moves: bool,
     /// Inject one fault at a time, and require full recovery before the next; see `liveness`.
-    pub patient: bool,
+    pub single_faults: bool,
     /// The volume has two gateways; see `pair`.
     pub pair: bool,
     /// The operator grows the volume; see `resize`.
@@ -85,9 +85,9 @@ impl Setup {
         let mut rng = Rng::new(seed ^ 0x4a7u64 << 32);
         let all = (1 << setup.nodes) - 1;
         let setup = Self { layout_4_nodes: if rng.chance(350) { all } else { 1 + rng.below(all - 1) }, ..setup };
-        if !setup.patient && rng.chance(200) {
+        if !setup.single_faults && rng.chance(200) {
             setup.with_changing_members()
-        } else if !setup.patient && rng.chance(500) {
+        } else if !setup.single_faults && rng.chance(500) {
             setup.with_moving_replicas()
         } else {
             setup
@@ -150,7 +150,7 @@ impl Setup {
             fault_every: rng.pick(&[300 * MS, SECOND, 4 * SECOND]),
             faults_at_once: rng.chance(150),
             moves: false,
-            patient: false,
+            single_faults: false,
             pair: false,
             resizes: false,
             reservations: false,
@@ -172,10 +172,10 @@ impl Setup {
     fn more(mut self) -> Self {
         let mut rng = Rng::new(self.seed ^ 0x9a7u64 << 32);
         self.bursts = rng.chance(200);
-        self.patient = rng.chance(350);
+        self.single_faults = rng.chance(350);
         let rare = Fault::RARE.into_iter().filter(|_| rng.chance(80));
         self.faults.extend(rare);
-        if self.patient {
+        if self.single_faults {
             self.faults_at_once = false;
             // Each rare fault gets three times the usual weight.
             let rare = [Fault::RARE; 3].into_iter().flatten();
@@ -205,7 +205,7 @@ impl Setup {
             fault_every: SECOND,
             faults_at_once: false,
             moves: false,
-            patient: false,
+            single_faults: false,
             pair: false,
             resizes: false,
             reservations: false,
@@ -226,7 +226,7 @@ impl Setup {
         self.min_in_sync = self.min_in_sync.min(self.replicas);
         if self.replicas == 1 {
             self.faults.retain(|fault| ![Fault::ReadErrors, Fault::MetadataErrors].contains(fault));
-            self.patient &= !self.faults.is_empty();
+            self.single_faults &= !self.faults.is_empty();
         }
         self
     }

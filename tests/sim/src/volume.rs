@@ -14,7 +14,7 @@ use proto::limits::{BLOCK_SIZE, REGION_BLOCKS};
 use super::checker::Checker;
 use super::disk::PAGE;
 use super::history::{BLOCK_SECTORS, History};
-use super::invariants::has_its_sum;
+use super::invariants::has_valid_checksum;
 use super::net::Party;
 use super::world::World;
 
@@ -48,7 +48,7 @@ pub struct Volume {
     pub suspect: Vec<bool>,
     /// Blocks, as (replica, mirror block), that a disk may have damaged. The next field lists replicas whose reads may
     /// have failed.
-    doubted: BTreeSet<(usize, u64)>,
+    damaged: BTreeSet<(usize, u64)>,
     unreadable: BTreeSet<usize>,
     /// Regions in which a joining replica had blocks marked bad.
     distrusted: BTreeSet<(usize, RegionIndex)>,
@@ -58,7 +58,7 @@ pub struct Volume {
     /// By block: when the last write to it ended.
     pub ended_at: Vec<u64>,
     /// By mirror: it reported POWER ON although a relevant replica was intact, and has not been reconciled since.
-    told_early: Vec<bool>,
+    reported_early: Vec<bool>,
     /// It is being deleted, or gone.
     pub deleted: bool,
 }
@@ -82,8 +82,8 @@ impl Volume {
             history: History::new(number as u64),
             suspect: vec![false; blocks as usize],
             ended_at: vec![0; blocks as usize],
-            told_early: vec![false; info.mirrors.len()],
-            doubted: BTreeSet::new(),
+            reported_early: vec![false; info.mirrors.len()],
+            damaged: BTreeSet::new(),
             unreadable: BTreeSet::new(),
             distrusted: BTreeSet::new(),
             rot: BTreeSet::new(),
@@ -98,7 +98,7 @@ impl Volume {
         self.mirrors.iter_mut().zip(&info.mirrors).for_each(|(known, mirror)| known.blocks = mirror.size / BLOCK_SIZE);
         self.suspect.resize(self.blocks as usize, !self.unreadable.is_empty());
         self.ended_at.resize(self.blocks as usize, 0);
-        for (replica, at) in self.doubted.clone() {
+        for (replica, at) in self.damaged.clone() {
             let Some(block) = self.block_of(mirror_of[replica], at).filter(|block| *block >= old) else { continue };
             self.suspect[block as usize] = true;
             if self.rot.contains(&(replica, at)) {
@@ -121,11 +121,11 @@ impl Volume {
 
     /// Whether a replica's disk may have damaged a block or failed to read it.
     pub fn has_failed(&self, replica: usize, block: u64) -> bool {
-        self.unreadable.contains(&replica) || self.doubted.contains(&(replica, block))
+        self.unreadable.contains(&replica) || self.damaged.contains(&(replica, block))
     }
 
     /// Whether a replica may lack a block, through a disk fault or because it was marked bad.
-    pub fn is_doubted(&self, replica: usize, block: u64) -> bool {
+    pub fn may_be_damaged(&self, replica: usize, block: u64) -> bool {
         let region = RegionIndex((block / REGION_BLOCKS) as u32);
         self.has_failed(replica, block) || self.distrusted.contains(&(replica, region))
     }
@@ -172,31 +172,31 @@ impl World {
     /// The metadata have changed.
     pub(super) fn volumes_changed(&mut self) {
         let fresh: Vec<VolumeInfo> =
-            self.truth.volumes.values().filter(|v| !self.volumes.iter().any(|k| k.id == v.id)).cloned().collect();
+            self.committed.volumes.values().filter(|v| !self.volumes.iter().any(|k| k.id == v.id)).cloned().collect();
         for info in fresh {
             self.log(|| format!("volume {} is made: {} mirrors of {} bytes", info.id, info.mirrors.len(), info.size));
             self.volumes.push(Volume::new(self.volumes.len(), &info));
             // A frozen gateway may have acknowledged a write to the previous volume after its deletion.
             self.work.forget(false);
         }
-        let resized: Vec<VolumeInfo> = self.truth.volumes.values().filter(|v| v.resize.grown).cloned().collect();
+        let resized: Vec<VolumeInfo> = self.committed.volumes.values().filter(|v| v.resize.grown).cloned().collect();
         resized.iter().for_each(|info| self.size_changed(info));
         for volume in &mut self.volumes {
-            let living = self.truth.living().filter(|living| living.id == volume.id);
+            let living = self.committed.living().filter(|living| living.id == volume.id);
             for (known, mirror) in volume.mirrors.iter_mut().zip(living.into_iter().flat_map(|living| &living.mirrors))
             {
                 known.replicas = mirror.replicas.iter().map(|replica| replica.id).collect();
             }
-            volume.deleted = self.truth.volumes.get(&volume.id).is_none_or(|v| v.state == VolumeState::Deleting);
+            volume.deleted = self.committed.volumes.get(&volume.id).is_none_or(|v| v.state == VolumeState::Deleting);
         }
     }
 
     /// Records a disk failure, after which these blocks' contents are undefined.
-    pub(super) fn distrust(&mut self, replica: usize, blocks: std::ops::Range<u64>) {
+    pub(super) fn mark_damaged(&mut self, replica: usize, blocks: std::ops::Range<u64>) {
         let (volume, mirror) = (self.replicas[replica].volume, self.replicas[replica].mirror);
         let Some(volume) = self.volumes.iter_mut().find(|v| v.id == volume) else { return };
         for block in blocks {
-            volume.doubted.insert((replica, block));
+            volume.damaged.insert((replica, block));
             if let Some(block) = volume.block_of(mirror, block) {
                 volume.suspect[block as usize] = true;
             }
@@ -204,7 +204,7 @@ impl World {
     }
 
     /// A node's disks fail reads: any block may have been unreadable there for a while.
-    pub(super) fn distrust_all(&mut self, node: usize) {
+    pub(super) fn mark_unreadable(&mut self, node: usize) {
         let here = self.replicas_of(node);
         if let Some(volume) = self.volumes.last_mut() {
             volume.suspect.fill(true);
@@ -220,8 +220,8 @@ impl World {
         let Some(session) = self.gateways[gateway].session(volume) else { return true };
         let status = session.core.mirrors()[mirror].status();
         let mut read = status.replicas.iter().filter(|r| r.standing == Standing::InSync && r.since <= asked_ms);
-        let doubted = |id: &ReplicaId| self.replicas.index_of(id).is_some_and(|r| known.is_doubted(r, at));
-        known.suspect[block as usize] && read.all(|r| doubted(&r.replica))
+        let damaged = |id: &ReplicaId| self.replicas.index_of(id).is_some_and(|r| known.may_be_damaged(r, at));
+        known.suspect[block as usize] && read.all(|r| damaged(&r.replica))
     }
 
     pub(super) fn damaged_blocks(&self) -> Vec<u64> {
@@ -231,7 +231,7 @@ impl World {
 
     /// From now on disks may lose unflushed writes. An earlier POWER ON of a mirror that is not reconciled yet now
     /// permits a loss.
-    pub(super) fn lose_trust(&mut self) {
+    pub(super) fn allow_losses(&mut self) {
         if !self.injector.allow_losses() {
             return;
         }
@@ -250,13 +250,13 @@ impl World {
     /// Whether every in-sync or awaited replica of a mirror has lost its cache and has not been repaired. A replica
     /// does not count if it is judged stale, because it was killed before storing an epoch that another one stored
     /// (R6).
-    fn all_lack(&self, volume: VolumeId, mirror: usize) -> bool {
-        let Some(info) = self.truth.volumes.get(&volume).and_then(|v| v.mirrors.get(mirror)) else { return true };
+    fn all_lost_caches(&self, volume: VolumeId, mirror: usize) -> bool {
+        let Some(info) = self.committed.volumes.get(&volume).and_then(|v| v.mirrors.get(mirror)) else { return true };
         let at = |ids: &[ReplicaId]| ids.iter().filter_map(|id| self.replicas.index_of(id)).collect::<Vec<_>>();
         let (mut counts, awaited) = (at(&info.in_sync.members), at(&info.in_sync.awaited));
         let newest = counts.iter().map(|r| self.kept_epoch(*r)).max();
         counts.retain(|r| Some(self.kept_epoch(*r)) == newest);
-        counts.iter().chain(&awaited).all(|r| self.replicas[*r].watched.lacks)
+        counts.iter().chain(&awaited).all(|r| self.replicas[*r].observed.lacks)
     }
 
     /// The epoch of the last session that retained a replica, as stored on its disk.
@@ -284,36 +284,36 @@ impl World {
 
     /// A session reports a total cache loss. That permits data loss only once it is true. Until then the blocks must
     /// wait for the replica that has them (R8).
-    pub(super) fn power_on_said(&mut self, volume: VolumeId, mirror: usize) {
+    pub(super) fn on_power_on(&mut self, volume: VolumeId, mirror: usize) {
         self.history_of(volume).announce(mirror);
         if self.injector.is_lossless() {
             return;
         }
         // Unflushed writes may be lost from now on.
         self.work.forget(false);
-        if self.all_lack(volume, mirror) {
+        if self.all_lost_caches(volume, mirror) {
             self.excuse(volume, mirror);
         } else {
-            self.volume_mut(volume).told_early[mirror] = true;
+            self.volume_mut(volume).reported_early[mirror] = true;
         }
     }
 
     /// A replica may have lost what was not flushed.
     pub(super) fn cache_lost(&mut self, replica: usize) {
-        self.replicas[replica].watched.lacks = true;
+        self.replicas[replica].observed.lacks = true;
         let (volume, mirror) = (self.replicas[replica].volume, self.replicas[replica].mirror);
-        let early = self.volumes.iter().any(|v| v.id == volume && v.told_early[mirror]);
-        if early && self.all_lack(volume, mirror) {
+        let early = self.volumes.iter().any(|v| v.id == volume && v.reported_early[mirror]);
+        if early && self.all_lost_caches(volume, mirror) {
             self.excuse(volume, mirror);
         }
     }
 
     /// Once a session has reconciled a mirror, its in-sync replicas no longer count as having lost data.
-    pub(super) fn made_up_for(&mut self, gateway: usize, volume: VolumeId) {
-        let lacking = self.replicas.iter().any(|r| r.volume == volume && r.watched.lacks);
+    pub(super) fn note_reconciled(&mut self, gateway: usize, volume: VolumeId) {
+        let lacking = self.replicas.iter().any(|r| r.volume == volume && r.observed.lacks);
         let known = self.volume(volume);
         let open =
-            (0..known.mirrors.len()).any(|mirror| known.told_early[mirror] || known.history.is_unsettled(mirror));
+            (0..known.mirrors.len()).any(|mirror| known.reported_early[mirror] || known.history.is_unsettled(mirror));
         if !lacking && !open {
             return;
         }
@@ -332,14 +332,14 @@ impl World {
         };
         whole.retain(|(_, r)| attached(r));
         // A superseded session does not know about later losses.
-        let is_newest = self.truth.volumes.get(&volume).is_some_and(|v| v.session.epoch == epoch);
+        let is_newest = self.committed.volumes.get(&volume).is_some_and(|v| v.session.epoch == epoch);
         for (mirror, replica) in whole {
-            self.replicas[replica].watched.lacks = false;
+            self.replicas[replica].observed.lacks = false;
             if !is_newest {
                 continue;
             }
             let known = self.volume_mut(volume);
-            known.told_early[mirror] = false;
+            known.reported_early[mirror] = false;
             if known.history.is_unsettled(mirror) {
                 known.history.settle(mirror);
             }
@@ -347,26 +347,26 @@ impl World {
     }
 
     /// A disk corrupted a block silently. Its checksum reveals that, and another replica has a good copy (R10).
-    pub(super) fn spoiled(&mut self, replica: usize, block: u64) {
-        self.lose_trust();
+    pub(super) fn on_corrupted(&mut self, replica: usize, block: u64) {
+        self.allow_losses();
         self.log(|| format!("block {block} of replica {replica} is spoiled"));
-        self.distrust(replica, block..block + 1);
+        self.mark_damaged(replica, block..block + 1);
         self.replicas[replica].disk.rotten = true;
         let (volume, mirror) = (self.replicas[replica].volume, self.replicas[replica].mirror);
         self.volume_mut(volume).rot.insert((replica, block));
         for other in (0..self.replicas.len()).filter(|r| *r != replica) {
             let r = &self.replicas[other];
             if r.is_open && (r.volume, r.mirror) == (volume, mirror) {
-                self.torn_beside_rot(other, block);
+                self.check_torn_copy(other, block);
             }
         }
     }
 
     /// If another replica's copy is corrupt, and this replica lost power while writing the block, no good copy is left.
-    fn torn_beside_rot(&mut self, replica: usize, block: u64) {
+    fn check_torn_copy(&mut self, replica: usize, block: u64) {
         let r = &self.replicas[replica];
-        if r.watched.lacks && !has_its_sum(r, block) {
-            self.distrust(replica, block..block + 1);
+        if r.observed.lacks && !has_valid_checksum(r, block) {
+            self.mark_damaged(replica, block..block + 1);
         }
     }
 
@@ -376,7 +376,7 @@ impl World {
         let r = &self.replicas[replica];
         let Some(known) = self.volumes.iter_mut().find(|v| v.id == r.volume) else { return };
         let spoiled = known.rot.range((replica, 0)..(replica + 1, 0)).map(|(_, block)| *block);
-        for block in spoiled.filter(|block| has_its_sum(r, *block)).collect::<Vec<_>>() {
+        for block in spoiled.filter(|block| has_valid_checksum(r, *block)).collect::<Vec<_>>() {
             if let Some(block) = known.block_of(r.mirror, block) {
                 known.history.give_up_block(block);
             }
@@ -385,15 +385,15 @@ impl World {
         let spoiled: Vec<u64> = known.rot.iter().filter(elsewhere).map(|(_, block)| *block).collect();
         // A killed process also loses the checksums of its unflushed writes. Beside a corrupt copy, none can be verified.
         for block in spoiled {
-            if !has_its_sum(&self.replicas[replica], block) {
-                self.distrust(replica, block..block + 1);
+            if !has_valid_checksum(&self.replicas[replica], block) {
+                self.mark_damaged(replica, block..block + 1);
             }
         }
     }
 
     /// No replica had a valid copy, so one was accepted (R7). If a disk had corrupted that copy, all copies were
     /// damaged at once, and the loss was unavoidable.
-    pub(super) fn restamped(&mut self, volume: VolumeId, mirror: usize, region: RegionIndex) {
+    pub(super) fn on_checksum_recomputed(&mut self, volume: VolumeId, mirror: usize, region: RegionIndex) {
         let first = u64::from(region.0) * REGION_BLOCKS;
         let replicas = &self.replicas;
         let volume = self.volumes.iter_mut().find(|v| v.id == volume).expect("it is served");
@@ -422,13 +422,13 @@ impl World {
         let Some(block) = volume.block_of(mirror, block) else { return };
         if is_rotten {
             volume.history.give_up_block(block);
-        } else if volume.history.is_unsettled(mirror) && !replicas[replica].watched.lacks {
+        } else if volume.history.is_unsettled(mirror) && !replicas[replica].observed.lacks {
             volume.history.lose_cached_block(mirror, block);
         }
     }
 
     /// Blocks with no good in-sync copy were marked bad on a joining replica.
-    pub(super) fn distrusted(&mut self, volume: VolumeId, region: RegionIndex, replica: ReplicaId) {
+    pub(super) fn on_marked_bad(&mut self, volume: VolumeId, region: RegionIndex, replica: ReplicaId) {
         let Some(replica) = self.replicas.index_of(&replica) else { return };
         self.volume_mut(volume).distrusted.insert((replica, region));
     }

@@ -32,9 +32,9 @@ const MAX_PERSISTS: usize = 4096;
 
 /// The recipient of a reply.
 #[derive(Clone, Copy, Debug)]
-enum Asker {
+enum Caller {
     /// A remote request, and its attempt number.
-    Ask { ask: u64, attempt: u32 },
+    Rpc { rpc: u64, attempt: u32 },
     /// The node's own agent.
     Agent,
 }
@@ -52,7 +52,7 @@ pub struct Member {
     /// The process incarnation.
     pub life: u32,
     last_ticket: u64,
-    askers: BTreeMap<u64, Asker>,
+    callers: BTreeMap<u64, Caller>,
     /// A backup of the log.
     image: Option<MemoryStore>,
 }
@@ -100,14 +100,14 @@ impl Consensus {
 
 /// The newest committed state that any member has applied.
 #[derive(Debug, Default)]
-pub struct Truth {
+pub struct Committed {
     pub applied: u64,
     pub volumes: BTreeMap<VolumeId, VolumeInfo>,
     pub gateways: usize,
     pub pools: usize,
 }
 
-impl Truth {
+impl Committed {
     /// The volume that is not being deleted.
     pub fn living(&self) -> Option<&VolumeInfo> {
         self.volumes.values().find(|v| v.state != VolumeState::Deleting)
@@ -184,7 +184,7 @@ impl World {
         m.group = 0;
         m.core = None;
         m.life += 1;
-        m.askers.clear();
+        m.callers.clear();
     }
 
     /// Kills a witness.
@@ -225,11 +225,11 @@ impl World {
     }
 
     /// Delivers a remote request, which is answered once.
-    pub(super) fn member_asked(&mut self, member: usize, ask: u64, attempt: u32, request: Request) {
+    pub(super) fn deliver_rpc(&mut self, member: usize, rpc: u64, attempt: u32, request: Request) {
         let m = &mut self.members[member];
         m.last_ticket += 1;
         let ticket = m.last_ticket;
-        m.askers.insert(ticket, Asker::Ask { ask, attempt });
+        m.callers.insert(ticket, Caller::Rpc { rpc, attempt });
         self.member_step(member, Input::Request(ticket, request));
     }
 
@@ -238,7 +238,7 @@ impl World {
         let m = &mut self.members[member];
         m.last_ticket += 1;
         let ticket = m.last_ticket;
-        m.askers.insert(ticket, Asker::Agent);
+        m.callers.insert(ticket, Caller::Agent);
         self.nodes[member].asked = Some(ticket);
         self.member_step(member, Input::Request(ticket, request));
     }
@@ -282,9 +282,9 @@ impl World {
     }
 
     fn member_answers(&mut self, member: usize, ticket: u64, answer: Result<Reply, Refusal>) {
-        match self.members[member].askers.remove(&ticket) {
-            Some(Asker::Ask { ask, attempt }) => self.send_answer(member, ask, attempt, answer),
-            Some(Asker::Agent) => self.agent_answered(member, ticket, answer),
+        match self.members[member].callers.remove(&ticket) {
+            Some(Caller::Rpc { rpc, attempt }) => self.send_answer(member, rpc, attempt, answer),
+            Some(Caller::Agent) => self.agent_answered(member, ticket, answer),
             None => self.fail(Checker::Answered, format!("member {member} answers ticket {ticket} twice")),
         }
     }
@@ -377,30 +377,30 @@ impl World {
                     .fail(Checker::MembersAgree, format!("member {member} differs from another at index {applied}"));
             }
         }
-        if applied <= self.truth.applied {
+        if applied <= self.committed.applied {
             return;
         }
-        let truth = Truth {
+        let committed = Committed {
             applied,
             volumes: machine.volumes().clone(),
             gateways: machine.gateways().len(),
             pools: (0..self.setup.nodes).filter(|n| machine.pools_of(NodeId(*n as u64 + 1)).next().is_some()).count(),
         };
-        let before = std::mem::replace(&mut self.truth, truth);
+        let before = std::mem::replace(&mut self.committed, committed);
         if !self.consensus.is_restored()
-            && let Err((checker, what)) = check_progress(&before, &self.truth)
+            && let Err((checker, what)) = check_progress(&before, &self.committed)
         {
             return self.fail(checker, what);
         }
         self.check_membership(member);
         self.check_definitions(&before);
         self.volumes_changed();
-        for (volume, mirror, replica) in entered(&before, &self.truth) {
+        for (volume, mirror, replica) in entered(&before, &self.committed) {
             self.check_entered(volume, mirror, replica);
         }
-        for (volume, mirror) in shrunk(&before, &self.truth) {
+        for (volume, mirror) in shrunk(&before, &self.committed) {
             let now = self.time.moment();
-            let set = self.truth.volumes[&volume].mirrors[mirror].in_sync.clone();
+            let set = self.committed.volumes[&volume].mirrors[mirror].in_sync.clone();
             self.sets.on_shrunk(volume, mirror, now, set);
             self.check_stayed(volume, mirror);
         }
@@ -420,8 +420,8 @@ impl World {
 
 /// The replicas of every set, before and after.
 fn members<'a>(
-    before: &'a Truth,
-    after: &'a Truth,
+    before: &'a Committed,
+    after: &'a Committed,
 ) -> impl Iterator<Item = (VolumeId, usize, &'a [ReplicaId], &'a [ReplicaId])> {
     let both = after.volumes.iter().filter_map(|(id, new)| Some((*id, before.volumes.get(id)?, new)));
     both.flat_map(|(id, old, new)| {
@@ -431,19 +431,19 @@ fn members<'a>(
 }
 
 /// Replicas that were added to a set which keeps some of its earlier replicas.
-fn entered(before: &Truth, after: &Truth) -> Vec<(VolumeId, usize, ReplicaId)> {
+fn entered(before: &Committed, after: &Committed) -> Vec<(VolumeId, usize, ReplicaId)> {
     let lasting = members(before, after).filter(|(_, _, was, is)| is.iter().any(|r| was.contains(r)));
     lasting.flat_map(|(id, i, was, is)| is.iter().filter(|r| !was.contains(r)).map(move |r| (id, i, *r))).collect()
 }
 
 /// Sets that lost some of their replicas and kept others.
-fn shrunk(before: &Truth, after: &Truth) -> Vec<(VolumeId, usize)> {
+fn shrunk(before: &Committed, after: &Committed) -> Vec<(VolumeId, usize)> {
     let fewer = |was: &[ReplicaId], is: &[ReplicaId]| is.len() < was.len() && is.iter().all(|r| was.contains(r));
     members(before, after).filter(|(_, _, was, is)| fewer(was, is)).map(|(id, i, ..)| (id, i)).collect()
 }
 
 /// R1: epochs rise. R2: a set changes one version at a time, is never empty, and never leaves its definition.
-fn check_progress(before: &Truth, after: &Truth) -> Result<(), (Checker, String)> {
+fn check_progress(before: &Committed, after: &Committed) -> Result<(), (Checker, String)> {
     for (id, new) in &after.volumes {
         for mirror in &new.mirrors {
             let set = &mirror.in_sync;

@@ -22,7 +22,7 @@ const CLIENTS: usize = 14;
 
 /// A request in flight.
 #[derive(Clone, Debug)]
-pub(super) struct Out {
+pub(super) struct Pending {
     pub number: Value,
     gateway: usize,
     volume: VolumeId,
@@ -40,7 +40,7 @@ pub(super) struct Out {
     /// It spans several mirror requests, so an abort may find part of it done.
     split: bool,
     /// The initiator aborted it, and does not learn the outcome.
-    given_up: bool,
+    is_aborted: bool,
     moment: u64,
     asked_at: u64,
     /// Its start time on the gateway's clock.
@@ -61,7 +61,7 @@ pub(super) struct Covered {
 /// The initiators' side of a run.
 #[derive(Debug)]
 pub struct Work {
-    clients: Vec<Option<Out>>,
+    clients: Vec<Option<Pending>>,
     issued: u64,
     /// No more requests.
     paused: bool,
@@ -176,7 +176,7 @@ impl World {
         }
         let gateway = self.rng.pick(&serving);
         self.work.issued += 1;
-        self.ask_something(client, gateway);
+        self.send_random_request(client, gateway);
     }
 
     /// Sends more small requests at once than a mirror or a replica accepts (R11).
@@ -216,7 +216,7 @@ impl World {
         self.session(gateway).map_or(self.current().blocks, |session| session.blocks)
     }
 
-    fn ask_something(&mut self, client: usize, gateway: usize) {
+    fn send_random_request(&mut self, client: usize, gateway: usize) {
         let blocks = self.blocks_at(gateway);
         let longest = self.rng.pick(&[1, 4, 16, 64]);
         let count = self.rng.between(1, longest).min(blocks);
@@ -228,7 +228,7 @@ impl World {
         let fua = self.rng.chance(80);
         match self.rng.below(100) {
             0..3 => self.query(client, gateway, block, (count * 8).min(blocks - block)),
-            3..30 if self.setup.remote => self.read_on(client, gateway),
+            3..30 if self.setup.remote => self.read_sequentially(client, gateway),
             3..36 => self.read(client, gateway, block, count),
             36..40 => {
                 let (first, sectors) = self.odd_range(block, count);
@@ -264,7 +264,7 @@ impl World {
     }
 
     /// The next blocks of a sequential reader, which the clients take turns to be. It competes with their writes.
-    fn read_on(&mut self, client: usize, gateway: usize) {
+    fn read_sequentially(&mut self, client: usize, gateway: usize) {
         let blocks = self.blocks_at(gateway);
         let block = if self.work.next_read < blocks { self.work.next_read } else { 0 };
         let count = self.rng.between(1, 24).min(blocks - block);
@@ -281,7 +281,7 @@ impl World {
     }
 
     /// Sends a request; its history entry has been made.
-    fn submit(&mut self, client: usize, mut out: Out, input: impl FnOnce(u64) -> SessionInput) {
+    fn submit(&mut self, client: usize, mut out: Pending, input: impl FnOnce(u64) -> SessionInput) {
         let gateway = out.gateway;
         let volume = out.volume;
         let writes = out.data.is_some() || !out.blocks.is_empty() && out.first_sector == u64::MAX;
@@ -301,13 +301,13 @@ impl World {
         self.session_step(gateway, volume, input(id));
     }
 
-    fn out(&mut self, gateway: usize, number: Value, first: u64, sectors: u64) -> Out {
+    fn out(&mut self, gateway: usize, number: Value, first: u64, sectors: u64) -> Pending {
         let moment = self.time.moment();
         let volume = self.current();
         let blocks = first / BLOCK_SECTORS..(first + sectors).div_ceil(BLOCK_SECTORS);
         let pieces = volume.stripe.pieces(first * SECTOR, sectors * SECTOR).count();
         let odd = !first.is_multiple_of(BLOCK_SECTORS) || !sectors.is_multiple_of(BLOCK_SECTORS);
-        Out {
+        Pending {
             number,
             gateway,
             volume: volume.id,
@@ -318,7 +318,7 @@ impl World {
             first_sector: u64::MAX,
             query: false,
             split: pieces > 1 || odd,
-            given_up: false,
+            is_aborted: false,
             moment,
             asked_at: self.time.now(),
             asked_ms: self.clock(Party::Gateway(gateway)),
@@ -349,13 +349,13 @@ impl World {
         let (first, sectors) = (block * BLOCK_SECTORS, count * BLOCK_SECTORS);
         let number = self.asks(Asked::Read, first, sectors, false);
         self.log(|| format!("client {client} on gateway {gateway}: {number} query {}", show_range(first, sectors)));
-        let out = Out { first_sector: first, query: true, ..self.out(gateway, number, first, sectors) };
+        let out = Pending { first_sector: first, query: true, ..self.out(gateway, number, first, sectors) };
         let bytes = first * SECTOR..(first + sectors) * SECTOR;
         self.submit(client, out, |id| SessionInput::Allocation { id, bytes });
     }
 
     /// The history checks one unmapped run of a query's reply, as a read that returned zeroes.
-    fn unmapped_values(&mut self, out: &Out, pieces: &[Bytes]) -> Result<Vec<Value>, String> {
+    fn unmapped_values(&mut self, out: &Pending, pieces: &[Bytes]) -> Result<Vec<Value>, String> {
         let runs: Vec<_> = Allocation::from_pieces(pieces).runs(out.first_sector * SECTOR).collect();
         if runs.last().is_none_or(|(last, _)| last.end > out.blocks.end * BLOCK_SIZE) {
             return Err(format!("query {} of blocks {:?} returned {runs:?}", out.number, out.blocks));
@@ -415,7 +415,7 @@ impl World {
 
     pub fn flush(&mut self, client: usize, gateway: usize) {
         // The flush covers writes from before a POWER ON only if the mirror has been reconciled since.
-        self.made_up_for(gateway, self.current().id);
+        self.note_reconciled(gateway, self.current().id);
         let number = self.asks(Asked::Flush, 0, 0, false);
         self.log(|| format!("client {client} on gateway {gateway}: {number} flush"));
         let mut out = self.out(gateway, number, 0, 0);
@@ -434,7 +434,7 @@ impl World {
 
     pub(super) fn abort(&mut self, client: usize, number: u32) {
         let Some(out) = self.work.clients[client].as_mut().filter(|o| o.number == number) else { return };
-        out.given_up = true;
+        out.is_aborted = true;
         let (gateway, volume, id) = (out.gateway, out.volume, out.id);
         self.log(|| format!("client {client} aborts {number}"));
         // The abort goes to the session that got the request. If that session is gone, so is the request.
@@ -457,7 +457,7 @@ impl World {
                 if out.first_sector != u64::MAX {
                     values = match self.read_values(volume, &out, &pieces) {
                         Ok(values) => values,
-                        Err(what) => return self.fail(Checker::NobodyWrote, what),
+                        Err(what) => return self.fail(Checker::InventedData, what),
                     };
                     show = if self.setup.trace { show_values(&values) } else { String::new() };
                     self.fold(&values);
@@ -508,7 +508,7 @@ impl World {
 
     /// Whether the request may fail: a write only if every in-sync disk refused it (R2), a flush only if data that it
     /// covers was lost (R9), and a read never.
-    fn may_have_failed(&self, out: &Out) -> bool {
+    fn may_have_failed(&self, out: &Pending) -> bool {
         let Some(session) = self.gateways[out.gateway].session(out.volume) else { return true };
         if out.first_sector != u64::MAX {
             return false;
@@ -527,13 +527,13 @@ impl World {
             // A replica that joined since may not have received it.
             let mut asked =
                 status.replicas.iter().filter(|r| r.standing == Standing::InSync && r.since <= out.asked_ms);
-            let refused = |id: &ReplicaId| self.replicas.by_id(id).is_some_and(|r| r.watched.refused_at > out.moment);
+            let refused = |id: &ReplicaId| self.replicas.by_id(id).is_some_and(|r| r.observed.refused_at > out.moment);
             asked.all(|r| refused(&r.replica))
         })
     }
 
     /// Decodes a read's data. The result is empty if it covers an untracked block with invalid contents.
-    fn read_values(&mut self, volume: VolumeId, out: &Out, pieces: &[Bytes]) -> Result<Vec<Value>, String> {
+    fn read_values(&mut self, volume: VolumeId, out: &Pending, pieces: &[Bytes]) -> Result<Vec<Value>, String> {
         if out.query {
             return self.unmapped_values(out, pieces);
         }
@@ -553,7 +553,7 @@ impl World {
         }
     }
 
-    fn has_ended(&mut self, out: &Out) {
+    fn has_ended(&mut self, out: &Pending) {
         if out.first_sector == u64::MAX {
             let now = self.time.moment();
             let blocks = out.blocks.start as usize..out.blocks.end as usize;
@@ -562,13 +562,13 @@ impl World {
     }
 
     /// Checks that the write is on every in-sync replica, unless another write overlaps it (R2, R9).
-    fn check_done(&mut self, volume: VolumeId, epoch: Epoch, out: &mut Out) {
-        let meets = |other: &Out| {
+    fn check_done(&mut self, volume: VolumeId, epoch: Epoch, out: &mut Pending) {
+        let meets = |other: &Pending| {
             other.volume == volume && other.blocks.start < out.blocks.end && out.blocks.start < other.blocks.end
         };
         if let Some(data) = out.data.take() {
             let data = self.as_stored(volume, out.blocks.start, data);
-            if !out.given_up {
+            if !out.is_aborted {
                 self.check_enough(volume, epoch, out.number, out.blocks.start, out.moment);
             }
             self.check_set_stored(volume, epoch, out.number, out.blocks.start, out.moment);

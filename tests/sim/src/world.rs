@@ -52,7 +52,6 @@ use node::replica::OpId;
 use proto::id::ClusterId;
 use uuid::Uuid;
 
-use super::ask::{OPERATOR_TICK, Rpcs};
 use super::bottleneck::Bottlenecks;
 use super::checker::Checker;
 use super::counters::Counters;
@@ -62,17 +61,18 @@ use super::gateway::Gateway;
 use super::healing::Moves;
 use super::invariants::SetHistory;
 use super::membership::Churn;
-use super::net::{Net, Packet, Party, Way};
+use super::net::{Direction, Net, Packet, Party};
 use super::node::{Node, Replicas};
 use super::operator::Operator;
 use super::processes::Processes;
 use super::relay::Relays;
 use super::rng::Rng;
+use super::rpc::{OPERATOR_TICK, Rpcs};
 use super::scsi::Hosts;
 use super::setup::Setup;
 use super::timeline::Timeline;
 use super::volume::Volume;
-use super::voter::{Consensus, Member, Truth};
+use super::voter::{Committed, Consensus, Member};
 use super::work::Work;
 
 /// Microseconds in a millisecond.
@@ -110,7 +110,7 @@ pub struct World {
     pub(super) injector: Injector,
 
     // The checkers.
-    pub(super) truth: Truth,
+    pub(super) committed: Committed,
     pub(super) volumes: Vec<Volume>,
     pub(super) sets: SetHistory,
     pub counters: Counters,
@@ -143,7 +143,7 @@ impl World {
             work: Work::new(&setup),
             hosts: Hosts::default(),
             injector: Injector::default(),
-            truth: Truth::default(),
+            committed: Committed::default(),
             volumes: Vec::new(),
             sets: SetHistory::default(),
             counters: Counters::default(),
@@ -222,28 +222,28 @@ impl World {
         }
     }
 
-    pub(super) fn send(&mut self, conn: u64, way: Way, packet: Packet) {
+    pub(super) fn send(&mut self, conn: u64, direction: Direction, packet: Packet) {
         let bytes = if let Packet::Frame(head, payload) = &packet { head.len() + payload.len() } else { 0 };
-        if let Some(at) = self.net.send(self.time.now(), conn, way, packet, &mut self.rng)
-            && let Some(ends) = self.net.conn(conn).map(|conn| conn.ends(way))
-            && !self.bottlenecks.offer(self.time.now(), (conn, way), ends, bytes as u64)
+        if let Some(at) = self.net.send(self.time.now(), conn, direction, packet, &mut self.rng)
+            && let Some(ends) = self.net.conn(conn).map(|conn| conn.ends(direction))
+            && !self.bottlenecks.offer(self.time.now(), (conn, direction), ends, bytes as u64)
         {
-            self.time.schedule(at, Event::Deliver { conn, way });
+            self.time.schedule(at, Event::Deliver { conn, direction });
         }
     }
 
-    pub(super) fn close(&mut self, conn: u64, way_out: Way, reset: bool) {
-        if let Some(at) = self.net.close(self.time.now(), conn, way_out, reset, &mut self.rng) {
-            self.time.schedule(at, Event::Deliver { conn, way: way_out });
+    pub(super) fn close(&mut self, conn: u64, outgoing: Direction, reset: bool) {
+        if let Some(at) = self.net.close(self.time.now(), conn, outgoing, reset, &mut self.rng) {
+            self.time.schedule(at, Event::Deliver { conn, direction: outgoing });
         }
     }
 
     /// Resumes delivery of the packets that a cut held back.
-    pub(super) fn stir_network(&mut self) {
-        for (conn, way, n) in self.net.waiting() {
+    pub(super) fn resume_delivery(&mut self) {
+        for (conn, direction, n) in self.net.waiting() {
             for _ in 0..n {
                 let delay = self.rng.between(20, 2_000);
-                self.after(delay, Event::Deliver { conn, way });
+                self.after(delay, Event::Deliver { conn, direction });
             }
         }
     }
@@ -281,7 +281,9 @@ impl World {
     /// The process that must be running to handle this event.
     fn concerns(&self, event: &Event) -> Option<Party> {
         Some(match event {
-            Event::Deliver { conn, way } | Event::Trickle { conn, way } => self.net.conn(*conn)?.ends(*way).1,
+            Event::Deliver { conn, direction } | Event::Trickle { conn, direction } => {
+                self.net.conn(*conn)?.ends(*direction).1
+            }
             Event::DiskEnds { replica, .. } | Event::Grown { replica, .. } | Event::ReplicaOpens { replica, .. } => {
                 Party::Node(self.replicas[*replica].node)
             }
@@ -299,9 +301,9 @@ impl World {
             | Event::Follow { gateway, .. }
             | Event::ViewArrives { gateway, .. }
             | Event::Dialled { gateway, .. } => Party::Gateway(*gateway),
-            Event::AskArrives { ask, .. } => self.member_party(self.rpcs.receiver(*ask)?),
-            Event::AnswerArrives { ask, .. } | Event::AskAgain { ask, .. } | Event::TryElsewhere { ask, .. } => {
-                self.rpcs.sender(*ask)?
+            Event::RpcArrives { rpc, .. } => self.member_party(self.rpcs.receiver(*rpc)?),
+            Event::AnswerArrives { rpc, .. } | Event::RetryRpc { rpc, .. } | Event::Redirect { rpc, .. } => {
+                self.rpcs.sender(*rpc)?
             }
             _ => return None,
         })
@@ -313,7 +315,7 @@ impl World {
         let now = self.time.now();
         self.fold(&(now, &event));
         match event {
-            Event::Deliver { conn, way } => self.deliver(conn, way),
+            Event::Deliver { conn, direction } => self.deliver(conn, direction),
             Event::DiskEnds { replica, boot, op } => self.disk_ends(replica, boot, OpId(op)),
             Event::ReplicaOpens { replica, boot } => self.replica_opens(replica, boot),
             Event::Grown { replica, boot } => self.end_growth(replica, boot),
@@ -351,10 +353,10 @@ impl World {
             Event::Dialled { gateway, volume, session, node, reached } => {
                 self.dialled(gateway, volume, session, node, reached);
             }
-            Event::AskArrives { ask, attempt } => self.ask_arrives(ask, attempt),
-            Event::AnswerArrives { ask, attempt, answer } => self.answer_arrives(ask, attempt, answer),
-            Event::AskAgain { ask, attempt } => self.ask_again(ask, attempt),
-            Event::TryElsewhere { ask, attempt } => self.try_elsewhere(ask, attempt),
+            Event::RpcArrives { rpc, attempt } => self.rpc_arrives(rpc, attempt),
+            Event::AnswerArrives { rpc, attempt, answer } => self.answer_arrives(rpc, attempt, answer),
+            Event::RetryRpc { rpc, attempt } => self.retry_rpc(rpc, attempt),
+            Event::Redirect { rpc, attempt } => self.follow_redirect(rpc, attempt),
             Event::Operator => self.operator(),
             Event::Client { client } => self.client(client),
             Event::Abort { client, number } => self.abort(client, number),
@@ -362,23 +364,23 @@ impl World {
             Event::Heal { from, to } => {
                 self.net.heal(from, to);
                 self.log(|| format!("{from:?} reaches {to:?} again"));
-                self.stir_network();
+                self.resume_delivery();
             }
-            Event::Calm { party } => self.calm(party),
+            Event::EndFault { party } => self.end_fault(party),
             Event::Fault => self.next_fault(),
             Event::Alarm => {}
             Event::Relayed { node, payload } => self.relay_arrives(node, payload),
             Event::Bottlenecks => self.advance_bottlenecks(),
-            Event::Trickle { conn, way } => self.trickle(conn, way),
+            Event::Trickle { conn, direction } => self.trickle(conn, direction),
         }
         self.check_continuously();
     }
 
-    fn deliver(&mut self, conn: u64, way: Way) {
-        let Some((_, to)) = self.net.conn(conn).map(|c| c.ends(way)) else { return };
-        let Some(packet) = self.net.receive(conn, way) else { return };
+    fn deliver(&mut self, conn: u64, direction: Direction) {
+        let Some((_, to)) = self.net.conn(conn).map(|c| c.ends(direction)) else { return };
+        let Some(packet) = self.net.receive(conn, direction) else { return };
         match to {
-            Party::Node(node) => self.node_receives(node, conn, way, packet),
+            Party::Node(node) => self.node_receives(node, conn, direction, packet),
             Party::Gateway(gateway) => self.gateway_receives(gateway, conn, packet),
             other => unreachable!("{other:?} accepts no data connections"),
         }

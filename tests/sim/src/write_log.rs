@@ -24,25 +24,25 @@ impl World {
         let Some(replica) = self.replicas.iter().position(|r| r.disk.format.has_log()) else { return };
         let node = self.replicas[replica].node;
         self.write(0, 0, 0, 64, true);
-        self.answered();
+        self.await_replies();
         self.write(0, 0, 0, 1, true);
-        self.answered();
-        self.until("nothing is dirty", |w| w.is_in_order());
+        self.await_replies();
+        self.until("nothing is dirty", |w| w.is_clean());
         for block in 0..3 {
             self.write(0, 0, block, 1, true);
-            self.answered();
+            self.await_replies();
         }
         self.kill_gateway(0);
         (0..3).for_each(|node| self.kill_node(node, true));
         assert!(self.replicas[replica].disk.flip_in_log(2, &mut self.rng), "the second record is at rest");
-        self.distrust(replica, 1..2);
+        self.mark_damaged(replica, 1..2);
         self.start_node(node);
         self.run_for(SECOND);
         (0..3).filter(|other| *other != node).for_each(|other| self.start_node(other));
         self.want_on(1, true);
         self.until("it serves again", |w| w.is_serving());
         self.read(1, 1, 0, 4);
-        self.answered();
+        self.await_replies();
     }
 
     /// The last in-sync replica loses power after logged writes. The blocks are read before any other replica returns.
@@ -57,15 +57,15 @@ impl World {
         others.clone().for_each(|other| self.kill_node(other, false));
         self.until("only one node is left", |w| w.in_sync() == [node]);
         self.write(0, 0, 0, 64, true);
-        self.answered();
+        self.await_replies();
         for _ in 0..4 {
             // After a restart, the first writes bypass the log while its pages are filled.
             for block in 0..4 {
                 self.write(0, 0, block, 1, true);
-                self.answered();
+                self.await_replies();
             }
             self.read(1, 0, 3, 1);
-            self.answered();
+            self.await_replies();
             if moment == Moment::Erased {
                 self.run_for(3 * SECOND);
             } else if moment == Moment::Committing {
@@ -80,7 +80,7 @@ impl World {
             self.want_on(0, true);
             self.until("it serves again", |w| w.is_serving());
             self.read(1, 0, 0, 16);
-            self.answered();
+            self.await_replies();
         }
         others.for_each(|other| self.start_node(other));
     }

@@ -17,11 +17,11 @@ use proto::cluster::{NexusId, UnitRecord};
 use proto::id::{Epoch, VolumeId};
 use proto::limits::{BLOCK_SIZE, LEASE_MS};
 
-use super::initiator::Hosts;
+use super::initiator::MultipathHosts;
 use super::{Socket, UNIT, timeouts};
-use crate::ask::Purpose;
 use crate::checker::Checker;
 use crate::net::Party;
+use crate::rpc::Purpose;
 use crate::world::World;
 
 /// How long a closing owner waits for the commands that have started.
@@ -117,7 +117,7 @@ impl Back {
         }
     }
 
-    pub(super) fn step(&mut self, world: &mut World, hosts: &Hosts) {
+    pub(super) fn step(&mut self, world: &mut World, hosts: &MultipathHosts) {
         let now = self.now(world);
         let Some(session) = world.gateways[self.gateway].session_mut(self.volume) else { return };
         let leased = now < session.lease_until.max(self.opened_at + LEASE_MS);
@@ -127,7 +127,7 @@ impl Back {
             let (Some(id), Ended::Block(outcome)) = (self.requests.remove(&request), ended) else { unreachable!() };
             inputs.push_back(Input::Completed { id, outcome });
         }
-        let stored = &world.truth.volumes[&self.volume];
+        let stored = &world.committed.volumes[&self.volume];
         if self
             .storing
             .take_if(|record| stored.options.scsi.record == *record && stored.session.epoch == self.epoch)
@@ -196,7 +196,7 @@ impl Back {
                 let id =
                     NexusId { initiator: initiator.name.clone(), isid: initiator.isid, portal_group: from as u16 + 1 };
                 let (attached, info) =
-                    (self.arbiter.attach(&mut nexus, id), device_info(&world.truth.volumes[&self.volume]));
+                    (self.arbiter.attach(&mut nexus, id), device_info(&world.committed.volumes[&self.volume]));
                 // A back half has no timers, so the real clock does not affect the run.
                 let session = IscsiSession::back(&initiator, resumed, "iqn.sim:tank", info, nexus, Instant::now());
                 self.halves.insert(attached, Half { place: Some((from, number)), session, out: Outputs::default() });
@@ -232,13 +232,13 @@ impl Back {
         });
     }
 
-    fn apply(&mut self, world: &mut World, hosts: &Hosts, output: Output) {
+    fn apply(&mut self, world: &mut World, hosts: &MultipathHosts, output: Output) {
         let (gateway, volume, epoch) = (self.gateway, self.volume, self.epoch);
         match output {
             Output::Submit { id, request, .. } => {
                 // Only the replicas stop an older session's writes, so those show in what the hosts read.
                 if let BlockRequest::Write { offset, data, .. } = &request
-                    && world.truth.volumes[&volume].session.epoch == epoch
+                    && world.committed.volumes[&volume].session.epoch == epoch
                 {
                     hosts.check_write(world, (offset / BLOCK_SIZE) as usize, data);
                 }
@@ -260,7 +260,7 @@ impl Back {
                 self.storing = Some(record.clone());
                 let request = world.new_request(world.gateways[gateway].contact.revision);
                 let command = Command::Reservations(ReservationsCommand::Store { volume, epoch, record });
-                world.ask(Party::Gateway(gateway), Purpose::Operator, ControlRequest::Lead(request, command));
+                world.call(Party::Gateway(gateway), Purpose::Operator, ControlRequest::Lead(request, command));
             }
             Output::Sleep { id, until } => self.sleeping.push((id, until)),
             Output::Ended { nexus, tag, result } => {

@@ -11,11 +11,11 @@ use proto::id::VolumeId;
 use proto::limits::LEASE_MS;
 
 use super::back::Back;
-use super::initiator::{Hosts, ToHost, ToTarget};
+use super::initiator::{MultipathHosts, ToHost, ToTarget};
 use super::{Socket, timeouts};
-use crate::ask::Purpose;
 use crate::gateway::Gateway;
 use crate::net::Party;
+use crate::rpc::Purpose;
 use crate::world::World;
 
 const PING_MS: u64 = 2_000;
@@ -116,7 +116,13 @@ impl Front {
         Some(theirs)
     }
 
-    pub(super) fn step(&mut self, world: &mut World, volume: VolumeId, backs: &mut [Option<Back>; 2], hosts: &Hosts) {
+    pub(super) fn step(
+        &mut self,
+        world: &mut World,
+        volume: VolumeId,
+        backs: &mut [Option<Back>; 2],
+        hosts: &MultipathHosts,
+    ) {
         let Some(view) = world.gateways[self.gateway].view.clone() else { return };
         let Some(volume) = view.volume(volume).filter(|volume| volume.partner().is_some()) else { return };
         let now = self.now(world);
@@ -207,6 +213,6 @@ impl Front {
         let (gateway, from) = (Gateway::name(self.gateway), Gateway::name(1 - self.gateway));
         let command = Command::Partners(PartnersCommand::TakeOver { volume: volume.id, gateway, from, replaces });
         let request = world.new_request(world.gateways[self.gateway].contact.revision);
-        world.ask(this, Purpose::Operator, ControlRequest::Lead(request, command));
+        world.call(this, Purpose::Operator, ControlRequest::Lead(request, command));
     }
 }

@@ -58,7 +58,7 @@ struct Lane {
     not_before: u64,
     /// An earlier attempt has an unknown outcome.
     in_doubt: bool,
-    /// `Hosts::changes` when the attempt began.
+    /// `MultipathHosts::changes` when the attempt began.
     changes: u64,
     /// The highest numbers that were written to the block, and that it is known to hold.
     issued: u64,
@@ -67,7 +67,7 @@ struct Lane {
 }
 
 #[derive(Default)]
-pub(super) struct Hosts {
+pub(super) struct MultipathHosts {
     paths: [[Path; 2]; HOSTS],
     stalled_until: [u64; 2],
     /// One for each block, and the last for reservations.
@@ -94,7 +94,7 @@ fn number_in(data: &[u8]) -> u64 {
     u64::from_be_bytes(data[..8].try_into().expect("a sector")) >> 8
 }
 
-impl Hosts {
+impl MultipathHosts {
     pub(super) fn is_registered(&self) -> bool {
         self.changes >= 2
     }

@@ -23,13 +23,13 @@ use proto::id::VolumeId;
 
 use self::back::Back;
 use self::front::Front;
-use self::initiator::Hosts;
-use super::ask::Purpose;
+use self::initiator::MultipathHosts;
 use super::checker::Checker;
 use super::faults::Fault;
 use super::gateway::Gateway;
 use super::net::Party;
 use super::rng::Rng;
+use super::rpc::Purpose;
 use super::run::{OPERATOR_AFTER, OPERATOR_CALLS};
 use super::setup::Setup;
 use super::world::{MS, SECOND, World};
@@ -107,7 +107,7 @@ impl Setup {
 
 struct Pair {
     volume: VolumeId,
-    hosts: Hosts,
+    hosts: MultipathHosts,
     fronts: [Front; 2],
     backs: [Option<Back>; 2],
     /// The gateway that the metadata last named as the owner.
@@ -129,8 +129,8 @@ impl Pair {
         let volume = world.current().id;
         let failover = FailoverChange { partner: Some(Gateway::name(1)), ..Default::default() };
         let change = Box::new(OptionsChange { failover, ..Default::default() });
-        let request = world.new_request(world.truth.applied);
-        world.ask(
+        let request = world.new_request(world.committed.applied);
+        world.call(
             Party::Gateway(0),
             Purpose::Operator,
             ControlRequest::Lead(request, Command::ChangeOptions { volume, change }),
@@ -144,7 +144,7 @@ impl Pair {
     fn step(&mut self, world: &mut World) {
         world.run_until(STEP, |world| {
             // The operator accepts a take-over instead of moving the volume back.
-            let owner = usize::from(world.truth.volumes[&self.volume].export == Some(Gateway::name(1)));
+            let owner = usize::from(world.committed.volumes[&self.volume].export == Some(Gateway::name(1)));
             if std::mem::replace(&mut self.owner, owner) != owner {
                 world.operator.accept_owner(owner);
             }
@@ -153,7 +153,7 @@ impl Pair {
         let now = world.now();
         for (_, from, to) in self.cuts.extract_if(.., |(until, ..)| *until <= now) {
             world.net.heal(from, to);
-            world.stir_network();
+            world.resume_delivery();
         }
         self.freezes.extract_if(.., |(until, _)| *until <= now).for_each(|(_, party)| world.thaw(party));
         for gateway in 0..2 {

@@ -38,7 +38,7 @@ fn no_seed_loses_or_mixes_data() {
     assert!(total.completed > 40_000, "{total:?}");
     assert!(total.faults.len() > 28, "faults of every class are injected: {total:?}");
     assert!(total.joins > 100 && total.power_ons > 20 && total.set_changes > 150, "{total:?}");
-    assert!(total.terms > 100 && total.recreated > 5 && total.spoiled > 20, "{total:?}");
+    assert!(total.terms > 100 && total.recreated > 5 && total.corrupted > 20, "{total:?}");
 }
 
 #[test]

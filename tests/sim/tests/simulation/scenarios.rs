@@ -24,10 +24,10 @@ fn scenario_of(seed: u64, story: impl FnOnce(&mut World)) -> Outcome {
 fn fill(world: &mut World, count: u64) {
     for first in (0..count).step_by(64) {
         world.write(0, 0, first, 64.min(count - first), false);
-        world.answered();
+        world.await_replies();
     }
     world.flush(0, 0);
-    world.answered();
+    world.await_replies();
 }
 
 fn start(world: &mut World, node: usize) {
@@ -52,14 +52,14 @@ fn a_late_copy_does_not_replace_a_newer_write() {
         }
         w.until("c is back, by way of the gateway", |w| w.in_sync() == [0, 1, 2]);
         w.write(1, 0, 0, 64, false);
-        w.answered();
+        w.await_replies();
         for source in [A, B] {
-            w.join_up(source, C);
+            w.reconnect(source, C);
         }
         w.run_for(SECOND);
         for first in [0, 64, 128, 192] {
             w.read(1, 0, first, 64);
-            w.answered();
+            w.await_replies();
         }
     });
     assert!(outcome.counters.late_copies > 0, "a copy was late");
@@ -77,11 +77,11 @@ fn a_node_that_restarts_between_a_write_and_the_flush_leaves_first() {
     scenario(|w| {
         w.open();
         w.write(0, 0, 10, 8, false);
-        w.answered();
+        w.await_replies();
         // Its process reopens the replica without its cache; the connections survive.
         w.nodes[1].faults.fail_sync = true;
         w.flush(0, 0);
-        w.answered();
+        w.await_replies();
         assert!(!w.in_sync().contains(&1), "the flush was answered without it: {:?}", w.in_sync());
         w.kill_node(0, true);
         w.kill_node(2, true);
@@ -105,7 +105,7 @@ fn an_addition_whose_answer_is_lost_counts_both_sets() {
         w.run_for(200 * MS);
         w.kill_node(0, true);
         w.kill_node(1, true);
-        w.join_up(Party::Control, GATEWAY);
+        w.reconnect(Party::Control, GATEWAY);
         w.run_for(4 * SECOND);
     });
 }
@@ -119,7 +119,7 @@ fn a_replica_does_not_join_while_the_last_in_sync_replica_is_away() {
         w.until("only c is left", |w| w.in_sync() == [2]);
         // Neither of the others has seen a write to this region.
         w.write(0, 0, 300, 8, false);
-        w.answered();
+        w.await_replies();
         w.cut(Party::Control, GATEWAY);
         start(w, 0);
         w.until("a is added, and the gateway does not know", |w| w.in_sync() == [0, 2]);
@@ -127,11 +127,11 @@ fn a_replica_does_not_join_while_the_last_in_sync_replica_is_away() {
         w.reset_link(0, 2);
         start(w, 1);
         w.run_for(2 * SECOND);
-        w.join_up(Party::Control, GATEWAY);
+        w.reconnect(Party::Control, GATEWAY);
         w.until("b is added", |w| w.in_sync() == [0, 1]);
         w.kill_node(0, false);
         w.read(1, 0, 300, 8);
-        w.answered();
+        w.await_replies();
     });
     assert_eq!(outcome.counters.power_ons, 0);
 }
@@ -142,7 +142,7 @@ fn a_write_races_with_a_dirty_bitmap_clear() {
         w.open();
         for round in 0..40 {
             w.write(0, 0, round % 3, 1, false);
-            w.answered();
+            w.await_replies();
             // The idle region's clear is about due.
             w.run_for(3_480 * MS + round * 40 * MS);
             if round % 8 == 7 {
@@ -186,7 +186,7 @@ fn a_take_over_that_reaches_only_a_restarted_replica_waits_for_the_others() {
     scenario(|w| {
         w.open();
         w.write(0, 0, 10, 8, false);
-        w.answered();
+        w.await_replies();
         w.kill_gateway(0);
         w.kill_node(0, true);
         w.cut(Party::Gateway(1), B);
@@ -197,9 +197,9 @@ fn a_take_over_that_reaches_only_a_restarted_replica_waits_for_the_others() {
         w.read(1, 1, 10, 8);
         w.run_for(20 * SECOND);
         assert!(!w.idle(), "a suspect region is not read");
-        w.join_up(Party::Gateway(1), B);
-        w.join_up(Party::Gateway(1), C);
-        w.answered();
+        w.reconnect(Party::Gateway(1), B);
+        w.reconnect(Party::Gateway(1), C);
+        w.await_replies();
     });
 }
 
@@ -209,14 +209,14 @@ fn a_region_stays_blocked_in_the_next_session() {
         let outcome = scenario(|w| {
             w.open();
             fill(w, 64);
-            w.leave_two_behind();
-            let gateway = w.attach_again(same_session);
+            w.block_region_on_awaited_replicas();
+            let gateway = w.reattach(same_session);
             w.read(1, gateway, 10, 8);
             w.run_for(10 * SECOND);
             assert!(!w.idle(), "a suspect region is not read");
-            w.join_up(Party::Gateway(gateway), B);
-            w.join_up(Party::Gateway(gateway), C);
-            w.answered();
+            w.reconnect(Party::Gateway(gateway), B);
+            w.reconnect(Party::Gateway(gateway), C);
+            w.await_replies();
         });
         assert_eq!(outcome.counters.recovers, 0, "the awaited replicas had the data");
     }
@@ -225,7 +225,7 @@ fn a_region_stays_blocked_in_the_next_session() {
 #[test]
 fn awaited_replicas_do_not_overwrite_writes_made_after_they_left() {
     for same_session in [true, false] {
-        let outcome = scenario(|w| w.read_what_others_have_missed(same_session));
+        let outcome = scenario(|w| w.read_write_that_awaited_replicas_missed(same_session));
         assert_eq!(outcome.counters.recovers, 1, "only an operator can decide");
     }
 }
@@ -234,7 +234,7 @@ fn awaited_replicas_do_not_overwrite_writes_made_after_they_left() {
 fn awaited_replicas_do_not_overwrite_writes_under_a_bad_map_page() {
     for same_session in [true, false] {
         let setup = Setup { blocks: 1600, ..Setup::quiet(99) };
-        let outcome = run_scenario(setup, |w| w.read_what_was_written_under_a_bad_page(same_session));
+        let outcome = run_scenario(setup, |w| w.read_write_under_bad_map_page(same_session));
         let outcome = outcome.unwrap_or_else(|failure| panic!("{failure}"));
         assert_eq!(outcome.counters.recovers, 1, "only an operator can decide");
     }
@@ -243,7 +243,7 @@ fn awaited_replicas_do_not_overwrite_writes_under_a_bad_map_page() {
 #[test]
 fn clean_regions_stay_readable_after_a_power_cut_tears_their_map_page() {
     for seed in 0..100 {
-        scenario_of(seed, World::tear_the_map_page_of_what_is_clean);
+        scenario_of(seed, World::tear_map_page_of_clean_regions);
     }
 }
 
@@ -252,22 +252,22 @@ fn regions_under_a_bad_map_page_become_clean_in_the_same_session() {
     scenario(|w| {
         w.open();
         fill(w, 700);
-        w.until("nothing is dirty", |w| w.is_in_order());
+        w.until("nothing is dirty", |w| w.is_clean());
         w.kill_node(2, false);
-        w.spoil_map(2, 0);
+        w.corrupt_map_page(2, 0);
         w.start_node(2);
-        w.until("c is back", |w| w.in_sync() == [0, 1, 2] && w.is_in_order());
+        w.until("c is back", |w| w.in_sync() == [0, 1, 2] && w.is_clean());
         let mut suspect = 0;
         // Concurrent reads are spread over all replicas.
         for (region, round) in [0, 256, 512].into_iter().flat_map(|region| (0..15).map(move |round| (region, round))) {
             for client in 0..12 {
                 w.read(client, 0, region + round * 12 + client as u64, 1);
             }
-            w.answered();
+            w.await_replies();
             suspect = suspect.max(w.suspect(2));
         }
         assert_eq!(suspect, 3, "c was asked, and found its page bad");
-        w.until("no region is suspect", |w| w.suspect(2) == 0 && w.is_in_order());
+        w.until("no region is suspect", |w| w.suspect(2) == 0 && w.is_clean());
     });
 }
 
@@ -281,20 +281,20 @@ fn old_contents_stay_hidden_when_the_last_replica_loses_a_map_page() {
 #[test]
 fn regions_under_a_bad_map_page_are_repaired_without_reads() {
     let told = run_scenario(Setup { blocks: 1600, ..Setup::quiet(99) }, |w| {
-        w.write_under_a_bad_page();
-        w.until("no region is suspect", |w| w.suspect(2) == 0 && w.is_in_order());
+        w.write_under_bad_map_page();
+        w.until("no region is suspect", |w| w.suspect(2) == 0 && w.is_clean());
     });
     told.unwrap_or_else(|failure| panic!("{failure}"));
 }
 
 #[test]
 fn no_dirty_bit_is_cleared_before_a_take_over_reconciles_its_region() {
-    scenario(World::clean_while_it_settles);
+    scenario(World::clear_dirty_bits_during_reconciliation);
 }
 
 #[test]
 fn a_join_includes_a_write_in_flight_to_an_unallocated_region() {
-    scenario(World::join_while_a_write_is_out);
+    scenario(World::join_with_write_in_flight);
 }
 
 #[test]
@@ -305,12 +305,12 @@ fn a_slow_replica_joins_while_it_is_written_to() {
 
 #[test]
 fn reads_wait_until_the_eviction_of_a_differing_replica_is_committed() {
-    scenario(World::read_what_a_lost_member_lacks);
+    scenario(World::read_write_that_an_unevicted_replica_lacks);
 }
 
 #[test]
 fn a_region_is_blocked_again_when_the_awaited_replicas_are_lost() {
-    let outcome = scenario(World::lose_those_that_were_waited_for);
+    let outcome = scenario(World::lose_awaited_replicas_again);
     assert_eq!(outcome.counters.recovers, 0, "the awaited replicas had the data");
 }
 
@@ -321,7 +321,7 @@ fn a_killed_replica_is_preferred_to_replicas_that_lost_power() {
             w.open();
             fill(w, 64);
             w.write(0, 0, 10, 8, false);
-            w.answered();
+            w.await_replies();
             w.kill_gateway(0);
             w.kill_node(0, false);
             w.kill_node(1, true);
@@ -332,10 +332,10 @@ fn a_killed_replica_is_preferred_to_replicas_that_lost_power() {
             w.want_on(1, true);
             w.until("the session is there", |w| w.takes_requests(1));
             w.until("it has decided", |w| w.status(1).unsettled > 0);
-            w.join_up(Party::Gateway(1), B);
-            w.join_up(Party::Gateway(1), C);
+            w.reconnect(Party::Gateway(1), B);
+            w.reconnect(Party::Gateway(1), C);
             w.read(1, 1, 10, 8);
-            w.answered();
+            w.await_replies();
         });
         assert_eq!(outcome.counters.power_ons, 0, "one replica has lost nothing");
     }
@@ -347,7 +347,7 @@ fn two_consecutive_losses_lose_no_acknowledged_write() {
         let outcome = scenario_of(seed, |w| {
             w.open();
             w.write(0, 0, 10, 8, false);
-            w.answered();
+            w.await_replies();
             let written = w.history().len() as u32;
             // All of this before the mirror would have flushed by itself.
             w.kill_node(0, false);
@@ -358,7 +358,7 @@ fn two_consecutive_losses_lose_no_acknowledged_write() {
             w.run_for(SECOND);
             start(w, 2);
             w.read(0, 0, 10, 8);
-            w.answered();
+            w.await_replies();
             // A POWER ON would permit the loss, but the survivors' flush before each eviction prevents it.
             assert!(
                 w.history().last_read().iter().all(|v| *v == written),
@@ -379,13 +379,13 @@ fn writes_to_the_last_in_sync_replica_survive_its_power_cut() {
             w.kill_node(1, false);
             w.until("only c is left", |w| w.in_sync() == [2]);
             w.write(0, 0, 10, 8, false);
-            w.answered();
+            w.await_replies();
             let written = w.history().len() as u32;
             w.kill_node(2, true);
             w.run_for(SECOND);
             start(w, 2);
             w.read(0, 0, 10, 8);
-            w.answered();
+            w.await_replies();
             assert!(
                 w.history().last_read().iter().all(|v| *v == written),
                 "{written} became {:?}",
@@ -436,7 +436,7 @@ fn a_gateway_that_slept_past_its_lease_answers_nothing() {
         w.thaw(GATEWAY);
         w.run_for(SECOND);
         w.read(3, 1, 0, 16);
-        w.answered();
+        w.await_replies();
     });
 }
 
@@ -448,9 +448,9 @@ fn two_sectors_of_one_block_are_both_kept() {
             w.merge(0, 0, 5, 0, 1, false);
             w.merge(1, 0, 5, 1, 1, false);
             w.merge(2, 0, 5, 7, 1, round % 2 == 0);
-            w.answered();
+            w.await_replies();
             w.read(0, 0, 5, 1);
-            w.answered();
+            w.await_replies();
         }
     });
 }
@@ -460,9 +460,9 @@ fn a_bad_block_is_repaired_beside_writes() {
     scenario(|w| {
         w.open();
         fill(w, 64);
-        w.until("everything is on the disks", |w| w.is_in_order());
+        w.until("everything is on the disks", |w| w.is_clean());
         for node in 0..2 {
-            assert!(w.flip(node, 7), "block 7 is at rest");
+            assert!(w.corrupt_block(node, 7), "block 7 is at rest");
         }
         for client in 0..6 {
             w.read(client, 0, 0, 16);
@@ -470,7 +470,7 @@ fn a_bad_block_is_repaired_beside_writes() {
         }
         w.write(6, 0, 4, 8, false);
         w.write(7, 0, 7, 1, false);
-        w.answered();
+        w.await_replies();
     });
 }
 
@@ -481,21 +481,21 @@ fn a_bad_block_on_the_last_in_sync_replica_does_not_block_a_join() {
     let story = |w: &mut World| {
         w.open();
         fill(w, 64);
-        w.until("everything is on the disks", |w| w.is_in_order());
+        w.until("everything is on the disks", |w| w.is_clean());
         w.kill_node(0, false);
         w.kill_node(1, false);
         w.until("only c is left", |w| w.in_sync() == [2]);
         // Writes wait for another replica, and only a write can repair the block.
-        assert!(w.flip(2, 7), "block 7 is at rest");
+        assert!(w.corrupt_block(2, 7), "block 7 is at rest");
         w.write(0, 0, 7, 1, false);
         w.write(1, 0, 20, 8, false);
         w.read(2, 0, 0, 16);
         start(w, 0);
         start(w, 1);
-        w.answered();
+        w.await_replies();
         w.until("all are there", |w| w.in_sync() == [0, 1, 2]);
         w.read(2, 0, 0, 64);
-        w.answered();
+        w.await_replies();
     };
     run_scenario(setup, story).unwrap_or_else(|failure| panic!("{failure}"));
 }
@@ -518,7 +518,7 @@ fn a_write_in_flight_waits_when_the_mirror_falls_below_min_in_sync() {
         w.read(1, 0, 0, 16);
         w.until("the read is answered", |w| w.client_is_idle(1));
         w.write(2, 0, 20, 1, false);
-        w.give_up(2);
+        w.abort_request(2);
         w.until("it is aborted", |w| w.client_is_idle(2));
         start(w, 0);
         w.until("the write is done", |w| w.client_is_idle(0));
@@ -530,7 +530,7 @@ fn a_write_in_flight_waits_when_the_mirror_falls_below_min_in_sync() {
 
 #[test]
 fn a_block_marked_bad_is_not_served_after_a_neighbouring_write_fails() {
-    scenario(World::read_what_was_taken_over_as_bad);
+    scenario(World::read_blocks_marked_bad_in_a_join);
 }
 
 #[test]
@@ -542,17 +542,17 @@ fn a_returned_replica_repairs_the_others() {
         w.until("b has left", |w| w.in_sync() == [0, 2]);
         w.write(0, 0, 30, 1, false);
         start(w, 1);
-        w.until("b is back, and all is on the disks", |w| w.in_sync() == [0, 1, 2] && w.is_in_order());
+        w.until("b is back, and all is on the disks", |w| w.in_sync() == [0, 1, 2] && w.is_clean());
         for node in [0, 2] {
-            assert!(w.flip(node, 7), "block 7 is at rest");
+            assert!(w.corrupt_block(node, 7), "block 7 is at rest");
         }
         // The reads of a chunk go to one replica; whichever it is, some find it bad.
         w.read(0, 0, 0, 64);
-        w.answered();
+        w.await_replies();
         w.run_for(SECOND);
         w.kill_node(1, false);
         w.read(0, 0, 7, 1);
-        w.answered();
+        w.await_replies();
         assert_eq!(w.history().last_read(), [1; 8]);
     });
 }
@@ -564,7 +564,7 @@ fn durable_writes_do_not_fill_the_replay_buffer() {
         w.kill_node(2, false);
         w.until("c has left", |w| w.in_sync() == [0, 1]);
         w.write(0, 0, 0, 1, false);
-        w.answered();
+        w.await_replies();
         // Some are acknowledged during the flush that the first one triggers.
         w.nodes[1].faults.slow = 20;
         for _ in 0..3000 {
@@ -573,7 +573,7 @@ fn durable_writes_do_not_fill_the_replay_buffer() {
             }
             w.run_for(MS);
         }
-        w.answered();
+        w.await_replies();
     });
 }
 
@@ -582,17 +582,17 @@ fn the_first_replica_back_after_a_power_cut_does_not_spread_its_bad_blocks() {
     scenario(|w| {
         w.open();
         fill(w, 64);
-        w.until("everything is on the disks", |w| w.is_in_order());
+        w.until("everything is on the disks", |w| w.is_clean());
         w.write(0, 0, 20, 8, false);
-        w.answered();
+        w.await_replies();
         (0..3).for_each(|node| w.kill_node(node, true));
-        assert!(w.flip(0, 7), "block 7 is at rest");
+        assert!(w.corrupt_block(0, 7), "block 7 is at rest");
         start(w, 0);
         w.run_for(5 * SECOND);
         start(w, 1);
         start(w, 2);
         w.read(0, 0, 7, 1);
-        w.answered();
+        w.await_replies();
         assert_eq!(w.history().last_read(), [1; 8]);
     });
 }
@@ -603,19 +603,19 @@ fn zeroes_that_were_read_after_a_take_over_survive_a_power_cut() {
         scenario_of(seed, |w| {
             w.open();
             fill(w, 64);
-            w.until("everything is on the disks", |w| w.is_in_order());
+            w.until("everything is on the disks", |w| w.is_clean());
             w.zero(0, 0, 0, 256, false, true);
-            w.answered();
+            w.await_replies();
             w.kill_gateway(0);
             w.want_on(1, true);
             w.until("the session is there", |w| w.takes_requests(1));
             w.read(1, 1, 0, 8);
-            w.answered();
+            w.await_replies();
             (0..3).for_each(|node| w.kill_node(node, true));
             w.run_for(SECOND);
             (0..3).for_each(|node| start(w, node));
             w.read(1, 1, 0, 8);
-            w.answered();
+            w.await_replies();
         });
     }
 }
@@ -626,9 +626,9 @@ fn a_replay_does_not_undo_durable_writes() {
         let story = |w: &mut World| {
             w.open();
             w.write(0, 0, 10, 8, false);
-            w.answered();
+            w.await_replies();
             w.write(0, 0, 12, 4, true);
-            w.answered();
+            w.await_replies();
             let written = w.history().len() as u32;
             (0..3).for_each(|node| w.kill_node(node, true));
             w.until("it is down", |w| !w.is_serving());
@@ -641,7 +641,7 @@ fn a_replay_does_not_undo_durable_writes() {
             w.want_on(1, true);
             w.until("the session is there", |w| w.takes_requests(1));
             w.read(1, 1, 12, 4);
-            w.answered();
+            w.await_replies();
             assert!(w.history().last_read().iter().all(|v| *v == written), "{:?}", w.history().last_read());
         };
         // With two replicas, a power cut leaves the same value on both more often.
@@ -681,7 +681,7 @@ fn reads_do_not_wait_for_a_slow_disk() {
         for block in (0..512).step_by(4) {
             let asked = w.now();
             w.read(0, 0, block, 4);
-            w.answered();
+            w.await_replies();
             let took = w.now() - asked;
             assert!(took < 100 * MS, "a read took {took} us");
             waited += u32::from(took > 30 * MS);
@@ -703,7 +703,7 @@ fn a_disk_that_is_somewhat_slower_is_read_now_and_then() {
             for block in (0..512).step_by(2) {
                 let asked = w.now();
                 w.read(0, 0, block, 2);
-                w.answered();
+                w.await_replies();
                 slow += u32::from(w.now() - asked > 5 * MS);
             }
             slow
@@ -725,11 +725,11 @@ fn an_aborted_write_in_flight_is_awaited() {
         w.write(0, 0, 5, 8, false);
         w.write(1, 0, 5, 8, false);
         w.run_for(5 * MS);
-        w.give_up(0);
-        w.give_up(1);
-        w.answered();
+        w.abort_request(0);
+        w.abort_request(1);
+        w.await_replies();
         w.read(2, 0, 5, 8);
-        w.answered();
+        w.await_replies();
     });
     assert_eq!(outcome.counters.aborted, 1, "only the one that had no lock was dropped");
 }
@@ -762,7 +762,7 @@ fn a_resync_copies_about_what_the_node_missed() {
     scenario(|w| {
         w.open();
         fill(w, 700);
-        w.until("everything is clean", |w| w.is_in_order());
+        w.until("everything is clean", |w| w.is_clean());
         w.kill_node(2, false);
         w.until("c has left", |w| w.in_sync() == [0, 1]);
         fill(w, 64);
@@ -809,10 +809,10 @@ fn an_attach_waits_for_the_writes_that_the_disk_has() {
             w.write(1, 0, 4, 16, false);
             w.run_for(SECOND);
             w.nodes[1].faults.slow = 0;
-            w.answered();
+            w.await_replies();
             w.until("b is back", |w| w.in_sync() == [0, 1, 2]);
             w.read(2, 0, 0, 32);
-            w.answered();
+            w.await_replies();
         }
     });
 }
@@ -830,7 +830,7 @@ fn an_eviction_proposed_by_a_superseded_session_is_refused() {
         start(w, 2);
         w.want_on(1, true);
         w.until("the other serves with all of them", |w| w.takes_requests(1) && w.in_sync() == [0, 1, 2]);
-        w.join_up(GATEWAY, Party::Control);
+        w.reconnect(GATEWAY, Party::Control);
         w.write(1, 1, 4, 8, false);
         w.run_for(3 * SECOND);
         assert_eq!(w.in_sync(), [0, 1, 2]);
@@ -898,14 +898,14 @@ fn a_rolled_back_node_is_treated_as_new() {
         scenario_of(seed, |w| {
             w.open();
             fill(w, 256);
-            w.until("everything is clean", |w| w.is_in_order());
-            w.copy_images(2);
+            w.until("everything is clean", |w| w.is_clean());
+            w.back_up_replicas(2);
             for _ in 0..3 {
                 fill(w, 64);
-                w.until("everything is clean again", |w| w.is_in_order());
+                w.until("everything is clean again", |w| w.is_clean());
             }
             w.kill_node(2, true);
-            w.restore_images(2);
+            w.roll_back_replicas(2);
             if take_over {
                 w.kill_gateway(0);
                 w.want_on(1, false);
@@ -915,7 +915,7 @@ fn a_rolled_back_node_is_treated_as_new() {
             w.until("it is served", |w| w.takes_requests(gateway));
             for first in [0, 64, 128, 192] {
                 w.read(1, gateway, first, 64);
-                w.answered();
+                w.await_replies();
             }
         });
     }
@@ -954,8 +954,8 @@ fn voters_restored_from_a_backup_stop_the_volume() {
             }
             for member in [0, 1, 3, 4] {
                 let other = w.member_party(member);
-                w.join_up(n2, other);
-                w.join_up(other, n2);
+                w.reconnect(n2, other);
+                w.reconnect(other, n2);
             }
             w.start_gateway(0);
             w.start_gateway(1);
@@ -990,11 +990,11 @@ fn a_volume_on_the_space_of_a_deleted_one_shows_nothing_of_it() {
             w.until("it is there again", |w| w.is_recreated() && w.is_serving());
             for first in (0..640).step_by(64) {
                 w.read(0, 0, first, 64);
-                w.answered();
+                w.await_replies();
                 assert!(w.history().last_read().iter().all(|v| *v == 0), "a new volume reads as zeroes");
             }
             w.write(0, 0, 8, 8, false);
-            w.answered();
+            w.await_replies();
         }
     });
     match outcome {
@@ -1017,7 +1017,7 @@ fn a_replica_that_has_lost_its_files_is_filled_again() {
         w.want_on(1, false);
         w.until("b is back", |w| w.takes_requests(1) && w.in_sync() == [0, 1, 2]);
         w.read(0, 1, 0, 64);
-        w.answered();
+        w.await_replies();
     });
 }
 
@@ -1028,18 +1028,18 @@ fn page_cache_contents_from_a_failed_sync_are_not_trusted_after_a_kill() {
             w.open();
             fill(w, 64);
             w.write(0, 0, 0, 32, false);
-            w.answered();
+            w.await_replies();
             let written = w.history().len() as u32;
             w.nodes[1].faults.fail_sync = true;
             w.flush(0, 0);
-            w.answered();
+            w.await_replies();
             // Before it has opened its replica again.
             w.run_for(50 * MS);
             w.kill_node(1, false);
             start(w, 1);
             w.until("b is back", |w| w.in_sync() == [0, 1, 2]);
             w.flush(0, 0);
-            w.answered();
+            w.await_replies();
             for node in [0, 2] {
                 w.kill_node(node, false);
             }
@@ -1049,7 +1049,7 @@ fn page_cache_contents_from_a_failed_sync_are_not_trusted_after_a_kill() {
                 start(w, node);
             }
             w.read(0, 0, 0, 32);
-            w.answered();
+            w.await_replies();
             assert!(w.history().last_read().iter().all(|v| *v == written), "{written} was flushed");
         });
     }
@@ -1085,9 +1085,9 @@ fn chunks_larger_than_a_request_are_split() {
     let story = |w: &mut World| {
         w.open();
         w.write(0, 0, 0, 600, false);
-        w.answered();
+        w.await_replies();
         w.read_sectors(1, 0, 3, 4096);
-        w.answered();
+        w.await_replies();
     };
     run_scenario(setup, story).unwrap_or_else(|failure| panic!("{failure}"));
 }

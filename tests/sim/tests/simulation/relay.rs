@@ -70,7 +70,7 @@ fn a_slow_disk_causes_no_second_copy() {
         w.write(0, 0, 0, 64, true);
         assert!(!w.run_until(400 * MS, |w| w.idle()), "the write is late");
         w.nodes[1].faults.slow = 0;
-        w.answered();
+        w.await_replies();
         assert_eq!(w.relays.gateway_bytes, 64 * BLOCK_BYTES);
     });
 }
@@ -80,11 +80,11 @@ fn a_replay_is_relayed() {
     scenario(auto(Reach::Slow), |w| {
         w.open();
         w.write(0, 0, 0, 1, false);
-        w.answered();
+        w.await_replies();
         (0..3).for_each(|node| w.kill_node(node, true));
         (0..3).for_each(|node| w.start_node(node));
         w.read(0, 0, 0, 1);
-        w.answered();
+        w.await_replies();
         assert_eq!((w.relays.gateway_bytes, w.relays.forwarded), (2 * BLOCK_BYTES, 4));
     });
 }
@@ -96,7 +96,7 @@ fn a_killed_relay_is_replaced_without_waiting_for_a_timer() {
         w.write(0, 0, 0, 64, false);
         w.kill_node(0, false);
         assert!(w.run_until(100 * MS, |w| w.relays.gateway_bytes == 3 * 64 * BLOCK_BYTES));
-        w.answered();
+        w.await_replies();
         assert_eq!(w.in_sync(), [1, 2]);
     });
 }

@@ -13,7 +13,7 @@ fn scenario(setup: Setup, story: impl FnOnce(&mut World)) {
 fn set_online(w: &mut World, online: bool) {
     for other in (0..w.setup.nodes).map(Party::Node).chain([Party::Control]) {
         for (from, to) in [(GATEWAY, other), (other, GATEWAY)] {
-            if online { w.join_up(from, to) } else { w.cut(from, to) }
+            if online { w.reconnect(from, to) } else { w.cut(from, to) }
         }
     }
 }
@@ -23,7 +23,7 @@ fn read_ahead_returns_current_data_under_faults() {
     for seed in 1..=4 {
         run_seed(Setup::mixed(seed, 1_000).with_remote_gateway()).unwrap_or_else(|failure| panic!("{failure}"));
     }
-    scenario(Setup::quiet(1), World::overwrite_what_was_read_ahead);
+    scenario(Setup::quiet(1), World::overwrite_cached_block);
     scenario(Setup::quiet(1), World::take_over_from_a_reader);
 }
 
@@ -47,7 +47,7 @@ fn io_resumes_in_the_same_session_after_minutes_offline_or_asleep() {
         scenario(Setup { replicas, ..Setup::quiet(3) }, |w| {
             w.open();
             w.write(0, 0, 0, 700, false);
-            w.until("the volume is clean", |w| w.idle() && w.is_in_order());
+            w.until("the volume is clean", |w| w.idle() && w.is_clean());
             w.write(0, 0, 10, 8, false);
             w.read(1, 0, 600, 8);
             set_online(w, false);
@@ -57,7 +57,7 @@ fn io_resumes_in_the_same_session_after_minutes_offline_or_asleep() {
             w.run_for(180 * SECOND);
             w.thaw(GATEWAY);
             set_online(w, true);
-            w.until("the requests complete", |w| w.idle() && w.is_in_order());
+            w.until("the requests complete", |w| w.idle() && w.is_clean());
             let counters = &w.counters;
             assert_eq!(
                 (counters.sessions, counters.failed_writes, counters.unanswered, counters.power_ons),
@@ -74,12 +74,12 @@ fn a_large_discard_dirties_only_regions_that_hold_data() {
     scenario(Setup { layout_4_nodes: 0b111, ..Setup::quiet(4) }, |w| {
         w.open();
         w.zero(0, 0, 0, 700, false, true);
-        w.answered();
+        w.await_replies();
         assert_eq!(w.status(0).dirty_regions, 0);
         w.write(0, 0, 300, 8, false);
-        w.answered();
+        w.await_replies();
         w.zero(0, 0, 0, 700, false, true);
-        w.answered();
+        w.await_replies();
         assert_eq!(w.status(0).dirty_regions, 1);
         w.read(0, 0, 300, 8);
     });

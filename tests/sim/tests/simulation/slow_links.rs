@@ -52,7 +52,7 @@ fn reads_fill_a_slow_downlink_without_being_duplicated() {
     for (kbit, stripes, chunk_blocks) in [(500, 1, 256), (1_000, 3, 64), (10_000, 2, 16)] {
         scenario(Setup { stripes, chunk_blocks, ..Setup::quiet(kbit) }, DOWNLINK, |w| {
             write(w);
-            w.answered();
+            w.await_replies();
             w.limit_bandwidth(DOWNLINK, kbit);
             (0..2).for_each(|client| w.read(client, 0, client as u64 * BLOCKS, BLOCKS));
             near_the_ideal(w, 1, kbit, |w| w.idle());
@@ -66,7 +66,7 @@ fn a_replica_behind_a_slow_link_is_resynced_at_the_first_attempt() {
     scenario(Setup::quiet(1), slow, |w| {
         w.kill_node(2, false);
         write(w);
-        w.answered();
+        w.await_replies();
         w.limit_bandwidth(slow, 400);
         w.start_node(2);
         near_the_ideal(w, 1, 400, |w| w.in_sync() == [0, 1, 2]);

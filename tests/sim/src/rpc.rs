@@ -59,7 +59,7 @@ pub enum Purpose {
 
 /// A request that has no final reply yet.
 #[derive(Clone, Debug)]
-pub struct Ask {
+pub struct Rpc {
     pub from: Party,
     boot: u32,
     pub purpose: Purpose,
@@ -79,7 +79,7 @@ pub struct Ask {
 /// The control requests that are open, and the replies and views that are in transit.
 #[derive(Default)]
 pub struct Rpcs {
-    open: BTreeMap<u64, Ask>,
+    open: BTreeMap<u64, Rpc>,
     last_id: u64,
     replies: BTreeMap<u64, Result<Reply, Refusal>>,
     views: BTreeMap<u64, Arc<ClusterView>>,
@@ -89,12 +89,12 @@ pub struct Rpcs {
 
 impl Rpcs {
     pub fn sender(&self, id: u64) -> Option<Party> {
-        self.open.get(&id).map(|ask| ask.from)
+        self.open.get(&id).map(|rpc| rpc.from)
     }
 
     /// The member that holds a request now.
     pub fn receiver(&self, id: u64) -> Option<usize> {
-        self.open.get(&id).map(|ask| ask.member)
+        self.open.get(&id).map(|rpc| rpc.member)
     }
 
     pub fn in_flight(&self) -> usize {
@@ -143,20 +143,20 @@ impl World {
     }
 
     /// Retries a request until it has a final reply or its sender is gone.
-    pub(super) fn ask(&mut self, from: Party, purpose: Purpose, request: Request) -> u64 {
+    pub(super) fn call(&mut self, from: Party, purpose: Purpose, request: Request) -> u64 {
         self.rpcs.last_id += 1;
         let id = self.rpcs.last_id;
         let (sent, began, boot) = (self.clock(from), self.time.now(), self.boot_of(from));
         self.fold(&(id, from, std::mem::discriminant(&purpose)));
         self.rpcs.open.insert(
             id,
-            Ask { from, boot, purpose, request, attempt: 0, route: Route::to(0), member: 0, heard: false, sent, began },
+            Rpc { from, boot, purpose, request, attempt: 0, route: Route::to(0), member: 0, heard: false, sent, began },
         );
-        self.try_ask(id);
+        self.send_attempt(id);
         id
     }
 
-    fn try_ask(&mut self, id: u64) {
+    fn send_attempt(&mut self, id: u64) {
         let Some(from) = self.rpcs.open.get(&id).map(|a| a.from) else { return };
         let count = self.members.len();
         let now = self.time.now() / MS;
@@ -165,17 +165,17 @@ impl World {
             contact.next += 1;
             Route::to(contact.next % count)
         });
-        let ask = self.rpcs.open.get_mut(&id).expect("found above");
-        ask.attempt += 1;
-        (ask.route, ask.member, ask.heard) = (route, route.member, false);
-        let attempt = ask.attempt;
+        let rpc = self.rpcs.open.get_mut(&id).expect("found above");
+        rpc.attempt += 1;
+        (rpc.route, rpc.member, rpc.heard) = (route, route.member, false);
+        let attempt = rpc.attempt;
         let to = self.member_party(route.member);
         let lost = self.cut_from_control(from, to) || self.injector.is_injecting() && self.rng.chance(20);
         if !lost {
             let delay = self.net.delay(from, to, &mut self.rng);
-            self.after(delay, Event::AskArrives { ask: id, attempt });
+            self.after(delay, Event::RpcArrives { rpc: id, attempt });
         }
-        self.after(TRY, Event::AskAgain { ask: id, attempt });
+        self.after(TRY, Event::RetryRpc { rpc: id, attempt });
     }
 
     /// Whether control traffic from `from` to `to` is lost.
@@ -184,12 +184,12 @@ impl World {
         net.is_cut(from, to) || net.is_cut(from, Party::Control) || net.is_cut(Party::Control, to)
     }
 
-    pub(super) fn ask_arrives(&mut self, id: u64, attempt: u32) {
-        let Some(ask) = self.rpcs.open.get(&id).filter(|a| a.attempt == attempt) else { return };
-        let (member, route, request) = (ask.member, ask.route, ask.request.clone());
+    pub(super) fn rpc_arrives(&mut self, id: u64, attempt: u32) {
+        let Some(rpc) = self.rpcs.open.get(&id).filter(|a| a.attempt == attempt) else { return };
+        let (member, route, request) = (rpc.member, rpc.route, rpc.request.clone());
         if self.members[member].is_down() {
             // Refused at once.
-            return self.after(BACK_OFF, Event::AskAgain { ask: id, attempt });
+            return self.after(BACK_OFF, Event::RetryRpc { rpc: id, attempt });
         }
         let passes_on = route == Route { member, relayed: true };
         let leader = self.members[member].leader().filter(|leader| passes_on && *leader != member);
@@ -198,18 +198,18 @@ impl World {
             if !self.cut_from_control(from, to) {
                 self.rpcs.open.get_mut(&id).expect("found above").member = leader;
                 let delay = self.net.delay(from, to, &mut self.rng);
-                self.after(delay, Event::AskArrives { ask: id, attempt });
+                self.after(delay, Event::RpcArrives { rpc: id, attempt });
             }
             return;
         }
-        self.member_asked(member, id, attempt, request);
+        self.deliver_rpc(member, id, attempt, request);
     }
 
     pub(super) fn send_answer(&mut self, member: usize, id: u64, attempt: u32, answer: Result<Reply, Refusal>) {
-        let Some(ask) = self.rpcs.open.get(&id).filter(|a| a.attempt == attempt) else { return };
+        let Some(rpc) = self.rpcs.open.get(&id).filter(|a| a.attempt == attempt) else { return };
         // The reply retraces the request's route.
-        let relay = Some(ask.route.member).filter(|relay| *relay != member).map(|relay| self.member_party(relay));
-        let from = ask.from;
+        let relay = Some(rpc.route.member).filter(|relay| *relay != member).map(|relay| self.member_party(relay));
+        let from = rpc.from;
         let (mut party, mut delay) = (self.member_party(member), 0);
         for to in relay.into_iter().chain([from]) {
             if self.cut_from_control(party, to) {
@@ -223,33 +223,33 @@ impl World {
         }
         self.rpcs.last_sent += 1;
         self.rpcs.replies.insert(self.rpcs.last_sent, answer);
-        self.after(delay, Event::AnswerArrives { ask: id, attempt, answer: self.rpcs.last_sent });
+        self.after(delay, Event::AnswerArrives { rpc: id, attempt, answer: self.rpcs.last_sent });
     }
 
     /// Retries after an inconclusive attempt.
-    pub(super) fn ask_again(&mut self, id: u64, attempt: u32) {
-        let Some(ask) = self.rpcs.open.get(&id).filter(|a| a.attempt == attempt) else { return };
-        let (from, boot, began, route, heard) = (ask.from, ask.boot, ask.began, ask.route, ask.heard);
-        let renews = matches!(ask.purpose, Purpose::Renew);
+    pub(super) fn retry_rpc(&mut self, id: u64, attempt: u32) {
+        let Some(rpc) = self.rpcs.open.get(&id).filter(|a| a.attempt == attempt) else { return };
+        let (from, boot, began, route, heard) = (rpc.from, rpc.boot, rpc.began, rpc.route, rpc.heard);
+        let renews = matches!(rpc.purpose, Purpose::Renew);
         // Never ask the same member twice in a row, even if it is the leader.
         if self.boot_of(from) == boot {
             let now = self.time.now() / MS;
             self.contact(from).routes.failed(&route, heard, now);
         }
         if self.boot_of(from) != boot || renews && self.time.now() >= began + RENEWAL {
-            let ask = self.rpcs.open.remove(&id).expect("found above");
+            let rpc = self.rpcs.open.remove(&id).expect("found above");
             if self.boot_of(from) == boot {
-                self.renewal_failed(ask);
+                self.renewal_failed(rpc);
             }
             return;
         }
-        self.try_ask(id);
+        self.send_attempt(id);
     }
 
     pub(super) fn answer_arrives(&mut self, id: u64, attempt: u32, answer: u64) {
         let answer = self.rpcs.replies.remove(&answer).expect("an answer arrives once");
-        let Some(ask) = self.rpcs.open.get(&id).filter(|a| a.attempt == attempt) else { return };
-        let (from, boot, route) = (ask.from, ask.boot, ask.route);
+        let Some(rpc) = self.rpcs.open.get(&id).filter(|a| a.attempt == attempt) else { return };
+        let (from, boot, route) = (rpc.from, rpc.boot, rpc.route);
         if self.boot_of(from) != boot {
             self.rpcs.open.remove(&id);
             return;
@@ -259,32 +259,32 @@ impl World {
                 let leader = leader.map(|(_, addr)| member_of(&addr)).filter(|l| *l != route.member);
                 self.contact(from).routes.named(&route, leader);
                 let micros = if leader.is_some() { 0 } else { BACK_OFF };
-                self.after(micros, Event::TryElsewhere { ask: id, attempt });
+                self.after(micros, Event::Redirect { rpc: id, attempt });
             }
             Err(refusal) if refusal.may_retry() => {
                 self.rpcs.open.get_mut(&id).expect("found above").heard = true;
-                self.after(BACK_OFF, Event::AskAgain { ask: id, attempt });
+                self.after(BACK_OFF, Event::RetryRpc { rpc: id, attempt });
             }
             answer => {
-                let ask = self.rpcs.open.remove(&id).expect("found above");
+                let rpc = self.rpcs.open.remove(&id).expect("found above");
                 self.contact(from).routes.answered(route);
-                self.log(|| format!("{from:?} #{id} {:?}: {}", ask.purpose, show(&answer)));
+                self.log(|| format!("{from:?} #{id} {:?}: {}", rpc.purpose, show(&answer)));
                 if let Ok(reply) = &answer {
                     let revision = revision_of(reply);
                     let contact = self.contact(from);
                     contact.revision = contact.revision.max(revision);
                 }
                 match from {
-                    Party::Gateway(gateway) => self.gateway_answered(gateway, ask, answer),
+                    Party::Gateway(gateway) => self.gateway_answered(gateway, rpc, answer),
                     _ => self.operator_answered(answer),
                 }
             }
         }
     }
 
-    pub(super) fn try_elsewhere(&mut self, id: u64, attempt: u32) {
+    pub(super) fn follow_redirect(&mut self, id: u64, attempt: u32) {
         if self.rpcs.open.get(&id).is_some_and(|a| a.attempt == attempt) {
-            self.try_ask(id);
+            self.send_attempt(id);
         }
     }
 }

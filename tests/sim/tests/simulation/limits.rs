@@ -56,7 +56,7 @@ fn a_throttled_request_is_no_stall_delays_no_flush_and_can_be_aborted() {
         assert_eq!((status.waits, status.io.oldest_ms, status.io.stalled_ms), (None, 0, 0));
         w.flush(0, 0);
         assert!(w.run_until(SECOND, |w| w.client_is_idle(0)));
-        w.give_up(1);
+        w.abort_request(1);
         assert!(w.idle() && w.counters.aborted == 1);
     });
 }
