@@ -1,7 +1,7 @@
 //! Faults planted in the shipping code, to check that the simulator detects them.
 //!
 //! A planted fault is one term in a condition, such as `if drained || mutant::is(Mutant::AttachWithoutDrain)`. Only the
-//! `tests` crate enables the feature `mutants`, and only on request. Without it, [`is`] is the constant `false` and the
+//! `sim` crate enables the feature `mutants`, and only on request. Without it, [`is`] is the constant `false` and the
 //! compiler removes the fault. With it, each thread can enable one fault at a time.
 
 macro_rules! mutants {
@@ -130,17 +130,20 @@ mutants! {
     GrowWithoutDrain: "R13", "replica/growth", "a replica's storage grows while disk operations are in flight";
     GrowWithoutFlush: "R13", "replica/growth", "a replica's storage grows before its writes are flushed";
     ReturnsSmall: "R13", "mirror/coordinator", "a replica that missed a resize is not grown when it returns";
-    CompareUnlocked: "SCSI", "scsi/arbiter", "COMPARE AND WRITE does not lock its range";
-    CheckedOnArrival: "SCSI", "scsi/arbiter", "a write is checked against the reservation only when its command arrives";
-    PreemptWithoutDrain: "SCSI", "scsi/arbiter", "a preemption is answered while preempted writes are in flight";
-    PreemptSparesTasks: "SCSI", "scsi/operation", "PREEMPT AND ABORT spares commands that wait for their data";
-    ReservationNotStored: "SCSI", "scsi/arbiter", "a change of the reservations is not stored in raft";
-    StaleReport: "SCSI", "scsi/arbiter", "a superseded owner reports its reservations";
+    CompareUnlocked: "SCSI", "export/arbiter", "COMPARE AND WRITE does not lock its range";
+    CheckedOnArrival: "SCSI", "export/arbiter", "a write is checked against the reservation only when its command arrives";
+    PreemptWithoutDrain: "SCSI", "export/arbiter", "a preemption is answered while preempted writes are in flight";
+    PreemptSparesTasks: "SCSI", "export/session", "PREEMPT AND ABORT spares commands that wait for their data";
+    ReservationNotStored: "SCSI", "export/arbiter", "a change of the reservations is not stored in raft";
+    StaleReport: "SCSI", "export/arbiter", "a superseded owner reports its reservations";
     StaleReservation: "SCSI", "metadata/state/reservations", "a superseded owner changes the reservations";
     LinkNeverExpires: "HA", "forward/link_lease", "the owner accepts commands that have stalled on a link";
     SilentInitiatorKept: "HA", "forward/forwarder", "commands are forwarded although their initiator has timed out";
     SessionOutlivesLink: "HA", "forward/forwarder", "a session continues on a new link under the same epoch";
     CompareRepeated: "HA", "forward/forwarder", "a COMPARE AND WRITE of unknown outcome is repeated";
+    RestartedNodesBelieved: "HA", "forward/standby", "the partner takes over because nodes that lost power have not heard the owner yet";
+    NewLeaderBelieved: "HA", "forward/standby", "the partner takes over from an unheard owner although the nodes have lost their caches";
+    CutOffOwnerReplaced: "HA", "forward/standby", "an owner that refuses links for lack of a lease counts as dead";
     SendBeforePersist: "raft", "raft/core", "votes and acknowledgements are sent before they are durable";
     NoJointConsensus: "raft", "metadata/state/membership", "the voters change in one step";
     IdReused: "raft", "metadata/state/membership", "a new member gets the id of a removed one";

@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tokio_stream::{Stream, StreamExt};
-use tonic::{Response, Status, Streaming};
+use tonic::{Code, Response, Status, Streaming};
 
 use super::Shared;
 use super::door::Ends;
@@ -32,6 +32,22 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 const DIAL: Dial = Dial::new(Duration::from_secs(1), Duration::from_secs(20));
 /// How long a gateway that is no longer the partner may finish the commands that have started.
 const DISMISSAL_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// The code with which an owner refuses a link while its session is open, as it does after its lease has long expired.
+const SESSION_OPEN: Code = Code::Aborted;
+
+/// Why there is no link to the owner.
+pub(super) struct DialError {
+    pub reason: String,
+    /// The owner is alive and still has its session, with the replay buffer.
+    pub is_session_open: bool,
+}
+
+impl From<String> for DialError {
+    fn from(reason: String) -> Self {
+        Self { reason, is_session_open: false }
+    }
+}
 
 pub(super) struct Service(Arc<Shared>);
 
@@ -75,6 +91,12 @@ impl Forwarding for Service {
         let mut doors = shared.doors.subscribe();
         let opened = async { doors.wait_for(|all| all.contains_key(&volume)).await.ok()?.get(&volume).cloned() };
         let Ok(Some(door)) = timeout(OPENING_TIMEOUT, opened).await else {
+            if shared.sessions().contains_key(&volume) {
+                return Err(Status::new(
+                    SESSION_OPEN,
+                    "it has the volume open, but does not offer it to initiators now",
+                ));
+            }
             return Err(Status::unavailable("it does not serve the volume"));
         };
         let mut views = door.views.clone();
@@ -111,7 +133,7 @@ impl Forwarding for Service {
 }
 
 /// Opens a link to the volume's owner. It lasts until the caller drops the receiver.
-pub(super) async fn dial(shared: &Shared, owner: &GatewayInfo, volume: VolumeId) -> Result<Ends, String> {
+pub(super) async fn dial(shared: &Shared, owner: &GatewayInfo, volume: VolumeId) -> Result<Ends, DialError> {
     let (requests, outgoing) = mpsc::unbounded_channel::<Request>();
     let hello = pb::LinkHello { volume: volume.into(), gateway: shared.config.name.clone() };
     let hello = pb::LinkRequest { nexus: 0, kind: Some(link_request::Kind::Hello(hello)) };
@@ -121,9 +143,11 @@ pub(super) async fn dial(shared: &Shared, owner: &GatewayInfo, volume: VolumeId)
         let channel = shared.control.tls().connect_channel(&owner.control_addr, expected, &DIAL).await;
         let client = ForwardingClient::new(channel.map_err(|error| describe(&error))?);
         let linked = client.max_decoding_message_size(MAX_MESSAGE).link(outgoing).await;
-        linked.map(Response::into_inner).map_err(|status| describe(&status))
+        let refused =
+            |status: Status| DialError { reason: describe(&status), is_session_open: status.code() == SESSION_OPEN };
+        linked.map(Response::into_inner).map_err(refused)
     };
-    let mut incoming = timeout(DIAL_TIMEOUT, dialled).await.map_err(|_| "no answer in time")??;
+    let mut incoming = timeout(DIAL_TIMEOUT, dialled).await.map_err(|_| "no answer in time".to_owned())??;
     let (replies, receiver) = mpsc::unbounded_channel();
     tokio::spawn(async move {
         let pump = async {

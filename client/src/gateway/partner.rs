@@ -2,13 +2,14 @@
 //! [`Standby`] says so. Both gateways run it, because either may become the partner.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use proto::cluster::{ClusterView, VolumeInfo, VolumeState};
-use proto::id::{Epoch, VolumeId};
+use proto::id::VolumeId;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -17,7 +18,7 @@ use super::door::Ends;
 use super::{Shared, forwarding};
 use crate::clock::now_ms;
 use crate::control::ViewReceiver;
-use crate::forward::{LinkState, Sighting, Standby, is_unheard};
+use crate::forward::{LinkState, Observation, Standby, TakeOver, is_unheard};
 use crate::iscsi::front::{self, FrontCommand};
 
 /// Delay between attempts to link to the owner.
@@ -45,6 +46,7 @@ impl Fronts {
         let serves = |volume: &&VolumeInfo| {
             volume.state == VolumeState::Ready
                 && !shared.config.remote
+                && !volume.is_withheld()
                 && volume.is_served_by(&shared.config.name)
                 && shared.keys.why_locked(volume).is_none()
         };
@@ -97,6 +99,9 @@ struct Partner {
     views: ViewReceiver,
     commands: mpsc::UnboundedSender<FrontCommand>,
     link: watch::Receiver<Option<LinkState>>,
+    standby: Mutex<Standby>,
+    /// The log says that a take-over waits for the owner's replay.
+    is_wait_logged: AtomicBool,
 }
 
 async fn serve(shared: Arc<Shared>, volume: VolumeInfo, iqn: String, views: ViewReceiver, stop: oneshot::Receiver<()>) {
@@ -105,7 +110,16 @@ async fn serve(shared: Arc<Shared>, volume: VolumeInfo, iqn: String, views: View
     let (target, info) = (iqn.clone(), super::decide::device_info(&volume));
     let initiator_timeout = volume.options.failover.initiator_timeout();
     shared.threads.spawn(volume.id, move || front::run(target, info, initiator_timeout, arriving, received, state));
-    let partner = Partner { shared, volume: volume.id, name: volume.name, views, commands, link };
+    let partner = Partner {
+        shared,
+        volume: volume.id,
+        name: volume.name,
+        views,
+        commands,
+        link,
+        standby: Mutex::default(),
+        is_wait_logged: false.into(),
+    };
     let offer = |is_offered: bool| partner.shared.registry.set_front(&iqn, is_offered.then(|| logins.clone()));
     tokio::select! {
         () = partner.keep_linked() => {}
@@ -127,6 +141,10 @@ impl Partner {
     /// The volume, if this gateway is its partner.
     fn as_partner<'a>(&self, view: &'a ClusterView) -> Option<&'a VolumeInfo> {
         view.volume(self.volume).filter(|volume| volume.partner() == Some(&self.shared.config.name))
+    }
+
+    fn standby(&self) -> MutexGuard<'_, Standby> {
+        self.standby.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn is_healthy(&self) -> bool {
@@ -162,11 +180,20 @@ impl Partner {
                             self.run_link(ends, false).await;
                             tracing::info!(volume, owner = owner_name, "the link to the owner has ended");
                         }
-                        Err(error) if error != last_error => {
-                            tracing::warn!(volume, owner = owner_name, error, "no link to the owner");
-                            last_error = error;
+                        Err(error) => {
+                            if error.is_session_open {
+                                self.standby().on_owner_cut_off(now_ms());
+                            }
+                            if error.reason != last_error {
+                                tracing::warn!(
+                                    volume,
+                                    owner = owner_name,
+                                    error = error.reason,
+                                    "no link to the owner"
+                                );
+                                last_error = error.reason;
+                            }
                         }
-                        Err(_) => {}
                     }
                 }
                 sleep(REDIAL_DELAY).await;
@@ -180,16 +207,16 @@ impl Partner {
 
     /// Follows the link's health, asks the nodes while it is bad, and offers or withdraws this path. Never returns.
     async fn stand_by(&self, offer: &impl Fn(bool)) {
-        let (mut views, mut link, mut standby) = (self.views.clone(), self.link.clone(), Standby::default());
+        let (mut views, mut link) = (self.views.clone(), self.link.clone());
         let (mut state, mut was_path) = (None, false);
         loop {
             // The previous state has lasted until now.
-            standby.on_link(now_ms(), std::mem::replace(&mut state, *link.borrow_and_update()));
-            standby.on_link(now_ms(), state);
+            self.standby().on_link(now_ms(), std::mem::replace(&mut state, *link.borrow_and_update()));
+            self.standby().on_link(now_ms(), state);
             let view = views.borrow_and_update();
             let Some(volume) = view.volume(self.volume) else { return std::future::pending().await };
             self.send(FrontCommand::Follow(volume.session.epoch, volume.options.failover.initiator_timeout()));
-            let is_path = standby.is_path(now_ms());
+            let is_path = self.standby().is_path(now_ms());
             offer(is_path && volume.partner().is_some());
             if std::mem::replace(&mut was_path, is_path) && !is_path {
                 tracing::warn!(
@@ -199,14 +226,15 @@ impl Partner {
                 self.send(FrontCommand::Withdraw);
             }
             let is_healthy = state.is_some_and(|state| state.healthy);
+            self.is_wait_logged.fetch_and(!is_healthy, Ordering::Relaxed);
             let round = async {
                 if let Some(volume) = self.as_partner(&view) {
-                    let sightings = self.ask_the_nodes(&view, volume).await;
-                    if let Some(epoch) = standby.on_sightings(now_ms(), volume, &sightings) {
-                        self.take_over(volume, epoch, "the nodes find the owner gone").await;
-                    }
+                    let observations = self.ask_the_nodes(&view, volume).await;
+                    let verdict = self.standby().on_observations(now_ms(), volume, &observations);
+                    self.take_over(volume, verdict, "the nodes find the owner gone").await;
                 }
-                sleep(ROUND_DELAYS[usize::from(standby.suspect_ms(now_ms()) > URGENT_MS)]).await;
+                let is_urgent = self.standby().suspect_ms(now_ms()) <= URGENT_MS;
+                sleep(ROUND_DELAYS[usize::from(!is_urgent)]).await;
             };
             tokio::select! {
                 () = round, if !is_healthy => {}
@@ -216,30 +244,30 @@ impl Partner {
         }
     }
 
-    /// The answers of the volume's nodes that arrive in time, or as soon as most nodes find the owner gone.
-    async fn ask_the_nodes(&self, view: &ClusterView, volume: &VolumeInfo) -> Vec<Sighting> {
+    /// The answers of the volume's nodes that arrive in time, or as soon as they justify a take-over.
+    async fn ask_the_nodes(&self, view: &ClusterView, volume: &VolumeInfo) -> Vec<Observation> {
         let (control, owner) = (&self.shared.control, volume.export.as_deref().unwrap_or_default());
         let replicas = || volume.mirrors.iter().flat_map(|mirror| &mirror.replicas);
         let nodes = view.members.iter().filter(|member| replicas().any(|replica| replica.node == member.id));
-        let mut asked: FuturesUnordered<_> =
-            nodes.map(|node| control.last_heard(&node.control_addr, volume.id, owner)).collect();
-        let (count, mut sightings) = (asked.len(), Vec::new());
+        let mut asked: FuturesUnordered<_> = nodes.map(|node| control.observe(node, volume.id, owner)).collect();
+        let (count, mut observations) = (asked.len(), Vec::<Observation>::new());
         // The leader may have been lost with the owner. An empty renewal finds that out before the take-over needs it.
         let (searching, gateway) = (control.clone(), self.shared.config.name.clone());
         tokio::spawn(async move { searching.renew_leases(&gateway, Vec::new(), ASK_TIMEOUT).await });
         let collect = async {
             while let Some(answer) = asked.next().await {
-                sightings.extend(answer.ok().map(Sighting));
-                if 2 * sightings.iter().filter(|sighting| sighting.is_gone()).count() > count {
+                observations.extend(answer.ok());
+                let gone = observations.iter().filter(|observation| observation.is_gone()).count();
+                if 2 * gone > count && self.standby().needs_no_replay(now_ms(), volume, &observations) {
                     return;
                 }
             }
         };
         let _ = timeout(ASK_TIMEOUT, collect).await;
-        sightings
+        observations
     }
 
-    /// Takes over from an owner that has stopped renewing its leases, whatever the nodes say. Never returns.
+    /// Takes over from an owner that has stopped renewing its leases, even if the nodes still hear it. Never returns.
     async fn ask_the_leader(&self) {
         let mut link = self.link.clone();
         loop {
@@ -251,16 +279,27 @@ impl Partner {
                 && let Some(volume) = self.as_partner(&status.view)
                 && volume.export.as_ref().is_some_and(|owner| is_unheard(&status, owner))
             {
-                self.take_over(volume, volume.session.epoch, "the owner has stopped renewing its lease").await;
+                let observations = self.ask_the_nodes(&status.view, volume).await;
+                let verdict = self.standby().on_unheard(now_ms(), volume, &observations);
+                self.take_over(volume, verdict, "the owner has stopped renewing its lease").await;
             }
         }
     }
 
-    async fn take_over(&self, volume: &VolumeInfo, replaces: Epoch, reason: &str) {
+    async fn take_over(&self, volume: &VolumeInfo, verdict: TakeOver, reason: &str) {
         let (shared, from) = (&self.shared, volume.export.as_deref().unwrap_or_default());
         if self.is_healthy() {
             return;
         }
+        if verdict == TakeOver::AwaitReplay && !self.is_wait_logged.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                volume = self.name,
+                from,
+                reason,
+                "not taking over yet: the replicas may have lost unflushed writes, which only the owner can replay"
+            );
+        }
+        let TakeOver::Replace(replaces) = verdict else { return };
         match shared.control.take_over(volume.id, &shared.config.name, from, replaces, TAKE_OVER_TIMEOUT).await {
             Ok(revision) => {
                 tracing::warn!(volume = self.name, from, %replaces, reason, "taking over");

@@ -13,7 +13,7 @@
 //! - [`shard`]: one data thread: its replicas, their connections, their disks;
 //! - [`channel`]: one connection: frames in, replies out;
 //! - [`server`]: accepts connections and reads their handshake; `trust`: who may connect;
-//! - `presence`: when each gateway was last heard;
+//! - `presence`: when each gateway was last heard, and which replicas are intact;
 //! - [`peer`]: copies to other nodes; [`copy_window`]: their timeouts;
 //! - [`matcher`]: joins the headers and payloads of relayed writes; `forward`: sends payloads on to other nodes.
 //!

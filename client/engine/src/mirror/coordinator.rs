@@ -128,6 +128,12 @@ impl Mirror {
         self.phase.is_serving() && self.reconciler.is_done()
     }
 
+    /// Whether the replay buffer holds acknowledged writes that are not yet durable on every in-sync replica (R9).
+    #[doc(hidden)]
+    pub fn has_unflushed_writes(&self) -> bool {
+        !self.replay.is_empty()
+    }
+
     /// The number of requests in flight to replicas, not counting attaches. For tests and assertions.
     pub fn sent_requests(&self) -> usize {
         self.replicas.in_flight().iter().filter(|sent| sent.purpose != Purpose::Attach).count()

@@ -20,7 +20,7 @@ use std::time::Duration;
 pub use forwarder::{Forwarder, Input, LinkState, Output};
 pub use link_lease::LinkLease;
 pub use message::{Answer, Call, Initiator, MAX_DATA, Reply, Request, Return, WholeCommand};
-pub use standby::{Sighting, Standby, is_unheard};
+pub use standby::{Observation, Sighting, Standby, TakeOver, is_unheard};
 
 /// Interval between the owner's beats.
 pub const BEAT_MS: u64 = 250;

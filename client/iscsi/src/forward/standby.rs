@@ -1,11 +1,16 @@
 //! Decides when the partner takes over, and whether a gateway is a usable path.
 //!
-//! These decisions affect only availability. A wrong take-over is safe, because the new owner fences the old one at the
-//! replicas (R1) or waits for its lease (R3).
+//! A take-over never mixes data, because the new owner fences the old one at the replicas (R1) or waits for its lease
+//! (R3). But it discards the old owner's replay buffer, which after a power cut of the nodes has the only copy of
+//! acknowledged writes (R9). The partner therefore takes over promptly only while the replicas have lost nothing.
+//! Otherwise it waits for as long as the owner shows signs of life.
 
-use proto::cluster::{ClusterStatus, SessionState, VolumeInfo};
-use proto::id::Epoch;
+use std::collections::BTreeMap;
+
+use proto::cluster::{ClusterStatus, MirrorInfo, ReplicaInfo, SessionState, VolumeInfo};
+use proto::id::{Epoch, NodeId, ReplicaId};
 use proto::limits::LEASE_MS;
+use proto::mutant::{self, Mutant};
 
 use super::LinkState;
 
@@ -15,8 +20,15 @@ const NODE_SILENT_MS: u64 = 2_200;
 const HOLD_MS: u64 = 2 * LEASE_MS;
 /// A partner without a link stops being a path once the nodes have heard the owner for this long.
 const BYPASSED_MS: u64 = 4_000;
+/// How long an owner whose replay buffer may be needed has to show a sign of life. It is less than [`HOLD_MS`], so
+/// that the partner keeps its initiators meanwhile.
+const REPLAY_GRACE_MS: u64 = 10_000;
+/// A node that answers after this long a gap has been away, and the owner may not have reconnected to it yet.
+const NODE_AWAY_MS: u64 = 3_000;
+/// A node that does not report its intact replicas is assumed not to have restarted for this long after the link failed.
+const OLD_NODE_TRUST_MS: u64 = 4_000;
 
-/// A node's answer about the owner: how long it has been silent, or `None` if it has no connection.
+/// The part of an [`Observation`] that tells how long the owner has been silent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sighting(pub Option<u64>);
 
@@ -25,6 +37,34 @@ impl Sighting {
     pub fn is_gone(self) -> bool {
         self.0.is_none_or(|silent_ms| silent_ms >= NODE_SILENT_MS)
     }
+}
+
+/// A node's answer about a volume and its owner.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Observation {
+    pub node: NodeId,
+    /// How long the owner has been silent. `None` if it has no connection.
+    pub silent_ms: Option<u64>,
+    /// The node's replicas that are open and have no suspect region (R8). `None` from a node of md99 0.3.0.
+    pub intact: Option<Vec<ReplicaId>>,
+}
+
+impl Observation {
+    /// Whether this node finds the owner gone.
+    pub fn is_gone(&self) -> bool {
+        Sighting(self.silent_ms).is_gone()
+    }
+}
+
+/// What the partner does about its owner.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TakeOver {
+    NotNeeded,
+    /// The owner seems gone, but it may still return and replay writes that the replicas have lost.
+    AwaitReplay,
+    Replace(Epoch),
 }
 
 /// Whether the leader has had no lease renewal from `gateway` for a whole lease period.
@@ -46,21 +86,96 @@ pub struct Standby {
     /// When most nodes last found the owner gone, and when they last did not.
     gone_at: Option<u64>,
     present_at: Option<u64>,
+    /// The owner's last sign of life, or the last return of a node if that is later.
+    grace_from: Option<u64>,
+    /// When each node last answered.
+    answered_at: BTreeMap<NodeId, u64>,
 }
 
 impl Standby {
     /// Call at every change of the link, and regularly.
     pub fn on_link(&mut self, now: u64, link: Option<LinkState>) {
         let Some(link) = link else { return };
-        self.linked_at = Some(now);
         if link.healthy {
             let followed = Some(link.epoch).filter(|_| !link.local);
-            *self = Self { followed, linked_at: Some(now), healthy_at: now, gone_at: None, present_at: None };
+            *self = Self { followed, healthy_at: now, ..Self::default() };
+        }
+        (self.linked_at, self.grace_from) = (Some(now), Some(now));
+    }
+
+    /// Call when the owner refuses a link although its session is open. It does so while it has no lease.
+    #[doc(hidden)]
+    pub fn on_owner_cut_off(&mut self, now: u64) {
+        if !mutant::is(Mutant::CutOffOwnerReplaced) {
+            self.grace_from = Some(now);
         }
     }
 
-    /// Takes the answers of the nodes that replied while the link was not healthy. Returns the epoch to replace, if the
-    /// partner should take over.
+    /// Takes the answers of the nodes that replied while the link was not healthy.
+    #[doc(hidden)]
+    pub fn on_observations(&mut self, now: u64, volume: &VolumeInfo, observations: &[Observation]) -> TakeOver {
+        self.note(now, observations);
+        let silences: Vec<_> = observations.iter().map(|observation| Sighting(observation.silent_ms)).collect();
+        match self.on_sightings(now, volume, &silences) {
+            None => TakeOver::NotNeeded,
+            Some(epoch) if mutant::is(Mutant::RestartedNodesBelieved) => TakeOver::Replace(epoch),
+            Some(epoch) => self.replace(now, epoch, volume, observations),
+        }
+    }
+
+    /// Takes the nodes' answers after the leader has found the owner [unheard](is_unheard). A leader that was elected
+    /// after a power cut finds that of a live owner too.
+    #[doc(hidden)]
+    pub fn on_unheard(&mut self, now: u64, volume: &VolumeInfo, observations: &[Observation]) -> TakeOver {
+        self.note(now, observations);
+        if mutant::is(Mutant::NewLeaderBelieved) {
+            return TakeOver::Replace(volume.session.epoch);
+        }
+        self.replace(now, volume.session.epoch, volume, observations)
+    }
+
+    fn note(&mut self, now: u64, observations: &[Observation]) {
+        self.grace_from.get_or_insert(now);
+        for observation in observations {
+            let has_returned = self.answered_at.insert(observation.node, now).is_none_or(|at| now >= at + NODE_AWAY_MS);
+            if has_returned || !observation.is_gone() {
+                self.grace_from = Some(now);
+            }
+        }
+    }
+
+    fn replace(&self, now: u64, epoch: Epoch, volume: &VolumeInfo, observations: &[Observation]) -> TakeOver {
+        let is_dead = self.grace_from.is_some_and(|from| now >= from + REPLAY_GRACE_MS);
+        if is_dead || self.needs_no_replay(now, volume, observations) {
+            TakeOver::Replace(epoch)
+        } else {
+            TakeOver::AwaitReplay
+        }
+    }
+
+    /// Whether these answers show that the replicas have every acknowledged write.
+    ///
+    /// One intact in-sync replica in each mirror would do. Half of them must be intact, because the view may lag behind
+    /// an eviction.
+    #[doc(hidden)]
+    pub fn needs_no_replay(&self, now: u64, volume: &VolumeInfo, observations: &[Observation]) -> bool {
+        let is_intact = |replica: &&ReplicaInfo| {
+            let observation = observations.iter().find(|observation| observation.node == replica.node);
+            observation.is_some_and(|observation| match &observation.intact {
+                Some(intact) => intact.contains(&replica.id),
+                None => observation.silent_ms.is_some() || self.suspect_ms(now) < OLD_NODE_TRUST_MS,
+            })
+        };
+        let has_all_writes = |mirror: &MirrorInfo| {
+            let in_sync = mirror.replicas.iter().filter(|replica| mirror.is_in_sync(replica.id));
+            // A mirror with a single replica writes through (R9).
+            mirror.replicas.len() == 1 || 2 * in_sync.filter(is_intact).count() >= mirror.in_sync.members.len()
+        };
+        !volume.write_cache || volume.mirrors.iter().all(has_all_writes)
+    }
+
+    /// Returns the epoch of the session whose owner most of these nodes find gone. That alone does not make a take-over
+    /// safe, because a node that has restarted finds a live owner gone until it reconnects.
     ///
     /// The partner must have had a link to this very session. An owner that is still opening has no data connections
     /// either, and [`is_unheard`] covers an owner that died before it could be reached.

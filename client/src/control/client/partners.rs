@@ -1,8 +1,10 @@
 //! Requests to the `Partners` service.
 
+use proto::cluster::Member;
 use proto::pb::partners_client::PartnersClient;
 
 use super::*;
+use crate::forward::Observation;
 
 impl ControlClient {
     /// Makes the partner `gateway` the owner instead of `from`, and lets it replace the session `replaces`. Returns
@@ -39,9 +41,21 @@ impl ControlClient {
     /// # Errors
     /// Why the node did not answer.
     pub async fn last_heard(&self, addr: &str, volume: VolumeId, gateway: &str) -> Result<Option<u64>, String> {
+        Ok(self.ask_last_heard(addr, volume, gateway).await?.silent_ms)
+    }
+
+    /// Like [`Self::last_heard`], with the node's intact replicas.
+    pub(crate) async fn observe(&self, node: &Member, volume: VolumeId, gateway: &str) -> Result<Observation, String> {
+        let reply = self.ask_last_heard(&node.control_addr, volume, gateway).await?;
+        let intact = reply.intact.iter().map(|id| proto::convert::replica_id("intact", id));
+        let intact = intact.collect::<Result<_, _>>().map_err(|bad| bad.to_string())?;
+        Ok(Observation { node: node.id, silent_ms: reply.silent_ms, intact: reply.reports_intact.then_some(intact) })
+    }
+
+    async fn ask_last_heard(&self, addr: &str, volume: VolumeId, gateway: &str) -> Result<pb::LastHeardReply, String> {
         let headers = RoutingHeaders { cluster: self.inner.cluster.get().copied(), relayed: false };
         let mut node = PartnersClient::new(InterceptedService::new(self.channel(addr)?, headers));
         let reply = node.last_heard(pb::LastHeardRequest { volume: volume.into(), gateway: gateway.into() }).await;
-        reply.map(|reply| reply.into_inner().silent_ms).map_err(|status| transport_error(&status))
+        reply.map(tonic::Response::into_inner).map_err(|status| transport_error(&status))
     }
 }

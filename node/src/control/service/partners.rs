@@ -3,6 +3,7 @@
 use proto::pb::partners_server::Partners;
 
 use super::*;
+use crate::data::presence;
 use crate::metadata::state::partners::PartnersCommand;
 
 #[tonic::async_trait]
@@ -22,6 +23,10 @@ impl Partners for Services {
     async fn last_heard(&self, rpc: Rpc<pb::LastHeardRequest>) -> Answer<pb::LastHeardReply> {
         let message = rpc.into_inner();
         let volume = convert::volume_id("volume", &message.volume).map_err(bad)?;
-        Ok(Response::new(pb::LastHeardReply { silent_ms: crate::data::presence::silent_ms(volume, &message.gateway) }))
+        Ok(Response::new(pb::LastHeardReply {
+            silent_ms: presence::silent_ms(volume, &message.gateway),
+            intact: presence::intact_replicas(volume).into_iter().map(Into::into).collect(),
+            reports_intact: true,
+        }))
     }
 }

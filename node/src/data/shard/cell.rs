@@ -7,6 +7,7 @@
 //! A failed open leads back to `Refused`, or to `Faulted` if it is retried. Every state can lead to `Closed`.
 
 use std::cell::{Ref, RefCell, RefMut};
+use std::sync::Arc;
 
 use proto::frame::Code;
 use proto::id::{AttachId, Incarnation};
@@ -17,6 +18,7 @@ use super::command::{Failed, How, OpenWaiter};
 use super::counters::DiskCounters;
 use crate::data::now_ms;
 use crate::data::plane::{ReplicaSpec, ReplicaState, ReplicaStatus};
+use crate::data::presence::Intactness;
 use crate::replica::{
     Config, FaultReason, FileLengths, Input, Notice, OpId, OpenError, OpenReport, Output, ReplicaCore, ReplicaIds,
 };
@@ -33,6 +35,7 @@ pub(in crate::data) struct ReplicaCell {
     spec: ReplicaSpec,
     inner: RefCell<Inner>,
     counters: RefCell<DiskCounters>,
+    intactness: Arc<Intactness>,
 }
 
 struct Inner {
@@ -124,7 +127,8 @@ impl ReplicaCell {
             reopen_pause_ms: MIN_REOPEN_PAUSE_MS,
             faulted_at_ms: 0,
         };
-        Self { spec, inner: RefCell::new(inner), counters: RefCell::default() }
+        let intactness = Intactness::new(spec.volume, spec.replica);
+        Self { spec, inner: RefCell::new(inner), counters: RefCell::default(), intactness }
     }
 
     pub(super) fn counters(&self) -> RefMut<'_, DiskCounters> {
@@ -197,9 +201,11 @@ impl ReplicaCell {
 
     /// Passes an input to the core, if there is one.
     pub(super) fn step(&self, input: Input, out: &mut Vec<Output>) {
-        if let Some(core) = self.inner.borrow_mut().state.core() {
+        let state = &mut self.inner.borrow_mut().state;
+        if let Some(core) = state.core() {
             core.step(now_ms(), input, out);
         }
+        self.intactness.set(matches!(state, State::Open(core) if core.dirty_regions().1 == 0));
     }
 
     /// See [`ReplicaCore::plug`].
@@ -298,6 +304,7 @@ impl ReplicaCell {
     }
 
     pub(super) fn faulted(&self, reason: FaultReason) {
+        self.intactness.set(false);
         self.core_files().end_era();
         let pause = self.inner.borrow_mut().retry_later(reason.to_string());
         let spec = &self.spec;

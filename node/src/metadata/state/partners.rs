@@ -58,6 +58,10 @@ impl Metadata {
             let why = format!("{gateway} is not the partner of {from} for volume {}", volume.name);
             return Err(Refusal::invalid("gateway", why));
         }
+        // The owner has closed the volume for a library client, which is no failure.
+        if let Some(borrower) = volume.borrower() {
+            return Err(Refusal::InUse { volume: volume.name.clone(), gateway: borrower.to_owned(), epoch });
+        }
         assign(volume, Some(gateway), Some(from));
         volume.options.failover.replaces = Some(epoch);
         change.0 = true;
