@@ -521,7 +521,7 @@ impl Disk {
 
     /// The data pages that syncs have repaired, and those that they have corrupted, since the last call.
     pub fn take_synced(&mut self) -> (Vec<u64>, Vec<u64>) {
-        (std::mem::take(&mut self.injector.has_healed()), std::mem::take(&mut self.spoiled))
+        (std::mem::take(&mut self.healed), std::mem::take(&mut self.spoiled))
     }
 
     /// The pages that an operation in flight reads or writes.
@@ -611,7 +611,7 @@ impl Disk {
         };
         let pages = self.data.pages.len() as u64;
         let patched = self.data.patched.clone();
-        let healed = &mut self.injector.has_healed();
+        let healed = &mut self.healed;
         let spoiled = self.data.sync(mark, end, &mut |at, content| {
             // A punch cannot be dropped or misdirected.
             let n = if betrays && content.is_some() { rng.below(1000) } else { 1000 };

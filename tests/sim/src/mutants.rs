@@ -112,6 +112,7 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::AwaitedRemoved => plan(&[Redundancy]).scripted(World::plan_to_remove_an_awaited_replica),
         Mutant::LinkNeverExpires | Mutant::SilentInitiatorKept => plan(&[Ghost]).scripted(World::fail_each_gateway),
         Mutant::SessionOutlivesLink | Mutant::CompareRepeated => plan(&[Forwarded]).scripted(World::fail_each_gateway),
+        Mutant::RestartedNodesBelieved | Mutant::NewLeaderBelieved | Mutant::CutOffOwnerReplaced => plan(LOST),
         Mutant::ReplyAfterLease => plan(&[ReplyUnderLease]),
         Mutant::GrantNotNoted => plan(&[Leases]).wants(&[StopGateway]),
         Mutant::NewLeaderForgets => plan(&[Leases]).wants(&[StopGateway]),
