@@ -146,7 +146,8 @@ impl Standby {
 
     fn replace(&self, now: u64, epoch: Epoch, volume: &VolumeInfo, observations: &[Observation]) -> TakeOver {
         let is_dead = self.grace_from.is_some_and(|from| now >= from + REPLAY_GRACE_MS);
-        if is_dead || self.needs_no_replay(now, volume, observations) {
+        // A partner that reaches no node could serve nothing, and the owner may be behind the same failed switch.
+        if is_dead && !observations.is_empty() || self.needs_no_replay(now, volume, observations) {
             TakeOver::Replace(epoch)
         } else {
             TakeOver::AwaitReplay
@@ -212,3 +213,6 @@ impl Standby {
         now < since + HOLD_MS && self.present_at.is_none_or(|at| at < since + BYPASSED_MS)
     }
 }
+
+#[cfg(test)]
+mod tests;
