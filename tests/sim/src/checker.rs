@@ -39,6 +39,7 @@ checkers! {
     Durable: "R9: these are on the medium: flushed writes, FUA writes, the last in-sync replica's writes, and writes \
         acknowledged before an eviction";
     PowerOn: "R9: a session that has reconciled never reports the loss of writes that it acknowledged";
+    Replay: "R9: a partner does not replace a live owner whose replay buffer has the only copy of acknowledged writes";
     InventedData: "R10: a read returns only data that was written";
     Medium: "R10: a medium error occurs only if the block may be lost on every in-sync replica";
     Allocated: "R10: a block that is allocated on the medium has its data there";

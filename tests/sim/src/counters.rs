@@ -41,6 +41,11 @@ pub struct Counters {
     /// Successful COMPARE AND WRITE commands, and preemptions that removed a registration.
     pub swaps: u64,
     pub preemptions: u64,
+    pub resizes: u64,
+    pub bursts: u64,
+    pub lulls: u64,
+    /// Storage nodes that were drained and removed.
+    pub nodes_removed: u64,
 }
 
 impl Counters {
@@ -82,6 +87,10 @@ impl Counters {
             (&mut self.take_overs, other.take_overs),
             (&mut self.swaps, other.swaps),
             (&mut self.preemptions, other.preemptions),
+            (&mut self.resizes, other.resizes),
+            (&mut self.bursts, other.bursts),
+            (&mut self.lulls, other.lulls),
+            (&mut self.nodes_removed, other.nodes_removed),
         ];
         for (mine, theirs) in pairs {
             *mine += theirs;

@@ -103,10 +103,6 @@ impl SimFile {
         self.pages[page as usize].freed = false;
     }
 
-    pub fn is_synced(&self, page: u64) -> bool {
-        self.pages[page as usize].volatile.is_empty()
-    }
-
     /// Whether a write needs newly allocated space.
     fn grows(&self, offset: u64, bytes: &Bytes) -> bool {
         (offset / PAGE..(offset + bytes.len() as u64) / PAGE).any(|page| self.cached(page).is_none())

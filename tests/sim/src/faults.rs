@@ -8,6 +8,10 @@ use super::event::Event;
 use super::net::Party;
 use super::world::{MS, SECOND, World};
 
+/// How long the faults and the load pause so that the cluster becomes healthy, and how often that is checked.
+const PAUSE_FOR: u64 = 30 * SECOND;
+const PAUSE_POLL: u64 = 250 * MS;
+
 /// A class of faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Fault {
@@ -156,12 +160,21 @@ pub struct Injector {
     may_lose_writes: bool,
     /// A lost or rolled-back replica is returning. The other replicas must stay until this time.
     returning_until: Option<u64>,
+    /// A fault that waits for a healthy cluster, and when it stops waiting.
+    pending: Option<(Fault, u64)>,
+    /// The faults that have waited. Each does so once in a run.
+    has_waited: Vec<Fault>,
     responsive_since: Option<u64>,
 }
 
 impl Injector {
     pub fn is_injecting(&self) -> bool {
         self.phase == Phase::Injecting
+    }
+
+    /// Whether a replica is about to be lost or rolled back, or is returning. The others must then stay reachable.
+    pub fn needs_all_replicas(&self) -> bool {
+        self.pending.is_some() || self.returning_until.is_some()
     }
 
     pub fn has_healed(&self) -> bool {
@@ -198,9 +211,16 @@ impl World {
         if !self.injector.is_injecting() || self.setup.faults.is_empty() {
             return;
         }
+        if let Some((fault, until)) = self.injector.pending {
+            if self.is_whole() || self.time.now() >= until {
+                self.injector.pending = None;
+                self.work.set_paused(false);
+                self.replace_files(fault);
+            }
+            return self.after(PAUSE_POLL, Event::Fault);
+        }
         let fault = self.rng.pick(&self.setup.faults.clone());
         if !self.is_held_back(fault) {
-            self.counters.fault(fault.name());
             self.inject(fault);
         }
         if self.setup.bursts && self.rng.chance(100) {
@@ -328,6 +348,7 @@ impl World {
         self.after(wait, Event::EndFault { party });
     }
 
+    /// Injects a fault, and counts it unless it finds nothing to act on.
     pub fn inject(&mut self, fault: Fault) {
         let node = self.a_node();
         let gateway = self.a_gateway();
@@ -346,7 +367,7 @@ impl World {
                 }
             }
             Fault::StopNode => self.stop_for_a_while(n),
-            Fault::KillWitness | Fault::StopWitness if self.setup.witnesses == 0 => {}
+            Fault::KillWitness | Fault::StopWitness if self.setup.witnesses == 0 => return,
             Fault::KillWitness => {
                 let witness = self.rng.below(self.setup.witnesses as u64) as usize;
                 self.kill_witness(witness);
@@ -417,7 +438,7 @@ impl World {
                     self.part(&[leader], &others, both_ways);
                 }
             }
-            Fault::Reset if self.volumes.is_empty() => {}
+            Fault::Reset if self.volumes.is_empty() => return,
             Fault::Reset => self.reset_link(gateway, node),
             Fault::SlowHost => {
                 self.net.slow.insert(n);
@@ -530,29 +551,41 @@ impl World {
                 self.nodes[self.setup.bad_node].faults.misdirected = self.rng.pick(&[10, 200]);
                 self.end_fault_later(Party::Node(self.setup.bad_node));
             }
-            Fault::LoseFiles | Fault::RollBack if self.setup.replicas < 2 => {}
-            Fault::LoseFiles => {
-                if let Some(replica) = self.a_bad_replica().filter(|_| self.is_whole()) {
-                    self.kill_for_a_while(self.setup.bad_node, true);
-                    self.lose_files(replica);
-                    self.injector.returning_until = Some(self.time.now() + 30 * SECOND);
-                }
-            }
+            Fault::LoseFiles | Fault::RollBack if self.setup.replicas < 2 => return,
+            Fault::LoseFiles => return self.replace_files(fault),
             Fault::RollBack => {
                 let node = self.setup.bad_node;
-                let ours = self.replicas_of(node);
-                let has = |r: &usize| self.replicas[*r].image.is_some();
-                if ours.iter().any(has) && self.rng.chance(500) {
-                    if self.is_whole() {
-                        self.kill_for_a_while(node, true);
-                        self.roll_back_replicas(node);
-                        self.injector.returning_until = Some(self.time.now() + 30 * SECOND);
-                    }
-                } else {
-                    self.back_up_replicas(node);
-                }
+                let has_backup = self.replicas_of(node).iter().any(|r| self.replicas[*r].image.is_some());
+                let is_due = has_backup && self.rng.chance(700);
+                return if is_due { self.replace_files(fault) } else { self.back_up_replicas(node) };
             }
         }
+        self.counters.fault(fault.name());
+    }
+
+    /// Loses or rolls back the faulty node's files. That needs a healthy cluster, which is rare among other faults, so
+    /// they pause for it.
+    fn replace_files(&mut self, fault: Fault) {
+        if !self.is_whole() {
+            if self.injector.is_injecting() && !self.injector.has_waited.contains(&fault) {
+                self.injector.has_waited.push(fault);
+                self.injector.pending = Some((fault, self.time.now() + PAUSE_FOR));
+                self.work.set_paused(true);
+            }
+            return;
+        }
+        let Some(replica) = self.a_bad_replica() else { return };
+        if fault == Fault::RollBack && self.replicas[replica].image.is_none() {
+            return;
+        }
+        self.kill_for_a_while(self.setup.bad_node, true);
+        if fault == Fault::RollBack {
+            self.roll_back_replicas(self.setup.bad_node);
+        } else {
+            self.lose_files(replica);
+        }
+        self.injector.returning_until = Some(self.time.now() + 30 * SECOND);
+        self.counters.fault(fault.name());
     }
 
     /// Flips a bit in a block on disk. Returns false if the block is not on the disk.

@@ -56,6 +56,10 @@ impl Setup {
     }
 }
 
+fn start(goal: Goal) -> HealingCommand {
+    HealingCommand::StartJobs(vec![Job { goal, started_unix_ms: 0, total_bytes: 0 }])
+}
+
 fn condition(standing: &Standing) -> ReplicaCondition {
     match standing {
         Standing::InSync => ReplicaCondition::InSync,
@@ -112,7 +116,12 @@ impl World {
     fn next_order(&mut self, view: &ClusterView) -> Option<HealingCommand> {
         let goals: Vec<Goal> = view.healing.jobs.iter().map(|job| job.goal.clone()).collect();
         if self.injector.has_healed() {
-            return (!goals.is_empty()).then_some(HealingCommand::EndJobs(goals));
+            // Nodes may have been removed, or may never have joined.
+            let short = view.volumes.iter().find(|volume| volume.replicas as usize > self.committed.pools);
+            return match short.filter(|volume| volume.state == VolumeState::Ready) {
+                Some(volume) => Some(self.restore_redundancy(volume.id)),
+                None => (!goals.is_empty()).then_some(HealingCommand::EndJobs(goals)),
+            };
         }
         let volume = view.volumes.iter().find(|volume| volume.state == VolumeState::Ready)?;
         if self.time.now() < self.moves.order_at {
@@ -122,7 +131,7 @@ impl World {
         if self.operator.wanted().is_none() && self.rng.chance(500) {
             self.want_on(0, false);
         }
-        let start = |goal| HealingCommand::StartJobs(vec![Job { goal, started_unix_ms: 0, total_bytes: 0 }]);
+
         Some(match self.rng.below(12) {
             0..4 => {
                 let (at, to) = (self.rng.below(volume.mirrors.len() as u64) as usize, self.a_place());
@@ -148,6 +157,18 @@ impl World {
                 return None;
             }
         })
+    }
+
+    fn restore_redundancy(&self, volume: VolumeId) -> HealingCommand {
+        HealingCommand::SetRedundancy { volume, replicas: Some(self.setup.replicas as u32), min_in_sync: None }
+    }
+
+    /// Orders the moves that empty a node.
+    pub(super) fn drain(&mut self, node: NodeId) {
+        let Some(volume) = self.committed.living().map(|volume| volume.id) else { return };
+        let orders =
+            [self.restore_redundancy(volume), start(Goal::Drain { from: Place { node, pool: None }, to: None })];
+        self.moves.queue.extend(orders);
     }
 
     fn a_place(&mut self) -> Place {

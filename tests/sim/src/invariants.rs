@@ -28,7 +28,6 @@ use proto::limits::{MAX_ATTACH_IN_FLIGHT, REGION_BLOCKS};
 
 use super::checker::Checker;
 use super::disk::{Content, PAGE, has_old_contents};
-
 use super::node::Replica;
 use super::world::World;
 

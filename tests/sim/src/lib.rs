@@ -2,11 +2,12 @@
 //! network and disks, and one seed determines the whole run.
 //!
 //! Nodes and witnesses run `ControlCore` (raft-rs, the metadata and the lease table) and `ReplicaCore`. Gateways run
-//! `VolumeSession` over several mirrors, and use `gateway::decide`.
+//! `VolumeSession` over several mirrors, under the owner's state machines.
 //!
 //! - `world`: the parts of a run, and the list of injected and excluded faults;
 //! - `event`, `timeline`: the event queue and the digest; `processes`: clocks and freezes;
-//! - `setup`: the parameters of a run; `counters`: its statistics;
+//! - `setup`: the parameters of a run; `features`: how a seed draws them;
+//! - `counters`: the statistics of a run; `coverage`: the pairs of features and faults that occurred;
 //! - `net`, `bottleneck`, `disk`: the simulated network, its slow links, and the disks;
 //! - `voter`, `node`, `gateway`, `rpc`: replacements for the drivers;
 //! - `operator`: administrative commands; `work`: initiators; `faults`: fault injection;
@@ -26,10 +27,12 @@
 mod bottleneck;
 mod checker;
 mod counters;
+mod coverage;
 mod disk;
 mod encryption;
 mod event;
 mod faults;
+mod features;
 mod gateway;
 mod healing;
 mod invariants;
@@ -62,11 +65,14 @@ mod write_log;
 pub use bottleneck::Traffic;
 pub use checker::Checker;
 pub use counters::Counters;
+pub use coverage::Coverage;
 pub use disk::DiskFaults;
 pub use faults::Fault;
+pub use features::Feature;
 pub use net::Party;
 pub use oracle::history;
 use oracle::rng;
+pub use pair::{Outage, PairFault};
 pub use relay::RelaySetup;
 pub use run::{Failure, Outcome, run_scenario, run_seed, run_story};
 pub use setup::Setup;

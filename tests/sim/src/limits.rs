@@ -9,15 +9,14 @@ use super::setup::Setup;
 use super::world::World;
 
 impl Setup {
-    /// Gives a fifth of the seeds limits that bursts and large requests reach. They are too high to make a request
-    /// wait for as long as the liveness checks allow. Uses a random stream of its own.
-    pub(super) fn sometimes_limited(mut self) -> Self {
+    /// Adds limits that bursts and large requests reach. They are too high to make a request wait for as long as the
+    /// liveness checks allow.
+    pub(super) fn with_limits(mut self) -> Self {
         let mut rng = Rng::new(self.seed ^ 0x905u64 << 32);
-        if rng.chance(200) {
-            let kinds = LimitKind::ALL.into_iter().filter(|_| rng.chance(400));
-            self.qos.limits = kinds.map(|kind| (kind, if kind.is_bandwidth() { 4 << 20 } else { 500 })).collect();
-            self.qos.burst_ms = if self.qos.limits.is_empty() { 0 } else { rng.pick(&[0, 200]) };
-        }
+        let first = rng.pick(&LimitKind::ALL);
+        let kinds = LimitKind::ALL.into_iter().filter(|kind| *kind == first || rng.chance(300));
+        self.qos.limits = kinds.map(|kind| (kind, if kind.is_bandwidth() { 4 << 20 } else { 500 })).collect();
+        self.qos.burst_ms = rng.pick(&[0, 200]);
         self
     }
 }

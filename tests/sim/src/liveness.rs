@@ -3,11 +3,11 @@
 //! healthy, and everything recovers promptly by itself once the fault ends.
 
 use client::mirror::Standing;
+use client_engine::owner::CLOSE_TIMEOUT_MS;
 use proto::cluster::VolumeState;
 
 use super::checker::Checker;
 use super::faults::Fault;
-use super::gateway::CLOSE_TIMEOUT_MS;
 use super::net::Party;
 use super::world::{MS, SECOND, World};
 
@@ -99,7 +99,7 @@ impl World {
         let (power_ons, failed) = (self.counters.power_ons, self.counters.failed_writes);
         // A replica that is still being repaired after an earlier disk fault leaves at a take-over, and rejoins.
         let whole = self.replicas.iter().all(|r| r.core.as_ref().is_none_or(|core| core.dirty_regions().1 == 0));
-        self.counters.fault(fault.name());
+
         self.inject(fault);
         let mut enough = fault.leaves_enough() && self.setup.replicas > self.setup.min_in_sync;
         // A node that starts without a route to the leader does not know the latest commits.

@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc;
 use std::time::Instant;
 
-use sim::{Counters, Outcome, Setup, run_seed};
+use sim::{Counters, Coverage, Feature, Outcome, Setup, run_seed};
 
-const USAGE: &str = "usage: sim [--seeds N] [--from SEED] [--ops K] [--threads T] [--pairs] [--replay SEED [--trace]] \
+const USAGE: &str = "usage: sim [--seeds N] [--from SEED] [--ops K] [--threads T] [--pairs] [--coverage] [--replay SEED [--trace]] \
                      [--mutants | --mutant NAME [--replay SEED [--healthy]]]";
 #[cfg(not(feature = "mutants"))]
 const NO_MUTANTS: &str = "no faults are planted in this program; build and run one that has them:\n  \
@@ -22,8 +22,10 @@ struct Args {
     threads: usize,
     replay: Option<u64>,
     trace: bool,
-    /// Every seed runs a volume with two gateways, instead of every fifth.
+    /// Every seed runs a volume with two gateways.
     pairs: bool,
+    /// List every pair of features and faults with its number of runs.
+    coverage: bool,
     mutants: bool,
     /// Plant only this fault.
     mutant: Option<String>,
@@ -43,6 +45,7 @@ fn parse() -> Result<Args, String> {
         replay,
         trace: false,
         pairs: false,
+        coverage: false,
         mutants: false,
         mutant,
         healthy: false,
@@ -65,6 +68,7 @@ fn parse() -> Result<Args, String> {
             "--threads" => args.threads = (number()? as usize).max(1),
             "--replay" => args.replay = Some(number()?),
             "--pairs" => args.pairs = true,
+            "--coverage" => args.coverage = true,
             "--trace" => args.trace = true,
             "--mutants" => args.mutants = true,
             "--healthy" => args.healthy = true,
@@ -112,36 +116,36 @@ fn look_for_mutants(args: &Args) -> ExitCode {
         "{:22} {:4} {:>5}  {:16} {:44} found before, by others",
         "mutant", "rule", "seed", "caught by", "faults added"
     );
-    let (mut escaped, mut used) = (Vec::new(), BTreeSet::new());
+    let (mut failed, mut used) = (Vec::new(), BTreeSet::new());
     for mutant in chosen {
         let hunt = hunt(mutant, args.from.unwrap_or_else(|| first_seed(mutant)), args.seeds, args.ops, args.threads);
         let Plan { wants, only, often, story, .. } = plan(mutant);
         let mut wants: Vec<&str> = wants.iter().map(|fault| fault.name()).collect();
-        let more = [only.then_some("nothing else"), often.then_some("often"), story.map(|_| "a story of its own")];
+        let more = [only.then_some("nothing else"), often.then_some("often"), story.map(|_| "scripted")];
         wants.extend(more.iter().flatten());
         let others: Vec<String> = hunt.others.iter().map(|(by, n)| format!("{by:?} {n}")).collect();
         let (seed, by) = match hunt.caught {
             Some((seed, by)) => (seed.to_string(), format!("{by:?}")),
-            None => ("-".to_owned(), "nobody".to_owned()),
+            None => ("-".to_owned(), "NOT CAUGHT".to_owned()),
         };
         used.extend(hunt.others.keys().copied().chain(hunt.caught.map(|(_, by)| by)));
-        if hunt.caught.is_none() {
-            escaped.push(mutant);
+        if !hunt.is_success() {
+            failed.push(mutant);
         }
         let unsound = match &hunt.unsound[..] {
             [] => String::new(),
-            seeds => format!("; fails without it too: {seeds:?}"),
+            seeds => format!("; FAILED without the planted fault: {seeds:?}"),
         };
         let (name, rule) = (format!("{mutant:?}"), mutant.rule());
         println!("{name:22} {rule:4} {seed:>5}  {by:16} {:44} {}{unsound}", wants.join(", "), others.join(", "));
     }
     let took = began.elapsed().as_secs_f64();
-    println!("{} mutants of {} requests a seed, in {took:.0} s; not caught: {escaped:?}", Mutant::ALL.len(), args.ops);
+    println!("{} mutants of {} requests a seed, in {took:.0} s; failed: {failed:?}", Mutant::ALL.len(), args.ops);
     if args.mutant.is_none() {
         let unused: Vec<&Checker> = Checker::ALL.iter().filter(|c| !used.contains(c)).collect();
         println!("checkers that found none: {unused:?}");
     }
-    if escaped.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 /// The outcome of one seed.
@@ -163,8 +167,8 @@ fn run_all(args: &Args, seeds: Range<u64>, mut tell: impl FnMut(u64, Ran)) {
                     if seed >= seeds.end {
                         return;
                     }
-                    let of = if args.pairs || seed.is_multiple_of(5) { Setup::of_pair } else { Setup::of_seed };
-                    let setup = Setup { trace: args.trace, ..of(seed, args.ops) };
+                    let required: &[Feature] = if args.pairs { &[Feature::TwoGateways] } else { &[] };
+                    let setup = Setup { trace: args.trace, ..Setup::with_features(seed, args.ops, required) };
                     if seeds.end - seeds.start == 1 {
                         println!("{setup:?}");
                     }
@@ -185,6 +189,33 @@ fn run_all(args: &Args, seeds: Range<u64>, mut tell: impl FnMut(u64, Ran)) {
     });
 }
 
+/// Prints the pairs of features and faults that occurred. Returns false if a long run has missed a possible pair.
+fn report_coverage(args: &Args, coverage: &Coverage, seeds: u64) -> bool {
+    const RAREST: usize = 5;
+    let (pairs, missing) = (coverage.pairs(), coverage.missing().len());
+    // With `--pairs` no gateway is remote.
+    let is_complete = missing == 0 || seeds < Coverage::LONG_RUN || args.pairs;
+    let listed = if args.coverage {
+        pairs.len()
+    } else if is_complete {
+        RAREST
+    } else {
+        missing
+    };
+    println!(
+        "{} of {} possible pairs of features and faults occurred, rarest first:",
+        pairs.len() - missing,
+        pairs.len()
+    );
+    for ((a, b), runs) in pairs.iter().take(listed) {
+        println!("{runs:>7} seeds  {a} + {b}");
+    }
+    if !is_complete {
+        println!("FAILED: a run of {} seeds or more must meet every possible pair", Coverage::LONG_RUN);
+    }
+    is_complete
+}
+
 fn main() -> ExitCode {
     let args = match parse() {
         Ok(args) => args,
@@ -203,10 +234,12 @@ fn main() -> ExitCode {
     let count = seeds.end - seeds.start;
     let began = Instant::now();
     let (mut failed, mut seconds, mut total) = (Vec::new(), 0, Counters::default());
+    let mut coverage = Coverage::default();
     run_all(&args, seeds, |seed, ran| match ran {
         Ran::Well(outcome) => {
             seconds += outcome.seconds;
             total.add(&outcome.counters);
+            coverage.add(&outcome.occurred);
             if count == 1 {
                 println!("seed {seed}: digest {:016x}, {} s", outcome.digest, outcome.seconds);
             }
@@ -220,6 +253,7 @@ fn main() -> ExitCode {
     let took = began.elapsed().as_secs_f64();
     let hours = seconds as f64 / 3600.0;
     println!("{total:#?}");
+    let is_covered = count == 1 || report_coverage(&args, &coverage, count);
     println!(
         "{count} seeds of {} requests in {took:.1} s on {} threads ({:.0} a minute): {hours:.1} h simulated, \
          {:.2} h a second; {} failed {failed:?}",
@@ -229,5 +263,5 @@ fn main() -> ExitCode {
         hours / took,
         failed.len()
     );
-    if failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if failed.is_empty() && is_covered { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

@@ -3,6 +3,8 @@
 //! With [`Setup::founders`], only the first members form the cluster, and the operator adds the others in order, so
 //! that slot `m` gets id `m + 1`. A slot after the nodes runs only a control core. It joins as a witness or as a storage
 //! node without pools, on one of a few shared hosts. A removed member keeps running and restarting.
+//!
+//! If replicas move too, a spare storage node joins late, and storage nodes are drained and removed.
 
 use std::collections::BTreeSet;
 
@@ -40,11 +42,24 @@ pub struct Churn {
     next_at: u64,
     /// The operator fills every slot, and changes nothing else.
     only_joins: bool,
+    /// The storage node that is being drained for its removal.
+    draining: Option<usize>,
     /// Messages that were refused because their sender is not a member.
     pub(super) refused: u64,
 }
 
+impl Churn {
+    pub fn is_removed(&self, node: usize) -> bool {
+        self.view.is_removed(NodeId(node as u64 + 1))
+    }
+}
+
 impl Setup {
+    /// The number of storage nodes that a new volume waits for.
+    pub(super) fn required_nodes(&self) -> usize {
+        if self.moves && self.founders > 0 { self.replicas } else { self.nodes }
+    }
+
     /// Makes the cluster start from one node, or from a fixed definition of its nodes, and change from there.
     #[must_use]
     pub fn with_changing_members(self) -> Self {
@@ -70,12 +85,9 @@ impl World {
 
     /// Tells a member the founders' software, so that a fixed cluster reaches feature level 3.
     pub(super) fn report_software(&mut self, member: usize) {
-        let is_needed = self.setup.resizes || self.setup.remote || self.setup.reservations;
-        let count = if self.setup.moves || self.setup.pair || is_needed && self.setup.founders == 0 {
-            self.members.len()
-        } else {
-            self.setup.founders
-        };
+        let Setup { resizes, remote, reservations, moves, pair, .. } = self.setup;
+        let is_needed = resizes || remote || reservations || moves || pair;
+        let count = if is_needed && self.setup.founders == 0 { self.members.len() } else { self.setup.founders };
         for id in 1..=count as u64 {
             self.member_step(member, Input::Software(id, Software::current()));
         }
@@ -89,27 +101,30 @@ impl World {
         }
         let slot = view.members.len().max(view.membership.last_id.0 as usize);
         let has_slot = slot < self.members.len();
-        let command = if slot < self.setup.nodes || has_slot && self.churn.only_joins {
-            self.join(slot)
-        } else if self.injector.is_injecting() && self.time.now() >= self.churn.next_at {
-            self.churn.next_at = self.time.now() + self.rng.between(100 * MS, 4 * SECOND);
-            let chosen = self.rng.below(slot as u64) as usize;
-            match self.rng.below(10) {
-                0..5 if has_slot => self.join(slot),
-                0..7 => self.removal(chosen)?,
-                // A voter that is removed while it is down still campaigns when it returns.
-                7..9 => {
-                    self.kill_for(chosen, 5 * SECOND);
-                    self.removal(chosen)?
+        let command =
+            if slot < self.setup.required_nodes().max(self.setup.nodes - 1) || has_slot && self.churn.only_joins {
+                self.join(slot)
+            } else if self.injector.is_injecting() && self.time.now() >= self.churn.next_at {
+                self.churn.next_at = self.time.now() + self.rng.between(100 * MS, 4 * SECOND);
+                let chosen = self.rng.below(slot as u64) as usize;
+                let is_draining = self.churn.draining.is_some();
+                let chosen = self.churn.draining.take().filter(|_| self.rng.chance(850)).unwrap_or(chosen);
+                match self.rng.below(10) {
+                    0..5 if has_slot && (slot < self.setup.nodes || !is_draining) => self.join(slot),
+                    0..7 => self.removal(chosen)?,
+                    // A voter that is removed while it is down still campaigns when it returns.
+                    7..9 => {
+                        self.kill_for(chosen, 5 * SECOND);
+                        self.removal(chosen)?
+                    }
+                    _ => {
+                        self.kill_for(chosen, LONG_OUTAGE);
+                        return None;
+                    }
                 }
-                _ => {
-                    self.kill_for(chosen, LONG_OUTAGE);
-                    return None;
-                }
-            }
-        } else {
-            return None;
-        };
+            } else {
+                return None;
+            };
         Some(Request::Lead(self.new_request(self.committed.applied), Command::Membership(command)))
     }
 
@@ -124,9 +139,18 @@ impl World {
         MembershipCommand::Add(Applicant { key: format!("key-{slot}"), host, members: vec![member] })
     }
 
-    /// Removes a member without pools. A node with pools is tried only while the cluster must refuse.
-    fn removal(&self, slot: usize) -> Option<MembershipCommand> {
+    /// Removes a member without pools, or a spare storage node once it is drained. Without moves, a node with pools is
+    /// tried only while the cluster must refuse.
+    fn removal(&mut self, slot: usize) -> Option<MembershipCommand> {
         let node = NodeId(slot as u64 + 1);
+        if self.setup.moves && slot < self.setup.nodes {
+            if self.committed.pools <= self.setup.replicas || self.churn.is_removed(slot) {
+                return None;
+            }
+            self.churn.draining = Some(slot);
+            self.drain(node);
+            return Some(MembershipCommand::Remove { node, force: false });
+        }
         let holds = self.committed.living().is_some_and(|v| v.mirrors[0].replicas.iter().any(|r| r.node == node));
         (slot >= self.setup.nodes || holds).then_some(MembershipCommand::Remove { node, force: false })
     }
@@ -165,7 +189,10 @@ impl World {
         if let Some(back) = view.members.iter().find(|member| old.is_removed(member.id)) {
             self.fail(Checker::Removed, format!("{} has the id of a removed member", back.name));
         }
-        self.counters.removals += old.members.iter().filter(|member| view.is_removed(member.id)).count() as u64;
+        for member in old.members.iter().filter(|member| view.is_removed(member.id)) {
+            self.counters.removals += 1;
+            self.counters.nodes_removed += u64::from(member.id.0 <= self.setup.nodes as u64);
+        }
         let living = view.volumes.iter().filter(|volume| volume.state != VolumeState::Deleting);
         let holders: BTreeSet<_> = living.flat_map(|v| &v.mirrors).flat_map(|m| &m.replicas).map(|r| r.node).collect();
         if let Some(node) = view.membership.leaving.iter().find(|node| holders.contains(node)) {

@@ -1,8 +1,8 @@
 //! Mutation testing of the simulator. Each fault in `proto::mutant` is enabled in turn, and seeds run until one of its
 //! expected checkers detects it.
 //!
-//! A seed that fails for another reason is recorded and skipped. A seed counts only if the same run passes without the
-//! fault. The seeds are ordinary ones, except that some mutants require certain injected faults, and a few use a
+//! A seed that fails another check is recorded and skipped. A seed that also fails without the planted fault has found a
+//! real one, and fails the whole run. The seeds are ordinary ones, except that some mutants require certain injected faults, and a few use a
 //! scripted scenario.
 
 use std::collections::BTreeMap;
@@ -13,6 +13,7 @@ use proto::mutant::{self, Mutant};
 
 use super::checker::Checker;
 use super::faults::Fault;
+use super::pair::Outage;
 use super::relay::RelaySetup;
 use super::run::{Failure, run_scenario, run_seed};
 use super::setup::Setup;
@@ -40,6 +41,8 @@ pub struct Plan {
     pub remote: bool,
     /// Replicas move.
     pub moves: bool,
+    /// Inject one fault at a time.
+    pub single: bool,
 }
 
 impl Plan {
@@ -52,6 +55,7 @@ impl Plan {
             story: None,
             churn: false,
             moves: false,
+            single: false,
             remote: false,
             resizes: false,
         }
@@ -64,6 +68,9 @@ impl Plan {
     }
     fn moves(self) -> Self {
         Self { moves: true, ..self }
+    }
+    fn single(self) -> Self {
+        Self { single: true, ..self }
     }
     fn wants(self, wants: &'static [Fault]) -> Self {
         Self { wants, ..self }
@@ -112,7 +119,15 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::AwaitedRemoved => plan(&[Redundancy]).scripted(World::plan_to_remove_an_awaited_replica),
         Mutant::LinkNeverExpires | Mutant::SilentInitiatorKept => plan(&[Ghost]).scripted(World::fail_each_gateway),
         Mutant::SessionOutlivesLink | Mutant::CompareRepeated => plan(&[Forwarded]).scripted(World::fail_each_gateway),
-        Mutant::RestartedNodesBelieved | Mutant::NewLeaderBelieved | Mutant::CutOffOwnerReplaced => plan(LOST),
+        Mutant::RestartedNodesBelieved => {
+            plan(&[Replay]).scripted(|world| world.cut_power_under_two_gateways(Outage::OwnerReconnectsLate))
+        }
+        Mutant::NewLeaderBelieved => {
+            plan(&[Replay]).scripted(|world| world.cut_power_under_two_gateways(Outage::LeaderMissesOwner))
+        }
+        Mutant::CutOffOwnerReplaced => {
+            plan(&[Replay]).scripted(|world| world.cut_power_under_two_gateways(Outage::OwnerCutOff))
+        }
         Mutant::ReplyAfterLease => plan(&[ReplyUnderLease]),
         Mutant::GrantNotNoted => plan(&[Leases]).wants(&[StopGateway]),
         Mutant::NewLeaderForgets => plan(&[Leases]).wants(&[StopGateway]),
@@ -153,7 +168,7 @@ pub fn plan(mutant: Mutant) -> Plan {
             plan(&[Register, Entered]).scripted(|world| world.read_write_under_bad_map_page(true))
         }
         Mutant::StoreSetEarly => plan(&[MetadataOld]),
-        Mutant::OneLeftOut => plan(&[Quiet]),
+        Mutant::OneLeftOut => plan(&[Quiet]).only(&[TakeOver]).single(),
         Mutant::SilentLoss => plan(&[Register]).wants(&[PowerCutAll, TakeOver]),
         Mutant::FlushAtOnce => plan(&[Durable]),
         Mutant::FuaIgnored => plan(&[Durable]),
@@ -229,7 +244,7 @@ pub fn first_seed(mutant: Mutant) -> u64 {
         Mutant::TakeOverInLease => 11,
         Mutant::CompareSums => 98,
         Mutant::ServeUnsettled => 35,
-        Mutant::OneLeftOut => 78,
+
         Mutant::SilentLoss => 59,
         Mutant::RecordNotSynced => 30,
         Mutant::ReplayNothing => 13,
@@ -248,8 +263,15 @@ pub struct Hunt {
     pub caught: Option<(u64, Checker)>,
     /// How often unexpected checkers detected it on earlier seeds.
     pub others: BTreeMap<Checker, u64>,
-    /// Earlier seeds that also fail without the mutant.
+    /// Seeds that also fail without the mutant.
     pub unsound: Vec<u64>,
+}
+
+impl Hunt {
+    /// Whether the mutant was detected, and no seed failed without it.
+    pub fn is_success(&self) -> bool {
+        self.caught.is_some() && self.unsound.is_empty()
+    }
 }
 
 /// The set-up of a seed, adjusted to include the faults that the mutant needs.
@@ -277,6 +299,9 @@ fn faults_for(plan: Plan, seed: u64, ops: u64) -> Setup {
         [Checker::Atomic, Checker::Reservations, Checker::Preempted].iter().any(|it| plan.meant.contains(it));
     if plan.only {
         setup.faults.clear();
+    }
+    if plan.single {
+        (setup.single_faults, setup.faults_at_once) = (true, false);
     }
     if plan.often {
         setup.fault_every = 300 * MS;
@@ -344,7 +369,8 @@ pub fn hunt(mutant: Mutant, from: u64, most: u64, ops: u64, threads: usize) -> H
                         return;
                     }
                     let outcome = try_seed(mutant, &setup_for(mutant, seed, ops));
-                    if matches!(outcome, Tried::Found(checker) if meant.contains(&checker)) {
+                    if outcome == Tried::Unsound || matches!(outcome, Tried::Found(checker) if meant.contains(&checker))
+                    {
                         // Lower seeds still run to completion.
                         end.fetch_min(seed + 1, Ordering::Relaxed);
                     }
@@ -353,12 +379,16 @@ pub fn hunt(mutant: Mutant, from: u64, most: u64, ops: u64, threads: usize) -> H
             });
         }
     });
+    summarise(mutant, tried.into_inner().expect("the lock is not poisoned"))
+}
+
+fn summarise(mutant: Mutant, tried: BTreeMap<u64, Tried>) -> Hunt {
     let mut hunt = Hunt { mutant, caught: None, others: BTreeMap::new(), unsound: Vec::new() };
-    for (seed, outcome) in tried.into_inner().expect("the lock is not poisoned") {
+    for (seed, outcome) in tried {
         match outcome {
             Tried::Passes => {}
             Tried::Unsound => hunt.unsound.push(seed),
-            Tried::Found(checker) if meant.contains(&checker) => {
+            Tried::Found(checker) if plan(mutant).meant.contains(&checker) => {
                 hunt.caught = Some((seed, checker));
                 break;
             }
@@ -366,4 +396,19 @@ pub fn hunt(mutant: Mutant, from: u64, most: u64, ops: u64, threads: usize) -> H
         }
     }
     hunt
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn search_succeeds_only_if_the_expected_check_fails_and_no_seed_fails_without_the_mutant() {
+        let is_success =
+            |tried: &[Tried]| summarise(Mutant::EpochReused, (1..).zip(tried.to_vec()).collect()).is_success();
+        let (expected, other) = (Tried::Found(Checker::Epochs), Tried::Found(Checker::Waits));
+        assert!(is_success(&[Tried::Passes, other, expected]));
+        assert!(!is_success(&[Tried::Passes, other]));
+        assert!(!is_success(&[Tried::Unsound, expected]));
+    }
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 
 use bytes::Bytes;
+use client::forward::Observation;
 use node::control::ReplicaWish;
 use node::control::agent::{ReplicaAssignment, assignments};
 use node::control::core::{Reply as ControlReply, Request as ControlRequest};
@@ -78,6 +79,8 @@ struct Served {
     /// The replica of each channel.
     channels: BTreeMap<u32, usize>,
     heartbeat: Heartbeat,
+    /// When the last request arrived, in true time.
+    heard_at: u64,
 }
 
 /// The state of one storage node.
@@ -129,6 +132,8 @@ pub struct Replica {
     /// Incremented for each new core.
     pub boot: u32,
     pub is_open: bool,
+    /// Its core has faulted, and waits to be reopened.
+    is_faulted: bool,
     /// Counts the events that ended a page-cache generation. See `node::store::era`.
     pub cache_generation: u64,
     /// It was added to an existing mirror.
@@ -409,6 +414,7 @@ impl World {
             core: None,
             boot: 0,
             is_open: false,
+            is_faulted: false,
             cache_generation: 0,
             is_added: placed.is_added,
             unmade: None,
@@ -510,6 +516,7 @@ impl World {
         });
         core.set_log_pages(LOG_PAGES);
         core.set_bulk_copy_blocks(1);
+        r.is_faulted = false;
         r.is_open = false;
         self.log(|| format!("replica {replica} opens, {create:?}"));
         self.replica_outputs(replica, out);
@@ -634,6 +641,7 @@ impl World {
                 }
                 Output::Faulted(reason) => {
                     self.log(|| format!("replica {replica} faulted: {reason}"));
+                    self.replicas[replica].is_faulted = true;
                     let boot = self.replicas[replica].boot;
                     self.end_cache_generation(replica);
                     self.after(REOPEN, Event::ReplicaOpens { replica, boot });
@@ -717,6 +725,20 @@ impl World {
         }
     }
 
+    /// The node's answer to a partner that asks about the volume's owner.
+    pub(super) fn observe(&self, node: usize, volume: VolumeId, owner: usize) -> Observation {
+        let is_owners = |conn: u64| self.net.conn(conn).is_some_and(|conn| conn.dialler == Party::Gateway(owner));
+        let served =
+            self.nodes[node].served.iter().filter(|(conn, served)| served.volume == volume && is_owners(**conn));
+        let is_intact = |r: &&Replica| r.is_open && r.core.as_ref().is_some_and(|core| core.dirty_regions().1 == 0);
+        let here = self.replicas.iter().filter(|r| (r.node, r.volume) == (node, volume) && !r.is_faulted);
+        Observation {
+            node: NodeId(node as u64 + 1),
+            silent_ms: served.map(|(_, served)| (self.time.now() - served.heard_at) / MS).min(),
+            intact: Some(here.filter(is_intact).map(|r| r.id).collect()),
+        }
+    }
+
     /// Closes the node's end of an accepted connection.
     pub(super) fn drop_connection(&mut self, node: usize, conn: u64) {
         let Some(served) = self.nodes[node].served.remove(&conn) else { return };
@@ -729,10 +751,13 @@ impl World {
         let header = decode_header(head);
         let request = Request::decode(&header, &head[HEADER_LEN..], payload).expect("our own frame");
         let Header { channel, tag, attach, kind, .. } = header;
+        let heard_at = self.time.now();
+        self.nodes[node].served.entry(conn).and_modify(|served| served.heard_at = heard_at);
         if let Request::Hello { role, volume, .. } = request {
-            self.nodes[node]
-                .served
-                .insert(conn, Served { volume, role, channels: BTreeMap::new(), heartbeat: Heartbeat::default() });
+            self.nodes[node].served.insert(
+                conn,
+                Served { volume, role, channels: BTreeMap::new(), heartbeat: Heartbeat::default(), heard_at },
+            );
             return self.answer_frame(conn, channel, tag, attach, &Reply::Done(kind));
         }
         self.log(|| format!("  node {node} <- conn {conn} {attach} #{tag} {}", show_request(&request)));

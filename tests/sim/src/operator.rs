@@ -3,7 +3,7 @@
 
 use node::control::core::{Reply, Request};
 use node::metadata::Command;
-use proto::cluster::{Refusal, SessionState, VolumeSpec, VolumeState};
+use proto::cluster::{FailoverChange, OptionsChange, Refusal, SessionState, VolumeSpec, VolumeState};
 
 use super::event::Event;
 use super::gateway::Gateway;
@@ -60,7 +60,7 @@ impl World {
         }
         let since = self.committed.applied;
         let Some(volume) = self.committed.living().cloned() else {
-            if self.committed.pools < self.setup.nodes || self.committed.gateways < self.gateways.len() {
+            if self.committed.pools < self.setup.required_nodes() || self.committed.gateways < self.gateways.len() {
                 return;
             }
             self.operator.deleting = false;
@@ -90,6 +90,9 @@ impl World {
             Command::DeleteVolume { volume: id }
         } else if std::mem::take(&mut self.operator.recover) {
             Command::RecoverVolume { volume: id, unix_ms: self.time.now() / 1000 }
+        } else if let Some(owner) = self.operator.wanted.filter(|_| self.setup.pair && volume.partner().is_none()) {
+            let failover = FailoverChange { partner: Some(Gateway::name(1 - owner)), ..Default::default() };
+            Command::ChangeOptions { volume: id, change: Box::new(OptionsChange { failover, ..Default::default() }) }
         } else {
             return;
         };

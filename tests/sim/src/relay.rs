@@ -22,6 +22,12 @@ use super::rng::Rng;
 use super::setup::Setup;
 use super::world::{MS, SECOND, World};
 
+const LOST: &str = "relay lost";
+const CORRUPT: &str = "relay corrupt";
+const LATE: &str = "relay late";
+const DUPLICATED: &str = "relay duplicated";
+pub(super) const RELAY_FAULTS: [&str; 4] = [LOST, CORRUPT, LATE, DUPLICATED];
+
 /// How a run relays. Rates are per thousand payloads.
 #[derive(Clone, Copy, Debug)]
 pub struct RelaySetup {
@@ -55,11 +61,6 @@ impl RelaySetup {
 }
 
 impl Setup {
-    /// Relays the writes of half of the seeds.
-    pub(super) fn sometimes_relayed(self) -> Self {
-        if Rng::new(self.seed ^ 0x7e1u64 << 32).chance(500) { self.with_relay() } else { self }
-    }
-
     /// Relays writes, with the faults that the seed selects.
     pub fn with_relay(self) -> Self {
         let mut rng = Rng::new(self.seed ^ 0x7e2u64 << 32);
@@ -152,17 +153,17 @@ impl World {
         let setup = self.setup.relay.filter(|_| !self.injector.has_healed()).unwrap_or(RelaySetup::SOUND);
         let node = node_of(&to.addr);
         self.relays.forwarded += 1;
-        if self.draw_relay_fault("relay lost", setup.lost) || self.net.is_cut(Party::Node(from), Party::Node(node)) {
+        if self.draw_relay_fault(LOST, setup.lost) || self.net.is_cut(Party::Node(from), Party::Node(node)) {
             return;
         }
-        if self.draw_relay_fault("relay corrupt", setup.corrupt) {
+        if self.draw_relay_fault(CORRUPT, setup.corrupt) {
             let mut bytes = data.to_vec();
             bytes[self.rng.below(data.len() as u64) as usize] ^= 1;
             data = bytes.into();
         }
         let frame = Request::Payload { replica: to.replica, data, forward: Vec::new() }.encode(0, to.attach, to.tag);
-        let first_is_late = self.draw_relay_fault("relay late", setup.late);
-        let second = self.draw_relay_fault("relay duplicated", setup.duplicated).then_some(true);
+        let first_is_late = self.draw_relay_fault(LATE, setup.late);
+        let second = self.draw_relay_fault(DUPLICATED, setup.duplicated).then_some(true);
         for (copy, is_late) in (0..).zip([Some(first_is_late), second].into_iter().flatten()) {
             let late = if is_late { self.rng.between(setup.late_micros.0, setup.late_micros.1) } else { 0 };
             let delay = late + self.net.delay(Party::Node(from), Party::Node(node), &mut self.rng);

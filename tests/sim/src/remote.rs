@@ -1,7 +1,6 @@
 //! Remote gateways in the simulator: their long leases, read-ahead and probed discards.
 
 use super::net::Party;
-use super::rng::Rng;
 use super::setup::Setup;
 use super::world::{SECOND, World};
 
@@ -10,15 +9,6 @@ impl Setup {
     #[must_use]
     pub fn with_remote_gateway(self) -> Self {
         Self { remote: true, single_faults: false, ..self }
-    }
-
-    /// Uses a random stream of its own.
-    pub(super) fn sometimes_remote(self) -> Self {
-        if !self.single_faults && Rng::new(self.seed ^ 0x4e3u64 << 32).chance(150) {
-            self.with_remote_gateway()
-        } else {
-            self
-        }
     }
 }
 

@@ -16,7 +16,6 @@ use proto::limits::BLOCK_SIZE;
 
 use super::checker::Checker;
 use super::event::Event;
-use super::rng::Rng;
 use super::setup::Setup;
 use super::world::{MS, SECOND, World};
 
@@ -44,11 +43,6 @@ impl Setup {
     pub fn with_resizes(self) -> Self {
         let extra = MOST_GROWTH + self.chunk_blocks * self.stripes as u64;
         Self { resizes: true, pool_bytes: self.pool_bytes + extra * BLOCK_SIZE, ..self }
-    }
-
-    /// Adds resizes to a quarter of the seeds.
-    pub(super) fn sometimes_resized(self) -> Self {
-        if Rng::new(self.seed ^ 0x6a7u64 << 32).chance(250) { self.with_resizes() } else { self }
     }
 }
 
@@ -98,7 +92,7 @@ impl World {
             return;
         }
         self.log(|| format!("volume {} goes from {old} to {new} blocks", info.id));
-        self.counters.fault("volume resized");
+        self.counters.resizes += 1;
         if new < old {
             return self.fail(Checker::Growth, format!("the volume shrinks from {old} to {new} blocks"));
         }

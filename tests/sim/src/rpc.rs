@@ -97,6 +97,11 @@ impl Rpcs {
         self.open.get(&id).map(|rpc| rpc.member)
     }
 
+    /// The sender stops waiting. An attempt that has arrived may still take effect.
+    pub fn cancel(&mut self, id: u64) {
+        self.open.remove(&id);
+    }
+
     pub fn in_flight(&self) -> usize {
         self.open.len() + self.replies.len()
     }

@@ -1,9 +1,10 @@
 //! One run: load under faults, then healing, then the final checks.
 
+use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use client::mirror::Standing;
-use proto::cluster::VolumeState;
+use proto::cluster::{ReasonCode, VolumeState};
 
 use super::checker::Checker;
 use super::counters::Counters;
@@ -33,6 +34,8 @@ pub struct Outcome {
     /// Simulated time.
     pub seconds: u64,
     pub counters: Counters,
+    /// The features that were used and the faults that were injected, for [`Coverage`](super::Coverage).
+    pub occurred: BTreeSet<&'static str>,
 }
 
 /// The result of a failed run.
@@ -55,12 +58,12 @@ impl std::fmt::Display for Failure {
 /// # Errors
 /// The first violation.
 pub fn run_seed(setup: Setup) -> Result<Outcome, Box<Failure>> {
-    if setup.pair {
-        return run_scenario(setup, World::run_pair);
-    }
     run_scenario(setup, |world| {
         if !world.setup.faults_at_once && !world.run_until(READY_WITHIN, |w| w.is_ready()) {
             return world.fail(Checker::Waits, "no volume is ready although nothing has failed".to_owned());
+        }
+        if world.setup.pair {
+            return world.run_pair(FAULTS_FOR);
         }
         if world.setup.single_faults {
             return world.inject_single_faults(FAULTS_FOR);
@@ -103,7 +106,12 @@ pub fn run_story(setup: Setup, story: impl FnOnce(&mut World)) -> Result<Outcome
     if let Some((checker, what)) = world.failure() {
         return Err(Box::new(Failure { seed, checker: *checker, what: what.clone(), status: world.show_status() }));
     }
-    Ok(Outcome { digest: world.digest(), seconds: world.seconds(), counters: world.counters.clone() })
+    Ok(Outcome {
+        digest: world.digest(),
+        seconds: world.seconds(),
+        counters: world.counters.clone(),
+        occurred: world.occurred(),
+    })
 }
 
 impl World {
@@ -208,9 +216,9 @@ impl World {
 
     /// Gateways with a mirror that awaits replicas which will not return.
     fn blocked_on(&self) -> Vec<usize> {
-        let waits = |w: &str| w.contains("recover-volume");
-        let blocked =
-            |s: &super::gateway::Session| s.core.status().iter().any(|m| m.waits.as_deref().is_some_and(waits));
+        let blocked = |s: &super::gateway::Session| {
+            s.core.status().iter().any(|m| m.wait_code == Some(ReasonCode::RegionsBlocked))
+        };
         (0..self.gateways.len()).filter(|g| self.session(*g).is_some_and(blocked)).collect()
     }
 
@@ -242,7 +250,7 @@ impl World {
             return false;
         }
         // The status is expensive, so check the cheap conditions first.
-        let ours = |r: &&super::node::Replica| r.volume == session.volume && !r.gone;
+        let ours = |r: &&super::node::Replica| r.volume == session.volume && !r.gone && !self.churn.is_removed(r.node);
         let clean = |r: &super::node::Replica| r.core.as_ref().is_some_and(|c| c.dirty_regions().0 == 0);
         if !self.replicas_are_in_place() || !self.replicas.iter().filter(ours).all(clean) {
             return false;

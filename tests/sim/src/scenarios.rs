@@ -2,6 +2,7 @@
 
 use client::mirror::Standing;
 use node::replica::layout::MAP_BLOCKS;
+use proto::cluster::ReasonCode;
 
 use super::net::Party;
 use super::world::{MS, SECOND, World};
@@ -448,7 +449,7 @@ impl World {
     pub fn lose_awaited_replicas_again(&mut self) {
         self.open();
         self.block_region_on_awaited_replicas();
-        let waits = |w: &Self| w.status(1).waits.is_some_and(|why| why.contains("recover-volume"));
+        let waits = |w: &Self| w.status(1).wait_code == Some(ReasonCode::RegionsBlocked);
         assert!(waits(self), "they are awaited");
         for node in [1, 2] {
             self.reconnect(Party::Gateway(1), Party::Node(node));

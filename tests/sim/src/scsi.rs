@@ -25,7 +25,6 @@ use super::checker::Checker;
 use super::event::Event;
 use super::history::{BLOCK_SECTORS, Value, bytes_of};
 use super::net::Party;
-use super::rng::Rng;
 use super::rpc::Purpose;
 use super::setup::Setup;
 use super::world::{MS, World};
@@ -153,11 +152,6 @@ impl Setup {
     /// Adds the clustered hosts.
     pub fn with_reservations(self) -> Self {
         Self { reservations: true, ..self }
-    }
-
-    /// Adds them to some seeds. A run with single faults has none, because it times every request.
-    pub(super) fn sometimes_reserved(self) -> Self {
-        Self { reservations: !self.single_faults && Rng::new(self.seed ^ 0x5c5u64 << 32).chance(400), ..self }
     }
 }
 

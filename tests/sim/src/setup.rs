@@ -1,6 +1,7 @@
-//! The parameters of a run, and how a seed chooses them.
+//! The parameters of a run. `features` chooses them for a seed.
 
 use super::faults::Fault;
+use super::pair::PairFault;
 use super::relay::RelaySetup;
 use super::rng::Rng;
 use super::world::{MS, SECOND};
@@ -39,6 +40,8 @@ pub struct Setup {
     pub single_faults: bool,
     /// The volume has two gateways; see `pair`.
     pub pair: bool,
+    /// The faults to inject between the two gateways and their hosts.
+    pub pair_faults: Vec<PairFault>,
     /// The operator grows the volume; see `resize`.
     pub resizes: bool,
     /// Clustered hosts share some sectors; see `scsi`.
@@ -65,63 +68,6 @@ pub struct Setup {
 }
 
 impl Setup {
-    /// The parameters that a seed selects.
-    pub fn of_seed(seed: u64, ops: u64) -> Self {
-        let encrypted = Rng::new(seed ^ 0xc47u64 << 32).chance(300);
-        Self {
-            encrypted,
-            ..Self::before_resizes(seed, ops)
-                .sometimes_resized()
-                .sometimes_reserved()
-                .sometimes_relayed()
-                .sometimes_limited()
-                .sometimes_remote()
-        }
-    }
-
-    /// Like [`Self::of_seed`], with a volume that keeps its size.
-    fn before_resizes(seed: u64, ops: u64) -> Self {
-        let setup = Self::before_layout_4(seed, ops);
-        let mut rng = Rng::new(seed ^ 0x4a7u64 << 32);
-        let all = (1 << setup.nodes) - 1;
-        let setup = Self { layout_4_nodes: if rng.chance(350) { all } else { 1 + rng.below(all - 1) }, ..setup };
-        if !setup.single_faults && rng.chance(200) {
-            setup.with_changing_members()
-        } else if !setup.single_faults && rng.chance(500) {
-            setup.with_moving_replicas()
-        } else {
-            setup
-        }
-    }
-
-    /// Like [`Self::of_seed`], with layout 3 everywhere. Some regression seeds need this variant.
-    pub fn before_layout_4(seed: u64, ops: u64) -> Self {
-        let mut setup = Self::before_lulls(seed, ops);
-        let mut rng = Rng::new(seed ^ 0x1a7u64 << 32);
-        setup.lulls = rng.chance(300);
-        if rng.chance(80) {
-            // More map pages than a replica caches.
-            let blocks = rng.between(1_600, 4_000);
-            setup.pool_bytes = setup.pool_bytes * blocks / setup.blocks;
-            setup.blocks = blocks;
-        }
-        setup.possible()
-    }
-
-    /// Like [`Self::before_layout_4`], without pauses and large volumes. Some regression seeds need this variant.
-    pub fn before_lulls(seed: u64, ops: u64) -> Self {
-        let mut setup = Self::before_metadata_errors(seed, ops);
-        if Rng::new(seed ^ 0x3e7u64 << 32).chance(80) {
-            setup.faults.push(Fault::MetadataErrors);
-        }
-        setup.possible()
-    }
-
-    /// Like [`Self::before_lulls`], without metadata I/O errors. Some regression seeds need this variant.
-    pub fn before_metadata_errors(seed: u64, ops: u64) -> Self {
-        Self::mixed(seed, ops).more().possible()
-    }
-
     /// Many faults at once. Each run uses a subset of the classes, because together they mask each other.
     pub fn mixed(seed: u64, ops: u64) -> Self {
         let mut rng = Rng::new(seed ^ 0x5e7u64 << 32);
@@ -152,6 +98,7 @@ impl Setup {
             moves: false,
             single_faults: false,
             pair: false,
+            pair_faults: Vec::new(),
             resizes: false,
             reservations: false,
             relay: None,
@@ -166,23 +113,6 @@ impl Setup {
             trace: false,
         }
         .possible()
-    }
-
-    /// Uses a separate random stream, so that the choices above stay the same for every seed.
-    fn more(mut self) -> Self {
-        let mut rng = Rng::new(self.seed ^ 0x9a7u64 << 32);
-        self.bursts = rng.chance(200);
-        self.single_faults = rng.chance(350);
-        let rare = Fault::RARE.into_iter().filter(|_| rng.chance(80));
-        self.faults.extend(rare);
-        if self.single_faults {
-            self.faults_at_once = false;
-            // Each rare fault gets three times the usual weight.
-            let rare = [Fault::RARE; 3].into_iter().flatten();
-            let all: Vec<Fault> = Fault::ALL.into_iter().chain(rare).collect();
-            self.faults = (0..rng.between(1, 3)).map(|_| rng.pick(&all)).collect();
-        }
-        self
     }
 
     /// A quiet cluster of three nodes for a scenario.
@@ -207,6 +137,7 @@ impl Setup {
             moves: false,
             single_faults: false,
             pair: false,
+            pair_faults: Vec::new(),
             resizes: false,
             reservations: false,
             relay: None,
@@ -222,7 +153,12 @@ impl Setup {
         }
     }
 
-    fn possible(mut self) -> Self {
+    /// The space that one copy of the volume takes at most.
+    pub(super) fn replica_bytes(&self) -> u64 {
+        (self.blocks + self.chunk_blocks * self.stripes as u64) * 4096
+    }
+
+    pub(super) fn possible(mut self) -> Self {
         self.min_in_sync = self.min_in_sync.min(self.replicas);
         if self.replicas == 1 {
             self.faults.retain(|fault| ![Fault::ReadErrors, Fault::MetadataErrors].contains(fault));

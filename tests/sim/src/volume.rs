@@ -59,6 +59,8 @@ pub struct Volume {
     pub ended_at: Vec<u64>,
     /// By mirror: it reported POWER ON although a relevant replica was intact, and has not been reconciled since.
     reported_early: Vec<bool>,
+    /// By mirror: how often the loss of unflushed writes was allowed.
+    pub losses: Vec<u64>,
     /// It is being deleted, or gone.
     pub deleted: bool,
 }
@@ -88,6 +90,7 @@ impl Volume {
             distrusted: BTreeSet::new(),
             rot: BTreeSet::new(),
             leases: Leases { until: BTreeMap::new(), alone_from: BTreeMap::new() },
+            losses: vec![0; info.mirrors.len()],
             deleted: false,
         }
     }
@@ -128,6 +131,12 @@ impl Volume {
     pub fn may_be_damaged(&self, replica: usize, block: u64) -> bool {
         let region = RegionIndex((block / REGION_BLOCKS) as u32);
         self.has_failed(replica, block) || self.distrusted.contains(&(replica, region))
+    }
+
+    /// Allows the loss of a mirror's unflushed writes.
+    pub fn lose_cache(&mut self, mirror: usize) {
+        self.losses[mirror] += 1;
+        self.history.lose_cache(mirror);
     }
 
     pub fn check_history(&self) -> Result<(), String> {
@@ -259,6 +268,14 @@ impl World {
         counts.iter().chain(&awaited).all(|r| self.replicas[*r].observed.lacks)
     }
 
+    /// Whether a gateway's session `epoch` has acknowledged writes in its replay buffer that all replicas may have lost.
+    pub(super) fn has_only_copy(&self, gateway: usize, volume: VolumeId, epoch: Epoch) -> bool {
+        let is_latest = self.committed.volumes.get(&volume).is_some_and(|info| info.session.epoch == epoch);
+        let session = self.gateways[gateway].session(volume).filter(|session| is_latest && session.epoch == epoch);
+        let mut mirrors = session.into_iter().flat_map(|session| session.core.mirrors()).enumerate();
+        mirrors.any(|(index, mirror)| mirror.has_unflushed_writes() && self.all_lost_caches(volume, index))
+    }
+
     /// The epoch of the last session that retained a replica, as stored on its disk.
     fn kept_epoch(&self, replica: usize) -> Epoch {
         self.superblock_of(replica).map_or(Epoch(0), |superblock| superblock.kept_epoch)
@@ -278,7 +295,7 @@ impl World {
 
     /// Allows the loss of a mirror's unflushed writes.
     fn excuse(&mut self, volume: VolumeId, mirror: usize) {
-        self.history_of(volume).lose_cache(mirror);
+        self.volume_mut(volume).lose_cache(mirror);
         self.work.forget(false);
     }
 
@@ -423,6 +440,7 @@ impl World {
         if is_rotten {
             volume.history.give_up_block(block);
         } else if volume.history.is_unsettled(mirror) && !replicas[replica].observed.lacks {
+            volume.losses[mirror] += 1;
             volume.history.lose_cached_block(mirror, block);
         }
     }

@@ -74,6 +74,8 @@ pub struct Work {
     /// Where the sequential reader continues.
     next_read: u64,
     think: u64,
+    /// The blocks before this one belong to the hosts of a pair.
+    first_block: u64,
     /// Initiators pause until this time.
     quiet_until: u64,
 }
@@ -92,6 +94,7 @@ impl Work {
             flushed: VecDeque::new(),
             think: [50, 300, 1000][(setup.seed % 3) as usize] * MS,
             next_read: 0,
+            first_block: 0,
             quiet_until: 0,
         }
     }
@@ -112,6 +115,11 @@ impl Work {
 
     pub(super) fn set_paused(&mut self, paused: bool) {
         self.paused = paused;
+    }
+
+    /// Keeps the clients' random requests off the first `blocks`.
+    pub(super) fn reserve_blocks(&mut self, blocks: u64) {
+        self.first_block = blocks;
     }
 
     /// Whether initiators may send another request.
@@ -152,7 +160,8 @@ impl World {
             let at = self.rng.below(100 * MS);
             self.after(at, Event::Client { client });
         }
-        if self.setup.reservations {
+        // A pair has a logical unit of its own, whose hosts make the reservations.
+        if self.setup.reservations && !self.setup.pair {
             self.start_hosts();
         }
     }
@@ -184,20 +193,24 @@ impl World {
         if self.volumes.is_empty() {
             return;
         }
+        self.counters.bursts += 1;
         let count = self.rng.pick(&[60, 200, 400]);
         let most = CLIENTS + count;
         let known = self.work.clients.len().max(most);
         self.work.clients.resize(known, None);
         let blocks = (0..self.gateways.len()).map(|gateway| self.blocks_at(gateway)).min().expect("there are gateways");
         let first = self.rng.below(blocks);
+        let lowest = self.work.first_block;
         let everything = self.rng.chance(200);
         for client in CLIENTS..most {
             let serving = (0..self.gateways.len()).find(|g| self.takes_requests(*g));
             let Some(gateway) = serving.filter(|_| self.work.clients[client].is_none()) else { continue };
             self.work.issued += 1;
-            let block = (first + client as u64) % blocks;
+            let block = ((first + client as u64) % blocks).max(lowest);
             match self.rng.below(20) {
-                _ if everything && client == CLIENTS => self.zero(client, gateway, 0, blocks, false, true),
+                _ if everything && client == CLIENTS => {
+                    self.zero(client, gateway, lowest, blocks - lowest, false, true)
+                }
                 0 => self.flush(client, gateway),
                 1..4 => self.read(client, gateway, block, 1),
                 n => self.write(client, gateway, block, 1, n == 4),
@@ -224,7 +237,7 @@ impl World {
         let span = if self.rng.chance(500) { 24.max(count) } else { blocks };
         let hot = (self.setup.seed * 37) % (blocks - span.min(blocks) + 1);
         let first = if span == blocks { 0 } else { hot };
-        let block = (first + self.rng.below(span - count + 1)).min(blocks - count);
+        let block = (first + self.rng.below(span - count + 1)).clamp(self.work.first_block, blocks - count);
         let fua = self.rng.chance(80);
         match self.rng.below(100) {
             0..3 => self.query(client, gateway, block, (count * 8).min(blocks - block)),
@@ -498,6 +511,7 @@ impl World {
             if told == Told::Done && values.is_empty() && out.first_sector != u64::MAX { Told::Nothing } else { told };
         self.history_of(volume).tell(number, told, values);
         if self.setup.lulls && self.rng.chance(1) {
+            self.counters.lulls += 1;
             self.work.quiet_until = self.time.now() + self.rng.between(3_500 * MS, 8_000 * MS);
         }
         // Short pauses are common, so that requests for the same blocks overlap.

@@ -21,9 +21,11 @@
 //! - Membership: joins, removals, removed members that keep running, and outages after which a voter is replaced.
 //! - Replicas are rebuilt, moved, drained and rebalanced, also between two pools of a node and in maintenance sessions.
 //!   The replica count changes, and jobs are cancelled.
+//! - Two gateways: cuts of their link, stalled paths, freezes and isolated hosts; see `pair`.
 //! - The operator grows or moves the volume, or deletes it and creates another with the same name on the same space.
 //!
-//! A third of the seeds inject one fault at a time and check that I/O keeps working; see `liveness`.
+//! `features` draws each feature and each fault independently. Some seeds inject one fault at a time and check that I/O
+//! keeps working; see `liveness`.
 //!
 //! # Excluded faults
 //!

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Instant;
 
-use client::block::{BlockRequest, DeviceState};
+use client::block::{BlockRequest, DeviceInfo, DeviceState};
 use client::forward::{BEAT_MS, LinkLease, Reply, Request};
 use client::gateway::decide::device_info;
 use client::iscsi::session::{IscsiSession, Outputs};
@@ -45,6 +45,7 @@ pub(super) struct Back {
     gateway: usize,
     volume: VolumeId,
     epoch: Epoch,
+    info: DeviceInfo,
     opened_at: u64,
     closing_since: Option<u64>,
     /// By the gateway at the other end.
@@ -65,29 +66,30 @@ impl Back {
     pub(super) fn follow_session(back: &mut Option<Self>, world: &mut World, gateway: usize, volume: VolumeId) {
         let opened_at = world.clock(Party::Gateway(gateway));
         let is_killed = !world.gateways[gateway].alive;
+        let info = world.committed.volumes.get(&volume);
         let session = world.gateways[gateway].session_mut(volume);
         if let Some(old) = back.take_if(|back| session.as_ref().is_none_or(|session| session.epoch != back.epoch)) {
             old.links.values().filter(|_| is_killed).for_each(|link| link.socket.reset());
         }
         let Some(session) = session.filter(|session| back.is_none() && !session.closing) else { return };
+        let Some(info) = info.map(device_info) else { return };
         session.held_open = true;
         let mut arbiter = Arbiter::new(session.scsi.clone());
         arbiter.step(opened_at, Input::Ports(vec![(1, gateway == 0), (2, gateway == 1)]), &mut Vec::new());
-        let (closing_since, links, halves, seen, requests, storing, sleeping) = Default::default();
-        let epoch = session.epoch;
         *back = Some(Self {
             gateway,
             volume,
-            epoch,
+            epoch: session.epoch,
+            info,
             opened_at,
-            closing_since,
-            links,
-            halves,
-            seen,
+            closing_since: None,
+            links: BTreeMap::new(),
+            halves: BTreeMap::new(),
+            seen: BTreeSet::new(),
             arbiter,
-            requests,
-            storing,
-            sleeping,
+            requests: BTreeMap::new(),
+            storing: None,
+            sleeping: Vec::new(),
         });
     }
 
@@ -127,16 +129,15 @@ impl Back {
             let (Some(id), Ended::Block(outcome)) = (self.requests.remove(&request), ended) else { unreachable!() };
             inputs.push_back(Input::Completed { id, outcome });
         }
-        let stored = &world.committed.volumes[&self.volume];
-        if self
-            .storing
-            .take_if(|record| stored.options.scsi.record == *record && stored.session.epoch == self.epoch)
-            .is_some()
-        {
+        let stored = world.committed.volumes.get(&self.volume).filter(|volume| volume.session.epoch == self.epoch);
+        if self.storing.take_if(|record| stored.is_some_and(|volume| volume.options.scsi.record == *record)).is_some() {
             inputs.push_back(Input::Stored(true));
         }
         inputs.extend(self.sleeping.extract_if(.., |(_, until)| *until <= now).map(|(id, _)| Input::Wake { id }));
         for from in 0..2 {
+            if !wants_close && !world.is_offered(self.gateway) {
+                self.end_link(from);
+            }
             self.tend_link(world, from, leased);
         }
         if wants_close && self.is_open() {
@@ -153,7 +154,7 @@ impl Back {
         if self.closing_since.is_some_and(|since| self.halves.is_empty() || now >= since + DRAIN_MS) {
             (0..2).for_each(|from| self.end_link(from));
             world.gateways[self.gateway].session_mut(self.volume).into_iter().for_each(|it| it.held_open = false);
-            world.close_session(self.gateway);
+            world.close_if_drained(self.gateway, self.volume);
         }
     }
 
@@ -195,8 +196,7 @@ impl Back {
                 let mut nexus = Nexus::new(state, Default::default());
                 let id =
                     NexusId { initiator: initiator.name.clone(), isid: initiator.isid, portal_group: from as u16 + 1 };
-                let (attached, info) =
-                    (self.arbiter.attach(&mut nexus, id), device_info(&world.committed.volumes[&self.volume]));
+                let (attached, info) = (self.arbiter.attach(&mut nexus, id), self.info.clone());
                 // A back half has no timers, so the real clock does not affect the run.
                 let session = IscsiSession::back(&initiator, resumed, "iqn.sim:tank", info, nexus, Instant::now());
                 self.halves.insert(attached, Half { place: Some((from, number)), session, out: Outputs::default() });
@@ -238,7 +238,7 @@ impl Back {
             Output::Submit { id, request, .. } => {
                 // Only the replicas stop an older session's writes, so those show in what the hosts read.
                 if let BlockRequest::Write { offset, data, .. } = &request
-                    && world.committed.volumes[&volume].session.epoch == epoch
+                    && world.committed.volumes.get(&volume).is_some_and(|known| known.session.epoch == epoch)
                 {
                     hosts.check_write(world, (offset / BLOCK_SIZE) as usize, data);
                 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use client::forward::{Call, Forwarder, Initiator, Input, Output, Reply, Request, Return, Sighting, Standby};
+use client::forward::{Call, Forwarder, Initiator, Input, Output, Reply, Request, Return, Standby, TakeOver};
 use node::control::core::Request as ControlRequest;
 use node::metadata::Command;
 use node::metadata::state::partners::PartnersCommand;
@@ -13,13 +13,20 @@ use proto::limits::LEASE_MS;
 use super::back::Back;
 use super::initiator::{MultipathHosts, ToHost, ToTarget};
 use super::{Socket, timeouts};
+use crate::checker::Checker;
 use crate::gateway::Gateway;
 use crate::net::Party;
 use crate::rpc::Purpose;
-use crate::world::World;
+use crate::world::{SECOND, World};
 
 const PING_MS: u64 = 2_000;
 const REDIAL_MS: u64 = 100;
+/// How long an owner lets a link wait for the volume before it refuses the link.
+const REFUSAL_MS: u64 = 1_000;
+/// Interval between two rounds of questions to the nodes.
+const ROUND_MS: u64 = 50;
+/// After this long with a working connection, a partner must know that the owner is alive. In microseconds.
+const CONTACT_WITHIN: u64 = 2 * SECOND;
 /// Interval between requests to take over. Earlier ones may still arrive later.
 const TAKE_OVER_MS: u64 = 2_000;
 /// A process that wakes from a freeze runs its timers in any order, so an expired session may last this much longer.
@@ -49,8 +56,10 @@ pub(super) struct Front {
     next_nexus: u64,
     /// With the gateway at its other end.
     link: Option<(Socket<Request, Reply>, usize)>,
-    /// When each node last heard the other gateway, while they have a connection.
-    heard_by: BTreeMap<usize, u64>,
+    /// Since when both gateways have run and reached each other, in true time.
+    connected_since: Option<u64>,
+    round_at: u64,
+    refusal_at: u64,
     dial_at: u64,
     take_over_at: u64,
     stepped_at: u64,
@@ -64,13 +73,13 @@ impl Front {
         if self.boot != boot {
             *self = Self { gateway, boot, next_nexus: u64::from(boot) << 32, ..Self::default() };
         }
-        let (other, now) = (Party::Gateway(1 - gateway), world.clock(Party::Gateway(gateway)));
-        if world.session(1 - gateway).is_none() {
-            self.heard_by.clear();
-        } else if !world.processes.is_frozen(other) {
-            let reached = (0..world.nodes.len()).filter(|node| !world.net.is_cut(other, Party::Node(*node)));
-            self.heard_by.extend(reached.map(|node| (node, now)));
-        }
+        let is_connected = self.reaches_other(world) && !world.processes.is_frozen(Party::Gateway(gateway));
+        self.connected_since = is_connected.then(|| self.connected_since.unwrap_or(world.now()));
+    }
+
+    fn reaches_other(&self, world: &World) -> bool {
+        let (here, there) = (Party::Gateway(self.gateway), Party::Gateway(1 - self.gateway));
+        !world.net.is_cut(here, there) && !world.net.is_cut(there, here) && !world.processes.is_frozen(there)
     }
 
     fn now(&self, world: &World) -> u64 {
@@ -124,7 +133,12 @@ impl Front {
         hosts: &MultipathHosts,
     ) {
         let Some(view) = world.gateways[self.gateway].view.clone() else { return };
-        let Some(volume) = view.volume(volume).filter(|volume| volume.partner().is_some()) else { return };
+        let Some(volume) = view.volume(volume).filter(|volume| volume.is_served_by(&Gateway::name(self.gateway)))
+        else {
+            // The gateway closes the front, and later starts a new one.
+            *self = Self { gateway: self.gateway, boot: self.boot, next_nexus: self.next_nexus, ..Self::default() };
+            return;
+        };
         let now = self.now(world);
         if now > std::mem::replace(&mut self.stepped_at, now) + LATE_TIMER_MS {
             self.woke_at = now;
@@ -137,11 +151,16 @@ impl Front {
         }
         let link = self.forwarder.link(now);
         self.standby.on_link(now, link);
-        if link.is_none_or(|link| !link.healthy) && volume.partner() == Some(&Gateway::name(self.gateway)) {
+        if link.is_none_or(|link| !link.healthy) && now >= self.round_at && self.is_partner(volume) {
+            self.round_at = now + ROUND_MS;
             self.stand_by(world, volume);
         }
         let input = if self.standby.is_path(now) { Input::Tick } else { Input::Withdraw };
         self.input(world, input);
+    }
+
+    fn is_partner(&self, volume: &VolumeInfo) -> bool {
+        volume.partner() == Some(&Gateway::name(self.gateway))
     }
 
     fn tend_session(&mut self, world: &World, nexus: u64, is_stalled: bool) {
@@ -176,14 +195,16 @@ impl Front {
         {
             self.input(world, arrived.map_or(Input::Unlinked, Input::Reply));
         }
-        let is_open = |gateway: usize| backs[gateway].as_ref().is_some_and(Back::is_open);
-        let (here, there) = (Party::Gateway(this), Party::Gateway(other));
-        let reaches =
-            !world.net.is_cut(here, there) && !world.net.is_cut(there, here) && !world.processes.is_frozen(there);
+        let is_open = |gateway: usize| backs[gateway].as_ref().is_some_and(Back::is_open) && world.is_offered(gateway);
+        let dials = now >= self.dial_at && self.reaches_other(world) && self.is_partner(volume);
         let to = match &self.link {
             Some((_, to)) if *to == this => return,
             _ if is_open(this) => this,
-            None if now >= self.dial_at && reaches && is_open(other) => other,
+            None if dials && is_open(other) => other,
+            None if dials && backs[other].is_some() && now >= self.refusal_at => {
+                self.refusal_at = now + REFUSAL_MS;
+                return self.standby.on_owner_cut_off(now);
+            }
             _ => return,
         };
         let (socket, theirs) = Socket::pair();
@@ -200,13 +221,25 @@ impl Front {
             let is_cut = world.net.is_cut(this, party) || world.net.is_cut(party, this);
             !is_cut && !world.nodes[*node].is_down() && !world.processes.is_frozen(party)
         };
-        let sighting = |node: usize| Sighting(self.heard_by.get(&node).map(|heard| now.saturating_sub(*heard)));
-        let sightings: Vec<_> = (0..world.nodes.len()).filter(answers).map(sighting).collect();
-        // Under faults, this stands for the leader's word on the owner's lease, and may be wrong.
-        let unheard =
-            (world.injector.is_injecting() && self.standby.suspect_ms(now) > LEASE_MS).then_some(volume.session.epoch);
-        let verdict = self.standby.on_sightings(now, volume, &sightings).or(unheard);
-        let Some(replaces) = verdict.filter(|_| now >= self.take_over_at) else { return };
+        let holds_replica = |node: &usize| {
+            volume.mirrors.iter().flat_map(|mirror| &mirror.replicas).any(|replica| replica.node.0 == *node as u64 + 1)
+        };
+        let (nodes, owner) = ((0..world.nodes.len()).filter(holds_replica).filter(answers), 1 - self.gateway);
+        let observations: Vec<_> = nodes.map(|node| world.observe(node, volume.id, owner)).collect();
+        let mut verdict = self.standby.on_observations(now, volume, &observations);
+        // Under faults, the leader is assumed to find the owner unheard, whether that is true or not.
+        if verdict == TakeOver::NotNeeded && world.injector.is_injecting() && self.standby.suspect_ms(now) > LEASE_MS {
+            verdict = self.standby.on_unheard(now, volume, &observations);
+        }
+        let TakeOver::Replace(replaces) = verdict else { return };
+        let is_known_alive = self.connected_since.is_some_and(|since| world.now() >= since + CONTACT_WITHIN);
+        if is_known_alive && world.has_only_copy(owner, volume.id, replaces) {
+            let what = format!("R9: gateway {} takes over from a live owner that has writes to replay", self.gateway);
+            return world.fail(Checker::Replay, what);
+        }
+        if now < self.take_over_at {
+            return;
+        }
         self.take_over_at = now + TAKE_OVER_MS;
         world.log(|| format!("gateway {} asks to replace epoch {replaces}", self.gateway));
         world.counters.take_overs += 1;

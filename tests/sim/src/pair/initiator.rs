@@ -1,8 +1,11 @@
 //! Three hosts with two paths each. They time out like open-iscsi, and repeat a command on the other path like
 //! dm-multipath. Each block has one writer, which writes rising numbers to it.
 //!
-//! Host 0 holds a Write Exclusive Registrants Only reservation, and fences host 1 from time to time. Host 2 writes with
-//! COMPARE AND WRITE.
+//! In a run with reservations, host 0 holds a Write Exclusive Registrants Only reservation, and fences host 1 from time
+//! to time. Host 2 writes with COMPARE AND WRITE.
+//!
+//! The hosts never flush, so a block may return to any earlier number when the checker allows a loss (R9). The ordinary
+//! clients check flushes and allocation, on the rest of the volume.
 
 use std::collections::VecDeque;
 
@@ -24,7 +27,11 @@ const COMPARER: usize = 2;
 const SILENT: u64 = 10 * SECOND;
 const REPLACEMENT: u64 = 5 * SECOND;
 
+/// Sense keys.
+const MEDIUM_ERROR: u8 = 3;
+const HARDWARE_ERROR: u8 = 4;
 const UNIT_ATTENTION: u8 = 6;
+const DATA_PROTECT: u8 = 7;
 const MISCOMPARE: u8 = 0xe;
 /// Service actions of PERSISTENT RESERVE OUT.
 const RESERVE: u8 = 1;
@@ -63,6 +70,14 @@ struct Lane {
     /// The highest numbers that were written to the block, and that it is known to hold.
     issued: u64,
     known: u64,
+    /// The number that the next COMPARE AND WRITE expects. Without it, the lane reads first.
+    expected: Option<u64>,
+    /// The number that the current job expects.
+    compared: u64,
+    /// A loss or a failed write may have changed the block since the last successful write.
+    may_differ: bool,
+    /// A loss was allowed during the attempt, which therefore proves nothing about the block.
+    spans_loss: bool,
     has_finished: bool,
 }
 
@@ -77,6 +92,8 @@ pub(super) struct MultipathHosts {
     changes: u64,
     is_fenced: bool,
     is_finishing: bool,
+    /// The losses that the lanes have taken into account.
+    losses: u64,
     next_tag: u64,
     /// The path to use while it is up.
     pub prefer: Option<usize>,
@@ -124,7 +141,7 @@ impl MultipathHosts {
     /// Checks a write that the volume's latest session is about to start.
     pub(super) fn check_write(&self, world: &mut World, block: usize, data: &[u8]) {
         let (number, known) = (number_in(data), self.lanes[block].known);
-        if number < known {
+        if number < known && world.current().losses[0] == self.losses {
             world.fail(Checker::Ghost, format!("write {number} of block {block} starts after write {known} has ended"));
         } else if block % HOSTS == VICTIM && self.is_fenced && self.changes.is_multiple_of(2) {
             world.fail(
@@ -135,6 +152,13 @@ impl MultipathHosts {
     }
 
     pub(super) fn step(&mut self, world: &mut World, fronts: &mut [Front; 2]) {
+        // The hosts' blocks are in the first chunk.
+        let losses = world.current().losses[0];
+        if std::mem::replace(&mut self.losses, losses) != losses {
+            for lane in &mut self.lanes {
+                (lane.known, lane.expected, lane.may_differ, lane.spans_loss) = (0, None, true, true);
+            }
+        }
         for host in 0..HOSTS {
             for (gateway, front) in fronts.iter_mut().enumerate() {
                 self.tend_path(world, host, gateway, front);
@@ -194,11 +218,17 @@ impl MultipathHosts {
             if !is_ready || lane.has_finished {
                 return None;
             }
-            let is_write = !self.is_finishing && (self.prefer.is_some() || world.rng.chance(650));
-            lane.issued += u64::from(is_write);
-            return Some(if is_write { Job::Write } else { Job::Read });
+            let may_write = !self.is_finishing && (index % HOSTS != COMPARER || lane.expected.is_some());
+            if !may_write || self.prefer.is_none() && !world.rng.chance(650) {
+                return Some(Job::Read);
+            }
+            (lane.issued, lane.compared) = (lane.issued + 1, lane.expected.take().unwrap_or_default());
+            return Some(Job::Write);
         }
-        if self.script.is_empty() && !self.is_finishing {
+        if !world.setup.reservations {
+            // There is nothing to register.
+            self.changes = 2;
+        } else if self.script.is_empty() && (!self.is_finishing || self.changes == 0) {
             let register =
                 |host| (0..2).map(move |path| Job::Reserve { host, path: Some(path), action: REGISTER_AND_IGNORE });
             let holder = |path, action| Job::Reserve { host: 0, path, action };
@@ -230,7 +260,7 @@ impl MultipathHosts {
             }
             Job::Write if host == COMPARER => {
                 (cdb[0], cdb[9], cdb[13]) = (0x89, lba, 1);
-                [sector(index, lane.issued - 1), sector(index, lane.issued)].concat()
+                [sector(index, lane.compared), sector(index, lane.issued)].concat()
             }
             Job::Write => {
                 (cdb[0], cdb[5], cdb[8]) = (0x2a, lba, 1);
@@ -247,7 +277,7 @@ impl MultipathHosts {
         let expected_len = if read { 512 } else { data.len() as u32 };
         world.log(|| format!("host {host} -> gateway {gateway}: #{tag} {job:?} {} in lane {index}", lane.issued));
         socket.send(Some(WholeCommand { tag, cdb, lun: 0, expected_len, read, write: !read, data, held: false }));
-        (lane.sent, lane.changes) = (Some((gateway, tag)), self.changes);
+        (lane.sent, lane.changes, lane.spans_loss) = (Some((gateway, tag)), self.changes, false);
     }
 
     fn answered(&mut self, world: &mut World, index: usize, answer: &Answer) {
@@ -262,22 +292,41 @@ impl MultipathHosts {
         // Whether the lane's host was fenced for the whole attempt. `None` if that may have changed.
         let is_settled = lane.changes == self.changes && self.changes.is_multiple_of(2);
         let is_fenced = if index % HOSTS == VICTIM { is_settled.then_some(self.is_fenced) } else { Some(false) };
+        let is_checked = !world.history().is_given_up(index as u64);
+        let is_damaged = world.current().suspect[index];
+        // A close fails the writes that wait for `min_in_sync`.
+        let may_fail = !world.injector.is_lossless() || world.setup.min_in_sync > 1;
+        let has_failed = status == CHECK_CONDITION && [MEDIUM_ERROR, HARDWARE_ERROR, DATA_PROTECT].contains(&key);
         match (job, status) {
             (Job::Read, GOOD) => {
                 let data = answer.data.concat();
                 let number = number_in(&data);
-                if data != sector(index, number) || !(lane.known..=lane.issued).contains(&number) {
+                if is_checked && (data != sector(index, number) || !(lane.known..=lane.issued).contains(&number)) {
                     let what = format!("block {index} holds write {number} after write {} has ended", lane.known);
                     return world.fail(Checker::Ghost, what);
                 }
-                (lane.known, lane.has_finished) = (number, self.is_finishing);
+                if is_checked && !lane.spans_loss {
+                    (lane.known, lane.expected) = (number, Some(number));
+                }
+                lane.has_finished = self.is_finishing;
             }
-            (Job::Write, GOOD) if is_fenced != Some(true) => (lane.known, self.writes) = (lane.issued, self.writes + 1),
+            (Job::Read, _) if has_failed && is_damaged => lane.has_finished = self.is_finishing,
+            (Job::Write, GOOD) if is_fenced != Some(true) => {
+                self.writes += 1;
+                if !lane.spans_loss {
+                    (lane.known, lane.expected, lane.may_differ) = (lane.issued, Some(lane.issued), false);
+                }
+            }
             (Job::Write, RESERVATION_CONFLICT) if is_fenced != Some(false) => {}
+            (Job::Write, CHECK_CONDITION) if key == MISCOMPARE && (lane.may_differ || !is_checked) => {}
             (Job::Write, CHECK_CONDITION) if key == MISCOMPARE && lane.in_doubt => lane.known = lane.issued,
+            (Job::Write, _) if has_failed && may_fail => lane.may_differ = true,
+            // The flush that precedes the change has failed.
+            (Job::Reserve { .. }, _) if has_failed && may_fail => return,
             (Job::Reserve { action, .. }, _)
                 if status == GOOD || status == RESERVATION_CONFLICT && action == PREEMPT_AND_ABORT && lane.in_doubt =>
             {
+                world.counters.preemptions += u64::from(action == PREEMPT_AND_ABORT);
                 self.script.pop_front();
                 if self.script.is_empty() {
                     (self.changes, self.is_fenced) = (self.changes + 1, action == PREEMPT_AND_ABORT);

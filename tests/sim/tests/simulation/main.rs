@@ -1,8 +1,10 @@
 //! The simulator's tests. Every seed is fixed, so a failure repeats.
 
+mod coverage;
 mod limits;
 mod relay;
 mod remote;
 mod scenarios;
 mod seeds;
 mod slow_links;
+mod two_gateways;

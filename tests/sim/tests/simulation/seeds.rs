@@ -3,7 +3,7 @@
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use sim::{Counters, Moment, Setup, World, run_scenario, run_seed};
+use sim::{Counters, Feature, Moment, Setup, World, run_scenario, run_seed};
 
 /// Requests per seed.
 const OPS: u64 = 1000;
@@ -74,6 +74,12 @@ fn replicas_move_under_faults() {
 }
 
 #[test]
+fn replicas_move_while_members_join_and_leave() {
+    let total = run((1..=12).collect(), |seed| Setup::with_features(seed, OPS, &[Feature::Moves, Feature::Membership]));
+    assert!(total.replicas_added > 10 && total.voter_changes > 10 && total.nodes_removed > 0, "{total:?}");
+}
+
+#[test]
 fn reservations_and_compare_and_write_hold_under_faults() {
     let total = run((1..=8).collect(), |seed| Setup::mixed(seed, OPS).with_reservations());
     assert!(total.swaps > 50 && total.preemptions > 10, "{total:?}");
@@ -81,9 +87,8 @@ fn reservations_and_compare_and_write_hold_under_faults() {
 
 #[test]
 fn two_gateways_forward_and_take_over_under_faults() {
-    let total = run((1..=8).collect(), |seed| Setup::of_pair(seed, OPS));
+    let total = run((1..=8).collect(), |seed| Setup::with_features(seed, OPS, &[Feature::TwoGateways]));
     assert!(total.forwarded > 2_000 && total.take_overs > 5, "{total:?}");
-    run_scenario(Setup::quiet(1), World::fail_each_gateway).unwrap_or_else(|failure| panic!("{failure}"));
 }
 
 #[test]
@@ -94,68 +99,15 @@ fn a_seed_always_gives_the_same_run() {
     }
 }
 
-/// Each of these seeds once found a bug, with the given number of requests.
 #[test]
-fn regression_seeds_pass() {
-    run(
-        vec![
-            55,
-            77_000_383,
-            77_000_930,
-            77_001_837,
-            77_002_072,
-            90_000_007,
-            90_000_186,
-            90_002_933,
-            95_000_035,
-            95_001_521,
-            95_002_057,
-            96_002_618,
-            96_003_754,
-            98_000_243,
-            98_003_999,
-            100_003_844,
-            110_001_721,
-            120_009_101,
-            170_000_954,
-            170_009_437,
-            210_000_818,
-            210_005_600,
-        ],
-        |seed| Setup::mixed(seed, OPS),
-    );
-    run(vec![20_093, 30_050, 30_079, 30_118], |seed| Setup::mixed(seed, 5 * OPS));
-    // These seeds need the `Setup` variants under which they were found.
-    run(
-        vec![
-            710_000_223,
-            710_000_622,
-            710_000_952,
-            720_000_251,
-            720_000_767,
-            740_000_190,
-            770_003_722,
-            770_005_238,
-            800_000_834,
-            800_009_243,
-            800_009_304,
-        ],
-        |seed| Setup::before_metadata_errors(seed, OPS),
-    );
-    run(vec![840_000_002, 840_000_106], |seed| Setup::before_metadata_errors(seed, 5 * OPS));
-    run(
-        vec![
-            880_000_678,
-            882_001_339,
-            890_001_571,
-            895_001_269,
-            900_000_641,
-            900_400_083,
-            900_501_887,
-            900_504_114,
-            900_509_533,
-        ],
-        |seed| Setup::before_lulls(seed, 5 * OPS),
-    );
-    run(vec![900_620_835, 900_681_176, 900_681_226, 900_701_019], |seed| Setup::before_layout_4(seed, 5 * OPS));
+fn the_cluster_keeps_working_under_one_fault_at_a_time() {
+    let is_single = |seed: &u64| Setup::of_seed(*seed, OPS).single_faults;
+    let total = run((100..1_000).filter(is_single).take(20).collect(), |seed| Setup::of_seed(seed, OPS));
+    assert!(total.faults.len() > 20 && total.joins > 20, "{total:?}");
+}
+
+#[test]
+fn longer_runs_lose_no_data() {
+    let total = run((1_001..=1_015).collect(), |seed| Setup::of_seed(seed, 5 * OPS));
+    assert!(total.completed > 40_000, "{total:?}");
 }

@@ -1,5 +1,7 @@
 //! A simulated gateway: the driver of its volume sessions, with their links, leases and control requests. Like the real
-//! one, it interprets replies with `client::gateway::decide`.
+//! one, it interprets replies with `client::gateway::decide`. `owner` opens and closes its sessions.
+
+mod owner;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,6 +10,7 @@ use client::gateway::decide::{self, Want};
 use client::link::{Due, Liveness};
 use client::mirror::{Desired, Event as MirrorEvent, SetDecision, StopReason, TICK_MS};
 use client::volume::{Ended, SessionInput, SessionOutput, Stripe, VolumeSession};
+use client_engine::owner::{SequenceInput, SessionSupervisor, SupervisorInput};
 use node::control::core::{Reply as ControlReply, Request as ControlRequest};
 use node::metadata::Command;
 use node::metadata::state::healing::HealingCommand;
@@ -16,24 +19,20 @@ use proto::frame::{Capabilities, HEADER_LEN, Header, Kind, PeerRole, Reply, Requ
 use proto::id::{AttachId, Epoch, NodeId, ReplicaId, SetVersion, VolumeId};
 use proto::limits::LEASE_RENEW_MS;
 
-use super::checker::Checker;
-use super::event::Event;
-use super::faults::Fault;
-use super::net::{Direction, Packet, Party};
-use super::node::{decode_header, show_reply, show_request};
-use super::pair::UNIT;
-use super::rpc::{Contact, Purpose, Rpc};
-use super::world::{MS, SECOND, World};
+use self::owner::VolumeTask;
+use crate::checker::Checker;
+use crate::event::Event;
+use crate::net::{Direction, Packet, Party};
+use crate::node::{decode_header, show_reply, show_request};
+use crate::pair::UNIT;
+use crate::rpc::{Contact, Purpose, Rpc};
+use crate::world::{MS, World};
 
 const REDIAL_MS: u64 = 250;
 /// Interval of link liveness checks.
 const LIVENESS_CHECK_MS: u64 = 100;
-/// Between attempts to open a volume.
-const OPEN_AGAIN_MS: u64 = 500;
 /// After a renewal that was not answered.
 const RENEW_AGAIN_MS: u64 = 200;
-/// Timeout of a close. After it, the next session has to reconcile.
-pub(super) const CLOSE_TIMEOUT_MS: u64 = 20_000;
 /// Interval for polling the metadata, which replaces the real stream of views.
 const VIEW_EVERY: u64 = 200 * MS;
 /// How long the observed member may lag behind revisions that others reported.
@@ -62,6 +61,7 @@ pub struct Session {
     links: BTreeMap<usize, Link>,
     /// On the gateway's clock.
     pub lease_until: u64,
+    supervisor: SessionSupervisor,
     /// Maps each open request to its client.
     pub ops: BTreeMap<u64, usize>,
     pub next_op: u64,
@@ -71,7 +71,6 @@ pub struct Session {
     pub wants_close: bool,
     /// The results of the logical unit's requests, until `pair` takes them.
     pub unit_results: Vec<(u64, Ended)>,
-    close_until: u64,
     /// The forced recovery that was passed on.
     recovery: decide::Recovery,
     recovery_at: Option<u64>,
@@ -92,27 +91,6 @@ impl Session {
     }
 }
 
-enum State {
-    Idle {
-        retry_at: u64,
-    },
-    /// The request to open a session is in flight.
-    Opening,
-    Open(Box<Session>),
-    /// The request to close the session is in flight.
-    Releasing,
-    /// Nothing but an operator can help (R8).
-    Refusing,
-}
-
-/// A volume that this gateway should serve.
-struct VolumeTask {
-    want: Want,
-    /// The highest epoch that a replica refused us for.
-    fenced: Epoch,
-    state: State,
-}
-
 /// One gateway process.
 #[derive(Default)]
 pub struct Gateway {
@@ -120,10 +98,10 @@ pub struct Gateway {
     pub alive: bool,
     /// Take volumes over even if another gateway's lease may be valid.
     pub take_over: bool,
-    pub(super) contact: Contact,
+    pub(crate) contact: Contact,
     registered: bool,
     registering: bool,
-    pub(super) view: Option<Arc<ClusterView>>,
+    pub(crate) view: Option<Arc<ClusterView>>,
     follows: usize,
     /// Since when the observed member has lagged behind the others.
     lags_since: Option<u64>,
@@ -142,10 +120,7 @@ impl Gateway {
     }
 
     fn sessions(&self) -> impl Iterator<Item = &Session> {
-        self.owners.values().filter_map(|o| match &o.state {
-            State::Open(session) => Some(&**session),
-            _ => None,
-        })
+        self.owners.values().filter_map(|task| task.session.as_deref())
     }
 
     /// The open session of a volume.
@@ -154,10 +129,7 @@ impl Gateway {
     }
 
     pub fn session_mut(&mut self, volume: VolumeId) -> Option<&mut Session> {
-        match self.owners.get_mut(&volume).map(|o| &mut o.state) {
-            Some(State::Open(session)) => Some(session),
-            _ => None,
-        }
+        self.owners.get_mut(&volume)?.session.as_deref_mut()
     }
 
     pub fn has_sessions(&self) -> bool {
@@ -199,10 +171,16 @@ impl World {
         g.alive = false;
     }
 
-    /// Whether initiators find the volume here.
+    /// Whether the ordinary clients find the volume here. Unlike real initiators, they stay with a gateway that is cut
+    /// off, which tests its lease harder.
     pub fn takes_requests(&self, gateway: usize) -> bool {
         let is_maintained = |volume| self.gateways[gateway].owners[&volume].want == Want::Maintain;
         self.session(gateway).is_some_and(|s| !s.closing && !is_maintained(s.volume))
+    }
+
+    /// Whether the gateway accepts logins and links. It stops once it has had no lease for a whole lease period.
+    pub(crate) fn is_offered(&self, gateway: usize) -> bool {
+        self.session(gateway).is_some_and(|session| session.supervisor.is_offered())
     }
 
     /// The session of the volume that initiators use now.
@@ -213,7 +191,7 @@ impl World {
     // ---- what it should serve -------------------------------------------------------------------------------
 
     /// Polls a member for its view, which may be stale and may arrive late.
-    pub(super) fn follow(&mut self, gateway: usize, boot: u32) {
+    pub(crate) fn follow(&mut self, gateway: usize, boot: u32) {
         if self.gateways[gateway].boot != boot {
             return;
         }
@@ -245,7 +223,7 @@ impl World {
         }
     }
 
-    pub(super) fn view_arrives(&mut self, gateway: usize, boot: u32, view: u64) {
+    pub(crate) fn view_arrives(&mut self, gateway: usize, boot: u32, view: u64) {
         let view = self.rpcs.receive_view(view);
         let g = &mut self.gateways[gateway];
         if g.boot != boot || g.view.as_ref().is_some_and(|v| v.revision >= view.revision) {
@@ -255,63 +233,22 @@ impl World {
         g.view = Some(view);
     }
 
-    /// Keeps an owner for every volume that should be open here.
-    fn reconcile(&mut self, gateway: usize, now: u64) {
-        let Some(view) = self.gateways[gateway].view.clone() else { return };
-        let wanted = decide::wants(&view, &Gateway::name(gateway), |_| false);
-        let g = &mut self.gateways[gateway];
-        for (volume, want) in &wanted {
-            let fresh = || VolumeTask { want: *want, fenced: Epoch(0), state: State::Idle { retry_at: 0 } };
-            g.owners.entry(*volume).or_insert_with(fresh);
+    /// Passes what the view says about the volume to its open session.
+    fn follow_metadata(&mut self, gateway: usize, volume: VolumeId, view: &ClusterView, now: u64) {
+        let Some(session) = self.gateways[gateway].session_mut(volume) else { return };
+        let seen = view.volume(volume);
+        if session.recovery.is_new(seen) {
+            session.recovery_at = Some(now);
+            self.recover_here(gateway, volume);
         }
-        for volume in g.owners.keys().copied().collect::<Vec<_>>() {
-            self.tend_owner(gateway, volume, wanted.get(&volume).copied().unwrap_or(Want::Nothing), &view, now);
+        seen.into_iter().for_each(|info| self.follow_size(gateway, info));
+        if seen.is_none_or(|info| info.recover_unix_ms.is_none())
+            && let Some(session) = self.gateways[gateway].session_mut(volume)
+        {
+            session.recovery_at = None;
         }
-    }
-
-    fn tend_owner(&mut self, gateway: usize, volume: VolumeId, want: Want, view: &ClusterView, now: u64) {
-        let g = &mut self.gateways[gateway];
-        let owner = g.owners.get_mut(&volume).expect("its volume is listed");
-        owner.want = want;
-        match &mut owner.state {
-            State::Idle { .. } | State::Refusing if want == Want::Nothing => {
-                g.owners.remove(&volume);
-            }
-            State::Idle { retry_at } if now >= *retry_at => {
-                owner.state = State::Opening;
-                let (take_over, since) = (g.take_over, g.contact.revision);
-                let request = self.new_request(since);
-                let name = Gateway::name(gateway);
-                let open = match want {
-                    Want::Maintain => ControlRequest::Lead(
-                        request,
-                        Command::Healing(HealingCommand::OpenForMaintenance { volume, gateway: name }),
-                    ),
-                    _ => ControlRequest::Open { request, volume, gateway: name, take_over },
-                };
-                self.call(Party::Gateway(gateway), Purpose::Open { volume }, with_software(open));
-            }
-            State::Open(session) => {
-                let seen = view.volume(volume);
-                let asked = seen.and_then(|v| v.recover_unix_ms);
-                if session.recovery.is_new(seen) {
-                    session.recovery_at = Some(now);
-                    self.recover_here(gateway, volume);
-                }
-                seen.into_iter().for_each(|info| self.follow_size(gateway, info));
-                if asked.is_none()
-                    && let Some(session) = self.gateways[gateway].session_mut(volume)
-                {
-                    session.recovery_at = None;
-                }
-                if self.setup.moves {
-                    self.pass_on_plan(gateway, volume, view);
-                }
-                if want == Want::Nothing {
-                    self.close_session_of(gateway, volume);
-                }
-            }
-            _ => {}
+        if self.setup.moves {
+            self.pass_on_plan(gateway, volume, view);
         }
     }
 
@@ -328,7 +265,7 @@ impl World {
         self.log(|| format!("an operator recovers the volume on gateway {gateway}"));
         let width = self.gateways[gateway].session(volume).map_or(0, |s| s.core.mirrors().len());
         for mirror in 0..width {
-            self.history_of(volume).lose_cache(mirror);
+            self.volume_mut(volume).lose_cache(mirror);
         }
         if let Some(session) = self.gateways[gateway].session_mut(volume) {
             // That may include writes in the replay buffer.
@@ -338,34 +275,10 @@ impl World {
         self.session_step(gateway, volume, SessionInput::Recover);
     }
 
-    /// Begins a graceful end of the current volume's session.
-    pub fn close_session(&mut self, gateway: usize) {
-        let volume = self.current().id;
-        self.close_session_of(gateway, volume);
-    }
-
-    fn close_session_of(&mut self, gateway: usize, volume: VolumeId) {
-        let now = self.clock(Party::Gateway(gateway));
-        let running = self.gateways[gateway].session_mut(volume).filter(|s| !s.closing);
-        if let Some(session) = running {
-            if session.held_open {
-                return session.wants_close = true;
-            }
-            session.closing = true;
-            session.close_until = now + CLOSE_TIMEOUT_MS;
-            self.log(|| format!("gateway {gateway} closes"));
-            self.session_step(gateway, volume, SessionInput::Close);
-        }
-    }
-
     /// Ends the session without answering its requests.
     fn end_session(&mut self, gateway: usize, volume: VolumeId) {
-        let retry_at = self.clock(Party::Gateway(gateway)) + OPEN_AGAIN_MS;
-        let Some(owner) = self.gateways[gateway].owners.get_mut(&volume) else { return };
-        if !matches!(owner.state, State::Open(_)) {
-            return;
-        }
-        let State::Open(session) = std::mem::replace(&mut owner.state, State::Idle { retry_at }) else { return };
+        let task = self.gateways[gateway].owners.get_mut(&volume);
+        let Some(session) = task.and_then(|task| task.session.take()) else { return };
         self.log(|| format!("gateway {gateway} ends session {}", session.epoch));
         self.lease_over(volume, session.epoch);
         for link in session.links.values() {
@@ -381,7 +294,7 @@ impl World {
         self.dropped(volume, session.ops.into_values().filter(|client| *client != UNIT));
     }
 
-    pub(super) fn gateway_tick(&mut self, gateway: usize, boot: u32) {
+    pub(crate) fn gateway_tick(&mut self, gateway: usize, boot: u32) {
         if self.gateways[gateway].boot != boot {
             return;
         }
@@ -396,6 +309,7 @@ impl World {
             self.tend_links(gateway, volume, now);
             self.session_step(gateway, volume, SessionInput::Tick);
             self.tend_session(gateway, volume, now);
+            self.close_if_drained(gateway, volume);
         }
         self.renew(gateway, now);
     }
@@ -420,23 +334,6 @@ impl World {
         let Some(session) = self.gateways[gateway].session_mut(volume) else { return };
         for (settled, mirror) in session.settled.iter_mut().zip(session.core.mirrors()) {
             *settled |= mirror.is_settled();
-        }
-        if session.closing && now >= session.close_until {
-            self.log(|| format!("gateway {gateway} did not close in time"));
-            // A flush on a hung disk times out later than the close does.
-            let hangs = self.setup.faults.contains(&Fault::HungDisk);
-            if self
-                .injector
-                .responsive_since()
-                .is_some_and(|from| self.time.now() + SECOND > from + CLOSE_TIMEOUT_MS * MS)
-                && !hangs
-            {
-                self.fail(
-                    Checker::Waits,
-                    "the session does not close although the cluster is healthy enough".to_owned(),
-                );
-            }
-            return self.end_session(gateway, volume);
         }
         if session.recovery_at.is_some_and(|at| now >= at) {
             session.recovery_at = Some(now + RECOVERY_MS);
@@ -499,7 +396,7 @@ impl World {
         }
     }
 
-    pub(super) fn dialled(&mut self, gateway: usize, volume: VolumeId, number: u64, node: usize, reached: bool) {
+    pub(crate) fn dialled(&mut self, gateway: usize, volume: VolumeId, number: u64, node: usize, reached: bool) {
         let now = self.clock(Party::Gateway(gateway));
         let Some(session) = self.gateways[gateway].session_mut(volume) else { return };
         if session.number != number || !matches!(session.links.get(&node), Some(Link::Dialling)) {
@@ -529,7 +426,7 @@ impl World {
     }
 
     /// Bytes have arrived on a link. `frame` is the header of the frame that they complete.
-    pub(super) fn gateway_hears(&mut self, gateway: usize, conn: u64, frame: Option<&Header>) {
+    pub(crate) fn gateway_hears(&mut self, gateway: usize, conn: u64, frame: Option<&Header>) {
         let now = self.clock(Party::Gateway(gateway));
         let Some((volume, at)) = self.link_of(gateway, conn) else { return };
         let (stats, moved_bytes) = self.bottlenecks.sample(conn, Party::Gateway(gateway), Party::Node(at));
@@ -545,7 +442,7 @@ impl World {
         }
     }
 
-    pub(super) fn gateway_receives(&mut self, gateway: usize, conn: u64, packet: Packet) {
+    pub(crate) fn gateway_receives(&mut self, gateway: usize, conn: u64, packet: Packet) {
         if let Packet::Frame(head, _) = &packet {
             self.gateway_hears(gateway, conn, Some(&decode_header(head)));
         }
@@ -588,7 +485,7 @@ impl World {
 
     // ---- the session ----------------------------------------------------------------------------------------
 
-    pub(super) fn session_step(&mut self, gateway: usize, volume: VolumeId, input: SessionInput) {
+    pub(crate) fn session_step(&mut self, gateway: usize, volume: VolumeId, input: SessionInput) {
         let now = self.clock(Party::Gateway(gateway));
         let mut out = std::mem::take(&mut self.gateways[gateway].outputs);
         let Some(session) = self.gateways[gateway].session_mut(volume) else { return };
@@ -667,9 +564,12 @@ impl World {
                 }
                 self.on_power_on(volume, mirror);
             }
-            SessionOutput::Stop(reason) => self.stopped_session(gateway, volume, &reason),
+            SessionOutput::Stop(reason) => {
+                self.log(|| format!("gateway {gateway} stops: {reason}"));
+                self.supervise(gateway, volume, SupervisorInput::Stopped(reason));
+            }
             SessionOutput::Closed { clean } => {
-                let (epoch, open) = (session.epoch, session.ops.len());
+                let open = session.ops.len();
                 self.log(|| format!("gateway {gateway} closed, clean: {clean}"));
                 // An unclean close ends the session like a kill. A clean close answers every request, possibly later if
                 // the lease has expired.
@@ -678,13 +578,7 @@ impl World {
                         .fail(Checker::Answered, format!("gateway {gateway} closed with {open} requests unanswered"));
                 }
                 self.gateways[gateway].closed_clean = Some(clean);
-                self.end_session(gateway, volume);
-                let g = &mut self.gateways[gateway];
-                g.owners.get_mut(&volume).expect("it had a session").state = State::Releasing;
-                let since = g.contact.revision;
-                let request = self.new_request(since);
-                let command = Command::CloseSession { volume, epoch, clean };
-                self.call(Party::Gateway(gateway), Purpose::Close { volume }, ControlRequest::Lead(request, command));
+                self.supervise(gateway, volume, SupervisorInput::Closed { clean });
             }
             SessionOutput::Log { mirror, event } => {
                 self.log(|| format!("gateway {gateway}: mirror {mirror}: {event}"));
@@ -712,23 +606,6 @@ impl World {
         self.gateways[gateway].session(volume).is_some_and(|s| now < s.lease_until)
     }
 
-    fn stopped_session(&mut self, gateway: usize, volume: VolumeId, reason: &StopReason) {
-        self.log(|| format!("gateway {gateway} stops: {reason}"));
-        self.end_session(gateway, volume);
-        let owner = self.gateways[gateway].owners.get_mut(&volume).expect("it had a session");
-        match reason {
-            StopReason::MetadataIsOld { .. } => {
-                owner.state = State::Refusing;
-                self.counters.refusing += 1;
-                if !self.consensus.is_restored() {
-                    self.fail(Checker::MetadataOld, format!("R8: gateway {gateway} stops: {reason}"));
-                }
-            }
-            StopReason::Fenced { epoch, .. } => owner.fenced = owner.fenced.max(*epoch),
-            StopReason::Superseded => {}
-        }
-    }
-
     fn propose(
         &mut self,
         gateway: usize,
@@ -753,7 +630,7 @@ impl World {
 
     // ---- answers --------------------------------------------------------------------------------------------
 
-    pub(super) fn renewal_failed(&mut self, rpc: Rpc) {
+    pub(crate) fn renewal_failed(&mut self, rpc: Rpc) {
         let Party::Gateway(gateway) = rpc.from else { return };
         let now = self.clock(rpc.from);
         let g = &mut self.gateways[gateway];
@@ -761,7 +638,7 @@ impl World {
         g.renew_at = now + RENEW_AGAIN_MS;
     }
 
-    pub(super) fn gateway_answered(&mut self, gateway: usize, rpc: Rpc, answer: Result<ControlReply, Refusal>) {
+    pub(crate) fn gateway_answered(&mut self, gateway: usize, rpc: Rpc, answer: Result<ControlReply, Refusal>) {
         let now = self.clock(rpc.from);
         let g = &mut self.gateways[gateway];
         match rpc.purpose.clone() {
@@ -769,28 +646,7 @@ impl World {
                 g.registering = false;
                 g.registered = answer.is_ok();
             }
-            Purpose::Open { volume } => {
-                let Some(owner) = g.owners.get_mut(&volume).filter(|o| matches!(o.state, State::Opening)) else {
-                    return;
-                };
-                owner.state = State::Idle { retry_at: now + OPEN_AGAIN_MS };
-                match answer {
-                    Ok(ControlReply::Opened(opened)) if decide::is_forgotten(opened.epoch, owner.fenced) => {
-                        self.log(|| format!("gateway {gateway}: raft's state is stale"));
-                        let owner = self.gateways[gateway].owners.get_mut(&volume).expect("found above");
-                        owner.state = State::Refusing;
-                        self.counters.refusing += 1;
-                        if !self.consensus.is_restored() {
-                            self.fail(Checker::MetadataOld, format!("R8: gateway {gateway} finds the metadata old"));
-                        }
-                    }
-                    Ok(ControlReply::Opened(opened)) => {
-                        g.take_over = false;
-                        self.opened(gateway, volume, opened);
-                    }
-                    _ => {}
-                }
-            }
+            Purpose::Open { volume } => self.open_answered(gateway, volume, answer),
             Purpose::Renew => {
                 g.renewing = false;
                 g.renew_at = now + LEASE_RENEW_MS;
@@ -824,11 +680,7 @@ impl World {
                     self.set_decided(gateway, volume, epoch, mirror, decision);
                 }
             }
-            Purpose::Close { volume } => {
-                if let Some(owner) = g.owners.get_mut(&volume).filter(|o| matches!(o.state, State::Releasing)) {
-                    owner.state = State::Idle { retry_at: now + OPEN_AGAIN_MS };
-                }
-            }
+            Purpose::Close { volume } => self.step_sequence(gateway, volume, SequenceInput::Released, None),
             Purpose::Store { volume, epoch } => self.store_answered((volume, epoch), answer),
             Purpose::FinishRecovery | Purpose::Operator => {}
         }
@@ -852,7 +704,7 @@ impl World {
             RenewalOutcome::Refused { current } => {
                 if decide::is_superseded(current.as_ref(), epoch) {
                     self.log(|| format!("gateway {gateway} is superseded"));
-                    self.end_session(gateway, volume);
+                    self.supervise(gateway, volume, SupervisorInput::Stopped(StopReason::Superseded));
                 }
             }
         }
@@ -891,22 +743,23 @@ impl World {
             core: if opened.volume.session.is_remote() { core.at_a_distance(opened.volume.size) } else { core },
             links,
             lease_until: 0,
+            supervisor: SessionSupervisor::new(now),
             ops: BTreeMap::new(),
             next_op: 1,
             closing: false,
             held_open: false,
             wants_close: false,
             unit_results: Vec::new(),
-            close_until: 0,
             recovery: decide::Recovery::of(opened.epoch),
             recovery_at: None,
         };
         let g = &mut self.gateways[gateway];
-        g.owners.get_mut(&volume).expect("it was opening").state = State::Open(Box::new(session));
+        g.owners.get_mut(&volume).expect("it was opening").session = Some(Box::new(session));
         g.renew_at = 0;
         self.follow_size(gateway, &opened.volume);
         self.session_step(gateway, volume, SessionInput::Limit(self.setup.qos.clone()));
         self.tend_links(gateway, volume, now);
+        self.observe_session(gateway, volume, self.gateways[gateway].owners[&volume].want);
     }
 
     fn follow_size(&mut self, gateway: usize, info: &proto::cluster::VolumeInfo) {

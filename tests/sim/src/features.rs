@@ -1,0 +1,138 @@
+//! The features that a seed draws. Each is drawn independently of the other features and of the faults.
+
+use super::faults::Fault;
+use super::pair::PairFault;
+use super::rng::Rng;
+use super::setup::Setup;
+use super::world::World;
+
+/// The probability of each rare fault and of each fault of a pair, in parts per thousand.
+const RARE_FAULT: u64 = 100;
+const PAIR_FAULT: u64 = 600;
+/// The probability that a seed injects its faults one at a time, if all its features have bounded delays.
+const SINGLE_FAULTS: u64 = 800;
+
+/// A feature of the product, or of the load.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Feature {
+    TwoGateways,
+    RemoteGateway,
+    Moves,
+    Membership,
+    Resizes,
+    Reservations,
+    Relay,
+    Encryption,
+    Limits,
+    Bursts,
+    Lulls,
+    /// More map pages than a replica caches.
+    LargeVolume,
+    Stripes,
+    NoWriteCache,
+    MinInSync,
+}
+
+impl Feature {
+    /// Each feature with its name and its probability in parts per thousand.
+    pub(super) const TABLE: [(Self, &'static str, u64); 15] = [
+        (Self::TwoGateways, "two gateways", 300),
+        (Self::RemoteGateway, "remote gateway", 200),
+        (Self::Moves, "moves", 350),
+        (Self::Membership, "membership changes", 200),
+        (Self::Resizes, "resizes", 250),
+        (Self::Reservations, "reservations", 300),
+        (Self::Relay, "relay", 500),
+        (Self::Encryption, "encryption", 300),
+        (Self::Limits, "limits", 200),
+        (Self::Bursts, "bursts", 200),
+        (Self::Lulls, "lulls", 300),
+        (Self::LargeVolume, "large volume", 100),
+        (Self::Stripes, "stripes", 500),
+        (Self::NoWriteCache, "write cache off", 150),
+        (Self::MinInSync, "min-in-sync 2", 150),
+    ];
+
+    /// Whether the deadlines of `liveness` hold with this feature.
+    fn has_bounded_delays(self) -> bool {
+        !matches!(self, Self::TwoGateways | Self::RemoteGateway | Self::Moves | Self::Membership | Self::Reservations)
+    }
+
+    /// Whether the run has used the feature, which takes more than having drawn it.
+    pub(super) fn has_occurred(self, world: &World) -> bool {
+        let (setup, counters) = (&world.setup, &world.counters);
+        match self {
+            Self::TwoGateways => counters.forwarded > 0,
+            Self::RemoteGateway => setup.remote,
+            Self::Moves => counters.replicas_added + counters.replicas_removed > 0,
+            Self::Membership => counters.voter_changes + counters.removals > 0,
+            Self::Resizes => counters.resizes > 0,
+            Self::Reservations => counters.preemptions > 0,
+            Self::Relay => world.relays.forwarded > 0,
+            Self::Encryption => setup.encrypted,
+            Self::Limits => !setup.qos.limits.is_empty(),
+            Self::Bursts => counters.bursts > 0,
+            Self::Lulls => counters.lulls > 0,
+            Self::LargeVolume => setup.blocks >= LARGE_BLOCKS.0,
+            Self::Stripes => setup.stripes > 1,
+            Self::NoWriteCache => !setup.write_cache,
+            Self::MinInSync => setup.min_in_sync > 1,
+        }
+    }
+}
+
+/// The least and the greatest size of a large volume.
+const LARGE_BLOCKS: (u64, u64) = (1_600, 4_000);
+
+impl Setup {
+    /// The parameters that a seed selects.
+    pub fn of_seed(seed: u64, ops: u64) -> Self {
+        Self::with_features(seed, ops, &[])
+    }
+
+    /// Like [`Self::of_seed`], but always with the `required` features.
+    pub fn with_features(seed: u64, ops: u64, required: &[Feature]) -> Self {
+        let mut rng = Rng::new(seed ^ 0xfea7u64 << 32);
+        let is_drawn =
+            |(feature, _, permille)| (rng.chance(permille) || required.contains(&feature)).then_some(feature);
+        let features: Vec<Feature> = Feature::TABLE.into_iter().filter_map(is_drawn).collect();
+        let has = |feature| features.contains(&feature);
+
+        // This draws the cluster's size and each common fault.
+        let mut setup = Self::mixed(seed, ops);
+        let rare = Fault::RARE.into_iter().chain([Fault::MetadataErrors]);
+        setup.faults.extend(rare.filter(|_| rng.chance(RARE_FAULT)));
+        setup.pair_faults = PairFault::ALL.into_iter().filter(|_| rng.chance(PAIR_FAULT)).collect();
+        let all_nodes = (1 << setup.nodes) - 1;
+        setup.layout_4_nodes = if rng.chance(350) { all_nodes } else { 1 + rng.below(all_nodes - 1) };
+
+        setup.pair = has(Feature::TwoGateways);
+        // A remote gateway can be neither a partner nor have one.
+        setup.remote = has(Feature::RemoteGateway) && !setup.pair;
+        setup.reservations = has(Feature::Reservations);
+        setup.encrypted = has(Feature::Encryption);
+        setup.bursts = has(Feature::Bursts);
+        setup.lulls = has(Feature::Lulls);
+        setup.write_cache = !has(Feature::NoWriteCache);
+        setup.min_in_sync = if has(Feature::MinInSync) { 2 } else { 1 };
+        setup.stripes = if has(Feature::Stripes) { rng.pick(&[2, 3]) } else { 1 };
+        if has(Feature::LargeVolume) {
+            setup.blocks = rng.between(LARGE_BLOCKS.0, LARGE_BLOCKS.1);
+        }
+        setup.pool_bytes = setup.replica_bytes() * rng.pick(&[1, 1, 3]);
+        let additions = [
+            (Feature::Moves, Self::with_moving_replicas as fn(Self) -> Self),
+            (Feature::Membership, Self::with_changing_members),
+            (Feature::Resizes, Self::with_resizes),
+            (Feature::Relay, Self::with_relay),
+            (Feature::Limits, Self::with_limits),
+        ];
+        for (_, add) in additions.into_iter().filter(|(feature, _)| has(*feature)) {
+            setup = add(setup);
+        }
+        let is_bounded = features.iter().all(|feature| feature.has_bounded_delays());
+        setup.single_faults = is_bounded && !setup.faults.is_empty() && rng.chance(SINGLE_FAULTS);
+        setup.faults_at_once &= !setup.single_faults;
+        setup.possible()
+    }
+}

@@ -1,0 +1,51 @@
+//! The report on pairs of features and faults.
+
+use std::collections::BTreeSet;
+
+use sim::{Coverage, Fault, PairFault, Setup};
+
+#[test]
+fn a_pair_is_missing_until_both_occur_in_one_run() {
+    let (mut coverage, pair) = (Coverage::default(), ("power cut everywhere", "two gateways"));
+    coverage.add(&[pair.0, "moves"].into());
+    coverage.add(&[pair.1, "moves"].into());
+    assert!(coverage.missing().contains(&pair));
+    coverage.add(&[pair.0, pair.1].into());
+    assert!(!coverage.missing().contains(&pair));
+    assert!(!coverage.missing().contains(&("remote gateway", "two gateways")), "the product refuses this pair");
+}
+
+#[test]
+fn seeds_draw_every_possible_pair() {
+    let mut coverage = Coverage::default();
+    for setup in (1..=Coverage::LONG_RUN).map(|seed| Setup::of_seed(seed, 0)) {
+        let relay = setup.relay.iter().flat_map(|relay| {
+            let rates = [relay.lost, relay.corrupt, relay.late, relay.duplicated];
+            ["relay lost", "relay corrupt", "relay late", "relay duplicated"]
+                .into_iter()
+                .zip(rates.map(|rate| rate > 0))
+        });
+        let features = [
+            ("two gateways", setup.pair),
+            ("remote gateway", setup.remote),
+            ("moves", setup.moves),
+            ("membership changes", setup.founders > 0),
+            ("resizes", setup.resizes),
+            ("reservations", setup.reservations),
+            ("relay", setup.relay.is_some()),
+            ("encryption", setup.encrypted),
+            ("limits", !setup.qos.limits.is_empty()),
+            ("bursts", setup.bursts),
+            ("lulls", setup.lulls),
+            ("large volume", setup.blocks >= 1_600),
+            ("stripes", setup.stripes > 1),
+            ("write cache off", !setup.write_cache),
+            ("min-in-sync 2", setup.min_in_sync > 1),
+        ];
+        let mut drawn: BTreeSet<_> = relay.chain(features).filter(|(_, is_drawn)| *is_drawn).map(|it| it.0).collect();
+        drawn.extend(setup.faults.iter().copied().map(Fault::name));
+        drawn.extend(setup.pair_faults.iter().copied().filter(|_| setup.pair).map(PairFault::name));
+        coverage.add(&drawn);
+    }
+    assert_eq!(coverage.missing(), []);
+}
