@@ -117,7 +117,7 @@ fn look_for_mutants(args: &Args) -> ExitCode {
         "mutant", "rule", "seed", "caught by", "faults added"
     );
     let (mut failed, mut used) = (Vec::new(), BTreeSet::new());
-    for mutant in chosen {
+    for &mutant in &chosen {
         let hunt = hunt(mutant, args.from.unwrap_or_else(|| first_seed(mutant)), args.seeds, args.ops, args.threads);
         let Plan { wants, only, often, story, .. } = plan(mutant);
         let mut wants: Vec<&str> = wants.iter().map(|fault| fault.name()).collect();
@@ -140,7 +140,7 @@ fn look_for_mutants(args: &Args) -> ExitCode {
         println!("{name:22} {rule:4} {seed:>5}  {by:16} {:44} {}{unsound}", wants.join(", "), others.join(", "));
     }
     let took = began.elapsed().as_secs_f64();
-    println!("{} mutants of {} requests a seed, in {took:.0} s; failed: {failed:?}", Mutant::ALL.len(), args.ops);
+    println!("{} mutants of {} requests a seed, in {took:.0} s; failed: {failed:?}", chosen.len(), args.ops);
     if args.mutant.is_none() {
         let unused: Vec<&Checker> = Checker::ALL.iter().filter(|c| !used.contains(c)).collect();
         println!("checkers that found none: {unused:?}");
