@@ -133,6 +133,7 @@ async fn enrol(
             Err(error) => error,
         };
         let is_taken = is_name_taken(&error, &plan.name);
+        let is_admin_taken = is_taken && !matches!(error, JoinError::Refused(Refusal::AlreadyExists { .. }));
         // An earlier attempt may have succeeded, so a repetition keeps the keys unless its name is another host's.
         if is_taken || error.is_refusal() && !plan.is_resumed {
             dirs.iter().for_each(discard_keys);
@@ -151,6 +152,10 @@ async fn enrol(
                     "if this host is that node, mount its old pools and give them with --pool; otherwise give --name, \
                      or remove the other host from the cluster first",
                 ));
+            }
+            _ if is_admin_taken && plan.former_node.is_some() => {
+                let name = &plan.name;
+                return Err(failure.next(format!("run `cluster revoke-admin {name}`, or use a token without --admin")));
             }
             _ if is_taken => return Err(failure.next("give --name, or remove the other host from the cluster first")),
             _ => return Err(failure),

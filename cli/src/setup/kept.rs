@@ -1,14 +1,14 @@
 //! Pools that an earlier node has left on this host's disks, and how a joining node adopts them. Nothing here deletes or
 //! changes a replica.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use node::daemon::config::PoolConfig;
 use node::data::pool::ownership::{self, Marker};
 use node::lvm::command::Lvm;
 use node::lvm::report::Report;
-use node::lvm::tags::Owner;
+use node::lvm::tags::{Owner, node_tag, replica_tag};
 use node::lvm::{Target, disk_number};
 use proto::cluster::{ClusterView, Member, ReplicaInfo};
 use proto::id::{ClusterId, NodeId, ReplicaId};
@@ -180,7 +180,6 @@ pub(super) async fn adopt(pools: &mut [PoolConfig], kept: &[KeptPool], view: &Cl
 
 /// Tells the user what was adopted, and what is left to do.
 fn report(pools: &[PoolConfig], kept: &[KeptPool], view: &ClusterView, node: &Member) {
-    let name = &node.name;
     for pool in kept {
         let used = placed_on(view, node.id).filter(|replica| pool.replicas.contains(&replica.id)).count();
         let (spec, unused) = (&pool.spec, pool.replicas.len() - used);
@@ -192,18 +191,35 @@ fn report(pools: &[PoolConfig], kept: &[KeptPool], view: &ClusterView, node: &Me
             ));
         }
     }
-    let absent =
-        placed_on(view, node.id).filter(|replica| !pools.iter().any(|pool| is_part(&pool.name, &replica.pool)));
-    let configured_name = |name: &str| {
-        let reported = view.pools.iter().find(|pool| pool.node == node.id && pool.name == name);
-        reported.map_or(name, |pool| pool.configured_name()).to_owned()
-    };
-    for pool in absent.map(|replica| configured_name(&replica.pool)).collect::<BTreeSet<_>>() {
-        render::aside(format!(
-            "warning: {name} also has replicas in pool {pool}, which was not given; if its disk still exists, run \
-             `cluster add-pool {name} POOL --name {pool}` once the node runs"
-        ));
+    let former = kept.iter().map(|pool| pool.owner.node).find(|former| *former != node.id);
+    let mut absent: BTreeMap<&str, Vec<ReplicaId>> = BTreeMap::new();
+    for replica in placed_on(view, node.id).filter(|it| !pools.iter().any(|pool| is_part(&pool.name, &it.pool))) {
+        let reported = view.pools.iter().find(|pool| pool.node == node.id && pool.name == replica.pool);
+        let pool = reported.map_or_else(|| without_disk_number(&replica.pool), |pool| pool.configured_name());
+        absent.entry(pool).or_default().push(replica.id);
     }
+    for (pool, replicas) in absent {
+        render::aside(advise_adding(node, former, pool, &replicas));
+    }
+}
+
+/// The cluster has forgotten the kinds of a removed node's pools. A numeric suffix is taken for a thick pool's disk.
+fn without_disk_number(pool: &str) -> &str {
+    pool.rsplit_once('.').filter(|(name, _)| disk_number(name, pool).is_some()).map_or(pool, |(name, _)| name)
+}
+
+/// How to add a pool that was left out. Logical volumes keep the tag of the `former` id until they are retagged.
+fn advise_adding(node: &Member, former: Option<NodeId>, pool: &str, replicas: &[ReplicaId]) -> String {
+    let name = &node.name;
+    let retag = former.map_or_else(String::new, |former| {
+        let volumes: Vec<String> = replicas.iter().map(|replica| format!("@{}", replica_tag(*replica))).collect();
+        let (old, new, volumes) = (node_tag(former), node_tag(node.id), volumes.join(" "));
+        format!("; for an LVM pool, first run `lvchange --deltag {old} --addtag {new} {volumes}`")
+    });
+    format!(
+        "warning: {name} also has replicas in pool {pool}, which was not given; if its disk still exists, run \
+         `cluster add-pool {name} POOL --name {pool}` once the node runs{retag}"
+    )
 }
 
 #[cfg(test)]
@@ -244,6 +260,11 @@ mod tests {
         name_pools(&mut pools, &found, &placed.each_ref());
         let names: Vec<&str> = pools.iter().map(|pool| pool.name.as_str()).collect();
         assert_eq!(names, ["files-2", "files", "disks-2", "ssd", "tier.1"]);
+    }
+
+    #[test]
+    fn a_pool_that_was_left_out_is_named_without_its_disk() {
+        assert_eq!(["disks.1", "ssd.fast", "files"].map(without_disk_number), ["disks", "ssd.fast", "files"]);
     }
 
     #[test]

@@ -41,7 +41,9 @@ pub(super) fn parse(tags: &[String]) -> Option<(Owner, ReplicaId)> {
     Some((Owner { cluster, node }, ReplicaId(value(REPLICA)?.parse().ok()?)))
 }
 
-pub(super) fn node_tag(node: NodeId) -> String {
+/// The tag that names a logical volume's node.
+#[doc(hidden)]
+pub fn node_tag(node: NodeId) -> String {
     format!("{NODE}{}", node.0)
 }
 

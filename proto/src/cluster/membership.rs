@@ -8,7 +8,7 @@ use super::{
     ClusterDefinition, ClusterStatus, ClusterView, Member, MirrorInfo, Pool, Reason, ReasonCode, Role, VolumeInfo,
     VolumeState,
 };
-use crate::id::{NodeId, ReplicaId};
+use crate::id::NodeId;
 
 /// Most voters. Further members are learners.
 pub const MAX_VOTERS: usize = 5;
@@ -226,19 +226,18 @@ impl ClusterView {
     /// The volumes that may lose acknowledged writes without the replicas of `node`, which may have been removed.
     #[doc(hidden)]
     pub fn volumes_needing(&self, node: NodeId) -> Vec<&VolumeInfo> {
-        let needs = |mirror: &MirrorInfo| !mirror.irreplaceable_on(node, |id| self.member(id).is_some()).is_empty();
+        let needs = |mirror: &MirrorInfo| mirror.depends_on(node, |id| self.member(id).is_some());
         let living = self.volumes.iter().filter(|volume| volume.state != VolumeState::Deleting);
         living.filter(|volume| volume.mirrors.iter().any(needs)).collect()
     }
 }
 
 impl MirrorInfo {
-    /// The replicas on `node` that are awaited (R8), or that are in sync while no replica on another member is.
-    #[doc(hidden)]
-    pub fn irreplaceable_on(&self, node: NodeId, is_member: impl Fn(NodeId) -> bool) -> Vec<ReplicaId> {
+    /// Whether a replica on `node` is awaited (R8), or is in sync while no replica on another member is.
+    fn depends_on(&self, node: NodeId, is_member: impl Fn(NodeId) -> bool) -> bool {
         let has_other = self.replicas.iter().any(|it| it.node != node && is_member(it.node) && self.is_in_sync(it.id));
-        let here = self.replicas.iter().filter(|replica| replica.node == node).map(|replica| replica.id);
-        here.filter(|id| self.in_sync.awaited.contains(id) || self.is_in_sync(*id) && !has_other).collect()
+        let mut here = self.replicas.iter().filter(|replica| replica.node == node).map(|replica| replica.id);
+        here.any(|id| self.in_sync.awaited.contains(&id) || self.is_in_sync(id) && !has_other)
     }
 }
 

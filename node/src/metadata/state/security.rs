@@ -85,6 +85,11 @@ impl SecurityState {
         self.holders.iter().filter_map(|holder| if let Principal::Admin(name) = holder { Some(name) } else { None })
     }
 
+    /// Whether a host has joined with this key.
+    pub(super) fn has_join(&self, key: &str) -> bool {
+        self.joins.iter().any(|join| join.key == key)
+    }
+
     fn revoked_at(&self, principal: &Principal) -> Option<u64> {
         self.revoked.iter().find(|revoked| revoked.principal == *principal).map(|revoked| revoked.revision)
     }

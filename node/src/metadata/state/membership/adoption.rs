@@ -3,7 +3,7 @@
 //! | The earlier node | The host becomes | Its replicas |
 //! |---|---|---|
 //! | is still a member | that member, with an empty log and a new certificate | all stay as they are |
-//! | was removed | a new member | those that a mirror depends on move to the new id |
+//! | was removed | a new member | those that are in sync or awaited move to the new id |
 //!
 //! No in-sync set changes. The session's owner judges each replica by what its disk holds, as after any restart (R6 to R8).
 
@@ -24,6 +24,11 @@ impl Metadata {
         let new = applicant.members.first().filter(|new| new.role == Role::Node).ok_or_else(not_a_node)?;
         if !self.joined(&applicant.key).is_empty() {
             return self.apply_security(join, change).map(drop);
+        }
+        // `join` would take this for a repetition, and would not check the token.
+        if self.security.has_join(&applicant.key) {
+            let why = "this installation was replaced or removed; empty its directory, then join with a new token";
+            return Err(Refusal::invalid("join", why));
         }
         if self.is_removed(former) {
             self.apply_security(join, change)?;
@@ -78,11 +83,12 @@ impl Metadata {
 
     /// The scheduler drops or replaces the other replicas of a removed node, and may have begun to.
     fn inherit_replicas(&mut self, former: NodeId, heir: NodeId) {
-        let is_member = |node| self.members.contains_key(&node);
         let living = self.volumes.values_mut().filter(|volume| volume.state != VolumeState::Deleting);
         for mirror in living.flat_map(|volume| &mut volume.mirrors) {
-            let needed = mirror.irreplaceable_on(former, is_member);
-            for replica in mirror.replicas.iter_mut().filter(|replica| needed.contains(&replica.id)) {
+            // Another in-sync replica is no reason to leave one behind, because its disk may be dead.
+            let set = &mirror.in_sync;
+            let is_needed = |id| set.members.contains(&id) || set.awaited.contains(&id);
+            for replica in mirror.replicas.iter_mut().filter(|it| it.node == former && is_needed(it.id)) {
                 replica.node = heir;
             }
         }
@@ -137,6 +143,22 @@ mod tests {
     }
 
     #[test]
+    fn a_replaced_installation_cannot_take_its_place_back() {
+        let machine = &mut cluster(FeatureLevel::POOL_ADOPTION);
+        run(machine, adopt(2, "first", "node-2", "new:1")).unwrap();
+        let token = TokenRecord::new(&[2; 32], &TokenSpec::new(TokenRole::Node), 0);
+        apply(machine, Command::Security(SecurityCommand::CreateToken { token, unix_ms: 0 })).unwrap();
+        let mut second = adopt(2, "second", "node-2", "new:1");
+        let MembershipCommand::Adopt { join, .. } = &mut second else { unreachable!() };
+        let SecurityCommand::Join { hash, .. } = &mut **join else { unreachable!() };
+        *hash = hex::encode([2; 32]);
+        run(machine, second).unwrap();
+
+        assert!(run(machine, adopt(2, "first", "node-2", "new:1")).unwrap_err().contains("was replaced"));
+        assert_eq!(machine.joined("second"), [NodeId(2)]);
+    }
+
+    #[test]
     fn invalid_adoptions_are_refused() {
         let too_old = run(&mut cluster(FeatureLevel::MEMBERSHIP), adopt(2, "k", "node-2", "new:1"));
         assert!(too_old.unwrap_err().contains("finish-upgrade"));
@@ -156,9 +178,11 @@ mod tests {
     }
 
     #[test]
-    fn the_heir_of_a_removed_node_gets_only_replicas_that_a_mirror_depends_on() {
+    fn the_heir_of_a_removed_node_gets_the_replicas_that_are_in_sync_or_awaited() {
         let ids = |nodes: &[u128]| nodes.iter().map(|node| rid(10 + node)).collect::<Vec<ReplicaId>>();
-        for (in_sync, awaited, owner) in [(&[2][..], &[][..], 6), (&[1], &[2], 6), (&[1, 2], &[], 2), (&[1], &[], 2)] {
+        for (in_sync, awaited, at_risk, owner) in
+            [(&[2][..], &[][..], 1, 6), (&[1], &[2], 1, 6), (&[1, 2], &[], 0, 6), (&[1], &[], 0, 2)]
+        {
             let machine = &mut cluster(FeatureLevel::POOL_ADOPTION);
             let set = &mut machine.volumes.get_mut(&VOLUME).unwrap().mirrors[0].in_sync;
             (set.members, set.awaited) = (ids(in_sync), ids(awaited));
@@ -171,7 +195,7 @@ mod tests {
             ] {
                 apply(machine, Command::Membership(MembershipCommand::Reconfigure(step))).unwrap();
             }
-            assert_eq!(machine.view(false).volumes_needing(NodeId(2)).len(), usize::from(owner == 6));
+            assert_eq!(machine.view(false).volumes_needing(NodeId(2)).len(), at_risk);
 
             run(machine, adopt(2, "k", "node-2", "new:1")).unwrap();
             let mirror = &machine.volumes()[&VOLUME].mirrors[0];
