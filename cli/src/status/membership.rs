@@ -90,6 +90,9 @@ pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
     if !status.stale {
         report.line(survival_line(status));
     }
+    for duplicate in status.duplicate_members() {
+        report.add(Health::Degraded, duplicate.reason(&status.view));
+    }
     for id in &status.view.membership.leaving {
         let what = format!("{} is being removed", name(&status.view, *id));
         report.problem(

@@ -44,7 +44,8 @@ impl SetChange {
 }
 
 pub(super) fn between(old: &ClusterView, new: &ClusterView) -> Vec<Change> {
-    let mut found: Vec<Change> = members(old, new).chain(pools(old, new)).map(Change::Event).collect();
+    let mut found: Vec<Change> =
+        members(old, new).chain(installations(old, new)).chain(pools(old, new)).map(Change::Event).collect();
     for volume in new.volumes.iter().filter(|volume| volume.state == VolumeState::Ready) {
         let Ok(at) = old.volumes.binary_search_by_key(&volume.id, |volume| volume.id) else { continue };
         let before = &old.volumes[at];
@@ -66,6 +67,22 @@ fn members<'a>(old: &'a ClusterView, new: &'a ClusterView) -> impl Iterator<Item
     (joined.map(move |member| event(EventKind::Member, &member.name, &format!("joined as a {}", member.role))))
         .chain(left.map(move |member| event(EventKind::Member, &member.name, "left the cluster")))
         .chain(gateways.map(move |gateway| event(EventKind::Gateway, &gateway.name, "joined as a gateway")))
+}
+
+/// Members that a reinstalled host has taken over, or that have begun to run twice.
+fn installations<'a>(old: &'a ClusterView, new: &'a ClusterView) -> impl Iterator<Item = ClusterEvent> + 'a {
+    new.members.iter().filter_map(move |Member { id, name, .. }| {
+        let adopted_at = |view: &ClusterView| view.membership.enrolments.iter().find(|it| it.id == *id)?.adopted_at;
+        let duplicate = |view: &'a ClusterView| view.membership.duplicates.iter().find(|it| it.node == *id);
+        let event = match duplicate(new).filter(|_| duplicate(old).is_none()).map(|it| it.reason(new)) {
+            Some(reason) => ClusterEvent::new(Error, EventKind::Member, reason.cause).because(reason.code),
+            None if adopted_at(new) > adopted_at(old) => {
+                ClusterEvent::new(Info, EventKind::Member, format!("{name} was reinstalled, and took its pools back"))
+            }
+            None => return None,
+        };
+        Some(event.of_node(name))
+    })
 }
 
 /// A problem's wording changes with its figures, so only its beginning and its end are events.

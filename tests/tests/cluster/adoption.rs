@@ -76,6 +76,7 @@ async fn a_reinstalled_host_takes_its_place_and_resyncs_only_what_changed() {
 
     site.home.wait_in_sync("tank");
     assert_eq!(id_of(&site, "b"), id);
+    wait_for("an event", || site.home.ok(&["events"]).contains("b was reinstalled").then_some(()));
     let copied = bytes_copied(&site).await;
     assert!(copied <= MIB, "{copied} bytes were copied");
     finish(load).await;

@@ -240,6 +240,7 @@ fn a_copy_of_a_node_is_reported_while_it_runs() {
     let daemon = KillOnDrop(program(&["node", "--config", path.to_str().unwrap()]).stderr(log).spawn().unwrap());
     cluster.wait_status_says("node-2 runs twice");
     cluster.wait_status_says(&control);
+    wait_for("an event", || cluster.ok(&["events"]).contains("node-2 runs twice").then_some(()));
     drop(daemon);
     cluster.wait_health("HEALTHY");
 }
