@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use client::admin::state::goal_words;
 use node::healing::progress::{self, Progress};
 use node::healing::{ObservedCluster, Presence};
 use proto::cluster::*;
@@ -45,24 +46,6 @@ pub(super) fn add(status: &ClusterStatus, report: &mut Report) {
         "scrubs": add_scrubs(status, &volumes, report),
     });
     report.json("healing", json);
-}
-
-/// A place as `NODE` or `NODE/POOL`.
-pub(crate) fn place_words(view: &ClusterView, place: &Place) -> String {
-    let node = name(view, place.node);
-    place.pool.as_ref().map_or_else(|| node.clone(), |pool| format!("{node}/{pool}"))
-}
-
-/// Names a job, as in "the drain of node-4".
-pub(crate) fn goal_words(view: &ClusterView, goal: &Goal) -> String {
-    match goal {
-        Goal::Drain { from, to: None } => format!("the drain of {}", place_words(view, from)),
-        Goal::Drain { from, to: Some(to) } => {
-            format!("the replacement of {} by {}", place_words(view, from), name(view, *to))
-        }
-        Goal::Move { to, .. } => format!("a move to {}", place_words(view, to)),
-        Goal::Rebalance => "the rebalance".to_owned(),
-    }
 }
 
 pub(crate) fn progress_words(progress: &Progress) -> String {

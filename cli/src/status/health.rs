@@ -2,15 +2,13 @@
 
 use std::fmt;
 
+pub use client::admin::state::{Owner, SILENT_AFTER_MS, owner};
 use proto::cluster::*;
 
 use super::finding::Origin;
 use super::report::Report;
 use super::{advice, healing, hosts, membership, name, pools, security, volumes};
 use crate::render;
-
-/// A gateway or owner counts as silent after this long without contact. It normally renews every second.
-pub const SILENT_AFTER_MS: u64 = 3_500;
 
 /// The cluster's overall health, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,30 +41,6 @@ pub struct Verdict {
     pub health: Health,
     /// One sentence for each cause, with what it affects and the next step. The worst come first.
     pub why: Vec<String>,
-}
-
-/// What is known of a volume's owner.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Owner<'a> {
-    /// No gateway has the volume open.
-    None,
-    /// The owner reported recently, so its report is current.
-    Heard(&'a SessionStatus),
-    /// The owner holds the session but is silent. Contains its last report, if any.
-    Silent(Option<&'a SessionStatus>),
-}
-
-/// Classifies the volume's owner.
-pub fn owner<'a>(status: &'a ClusterStatus, volume: &VolumeInfo) -> Owner<'a> {
-    if volume.session.owner().is_none() {
-        return Owner::None;
-    }
-    match status.session(volume) {
-        Some(session) if status.now_unix_ms.saturating_sub(session.heard_unix_ms) < SILENT_AFTER_MS => {
-            Owner::Heard(session)
-        }
-        other => Owner::Silent(other),
-    }
 }
 
 /// Judges the cluster's health.

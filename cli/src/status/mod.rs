@@ -21,15 +21,15 @@ mod summary;
 mod text;
 mod volumes;
 
+pub use client::admin::state::{is_serving, name, owner_words, place, place_of};
 pub(crate) use health::last_report;
 pub use health::{Health, Owner, SILENT_AFTER_MS, Verdict, is_provisional, judge, owner};
 pub(crate) use hosts::daemon_name;
 pub use json::{as_json, volume_json};
-pub use lookup::{allotted, member_state, name, place, place_of};
+pub use lookup::{allotted, member_state};
 pub(crate) use membership::survival_line;
 pub use summary::summary;
-pub use text::{gateway_table, member_table, mirror_table, owner_words, text};
-pub use volumes::is_serving;
+pub use text::{gateway_table, member_table, mirror_table, text};
 
 // These paths are part of the released API.
 #[doc(hidden)]

@@ -1,9 +1,10 @@
 //! A replica's state, and why it is not in sync.
 
+use client::admin::state::pool_problems;
 use proto::cluster::*;
 
 use super::finding::Origin;
-use super::{advice, member_state, name, pools};
+use super::{advice, member_state, name};
 
 /// A replica's state, combined from raft and the owner's report. The owner learns first that a replica is failing, and
 /// raft that it left the in-sync set, so the worse of the two applies. Raft also learns first that it has entered the set.
@@ -109,7 +110,7 @@ pub(super) fn cause(
         );
     }
     let pool = view.pools.iter().find(|pool| pool.node == member.id && pool.name == replica.pool);
-    if let Some(problem) = pool.and_then(|pool| pools::problem_reasons(view, pool).into_iter().next()) {
+    if let Some(problem) = pool.and_then(|pool| pool_problems(view, pool).into_iter().next()) {
         let next = format!("repair that pool as `cluster show-node {node}` says");
         return (problem.with_next(next), Some(Origin::Pool(member.id, replica.pool.clone())));
     }

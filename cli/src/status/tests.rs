@@ -467,10 +467,12 @@ fn a_borrowed_volume_is_no_fault_and_an_unfinished_import_is() {
     let mut status = status();
     status.sessions.clear();
     status.view.volumes[0].session.state = SessionState::Open { gateway: "cluster.7.a@host".into() };
+    status.view.volumes[0].healing.claim = Some("cluster.7.a@host".into());
     assert_eq!(findings(&status), ["HEALTHY volume-borrowed 1"]);
     status.view.volumes[0].healing.incomplete = true;
     assert_eq!(findings(&status), ["HEALTHY volume-borrowed 1"]);
     status.view.volumes[0].export = None;
+    status.view.volumes[0].healing.claim = None;
     status.view.volumes[0].session.state = SessionState::Closed { gateway: "cluster.7.a@host".into(), clean: false };
     assert_eq!(findings(&status), ["DEGRADED import-incomplete 1"], "the program has stopped");
 

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use proto::cluster::*;
 
-use super::health::{Owner, examine, heard, last_report, owner};
+use super::health::{examine, heard, last_report};
 use super::replicas::{Standing, cause, standing};
 use super::report::Report;
-use super::{allotted, member_state, name, place};
+use super::{allotted, member_state, name, owner_words, place};
 use crate::{render, size, versions};
 
 /// Describes a replica's state.
@@ -69,29 +69,6 @@ pub fn mirror_table(status: &ClusterStatus, volume: &VolumeInfo) -> String {
         })
     });
     render::table(["MIRROR", "STATE", "DIRTY", "REPLICA", "REPLICA STATE"], rows)
-}
-
-/// Describes the volume's session and owner.
-pub fn owner_words(status: &ClusterStatus, volume: &VolumeInfo) -> String {
-    let epoch = volume.session.epoch;
-    match (owner(status, volume), &volume.session.state) {
-        (_, SessionState::Never) => "never opened".into(),
-        (_, SessionState::Closed { gateway, clean }) => {
-            let how = if *clean { "cleanly" } else { "with regions left to reconcile" };
-            format!("closed {how} by {gateway} (epoch {epoch})")
-        }
-        (Owner::Heard(session), SessionState::Open { gateway }) => {
-            format!(
-                "open on {gateway} (epoch {epoch}){}",
-                if session.report.locked.is_some() { ", locked" } else { "" }
-            )
-        }
-        (Owner::Silent(Some(session)), SessionState::Open { gateway }) => {
-            let ago = render::ago(status.now_unix_ms, session.heard_unix_ms);
-            format!("open on {gateway} (epoch {epoch}), last heard {ago} ago")
-        }
-        (_, SessionState::Open { gateway }) => format!("open on {gateway} (epoch {epoch}), no report yet"),
-    }
 }
 
 /// The lines that begin every view: the health, at most `findings` findings, the leader and the versions.

@@ -28,12 +28,6 @@ pub(super) fn is_unhealthy(status: &ClusterStatus, volume: &VolumeInfo) -> bool 
     report.health() > Health::Healthy
 }
 
-/// Whether the volume's owner reports that every mirror accepts I/O.
-pub fn is_serving(status: &ClusterStatus, volume: &VolumeInfo) -> bool {
-    let Owner::Heard(SessionStatus { report, .. }) = owner(status, volume) else { return false };
-    !report.mirrors.is_empty() && report.blocked.is_none() && report.mirrors.iter().all(|m| m.waiting.is_none())
-}
-
 pub(super) fn add_volume(status: &ClusterStatus, volume: &VolumeInfo, report: &mut Report) {
     if volume.state == VolumeState::Deleting || is_opening_first_time(status, volume) {
         return;
