@@ -109,7 +109,10 @@ async fn found_here(config: Option<&Path>, mut args: InitArgs) -> Outcome {
         render::json(&value);
         return Ok(());
     }
-    eprintln!("cluster {} ({}) has its first node, {}", installed.cluster, installed.cluster_id, installed.name);
+    render::aside(format!(
+        "cluster {} ({}) has its first node, {}",
+        installed.cluster, installed.cluster_id, installed.name
+    ));
     installed.print_next_steps(config);
     let pools: String =
         args.host.pools.iter().map(|pool| format!(" --pool {}", setup::quote(&pool.to_string()))).collect();
@@ -154,7 +157,10 @@ async fn form(config: Option<&Path>, args: InitArgs) -> Outcome {
     let host = |member: &Member| member.control_addr.rsplit_once(':').map(|(host, _)| host.to_owned());
     for (at, member) in members.iter().enumerate().filter(|(_, member)| !is_loopback(&member.control_addr)) {
         if let Some(other) = members[..at].iter().find(|other| host(other) == host(member)) {
-            eprintln!("warning: {} and {} are on one machine: their votes are lost together", other.name, member.name);
+            render::aside(format!(
+                "warning: {} and {} are on one machine: their votes are lost together",
+                other.name, member.name
+            ));
         }
     }
     if members.len().is_multiple_of(2) {
@@ -229,7 +235,7 @@ async fn form(config: Option<&Path>, args: InitArgs) -> Outcome {
         ClusterConfig { iqn_prefix: Some(prefix), ..known }.save(&path)?;
     }
     let leader = status.leader.map_or("none".into(), |leader| crate::status::name(&status.view, leader));
-    eprintln!("cluster {} ({}) is formed; leader: {leader}", definition.name, definition.id);
+    render::aside(format!("cluster {} ({}) is formed; leader: {leader}", definition.name, definition.id));
     render::line(format!("export MD99_CONFIG={}", path.display()));
     render::result(
         &serde_json::json!({"cluster": definition.name, "cluster_id": definition.id, "config": path.to_string_lossy()}),

@@ -20,6 +20,7 @@ use rustix::process::{Resource, Rlimit};
 use crate::failure::{Failure, Outcome};
 use crate::image::{Destination, LuksArgs, PIECE_BYTES, Writer};
 use crate::keys::SecretArgs;
+use crate::render;
 
 /// How many levels of subdirectories are searched for replica files.
 const MAX_DEPTH: u32 = 4;
@@ -80,7 +81,7 @@ pub async fn read_replicas(args: &ReadReplicasArgs) -> Outcome {
 }
 
 fn warn(text: impl std::fmt::Display) {
-    eprintln!("warning: {text}");
+    render::aside(format!("warning: {text}"));
 }
 
 /// Opens every replica. A damaged one is skipped, because the others may be enough.

@@ -131,10 +131,13 @@ async fn discover(cluster: &Cluster, more: &[String]) -> Outcome<Reached> {
                 Ok(survivor) => {
                     let named = survivor.metadata.members().values().chain(&survivor.known);
                     addrs.extend(named.map(|member| member.control_addr.clone()));
-                    survivor.problems.iter().for_each(|why| eprintln!("warning: {}: {why}", survivor.member.name));
+                    survivor
+                        .problems
+                        .iter()
+                        .for_each(|why| render::aside(format!("warning: {}: {why}", survivor.member.name)));
                     reached.entry(survivor.member.id).or_insert((addr.clone(), survivor));
                 }
-                Err(why) => eprintln!("warning: {addr} does not take part: {why}"),
+                Err(why) => render::aside(format!("warning: {addr} does not take part: {why}")),
             }
         }
         tried.extend(round);
