@@ -104,3 +104,21 @@ fn add_replicas(page: &mut Page, status: &ClusterStatus, volume: &VolumeInfo, mi
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use proto::id::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn a_hosts_fault_is_a_series_with_its_code() {
+        let (mut page, mut status) = (Page::new("dev"), status::example());
+        let reasons = vec![Reason::new(ReasonCode::StateDiskFull, "its state disk is full")];
+        status.hosts = vec![HostStatus { daemon: Principal::Node(NodeId(2)), clock_ahead_ms: 0, reasons }];
+        add(&mut page, &status);
+        let text = page.render();
+        let series = text.lines().find(|line| line.starts_with("md99_cluster_host_problem{")).unwrap();
+        assert!(series.contains(r#"daemon="node-2""#) && series.contains(r#"code="state-disk-full""#), "{series}");
+    }
+}

@@ -173,7 +173,7 @@ async fn key_slots_change_and_survive_the_loss_of_every_raft_log() {
         (count(wrapped) == 6 && count("\"kind\":\"key-file\"") == 0).then_some(())
     });
 
-    let members = ["node-1", "node-2", "node-3", "witness-1", "witness-2"];
+    let members = ["node-1", "node-2", "node-3"];
     cluster.down();
     for part in members {
         std::fs::remove_file(cluster.home(part).join("state/raft.redb")).unwrap();

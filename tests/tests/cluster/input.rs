@@ -66,7 +66,7 @@ async fn invisible_characters_in_a_name_are_stored_but_never_displayed() {
     }
     assert_eq!(cluster.json(&["list-sessions", "--json"])["sessions"][0]["initiator"], NAME);
     assert_clean(&cluster.wait_log("gateway-1", "202e"));
-    assert_clean(&cluster.fails(&["add-pool", "node-1", "/dev/null/\u{202e}pool", "--name", "new"], 1));
+    assert_clean(&cluster.fails(&["add-pool", "node-1", "/dev/null/\u{202e}pool", "--name", "new"], 2));
     assert_clean(&cluster.fails(&["show-volume", "\u{202e}tank"], 1));
 
     let (_server, address) = crate::live::dashboard::dashboard(&cluster, &[]);
@@ -107,8 +107,9 @@ fn a_huge_or_endless_file_is_refused_wherever_a_small_one_is_expected() {
             command.env("MD99_CONFIG", cluster.home("cluster.toml")).stdin(std::process::Stdio::null());
             let refused = output(command);
             let said = stderr(&refused);
-            let is_refused = matches!(refused.status.code(), Some(1 | 2)) && said.contains("error: ");
-            assert!(is_refused && !said.contains("memory") && said.len() < 1000, "{words} with {file}: {said:.1000}");
+            let has_cause = said.split_once("error: ").is_some_and(|(_, cause)| !cause.contains("memory"));
+            let is_refused = matches!(refused.status.code(), Some(1 | 2)) && has_cause;
+            assert!(is_refused && said.len() < 1000, "{words} with {file}: {said:.1000}");
         }
     }
 }

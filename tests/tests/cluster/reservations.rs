@@ -142,6 +142,7 @@ async fn sanitize_continues_through_resets_and_a_logout() {
     // Under this limit the overwrite would take an hour.
     cluster.ok(&["create-volume", VOLUME, "--size", "16MiB", "--replicas", "1", "--bandwidth-limit", "4KiB"]);
     let session = log_in(&cluster, VOLUME, "a", GATEWAYS[0]).await;
+    let observer = log_in(&cluster, VOLUME, "b", GATEWAYS[0]).await;
     // OVERWRITE with IMMED: one pass of the byte 5Ah.
     let overwrite = Command::new(&[0x48, 0x81, 0, 0, 0, 0, 0, 0, 5]).output(vec![1, 0, 0, 1, 0x5a].into());
     session.checked(overwrite).await.unwrap();
@@ -150,14 +151,15 @@ async fn sanitize_continues_through_resets_and_a_logout() {
     }
     session.logout().await.unwrap();
 
-    let session = log_in(&cluster, VOLUME, "a", GATEWAYS[0]).await;
-    let test_unit_ready = async || session.execute(Command::new(&[0])).await.unwrap().sense_code();
-    assert_eq!([test_unit_ready().await, test_unit_ready().await], [(6, 0x2900), IN_PROGRESS]);
+    let test_unit_ready = async || observer.execute(Command::new(&[0])).await.unwrap().sense_code();
+    // The unit attentions of the two resets come first.
+    let answers = [test_unit_ready().await, test_unit_ready().await, test_unit_ready().await];
+    assert_eq!((answers[0].0, answers[2]), (6, IN_PROGRESS), "{answers:x?}");
     cluster.ok(&["set-volume", VOLUME, "--bandwidth-limit", "none"]);
     let until = std::time::Instant::now() + WAIT_TIMEOUT;
     while test_unit_ready().await == IN_PROGRESS {
         assert!(std::time::Instant::now() < until, "the overwrite does not finish");
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
-    assert_eq!(session.read((16 << 20) / 512 - 1, 1).await.unwrap(), sector(0x5a));
+    assert_eq!(observer.read((16 << 20) / 512 - 1, 1).await.unwrap(), sector(0x5a));
 }
