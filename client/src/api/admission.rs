@@ -26,7 +26,7 @@ pub(super) enum Admission {
 
 /// What the cluster's status says about a volume and the gateways.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Facts {
+pub(super) struct Occupancy {
     volume: String,
     /// The client's own name, if the feature level allows it.
     own_name: Option<String>,
@@ -42,7 +42,7 @@ pub(super) struct Facts {
     gateway: Option<(String, u64)>,
 }
 
-impl Facts {
+impl Occupancy {
     pub(super) fn gather(status: &ClusterStatus, volume: &VolumeInfo, own_name: &str, may_borrow: bool) -> Self {
         let age = |heard_unix_ms: u64| status.now_unix_ms.saturating_sub(heard_unix_ms);
         let report = status.sessions.iter().find(|s| s.volume == volume.id && s.epoch == volume.session.epoch);
@@ -65,19 +65,19 @@ impl Facts {
 }
 
 /// `waited` says that every live owner and gateway has had time to reach the leader. The result is then definite.
-pub(super) fn decide(facts: Facts, waited: bool) -> Result<Admission, Error> {
-    let volume = facts.volume;
-    let is_exported = facts.export.is_some();
-    if let Some(gateway) = facts.export.filter(|_| !facts.may_borrow || facts.own_name.is_none()) {
+pub(super) fn decide(occupancy: Occupancy, waited: bool) -> Result<Admission, Error> {
+    let volume = occupancy.volume;
+    let is_exported = occupancy.export.is_some();
+    if let Some(gateway) = occupancy.export.filter(|_| !occupancy.may_borrow || occupancy.own_name.is_none()) {
         return Err(Error::InUse { volume, gateway, exported: true });
     }
-    let is_claimed = facts.claim.is_some();
-    if let Some(client) = facts.claim.filter(|client| Some(client) != facts.own_name.as_ref()) {
+    let is_claimed = occupancy.claim.is_some();
+    if let Some(client) = occupancy.claim.filter(|client| Some(client) != occupancy.own_name.as_ref()) {
         return Err(Error::InUse { volume, gateway: client, exported: false });
     }
     // The gateway of an exported or claimed volume closes it for the client.
-    if let Some(owner) = facts.owner.filter(|owner| is_library_client(owner) || !is_exported && !is_claimed) {
-        match facts.owner_silent_ms {
+    if let Some(owner) = occupancy.owner.filter(|owner| is_library_client(owner) || !is_exported && !is_claimed) {
+        match occupancy.owner_silent_ms {
             Some(silent_ms) if silent_ms < LEASE_MS => {
                 return Err(Error::InUse { volume, gateway: owner, exported: false });
             }
@@ -86,8 +86,8 @@ pub(super) fn decide(facts: Facts, waited: bool) -> Result<Admission, Error> {
             _ => {}
         }
     }
-    match (facts.own_name, facts.gateway) {
-        (Some(_), _) if facts.may_borrow && !is_claimed => Ok(Admission::Claim),
+    match (occupancy.own_name, occupancy.gateway) {
+        (Some(_), _) if occupancy.may_borrow && !is_claimed => Ok(Admission::Claim),
         (Some(own_name), _) => Ok(Admission::Open(own_name)),
         (None, Some((gateway, silent_ms))) if silent_ms < LEASE_MS => Ok(Admission::Open(gateway)),
         (None, None) if !waited => Ok(Admission::Undecided),
@@ -105,41 +105,41 @@ mod tests {
 
     #[test]
     fn below_level_4_only_a_volume_without_a_live_owner_is_opened_in_a_gateways_name() {
-        let free = Facts { volume: "v".into(), gateway: Some(("g".into(), 10)), ..Facts::default() };
-        let owned = |owner_silent_ms| Facts { owner: Some("o".into()), owner_silent_ms, ..free.clone() };
+        let free = Occupancy { volume: "v".into(), gateway: Some(("g".into(), 10)), ..Occupancy::default() };
+        let owned = |owner_silent_ms| Occupancy { owner: Some("o".into()), owner_silent_ms, ..free.clone() };
         let open = || Ok(Admission::Open("g".into()));
-        for (facts, waited, expected) in [
+        for (occupancy, waited, expected) in [
             (free.clone(), false, open()),
-            (Facts { export: Some("o".into()), may_borrow: true, ..free.clone() }, true, in_use("o", true)),
+            (Occupancy { export: Some("o".into()), may_borrow: true, ..free.clone() }, true, in_use("o", true)),
             (owned(Some(LEASE_MS - 1)), true, in_use("o", false)),
             (owned(Some(LEASE_MS)), false, open()),
             (owned(None), false, Ok(Admission::Undecided)),
             (owned(None), true, open()),
-            (Facts { gateway: None, ..free.clone() }, false, Ok(Admission::Undecided)),
-            (Facts { gateway: None, ..free.clone() }, true, Err(Error::NoGateway)),
-            (Facts { gateway: Some(("g".into(), LEASE_MS)), ..free.clone() }, false, Err(Error::NoGateway)),
+            (Occupancy { gateway: None, ..free.clone() }, false, Ok(Admission::Undecided)),
+            (Occupancy { gateway: None, ..free.clone() }, true, Err(Error::NoGateway)),
+            (Occupancy { gateway: Some(("g".into(), LEASE_MS)), ..free.clone() }, false, Err(Error::NoGateway)),
         ] {
-            assert_eq!(decide(facts.clone(), waited), expected, "{facts:?}, waited: {waited}");
+            assert_eq!(decide(occupancy.clone(), waited), expected, "{occupancy:?}, waited: {waited}");
         }
     }
 
     #[test]
     fn client_with_its_own_name_needs_no_gateway_and_borrows_only_from_gateways() {
         let some = |name: &str| Some(name.to_owned());
-        let free = Facts { volume: "v".into(), own_name: some("me@h"), may_borrow: true, ..Facts::default() };
-        let served = Facts { export: some("g"), owner: some("g"), owner_silent_ms: Some(0), ..free.clone() };
+        let free = Occupancy { volume: "v".into(), own_name: some("me@h"), may_borrow: true, ..Occupancy::default() };
+        let served = Occupancy { export: some("g"), owner: some("g"), owner_silent_ms: Some(0), ..free.clone() };
         let open = || Ok(Admission::Open("me@h".into()));
-        for (facts, expected) in [
-            (Facts { may_borrow: false, ..free.clone() }, open()),
+        for (occupancy, expected) in [
+            (Occupancy { may_borrow: false, ..free.clone() }, open()),
             (free, Ok(Admission::Claim)),
             (served.clone(), Ok(Admission::Claim)),
-            (Facts { claim: some("me@h"), ..served.clone() }, open()),
-            (Facts { claim: some("other@h"), ..served.clone() }, in_use("other@h", false)),
-            (Facts { owner: some("other@h"), ..served.clone() }, in_use("other@h", false)),
-            (Facts { export: None, ..served.clone() }, in_use("g", false)),
-            (Facts { may_borrow: false, ..served }, in_use("g", true)),
+            (Occupancy { claim: some("me@h"), ..served.clone() }, open()),
+            (Occupancy { claim: some("other@h"), ..served.clone() }, in_use("other@h", false)),
+            (Occupancy { owner: some("other@h"), ..served.clone() }, in_use("other@h", false)),
+            (Occupancy { export: None, ..served.clone() }, in_use("g", false)),
+            (Occupancy { may_borrow: false, ..served }, in_use("g", true)),
         ] {
-            assert_eq!(decide(facts.clone(), false), expected, "{facts:?}");
+            assert_eq!(decide(occupancy.clone(), false), expected, "{occupancy:?}");
         }
     }
 }

@@ -7,7 +7,7 @@ use proto::cluster::{OpenedSession, Refusal};
 use proto::id::VolumeId;
 use tokio::time::{Instant, timeout};
 
-use super::admission::{self, Admission, Facts};
+use super::admission::{self, Admission, Occupancy};
 use super::{Client, Error};
 use crate::control::{ControlClient, ControlError, ViewReceiver};
 use crate::crypt::VolumeKey;
@@ -91,8 +91,8 @@ async fn admit(
             // Opening now could supersede the caller's next attempt.
             return Err(Error::Closed);
         }
-        let facts = Facts::gather(&status, volume, name, request.may_borrow);
-        match admission::decide(facts, started.elapsed() >= ADMISSION_WAIT)? {
+        let occupancy = Occupancy::gather(&status, volume, name, request.may_borrow);
+        match admission::decide(occupancy, started.elapsed() >= ADMISSION_WAIT)? {
             Admission::Undecided => {}
             Admission::Claim => {
                 *claimed = Some(volume.id);

@@ -183,7 +183,7 @@ pub struct ControlClient {
 enum Tried<T> {
     Answered(T),
     /// Nothing was executed. Holds the member to try next, if known, and the reason.
-    Elsewhere(Option<String>, String),
+    Redirected(Option<String>, String),
     /// The request may have been executed. Holds the reason, and whether the member responded at all.
     Doubt(String, bool),
     /// Nothing was executed, because one side refused the other's identity.
@@ -322,7 +322,7 @@ impl ControlClient {
                         return Ok(answer);
                     }
                     Err(refusal) => return Err(ControlError::Refused(refusal)),
-                    Ok(Tried::Elsewhere(hint, why)) => {
+                    Ok(Tried::Redirected(hint, why)) => {
                         let hint = hint.filter(|hint| *hint != addr);
                         let redirected = hint.is_some() && redirects < 3;
                         known.routes.named(&route, hint);
@@ -377,7 +377,7 @@ impl ControlClient {
                 let headers = RoutingHeaders { cluster: self.inner.cluster.get().copied(), relayed: route.relayed };
                 InterceptedService::new(channel, headers)
             }
-            Err(why) => return Ok(Tried::Elsewhere(None, why)),
+            Err(why) => return Ok(Tried::Redirected(None, why)),
         };
         let timeout = timeout.min(self.inner.config.try_timeout) + crate::link::congestion_delay();
         match tokio::time::timeout(timeout, ask(channel)).await {
@@ -387,11 +387,11 @@ impl ControlClient {
                 // A denial is not a refusal, because it says nothing about earlier attempts (R2).
                 _ if proto::tls::denial(&status).is_some() => Ok(Tried::Denied(proto::tls::describe(&status))),
                 Some(Refusal::NotLeader { leader }) => {
-                    Ok(Tried::Elsewhere(leader.map(|(_, addr)| addr), "not the leader, and no leader is known".into()))
+                    Ok(Tried::Redirected(leader.map(|(_, addr)| addr), "not the leader, and no leader is known".into()))
                 }
                 // Another cluster's member has taken over the address of one of ours.
                 Some(refusal @ Refusal::OtherCluster { .. }) if self.inner.cluster.get().is_some() => {
-                    Ok(Tried::Elsewhere(None, refusal.to_string()))
+                    Ok(Tried::Redirected(None, refusal.to_string()))
                 }
                 // A leader without a quorum may still have appended the request to its log.
                 Some(refusal @ (Refusal::Unavailable { .. } | Refusal::Rejudge { .. })) => {

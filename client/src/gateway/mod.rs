@@ -45,13 +45,14 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use client_export::table::SessionTable;
+use futures::future::BoxFuture;
 use proto::cluster::{ClusterView, GatewayInfo, Principal, VolumeInfo};
 use proto::id::VolumeId;
 use proto::pb::gateway_server::GatewayServer;
 use proto::pb::gateway_statistics_server::GatewayStatisticsServer;
 use proto::pb::initiators_server::InitiatorsServer;
 use proto::tls::{Enrol, Tls};
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinHandle;
 
 use self::decide::Want;
@@ -68,7 +69,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(25);
 /// Delay between attempts to reach the cluster.
 const RETRY: Duration = Duration::from_millis(500);
 
-struct Owner {
+struct OwnerTask {
     want: watch::Sender<Want>,
     task: JoinHandle<()>,
 }
@@ -111,7 +112,7 @@ impl Shared {
         let mut lease = session.lease.clone();
         lease.warnings = session.export.warnings();
         lease.warnings.extend(self.floating_problems.of(lease.volume));
-        lease.locked = self.keys.why_locked(&session.volume).map(Into::into);
+        lease.locked = self.keys.why_locked(&session.volume);
         lease
     }
     fn pinned(&self) -> MutexGuard<'_, BTreeMap<VolumeId, usize>> {
@@ -144,6 +145,38 @@ pub async fn run_observed<F: Future<Output = ()>>(
     tls: Tls,
     config: GatewayConfig,
     shutdown: impl FnOnce(Observer) -> F,
+) -> Result<(), GatewayError> {
+    let (listening, observer) = oneshot::channel();
+    let (stop, stopping) = oneshot::channel();
+    let mut gateway = run_boxed(tls, config, listening, stopping);
+    let shutdown = async {
+        if let Ok(observer) = observer.await {
+            shutdown(observer).await;
+        }
+    };
+    tokio::select! {
+        ended = &mut gateway => return ended,
+        () = shutdown => drop(stop),
+    }
+    gateway.await
+}
+
+/// The box makes this crate compile the data path. Otherwise each caller compiles it, with the caller's optimisation.
+fn run_boxed(
+    tls: Tls,
+    config: GatewayConfig,
+    listening: oneshot::Sender<Observer>,
+    shutdown: oneshot::Receiver<()>,
+) -> BoxFuture<'static, Result<(), GatewayError>> {
+    Box::pin(serve(tls, config, listening, shutdown))
+}
+
+/// Runs the gateway until the sender of `shutdown` is dropped.
+async fn serve(
+    tls: Tls,
+    config: GatewayConfig,
+    listening: oneshot::Sender<Observer>,
+    shutdown: oneshot::Receiver<()>,
 ) -> Result<(), GatewayError> {
     let principal = Principal::Gateway(config.name.clone());
     if let Some((dir, other)) = tls.dir().zip(tls.identity()).filter(|(_, found)| found.principal != principal) {
@@ -193,7 +226,7 @@ pub async fn run_observed<F: Future<Output = ()>>(
         config,
     });
     let _local = local::listen(&shared);
-    let shutdown = shutdown(Observer(shared.clone()));
+    let _ = listening.send(Observer(shared.clone()));
     let (stop, stopping) = watch::channel(false);
     let stopped = |mut stopping: watch::Receiver<bool>| async move {
         let _ = stopping.wait_for(|stop| *stop).await;
@@ -223,7 +256,7 @@ pub async fn run_observed<F: Future<Output = ()>>(
         () = follow(&shared, portal_addr, listen_addr, &mut owners, &mut fronts) => {}
         () = door::follow_leases(&shared.doors, &shared.leased) => {}
         () = remote::take_calls(&shared.control, &shared.config.name, portal_addr, listen_addr), if shared.config.remote => {}
-        () = shutdown => tracing::info!("closing"),
+        _ = shutdown => tracing::info!("closing"),
     }
     shared.leased.send_replace(BTreeSet::new());
     fronts.close().await;
@@ -298,7 +331,7 @@ async fn follow(
     shared: &Arc<Shared>,
     portal: SocketAddr,
     listen: SocketAddr,
-    owners: &mut BTreeMap<VolumeId, Owner>,
+    owners: &mut BTreeMap<VolumeId, OwnerTask>,
     fronts: &mut partner::Fronts,
 ) {
     register(shared, portal, listen).await;
@@ -333,7 +366,7 @@ fn reconcile(
     shared: &Arc<Shared>,
     view: &ClusterView,
     views: &ViewReceiver,
-    owners: &mut BTreeMap<VolumeId, Owner>,
+    owners: &mut BTreeMap<VolumeId, OwnerTask>,
     first: &mut bool,
 ) -> bool {
     owners.retain(|_, owner| !owner.want.is_closed());
@@ -365,13 +398,13 @@ fn reconcile(
                 // The volume may be wanted again by now.
                 shared.changed.notify_one();
             });
-            Owner { want: sender, task }
+            OwnerTask { want: sender, task }
         });
     }
     !is_current || view.stale || view.gateway(&shared.config.name).is_some()
 }
 
-async fn close(shared: &Arc<Shared>, owners: BTreeMap<VolumeId, Owner>) {
+async fn close(shared: &Arc<Shared>, owners: BTreeMap<VolumeId, OwnerTask>) {
     for owner in owners.values() {
         owner.want.send_replace(Want::Nothing);
     }

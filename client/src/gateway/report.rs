@@ -19,22 +19,6 @@ pub(crate) struct SessionSample<'a> {
     pub locked: Option<Reason>,
 }
 
-impl<'a> From<&Facts<'a>> for SessionSample<'a> {
-    fn from(&Facts { mirrors, lease_until, warnings, locked }: &Facts<'a>) -> Self {
-        let warnings = warnings.iter().cloned().map(Reason::from).collect();
-        Self { mirrors, lease_until, warnings, locked: locked.map(|sentence| sentence.to_owned().into()) }
-    }
-}
-
-/// A [`SessionSample`] whose reasons have no codes.
-pub(crate) struct Facts<'a> {
-    pub mirrors: &'a [MirrorStatus],
-    /// When the lease expires; 0 until the first grant.
-    pub lease_until: u64,
-    pub warnings: &'a [String],
-    pub locked: Option<&'a str>,
-}
-
 /// Reports on the sessions of one gateway, and leaves out what the leader has already. Idle volumes then add next to
 /// nothing to a renewal.
 pub(crate) struct Reporter {
@@ -53,13 +37,13 @@ impl Reporter {
     }
 
     /// The session's report for the next renewal, unless the leader has it.
-    pub(crate) fn report<'a>(
+    pub(crate) fn report(
         &mut self,
         session: (VolumeId, Epoch),
         now: u64,
-        sample: impl Into<SessionSample<'a>>,
+        sample: SessionSample<'_>,
     ) -> Option<SessionReport> {
-        let report = self.build(now, sample.into());
+        let report = self.build(now, sample);
         let is_held = self.held.get(&session) == Some(&report);
         let changed = (!is_held).then(|| SessionReport { sent_unix_ms: self.wall(now), ..report.clone() });
         self.has_omitted |= is_held;

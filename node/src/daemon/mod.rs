@@ -24,6 +24,7 @@ mod server;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::net::{SocketAddr, TcpListener};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -107,7 +108,7 @@ pub async fn run_observed<F: Future<Output = ()> + Send>(
     crate::recovery::staged::apply(&config)?;
     let _lock = lock(&config)?;
     let listeners = Listeners::bind(&config)?;
-    run_locked(config, listeners, start_host, shutdown).await
+    run_boxed(config, listeners, start_host, Box::new(|services| Box::pin(shutdown(services)))).await
 }
 
 /// Like [`run`], on listeners that are already bound.
@@ -123,14 +124,27 @@ pub async fn run_on(
     config.check()?;
     crate::recovery::staged::apply(&config)?;
     let _lock = lock(&config)?;
-    run_locked(config, listeners, start_host, |_| shutdown).await
+    run_boxed(config, listeners, start_host, Box::new(|_| Box::pin(shutdown))).await
 }
 
-async fn run_locked<F: Future<Output = ()> + Send>(
+/// Given the member's services, returns a future that completes when the member should stop.
+type Shutdown<'a> = Box<dyn FnOnce(Services) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>> + Send + 'a>;
+
+/// The box makes this crate compile the daemon once. Otherwise each caller compiles it, with the caller's optimisation.
+fn run_boxed(
     config: NodeConfig,
     listeners: Listeners,
     start_host: Option<StartHost>,
-    shutdown: impl FnOnce(Services) -> F + Send,
+    shutdown: Shutdown<'_>,
+) -> Pin<Box<dyn Future<Output = Result<(), DaemonError>> + Send + '_>> {
+    Box::pin(run_locked(config, listeners, start_host, shutdown))
+}
+
+async fn run_locked(
+    config: NodeConfig,
+    listeners: Listeners,
+    start_host: Option<StartHost>,
+    shutdown: Shutdown<'_>,
 ) -> Result<(), DaemonError> {
     if let Some(tmp) = sandbox::private_tmp_of(&config.dir) {
         return Err(DaemonError::PrivateTmp { dir: config.dir, tmp });
@@ -174,7 +188,7 @@ async fn run_locked<F: Future<Output = ()> + Send>(
     if let Some(tell) = tell {
         let _ = tell.send(Ok(()));
     }
-    tracing::info!(member = %config.name, cluster = %definition.id, addr = %config.control_listen, "runs");
+    tracing::info!(member = %config.name, cluster = %definition.id, addr = %config.control_listen, "member started");
     let work = serve_replicas(&config, &definition, &handle, listeners.data, start_host, &services);
     let work = async {
         match work.await {

@@ -37,7 +37,7 @@ impl ControlClient {
                 match self.try_once(&Route::to(addr.clone()), self.try_timeout(), &mut ask).await {
                     Ok(Tried::Answered(answer)) => return Ok(answer),
                     Err(refusal) => return Err(ControlError::Refused(refusal)),
-                    Ok(Tried::Elsewhere(_, why)) => last = format!("{addr}: {why}"),
+                    Ok(Tried::Redirected(_, why)) => last = format!("{addr}: {why}"),
                     Ok(Tried::Doubt(why, _)) => (in_doubt, last) = (true, format!("{addr}: {why}")),
                     Ok(Tried::Denied(why)) => denial = Some((addr.clone(), why)),
                 }
