@@ -18,7 +18,7 @@ use tokio_stream::{Stream, StreamExt};
 use tonic::{Code, Response, Status, Streaming};
 
 use super::Shared;
-use super::door::Ends;
+use super::link_listener::Ends;
 use crate::clock::now_ms;
 use crate::control::ViewReceiver;
 use crate::forward::{MAX_DATA, Reply, Request};
@@ -88,9 +88,9 @@ impl Forwarding for Service {
         }
         let volume =
             proto::convert::volume_id("volume", &volume).map_err(|bad| Status::invalid_argument(bad.to_string()))?;
-        let mut doors = shared.doors.subscribe();
-        let opened = async { doors.wait_for(|all| all.contains_key(&volume)).await.ok()?.get(&volume).cloned() };
-        let Ok(Some(door)) = timeout(OPENING_TIMEOUT, opened).await else {
+        let mut listeners = shared.link_listeners.subscribe();
+        let opened = async { listeners.wait_for(|all| all.contains_key(&volume)).await.ok()?.get(&volume).cloned() };
+        let Ok(Some(listener)) = timeout(OPENING_TIMEOUT, opened).await else {
             if shared.sessions().contains_key(&volume) {
                 return Err(Status::new(
                     SESSION_OPEN,
@@ -99,18 +99,18 @@ impl Forwarding for Service {
             }
             return Err(Status::unavailable("it does not serve the volume"));
         };
-        let mut views = door.views.clone();
+        let mut views = listener.views.clone();
         let Ok(tag) = timeout(OPENING_TIMEOUT, until_serving_is(true, &mut views, volume, &gateway)).await else {
             return Err(Status::failed_precondition("it has another partner"));
         };
         if gateway == shared.config.name {
             return Err(Status::failed_precondition("it has the caller's own name"));
         }
-        let (requests, replies) = door.link(tag, Some(shared.registry.clone()));
+        let (requests, replies) = listener.link(tag, Some(shared.registry.clone()));
         tokio::spawn(async move {
             let pump = async {
                 while let Ok(Some(message)) = incoming.message().await {
-                    door.partner_heard_ms.store(now_ms(), Ordering::Relaxed);
+                    listener.partner_heard_ms.store(now_ms(), Ordering::Relaxed);
                     match Request::try_from(message) {
                         Ok(request) => _ = requests.send(request),
                         Err(why) => return tracing::warn!(%volume, gateway, why, "invalid message; closing the link"),

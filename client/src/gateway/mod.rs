@@ -4,7 +4,7 @@
 //! - `run` (here): registers the gateway, follows the metadata and keeps one owner task per volume to serve;
 //! - [`decide`]: pure decisions on the cluster's responses;
 //! - `owner`: the successive sessions of one volume: open, serve, close;
-//! - `partner`: the fronts of volumes with two gateways, and take-overs; `door`, `forwarding`: their links;
+//! - `partner`: the fronts of volumes with two gateways, and take-overs; `link_listener`, `forwarding`: their links;
 //! - [`session`]: the control-plane steps of a session, shared with the client library;
 //! - `front_end`: the protocols through which hosts reach the volumes;
 //! - `access`: the volumes' access lists and CHAP secrets;
@@ -21,12 +21,12 @@
 mod access;
 mod config;
 pub mod decide;
-mod door;
 mod floating;
 mod forwarding;
 mod front_end;
 mod keys;
 pub(crate) mod lease;
+mod link_listener;
 pub mod local;
 mod observer;
 mod owner;
@@ -86,7 +86,7 @@ struct Shared {
     threads: threads::Threads,
     /// Open sessions, by volume.
     sessions: Mutex<BTreeMap<VolumeId, owner::OpenSession>>,
-    doors: watch::Sender<door::Doors>,
+    link_listeners: watch::Sender<link_listener::LinkListeners>,
     /// The volumes that this gateway offers to initiators under a valid lease.
     leased: watch::Sender<BTreeSet<VolumeId>>,
     floating_problems: floating::Problems,
@@ -203,8 +203,8 @@ async fn serve(
     let local_policy = remote::prepare(&config)?;
     let listen_addr = if config.remote { listener.local_addr().unwrap_or(listen_addr) } else { listen_addr };
     let threads = threads::Threads::start(config.threads).map_err(GatewayError::Threads)?;
-    let doors = watch::Sender::default();
-    let iscsi = front_end::Iscsi::new(&config, registry.clone(), doors.clone());
+    let link_listeners = watch::Sender::default();
+    let iscsi = front_end::Iscsi::new(&config, registry.clone(), link_listeners.clone());
     let shared = Arc::new(Shared {
         control: ControlClient::new(ControlConfig { tls: tls.clone(), ..ControlConfig::new(config.members.clone()) }),
         access: access::Access::new(config.name.clone(), table, local_policy),
@@ -213,7 +213,7 @@ async fn serve(
         registry,
         threads,
         sessions: Mutex::default(),
-        doors,
+        link_listeners,
         leased: watch::Sender::default(),
         floating_problems: floating::Problems::default(),
         promotions: partner::Promotions::default(),
@@ -254,7 +254,7 @@ async fn serve(
     let (mut owners, mut fronts) = (BTreeMap::new(), partner::Fronts::default());
     tokio::select! {
         () = follow(&shared, portal_addr, listen_addr, &mut owners, &mut fronts) => {}
-        () = door::follow_leases(&shared.doors, &shared.leased) => {}
+        () = link_listener::follow_leases(&shared.link_listeners, &shared.leased) => {}
         () = remote::take_calls(&shared.control, &shared.config.name, portal_addr, listen_addr), if shared.config.remote => {}
         _ = shutdown => tracing::info!("closing"),
     }

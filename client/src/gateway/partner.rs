@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use super::door::Ends;
+use super::link_listener::Ends;
 use super::{Shared, forwarding};
 use crate::clock::now_ms;
 use crate::control::ViewReceiver;
@@ -161,12 +161,12 @@ impl Partner {
     /// Never returns. A link to the other gateway lasts until it ends or this gateway has opened the volume, so that a
     /// closing owner can answer the commands that it has started.
     async fn keep_linked(&self) {
-        let (mut doors, mut last_error) = (self.shared.doors.subscribe(), String::new());
+        let (mut listeners, mut last_error) = (self.shared.link_listeners.subscribe(), String::new());
         loop {
-            let (door, view) = (doors.borrow().get(&self.volume).cloned(), self.views.borrow());
+            let (listener, view) = (listeners.borrow().get(&self.volume).cloned(), self.views.borrow());
             let tag = view.volume(self.volume).and_then(|volume| volume.tag_of(&self.shared.config.name));
-            if let Some((door, tag)) = door.zip(tag) {
-                self.run_link(door.link(tag, None), true).await;
+            if let Some((listener, tag)) = listener.zip(tag) {
+                self.run_link(listener.link(tag, None), true).await;
                 sleep(ROUND_DELAYS[0]).await;
                 continue;
             }
@@ -200,7 +200,7 @@ impl Partner {
             };
             tokio::select! {
                 () = remote => {}
-                _ = doors.wait_for(|doors| doors.contains_key(&self.volume)), if tag.is_some() => {}
+                _ = listeners.wait_for(|listeners| listeners.contains_key(&self.volume)), if tag.is_some() => {}
             }
         }
     }

@@ -14,8 +14,8 @@ use tokio::sync::{mpsc, watch};
 use super::{FrontEnd, Offer, Server, Start};
 use crate::control::ViewReceiver;
 use crate::gateway::GatewayConfig;
-use crate::gateway::door::{Doors, LinkListener};
 use crate::gateway::keys::Keys;
+use crate::gateway::link_listener::{LinkListener, LinkListeners};
 use crate::iscsi::route::Route;
 use crate::iscsi::server::{LoggedIn, PendingTargets, Registry};
 use crate::iscsi::target::{SessionStatus, Target};
@@ -25,11 +25,15 @@ pub(in crate::gateway) struct Iscsi {
     gateway: String,
     is_remote: bool,
     registry: Registry,
-    listeners: watch::Sender<Doors>,
+    listeners: watch::Sender<LinkListeners>,
 }
 
 impl Iscsi {
-    pub(in crate::gateway) fn new(config: &GatewayConfig, registry: Registry, listeners: watch::Sender<Doors>) -> Self {
+    pub(in crate::gateway) fn new(
+        config: &GatewayConfig,
+        registry: Registry,
+        listeners: watch::Sender<LinkListeners>,
+    ) -> Self {
         Self { gateway: config.name.clone(), is_remote: config.remote, registry, listeners }
     }
 }
@@ -91,7 +95,7 @@ struct IscsiOffer {
     iqn: String,
     registry: Registry,
     logins: mpsc::UnboundedSender<LoggedIn>,
-    listeners: watch::Sender<Doors>,
+    listeners: watch::Sender<LinkListeners>,
     listener: LinkListener,
 }
 

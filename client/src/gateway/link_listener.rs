@@ -24,7 +24,7 @@ const UNLINKED_MS: u64 = 5_000;
 const GRANT_POLL_MS: u64 = 25;
 
 /// The volumes that this gateway owns and offers to initiators.
-pub(super) type Doors = BTreeMap<VolumeId, LinkListener>;
+pub(super) type LinkListeners = BTreeMap<VolumeId, LinkListener>;
 
 /// The front's end of a link.
 pub(super) type Ends = (mpsc::UnboundedSender<Request>, mpsc::UnboundedReceiver<Reply>);
@@ -130,7 +130,10 @@ fn configure(target: &Target, volume: &VolumeInfo) {
 }
 
 /// Keeps `leased` equal to the volumes that are offered under a valid lease. Never returns.
-pub(super) async fn follow_leases(listeners: &watch::Sender<Doors>, leased: &watch::Sender<BTreeSet<VolumeId>>) {
+pub(super) async fn follow_leases(
+    listeners: &watch::Sender<LinkListeners>,
+    leased: &watch::Sender<BTreeSet<VolumeId>>,
+) {
     let mut listeners = listeners.subscribe();
     loop {
         let left_ms = |listener: &LinkListener| listener.lease_until.load(Ordering::Acquire).saturating_sub(now_ms());
