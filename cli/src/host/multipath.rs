@@ -74,8 +74,8 @@ impl Multipath {
 
 /// A note that dm-multipath is to take over a volume at its next login.
 ///
-/// It cannot be told while the volume is in use as a plain disk: at the disk's next udev event, it would declare the disk a
-/// path, and systemd would unmount it.
+/// Its WWID cannot be added while the volume is in use as a plain disk. At the disk's next udev event, multipath would
+/// declare the disk a path, and systemd would unmount it.
 pub struct Deferred(PathBuf);
 
 impl Deferred {

@@ -621,7 +621,7 @@ impl ReplicaCore {
         }
     }
 
-    /// Wakes what waited for a sync of the metadata pass.
+    /// Wakes the requests that await a sync of the metadata pass.
     fn pass_synced(&mut self, out: &mut Vec<Output>) {
         let synced = self.dirty.synced();
         synced.initialised.into_iter().for_each(|page| self.map.initialised(page));

@@ -1,4 +1,4 @@
-//! The gateway's side: how `client/src/mirror` handles each input, in the same order as the code.
+//! The gateway's side: how `client::mirror` handles each input, in the same order as the code.
 
 use crate::config::{Config, Mutant};
 use crate::state::*;
