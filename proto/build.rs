@@ -11,6 +11,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .bytes(".md99.v1.RaftBatch")
         .bytes(".md99.v1.LinkCommand")
         .bytes(".md99.v1.LinkAnswer")
+        // Released with these traits, which prost does not derive for a message that has a list of messages.
+        .message_attribute(".md99.v1.Pool", "#[derive(Eq, Hash)]")
+        .message_attribute(".md99.v1.PoolDetail", "#[derive(Eq, Hash)]")
         .compile_fds(descriptors)?;
     Ok(())
 }

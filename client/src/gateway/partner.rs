@@ -249,7 +249,7 @@ impl Partner {
         let (control, owner) = (&self.shared.control, volume.export.as_deref().unwrap_or_default());
         let replicas = || volume.mirrors.iter().flat_map(|mirror| &mirror.replicas);
         let nodes = view.members.iter().filter(|member| replicas().any(|replica| replica.node == member.id));
-        let mut asked: FuturesUnordered<_> = nodes.map(|node| control.observe(node, volume.id, owner)).collect();
+        let mut asked: FuturesUnordered<_> = nodes.map(|node| control.observe(node, volume, owner)).collect();
         let (count, mut observations) = (asked.len(), Vec::<Observation>::new());
         // The leader may have been lost with the owner. An empty renewal finds that out before the take-over needs it.
         let (searching, gateway) = (control.clone(), self.shared.config.name.clone());

@@ -1,6 +1,7 @@
 //! Requests to the `Partners` service.
 
-use proto::cluster::Member;
+use proto::cluster::{Member, VolumeInfo};
+use proto::id::ReplicaId;
 use proto::pb::partners_client::PartnersClient;
 
 use super::*;
@@ -41,21 +42,40 @@ impl ControlClient {
     /// # Errors
     /// Why the node did not answer.
     pub async fn last_heard(&self, addr: &str, volume: VolumeId, gateway: &str) -> Result<Option<u64>, String> {
-        Ok(self.ask_last_heard(addr, volume, gateway).await?.silent_ms)
+        Ok(self.ask_last_heard(addr, volume, gateway, &[]).await?.silent_ms)
     }
 
     /// Like [`Self::last_heard`], with the node's intact replicas.
-    pub(crate) async fn observe(&self, node: &Member, volume: VolumeId, gateway: &str) -> Result<Observation, String> {
-        let reply = self.ask_last_heard(&node.control_addr, volume, gateway).await?;
-        let intact = reply.intact.iter().map(|id| proto::convert::replica_id("intact", id));
-        let intact = intact.collect::<Result<_, _>>().map_err(|bad| bad.to_string())?;
-        Ok(Observation { node: node.id, silent_ms: reply.silent_ms, intact: reply.reports_intact.then_some(intact) })
+    pub(crate) async fn observe(
+        &self,
+        node: &Member,
+        volume: &VolumeInfo,
+        gateway: &str,
+    ) -> Result<Observation, String> {
+        let replicas = volume.mirrors.iter().flat_map(|mirror| &mirror.replicas);
+        let replicas: Vec<ReplicaId> = replicas.filter(|it| it.node == node.id).map(|it| it.id).collect();
+        let (mut silent_ms, mut intact) = (None, Vec::new());
+        for asked in replicas.chunks(u64::BITS as usize) {
+            let reply = self.ask_last_heard(&node.control_addr, volume.id, gateway, asked).await?;
+            silent_ms = reply.silent_ms;
+            let Some(bits) = reply.intact else { return Ok(Observation { node: node.id, silent_ms, intact: None }) };
+            intact.extend(asked.iter().enumerate().filter(|(bit, _)| bits & (1 << bit) != 0).map(|(_, id)| *id));
+        }
+        Ok(Observation { node: node.id, silent_ms, intact: Some(intact) })
     }
 
-    async fn ask_last_heard(&self, addr: &str, volume: VolumeId, gateway: &str) -> Result<pb::LastHeardReply, String> {
+    async fn ask_last_heard(
+        &self,
+        addr: &str,
+        volume: VolumeId,
+        gateway: &str,
+        replicas: &[ReplicaId],
+    ) -> Result<pb::LastHeardReply, String> {
         let headers = RoutingHeaders { cluster: self.inner.cluster.get().copied(), relayed: false };
         let mut node = PartnersClient::new(InterceptedService::new(self.channel(addr)?, headers));
-        let reply = node.last_heard(pb::LastHeardRequest { volume: volume.into(), gateway: gateway.into() }).await;
+        let replicas = replicas.iter().map(|id| (*id).into()).collect();
+        let reply =
+            node.last_heard(pb::LastHeardRequest { volume: volume.into(), gateway: gateway.into(), replicas }).await;
         reply.map(tonic::Response::into_inner).map_err(|status| transport_error(&status))
     }
 }

@@ -23,10 +23,11 @@ impl Partners for Services {
     async fn last_heard(&self, rpc: Rpc<pb::LastHeardRequest>) -> Answer<pb::LastHeardReply> {
         let message = rpc.into_inner();
         let volume = convert::volume_id("volume", &message.volume).map_err(bad)?;
-        Ok(Response::new(pb::LastHeardReply {
-            silent_ms: presence::silent_ms(volume, &message.gateway),
-            intact: presence::intact_replicas(volume).into_iter().map(Into::into).collect(),
-            reports_intact: true,
-        }))
+        let (known, mut intact) = (presence::intact_replicas(volume), 0);
+        for (bit, id) in (0..u64::BITS).zip(&message.replicas) {
+            intact |= u64::from(known.contains(&convert::replica_id("replicas", id).map_err(bad)?)) << bit;
+        }
+        let silent_ms = presence::silent_ms(volume, &message.gateway);
+        Ok(Response::new(pb::LastHeardReply { silent_ms, intact: Some(intact) }))
     }
 }
