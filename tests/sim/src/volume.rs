@@ -273,7 +273,11 @@ impl World {
         let is_latest = self.committed.volumes.get(&volume).is_some_and(|info| info.session.epoch == epoch);
         let session = self.gateways[gateway].session(volume).filter(|session| is_latest && session.epoch == epoch);
         let mut mirrors = session.into_iter().flat_map(|session| session.core.mirrors()).enumerate();
-        mirrors.any(|(index, mirror)| mirror.has_unflushed_writes() && self.all_lost_caches(volume, index))
+        // The last member has every acknowledged write durably (R2, R9), although the buffer may not be trimmed yet.
+        let is_volatile = |index: usize| self.committed.volumes[&volume].mirrors[index].in_sync.members.len() > 1;
+        mirrors.any(|(index, mirror)| {
+            mirror.has_unflushed_writes() && is_volatile(index) && self.all_lost_caches(volume, index)
+        })
     }
 
     /// The epoch of the last session that retained a replica, as stored on its disk.
