@@ -183,7 +183,11 @@ impl InSyncSet {
 
     /// Removes the evicted members: flushes the survivors, then proposes them as the set.
     fn shrink(&mut self, step: &mut Step, replicas: &mut Replicas, flusher: &mut Flusher, live: Mask, needed: Mask) {
+        let is_rebuilt = |slot: usize| replicas.attach(slot).info().rebuilt;
         match self.change {
+            // A recreated replica counts as empty until it has stored a set that includes it. As the last member, it
+            // would leave the next take-over without a usable replica.
+            Some(Change::Storing { pending }) if (pending & live).iter().any(is_rebuilt) => {}
             Some(Change::Flushing { survivors, flush }) if survivors == live => {
                 if replicas.have_flushed(flush, live) || mutant::is(Mutant::RemovedUnflushed) {
                     self.propose(step, replicas, live, self.awaited | needed);

@@ -1022,6 +1022,30 @@ fn a_replica_that_has_lost_its_files_is_filled_again() {
 }
 
 #[test]
+fn a_rebuilt_replica_does_not_become_the_last_member_before_it_has_stored_the_set() {
+    for seed in 1..=4 {
+        let ran = run_scenario(Setup { nodes: 2, witnesses: 3, replicas: 2, ..Setup::quiet(seed) }, |w| {
+            w.open();
+            fill(w, 256);
+            w.kill_node(1, true);
+            for replica in w.replicas_of(1) {
+                w.lose_files(replica);
+            }
+            w.until("b is evicted", |w| w.in_sync() == [0]);
+            start(w, 1);
+            w.until("b has joined", |w| w.in_sync() == [0, 1]);
+            // The gateway loses A before it learns of the commit, and B fails to store the set.
+            w.cut(GATEWAY, A);
+            w.reset_link(0, 0);
+            (w.nodes[1].faults.slow, w.nodes[1].faults.fail_sync) = (100, true);
+            w.run_for(5 * SECOND);
+            assert_eq!(w.in_sync(), [0, 1], "a is evicted too early");
+        });
+        assert_eq!(ran.unwrap_or_else(|failure| panic!("{failure}")).counters.recovers, 0);
+    }
+}
+
+#[test]
 fn page_cache_contents_from_a_failed_sync_are_not_trusted_after_a_kill() {
     for seed in 1..=10 {
         scenario_of(seed, |w| {
