@@ -1,4 +1,4 @@
-//! Upgrades: the data that earlier versions stored, and a rolling upgrade from md99 0.1.0 (commit a64ec05) under load.
+//! Upgrades: the data that earlier versions stored, and a rolling upgrade from a release under load.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -54,7 +54,9 @@ pub fn unpack_fixture(version: &str) -> TestCluster {
         for (old, new) in FIXTURE_PORTS.zip(first_port..) {
             text = text.replace(&format!(":{old}\""), &format!(":{new}\""));
         }
-        std::fs::write(path, text).unwrap();
+        // The metrics' ports were chosen at random, so another test may have them.
+        let lines = text.split_inclusive('\n').filter(|line| !line.starts_with("metrics"));
+        std::fs::write(path, lines.collect::<String>()).unwrap();
     }
     configure_members(&cluster);
     cluster
@@ -137,6 +139,16 @@ async fn a_crashed_cluster_of_0_3_0_keeps_every_byte_and_its_settings() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_crashed_cluster_of_0_4_0_keeps_every_byte_and_its_unfinished_import() {
+    let cluster = unpack_fixture("0.4.0");
+    cluster.dev_up(&[]);
+    cluster.ok(&["export-volume", "archive"]);
+    check_every_byte(&cluster, 0).await;
+    assert_eq!(status(&cluster)["feature_level"], 4);
+    cluster.wait_status_says("unfinished import");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn writes_that_are_only_in_the_logs_of_layout_5_are_read_offline_and_replayed() {
     let cluster = unpack_fixture("layout-5");
     let mut expected = vec![1; MIB];
@@ -183,7 +195,7 @@ fn a_new_cluster_starts_at_the_highest_level() {
     wait_for("the level to rise", || level().filter(|status| status["feature_level"] == FeatureLevel::SUPPORTED.0));
 }
 
-/// The `cluster` binary of 0.1.0, pointed at the cluster under test.
+/// The `cluster` binary of a release, pointed at the cluster under test.
 struct Old<'a> {
     binary: PathBuf,
     cluster: &'a TestCluster,
@@ -229,7 +241,7 @@ async fn start_load(cluster: &TestCluster, volume: &str) -> Load {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-#[ignore = "needs MD99_OLD_BINARY, a `cluster` built from a64ec05"]
+#[ignore = "needs MD99_OLD_BINARY, a `cluster` built from a release"]
 async fn a_rolling_upgrade_under_load_loses_nothing() {
     let cluster = TestCluster::empty();
     let old =
@@ -238,8 +250,13 @@ async fn a_rolling_upgrade_under_load_loses_nothing() {
     let roll_back = |part: &str| old.dev(&["start", part]);
     old.dev(&["up", "--pools", "2", "--base-port", "0", "--portal", "127.0.0.1:0"]);
     old.ok(&["create-volume", "tank", "--size", "32MiB", "--stripes", "2"]);
+    let (software, level) = match old.ok(&["--version"]).trim() {
+        "cluster 0.1.0" => ("0.1.0 (level 1)", 1),
+        "cluster 0.3.0" => ("0.3.0 (level 3)", 3),
+        other => panic!("{other} is no release"),
+    };
     let load = start_load(&cluster, "tank").await;
-    assert!(cluster.fails(&["finish-upgrade"], 1).contains("node-1 runs 0.1.0 (level 1)"));
+    assert!(cluster.fails(&["finish-upgrade"], 1).contains(&format!("node-1 runs {software}")));
 
     replace(&cluster, &load, "node-1", upgrade).await;
     assert_eq!(status(&cluster)["mixed_versions"], true, "even though the leader is old");
@@ -247,7 +264,7 @@ async fn a_rolling_upgrade_under_load_loses_nothing() {
     for part in ["gateway-1", "node-2", "node-3", "witness-1", "witness-2"] {
         replace(&cluster, &load, part, upgrade).await;
     }
-    assert_eq!(status(&cluster)["feature_level"], 1);
+    assert_eq!(status(&cluster)["feature_level"], level);
 
     // The old command line drives new daemons, and an old node opens a replica that a new node created.
     old.ok(&["create-volume", "between", "--size", "8MiB", "--stripes", "1"]);
@@ -258,7 +275,7 @@ async fn a_rolling_upgrade_under_load_loses_nothing() {
     cluster.wait_in_sync("between");
     old.ok(&["verify-volume", "between"]);
     let refusal = cluster.fails(&["finish-upgrade"], 1);
-    assert!(refusal.contains("node-2 runs 0.1.0 (level 1)") && !refusal.contains("node-1 runs"), "{refusal}");
+    assert!(refusal.contains(&format!("node-2 runs {software}")) && !refusal.contains("node-1 runs"), "{refusal}");
     replace(&cluster, &load, "node-2", upgrade).await;
 
     // An old gateway does not block the upgrade, and serves volumes that are created after it.
