@@ -15,6 +15,7 @@ use client::iscsi::session::{PING_AFTER, PING_TIMEOUT, WINDOW};
 use client::iscsi::target::{MAX_SESSIONS, Target};
 use client::iscsi::{PORTAL_GROUP_TAG, iqn};
 use client::scsi::status;
+use futures::FutureExt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
@@ -291,7 +292,7 @@ fn abort_drops_unlocked_requests_and_awaits_locked_ones() {
             pong = session.ping(Bytes::new()) => drop(pong.unwrap()),
         }
         session.ping(Bytes::new()).await.unwrap();
-        assert!(futures::poll!(&mut abort).is_pending());
+        assert!((&mut abort).now_or_never().is_none());
         fixture.memory.hold(Hold::None);
         assert_eq!(abort.await.unwrap(), 0);
         assert!(matches!(awaited.response().await, Err(Error::Aborted)));
@@ -539,13 +540,13 @@ fn a_reset_waits_for_the_commands_of_a_session_that_is_just_ending() {
         };
         let reset = other.manage(Function::LunReset, 0);
         tokio::pin!(reset);
-        assert!(futures::poll!(&mut reset).is_pending());
+        assert!((&mut reset).now_or_never().is_none());
         log_in(1);
         let mut again = Box::pin(fixture.target.clone().serve(logins.recv().await.unwrap()));
         tokio::time::sleep(Duration::from_millis(50)).await;
         // The old session gets both the end event and the reset before it is polled.
-        assert!(futures::poll!(&mut again).is_pending());
-        assert!(futures::poll!(&mut served).is_pending());
+        assert!((&mut again).now_or_never().is_none());
+        assert!((&mut served).now_or_never().is_none());
         tokio::select! {
             biased;
             answer = &mut reset => panic!("answered {answer:?} before the old session's write had ended"),
