@@ -26,7 +26,7 @@ use crate::lvm::Target;
 ///     [[pools]]
 ///     name = "pool-1"
 ///     path = "/srv/md99/pool-1"
-///     capacity = "100G"                   # default: the file system's size
+///     capacity = "100G"                   # default: an equal share of the file system
 ///
 ///     [[pools]]
 ///     name = "disks"

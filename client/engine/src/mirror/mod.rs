@@ -1,7 +1,7 @@
 //! A mirror: up to five replicas that hold the same bytes, and the rules that keep them equal.
 //!
 //! [`Mirror`] is a state machine without I/O: [`Mirror::step`] takes the time and an [`Input`], and appends
-//! [`Output`]s for its driver. Rules R1 to R12 are stated in `docs/design/replication.md`; take-over and replay are
+//! [`Output`]s for its driver. Rules R1 to R13 are stated in `docs/design/replication.md`; take-over and replay are
 //! described in `docs/design/recovery.md`.
 //!
 //! `Mirror` (in `coordinator`) owns the parts below and routes events between them. Each part keeps its state private
