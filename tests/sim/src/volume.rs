@@ -3,11 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use client::mirror::Standing;
+use client::mirror::{MirrorStatus, Standing};
 use client::volume::Stripe;
 use node::replica::ReplicaCore;
 use node::replica::superblock::Superblock;
-use proto::cluster::{VolumeInfo, VolumeState};
+use proto::cluster::{ReasonCode, VolumeInfo, VolumeState};
 use proto::id::{Epoch, MirrorId, RegionIndex, ReplicaId, VolumeId};
 use proto::limits::{BLOCK_SIZE, REGION_BLOCKS};
 
@@ -276,8 +276,17 @@ impl World {
         // The last member has every acknowledged write durably (R2, R9), although the buffer may not be trimmed yet.
         let is_volatile = |index: usize| self.committed.volumes[&volume].mirrors[index].in_sync.members.len() > 1;
         mirrors.any(|(index, mirror)| {
-            mirror.has_unflushed_writes() && is_volatile(index) && self.all_lost_caches(volume, index)
+            let is_at_risk = mirror.has_unflushed_writes() && is_volatile(index) && self.all_lost_caches(volume, index);
+            is_at_risk && !self.has_live_member(&mirror.status(), epoch)
         })
+    }
+
+    /// Whether a member has stayed attached since the session's take-over or replay. It then has every write of the
+    /// session, whatever it lost before.
+    fn has_live_member(&self, status: &MirrorStatus, epoch: Epoch) -> bool {
+        let members = status.replicas.iter().filter(|replica| replica.standing == Standing::InSync);
+        let mut attaches = members.filter_map(|it| self.replicas.by_id(&it.replica)?.core.as_ref()?.current_attach());
+        status.wait_code != Some(ReasonCode::Replaying) && attaches.any(|attach| attach.epoch == epoch)
     }
 
     /// The epoch of the last session that retained a replica, as stored on its disk.
