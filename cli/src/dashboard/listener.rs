@@ -17,6 +17,7 @@ use tokio::net::TcpListener;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, Sleep};
 use tokio_rustls::TlsAcceptor;
+use zeroize::Zeroizing;
 
 use crate::failure::{Failure, Outcome};
 
@@ -35,11 +36,15 @@ impl Certificate {
     pub fn load(chain_path: &Path, key_path: &Path) -> Outcome<Self> {
         let unreadable =
             |error: &dyn std::fmt::Display| Failure::path(chain_path, "cannot read a PEM certificate", error);
+        let pem = proto::file::read(chain_path).map_err(|error| unreadable(&error))?;
         let chain: Vec<_> =
-            CertificateDer::pem_file_iter(chain_path).and_then(Iterator::collect).map_err(|it| unreadable(&it))?;
+            CertificateDer::pem_slice_iter(&pem).collect::<Result<_, _>>().map_err(|it| unreadable(&it))?;
         let leaf = chain.first().cloned().ok_or_else(|| unreadable(&"the file contains none"))?;
-        let key = PrivateKeyDer::from_pem_file(key_path)
-            .map_err(|error| Failure::path(key_path, "cannot read an unencrypted PEM private key", error))?;
+        let no_key = |error: &dyn std::fmt::Display| {
+            Failure::path(key_path, "cannot read an unencrypted PEM private key", error)
+        };
+        let pem = Zeroizing::new(proto::file::read(key_path).map_err(|error| no_key(&error))?);
+        let key = PrivateKeyDer::from_pem_slice(&pem).map_err(|error| no_key(&error))?;
         let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
             .with_safe_default_protocol_versions()
             .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
