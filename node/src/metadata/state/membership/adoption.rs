@@ -139,7 +139,7 @@ mod tests {
 
         run(machine, adopt(2, "k", "node-2", "new:1")).unwrap();
         assert_eq!(machine.view(false), adopted, "a repetition changes nothing");
-        assert!(run(machine, adopt(2, "other key", "node-2", "new:1")).unwrap_err().contains("used up"));
+        assert!(run(machine, adopt(2, "other-key", "node-2", "new:1")).unwrap_err().contains("used up"));
     }
 
     #[test]
