@@ -15,12 +15,12 @@ use anyhow::{Context, Result, bail, ensure};
 
 /// The host's address.
 pub const HOST: &str = "10.99.0.1";
-/// Memory of a machine in MiB, of which the initramfs takes 30.
-const MEMORY: u32 = 256;
+/// Memory of a machine in MiB. The initramfs may fill only half of what is free, and has about 60 with an unoptimised program.
+const MEMORY: u32 = 384;
 /// Size of a machine's disk in bytes; xfs needs at least 300 MiB.
 const DISK: u64 = 1 << 30;
 /// Memory in MiB of a machine that also runs the LVM tools.
-const LVM_MEMORY: u32 = 384;
+const LVM_MEMORY: u32 = 512;
 /// Size of each of the two physical volumes.
 const LVM_DISK_BYTES: usize = 128 << 20;
 
