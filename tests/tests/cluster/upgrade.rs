@@ -250,9 +250,9 @@ async fn a_rolling_upgrade_under_load_loses_nothing() {
     let roll_back = |part: &str| old.dev(&["start", part]);
     old.dev(&["up", "--pools", "2", "--base-port", "0", "--portal", "127.0.0.1:0"]);
     old.ok(&["create-volume", "tank", "--size", "32MiB", "--stripes", "2"]);
-    let (software, level) = match old.ok(&["--version"]).trim() {
-        "cluster 0.1.0" => ("0.1.0 (level 1)", 1),
-        "cluster 0.3.0" => ("0.3.0 (level 3)", 3),
+    let (software, level, too_new) = match old.ok(&["--version"]).trim() {
+        "cluster 0.1.0" => ("0.1.0 (level 1)", 1, "a newer one wrote it"),
+        "cluster 0.3.0" => ("0.3.0 (level 3)", 3, "this program supports 1 to 3"),
         other => panic!("{other} is no release"),
     };
     let load = start_load(&cluster, "tank").await;
@@ -290,7 +290,7 @@ async fn a_rolling_upgrade_under_load_loses_nothing() {
     // An old member now stops by itself.
     cluster.terminate("node-3");
     let said = fails(old.command(&["node", "--config", path(&cluster.home("node-3").join("node.toml"))]), 1);
-    assert!(said.contains("a newer one wrote it"), "{said}");
+    assert!(said.contains(too_new), "{said}");
     cluster.start("node-3");
     replace(&cluster, &load, "gateway-1", upgrade).await;
 
