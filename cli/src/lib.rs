@@ -181,7 +181,8 @@ pub fn main() -> ExitCode {
     let daemon = matches!(cli.command, Command::Node(_) | Command::Gateway(_));
     let outcome = log::init(cli.log.as_deref(), cli.log_format, daemon).and_then(|()| {
         if matches!(cli.command, Command::Gateway(_)) {
-            daemon::become_io_flusher();
+            // Threads inherit the flag. The gateway reports a failure once it has accepted its configuration.
+            let _ = rustix::process::configure_io_flusher_behavior(true);
         }
         log::start_writer()?;
         let mut runtime = tokio::runtime::Builder::new_multi_thread();

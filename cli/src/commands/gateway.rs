@@ -8,7 +8,7 @@ use proto::tls::Tls;
 use serde_json::json;
 
 use crate::config::Cluster;
-use crate::daemon::{DaemonArgs, StopSignals, end_on_panic, open_many_files, read_config};
+use crate::daemon::{DaemonArgs, StopSignals, become_io_flusher, end_on_panic, open_many_files, read_config};
 use crate::failure::{Failure, Outcome};
 use crate::metrics::{self, Source};
 use crate::{render, status};
@@ -47,6 +47,7 @@ pub async fn daemon(config: Option<&Path>, args: DaemonArgs) -> Outcome {
     let stop = StopSignals::catch()?;
     end_on_panic();
     open_many_files();
+    become_io_flusher();
     let run = async {
         let listen = config.metrics_addr()?;
         let shutdown = |observer| metrics::serve_until(listen, Source::Gateway(observer), stop.ready_until_stopped());

@@ -107,9 +107,8 @@ fn a_huge_or_endless_file_is_refused_wherever_a_small_one_is_expected() {
             command.env("MD99_CONFIG", cluster.home("cluster.toml")).stdin(std::process::Stdio::null());
             let refused = output(command);
             let said = stderr(&refused);
-            let has_cause = said.split_once("error: ").is_some_and(|(_, cause)| !cause.contains("memory"));
-            let is_refused = matches!(refused.status.code(), Some(1 | 2)) && has_cause;
-            assert!(is_refused && said.len() < 1000, "{words} with {file}: {said:.1000}");
+            let is_refused = matches!(refused.status.code(), Some(1 | 2)) && said.contains("error: ");
+            assert!(is_refused && !said.contains("memory") && said.len() < 1000, "{words} with {file}: {said:.1000}");
         }
     }
 }
