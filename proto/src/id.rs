@@ -89,6 +89,11 @@ uuid_id!(
     ReplicaId
 );
 number_id!(
+    /// The number that a write carries, which decides the snapshots that contain it. A layer is named by its highest one.
+    Generation,
+    u32
+);
+number_id!(
     /// A member of the raft group, storage node or witness; from 1.
     NodeId, u64
 );

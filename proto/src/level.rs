@@ -51,6 +51,8 @@ impl FeatureLevel {
     pub const REASON_CODES: Self = Self(4);
     /// A join token records when it was created.
     pub const DATED_TOKENS: Self = Self(4);
+    /// Snapshots, clones and replica layout 6.
+    pub const SNAPSHOTS: Self = Self(4);
     /// The highest level that this build supports.
     pub const SUPPORTED: Self = Self(4);
 

@@ -1,6 +1,8 @@
 //! What md99's processes share: identifiers, limits, the replica protocol's frames and the gRPC services. Only
 //! `file`, `host_check`, [`runtime`] and [`tls`] touch the operating system.
 
+#[doc(hidden)]
+pub mod catalogue;
 pub mod cluster;
 pub mod convert;
 #[doc(hidden)]

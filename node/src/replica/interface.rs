@@ -84,6 +84,11 @@ pub enum FileKind {
     Meta,
     /// The write log, in layout 5 only. See [`super::log_record`].
     Log,
+    /// The two copies of the catalogue, each of [`CATALOGUE_COPY_BYTES`](super::history::CATALOGUE_COPY_BYTES). They lie in the
+    /// container, so any sync of this file syncs the container.
+    Catalogue,
+    /// The snapshot area: a file or logical volume of its own, which exists after a [`DiskIo::Provide`].
+    Area,
 }
 
 impl fmt::Display for FileKind {
@@ -92,6 +97,8 @@ impl fmt::Display for FileKind {
             Self::Data => "data file",
             Self::Meta => "meta file",
             Self::Log => "write log",
+            Self::Catalogue => "catalogue",
+            Self::Area => "snapshot area",
         })
     }
 }
@@ -113,6 +120,13 @@ pub enum DiskIo {
     Sync { file: FileKind, map: bool },
     /// Writes to the write log. These bytes, and no others, are durable when the operation completes.
     Commit { offset: u64, bytes: Bytes },
+    /// Makes a range of the snapshot area writable without a lack of space, and creates or extends the area if necessary. Its
+    /// existence and its length are durable afterwards. The range may hold anything, and the rest of the area is unchanged.
+    Provide { offset: u64, len: u64 },
+    /// Returns a range of the snapshot area to the pool, where the pool allows that. The range may hold anything afterwards.
+    Release { offset: u64, len: u64 },
+    /// Deletes the snapshot area, if there is one. No other operation on it is in flight.
+    RemoveArea,
 }
 
 /// The result of a successful disk operation.
@@ -131,6 +145,9 @@ pub enum DiskError {
     NoSpace,
     #[error("I/O error")]
     Io,
+    /// The snapshot area is known not to exist, or a read reaches past its end.
+    #[error("the snapshot area is missing or truncated")]
+    Missing,
 }
 
 /// Why a copy message failed.
@@ -226,6 +243,8 @@ pub struct OpenReport {
     pub journal_blocks: u64,
     /// Acknowledged records of the write log were corrupted, so the replica needs a full resync.
     pub lost_log_records: bool,
+    /// The catalogue or the snapshot area is missing, outdated or corrupted, so the replica needs a full resync.
+    pub lost_history: bool,
 }
 
 /// Why a replica could not be opened.
@@ -259,6 +278,8 @@ pub enum FaultReason {
     Growth,
     #[error("a write in the log could not be written in place: {0}")]
     NotApplied(DiskError),
+    #[error("a page of the snapshot index is unreadable")]
+    Index,
 }
 
 /// Why an attach ended.

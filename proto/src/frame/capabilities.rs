@@ -23,8 +23,11 @@ impl Capabilities {
     pub const RELAY: u64 = 1 << 1;
     /// The node answers [`Request::Lane`](super::Request::Lane).
     pub const LANES: u64 = 1 << 2;
+    /// The node stores catalogues, takes generations in requests, and serves snapshot readers.
+    pub const LAYERS: u64 = 1 << 3;
     /// The offer of this build.
-    pub const OURS: Self = Self { level: FeatureLevel::SUPPORTED, bits: Self::ALLOCATION | Self::RELAY | Self::LANES };
+    pub const OURS: Self =
+        Self { level: FeatureLevel::SUPPORTED, bits: Self::ALLOCATION | Self::RELAY | Self::LANES | Self::LAYERS };
 
     /// What this build has in common with the sender of this `Hello` request or successful `Hello` reply.
     pub fn negotiate(hello: &Header) -> Self {

@@ -35,8 +35,8 @@ pub use capabilities::Capabilities;
 pub use header::{FLAG_FUA, HEADER_LEN, Header, REPLY_BIT};
 pub use outgoing::Outgoing;
 pub use reader::FrameReader;
-pub use reply::{AttachInfo, BlockHash, Code, KnownSum, RegionWindow, Reply, WhatNext};
-pub use request::{CleanEntry, CopyTarget, Kind, PeerRole, RelayTarget, Request, SetView};
+pub use reply::{AttachInfo, BlockHash, Code, KnownSum, RegionWindow, Reply, Room, WhatNext};
+pub use request::{CleanEntry, CopyTarget, Kind, PeerRole, ReaderQuery, RelayTarget, Request, SetView};
 
 /// Why received bytes are not a valid frame. The receiver closes the connection.
 #[derive(Debug, thiserror::Error, PartialEq, Eq, Clone)]

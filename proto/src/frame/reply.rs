@@ -3,9 +3,9 @@
 use bytes::{BufMut, Bytes};
 
 use super::body::{BodyReader, assemble};
-use super::request::{put_set, put_sums, read_set};
+use super::request::{put_set, put_sums, read_mask, read_set};
 use super::{Capabilities, Encoded, FrameError, Header, Kind, SetView};
-use crate::id::{AttachId, AttachNo, BlockIndex, Epoch, Incarnation, RegionIndex};
+use crate::id::{AttachId, AttachNo, BlockIndex, Epoch, Generation, Incarnation, RegionIndex};
 use crate::limits::{BLOCK_SIZE, MAX_ALLOCATION_RUNS, REGION_BLOCKS};
 
 /// The result code of a request.
@@ -161,6 +161,8 @@ pub struct BlockHash {
     pub allocated: bool,
     /// The block's stored checksum.
     pub sum: KnownSum,
+    /// The layer does not decide what the block reads as (S6). Never set in the root of a volume without an origin.
+    pub absent: bool,
 }
 
 /// What a replica knows about a block's checksum.
@@ -173,6 +175,19 @@ pub enum KnownSum {
     /// The checksum of the last write, whether or not the data is readable.
     Is(u32),
 }
+
+/// Whether a replica can take writes outside its root layer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Room {
+    Enough,
+    /// Its snapshot area could not be created.
+    NoSpace,
+    /// It has layout 3.
+    OldLayout,
+}
+
+/// In a reply to a read: the body ends with the mask of absent blocks.
+const FLAG_PARTIAL: u16 = 2;
 
 /// A request's result or error.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -205,6 +220,26 @@ pub enum Reply {
         block: BlockIndex,
         runs: Vec<u32>,
     },
+    /// A read of a volume with an origin. The blocks named by the bits of `absent` hold zeroes here (S11).
+    Partial {
+        block: BlockIndex,
+        sums: Vec<u32>,
+        data: Bytes,
+        absent: [u64; 4],
+    },
+    /// The replica's watermark after a `StoreCatalogue`.
+    Catalogue {
+        watermark: u64,
+        room: Room,
+    },
+    /// In ascending order.
+    Layers(Vec<Generation>),
+    /// For each layer, the number of blocks that deleting its snapshot would free. Only blocks below `next` are counted, and
+    /// `next` is `None` at the replica's end.
+    Usage {
+        next: Option<BlockIndex>,
+        layers: Vec<(Generation, u32)>,
+    },
 }
 
 impl Reply {
@@ -220,7 +255,10 @@ impl Reply {
             Self::Done(kind) | Self::Failed { kind, .. } => *kind,
             Self::FlushedFoundBad { .. } => Kind::Flush,
             Self::Attached(_) => Kind::Attach,
-            Self::Read { .. } => Kind::Read,
+            Self::Read { .. } | Self::Partial { .. } => Kind::Read,
+            Self::Catalogue { .. } => Kind::StoreCatalogue,
+            Self::Layers(_) => Kind::ListLayers,
+            Self::Usage { .. } => Kind::Measure,
             Self::Regions(_) => Kind::ListRegions,
             Self::Hashes(_) => Kind::Hashes,
             Self::Allocation { .. } => Kind::Allocation,
@@ -277,6 +315,27 @@ impl Reply {
                 (header.block, header.count) = (block.0, sums.len() as u32);
                 assemble(header, data.clone(), sums.len() * 4, |b| put_sums(b, sums))
             }
+            Self::Partial { block, sums, data, absent } => {
+                (header.block, header.count, header.flags) = (block.0, sums.len() as u32, FLAG_PARTIAL);
+                assemble(header, data.clone(), sums.len() * 4 + 32, |b| {
+                    put_sums(b, sums);
+                    absent.iter().for_each(|word| b.put_u64_le(*word));
+                })
+            }
+            Self::Catalogue { watermark, room } => {
+                (header.block, header.count) = (*watermark, *room as u32);
+                assemble(header, none, 0, |_| ())
+            }
+            Self::Layers(layers) => {
+                header.count = layers.len() as u32;
+                assemble(header, none, layers.len() * 4, |b| layers.iter().for_each(|layer| b.put_u32_le(layer.0)))
+            }
+            Self::Usage { next, layers } => {
+                (header.block, header.count) = (next.map_or(0, |next| next.0), layers.len() as u32);
+                assemble(header, none, layers.len() * 8, |b| {
+                    layers.iter().flat_map(|(layer, blocks)| [layer.0, *blocks]).for_each(|n| b.put_u32_le(n));
+                })
+            }
             Self::Regions(w) => {
                 (header.block, header.count) = (w.first.0.into(), w.count);
                 assemble(header, none, w.dirty.len() * 3, |b| {
@@ -300,7 +359,7 @@ impl Reply {
                             KnownSum::Lost => 2,
                         };
                         let is = u8::from(h.intact) | u8::from(h.readable) << 1 | u8::from(h.allocated) << 2;
-                        b.put_u8(is | known << 3);
+                        b.put_u8(is | known << 3 | u8::from(h.absent) << 5);
                         if let KnownSum::Is(sum) = h.sum {
                             b.put_u32_le(sum);
                         }
@@ -352,7 +411,22 @@ impl Reply {
                         expected: u64::from(header.count) * BLOCK_SIZE,
                     });
                 }
-                Self::Read { block: BlockIndex(header.block), sums, data: payload }
+                let block = BlockIndex(header.block);
+                if header.flags & FLAG_PARTIAL == 0 {
+                    Self::Read { block, sums, data: payload }
+                } else {
+                    Self::Partial { block, sums, data: payload, absent: read_mask(&mut b)? }
+                }
+            }
+            Kind::StoreCatalogue => {
+                let room = [Room::Enough, Room::NoSpace, Room::OldLayout].get(header.count as usize).copied();
+                Self::Catalogue { watermark: header.block, room: room.ok_or(FrameError::Malformed("room"))? }
+            }
+            Kind::ListLayers => Self::Layers(b.sums(header.count)?.into_iter().map(Generation).collect()),
+            Kind::Measure => {
+                let layers = (0..header.count).map(|_| Ok((Generation(b.u32()?), b.u32()?)));
+                let next = (header.block > 0).then_some(BlockIndex(header.block));
+                Self::Usage { next, layers: layers.collect::<Result<_, FrameError>>()? }
             }
             Kind::Flush if header.count > 0 => Self::FlushedFoundBad { first: region(header)?, count: header.count },
             Kind::ListRegions => {
@@ -386,7 +460,8 @@ impl Reply {
                         intact: flags & 1 != 0,
                         readable: flags & 2 != 0,
                         allocated: flags & 4 != 0,
-                        sum: match flags >> 3 {
+                        absent: flags & 32 != 0,
+                        sum: match (flags & !32) >> 3 {
                             0 => KnownSum::Unsaid,
                             1 => KnownSum::Is(b.u32()?),
                             2 => KnownSum::Lost,

@@ -1,12 +1,15 @@
 //! Requests of the replica protocol.
 
+use std::sync::Arc;
+
 use bytes::{BufMut, Bytes};
 
 use super::body::{BodyReader, assemble, put_text};
 use super::{Capabilities, Encoded, FLAG_FUA, FrameError, Header};
+use crate::catalogue::Catalogue;
 use crate::id::{
-    AttachId, AttachNo, BlockIndex, CleanNo, ClusterId, Epoch, FlushNo, MirrorId, RegionIndex, ReplicaId, SetVersion,
-    VolumeId,
+    AttachId, AttachNo, BlockIndex, CleanNo, ClusterId, Epoch, FlushNo, Generation, MirrorId, RegionIndex, ReplicaId,
+    SetVersion, VolumeId,
 };
 use crate::limits::{
     BLOCK_SIZE, MAX_DISCARD_BLOCKS, MAX_QUERY_BLOCKS, MAX_REPLICAS, MAX_REQUEST_BLOCKS, REGION_BLOCKS,
@@ -47,6 +50,13 @@ pub enum Kind {
     Payload = 0x17,
     PayloadCheck = 0x18,
     Lane = 0x19,
+    StoreCatalogue = 0x1a,
+    ListLayers = 0x1b,
+    Erase = 0x1c,
+    Fill = 0x1d,
+    ReadSnapshot = 0x1e,
+    ListChanges = 0x1f,
+    Measure = 0x20,
 }
 
 impl Kind {
@@ -54,12 +64,17 @@ impl Kind {
     pub fn is_answered(self) -> bool {
         !matches!(self, Self::Payload | Self::PayloadCheck)
     }
+
+    /// Whether it is the kind of a [`Request::Reader`].
+    pub fn is_readers(self) -> bool {
+        matches!(self, Self::ReadSnapshot | Self::ListChanges | Self::Measure)
+    }
 }
 
 impl TryFrom<u8> for Kind {
     type Error = FrameError;
     fn try_from(byte: u8) -> Result<Self, FrameError> {
-        const ALL: [Kind; 25] = [
+        const ALL: [Kind; 32] = [
             Kind::Hello,
             Kind::Attach,
             Kind::Read,
@@ -85,6 +100,13 @@ impl TryFrom<u8> for Kind {
             Kind::Payload,
             Kind::PayloadCheck,
             Kind::Lane,
+            Kind::StoreCatalogue,
+            Kind::ListLayers,
+            Kind::Erase,
+            Kind::Fill,
+            Kind::ReadSnapshot,
+            Kind::ListChanges,
+            Kind::Measure,
         ];
         ALL.into_iter().find(|k| *k as u8 == byte).ok_or(FrameError::Kind(byte))
     }
@@ -136,6 +158,18 @@ pub struct RelayTarget {
     pub replica: ReplicaId,
     pub attach: AttachId,
     pub tag: u64,
+}
+
+/// What a snapshot reader asks of a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReaderQuery {
+    /// Answered like a [`Request::Read`].
+    Read { layer: Generation, block: BlockIndex, count: u32 },
+    /// Answered like a [`Request::Allocation`]. The blocks that may differ between the two snapshots count as allocated.
+    /// Without `since`, the blocks that hold data do.
+    Changes { layer: Generation, since: Option<Generation>, block: BlockIndex, count: u32 },
+    /// Answered with [`Reply::Usage`](super::Reply::Usage) for some blocks from `block`.
+    Measure { block: BlockIndex },
 }
 
 /// A request. Block data comes with one checksum per block, and ranges are whole blocks within the replica.
@@ -195,6 +229,20 @@ pub enum Request {
     PayloadCheck,
     /// Makes the connection this lane of the gateway's link `link`. Lane 0 comes first. It needs [`Capabilities::LANES`].
     Lane { link: u64, lane: u32 },
+    /// A request about blocks in a generation above 0, which travels in the header's `code`; see [`Request::in_layer`]. This
+    /// and the following requests need [`Capabilities::LAYERS`].
+    InLayer { generation: Generation, request: Box<Request> },
+    /// Durably stores the catalogue unless the replica has a newer one, and sets the watermark (S1, S7).
+    StoreCatalogue { catalogue: Arc<Catalogue>, watermark: Option<u64> },
+    /// Asks for the layers that have blocks in a region, except intact layers that `watermark` covers (S7).
+    ListLayers { region: RegionIndex, watermark: u64 },
+    /// Makes the named blocks of a layer zero, or else absent (S6).
+    Erase { block: BlockIndex, blocks: [u64; 4], zero: bool },
+    /// Durably writes the blocks that are absent in the root layer, and ignores the others (S11).
+    Fill { block: BlockIndex, sums: Vec<u32>, data: Bytes },
+    /// A snapshot reader's request, which needs no attach (S8). `NotAttached` means that this replica does not hold all of
+    /// the snapshot, and `Invalid` that the snapshot has been deleted.
+    Reader { replica: ReplicaId, query: ReaderQuery },
 }
 
 impl Request {
@@ -226,6 +274,36 @@ impl Request {
             Self::Payload { .. } => Kind::Payload,
             Self::PayloadCheck => Kind::PayloadCheck,
             Self::Lane { .. } => Kind::Lane,
+            Self::InLayer { request, .. } => request.kind(),
+            Self::StoreCatalogue { .. } => Kind::StoreCatalogue,
+            Self::ListLayers { .. } => Kind::ListLayers,
+            Self::Erase { .. } => Kind::Erase,
+            Self::Fill { .. } => Kind::Fill,
+            Self::Reader { query: ReaderQuery::Read { .. }, .. } => Kind::ReadSnapshot,
+            Self::Reader { query: ReaderQuery::Changes { .. }, .. } => Kind::ListChanges,
+            Self::Reader { query: ReaderQuery::Measure { .. }, .. } => Kind::Measure,
+        }
+    }
+
+    /// This request in a generation. A request without one is in generation 0.
+    #[must_use]
+    pub fn in_layer(self, generation: Generation) -> Self {
+        if generation.0 == 0 { self } else { Self::InLayer { generation, request: Box::new(self) } }
+    }
+
+    /// Undoes [`Self::in_layer`].
+    pub fn into_parts(self) -> (Generation, Self) {
+        match self {
+            Self::InLayer { generation, request } => (generation, *request),
+            request => (Generation(0), request),
+        }
+    }
+
+    /// Like [`Self::into_parts`], by reference.
+    pub fn parts(&self) -> (Generation, &Self) {
+        match self {
+            Self::InLayer { generation, request } => (*generation, request),
+            request => (Generation(0), request),
         }
     }
 
@@ -242,12 +320,13 @@ impl Request {
 
     /// Encodes the request. The payload is shared, not copied.
     pub fn encode(&self, channel: u32, attach: AttachId, tag: u64) -> Encoded {
+        let (generation, request) = self.parts();
         let mut header = Header {
             kind: self.kind(),
             is_reply: false,
             flags: 0,
             channel,
-            code: 0,
+            code: generation.0,
             tag,
             attach,
             block: 0,
@@ -256,7 +335,37 @@ impl Request {
             payload_len: 0,
         };
         let none = Bytes::new();
-        match self {
+        match request {
+            Self::InLayer { request, .. } => request.encode(channel, attach, tag),
+            Self::StoreCatalogue { catalogue, watermark } => {
+                (header.block, header.count) = (watermark.unwrap_or(0), watermark.is_some().into());
+                let json = catalogue.encode();
+                assemble(header, none, json.len(), |b| b.put_slice(&json))
+            }
+            Self::ListLayers { region, watermark } => {
+                (header.block, header.count) = (*watermark, region.0);
+                assemble(header, none, 0, |_| ())
+            }
+            Self::Erase { block, blocks, zero } => {
+                (header.block, header.count) = (block.0, (*zero).into());
+                assemble(header, none, 32, |b| blocks.iter().for_each(|w| b.put_u64_le(*w)))
+            }
+            Self::Fill { block, sums, data } => {
+                (header.block, header.count) = (block.0, sums.len() as u32);
+                assemble(header, data.clone(), sums.len() * 4, |b| put_sums(b, sums))
+            }
+            Self::Reader { replica, query } => {
+                let (layer, since, block, count) = match *query {
+                    ReaderQuery::Read { layer, block, count } => (layer, None, block, count),
+                    ReaderQuery::Changes { layer, since, block, count } => (layer, since, block, count),
+                    ReaderQuery::Measure { block } => (Generation(0), None, block, 0),
+                };
+                (header.code, header.block, header.count) = (layer.0, block.0, count);
+                assemble(header, none, 20, |b| {
+                    b.put_slice(&replica.to_bytes());
+                    since.iter().for_each(|since| b.put_u32_le(since.0));
+                })
+            }
             Self::Hello { role, cluster, volume, name } => {
                 Capabilities::OURS.offer(&mut header);
                 assemble(header, none, 64, |b| {
@@ -370,7 +479,7 @@ impl Request {
         let block = BlockIndex(header.block);
         let count = header.count;
         let fua = header.flags & FLAG_FUA != 0;
-        if !matches!(header.kind, Kind::Write | Kind::CopyWrite | Kind::Payload) && !payload.is_empty() {
+        if !matches!(header.kind, Kind::Write | Kind::CopyWrite | Kind::Payload | Kind::Fill) && !payload.is_empty() {
             return Err(FrameError::Malformed("unexpected payload"));
         }
         let mut b = BodyReader::new(body, kind_name(header.kind))?;
@@ -388,11 +497,15 @@ impl Request {
                 set: read_set(&mut b)?,
             },
             Kind::Read => Self::Read { block, count: range(block, count, MAX_REQUEST_BLOCKS)? },
-            Kind::Write => {
+            Kind::Write | Kind::Fill => {
                 range(block, count, MAX_REQUEST_BLOCKS)?;
                 let sums = b.sums(count)?;
                 exact("payload", payload.len(), sums.len() * BLOCK_SIZE as usize)?;
-                Self::Write { block, fua, sums, data: payload }
+                if header.kind == Kind::Fill {
+                    Self::Fill { block, sums, data: payload }
+                } else {
+                    Self::Write { block, fua, sums, data: payload }
+                }
             }
             Kind::WriteZeroes => Self::WriteZeroes { block, count: range(block, count, MAX_DISCARD_BLOCKS)?, fua },
             Kind::Discard => Self::Discard { block, count: range(block, count, MAX_DISCARD_BLOCKS)? },
@@ -442,10 +555,42 @@ impl Request {
             Kind::Detach => Self::Detach,
             Kind::Restamp => Self::Restamp { block, blocks: read_mask(&mut b)? },
             Kind::Distrust => Self::Distrust { block, blocks: read_mask(&mut b)? },
+            Kind::StoreCatalogue => {
+                let catalogue = Catalogue::decode(b.bytes(b.remaining())?);
+                let catalogue = catalogue.map_err(|_| FrameError::Malformed("catalogue"))?.into();
+                Self::StoreCatalogue { catalogue, watermark: (count > 0).then_some(header.block) }
+            }
+            Kind::ListLayers => Self::ListLayers { region: RegionIndex(count), watermark: header.block },
+            Kind::Erase => Self::Erase { block, blocks: read_mask(&mut b)?, zero: count > 0 },
+            Kind::ReadSnapshot | Kind::ListChanges | Kind::Measure => {
+                let replica = ReplicaId(b.uuid()?);
+                Self::Reader { replica, query: read_query(header, &mut b)? }
+            }
         };
         b.end()?;
-        Ok(request)
+        Ok(if has_generation(header.kind) { request.in_layer(Generation(header.code)) } else { request })
     }
+}
+
+/// Whether a request of this kind may be wrapped in [`Request::InLayer`].
+fn has_generation(kind: Kind) -> bool {
+    use Kind::*;
+    let is_foreground = matches!(kind, Read | Write | WriteHeader | WriteZeroes | Discard | Allocation);
+    is_foreground || matches!(kind, Hashes | CopyTo | CopyWrite | Restamp | Distrust | Erase)
+}
+
+fn read_query(header: &Header, b: &mut BodyReader<'_>) -> Result<ReaderQuery, FrameError> {
+    let (layer, block) = (Generation(header.code), BlockIndex(header.block));
+    Ok(match header.kind {
+        Kind::ReadSnapshot => {
+            ReaderQuery::Read { layer, block, count: range(block, header.count, MAX_REQUEST_BLOCKS)? }
+        }
+        Kind::ListChanges => {
+            let since = if b.remaining() == 0 { None } else { Some(Generation(b.u32()?)) };
+            ReaderQuery::Changes { layer, since, block, count: range(block, header.count, MAX_QUERY_BLOCKS)? }
+        }
+        _ => ReaderQuery::Measure { block },
+    })
 }
 
 fn kind_name(kind: Kind) -> &'static str {
@@ -475,6 +620,13 @@ fn kind_name(kind: Kind) -> &'static str {
         Kind::Payload => "payload",
         Kind::PayloadCheck => "payload check",
         Kind::Lane => "lane",
+        Kind::StoreCatalogue => "store catalogue",
+        Kind::ListLayers => "list layers",
+        Kind::Erase => "erase",
+        Kind::Fill => "fill",
+        Kind::ReadSnapshot => "read snapshot",
+        Kind::ListChanges => "list changes",
+        Kind::Measure => "measure",
     }
 }
 
@@ -537,7 +689,7 @@ fn read_relay_targets(b: &mut BodyReader<'_>, count: u32) -> Result<Vec<RelayTar
     (0..count).map(target).collect()
 }
 
-fn read_mask(b: &mut BodyReader<'_>) -> Result<[u64; 4], FrameError> {
+pub(super) fn read_mask(b: &mut BodyReader<'_>) -> Result<[u64; 4], FrameError> {
     Ok([b.u64()?, b.u64()?, b.u64()?, b.u64()?])
 }
 
