@@ -261,4 +261,12 @@ pub struct ReplicaSample {
     pub problem: String,
     pub dirty_regions: u64,
     pub disk: DiskStats,
+    /// The version of its on-disk layout; 0 if the node is too old to report it, or cannot open the replica.
+    pub layout: u64,
+    /// Bytes of its snapshot area that are in use.
+    pub snapshot_bytes: u64,
+    /// Bytes of the pool that its snapshot area has been given.
+    pub area_bytes: u64,
+    /// The snapshot area has no free space and could not grow, so writes that need space fail.
+    pub area_full: bool,
 }
