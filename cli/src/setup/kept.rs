@@ -8,7 +8,7 @@ use node::daemon::config::PoolConfig;
 use node::data::pool::ownership::{self, Marker};
 use node::lvm::command::Lvm;
 use node::lvm::report::Report;
-use node::lvm::tags::{Owner, node_tag, replica_tag};
+use node::lvm::tags::{Owner, area_tag, node_tag, replica_tag};
 use node::lvm::{Target, disk_number};
 use proto::cluster::{ClusterView, Member, ReplicaInfo};
 use proto::id::{ClusterId, NodeId, ReplicaId};
@@ -62,7 +62,7 @@ impl KeptPool {
     pub fn in_lvm(index: usize, target: &Target, report: &Report) -> Vec<Self> {
         let mut found: Vec<Self> = Vec::new();
         for volume in report.volumes.iter().filter(|volume| volume.in_pool.as_deref() == target.thin_pool()) {
-            let Some((owner, replica)) = volume.replica else { continue };
+            let Some((owner, replica)) = volume.replica.or(volume.area) else { continue };
             let at = found.iter().position(|known| known.owner == owner).unwrap_or_else(|| {
                 let spec = format!("lvm:{target}");
                 found.push(Self { index, spec, owner, name: None, replicas: BTreeSet::new(), volumes: Vec::new() });
@@ -212,7 +212,8 @@ fn without_disk_number(pool: &str) -> &str {
 fn advise_adding(node: &Member, former: Option<NodeId>, pool: &str, replicas: &[ReplicaId]) -> String {
     let name = &node.name;
     let retag = former.map_or_else(String::new, |former| {
-        let volumes: Vec<String> = replicas.iter().map(|replica| format!("@{}", replica_tag(*replica))).collect();
+        let volumes: Vec<String> =
+            replicas.iter().map(|id| format!("@{} @{}", replica_tag(*id), area_tag(*id))).collect();
         let (old, new, volumes) = (node_tag(former), node_tag(node.id), volumes.join(" "));
         format!("; for an LVM pool, first run `lvchange --deltag {old} --addtag {new} {volumes}`")
     });

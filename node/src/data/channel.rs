@@ -1,15 +1,15 @@
 //! One connection: decodes requests, queues replies and applies backpressure.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
 use proto::flow::{Heartbeat, KEEPALIVE_TAG};
-use proto::frame::{Encoded, FrameReader, Header, Kind, Outgoing, PeerRole, Reply, Request};
-use proto::id::{AttachId, VolumeId};
+use proto::frame::{Encoded, FrameReader, Header, Kind, Outgoing, PeerRole, ReaderQuery, Reply, Request};
+use proto::id::{AttachId, ReplicaId, VolumeId};
 use proto::runtime::wire::{ReceiveError, Receiver, Sender};
 use proto::tls::{Denied, Peer};
 use tokio::sync::Notify;
@@ -47,6 +47,8 @@ pub(super) struct Conn {
     closing: Cell<bool>,
     /// The replica behind each channel.
     pub(super) channels: RefCell<BTreeMap<u32, Rc<ReplicaCell>>>,
+    /// The replicas that it has sent a snapshot reader's requests to.
+    pub(super) read_replicas: RefCell<BTreeSet<ReplicaId>>,
     /// When the liveness of its attaches was last renewed.
     pub(super) renewed_ms: Cell<u64>,
 }
@@ -66,6 +68,7 @@ impl Conn {
             wake: Notify::new(),
             closing: Cell::new(false),
             channels: RefCell::default(),
+            read_replicas: RefCell::default(),
             renewed_ms: Cell::new(now_ms()),
         }
     }
@@ -92,8 +95,10 @@ impl Conn {
 
     /// Counts the payload of a received request.
     fn count(&self, header: &Header, request: &Request) {
-        let bytes = match request {
-            Request::Read { count, .. } => *count as usize * proto::limits::BLOCK_SIZE as usize,
+        let bytes = match request.parts().1 {
+            Request::Read { count, .. } | Request::Reader { query: ReaderQuery::Read { count, .. }, .. } => {
+                *count as usize * proto::limits::BLOCK_SIZE as usize
+            }
             // It counts once it has met its header. A second copy is never answered.
             Request::Payload { .. } => return,
             _ => header.payload_len as usize,

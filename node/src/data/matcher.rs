@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use proto::frame::{Code, Kind, PeerRole, RelayTarget, Reply, Request, block_sums};
-use proto::id::{AttachId, BlockIndex, ReplicaId};
+use proto::id::{AttachId, BlockIndex, Generation, ReplicaId};
 use proto::limits::{BLOCK_SIZE, MAX_ATTACH_IN_FLIGHT};
 use proto::mutant::{self, Mutant};
 
@@ -54,6 +54,7 @@ pub enum Output {
 #[derive(Clone, Debug)]
 struct Header {
     from: Origin,
+    generation: Generation,
     block: BlockIndex,
     fua: bool,
     sums: Vec<u32>,
@@ -66,7 +67,7 @@ impl Header {
 
     fn with(self, data: Bytes, relayed: bool) -> Output {
         let sums = if mutant::is(Mutant::RelayedSumsRecomputed) { block_sums(&data) } else { self.sums };
-        let request = Request::Write { block: self.block, fua: self.fua, sums, data };
+        let request = Request::Write { block: self.block, fua: self.fua, sums, data }.in_layer(self.generation);
         Output::Write { from: self.from, request, relayed }
     }
 
@@ -141,9 +142,10 @@ impl Matcher {
         out: &mut Vec<Output>,
     ) {
         self.follow_attach(replica, current, out);
+        let (generation, request) = request.into_parts();
         if current != Some(from.attach) {
             if let Request::WriteHeader { block, fua, sums } = request {
-                out.push(Header { from, block, fua, sums }.ended());
+                out.push(Header { from, generation, block, fua, sums }.ended());
             }
             return;
         }
@@ -153,7 +155,7 @@ impl Matcher {
             Request::WriteHeader { block, fua, sums } => {
                 let early = unmatched.early.remove(&from.tag).map(|early| early.data);
                 self.early_bytes -= early.as_ref().map_or(0, Bytes::len);
-                unmatched.on_header(Header { from, block, fua, sums }, early, out);
+                unmatched.on_header(Header { from, generation, block, fua, sums }, early, out);
             }
             Request::Payload { data, forward, .. } if from.tag <= unmatched.last_tag => {
                 unmatched.on_payload(from, data, forward, out);

@@ -25,7 +25,7 @@ use super::{Trust, server, thread_of};
 use crate::lvm::Placed;
 use crate::lvm::tags::Owner;
 use crate::replica::layout::{Layout, PAGE};
-use crate::replica::{Create, OpenError, ReplicaIds};
+use crate::replica::{Create, DiskIo, OpenError, ReplicaIds};
 use crate::store::{self, EngineKind, FileProblem, Found, LayoutVersion, ReplicaFiles, StoreSpec, VolumeDescriptor};
 
 /// Threads that serve volumes, unless the configuration says otherwise.
@@ -294,6 +294,9 @@ impl DataPlane {
             error if may_rebuild && is_unmade(&error) => {
                 tracing::error!(replica = %spec.replica, pool = %spec.pool, %error,
                     "the replica's metadata is lost; recreating it for a resync");
+                if create == Create::Lost {
+                    remove_leftover_area(&files).await;
+                }
                 self.make(spec, files, create).await
             }
             error => Err(ReplicaProblem::Open { replica: spec.replica, pool: spec.pool.clone(), error }),
@@ -529,6 +532,14 @@ impl Drop for DataPlane {
 async fn at_stored_size(files: &ReplicaFiles, spec: &ReplicaSpec) -> Result<ReplicaFiles, ReplicaProblem> {
     let (files, most_blocks) = (files.clone(), spec.blocks());
     blocking(move || files.at_stored_size(most_blocks)).await
+}
+
+/// Frees the snapshot area of a replica whose container is lost. A failure only wastes space until the next snapshot.
+async fn remove_leftover_area(files: &ReplicaFiles) {
+    let ReplicaFiles::File(files) = files.clone() else { return };
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || files.execute(&DiskIo::RemoveArea)).await {
+        tracing::warn!(%error, "cannot remove the snapshot area of a lost replica");
+    }
 }
 
 /// How to create a replica that has no metadata. Existing data is kept, but not trusted.

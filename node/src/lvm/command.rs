@@ -114,10 +114,20 @@ impl Lvm {
     /// # Errors
     /// [`LvmError`].
     pub async fn create(&self, new: &NewVolume, owner: Owner, unformatted: bool) -> Result<(), LvmError> {
-        let (name, size) = (tags::volume_name(new.replica), format!("{}b", new.bytes));
-        let tags = owner.tags(new.replica);
-        let mut args = vec!["--yes", "--activate", "y", "--name", &name];
-        for tag in tags.iter().map(String::as_str).chain(unformatted.then_some(tags::UNFORMATTED)) {
+        let mut tags = owner.tags(new.replica).to_vec();
+        tags.extend(unformatted.then(|| tags::UNFORMATTED.to_owned()));
+        self.create_named(&tags::volume_name(new.replica), &tags, new).await
+    }
+
+    /// Like [`create`](Self::create), for the replica's snapshot area.
+    pub(crate) async fn create_area(&self, new: &NewVolume, owner: Owner) -> Result<(), LvmError> {
+        self.create_named(&tags::area_name(new.replica), &owner.area_tags(new.replica), new).await
+    }
+
+    async fn create_named(&self, name: &str, tags: &[String], new: &NewVolume) -> Result<(), LvmError> {
+        let size = format!("{}b", new.bytes);
+        let mut args = vec!["--yes", "--activate", "y", "--name", name];
+        for tag in tags.iter().map(String::as_str) {
             args.extend(["--addtag", tag]);
         }
         match self.target.thin_pool() {

@@ -169,7 +169,7 @@ impl Facts<'_> {
 
     fn unknown_volumes(&self) -> impl Iterator<Item = String> {
         self.volumes_in_target().filter_map(|volume| {
-            let (owner, replica) = volume.replica?;
+            let (owner, replica) = volume.replica.or(volume.area)?;
             let whose = if owner.cluster != self.settings.owner.cluster {
                 format!("belongs to cluster {}", owner.cluster)
             } else if owner == self.settings.owner && self.placed.iter().all(|placed| placed.replica != replica) {

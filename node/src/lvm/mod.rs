@@ -3,11 +3,12 @@
 //! - [`command`] runs `lvm`, and [`report`] parses its JSON. `overrides` has the settings of each command, and `scan`
 //!   the devices that it may read;
 //! - [`Facts`] joins a report with the cluster's placement. The decisions are pure functions of it: [`plan`] (open,
-//!   create, remove, activate), `disks` (disk numbers) and [`health`] (capacity and problems);
+//!   create, remove, activate), `area` (snapshot areas), `disks` (disk numbers) and [`health`] (capacity and problems);
 //! - [`tags`] has the names and tags, and [`device`] checks an active volume's block device.
 //!
 //! [`crate::data::pool::LvmPool`] carries the decisions out.
 
+pub(crate) mod area;
 pub mod command;
 pub mod device;
 mod disks;

@@ -139,7 +139,11 @@ impl<'a> Facts<'a> {
     /// # Errors
     /// [`Obstacle`].
     pub fn removal(self, replica: ReplicaId) -> Result<Option<&'a LogicalVolume>, Obstacle> {
-        match self.only_volume_of(replica)? {
+        self.removable(self.only_volume_of(replica)?)
+    }
+
+    pub(super) fn removable(self, volume: Option<&'a LogicalVolume>) -> Result<Option<&'a LogicalVolume>, Obstacle> {
+        match volume {
             Some(volume) if volume.has_snapshots => Err(Obstacle::HasSnapshots(self.full_name(volume))),
             volume => Ok(volume),
         }
@@ -160,7 +164,9 @@ impl<'a> Facts<'a> {
             Ok(None) | Err(_) => {}
         }
         let (mut inactive, mut stale) = (Vec::new(), Vec::new());
-        for (placed, volume) in self.replica_volumes().filter(|(placed, _)| self.locate(placed).is_ok()) {
+        let usable = || self.replica_volumes().filter(|(placed, _)| self.locate(placed).is_ok());
+        let areas = usable().filter_map(|(placed, _)| Some((placed, self.usable_area(placed.replica).ok()??)));
+        for (placed, volume) in usable().chain(areas) {
             if !volume.active {
                 inactive.push(volume.name.clone());
             } else if volume.in_pool.is_none() && unreadable.contains(&placed.replica) {
@@ -181,7 +187,13 @@ impl<'a> Facts<'a> {
     }
 
     fn only_volume_of(self, replica: ReplicaId) -> Result<Option<&'a LogicalVolume>, Obstacle> {
-        let mut volumes = self.volumes_of(replica);
+        self.only(self.volumes_of(replica))
+    }
+
+    pub(super) fn only(
+        self,
+        mut volumes: impl Iterator<Item = &'a LogicalVolume>,
+    ) -> Result<Option<&'a LogicalVolume>, Obstacle> {
         match (volumes.next(), volumes.next()) {
             (Some(a), Some(b)) => Err(Obstacle::Ambiguous(self.full_name(a), self.full_name(b))),
             (volume, _) => Ok(volume),
@@ -197,7 +209,7 @@ impl<'a> Facts<'a> {
     }
 
     /// The physical volume that has `bytes` free for a replica; `None` in a thin pool.
-    fn device_for(self, placed: &Placed, bytes: u64) -> Result<Option<String>, Obstacle> {
+    pub(super) fn device_for(self, placed: &Placed, bytes: u64) -> Result<Option<String>, Obstacle> {
         let group = self.report.name.clone();
         if self.report.is_partial() {
             return Err(Obstacle::PartialGroup(group));

@@ -54,6 +54,8 @@ pub struct LogicalVolume {
     pub bytes: u64,
     /// What its md99 tags say; `None` for a foreign volume.
     pub replica: Option<(Owner, ReplicaId)>,
+    /// Set in place of `replica` if it is that replica's snapshot area.
+    pub area: Option<(Owner, ReplicaId)>,
     /// It has the tag [`tags::UNFORMATTED`].
     pub unformatted: bool,
     pub active: bool,
@@ -230,6 +232,7 @@ impl LvRow {
             name: self.lv_name,
             bytes: self.lv_size,
             replica: tags::parse(&tags),
+            area: tags::parse_area(&tags),
             unformatted: tags.iter().any(|tag| tag == tags::UNFORMATTED),
             active: self.lv_active_locally,
             partial: self.lv_health_status == "partial",

@@ -15,6 +15,12 @@ pub fn container_bytes(blocks: u64) -> u64 {
     (map_offset(&layout) + layout.map_pages * PAGE).next_multiple_of(MIB) + GUARD
 }
 
+/// The thick logical volume of a snapshot area that needs `bytes` is extended once it has less than this to spare. Each
+/// extension adds twice as much.
+pub(crate) fn area_margin(bytes: u64) -> u64 {
+    (bytes / 8).max(128 * MIB)
+}
+
 /// Where the block map begins.
 ///
 /// The data is padded to a multiple of a power of two that exceeds the map's length. A larger replica therefore has its map

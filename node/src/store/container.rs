@@ -1,11 +1,13 @@
-//! Layouts 4 and 5: where the parts of a replica lie in its container, which is a block device or one file.
+//! Layouts 4 to 6: where the parts of a replica lie in its container, which is a block device or one file.
 //!
 //! ```text
 //!         0  descriptor, copy 0          1 MiB     dirty bitmap, with room for the largest replica
 //!    16 KiB  superblock, copy 0          3.25 MiB  presence bitmap, likewise
 //!    64 KiB  allocation journal          4 MiB     write log; unused in layout 4
-//!   512 KiB  descriptor, copy 1          8 MiB     data
-//!   528 KiB  superblock, copy 1          then      padding, the block map, and a guard of at least 1 MiB
+//!   128 KiB  catalogue, copy 0           8 MiB     data
+//!   512 KiB  descriptor, copy 1          then      padding, the block map, and a guard of at least 1 MiB
+//!   528 KiB  superblock, copy 1
+//!   640 KiB  catalogue, copy 1
 //! ```
 //!
 //! The header and the guard keep user data away from both ends, where the host looks for signatures. Only the block map
@@ -20,6 +22,7 @@ use super::medium::Medium;
 use crate::pool::footprint::GUARD;
 pub use crate::pool::footprint::{DATA_OFFSET, container_bytes, map_offset};
 use crate::replica::format::PageCodec;
+use crate::replica::history::CATALOGUE_COPY_BYTES;
 use crate::replica::layout::{BITMAP_BITS, JOURNAL_SLOTS, Layout, MAP_REGIONS, PAGE, PageKind};
 use crate::replica::log_record::LOG_PAGES;
 use crate::replica::superblock::{BadCopy, Superblock};
@@ -32,6 +35,9 @@ const MIB: u64 = 1 << 20;
 pub const DESCRIPTORS: [u64; 2] = [0, 512 * KIB];
 /// Offsets of the two copies of the superblock.
 pub const SUPERBLOCKS: [u64; 2] = [16 * KIB, 528 * KIB];
+/// Offsets of the two copies of the catalogue, in layout 6.
+#[doc(hidden)]
+pub const CATALOGUES: [u64; 2] = [128 * KIB, 640 * KIB];
 const JOURNAL: u64 = 64 * KIB;
 pub(super) const DIRTY: u64 = MIB;
 pub(super) const PRESENCE: u64 = 3 * MIB + 256 * KIB;
@@ -40,7 +46,9 @@ const WRITE_LOG: u64 = 4 * MIB;
 pub(super) const HEADER_BYTES: u32 = WRITE_LOG as u32;
 
 const MAX_REGIONS: u64 = MAX_MIRROR_SIZE / REGION_SIZE;
-const _: () = assert!(JOURNAL + JOURNAL_SLOTS * PAGE <= DESCRIPTORS[1]);
+const _: () = assert!(JOURNAL + JOURNAL_SLOTS * PAGE <= CATALOGUES[0]);
+const _: () = assert!(CATALOGUES[0] + CATALOGUE_COPY_BYTES <= DESCRIPTORS[1]);
+const _: () = assert!(CATALOGUES[1] + CATALOGUE_COPY_BYTES <= DIRTY);
 const _: () = assert!(DIRTY + MAX_REGIONS.div_ceil(BITMAP_BITS) * PAGE <= PRESENCE);
 const _: () = assert!(PRESENCE + MAX_REGIONS.div_ceil(MAP_REGIONS).div_ceil(BITMAP_BITS) * PAGE <= WRITE_LOG);
 const _: () = assert!(WRITE_LOG + LOG_PAGES * PAGE <= DATA_OFFSET);
@@ -53,6 +61,9 @@ pub(super) fn place(layout: &Layout, file: FileKind, offset: u64, len: u64) -> u
     let (start, end, target) = match file {
         FileKind::Data => (0, layout.data_len(), DATA_OFFSET),
         FileKind::Log => (0, LOG_PAGES * PAGE, WRITE_LOG),
+        FileKind::Catalogue if offset < CATALOGUE_COPY_BYTES => (0, CATALOGUE_COPY_BYTES, CATALOGUES[0]),
+        FileKind::Catalogue => (CATALOGUE_COPY_BYTES, 2 * CATALOGUE_COPY_BYTES, CATALOGUES[1]),
+        FileKind::Area => panic!("the snapshot area is not in the container"),
         FileKind::Meta if offset >= layout.map(0) => (layout.map(0), layout.meta_len(), map_offset(layout)),
         FileKind::Meta if offset >= layout.presence(0) => (layout.presence(0), layout.map(0), PRESENCE),
         FileKind::Meta if offset >= layout.dirty(0) => (layout.dirty(0), layout.presence(0), DIRTY),

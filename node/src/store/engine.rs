@@ -166,8 +166,10 @@ impl Engine {
             ReplicaFiles::Mem(files) => return Some(files.execute(io)),
             ReplicaFiles::File(files) => files,
         };
+        let area = files.area_for(io);
+        let files = area.as_ref().unwrap_or(files);
         match io {
-            _ if files.is_direct() => None,
+            _ if files.is_direct() || files.is_for_area(io) => None,
             DiskIo::Punch { .. } => None,
             _ if files.in_memory() => {
                 let (what, file, offset) = describe(io);
@@ -196,7 +198,9 @@ impl Engine {
 
     /// Queues an operation. It starts with the next [`kick`](Self::kick) at the latest.
     pub fn submit(&mut self, number: u64, files: &Arc<FilePair>, io: DiskIo) {
-        if !matches!(io, DiskIo::Sync { .. } | DiskIo::Commit { .. }) {
+        let area = files.area_for(&io);
+        let files = area.as_ref().unwrap_or(files);
+        if !matches!(io, DiskIo::Sync { .. } | DiskIo::Commit { .. }) || files.is_for_area(&io) {
             return self.dispatch(number, files.clone(), io);
         }
         match self.disk {
@@ -259,7 +263,7 @@ impl Engine {
         let Some((number, files, io)) = &self.held else { return false };
         let is_small = match io {
             DiskIo::Commit { bytes, .. } => bytes.len() as u64 <= MAX_INLINE_SYNC,
-            _ => self.merged.contains_key(number) && files.has_unsynced_at_most(MAX_INLINE_SYNC),
+            _ => (self.merged.contains_key(number) || files.is_area()) && files.has_unsynced_at_most(MAX_INLINE_SYNC),
         };
         self.in_flight == 0
             && self.queued_syncs.is_empty()

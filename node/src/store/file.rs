@@ -9,13 +9,14 @@
 //! a killed predecessor has I/O in flight, its description and therefore its lock still exist (R1).
 //!
 //! A layout 4 replica has a single container instead, `<replica>.replica` or a block device, which holds both of the core's
-//! files; see [`container`].
+//! files; see [`container`]. Snapshots add `<replica>.area`; see `area`.
 
 use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::os::fd::AsFd;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -25,6 +26,7 @@ use rustix::fs::{Advice, FallocateFlags, FlockOperation, OFlags, SeekFrom};
 use rustix::io::{Errno, ReadWriteFlags};
 
 use super::aligned::AlignedBuf;
+use super::area::Area;
 use super::medium::Medium;
 use super::open::{IoMode, open_private};
 use super::tamper::Observed;
@@ -38,8 +40,9 @@ pub(super) const LOCK_WAIT: Duration = Duration::from_secs(2);
 /// The `statfs` type of tmpfs.
 const TMPFS: u64 = 0x0102_1994;
 
-/// Extensions of a layout 4 container and of the descriptor of a layout 3 replica.
+/// Extensions of a layout 4 container, of its snapshot area, and of the descriptor of a layout 3 replica.
 const CONTAINER: &str = "replica";
+const AREA: &str = "area";
 const SIDE_FILE: &str = "volume";
 
 /// The two files, open and locked. In layout 4 both are the same container.
@@ -61,7 +64,11 @@ pub struct FilePair {
     device: u64,
     direct: bool,
     container: Option<Container>,
-    pub(super) observed: std::sync::Arc<Observed>,
+    /// The snapshot area, if these files can have one.
+    pub(super) area: Option<Arc<Area>>,
+    /// Set if these files are themselves a snapshot area: the offset at which it begins.
+    area_start: Option<u64>,
+    pub(super) observed: Arc<Observed>,
 }
 
 /// What is particular to layout 4.
@@ -187,7 +194,8 @@ pub fn side_file_path(dir: &Path, replica: ReplicaId) -> PathBuf {
 pub fn path(dir: &Path, replica: ReplicaId, file: FileKind) -> PathBuf {
     let suffix = match file {
         FileKind::Data => "data",
-        FileKind::Meta | FileKind::Log => "meta",
+        FileKind::Meta | FileKind::Log | FileKind::Catalogue => "meta",
+        FileKind::Area => AREA,
     };
     dir.join(format!("{replica}.{suffix}"))
 }
@@ -229,6 +237,20 @@ impl FilePair {
         Ok(files)
     }
 
+    /// Takes the snapshot area of this container, which is open and locked. `second` becomes its [`Part::Meta`], which no
+    /// operation of the core uses.
+    pub(super) fn open_area(&self, file: File, second: File, path: &Path, start: u64) -> io::Result<Self> {
+        let container = self.container.clone().expect("only a container has a snapshot area");
+        let is_device = file.metadata()?.file_type().is_block_device();
+        let container = Container { path: path.to_owned(), is_device, ..container };
+        let area = Self::of_container(file, container, self.replica, self.layout)?;
+        Ok(Self { meta: second, area_start: Some(start), ..area })
+    }
+
+    pub(super) fn is_area(&self) -> bool {
+        self.area_start.is_some()
+    }
+
     fn new(
         (data, data_stat): (File, std::fs::Metadata),
         (meta, meta_stat): (File, std::fs::Metadata),
@@ -258,6 +280,8 @@ impl FilePair {
             device,
             direct: false,
             container: None,
+            area: None,
+            area_start: None,
             observed: Observed::new(&data_stat, &meta_stat).into(),
         }
     }
@@ -274,6 +298,7 @@ impl FilePair {
             dir: self.dir.clone(),
             era_key: self.era_key.clone(),
             container: self.container.clone(),
+            area: self.area.clone(),
             observed: self.observed.clone(),
             ..*self
         })
@@ -377,7 +402,11 @@ impl FilePair {
 
     /// The path of one of the files, for messages.
     pub fn path(&self, file: FileKind) -> PathBuf {
-        self.container.as_ref().map_or_else(|| path(&self.dir, self.replica, file), |container| container.path.clone())
+        match &self.container {
+            Some(container) if container.in_directory && file == FileKind::Area => path(&self.dir, self.replica, file),
+            Some(container) => container.path.clone(),
+            None => path(&self.dir, self.replica, file),
+        }
     }
 
     /// The number of the device that the files are on.
@@ -397,6 +426,9 @@ impl FilePair {
     /// # Panics
     /// If the range crosses the end of its part. No data operation may reach the block map.
     pub(crate) fn place(&self, file: FileKind, offset: u64, len: u64) -> (&File, u64) {
+        if let Some(start) = self.area_start {
+            return (&self.data, start + offset);
+        }
         if self.container.is_some() {
             return (&self.data, container::place(&self.layout, file, offset, len));
         }
@@ -407,14 +439,14 @@ impl FilePair {
             _ if len > end.saturating_sub(offset) => panic!("{len} bytes at {offset} of the {file} reach past {end}"),
             (FileKind::Data, _) => (&self.data, offset),
             (FileKind::Meta, None) => (&self.meta, offset),
-            (FileKind::Log, _) => panic!("layout 3 has no write log"),
+            (FileKind::Log | FileKind::Catalogue | FileKind::Area, _) => panic!("layout 3 has no {file}"),
         }
     }
 
     /// Records a completed write, even a failed one. Call this before the core receives the completion.
     pub(crate) fn wrote(&self, file: FileKind, offset: u64, len: usize) {
         match file {
-            FileKind::Data | FileKind::Log => {
+            FileKind::Data | FileKind::Log | FileKind::Catalogue | FileKind::Area => {
                 let add = |known: u64| Some(known.saturating_add(len as u64));
                 let _ = self.unsynced_data.fetch_update(Ordering::AcqRel, Ordering::Acquire, add);
             }
@@ -488,6 +520,9 @@ impl FilePair {
                 tracing::warn!(dir = %self.dir.display(), replica = %self.replica, %error, "cannot drop the page cache");
             }
         }
+        if let Some(area) = self.opened_area() {
+            area.drop_cache();
+        }
     }
 
     /// Executes an operation synchronously.
@@ -496,6 +531,8 @@ impl FilePair {
     /// If a system call fails, or a read reaches past the end of the file.
     pub fn execute(&self, io: &DiskIo) -> io::Result<DiskData> {
         match io {
+            DiskIo::Provide { .. } | DiskIo::Release { .. } | DiskIo::RemoveArea => self.execute_on_area(io),
+            _ if self.is_for_area(io) => self.execute_on_area(io),
             DiskIo::Read { file, offset, len } if self.direct => {
                 let (file, offset) = self.place(*file, *offset, (*len).into());
                 Medium::read(file, offset, *len as usize).map(DiskData::Read)
@@ -543,6 +580,14 @@ impl FilePair {
                 }
                 Ok(DiskData::None)
             }
+        }
+    }
+
+    fn execute_on_area(&self, io: &DiskIo) -> io::Result<DiskData> {
+        match &self.area {
+            Some(area) => area.execute(self, io),
+            None if *io == DiskIo::RemoveArea => Ok(DiskData::None),
+            None => Err(io::Error::other("this replica cannot have a snapshot area")),
         }
     }
 
@@ -660,7 +705,8 @@ pub fn delete(dir: &Path, replica: ReplicaId) -> Result<bool, FileProblem> {
         super::era::end(&era_key(&meta));
     }
     let [redo, unfinished] = super::grow3::redo_paths(dir, replica);
-    for path in [redo, unfinished, side_file_path(dir, replica), path(dir, replica, FileKind::Data), meta, container] {
+    let [area, data] = [FileKind::Area, FileKind::Data].map(|file| path(dir, replica, file));
+    for path in [redo, unfinished, side_file_path(dir, replica), area, data, meta, container] {
         match std::fs::remove_file(&path) {
             Ok(()) => found = true,
             Err(source) if source.kind() == io::ErrorKind::NotFound => {}
@@ -692,7 +738,7 @@ pub fn usage(dir: &Path) -> io::Result<Usage> {
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
         let is_known =
-            |extension: &std::ffi::OsStr| ["data", "meta", CONTAINER, SIDE_FILE].iter().any(|e| extension == *e);
+            |extension: &std::ffi::OsStr| ["data", "meta", CONTAINER, AREA, SIDE_FILE].iter().any(|e| extension == *e);
         let is_ours = Path::new(&entry.file_name()).extension().is_some_and(is_known);
         match entry.metadata() {
             Ok(meta) if is_ours => taken += meta.blocks() * 512,

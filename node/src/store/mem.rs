@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use proto::id::ReplicaId;
 
 use super::era::Era;
+use crate::replica::history::CATALOGUE_COPY_BYTES;
 use crate::replica::layout::Layout;
 use crate::replica::{DiskData, DiskError, DiskIo, FileKind, FileLengths};
 
@@ -38,7 +39,8 @@ impl MemPool {
         if create {
             let fault = self.fault.clone();
             let era = AtomicU64::new(1);
-            let new = || Arc::new(MemFiles { data: Mutex::default(), meta: Mutex::default(), era, fault });
+            let (data, meta, catalogue, area) = Default::default();
+            let new = || Arc::new(MemFiles { data, meta, catalogue, area, era, fault });
             return Some(replicas.entry(replica).or_insert_with(new).clone());
         }
         replicas.get(&replica).cloned()
@@ -49,10 +51,13 @@ impl MemPool {
     }
 }
 
-/// A replica's two files in memory.
+/// A replica's files in memory.
 pub struct MemFiles {
     data: Mutex<Vec<u8>>,
     meta: Mutex<Vec<u8>>,
+    /// Empty until it is first used.
+    catalogue: Mutex<Vec<u8>>,
+    area: Mutex<Vec<u8>>,
     era: AtomicU64,
     fault: Arc<Mutex<Option<Fault>>>,
 }
@@ -68,6 +73,8 @@ impl MemFiles {
         match file {
             FileKind::Data => self.data.lock(),
             FileKind::Meta | FileKind::Log => self.meta.lock(),
+            FileKind::Catalogue => self.catalogue.lock(),
+            FileKind::Area => self.area.lock(),
         }
         .expect("not poisoned")
     }
@@ -76,6 +83,7 @@ impl MemFiles {
     pub fn size(&self, layout: &Layout, wipe: bool) {
         if wipe {
             self.file(FileKind::Meta).clear();
+            self.file(FileKind::Catalogue).clear();
         }
         self.file(FileKind::Meta).resize(layout.meta_len() as usize, 0);
         self.file(FileKind::Data).resize(layout.data_len() as usize, 0);
@@ -110,22 +118,37 @@ impl MemFiles {
         if let Some(error) = fault.and_then(|fault| fault(io)) {
             return Err(error);
         }
+        let addressed = super::describe(io).1;
+        if addressed == FileKind::Catalogue {
+            self.file(addressed).resize(2 * CATALOGUE_COPY_BYTES as usize, 0);
+        }
+        let past_end = if addressed == FileKind::Area { DiskError::Missing } else { DiskError::Io };
         match io {
             DiskIo::Read { file, offset, len } => {
                 let file = self.file(*file);
                 let range = *offset as usize..*offset as usize + *len as usize;
-                file.get(range).map(|bytes| DiskData::Read(bytes.to_vec())).ok_or(DiskError::Io)
+                file.get(range).map(|bytes| DiskData::Read(bytes.to_vec())).ok_or(past_end)
             }
             DiskIo::Write { file, offset, bytes } => {
                 let mut file = self.file(*file);
                 let range = *offset as usize..*offset as usize + bytes.len();
-                file.get_mut(range).ok_or(DiskError::Io)?.copy_from_slice(bytes);
+                file.get_mut(range).ok_or(past_end)?.copy_from_slice(bytes);
                 Ok(DiskData::None)
             }
-            DiskIo::Punch { offset, len } => {
-                let mut file = self.file(FileKind::Data);
+            DiskIo::Punch { offset, len } | DiskIo::Release { offset, len } => {
+                let mut file = self.file(addressed);
                 let range = *offset as usize..(*offset + *len) as usize;
                 file.get_mut(range).ok_or(DiskError::Io)?.fill(0);
+                Ok(DiskData::None)
+            }
+            DiskIo::Provide { offset, len } => {
+                let mut area = self.file(FileKind::Area);
+                let end = area.len().max((*offset + *len) as usize);
+                area.resize(end, 0);
+                Ok(DiskData::None)
+            }
+            DiskIo::RemoveArea => {
+                *self.file(FileKind::Area) = Vec::new();
                 Ok(DiskData::None)
             }
             DiskIo::Sync { .. } => Ok(DiskData::None),

@@ -3,6 +3,7 @@
 //! - [`file`]: creates, locks, opens and deletes a replica's files;
 //! - `open`: opens and formats a replica in either layout, in a directory or on a device;
 //! - [`container`]: the offsets of layouts 4 and 5;
+//! - `area`: the snapshot area of a container, in a file or a logical volume;
 //! - `grow`, `grow3`: enlarge a replica in layout 4 and in layout 3;
 //! - [`descriptor`]: the volume descriptor that each replica carries;
 //! - `device`, `medium`, `aligned`: block devices and direct I/O;
@@ -19,6 +20,7 @@
 
 mod aligned;
 mod allowance;
+mod area;
 pub mod blocking;
 pub mod container;
 pub mod descriptor;
@@ -38,6 +40,7 @@ mod tamper;
 mod tests;
 pub mod uring;
 
+pub(crate) use area::AreaVolume;
 pub use container::container_bytes;
 pub use descriptor::VolumeDescriptor;
 pub use device::forget_device;
@@ -52,6 +55,10 @@ use std::io;
 use std::sync::Arc;
 
 use crate::replica::{DiskData, DiskError, DiskIo, FileKind, FileLengths, Format};
+
+/// Where a snapshot area begins in its logical volume. As many bytes at the volume's end are unused.
+#[doc(hidden)]
+pub const AREA_GUARD: u64 = crate::pool::footprint::GUARD;
 
 /// A replica's files, on disk or in memory.
 #[derive(Clone, Debug)]
@@ -127,6 +134,7 @@ pub(crate) fn disk_error(error: &io::Error) -> DiskError {
         Some(e) if e == rustix::io::Errno::NOSPC.raw_os_error() || e == rustix::io::Errno::DQUOT.raw_os_error() => {
             DiskError::NoSpace
         }
+        _ if error.kind() == io::ErrorKind::StorageFull => DiskError::NoSpace,
         _ => DiskError::Io,
     }
 }
@@ -144,7 +152,8 @@ pub(crate) fn outcome(
         if error.kind() != io::ErrorKind::Unsupported {
             files.observed.failed(&error);
         }
-        disk_error(&error)
+        let is_missing = file == FileKind::Area && error.kind() == io::ErrorKind::UnexpectedEof;
+        if is_missing { DiskError::Missing } else { disk_error(&error) }
     })
 }
 
@@ -156,5 +165,8 @@ pub(crate) fn describe(io: &DiskIo) -> (&'static str, FileKind, u64) {
         DiskIo::Punch { offset, .. } => ("punch", FileKind::Data, *offset),
         DiskIo::Sync { file, .. } => ("sync", *file, 0),
         DiskIo::Commit { offset, .. } => ("durable write", FileKind::Log, *offset),
+        DiskIo::Provide { offset, .. } => ("allocation of snapshot space", FileKind::Area, *offset),
+        DiskIo::Release { offset, .. } => ("release of snapshot space", FileKind::Area, *offset),
+        DiskIo::RemoveArea => ("removal of the snapshot area", FileKind::Area, 0),
     }
 }

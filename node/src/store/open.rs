@@ -6,9 +6,11 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::path::Path;
+use std::sync::Arc;
 
 use uuid::Uuid;
 
+use super::area::Area;
 use super::container::{self, DESCRIPTORS, Header, SUPERBLOCKS, container_bytes};
 use super::descriptor::{self, SIDE_FILE_COPIES, VolumeDescriptor};
 use super::file::{self, Container, FilePair, FileProblem, Found, Part};
@@ -129,7 +131,9 @@ fn open_container(
     let layout = Layout::new(spec.blocks);
     let mut files = FilePair::of_container(file, container, spec.ids.replica, layout).map_err(problem)?;
     files.set_io_mode(io)?;
-    if !in_directory {
+    if in_directory {
+        files.area = Some(Arc::new(Area::in_directory(&files)?));
+    } else {
         files.checked_len(spec)?;
     }
     if state == DeviceState::New {

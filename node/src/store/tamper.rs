@@ -91,6 +91,10 @@ fn inode(stat: &Metadata) -> (u64, u64) {
     (stat.dev(), stat.ino())
 }
 
+fn is_gone(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
+}
+
 impl FilePair {
     /// Makes every [`Watched`] of these files find this pair.
     pub fn watch(self: &Arc<Self>) -> Watched {
@@ -101,7 +105,8 @@ impl FilePair {
     /// The last I/O error on these files, if it is younger than `max_age`.
     pub fn recent_error(&self, max_age: Duration) -> Option<Errno> {
         let error = *self.observed.error.lock().expect("not poisoned");
-        error.filter(|(at, _)| at.elapsed() < max_age).map(|(_, errno)| errno)
+        let own = error.filter(|(at, _)| at.elapsed() < max_age).map(|(_, errno)| errno);
+        own.or_else(|| self.opened_area()?.recent_error(max_age))
     }
 
     /// Each physical file with its path and inode, the data file first.
@@ -111,18 +116,41 @@ impl FilePair {
         parts.take(count).map(|((part, kind), inode)| (self.part(part), self.path(kind), inode))
     }
 
+    /// The physical files of the replica and of `area`, which is its open snapshot area.
+    fn physical_with<'a>(&'a self, area: Option<&'a Self>) -> impl Iterator<Item = (&'a File, PathBuf, (u64, u64))> {
+        self.physical().chain(area.into_iter().flat_map(Self::physical))
+    }
+
+    fn inspect_area(&self) -> Option<Tampering> {
+        let state = self.area.as_ref()?;
+        let (area, least_len) = (state.opened()?, state.least_len());
+        let found = match area.path(FileKind::Area).metadata() {
+            Ok(stat) if inode(&stat) != area.observed.inodes[0] => Tampering::Displaced,
+            Ok(stat) if stat.len() < least_len => Tampering::Overwritten,
+            Err(error) if is_gone(&error) => Tampering::Displaced,
+            _ => return None,
+        };
+        // The replica itself may have removed the area meanwhile.
+        state.opened().is_some_and(|now| Arc::ptr_eq(&now, &area)).then_some(found)
+    }
+
     /// Checks the files of an open replica in a directory. Unchanged files cost one `stat` each. An error, such as a
     /// directory that may not be searched, proves nothing and counts as no finding.
     pub fn inspect(&self) -> Option<Tampering> {
+        match (self.inspect_own_files(), self.inspect_area()) {
+            // A displaced file must be restored before anything closes it.
+            (_, Some(Tampering::Displaced)) => Some(Tampering::Displaced),
+            (own, area) => own.or(area),
+        }
+    }
+
+    fn inspect_own_files(&self) -> Option<Tampering> {
         let mut changed = [(0, 0); 2];
         for ((_, path, known), changed) in self.physical().zip(&mut changed) {
             match path.metadata() {
                 Ok(stat) if inode(&stat) == known => *changed = (stat.ctime(), stat.ctime_nsec()),
                 Ok(_) => return Some(Tampering::Displaced),
-                Err(error) => {
-                    let is_gone = matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory);
-                    return is_gone.then_some(Tampering::Displaced);
-                }
+                Err(error) => return is_gone(&error).then_some(Tampering::Displaced),
             }
         }
         let mut last = self.observed.last.lock().expect("not poisoned");
@@ -160,9 +188,10 @@ impl FilePair {
         Ok(highest)
     }
 
-    /// When the open data file last changed.
+    /// When the open data file or the snapshot area last changed.
     pub fn changed_at(&self) -> Option<(i64, i64)> {
-        self.part(Part::Data).metadata().ok().map(|stat| (stat.ctime(), stat.ctime_nsec()))
+        let own = self.part(Part::Data).metadata().ok().map(|stat| (stat.ctime(), stat.ctime_nsec()));
+        own.max(self.opened_area().and_then(|area| area.changed_at()))
     }
 
     /// Whether a file was deleted from the file system that holds the pool's path. If so, the pool is not merely
@@ -170,12 +199,20 @@ impl FilePair {
     pub fn was_deleted_here(&self) -> bool {
         let here = self.dir().ancestors().find_map(|dir| dir.metadata().ok());
         let is_deleted = |file: &File| file.metadata().is_ok_and(|stat| stat.nlink() == 0);
-        self.physical()
+        let area = self.opened_area();
+        self.physical_with(area.as_deref())
             .any(|(file, _, (device, _))| is_deleted(file) && here.as_ref().is_some_and(|h| h.dev() == device))
     }
 
-    fn displaced(&self) -> impl Iterator<Item = (&File, PathBuf)> {
-        let all = self.physical().filter(|(_, path, known)| !path.metadata().is_ok_and(|stat| inode(&stat) == *known));
+    /// Whether a path no longer leads to its open file. The snapshot area does not count.
+    pub(super) fn is_displaced(&self) -> bool {
+        self.displaced(None).next().is_some()
+    }
+
+    fn displaced<'a>(&'a self, area: Option<&'a Self>) -> impl Iterator<Item = (&'a File, PathBuf)> {
+        let all = self
+            .physical_with(area)
+            .filter(|(_, path, known)| !path.metadata().is_ok_and(|stat| inode(&stat) == *known));
         all.map(|(file, path, _)| (file, path))
     }
 
@@ -187,7 +224,11 @@ impl FilePair {
         let check = || {
             rustix::fs::access(self.dir(), rustix::fs::Access::WRITE_OK)?;
             let fs = rustix::fs::statvfs(self.dir())?;
-            let blocks = self.displaced().map(|(file, _)| Ok(file.metadata()?.blocks())).sum::<io::Result<u64>>()?;
+            let area = self.opened_area();
+            let blocks = self
+                .displaced(area.as_deref())
+                .map(|(file, _)| Ok(file.metadata()?.blocks()))
+                .sum::<io::Result<u64>>()?;
             if blocks * 512 > fs.f_bavail * fs.f_frsize { Err(Errno::NOSPC.into()) } else { Ok(()) }
         };
         check().map_err(|source| FileProblem::Io { path: self.dir().to_owned(), source })
@@ -204,11 +245,12 @@ impl FilePair {
             return Ok(());
         }
         self.check_restorable()?;
-        if self.physical().any(|(file, ..)| file.sync_data().is_err()) {
+        let area = self.opened_area();
+        if self.physical_with(area.as_deref()).any(|(file, ..)| file.sync_data().is_err()) {
             era::end(self.era_key());
             self.drop_cache();
         }
-        let displaced: Vec<_> = self.displaced().collect();
+        let displaced: Vec<_> = self.displaced(area.as_deref()).collect();
         let put_back = || {
             displaced.iter().try_for_each(|(file, path)| copy_sparse(file, &path.with_added_extension(PARTIAL)))?;
             for (_, path) in &displaced {
@@ -232,7 +274,8 @@ impl FilePair {
     /// # Errors
     /// [`FileProblem`], which names the file.
     pub fn abandon(&self) -> Result<(), FileProblem> {
-        for (_, path) in self.displaced() {
+        let area = self.opened_area();
+        for (_, path) in self.displaced(area.as_deref()) {
             set_aside(&path).map_err(|source| FileProblem::Io { path, source })?;
         }
         era::end(self.era_key());

@@ -49,7 +49,8 @@ pub struct UringEngine {
     waiter: Rc<UringWaiter>,
     /// The submission queue has entries that have not been submitted.
     unsubmitted: bool,
-    /// Threads for discards on block devices, which io_uring offers only from Linux 6.12, and for [`Route::Threads`].
+    /// Threads for discards on block devices, which io_uring offers only from Linux 6.12, for opening and sizing snapshot
+    /// areas, and for [`Route::Threads`].
     threads: BlockingEngine,
 }
 
@@ -164,7 +165,7 @@ impl UringEngine {
     }
 
     pub(super) fn submit(&mut self, number: u64, files: Arc<FilePair>, io: DiskIo) {
-        if matches!(io, DiskIo::Punch { .. }) && files.is_block_device() {
+        if matches!(io, DiskIo::Punch { .. }) && files.is_block_device() || files.is_for_area(&io) {
             return self.threads.submit(number, files, io);
         }
         let replica = key_of(&files);
@@ -346,6 +347,7 @@ impl Running {
                 let len = self.files.sync_range_bytes(step).unwrap_or(0);
                 opcode::Fsync::new(fd(self.files.part(step.part()))).len(len).flags(types::FsyncFlags::DATASYNC).build()
             }
+            DiskIo::Provide { .. } | DiskIo::Release { .. } | DiskIo::RemoveArea => unreachable!("threads run these"),
         }
     }
 
@@ -357,7 +359,7 @@ impl Running {
         let wanted = match &self.io {
             DiskIo::Read { len, .. } => *len as usize,
             DiskIo::Write { bytes, .. } | DiskIo::Commit { bytes, .. } => bytes.len(),
-            DiskIo::Punch { .. } | DiskIo::Sync { .. } => 0,
+            _ => 0,
         };
         if let Some(step) = self.step.filter(|_| result == 0) {
             self.step = self.files.step_done(step);

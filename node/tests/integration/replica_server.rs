@@ -1,5 +1,7 @@
 //! The data plane as a whole: frames over TCP to replicas in files, through both disk engines.
 
+mod snapshots;
+
 use std::cell::RefCell;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};

@@ -1,11 +1,13 @@
 //! Replicas as logical volumes: carries out the decisions of [`crate::lvm`].
 //!
-//! Only the tasks that create, delete and maintain replicas wait for LVM. Data threads, raft and the daemon's start
-//! never do.
+//! Only the tasks that create, delete and maintain replicas wait for LVM, and the disk threads that open and size snapshot
+//! areas. Data threads, raft and the daemon's start never do.
+
+mod area;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use proto::cluster::{ClusterView, Reason, ReasonCode};
@@ -14,6 +16,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use self::area::LvmArea;
 use super::lvm_claim::{self, Claim};
 use super::{Purpose, blocking};
 use crate::data::{ReplicaProblem, ReplicaSpec};
@@ -47,6 +50,8 @@ pub enum LvmProblem {
     Lost,
     #[error("{0}")]
     Claimed(Reason),
+    #[error("the snapshot area {0} is in another volume group, or has another node's tag: check `lvs -o +lv_tags {0}`")]
+    ForeignArea(String),
 }
 
 /// A volume group or thin pool.
@@ -131,11 +136,12 @@ impl LvmPool {
     }
 
     pub(super) async fn files(
-        &self,
+        self: &Arc<Self>,
         spec: &ReplicaSpec,
         purpose: Purpose,
     ) -> Result<(FilePair, Found), ReplicaProblem> {
         let Provided { path, mapper_uuid, state, unformatted } = self.provide(&spec.placed(), purpose).await?;
+        let area = LvmArea::new(self.clone(), spec.placed());
         let (layout, spec, erase) = (spec.layout, spec.store_spec(), unformatted.is_some());
         let open = move || {
             match mapper_uuid.map_or(Ok(false), |uuid| device::is_another_volume(&path, &uuid)) {
@@ -143,7 +149,8 @@ impl LvmPool {
                 Ok(true) => return Err(FileProblem::Missing { path }),
                 Err(source) => return Err(FileProblem::Io { path, source }),
             }
-            let (files, found) = store::open_device(&path, &spec, state, layout)?;
+            let (mut files, found) = store::open_device(&path, &spec, state, layout)?;
+            files.set_area_volume(Box::new(area));
             if erase {
                 files.format(&spec, Create::Lost)?;
             }
@@ -236,14 +243,21 @@ impl LvmPool {
 
     pub(super) async fn delete(&self, replica: ReplicaId) -> Result<(), LvmProblem> {
         let (_turn, report) = self.take_turn().await?;
-        if let Some(volume) = self.facts(&report, &[]).removal(replica)? {
-            self.lvm.remove(&volume.uuid).await?;
-            tracing::info!(pool = %self.settings.name, volume = %volume.name, "removed a logical volume");
-            self.state().report.iter_mut().for_each(|report| report.forget(&volume.uuid));
+        let volume = self.facts(&report, &[]).removal(replica)?;
+        self.remove_area(&report, replica).await?;
+        if let Some(volume) = volume {
+            self.remove_volume(volume).await?;
         } else {
             self.ensure_not_elsewhere(replica).await?;
         }
         store::forget_device(replica);
+        Ok(())
+    }
+
+    async fn remove_volume(&self, volume: &LogicalVolume) -> Result<(), LvmProblem> {
+        self.lvm.remove(&volume.uuid).await?;
+        tracing::info!(pool = %self.settings.name, volume = %volume.name, "removed a logical volume");
+        self.state().report.iter_mut().for_each(|report| report.forget(&volume.uuid));
         Ok(())
     }
 

@@ -30,6 +30,9 @@ const MAX_REOPEN_PAUSE_MS: u64 = 30_000;
 /// After this time without a fault, the pause returns to its minimum.
 const PAUSE_RESET_MS: u64 = 120_000;
 
+/// The layout version of a replica that has stored a catalogue.
+const LAYOUT_WITH_HISTORY: u64 = 6;
+
 /// A replica, shared by its thread, the channels that are attached to it, and its operations in flight.
 pub(in crate::data) struct ReplicaCell {
     spec: ReplicaSpec,
@@ -271,6 +274,10 @@ impl ReplicaCell {
             tracing::error!(volume = %spec.volume, replica = %spec.replica,
                 "the write log is corrupted and has lost writes; the replica needs a full resync");
         }
+        if report.lost_history {
+            tracing::error!(volume = %spec.volume, replica = %spec.replica,
+                "the snapshot area or the catalogue is missing, outdated or corrupted; the replica needs a full resync");
+        }
         if report.bad_bitmap_pages > 0 {
             let pages = report.bad_bitmap_pages;
             tracing::warn!(volume = %spec.volume, replica = %spec.replica, pages, "bad bitmap pages: all dirty");
@@ -372,7 +379,18 @@ impl ReplicaCell {
             ReplicaState::Opening => "it is being opened".into(),
             ReplicaState::Faulted { reason } | ReplicaState::Refused { reason } => reason,
         };
-        ReplicaSample { replica, volume, pool, problem, dirty_regions, disk: self.counters().sample() }
+        let disk = self.counters().sample();
+        let mut sample = ReplicaSample { replica, volume, pool, problem, dirty_regions, disk, ..Default::default() };
+        if let Inner { state: State::Open(core), files: Some(files), .. } = &*self.inner.borrow() {
+            let history = core.history();
+            let reserved = if let ReplicaFiles::File(pair) = files { pair.reserved_area_bytes() } else { 0 };
+            sample.layout =
+                if history.catalogue > 0 { LAYOUT_WITH_HISTORY } else { files.disk_format().version().into() };
+            sample.snapshot_bytes = history.used_bytes;
+            sample.area_bytes = history.area_bytes.max(reserved);
+            sample.area_full = history.is_full;
+        }
+        sample
     }
 
     pub(super) fn log(&self, notice: Notice) {

@@ -19,6 +19,8 @@ enum Op {
     Sync,
     /// A durable write, which counts as a write and as a sync.
     Commit,
+    /// A change of the snapshot area's size. It is not reported, because a full pool is no disk error.
+    AreaChange,
 }
 
 /// What the counters need to know of an operation when it ends.
@@ -27,6 +29,12 @@ pub(super) struct Counted {
     op: Op,
     bytes: u64,
     began: Option<Instant>,
+}
+
+impl Counted {
+    pub(super) fn is_area_change(&self) -> bool {
+        matches!(self.op, Op::AreaChange)
+    }
 }
 
 #[derive(Default)]
@@ -41,7 +49,7 @@ struct OpCounters {
 
 #[derive(Default)]
 pub(super) struct DiskCounters {
-    ops: [OpCounters; 4],
+    ops: [OpCounters; 5],
     pub(super) checksum_errors: u64,
 }
 
@@ -55,6 +63,7 @@ impl DiskCounters {
             DiskIo::Punch { .. } => (Op::Write, 0, TIMED_EVERY),
             DiskIo::Sync { .. } => (Op::Sync, 0, 1),
             DiskIo::Commit { bytes, .. } => (Op::Commit, bytes.len() as u64, TIMED_EVERY),
+            DiskIo::Provide { .. } | DiskIo::Release { .. } | DiskIo::RemoveArea => (Op::AreaChange, 0, 1),
         };
         let untimed = &mut self.ops[op as usize].untimed;
         let began = (*untimed == 0).then(Instant::now);
@@ -77,7 +86,7 @@ impl DiskCounters {
     }
 
     pub(super) fn sample(&self) -> DiskStats {
-        let [read, mut write, mut sync, commit] = self.ops.each_ref().map(|op| OpStats {
+        let [read, mut write, mut sync, commit, _] = self.ops.each_ref().map(|op| OpStats {
             ops: op.ops,
             bytes: op.bytes,
             errors: op.errors,

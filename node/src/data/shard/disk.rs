@@ -103,6 +103,13 @@ impl DiskQueue {
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.running.is_empty() && self.completed.is_empty() && self.background.is_empty()
+        self.running.is_empty() && self.is_idle_except_for_areas()
+    }
+
+    /// Like [`is_idle`](Self::is_idle), but ignores changes of a snapshot area's size, which may wait for LVM.
+    pub(super) fn is_idle_except_for_areas(&self) -> bool {
+        self.running.values().all(|(.., counted)| counted.is_area_change())
+            && self.completed.is_empty()
+            && self.background.is_empty()
     }
 }

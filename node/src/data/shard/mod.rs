@@ -260,21 +260,21 @@ impl Shard {
             }
             thread.pump();
         });
-        self.wait_until_idle().await;
+        self.wait_until(DiskQueue::is_idle_except_for_areas).await;
         // Acknowledged writes must survive even if all hosts, including the gateway's, are being shut down.
         self.with(|thread| {
             thread.replicas.all().iter().for_each(|cell| thread.input(cell, Input::Ending));
             thread.pump();
         });
-        self.wait_until_idle().await;
+        self.wait_until(DiskQueue::is_idle).await;
         // Acknowledged writes are durable by now. This writes the rest, so that the next start finds no writeback error.
         let files = self.open_files();
         // The task fails only by a panic, which has been reported by then.
         let _ = tokio::task::spawn_blocking(move || files.iter().for_each(final_sync)).await;
     }
 
-    async fn wait_until_idle(&self) {
-        while !self.with(|thread| thread.disk.is_idle()) {
+    async fn wait_until(&self, is_done: fn(&DiskQueue) -> bool) {
+        while !self.with(|thread| is_done(&thread.disk)) {
             tokio::time::sleep(Duration::from_millis(5)).await;
             self.with(Thread::pump);
         }
@@ -287,7 +287,8 @@ impl Shard {
 
 fn final_sync(files: &ReplicaFiles) {
     let ReplicaFiles::File(pair) = files else { return };
-    for file in [FileKind::Data, FileKind::Meta] {
+    let area = pair.opened_area().map(|_| FileKind::Area);
+    for file in area.into_iter().chain([FileKind::Data, FileKind::Meta]) {
         if let Err(error) = pair.execute(&DiskIo::Sync { file, map: true }) {
             tracing::warn!(path = %pair.path(file).display(), %error, "final sync failed");
             // The kernel will not report the error to the next process, which must not trust the page cache.
@@ -370,6 +371,11 @@ impl Thread {
                 Err(_) if !kind.is_answered() => return,
                 Err(code) => Err(code),
             },
+        };
+        let kind = match kind {
+            Kind::ReadSnapshot => Kind::Read,
+            Kind::ListChanges => Kind::Allocation,
+            kind => kind,
         };
         let reply = result.map_or_else(|code| Reply::Failed { kind, code, block: 0 }, |()| Reply::Done(kind));
         self.conns.reply(via, channel, tag, attach, &reply);
@@ -517,9 +523,10 @@ impl Thread {
         // has left its mirror, and closing would evict the volume's other replicas on this node.
         let is_unused = retired && !cell.has_io_in_flight();
         for conn in self.conns.iter() {
+            let has_read = conn.read_replicas.borrow_mut().remove(&replica);
             if is_unused {
                 conn.channels.borrow_mut().retain(|_, known| !Rc::ptr_eq(known, &cell));
-            } else if conn.channels.borrow().values().any(|known| Rc::ptr_eq(known, &cell)) {
+            } else if has_read || conn.channels.borrow().values().any(|known| Rc::ptr_eq(known, &cell)) {
                 conn.close();
             }
         }

@@ -48,7 +48,7 @@ impl Thread {
                     // The gateway sends the write again itself, and its own connection has back-pressure.
                     None if relayed && via.is_overloaded() => (from, refusal(Code::Busy)),
                     None => {
-                        if let Request::Write { data, .. } = &request {
+                        if let Request::Write { data, .. } = request.parts().1 {
                             via.count_bytes((channel, tag), data.len());
                         }
                         return self.input(cell, Input::Request { conn, channel, tag, attach, request });

@@ -81,9 +81,13 @@ impl Replicas {
 
     /// The replica whose core must answer a request, or the error to reply with.
     pub(super) fn route(&self, conn: &Conn, channel: u32, request: &Request) -> Result<Rc<ReplicaCell>, Code> {
-        let cell = match (request, conn.role) {
+        let cell = match (request.parts().1, conn.role) {
             (Request::Hello { .. }, _) => Err(Code::Invalid),
             (Request::Attach { replica, .. }, PeerRole::Gateway) => self.bind_channel(conn, channel, *replica),
+            (Request::Reader { replica, .. }, PeerRole::Gateway) => self
+                .in_volume_of(conn, *replica)
+                .cloned()
+                .inspect(|_| _ = conn.read_replicas.borrow_mut().insert(*replica)),
             (Request::CopyWrite { replica, .. } | Request::Payload { replica, .. }, PeerRole::Node) => {
                 self.in_volume_of(conn, *replica).cloned()
             }

@@ -3,6 +3,7 @@
 //! The thick group has three disks of 252 MiB and a foreign volume of 16 MiB on the first. Replica *n* has 32 MiB on
 //! disk *n*. The thin pool has 64 MiB and holds replica 1, of 128 MiB.
 
+mod area;
 mod health;
 mod plan;
 

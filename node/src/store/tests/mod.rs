@@ -1,5 +1,6 @@
 //! Both layouts on real files and loop devices.
 
+mod area;
 mod grow;
 mod grow_attached;
 mod open;
