@@ -12,7 +12,9 @@ pub mod control;
 pub mod gateway;
 pub mod stats;
 
-pub use api::{Client, Error, LocalVolume, VolumeHandle};
+pub use api::{Client, Error, LocalVolume, SnapshotHandle, VolumeHandle};
 pub use client_block::{allocation, block, clock};
+#[doc(hidden)]
+pub use client_engine::origin;
 pub use client_engine::{crypt, link, mirror, volume};
 pub use client_iscsi::{forward, initiator, iscsi, scsi};

@@ -5,6 +5,8 @@ pub mod crypt;
 pub mod link;
 pub mod mirror;
 #[doc(hidden)]
+pub mod origin;
+#[doc(hidden)]
 pub mod owner;
 pub mod volume;
 

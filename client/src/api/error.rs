@@ -22,6 +22,15 @@ pub enum Error {
     /// No volume has this name.
     #[error("there is no volume {volume}; `cluster list-volumes` shows what exists")]
     UnknownVolume { volume: String },
+    /// The volume has no snapshot of this name.
+    #[error("volume {volume} has no snapshot {snapshot}; `cluster list-snapshots {volume}` shows what exists")]
+    UnknownSnapshot { volume: String, snapshot: String },
+    /// The snapshot is still being taken. Here and below, `snapshot` is `VOLUME@NAME`.
+    #[error("snapshot {snapshot} is not complete yet; try again, and check `cluster status` if it stays pending")]
+    SnapshotPending { snapshot: String },
+    /// No replica of a mirror that the request needs has served anything for this long. The snapshot stays open.
+    #[error("no replica that holds {snapshot} has responded for {} s; `cluster status` shows which nodes are down", waited.as_secs())]
+    SnapshotUnreachable { snapshot: String, waited: Duration },
     /// The volume has another owner: `gateway` if it is `exported`, or else the gateway that runs a verify or a
     /// scrub, or another client.
     #[error("volume {volume} is open on {gateway} and can have only one owner; {}", in_use_hint(volume, *exported))]
@@ -77,6 +86,17 @@ pub enum Error {
     /// this session fails in the same way.
     #[error("unflushed writes were lost with the caches of all replicas; reopen the volume and write them again")]
     WritesLost,
+
+    // The snapshot, or a part of it, is lost.
+    /// The 4 KiB block at this byte offset is bad on every in-sync replica (R10), or lies in a damaged origin.
+    #[error("the block at offset {offset} of {snapshot} is unreadable on every in-sync replica; use another snapshot")]
+    SnapshotMedium { snapshot: String, offset: u64 },
+    /// A forced recovery has lost some of the snapshot's blocks.
+    #[error("snapshot {snapshot} has lost blocks in a forced recovery, and cannot be read; use another snapshot")]
+    SnapshotDamaged { snapshot: String },
+    /// The snapshot or its volume was deleted after it was opened.
+    #[error("snapshot {snapshot} has been deleted; `cluster lock-snapshot` protects a snapshot while it is read")]
+    SnapshotDeleted { snapshot: String },
 
     // The session has ended. Writes that were in flight may or may not have taken effect.
     /// Another owner has opened the volume and fenced this session (R1), or a borrowed volume has returned to its

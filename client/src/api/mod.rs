@@ -1,7 +1,8 @@
 //! Block I/O on a volume from a Rust program, without a gateway or iSCSI in the data path.
 //!
 //! [`Client`] connects to a cluster and opens volumes. A [`VolumeHandle`] reads and writes. The library opens the
-//! volume's session, renews its lease, and replicates, fails over and resynchronises as a gateway does.
+//! volume's session, renews its lease, and replicates, fails over and resynchronises as a gateway does. A
+//! [`SnapshotHandle`] reads a snapshot, and needs no session.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), client::Error> {
@@ -21,7 +22,8 @@
 //! - `opening`: obtains the session, and first claims a volume that it borrows;
 //! - `owner`: the thread that owns one open volume, from opening the session to releasing it;
 //! - `queue`: requests in flight on that thread;
-//! - `handle`: the caller's side of a request.
+//! - `handle`: the caller's side of a request;
+//! - `snapshot`: the reading of snapshots.
 
 mod admission;
 mod allocation;
@@ -30,6 +32,7 @@ mod handle;
 mod opening;
 mod owner;
 mod queue;
+mod snapshot;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -43,6 +46,8 @@ use serde::Deserialize;
 pub use self::error::Error;
 pub use self::handle::{LocalVolume, MAX_TRANSFER_BYTES, VolumeHandle};
 use self::opening::OpenRequest;
+pub(crate) use self::opening::client_name;
+pub use self::snapshot::{Changes, SnapshotHandle};
 use crate::block::SECTOR;
 use crate::control::{ControlClient, ControlConfig};
 use crate::crypt::{Secret, VolumeKey};
@@ -91,6 +96,11 @@ impl Client {
         Ok(Self { config, cluster: view.id })
     }
 
+    /// A client of the cluster that `control` talks to, with the same identity.
+    pub(crate) async fn from_control(control: &ControlClient) -> Result<Self, Error> {
+        Self::with_config(ControlConfig { tls: control.tls().clone(), ..ControlConfig::new(control.members()) }).await
+    }
+
     /// Connects to the cluster described by a `cluster.toml`, as written by `cluster init` and `cluster dev up`.
     /// On a secure cluster, the process must be able to read the admin identity that the file names.
     ///
@@ -124,7 +134,7 @@ impl Client {
     /// [`Error::UnknownVolume`], [`Error::InUse`], [`Error::Locked`], [`Error::NoQuorum`], [`Error::NotServing`] after
     /// 40 seconds, or below feature level 4 [`Error::NoGateway`].
     pub async fn open(&self, name: &str) -> Result<VolumeHandle, Error> {
-        self.open_as(OpenRequest { volume: name.into(), key: None, may_borrow: false }).await
+        self.open_as(OpenRequest { volume: name.into(), key: None, may_borrow: false, is_caretaker: false }).await
     }
 
     /// Like [`open`](Self::open), for an encrypted volume. `secret` must open one of its key slots.
@@ -148,7 +158,7 @@ impl Client {
     /// # Errors
     /// [`Error::KeyMismatch`], or as for [`open`](Self::open).
     pub async fn open_with_key(&self, name: &str, key: Arc<VolumeKey>) -> Result<VolumeHandle, Error> {
-        self.open_as(OpenRequest { volume: name.into(), key: Some(key), may_borrow: false }).await
+        self.open_as(OpenRequest { volume: name.into(), key: Some(key), may_borrow: false, is_caretaker: false }).await
     }
 
     /// Like [`open`](Self::open) or [`open_with_key`](Self::open_with_key), but also takes an exported volume from its
@@ -159,7 +169,17 @@ impl Client {
     /// # Errors
     /// As for those methods. Below feature level 4, an exported volume is still [`Error::InUse`].
     pub async fn borrow_volume(&self, name: &str, key: Option<Arc<VolumeKey>>) -> Result<VolumeHandle, Error> {
-        self.open_as(OpenRequest { volume: name.into(), key, may_borrow: true }).await
+        self.open_as(OpenRequest { volume: name.into(), key, may_borrow: true, is_caretaker: false }).await
+    }
+
+    /// Opens a session that only does the work that the volume's catalogue asks for. It needs no key, and may not serve yet.
+    /// An exported volume is borrowed, so the caller must first check that its gateways are down.
+    pub(crate) async fn open_caretaker(&self, name: &str) -> Result<VolumeHandle, Error> {
+        owner::spawn(
+            self.clone(),
+            OpenRequest { volume: name.into(), key: None, may_borrow: false, is_caretaker: true },
+        )
+        .await
     }
 
     async fn open_as(&self, request: OpenRequest) -> Result<VolumeHandle, Error> {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use proto::cluster::{OpenedSession, Refusal};
+use proto::cluster::{ClusterView, OpenedSession, Refusal, VolumeInfo};
 use proto::id::VolumeId;
 use tokio::time::{Instant, timeout};
 
@@ -27,6 +27,8 @@ pub(super) struct OpenRequest {
     pub key: Option<Arc<VolumeKey>>,
     /// The client claims the volume, so an export neither prevents nor ends its session.
     pub may_borrow: bool,
+    /// The session transfers no data, so an encrypted volume stays locked. The volume is borrowed only if it is exported.
+    pub is_caretaker: bool,
 }
 
 pub(super) struct Opened {
@@ -37,7 +39,7 @@ pub(super) struct Opened {
 }
 
 /// A name for one session, `PROGRAM.PID.RANDOM@HOST`, by which an operator can find the process.
-pub(super) fn client_name() -> String {
+pub(crate) fn client_name() -> String {
     let path = std::env::current_exe().unwrap_or_default();
     let program = name_part(&path.file_name().unwrap_or_default().to_string_lossy());
     let host = name_part(&rustix::system::uname().nodename().to_string_lossy());
@@ -49,6 +51,19 @@ fn name_part(text: &str) -> String {
     let allowed = text.chars().filter(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-'));
     let part: String = allowed.skip_while(|c| !c.is_ascii_alphanumeric()).take(NAME_PART_CHARS).collect();
     if part.is_empty() { "unknown".into() } else { part }
+}
+
+pub(super) fn find<'a>(view: &'a ClusterView, name: &str) -> Result<&'a VolumeInfo, Error> {
+    view.volume_named(name).ok_or_else(|| Error::UnknownVolume { volume: name.into() })
+}
+
+/// Checks that `key` is the volume's, or that both are missing.
+pub(super) fn check_key(volume: &VolumeInfo, key: Option<&VolumeKey>) -> Result<(), Error> {
+    match key.map(VolumeKey::id) {
+        id if id == volume.options.encryption.key_id => Ok(()),
+        Some(_) => Err(Error::KeyMismatch { volume: volume.name.clone() }),
+        None => Err(Error::Locked { volume: volume.name.clone() }),
+    }
 }
 
 /// Opens the session for the client `name`. After a failure, the gateways get the volume back.
@@ -80,18 +95,16 @@ async fn admit(
     let mut views = control.watch().await?;
     let started = Instant::now();
     loop {
-        let unknown = || Error::UnknownVolume { volume: request.volume.clone() };
-        let volume = status.view.volume_named(&request.volume).ok_or_else(unknown)?;
-        match request.key.as_deref().map(VolumeKey::id) {
-            id if id == volume.options.encryption.key_id => {}
-            Some(_) => return Err(Error::KeyMismatch { volume: volume.name.clone() }),
-            None => return Err(Error::Locked { volume: volume.name.clone() }),
+        let volume = find(&status.view, &request.volume)?;
+        if !request.is_caretaker {
+            check_key(volume, request.key.as_deref())?;
         }
         if is_cancelled() {
             // Opening now could supersede the caller's next attempt.
             return Err(Error::Closed);
         }
-        let occupancy = Occupancy::gather(&status, volume, name, request.may_borrow);
+        let may_borrow = request.may_borrow || request.is_caretaker && volume.export.is_some();
+        let occupancy = Occupancy::gather(&status, volume, name, may_borrow);
         match admission::decide(occupancy, started.elapsed() >= ADMISSION_WAIT)? {
             Admission::Undecided => {}
             Admission::Claim => {

@@ -48,7 +48,17 @@ async fn run(client: Client, request: OpenRequest, reply: OpenReply) {
         Ok(opened) => opened,
         Err(error) => return drop(reply.send(Err(error))),
     };
-    let (driver, VolumeSetup { mut config, events, commands }) = SessionDriver::new(&control, name, &session, views);
+    let (driver, setup) = match SessionDriver::new(&control, name, &session, views).await {
+        Ok(started) => started,
+        Err(error) => {
+            // If this fails too, the lease expires.
+            let _ =
+                timeout(client.config.deadline, session::release(&control, session.volume.id, session.epoch, false))
+                    .await;
+            return drop(reply.send(Err(error.into())));
+        }
+    };
+    let VolumeSetup { mut config, events, commands } = setup;
     let lease = driver.lease.clone();
     config.encryption = request.key.map_or(config.encryption, Encryption::Key);
     let (ending, ending_receiver) = watch::channel(None);

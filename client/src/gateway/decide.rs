@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 pub use client_engine::owner::{Want, is_forgotten};
+use proto::catalogue::Report;
 use proto::cluster::{
     ClusterView, InSyncSet, MirrorInfo, OpenedSession, Refusal, VolumeInfo, VolumeSession, VolumeState,
 };
@@ -11,14 +12,16 @@ use proto::limits::{BLOCK_SIZE, CLOCK_DRIFT_PERMILLE};
 
 use crate::block::DeviceInfo;
 use crate::mirror::{Desired, MirrorConfig, ReplicaDef, SetDecision};
+use crate::origin::{self, Source};
+use crate::volume::VolumeCommand;
 
 /// The volumes that this gateway should have open. `pinned` says whether a verify or scrub needs a volume.
 pub fn wants(view: &ClusterView, gateway: &str, pinned: impl Fn(VolumeId) -> bool) -> BTreeMap<VolumeId, Want> {
     let mut wanted = BTreeMap::new();
     for volume in view.volumes.iter().filter(|v| v.state == VolumeState::Ready && v.borrower().is_none()) {
         if volume.export.as_deref() == Some(gateway) {
-            // An incomplete volume stays open, so that it is still resynchronised and moved.
-            wanted.insert(volume.id, if volume.is_incomplete() { Want::Open } else { Want::Export });
+            // A volume that is not offered stays open, so that it is still resynchronised and moved.
+            wanted.insert(volume.id, if may_offer(volume) { Want::Export } else { Want::Open });
         // A volume that is exported elsewhere belongs to that gateway.
         } else if volume.export.is_none() && pinned(volume.id) {
             wanted.insert(volume.id, Want::Open);
@@ -27,6 +30,11 @@ pub fn wants(view: &ClusterView, gateway: &str, pinned: impl Fn(VolumeId) -> boo
         }
     }
     wanted
+}
+
+/// Whether hosts may use the volume. A hidden volume stays only for its clones (S9).
+fn may_offer(volume: &VolumeInfo) -> bool {
+    !volume.is_incomplete() && !volume.snapshots.hidden
 }
 
 /// Limits what is wanted of the session `opened`. The wish may come from a view that is older than the session.
@@ -39,7 +47,7 @@ pub(super) fn limit_to_session(wanted: Want, opened: &OpenedSession, view: &Clus
     });
     match wanted {
         _ if has_moved => Want::Nothing,
-        Want::Export if current.is_incomplete() => Want::Open,
+        Want::Export if !may_offer(current) => Want::Open,
         wanted => wanted,
     }
 }
@@ -152,6 +160,35 @@ pub fn desired(view: &ClusterView, volume: VolumeId, epoch: Epoch) -> Option<Vec
         rebuild_limit: view.healing.settings.rebuild_limit.filter(|_| is_filling(mirror)).map(share),
     });
     Some(mirrors.collect())
+}
+
+/// The catalogue version in `view`. The owner reads the catalogue from the leader whenever this exceeds the session's.
+#[doc(hidden)]
+pub fn catalogue_version(view: &ClusterView, volume: VolumeId) -> u64 {
+    view.volume(volume).map_or(0, |volume| volume.snapshots.catalogue)
+}
+
+/// The chain of the volume's origin in `view`. It is empty if the volume is no clone (S11).
+#[doc(hidden)]
+pub fn origin_sources(view: &ClusterView, volume: VolumeId) -> Vec<Source> {
+    let top = view.volume(volume).and_then(|volume| volume.snapshots.origin);
+    top.map(|top| origin::sources(view, top)).unwrap_or_default()
+}
+
+/// What the volume is told when the cluster has accepted its report (S4).
+#[doc(hidden)]
+pub fn report_answer(report: &Report) -> Option<VolumeCommand> {
+    match *report {
+        Report::Ready { version } => Some(VolumeCommand::Switch { version }),
+        Report::Switched { version } => Some(VolumeCommand::Resume { version }),
+        _ => None,
+    }
+}
+
+/// Whether a refusal is the cluster's answer to a report. Otherwise the report is repeated as a new request.
+#[doc(hidden)]
+pub fn ends_report(refusal: &Refusal) -> bool {
+    !matches!(refusal, Refusal::Forgotten { .. })
 }
 
 /// Interprets the response to a proposed in-sync set. `None` means that the same request must be repeated (R2).

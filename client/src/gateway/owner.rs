@@ -116,7 +116,15 @@ async fn serve(
 ) -> SessionEnd {
     let (id, epoch) = (opened.volume.id, opened.epoch);
     let iqn = views.borrow().iqn(&opened.volume.name);
-    let (driver, setup) = SessionDriver::new(&shared.control, shared.config.name.clone(), opened, views.clone());
+    let (driver, setup) = match SessionDriver::new(&shared.control, shared.config.name.clone(), opened, views.clone())
+        .await
+    {
+        Ok(started) => started,
+        Err(error) => {
+            tracing::warn!(volume = %opened.volume.name, %epoch, %error, "volume not opened: cannot read its catalogue");
+            return SessionEnd::Closed { clean: false };
+        }
+    };
     let VolumeSetup { mut config, events, commands: command_receiver } = setup;
     let (lease, commands) = (driver.lease.clone(), driver.lease.commands.clone());
     let key = SessionKey::new(&shared.keys, &opened.volume);

@@ -1,8 +1,9 @@
 //! The control-plane steps of a volume session, shared by the gateway and the client library: open the session,
 //! configure the volume, follow the metadata, commit in-sync sets, release the session. [`decide`] interprets the
-//! individual responses, and `driver` runs an open session.
+//! individual responses, `driver` runs an open session, and `snapshots` exchanges its catalogues and reports.
 
 pub(crate) mod driver;
+mod snapshots;
 
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
@@ -135,7 +136,8 @@ async fn finish_recovery(control: ControlClient, lease: Lease) {
 }
 
 /// Builds the volume's configuration for a newly opened session. `name` identifies the owner in the nodes' logs.
-/// An encrypted volume is locked until the caller sets its key.
+/// An encrypted volume is locked until the caller sets its key. The caller must also set the
+/// [catalogue](VolumeConfig::catalogue) if the volume has one.
 pub fn volume_config(
     name: String,
     view: &ClusterView,
@@ -160,6 +162,7 @@ pub fn volume_config(
         encryption: Encryption::without_key(volume),
         stripe: Stripe { chunk, width: volume.mirrors.len() as u64 },
         mirrors: decide::mirror_configs(view, opened, now_ms(), hash_seed),
+        catalogue: None,
         write_path: volume.options.write_path.path,
         remote: volume.session.is_remote(),
         lease_until: lease_until.clone(),

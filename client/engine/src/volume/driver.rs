@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use proto::busy_poll;
+use proto::catalogue::{Catalogue, Report};
 use proto::cluster::{QosOptions, Redefinition, WritePath};
 use proto::frame::{Header, Reply};
 use proto::id::{ClusterId, Epoch, NodeId, RegionIndex, ReplicaId, SetVersion, VolumeId};
@@ -34,6 +35,7 @@ use crate::mirror::{
     Comparison, Congestion, Desired, Event, MirrorConfig, MirrorStatus, REST_TICK_MS, Reach, SetDecision, StopReason,
     TICK_MS,
 };
+use crate::origin::{self, LinkInput, Source};
 
 /// Interval between status publications.
 const STATUS_INTERVAL_MS: u64 = 500;
@@ -50,6 +52,9 @@ pub struct VolumeConfig {
     pub encryption: Encryption,
     pub stripe: Stripe,
     pub mirrors: Vec<MirrorConfig>,
+    /// Required if the volume has ever had a snapshot or an origin. It must have been read from the leader after the session
+    /// opened (S1).
+    pub catalogue: Option<Arc<Catalogue>>,
     pub write_path: WritePath,
     /// The session is a remote gateway's. It reads ahead, and [`WritePath::Auto`] relays every write.
     pub remote: bool,
@@ -97,15 +102,46 @@ pub enum VolumeCommand {
         repair: bool,
         answer: oneshot::Sender<Comparison>,
     },
+    /// A committed catalogue. One that is not newer is ignored.
+    #[doc(hidden)]
+    Catalogue(Arc<Catalogue>),
+    /// The answer to [`Report::Ready`].
+    #[doc(hidden)]
+    Switch {
+        version: u64,
+    },
+    /// The answer to [`Report::Switched`].
+    #[doc(hidden)]
+    Resume {
+        version: u64,
+    },
+    /// The chain of the volume's origin.
+    #[doc(hidden)]
+    Sources(Vec<Source>),
 }
 
 /// An event from an open volume to the session's owner.
 #[derive(Debug)]
 pub enum VolumeEvent {
-    ProposeSet { mirror: usize, version: SetVersion, members: Vec<ReplicaId>, awaited: Vec<ReplicaId> },
-    ProposeRedefinition { mirror: usize, version: SetVersion, members: Vec<ReplicaId>, step: Redefinition },
+    ProposeSet {
+        mirror: usize,
+        version: SetVersion,
+        members: Vec<ReplicaId>,
+        awaited: Vec<ReplicaId>,
+    },
+    ProposeRedefinition {
+        mirror: usize,
+        version: SetVersion,
+        members: Vec<ReplicaId>,
+        step: Redefinition,
+    },
     Stopped(StopReason),
-    Closed { clean: bool },
+    Closed {
+        clean: bool,
+    },
+    /// To be repeated until the cluster has answered it.
+    #[doc(hidden)]
+    Report(Report),
 }
 
 enum Waiter {
@@ -141,6 +177,9 @@ pub struct Volume {
     inner: RefCell<Inner>,
     /// One for each node that has a replica of the volume.
     links: RefCell<BTreeMap<NodeId, Rc<LinkQueue>>>,
+    /// The links to the nodes of a clone's origin, and their events until [`Self::run`] takes them.
+    origin_links: RefCell<origin::Links>,
+    origin_inputs: Cell<Option<mpsc::UnboundedReceiver<LinkInput>>>,
     state: watch::Sender<DeviceState>,
     events: mpsc::UnboundedSender<VolumeEvent>,
     wake: Notify,
@@ -160,8 +199,12 @@ impl Volume {
     pub fn with_tls(config: VolumeConfig, events: mpsc::UnboundedSender<VolumeEvent>, tls: Tls) -> Rc<Self> {
         let replicas = config.mirrors.iter().flat_map(|m| &m.replicas);
         let links = replicas.map(|r| (r.node, Rc::new(LinkQueue::to(r.data_addr.clone())))).collect();
-        let session = VolumeSession::new(now_ms(), config.stripe, config.mirrors.clone())
+        let (origin_links, origin_inputs) = origin::Links::new(config.cluster, config.gateway.clone(), tls.clone());
+        let mut session = VolumeSession::new(now_ms(), config.stripe, config.mirrors.clone())
             .with_encryption(config.encryption.clone());
+        if let Some(catalogue) = &config.catalogue {
+            session = session.with_catalogue(catalogue.clone());
+        }
         let inner = Inner {
             session: if config.remote { session.at_a_distance(config.device.bytes) } else { session },
             waiters: BTreeMap::new(),
@@ -179,6 +222,8 @@ impl Volume {
             tls,
             inner: RefCell::new(inner),
             links: RefCell::new(links),
+            origin_links: RefCell::new(origin_links),
+            origin_inputs: Cell::new(Some(origin_inputs)),
             state,
             events,
             wake: Notify::new(),
@@ -197,6 +242,7 @@ impl Volume {
         let mut linked = BTreeMap::new();
         self.run_links(&mut links, &mut linked);
         links.spawn_local(busy_poll::run());
+        let mut origin_inputs = self.origin_inputs.take().expect("a volume runs once");
         let mut tick = pin!(tokio::time::sleep(Duration::from_millis(TICK_MS)));
         while !self.state.borrow().gone {
             let release_at = self.release_at.get();
@@ -213,6 +259,10 @@ impl Volume {
                     Some(command) => self.command(command),
                     None => break,
                 },
+                Some(input) = origin_inputs.recv() => {
+                    busy_poll::answered();
+                    self.step(SessionInput::Origin(input), true);
+                }
                 () = &mut tick => {
                     self.step(SessionInput::Tick, true);
                     self.publish_status();
@@ -233,6 +283,7 @@ impl Volume {
                 }
             }
         }
+        self.origin_links.borrow_mut().close();
         self.end();
     }
 
@@ -314,6 +365,10 @@ impl Volume {
             }
             VolumeCommand::Grow { .. } => {}
             VolumeCommand::Unlock(key) => self.step(SessionInput::Unlock(key), true),
+            VolumeCommand::Catalogue(catalogue) => self.step(SessionInput::Catalogue(catalogue), true),
+            VolumeCommand::Switch { version } => self.step(SessionInput::Switch { version }, true),
+            VolumeCommand::Resume { version } => self.step(SessionInput::Resume { version }, true),
+            VolumeCommand::Sources(sources) => self.step(SessionInput::Sources(sources), true),
             VolumeCommand::Recover => self.step(SessionInput::Recover, true),
             VolumeCommand::Close => self.step(SessionInput::Close, true),
             VolumeCommand::Sample(answer) => _ = answer.send(self.sample()),
@@ -393,6 +448,8 @@ impl Volume {
                     self.links.borrow_mut().insert(node, Rc::new(LinkQueue::to(addr)));
                 }
                 SessionOutput::Disconnect { node } => _ = self.links.borrow_mut().remove(&node),
+                SessionOutput::Report(report) => _ = self.events.send(VolumeEvent::Report(report)),
+                SessionOutput::Origin(output) => self.origin_links.borrow_mut().apply(output),
                 SessionOutput::PowerOn { own, .. } => self.state.send_modify(|s| {
                     s.power_on += 1;
                     if own {

@@ -27,6 +27,7 @@ fn volume(n: u128, export: Option<&str>) -> VolumeInfo {
         created_unix_ms: 0,
         access: Default::default(),
         healing: Default::default(),
+        snapshots: Default::default(),
     }
 }
 
@@ -64,6 +65,33 @@ fn verify_does_not_open_a_volume_exported_by_another_gateway() {
     let view = view(vec![volume(1, Some("a")), volume(2, Some("b")), volume(3, None), volume(4, None)]);
     let wanted = wants(&view, "a", |volume| volume != id(4));
     assert_eq!(wanted, BTreeMap::from([(id(1), Want::Export), (id(3), Want::Open)]));
+}
+
+#[test]
+fn hidden_volume_is_never_offered() {
+    let mut hidden = volume(1, Some("a"));
+    hidden.snapshots.hidden = true;
+    assert_eq!(wants(&view(vec![hidden]), "a", |_| false), BTreeMap::from([(id(1), Want::Open)]));
+}
+
+#[test]
+fn origin_chain_is_complete_or_empty() {
+    let clone_of = |n, origin: u128| {
+        let mut clone = volume(n, None);
+        let layer = proto::id::Generation(origin as u32);
+        clone.snapshots.origin =
+            Some(proto::catalogue::Origin { volume: id(origin), layer, size: 4096, flatten: false });
+        clone
+    };
+    let mut volumes = vec![volume(1, None), clone_of(2, 1), clone_of(3, 2)];
+    let chain = |volumes: &[VolumeInfo]| -> Vec<_> {
+        let sources = origin_sources(&view(volumes.to_vec()), id(3));
+        sources.iter().map(|source| (source.volume, source.layer.0, source.damaged)).collect()
+    };
+    assert_eq!(chain(&volumes), [(id(2), 2, false), (id(1), 1, false)]);
+    assert_eq!(chain(&volumes[1..]), []);
+    volumes[1].snapshots.origin_damaged = true;
+    assert_eq!(chain(&volumes[1..]), [(id(2), 2, false), (id(1), 1, true)], "reads must fail instead of waiting");
 }
 
 #[test]

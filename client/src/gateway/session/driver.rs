@@ -10,9 +10,10 @@ use client_engine::owner::{
 use proto::cluster::{ClusterView, OpenedSession};
 use tokio::sync::mpsc;
 
+use super::snapshots::{self, SnapshotFollower};
 use super::{MetadataFollower, Proposal, propose, volume_config};
 use crate::clock::now_ms;
-use crate::control::{ControlClient, ViewReceiver};
+use crate::control::{ControlClient, ControlError, ViewReceiver};
 use crate::gateway::lease::Lease;
 use crate::volume::{VolumeCommand, VolumeConfig, VolumeEvent};
 
@@ -40,33 +41,43 @@ pub(crate) struct SessionDriver<'a> {
     opened: &'a OpenedSession,
     views: ViewReceiver,
     events: mpsc::UnboundedReceiver<VolumeEvent>,
+    /// The version of the catalogue with which the volume starts.
+    first_catalogue: u64,
     /// The caller has it renewed.
     pub lease: Lease,
 }
 
 impl<'a> SessionDriver<'a> {
     /// `name` identifies the owner to the nodes.
-    pub(crate) fn new(
+    ///
+    /// # Errors
+    /// The volume's catalogue could not be read. The caller releases the session.
+    pub(crate) async fn new(
         control: &'a ControlClient,
         name: String,
         opened: &'a OpenedSession,
         views: ViewReceiver,
-    ) -> (Self, VolumeSetup) {
+    ) -> Result<(Self, VolumeSetup), ControlError> {
+        let catalogue = snapshots::first_catalogue(control, opened).await?;
+        let first_catalogue = catalogue.as_ref().map_or(0, |catalogue| catalogue.version);
         let (event_sender, events) = mpsc::unbounded_channel();
         let (command_sender, commands) = mpsc::unbounded_channel();
         let lease = Lease::new(opened.volume.id, opened.epoch, command_sender);
         let config = volume_config(name, &views.borrow(), opened, &lease.until, &lease.status);
-        (Self { control, opened, views, events, lease }, VolumeSetup { config, events: event_sender, commands })
+        let setup = VolumeSetup { config: VolumeConfig { catalogue, ..config }, events: event_sender, commands };
+        Ok((Self { control, opened, views, events, first_catalogue, lease }, setup))
     }
 
     /// Runs the session to its end, and tells the volume to stop. The caller releases the session.
     pub(crate) async fn run(mut self, user: &mut impl SessionUser) -> SessionEnd {
         let mut supervisor = SessionSupervisor::new(now_ms());
         let mut follower = MetadataFollower::new(&self.lease);
+        let mut snapshots = SnapshotFollower::new(&self.lease, self.first_catalogue);
         let mut outputs = Vec::new();
         loop {
             let view = self.views.borrow_and_update();
             follower.apply(self.control, &view);
+            snapshots.apply(self.control, &view);
             let conditions = Conditions {
                 want: user.want(&view),
                 lease_until: self.lease.until.load(Ordering::Acquire),
@@ -105,7 +116,7 @@ impl<'a> SessionDriver<'a> {
         }
     }
 
-    /// Starts a proposal, or returns the volume's report of its end.
+    /// Starts a proposal or the delivery of a report, or returns the volume's report of its end.
     fn on_event(&self, event: VolumeEvent) -> Option<SupervisorInput> {
         let (mirror, version, members, proposal) = match event {
             VolumeEvent::ProposeSet { mirror, version, members, awaited } => {
@@ -113,6 +124,10 @@ impl<'a> SessionDriver<'a> {
             }
             VolumeEvent::ProposeRedefinition { mirror, version, members, step } => {
                 (mirror, version, members, Proposal::Redefinition(step))
+            }
+            VolumeEvent::Report(report) => {
+                tokio::spawn(snapshots::deliver(self.control.clone(), self.lease.clone(), report));
+                return None;
             }
             VolumeEvent::Stopped(_) | VolumeEvent::Closed { .. } => return ending(&event),
         };
@@ -130,7 +145,7 @@ fn ending(event: &VolumeEvent) -> Option<SupervisorInput> {
     match event {
         VolumeEvent::Stopped(reason) => Some(SupervisorInput::Stopped(reason.clone())),
         VolumeEvent::Closed { clean } => Some(SupervisorInput::Closed { clean: *clean }),
-        VolumeEvent::ProposeSet { .. } | VolumeEvent::ProposeRedefinition { .. } => None,
+        VolumeEvent::ProposeSet { .. } | VolumeEvent::ProposeRedefinition { .. } | VolumeEvent::Report(_) => None,
     }
 }
 
