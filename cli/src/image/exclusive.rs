@@ -20,12 +20,18 @@ use crate::{gateway, render};
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         let kind = match error {
-            Error::UnknownVolume { .. } => ErrorKind::NotFound,
+            Error::UnknownVolume { .. } | Error::UnknownSnapshot { .. } | Error::SnapshotDeleted { .. } => {
+                ErrorKind::NotFound
+            }
+            Error::SnapshotPending { .. } => ErrorKind::WrongState,
             Error::InUse { .. } => ErrorKind::InUse,
             Error::Locked { .. } | Error::KeyMismatch { .. } | Error::Key { .. } => ErrorKind::Denied,
-            Error::NoQuorum { .. } | Error::NoGateway | Error::NotServing { .. } => ErrorKind::Unavailable,
+            Error::NoQuorum { .. }
+            | Error::NoGateway
+            | Error::NotServing { .. }
+            | Error::SnapshotUnreachable { .. } => ErrorKind::Unavailable,
             Error::NoSpace => ErrorKind::NoSpace,
-            Error::Medium { .. } => ErrorKind::Damaged,
+            Error::Medium { .. } | Error::SnapshotMedium { .. } | Error::SnapshotDamaged { .. } => ErrorKind::Damaged,
             Error::Superseded { .. } => ErrorKind::Interrupted,
             _ => ErrorKind::Failed,
         };

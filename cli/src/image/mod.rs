@@ -42,6 +42,11 @@ fn runs(bytes: &[u8]) -> impl Iterator<Item = (Range<usize>, bool)> {
     })
 }
 
+/// A volume or a `VOLUME@SNAPSHOT`, as a sentence names it.
+fn describe(name: &str) -> String {
+    format!("{} {name}", if name.contains('@') { "snapshot" } else { "volume" })
+}
+
 /// Shows how far a copy has got.
 pub struct Meter {
     progress: render::Progress,
@@ -50,7 +55,7 @@ pub struct Meter {
 
 impl Meter {
     pub fn new(volume: &str, total: Option<u64>) -> Self {
-        Self { progress: render::Progress::new(format!("volume {volume}:")), total }
+        Self { progress: render::Progress::new(format!("{}:", describe(volume))), total }
     }
 
     pub fn at(&mut self, bytes: u64) {

@@ -11,7 +11,7 @@ use client::crypt::Xts;
 use serde_json::json;
 use tempfile::TempPath;
 
-use super::{Luks, Meter, PIECE_BYTES, runs};
+use super::{Luks, Meter, PIECE_BYTES, describe, runs};
 use crate::failure::{Failure, Outcome};
 use crate::{output, render, size};
 
@@ -74,15 +74,19 @@ impl Destination {
         start().map_err(|error| self.failure(error))
     }
 
-    /// Gives a finished file its name, and reports the result.
+    /// Gives a finished file its name, and reports the result. `volume` may be `VOLUME@SNAPSHOT`.
     pub fn finish(mut self, volume: &str, size: u64, data_bytes: u64) -> Outcome {
         if let Some(unfinished) = self.unfinished.take() {
             let named = unfinished.persist_noclobber(&self.path).map_err(|failed| failed.error);
             named.and_then(|()| File::open(directory(&self.path))?.sync_all()).map_err(|error| self.failure(error))?;
         }
-        render::result(&json!({"volume": volume, "image": self.name(), "bytes": size, "data_bytes": data_bytes}));
+        let mut result = json!({"volume": volume, "image": self.name(), "bytes": size, "data_bytes": data_bytes});
+        if let Some((volume, snapshot)) = volume.split_once('@') {
+            (result["volume"], result["snapshot"]) = (volume.into(), snapshot.into());
+        }
+        render::result(&result);
         let (size, data) = (size::show(size), size::show(data_bytes));
-        self.say(format!("wrote volume {volume} to {}: {size}, of which {data} is data", self.name()));
+        self.say(format!("wrote {} to {}: {size}, of which {data} is data", describe(volume), self.name()));
         Ok(())
     }
 

@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use clap::Args;
-use client::VolumeHandle;
+use client::admin::SnapshotName;
+use client::{Client, SnapshotHandle, VolumeHandle};
 use futures::{StreamExt, TryStreamExt, stream};
 use proto::cluster::VolumeInfo;
 use tokio::sync::mpsc;
@@ -13,7 +14,7 @@ use tokio::sync::mpsc;
 use super::live;
 use crate::config::Cluster;
 use crate::failure::{ErrorKind, Failure, Outcome};
-use crate::image::{DEPTH, Destination, Exclusive, LuksArgs, PIECE_BYTES, Writer};
+use crate::image::{DEPTH, Destination, Exclusive, Interrupts, LuksArgs, PIECE_BYTES, Writer};
 use crate::keys::{LocalGateways, SecretArgs};
 use crate::render;
 use crate::volume::{find, initiators};
@@ -23,7 +24,7 @@ const UNKNOWN_BYTES: u64 = 64 << 20;
 
 #[derive(Debug, Args)]
 pub struct ExportArgs {
-    /// The volume
+    /// The volume, or VOLUME@SNAPSHOT, which is copied while the volume stays in use
     name: String,
     /// The image to create; - is standard output
     file: PathBuf,
@@ -37,6 +38,9 @@ pub struct ExportArgs {
 }
 
 pub async fn run(config: Option<&Path>, args: ExportArgs) -> Outcome {
+    if args.name.contains('@') {
+        return Box::pin(export_snapshot(config, args)).await;
+    }
     let (mut destination, name) = (Destination::check(&args.file)?, &args.name);
     let cluster = Cluster::find(config)?;
     let before = cluster.status(false).await?;
@@ -67,6 +71,27 @@ pub async fn run(config: Option<&Path>, args: ExportArgs) -> Outcome {
     destination.finish(name, volume.size, data_bytes)
 }
 
+/// A snapshot is read from its replicas without a session, so its volume's initiators do not matter.
+async fn export_snapshot(config: Option<&Path>, args: ExportArgs) -> Outcome {
+    let SnapshotName { volume: name, name: snapshot } = args.name.parse().map_err(Failure::usage)?;
+    let mut destination = Destination::check(&args.file)?;
+    let cluster = Cluster::find(config)?;
+    let status = cluster.status(false).await?;
+    let volume = find(&status, &name)?;
+    LocalGateways::find(&cluster, &name).await.check_record(volume)?;
+    let client = Client::from_config_file(&cluster.path).await?;
+    // An unknown snapshot is refused before a passphrase is asked for.
+    let mut source = client.open_snapshot_raw(&name, &snapshot).await?;
+    let (key, luks) = args.luks.keys(&name, &volume.options.encryption, &args.secret).await?;
+    if key.is_some() {
+        source = client.open_snapshot(&name, &snapshot, key).await?;
+    }
+    let mut interrupts = Interrupts::catch()?;
+    let writer = destination.start(source.name(), source.size(), luks)?;
+    let data_bytes = interrupts.during(copy(&source, source.size(), writer, &destination)).await?;
+    destination.finish(source.name(), source.size(), data_bytes)
+}
+
 fn check_complete(volume: &VolumeInfo, force: bool) -> Outcome {
     if force || !volume.is_incomplete() {
         return Ok(());
@@ -76,7 +101,7 @@ fn check_complete(volume: &VolumeInfo, force: bool) -> Outcome {
         .next("let an import finish first, or copy the volume as it is with --force"))
 }
 
-/// A volume that can be read.
+/// A volume or a snapshot that can be read.
 pub(super) trait Source {
     async fn read(&self, bytes: Range<u64>) -> Outcome<Bytes>;
 
@@ -89,6 +114,16 @@ pub(super) trait Source {
 impl Source for VolumeHandle {
     async fn read(&self, bytes: Range<u64>) -> Outcome<Bytes> {
         Ok(VolumeHandle::read(self, bytes.start, (bytes.end - bytes.start) as usize).await?)
+    }
+
+    async fn runs(&self, bytes: Range<u64>) -> Outcome<Vec<(Range<u64>, bool)>> {
+        Ok(self.allocation(bytes.clone()).await?.runs(bytes.start).collect())
+    }
+}
+
+impl Source for SnapshotHandle {
+    async fn read(&self, bytes: Range<u64>) -> Outcome<Bytes> {
+        Ok(SnapshotHandle::read(self, bytes.start, (bytes.end - bytes.start) as usize).await?)
     }
 
     async fn runs(&self, bytes: Range<u64>) -> Outcome<Vec<(Range<u64>, bool)>> {

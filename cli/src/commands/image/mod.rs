@@ -14,7 +14,7 @@ use crate::failure::Outcome;
 pub enum Verb {
     /// Copy a raw or LUKS image into a new volume, or over an existing one
     ImportImage(Box<import::ImportArgs>),
-    /// Copy a volume to a raw, sparse image or to a LUKS image
+    /// Copy a volume or a snapshot to a raw, sparse image or to a LUKS image
     ExportImage(export::ExportArgs),
 }
 
