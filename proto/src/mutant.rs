@@ -58,6 +58,7 @@ mutants! {
     GrantNotNoted: "R3", "control/core", "the leader does not record a lease that it is about to grant";
     NewLeaderForgets: "R3", "control/lease", "a new leader assumes that no earlier leader granted a lease";
     TakeOverInLease: "R3", "mirror/take_over/opening", "a new owner does not wait for the previous owner's lease to end";
+    LossReportedInLease: "R3", "mirror/take_over/opening", "a total cache loss is reported before the previous owner's lease has ended";
     ServedWithoutOne: "R3", "mirror/reconcile", "regions are served while an absent member could still be their repair source";
     ReadBeforeRemoval: "R3", "mirror/take_over/decide", "reads are served before a missing member's removal is committed";
     RemoteLeaseCutShort: "R3", "metadata/state/sessions", "a session opens while a remote gateway's lease is live";

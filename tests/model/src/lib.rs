@@ -55,6 +55,7 @@
 //! - copies through the gateway, and allocation;
 //! - more than one concurrent request besides a flush;
 //! - `min-in-sync`, `recover-volume`, replacement and `--write-cache off`;
+//! - the wait for the old lease before a total cache loss is reported (R3), which the simulator checks;
 //! - raft itself, and clock drift: the leader knows exactly when a lease ends.
 //!
 //! It also simplifies:

@@ -132,6 +132,7 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::GrantNotNoted => plan(&[Leases]).wants(&[StopGateway]),
         Mutant::NewLeaderForgets => plan(&[Leases]).wants(&[StopGateway]),
         Mutant::TakeOverInLease => plan(&[Register]).only(&[IsolateOwner]),
+        Mutant::LossReportedInLease => plan(&[Register]).scripted(World::resume_owner_after_its_write_is_lost),
         Mutant::ReadBeforeRemoval => plan(&[Register]).scripted(World::read_without_partial_write_of_dead_owner),
         Mutant::ServedWithoutOne => plan(&[Register]).scripted(World::read_write_that_an_unevicted_replica_lacks),
         Mutant::RemoteLeaseCutShort => plan(&[Register]).remote().scripted(World::take_over_from_a_reader),

@@ -442,6 +442,48 @@ impl World {
         self.await_replies();
     }
 
+    /// The owner freezes before it acknowledges a completed write, and every node loses power. Gateway 1 takes over, and
+    /// the old owner resumes within its lease. Gateway 1 then flushes, and the blocks are read after a second cache loss.
+    ///
+    /// # Panics
+    /// The scenario does not unfold as scripted.
+    pub fn resume_owner_after_its_write_is_lost(&mut self) {
+        let is_settled = |w: &mut Self| w.session(1).is_some_and(|session| session.core.mirrors()[0].is_settled());
+        self.open();
+        // A reply shows that the owner has its first lease.
+        self.read(0, 0, 10, 2);
+        self.await_replies();
+        self.write(0, 0, 10, 2, false);
+        self.freeze(Party::Gateway(0));
+        self.run_for(100 * MS);
+        self.power_cycle_all_nodes();
+        self.want_on(1, true);
+        self.until("the session is there", |w| w.session(1).is_some());
+        // Long enough for a take-over that does not wait for the old lease.
+        self.run_until(SECOND, is_settled);
+        assert!(!self.client_is_idle(0), "the write is not acknowledged yet");
+        let completed = self.counters.completed;
+        self.thaw(Party::Gateway(0));
+        self.await_replies();
+        assert_eq!(self.counters.completed, completed + 1, "the old owner acknowledges the write");
+        self.until("gateway 1 has reconciled the mirror", is_settled);
+        self.flush(1, 1);
+        self.await_replies();
+        // The history lets a write that spans a POWER ON precede the surviving value. Only at the next loss does it
+        // require that the flushed write has replaced that value.
+        self.kill_gateway(1);
+        self.power_cycle_all_nodes();
+        self.start_gateway(1);
+        self.until("gateway 1 has reconciled the mirror again", is_settled);
+        self.read(1, 1, 10, 2);
+        self.await_replies();
+    }
+
+    fn power_cycle_all_nodes(&mut self) {
+        (0..3).for_each(|node| self.kill_node(node, true));
+        (0..3).for_each(|node| self.start_node(node));
+    }
+
     /// The awaited replicas return, and are lost again before the region is equalised.
     ///
     /// # Panics

@@ -183,6 +183,37 @@ fn power_on_is_reported_only_after_a_total_cache_loss() {
 }
 
 #[test]
+fn total_cache_loss_is_reported_only_after_the_old_lease_expires() {
+    let mut rig = Rig::new(3);
+    rig.write(7, 7);
+    rig.replicas.iter_mut().for_each(Replica::cut_power);
+    let until = rig.now + 6_000;
+    rig.take_over_with(|cfg| cfg.old_lease_until = until);
+    let read = rig.read(7);
+    rig.run(5_900);
+    assert_eq!((rig.got(read), rig.power_ons), (None, 0), "the old owner may still acknowledge a lost write");
+    rig.run(1_000);
+    assert_eq!((rig.got(read), rig.power_ons), (Some(0), 1));
+    rig.must_heal();
+}
+
+#[test]
+fn restarts_that_lose_no_write_do_not_wait_for_the_old_lease() {
+    for (cut, killed) in [(2, 0), (2, 1), (0, 3)] {
+        let mut rig = Rig::new(3);
+        rig.write(7, 7);
+        (0..cut).for_each(|slot| rig.replicas[slot].cut_power());
+        (cut..cut + killed).for_each(|slot| rig.replicas[slot].kill());
+        let until = rig.now + 6_000;
+        rig.take_over_with(|cfg| cfg.old_lease_until = until);
+        let read = rig.read(7);
+        rig.run(1_000);
+        assert_eq!((rig.got(read), rig.power_ons), (Some(7), 0), "{cut} cut, {killed} killed");
+        rig.must_heal();
+    }
+}
+
+#[test]
 fn second_power_cut_before_reconciliation_is_reported_too() {
     let mut rig = Rig::new(3);
     rig.write(7, 7);

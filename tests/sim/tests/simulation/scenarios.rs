@@ -1094,6 +1094,14 @@ fn killing_every_process_at_once_loses_nothing_that_was_acknowledged() {
 }
 
 #[test]
+fn a_cache_loss_is_reported_after_the_old_owners_last_acknowledgement() {
+    for seed in 1..=3 {
+        let outcome = scenario_of(seed, World::resume_owner_after_its_write_is_lost);
+        assert_eq!(outcome.counters.power_ons, 2, "seed {seed}");
+    }
+}
+
+#[test]
 fn every_fault_alone_is_survived() {
     for (seed, fault) in (1..).zip(Fault::ALL.into_iter().chain([Fault::MetadataErrors])) {
         let setup = Setup { ops: 400, faults: vec![fault], fault_every: 500 * MS, ..Setup::mixed(seed, 400) };

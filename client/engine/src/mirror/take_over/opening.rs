@@ -63,7 +63,14 @@ impl Opening {
         for slot in decide::rolled_back(&self.facts(now, cfg, replicas, set, session, missing)).iter() {
             replicas.attach_mut(slot).mark_rolled_back();
         }
-        decide::decide(&self.facts(now, cfg, replicas, set, session, missing))
+        let decision = decide::decide(&self.facts(now, cfg, replicas, set, session, missing));
+        // Until its lease ends, even a fenced owner can acknowledge a write that the replicas completed and then lost.
+        // The report of the loss must follow that acknowledgement (R3).
+        let reports_loss = matches!(&decision, Decision::Open(plan) if plan.report_loss);
+        if reports_loss && now < cfg.old_lease_until && !mutant::is(Mutant::LossReportedInLease) {
+            return Decision::Wait;
+        }
+        decision
     }
 
     /// The members and awaited replicas that were not reached, or `None` while the wait for them continues.
