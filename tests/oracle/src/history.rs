@@ -11,8 +11,13 @@
 //! loss. It does not if processes were only killed, because the page cache and the allocation journal keep everything.
 //! With the replay buffer, it does only if the acknowledging session has ended (see `Setup::replay`). Each mirror loses
 //! its caches independently.
+//!
+//! A snapshot counts as one read of every sector. A clone, and a volume after a rollback, begin a new history with the
+//! snapshot's values.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -58,6 +63,22 @@ struct Record {
     values: Vec<Value>,
 }
 
+impl Record {
+    fn new(asked: Asked, first: u64, count: u64, durable: bool, at: u64) -> Self {
+        Self {
+            asked,
+            first,
+            count,
+            durable,
+            at,
+            told_at: None,
+            told: Told::Nothing,
+            given_up: None,
+            values: Vec::new(),
+        }
+    }
+}
+
 /// A point at which unflushed writes may be lost.
 #[derive(Clone, Copy, Debug)]
 struct PowerOn {
@@ -77,12 +98,15 @@ struct Announced {
 }
 
 /// The requests of a run. Time is a counter that rises with every entry.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct History {
     records: Vec<Record>,
     power_ons: Vec<PowerOn>,
     announced: Vec<Announced>,
-    moment: u64,
+    /// Shared with the histories of the run's other volumes.
+    moment: Arc<AtomicU64>,
+    /// The values before the first request, by sector. Further sectors hold zeroes.
+    initial: Vec<Value>,
     /// Distinguishes this volume's data from that of an earlier volume on the same space.
     salt: u64,
     /// Blocks that are no longer checked, and since when.
@@ -138,6 +162,42 @@ impl History {
         Self { salt, ..Self::default() }
     }
 
+    /// An empty history of another volume, on the same clock.
+    pub fn beside(&self, salt: u64) -> Self {
+        Self { salt, moment: self.moment.clone(), ..Self::default() }
+    }
+
+    /// An empty history of a clone. Its writes get numbers that no snapshot of this history holds yet.
+    pub fn branch(&self) -> Self {
+        Self { records: vec![Record::new(Asked::Read, 0, 0, false, 0); self.len()], ..self.beside(self.salt) }
+    }
+
+    /// Begins the history after a rollback, and returns the one before it.
+    pub fn restart(&mut self) -> Self {
+        let next = Self { announced: self.announced.clone(), ..self.branch() };
+        std::mem::replace(self, next)
+    }
+
+    /// Sets the values that the sectors had before the first request.
+    pub fn set_initial(&mut self, values: Vec<Value>) {
+        self.initial = values;
+    }
+
+    fn initial(&self, sector: u64) -> Value {
+        self.initial.get(sector as usize).copied().unwrap_or(0)
+    }
+
+    /// Records a read of the sectors from `first` that began and ended at earlier times.
+    pub fn add_read(&mut self, first: u64, values: Vec<Value>, at: u64, told_at: u64) {
+        let read = Record::new(Asked::Read, first, values.len() as u64, false, at);
+        self.records.push(Record { told_at: Some(told_at), told: Told::Done, values, ..read });
+    }
+
+    /// When the write of a value began. That is 0 for zeroes and for initial values.
+    pub fn written_at(&self, value: Value) -> u64 {
+        value.checked_sub(1).and_then(|index| self.records.get(index as usize)).map_or(0, |record| record.at)
+    }
+
     /// See [`bytes_of`].
     pub fn salt(&self) -> u64 {
         self.salt
@@ -160,16 +220,13 @@ impl History {
     }
 
     fn now(&mut self) -> u64 {
-        self.moment += 1;
-        self.moment
+        self.moment.fetch_add(1, Ordering::Relaxed) + 1
     }
 
     /// Records a request and returns its number, which is also a write's value.
     pub fn ask(&mut self, asked: Asked, first: u64, count: u64, durable: bool) -> Value {
         let at = self.now();
-        let values = Vec::new();
-        let (told_at, told, given_up) = (None, Told::Nothing, None);
-        self.records.push(Record { asked, first, count, durable, at, told_at, told, given_up, values });
+        self.records.push(Record::new(asked, first, count, durable, at));
         self.records.len() as Value
     }
 
@@ -305,6 +362,7 @@ impl History {
 
     fn same(&self, a: u64, of_a: &[u32], b: u64, of_b: &[u32]) -> bool {
         of_a == of_b
+            && self.initial(a) == self.initial(b)
             && of_a.iter().all(|i| {
                 let i = *i as usize;
                 self.records[i].asked != Asked::Read || self.value_read(i, a) == self.value_read(i, b)
@@ -359,7 +417,7 @@ struct Register<'a> {
 
 impl Register<'_> {
     fn check(&self) -> Result<(), String> {
-        let mut candidates = vec![Candidate { value: 0, done: Some(0) }];
+        let mut candidates = vec![Candidate { value: self.history.initial(self.sector), done: Some(0) }];
         let mut from = 0;
         let losses = self.history.power_ons.iter().filter(|p| self.is_hit(p));
         for to in losses.map(|p| p.at).chain([u64::MAX]) {
@@ -478,7 +536,8 @@ impl Register<'_> {
             !lost && writes.iter().any(|(_, o)| done < o.at && done_at(o).is_some_and(|at| at < asked))
         };
         let written = writes.iter().filter(|(i, r)| self.writes_value(*i) == value && r.at < loss);
-        let mut ends = written.map(|(_, r)| done_at(r)).chain((value == 0).then_some(Some(0)));
+        let mut ends =
+            written.map(|(_, r)| done_at(r)).chain((value == self.history.initial(self.sector)).then_some(Some(0)));
         ends.any(|done| done.is_none_or(|done| !replaced(done)))
     }
 
@@ -667,6 +726,34 @@ mod tests {
         assert!(s.holds());
         s.read(0);
         assert!(!s.holds());
+    }
+
+    #[test]
+    fn a_rollback_restores_only_the_snapshots_value() {
+        let mut s = Story::new();
+        let kept = s.wrote();
+        let undone = s.wrote();
+        s.0.restart();
+        s.0.set_initial(vec![kept]);
+        s.read(kept);
+        assert!(s.holds());
+        s.read(undone);
+        assert!(!s.holds());
+    }
+
+    #[test]
+    fn a_snapshot_holds_a_value_from_between_its_request_and_its_completion() {
+        let mut s = Story::new();
+        let (old, before) = (s.wrote(), s.wrote());
+        let requested = s.0.moment();
+        let during = s.wrote();
+        let completed = s.0.moment();
+        let after = s.wrote();
+        for (value, holds) in [(old, false), (before, true), (during, true), (after, false)] {
+            let mut with_snapshot = Story(s.0.clone());
+            with_snapshot.0.add_read(0, vec![value], requested, completed);
+            assert_eq!(with_snapshot.holds(), holds, "value {value}");
+        }
     }
 
     #[test]

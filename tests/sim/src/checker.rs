@@ -51,6 +51,15 @@ checkers! {
     DirtyLeft: "no region is dirty once all faults have healed";
     Growth: "R13: a volume never shrinks, and grows only once each mirror has the storage; a replica's disk grows only \
         while the replica is drained and flushed";
+    SnapshotChanged: "S5, S8, S11: every replica and every reader has the same bytes of a snapshot, for as long as it exists";
+    SnapshotMoment: "S2, S4: a snapshot has every write acknowledged before its request and none submitted after its \
+        completion; with any write, it has all that were acknowledged before that one began, in every mirror of its group";
+    SnapshotServed: "S8: an in-sync replica serves every snapshot, and a read fails only on a damaged block";
+    Sealed: "S3, S7, S12: every in-sync replica's watermark covers the completed snapshots, and its medium holds them";
+    Changes: "a changed-block list has every block in which its two snapshots differ";
+    Catalogues: "S3, S4, S9: no change is pending beyond its session, a group completes at once, and an origin stays";
+    Areas: "S9, S12: no slot is leaked or owned twice, replicas share the same versions, deletion works in a full pool, \
+        and the last deletion removes the area";
     Atomic: "COMPARE AND WRITE is atomic across nexuses and owners, and writes nothing if it reports a miscompare";
     Reservations: "reservations are in raft before they are answered, only the owner changes them, and no report is stale";
     Preempted: "once a preemption is answered, no write of an excluded host is in flight or succeeds";

@@ -46,6 +46,16 @@ pub struct Counters {
     pub lulls: u64,
     /// Storage nodes that were drained and removed.
     pub nodes_removed: u64,
+    /// Completed snapshots, and those of them that belong to a group.
+    pub snapshots: u64,
+    pub grouped_snapshots: u64,
+    pub rollbacks: u64,
+    pub clones: u64,
+    pub flattenings: u64,
+    /// Changed-block lists that were checked.
+    pub change_lists: u64,
+    /// Snapshot areas and catalogues that were removed or corrupted.
+    pub damaged_histories: u64,
 }
 
 impl Counters {
@@ -91,6 +101,13 @@ impl Counters {
             (&mut self.bursts, other.bursts),
             (&mut self.lulls, other.lulls),
             (&mut self.nodes_removed, other.nodes_removed),
+            (&mut self.snapshots, other.snapshots),
+            (&mut self.grouped_snapshots, other.grouped_snapshots),
+            (&mut self.rollbacks, other.rollbacks),
+            (&mut self.clones, other.clones),
+            (&mut self.flattenings, other.flattenings),
+            (&mut self.change_lists, other.change_lists),
+            (&mut self.damaged_histories, other.damaged_histories),
         ];
         for (mine, theirs) in pairs {
             *mine += theirs;

@@ -1,15 +1,17 @@
 //! Encrypted volumes. The history checks their plaintext, and the checks of the disks expect ciphertext.
 
 use bytes::Bytes;
-use client::crypt::{Encryption, KEY_BYTES, VolumeKey, Xts};
+use client::crypt::{Cipher, Encryption, KEY_BYTES, VolumeKey, Xts};
 use proto::id::VolumeId;
+use proto::limits::BLOCK_SIZE;
 
 use super::history::BLOCK_SECTORS;
 use super::world::World;
 
 impl World {
-    /// Each volume has its own key, which depends only on the seed.
+    /// Each volume has its own key, which depends only on the seed. A clone has that of its origin.
     fn key(&self, volume: VolumeId) -> Option<VolumeKey> {
+        let volume = self.volume(volume).key_of;
         let bytes: [u8; KEY_BYTES] = std::array::from_fn(|i| volume.to_bytes()[i % 16] ^ i as u8);
         self.setup.encrypted.then(|| VolumeKey::from_bytes(&bytes).expect("the halves differ"))
     }
@@ -24,5 +26,11 @@ impl World {
         let mut stored = vec![0; data.len()];
         Xts::encrypting(&key).apply(block * BLOCK_SECTORS, &data, &mut stored);
         stored.into()
+    }
+
+    /// What an initiator reads at this block of the volume if the replicas hold `stored`.
+    pub(super) fn as_plain(&self, volume: VolumeId, block: u64, stored: &Bytes) -> Bytes {
+        self.key(volume)
+            .map_or_else(|| stored.clone(), |key| Cipher::new(key.into()).decrypt(block * BLOCK_SIZE, stored))
     }
 }

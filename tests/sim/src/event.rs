@@ -146,4 +146,6 @@ pub enum Event {
         conn: u64,
         direction: Direction,
     },
+    /// The timer of the snapshot readers.
+    Readers,
 }

@@ -1,7 +1,7 @@
 //! Fault injection.
 
 use client::mirror::Standing;
-use proto::cluster::SessionState;
+use proto::cluster::{SessionState, VolumeInfo};
 
 use super::disk::{DiskFaults, HANGS_FOR, PAGE};
 use super::event::Event;
@@ -289,6 +289,17 @@ impl World {
     /// that is evicting none, every process runs, and nothing is cut, slow or failing.
     fn is_whole(&self) -> bool {
         let Some(volume) = self.committed.living() else { return false };
+        self.is_volume_whole(volume)
+            && self.snapshots.companion().is_none_or(|id| self.is_volume_whole(&self.committed.volumes[&id]))
+            && !self.snapshots.is_branching()
+            && self.volumes.get(self.current).is_some_and(|v| v.id == volume.id)
+            && self.net.is_whole()
+            && self.processes.frozen().is_empty()
+            && self.nodes.iter().all(|n| n.up && n.faults.is_none())
+            && self.replicas.iter().all(|r| r.gone || r.is_open)
+    }
+
+    pub(super) fn is_volume_whole(&self, volume: &VolumeInfo) -> bool {
         let in_sync = volume.mirrors.iter().all(|m| m.in_sync.members.len() == m.replicas.len());
         let mut sessions = self.gateways.iter().filter_map(|g| g.session(volume.id));
         let kept = match &volume.session.state {
@@ -299,14 +310,7 @@ impl World {
             SessionState::Closed { clean, .. } => *clean,
             SessionState::Never => true,
         };
-        in_sync
-            && kept
-            && volume.state == proto::cluster::VolumeState::Ready
-            && self.volumes.last().is_some_and(|v| v.id == volume.id)
-            && self.net.is_whole()
-            && self.processes.frozen().is_empty()
-            && self.nodes.iter().all(|n| n.up && n.faults.is_none())
-            && self.replicas.iter().all(|r| r.gone || r.is_open)
+        in_sync && kept && volume.state == proto::cluster::VolumeState::Ready
     }
 
     /// While a lost or rolled-back replica returns, faults that would remove the other replicas are held back. A stale
@@ -324,11 +328,10 @@ impl World {
         self.injector.returning_until.is_some_and(|until| self.time.now() > until || !gentle.contains(&fault))
     }
 
-    /// A replica of the current volume on this run's faulty node.
+    /// A replica on this run's faulty node, of a volume that initiators use.
     fn a_bad_replica(&mut self) -> Option<usize> {
-        let volume = self.volumes.last()?.id;
         let all = self.replicas_of(self.setup.bad_node);
-        let all: Vec<usize> = all.into_iter().filter(|r| self.replicas[*r].volume == volume).collect();
+        let all: Vec<usize> = all.into_iter().filter(|r| self.is_in_use(self.replicas[*r].volume)).collect();
         if all.is_empty() { None } else { Some(self.rng.pick(&all)) }
     }
 
@@ -541,6 +544,7 @@ impl World {
                     let Some(replica) = self.a_bad_replica() else { return };
                     let page = self.rng.below(self.replicas[replica].blocks);
                     self.flip_bit(replica, page);
+                    self.flip_version(replica);
                 }
             }
             Fault::LostWrites => {
@@ -581,7 +585,7 @@ impl World {
         self.kill_for_a_while(self.setup.bad_node, true);
         if fault == Fault::RollBack {
             self.roll_back_replicas(self.setup.bad_node);
-        } else {
+        } else if !self.maybe_damage_history(replica) {
             self.lose_files(replica);
         }
         self.injector.returning_until = Some(self.time.now() + 30 * SECOND);
@@ -619,10 +623,16 @@ impl World {
         assert!(self.nodes[node].is_down(), "files are restored under a running process");
         self.allow_losses();
         for replica in self.replicas_of(node) {
+            // No session would detect the rollback of a closed volume before the next fault.
+            let volume = self.replicas[replica].volume;
+            if self.committed.aside.contains(&volume) && !self.is_in_use(volume) {
+                continue;
+            }
             let now = self.time.moment();
             let r = &mut self.replicas[replica];
             if let Some((disk, observed)) = r.image.clone() {
                 r.disk.replace(disk);
+                r.was_replaced = true;
                 r.observed = observed;
                 // Restored files have a new inode.
                 r.cache_generation += 1;
@@ -649,6 +659,7 @@ impl World {
     pub fn heal(&mut self) {
         self.log(|| "everything heals".to_owned());
         self.injector.phase = Phase::Healed;
+        self.snapshots.retire_companion();
         self.net.heal_all();
         self.resume_delivery();
         for node in 0..self.nodes.len() {
@@ -673,7 +684,7 @@ impl World {
             }
         }
         let owner = self.operator.wanted().unwrap_or(0);
-        let others = self.gateways.iter().enumerate().any(|(i, g)| i != owner && g.has_sessions());
+        let others = (0..self.gateways.len()).any(|gateway| gateway != owner && self.has_sessions(gateway));
         self.want_on(owner, others);
     }
 }

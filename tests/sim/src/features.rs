@@ -11,6 +11,8 @@ const RARE_FAULT: u64 = 100;
 const PAIR_FAULT: u64 = 600;
 /// The probability that a seed injects its faults one at a time, if all its features have bounded delays.
 const SINGLE_FAULTS: u64 = 800;
+/// The probability of snapshots.
+const SNAPSHOTS: u64 = 400;
 
 /// A feature of the product, or of the load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,11 +33,12 @@ pub enum Feature {
     Stripes,
     NoWriteCache,
     MinInSync,
+    Snapshots,
 }
 
 impl Feature {
     /// Each feature with its name and its probability in parts per thousand.
-    pub(super) const TABLE: [(Self, &'static str, u64); 15] = [
+    pub(super) const TABLE: [(Self, &'static str, u64); 16] = [
         (Self::TwoGateways, "two gateways", 300),
         (Self::RemoteGateway, "remote gateway", 200),
         (Self::Moves, "moves", 350),
@@ -51,6 +54,7 @@ impl Feature {
         (Self::Stripes, "stripes", 500),
         (Self::NoWriteCache, "write cache off", 150),
         (Self::MinInSync, "min-in-sync 2", 150),
+        (Self::Snapshots, "snapshots", SNAPSHOTS),
     ];
 
     /// Whether the deadlines of `liveness` hold with this feature.
@@ -77,6 +81,7 @@ impl Feature {
             Self::Stripes => setup.stripes > 1,
             Self::NoWriteCache => !setup.write_cache,
             Self::MinInSync => setup.min_in_sync > 1,
+            Self::Snapshots => counters.snapshots > 0,
         }
     }
 }
@@ -92,10 +97,18 @@ impl Setup {
 
     /// Like [`Self::of_seed`], but always with the `required` features.
     pub fn with_features(seed: u64, ops: u64, required: &[Feature]) -> Self {
+        let setup = Self::without_snapshots(seed, ops, required);
+        let has_snapshots = Rng::new(seed ^ 0x5a8u64 << 32).chance(SNAPSHOTS) || required.contains(&Feature::Snapshots);
+        if has_snapshots { setup.with_snapshots() } else { setup }
+    }
+
+    /// Everything else that a seed draws, which does not depend on whether it draws snapshots.
+    pub fn without_snapshots(seed: u64, ops: u64, required: &[Feature]) -> Self {
         let mut rng = Rng::new(seed ^ 0xfea7u64 << 32);
         let is_drawn =
             |(feature, _, permille)| (rng.chance(permille) || required.contains(&feature)).then_some(feature);
-        let features: Vec<Feature> = Feature::TABLE.into_iter().filter_map(is_drawn).collect();
+        let others = Feature::TABLE.into_iter().filter(|(feature, ..)| *feature != Feature::Snapshots);
+        let features: Vec<Feature> = others.filter_map(is_drawn).collect();
         let has = |feature| features.contains(&feature);
 
         // This draws the cluster's size and each common fault.

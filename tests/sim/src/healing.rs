@@ -71,13 +71,14 @@ fn condition(standing: &Standing) -> ReplicaCondition {
 impl World {
     /// The next command of the scheduler or the operator, if one is due.
     pub(super) fn replica_move(&mut self) -> Option<Request> {
-        if self.setup.moves && self.moves.queue.is_empty() && self.time.now() >= self.moves.step_at {
+        let has_scheduler = self.setup.moves || self.setup.snapshots.is_some();
+        if has_scheduler && self.moves.queue.is_empty() && self.time.now() >= self.moves.step_at {
             self.moves.step_at = self.time.now() + STEP_EVERY;
             let leader = *self.leaders().first()?;
             let view = self.members[leader].core.as_ref()?.machine().view(false);
             if view.feature_level >= FeatureLevel::HEALING {
                 self.schedule_moves(leader, &view);
-                let order = self.next_order(&view);
+                let order = if self.setup.moves { self.next_order(&view) } else { None };
                 self.moves.queue.extend(order);
             }
             self.moves.is_idle = self.moves.queue.is_empty() && view.healing.jobs.is_empty();
@@ -106,10 +107,14 @@ impl World {
             unix_ms: self.time.now() / MS,
             up: nodes.map(|node| NodeId(node as u64 + 1)).collect(),
             gateways: gateways().map(|gateway| (Gateway::name(gateway), true)).collect(),
+            below_snapshots: Default::default(),
             sessions: view.volumes.iter().filter_map(report).collect(),
         };
         let commands = self.moves.scheduler.step(self.time.now() / MS, &facts);
-        self.moves.queue.extend(commands);
+        // Without moves, the scheduler only has the volumes opened that are closed and need an owner.
+        let is_wanted =
+            |command: &HealingCommand| self.setup.moves || matches!(command, HealingCommand::SetCaretaker { .. });
+        self.moves.queue.extend(commands.into_iter().filter(is_wanted));
     }
 
     /// Orders bypass the service's checks, so the scheduler also sees goals that cannot be reached.
@@ -123,7 +128,8 @@ impl World {
                 None => (!goals.is_empty()).then_some(HealingCommand::EndJobs(goals)),
             };
         }
-        let volume = view.volumes.iter().find(|volume| volume.state == VolumeState::Ready)?;
+        let mut ready = view.volumes.iter().filter(|volume| volume.state == VolumeState::Ready);
+        let volume = ready.find(|volume| !self.committed.aside.contains(&volume.id) && !volume.is_deleted())?;
         if self.time.now() < self.moves.order_at {
             return None;
         }
@@ -235,11 +241,10 @@ impl World {
 
     /// Checks the definitions in the newest committed state against those in `before`.
     pub(super) fn check_definitions(&mut self, before: &Committed) {
-        let Some((was, is)) = before.living().zip(self.committed.living()).filter(|(was, is)| was.id == is.id) else {
-            return;
-        };
+        let kept = self.committed.volumes.values().filter(|volume| volume.state != VolumeState::Deleting);
+        let both = kept.filter_map(|is| Some((before.volumes.get(&is.id)?, is)));
         let mut wrong = None;
-        for (old, new) in was.mirrors.iter().zip(&is.mirrors) {
+        for (old, new) in both.flat_map(|(was, is)| was.mirrors.iter().zip(&is.mirrors)) {
             let added = new.replicas.iter().filter(|replica| old.replica(replica.id).is_none()).count();
             let removed = old.replicas.iter().filter(|replica| new.replica(replica.id).is_none()).count();
             self.counters.replicas_added += added as u64;

@@ -14,6 +14,8 @@
 //! | R10 | reads return only written data; a medium error occurs only if the disks of all readable replicas damaged data; no allocation is durable without its data; a disk's old contents never count as data |
 //! | R11 | bounds of requests, copies, logs, connections |
 //! | R12 | through the history, through requests that still wait after healing (`run`), and through requests that wait although enough of the cluster is healthy (`liveness`) |
+//!
+//! `snapshots` checks S1 to S12.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -29,6 +31,7 @@ use proto::limits::{MAX_ATTACH_IN_FLIGHT, REGION_BLOCKS};
 use super::checker::Checker;
 use super::disk::{Content, PAGE, has_old_contents};
 use super::node::Replica;
+use super::snapshots::Version;
 use super::world::World;
 
 /// The number of events between full comparisons of all replicas.
@@ -56,6 +59,8 @@ pub struct Observed {
     pub refused_at: u64,
     /// The replica lost its cache and has not been repaired since. See `World::cache_lost`.
     pub lacks: bool,
+    /// Its area or its catalogue was damaged, and it has not been opened since.
+    pub is_history_damaged: bool,
     /// The newest attach under which the replica acknowledged a request.
     attach: AttachId,
     /// The durable map pages at the last check, with their allocated blocks.
@@ -74,6 +79,7 @@ impl Observed {
             lost_at: 0,
             refused_at: 0,
             lacks: false,
+            is_history_damaged: false,
             attach: AttachId::default(),
             maps,
         }
@@ -113,20 +119,25 @@ enum Unreadable {
     Block,
 }
 
+/// The blocks of a replica's head on its medium.
+fn head_versions(r: &Replica, blocks: Range<u64>) -> Vec<Version<'_>> {
+    if r.is_layered() { r.versions(blocks, None, false) } else { home_versions(r, blocks, false) }
+}
+
+/// [`durable_block`] for a range of blocks. Data that is all zeroes stays data.
+fn durable_blocks(r: &Replica, blocks: Range<u64>) -> Vec<Result<Option<&[u8]>, Unreadable>> {
+    let contents = head_versions(r, blocks).into_iter().map(|version| match version {
+        Version::Absent | Version::Zero => Ok(None),
+        Version::Data(bytes, _) => Ok(bytes.map(|bytes| &bytes[..])),
+        Version::Bad => Err(Unreadable::Block),
+        Version::Unknown => Err(Unreadable::Page),
+    });
+    contents.collect()
+}
+
 /// A block's contents after losing every cache, or `Err` if it would be unreadable.
 fn durable_block(r: &Replica, block: u64) -> Result<Option<&[u8]>, Unreadable> {
-    let index = block / MAP_BLOCKS;
-    let Some(page) = map_page(r, index) else { return Ok(None) };
-    let (map, bad) = r.codec().decode_map(page, index);
-    let at = (block % MAP_BLOCKS) as usize;
-    if bad[at / REGION_BLOCKS as usize] {
-        return Err(Unreadable::Page);
-    }
-    if map.is_unverified(at) {
-        return Err(Unreadable::Block);
-    }
-    let content = r.disk.data.durable(block).as_ref().filter(|_| map.is_allocated(at));
-    Ok(content.filter(|bytes| bytes.iter().any(|b| *b != 0)).map(|bytes| &bytes[..]))
+    Ok(durable_blocks(r, block..block + 1)[0]?.filter(|bytes| bytes.iter().any(|b| *b != 0)))
 }
 
 /// Whether a block is allocated on the medium and matches its stored checksum.
@@ -136,11 +147,8 @@ pub fn has_valid_checksum(r: &Replica, block: u64) -> bool {
 
 /// Whether a block on the medium matches its stored checksum. `None` if it is unallocated or has no checksum.
 fn matches_checksum(r: &Replica, block: u64) -> Option<bool> {
-    let index = block / MAP_BLOCKS;
-    let (map, _) = r.codec().decode_map(map_page(r, index).as_ref()?, index);
-    let at = (block % MAP_BLOCKS) as usize;
-    let sum = (map.is_allocated(at) && !map.is_unverified(at)).then(|| map.sums[at])?;
-    Some(r.disk.data.durable(block).as_ref().is_some_and(|bytes| block_sum(bytes) == sum))
+    let Version::Data(bytes, sum) = head_versions(r, block..block + 1)[0] else { return None };
+    Some(bytes.is_some_and(|bytes| block_sum(bytes) == sum))
 }
 
 /// A map page on the medium, if its presence bit is set. A power cut may leave a page without its bit.
@@ -153,8 +161,8 @@ fn map_page(r: &Replica, index: u64) -> &Content {
     if present { r.disk.meta.durable(r.layout.map(index) / PAGE) } else { &None }
 }
 
-/// [`durable_block`] for a range of blocks, decoding each map page once.
-fn durable_blocks(r: &Replica, blocks: Range<u64>) -> Vec<Result<Option<&[u8]>, Unreadable>> {
+/// Blocks of the data extent on the medium. With `replay`, the write log is applied first.
+pub fn home_versions(r: &Replica, blocks: Range<u64>, replay: bool) -> Vec<Version<'_>> {
     let mut out = Vec::with_capacity((blocks.end - blocks.start) as usize);
     let mut known = None;
     for block in blocks {
@@ -164,11 +172,16 @@ fn durable_blocks(r: &Replica, blocks: Range<u64>) -> Vec<Result<Option<&[u8]>, 
             known = Some((index, page.as_ref().map(|page| r.codec().decode_map(page, index))));
         }
         let at = (block % MAP_BLOCKS) as usize;
-        out.push(match &known.as_ref().expect("looked at").1 {
-            None => Ok(None),
-            Some((_, bad)) if bad[at / REGION_BLOCKS as usize] => Err(Unreadable::Page),
-            Some((map, _)) if map.is_unverified(at) => Err(Unreadable::Block),
-            Some((map, _)) => Ok(r.disk.data.durable(block).as_deref().filter(|_| map.is_allocated(at))),
+        out.push(match (r.disk.logged(block).filter(|_| replay), &known.as_ref().expect("looked at").1) {
+            (Some(logged), _) => Version::Data(Some(logged), block_sum(logged)),
+            (_, None) => Version::Absent,
+            (_, Some((_, bad))) if bad[at / REGION_BLOCKS as usize] => Version::Unknown,
+            (_, Some((map, _))) if map.is_unverified(at) => Version::Bad,
+            (_, Some((map, _))) if map.is_allocated(at) => {
+                Version::Data(r.disk.data.durable(block).as_ref(), map.sums[at])
+            }
+            (_, Some((map, _))) if map.is_zero(at) => Version::Zero,
+            _ => Version::Absent,
         });
     }
     out
@@ -219,7 +232,9 @@ impl World {
         }
         self.note_dirty_bitmap(replica);
         for region in pages.start / REGION_BLOCKS..pages.end.div_ceil(REGION_BLOCKS) {
-            if !self.replicas[replica].observed.dirty[region as usize] {
+            let r = &self.replicas[replica];
+            let blocks = pages.start.max(region * REGION_BLOCKS)..pages.end.min((region + 1) * REGION_BLOCKS);
+            if !r.observed.dirty[region as usize] && !r.is_home_unused(blocks) {
                 return self.fail(
                     Checker::DirtyFirst,
                     format!(
@@ -360,6 +375,8 @@ impl World {
             return;
         }
         self.replicas[replica].observed.lacks = false;
+        self.check_watermark(replica);
+        self.check_snapshots_on(replica);
         for (covered, durable) in self.work.acknowledged(volume) {
             let known = self.volume(volume);
             let (at_mirror, at) = known.place(covered.block);
@@ -367,7 +384,7 @@ impl World {
                 continue;
             }
             let damaged = known.may_be_damaged(replica, at) || known.history.is_given_up(covered.block);
-            if !damaged && self.replicas[replica].disk.block(at, durable) != Some(&covered.data) {
+            if !damaged && self.replicas[replica].block(at, durable) != Some(&covered.data) {
                 let kept = if durable { "flushed" } else { "acknowledged" };
                 return self.fail(
                     Checker::Entered,
@@ -396,7 +413,7 @@ impl World {
             for (covered, _) in self.work.acknowledged(volume) {
                 let (at_mirror, at) = known.place(covered.block);
                 let damaged = known.may_be_damaged(replica, at) || known.history.is_given_up(covered.block);
-                if at_mirror != mirror || damaged || r.disk.block(at, true) == Some(&covered.data) {
+                if at_mirror != mirror || damaged || r.block(at, true) == Some(&covered.data) {
                     continue;
                 }
                 let number = covered.number;
@@ -410,7 +427,7 @@ impl World {
     }
 
     /// The replicas of a mirror's committed in-sync set that have files.
-    fn members_of(&self, volume: VolumeId, mirror: usize) -> Vec<usize> {
+    pub(super) fn members_of(&self, volume: VolumeId, mirror: usize) -> Vec<usize> {
         let info = self.committed.volumes.get(&volume).and_then(|v| v.mirrors.get(mirror));
         let members = info.map(|m| m.in_sync.members.clone()).unwrap_or_default();
         members.iter().filter_map(|id: &ReplicaId| self.replicas.index_of(id)).collect()
@@ -483,9 +500,7 @@ impl World {
             let durable = durable || members.len() == 1;
             for replica in members {
                 let r = &self.replicas[replica];
-                if r.disk.block(at, durable).is_some_and(|bytes| bytes[..] == *expected)
-                    || r.observed.lost_at > asked_at
-                {
+                if r.block(at, durable).is_some_and(|bytes| bytes[..] == *expected) || r.observed.lost_at > asked_at {
                     continue;
                 }
                 let known = self.volume(volume);
@@ -513,11 +528,12 @@ impl World {
         }
         if self.counters.events.is_multiple_of(SWEEP_EVERY) {
             self.sweep();
+            self.check_some_snapshots();
             self.check_bounds();
         }
     }
 
-    fn sweep(&mut self) {
+    pub(super) fn sweep(&mut self) {
         let living: Vec<(VolumeId, Vec<u64>)> = (self.volumes.iter().filter(|v| !v.deleted))
             .map(|v| (v.id, v.mirrors.iter().map(|m| m.blocks.div_ceil(REGION_BLOCKS)).collect()))
             .collect();
@@ -551,7 +567,8 @@ impl World {
             }
         }
         let (conns, messages) = (self.net.open(), self.consensus.in_flight() + self.rpcs.in_flight());
-        if conns > MAX_CONNS || messages > MAX_MESSAGES {
+        let volumes = if self.setup.snapshots.is_some() { self.volumes.len().max(1) } else { 1 };
+        if conns > MAX_CONNS * volumes || messages > MAX_MESSAGES {
             self.fail(
                 Checker::Bounds,
                 format!("R11: {conns} connections and {messages} messages of the control plane"),
@@ -573,6 +590,14 @@ impl World {
         for pair in clean.windows(2) {
             let (a, b) = (&self.replicas[pair[0]], &self.replicas[pair[1]]);
             let last = (first + REGION_BLOCKS).min(a.blocks).min(b.blocks);
+            if a.is_layered() || b.is_layered() {
+                let Some((block, layer)) = self.layers_differ([pair[0], pair[1]], first..last) else { continue };
+                let what = format!(
+                    "R6: block {block} of mirror {mirror} differs in layer {layer} between replicas {pair:?}, and region \
+                     {region} is clean on both"
+                );
+                return self.fail(Checker::CleanMeansEqual, what);
+            }
             let (of_a, of_b) = (durable_blocks(a, first..last), durable_blocks(b, first..last));
             // Silent corruption shows in checksums, not in dirty bits. After a disk failure, other copies may have been
             // marked bad on purpose. All copies are bad if every replica refused a write.
@@ -621,9 +646,10 @@ impl World {
                     );
                 }
             }
+            let contents: Vec<_> = replicas.iter().map(|r| durable_blocks(&self.replicas[*r], 0..blocks)).collect();
             for block in 0..blocks {
-                let all: Vec<_> = replicas.iter().map(|r| durable_block(&self.replicas[*r], block)).collect();
-                if all.iter().any(|b| b.is_err() || *b != all[0]) {
+                let all: Vec<_> = contents.iter().map(|contents| contents[block as usize]).collect();
+                if all.iter().any(|b| !matches!((b, all[0]), (Ok(b), Ok(first)) if same(*b, first))) {
                     let known = self.current();
                     // Blocks past the volume's end are never read or rewritten, so damage to them persists. A disk
                     // failure makes such a block bad on every replica. This also checks that no block is bad without a
@@ -648,7 +674,13 @@ impl World {
         let (healed, spoiled) = self.replicas[replica].disk.take_synced();
         let id = self.replicas[replica].volume;
         if let Some(volume) = self.volumes.iter_mut().find(|v| v.id == id) {
-            healed.into_iter().for_each(|page| _ = volume.rot.remove(&(replica, page)));
+            for key in healed.into_iter().map(|block| (replica, block)) {
+                if !self.replicas[replica].is_layered() {
+                    volume.rot.remove(&key);
+                } else if volume.rot.contains(&key) {
+                    volume.rewritten.insert(key);
+                }
+            }
         }
         for page in spoiled {
             self.counters.corrupted += 1;

@@ -4,7 +4,7 @@
 
 use client::mirror::Standing;
 use client_engine::owner::CLOSE_TIMEOUT_MS;
-use proto::cluster::VolumeState;
+use proto::cluster::{VolumeInfo, VolumeState};
 
 use super::checker::Checker;
 use super::faults::Fault;
@@ -83,6 +83,9 @@ impl World {
             let calm = self.rng.pick(&[300 * MS, 2 * SECOND, 6 * SECOND]);
             let calm = self.rng.below(calm);
             self.run_for(calm);
+            if self.branch_between_faults() && !self.watch(RECOVERED_WITHIN, Self::has_recovered) {
+                return self.fail(Checker::Waits, "no volume is served after a rollback or a clone".to_owned());
+            }
             let fault = self.rng.pick(&self.setup.faults.clone());
             self.inject_and_recover(fault);
         }
@@ -195,10 +198,20 @@ impl World {
             && self.gateways.iter().all(|g| g.alive)
     }
 
+    /// A volume that is set aside has every replica in sync, and nothing left to reconcile if it is open.
+    fn has_recovered_aside(&self, volume: &VolumeInfo) -> bool {
+        let mut mirrors = self.gateways.iter().filter_map(|g| g.session(volume.id)).flat_map(|s| s.core.mirrors());
+        let is_closed = volume.session.owner().is_none() && !self.is_in_use(volume.id);
+        let is_in_sync = volume.mirrors.iter().all(|m| m.in_sync.members.len() == m.replicas.len());
+        volume.state == VolumeState::Deleting
+            || if is_closed { is_in_sync } else { self.is_volume_whole(volume) && mirrors.all(|m| m.is_settled()) }
+    }
+
     /// The volume is served, with every replica in sync and nothing left to reconcile.
     fn has_recovered(&mut self) -> bool {
         let ready = self.committed.living().is_some_and(|v| v.state == VolumeState::Ready) && self.is_recreated();
-        if !ready || !self.is_serving() {
+        let mut aside = self.committed.volumes.values().filter(|v| self.committed.aside.contains(&v.id));
+        if !ready || !aside.all(|v| self.has_recovered_aside(v)) || !self.is_serving() {
             return false;
         }
         let Some(session) = self.operator.wanted().and_then(|g| self.session(g)) else { return false };

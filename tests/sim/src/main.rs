@@ -9,8 +9,8 @@ use std::time::Instant;
 
 use sim::{Counters, Coverage, Feature, Outcome, Setup, run_seed};
 
-const USAGE: &str = "usage: sim [--seeds N] [--from SEED] [--ops K] [--threads T] [--pairs] [--coverage] [--replay SEED [--trace]] \
-                     [--mutants | --mutant NAME [--replay SEED [--healthy]]]";
+const USAGE: &str = "usage: sim [--seeds N] [--from SEED] [--ops K] [--threads T] [--pairs] [--snapshots] [--coverage] \
+                     [--replay SEED [--trace]] [--mutants | --mutant NAME [--replay SEED [--healthy]]]";
 #[cfg(not(feature = "mutants"))]
 const NO_MUTANTS: &str = "no faults are planted in this program; build and run one that has them:\n  \
                           cargo run --release -p sim --features mutants -- --mutants";
@@ -24,6 +24,8 @@ struct Args {
     trace: bool,
     /// Every seed runs a volume with two gateways.
     pairs: bool,
+    /// Every seed takes snapshots.
+    snapshots: bool,
     /// List every pair of features and faults with its number of runs.
     coverage: bool,
     mutants: bool,
@@ -45,6 +47,7 @@ fn parse() -> Result<Args, String> {
         replay,
         trace: false,
         pairs: false,
+        snapshots: false,
         coverage: false,
         mutants: false,
         mutant,
@@ -68,6 +71,7 @@ fn parse() -> Result<Args, String> {
             "--threads" => args.threads = (number()? as usize).max(1),
             "--replay" => args.replay = Some(number()?),
             "--pairs" => args.pairs = true,
+            "--snapshots" => args.snapshots = true,
             "--coverage" => args.coverage = true,
             "--trace" => args.trace = true,
             "--mutants" => args.mutants = true,
@@ -167,8 +171,9 @@ fn run_all(args: &Args, seeds: Range<u64>, mut tell: impl FnMut(u64, Ran)) {
                     if seed >= seeds.end {
                         return;
                     }
-                    let required: &[Feature] = if args.pairs { &[Feature::TwoGateways] } else { &[] };
-                    let setup = Setup { trace: args.trace, ..Setup::with_features(seed, args.ops, required) };
+                    let required = [(args.pairs, Feature::TwoGateways), (args.snapshots, Feature::Snapshots)];
+                    let required: Vec<Feature> = required.into_iter().filter(|it| it.0).map(|it| it.1).collect();
+                    let setup = Setup { trace: args.trace, ..Setup::with_features(seed, args.ops, &required) };
                     if seeds.end - seeds.start == 1 {
                         println!("{setup:?}");
                     }

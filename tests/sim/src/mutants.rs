@@ -43,6 +43,8 @@ pub struct Plan {
     pub moves: bool,
     /// Inject one fault at a time.
     pub single: bool,
+    /// The operator takes snapshots. Otherwise no seed does, so that the first seeds of other faults keep their events.
+    pub snapshots: bool,
 }
 
 impl Plan {
@@ -58,6 +60,7 @@ impl Plan {
             single: false,
             remote: false,
             resizes: false,
+            snapshots: false,
         }
     }
     fn churn(self) -> Self {
@@ -81,6 +84,9 @@ impl Plan {
     fn resizes(self) -> Self {
         Self { resizes: true, ..self }
     }
+    fn snapshots(self) -> Self {
+        Self { snapshots: true, ..self }
+    }
     fn often(self) -> Self {
         Self { often: true, ..self }
     }
@@ -97,7 +103,10 @@ pub fn plan(mutant: Mutant) -> Plan {
     const DIFFER: &[Checker] = &[Register, CleanMeansEqual, Acknowledged, Entered];
     /// The checkers that detect the loss of a durable write.
     const LOST: &[Checker] = &[Register, Durable, Acknowledged, Medium, InventedData];
+    /// The checkers that detect wrong contents of a snapshot.
+    const FROZEN: &[Checker] = &[SnapshotChanged, SnapshotMoment, Sealed, CleanMeansEqual];
     let plan = Plan::new;
+    let layered = |meant| plan(meant).snapshots();
     match mutant {
         Mutant::SkipAttachCheck => plan(&[Fenced]),
         Mutant::SkipCopyCheck => plan(&[Fenced]).wants(&[CutNodes]),
@@ -219,6 +228,38 @@ pub fn plan(mutant: Mutant) -> Plan {
             plan(&[Growth]).resizes()
         }
         Mutant::ReturnsSmall => plan(&[Waits]).wants(&[KillNode]).resizes(),
+        Mutant::SwitchBeforeStored => layered(&[Quiet]).scripted(World::take_snapshots_under_writes),
+        Mutant::SwitchOneMirror => layered(&[SnapshotMoment]).scripted(World::take_snapshots_under_writes),
+        Mutant::SealedUnflushed | Mutant::SealedWithOldWrites => {
+            layered(FROZEN).scripted(World::take_snapshots_over_a_slow_disk)
+        }
+        Mutant::SealedUnreconciled => layered(FROZEN).only(&[KillGateway, TakeOver, PowerCut]).often(),
+        Mutant::PendingOutlivesEpoch => layered(&[Catalogues]).only(&[KillGateway, TakeOver]).often(),
+        Mutant::GroupNotHeld => layered(&[SnapshotMoment]).scripted(World::take_group_snapshots),
+        Mutant::FrozenOverwritten => layered(FROZEN).scripted(World::roll_back_and_forth),
+        Mutant::DiscardUncovers | Mutant::RollbackKeepsParent => {
+            layered(&[Register]).scripted(World::roll_back_and_forth)
+        }
+        Mutant::DeadVersionsKept => layered(&[Areas]).scripted(World::roll_back_and_forth),
+        Mutant::ReplayForgetsLayers => layered(FROZEN).only(&[PowerCutAll]).often(),
+        Mutant::AbsentHashesAsZero
+        | Mutant::ZeroCopiedAsAbsent
+        | Mutant::HistoryUnlisted
+        | Mutant::SkipByHighestWatermark
+        | Mutant::JoinWithoutWatermark
+        | Mutant::UncoveredServed => layered(FROZEN).scripted(World::take_snapshots_without_a_node),
+        Mutant::RestampDeallocates => layered(&[Register]).only(&[KillAll]).often(),
+        Mutant::CatalogueDuringRun => layered(FROZEN).only(&[KillNode, SlowDisk]).often(),
+        Mutant::OriginMerged => layered(&[Catalogues]).scripted(World::write_to_clones),
+        Mutant::FillOverwrites | Mutant::MergeIgnoresOrigin | Mutant::AbsentIsUnmapped => {
+            layered(&[Register]).scripted(World::write_to_clones)
+        }
+        Mutant::FoldedUnflushed | Mutant::SlotReusedEarly | Mutant::RootBeforePages => {
+            layered(FROZEN).only(&[PowerCut]).often()
+        }
+        Mutant::RecordsUnverified => layered(LOST).only(&[PowerCutAll, KillGateway]).often(),
+        Mutant::AreaNotFlushed => layered(&[Durable]).only(&[Reset]),
+        Mutant::LostAreaIgnored => layered(FROZEN).scripted(World::lose_an_area_and_a_catalogue),
         Mutant::SnapshotForgets => plan(&[MembersAgree]),
         Mutant::CompareUnlocked => plan(&[Atomic]).only(&[Reset]),
         Mutant::CheckedOnArrival | Mutant::PreemptWithoutDrain | Mutant::PreemptSparesTasks => {
@@ -297,14 +338,24 @@ pub fn setup_for(mutant: Mutant, seed: u64, ops: u64) -> Setup {
 }
 
 fn faults_for(plan: Plan, seed: u64, ops: u64) -> Setup {
+    if plan.story.is_some() && plan.snapshots {
+        return Setup {
+            stripes: if plan.meant == [Checker::SnapshotMoment] { 2 } else { 1 },
+            ..Setup::for_snapshots(seed)
+        };
+    }
     if plan.story.is_some() {
         // Enough blocks for two map pages per replica.
         return Setup { blocks: 1600, remote: plan.remote, ..Setup::quiet(seed) };
     }
     // Combine the required faults with a mix of all the others.
-    let mut setup = if plan.wants.is_empty() { Setup::of_seed(seed, ops) } else { Setup::mixed(seed, ops) };
+    let mut setup =
+        if plan.wants.is_empty() { Setup::without_snapshots(seed, ops, &[]) } else { Setup::mixed(seed, ops) };
     if plan.resizes && !setup.resizes {
         setup = setup.with_resizes();
+    }
+    if plan.snapshots {
+        setup = setup.with_snapshots();
     }
     setup.reservations |=
         [Checker::Atomic, Checker::Reservations, Checker::Preempted].iter().any(|it| plan.meant.contains(it));

@@ -3,7 +3,7 @@
 
 use node::control::core::{Reply, Request};
 use node::metadata::Command;
-use proto::cluster::{FailoverChange, OptionsChange, Refusal, SessionState, VolumeSpec, VolumeState};
+use proto::cluster::{FailoverChange, OptionsChange, Refusal, SessionState, SnapshotRequest, VolumeSpec, VolumeState};
 
 use super::event::Event;
 use super::gateway::Gateway;
@@ -75,7 +75,7 @@ impl World {
         }
         let id = volume.id;
         let open = matches!(volume.session.state, SessionState::Open { .. }) && !volume.is_in_maintenance();
-        let wanted = match self.operator.recreate {
+        let wanted = match self.operator.recreate || self.snapshots.wants_rollback() {
             false => self.operator.wanted,
             true => self.closer(open),
         };
@@ -87,6 +87,10 @@ impl World {
                 return;
             }
             self.operator.deleting = true;
+            if volume.snapshots.catalogue > 0 {
+                let request = self.new_request(since);
+                return self.order(Request::Snapshot(request, SnapshotRequest::DeleteVolume { volume: id }));
+            }
             Command::DeleteVolume { volume: id }
         } else if std::mem::take(&mut self.operator.recover) {
             Command::RecoverVolume { volume: id, unix_ms: self.time.now() / 1000 }
@@ -94,7 +98,7 @@ impl World {
             let failover = FailoverChange { partner: Some(Gateway::name(1 - owner)), ..Default::default() };
             Command::ChangeOptions { volume: id, change: Box::new(OptionsChange { failover, ..Default::default() }) }
         } else {
-            return;
+            return self.snapshot_order(&volume, open).into_iter().for_each(|request| self.order(request));
         };
         let request = self.new_request(since);
         self.order(Request::Lead(request, command));
@@ -112,10 +116,12 @@ impl World {
         (turn % 2 == 1).then_some((turn / 2) as usize % self.gateways.len())
     }
 
-    fn spec(&self) -> VolumeSpec {
+    pub(super) fn spec(&self) -> VolumeSpec {
         let setup = &self.setup;
+        let is_taken =
+            self.committed.volumes.values().any(|v| v.name == "tank" && self.committed.aside.contains(&v.id));
         VolumeSpec {
-            name: "tank".into(),
+            name: if is_taken { format!("tank-{}", self.volumes.len()) } else { "tank".into() },
             size: setup.blocks * 4096,
             replicas: setup.replicas as u32,
             stripes: setup.stripes as u32,
@@ -134,6 +140,9 @@ impl World {
 
     pub(super) fn operator_answered(&mut self, answer: Result<Reply, Refusal>) {
         self.operator.asking = false;
+        if self.snapshots.take_answer(answer.as_ref().err()) {
+            return;
+        }
         match answer {
             Ok(_) if self.operator.deleting => {
                 (self.operator.deleting, self.operator.recreate) = (false, false);
@@ -167,6 +176,8 @@ impl World {
     }
 
     pub fn is_recreated(&self) -> bool {
-        !self.operator.recreate && self.committed.living().is_some_and(|v| v.state == VolumeState::Ready)
+        !self.operator.recreate
+            && !self.snapshots.is_branching()
+            && self.committed.living().is_some_and(|v| v.state == VolumeState::Ready)
     }
 }

@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use client::control::route::{Route, Routes};
 use node::control::core::{Reply, Request};
-use proto::cluster::{ClusterView, Refusal, RequestId};
+use proto::catalogue::Report;
+use proto::cluster::{ClusterView, OpenedSession, Refusal, RequestId};
 use proto::id::{Epoch, ReplicaId, SetVersion, VolumeId};
 use uuid::Uuid;
 
@@ -55,6 +56,17 @@ pub enum Purpose {
     },
     FinishRecovery,
     Operator,
+    /// Reads the catalogue that a new session starts with.
+    FirstCatalogue(Box<OpenedSession>),
+    Catalogue {
+        volume: VolumeId,
+        epoch: Epoch,
+    },
+    Report {
+        volume: VolumeId,
+        epoch: Epoch,
+        report: Report,
+    },
 }
 
 /// A request that has no final reply yet.
@@ -297,6 +309,8 @@ impl World {
 fn revision_of(reply: &Reply) -> u64 {
     match reply {
         Reply::Done(revision) | Reply::Volume(_, revision) | Reply::Set(_, revision) => *revision,
+        Reply::Catalogue(_, revision) => *revision,
+        Reply::Waiting => 0,
         Reply::Opened(opened) => opened.revision,
         Reply::Renewed(renewals) => renewals.revision,
         Reply::Status(status) => status.view.revision,
@@ -315,6 +329,8 @@ fn show(answer: &Result<Reply, Refusal>) -> String {
             all.join(", ")
         }
         Ok(Reply::Status(_)) => "status".to_owned(),
+        Ok(Reply::Catalogue(catalogue, _)) => format!("catalogue {}", catalogue.version),
+        Ok(Reply::Waiting) => "waiting".to_owned(),
         Err(refusal) => format!("refused: {refusal}"),
     }
 }

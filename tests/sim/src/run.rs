@@ -121,6 +121,21 @@ impl World {
             return;
         }
         self.heal();
+        self.settle();
+        if self.setup.snapshots.is_some() && self.failure().is_none() {
+            self.tear_down_snapshots();
+        }
+        if self.failure().is_some() {
+            return;
+        }
+        self.close_cleanly();
+        self.check_equal();
+        self.check_membership_settles();
+        self.check_members_agree();
+    }
+
+    /// Brings the current volume of a healed cluster back into service, and checks it.
+    pub(super) fn settle(&mut self) {
         self.work.set_paused(true);
         if !self.run_until(RECREATED_WITHIN, |w| w.is_ready() && w.is_recreated()) {
             return self.fail(Checker::Waits, "no volume is ready though everything has healed".to_owned());
@@ -144,6 +159,11 @@ impl World {
             return self.fail(Checker::Waits, "new requests wait after healing".to_owned());
         }
         self.work.set_paused(true);
+        self.settle_equal();
+    }
+
+    /// Requires that the current volume becomes clean and equal on all replicas, and reads it.
+    pub(super) fn settle_equal(&mut self) {
         self.write_damaged_again();
         if !self.run_until(EQUAL_WITHIN, World::is_clean) {
             let all_in = self
@@ -154,11 +174,8 @@ impl World {
             return self.fail(checker, "the mirror does not become equal and clean after healing".to_owned());
         }
         self.check_equal();
+        self.sweep();
         self.read_everything();
-        self.close_cleanly();
-        self.check_equal();
-        self.check_membership_settles();
-        self.check_members_agree();
     }
 
     /// The operator forces a recovery if a mirror asks for one.
@@ -178,13 +195,24 @@ impl World {
         if self.failure().is_some() {
             return;
         }
-        let wrong = self.volumes.iter().enumerate().find_map(|(i, v)| v.check_history().err().map(|why| (i, why)));
         self.counters.unchecked = self.volumes.iter().map(|v| v.history.given_up() as u64).sum();
         self.counters.terms =
             self.members.iter().filter_map(|m| m.core.as_ref()).map(|c| c.raft().term()).max().unwrap_or(0);
-        if let Some((volume, why)) = wrong {
-            self.fail(Checker::Register, format!("history of volume {volume}: {why}"));
-        }
+        let with_snapshots = match self.histories_with_snapshots() {
+            Ok(histories) => histories,
+            Err(what) => return self.fail(Checker::InventedData, what),
+        };
+        let wrong = self.volumes.iter().enumerate().find_map(|(i, volume)| {
+            volume.histories().enumerate().find_map(|(rollbacks, history)| {
+                let why = volume.check_history(with_snapshots.get(&(volume.id, rollbacks)).unwrap_or(history)).err()?;
+                let (checker, why) = match volume.check_history(history) {
+                    Ok(()) => (Checker::SnapshotMoment, format!("{why}; reads above {} are snapshots", history.len())),
+                    Err(why) => (Checker::Register, why),
+                };
+                Some((checker, format!("history of volume {i} after {rollbacks} rollbacks: {why}")))
+            })
+        });
+        wrong.into_iter().for_each(|(checker, what)| self.fail(checker, what));
     }
 
     /// There is a volume, and it can be opened.
@@ -228,7 +256,7 @@ impl World {
 
     /// The wanted gateway serves, and no other.
     pub fn is_serving(&mut self) -> bool {
-        let others = self.gateways.iter().filter(|g| g.has_sessions()).count();
+        let others = (0..self.gateways.len()).filter(|gateway| self.has_sessions(*gateway)).count();
         if others != 1 || !self.is_ready() {
             return false;
         }
@@ -246,7 +274,7 @@ impl World {
     /// Every replica is in sync, nothing is dirty and nothing is in progress.
     pub fn is_clean(&mut self) -> bool {
         let Some(session) = self.owner().and_then(|g| self.session(g)) else { return false };
-        if !self.has_its_size(session.volume) {
+        if !self.has_its_size(session.volume) || !self.has_settled_catalogue(session.volume) {
             return false;
         }
         // The status is expensive, so check the cheap conditions first.
@@ -278,11 +306,11 @@ impl World {
     }
 
     /// A clean close leaves nothing dirty.
-    fn close_cleanly(&mut self) {
+    pub(super) fn close_cleanly(&mut self) {
         let Some(owner) = self.owner() else { return };
         self.gateways[owner].closed_clean = None;
         self.want_nowhere();
-        if !self.run_until(20 * SECOND, |w| !w.gateways[owner].has_sessions()) {
+        if !self.run_until(20 * SECOND, |w| !w.has_sessions(owner)) {
             return self.fail(Checker::Waits, "the session does not close".to_owned());
         }
         if self.gateways[owner].closed_clean != Some(true) {
@@ -295,15 +323,20 @@ impl World {
     pub fn show_status(&self) -> String {
         let mut lines = Vec::new();
         for (i, g) in self.gateways.iter().enumerate() {
-            let session = self.volumes.last().and_then(|v| g.session(v.id));
+            let session = self.volumes.get(self.current).and_then(|v| g.session(v.id));
             let status = session.map(|s| format!("session {}, {:?}", s.epoch, s.core.status()));
             lines.push(format!("gateway {i}: alive {}, {}", g.alive, status.as_deref().unwrap_or("no session")));
         }
         for (i, r) in self.replicas.iter().enumerate().filter(|(_, r)| !r.gone) {
             let dirty = r.core.as_ref().map(|c| c.dirty_regions());
+            let history = r.core.as_ref().filter(|_| r.is_layered()).map(|c| format!(", {:?}", c.history()));
             lines.push(format!(
-                "replica {i} on node {} of mirror {}: {}, open {}, dirty and suspect {dirty:?}",
-                r.node, r.mirror, r.id, r.is_open
+                "replica {i} on node {} of mirror {}: {}, open {}, dirty and suspect {dirty:?}{}",
+                r.node,
+                r.mirror,
+                r.id,
+                r.is_open,
+                history.unwrap_or_default()
             ));
         }
         for (i, m) in self.members.iter().enumerate() {
@@ -314,6 +347,7 @@ impl World {
         }
         for v in self.committed.volumes.values() {
             lines.push(format!("volume {}: {}, {:?}, export {:?}", v.id, v.state, v.session, v.export));
+            lines.extend(self.committed.catalogues.get(&v.id).map(|it| format!("  {:?}\n  {it:?}", v.snapshots)));
             lines.extend(v.mirrors.iter().map(|m| format!("  mirror {}: {:?}, {:?}", m.id, m.in_sync, m.healing)));
         }
         lines.push(format!("operator: {:?}", self.operator));

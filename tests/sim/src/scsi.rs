@@ -128,6 +128,11 @@ impl Hosts {
         self.commands.iter().all(Option::is_none)
     }
 
+    /// A rollback brings back values that COMPARE AND WRITE has replaced.
+    pub(super) fn forget_values(&mut self, volume: VolumeId) {
+        self.known.entry(volume).or_default().replaced.clear();
+    }
+
     /// The writes that a unit has submitted and has not seen complete.
     fn writes(&self, session: SessionId) -> impl Iterator<Item = &Slot> {
         let all = self.slots.values().chain(self.completions.iter().map(|(slot, _)| slot));

@@ -4,6 +4,7 @@ use super::faults::Fault;
 use super::pair::PairFault;
 use super::relay::RelaySetup;
 use super::rng::Rng;
+use super::snapshots::SnapshotSetup;
 use super::world::{MS, SECOND};
 
 /// The parameters of a run.
@@ -52,6 +53,8 @@ pub struct Setup {
     pub qos: proto::cluster::QosOptions,
     /// Without it, no node can relay.
     pub relay: Option<RelaySetup>,
+    /// Without it, no volume has a catalogue.
+    pub snapshots: Option<SnapshotSetup>,
     /// Gateway 0 is remote, and many reads are sequential.
     pub remote: bool,
     /// Initiators sometimes send bursts of requests.
@@ -102,6 +105,7 @@ impl Setup {
             resizes: false,
             reservations: false,
             relay: None,
+            snapshots: None,
             encrypted: false,
             qos: Default::default(),
             remote: false,
@@ -141,6 +145,7 @@ impl Setup {
             resizes: false,
             reservations: false,
             relay: None,
+            snapshots: None,
             encrypted: false,
             qos: Default::default(),
             remote: false,

@@ -12,7 +12,6 @@ use proto::id::{Epoch, MirrorId, RegionIndex, ReplicaId, VolumeId};
 use proto::limits::{BLOCK_SIZE, REGION_BLOCKS};
 
 use super::checker::Checker;
-use super::disk::PAGE;
 use super::history::{BLOCK_SECTORS, History};
 use super::invariants::has_valid_checksum;
 use super::net::Party;
@@ -44,6 +43,10 @@ pub struct Volume {
     pub write_cache: bool,
     pub mirrors: Vec<MirrorOf>,
     pub history: History,
+    /// The history before each rollback.
+    pub past: Vec<History>,
+    /// The volume whose key it has.
+    pub key_of: VolumeId,
     /// Blocks that a disk may have damaged. A medium error is acceptable there.
     pub suspect: Vec<bool>,
     /// Blocks, as (replica, mirror block), that a disk may have damaged. The next field lists replicas whose reads may
@@ -54,6 +57,8 @@ pub struct Volume {
     distrusted: BTreeSet<(usize, RegionIndex)>,
     /// Blocks, as (replica, mirror block), that a disk corrupted silently and that were not rewritten since.
     pub rot: BTreeSet<(usize, u64)>,
+    /// Those of them that were rewritten while the replica had layers. An older version may still be corrupt.
+    pub rewritten: BTreeSet<(usize, u64)>,
     leases: Leases,
     /// By block: when the last write to it ended.
     pub ended_at: Vec<u64>,
@@ -66,7 +71,7 @@ pub struct Volume {
 }
 
 impl Volume {
-    fn new(number: usize, info: &VolumeInfo) -> Self {
+    fn new(history: History, info: &VolumeInfo) -> Self {
         let mirrors: Vec<MirrorOf> = (info.mirrors.iter())
             .map(|m| MirrorOf {
                 id: m.id,
@@ -81,7 +86,9 @@ impl Volume {
             blocks,
             write_cache: info.write_cache,
             mirrors,
-            history: History::new(number as u64),
+            history,
+            past: Vec::new(),
+            key_of: info.id,
             suspect: vec![false; blocks as usize],
             ended_at: vec![0; blocks as usize],
             reported_early: vec![false; info.mirrors.len()],
@@ -89,6 +96,7 @@ impl Volume {
             unreadable: BTreeSet::new(),
             distrusted: BTreeSet::new(),
             rot: BTreeSet::new(),
+            rewritten: BTreeSet::new(),
             leases: Leases { until: BTreeMap::new(), alone_from: BTreeMap::new() },
             losses: vec![0; info.mirrors.len()],
             deleted: false,
@@ -136,11 +144,26 @@ impl Volume {
     /// Allows the loss of a mirror's unflushed writes.
     pub fn lose_cache(&mut self, mirror: usize) {
         self.losses[mirror] += 1;
-        self.history.lose_cache(mirror);
+        self.exposed_histories().for_each(|history| history.lose_cache(mirror));
     }
 
-    pub fn check_history(&self) -> Result<(), String> {
-        self.history.check(self.blocks * BLOCK_SECTORS, |sector| self.place(sector / BLOCK_SECTORS).0)
+    /// The histories that a loss can affect. The snapshot that a rollback keeps is complete only in the next session.
+    fn exposed_histories(&mut self) -> impl Iterator<Item = &mut History> {
+        self.past.last_mut().into_iter().chain([&mut self.history])
+    }
+
+    /// Ends the history at a rollback.
+    pub fn roll_back(&mut self) {
+        self.past.push(self.history.restart());
+    }
+
+    /// The histories between its rollbacks, oldest first.
+    pub fn histories(&self) -> impl Iterator<Item = &History> {
+        self.past.iter().chain([&self.history])
+    }
+
+    pub fn check_history(&self, history: &History) -> Result<(), String> {
+        history.check(self.blocks * BLOCK_SECTORS, |sector| self.place(sector / BLOCK_SECTORS).0)
     }
 }
 
@@ -150,11 +173,26 @@ impl World {
     /// # Panics
     /// Before the first one is ready.
     pub fn current(&self) -> &Volume {
-        self.volumes.last().expect("a volume has been made")
+        &self.volumes[self.current]
     }
 
     pub(super) fn current_mut(&mut self) -> &mut Volume {
-        self.volumes.last_mut().expect("a volume has been made")
+        &mut self.volumes[self.current]
+    }
+
+    /// Runs `act` with another volume as the current one.
+    pub(super) fn on_volume<T>(&mut self, id: VolumeId, act: impl FnOnce(&mut Self) -> T) -> T {
+        let other = self.volumes.iter().position(|v| v.id == id).expect("a volume that was made is known");
+        let current = std::mem::replace(&mut self.current, other);
+        let result = act(self);
+        self.current = current;
+        result
+    }
+
+    /// The current volume, and those that are set aside.
+    fn live_volumes(&self) -> Vec<VolumeId> {
+        let is_live = |(i, v): &(usize, &Volume)| *i == self.current || !v.deleted;
+        self.volumes.iter().enumerate().filter(is_live).map(|(_, v)| v.id).collect()
     }
 
     /// The history of the current volume.
@@ -184,14 +222,20 @@ impl World {
             self.committed.volumes.values().filter(|v| !self.volumes.iter().any(|k| k.id == v.id)).cloned().collect();
         for info in fresh {
             self.log(|| format!("volume {} is made: {} mirrors of {} bytes", info.id, info.mirrors.len(), info.size));
-            self.volumes.push(Volume::new(self.volumes.len(), &info));
+            self.current = self.volumes.len();
+            let salt = self.current as u64;
+            let history = self.volumes.first().map_or_else(|| History::new(salt), |first| first.history.beside(salt));
+            self.volumes.push(Volume::new(history, &info));
+            if let Some(origin) = info.snapshots.origin {
+                self.note_clone(info.id, origin);
+            }
             // A frozen gateway may have acknowledged a write to the previous volume after its deletion.
             self.work.forget(false);
         }
         let resized: Vec<VolumeInfo> = self.committed.volumes.values().filter(|v| v.resize.grown).cloned().collect();
         resized.iter().for_each(|info| self.size_changed(info));
         for volume in &mut self.volumes {
-            let living = self.committed.living().filter(|living| living.id == volume.id);
+            let living = self.committed.volumes.get(&volume.id).filter(|v| v.state != VolumeState::Deleting);
             for (known, mirror) in volume.mirrors.iter_mut().zip(living.into_iter().flat_map(|living| &living.mirrors))
             {
                 known.replicas = mirror.replicas.iter().map(|replica| replica.id).collect();
@@ -215,9 +259,11 @@ impl World {
     /// A node's disks fail reads: any block may have been unreadable there for a while.
     pub(super) fn mark_unreadable(&mut self, node: usize) {
         let here = self.replicas_of(node);
-        if let Some(volume) = self.volumes.last_mut() {
+        for id in self.live_volumes() {
+            let replicas: Vec<usize> = here.iter().copied().filter(|r| self.replicas[*r].volume == id).collect();
+            let volume = self.volume_mut(id);
             volume.suspect.fill(true);
-            volume.unreadable.extend(here.into_iter().filter(|r| self.replicas[*r].volume == volume.id));
+            volume.unreadable.extend(replicas);
         }
     }
 
@@ -230,12 +276,13 @@ impl World {
         let status = session.core.mirrors()[mirror].status();
         let mut read = status.replicas.iter().filter(|r| r.standing == Standing::InSync && r.since <= asked_ms);
         let damaged = |id: &ReplicaId| self.replicas.index_of(id).is_some_and(|r| known.may_be_damaged(r, at));
-        known.suspect[block as usize] && read.all(|r| damaged(&r.replica))
+        known.suspect[block as usize] && read.all(|r| damaged(&r.replica)) || self.may_inherit_damage(volume, block)
     }
 
     pub(super) fn damaged_blocks(&self) -> Vec<u64> {
-        let damaged = self.current().suspect.iter().enumerate().filter(|(_, damaged)| **damaged);
-        damaged.map(|(block, _)| block as u64).collect()
+        let volume = self.current();
+        let is_damaged = |block: &u64| volume.suspect[*block as usize] || self.may_inherit_damage(volume.id, *block);
+        (0..volume.blocks).filter(is_damaged).collect()
     }
 
     /// From now on disks may lose unflushed writes. An earlier POWER ON of a mirror that is not reconciled yet now
@@ -244,15 +291,16 @@ impl World {
         if !self.injector.allow_losses() {
             return;
         }
-        let Some(id) = self.volumes.last().map(|v| v.id) else { return };
-        let sessions = self.gateways.iter().filter_map(|g| g.session(id));
-        let unsettled: Vec<usize> = sessions
-            .flat_map(|s| s.core.status().into_iter().enumerate())
-            .filter(|(_, m)| m.unsettled > 0 || m.waits.is_some())
-            .map(|(mirror, _)| mirror)
-            .collect();
-        for mirror in unsettled {
-            self.excuse(id, mirror);
+        for id in self.live_volumes() {
+            let sessions = self.gateways.iter().filter_map(|g| g.session(id));
+            let unsettled: Vec<usize> = sessions
+                .flat_map(|s| s.core.status().into_iter().enumerate())
+                .filter(|(_, m)| m.unsettled > 0 || m.waits.is_some())
+                .map(|(mirror, _)| mirror)
+                .collect();
+            for mirror in unsettled {
+                self.excuse(id, mirror);
+            }
         }
     }
 
@@ -296,14 +344,7 @@ impl World {
 
     /// The newer copy of a replica's superblock on its medium.
     pub(super) fn superblock_of(&self, replica: usize) -> Option<Superblock> {
-        let r = &self.replicas[replica];
-        if r.disk.meta.bytes() == 0 {
-            // Its files are deleted.
-            return None;
-        }
-        let pages = [0, 1].map(|copy| r.disk.meta.durable(r.layout.superblock(copy) / PAGE).as_ref());
-        let known = pages.into_iter().flatten().filter_map(|page| Superblock::decode(page).ok());
-        known.max_by_key(|superblock| superblock.generation)
+        self.replicas[replica].superblock(true)
     }
 
     /// Allows the loss of a mirror's unflushed writes.
@@ -384,6 +425,7 @@ impl World {
         self.replicas[replica].disk.rotten = true;
         let (volume, mirror) = (self.replicas[replica].volume, self.replicas[replica].mirror);
         self.volume_mut(volume).rot.insert((replica, block));
+        self.volume_mut(volume).rewritten.remove(&(replica, block));
         for other in (0..self.replicas.len()).filter(|r| *r != replica) {
             let r = &self.replicas[other];
             if r.is_open && (r.volume, r.mirror) == (volume, mirror) {
@@ -405,7 +447,8 @@ impl World {
     pub(super) fn replica_opened(&mut self, replica: usize) {
         let r = &self.replicas[replica];
         let Some(known) = self.volumes.iter_mut().find(|v| v.id == r.volume) else { return };
-        let spoiled = known.rot.range((replica, 0)..(replica + 1, 0)).map(|(_, block)| *block);
+        let spoiled = known.rot.range((replica, 0)..(replica + 1, 0)).filter(|it| !known.rewritten.contains(it));
+        let spoiled = spoiled.map(|(_, block)| *block);
         for block in spoiled.filter(|block| has_valid_checksum(r, *block)).collect::<Vec<_>>() {
             if let Some(block) = known.block_of(r.mirror, block) {
                 known.history.give_up_block(block);
@@ -454,7 +497,7 @@ impl World {
             volume.history.give_up_block(block);
         } else if volume.history.is_unsettled(mirror) && !replicas[replica].observed.lacks {
             volume.losses[mirror] += 1;
-            volume.history.lose_cached_block(mirror, block);
+            volume.exposed_histories().for_each(|history| history.lose_cached_block(mirror, block));
         }
     }
 

@@ -2,11 +2,13 @@
 //!
 //! It checks that all members apply the same state, and that epochs and set versions only rise (R1, R2).
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 
 use node::control::core::{ControlCore, Input, Now, Output, Reply, Request};
 use node::raft::core::{CoreConfig, NOT_A_MEMBER, Persist, RaftCore};
 use node::raft::log_store::{LogStore, MemoryStore};
+use proto::catalogue::Catalogue;
 use proto::cluster::{ClusterDefinition, Member as MemberInfo, Refusal, Role, VolumeInfo, VolumeState};
 use proto::id::{NodeId, ReplicaId, VolumeId};
 use proto::limits::MAX_REPLICAS;
@@ -103,14 +105,17 @@ impl Consensus {
 pub struct Committed {
     pub applied: u64,
     pub volumes: BTreeMap<VolumeId, VolumeInfo>,
+    pub catalogues: BTreeMap<VolumeId, Arc<Catalogue>>,
+    /// The volumes that a newer one has displaced; see `snapshots`.
+    pub aside: BTreeSet<VolumeId>,
     pub gateways: usize,
     pub pools: usize,
 }
 
 impl Committed {
-    /// The volume that is not being deleted.
+    /// The volume that is neither deleted nor set aside.
     pub fn living(&self) -> Option<&VolumeInfo> {
-        self.volumes.values().find(|v| v.state != VolumeState::Deleting)
+        self.volumes.values().find(|v| !v.is_deleted() && !self.aside.contains(&v.id))
     }
 }
 
@@ -380,9 +385,18 @@ impl World {
         if applied <= self.committed.applied {
             return;
         }
+        let has_new_volume = machine.volumes().keys().any(|id| !self.committed.volumes.contains_key(id));
+        let is_kept = |id: &VolumeId| machine.volumes().get(id).is_some_and(|volume| !volume.is_deleted());
+        let displaced = self.committed.living().map(|volume| volume.id).filter(|id| has_new_volume && is_kept(id));
         let committed = Committed {
             applied,
             volumes: machine.volumes().clone(),
+            catalogues: machine
+                .volumes()
+                .keys()
+                .filter_map(|id| Some((*id, machine.catalogue(*id)?.clone())))
+                .collect(),
+            aside: self.committed.aside.iter().copied().chain(displaced).collect(),
             gateways: machine.gateways().len(),
             pools: (0..self.setup.nodes).filter(|n| machine.pools_of(NodeId(*n as u64 + 1)).next().is_some()).count(),
         };
@@ -394,7 +408,9 @@ impl World {
         }
         self.check_membership(member);
         self.check_definitions(&before);
+        displaced.into_iter().for_each(|volume| self.set_aside(volume));
         self.volumes_changed();
+        self.follow_catalogues(&before);
         for (volume, mirror, replica) in entered(&before, &self.committed) {
             self.check_entered(volume, mirror, replica);
         }

@@ -19,6 +19,8 @@ use super::world::{MS, World};
 
 /// Number of clients. They compete for the same blocks.
 const CLIENTS: usize = 14;
+/// The clients from this one on use the companion, if there is one; see `snapshots`.
+const FIRST_COMPANION_CLIENT: usize = 10;
 
 /// A request in flight.
 #[derive(Clone, Debug)]
@@ -52,6 +54,7 @@ pub(super) struct Pending {
 /// An acknowledged whole-block write that no later request has touched.
 #[derive(Clone, Debug)]
 pub(super) struct Covered {
+    volume: VolumeId,
     pub number: Value,
     pub block: u64,
     pub data: Bytes,
@@ -70,7 +73,7 @@ pub struct Work {
     /// The latest acknowledged writes that no later request has touched.
     settled: Vec<Covered>,
     /// The latest of those that a flush has covered.
-    flushed: VecDeque<(VolumeId, Covered)>,
+    flushed: VecDeque<Covered>,
     /// Where the sequential reader continues.
     next_read: u64,
     think: u64,
@@ -101,8 +104,8 @@ impl Work {
 
     /// The writes that every in-sync replica must have, and whether each must be durable.
     pub(super) fn acknowledged(&self, volume: VolumeId) -> Vec<(Covered, bool)> {
-        let flushed = self.flushed.iter().filter(|(v, _)| *v == volume).map(|(_, c)| (c.clone(), true));
-        self.settled.iter().map(|c| (c.clone(), false)).chain(flushed).collect()
+        let all = self.settled.iter().map(|c| (c, false)).chain(self.flushed.iter().map(|c| (c, true)));
+        all.filter(|(c, _)| c.volume == volume).map(|(c, durable)| (c.clone(), durable)).collect()
     }
 
     /// Stops expecting unflushed writes, and optionally flushed ones too.
@@ -177,6 +180,13 @@ impl World {
         if self.time.now() < self.work.quiet_until {
             return self.after(self.work.quiet_until - self.time.now(), Event::Client { client });
         }
+        match self.snapshots.companion().filter(|_| client >= FIRST_COMPANION_CLIENT) {
+            Some(companion) => self.on_volume(companion, |world| world.send_next_request(client)),
+            None => self.send_next_request(client),
+        }
+    }
+
+    fn send_next_request(&mut self, client: usize) {
         let ready = !self.volumes.is_empty() && self.work.may_issue();
         let serving: Vec<usize> = (0..self.gateways.len()).filter(|g| ready && self.takes_requests(*g)).collect();
         if serving.is_empty() {
@@ -300,7 +310,7 @@ impl World {
         let writes = out.data.is_some() || !out.blocks.is_empty() && out.first_sector == u64::MAX;
         if writes {
             self.work.settled.retain(|s| !out.blocks.contains(&s.block));
-            self.work.flushed.retain(|(_, s)| !out.blocks.contains(&s.block));
+            self.work.flushed.retain(|s| !out.blocks.contains(&s.block));
             for other in self.work.clients.iter_mut().flatten() {
                 other.covers.retain(|s| !out.blocks.contains(&s.block));
             }
@@ -432,7 +442,7 @@ impl World {
         let number = self.asks(Asked::Flush, 0, 0, false);
         self.log(|| format!("client {client} on gateway {gateway}: {number} flush"));
         let mut out = self.out(gateway, number, 0, 0);
-        out.covers = self.work.settled.clone();
+        out.covers = self.work.settled.iter().filter(|covered| covered.volume == out.volume).cloned().collect();
         self.submit(client, out, |id| SessionInput::Submit { id, request: BlockRequest::Flush });
     }
 
@@ -594,19 +604,19 @@ impl World {
                 if out.fua {
                     self.check_acknowledged(volume, epoch, out.number, out.blocks.start, &data, out.moment, true);
                 }
-                if self.work.settled.len() < MAX_SETTLED && self.current().id == volume {
+                if self.work.settled.len() < MAX_SETTLED && self.is_in_use(volume) {
                     for (i, block) in out.blocks.clone().enumerate().take(2) {
                         let data = data.slice(i * BLOCK_SIZE as usize..(i + 1) * BLOCK_SIZE as usize);
-                        self.work.settled.push(Covered { number: out.number, block, data, moment: out.moment });
+                        self.work.settled.push(Covered { volume, number: out.number, block, data, moment: out.moment });
                     }
                 }
             }
         }
         for covered in std::mem::take(&mut out.covers) {
-            let Covered { number, block, ref data, moment } = covered;
+            let Covered { number, block, ref data, moment, .. } = covered;
             self.check_acknowledged(volume, epoch, number, block, data, moment, true);
             self.work.settled.retain(|s| s.number != number);
-            self.work.flushed.push_back((volume, covered));
+            self.work.flushed.push_back(covered);
             if self.work.flushed.len() > MAX_SETTLED {
                 self.work.flushed.pop_front();
             }

@@ -22,6 +22,8 @@
 //! - Replicas are rebuilt, moved, drained and rebalanced, also between two pools of a node and in maintenance sessions.
 //!   The replica count changes, and jobs are cancelled.
 //! - Two gateways: cuts of their link, stalled paths, freezes and isolated hosts; see `pair`.
+//! - Snapshot areas get the faults of the other files, start with old contents, and are lost or corrupted under the same
+//!   conditions as a whole disk. The operator takes, deletes, rolls back, clones and flattens; see `snapshots`.
 //! - The operator grows or moves the volume, or deletes it and creates another with the same name on the same space.
 //!
 //! `features` draws each feature and each fault independently. Some seeds inject one fault at a time and check that I/O
@@ -72,6 +74,7 @@ use super::rng::Rng;
 use super::rpc::{OPERATOR_TICK, Rpcs};
 use super::scsi::Hosts;
 use super::setup::Setup;
+use super::snapshots::Snapshots;
 use super::timeline::Timeline;
 use super::volume::Volume;
 use super::voter::{Committed, Consensus, Member};
@@ -109,11 +112,14 @@ pub struct World {
     pub(super) churn: Churn,
     pub(super) work: Work,
     pub(super) hosts: Hosts,
+    pub(super) snapshots: Snapshots,
     pub(super) injector: Injector,
 
     // The checkers.
     pub(super) committed: Committed,
     pub(super) volumes: Vec<Volume>,
+    /// The position in `volumes` of [`Self::current`].
+    pub(super) current: usize,
     pub(super) sets: SetHistory,
     pub counters: Counters,
     failure: Option<(Checker, String)>,
@@ -144,9 +150,11 @@ impl World {
             churn: Churn::default(),
             work: Work::new(&setup),
             hosts: Hosts::default(),
+            snapshots: Snapshots::new(&setup),
             injector: Injector::default(),
             committed: Committed::default(),
             volumes: Vec::new(),
+            current: 0,
             sets: SetHistory::default(),
             counters: Counters::default(),
             failure: None,
@@ -163,6 +171,9 @@ impl World {
         }
         world.after(OPERATOR_TICK, Event::Operator);
         world.start_clients();
+        if world.setup.snapshots.is_some() {
+            world.readers_tick();
+        }
         world
     }
 
@@ -374,6 +385,7 @@ impl World {
             Event::Relayed { node, payload } => self.relay_arrives(node, payload),
             Event::Bottlenecks => self.advance_bottlenecks(),
             Event::Trickle { conn, direction } => self.trickle(conn, direction),
+            Event::Readers => self.readers_tick(),
         }
         self.check_continuously();
     }
@@ -383,7 +395,12 @@ impl World {
         let Some(packet) = self.net.receive(conn, direction) else { return };
         match to {
             Party::Node(node) => self.node_receives(node, conn, direction, packet),
-            Party::Gateway(gateway) => self.gateway_receives(gateway, conn, packet),
+            Party::Gateway(gateway) => {
+                if let Some(packet) = self.reader_receives(conn, packet) {
+                    self.gateway_receives(gateway, conn, packet);
+                }
+            }
+            Party::Operator => _ = self.reader_receives(conn, packet),
             other => unreachable!("{other:?} accepts no data connections"),
         }
     }

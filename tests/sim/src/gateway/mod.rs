@@ -2,6 +2,7 @@
 //! one, it interprets replies with `client::gateway::decide`. `owner` opens and closes its sessions.
 
 mod owner;
+mod snapshots;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,18 +15,21 @@ use client_engine::owner::{SequenceInput, SessionSupervisor, SupervisorInput};
 use node::control::core::{Reply as ControlReply, Request as ControlRequest};
 use node::metadata::Command;
 use node::metadata::state::healing::HealingCommand;
+use proto::catalogue::Catalogue;
 use proto::cluster::{ClusterView, GatewayInfo, OpenedSession, Refusal, RenewalOutcome, SessionRenewal};
 use proto::frame::{Capabilities, HEADER_LEN, Header, Kind, PeerRole, Reply, Request};
 use proto::id::{AttachId, Epoch, NodeId, ReplicaId, SetVersion, VolumeId};
 use proto::limits::LEASE_RENEW_MS;
 
 use self::owner::VolumeTask;
+use self::snapshots::Followed;
 use crate::checker::Checker;
 use crate::event::Event;
 use crate::net::{Direction, Packet, Party};
 use crate::node::{decode_header, show_reply, show_request};
 use crate::pair::UNIT;
 use crate::rpc::{Contact, Purpose, Rpc};
+use crate::snapshots::LinkOwner;
 use crate::world::{MS, World};
 
 const REDIAL_MS: u64 = 250;
@@ -82,6 +86,7 @@ pub struct Session {
     pub power_on_at: u64,
     /// By mirror: when it was last below `min_in_sync`; `u64::MAX` while it is.
     pub short_until: Vec<u64>,
+    followed: Followed,
 }
 
 impl Session {
@@ -132,10 +137,6 @@ impl Gateway {
         self.owners.get_mut(&volume)?.session.as_deref_mut()
     }
 
-    pub fn has_sessions(&self) -> bool {
-        self.sessions().next().is_some()
-    }
-
     /// The largest number of unanswered replica requests of any mirror.
     pub fn most_sent(&self) -> usize {
         let mirrors = self.sessions().flat_map(|s| s.core.mirrors());
@@ -181,6 +182,16 @@ impl World {
     /// Whether the gateway accepts logins and links. It stops once it has had no lease for a whole lease period.
     pub(crate) fn is_offered(&self, gateway: usize) -> bool {
         self.session(gateway).is_some_and(|session| session.supervisor.is_offered())
+    }
+
+    /// Whether a gateway has a volume open, apart from those that are set aside.
+    pub fn has_sessions(&self, gateway: usize) -> bool {
+        self.gateways[gateway].sessions().any(|session| !self.is_aside(session.volume))
+    }
+
+    fn is_aside(&self, volume: VolumeId) -> bool {
+        self.committed.aside.contains(&volume)
+            || self.committed.volumes.get(&volume).is_some_and(|v| v.snapshots.hidden)
     }
 
     /// The session of the volume that initiators use now.
@@ -250,6 +261,9 @@ impl World {
         if self.setup.moves {
             self.pass_on_plan(gateway, volume, view);
         }
+        if self.setup.snapshots.is_some() {
+            self.follow_snapshots(gateway, volume, view);
+        }
     }
 
     fn pass_on_plan(&mut self, gateway: usize, volume: VolumeId, view: &ClusterView) {
@@ -281,6 +295,7 @@ impl World {
         let Some(session) = task.and_then(|task| task.session.take()) else { return };
         self.log(|| format!("gateway {gateway} ends session {}", session.epoch));
         self.lease_over(volume, session.epoch);
+        self.drop_links(LinkOwner::Session { gateway, volume });
         for link in session.links.values() {
             if let Link::Up { conn, .. } = link {
                 let reset = self.rng.chance(500);
@@ -515,7 +530,7 @@ impl World {
                 if let Some(Link::Up { conn, .. }) = session.links.get(&node) {
                     let conn = *conn;
                     // Nodes with layout 3 stand for those that offer no capabilities.
-                    let is_old = self.setup.layout_4_nodes >> node & 1 == 0;
+                    let is_old = self.setup.layout_4_nodes >> node & 1 == 0 && self.setup.snapshots.is_none();
                     let request = request.for_peer(if is_old { Capabilities::default() } else { Capabilities::OURS });
                     self.log(|| {
                         format!(
@@ -529,6 +544,11 @@ impl World {
                     self.send(conn, Direction::Forward, Packet::Frame(encoded.head, encoded.payload));
                 }
             }
+            SessionOutput::Report(report) => {
+                let epoch = session.epoch;
+                self.send_report(gateway, volume, epoch, report);
+            }
+            SessionOutput::Origin(output) => self.link_output(LinkOwner::Session { gateway, volume }, output),
             SessionOutput::Ended { id, ended } => self.reply(gateway, volume, id, ended),
             SessionOutput::ProposeSet { mirror, version, members, awaited } => {
                 let epoch = session.epoch;
@@ -577,7 +597,9 @@ impl World {
                     return self
                         .fail(Checker::Answered, format!("gateway {gateway} closed with {open} requests unanswered"));
                 }
-                self.gateways[gateway].closed_clean = Some(clean);
+                if !self.is_aside(volume) {
+                    self.gateways[gateway].closed_clean = Some(clean);
+                }
                 self.supervise(gateway, volume, SupervisorInput::Closed { clean });
             }
             SessionOutput::Log { mirror, event } => {
@@ -682,6 +704,9 @@ impl World {
             }
             Purpose::Close { volume } => self.step_sequence(gateway, volume, SequenceInput::Released, None),
             Purpose::Store { volume, epoch } => self.store_answered((volume, epoch), answer),
+            Purpose::FirstCatalogue(opened) => self.first_catalogue_fetched(gateway, *opened, answer),
+            Purpose::Catalogue { volume, epoch } => self.catalogue_fetched(gateway, volume, epoch, answer.ok()),
+            Purpose::Report { volume, epoch, report } => self.report_answered(gateway, (volume, epoch), report, answer),
             Purpose::FinishRecovery | Purpose::Operator => {}
         }
     }
@@ -710,7 +735,7 @@ impl World {
         }
     }
 
-    fn opened(&mut self, gateway: usize, volume: VolumeId, opened: OpenedSession) {
+    fn opened(&mut self, gateway: usize, volume: VolumeId, opened: OpenedSession, catalogue: Option<Arc<Catalogue>>) {
         let now = self.clock(Party::Gateway(gateway));
         self.log(|| format!("gateway {gateway} opens session {}", opened.epoch));
         self.counters.sessions += 1;
@@ -730,7 +755,10 @@ impl World {
         let short_until = sets.map(|n| if n < self.setup.min_in_sync { u64::MAX } else { 0 }).collect();
         let (width, core) =
             (mirrors.len(), VolumeSession::new(now, stripe, mirrors).with_encryption(self.encryption(volume)));
+        let followed = Followed::new(catalogue.as_ref());
+        let core = catalogue.into_iter().fold(core, VolumeSession::with_catalogue);
         let session = Session {
+            followed,
             number: self.counters.sessions,
             epoch: opened.epoch,
             volume,

@@ -1,6 +1,8 @@
 //! Drives the production `SessionSequence` and `SessionSupervisor`, which decide when a gateway opens, offers and closes
 //! a volume.
 
+use std::sync::Arc;
+
 use client::gateway::decide::{self, Want};
 use client::mirror::StopReason;
 use client::volume::SessionInput;
@@ -11,6 +13,7 @@ use client_engine::owner::{
 use node::control::core::{Reply, Request};
 use node::metadata::Command;
 use node::metadata::state::healing::HealingCommand;
+use proto::catalogue::Catalogue;
 use proto::cluster::{OpenedSession, Refusal};
 use proto::id::VolumeId;
 
@@ -58,10 +61,29 @@ impl World {
 
     pub(super) fn open_answered(&mut self, gateway: usize, volume: VolumeId, answer: Result<Reply, Refusal>) {
         if let Ok(Reply::Opened(opened)) = answer {
-            self.gateways[gateway].take_over = false;
-            self.step_sequence(gateway, volume, SequenceInput::Opened(opened.epoch), Some(opened));
+            self.gateways[gateway].take_over &= self.is_aside(volume);
+            if opened.volume.snapshots.catalogue == 0 {
+                return self.step_sequence(gateway, volume, SequenceInput::Opened(opened.epoch), Some((opened, None)));
+            }
+            let rpc =
+                self.call(Party::Gateway(gateway), Purpose::FirstCatalogue(opened.into()), Request::Catalogue(volume));
+            self.gateways[gateway].owners.entry(volume).and_modify(|task| task.open_rpc = rpc);
         } else {
             self.step_sequence(gateway, volume, SequenceInput::OpenFailed { is_refused: true }, None);
+        }
+    }
+
+    pub(super) fn first_catalogue_fetched(
+        &mut self,
+        gateway: usize,
+        opened: OpenedSession,
+        answer: Result<Reply, Refusal>,
+    ) {
+        let (volume, epoch) = (opened.volume.id, opened.epoch);
+        if let Ok(Reply::Catalogue(catalogue, _)) = answer {
+            self.step_sequence(gateway, volume, SequenceInput::Opened(epoch), Some((opened, Some(catalogue))));
+        } else {
+            self.step_sequence(gateway, volume, SequenceInput::OpenFailed { is_refused: false }, None);
         }
     }
 
@@ -71,7 +93,7 @@ impl World {
         gateway: usize,
         volume: VolumeId,
         input: SequenceInput<'_>,
-        mut opened: Option<OpenedSession>,
+        mut opened: Option<(OpenedSession, Option<Arc<Catalogue>>)>,
     ) {
         let (now, mut outputs) = (self.clock(Party::Gateway(gateway)), Vec::new());
         let Some(task) = self.gateways[gateway].owners.get_mut(&volume) else { return };
@@ -81,7 +103,10 @@ impl World {
             match output {
                 SequenceOutput::Open { for_maintenance } => self.request_session(gateway, volume, for_maintenance),
                 SequenceOutput::CancelOpen => self.rpcs.cancel(open_rpc),
-                SequenceOutput::Serve => self.opened(gateway, volume, opened.take().expect("a session has opened")),
+                SequenceOutput::Serve => {
+                    let (opened, catalogue) = opened.take().expect("a session has opened");
+                    self.opened(gateway, volume, opened, catalogue);
+                }
                 SequenceOutput::Release { epoch, clean } => {
                     let request = self.new_request(self.gateways[gateway].contact.revision);
                     let command = Command::CloseSession { volume, epoch, clean };
@@ -95,7 +120,7 @@ impl World {
 
     fn request_session(&mut self, gateway: usize, volume: VolumeId, for_maintenance: bool) {
         let request = self.new_request(self.gateways[gateway].contact.revision);
-        let (name, take_over) = (Gateway::name(gateway), self.gateways[gateway].take_over);
+        let (name, take_over) = (Gateway::name(gateway), self.gateways[gateway].take_over && !self.is_aside(volume));
         let open = if for_maintenance {
             Request::Lead(request, Command::Healing(HealingCommand::OpenForMaintenance { volume, gateway: name }))
         } else {

@@ -19,7 +19,7 @@ use crate::checker::Checker;
 use crate::world::{MS, SECOND, World};
 
 /// Block `b` belongs to host `b % HOSTS`.
-pub(super) const BLOCKS: u64 = 6;
+pub(crate) const BLOCKS: u64 = 6;
 const HOSTS: usize = 3;
 const VICTIM: usize = 1;
 const COMPARER: usize = 2;
@@ -78,6 +78,8 @@ struct Lane {
     may_differ: bool,
     /// A loss was allowed during the attempt, which therefore proves nothing about the block.
     spans_loss: bool,
+    /// The block comes from a snapshot, so the lane reads it first and continues from its number.
+    is_inherited: bool,
     has_finished: bool,
 }
 
@@ -127,6 +129,11 @@ impl MultipathHosts {
 
     pub(super) fn is_stalled(&self, gateway: usize, now: u64) -> bool {
         now < self.stalled_until[gateway]
+    }
+
+    /// The volume is a clone, or has been rolled back.
+    pub(super) fn expect_inherited_data(&mut self) {
+        self.lanes.iter_mut().for_each(|lane| lane.is_inherited = true);
     }
 
     /// Lets each lane end with a read.
@@ -218,7 +225,8 @@ impl MultipathHosts {
             if !is_ready || lane.has_finished {
                 return None;
             }
-            let may_write = !self.is_finishing && (index % HOSTS != COMPARER || lane.expected.is_some());
+            let may_write =
+                !self.is_finishing && !lane.is_inherited && (index % HOSTS != COMPARER || lane.expected.is_some());
             if !may_write || self.prefer.is_none() && !world.rng.chance(650) {
                 return Some(Job::Read);
             }
@@ -293,7 +301,7 @@ impl MultipathHosts {
         let is_settled = lane.changes == self.changes && self.changes.is_multiple_of(2);
         let is_fenced = if index % HOSTS == VICTIM { is_settled.then_some(self.is_fenced) } else { Some(false) };
         let is_checked = !world.history().is_given_up(index as u64);
-        let is_damaged = world.current().suspect[index];
+        let is_damaged = world.current().suspect[index] || world.may_inherit_damage(world.current().id, index as u64);
         // A close fails the writes that wait for `min_in_sync`.
         let may_fail = !world.injector.is_lossless() || world.setup.min_in_sync > 1;
         let has_failed = status == CHECK_CONDITION && [MEDIUM_ERROR, HARDWARE_ERROR, DATA_PROTECT].contains(&key);
@@ -301,6 +309,9 @@ impl MultipathHosts {
             (Job::Read, GOOD) => {
                 let data = answer.data.concat();
                 let number = number_in(&data);
+                if std::mem::take(&mut lane.is_inherited) && is_checked {
+                    lane.issued = number;
+                }
                 if is_checked && (data != sector(index, number) || !(lane.known..=lane.issued).contains(&number)) {
                     let what = format!("block {index} holds write {number} after write {} has ended", lane.known);
                     return world.fail(Checker::Ghost, what);

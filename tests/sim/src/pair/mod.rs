@@ -27,6 +27,7 @@ use proto::id::VolumeId;
 use self::back::Back;
 pub use self::faults::PairFault;
 use self::front::Front;
+pub(super) use self::initiator::BLOCKS as HOST_BLOCKS;
 use self::initiator::MultipathHosts;
 pub use self::scenarios::Outage;
 use super::checker::Checker;
@@ -80,6 +81,8 @@ impl<Out, In> Drop for Socket<Out, In> {
 
 struct Pair {
     volume: VolumeId,
+    /// How often that volume had been rolled back when the hosts connected.
+    rollbacks: usize,
     hosts: MultipathHosts,
     fronts: [Front; 2],
     backs: [Option<Back>; 2],
@@ -96,6 +99,7 @@ impl Pair {
         world.work.reserve_blocks(initiator::BLOCKS);
         Self {
             volume: VolumeId::default(),
+            rollbacks: 0,
             hosts: MultipathHosts::default(),
             fronts: Default::default(),
             backs: [None, None],
@@ -124,10 +128,15 @@ impl Pair {
             false
         });
         self.end_faults(world);
-        let Some(volume) = world.volumes.last().map(|volume| volume.id) else { return };
-        if volume != self.volume {
+        let Some((volume, rollbacks)) = world.volumes.get(world.current).map(|it| (it.id, it.past.len())) else {
+            return;
+        };
+        if (volume, rollbacks) != (self.volume, self.rollbacks) {
             self.disconnect(world);
-            self.volume = volume;
+            (self.volume, self.rollbacks) = (volume, rollbacks);
+            if rollbacks > 0 || world.current().key_of != volume {
+                self.hosts.expect_inherited_data();
+            }
         }
         for gateway in 0..2 {
             self.fronts[gateway].follow_process(world, gateway);

@@ -41,6 +41,7 @@ fn seeds_draw_every_possible_pair() {
             ("stripes", setup.stripes > 1),
             ("write cache off", !setup.write_cache),
             ("min-in-sync 2", setup.min_in_sync > 1),
+            ("snapshots", setup.snapshots.is_some()),
         ];
         let mut drawn: BTreeSet<_> = relay.chain(features).filter(|(_, is_drawn)| *is_drawn).map(|it| it.0).collect();
         drawn.extend(setup.faults.iter().copied().map(Fault::name));

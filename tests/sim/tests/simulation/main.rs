@@ -7,4 +7,5 @@ mod remote;
 mod scenarios;
 mod seeds;
 mod slow_links;
+mod snapshots;
 mod two_gateways;

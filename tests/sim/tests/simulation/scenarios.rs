@@ -780,7 +780,7 @@ fn a_restart_of_an_idle_cluster_copies_nothing() {
         fill(w, 700);
         w.close_session(0);
         w.want_on(1, false);
-        w.until("it is closed", |w| !w.gateways[0].has_sessions());
+        w.until("it is closed", |w| !w.has_sessions(0));
         for node in 0..3 {
             w.kill_node(node, true);
         }

@@ -1,13 +1,18 @@
 //! A simulated disk with a page cache. A crash may lose any page or sector of the unsynced writes.
 
+mod area;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use node::replica::history::CATALOGUE_COPY_BYTES;
 use node::replica::layout::Layout;
 use node::replica::log_record::{LogReader, LoggedBlock};
 use node::replica::{DiskData, DiskError, DiskIo, FileKind, Format, OpId};
 
-use super::rng::Rng;
+use self::area::Area;
+use crate::rng::Rng;
+use crate::snapshots::HistoryCache;
 
 /// Bytes in a page, the unit in which a file is stored.
 pub const PAGE: u64 = 4096;
@@ -64,6 +69,8 @@ pub struct SimFile {
     patched: BTreeSet<u64>,
     /// The sequence number of the last write.
     seq: u64,
+    /// Counts the changes of the medium, and those of the cache that are not writes.
+    changes: u64,
     /// The byte that unwritten and punched pages hold.
     unwritten: u8,
 }
@@ -75,6 +82,7 @@ impl SimFile {
             unsynced: BTreeSet::new(),
             patched: BTreeSet::new(),
             seq: 0,
+            changes: 0,
             unwritten: 0,
         }
     }
@@ -91,6 +99,16 @@ impl SimFile {
     /// The contents on the medium.
     pub fn durable(&self, page: u64) -> &Content {
         self.pages.get(page as usize).map_or(&None, |page| &page.durable)
+    }
+
+    /// The contents on the medium, or those that a read returns.
+    pub fn page(&self, page: u64, durable: bool) -> &Content {
+        if durable { self.durable(page) } else { self.cached(page) }
+    }
+
+    /// A number that rises whenever [`Self::page`] may have changed.
+    pub fn version(&self, durable: bool) -> u64 {
+        if durable { self.changes } else { self.changes + self.seq }
     }
 
     /// Whether the page held data that was punched.
@@ -128,10 +146,10 @@ impl SimFile {
         }
     }
 
-    fn read(&self, offset: u64, len: u32) -> Vec<u8> {
+    fn read(&self, offset: u64, len: u32, durable: bool) -> Vec<u8> {
         let mut out = vec![self.unwritten; len as usize];
         for (i, piece) in out.chunks_mut(PAGE as usize).enumerate() {
-            if let Some(bytes) = self.cached(offset / PAGE + i as u64) {
+            if let Some(bytes) = self.page(offset / PAGE + i as u64, durable) {
                 piece.copy_from_slice(&bytes[..piece.len()]);
             }
         }
@@ -141,6 +159,7 @@ impl SimFile {
     /// Makes all writes up to sequence number `mark` durable, except for pages that `silent_fault` silently drops or
     /// misdirects. Returns the pages that this corrupted.
     fn sync(&mut self, mark: u64, end: u64, silent_fault: &mut dyn FnMut(u64, &Content) -> SilentFault) -> Vec<u64> {
+        self.changes += 1;
         let pages = &mut self.pages;
         let mut strayed: Vec<(u64, Content)> = Vec::new();
         let mut spoiled = Vec::new();
@@ -196,6 +215,7 @@ impl SimFile {
 
     /// Drops pages that look clean, so that the next read comes from the medium.
     fn drop_clean(&mut self) {
+        self.changes += 1;
         self.pages.iter_mut().for_each(|page| page.stranded = None);
     }
 
@@ -220,8 +240,15 @@ impl SimFile {
         }
     }
 
+    /// A copy of the durable contents.
+    fn durable_copy(&self) -> Self {
+        let pages = self.pages.iter().map(|page| Page { durable: page.durable.clone(), ..Page::default() });
+        Self { pages: pages.collect(), unwritten: self.unwritten, ..Self::new(0) }
+    }
+
     /// Flips a stored bit within the first `bytes` of a page. Returns false if the page holds no data.
     pub fn flip(&mut self, page: u64, bytes: usize, rng: &mut Rng) -> bool {
+        self.changes += 1;
         let page = &mut self.pages[page as usize];
         let at = rng.below(bytes as u64) as usize;
         let bit = 1 << rng.below(8);
@@ -287,13 +314,15 @@ pub struct DiskFaults {
     /// Rates of silently dropped and misdirected data pages, per thousand.
     pub lost_writes: u64,
     pub misdirected: u64,
+    /// Microseconds that are added to the preparations for a snapshot: extending the area and writing the catalogue.
+    pub slow_preparation: u64,
 }
 
 #[derive(Clone, Debug)]
 struct InFlight {
     io: DiskIo,
     /// The result of an operation that took effect before its completion.
-    early: Option<DiskData>,
+    early: Option<Result<DiskData, DiskError>>,
     /// The last write that a sync covers.
     mark: u64,
     failing: Option<DiskError>,
@@ -302,19 +331,24 @@ struct InFlight {
 /// Pages of a file that have just changed.
 pub type Changed = Option<(FileKind, std::ops::Range<u64>)>;
 
-/// The two files of a replica, and its disk operations in flight.
+/// The files of a replica, and its disk operations in flight.
 #[derive(Clone, Debug)]
 pub struct Disk {
     pub data: SimFile,
     pub meta: SimFile,
     log: SimFile,
+    pub catalogue: SimFile,
+    pub area: Area,
+    pub histories: HistoryCache,
+    /// It has refused a write for lack of space, or has failed to extend the area.
+    pub was_full: bool,
     /// The blocks that a replay of the durable log would write.
     logged: BTreeMap<u64, LoggedBlock>,
     pub format: Format,
     /// The first page of the block map.
     map_at: u64,
     in_flight: BTreeMap<OpId, InFlight>,
-    /// Data pages that the last sync corrupted.
+    /// Blocks that the last sync corrupted.
     spoiled: Vec<u64>,
     betrays: (u64, u64),
     /// A page has been corrupted, so later successful syncs are reported as repairs.
@@ -349,7 +383,9 @@ impl Disk {
 
     /// Replaces the files. The disk still counts as rotten, because what it corrupted may have been copied to other replicas.
     pub fn replace(&mut self, new: Self) {
-        *self = Self { rotten: self.rotten, ..new };
+        let old = std::mem::replace(self, new);
+        self.rotten = old.rotten;
+        self.area.inherit(old.area);
     }
 
     fn of_bytes(data: u64, meta: u64, map_at: u64) -> Self {
@@ -357,6 +393,10 @@ impl Disk {
             data: SimFile::new(data),
             meta: SimFile::new(meta),
             log: SimFile { unwritten: OLD_CONTENTS, ..SimFile::new(LOG_PAGES * PAGE) },
+            catalogue: SimFile { unwritten: OLD_CONTENTS, ..SimFile::new(2 * CATALOGUE_COPY_BYTES as u64) },
+            area: Area::default(),
+            histories: HistoryCache::default(),
+            was_full: false,
             logged: BTreeMap::new(),
             format: Format::V3,
             map_at: map_at / PAGE,
@@ -373,6 +413,8 @@ impl Disk {
             FileKind::Data => &self.data,
             FileKind::Meta => &self.meta,
             FileKind::Log => &self.log,
+            FileKind::Catalogue => &self.catalogue,
+            FileKind::Area => &self.area.file,
         }
     }
 
@@ -381,13 +423,27 @@ impl Disk {
             FileKind::Data => &mut self.data,
             FileKind::Meta => &mut self.meta,
             FileKind::Log => &mut self.log,
+            FileKind::Catalogue => &mut self.catalogue,
+            FileKind::Area => &mut self.area.file,
         }
+    }
+
+    /// Reads at once and without faults. With `durable`, the cache is bypassed.
+    pub fn read(&self, file: FileKind, offset: u64, len: u32, durable: bool) -> Result<Vec<u8>, DiskError> {
+        if file == FileKind::Area && offset + u64::from(len) > self.area.bytes() {
+            return Err(DiskError::Missing);
+        }
+        Ok(self.file(file).read(offset, len, durable))
+    }
+
+    /// What a replay of the durable log would write to a block.
+    pub fn logged(&self, block: u64) -> Option<&Bytes> {
+        self.logged.get(&block).map(|logged| &logged.data)
     }
 
     /// A block's contents after a replay of the log. With `durable`, the cache is lost first.
     pub fn block(&self, block: u64, durable: bool) -> Option<&Bytes> {
-        let in_place = if durable { self.data.durable(block) } else { self.data.cached(block) };
-        self.logged.get(&block).map(|logged| &logged.data).or(in_place.as_ref())
+        self.logged(block).or(self.data.page(block, durable).as_ref())
     }
 
     /// Corrupts a page of the log on the medium. Returns false if the page is not at rest.
@@ -411,15 +467,10 @@ impl Disk {
 
     /// A copy of the durable contents, as a backup would take.
     pub fn durable_copy(&self) -> Self {
-        let durable = |file: &SimFile| {
-            let mut copy = SimFile::new(file.bytes());
-            for (page, old) in copy.pages.iter_mut().zip(&file.pages) {
-                page.durable = old.durable.clone();
-            }
-            copy
-        };
-        let (data, meta, log) = (durable(&self.data), durable(&self.meta), durable(&self.log));
-        Self { data, meta, log, ..Self::of_bytes(0, 0, self.map_at * PAGE) }.with_format(self.format)
+        let [data, meta, log, catalogue] =
+            [&self.data, &self.meta, &self.log, &self.catalogue].map(SimFile::durable_copy);
+        let area = self.area.durable_copy();
+        Self { data, meta, log, catalogue, area, ..Self::of_bytes(0, 0, self.map_at * PAGE) }.with_format(self.format)
     }
 
     /// Whether data writes are in flight. Punches do not count, because a replica sweeps unallocated blocks on its own.
@@ -461,7 +512,8 @@ impl Disk {
         let faults = *host;
         self.betrays = (faults.lost_writes, faults.misdirected);
         let is_data =
-            matches!(&io, DiskIo::Write { file: FileKind::Data, .. } | DiskIo::Read { file: FileKind::Data, .. });
+            matches!(&io, DiskIo::Write { file: FileKind::Data, .. } | DiskIo::Read { file: FileKind::Data, .. })
+                || !self.area.blocks_of(&io).is_empty();
         let (mut micros, failing) = match &io {
             DiskIo::Sync { .. } | DiskIo::Commit { .. } => {
                 let failing = std::mem::take(&mut host.fail_sync).then_some(DiskError::Io);
@@ -471,17 +523,27 @@ impl Disk {
                 let errors = if is_data { faults.read_errors } else { faults.meta_read_errors };
                 (rng.tail(20, 3_000), ((is_data || errors > 0) && rng.chance(errors)).then_some(DiskError::Io))
             }
-            DiskIo::Write { file, offset, bytes }
-                if faults.full && (is_data || self.file(*file).grows(*offset, bytes)) =>
-            {
+            DiskIo::Write { file, offset, bytes } if faults.full && self.needs_space(*file, *offset, bytes) => {
                 (rng.tail(20, 3_000), Some(DiskError::NoSpace))
             }
             DiskIo::Write { .. } => {
                 let errors = if is_data { faults.write_errors } else { faults.meta_write_errors };
                 (rng.tail(20, 3_000), ((is_data || errors > 0) && rng.chance(errors)).then_some(DiskError::Io))
             }
-            DiskIo::Punch { .. } => (rng.tail(20, 3_000), rng.chance(faults.punch_errors).then_some(DiskError::Io)),
+            DiskIo::Punch { .. } | DiskIo::Release { .. } | DiskIo::RemoveArea => {
+                (rng.tail(20, 3_000), rng.chance(faults.punch_errors).then_some(DiskError::Io))
+            }
+            DiskIo::Provide { .. } if faults.full => (rng.tail(20, 3_000), Some(DiskError::NoSpace)),
+            DiskIo::Provide { .. } => {
+                (rng.tail(500, 100_000), rng.chance(faults.meta_write_errors).then_some(DiskError::Io))
+            }
         };
+        self.was_full |=
+            failing == Some(DiskError::NoSpace) || failing.is_some() && matches!(io, DiskIo::Provide { .. });
+        self.check_area_use(&io);
+        if matches!(io, DiskIo::Provide { .. } | DiskIo::Write { file: FileKind::Catalogue, .. }) {
+            micros += faults.slow_preparation;
+        }
         micros *= faults.slow.max(1);
         if faults.hangs {
             micros += rng.between(HANGS_FOR.start, HANGS_FOR.end);
@@ -495,6 +557,15 @@ impl Disk {
         }
         self.in_flight.insert(op, flight);
         (micros, changed)
+    }
+
+    /// Whether a write fails in a full pool.
+    fn needs_space(&self, file: FileKind, offset: u64, bytes: &Bytes) -> bool {
+        match file {
+            FileKind::Data => true,
+            FileKind::Area => !self.area.is_provided(offset, bytes.len() as u64),
+            file => self.file(file).grows(offset, bytes),
+        }
     }
 
     /// Replaces the meta file with a durably empty one.
@@ -554,20 +625,25 @@ impl Disk {
             self.read_log();
             return (Ok(DiskData::None), None);
         }
-        if let Some(data) = flight.early {
-            return (Ok(data), None);
+        if let Some(result) = flight.early {
+            return (result, None);
         }
         if let DiskIo::Sync { file, map } = flight.io {
             self.sync(file, map, flight.mark, Some(rng));
             return (Ok(DiskData::None), None);
         }
-        let (data, changed) = self.perform(&flight);
-        (Ok(data), changed)
+        self.perform(&flight)
     }
 
-    fn perform(&mut self, flight: &InFlight) -> (DiskData, Changed) {
-        match &flight.io {
-            DiskIo::Read { file, offset, len } => (DiskData::Read(self.file(*file).read(*offset, *len)), None),
+    fn perform(&mut self, flight: &InFlight) -> (Result<DiskData, DiskError>, Changed) {
+        let (data, changed) = match &flight.io {
+            DiskIo::Read { file, offset, len } => {
+                return (self.read(*file, *offset, *len, false).map(DiskData::Read), None);
+            }
+            DiskIo::Provide { .. } | DiskIo::Release { .. } | DiskIo::RemoveArea => {
+                self.area.perform(&flight.io);
+                (DiskData::None, None)
+            }
             DiskIo::Write { file, offset, bytes } => {
                 self.file_mut(*file).write(*offset, bytes);
                 let pages = offset / PAGE..(offset + bytes.len() as u64) / PAGE;
@@ -590,10 +666,14 @@ impl Disk {
                 self.sync(*file, *map, flight.mark, None);
                 (DiskData::None, None)
             }
-        }
+        };
+        (Ok(data), changed)
     }
 
     fn sync(&mut self, file: FileKind, map: bool, mark: u64, rng: Option<&mut Rng>) {
+        if file == FileKind::Area {
+            return self.sync_area(mark, rng);
+        }
         let end = if file == FileKind::Meta && !map { self.map_at } else { u64::MAX };
         if file == FileKind::Meta && map && !self.log.unsynced.is_empty() {
             self.log.sync(self.log.seq, u64::MAX, &mut |_, _| SilentFault::None);
@@ -674,6 +754,8 @@ impl Disk {
         self.data.drop_clean();
         self.meta.drop_clean();
         self.log.drop_clean();
+        self.catalogue.drop_clean();
+        self.area.file.drop_clean();
     }
 
     /// Loses the page cache, after a power cut or a failed sync.
@@ -683,6 +765,10 @@ impl Disk {
         if self.format.has_log() {
             self.log.lose(rng);
             self.read_log();
+        }
+        // A run without snapshots draws no random numbers here.
+        for file in [&mut self.catalogue, &mut self.area.file].into_iter().filter(|file| file.seq > 0) {
+            file.lose(rng);
         }
     }
 }

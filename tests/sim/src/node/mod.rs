@@ -1,0 +1,513 @@
+//! A simulated storage node: a thin driver for its replica cores. Its raft member is in `voter`.
+
+mod agent;
+mod connections;
+mod show;
+
+use std::collections::BTreeMap;
+use std::ops::{Deref, DerefMut};
+
+use bytes::Bytes;
+use node::data::plane::is_unmade;
+use node::metadata::Command;
+use node::replica::format::PageCodec;
+use node::replica::history::AreaLimits;
+use node::replica::layout::Layout;
+use node::replica::superblock::Superblock;
+use node::replica::{
+    Config, CopyToken, Create, DiskIo, FileKind, FileLengths, Input, Notice, OpId, OpenError, Output, ReplicaCore,
+    ReplicaIds,
+};
+use proto::cluster::RequestId;
+use proto::flow::Heartbeat;
+use proto::frame::{Code, HEADER_LEN, Header, PeerRole, Reply, Request};
+use proto::id::{AttachId, Incarnation, MirrorId, ReplicaId, VolumeId};
+
+use self::show::show_io;
+pub use self::show::{show_reply, show_request};
+use crate::checker::Checker;
+use crate::disk::{Changed, Disk, DiskFaults, LOG_PAGES, PAGE};
+use crate::event::Event;
+use crate::invariants::Observed;
+use crate::net::{Direction, Packet, Party};
+use crate::resize::Growth;
+use crate::world::{MS, World, cluster_id};
+
+const TICK: u64 = 250 * MS;
+/// The map cache limit. It is small, so that pages are often evicted and reloaded.
+const CACHE_PAGES: usize = 2;
+/// The number of the event that ends a batch of requests. No disk operation has it.
+const UNPLUG: OpId = OpId(0);
+/// Delay before reopening a faulted replica, and between failed attempts.
+const REOPEN: u64 = 500 * MS;
+
+/// A copy in flight to a peer.
+#[derive(Clone, Debug)]
+struct Copy {
+    peer: usize,
+    volume: VolumeId,
+    replica: usize,
+    /// The number of the core that waits for the reply.
+    boot: u32,
+    token: CopyToken,
+    attach: AttachId,
+    request: Request,
+}
+
+#[derive(Debug)]
+enum Peer {
+    Dialling(Vec<u64>),
+    Up(u64),
+}
+
+/// An accepted connection.
+#[derive(Debug)]
+struct Served {
+    volume: VolumeId,
+    role: PeerRole,
+    /// The replica of each channel.
+    channels: BTreeMap<u32, usize>,
+    heartbeat: Heartbeat,
+    /// When the last request arrived, in true time.
+    heard_at: u64,
+}
+
+/// The state of one storage node.
+#[derive(Default)]
+pub struct Node {
+    /// Incremented whenever the process starts or stops.
+    pub process: u32,
+    pub up: bool,
+    /// The faults that currently affect the node's disks.
+    pub faults: DiskFaults,
+    /// Operations on a hung disk may be outstanding until this time.
+    pub hung_until: u64,
+    /// The number of reboots, most of them after power cuts.
+    pub boots: u32,
+    incarnation: u64,
+    served: BTreeMap<u64, Served>,
+    peers: BTreeMap<(usize, VolumeId), Peer>,
+    copies: BTreeMap<u64, Copy>,
+    next_copy: u64,
+    /// The agent has sent a command to confirm that the locally applied metadata is current.
+    confirms: bool,
+    /// The command that the agent wants applied.
+    wish: Option<(RequestId, Command)>,
+    /// The ticket under which it submitted that command.
+    pub(crate) asked: Option<u64>,
+}
+
+impl Node {
+    /// Whether the node's process is not running.
+    pub fn is_down(&self) -> bool {
+        !self.up
+    }
+}
+
+/// A replica: its files, and the core that has them open.
+pub struct Replica {
+    pub node: usize,
+    pub id: ReplicaId,
+    pub volume: VolumeId,
+    /// The position of its mirror in the stripe.
+    pub mirror: usize,
+    mirror_id: MirrorId,
+    pub blocks: u64,
+    pub layout: Layout,
+    pub disk: Disk,
+    /// The files exist.
+    files: bool,
+    pub core: Option<ReplicaCore>,
+    /// Incremented for each new core.
+    pub boot: u32,
+    pub is_open: bool,
+    /// Its core has faulted, and waits to be reopened.
+    is_faulted: bool,
+    /// Counts the events that ended a page-cache generation. See `node::store::era`.
+    pub cache_generation: u64,
+    /// It was added to an existing mirror.
+    is_added: bool,
+    /// How to create the replica if its files turn out to be empty.
+    unmade: Option<Create>,
+    /// The earliest time for the next open.
+    retry_at: u64,
+    /// The replica was deleted because of its tombstone.
+    pub gone: bool,
+    /// A fault has deleted or rolled back some of its files.
+    pub was_replaced: bool,
+    pub observed: Observed,
+    pub growth: Growth,
+    /// A backup of its files, for the fault that restores a stale replica.
+    pub image: Option<(Disk, Observed)>,
+}
+
+impl Replica {
+    /// Decodes the pages of its bitmaps and its map.
+    pub fn codec(&self) -> PageCodec {
+        PageCodec { format: self.disk.format, replica: self.id }
+    }
+
+    /// The newer copy of its superblock. With `durable`, the cache is lost first.
+    pub fn superblock(&self, durable: bool) -> Option<Superblock> {
+        let pages = [0, 1].map(|copy| self.disk.meta.page(self.layout.superblock(copy) / PAGE, durable).as_ref());
+        let known = pages.into_iter().flatten().filter_map(|page| Superblock::decode(page).ok());
+        known.max_by_key(|superblock| superblock.generation)
+    }
+}
+
+/// Every replica that the run has had. A replica keeps its index after it is deleted.
+#[derive(Default)]
+pub struct Replicas {
+    all: Vec<Replica>,
+    indices: BTreeMap<ReplicaId, usize>,
+    /// An empty buffer for the outputs of the next step.
+    outputs: Vec<Output>,
+}
+
+impl Replicas {
+    pub fn index_of(&self, id: &ReplicaId) -> Option<usize> {
+        self.indices.get(id).copied()
+    }
+
+    pub fn by_id(&self, id: &ReplicaId) -> Option<&Replica> {
+        self.index_of(id).map(|index| &self.all[index])
+    }
+
+    fn add(&mut self, replica: Replica) -> usize {
+        self.indices.insert(replica.id, self.all.len());
+        self.all.push(replica);
+        self.all.len() - 1
+    }
+}
+
+impl Deref for Replicas {
+    type Target = [Replica];
+
+    fn deref(&self) -> &[Replica] {
+        &self.all
+    }
+}
+
+impl DerefMut for Replicas {
+    fn deref_mut(&mut self) -> &mut [Replica] {
+        &mut self.all
+    }
+}
+
+pub fn decode_header(head: &Bytes) -> Header {
+    let bytes: &[u8; HEADER_LEN] = head[..HEADER_LEN].try_into().expect("a header's length");
+    Header::decode(bytes).expect("our own header")
+}
+
+pub fn data_addr(node: usize) -> String {
+    format!("node-{node}:7400")
+}
+
+pub(crate) fn node_of(addr: &str) -> usize {
+    addr.trim_start_matches("node-").trim_end_matches(":7400").parse().expect("an address of ours")
+}
+
+impl World {
+    /// Starts a node's process: first its raft member, then its replicas as the metadata becomes known.
+    pub fn start_node(&mut self, node: usize) {
+        for (conn, direction, at) in self.net.refuse_stale(self.time.now(), Party::Node(node), &mut self.rng) {
+            self.time.schedule(at, Event::Deliver { conn, direction });
+        }
+        let incarnation = self.rng.next();
+        let n = &mut self.nodes[node];
+        n.process += 1;
+        n.up = true;
+        n.confirms = false;
+        n.incarnation = incarnation;
+        let process = n.process;
+        self.log(|| format!("node {node} starts, incarnation {incarnation:x}"));
+        self.start_member(node);
+        self.after(TICK, Event::NodeTick { node, process });
+        // Like the real node, it opens the replicas in its raft snapshot without waiting for a quorum.
+        self.after(MS, Event::Agent { node, process });
+    }
+
+    /// Kills the node's process. With `power`, the host also loses its disk caches, and peers are not notified.
+    pub fn kill_node(&mut self, node: usize, power: bool) {
+        if self.nodes[node].is_down() {
+            return;
+        }
+        self.log(|| format!("node {node} {}", if power { "loses power" } else { "is killed" }));
+        self.processes.thaw(Party::Node(node));
+        self.kill_member(node);
+        self.relays.matchers.remove(&node);
+        let n = &mut self.nodes[node];
+        n.process += 1;
+        n.up = false;
+        n.served.clear();
+        n.peers.clear();
+        n.copies.clear();
+        (n.wish, n.asked) = (None, None);
+        if power {
+            self.allow_losses();
+            self.nodes[node].boots += 1;
+        }
+        for replica in self.replicas_of(node) {
+            self.end_core(replica);
+            if power {
+                self.lose_cache(replica);
+            }
+        }
+        for (conn, direction) in self.net.of(Party::Node(node)) {
+            if power {
+                self.net.fall_silent(conn, Party::Node(node));
+            } else {
+                let reset = self.rng.chance(500);
+                self.close(conn, direction, reset);
+            }
+        }
+    }
+
+    pub fn replicas_of(&self, node: usize) -> Vec<usize> {
+        (0..self.replicas.len()).filter(|r| self.replicas[*r].node == node && !self.replicas[*r].gone).collect()
+    }
+
+    /// Drops the core. Each of its disk operations takes effect or is dropped before another core opens the files (R1).
+    fn end_core(&mut self, replica: usize) {
+        self.interrupt_growth(replica);
+        let r = &mut self.replicas[replica];
+        r.boot += 1;
+        r.core = None;
+        r.is_open = false;
+        r.retry_at = 0;
+        let changed = r.disk.process_gone(&mut self.rng);
+        for what in changed {
+            self.disk_changed(replica, what);
+        }
+    }
+
+    fn lose_cache(&mut self, replica: usize) {
+        self.allow_losses();
+        let now = self.time.moment();
+        let r = &mut self.replicas[replica];
+        r.disk.lose_cache(&mut self.rng);
+        r.observed.lost_at = now;
+        self.note_dirty_bitmap(replica);
+        self.check_allocated(replica);
+        self.check_old_contents(replica);
+        self.check_snapshots_on(replica);
+        self.cache_lost(replica);
+    }
+
+    /// Ends the replica's page-cache generation, as after a failed sync.
+    fn end_cache_generation(&mut self, replica: usize) {
+        self.allow_losses();
+        let now = self.time.moment();
+        let r = &mut self.replicas[replica];
+        r.cache_generation += 1;
+        r.observed.lost_at = now;
+        self.cache_lost(replica);
+    }
+
+    fn open_core(&mut self, replica: usize, create: Option<Create>) {
+        let r = &mut self.replicas[replica];
+        let n = &self.nodes[r.node];
+        r.boot += 1;
+        r.disk.drop_clean();
+        let config = Config {
+            ids: ReplicaIds { cluster: cluster_id(), volume: r.volume, mirror: r.mirror_id, replica: r.id },
+            blocks: r.blocks,
+            incarnation: Incarnation(n.incarnation),
+            era: (u128::from(n.boots + 1) << 64 | u128::from(r.cache_generation)).to_le_bytes(),
+            map_cache_pages: CACHE_PAGES,
+        };
+        let lengths = FileLengths { data: r.disk.data.bytes(), meta: r.disk.meta.bytes() };
+        let mut out = Vec::new();
+        let core = r.core.insert(match create {
+            Some(create) => ReplicaCore::create_as(r.disk.format, config, create, &mut out),
+            None => ReplicaCore::open_as(r.disk.format, config, lengths, &mut out),
+        });
+        core.set_log_pages(LOG_PAGES);
+        core.set_bulk_copy_blocks(1);
+        if self.setup.snapshots.is_some_and(|snapshots| snapshots.small_areas) {
+            core.set_area_limits(AreaLimits::SMALL);
+        }
+        r.is_faulted = false;
+        r.is_open = false;
+        self.log(|| format!("replica {replica} opens, {create:?}"));
+        self.replica_outputs(replica, out);
+    }
+
+    /// Reopens a replica. After a fault this drops the cache, which loses what the failed sync did not write.
+    pub(crate) fn replica_opens(&mut self, replica: usize, boot: u32) {
+        if self.replicas[replica].boot != boot {
+            return;
+        }
+        if !self.replicas[replica].core.as_ref().is_some_and(ReplicaCore::is_quiet) {
+            return self.after(REOPEN, Event::ReplicaOpens { replica, boot });
+        }
+        self.lose_cache(replica);
+        self.open_core(replica, None);
+    }
+
+    pub(crate) fn node_tick(&mut self, node: usize, process: u32) {
+        if self.nodes[node].process != process {
+            return;
+        }
+        for replica in self.replicas_of(node) {
+            self.replica_step(replica, Input::Tick);
+        }
+        self.tick_matcher(node);
+        self.after(TICK, Event::NodeTick { node, process });
+        let waits = |r: &usize| self.replicas[*r].core.is_none() && self.time.now() >= self.replicas[*r].retry_at;
+        if self.setup.resizes || self.replicas_of(node).iter().any(waits) {
+            self.agent(node, process);
+        }
+    }
+
+    pub(crate) fn disk_ends(&mut self, replica: usize, boot: u32, op: OpId) {
+        if self.replicas[replica].boot != boot {
+            return;
+        }
+        if op == UNPLUG {
+            return self.replica_step(replica, Input::Unplug);
+        }
+        let r = &mut self.replicas[replica];
+        let touched = r.disk.touches(op);
+        let in_area = r.disk.area_blocks(op);
+        let syncs = r.disk.is_sync(op);
+        let (result, changed) = r.disk.end(op, &mut self.rng);
+        self.log(|| format!("  replica {replica} disk {} {}", op.0, if result.is_ok() { "done" } else { "FAILED" }));
+        if let (Err(_), Some((FileKind::Data, pages))) = (&result, &touched) {
+            self.mark_damaged(replica, pages.clone());
+        }
+        if result.is_err() {
+            in_area.into_iter().for_each(|block| self.mark_damaged(replica, block..block + 1));
+        }
+        self.disk_changed(replica, changed);
+        if syncs {
+            self.note_dirty_bitmap(replica);
+            self.note_corruption(replica);
+            self.check_allocated(replica);
+            self.check_old_contents(replica);
+        }
+        self.replica_step(replica, Input::DiskDone { op, result });
+    }
+
+    pub(crate) fn replica_step(&mut self, replica: usize, input: Input) {
+        let now = self.clock(Party::Node(self.replicas[replica].node));
+        let r = &mut self.replicas.all[replica];
+        let Some(core) = &mut r.core else { return };
+        if let Input::Request { request, .. } = &input
+            && self.setup.snapshots.is_some()
+        {
+            r.disk.area.note_request(request);
+        }
+        // The real driver plugs a core for each batch of inputs.
+        let may_plug = r.disk.format.has_log() && !matches!(input, Input::Unplug);
+        let (plugged, boot) = (may_plug && self.rng.chance(200) && core.plug(), r.boot);
+        let mut out = std::mem::take(&mut self.replicas.outputs);
+        core.step(now, input, &mut out);
+        if plugged {
+            let micros = self.rng.below(200);
+            self.after(micros, Event::DiskEnds { replica, boot, op: UNPLUG.0 });
+        }
+        self.replica_outputs(replica, out);
+    }
+
+    fn replica_outputs(&mut self, replica: usize, mut out: Vec<Output>) {
+        let node = self.replicas[replica].node;
+        for output in out.drain(..) {
+            match output {
+                Output::Reply { conn, channel, tag, attach, reply } => {
+                    self.log(|| {
+                        format!("  replica {replica} -> conn {} {attach} #{tag} {}", conn.0, show_reply(&reply))
+                    });
+                    match &reply {
+                        Reply::Failed { code: Code::NoSpace, .. } if !self.replicas[replica].disk.was_full => {
+                            let what = format!("replica {replica} has no space, although its pool has never been full");
+                            self.fail(Checker::Refused, what);
+                        }
+                        Reply::Failed { code: Code::WriteFailed | Code::NoSpace, .. } => {
+                            self.replicas[replica].observed.refused_at = self.time.moment();
+                        }
+                        Reply::Failed { .. } => {}
+                        // A snapshot reader has no attach (S8).
+                        _ if attach == AttachId::default() => {}
+                        _ => self.check_fenced(replica, attach),
+                    }
+                    if let Reply::Attached(_) = &reply {
+                        self.check_drained(replica, attach);
+                        self.check_epoch_stored(replica, attach);
+                    }
+                    self.answer_frame(conn.0, channel, tag, attach, &reply);
+                }
+                Output::Disk { op, io } => self.begin_disk(replica, op, io),
+                Output::Grow { blocks, .. } => self.begin_growth(replica, blocks),
+                Output::SendCopy { to, token, request } => self.begin_copy(replica, &to, token, request),
+                Output::CloseConnection { conn, reason } => {
+                    self.fail(Checker::Bounds, format!("R11: node {node} closes connection {}: {reason}", conn.0));
+                }
+                Output::Opened(report) => {
+                    self.replicas[replica].is_open = true;
+                    self.log(|| format!("replica {replica} open: {report:?}"));
+                    self.note_dirty_bitmap(replica);
+                    self.history_opened(replica, report.lost_history);
+                    self.replica_opened(replica);
+                    let process = self.nodes[node].process;
+                    self.after(MS, Event::Agent { node, process });
+                }
+                Output::OpenFailed(error) => {
+                    self.log(|| format!("replica {replica} can't be opened: {error}"));
+                    self.end_core(replica);
+                    self.replicas[replica].retry_at = self.time.now() + REOPEN;
+                    if matches!(error, OpenError::Disk { .. }) {
+                        self.end_cache_generation(replica);
+                    }
+                    match self.replicas[replica].unmade {
+                        Some(create) if is_unmade(&error) => return self.make_files(replica, create),
+                        _ if is_unmade(&error) || matches!(error, OpenError::Disk { .. }) => {}
+                        _ => self.fail(Checker::Files, format!("replica {replica} can't be opened: {error}")),
+                    }
+                    return;
+                }
+                Output::Faulted(reason) => {
+                    self.log(|| format!("replica {replica} faulted: {reason}"));
+                    self.replicas[replica].is_faulted = true;
+                    let boot = self.replicas[replica].boot;
+                    self.end_cache_generation(replica);
+                    self.after(REOPEN, Event::ReplicaOpens { replica, boot });
+                }
+                Output::EraOver => self.end_cache_generation(replica),
+                Output::Notice(notice) => {
+                    self.log(|| format!("  replica {replica} {notice:?}"));
+                    if let Notice::ReadFailed { block } = notice {
+                        self.unreadable(replica, block.0);
+                    }
+                }
+            }
+        }
+        if self.replicas.outputs.capacity() < out.capacity() {
+            self.replicas.outputs = out;
+        }
+    }
+
+    pub(crate) fn answer_frame(&mut self, conn: u64, channel: u32, tag: u64, attach: AttachId, reply: &Reply) {
+        let encoded = reply.encode(channel, attach, tag);
+        self.fold(&encoded.head);
+        self.send(conn, Direction::Reverse, Packet::Frame(encoded.head, encoded.payload));
+    }
+
+    fn begin_disk(&mut self, replica: usize, op: OpId, io: DiskIo) {
+        self.check_not_growing(replica);
+        self.log(|| format!("  replica {replica} disk {} {}", op.0, show_io(&io)));
+        self.check_dirty_before_version(replica, &io);
+        let r = &mut self.replicas[replica];
+        let faults = &mut self.nodes[r.node].faults;
+        let (micros, changed) = r.disk.begin(op, io, faults, &mut self.rng);
+        let boot = r.boot;
+        self.disk_changed(replica, changed);
+        self.after(micros, Event::DiskEnds { replica, boot, op: op.0 });
+    }
+
+    fn disk_changed(&mut self, replica: usize, changed: Changed) {
+        if let Some((file, pages)) = changed {
+            self.check_dirty_before_data(replica, file, pages);
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! Damage to snapshot areas and catalogues.
+
+use node::replica::DiskIo;
+
+use crate::checker::Checker;
+use crate::disk::PAGE;
+use crate::world::World;
+
+/// A fault that may cost a replica its history. It is injected under the same conditions as the loss of a disk.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum HistoryFault {
+    RemoveArea,
+    /// One bit of the index, the journal or a root.
+    FlipMetadata,
+    /// One bit in each of this many copies of the catalogue.
+    FlipCatalogues(u64),
+}
+
+impl World {
+    /// Flips a bit in a version of a block, if the replica's area has one.
+    pub(crate) fn flip_version(&mut self, replica: usize) {
+        let area = &mut self.replicas[replica].disk.area;
+        let versions: Vec<_> =
+            area.pages_at_rest().into_iter().filter_map(|(page, block)| Some((page, block?))).collect();
+        if versions.is_empty() {
+            return;
+        }
+        let (page, block) = self.snapshots.rng.pick(&versions);
+        area.file.flip(page, PAGE as usize, &mut self.snapshots.rng);
+        self.counters.corrupted += 1;
+        self.on_corrupted(replica, block);
+    }
+
+    /// Sometimes damages the history of a replica whose node is down. Returns whether it has.
+    pub(crate) fn maybe_damage_history(&mut self, replica: usize) -> bool {
+        use HistoryFault::*;
+        if self.replicas[replica].disk.area.bytes() == 0 || self.snapshots.rng.chance(300) {
+            return false;
+        }
+        let fault =
+            self.snapshots.rng.pick(&[RemoveArea, FlipMetadata, FlipMetadata, FlipCatalogues(1), FlipCatalogues(2)]);
+        self.damage_history(replica, fault);
+        true
+    }
+
+    pub(super) fn damage_history(&mut self, replica: usize, fault: HistoryFault) {
+        self.log(|| format!("replica {replica}: {fault:?}"));
+        self.counters.damaged_histories += 1;
+        let (now, rng, r) = (self.time.moment(), &mut self.snapshots.rng, &mut self.replicas[replica]);
+        assert!(r.core.is_none(), "files are damaged under a running process");
+        match fault {
+            HistoryFault::RemoveArea => r.disk.area.perform(&DiskIo::RemoveArea),
+            HistoryFault::FlipMetadata => {
+                let pages = r.disk.area.pages_at_rest().into_iter().filter(|(_, block)| block.is_none());
+                let pages: Vec<u64> = pages.map(|(page, _)| page).collect();
+                // A page of zeroes may be a version, and only its checksum shows the damage.
+                let is_metadata = |page: &u64| r.disk.area.file.durable(*page).iter().flatten().any(|byte| *byte != 0);
+                let pages: Vec<u64> = pages.into_iter().filter(is_metadata).collect();
+                if !pages.is_empty() {
+                    r.disk.area.file.flip(rng.pick(&pages), 64, rng);
+                }
+            }
+            HistoryFault::FlipCatalogues(copies) => {
+                let (first, half) = (rng.below(2), r.disk.catalogue.bytes() / PAGE / 2);
+                (first..first + copies).for_each(|copy| _ = r.disk.catalogue.flip(copy % 2 * half, 64, rng));
+            }
+        }
+        (r.was_replaced, r.observed.old, r.observed.lost_at) = (true, true, now);
+        r.observed.is_history_damaged = true;
+        self.cache_lost(replica);
+    }
+
+    /// A replica has opened. If it has survived damage to its history, its dirty bits count again.
+    pub(crate) fn history_opened(&mut self, replica: usize, is_lost: bool) {
+        let r = &mut self.replicas[replica];
+        if is_lost && !r.was_replaced {
+            let what = format!("S12: replica {replica} has lost its history, although nothing has damaged it");
+            return self.fail(Checker::Sealed, what);
+        }
+        if std::mem::take(&mut r.observed.is_history_damaged) && !is_lost {
+            (r.observed.old, r.was_replaced) = (false, false);
+            self.check_snapshots_on(replica);
+        }
+    }
+}

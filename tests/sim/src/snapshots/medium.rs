@@ -1,0 +1,303 @@
+//! The layers on a replica's disk, and the checks that read them.
+
+use std::cell::RefCell;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use node::replica::history::{Located, Offline};
+use node::replica::{DiskIo, FileKind};
+use proto::catalogue::Catalogue;
+use proto::frame::block_sum;
+use proto::id::Generation;
+use proto::limits::REGION_BLOCKS;
+
+use super::images::Content;
+use crate::checker::Checker;
+use crate::disk::PAGE;
+use crate::invariants::home_versions;
+use crate::node::Replica;
+use crate::world::World;
+
+/// A block in one layer of a replica's medium.
+#[derive(Clone, Copy, Debug)]
+pub enum Version<'a> {
+    Absent,
+    Zero,
+    /// The contents, which are missing if the write never arrived, and the stored checksum.
+    Data(Option<&'a Bytes>, u32),
+    /// It is marked bad, or its checksum is unknown.
+    Bad,
+    /// Its map page or the index is damaged.
+    Unknown,
+}
+
+impl<'a> Version<'a> {
+    /// The data, if it matches its checksum.
+    fn verified(self) -> Option<&'a Bytes> {
+        if let Self::Data(Some(bytes), sum) = self { (block_sum(bytes) == sum).then_some(bytes) } else { None }
+    }
+
+    fn is_intact(self) -> bool {
+        matches!(self, Self::Absent | Self::Zero) || self.verified().is_some()
+    }
+
+    pub(super) fn has_data(self) -> bool {
+        matches!(self, Self::Data(Some(bytes), _) if Content::of(bytes) != Content::Zero)
+    }
+
+    /// Whether two replicas are known to differ. Only in a clone is an absent block different from zeroes.
+    fn differs(self, other: Self, in_clone: bool) -> bool {
+        match (self, other) {
+            (Self::Unknown, _) | (_, Self::Unknown) | (Self::Bad, Self::Bad) | (Self::Absent, Self::Absent) => false,
+            (Self::Bad, _) | (_, Self::Bad) => true,
+            (Self::Absent, _) | (_, Self::Absent) if in_clone => true,
+            (Self::Data(Some(a), _), Self::Data(Some(b), _)) => a.as_ptr() != b.as_ptr() && a != b,
+            _ => self.has_data() || other.has_data(),
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Loaded {
+    /// The versions of the files that it was loaded from.
+    versions: [u64; 3],
+    history: Result<Option<(Arc<Catalogue>, Offline)>, String>,
+}
+
+/// The history of a disk as it was last loaded: with the page cache, and from the medium alone.
+#[derive(Debug, Default)]
+pub struct HistoryCache([RefCell<Option<Loaded>>; 2]);
+
+impl Clone for HistoryCache {
+    fn clone(&self) -> Self {
+        Self::default()
+    }
+}
+
+impl Replica {
+    /// Runs `visit` on the replica's history. The result is `None` if the replica has none.
+    fn with_history<T>(
+        &self,
+        durable: bool,
+        visit: impl FnOnce(&mut Offline, &Arc<Catalogue>) -> Result<T, String>,
+    ) -> Result<Option<T>, String> {
+        let disk = &self.disk;
+        let mut loaded = disk.histories.0[usize::from(durable)].borrow_mut();
+        let versions = [&disk.meta, &disk.catalogue, &disk.area.file].map(|file| file.version(durable));
+        loaded.take_if(|loaded| loaded.versions != versions);
+        let load = || {
+            let Some(superblock) = self.superblock(durable) else { return Ok(None) };
+            let mut read = |file, offset, len| disk.read(file, offset, len, durable);
+            let history = Offline::load(disk.format.id(), &superblock, &mut read)?;
+            Ok(history.map(|history| (Arc::new(history.catalogue().clone()), history)))
+        };
+        match &mut loaded.get_or_insert_with(|| Loaded { versions, history: load() }).history {
+            Ok(Some((catalogue, history))) => visit(history, catalogue).map(Some),
+            Ok(None) => Ok(None),
+            Err(why) => Err(why.clone()),
+        }
+    }
+
+    /// Whether it has ever written a catalogue. Otherwise all its blocks are in the data extent.
+    pub fn is_layered(&self) -> bool {
+        self.disk.catalogue.durable(0).is_some()
+            || self.disk.catalogue.durable(self.disk.catalogue.bytes() / PAGE / 2).is_some()
+    }
+
+    /// The catalogue and the watermark on the medium.
+    fn stored_catalogue(&self) -> Result<(Arc<Catalogue>, u64), String> {
+        let stored = self.with_history(true, |history, catalogue| Ok((catalogue.clone(), history.watermark())))?;
+        Ok(stored.unwrap_or_default())
+    }
+
+    /// Locates blocks in a layer, or else in the head.
+    fn locate(&self, blocks: Range<u64>, layer: Option<Generation>, own: bool, durable: bool) -> Option<Vec<Located>> {
+        let mut read = |file, offset, len| self.disk.read(file, offset, len, durable);
+        let located = self.with_history(durable, |history, catalogue| {
+            history.locate(blocks.clone(), layer.unwrap_or(catalogue.head().id()), own, &mut read)
+        });
+        Some(located.ok()?.unwrap_or_else(|| blocks.map(|_| Located::Home).collect()))
+    }
+
+    /// The data of a block in the head. With `durable`, the cache is lost first.
+    pub fn block(&self, block: u64, durable: bool) -> Option<&Bytes> {
+        let located =
+            if self.is_layered() { self.locate(block..block + 1, None, false, durable)?[0] } else { Located::Home };
+        match located {
+            Located::Home => self.disk.block(block, durable),
+            Located::Area { offset, .. } => self.disk.area.file.page(offset / PAGE, durable).as_ref(),
+            Located::Absent | Located::Zero | Located::Bad => None,
+        }
+    }
+
+    /// The blocks of a layer, or else of the head, on the medium. With `own`, the layer's parents do not count.
+    pub fn versions(&self, blocks: Range<u64>, layer: Option<Generation>, own: bool) -> Vec<Version<'_>> {
+        let Some(located) = self.locate(blocks.clone(), layer, own, true) else {
+            return blocks.map(|_| Version::Unknown).collect();
+        };
+        let version = |(located, home)| match located {
+            Located::Home => home,
+            Located::Absent => Version::Absent,
+            Located::Zero => Version::Zero,
+            Located::Bad => Version::Bad,
+            Located::Area { offset, sum } => Version::Data(self.disk.area.file.durable(offset / PAGE).as_ref(), sum),
+        };
+        located.into_iter().zip(home_versions(self, blocks, true)).map(version).collect()
+    }
+
+    /// Whether nothing that happens to these blocks of the data extent can change a layer. A replica moves versions
+    /// there, and discards what they hide, without marking the region dirty (S9).
+    pub fn is_home_unused(&self, blocks: Range<u64>) -> bool {
+        let Some((catalogue, _)) = self.stored_catalogue().ok().filter(|_| self.is_layered()) else { return false };
+        let located = self.locate(blocks.clone(), Some(catalogue.root().id()), true, true).unwrap_or_default();
+        let is_unused = |(located, home)| located != Located::Home || matches!(home, Version::Absent | Version::Zero);
+        located.into_iter().zip(home_versions(self, blocks, true)).all(is_unused)
+    }
+
+    /// The number of versions in the index that some layer needs.
+    pub(super) fn needed_versions(&self) -> Option<u64> {
+        let catalogue = self.with_history(false, |_, catalogue| Ok(catalogue.clone())).ok()?.unwrap_or_default();
+        let own = catalogue.layers.iter().map(|layer| self.locate(0..self.blocks, Some(layer.id()), true, false));
+        let is_indexed = |located: &&Located| !matches!(located, Located::Home | Located::Absent);
+        own.map(|located| Some(located?.iter().filter(is_indexed).count() as u64)).sum()
+    }
+}
+
+impl World {
+    /// R5: a version is written only after its region's dirty bit is durable.
+    pub(crate) fn check_dirty_before_version(&mut self, replica: usize, io: &DiskIo) {
+        if !matches!(io, DiskIo::Write { file: FileKind::Area, .. }) {
+            return;
+        }
+        self.note_dirty_bitmap(replica);
+        let r = &self.replicas[replica];
+        let is_clean = |block: &u64| !r.observed.dirty[(block / REGION_BLOCKS) as usize];
+        if let Some(block) = r.disk.area.blocks_of(io).into_iter().find(is_clean) {
+            let what = format!("R5: replica {replica} writes a version of block {block} in a region that is clean");
+            self.fail(Checker::DirtyFirst, what);
+        }
+    }
+
+    /// Whether a disk fault may be the reason that a replica's versions of a block are bad.
+    pub(super) fn may_have_bad_version(&self, replica: usize, at: u64) -> bool {
+        let r = &self.replicas[replica];
+        let volume = self.volume(r.volume);
+        let block = volume.block_of(r.mirror, at);
+        volume.may_be_damaged(replica, at) || block.is_none_or(|block| self.may_lack_block(r.volume, block))
+    }
+
+    /// R6: compares a region of two replicas in every layer that both know. Returns a block in which they differ, and
+    /// its layer.
+    pub(crate) fn layers_differ(&self, pair: [usize; 2], blocks: Range<u64>) -> Option<(u64, Generation)> {
+        let mut sides = Vec::new();
+        for replica in pair {
+            sides.push((replica, self.replicas[replica].stored_catalogue().ok()?.0));
+        }
+        sides.sort_by_key(|(_, catalogue)| catalogue.version);
+        let [(a, older), (b, newer)] = &sides[..] else { unreachable!("a pair") };
+        let in_clone = older.origin.is_some() && newer.origin.is_some();
+        let volume = self.volume(self.replicas[*a].volume);
+        // The older head may have been merged into a later layer. In a clean region that layer has no further writes.
+        let counterpart = |id| if id == older.head().id() { newer.layer_of(id) } else { newer.layer(id) };
+        older.layers.iter().find_map(|layer| {
+            let other = counterpart(layer.id()).filter(|other| !other.damaged)?;
+            let of_a = self.replicas[*a].versions(blocks.clone(), Some(layer.id()), false);
+            let of_b = self.replicas[*b].versions(blocks.clone(), Some(other.id()), false);
+            let is_excused = |replica: usize, block, version: Version| {
+                volume.rot.contains(&(replica, block))
+                    || !version.is_intact() && self.may_have_bad_version(replica, block)
+            };
+            let (block, _) = blocks.clone().zip(of_a.into_iter().zip(of_b)).find(|(block, (x, y))| {
+                x.differs(*y, in_clone) && !is_excused(*a, *block, *x) && !is_excused(*b, *block, *y)
+            })?;
+            Some((block, other.id()))
+        })
+    }
+
+    /// Whether the replica may lack its history, because a fault has taken files from it and it is not repaired yet.
+    fn may_lack_history(&self, replica: usize) -> bool {
+        let r = &self.replicas[replica];
+        r.gone || r.observed.old || r.was_replaced && r.observed.lacks
+    }
+
+    /// S3: a snapshot that has just completed is on the medium of every in-sync replica.
+    pub(super) fn check_sealed(&mut self, image: usize) {
+        let volume = self.snapshots.images.all[image].volume;
+        for mirror in 0..self.volume(volume).mirrors.len() {
+            for replica in self.members_of(volume, mirror) {
+                self.check_watermark(replica);
+                self.check_image_on(replica, image);
+            }
+        }
+    }
+
+    /// S3, S7: an in-sync replica's watermark covers every completed snapshot.
+    pub(crate) fn check_watermark(&mut self, replica: usize) {
+        let r = &self.replicas[replica];
+        let sealed = self.committed.catalogues.get(&r.volume).map_or(0, |catalogue| catalogue.sealed());
+        let watermark = r.stored_catalogue().map_or(0, |(_, watermark)| watermark);
+        if watermark < sealed && !self.may_lack_history(replica) {
+            let what = format!("S7: replica {replica} is in sync with watermark {watermark}, and {sealed} is sealed");
+            self.fail(Checker::Sealed, what);
+        }
+    }
+
+    /// S12: a replica's medium holds every snapshot that its watermark covers.
+    pub(crate) fn check_snapshots_on(&mut self, replica: usize) {
+        let r = &self.replicas[replica];
+        if !r.is_layered() {
+            return;
+        }
+        match r.stored_catalogue() {
+            Ok((catalogue, _)) => {
+                let images = catalogue.layers.iter().filter_map(|it| self.snapshots.images.find(r.volume, it.id()));
+                images.collect::<Vec<_>>().into_iter().for_each(|image| self.check_image_on(replica, image));
+            }
+            Err(_) if self.may_lack_history(replica) => {}
+            Err(why) => self.fail(Checker::Sealed, format!("S12: the medium of replica {replica} is unusable: {why}")),
+        }
+    }
+
+    /// Checks the snapshots on one replica, and on another one the next time.
+    pub(crate) fn check_some_snapshots(&mut self) {
+        if self.setup.snapshots.is_some() && !self.replicas.is_empty() {
+            let replica = self.snapshots.rng.below(self.replicas.len() as u64) as usize;
+            self.check_snapshots_on(replica);
+        }
+    }
+
+    fn check_image_on(&mut self, replica: usize, index: usize) {
+        let (r, image) = (&self.replicas[replica], &self.snapshots.images.all[index]);
+        let is_covered = r.stored_catalogue().is_ok_and(|(catalogue, watermark)| {
+            catalogue.layer(image.layer).is_some_and(|layer| catalogue.is_covered(layer, watermark))
+        });
+        if !is_covered || image.is_damaged {
+            return;
+        }
+        let volume = self.volume(r.volume);
+        let mut seen = Vec::new();
+        for (at, version) in (0..).zip(r.versions(0..r.blocks, Some(image.layer), false)) {
+            let Some(block) = volume.block_of(r.mirror, at) else { continue };
+            match (version, image.content(block)) {
+                (_, Content::Unchecked) | (Version::Zero, Content::Zero) => {}
+                (Version::Data(Some(bytes), _), Content::Data(known)) if bytes.as_ptr() == known.as_ptr() => {}
+                (Version::Zero, _) => seen.push((block, Some(Content::Zero))),
+                (Version::Absent, _) => seen.push((block, None)),
+                _ if version.is_intact() => seen.push((block, version.verified().map(Content::of))),
+                _ if self.may_have_bad_version(replica, at) || self.may_lack_history(replica) => {}
+                _ => {
+                    let state = if let Version::Data(..) = version { "corrupt".into() } else { format!("{version:?}") };
+                    let what = format!("S3: block {at} of snapshot {} is {state} on replica {replica}", image.name);
+                    return self.fail(Checker::Sealed, what);
+                }
+            }
+        }
+        // Without an origin, nothing supplies an absent block.
+        let has_origin = r.stored_catalogue().is_ok_and(|(catalogue, _)| catalogue.origin.is_some());
+        let place = format!("on the medium of replica {replica}");
+        for (block, content) in seen {
+            self.observe_block(index, block, content.or((!has_origin).then_some(Content::Zero)), &place);
+        }
+    }
+}

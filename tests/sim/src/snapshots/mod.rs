@@ -1,0 +1,136 @@
+//! Snapshots, clones and rollback. `docs/design/snapshots.md` states the rules S1 to S12.
+//!
+//! The initiators always use the newest volume, so a clone gets every feature and fault that a plain volume gets. The
+//! volume before it is *set aside*. It stays open as the *companion*, with a few initiators of its own, so that there are
+//! groups and origins that change. Older volumes are closed, and get maintenance sessions.
+//!
+//! | check | where |
+//! |---|---|
+//! | Every replica that serves a snapshot returns the same bytes | `images` has the first bytes seen; `medium` compares the disks with them, and `readers` the replies |
+//! | A snapshot is a state between its request and its completion, and respects the order of writes across mirrors and groups | `images` adds it to the volume's history as one read |
+//! | Where replicas differ in any layer, the region is dirty on one of them | `medium` |
+//! | A changed-block list has every block in which two snapshots differ | `readers` |
+//! | No slot is leaked or owned twice, replicas share the same versions, and the last deletion removes the area | `teardown` |
+//! | A snapshot of one volume delays no request, and deletion works in a full pool | `scenarios`, `teardown` |
+//! | Each rule has a planted fault that these checks catch | `mutants` |
+//!
+//! `orders` is the operator, `links` has the readers' connections, and `faults` damages snapshot areas.
+
+mod faults;
+mod images;
+mod links;
+mod medium;
+mod orders;
+mod readers;
+mod scenarios;
+mod teardown;
+
+use node::control::agent::ReplicaAssignment;
+use proto::cluster::{VolumeInfo, VolumeState};
+use proto::id::VolumeId;
+
+use self::images::Images;
+pub(crate) use self::links::LinkOwner;
+use self::links::Links;
+pub(crate) use self::medium::{HistoryCache, Version};
+use self::orders::Orders;
+use self::readers::Readers;
+use crate::rng::Rng;
+use crate::setup::Setup;
+use crate::world::{MS, SECOND, World};
+
+/// The operator creates no further volume once the run has had this many.
+const MAX_VOLUMES: usize = 6;
+/// Room in each pool for the snapshot areas of all volumes.
+const AREA_ROOM: u64 = 2 << 30;
+
+/// How a run uses snapshots.
+#[derive(Clone, Copy, Debug)]
+pub struct SnapshotSetup {
+    /// The mean time between the operator's random orders, in microseconds. A scenario has none.
+    pub order_every: Option<u64>,
+    /// The orders include rollbacks, clones and further volumes.
+    pub branches: bool,
+    /// The replicas use `AreaLimits::SMALL`.
+    pub small_areas: bool,
+    /// The first volume keeps its replicas of layout 3.
+    pub layout_3: bool,
+    /// The last snapshots are deleted while every pool is full.
+    pub ends_full: bool,
+}
+
+impl Setup {
+    /// Adds snapshots. Their choices come from a separate random stream.
+    #[must_use]
+    pub fn with_snapshots(self) -> Self {
+        let mut rng = Rng::new(self.seed ^ 0x5a9u64 << 32);
+        let snapshots = SnapshotSetup {
+            order_every: Some(rng.pick(&[200 * MS, 600 * MS, 2 * SECOND])),
+            branches: rng.chance(650),
+            small_areas: rng.chance(850),
+            layout_3: rng.chance(50),
+            ends_full: rng.chance(500),
+        };
+        let pool_bytes = self.pool_bytes * 2 * MAX_VOLUMES as u64 + AREA_ROOM;
+        Self { snapshots: Some(snapshots), pool_bytes, ..self }
+    }
+
+    /// A quiet cluster in which a scenario gives the orders.
+    pub fn for_snapshots(seed: u64) -> Self {
+        let snapshots =
+            SnapshotSetup { order_every: None, branches: false, small_areas: true, layout_3: false, ends_full: true };
+        Self { snapshots: Some(snapshots), blocks: 600, ..Self::quiet(seed).with_snapshots() }
+    }
+}
+
+/// The state of everything in this module.
+pub struct Snapshots {
+    rng: Rng,
+    orders: Orders,
+    images: Images,
+    links: Links,
+    readers: Readers,
+    /// The volume that is set aside but still exported, and its gateway.
+    companion: Option<(VolumeId, usize)>,
+}
+
+impl Snapshots {
+    pub fn new(setup: &Setup) -> Self {
+        Self {
+            rng: Rng::new(setup.seed ^ 0x5aau64 << 32),
+            orders: Orders::default(),
+            images: Images::default(),
+            links: Links::default(),
+            readers: Readers::default(),
+            companion: None,
+        }
+    }
+
+    pub fn companion(&self) -> Option<VolumeId> {
+        self.companion.map(|(volume, _)| volume)
+    }
+
+    /// Unexports the companion.
+    pub fn retire_companion(&mut self) {
+        self.companion = None;
+    }
+}
+
+impl World {
+    /// The volumes that an operator sees and can use.
+    fn visible_volumes(&self) -> impl Iterator<Item = &VolumeInfo> {
+        self.committed.volumes.values().filter(|volume| volume.state == VolumeState::Ready && !volume.snapshots.hidden)
+    }
+
+    /// Whether initiators are meant to use the volume.
+    pub(crate) fn is_in_use(&self, volume: VolumeId) -> bool {
+        self.volumes.get(self.current).is_some_and(|current| current.id == volume)
+            || self.snapshots.companion() == Some(volume)
+    }
+
+    /// The program never creates a replica of layout 3, so a run with snapshots has them only from its start.
+    pub(crate) fn may_have_layout_3(&self, placed: &ReplicaAssignment) -> bool {
+        let is_original = !placed.is_added && self.volumes.first().is_some_and(|first| first.id == placed.volume);
+        self.setup.snapshots.is_none_or(|snapshots| snapshots.layout_3 && is_original)
+    }
+}

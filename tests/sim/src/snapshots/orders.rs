@@ -1,0 +1,210 @@
+//! The operator's orders: snapshots, deletions, rollbacks, clones and flattening.
+
+use node::control::core::Request;
+use node::metadata::Command;
+use proto::cluster::{
+    CloneSpec, DEFAULT_HOLD_MS, Refusal, SnapshotRef, SnapshotRequest, SnapshotSpec, VolumeInfo, VolumeSpec,
+};
+use proto::id::VolumeId;
+use proto::limits::BLOCK_SIZE;
+
+use super::{MAX_VOLUMES, Snapshots};
+use crate::checker::Checker;
+use crate::gateway::Gateway;
+use crate::world::{SECOND, World};
+
+/// The operator deletes a snapshot instead of taking one while there are this many.
+const MAX_KEPT: usize = 8;
+/// Random orders follow the load, so that a run has about this many at most.
+const ORDERS_PER_RUN: u64 = 80;
+/// An order comes after this long even if the load is stuck.
+const LONGEST_PAUSE: u64 = 10 * SECOND;
+/// Limit for the answer to a scripted order.
+const ANSWERED_WITHIN: u64 = 60 * SECOND;
+
+#[derive(Clone, Debug)]
+pub(super) enum Order {
+    Request(SnapshotRequest),
+    /// Creates a plain volume, and keeps the current one.
+    NewVolume,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Orders {
+    /// The order to give next. It stays here until it is answered.
+    next: Option<Order>,
+    is_sent: bool,
+    refusal: Option<Refusal>,
+    due_at: u64,
+    /// The number of requests that the initiators will have sent by then.
+    due_after: u64,
+    names: u64,
+}
+
+impl Snapshots {
+    /// Whether the current volume must be closed.
+    pub fn wants_rollback(&self) -> bool {
+        matches!(self.orders.next, Some(Order::Request(SnapshotRequest::Rollback { .. })))
+    }
+
+    /// Whether the initiators are about to get another volume, or other contents.
+    pub fn is_branching(&self) -> bool {
+        self.wants_rollback()
+            || matches!(self.orders.next, Some(Order::NewVolume | Order::Request(SnapshotRequest::Clone { .. })))
+    }
+
+    /// Takes the answer to the operator's request, if that was an order from here. A refused order is not repeated.
+    pub fn take_answer(&mut self, refusal: Option<&Refusal>) -> bool {
+        if !std::mem::take(&mut self.orders.is_sent) {
+            return false;
+        }
+        (self.orders.next, self.orders.refusal) = (None, refusal.cloned());
+        true
+    }
+
+    pub(super) fn new_name(&mut self) -> String {
+        self.orders.names += 1;
+        format!("s{}", self.orders.names)
+    }
+
+    fn any<T: Clone>(&mut self, of: &[T]) -> Option<T> {
+        (!of.is_empty()).then(|| of[self.rng.below(of.len() as u64) as usize].clone())
+    }
+}
+
+impl World {
+    /// The operator's next request about snapshots, or about the volumes that are set aside. `is_open`: a gateway serves
+    /// `current`.
+    pub(crate) fn snapshot_order(&mut self, current: &VolumeInfo, is_open: bool) -> Option<Request> {
+        self.setup.snapshots?;
+        if let Some(command) = self.export_aside() {
+            return Some(Request::Lead(self.new_request(self.committed.applied), command));
+        }
+        if self.snapshots.orders.next.is_none() && self.is_order_due() {
+            self.snapshots.orders.next = self.draw_order(current.id);
+        }
+        if self.snapshots.wants_rollback() && (is_open || current.snapshots.pending.is_some()) {
+            return None;
+        }
+        let order = self.snapshots.orders.next.clone()?;
+        self.log(|| format!("operator: {order:?}"));
+        self.snapshots.orders.is_sent = true;
+        let id = self.new_request(self.committed.applied);
+        Some(match order {
+            Order::NewVolume => Request::Create(id, VolumeSpec { name: self.snapshots.new_name(), ..self.spec() }),
+            Order::Request(request) => {
+                self.note_order(&request);
+                Request::Snapshot(id, request)
+            }
+        })
+    }
+
+    /// Of the volumes that are set aside, only the companion is exported.
+    fn export_aside(&self) -> Option<Command> {
+        self.visible_volumes().filter(|volume| self.committed.aside.contains(&volume.id)).find_map(|volume| {
+            let companion = self.snapshots.companion.filter(|(companion, _)| *companion == volume.id);
+            let gateway = companion.map(|(_, gateway)| Gateway::name(gateway));
+            (volume.export != gateway).then_some(Command::ExportVolume { volume: volume.id, gateway })
+        })
+    }
+
+    fn is_order_due(&mut self) -> bool {
+        let Some(every) = self.setup.snapshots.and_then(|snapshots| snapshots.order_every) else { return false };
+        let (now, issued, orders) = (self.now(), self.issued(), &mut self.snapshots.orders);
+        let has_waited = issued >= orders.due_after || now >= orders.due_at + LONGEST_PAUSE;
+        if self.injector.has_healed() || now < orders.due_at || !has_waited {
+            return false;
+        }
+        orders.due_at = now + self.snapshots.rng.below(2 * every);
+        orders.due_after = issued + self.snapshots.rng.below(2 * self.setup.ops / ORDERS_PER_RUN + 1);
+        true
+    }
+
+    /// The completed snapshots that an operator sees.
+    pub(super) fn listed_snapshots(&self) -> Vec<SnapshotRef> {
+        let catalogues = self.visible_volumes().filter_map(|it| Some((it.id, self.committed.catalogues.get(&it.id)?)));
+        let listed = catalogues.flat_map(|(volume, catalogue)| {
+            let completed = catalogue.snapshots().filter(|(layer, _)| !catalogue.is_pending(layer.id()));
+            completed.map(move |(_, snapshot)| SnapshotRef { volume, name: snapshot.name.clone() })
+        });
+        listed.collect()
+    }
+
+    fn draw_order(&mut self, current: VolumeId) -> Option<Order> {
+        let (listed, volumes) = (self.listed_snapshots(), self.visible_volumes().map(|it| it.id).collect::<Vec<_>>());
+        let aside: Vec<VolumeId> = volumes.iter().copied().filter(|volume| *volume != current).collect();
+        // A lost replica must return before its volume closes. Runs with single faults branch between their faults.
+        let may_interrupt = !self.injector.needs_all_replicas() && !self.setup.single_faults;
+        let snapshots = &mut self.snapshots;
+        let volume = snapshots.any(&volumes).filter(|_| snapshots.rng.chance(400)).unwrap_or(current);
+        let request = match snapshots.rng.below(100) {
+            0..55 if listed.len() >= MAX_KEPT => SnapshotRequest::Delete(vec![snapshots.any(&listed)?]),
+            0..35 => SnapshotRequest::Create(SnapshotSpec::new(vec![volume], snapshots.new_name())),
+            35..55 => {
+                let other = snapshots.companion().filter(|_| snapshots.rng.chance(800)).or(snapshots.any(&aside));
+                let spec = SnapshotSpec::new([current].into_iter().chain(other).collect(), snapshots.new_name());
+                SnapshotRequest::Create(SnapshotSpec { hold_ms: snapshots.rng.pick(&[DEFAULT_HOLD_MS, 500]), ..spec })
+            }
+            55..75 => SnapshotRequest::Delete(vec![snapshots.any(&listed)?]),
+            75..80 => SnapshotRequest::Delete(listed.into_iter().filter(|it| it.volume == volume).collect()),
+            80..92 if may_interrupt => return self.draw_branch(current),
+            92..96 => SnapshotRequest::Flatten { volume },
+            96..100 if may_interrupt => {
+                let volume = snapshots.any(&aside)?;
+                if snapshots.companion.take_if(|(companion, _)| *companion == volume).is_some() {
+                    return None;
+                }
+                SnapshotRequest::DeleteVolume { volume }
+            }
+            _ => return None,
+        };
+        Some(Order::Request(request))
+    }
+
+    /// A rollback, a clone or a further volume.
+    fn draw_branch(&mut self, current: VolumeId) -> Option<Order> {
+        self.setup.snapshots.filter(|snapshots| snapshots.branches)?;
+        let listed = self.listed_snapshots();
+        let own: Vec<SnapshotRef> = listed.iter().filter(|it| it.volume == current).cloned().collect();
+        let snapshots = &mut self.snapshots;
+        let choice = snapshots.rng.below(10);
+        if choice < 4 || self.volumes.len() >= MAX_VOLUMES {
+            let (target, keep_as) = (snapshots.any(&own)?, snapshots.new_name());
+            return Some(Order::Request(SnapshotRequest::Rollback { target, keep_as }));
+        }
+        if choice == 4 {
+            return Some(Order::NewVolume);
+        }
+        let origin = snapshots.any(&own).filter(|_| snapshots.rng.chance(700)).or(snapshots.any(&listed))?;
+        let (_, snapshot) = self.committed.catalogues[&origin.volume].named(&origin.name)?;
+        let spec = CloneSpec {
+            name: snapshots.new_name(),
+            size: snapshots.rng.chance(300).then(|| snapshot.size + snapshots.rng.between(1, 100) * BLOCK_SIZE),
+            replicas: Some(self.setup.replicas as u32),
+            stripes: snapshots.rng.pick(&[None, Some(self.setup.stripes as u32)]),
+            chunk_size: Some((snapshots.rng.pick(&[16, 64, 256]) * BLOCK_SIZE) as u32),
+            ..CloneSpec::default()
+        };
+        Some(Order::Request(SnapshotRequest::Clone { origin, spec }))
+    }
+
+    /// Sometimes orders a rollback, a clone or a further volume. Returns whether it has.
+    pub(crate) fn branch_between_faults(&mut self) -> bool {
+        if self.setup.snapshots.is_some() && self.snapshots.orders.next.is_none() && self.snapshots.rng.chance(300) {
+            self.snapshots.orders.next = self.draw_branch(self.current().id);
+        }
+        self.snapshots.is_branching()
+    }
+
+    /// Has the operator give an order, and runs until it is answered. A refusal fails the run.
+    pub(super) fn give_order(&mut self, order: Order) {
+        let is_idle = |world: &mut Self| world.snapshots.orders.next.is_none();
+        self.run_until(ANSWERED_WITHIN, is_idle);
+        self.snapshots.orders.next = Some(order.clone());
+        if !self.run_until(ANSWERED_WITHIN, is_idle) {
+            self.fail(Checker::Waits, format!("{order:?} is not answered"));
+        } else if let Some(refusal) = self.snapshots.orders.refusal.take() {
+            self.fail(Checker::Waits, format!("{order:?} is refused: {refusal}"));
+        }
+    }
+}

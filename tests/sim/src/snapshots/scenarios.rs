@@ -1,0 +1,220 @@
+//! Scripted scenarios with snapshots, which both the tests and the planted faults use. They need
+//! [`Setup::for_snapshots`](crate::Setup::for_snapshots), and panic if they do not unfold as scripted.
+
+use proto::cluster::{CloneSpec, MAX_HOLD_MS, SnapshotRef, SnapshotRequest, SnapshotSpec};
+use proto::id::VolumeId;
+
+use super::faults::HistoryFault;
+use super::orders::Order;
+use crate::checker::Checker;
+use crate::net::Party;
+use crate::world::{MS, SECOND, World};
+
+/// A request that waits this long has waited for a slow preparation.
+const DELAYED_AFTER: u64 = 300 * MS;
+
+impl World {
+    fn begin_snapshot(&mut self, volumes: Vec<VolumeId>) -> SnapshotRef {
+        let snapshot = SnapshotRef { volume: volumes[0], name: self.snapshots.new_name() };
+        let spec = SnapshotSpec { hold_ms: MAX_HOLD_MS, ..SnapshotSpec::new(volumes, snapshot.name.clone()) };
+        self.give_order(Order::Request(SnapshotRequest::Create(spec)));
+        snapshot
+    }
+
+    fn is_complete(&self, snapshot: &SnapshotRef) -> bool {
+        self.snapshots.images.named(snapshot).is_some()
+    }
+
+    fn await_snapshot(&mut self, snapshot: &SnapshotRef) {
+        self.await_that(Checker::Waits, "a snapshot does not complete", |w| w.is_complete(snapshot));
+    }
+
+    fn take_snapshot(&mut self) -> SnapshotRef {
+        let snapshot = self.begin_snapshot(vec![self.current().id]);
+        self.await_snapshot(&snapshot);
+        snapshot
+    }
+
+    fn delete_snapshot(&mut self, snapshot: &SnapshotRef) {
+        self.give_order(Order::Request(SnapshotRequest::Delete(vec![snapshot.clone()])));
+    }
+
+    /// Gives an order that interrupts the initiators, and waits until they can continue.
+    fn branch(&mut self, order: Order) {
+        self.give_order(order);
+        self.until("the volume is served", |w| w.is_serving() && w.has_settled_catalogue(w.current().id));
+    }
+
+    fn clone_snapshot(&mut self, origin: &SnapshotRef) {
+        let spec = CloneSpec { name: self.snapshots.new_name(), ..CloneSpec::default() };
+        self.branch(Order::Request(SnapshotRequest::Clone { origin: origin.clone(), spec }));
+    }
+
+    /// Returns the snapshot of the state before.
+    fn roll_back_to(&mut self, target: &SnapshotRef) -> SnapshotRef {
+        let keep_as = self.snapshots.new_name();
+        self.branch(Order::Request(SnapshotRequest::Rollback { target: target.clone(), keep_as: keep_as.clone() }));
+        SnapshotRef { volume: target.volume, name: keep_as }
+    }
+
+    /// Sends one request through the serving gateway, and waits for its reply.
+    fn request(&mut self, send: impl FnOnce(&mut Self, usize)) {
+        if let Some(gateway) = self.operator.wanted().filter(|_| self.failure().is_none()) {
+            send(self, gateway);
+            self.await_replies();
+        }
+    }
+
+    fn write_blocks(&mut self, block: u64, count: u64) {
+        self.request(|w, gateway| w.write(0, gateway, block, count, false));
+    }
+
+    fn discard_blocks(&mut self, block: u64, count: u64) {
+        self.request(|w, gateway| w.zero(0, gateway, block, count, false, true));
+    }
+
+    fn read_blocks(&mut self, block: u64, count: u64) {
+        self.request(|w, gateway| w.read(0, gateway, block, count));
+    }
+
+    /// Keeps four clients writing single blocks of each volume until the snapshot is complete. Returns the longest wait.
+    fn write_until_complete(&mut self, snapshot: &SnapshotRef, volumes: &[VolumeId]) -> u64 {
+        let (mut longest, mut writes) = (0, 0);
+        for _ in 0..20 * SECOND / MS {
+            if self.is_complete(snapshot) || self.failure().is_some() {
+                break;
+            }
+            for (client, volume) in volumes.iter().flat_map(|volume| [*volume; 4]).enumerate() {
+                let gateway = (0..self.gateways.len()).find(|g| self.gateways[*g].session(volume).is_some());
+                if let Some(gateway) = gateway.filter(|_| self.client_is_idle(client)) {
+                    writes += 1;
+                    self.on_volume(volume, |w| w.write(client, gateway, writes * 67 % w.setup.blocks, 1, false));
+                }
+            }
+            self.run_for(MS);
+            longest = longest.max(self.oldest_request(0).map_or(0, |(_, age)| age));
+        }
+        self.await_snapshot(snapshot);
+        self.await_replies();
+        longest
+    }
+
+    /// Takes snapshots under continuous writes, while one node is slow to prepare. No write may wait for that node.
+    pub fn take_snapshots_under_writes(&mut self) {
+        self.open();
+        for slow_preparation in [2 * DELAYED_AFTER, 0, 0] {
+            self.nodes[2].faults.slow_preparation = slow_preparation;
+            let snapshot = self.begin_snapshot(vec![self.current().id]);
+            let longest = self.write_until_complete(&snapshot, &[snapshot.volume]);
+            if longest > DELAYED_AFTER || self.counters.lost > 0 {
+                let what =
+                    format!("S2: a snapshot costs {} replicas, and delays a write {longest} µs", self.counters.lost);
+                return self.fail(Checker::Quiet, what);
+            }
+        }
+    }
+
+    /// Takes snapshots while writes of the old layer are slow to reach one disk.
+    pub fn take_snapshots_over_a_slow_disk(&mut self) {
+        self.open();
+        self.nodes[1].faults.slow = 100;
+        for _ in 0..4 {
+            let snapshot = self.begin_snapshot(vec![self.current().id]);
+            self.write_until_complete(&snapshot, &[snapshot.volume]);
+        }
+    }
+
+    /// Takes snapshots of two volumes under writes. The second gateway hears from the leader much later than the first.
+    pub fn take_group_snapshots(&mut self) {
+        self.open();
+        let first = self.current().id;
+        self.branch(Order::NewVolume);
+        self.snapshots.companion = Some((first, 1));
+        self.until("the companion is served", |w| w.gateways[1].session(first).is_some_and(|it| it.is_serving()));
+        self.net.slow.insert(Party::Gateway(1));
+        let volumes = [self.current().id, first];
+        for _ in 0..2 {
+            let snapshot = self.begin_snapshot(volumes.to_vec());
+            self.write_until_complete(&snapshot, &volumes);
+        }
+    }
+
+    /// Overwrites and discards between snapshots, rolls back, undoes that, and deletes the branch.
+    pub fn roll_back_and_forth(&mut self) {
+        self.open();
+        self.write_blocks(0, 40);
+        let first = self.take_snapshot();
+        self.write_blocks(20, 40);
+        self.write_blocks(300, 8);
+        let second = self.take_snapshot();
+        self.write_blocks(30, 40);
+        self.discard_blocks(0, 8);
+        self.discard_blocks(300, 4);
+        self.read_blocks(296, 16);
+        let before = self.roll_back_to(&first);
+        self.read_blocks(0, 80);
+        self.write_blocks(10, 40);
+        let branch = self.roll_back_to(&before);
+        self.read_blocks(0, 80);
+        self.delete_snapshot(&branch);
+        self.delete_snapshot(&second);
+    }
+
+    /// Writes to a clone in every way, clones it again, deletes the origins' snapshots, and flattens under them.
+    pub fn write_to_clones(&mut self) {
+        self.open();
+        self.write_blocks(0, 64);
+        for base in [0, 32] {
+            let origin = self.take_snapshot();
+            self.clone_snapshot(&origin);
+            self.delete_snapshot(&origin);
+            self.request(|w, gateway| w.query(0, gateway, base, 16));
+            self.write_blocks(base, 4);
+            self.discard_blocks(base + 8, 4);
+            self.request(|w, gateway| w.merge(0, gateway, base + 16, 2, 3, false));
+            self.read_blocks(0, 80);
+        }
+        self.flatten();
+    }
+
+    /// A node misses writes, discards, snapshots and a deletion, and then joins slowly while it is asked for the snapshots.
+    pub fn take_snapshots_without_a_node(&mut self) {
+        self.open();
+        self.write_blocks(0, 40);
+        let first = self.take_snapshot();
+        self.cut(Party::Gateway(0), Party::Node(2));
+        self.reset_link(0, 2);
+        self.until("node 2 has left", |w| w.in_sync() == [0, 1]);
+        self.write_blocks(8, 8);
+        self.write_blocks(300, 8);
+        self.discard_blocks(20, 4);
+        let second = self.take_snapshot();
+        self.write_blocks(12, 8);
+        self.take_snapshot();
+        self.delete_snapshot(&first);
+        self.limit_resync(0, Some(512 << 10));
+        self.reconnect(Party::Gateway(0), Party::Node(2));
+        self.run_for(SECOND / 2);
+        if let Some(image) = self.snapshots.images.named(&second) {
+            self.probe_all(self.replicas_of(2)[0], image, None, false);
+        }
+        self.until("node 2 is back", |w| w.in_sync() == [0, 1, 2]);
+        self.limit_resync(0, None);
+    }
+
+    /// A node restarts without its area, and then another without its catalogue.
+    pub fn lose_an_area_and_a_catalogue(&mut self) {
+        self.open();
+        self.write_blocks(0, 40);
+        self.take_snapshot();
+        self.write_blocks(20, 40);
+        self.take_snapshot();
+        for (node, fault) in [(2, HistoryFault::RemoveArea), (1, HistoryFault::FlipCatalogues(2))] {
+            self.until("nothing is dirty", |w| w.is_clean());
+            self.kill_node(node, true);
+            self.damage_history(self.replicas_of(node)[0], fault);
+            self.start_node(node);
+            self.run_for(3 * SECOND);
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! The end of a run with snapshots. Each volume in turn, the newest first, is verified, flattened and loses its snapshots.
+
+use node::replica::Format;
+use proto::cluster::SnapshotRequest;
+use proto::id::VolumeId;
+
+use super::orders::Order;
+use crate::checker::Checker;
+use crate::node::Replica;
+use crate::world::{MS, SECOND, World};
+
+/// Limit for each step in a healthy cluster.
+const WITHIN: u64 = 60 * SECOND;
+/// The conditions here are too expensive to test after every event.
+const POLL: u64 = 100 * MS;
+
+impl World {
+    /// Requires a healed cluster whose current volume is served and clean, and leaves one.
+    pub(crate) fn tear_down_snapshots(&mut self) {
+        let mut volumes: Vec<usize> = (0..self.volumes.len()).collect();
+        volumes.retain(|volume| self.visible_volumes().any(|info| info.id == self.volumes[*volume].id));
+        for volume in volumes.into_iter().rev() {
+            if volume != self.current {
+                self.close_cleanly();
+                self.make_current(volume);
+                self.settle();
+            }
+            let steps = [Self::verify_snapshots, Self::flatten, Self::delete_all_snapshots, Self::settle_equal];
+            for step in steps {
+                if self.failure().is_some() {
+                    return;
+                }
+                step(self);
+            }
+        }
+        let volumes = |w: &Self| w.committed.volumes.values().map(|it| it.snapshots.clone()).collect::<Vec<_>>();
+        self.await_that(Checker::Areas, "a deleted volume stays without a clone", |w| {
+            volumes(w).iter().any(|it| it.origin.is_some()) || !volumes(w).iter().any(|it| it.hidden)
+        });
+    }
+
+    fn make_current(&mut self, volume: usize) {
+        self.committed.aside.insert(self.current().id);
+        self.current = volume;
+        self.committed.aside.remove(&self.volumes[volume].id);
+        self.want_on(0, false);
+    }
+
+    pub(super) fn await_that(&mut self, checker: Checker, otherwise: &str, holds: impl Fn(&Self) -> bool) {
+        for _ in 0..WITHIN / POLL {
+            if holds(self) || self.failure().is_some() {
+                return;
+            }
+            self.run_for(POLL);
+        }
+        self.fail(checker, otherwise.to_owned());
+    }
+
+    /// Whether the owner has done everything that the volume's catalogue asks for.
+    pub(crate) fn has_settled_catalogue(&self, volume: VolumeId) -> bool {
+        self.committed.volumes.get(&volume).is_none_or(|info| !info.snapshots.needs_owner())
+    }
+
+    /// The replicas of the current volume that can hold snapshots, by mirror.
+    fn layered_mirrors(&self) -> Vec<Vec<usize>> {
+        let mirrors = (0..self.current().mirrors.len()).map(|mirror| self.members_of(self.current().id, mirror));
+        let is_new = |replica: &usize| self.replicas[*replica].disk.format != Format::V3;
+        mirrors.map(|members| members.into_iter().filter(is_new).collect()).collect()
+    }
+
+    fn all_replicas(&self, hold: impl Fn(&Replica) -> bool) -> bool {
+        self.layered_mirrors().concat().into_iter().all(|replica| hold(&self.replicas[replica]))
+    }
+
+    /// Reads every snapshot of the current volume from every replica, and checks the areas.
+    pub(super) fn verify_snapshots(&mut self) {
+        let mut images = self.kept_images();
+        images.retain(|image| self.snapshots.images.all[*image].volume == self.current().id);
+        for replica in self.layered_mirrors().concat() {
+            self.check_watermark(replica);
+            for (i, image) in images.iter().enumerate() {
+                self.probe_all(replica, *image, i.checked_sub(1).map(|earlier| images[earlier]), true);
+            }
+        }
+        if let Some(image) = images.last() {
+            self.export_all(*image);
+        }
+        self.check_areas();
+    }
+
+    /// Once the replicas have nothing left to do, no slot is leaked, and all of them share the same versions.
+    fn check_areas(&mut self) {
+        let is_settled = |r: &Replica| r.core.as_ref().is_some_and(|core| core.history().is_settled);
+        self.await_that(Checker::Areas, "a replica never finishes the work in its area", |w| {
+            w.all_replicas(is_settled)
+        });
+        let catalogue = self.committed.catalogues.get(&self.current().id).cloned().unwrap_or_default();
+        let mut wrong = None;
+        for replicas in self.layered_mirrors() {
+            for &replica in &replicas {
+                let r = &self.replicas[replica];
+                let Some(core) = &r.core else { continue };
+                let (held, needed) = (core.history().versions, r.needed_versions());
+                if let Err(why) = core.check_area() {
+                    wrong = Some(format!("S12: replica {replica}: {why}"));
+                } else if needed != Some(held) {
+                    wrong = Some(format!("S9: replica {replica} holds {held} versions, and needs {needed:?}"));
+                }
+            }
+            for (pair, layer) in replicas.windows(2).flat_map(|pair| catalogue.layers.iter().map(move |it| (pair, it)))
+            {
+                let [a, b] = [pair[0], pair[1]].map(|replica| &self.replicas[replica]);
+                let [of_a, of_b] = [a, b].map(|r| r.versions(0..r.blocks, Some(layer.id()), true));
+                let is_intact = |at: &u64| pair.iter().all(|replica| !self.may_have_bad_version(*replica, *at));
+                let differing =
+                    (0..).zip(of_a.into_iter().zip(of_b)).filter(|(_, (x, y))| x.has_data() != y.has_data());
+                if let Some(at) = differing.map(|(at, _)| at).find(is_intact).filter(|_| !layer.damaged) {
+                    wrong = Some(format!("S6: only one of replicas {pair:?} has block {at} in layer {}", layer.id()));
+                }
+            }
+        }
+        wrong.into_iter().for_each(|what| self.fail(Checker::Areas, what));
+    }
+
+    /// Flattens the current volume if it is a clone, and verifies its snapshots again.
+    pub(super) fn flatten(&mut self) {
+        let volume = self.current().id;
+        let snapshots = &self.committed.volumes[&volume].snapshots;
+        if snapshots.origin.is_none() || snapshots.origin_damaged {
+            return;
+        }
+        self.give_order(Order::Request(SnapshotRequest::Flatten { volume }));
+        let is_flat = |w: &Self| w.committed.volumes[&volume].snapshots.origin.is_none();
+        self.await_that(Checker::Waits, "a flattening does not end", is_flat);
+        self.settle_equal();
+        self.layered_mirrors().concat().into_iter().for_each(|replica| self.check_snapshots_on(replica));
+    }
+
+    /// S9: deletion frees the versions even in a full pool, and the last one removes the areas.
+    fn delete_all_snapshots(&mut self) {
+        let volume = self.current().id;
+        let is_full = self.setup.snapshots.is_some_and(|snapshots| snapshots.ends_full);
+        let mut listed = self.listed_snapshots();
+        listed.retain(|snapshot| snapshot.volume == volume);
+        if !listed.is_empty() {
+            self.nodes.iter_mut().for_each(|node| node.faults.full = is_full);
+            self.give_order(Order::Request(SnapshotRequest::Delete(listed)));
+            let version = self.committed.catalogues[&volume].version;
+            let has_freed = |r: &Replica| {
+                let history = r.core.as_ref().map(|core| core.history());
+                history.is_some_and(|it| it.catalogue >= version && r.needed_versions() >= Some(it.versions))
+            };
+            self.await_that(Checker::Areas, "S9: a deletion does not free its versions", |w| w.all_replicas(has_freed));
+            self.nodes.iter_mut().for_each(|node| node.faults.full = false);
+        }
+        if self.committed.volumes[&volume].snapshots.layers == 0 {
+            let otherwise = "S9: an area stays after the last snapshot";
+            self.await_that(Checker::Areas, otherwise, |w| w.all_replicas(|r| r.disk.area.bytes() == 0));
+        }
+    }
+}

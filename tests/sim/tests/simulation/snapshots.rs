@@ -1,0 +1,47 @@
+//! Snapshots, clones and rollback. Each run ends with the checks that `src/snapshots` lists.
+
+use sim::{Counters, Setup, World, run_scenario};
+
+fn scenario(setup: Setup, story: fn(&mut World)) -> Counters {
+    run_scenario(setup, story).unwrap_or_else(|failure| panic!("{failure}")).counters
+}
+
+#[test]
+fn a_snapshot_delays_no_write_and_keeps_their_order_across_mirrors() {
+    let setup = Setup { stripes: 2, ..Setup::for_snapshots(1) };
+    assert_eq!(scenario(setup, World::take_snapshots_under_writes).snapshots, 3);
+}
+
+#[test]
+fn a_snapshot_waits_for_the_writes_of_its_layer() {
+    assert_eq!(scenario(Setup::for_snapshots(1), World::take_snapshots_over_a_slow_disk).snapshots, 4);
+}
+
+#[test]
+fn a_group_keeps_the_order_of_writes_across_gateways() {
+    assert_eq!(scenario(Setup::for_snapshots(1), World::take_group_snapshots).grouped_snapshots, 4);
+}
+
+#[test]
+fn a_rollback_can_be_undone() {
+    assert_eq!(scenario(Setup::for_snapshots(1), World::roll_back_and_forth).rollbacks, 2);
+}
+
+#[test]
+fn clones_of_clones_outlive_their_origins_snapshots() {
+    for encrypted in [false, true] {
+        let counters = scenario(Setup { encrypted, ..Setup::for_snapshots(1) }, World::write_to_clones);
+        assert_eq!((counters.clones, counters.flattenings), (2, 2));
+    }
+}
+
+#[test]
+fn a_returning_node_gets_the_snapshots_that_it_missed() {
+    let counters = scenario(Setup::for_snapshots(1), World::take_snapshots_without_a_node);
+    assert_eq!((counters.snapshots, counters.joins), (3, 1));
+}
+
+#[test]
+fn a_replica_without_its_history_is_rebuilt() {
+    assert_eq!(scenario(Setup::for_snapshots(1), World::lose_an_area_and_a_catalogue).damaged_histories, 2);
+}
