@@ -18,6 +18,7 @@ mod report;
 mod resize;
 mod scsi;
 mod security;
+mod snapshots;
 mod volume;
 mod write_path;
 
@@ -43,9 +44,11 @@ pub use self::report::*;
 pub use self::resize::*;
 pub use self::scsi::*;
 pub use self::security::*;
+#[doc(hidden)]
+pub use self::snapshots::*;
 pub use self::volume::*;
 pub use self::write_path::*;
-use crate::id::{ClusterId, Epoch, MirrorId, NodeId, VolumeId};
+use crate::id::{ClusterId, Epoch, MirrorId, NodeId, ReplicaId, VolumeId};
 use crate::level::FeatureLevel;
 
 /// For `skip_serializing_if`: a field of a later feature level is left out while unused, so older levels keep their bytes.
@@ -136,6 +139,11 @@ pub struct PoolDetail {
     /// The size of the medium, or 0 if the capacity stands for it. Reported from the same level.
     #[serde(default, skip_serializing_if = "is_default")]
     pub physical_bytes: u64,
+    /// The replicas whose snapshot areas have room of their own. Reported only while a thick pool is nearly full, and only
+    /// from [`FeatureLevel::SNAPSHOTS`].
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub spare_areas: Vec<ReplicaId>,
 }
 
 /// A gateway that has registered.
@@ -185,9 +193,9 @@ impl ClusterView {
     pub fn volume(&self, id: VolumeId) -> Option<&VolumeInfo> {
         self.volumes.iter().find(|volume| volume.id == id)
     }
-    /// The volume of this name that is not being deleted.
+    /// The volume of this name that has not been deleted.
     pub fn volume_named(&self, name: &str) -> Option<&VolumeInfo> {
-        self.volumes.iter().find(|volume| volume.name == name && volume.state != VolumeState::Deleting)
+        self.volumes.iter().find(|volume| volume.name == name && !volume.is_deleted())
     }
     /// The member of this id.
     pub fn member(&self, id: NodeId) -> Option<&Member> {
@@ -217,6 +225,8 @@ pub enum ObjectKind {
     Mirror,
     /// A replica.
     Replica,
+    /// A snapshot, named `VOLUME@NAME`.
+    Snapshot,
 }
 
 impl fmt::Display for ObjectKind {
@@ -229,6 +239,7 @@ impl fmt::Display for ObjectKind {
             Self::Volume => "volume",
             Self::Mirror => "mirror",
             Self::Replica => "replica",
+            Self::Snapshot => "snapshot",
         })
     }
 }

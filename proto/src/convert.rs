@@ -13,6 +13,7 @@ mod report;
 mod resize;
 mod scsi;
 mod security;
+mod snapshots;
 mod stats;
 mod volume;
 mod write_path;
@@ -20,6 +21,8 @@ mod write_path;
 use uuid::Uuid;
 
 pub use self::options::{optional, unless_default};
+#[doc(hidden)]
+pub use self::snapshots::{from_document, to_document};
 use crate::cluster::*;
 use crate::id::*;
 use crate::level::{FeatureLevel, Software};
@@ -254,13 +257,15 @@ impl TryFrom<pb::PoolDetail> for PoolDetail {
             notes: texts("pool note", pb.notes)?,
             reasons: pb.reasons.into_iter().map(Into::into).collect(),
             physical_bytes: pb.physical_bytes,
+            spare_areas: pb.spare_areas.iter().map(|id| replica_id("spare area", id)).collect::<Checked<_>>()?,
         })
     }
 }
 impl From<PoolDetail> for pb::PoolDetail {
     fn from(d: PoolDetail) -> Self {
-        let PoolDetail { extent_bytes, closed, problems, notes, reasons, physical_bytes } = d;
-        Self { extent_bytes, closed, problems, notes, reasons: into_all(reasons), physical_bytes }
+        let PoolDetail { extent_bytes, closed, problems, notes, reasons, physical_bytes, spare_areas } = d;
+        let (reasons, spare_areas) = (into_all(reasons), into_all(spare_areas));
+        Self { extent_bytes, closed, problems, notes, reasons, physical_bytes, spare_areas }
     }
 }
 
@@ -326,7 +331,7 @@ impl From<ClusterView> for pb::ClusterView {
 
 fn object_kind(kind: &str) -> Checked<ObjectKind> {
     use ObjectKind::*;
-    [Cluster, Member, Pool, Gateway, Volume, Mirror, Replica]
+    [Cluster, Member, Pool, Gateway, Volume, Mirror, Replica, Snapshot]
         .into_iter()
         .find(|known| known.to_string() == kind)
         .ok_or_else(|| BadMessage::new("object kind", format!("{kind:?} is not known")))
@@ -561,6 +566,7 @@ mod tests {
             resync_limit: Some(7),
             resize: VolumeResize { target: Some(1 << 40), grown: true, ..Default::default() },
             options: Default::default(),
+            snapshots: VolumeSnapshots { catalogue: 9, stored: 8, count: 2, hidden: true, ..Default::default() },
             created_unix_ms: 6,
             access: Default::default(),
             healing: Default::default(),

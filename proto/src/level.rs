@@ -126,6 +126,9 @@ impl Pool {
     ///
     /// A field from a later level raises the result whenever it is set, and is left out of the JSON otherwise.
     pub fn needed_level(&self) -> FeatureLevel {
+        if self.detail.as_ref().is_some_and(|detail| !detail.spare_areas.is_empty()) {
+            return FeatureLevel::SNAPSHOTS;
+        }
         if self.detail.as_ref().is_some_and(|detail| !detail.reasons.is_empty() || detail.physical_bytes > 0) {
             return FeatureLevel::REASON_CODES;
         }
@@ -140,6 +143,10 @@ impl VolumeInfo {
     ///
     /// Replica layouts and pool kinds are private to the nodes, so level 2 asks nothing new of a gateway.
     pub fn gateway_level(&self) -> FeatureLevel {
+        // An older gateway would write to a frozen layer, and would not read from the origin.
+        if self.snapshots.catalogue > 0 {
+            return FeatureLevel::SNAPSHOTS;
+        }
         // An older gateway would neither close a borrowed volume nor keep an incomplete one from its hosts.
         if self.is_withheld() {
             return FeatureLevel::LIBRARY_SESSIONS;

@@ -26,6 +26,20 @@ pub fn overdue_ms(now_unix_ms: u64, last_unix_ms: u64, interval_ms: u64) -> Opti
     age_ms(now_unix_ms, last_unix_ms).map_or(Some(u64::MAX), |age_ms| age_ms.checked_sub(interval_ms))
 }
 
+/// A time for messages, such as `2031-01-31 12:00:00 UTC`.
+#[doc(hidden)]
+pub fn utc(unix_ms: u64) -> String {
+    let time = crate::tls::date_time(unix_ms);
+    let (hour, minute, second) = time.to_hms();
+    format!("{} {hour:02}:{minute:02}:{second:02} UTC", time.date())
+}
+
+/// A time in UTC for names, such as `20310131-120000`.
+#[doc(hidden)]
+pub fn compact_utc(unix_ms: u64) -> String {
+    utc(unix_ms).trim_end_matches(" UTC").replace(['-', ':'], "").replace(' ', "-")
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -44,6 +58,11 @@ mod tests {
     fn work_is_due_after_its_interval_or_if_it_last_ran_in_the_future() {
         let overdue = [NOW - 12, NOW - 10, NOW - 9, NOW + 9, u64::MAX].map(|last| overdue_ms(NOW, last, 10));
         assert_eq!(overdue, [Some(2), Some(0), None, None, Some(u64::MAX)]);
+    }
+
+    #[test]
+    fn times_are_written_in_utc() {
+        assert_eq!([utc(NOW), compact_utc(NOW)], ["2027-01-15 08:00:00 UTC", "20270115-080000"]);
     }
 
     proptest! {

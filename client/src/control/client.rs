@@ -13,6 +13,7 @@ mod remote;
 mod reservations;
 mod resize;
 mod security;
+mod snapshots;
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -228,7 +229,7 @@ impl ControlClient {
         self.inner.config.deadline
     }
 
-    pub(super) fn members(&self) -> Vec<String> {
+    pub(crate) fn members(&self) -> Vec<String> {
         self.known().addrs.clone()
     }
 

@@ -5,9 +5,12 @@
 //! Each request has a ticket and is answered exactly once, within [`REQUEST_MS`].
 
 mod members;
+mod snapshots;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
+use proto::catalogue::{self, Catalogue};
 use proto::cluster::*;
 use proto::id::*;
 use proto::level::{FeatureLevel, Software};
@@ -16,10 +19,11 @@ use raft::prelude::Message;
 use uuid::Uuid;
 
 use self::members::is_reconfiguration;
+use self::snapshots::SnapshotLeader;
 use super::lease::{BootMs, Borrowers, LeaseTable};
 use super::upgrade::{Versions, init_request};
 use crate::metadata::command::{LeaseVerdict, PlannedMirror, PlannedReplica};
-use crate::metadata::placement::{place_in_zones, rooms};
+use crate::metadata::placement::{Rooms, place_in_zones, rooms};
 use crate::metadata::state::LibraryCommand;
 use crate::metadata::{Answer, Command, Metadata, Proposal};
 use crate::raft::core::{Committed, Output as RaftOutput, Persist, RaftCore};
@@ -41,7 +45,7 @@ const MAX_REPORT_MIRRORS: usize = proto::limits::MAX_MIRRORS;
 pub struct Now {
     /// CLOCK_BOOTTIME, which times leases.
     pub boot_ms: BootMs,
-    /// The wall clock, for display only.
+    /// The wall clock, for display and for snapshot schedules and locks.
     pub unix_ms: u64,
 }
 
@@ -86,6 +90,15 @@ pub enum Request {
     StaleStatus,
     /// A request from a gateway that states its software. Without this wrapper the gateway counts as md99 0.1.0.
     FromGateway(Software, Box<Request>),
+    /// Checks and applies a request about snapshots or clones. Leader only.
+    #[doc(hidden)]
+    Snapshot(RequestId, SnapshotRequest),
+    /// Reads a volume's catalogue through ReadIndex. Leader only.
+    #[doc(hidden)]
+    Catalogue(VolumeId),
+    /// A report on the catalogue from the session `epoch`. Leader only.
+    #[doc(hidden)]
+    Report { request: RequestId, volume: VolumeId, epoch: Epoch, report: catalogue::Report },
 }
 
 /// The result of a successful request.
@@ -103,6 +116,12 @@ pub enum Reply {
     Renewed(Renewals),
     /// The cluster status.
     Status(Box<ClusterStatus>),
+    /// A volume's catalogue, and the revision.
+    #[doc(hidden)]
+    Catalogue(Arc<Catalogue>, u64),
+    /// The rest of the report's group has not got that far yet. The owner repeats its report at once.
+    #[doc(hidden)]
+    Waiting,
 }
 
 /// An event for [`ControlCore::step`].
@@ -161,12 +180,15 @@ enum Waiting {
     /// Waiting for a ReadIndex round that began after the request arrived. `read` is the first such round, and `asked`
     /// is when the latest one was requested.
     Round { read: u64, asked: BootMs, then: AfterRound },
+    /// Waiting for the other owners of a consistency group.
+    Group,
 }
 
 #[derive(Clone)]
 enum AfterRound {
     Renew { gateway: String, sessions: Vec<(VolumeId, Epoch)> },
     Status,
+    Catalogue(VolumeId),
 }
 
 struct Heard {
@@ -191,6 +213,7 @@ pub struct ControlCore {
     machine: Metadata,
     leases: LeaseTable,
     borrowers: Borrowers,
+    snapshots: SnapshotLeader,
     waiting: BTreeMap<Ticket, (BootMs, Waiting)>,
     by_request: BTreeMap<Uuid, BTreeSet<Ticket>>,
     heard: BTreeMap<u64, Heard>,
@@ -235,6 +258,7 @@ impl ControlCore {
             machine,
             leases: LeaseTable::default(),
             borrowers: Borrowers::default(),
+            snapshots: SnapshotLeader::default(),
             waiting: BTreeMap::new(),
             by_request: BTreeMap::new(),
             heard: BTreeMap::new(),
@@ -308,7 +332,9 @@ impl ControlCore {
             Input::SnapshotSent(id, arrived) => self.raft.snapshot_sent(id, arrived),
             Input::Software(id, software) => self.versions.member_reported(&self.machine, NodeId(id), software),
         }
-        self.drain_raft(now, out)
+        self.drain_raft(now, out)?;
+        self.answer_groups(now, out);
+        Ok(())
     }
 
     fn tick(&mut self, now: Now, out: &mut Vec<Output>) {
@@ -334,6 +360,7 @@ impl ControlCore {
         self.propose_reconfiguration(now);
         self.propose_initial_level();
         self.drop_lapsed_claims(now);
+        self.tick_snapshots(now);
     }
 
     /// Returns the volumes of silent borrowers to their gateways.
@@ -410,7 +437,9 @@ impl ControlCore {
         }
         let id = match &request {
             Request::Lead(id, _) | Request::Forward(id, _) | Request::Create(id, _) => Some(*id),
-            Request::Open { request, .. } => Some(*request),
+            Request::Open { request, .. } | Request::Snapshot(request, _) | Request::Report { request, .. } => {
+                Some(*request)
+            }
             _ => None,
         };
         // An applied answer is final, so any member may return it.
@@ -430,6 +459,9 @@ impl ControlCore {
                 return out.push(Output::Answer(ticket, Err(Refusal::unavailable("the leader has just been elected"))));
             }
         }
+        if let Request::Lead(_, Command::Library(LibraryCommand::Claim { client, .. })) = &request {
+            self.borrowers.heard(client);
+        }
         let outcome = match request {
             Request::Lead(id, command) | Request::Forward(id, command) => self.propose(now, ticket, id, command),
             Request::Create(id, spec) => {
@@ -439,6 +471,7 @@ impl ControlCore {
                 self.borrowers.heard(&gateway);
                 let known = self.machine.volumes().get(&volume);
                 let admitted = known.map_or(Ok(()), |known| known.admit_gateway(&gateway, &software));
+                self.versions.gateway_reported(&self.machine, &gateway, software);
                 admitted.and_then(|()| self.open(now, ticket, request, volume, gateway, take_over))
             }
             Request::Renew { gateway, mut sessions } => {
@@ -453,6 +486,16 @@ impl ControlCore {
             Request::Status => {
                 self.start_round(now, ticket, AfterRound::Status);
                 Ok(())
+            }
+            Request::Snapshot(id, request) => {
+                self.plan_snapshots(now, id, request).and_then(|command| self.propose(now, ticket, id, command))
+            }
+            Request::Catalogue(volume) => {
+                self.start_round(now, ticket, AfterRound::Catalogue(volume));
+                Ok(())
+            }
+            Request::Report { request, volume, epoch, report } => {
+                self.report(now, ticket, request, (volume, epoch), report)
             }
             Request::StaleStatus => unreachable!("answered above"),
             Request::FromGateway(..) => Err(Refusal::invalid("request", "states its software twice")),
@@ -484,15 +527,23 @@ impl ControlCore {
         self.heard.get(&id.0).is_some_and(|heard| heard.up)
     }
 
+    fn plan(&self, now: Now, request: RequestId, spec: VolumeSpec) -> Result<Command, Refusal> {
+        let (volume, mirrors) = self.place(request, &spec, rooms)?;
+        Ok(Command::CreateVolume { volume, mirrors, spec, unix_ms: now.unix_ms })
+    }
+
     /// Places a volume using the applied state. The ids derive from the request id, so a request that is tried on two
     /// leaders creates one volume, whichever plan is applied.
-    fn plan(&self, now: Now, request: RequestId, spec: VolumeSpec) -> Result<Command, Refusal> {
+    fn place(
+        &self,
+        request: RequestId,
+        spec: &VolumeSpec,
+        rooms: impl Fn(&ClusterView) -> Rooms,
+    ) -> Result<(VolumeId, Vec<PlannedMirror>), Refusal> {
         let id = |kind: &str, a: usize, b: usize| Uuid::new_v5(&request.id, format!("{kind} {a} {b}").as_bytes());
         // iSCSI target names are case-insensitive, so initiators of one volume would write to the other. The state
         // machine cannot enforce this, because existing logs may hold such volumes.
-        let same = |v: &&VolumeInfo| {
-            v.name != spec.name && v.name.eq_ignore_ascii_case(&spec.name) && v.state != VolumeState::Deleting
-        };
+        let same = |v: &&VolumeInfo| v.name != spec.name && v.name.eq_ignore_ascii_case(&spec.name) && !v.is_deleted();
         if let Some(other) = self.machine.volumes().values().find(same) {
             return Err(Refusal::AlreadyExists { kind: ObjectKind::Volume, name: other.name.clone() });
         }
@@ -501,8 +552,7 @@ impl ControlCore {
         let all = rooms(&view);
         let mut up = all.clone();
         up.retain(|node, _| *node == self.id || self.is_up(*node));
-        let plans =
-            place_in_zones(&spec, &up, &view.healing).or_else(|_| place_in_zones(&spec, &all, &view.healing))?;
+        let plans = place_in_zones(spec, &up, &view.healing).or_else(|_| place_in_zones(spec, &all, &view.healing))?;
         let mirrors = plans.into_iter().enumerate().map(|(m, plan)| PlannedMirror {
             id: MirrorId(id("mirror", m, 0)),
             size: plan.size,
@@ -513,8 +563,7 @@ impl ControlCore {
                 .map(|(r, (node, pool))| PlannedReplica { id: ReplicaId(id("replica", m, r)), node, pool })
                 .collect(),
         });
-        let volume = VolumeId(id("volume", 0, 0));
-        Ok(Command::CreateVolume { volume, mirrors: mirrors.collect(), spec, unix_ms: now.unix_ms })
+        Ok((VolumeId(id("volume", 0, 0)), mirrors.collect()))
     }
 
     /// Judges older leases and proposes in one step, so that no renewal comes between (see [`super::lease`]).
@@ -664,8 +713,8 @@ impl ControlCore {
                 self.reports.clear();
             }
             self.confirmed.clear();
-            // ReadIndex rounds end with leadership. Proposed commands may still be applied, so they keep waiting.
-            let rounds = self.waiting.iter().filter(|(_, (_, w))| matches!(w, Waiting::Round { .. }));
+            // ReadIndex rounds and gatherings end with leadership. Proposed commands may still be applied, so they keep waiting.
+            let rounds = self.waiting.iter().filter(|(_, (_, w))| !matches!(w, Waiting::Applied(_)));
             let rounds: Vec<Ticket> = rounds.map(|(ticket, _)| *ticket).collect();
             for ticket in rounds {
                 let leader = self.leader().filter(|(id, _)| *id != self.id);
@@ -678,6 +727,7 @@ impl ControlCore {
             return;
         }
         self.leases.lead(self.raft.term(), now.boot_ms);
+        self.lead_snapshots(now);
         if self.machine.cluster().is_none() {
             self.propose_init();
         }
@@ -803,6 +853,10 @@ impl ControlCore {
                 // `init` and `dev up` wait for a status, and must not return before the level is set.
                 AfterRound::Status if is_settling => {
                     self.answer(ticket, Err(Refusal::unavailable("the cluster is being formed")), out);
+                    continue;
+                }
+                AfterRound::Catalogue(volume) => {
+                    self.answer(ticket, self.catalogue_reply(volume), out);
                     continue;
                 }
                 AfterRound::Status => Reply::Status(Box::new(self.status(now, false))),

@@ -2,6 +2,7 @@
 //!
 //! - [`core`]: raft, the metadata and the [`lease`] table as one state machine without I/O;
 //! - [`voters`]: the pure function with which the leader chooses the voters;
+//! - `rendezvous`: where the owners of a group of snapshots wait for each other;
 //! - [`driver`]: the task that runs it;
 //! - [`service`]: the gRPC services, which use [`relay`] to forward requests to the leader.
 //!
@@ -11,6 +12,8 @@ pub mod core;
 pub mod driver;
 pub mod lease;
 pub mod relay;
+#[doc(hidden)]
+pub mod rendezvous;
 pub mod resize;
 pub mod service;
 mod upgrade;

@@ -9,7 +9,7 @@ use proto::limits::BLOCK_SIZE;
 
 use crate::daemon::agent::{ReplicaAssignment, ReplicaWish, assignments};
 use crate::metadata::Command;
-use crate::metadata::placement::rooms;
+use crate::metadata::placement::{is_charged, rooms};
 use crate::metadata::state::resize::{ResizeCommand, check_size};
 use crate::pool::footprint::container_bytes;
 
@@ -42,6 +42,9 @@ fn check_room(view: &ClusterView, volume: &VolumeInfo, size: u64) -> Result<(), 
                 continue;
             };
             if (detail.closed || pool.capacity == 0) && !mirror.in_sync.members.contains(&replica.id) {
+                continue;
+            }
+            if !is_charged(volume, pool) {
                 continue;
             }
             let cost = |size| container_bytes(size / BLOCK_SIZE).next_multiple_of(detail.extent_bytes);

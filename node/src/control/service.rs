@@ -11,6 +11,7 @@ mod recovery;
 mod remote;
 mod reservations;
 mod security;
+mod snapshots;
 mod stats;
 
 use std::pin::Pin;
@@ -165,6 +166,15 @@ fn gateway_name(name: String) -> Result<Option<String>, Status> {
         convert::check_name("gateway", &name).map_err(bad)?;
     }
     Ok(filled(name))
+}
+
+/// RFC 3722 §6.2 does not allow '_' in a target's name. Existing volumes keep their names.
+fn check_new_name(volume: &str) -> Result<(), Status> {
+    if volume.contains('_') {
+        let why = "contains '_', which iSCSI names do not allow; use '-' instead";
+        return Err(refusal_to_status(Refusal::invalid("volume name", why)));
+    }
+    Ok(())
 }
 
 fn from_gateway(software: Option<pb::Software>, request: Request) -> Request {
@@ -363,11 +373,7 @@ impl Admin for Services {
     async fn create_volume(&self, rpc: Rpc<pb::CreateVolumeRequest>) -> Answer<pb::VolumeReply> {
         let message = rpc.into_inner();
         let request = RequestId::try_from(message.request).map_err(bad)?;
-        if message.name.contains('_') {
-            // RFC 3722 §6.2 does not allow '_'. Existing volumes keep their names.
-            let why = "contains '_', which iSCSI names do not allow; use '-' instead";
-            return Err(refusal_to_status(Refusal::invalid("volume name", why.to_owned())));
-        }
+        check_new_name(&message.name)?;
         let spec = VolumeSpec {
             name: message.name,
             size: message.size,

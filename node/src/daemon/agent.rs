@@ -19,6 +19,7 @@ use tokio::task::JoinSet;
 use super::config::NodeConfig;
 use crate::control::driver::{ControlHandle, Shown};
 use crate::metadata::Command;
+use crate::metadata::placement::{area_bytes, is_nearly_full, is_thick};
 use crate::metadata::state::MAX_POOLS;
 use crate::metadata::state::healing::HealingCommand;
 use crate::metadata::state::membership::MembershipCommand;
@@ -28,6 +29,11 @@ use crate::store::{LayoutVersion, VolumeDescriptor};
 const INTERVAL: Duration = Duration::from_secs(5);
 /// Space is reported when it has changed by 1/`FREE_STEPS` of the capacity.
 const FREE_STEPS: u64 = 50;
+/// Snapshots depend on the last of the free space, so a change by 1/`LOW_FREE_STEPS` of it is reported too.
+const LOW_FREE_STEPS: u64 = 8;
+const MIN_FREE_STEP: u64 = 4 << 20;
+/// Most spare areas in one node's report. Further ones count as full.
+const MAX_SPARE_AREAS: usize = 1024;
 /// Most problems, and most notes, in one pool's report. The last one counts the rest.
 const MAX_FINDINGS: usize = 8;
 /// A longer problem or note is truncated.
@@ -341,14 +347,18 @@ async fn report_pools(
     if handle.shown().borrow().view.feature_level != view.feature_level {
         return;
     }
-    let pools = for_raft(config.id, usage, view.feature_level);
+    let mut pools = for_raft(config.id, usage, view.feature_level);
+    if view.volumes.iter().any(|volume| volume.snapshots.layers > 0) && pools.iter().any(is_thick) {
+        list_spare_areas(&mut pools, &host.sample().await.unwrap_or_default().1);
+    }
     let known: Vec<&Pool> = view.pools.iter().filter(|pool| pool.node == config.id).collect();
     let same = |a: &Pool, b: &Pool| {
         let step = (a.capacity / FREE_STEPS).max(1);
         // Placement fills an LVM pool to the last extent, so it needs the exact capacity.
         let capacity_step = if a.kind == "lvm" { 1 } else { step };
         let named = |pool: &Pool| Pool { free: 0, capacity: 0, ..pool.clone() };
-        named(a) == named(b) && a.free.abs_diff(b.free) < step && a.capacity.abs_diff(b.capacity) < capacity_step
+        let free_step = step.min((a.free / LOW_FREE_STEPS).max(MIN_FREE_STEP));
+        named(a) == named(b) && a.free.abs_diff(b.free) < free_step && a.capacity.abs_diff(b.capacity) < capacity_step
     };
     let unchanged = known.len() == pools.len() && known.iter().zip(&pools).all(|(a, b)| same(a, b));
     if !unchanged {
@@ -360,6 +370,23 @@ async fn report_pools(
             let closed = MembershipCommand::PoolClosed { node: config.id, name: change.name.clone() };
             carry_out(&config, &handle, Command::Membership(closed)).await;
         }
+    }
+}
+
+/// A thick area keeps its extents when snapshots are deleted, so it may have room although its pool has none.
+fn list_spare_areas(pools: &mut [Pool], replicas: &[ReplicaSample]) {
+    let mut left = MAX_SPARE_AREAS;
+    for pool in pools.iter_mut().filter(|pool| is_thick(pool)) {
+        let own = || replicas.iter().filter(|sample| sample.pool == pool.name);
+        if !is_nearly_full(pool, own().count()) {
+            continue;
+        }
+        let spare = own().filter(|it| it.area_bytes.saturating_sub(it.snapshot_bytes) >= area_bytes(pool, true));
+        let mut spare: Vec<ReplicaId> = spare.map(|sample| sample.replica).collect();
+        spare.sort_unstable();
+        spare.truncate(left);
+        left -= spare.len();
+        pool.detail.get_or_insert_default().spare_areas = spare;
     }
 }
 

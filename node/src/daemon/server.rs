@@ -19,6 +19,7 @@ use proto::pb::raft_server::RaftServer;
 use proto::pb::recovery_server::RecoveryServer;
 use proto::pb::remote_server::RemoteServer;
 use proto::pb::reservations_server::ReservationsServer;
+use proto::pb::snapshots_server::SnapshotsServer;
 use proto::tls::Enrol;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -69,6 +70,7 @@ pub(super) fn serve(
         .add_service(Relay::new(ReservationsServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(PartnersServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(LibraryServer::new(services.clone()), way.clone()))
+        .add_service(Relay::new(SnapshotsServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(RemoteServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(HealingServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(MembershipServer::new(services.clone()), way.clone()))

@@ -50,6 +50,7 @@ pub(super) fn between(old: &ClusterView, new: &ClusterView) -> Vec<Change> {
         let Ok(at) = old.volumes.binary_search_by_key(&volume.id, |volume| volume.id) else { continue };
         let before = &old.volumes[at];
         let events = [session(before, volume), scrub(before, volume)].into_iter().flatten();
+        let events = events.chain(super::snapshots::between(before, volume));
         found.extend(events.map(|event| Change::Event(event.of_volume(&volume.name))));
         for (index, pair) in before.mirrors.iter().zip(&volume.mirrors).enumerate().filter(|(_, (a, b))| a != b) {
             found.extend(set_changes(new, volume, index, pair).map(Change::Replicas));
@@ -118,6 +119,8 @@ fn session(old: &VolumeInfo, new: &VolumeInfo) -> Option<ClusterEvent> {
         }
         (SessionState::Open { gateway }, _) => (Info, gateway, format!("opened volume {name}")),
         (SessionState::Closed { gateway, clean: true }, _) => (Info, gateway, format!("closed volume {name}")),
+        // A snapshot or a rollback has ended a maintenance session, and the next one follows at once.
+        (SessionState::Closed { .. }, _) if old.is_in_maintenance() && new.snapshots.pending.is_some() => return None,
         (SessionState::Closed { gateway, .. }, _) => {
             (Warning, gateway, format!("closed volume {name} with dirty regions"))
         }

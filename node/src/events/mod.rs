@@ -11,6 +11,7 @@ pub(crate) mod audit;
 mod changes;
 mod chronicle;
 mod driver;
+mod snapshots;
 #[cfg(test)]
 mod tests;
 

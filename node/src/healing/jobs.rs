@@ -2,6 +2,7 @@
 
 use proto::cluster::*;
 use proto::id::{NodeId, VolumeId};
+use proto::level::FeatureLevel;
 use proto::limits::MAX_REPLICAS;
 
 use super::layout::{Layout, projected};
@@ -57,7 +58,7 @@ pub fn accept(cluster: &ObservedCluster, goals: Vec<Goal>) -> Result<Vec<Job>, R
                 ));
             }
             match layout.target_for(&job.goal, &after, replica) {
-                Some(spot) => layout.take(&spot, mirror.size, Some(replica)),
+                Some(spot) => layout.take(&spot, mirror, Some(replica)),
                 None => return refuse(no_target(cluster, &job.goal, volume, &after, replica)),
             }
         }
@@ -98,8 +99,12 @@ fn no_target(
         );
     };
     let name = name(cluster.view, node);
+    let is_own_pool = matches!(goal, Goal::Move { to, .. } if to.pool.as_ref() == Some(&leaving.pool));
     match mirror.replicas.iter().find(|replica| replica.node == node) {
         Some(other) if other != leaving => format!("already has a replica on {name}; choose another node"),
+        Some(_) if cluster.view.feature_level >= FeatureLevel::SNAPSHOTS && is_own_pool => {
+            format!("needs {size} unassigned in pool {} of {name} while it is recreated there", leaving.pool)
+        }
         Some(_) => format!("is in pool {} of {name}; choose another pool with {size} unassigned", leaving.pool),
         None => format!("needs {size}, and {name} has no such room in a usable pool; see `cluster show-node {name}`"),
     }
@@ -165,7 +170,7 @@ pub fn check_redundancy(cluster: &ObservedCluster, volume: VolumeId, replicas: O
                 );
                 return Err(refusal(volume, &mirror, why));
             };
-            layout.take(&spot, mirror.size, None);
+            layout.take(&spot, &mirror, None);
             let (node, pool) = spot;
             mirror.replicas.push(ReplicaInfo { id: Default::default(), node, pool, ready: false, failure: None });
         }

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use proto::cluster::*;
-use proto::id::NodeId;
+use proto::id::{MirrorId, NodeId};
+use proto::level::FeatureLevel;
 
-use crate::metadata::placement::{Room, rooms};
+use crate::metadata::placement::{Room, area_bytes, is_charged, is_thick, rooms};
 
 /// A node and one of its pools.
 pub(super) type Spot = (NodeId, String);
@@ -25,17 +26,39 @@ impl Fill {
 }
 
 #[derive(Debug)]
-struct PoolUse {
+struct PoolUse<'a> {
+    pool: &'a Pool,
     fill: Fill,
     room: Room,
     has_problems: bool,
+}
+
+impl PoolUse<'_> {
+    /// The room that a new replica of the mirror takes. `volume` is given if it has a catalogue.
+    fn cost(&self, volume: Option<&VolumeInfo>, mirror: &MirrorInfo) -> u64 {
+        let is_free = volume.is_some_and(|volume| !is_charged(volume, self.pool));
+        // A thick pool's capacity shrinks by the extents that its areas take.
+        let area = if is_thick(self.pool) { self.area_bytes(volume) } else { 0 };
+        if is_free { 0 } else { self.room.cost(mirror.size) + area }
+    }
+
+    fn area_bytes(&self, volume: Option<&VolumeInfo>) -> u64 {
+        if volume.is_some_and(|volume| volume.snapshots.layers > 0) { area_bytes(self.pool, false) } else { 0 }
+    }
+
+    fn fits(&self, volume: Option<&VolumeInfo>, mirror: &MirrorInfo) -> bool {
+        self.room.bytes >= self.cost(volume, mirror) && self.pool.free >= self.area_bytes(volume)
+    }
 }
 
 /// The pools that take replicas.
 #[derive(Debug)]
 pub(super) struct Layout<'a> {
     healing: &'a HealingView,
-    nodes: BTreeMap<NodeId, BTreeMap<String, PoolUse>>,
+    level: FeatureLevel,
+    nodes: BTreeMap<NodeId, BTreeMap<String, PoolUse<'a>>>,
+    /// The volumes that have a catalogue, by mirror.
+    layered: BTreeMap<MirrorId, &'a VolumeInfo>,
 }
 
 /// The mirror as it will be after its change.
@@ -48,13 +71,17 @@ pub(super) fn projected(mirror: &MirrorInfo) -> MirrorInfo {
 impl<'a> Layout<'a> {
     /// The layout of the pools that are `usable`, and neither closed nor drained.
     pub fn new(view: &'a ClusterView, usable: impl Fn(NodeId, &str) -> bool) -> Self {
-        let (rooms, mut layout) = (rooms(view), Self { healing: &view.healing, nodes: BTreeMap::new() });
+        let layered = view.volumes.iter().filter(|volume| volume.snapshots.catalogue > 0);
+        let layered = layered.flat_map(|volume| volume.mirrors.iter().map(move |mirror| (mirror.id, volume))).collect();
+        let mut layout = Self { healing: &view.healing, level: view.feature_level, nodes: BTreeMap::new(), layered };
+        let rooms = rooms(view);
         for pool in view.pools.iter().filter(|pool| pool.capacity > 0 && usable(pool.node, &pool.name)) {
             let detail = pool.detail.as_ref();
             if detail.is_some_and(|detail| detail.closed) || view.healing.drain_of(pool.node, &pool.name).is_some() {
                 continue;
             }
             let known = PoolUse {
+                pool,
                 fill: Fill { used: 0, capacity: pool.capacity },
                 room: rooms[&pool.node][&pool.name],
                 has_problems: detail.is_some_and(|detail| !detail.problems.is_empty()),
@@ -71,7 +98,7 @@ impl<'a> Layout<'a> {
         layout
     }
 
-    fn pool_mut(&mut self, node: NodeId, pool: &str) -> Option<&mut PoolUse> {
+    fn pool_mut(&mut self, node: NodeId, pool: &str) -> Option<&mut PoolUse<'a>> {
         self.nodes.get_mut(&node)?.get_mut(pool)
     }
 
@@ -103,13 +130,22 @@ impl<'a> Layout<'a> {
         leaving: Option<&ReplicaInfo>,
         allowed: impl Fn(NodeId, &str) -> bool,
     ) -> Option<Spot> {
+        let is_own = |node, pool: &str| leaving.is_some_and(|leaving| leaving.node == node && leaving.pool == pool);
+        self.best(mirror, leaving, |node, pool| allowed(node, pool) && !is_own(node, pool))
+    }
+
+    /// Like [`Self::target`], but the pool of the replica that leaves counts too.
+    fn best(
+        &self,
+        mirror: &MirrorInfo,
+        leaving: Option<&ReplicaInfo>,
+        allowed: impl Fn(NodeId, &str) -> bool,
+    ) -> Option<Spot> {
+        let volume = self.layered.get(&mirror.id).copied();
         let is_free = |node: NodeId| mirror.replicas.iter().all(|r| r.node != node || Some(r) == leaving);
         let best_of_node = |(&node, pools): (&NodeId, &BTreeMap<String, PoolUse>)| {
             let stays = leaving.filter(|leaving| leaving.node == node);
-            let fitting = pools.iter().filter(|(name, pool)| {
-                let fits = pool.room.bytes >= pool.room.cost(mirror.size);
-                fits && allowed(node, name) && stays.is_none_or(|leaving| leaving.pool != **name)
-            });
+            let fitting = pools.iter().filter(|(name, pool)| pool.fits(volume, mirror) && allowed(node, name));
             let (name, pool) = fitting.min_by_key(|(_, pool)| (pool.has_problems, pool.fill.with(mirror.size)))?;
             let neighbours = self.neighbours(mirror, leaving, node);
             let rank = (neighbours, pool.has_problems, stays.is_some(), self.node_fill(node).with(mirror.size));
@@ -119,10 +155,11 @@ impl<'a> Layout<'a> {
     }
 
     /// Accounts for a new replica. The one that it replaces keeps its space until it is deleted.
-    pub fn take(&mut self, (node, pool): &Spot, size: u64, leaving: Option<&ReplicaInfo>) {
+    pub fn take(&mut self, (node, pool): &Spot, mirror: &MirrorInfo, leaving: Option<&ReplicaInfo>) {
+        let (size, volume) = (mirror.size, self.layered.get(&mirror.id).copied());
         if let Some(pool) = self.pool_mut(*node, pool) {
             pool.fill.used += size;
-            pool.room.bytes = pool.room.bytes.saturating_sub(pool.room.cost(size));
+            pool.room.bytes = pool.room.bytes.saturating_sub(pool.cost(volume, mirror));
         }
         if let Some(pool) = leaving.and_then(|leaving| self.pool_mut(leaving.node, &leaving.pool)) {
             pool.fill.used = pool.fill.used.saturating_sub(size);
@@ -133,7 +170,12 @@ impl<'a> Layout<'a> {
     pub fn target_for(&self, goal: &Goal, mirror: &MirrorInfo, leaving: &ReplicaInfo) -> Option<Spot> {
         let on = |wanted: NodeId| self.target(mirror, Some(leaving), |node, _| node == wanted);
         let anywhere = || self.target(mirror, Some(leaving), |_, _| true);
+        let own = Place { node: leaving.node, pool: Some(leaving.pool.clone()) };
         match goal {
+            // A replica that is recreated in its own pool gets the current layout.
+            Goal::Move { to, .. } if *to == own && self.level >= FeatureLevel::SNAPSHOTS => {
+                self.best(mirror, Some(leaving), |node, pool| own.covers(node, pool))
+            }
             Goal::Move { to, .. } => self.target(mirror, Some(leaving), |node, pool| to.covers(node, pool)),
             Goal::Drain { to: Some(to), .. } if mirror.replicas.iter().all(|r| r.node != *to) => on(*to),
             // A drained pool's replicas stay on their node if they can, which keeps the nodes in balance.

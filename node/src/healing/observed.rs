@@ -17,6 +17,9 @@ pub struct ObservedCluster<'a> {
     pub up: BTreeSet<NodeId>,
     /// The gateways that the leader hears, and whether each supports changes of a mirror's definition.
     pub gateways: BTreeMap<String, bool>,
+    /// The gateways that cannot open a volume that has a catalogue.
+    #[doc(hidden)]
+    pub below_snapshots: BTreeSet<String>,
     /// The open sessions that renew their lease, with the replicas' conditions as they last reported them.
     pub sessions: BTreeMap<VolumeId, BTreeMap<ReplicaId, ReplicaCondition>>,
 }
@@ -37,6 +40,7 @@ impl<'a> ObservedCluster<'a> {
         let is_recent = |heard_unix_ms: u64| status.now_unix_ms.saturating_sub(heard_unix_ms) < LEASE_MS;
         let gateways = status.gateways.iter().filter(|gateway| gateway.heard_unix_ms.is_some_and(is_recent));
         let is_able = |gateway: &GatewayStatus| gateway.software.iter().any(|it| it.level >= FeatureLevel::HEALING);
+        let is_old = |it: &&GatewayStatus| it.software.iter().all(|it| it.level < FeatureLevel::SNAPSHOTS);
         let open = status.view.volumes.iter().filter(|volume| volume.session.owner().is_some());
         let sessions = open.filter_map(|volume| status.session(volume)).filter(|it| is_recent(it.heard_unix_ms));
         let conditions = |session: &SessionStatus| {
@@ -48,6 +52,7 @@ impl<'a> ObservedCluster<'a> {
             unix_ms: status.now_unix_ms,
             up: status.members.iter().filter(|member| member.up).map(|member| member.id).collect(),
             gateways: gateways.map(|gateway| (gateway.name.clone(), is_able(gateway))).collect(),
+            below_snapshots: status.gateways.iter().filter(is_old).map(|gateway| gateway.name.clone()).collect(),
             sessions: sessions.map(|session| (session.volume, conditions(session))).collect(),
         }
     }
@@ -95,6 +100,7 @@ impl<'a> ObservedCluster<'a> {
     /// that it was the last to open.
     pub fn caretakers(&self, volume: &VolumeInfo) -> Vec<&String> {
         let able = self.gateways.iter().filter(|(_, able)| **able).map(|(name, _)| name);
+        let able = able.filter(|name| volume.snapshots.catalogue == 0 || !self.below_snapshots.contains(*name));
         let (mut remote, near): (Vec<_>, Vec<_>) = able.partition(|name| self.view.is_remote(name));
         remote.retain(|name| match &volume.session.state {
             SessionState::Open { gateway } | SessionState::Closed { gateway, .. } => gateway == *name,

@@ -47,7 +47,7 @@ pub fn plan(view: &ClusterView, most: usize) -> Vec<PlannedMove> {
         let Some((at, slot, to)) = scopes.find_map(|scope| next_move(&layout, &movable, scope)) else { break };
         let (volume, mirror, is_busy) = &mut movable[at];
         let from = mirror.replicas[slot].clone();
-        layout.take(&to, mirror.size, Some(&from));
+        layout.take(&to, mirror, Some(&from));
         (mirror.replicas[slot].node, mirror.replicas[slot].pool, *is_busy) = (to.0, to.1.clone(), true);
         moves.push(PlannedMove { volume: *volume, mirror: mirror.id, size: mirror.size, from, to });
     }

@@ -153,7 +153,7 @@ impl Scheduler {
                 if !load.admit(places(cluster, volume, mirror, spot.clone())) {
                     continue;
                 }
-                layout.take(spot, mirror.size, remove);
+                layout.take(spot, mirror, remove);
             }
             let add = spot.map(|(node, pool)| {
                 let name = format!("replica {} {now_ms} {node} {pool}", cluster.view.revision);

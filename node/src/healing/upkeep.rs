@@ -11,8 +11,10 @@ use proto::wall_clock;
 use super::observed::{ObservedCluster, Presence, volumes};
 use crate::metadata::state::healing::HealingCommand;
 
-/// Most maintenance sessions in the cluster. Further volumes wait.
+/// Most maintenance sessions for repairs, moves and scrubs, and as many again for storing catalogues. Further volumes wait.
 const MAX_SESSIONS: usize = 16;
+/// Most maintenance sessions for flattening. Further clones wait.
+const MAX_FLATTENING: usize = 4;
 /// A volume that has had no live session for this long gets a new caretaker.
 const UNSERVED_MS: u64 = 2 * LEASE_MS;
 
@@ -46,6 +48,7 @@ impl Caretakers {
                 wanted.push(volume.id);
             }
         }
+        wanted.extend(catalogue_work(cluster.view));
         self.unserved_since.retain(|volume, _| wanted.contains(volume) && !cluster.sessions.contains_key(volume));
         for volume in all() {
             if !wanted.contains(&volume.id) {
@@ -66,6 +69,17 @@ impl Caretakers {
             }
         }
     }
+}
+
+/// The unexported volumes whose catalogues need an owner. A pending change never waits, because it would time out.
+fn catalogue_work(view: &ClusterView) -> impl Iterator<Item = VolumeId> {
+    let idle = volumes(view).filter(|it| it.snapshots.needs_owner() && it.export.is_none() && it.borrower().is_none());
+    let (pending, mut rest): (Vec<_>, Vec<_>) = idle.partition(|volume| volume.snapshots.pending.is_some());
+    // A volume that has a caretaker keeps it, because a flattening starts again in each session.
+    rest.sort_by_key(|volume| volume.caretaker().is_none());
+    let (flattening, unstored): (Vec<_>, Vec<_>) = rest.into_iter().partition(|it| it.snapshots.is_flattening());
+    let limited = unstored.into_iter().take(MAX_SESSIONS).chain(flattening.into_iter().take(MAX_FLATTENING));
+    pending.into_iter().chain(limited).map(|volume| volume.id)
 }
 
 fn is_sound(view: &ClusterView, replica: &ReplicaInfo) -> bool {

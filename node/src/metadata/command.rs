@@ -17,6 +17,7 @@ use super::state::remote::RemoteCommand;
 use super::state::reservations::ReservationsCommand;
 use super::state::resize::ResizeCommand;
 use super::state::security::SecurityCommand;
+use super::state::snapshots::SnapshotCommand;
 use super::{INSTALL_NEWER, strict};
 
 /// Longest entry, in bytes. A longer one is refused before it is proposed. A volume of 32 mirrors with five replicas
@@ -168,7 +169,7 @@ pub enum Command {
     },
     /// A node has deleted a replica that has a tombstone, or whose volume is one.
     ReplicaDeleted { node: NodeId, replica: ReplicaId },
-    /// Turns a volume into a tombstone.
+    /// Turns a volume without snapshots into a tombstone, or hides it while it has clones.
     DeleteVolume { volume: VolumeId },
     /// Sets the gateway that serves a volume.
     ExportVolume {
@@ -263,6 +264,9 @@ pub enum Command {
     Events(EventsCommand),
     /// Changes the options of a volume.
     ChangeOptions { volume: VolumeId, change: Box<OptionsChange> },
+    /// Snapshots, clones and schedules.
+    #[doc(hidden)]
+    Snapshots(SnapshotCommand),
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ impl Command {
             Self::ChangeOptions { .. } => FeatureLevel::VOLUME_OPTIONS,
             Self::OpenSession { gateway, .. } if is_library_client(gateway) => FeatureLevel::LIBRARY_SESSIONS,
             Self::Library(_) => FeatureLevel::LIBRARY_SESSIONS,
+            Self::Snapshots(_) => FeatureLevel::SNAPSHOTS,
             Self::Init { .. }
             | Self::UpdateMember { .. }
             | Self::RegisterGateway { .. }

@@ -8,13 +8,17 @@
 //!   Ties go to the most free space, then to the first name.
 //! - Nodes without room for all remaining mirrors are used last.
 
+mod areas;
+
 use std::collections::BTreeMap;
 
-use proto::cluster::{ClusterView, HealingView, Refusal, VolumeSpec};
+use proto::cluster::{ClusterView, HealingView, Pool, Refusal, ReplicaInfo, VolumeInfo, VolumeSpec};
 use proto::convert::check_name;
 use proto::id::NodeId;
 use proto::limits::{BLOCK_SIZE, MAX_MIRROR_SIZE, MAX_MIRRORS, MAX_REPLICAS};
 
+pub use self::areas::is_charged;
+pub(crate) use self::areas::{area_bytes, check_flatten, is_nearly_full, is_thick, rooms_for_clone};
 use crate::pool::footprint::container_bytes;
 
 /// Largest chunk size, in bytes. An initiator's request does not usefully span more.
@@ -59,8 +63,12 @@ pub fn rooms(view: &ClusterView) -> Rooms {
         let room = Room { bytes: if closed { 0 } else { pool.capacity }, extent_bytes };
         rooms.entry(pool.node).or_default().insert(pool.name.clone(), room);
     }
-    for mirror in view.volumes.iter().flat_map(|volume| &volume.mirrors) {
-        for replica in mirror.placed() {
+    let is_free = |volume: &VolumeInfo, replica: &ReplicaInfo| {
+        let is_own = |pool: &&Pool| pool.node == replica.node && pool.name == replica.pool;
+        volume.snapshots.is_sparse() && view.pools.iter().find(is_own).is_some_and(|pool| !is_charged(volume, pool))
+    };
+    for (volume, mirror) in view.volumes.iter().flat_map(|it| it.mirrors.iter().map(move |mirror| (it, mirror))) {
+        for replica in mirror.placed().filter(|replica| !is_free(volume, replica)) {
             if let Some(room) = rooms.get_mut(&replica.node).and_then(|pools| pools.get_mut(&replica.pool)) {
                 room.bytes = room.bytes.saturating_sub(room.cost(mirror.size));
             }

@@ -15,6 +15,7 @@ use super::state::events::EventLog;
 use super::state::healing::HealingState;
 use super::state::membership::MembershipState;
 use super::state::security::SecurityState;
+use super::state::snapshots::SnapshotState;
 use super::state::{MAX_ANSWERS, MAX_GATEWAYS, MAX_POOLS, MAX_SETTINGS, MAX_VOLUMES, Metadata, Remembered};
 use super::{INSTALL_NEWER, strict};
 
@@ -36,6 +37,8 @@ struct Everything {
     security: SecurityState,
     #[serde(default, skip_serializing_if = "is_default")]
     events: EventLog,
+    #[serde(default, skip_serializing_if = "is_default")]
+    snapshots: SnapshotState,
     /// Oldest first.
     answers: Vec<Remembered>,
     forgotten: u64,
@@ -84,6 +87,7 @@ impl Metadata {
             membership: self.membership.clone(),
             security: self.security.clone(),
             events: self.events.clone(),
+            snapshots: self.snapshots.clone(),
             answers: answers.collect(),
             forgotten: self.forgotten,
         };
@@ -118,6 +122,7 @@ impl Metadata {
             membership: all.membership,
             security: all.security,
             events: all.events,
+            snapshots: all.snapshots,
             answer_order: known.iter().map(|known| (known.id, known.index)).collect(),
             answers: known.into_iter().map(|known| (known.id, known.answer)).collect(),
             forgotten: all.forgotten,
@@ -130,6 +135,7 @@ impl Metadata {
             Self::check_options,
             Self::check_resize,
             Self::check_security,
+            Self::check_snapshots,
         ] {
             check(&metadata).map_err(|why| BadSnapshot::Senseless { why })?;
         }
@@ -165,7 +171,7 @@ fn check(all: &Everything, level: FeatureLevel) -> Result<(), String> {
     unique("setting", all.settings.iter().map(|(key, _)| key))?;
     unique("answer", all.answers.iter().map(|known| known.id))?;
     unique("volume", all.volumes.iter().map(|volume| volume.id))?;
-    let living = all.volumes.iter().filter(|volume| volume.state != VolumeState::Deleting);
+    let living = all.volumes.iter().filter(|volume| !volume.is_deleted());
     unique("volume name", living.map(|volume| &volume.name))?;
     for member in &all.members {
         limit("pools of a node", all.pools.iter().filter(|pool| pool.node == member.id).count(), MAX_POOLS)?;
@@ -173,7 +179,8 @@ fn check(all: &Everything, level: FeatureLevel) -> Result<(), String> {
     if !all.answers.is_sorted_by_key(|known| known.index) || all.answers.iter().any(|known| known.index > all.applied) {
         return Err("answers are out of order".into());
     }
-    all.volumes.iter().try_for_each(|volume| check_volume(volume).map_err(|why| format!("volume {}: {why}", volume.id)))
+    let check = |volume: &VolumeInfo| check_volume(volume, level).map_err(|why| format!("volume {}: {why}", volume.id));
+    all.volumes.iter().try_for_each(check)
 }
 
 fn unique<T: Ord>(what: &str, all: impl Iterator<Item = T>) -> Result<(), String> {
@@ -186,7 +193,7 @@ fn unique<T: Ord>(what: &str, all: impl Iterator<Item = T>) -> Result<(), String
     Ok(())
 }
 
-fn check_volume(volume: &VolumeInfo) -> Result<(), String> {
+fn check_volume(volume: &VolumeInfo, level: FeatureLevel) -> Result<(), String> {
     let spec = VolumeSpec {
         name: volume.name.clone(),
         size: volume.size,
@@ -208,7 +215,10 @@ fn check_volume(volume: &VolumeInfo) -> Result<(), String> {
             let replicas = mirror.replicas.len();
             return Err(format!("{} bytes, {replicas} replicas, set version {}", mirror.size, set.version));
         }
-        unique("replica pool", mirror.replicas.iter().map(|replica| (replica.node, &replica.pool)))?;
+        // From level 4, a replica may be recreated in its own pool, which gives it the current layout.
+        if level < FeatureLevel::SNAPSHOTS {
+            unique("replica pool", mirror.replicas.iter().map(|replica| (replica.node, &replica.pool)))?;
+        }
         unique("replica", mirror.replicas.iter().map(|replica| replica.id))?;
         // A tombstone loses its replicas one by one, but keeps its last set.
         let defined = |id: &ReplicaId| {

@@ -18,6 +18,8 @@ pub mod reservations;
 pub mod resize;
 pub mod security;
 mod sessions;
+#[doc(hidden)]
+pub mod snapshots;
 mod volumes;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -64,6 +66,7 @@ pub struct Metadata {
     pub(super) membership: membership::MembershipState,
     pub(super) security: security::SecurityState,
     pub(super) events: events::EventLog,
+    pub(super) snapshots: snapshots::SnapshotState,
     pub(super) answers: BTreeMap<Uuid, Answer>,
     /// The remembered request ids with their log indexes, oldest first.
     pub(super) answer_order: VecDeque<(Uuid, u64)>,
@@ -177,7 +180,7 @@ impl Metadata {
             Command::RegisterGateway { gateway } => self.register_gateway(gateway, change),
             Command::RemoveGateway { name } => self.remove_gateway(name, change),
             Command::CreateVolume { volume, spec, mirrors, unix_ms } => {
-                self.create_volume(volume, spec, mirrors, unix_ms, change)
+                self.create_volume(volume, spec, mirrors, VolumeSnapshots::default(), unix_ms, change)
             }
             Command::ReplicaReady { node, replica } => self.replica_ready(node, replica, change),
             Command::ReplicaFailed { node, replica, reason } => self.replica_failed(node, replica, reason, change),
@@ -208,6 +211,7 @@ impl Metadata {
             Command::Library(command) => self.apply_library(command, change),
             Command::Remote(command) => self.apply_remote(command, change),
             Command::Access(command) => self.apply_access(command, change),
+            Command::Snapshots(command) => self.apply_snapshots(command, change),
         }
     }
 }

@@ -67,6 +67,8 @@ words! {
         /// A rebuild, a move, a scrub or a damaged block.
         Repair = "repair",
         Pool = "pool",
+        /// A snapshot failed or was damaged, a schedule missed one, or a clone was flattened. Needs feature level 4.
+        Snapshot = "snapshot",
         /// An administrative command took effect.
         Command = "command",
     }

@@ -158,9 +158,18 @@ pub struct VolumeInfo {
     /// Limits, encryption and other options.
     #[serde(default, skip_serializing_if = "is_default")]
     pub options: super::VolumeOptions,
+    /// Its snapshots, origin and schedule. Needs feature level 4.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub snapshots: super::VolumeSnapshots,
 }
 
 impl VolumeInfo {
+    /// Whether its user has deleted it. It is then a tombstone, or stays hidden for its clones.
+    #[doc(hidden)]
+    pub fn is_deleted(&self) -> bool {
+        self.state == VolumeState::Deleting || self.snapshots.hidden
+    }
     /// Mirrors in the stripe.
     pub fn stripes(&self) -> usize {
         self.mirrors.len()

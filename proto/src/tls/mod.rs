@@ -59,7 +59,7 @@ fn random<const N: usize>() -> [u8; N] {
 }
 
 /// Times beyond the year 9999 become its last second.
-fn date_time(unix_ms: u64) -> time::OffsetDateTime {
+pub(crate) fn date_time(unix_ms: u64) -> time::OffsetDateTime {
     const LAST_SECOND: u64 = 253_402_300_799;
     time::OffsetDateTime::from_unix_timestamp((unix_ms / 1000).min(LAST_SECOND) as i64).expect("within range")
 }

@@ -30,6 +30,7 @@ pub fn callers(path: &str) -> Callers {
         // What `events`, `iostat`, `top` and `list-sessions` read. None of it is secret.
         "Events/ListEvents" | "Gateway/Stats" | "Initiators/ListSessions" => Callers::Identities,
         "GatewayStatistics/Sample" | "MemberStatistics/Sample" => Callers::Identities,
+        "Snapshots/GetCatalogue" => Callers::Identities,
         // The handler binds the host's name to the certificate.
         "Hosts/ReportHost" => Callers::Identities,
         // It only carries a TLS connection to a remote gateway, which authorises each call itself.
@@ -49,6 +50,7 @@ pub fn callers(path: &str) -> Callers {
 
         "Access/GetSecrets" => Callers::Gateways,
         "Reservations/StoreRecord" => Callers::Gateways,
+        "Snapshots/Report" => Callers::Gateways,
 
         "Credentials/Join" => Callers::Joiners,
         "Credentials/Renew" => Callers::Renewers,

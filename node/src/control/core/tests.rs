@@ -1,3 +1,5 @@
+mod snapshots;
+
 use super::*;
 use crate::metadata::state::tests::{Bench, VOLUME, definition, gateway, pool, spec};
 use crate::raft::core::CoreConfig;
@@ -20,9 +22,13 @@ impl Rig {
     fn new() -> Self {
         let mut bench = Bench::ready();
         bench.open("a", false, true);
-        let applied = bench.machine.applied();
+        Self::of(&bench.machine)
+    }
+
+    fn of(machine: &Metadata) -> Self {
+        let applied = machine.applied();
         let voters = ConfState { voters: vec![1, 2, 3], ..ConfState::default() };
-        let mut snapshot = Snapshot { data: bench.machine.encode().into(), ..Snapshot::default() };
+        let mut snapshot = Snapshot { data: machine.encode().into(), ..Snapshot::default() };
         let metadata = snapshot.mut_metadata();
         (metadata.index, metadata.term) = (applied, 1);
         metadata.set_conf_state(voters.clone());

@@ -3,6 +3,7 @@
 mod changes;
 mod jobs;
 mod rebuilds;
+mod snapshots;
 mod upkeep;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -108,6 +109,7 @@ impl Rig {
             unix_ms: self.now_ms,
             up: view.members.iter().map(|member| member.id).filter(|id| !self.down.contains(id)).collect(),
             gateways: [("g".to_owned(), true)].into(),
+            below_snapshots: BTreeSet::new(),
             sessions: open.map(|volume| (volume.id, BTreeMap::new())).collect(),
         }
     }

@@ -34,6 +34,9 @@ impl EventsCommand {
 }
 
 fn needed_level(event: &ClusterEvent) -> FeatureLevel {
+    if event.kind == EventKind::Snapshot {
+        return FeatureLevel::SNAPSHOTS;
+    }
     if event.code.is_some() { FeatureLevel::REASON_CODES } else { FeatureLevel::EVENTS }
 }
 

@@ -94,12 +94,18 @@ impl Metadata {
                 return Ok(Answer::Set(set));
             }
             SetCaretaker { volume, caretaker } => {
-                change.set(&mut self.live_volume_mut(volume)?.healing.caretaker, caretaker);
+                let volume = self.kept_volume_mut(volume)?;
+                // A snapshot has begun since the scheduler decided, and closing its session would cancel it.
+                let is_needed =
+                    volume.snapshots.pending.is_some() && volume.export.is_none() && volume.borrower().is_none();
+                if caretaker.is_some() || !is_needed {
+                    change.set(&mut volume.healing.caretaker, caretaker);
+                }
             }
             OpenForMaintenance { volume, gateway } => return self.open_for_maintenance(volume, gateway, change),
             SetScrub { volume, started_unix_ms } => {
                 let scrub = started_unix_ms.map(|started_unix_ms| Scrub { started_unix_ms, ..Scrub::default() });
-                change.set(&mut self.live_volume_mut(volume)?.healing.scrub, scrub);
+                change.set(&mut self.kept_volume_mut(volume)?.healing.scrub, scrub);
             }
             RecordScrub { volume, epoch, scrub } => {
                 let healing = &mut self.owned_volume(volume, epoch)?.healing;
@@ -120,8 +126,8 @@ impl Metadata {
         self.members.get(&node).map(drop).ok_or(Refusal::not_found(ObjectKind::Member, node))
     }
 
-    fn live_volume_mut(&mut self, volume: VolumeId) -> Result<&mut VolumeInfo, Refusal> {
-        self.live_volume(volume)?;
+    fn kept_volume_mut(&mut self, volume: VolumeId) -> Result<&mut VolumeInfo, Refusal> {
+        self.kept_volume(volume)?;
         self.volume_mut(volume)
     }
 
@@ -145,7 +151,7 @@ impl Metadata {
         min_in_sync: Option<u32>,
         change: &mut Change,
     ) -> Result<(), Refusal> {
-        let volume = self.live_volume_mut(volume)?;
+        let volume = self.kept_volume_mut(volume)?;
         let (replicas, minimum) = (replicas.unwrap_or(volume.replicas), min_in_sync.unwrap_or(volume.min_in_sync));
         if replicas == 0 || replicas as usize > MAX_REPLICAS {
             return Err(Refusal::invalid("replicas", format!("{replicas} is not from 1 to {MAX_REPLICAS}")));
@@ -184,7 +190,7 @@ impl Metadata {
 
     /// The assignment names the epoch that it replaces, so this never supersedes a session that opened since.
     fn open_for_maintenance(&mut self, id: VolumeId, gateway: String, change: &mut Change) -> Result<Answer, Refusal> {
-        let volume = self.live_volume(id)?;
+        let volume = self.kept_volume(id)?;
         if volume.caretaker() != Some(&gateway) {
             let state = format!("not assigned to {gateway} for maintenance");
             return Err(Refusal::WrongState { kind: ObjectKind::Volume, name: volume.name.clone(), state });

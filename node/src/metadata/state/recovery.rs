@@ -1,7 +1,10 @@
 //! Builds the first state of a recovered cluster. This is no command: the result replaces every survivor's log.
 
+use std::collections::BTreeMap;
+
+use proto::catalogue::Catalogue;
 use proto::cluster::*;
-use proto::id::NodeId;
+use proto::id::{NodeId, VolumeId};
 use proto::level::FeatureLevel;
 
 use super::{Change, Metadata};
@@ -21,6 +24,12 @@ pub struct Recovered {
     pub volumes: Vec<VolumeInfo>,
     /// The prefix of target names, for metadata that has no volumes.
     pub iqn_prefix: Option<IqnPrefix>,
+    /// The newest catalogue that a replica of each volume has.
+    #[doc(hidden)]
+    pub catalogues: BTreeMap<VolumeId, Catalogue>,
+    /// The watermark that some in-sync replica of each mirror has, where that is known. Snapshots above it are damaged.
+    #[doc(hidden)]
+    pub watermarks: BTreeMap<VolumeId, u64>,
     /// The log index of the result.
     pub index: u64,
 }
@@ -31,7 +40,8 @@ impl Metadata {
     /// # Errors
     /// The result would be inconsistent.
     pub fn recovered(mut self, recovered: Recovered) -> Result<Self, Refusal> {
-        let Recovered { definition, voters, lost, retired_ids, volumes, iqn_prefix, index } = recovered;
+        let Recovered { definition, voters, lost, retired_ids, volumes, iqn_prefix, catalogues, watermarks, index } =
+            recovered;
         self.cluster.get_or_insert((definition.id, definition.name));
         self.feature_level = self.feature_level.max(FeatureLevel::MEMBERSHIP);
         if volumes.iter().any(|volume| !is_default(&volume.options)) {
@@ -42,6 +52,7 @@ impl Metadata {
         }
         (self.applied, self.revision) = (index, index);
         self.volumes.extend(volumes.into_iter().map(|volume| (volume.id, volume)));
+        self.recover_catalogues(catalogues, &watermarks)?;
         for member in definition.members {
             self.members.entry(member.id).or_insert(member);
         }

@@ -24,7 +24,10 @@ impl Metadata {
         if !self.gateways.contains_key(&gateway) && !is_library_client(&gateway) {
             return Err(Refusal::not_found(ObjectKind::Gateway, gateway));
         }
-        let (id, remote_lease_ms) = (self.live_volume(volume)?.id, self.remote_lease_ms(&gateway));
+        if self.kept_volume(volume)?.caretaker() != Some(&gateway) {
+            self.live_volume(volume)?;
+        }
+        let (id, remote_lease_ms) = (volume, self.remote_lease_ms(&gateway));
         let volume = self.volume_mut(id)?;
         if volume.state != VolumeState::Ready {
             return Err(Refusal::WrongState {
@@ -71,6 +74,7 @@ impl Metadata {
         volume.recover_unix_ms = None;
         volume.options.failover.replaces = None;
         change.0 = true;
+        self.cancel_if_orphaned(id, change);
         Ok(Answer::Opened { volume: id, epoch, previous, old_ended: verdict.ended })
     }
 
@@ -82,9 +86,11 @@ impl Metadata {
         change: &mut Change,
     ) -> Result<Answer, Refusal> {
         let volume = self.owned_volume(volume, epoch)?;
+        let id = volume.id;
         let gateway = volume.session.owner().unwrap_or_default().to_owned();
         volume.healing.claim.take_if(|client| *client == gateway);
         change.set(&mut volume.session.state, SessionState::Closed { gateway, clean });
+        self.cancel_if_orphaned(id, change);
         Ok(Answer::Done)
     }
 
@@ -94,7 +100,7 @@ impl Metadata {
         unix_ms: u64,
         change: &mut Change,
     ) -> Result<Answer, Refusal> {
-        let volume = self.live_volume(volume)?;
+        let volume = self.kept_volume(volume)?;
         let id = volume.id;
         // A forced recovery applies to the regions that are waiting now, and only an open session knows them.
         if volume.session.owner().is_none() {

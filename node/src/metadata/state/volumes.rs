@@ -1,4 +1,4 @@
-//! Commands that create, change and delete volumes and their replicas.
+//! Commands that create and change volumes and their replicas. `snapshots::clones` deletes volumes.
 
 use std::collections::BTreeSet;
 
@@ -8,18 +8,18 @@ use proto::limits::MAX_REPLICAS;
 
 use super::{Answer, Change, MAX_REASON, MAX_VOLUMES, MIN_RESYNC_LIMIT, Metadata};
 use crate::metadata::command::PlannedMirror;
-use crate::metadata::placement::{Space, check_spec, mirror_size};
+use crate::metadata::placement::{Space, check_spec, is_charged, is_thick, mirror_size};
 
 impl Metadata {
     /// Unallocated bytes per pool: the capacity minus the sizes of all replicas placed there, including replicas that
-    /// are not yet created or not yet deleted.
+    /// are not yet created or not yet deleted. An unflattened clone counts only in a thick pool.
     pub fn space(&self) -> Space {
         let mut space = Space::new();
         for ((node, name), pool) in &self.pools {
             space.entry(*node).or_default().insert(name.clone(), pool.capacity);
         }
-        for mirror in self.volumes.values().flat_map(|volume| &volume.mirrors) {
-            for replica in mirror.placed() {
+        for (volume, mirror) in self.volumes.values().flat_map(|it| it.mirrors.iter().map(move |mirror| (it, mirror))) {
+            for replica in mirror.placed().filter(|replica| self.is_charged(volume, replica.node, &replica.pool)) {
                 let pool = space.get_mut(&replica.node).and_then(|pools| pools.get_mut(&replica.pool));
                 if let Some(left) = pool {
                     *left = left.saturating_sub(mirror.size);
@@ -29,17 +29,22 @@ impl Metadata {
         space
     }
 
+    pub(super) fn is_charged(&self, volume: &VolumeInfo, node: NodeId, pool: &str) -> bool {
+        self.pools.get(&(node, pool.to_owned())).is_none_or(|pool| is_charged(volume, pool))
+    }
+
     pub(super) fn create_volume(
         &mut self,
         id: VolumeId,
         spec: VolumeSpec,
         mirrors: Vec<PlannedMirror>,
+        snapshots: VolumeSnapshots,
         unix_ms: u64,
         change: &mut Change,
     ) -> Result<Answer, Refusal> {
         check_spec(&spec)?;
         let exists = |name: String| Refusal::AlreadyExists { kind: ObjectKind::Volume, name };
-        if self.volumes.values().any(|v| v.name == spec.name && v.state != VolumeState::Deleting) {
+        if self.volumes.values().any(|v| v.name == spec.name && !v.is_deleted()) {
             return Err(exists(spec.name));
         }
         if self.volumes.contains_key(&id) {
@@ -52,7 +57,7 @@ impl Metadata {
         if let Some(name) = gateways.find(|name| !self.gateways.contains_key(*name)) {
             return Err(Refusal::not_found(ObjectKind::Gateway, name));
         }
-        self.check_plan(&spec, &mirrors)?;
+        self.check_plan(&spec, &mirrors, snapshots.is_sparse())?;
         let mirrors = mirrors.into_iter().map(|mirror| MirrorInfo {
             id: mirror.id,
             size: mirror.size,
@@ -88,6 +93,7 @@ impl Metadata {
             access: VolumeAccess { restricted: self.security.secure, entries: Vec::new() },
             healing: Default::default(),
             options: spec.options,
+            snapshots,
         };
         super::options::check(&volume)?;
         self.volumes.insert(id, volume);
@@ -96,7 +102,7 @@ impl Metadata {
     }
 
     /// Revalidates the leader's plan: commands committed since it was made may have used the space.
-    fn check_plan(&self, spec: &VolumeSpec, mirrors: &[PlannedMirror]) -> Result<(), Refusal> {
+    fn check_plan(&self, spec: &VolumeSpec, mirrors: &[PlannedMirror], is_sparse: bool) -> Result<(), Refusal> {
         if mirrors.len() != spec.stripes as usize {
             return Err(Refusal::invalid("plan", format!("{} mirrors for {} stripes", mirrors.len(), spec.stripes)));
         }
@@ -118,6 +124,9 @@ impl Metadata {
                 let place = format!("{}/{}", replica.node, replica.pool);
                 let left = space.get_mut(&replica.node).and_then(|pools| pools.get_mut(&replica.pool));
                 let left = left.ok_or(Refusal::not_found(ObjectKind::Pool, &place))?;
+                if is_sparse && !is_thick(&self.pools[&(replica.node, replica.pool.clone())]) {
+                    continue;
+                }
                 if *left < size {
                     return Err(Refusal::NoSpace {
                         place: format!("pool {} of node {}", replica.pool, replica.node),
@@ -162,24 +171,6 @@ impl Metadata {
         }
         change.set(&mut self.volume_mut(id)?.resync_limit, resync_limit);
         Ok(Answer::Volume(id))
-    }
-
-    pub(super) fn delete_volume(&mut self, volume: VolumeId, change: &mut Change) -> Result<Answer, Refusal> {
-        let volume = self.volume_mut(volume)?;
-        if let Some(gateway) = volume.session.owner().filter(|_| volume.is_in_maintenance()) {
-            volume.session.state = SessionState::Closed { gateway: gateway.to_owned(), clean: false };
-        }
-        if let SessionState::Open { gateway } = &volume.session.state {
-            return Err(Refusal::InUse {
-                volume: volume.name.clone(),
-                gateway: gateway.clone(),
-                epoch: volume.session.epoch,
-            });
-        }
-        change.set(&mut volume.state, VolumeState::Deleting);
-        change.set(&mut volume.export, None);
-        volume.mirrors.iter_mut().for_each(|mirror| mirror.healing.end_change());
-        Ok(Answer::Done)
     }
 
     /// The volume becomes ready with its last replica. Each mirror's first in-sync set has all replicas (R7).
@@ -261,8 +252,18 @@ impl Metadata {
         self.volumes.get_mut(&id).ok_or(Refusal::not_found(ObjectKind::Volume, id))
     }
 
-    /// The volume, unless it is a tombstone.
+    /// The volume, unless its user has deleted it.
     pub(super) fn live_volume(&self, id: VolumeId) -> Result<&VolumeInfo, Refusal> {
+        let volume = self.kept_volume(id)?;
+        if volume.snapshots.hidden {
+            let state = "deleted, and stays only for its clones".into();
+            return Err(Refusal::WrongState { kind: ObjectKind::Volume, name: volume.name.clone(), state });
+        }
+        Ok(volume)
+    }
+
+    /// The volume, unless it is a tombstone. A hidden volume is still repaired and moved.
+    pub(super) fn kept_volume(&self, id: VolumeId) -> Result<&VolumeInfo, Refusal> {
         let volume = self.volumes.get(&id).ok_or(Refusal::not_found(ObjectKind::Volume, id))?;
         if volume.state == VolumeState::Deleting {
             return Err(Refusal::WrongState {

@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 
 use proto::cluster::*;
 use proto::id::*;
+use proto::level::FeatureLevel;
 use proto::limits::MAX_REPLICAS;
 use proto::mutant::{self, Mutant};
 
@@ -30,7 +31,8 @@ impl Metadata {
         remove: Option<ReplicaId>,
         cause: Cause,
     ) -> Result<(), Refusal> {
-        let found = self.live_volume(volume)?.mirror(mirror).ok_or(Refusal::not_found(ObjectKind::Mirror, mirror))?;
+        let known = self.kept_volume(volume)?;
+        let found = known.mirror(mirror).ok_or(Refusal::not_found(ObjectKind::Mirror, mirror))?;
         if found.in_sync.version != expected || found.in_sync.members.is_empty() || found.healing.change.is_some() {
             return Err(Refusal::SetChanged { mirror, current: found.in_sync.clone() });
         }
@@ -41,7 +43,7 @@ impl Metadata {
             return Err(Refusal::invalid("plan", format!("{MAX_RETIRED} replicas of the mirror await deletion")));
         }
         match &add {
-            Some(add) => self.check_addition(found, add, remove)?,
+            Some(add) => self.check_addition(known, found, add, remove)?,
             None if remove.is_none() || found.replicas.len() == 1 => {
                 return Err(Refusal::invalid("plan", "changes nothing, or leaves no replica"));
             }
@@ -55,8 +57,16 @@ impl Metadata {
     }
 
     /// A node holds two replicas of a mirror only while one replaces the other.
-    fn check_addition(&self, to: &MirrorInfo, add: &PlannedReplica, remove: Option<ReplicaId>) -> Result<(), Refusal> {
-        let clashes = |r: &ReplicaInfo| r.node == add.node && (Some(r.id) != remove || r.pool == add.pool);
+    fn check_addition(
+        &self,
+        volume: &VolumeInfo,
+        to: &MirrorInfo,
+        add: &PlannedReplica,
+        remove: Option<ReplicaId>,
+    ) -> Result<(), Refusal> {
+        let needs_other_pool = self.feature_level < FeatureLevel::SNAPSHOTS;
+        let is_replaced = |r: &ReplicaInfo| Some(r.id) == remove && !(needs_other_pool && r.pool == add.pool);
+        let clashes = |r: &ReplicaInfo| r.node == add.node && !is_replaced(r);
         if to.replicas.len() >= MAX_REPLICAS || to.replicas.iter().any(clashes) {
             return Err(Refusal::invalid("plan", format!("the mirror cannot take a replica on node {}", add.node)));
         }
@@ -67,7 +77,9 @@ impl Metadata {
         let place = format!("pool {} of node {}", add.pool, add.node);
         match self.space().get(&add.node).and_then(|pools| pools.get(&add.pool)) {
             None => Err(Refusal::not_found(ObjectKind::Pool, format!("{}/{}", add.node, add.pool))),
-            Some(&available) if available < to.size => Err(Refusal::NoSpace { place, wanted: to.size, available }),
+            Some(&available) if available < to.size && self.is_charged(volume, add.node, &add.pool) => {
+                Err(Refusal::NoSpace { place, wanted: to.size, available })
+            }
             Some(_) => Ok(()),
         }
     }

@@ -37,8 +37,8 @@ impl Metadata {
                 }
                 change.set(&mut volume.healing.claim, Some(client));
             }
-            LibraryCommand::DropClaim { volume, client } => {
-                let volume = self.volume_mut(volume)?;
+            LibraryCommand::DropClaim { volume: id, client } => {
+                let volume = self.volume_mut(id)?;
                 if volume.healing.claim.as_ref() == Some(&client) {
                     change.set(&mut volume.healing.claim, None);
                 }
@@ -46,6 +46,7 @@ impl Metadata {
                     change.set(&mut volume.session.state, SessionState::Closed { gateway: client, clean: false });
                     // R3: the client may still hold a lease. The next owner must fence it or wait, under any leader.
                     volume.session.settled = false;
+                    self.cancel_if_orphaned(id, change);
                 }
             }
             LibraryCommand::SetIncomplete { volume, epoch, incomplete } => {

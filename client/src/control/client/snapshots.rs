@@ -1,0 +1,114 @@
+//! Requests to the `Snapshots` service. Each fails as described at [`ControlError`].
+
+use proto::catalogue::{Catalogue, Report};
+use proto::convert::to_document;
+use proto::pb::snapshots_client::SnapshotsClient;
+
+use super::*;
+
+#[doc(hidden)]
+impl ControlClient {
+    /// A volume's catalogue, from the leader and confirmed by a quorum.
+    pub async fn catalogue(&self, volume: VolumeId) -> Result<Catalogue, ControlError> {
+        let reply = self.ask(self.deadline(), |channel| async move {
+            let message = pb::GetCatalogueRequest { volume: volume.into() };
+            SnapshotsClient::new(channel).get_catalogue(message).await.map_err(refuse_if_unimplemented)
+        });
+        let reply = reply.await?;
+        self.saw(reply.revision);
+        Catalogue::decode(&reply.catalogue)
+            .map_err(|bad| self.bad(BadMessage { field: "catalogue", why: bad.to_string() }))
+    }
+
+    /// Delivers a report of the session `epoch`. Every report may be repeated. `Ready` and `Switched` return when the whole
+    /// group has got that far, and are refused once the change is no longer pending.
+    pub async fn report_snapshot(&self, volume: VolumeId, epoch: Epoch, report: Report) -> Result<(), ControlError> {
+        let request = Some(self.new_request().await?.into());
+        let message =
+            pb::SnapshotReportRequest { request, volume: volume.into(), epoch: epoch.0, report: to_document(&report) };
+        let started = Instant::now();
+        while started.elapsed() < Duration::from_millis(PENDING_TIMEOUT_MS) {
+            let reply = self.ask(self.deadline(), |channel| {
+                let message = message.clone();
+                async move { SnapshotsClient::new(channel).report(message).await }
+            });
+            if !reply.await?.waiting {
+                return Ok(());
+            }
+        }
+        Err(ControlError::NoAnswer {
+            tried: self.members().join(", "),
+            waited_ms: started.elapsed().as_millis() as u64,
+            last: "the other volumes of the group are not ready".into(),
+            in_doubt: true,
+        })
+    }
+
+    /// Begins a snapshot, and returns the revision. The snapshot is complete once the catalogue has it and it is not
+    /// pending. If it has gone from the catalogue, [`VolumeSnapshots::failure`] has the cause.
+    pub async fn create_snapshot(&self, spec: SnapshotSpec) -> Result<u64, ControlError> {
+        Ok(self.change_snapshots(SnapshotRequest::Create(spec)).await?.revision)
+    }
+
+    /// Deletes all of these snapshots, or none. Returns the revision.
+    pub async fn delete_snapshots(&self, snapshots: Vec<SnapshotRef>) -> Result<u64, ControlError> {
+        Ok(self.change_snapshots(SnapshotRequest::Delete(snapshots)).await?.revision)
+    }
+
+    /// Sets or extends a snapshot's lock. Returns the revision.
+    pub async fn lock_snapshot(&self, snapshot: SnapshotRef, keep_until_unix_ms: u64) -> Result<u64, ControlError> {
+        Ok(self.change_snapshots(SnapshotRequest::Lock { snapshot, keep_until_unix_ms }).await?.revision)
+    }
+
+    /// Rolls back a volume that is closed, or open only for maintenance. The snapshot `keep_as` is pending until the next
+    /// session has sealed it.
+    pub async fn rollback_volume(&self, target: SnapshotRef, keep_as: String) -> Result<VolumeInfo, ControlError> {
+        self.change_volume(SnapshotRequest::Rollback { target, keep_as }).await
+    }
+
+    /// Creates a clone. Like any new volume, it is ready once the nodes have created its replicas.
+    pub async fn clone_volume(&self, origin: SnapshotRef, spec: CloneSpec) -> Result<VolumeInfo, ControlError> {
+        self.change_volume(SnapshotRequest::Clone { origin, spec }).await
+    }
+
+    /// Begins to flatten a clone, unless that has begun. It has ended when [`VolumeSnapshots::origin`] is `None`.
+    pub async fn flatten_volume(&self, volume: VolumeId) -> Result<VolumeInfo, ControlError> {
+        self.change_volume(SnapshotRequest::Flatten { volume }).await
+    }
+
+    /// Deletes a volume and its snapshots. A volume with clones stays as [`VolumeSnapshots::hidden`]. Returns the revision.
+    pub async fn delete_volume_and_snapshots(&self, volume: VolumeId) -> Result<u64, ControlError> {
+        Ok(self.change_snapshots(SnapshotRequest::DeleteVolume { volume }).await?.revision)
+    }
+
+    /// Makes the volumes one group with this schedule, or removes their schedules. Returns the revision.
+    pub async fn set_schedule(&self, volumes: Vec<VolumeId>, schedule: Option<Schedule>) -> Result<u64, ControlError> {
+        Ok(self.change_snapshots(SnapshotRequest::SetSchedule { volumes, schedule }).await?.revision)
+    }
+
+    async fn change_volume(&self, change: SnapshotRequest) -> Result<VolumeInfo, ControlError> {
+        let pb::SnapshotChangeReply { revision, volume } = self.change_snapshots(change).await?;
+        self.volume_reply(pb::VolumeReply { volume, revision })
+    }
+
+    async fn change_snapshots(&self, change: SnapshotRequest) -> Result<pb::SnapshotChangeReply, ControlError> {
+        let request = Some(self.new_request().await?.into());
+        let message = pb::SnapshotChangeRequest { request, change: to_document(&change) };
+        let reply = self.ask(self.deadline(), |channel| {
+            let message = message.clone();
+            async move { SnapshotsClient::new(channel).change(message).await.map_err(refuse_if_unimplemented) }
+        });
+        let reply = reply.await?;
+        self.saw(reply.revision);
+        Ok(reply)
+    }
+}
+
+/// A member without this service is below level 4, and so is its cluster. Retrying would only delay the error.
+fn refuse_if_unimplemented(status: tonic::Status) -> tonic::Status {
+    if status.code() != tonic::Code::Unimplemented {
+        return status;
+    }
+    let why = "need feature level 4; upgrade every member, then run `cluster finish-upgrade`";
+    proto::convert::refusal_to_status(Refusal::invalid("snapshots", why))
+}

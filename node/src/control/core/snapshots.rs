@@ -1,0 +1,231 @@
+//! The leader's part in snapshots: it admits requests, keeps the cluster clock, lets the owners of a group meet, cancels
+//! changes that take too long, and runs the schedules.
+
+use proto::catalogue::Report;
+
+use super::*;
+use crate::control::rendezvous::{Rendezvous, Stage};
+use crate::healing::schedule::{Admission, Schedules};
+use crate::metadata::placement::{check_flatten, check_spec, rooms_for_clone};
+use crate::metadata::state::snapshots::{SnapshotCommand, Stamp};
+
+/// How long a `Ready` or `Switched` report waits for its group. This is below a client's timeout for one attempt.
+const GATHER_MS: u64 = 1_000;
+/// The time between two checks of the schedules and the pending changes.
+const STEP_MS: u64 = 500;
+/// The cluster clock is stored this often while something depends on it. A change of leader loses at most this much.
+const STORE_CLOCK_MS: u64 = 60_000;
+
+/// What a leader keeps in memory for one term.
+#[derive(Debug, Default)]
+pub(super) struct SnapshotLeader {
+    /// The stored cluster clock when this member began to lead, and that moment.
+    clock_base: (u64, BootMs),
+    term: u64,
+    rendezvous: Rendezvous,
+    /// The reports that wait for their groups. Each has a ticket in [`ControlCore::waiting`].
+    gathering: BTreeMap<Ticket, Gathering>,
+    /// The pending changes that can be cancelled, by volume and version, and when this leader first saw them.
+    pending_since: BTreeMap<(VolumeId, u64), BootMs>,
+    schedules: Schedules,
+    next_step: BootMs,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Gathering {
+    volume: VolumeId,
+    version: u64,
+    stage: Stage,
+    until: BootMs,
+}
+
+impl Admission for ControlCore {
+    fn admit(&self, volumes: &[VolumeId]) -> Result<(), Refusal> {
+        self.check_gateways(volumes)?;
+        self.machine.check_areas(volumes, |node| node == self.id || self.is_up(node))
+    }
+
+    fn cramped(&self, volumes: &[VolumeId]) -> Vec<VolumeId> {
+        self.machine.cramped(volumes, |node| node == self.id || self.is_up(node))
+    }
+}
+
+impl ControlCore {
+    /// Starts this term's state, unless it exists. The leader has applied every entry of earlier terms.
+    pub(super) fn lead_snapshots(&mut self, now: Now) {
+        let term = self.raft.term();
+        if self.snapshots.term != term {
+            let clock_base = (self.machine.clock_ms(), now.boot_ms);
+            self.snapshots = SnapshotLeader { clock_base, term, ..SnapshotLeader::default() };
+        }
+    }
+
+    /// The cluster clock advances only by the monotonic time that a leader has measured.
+    fn stamp(&self, now: Now) -> Stamp {
+        let (stored_ms, since) = self.snapshots.clock_base;
+        Stamp { unix_ms: now.unix_ms, clock_ms: stored_ms.saturating_add(now.boot_ms.saturating_sub(since)) }
+    }
+
+    /// The command for an administrative request, if the pools and the gateways allow it.
+    pub(super) fn plan_snapshots(&self, now: Now, id: RequestId, request: SnapshotRequest) -> Result<Command, Refusal> {
+        self.machine.feature_level().require(FeatureLevel::SNAPSHOTS, "a snapshot")?;
+        match &request {
+            SnapshotRequest::Create(spec) => self.admit(&spec.volumes)?,
+            // A rollback must work in a full pool: it adds no version, and its volume already has areas.
+            SnapshotRequest::Rollback { .. } => {}
+            SnapshotRequest::SetSchedule { volumes, schedule: Some(_) } => self.check_gateways(volumes)?,
+            SnapshotRequest::Flatten { volume } => {
+                let view = self.machine.view(false);
+                view.volume(*volume).map_or(Ok(()), |volume| check_flatten(&view, volume))?;
+            }
+            SnapshotRequest::Clone { origin, spec } => return self.plan_clone(now, id, origin, spec.clone()),
+            _ => {}
+        }
+        Ok(Command::Snapshots(SnapshotCommand::Change { request, id: id.id, now: self.stamp(now) }))
+    }
+
+    fn plan_clone(&self, now: Now, id: RequestId, origin: &SnapshotRef, spec: CloneSpec) -> Result<Command, Refusal> {
+        let spec = self.machine.clone_spec(origin, spec)?;
+        check_spec(&spec)?;
+        spec.export.iter().try_for_each(|gateway| self.check_gateway(&spec.name, gateway))?;
+        let (volume, mirrors) = self.place(id, &spec, |view| rooms_for_clone(view, &spec))?;
+        let origin = origin.clone();
+        Ok(Command::Snapshots(SnapshotCommand::Clone { origin, volume, spec, mirrors, unix_ms: now.unix_ms }))
+    }
+
+    /// A gateway below level 4 would lose its lease when the volume gets its first catalogue.
+    fn check_gateways(&self, volumes: &[VolumeId]) -> Result<(), Refusal> {
+        let known = volumes.iter().filter_map(|volume| self.machine.volumes().get(volume));
+        for volume in known.filter(|volume| volume.snapshots.catalogue == 0) {
+            // A library client below level 4 uses a gateway's name.
+            let owner = volume.session.owner().filter(|owner| !is_library_client(owner));
+            if let Some(owner) = owner.filter(|owner| self.versions.gateway(owner).is_none()) {
+                let why =
+                    format!("gateway {owner}, which has volume {} open, has not reported its version", volume.name);
+                return Err(Refusal::unavailable(why));
+            }
+            volume.gateways().chain(owner).try_for_each(|gateway| self.check_gateway(&volume.name, gateway))?;
+        }
+        Ok(())
+    }
+
+    fn check_gateway(&self, volume: &str, gateway: &str) -> Result<(), Refusal> {
+        let Some(old) = self.versions.gateway(gateway).filter(|it| it.level < FeatureLevel::SNAPSHOTS) else {
+            return Ok(());
+        };
+        let why = format!(
+            "snapshots and clones need feature level {}, but {gateway} runs {old}; \
+             upgrade {gateway}, or export the volume through another gateway",
+            FeatureLevel::SNAPSHOTS
+        );
+        Err(Refusal::invalid(format!("volume {volume}"), why))
+    }
+
+    pub(super) fn catalogue_reply(&self, volume: VolumeId) -> Result<Reply, Refusal> {
+        if !self.machine.volumes().contains_key(&volume) {
+            return Err(Refusal::not_found(ObjectKind::Volume, volume));
+        }
+        Ok(Reply::Catalogue(self.machine.catalogue(volume).cloned().unwrap_or_default(), self.machine.revision()))
+    }
+
+    /// Proposes an owner's report, or lets it wait for the rest of its group.
+    pub(super) fn report(
+        &mut self,
+        now: Now,
+        ticket: Ticket,
+        request: RequestId,
+        (volume, epoch): (VolumeId, Epoch),
+        report: Report,
+    ) -> Result<(), Refusal> {
+        let (version, stage) = match report {
+            Report::Ready { version } => (version, Stage::Ready),
+            Report::Switched { version } => (version, Stage::Switched),
+            report => {
+                let command = Command::Snapshots(SnapshotCommand::Report { volume, epoch, report });
+                return self.propose(now, ticket, request, command);
+            }
+        };
+        let known = self.machine.volumes().get(&volume).ok_or(Refusal::not_found(ObjectKind::Volume, volume))?;
+        // A deposed leader may not have applied the change yet, and must not refuse it for good.
+        if known.snapshots.catalogue < version || known.session.epoch < epoch {
+            return Err(Refusal::unavailable("this member has not applied the snapshot yet"));
+        }
+        if known.session.epoch != epoch || known.session.owner().is_none() {
+            let gateway = known.session.owner().unwrap_or_default().to_owned();
+            return Err(Refusal::Superseded { volume: known.name.clone(), gateway, epoch: known.session.epoch });
+        }
+        if let Some(group) = self.pending_group(volume, version)? {
+            self.snapshots.rendezvous.arrive(group, volume, stage);
+        }
+        self.waiting.insert(ticket, (now.boot_ms + REQUEST_MS, Waiting::Group));
+        self.snapshots.gathering.insert(ticket, Gathering { volume, version, stage, until: now.boot_ms + GATHER_MS });
+        Ok(())
+    }
+
+    /// The group of the change that began with `version`, if it has one.
+    fn pending_group(&self, volume: VolumeId, version: u64) -> Result<Option<Uuid>, Refusal> {
+        let known = self.machine.volumes().get(&volume).ok_or(Refusal::not_found(ObjectKind::Volume, volume))?;
+        let Some(pending) = known.snapshots.pending.filter(|pending| pending.version == version) else {
+            let state = "no longer taking that snapshot".to_owned();
+            return Err(Refusal::WrongState { kind: ObjectKind::Volume, name: known.name.clone(), state });
+        };
+        Ok(pending.group().map(|group| group.id))
+    }
+
+    /// Answers the reports whose groups have gathered or were cancelled, and those that have waited long enough.
+    pub(super) fn answer_groups(&mut self, now: Now, out: &mut Vec<Output>) {
+        for (ticket, gathering) in std::mem::take(&mut self.snapshots.gathering) {
+            // The request may have timed out, or ended with this member's leadership.
+            if !self.waiting.contains_key(&ticket) {
+                continue;
+            }
+            let Gathering { volume, version, stage, until } = gathering;
+            let has_gathered = |id| self.snapshots.rendezvous.has_gathered(id, &self.machine.group_of(volume), stage);
+            match self.pending_group(volume, version).map(|group| group.is_none_or(has_gathered)) {
+                Ok(true) => self.answer(ticket, Ok(Reply::Done(self.machine.revision())), out),
+                Ok(false) if now.boot_ms < until => _ = self.snapshots.gathering.insert(ticket, gathering),
+                Ok(false) => self.answer(ticket, Ok(Reply::Waiting), out),
+                Err(refusal) => self.answer(ticket, Err(refusal), out),
+            }
+        }
+    }
+
+    /// Proposes what is due. No command is retried: the next step decides again from whatever was applied.
+    pub(super) fn tick_snapshots(&mut self, now: Now) {
+        let is_leading = self.leases.leading_since().is_some() && self.snapshots.term == self.raft.term();
+        if !is_leading || now.boot_ms < self.snapshots.next_step {
+            return;
+        }
+        self.snapshots.next_step = now.boot_ms + STEP_MS;
+        let (stamp, mut commands) = (self.stamp(now), self.overdue_changes(now));
+        if stamp.clock_ms.saturating_sub(self.machine.clock_ms()) >= STORE_CLOCK_MS && self.machine.needs_clock() {
+            commands.push(SnapshotCommand::Tick { now: stamp });
+        }
+        // The gateways report their versions with their first renewals at this leader.
+        if now.boot_ms >= self.snapshots.clock_base.1 + proto::limits::LEASE_MS / 2 {
+            let mut schedules = std::mem::take(&mut self.snapshots.schedules);
+            commands.extend(schedules.step(stamp, &self.machine, self));
+            self.snapshots.schedules = schedules;
+        }
+        for (number, command) in commands.into_iter().enumerate() {
+            let name = format!("snapshots {} {} {number}", self.snapshots.term, now.boot_ms);
+            let id = Uuid::new_v5(&self.definition.id.0, name.as_bytes());
+            let request = RequestId { id, since: self.machine.revision() };
+            self.propose_own(&Proposal { request, command: Command::Snapshots(command) });
+        }
+    }
+
+    fn overdue_changes(&mut self, now: Now) -> Vec<SnapshotCommand> {
+        let (volumes, leader) = (self.machine.volumes(), &mut self.snapshots);
+        leader.rendezvous.retain(|id| volumes.get(&id).is_some_and(|volume| volume.snapshots.pending.is_some()));
+        let known = std::mem::take(&mut leader.pending_since);
+        for volume in volumes.values() {
+            if let Some(pending) = volume.snapshots.pending.filter(|pending| pending.epoch().is_some()) {
+                let change = (volume.id, pending.version);
+                leader.pending_since.insert(change, known.get(&change).copied().unwrap_or(now.boot_ms));
+            }
+        }
+        let overdue = leader.pending_since.iter().filter(|(_, since)| now.boot_ms >= **since + PENDING_TIMEOUT_MS);
+        overdue.map(|(&(volume, version), _)| SnapshotCommand::TimeOut { volume, version }).collect()
+    }
+}

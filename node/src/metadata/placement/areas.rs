@@ -1,0 +1,124 @@
+//! The space that snapshots and clones need. The leader checks it, so these figures may change between versions.
+
+use std::collections::BTreeMap;
+
+use proto::cluster::{ClusterView, Pool, Refusal, VolumeInfo, VolumeSpec};
+use proto::id::{NodeId, VolumeId};
+use proto::size::show;
+
+use super::{Rooms, mirror_size, rooms};
+use crate::metadata::Metadata;
+
+/// The free space that a replica needs for its first snapshot area, in a directory and on LVM.
+const FIRST_AREA_BYTES: u64 = 32 << 20;
+const FIRST_LVM_AREA_BYTES: u64 = 256 << 20;
+/// A pool is nearly full when less than 1/`NEARLY_FULL` of its capacity is free.
+const NEARLY_FULL: u64 = 50;
+
+/// Whether the pool's replicas take all of their space when they are created. A thin pool reports its physical size.
+pub(crate) fn is_thick(pool: &Pool) -> bool {
+    pool.detail.as_ref().is_some_and(|detail| detail.extent_bytes > 0 && detail.physical_bytes == 0)
+}
+
+/// Whether a replica of the volume counts against the pool's capacity. An unflattened clone does so only in a thick pool.
+#[doc(hidden)]
+pub fn is_charged(volume: &VolumeInfo, pool: &Pool) -> bool {
+    !volume.snapshots.is_sparse() || is_thick(pool)
+}
+
+/// The free space that one replica needs in the pool to begin a snapshot. An area that exists needs half as much.
+pub(crate) fn area_bytes(pool: &Pool, exists: bool) -> u64 {
+    let is_lvm = pool.detail.as_ref().is_some_and(|detail| detail.extent_bytes > 0);
+    let first = if is_lvm { FIRST_LVM_AREA_BYTES } else { FIRST_AREA_BYTES };
+    if exists { first / 2 } else { first }
+}
+
+/// Whether the pool is so full that the leader needs to know which of its areas have room of their own.
+pub(crate) fn is_nearly_full(pool: &Pool, replicas: usize) -> bool {
+    pool.free < (pool.capacity / NEARLY_FULL).max(area_bytes(pool, false).saturating_mul(replicas as u64))
+}
+
+fn find_pool<'a>(view: &'a ClusterView, node: NodeId, name: &str) -> Option<&'a Pool> {
+    view.pools.iter().find(|pool| pool.node == node && pool.name == name)
+}
+
+/// The rooms in which to place a clone. It fits any open pool that is neither thick nor full, and prefers those that have the
+/// most free space for each clone.
+pub(crate) fn rooms_for_clone(view: &ClusterView, spec: &VolumeSpec) -> Rooms {
+    let mut clones: BTreeMap<(NodeId, &str), u64> = BTreeMap::new();
+    let sparse = view.volumes.iter().filter(|volume| volume.snapshots.is_sparse());
+    for replica in sparse.flat_map(|volume| &volume.mirrors).flat_map(|mirror| mirror.kept()) {
+        *clones.entry((replica.node, &replica.pool)).or_default() += 1;
+    }
+    let mut rooms = rooms(view);
+    for pool in view.pools.iter().filter(|pool| !is_thick(pool)) {
+        let is_closed = pool.detail.as_ref().is_some_and(|detail| detail.closed)
+            || view.healing.drain_of(pool.node, &pool.name).is_some();
+        let room = rooms.get_mut(&pool.node).and_then(|pools| pools.get_mut(&pool.name));
+        if let Some(room) = room.filter(|_| !is_closed && pool.free > 0) {
+            let share = pool.free / (1 + clones.get(&(pool.node, pool.name.as_str())).unwrap_or(&0));
+            room.bytes = room.cost(mirror_size(spec, 0)).saturating_mul(spec.stripes.into()).saturating_add(share);
+        }
+    }
+    rooms
+}
+
+/// Checks that a clone's pools can be charged its full size.
+pub(crate) fn check_flatten(view: &ClusterView, volume: &VolumeInfo) -> Result<(), Refusal> {
+    let (rooms, mut needs) = (rooms(view), BTreeMap::new());
+    for mirror in &volume.mirrors {
+        // A failed pool has no room, but its replica is going to be rebuilt elsewhere.
+        let pools = mirror.kept().filter_map(|replica| find_pool(view, replica.node, &replica.pool));
+        for pool in pools.filter(|pool| pool.capacity > 0 && !is_charged(volume, pool)) {
+            let room = rooms[&pool.node][&pool.name];
+            needs.entry((pool.node, &pool.name)).or_insert((0, room.bytes)).0 += room.cost(mirror.size);
+        }
+    }
+    let Some(((node, pool), (wanted, available))) = needs.into_iter().find(|(_, (wanted, room))| wanted > room) else {
+        return Ok(());
+    };
+    let node = view.member(node).map_or_else(|| node.to_string(), |member| member.name.clone());
+    Err(Refusal::NoSpace { place: format!("pool {pool} of {node}"), wanted, available })
+}
+
+impl Metadata {
+    /// Each pool in which the volumes' areas must grow, with the free space that a snapshot of them needs there. Replicas that
+    /// are out of sync or on nodes that are down do not count, because the snapshot does not wait for them.
+    fn area_needs(&self, volumes: &[VolumeId], is_up: &impl Fn(NodeId) -> bool) -> Vec<(&Pool, u64)> {
+        let mut needs = BTreeMap::new();
+        for volume in volumes.iter().filter_map(|volume| self.volumes.get(volume)) {
+            let in_sync = volume.mirrors.iter().flat_map(|m| m.replicas.iter().filter(|it| m.is_in_sync(it.id)));
+            for replica in in_sync.filter(|replica| is_up(replica.node)) {
+                let Some(pool) = self.pools.get(&(replica.node, replica.pool.clone())) else { continue };
+                let is_spare = pool.detail.as_ref().is_some_and(|detail| detail.spare_areas.contains(&replica.id));
+                // A pool without capacity has failed, and its replicas leave their sets.
+                if pool.capacity > 0 && !is_spare {
+                    let need = needs.entry((pool.node, &pool.name)).or_insert((pool, 0));
+                    need.1 += area_bytes(pool, volume.snapshots.layers > 0);
+                }
+            }
+        }
+        needs.into_values().collect()
+    }
+
+    /// Checks that a snapshot of the volumes has room to grow.
+    pub(crate) fn check_areas(&self, volumes: &[VolumeId], is_up: impl Fn(NodeId) -> bool) -> Result<(), Refusal> {
+        let lacking = self.area_needs(volumes, &is_up).into_iter().find(|(pool, wanted)| pool.free < *wanted);
+        let Some((pool, wanted)) = lacking else { return Ok(()) };
+        let node = self.members.get(&pool.node).map_or_else(|| pool.node.to_string(), |member| member.name.clone());
+        let place =
+            format!("a snapshot needs {} of free space to grow into: pool {} of {node}", show(wanted), pool.name);
+        Err(Refusal::NoSpace { place, wanted, available: pool.free })
+    }
+
+    /// The volumes whose areas can hardly grow any more, if all of them are to be snapshotted.
+    pub(crate) fn cramped(&self, volumes: &[VolumeId], is_up: impl Fn(NodeId) -> bool) -> Vec<VolumeId> {
+        let mut full = self.area_needs(volumes, &is_up);
+        full.retain(|(pool, wanted)| pool.free < (pool.capacity / NEARLY_FULL).max(*wanted));
+        let is_cramped = |volume: &VolumeId| {
+            let own = self.area_needs(&[*volume], &is_up);
+            own.iter().any(|(pool, _)| full.iter().any(|(it, _)| (it.node, &it.name) == (pool.node, &pool.name)))
+        };
+        volumes.iter().copied().filter(is_cramped).collect()
+    }
+}

@@ -1,0 +1,310 @@
+//! The volumes' catalogues, and the commands that change them. Each command checks everything before it changes anything.
+//!
+//! | Part | Job |
+//! |---|---|
+//! | `pending` | snapshots and rollbacks, the owners' reports, and cancellation |
+//! | `locks` | locks, and the deletion of snapshots |
+//! | `clones` | clones, flattening, and the deletion of volumes |
+//! | `schedules` | the schedules' settings and progress |
+//! | `restore` | the check of a decoded state, and the catalogues of a recovered cluster |
+
+mod clones;
+mod locks;
+mod pending;
+mod restore;
+mod schedules;
+#[cfg(test)]
+pub(crate) mod tests;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use proto::catalogue::{Catalogue, Failure, Layer, MAX_CATALOGUE_BYTES, Report, Snapshot};
+use proto::cluster::*;
+use proto::convert::check_name;
+use proto::id::{Epoch, Generation, VolumeId};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::{Answer, Change, Metadata};
+use crate::metadata::command::PlannedMirror;
+
+/// Bytes of a catalogue that are kept free for each layer, and once more for the whole. They hold what may grow without a
+/// check: marks of damage, counts of clones and longer numbers.
+const RESERVE_PER_LAYER: usize = 32;
+const RESERVE: usize = 1024;
+
+/// The leader's clocks when it proposed a command.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Stamp {
+    pub unix_ms: u64,
+    /// The cluster clock, which never runs faster than real time. See `docs/design/clocks.md`.
+    pub clock_ms: u64,
+}
+
+/// A change of this part of the metadata.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(clippy::large_enum_variant, reason = "control requests are rare")]
+pub enum SnapshotCommand {
+    /// An administrative request other than a clone. `id` names the group or the schedule that it may create.
+    Change { request: SnapshotRequest, id: Uuid, now: Stamp },
+    /// Creates a clone as the leader planned it.
+    Clone { origin: SnapshotRef, volume: VolumeId, spec: VolumeSpec, mirrors: Vec<PlannedMirror>, unix_ms: u64 },
+    /// A report from the session `epoch`.
+    Report { volume: VolumeId, epoch: Epoch, report: Report },
+    /// Cancels the change that began with `version`, if it is still pending.
+    TimeOut { volume: VolumeId, version: u64 },
+    /// One attempt to take a schedule's snapshot.
+    RunSchedule(ScheduledRun),
+    /// Stores the cluster clock, so that the next leader continues from there.
+    Tick { now: Stamp },
+}
+
+/// An attempt to take the snapshot for a scheduled time. It is refused if that snapshot has been taken or begun.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScheduledRun {
+    pub schedule: Uuid,
+    /// The schedule's [`VolumeSchedule::slot_unix_ms`] as the leader saw it.
+    pub after_unix_ms: u64,
+    /// The scheduled time. It equals `after_unix_ms` in a retry.
+    pub slot_unix_ms: u64,
+    /// Why the leader refuses the snapshot. The command then only records the failure.
+    pub obstacle: Option<String>,
+    pub now: Stamp,
+}
+
+/// This part of the metadata. Each volume has a summary of its own.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::metadata) struct SnapshotState {
+    /// The highest [`Stamp::clock_ms`] that has been applied.
+    clock_ms: u64,
+    /// The volumes whose catalogue version is above 0. A tombstone has none.
+    histories: BTreeMap<VolumeId, History>,
+}
+
+/// A volume's catalogue, and what only raft knows about its snapshots.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct History {
+    #[serde(with = "shared")]
+    catalogue: Arc<Catalogue>,
+    /// The owner has sealed the pending change, which waits for the rest of its group.
+    sealed: bool,
+    /// When each lock ends on the cluster clock.
+    locks: BTreeMap<Generation, u64>,
+    /// When each scheduled snapshot was taken on the cluster clock.
+    taken: BTreeMap<Generation, u64>,
+}
+
+/// Serialises a shared catalogue as a plain one.
+mod shared {
+    use super::*;
+
+    pub(super) fn serialize<S: serde::Serializer>(catalogue: &Arc<Catalogue>, to: S) -> Result<S::Ok, S::Error> {
+        Catalogue::serialize(catalogue, to)
+    }
+
+    pub(super) fn deserialize<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Arc<Catalogue>, D::Error> {
+        Catalogue::deserialize(from).map(Arc::new)
+    }
+}
+
+impl History {
+    /// Puts the snapshots that have no times yet on the cluster clock.
+    fn date(&mut self, now: Stamp) {
+        for (layer, snapshot) in self.catalogue.snapshots() {
+            if let Some(until_unix_ms) = snapshot.keep_until_unix_ms {
+                self.locks.entry(layer.id()).or_insert(now.on_cluster_clock(until_unix_ms));
+            }
+            if snapshot.scheduled {
+                self.taken.entry(layer.id()).or_insert(now.clock_ms);
+            }
+        }
+    }
+}
+
+impl Stamp {
+    /// What the cluster clock will show at a later wall-clock time, if neither clock stops or jumps.
+    fn on_cluster_clock(self, unix_ms: u64) -> u64 {
+        self.clock_ms.saturating_add(unix_ms.saturating_sub(self.unix_ms))
+    }
+}
+
+impl Metadata {
+    /// A volume's catalogue, or `None` while its version is 0.
+    #[doc(hidden)]
+    pub fn catalogue(&self, volume: VolumeId) -> Option<&Arc<Catalogue>> {
+        self.snapshots.histories.get(&volume).map(|history| &history.catalogue)
+    }
+
+    /// The last stored reading of the cluster clock.
+    pub(crate) fn clock_ms(&self) -> u64 {
+        self.snapshots.clock_ms
+    }
+
+    /// Whether a lock or a schedule depends on the cluster clock.
+    pub(crate) fn needs_clock(&self) -> bool {
+        let has_running_lock = |history: &History| {
+            let mut locked = history.catalogue.snapshots().filter(|(_, it)| it.keep_until_unix_ms.is_some());
+            locked.any(|(layer, _)| history.locks.get(&layer.id()).is_none_or(|end| *end > self.clock_ms()))
+        };
+        self.volumes.values().any(|volume| volume.snapshots.schedule.is_some())
+            || self.snapshots.histories.values().any(has_running_lock)
+    }
+
+    pub(super) fn apply_snapshots(&mut self, command: SnapshotCommand, change: &mut Change) -> Result<Answer, Refusal> {
+        let (answer, now) = match command {
+            SnapshotCommand::Change { request, id, now } => (self.apply_request(request, id, now, change)?, now),
+            SnapshotCommand::Clone { origin, volume, spec, mirrors, unix_ms } => {
+                return self.clone_volume(&origin, volume, spec, mirrors, unix_ms, change);
+            }
+            SnapshotCommand::Report { volume, epoch, report } => {
+                return self.apply_report(volume, epoch, report, change).map(|()| Answer::Done);
+            }
+            SnapshotCommand::TimeOut { volume, version } => {
+                if self.pending(volume).is_some_and(|pending| pending.version == version) {
+                    self.cancel(volume, Failure::TimedOut, change);
+                }
+                return Ok(Answer::Done);
+            }
+            SnapshotCommand::RunSchedule(run) => (self.run_schedule(&run, change).map(|()| Answer::Done)?, run.now),
+            SnapshotCommand::Tick { now } => {
+                // A recovered catalogue has no times on the cluster clock.
+                self.snapshots.histories.values_mut().for_each(|history| history.date(now));
+                (Answer::Done, now)
+            }
+        };
+        self.snapshots.clock_ms = self.snapshots.clock_ms.max(now.clock_ms);
+        Ok(answer)
+    }
+
+    fn apply_request(
+        &mut self,
+        request: SnapshotRequest,
+        id: Uuid,
+        now: Stamp,
+        change: &mut Change,
+    ) -> Result<Answer, Refusal> {
+        match request {
+            SnapshotRequest::Create(spec) => self.begin_snapshot(&spec, false, id, now, change)?,
+            SnapshotRequest::Delete(snapshots) => self.delete_snapshots(&snapshots, now, change)?,
+            SnapshotRequest::Lock { snapshot, keep_until_unix_ms } => {
+                self.lock_snapshot(&snapshot, keep_until_unix_ms, now, change)?;
+            }
+            SnapshotRequest::Rollback { target, keep_as } => {
+                self.roll_back(&target, keep_as, now, change)?;
+                return Ok(Answer::Volume(target.volume));
+            }
+            SnapshotRequest::Clone { .. } => return Err(Refusal::invalid("clone", "has no placement")),
+            SnapshotRequest::Flatten { volume } => {
+                self.flatten(volume, change)?;
+                return Ok(Answer::Volume(volume));
+            }
+            SnapshotRequest::DeleteVolume { volume } => self.delete_volume_and_snapshots(volume, now, change)?,
+            SnapshotRequest::SetSchedule { volumes, schedule } => {
+                self.set_schedule(&volumes, schedule, id, now, change)?;
+            }
+        }
+        Ok(Answer::Done)
+    }
+
+    /// A copy of a volume's catalogue, to change and then [`store`](Self::store).
+    fn draft(&self, volume: VolumeId) -> Catalogue {
+        self.catalogue(volume).map(|catalogue| Catalogue::clone(catalogue)).unwrap_or_default()
+    }
+
+    /// Replaces a volume's catalogue, and updates its summary.
+    fn store(&mut self, volume: VolumeId, catalogue: Catalogue, change: &mut Change) -> &mut History {
+        let summary = self.summary(&self.volumes[&volume].snapshots, &catalogue);
+        change.set(self.summary_mut(volume), summary);
+        let history = self.snapshots.histories.entry(volume).or_default();
+        let has_snapshot = |id: &Generation, _: &mut u64| catalogue.layer(*id).is_some_and(|it| it.snapshot.is_some());
+        history.locks.retain(has_snapshot);
+        history.taken.retain(has_snapshot);
+        history.sealed &= catalogue.pending == history.catalogue.pending;
+        history.catalogue = Arc::new(catalogue);
+        history
+    }
+
+    fn edit(&mut self, volume: VolumeId, change: &mut Change, edit: impl FnOnce(&mut Catalogue)) {
+        let mut catalogue = self.draft(volume);
+        edit(&mut catalogue);
+        self.store(volume, catalogue, change);
+    }
+
+    /// `known`, with the fields that follow from `catalogue` brought up to date.
+    fn summary(&self, known: &VolumeSnapshots, catalogue: &Catalogue) -> VolumeSnapshots {
+        let complete = || catalogue.snapshots().filter(|(layer, _)| !catalogue.is_pending(layer.id()));
+        // After a recovery of the cluster, the origin may be missing.
+        let origin_layer = catalogue.origin.map(|origin| self.catalogue(origin.volume)?.layer(origin.layer));
+        VolumeSnapshots {
+            catalogue: catalogue.version,
+            count: complete().count() as u32,
+            damaged: complete().filter(|(layer, _)| layer.damaged).count() as u32,
+            layers: catalogue.layers.len() as u32 - 1,
+            clones: catalogue.layers.iter().fold(0, |sum, layer| sum.saturating_add(layer.clones)),
+            origin: catalogue.origin,
+            origin_damaged: origin_layer.is_some_and(|layer| layer.is_none_or(|layer| layer.damaged)),
+            pending: catalogue.pending,
+            ..known.clone()
+        }
+    }
+
+    fn summary_mut(&mut self, volume: VolumeId) -> &mut VolumeSnapshots {
+        &mut self.volumes.get_mut(&volume).expect("the command has checked the volume").snapshots
+    }
+
+    /// A complete snapshot of a volume that has not been deleted.
+    fn snapshot(&self, wanted: &SnapshotRef) -> Result<(&Layer, &Snapshot), Refusal> {
+        self.live_volume(wanted.volume)?;
+        check_name("snapshot name", &wanted.name)?;
+        let missing = || Refusal::not_found(ObjectKind::Snapshot, self.full_name(wanted.volume, &wanted.name));
+        let catalogue = self.catalogue(wanted.volume).ok_or_else(missing)?;
+        let (layer, snapshot) = catalogue.named(&wanted.name).ok_or_else(missing)?;
+        if catalogue.is_pending(layer.id()) {
+            return Err(self.snapshot_is(wanted, "still being taken; try again when it is complete"));
+        }
+        Ok((layer, snapshot))
+    }
+
+    /// Like [`Self::snapshot`], for a snapshot whose contents are needed.
+    fn intact_snapshot(&self, wanted: &SnapshotRef) -> Result<(&Layer, &Snapshot), Refusal> {
+        let found = self.snapshot(wanted)?;
+        if found.0.damaged {
+            return Err(self.snapshot_is(wanted, "damaged by a forced recovery; choose another snapshot"));
+        }
+        Ok(found)
+    }
+
+    fn full_name(&self, volume: VolumeId, snapshot: &str) -> String {
+        format!("{}@{snapshot}", self.volumes[&volume].name)
+    }
+
+    fn snapshot_is(&self, snapshot: &SnapshotRef, state: impl ToString) -> Refusal {
+        let name = self.full_name(snapshot.volume, &snapshot.name);
+        Refusal::WrongState { kind: ObjectKind::Snapshot, name, state: state.to_string() }
+    }
+}
+
+fn volume_is(volume: &VolumeInfo, state: impl ToString) -> Refusal {
+    Refusal::WrongState { kind: ObjectKind::Volume, name: volume.name.clone(), state: state.to_string() }
+}
+
+/// Checks that a catalogue that has grown still fits its replicas. The reserve makes every later deletion fit too.
+fn check_size(volume: &VolumeInfo, catalogue: &Catalogue) -> Result<(), Refusal> {
+    if catalogue.encode().len() + RESERVE + RESERVE_PER_LAYER * catalogue.layers.len() <= MAX_CATALOGUE_BYTES {
+        return Ok(());
+    }
+    let why = format!("its catalogue would exceed {} KiB; delete some of its snapshots", MAX_CATALOGUE_BYTES >> 10);
+    Err(Refusal::invalid(format!("volume {}", volume.name), why))
+}
+
+/// Checks the list of a group's volumes.
+fn check_group(volumes: &[VolumeId]) -> Result<(), Refusal> {
+    if !(1..=MAX_GROUP_VOLUMES).contains(&volumes.len()) {
+        return Err(Refusal::invalid("volumes", format!("{} is not from 1 to {MAX_GROUP_VOLUMES}", volumes.len())));
+    }
+    if volumes.iter().enumerate().any(|(at, volume)| volumes[..at].contains(volume)) {
+        return Err(Refusal::invalid("volumes", "a volume is named twice"));
+    }
+    Ok(())
+}

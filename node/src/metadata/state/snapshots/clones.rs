@@ -1,0 +1,195 @@
+//! Clones, their flattening, and the deletion of volumes. An origin stays for as long as a clone needs it (S9).
+
+use proto::catalogue::{MAX_ORIGINS, Origin, Work};
+use proto::convert::MAX_NAME;
+use proto::limits::MAX_MIRRORS;
+use proto::size::show_exactly;
+
+use super::pending::volume_is_unused;
+use super::*;
+use crate::metadata::placement::MAX_FILE_MIRROR_SIZE;
+
+impl Metadata {
+    /// The parameters of a clone, for the leader to place.
+    ///
+    /// A clone inherits what its contents depend on, and the settings for performance. It inherits nothing about hosts: no
+    /// access list, reservation, write protection or second gateway.
+    pub(crate) fn clone_spec(&self, origin: &SnapshotRef, asked: CloneSpec) -> Result<VolumeSpec, Refusal> {
+        let size = self.origin(origin, asked.size)?.size;
+        let (size, from) = (asked.size.unwrap_or(size), &self.volumes[&origin.volume]);
+        let replicas = asked.replicas.unwrap_or(from.replicas);
+        let fewest_stripes = size.div_ceil(MAX_FILE_MIRROR_SIZE).min(MAX_MIRRORS as u64) as u32;
+        let VolumeOptions { qos, write_path, scsi, encryption, failover: _ } = from.options.clone();
+        let scsi = ScsiOptions { logical_block_bytes: scsi.logical_block_bytes, ..ScsiOptions::default() };
+        Ok(VolumeSpec {
+            name: asked.name,
+            size,
+            replicas,
+            stripes: asked.stripes.unwrap_or(fewest_stripes),
+            chunk_size: asked.chunk_size.unwrap_or(from.chunk_size),
+            min_in_sync: asked.min_in_sync.unwrap_or(from.min_in_sync.min(replicas)),
+            write_cache: asked.write_cache.unwrap_or(from.write_cache),
+            export: asked.export,
+            options: VolumeOptions { qos, write_path, scsi, encryption, failover: FailoverOptions::default() },
+        })
+    }
+
+    /// The snapshot as the origin of a new clone, which has `size` bytes if that is given.
+    fn origin(&self, wanted: &SnapshotRef, size: Option<u64>) -> Result<Origin, Refusal> {
+        let (layer, snapshot) = self.intact_snapshot(wanted)?;
+        let name = self.full_name(wanted.volume, &wanted.name);
+        if let Some(size) = size.filter(|size| *size < snapshot.size) {
+            let (size, least) = (show_exactly(size), show_exactly(snapshot.size));
+            return Err(Refusal::invalid("size", format!("{size} is smaller than {name}, which has {least}")));
+        }
+        let deeper = |volume: &VolumeId| Some(self.volumes.get(volume)?.snapshots.origin?.volume);
+        if std::iter::successors(Some(wanted.volume), deeper).nth(MAX_ORIGINS).is_some() {
+            let why = format!(
+                "a clone would exceed the limit of {MAX_ORIGINS} nested origins; run `cluster flatten-volume {}` first",
+                self.volumes[&wanted.volume].name
+            );
+            return Err(Refusal::invalid(name, why));
+        }
+        Ok(Origin { volume: wanted.volume, layer: layer.id(), size: snapshot.size, flatten: false })
+    }
+
+    pub(super) fn clone_volume(
+        &mut self,
+        wanted: &SnapshotRef,
+        id: VolumeId,
+        mut spec: VolumeSpec,
+        mirrors: Vec<PlannedMirror>,
+        unix_ms: u64,
+        change: &mut Change,
+    ) -> Result<Answer, Refusal> {
+        let origin = self.origin(wanted, Some(spec.size))?;
+        // A key may have been removed since the leader planned the clone.
+        spec.options.encryption = self.volumes[&origin.volume].options.encryption.clone();
+        let catalogue = Catalogue::of_clone(origin);
+        let summary = self.summary(&VolumeSnapshots::default(), &catalogue);
+        let answer = self.create_volume(id, spec, mirrors, summary, unix_ms, change)?;
+        self.store(id, catalogue, change);
+        self.edit(origin.volume, change, |catalogue| catalogue.change(origin.layer, |layer| layer.clones += 1));
+        Ok(answer)
+    }
+
+    /// From now on, placement charges the clone's full size. The leader has checked that it fits.
+    pub(super) fn flatten(&mut self, id: VolumeId, change: &mut Change) -> Result<(), Refusal> {
+        let volume = self.live_volume(id)?;
+        let Some(origin) = volume.snapshots.origin else { return Err(volume_is(volume, "not a clone")) };
+        if volume.snapshots.origin_damaged {
+            return Err(volume_is(volume, "a clone of a damaged snapshot, whose blocks cannot be copied"));
+        }
+        if !origin.flatten {
+            self.edit(id, change, |catalogue| {
+                catalogue.origin = Some(Origin { flatten: true, ..origin });
+                catalogue.version += 1;
+            });
+        }
+        Ok(())
+    }
+
+    /// The owner has copied every block of the origin (S11).
+    pub(super) fn begin_dropping_origin(
+        &mut self,
+        id: VolumeId,
+        epoch: Epoch,
+        change: &mut Change,
+    ) -> Result<(), Refusal> {
+        let volume = &self.volumes[&id];
+        match volume.snapshots.pending.map(|pending| pending.work) {
+            _ if !volume.snapshots.is_flattening() => {}
+            Some(Work::Flatten { .. }) => {}
+            Some(_) => return Err(volume_is(volume, "busy with a snapshot or a rollback")),
+            None => {
+                self.summary_mut(id).failure = None;
+                self.edit(id, change, |catalogue| catalogue.begin_dropping_origin(epoch));
+            }
+        }
+        Ok(())
+    }
+
+    /// Counts one clone less. A hidden volume goes with its last clone, and then releases its own origin.
+    pub(super) fn release(&mut self, mut origin: Option<Origin>, change: &mut Change) {
+        while let Some(Origin { volume, layer, .. }) = origin.take().filter(|it| self.catalogue(it.volume).is_some()) {
+            self.edit(volume, change, |it| it.change(layer, |layer| layer.clones = layer.clones.saturating_sub(1)));
+            let summary = &self.volumes[&volume].snapshots;
+            if summary.hidden && summary.clones == 0 {
+                self.cancel(volume, Failure::SessionEnded, change);
+                origin = self.make_tombstone(volume, change);
+            }
+        }
+    }
+
+    /// Deletes a volume that has no snapshots.
+    pub(in crate::metadata::state) fn delete_volume(
+        &mut self,
+        id: VolumeId,
+        change: &mut Change,
+    ) -> Result<Answer, Refusal> {
+        let count = self.catalogue(id).map_or(0, |catalogue| catalogue.snapshots().count());
+        let volume = self.volume_mut(id)?;
+        if count > 0 && !volume.snapshots.hidden {
+            let snapshots = if count == 1 { "1 snapshot".to_owned() } else { format!("{count} snapshots") };
+            let why = format!("has {snapshots}; add --with-snapshots to delete the volume with all of its snapshots");
+            return Err(Refusal::invalid(format!("volume {}", volume.name), why));
+        }
+        self.remove_volume(id, change).map(|()| Answer::Done)
+    }
+
+    pub(super) fn delete_volume_and_snapshots(
+        &mut self,
+        id: VolumeId,
+        now: Stamp,
+        change: &mut Change,
+    ) -> Result<(), Refusal> {
+        let mut layers = self.catalogue(id).into_iter().flat_map(|catalogue| &catalogue.layers);
+        layers.try_for_each(|layer| self.check_unlocked(id, layer, now))?;
+        self.remove_volume(id, change)
+    }
+
+    fn remove_volume(&mut self, id: VolumeId, change: &mut Change) -> Result<(), Refusal> {
+        let volume = self.volume_mut(id)?;
+        if volume.snapshots.hidden {
+            return Ok(());
+        }
+        volume_is_unused(volume)?;
+        self.cancel(id, Failure::SessionEnded, change);
+        if self.volumes[&id].snapshots.clones > 0 {
+            self.hide(id, change);
+        } else {
+            let origin = self.make_tombstone(id, change);
+            self.release(origin, change);
+        }
+        Ok(())
+    }
+
+    /// Deletes the volume's snapshots and frees its name. The scheduler goes on repairing and moving it.
+    fn hide(&mut self, id: VolumeId, change: &mut Change) {
+        self.edit(id, change, |catalogue| {
+            let complete = catalogue.snapshots().map(|(layer, _)| layer.id()).filter(|id| !catalogue.is_pending(*id));
+            complete.collect::<Vec<_>>().into_iter().for_each(|layer| catalogue.delete(layer));
+        });
+        let volume = self.volumes.get_mut(&id).expect("the command has checked the volume");
+        let suffix = format!(".deleted-{:.8}", id.to_string());
+        volume.name.truncate(MAX_NAME - suffix.len());
+        volume.name += &suffix;
+        (volume.snapshots.hidden, volume.snapshots.schedule) = (true, None);
+        (volume.export, volume.options.failover) = (None, FailoverOptions::default());
+        (volume.resize.target, volume.healing.claim) = (None, None);
+        change.0 = true;
+    }
+
+    /// Returns the origin that the volume no longer needs.
+    fn make_tombstone(&mut self, id: VolumeId, change: &mut Change) -> Option<Origin> {
+        self.snapshots.histories.remove(&id);
+        let volume = self.volumes.get_mut(&id)?;
+        if let Some(gateway) = volume.session.owner() {
+            volume.session.state = SessionState::Closed { gateway: gateway.to_owned(), clean: false };
+        }
+        change.set(&mut volume.state, VolumeState::Deleting);
+        change.set(&mut volume.export, None);
+        volume.mirrors.iter_mut().for_each(|mirror| mirror.healing.end_change());
+        std::mem::take(&mut volume.snapshots).origin
+    }
+}

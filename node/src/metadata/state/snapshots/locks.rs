@@ -1,0 +1,91 @@
+//! Locks, and the deletion of snapshots.
+//!
+//! A lock holds until both the wall clock and the cluster clock have passed its end. A wall clock that jumps ahead therefore
+//! unlocks nothing.
+
+use proto::catalogue::MAX_SNAPSHOTS;
+use proto::wall_clock::utc;
+
+use super::*;
+
+/// The longest lock: 100 years. A lock cannot be undone, so a longer one is taken for a mistake.
+const MAX_LOCK_MS: u64 = 36_525 * 24 * 3_600_000;
+
+pub(super) fn check_lock_time(until_unix_ms: u64, now: Stamp) -> Result<(), Refusal> {
+    if (1..=MAX_LOCK_MS).contains(&until_unix_ms.saturating_sub(now.unix_ms)) {
+        return Ok(());
+    }
+    let why = format!("must be within the next 100 years, and the leader's clock shows {}", utc(now.unix_ms));
+    Err(Refusal::invalid("--keep-until", why))
+}
+
+impl Metadata {
+    /// Checks that a layer's snapshot has no lock that still holds.
+    pub(crate) fn check_unlocked(&self, volume: VolumeId, layer: &Layer, now: Stamp) -> Result<(), Refusal> {
+        let Some(Snapshot { name, keep_until_unix_ms: Some(until_unix_ms), .. }) = &layer.snapshot else {
+            return Ok(());
+        };
+        let end_ms = self.snapshots.histories[&volume].locks.get(&layer.id());
+        let left_ms = end_ms.map_or(0, |end_ms| end_ms.saturating_sub(now.clock_ms));
+        let state = if now.unix_ms < *until_unix_ms {
+            format!("locked until {}", utc(*until_unix_ms))
+        } else if left_ms > 0 {
+            format!(
+                "locked for another {} s: its lock was to end at {}, but the cluster was stopped or a clock has jumped",
+                left_ms.div_ceil(1_000),
+                utc(*until_unix_ms)
+            )
+        } else {
+            return Ok(());
+        };
+        Err(self.snapshot_is(&SnapshotRef { volume, name: name.clone() }, state))
+    }
+
+    pub(super) fn lock_snapshot(
+        &mut self,
+        wanted: &SnapshotRef,
+        until_unix_ms: u64,
+        now: Stamp,
+        change: &mut Change,
+    ) -> Result<(), Refusal> {
+        let (layer, snapshot) = self.snapshot(wanted)?;
+        check_lock_time(until_unix_ms, now)?;
+        match snapshot.keep_until_unix_ms {
+            Some(known) if known == until_unix_ms => return Ok(()),
+            Some(known) if known > until_unix_ms => {
+                let state = format!("locked until {}, and a lock can only be extended", utc(known));
+                return Err(self.snapshot_is(wanted, state));
+            }
+            _ => {}
+        }
+        let (id, locked) = (layer.id(), Snapshot { keep_until_unix_ms: Some(until_unix_ms), ..snapshot.clone() });
+        let mut catalogue = self.draft(wanted.volume);
+        catalogue.change(id, |layer| layer.snapshot = Some(locked));
+        check_size(&self.volumes[&wanted.volume], &catalogue)?;
+        let end_ms = self.store(wanted.volume, catalogue, change).locks.entry(id).or_default();
+        *end_ms = now.on_cluster_clock(until_unix_ms).max(*end_ms);
+        Ok(())
+    }
+
+    /// Needs no space, neither in a pool nor in the catalogue.
+    pub(super) fn delete_snapshots(
+        &mut self,
+        snapshots: &[SnapshotRef],
+        now: Stamp,
+        change: &mut Change,
+    ) -> Result<(), Refusal> {
+        if !(1..=MAX_SNAPSHOTS).contains(&snapshots.len()) {
+            return Err(Refusal::invalid("snapshots", format!("{} is not from 1 to {MAX_SNAPSHOTS}", snapshots.len())));
+        }
+        let mut layers: BTreeMap<VolumeId, Vec<Generation>> = BTreeMap::new();
+        for wanted in snapshots {
+            let (layer, _) = self.snapshot(wanted)?;
+            self.check_unlocked(wanted.volume, layer, now)?;
+            layers.entry(wanted.volume).or_default().push(layer.id());
+        }
+        for (volume, layers) in layers {
+            self.edit(volume, change, |catalogue| layers.into_iter().for_each(|layer| catalogue.delete(layer)));
+        }
+        Ok(())
+    }
+}
