@@ -109,6 +109,12 @@ enum Command {
     SetVolume(commands::volume::SetArgs),
     /// Grow a volume while it is served
     ResizeVolume(commands::volume::ResizeArgs),
+    /// Create a writable volume from a snapshot at once, and export it
+    CloneVolume(Box<commands::volume::CloneArgs>),
+    /// Copy the blocks that a clone shares with its origin, so that it no longer depends on it
+    FlattenVolume(commands::volume::FlattenArgs),
+    /// List the byte ranges that differ between two snapshots of a volume
+    ListChanges(commands::changes::ListChanges),
     /// Resume a blocked volume without its unreachable replicas; this may lose data
     RecoverVolume(commands::volume::RecoverArgs),
     /// Form a new quorum from the surviving members, or from their replicas; this may lose data
@@ -131,6 +137,8 @@ enum Command {
     Encryption(commands::encryption::Verb),
     #[command(flatten)]
     Image(commands::image::Verb),
+    #[command(flatten)]
+    Snapshots(commands::snapshots::Verb),
     /// Compare all replicas of a volume block by block; exit 1 if they differ
     VerifyVolume(commands::verify::VerifyArgs),
     /// Rehearse failures under a verifying load, and report what each does to I/O
@@ -233,6 +241,9 @@ fn run(config: Option<&Path>, verb: Command) -> LocalBoxFuture<'_, Outcome> {
         Command::DisconnectVolume(args) => Box::pin(commands::connect::disconnect(config, args)),
         Command::SetVolume(args) => Box::pin(commands::volume::set(config, args)),
         Command::ResizeVolume(args) => Box::pin(commands::volume::resize(config, args)),
+        Command::CloneVolume(args) => Box::pin(commands::volume::clone(config, *args)),
+        Command::FlattenVolume(args) => Box::pin(commands::volume::flatten(config, args)),
+        Command::ListChanges(args) => Box::pin(commands::changes::run(config, args)),
         Command::RecoverVolume(args) => Box::pin(commands::volume::recover(config, args)),
         Command::RecoverCluster(args) => Box::pin(commands::recovery::recover_cluster(config, args)),
         Command::ReadReplicas(args) => Box::pin(async move { commands::recovery::read_replicas(&args).await }),
@@ -244,6 +255,7 @@ fn run(config: Option<&Path>, verb: Command) -> LocalBoxFuture<'_, Outcome> {
         Command::Events(verb) => Box::pin(commands::events::run(config, verb)),
         Command::Encryption(verb) => Box::pin(commands::encryption::run(config, verb)),
         Command::Image(verb) => Box::pin(commands::image::run(config, verb)),
+        Command::Snapshots(verb) => Box::pin(commands::snapshots::run(config, verb)),
         Command::VerifyVolume(args) => Box::pin(commands::verify::verify(config, args)),
         Command::Drill(args) => Box::pin(commands::drill::run(config, *args)),
         Command::Bench(args) => Box::pin(commands::bench::run(config, *args)),

@@ -3,6 +3,8 @@
 
 pub mod access;
 pub mod bench;
+#[doc(hidden)]
+pub mod changes;
 pub mod check_config;
 pub mod connect;
 pub mod demo;
@@ -24,6 +26,8 @@ pub mod node;
 pub mod portal;
 pub mod recovery;
 pub mod security;
+#[doc(hidden)]
+pub mod snapshots;
 pub mod status;
 pub mod verify;
 pub mod volume;

@@ -140,6 +140,22 @@ impl Disk {
         }
     }
 
+    /// The disk, its partitions, and every device on top of them, such as a multipath map, a LUKS mapping or a logical volume.
+    pub fn stack(self) -> Vec<Self> {
+        let partitions = children(&self.0).filter(|dir| dir.join("partition").exists());
+        let mut stack: Vec<Self> = partitions.chain(self.holders()).flat_map(|dir| Self(dir).stack()).collect();
+        stack.push(self);
+        stack
+    }
+
+    /// Whether the mounted file system is on this device. btrfs reports a device number of its own, so the source counts too.
+    pub fn is_source_of(&self, mount: &MountInfo) -> bool {
+        let is_node = |source: &String| {
+            self.node() == Path::new(source) || fs::canonicalize(source).is_ok_and(|source| source == self.node())
+        };
+        mount.majmin == attribute(&self.0, "dev") || mount.mount_source.as_ref().is_some_and(is_node)
+    }
+
     fn holders(&self) -> impl Iterator<Item = PathBuf> {
         children(&self.0.join("holders"))
     }
@@ -152,11 +168,7 @@ impl Disk {
         for dir in std::iter::once(self.0.clone()).chain(partitions) {
             let (node, number) = (node(&dir), attribute(&dir, "dev"));
             let mut add = |what: String| uses.push(format!("{} is {what}", node.display()));
-            // btrfs reports a device number of its own, so the source counts too.
-            let is_on_it = |mount: &&MountInfo| {
-                mount.majmin == number || mount.mount_source.as_deref().is_some_and(|source| node == Path::new(source))
-            };
-            for mount in users.mounts.iter().filter(is_on_it) {
+            for mount in users.mounts.iter().filter(|mount| Self(dir.clone()).is_source_of(mount)) {
                 add(format!("mounted on {}", mount.mount_point.display()));
             }
             if users.swaps.contains(&number) {
@@ -280,6 +292,14 @@ mod tests {
         assert_eq!((session.id, session.portal), (7, "[fd00::8]:3260".parse().ok()));
         assert_eq!(session.disk().unwrap().node(), Path::new("/dev/sdb"));
         assert!(KernelSession::all_in(class.path(), "iqn.x:tank2")[0].disk().is_none());
+    }
+
+    #[test]
+    fn stack_includes_partitions_and_the_devices_on_a_multipath_map() {
+        let class = sysfs(&[("holders/dm-0/dev", "253:0"), ("holders/dm-0/holders/dm-1/dev", "253:1")]);
+        let stack = Disk(class.path().join(DISK)).stack();
+        let holds = |number| stack.iter().any(|device| device.is_source_of(&mount(number, "none")));
+        assert_eq!(["8:16", "8:18", "253:0", "253:1", "8:1"].map(holds), [true, true, true, true, false]);
     }
 
     #[test]

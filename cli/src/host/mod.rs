@@ -1,7 +1,9 @@
-//! The local host's side of a connected volume: open-iscsi, the SCSI disk, dm-multipath, udev and systemd.
+//! The local host's side of a connected volume: open-iscsi, the SCSI disk, dm-multipath, mounts, udev and systemd.
 
 pub mod disk;
+pub mod freeze;
 pub mod iscsiadm;
+pub mod mounts;
 pub mod multipath;
 pub mod node_record;
 pub mod systemctl;

@@ -13,7 +13,7 @@ pub(crate) use client::admin::POLL_INTERVAL;
 
 use client::admin::{Change, state};
 use client::iscsi::iqn;
-use proto::cluster::{ClusterStatus, VolumeInfo, VolumeSpec};
+use proto::cluster::{ClusterStatus, Schedule, VolumeInfo, VolumeSpec};
 use proto::id::VolumeId;
 
 use crate::config::Cluster;
@@ -32,6 +32,16 @@ pub fn target_url(portal: &str, iqn: &str) -> String {
 
 pub(crate) fn find<'a>(status: &'a ClusterStatus, name: &str) -> Outcome<&'a VolumeInfo> {
     Ok(state::volume(status, name)?)
+}
+
+/// A snapshot schedule in words.
+pub(crate) fn schedule_words(schedule: &Schedule) -> String {
+    let Schedule { every_ms, keep_last, keep_hourly, keep_daily, keep_weekly, when_full } = *schedule;
+    let rules = [(keep_last, "newest"), (keep_hourly, "hourly"), (keep_daily, "daily"), (keep_weekly, "weekly")];
+    let kept: Vec<_> =
+        rules.iter().filter(|(count, _)| *count > 0).map(|(count, rule)| format!("{count} {rule}")).collect();
+    let every = state::span(std::time::Duration::from_millis(every_ms));
+    format!("every {every}; keep {}; when full, {when_full}", kept.join(", "))
 }
 
 /// Creates a volume, and waits until its replicas exist and any export is served. A partly created volume is removed

@@ -87,7 +87,11 @@ impl Error {
 
     /// Converts the control plane's error for the operation `attempt`.
     pub fn control(attempt: &str, error: &ControlError) -> Self {
-        let converted = match error {
+        Self::of_control(error).while_doing(attempt)
+    }
+
+    fn of_control(error: &ControlError) -> Self {
+        match error {
             ControlError::Refused(refusal) => refusal.into(),
             ControlError::NoAnswer { tried, waited_ms, last, in_doubt } => {
                 let doubt = if *in_doubt { "; the request may still have taken effect" } else { "" };
@@ -99,8 +103,22 @@ impl Error {
             ControlError::BadAnswer { .. } => {
                 ErrorKind::Failed.error(error.to_string()).next("check that all members run the same version of md99")
             }
-        };
-        converted.while_doing(attempt)
+        }
+    }
+
+    /// Converts the control plane's error for a request about snapshots, which has no `--size` to lower.
+    pub(super) fn of_snapshots(error: &ControlError) -> Self {
+        let converted = Self::of_control(error);
+        match error {
+            ControlError::Refused(Refusal::NoSpace { .. }) => {
+                converted.next("delete snapshots or volumes, or add space; `cluster list-nodes` shows the pools")
+            }
+            // Repeating the request does not help against a lock or damage.
+            ControlError::Refused(Refusal::WrongState { kind: ObjectKind::Snapshot, .. }) => {
+                Self { next: None, ..converted }
+            }
+            _ => converted,
+        }
     }
 
     /// A daemon has refused the caller's identity.
@@ -130,6 +148,7 @@ impl From<&Refusal> for Error {
             Refusal::NotFound { kind, .. } => error(ErrorKind::NotFound).next(match kind {
                 ObjectKind::Volume => "`cluster list-volumes` lists the volumes",
                 ObjectKind::Gateway => "`cluster list-gateways` lists the gateways",
+                ObjectKind::Snapshot => "`cluster list-snapshots` lists the snapshots",
                 _ => "`cluster status` shows what exists",
             }),
             Refusal::AlreadyExists { .. } => {

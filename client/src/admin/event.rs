@@ -29,6 +29,9 @@ pub enum Step {
     Recovering,
     Comparing { done_bytes: u64, total_bytes: u64 },
     MovingReplicas(Remaining),
+    CompletingSnapshot,
+    InformingReplicas,
+    Flattening,
 }
 
 impl fmt::Display for Step {
@@ -44,6 +47,9 @@ impl fmt::Display for Step {
                 write!(f, "{percent}% of {} compared", size::show(*total_bytes))
             }
             Self::MovingReplicas(remaining) => f.write_str(&remaining.summary),
+            Self::CompletingSnapshot => write!(f, "waiting for its owner to complete a snapshot"),
+            Self::InformingReplicas => write!(f, "waiting for its owner to inform the replicas"),
+            Self::Flattening => write!(f, "copying the blocks of its origin"),
         }
     }
 }
@@ -59,6 +65,10 @@ pub enum Warning {
     Withheld { volume: String, borrower: Option<String> },
     /// The gateway applies the volume's new options once it hears of them.
     OptionsPending { volume: String, gateway: String },
+    /// The cluster has changed the volume's snapshots, but the replicas do not know that yet.
+    ReplicasNotInformed { volume: String },
+    /// The space that the volume's snapshots use could not be measured.
+    SpaceUnknown { volume: String, cause: String },
 }
 
 impl fmt::Display for Warning {
@@ -77,6 +87,12 @@ impl fmt::Display for Warning {
             }
             Self::OptionsPending { volume, gateway } => {
                 write!(f, "{gateway} has not received the change to volume {volume} yet; {SEE_STATUS}")
+            }
+            Self::ReplicasNotInformed { volume } => {
+                write!(f, "the replicas of volume {volume} have not received the change yet; {SEE_STATUS}")
+            }
+            Self::SpaceUnknown { volume, cause } => {
+                write!(f, "cannot measure the snapshots of volume {volume}: {cause}")
             }
         }
     }

@@ -193,9 +193,9 @@ impl Admin {
         }
     }
 
-    /// Ends the session of an owner that is gone: opens a new session in its name, waits for the old lease to expire, and
+    /// Ends the session of an owner that is gone: opens a new session as `owner`, waits for the old lease to expire, and
     /// closes the new session.
-    async fn end_session(&self, volume: &VolumeInfo, owner: &str) -> std::result::Result<(), ControlError> {
+    pub(super) async fn end_session(&self, volume: &VolumeInfo, owner: &str) -> std::result::Result<(), ControlError> {
         let control = &self.control;
         let opened = control.open_session(control.new_request().await?, volume.id, owner, false).await?;
         tokio::time::sleep(Duration::from_millis(old_lease_until(0, opened.old_lease_ms))).await;

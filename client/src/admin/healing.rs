@@ -235,6 +235,15 @@ fn moves(
     // A cancellation goes by the replica alone.
     let to = |replica: &ReplicaInfo| to.clone().unwrap_or(Place { node: replica.node, pool: None });
     let goals: Vec<Goal> = selected.map(|replica| Goal::Move { replica: replica.id, to: to(replica) }).collect();
+    // The cluster would recreate such a replica, which only `upgrade-volume` has a reason to ask for.
+    let stays = |goal: &Goal| {
+        let Goal::Move { replica, to: Place { node, pool: Some(pool) } } = goal else { return false };
+        volume.mirrors.iter().filter_map(|it| it.replica(*replica)).any(|it| it.node == *node && it.pool == *pool)
+    };
+    if let Some(Goal::Move { to, .. }) = goals.iter().find(|goal| stays(goal)) {
+        let message = format!("volume {name} already has a replica in {}", state::place_words(view, to));
+        return Err(ErrorKind::Invalid.error(message).next("choose another pool, or name one mirror with --mirror"));
+    }
     if goals.is_empty() {
         let of = only.map_or(String::new(), |mirror| format!("mirror {mirror} of "));
         return Err(missing(format!("{of}volume {name} has no replica on {}", from_text.unwrap_or_default())));

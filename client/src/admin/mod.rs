@@ -10,6 +10,7 @@
 //! | `choice` | which gateways serve a volume |
 //! | [`gateways`] | requests to gateways |
 //! | `volumes`, `exports`, `settings`, `resize`, `recover`, `access`, `keys`, `verify` | operations on a volume |
+//! | `snapshots` | snapshots, clones, rollback and schedules |
 //! | `healing`, `membership`, `pools`, `security`, `upgrade` | operations on the cluster |
 
 mod access;
@@ -26,6 +27,7 @@ mod recover;
 mod resize;
 mod security;
 mod settings;
+mod snapshots;
 pub mod state;
 mod upgrade;
 mod verify;
@@ -53,6 +55,9 @@ pub use self::membership::{Loss, MirrorLoss, RemoveNode, damaged_volumes, losses
 pub use self::pools::{AddPool, AddedPool};
 pub use self::recover::DataAtRisk;
 pub use self::resize::{NewSize, Resized};
+pub use self::snapshots::{
+    CloneVolume, CreateSnapshot, ListedSnapshot, NewName, PlannedClone, PlannedSnapshot, SnapshotName,
+};
 pub use self::upgrade::{Upgraded, complete_software, highest_level};
 pub use self::verify::{Difference, Found, volume_byte};
 pub use self::volumes::CreateVolume;

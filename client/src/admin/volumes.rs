@@ -58,18 +58,8 @@ impl Admin {
                 Ok(volume) => volume.id,
                 Err(error) => return Err(self.with_closed_pools(Error::control(&attempt, &error)).await),
             };
-            let created = tokio::select! {
-                created = self.wait_applied(Change::Created(volume)) => created.map(drop),
-                cause = &mut interrupt => Err(ErrorKind::Interrupted.error(format!("interrupted by {cause}"))),
-            };
-            if let Err(error) = created {
-                let error = error.while_doing(&attempt);
-                if let Err(why) = self.control.delete_volume(volume).await {
-                    return Err(error.and(&format!("; the partly created volume could not be removed ({why})")));
-                }
-                // The nodes free the space even if this wait fails.
-                let _ = self.wait_applied(Change::Deleted(volume)).await;
-                return Err(error.and("; the partly created volume was removed"));
+            if let Err(error) = unless(&mut interrupt, self.wait_applied(Change::Created(volume))).await {
+                return Err(self.remove_unfinished(volume, error.while_doing(&attempt)).await);
             }
             let Some(gateway) = &export else { return Ok(()) };
             tokio::select! {
@@ -82,8 +72,18 @@ impl Admin {
         })
     }
 
+    /// Removes a new volume after `error`, and adds the outcome to that error.
+    pub(super) async fn remove_unfinished(&self, volume: VolumeId, error: Error) -> Error {
+        if let Err(why) = self.control.delete_volume(volume).await {
+            return error.and(&format!("; the partly created volume could not be removed ({why})"));
+        }
+        // The nodes free the space even if this wait fails.
+        let _ = self.wait_applied(Change::Deleted(volume)).await;
+        error.and("; the partly created volume was removed")
+    }
+
     /// A refusal for lack of space does not say why a pool has none.
-    async fn with_closed_pools(&self, error: Error) -> Error {
+    pub(super) async fn with_closed_pools(&self, error: Error) -> Error {
         if !matches!(error.kind, ErrorKind::NoSpace | ErrorKind::Invalid) {
             return error;
         }
@@ -112,10 +112,11 @@ impl Admin {
         })
     }
 
-    /// Closes and deletes a volume that no initiator uses. Its name is free at once, and its space after
-    /// [`Change::Deleted`].
+    /// Closes and deletes a volume that has no snapshots, and that no initiator uses. Its name is free at once, and its
+    /// space after [`Change::Deleted`].
     pub fn delete_volume<'a>(&'a self, volume: &'a VolumeInfo) -> Operation<'a> {
         Box::pin(async move {
+            self.check_snapshots_deletable(volume, false).await?;
             self.check_deletable(volume).await?;
             if volume.export.is_some() || volume.session.owner().is_some() {
                 self.unexport_volume(volume).await?;
@@ -154,7 +155,7 @@ impl Admin {
         let (mut poller, mut timer) = (self.poller(), ReplicaTimer::new(FREE_TIMEOUT));
         loop {
             let status = poller.status().await?;
-            let Some(left) = status.view.volume(id) else { return Ok(status) };
+            let Some(left) = status.view.volume(id).filter(|it| !it.snapshots.hidden) else { return Ok(status) };
             let waiting: Vec<&ReplicaInfo> = left.mirrors.iter().flat_map(MirrorInfo::placed).collect();
             if timer.has_expired(&status, &waiting) {
                 let Some(stuck) = waiting.into_iter().find(|replica| !is_down(&status, replica)) else {
@@ -167,6 +168,14 @@ impl Admin {
                 );
             }
         }
+    }
+}
+
+/// Runs `work` until `interrupt` completes with its cause.
+pub(super) async fn unless<T>(interrupt: &mut BoxFuture<'_, &str>, work: Operation<'_, T>) -> Result<T> {
+    tokio::select! {
+        result = work => result,
+        cause = interrupt => Err(ErrorKind::Interrupted.error(format!("interrupted by {cause}"))),
     }
 }
 

@@ -19,7 +19,8 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub enum Change<'a> {
     /// The nodes have created every replica of the volume.
     Created(VolumeId),
-    /// The running nodes have deleted the volume's replicas, which frees their space.
+    /// The running nodes have deleted the volume's replicas, which frees their space. A volume that stays for its
+    /// clones keeps them.
     Deleted(VolumeId),
     /// The gateway serves the volume to initiators, unless the volume is locked or withheld.
     Exported { volume: &'a str, gateway: &'a str },
@@ -39,6 +40,8 @@ pub enum Change<'a> {
     Jobs(&'a Jobs, &'a dyn Estimator),
     /// Every mirror has the number of replicas that the volume asks for. This wait has no time limit either.
     ReplicaCount(&'a VolumeInfo, &'a dyn Estimator),
+    /// The clone no longer has an origin. This wait has no time limit either.
+    Flattened(&'a VolumeInfo),
     /// Another member has taken over the member's vote.
     MemberRemoved(NodeId),
     /// The node has reported the pool.
@@ -63,6 +66,7 @@ impl Admin {
             Change::Recovered { volume } => Box::pin(self.wait_recovered(volume)),
             Change::Jobs(jobs, estimator) => Box::pin(self.wait_jobs(jobs, estimator)),
             Change::ReplicaCount(volume, estimator) => Box::pin(self.wait_replica_count(volume, estimator)),
+            Change::Flattened(clone) => Box::pin(self.wait_flattened(clone)),
             Change::MemberRemoved(member) => Box::pin(self.wait_removed(member)),
             Change::PoolAdded { node, pool } => Box::pin(self.wait_pool(node, pool)),
         }

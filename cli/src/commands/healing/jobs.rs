@@ -1,4 +1,4 @@
-//! `cluster drain-node`, `drain-pool`, `replace-node`, `rebalance` and `move-replica`.
+//! `cluster drain-node`, `drain-pool`, `replace-node`, `rebalance`, `move-replica` and `upgrade-volume`.
 
 use clap::Args;
 use client::admin::{Admin, Change, JobRequest, Jobs};
@@ -81,6 +81,16 @@ pub struct MoveReplicaArgs {
     job: JobArgs,
 }
 
+/// `cluster upgrade-volume`.
+#[derive(Debug, Args)]
+pub struct UpgradeVolumeArgs {
+    /// The volume
+    volume: String,
+    /// Return at once; `cluster status` shows the progress
+    #[arg(long)]
+    no_wait: bool,
+}
+
 pub(super) async fn drain_node(admin: &Admin, args: DrainNodeArgs) -> Outcome {
     run(admin, JobRequest::DrainNode { node: args.node }, &args.job).await
 }
@@ -132,6 +142,25 @@ pub(super) async fn rebalance(admin: &Admin, args: RebalanceArgs) -> Outcome {
 pub(super) async fn move_replica(admin: &Admin, args: MoveReplicaArgs) -> Outcome {
     let MoveReplicaArgs { volume, from, to, mirror, job } = args;
     run(admin, JobRequest::MoveReplicas { volume, from, to, mirror }, &job).await
+}
+
+pub(super) async fn upgrade_volume(admin: &Admin, args: UpgradeVolumeArgs) -> Outcome {
+    let name = &args.volume;
+    let jobs = admin.upgrade_volume(name).await?;
+    let (title, replicas) = (&jobs.title, jobs.goals.len());
+    let result = |state: &str| render::result(&json!({"job": title, "state": state, "replicas": replicas}));
+    if replicas > 0 {
+        result("started");
+        if args.no_wait {
+            render::line(format!("{title} has started; `cluster status` shows its progress"));
+            return Ok(());
+        }
+        render::aside(format!("{title} has started; `cluster move-replica {name} --cancel` stops it"));
+        admin.wait_applied(Change::Jobs(&jobs, &SchedulerEstimator)).await?;
+    }
+    result("complete");
+    render::line(format!("every replica of volume {name} can hold snapshots"));
+    Ok(())
 }
 
 /// Starts and watches the jobs of a request, or cancels them.

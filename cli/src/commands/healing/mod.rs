@@ -27,6 +27,8 @@ pub enum Verb {
     Rebalance(jobs::RebalanceArgs),
     /// Move a volume's replicas from one node or pool to another
     MoveReplica(jobs::MoveReplicaArgs),
+    /// Recreate the replicas that md99 0.1.0 made, while the volume stays in use, so that it can have snapshots
+    UpgradeVolume(jobs::UpgradeVolumeArgs),
 }
 
 /// Runs one of these verbs.
@@ -39,6 +41,7 @@ pub async fn run(config: Option<&Path>, verb: Verb) -> Outcome {
         Verb::DrainPool(args) => jobs::drain_pool(admin, args).await,
         Verb::ReplaceNode(args) => jobs::replace_node(admin, args).await,
         Verb::Rebalance(args) => jobs::rebalance(admin, args).await,
+        Verb::UpgradeVolume(args) => jobs::upgrade_volume(admin, args).await,
         Verb::MoveReplica(args) => jobs::move_replica(admin, args).await,
     }
 }

@@ -1,5 +1,6 @@
 //! The volume verbs.
 
+mod clone;
 mod create;
 mod delete;
 mod export;
@@ -10,6 +11,8 @@ mod resize;
 mod set;
 mod show;
 
+#[doc(hidden)]
+pub use clone::{CloneArgs, FlattenArgs, clone, flatten};
 pub use create::{CreateArgs, create};
 pub(crate) use create::{Settings, print_created};
 pub use delete::{DeleteArgs, delete};

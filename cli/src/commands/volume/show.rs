@@ -1,15 +1,16 @@
 //! `cluster list-volumes` and `show-volume`.
 
 use std::path::Path;
+use std::time::Duration;
 
 use clap::Args;
 use client::admin::CallerHost;
-use proto::cluster::{ClusterStatus, PortalRole, Reach, VolumeInfo, VolumePortal};
+use proto::cluster::{ClusterStatus, Miss, PortalRole, Reach, VolumeInfo, VolumePortal, VolumeSnapshots, is_default};
 use serde_json::json;
 
 use crate::config::Cluster;
 use crate::failure::Outcome;
-use crate::volume::{access, find, target_url};
+use crate::volume::{access, find, schedule_words, target_url};
 use crate::{render, size, status};
 
 /// `cluster list-volumes`.
@@ -36,18 +37,20 @@ pub struct ShowArgs {
 /// If no member answers.
 pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
     let status = Cluster::find(config)?.admin().read_status(true).await?;
-    let volumes = &status.view.volumes;
+    let volumes: Vec<_> = status.view.volumes.iter().filter(|volume| !volume.snapshots.hidden).collect();
     if args.json {
         let all: Vec<_> = volumes.iter().map(|volume| status::volume_json(&status, volume)).collect();
         render::json(&json!({"stale": status.stale, "volumes": all}));
         return Ok(());
     }
     render::warn_stale(status.stale);
+    // A cluster without snapshots gets no columns for them.
+    let has_snapshots = volumes.iter().any(|volume| !is_default(&volume.snapshots));
     let rows = volumes.iter().map(|volume| {
         let in_sync: usize = volume.mirrors.iter().map(|mirror| mirror.in_sync.members.len()).sum();
         let replicas: usize = volume.mirrors.iter().map(|mirror| mirror.replicas.len()).sum();
         let committed = volume.mirrors.iter().any(|mirror| mirror.in_sync.version.0 > 0);
-        [
+        let mut row = vec![
             volume.name.clone(),
             size::show(volume.size),
             volume.state.to_string(),
@@ -59,12 +62,56 @@ pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
                 .map(str::to_owned)
                 .reduce(|owner, partner| format!("{owner},{partner}"))
                 .unwrap_or("-".into()),
-            status::owner_words(&status, volume),
-        ]
+        ];
+        if has_snapshots {
+            row.extend(snapshot_cells(&status, volume));
+        }
+        row.push(status::owner_words(&status, volume));
+        row
     });
-    let header = ["VOLUME", "SIZE", "STATE", "MIRRORS", "REPLICAS", "IN SYNC", "EXPORTED BY", "SESSION"];
-    render::line(render::table(header, rows));
+    let mut header = vec!["VOLUME", "SIZE", "STATE", "MIRRORS", "REPLICAS", "IN SYNC", "EXPORTED BY"];
+    if has_snapshots {
+        header.extend(["SNAPSHOTS", "EVERY", "CLONE OF"]);
+    }
+    header.push("SESSION");
+    render::line(render::table_of(&header, rows));
     Ok(())
+}
+
+fn snapshot_cells(status: &ClusterStatus, volume: &VolumeInfo) -> [String; 3] {
+    let VolumeSnapshots { count, schedule, origin, .. } = &volume.snapshots;
+    let every = schedule.as_ref().map(|schedule| render::span(Duration::from_millis(schedule.plan.every_ms)));
+    let origin = origin.map(|origin| match status.view.volume(origin.volume) {
+        Some(origin) if !origin.is_deleted() => origin.name.clone(),
+        _ => "(deleted)".to_owned(),
+    });
+    [count.to_string(), every.unwrap_or("-".into()), origin.unwrap_or("-".into())]
+}
+
+/// The lines of `show-volume` about the volume's origin, snapshots and schedule, each with its label.
+fn snapshot_lines(status: &ClusterStatus, volume: &VolumeInfo, origin: Option<String>) -> Vec<(&'static str, String)> {
+    let (snapshots, mut lines) = (&volume.snapshots, Vec::new());
+    if let Some(origin) = origin {
+        let flattening = if snapshots.is_flattening() { ", being flattened" } else { "" };
+        let damaged = if snapshots.origin_damaged { ", damaged" } else { "" };
+        lines.push(("origin", format!("{origin}{flattening}{damaged}")));
+    }
+    if snapshots.layers > 0 {
+        let VolumeSnapshots { count, damaged, clones, .. } = snapshots;
+        let damaged = if *damaged > 0 { format!(", {damaged} damaged") } else { String::new() };
+        lines.push(("snapshots", format!("{count}{damaged}")));
+        if *clones > 0 {
+            lines.push(("clones", clones.to_string()));
+        }
+    }
+    if let Some(schedule) = &snapshots.schedule {
+        let ago = |unix_ms| format!("{} ago", render::ago(status.now_unix_ms, unix_ms));
+        lines.push(("schedule", schedule_words(&schedule.plan)));
+        lines.extend(schedule.last_unix_ms.map(|unix_ms| ("last taken", ago(unix_ms))));
+        let missed = |miss: &Miss| format!("{}, most recently {}: {}", schedule.missed, ago(miss.unix_ms), miss.cause);
+        lines.extend(schedule.last_miss.as_ref().map(|miss| ("missed", missed(miss))));
+    }
+    lines
 }
 
 /// `cluster show-volume`.
@@ -72,11 +119,18 @@ pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
 /// # Errors
 /// If the volume does not exist, or no member answers.
 pub async fn show(config: Option<&Path>, args: ShowArgs) -> Outcome {
-    let status = Cluster::find(config)?.admin().read_status(true).await?;
+    let admin = Cluster::find(config)?.admin();
+    let status = admin.read_status(true).await?;
     let volume = find(&status, &args.name)?;
+    // Only the leader knows the snapshot's name.
+    let named = if status.stale { None } else { admin.origin_words(&status.view, volume).await.ok() };
+    let origin = named.unwrap_or_else(|| volume.snapshots.origin.map(|it| format!("a snapshot of {}", it.volume)));
     if args.json {
         let mut value = status::volume_json(&status, volume);
         value["stale"] = json!(status.stale);
+        if origin.is_some() {
+            value["origin"] = json!(origin);
+        }
         render::json(&value);
         return Ok(());
     }
@@ -95,6 +149,9 @@ pub async fn show(config: Option<&Path>, args: ShowArgs) -> Outcome {
         ("session", status::owner_words(&status, volume)),
         ("exported by", volume.export.clone().unwrap_or("none".into())),
     ] {
+        render::line(format!("  {what:<12} {value}"));
+    }
+    for (what, value) in snapshot_lines(&status, volume, origin) {
         render::line(format!("  {what:<12} {value}"));
     }
     for line in super::options::describe(volume) {

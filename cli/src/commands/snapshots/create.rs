@@ -1,0 +1,96 @@
+//! `cluster create-snapshot`.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use client::admin::{CreateSnapshot, PlannedSnapshot};
+use serde_json::json;
+
+use super::time;
+use crate::config::Cluster;
+use crate::failure::{ErrorKind, Outcome};
+use crate::host::freeze::Freeze;
+use crate::host::mounts::Mounts;
+use crate::render;
+
+#[derive(Debug, Args)]
+pub struct CreateArgs {
+    /// The volumes; their snapshots show one moment
+    #[arg(value_name = "VOLUME", required = true)]
+    volumes: Vec<String>,
+    /// The snapshot's name [default: snap-YYYYMMDD-HHMMSS, in UTC]
+    #[arg(long)]
+    name: Option<String>,
+    /// Lock it until this time: a duration such as 30d, a date, or a time such as 2031-01-31T12:00Z
+    #[arg(long, value_name = "TIME", value_parser = time::future)]
+    keep_until: Option<u64>,
+    /// Freeze the file systems that this host has mounted from the volumes, for that moment
+    #[arg(long)]
+    freeze: bool,
+    /// Also freeze the file system that is mounted here; implies --freeze
+    #[arg(long, value_name = "DIR")]
+    mount_point: Vec<PathBuf>,
+}
+
+pub(super) async fn run(cluster: &Cluster, args: CreateArgs) -> Outcome {
+    let CreateArgs { volumes, name, keep_until, freeze, mount_point } = args;
+    let name = time::name_or_dated(name, "snap");
+    let request = CreateSnapshot { volumes: volumes.clone(), name, keep_until_unix_ms: keep_until };
+    let plan = cluster.admin().plan_snapshot(request).await?;
+    let mut frozen = Vec::new();
+    let mut thawed = Ok(());
+    let taken = if freeze || !mount_point.is_empty() {
+        frozen = file_systems(&plan, &mount_point)?;
+        // Standard error may be a file on a frozen file system, so no progress is shown.
+        let admin = cluster.quiet_admin();
+        let freeze = Freeze::begin(frozen.clone()).await?;
+        let taken = admin.create_snapshot(&plan).await;
+        thawed = freeze.end().await;
+        taken
+    } else {
+        cluster.admin().create_snapshot(&plan).await
+    };
+    if let (Err(_), Err(failure)) = (&taken, &thawed) {
+        render::aside(format!("warning: {failure}"));
+    }
+    let (snapshot, name) = (taken?, &plan.name);
+    render::result(&json!({
+        "name": name,
+        "volumes": volumes,
+        "unix_ms": snapshot.unix_ms,
+        "keep_until_unix_ms": snapshot.keep_until_unix_ms,
+        "frozen": frozen.iter().map(|path| path.to_string_lossy()).collect::<Vec<_>>(),
+    }));
+    for volume in &volumes {
+        render::line(format!("{volume}@{name}"));
+    }
+    if let Some(until) = snapshot.keep_until_unix_ms {
+        render::aside(format!("locked until {}", time::show(until)));
+    }
+    thawed.map_err(|failure| {
+        failure.while_doing(&format!("snapshot {name} exists, but may be only as consistent as after a power cut"))
+    })
+}
+
+/// The file systems to freeze, in that order.
+fn file_systems(plan: &PlannedSnapshot, named: &[PathBuf]) -> Outcome<Vec<PathBuf>> {
+    let mounts = Mounts::read()?;
+    let mut wanted = named.iter().map(|path| mounts.at(path)).collect::<Outcome<Vec<_>>>()?;
+    let mut unmounted = Vec::new();
+    for volume in &plan.volumes {
+        let found = mounts.of_volume(&plan.status.view.iqn(&volume.name), volume.id);
+        if found.is_empty() {
+            unmounted.push(volume.name.as_str());
+        }
+        wanted.extend(found);
+    }
+    let missing = format!("this host has mounted no file system from volume {}", unmounted.join(" or "));
+    if wanted.is_empty() {
+        let next = "run this on the host that has it mounted, or name the file system with --mount-point";
+        return Err(ErrorKind::WrongState.error(missing).next(next).into());
+    }
+    if named.is_empty() && !unmounted.is_empty() {
+        render::aside(format!("warning: {missing}"));
+    }
+    mounts.paths(&wanted)
+}

@@ -1,0 +1,55 @@
+//! `cluster list-snapshots`.
+
+use clap::Args;
+use client::admin::{Admin, ListedSnapshot};
+use serde_json::json;
+
+use super::time;
+use crate::failure::Outcome;
+use crate::{render, size};
+
+/// Further clones of a snapshot are only counted.
+const MAX_NAMED_CLONES: usize = 3;
+
+#[derive(Debug, Args)]
+pub struct ListArgs {
+    /// The volumes [default: all]
+    #[arg(value_name = "VOLUME")]
+    volumes: Vec<String>,
+    /// Do not ask the replicas how much space each snapshot uses
+    #[arg(long)]
+    no_space: bool,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) async fn run(admin: &Admin, args: ListArgs) -> Outcome {
+    let snapshots = admin.list_snapshots(&args.volumes, !args.no_space).await?;
+    if args.json {
+        render::json(&json!({"snapshots": snapshots}));
+    } else {
+        let header = ["SNAPSHOT", "TAKEN", "SIZE", "FREES", "CLONES", "NOTES"];
+        render::line(render::table(header, snapshots.iter().map(row)));
+    }
+    Ok(())
+}
+
+fn row(snapshot: &ListedSnapshot) -> [String; 6] {
+    let clones = match &snapshot.clones[..] {
+        [] => "-".to_owned(),
+        all if all.len() <= MAX_NAMED_CLONES => all.join(","),
+        all => format!("{} and {} more", all[..MAX_NAMED_CLONES].join(","), all.len() - MAX_NAMED_CLONES),
+    };
+    let flags = [(snapshot.damaged, "DAMAGED"), (snapshot.pending, "pending"), (snapshot.scheduled, "scheduled")];
+    let mut notes: Vec<String> = flags.iter().filter(|(is_set, _)| *is_set).map(|(_, it)| (*it).to_owned()).collect();
+    notes.extend(snapshot.keep_until_unix_ms.map(|until| format!("locked until {}", time::show(until))));
+    [
+        format!("{}@{}", snapshot.volume, snapshot.name),
+        time::show(snapshot.unix_ms),
+        size::show(snapshot.size),
+        snapshot.frees_bytes.map_or("-".to_owned(), size::show),
+        clones,
+        notes.join(", "),
+    ]
+}

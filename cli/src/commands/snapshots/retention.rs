@@ -1,0 +1,102 @@
+//! `cluster delete-snapshot`, `lock-snapshot` and `set-schedule`.
+
+use clap::{Args, ValueEnum};
+use client::admin::{Admin, SnapshotName};
+use proto::cluster::{Schedule, WhenFull};
+use serde_json::json;
+
+use super::time;
+use crate::failure::Outcome;
+use crate::render;
+use crate::volume::schedule_words;
+
+#[derive(Debug, Args)]
+pub struct DeleteArgs {
+    /// The snapshot
+    #[arg(value_name = "VOLUME@NAME")]
+    snapshot: SnapshotName,
+}
+
+#[derive(Debug, Args)]
+pub struct LockArgs {
+    /// The snapshot
+    #[arg(value_name = "VOLUME@NAME")]
+    snapshot: SnapshotName,
+    /// The end of the lock: a duration such as 30d, a date, or a time such as 2031-01-31T12:00Z
+    #[arg(long, value_name = "TIME", value_parser = time::future)]
+    keep_until: u64,
+}
+
+#[derive(Debug, Args)]
+pub struct ScheduleArgs {
+    /// The volumes; their snapshots show one moment. This replaces their previous schedules
+    #[arg(value_name = "VOLUME", required = true)]
+    volumes: Vec<String>,
+    /// The interval, from 10s to 366d
+    #[arg(long, value_name = "TIME", value_parser = time::interval, required_unless_present = "off")]
+    every: Option<u64>,
+    /// Keep the newest N snapshots
+    #[arg(long, value_name = "N")]
+    keep_last: Option<u32>,
+    /// Keep the newest snapshot of each of the last N hours that have one
+    #[arg(long, value_name = "N")]
+    keep_hourly: Option<u32>,
+    /// The same for days, in UTC
+    #[arg(long, value_name = "N")]
+    keep_daily: Option<u32>,
+    /// The same for weeks, which begin on Monday
+    #[arg(long, value_name = "N")]
+    keep_weekly: Option<u32>,
+    /// What to do when the snapshots run out of space
+    #[arg(long, value_name = "ACTION", default_value = "refuse")]
+    when_full: FullAction,
+    /// Remove the schedule; its snapshots remain
+    #[arg(long, conflicts_with_all = ["every", "keep_last", "keep_hourly", "keep_daily", "keep_weekly", "when_full"])]
+    off: bool,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum FullAction {
+    /// Take no snapshot, and delete none early
+    Refuse,
+    /// Delete the schedule's oldest unlocked snapshots, but never its newest
+    DeleteOldest,
+}
+
+pub(super) async fn delete(admin: &Admin, args: DeleteArgs) -> Outcome {
+    let name = &args.snapshot;
+    let clones = admin.delete_snapshot(name).await?;
+    render::result(&json!({"deleted": name.to_string(), "clones": clones}));
+    render::line(format!("snapshot {name} is deleted"));
+    if let Some(clone) = clones.first() {
+        render::aside(format!("its blocks stay until its clones, such as {clone}, are flattened or deleted"));
+    }
+    Ok(())
+}
+
+pub(super) async fn lock(admin: &Admin, args: LockArgs) -> Outcome {
+    let LockArgs { snapshot, keep_until } = args;
+    admin.lock_snapshot(&snapshot, keep_until).await?;
+    render::result(&json!({"snapshot": snapshot.to_string(), "keep_until_unix_ms": keep_until}));
+    render::line(format!("snapshot {snapshot} is locked until {}", time::show(keep_until)));
+    Ok(())
+}
+
+pub(super) async fn schedule(admin: &Admin, args: ScheduleArgs) -> Outcome {
+    let schedule = args.every.map(|every_ms| Schedule {
+        every_ms,
+        keep_last: args.keep_last.unwrap_or(0),
+        keep_hourly: args.keep_hourly.unwrap_or(0),
+        keep_daily: args.keep_daily.unwrap_or(0),
+        keep_weekly: args.keep_weekly.unwrap_or(0),
+        when_full: match args.when_full {
+            FullAction::Refuse => WhenFull::Refuse,
+            FullAction::DeleteOldest => WhenFull::DeleteOldest,
+        },
+    });
+    admin.set_schedule(&args.volumes, schedule).await?;
+    render::result(&json!({"volumes": args.volumes, "schedule": schedule}));
+    let words = schedule.as_ref().map_or("none".to_owned(), schedule_words);
+    render::line(format!("schedule of {}: {words}", args.volumes.join(", ")));
+    Ok(())
+}

@@ -1,0 +1,63 @@
+//! Times in the arguments and the output of the snapshot verbs. All are in UTC.
+
+use client::admin::NewName;
+use jiff::civil::Date;
+use jiff::tz::TimeZone;
+use jiff::{Span, SpanRelativeTo, Timestamp};
+
+/// Parses a duration, and returns its milliseconds.
+pub(super) fn interval(text: &str) -> Result<u64, String> {
+    let duration = text.parse::<Span>().and_then(|span| span.to_duration(SpanRelativeTo::days_are_24_hours()));
+    let milliseconds = duration.ok().and_then(|duration| u64::try_from(duration.as_millis()).ok());
+    milliseconds.ok_or_else(|| "expected a duration in s, m, h, d or w, such as 15m or 1d".to_owned())
+}
+
+/// Parses a time in the future, and returns it in Unix milliseconds.
+pub(super) fn future(text: &str) -> Result<u64, String> {
+    future_from(text, Timestamp::now())
+}
+
+fn future_from(text: &str, now: Timestamp) -> Result<u64, String> {
+    let time = if let Ok(ms) = interval(text) {
+        now.checked_add(std::time::Duration::from_millis(ms))
+    } else if text.len() == "2031-01-31".len() {
+        text.parse::<Date>().and_then(|date| date.to_zoned(TimeZone::UTC)).map(|midnight| midnight.timestamp())
+    } else {
+        text.parse::<Timestamp>()
+    };
+    let advice = "expected a duration such as 30d, a date such as 2031-01-31, or a time such as 2031-01-31T12:00Z";
+    let time = time.map_err(|_| advice.to_owned())?;
+    let unix_ms = u64::try_from(time.as_millisecond()).ok().filter(|_| time > now);
+    unix_ms.ok_or_else(|| "that time is in the past".to_owned())
+}
+
+pub(super) fn show(unix_ms: u64) -> String {
+    let time = i64::try_from(unix_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
+    time.unwrap_or(Timestamp::MAX).strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
+}
+
+/// The given name, or else `prefix` with the date and time.
+pub(super) fn name_or_dated(given: Option<String>, prefix: &str) -> NewName {
+    let dated = || NewName::Suggested(format!("{prefix}-{}", Timestamp::now().strftime("%Y%m%d-%H%M%S")));
+    given.map_or_else(dated, NewName::Exact)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn future_time_is_a_duration_a_date_or_a_time_with_an_offset() {
+        let now: Timestamp = "2030-01-01T06:00Z".parse().unwrap();
+        for (text, expected) in [
+            ("30d", "2030-01-31T06:00:00Z"),
+            ("2031-01-31", "2031-01-31T00:00:00Z"),
+            ("2031-01-31T12:00+02:00", "2031-01-31T10:00:00Z"),
+        ] {
+            assert_eq!(future_from(text, now).map(show).as_deref(), Ok(expected));
+        }
+        for bad in ["", "30", "0s", "-1d", "2030-01-01", "2031-01-31T12:00", "2031-02-31", "forever"] {
+            assert!(future_from(bad, now).is_err(), "{bad}");
+        }
+    }
+}

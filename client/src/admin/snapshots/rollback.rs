@@ -1,0 +1,111 @@
+//! Returns a volume to a snapshot (S10).
+//!
+//! The volume must be closed for that. A claim makes its gateways close it, and leaves the export in place. The leader drops
+//! the claim of a silent client, so the gateways get the volume back even if this process dies.
+
+use std::time::Duration;
+
+use proto::cluster::{Refusal, VolumeInfo};
+
+use super::caretakers::Caretakers;
+use super::{Located, NewName, SnapshotName};
+use crate::admin::gateways::GONE_AFTER;
+use crate::admin::state::{self, Owner};
+use crate::admin::{Admin, Change, Error, ErrorKind, Operation, Result, Step};
+use crate::api::client_name;
+use crate::control::ControlError;
+
+/// Timeout for the gateway to close the volume, or for its lease to expire.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(40);
+/// Timeout for one renewal of the claim.
+const RENEW_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(30);
+
+impl Admin {
+    /// Returns a volume that no initiator uses to a snapshot. Its current state becomes the snapshot `save_as`, whose name is
+    /// returned. Newer snapshots remain.
+    pub fn rollback_volume<'a>(&'a self, target: &'a SnapshotName, save_as: &'a NewName) -> Operation<'a, String> {
+        Box::pin(async move {
+            let found = self.locate(target).await?;
+            let saved = save_as.choose(&[(&target.volume, found.catalogue.clone())])?;
+            let mut caretakers = Caretakers::new(self, vec![found.volume.id]);
+            let result = self.roll_back(&found, &saved, &mut caretakers).await;
+            caretakers.close().await;
+            result.map_err(|error| error.while_doing(&format!("rolling back to {target}")))?;
+            Ok(saved)
+        })
+    }
+
+    async fn roll_back(&self, found: &Located, saved: &str, caretakers: &mut Caretakers<'_>) -> Result {
+        let volume = &found.volume;
+        caretakers.wait_idle().await?;
+        caretakers.close().await;
+        self.check_unused(volume).await?;
+        let client = client_name();
+        let result = self.roll_back_claimed(found, saved, &client).await;
+        // If this fails, the leader drops the claim after one lease period.
+        let _ = self.control.drop_claim(volume.id, &client).await;
+        result?;
+        let done = format!("; the rollback itself is done, and the previous state is {}@{saved}", volume.name);
+        let status = caretakers.wait_idle().await.map_err(|error| error.and(&done))?;
+        if let Some(gateway) = volume.export.as_deref().filter(|gateway| state::is_up(&status, gateway)) {
+            let served = self.wait_applied(Change::Exported { volume: &volume.name, gateway }).await;
+            served.map_err(|error| error.and(&done))?;
+        }
+        Ok(())
+    }
+
+    /// Refuses while a program has the volume open, or an initiator is logged in at either of its gateways.
+    async fn check_unused(&self, volume: &VolumeInfo) -> Result {
+        let (name, status) = (&volume.name, self.status().await?);
+        state::check_no_library_client(&status, state::volume(&status, name)?)?;
+        let list = self.list_sessions(Some(name)).await?;
+        let is_probe = |initiator: &str| initiator == crate::iscsi::server::PROBE_NAME;
+        if let Some(listed) = list.sessions.iter().find(|listed| !is_probe(&listed.session.initiator)) {
+            let initiator = proto::text::escape_invisible(&listed.session.initiator);
+            let error = ErrorKind::InUse.error(format!("volume {name} is in use: {initiator} is logged in"));
+            return Err(error.next(format!("unmount it there, and log out with `cluster disconnect-volume {name}`")));
+        }
+        let unknown = |error: Error| {
+            let next = format!("repeat this on the gateway's host, or run `cluster unexport-volume {name}` first");
+            error.while_doing(&format!("volume {name} may be in use")).next(next)
+        };
+        list.incomplete.map(unknown).map_or(Ok(()), Err)
+    }
+
+    async fn roll_back_claimed(&self, found: &Located, saved: &str, client: &str) -> Result {
+        let (id, name) = (found.volume.id, &found.volume.name);
+        let mut poller = self.poller().every(POLL_INTERVAL);
+        loop {
+            let status = poller.status().await?;
+            let volume = status.view.volume(id).filter(|volume| !volume.is_deleted());
+            let volume = volume.ok_or_else(|| ErrorKind::Interrupted.error("the volume was deleted"))?;
+            if volume.healing.claim.as_deref() == Some(client) {
+                let _ = self.control.renew_leases(client, Vec::new(), RENEW_TIMEOUT).await;
+            } else {
+                self.control.claim_volume(id, client).await.map_err(|error| Error::of_snapshots(&error))?;
+            }
+            let owner = volume.session.owner().filter(|_| !volume.is_in_maintenance());
+            if poller.waited() > CLOSE_TIMEOUT {
+                let session = state::owner_words(&status, volume);
+                let error =
+                    ErrorKind::TimedOut.error(format!("volume {name} is unchanged, because it is still {session}"));
+                return Err(error.next("check `cluster status`, then repeat the command"));
+            }
+            if let Some(owner) = owner {
+                if poller.waited() > GONE_AFTER && matches!(state::owner(&status, volume), Owner::Silent(_)) {
+                    // This also ends the claim. The next iteration renews it, and retries a failure.
+                    let _ = self.end_session(volume, client).await;
+                }
+                poller.progress.report_volume(name, Step::Closing { gateway: owner.to_owned() });
+                continue;
+            }
+            match self.control.rollback_volume(found.reference(), saved.to_owned()).await {
+                Ok(_) => return Ok(()),
+                // A gateway opened the volume just before the claim.
+                Err(ControlError::Refused(Refusal::InUse { .. })) => {}
+                Err(error) => return Err(Error::of_snapshots(&error)),
+            }
+        }
+    }
+}
