@@ -35,13 +35,13 @@ struct Fake {
     own: BTreeSet<u64>,
 }
 
-fn node(n: u128) -> NodeId {
-    NodeId(Uuid::from_u128(n))
+fn node(n: u64) -> NodeId {
+    NodeId(n)
 }
 
 fn fake(volume: u8, blocks: u64, width: u64, own: impl IntoIterator<Item = u64>) -> Fake {
-    let replica = |mirror: u64, n: u128| {
-        let replica = ReplicaId(Uuid::from_u64_pair(mirror, u64::from(volume) * 10 + n as u64));
+    let replica = |mirror: u64, n: u64| {
+        let replica = ReplicaId(Uuid::from_u64_pair(mirror, u64::from(volume) * 10 + n));
         (ReplicaDef { replica, node: node(n), data_addr: format!("node-{n}") }, true)
     };
     let source = Source {
