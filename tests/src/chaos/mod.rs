@@ -4,7 +4,7 @@
 //! - [`lab`]: namespaces, links, disks and processes, and the faults that can be applied to them;
 //! - [`plan`]: the seeded fault schedule, and the limits of what a cluster must survive;
 //! - [`race`]: initiators with overlapping writes, checked for linearizability as in the simulator;
-//! - `operator`: resizes, moves and drains, which overlap the faults;
+//! - `operator`: resizes, moves and drains, which overlap the faults; `snapshots`: its snapshots;
 //! - [`watch`]: polls the cluster's status;
 //! - [`run`]: one run from start to verdict;
 //! - [`report`]: the injected faults and the stalls that they caused.
@@ -33,6 +33,7 @@ pub mod plan;
 pub mod race;
 pub mod report;
 pub mod run;
+mod snapshots;
 pub mod watch;
 
 use std::path::PathBuf;

@@ -1,5 +1,5 @@
-//! The administrator of a chaos run, who resizes the volume, moves replicas and drains pools and nodes while faults
-//! strike. A fault may fail any command, so each command is repeated until the cluster shows its effect.
+//! The administrator of a chaos run, who resizes the volume, takes snapshots, moves replicas and drains pools and nodes
+//! while faults strike. A fault may fail any command, so each command is repeated until the cluster shows its effect.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -15,6 +15,7 @@ use proto::cluster::{ClusterView, ReplicaInfo, Role, VolumeInfo};
 
 use super::lab::{Lab, POOLS};
 use super::run::{VOLUME, say};
+use super::snapshots::Snapshots;
 
 /// The initiator that writes to the space that each resize adds.
 pub(super) const INITIATOR: &str = "iqn.2026-11.io.md99:operator";
@@ -30,6 +31,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Operation {
     Resize,
+    Snapshot,
     Move,
     DrainPool,
     DrainNode,
@@ -37,12 +39,13 @@ pub(super) enum Operation {
 
 impl Operation {
     /// The operations of a run, which take turns in this order.
-    pub const ALL: [Self; 4] = [Self::Resize, Self::Move, Self::DrainPool, Self::DrainNode];
+    pub const ALL: [Self; 5] = [Self::Resize, Self::Snapshot, Self::Move, Self::DrainPool, Self::DrainNode];
 
     /// The command that performs it.
     pub fn name(self) -> &'static str {
         match self {
             Self::Resize => "resize-volume",
+            Self::Snapshot => "create-snapshot",
             Self::Move => "move-replica",
             Self::DrainPool => "drain-pool",
             Self::DrainNode => "drain-node",
@@ -63,19 +66,21 @@ impl CommandLine {
 
     /// Repeats a command until it succeeds.
     pub async fn run(&self, args: &[&str]) -> Result<()> {
-        retry(&args.join(" "), || async {
-            let mut command = tokio::process::Command::new(&self.program);
-            command.args(args).env("MD99_CONFIG", &self.config).stdin(Stdio::null()).kill_on_drop(true);
-            let output = command.output().await?;
-            ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
-            Ok(())
-        })
-        .await
+        retry(&args.join(" "), || self.attempt(args)).await.map(drop)
+    }
+
+    /// Runs a command once, and returns its standard output.
+    pub async fn attempt(&self, args: &[&str]) -> Result<Vec<u8>> {
+        let mut command = tokio::process::Command::new(&self.program);
+        command.args(args).env("MD99_CONFIG", &self.config).stdin(Stdio::null()).kill_on_drop(true);
+        let output = command.output().await?;
+        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
+        Ok(output.stdout)
     }
 }
 
 /// Repeats an attempt until it succeeds, for at most [`STEP_TIMEOUT`].
-async fn retry<T, F: Future<Output = Result<T>>>(what: &str, attempt: impl Fn() -> F) -> Result<T> {
+pub(super) async fn retry<T, F: Future<Output = Result<T>>>(what: &str, attempt: impl Fn() -> F) -> Result<T> {
     let (until, mut last) = (Instant::now() + STEP_TIMEOUT, "no answer".to_owned());
     while Instant::now() < until {
         match tokio::time::timeout_at(until.into(), attempt()).await {
@@ -93,6 +98,7 @@ pub(super) struct Operator {
     pub commands: CommandLine,
     pub cluster: Cluster,
     pub line: Line,
+    pub snapshots: Snapshots,
 }
 
 impl Operator {
@@ -107,6 +113,7 @@ impl Operator {
         let from = format!("{node}/{}", replica.pool);
         match operation {
             Operation::Resize => self.resize(volume.size + GROWTH).await,
+            Operation::Snapshot => self.snapshots.replace(self, &volume).await,
             Operation::Move => {
                 let destinations = destinations(&view, replicas, replica);
                 let to = &destinations[rng.below(destinations.len() as u64) as usize];
@@ -162,13 +169,21 @@ impl Operator {
             let (lba, sectors) = (start / SECTOR, (GROWTH / SECTOR) as u32);
             let read = || async { Ok(self.line.run(|session| async move { session.read(lba, sectors).await }).await?) };
             let data = retry("a read of the new space", read).await?;
-            let (zeroes, end) = data.split_at((GROWTH - MARK_SECTORS * SECTOR) as usize);
-            let is_right = zeroes.iter().all(|byte| *byte == 0) && end == mark(start + GROWTH);
-            ensure!(is_right, "the space that a resize added at byte {start} holds wrong data");
+            check_growth(start, &data)?;
         }
         self.line.log_out().await;
         Ok(())
     }
+}
+
+/// Checks the space that resizes have added from byte `start` on.
+pub(super) fn check_growth(start: u64, data: &[u8]) -> Result<()> {
+    for (start, added) in (start..).step_by(GROWTH as usize).zip(data.chunks(GROWTH as usize)) {
+        let (zeroes, end) = added.split_at((GROWTH - MARK_SECTORS * SECTOR) as usize);
+        let is_right = zeroes.iter().all(|byte| *byte == 0) && end == mark(start + GROWTH);
+        ensure!(is_right, "the space that a resize added at byte {start} holds wrong data");
+    }
+    Ok(())
 }
 
 /// The data at the end of the volume when it had this size.

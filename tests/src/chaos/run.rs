@@ -22,12 +22,13 @@ use super::operator::{self, CommandLine, Operation, Operator};
 use super::plan::{Actions, Draw, FaultLedger, Kind, Plan};
 use super::race::{self, Race};
 use super::report::{self, Past};
+use super::snapshots::Snapshots;
 use super::watch::{Seen, Watch};
 
 pub(super) const VOLUME: &str = "chaos";
 pub(super) const REPLICAS: usize = 3;
 /// The volume's size in bytes before the first resize.
-const SIZE: u64 = 192 << 20;
+pub(super) const SIZE: u64 = 192 << 20;
 const MIRRORS: u32 = 3;
 const CHUNK: u32 = 64 << 10;
 /// The load's working set in bytes. The rest stays zero, apart from the race's sectors at the end.
@@ -201,7 +202,7 @@ async fn up(options: &Options) -> Result<Chaos> {
     let racing = |number| line(race::INITIATOR, number).with_chap(racer.clone());
     let race = Race::start_on(racing, sectors, options.seed, OUTAGE_TIMEOUT);
     let line = line(operator::INITIATOR, 1).with_chap(admit(operator::INITIATOR).await?);
-    let operator = Arc::new(Operator { commands, cluster: operated, line });
+    let operator = Arc::new(Operator { commands, cluster: operated, line, snapshots: Snapshots::new(lab.key_file()) });
     let watch = Watch::start(watched, &lab, VOLUME);
     let ledger = FaultLedger::new(&lab);
     Ok(Chaos {
@@ -489,6 +490,7 @@ impl Chaos {
         let (differences, skipped) = (found.differences, found.skipped.len());
         ensure!(differences == 0, "{differences} blocks differ between replicas");
         ensure!(skipped == 0, "{skipped} replicas could not be compared");
+        self.operator.snapshots.delete_last(&self.operator).await?;
         for place in 0..self.lab.members.len() {
             self.note_memory(place);
             let log = std::fs::read(self.lab.log_file(place))?;

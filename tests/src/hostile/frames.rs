@@ -1,9 +1,10 @@
 //! Frames of the replica protocol, split at arbitrary points.
 
 use bytes::{Bytes, BytesMut};
+use proto::catalogue::{Catalogue, Origin, Snapshot};
 use proto::frame::{
     AttachInfo, BlockHash, CleanEntry, Code, CopyTarget, Encoded, HEADER_LEN, Header, Kind, KnownSum, PeerRole,
-    RegionWindow, Reply, Request, SetView, block_sums,
+    ReaderQuery, RegionWindow, Reply, Request, Room, SetView, block_sums,
 };
 use proto::id::*;
 use proto::limits::{BLOCK_SIZE, MAX_BODY, MAX_REQUEST_BLOCKS};
@@ -204,6 +205,47 @@ pub fn requests() -> Vec<Request> {
     ]
 }
 
+/// The life of a clone with a snapshot, in an order that a replica of 1000 blocks accepts once it is attached.
+pub fn layer_requests() -> Vec<Request> {
+    let (block, replica, root, head) = (BlockIndex, ids().replica, Generation(0), Generation(1));
+    let data = Bytes::from(vec![7; 2 * BLOCK_SIZE as usize]);
+    let write = |at| Request::Write { block: block(at), fua: false, sums: block_sums(&data), data: data.clone() };
+    let store =
+        |catalogue: &Catalogue, watermark| Request::StoreCatalogue { catalogue: catalogue.clone().into(), watermark };
+    let read = |query| Request::Reader { replica, query };
+    let origin = Origin { volume: VolumeId(Uuid::from_u128(6)), layer: root, size: 900 * BLOCK_SIZE, flatten: true };
+    let cloned = Catalogue::of_clone(origin);
+    let mut pending = cloned.clone();
+    pending.begin_snapshot(Snapshot { name: "monday".into(), ..Snapshot::default() }, attach().epoch, None);
+    let mut deleted = pending.clone();
+    deleted.complete();
+    deleted.delete(root);
+    let copy = Request::CopyWrite { replica, block: block(600), count: 2, sums: block_sums(&data), data: data.clone() };
+    vec![
+        store(&cloned, None),
+        write(10),
+        Request::Fill { block: block(11), sums: block_sums(&data), data: data.clone() },
+        store(&pending, None),
+        write(9).in_layer(head),
+        copy.in_layer(head),
+        Request::Discard { block: block(10), count: 300 }.in_layer(head),
+        Request::Flush { flush: FlushNo(1) },
+        store(&pending, Some(pending.version)),
+        Request::Read { block: block(8), count: 8 }.in_layer(head),
+        Request::Allocation { block: block(0), count: 1000 }.in_layer(head),
+        Request::ListLayers { region: RegionIndex(0), watermark: 0 },
+        Request::Hashes { block: block(0), count: 256, key: [7; 32] }.in_layer(head),
+        Request::Erase { block: block(0), blocks: [1 << 9, 0, 0, 1], zero: false }.in_layer(head),
+        Request::Distrust { block: block(512), blocks: [1, 1 << 24, 0, 0] }.in_layer(head),
+        Request::Restamp { block: block(512), blocks: [1, 1 << 24, 0, 0] }.in_layer(head),
+        read(ReaderQuery::Read { layer: root, block: block(8), count: 8 }),
+        read(ReaderQuery::Changes { layer: root, since: Some(root), block: block(0), count: 256 }),
+        read(ReaderQuery::Measure { block: block(0) }),
+        store(&deleted, None),
+        Request::Flush { flush: FlushNo(2) },
+    ]
+}
+
 fn replies() -> Vec<Reply> {
     let ids = ids();
     let attach = AttachId { epoch: Epoch(3), attach: AttachNo(4) };
@@ -227,6 +269,15 @@ fn replies() -> Vec<Reply> {
             rebuilt: true,
         }),
         Reply::Read { block: BlockIndex(3), sums: block_sums(&[5; 4096]), data: Bytes::from_static(&[5; 4096]) },
+        Reply::Partial {
+            block: BlockIndex(3),
+            sums: block_sums(&[0; 4096]),
+            data: Bytes::from_static(&[0; 4096]),
+            absent: [1, 0, 0, 0],
+        },
+        Reply::Catalogue { watermark: 2, room: Room::NoSpace },
+        Reply::Layers(vec![Generation(0), Generation(3)]),
+        Reply::Usage { next: Some(BlockIndex(256)), layers: vec![(Generation(3), 17)] },
         Reply::Regions(RegionWindow {
             first: RegionIndex(1),
             count: 9,
@@ -240,6 +291,7 @@ fn replies() -> Vec<Reply> {
                 intact: true,
                 readable: true,
                 allocated: false,
+                absent: true,
                 sum: KnownSum::Is(7)
             };
             3
@@ -265,6 +317,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let head = [MEND, 3];
     let request = |(tag, request): (u64, Request)| request.encode(1, attach(), tag);
     let mut seeds: Vec<Vec<u8>> = (0..).zip(requests()).map(|numbered| input(&head, [request(numbered)])).collect();
+    seeds.extend((0..).zip(layer_requests()).map(|numbered| input(&head, [request(numbered)])));
     seeds.extend(replies().iter().map(|reply| input(&head, [reply.encode(1, attach(), 7)])));
     let small = |r: &(u64, Request)| !matches!(r.1, Request::Write { .. } | Request::CopyWrite { .. });
     seeds.push(input(&head, (0..).zip(requests()).filter(small).map(request)));

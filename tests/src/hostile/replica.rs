@@ -7,15 +7,17 @@ use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use node::replica::history::{AreaLimits, CATALOGUE_COPY_BYTES};
 use node::replica::layout::{Layout, PAGE};
 use node::replica::superblock::Superblock;
 use node::replica::{
-    Config, ConnId, CopyError, CopyToken, Create, DiskData, DiskError, DiskIo, FileKind, FileLengths, Input, OpId,
-    OpenError, OpenReport, Output, ReplicaCore,
+    Config, ConnId, CopyError, CopyToken, Create, DiskData, DiskError, DiskIo, FileKind, FileLengths, Format, Input,
+    OpId, OpenError, OpenReport, Output, ReplicaCore,
 };
 use proto::frame::{Code, Kind, Reply, Request, block_sums};
 use proto::id::*;
 use proto::limits::BLOCK_SIZE;
+use uuid::Uuid;
 
 use super::frames::{self, MEND, attach, ids, set};
 use super::source::{Seen, Source};
@@ -28,6 +30,9 @@ pub const MEMORY: usize = 64 << 20;
 /// Limit on disk operations per input. Discarding everything page by page needs far fewer.
 const MAX_OPS: u32 = 200_000;
 
+/// Flag: the replica is new and has layout 4, so it accepts a catalogue.
+const LAYERS: u8 = 16;
+
 const B: usize = BLOCK_SIZE as usize;
 
 /// Pages by number. Missing pages read as zeroes.
@@ -35,6 +40,9 @@ const B: usize = BLOCK_SIZE as usize;
 struct Files {
     data: BTreeMap<u64, Bytes>,
     meta: BTreeMap<u64, Bytes>,
+    catalogue: BTreeMap<u64, Bytes>,
+    area: BTreeMap<u64, Bytes>,
+    area_bytes: u64,
 }
 
 impl Files {
@@ -42,6 +50,17 @@ impl Files {
         match file {
             FileKind::Data => &mut self.data,
             FileKind::Meta | FileKind::Log => &mut self.meta,
+            FileKind::Catalogue => &mut self.catalogue,
+            FileKind::Area => &mut self.area,
+        }
+    }
+
+    fn len(&self, file: FileKind) -> u64 {
+        match file {
+            FileKind::Data => Layout::new(BLOCKS).data_len(),
+            FileKind::Meta | FileKind::Log => Layout::new(BLOCKS).meta_len(),
+            FileKind::Catalogue => 2 * CATALOGUE_COPY_BYTES as u64,
+            FileKind::Area => self.area_bytes,
         }
     }
 
@@ -49,7 +68,7 @@ impl Files {
         let layout = Layout::new(BLOCKS);
         match io {
             DiskIo::Read { file, offset, len } => {
-                let end = if *file == FileKind::Data { layout.data_len() } else { layout.meta_len() };
+                let end = self.len(*file);
                 assert!(offset.is_multiple_of(PAGE) && len.is_multiple_of(PAGE as u32) && *len > 0, "{io:?}");
                 assert!(offset + u64::from(*len) <= end, "{io:?} past {end}");
                 let mut bytes = vec![0; *len as usize];
@@ -61,7 +80,7 @@ impl Files {
                 return DiskData::Read(bytes);
             }
             DiskIo::Write { file, offset, bytes } => {
-                let end = if *file == FileKind::Data { layout.data_len() } else { layout.meta_len() };
+                let end = self.len(*file);
                 assert!(
                     offset.is_multiple_of(PAGE) && bytes.len().is_multiple_of(B) && !bytes.is_empty(),
                     "write at {offset}"
@@ -79,8 +98,13 @@ impl Files {
                     self.data.range(offset / PAGE..(offset + len) / PAGE).map(|(page, _)| *page).collect();
                 pages.iter().for_each(|page| drop(self.data.remove(page)));
             }
+            DiskIo::Provide { offset, len } => self.area_bytes = self.area_bytes.max(offset + len),
+            DiskIo::Release { offset, len } => {
+                self.area.retain(|page, _| !(*offset..offset + len).contains(&(page * PAGE)))
+            }
+            DiskIo::RemoveArea => (self.area, self.area_bytes) = (BTreeMap::new(), 0),
             DiskIo::Sync { .. } => {}
-            DiskIo::Commit { .. } => unreachable!("layout 3 has no write log"),
+            DiskIo::Commit { .. } => unreachable!("layouts 3 and 4 have no write log"),
         }
         DiskData::None
     }
@@ -137,6 +161,13 @@ impl Rig {
         Self::new(core, Files::default(), 0, out)
     }
 
+    fn with_layout_4(seed: u64) -> Self {
+        let mut out = Vec::new();
+        let mut core = ReplicaCore::create_as(Format::V4(Uuid::from_u128(9)), config(1), Create::Clean, &mut out);
+        core.set_area_limits(AreaLimits::SMALL);
+        Self::new(core, Files::default(), seed, out)
+    }
+
     fn open(files: Files, era: u8, seed: u64) -> Self {
         let layout = Layout::new(BLOCKS);
         let mut out = Vec::new();
@@ -149,14 +180,14 @@ impl Rig {
         for output in out {
             match output {
                 Output::Reply { conn, channel, tag, reply, .. } => {
-                    if let Reply::Read { sums, data, .. } = &reply {
+                    if let Reply::Read { sums, data, .. } | Reply::Partial { sums, data, .. } = &reply {
                         assert_eq!(&block_sums(data), sums, "checksums match the data (R10)");
                     }
                     self.replies.push(((conn, channel, tag), reply));
                 }
                 Output::Disk { op, io } => self.queue.push((op, io)),
                 Output::SendCopy { token, request, .. } => {
-                    if let Request::CopyWrite { sums, data, .. } = &request {
+                    if let Request::CopyWrite { sums, data, .. } = request.parts().1 {
                         assert_eq!(&block_sums(data), sums, "copied blocks match their checksums");
                     }
                     self.copies.push(token);
@@ -240,7 +271,11 @@ pub fn run_requests(input: &[u8], seen: &mut Seen) {
             requests.push((header, request));
         }
     });
-    let mut rig = Rig::open(base(usize::from(flags >> 1 & 3)).files.clone(), 1, seed.into());
+    let mut rig = if flags & LAYERS != 0 {
+        Rig::with_layout_4(seed.into())
+    } else {
+        Rig::open(base(usize::from(flags >> 1 & 3)).files.clone(), 1, seed.into())
+    };
     rig.errors = if flags & 8 != 0 { 20 } else { 0 };
     let mut asked: BTreeMap<(ConnId, u32, u64), usize> = BTreeMap::new();
     for (header, request) in requests {
@@ -253,7 +288,8 @@ pub fn run_requests(input: &[u8], seen: &mut Seen) {
         let (channel, tag, attach) = (header.channel, header.tag, header.attach);
         rig.now += rig.rng.below(50);
         rig.step(Input::Request { conn, channel, tag, attach, request });
-        for _ in 0..rig.rng.below(6) {
+        // A catalogue takes many disk operations, and the requests that follow it need it.
+        for _ in 0..rig.rng.below(if flags & LAYERS != 0 { 200 } else { 6 }) {
             rig.end_one();
         }
         if rig.rng.chance(10) {
@@ -294,6 +330,10 @@ pub fn request_seeds() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();
     for flags in [MEND, MEND | 2, MEND | 4, MEND | 8] {
         seeds.push(frames::input(&[flags, flags], numbered().map(encode)));
+    }
+    for flags in [MEND, MEND | LAYERS, MEND | LAYERS | 8] {
+        let requests = frames::requests().into_iter().skip(1).take(2).chain(frames::layer_requests());
+        seeds.push(frames::input(&[flags, flags], (1..).zip(requests).map(encode)));
     }
     for wanted in 2..22 {
         let few = numbered().enumerate().filter(|(i, _)| *i == 0 || *i == wanted || *i == 7).map(|(_, n)| n);

@@ -54,6 +54,6 @@ fn nothing_is_lost_while_processes_links_and_disks_fail() {
 }
 
 #[test]
-fn an_encrypted_volume_on_two_gateways_loses_nothing_while_it_grows_and_moves_among_faults() {
+fn an_encrypted_volume_on_two_gateways_loses_nothing_while_it_grows_moves_and_takes_snapshots_among_faults() {
     run(&["--minutes", "2"]);
 }
