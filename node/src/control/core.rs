@@ -96,6 +96,9 @@ pub enum Request {
     /// Reads a volume's catalogue through ReadIndex. Leader only.
     #[doc(hidden)]
     Catalogue(VolumeId),
+    /// The same, but refused unless this is the open session. Its owner must not act on a later session's change (S3).
+    #[doc(hidden)]
+    SessionCatalogue(VolumeId, Epoch),
     /// A report on the catalogue from the session `epoch`. Leader only.
     #[doc(hidden)]
     Report { request: RequestId, volume: VolumeId, epoch: Epoch, report: catalogue::Report },
@@ -188,7 +191,7 @@ enum Waiting {
 enum AfterRound {
     Renew { gateway: String, sessions: Vec<(VolumeId, Epoch)> },
     Status,
-    Catalogue(VolumeId),
+    Catalogue(VolumeId, Option<Epoch>),
 }
 
 struct Heard {
@@ -491,7 +494,11 @@ impl ControlCore {
                 self.plan_snapshots(now, id, request).and_then(|command| self.propose(now, ticket, id, command))
             }
             Request::Catalogue(volume) => {
-                self.start_round(now, ticket, AfterRound::Catalogue(volume));
+                self.start_round(now, ticket, AfterRound::Catalogue(volume, None));
+                Ok(())
+            }
+            Request::SessionCatalogue(volume, epoch) => {
+                self.start_round(now, ticket, AfterRound::Catalogue(volume, Some(epoch)));
                 Ok(())
             }
             Request::Report { request, volume, epoch, report } => {
@@ -855,8 +862,8 @@ impl ControlCore {
                     self.answer(ticket, Err(Refusal::unavailable("the cluster is being formed")), out);
                     continue;
                 }
-                AfterRound::Catalogue(volume) => {
-                    self.answer(ticket, self.catalogue_reply(volume), out);
+                AfterRound::Catalogue(volume, epoch) => {
+                    self.answer(ticket, self.catalogue_reply(volume, epoch), out);
                     continue;
                 }
                 AfterRound::Status => Reply::Status(Box::new(self.status(now, false))),

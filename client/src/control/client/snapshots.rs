@@ -10,8 +10,18 @@ use super::*;
 impl ControlClient {
     /// A volume's catalogue, from the leader and confirmed by a quorum.
     pub async fn catalogue(&self, volume: VolumeId) -> Result<Catalogue, ControlError> {
+        self.get_catalogue(volume, None).await
+    }
+
+    /// The catalogue for the owner of the session `epoch`. It is refused with [`Refusal::Superseded`] once that session has
+    /// ended, because its owner must not seal a change that is pending for a later one (S3).
+    pub async fn session_catalogue(&self, volume: VolumeId, epoch: Epoch) -> Result<Catalogue, ControlError> {
+        self.get_catalogue(volume, Some(epoch)).await
+    }
+
+    async fn get_catalogue(&self, volume: VolumeId, epoch: Option<Epoch>) -> Result<Catalogue, ControlError> {
         let reply = self.ask(self.deadline(), |channel| async move {
-            let message = pb::GetCatalogueRequest { volume: volume.into() };
+            let message = pb::GetCatalogueRequest { volume: volume.into(), epoch: epoch.map(|epoch| epoch.0) };
             SnapshotsClient::new(channel).get_catalogue(message).await.map_err(refuse_if_unimplemented)
         });
         let reply = reply.await?;

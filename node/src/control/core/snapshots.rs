@@ -121,10 +121,9 @@ impl ControlCore {
         Err(Refusal::invalid(format!("volume {volume}"), why))
     }
 
-    pub(super) fn catalogue_reply(&self, volume: VolumeId) -> Result<Reply, Refusal> {
-        if !self.machine.volumes().contains_key(&volume) {
-            return Err(Refusal::not_found(ObjectKind::Volume, volume));
-        }
+    pub(super) fn catalogue_reply(&self, volume: VolumeId, epoch: Option<Epoch>) -> Result<Reply, Refusal> {
+        let known = self.machine.volumes().get(&volume).ok_or(Refusal::not_found(ObjectKind::Volume, volume))?;
+        epoch.map_or(Ok(()), |epoch| check_owner(known, epoch))?;
         Ok(Reply::Catalogue(self.machine.catalogue(volume).cloned().unwrap_or_default(), self.machine.revision()))
     }
 
@@ -150,10 +149,7 @@ impl ControlCore {
         if known.snapshots.catalogue < version || known.session.epoch < epoch {
             return Err(Refusal::unavailable("this member has not applied the snapshot yet"));
         }
-        if known.session.epoch != epoch || known.session.owner().is_none() {
-            let gateway = known.session.owner().unwrap_or_default().to_owned();
-            return Err(Refusal::Superseded { volume: known.name.clone(), gateway, epoch: known.session.epoch });
-        }
+        check_owner(known, epoch)?;
         if let Some(group) = self.pending_group(volume, version)? {
             self.snapshots.rendezvous.arrive(group, volume, stage);
         }
@@ -228,4 +224,14 @@ impl ControlCore {
         let overdue = leader.pending_since.iter().filter(|(_, since)| now.boot_ms >= **since + PENDING_TIMEOUT_MS);
         overdue.map(|(&(volume, version), _)| SnapshotCommand::TimeOut { volume, version }).collect()
     }
+}
+
+/// Checks that `epoch` is the volume's open session.
+fn check_owner(volume: &VolumeInfo, epoch: Epoch) -> Result<(), Refusal> {
+    let session = &volume.session;
+    if session.epoch == epoch && session.owner().is_some() {
+        return Ok(());
+    }
+    let gateway = session.owner().unwrap_or_default().to_owned();
+    Err(Refusal::Superseded { volume: volume.name.clone(), gateway, epoch: session.epoch })
 }

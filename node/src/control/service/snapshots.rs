@@ -8,7 +8,8 @@ use super::*;
 impl Snapshots for Services {
     async fn get_catalogue(&self, rpc: Rpc<pb::GetCatalogueRequest>) -> Answer<pb::CatalogueReply> {
         let volume = convert::volume_id("volume", &rpc.get_ref().volume).map_err(bad)?;
-        match self.ask(Request::Catalogue(volume)).await? {
+        let for_session = |epoch| Request::SessionCatalogue(volume, Epoch(epoch));
+        match self.ask(rpc.get_ref().epoch.map_or(Request::Catalogue(volume), for_session)).await? {
             Reply::Catalogue(catalogue, revision) => {
                 Ok(Response::new(pb::CatalogueReply { catalogue: catalogue.encode(), revision }))
             }

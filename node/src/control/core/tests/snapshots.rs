@@ -61,6 +61,19 @@ fn snapshot_is_refused_until_the_owner_is_known_to_support_it() {
 }
 
 #[test]
+fn session_that_has_ended_gets_no_catalogue() {
+    let (mut rig, _) = leader();
+    let read = |rig: &mut Rig| {
+        let ticket = rig.ask(Request::SessionCatalogue(VOLUME, Epoch(1)));
+        rig.answer(&[MsgHeartbeat]);
+        rig.answers[&ticket].clone()
+    };
+    assert!(read(&mut rig).is_ok());
+    rig.done(Command::CloseSession { volume: VOLUME, epoch: Epoch(1), clean: true });
+    assert!(matches!(read(&mut rig), Err(Refusal::Superseded { .. })));
+}
+
+#[test]
 fn report_waits_for_its_group_and_ends_with_the_snapshot() {
     let (mut rig, volumes) = leader();
     rig.begin(SnapshotSpec::new(volumes.clone(), "a"));
