@@ -143,3 +143,36 @@ tests:
         eval_time: 20m
         exp_samples:
           - {labels: '{alertname="Md99HostProblem",daemon="bad"}', value: 1}
+
+  - name: snapshots
+    interval: 1m
+    input_series:
+      - {series: 'md99_pool_free_bytes{pool="bad"}', values: 10x20}
+      - {series: 'md99_pool_snapshot_reserve_bytes{pool="bad"}', values: 15x20}
+      - {series: 'md99_pool_free_bytes{pool="good"}', values: 50x20}
+      - {series: 'md99_pool_snapshot_reserve_bytes{pool="good"}', values: 15x20}
+      - {series: 'md99_pool_free_bytes{pool="no-snapshots"}', values: 0x20}
+      - {series: 'md99_pool_snapshot_reserve_bytes{pool="no-snapshots"}', values: 0x20}
+      - {series: 'md99_replica_snapshot_area_full{volume="bad",node="n1"}', values: 1x20}
+      - {series: 'md99_replica_snapshot_area_full{volume="bad",node="n2"}', values: 0x20}
+      - {series: 'md99_replica_snapshot_area_full{volume="good",node="n1"}', values: 0x20}
+      - {series: 'md99_volume_schedule_missed{volume="bad"}', values: 1x20}
+      - {series: 'md99_volume_schedule_missed{volume="good"}', values: 0 1 0x20}
+      - {series: 'md99_volume_snapshots_damaged{volume="bad"}', values: 2x20}
+      - {series: 'md99_volume_origin_damaged{volume="bad"}', values: 0x20}
+      - {series: 'md99_volume_snapshots_damaged{volume="clone"}', values: 0x20}
+      - {series: 'md99_volume_origin_damaged{volume="clone"}', values: 1x20}
+      - {series: 'md99_volume_snapshots_damaged{volume="good"}', values: 0x20}
+      - {series: 'md99_volume_origin_damaged{volume="good"}', values: 0x20}
+      - {series: 'md99_volume_snapshot_pending{volume="bad"}', values: 1x20}
+      - {series: 'md99_volume_snapshot_pending{volume="good"}', values: 0 1 0x20}
+    promql_expr_test:
+      - expr: count by (alertname, pool, volume) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="Md99SnapshotSpaceLow",pool="bad"}', value: 1}
+          - {labels: '{alertname="Md99SnapshotSpaceFull",volume="bad"}', value: 1}
+          - {labels: '{alertname="Md99ScheduleMissed",volume="bad"}', value: 1}
+          - {labels: '{alertname="Md99SnapshotDamaged",volume="bad"}', value: 1}
+          - {labels: '{alertname="Md99SnapshotDamaged",volume="clone"}', value: 1}
+          - {labels: '{alertname="Md99SnapshotPending",volume="bad"}', value: 1}

@@ -104,6 +104,38 @@ groups:
         annotations:
           summary: "Volume {{ $labels.volume }} runs at its limit. `cluster set-volume` changes it."
 
+  - name: md99-snapshots
+    rules:
+      - alert: Md99SnapshotSpaceLow
+        expr: md99_pool_free_bytes < md99_pool_snapshot_reserve_bytes
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Pool {{ $labels.pool }} of {{ $labels.node }} is low on space for snapshots. Delete some, or add space."
+      - alert: Md99SnapshotSpaceFull
+        expr: max by (cluster, volume) (md99_replica_snapshot_area_full) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "A snapshot area of volume {{ $labels.volume }} cannot grow. Delete snapshots, or add space."
+      - alert: Md99ScheduleMissed
+        expr: max by (cluster, volume) (md99_volume_schedule_missed) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Volume {{ $labels.volume }} has missed a scheduled snapshot. `cluster status` shows the cause."
+      - alert: Md99SnapshotDamaged
+        expr: max by (cluster, volume) (md99_volume_snapshots_damaged + md99_volume_origin_damaged) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A snapshot or the origin of volume {{ $labels.volume }} is damaged. Run `cluster status`."
+      - alert: Md99SnapshotPending
+        expr: max by (cluster, volume) (md99_volume_snapshot_pending) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A snapshot or rollback of volume {{ $labels.volume }} does not complete. Run `cluster status`."
+
   # A node of md99 0.3.0 has no physical size, so its capacity is used.
   - name: md99-pools
     rules:

@@ -4,11 +4,12 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use proto::cluster::ClusterStatus;
+use client::stats::Sampler;
+use proto::cluster::{ClusterStatus, ClusterView, Member, Role, VolumeInfo};
 
 use crate::config::Cluster;
 use crate::failure::Outcome;
-use crate::status::{as_json, is_provisional, summary, text};
+use crate::status::{Areas, is_provisional, json_with, member_state, summary_with, text_with};
 use crate::volume::POLL_INTERVAL;
 use crate::{gateway, output, render, versions};
 
@@ -17,6 +18,8 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long to wait for reports that are on their way, and how long while the leader is new.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(1_500);
 const ELECTION_REPORT_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long to wait for the nodes' figures on snapshot space.
+const SAMPLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Refresh interval of `--watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -40,12 +43,18 @@ pub struct StatusArgs {
 /// If no member answers.
 pub async fn run(config: Option<&Path>, args: StatusArgs) -> Outcome {
     let cluster = Cluster::with_patience(config, QUORUM_TIMEOUT)?;
+    let sampler = Sampler::new(cluster.control.tls().clone());
     loop {
-        let shown = match (fetch(&cluster).await, args.json, args.watch) {
-            (Ok(status), true, true) => as_json(&status).to_string(),
-            (Ok(status), true, false) => format!("{:#}", as_json(&status)),
-            (Ok(status), false, _) if args.all => text(&status),
-            (Ok(status), false, _) => summary(&status),
+        let answer = fetch(&cluster).await;
+        let areas = match &answer {
+            Ok(status) => sample_areas(&sampler, status).await,
+            Err(_) => Areas::default(),
+        };
+        let shown = match (answer, args.json, args.watch) {
+            (Ok(status), true, true) => json_with(&status, &areas).to_string(),
+            (Ok(status), true, false) => format!("{:#}", json_with(&status, &areas)),
+            (Ok(status), false, _) if args.all => text_with(&status, &areas),
+            (Ok(status), false, _) => summary_with(&status, &areas),
             // Keep watching until the members return.
             (Err(failure), false, true) => failure.to_string(),
             (Err(failure), _, _) => return Err(failure),
@@ -63,6 +72,18 @@ pub async fn run(config: Option<&Path>, args: StatusArgs) -> Outcome {
         }
         tokio::time::sleep(WATCH_INTERVAL).await;
     }
+}
+
+/// Asks the nodes that are up for their snapshot areas, if any volume has one.
+async fn sample_areas(sampler: &Sampler, status: &ClusterStatus) -> Areas {
+    let has_areas = |volume: &VolumeInfo| volume.snapshots.layers > 0 || volume.snapshots.schedule.is_some();
+    if !status.view.volumes.iter().any(has_areas) {
+        return Areas::default();
+    }
+    let is_asked = |member: &&Member| member.role == Role::Node && member_state(status, member.id).0 != "down";
+    let members = status.view.members.iter().filter(is_asked).cloned().collect();
+    let samples = sampler.members(&ClusterView { members, ..ClusterView::default() }, SAMPLE_TIMEOUT).await;
+    samples.values().flatten().flat_map(|sample| &sample.replicas).collect()
 }
 
 /// Asks again while a finding is provisional, so that an election or an export raises no false alarm.

@@ -40,7 +40,7 @@ impl Observed {
 
         let hold = if gateway::is_new(status) { PROVISIONAL_AFTER_ELECTION } else { PROVISIONAL };
         let with_provisional = self.provisional_since.is_some_and(|since| now.duration_since(since) >= hold);
-        let overview = Overview::of_cluster(status, with_provisional);
+        let overview = Overview::of_cluster(status, &self.areas, with_provisional);
         self.provisional_since = overview.has_provisional.then(|| self.provisional_since.unwrap_or(now));
         if self.status_error.is_none() {
             snapshot.health = Some(overview.health);
@@ -64,7 +64,8 @@ impl Observed {
         snapshot.findings.sort_by_key(|finding| Reverse(finding.health));
         snapshot.space = Space::of(snapshot.members.iter().flat_map(|member| &member.pools));
 
-        Context::new(status, &self.gateways, states, is_current, with_provisional).add_volumes(&mut snapshot);
+        Context::new(status, &self.gateways, &self.areas, states, is_current, with_provisional)
+            .add_volumes(&mut snapshot);
         snapshot.io = Io::sum(snapshot.members.iter().filter(|it| it.role == Role::Gateway).map(|it| it.io));
         snapshot.events = self.events.iter().rev().cloned().collect();
         snapshot

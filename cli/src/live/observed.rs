@@ -9,6 +9,7 @@ use proto::id::{NodeId, VolumeId};
 use proto::stats::{GatewaySample, MemberSample, PoolSample, VolumeSample};
 
 use super::rates::{Meter, Reading};
+use crate::status::Areas;
 
 /// A daemon, and the meters of its volumes or pools. A daemon that does not answer has no figures.
 #[derive(Debug)]
@@ -53,6 +54,8 @@ pub(super) struct Observed {
     pub status_error: Option<String>,
     pub members: BTreeMap<NodeId, Daemon<Pools>>,
     pub gateways: BTreeMap<String, Daemon<Volumes>>,
+    /// From the members' latest answers.
+    pub areas: Areas,
     /// The oldest come first.
     pub events: Vec<ClusterEvent>,
     /// Since when there have been provisional findings.
@@ -74,6 +77,7 @@ impl Observed {
     }
 
     pub fn record_members(&mut self, now: Instant, answers: BTreeMap<NodeId, Result<MemberSample, NoSample>>) {
+        self.areas = answers.values().flatten().flat_map(|sample| &sample.replicas).collect();
         record(&mut self.members, now, answers, |mut before: Pools, sample| {
             let (generation, uptime_us) = ((sample.started_unix_ms, 0), sample.uptime_us);
             let pools = sample.pools.into_iter().map(|pool| {

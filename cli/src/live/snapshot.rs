@@ -145,6 +145,8 @@ pub(crate) enum VolumeState {
     Unexported,
     Creating,
     Deleting,
+    /// Its user has deleted it, and its clones still read from it.
+    KeptForClones,
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -161,9 +163,29 @@ pub(crate) struct Volume {
     pub p99_latency_us: Option<f64>,
     pub queue_depth: Option<u64>,
     pub limits: Vec<Limit>,
+    pub snapshots: VolumeSnapshots,
     pub findings: Vec<Finding>,
     /// In stripe order.
     pub mirrors: Vec<Mirror>,
+}
+
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct VolumeSnapshots {
+    pub count: u32,
+    pub damaged: u32,
+    /// The space of one copy.
+    pub bytes: Option<u64>,
+    /// The volume that a clone reads from.
+    pub origin: Option<String>,
+    pub schedule: Option<Schedule>,
+}
+
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct Schedule {
+    pub every_ms: u64,
+    pub last_unix_ms: Option<u64>,
+    /// Why its latest snapshot was not taken.
+    pub missed: Option<String>,
 }
 
 /// One limit. Rates are in requests or bytes per second.

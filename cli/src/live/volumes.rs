@@ -12,7 +12,7 @@ use super::observed::{Daemon, Volumes};
 use super::rates::Meter;
 use super::snapshot::*;
 use crate::status::overview::{Overview, replica_state};
-use crate::status::{self, Health};
+use crate::status::{self, Areas, Health, snapshots};
 
 /// The progress of each replica that receives data, and their total rate, by node and kind of work.
 type Copies = BTreeMap<(String, String), (Vec<Progress>, u64)>;
@@ -21,6 +21,7 @@ pub(super) struct Context<'a> {
     status: &'a ClusterStatus,
     facts: Facts<'a>,
     gateways: &'a BTreeMap<String, Daemon<Volumes>>,
+    areas: &'a Areas,
     nodes: BTreeMap<NodeId, MemberState>,
     /// A leader has confirmed the status recently.
     is_current: bool,
@@ -31,11 +32,12 @@ impl<'a> Context<'a> {
     pub fn new(
         status: &'a ClusterStatus,
         gateways: &'a BTreeMap<String, Daemon<Volumes>>,
+        areas: &'a Areas,
         nodes: BTreeMap<NodeId, MemberState>,
         is_current: bool,
         with_provisional: bool,
     ) -> Self {
-        Self { status, facts: Facts::of(status), gateways, nodes, is_current, with_provisional }
+        Self { status, facts: Facts::of(status), gateways, areas, nodes, is_current, with_provisional }
     }
 
     pub fn add_volumes(&self, snapshot: &mut Snapshot) {
@@ -64,7 +66,7 @@ impl<'a> Context<'a> {
         let session = status::last_report(self.status, volume);
         let mut copies = Copies::new();
         let mirrors = volume.mirrors.iter().map(|mirror| self.mirror(volume, mirror, session, &mut copies)).collect();
-        let overview = Overview::of_volume(self.status, volume, self.with_provisional);
+        let overview = Overview::of_volume(self.status, volume, self.areas, self.with_provisional);
         snapshot.volumes.push(Volume {
             name: volume.name.clone(),
             size: volume.size,
@@ -76,6 +78,7 @@ impl<'a> Context<'a> {
             p99_latency_us: meter.and_then(|meter| meter.p99_latency_us),
             queue_depth: sample.map(|sample| sample.queue_depth),
             limits: limits(volume, meter),
+            snapshots: self.snapshots(volume),
             findings: overview.findings,
             mirrors,
         });
@@ -86,10 +89,25 @@ impl<'a> Context<'a> {
         }));
     }
 
+    fn snapshots(&self, volume: &VolumeInfo) -> VolumeSnapshots {
+        VolumeSnapshots {
+            count: volume.snapshots.count,
+            damaged: volume.snapshots.damaged,
+            bytes: self.areas.used_bytes(volume),
+            origin: snapshots::origin_name(&self.status.view, volume),
+            schedule: volume.snapshots.schedule.as_ref().map(|schedule| Schedule {
+                every_ms: schedule.plan.every_ms,
+                last_unix_ms: schedule.last_unix_ms,
+                missed: snapshots::missed(self.status, volume),
+            }),
+        }
+    }
+
     fn state(&self, volume: &VolumeInfo, health: Health, sample: Option<&VolumeSample>) -> VolumeState {
         match (volume.state, health) {
             (cluster::VolumeState::Creating, _) => VolumeState::Creating,
             (cluster::VolumeState::Deleting, _) => VolumeState::Deleting,
+            (_, Health::Healthy) if volume.snapshots.hidden => VolumeState::KeptForClones,
             _ if !self.is_current => match sample.is_some_and(|sample| sample.report.blocked.is_some()) {
                 true => VolumeState::Waiting,
                 false => VolumeState::Unknown,

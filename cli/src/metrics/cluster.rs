@@ -5,7 +5,7 @@ use proto::cluster::*;
 use super::page::{Labels, Page, Value, seconds};
 use super::replica_labels;
 use crate::gateway;
-use crate::status::{self, Health, Owner};
+use crate::status::{self, Health, Owner, snapshots};
 
 pub(super) fn add_health(page: &mut Page, health: Health) {
     let help = "0 healthy, 1 degraded, 2 I/O is waiting, 3 no quorum. A member without a leader reports 3.";
@@ -47,6 +47,7 @@ pub(super) fn add(page: &mut Page, status: &ClusterStatus) {
     }
     for volume in view.volumes.iter().filter(|volume| volume.state == VolumeState::Ready) {
         add_volume(page, status, volume);
+        add_snapshots(page, status, volume);
         volume.mirrors.iter().for_each(|mirror| add_replicas(page, status, volume, mirror));
     }
 }
@@ -71,6 +72,26 @@ fn add_volume(page: &mut Page, status: &ClusterStatus, volume: &VolumeInfo) {
         page.gauge("volume_last_scrub_timestamp_seconds", "When the last scrub finished.", labels, finished);
         let left = scrub.damaged.saturating_sub(scrub.repaired);
         page.gauge("volume_unrepaired_blocks", "Damaged blocks that the last scrub could not repair.", labels, left);
+    }
+}
+
+fn add_snapshots(page: &mut Page, status: &ClusterStatus, volume: &VolumeInfo) {
+    let (labels, summary) = (&Labels::default().and("volume", &volume.name), &volume.snapshots);
+    page.gauge("volume_snapshots", "The volume's snapshots.", labels, u64::from(summary.count));
+    page.gauge("volume_snapshots_damaged", "Snapshots that have lost blocks.", labels, u64::from(summary.damaged));
+    page.gauge("volume_origin_damaged", "1 for a clone whose origin has lost blocks.", labels, summary.origin_damaged);
+    let help = "1 while a snapshot, a rollback or the end of a flattening is pending.";
+    page.gauge("volume_snapshot_pending", help, labels, summary.pending.is_some());
+    let is_missed = snapshots::missed(status, volume).is_some();
+    page.gauge("volume_schedule_missed", "1 if the latest scheduled snapshot was not taken.", labels, is_missed);
+    if summary.hidden {
+        page.gauge("volume_kept_for_clones", "1 for a deleted volume that its clones still read from.", labels, 1);
+    }
+    let Some(schedule) = &summary.schedule else { return };
+    page.counter("volume_schedule_misses_total", "Scheduled times without a snapshot.", labels, schedule.missed);
+    if let Some(last_ms) = schedule.last_unix_ms {
+        let help = "When the schedule took its last snapshot.";
+        page.gauge("volume_last_scheduled_snapshot_timestamp_seconds", help, labels, last_ms / 1_000);
     }
 }
 

@@ -6,7 +6,7 @@ use proto::stats::{DiskStats, MemberSample, OpStats};
 
 use super::page::{Labels, Page, Scale};
 use super::{add_unresponsive, cluster, daemon_page, replica_labels};
-use crate::status::{self, Health, pools};
+use crate::status::{self, Health, pools, snapshots};
 
 pub(super) async fn scrape(services: &Services) -> Page {
     let (sample, status) = tokio::join!(services.sample(), services.status_if_leading());
@@ -54,6 +54,8 @@ fn storage(page: &mut Page, labels: &Labels, sample: &MemberSample, view: &Clust
         let help =
             "The space that the free space is a part of. In an overprovisioned pool it is less than the capacity.";
         page.gauge("pool_physical_bytes", help, labels, physical);
+        let reserve = snapshots::reserve_bytes(view, sample.id, &pool.name, physical);
+        page.gauge("pool_snapshot_reserve_bytes", "Free space below which snapshot space is low.", labels, reserve);
         let problems = known.map_or(0, |known| pools::problems(view, known).len() as u64);
         page.gauge("pool_problems", "Problems that `cluster show-node` lists for the pool.", labels, problems);
         let help = "Reads from the pool that found a block with a wrong checksum.";
@@ -70,6 +72,9 @@ fn storage(page: &mut Page, labels: &Labels, sample: &MemberSample, view: &Clust
         let Some(labels) = &volume.and_then(|volume| replica_labels(view, volume, replica.replica)) else { continue };
         page.gauge("replica_open", "1 if the node can serve the replica.", labels, replica.problem.is_empty());
         page.gauge("replica_dirty_regions", "Regions of 1 MiB that are marked dirty.", labels, replica.dirty_regions);
+        page.gauge("replica_snapshot_bytes", "Space in use in its snapshot area.", labels, replica.snapshot_bytes);
+        page.gauge("replica_snapshot_area_bytes", "Space that its snapshot area takes.", labels, replica.area_bytes);
+        page.gauge("replica_snapshot_area_full", "1 if its snapshot area cannot grow.", labels, replica.area_full);
         by_op(labels, &replica.disk, |labels, stats| {
             page.counter("replica_disk_operations_total", OPERATIONS, labels, stats.ops);
             page.histogram("replica_disk_latency_seconds", LATENCY, labels, &stats.latency_us, &Scale::MEAN_LATENCY);

@@ -7,8 +7,11 @@ use proto::cluster::*;
 
 use super::finding::Origin;
 use super::report::Report;
-use super::{advice, healing, hosts, membership, name, pools, security, volumes};
+use super::{Areas, advice, healing, hosts, membership, name, pools, security, snapshots, volumes};
 use crate::render;
+
+/// A maintenance session normally attaches to its replicas within this time.
+const CARETAKER_OPEN_MS: u64 = 5_000;
 
 /// The cluster's overall health, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -55,10 +58,25 @@ pub fn is_provisional(status: &ClusterStatus) -> bool {
 }
 
 pub(super) fn examine(status: &ClusterStatus) -> Report {
+    examine_with(status, &Areas::default())
+}
+
+pub(super) fn examine_with(status: &ClusterStatus, areas: &Areas) -> Report {
     let mut report = Report::default();
-    let parts =
-        [quorum, members, gateways, hosts::add, pools::add, volumes::add, membership::add, security::add, healing::add];
+    let parts = [
+        quorum,
+        members,
+        gateways,
+        hosts::add,
+        pools::add,
+        snapshots::add_pools,
+        volumes::add,
+        membership::add,
+        security::add,
+        healing::add,
+    ];
     parts.iter().for_each(|add| add(status, &mut report));
+    snapshots::add_usage(status, areas, &mut report);
     report
 }
 
@@ -124,9 +142,30 @@ fn gateways(status: &ClusterStatus, report: &mut Report) {
     }
 }
 
+/// Whether a running gateway is opening the volume only for maintenance, as it does briefly for every change of a closed
+/// volume's snapshots. No initiator waits for that session.
+pub(super) fn is_caretaker_opening(status: &ClusterStatus, volume: &VolumeInfo) -> bool {
+    let is_recent = |it: &ReplicaReport| status.now_unix_ms.saturating_sub(it.since_unix_ms) < CARETAKER_OPEN_MS;
+    let is_attaching = |it: &ReplicaReport| {
+        matches!(it.code, Some(ReasonCode::NotReached | ReasonCode::MirrorOpening)) && is_recent(it)
+    };
+    let is_opening = |mirror: &MirrorReport| {
+        let replicas = || mirror.replicas.iter();
+        replicas().any(is_attaching)
+            || mirror.waiting.is_some() && replicas().all(|it| it.code.is_none() && is_recent(it))
+    };
+    volume.is_in_maintenance()
+        && volume.export.is_none()
+        && volume.session.owner().is_some_and(|gateway| crate::gateway::is_up(status, gateway))
+        && status
+            .session(volume)
+            .is_none_or(|it| it.report.mirrors.is_empty() || it.report.mirrors.iter().any(is_opening))
+}
+
 /// The owner's last report, however old.
 pub(crate) fn last_report<'a>(status: &'a ClusterStatus, volume: &VolumeInfo) -> Option<&'a SessionStatus> {
     match owner(status, volume) {
+        _ if is_caretaker_opening(status, volume) => None,
         Owner::Heard(session) | Owner::Silent(Some(session)) => Some(session),
         _ => None,
     }

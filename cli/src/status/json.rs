@@ -4,8 +4,8 @@ use proto::cluster::*;
 use serde_json::{Value, json};
 
 use super::finding::Finding;
-use super::health::{Owner, examine, heard, owner};
-use super::name;
+use super::health::{Owner, examine_with, heard, owner};
+use super::{Areas, name};
 use crate::versions;
 
 /// A volume as JSON: the metadata, and what its owner reports.
@@ -32,7 +32,12 @@ pub fn volume_json(status: &ClusterStatus, volume: &VolumeInfo) -> Value {
 
 /// The whole status as JSON.
 pub fn as_json(status: &ClusterStatus) -> Value {
-    let report = examine(status);
+    json_with(status, &Areas::default())
+}
+
+/// Like [`as_json`], with the space of snapshots.
+pub(crate) fn json_with(status: &ClusterStatus, areas: &Areas) -> Value {
+    let report = examine_with(status, areas);
     let (view, causes) = (&status.view, report.causes());
     let members: Vec<Value> = view
         .members

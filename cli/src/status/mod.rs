@@ -17,6 +17,7 @@ pub mod pools;
 mod replicas;
 mod report;
 mod security;
+pub(crate) mod snapshots;
 mod summary;
 mod text;
 mod volumes;
@@ -25,10 +26,14 @@ pub use client::admin::state::{is_serving, name, owner_words, place, place_of};
 pub(crate) use health::last_report;
 pub use health::{Health, Owner, SILENT_AFTER_MS, Verdict, is_provisional, judge, owner};
 pub(crate) use hosts::daemon_name;
+pub(crate) use json::json_with;
 pub use json::{as_json, volume_json};
 pub use lookup::{allotted, member_state};
 pub(crate) use membership::survival_line;
+pub(crate) use snapshots::Areas;
 pub use summary::summary;
+pub(crate) use summary::summary_with;
+pub(crate) use text::text_with;
 pub use text::{gateway_table, member_table, mirror_table, text};
 
 // These paths are part of the released API.

@@ -2,10 +2,10 @@
 
 use proto::cluster::*;
 
-use super::health::examine;
+use super::health::examine_with;
 use super::replicas::{Standing, cause, standing};
 use super::report::Report;
-use super::{Health, advice, volumes};
+use super::{Areas, Health, advice, snapshots, volumes};
 use crate::live::snapshot::{Finding, ReplicaState};
 
 /// With more findings than this, the rest are counted.
@@ -23,13 +23,14 @@ pub(crate) struct Overview {
 }
 
 impl Overview {
-    pub fn of_cluster(status: &ClusterStatus, with_provisional: bool) -> Self {
-        Self::of(examine(status), with_provisional)
+    pub fn of_cluster(status: &ClusterStatus, areas: &Areas, with_provisional: bool) -> Self {
+        Self::of(examine_with(status, areas), with_provisional)
     }
 
-    pub fn of_volume(status: &ClusterStatus, volume: &VolumeInfo, with_provisional: bool) -> Self {
+    pub fn of_volume(status: &ClusterStatus, volume: &VolumeInfo, areas: &Areas, with_provisional: bool) -> Self {
         let mut report = Report::default();
         volumes::add_volume(status, volume, &mut report);
+        snapshots::add_full(&status.view, volume, areas, &mut report);
         Self::of(report, with_provisional)
     }
 

@@ -2,11 +2,11 @@
 
 use proto::cluster::*;
 
-use super::health::{examine, last_report};
+use super::health::{examine_with, last_report};
 use super::replicas::standing;
 use super::text::{header, member_table, short_gateway_table, standing_words, volume_line};
 use super::volumes::is_unhealthy;
-use super::{member_state, place};
+use super::{Areas, member_state, place};
 use crate::{gateway, size};
 
 /// The view has at most this many lines, so that it fits a terminal of 24 together with the prompt.
@@ -30,7 +30,12 @@ struct Section {
 
 /// The health, the main findings and the totals. The remaining lines go first to what is unhealthy.
 pub fn summary(status: &ClusterStatus) -> String {
-    let mut out = header(status, &examine(status), MAX_FINDINGS);
+    summary_with(status, &Areas::default())
+}
+
+/// Like [`summary`], with the space of snapshots.
+pub(crate) fn summary_with(status: &ClusterStatus, areas: &Areas) -> String {
+    let mut out = header(status, &examine_with(status, areas), MAX_FINDINGS);
     let sections = [volumes(status), members(status), gateways(status)];
     // Each section has a blank line and its totals, and the last line points to `--all`.
     let mut room = MAX_LINES.saturating_sub(out.len() + 2 * sections.len() + 1);
@@ -113,8 +118,14 @@ fn volumes(status: &ClusterStatus) -> Section {
     let all = &status.view.volumes;
     let (bad, good): (Vec<_>, Vec<_>) = all.iter().partition(|volume| is_unhealthy(status, volume));
     let unhealthy: Vec<String> = bad.iter().flat_map(|volume| expanded(status, volume)).collect();
-    let size = size::show(all.iter().map(|volume| volume.size).fold(0, u64::saturating_add));
-    let totals = format!("volumes: {}; {size} in total", tally(status, all.len(), "healthy", (bad.len(), "unhealthy")));
+    let (kept, live): (Vec<_>, Vec<_>) = all.iter().partition(|volume| volume.snapshots.hidden);
+    let size = size::show(live.iter().map(|volume| volume.size).fold(0, u64::saturating_add));
+    let live_bad = bad.iter().filter(|volume| !volume.snapshots.hidden).count();
+    let mut totals =
+        format!("volumes: {}; {size} in total", tally(status, live.len(), "healthy", (live_bad, "unhealthy")));
+    if !kept.is_empty() {
+        totals += &format!("; {} deleted and kept for clones", kept.len());
+    }
     Section {
         totals: if all.is_empty() { "no volumes".into() } else { totals },
         whole: unhealthy.iter().cloned().chain(good.iter().map(|volume| volume_line(status, volume))).collect(),

@@ -49,6 +49,7 @@ pub(super) fn status() -> ClusterStatus {
         options: Default::default(),
         created_unix_ms: 1,
         access: Default::default(),
+        snapshots: Default::default(),
         healing: Default::default(),
     };
     let member = |id| Member {

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use proto::cluster::*;
 
-use super::health::{examine, heard, last_report};
+use super::health::{examine_with, heard, last_report};
 use super::replicas::{Standing, cause, standing};
 use super::report::Report;
-use super::{allotted, member_state, name, owner_words, place};
+use super::{Areas, allotted, member_state, name, owner_words, place, snapshots};
 use crate::{render, size, versions};
 
 /// Describes a replica's state.
@@ -93,16 +93,26 @@ pub(super) fn header(status: &ClusterStatus, report: &Report, findings: usize) -
 
 /// A volume's size, state, export and session.
 pub(super) fn volume_line(status: &ClusterStatus, volume: &VolumeInfo) -> String {
+    if volume.snapshots.hidden && volume.state == VolumeState::Ready {
+        let clones = snapshots::count(volume.snapshots.clones, "clone");
+        return format!("volume {}: {}, deleted, and kept for {clones}", volume.name, size::show(volume.size));
+    }
     let export = volume.export.as_deref().map_or("not exported".into(), |gateway| format!("exported by {gateway}"));
     let partner = volume.partner().map(|partner| format!(" with partner {partner}")).unwrap_or_default();
     let recovery = if volume.recover_unix_ms.is_some() { "; a forced recovery is pending" } else { "" };
     let (size, owner) = (size::show(volume.size), owner_words(status, volume));
-    format!("volume {}: {size}, {}, {export}{partner}, {owner}{recovery}", volume.name, volume.state)
+    let snapshots = snapshots::words(&status.view, volume);
+    format!("volume {}: {size}, {}, {export}{partner}, {owner}{snapshots}{recovery}", volume.name, volume.state)
 }
 
 /// The whole status as text.
 pub fn text(status: &ClusterStatus) -> String {
-    let (view, report) = (&status.view, examine(status));
+    text_with(status, &Areas::default())
+}
+
+/// Like [`text`], with the space of snapshots.
+pub(crate) fn text_with(status: &ClusterStatus, areas: &Areas) -> String {
+    let (view, report) = (&status.view, examine_with(status, areas));
     let mut sections = vec![header(status, &report, usize::MAX).join("\n"), member_table(status, |_| true)];
     if !view.gateways.is_empty() {
         sections.push(gateway_table(status));

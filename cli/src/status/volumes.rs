@@ -6,10 +6,10 @@ use std::time::Duration;
 use proto::cluster::*;
 
 use super::finding::{Impact, Origin};
-use super::health::{Health, Owner, awaits_gateways, last_report, owner};
+use super::health::{Health, Owner, awaits_gateways, is_caretaker_opening, last_report, owner};
 use super::replicas::{cause, standing};
 use super::report::Report;
-use super::{advice, library, place};
+use super::{advice, library, place, snapshots};
 use crate::{gateway, render};
 
 /// A new volume may take this long to open for the first time. It has no initiators yet.
@@ -35,6 +35,7 @@ pub(super) fn add_volume(status: &ClusterStatus, volume: &VolumeInfo, report: &m
     match owner(status, volume) {
         // A stale answer has no reports, and the missing quorum is a finding already.
         _ if status.stale => {}
+        _ if is_caretaker_opening(status, volume) => {}
         Owner::Heard(session) if !session.report.mirrors.is_empty() => add_io(status, volume, &session.report, report),
         // No gateway is meant to have it open.
         _ if volume.borrower().or(volume.session.library_client()).is_some() => {}
@@ -44,6 +45,7 @@ pub(super) fn add_volume(status: &ClusterStatus, volume: &VolumeInfo, report: &m
     add_partner(status, volume, report);
     add_reach(&status.view, volume, report);
     add_replicas(status, volume, report);
+    snapshots::add_volume(status, volume, report);
 }
 
 fn add_partner(status: &ClusterStatus, volume: &VolumeInfo, report: &mut Report) {

@@ -81,10 +81,14 @@ pub fn plan(situation: &Situation, reports: &[Survivor]) -> Result<Plan, Refusal
 
     let replicas: Vec<_> = reports.iter().flat_map(|report| report.replicas.iter().cloned()).collect();
     let stays = |node: NodeId| survivors.iter().chain(&absent).any(|member| member.id == node);
-    let mut volumes = volumes::plan(&view, &replicas, stays, situation.unix_ms);
+    let mut volumes = volumes::plan(&base, &view, &replicas, stays, situation.unix_ms);
     for volume in volumes.iter_mut().filter(|it| it.origin == Origin::Replicas).filter_map(|it| it.volume.as_mut()) {
         volume.access.restricted = situation.secure;
     }
+    let defined = || volumes.iter().filter_map(|plan| Some((plan.volume.as_ref()?, plan)));
+    // With a quorum, a snapshot may have completed after its replicas were inspected. The next session then finds any damage.
+    let inspected = defined().filter(|_| !situation.has_quorum);
+    let watermarks = inspected.filter_map(|(volume, _)| Some((volume.id, volumes::watermark(volume, &replicas)?)));
     let recovered = Recovered {
         definition: ClusterDefinition {
             id: situation.cluster,
@@ -95,6 +99,8 @@ pub fn plan(situation: &Situation, reports: &[Survivor]) -> Result<Plan, Refusal
         lost: lost.iter().map(|member| member.id).collect(),
         retired_ids: if situation.has_quorum { 0 } else { RETIRED_IDS },
         volumes: volumes.iter().filter_map(|plan| plan.volume.clone()).collect(),
+        catalogues: defined().filter_map(|(volume, plan)| Some((volume.id, plan.catalogue.clone()?))).collect(),
+        watermarks: watermarks.collect(),
         iqn_prefix: situation.iqn_prefix.clone(),
         // Gateways and certificates remember revisions of the lost log. No log grows by an entry every millisecond.
         index: base.applied().saturating_add(MARGIN).max(situation.unix_ms),
@@ -112,6 +118,7 @@ pub fn plan(situation: &Situation, reports: &[Survivor]) -> Result<Plan, Refusal
 
 #[cfg(test)]
 mod tests {
+    use proto::catalogue::{Catalogue, Snapshot};
     use proto::cluster::VolumeInfo;
     use proto::frame::SetView;
     use proto::id::{Epoch, SetVersion};
@@ -139,8 +146,9 @@ mod tests {
             set: SetView { version: SetVersion(version), members, ..SetView::default() },
             rebuilt: false,
             format: Format::V3,
+            history: None,
         };
-        let label = Label { superblock, volume: Some(placed.descriptor) };
+        let label = Label { superblock, volume: Some(placed.descriptor), catalogue: None };
         Survivor {
             member: view.member(node).unwrap().clone(),
             known: view.members.clone(),
@@ -191,6 +199,28 @@ mod tests {
             let recovered = volume.options.encryption;
             assert_eq!((recovered.key_id, recovered.slots[0].number), (keys.key_id, 5));
             assert!(recovered.generation > 5 && Metadata::decode(&plan.metadata.encode()).is_ok());
+        }
+    }
+
+    #[test]
+    fn the_newest_catalogue_of_any_replica_returns_and_the_plan_names_incomplete_snapshots() {
+        for has_log in [true, false] {
+            let (mut reports, mut catalogue) = ([1, 2].map(|id| node(id, 1, &[1, 2], has_log)), Catalogue::default());
+            for (report, name) in reports.iter_mut().zip(["monday", "tuesday"]) {
+                catalogue.begin_snapshot(Snapshot { name: name.into(), ..Snapshot::default() }, Epoch(7), None);
+                catalogue.complete();
+                report.replicas[0].label.catalogue = Some(catalogue.clone());
+                *report = proto::pb::InspectReply::from(report.clone()).try_into().unwrap();
+            }
+            let (plan, volume) = recover(&reports);
+            assert!(
+                (volume.snapshots.count, volume.snapshots.damaged) == (2, 2)
+                    && volume.snapshots.catalogue > catalogue.version
+            );
+            assert_ne!(plan.volumes[0].origin, Origin::Metadata);
+            // These replicas have no watermark.
+            let risks = &plan.volumes[0].risks;
+            assert!(risks.iter().any(|risk| risk.ends_with("snapshot monday and 1 later ones")), "{risks:?}");
         }
     }
 

@@ -1,5 +1,9 @@
 //! What one surviving member reports for a recovery.
 
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use proto::catalogue::Catalogue;
 use proto::cluster::{Member, Refusal};
 use proto::convert::{BadMessage, check_name, optional, unless_default};
 use proto::id::NodeId;
@@ -40,7 +44,10 @@ impl Labelled for FoundReplica {
 }
 
 impl From<Survivor> for pb::InspectReply {
-    fn from(survivor: Survivor) -> Self {
+    fn from(mut survivor: Survivor) -> Self {
+        // A catalogue is large, and a node may have 32 replicas of one volume, so only the newest is sent.
+        survivor.replicas.sort_by_key(|it| Reverse(it.label.catalogue.as_ref().map(|catalogue| catalogue.version)));
+        let mut sent = BTreeSet::new();
         let volume = |it: VolumeDescriptor| pb::FoundVolume {
             name: it.name,
             size: it.size_bytes,
@@ -54,6 +61,10 @@ impl From<Survivor> for pb::InspectReply {
         let replica = |FoundReplica { pool, label, .. }| pb::FoundReplica {
             pool,
             superblock: label.superblock.encode(),
+            catalogue: label
+                .catalogue
+                .filter(|_| sent.insert(label.superblock.ids.volume))
+                .map_or_else(Vec::new, |catalogue| catalogue.encode()),
             volume: label.volume.map(volume),
         };
         Self {
@@ -88,10 +99,12 @@ impl TryFrom<pb::InspectReply> for Survivor {
             check_name("pool", &it.pool)?;
             let superblock =
                 Superblock::decode(&it.superblock).map_err(|_| Refusal::invalid("superblock", "is damaged"))?;
+            let catalogue = (!it.catalogue.is_empty()).then(|| Catalogue::decode(&it.catalogue)).transpose();
+            let catalogue = catalogue.map_err(|bad| Refusal::invalid("catalogue", bad.to_string()))?;
             Ok(FoundReplica {
                 node: member.id,
                 pool: it.pool,
-                label: Label { superblock, volume: it.volume.map(volume).transpose()? },
+                label: Label { superblock, volume: it.volume.map(volume).transpose()?, catalogue },
             })
         };
         Ok(Self {

@@ -10,7 +10,7 @@ use crate::lvm::plan::Step;
 use crate::lvm::tags::Owner;
 use crate::lvm::{Facts, Settings, Target};
 use crate::metadata::Metadata;
-use crate::store::offline::{OfflineReplica, replica_path};
+use crate::store::offline::{Label, replica_path};
 
 /// Where a pool keeps its replicas.
 #[derive(Clone, Debug)]
@@ -48,9 +48,12 @@ pub async fn search(pools: &BTreeMap<String, Place>, owner: Owner) -> (Vec<Found
         let paths =
             paths(name.clone(), place.clone(), owner).await.map_err(|why| problems.push(format!("pool {name}: {why}")));
         for (pool, path) in paths.unwrap_or_default() {
-            let read = tokio::task::spawn_blocking(move || OfflineReplica::open(&path, false).map(|it| it.label));
+            let read = tokio::task::spawn_blocking(move || Label::read(&path));
             match read.await.expect("the task does not panic") {
                 Ok(label) if label.superblock.ids.cluster != owner.cluster => {}
+                Ok(label) if label.superblock.history.is_some() && label.catalogue.is_none() => {
+                    problems.push(format!("replica {}: its catalogue is damaged", label.superblock.ids.replica));
+                }
                 Ok(label) => found.push(FoundReplica { node: owner.node, pool, label }),
                 Err(problem) => problems.push(problem.to_string()),
             }

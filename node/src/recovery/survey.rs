@@ -6,6 +6,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use proto::catalogue::Catalogue;
 use proto::cluster::{EncryptionOptions, InSyncSet, ScsiOptions, VolumeOptions, VolumeSpec};
 use proto::id::{MirrorId, ReplicaId, SetVersion, VolumeId};
 
@@ -23,6 +24,12 @@ pub trait Labelled {
 
     fn id(&self) -> ReplicaId {
         self.superblock().ids.replica
+    }
+
+    /// False for a replica that has lost its snapshot area or its catalogue, and for a recreated replica or a replacement
+    /// that is still being filled. These lack data that they do not know of.
+    fn has_data(&self) -> bool {
+        !self.superblock().rebuilt
     }
 }
 
@@ -100,6 +107,12 @@ impl<'a, T: Labelled> FoundVolume<'a, T> {
         keys.max_by_key(|keys| (keys.is_encrypted(), keys.generation)).cloned().unwrap_or_default()
     }
 
+    /// The newest catalogue of any replica. Raft has committed it (S1).
+    #[doc(hidden)]
+    pub fn catalogue(&self) -> Option<&'a Catalogue> {
+        self.replicas().filter_map(|replica| replica.label().catalogue.as_ref()).max_by_key(|it| it.version)
+    }
+
     /// The mirror at a position of the stripe, if a descriptor names it.
     pub fn mirror_at(&self, position: u32) -> Option<MirrorId> {
         let is_there = |replica: &&T| replica.label().volume.as_ref().is_some_and(|it| it.stripe_position == position);
@@ -125,8 +138,7 @@ pub fn standing<'a, T: Labelled>(found: &[&'a T], committed: Option<&InSyncSet>)
     let stored = found.first().map(|replica| &replica.superblock().set).map(|set| (set.version, &set.members));
     let sets = stored.into_iter().chain(committed.map(|set| (set.version, &set.members)));
     let (version, members) = sets.max_by_key(|(version, _)| *version).map_or((SetVersion(0), &[][..]), |(v, m)| (v, m));
-    // A recreated replica, or a replacement that is still being filled, lacks data that it does not know of.
-    let usable = found.iter().copied().filter(|replica| !replica.superblock().rebuilt);
+    let usable = found.iter().copied().filter(|replica| replica.has_data());
     // No set is stored until the volume is first opened, and until then all replicas are empty.
     let (in_sync, stale): (Vec<&T>, _) =
         usable.partition(|replica| members.is_empty() || members.contains(&replica.id()));

@@ -3,13 +3,16 @@
 //! Every epoch and set version is raised above all that were seen. Sessions of the old cluster are thereby fenced (R1), and no
 //! replica finds the metadata older than itself (R8).
 
+use proto::catalogue::Catalogue;
 use proto::cluster::*;
 use proto::id::{Epoch, MirrorId, NodeId, SetVersion, VolumeId};
 use proto::limits::{BLOCK_SIZE, MAX_REPLICAS};
+use proto::text::printable;
 
 use super::plan::MARGIN;
 use super::report::FoundReplica;
 use super::survey::{self, FoundVolume, Labelled};
+use crate::metadata::Metadata;
 
 /// The name of the last owner of a volume whose sessions are unknown.
 const UNKNOWN_OWNER: &str = "recover-cluster";
@@ -18,7 +21,7 @@ const UNKNOWN_OWNER: &str = "recover-cluster";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
     Metadata,
-    /// The metadata, but the replicas know a later session, set, size or key slot.
+    /// The metadata, but the replicas know a later session, set, size, key slot or catalogue.
     Corrected,
     /// The replicas' descriptors. The volume starts unexported, with its keys and default settings.
     Replicas,
@@ -35,10 +38,14 @@ pub struct VolumePlan {
     pub risks: Vec<String>,
     /// `None` if it is incomplete.
     pub volume: Option<VolumeInfo>,
+    /// The newest catalogue that a replica has.
+    #[doc(hidden)]
+    pub catalogue: Option<Catalogue>,
 }
 
 /// Plans every volume. `stays` says whether a node remains a member.
 pub(super) fn plan(
+    base: &Metadata,
     view: &ClusterView,
     replicas: &[FoundReplica],
     stays: impl Fn(NodeId) -> bool,
@@ -52,18 +59,55 @@ pub(super) fn plan(
             plans.push(correct(volume.clone(), Origin::Metadata, &replicas, &stays));
         }
     }
+    // A deleted volume that was kept for its clones may still carry a name that a newer volume has taken.
+    let mut found: Vec<_> = found.into_iter().collect();
+    found.sort_by_key(|(_, replicas)| replicas.catalogue().is_some_and(may_be_deleted));
     for (id, replicas) in found {
         let is_taken = |name: &str| view.volume_named(name).is_some() || plans.iter().any(|plan| plan.name == name);
         let plan = match describe(id, &replicas, is_taken, unix_ms) {
             Ok(volume) => correct(volume, Origin::Replicas, &replicas, &stays),
             Err(why) => {
                 let name = replicas.spec().map_or_else(|| id.to_string(), |spec| spec.name);
-                VolumePlan { name, origin: Origin::Incomplete, risks: vec![why], volume: None }
+                VolumePlan { name, origin: Origin::Incomplete, risks: vec![why], volume: None, catalogue: None }
             }
         };
         plans.push(plan);
     }
+    let recovered: Vec<VolumeId> = plans.iter().filter_map(|plan| Some(plan.volume.as_ref()?.id)).collect();
+    for plan in &mut plans {
+        let Some(volume) = &plan.volume else { continue };
+        let stored = base.catalogue(volume.id).map(|catalogue| &**catalogue);
+        let Some(catalogue) = stored.into_iter().chain(&plan.catalogue).max_by_key(|it| it.version) else { continue };
+        plan.risks.extend(damaged_snapshots(volume, catalogue, replicas));
+        if let Some(origin) = catalogue.origin.filter(|origin| !recovered.contains(&origin.volume)) {
+            let id = origin.volume;
+            plan.risks.push(format!("its origin, volume {id}, is lost, so it can read only its own writes"));
+        }
+    }
     plans
+}
+
+fn may_be_deleted(catalogue: &Catalogue) -> bool {
+    catalogue.snapshots().next().is_none() && catalogue.layers.iter().any(|layer| layer.clones > 0)
+}
+
+/// The watermark that some in-sync replica of every mirror has. `None` if the replicas that were found do not limit it.
+pub(super) fn watermark(volume: &VolumeInfo, replicas: &[FoundReplica]) -> Option<u64> {
+    // A replica that was not found may return with every snapshot.
+    let of = |id| replicas.iter().filter(|it| it.id() == id).map(|it| it.label.watermark()).max().unwrap_or(u64::MAX);
+    let best = |mirror: &MirrorInfo| mirror.in_sync.members.iter().map(|id| of(*id)).max();
+    volume.mirrors.iter().filter_map(best).min().filter(|lowest| *lowest < u64::MAX)
+}
+
+/// Names the snapshots that no in-sync replica of some mirror holds completely.
+fn damaged_snapshots(volume: &VolumeInfo, catalogue: &Catalogue, replicas: &[FoundReplica]) -> Option<String> {
+    let lowest = watermark(volume, replicas)?;
+    let complete = catalogue.snapshots().filter(|(layer, _)| !layer.damaged && !catalogue.is_pending(layer.id()));
+    let lost = complete.filter(|(layer, _)| !catalogue.is_covered(layer, lowest));
+    let names: Vec<&str> = lost.map(|(_, snapshot)| snapshot.name.as_str()).collect();
+    let more = names.len().checked_sub(1)?;
+    let more = if more == 0 { String::new() } else { format!(" and {more} later ones") };
+    Some(format!("the surviving replicas lack a part of snapshot {}{more}", printable(names[0])))
 }
 
 /// A volume as its descriptors have it, with mirrors that have no replicas yet.
@@ -98,6 +142,7 @@ fn describe(
         access: Default::default(),
         healing: Default::default(),
         resize: Default::default(),
+        snapshots: Default::default(),
         options: spec.options,
     })
 }
@@ -111,6 +156,8 @@ fn correct(
     let epoch = found.replicas().map(|replica| replica.superblock().epoch).max().unwrap_or_default();
     let size = found.spec().map_or(0, |spec| spec.size);
     let mut is_outdated = epoch > volume.session.epoch || size > volume.size;
+    let catalogue = found.catalogue().cloned();
+    is_outdated |= catalogue.as_ref().is_some_and(|catalogue| catalogue.version > volume.snapshots.catalogue);
     let gateway = volume.session.owner().unwrap_or(UNKNOWN_OWNER).to_owned();
     let epoch = Epoch(epoch.max(volume.session.epoch).0.saturating_add(MARGIN));
     volume.session = VolumeSession {
@@ -148,7 +195,7 @@ fn correct(
         mirror.size = size;
     }
     let origin = if is_outdated && origin == Origin::Metadata { Origin::Corrected } else { origin };
-    VolumePlan { name: volume.name.clone(), origin, risks, volume: Some(volume) }
+    VolumePlan { name: volume.name.clone(), origin, risks, volume: Some(volume), catalogue }
 }
 
 /// Gives a mirror the newest known in-sync set, less the replicas that are gone. Returns the risk to its data.

@@ -1,15 +1,20 @@
 //! Reads a replica in any layout without a core, and never writes to it. The write log is applied in memory.
 //! Everything here blocks.
 
+mod layers;
+
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use proto::catalogue::Catalogue;
 use proto::limits::{BLOCK_SIZE, MAX_MIRROR_SIZE, REGION_BLOCKS};
 use rustix::fs::{FlockOperation, OFlags};
 
+use self::layers::History;
+pub use self::layers::is_area;
 use super::container::{self, Header};
 use super::descriptor::{self, SIDE_FILE_COPIES, StoredDescriptor, VolumeDescriptor};
 use super::file::FileProblem;
@@ -27,6 +32,25 @@ pub struct Label {
     pub superblock: Superblock,
     /// `None` if it is damaged, or if only md99 0.1.0 has opened the replica.
     pub volume: Option<VolumeDescriptor>,
+    /// `None` unless it has layout 6 and an intact catalogue.
+    #[doc(hidden)]
+    pub catalogue: Option<Catalogue>,
+}
+
+impl Label {
+    /// Reads only the label. A node may have the replica open.
+    ///
+    /// # Errors
+    /// As for [`OfflineReplica::open`].
+    pub(crate) fn read(path: &Path) -> Result<Self, FileProblem> {
+        Ok(OfflineReplica::open_label(path, false)?.label)
+    }
+
+    /// The newest catalogue version whose frozen layers the replica holds completely (S7).
+    #[doc(hidden)]
+    pub fn watermark(&self) -> u64 {
+        self.superblock.history.as_ref().map_or(0, |mark| mark.watermark)
+    }
 }
 
 /// A replica that is open for reading.
@@ -47,6 +71,7 @@ pub struct OfflineReplica {
     presence: Vec<Option<Vec<u64>>>,
     /// The blocks in the write log, which are at least as new as those in place.
     logged: BTreeMap<u64, LoggedBlock>,
+    history: History,
 }
 
 /// The path by which a file in a pool's directory is opened, if it belongs to a replica. Layout 3 has several files.
@@ -77,11 +102,27 @@ fn open(path: &Path, exclusive: bool) -> Result<File, FileProblem> {
 }
 
 impl OfflineReplica {
-    /// Opens a layout 4 container, or the data file of a layout 3 replica. With `exclusive`, no node may have it open.
+    /// Opens a container and the snapshot area beside it, or the data file of a layout 3 replica. With `exclusive`, no node
+    /// may have it open.
     ///
     /// # Errors
     /// [`FileProblem`], also if there is no valid superblock.
     pub fn open(path: &Path, exclusive: bool) -> Result<Self, FileProblem> {
+        let mut replica = Self::open_label(path, exclusive)?;
+        let (layout, format) = (replica.layout, replica.label.superblock.format);
+        replica.dirty = replica.bitmap(PageKind::Dirty, layout.dirty(0), layout.dirty_pages);
+        replica.presence = replica.bitmap(PageKind::Presence, layout.presence(0), layout.presence_pages);
+        if format.has_log() {
+            let read = |offset, len: u32| replica.read(FileKind::Log, offset, len.into());
+            let logged = LogReader::new(format.id(), layout.blocks).read_all(read);
+            let log = logged.map_err(|source| FileProblem::Io { path: replica.path.clone(), source })?;
+            (replica.logged, replica.has_lost_writes) = (log.blocks, log.has_lost_writes);
+        }
+        replica.open_history();
+        Ok(replica)
+    }
+
+    fn open_label(path: &Path, exclusive: bool) -> Result<Self, FileProblem> {
         let data = open(path, exclusive)?;
         let (redo, is_pair) = (path.with_extension("grow"), path.extension().is_some_and(|it| it == "data"));
         let is_redo = is_pair && redo.exists();
@@ -106,7 +147,7 @@ impl OfflineReplica {
         let is_its_own = |copy: &StoredDescriptor| (copy.ids, copy.format) == (superblock.ids, superblock.format);
         let descriptor = descriptors.into_iter().flatten().filter(is_its_own).max_by_key(|copy| copy.generation);
         let (path, layout) = (path.to_owned(), Layout::new(superblock.blocks));
-        let label = Label { superblock, volume: descriptor.map(|copy| copy.volume) };
+        let label = Label { superblock, volume: descriptor.map(|copy| copy.volume), catalogue: None };
         let mut replica = Self {
             path,
             label,
@@ -118,16 +159,9 @@ impl OfflineReplica {
             presence: Vec::new(),
             logged: BTreeMap::new(),
             has_lost_writes: false,
+            history: History::None,
         };
-        replica.dirty = replica.bitmap(PageKind::Dirty, layout.dirty(0), layout.dirty_pages);
-        replica.presence = replica.bitmap(PageKind::Presence, layout.presence(0), layout.presence_pages);
-        let format = replica.label.superblock.format;
-        if format.has_log() {
-            let read = |offset, len: u32| replica.read(FileKind::Log, offset, len.into());
-            let logged = LogReader::new(format.id(), layout.blocks).read_all(read);
-            let log = logged.map_err(|source| FileProblem::Io { path: replica.path.clone(), source })?;
-            (replica.logged, replica.has_lost_writes) = (log.blocks, log.has_lost_writes);
-        }
+        replica.label.catalogue = replica.read_catalogue();
         Ok(replica)
     }
 
@@ -151,7 +185,8 @@ impl OfflineReplica {
         Medium::read(file, offset, len as usize)
     }
 
-    /// Reads blocks as they are on the disk or in its log, whether or not they are allocated. Stops at the replica's end.
+    /// Reads blocks as they are in the data extent or in the log, whether or not they are allocated. Stops at the replica's
+    /// end. In layout 6 these are the blocks of the root layer.
     ///
     /// # Errors
     /// The disk fails, or the first block is beyond the end.

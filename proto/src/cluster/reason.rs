@@ -107,6 +107,14 @@ words! {
         KeyMismatch = "key-mismatch",
         KeyUnexpected = "key-unexpected",
 
+        // A volume's snapshots.
+        SnapshotSpaceLow = "snapshot-space-low",
+        SnapshotSpaceFull = "snapshot-space-full",
+        ScheduleMissed = "schedule-missed",
+        SnapshotDamaged = "snapshot-damaged",
+        OriginDamaged = "origin-damaged",
+        SnapshotPending = "snapshot-pending",
+
         /// A problem without a code, or with the code of a later release.
         #[serde(other)]
         Other = "other",

@@ -12,6 +12,18 @@ use crate::support::*;
 const VOLUME: &str = "tank";
 const SIZE: usize = 24 << 20;
 
+fn fill(data: &mut [u8], seed: u64) {
+    let mut rng = cli::load::Rng::new(seed);
+    data.chunks_mut(8).for_each(|word| word.copy_from_slice(&rng.draw().to_le_bytes()));
+}
+
+async fn write_durably(cluster: &TestCluster, volume: &str, offset: usize, data: &[u8]) {
+    let session = wait_login(cluster.portal("gateway-1"), &Options::new(iqn(volume))).await;
+    session.write(offset as u64 / 512, Bytes::copy_from_slice(data), false).await.unwrap();
+    session.sync_cache().await.unwrap();
+    session.logout().await.unwrap();
+}
+
 /// A volume, and what it must contain.
 struct Filled {
     cluster: TestCluster,
@@ -32,33 +44,37 @@ impl Filled {
         wait_login(self.cluster.portal("gateway-1"), &Options::new(iqn(VOLUME))).await
     }
 
-    /// Writes durably.
     async fn write(&mut self, offset: usize, len: usize, seed: u64) {
-        let (mut rng, data) = (cli::load::Rng::new(seed), &mut self.expected[offset..][..len]);
-        data.chunks_mut(8).for_each(|word| word.copy_from_slice(&rng.draw().to_le_bytes()));
-        let data = Bytes::copy_from_slice(data);
-        let session = self.connect().await;
-        session.write(offset as u64 / 512, data, false).await.unwrap();
-        session.sync_cache().await.unwrap();
-        session.logout().await.unwrap();
+        let data = &mut self.expected[offset..][..len];
+        fill(data, seed);
+        write_durably(&self.cluster, VOLUME, offset, data).await;
     }
 
     /// Runs `read-replicas` on the pools of these nodes. Returns the image if it succeeds, and its standard error.
     fn read_replicas(&self, nodes: &[&str]) -> (Option<Vec<u8>>, String) {
+        self.read_paths(nodes.iter().map(|node| self.cluster.home(node).join("pools")), &[])
+    }
+
+    fn read_paths(&self, paths: impl IntoIterator<Item = PathBuf>, args: &[&str]) -> (Option<Vec<u8>>, String) {
         let image = self.cluster.dir().join("image");
         let mut command = program(&["read-replicas", "--output"]);
-        command.arg(&image).args(nodes.iter().map(|node| self.cluster.home(node).join("pools")));
+        command.arg(&image).args(args).args(paths);
         let result = output(command);
         let contents = std::fs::read(&image).ok().filter(|_| result.status.success());
         let _ = std::fs::remove_file(image);
         (contents, stderr(&result))
     }
 
-    /// Overwrites the first data block of each of a node's replicas.
-    fn corrupt(&self, node: &str) {
+    /// The files with this extension in a node's pools.
+    fn files(&self, node: &str, extension: &str) -> Vec<PathBuf> {
         let entries = |dir: PathBuf| std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
         let files = entries(self.cluster.home(node).join("pools")).flat_map(entries);
-        for path in files.filter(|path| path.extension().is_some_and(|it| it == "replica")) {
+        files.filter(|path| path.extension().is_some_and(|it| it == extension)).collect()
+    }
+
+    /// Overwrites the first data block of each of a node's replicas.
+    fn corrupt(&self, node: &str) {
+        for path in self.files(node, "replica") {
             let file = std::fs::File::options().write(true).open(path).unwrap();
             file.write_all_at(b"damage", node::store::container::DATA_OFFSET + 1024).unwrap();
         }
@@ -153,4 +169,109 @@ async fn a_cluster_with_tls_recovers_from_the_loss_of_every_raft_log() {
     volume.check().await;
     volume.cluster.wait_in_sync(VOLUME);
     volume.cluster.verify(VOLUME);
+}
+
+/// Volume `tank` with two snapshots and later writes, and `copy`, a larger clone of the first with writes of its own.
+/// Returns the contents of each by name.
+async fn with_history(volume: &mut Filled) -> Vec<(&'static str, Vec<u8>)> {
+    let mut images = Vec::new();
+    for (seed, name) in [(3, "tank@monday"), (4, "tank@tuesday")] {
+        volume.cluster.ok(&["create-snapshot", VOLUME, "--name", &name[VOLUME.len() + 1..]]);
+        images.push((name, volume.expected.clone()));
+        volume.write((seed << 19) + 512, 2 << 20, seed as u64).await;
+    }
+    volume.cluster.ok(&["clone-volume", "tank@monday", "copy", "--size", "30MiB", "--gateway", "gateway-1"]);
+    volume.cluster.ok(&["allow-initiator", "copy", "*"]);
+    let mut copy = images[0].1.clone();
+    copy.resize(30 << 20, 0);
+    for offset in [(1 << 20) + 512, SIZE - 1024] {
+        fill(&mut copy[offset..][..8192], 5);
+        write_durably(&volume.cluster, "copy", offset, &copy[offset..][..8192]).await;
+    }
+    // A discarded block must not uncover older data.
+    for (name, contents) in [(VOLUME, &mut volume.expected), ("copy", &mut copy)] {
+        let session = wait_login(volume.cluster.portal("gateway-1"), &Options::new(iqn(name))).await;
+        session.unmap(128, 128).await.unwrap();
+        session.sync_cache().await.unwrap();
+        session.logout().await.unwrap();
+        contents[64 << 10..128 << 10].fill(0);
+    }
+    images.extend([(VOLUME, volume.expected.clone()), ("copy", copy)]);
+    images
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn read_replicas_reads_snapshots_and_clones() {
+    let mut volume = Filled::new(TestCluster::three_nodes(&[])).await;
+    let mut images = with_history(&mut volume).await;
+    volume.cluster.kill("node-1");
+    volume.write(0, 1 << 20, 6).await;
+    volume.cluster.ok(&["create-snapshot", VOLUME, "--name", "late"]);
+    images[2].1.clone_from(&volume.expected);
+    images.push(("tank@late", volume.expected.clone()));
+    volume.cluster.down();
+
+    let pools = |nodes: &[&str]| nodes.iter().map(|node| volume.cluster.home(node).join("pools")).collect::<Vec<_>>();
+    let read = |paths: Vec<PathBuf>, name: &str| match name.split_once('@') {
+        Some((name, snapshot)) => volume.read_paths(paths, &["--volume", name, "--snapshot", snapshot]),
+        None => volume.read_paths(paths, &["--volume", name]),
+    };
+    let all = pools(&["node-1", "node-2", "node-3"]);
+    for (name, expected) in &images {
+        let (image, said) = read(all.clone(), name);
+        assert!(image.as_ref() == Some(expected) && !said.contains("warning"), "{name}: {said}");
+    }
+    let mut list = program(&["read-replicas", "--list"]);
+    list.args(&all);
+    says(&stdout(&output(list)), &["tank@monday", "tank@late", "copy"]);
+
+    // A stale replica serves the snapshots that it has.
+    assert!(read(pools(&["node-1"]), "tank@tuesday").0.as_ref() == Some(&images[1].1));
+    says(&read(pools(&["node-1"]), "tank@late").1, &["no snapshot late", "monday, tuesday"]);
+
+    let (of_tank, of_copy): (Vec<_>, _) =
+        volume.files("node-2", "replica").into_iter().partition(|path| path.with_extension("area").exists());
+    let (image, error) = read(of_copy, "copy");
+    assert!(image.is_none() && error.contains("no replica of its origin"), "{error}");
+
+    let (area, moved) = (of_tank[0].with_extension("area"), volume.cluster.dir().join("renamed"));
+    std::fs::rename(area, &moved).unwrap();
+    let (image, error) = read(pools(&["node-2"]), VOLUME);
+    assert!(image.is_none(), "a replica without its area was read");
+    says(&error, &["snapshot area or catalogue is unusable", "no replica holds mirror"]);
+    assert!(read(all, VOLUME).0.as_ref() == Some(&volume.expected));
+    assert!(read([pools(&["node-2"]), vec![moved]].concat(), VOLUME).0.as_ref() == Some(&volume.expected));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn snapshots_and_clones_survive_the_loss_of_every_raft_log() {
+    let mut volume = Filled::new(TestCluster::three_nodes(&[])).await;
+    let mut images = with_history(&mut volume).await;
+    let status = volume.cluster.json(&["status", "--json"]);
+    let shown = &status["snapshots"][0];
+    assert!(shown["count"] == 2 && shown["bytes"].as_u64() >= Some(4 << 20), "{shown}");
+
+    let members: Vec<_> = status["members"].as_array().unwrap().iter().map(|it| it["name"].as_str().unwrap()).collect();
+    members.iter().for_each(|part| volume.cluster.kill(part));
+    members.iter().for_each(|part| std::fs::remove_file(volume.cluster.home(part).join("state/raft.redb")).unwrap());
+    members.iter().for_each(|part| volume.cluster.start(part));
+    let plan = volume.recover();
+    assert!(plan.contains("unexported, with its 2 snapshots") && !plan.contains("lack a part"), "{plan}");
+    wait_for("the gateway to register", || {
+        output(volume.cluster.command(&["export-volume", VOLUME])).status.success().then_some(())
+    });
+    volume.cluster.wait_in_sync(VOLUME);
+
+    // The clone keeps its origin, although that snapshot is deleted.
+    volume.cluster.ok(&["create-snapshot", VOLUME, "--name", "after"]);
+    images.push(("tank@after", volume.expected.clone()));
+    for (name, expected) in images.iter().filter(|(name, _)| *name != VOLUME) {
+        let image = volume.cluster.dir().join(name);
+        volume.cluster.ok(&["export-image", name, image.to_str().unwrap()]);
+        assert!(std::fs::read(image).unwrap() == *expected, "{name}");
+        if *name == "tank@monday" {
+            volume.cluster.ok(&["delete-snapshot", name]);
+        }
+    }
+    volume.check().await;
 }

@@ -1,31 +1,35 @@
 //! `cluster read-replicas`.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod assembly;
+mod levels;
+
+use std::collections::BTreeMap;
 use std::io;
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
 use client::crypt::Cipher;
-use client::volume::Stripe;
-use node::recovery::image::{Block, Sources};
 use node::recovery::survey::{self, FoundVolume};
-use node::replica::layout::MAP_BLOCKS;
 use node::store::FileProblem;
-use node::store::offline::{OfflineReplica, replica_path};
+use node::store::offline::{OfflineReplica, is_area, replica_path};
 use proto::cluster::VolumeSpec;
-use proto::limits::BLOCK_SIZE;
+use proto::id::VolumeId;
+use proto::text::printable;
 use rustix::process::{Resource, Rlimit};
 
+use self::levels::Plan;
 use crate::failure::{Failure, Outcome};
-use crate::image::{Destination, LuksArgs, PIECE_BYTES, Writer};
+use crate::image::{Destination, LuksArgs};
 use crate::keys::SecretArgs;
 use crate::render;
 
 /// How many levels of subdirectories are searched for replica files.
 const MAX_DEPTH: u32 = 4;
-/// How many ranges of bad or unverified blocks are listed.
-const MAX_LISTED: usize = 20;
+
+/// The volumes that the paths hold.
+type Volumes<'a> = BTreeMap<VolumeId, FoundVolume<'a, OfflineReplica>>;
+/// Files and devices by their canonical path, each with the path by which it was found.
+type Files = BTreeMap<PathBuf, PathBuf>;
 
 /// `cluster read-replicas`.
 #[derive(Debug, Args)]
@@ -34,12 +38,18 @@ pub struct ReadReplicasArgs {
     #[arg(required = true, value_name = "PATH")]
     paths: Vec<PathBuf>,
     /// The raw, sparse image to create; - is standard output
-    #[arg(long, value_name = "IMAGE")]
-    output: PathBuf,
+    #[arg(long, value_name = "IMAGE", required_unless_present = "list")]
+    output: Option<PathBuf>,
     /// The volume's name or id, if the paths hold several volumes
     #[arg(long)]
     volume: Option<String>,
-    /// Write the image even if a whole mirror is missing; its chunks read as zeroes
+    /// Read this snapshot instead of the live volume
+    #[arg(long, value_name = "NAME")]
+    snapshot: Option<String>,
+    /// List the volumes and snapshots that the paths hold, and write no image
+    #[arg(long, conflicts_with_all = ["output", "snapshot", "partial"])]
+    list: bool,
+    /// Write the image even if a whole mirror or a clone's origin is missing; those parts read as zeroes
     #[arg(long)]
     partial: bool,
     #[command(flatten)]
@@ -53,26 +63,24 @@ pub struct ReadReplicasArgs {
 /// # Errors
 /// If no image can be written, or if parts of the image that was written are missing or unverified.
 pub async fn read_replicas(args: &ReadReplicasArgs) -> Outcome {
-    let mut destination = Destination::check(&args.output)?;
+    let destination = args.output.as_deref().map(Destination::check).transpose()?;
     let replicas = open_all(&args.paths)?;
-    let (spec, volume) = select(&replicas, args.volume.as_deref())?;
-    let mirrors: Vec<_> = (0..spec.stripes).map(|position| sources(&spec, &volume, position, &destination)).collect();
-    let lost: Vec<_> = (0..mirrors.len()).filter(|i| mirrors[*i].is_none()).map(|i| i.to_string()).collect();
-    let lost =
-        (!lost.is_empty()).then(|| format!("no replica holds mirror {} of volume {}", lost.join(", "), spec.name));
-    if let Some(lost) = lost.as_ref().filter(|_| !args.partial) {
-        return Err(Failure::new(lost).next("add the other pools' paths, or accept the gaps with --partial"));
+    let volumes = survey::volumes(&replicas);
+    let Some(mut destination) = destination else { return list(&volumes, args.volume.as_deref()) };
+    let (spec, volume) = select(&volumes, args.volume.as_deref())?;
+    let plan = Plan::new(&volumes, volume, &spec, args.snapshot.as_deref())?;
+    plan.notes.iter().for_each(|note| destination.say(note.clone()));
+    plan.warnings.iter().for_each(warn);
+    if !plan.gaps.is_empty() && !args.partial {
+        let next = "add the other pools' paths, or accept the gaps with --partial";
+        return Err(Failure::new(plan.gaps.join("; ")).next(next));
     }
     let (key, luks) = args.luks.keys(&spec.name, &spec.options.encryption, &args.secret).await?;
-    let writer = destination.start(&spec.name, spec.size, luks)?;
-    let written = write_image(&spec, &mirrors, key.map(Cipher::new), writer);
-    let (data_bytes, image) = written.map_err(|error| destination.failure(error))?;
-    destination.finish(&spec.name, spec.size, data_bytes)?;
-    let damage = [
-        describe(image.bad, "had no good copy, and read as zeroes"),
-        describe(image.unverified, "match no checksum, possibly because a crash interrupted their write"),
-    ];
-    let problems: Vec<_> = lost.into_iter().chain(damage.into_iter().flatten()).collect();
+    let writer = destination.start(&plan.name, plan.size, luks)?;
+    let written = assembly::write_image(&plan, key.map(Cipher::new), writer);
+    let (data_bytes, damage) = written.map_err(|error| destination.failure(error))?;
+    destination.finish(&plan.name, plan.size, data_bytes)?;
+    let problems = [plan.gaps, damage].concat();
     if problems.is_empty() {
         return Ok(());
     }
@@ -86,20 +94,24 @@ fn warn(text: impl std::fmt::Display) {
 
 /// Opens every replica. A damaged one is skipped, because the others may be enough.
 fn open_all(paths: &[PathBuf]) -> Outcome<Vec<OfflineReplica>> {
-    let mut files = BTreeSet::new();
-    for path in paths {
-        let path = path.canonicalize().map_err(|error| Failure::path(path, "cannot read", error))?;
+    let mut files = Files::new();
+    for given in paths {
+        let path = given.canonicalize().map_err(|error| Failure::path(given, "cannot read", error))?;
         if path.is_dir() {
             search(&path, MAX_DEPTH, &mut files).map_err(|error| Failure::path(&path, "cannot search", error))?;
         } else {
-            files.insert(replica_path(&path).unwrap_or(path));
+            add(&mut files, given, path);
         }
     }
     // Pools may hold thousands of replicas. If the limit cannot be raised, the opens report it.
     let limit = rustix::process::getrlimit(Resource::Nofile);
     let _ = rustix::process::setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
-    let mut replicas = Vec::new();
-    for file in files {
+    let (mut replicas, mut others) = (Vec::new(), Vec::new());
+    for file in files.into_values() {
+        if is_area(&file) {
+            others.push((file, None));
+            continue;
+        }
         match OfflineReplica::open(&file, true) {
             Ok(replica) => {
                 if replica.has_lost_writes {
@@ -112,14 +124,32 @@ fn open_all(paths: &[PathBuf]) -> Outcome<Vec<OfflineReplica>> {
                     Failure::new(problem.to_string()).next("stop its node, so that the replica does not change")
                 );
             }
-            Err(problem) => warn(format!("skipping {problem}")),
+            Err(problem) => others.push((file, Some(problem))),
         }
     }
+    // A snapshot area may have been renamed, or copied to another directory than its replica.
+    for replica in &mut replicas {
+        if let Some(at) = others.iter().position(|(file, _)| replica.try_area(file)) {
+            others.swap_remove(at);
+        }
+        if let Some(why) = replica.lost_history() {
+            warn(format!("skipping {}: its snapshot area or catalogue is unusable: {why}", replica.path.display()));
+        }
+    }
+    others.into_iter().filter_map(|(_, problem)| problem).for_each(|problem| warn(format!("skipping {problem}")));
     Ok(replicas)
 }
 
-/// Finds replica files by their extension, and logical volumes by their name.
-fn search(dir: &Path, depth: u32, files: &mut BTreeSet<PathBuf>) -> io::Result<()> {
+/// A logical volume keeps the path by which it was found, because its snapshot area is a link in the same directory.
+fn add(files: &mut Files, found: &Path, canonical: PathBuf) {
+    match replica_path(&canonical) {
+        Some(file) => files.insert(file.clone(), file),
+        None => files.insert(canonical, found.to_owned()),
+    };
+}
+
+/// Finds files by their extension, and logical volumes by their name.
+fn search(dir: &Path, depth: u32, files: &mut Files) -> io::Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
         let (path, is_volume) = (entry.path(), entry.file_name().as_encoded_bytes().starts_with(b"md99-"));
@@ -128,134 +158,75 @@ fn search(dir: &Path, depth: u32, files: &mut BTreeSet<PathBuf>) -> io::Result<(
                 warn(format!("skipping {}: {error}", path.display()));
             }
         } else if is_volume && entry.file_type()?.is_symlink() {
-            files.insert(path.canonicalize().unwrap_or(path));
-        } else {
-            files.extend(replica_path(&path));
+            add(files, &path, path.canonicalize().unwrap_or_else(|_| path.clone()));
+        } else if is_area(&path) || replica_path(&path).is_some() {
+            add(files, &path, path.clone());
         }
     }
     Ok(())
 }
 
-fn select<'a>(
-    replicas: &'a [OfflineReplica],
+/// The volumes that `wanted` names, or all of them. There is at least one.
+fn matching<'v, 'a>(
+    volumes: &'v Volumes<'a>,
     wanted: Option<&str>,
-) -> Outcome<(VolumeSpec, FoundVolume<'a, OfflineReplica>)> {
-    let (mut names, mut matches) = (Vec::new(), Vec::new());
-    for (id, volume) in survey::volumes(replicas) {
-        let Some(spec) = volume.spec() else {
-            warn(format!(
+) -> Outcome<Vec<(VolumeId, VolumeSpec, &'v FoundVolume<'a, OfflineReplica>)>> {
+    let mut found = Vec::new();
+    for (id, volume) in volumes {
+        match volume.spec() {
+            Some(spec) => found.push((*id, spec, volume)),
+            None => warn(format!(
                 "skipping volume {id}: no replica has a descriptor; a node writes one when it opens a replica"
-            ));
-            continue;
-        };
-        names.push(format!("{} ({id})", spec.name));
-        if wanted.is_none_or(|wanted| wanted == spec.name || wanted == id.0.to_string()) {
-            matches.push((spec, volume));
+            )),
         }
     }
-    match matches.pop() {
-        Some(only) if matches.is_empty() => Ok(only),
-        _ if names.is_empty() => Err(Failure::new("the paths hold no usable replica")
-            .next("name pool directories, the replica files in them, or logical volumes such as /dev/VG/md99-*")),
-        _ => Err(Failure::new(format!("the paths hold these volumes: {}", names.join(", ")))
-            .next("choose one with --volume NAME, or by its id")),
+    if found.is_empty() {
+        return Err(Failure::new("the paths hold no usable replica")
+            .next("name pool directories, the replica files in them, or logical volumes such as /dev/VG/md99-*"));
     }
+    found.retain(|(id, spec, _)| wanted.is_none_or(|wanted| wanted == spec.name || wanted == id.0.to_string()));
+    if found.is_empty() { Err(choice(volumes)) } else { Ok(found) }
 }
 
-/// Chooses the replicas of one mirror, and reports the choice and its risk.
-fn sources<'a>(
-    spec: &VolumeSpec,
-    volume: &FoundVolume<'a, OfflineReplica>,
-    position: u32,
-    destination: &Destination,
-) -> Option<Sources<'a>> {
-    let standing = survey::standing(volume.mirror(volume.mirror_at(position)?), None);
-    let sources = Sources::of(&standing)?;
-    let paths: Vec<_> = sources.current.iter().map(|replica| replica.path.display().to_string()).collect();
-    destination.say(format!("mirror {position}: reading {}", paths.join(", ")));
-    let found = standing.in_sync.len() + standing.stale.len();
-    let expected = (spec.replicas as usize).max(standing.in_sync.len() + standing.missing.len());
-    if standing.in_sync.is_empty() {
-        warn(format!("mirror {position}: no in-sync replica was found, so the data is stale"));
-    } else if found < expected || !standing.missing.is_empty() {
-        let missing = expected.saturating_sub(found).max(standing.missing.len());
-        warn(format!("mirror {position}: {missing} of {expected} replicas are missing, so the data may be stale"));
-    }
-    Some(sources)
+fn choice(volumes: &Volumes) -> Failure {
+    let names: Vec<_> = volumes.iter().filter_map(|(id, it)| Some(format!("{} ({id})", it.spec()?.name))).collect();
+    Failure::new(format!("the paths hold these volumes: {}", names.join(", ")))
+        .next("choose one with --volume NAME, or by its id")
 }
 
-/// The byte ranges of the volume that are not known to be right.
-#[derive(Default)]
-struct Damage {
-    bad: Vec<Range<u64>>,
-    unverified: Vec<Range<u64>>,
-}
-
-/// Puts the blocks of all mirrors in the volume's order.
-#[derive(Default)]
-struct Assembly {
-    /// Runs of adjacent blocks that are not written yet, by their offset in the volume.
-    runs: BTreeMap<u64, Vec<u8>>,
-    damage: Damage,
-}
-
-impl Assembly {
-    fn add(&mut self, offset: u64, block: Block) {
-        let ranges = match block {
-            Block::Verified(_) => None,
-            Block::Unverified(_) => Some(&mut self.damage.unverified),
-            Block::Bad => Some(&mut self.damage.bad),
-        };
-        if let Some(ranges) = ranges {
-            let start = ranges.pop_if(|last| last.end == offset).map_or(offset, |last| last.start);
-            ranges.push(start..offset + BLOCK_SIZE);
-        }
-        let (Block::Verified(bytes) | Block::Unverified(bytes)) = block else { return };
-        match self.runs.range_mut(..offset).next_back() {
-            Some((start, run)) if start + run.len() as u64 == offset && run.len() < PIECE_BYTES => run.extend(bytes),
-            _ => _ = self.runs.insert(offset, bytes.to_vec()),
-        }
+fn select<'v, 'a>(
+    volumes: &'v Volumes<'a>,
+    wanted: Option<&str>,
+) -> Outcome<(VolumeSpec, &'v FoundVolume<'a, OfflineReplica>)> {
+    let mut found = matching(volumes, wanted)?;
+    match found.pop() {
+        Some((_, spec, volume)) if found.is_empty() => Ok((spec, volume)),
+        _ => Err(choice(volumes)),
     }
 }
 
-/// Returns how many bytes of the image are data.
-fn write_image(
-    spec: &VolumeSpec,
-    mirrors: &[Option<Sources>],
-    mut cipher: Option<Cipher>,
-    mut writer: Writer,
-) -> io::Result<(u64, Damage)> {
-    let stripe = Stripe { chunk: spec.chunk_size.into(), width: spec.stripes.into() };
-    let mut assembly = Assembly::default();
-    let pages = mirrors.iter().flatten().map(Sources::pages).max().unwrap_or(0);
-    for page in 0..pages {
-        for (mirror, sources) in mirrors.iter().enumerate().filter_map(|(i, sources)| Some((i, sources.as_ref()?))) {
-            sources.read_page(page, |block, contents| {
-                let offset = stripe.volume_offset(mirror, block * BLOCK_SIZE);
-                if offset < spec.size {
-                    assembly.add(offset, contents);
-                }
-                Ok(())
-            })?;
-        }
-        // The first mirror's next page begins with the lowest offset that has not been read.
-        let unread =
-            if page + 1 < pages { stripe.volume_offset(0, (page + 1) * MAP_BLOCKS * BLOCK_SIZE) } else { spec.size };
-        for (offset, run) in assembly.runs.extract_if(..unread, |_, _| true) {
-            match &mut cipher {
-                Some(cipher) => writer.write(offset, &cipher.decrypt(offset, &run))?,
-                None => writer.write(offset, &run)?,
-            }
+/// Prints a row for each volume and for each of its snapshots.
+fn list(volumes: &Volumes, wanted: Option<&str>) -> Outcome {
+    let (mut rows, mut json) = (Vec::new(), Vec::new());
+    for (id, spec, volume) in matching(volumes, wanted)? {
+        let snapshots = volume.catalogue().into_iter().flat_map(|catalogue| catalogue.snapshots());
+        for snapshot in [None].into_iter().chain(snapshots.map(|(_, snapshot)| Some(snapshot))) {
+            let name = snapshot.map(|snapshot| snapshot.name.as_str());
+            let plan = Plan::new(volumes, volume, &spec, name)?;
+            let unix_ms = snapshot.map(|snapshot| snapshot.unix_ms);
+            json.push(serde_json::json!({
+                "volume": spec.name, "id": id, "snapshot": name, "unix_ms": unix_ms, "bytes": plan.size, "gaps": plan.gaps,
+            }));
+            rows.push([
+                printable(&plan.name),
+                unix_ms.map_or("-".into(), crate::html::date),
+                crate::size::show(plan.size),
+                if snapshot.is_none() { id.to_string() } else { String::new() },
+                if plan.gaps.is_empty() { "readable".into() } else { printable(&plan.gaps.join("; ")) },
+            ]);
         }
     }
-    Ok((writer.finish()?, assembly.damage))
-}
-
-fn describe(mut ranges: Vec<Range<u64>>, what: &str) -> Option<String> {
-    ranges.sort_by_key(|range| range.start);
-    let blocks = ranges.iter().map(|range| (range.end - range.start) / BLOCK_SIZE).reduce(|a, b| a + b)?;
-    let listed: Vec<_> =
-        ranges.iter().take(MAX_LISTED).map(|range| format!("{}-{}", range.start, range.end - 1)).collect();
-    let more = if ranges.len() > MAX_LISTED { ", and more" } else { "" };
-    Some(format!("{blocks} blocks {what} (bytes {}{more})", listed.join(", ")))
+    render::result(&serde_json::json!({ "images": json }));
+    render::line(render::table(["NAME", "TAKEN", "SIZE", "ID", "STATE"], rows));
+    Ok(())
 }

@@ -186,7 +186,13 @@ fn show_volumes(plan: &Plan, shown: impl Fn(Origin) -> bool) {
             Origin::Incomplete => "cannot be recovered; `cluster read-replicas --partial` reads what is left",
         };
         let size = planned.volume.as_ref().map_or(String::new(), |volume| format!(" ({})", size::show(volume.size)));
-        render::line(format!("  volume {}{size}: {action}", planned.name));
+        let recovered = planned.volume.as_ref().and_then(|volume| plan.metadata.volumes().get(&volume.id));
+        let snapshots = match recovered.map_or(0, |volume| volume.snapshots.count) {
+            0 => String::new(),
+            1 => ", with its snapshot".to_owned(),
+            count => format!(", with its {count} snapshots"),
+        };
+        render::line(format!("  volume {}{size}: {action}{snapshots}", planned.name));
         planned.risks.iter().for_each(|risk| render::line(format!("    {risk}")));
     }
 }

@@ -22,6 +22,9 @@ const MEANINGS = {
 };
 const ICONS = { good: "M6 12.5l4 4 8-9", idle: "M9 9a3 3 0 1 1 4.5 2.6c-1 .6-1.5 1-1.5 2.4M12 18v.1", other: "M12 6v8M12 18v.1" };
 
+/** @param {Volume} volume */
+const isInUse = (volume) => volume.state !== "kept-for-clones";
+
 /** @param {View} view */
 function health(view) {
   const { health, members, volumes, leader, host_failures_survived: survived } = view.snapshot;
@@ -35,7 +38,7 @@ function health(view) {
         h("div", h("h1", stateName(health)), h("p.faint", MEANINGS[health]))),
       h("dl",
         fact("Nodes up", `${nodes.filter((node) => node.state === "up").length} of ${nodes.length}`),
-        fact("Volumes", format.count(volumes.length)),
+        fact("Volumes", format.count(volumes.filter(isInUse).length)),
         fact("Survives", survived === null ? format.UNKNOWN : format.plural(survived, "host failure")),
         fact("Leader", leader ?? "None"))),
     findings(view, view.snapshot.findings));
@@ -50,7 +53,7 @@ function capacity({ space, volumes, members }) {
     h("p", h("strong", format.bytes(space.used)), h("span.faint", ` used of ${format.bytes(space.capacity)}`)),
     meter(usedShare(space) ?? 0, fullness(usedShare(space))),
     h("dl",
-      fact("Size of volumes", format.bytes(format.sum(volumes, (volume) => volume.size))),
+      fact("Size of volumes", format.bytes(format.sum(volumes.filter(isInUse), (volume) => volume.size))),
       fact("Allotted to replicas", format.bytes(space.allotted))),
     fullest.length > 0 && h("h3", fullest.length > 1 ? "Fullest pools" : "Fullest pool"),
     h("dl", fullest.map(({ name, share }) => fact(name, gauge(share, fullness(share)))))));

@@ -47,17 +47,26 @@ interface Limit {
   burst_balance: number | null;
 }
 
+interface VolumeSnapshots {
+  count: number;
+  damaged: number;
+  bytes: number | null;
+  origin: string | null;
+  schedule: { every_ms: number; last_unix_ms: number | null; missed: string | null } | null;
+}
+
 interface Volume {
   name: string;
   size: number;
   chunk_size: number;
   replicas: number;
-  state: "healthy" | "degraded" | "waiting" | "unknown" | "unexported" | "creating" | "deleting";
+  state: "healthy" | "degraded" | "waiting" | "unknown" | "unexported" | "creating" | "deleting" | "kept-for-clones";
   gateway: string | null;
   io: Io | null;
   p99_latency_us: number | null;
   queue_depth: number | null;
   limits: Limit[];
+  snapshots: VolumeSnapshots;
   findings: Finding[];
   mirrors: Mirror[];
 }

@@ -82,6 +82,25 @@ const LIMIT_COLUMNS = [
 /** The limit that the volume is closest to. @param {Volume} volume @returns {Limit | undefined} */
 const tightest = (volume) => [...volume.limits].sort((a, b) => (b.share_in_use ?? 0) - (a.share_in_use ?? 0))[0];
 
+/** @param {Volume} volume */
+function snapshotCell({ snapshots: { count, bytes, schedule } }) {
+  return [
+    schedule?.missed && h("i.dot.warn.beside", { title: `The schedule has missed a snapshot: ${schedule.missed}` }),
+    count > 0 || bytes ? `${format.count(count)}, ${format.bytes(bytes)}` : h("span.faint", "None"),
+  ];
+}
+
+/** A volume that has no snapshot, origin or schedule has no such card. @param {Volume} volume */
+function snapshotCard({ snapshots: { count, damaged, bytes, origin, schedule } }) {
+  if (count === 0 && !bytes && origin === null && schedule === null) return null;
+  return card("Snapshots", null, h("div.capacity", h("dl",
+    fact("Snapshots", damaged > 0 ? `${format.count(count)}, ${format.count(damaged)} damaged` : format.count(count)),
+    fact("Space of one copy", format.bytes(bytes)),
+    origin !== null && fact("Clone of", link("volumes", origin)),
+    schedule && fact("Schedule", `Every ${format.span(schedule.every_ms)}`),
+    schedule && fact("Last scheduled", schedule.last_unix_ms === null ? format.UNKNOWN : format.moment(schedule.last_unix_ms)))));
+}
+
 /** @type {import("./widgets.js").Column<Volume>[]} */
 export const VOLUME_COLUMNS = [
   { title: "Volume", key: (volume) => volume.name, cell: (volume) => link("volumes", volume.name) },
@@ -89,6 +108,7 @@ export const VOLUME_COLUMNS = [
   { title: "Replicas", cell: thumbnail },
   { title: "Gateway", key: (volume) => volume.gateway ?? "", cell: (volume) => volume.gateway ?? format.UNKNOWN },
   numberColumn("Size", (volume) => volume.size, format.bytes),
+  { title: "Snapshots", style: "number", key: (volume) => volume.snapshots.bytes, cell: snapshotCell },
   ...IO_COLUMNS,
   {
     title: "Limit in use",
@@ -123,6 +143,7 @@ export function volumePage(view, name) {
     plots(view, volume.io),
     rebuilds(view, snapshot.rebuilds.filter((rebuild) => rebuild.volume === name)),
     card("Layout", shape(volume), layout(view, volume)),
+    snapshotCard(volume),
     volume.limits.length > 0 && card("Limits", null, table(LIMIT_COLUMNS, volume.limits)),
     initiators(view, snapshot.initiators.filter((initiator) => initiator.volume === name)),
     recentEvents(view, name),
