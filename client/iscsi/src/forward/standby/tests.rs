@@ -45,6 +45,7 @@ fn volume(nodes: u64) -> VolumeInfo {
         healing: Default::default(),
         resize: Default::default(),
         options: Default::default(),
+        snapshots: Default::default(),
     }
 }
 
