@@ -138,8 +138,8 @@ mutants! {
     SealedUnreconciled: "S3", "mirror/layers", "a snapshot is sealed before its regions are reconciled";
     PendingOutlivesEpoch: "S3", "metadata/state/snapshots", "a new session does not cancel a pending snapshot";
     GroupNotHeld: "S4", "volume/snapshot", "an owner replies before the others of its group have switched";
-    FrozenOverwritten: "S5", "replica/history", "a write replaces a version of an older layer";
-    DiscardUncovers: "S5", "replica/history", "a discard skips regions that have versions but no map page";
+    FrozenOverwritten: "S5", "replica/ops/version", "a write replaces a version of an older layer";
+    DiscardUncovers: "S5", "replica/ops/version", "a discard stores no zero version over an older layer's data";
     ReplayForgetsLayers: "S5", "mirror/replay", "a replay keeps only the newest write of each block, whatever its layer";
     AbsentHashesAsZero: "S6", "replica/ops/hash", "absent and zero blocks have the same hash";
     ZeroCopiedAsAbsent: "S6", "mirror/repair/planner", "a zero version is copied as an absent block";
@@ -160,7 +160,7 @@ mutants! {
     RootBeforePages: "S12", "replica/history/checkpoint", "the index root is written before its pages are durable";
     RecordsUnverified: "S12", "replica/history/open", "unflushed journal records count without their data";
     AreaNotFlushed: "S12", "replica/flush", "a flush does not sync the snapshot area";
-    LostAreaIgnored: "S12", "replica/history/open", "a replica whose snapshot area is lost does not report it";
+    LostAreaIgnored: "S12", "replica/open", "a replica whose snapshot area is lost does not report it";
     CompareUnlocked: "SCSI", "export/arbiter", "COMPARE AND WRITE does not lock its range";
     CheckedOnArrival: "SCSI", "export/arbiter", "a write is checked against the reservation only when its command arrives";
     PreemptWithoutDrain: "SCSI", "export/arbiter", "a preemption is answered while preempted writes are in flight";

@@ -38,6 +38,15 @@ impl Changes {
         mutant::is(Mutant::CleanAsBoolean) || self.0.get(&region).is_none_or(|c| c.in_flight == 0 && c.flush < flush)
     }
 
+    pub(super) fn is_in_flight(&self, region: u32) -> bool {
+        self.0.get(&region).is_some_and(|change| change.in_flight > 0)
+    }
+
+    /// Whether the current attach has changed the region since its dirty bit was last cleared, or is about to.
+    pub(super) fn has_changed(&self, region: u32) -> bool {
+        self.0.contains_key(&region)
+    }
+
     /// Drops the change record of a region that has become clean.
     pub(super) fn forget(&mut self, region: u32) {
         if self.0.get(&region).is_some_and(|change| change.in_flight == 0) {

@@ -1,8 +1,8 @@
 //! The coordinator: it owns the parts, passes each input to them, and carries their results from one to another.
 
-use proto::frame::{AttachInfo, CleanEntry, Code, Kind, Reply, Request, SetView};
-use proto::id::{AttachId, CleanNo, Epoch, FlushNo, RegionIndex};
-use proto::limits::{BLOCK_SIZE, MAX_ATTACH_IN_FLIGHT, MAX_MIRROR_SIZE, MAX_REPLICAS};
+use proto::frame::{AttachInfo, CleanEntry, Code, Kind, ReaderQuery, Reply, Request, SetView};
+use proto::id::{AttachId, CleanNo, Epoch, FlushNo, Generation, RegionIndex};
+use proto::limits::{BLOCK_SIZE, MAX_ATTACH_IN_FLIGHT, MAX_MIRROR_SIZE, MAX_REPLICAS, REGION_BLOCKS};
 use proto::mutant::{self, Mutant};
 
 use super::attach::Attaches;
@@ -12,19 +12,27 @@ use super::disk::{Disk, Io};
 use super::flush::{Flushed, Flusher};
 use super::format::{Format, PageCodec};
 use super::growth::Growth;
+use super::history::{AreaLimits, History, HistoryStatus};
 use super::interface::{
     AttachEnd, CloseReason, Config, ConnId, CopyError, CopyToken, Create, DiskData, DiskError, FaultReason, FileKind,
     FileLengths, GrowError, Input, Notice, OpId, Output,
 };
 use super::journal::Journal;
-use super::layout::{BITMAP_BITS, Layout};
+use super::layout::{BITMAP_BITS, Layout, MAP_REGIONS};
 use super::map::MapCache;
 use super::open::{Opener, Opening};
-use super::ops::{AllocationOp, Body, Context, CopyOp, HashOp, Next, ReadOp, RecomputeOp, Repairs, WriteOp};
+use super::ops::{
+    AllocationOp, Body, Change, Context, CopyOp, HashOp, HomeOp, Mark, MeasureOp, Next, ReadOp, RecomputeOp, Repairs,
+};
 use super::phase::Phase;
-use super::requests::{Op, OpState, Origin, Requests};
+use super::requests::{Changing, Op, OpState, Origin, Owner, Requests};
 use super::superblock::Superblock;
 use super::write_log::WriteLog;
+
+/// Limit on the requests of snapshot readers in flight (R11). Further ones are refused with `Busy`.
+const MAX_READERS_REQUESTS: usize = 64;
+/// Background work yields to requests for this long after one.
+const BUSY_MS: u64 = 100;
 
 /// The state machine of one replica. See [`super`].
 pub struct ReplicaCore {
@@ -34,6 +42,8 @@ pub struct ReplicaCore {
     now: u64,
     /// More inputs follow at once; see [`Self::plug`].
     plugged: bool,
+    /// The process is shutting down, so no background work starts.
+    is_ending: bool,
     /// The superblock as stored, or as it will be once the pending metadata pass completes.
     superblock: Superblock,
     disk: Disk,
@@ -45,6 +55,8 @@ pub struct ReplicaCore {
     flush: Flusher,
     journal: Journal,
     log: WriteLog,
+    history: History,
+    readers_requests: usize,
     repairs: Repairs,
     growth: Option<Growth>,
 }
@@ -88,12 +100,14 @@ impl ReplicaCore {
             set: SetView::default(),
             rebuilt: false,
             format,
+            history: None,
         };
         Self {
             config,
             phase: Phase::Opening(Box::new(Opening::new())),
             now: 0,
             plugged: false,
+            is_ending: false,
             superblock,
             disk: Disk::new(layout, PageCodec { format, replica: config.ids.replica }),
             requests: Requests::default(),
@@ -104,6 +118,8 @@ impl ReplicaCore {
             flush: Flusher::default(),
             journal: Journal::default(),
             log: WriteLog::default(),
+            history: History::default(),
+            readers_requests: 0,
             repairs: Repairs::default(),
             growth: None,
         }
@@ -150,6 +166,29 @@ impl ReplicaCore {
         self.repairs.hashed().set_bulk_blocks(blocks);
     }
 
+    /// Replaces the sizes of the snapshot area's parts. Call it before the first input.
+    #[doc(hidden)]
+    pub fn set_area_limits(&mut self, limits: AreaLimits) {
+        self.history.limits = limits;
+    }
+
+    #[doc(hidden)]
+    pub fn history(&self) -> HistoryStatus {
+        self.history.status()
+    }
+
+    /// The version of the on-disk layout.
+    #[doc(hidden)]
+    pub fn layout_version(&self) -> u32 {
+        self.superblock.version()
+    }
+
+    /// Checks that no slot of a settled snapshot area is leaked.
+    #[doc(hidden)]
+    pub fn check_area(&self) -> Result<(), String> {
+        self.history.check()
+    }
+
     #[cfg(test)]
     pub(super) fn map(&mut self) -> &mut MapCache {
         &mut self.map
@@ -184,8 +223,10 @@ impl ReplicaCore {
                 self.repairs.hashed().expire(self.now);
             }
             Input::Ending => {
+                self.is_ending = true;
                 self.flush.want();
                 self.log.want_checkpoint();
+                self.history.want_checkpoint();
             }
             Input::Unplug => self.plugged = false,
         }
@@ -216,15 +257,44 @@ impl ReplicaCore {
             if self.config.journals() {
                 self.journal.start_write(&self.config, &mut self.flush, &mut self.disk, out);
             }
-            let pass = self.flush.start_pass(&mut self.map, &mut self.journal, &mut self.dirty, &mut self.disk, out);
+            let Self { flush, map, journal, history, dirty, disk, .. } = self;
+            let pass = flush.start_pass(map, journal, history, dirty, disk, out);
             self.flushed(pass, out);
+            self.advance_history(out);
             self.dirty.start_pass(&mut self.superblock, &mut self.disk, out);
             self.continue_attach(out);
             self.finish_detach(out);
-            if !self.requests.has_ready() && !self.dirty.can_start() && !self.continue_growth(out) {
+            if !self.requests.has_ready()
+                && !self.dirty.can_start()
+                && !self.flush.can_start(&self.map)
+                && !self.continue_growth(out)
+            {
                 return;
             }
         }
+    }
+
+    /// Runs the updates of the catalogue, the sweep and the area.
+    fn advance_history(&mut self, out: &mut Vec<Output>) {
+        loop {
+            let Self { history, superblock, dirty, requests, disk, .. } = self;
+            let Some((id, reply)) = history.advance_update(superblock, dirty, requests, disk, out) else { break };
+            if let Some(op) = self.requests.take(id) {
+                self.dispose(op, Next::Reply(reply), out);
+            }
+        }
+        // An attach, a detach and a growth wait until no fold is left.
+        let must_drain = self.attaches.is_pending() || self.attaches.detaching().is_some() || self.growth.is_some();
+        if self.history.area.is_some() && !must_drain && !self.is_ending {
+            let is_busy = matches!(self.phase, Phase::Open { last_request_ms } if self.now < last_request_ms + BUSY_MS);
+            for versions in self.history.advance_sweep(self.now, is_busy, &self.changes, &mut self.disk, out) {
+                let region = u64::from(versions[0].block) / REGION_BLOCKS;
+                let mut state = OpState::internal(self.disk.number(), Owner::Sweep(region));
+                state.changing = Changing::Folding(region as u32);
+                self.run(Op { state, body: Body::Home(HomeOp::fold(versions)) }, out, Body::begin);
+            }
+        }
+        self.history.advance_area(self.now, self.map.limit(), &mut self.requests, &mut self.disk, out);
     }
 
     fn is_open(&self) -> bool {
@@ -232,12 +302,23 @@ impl ReplicaCore {
     }
 
     fn step_opening(&mut self, out: &mut Vec<Output>, step: impl FnOnce(&mut Opener, &mut Vec<Output>)) {
-        let Self { phase: Phase::Opening(state), config, superblock, disk, changes, dirty, map, journal, log, .. } =
-            self
+        let Self {
+            phase: Phase::Opening(state),
+            config,
+            superblock,
+            disk,
+            changes,
+            dirty,
+            map,
+            journal,
+            log,
+            history,
+            ..
+        } = self
         else {
             panic!("opening while {:?}", self.phase)
         };
-        step(&mut Opener { state, config, superblock, disk, changes, dirty, map, journal, log }, out);
+        step(&mut Opener { state, config, superblock, disk, changes, dirty, map, journal, log, history }, out);
         match state.take_result() {
             None => {}
             Some(Ok(report)) => {
@@ -261,7 +342,12 @@ impl ReplicaCore {
         }
         self.phase.enter(Phase::Faulted);
         let mut requests = std::mem::take(&mut self.requests);
-        for Op { state: op, .. } in requests.external().into_iter().filter_map(|id| requests.take(id)) {
+        for Op { state: op, .. } in [Owner::Attach, Owner::Reader]
+            .map(|owner| requests.of(owner))
+            .concat()
+            .into_iter()
+            .filter_map(|id| requests.take(id))
+        {
             if !op.ended {
                 let code = if op.kind == Kind::Flush { Code::FlushFailed } else { Code::Faulted };
                 out.push(op.from.refusal(op.kind, code, 0));
@@ -303,7 +389,14 @@ impl ReplicaCore {
     /// Checks a request against the attach (R1), and starts it.
     fn admit(&mut self, from: Origin, request: Request, out: &mut Vec<Output>) -> Result<(), (Code, u64)> {
         let ids = self.config.ids;
+        let (generation, request) = request.into_parts();
         match request {
+            Request::Reader { replica, .. } if replica != ids.replica => return Err((Code::UnknownReplica, 0)),
+            Request::Reader { .. } if self.readers_requests >= MAX_READERS_REQUESTS => return Err((Code::Busy, 0)),
+            Request::Reader { .. } => {
+                self.readers_requests += 1;
+                self.begin(from, generation, request, out);
+            }
             Request::Attach { replica, mirror, .. } if (replica, mirror) != (ids.replica, ids.mirror) => {
                 return Err((Code::UnknownReplica, 0));
             }
@@ -318,11 +411,12 @@ impl ReplicaCore {
             | Request::WriteHeader { .. }
             | Request::Payload { .. }
             | Request::PayloadCheck
-            | Request::Lane { .. } => return Err((Code::Invalid, 0)),
+            | Request::Lane { .. }
+            | Request::InLayer { .. } => return Err((Code::Invalid, 0)),
             Request::CopyWrite { replica, .. } if replica != ids.replica => return Err((Code::UnknownReplica, 0)),
             Request::CopyWrite { .. } => {
                 self.attaches.admit_copy(from)?;
-                self.begin(from, request, out);
+                self.begin(from, generation, request, out);
             }
             _ => {
                 self.attaches.check(from)?;
@@ -336,7 +430,7 @@ impl ReplicaCore {
                     self.attaches.admit(from, request.kind());
                     match request {
                         Request::Grow { blocks, volume_bytes } => self.begin_growth(from, blocks, volume_bytes)?,
-                        _ => self.begin(from, request, out),
+                        _ => self.begin(from, generation, request, out),
                     }
                 }
             }
@@ -344,22 +438,43 @@ impl ReplicaCore {
         Ok(())
     }
 
-    fn begin(&mut self, from: Origin, request: Request, out: &mut Vec<Output>) {
-        let state = OpState::new(self.disk.number(), from, request.kind());
+    fn begin(&mut self, from: Origin, generation: Generation, request: Request, out: &mut Vec<Output>) {
+        let mut state = OpState { generation, ..OpState::new(self.disk.number(), from, request.kind()) };
+        let change = |change: Change| {
+            if self.history.is_plain() { change.in_home(self.disk.has_old_contents()) } else { Body::Change(change) }
+        };
         let body = match request {
             Request::Read { block, count } => Body::Read(ReadOp::new(block, count)),
-            Request::Write { block, fua, sums, data } => Body::Write(WriteOp::new(block, fua, sums, data)),
+            Request::Write { block, fua, sums, data } => change(Change::data(block, fua, sums, data)),
             Request::CopyWrite { block, count, sums, data, .. } if sums.is_empty() && data.is_empty() => {
-                Body::zeroing(block, count, false, &self.disk)
+                change(Change::zeroes(block, count, false))
             }
-            Request::CopyWrite { block, sums, data, .. } => Body::Write(WriteOp::new(block, false, sums, data)),
-            Request::WriteZeroes { block, count, fua } => Body::zeroing(block, count, fua, &self.disk),
-            Request::Discard { block, count } => Body::zeroing(block, count, false, &self.disk),
+            Request::CopyWrite { block, sums, data, .. } => change(Change::data(block, false, sums, data)),
+            Request::WriteZeroes { block, count, fua } => change(Change::zeroes(block, count, fua)),
+            Request::Discard { block, count } => change(Change::zeroes(block, count, false)),
+            Request::Distrust { block, blocks } => change(Change::marks(block, blocks, Mark::Bad)),
+            Request::Erase { block, blocks, zero } => {
+                Body::Change(Change::marks(block, blocks, if zero { Mark::Zero } else { Mark::Absent }))
+            }
+            Request::Fill { block, sums, data } => Body::Change(Change::data(block, true, sums, data)),
             Request::Hashes { block, count, key } => Body::Hash(HashOp::new(block, count, key)),
             Request::CopyTo { block, blocks, target } => Body::Copy(CopyOp::new(block, blocks, target)),
             Request::Restamp { block, blocks } => Body::Recompute(RecomputeOp::new(block, blocks, false)),
-            Request::Distrust { block, blocks } => Body::Recompute(RecomputeOp::new(block, blocks, true)),
-            Request::Allocation { block, count } => Body::Allocation(AllocationOp::new(block, count)),
+            Request::Allocation { block, count } => Body::Allocation(AllocationOp::new(block, count, None)),
+            Request::ListLayers { region, watermark } => Body::ListLayers { region, watermark },
+            Request::Reader { query: ReaderQuery::Read { layer, block, count }, .. } => {
+                state.generation = layer;
+                Body::Read(ReadOp::new(block, count))
+            }
+            Request::Reader { query: ReaderQuery::Changes { layer, since, block, count }, .. } => {
+                state.generation = layer;
+                Body::Allocation(AllocationOp::new(block, count, since))
+            }
+            Request::Reader { query: ReaderQuery::Measure { block }, .. } => Body::Measure(MeasureOp::new(block)),
+            Request::StoreCatalogue { catalogue, watermark } => {
+                self.history.store(state.id, from.attach, catalogue, watermark);
+                return self.dispose(Op { state, body: Body::Catalogue }, Next::Wait, out);
+            }
             Request::Flush { flush } => {
                 let next = self.request_flush(state.id, flush);
                 return self.dispose(Op { state, body: Body::Flush }, next, out);
@@ -372,6 +487,9 @@ impl ReplicaCore {
                     Request::Settle { entries } => self.reconciled(&entries),
                     Request::StoreSet { set, accounted } => self.store_set(set, accounted, waiter),
                     Request::MarkAllDirty => {
+                        if self.history.reset_watermark(&mut self.superblock) {
+                            self.dirty.store_superblock(Waiter::Nobody);
+                        }
                         self.dirty.mark_all_dirty(self.disk.layout(), waiter);
                         Next::Wait
                     }
@@ -380,7 +498,15 @@ impl ReplicaCore {
                 return self.dispose(Op { state, body: Body::Meta { cleaned } }, next, out);
             }
         };
-        self.run(Op { state, body }, out, Body::begin);
+        let refusal = match state.kind {
+            _ if state.owner == Owner::Attach && !self.history.admits(from.attach) => Some(Code::Invalid),
+            Kind::ListLayers | Kind::Measure => None,
+            kind => self.history.layer(state.generation, kind).err(),
+        };
+        match refusal {
+            Some(code) => self.dispose(Op { state, body }, Next::Fail(code, 0), out),
+            None => self.run(Op { state, body }, out, Body::begin),
+        }
     }
 
     /// Runs one step of a request.
@@ -390,9 +516,9 @@ impl ReplicaCore {
         out: &mut Vec<Output>,
         step: impl FnOnce(&mut Body, &mut OpState, &mut Context) -> Next,
     ) {
-        let Self { now, config, disk, changes, dirty, map, flush, log, repairs, .. } = self;
+        let Self { now, config, disk, changes, dirty, map, flush, log, history, repairs, .. } = self;
         let journals = config.journals();
-        let mut context = Context { now: *now, journals, disk, changes, dirty, map, flush, log, repairs, out };
+        let mut context = Context { now: *now, journals, disk, changes, dirty, map, flush, log, history, repairs, out };
         let next = step(&mut op.body, &mut op.state, &mut context);
         self.dispose(op, next, out);
     }
@@ -419,6 +545,11 @@ impl ReplicaCore {
                 self.requests.put(op);
                 self.flush.make_durable(id);
             }
+            Next::Become(body) => {
+                op.state.end_changes(&mut self.changes, self.flush.begun());
+                (op.state.touched, op.body) = (false, *body);
+                self.run(op, out, Body::begin);
+            }
             Next::Fault(reason) => {
                 self.requests.put(op);
                 self.fault(reason, out);
@@ -429,11 +560,27 @@ impl ReplicaCore {
     /// Completes a request. It sends no reply if the request's attach has ended.
     fn finish(&mut self, op: OpState, answer: Reply, out: &mut Vec<Output>) {
         assert_eq!(op.ios, 0, "{:?} answered with disk operations in flight", op.kind);
-        if op.internal {
-            self.log.internal_op_done(&answer, &mut self.flush, &mut self.requests, &mut self.disk, out);
-        } else if !op.ended {
-            out.push(op.from.reply(answer));
-            self.attaches.release(op.kind);
+        match op.owner {
+            Owner::Attach if op.ended => {}
+            Owner::Attach => {
+                out.push(op.from.reply(answer));
+                self.attaches.release(op.kind);
+            }
+            Owner::Reader => {
+                out.push(op.from.reply(answer));
+                self.readers_requests -= 1;
+            }
+            Owner::Log => self.log.internal_op_done(&answer, &mut self.flush, &mut self.requests, &mut self.disk, out),
+            Owner::Sweep(region) => {
+                let (clears, waiters) = self.history.sweep.folded(region);
+                if clears && !self.changes.has_changed(region as u32) {
+                    self.dirty.clear_own(region);
+                }
+                if matches!(answer, Reply::Failed { .. }) {
+                    self.history.sweep.skip(region);
+                }
+                self.requests.wake(waiters);
+            }
         }
         self.release(op);
     }
@@ -444,6 +591,7 @@ impl ReplicaCore {
         if let Some((first, last)) = op.pinned {
             (first..=last).for_each(|page| self.map.unpin(page));
         }
+        self.history.forget(op.id);
         if op.repairing {
             self.repairs.free_slot(&mut self.requests);
         }
@@ -466,7 +614,10 @@ impl ReplicaCore {
         if count == 0 || u64::from(first.0) + u64::from(count) > self.disk.layout().regions {
             return Next::Fail(Code::Invalid, 0);
         }
-        Next::Reply(Reply::Regions(self.dirty.window(first, count, |region| self.map.may_be_in_use(region))))
+        let has_home = |region| self.dirty.has_map_page(region / MAP_REGIONS) && self.map.may_be_in_use(region);
+        let is_in_use =
+            |region| has_home(region) || self.history.has_versions(region) && !mutant::is(Mutant::HistoryUnlisted);
+        Next::Reply(Reply::Regions(self.dirty.window(first, count, is_in_use)))
     }
 
     /// Whether the entry's region exists, and its flush has completed under this attach.
@@ -482,7 +633,12 @@ impl ReplicaCore {
         for entry in entries {
             let region = entry.region.0;
             let is_flushed = entry.flush > FlushNo(0) && self.is_flushed(entry);
-            if is_flushed && self.changes.unchanged_since(region, entry.flush) && self.dirty.clear(region.into()) {
+            if !is_flushed || !self.changes.unchanged_since(region, entry.flush) {
+                continue;
+            }
+            if self.history.sweep.clear_later(region.into()) {
+                self.changes.forget(region);
+            } else if self.dirty.clear(region.into()) {
                 self.changes.forget(region);
                 cleaned.push(region);
             }
@@ -538,7 +694,7 @@ impl ReplicaCore {
         if let Phase::Faulted | Phase::OpenFailed = self.phase {
             return;
         }
-        let Self { now, disk, requests, changes, dirty, map, flush, log, .. } = self;
+        let Self { now, disk, requests, changes, dirty, map, flush, log, history, .. } = self;
         match (io, result) {
             // Creation wrote the journal's pages, so most file systems cannot fail there for lack of space.
             (Io::MapWrite { .. } | Io::Journal, Err(error)) => self.fault(FaultReason::MetaWrite(error), out),
@@ -579,6 +735,14 @@ impl ReplicaCore {
                     self.run(op, out, Body::journaled);
                 }
             }
+            (Io::History(io), result) => match history.disk_done(io, result, requests, disk, out) {
+                Ok(false) => {}
+                Ok(true) => {
+                    let pass = flush.synced(FileKind::Area, disk, out);
+                    self.flushed(pass, out);
+                }
+                Err(reason) => self.fault(reason, out),
+            },
             (Io::LogFill, result) => log.filled(*now, result.is_err(), disk, out),
             (Io::LogCommit, Ok(_)) => {
                 for id in log.committed(changes, dirty, requests) {
@@ -614,6 +778,14 @@ impl ReplicaCore {
                     self.requests.wake([id]);
                     Next::Wait
                 }
+                Body::Home(home) => {
+                    if home.flushed() {
+                        Next::Done
+                    } else {
+                        self.requests.wake([id]);
+                        Next::Wait
+                    }
+                }
                 _ if op.state.kind == Kind::Flush => Next::Reply(self.attaches.flush_reply()),
                 _ => Next::Done,
             };
@@ -642,7 +814,8 @@ impl ReplicaCore {
                     let pass = self.flush.presence_stored(&mut self.disk, out);
                     self.flushed(pass, out);
                 }
-                Waiter::Stream => {}
+                Waiter::History => self.history.step_done(None).expect("the step has succeeded"),
+                Waiter::Stream | Waiter::Nobody => {}
                 Waiter::Op(id) => {
                     let Some(op) = self.requests.take(id) else { continue };
                     let next = self.after_pass(&op, &synced.shortage);
@@ -681,7 +854,7 @@ impl ReplicaCore {
         }
         // The new attach reads released blocks as zeroes, so a later process must not find them in the journal.
         let journal_settled = !self.disk.has_old_contents() || self.journal.is_settled();
-        let idle = self.requests.is_empty() || mutant::is(Mutant::AttachWithoutDrain);
+        let idle = self.requests.has_only_readers() || mutant::is(Mutant::AttachWithoutDrain);
         // A wanted flush may belong to a request of an ended attach that overwrote blocks marked bad. Later requests
         // see those blocks as good, so a later process must see them as good too.
         let drained = idle && !self.dirty.is_running() && !self.flush.is_running() && !self.flush.is_wanted();
@@ -733,7 +906,7 @@ impl ReplicaCore {
 
     /// Completes a requested detach once the attach's requests and outgoing copies have finished.
     fn finish_detach(&mut self, out: &mut Vec<Output>) {
-        if let Some(from) = self.attaches.detaching().filter(|_| self.requests.is_empty()) {
+        if let Some(from) = self.attaches.detaching().filter(|_| self.requests.has_only_readers()) {
             self.end_attach(AttachEnd::Detached, out);
             out.push(from.reply(Reply::Done(Kind::Detach)));
         }
@@ -746,7 +919,7 @@ impl ReplicaCore {
         let Some(attach) = self.attaches.end() else { return };
         assert!(self.is_open(), "attached while not open");
         out.push(Output::Notice(Notice::AttachEnded { attach, why }));
-        for id in self.requests.external() {
+        for id in self.requests.of(Owner::Attach) {
             let mut op = self.requests.take(id).expect("listed");
             if !std::mem::replace(&mut op.state.ended, true) {
                 let (code, block) = self.attaches.not_attached(op.state.from.attach);
@@ -775,8 +948,11 @@ impl ReplicaCore {
     /// Takes the growth's next step if the replica is quiet. Returns whether that left work for a flush pass.
     fn continue_growth(&mut self, out: &mut Vec<Output>) -> bool {
         let Some(growth) = &mut self.growth else { return false };
-        let is_busy =
-            !self.disk.is_quiet() || !self.requests.is_empty() || self.flush.is_due() || self.map.is_retrying();
+        let is_busy = !self.disk.is_quiet()
+            || !self.requests.is_empty()
+            || self.flush.is_due()
+            || self.map.is_retrying()
+            || self.history.is_updating();
         if !growth.advance(!is_busy && self.log.is_empty(), self.map.has_modified(), out) {
             return false;
         }

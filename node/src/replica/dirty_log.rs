@@ -77,6 +77,10 @@ pub(super) enum Waiter {
     Flush,
     /// A sequential stream that has not reached the marked regions yet.
     Stream,
+    /// An update of the history.
+    History,
+    /// Nothing waits, but the pass must run.
+    Nobody,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -176,11 +180,11 @@ impl DirtyLog {
         self.regions.present.get(page)
     }
 
-    /// The bits of `count` regions. `is_in_use` tells whether a region may have an allocated block.
+    /// The bits of `count` regions. `is_in_use` tells whether a region may have any contents.
     pub(super) fn window(&self, first: RegionIndex, count: u32, is_in_use: impl Fn(u64) -> bool) -> RegionWindow {
         let (start, n) = (u64::from(first.0), u64::from(count));
         let mut allocated = vec![0u8; n.div_ceil(8) as usize];
-        for i in (0..n).filter(|i| self.has_map_page((start + i) / MAP_REGIONS) && is_in_use(start + i)) {
+        for i in (0..n).filter(|i| is_in_use(start + i)) {
             allocated[(i / 8) as usize] |= 1 << (i % 8);
         }
         RegionWindow {
@@ -203,6 +207,13 @@ impl DirtyLog {
         self.regions.durable.clear(region);
         self.queued.dirty_pages.insert(region / BITMAP_BITS);
         true
+    }
+
+    /// Clears a dirty bit that no gateway knows of, and starts a pass for it.
+    pub(super) fn clear_own(&mut self, region: u64) {
+        if self.clear(region) && !self.queued.waiters.contains(&Waiter::Nobody) {
+            self.queued.waiters.push(Waiter::Nobody);
+        }
     }
 
     /// Sets a bit in memory again, because its clearing may not have reached the disk.

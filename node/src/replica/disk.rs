@@ -6,6 +6,7 @@ use proto::id::BlockIndex;
 use super::ById;
 use super::dirty_log::PassWrite;
 use super::format::{Format, PageCodec};
+use super::history::HistoryIo;
 use super::interface::{DiskIo, FileKind, OpId, Output};
 use super::layout::Layout;
 
@@ -23,6 +24,7 @@ pub(super) enum Io {
     Journal,
     LogFill,
     LogCommit,
+    History(HistoryIo),
 }
 
 #[derive(Debug)]
@@ -86,6 +88,11 @@ impl Disk {
 
     pub(super) fn complete(&mut self, op: OpId) -> Io {
         self.in_flight.remove(&op.0).unwrap_or_else(|| panic!("unknown disk operation {op:?} ended"))
+    }
+
+    /// Whether no operation of the history is in flight. Those of requests do not count.
+    pub(super) fn is_area_quiet(&self) -> bool {
+        !self.in_flight.values().any(|io| matches!(io, Io::History(_)))
     }
 
     pub(super) fn is_quiet(&self) -> bool {

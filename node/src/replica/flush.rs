@@ -3,7 +3,8 @@
 //!
 //! ```text
 //! sync data ──► write map pages ──► sync meta ──► answer
-//! new presence bits, by a metadata pass ──────────┘
+//! new presence bits, by a metadata pass ──────────┤
+//! the snapshot area's journal ──► sync the area ──┘
 //! ```
 //!
 //! A pass covers every write acknowledged before it starts: the data write has completed, and the pass takes a snapshot
@@ -20,6 +21,7 @@ use proto::mutant::{self, Mutant};
 
 use super::dirty_log::DirtyLog;
 use super::disk::{Disk, Io};
+use super::history::History;
 use super::interface::{DiskIo, FileKind, Output};
 use super::journal::Journal;
 use super::map::{MapCache, write_pages};
@@ -81,6 +83,7 @@ struct FlushPass {
     data_synced: bool,
     meta: MetaSync,
     presence_stored: bool,
+    area_synced: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -133,6 +136,12 @@ impl Flusher {
     pub(super) fn is_due(&self) -> bool {
         self.running.is_some() || self.wanted || !self.pending.is_empty()
     }
+    /// Whether a pass is due and nothing holds it back. It waits for write-backs, or a page could have two concurrent writes.
+    /// No new write-back starts while a pass is due.
+    pub(super) fn can_start(&self, map: &MapCache) -> bool {
+        self.running.is_none() && self.is_due() && !map.is_writing_back()
+    }
+
     /// Adds a flush request to the next pass.
     pub(super) fn request(&mut self, id: u64, flush: FlushNo) {
         self.next = self.next.max(flush);
@@ -150,13 +159,12 @@ impl Flusher {
         &mut self,
         map: &mut MapCache,
         journal: &mut Journal,
+        history: &mut History,
         dirty: &mut DirtyLog,
         disk: &mut Disk,
         out: &mut Vec<Output>,
     ) -> Option<Flushed> {
-        // Wait for write-backs, or a page could have two concurrent writes. No new write-back starts while a flush is
-        // due.
-        if self.running.is_some() || !self.is_due() || map.is_writing_back() {
+        if !self.can_start(map) {
             return None;
         }
         self.wanted = false;
@@ -178,6 +186,7 @@ impl Flusher {
             data_synced: !unsynced,
             meta: MetaSync::Writing,
             presence_stored,
+            area_synced: mutant::is(Mutant::AreaNotFlushed) || history.begin_sync(),
         });
         if data_first || !disk.has_old_contents() {
             self.sync_data(disk, out);
@@ -210,7 +219,8 @@ impl Flusher {
         let pass = self.running.as_mut().expect("the pass of this sync");
         match file {
             FileKind::Data => pass.data_synced = true,
-            FileKind::Meta | FileKind::Log => pass.meta = MetaSync::Done,
+            FileKind::Area => pass.area_synced = true,
+            FileKind::Meta | FileKind::Log | FileKind::Catalogue => pass.meta = MetaSync::Done,
         }
         self.advance(disk, out)
     }
@@ -237,7 +247,7 @@ impl Flusher {
             }
             pass.meta = MetaSync::Done;
         }
-        if !(pass.data_synced && pass.meta == MetaSync::Done && pass.presence_stored) {
+        if !(pass.data_synced && pass.meta == MetaSync::Done && pass.presence_stored && pass.area_synced) {
             return None;
         }
         let pass = self.running.take().expect("seen above");

@@ -119,8 +119,8 @@ pub struct MapPage {
     pub allocated: [u64; MAP_BLOCKS as usize / 64],
     /// The block's checksum is unknown, so reads fail until it is equalised (R10).
     pub unverified: [u64; MAP_BLOCKS as usize / 64],
-    /// The block is unallocated and was explicitly zeroed, as opposed to never written. Reserved for snapshots: only
-    /// layout 4 stores it, and no request sets it yet.
+    /// The block is unallocated and was explicitly zeroed, as opposed to never written. Only a clone tells the two
+    /// apart, and layout 3 does not store it.
     pub explicit_zero: [u64; MAP_BLOCKS as usize / 64],
 }
 
@@ -155,6 +155,17 @@ impl MapPage {
         self.allocated[i / 64] &= !(1 << (i % 64));
         self.unverified[i / 64] &= !(1 << (i % 64));
     }
+    /// Deallocates block `i` of a clone, so that it reads as zeroes rather than as the origin's block.
+    pub fn set_zero(&mut self, i: usize) {
+        self.clear(i);
+        self.explicit_zero[i / 64] |= 1 << (i % 64);
+    }
+
+    /// Whether block `i` is an explicit zero.
+    pub fn is_zero(&self, i: usize) -> bool {
+        bit(&self.explicit_zero, i)
+    }
+
     /// Marks block `i` as unverified.
     pub fn distrust(&mut self, i: usize) {
         self.explicit_zero[i / 64] &= !(1 << (i % 64));
@@ -174,9 +185,9 @@ impl MapPage {
     pub fn is_disowned(&self, i: usize) -> bool {
         self.is_unverified(i) && self.sums[i] == BAD_CHECKSUM
     }
-    /// Whether any block of region `r` (0, 1 or 2) of the page is allocated.
+    /// Whether any block of region `r` (0, 1 or 2) of the page is allocated or an explicit zero.
     pub fn region_in_use(&self, r: usize) -> bool {
-        self.allocated[r * 4..r * 4 + 4].iter().any(|w| *w != 0)
+        (r * 4..r * 4 + 4).any(|word| self.allocated[word] | self.explicit_zero[word] != 0)
     }
 }
 

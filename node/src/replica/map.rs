@@ -32,6 +32,7 @@ use super::dirty_log::{DirtyLog, Waiter};
 use super::disk::{Disk, Io};
 use super::flush::Flusher;
 use super::format::PageCodec;
+use super::history::Version;
 use super::interface::{DiskData, DiskIo, FileKind, Notice, Output};
 use super::layout::{BAD_CHECKSUM, MAP_BLOCKS, MAP_REGIONS, MapPage, PAGE};
 use super::requests::Requests;
@@ -126,6 +127,10 @@ impl MapCache {
         self.limit = pages;
         self.hard_limit = self.limit + SLACK;
         self.needs_eviction = true;
+    }
+
+    pub(super) fn limit(&self) -> usize {
+        self.limit
     }
 
     /// Whether a page differs from the disk.
@@ -255,15 +260,73 @@ impl MapCache {
     }
 }
 
-/// A copy of the map entries of up to 256 blocks.
+/// A copy of the map entries of up to 256 blocks. Versions in the snapshot area may replace them.
 #[derive(Clone, Debug)]
 pub(super) struct Entries {
     pub(super) sums: Vec<u32>,
     allocated: [u64; 4],
     unverified: [u64; 4],
+    explicit_zero: [u64; 4],
+    /// The blocks that the layer leaves to its parent or to the origin.
+    pub(super) absent: [u64; 4],
+    /// Each block's slot in the snapshot area, or 0 for the data extent. Empty if no block has a slot.
+    slots: Vec<u32>,
 }
 
 impl Entries {
+    fn unallocated(count: u64) -> Self {
+        let none = [0; 4];
+        Self {
+            sums: vec![0; count as usize],
+            allocated: none,
+            unverified: none,
+            explicit_zero: none,
+            absent: none,
+            slots: Vec::new(),
+        }
+    }
+
+    pub(super) fn all_absent(count: u64) -> Self {
+        let mut entries = Self::unallocated(count);
+        entries.mark_unwritten_absent();
+        entries
+    }
+
+    pub(super) fn mark_unwritten_absent(&mut self) {
+        for i in 0..self.sums.len() {
+            self.absent[i / 64] |= !(self.allocated[i / 64] | self.explicit_zero[i / 64]) & 1 << (i % 64);
+        }
+    }
+
+    /// Lets a version decide block `i`.
+    pub(super) fn replace(&mut self, i: usize, version: Version) {
+        let (is_zero, is_bad) = (version.slot == Version::ZERO, !version.has_data() && version.slot != Version::ZERO);
+        let set = |bits: &mut [u64; 4], is_set: bool| {
+            bits[i / 64] = bits[i / 64] & !(1 << (i % 64)) | u64::from(is_set) << (i % 64)
+        };
+        set(&mut self.allocated, !is_zero);
+        set(&mut self.unverified, is_bad);
+        set(&mut self.explicit_zero, is_zero);
+        set(&mut self.absent, false);
+        self.sums[i] = if is_bad { BAD_CHECKSUM } else { version.sum };
+        if version.has_data() {
+            self.slots.resize(self.sums.len(), 0);
+            self.slots[i] = version.slot;
+        }
+    }
+
+    pub(super) fn absent(&self, i: usize) -> bool {
+        self.absent[i / 64] & (1 << (i % 64)) != 0
+    }
+
+    pub(super) fn has_slots(&self) -> bool {
+        !self.slots.is_empty()
+    }
+
+    pub(super) fn slot(&self, i: usize) -> u32 {
+        self.slots.get(i).copied().unwrap_or(0)
+    }
+
     pub(super) fn allocated(&self, i: usize) -> bool {
         self.allocated[i / 64] & (1 << (i % 64)) != 0
     }
@@ -377,7 +440,7 @@ impl MapCache {
     /// Copies the map entries of at most 256 blocks. Their existing pages must be ready.
     pub(super) fn entries(&self, block: BlockIndex, count: u64, dirty: &DirtyLog) -> Entries {
         assert!((1..=256).contains(&count), "the entries of {count} blocks");
-        let mut entries = Entries { sums: vec![0; count as usize], allocated: [0; 4], unverified: [0; 4] };
+        let mut entries = Entries::unallocated(count);
         let mut page_of = None;
         for i in 0..count as usize {
             let (page, at) = locate(block.0 + i as u64);
@@ -389,6 +452,7 @@ impl MapCache {
             entries.sums[i] = map.sums[at];
             entries.allocated[i / 64] |= u64::from(map.is_allocated(at)) << (i % 64);
             entries.unverified[i / 64] |= u64::from(map.is_unverified(at)) << (i % 64);
+            entries.explicit_zero[i / 64] |= u64::from(map.is_zero(at)) << (i % 64);
         }
         entries
     }

@@ -18,6 +18,7 @@
 //! | `flush` | making acknowledged writes durable (R9) |
 //! | `write_log`, [`log_record`] | small FUA writes in layout 5 (R9) |
 //! | `growth` | growing under an attach |
+//! | `history` | the catalogue, and the versions that snapshots keep |
 //! | `ops` | one small state machine for each kind of request: reads, writes, zeroing and repair (R7) |
 //!
 //! Each part has private fields, and names the other parts that it uses in its methods' parameters.
@@ -55,6 +56,8 @@ mod disk;
 mod flush;
 pub mod format;
 mod growth;
+#[doc(hidden)]
+pub mod history;
 mod interface;
 mod journal;
 pub mod layout;

@@ -3,7 +3,7 @@
 //! ```text
 //! create: bitmaps, journal ─► sync both files ─► superblocks ─► sync ─► opened
 //! open:   sync meta ─► superblocks ─► bitmaps ─► map pages under a bad presence page ─► write log
-//!         ─► bad superblock copy and missing dirty bits rewritten ─► journal ─► dirty regions without a map page punched ─► opened
+//!         ─► history ─► bad superblock copy and missing dirty bits rewritten ─► journal ─► dirty regions without a map page punched ─► opened
 //! unreadable journal: the page-cache generation ends, and this process keeps no journal
 //! journal without a page of this generation: erased, because it lacks this process's writes
 //! journal that names blocks of dirty regions:
@@ -21,12 +21,14 @@ use std::collections::BTreeMap;
 use bytes::{Bytes, BytesMut};
 use proto::id::{BlockIndex, Epoch};
 use proto::limits::{REGION_BLOCKS, REGION_SIZE};
+use proto::mutant::{self, Mutant};
 
 use super::bitset::runs;
 use super::changes::Changes;
 use super::dirty_log::DirtyLog;
 use super::disk::{Disk, Io};
 use super::format::Format;
+use super::history::{History, LoadError, Loader, ReadResult};
 use super::interface::{
     Config, Create, DiskData, DiskError, DiskIo, FileKind, FileLengths, OpenError, OpenReport, Output,
 };
@@ -62,6 +64,8 @@ pub(super) struct Opening {
     /// The replica is being recreated around its presence bitmap and block map, which have not been read yet.
     keeps_map: bool,
     log: Option<LogReader>,
+    /// With the results of its reads in flight.
+    history: Option<(Loader, Vec<ReadResult>)>,
     report: OpenReport,
     result: Option<Result<OpenReport, OpenError>>,
 }
@@ -77,6 +81,7 @@ pub(super) struct Opener<'a> {
     pub(super) map: &'a mut MapCache,
     pub(super) journal: &'a mut Journal,
     pub(super) log: &'a mut WriteLog,
+    pub(super) history: &'a mut History,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,6 +94,8 @@ enum Stage {
     Bitmaps,
     LostPresence,
     Log,
+    AreaSync,
+    History,
     Repair,
     LastSync,
     Journal,
@@ -109,6 +116,7 @@ impl Opening {
             rebuilt: false,
             journal_blocks: 0,
             lost_log_records: false,
+            lost_history: false,
         };
         let copies = [Err(BadCopy::Zero), Err(BadCopy::Zero)];
         Self {
@@ -121,6 +129,7 @@ impl Opening {
             new: false,
             keeps_map: false,
             log: None,
+            history: None,
             report,
             result: None,
         }
@@ -217,6 +226,17 @@ impl Opener<'_> {
                     return self.fail(OpenError::Disk { file: FileKind::Log, error });
                 }
             },
+            // A missing area shows when it is read.
+            Stage::AreaSync => {
+                if let Err(error @ (DiskError::Io | DiskError::NoSpace)) = result {
+                    return self.fail(OpenError::Disk { file: FileKind::Area, error });
+                }
+            }
+            Stage::History => {
+                let (_, results) = self.state.history.as_mut().expect("it is being read");
+                results[piece as usize] =
+                    result.map(|data| if let DiskData::Read(bytes) = data { bytes } else { Vec::new() });
+            }
             Stage::Journal => match result {
                 Ok(DiskData::Read(bytes)) => self.load_journal(&bytes),
                 // A later process might read the journal, take its pages for current, and wrongly report an intact
@@ -298,6 +318,7 @@ impl Opener<'_> {
                 self.disk.submit(Io::Open(0), read, out);
             }
             Stage::Log => self.read_log(out),
+            Stage::AreaSync | Stage::History => self.read_history(out),
             Stage::LastSync => match std::mem::take(&mut self.state.keeps_map) {
                 true => self.read_bitmaps(out),
                 false => self.read_journal(out),
@@ -442,7 +463,7 @@ impl Opener<'_> {
     fn read_log(&mut self, out: &mut Vec<Output>) {
         let (format, blocks) = (self.disk.format(), self.disk.layout().blocks);
         if !format.has_log() {
-            return self.repair(out);
+            return self.begin_history(out);
         }
         let opening = &mut *self.state;
         let reader = opening.log.take().unwrap_or_else(|| LogReader::new(format.id(), blocks));
@@ -451,11 +472,60 @@ impl Opener<'_> {
             self.log.replay(contents.blocks, self.changes, self.dirty);
             if contents.has_lost_writes {
                 self.report_loss();
+                self.state.report.lost_log_records = true;
             }
-            return self.repair(out);
+            return self.begin_history(out);
         };
         (opening.stage, opening.ios, opening.log) = (Stage::Log, 1, Some(reader));
         self.disk.submit(Io::Open(0), DiskIo::Read { file: FileKind::Log, offset, len }, out);
+    }
+
+    /// A killed process may have left journal pages of the area only in the page cache, so the area is synced first.
+    fn begin_history(&mut self, out: &mut Vec<Output>) {
+        match self.superblock.history {
+            None => self.repair(out),
+            Some(mark) if mark.area == 0 => self.read_history(out),
+            Some(_) => {
+                (self.state.stage, self.state.ios) = (Stage::AreaSync, 1);
+                self.disk.submit(Io::Open(0), DiskIo::Sync { file: FileKind::Area, map: false }, out);
+            }
+        }
+    }
+
+    /// Takes the results of the loader's last reads, and starts the next.
+    fn read_history(&mut self, out: &mut Vec<Output>) {
+        let mark = self.superblock.history.expect("the replica has a history");
+        let loader = match self.state.history.take() {
+            None => Ok(Loader::new(self.history.limits, self.disk.format().id(), mark, self.disk.layout().blocks)),
+            Some((mut loader, results)) => loader.feed(results).map(|()| loader),
+        };
+        match loader {
+            Ok(loader) if loader.reads().is_empty() => {
+                let loaded = loader.finish();
+                loaded.dropped.iter().for_each(|region| self.dirty.mark_dirty(*region));
+                self.history.opened(loaded, mark);
+            }
+            Ok(loader) => {
+                let reads = loader.reads();
+                (self.state.stage, self.state.ios) = (Stage::History, reads.len() as u32);
+                self.state.history = Some((loader, vec![Err(DiskError::Io); reads.len()]));
+                for (piece, (file, offset, len)) in (0..).zip(reads) {
+                    self.disk.submit(Io::Open(piece), DiskIo::Read { file, offset, len }, out);
+                }
+                return;
+            }
+            Err(LoadError::Unreadable(file)) => return self.fail(OpenError::Disk { file, error: DiskError::Io }),
+            // The home alone holds the oldest snapshot, which must not pass for the volume.
+            Err(LoadError::Lost(_)) => {
+                self.superblock.history = None;
+                self.history.lost();
+                self.state.report.lost_history = true;
+                if !mutant::is(Mutant::LostAreaIgnored) {
+                    self.report_loss();
+                }
+            }
+        }
+        self.repair(out);
     }
 
     /// Unknown blocks are outdated although they match their checksums, so the replica counts as recreated (R10). `repair`
@@ -464,9 +534,8 @@ impl Opener<'_> {
         (0..self.disk.layout().regions).for_each(|region| self.dirty.mark_dirty(region));
         self.superblock.rebuilt = true;
         self.superblock.generation += 1;
-        let report = &mut self.state.report;
-        report.repaired_superblock.get_or_insert(1);
-        report.lost_log_records = true;
+        self.history.reset_watermark(self.superblock);
+        self.state.report.repaired_superblock.get_or_insert(1);
     }
 
     /// Rewrites a damaged superblock copy, and any dirty bits that are not on disk. A region must not be swept before

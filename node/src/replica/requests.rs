@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use proto::frame::{Code, Kind, Reply};
-use proto::id::{AttachId, BlockIndex, FlushNo};
+use proto::id::{AttachId, BlockIndex, FlushNo, Generation};
 use proto::limits::REGION_BLOCKS;
 
 use super::ById;
@@ -37,6 +37,8 @@ pub(super) enum Changing {
     Nothing,
     Span(u32, u32),
     List(Vec<u32>),
+    /// A fold needs the region dirty, but changes nothing that a gateway sees.
+    Folding(u32),
 }
 
 impl Changing {
@@ -46,11 +48,20 @@ impl Changing {
         Self::Span(first, last)
     }
 
+    pub(super) fn contains(&self, region: u32) -> bool {
+        if let Self::List(list) = self {
+            list.binary_search(&region).is_ok()
+        } else {
+            self.regions().any(|it| it == region)
+        }
+    }
+
     pub(super) fn regions(&self) -> impl Iterator<Item = u32> {
         let (span, list) = match self {
             Self::Nothing => (None, &[][..]),
             Self::Span(first, last) => (Some(*first..=*last), &[][..]),
             Self::List(list) => (None, &list[..]),
+            Self::Folding(region) => (Some(*region..=*region), &[][..]),
         };
         span.into_iter().flatten().chain(list.iter().copied())
     }
@@ -60,6 +71,18 @@ impl Changing {
 pub(super) fn regions_of(block: BlockIndex, count: u64) -> (u32, u32) {
     let (first, last) = (block.0 / REGION_BLOCKS, (block.0 + count - 1) / REGION_BLOCKS);
     (first as u32, last as u32)
+}
+
+/// On whose behalf a request runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Owner {
+    Attach,
+    /// A snapshot reader, which has no attach (S8).
+    Reader,
+    /// The write log. This and the next get no reply.
+    Log,
+    /// The sweep, which folds this region.
+    Sweep(u64),
 }
 
 /// A request in flight.
@@ -86,8 +109,10 @@ pub(super) struct OpState {
     pub(super) pinned: Option<(u64, u64)>,
     /// The request holds a repair slot.
     pub(super) repairing: bool,
-    /// The write log has issued the request. It belongs to no attach, and gets no reply.
-    pub(super) internal: bool,
+    pub(super) owner: Owner,
+    pub(super) generation: Generation,
+    /// The request reads or writes slots of the snapshot area, which must not be reused meanwhile (S12).
+    pub(super) holds_slots: bool,
 }
 
 impl OpState {
@@ -102,13 +127,15 @@ impl OpState {
             touched: false,
             pinned: None,
             repairing: false,
-            internal: false,
+            owner: if kind.is_readers() { Owner::Reader } else { Owner::Attach },
+            generation: Generation(0),
+            holds_slots: false,
         }
     }
 
-    pub(super) fn internal(id: u64) -> Self {
+    pub(super) fn internal(id: u64, owner: Owner) -> Self {
         let from = Origin { conn: ConnId(0), channel: 0, tag: 0, attach: AttachId::default() };
-        Self { internal: true, ..Self::new(id, from, Kind::Write) }
+        Self { owner, ..Self::new(id, from, Kind::Write) }
     }
 
     /// Counts the request as an in-flight change of these regions (R6).
@@ -120,7 +147,9 @@ impl OpState {
     /// Stops counting it. `begun` is the newest flush that has started.
     pub(super) fn end_changes(&mut self, changes: &mut Changes, begun: FlushNo) {
         let changing = std::mem::replace(&mut self.changing, Changing::Nothing);
-        changing.regions().for_each(|region| changes.end(region, self.touched, begun));
+        if !matches!(changing, Changing::Folding(_)) {
+            changing.regions().for_each(|region| changes.end(region, self.touched, begun));
+        }
     }
 }
 
@@ -160,9 +189,20 @@ impl Requests {
         self.waiting.is_empty()
     }
 
-    /// The requests that came from a connection, oldest first.
-    pub(super) fn external(&self) -> Vec<u64> {
-        let mut ids: Vec<u64> = self.waiting.iter().filter(|(_, op)| !op.state.internal).map(|(id, _)| *id).collect();
+    /// Whether only snapshot readers have requests. They hold up no attach.
+    pub(super) fn has_only_readers(&self) -> bool {
+        self.waiting.values().all(|op| op.state.owner == Owner::Reader)
+    }
+
+    /// The lowest id of a request that holds slots, or `u64::MAX`.
+    pub(super) fn oldest_holding_slots(&self) -> u64 {
+        self.waiting.values().filter(|op| op.state.holds_slots).map(|op| op.state.id).min().unwrap_or(u64::MAX)
+    }
+
+    /// The requests of this owner, oldest first.
+    pub(super) fn of(&self, owner: Owner) -> Vec<u64> {
+        let mut ids: Vec<u64> =
+            self.waiting.iter().filter(|(_, op)| op.state.owner == owner).map(|(id, _)| *id).collect();
         ids.sort_unstable();
         ids
     }

@@ -14,9 +14,13 @@ use super::layout::PAGE;
 
 const MAGIC: [u8; 8] = *b"md99repl";
 const FLAG_REBUILT: u32 = 1;
+/// Layout 6 only: the replica was converted from layout 5.
+const FLAG_LOG: u32 = 2;
+const HISTORY_VERSION: u32 = 6;
 const MEMBERS: usize = 128;
 const KEPT_EPOCH: usize = MEMBERS + MAX_REPLICAS * 16;
 const FORMAT_ID: usize = KEPT_EPOCH + 8;
+const HISTORY: usize = FORMAT_ID + 16;
 
 /// The decoded contents of a superblock.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,6 +36,21 @@ pub struct Superblock {
     /// The metadata was recreated after a loss, and the replica has not been equalised since.
     pub rebuilt: bool,
     pub format: Format,
+    /// Set in layout 6, which is layout 4 or 5 with a catalogue.
+    pub history: Option<HistoryMark>,
+}
+
+/// What a replica in layout 6 must find when it opens.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HistoryMark {
+    /// The catalogue has at least this version.
+    pub catalogue: u64,
+    /// The newest catalogue version whose frozen layers the replica holds completely (S7).
+    pub watermark: u64,
+    /// The id of the snapshot area, or 0 if there is none.
+    pub area: u64,
+    /// The area's index root has at least this number.
+    pub sequence: u64,
 }
 
 /// Why a superblock copy is unusable.
@@ -46,13 +65,19 @@ pub enum BadCopy {
 }
 
 impl Superblock {
+    /// The layout version.
+    pub fn version(&self) -> u32 {
+        if self.history.is_some() { HISTORY_VERSION } else { self.format.version() }
+    }
+
     /// Encodes one copy as a page.
     pub fn encode(&self) -> Vec<u8> {
         assert!(self.set.members.len() <= MAX_REPLICAS, "{} members", self.set.members.len());
         let mut b = vec![0u8; PAGE as usize];
         b[0..8].copy_from_slice(&MAGIC);
-        b[8..12].copy_from_slice(&self.format.version().to_le_bytes());
-        b[12..16].copy_from_slice(&if self.rebuilt { FLAG_REBUILT } else { 0 }.to_le_bytes());
+        b[8..12].copy_from_slice(&self.version().to_le_bytes());
+        let log = if self.history.is_some() && self.format.has_log() { FLAG_LOG } else { 0 };
+        b[12..16].copy_from_slice(&(log | if self.rebuilt { FLAG_REBUILT } else { 0 }).to_le_bytes());
         b[16..24].copy_from_slice(&self.generation.to_le_bytes());
         b[24..40].copy_from_slice(&self.ids.cluster.to_bytes());
         b[40..56].copy_from_slice(&self.ids.volume.to_bytes());
@@ -68,6 +93,10 @@ impl Superblock {
         }
         b[KEPT_EPOCH..KEPT_EPOCH + 8].copy_from_slice(&self.kept_epoch.0.to_le_bytes());
         b[FORMAT_ID..FORMAT_ID + 16].copy_from_slice(self.format.id().as_bytes());
+        if let Some(HistoryMark { catalogue, watermark, area, sequence }) = self.history {
+            b[HISTORY..HISTORY + 32]
+                .copy_from_slice([catalogue, watermark, area, sequence].map(u64::to_le_bytes).as_flattened());
+        }
         let crc = crc32fast::hash(&b[..4092]);
         b[4092..].copy_from_slice(&crc.to_le_bytes());
         b
@@ -90,7 +119,10 @@ impl Superblock {
         if b[0..8] != MAGIC || u32_at(4092) != crc32fast::hash(&b[..4092]) {
             return Err(BadCopy::Damaged);
         }
-        let format = Format::from_stored(u32_at(8), Uuid::from_bytes(id_at(FORMAT_ID)));
+        let [catalogue, watermark, area, sequence] = [0, 8, 16, 24].map(|at| u64_at(HISTORY + at));
+        let history = (u32_at(8) == HISTORY_VERSION).then_some(HistoryMark { catalogue, watermark, area, sequence });
+        let version = history.map_or(u32_at(8), |_| if u32_at(12) & FLAG_LOG == 0 { 4 } else { 5 });
+        let format = Format::from_stored(version, Uuid::from_bytes(id_at(FORMAT_ID)));
         let format = format.ok_or(BadCopy::Layout(u32_at(8)))?;
         let members = usize::from(b[120]);
         let generation = u64_at(16);
@@ -116,6 +148,7 @@ impl Superblock {
             },
             rebuilt: u32_at(12) & FLAG_REBUILT != 0,
             format,
+            history,
         })
     }
 }

@@ -34,7 +34,7 @@ use super::interface::{DiskError, DiskIo, FaultReason, FileKind, Output};
 use super::layout::PAGE;
 use super::log_record::{self, LOG_PAGES, LoggedBlock, MAX_RECORD_BLOCKS};
 use super::ops::{Body, WriteOp, ZEROES};
-use super::requests::{Changing, Op, OpState, Requests};
+use super::requests::{Changing, Op, OpState, Owner, Requests};
 
 /// The largest write that is logged, in blocks. For a larger one, writing the data twice costs more than a flush pass.
 const MAX_WRITE_BLOCKS: u64 = 8;
@@ -363,7 +363,7 @@ impl WriteLog {
         for (first, count) in runs(batch.blocks.keys().copied()) {
             let blocks: Vec<_> = batch.blocks.range(first..first + count).map(|(_, logged)| logged).collect();
             let (sums, data) = join(&blocks);
-            let mut state = OpState::internal(disk.number());
+            let mut state = OpState::internal(disk.number(), Owner::Log);
             state.begin_changes(Changing::span(BlockIndex(first), count), changes);
             (first..first + count).for_each(|block| changes.end(region_of(block), false, FlushNo(0)));
             requests.wake([state.id]);
@@ -379,7 +379,7 @@ impl WriteLog {
             return self.erase(disk, out);
         }
         self.stage = Stage::Flushing;
-        let state = OpState::internal(disk.number());
+        let state = OpState::internal(disk.number(), Owner::Log);
         flush.make_durable(state.id);
         requests.put(Op { state, body: Body::Flush });
     }

@@ -330,7 +330,14 @@ fn replies() -> Vec<(Reply, &'static str)> {
         suspect: Bytes::from_static(&[1, 0]),
         allocated: Bytes::from_static(&[3, 0]),
     };
-    let hash = BlockHash { hash: [0xcc; 16], intact: true, readable: true, allocated: false, sum: KnownSum::Unsaid };
+    let hash = BlockHash {
+        hash: [0xcc; 16],
+        intact: true,
+        readable: true,
+        allocated: false,
+        sum: KnownSum::Unsaid,
+        absent: false,
+    };
     let (data, sums) = (block(0x55), block_sums(&block(0x55)));
     vec![
         (
@@ -476,6 +483,40 @@ fn golden_replies() {
 }
 
 #[test]
+fn the_frames_about_layers_decode_to_what_was_encoded() {
+    use crate::id::Generation;
+    let (at, layer, replica) = (BlockIndex(0x100), Generation(7), ReplicaId(id(0xa1)));
+    let reader = |query| Request::Reader { replica, query };
+    let requests = [
+        Request::Read { block: at, count: 2 }.in_layer(layer),
+        Request::Erase { block: at, blocks: [1, 2, 3, 4], zero: true }.in_layer(layer),
+        Request::StoreCatalogue { catalogue: Default::default(), watermark: Some(0) },
+        Request::StoreCatalogue { catalogue: Default::default(), watermark: None },
+        Request::ListLayers { region: RegionIndex(3), watermark: 9 },
+        Request::Fill { block: at, sums: vec![5], data: block(0x55) },
+        reader(ReaderQuery::Read { layer, block: at, count: 2 }),
+        reader(ReaderQuery::Changes { layer, since: Some(Generation(0)), block: at, count: 2 }),
+        reader(ReaderQuery::Changes { layer, since: None, block: at, count: 2 }),
+        reader(ReaderQuery::Measure { block: at }),
+    ];
+    for request in requests {
+        assert_eq!(decode_request(&request.encode(9, ATTACH, 1)), Ok(request));
+    }
+    let hash =
+        BlockHash { hash: [1; 16], intact: true, readable: true, allocated: false, sum: KnownSum::Is(3), absent: true };
+    let replies = [
+        Reply::Partial { block: at, sums: vec![5], data: block(0), absent: [1, 0, 0, 0] },
+        Reply::Catalogue { watermark: 9, room: Room::OldLayout },
+        Reply::Layers(vec![Generation(0), layer]),
+        Reply::Usage { next: Some(at), layers: vec![(layer, 12)] },
+        Reply::Hashes(vec![hash]),
+    ];
+    for reply in replies {
+        assert_eq!(decode_reply(&reply.encode(9, ATTACH, 1)), Ok(reply));
+    }
+}
+
+#[test]
 fn an_older_node_is_asked_for_the_regions_that_contain_the_blocks() {
     let query = Request::Allocation { block: BlockIndex(511), count: 258 };
     assert_eq!(query.clone().for_peer(Capabilities::OURS), query);
@@ -601,7 +642,7 @@ fn block_checksums_are_crc32() {
 
 /// An arbitrary header with a valid checksum.
 fn any_header() -> impl Strategy<Value = [u8; HEADER_LEN]> {
-    (proptest::array::uniform32(any::<u8>()), proptest::array::uniform24(any::<u8>()), 0u8..0x1a, any::<bool>())
+    (proptest::array::uniform32(any::<u8>()), proptest::array::uniform24(any::<u8>()), 0u8..0x21, any::<bool>())
         .prop_map(|(a, b, kind, is_reply)| {
             let mut bytes = [0; HEADER_LEN];
             bytes[..32].copy_from_slice(&a);

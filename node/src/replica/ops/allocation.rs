@@ -1,16 +1,19 @@
-//! Reports which blocks are allocated, from the block map alone. Unverified and bad blocks count as allocated (R10).
+//! Reports which blocks are allocated, without reading data. Unverified and bad blocks count as allocated (R10), and
+//! so do those that an origin supplies (S11). A snapshot reader may also ask which blocks differ between two snapshots.
 
-use proto::frame::{Code, Reply};
-use proto::id::BlockIndex;
-use proto::limits::MAX_ALLOCATION_RUNS;
+use proto::frame::{Code, Kind, Reply};
+use proto::id::{BlockIndex, Generation};
+use proto::limits::{MAX_ALLOCATION_RUNS, REGION_BLOCKS};
+use proto::mutant::{self, Mutant};
 
+use super::resolve::{Scope, within_region};
 use super::{Context, Next};
-use crate::replica::layout::MAP_BLOCKS;
-use crate::replica::map::locate;
+use crate::replica::layout::MAP_REGIONS;
+
 use crate::replica::requests::OpState;
 
-/// Most existing map pages that one query examines, because each may cost a disk read. The reply then ends early.
-const MAX_PAGES: u32 = 32;
+/// Most regions with contents that one query examines, because each may cost a disk read. The reply then ends early.
+const MAX_REGIONS: u32 = 96;
 
 #[derive(Debug)]
 pub(in crate::replica) struct AllocationOp {
@@ -19,12 +22,13 @@ pub(in crate::replica) struct AllocationOp {
     /// See [`Reply::Allocation`]. They cover `covered` blocks.
     runs: Vec<u32>,
     covered: u64,
-    pages: u32,
+    regions: u32,
+    since: Option<Generation>,
 }
 
 impl AllocationOp {
-    pub(in crate::replica) fn new(block: BlockIndex, count: u32) -> Self {
-        Self { block, count: count.into(), runs: vec![0], covered: 0, pages: 0 }
+    pub(in crate::replica) fn new(block: BlockIndex, count: u32, since: Option<Generation>) -> Self {
+        Self { block, count: count.into(), runs: vec![0], covered: 0, regions: 0, since }
     }
 
     /// Appends blocks in one state. Returns false if that would take one run too many.
@@ -40,26 +44,37 @@ impl AllocationOp {
         true
     }
 
-    pub(super) fn advance(&mut self, op: &OpState, cx: &mut Context) -> Next {
+    pub(super) fn advance(&mut self, op: &OpState, cx: &mut Context) -> Result<Next, Next> {
+        let since = self.since.map(|since| cx.history.layer(since, op.kind)).transpose();
+        let (layer, since) = (cx.layer(op)?, since.map_err(|code| Next::Fail(code, 0))?);
         if !cx.disk.in_range(self.block, self.count) {
-            return Next::Fail(Code::Invalid, 0);
+            return Err(Next::Fail(Code::Invalid, 0));
         }
+        let counts_absent =
+            op.kind == Kind::Allocation && cx.history.has_origin() && !mutant::is(Mutant::AbsentIsUnmapped);
         let mut has_room = true;
-        while has_room && self.covered < self.count && self.pages < MAX_PAGES {
-            let next = self.block.0 + self.covered;
-            let (page, at) = locate(next);
-            let count = (MAP_BLOCKS - at as u64).min(self.count - self.covered);
-            if !cx.map_or_wait(BlockIndex(next), count, op) {
-                return Next::Wait;
+        while has_room && self.covered < self.count && self.regions < MAX_REGIONS {
+            let blocks = within_region(self.block.0 + self.covered, self.block.0 + self.count);
+            let (region, count) = (blocks.start / REGION_BLOCKS, blocks.end - blocks.start);
+            let has_home = since.is_none() && cx.dirty.has_map_page(region / MAP_REGIONS);
+            if !has_home && !cx.history.has_versions(region) {
+                has_room = self.push(counts_absent, count);
+                continue;
             }
-            has_room = if cx.dirty.has_map_page(page) {
-                let map = cx.map.get(page).expect("the map page is ready");
-                self.pages += 1;
-                (at..at + count as usize).all(|i| self.push(map.is_allocated(i), 1))
+            has_room = if let Some(since) = since {
+                let (versions, tree) = (cx.versions(&blocks, op)?, &cx.history.tree);
+                let mut differs = vec![false; count as usize];
+                for version in versions.iter().filter(|version| tree.sees(layer, version) != tree.sees(since, version))
+                {
+                    differs[(u64::from(version.block) - blocks.start) as usize] = true;
+                }
+                differs.into_iter().all(|differs| self.push(differs, 1))
             } else {
-                self.push(false, count)
+                let map = cx.resolve_in(layer, BlockIndex(blocks.start), count, Scope::Visible, op)?;
+                (0..count as usize).all(|i| self.push(map.allocated(i) || counts_absent && map.absent(i), 1))
             };
+            self.regions += 1;
         }
-        Next::Reply(Reply::Allocation { block: self.block, runs: std::mem::take(&mut self.runs) })
+        Ok(Next::Reply(Reply::Allocation { block: self.block, runs: std::mem::take(&mut self.runs) }))
     }
 }

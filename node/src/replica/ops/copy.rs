@@ -8,6 +8,7 @@ use proto::limits::BLOCK_SIZE;
 
 use super::hashed::Runs;
 use super::repair::{MAX_COPY_WINDOW, Piece, is_named, named_len, pieces};
+use super::resolve::Scope;
 use super::{Context, Next};
 use crate::replica::interface::{CopyError, CopyToken, Notice, Output};
 use crate::replica::map::Entries;
@@ -58,19 +59,21 @@ impl CopyOp {
         if cx.disk.in_range(self.block, named_len(&self.mask)) { Next::Repair } else { Next::Fail(Code::Invalid, 0) }
     }
 
-    pub(super) fn advance(&mut self, op: &mut OpState, cx: &mut Context) -> Next {
+    pub(super) fn advance(&mut self, op: &mut OpState, cx: &mut Context) -> Result<Next, Next> {
         if self.map.is_none() {
             let (block, count) = (self.block, named_len(&self.mask));
-            if !cx.readable_or_wait(block, count, op) {
-                return Next::Wait;
-            }
-            let map = cx.entries(block, count);
+            let map = cx.resolve(block, count, Scope::Own, op)?;
             self.pieces = pieces(count, |i| is_named(&self.mask, i), &map);
+            // A copy cannot tell zero from absent, so the gateway erases such blocks itself (S6).
+            if let Some(piece) = self.pieces.iter().find(|piece| !piece.on_disk && !cx.history.is_flat()) {
+                return Err(Next::Fail(Code::Checksum, block.0 + piece.at));
+            }
+            op.holds_slots = true;
             let allocated = self.pieces.iter().filter(|piece| piece.on_disk).map(|piece| piece.count).sum();
             self.kept = cx.repairs.hashed().on_copy(cx.now, block.0, allocated);
             self.map = Some(map);
         }
-        self.fill_window(op, cx)
+        Ok(self.fill_window(op, cx))
     }
 
     /// Fills the window with pieces, and replies once the last one has completed.
@@ -132,7 +135,7 @@ impl CopyOp {
         cx.repairs.sending(token, op.id, index);
         let block = BlockIndex(self.block.0 + piece.at);
         let request = Request::CopyWrite { replica: self.target.replica, block, count: piece.count as u32, sums, data };
-        cx.out.push(Output::SendCopy { to: self.target.clone(), token, request });
+        cx.out.push(Output::SendCopy { to: self.target.clone(), token, request: request.in_layer(op.generation) });
     }
 
     /// The peer has answered a piece, or cannot be reached.

@@ -9,6 +9,7 @@ use proto::mutant::{self, Mutant};
 
 use super::hashed::Runs;
 use super::repair::{Piece, pieces};
+use super::resolve::Scope;
 use super::{Context, Next};
 use crate::replica::interface::Notice;
 use crate::replica::map::Entries;
@@ -40,11 +41,23 @@ pub(in crate::replica) struct HashOp {
     hashes: Vec<BlockHash>,
     /// The data that is kept for a copy.
     kept: Runs,
+    /// The layer is complete, so a block that fails its checksum is bad (S7).
+    is_covered: bool,
 }
 
 impl HashOp {
     pub(in crate::replica) fn new(block: BlockIndex, count: u32, key: [u8; 32]) -> Self {
-        Self { block, count, key, pieces: Vec::new(), next: 0, map: None, hashes: Vec::new(), kept: Runs::default() }
+        Self {
+            block,
+            count,
+            key,
+            pieces: Vec::new(),
+            next: 0,
+            map: None,
+            hashes: Vec::new(),
+            kept: Runs::default(),
+            is_covered: false,
+        }
     }
 
     pub(super) fn begin(&self, cx: &Context) -> Next {
@@ -53,18 +66,46 @@ impl HashOp {
         if cx.disk.in_range(self.block, count) && is_one_region { Next::Repair } else { Next::Fail(Code::Invalid, 0) }
     }
 
-    pub(super) fn advance(&mut self, op: &mut OpState, cx: &mut Context) -> Next {
+    pub(super) fn advance(&mut self, op: &mut OpState, cx: &mut Context) -> Result<Next, Next> {
         let (block, count) = (self.block, u64::from(self.count));
-        if op.ios > 0 || !cx.readable_or_wait(block, count, op) {
-            return Next::Wait;
+        if op.ios > 0 {
+            return Err(Next::Wait);
         }
-        let map = cx.entries(block, count);
-        let (zero, sum) = (block_hash(&self.key, &[0; BLOCK_SIZE as usize]), KnownSum::Is(zero_block_sum()));
-        self.hashes =
-            vec![BlockHash { hash: zero, intact: true, readable: true, allocated: false, sum }; count as usize];
+        let (map, layer) = (cx.resolve(block, count, Scope::Own, op)?, cx.layer(op)?);
+        let mut hashes = vec![self.without_data(&[0; BLOCK_SIZE as usize], false); count as usize];
+        let absent = self.absent();
+        (0..count as usize).filter(|i| map.absent(*i)).for_each(|i| hashes[i] = absent);
         self.pieces = pieces(count, |_| true, &map).into_iter().filter(|p| p.on_disk).collect();
+        // A discard stores no version over a block that is known to read as zeroes, and replicas differ in what they know. A
+        // zero version over zeroes therefore counts as absent (S6).
+        let is_zero = |i: u64| layer > 0 && !map.allocated(i as usize) && !map.absent(i as usize);
+        if (0..count).any(is_zero) && !mutant::is(Mutant::AbsentHashesAsZero) {
+            let catalogue = cx.history.catalogue();
+            let parent =
+                catalogue.layers[layer].parent.and_then(|id| catalogue.position(id)).expect("it is not the root");
+            let (below, zero) =
+                (cx.resolve_in(parent, block, count, Scope::Visible, op)?, self.without_data(b"zero", false));
+            for i in (0..count).filter(|i| is_zero(*i)).map(|i| i as usize) {
+                hashes[i] = if below.allocated(i) || below.absent(i) { zero } else { absent };
+            }
+            let may_be_zeroes = |i: usize| below.allocated(i) && below.sum(i) == KnownSum::Is(zero_block_sum());
+            self.pieces.extend(pieces(count, |i| is_zero(i) && may_be_zeroes(i as usize), &below));
+        }
+        (self.hashes, self.is_covered, op.holds_slots) = (hashes, cx.history.is_covered(layer), true);
         self.map = Some(map);
-        self.fill_window(op, cx)
+        Ok(self.fill_window(op, cx))
+    }
+
+    fn without_data(&self, contents: &[u8], absent: bool) -> BlockHash {
+        let (hash, sum) = (block_hash(&self.key, contents), KnownSum::Is(zero_block_sum()));
+        BlockHash { hash, intact: true, readable: true, allocated: false, sum, absent }
+    }
+
+    fn absent(&self) -> BlockHash {
+        self.without_data(
+            if mutant::is(Mutant::AbsentHashesAsZero) { &[0; BLOCK_SIZE as usize] } else { b"absent" },
+            true,
+        )
     }
 
     /// Fills the window with reads, and replies once the last piece is hashed.
@@ -84,17 +125,26 @@ impl HashOp {
         let piece = self.pieces[index as usize];
         let map = self.map.as_ref().expect("the entries were copied before the read");
         match bytes {
+            // These are the blocks under zero versions.
+            bytes if !map.allocated(piece.at as usize) => {
+                let (bytes, absent) = (bytes.unwrap_or_default(), self.absent());
+                let below = self.hashes[piece.at as usize..].iter_mut().zip(bytes.chunks_exact(BLOCK_SIZE as usize));
+                below.filter(|(_, bytes)| bytes.iter().all(|byte| *byte == 0)).for_each(|(hash, _)| *hash = absent);
+            }
             Some(bytes) => {
                 assert_eq!(bytes.len() as u64, piece.count * BLOCK_SIZE, "the disk returned the wrong length");
                 for (i, bytes) in (piece.at as usize..).zip(bytes.chunks_exact(BLOCK_SIZE as usize)) {
                     let verified = !map.unverified(i);
                     let from_map = (mutant::is(Mutant::CompareSums) && verified).then(|| map.sums[i].to_le_bytes());
+                    let intact = from_map.is_some() || verified && block_sum(bytes) == map.sums[i];
+                    let is_bad = map.marked_bad(i) || self.is_covered && verified && !intact;
                     self.hashes[i] = BlockHash {
                         hash: block_hash(&self.key, from_map.as_ref().map_or(bytes, |sum| sum.as_slice())),
-                        intact: from_map.is_some() || verified && block_sum(bytes) == map.sums[i],
-                        readable: !map.marked_bad(i) || mutant::is(Mutant::DistrustedTaken),
+                        intact,
+                        readable: !is_bad || mutant::is(Mutant::DistrustedTaken),
                         allocated: true,
                         sum: map.sum(i),
+                        absent: false,
                     };
                 }
                 let bytes = buffer::freeze(bytes);
@@ -105,13 +155,12 @@ impl HashOp {
             None if piece.count == 1 => {
                 let (hash, sum) = ([0; 16], map.sum(piece.at as usize));
                 self.hashes[piece.at as usize] =
-                    BlockHash { hash, intact: false, readable: false, allocated: true, sum };
+                    BlockHash { hash, intact: false, readable: false, allocated: true, sum, absent: false };
                 cx.notice(Notice::ReadFailed { block: BlockIndex(self.block.0 + piece.at) });
             }
             None => {
                 // Retry block by block, so that one unreadable block does not hide its neighbours.
-                let alone = (piece.at..piece.at + piece.count).map(|at| Piece { at, count: 1, on_disk: true });
-                self.pieces.extend(alone);
+                self.pieces.extend(piece.split());
             }
         }
         self.fill_window(op, cx)

@@ -2,29 +2,38 @@
 //! [`Context`], and returns what the coordinator does with the request next.
 
 mod allocation;
+mod change;
 mod copy;
 mod hash;
 mod hashed;
+mod home;
+mod layers;
 mod read;
 mod recompute;
 mod release;
 mod repair;
+mod resolve;
+mod version;
 mod write;
 mod zero;
 
 use proto::frame::{Code, Reply};
-use proto::id::BlockIndex;
+use proto::id::{BlockIndex, RegionIndex};
 use proto::limits::{BLOCK_SIZE, MAX_REQUEST_BLOCKS};
 
 pub(super) use allocation::AllocationOp;
+pub(super) use change::{Change, Mark};
 pub(super) use copy::CopyOp;
 pub(super) use hash::HashOp;
 pub use hash::block_hash;
+pub(super) use home::HomeOp;
+pub(super) use layers::MeasureOp;
 pub(super) use read::ReadOp;
 pub(super) use recompute::RecomputeOp;
 use release::ReleaseOp;
 pub(crate) use repair::MAX_COPIES_OUT;
 pub(super) use repair::Repairs;
+use version::VersionOp;
 pub(super) use write::WriteOp;
 use zero::ZeroOp;
 
@@ -32,6 +41,7 @@ use super::changes::Changes;
 use super::dirty_log::{DirtyLog, Waiter};
 use super::disk::{Disk, Io};
 use super::flush::Flusher;
+use super::history::History;
 use super::interface::{DiskData, DiskError, DiskIo, FaultReason, Notice, Output};
 use super::map::{Entries, MapCache};
 use super::requests::OpState;
@@ -58,6 +68,17 @@ pub(super) enum Body {
     Copy(CopyOp),
     Recompute(RecomputeOp),
     Allocation(AllocationOp),
+    /// Becomes one of the next two, or one of the requests above.
+    Change(Change),
+    Version(VersionOp),
+    Home(HomeOp),
+    ListLayers {
+        region: RegionIndex,
+        watermark: u64,
+    },
+    Measure(MeasureOp),
+    /// Waits for an update of the history.
+    Catalogue,
 }
 
 /// What the coordinator does with a request after a step.
@@ -77,6 +98,8 @@ pub(super) enum Next {
     Flush,
     /// Fault the replica.
     Fault(FaultReason),
+    /// Begin it again as another kind of request.
+    Become(Box<Body>),
 }
 
 /// The parts that a request works on.
@@ -90,14 +113,15 @@ pub(super) struct Context<'a> {
     pub(super) map: &'a mut MapCache,
     pub(super) flush: &'a mut Flusher,
     pub(super) log: &'a mut WriteLog,
+    pub(super) history: &'a mut History,
     pub(super) repairs: &'a mut Repairs,
     pub(super) out: &'a mut Vec<Output>,
 }
 
 impl Body {
-    /// The request that zeroes or discards blocks in this disk's layout.
-    pub(super) fn zeroing(block: BlockIndex, count: u32, fua: bool, disk: &Disk) -> Self {
-        if disk.has_old_contents() {
+    /// The request that zeroes or discards blocks in the home.
+    pub(super) fn zeroing(block: BlockIndex, count: u32, fua: bool, has_old_contents: bool) -> Self {
+        if has_old_contents {
             Self::Release(ReleaseOp::new(block, count, fua))
         } else {
             Self::Zero(ZeroOp::new(block, count, fua))
@@ -108,31 +132,38 @@ impl Body {
     pub(super) fn begin(&mut self, op: &mut OpState, cx: &mut Context) -> Next {
         match self {
             Self::Write(write) => write.begin(op, cx),
-            Self::Read(read) => read.begin(op, cx),
+            Self::Read(read) => either(read.begin(op, cx)),
             Self::Zero(zero) => zero.begin(op, cx),
             Self::Release(release) => release.begin(op, cx),
             Self::Hash(hash) => hash.begin(cx),
             Self::Copy(copy) => copy.begin(cx),
             Self::Recompute(recompute) => recompute.begin(op, cx),
-            Self::Allocation(query) => query.advance(op, cx),
-            Self::Flush | Self::Meta { .. } => unreachable!("the coordinator queues these requests"),
+            Self::Version(version) => either(version.begin(op, cx)),
+            Self::Home(home) => either(home.begin(op, cx)),
+            Self::Allocation(_) | Self::Change(_) | Self::ListLayers { .. } | Self::Measure(_) => self.advance(op, cx),
+            Self::Flush | Self::Meta { .. } | Self::Catalogue => unreachable!("the coordinator queues these requests"),
         }
     }
 
     /// Resumes a request that was waiting.
     pub(super) fn advance(&mut self, op: &mut OpState, cx: &mut Context) -> Next {
         match self {
+            Self::Version(version) => either(version.advance(op, cx)),
             _ if op.ended => Next::Wait,
             Self::Write(write) => write.advance(op, cx),
-            Self::Read(read) => read.advance(op, cx),
+            Self::Read(read) => either(read.advance(op, cx)),
             Self::Zero(zero) => zero.advance(op, cx),
             Self::Release(release) => release.advance(op, cx),
             Self::Hash(_) | Self::Copy(_) | Self::Recompute(_) if !op.repairing => Next::Wait,
-            Self::Hash(hash) => hash.advance(op, cx),
-            Self::Copy(copy) => copy.advance(op, cx),
-            Self::Recompute(recompute) => recompute.advance(op, cx),
-            Self::Allocation(query) => query.advance(op, cx),
-            Self::Flush | Self::Meta { .. } => unreachable!("a pass completes these requests"),
+            Self::Hash(hash) => either(hash.advance(op, cx)),
+            Self::Copy(copy) => either(copy.advance(op, cx)),
+            Self::Recompute(recompute) => either(recompute.advance(op, cx)),
+            Self::Allocation(query) => either(query.advance(op, cx)),
+            Self::Change(change) => either(change.route(op, cx)),
+            Self::Home(home) => either(home.advance(op, cx)),
+            Self::ListLayers { region, watermark } => either(layers::list(*region, *watermark, op, cx)),
+            Self::Measure(measure) => either(measure.advance(op, cx)),
+            Self::Flush | Self::Meta { .. } | Self::Catalogue => unreachable!("a pass completes these requests"),
         }
     }
 
@@ -153,13 +184,15 @@ impl Body {
             Self::Write(write) => write.disk_done(piece, result.err(), op, cx),
             Self::Zero(zero) => zero.disk_done(piece, result.err(), op, cx),
             Self::Release(release) => release.punched(piece, result.is_err(), op, cx),
+            Self::Version(version) => either(version.disk_done(result.err(), op, cx)),
+            Self::Home(home) => either(home.disk_done(piece, result, op, cx)),
             // The other requests only read.
             _ if op.ended => Next::Done.once_idle(op),
-            Self::Read(request) => request.on_data(read(result), cx),
+            Self::Read(request) => request.on_data(piece, read(result), op, cx),
             Self::Hash(hash) => hash.on_data(piece, read(result), op, cx),
             Self::Copy(copy) => copy.on_data(piece, read(result), op, cx),
-            Self::Recompute(recompute) => recompute.on_data(piece, read(result), op, cx),
-            Self::Flush | Self::Meta { .. } | Self::Allocation(_) => unreachable!("has no disk operations of its own"),
+            Self::Recompute(recompute) => either(recompute.on_data(piece, read(result), op, cx)),
+            other => unreachable!("{other:?} has no disk operations of its own"),
         }
     }
 
@@ -168,9 +201,15 @@ impl Body {
         match self {
             Self::Write(write) => write.written(op, cx),
             Self::Release(release) => release.punch(op, cx),
+            Self::Home(home) => either(home.punch(op, cx)),
             other => unreachable!("{other:?} has no journal records"),
         }
     }
+}
+
+/// The result of a step that uses `?` to end early, because the request must wait or has failed.
+fn either(step: Result<Next, Next>) -> Next {
+    step.unwrap_or_else(|early| early)
 }
 
 impl Next {

@@ -1,13 +1,16 @@
-//! Reads, which verify every block against the block map (R10).
+//! Reads, which verify every block against its stored checksum (R10).
 
 use bytes::Bytes;
+use proto::buffer;
 use proto::frame::{Code, Reply, block_sum, zero_block_sum};
 use proto::id::BlockIndex;
 use proto::limits::{BLOCK_SIZE, MAX_REQUEST_BLOCKS};
 use proto::mutant::{self, Mutant};
 
+use super::repair::{Piece, pieces_of};
+use super::resolve::Scope;
 use super::{Context, Next, ZEROES};
-use crate::replica::interface::{DiskIo, FileKind, Notice};
+use crate::replica::interface::Notice;
 use crate::replica::map::Entries;
 use crate::replica::requests::OpState;
 
@@ -17,52 +20,73 @@ pub(in crate::replica) struct ReadOp {
     count: u32,
     /// The map entries at the time the read was submitted.
     map: Option<Entries>,
+    /// If the blocks lie in several places: those pieces, and the data read so far.
+    pieces: Vec<Piece>,
+    data: Vec<u8>,
+    unread: Option<BlockIndex>,
 }
 
 impl ReadOp {
     pub(in crate::replica) fn new(block: BlockIndex, count: u32) -> Self {
-        Self { block, count, map: None }
+        Self { block, count, map: None, pieces: Vec::new(), data: Vec::new(), unread: None }
     }
 
-    pub(super) fn begin(&mut self, op: &mut OpState, cx: &mut Context) -> Next {
+    pub(super) fn begin(&mut self, op: &mut OpState, cx: &mut Context) -> Result<Next, Next> {
         if !cx.disk.in_range(self.block, self.count.into()) || self.count > MAX_REQUEST_BLOCKS {
-            return Next::Fail(Code::Invalid, 0);
+            return Err(Next::Fail(Code::Invalid, 0));
         }
         self.advance(op, cx)
     }
 
-    pub(super) fn advance(&mut self, op: &mut OpState, cx: &mut Context) -> Next {
+    pub(super) fn advance(&mut self, op: &mut OpState, cx: &mut Context) -> Result<Next, Next> {
+        if op.ios > 0 {
+            return Err(Next::Wait);
+        }
+        let (block, count) = (self.block, u64::from(self.count));
+        if let Some((sums, data)) = cx.log.read(block.0..block.0 + count).filter(|_| cx.history.area.is_none()) {
+            return Ok(Next::Reply(Reply::Read { block, sums, data }));
+        }
+        let mut map = cx.resolve(block, count, Scope::Visible, op)?;
+        if let Some(i) = (0..count as usize).find(|i| map.unverified(*i)) {
+            return Err(Next::Fail(Code::Checksum, block.0 + i as u64));
+        }
+        if !(0..count as usize).any(|i| map.allocated(i)) {
+            map.sums.fill(zero_block_sum());
+            return Ok(self.reply(map, Bytes::from_static(&ZEROES[..(count * BLOCK_SIZE) as usize])));
+        }
+        op.holds_slots = map.has_slots();
+        if op.holds_slots {
+            self.pieces = pieces_of(count, count, |i| map.allocated(i as usize), &map);
+        }
+        self.map = Some(map);
+        match self.pieces[..] {
+            [] => Piece { at: 0, count, on_disk: true, slot: 0 }.read(block, 0, op, cx),
+            [whole] if whole.count == count => self.pieces.remove(0).read(block, 0, op, cx),
+            _ => {
+                self.data = buffer::take_filled((count * BLOCK_SIZE) as usize);
+                self.pieces.iter().enumerate().for_each(|(index, piece)| piece.read(block, index, op, cx));
+            }
+        }
+        Ok(Next::Wait)
+    }
+
+    pub(super) fn on_data(&mut self, index: u32, bytes: Option<Vec<u8>>, op: &OpState, cx: &mut Context) -> Next {
+        match (bytes, self.pieces.get(index as usize)) {
+            (Some(bytes), None) => self.data = bytes,
+            (Some(bytes), Some(piece)) => {
+                let part = &mut self.data[(piece.at * BLOCK_SIZE) as usize..][..(piece.count * BLOCK_SIZE) as usize];
+                part.copy_from_slice(&buffer::freeze(bytes));
+            }
+            (None, piece) => self.unread = Some(BlockIndex(self.block.0 + piece.map_or(0, |piece| piece.at))),
+        }
         if op.ios > 0 {
             return Next::Wait;
         }
-        let (block, count) = (self.block, u64::from(self.count));
-        if let Some((sums, data)) = cx.log.read(block.0..block.0 + count) {
-            return Next::Reply(Reply::Read { block, sums, data });
-        }
-        if !cx.readable_or_wait(block, count, op) {
-            return Next::Wait;
-        }
-        let map = cx.entries(block, count);
-        if let Some(i) = (0..count as usize).find(|i| map.unverified(*i)) {
-            return Next::Fail(Code::Checksum, block.0 + i as u64);
-        }
-        if !(0..count as usize).any(|i| map.allocated(i)) {
-            let sums = vec![zero_block_sum(); count as usize];
-            let data = Bytes::from_static(&ZEROES[..(count * BLOCK_SIZE) as usize]);
-            return Next::Reply(Reply::Read { block, sums, data });
-        }
-        self.map = Some(map);
-        let (offset, len) = (block.0 * BLOCK_SIZE, (count * BLOCK_SIZE) as u32);
-        cx.submit(0, DiskIo::Read { file: FileKind::Data, offset, len }, op);
-        Next::Wait
-    }
-
-    pub(super) fn on_data(&mut self, bytes: Option<Vec<u8>>, cx: &mut Context) -> Next {
-        let block = self.block;
-        let Some(mut bytes) = bytes else {
+        if let Some(block) = self.unread {
             cx.notice(Notice::ReadFailed { block });
             return Next::Fail(Code::ReadFailed, block.0);
-        };
+        }
+        let mut bytes = std::mem::take(&mut self.data);
         assert_eq!(bytes.len() as u64, u64::from(self.count) * BLOCK_SIZE, "the disk returned the wrong length");
         let mut map = self.map.take().expect("the entries were copied before the read");
         for (i, bytes) in bytes.chunks_exact_mut(BLOCK_SIZE as usize).enumerate() {
@@ -70,11 +94,20 @@ impl ReadOp {
                 bytes.fill(0);
                 map.sums[i] = zero_block_sum();
             } else if block_sum(bytes) != map.sums[i] && !mutant::is(Mutant::SumsUnchecked) {
-                let block = BlockIndex(block.0 + i as u64);
+                let block = BlockIndex(self.block.0 + i as u64);
                 cx.notice(Notice::ChecksumMismatch { block });
                 return Next::Fail(Code::Checksum, block.0);
             }
         }
-        Next::Reply(Reply::Read { block, sums: map.sums, data: proto::buffer::freeze(bytes) })
+        self.reply(map, buffer::freeze(bytes))
+    }
+
+    fn reply(&self, map: Entries, data: Bytes) -> Next {
+        let (block, absent, sums) = (self.block, map.absent, map.sums);
+        Next::Reply(if absent == [0; 4] {
+            Reply::Read { block, sums, data }
+        } else {
+            Reply::Partial { block, sums, data, absent }
+        })
     }
 }

@@ -106,10 +106,12 @@ impl ReleaseOp {
                 let blocks = at..at + count as usize;
                 let map = cx.map.get(page).expect("the map page is in memory");
                 let allocated = blocks.clone().any(|i| map.is_allocated(i));
-                if allocated {
+                let hides_origin = cx.history.has_origin() && blocks.clone().any(|i| !map.is_zero(i));
+                if allocated || hides_origin {
                     let map = cx.map.modify(page);
-                    blocks.for_each(|i| map.clear(i));
+                    blocks.for_each(|i| if hides_origin { map.set_zero(i) } else { map.clear(i) });
                     cx.flush.blocks_released();
+                    op.touched = true;
                 }
                 // A thin pool frees whole chunks only, so a discard also covers blocks that were released earlier.
                 if allocated || op.kind == Kind::Discard {

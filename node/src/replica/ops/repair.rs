@@ -80,13 +80,27 @@ pub(super) struct Piece {
     pub(super) count: u64,
     /// The blocks must be read. Otherwise they are known to be zero.
     pub(super) on_disk: bool,
+    /// The first slot in the snapshot area, or 0 if the blocks are in the data extent.
+    pub(super) slot: u32,
 }
 
 impl Piece {
     /// Reads piece number `index` of a request that starts at `block`.
     pub(super) fn read(self, block: BlockIndex, index: usize, op: &mut OpState, cx: &mut Context) {
-        let (offset, len) = ((block.0 + self.at) * BLOCK_SIZE, (self.count * BLOCK_SIZE) as u32);
-        cx.submit(index as u32, DiskIo::Read { file: FileKind::Data, offset, len }, op);
+        let (file, first) =
+            if self.slot == 0 { (FileKind::Data, block.0 + self.at) } else { (FileKind::Area, self.slot.into()) };
+        let (offset, len) = (first * BLOCK_SIZE, (self.count * BLOCK_SIZE) as u32);
+        cx.submit(index as u32, DiskIo::Read { file, offset, len }, op);
+    }
+
+    /// The slot of block `at` of the request, if the piece reaches that far.
+    fn slot_of(self, at: u64) -> u32 {
+        if self.slot == 0 { 0 } else { self.slot + (at - self.at) as u32 }
+    }
+
+    /// Each of its blocks alone.
+    pub(super) fn split(self) -> impl Iterator<Item = Self> {
+        (self.at..self.at + self.count).map(move |at| Self { at, count: 1, slot: self.slot_of(at), ..self })
     }
 }
 
@@ -101,14 +115,23 @@ pub(super) fn named_len(mask: &[u64; 4]) -> u64 {
 
 /// Splits the blocks of `0..count` that `wanted` selects into pieces.
 pub(super) fn pieces(count: u64, wanted: impl Fn(u64) -> bool, map: &Entries) -> Vec<Piece> {
+    pieces_of(PIECE_BLOCKS, count, wanted, map)
+}
+
+/// Like [`pieces`], with at most `most` blocks in a piece that must be read.
+pub(super) fn pieces_of(most: u64, count: u64, wanted: impl Fn(u64) -> bool, map: &Entries) -> Vec<Piece> {
     let mut pieces: Vec<Piece> = Vec::new();
     for at in (0..count).filter(|i| wanted(*i)) {
-        let on_disk = map.allocated(at as usize);
+        let (on_disk, slot) = (map.allocated(at as usize), map.slot(at as usize));
         match pieces.last_mut() {
-            Some(p) if p.at + p.count == at && p.on_disk == on_disk && (!on_disk || p.count < PIECE_BLOCKS) => {
+            Some(p)
+                if p.at + p.count == at
+                    && (p.on_disk, p.slot_of(at)) == (on_disk, slot)
+                    && (!on_disk || p.count < most) =>
+            {
                 p.count += 1;
             }
-            _ => pieces.push(Piece { at, count: 1, on_disk }),
+            _ => pieces.push(Piece { at, count: 1, on_disk, slot }),
         }
     }
     pieces

@@ -12,7 +12,7 @@ use crate::replica::interface::{DiskError, DiskIo, FileKind, Notice};
 use crate::replica::layout::MAP_BLOCKS;
 use crate::replica::log_record::LoggedBlock;
 use crate::replica::map::locate;
-use crate::replica::requests::{Changing, OpState, regions_of};
+use crate::replica::requests::{Changing, OpState, Owner, regions_of};
 
 #[derive(Debug)]
 pub(in crate::replica) struct WriteOp {
@@ -75,7 +75,7 @@ impl WriteOp {
                 return Next::Wait;
             }
         }
-        if !op.internal && !cx.log.may_bypass_or_wait(blocks, op.id) {
+        if op.owner != Owner::Log && !cx.log.may_bypass_or_wait(blocks, op.id) {
             return Next::Wait;
         }
         // The regions must be durably dirty before the write (R5). The map pages load concurrently.

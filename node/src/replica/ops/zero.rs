@@ -37,13 +37,14 @@ pub(in crate::replica) struct ZeroOp {
 const ZERO_WRITE: u32 = 1 << 31;
 
 /// Returns whether the range is valid, and if so counts the request as a change of its regions. A region without a map
-/// page has no allocated blocks, so it does not change.
+/// page or versions reads as zeroes already, unless an origin supplies it.
 pub(super) fn begin_zeroing(block: BlockIndex, count: u64, op: &mut OpState, cx: &mut Context) -> bool {
     if !cx.disk.in_range(block, count) || count > MAX_DISCARD_BLOCKS.into() {
         return false;
     }
     let (first, last) = regions_of(block, count);
-    let regions = (first..=last).filter(|region| cx.dirty.has_map_page(u64::from(*region) / MAP_REGIONS)).collect();
+    let has_contents = |region: u64| cx.dirty.has_map_page(region / MAP_REGIONS) || cx.history.has_versions(region);
+    let regions = (first..=last).filter(|region| cx.history.has_origin() || has_contents((*region).into())).collect();
     op.begin_changes(Changing::List(regions), cx.changes);
     true
 }

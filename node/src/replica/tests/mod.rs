@@ -3,6 +3,7 @@
 mod crash;
 mod fence;
 mod full;
+mod history;
 mod journal;
 mod layout4;
 mod rig;

@@ -96,6 +96,8 @@ pub struct Rig {
     pub data: SimFile,
     pub meta: SimFile,
     pub log: SimFile,
+    pub catalogue: SimFile,
+    pub area: SimFile,
     pub now: u64,
     /// Disk operations in flight.
     pub queue: Vec<(OpId, DiskIo)>,
@@ -197,6 +199,8 @@ impl Rig {
             data: SimFile::new(layout.data_len(), fill_of(format)),
             meta: SimFile::new(layout.meta_len(), fill_of(format)),
             log: SimFile::new(if format.has_log() { log_record::LOG_PAGES * B as u64 } else { 0 }, OLD),
+            catalogue: SimFile::new(if format.has_old_contents() { 2 * history::CATALOGUE_COPY_BYTES } else { 0 }, OLD),
+            area: SimFile::new(0, OLD),
             now: 0,
             queue: Vec::new(),
             replies: BTreeMap::new(),
@@ -215,6 +219,7 @@ impl Rig {
             era: 1,
             cache_pages: 64,
         };
+        rig.core.set_area_limits(history::AreaLimits::SMALL);
         rig.take(out);
         rig.run();
         assert!(matches!(rig.opened, Some(Ok(_))), "{:?}", rig.opened);
@@ -237,6 +242,7 @@ impl Rig {
         let lengths = FileLengths { data: self.data.current.len() as u64, meta: self.meta.current.len() as u64 };
         let config = Config { map_cache_pages: self.cache_pages, era: [self.era; 16], ..config(self.incarnation) };
         self.core = ReplicaCore::open_as(self.format, config, lengths, &mut out);
+        self.core.set_area_limits(history::AreaLimits::SMALL);
         self.take(out);
         self.run();
         self.opened.as_ref().expect("opening ends")
@@ -261,6 +267,8 @@ impl Rig {
         self.data.crash(rng);
         self.meta.crash(rng);
         self.log.crash(rng);
+        self.catalogue.crash(rng);
+        self.area.crash(rng);
         self.era += 1;
         self.reopen();
     }
@@ -270,6 +278,8 @@ impl Rig {
         self.data.keep();
         self.meta.keep();
         self.log.keep();
+        self.catalogue.keep();
+        self.area.keep();
         self.reopen();
     }
 
@@ -290,6 +300,8 @@ impl Rig {
             FileKind::Data => &mut self.data,
             FileKind::Meta => &mut self.meta,
             FileKind::Log => &mut self.log,
+            FileKind::Catalogue => &mut self.catalogue,
+            FileKind::Area => &mut self.area,
         }
     }
 
@@ -337,7 +349,7 @@ impl Rig {
                                 change.syncs.push(op);
                             }
                         }
-                        DiskIo::Read { .. } => {}
+                        DiskIo::Read { .. } | DiskIo::Provide { .. } | DiskIo::Release { .. } | DiskIo::RemoveArea => {}
                     }
                     self.queue.push((op, io));
                 }
@@ -394,6 +406,9 @@ impl Rig {
         let (op, io) = self.queue.remove(at);
         let result = match (self.fail)(&io) {
             Some(error) => Err(error),
+            None if matches!(io, DiskIo::Read { file: FileKind::Area, offset, .. } if offset >= self.area.current.len() as u64) => {
+                Err(DiskError::Missing)
+            }
             None => Ok(self.carry_out(op, &io)),
         };
         self.step(Input::DiskDone { op, result });
@@ -423,6 +438,14 @@ impl Rig {
                 self.data.current[at..at + len].fill(fill_of(self.format));
                 self.data.unsynced.iter_mut().find(|c| c.op == op).expect("was begun").ended = true;
             }
+            DiskIo::Provide { offset, len } | DiskIo::Release { offset, len } => {
+                let range = *offset as usize..(offset + len) as usize;
+                for bytes in [&mut self.area.durable, &mut self.area.current] {
+                    bytes.resize(bytes.len().max(range.end), OLD);
+                    bytes[range.clone()].fill(OLD);
+                }
+            }
+            DiskIo::RemoveArea => self.area = SimFile::new(0, OLD),
             DiskIo::Sync { file, .. } => {
                 // Changes that completed before the sync started are now durable. The rest may still be lost.
                 let file = self.file(*file);

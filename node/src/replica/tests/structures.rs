@@ -18,6 +18,7 @@ fn hex(bytes: &[u8]) -> String {
 
 fn superblock() -> Superblock {
     Superblock {
+        history: None,
         generation: 9,
         ids: ids(),
         blocks: BLOCKS,

@@ -1,0 +1,280 @@
+//! An open snapshot area: admits changes while there is room for their checkpoint, and runs the journal and the checkpoints.
+
+use std::ops::Range;
+
+use rustc_hash::FxHashSet;
+
+use super::checkpoint::Checkpoint;
+use super::index::Index;
+use super::journal::Journal;
+use super::pages::{ROOT_SLOTS, Root, Version};
+use super::space::Space;
+use super::{AreaLimits, HistoryIo};
+use crate::replica::disk::{Disk, Io};
+use crate::replica::interface::{DiskData, DiskError, FaultReason, FileKind, Output};
+use crate::replica::requests::Requests;
+
+/// A checkpoint begins at the latest this long after a change. Only then can a new version be rewritten in place.
+const MAX_CHECKPOINT_AGE_MS: u64 = 2_000;
+/// Room for a checkpoint of this many leaves is kept from writes, so that a full area can still free versions.
+const RESERVED_LEAVES: usize = 300;
+/// The leaves that one change may add.
+const SPLITS: usize = 3;
+
+/// Whether a change may start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::replica) enum Admission {
+    /// It may change this many leaves.
+    Granted(usize),
+    /// The request resumes later.
+    Wait,
+    Full,
+}
+
+#[derive(Debug)]
+pub(in crate::replica) struct Area {
+    limits: AreaLimits,
+    /// The durable root.
+    pub(super) root: Root,
+    pub(super) index: Index,
+    pub(super) space: Space,
+    journal: Journal,
+    checkpoint: Option<Checkpoint>,
+    /// When the next checkpoint is due. It is set by the first change after the last one began.
+    checkpoint_at: Option<u64>,
+    /// The slots that the durable index does not name yet: those of the running checkpoint, and later ones.
+    young: [FxHashSet<u32>; 2],
+    /// The versions that have a slot.
+    data_slots: u64,
+    /// The leaves that admitted writes will change once their data is written.
+    promised: usize,
+    /// The most free slots that a waiting change needs.
+    demand: u64,
+    waiters: Vec<u64>,
+    has_progressed: bool,
+    now: u64,
+}
+
+impl Area {
+    /// `next_page` is the number of the next journal page, and `data_slots` counts the index's versions that have data.
+    pub(super) fn new(
+        limits: AreaLimits,
+        root: Root,
+        index: Index,
+        space: Space,
+        data_slots: u64,
+        next_page: u64,
+    ) -> Self {
+        Self {
+            limits,
+            checkpoint_at: (next_page > root.floor || index.dirty_leaves() > 0).then_some(0),
+            root,
+            index,
+            space,
+            journal: Journal::new(next_page),
+            checkpoint: None,
+            young: Default::default(),
+            data_slots,
+            promised: 0,
+            demand: 0,
+            waiters: Vec::new(),
+            has_progressed: false,
+            now: 0,
+        }
+    }
+
+    /// A new area, whose root is on the disk.
+    pub(super) fn empty(limits: AreaLimits, root: Root) -> Self {
+        let (mut index, mut space) =
+            (Index::new(Default::default(), limits.leaf_versions), Space::new(limits.chunk_slots, root.slots));
+        index.opened();
+        assert!((0..ROOT_SLOTS + root.journal_pages).all(|slot| space.claim(slot)), "the journal fits");
+        Self::new(limits, root, index, space, 0, root.floor)
+    }
+
+    /// See [`Index::ready_or_wait`].
+    pub fn ready_or_wait(&mut self, blocks: &Range<u64>, id: u64, disk: &mut Disk, out: &mut Vec<Output>) -> bool {
+        self.index.ready_or_wait(blocks, id, disk, out)
+    }
+
+    /// See [`Index::versions`].
+    pub fn versions(&self, blocks: &Range<u64>) -> impl DoubleEndedIterator<Item = &Version> + use<'_> {
+        self.index.versions(blocks)
+    }
+
+    /// Whether a crash could still remove this version. Opening checks its data, which therefore must not change in place.
+    pub fn is_young(&self, version: &Version) -> bool {
+        self.young.iter().any(|slots| slots.contains(&version.slot))
+    }
+
+    fn reserve(&self) -> u64 {
+        self.index.cost(self.index.leaves().min(RESERVED_LEAVES) + SPLITS)
+    }
+
+    /// Decides whether the versions of these blocks may change. `adds` is the number of new slots, if the change adds versions.
+    pub fn admit(&mut self, blocks: &Range<u64>, adds: Option<u32>, id: u64) -> Admission {
+        let (pending, leaves) = (self.index.dirty_leaves() + self.promised, self.index.leaves_in(blocks) + SPLITS);
+        let needed = self.index.cost(pending + leaves) + adds.map_or(0, |slots| u64::from(slots) + self.reserve());
+        let has_backlog = pending > 0 && pending + leaves > self.limits.dirty_leaves || self.journal.has_backlog();
+        if !has_backlog && self.space.free() >= needed {
+            return Admission::Granted(leaves);
+        }
+        self.demand = self.demand.max(needed);
+        self.want_checkpoint();
+        let is_freeing = self.checkpoint.is_some() || self.may_checkpoint() || self.space.is_draining();
+        if self.space.is_refused() && !is_freeing && self.promised == 0 && !(has_backlog && self.space.free() >= needed)
+        {
+            return Admission::Full;
+        }
+        if !self.waiters.contains(&id) {
+            self.waiters.push(id);
+        }
+        Admission::Wait
+    }
+
+    /// Begins an admitted write, and returns its slots. It must end with [`Self::end_write`].
+    pub fn begin_write(&mut self, leaves: usize, slots: u32) -> Vec<Range<u32>> {
+        self.promised += leaves;
+        self.space.allocate(slots)
+    }
+
+    /// `unused` are the slots of a write that has failed.
+    pub fn end_write(&mut self, leaves: usize, unused: impl Iterator<Item = u32>) {
+        self.promised -= leaves;
+        self.has_progressed = true;
+        unused.for_each(|slot| self.space.give_back(slot));
+    }
+
+    /// Changes the index, whose leaf must be cached, and queues the record. New data must have been written.
+    pub fn apply(&mut self, record: Version) {
+        self.replay(record);
+        self.journal.record(record);
+    }
+
+    pub(super) fn replay(&mut self, record: Version) {
+        self.checkpoint_at.get_or_insert(self.now + MAX_CHECKPOINT_AGE_MS);
+        let old = self.index.apply(record).filter(Version::has_data);
+        if old.is_some_and(|old| old.slot == record.slot) {
+            return;
+        }
+        if let Some(old) = old {
+            self.data_slots -= 1;
+            self.space.free_later(old.slot);
+        }
+        if record.has_data() {
+            self.data_slots += 1;
+            self.young[1].insert(record.slot);
+        }
+    }
+
+    /// The end of the records so far, for [`Self::journaled_or_wait`].
+    pub fn journal_end(&self) -> u64 {
+        self.journal.end()
+    }
+
+    /// Returns whether a killed process would keep the records up to `end`. Otherwise request `id` resumes when it would.
+    pub fn journaled_or_wait(&mut self, end: u64, id: u64) -> bool {
+        self.journal.written_or_wait(end, id)
+    }
+
+    /// See [`Journal::begin_sync`].
+    pub(super) fn begin_sync(&mut self) -> bool {
+        self.journal.begin_sync()
+    }
+
+    pub(super) fn want_checkpoint(&mut self) {
+        self.checkpoint_at = self.checkpoint_at.map(|_| 0);
+    }
+
+    fn may_checkpoint(&self) -> bool {
+        self.checkpoint_at.is_some() && self.space.free() >= self.index.cost(self.index.dirty_leaves())
+    }
+
+    /// Whether nothing is in progress, except perhaps requests that have not reached the area yet.
+    pub(super) fn is_idle(&self) -> bool {
+        self.checkpoint.is_none() && self.journal.is_idle() && !self.space.is_changing() && self.promised == 0
+    }
+
+    pub(super) fn is_settled(&self) -> bool {
+        self.is_idle() && self.checkpoint_at.is_none() && !self.space.is_draining()
+    }
+
+    pub(super) fn take_waiters(&mut self) -> Vec<u64> {
+        self.demand = 0;
+        std::mem::take(&mut self.waiters)
+    }
+
+    /// Starts the disk operations that are due.
+    pub(super) fn advance(
+        &mut self,
+        now: u64,
+        cached_leaves: usize,
+        requests: &mut Requests,
+        disk: &mut Disk,
+        out: &mut Vec<Output>,
+    ) {
+        self.now = now;
+        self.has_progressed |= self.space.is_draining() && self.space.drained(requests.oldest_holding_slots());
+        let is_due = self.checkpoint_at.is_some_and(|at| now >= at)
+            || self.index.dirty_leaves() >= self.limits.dirty_leaves / 2
+            || self.journal.end() - self.root.floor >= u64::from(self.root.journal_pages / 2);
+        if is_due && self.checkpoint.is_none() && self.may_checkpoint() {
+            let floor = self.journal.end_page();
+            self.checkpoint = Some(Checkpoint::begin(&self.root, floor, &mut self.index, &mut self.space, disk, out));
+            self.young.swap(0, 1);
+            (self.checkpoint_at, self.has_progressed) = (None, true);
+        }
+        self.journal.advance(&self.root, disk, out);
+        let needed = self.index.cost(self.index.dirty_leaves() + self.promised) + self.reserve();
+        let may_release = self.checkpoint.is_none() && self.checkpoint_at.is_none();
+        if let Some(io) = self.space.adjust(now, needed.max(self.demand), may_release) {
+            disk.submit(Io::History(HistoryIo::Space), io, out);
+        }
+        if std::mem::take(&mut self.has_progressed) {
+            requests.wake(self.take_waiters());
+        }
+        if !requests.has_ready() {
+            self.index.shrink(cached_leaves.min(self.limits.cached_leaves));
+        }
+    }
+
+    /// Handles the end of one of the area's own disk operations. Returns whether it was the sync of a flush.
+    pub(super) fn disk_done(
+        &mut self,
+        io: HistoryIo,
+        result: Result<DiskData, DiskError>,
+        requests: &mut Requests,
+        disk: &mut Disk,
+        out: &mut Vec<Output>,
+    ) -> Result<bool, FaultReason> {
+        self.has_progressed = true;
+        match (io, result) {
+            (HistoryIo::Leaf { key, copy }, result) => {
+                let page = if let Ok(DiskData::Read(page)) = &result { Some(&page[..]) } else { None };
+                requests.wake(self.index.loaded(key, copy, page, disk, out).ok_or(FaultReason::Index)?);
+            }
+            (HistoryIo::Space, result) => self.space.adjusted(self.now, result.is_err()),
+            (HistoryIo::FlushSync, Err(_)) => return Err(FaultReason::Sync(FileKind::Area)),
+            (_, Err(error)) => return Err(FaultReason::MetaWrite(error)),
+            (HistoryIo::Journal, Ok(_)) => requests.wake(self.journal.on_written()),
+            (HistoryIo::FlushSync, Ok(_)) => self.journal.on_synced(),
+            (HistoryIo::Checkpoint, Ok(_)) => {
+                if let Some(checkpoint) = self.checkpoint.take_if(|checkpoint| checkpoint.on_done(disk, out)) {
+                    self.root = checkpoint.root;
+                    self.index.written();
+                    self.young[0].clear();
+                    self.space.drain(disk.number(), checkpoint.freed);
+                }
+            }
+            (HistoryIo::Update, Ok(_)) => unreachable!("an update handles its own operations"),
+        }
+        Ok(io == HistoryIo::FlushSync)
+    }
+
+    /// Checks that each slot in use belongs to the header, to an index page or to a version. The area must be settled.
+    pub(super) fn check(&self) -> Result<(), String> {
+        let (header, pages) = (ROOT_SLOTS + self.root.journal_pages, self.index.page_slots().count());
+        let (used, owned) = (self.space.used(), u64::from(header) + pages as u64 + self.data_slots);
+        if used == owned { Ok(()) } else { Err(format!("{used} slots are in use, and {owned} have an owner")) }
+    }
+}

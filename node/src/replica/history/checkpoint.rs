@@ -1,0 +1,96 @@
+//! One checkpoint, which stores the index so that the journal and the freed slots can be used again (S12).
+//!
+//! ```text
+//! write the changed pages to free slots, twice ─► sync ─► write both roots ─► sync
+//! ```
+
+use bytes::Bytes;
+use proto::mutant::{self, Mutant};
+
+use super::HistoryIo;
+use super::index::Index;
+use super::pages::{Pointer, ROOT_SLOTS, Root};
+use super::space::Space;
+use crate::replica::disk::{Disk, Io};
+use crate::replica::interface::{DiskIo, FileKind, Output};
+use crate::replica::layout::PAGE;
+
+#[derive(Debug)]
+pub(super) struct Checkpoint {
+    pub root: Root,
+    /// The slots that only the previous root names.
+    pub freed: Vec<u32>,
+    stage: Stage,
+    ios: u32,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    Pages,
+    PagesSync,
+    Roots,
+    RootsSync,
+}
+
+impl Checkpoint {
+    /// `floor` is the first journal page whose records are not in the index yet. There must be room for the changed pages.
+    pub fn begin(
+        previous: &Root,
+        floor: u64,
+        index: &mut Index,
+        space: &mut Space,
+        disk: &mut Disk,
+        out: &mut Vec<Output>,
+    ) -> Self {
+        let (mut freed, mut ios) = (space.take_freed(), 0);
+        let store = |pages: Vec<u8>| {
+            let pointer = |page: &[u8]| Pointer { slots: [0; 2], sum: crc32fast::hash(page) };
+            let mut pointers: Vec<_> = pages.chunks_exact(PAGE as usize).map(pointer).collect();
+            let pages = Bytes::from(pages);
+            for copy in 0..2 {
+                let (runs, mut rest) = (space.allocate(pointers.len() as u32), pages.clone());
+                pointers.iter_mut().zip(runs.iter().cloned().flatten()).for_each(|(to, slot)| to.slots[copy] = slot);
+                for run in runs {
+                    ios += 1;
+                    write(run.start, rest.split_to(run.len() * PAGE as usize), disk, out);
+                }
+            }
+            pointers
+        };
+        let top = index.checkpoint(store, &mut freed);
+        let root = Root { sequence: previous.sequence + 1, floor, slots: space.slots(), top, ..*previous };
+        let mut checkpoint = Self { root, freed, stage: Stage::Pages, ios };
+        if ios == 0 {
+            checkpoint.next_stage(disk, out);
+        }
+        checkpoint
+    }
+
+    /// One of its disk operations has succeeded. Returns whether the checkpoint is durable.
+    pub fn on_done(&mut self, disk: &mut Disk, out: &mut Vec<Output>) -> bool {
+        self.ios -= 1;
+        self.ios == 0 && self.next_stage(disk, out)
+    }
+
+    fn next_stage(&mut self, disk: &mut Disk, out: &mut Vec<Output>) -> bool {
+        self.stage = match self.stage {
+            Stage::Pages if !mutant::is(Mutant::RootBeforePages) => Stage::PagesSync,
+            Stage::Pages | Stage::PagesSync => Stage::Roots,
+            Stage::Roots => Stage::RootsSync,
+            Stage::RootsSync => return true,
+        };
+        if self.stage == Stage::Roots {
+            self.ios = ROOT_SLOTS;
+            (0..ROOT_SLOTS).for_each(|slot| write(slot, self.root.encode(), disk, out));
+        } else {
+            self.ios = 1;
+            disk.submit(Io::History(HistoryIo::Checkpoint), DiskIo::Sync { file: FileKind::Area, map: false }, out);
+        }
+        false
+    }
+}
+
+fn write(slot: u32, bytes: Bytes, disk: &mut Disk, out: &mut Vec<Output>) {
+    let write = DiskIo::Write { file: FileKind::Area, offset: u64::from(slot) * PAGE, bytes };
+    disk.submit(Io::History(HistoryIo::Checkpoint), write, out);
+}

@@ -1,0 +1,128 @@
+//! The area's journal: the changes of the index since its last checkpoint.
+//!
+//! A record is written after its data, and a write is answered after its record, so a killed process loses nothing. A flush
+//! writes the remaining records and syncs the area once. Each page is written once, to a ring, and says which earlier pages were
+//! durable by then. Opening trusts the records of those pages, and verifies the data of all later ones.
+
+use std::collections::VecDeque;
+
+use super::HistoryIo;
+use super::pages::{JOURNAL_RECORDS, JournalPage, ROOT_SLOTS, Root, Version};
+use crate::replica::disk::{Disk, Io};
+use crate::replica::interface::{DiskIo, FileKind, Output};
+use crate::replica::layout::PAGE;
+
+/// Most pages in one disk write. Changes wait while more are queued (R11).
+const MAX_QUEUED_PAGES: usize = 64;
+
+#[derive(Debug)]
+pub(super) struct Journal {
+    /// All pages below this number have been written, and so many more are being written.
+    written: u64,
+    writing: u64,
+    /// Complete pages that follow those, and then the page that takes new records.
+    queued: VecDeque<Vec<Version>>,
+    filling: Vec<Version>,
+    /// All pages below this number are durable.
+    synced: u64,
+    /// Requests that wait until all pages below a number are written.
+    waiters: VecDeque<(u64, u64)>,
+    sync: Option<Sync>,
+}
+
+/// The sync of a flush pass.
+#[derive(Clone, Copy, Debug)]
+enum Sync {
+    /// It starts when the pages below this number are written.
+    Wanted(u64),
+    Running(u64),
+}
+
+impl Journal {
+    pub fn new(next: u64) -> Self {
+        let (queued, waiters) = (VecDeque::new(), VecDeque::new());
+        Self { written: next, writing: 0, queued, filling: Vec::new(), synced: next, waiters, sync: None }
+    }
+
+    /// The number after the last page that has a record.
+    pub fn end(&self) -> u64 {
+        self.written + self.writing + self.queued.len() as u64 + u64::from(!self.filling.is_empty())
+    }
+
+    pub fn is_idle(&self) -> bool {
+        self.writing == 0 && self.waiters.is_empty() && self.sync.is_none()
+    }
+
+    pub fn has_backlog(&self) -> bool {
+        self.queued.len() >= MAX_QUEUED_PAGES
+    }
+
+    pub fn record(&mut self, record: Version) {
+        self.filling.push(record);
+        if self.filling.len() == JOURNAL_RECORDS {
+            self.end_page();
+        }
+    }
+
+    /// Makes later records start a new page, and returns its number.
+    pub fn end_page(&mut self) -> u64 {
+        if !self.filling.is_empty() {
+            self.queued.push_back(std::mem::take(&mut self.filling));
+        }
+        self.end()
+    }
+
+    /// Returns whether the pages below `end` have been written. Otherwise request `id` resumes when they are.
+    pub fn written_or_wait(&mut self, end: u64, id: u64) -> bool {
+        if self.written < end {
+            self.waiters.push_back((end, id));
+        }
+        self.written >= end
+    }
+
+    /// Makes all records and their data durable. Returns true if they are already.
+    pub fn begin_sync(&mut self) -> bool {
+        let end = self.end_page();
+        self.sync = (self.synced < end).then_some(Sync::Wanted(end));
+        self.sync.is_none()
+    }
+
+    /// Starts the write and the sync that are due. A page waits for a checkpoint while its place in the ring is needed.
+    pub fn advance(&mut self, root: &Root, disk: &mut Disk, out: &mut Vec<Output>) {
+        if matches!(self.sync, Some(Sync::Wanted(end)) if self.written >= end) {
+            self.sync = Some(Sync::Running(self.written));
+            disk.submit(Io::History(HistoryIo::FlushSync), DiskIo::Sync { file: FileKind::Area, map: false }, out);
+        }
+        let ring = u64::from(root.journal_pages);
+        let room = (root.floor + ring).saturating_sub(self.written).min(ring - self.written % ring);
+        if self.writing > 0 || room == 0 {
+            return;
+        }
+        if !self.waiters.is_empty() {
+            self.end_page();
+        }
+        let count = self.queued.len().min(MAX_QUEUED_PAGES).min(room as usize);
+        if count == 0 {
+            return;
+        }
+        let mut bytes = Vec::with_capacity(count * PAGE as usize);
+        for (number, records) in (self.written..).zip(self.queued.drain(..count)) {
+            JournalPage { number, synced: self.synced, records }.encode(&mut bytes, root.id);
+        }
+        self.writing = count as u64;
+        let offset = (u64::from(ROOT_SLOTS) + self.written % ring) * PAGE;
+        let write = DiskIo::Write { file: FileKind::Area, offset, bytes: bytes.into() };
+        disk.submit(Io::History(HistoryIo::Journal), write, out);
+    }
+
+    /// The write has ended. Returns the requests to resume.
+    pub fn on_written(&mut self) -> Vec<u64> {
+        self.written += std::mem::take(&mut self.writing);
+        std::iter::from_fn(|| self.waiters.pop_front_if(|(end, _)| *end <= self.written)).map(|(_, id)| id).collect()
+    }
+
+    pub fn on_synced(&mut self) {
+        let Some(Sync::Running(covered)) = self.sync.take() else { panic!("no sync of the area is running") };
+        self.synced = covered;
+    }
+}

@@ -1,0 +1,424 @@
+//! A replica's history: its catalogue, and the versions of blocks that are not in the data extent. See
+//! `docs/design/snapshots.md` for the rules S1 to S12.
+//!
+//! The data extent and the block map, together the *home*, hold the root layer. Every other version is in the *snapshot area*.
+//! A version in the area that belongs to the root layer overrides the home until the sweep has folded it.
+//!
+//! | Module | Job |
+//! |---|---|
+//! | `tree` | which versions a layer sees |
+//! | `pages` | the encodings |
+//! | `index`, `space` | where each version is, and which slots are free |
+//! | `journal`, `checkpoint` | making the index durable |
+//! | `area` | running those four together |
+//! | `update` | storing the catalogue, and creating and removing the area |
+//! | `sweep` | freeing versions after a deletion |
+//! | `open`, `offline` | reading all that, with a core or without |
+
+mod area;
+mod checkpoint;
+mod index;
+mod journal;
+mod offline;
+mod open;
+mod pages;
+mod space;
+mod sweep;
+mod tree;
+mod update;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use proto::catalogue::Catalogue;
+use proto::frame::{Code, Kind, Reply, Room};
+use proto::id::{AttachId, Generation};
+use proto::mutant::{self, Mutant};
+
+pub(super) use self::area::{Admission, Area};
+pub use self::offline::{Located, Offline, read_catalogue};
+pub(super) use self::open::{LoadError, Loaded, Loader, ReadResult};
+pub use self::pages::CATALOGUE_COPY_BYTES;
+pub(super) use self::pages::Version;
+use self::sweep::Sweep;
+pub(super) use self::tree::Tree;
+use self::update::Update;
+use super::block_hash;
+use super::changes::Changes;
+use super::dirty_log::DirtyLog;
+use super::disk::Disk;
+use super::interface::{DiskData, DiskError, FaultReason, Output};
+use super::layout::PAGE;
+use super::requests::Requests;
+use super::superblock::{HistoryMark, Superblock};
+
+/// The sizes of a snapshot area's parts (R11).
+#[derive(Clone, Copy, Debug)]
+pub struct AreaLimits {
+    journal_pages: u32,
+    chunk_slots: u32,
+    leaf_versions: usize,
+    /// Changes wait while this many leaves have changed. A checkpoint begins at half of it.
+    dirty_leaves: usize,
+    /// The replica's limit on cached map pages applies as well.
+    cached_leaves: usize,
+}
+
+impl AreaLimits {
+    pub const DEFAULT: Self = Self {
+        journal_pages: 1024 - pages::ROOT_SLOTS,
+        chunk_slots: 256,
+        leaf_versions: pages::LEAF_VERSIONS,
+        dirty_leaves: 2048,
+        cached_leaves: usize::MAX,
+    };
+    /// With these, a test of a few hundred writes reaches every limit.
+    pub const SMALL: Self =
+        Self { journal_pages: 14, chunk_slots: 16, leaf_versions: 24, dirty_leaves: 32, cached_leaves: 4 };
+}
+
+/// A replica's history in figures.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HistoryStatus {
+    /// The catalogue's version.
+    pub catalogue: u64,
+    pub watermark: u64,
+    /// The versions in the area.
+    pub versions: u64,
+    /// The part of the area that is in use, and all that it has taken from its pool.
+    pub used_bytes: u64,
+    pub area_bytes: u64,
+    /// The pool has refused the area more space.
+    pub is_full: bool,
+    /// No sweep, checkpoint or change of the area is due.
+    pub is_settled: bool,
+}
+
+/// The purpose of a disk operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum HistoryIo {
+    Leaf { key: u64, copy: usize },
+    Journal,
+    FlushSync,
+    Checkpoint,
+    Space,
+    Update,
+}
+
+/// A `StoreCatalogue` request.
+#[derive(Debug)]
+struct Store {
+    id: u64,
+    attach: AttachId,
+    catalogue: Arc<Catalogue>,
+    watermark: Option<u64>,
+}
+
+#[derive(Debug)]
+pub(super) struct History {
+    pub(super) limits: AreaLimits,
+    pub(super) tree: Tree,
+    pub(super) area: Option<Area>,
+    pub(super) sweep: Sweep,
+    watermark: u64,
+    /// The catalogue version that both copies on the disk hold.
+    stored: u64,
+    /// The newest attach that has sent a catalogue.
+    informed: AttachId,
+    queue: VecDeque<Store>,
+    /// With whether its next step has been started.
+    update: Option<(Update, bool)>,
+    /// There may be an area that the superblock does not name.
+    has_leftover: bool,
+}
+
+impl Default for History {
+    fn default() -> Self {
+        Self {
+            limits: AreaLimits::DEFAULT,
+            tree: Tree::new(Arc::default()),
+            area: None,
+            sweep: Sweep::default(),
+            watermark: 0,
+            stored: 0,
+            informed: AttachId::default(),
+            queue: VecDeque::new(),
+            update: None,
+            has_leftover: false,
+        }
+    }
+}
+
+/// What requests need to know.
+impl History {
+    pub(super) fn catalogue(&self) -> &Catalogue {
+        &self.tree.catalogue
+    }
+
+    pub(super) fn has_origin(&self) -> bool {
+        self.catalogue().origin.is_some()
+    }
+
+    /// Whether there is one layer, in which absent blocks are zeroes.
+    pub(super) fn is_flat(&self) -> bool {
+        self.catalogue().layers.len() == 1 && !self.has_origin()
+    }
+
+    /// Whether the home alone says what every block reads as.
+    pub(super) fn is_plain(&self) -> bool {
+        self.area.is_none() && self.is_flat()
+    }
+
+    pub(super) fn has_versions(&self, region: u64) -> bool {
+        self.area.as_ref().is_some_and(|area| area.index.may_have(region))
+    }
+
+    /// The first region from `first` on that may have versions.
+    pub(super) fn next_region(&self, first: u64) -> Option<u64> {
+        self.area.as_ref()?.index.next_region(first)
+    }
+
+    pub(super) fn is_covered(&self, layer: usize) -> bool {
+        self.catalogue().is_covered(&self.catalogue().layers[layer], self.watermark)
+    }
+
+    /// Whether this attach may use blocks. A gateway that knows of no catalogue would use the oldest snapshot.
+    pub(super) fn admits(&self, attach: AttachId) -> bool {
+        self.catalogue().version == 0 || self.informed == attach
+    }
+
+    /// The layer of a request. The volume's own requests may still carry the generation of a snapshot that was just cancelled.
+    pub(super) fn layer(&self, generation: Generation, kind: Kind) -> Result<usize, Code> {
+        let catalogue = self.catalogue();
+        if matches!(kind, Kind::Read | Kind::Write | Kind::WriteZeroes | Kind::Discard | Kind::Allocation | Kind::Fill)
+        {
+            return self.tree.layer_of(generation.0).ok_or(Code::Invalid);
+        }
+        match catalogue.position(generation) {
+            Some(layer) if !kind.is_readers() => Ok(layer),
+            Some(layer) if catalogue.layers[layer].damaged => Err(Code::Checksum),
+            Some(layer) if self.is_covered(layer) || mutant::is(Mutant::UncoveredServed) => Ok(layer),
+            None if generation < catalogue.head().id() || !kind.is_readers() => Err(Code::Invalid),
+            _ => Err(Code::NotAttached),
+        }
+    }
+
+    /// A request has ended.
+    pub(super) fn forget(&mut self, id: u64) {
+        if let Some(area) = &mut self.area {
+            area.index.unpin(id);
+        }
+    }
+
+    pub(super) fn status(&self) -> HistoryStatus {
+        let mut status = HistoryStatus {
+            catalogue: self.catalogue().version,
+            watermark: self.watermark,
+            is_settled: !self.is_updating() && !self.has_leftover,
+            ..HistoryStatus::default()
+        };
+        if let Some(area) = &self.area {
+            (status.versions, status.is_full) = (area.index.len(), area.space.is_refused());
+            (status.used_bytes, status.area_bytes) =
+                (area.space.used() * PAGE, (area.space.used() + area.space.free()) * PAGE);
+            status.is_settled &= area.is_settled() && self.sweep.is_done() && !self.is_area_unneeded();
+        }
+        status
+    }
+
+    pub(super) fn check(&self) -> Result<(), String> {
+        self.area.as_ref().filter(|area| area.is_settled()).map_or(Ok(()), Area::check)
+    }
+}
+
+/// Opening, and changing the catalogue.
+impl History {
+    pub(super) fn opened(&mut self, loaded: Loaded, mark: HistoryMark) {
+        self.stored = if loaded.is_stored_twice { loaded.catalogue.version } else { 0 };
+        (self.tree, self.watermark) = (Tree::new(loaded.catalogue.into()), mark.watermark);
+        self.has_leftover = loaded.area.is_none();
+        self.area = loaded.area;
+        self.sweep.restart();
+    }
+
+    /// The replica has lost its history, and what is left of the area is useless.
+    pub(super) fn lost(&mut self) {
+        self.has_leftover = true;
+    }
+
+    /// The replica is stale, so no snapshot is known to be complete (S7). Returns whether the superblock has changed.
+    pub(super) fn reset_watermark(&mut self, superblock: &mut Superblock) -> bool {
+        self.sweep.keep_dirty();
+        self.watermark = 0;
+        self.update.iter_mut().for_each(|(update, _)| update.mark.watermark = 0);
+        superblock.history.as_mut().is_some_and(|mark| std::mem::take(&mut mark.watermark) > 0)
+    }
+
+    /// Queues a `StoreCatalogue`. [`Self::advance_update`] returns its reply.
+    pub(super) fn store(&mut self, id: u64, attach: AttachId, catalogue: Arc<Catalogue>, watermark: Option<u64>) {
+        self.queue.push_back(Store { id, attach, catalogue, watermark });
+    }
+
+    pub(super) fn is_updating(&self) -> bool {
+        self.update.is_some() || !self.queue.is_empty()
+    }
+
+    fn is_area_unneeded(&self) -> bool {
+        self.catalogue().layers.len() == 1 && self.area.as_ref().is_some_and(|area| area.index.len() == 0)
+    }
+
+    /// Begins the next update if one is due, and starts its next step. Returns a request and its reply when one has ended.
+    pub(super) fn advance_update(
+        &mut self,
+        superblock: &mut Superblock,
+        dirty: &mut DirtyLog,
+        requests: &mut Requests,
+        disk: &mut Disk,
+        out: &mut Vec<Output>,
+    ) -> Option<(u64, Reply)> {
+        loop {
+            if self.update.is_none() {
+                self.update = Some((self.next_update(superblock, requests, disk)?, false));
+            }
+            let (update, is_started) = self.update.as_mut()?;
+            if std::mem::replace(is_started, true) || update.start_step(superblock, dirty, disk, out) {
+                return None;
+            }
+            let (update, _) = self.update.take()?;
+            if let Some(id) = update.request {
+                return Some((id, self.adopt(update, superblock, disk)));
+            }
+        }
+    }
+
+    fn next_update(&mut self, superblock: &Superblock, requests: &mut Requests, disk: &mut Disk) -> Option<Update> {
+        self.queue.retain(|store| requests.get(store.id).is_some());
+        if let Some(store) = self.queue.pop_front() {
+            return Some(self.plan(store, superblock.history, disk));
+        }
+        let is_unused = || disk.is_area_quiet() && requests.oldest_holding_slots() == u64::MAX;
+        if self.is_area_unneeded()
+            && self.area.as_ref().is_some_and(Area::is_idle)
+            && self.sweep.is_done()
+            && is_unused()
+        {
+            requests.wake(self.area.take()?.take_waiters());
+            return Some(Update::remove_area(self.tree.catalogue.clone(), superblock.history));
+        }
+        let has_leftover = std::mem::take(&mut self.has_leftover) && self.area.is_none();
+        has_leftover.then(|| Update::remove_area(self.tree.catalogue.clone(), None))
+    }
+
+    fn plan(&mut self, store: Store, old: Option<HistoryMark>, disk: &mut Disk) -> Update {
+        self.informed = store.attach;
+        let is_newer = store.catalogue.version > self.catalogue().version;
+        let catalogue = if is_newer { store.catalogue } else { self.tree.catalogue.clone() };
+        // A replica keeps its old layout for as long as it has nothing to remember.
+        let has_history = catalogue.layers.len() > 1 || catalogue.origin.is_some() || catalogue.flattened > 0;
+        if !disk.has_old_contents() || old.is_none() && !has_history {
+            return Update::store(store.id, catalogue, None, None, false, disk);
+        }
+        let new_area = (self.area.is_none() && catalogue.layers.len() > 1).then(|| {
+            // An attach is never reused (R1), so neither is this id.
+            let unique = [store.attach.epoch.0, store.attach.attach.0, disk.number()].map(u64::to_le_bytes);
+            let hash = block_hash(&[0; 32], &[unique.as_flattened(), disk.format().id().as_bytes()].concat());
+            update::first_root(u128::from_le_bytes(hash) as u64 | 1, self.limits)
+        });
+        let watermark = store.watermark.unwrap_or(self.watermark);
+        let write_catalogue = self.stored < catalogue.version || new_area.is_some();
+        let (area, sequence) = self.area.as_ref().map_or((0, 0), |area| (area.root.id, area.root.sequence));
+        let mark = HistoryMark { catalogue: catalogue.version, watermark, area, sequence };
+        let is_changed = write_catalogue || old.is_none_or(|old| HistoryMark { sequence, ..old } != mark);
+        Update::store(store.id, catalogue, is_changed.then_some(mark), new_area, write_catalogue, disk)
+    }
+
+    /// Puts a stored catalogue to use, and returns the reply to its request.
+    fn adopt(&mut self, update: Update, superblock: &Superblock, disk: &Disk) -> Reply {
+        self.has_leftover |= update.has_leftover;
+        // A replica without a history can do without the catalogue on its disk, for as long as it takes no new layer.
+        if update.is_refused && (superblock.history.is_some() || update.catalogue.origin.is_some()) {
+            (self.stored, self.informed) = (0, AttachId::default());
+            return Reply::Failed { kind: Kind::StoreCatalogue, code: Code::NoSpace, block: 0 };
+        }
+        let new = &update.catalogue;
+        if self.catalogue().layers.iter().any(|layer| new.position(layer.id()).is_none()) {
+            self.sweep.restart();
+        }
+        if let Some(mark) = superblock.history {
+            (self.stored, self.watermark) = (mark.catalogue, mark.watermark);
+        }
+        if let Some(root) = update.new_area {
+            self.area = Some(Area::empty(self.limits, root));
+        }
+        let room = match &self.area {
+            None if new.layers.len() > 1 && disk.has_old_contents() => Room::NoSpace,
+            None if new.layers.len() > 1 => Room::OldLayout,
+            _ => Room::Enough,
+        };
+        self.tree = Tree::new(update.catalogue);
+        Reply::Catalogue { watermark: self.watermark, room }
+    }
+
+    /// The step of the update in progress has ended.
+    pub(super) fn step_done(&mut self, error: Option<DiskError>) -> Result<(), FaultReason> {
+        let (update, is_started) = self.update.as_mut().expect("an update is in progress");
+        *is_started = false;
+        update.step_done(error)
+    }
+}
+
+/// Running the area.
+impl History {
+    /// Lets the sweep visit some regions. Returns the versions to fold in each.
+    pub(super) fn advance_sweep(
+        &mut self,
+        now: u64,
+        is_busy: bool,
+        changes: &Changes,
+        disk: &mut Disk,
+        out: &mut Vec<Output>,
+    ) -> Vec<Vec<Version>> {
+        match &mut self.area {
+            Some(area) => self.sweep.advance(now, is_busy, area, &self.tree, changes, disk, out),
+            None => Vec::new(),
+        }
+    }
+
+    /// See [`Area::advance`].
+    pub(super) fn advance_area(
+        &mut self,
+        now: u64,
+        cached_leaves: usize,
+        requests: &mut Requests,
+        disk: &mut Disk,
+        out: &mut Vec<Output>,
+    ) {
+        if let Some(area) = &mut self.area {
+            area.advance(now, cached_leaves, requests, disk, out);
+        }
+    }
+
+    /// Begins the area's part of a flush pass. Returns true if there is nothing to do.
+    pub(super) fn begin_sync(&mut self) -> bool {
+        self.area.as_mut().is_none_or(Area::begin_sync)
+    }
+
+    pub(super) fn want_checkpoint(&mut self) {
+        self.area.iter_mut().for_each(Area::want_checkpoint);
+    }
+
+    /// Handles the end of a disk operation. Returns whether it was the sync of a flush pass.
+    pub(super) fn disk_done(
+        &mut self,
+        io: HistoryIo,
+        result: Result<DiskData, DiskError>,
+        requests: &mut Requests,
+        disk: &mut Disk,
+        out: &mut Vec<Output>,
+    ) -> Result<bool, FaultReason> {
+        if io == HistoryIo::Update {
+            return self.step_done(result.err()).map(|()| false);
+        }
+        self.area.as_mut().expect("an area outlives its disk operations").disk_done(io, result, requests, disk, out)
+    }
+}

@@ -1,0 +1,137 @@
+//! Finds the versions of blocks in a replica that no core has open. It never writes.
+
+use std::cell::RefCell;
+use std::ops::Range;
+
+use proto::catalogue::Catalogue;
+use proto::id::Generation;
+use uuid::Uuid;
+
+use super::AreaLimits;
+use super::area::Area;
+use super::open::{Loaded, Loader};
+use super::pages::{self, Version};
+use super::tree::Tree;
+use crate::replica::interface::{DiskError, FileKind};
+use crate::replica::layout::PAGE;
+use crate::replica::superblock::{HistoryMark, Superblock};
+
+/// Leaves that stay in memory.
+const CACHED_LEAVES: usize = 4096;
+
+/// Where the contents of a block are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Located {
+    /// The block map decides. An unallocated block is absent, unless it is marked as an explicit zero.
+    Home,
+    /// The layer that was asked for has no version.
+    Absent,
+    Zero,
+    Bad,
+    Area {
+        offset: u64,
+        sum: u32,
+    },
+}
+
+fn load(
+    format_id: Uuid,
+    mark: HistoryMark,
+    blocks: u64,
+    read: &mut impl FnMut(FileKind, u64, u32) -> Result<Vec<u8>, DiskError>,
+) -> Result<Loaded, String> {
+    let mut loader = Loader::new(AreaLimits::DEFAULT, format_id, mark, blocks);
+    while let reads = loader.reads()
+        && !reads.is_empty()
+    {
+        let results = reads.into_iter().map(|(file, offset, len)| read(file, offset, len));
+        loader.feed(results.collect()).map_err(|error| error.to_string())?;
+    }
+    Ok(loader.finish())
+}
+
+/// Like [`Offline::load`], but reads only the catalogue.
+///
+/// # Errors
+/// The catalogue is lost or unreadable.
+pub fn read_catalogue(
+    format_id: Uuid,
+    superblock: &Superblock,
+    read: &mut impl FnMut(FileKind, u64, u32) -> Result<Vec<u8>, DiskError>,
+) -> Result<Option<Catalogue>, String> {
+    let without_area = superblock.history.map(|mark| HistoryMark { area: 0, ..mark });
+    without_area.map(|mark| Ok(load(format_id, mark, superblock.blocks, read)?.catalogue)).transpose()
+}
+
+/// A replica's catalogue and index.
+#[derive(Debug)]
+pub struct Offline {
+    tree: Tree,
+    watermark: u64,
+    area: Option<RefCell<Area>>,
+}
+
+impl Offline {
+    /// Returns `None` if the replica has no history. `read` takes a file, an offset and a length.
+    ///
+    /// # Errors
+    /// What is lost or unreadable. The replica must not be read then.
+    pub fn load(
+        format_id: Uuid,
+        superblock: &Superblock,
+        read: &mut impl FnMut(FileKind, u64, u32) -> Result<Vec<u8>, DiskError>,
+    ) -> Result<Option<Self>, String> {
+        let Some(mark) = superblock.history else { return Ok(None) };
+        let loaded = load(format_id, mark, superblock.blocks, read)?;
+        Ok(Some(Self {
+            tree: Tree::new(loaded.catalogue.into()),
+            watermark: mark.watermark,
+            area: loaded.area.map(RefCell::new),
+        }))
+    }
+
+    pub fn catalogue(&self) -> &Catalogue {
+        &self.tree.catalogue
+    }
+
+    pub fn watermark(&self) -> u64 {
+        self.watermark
+    }
+
+    /// Locates each block as the layer that holds generation `layer` sees it. With `own`, its ancestors do not count.
+    ///
+    /// # Errors
+    /// There is no such layer, or the index cannot be read.
+    pub fn locate(
+        &self,
+        blocks: Range<u64>,
+        layer: Generation,
+        own: bool,
+        read: &mut impl FnMut(FileKind, u64, u32) -> Result<Vec<u8>, DiskError>,
+    ) -> Result<Vec<Located>, String> {
+        let tree = &self.tree;
+        let layer = tree.layer_of(layer.0).ok_or_else(|| format!("it has no layer {layer}"))?;
+        let otherwise = if own && layer > 0 { Located::Absent } else { Located::Home };
+        let Some(area) = self.area.as_ref().filter(|_| !blocks.is_empty()) else {
+            return Ok(blocks.map(|_| otherwise).collect());
+        };
+        let index = &mut area.borrow_mut().index;
+        index.shrink(CACHED_LEAVES);
+        for (key, pointer) in index.missing(&blocks).collect::<Vec<_>>() {
+            let mut copies =
+                pointer.slots.iter().flat_map(|slot| read(FileKind::Area, u64::from(*slot) * PAGE, PAGE as u32));
+            let versions = copies.find(|page| pointer.matches(page)).and_then(|page| pages::decode_leaf(&page));
+            index.cache(key, versions.ok_or("its snapshot index is unreadable")?, false);
+        }
+        let counts = |version: &Version| {
+            if own { tree.layer_of(version.generation) == Some(layer) } else { tree.sees(layer, version) }
+        };
+        let located = |version: Version| match version.slot {
+            Version::ZERO => Located::Zero,
+            slot if version.has_data() => Located::Area { offset: u64::from(slot) * PAGE, sum: version.sum },
+            _ => Located::Bad,
+        };
+        let found = Tree::newest(blocks.clone(), index.versions(&blocks), counts);
+        Ok(found.into_iter().map(|version| version.map_or(otherwise, located)).collect())
+    }
+}

@@ -1,0 +1,354 @@
+//! Reads a replica's catalogue and snapshot area. The caller carries out the reads that [`Loader`] asks for.
+//!
+//! ```text
+//! catalogue ─► index roots ─► journal ─► the data of unflushed records ─► directory ─► all leaves ─► the leaves to change
+//! ```
+//!
+//! Reading every leaf gives the free slots, so the area needs no stored bitmap. Whatever is missing, outdated or corrupted in
+//! both of its copies makes the whole history lost: a gap in the index would uncover older versions (S12).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use proto::catalogue::Catalogue;
+use proto::frame::block_sum;
+use proto::limits::REGION_BLOCKS;
+use proto::mutant::{self, Mutant};
+use uuid::Uuid;
+
+use super::AreaLimits;
+use super::area::Area;
+use super::index::Index;
+use super::pages::{self, CATALOGUE_COPY_BYTES, DEPTH, FANOUT, JournalPage, Pointer, ROOT_SLOTS, Root, Version};
+use super::space::Space;
+use crate::replica::interface::{DiskError, FileKind};
+use crate::replica::layout::PAGE;
+use crate::replica::superblock::HistoryMark;
+
+/// Most reads at a time, and most pages in one.
+const BATCH: usize = 128;
+
+/// A file, an offset and a length.
+pub(in crate::replica) type Read = (FileKind, u64, u32);
+pub(in crate::replica) type ReadResult = Result<Vec<u8>, DiskError>;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(in crate::replica) enum LoadError {
+    #[error("its {0} is missing, outdated or corrupted")]
+    Lost(&'static str),
+    /// The history may be intact.
+    #[error("its {0} is unreadable")]
+    Unreadable(FileKind),
+}
+
+#[derive(Debug)]
+pub(in crate::replica) struct Loaded {
+    pub catalogue: Catalogue,
+    /// Both copies hold it.
+    pub is_stored_twice: bool,
+    pub area: Option<Area>,
+    /// The regions of the records whose data did not reach the disk.
+    pub dropped: BTreeSet<u64>,
+}
+
+#[derive(Debug)]
+pub(in crate::replica) struct Loader {
+    limits: AreaLimits,
+    format_id: Uuid,
+    mark: HistoryMark,
+    blocks: u64,
+    stage: Stage,
+    loaded: Loaded,
+    /// The number of the next journal page, if a checkpoint must come first.
+    next_page: Option<u64>,
+    /// The journal's records, each with whether it still has to be verified. Verification goes from the end.
+    records: Vec<(Version, bool)>,
+    /// The last valid record for each key.
+    changes: BTreeMap<u64, Version>,
+    /// The index pages still to be read: what to call each, its address, and the copy to try.
+    queue: Vec<(u64, Pointer, usize)>,
+    /// A first copy among those could not be read, so it may be good.
+    had_read_error: bool,
+}
+
+#[derive(Debug)]
+enum Stage {
+    /// The two copies of the catalogue, with these lengths.
+    Catalogue([u32; 2]),
+    Roots,
+    Journal(Root),
+    Records(Root),
+    /// The pages that the pointers of this level name.
+    Directory(Root, usize, Box<[Vec<Pointer>; DEPTH + 1]>),
+    Leaves(Box<Scan>),
+    ChangedLeaves,
+    Done,
+}
+
+#[derive(Debug)]
+struct Scan {
+    root: Root,
+    index: Index,
+    space: Space,
+    data_slots: u64,
+}
+
+const INDEX_LOST: LoadError = LoadError::Lost("snapshot index");
+
+fn slots(first: u32, count: u32) -> Read {
+    (FileKind::Area, u64::from(first) * PAGE, count * PAGE as u32)
+}
+
+fn area_error(error: DiskError) -> LoadError {
+    if error == DiskError::Missing { LoadError::Lost("snapshot area") } else { LoadError::Unreadable(FileKind::Area) }
+}
+
+impl Loader {
+    /// `blocks` is the replica's size.
+    pub fn new(limits: AreaLimits, format_id: Uuid, mark: HistoryMark, blocks: u64) -> Self {
+        let loaded =
+            Loaded { catalogue: Catalogue::default(), is_stored_twice: true, area: None, dropped: BTreeSet::new() };
+        Self {
+            limits,
+            format_id,
+            mark,
+            blocks,
+            stage: Stage::Catalogue([PAGE as u32; 2]),
+            loaded,
+            next_page: None,
+            records: Vec::new(),
+            changes: BTreeMap::new(),
+            queue: Vec::new(),
+            had_read_error: false,
+        }
+    }
+
+    /// The next reads. There are none once [`Self::finish`] is due.
+    pub fn reads(&self) -> Vec<Read> {
+        match &self.stage {
+            Stage::Catalogue(lens) => {
+                (0..).zip(lens).map(|(copy, len)| (FileKind::Catalogue, copy * CATALOGUE_COPY_BYTES, *len)).collect()
+            }
+            Stage::Roots => (0..ROOT_SLOTS).map(|slot| slots(slot, 1)).collect(),
+            Stage::Journal(root) => {
+                let piece = |at: u32| slots(ROOT_SLOTS + at, (root.journal_pages - at).min(BATCH as u32));
+                // The last slot shows whether the area was truncated.
+                (0..root.journal_pages).step_by(BATCH).map(piece).chain([slots(root.slots - 1, 1)]).collect()
+            }
+            Stage::Records(_) => self.unverified().map(|at| slots(self.records[at].0.slot, 1)).collect(),
+            Stage::Directory(..) | Stage::Leaves(_) | Stage::ChangedLeaves => {
+                self.queue.iter().rev().take(BATCH).map(|(_, pointer, copy)| slots(pointer.slots[*copy], 1)).collect()
+            }
+            Stage::Done => Vec::new(),
+        }
+    }
+
+    fn unverified(&self) -> impl Iterator<Item = usize> {
+        (0..self.records.len()).rev().filter(|at| self.records[*at].1).take(BATCH)
+    }
+
+    /// Takes the results of [`Self::reads`], in their order.
+    pub fn feed(&mut self, mut results: Vec<ReadResult>) -> Result<(), LoadError> {
+        loop {
+            self.stage = match std::mem::replace(&mut self.stage, Stage::Done) {
+                Stage::Catalogue(lens) => self.on_catalogue(lens, &results)?,
+                Stage::Roots => self.on_roots(&results)?,
+                Stage::Journal(root) => self.on_journal(root, results)?,
+                Stage::Records(root) => self.on_records(root, results)?,
+                Stage::Directory(root, level, directory) => self.on_directory(root, level, directory, results)?,
+                Stage::Leaves(scan) => self.on_leaves(scan, results)?,
+                Stage::ChangedLeaves => self.on_changed_leaves(results)?,
+                Stage::Done => Stage::Done,
+            };
+            if matches!(self.stage, Stage::Done) || !self.reads().is_empty() {
+                return Ok(());
+            }
+            results = Vec::new();
+        }
+    }
+
+    pub fn finish(self) -> Loaded {
+        self.loaded
+    }
+
+    fn on_catalogue(&mut self, lens: [u32; 2], results: &[ReadResult]) -> Result<Stage, LoadError> {
+        let needed =
+            [0, 1].map(|copy| results[copy].as_ref().map_or(0, |bytes| pages::catalogue_len(bytes)).max(lens[copy]));
+        if needed != lens {
+            return Ok(Stage::Catalogue(needed));
+        }
+        let copies = results.iter().flatten().filter_map(|bytes| pages::decode_catalogue(self.format_id, bytes));
+        let mut copies: Vec<_> = copies.filter(|copy| copy.version >= self.mark.catalogue).collect();
+        copies.sort_by_key(|copy| copy.version);
+        self.loaded.is_stored_twice = copies.len() == 2 && copies[0] == copies[1];
+        self.loaded.catalogue = match copies.pop() {
+            Some(newest) => newest,
+            None if results.iter().any(Result::is_err) => return Err(LoadError::Unreadable(FileKind::Catalogue)),
+            None => return Err(LoadError::Lost("catalogue")),
+        };
+        Ok(if self.mark.area == 0 { Stage::Done } else { Stage::Roots })
+    }
+
+    fn on_roots(&mut self, results: &[ReadResult]) -> Result<Stage, LoadError> {
+        let is_current = |root: &Root| root.id == self.mark.area && root.sequence >= self.mark.sequence;
+        let roots: Vec<_> = results.iter().flatten().filter_map(|page| Root::decode(page)).filter(is_current).collect();
+        let Some(root) = roots.iter().max_by_key(|root| root.sequence) else {
+            return Err(results
+                .iter()
+                .find_map(|result| result.as_ref().err())
+                .map_or(INDEX_LOST, |error| area_error(*error)));
+        };
+        if roots != [*root, *root] {
+            self.next_page = Some(root.floor + u64::from(root.journal_pages));
+        }
+        Ok(Stage::Journal(*root))
+    }
+
+    fn on_journal(&mut self, root: Root, mut results: Vec<ReadResult>) -> Result<Stage, LoadError> {
+        if results.pop() == Some(Err(DiskError::Missing)) {
+            return Err(area_error(DiskError::Missing));
+        }
+        let mut pages = BTreeMap::new();
+        for bytes in results {
+            let found = bytes.map_err(area_error)?;
+            let found = found.chunks_exact(PAGE as usize).filter_map(|page| JournalPage::decode(page, root.id));
+            pages.extend(found.filter(|page| page.number >= root.floor).map(|page| (page.number, page)));
+        }
+        // Pages behind a gap must never be taken for newer ones, so the numbers skip a whole lap.
+        if let Some((last, _)) = pages.last_key_value() {
+            self.next_page = Some(last + 1 + u64::from(root.journal_pages));
+        }
+        let synced = pages.values().map(|page| page.synced).max().unwrap_or(0);
+        let mut next = root.floor;
+        while let Some(page) = pages.remove(&next) {
+            let is_trusted = next < synced || mutant::is(Mutant::RecordsUnverified);
+            self.records.extend(page.records.into_iter().map(|record| (record, record.has_data() && !is_trusted)));
+            next += 1;
+        }
+        if next < synced || self.records.iter().any(|(record, _)| u64::from(record.block) >= self.blocks) {
+            return Err(LoadError::Lost("snapshot journal"));
+        }
+        let behind_gap = pages.values().flat_map(|page| &page.records).map(|record| u64::from(record.block));
+        self.loaded.dropped.extend(behind_gap.filter(|block| *block < self.blocks).map(|block| block / REGION_BLOCKS));
+        Ok(Stage::Records(root))
+    }
+
+    fn on_records(&mut self, root: Root, results: Vec<ReadResult>) -> Result<Stage, LoadError> {
+        for (at, data) in self.unverified().collect::<Vec<_>>().into_iter().zip(results) {
+            let record = self.records[at].0;
+            if block_sum(&data.map_err(area_error)?) == record.sum {
+                self.records[at].1 = false;
+            } else {
+                self.records.remove(at);
+                self.loaded.dropped.insert(u64::from(record.block) / REGION_BLOCKS);
+            }
+        }
+        if self.unverified().next().is_some() {
+            return Ok(Stage::Records(root));
+        }
+        self.changes = self.records.drain(..).map(|(record, _)| (record.key(), record)).collect();
+        let mut directory: Box<[Vec<Pointer>; DEPTH + 1]> = Box::default();
+        directory[DEPTH].push(root.top);
+        self.enqueue(&directory[DEPTH]);
+        Ok(Stage::Directory(root, DEPTH, directory))
+    }
+
+    fn enqueue(&mut self, level: &[Pointer]) {
+        self.queue =
+            (0..).zip(level).filter(|(_, pointer)| !pointer.is_null()).map(|(at, pointer)| (at, *pointer, 0)).collect();
+    }
+
+    /// The good pages of a batch, each with its name and whether it is the second copy. The others are queued again.
+    fn take_pages(&mut self, results: Vec<ReadResult>) -> Result<Vec<(u64, Vec<u8>, bool)>, LoadError> {
+        let mut pages = Vec::new();
+        let batch = self.queue.split_off(self.queue.len() - results.len());
+        for ((name, pointer, copy), result) in batch.into_iter().rev().zip(results) {
+            self.had_read_error |= matches!(result, Err(DiskError::Io | DiskError::NoSpace));
+            match result {
+                Ok(page) if pointer.matches(&page) => pages.push((name, page, copy > 0)),
+                _ if copy == 0 => self.queue.push((name, pointer, 1)),
+                _ if self.had_read_error => return Err(LoadError::Unreadable(FileKind::Area)),
+                _ => return Err(INDEX_LOST),
+            }
+        }
+        Ok(pages)
+    }
+
+    fn on_directory(
+        &mut self,
+        root: Root,
+        level: usize,
+        mut directory: Box<[Vec<Pointer>; DEPTH + 1]>,
+        results: Vec<ReadResult>,
+    ) -> Result<Stage, LoadError> {
+        let below = &mut directory[level - 1];
+        for (page, bytes, _) in self.take_pages(results)? {
+            for (at, pointer) in
+                (page as usize * FANOUT..).zip(pages::decode_directory(&bytes)).filter(|(_, it)| !it.is_null())
+            {
+                below.resize(below.len().max(at + 1), Pointer::default());
+                below[at] = pointer;
+            }
+        }
+        if !self.queue.is_empty() {
+            return Ok(Stage::Directory(root, level, directory));
+        }
+        self.enqueue(below);
+        if level > 1 {
+            return Ok(Stage::Directory(root, level - 1, directory));
+        }
+        // The area may have grown since the checkpoint.
+        let ends = self.changes.values().filter(|record| record.has_data()).map(|record| record.slot + 1);
+        let mut space = Space::new(self.limits.chunk_slots, ends.fold(root.slots, u32::max));
+        let index = Index::new(*directory, self.limits.leaf_versions);
+        if !(0..ROOT_SLOTS + root.journal_pages).chain(index.page_slots()).all(|slot| space.claim(slot)) {
+            return Err(INDEX_LOST);
+        }
+        Ok(Stage::Leaves(Box::new(Scan { root, index, space, data_slots: 0 })))
+    }
+
+    fn on_leaves(&mut self, mut scan: Box<Scan>, results: Vec<ReadResult>) -> Result<Stage, LoadError> {
+        for (number, bytes, is_second) in self.take_pages(results)? {
+            let versions = pages::decode_leaf(&bytes).ok_or(INDEX_LOST)?;
+            for version in &versions {
+                if u64::from(version.block) >= self.blocks || version.has_data() && !scan.space.claim(version.slot) {
+                    return Err(INDEX_LOST);
+                }
+                scan.data_slots += u64::from(version.has_data());
+            }
+            scan.index.add_leaf(number as usize, versions, is_second);
+        }
+        if !self.queue.is_empty() {
+            return Ok(Stage::Leaves(scan));
+        }
+        let Scan { root, mut index, space, data_slots } = *scan;
+        index.opened();
+        let blocks = self.changes.values().map(|record| u64::from(record.block));
+        let needed: BTreeMap<_, _> =
+            blocks.flat_map(|block| index.missing(&(block..block + 1)).collect::<Vec<_>>()).collect();
+        self.queue = needed.into_iter().map(|(key, pointer)| (key, pointer, 0)).collect();
+        self.loaded.area =
+            Some(Area::new(self.limits, root, index, space, data_slots, self.next_page.unwrap_or(root.floor)));
+        Ok(Stage::ChangedLeaves)
+    }
+
+    fn on_changed_leaves(&mut self, results: Vec<ReadResult>) -> Result<Stage, LoadError> {
+        let pages = self.take_pages(results)?;
+        let area = self.loaded.area.as_mut().expect("all leaves were read");
+        for (key, bytes, is_second) in pages {
+            area.index.cache(key, pages::decode_leaf(&bytes).ok_or(INDEX_LOST)?, is_second);
+        }
+        if !self.queue.is_empty() {
+            return Ok(Stage::ChangedLeaves);
+        }
+        for record in std::mem::take(&mut self.changes).into_values() {
+            let block = u64::from(record.block);
+            let is_in_place =
+                area.versions(&(block..block + 1)).any(|old| (old.key(), old.slot) == (record.key(), record.slot));
+            if record.has_data() && !is_in_place && !area.space.claim(record.slot) {
+                return Err(LoadError::Lost("snapshot journal"));
+            }
+            area.replay(record);
+        }
+        Ok(Stage::Done)
+    }
+}

@@ -1,0 +1,228 @@
+//! The encodings of the snapshot area's pages, and of the catalogue's copies. `docs/design/on-disk-format.md` gives the offsets.
+
+use bytes::{Buf, BufMut, Bytes};
+use proto::catalogue::{Catalogue, MAX_CATALOGUE_BYTES};
+use uuid::Uuid;
+
+use crate::replica::layout::{PAGE, SECTOR};
+
+/// The room for each of the catalogue's two copies.
+pub const CATALOGUE_COPY_BYTES: u64 = 384 << 10;
+/// The slots of the two index roots. The journal follows them.
+pub(super) const ROOT_SLOTS: u32 = 2;
+pub(super) const LEAF_VERSIONS: usize = (PAGE_BYTES - LEAF_HEADER) / VERSION_BYTES;
+pub(super) const JOURNAL_RECORDS: usize = (PAGE_BYTES - JOURNAL_HEADER) / VERSION_BYTES;
+/// Pointers in a directory page, and the levels of such pages above the leaves.
+pub(super) const FANOUT: usize = PAGE_BYTES / POINTER_BYTES;
+pub(super) const DEPTH: usize = 3;
+/// Slot numbers from here on stand for states without data.
+pub(super) const MAX_SLOTS: u32 = u32::MAX - 255;
+
+const PAGE_BYTES: usize = PAGE as usize;
+const VERSION_BYTES: usize = 16;
+const POINTER_BYTES: usize = 12;
+const LEAF_HEADER: usize = 16;
+const JOURNAL_HEADER: usize = 48;
+const CATALOGUE_HEADER: usize = 32;
+const MAX_JOURNAL_PAGES: u32 = 4096;
+
+const _: () = assert!(CATALOGUE_HEADER + MAX_CATALOGUE_BYTES <= CATALOGUE_COPY_BYTES as usize);
+
+/// One version of a block: an entry of the index, or a record of the journal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::replica) struct Version {
+    pub block: u32,
+    pub generation: u32,
+    /// Where its data is, or one of the constants below.
+    pub slot: u32,
+    pub sum: u32,
+}
+
+impl Version {
+    pub const ZERO: u32 = u32::MAX;
+    /// No replica had a good copy (R10).
+    pub const BAD: u32 = u32::MAX - 1;
+    /// In the journal: the version is removed.
+    pub const GONE: u32 = u32::MAX - 2;
+
+    pub fn key(&self) -> u64 {
+        u64::from(self.block) << 32 | u64::from(self.generation)
+    }
+
+    pub fn has_data(&self) -> bool {
+        self.slot < MAX_SLOTS
+    }
+
+    pub fn gone(self) -> Self {
+        Self { slot: Self::GONE, sum: 0, ..self }
+    }
+}
+
+fn put_versions(mut out: &mut [u8], versions: &[Version]) {
+    for version in versions {
+        [version.block, version.generation, version.slot, version.sum].into_iter().for_each(|n| out.put_u32_le(n));
+    }
+}
+
+fn get_versions(mut bytes: &[u8], count: u32) -> Option<Vec<Version>> {
+    let fits = count as usize <= bytes.len() / VERSION_BYTES;
+    let version = |_| {
+        let [block, generation, slot, sum] = [(); 4].map(|()| bytes.get_u32_le());
+        Version { block, generation, slot, sum }
+    };
+    fits.then(|| (0..count).map(version).collect())
+}
+
+/// The two copies of an index page, and its checksum. The default points to nothing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Pointer {
+    pub slots: [u32; 2],
+    pub sum: u32,
+}
+
+impl Pointer {
+    pub fn is_null(&self) -> bool {
+        self.slots[0] == 0
+    }
+
+    pub fn matches(&self, page: &[u8]) -> bool {
+        page.len() == PAGE_BYTES && crc32fast::hash(page) == self.sum
+    }
+
+    fn put(&self, out: &mut &mut [u8]) {
+        [self.slots[0], self.slots[1], self.sum].into_iter().for_each(|n| out.put_u32_le(n));
+    }
+
+    fn get(bytes: &mut &[u8]) -> Self {
+        Self { slots: [bytes.get_u32_le(), bytes.get_u32_le()], sum: bytes.get_u32_le() }
+    }
+}
+
+/// Appends a page of zeroes and returns it.
+fn new_page(out: &mut Vec<u8>) -> &mut [u8] {
+    let start = out.len();
+    out.resize(start + PAGE_BYTES, 0);
+    &mut out[start..]
+}
+
+/// Stores the magic, and the checksum of all that follows the two.
+fn sign(bytes: &mut [u8], magic: [u8; 4]) {
+    let sum = crc32fast::hash(&bytes[8..]);
+    bytes[..8].copy_from_slice([magic, sum.to_le_bytes()].as_flattened());
+}
+
+/// What follows the magic and the checksum, if both are right.
+fn signed(bytes: &[u8], magic: [u8; 4]) -> Option<&[u8]> {
+    let (sum, rest) = bytes.strip_prefix(&magic)?.split_first_chunk::<4>()?;
+    (*sum == crc32fast::hash(rest).to_le_bytes()).then_some(rest)
+}
+
+pub(super) fn encode_leaf(out: &mut Vec<u8>, versions: &[Version]) {
+    let page = new_page(out);
+    page[..8].copy_from_slice([*b"m9lf", (versions.len() as u32).to_le_bytes()].as_flattened());
+    put_versions(&mut page[LEAF_HEADER..], versions);
+}
+
+/// Decodes a page that matches its pointer.
+pub(super) fn decode_leaf(page: &[u8]) -> Option<Vec<Version>> {
+    let versions = get_versions(&page[LEAF_HEADER..], page.strip_prefix(b"m9lf")?.get_u32_le())?;
+    (!versions.is_empty() && versions.is_sorted_by(|a, b| a.key() < b.key())).then_some(versions)
+}
+
+pub(super) fn encode_directory(out: &mut Vec<u8>, pointers: &[Pointer]) {
+    let mut page = new_page(out);
+    pointers.iter().for_each(|pointer| pointer.put(&mut page));
+}
+
+/// Decodes a page that matches its pointer.
+pub(super) fn decode_directory(mut page: &[u8]) -> impl Iterator<Item = Pointer> {
+    (0..FANOUT).map(move |_| Pointer::get(&mut page))
+}
+
+/// The index root. It fills only the first sector of its page, so it cannot be torn.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Root {
+    /// Tells this area from all earlier ones in the same place. Never 0.
+    pub id: u64,
+    /// Rises with each checkpoint.
+    pub sequence: u64,
+    /// The first journal page that is not in the index.
+    pub floor: u64,
+    pub journal_pages: u32,
+    /// The area's length.
+    pub slots: u32,
+    pub top: Pointer,
+}
+
+impl Root {
+    pub fn encode(&self) -> Bytes {
+        let mut page = vec![0; PAGE_BYTES];
+        let mut fields = &mut page[8..];
+        [self.id, self.sequence, self.floor].into_iter().for_each(|n| fields.put_u64_le(n));
+        [self.journal_pages, self.slots].into_iter().for_each(|n| fields.put_u32_le(n));
+        self.top.put(&mut fields);
+        sign(&mut page[..SECTOR], *b"m9ix");
+        page.into()
+    }
+
+    pub fn decode(page: &[u8]) -> Option<Self> {
+        let mut fields = signed(page.get(..SECTOR)?, *b"m9ix")?;
+        let [id, sequence, floor] = [(); 3].map(|()| fields.get_u64_le());
+        let [journal_pages, slots] = [(); 2].map(|()| fields.get_u32_le());
+        let is_valid = (2..=MAX_JOURNAL_PAGES).contains(&journal_pages)
+            && (ROOT_SLOTS + journal_pages..=MAX_SLOTS).contains(&slots)
+            && sequence.max(floor) < u64::MAX / 2;
+        is_valid.then(|| Self { id, sequence, floor, journal_pages, slots, top: Pointer::get(&mut fields) })
+    }
+}
+
+/// A page of the area's journal.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct JournalPage {
+    pub number: u64,
+    /// All pages below this number, and the data that they name, were durable when this one was written.
+    pub synced: u64,
+    pub records: Vec<Version>,
+}
+
+impl JournalPage {
+    pub fn encode(&self, out: &mut Vec<u8>, area: u64) {
+        let page = new_page(out);
+        let mut fields = &mut page[8..];
+        [area, self.number, self.synced].into_iter().for_each(|n| fields.put_u64_le(n));
+        fields.put_u32_le(self.records.len() as u32);
+        put_versions(&mut page[JOURNAL_HEADER..], &self.records);
+        sign(page, *b"m9jr");
+    }
+
+    pub fn decode(page: &[u8], area: u64) -> Option<Self> {
+        let mut fields = signed(page, *b"m9jr")?;
+        let [id, number, synced] = [(); 3].map(|()| fields.get_u64_le());
+        let records = get_versions(&page[JOURNAL_HEADER..], fields.get_u32_le())?;
+        (id == area && number < u64::MAX / 2).then_some(Self { number, synced, records })
+    }
+}
+
+/// One copy of the catalogue, in whole pages. With `padded` it fills its room, so that later copies need no new space.
+pub(super) fn encode_catalogue(format_id: Uuid, catalogue: &Catalogue, padded: bool) -> Bytes {
+    let json = catalogue.encode();
+    let mut bytes = vec![0; 8];
+    bytes.put_slice(format_id.as_bytes());
+    bytes.put_u64_le(json.len() as u64);
+    bytes.put_slice(&json);
+    sign(&mut bytes, *b"m9ct");
+    bytes.resize(if padded { CATALOGUE_COPY_BYTES as usize } else { bytes.len().next_multiple_of(PAGE_BYTES) }, 0);
+    bytes.into()
+}
+
+/// The length of a copy in whole pages, from its first page. It is not verified yet.
+pub(super) fn catalogue_len(first_page: &[u8]) -> u32 {
+    let json = first_page.get(24..CATALOGUE_HEADER).map_or(0, |mut field| field.get_u64_le());
+    (CATALOGUE_HEADER + json.min(MAX_CATALOGUE_BYTES as u64) as usize).next_multiple_of(PAGE_BYTES) as u32
+}
+
+pub(super) fn decode_catalogue(format_id: Uuid, bytes: &[u8]) -> Option<Catalogue> {
+    let json = usize::try_from(bytes.get(24..CATALOGUE_HEADER)?.get_u64_le()).ok()?;
+    let fields = signed(bytes.get(..json.checked_add(CATALOGUE_HEADER)?)?, *b"m9ct")?;
+    Catalogue::decode(&fields.strip_prefix(format_id.as_bytes())?[8..]).ok()
+}

@@ -1,0 +1,236 @@
+//! Which slots of the area are free, and when the area takes space from its pool or returns it.
+//!
+//! The area is backed in chunks. Slots are taken in order from the emptiest backed chunk, so that writes stay sequential. The
+//! state is in memory only: opening a replica derives it from the index.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::ops::Range;
+
+use fixedbitset::FixedBitSet;
+use proto::mutant::{self, Mutant};
+
+use super::pages::MAX_SLOTS;
+use crate::replica::interface::DiskIo;
+use crate::replica::layout::PAGE;
+
+/// The bounds of the free space that is kept ahead of the writes, in chunks. Between them it is an eighth of the space in use.
+pub(super) const MIN_AHEAD: u64 = 8;
+const MAX_AHEAD: u64 = 256;
+/// The pause after the pool has refused even one chunk.
+const RETRY_MS: u64 = 2_000;
+
+#[derive(Debug)]
+pub(super) struct Space {
+    chunk_slots: u32,
+    taken: FixedBitSet,
+    /// The taken slots of each chunk; `None` if it is not backed.
+    chunks: Vec<Option<u32>>,
+    /// The backed chunks with a free slot, by their taken slots. The chunk being filled is not among them.
+    open: BTreeSet<(u32, u32)>,
+    filling: Option<u32>,
+    free: u64,
+    used: u64,
+    /// Slots that the index on the disk may still name (S12).
+    freed: Vec<u32>,
+    /// Slots that only requests up to some id may still read.
+    draining: VecDeque<(u64, Vec<u32>)>,
+    changing: Option<Change>,
+    /// The most chunks to ask for. It halves with each refusal.
+    most: u64,
+    refused_at: Option<u64>,
+}
+
+#[derive(Debug)]
+enum Change {
+    Providing(Range<u32>),
+    Releasing,
+}
+
+impl Space {
+    /// An area of at least `slots` slots, all of which count as backed and free.
+    pub fn new(chunk_slots: u32, slots: u32) -> Self {
+        let mut space = Self {
+            chunk_slots,
+            taken: FixedBitSet::new(),
+            chunks: Vec::new(),
+            open: BTreeSet::new(),
+            filling: None,
+            free: 0,
+            used: 0,
+            freed: Vec::new(),
+            draining: VecDeque::new(),
+            changing: None,
+            most: MAX_AHEAD,
+            refused_at: None,
+        };
+        space.back(0..slots.div_ceil(chunk_slots));
+        space
+    }
+
+    fn back(&mut self, chunks: Range<u32>) {
+        self.chunks.resize(self.chunks.len().max(chunks.end as usize), None);
+        self.taken.grow(self.chunks.len() * self.chunk_slots as usize);
+        for chunk in chunks {
+            self.chunks[chunk as usize] = Some(0);
+            self.open.insert((0, chunk));
+            self.free += u64::from(self.chunk_slots);
+        }
+    }
+
+    /// The area's length.
+    pub fn slots(&self) -> u32 {
+        self.chunks.len() as u32 * self.chunk_slots
+    }
+
+    pub fn free(&self) -> u64 {
+        self.free
+    }
+
+    pub fn used(&self) -> u64 {
+        self.used
+    }
+
+    fn set(&mut self, slot: u32, taken: bool) {
+        let chunk = slot / self.chunk_slots;
+        self.taken.set(slot as usize, taken);
+        let count = self.chunks[chunk as usize].as_mut().expect("the slot is backed");
+        let old = std::mem::replace(count, if taken { *count + 1 } else { *count - 1 });
+        (self.used, self.free) = if taken { (self.used + 1, self.free - 1) } else { (self.used - 1, self.free + 1) };
+        if self.filling != Some(chunk) {
+            self.open.remove(&(old, chunk));
+            if *count < self.chunk_slots {
+                self.open.insert((*count, chunk));
+            }
+        }
+    }
+
+    /// Takes a slot that the disk names. Returns false if it is taken already, or lies beyond the area.
+    #[must_use]
+    pub fn claim(&mut self, slot: u32) -> bool {
+        let is_free = slot < self.slots() && !self.taken.contains(slot as usize);
+        if is_free {
+            self.set(slot, true);
+        }
+        is_free
+    }
+
+    /// Takes `count` free slots, and returns them as runs.
+    pub fn allocate(&mut self, mut count: u32) -> Vec<Range<u32>> {
+        let mut runs: Vec<Range<u32>> = Vec::new();
+        while count > 0 {
+            let chunk = *self.filling.get_or_insert_with(|| self.open.pop_first().expect("the caller has checked").1);
+            for slot in chunk * self.chunk_slots..(chunk + 1) * self.chunk_slots {
+                if count == 0 {
+                    break;
+                }
+                if self.taken.contains(slot as usize) {
+                    continue;
+                }
+                self.set(slot, true);
+                count -= 1;
+                match runs.last_mut() {
+                    Some(run) if run.end == slot && run.len() < self.chunk_slots as usize => run.end += 1,
+                    _ => runs.push(slot..slot + 1),
+                }
+            }
+            self.filling.take_if(|chunk| self.chunks[*chunk as usize] == Some(self.chunk_slots));
+        }
+        runs
+    }
+
+    /// Returns a slot that no record has named.
+    pub fn give_back(&mut self, slot: u32) {
+        self.set(slot, false);
+    }
+
+    /// Frees a slot after the next checkpoint.
+    pub fn free_later(&mut self, slot: u32) {
+        if mutant::is(Mutant::SlotReusedEarly) { self.give_back(slot) } else { self.freed.push(slot) }
+    }
+
+    /// The slots that a checkpoint which begins now will free.
+    pub fn take_freed(&mut self) -> Vec<u32> {
+        std::mem::take(&mut self.freed)
+    }
+
+    /// The checkpoint is durable. Requests with an id below `next_id` may still be reading its slots.
+    pub fn drain(&mut self, next_id: u64, slots: Vec<u32>) {
+        self.draining.push_back((next_id, slots));
+    }
+
+    pub fn is_draining(&self) -> bool {
+        !self.draining.is_empty()
+    }
+
+    /// Frees the slots that no request reads any more. Returns whether there were any.
+    pub fn drained(&mut self, oldest_reader: u64) -> bool {
+        let before = self.draining.len();
+        while let Some((_, slots)) = self.draining.pop_front_if(|(next_id, _)| *next_id <= oldest_reader) {
+            slots.into_iter().for_each(|slot| self.give_back(slot));
+        }
+        self.draining.len() < before
+    }
+
+    /// The pool has refused more space, and is not being asked again yet.
+    pub fn is_refused(&self) -> bool {
+        self.refused_at.is_some()
+    }
+
+    pub fn is_changing(&self) -> bool {
+        self.changing.is_some()
+    }
+
+    /// The operation that brings the free slots to `needed` plus a margin, if one is due.
+    pub fn adjust(&mut self, now: u64, needed: u64, may_release: bool) -> Option<DiskIo> {
+        let chunk_slots = u64::from(self.chunk_slots);
+        let ahead = (self.used / chunk_slots / 8).clamp(MIN_AHEAD, MAX_AHEAD);
+        let bytes = |chunks: &Range<u32>| {
+            (u64::from(chunks.start) * chunk_slots * PAGE, chunks.len() as u64 * chunk_slots * PAGE)
+        };
+        if self.changing.is_some() {
+            return None;
+        }
+        if self.free < needed + ahead * chunk_slots / 2 {
+            if self.refused_at.is_some_and(|at| now < at + RETRY_MS) {
+                return None;
+            }
+            let chunks = self.unbacked(ahead.min(self.most));
+            self.refused_at = chunks.is_empty().then_some(now);
+            let (offset, len) = bytes(&chunks);
+            self.changing = (len > 0).then_some(Change::Providing(chunks));
+            return (len > 0).then_some(DiskIo::Provide { offset, len });
+        }
+        self.refused_at = None;
+        let surplus = (self.free - needed).saturating_sub(2 * ahead * chunk_slots) / chunk_slots;
+        let last = self.open.range(..(1, 0)).next_back().filter(|_| may_release && surplus > 0)?.1;
+        let mut chunks = last + 1..last + 1;
+        while (chunks.len() as u64) < surplus.min(MAX_AHEAD) && self.open.remove(&(0, chunks.start.wrapping_sub(1))) {
+            chunks.start -= 1;
+            self.chunks[chunks.start as usize] = None;
+            self.free -= chunk_slots;
+        }
+        self.changing = Some(Change::Releasing);
+        let (offset, len) = bytes(&chunks);
+        Some(DiskIo::Release { offset, len })
+    }
+
+    /// The lowest run of at most `most` chunks that are not backed.
+    fn unbacked(&self, most: u64) -> Range<u32> {
+        let first = self.chunks.iter().position(Option::is_none).unwrap_or(self.chunks.len()) as u32;
+        let is_unbacked = |chunk: &u32| self.chunks.get(*chunk as usize).is_none_or(Option::is_none);
+        first..first + (first..MAX_SLOTS / self.chunk_slots).take(most as usize).take_while(is_unbacked).count() as u32
+    }
+
+    /// The operation of [`Self::adjust`] has ended. A failed release only leaves the space with the area.
+    pub fn adjusted(&mut self, now: u64, failed: bool) {
+        let Some(Change::Providing(chunks)) = self.changing.take() else { return };
+        if !failed {
+            self.most = (self.most * 2).min(MAX_AHEAD);
+            self.back(chunks);
+        } else if chunks.len() > 1 {
+            self.most = chunks.len() as u64 / 2;
+        } else {
+            self.refused_at = Some(now);
+        }
+    }
+}

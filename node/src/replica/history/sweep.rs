@@ -1,0 +1,176 @@
+//! The sweep after a snapshot was deleted (S9). It visits each region that has versions, and
+//!
+//! - removes those that belong to no layer, or that a newer one in the same layer hides;
+//! - *folds* those of the root layer: a request copies them to the data extent, and then removes them.
+//!
+//! It needs no attach, because it changes nothing that any layer shows.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use proto::limits::REGION_BLOCKS;
+use proto::mutant::{self, Mutant};
+
+use super::area::{Admission, Area};
+use super::pages::Version;
+use super::tree::Tree;
+use crate::replica::changes::Changes;
+use crate::replica::disk::Disk;
+use crate::replica::interface::Output;
+
+/// The id under which the sweep waits for the area. No request has it.
+const SWEEP: u64 = 0;
+/// A batch of folds, which share their syncs, ends with this many regions or blocks.
+const BATCH_REGIONS: usize = 32;
+const BATCH_BLOCKS: usize = 1024;
+/// The versions that are examined in one step while requests arrive, and otherwise.
+const BUSY_STEP: usize = 1 << 11;
+const IDLE_STEP: usize = 1 << 18;
+/// The bounds of the pause before the sweep returns to the regions that it had to skip. It doubles each time.
+const RETRY_MS: (u64, u64) = (500, 60_000);
+
+#[derive(Debug, Default)]
+pub(in crate::replica) struct Sweep {
+    /// The next region to visit.
+    cursor: Option<u64>,
+    /// The first region that needs another visit.
+    skipped: Option<u64>,
+    retry_ms: u64,
+    resume_at: u64,
+    /// The regions being folded, each with whether its dirty bit is set for that alone.
+    folding: BTreeMap<u64, bool>,
+    /// The size of the current batch, and when it began.
+    batch: (usize, usize),
+    batch_began: u64,
+    /// Requests that wait for a fold.
+    waiters: Vec<u64>,
+}
+
+impl Sweep {
+    pub(super) fn restart(&mut self) {
+        (self.cursor, self.skipped, self.retry_ms, self.resume_at) = (Some(0), None, 0, 0);
+    }
+
+    pub(super) fn is_done(&self) -> bool {
+        self.cursor.is_none() && self.skipped.is_none() && self.folding.is_empty()
+    }
+
+    /// Has the sweep visit a region again.
+    pub fn skip(&mut self, region: u64) {
+        self.skipped = Some(self.skipped.map_or(region, |first| first.min(region)));
+    }
+
+    /// Returns whether none of the blocks is being folded. Otherwise request `id` resumes when a fold has ended.
+    pub fn is_clear_or_wait(&mut self, blocks: &Range<u64>, id: u64) -> bool {
+        let regions = blocks.start / REGION_BLOCKS..blocks.end.div_ceil(REGION_BLOCKS);
+        let is_clear = self.folding.range(regions).next().is_none();
+        if !is_clear {
+            self.waiters.push(id);
+        }
+        is_clear
+    }
+
+    /// Leaves the clearing of a region's dirty bit to its fold. Returns false if the region is not being folded.
+    pub fn clear_later(&mut self, region: u64) -> bool {
+        self.folding.get_mut(&region).map(|clears| *clears = true).is_some()
+    }
+
+    /// The folds must leave their regions dirty.
+    pub fn keep_dirty(&mut self) {
+        self.folding.values_mut().for_each(|clears| *clears = false);
+    }
+
+    /// A fold has ended. Returns whether to clear its region's dirty bit, and the requests to resume.
+    pub fn folded(&mut self, region: u64) -> (bool, Vec<u64>) {
+        (self.folding.remove(&region).expect("the region was being folded"), std::mem::take(&mut self.waiters))
+    }
+
+    /// Visits some regions, and returns the versions to fold in each. While the replica `is_busy`, the folds take at most half
+    /// of the time.
+    pub(super) fn advance(
+        &mut self,
+        now: u64,
+        is_busy: bool,
+        area: &mut Area,
+        tree: &Tree,
+        changes: &Changes,
+        disk: &mut Disk,
+        out: &mut Vec<Output>,
+    ) -> Vec<Vec<Version>> {
+        if self.batch.0 > 0 && self.folding.is_empty() {
+            self.batch = (0, 0);
+            self.resume_at = self.resume_at.max(if is_busy { now + (now - self.batch_began) } else { 0 });
+        }
+        let (mut folds, mut budget) = (Vec::new(), if is_busy { BUSY_STEP } else { IDLE_STEP });
+        while now >= self.resume_at && self.batch.0 < BATCH_REGIONS && self.batch.1 < BATCH_BLOCKS {
+            let Some(region) = self.cursor.and_then(|first| area.index.next_region(first)) else {
+                self.cursor = self.skipped.take_if(|_| self.folding.is_empty());
+                if self.cursor.is_some() {
+                    self.retry_ms = (self.retry_ms * 2).clamp(RETRY_MS.0, RETRY_MS.1);
+                    self.resume_at = now + self.retry_ms;
+                }
+                break;
+            };
+            let blocks = region * REGION_BLOCKS..(region + 1) * REGION_BLOCKS;
+            if !area.ready_or_wait(&blocks, SWEEP, disk, out) {
+                break;
+            }
+            let versions: Vec<_> = area.versions(&blocks).copied().collect();
+            let found = examine(&versions, tree, area);
+            let admission =
+                if found.unneeded.is_empty() { Admission::Granted(0) } else { area.admit(&blocks, None, SWEEP) };
+            match admission {
+                Admission::Granted(_) => found.unneeded.iter().rev().for_each(|version| area.apply(version.gone())),
+                Admission::Wait => break,
+                Admission::Full => self.skip(region),
+            }
+            self.cursor = Some(region + 1);
+            let is_changing = changes.is_in_flight(region as u32) || self.folding.contains_key(&region);
+            if found.has_young || is_changing && !found.of_root.is_empty() {
+                self.skip(region);
+            } else if !found.of_root.is_empty() {
+                if self.batch.0 == 0 {
+                    self.batch_began = now;
+                }
+                self.batch = (self.batch.0 + 1, self.batch.1 + found.of_root.len());
+                self.folding.insert(region, false);
+                folds.push(found.of_root);
+            } else if versions.is_empty() {
+                area.index.forget_region(region);
+            }
+            budget = budget.saturating_sub(versions.len() + 16);
+            if budget == 0 {
+                self.resume_at = now + 1;
+            }
+        }
+        folds
+    }
+}
+
+#[derive(Debug, Default)]
+struct Found {
+    /// Newest first.
+    unneeded: Vec<Version>,
+    /// The root layer's newest version of each block, in ascending order.
+    of_root: Vec<Version>,
+    /// A version is hidden by one that a crash could still remove.
+    has_young: bool,
+}
+
+fn examine(versions: &[Version], tree: &Tree, area: &Area) -> Found {
+    let mut found = Found::default();
+    let mut newest: BTreeMap<usize, &Version> = BTreeMap::new();
+    for versions in versions.chunk_by(|a, b| a.block == b.block) {
+        for version in versions.iter().rev() {
+            match tree.layer_of(version.generation).map(|layer| *newest.entry(layer).or_insert(version)) {
+                None if mutant::is(Mutant::DeadVersionsKept) => {}
+                Some(newer) if newer == version => {}
+                Some(newer) if area.is_young(newer) => found.has_young = true,
+                _ => found.unneeded.push(*version),
+            }
+        }
+        found.of_root.extend(newest.get(&0).copied());
+        newest.clear();
+    }
+    found
+}

@@ -1,0 +1,75 @@
+//! The catalogue's tree of layers, prepared for deciding which version a request sees. Layers are named by their position in
+//! the catalogue, so the root is 0.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use proto::catalogue::Catalogue;
+
+use super::pages::Version;
+
+#[derive(Debug)]
+pub(in crate::replica) struct Tree {
+    pub catalogue: Arc<Catalogue>,
+    /// Ascending ranges of generations, as first, last and layer.
+    generations: Vec<(u32, u32, usize)>,
+    /// Each layer's descendants and itself, as a range of the numbers that a depth-first walk gives them.
+    subtrees: Vec<Range<usize>>,
+    children: Vec<Vec<usize>>,
+}
+
+impl Tree {
+    pub fn new(catalogue: Arc<Catalogue>) -> Self {
+        let layers = &catalogue.layers;
+        let (mut generations, mut children) = (Vec::new(), vec![Vec::new(); layers.len()]);
+        let mut sizes = vec![1; layers.len()];
+        for (at, layer) in layers.iter().enumerate().rev() {
+            generations.extend(layer.generations.iter().map(|(first, last)| (first.0, last.0, at)));
+            if let Some(parent) = layer.parent.and_then(|parent| catalogue.position(parent)) {
+                sizes[parent] += sizes[at];
+                children[parent].push(at);
+            }
+        }
+        generations.sort_unstable();
+        let mut subtrees: Vec<_> = sizes.iter().map(|size| 0..*size).collect();
+        for (at, children) in children.iter().enumerate() {
+            let mut next = subtrees[at].start + 1;
+            for child in children {
+                subtrees[*child] = next..next + sizes[*child];
+                next += sizes[*child];
+            }
+        }
+        Self { catalogue, generations, subtrees, children }
+    }
+
+    /// The layer that a generation belongs to.
+    pub fn layer_of(&self, generation: u32) -> Option<usize> {
+        let (first, _, layer) = self.generations.get(self.generations.partition_point(|range| range.1 < generation))?;
+        (*first <= generation).then_some(*layer)
+    }
+
+    /// Whether a version belongs to `layer` or to one of its ancestors.
+    pub fn sees(&self, layer: usize, version: &Version) -> bool {
+        self.layer_of(version.generation).is_some_and(|own| self.subtrees[own].contains(&self.subtrees[layer].start))
+    }
+
+    pub fn children(&self, layer: usize) -> &[usize] {
+        &self.children[layer]
+    }
+
+    /// For each of `blocks`, the newest of `versions` that passes `counts`. The versions are in the order of the index.
+    pub fn newest<'a>(
+        blocks: Range<u64>,
+        versions: impl DoubleEndedIterator<Item = &'a Version>,
+        counts: impl Fn(&Version) -> bool,
+    ) -> Vec<Option<Version>> {
+        let mut found = vec![None; (blocks.end - blocks.start) as usize];
+        for version in versions.rev() {
+            let newest = &mut found[(u64::from(version.block) - blocks.start) as usize];
+            if newest.is_none() && counts(version) {
+                *newest = Some(*version);
+            }
+        }
+        found
+    }
+}

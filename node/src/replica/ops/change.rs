@@ -1,0 +1,128 @@
+//! A change of blocks in a replica that has a history. It only decides which kind of request carries the change out.
+//!
+//! | Layer | Carried out by |
+//! |---|---|
+//! | any but the root | `version`: new versions in the area (S5) |
+//! | the root, where the area has no version of it | the same requests as without a history |
+//! | the root otherwise | `home`, which changes the home and then removes those versions |
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use proto::frame::{Code, Kind, block_sum};
+use proto::id::BlockIndex;
+use proto::limits::{BLOCK_SIZE, MAX_DISCARD_BLOCKS, MAX_REQUEST_BLOCKS};
+
+use super::home::HomeOp;
+use super::repair::{is_named, named_len};
+use super::resolve::Scope;
+use super::version::VersionOp;
+use super::{Body, Context, Next, RecomputeOp, WriteOp};
+use crate::replica::requests::OpState;
+
+#[derive(Clone, Debug)]
+pub(in crate::replica) struct Change {
+    pub(super) blocks: Range<u64>,
+    pub(super) what: What,
+    pub(super) fua: bool,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum What {
+    Data(Vec<u32>, Bytes),
+    /// The blocks are to read as zeroes.
+    Zeroes,
+    /// The blocks that the mask names get this state.
+    Marks([u64; 4], Mark),
+}
+
+/// A state without data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::replica) enum Mark {
+    Zero,
+    Absent,
+    Bad,
+}
+
+impl Change {
+    fn new(block: BlockIndex, count: u64, what: What, fua: bool) -> Self {
+        Self { blocks: block.0..block.0.saturating_add(count), what, fua }
+    }
+
+    pub(in crate::replica) fn data(block: BlockIndex, fua: bool, sums: Vec<u32>, data: Bytes) -> Self {
+        Self::new(block, sums.len() as u64, What::Data(sums, data), fua)
+    }
+
+    pub(in crate::replica) fn zeroes(block: BlockIndex, count: u32, fua: bool) -> Self {
+        Self::new(block, count.into(), What::Zeroes, fua)
+    }
+
+    /// A process that lost a bad mark would report the outdated block as good, so that mark is durable at once.
+    pub(in crate::replica) fn marks(block: BlockIndex, mask: [u64; 4], mark: Mark) -> Self {
+        Self::new(block, named_len(&mask), What::Marks(mask, mark), mark == Mark::Bad)
+    }
+
+    pub(super) fn first(&self) -> BlockIndex {
+        BlockIndex(self.blocks.start)
+    }
+
+    pub(super) fn count(&self) -> u64 {
+        self.blocks.end - self.blocks.start
+    }
+
+    /// Whether the change applies to this block of its range.
+    pub(super) fn names(&self, block: u64) -> bool {
+        if let What::Marks(mask, _) = &self.what { is_named(mask, block - self.blocks.start) } else { true }
+    }
+
+    /// Refuses data that does not match its checksums (R10).
+    pub(super) fn verify(&self) -> Result<(), Next> {
+        let What::Data(sums, data) = &self.what else { return Ok(()) };
+        let mut blocks = (self.blocks.start..).zip(data.chunks_exact(BLOCK_SIZE as usize).zip(sums));
+        let wrong = blocks.find(|(_, (bytes, sum))| block_sum(bytes) != **sum);
+        wrong.map_or(Ok(()), |(block, _)| Err(Next::Fail(Code::BadData, block)))
+    }
+
+    /// Leaves an empty change behind.
+    pub(super) fn take(&mut self) -> Self {
+        Self { blocks: self.blocks.clone(), what: std::mem::replace(&mut self.what, What::Zeroes), fua: self.fua }
+    }
+
+    /// The request that carries the change out in the home alone.
+    pub(in crate::replica) fn in_home(self, has_old_contents: bool) -> Body {
+        let (block, count) = (self.first(), self.count() as u32);
+        match self.what {
+            What::Data(sums, data) => Body::Write(WriteOp::new(block, self.fua, sums, data)),
+            What::Zeroes => Body::zeroing(block, count, self.fua, has_old_contents),
+            What::Marks(mask, Mark::Bad) => Body::Recompute(RecomputeOp::new(block, mask, true)),
+            What::Marks(..) => Body::Home(HomeOp::new(self)),
+        }
+    }
+
+    pub(super) fn route(&mut self, op: &OpState, cx: &mut Context) -> Result<Next, Next> {
+        let is_whole = match &self.what {
+            What::Data(_, data) => {
+                data.len() as u64 == self.count() * BLOCK_SIZE && self.count() <= MAX_REQUEST_BLOCKS.into()
+            }
+            What::Zeroes => self.count() <= MAX_DISCARD_BLOCKS.into(),
+            What::Marks(..) => true,
+        };
+        let needs_marks = matches!(op.kind, Kind::Erase | Kind::Fill);
+        if !is_whole || !cx.disk.in_range(self.first(), self.count()) || needs_marks && !cx.disk.has_old_contents() {
+            return Err(Next::Fail(Code::Invalid, 0));
+        }
+        let body = if cx.layer(op)? > 0 {
+            Body::Version(VersionOp::new(self.take(), false))
+        } else if !cx.history.sweep.is_clear_or_wait(&self.blocks, op.id) {
+            return Err(Next::Wait);
+        } else if matches!(self.what, What::Zeroes) {
+            // The range may be too large to look at first.
+            Body::Version(VersionOp::new(self.take(), true))
+        } else if op.kind == Kind::Fill || !cx.newest(&self.blocks, 0, Scope::Own, op)?.is_empty() {
+            Body::Home(HomeOp::new(self.take()))
+        } else {
+            self.take().in_home(cx.disk.has_old_contents())
+        };
+        Ok(Next::Become(body.into()))
+    }
+}

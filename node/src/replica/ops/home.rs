@@ -1,0 +1,272 @@
+//! Changes some blocks of the home durably, and then removes their root-layer versions from the snapshot area.
+//!
+//! ```text
+//! (fold: read the versions) ─► write ─► block map ─► flush pass ─► (journal page ─► punch) ─► remove versions ─► flush pass
+//! ```
+//!
+//! Until they are removed the versions hide the home, so a crash leaves the old contents or the new. The removal is durable
+//! before the request ends, because the write log could otherwise make a later write durable under a version that returns.
+//! Folds, `Fill` and `Erase` use this request, and so does any change of the root that meets such versions.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use proto::frame::{Code, Kind};
+use proto::id::BlockIndex;
+use proto::limits::{BLOCK_SIZE, REGION_BLOCKS};
+use proto::mutant::{self, Mutant};
+
+use super::change::{Change, Mark, What};
+use super::resolve::Scope;
+use super::version::{admit, area};
+use super::{Context, Next, write_failure};
+use crate::replica::bitset::runs;
+use crate::replica::history::Version;
+use crate::replica::interface::{DiskData, DiskError, DiskIo, FileKind, Notice};
+use crate::replica::map::locate;
+use crate::replica::requests::{Changing, OpState};
+
+#[derive(Debug)]
+pub(in crate::replica) struct HomeOp {
+    blocks: Range<u64>,
+    writes: Vec<Run>,
+    marks: Vec<(u64, Mark)>,
+    /// The versions to remove, each with the older ones of its block in the root. A version that has changed stays.
+    replaced: Vec<Version>,
+    /// A gateway's change, until it has been examined.
+    change: Option<Change>,
+    /// The blocks that have been deallocated.
+    released: Vec<u64>,
+    failure: Option<Code>,
+    stage: Stage,
+}
+
+/// Consecutive blocks with their checksums.
+#[derive(Debug)]
+struct Run {
+    first: u64,
+    sums: Vec<u32>,
+    data: Bytes,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    Fetching,
+    Preparing,
+    Writing,
+    Flushing,
+    Flushed,
+    Punching,
+    Removing,
+    Syncing,
+}
+
+impl HomeOp {
+    fn empty(blocks: Range<u64>, stage: Stage) -> Self {
+        let (writes, marks, replaced, released) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        Self { blocks, writes, marks, replaced, change: None, released, failure: None, stage }
+    }
+
+    pub(super) fn new(change: Change) -> Self {
+        Self { change: Some(change.clone()), ..Self::empty(change.blocks, Stage::Preparing) }
+    }
+
+    /// Folds these versions, which are in ascending order and in one region (S9).
+    pub(in crate::replica) fn fold(versions: Vec<Version>) -> Self {
+        let blocks = u64::from(versions[0].block)..u64::from(versions[versions.len() - 1].block) + 1;
+        Self { replaced: versions, ..Self::empty(blocks, Stage::Fetching) }
+    }
+
+    pub(super) fn begin(&mut self, op: &mut OpState, cx: &mut Context) -> Result<Next, Next> {
+        if let Some(change) = &self.change {
+            change.verify()?;
+            op.begin_changes(Changing::span(change.first(), change.count()), cx.changes);
+            return self.advance(op, cx);
+        }
+        // A version that fails its checksum is copied as it is, so that it stays as good or bad as it was.
+        for run in self.replaced.chunk_by(|a, b| a.has_data() && (a.block + 1, a.slot + 1) == (b.block, b.slot)) {
+            let Version { block, slot, .. } = run[0];
+            if !run[0].has_data() {
+                self.marks.push((block.into(), if slot == Version::ZERO { Mark::Zero } else { Mark::Bad }));
+                continue;
+            }
+            let (offset, len) = (u64::from(slot) * BLOCK_SIZE, (run.len() as u64 * BLOCK_SIZE) as u32);
+            cx.submit(self.writes.len() as u32, DiskIo::Read { file: FileKind::Area, offset, len }, op);
+            self.writes.push(Run {
+                first: block.into(),
+                sums: run.iter().map(|v| v.sum).collect(),
+                data: Bytes::new(),
+            });
+        }
+        op.holds_slots = true;
+        self.advance(op, cx)
+    }
+
+    pub(super) fn advance(&mut self, op: &mut OpState, cx: &mut Context) -> Result<Next, Next> {
+        if op.ios > 0 {
+            return Err(Next::Wait);
+        }
+        op.holds_slots = false;
+        if let Some(code) = self.failure {
+            return Err(Next::Fail(code, self.blocks.start));
+        }
+        match self.stage {
+            Stage::Writing => self.update_map(op, cx),
+            _ if op.ended => Ok(Next::Done),
+            Stage::Fetching | Stage::Preparing => self.write(op, cx),
+            Stage::Flushed if cx.journals && !self.released.is_empty() => {
+                self.stage = Stage::Punching;
+                Ok(Next::Journal(Vec::new()))
+            }
+            Stage::Flushed => self.punch(op, cx),
+            Stage::Punching | Stage::Removing => self.remove_versions(op, cx),
+            Stage::Flushing | Stage::Syncing => Err(Next::Wait),
+        }
+    }
+
+    fn write(&mut self, op: &mut OpState, cx: &mut Context) -> Result<Next, Next> {
+        let (block, count) = (BlockIndex(self.blocks.start), self.blocks.end - self.blocks.start);
+        // The gateway does not know of a fold, so the fold clears a dirty bit that only it has needed.
+        let is_fold = std::mem::replace(&mut self.stage, Stage::Preparing) == Stage::Fetching;
+        if is_fold && !cx.dirty.dirty().get(block.0 / REGION_BLOCKS) {
+            cx.history.sweep.clear_later(block.0 / REGION_BLOCKS);
+        }
+        let is_ready = cx.log.may_bypass_or_wait(self.blocks.clone(), op.id)
+            && cx.dirty_or_wait(op, false)
+            && cx.map_or_wait(block, count, op);
+        if !is_ready {
+            return Err(Next::Wait);
+        }
+        self.examine_change(op, cx)?;
+        cx.pin(locate(block.0).0, locate(self.blocks.end - 1).0, op);
+        (op.touched, self.stage) = (true, Stage::Writing);
+        for run in &mut self.writes {
+            let (offset, bytes) = (run.first * BLOCK_SIZE, std::mem::take(&mut run.data));
+            cx.submit(0, DiskIo::Write { file: FileKind::Data, offset, bytes }, op);
+        }
+        self.advance(op, cx)
+    }
+
+    /// Turns a gateway's change into writes and marks, and finds the versions that it replaces.
+    fn examine_change(&mut self, op: &OpState, cx: &mut Context) -> Result<(), Next> {
+        let Some(change) = &self.change else { return Ok(()) };
+        let mut named: Vec<u64> = self.blocks.clone().filter(|block| change.names(*block)).collect();
+        if op.kind == Kind::Fill {
+            let root = cx.resolve_in(0, change.first(), change.count(), Scope::Own, op)?;
+            named.retain(|block| {
+                root.absent((block - self.blocks.start) as usize) || mutant::is(Mutant::FillOverwrites)
+            });
+        } else {
+            let versions = cx.newest(&self.blocks, 0, Scope::Own, op)?.into_iter().flatten();
+            self.replaced = versions.filter(|version| change.names(version.block.into())).collect();
+        }
+        match &change.what {
+            What::Data(sums, data) => {
+                for (first, count) in runs(named.into_iter()) {
+                    let (at, end) =
+                        ((first - self.blocks.start) as usize, (first + count - self.blocks.start) as usize);
+                    let data = data.slice(at * BLOCK_SIZE as usize..end * BLOCK_SIZE as usize);
+                    self.writes.push(Run { first, sums: sums[at..end].to_vec(), data });
+                }
+            }
+            What::Marks(_, mark) => self.marks = named.into_iter().map(|block| (block, *mark)).collect(),
+            What::Zeroes => unreachable!("`release` zeroes a range"),
+        }
+        self.change = None;
+        Ok(())
+    }
+
+    pub(super) fn disk_done(
+        &mut self,
+        piece: u32,
+        result: Result<DiskData, DiskError>,
+        op: &mut OpState,
+        cx: &mut Context,
+    ) -> Result<Next, Next> {
+        let block = BlockIndex(self.blocks.start);
+        if self.stage != Stage::Fetching {
+            cx.flush.data_written();
+        }
+        match (self.stage, result) {
+            (Stage::Fetching, Ok(DiskData::Read(bytes))) => {
+                self.writes[piece as usize].data = proto::buffer::freeze(bytes)
+            }
+            (Stage::Fetching, _) => {
+                cx.notice(Notice::ReadFailed { block });
+                self.failure = Some(Code::ReadFailed);
+            }
+            (Stage::Writing, Err(error)) => {
+                cx.notice(Notice::WriteFailed { block, error });
+                self.failure = Some(write_failure(error));
+            }
+            (_, Err(_)) => cx.notice(Notice::PunchFailed { block }),
+            (_, Ok(_)) => {}
+        }
+        self.advance(op, cx)
+    }
+
+    /// The flush pass runs even if the attach ends. No journal record names the new blocks, and later writes would add none.
+    fn update_map(&mut self, op: &mut OpState, cx: &mut Context) -> Result<Next, Next> {
+        for (block, sum) in self.writes.iter().flat_map(|run| (run.first..).zip(&run.sums)) {
+            let (page, at) = locate(block);
+            cx.map.set_sums(page, at, &[*sum], &mut Vec::new());
+        }
+        for (block, mark) in &self.marks {
+            let (page, at) = locate(*block);
+            let map = cx.map.modify(page);
+            if map.is_allocated(at) && *mark != Mark::Bad {
+                self.released.push(*block);
+                cx.flush.blocks_released();
+            }
+            match mark {
+                Mark::Bad => map.disown(at),
+                Mark::Zero if cx.history.has_origin() => map.set_zero(at),
+                Mark::Zero | Mark::Absent => map.clear(at),
+            }
+        }
+        cx.flush.want();
+        self.stage = if mutant::is(Mutant::FoldedUnflushed) { Stage::Removing } else { Stage::Flushing };
+        match self.stage {
+            _ if op.ended => Ok(Next::Done),
+            Stage::Removing => self.advance(op, cx),
+            _ => Ok(Next::Flush),
+        }
+    }
+
+    /// A flush pass that the request waited for has ended. Returns whether the request has ended with it.
+    pub(in crate::replica) fn flushed(&mut self) -> bool {
+        std::mem::replace(&mut self.stage, Stage::Flushed) == Stage::Syncing
+    }
+
+    /// Returns the space of the deallocated blocks. See `release` for why this must wait until now.
+    pub(super) fn punch(&mut self, op: &mut OpState, cx: &mut Context) -> Result<Next, Next> {
+        self.stage = Stage::Punching;
+        for (first, count) in runs(self.released.drain(..).filter(|_| !op.ended)) {
+            cx.punch(0, first, first + count, op);
+        }
+        self.advance(op, cx)
+    }
+
+    fn remove_versions(&mut self, op: &mut OpState, cx: &mut Context) -> Result<Next, Next> {
+        self.stage = Stage::Removing;
+        let versions = if self.replaced.is_empty() { Vec::new() } else { cx.versions(&self.blocks, op)? };
+        let mut records = Vec::new();
+        for of_block in versions.chunk_by(|a, b| a.block == b.block) {
+            let replaced = self.replaced.binary_search_by_key(&of_block[0].block, |version| version.block);
+            let Some(last) = replaced.ok().and_then(|at| of_block.iter().position(|it| *it == self.replaced[at]))
+            else {
+                continue;
+            };
+            let is_roots = |version: &&Version| cx.history.tree.layer_of(version.generation) == Some(0);
+            records.extend(of_block[..=last].iter().filter(is_roots).map(|version| version.gone()));
+        }
+        if records.is_empty() {
+            return Ok(Next::Done);
+        }
+        admit(&self.blocks, None, op, cx)?;
+        records.into_iter().for_each(|record| area(cx).apply(record));
+        cx.flush.want();
+        self.stage = Stage::Syncing;
+        Ok(Next::Flush)
+    }
+}

@@ -1,0 +1,272 @@
+//! Changes that add, replace or remove versions in the snapshot area (S5).
+//!
+//! ```text
+//! dirty bits ─► admission ─► write the data ─► change the index ─► journal ─► answer (FUA: flush pass)
+//! ```
+//!
+//! Data goes to free slots, so a crash leaves the old version or the new one. Only a rewrite in the head goes to its own slots,
+//! once the durable index names them. It then behaves like a rewrite in the home, and does not wait for the journal.
+
+use std::ops::Range;
+
+use proto::frame::Code;
+use proto::id::BlockIndex;
+use proto::limits::{BLOCK_SIZE, REGION_BLOCKS};
+use proto::mutant::{self, Mutant};
+
+use super::change::{Change, Mark, What};
+use super::resolve::{Scope, within_region};
+use super::zero::begin_zeroing;
+use super::{Body, Context, Next, write_failure};
+use crate::replica::history::{Admission, Area, Version};
+use crate::replica::interface::{DiskError, DiskIo, FileKind, Notice};
+use crate::replica::requests::{Changing, OpState};
+
+#[derive(Debug)]
+pub(in crate::replica) struct VersionOp {
+    change: Change,
+    /// It zeroes the root's versions in the area, and then goes on to zero the home.
+    precedes_home: bool,
+    is_sequential: bool,
+    stage: Stage,
+}
+
+#[derive(Debug)]
+enum Stage {
+    MarkingDirty,
+    /// The blocks from this one on are still to be changed.
+    Admitting(u64),
+    Writing(Writing),
+    /// The journal is to be written up to here.
+    Journaling(u64),
+    Flushing,
+}
+
+#[derive(Debug)]
+struct Writing {
+    slots: Vec<Range<u32>>,
+    is_in_place: bool,
+    /// What admission has granted.
+    leaves: usize,
+    in_flight: usize,
+    error: Option<DiskError>,
+}
+
+/// Returns the number of leaves that a change of these blocks may touch. See [`Area::admit`].
+pub(super) fn admit(blocks: &Range<u64>, adds: Option<u32>, op: &OpState, cx: &mut Context) -> Result<usize, Next> {
+    let full = Next::Fail(Code::NoSpace, blocks.start);
+    let Some(area) = &mut cx.history.area else { return Err(full) };
+    if !area.ready_or_wait(blocks, op.id, cx.disk, cx.out) {
+        return Err(Next::Wait);
+    }
+    match area.admit(blocks, adds, op.id) {
+        Admission::Granted(leaves) => Ok(leaves),
+        Admission::Wait => Err(Next::Wait),
+        Admission::Full => Err(full),
+    }
+}
+
+/// The area of a request that it has admitted.
+pub(super) fn area<'a>(cx: &'a mut Context) -> &'a mut Area {
+    cx.history.area.as_mut().expect("an area outlives the requests that use it")
+}
+
+/// The versions of a layer, and how to give one of its blocks a new one.
+struct OwnVersions {
+    first: u64,
+    versions: Vec<Option<Version>>,
+    generation: u32,
+}
+
+impl OwnVersions {
+    fn find(blocks: &Range<u64>, layer: usize, op: &OpState, cx: &mut Context) -> Result<Self, Next> {
+        let scope = if mutant::is(Mutant::FrozenOverwritten) { Scope::Visible } else { Scope::Own };
+        let generation = cx.history.catalogue().layers[layer].id().0;
+        Ok(Self { first: blocks.start, versions: cx.newest(blocks, layer, scope, op)?, generation })
+    }
+
+    fn get(&self, block: u64) -> Option<Version> {
+        *self.versions.get((block - self.first) as usize)?
+    }
+
+    /// It takes the key of the version that it replaces, so that one record does both.
+    fn replacement(&self, block: u64, slot: u32, sum: u32) -> Version {
+        let generation = self.get(block).map_or(self.generation, |old| old.generation);
+        Version { block: block as u32, generation, slot, sum }
+    }
+}
+
+impl VersionOp {
+    pub(super) fn new(change: Change, precedes_home: bool) -> Self {
+        Self { change, precedes_home, is_sequential: false, stage: Stage::MarkingDirty }
+    }
+
+    pub(super) fn begin(&mut self, op: &mut OpState, cx: &mut Context) -> Result<Next, Next> {
+        let (block, count) = (self.change.first(), self.change.count());
+        self.change.verify()?;
+        if matches!(self.change.what, What::Zeroes) {
+            begin_zeroing(block, count, op, cx);
+        } else {
+            self.is_sequential = cx.dirty.follow_stream(block, self.change.blocks.end);
+            op.begin_changes(Changing::span(block, count), cx.changes);
+        }
+        self.advance(op, cx)
+    }
+
+    pub(super) fn advance(&mut self, op: &mut OpState, cx: &mut Context) -> Result<Next, Next> {
+        match self.stage {
+            Stage::Writing(_) => return self.apply_write(op, cx),
+            _ if op.ended => return Err(Next::Wait),
+            Stage::MarkingDirty if !cx.dirty_or_wait(op, self.is_sequential) => return Err(Next::Wait),
+            Stage::MarkingDirty => self.stage = Stage::Admitting(self.change.blocks.start),
+            Stage::Admitting(_) => {}
+            Stage::Journaling(end) => return self.answer(end, op, cx),
+            Stage::Flushing => return Err(Next::Wait),
+        }
+        let layer = cx.layer(op)?;
+        if layer == 0 && !self.precedes_home {
+            // The layer has been merged into the root meanwhile.
+            return Ok(Next::Become(Body::Change(self.change.take()).into()));
+        }
+        if matches!(self.change.what, What::Data(..)) {
+            return self.start_write(layer, op, cx);
+        }
+        while let Stage::Admitting(next) = self.stage
+            && next < self.change.blocks.end
+        {
+            let blocks = within_region(next, self.change.blocks.end);
+            let records = self.records(&blocks, layer, op, cx)?;
+            if !records.is_empty() {
+                let adds = records.iter().any(|record| record.slot != Version::GONE) && layer > 0;
+                admit(&blocks, adds.then_some(0), op, cx)?;
+                op.touched = true;
+                records.into_iter().for_each(|record| area(cx).apply(record));
+            }
+            self.stage = Stage::Admitting(blocks.end);
+        }
+        let end = if op.touched { cx.history.area.as_ref().map_or(0, Area::journal_end) } else { 0 };
+        self.answer(end, op, cx)
+    }
+
+    /// The records of a change without data, within one region.
+    fn records(&self, blocks: &Range<u64>, layer: usize, op: &OpState, cx: &mut Context) -> Result<Vec<Version>, Next> {
+        let named = blocks.clone().filter(|block| self.change.names(*block));
+        if !op.changing.contains((blocks.start / REGION_BLOCKS) as u32) {
+            return Ok(Vec::new());
+        }
+        let own = OwnVersions::find(blocks, layer, op, cx)?;
+        let put = |slot| move |block| own.replacement(block, slot, 0);
+        Ok(match self.change.what {
+            What::Marks(_, Mark::Zero) => named.map(put(Version::ZERO)).collect(),
+            What::Marks(_, Mark::Bad) => named.map(put(Version::BAD)).collect(),
+            What::Marks(_, Mark::Absent) => {
+                let (versions, tree) = (cx.versions(blocks, op)?, &cx.history.tree);
+                let is_own = |version: &Version| tree.layer_of(version.generation) == Some(layer);
+                versions
+                    .into_iter()
+                    .filter(|v| is_own(v) && self.change.names(v.block.into()))
+                    .map(Version::gone)
+                    .collect()
+            }
+            _ if self.precedes_home => {
+                let versions = cx.newest(blocks, layer, Scope::Own, op)?.into_iter().flatten();
+                versions
+                    .filter(|v| v.slot != Version::ZERO)
+                    .map(|v| Version { slot: Version::ZERO, sum: 0, ..v })
+                    .collect()
+            }
+            // A block that is known to read as zeroes needs no version.
+            _ => {
+                let scope = if mutant::is(Mutant::DiscardUncovers) { Scope::Own } else { Scope::Visible };
+                let seen = cx.resolve_in(layer, BlockIndex(blocks.start), blocks.end - blocks.start, scope, op)?;
+                let from_origin = |i| seen.absent(i) && scope == Scope::Visible;
+                let has_data = |i: usize| seen.allocated(i) || from_origin(i);
+                named.filter(|block| has_data((block - blocks.start) as usize)).map(put(Version::ZERO)).collect()
+            }
+        })
+    }
+
+    fn start_write(&mut self, layer: usize, op: &mut OpState, cx: &mut Context) -> Result<Next, Next> {
+        let (blocks, count) = (self.change.blocks.clone(), self.change.count() as u32);
+        let own = OwnVersions::find(&blocks, layer, op, cx)?;
+        let is_head = layer + 1 == cx.history.catalogue().layers.len();
+        let own_slots = own.get(blocks.start).filter(|first| is_head && first.has_data()).map(|first| first.slot);
+        let own_slots = own_slots.filter(|first| {
+            let stays = |(slot, block)| own.get(block).is_some_and(|old| old.slot == slot && !area(cx).is_young(&old));
+            (*first..).zip(blocks.clone()).all(stays)
+        });
+        let leaves = admit(&blocks, own_slots.is_none().then_some(count), op, cx)?;
+        let mut slots = area(cx).begin_write(leaves, if own_slots.is_some() { 0 } else { count });
+        slots.extend(own_slots.map(|first| first..first + count));
+        if self.is_sequential && blocks.end / REGION_BLOCKS > blocks.start / REGION_BLOCKS {
+            cx.dirty.keep_marking_ahead((blocks.end - 1) / REGION_BLOCKS);
+        }
+        let What::Data(_, data) = &mut self.change.what else { unreachable!("only data is written") };
+        for run in &slots {
+            let (offset, bytes) = (u64::from(run.start) * BLOCK_SIZE, data.split_to(run.len() * BLOCK_SIZE as usize));
+            cx.submit(0, DiskIo::Write { file: FileKind::Area, offset, bytes }, op);
+        }
+        // The index must learn of the data even if the attach ends, so changing it counts as one more disk operation.
+        op.ios += 1;
+        (op.touched, op.holds_slots) = (true, true);
+        let (is_in_place, in_flight) = (own_slots.is_some(), slots.len());
+        self.stage = Stage::Writing(Writing { slots, is_in_place, leaves, in_flight, error: None });
+        Ok(Next::Wait)
+    }
+
+    pub(super) fn disk_done(
+        &mut self,
+        error: Option<DiskError>,
+        op: &mut OpState,
+        cx: &mut Context,
+    ) -> Result<Next, Next> {
+        let Stage::Writing(writing) = &mut self.stage else { unreachable!("only data is written") };
+        (writing.in_flight, writing.error) = (writing.in_flight - 1, writing.error.or(error));
+        self.apply_write(op, cx)
+    }
+
+    fn apply_write(&mut self, op: &mut OpState, cx: &mut Context) -> Result<Next, Next> {
+        let (Stage::Writing(writing), What::Data(sums, _)) = (&self.stage, &self.change.what) else {
+            unreachable!("only data is written")
+        };
+        let (blocks, slots) = (&self.change.blocks, writing.slots.iter().cloned().flatten());
+        let open = cx.history.area.as_mut().expect("an area outlives the requests that use it");
+        if writing.in_flight > 0 || !open.ready_or_wait(blocks, op.id, cx.disk, cx.out) {
+            return Err(Next::Wait);
+        }
+        (op.ios, op.holds_slots) = (op.ios - 1, false);
+        let layer = cx.history.tree.layer_of(op.generation.0).filter(|_| writing.error.is_none());
+        let Some(layer) = layer else {
+            area(cx).end_write(writing.leaves, slots.filter(|_| !writing.is_in_place));
+            let Some(error) = writing.error else { return Err(Next::Fail(Code::Invalid, 0)) };
+            cx.notice(Notice::WriteFailed { block: self.change.first(), error });
+            return Err(Next::Fail(write_failure(error), blocks.start));
+        };
+        let own = OwnVersions::find(blocks, layer, op, cx)?;
+        area(cx).end_write(writing.leaves, std::iter::empty());
+        for (block, (slot, sum)) in blocks.clone().zip(slots.zip(sums)) {
+            area(cx).apply(own.replacement(block, slot, *sum));
+        }
+        if layer == 0 {
+            cx.history.sweep.skip(blocks.start / REGION_BLOCKS);
+        }
+        let end = if writing.is_in_place { 0 } else { area(cx).journal_end() };
+        if op.ended { Ok(Next::Done) } else { self.answer(end, op, cx) }
+    }
+
+    /// Ends the request once the journal is written up to `end`.
+    fn answer(&mut self, end: u64, op: &mut OpState, cx: &mut Context) -> Result<Next, Next> {
+        self.stage = Stage::Journaling(end);
+        if cx.history.area.as_mut().is_some_and(|area| !area.journaled_or_wait(end, op.id)) {
+            return Err(Next::Wait);
+        }
+        if self.precedes_home {
+            if op.touched {
+                cx.history.sweep.skip(self.change.blocks.start / REGION_BLOCKS);
+            }
+            return Ok(Next::Become(self.change.take().in_home(cx.disk.has_old_contents()).into()));
+        }
+        self.stage = Stage::Flushing;
+        Ok(if self.change.fua && !mutant::is(Mutant::FuaIgnored) { cx.flush_change(op) } else { Next::Done })
+    }
+}

@@ -1,0 +1,368 @@
+//! Snapshots and clones in one replica (S1 to S12).
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use proto::catalogue::{Catalogue, Origin, Snapshot};
+use proto::frame::{BlockHash, Code, ReaderQuery, Reply, Request, Room, block_sums};
+use proto::id::{BlockIndex, Epoch, Generation, VolumeId};
+
+use super::super::*;
+use super::rig::*;
+
+/// A replica, with the gateway's side of its catalogue.
+struct Volume {
+    rig: Rig,
+    catalogue: Catalogue,
+    flushes: u64,
+}
+
+impl Volume {
+    fn new(catalogue: Catalogue) -> Self {
+        let mut volume = Self { rig: Rig::create_as(V5, Create::Clean), catalogue, flushes: 0 };
+        volume.attach();
+        volume
+    }
+
+    fn clone_of_origin() -> Self {
+        let origin = Origin { volume: VolumeId::default(), layer: Generation(0), size: 1 << 30, flatten: false };
+        Self::new(Catalogue::of_clone(origin))
+    }
+
+    fn attach(&mut self) -> proto::frame::AttachInfo {
+        let info = self.rig.attach(self.rig.attach.epoch.0 + 1, 1);
+        if self.catalogue.version > 0 {
+            self.store(None);
+        }
+        info
+    }
+
+    fn store(&mut self, watermark: Option<u64>) -> Room {
+        match self.rig.ask(Request::StoreCatalogue { catalogue: self.catalogue.clone().into(), watermark }) {
+            Reply::Catalogue { room, .. } => room,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn flush(&mut self) {
+        self.flushes += 1;
+        self.rig.flush(self.flushes);
+    }
+
+    fn head(&self) -> Generation {
+        self.catalogue.head().id()
+    }
+
+    fn seal(&mut self) -> Generation {
+        let pending = self.catalogue.pending.unwrap();
+        assert_eq!(self.store(None), Room::Enough);
+        self.flush();
+        self.store(Some(pending.version));
+        self.catalogue.complete();
+        pending.layer().unwrap()
+    }
+
+    fn snapshot(&mut self) -> Generation {
+        self.catalogue.begin_snapshot(Snapshot::default(), Epoch(1), None);
+        self.seal()
+    }
+
+    fn delete(&mut self, layer: Generation) {
+        self.catalogue.delete(layer);
+        self.store(None);
+    }
+
+    fn done(&mut self, request: Request) {
+        self.rig.done(request.in_layer(self.head()));
+    }
+
+    fn read(&mut self, block: u64, count: u32) -> Result<Bytes, Code> {
+        data(self.rig.ask(read(block, count).in_layer(self.head())))
+    }
+
+    fn query(&mut self, query: ReaderQuery) -> Reply {
+        self.rig.ask(Request::Reader { replica: ids().replica, query })
+    }
+
+    fn read_snapshot(&mut self, layer: Generation, block: u64, count: u32) -> Result<Bytes, Code> {
+        data(self.query(ReaderQuery::Read { layer, block: BlockIndex(block), count }))
+    }
+
+    fn hashes(&mut self, count: u32) -> Vec<BlockHash> {
+        match self.rig.ask(Request::Hashes { block: BlockIndex(0), count, key: [7; 32] }.in_layer(self.head())) {
+            Reply::Hashes(hashes) => hashes,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Lets time pass until the background work has ended.
+    fn settle(&mut self) {
+        for _ in 0..100 {
+            self.rig.now += 1_000;
+            self.rig.step(Input::Heard { conn: self.rig.conn });
+            self.rig.step(Input::Tick);
+            self.rig.run();
+            if self.rig.core.history().is_settled {
+                return self.rig.core.check_area().unwrap();
+            }
+        }
+        panic!("not settled: {:?}", self.rig.core.history());
+    }
+}
+
+fn data(reply: Reply) -> Result<Bytes, Code> {
+    if let Reply::Read { data, .. } = reply { Ok(data) } else { Err(failed(&reply)) }
+}
+
+fn discard(block: u64, count: u32) -> Request {
+    Request::Discard { block: BlockIndex(block), count }
+}
+
+/// The contents of a block that a write with this seed has left. Seed 0 stands for zeroes.
+fn contents(block: u64, seed: u64) -> Bytes {
+    if seed == 0 { vec![0; B].into() } else { pattern(block, 1, seed) }
+}
+
+/// Random changes, snapshots, rollbacks and deletions, with crashes between any two disk operations.
+fn survive_crashes(seed: u64) {
+    const USED: std::ops::Range<u64> = 200..330;
+    let (mut rng, mut volume) = (Rng::with_seed(seed), Volume::new(Catalogue::default()));
+    // For each block, what it may hold after a power cut. The last is what it holds now.
+    let mut head: BTreeMap<u64, Vec<u64>> = USED.map(|block| (block, vec![0])).collect();
+    let mut snapshots: Vec<(Generation, BTreeMap<u64, Vec<u64>>)> = Vec::new();
+    let flushed =
+        |head: &mut BTreeMap<u64, Vec<u64>>| head.values_mut().for_each(|seeds| _ = seeds.drain(..seeds.len() - 1));
+    for step in 1..150 {
+        let first = rng.u64(USED);
+        let count = rng.u64(1..=(USED.end - first).min(if step % 4 == 0 { 70 } else { 3 }));
+        let (request, value) =
+            if rng.u8(..5) == 0 { (discard(first, count as u32), 0) } else { (write(first, count, step), step) };
+        match rng.u8(..20) {
+            0 | 1 => {
+                flushed(&mut head);
+                snapshots.push((volume.snapshot(), head.clone()));
+            }
+            2 if !snapshots.is_empty() => {
+                let (target, at_target) = snapshots[rng.usize(..snapshots.len())].clone();
+                flushed(&mut head);
+                volume.catalogue.roll_back(target, Snapshot::default());
+                snapshots.push((volume.seal(), std::mem::replace(&mut head, at_target)));
+            }
+            3..=5 if !snapshots.is_empty() => {
+                volume.catalogue.delete(snapshots.remove(rng.usize(..snapshots.len())).0);
+                let catalogue = volume.catalogue.clone().into();
+                let tag = volume.rig.send(Request::StoreCatalogue { catalogue, watermark: None });
+                while volume.rig.reply(tag).is_none() {
+                    volume.rig.end_one(rng.usize(..volume.rig.queue.len()));
+                }
+            }
+            6 => volume.settle(),
+            7..=9 => {
+                let (tag, is_kill) = (volume.rig.send(request.in_layer(volume.head())), rng.bool());
+                for _ in 0..rng.usize(..25) {
+                    if !volume.rig.queue.is_empty() {
+                        volume.rig.end_one(rng.usize(..volume.rig.queue.len()));
+                    }
+                }
+                if is_kill {
+                    flushed(&mut head);
+                }
+                (first..first + count).for_each(|block| head.get_mut(&block).unwrap().push(value));
+                if is_kill && volume.rig.reply(tag).is_some() {
+                    flushed(&mut head);
+                }
+                if is_kill {
+                    volume.rig.kill()
+                } else {
+                    volume.rig.power_cut(&mut rng)
+                }
+                assert!(!volume.attach().rebuilt, "seed {seed}");
+                check_after_crash(&mut volume, &mut head, seed);
+            }
+            _ => {
+                let tag = volume.rig.send(request.in_layer(volume.head()));
+                while volume.rig.reply(tag).is_none() {
+                    volume.rig.end_one(rng.usize(..volume.rig.queue.len()));
+                }
+                assert!(matches!(volume.rig.reply(tag), Some(Reply::Done(_))), "seed {seed}");
+                (first..first + count).for_each(|block| head.get_mut(&block).unwrap().push(value));
+            }
+        }
+        if step % 10 == 0 {
+            for (layer, expected) in &snapshots {
+                let expected: Vec<_> = expected.iter().map(|(block, seeds)| contents(*block, seeds[0])).collect();
+                let found = volume.read_snapshot(*layer, USED.start, USED.count() as u32);
+                // Only equalising restores the checksums of a map page that was torn during a fold.
+                assert!(
+                    found == Err(Code::Checksum) || found == Ok(expected.concat().into()),
+                    "seed {seed}, step {step}"
+                );
+            }
+        }
+    }
+    snapshots.into_iter().for_each(|(layer, _)| volume.delete(layer));
+    volume.settle();
+    assert!(volume.rig.area.current.is_empty(), "seed {seed}: the area remains");
+    flushed(&mut head);
+    check_after_crash(&mut volume, &mut head, seed);
+}
+
+/// Checks that each block holds something allowed, and writes again those that equalising would have to repair.
+fn check_after_crash(volume: &mut Volume, head: &mut BTreeMap<u64, Vec<u64>>, seed: u64) {
+    let (dirty, ..) = volume.rig.regions();
+    for (block, seeds) in head {
+        let value = match volume.read(*block, 1) {
+            Ok(found) => seeds.iter().find(|value| contents(*block, **value) == found).copied(),
+            Err(code) => {
+                assert!(code == Code::Checksum && dirty >> (block / 256) & 1 == 1, "seed {seed}: {code:?} at {block}");
+                volume.done(write(*block, 1, 999));
+                Some(999)
+            }
+        };
+        *seeds = vec![value.unwrap_or_else(|| panic!("seed {seed}: block {block} is none of {seeds:?}"))];
+    }
+    volume.flush();
+}
+
+#[test]
+fn s12_no_crash_changes_a_snapshot_or_loses_a_flushed_write() {
+    (0..12).for_each(survive_crashes);
+}
+
+#[test]
+fn s5_only_a_version_that_the_durable_index_names_is_rewritten_in_place() {
+    let mut volume = Volume::new(Catalogue::default());
+    volume.snapshot();
+    let slot_of = |volume: &mut Volume, seed| {
+        volume.done(write(5, 1, seed));
+        volume.rig.area.current.chunks(B).position(|slot| slot == pattern(5, 1, seed)).unwrap()
+    };
+    let (first, second) = (slot_of(&mut volume, 1), slot_of(&mut volume, 2));
+    volume.settle();
+    assert!(first != second && second == slot_of(&mut volume, 3));
+}
+
+#[test]
+fn s6_a_zero_version_differs_from_an_absent_block_unless_it_lies_over_zeroes() {
+    let hashes = |writes_zeroes: bool, discards: bool| {
+        let (mut volume, zeroes) = (Volume::new(Catalogue::default()), Bytes::from(vec![0; B]));
+        volume.done(write(0, 1, 1));
+        if writes_zeroes {
+            volume.done(Request::Write { block: BlockIndex(1), fua: false, sums: block_sums(&zeroes), data: zeroes });
+        }
+        volume.snapshot();
+        if discards {
+            volume.done(discard(0, 2));
+        }
+        volume.hashes(2)
+    };
+    assert_ne!(hashes(false, true)[0].hash, hashes(false, false)[0].hash);
+    assert_eq!(hashes(true, true), hashes(false, true));
+}
+
+#[test]
+fn s8_a_snapshot_is_served_only_while_the_watermark_covers_it() {
+    let mut volume = Volume::new(Catalogue::default());
+    volume.done(write(0, 1, 1));
+    let (first, second) = (volume.snapshot(), volume.snapshot());
+    assert_eq!(volume.read_snapshot(second, 0, 1), Ok(pattern(0, 1, 1)));
+    assert_eq!(volume.read_snapshot(volume.head(), 0, 1), Err(Code::NotAttached));
+    volume.delete(first);
+    assert_eq!(volume.read_snapshot(first, 0, 1), Err(Code::Invalid));
+    volume.rig.done(Request::MarkAllDirty);
+    volume.rig.kill();
+    assert_eq!(volume.read_snapshot(second, 0, 1), Err(Code::NotAttached));
+}
+
+#[test]
+fn changed_blocks_and_freed_space_follow_the_layers() {
+    let mut volume = Volume::new(Catalogue::default());
+    volume.done(write(0, 10, 1));
+    let first = volume.snapshot();
+    volume.done(write(8, 4, 2));
+    volume.done(discard(1, 1));
+    let layer = volume.snapshot();
+    volume.done(write(11, 1, 3));
+    let changes = volume.query(ReaderQuery::Changes { layer, since: Some(first), block: BlockIndex(0), count: 600 });
+    assert_eq!(changes, Reply::Allocation { block: BlockIndex(0), runs: vec![0, 1, 1, 6, 4, 588] });
+    let usage = volume.query(ReaderQuery::Measure { block: BlockIndex(0) });
+    assert_eq!(usage, Reply::Usage { next: None, layers: vec![(first, 3), (layer, 1)] });
+}
+
+#[test]
+fn s9_a_full_area_refuses_writes_and_still_deletes() {
+    let mut volume = Volume::new(Catalogue::default());
+    volume.done(write(0, 256, 1));
+    let snapshot = volume.snapshot();
+    volume.rig.fail = Box::new(|io| matches!(io, DiskIo::Provide { .. }).then_some(DiskError::NoSpace));
+    let head = volume.head();
+    let refused = (0..256)
+        .find(|block| volume.rig.ask(write(*block, 1, 2).in_layer(head)) != Reply::Done(proto::frame::Kind::Write));
+    assert!(volume.rig.core.history().is_full);
+    volume.delete(snapshot);
+    volume.settle();
+    let refused = refused.expect("the area fills");
+    assert_eq!(volume.read(0, 256).unwrap(), [pattern(0, refused, 2), pattern(refused, 256 - refused, 1)].concat());
+    assert_eq!(volume.rig.core.history().area_bytes, 0);
+}
+
+#[test]
+fn s9_a_fold_leaves_a_clean_region_clean() {
+    let mut volume = Volume::new(Catalogue::default());
+    let snapshot = volume.snapshot();
+    volume.done(write(3, 1, 1));
+    volume.flush();
+    volume.rig.clean(1, &[(0, volume.flushes)]);
+    volume.delete(snapshot);
+    volume.settle();
+    volume.rig.power_cut(&mut Rng::with_seed(1));
+    assert_eq!((volume.attach().dirty, volume.read(3, 1)), (0, Ok(pattern(3, 1, 1))));
+}
+
+#[test]
+fn s11_a_fill_replaces_only_absent_blocks() {
+    let mut volume = Volume::clone_of_origin();
+    volume.done(write(0, 1, 1));
+    volume.done(discard(1, 1));
+    assert!(matches!(volume.rig.ask(read(0, 3)), Reply::Partial { absent: [0b100, 0, 0, 0], .. }));
+    let origin = pattern(0, 3, 9);
+    volume.done(Request::Fill { block: BlockIndex(0), sums: block_sums(&origin), data: origin });
+    volume.rig.power_cut(&mut Rng::with_seed(1));
+    volume.attach();
+    assert_eq!(volume.read(0, 3).unwrap(), [contents(0, 1), contents(1, 0), contents(2, 9)].concat());
+}
+
+#[test]
+fn s12_one_damaged_copy_of_the_index_is_survived_and_two_lose_the_replica() {
+    let mut volume = Volume::new(Catalogue::default());
+    volume.snapshot();
+    volume.done(write(0, 1, 1));
+    volume.settle();
+    for is_lost in [false, true] {
+        let leaves = volume.rig.area.current.chunks_mut(B).filter(|page| page.starts_with(b"m9lf"));
+        leaves.take(if is_lost { usize::MAX } else { 1 }).for_each(|page| page[100] ^= 1);
+        assert_eq!(volume.rig.reopen().as_ref().unwrap().lost_history, is_lost);
+        assert_eq!(volume.attach().rebuilt, is_lost);
+        assert_eq!(volume.read(0, 1) == Ok(pattern(0, 1, 1)), !is_lost);
+    }
+}
+
+#[test]
+fn s1_a_gateway_that_knows_no_catalogue_cannot_use_a_replica_with_snapshots() {
+    let mut volume = Volume::new(Catalogue::default());
+    volume.snapshot();
+    assert_eq!(failed(&volume.rig.ask(write(0, 1, 1).in_layer(Generation(2)))), Code::Invalid);
+    volume.rig.attach(9, 1);
+    assert_eq!(volume.rig.bytes(0, 1), Err(Code::Invalid));
+}
+
+#[test]
+fn layout_3_reports_that_it_cannot_hold_snapshots() {
+    let mut volume = Volume { rig: Rig::attached(), catalogue: Catalogue::default(), flushes: 0 };
+    volume.catalogue.begin_snapshot(Snapshot::default(), Epoch(1), None);
+    assert_eq!(volume.store(None), Room::OldLayout);
+    volume.catalogue.cancel();
+    assert_eq!(volume.store(None), Room::Enough);
+    volume.done(write(0, 1, 1));
+    assert_eq!(volume.read(0, 1), Ok(pattern(0, 1, 1)));
+}
