@@ -40,6 +40,10 @@ impl BlockMask {
         self.0.iter().map(|word| word.count_ones()).sum()
     }
 
+    pub fn from_wire(words: [u64; 4]) -> Self {
+        Self(words)
+    }
+
     pub fn to_wire(self) -> [u64; 4] {
         self.0
     }

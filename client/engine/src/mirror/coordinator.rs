@@ -1,5 +1,8 @@
 //! [`Mirror`]: owns the parts, routes inputs to them, and runs them in order until none can make progress.
 
+use std::sync::Arc;
+
+use proto::catalogue::Catalogue;
 use proto::cluster::MirrorIo;
 use proto::frame::{AttachInfo, Reply, Request, WhatNext};
 use proto::id::{AttachId, Epoch, RegionIndex};
@@ -9,6 +12,7 @@ use super::dirty::{Activity, DirtyRegions};
 use super::flush::Flusher;
 use super::foreground::{self, Foreground};
 use super::in_sync::{Decided, InSyncSet};
+use super::layers::{self, Layers};
 use super::mask::Mask;
 use super::phase::{FinalFlush, Phase};
 use super::range_lock::{LockOwner, Locks};
@@ -40,6 +44,7 @@ pub struct Mirror {
     reconciler: Reconciler,
     dirty: DirtyRegions,
     replay: ReplayBuffer,
+    layers: Layers,
     equaliser: Equaliser,
     foreground: Foreground,
 }
@@ -63,11 +68,18 @@ impl Mirror {
             reconciler: Reconciler::default(),
             dirty: DirtyRegions::default(),
             replay: ReplayBuffer::default(),
+            layers: Layers::default(),
             equaliser: Equaliser::new(&cfg),
             foreground: Foreground::new(&cfg),
             replicas,
             cfg,
         }
+    }
+
+    /// Sets the volume's catalogue, before the first input.
+    #[doc(hidden)]
+    pub fn start_with(&mut self, catalogue: Arc<Catalogue>) {
+        self.layers.start(catalogue);
     }
 
     /// Handles one input and appends what must be done to `out`. `now` is in milliseconds on the session's clock, which
@@ -96,6 +108,8 @@ impl Mirror {
             Input::Recover => self.recovery.request(self.phase.is_opening() || !self.reconciler.blocked().is_empty()),
             Input::LimitResync(limit) => self.equaliser.throttle_mut().set_rate_limit(now, limit),
             Input::Grow { blocks, volume_bytes } => self.grow(step, blocks, volume_bytes),
+            Input::Catalogue(catalogue) => self.layers.offer(catalogue),
+            Input::Seal { version, generation } => self.layers.seal(version, generation),
             Input::Close if self.phase.is_closing() => {}
             Input::Close => self.begin_close(step),
             Input::Tick => self.on_tick(step),
@@ -180,17 +194,32 @@ impl Mirror {
 
     fn foreground(&mut self) -> (&mut Foreground, foreground::Context<'_>) {
         let Self { foreground, replicas, locks, flusher, dirty, reconciler, replay, equaliser, set, phase, .. } = self;
-        (foreground, foreground::Context { replicas, locks, flusher, dirty, reconciler, replay, equaliser, set, phase })
+        let generation = self.layers.generation();
+        (
+            foreground,
+            foreground::Context {
+                replicas,
+                locks,
+                flusher,
+                dirty,
+                reconciler,
+                replay,
+                equaliser,
+                set,
+                phase,
+                generation,
+            },
+        )
     }
 
     fn equaliser(&mut self) -> (&mut Equaliser, repair::Context<'_>) {
-        let Self { equaliser, replicas, locks, dirty, reconciler, set, flusher, .. } = self;
-        (equaliser, repair::Context { replicas, locks, dirty, reconciler, set, flusher })
+        let Self { equaliser, replicas, locks, dirty, reconciler, set, flusher, layers, .. } = self;
+        (equaliser, repair::Context { replicas, locks, dirty, reconciler, set, flusher, layers })
     }
 
     fn resync(&mut self) -> (Resync<'_>, &Foreground) {
         let Self { replicas, flusher, dirty, set, reconciler, foreground, .. } = self;
-        (Resync { replicas, flusher, dirty, set, reconciler }, foreground)
+        (Resync { replicas, flusher, dirty, set, reconciler, watermark: self.layers.watermark() }, foreground)
     }
 
     // ---- the main loop --------------------------------------------------------------------------------------
@@ -208,6 +237,7 @@ impl Mirror {
             self.advance_opening(step);
             self.advance_replay(step);
             self.advance_membership(step);
+            self.advance_layers(step);
             self.advance_repair(step);
             self.advance_requests(step);
             self.advance_dirty(step);
@@ -252,6 +282,18 @@ impl Mirror {
             resync.advance(step, writes);
             let is_equalising = |slot| self.equaliser.regions_on(slot).next().is_some();
             self.redefiner.advance(step, &mut self.replicas, &mut self.set, self.reconciler.is_done(), is_equalising);
+        }
+    }
+
+    fn advance_layers(&mut self, step: &mut Step) {
+        let is_idle = self.equaliser.is_idle() || mutant::is(Mutant::CatalogueDuringRun);
+        if is_idle && !matches!(self.phase, Phase::Replaying { .. }) {
+            self.layers.adopt();
+        }
+        if self.phase.runs_requests() {
+            let Self { replicas, flusher, set, foreground, .. } = self;
+            let (is_reconciled, has_write_before) = (self.reconciler.is_done(), |it| foreground.has_write_before(it));
+            self.layers.advance(step, layers::Context { replicas, flusher, set, is_reconciled, has_write_before });
         }
     }
 
@@ -355,6 +397,12 @@ impl Mirror {
                 self.replicas[slot].on_attach_refused(code);
                 self.replicas.fault_for_code(slot, code);
             }
+            (Purpose::StoreCatalogue { version, watermark: asked }, Reply::Catalogue { watermark, room }) => {
+                Layers::on_stored(&mut self.replicas, slot, version, asked, watermark, room);
+                if self.replicas.attach(slot).is_standby() {
+                    self.put_to_use(step, slot);
+                }
+            }
             (Purpose::List, Reply::Regions(window)) => self.replicas.on_window(step, slot, tag, &window),
             (purpose, Reply::Done(_)) => self.on_done(step, slot, purpose),
             (purpose, Reply::FlushedFoundBad { first, count })
@@ -415,9 +463,16 @@ impl Mirror {
         match self.replicas[slot].on_attached(info, &self.cfg, self.set.version()) {
             Err(Rejection::Stop(reason)) => self.stop(step, reason),
             Err(Rejection::WrongSize) => self.replicas.fault(slot, FaultReason::Nonsense),
-            Ok(()) if self.phase.is_opening() => self.replicas.request_listing(step, slot),
-            Ok(()) => self.start_join(step, slot),
+            Ok(()) => self.put_to_use(step, slot),
         }
+    }
+
+    /// Goes on with a replica that has attached, once it has the catalogue (S1).
+    fn put_to_use(&mut self, step: &mut Step, slot: usize) {
+        if !self.layers.has_catalogue_or_send(step, &mut self.replicas, slot) {
+            return;
+        }
+        if self.phase.is_opening() { self.replicas.request_listing(step, slot) } else { self.start_join(step, slot) }
     }
 
     fn start_join(&mut self, step: &mut Step, slot: usize) {
@@ -524,7 +579,9 @@ impl Mirror {
             if self.set.members().contains(slot) {
                 self.replicas[slot].drop_as_restarted();
             }
-            self.start_join(step, slot);
+            if self.layers.has_catalogue_or_send(step, &mut self.replicas, slot) {
+                self.start_join(step, slot);
+            }
         }
         if plan.report_loss {
             self.foreground.on_data_loss(step);
@@ -534,7 +591,10 @@ impl Mirror {
         }
         if plan.replay {
             let then_close = self.phase.is_closing();
-            self.phase.enter(Phase::Replaying { replay: self.replay.start_replay(step), then_close });
+            self.phase.enter(Phase::Replaying {
+                replay: self.replay.start_replay(step, self.layers.catalogue()),
+                then_close,
+            });
         } else {
             self.begin_serving(step);
         }
@@ -550,6 +610,7 @@ impl Mirror {
         // The replica lacks everything written since it left, flushed or not, and initiators must be told. Replaying
         // only the latest writes onto it would produce contents that the volume never had.
         self.replay = ReplayBuffer::default();
+        self.layers.on_forced_member();
         self.foreground.on_data_loss(step);
         step.emit(Output::PowerOn { own: true });
         self.set.propose(step, &self.replicas, Mask::one(slot), Mask::EMPTY);
@@ -593,6 +654,7 @@ impl Mirror {
         self.reconciler.reset();
         self.dirty.reset(self.flusher.next());
         self.equaliser.reset();
+        self.layers.reset();
         self.foreground.reset(step);
         self.phase.enter(Phase::opening(step.now, self.phase.is_closing()));
     }

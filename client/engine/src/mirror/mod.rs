@@ -19,6 +19,7 @@
 //! | `dirty` | tracking dirty regions and clearing their bits | R6 |
 //! | `replay` | rewriting unflushed writes after every cache was lost | R9 |
 //! | `resync` | bringing a joining replica into the in-sync set | R7 |
+//! | `layers` | the catalogue, sealing snapshots, and watermarks | S1, S3, S7 |
 //! | `repair` | equalising regions: scheduler, planner and copier | R7, R10 |
 //! | `phase` | the mirror's life cycle | |
 //! | `foreground` | the volume's reads, writes and flushes | R2 to R4, R9, R10 |
@@ -38,6 +39,7 @@ mod dirty;
 mod flush;
 mod foreground;
 mod in_sync;
+mod layers;
 pub mod limits;
 mod mask;
 mod phase;

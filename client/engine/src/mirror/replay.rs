@@ -10,7 +10,7 @@
 //! needs to be awaited. Initiators lose nothing: they see no POWER ON, and their flushes succeed.
 //!
 //! Durable writes are buffered too while older writes are, so that a replay cannot overwrite them. Each block is
-//! replayed once, with its newest contents.
+//! replayed once for each layer, with its newest contents there (S5).
 //!
 //! A replay needs no locks, because nothing is served or equalised meanwhile. It does not reconfirm the lease either:
 //! attaches fence other owners (R1), this epoch's owner acknowledged the writes under a dirty bit, and no initiator
@@ -19,8 +19,9 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use proto::catalogue::Catalogue;
 use proto::frame::{Reply, Request, block_sums};
-use proto::id::{BlockIndex, FlushNo};
+use proto::id::{BlockIndex, FlushNo, Generation};
 use proto::limits::BLOCK_SIZE;
 use proto::mutant::{self, Mutant};
 
@@ -50,6 +51,7 @@ struct Write {
     block: BlockIndex,
     count: u32,
     payload: Payload,
+    generation: Generation,
 }
 
 impl Write {
@@ -67,16 +69,17 @@ impl Write {
             Payload::Data(data) => Payload::Data(data.slice(offset(from)..offset(to))),
             Payload::Zero { discard } => Payload::Zero { discard: *discard },
         };
-        Self { block: BlockIndex(from), count: (to - from) as u32, payload }
+        Self { block: BlockIndex(from), count: (to - from) as u32, payload, generation: self.generation }
     }
 
     fn request(&self) -> Request {
         let (block, count) = (self.block, self.count);
-        match &self.payload {
+        let request = match &self.payload {
             Payload::Data(data) => Request::Write { block, fua: false, sums: block_sums(data), data: data.clone() },
             Payload::Zero { discard: true } => Request::Discard { block, count },
             Payload::Zero { discard: false } => Request::WriteZeroes { block, count, fua: false },
-        }
+        };
+        request.in_layer(self.generation)
     }
 }
 
@@ -116,8 +119,15 @@ impl ReplayBuffer {
     }
 
     /// Buffers a write that is being acknowledged.
-    pub fn push(&mut self, block: BlockIndex, count: u32, payload: Payload, next_flush: FlushNo) {
-        let write = Write { block, count, payload };
+    pub fn push(
+        &mut self,
+        block: BlockIndex,
+        count: u32,
+        payload: Payload,
+        generation: Generation,
+        next_flush: FlushNo,
+    ) {
+        let write = Write { block, count, payload, generation };
         self.bytes += write.charged_bytes();
         self.entries.push_back(Entry { write, covered_by: next_flush });
     }
@@ -137,9 +147,9 @@ impl ReplayBuffer {
         }
     }
 
-    pub fn start_replay(&self, step: &mut Step) -> Replay {
+    pub fn start_replay(&self, step: &mut Step, catalogue: &Catalogue) -> Replay {
         step.log(Event::Replaying { writes: self.entries.len(), bytes: self.bytes });
-        Replay { writes: self.newest_writes(), next: 0, in_flight: BTreeMap::new() }
+        Replay { writes: self.newest_writes(catalogue), next: 0, in_flight: BTreeMap::new() }
     }
 
     /// The replay has ended. The rewritten data is volatile again, until `next_flush`.
@@ -149,12 +159,14 @@ impl ReplayBuffer {
         }
     }
 
-    /// The newest contents of each block. Overwritten data is left out, because the later write may have been durable.
-    fn newest_writes(&self) -> Vec<Write> {
+    /// The newest contents of each block in each layer. Overwritten data is left out, because the later write may have been durable.
+    fn newest_writes(&self, catalogue: &Catalogue) -> Vec<Write> {
         let mut writes = Vec::new();
-        // The disjoint block ranges that newer writes cover, as start -> end.
-        let mut covered: BTreeMap<u64, u64> = BTreeMap::new();
+        // The disjoint block ranges that newer writes cover, as start -> end, by layer.
+        let mut layers: BTreeMap<Option<Generation>, BTreeMap<u64, u64>> = BTreeMap::new();
         for Entry { write, .. } in self.entries.iter().rev() {
+            let layer = catalogue.layer_of(write.generation).filter(|_| !mutant::is(Mutant::ReplayForgetsLayers));
+            let covered = layers.entry(layer.map(|layer| layer.id())).or_default();
             let (mut at, end) = (write.block.0, write.block.0 + u64::from(write.count));
             let before = covered.range(..=at).next_back().map_or(at, |(first, _)| *first);
             let mut gaps = Vec::new();
@@ -233,12 +245,12 @@ mod tests {
     fn each_block_is_replayed_once_with_its_newest_contents() {
         let mut buffer = ReplayBuffer::default();
         let data = |count: u32, byte: u8| Payload::Data(vec![byte; count as usize * BLOCK_SIZE as usize].into());
-        buffer.push(BlockIndex(10), 10, data(10, 1), FlushNo(1));
-        buffer.push(BlockIndex(0), 12, Payload::Zero { discard: true }, FlushNo(1));
-        buffer.push(BlockIndex(14), 2, data(2, 2), FlushNo(1));
-        buffer.push(BlockIndex(13), 4, data(4, 3), FlushNo(1));
+        buffer.push(BlockIndex(10), 10, data(10, 1), Generation(0), FlushNo(1));
+        buffer.push(BlockIndex(0), 12, Payload::Zero { discard: true }, Generation(0), FlushNo(1));
+        buffer.push(BlockIndex(14), 2, data(2, 2), Generation(0), FlushNo(1));
+        buffer.push(BlockIndex(13), 4, data(4, 3), Generation(0), FlushNo(1));
         let mut blocks = BTreeMap::new();
-        for write in buffer.newest_writes() {
+        for write in buffer.newest_writes(&Catalogue::default()) {
             for i in 0..write.count {
                 let byte = match &write.payload {
                     Payload::Data(data) => Some(data[(u64::from(i) * BLOCK_SIZE) as usize]),

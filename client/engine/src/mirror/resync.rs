@@ -42,6 +42,8 @@ pub struct Resync<'a> {
     pub dirty: &'a mut DirtyRegions,
     pub set: &'a InSyncSet,
     pub reconciler: &'a Reconciler,
+    /// The watermark that a replica needs in order to become a member (S7).
+    pub watermark: u64,
 }
 
 impl Resync<'_> {
@@ -105,7 +107,9 @@ impl Resync<'_> {
                 (!writes.any_pending_on(slot, last)).then(|| JoinStage::Flushing(self.flusher.request()))
             }
             JoinStage::Flushing(flush) => {
-                (self.replicas.have_flushed(flush, itself) || mutant::is(Mutant::JoinWithoutFlush)).then(|| {
+                let is_flushed = self.replicas.have_flushed(flush, itself) || mutant::is(Mutant::JoinWithoutFlush);
+                let is_raised = self.replicas.attach(slot).stored.watermark >= self.watermark;
+                (is_flushed && (is_raised || mutant::is(Mutant::JoinWithoutWatermark))).then(|| {
                     self.replicas.clear_suspects(step, slot, None);
                     JoinStage::Proposing
                 })

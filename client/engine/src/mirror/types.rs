@@ -1,9 +1,12 @@
 //! The mirror's public types: its configuration, inputs, outputs and status.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
+use proto::catalogue::{Catalogue, Failure};
 use proto::cluster::{MirrorIo, Reason, ReasonCode, Redefinition, WritePath};
 use proto::frame::{Reply, Request, SetView};
-use proto::id::{AttachId, BlockIndex, Epoch, MirrorId, NodeId, RegionIndex, ReplicaId, SetVersion};
+use proto::id::{AttachId, BlockIndex, Epoch, Generation, MirrorId, NodeId, RegionIndex, ReplicaId, SetVersion};
 
 use crate::allocation::Allocation;
 
@@ -78,6 +81,12 @@ pub enum MirrorOp {
     Compare { region: RegionIndex, repair: bool },
     /// Finds which of `count` blocks are mapped, at most `MAX_QUERY_BLOCKS`.
     Allocation { block: BlockIndex, count: u32 },
+    /// Like `Merge`, for a clone. If the block is absent, it counts as `below` (S11).
+    #[doc(hidden)]
+    MergeOver { block: BlockIndex, offset: u32, data: Bytes, fua: bool, below: Bytes },
+    /// Durably writes those of these blocks that are absent in the root layer (S11).
+    #[doc(hidden)]
+    Fill { block: BlockIndex, data: Bytes },
 }
 
 /// How a request ended.
@@ -96,6 +105,26 @@ pub enum OpOutcome {
     Compared(Comparison),
     /// In the mirror's byte offsets. It covers at least one block.
     Allocation(Allocation),
+    /// A read of a clone, or a `Merge` that has had no effect. The blocks named by the bits of `absent` hold zeroes here.
+    #[doc(hidden)]
+    Partial {
+        data: Bytes,
+        absent: [u64; 4],
+    },
+}
+
+/// How far a mirror has come with its volume's catalogue.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LayerState {
+    /// The newest catalogue version that every live replica has stored.
+    pub stored: u64,
+    /// Why an in-sync replica cannot take new layers under that catalogue.
+    pub failure: Option<Failure>,
+    /// The version of the newest pending change that the mirror has sealed.
+    pub sealed: u64,
+    /// The best watermark of an in-sync replica, if that is less than the catalogue needs.
+    pub damaged: Option<u64>,
 }
 
 /// The result of comparing a region.
@@ -155,6 +184,12 @@ pub enum Input {
     /// The committed sizes of the mirror and its volume. Later requests may use the new blocks at once. Until the first
     /// such input, a replica that is too small is rejected rather than grown.
     Grow { blocks: u64, volume_bytes: u64 },
+    /// A newer catalogue, for the replicas to store (S1).
+    #[doc(hidden)]
+    Catalogue(Arc<Catalogue>),
+    /// Later writes carry this generation, and the mirror seals the pending change `version` (S2, S3).
+    #[doc(hidden)]
+    Seal { version: u64, generation: Generation },
     /// Ends the session: finishes open requests, flushes, clears dirty bits and detaches.
     Close,
     /// Drives timers. Due about every [`super::TICK_MS`].
@@ -239,6 +274,8 @@ pub enum Output {
     Closed { clean: bool },
     /// Write this event to the log.
     Log(Event),
+    #[doc(hidden)]
+    Layers(LayerState),
 }
 
 /// An event that operators should see in the log.
@@ -270,6 +307,8 @@ pub enum Event {
         "a write that node {from} was to relay to node {to} was lost, late or corrupt; avoiding that route for {pause_ms} ms"
     )]
     RelayFailed { from: NodeId, to: NodeId, pause_ms: u64 },
+    #[error("flattening has paused at byte {offset}, because {cause}")]
+    FlattenFailed { offset: u64, cause: &'static str },
 }
 
 /// Why a replica is not in use.

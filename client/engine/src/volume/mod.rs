@@ -4,6 +4,7 @@
 //! - `routes`: maps replica slots to nodes and channels;
 //! - `session`: the state machine that splits requests over the mirrors, merges their results, and completes a request
 //!   only under a live lease (R3);
+//! - `snapshot`, `flatten`: take a snapshot with all mirrors at once, and copy a clone's origin;
 //! - `throttle`: holds requests to the limits on IOPS and bandwidth;
 //! - `distance`: read-ahead and other savings for a remote gateway;
 //! - `progress`: whether a mirror's requests complete, for `status`;
@@ -13,9 +14,11 @@
 mod counters;
 mod distance;
 mod driver;
+mod flatten;
 mod progress;
 mod routes;
 mod session;
+mod snapshot;
 mod stripe;
 mod throttle;
 

@@ -1,11 +1,14 @@
 //! The state machine of an open volume: splits requests over the mirrors, merges their results, and enforces the
 //! lease (R3).
 
+mod layers;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use proto::catalogue::{Catalogue, Report};
 use proto::cluster::{QosOptions, Redefinition, WritePath};
 use proto::frame::{Reply, Request};
 use proto::id::{AttachId, BlockIndex, NodeId, RegionIndex, ReplicaId, SetVersion};
@@ -13,9 +16,11 @@ use proto::limits::{BLOCK_SIZE, MAX_DISCARD_BLOCKS, MAX_QUERY_BLOCKS, MAX_REQUES
 use proto::mutant::{self, Mutant};
 use proto::stats::ThrottleSample;
 
+use self::layers::OriginUse;
 use super::distance::{Action, Distance};
 use super::progress::Progress;
 use super::routes::Routes;
+use super::snapshot::Snapshots;
 use super::stripe::{Piece, Stripe};
 use super::throttle::{Submission, Throttle};
 use crate::allocation::Allocation;
@@ -25,6 +30,8 @@ use crate::mirror::{
     Comparison, Congestion, Desired, Event, Input, Mirror, MirrorConfig, MirrorOp, MirrorStatus, OpOutcome, Output,
     Reach, SetDecision, StopReason,
 };
+
+use crate::origin;
 
 /// An input to an open volume. The caller chooses each request's `id`, which must be unique among those in flight
 /// and below 2^63.
@@ -104,6 +111,24 @@ pub enum SessionInput {
     },
     /// Gives a locked session its key.
     Unlock(Arc<VolumeKey>),
+    /// A committed catalogue. One that is not newer than the last is ignored.
+    #[doc(hidden)]
+    Catalogue(Arc<Catalogue>),
+    /// The answer to [`Report::Ready`]: all owners of the group are ready (S4).
+    #[doc(hidden)]
+    Switch {
+        version: u64,
+    },
+    /// The answer to [`Report::Switched`]: all of them have switched.
+    #[doc(hidden)]
+    Resume {
+        version: u64,
+    },
+    /// Where the volume's origin, and the origins below that, can be read.
+    #[doc(hidden)]
+    Sources(Vec<origin::Source>),
+    #[doc(hidden)]
+    Origin(origin::LinkInput),
     Close,
     Tick,
 }
@@ -160,6 +185,11 @@ pub enum SessionOutput {
         mirror: usize,
         event: Event,
     },
+    /// Tell the cluster, under the session's epoch, until it has answered definitely.
+    #[doc(hidden)]
+    Report(Report),
+    #[doc(hidden)]
+    Origin(origin::LinkOutput),
 }
 
 /// How a request ended.
@@ -201,6 +231,8 @@ struct Part {
     take: usize,
     /// When it was submitted; `None` for a comparison, which no initiator waits for.
     since: Option<u64>,
+    /// The operation, if it may need the origin.
+    op: Option<MirrorOp>,
 }
 
 /// A mirror, its operation, and the bytes to skip and to take of a read's data.
@@ -213,6 +245,8 @@ pub struct VolumeSession {
     mirrors: Vec<Mirror>,
     routes: Routes,
     throttle: Throttle,
+    snapshots: Snapshots,
+    origin: OriginUse,
     /// Set on a remote gateway.
     distance: Option<Distance>,
     requests: BTreeMap<u64, Pending>,
@@ -236,6 +270,8 @@ impl VolumeSession {
             encryption: Layer::Plain,
             stripe,
             closed: vec![None; mirrors.len()],
+            snapshots: Snapshots::new(mirrors.len()),
+            origin: OriginUse::default(),
             progress: vec![Progress::default(); mirrors.len()],
             now,
             routes: Routes::new(&mirrors),
@@ -347,11 +383,17 @@ impl VolumeSession {
                 }
             }
             SessionInput::Unlock(key) => self.encryption.unlock(key),
+            SessionInput::Catalogue(catalogue) => self.on_catalogue(now, catalogue, out),
+            SessionInput::Switch { version } => self.snapshots.on_switch(now, version),
+            SessionInput::Resume { version } => self.snapshots.on_resume(version),
+            SessionInput::Sources(sources) => self.on_sources(sources),
+            SessionInput::Origin(input) => self.origin.tell(origin::Input::Link(input)),
             SessionInput::Close => {
                 self.throttle.set(now, &QosOptions::default());
                 self.release(now, out);
                 self.distance.iter_mut().for_each(Distance::close);
                 self.run_distance(now, &mut complete, out);
+                self.close_origin();
                 self.all(now, &Input::Close, out);
             }
             SessionInput::Tick => {
@@ -360,11 +402,16 @@ impl VolumeSession {
                 self.distance.iter_mut().for_each(|distance| distance.read_ahead().expire(now));
                 let busy = self.mirrors.iter().filter(|mirror| mirror.has_background()).count() as u64;
                 self.mirrors.iter_mut().for_each(|mirror| mirror.rest_for(busy));
+                if self.snapshots.catalogue().origin.is_some() {
+                    self.origin.tell(origin::Input::Tick);
+                }
                 self.all(now, &Input::Tick, out);
             }
         }
+        self.run_layers(now, out);
         self.run_distance(now, &mut complete, out);
-        if (now < lease_until || mutant::is(Mutant::ReplyAfterLease)) && !self.stopped {
+        let may_reply = !self.stopped && !self.snapshots.holds_replies();
+        if (now < lease_until || mutant::is(Mutant::ReplyAfterLease)) && may_reply {
             out.extend(self.held.drain(..).map(|(id, ended)| SessionOutput::Ended { id, ended }));
         }
     }
@@ -396,6 +443,8 @@ impl VolumeSession {
         self.requests.is_empty()
             && self.throttle.is_empty()
             && self.held.is_empty()
+            && self.snapshots.is_idle()
+            && self.origin.is_idle()
             && self.mirrors.iter().all(Mirror::at_rest)
     }
 
@@ -430,8 +479,9 @@ impl VolumeSession {
                 Output::GiveUp { .. } => {}
                 Output::Complete { id, outcome } => {
                     self.progress[mirror].on_ended(now, &outcome);
-                    self.part_ended(id, outcome);
+                    self.op_ended(now, mirror, id, outcome, out);
                 }
+                Output::Layers(state) => self.snapshots.on_mirror(mirror, state),
                 Output::ProposeSet { version, members, awaited } => {
                     out.push(SessionOutput::ProposeSet { mirror, version, members, awaited });
                 }
@@ -450,6 +500,7 @@ impl VolumeSession {
                 }
                 Output::PowerOn { own } => {
                     self.distance.iter_mut().for_each(|distance| distance.read_ahead().forget());
+                    self.on_data_loss();
                     out.push(SessionOutput::PowerOn { mirror, own });
                 }
                 Output::Stop(reason) => {
@@ -564,7 +615,9 @@ impl VolumeSession {
             self.held.push_back((id, Ended::Block(BlockOutcome::Aborted)));
         }
         for (mirror, op) in ops {
-            self.mirror(now, mirror, Input::Abort { id: op }, out);
+            if !self.abort_at_origin(op) {
+                self.mirror(now, mirror, Input::Abort { id: op }, out);
+            }
         }
     }
 
@@ -640,7 +693,10 @@ impl VolumeSession {
         let id = self.next_op;
         self.next_op += 1;
         let since = (!matches!(op, MirrorOp::Compare { .. })).then_some(now);
-        self.parts.insert(id, Part { request, index, mirror, skip, take, since });
+        let may_need_origin =
+            self.snapshots.catalogue().version > 0 && matches!(op, MirrorOp::Read { .. } | MirrorOp::Merge { .. });
+        self.parts
+            .insert(id, Part { request, index, mirror, skip, take, since, op: may_need_origin.then(|| op.clone()) });
         self.requests.get_mut(&request).expect("the caller inserted it").ops.push((mirror, id));
         self.mirror(now, mirror, Input::Submit { id, op }, out);
     }
@@ -653,6 +709,7 @@ impl VolumeSession {
         request.left -= 1;
         match outcome {
             OpOutcome::Done => {}
+            OpOutcome::Partial { .. } => unreachable!("the origin completes it first"),
             OpOutcome::Data(data) => {
                 request.data.resize(request.parts, Bytes::new());
                 request.data[part.index] = data.slice(part.skip..part.skip + part.take);

@@ -245,6 +245,7 @@ impl Replica {
                         intact: held.is_none_or(|b| !b.bad),
                         readable: held.is_none_or(|b| !b.distrusted && !b.unreadable),
                         allocated: held.is_some(),
+                        absent: false,
                         sum: match held {
                             Some(b) if b.bad && !b.unreadable => KnownSum::Lost,
                             _ => KnownSum::Is(u32::from_le_bytes(sum)),

@@ -542,6 +542,7 @@ impl Rig {
             Output::Stop(reason) => self.stopped = Some(reason),
             Output::Closed { clean } => self.closed = Some(clean),
             Output::Log(event) => self.events.push(event),
+            other => panic!("a mirror without a catalogue gave {other:?}"),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 use proto::frame::{Request, block_sums};
-use proto::id::{BlockIndex, RegionIndex};
+use proto::id::{BlockIndex, Generation, RegionIndex};
 use proto::limits::{BLOCK_SIZE, MAX_DISCARD_BLOCKS, MAX_QUERY_BLOCKS, MAX_REQUEST_BLOCKS};
 
 use crate::mirror::block_mask::{first_block, regions_of};
@@ -22,6 +22,12 @@ pub enum Kind {
         offset: u32,
         data: Bytes,
         merged: Option<(Bytes, Vec<u32>)>,
+        /// The block in the origin, if that has been read.
+        below: Option<Bytes>,
+    },
+    Fill {
+        data: Bytes,
+        sums: Vec<u32>,
     },
     Zero {
         discard: bool,
@@ -40,12 +46,18 @@ pub struct Command {
     /// Zero for flushes and comparisons, which take no lock of their own.
     pub count: u32,
     pub fua: bool,
+    /// A write gets it when it is sent (S2).
+    pub generation: Generation,
 }
 
 impl Command {
     /// # Panics
     /// If the request breaks the limits of [`MirrorOp`], or reaches beyond `mirror_blocks`.
     pub fn new(op: MirrorOp, mirror_blocks: u64) -> Self {
+        let merge = |offset: u32, data: Bytes, below| {
+            assert!(u64::from(offset) + data.len() as u64 <= BLOCK_SIZE, "a merge stays inside its block");
+            Kind::Merge { offset, data, merged: None, below }
+        };
         let (kind, block, count, fua) = match op {
             MirrorOp::Read { block, count } => (Kind::Read, block, count, false),
             MirrorOp::Allocation { block, count } => (Kind::Allocation, block, count, false),
@@ -55,15 +67,19 @@ impl Command {
                 assert_eq!(data.len() as u64, u64::from(count) * BLOCK_SIZE, "writes are whole blocks");
                 (Kind::Write { data, sums }, block, count, fua)
             }
-            MirrorOp::Merge { block, offset, data, fua } => {
-                assert!(u64::from(offset) + data.len() as u64 <= BLOCK_SIZE, "a merge stays inside its block");
-                (Kind::Merge { offset, data, merged: None }, block, 1, fua)
+            MirrorOp::Merge { block, offset, data, fua } => (merge(offset, data, None), block, 1, fua),
+            MirrorOp::MergeOver { block, offset, data, fua, below } => {
+                (merge(offset, data, Some(below)), block, 1, fua)
+            }
+            MirrorOp::Fill { block, data } => {
+                let count = (data.len() as u64 / BLOCK_SIZE) as u32;
+                (Kind::Fill { sums: block_sums(&data), data }, block, count, true)
             }
             MirrorOp::Zero { block, count, fua, discard } => (Kind::Zero { discard }, block, count, fua),
             MirrorOp::Flush => (Kind::Flush, BlockIndex(0), 0, false),
             MirrorOp::Compare { region, repair } => (Kind::Compare { region, repair }, first_block(region), 0, false),
         };
-        let command = Self { kind, block, count, fua };
+        let command = Self { kind, block, count, fua, generation: Generation(0) };
         let end = command.end();
         assert!(end <= mirror_blocks, "blocks {block}..{end} of a mirror of {mirror_blocks}");
         let longest = match command.kind {
@@ -85,16 +101,18 @@ impl Command {
     }
 
     pub fn writes(&self) -> bool {
-        matches!(self.kind, Kind::Write { .. } | Kind::Merge { .. } | Kind::Zero { .. })
+        matches!(self.kind, Kind::Write { .. } | Kind::Merge { .. } | Kind::Zero { .. } | Kind::Fill { .. })
     }
 
     pub fn zeroes(&self) -> bool {
         matches!(self.kind, Kind::Zero { .. })
     }
 
-    /// If this is a sub-block write, patches it into the block's `current` contents and returns true.
-    pub fn merge_into(&mut self, current: &[u8]) -> bool {
-        let Kind::Merge { offset, data, merged } = &mut self.kind else { return false };
+    /// If this is a sub-block write, patches it into the block's `current` contents and returns true. For an absent block it
+    /// needs the origin's contents (S11).
+    pub fn merge_into(&mut self, current: &[u8], is_absent: bool) -> bool {
+        let Kind::Merge { offset, data, merged, below } = &mut self.kind else { return false };
+        let Some(current) = (if is_absent { below.as_deref() } else { Some(current) }) else { return false };
         let mut block = BytesMut::from(current);
         block[*offset as usize..*offset as usize + data.len()].copy_from_slice(data);
         let sums = block_sums(&block);
@@ -112,21 +130,24 @@ impl Command {
     /// The request that a write sends to each replica.
     pub fn write_request(&self) -> Request {
         let Self { block, count, fua, .. } = *self;
-        match &self.kind {
+        let request = match &self.kind {
+            Kind::Fill { data, sums } => return Request::Fill { block, sums: sums.clone(), data: data.clone() },
             Kind::Write { data, sums } | Kind::Merge { merged: Some((data, sums)), .. } => {
                 Request::Write { block, fua, sums: sums.clone(), data: data.clone() }
             }
             Kind::Zero { discard: true } if !fua => Request::Discard { block, count },
             Kind::Zero { .. } => Request::WriteZeroes { block, count, fua },
             kind => unreachable!("{kind:?} does not write"),
-        }
+        };
+        request.in_layer(self.generation)
     }
 
-    /// What a write stores, for the replay buffer.
-    pub fn payload(&self) -> Payload {
+    /// What a write stores, for the replay buffer. A fill is durable, and no replay can undo it.
+    pub fn payload(&self) -> Option<Payload> {
         match &self.kind {
-            Kind::Write { data, .. } | Kind::Merge { merged: Some((data, _)), .. } => Payload::Data(data.clone()),
-            Kind::Zero { discard } => Payload::Zero { discard: *discard },
+            Kind::Fill { .. } => None,
+            Kind::Write { data, .. } | Kind::Merge { merged: Some((data, _)), .. } => Some(Payload::Data(data.clone())),
+            Kind::Zero { discard } => Some(Payload::Zero { discard: *discard }),
             kind => unreachable!("{kind:?} does not write"),
         }
     }

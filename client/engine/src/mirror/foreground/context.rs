@@ -1,5 +1,6 @@
 //! The parts of the mirror that the volume's requests use.
 
+use proto::id::Generation;
 use proto::mutant::{self, Mutant};
 
 use crate::mirror::dirty::DirtyRegions;
@@ -23,6 +24,8 @@ pub struct Context<'a> {
     pub equaliser: &'a mut Equaliser,
     pub set: &'a InSyncSet,
     pub phase: &'a Phase,
+    /// The generation of new requests.
+    pub generation: Generation,
 }
 
 impl Context<'_> {

@@ -40,7 +40,7 @@ impl Query {
         if self.source.is_none_or(|slot| !cx.replicas[slot].is_member()) {
             self.source = cx.live_members().iter().next();
             let request = Request::Allocation { block: self.block, count: (self.end - self.block.0) as u32 };
-            cx.replicas.send(step, self.source?, Purpose::Op(self.id), request);
+            cx.replicas.send(step, self.source?, Purpose::Op(self.id), request.in_layer(cx.generation));
         }
         None
     }

@@ -17,16 +17,17 @@ use super::balance::ReadBalancer;
 use super::command::Command;
 use super::context::Context;
 use super::write::MAX_RESENDS;
-use crate::mirror::block_mask::region_of;
+use crate::mirror::block_mask::{BlockMask, region_of};
 use crate::mirror::mask::Mask;
-use crate::mirror::replicas::{Purpose, Replicas};
+use crate::mirror::replicas::Purpose;
 use crate::mirror::step::Step;
 use crate::mirror::types::{Event, FaultReason};
 
 #[must_use]
 pub enum Progress {
     Pending,
-    Done(Bytes),
+    /// The data, and the blocks that the origin supplies.
+    Done(Bytes, BlockMask),
     /// This block is bad on every member.
     Unreadable(BlockIndex),
 }
@@ -44,13 +45,24 @@ pub struct Read {
     bad: Mask,
     /// When reading block by block: the blocks read so far.
     collected: Option<BytesMut>,
+    absent: BlockMask,
     resends: u8,
 }
 
 impl Read {
     pub fn new(id: u64, command: &Command) -> Self {
         let (block, count) = (command.block, command.count);
-        Self { id, block, count, source: None, hedge: None, bad: Mask::EMPTY, collected: None, resends: 0 }
+        Self {
+            id,
+            block,
+            count,
+            source: None,
+            hedge: None,
+            bad: Mask::EMPTY,
+            collected: None,
+            absent: BlockMask::default(),
+            resends: 0,
+        }
     }
 
     pub fn resends(&self) -> u8 {
@@ -70,9 +82,9 @@ impl Read {
         balancer.pick(now, self.extent().0, readable - excluded, cx.replicas.in_flight().reads_per_slot())
     }
 
-    fn send_to(&self, step: &mut Step, replicas: &mut Replicas, slot: usize) {
+    fn send_to(&self, step: &mut Step, cx: &mut Context, slot: usize) {
         let (block, count) = self.extent();
-        replicas.send(step, slot, Purpose::Op(self.id), Request::Read { block, count });
+        cx.replicas.send(step, slot, Purpose::Op(self.id), Request::Read { block, count }.in_layer(cx.generation));
     }
 
     /// Sends the read to a member that has not returned bad data for it.
@@ -84,7 +96,7 @@ impl Read {
                 if whole_range {
                     balancer.on_sent(step.now, slot);
                 }
-                self.send_to(step, cx.replicas, slot);
+                self.send_to(step, cx, slot);
             }
             // No member is attached. The read waits for the in-sync set to change or the mirror to reopen (R12).
             None if whole_range && self.bad.is_empty() => {}
@@ -121,12 +133,24 @@ impl Read {
             return Progress::Pending;
         }
         let (first, count) = self.extent();
+        let absent =
+            if let Reply::Partial { absent, .. } = reply { BlockMask::from_wire(absent) } else { BlockMask::default() };
         match reply {
-            Reply::Read { block, sums, data } if block == first && sums.len() as u32 == count => {
+            Reply::Read { block, sums, data } | Reply::Partial { block, sums, data, .. }
+                if block == first && sums.len() as u32 == count =>
+            {
                 // Corruption in the network or in a node's memory is treated like corruption on disk (R10).
                 let wrong = data.chunks_exact(BLOCK_SIZE as usize).zip(&sums).position(|(b, sum)| block_sum(b) != *sum);
                 match wrong.filter(|_| !mutant::is(Mutant::SumsUnchecked)) {
-                    None => return self.on_good_data(step, cx, balancer, data),
+                    None => {
+                        let before = (first.0 - self.block.0) as usize;
+                        if absent != BlockMask::default() {
+                            (0..count as usize)
+                                .filter(|i| absent.contains(*i))
+                                .for_each(|i| self.absent.insert(before + i));
+                        }
+                        return self.on_good_data(step, cx, balancer, data);
+                    }
                     Some(offset) => self.on_bad_block(step, cx, slot, first.0 + offset as u64),
                 }
             }
@@ -164,10 +188,10 @@ impl Read {
         if self.hedge.take().is_some() {
             cx.replicas.abandon_reads(self.id);
         }
-        let Some(collected) = &mut self.collected else { return Progress::Done(data) };
+        let Some(collected) = &mut self.collected else { return Progress::Done(data, self.absent) };
         collected.extend_from_slice(&data);
         if collected.len() as u64 >= u64::from(self.count) * BLOCK_SIZE {
-            return Progress::Done(std::mem::take(collected).freeze());
+            return Progress::Done(std::mem::take(collected).freeze(), self.absent);
         }
         self.bad = Mask::EMPTY;
         self.send(step, cx, balancer)
@@ -193,9 +217,9 @@ impl Read {
         self.pick(now, cx, balancer, self.bad | Mask::one(slot)).filter(|other| balancer.may_hedge_with(now, *other))
     }
 
-    pub fn send_hedge(&mut self, step: &mut Step, replicas: &mut Replicas, slot: usize) {
+    pub fn send_hedge(&mut self, step: &mut Step, cx: &mut Context, slot: usize) {
         self.hedge = Some(slot);
-        self.send_to(step, replicas, slot);
+        self.send_to(step, cx, slot);
     }
 
     /// No good reply will come from `slot`. Returns whether the read is hedged and another replica can still answer it.

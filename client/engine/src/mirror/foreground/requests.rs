@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use proto::frame::{Code, Reply};
-use proto::id::RegionIndex;
+use proto::id::{Generation, RegionIndex};
 use proto::mutant::{self, Mutant};
 
 use super::admission::{self, Admission};
@@ -77,6 +77,11 @@ impl Foreground {
     /// Whether request `id` is a write that has been sent.
     pub fn is_writing(&self, id: u64) -> bool {
         self.ops.get(&id).is_some_and(|op| op.write().is_some())
+    }
+
+    /// Whether a write of an older generation is in flight.
+    pub fn has_write_before(&self, generation: Generation) -> bool {
+        self.ops.values().any(|op| op.write().is_some() && op.command.generation < generation)
     }
 
     /// The regions of the writes that have been sent and are still locked.
@@ -217,12 +222,16 @@ impl Foreground {
         let outcome = match progress {
             Progress::Pending => return,
             Progress::Unreadable(block) => OpOutcome::Medium { block },
-            Progress::Done(data) => {
+            Progress::Done(data, absent) => {
                 let op = self.ops.get_mut(&id).expect("the request is open");
-                if op.command.merge_into(&data) {
+                if op.command.merge_into(&data, absent.count() > 0 && !mutant::is(Mutant::MergeIgnoresOrigin)) {
                     return start_write(step, cx, id, op);
                 }
-                OpOutcome::Data(data)
+                if absent.count() == 0 {
+                    OpOutcome::Data(data)
+                } else {
+                    OpOutcome::Partial { data, absent: absent.to_wire() }
+                }
             }
         };
         self.ops.remove(&id);
@@ -320,7 +329,7 @@ impl Foreground {
                 && self.extra_reads(cx) < limits::MAX_HEDGED
                 && let Some(Op { stage: Stage::Reading(read), .. }) = self.ops.get_mut(&id)
             {
-                read.send_hedge(step, cx.replicas, other);
+                read.send_hedge(step, cx, other);
             }
         }
     }

@@ -44,6 +44,7 @@ impl Write {
     /// Sends the write to every live replica. `resends`: the retries that the request has already used.
     pub fn send(step: &mut Step, cx: &mut Context, id: u64, command: &mut Command, resends: u8) -> Self {
         command.fua |= cx.set.needs_write_through();
+        command.generation = cx.generation;
         let targets = cx.replicas.live();
         for region in command.regions() {
             cx.dirty.begin_change(cx.replicas, region, targets, true);
@@ -170,12 +171,14 @@ impl Write {
         }
         self.decided = true;
         let durable = command.fua || needs_flush;
-        if !durable || !cx.replay.is_empty() {
+        if (!durable || !cx.replay.is_empty())
+            && let Some(payload) = command.payload()
+        {
             // Only a flush frees the buffer entry, and an initiator that writes with FUA may never send one.
             cx.flusher.add_unflushed(now, if durable { 0 } else { u64::from(command.count) * BLOCK_SIZE });
             let covered_by =
                 if mutant::is(Mutant::FlushCountsFromHeader) { self.next_flush } else { cx.flusher.next() };
-            cx.replay.push(command.block, command.count, command.payload(), covered_by);
+            cx.replay.push(command.block, command.count, payload, command.generation, covered_by);
         }
         true
     }

@@ -8,10 +8,11 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use proto::frame::{Code, CopyTarget, Reply, Request, block_sum};
-use proto::id::{BlockIndex, RegionIndex};
+use proto::id::{BlockIndex, Generation, RegionIndex};
 use proto::limits::BLOCK_SIZE;
 use proto::mutant::{self, Mutant};
 
+use super::planner::Plan;
 use crate::mirror::block_mask::{BlockMask, first_block};
 use crate::mirror::mask::Mask;
 use crate::mirror::replicas::{Purpose, Replicas};
@@ -65,9 +66,16 @@ impl CopyLog {
 /// A request in flight.
 #[derive(Debug)]
 enum Task {
-    Recompute { blocks: u32 },
-    MarkBad,
-    Copy { source: usize, target: usize, blocks: u32 },
+    Recompute {
+        blocks: u32,
+    },
+    /// Marks blocks bad, zero or absent.
+    Mark,
+    Copy {
+        source: usize,
+        target: usize,
+        blocks: u32,
+    },
     RelayRead(Relay),
     RelayWrite,
 }
@@ -85,10 +93,12 @@ struct Relay {
 #[derive(Debug)]
 pub struct Copier {
     region: RegionIndex,
+    layer: Generation,
     /// The replicas that take part and have not been evicted.
     participants: Mask,
     recompute: BTreeMap<usize, BlockMask>,
     mark_bad: BTreeMap<usize, BlockMask>,
+    erase: BTreeMap<(usize, bool), BlockMask>,
     copies: BTreeMap<(usize, usize), BlockMask>,
     relays: VecDeque<Relay>,
     in_flight: BTreeMap<u64, Task>,
@@ -97,20 +107,16 @@ pub struct Copier {
 }
 
 impl Copier {
-    /// The maps are those of [`super::planner::Plan`].
-    pub fn new(
-        region: RegionIndex,
-        participants: Mask,
-        recompute: BTreeMap<usize, BlockMask>,
-        mark_bad: BTreeMap<usize, BlockMask>,
-        copies: BTreeMap<(usize, usize), BlockMask>,
-    ) -> Self {
+    pub fn new(region: RegionIndex, layer: Generation, participants: Mask, plan: Plan) -> Self {
+        let Plan { recompute, mark_bad, erase, copies, .. } = plan;
         let (relays, in_flight) = (VecDeque::new(), BTreeMap::new());
         Self {
             region,
+            layer,
             participants,
             recompute,
             mark_bad,
+            erase,
             copies,
             relays,
             in_flight,
@@ -136,8 +142,8 @@ impl Copier {
     /// Starts the next stage that has work. If nothing is in flight afterwards, the plan is complete or has failed.
     pub fn advance(&mut self, step: &mut Step, replicas: &mut Replicas, log: &CopyLog) {
         while !self.is_waiting() && !self.failed {
-            if !self.recompute.is_empty() || !self.mark_bad.is_empty() {
-                self.send_checksum_updates(step, replicas);
+            if !self.recompute.is_empty() || !self.mark_bad.is_empty() || !self.erase.is_empty() {
+                self.send_map_updates(step, replicas);
             } else if !self.copies.is_empty() {
                 for ((source, target), blocks) in std::mem::take(&mut self.copies) {
                     self.send_copy(step, replicas, log, source, target, blocks);
@@ -165,19 +171,22 @@ impl Copier {
             self.failed = true;
             return false;
         }
-        let tag = replicas.send(step, slot, Purpose::Equalise(self.region), request);
+        let tag = replicas.send(step, slot, Purpose::Equalise(self.region), request.in_layer(self.layer));
         self.in_flight.insert(tag, task);
         true
     }
 
-    fn send_checksum_updates(&mut self, step: &mut Step, replicas: &mut Replicas) {
+    fn send_map_updates(&mut self, step: &mut Step, replicas: &mut Replicas) {
         let block = first_block(self.region);
         for (slot, blocks) in std::mem::take(&mut self.recompute) {
             let task = Task::Recompute { blocks: blocks.count() };
             self.send(step, replicas, slot, Request::Restamp { block, blocks: blocks.to_wire() }, task);
         }
         for (slot, blocks) in std::mem::take(&mut self.mark_bad) {
-            self.send(step, replicas, slot, Request::Distrust { block, blocks: blocks.to_wire() }, Task::MarkBad);
+            self.send(step, replicas, slot, Request::Distrust { block, blocks: blocks.to_wire() }, Task::Mark);
+        }
+        for ((slot, zero), blocks) in std::mem::take(&mut self.erase) {
+            self.send(step, replicas, slot, Request::Erase { block, blocks: blocks.to_wire(), zero }, Task::Mark);
         }
     }
 
@@ -220,7 +229,7 @@ impl Copier {
         match (task, reply) {
             (Task::Recompute { blocks }, Reply::Done(_)) => log.recomputed_blocks += u64::from(blocks),
             (Task::Copy { target, blocks, .. }, Reply::Done(_)) => log.count_copied(replicas, target, blocks),
-            (Task::RelayWrite | Task::MarkBad, Reply::Done(_)) => {}
+            (Task::RelayWrite | Task::Mark, Reply::Done(_)) => {}
             (
                 Task::Copy { source, target, .. },
                 Reply::Failed { code: code @ (Code::PeerUnreachable | Code::PeerRefused), .. },

@@ -15,6 +15,7 @@ use crate::mirror::block_mask::{block_count, first_block};
 use crate::mirror::dirty::DirtyRegions;
 use crate::mirror::flush::Flusher;
 use crate::mirror::in_sync::InSyncSet;
+use crate::mirror::layers::Layers;
 use crate::mirror::limits::{MAX_BACKGROUND_REGIONS, MAX_DEMANDED_REGIONS};
 use crate::mirror::mask::Mask;
 use crate::mirror::range_lock::{LockOwner, Locks};
@@ -34,6 +35,7 @@ pub struct Context<'a> {
     pub reconciler: &'a mut Reconciler,
     pub set: &'a InSyncSet,
     pub flusher: &'a Flusher,
+    pub layers: &'a Layers,
 }
 
 /// What the volume is doing, as far as scheduling depends on it.
@@ -152,7 +154,7 @@ impl Equaliser {
     /// Starts the runs that are due: urgent regions at once, and background regions as the volume's load allows.
     pub fn schedule(&mut self, step: &mut Step, cx: &mut Context, load: Load) {
         // Without a member every run would fail at once, and all regions would be tried in a single step.
-        if cx.set.live_members(cx.replicas).is_empty() {
+        if cx.set.live_members(cx.replicas).is_empty() || !cx.layers.allows_runs(cx.replicas) {
             return;
         }
         let now = step.now;
@@ -226,7 +228,9 @@ impl Equaliser {
         compare_only: bool,
     ) {
         let count = block_count(region, self.mirror_blocks);
-        let job = Job { run: Run::new(region, count, compare_only), requester, throttled: false, locked_at: 0 };
+        let is_thorough = requester.is_some() || self.scheduler.has_repair(region);
+        let job =
+            Job { run: Run::new(region, count, compare_only, is_thorough), requester, throttled: false, locked_at: 0 };
         assert!(self.jobs.insert(region, job).is_none(), "region {region} is already being equalised");
         let locked = if mutant::is(Mutant::EqualiseWithoutLock) { 0 } else { count };
         if cx.locks.acquire(LockOwner::Region(region.0), first_block(region), locked, !compare_only) {
@@ -244,7 +248,7 @@ impl Equaliser {
         let Job { run, locked_at, .. } = self.jobs.get_mut(&region).expect("the run was started");
         *locked_at = step.now;
         let members = cx.set.live_members(cx.replicas);
-        run.start_hashing(step, cx.replicas, cx.reconciler, members, cx.dirty.contains(region), key);
+        run.start(step, cx.replicas, cx.reconciler, cx.layers, members, cx.dirty.contains(region), key);
         if !run.is_compare_only() {
             cx.dirty.begin_change(cx.replicas, region, run.participants(), cx.reconciler.pending().contains(region));
         }
@@ -341,6 +345,9 @@ impl Equaliser {
             return None;
         };
         if repair {
+            if run.is_thorough() {
+                self.scheduler.on_repaired(region);
+            }
             self.on_equalised(step, cx, region, run.participants(), &outcome);
         }
         requester.map(|id| (id, outcome.comparison))
@@ -354,7 +361,6 @@ impl Equaliser {
         participants: Mask,
         outcome: &Outcome,
     ) {
-        self.scheduler.on_repaired(region);
         // An awaited replica may have arrived, or returned, since the run began. The region then needs another run.
         if !(cx.set.live_members(cx.replicas) | cx.reconciler.extra_sources(region)).within(participants) {
             return;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use proto::frame::{BlockHash, KnownSum};
 use proto::id::{BlockIndex, ReplicaId};
+use proto::mutant::{self, Mutant};
 
 use crate::mirror::block_mask::BlockMask;
 use crate::mirror::mask::Mask;
@@ -53,6 +54,8 @@ pub struct Region {
     pub was_dirty: bool,
     /// The blocks in which a write failed on every member.
     pub undefined: BlockMask,
+    /// The volume has several layers or an origin, so a block without data is zero or absent (S6).
+    pub is_layered: bool,
 }
 
 /// What the comparison found, and what makes the region equal.
@@ -64,10 +67,14 @@ pub struct Plan {
     pub recompute: BTreeMap<usize, BlockMask>,
     /// By (source, target): the blocks to copy.
     pub copies: BTreeMap<(usize, usize), BlockMask>,
+    /// By (target, whether they are zero): the blocks to erase, because the source has no data for them.
+    pub erase: BTreeMap<(usize, bool), BlockMask>,
     /// By slot: stale blocks on joining replicas for which no member has a good copy. They must never be served.
     pub mark_bad: BTreeMap<usize, BlockMask>,
-    /// The replicas that had bad blocks. Empty unless the plan replaces every bad block in the region.
+    /// The replicas that had bad blocks. All of those are replaced, unless `leaves_bad` is set.
     pub repaired: Mask,
+    /// A block is bad on every source.
+    pub leaves_bad: bool,
     /// A joining replica has a good copy of a block that is bad on every member.
     pub has_last_copy: bool,
 }
@@ -82,7 +89,7 @@ pub fn plan(region: &Region, candidates: &[Candidate]) -> Option<Plan> {
     plan.comparison.replicas = candidates.iter().map(|candidate| candidate.id).collect();
     plan.comparison.blocks = region.block_count.into();
     let mut had_bad: Mask = candidates.iter().filter(|c| c.bad_map).map(|c| c.slot).collect();
-    let mut all_repairable = true;
+
     for i in 0..region.block_count as usize {
         let block = BlockIndex(region.first_block.0 + i as u64);
         let mut faulty = candidates.windows(2).any(|pair| differs(&pair[0], &pair[1], i));
@@ -98,27 +105,33 @@ pub fn plan(region: &Region, candidates: &[Candidate]) -> Option<Plan> {
         match choose_source(region, sources, i) {
             Some(source) => {
                 plan.comparison.repaired += u64::from(faulty && !region.compare_only);
-                plan.copy_block(source, candidates, i);
+                plan.copy_block(region, source, candidates, i);
             }
             None => {
-                all_repairable = false;
+                plan.leaves_bad = true;
                 plan.leave_block_bad(region, sources, candidates, i);
             }
         }
     }
-    plan.repaired = if all_repairable { had_bad } else { Mask::EMPTY };
+    plan.repaired = had_bad;
     Some(plan)
 }
 
 impl Plan {
-    fn copy_block(&mut self, source: &Candidate, candidates: &[Candidate], i: usize) {
+    fn copy_block(&mut self, region: &Region, source: &Candidate, candidates: &[Candidate], i: usize) {
         if !source.hashes[i].intact {
             self.recompute.entry(source.slot).or_default().insert(i);
         }
         for target in candidates.iter().filter(|target| target.slot != source.slot) {
             // A target with the right bytes under a wrong checksum gets a copy too. Recomputing its checksum would
             // certify whatever its disk holds by then, which may have changed since it was hashed.
-            if differs(target, source, i) || !target.hashes[i].intact {
+            if !differs(target, source, i) && target.hashes[i].intact {
+                continue;
+            }
+            if region.is_layered && !source.hashes[i].allocated {
+                let is_zero = !source.hashes[i].absent && !mutant::is(Mutant::ZeroCopiedAsAbsent);
+                self.erase.entry((target.slot, is_zero)).or_default().insert(i);
+            } else {
                 self.copies.entry((source.slot, target.slot)).or_default().insert(i);
             }
         }

@@ -1,12 +1,16 @@
-//! One run over one region: hashing, planning and copying under the region's lock.
+//! One run over one region: hashing, planning and copying under the region's lock, one layer after the other (S6).
+
+use std::collections::BTreeSet;
 
 use proto::frame::{BlockHash, Reply, Request};
-use proto::id::RegionIndex;
+use proto::id::{Generation, RegionIndex};
 use proto::limits::MAX_REPLICAS;
+use proto::mutant::{self, Mutant};
 
 use super::copier::{Copier, CopyLog};
 use super::planner::{self, Candidate, Plan, Rank, Region};
 use crate::mirror::block_mask::first_block;
+use crate::mirror::layers::Layers;
 use crate::mirror::mask::Mask;
 use crate::mirror::reconcile::Reconciler;
 use crate::mirror::replicas::{JoinStage, Purpose, Replicas};
@@ -25,6 +29,24 @@ pub struct Outcome {
     pub marked_bad: bool,
     /// A joining replica has a good copy of a block that is bad on every member.
     pub has_last_copy: bool,
+    leaves_bad: bool,
+}
+
+impl Outcome {
+    /// Adds the findings in one layer.
+    fn add(&mut self, plan: &mut Plan) {
+        let (all, new) = (&mut self.comparison, std::mem::take(&mut plan.comparison));
+        all.differ.extend(new.differ);
+        all.differ.sort_unstable();
+        all.differ.dedup();
+        all.bad.extend(new.bad);
+        (all.replicas, all.absent, all.blocks) = (new.replicas, new.absent, new.blocks);
+        all.repaired = (all.repaired + new.repaired).min(all.damaged());
+        self.leaves_bad |= plan.leaves_bad;
+        self.repaired = if self.leaves_bad { Mask::EMPTY } else { self.repaired | plan.repaired };
+        self.marked_bad |= !plan.mark_bad.is_empty();
+        self.has_last_copy |= plan.has_last_copy;
+    }
 }
 
 /// The state of a run after [`Run::advance`].
@@ -38,8 +60,10 @@ pub enum Status {
 #[derive(Debug)]
 enum Stage {
     Locking,
+    /// These replicas have yet to list their layers.
+    Listing(Mask),
     Hashing(Hashing),
-    Copying(Copier, Outcome),
+    Copying(Copier),
 }
 
 #[derive(Debug, Default)]
@@ -47,10 +71,6 @@ struct Hashing {
     /// The replicas that have not answered.
     pending: Mask,
     hashes: [Option<Vec<BlockHash>>; MAX_REPLICAS],
-    /// The non-members that were repair sources when the lock was granted.
-    extra_sources: Mask,
-    /// The region was dirty before this run.
-    was_dirty: bool,
 }
 
 #[derive(Debug)]
@@ -61,12 +81,44 @@ pub struct Run {
     stage: Stage,
     /// The replicas that are compared and made equal.
     participants: Mask,
+    /// The non-members that were repair sources when the lock was granted.
+    extra_sources: Mask,
+    /// The region was dirty before this run.
+    was_dirty: bool,
+    key: [u8; 32],
+    /// The layer being compared, and those still to come.
+    layer: Generation,
+    layers: BTreeSet<Generation>,
+    is_layered: bool,
+    /// It does not skip the layers that the watermarks cover (S7).
+    is_thorough: bool,
+    outcome: Outcome,
     failed: bool,
 }
 
 impl Run {
-    pub fn new(region: RegionIndex, block_count: u32, compare_only: bool) -> Self {
-        Self { region, block_count, compare_only, stage: Stage::Locking, participants: Mask::EMPTY, failed: false }
+    pub fn new(region: RegionIndex, block_count: u32, compare_only: bool, is_thorough: bool) -> Self {
+        Self {
+            region,
+            block_count,
+            compare_only,
+            stage: Stage::Locking,
+            participants: Mask::EMPTY,
+            extra_sources: Mask::EMPTY,
+            was_dirty: false,
+            key: [0; 32],
+            layer: Generation(0),
+            layers: BTreeSet::new(),
+            is_layered: false,
+            is_thorough,
+            outcome: Outcome::default(),
+            failed: false,
+        }
+    }
+
+    /// Whether it looks at every layer, and so finds any bad block.
+    pub fn is_thorough(&self) -> bool {
+        self.is_thorough
     }
 
     pub fn is_compare_only(&self) -> bool {
@@ -82,12 +134,13 @@ impl Run {
         self.failed = true;
     }
 
-    /// The lock was granted: chooses the participants and asks them for hashes under `key`.
-    pub fn start_hashing(
+    /// The lock was granted: chooses the participants and asks them for their layers or for hashes under `key`.
+    pub fn start(
         &mut self,
         step: &mut Step,
         replicas: &mut Replicas,
         reconciler: &Reconciler,
+        layers: &Layers,
         members: Mask,
         was_dirty: bool,
         key: [u8; 32],
@@ -100,12 +153,37 @@ impl Run {
         let others = extra_sources | replicas.joining(JoinStage::has_listed);
         self.participants = if self.compare_only { members } else { members | others };
         self.failed |= self.participants.is_empty();
-        let request = Request::Hashes { block: first_block(self.region), count: self.block_count, key };
+        (self.extra_sources, self.was_dirty, self.key) = (extra_sources, was_dirty, key);
+        let catalogue = layers.catalogue();
+        self.layers.insert(catalogue.head().id());
+        self.is_layered = catalogue.layers.len() > 1 || catalogue.origin.is_some();
+        let attaches = || self.participants.iter().map(|slot| replicas.attach(slot));
+        self.is_thorough |= catalogue.layers.len() == 1 || attaches().any(|attach| attach.has_bad_map(self.region));
+        if catalogue.layers.len() == 1 {
+            self.hash_next_layer(step, replicas);
+            return;
+        }
+        let watermarks = attaches().map(|attach| attach.stored.watermark);
+        let common = if mutant::is(Mutant::SkipByHighestWatermark) { watermarks.max() } else { watermarks.min() };
+        let watermark = common.filter(|_| !self.is_thorough).unwrap_or(0).min(layers.trusted_watermark());
+        self.ask_all(step, replicas, &Request::ListLayers { region: self.region, watermark });
+        self.stage = Stage::Listing(self.participants);
+    }
+
+    fn ask_all(&self, step: &mut Step, replicas: &mut Replicas, request: &Request) {
         for slot in self.participants.iter() {
             replicas.send(step, slot, Purpose::Equalise(self.region), request.clone());
         }
-        let pending = self.participants;
-        self.stage = Stage::Hashing(Hashing { pending, extra_sources, was_dirty, ..Hashing::default() });
+    }
+
+    /// Returns false if no layer is left. Parents come first, because what a replica stores in a layer depends on them.
+    fn hash_next_layer(&mut self, step: &mut Step, replicas: &mut Replicas) -> bool {
+        let Some(layer) = self.layers.pop_first() else { return false };
+        let request = Request::Hashes { block: first_block(self.region), count: self.block_count, key: self.key };
+        self.ask_all(step, replicas, &request.in_layer(layer));
+        (self.layer, self.stage) =
+            (layer, Stage::Hashing(Hashing { pending: self.participants, ..Hashing::default() }));
+        true
     }
 
     pub fn on_reply(
@@ -119,6 +197,15 @@ impl Run {
     ) {
         match &mut self.stage {
             Stage::Locking => {}
+            Stage::Listing(pending) => {
+                pending.remove(slot);
+                if let Reply::Layers(layers) = reply {
+                    self.layers.extend(layers);
+                } else {
+                    self.failed = true;
+                    replicas.fault_for_reply(slot, &reply);
+                }
+            }
             Stage::Hashing(hashing) => {
                 hashing.pending.remove(slot);
                 match reply {
@@ -131,13 +218,13 @@ impl Run {
                     }
                 }
             }
-            Stage::Copying(copier, _) => copier.on_reply(step, replicas, log, slot, tag, reply),
+            Stage::Copying(copier) => copier.on_reply(step, replicas, log, slot, tag, reply),
         }
     }
 
     /// The request `tag` will never be answered, because its replica was evicted.
     pub fn on_unanswered(&mut self, replicas: &mut Replicas, tag: u64) {
-        if let Stage::Copying(copier, _) = &mut self.stage {
+        if let Stage::Copying(copier) = &mut self.stage {
             copier.on_unanswered(replicas, tag);
         }
     }
@@ -146,8 +233,9 @@ impl Run {
         self.participants.remove(slot);
         match &mut self.stage {
             Stage::Locking => {}
+            Stage::Listing(pending) => pending.remove(slot),
             Stage::Hashing(hashing) => hashing.pending.remove(slot),
-            Stage::Copying(copier, _) => copier.on_evicted(replicas, slot),
+            Stage::Copying(copier) => copier.on_evicted(replicas, slot),
         }
     }
 
@@ -155,8 +243,9 @@ impl Run {
     pub fn is_waiting(&self) -> bool {
         match &self.stage {
             Stage::Locking => true,
+            Stage::Listing(pending) => !pending.is_empty(),
             Stage::Hashing(hashing) => !hashing.pending.is_empty(),
-            Stage::Copying(copier, _) => copier.is_waiting(),
+            Stage::Copying(copier) => copier.is_waiting(),
         }
     }
 
@@ -175,31 +264,36 @@ impl Run {
             return Status::Failed;
         }
         if let Stage::Hashing(hashing) = &self.stage {
-            let Some(plan) = self.plan(hashing, replicas, reconciler) else { return Status::Failed };
+            let Some(mut plan) = self.plan(hashing, replicas, reconciler) else { return Status::Failed };
             if self.compare_only {
-                return Status::Done(Outcome { comparison: plan.comparison, ..Outcome::default() });
+                self.outcome.add(&mut plan);
+            } else {
+                self.start_copying(step, replicas, plan, may_stall_join);
             }
-            self.start_copying(step, replicas, plan, may_stall_join);
         }
-        let Stage::Copying(copier, outcome) = &mut self.stage else { return Status::Running };
-        copier.advance(step, replicas, log);
-        if copier.is_waiting() {
-            return Status::Running;
+        if let Stage::Copying(copier) = &mut self.stage {
+            copier.advance(step, replicas, log);
+            if copier.is_waiting() {
+                return Status::Running;
+            }
+            if copier.has_failed() {
+                return Status::Failed;
+            }
+            if copier.skipped_copies() {
+                self.outcome.comparison.repaired = 0;
+            }
         }
-        if copier.has_failed() {
-            return Status::Failed;
+        if !self.hash_next_layer(step, replicas) {
+            return Status::Done(std::mem::take(&mut self.outcome));
         }
-        if copier.skipped_copies() {
-            outcome.comparison.repaired = 0;
-        }
-        Status::Done(std::mem::take(outcome))
+        if self.participants.is_empty() { Status::Failed } else { Status::Running }
     }
 
     /// Gathers the facts and plans. `None` if the last member was lost meanwhile, or if an awaited replica that may
     /// hold better data has arrived or left since the lock was granted (R8).
     fn plan(&self, hashing: &Hashing, replicas: &Replicas, reconciler: &Reconciler) -> Option<Plan> {
         let (region, extra_sources) = (self.region, reconciler.extra_sources(self.region));
-        if extra_sources != hashing.extra_sources && !self.compare_only {
+        if extra_sources != self.extra_sources && !self.compare_only {
             return None;
         }
         let candidate = |slot: usize| {
@@ -231,7 +325,8 @@ impl Run {
             block_count: self.block_count,
             compare_only: self.compare_only,
             reconciling: reconciler.pending().contains(region),
-            was_dirty: hashing.was_dirty,
+            was_dirty: self.was_dirty,
+            is_layered: self.is_layered,
             undefined: reconciler.undefined_blocks(region),
         };
         let mut plan = planner::plan(&facts, &candidates)?;
@@ -253,8 +348,8 @@ impl Run {
         for (slot, blocks) in &plan.mark_bad {
             step.log(Event::Distrusted { region, blocks: blocks.count(), replica: replicas[*slot].def().replica });
         }
-        let Plan { comparison, recompute, copies, mark_bad, repaired, has_last_copy } = plan;
-        let outcome = Outcome { comparison, repaired, join_stalled, marked_bad: !mark_bad.is_empty(), has_last_copy };
-        self.stage = Stage::Copying(Copier::new(region, self.participants, recompute, mark_bad, copies), outcome);
+        self.outcome.join_stalled |= join_stalled;
+        self.outcome.add(&mut plan);
+        self.stage = Stage::Copying(Copier::new(region, self.layer, self.participants, plan));
     }
 }

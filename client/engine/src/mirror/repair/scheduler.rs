@@ -48,6 +48,10 @@ impl Scheduler {
         self.repairs.insert(region);
     }
 
+    pub fn has_repair(&self, region: RegionIndex) -> bool {
+        self.repairs.contains(&region)
+    }
+
     pub fn queue_compare(&mut self, request: CompareRequest) {
         self.compares.push_back(request);
     }

@@ -7,6 +7,7 @@ use proto::mutant::{self, Mutant};
 use super::in_flight::Sent;
 use super::join::{Absence, Backlog, Join, JoinStage};
 use super::listing::{Listing, RegionLists};
+use crate::mirror::layers::Stored;
 use crate::mirror::region_set::RegionSet;
 
 /// A link that is slow but working delivers a reply at least this often.
@@ -47,6 +48,7 @@ pub struct Attach {
     restarted: bool,
     /// The replica was recreated or rolled back. It is never a repair source (R6).
     needs_full_resync: bool,
+    pub stored: Stored,
 }
 
 impl Attach {
@@ -64,6 +66,7 @@ impl Attach {
             bad_map: RegionSet::new(),
             restarted: false,
             needs_full_resync: false,
+            stored: Stored::default(),
         }
     }
 
@@ -79,6 +82,11 @@ impl Attach {
 
     pub fn is_answered(&self) -> bool {
         !matches!(self.role, Role::Attaching)
+    }
+
+    /// Whether the replica has answered, and is neither a member nor joining yet.
+    pub fn is_standby(&self) -> bool {
+        matches!(self.role, Role::Standby)
     }
 
     pub fn is_member(&self) -> bool {
@@ -109,6 +117,9 @@ impl Attach {
 
     pub(super) fn start_join(&mut self, now: u64) {
         let stage = if self.needs_full_resync { JoinStage::Marking } else { JoinStage::Barrier };
+        if self.needs_full_resync {
+            self.stored.watermark = 0;
+        }
         self.role = Role::Joining(Join::new(now, stage));
         self.listing = None;
     }

@@ -29,6 +29,10 @@ pub enum Purpose {
     ClearDirty,
     ClearSuspect,
     StoreSet(SetVersion),
+    StoreCatalogue {
+        version: u64,
+        watermark: Option<u64>,
+    },
     MarkAllDirty,
     Grow,
     Detach,
@@ -82,6 +86,7 @@ impl Sent {
             | Purpose::Flush(_)
             | Purpose::ClearDirty
             | Purpose::StoreSet(_)
+            | Purpose::StoreCatalogue { .. }
             | Purpose::Grow
             | Purpose::MarkAllDirty => FLUSH_TIMEOUT_MS,
             // Such a write is FUA. Faulting the last member would only make the mirror reopen and send it again.

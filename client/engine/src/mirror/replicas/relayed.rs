@@ -52,7 +52,7 @@ impl Share {
 
     /// The payload, unless the gateway has supplied it already.
     pub fn supply(&mut self) -> Option<Bytes> {
-        let Request::Write { data, .. } = &self.write else { unreachable!("only writes are relayed") };
+        let Request::Write { data, .. } = self.write.parts().1 else { unreachable!("only writes are relayed") };
         (std::mem::replace(&mut self.stage, Stage::Supplied) != Stage::Supplied).then(|| data.clone())
     }
 }

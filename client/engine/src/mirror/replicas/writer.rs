@@ -54,10 +54,10 @@ impl Writer {
     /// Sends a write, a discard or a write of zeroes. Each of `targets` answers it once.
     pub fn send(&mut self, step: &mut Step, mut table: Table, targets: Mask, purpose: Purpose, request: &Request) {
         let mut direct = targets;
-        if let Request::Write { block, fua, sums, data } = request
+        if let (generation, Request::Write { block, fua, sums, data }) = request.parts()
             && let Some(Route { relay, others }) = self.route(step.now, &table, targets, *block, data.len())
         {
-            let header = Request::WriteHeader { block: *block, fua: *fua, sums: sums.clone() };
+            let header = Request::WriteHeader { block: *block, fua: *fua, sums: sums.clone() }.in_layer(generation);
             let relay_tag = table.send(step, relay, purpose, header.clone());
             let forward = others.iter().map(|slot| {
                 let tag = table.send(step, slot, purpose, header.clone());

@@ -1,0 +1,266 @@
+//! A mirror's part in snapshots: giving the catalogue to its replicas (S1), sealing a pending change (S3), and keeping the
+//! watermarks (S7).
+//!
+//! ```text
+//! Seal ─► Draining: older writes end, regions are reconciled ─► Flushing ─► Raising the watermarks ─► sealed
+//! ```
+//!
+//! Replicas compare layers by their own catalogues, so a new catalogue waits until no region is being equalised, and no run
+//! starts until every live replica has stored it (S6).
+
+use std::sync::Arc;
+
+use proto::catalogue::{Catalogue, Failure};
+use proto::frame::{Code, Request, Room};
+use proto::id::{FlushNo, Generation};
+use proto::mutant::{self, Mutant};
+
+use super::flush::Flusher;
+use super::in_sync::InSyncSet;
+use super::mask::Mask;
+use super::replicas::{JoinStage, Purpose, Replicas};
+use super::step::Step;
+use super::types::{FaultReason, LayerState, Output};
+
+/// What a replica has stored under its current attach.
+#[derive(Clone, Copy, Debug)]
+pub struct Stored {
+    /// The catalogue's version, or 0.
+    pub version: u64,
+    pub watermark: u64,
+    room: Room,
+    is_storing: bool,
+}
+
+impl Default for Stored {
+    fn default() -> Self {
+        Self { version: 0, watermark: 0, room: Room::Enough, is_storing: false }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Sealing {
+    Draining,
+    Flushing(FlushNo),
+    Raising,
+}
+
+/// The parts that [`Layers`] uses, and what the others are doing.
+pub struct Context<'a, F> {
+    pub replicas: &'a mut Replicas,
+    pub flusher: &'a mut Flusher,
+    pub set: &'a InSyncSet,
+    pub is_reconciled: bool,
+    /// Whether a write of an older generation than this is in flight.
+    pub has_write_before: F,
+}
+
+#[derive(Debug, Default)]
+pub struct Layers {
+    /// Version 0 stands for a volume that has no catalogue.
+    catalogue: Arc<Catalogue>,
+    /// A newer one that has to wait.
+    next: Option<Arc<Catalogue>>,
+    /// The generation of new requests.
+    generation: Generation,
+    /// See [`Catalogue::sealed`].
+    required: u64,
+    /// The version of the pending change, and how far it has come.
+    sealing: Option<(u64, Sealing)>,
+    /// As last reported.
+    state: LayerState,
+}
+
+impl Layers {
+    pub fn catalogue(&self) -> &Catalogue {
+        &self.catalogue
+    }
+
+    pub fn generation(&self) -> Generation {
+        self.generation
+    }
+
+    /// Sets the first catalogue, before any replica is attached.
+    pub fn start(&mut self, catalogue: Arc<Catalogue>) {
+        self.generation = catalogue.first_generation();
+        self.offer(catalogue);
+        self.adopt();
+    }
+
+    pub fn offer(&mut self, catalogue: Arc<Catalogue>) {
+        if catalogue.version > self.next.as_ref().unwrap_or(&self.catalogue).version {
+            self.next = Some(catalogue);
+        }
+    }
+
+    /// Takes the newest catalogue. No region may be being equalised, and no replay be running.
+    pub fn adopt(&mut self) {
+        let Some(catalogue) = self.next.take() else { return };
+        self.sealing.take_if(|(version, _)| catalogue.pending.is_none_or(|pending| pending.version != *version));
+        (self.required, self.catalogue) = (catalogue.sealed(), catalogue);
+    }
+
+    /// Switches to `generation` (S2), and begins to seal the pending change `version`.
+    pub fn seal(&mut self, version: u64, generation: Generation) {
+        (self.generation, self.sealing) = (generation, Some((version, Sealing::Draining)));
+    }
+
+    /// Every attach has ended, and with it a flush in flight.
+    pub fn reset(&mut self) {
+        if let Some((_, stage @ Sealing::Flushing(_))) = &mut self.sealing {
+            *stage = Sealing::Draining;
+        }
+    }
+
+    /// A stale replica has been forced to be the only member. It must not get the watermark of what the others had sealed.
+    pub fn on_forced_member(&mut self) {
+        let unreported = self.sealing.filter(|(version, _)| *version != self.state.sealed);
+        self.sealing = unreported.map(|(version, _)| (version, Sealing::Draining));
+    }
+
+    /// The watermark that a replica needs in order to enter the in-sync set.
+    pub fn watermark(&self) -> u64 {
+        match self.sealing {
+            Some((version, Sealing::Raising)) => version,
+            _ => self.required,
+        }
+    }
+
+    /// The highest watermark up to which replicas that have it hold the same layers. They may differ in a damaged one.
+    pub fn trusted_watermark(&self) -> u64 {
+        let damaged = self.catalogue.layers.iter().filter(|layer| layer.damaged).find_map(|layer| layer.frozen);
+        damaged.map_or(u64::MAX, |frozen| frozen.saturating_sub(1))
+    }
+
+    /// Whether a run may start. A damaged layer must be known as such before it is copied over a good one.
+    pub fn allows_runs(&self, replicas: &Replicas) -> bool {
+        let is_current = self.next.is_none() && self.state.damaged.is_none() && self.outdated(replicas).is_empty();
+        is_current || mutant::is(Mutant::CatalogueDuringRun)
+    }
+
+    /// The live replicas that have not stored the catalogue.
+    fn outdated(&self, replicas: &Replicas) -> Mask {
+        replicas.matching(|slot| {
+            slot.is_live() && slot.attach().is_some_and(|it| it.stored.version < self.catalogue.version)
+        })
+    }
+
+    /// Returns whether a replica that has just attached has the catalogue. Otherwise it is sent.
+    pub fn has_catalogue_or_send(&self, step: &mut Step, replicas: &mut Replicas, slot: usize) -> bool {
+        let has_catalogue = replicas.attach(slot).stored.version >= self.catalogue.version;
+        if !has_catalogue {
+            self.send(step, replicas, slot, None);
+        }
+        has_catalogue
+    }
+
+    fn send(&self, step: &mut Step, replicas: &mut Replicas, slot: usize, watermark: Option<u64>) {
+        if !std::mem::replace(&mut replicas.attach_mut(slot).stored.is_storing, true) {
+            let purpose = Purpose::StoreCatalogue { version: self.catalogue.version, watermark };
+            replicas.send(
+                step,
+                slot,
+                purpose,
+                Request::StoreCatalogue { catalogue: self.catalogue.clone(), watermark },
+            );
+        }
+    }
+
+    /// A replica has stored catalogue `version`. It was to raise its watermark to `asked`, and now has `watermark`.
+    pub fn on_stored(
+        replicas: &mut Replicas,
+        slot: usize,
+        version: u64,
+        asked: Option<u64>,
+        watermark: u64,
+        room: Room,
+    ) {
+        let attach = replicas.attach_mut(slot);
+        // The reply may be older than a `MarkAllDirty`, which resets the watermark.
+        let is_news = asked.is_some() || !attach.needs_full_resync();
+        let watermark = if is_news { watermark } else { attach.stored.watermark };
+        attach.stored = Stored { version, watermark, room, is_storing: false };
+        if asked.is_some_and(|asked| watermark < asked) {
+            replicas.fault(slot, FaultReason::Refused(Code::NoSpace));
+        }
+    }
+
+    /// Takes the next steps, and reports a new state. The mirror must be running requests.
+    pub fn advance(&mut self, step: &mut Step, mut cx: Context<impl Fn(Generation) -> bool>) {
+        if self.catalogue.version == 0 {
+            return;
+        }
+        let members = cx.set.live_members(cx.replicas);
+        let watermark = |replicas: &Replicas, slot: usize| replicas.attach(slot).stored.watermark;
+        let Some(best) = members.iter().map(|slot| watermark(cx.replicas, slot)).max() else { return };
+        let damaged = (best < self.required).then_some(best);
+        let mut to_raise = Mask::EMPTY;
+        if damaged.is_none() {
+            // Every member had this watermark when it was committed, so such a member has been rolled back.
+            for slot in members.iter().filter(|slot| watermark(cx.replicas, *slot) < self.required).collect::<Vec<_>>()
+            {
+                cx.replicas.fault(slot, FaultReason::Restarted);
+            }
+            self.advance_sealing(step, &mut cx);
+            let complete = (members | complete_joiners(cx.replicas)).iter();
+            to_raise = complete.filter(|slot| watermark(cx.replicas, *slot) < self.watermark()).collect();
+        }
+        if cx.replicas.has_faults() {
+            return;
+        }
+        let outdated = self.outdated(cx.replicas);
+        for slot in (outdated | to_raise).iter() {
+            self.send(step, cx.replicas, slot, to_raise.contains(slot).then(|| self.watermark()));
+        }
+        let mut state = LayerState { damaged, ..self.state };
+        if outdated.is_empty() || mutant::is(Mutant::SwitchBeforeStored) {
+            state.stored = self.catalogue.version;
+            state.failure = members.iter().find_map(|slot| match cx.replicas.attach(slot).stored.room {
+                Room::Enough => None,
+                Room::NoSpace => Some(Failure::NoSpace),
+                Room::OldLayout => Some(Failure::OldLayout),
+            });
+        }
+        if let Some((version, Sealing::Raising)) = self.sealing
+            && damaged.is_none()
+            && to_raise.is_empty()
+            && cx.set.allows_acknowledgements(cx.replicas)
+        {
+            state.sealed = version;
+        }
+        if std::mem::replace(&mut self.state, state) != state {
+            step.emit(Output::Layers(state));
+            step.request_recheck();
+        }
+    }
+
+    fn advance_sealing(&mut self, step: &mut Step, cx: &mut Context<impl Fn(Generation) -> bool>) {
+        let Some((_, stage)) = &mut self.sealing else { return };
+        let required = cx.set.required(cx.replicas);
+        let is_reconciled = cx.is_reconciled || mutant::is(Mutant::SealedUnreconciled);
+        *stage = match *stage {
+            Sealing::Raising => return,
+            _ if !is_reconciled => Sealing::Draining,
+            Sealing::Draining if (cx.has_write_before)(self.generation) && !mutant::is(Mutant::SealedWithOldWrites) => {
+                return;
+            }
+            Sealing::Draining if mutant::is(Mutant::SealedUnflushed) => Sealing::Raising,
+            Sealing::Flushing(_) if !cx.set.allows_acknowledgements(cx.replicas) => return,
+            Sealing::Flushing(flush) if cx.replicas.have_flushed(flush, required) => Sealing::Raising,
+            Sealing::Flushing(flush) if !cx.flusher.is_over(flush, required) => return,
+            // An earlier flush may have run before one of these replicas became required.
+            Sealing::Draining | Sealing::Flushing(_) => {
+                step.request_recheck();
+                Sealing::Flushing(cx.flusher.request())
+            }
+        };
+    }
+}
+
+/// The joining replicas that have made all of the members' data durable.
+fn complete_joiners(replicas: &Replicas) -> Mask {
+    replicas.matching(|slot| match slot.join().map(|join| join.stage()) {
+        Some(JoinStage::Flushing(flush)) => slot.attach().is_some_and(|attach| attach.flushed() >= flush),
+        stage => stage == Some(JoinStage::Proposing),
+    })
+}
