@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use proto::catalogue::{Catalogue, Report};
-use proto::cluster::{ClusterView, OpenedSession};
+use proto::cluster::{ClusterView, OpenedSession, Refusal};
 use tokio::sync::watch;
 
 use super::PROPOSE_RETRY_DELAY;
@@ -21,7 +21,7 @@ pub(super) async fn first_catalogue(
     if opened.volume.snapshots.catalogue == 0 {
         return Ok(None);
     }
-    Ok(Some(control.catalogue(opened.volume.id).await?.into()))
+    Ok(Some(control.session_catalogue(opened.volume.id, opened.epoch).await?.into()))
 }
 
 /// Passes new catalogues and changes of the origin's sources to an open volume.
@@ -59,16 +59,18 @@ impl SnapshotFollower {
     }
 }
 
+/// The leader refuses an ended session, which would otherwise act on changes that are meant for its successor (S3).
 async fn fetch_catalogues(control: ControlClient, lease: Lease, mut wanted: watch::Receiver<u64>) {
     let mut fetched = 0;
     let mut logged = false;
     while !lease.commands.is_closed() && wanted.wait_for(|version| *version > fetched).await.is_ok() {
-        match control.catalogue(lease.volume).await {
+        match control.session_catalogue(lease.volume, lease.epoch).await {
             Ok(catalogue) if catalogue.version > fetched => {
                 (fetched, logged) = (catalogue.version, false);
                 let _ = lease.commands.send(VolumeCommand::Catalogue(catalogue.into()));
                 continue;
             }
+            Err(ControlError::Refused(Refusal::Superseded { .. } | Refusal::NotFound { .. })) => return,
             Err(error) if !logged => {
                 tracing::warn!(volume = %lease.volume, %error, "catalogue not read yet");
                 logged = true;
