@@ -114,13 +114,21 @@ fn session(old: &VolumeInfo, new: &VolumeInfo) -> Option<ClusterEvent> {
             let previous = if previous == gateway.as_str() { "its own earlier session" } else { previous };
             (Warning, gateway, format!("took over volume {name} from {previous}"))
         }
+        // Each snapshot of a closed volume takes a maintenance session, so a schedule would crowd out all other events.
+        (SessionState::Open { .. }, _) if new.is_in_maintenance() && new.snapshots.catalogue > 0 => return None,
+        // A snapshot or a rollback may also end that session, which then counts as unclean.
+        (SessionState::Closed { clean, .. }, _)
+            if new.healing.maintenance_epoch == Some(epoch)
+                && new.snapshots.catalogue > 0
+                && (*clean || new.snapshots.pending.is_some()) =>
+        {
+            return None;
+        }
         (SessionState::Open { gateway }, _) if new.is_in_maintenance() => {
             (Info, gateway, format!("opened volume {name} for maintenance"))
         }
         (SessionState::Open { gateway }, _) => (Info, gateway, format!("opened volume {name}")),
         (SessionState::Closed { gateway, clean: true }, _) => (Info, gateway, format!("closed volume {name}")),
-        // A snapshot or a rollback has ended a maintenance session, and the next one follows at once.
-        (SessionState::Closed { .. }, _) if old.is_in_maintenance() && new.snapshots.pending.is_some() => return None,
         (SessionState::Closed { gateway, .. }, _) => {
             (Warning, gateway, format!("closed volume {name} with dirty regions"))
         }

@@ -25,7 +25,7 @@ pub(super) fn describe(request: &SnapshotRequest, view: &ClusterView) -> Cluster
         }
         SnapshotRequest::Rollback { target, keep_as } => (
             Some(&target.volume),
-            format!("rolled back to {}, keeping the state before as {keep_as}", snapshot(target)),
+            format!("rolled back to {}, keeping the previous state as {keep_as}", snapshot(target)),
         ),
         SnapshotRequest::Clone { origin, spec } => {
             let message = format!("created volume {} as a clone of {}", spec.name, snapshot(origin));

@@ -95,7 +95,8 @@ impl Metadata {
     /// A name that none of the volumes has. A clock that was set back may repeat a time.
     fn scheduled_name(&self, volumes: &[VolumeId], slot_unix_ms: u64) -> String {
         let base = format!("auto-{}", compact_utc(slot_unix_ms));
-        let is_free = |name: &String| volumes.iter().filter_map(|it| self.catalogue(*it)?.named(name)).next().is_none();
+        let is_free =
+            |name: &String| volumes.iter().filter_map(|it| self.catalogue(*it)).all(|it| it.named(name).is_none());
         let mut names = std::iter::once(base.clone()).chain((2..100).map(|n| format!("{base}-{n}")));
         names.find(is_free).unwrap_or_else(|| base.clone())
     }
