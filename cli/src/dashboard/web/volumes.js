@@ -86,7 +86,7 @@ const tightest = (volume) => [...volume.limits].sort((a, b) => (b.share_in_use ?
 function snapshotCell({ snapshots: { count, bytes, schedule } }) {
   return [
     schedule?.missed && h("i.dot.warn.beside", { title: `The schedule has missed a snapshot: ${schedule.missed}` }),
-    count > 0 || bytes ? `${format.count(count)}, ${format.bytes(bytes)}` : h("span.faint", "None"),
+    count > 0 || bytes ? `${format.count(count)} (${format.bytes(bytes)})` : h("span.faint", "None"),
   ];
 }
 
