@@ -38,6 +38,7 @@ fn tank() -> VolumeInfo {
         recover_unix_ms: None,
         resync_limit: None,
         resize: Default::default(),
+        snapshots: Default::default(),
         options: Default::default(),
         created_unix_ms: 0,
         access: Default::default(),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use proto::cluster::{Refusal, VolumeInfo};
 
-use super::caretakers::Caretakers;
+use super::caretakers::{Caretakers, check_owner};
 use super::{Located, NewName, SnapshotName};
 use crate::admin::gateways::GONE_AFTER;
 use crate::admin::state::{self, Owner};
@@ -38,6 +38,8 @@ impl Admin {
 
     async fn roll_back(&self, found: &Located, saved: &str, caretakers: &mut Caretakers<'_>) -> Result {
         let volume = &found.volume;
+        // The initiators of a gateway that is down still have their caches, and will log in again.
+        check_owner(&found.status, volume)?;
         caretakers.wait_idle().await?;
         caretakers.close().await;
         self.check_unused(volume).await?;
