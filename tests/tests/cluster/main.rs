@@ -40,6 +40,8 @@ mod reservations;
 mod resize;
 mod service;
 mod slow_link;
+mod snapshots;
+mod snapshots_faults;
 mod support;
 mod tls;
 mod upgrade;

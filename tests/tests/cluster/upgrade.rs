@@ -70,7 +70,7 @@ fn label(image: &mut [u8], label: &str, offset: usize, len: usize) {
 }
 
 /// The fixture's volumes and their contents.
-fn fixture_images() -> [(&'static str, Vec<u8>); 2] {
+pub fn fixture_images() -> [(&'static str, Vec<u8>); 2] {
     let mut archive = vec![0; 2 * MIB];
     label(&mut archive, "archive", 0, MIB / 2);
     let mut tank = vec![0; 16 * MIB];
@@ -172,7 +172,7 @@ async fn writes_that_are_only_in_the_logs_of_layout_5_are_read_offline_and_repla
 }
 
 /// Repeats the command until the leader has heard from every member.
-fn finish_upgrade(cluster: &TestCluster) {
+pub fn finish_upgrade(cluster: &TestCluster) {
     wait_for("finish-upgrade", || output(cluster.command(&["finish-upgrade"])).status.success().then_some(()));
 }
 
