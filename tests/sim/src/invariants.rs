@@ -36,6 +36,8 @@ use super::world::World;
 
 /// The number of events between full comparisons of all replicas.
 const SWEEP_EVERY: u64 = 4_000;
+/// Only one in this many acknowledged writes is looked up in a snapshot area, because that takes a replay of its journal.
+const CHECK_VERSIONS_EVERY: u32 = 4;
 /// Limit on open connections (R11). Each session has one to each node, and each node has one to each peer.
 const MAX_CONNS: usize = 256;
 /// Limit on control-plane messages in flight (R11).
@@ -500,6 +502,9 @@ impl World {
             let durable = durable || members.len() == 1;
             for replica in members {
                 let r = &self.replicas[replica];
+                if r.disk.area.bytes() > 0 && !number.is_multiple_of(CHECK_VERSIONS_EVERY) {
+                    continue;
+                }
                 if r.block(at, durable).is_some_and(|bytes| bytes[..] == *expected) || r.observed.lost_at > asked_at {
                     continue;
                 }

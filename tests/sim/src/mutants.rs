@@ -233,7 +233,7 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::SealedUnflushed | Mutant::SealedWithOldWrites => {
             layered(FROZEN).scripted(World::take_snapshots_over_a_slow_disk)
         }
-        Mutant::SealedUnreconciled => layered(FROZEN).only(&[KillGateway, TakeOver, PowerCut]).often(),
+        Mutant::SealedUnreconciled => layered(FROZEN).scripted(World::take_a_snapshot_during_reconciliation),
         Mutant::PendingOutlivesEpoch => layered(&[Catalogues]).only(&[KillGateway, TakeOver]).often(),
         Mutant::GroupNotHeld => layered(&[SnapshotMoment]).scripted(World::take_group_snapshots),
         Mutant::FrozenOverwritten => layered(FROZEN).scripted(World::roll_back_and_forth),
@@ -241,21 +241,21 @@ pub fn plan(mutant: Mutant) -> Plan {
             layered(&[Register]).scripted(World::roll_back_and_forth)
         }
         Mutant::DeadVersionsKept => layered(&[Areas]).scripted(World::roll_back_and_forth),
-        Mutant::ReplayForgetsLayers => layered(FROZEN).only(&[PowerCutAll]).often(),
+        Mutant::ReplayForgetsLayers => layered(FROZEN).scripted(World::lose_every_cache_during_a_snapshot),
         Mutant::AbsentHashesAsZero
         | Mutant::ZeroCopiedAsAbsent
         | Mutant::HistoryUnlisted
+        | Mutant::CatalogueDuringRun
         | Mutant::SkipByHighestWatermark
         | Mutant::JoinWithoutWatermark
         | Mutant::UncoveredServed => layered(FROZEN).scripted(World::take_snapshots_without_a_node),
-        Mutant::RestampDeallocates => layered(&[Register]).only(&[KillAll]).often(),
-        Mutant::CatalogueDuringRun => layered(FROZEN).only(&[KillNode, SlowDisk]).often(),
+        Mutant::RestampDeallocates => layered(&[Register]).scripted(World::kill_a_clone_after_zeroing_sectors),
         Mutant::OriginMerged => layered(&[Catalogues]).scripted(World::write_to_clones),
         Mutant::FillOverwrites | Mutant::MergeIgnoresOrigin | Mutant::AbsentIsUnmapped => {
             layered(&[Register]).scripted(World::write_to_clones)
         }
         Mutant::FoldedUnflushed | Mutant::SlotReusedEarly | Mutant::RootBeforePages => {
-            layered(FROZEN).only(&[PowerCut]).often()
+            layered(FROZEN).scripted(World::preview_power_cuts)
         }
         Mutant::RecordsUnverified => layered(LOST).only(&[PowerCutAll, KillGateway]).often(),
         Mutant::AreaNotFlushed => layered(&[Durable]).only(&[Reset]),

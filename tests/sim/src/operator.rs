@@ -80,6 +80,7 @@ impl World {
             true => self.closer(open),
         };
         let wanted = wanted.map(Gateway::name);
+        let needs_partner = self.setup.pair && volume.partner().is_none() && !self.snapshots.wants_rollback();
         let command = if volume.export != wanted {
             Command::ExportVolume { volume: id, gateway: wanted }
         } else if self.operator.recreate {
@@ -94,7 +95,7 @@ impl World {
             Command::DeleteVolume { volume: id }
         } else if std::mem::take(&mut self.operator.recover) {
             Command::RecoverVolume { volume: id, unix_ms: self.time.now() / 1000 }
-        } else if let Some(owner) = self.operator.wanted.filter(|_| self.setup.pair && volume.partner().is_none()) {
+        } else if let Some(owner) = self.operator.wanted.filter(|_| needs_partner) {
             let failover = FailoverChange { partner: Some(Gateway::name(1 - owner)), ..Default::default() };
             Command::ChangeOptions { volume: id, change: Box::new(OptionsChange { failover, ..Default::default() }) }
         } else {

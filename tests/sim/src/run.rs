@@ -165,6 +165,7 @@ impl World {
     /// Requires that the current volume becomes clean and equal on all replicas, and reads it.
     pub(super) fn settle_equal(&mut self) {
         self.write_damaged_again();
+        self.note_unflattenable();
         if !self.run_until(EQUAL_WITHIN, World::is_clean) {
             let all_in = self
                 .committed

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::rc::Rc;
 
 use node::replica::{DiskIo, FileKind, OpId};
 use proto::frame::Request;
@@ -17,20 +18,24 @@ pub struct Area {
     /// By page: whether space is reserved for it. The length is that of the area.
     provided: Vec<bool>,
     /// The block of each page of data that the replica has received, by its fingerprint.
-    blocks: BTreeMap<u64, u64>,
+    blocks: Rc<BTreeMap<u64, u64>>,
 }
 
 impl Default for Area {
     fn default() -> Self {
         let file = SimFile { unwritten: OLD_CONTENTS, ..SimFile::new(0) };
-        Self { file, provided: Vec::new(), blocks: BTreeMap::new() }
+        Self { file, provided: Vec::new(), blocks: Rc::default() }
     }
 }
 
-/// A hash of the start of each sector, where an initiator puts its write's number and the sector's. It is 0 for zeroes.
+/// A hash of the third word of each sector, which depends on the write and on the sector. It is 0 for zeroes.
 fn fingerprint(page: &[u8]) -> u64 {
-    let words = page.chunks(SECTOR).flat_map(|sector| &sector.as_chunks().0[..2]);
-    words.fold(0, |hash: u64, word| (hash.rotate_left(29) ^ u64::from_le_bytes(*word)).wrapping_mul(0x100_0000_01b3))
+    let (words, mut hash) = (page.as_chunks::<8>().0, 0u64);
+    for sector in 0..PAGE as usize / SECTOR {
+        let word = u64::from_le_bytes(words[sector * SECTOR / 8 + 2]);
+        hash = (hash.rotate_left(29) ^ word).wrapping_mul(0x100_0000_01b3);
+    }
+    hash
 }
 
 fn pages_of(offset: u64, len: u64) -> Range<usize> {
@@ -44,11 +49,11 @@ impl Area {
     }
 
     pub(super) fn is_provided(&self, offset: u64, len: u64) -> bool {
-        !self.provided[pages_of(offset, len)].contains(&false)
+        self.provided.get(pages_of(offset, len)).is_some_and(|pages| !pages.contains(&false))
     }
 
     pub(super) fn durable_copy(&self) -> Self {
-        Self { file: self.file.durable_copy(), provided: self.provided.clone(), blocks: BTreeMap::new() }
+        Self { file: self.file.durable_copy(), provided: self.provided.clone(), blocks: Rc::default() }
     }
 
     /// Keeps recognising the data of the area that this one replaces.
@@ -62,7 +67,7 @@ impl Area {
             return;
         };
         let pages = data.chunks(PAGE as usize).map(fingerprint).zip(block.0..);
-        self.blocks.extend(pages.filter(|(fingerprint, _)| *fingerprint != 0));
+        Rc::make_mut(&mut self.blocks).extend(pages.filter(|(fingerprint, _)| *fingerprint != 0));
     }
 
     fn block_of(&self, content: &Content) -> Option<u64> {

@@ -147,10 +147,12 @@ impl SimFile {
     }
 
     fn read(&self, offset: u64, len: u32, durable: bool) -> Vec<u8> {
-        let mut out = vec![self.unwritten; len as usize];
-        for (i, piece) in out.chunks_mut(PAGE as usize).enumerate() {
-            if let Some(bytes) = self.page(offset / PAGE + i as u64, durable) {
-                piece.copy_from_slice(&bytes[..piece.len()]);
+        let mut out = Vec::with_capacity(len as usize);
+        while out.len() < len as usize {
+            let count = (len as usize - out.len()).min(PAGE as usize);
+            match self.page((offset + out.len() as u64) / PAGE, durable) {
+                Some(bytes) => out.extend_from_slice(&bytes[..count]),
+                None => out.extend_from_slice(&[self.unwritten; PAGE as usize][..count]),
             }
         }
         out
@@ -314,8 +316,8 @@ pub struct DiskFaults {
     /// Rates of silently dropped and misdirected data pages, per thousand.
     pub lost_writes: u64,
     pub misdirected: u64,
-    /// Microseconds that are added to the preparations for a snapshot: extending the area and writing the catalogue.
-    pub slow_preparation: u64,
+    /// Microseconds that are added to each write of a catalogue.
+    pub slow_catalogue: u64,
 }
 
 #[derive(Clone, Debug)]
@@ -533,7 +535,9 @@ impl Disk {
             DiskIo::Punch { .. } | DiskIo::Release { .. } | DiskIo::RemoveArea => {
                 (rng.tail(20, 3_000), rng.chance(faults.punch_errors).then_some(DiskError::Io))
             }
-            DiskIo::Provide { .. } if faults.full => (rng.tail(20, 3_000), Some(DiskError::NoSpace)),
+            DiskIo::Provide { offset, len } if faults.full && !self.area.is_provided(*offset, *len) => {
+                (rng.tail(20, 3_000), Some(DiskError::NoSpace))
+            }
             DiskIo::Provide { .. } => {
                 (rng.tail(500, 100_000), rng.chance(faults.meta_write_errors).then_some(DiskError::Io))
             }
@@ -541,8 +545,8 @@ impl Disk {
         self.was_full |=
             failing == Some(DiskError::NoSpace) || failing.is_some() && matches!(io, DiskIo::Provide { .. });
         self.check_area_use(&io);
-        if matches!(io, DiskIo::Provide { .. } | DiskIo::Write { file: FileKind::Catalogue, .. }) {
-            micros += faults.slow_preparation;
+        if matches!(io, DiskIo::Write { file: FileKind::Catalogue, .. }) {
+            micros += faults.slow_catalogue;
         }
         micros *= faults.slow.max(1);
         if faults.hangs {

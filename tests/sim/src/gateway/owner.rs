@@ -65,8 +65,12 @@ impl World {
             if opened.volume.snapshots.catalogue == 0 {
                 return self.step_sequence(gateway, volume, SequenceInput::Opened(opened.epoch), Some((opened, None)));
             }
-            let rpc =
-                self.call(Party::Gateway(gateway), Purpose::FirstCatalogue(opened.into()), Request::Catalogue(volume));
+            let epoch = opened.epoch;
+            let rpc = self.call(
+                Party::Gateway(gateway),
+                Purpose::FirstCatalogue(opened.into()),
+                Request::SessionCatalogue(volume, epoch),
+            );
             self.gateways[gateway].owners.entry(volume).and_modify(|task| task.open_rpc = rpc);
         } else {
             self.step_sequence(gateway, volume, SequenceInput::OpenFailed { is_refused: true }, None);

@@ -46,7 +46,11 @@ impl World {
             }
         }
         if must_fetch {
-            self.call(Party::Gateway(gateway), Purpose::Catalogue { volume, epoch }, Request::Catalogue(volume));
+            self.call(
+                Party::Gateway(gateway),
+                Purpose::Catalogue { volume, epoch },
+                Request::SessionCatalogue(volume, epoch),
+            );
         }
         self.dial_links(LinkOwner::Session { gateway, volume });
     }

@@ -20,7 +20,7 @@ use node::replica::{
 };
 use proto::cluster::RequestId;
 use proto::flow::Heartbeat;
-use proto::frame::{Code, HEADER_LEN, Header, PeerRole, Reply, Request};
+use proto::frame::{Code, HEADER_LEN, Header, Kind, PeerRole, Reply, Request};
 use proto::id::{AttachId, Incarnation, MirrorId, ReplicaId, VolumeId};
 
 use self::show::show_io;
@@ -367,6 +367,7 @@ impl World {
         if op == UNPLUG {
             return self.replica_step(replica, Input::Unplug);
         }
+        self.sometimes_preview_power_cut(replica);
         let r = &mut self.replicas[replica];
         let touched = r.disk.touches(op);
         let in_area = r.disk.area_blocks(op);
@@ -419,7 +420,9 @@ impl World {
                         format!("  replica {replica} -> conn {} {attach} #{tag} {}", conn.0, show_reply(&reply))
                     });
                     match &reply {
-                        Reply::Failed { code: Code::NoSpace, .. } if !self.replicas[replica].disk.was_full => {
+                        Reply::Failed { kind, code: Code::NoSpace, .. }
+                            if *kind != Kind::Grow && !self.replicas[replica].disk.was_full =>
+                        {
                             let what = format!("replica {replica} has no space, although its pool has never been full");
                             self.fail(Checker::Refused, what);
                         }

@@ -9,7 +9,7 @@ use node::replica::history::{Located, Offline};
 use node::replica::{DiskIo, FileKind};
 use proto::catalogue::Catalogue;
 use proto::frame::block_sum;
-use proto::id::Generation;
+use proto::id::{Generation, VolumeId};
 use proto::limits::REGION_BLOCKS;
 
 use super::images::Content;
@@ -18,6 +18,9 @@ use crate::disk::PAGE;
 use crate::invariants::home_versions;
 use crate::node::Replica;
 use crate::world::World;
+
+/// The probability of a preview of a power cut, per thousand disk operations.
+const PREVIEWS: u64 = 2;
 
 /// A block in one layer of a replica's medium.
 #[derive(Clone, Copy, Debug)]
@@ -155,6 +158,12 @@ impl Replica {
         located.into_iter().zip(home_versions(self, blocks, true)).all(is_unused)
     }
 
+    /// Whether a power cut during a fold may have torn a block's map page, and the region still awaits its repair (S9).
+    pub(super) fn may_have_torn_map(&self, block: u64) -> bool {
+        self.observed.dirty.get((block / REGION_BLOCKS) as usize) == Some(&true)
+            && self.stored_catalogue().is_ok_and(|(catalogue, _)| catalogue.root().id() > Generation(0))
+    }
+
     /// The number of versions in the index that some layer needs.
     pub(super) fn needed_versions(&self) -> Option<u64> {
         let catalogue = self.with_history(false, |_, catalogue| Ok(catalogue.clone())).ok()?.unwrap_or_default();
@@ -267,6 +276,39 @@ impl World {
         }
     }
 
+    /// S12: checks the snapshots in one of the states that a power cut could leave now. The replica keeps running.
+    pub(super) fn preview_power_cut(&mut self, replica: usize) {
+        let mut cut = self.replicas[replica].disk.clone();
+        cut.lose_cache(&mut self.snapshots.rng);
+        let running = std::mem::replace(&mut self.replicas[replica].disk, cut);
+        self.check_snapshots_on(replica);
+        self.replicas[replica].disk = running;
+    }
+
+    /// Call it before each disk operation completes.
+    pub(crate) fn sometimes_preview_power_cut(&mut self, replica: usize) {
+        if self.replicas[replica].disk.area.bytes() > 0 && self.snapshots.rng.chance(PREVIEWS) {
+            self.preview_power_cut(replica);
+        }
+    }
+
+    /// Whether a block that a clone needs is bad on every replica of its origin. It then cannot be flattened (S11).
+    pub(super) fn lacks_origin_block(&self, clone: VolumeId) -> bool {
+        let Some(origin) = self.committed.volumes.get(&clone).and_then(|info| info.snapshots.origin) else {
+            return false;
+        };
+        let volume = self.volume(origin.volume);
+        let lacks_block = |mirror: usize| {
+            let members = self.members_of(origin.volume, mirror).into_iter().map(|replica| &self.replicas[replica]);
+            let copies: Vec<_> = members.map(|r| r.versions(0..r.blocks, Some(origin.layer), false)).collect();
+            let is_lost = |at: u64| copies.iter().all(|copy| copy.get(at as usize).is_none_or(|it| !it.is_intact()));
+            let is_excused =
+                |at| volume.block_of(mirror, at).is_some_and(|block| self.may_inherit_damage(clone, block));
+            (0..volume.mirrors[mirror].blocks).any(|at| is_excused(at) && is_lost(at))
+        };
+        (0..volume.mirrors.len()).any(lacks_block) || self.lacks_origin_block(origin.volume)
+    }
+
     fn check_image_on(&mut self, replica: usize, index: usize) {
         let (r, image) = (&self.replicas[replica], &self.snapshots.images.all[index]);
         let is_covered = r.stored_catalogue().is_ok_and(|(catalogue, watermark)| {
@@ -286,6 +328,7 @@ impl World {
                 (Version::Absent, _) => seen.push((block, None)),
                 _ if version.is_intact() => seen.push((block, version.verified().map(Content::of))),
                 _ if self.may_have_bad_version(replica, at) || self.may_lack_history(replica) => {}
+                (Version::Bad | Version::Unknown, _) if r.may_have_torn_map(at) => {}
                 _ => {
                     let state = if let Version::Data(..) = version { "corrupt".into() } else { format!("{version:?}") };
                     let what = format!("S3: block {at} of snapshot {} is {state} on replica {replica}", image.name);

@@ -92,6 +92,8 @@ pub struct Snapshots {
     readers: Readers,
     /// The volume that is set aside but still exported, and its gateway.
     companion: Option<(VolumeId, usize)>,
+    /// The current volume, if the end of the run has found that its origin has lost a block.
+    unflattenable: Option<VolumeId>,
 }
 
 impl Snapshots {
@@ -103,6 +105,7 @@ impl Snapshots {
             links: Links::default(),
             readers: Readers::default(),
             companion: None,
+            unflattenable: None,
         }
     }
 

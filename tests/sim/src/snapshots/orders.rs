@@ -138,18 +138,18 @@ impl World {
         let snapshots = &mut self.snapshots;
         let volume = snapshots.any(&volumes).filter(|_| snapshots.rng.chance(400)).unwrap_or(current);
         let request = match snapshots.rng.below(100) {
-            0..55 if listed.len() >= MAX_KEPT => SnapshotRequest::Delete(vec![snapshots.any(&listed)?]),
-            0..35 => SnapshotRequest::Create(SnapshotSpec::new(vec![volume], snapshots.new_name())),
-            35..55 => {
+            0..48 if listed.len() >= MAX_KEPT => SnapshotRequest::Delete(vec![snapshots.any(&listed)?]),
+            0..30 => SnapshotRequest::Create(SnapshotSpec::new(vec![volume], snapshots.new_name())),
+            30..48 => {
                 let other = snapshots.companion().filter(|_| snapshots.rng.chance(800)).or(snapshots.any(&aside));
                 let spec = SnapshotSpec::new([current].into_iter().chain(other).collect(), snapshots.new_name());
                 SnapshotRequest::Create(SnapshotSpec { hold_ms: snapshots.rng.pick(&[DEFAULT_HOLD_MS, 500]), ..spec })
             }
-            55..75 => SnapshotRequest::Delete(vec![snapshots.any(&listed)?]),
-            75..80 => SnapshotRequest::Delete(listed.into_iter().filter(|it| it.volume == volume).collect()),
-            80..92 if may_interrupt => return self.draw_branch(current),
-            92..96 => SnapshotRequest::Flatten { volume },
-            96..100 if may_interrupt => {
+            48..65 => SnapshotRequest::Delete(vec![snapshots.any(&listed)?]),
+            65..70 => SnapshotRequest::Delete(listed.into_iter().filter(|it| it.volume == volume).collect()),
+            70..88 if may_interrupt => return self.draw_branch(current),
+            88..95 => SnapshotRequest::Flatten { volume },
+            95..100 if may_interrupt => {
                 let volume = snapshots.any(&aside)?;
                 if snapshots.companion.take_if(|(companion, _)| *companion == volume).is_some() {
                     return None;

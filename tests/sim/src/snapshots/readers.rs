@@ -173,6 +173,7 @@ impl World {
         let is_gone = |image: usize| !self.is_kept(&images[image]) || images[image].is_damaged;
         match code {
             _ if is_gone(probe.image) || since.is_some_and(is_gone) => true,
+            Code::Checksum if self.replicas[probe.replica].may_have_torn_map(block) => true,
             Code::Checksum | Code::ReadFailed => self.may_have_bad_version(probe.replica, block),
             // Its disk may have been replaced by a smaller one meanwhile.
             Code::Invalid => self.replicas[probe.replica].was_replaced,

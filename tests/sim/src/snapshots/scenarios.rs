@@ -10,7 +10,7 @@ use crate::checker::Checker;
 use crate::net::Party;
 use crate::world::{MS, SECOND, World};
 
-/// A request that waits this long has waited for a slow preparation.
+/// A request that waits this long has waited for a slow write of a catalogue.
 const DELAYED_AFTER: u64 = 300 * MS;
 
 impl World {
@@ -99,11 +99,11 @@ impl World {
         longest
     }
 
-    /// Takes snapshots under continuous writes, while one node is slow to prepare. No write may wait for that node.
+    /// Takes snapshots under continuous writes, while one node is slow to store the catalogue. No write may wait for that node.
     pub fn take_snapshots_under_writes(&mut self) {
         self.open();
-        for slow_preparation in [2 * DELAYED_AFTER, 0, 0] {
-            self.nodes[2].faults.slow_preparation = slow_preparation;
+        for slow_catalogue in [2 * DELAYED_AFTER, 0, 0] {
+            self.nodes[2].faults.slow_catalogue = slow_catalogue;
             let snapshot = self.begin_snapshot(vec![self.current().id]);
             let longest = self.write_until_complete(&snapshot, &[snapshot.volume]);
             if longest > DELAYED_AFTER || self.counters.lost > 0 {
@@ -177,11 +177,12 @@ impl World {
         self.flatten();
     }
 
-    /// A node misses writes, discards, snapshots and a deletion, and then joins slowly while it is asked for the snapshots.
+    /// A node misses writes, discards and snapshots. While it joins slowly, it is asked for one of them, and stores
+    /// that snapshot's deletion long before the other nodes do.
     pub fn take_snapshots_without_a_node(&mut self) {
         self.open();
         self.write_blocks(0, 40);
-        let first = self.take_snapshot();
+        self.take_snapshot();
         self.cut(Party::Gateway(0), Party::Node(2));
         self.reset_link(0, 2);
         self.until("node 2 has left", |w| w.in_sync() == [0, 1]);
@@ -190,16 +191,112 @@ impl World {
         self.discard_blocks(20, 4);
         let second = self.take_snapshot();
         self.write_blocks(12, 8);
+        self.write_blocks(304, 8);
         self.take_snapshot();
-        self.delete_snapshot(&first);
         self.limit_resync(0, Some(512 << 10));
         self.reconnect(Party::Gateway(0), Party::Node(2));
         self.run_for(SECOND / 2);
         if let Some(image) = self.snapshots.images.named(&second) {
             self.probe_all(self.replicas_of(2)[0], image, None, false);
         }
+        (0..2).for_each(|node| self.nodes[node].faults.slow_catalogue = 2 * SECOND);
+        self.delete_snapshot(&second);
         self.until("node 2 is back", |w| w.in_sync() == [0, 1, 2]);
         self.limit_resync(0, None);
+    }
+
+    /// The owner dies with a write that one node lacks. A snapshot is requested long before the next owner reaches that region.
+    pub fn take_a_snapshot_during_reconciliation(&mut self) {
+        self.open();
+        self.write_blocks(0, 8);
+        self.write_blocks(300, 8);
+        self.cut(Party::Gateway(0), Party::Node(2));
+        self.write(0, 0, 300, 8, false);
+        self.run_for(100 * MS);
+        self.kill_gateway(0);
+        self.want_on(1, true);
+        self.until("the session is there", |w| w.session(1).is_some());
+        self.limit_resync(1, Some(64 << 10));
+        self.until("the first region is reconciled", |w| w.takes_requests(1) && w.status(1).unsettled == 1);
+        let snapshot = self.begin_snapshot(vec![self.current().id]);
+        self.run_for(SECOND);
+        self.limit_resync(1, None);
+        self.await_snapshot(&snapshot);
+    }
+
+    /// Unflushed blocks are overwritten and zeroed after the switch, and every node loses power before the seal's flush.
+    pub fn lose_every_cache_during_a_snapshot(&mut self) {
+        self.open();
+        self.take_snapshot();
+        self.until("nothing is dirty", |w| w.is_clean());
+        self.nodes[2].faults.slow_catalogue = 100 * MS;
+        let snapshot = self.begin_snapshot(vec![self.current().id]);
+        let version = self.committed.catalogues[&snapshot.volume].version;
+        let replica = self.replicas_of(0)[0];
+        let has_stored =
+            |w: &mut Self| w.replicas[replica].core.as_ref().is_some_and(|it| it.history().catalogue == version);
+        self.until("node 0 has the catalogue", has_stored);
+        self.run_for(50 * MS);
+        self.write_blocks(0, 8);
+        // The seal waits for this write.
+        self.write(1, 0, 20, 1, false);
+        self.nodes[0].faults.slow = 20_000;
+        self.until("the write is on its way to the disk", |w| w.replicas[replica].disk.is_busy());
+        self.nodes[0].faults.slow = 0;
+        self.run_for(300 * MS);
+        self.write(0, 0, 0, 4, false);
+        self.zero(2, 0, 4, 4, false, false);
+        self.until("the new layer has both", |w| w.client_is_idle(0) && w.client_is_idle(2));
+        assert!(!self.client_is_idle(1) || self.failure().is_some(), "the snapshot is not sealed yet");
+        self.nodes[2].faults.slow_catalogue = 0;
+        (0..3).for_each(|node| self.kill_node(node, true));
+        (0..3).for_each(|node| self.start_node(node));
+        self.await_snapshot(&snapshot);
+        self.read_blocks(0, 8);
+    }
+
+    /// Two partial writes leave a clone's block full of zeroes, and every process is killed before its checksum is stored.
+    pub fn kill_a_clone_after_zeroing_sectors(&mut self) {
+        self.open();
+        self.write_blocks(0, 8);
+        let origin = self.take_snapshot();
+        self.clone_snapshot(&origin);
+        self.request(|w, gateway| w.zero_sectors(0, gateway, 0, 4, true, false));
+        self.until("nothing is dirty", |w| w.is_clean());
+        self.request(|w, gateway| w.zero_sectors(0, gateway, 4, 4, false, false));
+        self.kill_gateway(0);
+        (0..3).for_each(|node| self.kill_node(node, false));
+        (0..3).for_each(|node| self.start_node(node));
+        self.start_gateway(0);
+        self.until("the clone is served", |w| w.is_serving());
+        self.read_blocks(0, 2);
+    }
+
+    /// Checks what a power cut could leave after each write to one disk, during checkpoints and while a layer is folded.
+    pub fn preview_power_cuts(&mut self) {
+        self.open();
+        self.write_blocks(0, 16);
+        let first = self.take_snapshot();
+        self.write_blocks(8, 32);
+        self.take_snapshot();
+        let (replica, mut previewed) = (self.replicas_of(0)[0], 0);
+        let mut preview = |w: &mut Self| {
+            let disk = &w.replicas[replica].disk;
+            let version = [&disk.data, &disk.meta, &disk.area.file].map(|file| file.version(false)).iter().sum();
+            if std::mem::replace(&mut previewed, version) != version {
+                (0..2).for_each(|_| w.preview_power_cut(replica));
+            }
+            w.idle()
+        };
+        for round in 0..20 {
+            self.write(0, 0, round % 5 * 8, 8, false);
+            self.until("the write is answered", &mut preview);
+        }
+        self.delete_snapshot(&first);
+        self.run_until(2 * SECOND, |w| {
+            preview(w);
+            false
+        });
     }
 
     /// A node restarts without its area, and then another without its catalogue.

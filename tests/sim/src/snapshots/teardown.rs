@@ -58,7 +58,14 @@ impl World {
 
     /// Whether the owner has done everything that the volume's catalogue asks for.
     pub(crate) fn has_settled_catalogue(&self, volume: VolumeId) -> bool {
-        self.committed.volumes.get(&volume).is_none_or(|info| !info.snapshots.needs_owner())
+        let Some(snapshots) = self.committed.volumes.get(&volume).map(|info| &info.snapshots) else { return true };
+        let is_stuck = self.snapshots.unflattenable == Some(volume);
+        !snapshots.needs_owner() || is_stuck && snapshots.pending.is_none() && snapshots.stored == snapshots.catalogue
+    }
+
+    /// Finds out whether disk faults prevent the flattening of the current volume.
+    pub(crate) fn note_unflattenable(&mut self) {
+        self.snapshots.unflattenable = Some(self.current().id).filter(|volume| self.lacks_origin_block(*volume));
     }
 
     /// The replicas of the current volume that can hold snapshots, by mirror.
@@ -126,7 +133,7 @@ impl World {
     pub(super) fn flatten(&mut self) {
         let volume = self.current().id;
         let snapshots = &self.committed.volumes[&volume].snapshots;
-        if snapshots.origin.is_none() || snapshots.origin_damaged {
+        if snapshots.origin.is_none() || snapshots.origin_damaged || self.lacks_origin_block(volume) {
             return;
         }
         self.give_order(Order::Request(SnapshotRequest::Flatten { volume }));

@@ -45,3 +45,26 @@ fn a_returning_node_gets_the_snapshots_that_it_missed() {
 fn a_replica_without_its_history_is_rebuilt() {
     assert_eq!(scenario(Setup::for_snapshots(1), World::lose_an_area_and_a_catalogue).damaged_histories, 2);
 }
+
+#[test]
+fn a_snapshot_waits_for_the_reconciliation() {
+    assert_eq!(scenario(Setup::for_snapshots(1), World::take_a_snapshot_during_reconciliation).snapshots, 1);
+}
+
+#[test]
+fn a_replay_restores_both_layers_of_a_pending_snapshot() {
+    for seed in 1..=3 {
+        let counters = scenario(Setup::for_snapshots(seed), World::lose_every_cache_during_a_snapshot);
+        assert_eq!((counters.snapshots, counters.power_ons), (2, 0), "seed {seed}");
+    }
+}
+
+#[test]
+fn a_clones_zeroes_survive_the_recomputation_of_their_checksum() {
+    assert!(scenario(Setup::for_snapshots(1), World::kill_a_clone_after_zeroing_sectors).recomputed_checksums > 0);
+}
+
+#[test]
+fn no_power_cut_during_a_checkpoint_or_a_fold_changes_a_snapshot() {
+    assert_eq!(scenario(Setup::for_snapshots(1), World::preview_power_cuts).snapshots, 2);
+}
