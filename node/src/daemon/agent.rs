@@ -27,6 +27,8 @@ use crate::store::{LayoutVersion, VolumeDescriptor};
 
 /// Interval for measuring pools and retrying failed work.
 const INTERVAL: Duration = Duration::from_secs(5);
+/// Directories are measured this often while they hold snapshots, because the leader admits snapshots by their free space.
+const AREA_INTERVAL: Duration = Duration::from_secs(1);
 /// Space is reported when it has changed by 1/`FREE_STEPS` of the capacity.
 const FREE_STEPS: u64 = 50;
 /// Snapshots depend on the last of the free space, so a change by 1/`LOW_FREE_STEPS` of it is reported too.
@@ -193,6 +195,8 @@ impl NodeAgent {
         let mut shown = self.handle.shown();
         let mut interval = tokio::time::interval(INTERVAL);
         interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut area_interval = tokio::time::interval(AREA_INTERVAL);
+        area_interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut measure = true;
         // The set ends its task when this future is dropped.
         let mut extender = JoinSet::new();
@@ -201,6 +205,7 @@ impl NodeAgent {
         }
         loop {
             self.once(&mut shown, measure).await;
+            let has_areas = has_areas_in_directories(&shown.borrow().view, self.config.id);
             measure = loop {
                 tokio::select! {
                     changed = shown.changed() => match changed {
@@ -208,6 +213,7 @@ impl NodeAgent {
                         Err(_) => return,
                     },
                     _ = interval.tick() => break true,
+                    _ = area_interval.tick(), if has_areas => self.measure_areas(),
                     // The task has already reported any change to the metadata.
                     Some(measured) = self.measuring.join_next() => {
                         measured.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
@@ -218,6 +224,13 @@ impl NodeAgent {
                     }
                 }
             };
+        }
+    }
+
+    fn measure_areas(&mut self) {
+        let Shown { view, confirmed, .. } = self.handle.shown().borrow().clone();
+        if let Some(host) = self.host.clone().filter(|_| confirmed && self.measuring.is_empty()) {
+            self.measuring.spawn(report_pools(self.config.clone(), self.handle.clone(), host, view));
         }
     }
 
@@ -325,6 +338,13 @@ impl NodeAgent {
             }
         }
     }
+}
+
+/// Whether the node holds snapshots, and has no LVM pool. LVM's commands are too slow to run every second.
+fn has_areas_in_directories(view: &ClusterView, node: NodeId) -> bool {
+    let mirrors = view.volumes.iter().filter(|volume| volume.snapshots.layers > 0).flat_map(|volume| &volume.mirrors);
+    view.pools.iter().all(|pool| pool.node != node || pool.kind == "file")
+        && mirrors.flat_map(|mirror| &mirror.replicas).any(|replica| replica.node == node)
 }
 
 /// Whether `addr` is a numeric address that does not belong to this host.
