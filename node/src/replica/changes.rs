@@ -13,6 +13,7 @@ pub(super) struct Changes(ById<u32, Change>);
 struct Change {
     /// The newest flush that had started when the last change completed.
     flush: FlushNo,
+    has_completed: bool,
     in_flight: u32,
 }
 
@@ -26,9 +27,9 @@ impl Changes {
         let change = self.0.get_mut(&region).expect("the change was registered");
         change.in_flight = change.in_flight.checked_sub(1).expect("changes are counted");
         if changed {
-            change.flush = begun;
+            (change.flush, change.has_completed) = (begun, true);
         }
-        if change.in_flight == 0 && change.flush == FlushNo(0) && !changed {
+        if change.in_flight == 0 && !change.has_completed {
             self.0.remove(&region);
         }
     }

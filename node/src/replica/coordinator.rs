@@ -277,8 +277,8 @@ impl ReplicaCore {
     /// Runs the updates of the catalogue, the sweep and the area.
     fn advance_history(&mut self, out: &mut Vec<Output>) {
         loop {
-            let Self { history, superblock, dirty, requests, disk, .. } = self;
-            let Some((id, reply)) = history.advance_update(superblock, dirty, requests, disk, out) else { break };
+            let Self { now, history, superblock, dirty, requests, disk, .. } = self;
+            let Some((id, reply)) = history.advance_update(*now, superblock, dirty, requests, disk, out) else { break };
             if let Some(op) = self.requests.take(id) {
                 self.dispose(op, Next::Reply(reply), out);
             }
@@ -738,6 +738,7 @@ impl ReplicaCore {
             (Io::History(io), result) => match history.disk_done(io, result, requests, disk, out) {
                 Ok(false) => {}
                 Ok(true) => {
+                    history.note_sync(&mut self.superblock);
                     let pass = flush.synced(FileKind::Area, disk, out);
                     self.flushed(pass, out);
                 }

@@ -51,6 +51,8 @@ pub struct HistoryMark {
     pub area: u64,
     /// The area's index root has at least this number.
     pub sequence: u64,
+    /// The pages of the area's journal below this number are durable. No later page may exist to say so.
+    pub journal: u64,
 }
 
 /// Why a superblock copy is unusable.
@@ -93,9 +95,9 @@ impl Superblock {
         }
         b[KEPT_EPOCH..KEPT_EPOCH + 8].copy_from_slice(&self.kept_epoch.0.to_le_bytes());
         b[FORMAT_ID..FORMAT_ID + 16].copy_from_slice(self.format.id().as_bytes());
-        if let Some(HistoryMark { catalogue, watermark, area, sequence }) = self.history {
-            b[HISTORY..HISTORY + 32]
-                .copy_from_slice([catalogue, watermark, area, sequence].map(u64::to_le_bytes).as_flattened());
+        if let Some(HistoryMark { catalogue, watermark, area, sequence, journal }) = self.history {
+            b[HISTORY..HISTORY + 40]
+                .copy_from_slice([catalogue, watermark, area, sequence, journal].map(u64::to_le_bytes).as_flattened());
         }
         let crc = crc32fast::hash(&b[..4092]);
         b[4092..].copy_from_slice(&crc.to_le_bytes());
@@ -119,8 +121,9 @@ impl Superblock {
         if b[0..8] != MAGIC || u32_at(4092) != crc32fast::hash(&b[..4092]) {
             return Err(BadCopy::Damaged);
         }
-        let [catalogue, watermark, area, sequence] = [0, 8, 16, 24].map(|at| u64_at(HISTORY + at));
-        let history = (u32_at(8) == HISTORY_VERSION).then_some(HistoryMark { catalogue, watermark, area, sequence });
+        let [catalogue, watermark, area, sequence, journal] = [0, 8, 16, 24, 32].map(|at| u64_at(HISTORY + at));
+        let history =
+            (u32_at(8) == HISTORY_VERSION).then_some(HistoryMark { catalogue, watermark, area, sequence, journal });
         let version = history.map_or(u32_at(8), |_| if u32_at(12) & FLAG_LOG == 0 { 4 } else { 5 });
         let format = Format::from_stored(version, Uuid::from_bytes(id_at(FORMAT_ID)));
         let format = format.ok_or(BadCopy::Layout(u32_at(8)))?;

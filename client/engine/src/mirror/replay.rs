@@ -159,7 +159,8 @@ impl ReplayBuffer {
         }
     }
 
-    /// The newest contents of each block in each layer. Overwritten data is left out, because the later write may have been durable.
+    /// The newest contents of each block in each layer, oldest layer first. Overwritten data is left out, because the later write may
+    /// have been durable.
     fn newest_writes(&self, catalogue: &Catalogue) -> Vec<Write> {
         let mut writes = Vec::new();
         // The disjoint block ranges that newer writes cover, as start -> end, by layer.
@@ -182,6 +183,7 @@ impl ReplayBuffer {
             writes.extend(gaps.iter().map(|(from, to)| write.slice(*from, *to)));
             covered.extend(gaps);
         }
+        writes.sort_by_key(|write| write.generation);
         writes
     }
 }
@@ -210,8 +212,10 @@ impl Replay {
             let write = &self.writes[index];
             regions_of(write.block, write.count).for_each(|region| dirty.end_change(step.now, region, next_flush));
         }
+        // Layers do not overlap, because a discard stores nothing where the layers below read as zeroes (S5).
         while let Some(write) = self.writes.get(self.next)
             && self.in_flight.len() < limits::MAX_REPLAYED
+            && (self.in_flight.is_empty() || self.writes[self.next - 1].generation == write.generation)
         {
             let (request, targets) = (write.request(), replicas.live());
             regions_of(write.block, write.count).for_each(|region| dirty.begin_change(replicas, region, targets, true));
@@ -262,5 +266,16 @@ mod tests {
         let expected = [[0; 10], [0, 0, 1, 3, 3, 3, 3, 1, 1, 1]].concat();
         assert!(blocks.keys().copied().eq(0..20));
         assert!(blocks.values().copied().eq(expected.into_iter().map(Some)), "{blocks:?}");
+    }
+
+    #[test]
+    fn an_older_layer_is_replayed_first() {
+        let (mut buffer, mut catalogue) = (ReplayBuffer::default(), Catalogue::default());
+        catalogue.begin_snapshot(Default::default(), Default::default(), None);
+        let layers = [Generation(0), catalogue.head().id()];
+        for generation in layers {
+            buffer.push(BlockIndex(0), 1, Payload::Zero { discard: true }, generation, FlushNo(1));
+        }
+        assert!(buffer.newest_writes(&catalogue).iter().map(|write| write.generation).eq(layers));
     }
 }

@@ -233,6 +233,7 @@ struct Part {
     since: Option<u64>,
     /// The operation, if it may need the origin.
     op: Option<MirrorOp>,
+    is_aborted: bool,
 }
 
 /// A mirror, its operation, and the bytes to skip and to take of a read's data.
@@ -615,6 +616,7 @@ impl VolumeSession {
             self.held.push_back((id, Ended::Block(BlockOutcome::Aborted)));
         }
         for (mirror, op) in ops {
+            self.parts.entry(op).and_modify(|part| part.is_aborted = true);
             if !self.abort_at_origin(op) {
                 self.mirror(now, mirror, Input::Abort { id: op }, out);
             }
@@ -695,8 +697,8 @@ impl VolumeSession {
         let since = (!matches!(op, MirrorOp::Compare { .. })).then_some(now);
         let may_need_origin =
             self.snapshots.catalogue().version > 0 && matches!(op, MirrorOp::Read { .. } | MirrorOp::Merge { .. });
-        self.parts
-            .insert(id, Part { request, index, mirror, skip, take, since, op: may_need_origin.then(|| op.clone()) });
+        let kept = may_need_origin.then(|| op.clone());
+        self.parts.insert(id, Part { request, index, mirror, skip, take, since, op: kept, is_aborted: false });
         self.requests.get_mut(&request).expect("the caller inserted it").ops.push((mirror, id));
         self.mirror(now, mirror, Input::Submit { id, op }, out);
     }

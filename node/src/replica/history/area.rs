@@ -38,7 +38,7 @@ pub(in crate::replica) struct Area {
     pub(super) root: Root,
     pub(super) index: Index,
     pub(super) space: Space,
-    journal: Journal,
+    pub(super) journal: Journal,
     checkpoint: Option<Checkpoint>,
     /// When the next checkpoint is due. It is set by the first change after the last one began.
     checkpoint_at: Option<u64>,

@@ -2,7 +2,8 @@
 //!
 //! A record is written after its data, and a write is answered after its record, so a killed process loses nothing. A flush
 //! writes the remaining records and syncs the area once. Each page is written once, to a ring, and says which earlier pages were
-//! durable by then. Opening trusts the records of those pages, and verifies the data of all later ones.
+//! durable by then, as does each superblock. Opening trusts the records of those pages, and verifies the data of all
+//! later ones.
 
 use std::collections::VecDeque;
 
@@ -47,6 +48,10 @@ impl Journal {
     /// The number after the last page that has a record.
     pub fn end(&self) -> u64 {
         self.written + self.writing + self.queued.len() as u64 + u64::from(!self.filling.is_empty())
+    }
+
+    pub fn synced(&self) -> u64 {
+        self.synced
     }
 
     pub fn is_idle(&self) -> bool {

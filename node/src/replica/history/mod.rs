@@ -52,6 +52,9 @@ use super::layout::PAGE;
 use super::requests::Requests;
 use super::superblock::{HistoryMark, Superblock};
 
+/// The pause after an area could not be removed.
+const REMOVE_RETRY_MS: u64 = 5_000;
+
 /// The sizes of a snapshot area's parts (R11).
 #[derive(Clone, Copy, Debug)]
 pub struct AreaLimits {
@@ -123,6 +126,8 @@ pub(super) struct History {
     watermark: u64,
     /// The catalogue version that both copies on the disk hold.
     stored: u64,
+    /// The copy to write first, because the other one is known to be good.
+    first_copy: u64,
     /// The newest attach that has sent a catalogue.
     informed: AttachId,
     queue: VecDeque<Store>,
@@ -130,6 +135,8 @@ pub(super) struct History {
     update: Option<(Update, bool)>,
     /// There may be an area that the superblock does not name.
     has_leftover: bool,
+    /// When to try again to remove it.
+    remove_at: u64,
 }
 
 impl Default for History {
@@ -141,10 +148,13 @@ impl Default for History {
             sweep: Sweep::default(),
             watermark: 0,
             stored: 0,
+            first_copy: 0,
+
             informed: AttachId::default(),
             queue: VecDeque::new(),
             update: None,
             has_leftover: false,
+            remove_at: 0,
         }
     }
 }
@@ -234,7 +244,7 @@ impl History {
 /// Opening, and changing the catalogue.
 impl History {
     pub(super) fn opened(&mut self, loaded: Loaded, mark: HistoryMark) {
-        self.stored = if loaded.is_stored_twice { loaded.catalogue.version } else { 0 };
+        (self.stored, self.first_copy) = loaded.outdated_copy.map_or((loaded.catalogue.version, 0), |copy| (0, copy));
         (self.tree, self.watermark) = (Tree::new(loaded.catalogue.into()), mark.watermark);
         self.has_leftover = loaded.area.is_none();
         self.area = loaded.area;
@@ -270,6 +280,8 @@ impl History {
     /// Begins the next update if one is due, and starts its next step. Returns a request and its reply when one has ended.
     pub(super) fn advance_update(
         &mut self,
+        now: u64,
+
         superblock: &mut Superblock,
         dirty: &mut DirtyLog,
         requests: &mut Requests,
@@ -278,20 +290,29 @@ impl History {
     ) -> Option<(u64, Reply)> {
         loop {
             if self.update.is_none() {
-                self.update = Some((self.next_update(superblock, requests, disk)?, false));
+                self.update = Some((self.next_update(now, superblock, requests, disk)?, false));
             }
             let (update, is_started) = self.update.as_mut()?;
             if std::mem::replace(is_started, true) || update.start_step(superblock, dirty, disk, out) {
                 return None;
             }
             let (update, _) = self.update.take()?;
-            if let Some(id) = update.request {
-                return Some((id, self.adopt(update, superblock, disk)));
+            self.has_leftover |= update.has_leftover;
+            match update.request {
+                Some(id) => return Some((id, self.adopt(update, superblock, disk))),
+                None if update.has_leftover => self.remove_at = now + REMOVE_RETRY_MS,
+                None => {}
             }
         }
     }
 
-    fn next_update(&mut self, superblock: &Superblock, requests: &mut Requests, disk: &mut Disk) -> Option<Update> {
+    fn next_update(
+        &mut self,
+        now: u64,
+        superblock: &Superblock,
+        requests: &mut Requests,
+        disk: &mut Disk,
+    ) -> Option<Update> {
         self.queue.retain(|store| requests.get(store.id).is_some());
         if let Some(store) = self.queue.pop_front() {
             return Some(self.plan(store, superblock.history, disk));
@@ -305,7 +326,7 @@ impl History {
             requests.wake(self.area.take()?.take_waiters());
             return Some(Update::remove_area(self.tree.catalogue.clone(), superblock.history));
         }
-        let has_leftover = std::mem::take(&mut self.has_leftover) && self.area.is_none();
+        let has_leftover = now >= self.remove_at && std::mem::take(&mut self.has_leftover) && self.area.is_none();
         has_leftover.then(|| Update::remove_area(self.tree.catalogue.clone(), None))
     }
 
@@ -316,7 +337,7 @@ impl History {
         // A replica keeps its old layout for as long as it has nothing to remember.
         let has_history = catalogue.layers.len() > 1 || catalogue.origin.is_some() || catalogue.flattened > 0;
         if !disk.has_old_contents() || old.is_none() && !has_history {
-            return Update::store(store.id, catalogue, None, None, false, disk);
+            return Update::store(store.id, catalogue, None, None, None, disk);
         }
         let new_area = (self.area.is_none() && catalogue.layers.len() > 1).then(|| {
             // An attach is never reused (R1), so neither is this id.
@@ -327,16 +348,17 @@ impl History {
         let watermark = store.watermark.unwrap_or(self.watermark);
         let write_catalogue = self.stored < catalogue.version || new_area.is_some();
         let (area, sequence) = self.area.as_ref().map_or((0, 0), |area| (area.root.id, area.root.sequence));
-        let mark = HistoryMark { catalogue: catalogue.version, watermark, area, sequence };
-        let is_changed = write_catalogue || old.is_none_or(|old| HistoryMark { sequence, ..old } != mark);
-        Update::store(store.id, catalogue, is_changed.then_some(mark), new_area, write_catalogue, disk)
+        let mark = HistoryMark { catalogue: catalogue.version, watermark, area, sequence, journal: 0 };
+        let is_changed = write_catalogue || old.is_none_or(|old| HistoryMark { sequence, journal: 0, ..old } != mark);
+        let first_copy = write_catalogue.then_some(self.first_copy);
+        Update::store(store.id, catalogue, is_changed.then_some(mark), new_area, first_copy, disk)
     }
 
     /// Puts a stored catalogue to use, and returns the reply to its request.
     fn adopt(&mut self, update: Update, superblock: &Superblock, disk: &Disk) -> Reply {
-        self.has_leftover |= update.has_leftover;
+        self.first_copy = update.refused_copy.unwrap_or(self.first_copy);
         // A replica without a history can do without the catalogue on its disk, for as long as it takes no new layer.
-        if update.is_refused && (superblock.history.is_some() || update.catalogue.origin.is_some()) {
+        if update.refused_copy.is_some() && (superblock.history.is_some() || update.catalogue.origin.is_some()) {
             (self.stored, self.informed) = (0, AttachId::default());
             return Reply::Failed { kind: Kind::StoreCatalogue, code: Code::NoSpace, block: 0 };
         }
@@ -401,6 +423,14 @@ impl History {
     /// Begins the area's part of a flush pass. Returns true if there is nothing to do.
     pub(super) fn begin_sync(&mut self) -> bool {
         self.area.as_mut().is_none_or(Area::begin_sync)
+    }
+
+    /// The sync of a flush pass has ended. A superblock that clears dirty bits or raises the watermark must vouch for its records,
+    /// or opening would take a version that was damaged later for one that was never written (R10).
+    pub(super) fn note_sync(&self, superblock: &mut Superblock) {
+        if let (Some(area), Some(mark)) = (&self.area, &mut superblock.history) {
+            mark.journal = area.journal.synced();
+        }
     }
 
     pub(super) fn want_checkpoint(&mut self) {

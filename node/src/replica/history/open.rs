@@ -43,8 +43,8 @@ pub(in crate::replica) enum LoadError {
 #[derive(Debug)]
 pub(in crate::replica) struct Loaded {
     pub catalogue: Catalogue,
-    /// Both copies hold it.
-    pub is_stored_twice: bool,
+    /// The copy that does not hold it.
+    pub outdated_copy: Option<u64>,
     pub area: Option<Area>,
     /// The regions of the records whose data did not reach the disk.
     pub dropped: BTreeSet<u64>,
@@ -106,7 +106,7 @@ impl Loader {
     /// `blocks` is the replica's size.
     pub fn new(limits: AreaLimits, format_id: Uuid, mark: HistoryMark, blocks: u64) -> Self {
         let loaded =
-            Loaded { catalogue: Catalogue::default(), is_stored_twice: true, area: None, dropped: BTreeSet::new() };
+            Loaded { catalogue: Catalogue::default(), outdated_copy: None, area: None, dropped: BTreeSet::new() };
         Self {
             limits,
             format_id,
@@ -176,11 +176,13 @@ impl Loader {
         if needed != lens {
             return Ok(Stage::Catalogue(needed));
         }
-        let copies = results.iter().flatten().filter_map(|bytes| pages::decode_catalogue(self.format_id, bytes));
-        let mut copies: Vec<_> = copies.filter(|copy| copy.version >= self.mark.catalogue).collect();
-        copies.sort_by_key(|copy| copy.version);
-        self.loaded.is_stored_twice = copies.len() == 2 && copies[0] == copies[1];
-        self.loaded.catalogue = match copies.pop() {
+        let [first, second] = [0, 1].map(|copy| {
+            let copy = pages::decode_catalogue(self.format_id, results[copy].as_ref().ok()?);
+            copy.filter(|copy| copy.version >= self.mark.catalogue)
+        });
+        let is_first_newer = first.as_ref().map(|copy| copy.version) > second.as_ref().map(|copy| copy.version);
+        self.loaded.outdated_copy = (first != second).then_some(is_first_newer.into());
+        self.loaded.catalogue = match if is_first_newer { first } else { second } {
             Some(newest) => newest,
             None if results.iter().any(Result::is_err) => return Err(LoadError::Unreadable(FileKind::Catalogue)),
             None => return Err(LoadError::Lost("catalogue")),
@@ -217,7 +219,7 @@ impl Loader {
         if let Some((last, _)) = pages.last_key_value() {
             self.next_page = Some(last + 1 + u64::from(root.journal_pages));
         }
-        let synced = pages.values().map(|page| page.synced).max().unwrap_or(0);
+        let synced = pages.values().map(|page| page.synced).fold(self.mark.journal, u64::max);
         let mut next = root.floor;
         while let Some(page) = pages.remove(&next) {
             let is_trusted = next < synced || mutant::is(Mutant::RecordsUnverified);
@@ -349,6 +351,8 @@ impl Loader {
             }
             area.replay(record);
         }
+        area.space.opened();
+
         Ok(Stage::Done)
     }
 }

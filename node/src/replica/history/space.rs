@@ -18,6 +18,7 @@ pub(super) const MIN_AHEAD: u64 = 8;
 const MAX_AHEAD: u64 = 256;
 /// The pause after the pool has refused even one chunk.
 const RETRY_MS: u64 = 2_000;
+const FOLD_PASSES: u32 = 16;
 
 #[derive(Debug)]
 pub(super) struct Space {
@@ -34,6 +35,8 @@ pub(super) struct Space {
     freed: Vec<u32>,
     /// Slots that only requests up to some id may still read.
     draining: VecDeque<(u64, Vec<u32>)>,
+    /// Of these chunks, those that count as not backed may be backed after all.
+    doubtful: Range<u32>,
     changing: Option<Change>,
     /// The most chunks to ask for. It halves with each refusal.
     most: u64,
@@ -59,6 +62,7 @@ impl Space {
             used: 0,
             freed: Vec::new(),
             draining: VecDeque::new(),
+            doubtful: 0..0,
             changing: None,
             most: MAX_AHEAD,
             refused_at: None,
@@ -75,6 +79,33 @@ impl Space {
             self.open.insert((0, chunk));
             self.free += u64::from(self.chunk_slots);
         }
+    }
+
+    /// All slots in use have been claimed. An empty chunk may have been released, so it must be provided again before it is used.
+    pub fn opened(&mut self) {
+        while let Some((0, chunk)) = self.open.first().copied() {
+            self.unback(chunk);
+        }
+        self.doubtful = 0..self.chunks.len() as u32;
+    }
+
+    fn unback(&mut self, chunk: u32) {
+        self.open.remove(&(0, chunk));
+        self.chunks[chunk as usize] = None;
+        self.free -= u64::from(self.chunk_slots);
+    }
+
+    /// The next run of at most `most` chunks that may or may not be backed.
+    fn take_doubtful(&mut self, most: u64) -> Option<Range<u32>> {
+        let first = self.doubtful.find(|chunk| self.chunks[*chunk as usize].is_none())?;
+        let run = (first..self.doubtful.end).take(most as usize).take_while(|at| self.chunks[*at as usize].is_none());
+        self.doubtful.start = first + run.count() as u32;
+        Some(first..self.doubtful.start)
+    }
+
+    /// The slots whose versions one pass of the sweep folds. The pool gets their chunks back before the home has grown much.
+    pub fn fold_window(&self) -> u32 {
+        (self.slots() / FOLD_PASSES).max(MIN_AHEAD as u32 * self.chunk_slots)
     }
 
     /// The area's length.
@@ -194,24 +225,33 @@ impl Space {
             if self.refused_at.is_some_and(|at| now < at + RETRY_MS) {
                 return None;
             }
-            let chunks = self.unbacked(ahead.min(self.most));
+            // A refusal releases the whole range, so a chunk that may be backed is asked for alone.
+            let chunks = self.take_doubtful(1).unwrap_or_else(|| self.unbacked(ahead.min(self.most)));
             self.refused_at = chunks.is_empty().then_some(now);
             let (offset, len) = bytes(&chunks);
             self.changing = (len > 0).then_some(Change::Providing(chunks));
             return (len > 0).then_some(DiskIo::Provide { offset, len });
         }
         self.refused_at = None;
-        let surplus = (self.free - needed).saturating_sub(2 * ahead * chunk_slots) / chunk_slots;
-        let last = self.open.range(..(1, 0)).next_back().filter(|_| may_release && surplus > 0)?.1;
-        let mut chunks = last + 1..last + 1;
-        while (chunks.len() as u64) < surplus.min(MAX_AHEAD) && self.open.remove(&(0, chunks.start.wrapping_sub(1))) {
-            chunks.start -= 1;
-            self.chunks[chunks.start as usize] = None;
-            self.free -= chunk_slots;
+        if !may_release {
+            return None;
         }
+        let surplus = (self.free - needed).saturating_sub(2 * ahead * chunk_slots) / chunk_slots;
+        let chunks = self.take_doubtful(MAX_AHEAD).or_else(|| self.take_empty(surplus.min(MAX_AHEAD)))?;
         self.changing = Some(Change::Releasing);
         let (offset, len) = bytes(&chunks);
         Some(DiskIo::Release { offset, len })
+    }
+
+    /// Gives up the highest run of at most `most` empty chunks.
+    fn take_empty(&mut self, most: u64) -> Option<Range<u32>> {
+        let last = self.open.range(..(1, 0)).next_back().filter(|_| most > 0)?.1;
+        let mut chunks = last + 1..last + 1;
+        while (chunks.len() as u64) < most && self.open.contains(&(0, chunks.start.wrapping_sub(1))) {
+            chunks.start -= 1;
+            self.unback(chunks.start);
+        }
+        Some(chunks)
     }
 
     /// The lowest run of at most `most` chunks that are not backed.
@@ -229,7 +269,7 @@ impl Space {
             self.back(chunks);
         } else if chunks.len() > 1 {
             self.most = chunks.len() as u64 / 2;
-        } else {
+        } else if self.doubtful.is_empty() {
             self.refused_at = Some(now);
         }
     }

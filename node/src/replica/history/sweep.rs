@@ -35,6 +35,9 @@ pub(in crate::replica) struct Sweep {
     cursor: Option<u64>,
     /// The first region that needs another visit.
     skipped: Option<u64>,
+    /// The passes so far, each of which folds the versions in one more window of slots, and the first region for the next.
+    passes: u32,
+    postponed: Option<u64>,
     retry_ms: u64,
     resume_at: u64,
     /// The regions being folded, each with whether its dirty bit is set for that alone.
@@ -49,10 +52,11 @@ pub(in crate::replica) struct Sweep {
 impl Sweep {
     pub(super) fn restart(&mut self) {
         (self.cursor, self.skipped, self.retry_ms, self.resume_at) = (Some(0), None, 0, 0);
+        (self.passes, self.postponed) = (0, None);
     }
 
     pub(super) fn is_done(&self) -> bool {
-        self.cursor.is_none() && self.skipped.is_none() && self.folding.is_empty()
+        self.cursor.or(self.skipped).or(self.postponed).is_none() && self.folding.is_empty()
     }
 
     /// Has the sweep visit a region again.
@@ -104,6 +108,10 @@ impl Sweep {
         let (mut folds, mut budget) = (Vec::new(), if is_busy { BUSY_STEP } else { IDLE_STEP });
         while now >= self.resume_at && self.batch.0 < BATCH_REGIONS && self.batch.1 < BATCH_BLOCKS {
             let Some(region) = self.cursor.and_then(|first| area.index.next_region(first)) else {
+                if let Some(first) = self.postponed.take_if(|_| self.folding.is_empty()) {
+                    (self.cursor, self.passes) = (Some(first), self.passes + 1);
+                    continue;
+                }
                 self.cursor = self.skipped.take_if(|_| self.folding.is_empty());
                 if self.cursor.is_some() {
                     self.retry_ms = (self.retry_ms * 2).clamp(RETRY_MS.0, RETRY_MS.1);
@@ -116,7 +124,11 @@ impl Sweep {
                 break;
             }
             let versions: Vec<_> = area.versions(&blocks).copied().collect();
-            let found = examine(&versions, tree, area);
+            let mut found = examine(&versions, tree, area);
+            let window_end = area.space.fold_window().saturating_mul(self.passes + 1);
+            if found.of_root.extract_if(.., |version| version.has_data() && version.slot >= window_end).count() > 0 {
+                self.postponed.get_or_insert(region);
+            }
             let admission =
                 if found.unneeded.is_empty() { Admission::Granted(0) } else { area.admit(&blocks, None, SWEEP) };
             match admission {

@@ -1,7 +1,7 @@
 //! One durable change of what the superblock says about a replica's history (S1). A replica makes one at a time.
 //!
 //! ```text
-//! store:   create the area if it is needed ─► catalogue, copy 0 ─► sync ─► copy 1 ─► sync ─► superblocks
+//! store:   create the area if it is needed ─► one copy of the catalogue ─► sync ─► the other ─► sync ─► superblocks
 //! remove:  superblocks ─► delete the area
 //! ```
 //!
@@ -30,10 +30,10 @@ pub(super) struct Update {
     pub catalogue: Arc<Catalogue>,
     /// The root of the area that it creates.
     pub new_area: Option<Root>,
-    /// An attempt to create an area has failed, and may have left its file.
+    /// An attempt to create or remove an area has failed, and may have left its file.
     pub has_leftover: bool,
-    /// The catalogue could not be written for lack of space, and the superblocks are unchanged.
-    pub is_refused: bool,
+    /// This copy of the catalogue could not be written for lack of space, and the superblocks are unchanged.
+    pub refused_copy: Option<u64>,
     pub mark: HistoryMark,
     /// The first step is in progress.
     steps: VecDeque<Step>,
@@ -55,13 +55,14 @@ pub(super) fn first_root(id: u64, limits: AreaLimits) -> Root {
 }
 
 impl Update {
-    /// `mark` is what the superblock is to say, apart from a new area. `write_catalogue`: the copies on the disk are older.
+    /// `mark` is what the superblock is to say, apart from a new area. If the catalogue is to be written, `first_copy` is
+    /// the copy that the replica can do without meanwhile.
     pub fn store(
         request: u64,
         catalogue: Arc<Catalogue>,
         mark: Option<HistoryMark>,
         new_area: Option<Root>,
-        write_catalogue: bool,
+        first_copy: Option<u64>,
         disk: &Disk,
     ) -> Self {
         let sync = |file| DiskIo::Sync { file, map: true };
@@ -72,23 +73,23 @@ impl Update {
             let write = DiskIo::Write { file: FileKind::Area, offset: 0, bytes: roots };
             steps.extend([provide, write, sync(FileKind::Area)].map(Step::CreateArea));
         }
-        if write_catalogue {
+        if let Some(first) = first_copy {
             let bytes = pages::encode_catalogue(disk.format().id(), &catalogue, new_area.is_some());
-            for offset in [0, CATALOGUE_COPY_BYTES] {
+            for offset in [first, 1 - first].map(|copy| copy * CATALOGUE_COPY_BYTES) {
                 let write = DiskIo::Write { file: FileKind::Catalogue, offset, bytes: bytes.clone() };
                 steps.extend([write, sync(FileKind::Catalogue)].map(Step::Catalogue));
             }
         }
         steps.extend(mark.map(|_| Step::Superblocks));
         let mark = mark.unwrap_or_default();
-        Self { request: Some(request), catalogue, new_area, has_leftover: false, is_refused: false, mark, steps }
+        Self { request: Some(request), catalogue, new_area, has_leftover: false, refused_copy: None, mark, steps }
     }
 
     /// Deletes the area. `mark` is the superblock's, if that names one.
     pub fn remove_area(catalogue: Arc<Catalogue>, mark: Option<HistoryMark>) -> Self {
         let steps = mark.map(|_| Step::Superblocks).into_iter().chain([Step::RemoveArea]).collect();
-        let mark = HistoryMark { area: 0, sequence: 0, ..mark.unwrap_or_default() };
-        Self { request: None, catalogue, new_area: None, has_leftover: false, is_refused: false, mark, steps }
+        let mark = HistoryMark { area: 0, sequence: 0, journal: 0, ..mark.unwrap_or_default() };
+        Self { request: None, catalogue, new_area: None, has_leftover: false, refused_copy: None, mark, steps }
     }
 
     /// Starts the next step. Returns false if there is none.
@@ -107,11 +108,24 @@ impl Update {
             Some(Step::RemoveArea) => disk.submit(Io::History(HistoryIo::Update), DiskIo::RemoveArea, out),
             Some(Step::Superblocks) => {
                 let created = |root: Root| HistoryMark { area: root.id, sequence: root.sequence, ..self.mark };
-                superblock.history = Some(self.new_area.map_or(self.mark, created));
+                let mark = self.new_area.map_or(self.mark, created);
+                let journal = superblock.history.filter(|old| old.area == mark.area).map_or(0, |old| old.journal);
+                superblock.history = Some(HistoryMark { journal, ..mark });
                 dirty.store_superblock(Waiter::History);
             }
         }
         true
+    }
+
+    /// The pool is probably full, so the catalogue is written without its padding too.
+    fn give_up_area(&mut self) {
+        self.new_area = None;
+        self.steps.retain(|step| !matches!(step, Step::CreateArea(_)));
+        for step in &mut self.steps {
+            if let Step::Catalogue(DiskIo::Write { bytes, .. }) = step {
+                bytes.truncate(pages::catalogue_len(bytes) as usize);
+            }
+        }
     }
 
     /// The step in progress has ended.
@@ -120,25 +134,23 @@ impl Update {
         let Some(error) = error else { return Ok(()) };
         match step {
             Step::CreateArea(_) => {
-                self.has_leftover = self.new_area.take().is_some();
-                self.steps.retain(|step| !matches!(step, Step::CreateArea(_)));
-                // The pool is probably full, so the catalogue is written without its padding.
-                for step in &mut self.steps {
-                    if let Step::Catalogue(DiskIo::Write { bytes, .. }) = step {
-                        bytes.truncate(pages::catalogue_len(bytes) as usize);
-                    }
-                }
+                self.has_leftover = true;
+                self.give_up_area();
+            }
+            Step::Catalogue(DiskIo::Write { .. }) if error == DiskError::NoSpace && self.new_area.is_some() => {
+                self.steps.push_front(step);
+                self.steps.push_front(Step::RemoveArea);
+                self.give_up_area();
             }
             // The other copy is intact.
-            Step::Catalogue(DiskIo::Write { .. }) if error == DiskError::NoSpace => {
-                self.has_leftover |= self.new_area.take().is_some();
-                self.is_refused = true;
+            Step::Catalogue(DiskIo::Write { offset, .. }) if error == DiskError::NoSpace => {
+                self.refused_copy = Some(offset / CATALOGUE_COPY_BYTES);
+
                 self.steps.clear();
             }
             Step::Catalogue(DiskIo::Write { .. }) | Step::Superblocks => return Err(FaultReason::MetaWrite(error)),
             Step::Catalogue(_) => return Err(FaultReason::Sync(FileKind::Catalogue)),
-            // The next open tries again.
-            Step::RemoveArea => {}
+            Step::RemoveArea => self.has_leftover = true,
         }
         Ok(())
     }

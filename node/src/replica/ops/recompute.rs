@@ -55,7 +55,8 @@ impl RecomputeOp {
             self.marks_bad || cx.dirty.has_map_page(region / MAP_REGIONS) || cx.history.has_versions(*region)
         };
         let regions: Vec<u64> = op.changing.regions().map(u64::from).filter(is_wanted).collect();
-        if !cx.log.may_bypass_or_wait(block.0..block.0 + count, op.id)
+        if !cx.history.sweep.is_clear_or_wait(&(block.0..block.0 + count), op.id)
+            || !cx.log.may_bypass_or_wait(block.0..block.0 + count, op.id)
             || !cx.dirty.may_change_or_wait(regions.into_iter(), false, Waiter::Op(op.id))
             || !cx.map_or_wait(block, count, op)
         {

@@ -1,6 +1,8 @@
 //! Snapshots and clones in one replica (S1 to S12).
 
-use std::collections::BTreeMap;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 use bytes::Bytes;
 use proto::catalogue::{Catalogue, Origin, Snapshot};
@@ -304,6 +306,120 @@ fn s9_a_full_area_refuses_writes_and_still_deletes() {
     let refused = refused.expect("the area fills");
     assert_eq!(volume.read(0, 256).unwrap(), [pattern(0, refused, 2), pattern(refused, 256 - refused, 1)].concat());
     assert_eq!(volume.rig.core.history().area_bytes, 0);
+}
+
+#[test]
+fn s7_a_damaged_version_from_the_last_flush_is_bad_and_not_absent() {
+    let mut volume = Volume::new(Catalogue::default());
+    volume.snapshot();
+    volume.done(write(5, 1, 1));
+    let layer = volume.snapshot();
+    let slot = volume.rig.area.durable.chunks(B).position(|slot| slot == pattern(5, 1, 1)).unwrap();
+    volume.rig.area.durable[slot * B] ^= 1;
+    volume.rig.area.current[slot * B] ^= 1;
+    volume.rig.kill();
+    assert_eq!(volume.read_snapshot(layer, 5, 1), Err(Code::Checksum));
+}
+
+#[test]
+fn s9_the_area_returns_space_while_the_home_takes_it() {
+    let mut volume = Volume::new(Catalogue::default());
+    let snapshot = volume.snapshot();
+    let mut blocks: Vec<_> = (0..BLOCKS).collect();
+    Rng::with_seed(1).shuffle(&mut blocks);
+    blocks.into_iter().for_each(|block| volume.done(write(block, 1, 1)));
+    volume.settle();
+    let (peak, taken) = (Rc::new(Cell::new(0)), Cell::new(0));
+    let recorded = peak.clone();
+    volume.rig.fail = Box::new(move |io| {
+        let change = match io {
+            DiskIo::Write { file: FileKind::Data, bytes, .. } => bytes.len() as i64,
+            DiskIo::Provide { len, .. } => *len as i64,
+            DiskIo::Release { len, .. } => -(*len as i64),
+            _ => 0,
+        };
+        taken.set(taken.get() + change);
+        recorded.set(recorded.get().max(taken.get()));
+        None
+    });
+    volume.delete(snapshot);
+    volume.settle();
+    assert!(peak.get() < BLOCKS as i64 * B as i64 / 2, "{} blocks", peak.get() / B as i64);
+}
+
+#[test]
+fn s12_a_reopened_area_in_a_full_pool_avoids_the_space_that_it_had_returned() {
+    let mut volume = Volume::new(Catalogue::default());
+    let first = volume.snapshot();
+    (0..4).for_each(|region| volume.done(write(region * 256, 256, 1)));
+    let second = volume.snapshot();
+    volume.done(write(0, 1, 2));
+    let (holes, is_full) = (Rc::new(RefCell::new(BTreeSet::new())), Rc::new(Cell::new(false)));
+    let pool = (holes.clone(), is_full.clone());
+    volume.rig.fail = Box::new(move |io| {
+        let (mut holes, is_full) = (pool.0.borrow_mut(), pool.1.get());
+        let (offset, len) = match io {
+            DiskIo::Provide { offset, len } | DiskIo::Release { offset, len } => (*offset, *len),
+            DiskIo::Write { file: FileKind::Area, offset, bytes } => (*offset, bytes.len() as u64),
+            _ => return None,
+        };
+        let mut slots = (offset..offset + len).step_by(B);
+        match io {
+            DiskIo::Release { .. } => holes.extend(slots),
+            _ if is_full => return slots.any(|slot| holes.contains(&slot)).then_some(DiskError::NoSpace),
+            _ => slots.for_each(|slot| _ = holes.remove(&slot)),
+        }
+        None
+    });
+    volume.delete(first);
+    volume.settle();
+    assert!(holes.borrow().len() > 256);
+    is_full.set(true);
+    volume.rig.kill();
+    volume.attach();
+    let head = volume.head();
+    for block in 1..1024 {
+        let reply = volume.rig.ask(write(block, 1, 3).in_layer(head));
+        assert!(matches!(reply, Reply::Done(_) | Reply::Failed { code: Code::NoSpace, .. }), "{reply:?}");
+    }
+    volume.delete(second);
+    volume.settle();
+    assert_eq!(volume.read(0, 1), Ok(pattern(0, 1, 2)));
+}
+
+#[test]
+fn s1_a_clone_whose_area_takes_the_last_space_refuses_only_the_snapshot() {
+    let mut volume = Volume::clone_of_origin();
+    let is_padded =
+        |io: &DiskIo| matches!(io, DiskIo::Write { file: FileKind::Catalogue, bytes, .. } if bytes.len() > B);
+    volume.rig.fail = Box::new(move |io| is_padded(io).then_some(DiskError::NoSpace));
+    volume.catalogue.begin_snapshot(Snapshot::default(), Epoch(1), None);
+    assert_eq!(volume.store(None), Room::NoSpace);
+    assert!(volume.rig.area.current.is_empty());
+}
+
+#[test]
+fn s1_a_torn_copy_of_the_catalogue_is_rewritten_before_the_good_one() {
+    for torn in [0, history::CATALOGUE_COPY_BYTES] {
+        let mut volume = Volume::new(Catalogue::default());
+        volume.snapshot();
+        volume.rig.kill();
+        let file = volume.rig.file(FileKind::Catalogue);
+        for bytes in [&mut file.current, &mut file.durable] {
+            bytes[torn as usize..][..B].fill(OLD);
+        }
+        volume.rig.kill();
+        let offsets = Rc::new(RefCell::new(Vec::new()));
+        let written = offsets.clone();
+        volume.rig.fail = Box::new(move |io| {
+            if let DiskIo::Write { file: FileKind::Catalogue, offset, .. } = io {
+                written.borrow_mut().push(*offset);
+            }
+            None
+        });
+        volume.attach();
+        assert_eq!(*offsets.borrow(), [torn, history::CATALOGUE_COPY_BYTES - torn]);
+    }
 }
 
 #[test]

@@ -295,7 +295,7 @@ impl Rig {
         self.take(out);
     }
 
-    fn file(&mut self, file: FileKind) -> &mut SimFile {
+    pub fn file(&mut self, file: FileKind) -> &mut SimFile {
         match file {
             FileKind::Data => &mut self.data,
             FileKind::Meta => &mut self.meta,

@@ -225,7 +225,7 @@ fn run(core: &mut ReplicaCore, meta: &mut BTreeMap<u64, Vec<u8>>, mut out: Vec<O
                 meta.extend((offset..).step_by(B).zip(bytes.chunks(B).map(<[u8]>::to_vec)));
                 DiskData::None
             }
-            DiskIo::Punch { .. } | DiskIo::Sync { .. } | DiskIo::Commit { .. } => DiskData::None,
+            _ => DiskData::None,
         };
         core.step(0, Input::DiskDone { op, result: Ok(data) }, &mut out);
     }

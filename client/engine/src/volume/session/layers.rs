@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use proto::catalogue::{Catalogue, Report};
+use proto::catalogue::{Catalogue, Report, Work};
 use proto::id::BlockIndex;
 use proto::limits::{BLOCK_SIZE, REGION_BLOCKS};
 
@@ -40,29 +40,39 @@ pub(super) struct OriginUse {
 struct Incomplete {
     data: Bytes,
     absent: [u64; 4],
+    /// The data's offset in the volume.
+    offset: u64,
+    /// The origin has lost a block between the absent ones, so each run of them is read alone.
+    by_runs: bool,
 }
 
 impl Incomplete {
-    fn absent(&self) -> impl DoubleEndedIterator<Item = usize> {
-        (0..REGION_BLOCKS as usize).filter(|i| self.absent[i / 64] >> (i % 64) & 1 == 1)
+    fn is_absent(&self, block: u64) -> bool {
+        block < REGION_BLOCKS && self.absent[block as usize / 64] >> (block % 64) & 1 == 1
     }
 
-    /// The bytes from the first absent block to the last.
-    fn span(&self) -> Range<usize> {
-        let (first, end) = (self.absent().next().unwrap_or(0), self.absent().next_back().map_or(0, |last| last + 1));
-        first * BLOCK_SIZE as usize..end * BLOCK_SIZE as usize
+    /// The blocks to read from the origin next; `None` once the data is complete.
+    fn span(&self) -> Option<Range<u64>> {
+        let first = (0..REGION_BLOCKS).find(|block| self.is_absent(*block))?;
+        let reach = (first..REGION_BLOCKS).take_while(|block| !self.by_runs || self.is_absent(*block));
+        Some(first..reach.filter(|block| self.is_absent(*block)).last()? + 1)
     }
 
     /// `below` is the origin's data for [`Self::span`].
-    fn complete(self, below: Bytes) -> Bytes {
-        if self.absent().count() * BLOCK_SIZE as usize == self.data.len() {
-            return below;
+    fn add(&mut self, below: Bytes) {
+        let (span, size) = (self.span().expect("a span was read"), BLOCK_SIZE as usize);
+        if below.len() == self.data.len() && span.clone().all(|block| self.is_absent(block)) {
+            (self.data, self.absent) = (below, [0; 4]);
+            return;
         }
-        let (mut data, start) = (BytesMut::from(&self.data[..]), self.span().start);
-        for at in self.absent().map(|i| i * BLOCK_SIZE as usize) {
-            data[at..][..BLOCK_SIZE as usize].copy_from_slice(&below[at - start..][..BLOCK_SIZE as usize]);
+        let mut data = BytesMut::from(&self.data[..]);
+        for (block, bytes) in span.zip(below.chunks_exact(size)) {
+            if self.is_absent(block) {
+                data[block as usize * size..][..size].copy_from_slice(bytes);
+                self.absent[block as usize / 64] &= !(1 << (block % 64));
+            }
         }
-        data.freeze()
+        self.data = data.freeze();
     }
 }
 
@@ -99,6 +109,11 @@ impl VolumeSession {
             }
         }
         self.snapshots.on_catalogue(catalogue.clone());
+        let is_filled = self.origin.flatten.as_ref().is_some_and(Flatten::is_done);
+        if !is_filled && catalogue.pending.is_some_and(|pending| matches!(pending.work, Work::Flatten { .. })) {
+            // The copies were lost after they had been reported.
+            self.snapshots.on_data_loss();
+        }
         self.all(now, &Input::Catalogue(catalogue), out);
     }
 
@@ -145,20 +160,26 @@ impl VolumeSession {
             return;
         }
         let OpOutcome::Partial { data, absent } = outcome else { return self.part_ended(op, outcome) };
-        let incomplete = Incomplete { data, absent };
+
         let block = match self.parts[&op].op {
-            _ if self.origin.is_closed => return self.part_ended(op, OpOutcome::Aborted),
+            _ if self.origin.is_closed || self.parts[&op].is_aborted => return self.part_ended(op, OpOutcome::Aborted),
             Some(MirrorOp::Read { block, .. } | MirrorOp::Merge { block, .. })
                 if self.snapshots.catalogue().origin.is_some() =>
             {
                 block
             }
             // The replica does not know yet that the flattening has ended. What is still absent is zero.
-            _ => return self.completed(op, incomplete.data),
+            _ => return self.completed(op, data),
         };
-        let span = incomplete.span();
-        let offset = self.stripe.volume_offset(mirror, block.0 * BLOCK_SIZE) + span.start as u64;
-        self.origin.tell(origin::Input::Read { id: op, offset, len: span.len() as u32 });
+        let offset = self.stripe.volume_offset(mirror, block.0 * BLOCK_SIZE);
+        self.ask_origin(op, Incomplete { data, absent, offset, by_runs: false });
+    }
+
+    fn ask_origin(&mut self, op: u64, incomplete: Incomplete) {
+        let Some(span) = incomplete.span() else { return self.completed(op, incomplete.data) };
+        let (offset, len) = (incomplete.offset + span.start * BLOCK_SIZE, (span.end - span.start) * BLOCK_SIZE);
+        self.origin.tell(origin::Input::Read { id: op, offset, len: len as u32 });
+
         self.origin.waiting.insert(op, incomplete);
     }
 
@@ -234,7 +255,10 @@ impl VolumeSession {
         match output {
             origin::Output::Link(link) => out.push(SessionOutput::Origin(link)),
             origin::Output::Read { id, result } => match (self.origin.waiting.remove(&id), result) {
-                (Some(incomplete), Ok(below)) => self.completed(id, incomplete.complete(below)),
+                (Some(mut incomplete), Ok(below)) => {
+                    incomplete.add(below);
+                    self.ask_origin(id, incomplete);
+                }
                 (Some(incomplete), Err(error)) => self.origin_failed(id, incomplete, error),
                 (None, Ok(data)) => self.fill(now, id, data, out),
                 (None, Err(_)) => self.flatten_failed(now, id, "the origin is unreadable", out),
@@ -250,22 +274,23 @@ impl VolumeSession {
     }
 
     fn origin_failed(&mut self, op: u64, incomplete: Incomplete, error: ReadError) {
-        let (Some(MirrorOp::Read { block, .. } | MirrorOp::Merge { block, .. }), mirror) =
-            (&self.parts[&op].op, self.parts[&op].mirror)
+        let Some(MirrorOp::Read { block: first, .. } | MirrorOp::Merge { block: first, .. }) = self.parts[&op].op
         else {
             unreachable!("only these wait for the origin")
         };
-        let (first, start) = (*block, self.stripe.volume_offset(mirror, block.0 * BLOCK_SIZE));
+
         let ReadError::Medium { offset } = error else {
             // An origin is deleted only after a flattening, so a newer catalogue or chain is on its way (R12).
             self.origin.stalled.push(op);
             self.origin.waiting.insert(op, incomplete);
             return;
         };
-        self.part_ended(
-            op,
-            OpOutcome::Medium { block: BlockIndex(first.0 + offset.saturating_sub(start) / BLOCK_SIZE) },
-        );
+        let lost = offset.saturating_sub(incomplete.offset) / BLOCK_SIZE;
+        if incomplete.by_runs || incomplete.is_absent(lost) {
+            self.part_ended(op, OpOutcome::Medium { block: BlockIndex(first.0 + lost) });
+        } else {
+            self.ask_origin(op, Incomplete { by_runs: true, ..incomplete });
+        }
     }
 
     /// The chain of sources has changed, so the reads that found a source deleted can go on.
