@@ -202,7 +202,7 @@ impl JobRequest {
                 Ok(Jobs { title, goals: vec![Goal::Rebalance], drained: None })
             }
             Self::MoveReplicas { volume, from, to, mirror } => {
-                let goals = moves(view, state::volume(status, volume)?, from.as_deref(), to.as_deref(), *mirror)?;
+                let goals = moves(view, state::kept_volume(status, volume)?, from.as_deref(), to.as_deref(), *mirror)?;
                 Ok(Jobs { title: format!("the move of volume {volume}"), goals, drained: None })
             }
         }

@@ -44,7 +44,7 @@ impl Admin {
     pub fn data_at_risk<'a>(&'a self, name: &'a str) -> Operation<'a, Vec<DataAtRisk>> {
         Box::pin(async move {
             let status = self.status_with_gateways().await?;
-            Ok(at_risk(&status, state::volume(&status, name)?))
+            Ok(at_risk(&status, state::kept_volume(&status, name)?))
         })
     }
 
@@ -53,7 +53,7 @@ impl Admin {
     pub fn recover_volume<'a>(&'a self, name: &'a str) -> Operation<'a, bool> {
         Box::pin(async move {
             let status = self.status_with_gateways().await?;
-            let volume = state::volume(&status, name)?;
+            let volume = state::kept_volume(&status, name)?;
             if at_risk(&status, volume).is_empty() && matches!(state::owner(&status, volume), Owner::Heard(_)) {
                 return Ok(false);
             }
@@ -68,7 +68,7 @@ impl Admin {
         let mut poller = self.poller();
         loop {
             let status = poller.status().await?;
-            let volume = state::volume(&status, name)?;
+            let volume = state::kept_volume(&status, name)?;
             if volume.recover_unix_ms.is_none() && at_risk(&status, volume).is_empty() {
                 return Ok(status);
             }

@@ -111,6 +111,12 @@ pub fn volume<'a>(status: &'a ClusterStatus, name: &str) -> Result<&'a VolumeInf
     status.view.volume_named(name).ok_or_else(|| (&Refusal::not_found(ObjectKind::Volume, name)).into())
 }
 
+/// The volume of this name, even if it is kept only for its clones.
+pub(super) fn kept_volume<'a>(status: &'a ClusterStatus, name: &str) -> Result<&'a VolumeInfo> {
+    let hidden = status.view.volumes.iter().find(|volume| volume.snapshots.hidden && volume.name == name);
+    hidden.map_or_else(|| volume(status, name), Ok)
+}
+
 /// Refuses while a running program has the volume open through the client library, or is about to open it.
 pub(super) fn check_no_library_client(status: &ClusterStatus, volume: &VolumeInfo) -> Result {
     let is_live = match owner(status, volume) {
