@@ -344,7 +344,8 @@ impl Rig {
                         }
                         DiskIo::Sync { file, map } => {
                             let map_at = Layout::new(BLOCKS).map(0) as usize;
-                            let covered = |c: &Change| *file == FileKind::Data || *map || c.offset < map_at;
+                            let is_whole = *map || matches!(file, FileKind::Data | FileKind::Area);
+                            let covered = |c: &Change| is_whole || c.offset < map_at;
                             for change in self.file(*file).unsynced.iter_mut().filter(|c| c.ended && covered(c)) {
                                 change.syncs.push(op);
                             }
