@@ -40,7 +40,7 @@ impl Rig {
     }
 
     fn lead_for(&mut self, ms: u64) {
-                // A silent voter would be replaced.
+        // A silent voter would be replaced.
         let at = self.now.boot_ms + ms;
         self.core.heard.extend((2..=5).map(|id| (id, Heard { at, up: true, since: None })));
         self.tick(ms);
