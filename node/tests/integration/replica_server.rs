@@ -781,6 +781,7 @@ fn volume_on(replicas: &[(u128, SocketAddr)], member: u128) -> VolumeConfig {
         hash_seed: [7; 32],
     };
     VolumeConfig {
+        catalogue: None,
         write_path: proto::cluster::WritePath::Auto,
         remote: false,
         cluster: ClusterId(id(1)),

@@ -30,9 +30,6 @@ const MAX_REOPEN_PAUSE_MS: u64 = 30_000;
 /// After this time without a fault, the pause returns to its minimum.
 const PAUSE_RESET_MS: u64 = 120_000;
 
-/// The layout version of a replica that has stored a catalogue.
-const LAYOUT_WITH_HISTORY: u64 = 6;
-
 /// A replica, shared by its thread, the channels that are attached to it, and its operations in flight.
 pub(in crate::data) struct ReplicaCell {
     spec: ReplicaSpec,
@@ -384,8 +381,7 @@ impl ReplicaCell {
         if let Inner { state: State::Open(core), files: Some(files), .. } = &*self.inner.borrow() {
             let history = core.history();
             let reserved = if let ReplicaFiles::File(pair) = files { pair.reserved_area_bytes() } else { 0 };
-            sample.layout =
-                if history.catalogue > 0 { LAYOUT_WITH_HISTORY } else { files.disk_format().version().into() };
+            sample.layout = core.layout_version().into();
             sample.snapshot_bytes = history.used_bytes;
             sample.area_bytes = history.area_bytes.max(reserved);
             sample.area_full = history.is_full;

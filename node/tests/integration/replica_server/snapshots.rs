@@ -86,6 +86,7 @@ async fn a_snapshot_survives_a_restart_and_its_deletion_removes_the_area() {
         plane.open_replica(container(10), || false).await.unwrap();
         assert_eq!(Client::gateway(&plane).data(read_snapshot(10, 8, 64)), pattern(64, 1), "a reader needs no attach");
         let (mut owner, info) = Client::attached(&plane, 10, attach_id(1, 2));
+        owner.store(&catalogue, None);
         assert_eq!((info.rebuilt, owner.head(8, 64)), (false, pattern(64, 2)));
 
         catalogue.delete(ROOT);
