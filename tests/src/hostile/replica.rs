@@ -59,7 +59,7 @@ impl Files {
         match file {
             FileKind::Data => Layout::new(BLOCKS).data_len(),
             FileKind::Meta | FileKind::Log => Layout::new(BLOCKS).meta_len(),
-            FileKind::Catalogue => 2 * CATALOGUE_COPY_BYTES as u64,
+            FileKind::Catalogue => 2 * CATALOGUE_COPY_BYTES,
             FileKind::Area => self.area_bytes,
         }
     }

@@ -62,7 +62,8 @@ fn snapshot_is_complete_once_its_own_session_has_sealed_it() {
 fn pending_snapshot_ends_with_its_session_or_its_time() {
     let time_out =
         |it: &mut Fixture| it.ok(Command::Snapshots(SnapshotCommand::TimeOut { volume: VOLUME, version: 1 }));
-    let endings: [(fn(&mut Fixture), Failure); 3] = [
+    type Ending = fn(&mut Fixture);
+    let endings: [(Ending, Failure); 3] = [
         (|it| it.open(VOLUME), Failure::SessionEnded),
         (|it| it.close(VOLUME), Failure::SessionEnded),
         (time_out, Failure::TimedOut),
