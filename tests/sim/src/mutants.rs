@@ -245,19 +245,19 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::AbsentHashesAsZero
         | Mutant::ZeroCopiedAsAbsent
         | Mutant::HistoryUnlisted
-        | Mutant::CatalogueDuringRun
         | Mutant::SkipByHighestWatermark
         | Mutant::JoinWithoutWatermark
         | Mutant::UncoveredServed => layered(FROZEN).scripted(World::take_snapshots_without_a_node),
         Mutant::RestampDeallocates => layered(&[Register]).scripted(World::kill_a_clone_after_zeroing_sectors),
+        Mutant::CatalogueDuringRun => layered(&[Quiet]).scripted(World::take_snapshots_without_a_node),
         Mutant::OriginMerged => layered(&[Catalogues]).scripted(World::write_to_clones),
         Mutant::FillOverwrites | Mutant::MergeIgnoresOrigin | Mutant::AbsentIsUnmapped => {
             layered(&[Register]).scripted(World::write_to_clones)
         }
         Mutant::FoldedUnflushed | Mutant::SlotReusedEarly | Mutant::RootBeforePages => {
-            layered(FROZEN).scripted(World::preview_power_cuts)
+            layered(&[Sealed, SnapshotChanged, Acknowledged]).scripted(World::preview_power_cuts)
         }
-        Mutant::RecordsUnverified => layered(LOST).only(&[PowerCutAll, KillGateway]).often(),
+        Mutant::RecordsUnverified => layered(&[OldContents]).scripted(World::preview_power_cuts_before_a_flush),
         Mutant::AreaNotFlushed => layered(&[Durable]).only(&[Reset]),
         Mutant::LostAreaIgnored => layered(FROZEN).scripted(World::lose_an_area_and_a_catalogue),
         Mutant::SnapshotForgets => plan(&[MembersAgree]),
@@ -303,6 +303,7 @@ pub fn first_seed(mutant: Mutant) -> u64 {
         Mutant::LogNeverCut => 5,
         Mutant::PreemptSparesTasks => 18,
         Mutant::StaleReport => 7,
+        Mutant::SealedUnflushed | Mutant::JoinWithoutWatermark | Mutant::SlotReusedEarly => 2,
         _ => 1,
     }
 }

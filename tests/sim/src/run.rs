@@ -159,12 +159,12 @@ impl World {
             return self.fail(Checker::Waits, "new requests wait after healing".to_owned());
         }
         self.work.set_paused(true);
+        self.write_damaged_again();
         self.settle_equal();
     }
 
     /// Requires that the current volume becomes clean and equal on all replicas, and reads it.
     pub(super) fn settle_equal(&mut self) {
-        self.write_damaged_again();
         self.note_unflattenable();
         if !self.run_until(EQUAL_WITHIN, World::is_clean) {
             let all_in = self

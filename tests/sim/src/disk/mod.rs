@@ -395,7 +395,7 @@ impl Disk {
             data: SimFile::new(data),
             meta: SimFile::new(meta),
             log: SimFile { unwritten: OLD_CONTENTS, ..SimFile::new(LOG_PAGES * PAGE) },
-            catalogue: SimFile { unwritten: OLD_CONTENTS, ..SimFile::new(2 * CATALOGUE_COPY_BYTES as u64) },
+            catalogue: SimFile { unwritten: OLD_CONTENTS, ..SimFile::new(2 * CATALOGUE_COPY_BYTES) },
             area: Area::default(),
             histories: HistoryCache::default(),
             was_full: false,

@@ -41,7 +41,7 @@ impl<'a> Version<'a> {
         if let Self::Data(Some(bytes), sum) = self { (block_sum(bytes) == sum).then_some(bytes) } else { None }
     }
 
-    fn is_intact(self) -> bool {
+    pub(super) fn is_intact(self) -> bool {
         matches!(self, Self::Absent | Self::Zero) || self.verified().is_some()
     }
 
@@ -214,7 +214,9 @@ impl World {
             let of_a = self.replicas[*a].versions(blocks.clone(), Some(layer.id()), false);
             let of_b = self.replicas[*b].versions(blocks.clone(), Some(other.id()), false);
             let is_excused = |replica: usize, block, version: Version| {
-                volume.rot.contains(&(replica, block))
+                // A record in the write log needs no dirty bit.
+                self.replicas[replica].disk.logged(block).is_some()
+                    || volume.rot.contains(&(replica, block))
                     || !version.is_intact() && self.may_have_bad_version(replica, block)
             };
             let (block, _) = blocks.clone().zip(of_a.into_iter().zip(of_b)).find(|(block, (x, y))| {
@@ -276,19 +278,19 @@ impl World {
         }
     }
 
-    /// S12: checks the snapshots in one of the states that a power cut could leave now. The replica keeps running.
-    pub(super) fn preview_power_cut(&mut self, replica: usize) {
+    /// Runs `check` on one of the states that a power cut could leave a disk in now. The replica keeps running.
+    pub(super) fn after_power_cut(&mut self, replica: usize, check: impl FnOnce(&mut Self)) {
         let mut cut = self.replicas[replica].disk.clone();
         cut.lose_cache(&mut self.snapshots.rng);
         let running = std::mem::replace(&mut self.replicas[replica].disk, cut);
-        self.check_snapshots_on(replica);
+        check(self);
         self.replicas[replica].disk = running;
     }
 
     /// Call it before each disk operation completes.
     pub(crate) fn sometimes_preview_power_cut(&mut self, replica: usize) {
         if self.replicas[replica].disk.area.bytes() > 0 && self.snapshots.rng.chance(PREVIEWS) {
-            self.preview_power_cut(replica);
+            self.after_power_cut(replica, |world| world.check_snapshots_on(replica));
         }
     }
 

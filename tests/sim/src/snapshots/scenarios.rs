@@ -5,6 +5,7 @@ use proto::cluster::{CloneSpec, MAX_HOLD_MS, SnapshotRef, SnapshotRequest, Snaps
 use proto::id::VolumeId;
 
 use super::faults::HistoryFault;
+use super::medium::Version;
 use super::orders::Order;
 use crate::checker::Checker;
 use crate::net::Party;
@@ -203,6 +204,9 @@ impl World {
         self.delete_snapshot(&second);
         self.until("node 2 is back", |w| w.in_sync() == [0, 1, 2]);
         self.limit_resync(0, None);
+        if self.counters.lost > 1 {
+            self.fail(Checker::Quiet, "S6: a new catalogue interrupts the join".to_owned());
+        }
     }
 
     /// The owner dies with a write that one node lacks. A snapshot is requested long before the next owner reaches that region.
@@ -229,6 +233,7 @@ impl World {
         self.open();
         self.take_snapshot();
         self.until("nothing is dirty", |w| w.is_clean());
+        self.write_blocks(0, 8);
         self.nodes[2].faults.slow_catalogue = 100 * MS;
         let snapshot = self.begin_snapshot(vec![self.current().id]);
         let version = self.committed.catalogues[&snapshot.volume].version;
@@ -237,13 +242,13 @@ impl World {
             |w: &mut Self| w.replicas[replica].core.as_ref().is_some_and(|it| it.history().catalogue == version);
         self.until("node 0 has the catalogue", has_stored);
         self.run_for(50 * MS);
-        self.write_blocks(0, 8);
         // The seal waits for this write.
         self.write(1, 0, 20, 1, false);
         self.nodes[0].faults.slow = 20_000;
         self.until("the write is on its way to the disk", |w| w.replicas[replica].disk.is_busy());
         self.nodes[0].faults.slow = 0;
-        self.run_for(300 * MS);
+        // Until after the switch, and before the periodic flush.
+        self.run_for(180 * MS);
         self.write(0, 0, 0, 4, false);
         self.zero(2, 0, 4, 4, false, false);
         self.until("the new layer has both", |w| w.client_is_idle(0) && w.client_is_idle(2));
@@ -272,6 +277,21 @@ impl World {
         self.read_blocks(0, 2);
     }
 
+    /// Checks that a power cut after first overwrites leaves each block old or new, and never with its slot's earlier contents.
+    pub fn preview_power_cuts_before_a_flush(&mut self) {
+        self.open();
+        self.take_snapshot();
+        self.write_blocks(0, 8);
+        let replica = self.replicas_of(0)[0];
+        for _ in 0..20 {
+            self.after_power_cut(replica, |w| {
+                if !w.replicas[replica].versions(0..8, None, false).into_iter().all(Version::is_intact) {
+                    w.fail(Checker::OldContents, "S12: a power cut leaves a version without its data".to_owned());
+                }
+            });
+        }
+    }
+
     /// Checks what a power cut could leave after each write to one disk, during checkpoints and while a layer is folded.
     pub fn preview_power_cuts(&mut self) {
         self.open();
@@ -284,7 +304,7 @@ impl World {
             let disk = &w.replicas[replica].disk;
             let version = [&disk.data, &disk.meta, &disk.area.file].map(|file| file.version(false)).iter().sum();
             if std::mem::replace(&mut previewed, version) != version {
-                (0..2).for_each(|_| w.preview_power_cut(replica));
+                (0..2).for_each(|_| w.after_power_cut(replica, |w| w.check_snapshots_on(replica)));
             }
             w.idle()
         };

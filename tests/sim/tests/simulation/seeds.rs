@@ -39,6 +39,8 @@ fn no_seed_loses_or_mixes_data() {
     assert!(total.faults.len() > 28, "faults of every class are injected: {total:?}");
     assert!(total.joins > 100 && total.power_ons > 20 && total.set_changes > 150, "{total:?}");
     assert!(total.terms > 100 && total.recreated > 5 && total.corrupted > 20, "{total:?}");
+    assert!(total.snapshots > 100 && total.grouped_snapshots > 10 && total.change_lists > 500, "{total:?}");
+    assert!(total.rollbacks > 2 && total.clones > 2 && total.flattenings > 2, "{total:?}");
 }
 
 #[test]

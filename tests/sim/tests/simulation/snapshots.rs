@@ -68,3 +68,8 @@ fn a_clones_zeroes_survive_the_recomputation_of_their_checksum() {
 fn no_power_cut_during_a_checkpoint_or_a_fold_changes_a_snapshot() {
     assert_eq!(scenario(Setup::for_snapshots(1), World::preview_power_cuts).snapshots, 2);
 }
+
+#[test]
+fn a_power_cut_leaves_no_version_without_its_data() {
+    assert_eq!(scenario(Setup::for_snapshots(1), World::preview_power_cuts_before_a_flush).snapshots, 1);
+}
