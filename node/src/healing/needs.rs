@@ -47,8 +47,11 @@ pub(super) fn of_mirror<'a>(
     let lost = mirror.replicas.iter().filter(|replica| is_lost(replica));
     let mut needs: Vec<_> = lost.map(|lost| need(Cause::Rebuild, Some(lost), Addition::Anywhere)).collect();
     // An interrupted move between two pools may leave both replicas on the node.
-    let twin = surplus(&|replica| twins(mirror, replica).next().is_some()).filter(|it| is_spare(volume, mirror, it));
-    needs.extend(twin.map(|twin| need(Cause::Count, Some(twin), Addition::None)));
+    match surplus(&|replica| twins(mirror, replica).next().is_some()) {
+        Some(twin) if is_spare(volume, mirror, twin) => needs.push(need(Cause::Count, Some(twin), Addition::None)),
+        Some(twin) if mirror.replicas.len() == wanted => needs.push(need(Cause::Count, Some(twin), Addition::Anywhere)),
+        _ => {}
+    }
     if mirror.replicas.len() < wanted {
         needs.push(need(Cause::Count, None, Addition::Anywhere));
     }
@@ -125,6 +128,7 @@ pub(super) fn should_end(
         })
     };
     match change.cause {
+        Cause::Count if twins(mirror, leaving).next().is_some() => false,
         // A replica that returns in time is only resynchronised.
         Cause::Rebuild | Cause::Count => {
             cluster.presence(volume, mirror, leaving) == Presence::InSync && cluster.view.member(leaving.node).is_some()

@@ -72,6 +72,24 @@ fn two_replicas_do_not_stay_on_one_node() {
 }
 
 #[test]
+fn second_replica_on_a_node_is_replaced_if_writes_need_it() {
+    let mut rig = Rig::new(3);
+    let volume = rig.create("tank", 1, 2, 2);
+    rig.heal(HealingCommand::SetRedundancy { volume, replicas: None, min_in_sync: Some(2) });
+    let goal = Goal::Drain { from: place(1, Some("a")), to: None };
+    rig.copies_finish = false;
+    rig.start(goal.clone()).unwrap();
+    rig.run(2);
+    (rig.copies_finish, rig.down) = (true, [NodeId(2)].into());
+    rig.run_gateway(&rig.volume(volume));
+    let mirror = rig.mirrors().remove(0);
+    rig.heal(HealingCommand::EndJobs(vec![goal]));
+    rig.heal(HealingCommand::EndChange { volume, mirror: mirror.id, change: mirror.healing.change.unwrap() });
+    rig.run(20);
+    assert_eq!(rig.counts(), [1, 0, 1]);
+}
+
+#[test]
 fn an_impossible_job_is_refused_with_the_reason() {
     let mut rig = Rig::new(6);
     let volume = rig.create("tank", 1, 3, 3);
