@@ -37,6 +37,13 @@ fn may_offer(volume: &VolumeInfo) -> bool {
     !volume.is_incomplete() && !volume.snapshots.hidden
 }
 
+/// Whether the cluster has closed the session without its owner, as a rollback does with a maintenance session (S10). Its lease
+/// may still run, but it would show hosts the state before the rollback.
+#[doc(hidden)]
+pub fn is_ended(volume: &VolumeInfo, epoch: Epoch) -> bool {
+    volume.session.epoch == epoch && volume.session.owner().is_none()
+}
+
 /// Limits what is wanted of the session `opened`. The wish may come from a view that is older than the session.
 pub(super) fn limit_to_session(wanted: Want, opened: &OpenedSession, view: &ClusterView) -> Want {
     let current = view.volume(opened.volume.id).filter(|_| view.revision >= opened.revision);
@@ -46,7 +53,7 @@ pub(super) fn limit_to_session(wanted: Want, opened: &OpenedSession, view: &Clus
         old.replicas.iter().any(|old| new.replicas.iter().any(|new| new.id == old.id && new.node != old.node))
     });
     match wanted {
-        _ if has_moved => Want::Nothing,
+        _ if has_moved || is_ended(current, opened.epoch) => Want::Nothing,
         Want::Export if !may_offer(current) => Want::Open,
         wanted => wanted,
     }

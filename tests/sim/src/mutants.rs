@@ -200,7 +200,7 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::AllocatedAhead => plan(&[Allocated]),
         Mutant::DistrustedTaken => plan(&[Register, Durable]).scripted(World::read_blocks_marked_bad_in_a_join),
         Mutant::TornMapIsAllBad => plan(&[DirtyLeft, Medium]).scripted(World::tear_map_page_of_clean_regions),
-        Mutant::BadMapReadsAsZeroes => plan(&[Register]).only(&[PowerCut, PowerCutAll, KillGateway]).often(),
+        Mutant::BadMapReadsAsZeroes => plan(LOST).scripted(World::lose_a_map_page_over_old_contents),
         Mutant::OldContentsTrusted => {
             plan(&[OldContents, InventedData]).scripted(World::lose_a_map_page_over_old_contents)
         }
@@ -292,14 +292,14 @@ pub fn first_seed(mutant: Mutant) -> u64 {
         Mutant::AbsenceForgotten => 5,
         Mutant::ServeUnsettled => 35,
         Mutant::KeepRestarted => 7,
-        Mutant::GoOnWithRestarted => 8,
+        Mutant::GoOnWithRestarted => 11,
         Mutant::SilentLoss => 107,
         Mutant::RecordNotSynced => 30,
         Mutant::ReplayNothing => 13,
         Mutant::ReplayNotBelieved => 6,
         Mutant::KeptTooShort => 11,
         Mutant::TornMapIsAllBad => 5,
-        Mutant::BadMapReadsAsZeroes => 78,
+
         Mutant::LogNeverCut => 5,
         Mutant::PreemptSparesTasks => 18,
         Mutant::StaleReport => 7,

@@ -137,8 +137,8 @@ impl World {
         assert_eq!(self.suspect(2), 3, "node 2 has found its page bad");
     }
 
-    /// The last in-sync replica loses power and a map page of a dirty region. A client then reads blocks of that region that
-    /// were never written.
+    /// The last in-sync replica loses power and a map page of a dirty region. Clients then read written and unwritten blocks
+    /// of that region.
     ///
     /// # Panics
     /// The scenario does not unfold as scripted.
@@ -153,6 +153,7 @@ impl World {
         self.corrupt_map_page(0, 0);
         self.start_node(0);
         self.read(1, 0, 100, 8);
+        self.read(2, 0, 10, 8);
         self.await_replies();
         self.start_node(1);
         self.start_node(2);

@@ -46,9 +46,13 @@ impl World {
         }
         for volume in tasks.keys().copied().collect::<Vec<_>>() {
             let want = wanted.get(&volume).copied().unwrap_or(Want::Nothing);
-            self.gateways[gateway].owners.entry(volume).and_modify(|task| task.want = want);
+            // An ended session takes no requests while it closes.
+            let both = view.volume(volume).zip(self.gateways[gateway].session(volume));
+            let is_ended = both.is_some_and(|(info, session)| decide::is_ended(info, session.epoch));
+            let task = self.gateways[gateway].owners.get_mut(&volume);
+            task.into_iter().for_each(|task| task.want = if is_ended { Want::Maintain } else { want });
             self.follow_metadata(gateway, volume, &view, now);
-            self.observe_session(gateway, volume, want);
+            self.observe_session(gateway, volume, if is_ended { Want::Nothing } else { want });
             let session = view.volume(volume).map(|volume| &volume.session);
             self.step_sequence(
                 gateway,
