@@ -182,7 +182,7 @@ pub fn origin_sources(view: &ClusterView, volume: VolumeId) -> Vec<Source> {
     top.map(|top| origin::sources(view, top)).unwrap_or_default()
 }
 
-/// What the volume is told when the cluster has accepted its report (S4).
+/// The command for the volume once the cluster has accepted its report (S4).
 #[doc(hidden)]
 pub fn report_answer(report: &Report) -> Option<VolumeCommand> {
     match *report {

@@ -220,7 +220,7 @@ impl Index {
         }
     }
 
-    /// Caches a leaf, and returns the requests that waited for it.
+    /// Caches a leaf, and returns the requests to resume.
     pub fn cache(&mut self, key: u64, versions: Vec<Version>, rewrite: bool) -> Vec<u64> {
         self.cached.push_back(key);
         if rewrite {

@@ -233,7 +233,7 @@ impl HomeOp {
         }
     }
 
-    /// A flush pass that the request waited for has ended. Returns whether the request has ended with it.
+    /// Handles the end of a flush pass. Returns whether the request is complete.
     pub(in crate::replica) fn flushed(&mut self) -> bool {
         std::mem::replace(&mut self.stage, Stage::Flushed) == Stage::Syncing
     }

@@ -15,7 +15,7 @@ use crate::rpc::Purpose;
 use crate::snapshots::LinkOwner;
 use crate::world::World;
 
-/// What a session has been told.
+/// The metadata that a session has received.
 #[derive(Debug, Default)]
 pub(super) struct Followed {
     version: u64,

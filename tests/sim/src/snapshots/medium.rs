@@ -196,8 +196,8 @@ impl World {
         volume.may_be_damaged(replica, at) || block.is_none_or(|block| self.may_lack_block(r.volume, block))
     }
 
-    /// R6: compares a region of two replicas in every layer that both know. Returns a block in which they differ, and
-    /// its layer.
+    /// R6: compares a region of two replicas in every layer that both know. Returns the block and the layer
+    /// of a difference.
     pub(crate) fn layers_differ(&self, pair: [usize; 2], blocks: Range<u64>) -> Option<(u64, Generation)> {
         let mut sides = Vec::new();
         for replica in pair {
