@@ -1,0 +1,16 @@
+//! The files of the page, which are compiled into the binary.
+
+macro_rules! files {
+    ($($media_type:literal: $($name:literal),+;)+) => {
+        &[$($((concat!("/", $name), $media_type, include_str!($name))),+),+]
+    };
+}
+
+/// The path, media type and contents of each file. They hold no data about the cluster, so they need no login.
+pub(super) const FILES: &[(&str, &str, &str)] = files! {
+    "image/svg+xml": "icon.svg";
+    "text/html; charset=utf-8": "index.html";
+    "text/css; charset=utf-8": "style.css";
+    "text/javascript; charset=utf-8":
+        "activity.js", "app.js", "dom.js", "format.js", "nodes.js", "overview.js", "plots.js", "volumes.js", "widgets.js";
+};
