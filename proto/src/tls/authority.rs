@@ -41,7 +41,7 @@ pub struct Authority {
     dir: CredentialDir,
     cluster: ClusterId,
     certificate: CertificateDer<'static>,
-    issuer: Issuer<'static, KeyPair>,
+    pub(super) issuer: Issuer<'static, KeyPair>,
 }
 
 impl Authority {
@@ -165,7 +165,7 @@ impl Authority {
     }
 }
 
-fn parameters(name: &str, unix_ms: u64, lifetime_ms: u64) -> CertificateParams {
+pub(super) fn parameters(name: &str, unix_ms: u64, lifetime_ms: u64) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
