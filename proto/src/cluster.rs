@@ -2,6 +2,7 @@
 //! from gRPC messages.
 
 mod access;
+mod api_tokens;
 mod encryption;
 mod events;
 mod failover;
@@ -28,6 +29,8 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 pub use self::access::*;
+#[doc(hidden)]
+pub use self::api_tokens::*;
 pub use self::encryption::*;
 pub use self::events::*;
 pub use self::failover::*;

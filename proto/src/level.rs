@@ -53,6 +53,8 @@ impl FeatureLevel {
     pub const DATED_TOKENS: Self = Self(4);
     /// Snapshots, clones and replica layout 6.
     pub const SNAPSHOTS: Self = Self(4);
+    /// API tokens, their quotas and their volumes.
+    pub const API_TOKENS: Self = Self(4);
     /// The highest level that this build supports.
     pub const SUPPORTED: Self = Self(4);
 

@@ -162,6 +162,7 @@ impl Admin {
         initiator: &'a str,
     ) -> Operation<'a, Vec<InitiatorSession>> {
         Box::pin(async move {
+            self.require_role(ApiRole::Provisioner, "disconnect an initiator").await?;
             let (status, initiator) = (self.status().await?, initiator.to_lowercase());
             let volume = state::volume(&status, name)?;
             let asked = volume.gateways().filter(|it| volume.partner() != Some(it) || may_be_up(&status, it));

@@ -143,6 +143,11 @@ pub(super) fn require_level(view: &ClusterView, needed: FeatureLevel, feature: &
 
 impl From<&Refusal> for Error {
     fn from(refusal: &Refusal) -> Self {
+        if let Some(why) = refusal.token_denial() {
+            return ErrorKind::Denied
+                .error(why)
+                .next("use another token; an admin makes one with `cluster create-api-token`");
+        }
         let error = |kind: ErrorKind| kind.error(refusal.to_string());
         match refusal {
             Refusal::NotFound { kind, .. } => error(ErrorKind::NotFound).next(match kind {

@@ -196,7 +196,8 @@ impl Admin {
     /// Ends the session of an owner that is gone: opens a new session as `owner`, waits for the old lease to expire, and
     /// closes the new session.
     pub(super) async fn end_session(&self, volume: &VolumeInfo, owner: &str) -> std::result::Result<(), ControlError> {
-        let control = &self.control;
+        // Sessions belong to the identity. The members have already accepted the change that needs this.
+        let control = self.control.with_token(None);
         let opened = control.open_session(control.new_request().await?, volume.id, owner, false).await?;
         tokio::time::sleep(Duration::from_millis(old_lease_until(0, opened.old_lease_ms))).await;
         control.close_session(control.new_request().await?, volume.id, opened.epoch, false).await?;

@@ -11,9 +11,10 @@
 //! | [`gateways`] | requests to gateways |
 //! | `volumes`, `exports`, `settings`, `resize`, `recover`, `access`, `keys`, `verify` | operations on a volume |
 //! | `snapshots` | snapshots, clones, rollback and schedules |
-//! | `healing`, `membership`, `pools`, `security`, `upgrade` | operations on the cluster |
+//! | `healing`, `membership`, `pools`, `security`, `api_tokens`, `upgrade` | operations on the cluster |
 
 mod access;
+mod api_tokens;
 mod choice;
 mod error;
 mod event;
@@ -45,6 +46,8 @@ use proto::cluster::{ClusterStatus, VolumeInfo};
 use proto::id::ClusterId;
 
 pub use self::access::{AccessChange, AllowInitiator, ListedSession, SessionList};
+#[doc(hidden)]
+pub use self::api_tokens::NewApiToken;
 pub use self::choice::{CallerHost, GatewayRequest, PartnerRequest, choose_gateway};
 pub use self::error::{Error, ErrorKind, Result};
 pub use self::event::{Event, Step, Warning};

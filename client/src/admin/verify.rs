@@ -116,6 +116,7 @@ impl Admin {
 
     fn compare<'a>(&'a self, name: &'a str, repair: bool) -> Operation<'a, Found> {
         Box::pin(async move {
+            self.require_role(proto::cluster::ApiRole::Provisioner, "verify or scrub a volume").await?;
             let status = self.status().await?;
             let volume = state::volume(&status, name)?;
             state::check_no_library_client(&status, volume)?;

@@ -1,6 +1,7 @@
 //! Control requests to the cluster's members: finds the leader, and retries unanswered requests on other members.
 
 mod access;
+mod api_tokens;
 mod events;
 mod healing;
 mod hosts;
@@ -28,7 +29,7 @@ use proto::level::{FeatureLevel, Software};
 use proto::pb;
 use proto::pb::admin_client::AdminClient;
 use proto::pb::control_client::ControlClient as ControlStub;
-use proto::tls::{Dial, Expect, Tls};
+use proto::tls::{ApiCredential, Dial, Expect, Tls};
 use tokio::time::Instant;
 use tonic::metadata::MetadataValue;
 use tonic::service::Interceptor;
@@ -136,6 +137,7 @@ pub struct RoutingHeaders {
     cluster: Option<ClusterId>,
     /// Whether the member should relay the request to its leader.
     relayed: bool,
+    token: Option<ApiCredential>,
 }
 
 impl Interceptor for RoutingHeaders {
@@ -146,6 +148,9 @@ impl Interceptor for RoutingHeaders {
         }
         if let Some(user) = &*events::USER {
             request.metadata_mut().insert(USER_HEADER, user.clone());
+        }
+        if let Some(token) = &self.token {
+            token.add_to(request.metadata_mut());
         }
         if self.relayed {
             request.metadata_mut().insert(pb::RELAY_HEADER, MetadataValue::from_static("1"));
@@ -178,6 +183,7 @@ struct Inner {
 #[derive(Clone)]
 pub struct ControlClient {
     inner: Arc<Inner>,
+    token: Option<ApiCredential>,
 }
 
 /// The result of one attempt.
@@ -207,6 +213,7 @@ impl ControlClient {
             next: Uuid::new_v4().as_bytes()[0] as usize,
         };
         Self {
+            token: None,
             inner: Arc::new(Inner {
                 config,
                 known: Mutex::new(known),
@@ -375,7 +382,11 @@ impl ControlClient {
     {
         let channel = match self.channel(&route.member) {
             Ok(channel) => {
-                let headers = RoutingHeaders { cluster: self.inner.cluster.get().copied(), relayed: route.relayed };
+                let headers = RoutingHeaders {
+                    cluster: self.inner.cluster.get().copied(),
+                    relayed: route.relayed,
+                    token: self.token,
+                };
                 InterceptedService::new(channel, headers)
             }
             Err(why) => return Ok(Tried::Redirected(None, why)),

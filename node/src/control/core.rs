@@ -25,6 +25,7 @@ use super::upgrade::{Versions, init_request};
 use crate::metadata::command::{LeaseVerdict, PlannedMirror, PlannedReplica};
 use crate::metadata::placement::{Rooms, place_in_zones, rooms};
 use crate::metadata::state::LibraryCommand;
+use crate::metadata::state::api_tokens::ApiTokenCommand;
 use crate::metadata::{Answer, Command, Metadata, Proposal};
 use crate::raft::core::{Committed, Output as RaftOutput, Persist, RaftCore};
 
@@ -90,6 +91,9 @@ pub enum Request {
     StaleStatus,
     /// A request from a gateway that states its software. Without this wrapper the gateway counts as md99 0.1.0.
     FromGateway(Software, Box<Request>),
+    /// A request of the provisioner whose API token has this hash. The command is checked against that token.
+    #[doc(hidden)]
+    FromProvisioner(String, Box<Request>),
     /// Checks and applies a request about snapshots or clones. Leader only.
     #[doc(hidden)]
     Snapshot(RequestId, SnapshotRequest),
@@ -434,6 +438,10 @@ impl ControlCore {
             Request::FromGateway(software, request) => (software, *request),
             request => (Software::unreported(), request),
         };
+        let (provisioner, request) = match request {
+            Request::FromProvisioner(hash, request) => (Some(hash), *request),
+            request => (None, request),
+        };
         if request == Request::StaleStatus {
             let status = self.status(now, true);
             return out.push(Output::Answer(ticket, Ok(Reply::Status(Box::new(status)))));
@@ -465,10 +473,16 @@ impl ControlCore {
         if let Request::Lead(_, Command::Library(LibraryCommand::Claim { client, .. })) = &request {
             self.borrowers.heard(client);
         }
+        let scoped = |command| match provisioner.clone() {
+            Some(hash) => Command::ApiTokens(ApiTokenCommand::Provision { hash, command: Box::new(command) }),
+            None => command,
+        };
         let outcome = match request {
-            Request::Lead(id, command) | Request::Forward(id, command) => self.propose(now, ticket, id, command),
+            Request::Lead(id, command) | Request::Forward(id, command) => {
+                self.propose(now, ticket, id, scoped(command))
+            }
             Request::Create(id, spec) => {
-                self.plan(now, id, spec).and_then(|command| self.propose(now, ticket, id, command))
+                self.plan(now, id, spec).and_then(|command| self.propose(now, ticket, id, scoped(command)))
             }
             Request::Open { request, volume, gateway, take_over } => {
                 self.borrowers.heard(&gateway);
@@ -491,7 +505,7 @@ impl ControlCore {
                 Ok(())
             }
             Request::Snapshot(id, request) => {
-                self.plan_snapshots(now, id, request).and_then(|command| self.propose(now, ticket, id, command))
+                self.plan_snapshots(now, id, request).and_then(|command| self.propose(now, ticket, id, scoped(command)))
             }
             Request::Catalogue(volume) => {
                 self.start_round(now, ticket, AfterRound::Catalogue(volume, None));
@@ -505,6 +519,7 @@ impl ControlCore {
                 self.report(now, ticket, request, (volume, epoch), report)
             }
             Request::StaleStatus => unreachable!("answered above"),
+            Request::FromProvisioner(..) => Err(Refusal::invalid("request", "names its API token twice")),
             Request::FromGateway(..) => Err(Refusal::invalid("request", "states its software twice")),
         };
         if let Err(refusal) = outcome {

@@ -17,6 +17,7 @@ pub mod rendezvous;
 pub mod resize;
 pub mod service;
 mod upgrade;
+mod visibility;
 pub mod voters;
 
 // The paths that earlier releases gave the daemon's items.

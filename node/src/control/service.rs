@@ -1,6 +1,7 @@
 //! The gRPC services. They validate messages, pass them to the core, and map refusals to gRPC statuses.
 
 mod access;
+mod api_tokens;
 mod events;
 mod healing;
 mod hosts;
@@ -363,11 +364,12 @@ impl Admin for Services {
     }
 
     async fn status(&self, rpc: Rpc<pb::StatusRequest>) -> Answer<pb::ClusterStatus> {
-        let request = if rpc.into_inner().stale { Request::StaleStatus } else { Request::Status };
-        match self.ask(request).await? {
-            Reply::Status(status) => Ok(Response::new(self.with_hosts(*status).into())),
-            other => Err(unexpected(&other)),
+        let mut status = self.with_hosts(*self.read_status(rpc.get_ref().stale).await?);
+        if let Some(token) = proto::tls::token_policy::token_in(rpc.extensions()) {
+            api_tokens::confirmed(&token, &status)?;
+            super::visibility::restrict_status(&mut status, &token);
         }
+        Ok(Response::new(status.into()))
     }
 
     async fn create_volume(&self, rpc: Rpc<pb::CreateVolumeRequest>) -> Answer<pb::VolumeReply> {

@@ -6,6 +6,7 @@ use std::net::TcpListener;
 use proto::cluster::Principal;
 use proto::pb::access_server::AccessServer;
 use proto::pb::admin_server::AdminServer;
+use proto::pb::api_tokens_server::ApiTokensServer;
 use proto::pb::control_server::ControlServer;
 use proto::pb::credentials_server::CredentialsServer;
 use proto::pb::events_server::EventsServer;
@@ -55,6 +56,7 @@ pub(super) fn serve(
     let server = Server::builder()
         .layer(check)
         .layer(tls.guard())
+        .layer(services.token_layer())
         .add_service(RaftServer::new(services.clone()).max_decoding_message_size(MAX_BATCH_BYTES))
         .add_service(Enrol::server(tls, Principal::member(config.role, config.id)))
         // A gateway reports on all of its volumes in one message.
@@ -65,6 +67,7 @@ pub(super) fn serve(
         .add_service(RecoveryServer::new(services.clone()).max_decoding_message_size(MAX_BATCH_BYTES))
         .add_service(MemberStatisticsServer::new(services.clone()))
         .add_service(Relay::new(AccessServer::new(services.clone()), way.clone()))
+        .add_service(Relay::new(ApiTokensServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(EventsServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(HostsServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(ReservationsServer::new(services.clone()), way.clone()))

@@ -1,5 +1,6 @@
 //! Describes administrative commands, with the caller's identity. A description never holds a secret.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use proto::cluster::*;
@@ -7,6 +8,7 @@ use proto::id::{NodeId, VolumeId};
 use proto::size::show;
 use proto::tls::Peer;
 use proto::tls::policy::{self, Callers};
+use proto::tls::token_policy::token_in;
 use serde_json::Value;
 use tonic::codegen::http;
 
@@ -15,6 +17,7 @@ use crate::control::core::Request;
 use crate::metadata::Command;
 use crate::metadata::state::LibraryCommand;
 use crate::metadata::state::access::AccessCommand;
+use crate::metadata::state::api_tokens::ApiTokenCommand;
 use crate::metadata::state::healing::HealingCommand;
 use crate::metadata::state::membership::MembershipCommand;
 use crate::metadata::state::resize::ResizeCommand;
@@ -31,6 +34,7 @@ tokio::task_local! {
 #[derive(Clone)]
 pub(crate) struct Call {
     pub caller: String,
+    pub token: Option<Arc<ApiToken>>,
     method: String,
 }
 
@@ -47,7 +51,9 @@ impl Call {
             (None, Some(user)) => format!("{user:.128} (unverified)"),
             (None, None) => "unknown".into(),
         };
-        Some(Self { caller: event_text(&caller), method: path.rsplit('/').next().unwrap_or_default().into() })
+        let token = token_in(request.extensions());
+        let caller = token.as_ref().map_or(caller, |token| token.caller());
+        Some(Self { caller: event_text(&caller), token, method: path.rsplit('/').next().unwrap_or_default().into() })
     }
 
     /// Makes `call` the current one while `handler` runs.
@@ -153,6 +159,7 @@ impl Names<'_> {
             Command::RemoveGateway { name } => did(format!("removed gateway {name}")).of_node(name),
             Command::RaiseFeatureLevel { level } => did(format!("raised the feature level to {level}")),
             Command::SetIqnPrefix { prefix } => did(format!("set the IQN prefix to {prefix}")),
+            Command::ApiTokens(ApiTokenCommand::Change { request, .. }) => self.api_token(request),
             Command::Library(command) => self.library(command),
             Command::Membership(command) => self.membership(command)?,
             Command::Healing(command) => self.healing(command)?,
@@ -168,6 +175,20 @@ impl Names<'_> {
             }),
             _ => return None,
         })
+    }
+
+    fn api_token(&self, request: &ApiTokenRequest) -> ClusterEvent {
+        match request {
+            ApiTokenRequest::Create { spec, .. } => did(format!("created the {} API token {}", spec.role, spec.name)),
+            ApiTokenRequest::Revoke { name } => did(format!("revoked API token {name}")),
+            ApiTokenRequest::SetQuota { name, quota_bytes } => {
+                did(format!("set the quota of API token {name} to {}", quota_bytes.map_or("none".into(), show)))
+            }
+            ApiTokenRequest::Give { volume, name: Some(name) } => {
+                self.volume(volume, format!("gave {{}} to API token {name}"))
+            }
+            ApiTokenRequest::Give { volume, name: None } => self.volume(volume, "took {} from its API token"),
+        }
     }
 
     fn library(&self, command: &LibraryCommand) -> ClusterEvent {

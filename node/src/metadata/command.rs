@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::state::LibraryCommand;
 use super::state::access::AccessCommand;
+use super::state::api_tokens::ApiTokenCommand;
 use super::state::events::EventsCommand;
 use super::state::healing::HealingCommand;
 use super::state::membership::MembershipCommand;
@@ -248,6 +249,9 @@ pub enum Command {
     Membership(MembershipCommand),
     /// Rebuilds, replica moves and their settings.
     Healing(HealingCommand),
+    /// API tokens, and the commands of provisioners.
+    #[doc(hidden)]
+    ApiTokens(ApiTokenCommand),
     /// Which initiators may log in to a volume.
     Access(AccessCommand),
     /// The growth of a volume.

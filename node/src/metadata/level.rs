@@ -39,6 +39,7 @@ impl Command {
             Self::Reservations(_) => FeatureLevel::RESERVATIONS,
             Self::Partners(_) => FeatureLevel::VOLUME_OPTIONS,
             Self::Remote(_) => FeatureLevel::REMOTE_GATEWAYS,
+            Self::ApiTokens(command) => command.needed_level(),
             Self::Access(_) => FeatureLevel::ACCESS_LISTS,
             Self::Healing(_) | Self::Resize(_) => FeatureLevel::HEALING,
             Self::Membership(command) => command.needed_level(),

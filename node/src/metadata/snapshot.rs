@@ -1,9 +1,9 @@
 //! The snapshot format: a version byte followed by the whole state as ordered JSON. The version byte is the cluster's
 //! feature level. Equal states encode to equal bytes, so comparing hashes shows whether two voters agree.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use proto::cluster::{GatewayInfo, Member, Pool, VolumeInfo, VolumeSpec, VolumeState, is_default};
+use proto::cluster::{ApiToken, GatewayInfo, Member, Pool, VolumeInfo, VolumeSpec, VolumeState, is_default};
 use proto::id::{ClusterId, ReplicaId};
 use proto::level::FeatureLevel;
 use proto::limits::{MAX_MIRROR_SIZE, MAX_REPLICAS};
@@ -35,6 +35,8 @@ struct Everything {
     membership: MembershipState,
     #[serde(default, skip_serializing_if = "is_default")]
     security: SecurityState,
+    #[serde(default, skip_serializing_if = "is_default")]
+    api_tokens: BTreeMap<String, ApiToken>,
     #[serde(default, skip_serializing_if = "is_default")]
     events: EventLog,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -86,6 +88,7 @@ impl Metadata {
             healing: self.healing.clone(),
             membership: self.membership.clone(),
             security: self.security.clone(),
+            api_tokens: self.api_tokens.clone(),
             events: self.events.clone(),
             snapshots: self.snapshots.clone(),
             answers: answers.collect(),
@@ -121,6 +124,7 @@ impl Metadata {
             healing: all.healing,
             membership: all.membership,
             security: all.security,
+            api_tokens: all.api_tokens,
             events: all.events,
             snapshots: all.snapshots,
             answer_order: known.iter().map(|known| (known.id, known.index)).collect(),
@@ -129,6 +133,7 @@ impl Metadata {
         };
         for check in [
             Self::check_access,
+            Self::check_api_tokens,
             Self::check_events,
             Self::check_healing,
             Self::check_membership,

@@ -5,6 +5,8 @@
 
 pub mod access;
 mod answers;
+#[doc(hidden)]
+pub mod api_tokens;
 pub mod events;
 pub mod healing;
 mod iqn;
@@ -65,6 +67,7 @@ pub struct Metadata {
     pub(super) healing: healing::HealingState,
     pub(super) membership: membership::MembershipState,
     pub(super) security: security::SecurityState,
+    pub(super) api_tokens: BTreeMap<String, ApiToken>,
     pub(super) events: events::EventLog,
     pub(super) snapshots: snapshots::SnapshotState,
     pub(super) answers: BTreeMap<Uuid, Answer>,
@@ -202,6 +205,7 @@ impl Metadata {
             Command::ChangeSetting { key, value } => self.change_setting(key, value, change),
             Command::SetIqnPrefix { prefix } => self.set_iqn_prefix(prefix, change),
             Command::Security(command) => self.apply_security(command, change),
+            Command::ApiTokens(command) => self.apply_api_tokens(term, command, change),
             Command::Membership(command) => self.apply_membership(command, change),
             Command::Resize(command) => self.apply_resize(command, change),
             Command::Healing(command) => self.apply_healing(command, change),

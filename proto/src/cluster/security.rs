@@ -18,6 +18,10 @@ pub struct SecurityView {
     pub secure: bool,
     /// By id. Tokens that expired recently are included.
     pub tokens: Vec<TokenInfo>,
+    /// By name.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub api_tokens: Vec<super::ApiToken>,
     /// The names of the admin identities, sorted.
     pub admins: Vec<String>,
     /// Removed gateways and revoked admin identities.

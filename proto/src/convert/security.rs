@@ -27,12 +27,27 @@ impl TryFrom<pb::SecurityView> for SecurityView {
     type Error = BadMessage;
     fn try_from(pb: pb::SecurityView) -> Checked<Self> {
         pb.admins.iter().try_for_each(|name| check_name("admin", name))?;
-        Ok(Self { secure: pb.secure, tokens: all(pb.tokens)?, admins: pb.admins, revoked: all(pb.revoked)? })
+        let api_tokens = pb.api_tokens.iter().map(|token| from_document("API token", token)).collect::<Checked<_>>()?;
+        Ok(Self {
+            secure: pb.secure,
+            api_tokens,
+            tokens: all(pb.tokens)?,
+            admins: pb.admins,
+            revoked: all(pb.revoked)?,
+        })
     }
 }
 impl From<SecurityView> for pb::SecurityView {
     fn from(v: SecurityView) -> Self {
-        Self { secure: v.secure, tokens: into_all(v.tokens), admins: v.admins, revoked: into_all(v.revoked) }
+        let without_hash = |token| to_document(&ApiToken { hash: String::new(), ..token });
+        let api_tokens = v.api_tokens.into_iter().map(without_hash).collect();
+        Self {
+            secure: v.secure,
+            api_tokens,
+            tokens: into_all(v.tokens),
+            admins: v.admins,
+            revoked: into_all(v.revoked),
+        }
     }
 }
 

@@ -8,11 +8,13 @@
 //! - `verifier`: checks certificates against the CA's hash;
 //! - `authority`: the CA, which only storage nodes hold;
 //! - `token`: the text form of a join token;
+//! - `api_token`, `token_policy`: the secret of an API token, and the methods that each role may call;
 //! - `seal`: encrypts secrets that raft stores;
 //! - `stream`: handshakes on TCP connections;
 //! - `grpc`: tonic's connector, acceptor and authorisation layer, and the service behind `enable-tls`.
 
 mod admission;
+mod api_token;
 mod authority;
 mod credentials;
 mod grpc;
@@ -24,11 +26,15 @@ mod stream;
 #[cfg(test)]
 mod tests;
 mod token;
+#[doc(hidden)]
+pub mod token_policy;
 mod verifier;
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
 pub use self::admission::{Denied, MAX_CLOCK_SKEW_MS, check_clock};
+#[doc(hidden)]
+pub use self::api_token::ApiCredential;
 pub use self::authority::{Authority, LIFETIME_MS, Pending, RENEW_AFTER_MS};
 pub use self::credentials::{CredentialDir, CredentialError, identity_in};
 pub use self::grpc::{Dial, Enrol, GuardLayer, Incoming, caller, denial, describe, is_removal, tunnel};

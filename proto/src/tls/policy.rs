@@ -30,6 +30,7 @@ pub fn callers(path: &str) -> Callers {
         // What `events`, `iostat`, `top` and `list-sessions` read. None of it is secret.
         "Events/ListEvents" | "Gateway/Stats" | "Initiators/ListSessions" => Callers::Identities,
         "GatewayStatistics/Sample" | "MemberStatistics/Sample" => Callers::Identities,
+        "ApiTokens/WhoAmI" => Callers::Identities,
         "Snapshots/GetCatalogue" => Callers::Identities,
         // The handler binds the host's name to the certificate.
         "Hosts/ReportHost" => Callers::Identities,

@@ -63,6 +63,10 @@ pub struct RevokeArgs {
 }
 
 fn parse_ttl(text: &str) -> Result<Duration, String> {
+    parse_lifetime(text, TokenSpec::MAX_TTL)
+}
+
+pub(super) fn parse_lifetime(text: &str, longest: Duration) -> Result<Duration, String> {
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
     let unit_s = match unit.trim() {
         "" | "s" => Some(1),
@@ -72,8 +76,8 @@ fn parse_ttl(text: &str) -> Result<Duration, String> {
         _ => None,
     };
     let seconds = number.parse::<u64>().ok().zip(unit_s).and_then(|(number, unit_s)| number.checked_mul(unit_s));
-    let ttl = seconds.map(Duration::from_secs).filter(|ttl| !ttl.is_zero() && *ttl <= TokenSpec::MAX_TTL);
-    ttl.ok_or_else(|| "give a whole number with s, m, h or d, from 1s to 365d".to_owned())
+    let ttl = seconds.map(Duration::from_secs).filter(|ttl| !ttl.is_zero() && *ttl <= longest);
+    ttl.ok_or_else(|| format!("give a whole number with s, m, h or d, from 1s to {}d", longest.as_secs() / 86_400))
 }
 
 pub async fn create(config: Option<&Path>, args: CreateArgs) -> Outcome {

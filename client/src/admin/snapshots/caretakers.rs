@@ -109,7 +109,9 @@ impl<'a> Caretakers<'a> {
         if self.sessions.contains_key(&volume.id) {
             return Ok(());
         }
-        let open = async { Client::from_control(&self.admin.control).await?.open_caretaker(&volume.name).await };
+        // The session belongs to the identity. It only completes a change that the members have accepted.
+        let control = self.admin.control.with_token(None);
+        let open = async { Client::from_control(&control).await?.open_caretaker(&volume.name).await };
         match open.await {
             Ok(session) => drop(self.sessions.insert(volume.id, session)),
             // Another owner was quicker.

@@ -83,7 +83,7 @@ impl Admin {
             let volume = status.view.volume(id).filter(|volume| !volume.is_deleted());
             let volume = volume.ok_or_else(|| ErrorKind::Interrupted.error("the volume was deleted"))?;
             if volume.healing.claim.as_deref() == Some(client) {
-                let _ = self.control.renew_leases(client, Vec::new(), RENEW_TIMEOUT).await;
+                let _ = self.control.with_token(None).renew_leases(client, Vec::new(), RENEW_TIMEOUT).await;
             } else {
                 self.control.claim_volume(id, client).await.map_err(|error| Error::of_snapshots(&error))?;
             }

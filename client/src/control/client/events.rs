@@ -9,7 +9,7 @@ use tonic::metadata::Ascii;
 use super::*;
 
 /// How long to look for a leader before a stale list will do.
-const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// `USER@HOST` of this process. It is the only identity that a cluster without TLS can list with a command.
 pub(super) static USER: LazyLock<Option<MetadataValue<Ascii>>> = LazyLock::new(|| {

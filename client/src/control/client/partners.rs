@@ -71,7 +71,7 @@ impl ControlClient {
         gateway: &str,
         replicas: &[ReplicaId],
     ) -> Result<pb::LastHeardReply, String> {
-        let headers = RoutingHeaders { cluster: self.inner.cluster.get().copied(), relayed: false };
+        let headers = RoutingHeaders { cluster: self.inner.cluster.get().copied(), relayed: false, token: self.token };
         let mut node = PartnersClient::new(InterceptedService::new(self.channel(addr)?, headers));
         let replicas = replicas.iter().map(|id| (*id).into()).collect();
         let reply =

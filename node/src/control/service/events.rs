@@ -3,6 +3,7 @@
 use proto::pb::events_server::Events;
 
 use super::*;
+use crate::control::visibility::provisioner_events;
 use crate::events::audit;
 use crate::metadata::state::events::EventsCommand;
 
@@ -14,9 +15,14 @@ fn record(event: ClusterEvent) -> Command {
 /// derives from the request's, so a retry at another leader records the command once.
 pub(super) async fn ask_and_record(handle: &ControlHandle, request: Request) -> Result<Reply, Refusal> {
     let view = || handle.shown().borrow().view.clone();
-    let Some((asked, event)) = audit::Call::current().and_then(|call| call.describe(&request, &view())) else {
-        return handle.ask(request).await;
+    let call = audit::Call::current();
+    let token = call.as_ref().and_then(|call| call.token.clone()).filter(|token| token.role == ApiRole::Provisioner);
+    let described = call.and_then(|call| call.describe(&request, &view()));
+    let request = match token {
+        Some(token) => Request::FromProvisioner(token.hash.clone(), Box::new(request)),
+        None => request,
     };
+    let Some((asked, event)) = described else { return handle.ask(request).await };
     let (handle, event) = (handle.clone(), ClusterEvent { unix_ms: unix_ms(), ..event });
     // A task of its own, so that the admin cannot avoid the record by disconnecting.
     let task = tokio::spawn(async move {
@@ -34,21 +40,28 @@ pub(super) async fn ask_and_record(handle: &ControlHandle, request: Request) -> 
 #[tonic::async_trait]
 impl Events for Services {
     async fn list_events(&self, rpc: Rpc<pb::ListEventsRequest>) -> Answer<pb::EventPage> {
+        let provisioner = api_tokens::provisioner(&rpc);
         let pb::ListEventsRequest { after, limit, stale } = rpc.into_inner();
         if !stale {
             // The leader has applied every committed event once it answers this.
             self.ask(Request::Status).await?;
         }
         let handle = self.handle()?;
-        let level = handle.shown().borrow().view.feature_level;
-        level.require(FeatureLevel::EVENTS, "the list of events").map_err(refusal_to_status)?;
-        let (events, _) = handle.events(EventQuery { after, limit }).await.map_err(refusal_to_status)?;
+        let view = handle.shown().borrow().view.clone();
+        view.feature_level.require(FeatureLevel::EVENTS, "the list of events").map_err(refusal_to_status)?;
+        let query = EventQuery { after, limit: if provisioner.is_some() { u64::MAX } else { limit } };
+        let (mut events, _) = handle.events(query).await.map_err(refusal_to_status)?;
+        if let Some(token) = provisioner {
+            events = provisioner_events(events, limit, &view, &token);
+        }
         Ok(Response::new(EventPage { events, stale }.into()))
     }
 
     async fn note_command(&self, rpc: Rpc<pb::NoteCommandRequest>) -> Answer<pb::Done> {
+        let provisioner = api_tokens::provisioner(&rpc);
         let pb::NoteCommandRequest { request, volume, message } = rpc.into_inner();
         convert::check_name("volume", &volume).map_err(bad)?;
+        self.check_owned(provisioner, |known| known.name == volume && !known.is_deleted(), &volume).await?;
         let event = ClusterEvent::new(Severity::Info, EventKind::Command, message).of_volume(&volume);
         let caller = audit::Call::current().map(|call| call.caller);
         self.done(request.try_into().map_err(bad)?, record(ClusterEvent { unix_ms: unix_ms(), caller, ..event })).await

@@ -8,6 +8,7 @@ use super::*;
 impl Snapshots for Services {
     async fn get_catalogue(&self, rpc: Rpc<pb::GetCatalogueRequest>) -> Answer<pb::CatalogueReply> {
         let volume = convert::volume_id("volume", &rpc.get_ref().volume).map_err(bad)?;
+        self.check_owned(api_tokens::provisioner(&rpc), |known| known.id == volume, volume).await?;
         let for_session = |epoch| Request::SessionCatalogue(volume, Epoch(epoch));
         match self.ask(rpc.get_ref().epoch.map_or(Request::Catalogue(volume), for_session)).await? {
             Reply::Catalogue(catalogue, revision) => {

@@ -295,6 +295,7 @@ impl Metadata {
         SecurityView {
             secure: self.security.secure,
             tokens: self.security.tokens.values().map(|token| token.info.clone()).collect(),
+            api_tokens: self.api_tokens.values().cloned().collect(),
             admins: self.security.admins().cloned().collect(),
             revoked: self.security.revoked.clone(),
         }

@@ -1,0 +1,135 @@
+//! Creates and revokes API tokens, and runs operations with a token's rights.
+
+use std::time::Duration;
+
+use proto::cluster::*;
+use proto::level::FeatureLevel;
+use proto::tls::ApiCredential;
+
+use super::error::require_level;
+use super::{Admin, Error, ErrorKind, Operation, Result, state};
+
+/// A request for a new API token.
+#[derive(Clone, Debug)]
+pub struct NewApiToken {
+    pub name: String,
+    pub role: ApiRole,
+    /// Limits the sum of the sizes of a provisioner's volumes.
+    pub quota_bytes: Option<u64>,
+    /// `None` never expires.
+    pub ttl: Option<Duration>,
+    /// Replaces a token of this name, if there is one, and inherits its volumes.
+    pub replace: bool,
+}
+
+#[doc(hidden)]
+impl Admin {
+    /// The same cluster with only the rights of the API token that has this secret. The members check the token in every
+    /// request. Call [`Self::whoami`] first, because a member below feature level 4 ignores tokens.
+    #[must_use]
+    pub fn with_token(&self, secret: &str) -> Self {
+        Self { control: self.control.with_token(Some(ApiCredential::of(secret))), ..self.clone() }
+    }
+
+    /// Describes the token of [`Self::with_token`]. Fails with [`ErrorKind::Denied`] unless the token is valid.
+    pub fn whoami(&self) -> Operation<'_, ApiTokenStatus> {
+        Box::pin(async move { self.control.whoami().await.map_err(|error| Error::control("authenticating", &error)) })
+    }
+
+    /// The cluster's events, as far as the caller may see them.
+    pub fn list_events(&self, query: EventQuery) -> Operation<'_, EventPage> {
+        Box::pin(
+            async move { self.control.events(query).await.map_err(|error| Error::control("listing events", &error)) },
+        )
+    }
+
+    /// Creates a token, and returns its secret. The cluster stores only a hash, so the secret cannot be shown again.
+    pub fn create_api_token(&self, request: NewApiToken) -> Operation<'_, String> {
+        Box::pin(async move {
+            let NewApiToken { name, role, quota_bytes, ttl, replace } = request;
+            let status = self.api_token_status().await?;
+            if !replace && known_token(&status, &name).is_ok() {
+                let error = ErrorKind::AlreadyExists.error(format!("API token {name} already exists"));
+                return Err(error.next("choose another name, or add --replace to give that token a new secret"));
+            }
+            let secret = ApiCredential::generate_secret();
+            let ttl_ms = ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
+            let spec = ApiTokenSpec { name, role, quota_bytes, ttl_ms, replace };
+            let request = ApiTokenRequest::Create { spec, hash: ApiCredential::of(&secret).hash() };
+            self.change_api_token("creating an API token", request).await?;
+            Ok(secret)
+        })
+    }
+
+    /// The tokens by name, and whether the answer is stale.
+    pub fn list_api_tokens(&self) -> Operation<'_, (Vec<ApiTokenStatus>, bool)> {
+        Box::pin(async move {
+            self.require_role(ApiRole::Admin, "list API tokens").await?;
+            let ClusterStatus { view, stale, now_unix_ms, .. } = self.read_status(true).await?;
+            Ok((view.security.api_tokens.iter().map(|token| token.status(&view, now_unix_ms)).collect(), stale))
+        })
+    }
+
+    /// Makes a token unusable. Its volumes stay.
+    pub fn revoke_api_token<'a>(&'a self, name: &'a str) -> Operation<'a> {
+        Box::pin(async move {
+            known_token(&self.api_token_status().await?, name)?;
+            self.change_api_token("revoking an API token", ApiTokenRequest::Revoke { name: name.to_owned() }).await
+        })
+    }
+
+    /// Sets or removes a provisioner's quota. A quota below its use only prevents growth.
+    pub fn set_api_token_quota<'a>(&'a self, name: &'a str, quota_bytes: Option<u64>) -> Operation<'a> {
+        Box::pin(async move {
+            known_token(&self.api_token_status().await?, name)?;
+            let request = ApiTokenRequest::SetQuota { name: name.to_owned(), quota_bytes };
+            self.change_api_token("setting a quota", request).await
+        })
+    }
+
+    /// Makes a provisioner the owner of a volume and its snapshots. With `None`, no token owns them.
+    pub fn give_volume<'a>(&'a self, volume: &'a str, token: Option<&'a str>) -> Operation<'a> {
+        Box::pin(async move {
+            let status = self.api_token_status().await?;
+            let name = token.map(|name| known_token(&status, name)).transpose()?.map(|token| token.name.clone());
+            let request = ApiTokenRequest::Give { volume: state::volume(&status, volume)?.id, name };
+            let given = self.change_api_token(&format!("changing the owner of volume {volume}"), request).await;
+            given.map_err(|error| match error.kind {
+                ErrorKind::NoSpace => error.next("raise the quota with `cluster set-api-token`"),
+                _ => error,
+            })
+        })
+    }
+
+    /// Refuses a token below the role `least`. Gateways do not check tokens, so this precedes each change that only a
+    /// gateway carries out.
+    pub(super) async fn require_role(&self, least: ApiRole, action: &str) -> Result {
+        if !self.control.has_token() {
+            return Ok(());
+        }
+        let ApiTokenStatus { name, role, .. } = self.whoami().await?;
+        if role < least {
+            let why = format!("API token {name} has the role {role}, which may not {action}");
+            return Err((&Refusal::token_denied(why)).into());
+        }
+        Ok(())
+    }
+
+    async fn api_token_status(&self) -> Result<ClusterStatus> {
+        self.require_role(ApiRole::Admin, "manage API tokens").await?;
+        let status = self.status().await?;
+        require_level(&status.view, FeatureLevel::API_TOKENS, "an API token")?;
+        Ok(status)
+    }
+
+    async fn change_api_token(&self, attempt: &str, request: ApiTokenRequest) -> Result {
+        self.control.change_api_token(&request).await.map(drop).map_err(|error| Error::control(attempt, &error))
+    }
+}
+
+fn known_token<'a>(status: &'a ClusterStatus, name: &str) -> Result<&'a ApiToken> {
+    status.view.security.api_tokens.iter().find(|token| token.name == name).ok_or_else(|| {
+        let error = ErrorKind::NotFound.error(format!("there is no API token {name:.64}"));
+        error.next("`cluster list-api-tokens` lists the tokens")
+    })
+}
