@@ -148,6 +148,7 @@ mutants! {
     CatalogueDuringRun: "S6", "mirror/layers", "a new catalogue is sent while a region is being equalised";
     SkipByHighestWatermark: "S7", "mirror/repair/run", "a join skips the layers that any replica's watermark covers";
     JoinWithoutWatermark: "S7", "mirror/resync", "a replica enters the in-sync set before its watermark is raised";
+    WatermarkResetInSet: "S7", "mirror/resync", "a full resync resets the watermark of a replica that raft counts as in sync";
     UncoveredServed: "S8", "replica/history", "a replica serves a snapshot that its watermark does not cover";
     OriginMerged: "S9", "proto/catalogue", "a deleted snapshot is merged although it has clones";
     DeadVersionsKept: "S9", "replica/history/sweep", "the versions of a deleted branch are never freed";

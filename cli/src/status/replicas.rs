@@ -128,6 +128,10 @@ pub(super) fn cause(
         Standing::NotInSync => {
             (ReasonCode::ReplicaStale, format!("the owner evicted {node}"), format!("{show} shows why"))
         }
+        _ if reported.code == ReasonCode::ReplicaOldLayout => {
+            let next = format!("wait for its replacement, which needs room in a pool; {show} shows the progress");
+            (reported.code, format!("the replica on {node} {}", reported.cause), next)
+        }
         _ if reported.code == ReasonCode::RequestTimedOut => {
             (reported.code, format!("requests to {node} timed out"), advice::check_disk(view, member.id))
         }

@@ -112,7 +112,8 @@ impl Reporter {
         match &replica.standing {
             Standing::InSync => {}
             Standing::Leaving(reason) | Standing::Missing(reason) => {
-                report.condition = ReplicaCondition::Missing;
+                let is_unusable = *reason == FaultReason::OldLayout;
+                report.condition = if is_unusable { ReplicaCondition::Refused } else { ReplicaCondition::Missing };
                 let opening = || Reason::new(ReasonCode::MirrorOpening, "it waits for its mirror to open");
                 let Reason { code, cause, .. } = if replica.is_attached { opening() } else { describe(*reason) };
                 (report.code, report.reason) = (Some(code), cause);
@@ -153,6 +154,7 @@ fn describe(fault: FaultReason) -> Reason {
         FaultReason::CopyRefused => Reason::new(ReasonCode::CopyFailed, "it cannot store the blocks of its resync"),
         FaultReason::Nonsense => plain(ReasonCode::InvalidReply),
         FaultReason::Retired => plain(ReasonCode::ReplicaRetired),
+        FaultReason::OldLayout => plain(ReasonCode::ReplicaOldLayout),
     }
 }
 

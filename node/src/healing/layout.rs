@@ -166,6 +166,12 @@ impl<'a> Layout<'a> {
         }
     }
 
+    /// The pool of `leaving` if that has room for its replacement, or else the best other pool.
+    pub fn target_in_place(&self, mirror: &MirrorInfo, leaving: &ReplicaInfo) -> Option<Spot> {
+        let own = self.best(mirror, Some(leaving), |node, pool| leaving.node == node && leaving.pool == pool);
+        own.or_else(|| self.target(mirror, Some(leaving), |_, _| true))
+    }
+
     /// Where a job puts the replacement of `leaving`.
     pub fn target_for(&self, goal: &Goal, mirror: &MirrorInfo, leaving: &ReplicaInfo) -> Option<Spot> {
         let on = |wanted: NodeId| self.target(mirror, Some(leaving), |node, _| node == wanted);

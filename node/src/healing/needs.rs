@@ -25,6 +25,8 @@ pub(super) enum Addition<'a> {
     Anywhere,
     For(&'a Goal),
     At(Place),
+    /// In the pool of the replica that leaves if it has room, or else anywhere.
+    InPlace,
 }
 
 /// The needs of a mirror without a change, most urgent first. The scheduler plans the first one that has room.
@@ -46,6 +48,8 @@ pub(super) fn of_mirror<'a>(
     }
     let lost = mirror.replicas.iter().filter(|replica| is_lost(replica));
     let mut needs: Vec<_> = lost.map(|lost| need(Cause::Rebuild, Some(lost), Addition::Anywhere)).collect();
+    let outdated = mirror.replicas.iter().filter(|replica| cluster.has_old_layout(volume, replica));
+    needs.splice(..0, outdated.map(|old| need(Cause::Rebuild, Some(old), Addition::InPlace)));
     // An interrupted move between two pools may leave both replicas on the node.
     match surplus(&|replica| twins(mirror, replica).next().is_some()) {
         Some(twin) if is_spare(volume, mirror, twin) => needs.push(need(Cause::Count, Some(twin), Addition::None)),

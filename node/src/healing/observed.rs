@@ -67,6 +67,12 @@ impl<'a> ObservedCluster<'a> {
         }
     }
 
+    /// Whether the replica can never rejoin, because its layout cannot hold the volume's snapshots (S7).
+    pub(super) fn has_old_layout(&self, volume: &VolumeInfo, replica: &ReplicaInfo) -> bool {
+        let reported = self.sessions.get(&volume.id).and_then(|reported| reported.get(&replica.id));
+        volume.snapshots.layers > 0 && reported == Some(&ReplicaCondition::Refused)
+    }
+
     /// The replicas that are in sync and reachable.
     pub fn copies<'m>(&self, volume: &VolumeInfo, mirror: &'m MirrorInfo) -> Vec<&'m ReplicaInfo> {
         mirror.replicas.iter().filter(|r| self.presence(volume, mirror, r) == Presence::InSync).collect()

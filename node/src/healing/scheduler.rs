@@ -134,6 +134,7 @@ impl Scheduler {
                 Addition::None => None,
                 Addition::Anywhere => layout.target(mirror, remove, |_, _| true),
                 Addition::For(goal) => remove.and_then(|leaving| layout.target_for(goal, mirror, leaving)),
+                Addition::InPlace => remove.and_then(|leaving| layout.target_in_place(mirror, leaving)),
                 Addition::At(place) => layout.target(mirror, remove, |node, pool| place.covers(node, pool)),
             };
             let has_no_room = spot.is_none() && !matches!(add, Addition::None);

@@ -72,6 +72,7 @@ words! {
         ReplicaFaulted = "replica-faulted",
         ReplicaRestarted = "replica-restarted",
         ReplicaRetired = "replica-retired",
+        ReplicaOldLayout = "replica-old-layout",
         ReplicaStale = "replica-stale",
         Resyncing = "resyncing",
 

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use client::mirror::Standing;
+use client::mirror::{FaultReason, Standing};
 use node::control::core::Request;
 use node::healing::{Facts, Scheduler};
 use node::metadata::Command;
@@ -64,6 +64,7 @@ fn condition(standing: &Standing) -> ReplicaCondition {
     match standing {
         Standing::InSync => ReplicaCondition::InSync,
         Standing::Joining { .. } => ReplicaCondition::Joining,
+        Standing::Missing(FaultReason::OldLayout) => ReplicaCondition::Refused,
         Standing::Leaving(_) | Standing::Missing(_) => ReplicaCondition::Missing,
     }
 }
@@ -78,7 +79,9 @@ impl World {
             let view = self.members[leader].core.as_ref()?.machine().view(false);
             if view.feature_level >= FeatureLevel::HEALING {
                 self.schedule_moves(leader, &view);
-                let order = if self.setup.moves { self.next_order(&view) } else { None };
+                // A scenario gives its own orders.
+                let is_scripted = self.setup.snapshots.is_some_and(|it| it.order_every.is_none());
+                let order = if self.setup.moves && !is_scripted { self.next_order(&view) } else { None };
                 self.moves.queue.extend(order);
             }
             self.moves.is_idle = self.moves.queue.is_empty() && view.healing.jobs.is_empty();

@@ -248,6 +248,7 @@ pub fn plan(mutant: Mutant) -> Plan {
         | Mutant::SkipByHighestWatermark
         | Mutant::JoinWithoutWatermark
         | Mutant::UncoveredServed => layered(FROZEN).scripted(World::take_snapshots_without_a_node),
+        Mutant::WatermarkResetInSet => layered(&[Sealed]),
         Mutant::RestampDeallocates => layered(&[Register]).scripted(World::kill_a_clone_after_zeroing_sectors),
         Mutant::CatalogueDuringRun => layered(&[Quiet]).scripted(World::take_snapshots_without_a_node),
         Mutant::OriginMerged => layered(&[Catalogues]).scripted(World::write_to_clones),
@@ -303,6 +304,7 @@ pub fn first_seed(mutant: Mutant) -> u64 {
         Mutant::LogNeverCut => 5,
         Mutant::PreemptSparesTasks => 18,
         Mutant::StaleReport => 7,
+        Mutant::WatermarkResetInSet => 9_301_916,
         Mutant::SealedUnflushed | Mutant::JoinWithoutWatermark | Mutant::SlotReusedEarly => 2,
         _ => 1,
     }

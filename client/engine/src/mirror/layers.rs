@@ -202,6 +202,9 @@ impl Layers {
                 cx.replicas.fault(slot, FaultReason::Restarted);
             }
             self.advance_sealing(step, &mut cx);
+            if self.watermark() > 0 {
+                old_joiners(cx.replicas).iter().for_each(|slot| cx.replicas.fault(slot, FaultReason::OldLayout));
+            }
             let complete = (members | complete_joiners(cx.replicas)).iter();
             to_raise = complete.filter(|slot| watermark(cx.replicas, *slot) < self.watermark()).collect();
         }
@@ -215,7 +218,8 @@ impl Layers {
         let mut state = LayerState { damaged, ..self.state };
         if outdated.is_empty() || mutant::is(Mutant::SwitchBeforeStored) {
             state.stored = self.catalogue.version;
-            state.failure = members.iter().find_map(|slot| match cx.replicas.attach(slot).stored.room {
+            let affected = members | old_joiners(cx.replicas);
+            state.failure = affected.iter().find_map(|slot| match cx.replicas.attach(slot).stored.room {
                 Room::Enough => None,
                 Room::NoSpace => Some(Failure::NoSpace),
                 Room::OldLayout => Some(Failure::OldLayout),
@@ -255,6 +259,11 @@ impl Layers {
             }
         };
     }
+}
+
+/// The joining replicas whose layout cannot hold the catalogue's layers.
+fn old_joiners(replicas: &Replicas) -> Mask {
+    replicas.matching(|slot| slot.join().is_some() && slot.attach().is_some_and(|it| it.stored.room == Room::OldLayout))
 }
 
 /// The joining replicas that have made all of the members' data durable.

@@ -59,13 +59,26 @@ impl Resync<'_> {
         }
         self.replicas[slot].start_join(step.now);
         if self.replicas.attach(slot).needs_full_resync() {
-            self.replicas.send(step, slot, Purpose::MarkAllDirty, Request::MarkAllDirty);
+            if self.start_marking(step, slot) {
+                self.replicas[slot].join_mut().expect("the replica is joining").enter(JoinStage::Marking);
+            }
         } else {
             // It may be the only replica that received the previous session's last clear. If that number were issued
             // again, an image of the replica from before the second use would not look rolled back.
             self.dirty.observe_clear(its_clear);
         }
         step.request_recheck();
+    }
+
+    /// Begins a full resync, and returns whether it did. That resets the watermark, so it waits until raft has removed the
+    /// replica from the set. A later session could otherwise find no other member, and report the snapshots as lost (S7).
+    fn start_marking(&mut self, step: &mut Step, slot: usize) -> bool {
+        let may_be_member = (self.set.members() | self.set.proposed()).contains(slot);
+        let must_wait = may_be_member && self.watermark > 0 && !mutant::is(Mutant::WatermarkResetInSet);
+        if !must_wait {
+            self.replicas.send(step, slot, Purpose::MarkAllDirty, Request::MarkAllDirty);
+        }
+        !must_wait
     }
 
     /// The replica has marked every region dirty.
@@ -88,6 +101,7 @@ impl Resync<'_> {
         let join = self.replicas[slot].join()?;
         let (caught_up, itself) = (join.backlog().regions().is_empty(), Mask::one(slot));
         match join.stage() {
+            JoinStage::Leaving => self.start_marking(step, slot).then_some(JoinStage::Marking),
             JoinStage::Marking | JoinStage::Proposing => None,
             JoinStage::Barrier => self.start_listing(step, slot, writes).then_some(JoinStage::Listing),
             JoinStage::Listing => self.finish_listing(step, slot).then_some(JoinStage::Equalising),

@@ -332,6 +332,10 @@ pub enum FaultReason {
     Nonsense,
     #[error("being removed")]
     Retired,
+    /// The replica can never join, because its layout cannot hold the volume's snapshots (S7).
+    #[doc(hidden)]
+    #[error("has layout 3, which cannot hold the volume's snapshots")]
+    OldLayout,
 }
 
 /// A replica's state, for operators.

@@ -72,14 +72,16 @@ impl Setup {
             ends_full: rng.chance(500),
         };
         let pool_bytes = self.pool_bytes * 2 * MAX_VOLUMES as u64 + AREA_ROOM;
-        Self { snapshots: Some(snapshots), pool_bytes, ..self }
+        // The scheduler must replace a layout 3 replica that misses a snapshot.
+        let moves = self.moves || snapshots.layout_3;
+        Self { snapshots: Some(snapshots), pool_bytes, moves, single_faults: self.single_faults && !moves, ..self }
     }
 
     /// A quiet cluster in which a scenario gives the orders.
     pub fn for_snapshots(seed: u64) -> Self {
         let snapshots =
             SnapshotSetup { order_every: None, branches: false, small_areas: true, layout_3: false, ends_full: true };
-        Self { snapshots: Some(snapshots), blocks: 600, ..Self::quiet(seed).with_snapshots() }
+        Self { snapshots: Some(snapshots), blocks: 600, moves: false, ..Self::quiet(seed).with_snapshots() }
     }
 }
 

@@ -178,6 +178,18 @@ impl World {
         self.flatten();
     }
 
+    /// A node with layout 3 is cut off during the first snapshot, and returns.
+    pub fn take_a_snapshot_without_an_old_replica(&mut self) {
+        self.open();
+        self.write_blocks(0, 40);
+        self.cut(Party::Gateway(0), Party::Node(2));
+        self.reset_link(0, 2);
+        self.until("node 2 has left", |w| w.in_sync() == [0, 1]);
+        self.take_snapshot();
+        self.write_blocks(8, 8);
+        self.reconnect(Party::Gateway(0), Party::Node(2));
+    }
+
     /// A node misses writes, discards and snapshots. While it joins slowly, it is asked for one of them, and stores
     /// that snapshot's deletion long before the other nodes do.
     pub fn take_snapshots_without_a_node(&mut self) {

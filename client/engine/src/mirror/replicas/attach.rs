@@ -116,7 +116,7 @@ impl Attach {
     }
 
     pub(super) fn start_join(&mut self, now: u64) {
-        let stage = if self.needs_full_resync { JoinStage::Marking } else { JoinStage::Barrier };
+        let stage = if self.needs_full_resync { JoinStage::Leaving } else { JoinStage::Barrier };
         if self.needs_full_resync {
             self.stored.watermark = 0;
         }

@@ -12,6 +12,8 @@ use crate::mirror::types::Standing;
 /// The stages of a join, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JoinStage {
+    /// The replica needs a full resync, which resets its watermark, but raft may still count it as in sync (S7).
+    Leaving,
     /// The replica is new or rolled back, and is marking every region dirty.
     Marking,
     /// Writes that were not sent to the replica are still in flight.
@@ -33,7 +35,7 @@ pub enum JoinStage {
 impl JoinStage {
     /// Whether the regions to equalise are known.
     pub fn has_listed(self) -> bool {
-        !matches!(self, Self::Marking | Self::Barrier | Self::Listing)
+        !matches!(self, Self::Leaving | Self::Marking | Self::Barrier | Self::Listing)
     }
 
     /// Whether acknowledgements require the replica, although it is not yet a member (R7).

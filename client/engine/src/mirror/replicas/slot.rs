@@ -307,7 +307,7 @@ impl Slot {
             FaultReason::Refused(_) => !unopened,
             // Requests may be waiting for a member.
             FaultReason::CopyRefused => !was_member,
-            FaultReason::TimedOut | FaultReason::Nonsense => true,
+            FaultReason::TimedOut | FaultReason::Nonsense | FaultReason::OldLayout => true,
             // Each time such a replica returns, its hung writes stall the volume again.
             FaultReason::LinkLost => had_hung_request,
             _ => false,
