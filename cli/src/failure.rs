@@ -37,6 +37,10 @@ impl Failure {
         self
     }
 
+    pub(crate) fn kind(&self) -> ErrorKind {
+        self.0.kind
+    }
+
     /// The `error` object of `--json`.
     pub(crate) fn json(&self) -> serde_json::Value {
         serde_json::json!({"code": self.0.kind, "message": self.0.message, "next": self.0.next})

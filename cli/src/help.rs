@@ -49,7 +49,7 @@ pub(crate) const GROUPS: &[Group] = &[
     },
     Group {
         title: "Serve, tune and copy volumes",
-        commands: &["set-volume", "export-volume", "unexport-volume", "import-image", "export-image"],
+        commands: &["set-volume", "rename-volume", "export-volume", "unexport-volume", "import-image", "export-image"],
     },
     Group {
         title: "Take snapshots, and use them",

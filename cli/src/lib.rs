@@ -107,6 +107,8 @@ enum Command {
     DisconnectVolume(commands::connect::DisconnectArgs),
     /// Change a setting of a volume while it is served
     SetVolume(commands::volume::SetArgs),
+    /// Rename a volume that no initiator uses; this changes its IQN
+    RenameVolume(commands::volume::RenameArgs),
     /// Grow a volume while it is served
     ResizeVolume(commands::volume::ResizeArgs),
     /// Create a writable volume from a snapshot at once, and export it
@@ -240,6 +242,7 @@ fn run(config: Option<&Path>, verb: Command) -> LocalBoxFuture<'_, Outcome> {
         Command::ConnectVolume(args) => Box::pin(commands::connect::connect(config, args)),
         Command::DisconnectVolume(args) => Box::pin(commands::connect::disconnect(config, args)),
         Command::SetVolume(args) => Box::pin(commands::volume::set(config, args)),
+        Command::RenameVolume(args) => Box::pin(commands::volume::rename(config, args)),
         Command::ResizeVolume(args) => Box::pin(commands::volume::resize(config, args)),
         Command::CloneVolume(args) => Box::pin(commands::volume::clone(config, *args)),
         Command::FlattenVolume(args) => Box::pin(commands::volume::flatten(config, args)),

@@ -8,6 +8,7 @@ mod events;
 mod failover;
 mod healing;
 mod iqn;
+mod labels;
 mod library;
 mod membership;
 mod options;
@@ -36,6 +37,8 @@ pub use self::events::*;
 pub use self::failover::*;
 pub use self::healing::*;
 pub use self::iqn::*;
+#[doc(hidden)]
+pub use self::labels::*;
 pub use self::library::*;
 pub use self::membership::*;
 pub use self::options::*;

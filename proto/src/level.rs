@@ -7,7 +7,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{ClusterStatus, MirrorInfo, Pool, Refusal, VolumeInfo};
+use crate::cluster::{ClusterStatus, Labels, MirrorInfo, Pool, Refusal, VolumeInfo, VolumeOptions, is_default};
 
 /// A set of features. Each level includes all lower levels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -55,6 +55,8 @@ impl FeatureLevel {
     pub const SNAPSHOTS: Self = Self(4);
     /// API tokens, their quotas and their volumes.
     pub const API_TOKENS: Self = Self(4);
+    /// Labels, and renaming a volume.
+    pub const LABELS: Self = Self(4);
     /// The highest level that this build supports.
     pub const SUPPORTED: Self = Self(4);
 
@@ -154,7 +156,7 @@ impl VolumeInfo {
             return FeatureLevel::LIBRARY_SESSIONS;
         }
         // An older gateway would ignore the options, and would write plaintext to an encrypted volume.
-        if !crate::cluster::is_default(&self.options) {
+        if !is_default(&VolumeOptions { labels: Labels::new(), ..self.options.clone() }) {
             return FeatureLevel::VOLUME_OPTIONS;
         }
         // An older gateway would neither learn of a new size nor grow a replica.

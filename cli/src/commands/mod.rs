@@ -19,6 +19,7 @@ pub mod healing;
 pub mod image;
 pub mod init;
 pub mod join;
+mod labels;
 pub mod membership;
 pub mod monitoring;
 pub mod node;

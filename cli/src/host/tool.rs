@@ -22,6 +22,13 @@ impl Tool {
         dirs.filter(|dir| dir.is_absolute()).map(|dir| dir.join(name)).find(|file| file.is_file()).map(Self)
     }
 
+    /// The program as a blocking command, without a time limit.
+    pub(crate) fn command(&self) -> std::process::Command {
+        let mut command = std::process::Command::new(&self.0);
+        command.env("LC_ALL", "C");
+        command
+    }
+
     /// Returns the program's standard output. Exit statuses in `harmless` count as success.
     pub async fn run(&self, args: &[&str], harmless: &[i32]) -> Outcome<String> {
         let failed = |why: String| Failure::new(format!("`{} {}` {why}", self.0.display(), args.join(" ")));

@@ -12,7 +12,8 @@ use client::block::SECTOR;
 use client::crypt::Xts;
 use rustix::io::Errno;
 
-use super::format::{self, LUKS_MAGIC, TRAILER_BYTES};
+use super::convert::{Conversion, ExternalFiles};
+use super::format::{self, DiskFormat, LUKS_MAGIC, TRAILER_BYTES};
 use super::{BLOCK, LuksHeader, PIECE_BYTES, runs};
 use crate::failure::{ErrorKind, Failure, Outcome};
 
@@ -49,11 +50,15 @@ pub struct Input {
     buffered: Vec<u8>,
     /// A pipe's trailer can be checked for another format only once it has been read.
     must_check_end: bool,
+    /// The format of a hypervisor's image, until [`Self::inspect`] has checked it.
+    format: Option<DiskFormat>,
+    /// A checked image, until [`Self::convert`] has made it raw.
+    conversion: Option<Conversion>,
 }
 
 impl Input {
-    /// Opens `path`, or standard input for `-`. Unless `is_raw`, refuses the formats that it recognises, and takes the
-    /// header off a LUKS image. The caller must then set [`Self::cipher`].
+    /// Opens `path`, or standard input for `-`. Unless `is_raw`, refuses the formats that it cannot import, and takes the
+    /// header off a LUKS image. The caller must then set [`Self::cipher`], and call [`Self::inspect`] and [`Self::convert`].
     pub fn open(path: &Path, is_raw: bool) -> Outcome<(Self, Option<LuksHeader>)> {
         let (name, file) = if path == Path::new("-") {
             ("standard input".into(), io::stdin().as_fd().try_clone_to_owned().map(File::from))
@@ -69,9 +74,14 @@ impl Input {
         Self::of_file(name, file, is_raw)
     }
 
+    fn raw(name: String, len: Option<u64>, file: File) -> Self {
+        let buffered = Vec::new();
+        Self { name, len, cipher: None, file, buffered, must_check_end: false, format: None, conversion: None }
+    }
+
     fn of_file(name: String, mut file: File, is_raw: bool) -> Outcome<(Self, Option<LuksHeader>)> {
         let len = length(&mut file).map_err(|error| unreadable(&name, &error))?;
-        let mut input = Self { name, len, cipher: None, file, buffered: Vec::new(), must_check_end: false };
+        let mut input = Self::raw(name, len, file);
         input.fill(PIECE_BYTES)?;
         let mut header = None;
         if !is_raw && input.buffered.starts_with(LUKS_MAGIC) {
@@ -87,11 +97,43 @@ impl Input {
 
     fn check_format(&mut self) -> Outcome {
         format::check_start(&self.name, &self.buffered)?;
-        self.must_check_end = self.len.is_none();
-        let Some(at) = self.len.and_then(|len| len.checked_sub(TRAILER_BYTES as u64)) else { return Ok(()) };
         let mut trailer = [0; TRAILER_BYTES];
-        self.file.read_exact_at(&mut trailer, at).map_err(|error| unreadable(&self.name, &error))?;
+        if let Some(at) = self.len.and_then(|len| len.checked_sub(TRAILER_BYTES as u64)) {
+            self.file.read_exact_at(&mut trailer, at).map_err(|error| unreadable(&self.name, &error))?;
+        }
+        self.format = DiskFormat::of(&self.buffered, &trailer);
+        if self.format.is_some() {
+            return Ok(());
+        }
+        self.must_check_end = self.len.is_none();
         format::check_end(&self.name, &trailer)
+    }
+
+    /// Checks a hypervisor's image, and sets [`Self::len`] to the size of its disk. A pipe is spooled first.
+    pub fn inspect(self, mut external: ExternalFiles) -> Outcome<Self> {
+        let Some(format) = self.format else { return Ok(self) };
+        let mut input = self;
+        if input.len.is_none() {
+            input = input.spool(|_| Ok(()))?;
+            if let ExternalFiles::Allowed(path) = &mut external {
+                *path = None;
+            }
+        }
+        let source = input.file.try_clone().map_err(|error| unreadable(&input.name, &error))?;
+        let (conversion, len) = Conversion::check(&input.name, format, source, external)?;
+        Ok(Self { len: Some(len), format: None, conversion: Some(conversion), ..input })
+    }
+
+    /// Converts a hypervisor's image into a sparse file without a name.
+    pub fn convert(self) -> Outcome<Self> {
+        let Some((conversion, len)) = self.conversion.as_ref().zip(self.len) else { return Ok(self) };
+        let file = temporary_file().and_then(|file| file.set_len(len).map(|()| file)).map_err(|error| {
+            Failure::new(format!("{}: cannot create a temporary file of {len} bytes: {error}", self.name))
+                .next("set TMPDIR to a directory that can hold it")
+        })?;
+        crate::render::aside(format!("converting {} with qemu-img", self.name));
+        conversion.write_to(&file)?;
+        Ok(Self::raw(self.name, self.len, file))
     }
 
     fn take_luks_header(&mut self) -> Outcome<LuksHeader> {
@@ -117,7 +159,7 @@ impl Input {
             Failure::new(format!("{name}: cannot copy to a temporary file: {error}"))
                 .next("set TMPDIR to a directory with enough space, or give the volume's --size")
         };
-        let file = tempfile::tempfile_in(std::env::var_os("TMPDIR").unwrap_or("/var/tmp".into())).map_err(failed)?;
+        let file = temporary_file().map_err(failed)?;
         let len = self.read(|run| {
             check_len(run.end())?;
             match run {
@@ -131,7 +173,7 @@ impl Input {
         if cipher.is_some() {
             check_whole_sectors(&name, len)?;
         }
-        Ok(Self { name, len: Some(len), cipher, file, buffered: Vec::new(), must_check_end: false })
+        Ok(Self { cipher, ..Self::raw(name, Some(len), file) })
     }
 
     /// Passes on each run in ascending order, and returns the image's length.
@@ -213,6 +255,10 @@ impl Input {
     }
 }
 
+fn temporary_file() -> io::Result<File> {
+    tempfile::tempfile_in(std::env::var_os("TMPDIR").unwrap_or("/var/tmp".into()))
+}
+
 fn unreadable(name: &str, error: &io::Error) -> Failure {
     Failure::new(format!("{name}: cannot read: {error}"))
 }
@@ -255,6 +301,7 @@ mod tests {
     /// The image that the runs add up to, after a pipe has been spooled.
     fn contents(file: File, is_raw: bool) -> Outcome<Vec<u8>> {
         let (input, _) = Input::of_file("image".into(), file, is_raw)?;
+        let input = input.inspect(ExternalFiles::Refused)?.convert()?;
         let input = if input.len.is_none() { input.spool(|_| Ok(()))? } else { input };
         let mut image = Vec::new();
         input.read(|run| {

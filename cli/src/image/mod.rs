@@ -1,12 +1,14 @@
 //! Image files, for `import-image`, `export-image` and `read-replicas`.
 //!
 //! - `input`: reads a raw or LUKS image as runs of data and of zeroes;
-//! - `format`: recognises the formats that are not imported;
+//! - `format`: recognises the other formats;
+//! - `convert`: converts a hypervisor's image with `qemu-img`;
 //! - `output`: writes a raw or LUKS image to a new file or a pipe;
 //! - `luks`: the LUKS1 header;
 //! - `exclusive`: opens a volume while no initiator can use it;
 //! - `signals`: the signals that end a copy.
 
+mod convert;
 mod exclusive;
 mod format;
 mod input;
@@ -16,6 +18,7 @@ mod signals;
 
 use std::ops::Range;
 
+pub use convert::ExternalFiles;
 pub use exclusive::{Exclusive, Written};
 pub use input::{Input, Run};
 pub use luks::{Luks, LuksArgs, LuksHeader, LuksSecretArgs};

@@ -19,6 +19,7 @@ pub fn volume_json(status: &ClusterStatus, volume: &VolumeInfo) -> Value {
     value["iqn"] = json!(status.view.iqn(&volume.name));
     value["portal"] =
         json!(volume.export.as_ref().and_then(|name| status.view.gateway(name)).map(|gateway| &gateway.portal));
+    value["labels"] = json!(volume.labels());
     value["partner"] = json!(volume.partner());
     value["borrowed_by"] = json!(volume.borrower());
     value["incomplete"] = json!(volume.is_incomplete());

@@ -9,7 +9,8 @@
 //! | [`state`] | pure questions about a status answer |
 //! | `choice` | which gateways serve a volume |
 //! | [`gateways`] | requests to gateways |
-//! | `volumes`, `exports`, `settings`, `resize`, `recover`, `access`, `keys`, `verify` | operations on a volume |
+//! | `volumes`, `exports`, `settings`, `resize`, `rename`, `recover`, `access`, `keys`, `verify` | operations on a volume |
+//! | `repeat` | creation that succeeds if the object already exists |
 //! | `snapshots` | snapshots, clones, rollback and schedules |
 //! | `healing`, `membership`, `pools`, `security`, `api_tokens`, `upgrade` | operations on the cluster |
 
@@ -25,6 +26,8 @@ mod keys;
 mod membership;
 mod pools;
 mod recover;
+mod rename;
+mod repeat;
 mod resize;
 mod security;
 mod settings;
@@ -57,6 +60,8 @@ pub use self::keys::{free_key_slot, remaining_key_slots};
 pub use self::membership::{Loss, MirrorLoss, RemoveNode, damaged_volumes, losses, removable_member};
 pub use self::pools::{AddPool, AddedPool};
 pub use self::recover::DataAtRisk;
+#[doc(hidden)]
+pub use self::repeat::{Ensured, create_unless_found};
 pub use self::resize::{NewSize, Resized};
 pub use self::snapshots::{
     CloneVolume, CreateSnapshot, ListedSnapshot, NewName, PlannedClone, PlannedSnapshot, SnapshotName,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use proto::cluster::{ClusterStatus, OptionsChange, VolumeInfo};
+use proto::cluster::{ClusterStatus, OptionsChange, VolumeInfo, is_default};
 use proto::level::FeatureLevel;
 
 use super::error::require_level;
@@ -19,6 +19,9 @@ impl Admin {
         Box::pin(async move {
             let status = self.status().await?;
             let id = state::volume(&status, name)?.id;
+            if !is_default(&change.labels) {
+                require_level(&status.view, FeatureLevel::LABELS, "a label")?;
+            }
             require_level(&status.view, FeatureLevel::VOLUME_OPTIONS, "this option")?;
             let changed = self.control.change_options(id, change).await;
             let changed = changed.map_err(|error| Error::control(&format!("changing volume {name}"), &error))?;

@@ -189,6 +189,10 @@ pub(super) fn plan(status: &ClusterStatus, host: &CallerHost, request: CreateVol
         spec.export = Some(owner);
         spec.options.failover.partner = partner;
     }
+    if !spec.options.labels.is_empty() {
+        require_level(&status.view, FeatureLevel::LABELS, "a label")?;
+        check_labels(&spec.options.labels).map_err(|refusal| Error::from(&refusal))?;
+    }
     if !is_default(&spec.options) {
         require_level(&status.view, FeatureLevel::VOLUME_OPTIONS, "this option")?;
     }

@@ -11,6 +11,7 @@ mod membership;
 mod options;
 mod partners;
 mod remote;
+mod rename;
 mod reservations;
 mod resize;
 mod security;

@@ -36,8 +36,14 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 /// The tasks that run fronts.
 #[derive(Default)]
 pub(super) struct Fronts {
-    /// Dropping the sender closes the front.
-    running: BTreeMap<VolumeId, (Option<oneshot::Sender<()>>, JoinHandle<()>)>,
+    running: BTreeMap<VolumeId, (Option<OpenFront>, JoinHandle<()>)>,
+}
+
+/// Dropping it closes the front.
+struct OpenFront {
+    /// The volume's name when the front opened. A view may skip the claim under which the volume was renamed.
+    name: String,
+    _stop: oneshot::Sender<()>,
 }
 
 impl Fronts {
@@ -52,7 +58,7 @@ impl Fronts {
         };
         self.running.retain(|_, (_, task)| !task.is_finished());
         for (volume, (stop, _)) in &mut self.running {
-            stop.take_if(|_| view.volume(*volume).filter(serves).is_none());
+            stop.take_if(|front| view.volume(*volume).filter(serves).is_none_or(|volume| volume.name != front.name));
         }
         for volume in view.volumes.iter().filter(|volume| volume.partner().is_some()).filter(serves) {
             if self.running.get(&volume.id).is_some_and(|(stop, _)| stop.is_some()) {
@@ -67,7 +73,7 @@ impl Fronts {
                 }
                 front.await;
             });
-            self.running.insert(volume.id, (Some(stop), task));
+            self.running.insert(volume.id, (Some(OpenFront { name: volume.name.clone(), _stop: stop }), task));
         }
     }
 

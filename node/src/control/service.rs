@@ -454,6 +454,15 @@ impl Admin for Services {
         self.volume(Request::Lead(message.request.try_into().map_err(bad)?, command)).await
     }
 
+    async fn rename_volume(&self, rpc: Rpc<pb::RenameVolumeRequest>) -> Answer<pb::VolumeReply> {
+        let message = rpc.into_inner();
+        let volume = convert::volume_id("volume", &message.volume).map_err(bad)?;
+        convert::check_name("volume name", &message.name).map_err(bad)?;
+        check_new_name(&message.name)?;
+        let command = Command::RenameVolume { volume, name: message.name };
+        self.volume(Request::Lead(message.request.try_into().map_err(bad)?, command)).await
+    }
+
     async fn recover_volume(&self, rpc: Rpc<pb::RecoverVolumeRequest>) -> Answer<pb::VolumeReply> {
         let message = rpc.into_inner();
         let volume = convert::volume_id("volume", &message.volume).map_err(bad)?;

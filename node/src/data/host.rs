@@ -319,6 +319,8 @@ async fn open_placed(replicas: Arc<Replicas>, pool: String) {
     let mut lvm_rounds = plane.lvm_pools().find(|lvm| lvm.settings().serves(&pool)).map(|lvm| lvm.rounds());
     // The open replicas, each with the generation of its key slots.
     let mut open: BTreeSet<(ReplicaId, u64)> = BTreeSet::new();
+    // The volume's name in each replica's descriptor.
+    let mut names: BTreeMap<ReplicaId, String> = BTreeMap::new();
     let mut recheck_at = Instant::now();
     loop {
         // Recheck on a timer, however often the metadata changes.
@@ -328,7 +330,14 @@ async fn open_placed(replicas: Arc<Replicas>, pool: String) {
         }
         let view = shown.borrow_and_update().view.clone();
         let mut failed = false;
+        let mut known_names = std::mem::take(&mut names);
         for placed in assignments(&view, node).into_iter().filter(|placed| placed.pool == pool) {
+            let mut name = known_names.remove(&placed.replica).unwrap_or_else(|| placed.volume_name.clone());
+            // Only a recovery without the metadata needs the new name, so a failure is just retried.
+            if name != placed.volume_name && plane.store_keys(&spec(&placed)).await.is_ok() {
+                name.clone_from(&placed.volume_name);
+            }
+            names.insert(placed.replica, name);
             let current = (placed.replica, placed.descriptor.encryption.generation);
             if placed.wish != (ReplicaWish::Keep { created: true }) || open.contains(&current) {
                 continue;

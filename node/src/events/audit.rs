@@ -126,6 +126,9 @@ impl Names<'_> {
             Command::ExportVolume { volume, gateway: Some(gateway) } => {
                 self.volume(volume, format!("exported {{}} on {gateway}")).of_node(gateway)
             }
+            Command::RenameVolume { volume, name } => {
+                self.volume(volume, format!("renamed {{}} to {name}")).of_volume(name)
+            }
             Command::RecoverVolume { volume, .. } => ClusterEvent {
                 severity: Severity::Error,
                 ..self.volume(volume, "forced the recovery of {}, accepting the loss of data")

@@ -268,6 +268,9 @@ pub enum Command {
     Events(EventsCommand),
     /// Changes the options of a volume.
     ChangeOptions { volume: VolumeId, change: Box<OptionsChange> },
+    /// Renames a volume that is closed, or open only for maintenance.
+    #[doc(hidden)]
+    RenameVolume { volume: VolumeId, name: String },
     /// Snapshots, clones and schedules.
     #[doc(hidden)]
     Snapshots(SnapshotCommand),

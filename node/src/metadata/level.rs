@@ -11,6 +11,9 @@ impl Command {
     pub fn needed_level(&self) -> FeatureLevel {
         // No wildcard: a new command must state its level.
         match self {
+            Self::CreateVolume { spec, .. } if !spec.options.labels.is_empty() => FeatureLevel::LABELS,
+            Self::ChangeOptions { change, .. } if !is_default(&change.labels) => FeatureLevel::LABELS,
+            Self::RenameVolume { .. } => FeatureLevel::LABELS,
             Self::CreateVolume { spec, .. } if !is_default(&spec.options) => FeatureLevel::VOLUME_OPTIONS,
             Self::ChangeOptions { .. } => FeatureLevel::VOLUME_OPTIONS,
             Self::OpenSession { gateway, .. } if is_library_client(gateway) => FeatureLevel::LIBRARY_SESSIONS,

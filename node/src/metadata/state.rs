@@ -16,6 +16,7 @@ mod options;
 pub mod partners;
 pub mod recovery;
 pub mod remote;
+mod rename;
 pub mod reservations;
 pub mod resize;
 pub mod security;
@@ -202,6 +203,7 @@ impl Metadata {
             Command::FinishRecovery { volume, epoch } => self.finish_recovery(volume, epoch, change),
             Command::SetVolume { volume, resync_limit } => self.set_volume(volume, resync_limit, change),
             Command::ChangeOptions { volume, change: asked } => self.change_options(volume, *asked, change),
+            Command::RenameVolume { volume, name } => self.rename_volume(volume, name, change),
             Command::ChangeSetting { key, value } => self.change_setting(key, value, change),
             Command::SetIqnPrefix { prefix } => self.set_iqn_prefix(prefix, change),
             Command::Security(command) => self.apply_security(command, change),

@@ -11,7 +11,7 @@ mod tests;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::cluster::is_default;
+use crate::cluster::{Labels, is_default};
 use crate::id::{Epoch, Generation, VolumeId};
 
 /// The longest encoded catalogue, in bytes. A replica has this much room for each copy.
@@ -73,6 +73,8 @@ pub struct Snapshot {
     /// The volume's schedule took it, and may delete it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub scheduled: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub labels: Labels,
 }
 
 /// A snapshot of another volume.

@@ -17,6 +17,10 @@ pub struct VolumeOptions {
     pub failover: FailoverOptions,
     #[serde(default, skip_serializing_if = "is_default")]
     pub encryption: EncryptionOptions,
+    /// Needs feature level 4.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub labels: Labels,
 }
 
 /// Changes of a volume's options, which are applied together or not at all. The default changes nothing.
@@ -32,4 +36,8 @@ pub struct OptionsChange {
     pub failover: FailoverChange,
     #[serde(default, skip_serializing_if = "is_default")]
     pub encryption: EncryptionChange,
+    /// Needs feature level 4.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub labels: LabelsChange,
 }

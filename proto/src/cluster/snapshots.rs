@@ -7,7 +7,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{Refusal, is_default};
+use super::{Labels, OptionsChange, Refusal, is_default};
 use crate::catalogue::{Failure, Origin, Pending};
 use crate::id::VolumeId;
 
@@ -181,12 +181,14 @@ pub struct SnapshotSpec {
     pub keep_until_unix_ms: Option<u64>,
     /// See [`DEFAULT_HOLD_MS`]. A single volume holds nothing.
     pub hold_ms: u32,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub labels: Labels,
 }
 
 impl SnapshotSpec {
     /// An unlocked snapshot with the default hold.
     pub fn new(volumes: Vec<VolumeId>, name: impl Into<String>) -> Self {
-        Self { volumes, name: name.into(), keep_until_unix_ms: None, hold_ms: DEFAULT_HOLD_MS }
+        Self { volumes, name: name.into(), keep_until_unix_ms: None, hold_ms: DEFAULT_HOLD_MS, labels: Labels::new() }
     }
 }
 
@@ -204,11 +206,15 @@ pub struct CloneSpec {
     pub write_cache: Option<bool>,
     /// The gateway that is to serve the clone. `None` leaves it unexported.
     pub export: Option<String>,
+    /// Changes of the inherited options, which are applied in the same step.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub options: OptionsChange,
 }
 
 /// An administrative request. Each is one raft entry, and changes nothing if it is refused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[allow(clippy::large_enum_variant, reason = "control requests are rare")]
 pub enum SnapshotRequest {
     /// Begins a snapshot, which is pending until the owners have sealed it (S3).
     Create(SnapshotSpec),

@@ -11,6 +11,7 @@ impl TryFrom<pb::VolumeOptions> for VolumeOptions {
             scsi: optional(pb.scsi)?,
             failover: optional(pb.failover)?,
             encryption: optional(pb.encryption)?,
+            labels: read_document("labels", &pb.labels)?,
         })
     }
 }
@@ -22,6 +23,7 @@ impl From<VolumeOptions> for pb::VolumeOptions {
             scsi: unless_default(value.scsi),
             failover: unless_default(value.failover),
             encryption: unless_default(value.encryption),
+            labels: write_document(&value.labels),
         }
     }
 }
@@ -35,6 +37,7 @@ impl TryFrom<pb::OptionsChange> for OptionsChange {
             scsi: optional(pb.scsi)?,
             failover: optional(pb.failover)?,
             encryption: optional(pb.encryption)?,
+            labels: read_document("labels", &pb.labels)?,
         })
     }
 }
@@ -46,6 +49,7 @@ impl From<OptionsChange> for pb::OptionsChange {
             scsi: unless_default(value.scsi),
             failover: unless_default(value.failover),
             encryption: unless_default(value.encryption),
+            labels: write_document(&value.labels),
         }
     }
 }
@@ -58,4 +62,13 @@ pub fn optional<P, T: Default + TryFrom<P, Error = BadMessage>>(message: Option<
 /// The inverse of [`optional`].
 pub fn unless_default<P, T: Default + PartialEq + Into<P>>(value: T) -> Option<P> {
     (!is_default(&value)).then(|| value.into())
+}
+
+/// Decodes a JSON field that is empty for the default value.
+fn read_document<T: Default + serde::de::DeserializeOwned>(field: &'static str, bytes: &[u8]) -> Checked<T> {
+    if bytes.is_empty() { Ok(T::default()) } else { from_document(field, bytes) }
+}
+
+fn write_document<T: Default + PartialEq + serde::Serialize>(value: &T) -> Vec<u8> {
+    if is_default(value) { Vec::new() } else { to_document(value) }
 }

@@ -4,9 +4,11 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use client::VolumeHandle;
+use client::admin::{CreateSnapshot, NewName};
 use client::block::SECTOR;
 use futures::{StreamExt, TryStreamExt, stream};
 use proto::cluster::VolumeInfo;
+use proto::level::FeatureLevel;
 use proto::limits::BLOCK_SIZE;
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -14,14 +16,14 @@ use tokio::sync::mpsc;
 use crate::commands::volume::{Settings, print_created};
 use crate::config::Cluster;
 use crate::failure::{ErrorKind, Failure, Outcome};
-use crate::image::{DEPTH, Exclusive, Input, LuksSecretArgs, Meter, Run, Written};
+use crate::image::{DEPTH, Exclusive, ExternalFiles, Input, LuksSecretArgs, Meter, Run, Written};
 use crate::keys::{self, LocalGateways};
 use crate::volume::{close, find, initiators, wait_freed};
 use crate::{render, size, status};
 
 #[derive(Debug, Args)]
 pub struct ImportArgs {
-    /// The raw or LUKS image, or a block device; - is standard input
+    /// The image, or a block device; - is standard input
     file: PathBuf,
     /// The volume; it is created with the settings below unless it exists
     name: String,
@@ -34,10 +36,34 @@ pub struct ImportArgs {
     /// Copy the bytes as they are, even if they look like a qcow2, LUKS or compressed image
     #[arg(long)]
     raw: bool,
+    /// Read the backing files and external data files that the image names; use it only for an image that you trust
+    #[arg(long, conflicts_with = "raw")]
+    allow_external_files: bool,
+    /// Take a snapshot of the imported volume, as a template for `clone-volume`
+    #[arg(long, value_name = "NAME", value_parser = snapshot_name)]
+    snapshot: Option<String>,
     #[command(flatten)]
     luks_secret: LuksSecretArgs,
     #[command(flatten)]
     settings: Settings,
+}
+
+fn snapshot_name(text: &str) -> Result<String, String> {
+    proto::convert::check_name("snapshot name", text).map(|()| text.to_owned()).map_err(|bad| bad.why)
+}
+
+impl ImportArgs {
+    fn external_files(&self) -> ExternalFiles {
+        if !self.allow_external_files {
+            return ExternalFiles::Refused;
+        }
+        ExternalFiles::Allowed(Some(self.file.clone()).filter(|path| path != Path::new("-")))
+    }
+
+    fn snapshot_request(&self) -> Option<CreateSnapshot> {
+        let (volumes, name) = (vec![self.name.clone()], NewName::Exact(self.snapshot.clone()?));
+        Some(CreateSnapshot { volumes, name, keep_until_unix_ms: None, labels: Default::default() })
+    }
 }
 
 /// A finished copy.
@@ -58,6 +84,14 @@ pub async fn run(config: Option<&Path>, mut args: ImportArgs) -> Outcome {
     let cluster = Cluster::find(config)?;
     let before = cluster.status(false).await?;
     let existing = before.view.volume_named(&args.name);
+    if let Some(request) = args.snapshot_request() {
+        let allowed = before.view.feature_level.require(FeatureLevel::SNAPSHOTS, "a snapshot");
+        allowed.map_err(|refusal| ErrorKind::NeedsUpgrade.error(refusal.to_string()))?;
+        if existing.is_some() {
+            cluster.admin().plan_snapshot(request).await?;
+        }
+    }
+    input = input.inspect(args.external_files())?;
     if let Some(header) = luks {
         let flags = &args.settings.options.encryption;
         let source = args.luks_secret.source(&flags.secret)?;
@@ -72,10 +106,17 @@ pub async fn run(config: Option<&Path>, mut args: ImportArgs) -> Outcome {
     };
     let (name, len, data) = (&args.name, size::show(bytes), size::show(data_bytes));
     render::line(format!("wrote {image} to volume {name}: {len}, of which {data} is data"));
+    if let Some(request) = args.snapshot_request() {
+        let admin = cluster.admin();
+        let taken = async { admin.create_snapshot(&admin.plan_snapshot(request).await?).await };
+        let snapshot = taken.await.map_err(|error| error.and("; the import itself is complete"))?;
+        render::line(format!("took snapshot {name}@{}", snapshot.name));
+    }
     let after = cluster.status(true).await?;
     let volume = find(&after, name)?;
     let mut result = status::volume_json(&after, volume);
     result["import"] = json!({"image": image, "bytes": bytes, "data_bytes": data_bytes, "created": existing.is_none()});
+    result["import"]["snapshot"] = json!(args.snapshot);
     render::result(&result);
     if existing.is_none() {
         print_created(&after, volume);
@@ -91,6 +132,7 @@ async fn create(cluster: &Cluster, input: Input, args: &ImportArgs) -> Outcome<C
     let input = if input.len.or(args.size).is_none() { input.spool(|_| Ok(()))? } else { input };
     let size = args.size.or(input.len).expect("a spooled image has a length").next_multiple_of(BLOCK_SIZE);
     check_fits(&input.name, input.len.unwrap_or(0), name, size)?;
+    let input = input.convert()?;
     let new = args.settings.make(cluster, name, size, false).await?;
     let status = cluster.status(false).await?;
     let volume = find(&status, name)?;
@@ -141,7 +183,8 @@ async fn overwrite(cluster: &Cluster, volume: &VolumeInfo, mut input: Input, arg
     if input.len.or(args.size).is_none() {
         input = input.spool(|len| check_fits(&image, len, name, volume.size))?;
     }
-    // The question, the passphrase and the pipe take time, in which the volume may have been connected or replaced.
+    let input = input.convert()?;
+    // The question, the passphrase and the temporary file take time, in which the volume may have been connected or replaced.
     let status = cluster.status(false).await?;
     let volume = status.view.volume_named(name).filter(|current| current.id == volume.id);
     let volume =

@@ -3,12 +3,14 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use client::admin::{CreateSnapshot, PlannedSnapshot};
+use client::admin::{CreateSnapshot, PlannedSnapshot, create_unless_found};
+use proto::catalogue::Snapshot;
 use serde_json::json;
 
 use super::time;
+use crate::commands::labels;
 use crate::config::Cluster;
-use crate::failure::{ErrorKind, Outcome};
+use crate::failure::{ErrorKind, Failure, Outcome};
 use crate::host::freeze::Freeze;
 use crate::host::mounts::Mounts;
 use crate::render;
@@ -30,17 +32,34 @@ pub struct CreateArgs {
     /// Also freeze the file system that is mounted here; implies --freeze
     #[arg(long, value_name = "DIR")]
     mount_point: Vec<PathBuf>,
+    #[command(flatten)]
+    labels: labels::New,
+    /// Succeed if the snapshot already exists with the same labels and lock
+    #[arg(long, requires = "name")]
+    if_not_exists: bool,
 }
 
 pub(super) async fn run(cluster: &Cluster, args: CreateArgs) -> Outcome {
-    let CreateArgs { volumes, name, keep_until, freeze, mount_point } = args;
-    let name = time::name_or_dated(name, "snap");
-    let request = CreateSnapshot { volumes: volumes.clone(), name, keep_until_unix_ms: keep_until };
+    let name = time::name_or_dated(args.name.clone(), "snap");
+    let (volumes, labels) = (args.volumes.clone(), args.labels.labels()?);
+    let request = CreateSnapshot { volumes, name, keep_until_unix_ms: args.keep_until, labels };
+    let (admin, create) = (cluster.admin(), take(cluster, &args, request.clone()));
+    if !args.if_not_exists {
+        return create.await;
+    }
+    if let Some(snapshot) = create_unless_found(|| admin.existing_snapshot(&request), create, Failure::kind).await? {
+        render::aside(format!("snapshot {} already exists with these parameters", snapshot.name));
+        print(&args.volumes, &snapshot, &[], false);
+    }
+    Ok(())
+}
+
+async fn take(cluster: &Cluster, args: &CreateArgs, request: CreateSnapshot) -> Outcome {
     let plan = cluster.admin().plan_snapshot(request).await?;
     let mut frozen = Vec::new();
     let mut thawed = Ok(());
-    let taken = if freeze || !mount_point.is_empty() {
-        frozen = file_systems(&plan, &mount_point)?;
+    let taken = if args.freeze || !args.mount_point.is_empty() {
+        frozen = file_systems(&plan, &args.mount_point)?;
         // Standard error may be a file on a frozen file system, so no progress is shown.
         let admin = cluster.quiet_admin();
         let freeze = Freeze::begin(frozen.clone()).await?;
@@ -53,23 +72,30 @@ pub(super) async fn run(cluster: &Cluster, args: CreateArgs) -> Outcome {
     if let (Err(_), Err(failure)) = (&taken, &thawed) {
         render::aside(format!("warning: {failure}"));
     }
-    let (snapshot, name) = (taken?, &plan.name);
+    print(&args.volumes, &taken?, &frozen, true);
+    let name = &plan.name;
+    thawed.map_err(|failure| {
+        failure.while_doing(&format!("snapshot {name} exists, but may be only as consistent as after a power cut"))
+    })
+}
+
+fn print(volumes: &[String], snapshot: &Snapshot, frozen: &[PathBuf], created: bool) {
+    let name = &snapshot.name;
     render::result(&json!({
         "name": name,
         "volumes": volumes,
         "unix_ms": snapshot.unix_ms,
         "keep_until_unix_ms": snapshot.keep_until_unix_ms,
         "frozen": frozen.iter().map(|path| path.to_string_lossy()).collect::<Vec<_>>(),
+        "labels": snapshot.labels,
+        "created": created,
     }));
-    for volume in &volumes {
+    for volume in volumes {
         render::line(format!("{volume}@{name}"));
     }
     if let Some(until) = snapshot.keep_until_unix_ms {
         render::aside(format!("locked until {}", time::show(until)));
     }
-    thawed.map_err(|failure| {
-        failure.while_doing(&format!("snapshot {name} exists, but may be only as consistent as after a power cut"))
-    })
 }
 
 /// The file systems to freeze, in that order.

@@ -2,9 +2,11 @@
 
 use clap::Args;
 use client::admin::{Admin, ListedSnapshot};
+use proto::cluster::label_words;
 use serde_json::json;
 
 use super::time;
+use crate::commands::labels;
 use crate::failure::Outcome;
 use crate::{render, size};
 
@@ -19,13 +21,16 @@ pub struct ListArgs {
     /// Do not ask the replicas how much space each snapshot uses
     #[arg(long)]
     no_space: bool,
+    #[command(flatten)]
+    filter: labels::Filter,
     /// Print JSON
     #[arg(long)]
     json: bool,
 }
 
 pub(super) async fn run(admin: &Admin, args: ListArgs) -> Outcome {
-    let snapshots = admin.list_snapshots(&args.volumes, !args.no_space).await?;
+    let mut snapshots = admin.list_snapshots(&args.volumes, !args.no_space).await?;
+    snapshots.retain(|snapshot| args.filter.matches(&snapshot.labels));
     if args.json {
         render::json(&json!({"snapshots": snapshots}));
     } else {
@@ -44,6 +49,9 @@ fn row(snapshot: &ListedSnapshot) -> [String; 6] {
     let flags = [(snapshot.damaged, "DAMAGED"), (snapshot.pending, "pending"), (snapshot.scheduled, "scheduled")];
     let mut notes: Vec<String> = flags.iter().filter(|(is_set, _)| *is_set).map(|(_, it)| (*it).to_owned()).collect();
     notes.extend(snapshot.keep_until_unix_ms.map(|until| format!("locked until {}", time::show(until))));
+    if !snapshot.labels.is_empty() {
+        notes.push(label_words(&snapshot.labels));
+    }
     [
         format!("{}@{}", snapshot.volume, snapshot.name),
         time::show(snapshot.unix_ms),

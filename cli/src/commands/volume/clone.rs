@@ -4,19 +4,20 @@ use std::io::IsTerminal;
 use std::path::Path;
 
 use clap::{ArgGroup, Args};
-use client::admin::{Change, CloneVolume, SnapshotName};
+use client::admin::{Change, CloneVolume, SnapshotName, create_unless_found};
 use proto::cluster::CloneSpec;
 use proto::limits::{MAX_MIRRORS, MAX_REPLICAS};
 use serde_json::json;
 
-use super::create::{Switch, print_created};
+use super::create::{Switch, adopt, created_json, print_created};
 use super::gateways::Gateways;
+use crate::commands::labels;
 use crate::config::Cluster;
 use crate::daemon::StopSignals;
 use crate::failure::{Failure, Outcome};
 use crate::keys::{self, LocalGateways, SecretArgs};
 use crate::volume::find;
-use crate::{render, size, status};
+use crate::{render, size};
 
 /// `cluster clone-volume`.
 #[derive(Debug, Args)]
@@ -54,7 +55,12 @@ pub struct CloneArgs {
     #[command(flatten)]
     options: super::options::Set,
     #[command(flatten)]
+    labels: labels::New,
+    #[command(flatten)]
     secret: SecretArgs,
+    /// Succeed if the clone already exists with the same origin and parameters
+    #[arg(long)]
+    if_not_exists: bool,
 }
 
 /// `cluster flatten-volume`.
@@ -80,7 +86,7 @@ impl CloneArgs {
             chunk_size,
             min_in_sync,
             write_cache,
-            export: None,
+            ..CloneSpec::default()
         }
     }
 }
@@ -93,6 +99,7 @@ pub async fn clone(config: Option<&Path>, args: CloneArgs) -> Outcome {
     let name = &args.name;
     proto::convert::check_name("name", name).map_err(|bad| Failure::usage(bad.to_string()))?;
     args.gateways.check(false)?;
+    let labels = args.labels.labels()?;
     let cluster = Cluster::find(config)?;
     let admin = cluster.admin();
     let origin = admin.volume(&args.origin.volume).await?;
@@ -104,23 +111,36 @@ pub async fn clone(config: Option<&Path>, args: CloneArgs) -> Outcome {
         gateways.preferred = local.names().into_iter().map(str::to_owned).collect();
     }
     let can_ask = !args.no_export && !gateways.preferred.is_empty() && std::io::stdin().is_terminal();
-    let options = args.options.change(&origin)?;
+    let mut options = args.options.change(&origin)?;
+    options.labels.set = labels;
     let gateways = (!args.no_export).then_some(gateways);
-    let plan =
-        admin.plan_clone(CloneVolume { origin: args.origin.clone(), spec: args.spec(), gateways, options }).await?;
-    let mut key = None;
-    if args.secret.is_given() || can_ask {
-        key = Some(keys::open(&origin.name, slots, &args.secret).await?.key);
+    let request = CloneVolume { origin: args.origin.clone(), spec: args.spec(), gateways, options };
+    let create = async {
+        let plan = admin.plan_clone(request.clone()).await?;
+        let mut key = None;
+        if args.secret.is_given() || can_ask {
+            key = Some(keys::open(&origin.name, slots, &args.secret).await?.key);
+        }
+        let mut stop = StopSignals::catch()?;
+        admin.clone_volume(plan, Box::pin(async move { stop.next().await })).await?;
+        if let Some(key) = &key {
+            local.unlock(&admin.volume(name).await?, key, false).await?;
+            keys::wait_unlocked(&cluster, name, &local).await?;
+        }
+        Ok::<(), Failure>(())
+    };
+    let mut existing = None;
+    if args.if_not_exists {
+        existing = create_unless_found(|| admin.existing_clone(&request), create, Failure::kind).await?;
+    } else {
+        create.await?;
     }
-    let mut stop = StopSignals::catch()?;
-    admin.clone_volume(plan, Box::pin(async move { stop.next().await })).await?;
-    if let Some(key) = &key {
-        local.unlock(&admin.volume(name).await?, key, false).await?;
-        keys::wait_unlocked(&cluster, name, &local).await?;
+    if let Some(clone) = &existing {
+        adopt(&cluster, clone, &args.secret).await?;
     }
     let after = admin.status().await?;
     let clone = find(&after, name)?;
-    render::result(&status::volume_json(&after, clone));
+    render::result(&created_json(&after, clone, existing.is_none()));
     print_created(&after, clone);
     if origin.access.restricted && !clone.access.restricted {
         render::aside(format!(

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use clap::{ArgAction, Args, ValueEnum};
-use client::admin::CreateVolume;
+use client::admin::{CreateVolume, create_unless_found};
 use client::crypt::VolumeKey;
 use proto::cluster::{ClusterStatus, VolumeInfo, VolumeSpec};
 use proto::limits::{MAX_MIRRORS, MAX_REPLICAS};
@@ -13,7 +13,7 @@ use super::gateways::Gateways;
 use super::show::print_target;
 use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
-use crate::keys::{self, LocalGateways};
+use crate::keys::{self, LocalGateways, SecretArgs};
 use crate::volume::{find, make};
 use crate::{render, size, status};
 
@@ -34,6 +34,9 @@ pub struct CreateArgs {
     size: u64,
     #[command(flatten)]
     settings: Settings,
+    /// Succeed if the volume already exists with the same parameters
+    #[arg(long)]
+    if_not_exists: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -99,21 +102,24 @@ impl Settings {
         })
     }
 
+    fn request(&self, name: &str, size: u64) -> Outcome<CreateVolume> {
+        Ok(CreateVolume {
+            spec: self.spec(name, size).map_err(|failure| failure.while_doing(&format!("creating volume {name}")))?,
+            gateways: (!self.no_export).then(|| self.gateways.request(false)),
+            encrypted: self.options.encryption.is_wanted(),
+        })
+    }
+
     /// Creates the volume, and gives its key to this host's gateways. Unless `export` is set, the caller exports it.
     pub(crate) async fn make(&self, cluster: &Cluster, name: &str, size: u64, export: bool) -> Outcome<NewVolume> {
         let (admin, encryption) = (cluster.admin(), &self.options.encryption);
         let attempt = |failure: Failure| failure.while_doing(&format!("creating volume {name}"));
         let local = LocalGateways::find(cluster, name).await;
-        let mut gateways = self.gateways.request(false);
-        if encryption.is_wanted() {
+        let mut request = self.request(name, size)?;
+        if let Some(gateways) = request.gateways.as_mut().filter(|_| encryption.is_wanted()) {
             // Only a gateway on this host can be given the key.
             gateways.preferred = local.names().into_iter().map(str::to_owned).collect();
         }
-        let request = CreateVolume {
-            spec: self.spec(name, size).map_err(attempt)?,
-            gateways: (!self.no_export).then_some(gateways),
-            encrypted: encryption.is_wanted(),
-        };
         let mut spec = admin.plan_volume(request).await?;
         let key = encryption.generate(&mut spec).await.map_err(attempt)?;
         let owner = if export { spec.export.clone() } else { spec.export.take() };
@@ -134,15 +140,46 @@ impl Settings {
 pub async fn create(config: Option<&Path>, args: CreateArgs) -> Outcome {
     args.settings.check(&args.name)?;
     let cluster = Cluster::find(config)?;
-    args.settings.make(&cluster, &args.name, args.size, true).await?;
-    let after = cluster.admin().status().await?;
+    let (admin, request) = (cluster.admin(), args.settings.request(&args.name, args.size)?);
+    let create = async { args.settings.make(&cluster, &args.name, args.size, true).await.map(drop) };
+    let mut existing = None;
+    if args.if_not_exists {
+        existing = create_unless_found(|| admin.existing_volume(&request), create, Failure::kind).await?;
+    } else {
+        create.await?;
+    }
+    if let Some(volume) = &existing {
+        adopt(&cluster, volume, &args.settings.options.encryption.secret).await?;
+    }
+    let after = admin.status().await?;
     let volume = find(&after, &args.name)?;
     if args.json {
-        render::json(&status::volume_json(&after, volume));
+        render::json(&created_json(&after, volume, existing.is_none()));
     } else {
         print_created(&after, volume);
     }
     Ok(())
+}
+
+/// Finishes a repeated request, whose first attempt may have ended before it gave this host's gateways the key.
+pub(super) async fn adopt(cluster: &Cluster, volume: &VolumeInfo, secret: &SecretArgs) -> Outcome {
+    let name = &volume.name;
+    let local = LocalGateways::find(cluster, name).await;
+    local.check_record(volume)?;
+    if secret.is_given() {
+        let opened = keys::open(name, &volume.options.encryption, secret).await;
+        let opened = opened.map_err(|failure| failure.and("; the volume already exists"))?;
+        local.unlock(volume, &opened.key, false).await?;
+        keys::wait_unlocked(cluster, name, &local).await?;
+    }
+    render::aside(format!("volume {name} already exists with these parameters"));
+    Ok(())
+}
+
+pub(super) fn created_json(status: &ClusterStatus, volume: &VolumeInfo, created: bool) -> serde_json::Value {
+    let mut value = status::volume_json(status, volume);
+    value["created"] = created.into();
+    value
 }
 
 pub(crate) fn print_created(status: &ClusterStatus, volume: &VolumeInfo) {

@@ -4,11 +4,12 @@ use std::path::Path;
 
 use clap::{ArgGroup, Args, value_parser};
 use client::admin::Change;
-use proto::cluster::is_default;
+use proto::cluster::{OptionsChange, is_default};
 use proto::limits::MAX_REPLICAS;
 
 use super::options;
 use crate::admin::SchedulerEstimator;
+use crate::commands::labels;
 use crate::config::Cluster;
 use crate::failure::Outcome;
 use crate::volume::find;
@@ -34,6 +35,8 @@ pub struct SetArgs {
     no_wait: bool,
     #[command(flatten)]
     options: options::Set,
+    #[command(flatten)]
+    labels: labels::Set,
 }
 
 /// Bytes per second; `None` is unlimited.
@@ -49,13 +52,17 @@ fn limit(text: &str) -> Result<Limit, size::BadSize> {
 /// # Errors
 /// If the volume does not exist, a setting is refused, or no member answers.
 pub async fn set(config: Option<&Path>, args: SetArgs) -> Outcome {
+    let labels = args.labels.change()?;
     let (admin, name) = (Cluster::find(config)?.admin(), &args.name);
     let volume = admin.volume(name).await?;
-    let change = args.options.change(&volume)?;
+    let change = OptionsChange { labels, ..args.options.change(&volume)? };
     if !is_default(&change) {
         let changed = admin.change_options(name, change.clone()).await?;
         for line in options::describe_changed(&changed, &change) {
             render::line(format!("volume {name}: {line}"));
+        }
+        for key in &change.labels.remove {
+            render::line(format!("volume {name}: has no label {key}"));
         }
     }
     if let Some(Limit(limit)) = args.resync_limit {

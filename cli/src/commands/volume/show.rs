@@ -8,6 +8,8 @@ use client::admin::CallerHost;
 use proto::cluster::{ClusterStatus, Miss, PortalRole, Reach, VolumeInfo, VolumePortal, VolumeSnapshots, is_default};
 use serde_json::json;
 
+use super::libvirt;
+use crate::commands::labels;
 use crate::config::Cluster;
 use crate::failure::Outcome;
 use crate::volume::{access, find, schedule_words, target_url};
@@ -16,6 +18,8 @@ use crate::{render, size, status};
 /// `cluster list-volumes`.
 #[derive(Debug, Args)]
 pub struct ListArgs {
+    #[command(flatten)]
+    filter: labels::Filter,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -26,6 +30,8 @@ pub struct ListArgs {
 pub struct ShowArgs {
     /// The volume
     name: String,
+    #[command(flatten)]
+    libvirt: libvirt::Flags,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -37,7 +43,8 @@ pub struct ShowArgs {
 /// If no member answers.
 pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
     let status = Cluster::find(config)?.admin().read_status(true).await?;
-    let volumes: Vec<_> = status.view.volumes.iter().filter(|volume| !volume.snapshots.hidden).collect();
+    let is_listed = |volume: &&VolumeInfo| !volume.snapshots.hidden && args.filter.matches(volume.labels());
+    let volumes: Vec<_> = status.view.volumes.iter().filter(is_listed).collect();
     if args.json {
         let all: Vec<_> = volumes.iter().map(|volume| status::volume_json(&status, volume)).collect();
         render::json(&json!({"stale": status.stale, "volumes": all}));
@@ -122,6 +129,11 @@ pub async fn show(config: Option<&Path>, args: ShowArgs) -> Outcome {
     let admin = Cluster::find(config)?.admin();
     let status = admin.read_status(true).await?;
     let volume = find(&status, &args.name)?;
+    if let Some(part) = args.libvirt.libvirt {
+        render::warn_stale(status.stale);
+        crate::keys::warn_if_locked(&status, volume);
+        return libvirt::print(&status.view, volume, &args.libvirt, part);
+    }
     // Only the leader knows the snapshot's name.
     let named = if status.stale { None } else { admin.origin_words(&status.view, volume).await.ok() };
     let origin = named.unwrap_or_else(|| volume.snapshots.origin.map(|it| format!("a snapshot of {}", it.volume)));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use proto::cluster::{CloneSpec, ClusterStatus, OptionsChange, SnapshotRef, VolumeInfo, is_default};
+use proto::cluster::{CloneSpec, ClusterStatus, OptionsChange, SnapshotRef, VolumeInfo};
 use proto::size;
 
 use super::SnapshotName;
@@ -16,11 +16,11 @@ use crate::admin::{Admin, Change, Error, ErrorKind, GatewayRequest, Operation, R
 #[derive(Clone, Debug)]
 pub struct CloneVolume {
     pub origin: SnapshotName,
-    /// The clone. Its export is filled in from `gateways`.
+    /// The clone. Its export and its options are filled in from the next two fields.
     pub spec: CloneSpec,
     /// `None` leaves the clone unexported.
     pub gateways: Option<GatewayRequest>,
-    /// Applied before the clone is served.
+    /// Changes of the inherited options, and the clone's labels.
     pub options: OptionsChange,
 }
 
@@ -29,8 +29,6 @@ pub struct CloneVolume {
 pub struct PlannedClone {
     origin: SnapshotRef,
     spec: CloneSpec,
-    options: OptionsChange,
-    owner: Option<String>,
 }
 
 impl Admin {
@@ -55,14 +53,8 @@ impl Admin {
                 let (first, partner) = chosen.map_err(|error| error.while_doing(&attempt))?;
                 (owner, options.failover.partner) = (Some(first), partner);
             }
-            spec.export = None;
-            if is_default(&options) {
-                spec.export.clone_from(&owner);
-            } else {
-                // One change sets the options and the export, so that a read-only clone is never writable.
-                options.failover.owner.clone_from(&owner);
-            }
-            Ok(PlannedClone { origin: found.reference(), spec, options, owner })
+            (spec.export, spec.options) = (owner, options);
+            Ok(PlannedClone { origin: found.reference(), spec })
         })
     }
 
@@ -70,21 +62,15 @@ impl Admin {
     /// in [`Self::create_volume`].
     pub fn clone_volume<'a>(&'a self, plan: PlannedClone, mut interrupt: BoxFuture<'a, &'a str>) -> Operation<'a> {
         Box::pin(async move {
-            let PlannedClone { origin, spec, options, owner } = plan;
+            let PlannedClone { origin, spec } = plan;
+            let owner = spec.export.clone();
             let (name, attempt) = (spec.name.clone(), format!("creating clone {}", spec.name));
             let id = match self.control.clone_volume(origin, spec).await {
                 Ok(clone) => clone.id,
                 Err(error) => return Err(self.with_closed_pools(Error::control(&attempt, &error)).await),
             };
-            let finish = async {
-                self.wait_applied(Change::Created(id)).await.map_err(|error| error.while_doing(&attempt))?;
-                if !is_default(&options) {
-                    self.control.change_options(id, options).await.map_err(|error| Error::control(&attempt, &error))?;
-                }
-                Ok(())
-            };
-            if let Err(error) = unless(&mut interrupt, Box::pin(finish)).await {
-                return Err(self.remove_unfinished(id, error).await);
+            if let Err(error) = unless(&mut interrupt, self.wait_applied(Change::Created(id))).await {
+                return Err(self.remove_unfinished(id, error.while_doing(&attempt)).await);
             }
             let Some(gateway) = &owner else { return Ok(()) };
             let served = unless(&mut interrupt, self.wait_applied(Change::Exported { volume: &name, gateway })).await;

@@ -1,7 +1,7 @@
 //! Takes snapshots.
 
 use proto::catalogue::{Failure, Snapshot};
-use proto::cluster::{ClusterStatus, DEFAULT_HOLD_MS, SnapshotSpec, VolumeInfo};
+use proto::cluster::{ClusterStatus, DEFAULT_HOLD_MS, Labels, SnapshotSpec, VolumeInfo};
 
 use super::caretakers::{Caretakers, check_owner};
 use super::layouts::old_layout;
@@ -18,6 +18,7 @@ pub struct CreateSnapshot {
     pub name: NewName,
     /// Locks the snapshot until then.
     pub keep_until_unix_ms: Option<u64>,
+    pub labels: Labels,
 }
 
 /// A request that [`Admin::plan_snapshot`] has checked.
@@ -28,6 +29,7 @@ pub struct PlannedSnapshot {
     pub volumes: Vec<VolumeInfo>,
     pub name: String,
     keep_until_unix_ms: Option<u64>,
+    labels: Labels,
 }
 
 impl Admin {
@@ -45,7 +47,13 @@ impl Admin {
             let name = request.name.choose(&catalogues)?;
             self.check_layouts(&status, &volumes).await?;
             let volumes = volumes.into_iter().cloned().collect();
-            Ok(PlannedSnapshot { status, volumes, name, keep_until_unix_ms: request.keep_until_unix_ms })
+            Ok(PlannedSnapshot {
+                status,
+                volumes,
+                name,
+                keep_until_unix_ms: request.keep_until_unix_ms,
+                labels: request.labels,
+            })
         })
     }
 
@@ -64,7 +72,13 @@ impl Admin {
         let mut last = (plan.volumes[0].name.clone(), Failure::SessionEnded);
         for hold_ms in HOLDS_MS {
             let (volumes, name) = (volumes.clone(), plan.name.clone());
-            let spec = SnapshotSpec { volumes, name, keep_until_unix_ms: plan.keep_until_unix_ms, hold_ms };
+            let spec = SnapshotSpec {
+                volumes,
+                name,
+                keep_until_unix_ms: plan.keep_until_unix_ms,
+                hold_ms,
+                labels: plan.labels.clone(),
+            };
             let begun = caretakers.submit(&|| Box::pin(self.control.create_snapshot(spec.clone()))).await?;
             begun.map_err(|error| Error::of_snapshots(&error))?;
             let status = caretakers.wait_idle().await?;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use proto::cluster::{ClusterView, VolumeInfo, VolumeState};
+use proto::cluster::{ClusterView, Labels, VolumeInfo, VolumeState};
 use proto::id::Generation;
 use serde::Serialize;
 
@@ -34,6 +34,7 @@ pub struct ListedSnapshot {
     pub damaged: bool,
     /// It is not complete yet.
     pub pending: bool,
+    pub labels: Labels,
 }
 
 impl Admin {
@@ -61,6 +62,7 @@ impl Admin {
                     scheduled: snapshot.scheduled,
                     damaged: layer.damaged,
                     pending: catalogue.is_pending(layer.id()),
+                    labels: snapshot.labels.clone(),
                 }));
             }
             Ok(list)

@@ -5,12 +5,14 @@
 //! | `name` | `VOLUME@NAME`, and the names of new snapshots |
 //! | `caretakers` | waits for the owners' part of a change, and stands in if there is no owner |
 //! | `create`, `list`, `rollback`, `clones` | the operations of those names |
+//! | `existing` | finds what a repeated request describes |
 //! | `retention` | deletion, locks and schedules |
 //! | `layouts` | replicas that are too old for snapshots |
 
 mod caretakers;
 mod clones;
 mod create;
+mod existing;
 mod layouts;
 mod list;
 mod name;

@@ -1,11 +1,12 @@
 //! Returns a volume to a snapshot (S10).
 //!
-//! The volume must be closed for that. A claim makes its gateways close it, and leaves the export in place. The leader drops
+//! The volume must be closed for that, and for renaming. A claim makes its gateways close it, and leaves the export in place. The leader drops
 //! the claim of a silent client, so the gateways get the volume back even if this process dies.
 
 use std::time::Duration;
 
-use proto::cluster::{Refusal, VolumeInfo};
+use futures::future::BoxFuture;
+use proto::cluster::{ClusterStatus, Refusal, VolumeInfo};
 
 use super::caretakers::{Caretakers, check_owner};
 use super::{Located, NewName, SnapshotName};
@@ -20,6 +21,9 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(40);
 /// Timeout for one renewal of the claim.
 const RENEW_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(30);
+
+/// Sends a request that the members refuse while the volume is open.
+type ClosedRequest<'a> = dyn Fn() -> BoxFuture<'a, std::result::Result<VolumeInfo, ControlError>> + Sync + 'a;
 
 impl Admin {
     /// Returns a volume that no initiator uses to a snapshot. Its current state becomes the snapshot `save_as`, whose name is
@@ -38,16 +42,8 @@ impl Admin {
 
     async fn roll_back(&self, found: &Located, saved: &str, caretakers: &mut Caretakers<'_>) -> Result {
         let volume = &found.volume;
-        // The initiators of a gateway that is down still have their caches, and will log in again.
-        check_owner(&found.status, volume)?;
-        caretakers.wait_idle().await?;
-        caretakers.close().await;
-        self.check_unused(volume).await?;
-        let client = client_name();
-        let result = self.roll_back_claimed(found, saved, &client).await;
-        // If this fails, the leader drops the claim after one lease period.
-        let _ = self.control.drop_claim(volume.id, &client).await;
-        result?;
+        let request = || Box::pin(self.control.rollback_volume(found.reference(), saved.to_owned())) as _;
+        self.while_closed(&found.status, volume, &request).await?;
         let done = format!("; the rollback itself is done, and the previous state is {}@{saved}", volume.name);
         let status = caretakers.wait_idle().await.map_err(|error| error.and(&done))?;
         if let Some(gateway) = volume.export.as_deref().filter(|gateway| state::is_up(&status, gateway)) {
@@ -55,6 +51,27 @@ impl Admin {
             served.map_err(|error| error.and(&done))?;
         }
         Ok(())
+    }
+
+    /// Has the gateways close a volume that no initiator uses, sends `request`, and returns the volume to them.
+    pub(in crate::admin) async fn while_closed(
+        &self,
+        status: &ClusterStatus,
+        volume: &VolumeInfo,
+        request: &ClosedRequest<'_>,
+    ) -> Result {
+        // The initiators of a gateway that is down still have their caches, and will log in again.
+        check_owner(status, volume)?;
+        let mut caretakers = Caretakers::new(self, vec![volume.id]);
+        let idle = caretakers.wait_idle().await;
+        caretakers.close().await;
+        idle?;
+        self.check_unused(volume).await?;
+        let client = client_name();
+        let result = self.send_claimed(volume, request, &client).await;
+        // If this fails, the leader drops the claim after one lease period.
+        let _ = self.control.drop_claim(volume.id, &client).await;
+        result
     }
 
     /// Refuses while a program has the volume open, or an initiator is logged in at either of its gateways.
@@ -75,8 +92,8 @@ impl Admin {
         list.incomplete.map(unknown).map_or(Ok(()), Err)
     }
 
-    async fn roll_back_claimed(&self, found: &Located, saved: &str, client: &str) -> Result {
-        let (id, name) = (found.volume.id, &found.volume.name);
+    async fn send_claimed(&self, volume: &VolumeInfo, request: &ClosedRequest<'_>, client: &str) -> Result {
+        let (id, name) = (volume.id, &volume.name);
         let mut poller = self.poller().every(POLL_INTERVAL);
         loop {
             let status = poller.status().await?;
@@ -102,7 +119,7 @@ impl Admin {
                 poller.progress.report_volume(name, Step::Closing { gateway: owner.to_owned() });
                 continue;
             }
-            match self.control.rollback_volume(found.reference(), saved.to_owned()).await {
+            match request().await {
                 Ok(_) => return Ok(()),
                 // A gateway opened the volume just before the claim.
                 Err(ControlError::Refused(Refusal::InUse { .. })) => {}

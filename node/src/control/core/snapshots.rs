@@ -85,12 +85,16 @@ impl ControlCore {
     }
 
     fn plan_clone(&self, now: Now, id: RequestId, origin: &SnapshotRef, spec: CloneSpec) -> Result<Command, Refusal> {
+        let options = spec.options.clone();
         let spec = self.machine.clone_spec(origin, spec)?;
         check_spec(&spec)?;
-        spec.export.iter().try_for_each(|gateway| self.check_gateway(&spec.name, gateway))?;
+        spec.export
+            .iter()
+            .chain(&options.failover.partner)
+            .try_for_each(|gateway| self.check_gateway(&spec.name, gateway))?;
         let (volume, mirrors) = self.place(id, &spec, |view| rooms_for_clone(view, &spec))?;
         let origin = origin.clone();
-        Ok(Command::Snapshots(SnapshotCommand::Clone { origin, volume, spec, mirrors, unix_ms: now.unix_ms }))
+        Ok(Command::Snapshots(SnapshotCommand::Clone { origin, volume, spec, mirrors, unix_ms: now.unix_ms, options }))
     }
 
     /// A gateway below level 4 would lose its lease when the volume gets its first catalogue.

@@ -16,7 +16,8 @@ use super::{Answer, Change, Metadata};
 pub(super) fn check(volume: &VolumeInfo) -> Result<(), Refusal> {
     [qos::check, write_path::check, scsi::check, failover::check, encryption::check]
         .iter()
-        .try_for_each(|check| check(volume))
+        .try_for_each(|check| check(volume))?;
+    check_labels(volume.labels())
 }
 
 impl Metadata {
@@ -32,6 +33,7 @@ impl Metadata {
         scsi::change(self, &mut volume, asked.scsi)?;
         failover::change(self, &mut volume, asked.failover)?;
         encryption::change(self, &mut volume, asked.encryption)?;
+        asked.labels.apply(&mut volume.options.labels);
         check(&volume)?;
         change.set(self.volume_mut(id)?, volume);
         Ok(Answer::Volume(id))
@@ -40,7 +42,8 @@ impl Metadata {
     /// Checks the options in a decoded snapshot.
     pub(in crate::metadata) fn check_options(&self) -> Result<(), String> {
         self.volumes.values().filter(|volume| !is_default(&volume.options)).try_for_each(|volume| {
-            let allowed = self.feature_level.require(FeatureLevel::VOLUME_OPTIONS, "an option");
+            let needed = if volume.labels().is_empty() { FeatureLevel::VOLUME_OPTIONS } else { FeatureLevel::LABELS };
+            let allowed = self.feature_level.require(needed, "an option");
             allowed.and_then(|()| check(volume)).map_err(|refusal| format!("volume {}: {refusal}", volume.id))
         })
     }

@@ -49,7 +49,15 @@ pub enum SnapshotCommand {
     /// An administrative request other than a clone. `id` names the group or the schedule that it may create.
     Change { request: SnapshotRequest, id: Uuid, now: Stamp },
     /// Creates a clone as the leader planned it.
-    Clone { origin: SnapshotRef, volume: VolumeId, spec: VolumeSpec, mirrors: Vec<PlannedMirror>, unix_ms: u64 },
+    Clone {
+        origin: SnapshotRef,
+        volume: VolumeId,
+        spec: VolumeSpec,
+        mirrors: Vec<PlannedMirror>,
+        unix_ms: u64,
+        #[serde(default, skip_serializing_if = "is_default")]
+        options: OptionsChange,
+    },
     /// A report from the session `epoch`.
     Report { volume: VolumeId, epoch: Epoch, report: Report },
     /// Cancels the change that began with `version`, if it is still pending.
@@ -154,8 +162,8 @@ impl Metadata {
     pub(super) fn apply_snapshots(&mut self, command: SnapshotCommand, change: &mut Change) -> Result<Answer, Refusal> {
         let (answer, now) = match command {
             SnapshotCommand::Change { request, id, now } => (self.apply_request(request, id, now, change)?, now),
-            SnapshotCommand::Clone { origin, volume, spec, mirrors, unix_ms } => {
-                return self.clone_volume(&origin, volume, spec, mirrors, unix_ms, change);
+            SnapshotCommand::Clone { origin, volume, spec, mirrors, unix_ms, options } => {
+                return self.clone_volume(&origin, volume, (spec, options), mirrors, unix_ms, change);
             }
             SnapshotCommand::Report { volume, epoch, report } => {
                 return self.apply_report(volume, epoch, report, change).map(|()| Answer::Done);

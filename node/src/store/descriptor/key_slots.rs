@@ -1,4 +1,4 @@
-//! Updates the wrapped keys in the descriptor of an open replica.
+//! Updates the wrapped keys and the volume's name in the descriptor of an open replica.
 
 use std::fs::OpenOptions;
 use std::os::fd::AsRawFd;
@@ -12,7 +12,7 @@ use crate::store::file::{FilePair, FileProblem, Part};
 use crate::store::open::{self, StoreSpec};
 
 impl FilePair {
-    /// Stores the keys of `spec` durably, unless both copies of the descriptor have them or newer ones. Blocks.
+    /// Stores the keys and the name of `spec` durably, unless both copies of the descriptor have them. Newer keys stay. Blocks.
     ///
     /// # Errors
     /// [`FileProblem`].
@@ -20,11 +20,10 @@ impl FilePair {
         let Some(container) = self.container() else { return open::store_side_file(self.dir(), spec) };
         let (shared, wanted) = (self.part(Part::Data), spec.volume.encryption.generation);
         let stored = |offset| descriptor::read(shared, offset).ok().flatten();
-        if DESCRIPTORS
-            .map(stored)
-            .iter()
-            .all(|it| it.as_ref().is_some_and(|it| it.volume.encryption.generation >= wanted))
-        {
+        if DESCRIPTORS.map(stored).iter().all(|it| {
+            it.as_ref()
+                .is_some_and(|it| it.volume.encryption.generation >= wanted && it.volume.name == spec.volume.name)
+        }) {
             return Ok(());
         }
         // The kernel reports a writeback error once to each open file. A sync of the core's file would take that report.

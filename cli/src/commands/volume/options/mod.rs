@@ -9,6 +9,7 @@ mod write_path;
 use clap::Args;
 use proto::cluster::{OptionsChange, VolumeInfo, VolumeOptions, is_default};
 
+use crate::commands::labels;
 use crate::failure::Outcome;
 
 #[derive(Debug, Args)]
@@ -24,6 +25,8 @@ pub struct Create {
     pub failover: failover::Create,
     #[command(flatten)]
     pub encryption: encryption::Create,
+    #[command(flatten)]
+    labels: labels::New,
 }
 
 impl Create {
@@ -34,6 +37,7 @@ impl Create {
             write_path: self.write_path.options(),
             scsi: self.scsi.options(),
             failover: self.failover.options(),
+            labels: self.labels.labels()?,
             ..Default::default()
         })
     }
@@ -68,10 +72,14 @@ impl Set {
 
 /// A volume's options in words, one line each.
 pub fn describe(volume: &VolumeInfo) -> Vec<String> {
-    [qos::describe, write_path::describe, scsi::describe, failover::describe, encryption::describe]
+    [qos::describe, write_path::describe, scsi::describe, failover::describe, encryption::describe, label_lines]
         .iter()
         .flat_map(|describe| describe(volume))
         .collect()
+}
+
+fn label_lines(volume: &VolumeInfo) -> Vec<String> {
+    volume.labels().iter().map(|(key, value)| format!("{:<12} {key}={value}", "label")).collect()
 }
 
 /// The lines of [`describe`] for the groups of options that `change` touches.
@@ -81,6 +89,7 @@ pub fn describe_changed(volume: &VolumeInfo, change: &OptionsChange) -> Vec<Stri
         (is_default(&change.write_path), write_path::describe(volume)),
         (is_default(&change.scsi), scsi::describe(volume)),
         (is_default(&change.failover), failover::describe(volume)),
+        (is_default(&change.labels), label_lines(volume)),
     ];
     groups.into_iter().filter(|(unchanged, _)| !unchanged).flat_map(|(_, lines)| lines).collect()
 }

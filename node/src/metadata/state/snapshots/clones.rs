@@ -13,13 +13,13 @@ impl Metadata {
     /// The parameters of a clone, for the leader to place.
     ///
     /// A clone inherits what its contents depend on, and the settings for performance. It inherits nothing about hosts: no
-    /// access list, reservation, write protection or second gateway.
+    /// access list, reservation, write protection or second gateway. Labels are not inherited either.
     pub(crate) fn clone_spec(&self, origin: &SnapshotRef, asked: CloneSpec) -> Result<VolumeSpec, Refusal> {
         let size = self.origin(origin, asked.size)?.size;
         let (size, from) = (asked.size.unwrap_or(size), &self.volumes[&origin.volume]);
         let replicas = asked.replicas.unwrap_or(from.replicas);
         let fewest_stripes = size.div_ceil(MAX_FILE_MIRROR_SIZE).min(MAX_MIRRORS as u64) as u32;
-        let VolumeOptions { qos, write_path, scsi, encryption, failover: _ } = from.options.clone();
+        let VolumeOptions { qos, write_path, scsi, encryption, failover: _, labels: _ } = from.options.clone();
         let scsi = ScsiOptions { logical_block_bytes: scsi.logical_block_bytes, ..ScsiOptions::default() };
         Ok(VolumeSpec {
             name: asked.name,
@@ -30,7 +30,7 @@ impl Metadata {
             min_in_sync: asked.min_in_sync.unwrap_or(from.min_in_sync.min(replicas)),
             write_cache: asked.write_cache.unwrap_or(from.write_cache),
             export: asked.export,
-            options: VolumeOptions { qos, write_path, scsi, encryption, failover: FailoverOptions::default() },
+            options: VolumeOptions { qos, write_path, scsi, encryption, ..VolumeOptions::default() },
         })
     }
 
@@ -57,7 +57,7 @@ impl Metadata {
         &mut self,
         wanted: &SnapshotRef,
         id: VolumeId,
-        mut spec: VolumeSpec,
+        (mut spec, options): (VolumeSpec, OptionsChange),
         mirrors: Vec<PlannedMirror>,
         unix_ms: u64,
         change: &mut Change,
@@ -67,7 +67,13 @@ impl Metadata {
         spec.options.encryption = self.volumes[&origin.volume].options.encryption.clone();
         let catalogue = Catalogue::of_clone(origin);
         let summary = self.summary(&VolumeSnapshots::default(), &catalogue);
-        let answer = self.create_volume(id, spec, mirrors, summary, unix_ms, change)?;
+        let mut tentative = Change(false);
+        let answer = self.create_volume(id, spec, mirrors, summary, unix_ms, &mut tentative)?;
+        if let Err(refusal) = self.change_options(id, options, &mut tentative) {
+            self.volumes.remove(&id);
+            return Err(refusal);
+        }
+        change.0 = true;
         self.store(id, catalogue, change);
         self.edit(origin.volume, change, |catalogue| catalogue.change(origin.layer, |layer| layer.clones += 1));
         Ok(answer)

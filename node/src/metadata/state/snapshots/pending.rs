@@ -34,6 +34,7 @@ impl Metadata {
             return Err(Refusal::invalid("hold time", format!("must be from 1 to {MAX_HOLD_MS} ms")));
         }
         spec.keep_until_unix_ms.map_or(Ok(()), |until_unix_ms| check_lock_time(until_unix_ms, now))?;
+        self.check_snapshot_labels(spec)?;
         let group = (spec.volumes.len() > 1).then_some(Group { id, hold_ms: spec.hold_ms });
         let mut drafts = Vec::new();
         for &volume in &spec.volumes {
@@ -47,7 +48,8 @@ impl Metadata {
             let stays_open = volume.session.owner().is_some() && !is_closing;
             let epoch = if stays_open { volume.session.epoch } else { volume.session.epoch.next() };
             let (name, keep_until_unix_ms) = (spec.name.clone(), spec.keep_until_unix_ms);
-            let snapshot = Snapshot { name, size: volume.size, unix_ms: now.unix_ms, keep_until_unix_ms, scheduled };
+            let (size, labels) = (volume.size, spec.labels.clone());
+            let snapshot = Snapshot { name, size, unix_ms: now.unix_ms, keep_until_unix_ms, scheduled, labels };
             catalogue.begin_snapshot(snapshot, epoch, group);
             check_size(volume, &catalogue)?;
             drafts.push((volume.id, catalogue, is_closing));
@@ -58,6 +60,21 @@ impl Metadata {
             }
             self.summary_mut(volume).failure = None;
             self.store(volume, catalogue, change).date(now);
+        }
+        Ok(())
+    }
+
+    fn check_snapshot_labels(&self, spec: &SnapshotSpec) -> Result<(), Refusal> {
+        if spec.labels.is_empty() {
+            return Ok(());
+        }
+        check_labels(&spec.labels)?;
+        let snapshots = self.snapshots.histories.values().flat_map(|history| history.catalogue.snapshots());
+        let used: usize = snapshots.map(|(_, snapshot)| label_bytes(&snapshot.labels)).sum();
+        if used + spec.volumes.len() * label_bytes(&spec.labels) > MAX_CLUSTER_SNAPSHOT_LABEL_BYTES {
+            let most = MAX_CLUSTER_SNAPSHOT_LABEL_BYTES >> 20;
+            let why = format!("those of all snapshots would exceed {most} MiB; delete some labelled snapshots first");
+            return Err(Refusal::invalid("labels", why));
         }
         Ok(())
     }
@@ -125,7 +142,7 @@ impl Metadata {
     }
 
     /// Closes the volume's session without its owner.
-    pub(super) fn end_session(&mut self, volume: VolumeId) {
+    pub(in crate::metadata::state) fn end_session(&mut self, volume: VolumeId) {
         let Some(volume) = self.volumes.get_mut(&volume) else { return };
         let Some(gateway) = volume.session.owner().map(str::to_owned) else { return };
         volume.session.state = SessionState::Closed { gateway, clean: false };

@@ -99,7 +99,14 @@ impl Fixture {
 
     pub(crate) fn clone_of(&mut self, origin: SnapshotRef, name: &str) -> VolumeId {
         let (volume, spec, mirrors) = self.plan(name);
-        self.ok(Command::Snapshots(SnapshotCommand::Clone { origin, volume, spec, mirrors, unix_ms: 0 }));
+        self.ok(Command::Snapshots(SnapshotCommand::Clone {
+            origin,
+            volume,
+            spec,
+            mirrors,
+            unix_ms: 0,
+            options: Default::default(),
+        }));
         self.create_replicas();
         volume
     }

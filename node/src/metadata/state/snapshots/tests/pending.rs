@@ -30,7 +30,14 @@ impl Fixture {
             for n in 0..count {
                 let (name, time) = (format!("{n:064}"), 4_000_000_000_000);
                 let keep_until_unix_ms = Some(time);
-                let snapshot = Snapshot { name, size: 1 << 49, unix_ms: time, keep_until_unix_ms, scheduled: true };
+                let snapshot = Snapshot {
+                    name,
+                    size: 1 << 49,
+                    unix_ms: time,
+                    keep_until_unix_ms,
+                    scheduled: true,
+                    ..Snapshot::default()
+                };
                 catalogue.begin_snapshot(snapshot, Epoch(1), None);
                 catalogue.complete();
             }

@@ -1,0 +1,20 @@
+//! The request that renames a volume.
+
+use super::*;
+
+impl ControlClient {
+    /// Renames a volume that is closed, or open only for maintenance.
+    ///
+    /// # Errors
+    /// The name is invalid or taken, the volume is open, or no member answers.
+    #[doc(hidden)]
+    pub async fn rename_volume(&self, volume: VolumeId, name: &str) -> Result<VolumeInfo, ControlError> {
+        let request = Some(self.new_request().await?.into());
+        let message = pb::RenameVolumeRequest { request, volume: volume.into(), name: name.to_owned() };
+        let reply = self.ask(self.deadline(), |channel| {
+            let message = message.clone();
+            async move { AdminClient::new(channel).rename_volume(message).await }
+        });
+        self.volume_reply(reply.await?)
+    }
+}
