@@ -107,6 +107,8 @@ pub(crate) const GROUPS: &[Group] = &[
             "list-admins",
             "revoke-admin",
             "enable-tls",
+            "rotate-ca",
+            "renew-identity",
         ],
     },
     Group {

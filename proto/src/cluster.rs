@@ -18,6 +18,7 @@ mod reason;
 mod remote;
 mod report;
 mod resize;
+mod rotation;
 mod scsi;
 mod security;
 mod snapshots;
@@ -48,6 +49,7 @@ pub use self::reason::*;
 pub use self::remote::*;
 pub use self::report::*;
 pub use self::resize::*;
+pub use self::rotation::*;
 pub use self::scsi::*;
 pub use self::security::*;
 #[doc(hidden)]

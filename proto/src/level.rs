@@ -51,6 +51,9 @@ impl FeatureLevel {
     pub const REASON_CODES: Self = Self(4);
     /// A join token records when it was created.
     pub const DATED_TOKENS: Self = Self(4);
+    /// The CA can be replaced.
+    #[doc(hidden)]
+    pub const CA_ROTATION: Self = Self(4);
     /// Snapshots, clones and replica layout 6.
     pub const SNAPSHOTS: Self = Self(4);
     /// API tokens, their quotas and their volumes.

@@ -52,9 +52,9 @@ fn portal(text: &str) -> Result<SocketAddr, String> {
 }
 
 /// Reads the token. Unlike clap's errors, these never quote it.
-fn token(args: &JoinArgs) -> Outcome<Token> {
-    let mut text = args.token.clone().unwrap_or_default();
-    if let Some(path) = &args.token_file {
+pub(crate) fn read_token(text: Option<&str>, file: Option<&Path>) -> Outcome<Token> {
+    let mut text = text.unwrap_or_default().to_owned();
+    if let Some(path) = file {
         let read = match path.to_str() {
             Some("-") => std::io::stdin().take(MAX_TOKEN_BYTES).read_to_string(&mut text),
             _ => std::fs::File::open(path).and_then(|file| file.take(MAX_TOKEN_BYTES).read_to_string(&mut text)),
@@ -82,7 +82,7 @@ pub async fn run(config: Option<&Path>, mut args: JoinArgs) -> Outcome {
         }
         args.host.use_loopback();
     }
-    let (token, name) = (token(&args)?, args.name.as_deref());
+    let (token, name) = (read_token(args.token.as_deref(), args.token_file.as_deref())?, args.name.as_deref());
     let installed = match (token.role, args.gateway) {
         (TokenRole::Node, false) if args.host.pools.is_empty() => {
             return Err(Failure::usage("a storage node needs a pool").next("add --pool, such as --pool lvm:vg0"));

@@ -27,6 +27,7 @@ pub enum Step {
     Closing { gateway: String },
     ExtendingStorage { nodes: Vec<String> },
     Recovering,
+    SwitchingCertificates { identities: Vec<String> },
     Comparing { done_bytes: u64, total_bytes: u64 },
     MovingReplicas(Remaining),
     CompletingSnapshot,
@@ -41,6 +42,7 @@ impl fmt::Display for Step {
             Self::Opening { gateway } => write!(f, "waiting for {gateway} to open it"),
             Self::Closing { gateway } => write!(f, "waiting for {gateway} to close it"),
             Self::ExtendingStorage { nodes } => write!(f, "extending the storage on {}", nodes.join(", ")),
+            Self::SwitchingCertificates { identities } => write!(f, "waiting for {} to switch", identities.join(", ")),
             Self::Recovering => write!(f, "waiting for its owner to recover it"),
             Self::Comparing { done_bytes, total_bytes } => {
                 let percent = u128::from(*done_bytes) * 100 / u128::from(*total_bytes).max(1);

@@ -29,6 +29,7 @@ mod recover;
 mod rename;
 mod repeat;
 mod resize;
+mod rotation;
 mod security;
 mod settings;
 mod snapshots;

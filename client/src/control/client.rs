@@ -14,6 +14,7 @@ mod remote;
 mod rename;
 mod reservations;
 mod resize;
+mod rotation;
 mod security;
 mod snapshots;
 
@@ -624,9 +625,17 @@ impl ControlClient {
             })
             .await;
         let error = match fresh {
-            Ok(status) => return self.status_checked(status),
+            Ok(status) => {
+                let status = self.status_checked(status)?;
+                self.follow_rotation().await;
+                return Ok(status);
+            }
             Err(error @ ControlError::NoAnswer { .. }) if allow_stale => error,
-            Err(error) => return Err(error),
+            Err(error) => {
+                // Another process may have moved the identity to a new CA while this one was idle.
+                self.tls().reread().await;
+                return Err(error);
+            }
         };
         let addrs = self.known().addrs.clone();
         let mut newest: Option<ClusterStatus> = None;

@@ -134,9 +134,31 @@ pub async fn join(token: &Token, plan: &JoinPlan) -> Result<Joined, JoinError> {
         admin: admin.map(|(name, dir)| joiner(name, dir)).transpose()?,
         software: Some(Software::current().into()),
         former_node: plan.former_node.unwrap_or_default().0,
+        returning: Vec::new(),
     };
     let joined = store(plan, call(token, &request).await?).map_err(JoinError::Incomplete)?;
     Ok(Joined { admin: joined.admin || has_admin, ..joined })
+}
+
+/// Gets certificates from the token's CA for existing identities that missed a rotation, one for each directory.
+///
+/// # Errors
+/// See [`JoinError`].
+#[doc(hidden)]
+pub async fn readmit(token: &Token, identities: &[(CredentialDir, Principal)]) -> Result<(), JoinError> {
+    let mut request = pb::JoinRequest { secret: token.secret().to_vec(), ..Default::default() };
+    for (dir, principal) in identities {
+        let public_key = dir.next_public_key()?;
+        request.returning.push(pb::Joiner { name: principal.path(), public_key, ..Default::default() });
+    }
+    let reply = call(token, &request).await?;
+    if reply.certificates.len() != identities.len() {
+        return Err(JoinError::Incomplete("the answer lacks a certificate".into()));
+    }
+    for ((dir, _), certificate) in identities.iter().zip(&reply.certificates) {
+        dir.replace_identity(&reply.ca, certificate)?;
+    }
+    Ok(())
 }
 
 async fn call(token: &Token, request: &pb::JoinRequest) -> Result<pb::JoinReply, JoinError> {

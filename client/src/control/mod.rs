@@ -7,5 +7,5 @@ pub mod route;
 mod watch;
 
 pub use client::{ControlClient, ControlConfig, ControlError};
-pub use join::{JoinError, JoinPlan, Joined, MemberPlan, join};
+pub use join::{JoinError, JoinPlan, Joined, MemberPlan, join, readmit};
 pub use watch::ViewReceiver;

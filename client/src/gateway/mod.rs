@@ -302,6 +302,7 @@ async fn register(shared: &Shared, portal: SocketAddr, listen: SocketAddr) {
     let mut last_error = String::new();
     loop {
         let registered = async {
+            shared.control.tls().reread().await;
             shared.control.tls().renew_if_due(&shared.config.members).await;
             // Reach a member first: until then this host may not have its address yet.
             shared.control.new_request().await?;

@@ -120,16 +120,33 @@ async fn keep_keys(services: &Services, handle: &ControlHandle, dir: &Credential
         tracing::warn!(why = %status.message(), "cannot exchange sealing keys");
     }
     services.tls().reached(TlsMode::Accept).await;
+    tokio::join!(keep_ca_key(services, handle), commit_pending(handle, dir));
+}
+
+/// Fetches the key of each CA that this node comes to trust.
+async fn keep_ca_key(services: &Services, handle: &ControlHandle) {
     let mut delay = FETCH_RETRY;
-    while !dir.has_ca_key() {
-        let view = handle.shown().borrow().view.clone();
-        let Err(status) = services.fetch_ca_key(&view.members).await else { break };
+    loop {
+        let (generation, view) = (services.tls().newest_generation(), handle.shown().borrow().view.clone());
+        let obtained = match services.adopt_own_ca_key().await {
+            Ok(true) => Ok(()),
+            Ok(false) => services.fetch_ca_key(&view.members).await,
+            Err(status) => Err(status),
+        };
+        let Err(status) = obtained else {
+            services.tls().trusts_newer_than(generation).await;
+            delay = FETCH_RETRY;
+            continue;
+        };
         if delay == PENDING_INTERVAL {
             tracing::warn!(why = %describe(&status), "cannot fetch the CA's key from another storage node");
         }
         tokio::time::sleep(delay).await;
         delay = (delay * 2).min(PENDING_INTERVAL);
     }
+}
+
+async fn commit_pending(handle: &ControlHandle, dir: &CredentialDir) {
     loop {
         for (file, pending) in Pending::list(dir.path()) {
             let command = match pending {

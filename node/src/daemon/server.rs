@@ -20,6 +20,7 @@ use proto::pb::raft_server::RaftServer;
 use proto::pb::recovery_server::RecoveryServer;
 use proto::pb::remote_server::RemoteServer;
 use proto::pb::reservations_server::ReservationsServer;
+use proto::pb::rotation_server::RotationServer;
 use proto::pb::snapshots_server::SnapshotsServer;
 use proto::tls::Enrol;
 use tokio::sync::oneshot;
@@ -65,6 +66,7 @@ pub(super) fn serve(
             way.clone(),
         ))
         .add_service(RecoveryServer::new(services.clone()).max_decoding_message_size(MAX_BATCH_BYTES))
+        .add_service(RotationServer::new(services.clone()))
         .add_service(MemberStatisticsServer::new(services.clone()))
         .add_service(Relay::new(AccessServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(ApiTokensServer::new(services.clone()), way.clone()))

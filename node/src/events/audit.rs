@@ -168,6 +168,7 @@ impl Names<'_> {
             Command::Healing(command) => self.healing(command)?,
             Command::Security(command) => did(match command {
                 SecurityCommand::RequireTls => "required TLS".into(),
+                SecurityCommand::Rotation(command) => command.audit_words()?,
                 SecurityCommand::CreateToken { token, .. } => {
                     format!("created join token {} for a {}", token.info.id, token.info.role)
                 }

@@ -3,6 +3,7 @@
 use proto::cluster::{Pool, Refusal, is_default, is_library_client};
 use proto::level::FeatureLevel;
 
+use super::state::security::SecurityCommand;
 use super::{Command, Metadata};
 
 impl Command {
@@ -46,6 +47,7 @@ impl Command {
             Self::Access(_) => FeatureLevel::ACCESS_LISTS,
             Self::Healing(_) | Self::Resize(_) => FeatureLevel::HEALING,
             Self::Membership(command) => command.needed_level(),
+            Self::Security(SecurityCommand::Rotation(_)) => FeatureLevel::CA_ROTATION,
             Self::Security(_) => FeatureLevel::TLS,
             // Level 2 introduced the command. A member that lacks the new level must stop at this entry.
             Self::RaiseFeatureLevel { level } => FeatureLevel(2).max(*level),

@@ -40,6 +40,8 @@ words! {
         StateCopied = "state-copied",
         CertificateNotRenewed = "certificate-not-renewed",
         CertificateExpiring = "certificate-expiring",
+        CaRotating = "ca-rotating",
+        CaRotationMissed = "ca-rotation-missed",
         ClockSkew = "clock-skew",
 
         // A pool.

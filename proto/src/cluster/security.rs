@@ -22,6 +22,10 @@ pub struct SecurityView {
     #[doc(hidden)]
     #[serde(skip)]
     pub api_tokens: Vec<super::ApiToken>,
+    /// `None` while the cluster has its first CA.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rotation: Option<super::CaRotation>,
     /// The names of the admin identities, sorted.
     pub admins: Vec<String>,
     /// Removed gateways and revoked admin identities.

@@ -31,6 +31,7 @@ impl TryFrom<pb::SecurityView> for SecurityView {
         Ok(Self {
             secure: pb.secure,
             api_tokens,
+            rotation: pb.rotation.map(TryInto::try_into).transpose()?,
             tokens: all(pb.tokens)?,
             admins: pb.admins,
             revoked: all(pb.revoked)?,
@@ -44,10 +45,36 @@ impl From<SecurityView> for pb::SecurityView {
         Self {
             secure: v.secure,
             api_tokens,
+            rotation: v.rotation.map(Into::into),
             tokens: into_all(v.tokens),
             admins: v.admins,
             revoked: into_all(v.revoked),
         }
+    }
+}
+
+impl TryFrom<pb::CaRotation> for CaRotation {
+    type Error = BadMessage;
+    fn try_from(pb: pb::CaRotation) -> Checked<Self> {
+        let pending: Result<_, String> = pb.pending.iter().map(|path| path.parse()).collect();
+        let pending = pending.map_err(|why| BadMessage::new("principal", why))?;
+        let successor = pb.successor.map(|pb::Successor { creator, certificate, endorsement }| Successor {
+            creator: NodeId(creator),
+            certificate,
+            endorsement,
+        });
+        Ok(Self { generation: pb.generation, oldest_generation: pb.oldest_generation, successor, pending })
+    }
+}
+impl From<CaRotation> for pb::CaRotation {
+    fn from(r: CaRotation) -> Self {
+        let successor = r.successor.map(|Successor { creator, certificate, endorsement }| pb::Successor {
+            creator: creator.0,
+            certificate,
+            endorsement,
+        });
+        let pending = r.pending.iter().map(Principal::path).collect();
+        Self { generation: r.generation, oldest_generation: r.oldest_generation, successor, pending }
     }
 }
 

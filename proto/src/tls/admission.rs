@@ -1,7 +1,7 @@
 //! Decides which peers are admitted. There is no I/O.
 
 use super::{Expect, Identity, Peer, date_time};
-use crate::cluster::{ClusterView, Principal, Refusal, Revocation, TlsMode};
+use crate::cluster::{CaRotation, ClusterView, Principal, Refusal, Revocation, TlsMode};
 
 /// Certificates are issued only between hosts whose clocks differ by at most this much.
 pub const MAX_CLOCK_SKEW_MS: u64 = 5 * 60 * 1000;
@@ -24,6 +24,9 @@ pub enum Denied {
     Expired { principal: Principal, expired_unix_ms: u64, now_unix_ms: u64 },
     #[error("{0} was removed from the cluster; to return, its host must join again with a new token")]
     Removed(Principal),
+    #[doc(hidden)]
+    #[error("the connection of {0} was authenticated by a CA that has been replaced")]
+    OldAuthority(Principal),
     #[error("{principal} may not {action}")]
     Forbidden { principal: Principal, action: String },
     #[error("{found} answers at the address of {expected}")]
@@ -48,6 +51,7 @@ pub(super) struct Roster {
     secure: bool,
     members: Vec<Principal>,
     revoked: Vec<Revocation>,
+    pub rotation: CaRotation,
 }
 
 impl Roster {
@@ -61,6 +65,7 @@ impl Roster {
             secure: view.security.secure,
             members: view.members.iter().map(Principal::from).collect(),
             revoked: view.security.revoked.iter().cloned().chain(replaced).collect(),
+            rotation: view.security.rotation.clone().unwrap_or_default(),
         }
     }
 
@@ -82,6 +87,9 @@ impl Roster {
             Peer::Plaintext => Ok(()),
             Peer::Anonymous => Err(Denied::Anonymous),
             Peer::Known(identity) if self.has_removed(identity) => Err(Denied::Removed(identity.principal.clone())),
+            Peer::Known(identity) if identity.generation < self.rotation.oldest_generation => {
+                Err(Denied::OldAuthority(identity.principal.clone()))
+            }
             Peer::Known(Identity { principal, expires_unix_ms, .. }) if now_unix_ms > *expires_unix_ms => {
                 Err(Denied::Expired { principal: principal.clone(), expired_unix_ms: *expires_unix_ms, now_unix_ms })
             }
@@ -125,6 +133,7 @@ mod tests {
             secure: true,
             members: vec![Principal::Node(NodeId(1))],
             revoked: vec![Revocation { principal: gateway(), revision: 7 }],
+            ..Roster::default()
         };
         for (principal, since, now, refused) in [
             (Principal::Node(NodeId(1)), 1, 100, None),
@@ -137,7 +146,13 @@ mod tests {
             (gateway(), 8, 0, None),
             (Principal::Admin("g".into()), 1, 0, None),
         ] {
-            let peer = Peer::Known(Identity { cluster: Default::default(), principal, since, expires_unix_ms: 100 });
+            let peer = Peer::Known(Identity {
+                cluster: Default::default(),
+                principal,
+                since,
+                expires_unix_ms: 100,
+                generation: 0,
+            });
             match (roster.admit(TlsMode::Required, &peer, now), refused) {
                 (Ok(()), None) => {}
                 (Err(denied), Some(why)) if denied.to_string().contains(why) => {}

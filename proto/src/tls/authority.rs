@@ -10,8 +10,10 @@ use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use super::credentials::{CA, CA_KEY};
-use super::{CredentialDir, CredentialError, Identity, Token, date_time, identity_in, random, sha256, unix_ms};
+use super::credentials::{CA, CA_KEY, NEXT_CA_KEY, certifies};
+use super::{
+    CredentialDir, CredentialError, Identity, Keyring, Token, date_time, identity_in, random, sha256, unix_ms,
+};
 use crate::cluster::{Principal, TokenRecord, TokenSpec};
 use crate::id::ClusterId;
 
@@ -20,10 +22,10 @@ const DAY_MS: u64 = 86_400_000;
 pub const LIFETIME_MS: u64 = 730 * DAY_MS;
 /// A certificate is renewed at this age, so a running process always has 23 months left.
 pub const RENEW_AFTER_MS: u64 = 30 * DAY_MS;
-/// The CA is never replaced.
-const CA_LIFETIME_MS: u64 = 36_500 * DAY_MS;
+/// Only `rotate-ca` replaces the CA.
+pub(super) const CA_LIFETIME_MS: u64 = 36_500 * DAY_MS;
 /// The CA's common name is this, followed by the cluster's id.
-const CA_NAME: &str = "md99 cluster ";
+pub(super) const CA_NAME: &str = "md99 cluster ";
 const PENDING: &str = "pending";
 
 type Result<T> = std::result::Result<T, CredentialError>;
@@ -38,7 +40,7 @@ pub enum Pending {
 
 /// The CA's certificate and key.
 pub struct Authority {
-    dir: CredentialDir,
+    pub(super) dir: CredentialDir,
     cluster: ClusterId,
     certificate: CertificateDer<'static>,
     pub(super) issuer: Issuer<'static, KeyPair>,
@@ -71,11 +73,13 @@ impl Authority {
     /// If the files are unreadable or do not belong together.
     pub fn open(dir: impl AsRef<Path>) -> Result<Option<Self>> {
         let dir = CredentialDir::new(dir.as_ref());
-        let (Some(key), Some(certificate)) = (dir.key(CA_KEY)?, dir.ca()?) else { return Ok(None) };
+        let (Some(key), Some(newest)) = (dir.key(CA_KEY)?, dir.ca()?) else { return Ok(None) };
+        // During a rotation, a node has the old CA's key until it has fetched the new one.
+        let certificate = dir.certificates(CA)?.into_iter().find(|ca| certifies(ca, &key)).unwrap_or(newest);
         Self::assemble(dir, certificate, key).map(Some)
     }
 
-    /// Stores a key from [`Self::export_key`] beside the CA's certificate in `dir`.
+    /// Stores a key from [`Self::export_key`] beside the newest CA's certificate in `dir`.
     ///
     /// # Errors
     /// If it is not that CA's key, or cannot be written.
@@ -84,7 +88,13 @@ impl Authority {
         let key = KeyPair::try_from(pkcs8).map_err(|error| dir.error(CA_KEY, error))?;
         let certificate = dir.ca()?.ok_or_else(|| dir.error(CA, "is missing"))?;
         let authority = Self::assemble(dir, certificate, key)?;
-        authority.dir.write(CA_KEY, &Zeroizing::new(authority.issuer.key().serialize_pem()), 0o600)
+        let dir = &authority.dir;
+        let _lock = dir.lock()?;
+        if Self::open(dir.path())?.is_some_and(|old| old.certificate != authority.certificate) {
+            Keyring::open(dir)?.keep_derived_key()?;
+        }
+        dir.write(CA_KEY, &Zeroizing::new(authority.issuer.key().serialize_pem()), 0o600)?;
+        dir.remove(NEXT_CA_KEY)
     }
 
     fn assemble(dir: CredentialDir, certificate: CertificateDer<'static>, key: KeyPair) -> Result<Self> {
@@ -124,7 +134,8 @@ impl Authority {
     pub fn issue(&self, principal: &Principal, since: u64, public_key: &[u8], unix_ms: u64) -> Result<Vec<u8>> {
         let failed = |error| self.dir.error(CA_KEY, format!("cannot sign the key of {principal}: {error}"));
         let key = SubjectPublicKeyInfo::from_der(public_key).map_err(failed)?;
-        let identity = Identity { cluster: self.cluster, principal: principal.clone(), since, expires_unix_ms: 0 };
+        let identity =
+            Identity { cluster: self.cluster, principal: principal.clone(), since, expires_unix_ms: 0, generation: 0 };
         let mut params = parameters(&principal.to_string(), unix_ms, LIFETIME_MS);
         params.subject_alt_names = vec![SanType::URI(identity.uri().try_into().map_err(failed)?)];
         params.is_ca = IsCa::ExplicitNoCa;

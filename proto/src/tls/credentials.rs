@@ -4,7 +4,8 @@
 //! |---|---|
 //! | `identity.key` | The private key, which never leaves the host |
 //! | `identity.crt` | The certificate. It is written last, so it marks the directory as complete |
-//! | `ca.crt` | The cluster's CA |
+//! | `ca.crt` | The cluster's CA. During a rotation, the old CA follows the new one |
+//! | `endorsement.crt`, `*.key.new` | Only during a rotation |
 //! | `mode` | The [`TlsMode`]. Without the file, TLS is required |
 //! | `ca.key`, `sealing.keys`, `pending/` | Storage nodes only |
 
@@ -22,14 +23,18 @@ use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, ServerConfig};
 use zeroize::Zeroizing;
 
+use super::endorsement::generation_of;
 use super::{Identity, sha256, verifier};
 use crate::cluster::TlsMode;
 
-const KEY: &str = "identity.key";
-const CERTIFICATE: &str = "identity.crt";
+pub(super) const KEY: &str = "identity.key";
+pub(super) const NEXT_KEY: &str = "identity.key.new";
+pub(super) const CERTIFICATE: &str = "identity.crt";
 const MODE: &str = "mode";
 pub(super) const CA: &str = "ca.crt";
 pub(super) const CA_KEY: &str = "ca.key";
+pub(super) const NEXT_CA_KEY: &str = "ca.key.new";
+pub(super) const ENDORSEMENT: &str = "endorsement.crt";
 
 /// A credential file cannot be read, written or used.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -45,7 +50,11 @@ type Result<T> = std::result::Result<T, CredentialError>;
 #[derive(Debug)]
 pub(super) struct Credentials {
     pub identity: Identity,
+    /// The CA of this identity's certificate.
     pub ca: CertificateDer<'static>,
+    /// The generations of the oldest and the newest trusted CA.
+    pub trusted: (u32, u32),
+    pub has_endorsement: bool,
     pub client: Arc<ClientConfig>,
     pub server: Arc<ServerConfig>,
 }
@@ -56,6 +65,12 @@ pub(super) struct Credentials {
 /// If the files are unreadable or do not belong together.
 pub fn identity_in(dir: impl AsRef<Path>) -> Result<Option<Identity>> {
     Ok(CredentialDir::new(dir.as_ref()).load()?.map(|credentials| credentials.identity))
+}
+
+/// Whether the DER certificate is for this key.
+pub(super) fn certifies(certificate: &[u8], key: &KeyPair) -> bool {
+    let parsed = x509_parser::parse_x509_certificate(certificate);
+    parsed.is_ok_and(|(_, parsed)| parsed.public_key().raw == key.subject_public_key_info())
 }
 
 /// A credential directory. Every write is atomic and durable.
@@ -88,7 +103,8 @@ impl CredentialDir {
     }
 
     pub(super) fn install_in_mode(&self, ca: &[u8], certificate: &[u8], mode: Option<TlsMode>) -> Result<Identity> {
-        let new = self.assemble(ca.to_vec().into(), certificate.to_vec().into())?;
+        let new = self.assemble(vec![ca.to_vec().into()], certificate.to_vec().into())?;
+        let _lock = self.lock()?;
         match self.load()? {
             Some(old) if old.ca != new.ca || old.identity.principal != new.identity.principal => {
                 return Err(self.occupied(&old.identity));
@@ -111,7 +127,7 @@ impl CredentialDir {
         CredentialError { path: self.0.clone(), why }
     }
 
-    /// The CA's certificate, if there is one.
+    /// The newest CA's certificate, if there is one.
     ///
     /// # Errors
     /// If the file is unreadable.
@@ -124,20 +140,37 @@ impl CredentialDir {
     }
 
     pub(super) fn load(&self) -> Result<Option<Credentials>> {
-        let Some(certificate) = self.certificate(CERTIFICATE)? else { return Ok(None) };
-        let ca = self.ca()?.ok_or_else(|| self.error(CA, "is missing"))?;
-        self.assemble(ca, certificate).map(Some)
+        // Another process may switch to a new CA between two reads.
+        self.load_once().or_else(|_| self.load_once())
     }
 
-    fn assemble(&self, ca: CertificateDer<'static>, certificate: CertificateDer<'static>) -> Result<Credentials> {
-        let key = self.key(KEY)?.ok_or_else(|| self.error(KEY, "is missing"))?;
+    fn load_once(&self) -> Result<Option<Credentials>> {
+        let Some(certificate) = self.certificate(CERTIFICATE)? else { return Ok(None) };
+        self.assemble(self.certificates(CA)?, certificate).map(Some)
+    }
+
+    pub(super) fn assemble(
+        &self,
+        cas: Vec<CertificateDer<'static>>,
+        certificate: CertificateDer<'static>,
+    ) -> Result<Credentials> {
+        let (newest, oldest) = cas.first().zip(cas.last()).ok_or_else(|| self.error(CA, "is missing"))?;
+        let trusted = (generation_of(oldest), generation_of(newest));
+        let key = match self.key(NEXT_KEY)?.filter(|key| certifies(&certificate, key)) {
+            Some(key) => key,
+            None => self.key(KEY)?.ok_or_else(|| self.error(KEY, "is missing"))?,
+        };
         let unfit = |error| self.error(CERTIFICATE, format!("does not fit {KEY} and {CA} ({error})"));
-        let hash = sha256(&ca);
-        let identity = verifier::verify(&hash, &certificate, std::slice::from_ref(&ca)).map_err(unfit)?;
-        let (chain, key) = (vec![certificate, ca.clone()], rustls::pki_types::PrivateKeyDer::from(key));
-        let client = verifier::client_config(hash, Some((chain.clone(), key.clone_key()))).map_err(unfit)?;
-        let server = verifier::server_config(hash, (chain, key)).map_err(unfit)?;
-        Ok(Credentials { identity, ca, client, server })
+        let hashes: Vec<_> = cas.iter().map(|ca| sha256(ca)).collect();
+        let identity = verifier::verify(&hashes, &certificate, &cas).map_err(unfit)?;
+        let ca = cas.iter().find(|ca| generation_of(ca) == identity.generation).unwrap_or(newest).clone();
+        let endorsement = self.certificate(ENDORSEMENT)?;
+        let has_endorsement = endorsement.is_some();
+        let chain: Vec<_> = [certificate].into_iter().chain(cas).chain(endorsement).collect();
+        let key = rustls::pki_types::PrivateKeyDer::from(key);
+        let client = verifier::client_config(hashes.clone(), Some((chain.clone(), key.clone_key()))).map_err(unfit)?;
+        let server = verifier::server_config(hashes, (chain, key)).map_err(unfit)?;
+        Ok(Credentials { identity, ca, trusted, has_endorsement, client, server })
     }
 
     pub(super) fn mode(&self) -> Result<Option<TlsMode>> {
@@ -151,14 +184,27 @@ impl CredentialDir {
         self.write(MODE, &format!("{mode}\n"), 0o644)
     }
 
-    fn certificate(&self, name: &str) -> Result<Option<CertificateDer<'static>>> {
-        let parse = |pem: Zeroizing<String>| CertificateDer::from_pem_slice(pem.as_bytes());
-        self.read(name)?.map(parse).transpose().map_err(|_| self.error(name, "is not a PEM certificate"))
+    pub(super) fn certificate(&self, name: &str) -> Result<Option<CertificateDer<'static>>> {
+        Ok(self.certificates(name)?.into_iter().next())
+    }
+
+    /// Empty only if the file is missing.
+    pub(super) fn certificates(&self, name: &str) -> Result<Vec<CertificateDer<'static>>> {
+        let Some(pem) = self.read(name)? else { return Ok(Vec::new()) };
+        let parsed: std::result::Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
+        parsed.ok().filter(|all| !all.is_empty()).ok_or_else(|| self.error(name, "is not a PEM certificate"))
     }
 
     pub(super) fn write_certificate(&self, name: &str, der: &[u8]) -> Result<()> {
-        let lines: String = der.chunks(48).map(|line| STANDARD.encode(line) + "\n").collect();
-        self.write(name, &format!("-----BEGIN CERTIFICATE-----\n{lines}-----END CERTIFICATE-----\n"), 0o644)
+        self.write_certificates(name, &[der.into()])
+    }
+
+    pub(super) fn write_certificates(&self, name: &str, certificates: &[CertificateDer]) -> Result<()> {
+        let pem = |der: &CertificateDer| {
+            let lines: String = der.chunks(48).map(|line| STANDARD.encode(line) + "\n").collect();
+            format!("-----BEGIN CERTIFICATE-----\n{lines}-----END CERTIFICATE-----\n")
+        };
+        self.write(name, &certificates.iter().map(pem).collect::<String>(), 0o644)
     }
 
     pub(super) fn key(&self, name: &str) -> Result<Option<KeyPair>> {

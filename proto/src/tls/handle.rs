@@ -14,7 +14,7 @@ use super::{
     CredentialDir, CredentialError, Denied, Expect, Hash, Identity, LIFETIME_MS, Peer, RENEW_AFTER_MS, sha256, unix_ms,
     verifier,
 };
-use crate::cluster::{ClusterView, Principal, TlsMode};
+use crate::cluster::{CaRotation, ClusterView, Principal, TlsMode};
 
 /// How often the certificate of an idle connection is checked for expiry.
 const EXPIRY_CHECK: Duration = Duration::from_secs(3600);
@@ -41,6 +41,28 @@ struct State {
     /// Used for dialling if there are no credentials.
     anonymous: Option<Arc<ClientConfig>>,
     roster: Roster,
+}
+
+impl State {
+    /// Whether the trusted CAs differ from those of the newest known rotation.
+    fn trust_is_outdated(&self) -> bool {
+        let rotation = &self.roster.rotation;
+        self.credentials.as_ref().is_some_and(|own| {
+            let (oldest, newest) = own.trusted;
+            let lacks_successor =
+                newest < rotation.generation || (oldest < rotation.generation && !own.has_endorsement);
+            (rotation.is_running() && lacks_successor)
+                || oldest < rotation.oldest_generation.min(own.identity.generation)
+        })
+    }
+
+    fn is_behind_rotation(&self) -> bool {
+        let rotation = &self.roster.rotation;
+        self.trust_is_outdated()
+            || self.credentials.as_ref().is_some_and(|own| {
+                own.identity.generation < rotation.generation || rotation.pending.contains(&own.identity.principal)
+            })
+    }
 }
 
 impl Tls {
@@ -92,7 +114,7 @@ impl Tls {
 
     /// A client without a certificate, which trusts only the CA with this hash.
     pub fn anonymous(ca: Hash) -> Self {
-        let anonymous = Some(verifier::client_config(ca, None).expect("the provider supports TLS 1.3"));
+        let anonymous = Some(verifier::client_config(vec![ca], None).expect("the provider supports TLS 1.3"));
         Self::new(None, State { mode: TlsMode::Required, anonymous, ..State::default() })
     }
 
@@ -193,6 +215,64 @@ impl Tls {
     /// Whether the certificate is old enough to be renewed.
     pub fn is_due_for_renewal(&self) -> bool {
         self.identity().is_some_and(|own| own.expires_unix_ms < unix_ms() + LIFETIME_MS - RENEW_AFTER_MS)
+    }
+
+    /// Whether a rotation of the CA needs something from this identity. [`Self::renew_if_due`] does it.
+    #[doc(hidden)]
+    pub fn is_behind_rotation(&self) -> bool {
+        self.dir().is_some() && self.state().is_behind_rotation()
+    }
+
+    /// Completes once [`Self::is_behind_rotation`] holds.
+    pub(super) async fn behind_rotation(&self) {
+        let _ = self.0.state.subscribe().wait_for(|state| self.dir().is_some() && state.is_behind_rotation()).await;
+    }
+
+    /// The newest known rotation.
+    pub(super) fn rotation(&self) -> CaRotation {
+        self.state().roster.rotation.clone()
+    }
+
+    /// The generation of the newest trusted CA.
+    #[doc(hidden)]
+    pub fn newest_generation(&self) -> u32 {
+        self.state().credentials.as_ref().map_or(0, |own| own.trusted.1)
+    }
+
+    /// Completes once a CA after `generation` is trusted.
+    #[doc(hidden)]
+    pub async fn trusts_newer_than(&self, generation: u32) {
+        let is_newer = |state: &State| state.credentials.as_ref().is_some_and(|own| own.trusted.1 > generation);
+        let _ = self.0.state.subscribe().wait_for(is_newer).await;
+    }
+
+    /// Stores the CAs that the newest known rotation accepts, and reads the directory again. It blocks.
+    pub(super) fn follow_rotation(&self) -> Result<()> {
+        let is_outdated = self.state().trust_is_outdated();
+        if is_outdated {
+            let (dir, _lock) = self.lock_dir()?;
+            dir.follow(&self.rotation())?;
+        }
+        self.reload()
+    }
+
+    /// Reads the directory again, which another process may have moved to a new CA. It blocks.
+    pub(super) fn reload(&self) -> Result<()> {
+        let (dir, _lock) = self.lock_dir()?;
+        let new = dir.load()?.ok_or_else(|| dir.incomplete())?;
+        self.0.state.send_if_modified(|state| {
+            let is_news = state.credentials.as_ref().is_some_and(|old| {
+                old.identity.principal == new.identity.principal
+                    && old.identity.cluster == new.identity.cluster
+                    && (&old.identity, old.trusted, old.has_endorsement)
+                        != (&new.identity, new.trusted, new.has_endorsement)
+            });
+            if is_news {
+                state.credentials = Some(Arc::new(new));
+            }
+            is_news
+        });
+        Ok(())
     }
 
     /// Gives exclusive use of the directory within this process. The methods below take the lock themselves.

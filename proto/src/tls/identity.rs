@@ -15,6 +15,9 @@ pub struct Identity {
     /// The revision at which the holder joined. Renewal keeps it.
     pub since: u64,
     pub expires_unix_ms: u64,
+    /// The generation of the CA that signed the certificate.
+    #[doc(hidden)]
+    pub generation: u32,
 }
 
 impl Identity {
@@ -23,16 +26,20 @@ impl Identity {
         let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
         let expires_s = u64::try_from(certificate.validity().not_after.timestamp()).ok()?;
         match certificate.subject_alternative_name().ok()??.value.general_names[..] {
-            [GeneralName::URI(uri)] => Self::from_uri(uri, expires_s * 1000),
+            [GeneralName::URI(uri)] => {
+                let generation = super::endorsement::generation_in(certificate.issuer());
+                Some(Self { generation, ..Self::from_uri(uri, expires_s * 1000)? })
+            }
             _ => None,
         }
     }
 
+    /// A URI has no generation. The member that relays a call has checked it.
     pub(super) fn from_uri(uri: &str, expires_unix_ms: u64) -> Option<Self> {
         let (cluster, rest) = uri.strip_prefix("md99://")?.split_once('/')?;
         let (principal, since) = rest.rsplit_once('/')?;
         let (cluster, principal, since) = (cluster.parse().ok()?, principal.parse().ok()?, since.parse().ok()?);
-        Some(Self { cluster, principal, since, expires_unix_ms })
+        Some(Self { cluster, principal, since, expires_unix_ms, generation: u32::MAX })
     }
 
     pub(super) fn uri(&self) -> String {

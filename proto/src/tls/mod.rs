@@ -7,6 +7,7 @@
 //! - `credentials`: the credential directory, and the rustls configurations built from it;
 //! - `verifier`: checks certificates against the CA's hash;
 //! - `authority`: the CA, which only storage nodes hold;
+//! - `endorsement`, `rotation`: a CA's successor, and moving a credential directory to it;
 //! - `token`: the text form of a join token;
 //! - `api_token`, `token_policy`: the secret of an API token, and the methods that each role may call;
 //! - `seal`: encrypts secrets that raft stores;
@@ -17,10 +18,12 @@ mod admission;
 mod api_token;
 mod authority;
 mod credentials;
+mod endorsement;
 mod grpc;
 mod handle;
 mod identity;
 pub mod policy;
+mod rotation;
 mod seal;
 mod stream;
 #[cfg(test)]

@@ -54,7 +54,7 @@ pub fn callers(path: &str) -> Callers {
         "Snapshots/Report" => Callers::Gateways,
 
         "Credentials/Join" => Callers::Joiners,
-        "Credentials/Renew" => Callers::Renewers,
+        "Credentials/Renew" | "Rotation/ConfirmCertificate" => Callers::Renewers,
         "Credentials/FetchAuthority" | "Credentials/ExchangeKeys" => Callers::Nodes,
 
         _ => Callers::Admins,

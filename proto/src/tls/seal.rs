@@ -15,7 +15,7 @@ use super::{Authority, CredentialDir, CredentialError, random};
 
 const VERSION: u8 = 1;
 const FILE: &str = "sealing.keys";
-/// Most random keys. Each node makes at most one, and keys beyond the limit are not stored.
+/// Most random keys. Each node and each rotation of the CA adds at most one, and keys beyond the limit are not stored.
 const MAX_KEYS: usize = 256;
 
 type Key = [u8; 32];
@@ -45,6 +45,12 @@ impl Keyring {
     /// The keys to exchange with other nodes.
     pub fn random_keys(&self) -> Vec<Vec<u8>> {
         self.random.iter().map(|key| key.to_vec()).collect()
+    }
+
+    /// Stores the key that is derived from the CA's, so that its secrets still open after the CA's key is replaced.
+    pub(super) fn keep_derived_key(&mut self) -> Result<(), CredentialError> {
+        let derived = Zeroizing::new(Vec::from_iter(self.derived.as_ref().map(|key| key.to_vec())));
+        self.add(&derived)
     }
 
     /// Stores the keys that are new.

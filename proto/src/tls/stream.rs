@@ -25,7 +25,10 @@ pub fn server_name() -> ServerName<'static> {
 pub enum TlsError {
     #[error("TLS handshake: {0}")]
     Io(io::Error),
-    #[error("the peer belongs to another cluster (its certificate is from another CA)")]
+    #[error(
+        "the peer belongs to another cluster (its certificate is from another CA), \
+         or one side missed `cluster rotate-ca` and needs `cluster renew-identity`"
+    )]
     OtherCluster,
     #[error("the peer does not speak TLS; it may belong to a plaintext cluster")]
     NotTls,

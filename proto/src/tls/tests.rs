@@ -72,7 +72,7 @@ fn certificate_from_another_ca_fails_even_beside_the_right_ca() {
     let chain = [other.ca.certificate().into(), lab.ca.certificate().into()];
     let verify = |by: &Lab| {
         let certificate = by.ca.issue(&NODE, 1, &key, unix_ms()).unwrap();
-        verifier::verify(&sha256(lab.ca.certificate()), &certificate.into(), &chain)
+        verifier::verify(&[sha256(lab.ca.certificate())], &certificate.into(), &chain)
     };
     assert!(verify(&lab).is_ok() && verify(&other).is_err());
 }
@@ -143,4 +143,59 @@ fn sealed_secret_opens_only_with_the_key_and_context() {
     let without_ca = keyring("a").seal(b"", b"secret").unwrap();
     keyring("ca").add(&keyring("a").random_keys()).unwrap();
     assert_eq!(**keyring("ca").unseal(b"", &without_ca).unwrap(), *b"secret");
+}
+
+/// A running rotation that the lab's CA began, and the new CA.
+fn rotate(lab: &Lab) -> (crate::cluster::CaRotation, Authority) {
+    let successor = Some(lab.ca.create_successor(NodeId(1), 1).unwrap());
+    let rotation = crate::cluster::CaRotation { generation: 1, successor, ..Default::default() };
+    let dir = CredentialDir::new(lab.root.join("ca"));
+    lab.ca.provision(dir.path(), &NODE).unwrap();
+    dir.follow(&rotation).unwrap();
+    assert!(Authority::adopt_own_successor(&dir).unwrap());
+    (rotation, Authority::open(dir.path()).unwrap().unwrap())
+}
+
+#[tokio::test]
+async fn old_and_new_certificates_meet_until_the_rotation_finishes() {
+    let lab = Lab::new();
+    let (server, late) = (lab.identity(&NODE), lab.identity(&Principal::Admin("a".into())));
+    let keyring = || Keyring::open(&CredentialDir::new(lab.root.join("ca"))).unwrap();
+    let sealed = keyring().seal(b"", b"secret").unwrap();
+    let (mut rotation, new) = rotate(&lab);
+    assert_eq!(**keyring().unseal(b"", &sealed).unwrap(), *b"secret");
+
+    let dir = server.dir().unwrap();
+    dir.follow(&rotation).unwrap();
+    let (old_key, new_key) = (dir.public_key().unwrap(), dir.next_public_key().unwrap());
+    let certificate = new.issue(&NODE, 1, &new_key, unix_ms()).unwrap();
+    // A crash between the certificate and the key leaves a directory that opens.
+    dir.write_certificate("identity.crt", &certificate).unwrap();
+    server.reload().unwrap();
+    assert_eq!(dir.switch(new.certificate(), &certificate).unwrap().generation, 1);
+    assert!(dir.public_key().unwrap() == new_key && new_key != old_key);
+    let (seen, accepted) = handshake(&late, &server, Expect::AnyNode).await;
+    assert_eq!(seen.unwrap().principal(), Some(&NODE), "the endorsement vouches for the new CA");
+
+    (rotation.oldest_generation, rotation.successor) = (1, None);
+    dir.follow(&rotation).unwrap();
+    server.reload().unwrap();
+    let mut view = ClusterView { id: lab.ca.cluster(), revision: 5, ..ClusterView::default() };
+    view.security.rotation = Some(rotation);
+    server.observe(&view);
+    assert!(matches!(server.admit(&accepted.unwrap()), Err(Denied::OldAuthority(_))));
+    assert!(handshake(&late, &server, Expect::AnyNode).await.1.is_err());
+}
+
+#[test]
+fn endorsement_counts_only_if_a_trusted_ca_signed_it() {
+    let (lab, other) = (Lab::new(), Lab::new());
+    let (rotation, new) = rotate(&other);
+    let endorsement = hex::decode(rotation.successor.unwrap().endorsement).unwrap();
+    let key = CredentialDir::new(lab.root.join("x")).public_key().unwrap();
+    let certificate = new.issue(&NODE, 1, &key, unix_ms()).unwrap().into();
+    let chain = [new.certificate(), other.ca.certificate(), lab.ca.certificate(), &endorsement].map(Into::into);
+    let verify = |trusted: &Lab| verifier::verify(&[sha256(trusted.ca.certificate())], &certificate, &chain);
+    assert!(verify(&other).is_ok() && verify(&lab).is_err());
+    assert_eq!(Identity::of_certificate(&endorsement), None);
 }

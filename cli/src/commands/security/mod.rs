@@ -3,6 +3,7 @@
 mod admin;
 mod api_token;
 mod enable_tls;
+mod rotation;
 mod token;
 
 use std::path::Path;
@@ -37,6 +38,10 @@ pub enum Verb {
     RevokeAdmin(admin::RevokeArgs),
     /// Move a plaintext cluster to mutual TLS while it serves; this cannot be undone
     EnableTls(enable_tls::EnableArgs),
+    /// Replace the cluster's CA and every identity's key while the cluster serves
+    RotateCa(rotation::RotateArgs),
+    /// Get new certificates for this host's identities after they missed `rotate-ca`
+    RenewIdentity(rotation::RenewArgs),
 }
 
 /// Runs one of these verbs.
@@ -54,5 +59,7 @@ pub async fn run(config: Option<&Path>, verb: Verb) -> Outcome {
         Verb::ListAdmins(args) => admin::list(config, args).await,
         Verb::RevokeAdmin(args) => admin::revoke(config, args).await,
         Verb::EnableTls(args) => enable_tls::run(config, args).await,
+        Verb::RotateCa(args) => rotation::rotate(config, args).await,
+        Verb::RenewIdentity(args) => rotation::renew(args).await,
     }
 }

@@ -1,6 +1,7 @@
 //! The `Credentials` gRPC service, and the checks that bind a request to its caller's certificate.
 
 mod join;
+mod rotation;
 mod sealing;
 
 use std::time::Duration;
@@ -62,6 +63,8 @@ impl Services {
 
     async fn authority(&self) -> Result<Authority, Status> {
         let authority = self.in_credential_dir(|dir| Authority::open(dir.path())).await?;
+        let newest = self.local_view()?.security.rotation.as_ref().map_or(0, |rotation| rotation.generation);
+        let authority = authority.filter(|authority| authority.generation() >= newest);
         authority.ok_or_else(|| unavailable(format!("{} does not have the CA's key yet", self.config.name)))
     }
 

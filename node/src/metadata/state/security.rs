@@ -1,5 +1,7 @@
 //! Join tokens, admin identities and revocations, as raft stores them. Nothing here is secret.
 
+mod rotation;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use proto::cluster::*;
@@ -8,6 +10,7 @@ use proto::id::NodeId;
 use proto::level::FeatureLevel;
 use serde::{Deserialize, Serialize};
 
+pub use self::rotation::RotationCommand;
 use super::{Answer, Change, MAX_GATEWAYS, Metadata};
 
 /// Most tokens that can still be used. A new one is then refused.
@@ -26,6 +29,8 @@ const KEEP_EXPIRED_MS: u64 = 7 * 86_400_000;
 pub enum SecurityCommand {
     /// Records that the cluster requires TLS.
     RequireTls,
+    #[doc(hidden)]
+    Rotation(RotationCommand),
     /// Stores a token. Repeating it changes nothing.
     CreateToken {
         token: TokenRecord,
@@ -61,6 +66,8 @@ pub enum SecurityCommand {
 pub struct SecurityState {
     /// The cluster requires TLS.
     pub(super) secure: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    rotation: Option<CaRotation>,
     /// By id.
     tokens: BTreeMap<String, TokenRecord>,
     /// The gateways and admins that hold a valid certificate, as far as raft knows.
@@ -176,6 +183,7 @@ impl Metadata {
         let state = &mut self.security;
         match command {
             SecurityCommand::RequireTls => state.secure = true,
+            SecurityCommand::Rotation(command) => self.apply_rotation(command)?,
             SecurityCommand::CreateToken { mut token, unix_ms } => {
                 token.info.created_unix_ms = (self.feature_level >= FeatureLevel::DATED_TOKENS).then_some(unix_ms);
                 state.create_token(token, unix_ms)?;
@@ -294,6 +302,7 @@ impl Metadata {
     pub(super) fn security_view(&self) -> SecurityView {
         SecurityView {
             secure: self.security.secure,
+            rotation: self.rotation_view(),
             tokens: self.security.tokens.values().map(|token| token.info.clone()).collect(),
             api_tokens: self.api_tokens.values().cloned().collect(),
             admins: self.security.admins().cloned().collect(),
@@ -303,6 +312,7 @@ impl Metadata {
 
     /// Checks this part of a decoded snapshot.
     pub(in crate::metadata) fn check_security(&self) -> Result<(), String> {
+        self.check_rotation()?;
         let state = &self.security;
         if state.tokens.len() > 2 * MAX_TOKENS || state.revoked.len() > MAX_REVOKED || state.joins.len() > MAX_JOINS {
             return Err("too many tokens, revocations or joins".into());

@@ -31,6 +31,10 @@ pub fn caller<T>(request: &tonic::Request<T>) -> Peer {
 
 impl From<Denied> for Status {
     fn from(denied: Denied) -> Self {
+        // The connection is being closed, and the caller's next one may have a new certificate.
+        if matches!(denied, Denied::OldAuthority(_)) {
+            return refusal_to_status(Refusal::unavailable(denied));
+        }
         let code =
             if matches!(denied, Denied::Forbidden { .. }) { Code::PermissionDenied } else { Code::Unauthenticated };
         // With these details, clients that predate TLS show the reason and stop retrying.

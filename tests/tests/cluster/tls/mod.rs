@@ -3,6 +3,7 @@
 mod enable;
 mod join;
 mod refusals;
+mod rotation;
 
 use std::path::PathBuf;
 

@@ -20,7 +20,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Services {
     pub(super) async fn admit_host(&self, mut message: pb::JoinRequest) -> Result<pb::JoinReply, Status> {
-        let authority = self.authority().await?;
+        self.authority().await?;
         let hash = sha256(&message.secret);
         let token = self.find_token(&TokenRecord::id_of(&hash)).await?;
         if token.obstacle(unix_ms()).is_some() {
@@ -28,6 +28,9 @@ impl Services {
             tokio::time::sleep(SPENT_TOKEN_TURN).await;
         }
         self.check_clock("this host", message.unix_ms)?;
+        if !message.returning.is_empty() {
+            return self.readmit(&message).await;
+        }
         let (needed, software) = (self.local_view()?.feature_level, convert::sender_software(message.software.take()));
         if software.level < needed {
             return Err(invalid(
@@ -71,6 +74,8 @@ impl Services {
             return Err(unavailable(format!("{} has not applied the join yet", self.config.name)));
         }
 
+        // A rotation of the CA may have begun before the join was committed.
+        let authority = self.authority().await?;
         let added = view.joined(&key);
         let members = members.iter().filter_map(|(_, joiner)| {
             Some((Principal::from(*added.iter().find(|member| member.name == joiner.name)?), *joiner))
