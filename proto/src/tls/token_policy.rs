@@ -27,6 +27,7 @@ const VOLUME_CHANGES: &[&str] = &[
     "Admin/CreateVolume",
     "Admin/DeleteVolume",
     "Admin/ExportVolume",
+    "Admin/RenameVolume",
     "Admin/ResizeVolume",
     "Admin/SetVolume",
     "Events/NoteCommand",

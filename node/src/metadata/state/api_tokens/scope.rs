@@ -38,6 +38,9 @@ impl Metadata {
     pub(super) fn scope_of(&self, command: &Command) -> Result<Scope, Forbidden> {
         Ok(match command {
             Command::CreateVolume { volume, spec, .. } => self.creation(*volume, spec)?,
+            Command::Snapshots(SnapshotCommand::Clone { options, .. }) if options.failover.floating_ip.is_some() => {
+                return Err(FLOATING_ADDRESS);
+            }
             Command::Snapshots(SnapshotCommand::Clone { origin, volume, spec, .. }) => {
                 Scope { volumes: vec![origin.volume], ..self.creation(*volume, spec)? }
             }
@@ -52,6 +55,7 @@ impl Metadata {
             Command::ChangeOptions { volume, .. }
             | Command::DeleteVolume { volume }
             | Command::ExportVolume { volume, .. }
+            | Command::RenameVolume { volume, .. }
             | Command::SetVolume { volume, .. }
             | Command::Access(AccessCommand::Allow { volume, .. } | AccessCommand::Revoke { volume, .. })
             | Command::Healing(HealingCommand::SetRedundancy { volume, .. })
