@@ -2,6 +2,7 @@
 //! modules hold what they share. [`load`] and [`dev`] also serve tests.
 
 mod admin;
+mod api;
 pub mod bench;
 pub mod commands;
 pub mod config;

@@ -21,7 +21,7 @@ const CLUSTER: &str = "";
 /// The time, and the fields of [`Io`] in their order. NaN is an unknown figure, and becomes null in JSON.
 type Point = (u64, f32, f32, f32, f32, f32, f32);
 
-pub(super) struct Feed {
+pub(crate) struct Feed {
     watch: Arc<Watch>,
     latest: Mutex<Option<(Instant, Bytes)>>,
     history: Mutex<BTreeMap<String, VecDeque<Point>>>,

@@ -1,4 +1,4 @@
-//! Where the dashboard may listen, and the names that it answers to.
+//! The names that the dashboard answers to.
 //!
 //! The Host check defeats DNS rebinding, in which a foreign page points its own name at this server and reads the answers.
 
@@ -9,20 +9,6 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::ParsedCertificate;
 
 use super::Certificate;
-use crate::failure::{Failure, Outcome};
-
-/// Refuses to serve other hosts without both TLS and a token.
-pub(crate) fn check_exposure(listen: IpAddr, has_tls: bool, has_token: bool) -> Outcome {
-    let missing = match (has_tls, has_token) {
-        _ if listen.to_canonical().is_loopback() => return Ok(()),
-        (true, true) => return Ok(()),
-        (true, false) => "--token-file FILE",
-        (false, true) => "--tls-cert FILE --tls-key FILE",
-        (false, false) => "--tls-cert FILE --tls-key FILE --token-file FILE",
-    };
-    Err(Failure::usage(format!("{listen} is not a loopback address, so the dashboard needs TLS and a login token"))
-        .next(format!("add {missing}, or listen on loopback and forward the port with `ssh -L`")))
-}
 
 /// The accepted values of the Host header. Any port is accepted, because a tunnel may change it.
 pub(crate) struct Hosts {
@@ -33,7 +19,7 @@ pub(crate) struct Hosts {
 
 impl Hosts {
     pub fn new(listen: IpAddr, names: Vec<String>, certificate: Option<&Certificate>) -> Self {
-        Self { listen, names, certificate: certificate.map(|certificate| certificate.leaf.clone()) }
+        Self { listen, names, certificate: certificate.map(Certificate::leaf) }
     }
 
     pub fn parse_name(text: &str) -> Result<String, &'static str> {
@@ -59,17 +45,6 @@ impl Hosts {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_loopback_is_served_without_both_tls_and_a_token() {
-        let is_allowed = |ip: &str, tls, token| check_exposure(ip.parse().unwrap(), tls, token).is_ok();
-        assert!(is_allowed("127.0.0.1", false, false) && is_allowed("::1", false, false));
-        for ip in ["0.0.0.0", "::", "192.0.2.1", "::ffff:192.0.2.1"] {
-            let verdicts =
-                [(false, false), (true, false), (false, true), (true, true)].map(|(a, b)| is_allowed(ip, a, b));
-            assert_eq!(verdicts, [false, false, false, true], "{ip}");
-        }
-    }
 
     #[test]
     fn only_the_servers_own_names_are_accepted() {

@@ -1,14 +1,20 @@
-//! The web server of `cluster dashboard`. It serves the files in `web` and the cluster's snapshot, and changes nothing.
+//! The web server of `cluster dashboard`. It serves the files in `web`, the cluster's snapshot and [`crate::api`].
 //!
-//! A request passes `listener` (TLS and limits), `hosts` and `login`, and then `routes` answers it from `feed`.
+//! A request passes `listener` (TLS and limits) and `hosts`. The API then authenticates its own requests. Any other
+//! request passes `login`, and `routes` answers it from `feed`.
 
+mod certificate;
 mod feed;
+#[path = "web/files.rs"]
+mod files;
 mod hosts;
 mod listener;
 mod login;
 mod routes;
 
-pub(crate) use hosts::{Hosts, check_exposure};
-pub(crate) use listener::{Certificate, Connections};
+pub(crate) use certificate::Certificate;
+pub(crate) use feed::Feed;
+pub(crate) use hosts::Hosts;
+pub(crate) use listener::{Connections, Peer};
 pub(crate) use login::Login;
-pub(crate) use routes::app;
+pub(crate) use routes::{Readers, app};

@@ -10,28 +10,16 @@ use axum::response::{Html, IntoResponse, Redirect, Response};
 use axum::routing::{get, post};
 use axum::{Form, Router};
 use bytes::Bytes;
+use client::admin::Admin;
 use serde::Deserialize;
 
 use super::feed::Feed;
+use super::files::FILES;
 use super::{Hosts, Login};
 use crate::live::Watch;
 
 const MAX_BODY_BYTES: usize = 4096;
 const LOGIN_PAGE: &str = include_str!("web/login.html");
-
-macro_rules! files {
-    ($($media_type:literal: $($name:literal),+;)+) => {
-        &[$($((concat!("/", $name), $media_type, include_str!(concat!("web/", $name)))),+),+]
-    };
-}
-
-/// The path, media type and contents of each file. They hold no data about the cluster, so they need no login.
-const FILES: &[(&str, &str, &str)] = files! {
-    "image/svg+xml": "icon.svg";
-    "text/css; charset=utf-8": "style.css";
-    "text/javascript; charset=utf-8":
-        "activity.js", "app.js", "dom.js", "format.js", "nodes.js", "overview.js", "plots.js", "volumes.js", "widgets.js";
-};
 
 /// Trusted Types make the browser refuse to parse any string as markup, should a script ever try.
 const HEADERS: [(&str, &str); 5] = [
@@ -46,17 +34,31 @@ const HEADERS: [(&str, &str); 5] = [
     ("cache-control", "no-store"),
 ];
 
+/// The clients that may read the page's figures without an API token.
+pub(crate) enum Readers {
+    All,
+    LoggedIn(Login),
+    None,
+}
+
 struct Server {
     feed: Arc<Feed>,
     hosts: Hosts,
-    login: Option<Login>,
+    readers: Readers,
 }
 
 type Shared = State<Arc<Server>>;
 
 impl Server {
     fn admits(&self, headers: &HeaderMap) -> bool {
-        self.login.as_ref().is_none_or(|login| login.admits(headers, Instant::now()))
+        matches!(self.readers, Readers::All) || self.login().is_some_and(|login| login.admits(headers, Instant::now()))
+    }
+
+    fn login(&self) -> Option<&Login> {
+        match &self.readers {
+            Readers::LoggedIn(login) => Some(login),
+            Readers::All | Readers::None => None,
+        }
     }
 
     /// Answers with the cluster's data if the request is admitted.
@@ -66,13 +68,13 @@ impl Server {
             return (StatusCode::UNAUTHORIZED, [(header::WWW_AUTHENTICATE, "Bearer")], advice).into_response();
         }
         // The page offers to log out if it sees this header.
-        let login = self.login.as_ref().map(|_| [("md99-login", "1")]);
+        let login = self.login().map(|_| [("md99-login", "1")]);
         ([(header::CONTENT_TYPE, "application/json")], login, json(&self.feed)).into_response()
     }
 }
 
-pub(crate) fn app(watch: Arc<Watch>, hosts: Hosts, login: Option<Login>) -> Router {
-    let server = Arc::new(Server { feed: Feed::start(watch), hosts, login });
+pub(crate) fn app(watch: Arc<Watch>, admin: Admin, hosts: Hosts, readers: Readers) -> Router {
+    let server = Arc::new(Server { feed: Feed::start(watch), hosts, readers });
     let files = FILES.iter().fold(Router::new(), |router, &(path, media_type, contents)| {
         router.route(path, get(move || async move { ([(header::CONTENT_TYPE, media_type)], contents) }))
     });
@@ -83,8 +85,9 @@ pub(crate) fn app(watch: Arc<Watch>, hosts: Hosts, login: Option<Login>) -> Rout
         .route("/login", get(page).post(log_in))
         .route("/logout", post(log_out))
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
-        .layer(middleware::from_fn_with_state(server.clone(), guard))
-        .with_state(server)
+        .with_state(server.clone())
+        .merge(crate::api::router(admin, server.feed.clone()))
+        .layer(middleware::from_fn_with_state(server, guard))
 }
 
 async fn guard(State(server): Shared, request: Request, next: Next) -> Response {
@@ -127,17 +130,16 @@ struct LoginForm {
 }
 
 async fn log_in(State(server): Shared, Form(form): Form<LoginForm>) -> Response {
-    match server.login.as_ref().map(|login| login.log_in(&form.token, Instant::now())) {
-        Some(None) => {
-            tracing::warn!("refused a login with a wrong token");
-            (StatusCode::FORBIDDEN, Html(LOGIN_PAGE.replace(" hidden>", ">"))).into_response()
-        }
-        cookie => to_first_page(cookie.flatten()),
+    let cookie = server.login().and_then(|login| login.log_in(&form.token, Instant::now()));
+    if cookie.is_none() && !matches!(server.readers, Readers::All) {
+        tracing::warn!("refused a login with a wrong token");
+        return (StatusCode::FORBIDDEN, Html(LOGIN_PAGE.replace(" hidden>", ">"))).into_response();
     }
+    to_first_page(cookie)
 }
 
 async fn log_out(State(server): Shared, headers: HeaderMap) -> Response {
-    to_first_page(server.login.as_ref().map(|login| login.log_out(&headers)))
+    to_first_page(server.login().map(|login| login.log_out(&headers)))
 }
 
 fn to_first_page(cookie: Option<String>) -> Response {

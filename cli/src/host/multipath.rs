@@ -103,7 +103,7 @@ impl Deferred {
 
 /// The WWIDs that a host may derive from a volume's designators: from the NAA with `scsi_id`, and from the T10 vendor
 /// identification with sg3-utils-udev. The disk in use does not tell which, because it may predate that package.
-fn wwids(volume: Uuid) -> [String; 2] {
+pub(crate) fn wwids(volume: Uuid) -> [String; 2] {
     let (high, low) = volume.as_u64_pair();
     [format!("33{:015x}", (high ^ low) & ((1 << 60) - 1)), format!("1md99_{}", volume.simple())]
 }

@@ -16,7 +16,7 @@ mod group;
 mod host;
 mod kept;
 mod layout;
-mod network;
+pub(crate) mod network;
 mod plan;
 pub mod pool;
 mod ready;

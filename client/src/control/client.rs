@@ -16,6 +16,7 @@ mod reservations;
 mod resize;
 mod rotation;
 mod security;
+mod server_cert;
 mod snapshots;
 
 use std::collections::BTreeMap;

@@ -25,6 +25,7 @@ mod identity;
 pub mod policy;
 mod rotation;
 mod seal;
+mod server_cert;
 mod stream;
 #[cfg(test)]
 mod tests;

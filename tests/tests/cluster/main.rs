@@ -4,6 +4,7 @@
 
 mod access;
 mod adoption;
+mod api;
 mod api_tokens;
 mod bad_input;
 mod bench;

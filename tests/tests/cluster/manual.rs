@@ -22,7 +22,7 @@ pub fn marked_blocks(page: &str) -> Vec<(String, String)> {
 }
 
 /// Runs a script in which `cluster` is the program under test, and returns its standard output.
-fn run_script(dir: &Path, script: &str) -> String {
+pub fn run_script(dir: &Path, script: &str) -> String {
     let bin = dir.join("bin");
     std::fs::create_dir(&bin).unwrap();
     std::os::unix::fs::symlink(PROGRAM, bin.join("cluster")).unwrap();

@@ -56,7 +56,7 @@ pub(super) async fn run(admin: &Admin, args: MaintenanceArgs) -> Outcome {
 }
 
 /// What would stop if the node did.
-fn risks(facts: &Facts, node: NodeId) -> Vec<String> {
+pub(crate) fn risks(facts: &Facts, node: NodeId) -> Vec<String> {
     let voters: Vec<NodeId> = facts.view.members.iter().map(|m| m.id).filter(|id| facts.view.is_voter(*id)).collect();
     let left = voters.iter().filter(|id| **id != node && facts.up.contains(id)).count();
     let quorum = format!("the quorum would be lost, with {left} of {} voters left", voters.len());

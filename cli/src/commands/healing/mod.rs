@@ -1,7 +1,7 @@
 //! The verbs that rebuild and move replicas. The leader's scheduler does the work; these only ask for it and watch.
 
 mod jobs;
-mod maintenance;
+pub(crate) mod maintenance;
 mod settings;
 
 use std::path::Path;

@@ -16,7 +16,7 @@ pub enum Verb {
     Top,
     /// Print the load on volumes, nodes and pools as lines
     Iostat(iostat::IostatArgs),
-    /// Serve a live, read-only web page about the cluster
+    /// Serve the web dashboard and the REST API
     Dashboard(dashboard::DashboardArgs),
 }
 

@@ -4,7 +4,7 @@ mod create;
 mod list;
 mod retention;
 mod rollback;
-mod time;
+pub(crate) mod time;
 
 use std::path::{Path, PathBuf};
 

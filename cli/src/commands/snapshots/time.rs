@@ -37,7 +37,7 @@ pub(super) fn show(unix_ms: u64) -> String {
 }
 
 /// The given name, or else `prefix` with the date and time.
-pub(super) fn name_or_dated(given: Option<String>, prefix: &str) -> NewName {
+pub(crate) fn name_or_dated(given: Option<String>, prefix: &str) -> NewName {
     let dated = || NewName::Suggested(format!("{prefix}-{}", Timestamp::now().strftime("%Y%m%d-%H%M%S")));
     given.map_or_else(dated, NewName::Exact)
 }

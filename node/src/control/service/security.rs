@@ -136,6 +136,15 @@ impl Credentials for Services {
         issue(&self.authority().await?, &own.principal, own.since, &message.public_key)
     }
 
+    async fn certify_server(&self, rpc: Rpc<pb::CertifyServerRequest>) -> Answer<pb::Certificates> {
+        let (admin, message) = (authenticated(&rpc)?.principal, rpc.into_inner());
+        let authority = self.authority().await?;
+        let issued = authority.issue_server(&message.names, &message.public_key, unix_ms());
+        let identity = issued.map_err(|why| invalid("certificate", why))?;
+        tracing::info!(%admin, names = ?message.names, "signed a dashboard's certificate");
+        Ok(Response::new(pb::Certificates { ca: authority.certificate().to_vec(), identity }))
+    }
+
     async fn certify(&self, rpc: Rpc<pb::CertifyRequest>) -> Answer<pb::Certificates> {
         let (message, view) = (rpc.into_inner(), self.local_view()?);
         if self.tls().mode() > TlsMode::Accept || view.security.secure {

@@ -1,0 +1,205 @@
+//! Access lists, and the sessions of initiators.
+
+use std::net::IpAddr;
+
+use axum::Json;
+use axum::http::StatusCode;
+use client::admin::{AllowInitiator, ListedSession};
+use proto::cluster::{self, ChapIdentity, ChapSecret, IpNet, VolumeAccess};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+use utoipa_axum::routes;
+
+use super::caller::Caller;
+use super::input::{Body, Path, Query};
+use super::page::{list_query, page};
+use super::{Answer, Code, Problem, Routes};
+
+pub(super) fn routes() -> Routes {
+    Routes::new()
+        .routes(routes!(get_access_list))
+        .routes(routes!(allow_initiator, revoke_initiator))
+        .routes(routes!(list_sessions))
+        .routes(routes!(disconnect_initiator))
+}
+
+/// The initiators that may log in to a volume.
+#[derive(Serialize, ToSchema)]
+struct AccessList {
+    /// If false, any initiator may log in. The first entry makes it true for good.
+    restricted: bool,
+    initiators: Vec<AccessEntry>,
+}
+
+/// The terms on which an initiator may log in.
+#[derive(Serialize, ToSchema)]
+struct AccessEntry {
+    /// Its iSCSI name, or `*` for every initiator without an entry of its own.
+    initiator: String,
+    /// Empty admits any address.
+    networks: Vec<String>,
+    read_only: bool,
+    chap_user: Option<String>,
+    mutual_chap_user: Option<String>,
+}
+
+impl From<VolumeAccess> for AccessList {
+    fn from(access: VolumeAccess) -> Self {
+        let entry = |entry: cluster::AccessEntry| AccessEntry {
+            initiator: entry.initiator,
+            networks: entry.networks.iter().map(ToString::to_string).collect(),
+            read_only: entry.read_only,
+            chap_user: entry.chap.as_ref().map(|chap| chap.user.clone()),
+            mutual_chap_user: entry.chap.and_then(|chap| chap.mutual_user),
+        };
+        Self { restricted: access.restricted, initiators: access.entries.into_iter().map(entry).collect() }
+    }
+}
+
+/// The terms of a new entry.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct AccessTerms {
+    /// At most 16 addresses or networks, such as `10.0.0.0/24`. The default is any address.
+    networks: Option<Vec<String>>,
+    read_only: Option<bool>,
+    /// The initiator must authenticate with these credentials.
+    chap: Option<Credentials>,
+    /// The target authenticates itself with these. It needs `chap`, and another secret.
+    mutual_chap: Option<Credentials>,
+}
+
+/// CHAP credentials.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Credentials {
+    /// 1 to 255 ASCII characters without spaces.
+    user: String,
+    /// 12 to 255 bytes. No request returns it.
+    secret: String,
+}
+
+impl AccessTerms {
+    fn request(self, volume: String, initiator: &str) -> Result<AllowInitiator, String> {
+        let identity = |it: Credentials| {
+            Ok::<_, String>(ChapIdentity { user: cluster::chap_user(&it.user)?, secret: ChapSecret::new(&it.secret)? })
+        };
+        let chap = match (self.chap.map(identity).transpose()?, self.mutual_chap.map(identity).transpose()?) {
+            (None, None) => None,
+            (None, Some(_)) => return Err("mutual_chap needs chap".into()),
+            (Some(initiator), Some(target)) if initiator.secret == target.secret => {
+                return Err("the two secrets of mutual CHAP must differ".into());
+            }
+            (Some(initiator), target) => Some(cluster::Chap { initiator, target }),
+        };
+        Ok(AllowInitiator {
+            volume,
+            initiator: cluster::initiator_name(initiator)?,
+            networks: self.networks.iter().flatten().map(|text| network(text)).collect::<Result<_, _>>()?,
+            read_only: self.read_only.unwrap_or(false),
+            chap,
+        })
+    }
+}
+
+fn network(text: &str) -> Result<IpNet, String> {
+    let network = text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(|ip| ip.to_canonical().into()));
+    network.map(|it| it.trunc()).map_err(|_| format!("{text:?} is not an address or a network, such as 10.0.0.0/24"))
+}
+
+/// An initiator's session.
+#[derive(Serialize, ToSchema)]
+struct Session {
+    volume: String,
+    gateway: String,
+    initiator: String,
+    /// The initiator's address and port.
+    address: String,
+    read_only: bool,
+    chap_user: Option<String>,
+    age_ms: u64,
+}
+
+page!(SessionPage of Session);
+
+list_query!(SessionQuery {
+    /// Only the sessions of this volume.
+    volume: Option<String>,
+});
+
+/// Show a volume's access list
+#[utoipa::path(get, path = "/volumes/{volume}/access", tag = "access", params(("volume" = String, Path)),
+    responses((status = 200, description = "The list", body = AccessList)))]
+async fn get_access_list(caller: Caller, Path(name): Path<String>) -> Answer<Json<AccessList>> {
+    Ok(Json(caller.admin.volume(&name).await?.access.into()))
+}
+
+/// Add or replace an initiator's entry
+///
+/// From then on, only listed initiators can log in. Returns once the gateways enforce the list.
+#[utoipa::path(put, path = "/volumes/{volume}/access/{initiator}", tag = "access",
+    params(("volume" = String, Path), ("initiator" = String, Path, description = "An iSCSI name, or `*`")),
+    request_body = AccessTerms, responses((status = 200, description = "The new list", body = AccessList)))]
+async fn allow_initiator(
+    caller: Caller,
+    Path((volume, initiator)): Path<(String, String)>,
+    Body(terms): Body<AccessTerms>,
+) -> Answer<Json<AccessList>> {
+    let request = terms.request(volume, &initiator).map_err(|why| Problem::new(Code::Invalid, why))?;
+    Ok(Json(caller.admin.allow_initiator(request).await?.after.into()))
+}
+
+/// Remove an initiator's entry
+///
+/// Returns once its sessions have ended, and have no command in flight.
+#[utoipa::path(delete, path = "/volumes/{volume}/access/{initiator}", tag = "access",
+    params(("volume" = String, Path), ("initiator" = String, Path)),
+    responses((status = 204, description = "The entry is removed")))]
+async fn revoke_initiator(
+    Caller { admin, .. }: Caller,
+    Path((volume, initiator)): Path<(String, String)>,
+) -> Answer<StatusCode> {
+    let Err(error) = admin.revoke_initiator(&volume, &initiator.to_lowercase()).await else {
+        return Ok(StatusCode::NO_CONTENT);
+    };
+    // An earlier request may have timed out before the gateways enforced it. The caller takes a 404 to mean that they do.
+    if error.kind == client::admin::ErrorKind::NotFound {
+        admin.enforced_sessions(&volume, admin.status().await?.view.revision).await?;
+    }
+    Err(error.into())
+}
+
+/// List the sessions of initiators
+///
+/// It fails if a running gateway does not answer, because the list would be incomplete.
+#[utoipa::path(get, path = "/sessions", tag = "access", params(SessionQuery),
+    responses((status = 200, description = "The sessions by volume and initiator", body = SessionPage)))]
+async fn list_sessions(caller: Caller, Query(query): Query<SessionQuery>) -> Answer<Json<SessionPage>> {
+    let list = caller.admin.list_sessions(query.volume.as_deref()).await?;
+    if let Some(error) = list.incomplete {
+        return Err(error.into());
+    }
+    let sessions = list.sessions.into_iter().map(|ListedSession { volume, gateway, session }| Session {
+        volume,
+        gateway,
+        initiator: session.initiator,
+        address: session.address,
+        read_only: session.read_only,
+        chap_user: Some(session.chap_user).filter(|user| !user.is_empty()),
+        age_ms: session.age_ms,
+    });
+    let key = |it: &Session| format!("{} {} {} {}", it.volume, it.initiator, it.gateway, it.address);
+    let (items, next) = query.paging().select(sessions, key)?;
+    Ok(Json(SessionPage { items, next }))
+}
+
+/// End an initiator's sessions
+///
+/// It may log in again, unless the access list forbids that.
+#[utoipa::path(delete, path = "/volumes/{volume}/sessions/{initiator}", tag = "access",
+    params(("volume" = String, Path), ("initiator" = String, Path)),
+    responses((status = 204, description = "The sessions have ended")))]
+async fn disconnect_initiator(caller: Caller, Path((volume, initiator)): Path<(String, String)>) -> Answer<StatusCode> {
+    caller.admin.disconnect_initiator(&volume, &initiator).await?;
+    Ok(StatusCode::NO_CONTENT)
+}

@@ -1,0 +1,141 @@
+//! The cluster's events, as a list or as a stream of server-sent events.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::{HeaderMap, header};
+use axum::response::sse::{self, KeepAlive, Sse};
+use axum::response::{IntoResponse, Response};
+use client::admin::{Admin, ErrorKind};
+use futures::{Stream, StreamExt, stream};
+use proto::cluster::{ClusterEvent, EventQuery, ReasonCode};
+use serde::{Deserialize, Serialize};
+use tokio::sync::OwnedSemaphorePermit;
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::routes;
+
+use super::caller::Caller;
+use super::input::Query;
+use super::page::{checked_limit, page};
+use super::{Answer, Api, Problem, Routes};
+
+/// Most open streams. A further one is refused.
+pub(super) const MAX_STREAMS: usize = 64;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Shorter than the listener's idle timeout.
+const KEEP_ALIVE: Duration = Duration::from_secs(10);
+
+pub(super) fn routes() -> Routes {
+    Routes::new().routes(routes!(list_events))
+}
+
+/// Something that happened in the cluster.
+#[derive(Serialize, ToSchema)]
+struct Event {
+    /// It rises with each event.
+    seq: u64,
+    unix_ms: u64,
+    /// `info`, `warning` or `error`.
+    severity: String,
+    /// Such as `member`, `replica`, `snapshot` or `command`.
+    kind: String,
+    volume: Option<String>,
+    node: Option<String>,
+    /// The token or identity that gave a command.
+    caller: Option<String>,
+    message: String,
+    /// The reason code of a problem.
+    #[schema(value_type = Option<String>)]
+    code: Option<ReasonCode>,
+}
+
+impl From<ClusterEvent> for Event {
+    fn from(event: ClusterEvent) -> Self {
+        let ClusterEvent { seq, unix_ms, severity, kind, volume, node, caller, message, code } = event;
+        let (severity, kind) = (severity.to_string(), kind.to_string());
+        Self { seq, unix_ms, severity, kind, volume, node, caller, message, code }
+    }
+}
+
+page!(EventPage of Event);
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct EventsQuery {
+    /// Most events on the page. The default is 100. A stream ignores it.
+    #[param(minimum = 1, maximum = 1000)]
+    limit: Option<usize>,
+    /// Only events with a higher `seq`. By default a list begins with the oldest event, and a stream with the next.
+    after: Option<u64>,
+    /// Only the events of this volume.
+    volume: Option<String>,
+}
+
+async fn fetch(admin: &Admin, after: u64) -> client::admin::Result<Vec<ClusterEvent>> {
+    Ok(admin.list_events(EventQuery { after, limit: u64::MAX }).await?.events)
+}
+
+fn select(events: Vec<ClusterEvent>, volume: Option<&str>) -> Vec<Event> {
+    events.into_iter().filter(|event| volume.is_none() || event.volume.as_deref() == volume).map(Event::from).collect()
+}
+
+/// List or follow events
+///
+/// With `Accept: text/event-stream`, the answer is a stream of server-sent events, each with one `Event` as its data.
+/// `Last-Event-ID` resumes it. It ends when the token expires or is revoked.
+#[utoipa::path(get, path = "/events", tag = "cluster", params(EventsQuery),
+    responses((status = 200, description = "The events, oldest first", body = EventPage)))]
+async fn list_events(
+    State(api): State<Arc<Api>>,
+    Caller { admin, .. }: Caller,
+    headers: HeaderMap,
+    Query(query): Query<EventsQuery>,
+) -> Answer<Response> {
+    let limit = checked_limit(query.limit)?;
+    let text = |name: &str| headers.get(name)?.to_str().ok();
+    if !text(header::ACCEPT.as_str()).is_some_and(|accepted| accepted.contains("text/event-stream")) {
+        let mut items = select(fetch(&admin, query.after.unwrap_or(0)).await?, query.volume.as_deref());
+        let next = (items.len() > limit).then(|| items[limit - 1].seq.to_string());
+        items.truncate(limit);
+        return Ok(Json(EventPage { items, next }).into_response());
+    }
+    let slot = api.streams.clone().try_acquire_owned();
+    let slot = slot.map_err(|_| Problem::busy(format!("{MAX_STREAMS} streams are already open"), 10))?;
+    let resumed = text("last-event-id").map(str::parse::<u64>).transpose();
+    let after = match resumed.map_err(|_| Problem::usage("Last-Event-ID must be an event's seq"))?.or(query.after) {
+        Some(after) => after,
+        None => fetch(&admin, 0).await?.last().map_or(0, |event| event.seq),
+    };
+    let events = Follower { admin, after, volume: query.volume, _slot: slot }.stream();
+    // The header stops nginx from holding events back.
+    let stream = Sse::new(events).keep_alive(KeepAlive::new().interval(KEEP_ALIVE));
+    Ok(([("x-accel-buffering", "no")], stream).into_response())
+}
+
+struct Follower {
+    admin: Admin,
+    after: u64,
+    volume: Option<String>,
+    _slot: OwnedSemaphorePermit,
+}
+
+impl Follower {
+    fn stream(self) -> impl Stream<Item = Result<sse::Event, axum::Error>> {
+        let events = stream::unfold(self, Self::poll).flat_map(stream::iter);
+        events.map(|event| sse::Event::default().id(event.seq.to_string()).json_data(&event))
+    }
+
+    /// The next events, or `None` once the token is refused. The stream outlasts a lost quorum.
+    async fn poll(mut self) -> Option<(Vec<Event>, Self)> {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let events = match fetch(&self.admin, self.after).await {
+            Ok(events) => events,
+            Err(error) if error.kind == ErrorKind::Denied => return None,
+            Err(_) => Vec::new(),
+        };
+        self.after = events.last().map_or(self.after, |event| event.seq);
+        Some((select(events, self.volume.as_deref()), self))
+    }
+}

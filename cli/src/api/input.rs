@@ -1,0 +1,99 @@
+//! Reads a request's path, query and body. Input that the OpenAPI document does not allow becomes a [`Problem`].
+
+use axum::extract::{self, FromRequest, FromRequestParts, Request};
+use axum::http::request::Parts;
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value, json};
+use utoipa::IntoParams;
+use utoipa::openapi::path::ParameterIn;
+
+use super::{Answer, Problem};
+
+/// The parameters in the path.
+pub(super) struct Path<T>(pub T);
+
+impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for Path<T> {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Answer<Self> {
+        let path = extract::Path::from_request_parts(parts, state).await;
+        path.map(|path| Self(path.0)).map_err(|rejection| Problem::usage(rejection.body_text()))
+    }
+}
+
+/// A body with one JSON object. Its media type is not checked, because no browser sends the bearer token unasked.
+pub(super) struct Body<T>(pub T);
+
+impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
+    type Rejection = Problem;
+
+    async fn from_request(request: Request, state: &S) -> Answer<Self> {
+        let bytes = Bytes::from_request(request, state).await.map_err(|it| Problem::usage(it.body_text()))?;
+        // serde would also read a structure from an array.
+        if !bytes.trim_ascii_start().starts_with(b"{") {
+            return Err(Problem::usage("the body must be a JSON object"));
+        }
+        axum::Json::from_bytes(&bytes).map(|json| Self(json.0)).map_err(|it| Problem::usage(it.body_text()))
+    }
+}
+
+/// The query. An unknown parameter is refused, so that a misspelt filter does not select everything.
+pub(super) struct Query<T>(pub T);
+
+impl<T: DeserializeOwned + IntoParams, S: Send + Sync> FromRequestParts<S> for Query<T> {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Answer<Self> {
+        let pairs = extract::Query::try_from_uri(&parts.uri).map_err(|it| Problem::usage(it.body_text()))?;
+        let declared: Vec<Value> = T::into_params(|| Some(ParameterIn::Query)).iter().map(|it| json!(it)).collect();
+        let fields = typed(pairs.0, &declared).map_err(Problem::usage)?;
+        serde_json::from_value(fields).map(Self).map_err(|error| Problem::usage(format!("invalid query: {error}")))
+    }
+}
+
+/// Converts each parameter to the type that the document declares for it. Only an array may be repeated.
+fn typed(pairs: Vec<(String, String)>, declared: &[Value]) -> Result<Value, String> {
+    let mut fields = Map::new();
+    for (name, text) in pairs {
+        let Some(parameter) = declared.iter().find(|parameter| parameter["name"] == name) else {
+            let known: Vec<_> = declared.iter().filter_map(|parameter| parameter["name"].as_str()).collect();
+            return Err(format!("unknown query parameter {name:?}; this route has {}", known.join(", ")));
+        };
+        let value = match parameter["schema"]["type"].as_str() {
+            Some("array") => {
+                let mut items = fields.remove(&name).and_then(|it| it.as_array().cloned()).unwrap_or_default();
+                items.push(json!(text));
+                json!(items)
+            }
+            Some("integer") => json!(text.parse::<u64>().map_err(|_| format!("{name} must be a whole number"))?),
+            Some("boolean") => json!(text.parse::<bool>().map_err(|_| format!("{name} must be true or false"))?),
+            _ => json!(text),
+        };
+        if fields.insert(name.clone(), value).is_some() {
+            return Err(format!("the query parameter {name} is given twice"));
+        }
+    }
+    Ok(Value::Object(fields))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn query_follows_the_declared_types_and_refuses_everything_else() {
+        let declared = [("limit", "integer"), ("all", "boolean"), ("label", "array"), ("after", "string")]
+            .map(|(name, kind)| json!({"name": name, "schema": {"type": kind}}));
+        let read = |pairs: &[(&str, &str)]| {
+            typed(pairs.iter().map(|(name, text)| (name.to_string(), text.to_string())).collect(), &declared)
+        };
+        assert_eq!(
+            read(&[("label", "a"), ("limit", "5"), ("after", "7"), ("label", "b=c"), ("all", "true")]),
+            Ok(json!({"label": ["a", "b=c"], "limit": 5, "after": "7", "all": true}))
+        );
+        for bad in [&[("limit", "-1")][..], &[("all", "1")], &[("lable", "a")], &[("after", "a"), ("after", "b")]] {
+            assert!(read(bad).is_err(), "{bad:?}");
+        }
+    }
+}

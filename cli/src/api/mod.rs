@@ -1,0 +1,93 @@
+//! The REST API under `/api/v1`. It keeps no state: each handler calls `client::admin` with the caller's token, and the
+//! members enforce that token's role, ownership and quota.
+//!
+//! | Part | Job |
+//! |---|---|
+//! | `caller`, `logins` | authenticates each request, and limits its size, its duration and failed logins |
+//! | `input`, `values` | reads paths, queries and bodies, and refuses what the OpenAPI document does not allow |
+//! | `problem`, `page`, `document` | errors, paged lists and the OpenAPI document |
+//! | the other modules | one resource each: its JSON types, then its handlers |
+//!
+//! A doc comment on a handler or a JSON type becomes its description in the document.
+
+mod access;
+mod caller;
+mod cluster;
+mod document;
+mod events;
+mod exports;
+mod input;
+mod jobs;
+mod logins;
+mod nodes;
+mod page;
+mod problem;
+mod schedules;
+mod snapshots;
+mod values;
+mod volumes;
+
+use std::sync::Arc;
+
+use axum::http::header;
+use axum::routing::get;
+use axum::{Router, middleware};
+use client::admin::Admin;
+use tokio::sync::Semaphore;
+use utoipa_axum::router::OpenApiRouter;
+
+use self::logins::Logins;
+use self::problem::{Code, Problem};
+use crate::dashboard::Feed;
+
+const PREFIX: &str = "/api/v1";
+
+type Routes = OpenApiRouter<Arc<Api>>;
+type Answer<T> = Result<T, Problem>;
+
+/// What all requests share.
+struct Api {
+    /// The server's own identity, without a token.
+    admin: Admin,
+    feed: Arc<Feed>,
+    logins: Logins,
+    changes: Arc<Semaphore>,
+    streams: Arc<Semaphore>,
+}
+
+fn resources() -> Routes {
+    let resources = [
+        cluster::routes,
+        volumes::routes,
+        exports::routes,
+        access::routes,
+        snapshots::routes,
+        schedules::routes,
+        nodes::routes,
+        jobs::routes,
+        events::routes,
+    ];
+    resources.into_iter().fold(Routes::new(), |all, routes| all.merge(routes()))
+}
+
+/// Every route of the API, with its full path.
+pub(crate) fn router(admin: Admin, feed: Arc<Feed>) -> Router {
+    let api = Arc::new(Api {
+        admin,
+        feed,
+        logins: Logins::default(),
+        changes: Arc::new(Semaphore::new(caller::MAX_CHANGES)),
+        streams: Arc::new(Semaphore::new(events::MAX_STREAMS)),
+    });
+    let (routes, paths) = resources().split_for_parts();
+    let document = bytes::Bytes::from(document::complete(paths).to_string());
+    let see_document = "GET /api/v1/openapi.json lists the routes";
+    let routes = routes
+        .route_layer(middleware::from_fn_with_state(api.clone(), caller::admit))
+        .route("/openapi.json", get(move || async move { ([(header::CONTENT_TYPE, "application/json")], document) }))
+        .method_not_allowed_fallback(move || async move {
+            Problem::new(Code::MethodNotAllowed, "this route does not have that method").next(see_document)
+        })
+        .fallback(move || async move { Problem::new(Code::NotFound, "there is no such route").next(see_document) });
+    Router::new().nest(PREFIX, routes.with_state(api))
+}

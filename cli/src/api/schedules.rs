@@ -1,0 +1,126 @@
+//! Snapshot schedules.
+
+use axum::Json;
+use axum::http::StatusCode;
+use client::admin::{Admin, state};
+use proto::cluster;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+use utoipa_axum::routes;
+
+use super::caller::Caller;
+use super::input::{Body, Path};
+use super::values::{IntervalMs, KeepCount, Name, narrow};
+use super::{Answer, Code, Problem, Routes};
+
+pub(super) fn routes() -> Routes {
+    Routes::new().routes(routes!(get_schedule, set_schedule, delete_schedule))
+}
+
+/// What a schedule does when its snapshots have no room.
+#[derive(Deserialize, Serialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+enum WhenFull {
+    Refuse,
+    DeleteOldest,
+}
+
+/// When snapshots are taken. A snapshot stays if any rule keeps it, and the rules must keep 1 to 1000 together.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewSchedule {
+    every_ms: IntervalMs,
+    keep_last: Option<KeepCount>,
+    keep_hourly: Option<KeepCount>,
+    keep_daily: Option<KeepCount>,
+    keep_weekly: Option<KeepCount>,
+    /// The default is `refuse`.
+    when_full: Option<WhenFull>,
+    /// Further volumes that get this schedule, and are snapshotted at the same moment.
+    together_with: Option<Vec<Name>>,
+}
+
+/// A volume's schedule and its progress.
+#[derive(Serialize, ToSchema)]
+struct Schedule {
+    every_ms: u64,
+    keep_last: u32,
+    keep_hourly: u32,
+    keep_daily: u32,
+    keep_weekly: u32,
+    when_full: WhenFull,
+    /// The other volumes that are snapshotted at the same moment.
+    together_with: Vec<String>,
+    /// When it took its last snapshot.
+    last_unix_ms: Option<u64>,
+    /// Why the snapshot that is due is missing.
+    missed: Option<String>,
+}
+
+async fn show(admin: &Admin, name: &str) -> Answer<Json<Schedule>> {
+    let status = admin.status().await?;
+    let volume = state::volume(&status, name)?;
+    let Some(schedule) = &volume.snapshots.schedule else {
+        return Err(Problem::new(Code::NotFound, format!("volume {name} has no schedule")).next("PUT sets one"));
+    };
+    let others = status.view.volumes.iter().filter(|other| other.id != volume.id && !other.is_deleted());
+    let group = others.filter(|other| other.snapshots.schedule.as_ref().is_some_and(|it| it.id == schedule.id));
+    let plan = &schedule.plan;
+    Ok(Json(Schedule {
+        every_ms: plan.every_ms,
+        keep_last: plan.keep_last,
+        keep_hourly: plan.keep_hourly,
+        keep_daily: plan.keep_daily,
+        keep_weekly: plan.keep_weekly,
+        when_full: match plan.when_full {
+            cluster::WhenFull::Refuse => WhenFull::Refuse,
+            cluster::WhenFull::DeleteOldest => WhenFull::DeleteOldest,
+        },
+        together_with: group.map(|other| other.name.clone()).collect(),
+        last_unix_ms: schedule.last_unix_ms,
+        missed: crate::status::snapshots::missed(&status, volume),
+    }))
+}
+
+/// Show a volume's schedule
+#[utoipa::path(get, path = "/volumes/{volume}/schedule", tag = "schedules", params(("volume" = String, Path)),
+    responses((status = 200, description = "The schedule", body = Schedule)))]
+async fn get_schedule(caller: Caller, Path(volume): Path<String>) -> Answer<Json<Schedule>> {
+    show(&caller.admin, &volume).await
+}
+
+/// Set or replace a volume's schedule
+#[utoipa::path(put, path = "/volumes/{volume}/schedule", tag = "schedules", params(("volume" = String, Path)),
+    request_body = NewSchedule, responses((status = 200, description = "The schedule", body = Schedule)))]
+async fn set_schedule(
+    Caller { admin, .. }: Caller,
+    Path(volume): Path<String>,
+    Body(body): Body<NewSchedule>,
+) -> Answer<Json<Schedule>> {
+    let count = |count: Option<KeepCount>| count.map_or(0, |it| narrow(it.0));
+    let plan = cluster::Schedule {
+        every_ms: body.every_ms.0,
+        keep_last: count(body.keep_last),
+        keep_hourly: count(body.keep_hourly),
+        keep_daily: count(body.keep_daily),
+        keep_weekly: count(body.keep_weekly),
+        when_full: match body.when_full {
+            None | Some(WhenFull::Refuse) => cluster::WhenFull::Refuse,
+            Some(WhenFull::DeleteOldest) => cluster::WhenFull::DeleteOldest,
+        },
+    };
+    let others = body.together_with.into_iter().flatten().map(|name| name.0);
+    let volumes: Vec<String> = [volume.clone()].into_iter().chain(others).collect();
+    admin.set_schedule(&volumes, Some(plan)).await?;
+    show(&admin, &volume).await
+}
+
+/// Remove a volume's schedule
+///
+/// Its snapshots remain.
+#[utoipa::path(delete, path = "/volumes/{volume}/schedule", tag = "schedules", params(("volume" = String, Path)),
+    responses((status = 204, description = "The volume has no schedule")))]
+async fn delete_schedule(caller: Caller, Path(volume): Path<String>) -> Answer<StatusCode> {
+    caller.admin.set_schedule(&[volume], None).await?;
+    Ok(StatusCode::NO_CONTENT)
+}

@@ -1,0 +1,186 @@
+//! Volumes and clones.
+
+mod requests;
+mod view;
+
+use axum::Json;
+use axum::http::StatusCode;
+use client::admin::{Admin, Change, ErrorKind, NewSize, SnapshotName, state};
+use proto::cluster::{LabelFilter, is_default};
+use serde::Deserialize;
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::routes;
+
+use self::requests::{NewClone, NewVolume, VolumeChange};
+use self::view::Replica;
+pub(super) use self::view::Volume;
+use super::caller::Caller;
+use super::input::{Body, Path, Query};
+use super::page::{Paging, list_query, page};
+use super::values::{Name, label_filters, narrow};
+use super::{Answer, Routes};
+
+pub(super) fn routes() -> Routes {
+    Routes::new()
+        .routes(routes!(list_volumes, create_volume))
+        .routes(routes!(get_volume, change_volume, delete_volume))
+        .routes(routes!(rename_volume))
+        .routes(routes!(list_replicas))
+        .routes(routes!(create_clone))
+}
+
+page!(VolumePage of Volume);
+page!(ReplicaPage of Replica);
+
+list_query!(VolumeQuery {
+    /// Only volumes with this label, as `KEY=VALUE` or `KEY`. All given labels must match.
+    label: Vec<String>,
+});
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct DeleteQuery {
+    /// Also delete its snapshots. Its clones keep the blocks that they need.
+    with_snapshots: Option<bool>,
+}
+
+/// A volume's new name.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Rename {
+    name: Name,
+}
+
+/// The volume as it is now.
+pub(super) async fn show(admin: &Admin, name: &str) -> Answer<Json<Volume>> {
+    let status = admin.status().await?;
+    Ok(Json(Volume::of(&status, state::volume(&status, name)?)))
+}
+
+/// The status of a request that creates an object unless it exists.
+pub(super) fn creation(is_new: bool) -> StatusCode {
+    if is_new { StatusCode::CREATED } else { StatusCode::OK }
+}
+
+/// List volumes
+#[utoipa::path(get, path = "/volumes", tag = "volumes", params(VolumeQuery),
+    responses((status = 200, description = "The volumes by name", body = VolumePage)))]
+async fn list_volumes(caller: Caller, Query(query): Query<VolumeQuery>) -> Answer<Json<VolumePage>> {
+    let (paging, filters) = (query.paging(), label_filters(query.label));
+    let status = caller.admin.status().await?;
+    let volumes =
+        status.view.volumes.iter().filter(|it| !it.is_deleted() && LabelFilter::all_match(&filters, it.labels()));
+    let (volumes, next) = paging.select(volumes, |volume| volume.name.clone())?;
+    Ok(Json(VolumePage { items: volumes.into_iter().map(|volume| Volume::of(&status, volume)).collect(), next }))
+}
+
+/// Create a volume
+///
+/// Returns once the volume is served. A volume with this name and other parameters is a conflict.
+#[utoipa::path(post, path = "/volumes", tag = "volumes", request_body = NewVolume, responses(
+    (status = 201, description = "The new volume", body = Volume),
+    (status = 200, description = "The volume already exists with these parameters", body = Volume),
+))]
+async fn create_volume(
+    Caller { admin, .. }: Caller,
+    Body(body): Body<NewVolume>,
+) -> Answer<(StatusCode, Json<Volume>)> {
+    let volume = admin.ensure_volume(body.request()?, Box::pin(std::future::pending())).await?;
+    Ok((creation(volume.created), show(&admin, &volume.value.name).await?))
+}
+
+/// Create a clone
+///
+/// The clone is a volume that starts with the snapshot's contents.
+#[utoipa::path(post, path = "/volumes/{volume}/snapshots/{snapshot}/clones", tag = "volumes",
+    params(("volume" = String, Path), ("snapshot" = String, Path)), request_body = NewClone, responses(
+    (status = 201, description = "The new clone", body = Volume),
+    (status = 200, description = "The clone already exists with these parameters", body = Volume),
+))]
+async fn create_clone(
+    Caller { admin, .. }: Caller,
+    Path((volume, name)): Path<(String, String)>,
+    Body(body): Body<NewClone>,
+) -> Answer<(StatusCode, Json<Volume>)> {
+    let request = body.request(SnapshotName { volume, name })?;
+    let clone = admin.ensure_clone(request, Box::pin(std::future::pending())).await?;
+    Ok((creation(clone.created), show(&admin, &clone.value.name).await?))
+}
+
+/// Show a volume
+#[utoipa::path(get, path = "/volumes/{volume}", tag = "volumes", params(("volume" = String, Path)),
+    responses((status = 200, description = "The volume", body = Volume)))]
+async fn get_volume(caller: Caller, Path(name): Path<String>) -> Answer<Json<Volume>> {
+    show(&caller.admin, &name).await
+}
+
+/// Resize a volume, or change its settings and labels
+///
+/// The size changes first, then the replicas, then everything else. An error leaves the earlier steps in place.
+#[utoipa::path(patch, path = "/volumes/{volume}", tag = "volumes", params(("volume" = String, Path)),
+    request_body = VolumeChange, responses((status = 200, description = "The changed volume", body = Volume)))]
+async fn change_volume(
+    Caller { admin, .. }: Caller,
+    Path(name): Path<String>,
+    Body(mut change): Body<VolumeChange>,
+) -> Answer<Json<Volume>> {
+    let options = change.take_options();
+    if let Some(size) = change.size_bytes {
+        admin.resize_volume(&name, NewSize::Total(size.0)).await?;
+    }
+    let [replicas, min_in_sync] = [change.replicas, change.min_in_sync].map(|count| count.map(|it| narrow(it.0)));
+    if replicas.is_some() || min_in_sync.is_some() {
+        admin.set_redundancy(&name, replicas, min_in_sync).await?;
+    }
+    if !is_default(&options) {
+        admin.change_options(&name, options).await?;
+    }
+    show(&admin, &name).await
+}
+
+/// Delete a volume
+///
+/// It is refused while an initiator is logged in.
+#[utoipa::path(delete, path = "/volumes/{volume}", tag = "volumes", params(("volume" = String, Path), DeleteQuery),
+    responses((status = 204, description = "The volume is deleted")))]
+async fn delete_volume(
+    Caller { admin, .. }: Caller,
+    Path(name): Path<String>,
+    Query(query): Query<DeleteQuery>,
+) -> Answer<StatusCode> {
+    let volume = admin.volume(&name).await?;
+    if query.with_snapshots == Some(true) {
+        admin.delete_volume_and_snapshots(&volume).await?;
+    } else {
+        admin.delete_volume(&volume).await.map_err(|error| match error.kind {
+            ErrorKind::NeedsConfirmation => error.next("add ?with_snapshots=true to delete them too"),
+            _ => error,
+        })?;
+    }
+    // The nodes free the space even if this wait fails.
+    _ = admin.wait_applied(Change::Deleted(volume.id)).await;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Rename a volume
+///
+/// The target's name changes too, so it is refused while an initiator is logged in.
+#[utoipa::path(post, path = "/volumes/{volume}/rename", tag = "volumes", params(("volume" = String, Path)),
+    request_body = Rename, responses((status = 200, description = "The renamed volume", body = Volume)))]
+async fn rename_volume(caller: Caller, Path(old): Path<String>, Body(new): Body<Rename>) -> Answer<Json<Volume>> {
+    caller.admin.rename_volume(&old, &new.name.0).await?;
+    show(&caller.admin, &new.name.0).await
+}
+
+/// List a volume's replicas
+#[utoipa::path(get, path = "/volumes/{volume}/replicas", tag = "volumes", params(("volume" = String, Path), Paging),
+    responses((status = 200, description = "The replicas by mirror", body = ReplicaPage)))]
+async fn list_replicas(
+    caller: Caller,
+    Path(name): Path<String>,
+    Query(paging): Query<Paging>,
+) -> Answer<Json<ReplicaPage>> {
+    let status = caller.admin.status().await?;
+    let (items, next) = paging.select(Replica::all(&status, state::volume(&status, &name)?), Replica::key)?;
+    Ok(Json(ReplicaPage { items, next }))
+}

@@ -1,0 +1,135 @@
+//! Volumes and replicas as the API shows them.
+
+use std::collections::BTreeMap;
+
+use proto::cluster::{self, ClusterStatus, LimitKind, QosOptions, VolumeInfo};
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use crate::api::cluster::{Finding, Health};
+use crate::live::snapshot::ReplicaState;
+use crate::status::overview::{Overview, replica_state};
+use crate::status::{self, Areas};
+
+/// A volume or a clone.
+#[derive(Serialize, ToSchema)]
+pub(in crate::api) struct Volume {
+    /// It survives a renaming, and is never used again.
+    id: String,
+    name: String,
+    size_bytes: u64,
+    /// False while the nodes create its replicas.
+    ready: bool,
+    health: Health,
+    findings: Vec<Finding>,
+    replicas: u32,
+    stripes: usize,
+    chunk_size_bytes: u32,
+    min_in_sync: u32,
+    write_cache: bool,
+    /// The logical block size that initiators see.
+    block_size_bytes: u32,
+    read_only: bool,
+    encrypted: bool,
+    /// The gateway that serves it, or null if it is not exported.
+    gateway: Option<String>,
+    /// The gateway that takes over.
+    partner: Option<String>,
+    /// The iSCSI target's name.
+    iqn: String,
+    /// Only the initiators on its access list may log in.
+    restricted: bool,
+    /// The volume that a clone reads from, until the clone is flattened.
+    origin: Option<String>,
+    snapshot_count: u32,
+    limits: Limits,
+    labels: BTreeMap<String, String>,
+    /// The name of the token that it belongs to.
+    token: Option<String>,
+    created_unix_ms: u64,
+}
+
+/// The limits on a volume's requests and bytes per second. 0 is no limit.
+#[derive(Serialize, ToSchema)]
+struct Limits {
+    iops: u64,
+    read_iops: u64,
+    write_iops: u64,
+    bandwidth: u64,
+    read_bandwidth: u64,
+    write_bandwidth: u64,
+    /// How long a rested volume may run at twice its limits.
+    burst_ms: u64,
+}
+
+impl Volume {
+    pub fn of(status: &ClusterStatus, volume: &VolumeInfo) -> Self {
+        let (view, overview) = (&status.view, Overview::of_volume(status, volume, &Areas::default(), false));
+        Self {
+            id: volume.id.to_string(),
+            name: volume.name.clone(),
+            size_bytes: volume.size,
+            ready: volume.state == cluster::VolumeState::Ready,
+            health: overview.health.into(),
+            findings: overview.findings.into_iter().map(Finding::from).collect(),
+            replicas: volume.replicas,
+            stripes: volume.stripes(),
+            chunk_size_bytes: volume.chunk_size,
+            min_in_sync: volume.min_in_sync,
+            write_cache: volume.write_cache,
+            block_size_bytes: volume.options.scsi.block_bytes(),
+            read_only: volume.options.scsi.read_only,
+            encrypted: volume.options.encryption.is_encrypted(),
+            gateway: volume.export.clone(),
+            partner: volume.partner().map(str::to_owned),
+            iqn: view.iqn(&volume.name),
+            restricted: volume.access.restricted,
+            origin: status::snapshots::origin_name(view, volume),
+            snapshot_count: volume.snapshots.count,
+            limits: Limits::of(&volume.options.qos),
+            labels: volume.labels().clone(),
+            token: view.owner_token(volume.id).map(str::to_owned),
+            created_unix_ms: volume.created_unix_ms,
+        }
+    }
+}
+
+impl Limits {
+    fn of(qos: &QosOptions) -> Self {
+        let [iops, read_iops, write_iops, bandwidth, read_bandwidth, write_bandwidth] =
+            LimitKind::ALL.map(|kind| qos.limits.get(&kind).copied().unwrap_or(0));
+        Self { iops, read_iops, write_iops, bandwidth, read_bandwidth, write_bandwidth, burst_ms: qos.burst_ms }
+    }
+}
+
+/// One copy of one mirror.
+#[derive(Serialize, ToSchema)]
+pub(super) struct Replica {
+    /// The mirror's position in the stripe, from 0.
+    mirror: usize,
+    node: String,
+    pool: String,
+    /// `in-sync`, `resyncing`, `creating`, `out-of-sync`, `missing` or `failed`.
+    #[schema(value_type = String)]
+    state: ReplicaState,
+    /// Why it is not in sync.
+    cause: Option<String>,
+}
+
+impl Replica {
+    pub fn all(status: &ClusterStatus, volume: &VolumeInfo) -> Vec<Self> {
+        let (session, mut all) = (status::last_report(status, volume), Vec::new());
+        for (index, mirror) in volume.mirrors.iter().enumerate() {
+            for replica in &mirror.replicas {
+                let (state, cause) = replica_state(status, volume, mirror, replica, session);
+                let (node, pool) = (status::name(&status.view, replica.node), replica.pool.clone());
+                all.push(Self { mirror: index, node, pool, state, cause });
+            }
+        }
+        all
+    }
+
+    pub fn key(&self) -> String {
+        format!("{:02}:{}:{}", self.mirror, self.node, self.pool)
+    }
+}

@@ -1,0 +1,118 @@
+//! Every route with every role, without a token and with a revoked one.
+
+use std::collections::BTreeSet;
+
+use super::*;
+
+/// What a provisioner gets from a route. A viewer may use every GET and nothing else, and an admin everything.
+#[derive(Clone, Copy, PartialEq)]
+enum Provisioner {
+    Allowed,
+    /// It is allowed for its own volume. Another token's volume does not exist for it.
+    Owner,
+    Denied,
+}
+use Provisioner::*;
+
+/// The method, the path, the body, the status for an allowed caller, and the provisioner's rights. `VOLUME` stands for the
+/// caller's volume. Each request builds on the earlier ones.
+const ROUTES: &[(&str, &str, &str, u16, Provisioner)] = &[
+    ("GET", "/whoami", "", 200, Allowed),
+    ("GET", "/status", "", 200, Allowed),
+    ("GET", "/capacity", "", 200, Allowed),
+    ("GET", "/live", "", 200, Denied),
+    ("GET", "/live/history", "", 200, Denied),
+    ("GET", "/events", "", 200, Allowed),
+    ("GET", "/nodes", "", 200, Denied),
+    ("GET", "/nodes/{node}", "", 200, Denied),
+    ("GET", "/pools", "", 200, Denied),
+    ("GET", "/gateways", "", 200, Denied),
+    ("PUT", "/nodes/{node}/maintenance", r#"{"enabled": false}"#, 200, Denied),
+    ("POST", "/rebalance", "", 202, Denied),
+    ("POST", "/nodes/{node}/drain", "{}", 202, Denied),
+    ("POST", "/jobs/{job}/cancel", "", 204, Denied),
+    ("POST", "/volumes", r#"{"name": "VOLUME", "size_bytes": 1048576, "replicas": 1, "stripes": 1}"#, 201, Allowed),
+    ("GET", "/volumes", "", 200, Allowed),
+    ("GET", "/volumes/{volume}", "", 200, Owner),
+    ("PATCH", "/volumes/{volume}", r#"{"size_bytes": 2097152, "replicas": 1, "limits": {"iops": 9}}"#, 200, Owner),
+    ("GET", "/volumes/{volume}/replicas", "", 200, Owner),
+    ("GET", "/volumes/{volume}/connection", "", 200, Owner),
+    ("PUT", "/volumes/{volume}/access/{initiator}", r#"{"chap": {"user": "u", "secret": "twelve-bytes"}}"#, 200, Owner),
+    ("GET", "/volumes/{volume}/access", "", 200, Owner),
+    ("DELETE", "/volumes/{volume}/access/{initiator}", "", 204, Owner),
+    ("GET", "/sessions", "", 200, Allowed),
+    // No initiator is logged in.
+    ("DELETE", "/volumes/{volume}/sessions/{initiator}", "", 404, Owner),
+    ("POST", "/volumes/{volume}/snapshots", r#"{"name": "first"}"#, 201, Owner),
+    ("GET", "/snapshots", "", 200, Allowed),
+    ("GET", "/volumes/{volume}/snapshots", "", 200, Owner),
+    ("GET", "/volumes/{volume}/snapshots/{snapshot}", "", 200, Owner),
+    ("POST", "/volumes/{volume}/snapshots/{snapshot}/clones", r#"{"name": "VOLUME-clone"}"#, 201, Owner),
+    ("POST", "/volumes/{volume}/flatten", "", 202, Owner),
+    ("GET", "/jobs", "", 200, Allowed),
+    ("GET", "/jobs/{job}", "", 200, Owner),
+    ("POST", "/volumes/{volume}/rollback", r#"{"snapshot": "first", "save_as": "saved"}"#, 200, Owner),
+    ("PUT", "/volumes/{volume}/schedule", r#"{"every_ms": 3600000, "keep_last": 2}"#, 200, Owner),
+    ("GET", "/volumes/{volume}/schedule", "", 200, Owner),
+    ("DELETE", "/volumes/{volume}/schedule", "", 204, Owner),
+    // A lock that succeeds would prevent the deletions.
+    ("PUT", "/volumes/{volume}/snapshots/{snapshot}/lock", r#"{"keep_until_unix_ms": 1}"#, 409, Owner),
+    ("DELETE", "/volumes/{volume}/snapshots/{snapshot}", "", 204, Owner),
+    ("DELETE", "/volumes/{volume}/export", "", 204, Owner),
+    ("PUT", "/volumes/{volume}/export", "{}", 200, Owner),
+    ("POST", "/volumes/{volume}/rename", r#"{"name": "VOLUME"}"#, 200, Owner),
+    ("DELETE", "/volumes/{volume}?with_snapshots=true", "", 204, Owner),
+];
+
+fn path_for(template: &str, volume: &str) -> String {
+    template
+        .replace("{job}/cancel", "drain:node-1/cancel")
+        .replace("{job}", "replicas:{volume}")
+        .replace("{volume}", volume)
+        .replace("{snapshot}", "first")
+        .replace("{initiator}", "iqn.2026-01.example:host")
+        .replace("{node}", "node-1")
+}
+
+fn assert_every_route_is_listed(document: &Value) {
+    let paths = document["paths"].as_object().unwrap().iter();
+    let served: BTreeSet<(String, &str)> = paths
+        .flat_map(|(path, methods)| methods.as_object().unwrap().keys().map(|it| (it.to_uppercase(), path.as_str())))
+        .collect();
+    let listed =
+        ROUTES.iter().map(|(method, path, ..)| (method.to_string(), path.split('?').next().unwrap())).collect();
+    assert_eq!(Vec::from_iter(served.symmetric_difference(&listed)), Vec::<&(String, &str)>::new(), "see ROUTES");
+}
+
+#[test]
+fn every_route_admits_exactly_its_roles() {
+    let cluster = TestCluster::one_node(&["--tls"]);
+    let server = Server::start(&cluster);
+    let token = |name, role| server.token(&cluster, name, &["--role", role]);
+    let (viewer, admin, revoked) = (token("viewer", "viewer"), token("admin", "admin"), token("revoked", "admin"));
+    let (owner, stranger) = (token("owner", "provisioner"), token("stranger", "provisioner"));
+    revoked.get("/live");
+    cluster.ok(&["revoke-api-token", "revoked"]);
+    let anonymous = server.client(None);
+    assert_every_route_is_listed(&anonymous.get("/openapi.json"));
+
+    for &(method, template, body, success, provisioner) in ROUTES {
+        let check = |name: &str, client: &Client, volume: &str, wanted: u16| {
+            let (status, answer) = client.send(method, &path_for(template, volume), &body.replace("VOLUME", volume));
+            assert_eq!(status, wanted, "{name}: {method} {template}: {answer}");
+            answer.to_string()
+        };
+        check("no token", &anonymous, "owned", 401);
+        check("revoked", &revoked, "owned", 401);
+        check("viewer", &viewer, "owned", if method == "GET" { 200 } else { 403 });
+        if provisioner == Owner {
+            check("stranger", &stranger, "owned", 404);
+        }
+        if provisioner == Allowed && method == "GET" {
+            let answer = check("stranger", &stranger, "owned", 200);
+            assert!(!answer.contains("owned") && !answer.contains("shared"), "{template}: {answer}");
+        }
+        check("provisioner", &owner, "owned", if provisioner == Denied { 403 } else { success });
+        check("admin", &admin, "shared", success);
+    }
+}
