@@ -1,6 +1,8 @@
 // Serves the dashboard's files on loopback with a generated cluster, so that work on the page needs no Rust build.
 //
 //   node tests/dashboard/preview.js NODES VOLUMES [healthy|degraded|no-quorum]
+//
+// The token `viewer` logs in as a viewer, and any other as an admin. Every change is refused.
 
 import { readFileSync, readdirSync } from "node:fs";
 import { createServer } from "node:http";
@@ -97,9 +99,46 @@ const points = () => list(300, (index) => {
   return [second * 1000, ...Object.values(io(1500 * volumeCount, second))];
 });
 
+/** @template T @param {T[]} items */
+const page = (items) => ({ items, next: null });
+
+/** The REST API's answer to a GET. @param {string} resource @param {boolean} isViewer */
+function api(resource, isViewer) {
+  const [kind, name, part] = resource.split("/");
+  const hourMs = Date.now() - Date.now() % 3_600_000;
+  const iqn = `iqn.2026-11.io.md99:${name}`;
+  /** @type {Record<string, () => unknown>} */
+  const answers = {
+    whoami: () => ({ name: "alice", role: isViewer ? "viewer" : "admin" }),
+    live: () => (name ? points() : snapshot()),
+    jobs: () => page(scene === "healthy" ? [] : [{
+      id: "drain:node-1", kind: "drain", title: "the drain of node-1", volume: null, state: "running", progress: 0.4, eta_ms: 340_000,
+      summary: "6 replicas left", cancellable: true,
+    }]),
+    nodes: () => ({ name, maintenance: false, draining: false, stop_risks: [] }),
+    volumes: () => ({ name, labels: { team: "databases" }, limits: { iops: 20000, bandwidth: 0 } }),
+    snapshots: () => page(list(48, (index) => ({
+      volume: name, name: index % 15 ? `auto-${index}` : `release-${index}`, created_unix_ms: hourMs - (47 - index) * 3_600_000, size_bytes: 50 * GIB,
+      clones: index === 45 ? ["vm-images-2"] : [], keep_until_unix_ms: index === 45 ? hourMs + 1e9 : null, scheduled: index % 15 > 0, damaged: false, pending: false,
+    }))),
+    schedule: () => ({ every_ms: 3_600_000, keep_last: 0, keep_hourly: 48, keep_daily: 30, keep_weekly: 0, when_full: "refuse", together_with: [] }),
+    access: () => ({
+      restricted: true,
+      initiators: [{ initiator: "iqn.2004-10.com.example:host-1", networks: ["198.51.100.0/24"], read_only: false, chap_user: "host-1", mutual_chap_user: null }],
+    }),
+    connection: () => ({
+      iqn, portals: [{ gateway: "gateway-1", address: "192.0.2.103:3260", role: "owner" }], url: `iscsi://192.0.2.103:3260/${iqn}/0`,
+      command: `cluster connect-volume ${name}`,
+    }),
+  };
+  return answers[part ?? kind]?.() ?? null;
+}
+
 const server = createServer((request, response) => {
   const name = (request.url ?? "/").split("?")[0].slice(1) || "index.html";
-  if (name.startsWith("api/")) response.end(JSON.stringify(name === "api/snapshot" ? snapshot() : points()));
+  if (request.method !== "GET") response.writeHead(409).end(JSON.stringify({ detail: "the preview changes nothing", next: "use `cluster dev up`" }));
+  else if (name.startsWith("api/v1/")) response.end(JSON.stringify(api(name.slice("api/v1/".length), request.headers.authorization === "Bearer viewer")));
+  else if (name.startsWith("api/")) response.end(JSON.stringify(name === "api/snapshot" ? snapshot() : points()));
   else if (!readdirSync(WEB).includes(name)) response.writeHead(404).end();
   else response.writeHead(200, { "content-type": TYPES[name.split(".")[1]] ?? "text/plain" }).end(readFileSync(new URL(name, WEB)));
 });

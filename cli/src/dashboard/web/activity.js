@@ -12,7 +12,7 @@ const FEW_ROWS = 5;
  * @template T
  * @param {View} view @param {string} name @param {T[]} items @returns {[T[], Child]}
  */
-function few(view, name, items) {
+export function few(view, name, items) {
   if (items.length <= FEW_ROWS) return [items, null];
   const isOpen = view.query.get(name) === "all";
   const toggle = h("a", { href: withQuery(view, { [name]: isOpen ? "few" : "all" }) }, isOpen ? "Show fewer" : `Show all ${items.length}`);

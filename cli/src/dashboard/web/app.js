@@ -1,11 +1,14 @@
 // Polls the server, follows the address, and draws the page.
 
 import { eventsPage, initiators } from "./activity.js";
-import { h, patch } from "./dom.js";
+import { Problem, call, forgetResources, identity, logIn, logOut } from "./api.js";
+import { openForm } from "./dialog.js";
+import { h, onClick, patch } from "./dom.js";
 import * as format from "./format.js";
+import { jobsPage } from "./jobs.js";
 import { nodePage, nodesPage, poolsPage } from "./nodes.js";
 import { overview } from "./overview.js";
-import { NO_VOLUMES, volumeList, volumePage } from "./volumes.js";
+import { volumePage, volumesPage } from "./volumes.js";
 import { badge, prose, stateName, withQuery } from "./widgets.js";
 
 const POLL_MS = 400;
@@ -19,10 +22,11 @@ const STALE_AFTER_MS = 3000;
 /** @type {Record<string, (view: View, name?: string) => Child>} */
 const PAGES = {
   overview,
-  volumes: (view, name) => (name ? volumePage(view, name) : volumeList(view, view.snapshot.volumes, NO_VOLUMES)),
+  volumes: (view, name) => (name ? volumePage(view, name) : volumesPage(view)),
   nodes: (view, name) => (name ? nodePage(view, name) : nodesPage(view)),
   pools: poolsPage,
   initiators: (view) => initiators(view, view.snapshot.initiators),
+  jobs: jobsPage,
   events: eventsPage,
 };
 
@@ -36,6 +40,8 @@ const state = {
   hasLogin: false,
   receivedMs: Date.now(),
   isCutOff: false,
+  /** Why the server refused the last poll, or "" if it did not answer. */
+  refusal: "",
   shownPath: "",
 };
 
@@ -64,28 +70,57 @@ function fill(id, ...children) {
   patch(/** @type {Element} */ (document.getElementById(id)), h("div", children));
 }
 
+/** @type {import("./dialog.js").Form} */
+const LOGIN_FORM = {
+  title: "Log in",
+  text: "`cluster create-api-token NAME --role admin` prints a token. This tab keeps it until you log out or close the tab.",
+  verb: "Log in",
+  fields: [{ name: "token", label: "API token", type: "password", required: true }],
+  async submit({ token }) {
+    await logIn(token.trim());
+    return `Logged in as ${identity()?.name}.`;
+  },
+};
+
+/** Drops the API token, and loads the page that the server shows without one. */
+function leave() {
+  logOut();
+  history.replaceState(null, "", `./${location.hash}`);
+  location.reload();
+}
+
+function account() {
+  const token = identity();
+  if (token) return [h("span.name", { id: "identity" }, `${token.name} (${token.role})`), onClick(h("button", { id: "log-out" }, "Log out"), leave)];
+  return [
+    onClick(h("button", { id: "log-in" }, state.hasLogin ? "Use API token" : "Log in"), () => openForm(LOGIN_FORM)),
+    state.hasLogin && h("form", { method: "post", action: "logout" }, h("button", "Log out")),
+  ];
+}
+
 function draw() {
   const [view, { path }] = [currentView(), route()];
   const age = format.span(Date.now() - state.receivedMs);
   const stale = state.isCutOff
-    ? `the dashboard's server has not answered for ${age}; check that \`cluster dashboard\` is running`
+    ? state.refusal || `the dashboard's server has not answered for ${age}; check that \`cluster dashboard\` is running`
     : view?.snapshot.stale;
   const health = state.isCutOff ? "UNKNOWN" : view?.snapshot.health;
   document.title = view && health ? `${stateName(health)} · ${view.snapshot.cluster} · md99` : "md99";
   document.body.classList.toggle("cut-off", health === "UNKNOWN");
   fill("bar",
     h("a.brand", { href: "#/overview" }, h("img", { src: "icon.svg", alt: "" }), "md99", h("span.name.faint", view?.snapshot.cluster)),
-    h("nav", Object.keys(PAGES).map((page) =>
+    h("nav", Object.keys(PAGES).filter((page) => page !== "jobs" || identity()).map((page) =>
       h("a", { "href": `#/${page}`, "aria-current": page === path[0] && "page" }, format.capital(page)))),
     h("div.tools",
       health && badge(health),
       view && h("span.faint", stale ? "Stale" : `Live, ${format.clock(view.snapshot.unix_ms)}`),
       h("button", { "id": "theme", "title": "Switch between light and dark", "aria-label": "Switch between light and dark" },
         h("svg", { viewBox: "0 0 16 16" }, h("path", { "fill-rule": "evenodd", "d": "M8 1a7 7 0 1 0 0 14A7 7 0 0 0 8 1zm0 1.5a5.5 5.5 0 0 1 0 11z" }))),
-      state.hasLogin && h("form", { method: "post", action: "logout" }, h("button", "Log out"))));
+      account()));
   fill("notice", stale && h("p.warn.tinted", h("b", "Stale data: "), prose(stale), "."));
   if (state.shownPath !== path.join("/")) {
     state.shownPath = path.join("/");
+    forgetResources();
     fill("page");
     scrollTo(0, 0);
   }
@@ -95,16 +130,18 @@ function draw() {
 /** @param {string} url */
 async function get(url) {
   const response = await fetch(url, { signal: AbortSignal.timeout(FETCH_TIMEOUT_MS) });
-  if (response.status === 401) location.reload();
-  if (!response.ok) throw new Error(`${url}: ${response.status}`);
+  if (!response.ok) throw new Problem(`the dashboard's server answers with status ${response.status}`, null, response.status);
   state.hasLogin = response.headers.has("md99-login");
   return response.json();
 }
 
 async function refresh() {
   const volume = plottedVolume();
-  const [snapshot, points] = await Promise.all([get("api/snapshot"), get(`api/history?${new URLSearchParams({ volume })}`)]);
-  Object.assign(state, { snapshot, history: { volume, points }, receivedMs: Date.now(), isCutOff: false });
+  const query = new URLSearchParams({ volume });
+  const [snapshot, points] = await Promise.all(identity()
+    ? [call("GET", "live"), call("GET", `live/history?${query}`)]
+    : [get("api/snapshot"), get(`api/history?${query}`)]);
+  Object.assign(state, { snapshot, history: { volume, points }, receivedMs: Date.now(), isCutOff: false, refusal: "" });
 }
 
 function cutOff() {
@@ -117,7 +154,10 @@ let wake = () => {};
 
 async function poll() {
   const late = setTimeout(cutOff, STALE_AFTER_MS);
-  await refresh().catch(() => (state.isCutOff = true));
+  await refresh().catch((error) => {
+    if (error.status === 401) leave();
+    Object.assign(state, { isCutOff: true, refusal: error.status ? error.message : "" });
+  });
   clearTimeout(late);
   const isLarge = (state.snapshot?.volumes.length ?? 0) > LARGE.volumes;
   new Promise((resolve) => {
@@ -142,10 +182,15 @@ addEventListener("hashchange", () => {
   draw();
   wake();
 });
+addEventListener("resource", draw);
+addEventListener("changed", () => {
+  draw();
+  wake();
+});
 document.addEventListener("visibilitychange", () => wake());
 addEventListener("input", ({ target }) => {
   const view = currentView();
-  if (!view || !(target instanceof HTMLInputElement)) return;
+  if (!view || !(target instanceof HTMLInputElement) || target.type !== "search") return;
   history.replaceState(null, "", withQuery(view, { filter: target.value, page: "1" }));
   draw();
 });

@@ -2,6 +2,9 @@
 
 const SVG_TAGS = new Set(["svg", "path"]);
 
+/** @type {WeakMap<Element, (() => void) | undefined>} */
+const clickHandlers = new WeakMap();
+
 /** @typedef {Record<string, string | number | false | null | undefined>} Attributes */
 
 /**
@@ -32,6 +35,17 @@ export function h(selector, ...parts) {
   return element;
 }
 
+/** Unlike a listener, the handler follows its button through `patch`. @param {Element} button @param {() => void} handler */
+export function onClick(button, handler) {
+  clickHandlers.set(button, handler);
+  return button;
+}
+
+addEventListener("click", ({ target }) => {
+  const button = target instanceof Element && target.closest("button");
+  if (button) clickHandlers.get(button)?.();
+});
+
 /** @param {Element} element @param {string} name @param {string} value */
 function setAttribute(element, name, value) {
   // The content security policy forbids the style attribute, but not the style object.
@@ -55,6 +69,7 @@ export function patch(shown, wanted) {
       for (const { name, value } of node.attributes) {
         if (old.getAttribute(name) !== value) setAttribute(old, name, value);
       }
+      if (old instanceof HTMLButtonElement) clickHandlers.set(old, clickHandlers.get(node));
       patch(old, node);
     } else if (old.nodeValue !== node.nodeValue) old.nodeValue = node.nodeValue;
   });

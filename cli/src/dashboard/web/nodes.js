@@ -3,6 +3,7 @@
 import { findings, mentions, rebuilds, recentEvents } from "./activity.js";
 import { h } from "./dom.js";
 import * as format from "./format.js";
+import { jobsCard, nodeActions } from "./jobs.js";
 import { volumeList } from "./volumes.js";
 import {
   IO_COLUMNS, badge, card, empty, fact, fullness, gauge, href, iops, link, listing, meter, numberColumn, stateName, table, tone,
@@ -102,8 +103,11 @@ export function nodePage(view, name) {
       members.map((member) => h("header",
         h("h1", name, badge(stateOf(member))),
         h("dl", fact("Role", roleOf(view, member)), fact("Address", member.address), member.zone !== null && fact("Zone", member.zone)))),
+      members.some((member) => member.role === "node") && nodeActions(name),
       findings(view, snapshot.findings.filter((finding) => mentions(finding.cause, name)))),
-    rebuilds(view, snapshot.rebuilds.filter((rebuild) => rebuild.node === name)),
+    h("div.stack",
+      jobsCard(view, (job) => job.kind === "drain" && job.id.split(":")[1] === name),
+      rebuilds(view, snapshot.rebuilds.filter((rebuild) => rebuild.node === name))),
     pools.length > 0 && card("Pools", null, table(POOL_COLUMNS.slice(1), pools)),
     volumeList(view, volumes, "No volume depends on it."),
     recentEvents(view, name),

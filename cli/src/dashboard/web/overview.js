@@ -3,9 +3,10 @@
 import { findings, rebuilds, recentEvents } from "./activity.js";
 import { h } from "./dom.js";
 import * as format from "./format.js";
+import { jobsCard } from "./jobs.js";
 import { tiles } from "./nodes.js";
 import { plots } from "./plots.js";
-import { NO_VOLUMES, VOLUME_COLUMNS, layout, shape } from "./volumes.js";
+import { NO_VOLUMES, VOLUME_COLUMNS, createButton, layout, shape } from "./volumes.js";
 import { badge, card, empty, fact, fullness, gauge, iops, link, meter, prose, stateName, table, tone, urgency, usedShare } from "./widgets.js";
 
 const MAX_VOLUMES = 10;
@@ -75,13 +76,13 @@ export function overview(view) {
   return [
     health(view),
     plots(view, snapshot.io),
-    rebuilds(view, snapshot.rebuilds),
+    h("div.stack", jobsCard(view), rebuilds(view, snapshot.rebuilds)),
     h("div.pair",
       card("Nodes and gateways", h("a", { href: "#/nodes" }, "All nodes"), tiles(view),
         snapshot.notes.map((note) => h("p.note.faint", prose(format.capital(note))))),
       capacity(snapshot)),
     pictures,
-    card("Volumes", [shown !== volumes && "Problems first, then the busiest", all],
+    card("Volumes", [shown !== volumes && "Problems first, then the busiest", all, createButton()],
       volumes.length ? table(VOLUME_COLUMNS, shown) : empty(NO_VOLUMES)),
     recentEvents(view),
   ];

@@ -126,3 +126,49 @@ interface View {
   /** The pointer's place in the plots, from 0 to 1. */
   pointer: number | null;
 }
+
+// The REST API's resources, as far as the page uses them. `api/v1/openapi.json` documents them.
+
+/** It has no value until the first answer. After an error it keeps its last value. */
+interface Resource<T> { value?: T; problem?: unknown }
+
+interface Identity { name: string; role: "viewer" | "provisioner" | "admin" }
+interface VolumeSettings { name: string; limits: Record<string, number>; labels: Record<string, string> }
+interface NodeSettings { name: string; maintenance: boolean; draining: boolean; stop_risks: string[] }
+interface Connection { iqn: string; portals: { gateway: string; address: string; role: string }[]; url: string | null; command: string }
+interface AccessEntry { initiator: string; networks: string[]; read_only: boolean; chap_user: string | null; mutual_chap_user: string | null }
+interface AccessList { restricted: boolean; initiators: AccessEntry[] }
+
+interface ListedSnapshot {
+  volume: string;
+  name: string;
+  created_unix_ms: number;
+  size_bytes: number;
+  clones: string[];
+  keep_until_unix_ms: number | null;
+  scheduled: boolean;
+  damaged: boolean;
+  pending: boolean;
+}
+
+interface Schedule {
+  every_ms: number;
+  keep_last: number;
+  keep_hourly: number;
+  keep_daily: number;
+  keep_weekly: number;
+  when_full: "refuse" | "delete-oldest";
+  together_with: string[];
+}
+
+interface Job {
+  id: string;
+  kind: string;
+  title: string;
+  volume: string | null;
+  state: string;
+  progress: number | null;
+  eta_ms: number | null;
+  summary: string;
+  cancellable: boolean;
+}

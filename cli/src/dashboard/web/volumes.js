@@ -1,9 +1,15 @@
 // The list of volumes, and one volume with the picture of its replicas.
 
+import { accessCard, connectionCard } from "./access.js";
 import { findings, initiators, rebuilds, recentEvents } from "./activity.js";
+import { identity, path, read } from "./api.js";
+import { action, mayChange } from "./dialog.js";
 import { h } from "./dom.js";
 import * as format from "./format.js";
+import { createVolume, deleteVolume, editLimits, resizeVolume } from "./forms.js";
+import { jobsCard } from "./jobs.js";
 import { plots } from "./plots.js";
+import { snapshotCard } from "./snapshots.js";
 import { IO_COLUMNS, badge, card, empty, fact, gauge, link, listing, numberColumn, stateName, table, tone, urgency } from "./widgets.js";
 
 /** The small picture shows at most this many mirrors, those with problems first. */
@@ -90,17 +96,6 @@ function snapshotCell({ snapshots: { count, bytes, schedule } }) {
   ];
 }
 
-/** A volume that has no snapshot, origin or schedule has no such card. @param {Volume} volume */
-function snapshotCard({ snapshots: { count, damaged, bytes, origin, schedule } }) {
-  if (count === 0 && !bytes && origin === null && schedule === null) return null;
-  return card("Snapshots", null, h("div.capacity", h("dl",
-    fact("Snapshots", damaged > 0 ? `${format.count(count)}, ${format.count(damaged)} damaged` : format.count(count)),
-    fact("Space of one copy", format.bytes(bytes)),
-    origin !== null && fact("Clone of", link("volumes", origin)),
-    schedule && fact("Schedule", `Every ${format.span(schedule.every_ms)}`),
-    schedule && fact("Last scheduled", schedule.last_unix_ms === null ? format.UNKNOWN : format.moment(schedule.last_unix_ms)))));
-}
-
 /** @type {import("./widgets.js").Column<Volume>[]} */
 export const VOLUME_COLUMNS = [
   { title: "Volume", key: (volume) => volume.name, cell: (volume) => link("volumes", volume.name) },
@@ -121,15 +116,24 @@ export const VOLUME_COLUMNS = [
   },
 ];
 
-/** @param {View} view @param {Volume[]} volumes @param {string} none */
-export const volumeList = (view, volumes, none) =>
-  listing(view, "Volumes", VOLUME_COLUMNS, volumes, (volume) => `${volume.name} ${volume.state} ${volume.gateway ?? ""}`, none);
+/** @param {View} view @param {Volume[]} volumes @param {string} none @param {Child} [buttons] */
+export const volumeList = (view, volumes, none, buttons) =>
+  listing(view, "Volumes", VOLUME_COLUMNS, volumes, (volume) => `${volume.name} ${volume.state} ${volume.gateway ?? ""}`, none, buttons);
+
+export const createButton = () => action("Create volume", createVolume);
+
+/** @param {View} view */
+export const volumesPage = (view) => volumeList(view, view.snapshot.volumes, NO_VOLUMES, createButton());
 
 /** @param {View} view @param {string} name */
 export function volumePage(view, name) {
   const { snapshot } = view;
   const volume = snapshot.volumes.find((volume) => volume.name === name);
   if (!volume) return card("Volume", null, empty(`There is no volume ${name}.`));
+  const isManaged = identity() !== null && volume.state !== "kept-for-clones" && volume.state !== "deleting";
+  /** @type {VolumeSettings | undefined} */
+  const settings = isManaged ? read(path`volumes/${name}`).value : undefined;
+  const labels = Object.entries(settings?.labels ?? {});
   return [
     h("section.card.summary",
       h("header",
@@ -139,12 +143,20 @@ export function volumePage(view, name) {
           fact("Gateway", volume.gateway ? link("nodes", volume.gateway) : format.UNKNOWN),
           fact("99th percentile", format.latency(volume.p99_latency_us)),
           fact("Queue depth", format.count(volume.queue_depth)))),
+      isManaged && (mayChange() || labels.length > 0) && h("div.toolbar",
+        action("Resize", () => resizeVolume(volume)),
+        settings && action("Edit limits", () => editLimits(settings)),
+        action("Delete volume", () => deleteVolume(volume)),
+        h("div.labels", labels.map(([key, value]) => h("code", h("bdi", `${key}=${value}`))))),
       findings(view, volume.findings)),
     plots(view, volume.io),
-    rebuilds(view, snapshot.rebuilds.filter((rebuild) => rebuild.volume === name)),
+    h("div.stack",
+      jobsCard(view, (job) => job.volume === name),
+      rebuilds(view, snapshot.rebuilds.filter((rebuild) => rebuild.volume === name))),
     card("Layout", shape(volume), layout(view, volume)),
-    snapshotCard(volume),
-    volume.limits.length > 0 && card("Limits", null, table(LIMIT_COLUMNS, volume.limits)),
+    snapshotCard(view, volume),
+    h("div.stack", volume.limits.length > 0 && card("Limits", null, table(LIMIT_COLUMNS, volume.limits))),
+    isManaged && [connectionCard(name), accessCard(view, name)],
     initiators(view, snapshot.initiators.filter((initiator) => initiator.volume === name)),
     recentEvents(view, name),
   ];

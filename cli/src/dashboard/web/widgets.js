@@ -8,10 +8,10 @@ const collator = new Intl.Collator("en", { numeric: true });
 
 /** @type {Record<string, Tone>} */
 const TONES = {
-  "healthy": "good", "up": "good", "in-sync": "good",
+  "healthy": "good", "up": "good", "in-sync": "good", "done": "good",
   "degraded": "warn", "unreachable": "warn", "out-of-sync": "warn", "warning": "warn",
-  "waiting": "bad", "no quorum": "bad", "down": "bad", "missing": "bad", "failed": "bad", "error": "bad",
-  "resyncing": "busy", "creating": "busy", "maintenance": "busy",
+  "waiting": "bad", "no quorum": "bad", "down": "bad", "missing": "bad", "failed": "bad", "error": "bad", "damaged": "bad",
+  "resyncing": "busy", "creating": "busy", "maintenance": "busy", "running": "busy",
 };
 
 /** @param {string} state */
@@ -117,9 +117,10 @@ export function table(columns, rows, heading = (column) => column.title) {
  * @param {View} view @param {string} title @param {Column<T>[]} columns @param {T[]} all
  * @param {(row: T) => string} words The text that the filter searches.
  * @param {string} none The text for an empty list.
+ * @param {Child} [buttons]
  */
-export function listing(view, title, columns, all, words, none) {
-  if (all.length === 0) return card(title, null, empty(none));
+export function listing(view, title, columns, all, words, none, buttons) {
+  if (all.length === 0) return card(title, buttons, empty(none));
   const filter = view.query.get("filter") ?? "";
   const rows = all.filter((row) => words(row).toLowerCase().includes(filter.trim().toLowerCase()));
   const sorted = columns.find((column) => column.title === view.query.get("sort"));
@@ -147,7 +148,7 @@ export function listing(view, title, columns, all, words, none) {
   const search = h("input", { type: "search", value: filter, placeholder: "Filter", "aria-label": `Filter ${title}` });
   return card(
     title,
-    [search, pages > 1 && [`${first + 1}–${end} of ${rows.length}`, turn("Previous", page - 1), turn("Next", page + 1)]],
+    [search, pages > 1 && [`${first + 1}–${end} of ${rows.length}`, turn("Previous", page - 1), turn("Next", page + 1)], buttons],
     rows.length ? table(columns, rows.slice(first, end), heading) : empty("Nothing matches the filter."),
   );
 }

@@ -2,6 +2,7 @@
 
 pub mod browser;
 pub mod dashboard;
+mod manage;
 mod terminal;
 
 use std::io::{BufRead, BufReader};
