@@ -1,1 +1,68 @@
-//! Backup repositories.
+//! Backup repositories, in a directory or in S3. The crate knows neither raft nor volumes: see [`Source`], [`Destination`]
+//! and [`Coordinator`]. `docs/design/backup-format.md` describes the format, and the rules B1 to B6.
+//!
+//! - `format`: object names, keys, packs, pages and markers, without I/O;
+//! - `store`: the directory and S3 back ends, and the bandwidth limit;
+//! - `repository`, `listing`, `holds`: opening a repository, finding backups, and protecting or deleting them;
+//! - `blobs`, `tree`: reading blobs from packs, and the tree that maps a volume's segments to blobs;
+//! - `backup`, `reader`, `restore`, `verify`, `prune`: the operations.
+//!
+//! Dropping an operation's future is as safe as a crash.
+
+/// Whether a test has planted this fault. Always false outside the crate's tests.
+macro_rules! planted {
+    ($fault:ident) => {{
+        #[cfg(test)]
+        let planted = crate::tests::PLANTED.get() == Some(crate::tests::Fault::$fault);
+        #[cfg(not(test))]
+        let planted = false;
+        planted
+    }};
+}
+
+mod backup;
+mod blobs;
+mod cache;
+mod error;
+mod format;
+mod holds;
+mod interface;
+mod listing;
+mod prune;
+mod reader;
+mod repository;
+mod restore;
+mod store;
+#[cfg(test)]
+mod tests;
+mod tree;
+mod verify;
+
+pub use backup::BackupRequest;
+pub use error::Error;
+pub use format::keys::Key;
+pub use format::marker::{Backup, BackupId, SnapshotRecord, VolumeRecord};
+pub use interface::{Coordinator, Destination, Progress, Reply, Source};
+pub use listing::Listing;
+pub use prune::Pruned;
+pub use reader::Reader;
+pub use repository::Repository;
+pub use restore::Base;
+pub use store::{Access, Location};
+pub use verify::Verification;
+
+/// Small requests in flight per operation. Further ones wait.
+const PARALLEL_REQUESTS: usize = 16;
+
+/// Hashes, compresses or decrypts on another thread. The simulation has no runtime, so there it runs inline.
+async fn compute<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
+    match tokio::runtime::Handle::try_current() {
+        Ok(runtime) => runtime.spawn_blocking(work).await.map_err(Error::transient),
+        Err(_) => Ok(work()),
+    }
+}
+
+fn is_zero(bytes: &[u8]) -> bool {
+    static ZEROES: [u8; 4096] = [0; 4096];
+    bytes.chunks(ZEROES.len()).all(|chunk| *chunk == ZEROES[..chunk.len()])
+}

@@ -1,0 +1,133 @@
+//! Reads blobs from one cluster's packs, and follows packs that pruning has compacted (B4).
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use proto::id::ClusterId;
+
+use crate::cache::Cache;
+use crate::format::names::{self, Name};
+use crate::format::pack::{self, MAX_TABLE_BYTES, PackId, Table};
+use crate::format::page::{Page, Pointer};
+use crate::{Error, Repository, compute};
+
+/// Pages in memory, of 68 KiB at most.
+pub(crate) const CACHED_PAGES: usize = 256;
+/// Tables of compacted packs in memory, of about 20 KiB at most.
+const CACHED_TABLES: usize = 128;
+/// A pack is missing after this many searches for its compacted copy. Pruning may replace a copy during a search.
+const SEARCHES: usize = 3;
+
+pub(crate) struct Blobs {
+    pub repository: Repository,
+    pub cluster: ClusterId,
+    pages: Cache<Pointer, Arc<Page>>,
+    copies: Cache<PackId, Arc<CompactedCopy>>,
+}
+
+struct CompactedCopy {
+    path: String,
+    table: Table,
+}
+
+impl Blobs {
+    pub fn new(repository: &Repository, cluster: ClusterId) -> Self {
+        let (pages, copies) = (Cache::new(CACHED_PAGES), Cache::new(CACHED_TABLES));
+        Self { repository: repository.clone(), cluster, pages, copies }
+    }
+
+    /// An absent pointer stands for an empty page.
+    pub async fn page(&self, pointer: Option<Pointer>) -> Result<Arc<Page>, Error> {
+        let Some(pointer) = pointer else { return Ok(Arc::default()) };
+        let load = || async {
+            let page = Page::decode(&self.read(pointer).await?, self.repository.geometry.fanout);
+            page.map(Arc::new).ok_or_else(|| self.damaged(&pointer, "a page is invalid"))
+        };
+        self.pages.cell(pointer).get_or_try_init(load).await.cloned()
+    }
+
+    pub async fn read(&self, pointer: Pointer) -> Result<Bytes, Error> {
+        self.read_run(vec![pointer]).await?.remove(0)
+    }
+
+    /// Reads segments as [`Self::read_run`] does, and checks their length.
+    pub async fn segments(&self, run: Vec<Pointer>) -> Result<Vec<Result<Bytes, Error>>, Error> {
+        let first = run[0];
+        let mut segments = self.read_run(run).await?;
+        for segment in &mut segments {
+            if segment.as_ref().is_ok_and(|data| data.len() as u64 != self.repository.geometry.segment_bytes) {
+                *segment = Err(self.damaged(&first, "a segment has the wrong length"));
+            }
+        }
+        Ok(segments)
+    }
+
+    /// Reads adjacent blobs of one pack with one request. Damage to one blob does not affect the others.
+    async fn read_run(&self, run: Vec<Pointer>) -> Result<Vec<Result<Bytes, Error>>, Error> {
+        let len = run.iter().map(|pointer| u64::from(pointer.len)).sum();
+        let (path, sealed) = self.fetch(run[0], len).await?;
+        let keys = self.repository.keys.clone();
+        compute(move || {
+            let mut rest = &sealed[..];
+            let open = |pointer: &Pointer| {
+                let blob;
+                (blob, rest) = rest.split_at(rest.len().min(pointer.len as usize));
+                pack::open_blob(&keys, pointer, blob).map(Bytes::from).map_err(|cause| Error::damaged(&path, cause))
+            };
+            run.iter().map(open).collect()
+        })
+        .await
+    }
+
+    /// Reads `len` bytes from the start of a blob. Returns the object's path too.
+    async fn fetch(&self, first: Pointer, len: u64) -> Result<(String, Bytes), Error> {
+        let store = &self.repository.store;
+        let original = Name::Pack(first.pack).path(self.cluster);
+        if !self.copies.cell(first.pack).initialized() {
+            match store.get(&original, u64::from(first.offset)..u64::from(first.offset) + len).await {
+                Err(Error::Missing(_)) if !planted!(CopiesIgnored) => {}
+                read => return Ok((original, read?)),
+            }
+        }
+        for _ in 0..SEARCHES {
+            let read = async {
+                let cell = self.copies.cell(first.pack);
+                let copy = cell.get_or_try_init(|| self.find_copy(first.pack)).await?;
+                let range = copy.table.get(&first.slot).ok_or_else(|| Error::damaged(&copy.path, "it lacks a blob"))?;
+                Ok((copy.path.clone(), store.get(&copy.path, range.start..range.start + len).await?))
+            };
+            match read.await {
+                Err(Error::Missing(_)) => self.copies.remove(&first.pack),
+                read => return read,
+            }
+        }
+        Err(Error::Missing(original))
+    }
+
+    async fn find_copy(&self, pack: PackId) -> Result<Arc<CompactedCopy>, Error> {
+        let store = &self.repository.store;
+        let folder = names::copies(self.cluster, pack);
+        let copies = store.list(&folder).await?.into_iter().filter(|copy| Name::parse(&copy.path).is_some());
+        // Pruning keeps the smallest copy.
+        let copy = copies.min_by_key(|copy| (copy.size, copy.path.clone())).filter(|copy| copy.size > 0);
+        let copy = copy.ok_or(Error::Missing(folder))?;
+        let tail = store.get(&copy.path, copy.size.saturating_sub(MAX_TABLE_BYTES)..copy.size).await?;
+        let table =
+            pack::read_table(&tail, copy.size).ok_or_else(|| Error::damaged(&copy.path, "its table is invalid"))?;
+        Ok(Arc::new(CompactedCopy { path: copy.path, table }))
+    }
+
+    pub fn damaged(&self, pointer: &Pointer, cause: &str) -> Error {
+        Error::damaged(Name::Pack(pointer.pack).path(self.cluster), cause)
+    }
+
+    /// Tells later backups not to use the pack that `error` names (B6). Returns false if that failed.
+    pub async fn record_damage(&self, error: &Error) -> bool {
+        match error.damaged_object().and_then(Name::parse) {
+            Some((cluster, Name::Pack(pack) | Name::Compacted(pack, _))) => {
+                self.repository.put_flag(cluster, Name::Damaged(pack)).await.is_ok()
+            }
+            _ => false,
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! The names of a repository's objects. A name that does not parse belongs to another program, and is left alone.
+
+use proto::id::ClusterId;
+use uuid::Uuid;
+
+use super::pack::PackId;
+use crate::BackupId;
+
+pub(crate) const CONFIG: &str = "config";
+pub(crate) const BACKUPS: &str = "backups";
+pub(crate) const PACKS: &str = "packs";
+pub(crate) const COMPACTED: &str = "compacted";
+pub(crate) const HOLDS: &str = "holds";
+pub(crate) const DAMAGED: &str = "damaged";
+
+/// An object in one cluster's part of the repository.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Name {
+    Marker(BackupId),
+    /// The backup is deleted, even if its marker exists or arrives later.
+    Tombstone(BackupId),
+    Pack(PackId),
+    /// A copy of a pack without its unused blobs. The number distinguishes copies.
+    Compacted(PackId, u64),
+    /// The file of a directory store that a crash has left before it became this pack.
+    Partial(PackId, u64),
+    /// Keeps the backup's data, even if the backup is deleted (B5).
+    Hold(BackupId, Holder),
+    /// New backups must not use the pack (B6).
+    Damaged(PackId),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Holder {
+    /// A backup job of the owning cluster. Only pruning removes its holds.
+    Job(BackupId),
+    /// A reader anywhere, which removes its own hold.
+    Reader(Uuid),
+}
+
+/// One cluster's objects of one kind.
+pub(crate) fn folder(kind: &str, cluster: ClusterId) -> String {
+    format!("{kind}/{}", cluster.0.simple())
+}
+
+/// The compacted copies of one pack.
+pub(crate) fn copies(cluster: ClusterId, pack: PackId) -> String {
+    format!("{}/{pack}", folder(COMPACTED, cluster))
+}
+
+impl Name {
+    pub fn path(self, cluster: ClusterId) -> String {
+        let (kind, rest) = match self {
+            Self::Marker(id) => (BACKUPS, id.0.simple().to_string()),
+            Self::Tombstone(id) => (BACKUPS, format!("{}.deleted", id.0.simple())),
+            Self::Pack(pack) => (PACKS, pack.to_string()),
+            Self::Compacted(pack, copy) => (COMPACTED, format!("{pack}/{copy:016x}")),
+            Self::Partial(pack, number) => (PACKS, format!("{pack}.partial.{number:016x}")),
+            Self::Hold(id, Holder::Job(job)) => (HOLDS, format!("{}.job.{}", id.0.simple(), job.0.simple())),
+            Self::Hold(id, Holder::Reader(reader)) => (HOLDS, format!("{}.reader.{}", id.0.simple(), reader.simple())),
+            Self::Damaged(pack) => (DAMAGED, pack.to_string()),
+        };
+        format!("{}/{rest}", folder(kind, cluster))
+    }
+
+    pub fn parse(path: &str) -> Option<(ClusterId, Self)> {
+        let parts: Vec<&str> = path.split(['/', '.']).collect();
+        let [kind, cluster, rest @ ..] = &parts[..] else { return None };
+        let uuid = |text: &str| Uuid::try_parse(text).ok();
+        let id = |text: &str| uuid(text).map(BackupId);
+        let number = |text: &str| u64::from_str_radix(text, 16).ok();
+        let name = match (*kind, rest) {
+            (BACKUPS, [backup]) => Self::Marker(id(backup)?),
+            (BACKUPS, [backup, "deleted"]) => Self::Tombstone(id(backup)?),
+            (PACKS, [pack]) => Self::Pack(PackId::parse(pack)?),
+            (PACKS, [pack, "partial", file]) => Self::Partial(PackId::parse(pack)?, number(file)?),
+            (COMPACTED, [pack, copy]) => Self::Compacted(PackId::parse(pack)?, number(copy)?),
+            (HOLDS, [backup, "job", job]) => Self::Hold(id(backup)?, Holder::Job(id(job)?)),
+            (HOLDS, [backup, "reader", reader]) => Self::Hold(id(backup)?, Holder::Reader(uuid(reader)?)),
+            (DAMAGED, [pack]) => Self::Damaged(PackId::parse(pack)?),
+            _ => return None,
+        };
+        let cluster = ClusterId(uuid(cluster)?);
+        (name.path(cluster) == path).then_some((cluster, name))
+    }
+}

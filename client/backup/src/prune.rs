@@ -1,0 +1,245 @@
+//! Deletes the packs that no backup needs, and compacts those that are mostly unused (B3, B4).
+//!
+//! A job refers only to its own packs and to the backups that it holds. A blob that is unused therefore stays unused, and
+//! every deletion remains safe however late the store performs it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::{FutureExt, StreamExt, stream};
+use proto::id::ClusterId;
+
+use crate::blobs::Blobs;
+use crate::format::names::{BACKUPS, COMPACTED, DAMAGED, HOLDS, Holder, Name, PACKS};
+use crate::format::pack::{self, MAX_PACK_BYTES, PackId, Usage};
+use crate::format::page::Pointer;
+use crate::store::Object;
+use crate::tree::{Tree, Visited};
+use crate::{BackupId, Coordinator, Error, PARALLEL_REQUESTS, Progress, Repository, compute};
+
+/// A tombstone stays this long by the store's clock, to cancel a marker whose upload is still in flight.
+const TOMBSTONE_SECONDS: u64 = 7 * 24 * 3600;
+
+/// The result of [`Repository::prune`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Pruned {
+    pub deleted_packs: u64,
+    pub compacted_packs: u64,
+    pub freed_bytes: u64,
+    /// Deleted backups whose data stays, because a restore or a backup job holds them.
+    pub held_backups: Vec<BackupId>,
+}
+
+/// What pruning has learnt from its listings.
+#[derive(Default)]
+struct Survey {
+    /// The original and the copies of each pack whose job has ended.
+    packs: BTreeMap<PackId, Vec<Object>>,
+    /// The backups whose data must stay.
+    needed: Vec<BackupId>,
+    held: Vec<BackupId>,
+    ended_holds: Vec<String>,
+    /// Markers of deleted backups, expired tombstones and partial files.
+    obsolete: Vec<String>,
+    damaged: Vec<PackId>,
+}
+
+impl Repository {
+    /// Frees the space of a cluster's deleted backups and abandoned jobs. Backups and restores may run meanwhile.
+    ///
+    /// `coordinator` must know every running job of `cluster`. Another cluster's part may thus be pruned only if that cluster
+    /// no longer exists (B1).
+    ///
+    /// # Errors
+    /// [`Error::PruningBlocked`], and those of the store and the coordinator.
+    pub async fn prune(
+        &self,
+        cluster: ClusterId,
+        coordinator: &dyn Coordinator,
+        progress: &Progress,
+    ) -> Result<Pruned, Error> {
+        let survey = self.survey(cluster, coordinator).await?;
+        let blobs = Blobs::new(self, cluster);
+        let usage = self.mark(&blobs, &survey.needed).await?;
+        // Holds and markers go before the packs, so that whatever has a hold or a marker also has its data.
+        self.delete_all(survey.ended_holds).await?;
+        self.delete_all(survey.obsolete).await?;
+
+        let mut pruned = Pruned { held_backups: survey.held, ..Pruned::default() };
+        let mut garbage = Vec::new();
+        let mut sparse = Vec::new();
+        for (pack, mut copies) in survey.packs {
+            if let Some(usage) = usage.get(&pack) {
+                // Every copy has all the blobs that are still needed. All runs agree to keep the smallest.
+                copies.sort_by(|a, b| (a.size, &a.path).cmp(&(b.size, &b.path)));
+                if copies.len() > 1 && self.compacted(&blobs, pack, &copies[0], usage).await?.is_none() {
+                    continue;
+                }
+                let smallest = copies.remove(0);
+                if usage.bytes * 2 < smallest.size {
+                    sparse.push((pack, smallest, usage));
+                }
+            } else {
+                pruned.deleted_packs += 1;
+            }
+            garbage.append(&mut copies);
+        }
+        pruned.freed_bytes = garbage.iter().map(|object| object.size).sum();
+        progress.start(0, pruned.freed_bytes + sparse.iter().map(|(_, object, _)| object.size).sum::<u64>());
+        self.delete_all(garbage.into_iter().map(|object| object.path).collect()).await?;
+        let repaired = survey.damaged.into_iter().filter(|pack| !usage.contains_key(pack));
+        self.delete_all(repaired.map(|pack| Name::Damaged(pack).path(cluster)).collect()).await?;
+        progress.reach(pruned.freed_bytes);
+
+        for (pack, object, usage) in sparse {
+            if let Some(copy) = self.compacted(&blobs, pack, &object, usage).await? {
+                let size = copy.len() as u64;
+                if size < object.size {
+                    self.store.put(&Name::Compacted(pack, self.unique_number()).path(cluster), copy.into()).await?;
+                    self.store.delete(&object.path).await?;
+                    pruned.compacted_packs += 1;
+                    pruned.freed_bytes += object.size - size;
+                    progress.transfer(object.size + size);
+                }
+            }
+            progress.reach(progress.done_bytes() + object.size);
+        }
+        Ok(pruned)
+    }
+
+    /// The order of these steps is what makes pruning safe (B3).
+    async fn survey(&self, cluster: ClusterId, coordinator: &dyn Coordinator) -> Result<Survey, Error> {
+        let mut survey = Survey::default();
+        // A job is running before it writes anything. If an object is listed first, its job is known to have ended.
+        let mut objects = Vec::new();
+        for kind in [DAMAGED, PACKS, COMPACTED, HOLDS] {
+            objects.append(&mut self.objects(kind, cluster).await?);
+        }
+        let running = coordinator.running().await?;
+        let has_ended = |job: BackupId| !running.contains(&job);
+        let newest_unix_s = objects.iter().map(|(_, object)| object.unix_s).max().unwrap_or(0);
+        let mut ended_jobs = BTreeSet::new();
+        let mut ended_holds = BTreeSet::new();
+        for (name, object) in objects {
+            match name {
+                Name::Pack(pack) | Name::Compacted(pack, _)
+                    if has_ended(pack.job()) || planted!(RunningPacksPruned) =>
+                {
+                    survey.packs.entry(pack).or_default().push(object);
+                }
+                Name::Partial(pack, _) if has_ended(pack.job()) => survey.obsolete.push(object.path),
+                Name::Damaged(pack) if has_ended(pack.job()) => survey.damaged.push(pack),
+                Name::Hold(_, Holder::Job(job)) if has_ended(job) => {
+                    ended_jobs.insert(job);
+                    ended_holds.insert(name);
+                    survey.ended_holds.push(object.path);
+                }
+                _ => {}
+            }
+        }
+
+        let listed = self.objects(BACKUPS, cluster).await?;
+        let mut names: BTreeSet<Name> = listed.iter().map(|(name, _)| *name).collect();
+        // The marker of a cancelled job may still arrive.
+        for job in ended_jobs {
+            if !names.contains(&Name::Marker(job)) && names.insert(Name::Tombstone(job)) && !planted!(LateMarkerCounts)
+            {
+                self.put_flag(cluster, Name::Tombstone(job)).await?;
+            }
+        }
+
+        let mut held = BTreeSet::new();
+        for (name, _) in self.objects(HOLDS, cluster).await? {
+            match name {
+                Name::Hold(_, Holder::Job(_)) if planted!(JobHoldsIgnored) => {}
+                Name::Hold(_, Holder::Reader(_)) if planted!(ReaderHoldsIgnored) => {}
+                Name::Hold(id, _) if !ended_holds.contains(&name) => _ = held.insert(id),
+                _ => {}
+            }
+        }
+        // A marker that arrived between the listing and its tombstone may have been held in that time.
+        for &id in &held {
+            if !names.contains(&Name::Marker(id)) && has_ended(id) && self.exists(cluster, Name::Marker(id)).await? {
+                names.insert(Name::Marker(id));
+            }
+        }
+        // A newer pruning job may have removed holds before they were listed.
+        coordinator.running().await?;
+
+        for &name in &names {
+            let Name::Marker(id) = name else { continue };
+            if !names.contains(&Name::Tombstone(id)) {
+                survey.needed.push(id);
+            } else if held.contains(&id) {
+                survey.needed.push(id);
+                survey.held.push(id);
+            } else {
+                survey.obsolete.push(name.path(cluster));
+            }
+        }
+        for (name, object) in listed {
+            let Name::Tombstone(id) = name else { continue };
+            let expired = object.unix_s.saturating_add(TOMBSTONE_SECONDS) < newest_unix_s;
+            if expired && !names.contains(&Name::Marker(id)) && has_ended(id) {
+                survey.obsolete.push(object.path);
+            }
+        }
+        Ok(survey)
+    }
+
+    /// Finds the blobs of these backups. Any error stops pruning (B4).
+    async fn mark(&self, blobs: &Blobs, backups: &[BackupId]) -> Result<BTreeMap<PackId, Usage>, Error> {
+        let mut usage: BTreeMap<PackId, Usage> = BTreeMap::new();
+        let mut visited = Visited::default();
+        let mut visit = |pointer: &Pointer| usage.entry(pointer.pack).or_default().add(pointer);
+        for &id in backups {
+            let mut name = id.to_string();
+            let walked = async {
+                let backup = self.marker(blobs.cluster, id).await?;
+                name = backup.name(0);
+                for root in backup.roots {
+                    Tree { blobs, root }.walk(&mut visited, &mut visit).await?;
+                }
+                Ok::<(), Error>(())
+            };
+            match walked.await {
+                Err(error) if !planted!(ReadErrorIgnored) => {
+                    let Some(object) = error.damaged_object() else { return Err(error) };
+                    return Err(Error::PruningBlocked { backup: name, object: object.into() });
+                }
+                _ => {}
+            }
+        }
+        Ok(usage)
+    }
+
+    /// The used blobs of one copy of a pack. Returns `None`, and records the damage, if the copy lacks any of them.
+    async fn compacted(
+        &self,
+        blobs: &Blobs,
+        id: PackId,
+        copy: &Object,
+        usage: &Usage,
+    ) -> Result<Option<Vec<u8>>, Error> {
+        let bytes = match self.store.get(&copy.path, 0..MAX_PACK_BYTES).await {
+            // An earlier run has replaced it meanwhile.
+            Err(Error::Missing(_)) => return Ok(None),
+            read => read?,
+        };
+        let (keys, usage) = (self.keys.clone(), usage.clone());
+        let compacted = compute(move || pack::compact(&keys, id, &bytes, &usage)).await?;
+        if compacted.is_none() {
+            tracing::warn!(object = copy.path, "pack is damaged, so it is not compacted");
+            self.put_flag(blobs.cluster, Name::Damaged(id)).await?;
+        }
+        Ok(compacted)
+    }
+
+    async fn delete_all(&self, paths: Vec<String>) -> Result<(), Error> {
+        let deletions = stream::iter(paths).map(|path| async move { self.store.delete(&path).await }.boxed());
+        let mut deletions = deletions.buffer_unordered(PARALLEL_REQUESTS);
+        while let Some(deleted) = deletions.next().await {
+            deleted?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,149 @@
+//! Random reads from one volume of a backup.
+
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use futures::{FutureExt, StreamExt, stream};
+use proto::id::ClusterId;
+use uuid::Uuid;
+
+use crate::blobs::Blobs;
+use crate::cache::Cache;
+use crate::format::names::{Holder, Name};
+use crate::format::page::Pointer;
+use crate::holds::unknown_if_missing;
+use crate::tree::Tree;
+use crate::{Backup, BackupId, Error, PARALLEL_REQUESTS, Repository, VolumeRecord};
+
+/// Segments in memory, so that small reads do not download a segment again.
+const CACHED_SEGMENTS: usize = 64;
+
+/// One volume of a backup. Clones share the caches, which take 36 MiB at most.
+#[derive(Clone)]
+pub struct Reader {
+    pub(crate) blobs: Arc<Blobs>,
+    segments: Arc<Cache<Pointer, Bytes>>,
+    backup: Arc<Backup>,
+    volume: usize,
+    protected: bool,
+}
+
+impl Repository {
+    /// Opens the volume at this position of a backup.
+    ///
+    /// With a `holder`, the data stays until [`Self::release`], even if the backup is deleted (B5). The same holder can open
+    /// the backup again meanwhile.
+    ///
+    /// # Errors
+    /// [`Error::UnknownBackup`], [`Error::Damaged`], and those of the store.
+    pub async fn reader(
+        &self,
+        cluster: ClusterId,
+        id: BackupId,
+        volume: usize,
+        holder: Option<Uuid>,
+    ) -> Result<Reader, Error> {
+        let (backup, protected) = match holder {
+            Some(holder) => self.hold(cluster, id, holder).await?,
+            None => (self.published(cluster, id).await?, false),
+        };
+        if volume >= backup.volumes.len() {
+            return Err(Error::UnknownBackup(format!("{id} with {} volumes", volume + 1)));
+        }
+        let (blobs, segments) = (Arc::new(Blobs::new(self, cluster)), Arc::new(Cache::new(CACHED_SEGMENTS)));
+        Ok(Reader { blobs, segments, backup: Arc::new(backup), volume, protected })
+    }
+
+    /// Returns the marker, and whether the hold exists.
+    async fn hold(&self, cluster: ClusterId, id: BackupId, holder: Uuid) -> Result<(Backup, bool), Error> {
+        let hold = Name::Hold(id, Holder::Reader(holder));
+        let (backup, protected) = if self.exists(cluster, hold).await? {
+            (self.marker(cluster, id).await.map_err(|error| unknown_if_missing(error, id)), true)
+        } else {
+            let protected = match self.put_flag(cluster, hold).await {
+                Ok(()) => true,
+                Err(Error::Denied(_) | Error::Full(_)) => false,
+                Err(error) => return Err(error),
+            };
+            (self.published(cluster, id).await, protected)
+        };
+        if protected && backup.as_ref().is_err_and(|error| !error.is_transient()) {
+            self.release(cluster, id, holder).await?;
+        }
+        Ok((backup?, protected))
+    }
+}
+
+impl Reader {
+    pub fn backup(&self) -> &Arc<Backup> {
+        &self.backup
+    }
+
+    pub fn record(&self) -> &VolumeRecord {
+        &self.backup.volumes[self.volume]
+    }
+
+    /// The snapshot's size in bytes.
+    pub fn size(&self) -> u64 {
+        self.record().spec.size
+    }
+
+    /// False without a holder, and if the store is read-only or full. Deleting the backup can then make reads fail.
+    pub fn is_protected(&self) -> bool {
+        self.protected
+    }
+
+    pub(crate) fn tree(&self) -> Tree<'_> {
+        Tree { blobs: &self.blobs, root: self.backup.roots[self.volume] }
+    }
+
+    pub(crate) fn segment_bytes(&self) -> u64 {
+        self.blobs.repository.geometry.segment_bytes
+    }
+
+    /// Reads any range. Bytes beyond the volume's end are zeroes.
+    ///
+    /// # Errors
+    /// [`Error::Damaged`], [`Error::Missing`], and those of the store.
+    pub async fn read(&self, offset: u64, len: usize) -> Result<Bytes, Error> {
+        let size = self.segment_bytes();
+        let end = offset.saturating_add(len as u64).min(self.size());
+        let mut data = BytesMut::zeroed(len);
+        if offset >= end {
+            return Ok(data.freeze());
+        }
+        let segments = stream::iter(offset / size..end.div_ceil(size));
+        let mut segments = segments
+            .map(|segment| async move { (segment * size, self.segment(segment).await) }.boxed())
+            .buffered(PARALLEL_REQUESTS);
+        while let Some((start, segment)) = segments.next().await {
+            let Some(segment) = segment? else { continue };
+            let (from, to) = (offset.max(start), end.min(start + size));
+            data[(from - offset) as usize..(to - offset) as usize]
+                .copy_from_slice(&segment[(from - start) as usize..(to - start) as usize]);
+        }
+        Ok(data.freeze())
+    }
+
+    async fn segment(&self, segment: u64) -> Result<Option<Bytes>, Error> {
+        let Some(pointer) = self.tree().get(segment).await? else { return Ok(None) };
+        let load = || async { self.blobs.segments(vec![pointer]).await?.remove(0) };
+        self.segments.cell(pointer).get_or_try_init(load).await.cloned().map(Some)
+    }
+
+    /// The first offset at or after `offset` that lies in a stored segment. All bytes in between are zeroes.
+    ///
+    /// # Errors
+    /// As for [`Self::read`].
+    pub async fn next_data(&self, offset: u64) -> Result<Option<u64>, Error> {
+        let tree = self.tree();
+        let mut from = offset / self.segment_bytes();
+        while let Some(leaves) = tree.next_difference(tree.empty(), from).await? {
+            if let Some(segment) = leaves.new.present().map(|(index, _)| leaves.first + index).find(|it| *it >= from) {
+                return Ok(Some(offset.max(segment * self.segment_bytes())).filter(|found| *found < self.size()));
+            }
+            from = leaves.first + tree.fanout();
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,122 @@
+//! Creates and opens a repository.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use proto::id::ClusterId;
+
+use crate::format::config::{self, Geometry, MAX_CONFIG_BYTES};
+use crate::format::keys::Keys;
+use crate::format::names::{self, CONFIG, Name};
+use crate::store::{self, Object, Paced, Store};
+use crate::{Access, Backup, BackupId, Error, Key, Listing, Location};
+
+/// Under a bandwidth limit, a pack holds about one second of traffic, but no less than this.
+const MIN_PACK_BYTES: usize = 512 << 10;
+
+/// The markers that the last listing found. Markers never change, so they are read once.
+pub(crate) type Markers = BTreeMap<(ClusterId, BackupId), Arc<Backup>>;
+
+/// An open repository. Clones share its connections and its cache of markers.
+#[derive(Clone)]
+pub struct Repository {
+    pub(crate) store: Arc<dyn Store>,
+    pub(crate) keys: Arc<Keys>,
+    pub(crate) geometry: Geometry,
+    pub(crate) markers: Arc<Mutex<Markers>>,
+    /// Starts at a random value, so that no two processes use one number.
+    next_number: Arc<AtomicU64>,
+}
+
+impl Repository {
+    /// Opens an existing repository, with one request.
+    ///
+    /// # Errors
+    /// [`Error::NoRepository`], the errors about keys, credentials and formats, and those of the store.
+    pub async fn open(location: &Location, access: &Access, key: Option<&Key>) -> Result<Self, Error> {
+        let repository = Self::connect(location, access, key).await?;
+        match repository.check_config().await {
+            Err(Error::Missing(_)) => Err(Error::NoRepository(location.to_string())),
+            checked => checked.map(|()| repository),
+        }
+    }
+
+    /// Opens a repository, and creates it first if there is none. The bucket, or the directory's parent, must exist.
+    ///
+    /// # Errors
+    /// As for [`Self::open`].
+    pub async fn create(location: &Location, access: &Access, key: Option<&Key>) -> Result<Self, Error> {
+        let repository = Self::connect(location, access, key).await?;
+        match repository.check_config().await {
+            Err(Error::Missing(_)) => {}
+            checked => return checked.map(|()| repository),
+        }
+        // A repository that has lost its `config` must not get one for another key.
+        let listing = match repository.list().await {
+            Err(Error::Unavailable(_)) if matches!(location, Location::Directory(_)) => Listing::default(),
+            listing => listing?,
+        };
+        if listing.backups.is_empty() && !listing.unreadable.is_empty() {
+            return Err(if key.is_some() { Error::WrongKey } else { Error::KeyNeeded });
+        }
+        repository.store.put(CONFIG, config::encode(&repository.keys).into()).await?;
+        repository.check_config().await?;
+        Ok(repository)
+    }
+
+    async fn connect(location: &Location, access: &Access, key: Option<&Key>) -> Result<Self, Error> {
+        let (location, access) = (location.clone(), access.clone());
+        let store = crate::compute(move || store::connect(&location, &access)).await??;
+        Ok(Self::new(store, key, Geometry::STANDARD, store::random()))
+    }
+
+    pub(crate) fn new(store: Arc<dyn Store>, key: Option<&Key>, geometry: Geometry, random: u64) -> Self {
+        let keys = Arc::new(Keys::derive(key));
+        Self { store, keys, geometry, markers: Arc::default(), next_number: Arc::new(random.into()) }
+    }
+
+    async fn check_config(&self) -> Result<(), Error> {
+        config::check(&self.store.get(CONFIG, 0..MAX_CONFIG_BYTES).await?, &self.keys)
+    }
+
+    /// A public fingerprint of the key; `None` if the repository has no key.
+    pub fn key_id(&self) -> Option<String> {
+        self.keys.id()
+    }
+
+    /// A handle whose uploads and downloads together average at most this many bytes per second. `None` and 0 add no limit.
+    #[must_use]
+    pub fn with_limit(&self, bytes_per_second: Option<u64>) -> Self {
+        let mut limited = self.clone();
+        if let Some(limit) = bytes_per_second.filter(|limit| *limit > 0) {
+            limited.store = Arc::new(Paced::new(self.store.clone(), limit));
+            limited.geometry.pack_bytes = self.geometry.pack_bytes.min((limit as usize).max(MIN_PACK_BYTES));
+        }
+        limited
+    }
+
+    /// A number for a new object's name (B1).
+    pub(crate) fn unique_number(&self) -> u64 {
+        self.next_number.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Writes an object whose name is all that matters. Some stores mishandle empty objects, so it has one byte.
+    pub(crate) async fn put_flag(&self, cluster: ClusterId, name: Name) -> Result<(), Error> {
+        self.store.put(&name.path(cluster), Bytes::from_static(b"\n")).await
+    }
+
+    pub(crate) async fn exists(&self, cluster: ClusterId, name: Name) -> Result<bool, Error> {
+        match self.store.get(&name.path(cluster), 0..1).await {
+            Err(Error::Missing(_)) => Ok(false),
+            found => found.map(|_| true),
+        }
+    }
+
+    /// One cluster's objects of one kind.
+    pub(crate) async fn objects(&self, kind: &str, cluster: ClusterId) -> Result<Vec<(Name, Object)>, Error> {
+        let objects = self.store.list(&names::folder(kind, cluster)).await?;
+        Ok(objects.into_iter().filter_map(|object| Some((Name::parse(&object.path)?.1, object))).collect())
+    }
+}

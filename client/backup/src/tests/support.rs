@@ -1,0 +1,222 @@
+//! Volumes and a job table in memory, and an executor without threads or clocks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::pin::{Pin, pin};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Waker};
+
+use bytes::Bytes;
+use proto::cluster::VolumeSpec;
+use proto::id::{ClusterId, Generation, VolumeId};
+use uuid::Uuid;
+
+use super::store::{Memory, yield_once};
+use crate::format::config::Geometry;
+use crate::{
+    Backup, BackupId, BackupRequest, Base, Coordinator, Destination, Error, Key, Progress, Pruned, Reader, Reply,
+    Repository, SnapshotRecord, Source, VolumeRecord,
+};
+
+pub const CLUSTER: ClusterId = ClusterId(Uuid::from_u128(1));
+/// A batch has 32 segments, and a window has 64.
+pub const SMALL: Geometry = Geometry { segment_bytes: 256, fanout: 4, pack_bytes: 512 };
+/// An operation that needs more polls than this has hung.
+pub const MAX_POLLS: usize = 100_000;
+
+/// SplitMix64.
+pub struct Random(pub u64);
+
+impl Random {
+    pub fn below(&mut self, limit: usize) -> usize {
+        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        (mixed ^ (mixed >> 31)) as usize % limit
+    }
+}
+
+/// Incompressible bytes.
+pub fn noise(seed: usize, len: usize) -> Vec<u8> {
+    let mut bytes = vec![0; len];
+    blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof().fill(&mut bytes);
+    bytes
+}
+
+pub fn key(byte: u8) -> Key {
+    Key::new(&[byte; 32]).unwrap()
+}
+
+pub fn poll<F: Future + ?Sized>(future: Pin<&mut F>) -> Option<F::Output> {
+    match future.poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(output) => Some(output),
+        Poll::Pending => None,
+    }
+}
+
+pub fn run<T>(future: impl Future<Output = T>) -> T {
+    let mut future = pin!(future);
+    (0..MAX_POLLS).find_map(|_| poll(future.as_mut())).expect("the operation has hung")
+}
+
+/// The backup of the snapshot with this number.
+pub fn id(number: usize) -> BackupId {
+    BackupId(Uuid::from_u128((number as u128 + 1) << 96))
+}
+
+/// The snapshots of one volume, oldest first. As a [`Source`], it reads the last one.
+struct History(Vec<Bytes>);
+
+impl Source for History {
+    fn read(&self, offset: u64, len: usize) -> Reply<'_, Bytes> {
+        Box::pin(async move { Ok(self.0.last().unwrap().slice(offset as usize..offset as usize + len)) })
+    }
+
+    fn changes<'a>(&'a self, since: Option<&'a VolumeRecord>, _: Range<u64>) -> Reply<'a, Option<Vec<Range<u64>>>> {
+        Box::pin(async move {
+            let Some(old) = since.and_then(|since| self.0.get(since.snapshot.layer.0 as usize)) else {
+                return Ok(None);
+            };
+            let new = self.0.last().unwrap();
+            let blocks = (0..new.len()).step_by(128).map(|at| at..new.len().min(at + 128));
+            let changed = blocks.filter(|block| old.get(block.clone()) != new.get(block.clone()));
+            Ok(Some(changed.map(|block| block.start as u64..block.end as u64).collect()))
+        })
+    }
+}
+
+pub struct Disk(pub Mutex<Vec<u8>>);
+
+impl Destination for Disk {
+    fn write(&self, offset: u64, data: Bytes) -> Reply<'_, ()> {
+        self.0.lock().unwrap()[offset as usize..][..data.len()].copy_from_slice(&data);
+        Box::pin(async { Ok(()) })
+    }
+
+    fn zero(&self, range: Range<u64>) -> Reply<'_, ()> {
+        self.write(range.start, vec![0; (range.end - range.start) as usize].into())
+    }
+
+    fn checkpoint(&self, _: u64) -> Reply<'_, ()> {
+        Box::pin(async { Ok(()) })
+    }
+}
+
+/// The running jobs, and their checkpoints.
+type Jobs = Arc<Mutex<BTreeMap<BackupId, Option<String>>>>;
+
+struct Attempt(Jobs, BackupId);
+
+impl Coordinator for Attempt {
+    fn load(&self) -> Reply<'_, Option<String>> {
+        Box::pin(async { self.0.lock().unwrap().get(&self.1).cloned().ok_or(Error::Superseded) })
+    }
+
+    fn save<'a>(&'a self, previous: Option<&'a str>, next: &'a str) -> Reply<'a, ()> {
+        Box::pin(async move {
+            yield_once().await;
+            let mut jobs = self.0.lock().unwrap();
+            let saved = jobs.get_mut(&self.1).ok_or(Error::Superseded)?;
+            assert_eq!(saved.as_deref(), previous);
+            *saved = Some(next.into());
+            Ok(())
+        })
+    }
+
+    fn running(&self) -> Reply<'_, BTreeSet<BackupId>> {
+        Box::pin(async {
+            yield_once().await;
+            Ok(self.0.lock().unwrap().keys().copied().collect())
+        })
+    }
+}
+
+/// A cluster with one volume and one repository. Each snapshot has one backup job.
+#[derive(Clone)]
+pub struct Cluster {
+    pub repository: Repository,
+    pub snapshots: Vec<Bytes>,
+    pub jobs: Jobs,
+}
+
+impl Cluster {
+    pub fn new(repository: Repository) -> Self {
+        Self { repository, snapshots: Vec::new(), jobs: Jobs::default() }
+    }
+
+    pub fn in_memory() -> (Self, Arc<Memory>) {
+        let store = Arc::new(Memory::default());
+        (Self::new(Repository::new(store.clone(), Some(&key(1)), SMALL, 0)), store)
+    }
+
+    /// Takes a snapshot and registers its job. Returns the snapshot's number.
+    pub fn start(&mut self, data: &[u8]) -> usize {
+        let number = self.snapshots.len();
+        self.snapshots.push(Bytes::copy_from_slice(data));
+        self.jobs.lock().unwrap().insert(id(number), None);
+        number
+    }
+
+    pub fn end(&self, number: usize) {
+        self.jobs.lock().unwrap().remove(&id(number));
+    }
+
+    /// One attempt of a job. Success ends the job.
+    pub async fn attempt(&self, number: usize) -> Result<Backup, Error> {
+        self.attempt_with(number, &Progress::default()).await
+    }
+
+    pub async fn attempt_with(&self, number: usize, progress: &Progress) -> Result<Backup, Error> {
+        let spec = VolumeSpec {
+            name: "volume".into(),
+            size: self.snapshots[number].len() as u64,
+            replicas: 2,
+            stripes: 1,
+            chunk_size: 1 << 20,
+            min_in_sync: 1,
+            write_cache: false,
+            export: None,
+            options: Default::default(),
+        };
+        let snapshot = SnapshotRecord { name: format!("s{number}"), layer: Generation(number as u32), unix_ms: 0 };
+        let volume = VolumeId(Uuid::from_u128(2));
+        let record = VolumeRecord { id: volume, lineage: volume, promotion: 0, spec, snapshot };
+        let source: Arc<dyn Source> = Arc::new(History(self.snapshots[..=number].to_vec()));
+        let volumes = vec![(record, source)];
+        let request = BackupRequest { id: id(number), cluster: CLUSTER, is_final: false, scheduled: false, volumes };
+        let backup = self.repository.backup(request, &Attempt(self.jobs.clone(), id(number)), progress).await?;
+        self.end(number);
+        Ok(backup)
+    }
+
+    pub async fn backup(&mut self, data: &[u8]) -> Backup {
+        let number = self.start(data);
+        self.attempt(number).await.unwrap()
+    }
+
+    pub async fn delete(&self, number: usize) -> usize {
+        self.repository.delete(CLUSTER, id(number), false).await.unwrap()
+    }
+
+    pub async fn prune(&self) -> Result<Pruned, Error> {
+        let coordinator = Attempt(self.jobs.clone(), BackupId(Uuid::nil()));
+        self.repository.prune(CLUSTER, &coordinator, &Progress::default()).await
+    }
+
+    pub async fn reader(&self, number: usize) -> Result<Reader, Error> {
+        self.repository.reader(CLUSTER, id(number), 0, None).await
+    }
+
+    /// Restores a backup. Panics if the restore succeeds with other bytes than the snapshot's.
+    pub async fn check(&self, number: usize) -> Result<(), Error> {
+        self.check_reader(&self.reader(number).await?).await
+    }
+
+    pub async fn check_reader(&self, reader: &Reader) -> Result<(), Error> {
+        let disk = Disk(Mutex::new(vec![0; reader.size() as usize]));
+        reader.restore(Base::Zeroes, 0, &disk, &Progress::default()).await?;
+        let number = reader.record().snapshot.layer.0 as usize;
+        assert!(disk.0.into_inner().unwrap() == self.snapshots[number], "backup {number} restored wrong data");
+        Ok(())
+    }
+}
