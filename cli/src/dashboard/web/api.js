@@ -63,7 +63,10 @@ export async function call(method, resource, body, secret = login?.secret) {
 export async function logIn(secret) {
   if (!/^[!-~]+$/.test(secret)) throw new Problem("that is not an API token", "`cluster create-api-token` prints one");
   /** @type {Identity} */
-  const { name, role } = await call("GET", "whoami", undefined, secret);
+  const { name, role } = await call("GET", "whoami", undefined, secret).catch((error) => {
+    // The API's advice is about an HTTP header.
+    throw error.status === 401 ? new Problem(error.message, "`cluster create-api-token` prints a new token") : error;
+  });
   if (role === "provisioner") {
     throw new Problem("the dashboard shows the whole cluster, which a provisioner may not see", "use a viewer's or an admin's token");
   }

@@ -120,6 +120,8 @@ async fn an_admin_manages_volumes_and_drains_a_node_while_a_viewer_only_looks() 
     page.is_refused("is not a size");
     page.act("Create volume", &[("name", "tank"), ("size_bytes", "16M"), ("replicas", "2"), ("stripes", "1")]);
     page.shows("[aria-label=Connect]", "cluster connect-volume tank");
+    page.act("Allow initiator", &[("initiator", "*"), ("networks", "127.0.0.0/8")]);
+    page.shows("[aria-label='Access list']", "127.0.0.0/8");
     snapshot_and_roll_back(&cluster, &page).await;
     change_settings(&cluster, &page);
     clone_and_delete(&cluster, &page);
@@ -151,7 +153,7 @@ async fn snapshot_and_roll_back(cluster: &TestCluster, page: &Page) {
     page.browser.type_into("dialog input[name=confirm]", "tan");
     assert_eq!(page.browser.evaluate("all('dialog .primary')[0].disabled"), Ok(json!(true)));
     page.browser.type_into("dialog input[name=confirm]", &format!("k{ENTER}"));
-    page.is_refused("tank");
+    page.is_refused("is logged in");
     session.logout().await.unwrap();
     page.browser.wait("all('[aria-label=Initiators] .iqn').length === 0");
     page.act("Roll back to first", &[("confirm", "tank")]);
@@ -167,10 +169,7 @@ fn change_settings(cluster: &TestCluster, page: &Page) {
     page.act("Resize", &[("size_bytes", "32MiB")]);
     page.shows(".summary", "32 MiB");
 
-    let initiator = "iqn.2026-01.example:host";
-    page.act("Allow initiator", &[("initiator", initiator), ("networks", "127.0.0.0/8")]);
-    page.shows("[aria-label='Access list']", "127.0.0.0/8");
-    page.act(&format!("Revoke {initiator}"), &[("confirm", "tank")]);
+    page.act("Revoke *", &[("confirm", "tank")]);
     page.shows("[aria-label='Access list']", "No initiator may log in");
 
     page.act("Add schedule", &[("every_ms", "1h"), ("keep_daily", "7")]);
