@@ -34,7 +34,26 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
         if !bytes.trim_ascii_start().starts_with(b"{") {
             return Err(Problem::usage("the body must be a JSON object"));
         }
+        let mut value = serde_json::from_slice(&bytes).unwrap_or(Value::Null);
+        let bytes = if make_integers(&mut value) { value.to_string().into() } else { bytes };
         axum::Json::from_bytes(&bytes).map(|json| Self(json.0)).map_err(|it| Problem::usage(it.body_text()))
+    }
+}
+
+/// JSON Schema counts `1.0` as an integer, and serde does not. Returns whether a number was converted.
+fn make_integers(value: &mut Value) -> bool {
+    /// Above this, a floating-point number is not exact.
+    const MAX_EXACT: f64 = (1_u64 << 53) as f64;
+    match value {
+        Value::Array(items) => items.iter_mut().map(make_integers).filter(|changed| *changed).count() > 0,
+        Value::Object(fields) => fields.values_mut().map(make_integers).filter(|changed| *changed).count() > 0,
+        _ => match value.as_f64() {
+            Some(number) if value.is_f64() && number.fract() == 0.0 && (0.0..=MAX_EXACT).contains(&number) => {
+                *value = json!(number as u64);
+                true
+            }
+            _ => false,
+        },
     }
 }
 
@@ -66,7 +85,10 @@ fn typed(pairs: Vec<(String, String)>, declared: &[Value]) -> Result<Value, Stri
                 items.push(json!(text));
                 json!(items)
             }
-            Some("integer") => json!(text.parse::<u64>().map_err(|_| format!("{name} must be a whole number"))?),
+            Some("integer") => {
+                let number = text.parse::<i64>().ok().filter(|number| *number >= 0);
+                json!(number.ok_or_else(|| format!("{name} must be a whole number from 0 to {}", i64::MAX))?)
+            }
             Some("boolean") => json!(text.parse::<bool>().map_err(|_| format!("{name} must be true or false"))?),
             _ => json!(text),
         };

@@ -22,6 +22,8 @@ const STDIN: &str = "/proc/self/fd/0";
 const STDOUT: &str = "/proc/self/fd/1";
 /// A longer error of `qemu-img` is cut off.
 const MAX_ERROR_CHARS: usize = 400;
+/// The exit codes of `qemu-img check` for leaked clusters, and for a format that it cannot check.
+const HARMLESS_CHECKS: [i32; 2] = [3, 63];
 /// The disk type in the footer of a VHD that holds only its differences from a parent.
 const VHD_DIFFERENCING: [u8; 4] = 4_u32.to_be_bytes();
 
@@ -73,6 +75,8 @@ impl Conversion {
         if info["encrypted"] == true {
             return Err(conversion.invalid("it is encrypted"));
         }
+        // A conversion would read the missing part of a truncated image as zeroes.
+        conversion.run(&["check", "-q"], None)?;
         let size = info["virtual-size"].as_u64().filter(|size| *size > 0);
         let size = size.ok_or_else(|| conversion.invalid("its disk is empty"))?;
         Ok((conversion, size))
@@ -103,7 +107,7 @@ impl Conversion {
             command.output()
         };
         let output = output().map_err(|error| Failure::new(format!("cannot run qemu-img: {error}")))?;
-        if output.status.success() {
+        if output.status.success() || output.status.code().is_some_and(|code| HARMLESS_CHECKS.contains(&code)) {
             return Ok(output.stdout);
         }
         let said = String::from_utf8_lossy(&output.stderr).replace(STDIN, &self.name);

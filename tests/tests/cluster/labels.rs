@@ -52,7 +52,7 @@ fn labels_select_objects_and_only_an_equal_request_may_be_repeated() {
     ] {
         refused(&cluster, &format!("{line} --if-not-exists"), "already-exists", difference);
     }
-    refused(&cluster, "clone-volume db@s bad --burst 1s", "invalid", "a burst needs a limit");
+    refused(&cluster, "clone-volume db@s bad --burst 1s", "usage", "--burst applies to limits");
 
     assert_eq!(listed(&cluster, "volumes", "--label env"), ["copy", "db"]);
     assert_eq!(listed(&cluster, "volumes", "--label env --label note=a=b,c"), ["db"]);

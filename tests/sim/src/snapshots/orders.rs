@@ -23,6 +23,7 @@ const LONGEST_PAUSE: u64 = 10 * SECOND;
 const ANSWERED_WITHIN: u64 = 60 * SECOND;
 
 #[derive(Clone, Debug)]
+#[allow(clippy::large_enum_variant, reason = "there is one order at a time")]
 pub(super) enum Order {
     Request(SnapshotRequest),
     /// Creates a plain volume, and keeps the current one.
