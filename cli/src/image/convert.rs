@@ -41,7 +41,7 @@ pub(super) struct Conversion {
     name: String,
     format: DiskFormat,
     source: File,
-    /// The image as `qemu-img` is told to open it.
+    /// The path that `qemu-img` opens.
     path: PathBuf,
 }
 
