@@ -109,7 +109,7 @@ function api(resource, isViewer) {
   const iqn = `iqn.2026-11.io.md99:${name}`;
   /** @type {Record<string, () => unknown>} */
   const answers = {
-    whoami: () => ({ name: "alice", role: isViewer ? "viewer" : "admin" }),
+    whoami: () => ({ name: "browser", role: isViewer ? "viewer" : "admin" }),
     live: () => (name ? points() : snapshot()),
     jobs: () => page(scene === "healthy" ? [] : [{
       id: "drain:node-1", kind: "drain", title: "the drain of node-1", volume: null, state: "running", progress: 0.4, eta_ms: 340_000,
