@@ -152,8 +152,10 @@ mutants! {
     UncoveredServed: "S8", "replica/history", "a replica serves a snapshot that its watermark does not cover";
     OriginMerged: "S9", "proto/catalogue", "a deleted snapshot is merged although it has clones";
     DeadVersionsKept: "S9", "replica/history/sweep", "the versions of a deleted branch are never freed";
+    SweptByCachedCatalogue: "S9", "replica/open", "a sweep follows a catalogue that a killed process left in the page cache";
     FoldedUnflushed: "S9", "replica/ops/home", "a version is dropped before its copy in the data extent is durable";
     RollbackKeepsParent: "S10", "proto/catalogue", "the head after a rollback descends from the previous head";
+    RollbackInLease: "S10", "control/core/snapshots", "a rollback commits while a superseded gateway has its lease";
     FillOverwrites: "S11", "replica/ops/home", "a block from the origin replaces one that the clone has written";
     MergeIgnoresOrigin: "S11", "mirror/foreground/requests", "a partial write to an absent block fills the rest with zeroes";
     AbsentIsUnmapped: "S11", "replica/ops/allocation", "blocks that the origin supplies are reported as unallocated";

@@ -96,6 +96,7 @@ enum Stage {
     Log,
     AreaSync,
     History,
+    CatalogueSync,
     Repair,
     LastSync,
     Journal,
@@ -256,7 +257,11 @@ impl Opener<'_> {
             // uses a new page-cache generation.
             stage => {
                 if let Err(error) = result {
-                    let file = if stage == Stage::JournalData { FileKind::Data } else { FileKind::Meta };
+                    let file = match stage {
+                        Stage::JournalData => FileKind::Data,
+                        Stage::CatalogueSync => FileKind::Catalogue,
+                        _ => FileKind::Meta,
+                    };
                     return self.fail(OpenError::Disk { file, error });
                 }
             }
@@ -319,6 +324,7 @@ impl Opener<'_> {
             }
             Stage::Log => self.read_log(out),
             Stage::AreaSync | Stage::History => self.read_history(out),
+            Stage::CatalogueSync => self.repair(out),
             Stage::LastSync => match std::mem::take(&mut self.state.keeps_map) {
                 true => self.read_bitmaps(out),
                 false => self.read_journal(out),
@@ -503,7 +509,14 @@ impl Opener<'_> {
             Ok(loader) if loader.reads().is_empty() => {
                 let loaded = loader.finish();
                 loaded.dropped.iter().for_each(|region| self.dirty.mark_dirty(*region));
+                // A killed process may have left a newer catalogue only in the page cache. A sweep must not follow it while a
+                // power cut could bring back the deleted snapshots (S9).
+                let may_be_cached = loaded.catalogue.version > mark.catalogue;
                 self.history.opened(loaded, mark);
+                if may_be_cached && !mutant::is(Mutant::SweptByCachedCatalogue) {
+                    (self.state.stage, self.state.ios) = (Stage::CatalogueSync, 1);
+                    return self.disk.submit(Io::Open(0), DiskIo::Sync { file: FileKind::Catalogue, map: true }, out);
+                }
             }
             Ok(loader) => {
                 let reads = loader.reads();

@@ -30,7 +30,7 @@ checkers! {
     SetVersions: "R2: an in-sync set is never empty, changes only with its version, and is valid when proposed";
     Redundancy: "R2, R8: a replica leaves a mirror only once it is replaced, out of the set and not awaited";
     ReplyUnderLease: "R3: no reply is sent without a lease";
-    Leases: "R3: no older lease is valid when a newer session relies on its expiry";
+    Leases: "R3: no older lease is valid when a newer session relies on its expiry, or at a rollback (S10)";
     Answered: "R4: every request is answered once, and before its session is closed";
     DirtyFirst: "R5: nothing changes a region on a disk before its dirty bit is durable there";
     CleanMeansEqual: "R6: where replicas differ, the region is dirty on one of them; after healing, none differ";

@@ -353,8 +353,18 @@ impl World {
     /// allocation, and this block is affected.
     fn was_spoiled(&self, r: &Replica, block: u64) -> bool {
         let Some(volume) = self.volumes.iter().find(|v| v.id == r.volume) else { return true };
-        let rotten = self.replicas.iter().any(|other| other.disk.rotten && other.volume == r.volume);
-        rotten && volume.block_of(r.mirror, block).is_none_or(|at| volume.suspect[at as usize])
+        let block = volume.block_of(r.mirror, block);
+        block.map_or_else(|| self.has_rotten_disk(r.volume), |block| self.was_spoiled_in(r.volume, block))
+    }
+
+    fn has_rotten_disk(&self, volume: VolumeId) -> bool {
+        self.replicas.iter().any(|r| r.disk.rotten && r.volume == volume)
+    }
+
+    /// [`Self::was_spoiled`] for a block of a volume. A clone inherits such a block if its origin had no other copy.
+    fn was_spoiled_in(&self, volume: VolumeId, block: u64) -> bool {
+        self.has_rotten_disk(volume) && self.volume(volume).suspect[block as usize]
+            || self.origin_of_lost_block(volume, block).is_some_and(|origin| self.was_spoiled_in(origin, block))
     }
 
     /// Records the current attaches of the replicas in a proposed in-sync set.

@@ -240,6 +240,8 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::DiscardUncovers | Mutant::RollbackKeepsParent => {
             layered(&[Register]).scripted(World::roll_back_and_forth)
         }
+        Mutant::RollbackInLease => layered(&[Leases]).scripted(World::roll_back_after_a_take_over),
+        Mutant::SweptByCachedCatalogue => layered(FROZEN).scripted(World::kill_a_node_while_it_stores_a_deletion),
         Mutant::DeadVersionsKept => layered(&[Areas]).scripted(World::roll_back_and_forth),
         Mutant::ReplayForgetsLayers => layered(FROZEN).scripted(World::lose_every_cache_during_a_snapshot),
         Mutant::AbsentHashesAsZero

@@ -8,6 +8,7 @@ use proto::cluster::{ReasonCode, VolumeState};
 
 use super::checker::Checker;
 use super::counters::Counters;
+use super::node::Replica;
 use super::setup::Setup;
 use super::world::{SECOND, World};
 
@@ -129,6 +130,7 @@ impl World {
             return;
         }
         self.close_cleanly();
+        self.await_folds();
         self.check_equal();
         self.check_membership_settles();
         self.check_members_agree();
@@ -137,7 +139,14 @@ impl World {
     /// Brings the current volume of a healed cluster back into service, and checks it.
     pub(super) fn settle(&mut self) {
         self.work.set_paused(true);
-        if !self.run_until(RECREATED_WITHIN, |w| w.is_ready() && w.is_recreated()) {
+        let is_ready = |w: &mut World| w.is_ready() && w.is_recreated();
+        // A rollback waits until the previous one is sealed, which needs every region reconciled (S3).
+        for _ in 0..OPERATOR_CALLS {
+            if self.snapshots.wants_rollback() && !self.run_until(OPERATOR_AFTER, is_ready) {
+                self.recover_if_blocked();
+            }
+        }
+        if !self.run_until(RECREATED_WITHIN, is_ready) {
             return self.fail(Checker::Waits, "no volume is ready though everything has healed".to_owned());
         }
         let well = |w: &mut World| w.idle() && w.is_serving() && w.waits_for_nothing();
@@ -174,9 +183,20 @@ impl World {
             let checker = if all_in && self.replicas_are_in_place() { Checker::DirtyLeft } else { Checker::Waits };
             return self.fail(checker, "the mirror does not become equal and clean after healing".to_owned());
         }
+        self.await_folds();
         self.check_equal();
         self.sweep();
         self.read_everything();
+    }
+
+    /// A fold keeps its region dirty while it runs, and may begin at any time after a deletion (S9).
+    fn await_folds(&mut self) {
+        let volume = self.current().id;
+        let is_dirty = |r: &Replica| r.volume == volume && !r.gone && r.observed.dirty.contains(&true);
+        let is_sweeping = |r: &Replica| r.core.as_ref().is_some_and(|core| !core.history().is_settled);
+        if self.replicas.iter().any(|r| is_dirty(r) && is_sweeping(r)) {
+            self.run_until(EQUAL_WITHIN, |w| !w.replicas.iter().any(is_dirty));
+        }
     }
 
     /// The operator forces a recovery if a mirror asks for one.
@@ -279,8 +299,8 @@ impl World {
             return false;
         }
         // The status is expensive, so check the cheap conditions first.
-        let ours = |r: &&super::node::Replica| r.volume == session.volume && !r.gone && !self.churn.is_removed(r.node);
-        let clean = |r: &super::node::Replica| r.core.as_ref().is_some_and(|c| c.dirty_regions().0 == 0);
+        let ours = |r: &&Replica| r.volume == session.volume && !r.gone && !self.churn.is_removed(r.node);
+        let clean = |r: &Replica| r.core.as_ref().is_some_and(|c| c.dirty_regions().0 == 0);
         if !self.replicas_are_in_place() || !self.replicas.iter().filter(ours).all(clean) {
             return false;
         }

@@ -531,6 +531,11 @@ impl World {
         self.check_leases(volume);
     }
 
+    /// Whether the owner of this epoch may use its lease now.
+    pub(super) fn has_lease(&self, volume: VolumeId, epoch: Epoch) -> bool {
+        self.volume(volume).leases.until.get(&epoch).is_some_and(|until| *until > self.time.now())
+    }
+
     /// The gateway has stopped using the session.
     pub(super) fn lease_over(&mut self, volume: VolumeId, epoch: Epoch) {
         let now = self.time.now();

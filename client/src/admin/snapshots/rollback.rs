@@ -121,7 +121,7 @@ impl Admin {
             }
             match request().await {
                 Ok(_) => return Ok(()),
-                // A gateway opened the volume just before the claim.
+                // A gateway opened the volume just before the claim, or a superseded one may still have its lease (S10).
                 Err(ControlError::Refused(Refusal::InUse { .. })) => {}
                 Err(error) => return Err(Error::of_snapshots(&error)),
             }

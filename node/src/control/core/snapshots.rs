@@ -72,7 +72,7 @@ impl ControlCore {
         match &request {
             SnapshotRequest::Create(spec) => self.admit(&spec.volumes)?,
             // A rollback must work in a full pool: it adds no version, and its volume already has areas.
-            SnapshotRequest::Rollback { .. } => {}
+            SnapshotRequest::Rollback { target, .. } => self.check_unserved(now, target.volume)?,
             SnapshotRequest::SetSchedule { volumes, schedule: Some(_) } => self.check_gateways(volumes)?,
             SnapshotRequest::Flatten { volume } => {
                 let view = self.machine.view(false);
@@ -82,6 +82,23 @@ impl ControlCore {
             _ => {}
         }
         Ok(Command::Snapshots(SnapshotCommand::Change { request, id: id.id, now: self.stamp(now) }))
+    }
+
+    /// S10: refuses while any gateway may serve hosts. A superseded gateway does so until its lease ends, even if the session
+    /// that took over has closed.
+    fn check_unserved(&self, now: Now, volume: VolumeId) -> Result<(), Refusal> {
+        let Some(known) = self.machine.volumes().get(&volume) else { return Ok(()) };
+        let session = &known.session;
+        let (SessionState::Open { gateway } | SessionState::Closed { gateway, .. }) = &session.state else {
+            return Ok(());
+        };
+        // The state machine checks this too, but a take-over may precede the rollback in the log.
+        let is_open = session.owner().is_some() && !known.is_in_maintenance();
+        let older_lease_ms = self.leases.older_lease_ms(volume, session.epoch, session.settled, now.boot_ms);
+        if is_open || older_lease_ms > 0 && !mutant::is(Mutant::RollbackInLease) {
+            return Err(Refusal::InUse { volume: known.name.clone(), gateway: gateway.clone(), epoch: session.epoch });
+        }
+        Ok(())
     }
 
     fn plan_clone(&self, now: Now, id: RequestId, origin: &SnapshotRef, spec: CloneSpec) -> Result<Command, Refusal> {

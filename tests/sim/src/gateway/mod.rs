@@ -90,6 +90,11 @@ pub struct Session {
 }
 
 impl Session {
+    /// Whether hosts can use it.
+    pub fn is_offered(&self) -> bool {
+        self.supervisor.is_offered()
+    }
+
     /// Every mirror serves.
     pub fn is_serving(&self) -> bool {
         self.core.mirrors().iter().all(client::mirror::Mirror::is_serving)
@@ -181,7 +186,7 @@ impl World {
 
     /// Whether the gateway accepts logins and links. It stops once it has had no lease for a whole lease period.
     pub(crate) fn is_offered(&self, gateway: usize) -> bool {
-        self.session(gateway).is_some_and(|session| session.supervisor.is_offered())
+        self.session(gateway).is_some_and(Session::is_offered)
     }
 
     /// Whether a gateway has a volume open, apart from those that are set aside.

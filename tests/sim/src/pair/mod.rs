@@ -179,6 +179,11 @@ impl Pair {
         world.heal();
         world.work.set_paused(true);
         (0..2).for_each(|gateway| self.hosts.stall(gateway, 0));
+        for _ in 0..OPERATOR_CALLS {
+            if world.snapshots.wants_rollback() && !self.run_until(world, OPERATOR_AFTER, |_, w| w.is_recreated()) {
+                world.recover_if_blocked();
+            }
+        }
         self.expect(world, 60 * SECOND, "a volume is ready after healing", |_, world| world.is_recreated());
         // Anything that was stalled arrives first.
         self.run_for(world, 3 * SECOND);

@@ -178,6 +178,13 @@ impl World {
         let Some(target) = target else {
             return self.fail(Checker::Catalogues, format!("S10: no rollback was ordered that keeps {kept:?}"));
         };
+        let serves = |gateway: &usize| {
+            let session = self.gateways[*gateway].session(volume);
+            session.is_some_and(|it| it.is_offered() && self.has_lease(volume, it.epoch))
+        };
+        if let Some(gateway) = (0..self.gateways.len()).find(serves).filter(|_| !self.consensus.is_restored()) {
+            return self.fail(Checker::Leases, format!("S10: gateway {gateway} still serves {volume} at its rollback"));
+        }
         self.counters.rollbacks += 1;
         self.volume_mut(volume).roll_back();
         self.start_history(volume, target, self.snapshots.images.all[target].contents.len() as u64);
@@ -269,6 +276,13 @@ impl World {
     pub(crate) fn may_inherit_damage(&self, volume: VolumeId, block: u64) -> bool {
         let origin = self.snapshots.images.origin_of(volume).filter(|origin| block < origin.blocks);
         origin.is_some_and(|origin| origin.is_damaged || self.may_lack_block(origin.volume, block))
+    }
+
+    /// A clone's origin, if all copies of this block were damaged at once before its snapshot was complete.
+    pub(crate) fn origin_of_lost_block(&self, clone: VolumeId, block: u64) -> Option<VolumeId> {
+        let images = &self.snapshots.images;
+        let is_lost = *images.inherited(clone, block) == Content::Unchecked;
+        images.origin_of(clone).filter(|_| is_lost).map(|origin| origin.volume)
     }
 
     // ---- the histories --------------------------------------------------------------------------------------

@@ -158,10 +158,12 @@ impl Replica {
         located.into_iter().zip(home_versions(self, blocks, true)).all(is_unused)
     }
 
-    /// Whether a power cut during a fold may have torn a block's map page, and the region still awaits its repair (S9).
+    /// Whether a power cut during a fold (S9) or a flattening (S11) may have torn a block's map page, and the region still
+    /// awaits its repair.
     pub(super) fn may_have_torn_map(&self, block: u64) -> bool {
+        let changes_root = |catalogue: &Catalogue| catalogue.root().id() > Generation(0) || catalogue.origin.is_some();
         self.observed.dirty.get((block / REGION_BLOCKS) as usize) == Some(&true)
-            && self.stored_catalogue().is_ok_and(|(catalogue, _)| catalogue.root().id() > Generation(0))
+            && self.stored_catalogue().is_ok_and(|(catalogue, _)| changes_root(&catalogue))
     }
 
     /// The number of versions in the index that some layer needs.

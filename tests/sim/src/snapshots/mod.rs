@@ -18,6 +18,7 @@
 
 mod faults;
 mod images;
+mod interruptions;
 mod links;
 mod medium;
 mod orders;

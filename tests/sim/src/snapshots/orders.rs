@@ -54,12 +54,15 @@ impl Snapshots {
             || matches!(self.orders.next, Some(Order::NewVolume | Order::Request(SnapshotRequest::Clone { .. })))
     }
 
-    /// Takes the answer to the operator's request, if that was an order from here. A refused order is not repeated.
+    /// Takes the answer to the operator's request, if that was an order from here. Only a rollback of a volume that is
+    /// still in use is repeated.
     pub fn take_answer(&mut self, refusal: Option<&Refusal>) -> bool {
         if !std::mem::take(&mut self.orders.is_sent) {
             return false;
         }
-        (self.orders.next, self.orders.refusal) = (None, refusal.cloned());
+        if !(self.wants_rollback() && matches!(refusal, Some(Refusal::InUse { .. }))) {
+            (self.orders.next, self.orders.refusal) = (None, refusal.cloned());
+        }
         true
     }
 

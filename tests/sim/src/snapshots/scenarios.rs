@@ -30,13 +30,13 @@ impl World {
         self.await_that(Checker::Waits, "a snapshot does not complete", |w| w.is_complete(snapshot));
     }
 
-    fn take_snapshot(&mut self) -> SnapshotRef {
+    pub(super) fn take_snapshot(&mut self) -> SnapshotRef {
         let snapshot = self.begin_snapshot(vec![self.current().id]);
         self.await_snapshot(&snapshot);
         snapshot
     }
 
-    fn delete_snapshot(&mut self, snapshot: &SnapshotRef) {
+    pub(super) fn delete_snapshot(&mut self, snapshot: &SnapshotRef) {
         self.give_order(Order::Request(SnapshotRequest::Delete(vec![snapshot.clone()])));
     }
 
@@ -46,13 +46,13 @@ impl World {
         self.until("the volume is served", |w| w.is_serving() && w.has_settled_catalogue(w.current().id));
     }
 
-    fn clone_snapshot(&mut self, origin: &SnapshotRef) {
+    pub(super) fn clone_snapshot(&mut self, origin: &SnapshotRef) {
         let spec = CloneSpec { name: self.snapshots.new_name(), ..CloneSpec::default() };
         self.branch(Order::Request(SnapshotRequest::Clone { origin: origin.clone(), spec }));
     }
 
     /// Returns the snapshot of the state before.
-    fn roll_back_to(&mut self, target: &SnapshotRef) -> SnapshotRef {
+    pub(super) fn roll_back_to(&mut self, target: &SnapshotRef) -> SnapshotRef {
         let keep_as = self.snapshots.new_name();
         self.branch(Order::Request(SnapshotRequest::Rollback { target: target.clone(), keep_as: keep_as.clone() }));
         SnapshotRef { volume: target.volume, name: keep_as }
@@ -66,7 +66,7 @@ impl World {
         }
     }
 
-    fn write_blocks(&mut self, block: u64, count: u64) {
+    pub(super) fn write_blocks(&mut self, block: u64, count: u64) {
         self.request(|w, gateway| w.write(0, gateway, block, count, false));
     }
 
@@ -74,7 +74,7 @@ impl World {
         self.request(|w, gateway| w.zero(0, gateway, block, count, false, true));
     }
 
-    fn read_blocks(&mut self, block: u64, count: u64) {
+    pub(super) fn read_blocks(&mut self, block: u64, count: u64) {
         self.request(|w, gateway| w.read(0, gateway, block, count));
     }
 

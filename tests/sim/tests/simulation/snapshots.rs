@@ -81,3 +81,19 @@ fn no_power_cut_during_a_checkpoint_or_a_fold_changes_a_snapshot() {
 fn a_power_cut_leaves_no_version_without_its_data() {
     assert_eq!(scenario(Setup::for_snapshots(1), World::preview_power_cuts_before_a_flush).snapshots, 1);
 }
+
+#[test]
+fn a_rollback_waits_for_the_lease_of_a_superseded_gateway() {
+    assert_eq!(scenario(Setup::for_snapshots(1), World::roll_back_after_a_take_over).rollbacks, 1);
+}
+
+#[test]
+fn a_sweep_follows_only_a_durable_catalogue() {
+    assert_eq!(scenario(Setup::for_snapshots(1), World::kill_a_node_while_it_stores_a_deletion).snapshots, 2);
+}
+
+#[test]
+fn torn_map_pages_during_a_flattening_lose_no_block() {
+    let counters = scenario(Setup::for_snapshots(1), World::tear_map_pages_during_a_flattening);
+    assert!(counters.flattenings == 1 && counters.recomputed_checksums > 0, "{counters:?}");
+}
