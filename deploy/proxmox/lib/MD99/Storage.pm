@@ -1,0 +1,276 @@
+package MD99::Storage;
+
+# The disks of one Proxmox storage, for the duration of one operation.
+#
+# A disk is a volume with a random name, and labels hold its storage and its Proxmox name. A rename therefore keeps the IQN, and
+# a host with a leftover session can never log in to a later disk of the same name. A snapshot cannot be attached, so a
+# read-only clone, its view, stands in for it.
+
+use v5.36;
+
+use JSON::PP;
+use List::Util qw(first);
+use Sys::Hostname qw(hostname);
+
+use MD99::Api;
+use MD99::Initiator;
+use MD99::Util qw(checked random_hex);
+
+my $STORAGE_LABEL = 'proxmox/storage';
+my $DISK_LABEL = 'proxmox/disk';
+my $VIEW_LABEL = 'proxmox/view-of';
+my $SNAPSHOT_LABEL = 'proxmox/snapshot';
+# Proxmox allows no dot in the name of a snapshot, so these cannot collide.
+my $BASE_SNAPSHOT = 'proxmox.base';
+my $UNDO_PREFIX = 'proxmox.undo-';
+
+my $BLOCK_BYTES = 4096;
+# A smaller disk, such as one for EFI variables or cloud-init, gets one mirror.
+my $MIN_STRIPED_BYTES = 1 << 30;
+
+my sub whole_blocks ($bytes) { return $bytes + -$bytes % $BLOCK_BYTES }
+
+my sub this_host () { return hostname() =~ s/\..*//r }
+
+my sub url ($volume, @parts) { return join q{/}, '/volumes', map { MD99::Api::escape($_) } $volume->{name}, @parts }
+
+my sub iqn ($volume) { return checked('target name', $volume->{iqn}, qr/\w[\w.:-]*/a) }
+
+# `config` is the storage's section of storage.cfg. The other options are those of MD99::Api.
+sub new ($class, $id, $config, %options) {
+    my $ca_file = $config->{'md99-ca'};
+    die "md99: cannot read $ca_file; copy the md99 cluster's ca.crt there\n" if defined $ca_file && !-r $ca_file;
+    my $api = MD99::Api->new(storage => $id, servers => $config->{'md99-api'}, ca_file => $ca_file, %options);
+    return bless { id => $id, config => $config, api => $api }, $class;
+}
+
+sub path ($id, $disk, $snapshot = undef) {
+    $disk .= '@' . checked('snapshot name', $snapshot, qr/\w[\w.-]*/a) if $snapshot;
+    return MD99::Initiator::path(checked('storage name', $id, qr/\w[\w.-]*/a), $disk);
+}
+
+# Any other token would see, and could delete, the disks of another Proxmox cluster's storage with the same name.
+sub check_token ($self) {
+    my $token = $self->{api}->request(GET => '/whoami');
+    return if $token->{role} eq 'provisioner';
+    die "md99: token $token->{name} has the role $token->{role}; create one with "
+        . "`cluster create-api-token NAME --role provisioner`\n";
+}
+
+# The total and the available bytes, after replication and within the token's quota.
+sub space ($self) {
+    my $capacity = $self->{api}->request(GET => '/capacity');
+    my ($total, $available) = map { int($_ / $self->_replicas) } $capacity->@{qw(total_bytes available_bytes)};
+    my $quota_left = $capacity->{quota_left_bytes} // return ($total, $available);
+    $available = $quota_left if $quota_left < $available;
+    return ($self->{api}->request(GET => '/whoami')->{used_bytes} + $available, $available);
+}
+
+# Every disk's volume, with the disk's name under `disk`.
+sub disks ($self) {
+    return map { +{ %$_, disk => $_->{labels}{$DISK_LABEL} } } $self->_volumes($DISK_LABEL);
+}
+
+sub find ($self, $disk) {
+    my @volumes = $self->_volumes("$DISK_LABEL=$disk");
+    return $volumes[0] if @volumes <= 1;
+    die "md99: the volumes " . join(' and ', map { $_->{name} } @volumes) . " both claim to be $self->{id}:$disk; "
+        . "run `cluster set-volume VOLUME --remove-label $DISK_LABEL` for the wrong one\n";
+}
+
+sub get ($self, $disk) {
+    return $self->find($disk) // die "md99: there is no disk $self->{id}:$disk; `pvesm list $self->{id}` lists the disks\n";
+}
+
+sub create ($self, $disk, $size_bytes) {
+    my $stripes = $size_bytes < $MIN_STRIPED_BYTES ? 1 : $self->{config}{'md99-stripes'} // 1;
+    my %volume = ($self->_new_disk($disk), size_bytes => whole_blocks($size_bytes), stripes => 0 + $stripes);
+    $self->{api}->request(POST => '/volumes', \%volume);
+    return;
+}
+
+# Clones a snapshot, or else a template.
+sub clone ($self, $origin, $snapshot, $disk) {
+    my $url = url($self->get($origin), snapshots => $snapshot || $BASE_SNAPSHOT, 'clones');
+    $self->{api}->request(POST => $url, { $self->_new_disk($disk), read_only => JSON::PP::false });
+    return;
+}
+
+sub remove ($self, $disk) {
+    my $volume = $self->find($disk) // return;
+    $self->_delete($_) for $self->_views($volume), $volume;
+    return;
+}
+
+sub resize ($self, $disk, $size_bytes) {
+    my $volume = $self->get($disk);
+    $self->{api}->request(PATCH => url($volume), { size_bytes => whole_blocks($size_bytes) });
+    MD99::Initiator::grow(iqn($volume), whole_blocks($size_bytes));
+    return;
+}
+
+sub rename_disk ($self, $disk, $new_name, $is_template) {
+    my $volume = $self->get($disk);
+    $self->_check_free($new_name);
+    $self->_detach($_) for $self->_views($volume), $volume;
+    my %change = (labels => { $DISK_LABEL => $new_name });
+    if ($is_template) {
+        # An interrupted attempt may have left a snapshot of older contents.
+        $self->{api}->request(DELETE => url($volume, snapshots => $BASE_SNAPSHOT), undef, allow => ['not-found']);
+        $self->{api}->request(POST => url($volume, 'snapshots'), { name => $BASE_SNAPSHOT });
+        $change{read_only} = JSON::PP::true;
+    }
+    $self->{api}->request(PATCH => url($volume), \%change);
+    return;
+}
+
+sub snapshot ($self, $disk, $snapshot) {
+    my $volume = $self->get($disk);
+    # The API would take this for a repeated request, and keep the older contents.
+    die "md99: $self->{id}:$disk already has a snapshot $snapshot; choose another name, or run "
+        . "`cluster delete-snapshot $volume->{name}\@$snapshot`\n"
+        if $self->{api}->request(GET => url($volume, snapshots => $snapshot), undef, allow => ['not-found']);
+    $self->{api}->request(POST => url($volume, 'snapshots'), { name => "$snapshot" });
+    return;
+}
+
+sub delete_snapshot ($self, $disk, $snapshot) {
+    my $volume = $self->get($disk);
+    $self->_delete($_) for $self->_views($volume, $snapshot);
+    $self->{api}->request(DELETE => url($volume, snapshots => $snapshot), undef, allow => ['not-found']);
+    return;
+}
+
+# Proxmox asks this for all of a guest's disks before it changes any. The guest may still be running on this host.
+sub check_rollback ($self, $disk, $snapshot) {
+    my $volume = $self->get($disk);
+    die "md99: snapshot $snapshot of $self->{id}:$disk lost blocks in a forced recovery; choose another snapshot\n"
+        if $self->{api}->request(GET => url($volume, snapshots => $snapshot))->{damaged};
+    my $advice = $self->_release_advice($volume) // return;
+    die "md99: $self->{id}:$disk is attached to another host; $advice\n";
+}
+
+sub roll_back ($self, $disk, $snapshot) {
+    my $volume = $self->get($disk);
+    $self->_detach($volume);
+    my $undo = $UNDO_PREFIX . random_hex(4);
+    $self->{api}->request(
+        POST => url($volume, 'rollback'), { snapshot => "$snapshot", save_as => $undo },
+        allow => ['already-exists'], advice => { 'in-use' => sub { $self->_release_advice($volume) } },
+    );
+    # md99 keeps the previous state, but Proxmox could neither show nor delete it.
+    eval { $self->{api}->request(DELETE => url($volume, snapshots => $undo), undef, allow => ['not-found']); 1 }
+        or warn "md99: the rollback is done; free its space with `cluster delete-snapshot $volume->{name}\@$undo`\n";
+    return;
+}
+
+# Other hosts stay admitted, because a live migration activates the target while the source is running.
+sub activate ($self, $disk, $snapshot = undef) {
+    my $volume = $self->get($disk);
+    $volume = $self->_view($volume, $snapshot) if $snapshot;
+    my $connection = $self->{api}->request(GET => url($volume, 'connection'));
+    my @gateways = grep { $_->{role} ne 'floating' } $connection->{portals}->@*;
+    die "md99: $self->{id}:$disk is not exported; run `cluster export-volume $volume->{name}`\n" if !@gateways;
+    my $floating = first { $_->{role} eq 'floating' } $connection->{portals}->@*;
+    my @portals = map {
+        +{ address => checked('portal', $_->{address}, qr/[\w\[][\w.:\]-]*/a), tag => checked('tag', $_->{tag}, qr/\d+/a) }
+    } @gateways == 1 && $floating ? $floating : @gateways;
+    my %target = (
+        iqn => iqn($volume),
+        portals => \@portals,
+        serial => $connection->{serial},
+        wwid => checked('WWID', $connection->{wwid}, qr/[0-9a-f]+/),
+        size_bytes => $volume->{size_bytes},
+    );
+    MD99::Initiator::attach(path($self->{id}, $disk, $snapshot), \%target, sub (@secrets) { $self->_admit($volume, @secrets) });
+    return;
+}
+
+# Detaches a disk or a view from this host, even while the cluster is down. `connect` returns the storage.
+sub deactivate ($path, $connect) {
+    my $iqn = MD99::Initiator::target_of($path) // return;
+    my $volume = { name => $iqn =~ s/.*://r };
+    my $tidy = sub {
+        my $self = $connect->();
+        $self->_revoke($volume);
+        $self->{api}->request(DELETE => url($volume), undef, allow => [qw(not-found in-use)]) if $path =~ /@/;
+    };
+    MD99::Initiator::detach($iqn, sub { eval { $tidy->(); 1 } or warn "md99: detached $path, but this host stays admitted: $@" });
+    return;
+}
+
+sub _replicas ($self) { return 0 + ($self->{config}{'md99-replicas'} // 3) }
+
+sub _volumes ($self, @labels) {
+    return $self->{api}->list('/volumes', map { (label => $_) } "$STORAGE_LABEL=$self->{id}", @labels);
+}
+
+sub _check_free ($self, $disk) {
+    die "md99: the disk $self->{id}:$disk already exists; choose another name\n" if $self->find($disk);
+    return;
+}
+
+sub _new_volume ($self, $name, %labels) {
+    my $ha = $self->{config}{'md99-ha'} // 1 ? JSON::PP::true : JSON::PP::false;
+    return (name => $name, replicas => $self->_replicas, ha => $ha, labels => { $STORAGE_LABEL => "$self->{id}", %labels });
+}
+
+sub _new_disk ($self, $disk) {
+    $self->_check_free($disk);
+    return $self->_new_volume('pve-' . random_hex(6), $DISK_LABEL => $disk);
+}
+
+sub _views ($self, $volume, $snapshot = undef) {
+    return $self->_volumes("$VIEW_LABEL=$volume->{name}", $snapshot ? "$SNAPSHOT_LABEL=$snapshot" : ());
+}
+
+# The name includes the snapshot's time, so concurrent tasks share a view, and a later snapshot of this name gets its own.
+sub _view ($self, $volume, $snapshot) {
+    my $taken_ms = $self->{api}->request(GET => url($volume, snapshots => $snapshot))->{created_unix_ms};
+    my %view = $self->_new_volume("$volume->{name}.$taken_ms", $VIEW_LABEL => $volume->{name}, $SNAPSHOT_LABEL => "$snapshot");
+    my $existing = first { $_->{name} eq $view{name} && $_->{ready} } $self->_views($volume, $snapshot);
+    return $existing
+        // $self->{api}->request(POST => url($volume, snapshots => $snapshot, 'clones'), { %view, read_only => JSON::PP::true });
+}
+
+# The CHAP user is the host's name, which lets errors name the host behind a session.
+sub _admit ($self, $volume, $secret, $target_secret) {
+    my ($initiator, $host) = (MD99::Initiator::name(), this_host());
+    my $entries = $self->{api}->request(GET => url($volume, 'access'))->{initiators};
+    if (my $twin = first { $_->{initiator} eq $initiator && ($_->{chap_user} // $host) ne $host } @$entries) {
+        die "md99: the hosts $host and $twin->{chap_user} share the initiator name $initiator; give one of them another "
+            . "in /etc/iscsi/initiatorname.iscsi, and restart its iscsid\n";
+    }
+    my $terms = { chap => { user => $host, secret => $secret }, mutual_chap => { user => 'md99', secret => $target_secret } };
+    $self->{api}->request(PUT => url($volume, access => $initiator), $terms);
+    return $terms;
+}
+
+sub _revoke ($self, $volume) {
+    $self->{api}->request(DELETE => url($volume, access => MD99::Initiator::name()), undef, allow => ['not-found']);
+    return;
+}
+
+sub _detach ($self, $volume) {
+    my $was_attached = MD99::Initiator::is_attached(iqn($volume));
+    MD99::Initiator::detach(iqn($volume), sub { $self->_revoke($volume) if $was_attached });
+    return;
+}
+
+sub _delete ($self, $volume) {
+    $self->_detach($volume);
+    $self->{api}->request(
+        DELETE => url($volume) . '?with_snapshots=true', undef,
+        allow => ['not-found'], advice => { 'in-use' => sub { $self->_release_advice($volume) } },
+    );
+    return;
+}
+
+# The next step if another host is logged in. Only that host can tell whether a guest uses the disk.
+sub _release_advice ($self, $volume) {
+    my @sessions = $self->{api}->list('/sessions', volume => $volume->{name});
+    my $host = first { $_ ne this_host() } map { $_->{chap_user} // $_->{initiator} } @sessions;
+    return $host && "run `md99-release $volume->{name}` on $host, which refuses if a guest uses the disk, and repeat this";
+}
+
+1;

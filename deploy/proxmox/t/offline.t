@@ -1,0 +1,87 @@
+#!/usr/bin/perl -T
+# What the plugin decides without a cluster.
+
+use v5.36;
+
+use File::Basename qw(dirname);
+use File::Path qw(make_path);
+use File::Temp qw(tempdir);
+use IO::Socket::INET;
+use Test::More;
+
+use Caller;
+use Checks qw(refused);
+use MD99::Util qw(remember write_file);
+
+my $plugin = 'PVE::Storage::Custom::MD99Plugin';
+my $dir = tempdir(CLEANUP => 1);
+local $MD99::Util::RUN_DIR = $dir;
+local $PVE::Storage::Custom::MD99Plugin::TOKEN_DIR = $dir;
+
+subtest 'names' => sub {
+    for my $name (qw(vm-100-disk-0 vm-100-cloudinit vm-100-state-before_upgrade vm-100-fleece-2)) {
+        is_deeply [$plugin->parse_volname($name)], ['images', $name, 100, undef, undef, undef, 'raw'], $name;
+    }
+    ok(($plugin->parse_volname('base-9-disk-1'))[5], 'a template is recognised');
+    for my $name ('disk', 'vm-1-', 'vm-1-a/../b', "vm-1-a\n", 'vm-1-a@b', 'vm-1-' . 'x' x 129) {
+        refused sub { $plugin->parse_volname($name) }, qr/invalid disk name/, 'a malformed name is refused';
+    }
+    is scalar $plugin->path({}, 'vm-1-disk-0', 'tank', 'monday'), '/dev/md99/tank/vm-1-disk-0@monday', 'a path needs no cluster';
+    refused sub { $plugin->path({}, 'vm-1-disk-0', 'tank', '../x') }, qr/invalid snapshot name/, 'a path stays in its directory';
+};
+
+subtest 'the version of the storage API' => sub {
+    my $version;
+    no warnings 'once';    ## no critic (ProhibitNoWarnings)
+    local *PVE::Storage::APIVER = sub { $version };
+    $version = 11;
+    is $plugin->api, 11, 'an older host gets its own';
+    $version = 17;
+    is $plugin->api, 15, 'a newer host gets the tested one';
+};
+
+subtest 'addresses' => sub {
+    is_deeply [MD99::Api::parse_servers('https://a:8099/,https://[fd00::1]/md99/api/v1,http://127.0.0.1:1')],
+        ['https://a:8099', 'https://[fd00::1]/md99', 'http://127.0.0.1:1'], 'a list is split';
+    for my $list ('http://server1:8099', 'http://127.0.0.1.example', 'server1', 'https://a@b', q{}) {
+        refused sub { MD99::Api::parse_servers($list) }, qr{give --md99-api https://}, "'$list' is refused";
+    }
+};
+
+subtest 'status while the API does not answer' => sub {
+    my $silent = IO::Socket::INET->new(LocalAddr => '127.0.0.1', Listen => 8);
+    my $storage = Caller->new('tank', 'md99-api' => 'http://127.0.0.1:' . ($silent->sockport =~ /(\d+)/)[0]);
+    write_file("$dir/tank.pw", 'token');
+    remember('tank.space', (time - 10) . ' 1000 600');
+    is_deeply [$storage->call('status')], [1000, 600, 400, 1], 'recent figures are used';
+    remember('tank.space', (time - 100) . ' 1000 600');
+    refused sub { $storage->call('status') }, qr/unavailable.*Timed out.*cluster status/, 'old figures are not';
+};
+
+subtest 'uses of a device' => sub {
+    local $MD99::Device::ROOT = "$dir/root";
+    my $put = sub ($path, $text = q{}) { make_path(dirname("$dir/root/$path")); write_file("$dir/root/$path", "$text\n") };
+    $put->('sys/block/sdb/dev', '8:16');
+    $put->('sys/block/sdb/sdb1/partition');
+    $put->('sys/block/sdb/sdb1/dev', '8:17');
+    $put->('proc/self/mountinfo', '30 1 8:1 / / rw - ext4 /dev/sda1 rw');
+    $put->('proc/7/fd/0');
+    symlink '/dev/sdbb', "$dir/root/proc/7/fd/3";
+    is_deeply [MD99::Device::uses('sdb')], [], 'other devices do not count';
+
+    symlink '/dev/sdb', "$dir/root/proc/7/fd/4";
+    $put->('sys/fs/ext4/sdb/options');
+    $put->('sys/block/sdb/sdb1/holders/dm-0');
+    $put->('sys/block/dm-0/dm/name', 'vg-lv');
+    is_deeply [MD99::Device::uses('sdb')], ['/dev/sdb is mounted', '/dev/sdb1 is held by vg-lv', '/dev/sdb is open in process 7'],
+        "a container's mount, a holder and a reader count";
+
+    $put->('sys/block/dm-1/holders/dm-2');
+    $put->('sys/block/dm-2/dm/uuid', 'part1-mpath-33');
+    $put->('sys/block/dm-2/dev', '253:2');
+    is_deeply [MD99::Device::uses('dm-1')], [], "a map's idle partition does not count";
+    $put->('proc/self/mountinfo', '30 1 253:2 / /mnt rw - vfat /dev/dm-2 rw');
+    is_deeply [MD99::Device::uses('dm-1')], ['/dev/dm-2 is mounted'], 'its mounted partition counts';
+};
+
+done_testing;
