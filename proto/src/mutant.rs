@@ -159,6 +159,8 @@ mutants! {
     FillOverwrites: "S11", "replica/ops/home", "a block from the origin replaces one that the clone has written";
     MergeIgnoresOrigin: "S11", "mirror/foreground/requests", "a partial write to an absent block fills the rest with zeroes";
     AbsentIsUnmapped: "S11", "replica/ops/allocation", "blocks that the origin supplies are reported as unallocated";
+    RestoreSkipsPartial: "B8", "volume/session/layers", "a restore skips a range of which the volume has only some blocks";
+    RestoreSkipsDamage: "B8", "volume/flatten", "a restore ends without the ranges that were damaged in its backup";
     SlotReusedEarly: "S12", "replica/history/space", "a freed slot is reused before the checkpoint is durable";
     RootBeforePages: "S12", "replica/history/checkpoint", "the index root is written before its pages are durable";
     RecordsUnverified: "S12", "replica/history/open", "unflushed journal records count without their data";

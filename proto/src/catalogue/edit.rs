@@ -1,13 +1,19 @@
 //! The changes of a catalogue. Each raises its version. The caller checks names, locks and limits first.
 
-use super::{Catalogue, Group, Layer, Origin, Pending, Snapshot, Work};
-use crate::id::{Epoch, Generation};
+use super::{BackupOrigin, Catalogue, Group, Layer, Origin, Pending, Snapshot, Work};
+use crate::id::{Epoch, Generation, VolumeId};
 use crate::mutant::{self, Mutant};
 
 impl Catalogue {
     /// The first catalogue of a clone.
     pub fn of_clone(origin: Origin) -> Self {
         Self { version: 1, origin: Some(origin), ..Self::default() }
+    }
+
+    /// The first catalogue of a live restore of `size` bytes. It is flattened from the start (B8).
+    pub fn of_restore(backup: BackupOrigin, size: u64) -> Self {
+        let origin = Origin { volume: VolumeId::default(), layer: Generation(0), size, flatten: true };
+        Self { backup: Some(Box::new(backup)), ..Self::of_clone(origin) }
     }
 
     /// Freezes the head as a pending snapshot, which the session `epoch` takes (S2).
@@ -59,6 +65,7 @@ impl Catalogue {
             return None;
         }
         self.flattened = pending.version;
+        self.backup = None;
         self.origin.take()
     }
 

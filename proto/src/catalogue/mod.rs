@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::cluster::{Labels, is_default};
-use crate::id::{Epoch, Generation, VolumeId};
+use crate::id::{ClusterId, Epoch, Generation, VolumeId};
 
 /// The longest encoded catalogue, in bytes. A replica has this much room for each copy.
 pub const MAX_CATALOGUE_BYTES: usize = 380 << 10;
@@ -31,6 +31,9 @@ pub struct Catalogue {
     /// The snapshot that supplies the blocks that are absent in every layer.
     #[serde(default, skip_serializing_if = "is_default")]
     pub origin: Option<Origin>,
+    /// Set while the origin is a backup (B8). The origin then names no volume.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub backup: Option<Box<BackupOrigin>>,
     /// The version at which the root received the last of the origin's blocks, or 0.
     #[serde(default, skip_serializing_if = "is_default")]
     pub flattened: u64,
@@ -89,6 +92,29 @@ pub struct Origin {
     pub flatten: bool,
 }
 
+/// One volume of a backup, as the origin of a live restore (B8).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupOrigin {
+    /// The repository's name in this cluster.
+    pub repository: String,
+    /// The cluster that made the backup.
+    pub cluster: ClusterId,
+    pub id: Uuid,
+    /// The volume's position in the backup.
+    pub position: u32,
+    /// The backup's name in its repository, for people.
+    pub name: String,
+    /// Limits the background copy. The hosts' reads are not limited.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub bytes_per_second: Option<u64>,
+}
+
+impl std::fmt::Display for BackupOrigin {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&crate::text::printable(&format!("{}/{}", self.repository, self.name)))
+    }
+}
+
 /// A change that waits for the owner to make it durable on every in-sync replica (S3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pending {
@@ -133,6 +159,8 @@ pub enum Report {
     Damaged { watermark: u64 },
     /// Every block of the origin is in the root (S11).
     Filled,
+    /// How far a live restore has come, and why it cannot go on. No decision depends on it.
+    Restoring { done_bytes: u64, failure: Option<String> },
 }
 
 /// Why a pending change was cancelled.
@@ -159,7 +187,14 @@ pub struct BadCatalogue(String);
 
 impl Default for Catalogue {
     fn default() -> Self {
-        Self { version: 0, layers: vec![Layer::head(Generation(0), None)], origin: None, flattened: 0, pending: None }
+        Self {
+            version: 0,
+            layers: vec![Layer::head(Generation(0), None)],
+            origin: None,
+            backup: None,
+            flattened: 0,
+            pending: None,
+        }
     }
 }
 
@@ -300,6 +335,7 @@ impl Catalogue {
         require(self.layers.iter().all(|layer| is_frozen(layer) != (layer.id() == head)), "a layer is wrongly frozen")?;
         let pending = self.pending.and_then(|pending| pending.layer());
         require(pending.is_none_or(|id| id != head && self.layer(id).is_some()), "the pending layer is missing")?;
+        require(self.backup.is_none() || self.origin.is_some(), "it has a backup but no origin")?;
         require(head.0 < u32::MAX && self.version < u64::MAX / 2, "a number is out of range")
     }
 }

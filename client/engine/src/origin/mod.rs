@@ -68,6 +68,27 @@ pub enum Input {
     Tick,
 }
 
+/// What a session asks of the backup that is its origin (B8). The driver answers with the [`Output`] of the same name. It keeps
+/// trying while the repository is unreachable (R12).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Fetch {
+    /// At most 1 MiB. Bytes beyond the backup's size are zeroes. No host waits for a background read.
+    Read {
+        id: u64,
+        offset: u64,
+        len: u32,
+        is_background: bool,
+    },
+    Mapped {
+        id: u64,
+        bytes: Range<u64>,
+    },
+    /// The session ignores any answer to this request.
+    Cancel {
+        id: u64,
+    },
+}
+
 #[derive(Clone, Debug)]
 pub enum Output {
     Link(LinkOutput),

@@ -118,6 +118,9 @@ pub enum VolumeCommand {
     /// The chain of the volume's origin.
     #[doc(hidden)]
     Sources(Vec<Source>),
+    /// The answer to a [`VolumeEvent::Fetch`].
+    #[doc(hidden)]
+    Fetched(origin::Output),
 }
 
 /// An event from an open volume to the session's owner.
@@ -142,6 +145,8 @@ pub enum VolumeEvent {
     /// To be repeated until the cluster has answered it.
     #[doc(hidden)]
     Report(Report),
+    #[doc(hidden)]
+    Fetch(origin::Fetch),
 }
 
 enum Waiter {
@@ -369,6 +374,7 @@ impl Volume {
             VolumeCommand::Switch { version } => self.step(SessionInput::Switch { version }, true),
             VolumeCommand::Resume { version } => self.step(SessionInput::Resume { version }, true),
             VolumeCommand::Sources(sources) => self.step(SessionInput::Sources(sources), true),
+            VolumeCommand::Fetched(answer) => self.step(SessionInput::Fetched(answer), true),
             VolumeCommand::Recover => self.step(SessionInput::Recover, true),
             VolumeCommand::Close => self.step(SessionInput::Close, true),
             VolumeCommand::Sample(answer) => _ = answer.send(self.sample()),
@@ -449,6 +455,7 @@ impl Volume {
                 }
                 SessionOutput::Disconnect { node } => _ = self.links.borrow_mut().remove(&node),
                 SessionOutput::Report(report) => _ = self.events.send(VolumeEvent::Report(report)),
+                SessionOutput::Fetch(fetch) => _ = self.events.send(VolumeEvent::Fetch(fetch)),
                 SessionOutput::Origin(output) => self.origin_links.borrow_mut().apply(output),
                 SessionOutput::PowerOn { own, .. } => self.state.send_modify(|s| {
                     s.power_on += 1;

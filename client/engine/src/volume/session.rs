@@ -129,6 +129,9 @@ pub enum SessionInput {
     Sources(Vec<origin::Source>),
     #[doc(hidden)]
     Origin(origin::LinkInput),
+    /// The answer to a [`SessionOutput::Fetch`].
+    #[doc(hidden)]
+    Fetched(origin::Output),
     Close,
     Tick,
 }
@@ -190,6 +193,8 @@ pub enum SessionOutput {
     Report(Report),
     #[doc(hidden)]
     Origin(origin::LinkOutput),
+    #[doc(hidden)]
+    Fetch(origin::Fetch),
 }
 
 /// How a request ended.
@@ -389,6 +394,7 @@ impl VolumeSession {
             SessionInput::Resume { version } => self.snapshots.on_resume(version),
             SessionInput::Sources(sources) => self.on_sources(sources),
             SessionInput::Origin(input) => self.origin.tell(origin::Input::Link(input)),
+            SessionInput::Fetched(answer) => self.on_reader(now, answer, out),
             SessionInput::Close => {
                 self.throttle.set(now, &QosOptions::default());
                 self.release(now, out);

@@ -9,10 +9,11 @@ use bytes::{Bytes, BytesMut};
 use proto::catalogue::{Catalogue, Report, Work};
 use proto::id::BlockIndex;
 use proto::limits::{BLOCK_SIZE, REGION_BLOCKS};
+use proto::mutant::{self, Mutant};
 
 use super::{SessionOutput, VolumeSession};
 use crate::mirror::{Event, Input, MirrorOp, OpOutcome};
-use crate::origin::{self, ReadError, Reader};
+use crate::origin::{self, Fetch, ReadError, Reader};
 use crate::volume::flatten::{Flatten, Task};
 use crate::volume::snapshot::Action;
 
@@ -31,6 +32,8 @@ pub(super) struct OriginUse {
     flatten: Option<Flatten>,
     /// For each `Fill` in flight, the flattening's task.
     fills: BTreeMap<u64, u64>,
+    /// For each read of a [`Task::Check`] in flight, that task and the read's range in the volume.
+    checks: BTreeMap<u64, (u64, Range<u64>)>,
     /// The catalogue version under which `Filled` was last reported.
     reported: u64,
     is_closed: bool,
@@ -51,6 +54,10 @@ impl Incomplete {
         block < REGION_BLOCKS && self.absent[block as usize / 64] >> (block % 64) & 1 == 1
     }
 
+    fn set_present(&mut self, block: u64) {
+        self.absent[block as usize / 64] &= !(1 << (block % 64));
+    }
+
     /// The blocks to read from the origin next; `None` once the data is complete.
     fn span(&self) -> Option<Range<u64>> {
         let first = (0..REGION_BLOCKS).find(|block| self.is_absent(*block))?;
@@ -69,7 +76,7 @@ impl Incomplete {
         for (block, bytes) in span.zip(below.chunks_exact(size)) {
             if self.is_absent(block) {
                 data[block as usize * size..][..size].copy_from_slice(bytes);
-                self.absent[block as usize / 64] &= !(1 << (block % 64));
+                self.set_present(block);
             }
         }
         self.data = data.freeze();
@@ -84,6 +91,33 @@ impl OriginUse {
     pub(super) fn tell(&mut self, input: origin::Input) {
         self.inputs.push(input);
     }
+
+    /// An input of the reader as a request for a backup, which has neither sources nor links.
+    fn fetch(&self, input: origin::Input) -> Option<Fetch> {
+        match input {
+            origin::Input::Read { id, offset, len } => {
+                Some(Fetch::Read { id, offset, len, is_background: !self.waiting.contains_key(&id) })
+            }
+            origin::Input::Mapped { id, bytes } => Some(Fetch::Mapped { id, bytes }),
+            origin::Input::Cancel { id } => Some(Fetch::Cancel { id }),
+            _ => None,
+        }
+    }
+}
+
+/// The parts of `range` that the volume may lack, given the outcome of reading it.
+fn missing_runs(range: Range<u64>, outcome: OpOutcome) -> Vec<Range<u64>> {
+    let mut read = match outcome {
+        OpOutcome::Data(_) => return Vec::new(),
+        OpOutcome::Partial { data, absent } => Incomplete { data, absent, offset: range.start, by_runs: true },
+        _ => return vec![range],
+    };
+    let mut runs = Vec::new();
+    while let Some(span) = read.span() {
+        runs.push(range.start + span.start * BLOCK_SIZE..range.start + span.end * BLOCK_SIZE);
+        span.for_each(|block| read.set_present(block));
+    }
+    if mutant::is(Mutant::RestoreSkipsPartial) && runs.first() != Some(&range) { Vec::new() } else { runs }
 }
 
 impl VolumeSession {
@@ -159,6 +193,10 @@ impl VolumeSession {
             }
             return;
         }
+        if let Some((task, range)) = self.origin.checks.remove(&op) {
+            let missing = missing_runs(range, outcome);
+            return self.origin.flatten.iter_mut().for_each(|flatten| flatten.on_checked(task, &missing));
+        }
         let OpOutcome::Partial { data, absent } = outcome else { return self.part_ended(op, outcome) };
 
         let block = match self.parts[&op].op {
@@ -206,9 +244,9 @@ impl VolumeSession {
     /// Runs the pending change, the flattening and the origin's reader until all of them wait.
     pub(super) fn run_layers(&mut self, now: u64, out: &mut Vec<SessionOutput>) {
         while !self.stopped && self.snapshots.catalogue().version > 0 {
-            self.advance_flatten(now, out);
+            let has_checks = self.advance_flatten(now, out);
             let (actions, retries) = (self.snapshots.advance(now), std::mem::take(&mut self.origin.retries));
-            if actions.is_empty() && retries.is_empty() && self.origin.inputs.is_empty() {
+            if !has_checks && actions.is_empty() && retries.is_empty() && self.origin.inputs.is_empty() {
                 return;
             }
             for action in actions {
@@ -225,33 +263,61 @@ impl VolumeSession {
             }
             let mut outputs = Vec::new();
             for input in std::mem::take(&mut self.origin.inputs) {
-                self.origin.reader.step(now, input, &mut outputs);
+                if self.snapshots.catalogue().backup.is_some() {
+                    out.extend(self.origin.fetch(input).map(SessionOutput::Fetch));
+                } else {
+                    self.origin.reader.step(now, input, &mut outputs);
+                }
             }
             outputs.into_iter().for_each(|output| self.on_reader(now, output, out));
         }
     }
 
-    fn advance_flatten(&mut self, now: u64, out: &mut Vec<SessionOutput>) {
+    /// Returns whether it has submitted reads to the mirrors, which may have ended already.
+    fn advance_flatten(&mut self, now: u64, out: &mut Vec<SessionOutput>) -> bool {
         let catalogue = self.snapshots.catalogue();
-        let Some(source) = catalogue.origin.filter(|origin| origin.flatten && !self.origin.is_closed) else { return };
-        let flatten = self.origin.flatten.get_or_insert_with(|| Flatten::new(source.size));
+        let Some(source) = catalogue.origin.filter(|origin| origin.flatten && !self.origin.is_closed) else {
+            return false;
+        };
+        // A read shows what the root lacks only if the root is the head.
+        let is_restore = catalogue.backup.is_some() && catalogue.layers.len() == 1;
+        let flatten = self.origin.flatten.get_or_insert_with(|| Flatten::new(source.size, is_restore));
+        let mut checks = Vec::new();
         while let Some(task) = flatten.next_task(now, self.next_op) {
             let id = self.next_op;
             self.next_op += 1;
-            self.origin.inputs.push(match task {
-                Task::Map(bytes) => origin::Input::Mapped { id, bytes },
+            match task {
+                Task::Map(bytes) => self.origin.inputs.push(origin::Input::Mapped { id, bytes }),
+                Task::Check(bytes) => checks.push((id, bytes)),
                 Task::Read(bytes) => {
-                    origin::Input::Read { id, offset: bytes.start, len: (bytes.end - bytes.start) as u32 }
+                    let len = (bytes.end - bytes.start) as u32;
+                    self.origin.inputs.push(origin::Input::Read { id, offset: bytes.start, len });
                 }
-            });
+            }
         }
         if flatten.is_done() && catalogue.pending.is_none() && self.origin.reported < catalogue.version {
             self.origin.reported = catalogue.version;
             out.push(SessionOutput::Report(Report::Filled));
         }
+        let has_checks = !checks.is_empty();
+        checks.into_iter().for_each(|(task, bytes)| self.check(now, task, bytes, out));
+        has_checks
     }
 
-    fn on_reader(&mut self, now: u64, output: origin::Output, out: &mut Vec<SessionOutput>) {
+    /// Reads a range from the volume's own replicas, to learn which of its blocks are absent.
+    fn check(&mut self, now: u64, task: u64, bytes: Range<u64>, out: &mut Vec<SessionOutput>) {
+        let pieces = self.request_pieces(bytes.start, bytes.end - bytes.start);
+        self.origin.flatten.iter_mut().for_each(|flatten| flatten.on_split(task, pieces.len()));
+        for piece in pieces {
+            let (id, offset) = (self.next_op, self.stripe.volume_offset(piece.mirror, piece.offset));
+            self.next_op += 1;
+            self.origin.checks.insert(id, (task, offset..offset + piece.len));
+            let (block, count) = (BlockIndex(piece.offset / BLOCK_SIZE), (piece.len / BLOCK_SIZE) as u32);
+            self.mirror(now, piece.mirror, Input::Submit { id, op: MirrorOp::Read { block, count } }, out);
+        }
+    }
+
+    pub(super) fn on_reader(&mut self, now: u64, output: origin::Output, out: &mut Vec<SessionOutput>) {
         match output {
             origin::Output::Link(link) => out.push(SessionOutput::Origin(link)),
             origin::Output::Read { id, result } => match (self.origin.waiting.remove(&id), result) {
@@ -261,6 +327,7 @@ impl VolumeSession {
                 }
                 (Some(incomplete), Err(error)) => self.origin_failed(id, incomplete, error),
                 (None, Ok(data)) => self.fill(now, id, data, out),
+                (None, Err(_)) if self.origin.flatten.as_mut().is_some_and(|it| it.postpone(id)) => {}
                 (None, Err(_)) => self.flatten_failed(now, id, "the origin is unreadable", out),
             },
             origin::Output::Mapped { id, result: Ok(allocation) } => {
@@ -307,7 +374,7 @@ impl VolumeSession {
     fn fill(&mut self, now: u64, task: u64, mut data: Bytes, out: &mut Vec<SessionOutput>) {
         let Some(offset) = self.origin.flatten.as_ref().and_then(|flatten| flatten.offset_of(task)) else { return };
         let pieces = self.request_pieces(offset, data.len() as u64);
-        self.origin.flatten.iter_mut().for_each(|flatten| flatten.on_read(task, pieces.len()));
+        self.origin.flatten.iter_mut().for_each(|flatten| flatten.on_split(task, pieces.len()));
         for piece in pieces {
             let (id, block) = (self.next_op, BlockIndex(piece.offset / BLOCK_SIZE));
             self.next_op += 1;
