@@ -13,6 +13,8 @@ pub mod gateway;
 pub mod stats;
 
 pub use api::{Client, Error, LocalVolume, SnapshotHandle, VolumeHandle};
+#[doc(hidden)]
+pub use client_backup as backup;
 pub use client_block::{allocation, block, clock};
 #[doc(hidden)]
 pub use client_engine::origin;

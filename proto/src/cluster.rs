@@ -3,6 +3,7 @@
 
 mod access;
 mod api_tokens;
+mod backups;
 mod encryption;
 mod events;
 mod failover;
@@ -18,6 +19,8 @@ mod reason;
 mod remote;
 mod report;
 mod resize;
+#[doc(hidden)]
+pub mod retention;
 mod rotation;
 mod scsi;
 mod security;
@@ -33,6 +36,8 @@ use uuid::Uuid;
 pub use self::access::*;
 #[doc(hidden)]
 pub use self::api_tokens::*;
+#[doc(hidden)]
+pub use self::backups::*;
 pub use self::encryption::*;
 pub use self::events::*;
 pub use self::failover::*;
@@ -182,6 +187,9 @@ pub struct ClusterView {
     pub members: Vec<Member>,
     /// By node and name.
     pub pools: Vec<Pool>,
+    /// Repositories, their jobs and the last good backups. Needs feature level 4.
+    #[doc(hidden)]
+    pub backups: Backups,
     /// By name.
     pub gateways: Vec<GatewayInfo>,
     /// By id.
@@ -235,6 +243,10 @@ pub enum ObjectKind {
     Replica,
     /// A snapshot, named `VOLUME@NAME`.
     Snapshot,
+    /// A backup repository.
+    Repository,
+    /// A job on a backup repository.
+    Job,
 }
 
 impl fmt::Display for ObjectKind {
@@ -247,6 +259,8 @@ impl fmt::Display for ObjectKind {
             Self::Volume => "volume",
             Self::Mirror => "mirror",
             Self::Replica => "replica",
+            Self::Repository => "repository",
+            Self::Job => "job",
             Self::Snapshot => "snapshot",
         })
     }

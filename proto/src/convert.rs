@@ -298,6 +298,7 @@ impl TryFrom<pb::ClusterView> for ClusterView {
             members: all(pb.members)?,
             pools: all(pb.pools)?,
             gateways: all(pb.gateways)?,
+            backups: if pb.backups.is_empty() { Backups::default() } else { from_document("backups", &pb.backups)? },
             volumes: all(pb.volumes)?,
             iqn_prefix: match pb.iqn_prefix.as_str() {
                 "" => IqnPrefix::default(),
@@ -320,6 +321,7 @@ impl From<ClusterView> for pb::ClusterView {
             members: into_all(v.members),
             pools: into_all(v.pools),
             gateways: into_all(v.gateways),
+            backups: if is_default(&v.backups) { Vec::new() } else { to_document(&v.backups) },
             volumes: into_all(v.volumes),
             iqn_prefix: v.iqn_prefix.to_string(),
             membership: Some(v.membership.into()),
@@ -331,7 +333,7 @@ impl From<ClusterView> for pb::ClusterView {
 
 fn object_kind(kind: &str) -> Checked<ObjectKind> {
     use ObjectKind::*;
-    [Cluster, Member, Pool, Gateway, Volume, Mirror, Replica, Snapshot]
+    [Cluster, Member, Pool, Gateway, Volume, Mirror, Replica, Snapshot, Repository, Job]
         .into_iter()
         .find(|known| known.to_string() == kind)
         .ok_or_else(|| BadMessage::new("object kind", format!("{kind:?} is not known")))

@@ -60,6 +60,8 @@ impl FeatureLevel {
     pub const API_TOKENS: Self = Self(4);
     /// Labels, and renaming a volume.
     pub const LABELS: Self = Self(4);
+    /// Backup repositories and their jobs.
+    pub const BACKUPS: Self = Self(4);
     /// The highest level that this build supports.
     pub const SUPPORTED: Self = Self(4);
 

@@ -114,9 +114,10 @@ impl Error {
                 converted.next("delete snapshots or volumes, or add space; `cluster list-nodes` shows the pools")
             }
             // Repeating the request does not help against a lock or damage.
-            ControlError::Refused(Refusal::WrongState { kind: ObjectKind::Snapshot, .. }) => {
-                Self { next: None, ..converted }
-            }
+            ControlError::Refused(Refusal::WrongState {
+                kind: ObjectKind::Snapshot | ObjectKind::Repository | ObjectKind::Job,
+                ..
+            }) => Self { next: None, ..converted },
             _ => converted,
         }
     }
@@ -154,6 +155,8 @@ impl From<&Refusal> for Error {
                 ObjectKind::Volume => "`cluster list-volumes` lists the volumes",
                 ObjectKind::Gateway => "`cluster list-gateways` lists the gateways",
                 ObjectKind::Snapshot => "`cluster list-snapshots` lists the snapshots",
+                ObjectKind::Repository => "`cluster list-repositories` lists the repositories",
+                ObjectKind::Job => "`cluster list-jobs` lists the jobs",
                 _ => "`cluster status` shows what exists",
             }),
             Refusal::AlreadyExists { .. } => {

@@ -33,6 +33,7 @@ pub enum Step {
     CompletingSnapshot,
     InformingReplicas,
     Flattening,
+    Transferring { done_bytes: u64, total_bytes: u64, obstacle: Option<String> },
 }
 
 impl fmt::Display for Step {
@@ -52,6 +53,14 @@ impl fmt::Display for Step {
             Self::CompletingSnapshot => write!(f, "waiting for its owner to complete a snapshot"),
             Self::InformingReplicas => write!(f, "waiting for its owner to inform the replicas"),
             Self::Flattening => write!(f, "copying the blocks of its origin"),
+            Self::Transferring { total_bytes: 0, obstacle, .. } => {
+                f.write_str(obstacle.as_deref().unwrap_or("starting"))
+            }
+            Self::Transferring { done_bytes, total_bytes, obstacle } => {
+                let percent = u128::from(*done_bytes) * 100 / u128::from(*total_bytes);
+                write!(f, "{percent}% of {}", size::show(*total_bytes))?;
+                obstacle.iter().try_for_each(|obstacle| write!(f, "; {obstacle}"))
+            }
         }
     }
 }
@@ -71,6 +80,8 @@ pub enum Warning {
     ReplicasNotInformed { volume: String },
     /// The space that the volume's snapshots use could not be measured.
     SpaceUnknown { volume: String, cause: String },
+    /// A forced promotion goes ahead although the repository may have a newer backup.
+    PromotedWithoutUpdate { volume: String, cause: String },
 }
 
 impl fmt::Display for Warning {
@@ -92,6 +103,12 @@ impl fmt::Display for Warning {
             }
             Self::ReplicasNotInformed { volume } => {
                 write!(f, "the replicas of volume {volume} have not received the change yet; {SEE_STATUS}")
+            }
+            Self::PromotedWithoutUpdate { volume, cause } => {
+                write!(
+                    f,
+                    "volume {volume} is promoted with the backup that it has, and there may be a newer one: {cause}"
+                )
             }
             Self::SpaceUnknown { volume, cause } => {
                 write!(f, "cannot measure the snapshots of volume {volume}: {cause}")

@@ -212,12 +212,15 @@ pub(super) fn plan(
     volume: &VolumeInfo,
     request: &ExportVolume,
 ) -> Result<(String, FailoverChange)> {
-    if volume.is_incomplete() {
+    // The members refuse a restore that is running, and say why.
+    if volume.is_incomplete() && status.view.backups.restore_of(volume.id).is_none() {
         // The import may still be running.
         state::check_no_library_client(status, volume)?;
         if !request.accept_incomplete {
-            let error = ErrorKind::WrongState.error(format!("volume {} holds an unfinished import", volume.name));
-            return Err(error.next("repeat `cluster import-image`, or serve it as it is with --force"));
+            let error =
+                ErrorKind::WrongState.error(format!("volume {} holds an unfinished import or restore", volume.name));
+            return Err(error
+                .next("repeat `cluster import-image`, restore the backup again, or serve it as it is with --force"));
         }
     }
     let known = &volume.options.failover;

@@ -12,10 +12,12 @@
 //! | `volumes`, `exports`, `settings`, `resize`, `rename`, `recover`, `access`, `keys`, `verify` | operations on a volume |
 //! | `repeat` | creation that succeeds if the object already exists |
 //! | `snapshots` | snapshots, clones, rollback and schedules |
+//! | `backups` | repositories, backups, restores and standbys |
 //! | `healing`, `membership`, `pools`, `security`, `api_tokens`, `upgrade` | operations on the cluster |
 
 mod access;
 mod api_tokens;
+mod backups;
 mod choice;
 mod error;
 mod event;
@@ -52,6 +54,9 @@ use proto::id::ClusterId;
 pub use self::access::{AccessChange, AllowInitiator, ListedSession, SessionList};
 #[doc(hidden)]
 pub use self::api_tokens::NewApiToken;
+pub use self::backups::{
+    BackupName, BackupVolumes, FollowVolumes, Following, PromoteVolume, Promoted, RestoreVolume, Restoring, find_job,
+};
 pub use self::choice::{CallerHost, GatewayRequest, PartnerRequest, choose_gateway};
 pub use self::error::{Error, ErrorKind, Result};
 pub use self::event::{Event, Step, Warning};

@@ -127,6 +127,13 @@ pub(super) fn check_no_library_client(status: &ClusterStatus, volume: &VolumeInf
     let Some(client) = volume.healing.claim.as_deref().or(volume.session.library_client().filter(|_| is_live)) else {
         return Ok(());
     };
+    if let Some(job) = status.view.backups.writer_of(volume.id) {
+        let error =
+            ErrorKind::InUse.error(format!("volume {} is in use by the {}", volume.name, status.view.job_title(job)));
+        return Err(
+            error.next(format!("wait for it, or run `cluster cancel-job {}`", proto::cluster::short_id(job.id)))
+        );
+    }
     let error = ErrorKind::InUse.error(format!("volume {} is open in the program {client}", volume.name));
     Err(error.next("wait until that program has closed it"))
 }

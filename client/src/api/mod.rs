@@ -45,8 +45,8 @@ use serde::Deserialize;
 
 pub use self::error::Error;
 pub use self::handle::{LocalVolume, MAX_TRANSFER_BYTES, VolumeHandle};
-use self::opening::OpenRequest;
 pub(crate) use self::opening::client_name;
+use self::opening::{OpenRequest, Purpose};
 pub use self::snapshot::{Changes, SnapshotHandle};
 use crate::block::SECTOR;
 use crate::control::{ControlClient, ControlConfig};
@@ -68,6 +68,8 @@ struct ConfigFile {
 pub struct Client {
     config: ControlConfig,
     cluster: ClusterId,
+    /// The name of a gateway's job. Any other client makes up a name for each session.
+    job: Option<String>,
 }
 
 impl Client {
@@ -93,12 +95,22 @@ impl Client {
                 config.members.push(member.control_addr);
             }
         }
-        Ok(Self { config, cluster: view.id })
+        Ok(Self { config, cluster: view.id, job: None })
     }
 
     /// A client of the cluster that `control` talks to, with the same identity.
     pub(crate) async fn from_control(control: &ControlClient) -> Result<Self, Error> {
         Self::with_config(ControlConfig { tls: control.tls().clone(), ..ControlConfig::new(control.members()) }).await
+    }
+
+    /// A client for a backup job, with the identity of the gateway that runs it.
+    pub(crate) fn for_job(control: &ControlClient, cluster: ClusterId, name: String) -> Self {
+        let config = ControlConfig { tls: control.tls().clone(), ..ControlConfig::new(control.members()) };
+        Self { config, cluster, job: Some(name) }
+    }
+
+    fn session_name(&self) -> String {
+        self.job.clone().unwrap_or_else(client_name)
     }
 
     /// Connects to the cluster described by a `cluster.toml`, as written by `cluster init` and `cluster dev up`.
@@ -134,7 +146,7 @@ impl Client {
     /// [`Error::UnknownVolume`], [`Error::InUse`], [`Error::Locked`], [`Error::NoQuorum`], [`Error::NotServing`] after
     /// 40 seconds, or below feature level 4 [`Error::NoGateway`].
     pub async fn open(&self, name: &str) -> Result<VolumeHandle, Error> {
-        self.open_as(OpenRequest { volume: name.into(), key: None, may_borrow: false, is_caretaker: false }).await
+        self.open_as(OpenRequest { volume: name.into(), key: None, may_borrow: false, purpose: Purpose::Use }).await
     }
 
     /// Like [`open`](Self::open), for an encrypted volume. `secret` must open one of its key slots.
@@ -158,7 +170,8 @@ impl Client {
     /// # Errors
     /// [`Error::KeyMismatch`], or as for [`open`](Self::open).
     pub async fn open_with_key(&self, name: &str, key: Arc<VolumeKey>) -> Result<VolumeHandle, Error> {
-        self.open_as(OpenRequest { volume: name.into(), key: Some(key), may_borrow: false, is_caretaker: false }).await
+        self.open_as(OpenRequest { volume: name.into(), key: Some(key), may_borrow: false, purpose: Purpose::Use })
+            .await
     }
 
     /// Like [`open`](Self::open) or [`open_with_key`](Self::open_with_key), but also takes an exported volume from its
@@ -169,7 +182,7 @@ impl Client {
     /// # Errors
     /// As for those methods. Below feature level 4, an exported volume is still [`Error::InUse`].
     pub async fn borrow_volume(&self, name: &str, key: Option<Arc<VolumeKey>>) -> Result<VolumeHandle, Error> {
-        self.open_as(OpenRequest { volume: name.into(), key, may_borrow: true, is_caretaker: false }).await
+        self.open_as(OpenRequest { volume: name.into(), key, may_borrow: true, purpose: Purpose::Use }).await
     }
 
     /// Opens a session that only does the work that the volume's catalogue asks for. It needs no key, and may not serve yet.
@@ -177,9 +190,14 @@ impl Client {
     pub(crate) async fn open_caretaker(&self, name: &str) -> Result<VolumeHandle, Error> {
         owner::spawn(
             self.clone(),
-            OpenRequest { volume: name.into(), key: None, may_borrow: false, is_caretaker: true },
+            OpenRequest { volume: name.into(), key: None, may_borrow: false, purpose: Purpose::Caretaker },
         )
         .await
+    }
+
+    /// Opens a volume whose bytes are read and written as the replicas store them. It needs no key.
+    pub(crate) async fn open_raw(&self, name: &str) -> Result<VolumeHandle, Error> {
+        self.open_as(OpenRequest { volume: name.into(), key: None, may_borrow: false, purpose: Purpose::Raw }).await
     }
 
     async fn open_as(&self, request: OpenRequest) -> Result<VolumeHandle, Error> {

@@ -27,8 +27,16 @@ pub(super) struct OpenRequest {
     pub key: Option<Arc<VolumeKey>>,
     /// The client claims the volume, so an export neither prevents nor ends its session.
     pub may_borrow: bool,
+    pub purpose: Purpose,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Use,
     /// The session transfers no data, so an encrypted volume stays locked. The volume is borrowed only if it is exported.
-    pub is_caretaker: bool,
+    Caretaker,
+    /// The session transfers an encrypted volume's ciphertext.
+    Raw,
 }
 
 pub(super) struct Opened {
@@ -96,14 +104,14 @@ async fn admit(
     let started = Instant::now();
     loop {
         let volume = find(&status.view, &request.volume)?;
-        if !request.is_caretaker {
+        if request.purpose == Purpose::Use {
             check_key(volume, request.key.as_deref())?;
         }
         if is_cancelled() {
             // Opening now could supersede the caller's next attempt.
             return Err(Error::Closed);
         }
-        let may_borrow = request.may_borrow || request.is_caretaker && volume.export.is_some();
+        let may_borrow = request.may_borrow || request.purpose == Purpose::Caretaker && volume.export.is_some();
         let occupancy = Occupancy::gather(&status, volume, name, may_borrow);
         match admission::decide(occupancy, started.elapsed() >= ADMISSION_WAIT)? {
             Admission::Undecided => {}

@@ -12,7 +12,7 @@ use tokio::task::{JoinSet, spawn_local};
 use tokio::time::timeout;
 
 use super::handle::{LocalVolume, Message, Shared, VolumeHandle};
-use super::opening::{self, OpenRequest, Opened};
+use super::opening::{self, OpenRequest, Opened, Purpose};
 use super::queue::Queue;
 use super::{Client, Error};
 use crate::control::ControlClient;
@@ -42,7 +42,7 @@ pub(super) async fn spawn(client: Client, request: OpenRequest) -> Result<Volume
 async fn run(client: Client, request: OpenRequest, reply: OpenReply) {
     // A control client's connections run on the runtime that made them, so this thread needs its own.
     let control = ControlClient::new(client.config.clone());
-    let name = opening::client_name();
+    let name = client.session_name();
     let opened = opening::open(&client, &control, &name, &request, || reply.is_closed()).await;
     let Opened { owner, session, views } = match opened {
         Ok(opened) => opened,
@@ -61,6 +61,9 @@ async fn run(client: Client, request: OpenRequest, reply: OpenReply) {
     let VolumeSetup { mut config, events, commands } = setup;
     let lease = driver.lease.clone();
     config.encryption = request.key.map_or(config.encryption, Encryption::Key);
+    if request.purpose == Purpose::Raw {
+        config.encryption = Encryption::Plain;
+    }
     let (ending, ending_receiver) = watch::channel(None);
     let shared = Shared::new(config.device.clone(), ending_receiver);
     let volume = Volume::with_tls(config, events, control.tls().clone());

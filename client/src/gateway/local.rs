@@ -21,13 +21,13 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use zeroize::Zeroizing;
 
-use super::Shared;
+use super::{RepositorySettings, Shared, backups};
 use crate::crypt::{KEY_BYTES, VolumeKey, forbid_core_dumps};
 
 /// The socket's name in the state directory.
 pub const SOCKET_FILE: &str = "gateway.sock";
-/// A longer message is refused.
-const MAX_MESSAGE_BYTES: usize = 16 << 10;
+/// A longer message is refused. A repository's settings may include a bundle of certificates.
+const MAX_MESSAGE_BYTES: usize = 512 << 10;
 /// Further connections wait.
 const MAX_CONNECTIONS: usize = 16;
 /// Limit for one request. A lock waits for the volume to close.
@@ -36,7 +36,7 @@ const TIMEOUT: Duration = Duration::from_secs(40);
 const WIPE_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A request about the volume of a name.
+/// A request about the volume or the repository of a name.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Request {
@@ -46,6 +46,9 @@ pub enum Request {
     Unlock { name: String, volume: VolumeId, key: KeyText, is_new: bool },
     /// Is refused while initiators are logged in, unless `force` is set. `forget` also removes the volume's record.
     Lock { name: String, force: bool, forget: bool },
+    /// Creates or opens a backup repository, and keeps its key and credentials.
+    #[doc(hidden)]
+    AddRepository { name: String, settings: Box<RepositorySettings> },
 }
 
 /// The gateway, and the state of the request's volume afterwards.
@@ -61,6 +64,10 @@ pub struct Reply {
     pub configured: bool,
     /// Why the request failed, as `CAUSE` or `CAUSE; next: STEP`.
     pub error: Option<String>,
+    /// The id of the key of the repository that was added.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub repository_key: Option<String>,
 }
 
 /// A volume key in hexadecimal.
@@ -120,7 +127,7 @@ async fn send(stream: &mut UnixStream, message: &impl Serialize) -> io::Result<(
 }
 
 async fn receive<T: DeserializeOwned>(stream: &mut UnixStream) -> io::Result<T> {
-    let mut bytes = Zeroizing::new(Vec::with_capacity(2 * MAX_MESSAGE_BYTES));
+    let mut bytes = Zeroizing::new(Vec::with_capacity(MAX_MESSAGE_BYTES + 1));
     stream.take(MAX_MESSAGE_BYTES as u64).read_to_end(&mut bytes).await?;
     // The parser's own error could quote a key.
     serde_json::from_slice(&bytes).map_err(|_| io::Error::other("the message is incomplete, or of another version"))
@@ -171,17 +178,29 @@ async fn serve(shared: Arc<Shared>, mut stream: UnixStream) -> io::Result<()> {
         return Ok(());
     }
     let request = receive(&mut stream).await?;
+    let mut repository_key = None;
     let (name, done) = match &request {
         Request::Status { name } => (name, Ok(())),
         Request::Unlock { name, volume, key, is_new } => (name, unlock(&shared, name, *volume, key, *is_new).await),
         Request::Lock { name, force, forget } => (name, lock(&shared, name, *force, *forget).await),
+        Request::AddRepository { name, settings } => {
+            let added = Box::pin(backups::add_repository(&shared, name, settings)).await;
+            (name, added.map(|key_id| repository_key = key_id))
+        }
     };
     let (recorded, unlocked) = shared.keys.state(name);
     let cluster = shared.control.tls().identity().map(|it| it.cluster);
     let cluster = cluster.or_else(|| shared.views.get().map(|views| views.borrow().id));
     let configured = shared.config.unlock.iter().any(|entry| entry.volume.eq_ignore_ascii_case(name));
-    let reply =
-        Reply { gateway: shared.config.name.clone(), cluster, recorded, unlocked, configured, error: done.err() };
+    let reply = Reply {
+        gateway: shared.config.name.clone(),
+        cluster,
+        recorded,
+        unlocked,
+        configured,
+        error: done.err(),
+        repository_key,
+    };
     drop(request);
     send(&mut stream, &reply).await
 }

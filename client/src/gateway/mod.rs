@@ -10,6 +10,7 @@
 //! - `access`: the volumes' access lists and CHAP secrets;
 //! - `floating`: holds the floating addresses of the volumes that it owns;
 //! - `keys`: the keys of encrypted volumes, which arrive through the [`local`] socket;
+//! - `backups`: backup jobs, standbys and live restores, with the keys of their repositories;
 //! - `lease`: renews the leases of all sessions in one request (R3);
 //! - `report`: what those requests tell the leader about each volume;
 //! - `remote`: the calls and the portal of a gateway that accepts no inbound connection;
@@ -19,6 +20,7 @@
 //! - `service`: the gRPC service for the command line.
 
 mod access;
+pub(crate) mod backups;
 mod config;
 pub mod decide;
 mod floating;
@@ -59,6 +61,8 @@ use self::decide::Want;
 use crate::control::{ControlClient, ControlConfig, ViewReceiver};
 use crate::iscsi::server::{PendingTargets, Portal, Registry};
 
+#[doc(hidden)]
+pub use backups::{RepositorySettings, convert::backup_list};
 pub use config::{GatewayConfig, GatewayError};
 pub use keys::UnlockConfig;
 pub use observer::Observer;
@@ -83,6 +87,9 @@ struct Shared {
     registry: Registry,
     access: Arc<access::Access>,
     keys: keys::Keys,
+    repositories: backups::Repositories,
+    /// Changes when a command has used a repository, so that waiting jobs look at it now.
+    repository_asked: watch::Sender<()>,
     threads: threads::Threads,
     /// Open sessions, by volume.
     sessions: Mutex<BTreeMap<VolumeId, owner::OpenSession>>,
@@ -210,6 +217,8 @@ async fn serve(
         access: access::Access::new(config.name.clone(), table, local_policy),
         front_ends: front_end::FrontEnds(vec![Box::new(iscsi)]),
         keys: keys::Keys::open(&config)?,
+        repositories: backups::Repositories::new(&config),
+        repository_asked: watch::Sender::default(),
         registry,
         threads,
         sessions: Mutex::default(),
@@ -241,6 +250,7 @@ async fn serve(
             .add_service(service)
             // The servers own the CA, so they could pose as a remote gateway's partner and read its plaintext.
             .add_optional_service((!shared.config.remote).then(|| forwarding::Service::server(shared.clone())))
+            .add_service(backups::Service::server(shared.clone()))
             .add_service(GatewayStatisticsServer::new(Observer(shared.clone())))
             .add_service(InitiatorsServer::from_arc(shared.access.clone()))
             .serve_with_incoming_shutdown(incoming, stopped(stopping.clone())),
@@ -346,6 +356,7 @@ async fn follow(
     let _ = shared.views.set(views.clone());
     tracing::info!(gateway = %shared.config.name, %portal, %listen, "serving");
     let _unlocking = keys::unlock_configured(shared, &views);
+    let _jobs = backups::start(shared, &views);
     let (mut first, mut keys) = (true, shared.keys.watch());
     loop {
         let is_known = reconcile(shared, &views.borrow_and_update(), &views, owners, &mut first);

@@ -10,6 +10,7 @@ use proto::cluster::{ClusterView, OpenedSession, VolumeInfo};
 use proto::id::{Epoch, VolumeId};
 use tokio::sync::{mpsc, oneshot, watch};
 
+use super::backups::LiveOrigin;
 use super::decide::{self, Want};
 use super::front_end::ExportHandle;
 use super::keys::SessionKey;
@@ -18,6 +19,7 @@ use super::session::driver::{SessionDriver, SessionUser, VolumeSetup, wake_at};
 use super::{Shared, session};
 use crate::clock::now_ms;
 use crate::control::{ControlError, ViewReceiver};
+use crate::origin::Fetch;
 use crate::volume::{Volume, VolumeCommand};
 
 /// An open session, as the renewal task and the gRPC service see it.
@@ -109,7 +111,7 @@ async fn open(shared: &Shared, volume: VolumeId, for_maintenance: bool) -> Resul
 
 /// Starts the volume on its thread, and runs the session to its end.
 async fn serve(
-    shared: &Shared,
+    shared: &Arc<Shared>,
     opened: &OpenedSession,
     want: &mut watch::Receiver<Want>,
     views: &ViewReceiver,
@@ -146,7 +148,7 @@ async fn serve(
     shared.sessions().insert(id, session);
     shared.renew.notify_one();
     shared.changed.notify_waiters();
-    let mut hosts = Hosts { shared, opened, want, key, commands, export };
+    let mut hosts = Hosts { shared, opened, want, key, commands, export, origin: None };
     let end = driver.run(&mut hosts).await;
     shared.sessions().remove(&id);
     end
@@ -154,12 +156,14 @@ async fn serve(
 
 /// The gateway's side of an open session.
 struct Hosts<'a> {
-    shared: &'a Shared,
+    shared: &'a Arc<Shared>,
     opened: &'a OpenedSession,
     want: &'a mut watch::Receiver<Want>,
     key: SessionKey<'a>,
     commands: mpsc::UnboundedSender<VolumeCommand>,
     export: ExportHandle,
+    /// Set while a live restore reads its backup.
+    origin: Option<LiveOrigin>,
 }
 
 impl SessionUser for Hosts<'_> {
@@ -171,6 +175,9 @@ impl SessionUser for Hosts<'_> {
         {
             session.volume = volume.clone();
         }
+        let is_restored =
+            view.revision >= self.opened.revision && view.volume(id).is_some_and(|it| it.snapshots.restore.is_none());
+        self.origin.take_if(|origin| is_restored && origin.is_idle());
         let wanted = self.key.limit(*self.want.borrow_and_update(), &self.commands);
         decide::limit_to_session(wanted, self.opened, view)
     }
@@ -180,6 +187,13 @@ impl SessionUser for Hosts<'_> {
             Ok(()) = self.want.changed() => {}
             () = self.key.changed() => self.shared.renew.notify_one(),
         }
+    }
+
+    fn fetch(&mut self, fetch: Fetch) {
+        let Some(restore) = &self.opened.volume.snapshots.restore else { return };
+        let session = (self.opened.volume.id, self.opened.epoch);
+        let start = || LiveOrigin::new(self.shared.clone(), session, restore, self.commands.clone());
+        self.origin.get_or_insert_with(start).fetch(fetch);
     }
 
     fn apply(&mut self, action: HostAction) {

@@ -4,6 +4,7 @@
 //!
 //! Each request has a ticket and is answered exactly once, within [`REQUEST_MS`].
 
+mod backups;
 mod members;
 mod snapshots;
 
@@ -97,6 +98,12 @@ pub enum Request {
     /// Checks and applies a request about snapshots or clones. Leader only.
     #[doc(hidden)]
     Snapshot(RequestId, SnapshotRequest),
+    /// Checks and applies a request about backups. Leader only.
+    #[doc(hidden)]
+    Backup(RequestId, BackupRequest),
+    /// A report from the gateway that runs a job. Leader only.
+    #[doc(hidden)]
+    JobReport(RequestId, JobReport),
     /// Reads a volume's catalogue through ReadIndex. Leader only.
     #[doc(hidden)]
     Catalogue(VolumeId),
@@ -448,6 +455,7 @@ impl ControlCore {
         }
         let id = match &request {
             Request::Lead(id, _) | Request::Forward(id, _) | Request::Create(id, _) => Some(*id),
+            Request::Backup(id, _) | Request::JobReport(id, _) => Some(*id),
             Request::Open { request, .. } | Request::Snapshot(request, _) | Request::Report { request, .. } => {
                 Some(*request)
             }
@@ -507,6 +515,10 @@ impl ControlCore {
             Request::Snapshot(id, request) => {
                 self.plan_snapshots(now, id, request).and_then(|command| self.propose(now, ticket, id, scoped(command)))
             }
+            Request::Backup(id, request) => {
+                self.plan_backups(now, id, request).and_then(|command| self.propose(now, ticket, id, scoped(command)))
+            }
+            Request::JobReport(id, report) => self.propose(now, ticket, id, scoped(self.plan_job_report(now, report))),
             Request::Catalogue(volume) => {
                 self.start_round(now, ticket, AfterRound::Catalogue(volume, None));
                 Ok(())

@@ -2,6 +2,7 @@
 
 mod access;
 mod api_tokens;
+mod backups;
 mod events;
 mod healing;
 mod hosts;

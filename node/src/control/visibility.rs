@@ -24,6 +24,12 @@ pub(super) fn restrict_status(status: &mut ClusterStatus, token: &ApiToken) {
     let left = rooms(view);
     view.volumes.retain(|volume| owned.contains(&volume.id));
     view.healing.jobs.retain(|job| !matches!(job.goal, Goal::Move { .. }));
+    let backups = &mut view.backups;
+    backups.jobs.retain(|job| job.work.backup().is_none() && job.work.volumes().iter().all(|it| owned.contains(it)));
+    backups.jobs.retain(|job| !job.work.volumes().is_empty());
+    backups.records.retain(|record| owned.contains(&record.volume));
+    backups.standbys.retain(|standby| standby.volumes().iter().all(|it| owned.contains(it)));
+    backups.lineages.retain(|volume, _| owned.contains(volume));
     status.sessions.retain(|session| owned.contains(&session.volume));
 
     // The pools shrink by the other volumes' space, so that the view still shows what can be allocated.

@@ -7,6 +7,7 @@ use proto::cluster::Principal;
 use proto::pb::access_server::AccessServer;
 use proto::pb::admin_server::AdminServer;
 use proto::pb::api_tokens_server::ApiTokensServer;
+use proto::pb::backups_server::BackupsServer;
 use proto::pb::control_server::ControlServer;
 use proto::pb::credentials_server::CredentialsServer;
 use proto::pb::events_server::EventsServer;
@@ -76,6 +77,7 @@ pub(super) fn serve(
         .add_service(Relay::new(PartnersServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(LibraryServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(SnapshotsServer::new(services.clone()), way.clone()))
+        .add_service(Relay::new(BackupsServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(RemoteServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(HealingServer::new(services.clone()), way.clone()))
         .add_service(Relay::new(MembershipServer::new(services.clone()), way.clone()))

@@ -73,6 +73,7 @@ impl Call {
             Request::Create(id, VolumeSpec { name, size, replicas, .. }) => {
                 (id, did(format!("created volume {name} of {} with {replicas} replicas", show(*size))).of_volume(name))
             }
+            Request::Backup(id, request) => (id, super::backups::describe(request, view)),
             Request::Snapshot(id, request) => (id, super::snapshots::describe(request, view)),
             Request::Lead(id, command) | Request::Forward(id, command) => {
                 (id, Names(view).command(command).unwrap_or_else(|| did(format!("called {}", self.method))))

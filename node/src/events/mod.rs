@@ -8,6 +8,7 @@
 //! No decision of the cluster depends on an event, and no event delays a change of the metadata.
 
 pub(crate) mod audit;
+mod backups;
 mod changes;
 mod chronicle;
 mod driver;

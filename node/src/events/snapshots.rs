@@ -31,6 +31,10 @@ pub(super) fn describe(request: &SnapshotRequest, view: &ClusterView) -> Cluster
             let message = format!("created volume {} as a clone of {}", spec.name, snapshot(origin));
             return ClusterEvent::new(Info, EventKind::Command, message).of_volume(&spec.name);
         }
+        SnapshotRequest::Restore { backup, spec } => {
+            let message = format!("created volume {} as a live restore of {backup}", spec.name);
+            return ClusterEvent::new(Info, EventKind::Command, message).of_volume(&spec.name);
+        }
         SnapshotRequest::Flatten { volume: id } => (Some(id), format!("asked to flatten volume {}", volume(id))),
         SnapshotRequest::DeleteVolume { volume: id } => {
             (Some(id), format!("deleted volume {} and its snapshots", volume(id)))
@@ -84,8 +88,16 @@ pub(super) fn between(old: &VolumeInfo, new: &VolumeInfo) -> Vec<ClusterEvent> {
     if after.origin_damaged && !before.origin_damaged {
         add(Error, Some(ReasonCode::OriginDamaged), format!("a forced recovery damaged the origin of {name}"));
     }
-    if before.origin.is_some() && after.origin.is_none() {
-        add(Info, None, format!("volume {name} is flattened, and no longer needs its origin"));
+    let stall = |it: &VolumeSnapshots| it.restore.as_ref()?.failure.clone();
+    if let (None, Some(cause)) = (stall(before), stall(after)) {
+        add(Warning, Some(ReasonCode::RestoreStalled), format!("the live restore of {name} is stalled: {cause}"));
+    }
+    if before.origin.is_some() && after.origin.is_none() && !new.is_deleted() {
+        let message = match &before.restore {
+            Some(restore) => format!("volume {name} is restored, and no longer needs {}", restore.backup),
+            None => format!("volume {name} is flattened, and no longer needs its origin"),
+        };
+        add(Info, None, message);
     }
     if after.hidden && !before.hidden {
         add(Info, None, format!("deleted volume {} stays for its clones, as {name}", old.name));

@@ -11,7 +11,7 @@
 //! | [`progress`] | how far a job has come, and what it waits for |
 //! | `needs` | the change that each mirror needs next |
 //! | `upkeep` | maintenance sessions and scheduled scrubs |
-//! | `schedule`, `retention` | when to take scheduled snapshots, and which to delete; the control core runs them |
+//! | `schedule` | when to take scheduled snapshots, and which to delete; the control core runs them |
 //! | `scheduler` | [`Scheduler`], the state machine that starts and ends changes |
 //! | `driver` | [`run`], the only part with a clock |
 
@@ -22,7 +22,6 @@ mod needs;
 mod observed;
 pub mod progress;
 pub mod rebalance;
-mod retention;
 pub(crate) mod schedule;
 mod scheduler;
 mod upkeep;

@@ -107,6 +107,10 @@ impl<'a> ObservedCluster<'a> {
     pub fn caretakers(&self, volume: &VolumeInfo) -> Vec<&String> {
         let able = self.gateways.iter().filter(|(_, able)| **able).map(|(name, _)| name);
         let able = able.filter(|name| volume.snapshots.catalogue == 0 || !self.below_snapshots.contains(*name));
+        // A live restore needs the key of its repository (B7).
+        let restore = volume.snapshots.restore.as_ref();
+        let repository = restore.and_then(|restore| self.view.backups.repositories.get(&restore.backup.repository));
+        let able = able.filter(|name| repository.is_none_or(|it| it.gateways.contains(*name)));
         let (mut remote, near): (Vec<_>, Vec<_>) = able.partition(|name| self.view.is_remote(name));
         remote.retain(|name| match &volume.session.state {
             SessionState::Open { gateway } | SessionState::Closed { gateway, .. } => gateway == *name,

@@ -5,12 +5,12 @@
 use std::collections::BTreeMap;
 
 use proto::catalogue::{Layer, Snapshot};
+use proto::cluster::retention::{self, Dated};
 use proto::cluster::*;
 use proto::id::VolumeId;
 use proto::wall_clock;
 use uuid::Uuid;
 
-use super::retention::{self, Dated};
 use crate::metadata::Metadata;
 use crate::metadata::state::snapshots::{ScheduledRun, SnapshotCommand, Stamp};
 
@@ -103,7 +103,9 @@ fn expired(machine: &Metadata, volume: VolumeId, plan: &Schedule, needs_room: bo
         age_ms: machine.snapshot_age_ms(volume, layer.id(), now),
     };
     let kept = retention::kept(plan, &own.iter().map(dated).collect::<Vec<_>>());
-    let is_unlocked = |at: &usize| machine.check_unlocked(volume, own[*at].0, now).is_ok();
+    let is_unlocked = |at: &usize| {
+        machine.check_unlocked(volume, own[*at].0, now).is_ok() && !machine.backups().holds(volume, own[*at].0.id())
+    };
     let mut expired: Vec<usize> = (1..own.len()).filter(|at| !kept[*at]).filter(is_unlocked).collect();
     if expired.is_empty() && needs_room {
         // Deleting the origin of a clone would free nothing.

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::state::LibraryCommand;
 use super::state::access::AccessCommand;
 use super::state::api_tokens::ApiTokenCommand;
+use super::state::backups::BackupCommand;
 use super::state::events::EventsCommand;
 use super::state::healing::HealingCommand;
 use super::state::membership::MembershipCommand;
@@ -264,6 +265,9 @@ pub enum Command {
     Library(LibraryCommand),
     /// Persistent reservations.
     Reservations(ReservationsCommand),
+    /// Backup repositories and their jobs.
+    #[doc(hidden)]
+    Backups(BackupCommand),
     /// The list of events in the cluster.
     Events(EventsCommand),
     /// Changes the options of a volume.

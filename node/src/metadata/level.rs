@@ -42,6 +42,7 @@ impl Command {
             Self::Events(command) => command.needed_level(),
             Self::Reservations(_) => FeatureLevel::RESERVATIONS,
             Self::Partners(_) => FeatureLevel::VOLUME_OPTIONS,
+            Self::Backups(_) => FeatureLevel::BACKUPS,
             Self::Remote(_) => FeatureLevel::REMOTE_GATEWAYS,
             Self::ApiTokens(command) => command.needed_level(),
             Self::Access(_) => FeatureLevel::ACCESS_LISTS,

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use proto::cluster::{ApiToken, GatewayInfo, Member, Pool, VolumeInfo, VolumeSpec, VolumeState, is_default};
+use proto::cluster::{ApiToken, Backups, GatewayInfo, Member, Pool, VolumeInfo, VolumeSpec, VolumeState, is_default};
 use proto::id::{ClusterId, ReplicaId};
 use proto::level::FeatureLevel;
 use proto::limits::{MAX_MIRROR_SIZE, MAX_REPLICAS};
@@ -39,6 +39,8 @@ struct Everything {
     api_tokens: BTreeMap<String, ApiToken>,
     #[serde(default, skip_serializing_if = "is_default")]
     events: EventLog,
+    #[serde(default, skip_serializing_if = "is_default")]
+    backups: Backups,
     #[serde(default, skip_serializing_if = "is_default")]
     snapshots: SnapshotState,
     /// Oldest first.
@@ -89,6 +91,7 @@ impl Metadata {
             membership: self.membership.clone(),
             security: self.security.clone(),
             api_tokens: self.api_tokens.clone(),
+            backups: self.backups.clone(),
             events: self.events.clone(),
             snapshots: self.snapshots.clone(),
             answers: answers.collect(),
@@ -125,6 +128,7 @@ impl Metadata {
             membership: all.membership,
             security: all.security,
             api_tokens: all.api_tokens,
+            backups: all.backups,
             events: all.events,
             snapshots: all.snapshots,
             answer_order: known.iter().map(|known| (known.id, known.index)).collect(),
@@ -134,6 +138,7 @@ impl Metadata {
         for check in [
             Self::check_access,
             Self::check_api_tokens,
+            Self::check_backups,
             Self::check_events,
             Self::check_healing,
             Self::check_membership,

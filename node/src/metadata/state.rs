@@ -7,6 +7,8 @@ pub mod access;
 mod answers;
 #[doc(hidden)]
 pub mod api_tokens;
+#[doc(hidden)]
+pub mod backups;
 pub mod events;
 pub mod healing;
 mod iqn;
@@ -70,6 +72,7 @@ pub struct Metadata {
     pub(super) security: security::SecurityState,
     pub(super) api_tokens: BTreeMap<String, ApiToken>,
     pub(super) events: events::EventLog,
+    pub(super) backups: Backups,
     pub(super) snapshots: snapshots::SnapshotState,
     pub(super) answers: BTreeMap<Uuid, Answer>,
     /// The remembered request ids with their log indexes, oldest first.
@@ -120,6 +123,7 @@ impl Metadata {
             members: self.members.values().cloned().collect(),
             pools: self.pools.values().cloned().collect(),
             gateways: self.gateways.values().cloned().collect(),
+            backups: self.backups.clone(),
             volumes: self.volumes.values().cloned().collect(),
             iqn_prefix: self.iqn_prefix(),
             security: self.security_view(),
@@ -160,6 +164,7 @@ impl Metadata {
         let mut change = Change(false);
         let answer = self.execute(term, command, &mut change).unwrap_or_else(Answer::Refused);
         if change.0 {
+            self.tidy_backups(&mut change);
             self.revision = index;
         }
         if !matches!(answer, Answer::Refused(Refusal::Rejudge { .. })) {
@@ -170,6 +175,7 @@ impl Metadata {
 
     fn execute(&mut self, term: u64, command: Command, change: &mut Change) -> Result<Answer, Refusal> {
         self.admit(&command)?;
+        self.guard_backups(&command)?;
         match command {
             Command::Init { definition } => self.init(definition, change),
             Command::RaiseFeatureLevel { level } => {
@@ -215,6 +221,7 @@ impl Metadata {
             Command::Reservations(command) => self.apply_reservations(command, change),
             Command::Partners(command) => self.apply_partners(command, change),
             Command::Library(command) => self.apply_library(command, change),
+            Command::Backups(command) => self.apply_backups(command, change),
             Command::Remote(command) => self.apply_remote(command, change),
             Command::Access(command) => self.apply_access(command, change),
             Command::Snapshots(command) => self.apply_snapshots(command, change),

@@ -79,7 +79,11 @@ pub(super) fn plan(
         let stored = base.catalogue(volume.id).map(|catalogue| &**catalogue);
         let Some(catalogue) = stored.into_iter().chain(&plan.catalogue).max_by_key(|it| it.version) else { continue };
         plan.risks.extend(damaged_snapshots(volume, catalogue, replicas));
-        if let Some(origin) = catalogue.origin.filter(|origin| !recovered.contains(&origin.volume)) {
+        if let Some(backup) = &catalogue.backup {
+            plan.risks.push(format!(
+                "it is still being restored from {backup}, and needs that repository under the same name"
+            ));
+        } else if let Some(origin) = catalogue.origin.filter(|origin| !recovered.contains(&origin.volume)) {
             let id = origin.volume;
             plan.risks.push(format!("its origin, volume {id}, is lost, so it can read only its own writes"));
         }

@@ -69,6 +69,8 @@ words! {
         Pool = "pool",
         /// A snapshot failed or was damaged, a schedule missed one, or a clone was flattened. Needs feature level 4.
         Snapshot = "snapshot",
+        /// A job on a backup repository ended or is being retried. Needs feature level 4.
+        Backup = "backup",
         /// An administrative command took effect.
         Command = "command",
     }

@@ -118,6 +118,13 @@ words! {
         OriginDamaged = "origin-damaged",
         SnapshotPending = "snapshot-pending",
 
+        // Backups.
+        BackupFailing = "backup-failing",
+        BackupLate = "backup-late",
+        RestoreStalled = "restore-stalled",
+        StandbyLagging = "standby-lagging",
+        VolumeSuperseded = "volume-superseded",
+
         /// A problem without a code, or with the code of a later release.
         #[serde(other)]
         Other = "other",

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{Labels, OptionsChange, Refusal, is_default};
-use crate::catalogue::{Failure, Origin, Pending};
+use crate::catalogue::{BackupOrigin, Failure, Origin, Pending};
 use crate::id::VolumeId;
 
 /// Most frozen layers in a cluster. A further snapshot is refused.
@@ -41,6 +41,9 @@ pub struct VolumeSnapshots {
     pub clones: u32,
     #[serde(skip_serializing_if = "is_default")]
     pub origin: Option<Origin>,
+    /// Set while the origin is a backup.
+    #[serde(skip_serializing_if = "is_default")]
+    pub restore: Option<Box<LiveRestore>>,
     /// A forced recovery has damaged the origin's layer.
     #[serde(skip_serializing_if = "is_default")]
     pub origin_damaged: bool,
@@ -70,6 +73,16 @@ impl VolumeSnapshots {
     pub fn is_sparse(&self) -> bool {
         self.origin.is_some_and(|origin| !origin.flatten)
     }
+}
+
+/// A volume that is in use while its owner fills it from a backup (B8).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LiveRestore {
+    pub backup: BackupOrigin,
+    /// The offset that the background copy had reached at the owner's last report.
+    pub done_bytes: u64,
+    /// Why the owner cannot read the backup, or a part of it. The owner keeps trying.
+    pub failure: Option<String>,
 }
 
 /// A pending change that did not complete.
@@ -232,6 +245,11 @@ pub enum SnapshotRequest {
     Clone {
         origin: SnapshotRef,
         spec: CloneSpec,
+    },
+    /// Creates a volume whose origin is a backup of `spec.size` bytes (B8).
+    Restore {
+        backup: Box<BackupOrigin>,
+        spec: Box<super::VolumeSpec>,
     },
     /// Has the owner of a clone copy the origin's blocks (S11).
     Flatten {

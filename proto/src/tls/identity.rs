@@ -72,10 +72,10 @@ impl Peer {
         }
     }
 
-    /// An admin may use any gateway's name, as the client library does.
+    /// An admin may use any gateway's name, as the client library does. A gateway may also use the names of its jobs.
     pub fn may_act_as_gateway(&self, name: &str) -> bool {
         match self.principal() {
-            Some(Principal::Gateway(own)) => own == name,
+            Some(Principal::Gateway(own)) => own == crate::cluster::gateway_of_job_client(name).unwrap_or(name),
             Some(Principal::Admin(_)) => true,
             _ => *self == Self::Plaintext,
         }

@@ -31,7 +31,7 @@ pub fn callers(path: &str) -> Callers {
         "Events/ListEvents" | "Gateway/Stats" | "Initiators/ListSessions" => Callers::Identities,
         "GatewayStatistics/Sample" | "MemberStatistics/Sample" => Callers::Identities,
         "ApiTokens/WhoAmI" => Callers::Identities,
-        "Snapshots/GetCatalogue" => Callers::Identities,
+        "Snapshots/GetCatalogue" | "Repositories/ListBackups" => Callers::Identities,
         // The handler binds the host's name to the certificate.
         "Hosts/ReportHost" => Callers::Identities,
         // It only carries a TLS connection to a remote gateway, which authorises each call itself.
@@ -51,7 +51,7 @@ pub fn callers(path: &str) -> Callers {
 
         "Access/GetSecrets" => Callers::Gateways,
         "Reservations/StoreRecord" => Callers::Gateways,
-        "Snapshots/Report" => Callers::Gateways,
+        "Snapshots/Report" | "Backups/Report" => Callers::Gateways,
 
         "Credentials/Join" => Callers::Joiners,
         "Credentials/Renew" | "Rotation/ConfirmCertificate" => Callers::Renewers,

@@ -30,6 +30,7 @@ const VOLUME_CHANGES: &[&str] = &[
     "Admin/RenameVolume",
     "Admin/ResizeVolume",
     "Admin/SetVolume",
+    "Backups/Change",
     "Events/NoteCommand",
     "Healing/SetRedundancy",
     "Library/ClaimVolume",

@@ -89,6 +89,10 @@ impl Admin {
                     ErrorKind::WrongState.error(format!("volume {name} is not a clone, or is already flattened"))
                 );
             }
+            // A live restore is being flattened already.
+            if clone.snapshots.restore.is_some() {
+                return Ok(clone.clone());
+            }
             check_owner(&status, clone)?;
             let mut caretakers = Caretakers::new(self, vec![clone.id]);
             let begun = caretakers.submit(&|| Box::pin(self.control.flatten_volume(clone.id))).await;
@@ -98,6 +102,9 @@ impl Admin {
     }
 
     pub(in crate::admin) async fn wait_flattened(&self, clone: &VolumeInfo) -> Result<ClusterStatus> {
+        if clone.snapshots.restore.is_some() {
+            self.wait_filled(clone).await?;
+        }
         let mut caretakers = Caretakers::new(self, vec![clone.id]);
         let is_done = |clone: &VolumeInfo| clone.snapshots.origin.is_none() && !clone.snapshots.needs_owner();
         let status = caretakers.wait(Step::Flattening, Duration::MAX, is_done).await;

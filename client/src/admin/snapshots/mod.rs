@@ -77,7 +77,7 @@ impl Admin {
 }
 
 /// The volumes of these names, each of which may be named only once.
-fn group<'a>(status: &'a ClusterStatus, names: &[String]) -> Result<Vec<&'a VolumeInfo>> {
+pub(super) fn group<'a>(status: &'a ClusterStatus, names: &[String]) -> Result<Vec<&'a VolumeInfo>> {
     let mut seen = BTreeSet::new();
     if let Some(twice) = names.iter().find(|name| !seen.insert(*name)) {
         return Err(ErrorKind::Usage.error(format!("volume {twice} is named twice")));

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::try_join_all;
 use proto::catalogue::Catalogue;
-use proto::id::Generation;
+use proto::id::{Generation, VolumeId};
 use proto::limits::{BLOCK_SIZE, REGION_SIZE};
 
 use super::Changes;
@@ -97,6 +97,32 @@ impl SnapshotHandle {
     pub fn changes_since(&self, old: &str) -> Result<Changes, Error> {
         let (layer, size) = find(&self.catalogue, &self.volume, old)?;
         Ok(Changes::new(self.thread.clone(), format!("{}@{old}", self.volume), layer, size))
+    }
+
+    /// The layer of a readable snapshot, if `volume` is this snapshot's volume.
+    pub(crate) fn layer_of(&self, volume: VolumeId, name: &str) -> Option<Generation> {
+        let (layer, _) = find(&self.catalogue, &self.volume, name).ok()?;
+        (volume == self.thread.subject().top.volume).then_some(layer)
+    }
+
+    /// The ranges in `window` that may differ from the layer `since`, or else from zeroes.
+    pub(crate) async fn differences(
+        &self,
+        since: Option<Generation>,
+        window: Range<u64>,
+    ) -> Result<Vec<Range<u64>>, Error> {
+        let (mut known_end, end) = (window.start, window.end.min(self.size()));
+        let mut found = Vec::new();
+        while known_end < end {
+            let part = self.thread.survey(known_end..end, since).await?;
+            for (run, differs) in part.runs(known_end) {
+                known_end = run.end;
+                if differs {
+                    found.push(run);
+                }
+            }
+        }
+        Ok(found)
     }
 
     /// Checks a range, and extends it to whole blocks.

@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::MissedTickBehavior;
 
 use crate::allocation::Allocation;
-use crate::api::{Client, Error, opening};
+use crate::api::{Client, Error};
 use crate::clock::now_ms;
 use crate::control::{ControlClient, ViewReceiver};
 use crate::mirror::TICK_MS;
@@ -54,7 +54,7 @@ impl ReaderThread {
         let (requests, receiver) = mpsc::unbounded_channel();
         let (started, result) = oneshot::channel();
         let handle = Self { subject: Arc::new(subject), requests };
-        let (config, subject) = (client.config.clone(), handle.subject.clone());
+        let (config, subject, name) = (client.config.clone(), handle.subject.clone(), client.session_name());
         let run = move || {
             let runtime = match Builder::new_current_thread().enable_all().build_local(LocalOptions::default()) {
                 Ok(runtime) => runtime,
@@ -68,7 +68,7 @@ impl ReaderThread {
                     Err(error) => return drop(started.send(Err(error.into()))),
                 };
                 drop(started.send(Ok(())));
-                let (mut driver, link_inputs) = Driver::new(subject, &view, &control);
+                let (mut driver, link_inputs) = Driver::new(subject, name, &view, &control);
                 driver.follow(&view);
                 driver.run(&control, views, receiver, link_inputs).await;
             });
@@ -143,10 +143,11 @@ struct Driver {
 impl Driver {
     fn new(
         subject: Arc<Subject>,
+        name: String,
         view: &ClusterView,
         control: &ControlClient,
     ) -> (Self, mpsc::UnboundedReceiver<LinkInput>) {
-        let (links, link_inputs) = Links::new(view.id, opening::client_name(), control.tls().clone());
+        let (links, link_inputs) = Links::new(view.id, name, control.tls().clone());
         let driver = Self {
             checked_version: subject.snapshot_version.unwrap_or(u64::MAX),
             subject,

@@ -1,6 +1,6 @@
 //! Requests to the `Snapshots` service. Each fails as described at [`ControlError`].
 
-use proto::catalogue::{Catalogue, Report};
+use proto::catalogue::{BackupOrigin, Catalogue, Report};
 use proto::convert::to_document;
 use proto::pb::snapshots_client::SnapshotsClient;
 
@@ -79,6 +79,11 @@ impl ControlClient {
     /// Creates a clone. Like any new volume, it is ready once the nodes have created its replicas.
     pub async fn clone_volume(&self, origin: SnapshotRef, spec: CloneSpec) -> Result<VolumeInfo, ControlError> {
         self.change_volume(SnapshotRequest::Clone { origin, spec }).await
+    }
+
+    /// Creates a volume whose origin is a backup (B8).
+    pub async fn restore_live(&self, backup: BackupOrigin, spec: VolumeSpec) -> Result<VolumeInfo, ControlError> {
+        self.change_volume(SnapshotRequest::Restore { backup: backup.into(), spec: spec.into() }).await
     }
 
     /// Begins to flatten a clone, unless that has begun. It has ended when [`VolumeSnapshots::origin`] is `None`.

@@ -15,6 +15,7 @@ use super::{MetadataFollower, Proposal, propose, volume_config};
 use crate::clock::now_ms;
 use crate::control::{ControlClient, ControlError, ViewReceiver};
 use crate::gateway::lease::Lease;
+use crate::origin::Fetch;
 use crate::volume::{VolumeCommand, VolumeConfig, VolumeEvent};
 
 /// The source of a session's requests: a gateway's hosts, or the handles of a library client.
@@ -26,6 +27,9 @@ pub(crate) trait SessionUser {
     async fn changed(&mut self);
 
     fn apply(&mut self, action: HostAction);
+
+    /// Starts a request for the backup of a live restore. Raft gives only gateways such a session.
+    fn fetch(&mut self, _: Fetch) {}
 }
 
 /// What the caller needs to run the volume, on a thread of its choice.
@@ -99,7 +103,7 @@ impl<'a> SessionDriver<'a> {
             }
             let input = tokio::select! {
                 biased;
-                Some(event) = self.events.recv() => self.on_event(event),
+                Some(event) = self.events.recv() => self.on_event(event, user),
                 // The volume's task ends without an event only if it panics.
                 () = self.lease.commands.closed() => {
                     let mut last_events = std::iter::from_fn(|| self.events.try_recv().ok());
@@ -117,7 +121,7 @@ impl<'a> SessionDriver<'a> {
     }
 
     /// Starts a proposal or the delivery of a report, or returns the volume's report of its end.
-    fn on_event(&self, event: VolumeEvent) -> Option<SupervisorInput> {
+    fn on_event(&self, event: VolumeEvent, user: &mut impl SessionUser) -> Option<SupervisorInput> {
         let (mirror, version, members, proposal) = match event {
             VolumeEvent::ProposeSet { mirror, version, members, awaited } => {
                 (mirror, version, members, Proposal::Set { awaited })
@@ -127,6 +131,10 @@ impl<'a> SessionDriver<'a> {
             }
             VolumeEvent::Report(report) => {
                 tokio::spawn(snapshots::deliver(self.control.clone(), self.lease.clone(), report));
+                return None;
+            }
+            VolumeEvent::Fetch(fetch) => {
+                user.fetch(fetch);
                 return None;
             }
             VolumeEvent::Stopped(_) | VolumeEvent::Closed { .. } => return ending(&event),
@@ -145,7 +153,10 @@ fn ending(event: &VolumeEvent) -> Option<SupervisorInput> {
     match event {
         VolumeEvent::Stopped(reason) => Some(SupervisorInput::Stopped(reason.clone())),
         VolumeEvent::Closed { clean } => Some(SupervisorInput::Closed { clean: *clean }),
-        VolumeEvent::ProposeSet { .. } | VolumeEvent::ProposeRedefinition { .. } | VolumeEvent::Report(_) => None,
+        VolumeEvent::ProposeSet { .. }
+        | VolumeEvent::ProposeRedefinition { .. }
+        | VolumeEvent::Report(_)
+        | VolumeEvent::Fetch(_) => None,
     }
 }
 

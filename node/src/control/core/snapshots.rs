@@ -1,7 +1,7 @@
 //! The leader's part in snapshots: it admits requests, keeps the cluster clock, lets the owners of a group meet, cancels
 //! changes that take too long, and runs the schedules.
 
-use proto::catalogue::Report;
+use proto::catalogue::{BackupOrigin, Report};
 
 use super::*;
 use crate::control::rendezvous::{Rendezvous, Stage};
@@ -61,7 +61,7 @@ impl ControlCore {
     }
 
     /// The cluster clock advances only by the monotonic time that a leader has measured.
-    fn stamp(&self, now: Now) -> Stamp {
+    pub(super) fn stamp(&self, now: Now) -> Stamp {
         let (stored_ms, since) = self.snapshots.clock_base;
         Stamp { unix_ms: now.unix_ms, clock_ms: stored_ms.saturating_add(now.boot_ms.saturating_sub(since)) }
     }
@@ -79,6 +79,7 @@ impl ControlCore {
                 view.volume(*volume).map_or(Ok(()), |volume| check_flatten(&view, volume))?;
             }
             SnapshotRequest::Clone { origin, spec } => return self.plan_clone(now, id, origin, spec.clone()),
+            SnapshotRequest::Restore { backup, spec } => return self.plan_restore(now, id, backup, spec),
             _ => {}
         }
         Ok(Command::Snapshots(SnapshotCommand::Change { request, id: id.id, now: self.stamp(now) }))
@@ -112,6 +113,21 @@ impl ControlCore {
         let (volume, mirrors) = self.place(id, &spec, |view| rooms_for_clone(view, &spec))?;
         let origin = origin.clone();
         Ok(Command::Snapshots(SnapshotCommand::Clone { origin, volume, spec, mirrors, unix_ms: now.unix_ms, options }))
+    }
+
+    fn plan_restore(
+        &self,
+        now: Now,
+        id: RequestId,
+        backup: &BackupOrigin,
+        spec: &VolumeSpec,
+    ) -> Result<Command, Refusal> {
+        check_spec(spec)?;
+        let mut gateways = spec.export.iter().chain(&spec.options.failover.partner);
+        gateways.try_for_each(|gateway| self.check_gateway(&spec.name, gateway))?;
+        let (volume, mirrors) = self.place(id, spec, rooms)?;
+        let (backup, spec) = (backup.clone(), spec.clone());
+        Ok(Command::Snapshots(SnapshotCommand::Restore { backup, volume, spec, mirrors, unix_ms: now.unix_ms }))
     }
 
     /// A gateway below level 4 would lose its lease when the volume gets its first catalogue.

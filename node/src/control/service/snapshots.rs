@@ -41,6 +41,11 @@ impl Snapshots for Services {
             check_new_name(&spec.name)?;
             spec.export.iter().try_for_each(|gateway| convert::check_name("gateway", gateway)).map_err(bad)?;
         }
+        if let SnapshotRequest::Restore { spec, .. } = &change {
+            check_new_name(&spec.name)?;
+            let mut gateways = spec.export.iter().chain(&spec.options.failover.partner);
+            gateways.try_for_each(|gateway| convert::check_name("gateway", gateway)).map_err(bad)?;
+        }
         let (revision, volume) =
             match self.ask(Request::Snapshot(message.request.try_into().map_err(bad)?, change)).await? {
                 Reply::Done(revision) => (revision, None),

@@ -53,6 +53,7 @@ impl Metadata {
         (self.applied, self.revision) = (index, index);
         self.volumes.extend(volumes.into_iter().map(|volume| (volume.id, volume)));
         self.recover_catalogues(catalogues, &watermarks)?;
+        self.recover_backups();
         for member in definition.members {
             self.members.entry(member.id).or_insert(member);
         }

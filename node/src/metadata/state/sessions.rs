@@ -36,6 +36,9 @@ impl Metadata {
                 state: volume.state.to_string(),
             });
         }
+        if is_library_client(&gateway) {
+            super::snapshots::check_restored(volume)?;
+        }
         let session = &volume.session;
         if verdict.term != term || verdict.epoch != session.epoch {
             return Err(Refusal::Rejudge { epoch: session.epoch });

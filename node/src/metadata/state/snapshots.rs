@@ -5,10 +5,12 @@
 //! | `pending` | snapshots and rollbacks, the owners' reports, and cancellation |
 //! | `locks` | locks, and the deletion of snapshots |
 //! | `clones` | clones, flattening, and the deletion of volumes |
+//! | `live_restore` | volumes whose origin is a backup |
 //! | `schedules` | the schedules' settings and progress |
 //! | `restore` | the check of a decoded state, and the catalogues of a recovered cluster |
 
 mod clones;
+mod live_restore;
 mod locks;
 mod pending;
 mod restore;
@@ -19,13 +21,14 @@ pub(crate) mod tests;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use proto::catalogue::{Catalogue, Failure, Layer, MAX_CATALOGUE_BYTES, Report, Snapshot};
+use proto::catalogue::{BackupOrigin, Catalogue, Failure, Layer, MAX_CATALOGUE_BYTES, Report, Snapshot};
 use proto::cluster::*;
 use proto::convert::check_name;
 use proto::id::{Epoch, Generation, VolumeId};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+pub(super) use self::live_restore::check_restored;
 use super::{Answer, Change, Metadata};
 use crate::metadata::command::PlannedMirror;
 
@@ -58,6 +61,8 @@ pub enum SnapshotCommand {
         #[serde(default, skip_serializing_if = "is_default")]
         options: OptionsChange,
     },
+    /// Creates a live restore as the leader planned it.
+    Restore { backup: BackupOrigin, volume: VolumeId, spec: VolumeSpec, mirrors: Vec<PlannedMirror>, unix_ms: u64 },
     /// A report from the session `epoch`.
     Report { volume: VolumeId, epoch: Epoch, report: Report },
     /// Cancels the change that began with `version`, if it is still pending.
@@ -165,6 +170,9 @@ impl Metadata {
             SnapshotCommand::Clone { origin, volume, spec, mirrors, unix_ms, options } => {
                 return self.clone_volume(&origin, volume, (spec, options), mirrors, unix_ms, change);
             }
+            SnapshotCommand::Restore { backup, volume, spec, mirrors, unix_ms } => {
+                return self.restore_live(backup, volume, spec, mirrors, unix_ms, change);
+            }
             SnapshotCommand::Report { volume, epoch, report } => {
                 return self.apply_report(volume, epoch, report, change).map(|()| Answer::Done);
             }
@@ -203,6 +211,7 @@ impl Metadata {
                 return Ok(Answer::Volume(target.volume));
             }
             SnapshotRequest::Clone { .. } => return Err(Refusal::invalid("clone", "has no placement")),
+            SnapshotRequest::Restore { .. } => return Err(Refusal::invalid("restore", "has no placement")),
             SnapshotRequest::Flatten { volume } => {
                 self.flatten(volume, change)?;
                 return Ok(Answer::Volume(volume));
@@ -243,7 +252,8 @@ impl Metadata {
     fn summary(&self, known: &VolumeSnapshots, catalogue: &Catalogue) -> VolumeSnapshots {
         let complete = || catalogue.snapshots().filter(|(layer, _)| !catalogue.is_pending(layer.id()));
         // After a recovery of the cluster, the origin may be missing.
-        let origin_layer = catalogue.origin.map(|origin| self.catalogue(origin.volume)?.layer(origin.layer));
+        let snapshot = catalogue.origin.filter(|_| catalogue.backup.is_none());
+        let origin_layer = snapshot.map(|origin| self.catalogue(origin.volume)?.layer(origin.layer));
         VolumeSnapshots {
             catalogue: catalogue.version,
             count: complete().count() as u32,
@@ -251,6 +261,7 @@ impl Metadata {
             layers: catalogue.layers.len() as u32 - 1,
             clones: catalogue.layers.iter().fold(0, |sum, layer| sum.saturating_add(layer.clones)),
             origin: catalogue.origin,
+            restore: live_restore::summary(known, catalogue),
             origin_damaged: origin_layer.is_some_and(|layer| layer.is_none_or(|layer| layer.damaged)),
             pending: catalogue.pending,
             ..known.clone()
@@ -262,7 +273,7 @@ impl Metadata {
     }
 
     /// A complete snapshot of a volume that has not been deleted.
-    fn snapshot(&self, wanted: &SnapshotRef) -> Result<(&Layer, &Snapshot), Refusal> {
+    pub(super) fn snapshot(&self, wanted: &SnapshotRef) -> Result<(&Layer, &Snapshot), Refusal> {
         self.live_volume(wanted.volume)?;
         check_name("snapshot name", &wanted.name)?;
         let missing = || Refusal::not_found(ObjectKind::Snapshot, self.full_name(wanted.volume, &wanted.name));
@@ -275,7 +286,7 @@ impl Metadata {
     }
 
     /// Like [`Self::snapshot`], for a snapshot whose contents are needed.
-    fn intact_snapshot(&self, wanted: &SnapshotRef) -> Result<(&Layer, &Snapshot), Refusal> {
+    pub(super) fn intact_snapshot(&self, wanted: &SnapshotRef) -> Result<(&Layer, &Snapshot), Refusal> {
         let found = self.snapshot(wanted)?;
         if found.0.damaged {
             return Err(self.snapshot_is(wanted, "damaged by a forced recovery; choose another snapshot"));
@@ -307,7 +318,7 @@ fn check_size(volume: &VolumeInfo, catalogue: &Catalogue) -> Result<(), Refusal>
 }
 
 /// Checks the list of a group's volumes.
-fn check_group(volumes: &[VolumeId]) -> Result<(), Refusal> {
+pub(super) fn check_group(volumes: &[VolumeId]) -> Result<(), Refusal> {
     if !(1..=MAX_GROUP_VOLUMES).contains(&volumes.len()) {
         return Err(Refusal::invalid("volumes", format!("{} is not from 1 to {MAX_GROUP_VOLUMES}", volumes.len())));
     }

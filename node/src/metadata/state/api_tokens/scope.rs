@@ -5,6 +5,7 @@ use proto::id::VolumeId;
 
 use crate::metadata::state::LibraryCommand;
 use crate::metadata::state::access::AccessCommand;
+use crate::metadata::state::backups::BackupCommand;
 use crate::metadata::state::healing::HealingCommand;
 use crate::metadata::state::resize::ResizeCommand;
 use crate::metadata::state::snapshots::SnapshotCommand;
@@ -45,6 +46,9 @@ impl Metadata {
                 Scope { volumes: vec![origin.volume], ..self.creation(*volume, spec)? }
             }
             Command::Snapshots(SnapshotCommand::Change { request, .. }) => snapshot_scope(request)?,
+            Command::Backups(BackupCommand::Change { request: BackupRequest::SetSchedule { volumes, .. }, .. }) => {
+                Scope { volumes: volumes.clone(), ..Scope::default() }
+            }
             Command::Resize(ResizeCommand::Request { volume, size, .. }) => {
                 let charged = self.volumes.get(volume).map_or(0, VolumeInfo::quota_bytes);
                 Scope { added_bytes: size.saturating_sub(charged), ..Scope::of(volume) }

@@ -68,7 +68,7 @@ impl Metadata {
     }
 
     /// Needs no space, neither in a pool nor in the catalogue.
-    pub(super) fn delete_snapshots(
+    pub(in crate::metadata::state) fn delete_snapshots(
         &mut self,
         snapshots: &[SnapshotRef],
         now: Stamp,
@@ -81,6 +81,13 @@ impl Metadata {
         for wanted in snapshots {
             let (layer, _) = self.snapshot(wanted)?;
             self.check_unlocked(wanted.volume, layer, now)?;
+            if let Some(job) = self.backups.reader_of(wanted.volume, layer.id()) {
+                let state = format!("being backed up; wait, or run `cluster cancel-job {}`", short_id(job.id));
+                return Err(self.snapshot_is(wanted, state));
+            }
+            if self.backups.is_applied(wanted.volume, layer.id()) {
+                return Err(self.snapshot_is(wanted, "what a promotion of the standby returns to"));
+            }
             layers.entry(wanted.volume).or_default().push(layer.id());
         }
         for (volume, layers) in layers {

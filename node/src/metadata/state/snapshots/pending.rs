@@ -109,6 +109,7 @@ impl Metadata {
         if volume.state != VolumeState::Ready {
             return Err(volume_is(volume, volume.state));
         }
+        check_restored(volume)?;
         let catalogue = self.draft(volume.id);
         if catalogue.pending.is_some() {
             return Err(volume_is(volume, "busy with a snapshot, a rollback or a flattening; try again shortly"));
@@ -176,6 +177,9 @@ impl Metadata {
             Report::Failed { version, cause } if pending == Some(version) => self.cancel(volume, cause, change),
             Report::Sealed { .. } | Report::Failed { .. } => {}
             Report::Damaged { watermark } => self.mark_damaged(volume, watermark, change),
+            Report::Restoring { done_bytes, failure } => {
+                live_restore::record_progress(summary, done_bytes, failure, change);
+            }
             Report::Filled => self.begin_dropping_origin(volume, epoch, change)?,
         }
         Ok(())
@@ -189,11 +193,13 @@ impl Metadata {
         if !group.iter().all(|member| histories[member].sealed) {
             return;
         }
-        for member in group {
+        let mut scheduled_name = None;
+        for &member in &group {
             let mut catalogue = self.draft(member);
             let frozen = catalogue.pending.and_then(|pending| pending.layer());
             if let Some(taken_unix_ms) = scheduled_time(&catalogue) {
                 self.record_attempt(member, Ok(taken_unix_ms));
+                scheduled_name = frozen.and_then(|layer| Some(catalogue.layer(layer)?.snapshot.as_ref()?.name.clone()));
             }
             let dropped = catalogue.complete();
             // The volume was deleted during a rollback, whose snapshot could not be deleted until now.
@@ -202,6 +208,9 @@ impl Metadata {
             }
             self.store(member, catalogue, change);
             self.release(dropped, change);
+        }
+        if let Some(name) = scheduled_name {
+            self.queue_scheduled_backup(&group, &name);
         }
     }
 

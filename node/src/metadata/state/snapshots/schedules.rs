@@ -64,6 +64,9 @@ impl Metadata {
         for volume in volumes {
             change.set(&mut self.summary_mut(*volume).schedule, schedule.clone());
         }
+        for record in self.backups.records.iter_mut().filter(|it| plan.is_none() && volumes.contains(&it.volume)) {
+            change.set(&mut record.schedule, None);
+        }
         Ok(())
     }
 

@@ -1,6 +1,7 @@
 //! The catalogues' commands, applied to the real metadata. Every step also checks that the state can be restored.
 
 mod clones;
+mod live_restore;
 mod pending;
 
 use proto::id::NodeId;

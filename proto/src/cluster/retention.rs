@@ -1,6 +1,6 @@
-//! Which of a schedule's snapshots its rules no longer keep.
+//! Which of a schedule's snapshots or backups its rules no longer keep.
 
-use proto::cluster::Schedule;
+use super::Schedule;
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
@@ -10,9 +10,9 @@ const TO_MONDAY_MS: u64 = 3 * DAY_MS;
 
 /// A scheduled snapshot.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Dated {
+pub struct Dated {
     pub unix_ms: u64,
-    /// On the cluster clock.
+    /// For a snapshot, on the cluster clock.
     pub age_ms: u64,
 }
 
@@ -20,7 +20,7 @@ pub(super) struct Dated {
 ///
 /// A rule with count N keeps the newest snapshot of each of the last N periods that have one. A wall clock that jumps ahead
 /// begins a new period early, so the rule also keeps a period's snapshot that is too young to be the oldest of N + 1.
-pub(super) fn kept(plan: &Schedule, snapshots: &[Dated]) -> Vec<bool> {
+pub fn kept(plan: &Schedule, snapshots: &[Dated]) -> Vec<bool> {
     let mut kept: Vec<bool> = (0..snapshots.len()).map(|at| at == 0).collect();
     let rules = [
         (plan.keep_last, None),

@@ -1,0 +1,200 @@
+//! Makes a standby group the primary (B10).
+//!
+//! A gateway first checks and records the promotion in the repository. One raft entry then stops the updates, rolls the group
+//! back to its applied backup, and ends its role. Both steps may be repeated.
+
+use std::time::Duration;
+
+use proto::cluster::*;
+use proto::id::VolumeId;
+use uuid::Uuid;
+
+use super::jobs::step_of;
+use super::repositories::Question;
+use super::{BackupVolumes, able_gateways};
+use crate::admin::{
+    Admin, Error, ErrorKind, Event, ExportVolume, GatewayRequest, Operation, Result, SnapshotName, Warning, state,
+};
+use crate::gateway::backups::convert;
+
+/// How often a promotion starts again because the standby has moved on, or is busy.
+const MAX_ATTEMPTS: usize = 40;
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// How long a follower's error may last before a promotion stops waiting for the newest backup.
+const FAILURE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// A request to promote a standby, together with its group.
+#[derive(Clone, Debug)]
+pub struct PromoteVolume {
+    pub volume: String,
+    /// Accept the loss of the primary's writes since the applied backup.
+    pub force: bool,
+    /// `None` leaves the volumes unexported.
+    pub gateways: Option<GatewayRequest>,
+}
+
+/// The result of a promotion.
+#[derive(Clone, Debug)]
+pub struct Promoted {
+    pub volumes: Vec<String>,
+    /// What the named volume holds. `None` if an unfinished demotion was cancelled.
+    pub backup: Option<AppliedBackup>,
+    pub promotion: u64,
+    /// The first backup of the new primary.
+    pub job: Option<Uuid>,
+    /// The volumes' suspended schedule has resumed.
+    pub has_schedule: bool,
+    /// The snapshot that keeps writes which no backup has.
+    pub saved_as: Option<String>,
+}
+
+impl Admin {
+    /// Waits for the newest backup, promotes the volume's group, and exports it.
+    pub fn promote_volume(&self, request: PromoteVolume) -> Operation<'_, Promoted> {
+        Box::pin(async move {
+            let attempt = format!("promoting {}", request.volume);
+            let (id, standby, promotion, job) =
+                self.commit_promotion(&request).await.map_err(|it| it.while_doing(&attempt))?;
+            let finished = self.finish_promotion(&request, id, &standby, promotion, job).await;
+            finished.map_err(|error| error.while_doing(&attempt).and("; the promotion itself is done"))
+        })
+    }
+
+    /// Returns the volume, its group as it was, the counter, and the id of the new primary's first job.
+    async fn commit_promotion(&self, request: &PromoteVolume) -> Result<(VolumeId, Standby, u64, Uuid)> {
+        let mut must_be_current = true;
+        let mut last_error = ErrorKind::TimedOut.error("the primary keeps publishing backups").next("demote it first");
+        for _ in 0..MAX_ATTEMPTS {
+            let status = self.backup_status().await?;
+            let (id, backups) = (state::volume(&status, &request.volume)?.id, &status.view.backups);
+            let standby = backups.standby_of(id).ok_or_else(|| ErrorKind::WrongState.error("it is not a standby"))?;
+            let promotion = if standby.is_demoting && request.force {
+                backups.lineage(id).promotion
+            } else if standby.is_demoting {
+                let error = ErrorKind::NeedsConfirmation.error("its demotion is unfinished");
+                return Err(error.next("repeat `cluster demote-volume`, or cancel the demotion with --force"));
+            } else {
+                must_be_current &= backups.writer_of(id).is_some();
+                let lineages = convert::lineages(backups, standby);
+                let query =
+                    PromotionQuery { standby: standby.clone(), lineages, force: request.force, must_be_current };
+                match self.record_promotion(&status, &query).await? {
+                    Ok(promotion) => promotion,
+                    Err(behind) => {
+                        match self.catch_up(id, standby.applied()).await {
+                            Ok(()) => {}
+                            Err(error) if !request.force || !must_be_current => {
+                                return Err(behind.and(&format!(" ({})", error.message)));
+                            }
+                            Err(error) => {
+                                self.warn_forced(&request.volume, error);
+                                must_be_current = false;
+                            }
+                        }
+                        continue;
+                    }
+                }
+            };
+            let (applied, job) = (standby.applied().map(|applied| applied.backup.id), Uuid::new_v4());
+            match self.change_backups(BackupRequest::Promote { volume: id, applied, promotion, job }).await {
+                Ok(()) => return Ok((id, standby.clone(), promotion, job)),
+                Err(error) if error.kind == ErrorKind::WrongState => last_error = error,
+                Err(error) => return Err(error),
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        Err(last_error)
+    }
+
+    /// The new counter. The inner error says that the standby must apply a backup first.
+    async fn record_promotion(&self, status: &ClusterStatus, query: &PromotionQuery) -> Result<Result<u64>> {
+        let (standby, volume) = (&query.standby, query.standby.members[0].volume);
+        // The request also wakes that gateway's follower.
+        let follower = status.view.backups.writer_of(volume).and_then(|job| job.gateway.as_deref());
+        let error = match self.ask_repository(status, &standby.repository, follower, Question::Promotion(query)).await {
+            Ok(Ok(promotion)) => return Ok(Ok(promotion)),
+            Ok(Err(failure)) if failure.kind == FailureKind::Behind => return Ok(Err(failure.into())),
+            Ok(Err(failure)) => failure.into(),
+            Err(error) => error,
+        };
+        if !query.force {
+            return Err(error);
+        }
+        let promotion = client_backup::forced_promotion(&convert::group(standby, &query.lineages))?;
+        self.warn_forced(&status.view.volume_names(&[volume]), error);
+        Ok(Ok(promotion))
+    }
+
+    fn warn_forced(&self, volume: &str, error: Error) {
+        self.emit(Event::Warning(Warning::PromotedWithoutUpdate { volume: volume.into(), cause: error.message }));
+    }
+
+    /// Waits until the standby has applied another backup than `known`. Fails if its follower cannot.
+    async fn catch_up(&self, volume: VolumeId, known: Option<&AppliedBackup>) -> Result {
+        let mut poller = self.poller();
+        let mut last_healthy = Duration::ZERO;
+        loop {
+            let status = poller.status().await?;
+            let backups = &status.view.backups;
+            let Some(standby) = backups.standby_of(volume).filter(|standby| standby.applied() == known) else {
+                return Ok(());
+            };
+            let Some(job) = backups.writer_of(volume) else {
+                return Err(ErrorKind::WrongState.error("it is not being updated; repeat `cluster follow-volume`"));
+            };
+            let health =
+                able_gateways(&status, &job.repository).and(job.failure.clone().map_or(Ok(()), |it| Err(it.into())));
+            let is_overdue = poller.waited() > last_healthy + FAILURE_TIMEOUT;
+            match health {
+                Err(error) if is_overdue => return Err(error),
+                // The newer backup may have been deleted, or lack a member of the group.
+                Ok(()) if is_overdue && standby.target().is_none() => {
+                    return Err(ErrorKind::WrongState.error("no newer backup has all volumes of the group"));
+                }
+                Ok(()) if standby.target().is_some() || job.state == JobState::Waiting => {
+                    last_healthy = poller.waited()
+                }
+                _ => {}
+            }
+            poller.progress.report(status.view.job_title(job), step_of(&status, job));
+        }
+    }
+
+    async fn finish_promotion(
+        &self,
+        request: &PromoteVolume,
+        id: VolumeId,
+        standby: &Standby,
+        promotion: u64,
+        job: Uuid,
+    ) -> Result<Promoted> {
+        let view = self.status().await?.view;
+        let volumes: Vec<String> =
+            standby.volumes().into_iter().filter_map(|id| Some(view.volume(id)?.name.clone())).collect();
+        let backup = standby.member(id).and_then(|member| member.applied.clone());
+        let is_rolled_back = backup.is_some() && (standby.base != StandbyBase::Applied || standby.target().is_some());
+        let mut saved_as = is_rolled_back.then(|| before_promotion(job));
+        for volume in &volumes {
+            let Some(gateways) = request.gateways.clone() else { break };
+            self.export_volume(ExportVolume { volume: volume.clone(), gateways, ..ExportVolume::default() }).await?;
+        }
+        // A part of an update is worth nothing.
+        if let Some(name) = saved_as.take_if(|_| standby.target().is_some()) {
+            for volume in &volumes {
+                self.delete_snapshot(&SnapshotName { volume: volume.clone(), name: name.clone() }).await?;
+            }
+        }
+        let mut job = Some(job);
+        if backup.is_none() {
+            // The final backup may have been published. A newer one keeps a standby from taking it for the last.
+            let request = BackupVolumes {
+                volumes: volumes.clone(),
+                repository: standby.repository.clone(),
+                snapshot: None,
+                limit: standby.schedule_limit,
+            };
+            job = self.backup_volumes(request).await.ok();
+        }
+        Ok(Promoted { volumes, backup, promotion, job, has_schedule: standby.schedule.is_some(), saved_as })
+    }
+}

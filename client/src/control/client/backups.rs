@@ -1,0 +1,33 @@
+//! Requests to the `Backups` service. Each returns the revision, or fails as described at [`ControlError`].
+
+use proto::convert::to_document;
+use proto::pb::backups_client::BackupsClient;
+
+use super::*;
+
+#[doc(hidden)]
+impl ControlClient {
+    pub async fn change_backups(&self, change: &BackupRequest) -> Result<u64, ControlError> {
+        let request = Some(self.new_request().await?.into());
+        let message = pb::BackupChangeRequest { request, change: to_document(change) };
+        let reply = self.ask(self.deadline(), |channel| {
+            let message = message.clone();
+            async move { BackupsClient::new(channel).change(message).await }
+        });
+        let revision = reply.await?.revision;
+        self.saw(revision);
+        Ok(revision)
+    }
+
+    pub async fn report_job(&self, report: &JobReport) -> Result<u64, ControlError> {
+        let request = Some(self.new_request().await?.into());
+        let message = pb::JobReportRequest { request, report: to_document(report) };
+        let reply = self.ask(self.deadline(), |channel| {
+            let message = message.clone();
+            async move { BackupsClient::new(channel).report(message).await }
+        });
+        let revision = reply.await?.revision;
+        self.saw(revision);
+        Ok(revision)
+    }
+}

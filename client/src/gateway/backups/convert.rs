@@ -1,0 +1,92 @@
+//! Converts between the types of a repository and those of the cluster.
+
+use client_backup::{self as backup, Backup, BackupId, Error, Listing, NotPromotable, SnapshotRecord, VolumeRecord};
+use proto::cluster::*;
+use proto::id::{ClusterId, VolumeId};
+
+pub(crate) fn failure(error: &Error) -> JobFailure {
+    let kind = match error {
+        _ if error.is_transient() => FailureKind::Unavailable,
+        _ if error.is_damage() => FailureKind::Damaged,
+        Error::PruningBlocked { .. } => FailureKind::Damaged,
+        Error::NoCredentials(_) | Error::Denied(_) | Error::ClockSkew => FailureKind::Denied,
+        Error::KeyNeeded | Error::WrongKey | Error::KeyUnexpected => FailureKind::Denied,
+        Error::Full(_) => FailureKind::NoSpace,
+        Error::NoBucket(_) | Error::NoRepository(_) | Error::UnknownBackup(_) => FailureKind::NotFound,
+        Error::NewerFormat(_) => FailureKind::NeedsUpgrade,
+        Error::Promoted { .. } => FailureKind::Promoted,
+        Error::NotPromotable(NotPromotable::Behind | NotPromotable::Empty) => FailureKind::Behind,
+        Error::NotPromotable(NotPromotable::NotDemoted | NotPromotable::Taken { .. }) => FailureKind::NotDemoted,
+        _ => FailureKind::Failed,
+    };
+    JobFailure { kind, message: error.to_string() }
+}
+
+/// The volume at position `index` of a backup.
+pub(super) fn listed(backup: &Backup, index: usize) -> ListedBackup {
+    let record = &backup.volumes[index];
+    ListedBackup {
+        backup: BackupRef { cluster: backup.cluster, id: backup.id.0, index, name: backup.name(index) },
+        volume: record.id,
+        lineage: Lineage { first: record.lineage, promotion: record.promotion },
+        spec: record.spec.clone(),
+        snapshot: record.snapshot.name.clone(),
+        layer: record.snapshot.layer,
+        unix_ms: record.snapshot.unix_ms,
+        stored_bytes: backup.stored_bytes,
+        group_size: backup.volumes.len(),
+        scheduled: backup.scheduled,
+        is_final: backup.is_final,
+    }
+}
+
+/// A backup whose marker is damaged.
+pub(super) fn unreadable((cluster, id): (ClusterId, BackupId)) -> BackupRef {
+    BackupRef { cluster, id: id.0, index: 0, name: short_id(id.0) }
+}
+
+/// Every volume of every backup.
+pub fn backup_list(listing: &Listing) -> BackupList {
+    let backups = listing.volumes().map(|(backup, index, _)| listed(backup, index)).collect();
+    BackupList { backups, unreadable: listing.unreadable.iter().copied().map(unreadable).collect() }
+}
+
+/// What a backup records about a volume. Like a clone, it has nothing about hosts.
+pub(super) fn record(volume: &VolumeInfo, lineage: Lineage, snapshot: &HeldSnapshot) -> VolumeRecord {
+    let VolumeOptions { qos, write_path, scsi, encryption, .. } = volume.options.clone();
+    let scsi = ScsiOptions { logical_block_bytes: scsi.logical_block_bytes, ..ScsiOptions::default() };
+    let spec = VolumeSpec {
+        name: volume.name.clone(),
+        size: snapshot.size,
+        replicas: volume.replicas,
+        stripes: volume.stripes() as u32,
+        chunk_size: volume.chunk_size,
+        min_in_sync: volume.min_in_sync,
+        write_cache: volume.write_cache,
+        export: None,
+        options: VolumeOptions { qos, write_path, scsi, encryption, ..VolumeOptions::default() },
+    };
+    let snapshot = SnapshotRecord { name: snapshot.name.clone(), layer: snapshot.layer, unix_ms: snapshot.unix_ms };
+    VolumeRecord { id: volume.id, lineage: lineage.first, promotion: lineage.promotion, spec, snapshot }
+}
+
+/// The lineage of each member of a group.
+pub(crate) fn lineages(backups: &Backups, standby: &Standby) -> Vec<VolumeId> {
+    standby.members.iter().map(|member| backups.lineage(member.volume).first).collect()
+}
+
+pub(crate) fn group(standby: &Standby, lineages: &[VolumeId]) -> Vec<backup::Standby> {
+    let applied = |it: &AppliedBackup| backup::Applied {
+        backup: BackupId(it.backup.id),
+        promotion: it.promotion,
+        primary: it.primary.0,
+        layer: it.primary.1,
+        is_final: it.is_final,
+    };
+    let member = |(member, lineage): (&StandbyVolume, &VolumeId)| backup::Standby {
+        volume: member.volume,
+        lineage: *lineage,
+        applied: member.applied.as_ref().map(applied),
+    };
+    standby.members.iter().zip(lineages).map(member).collect()
+}

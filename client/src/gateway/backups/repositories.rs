@@ -1,0 +1,162 @@
+//! The repositories that this gateway can open. Each has one private file in the state directory, with its key and its
+//! credentials. They arrive through the local socket, never from the cluster (B7).
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use client_backup::{Access, Error, Key, Location, Repository};
+use proto::convert::check_name;
+use serde::{Deserialize, Serialize};
+use tokio::task::spawn_blocking;
+use zeroize::{Zeroize, Zeroizing};
+
+use crate::crypt::forbid_core_dumps;
+use crate::gateway::{GatewayConfig, Shared};
+
+/// How long a store may take to answer when a repository is added. The local socket's timeout is longer.
+const ADD_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Everything that opens a repository, including its secrets.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RepositorySettings {
+    location: String,
+    access: Access,
+    /// In hexadecimal.
+    key: Option<String>,
+}
+
+impl RepositorySettings {
+    /// `access` must be [resolved](Access::resolve), because the gateway has another environment.
+    pub fn new(location: &Location, access: Access, key: Option<&[u8]>) -> Self {
+        Self { location: location.to_string(), access, key: key.map(hex::encode) }
+    }
+
+    fn parse(&self) -> Result<(Location, Option<Key>), Error> {
+        let decode = |text: &String| {
+            let bytes = hex::decode(text).map_err(|_| Error::Invalid("the repository's key is invalid".into()))?;
+            Key::new(&Zeroizing::new(bytes))
+        };
+        Ok((self.location.parse()?, self.key.as_ref().map(decode).transpose()?))
+    }
+}
+
+impl Drop for RepositorySettings {
+    fn drop(&mut self) {
+        self.key.zeroize();
+    }
+}
+
+/// Opens repositories by name. Their connections run on the runtime that made them, so each runtime has its own instance.
+pub(in crate::gateway) struct Repositories {
+    gateway: String,
+    dir: Option<PathBuf>,
+    /// A handle caches the markers, so it is kept for as long as its settings stay.
+    open: Mutex<BTreeMap<String, (RepositorySettings, Repository)>>,
+}
+
+impl Repositories {
+    pub(in crate::gateway) fn new(config: &GatewayConfig) -> Self {
+        Self { gateway: config.name.clone(), dir: config.state.clone(), open: Mutex::default() }
+    }
+
+    fn handles(&self) -> MutexGuard<'_, BTreeMap<String, (RepositorySettings, Repository)>> {
+        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn path(&self, name: &str) -> Option<PathBuf> {
+        check_name("repository name", name).ok()?;
+        Some(self.dir.as_ref()?.join(format!("repository-{name}.json")))
+    }
+
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.path(name).is_some_and(|path| path.exists())
+    }
+
+    async fn settings(&self, name: &str) -> Result<RepositorySettings, Error> {
+        let lacking = |why: String| {
+            let gateway = &self.gateway;
+            Error::Invalid(format!("{gateway} lacks repository {name}{why}; run `cluster add-repository` on its host"))
+        };
+        let path = self.path(name).filter(|path| path.exists()).ok_or_else(|| lacking(String::new()))?;
+        forbid_core_dumps();
+        let bytes = spawn_blocking(move || proto::file::read(path)).await.map_err(Error::transient)?;
+        let bytes = Zeroizing::new(bytes.map_err(|error| lacking(format!(" (cannot read its file: {error})")))?);
+        // The parser's own error could quote a secret.
+        serde_json::from_slice(&bytes).map_err(|_| lacking(" (its file is damaged)".into()))
+    }
+
+    /// Checks that the repository exists and that the key fits, with one request.
+    pub(super) async fn open(&self, name: &str) -> Result<Repository, Error> {
+        let settings = self.settings(name).await?;
+        let known = self.handles().get(name).filter(|(known, _)| *known == settings).map(|(_, it)| it.clone());
+        if let Some(repository) = known {
+            match repository.check_config().await {
+                Ok(()) => return Ok(repository),
+                Err(error) if error.is_transient() => return Err(error),
+                // Opening it again names the cause.
+                Err(_) => drop(self.handles().remove(name)),
+            }
+        }
+        let (location, key) = settings.parse()?;
+        let repository = Repository::open(&location, &settings.access, key.as_ref()).await?;
+        self.handles().insert(name.to_owned(), (settings, repository.clone()));
+        Ok(repository)
+    }
+
+    /// Removes the secrets of a repository that the cluster has removed.
+    pub(super) fn forget(&self, name: &str) {
+        self.handles().remove(name);
+        if let Some(Err(error)) = self.path(name).filter(|path| path.exists()).map(std::fs::remove_file) {
+            tracing::warn!(repository = name, %error, "cannot remove the key and the credentials");
+        }
+    }
+}
+
+/// Creates or opens a repository, and then stores its settings. Returns the id of its key.
+pub(in crate::gateway) async fn add_repository(
+    shared: &Shared,
+    name: &str,
+    settings: &RepositorySettings,
+) -> Result<Option<String>, String> {
+    forbid_core_dumps();
+    let path = shared.repositories.path(name).ok_or("the repository's name is invalid")?;
+    let view = shared.views.get().ok_or("the gateway has not reached the cluster yet")?.borrow();
+    view.backups.check_repository(name, &settings.location).map_err(|refusal| refusal.to_string())?;
+    let (location, key) = settings.parse().map_err(|error| error.to_string())?;
+    let known = view.backups.repositories.get(name);
+    let opening = async {
+        match known {
+            // A second host must see the first one's repository, and not an empty directory of the same name.
+            Some(_) => Repository::open(&location, &settings.access, key.as_ref()).await,
+            None => Repository::create(&location, &settings.access, key.as_ref()).await,
+        }
+    };
+    let opened = tokio::time::timeout(ADD_TIMEOUT, opening).await;
+    let opened = opened.map_err(|_| format!("{location} does not answer; next: check the endpoint and the network"))?;
+    let key_id = opened.map_err(|error| with_advice(&error, &location))?.key_id();
+    if known.is_some_and(|known| known.key_id != key_id) {
+        return Err("the repository has another key than before; next: remove it, and add it again".into());
+    }
+    let text = Zeroizing::new(serde_json::to_vec(settings).expect("plain values"));
+    let write = move || {
+        proto::file::replace(&path, &text, 0o600).map_err(|error| format!("cannot write {}: {error}", path.display()))
+    };
+    spawn_blocking(write).await.map_err(|error| error.to_string())??;
+    shared.repository_asked.send_replace(());
+    Ok(key_id)
+}
+
+fn with_advice(error: &Error, location: &Location) -> String {
+    match (error, location) {
+        (Error::Denied(cause) | Error::Unavailable(cause), Location::Directory(_)) => format!(
+            "{cause}; next: let the gateway's user write to {location}; the packaged unit also needs \
+             `ReadWritePaths={location}` (`systemctl edit md99-gateway`)"
+        ),
+        (Error::NoRepository(_), Location::Directory(_)) => {
+            format!("{location} holds no repository on this host; next: mount the shared directory here")
+        }
+        _ => error.to_string(),
+    }
+}

@@ -1,0 +1,185 @@
+//! Follows the metadata: starts and stops this gateway's jobs, and cleans up after jobs, volumes and repositories.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use client_backup::BackupId;
+use proto::cluster::{BackupJob, ClusterView, JobReport, JobStep, short_id};
+use rustix::process::{getpriority_process, setpriority_process};
+use tokio::runtime::{Builder, Runtime};
+use tokio::sync::Semaphore;
+use tokio::task::{JoinHandle, JoinSet};
+use tokio::time::{Instant, sleep};
+use uuid::Uuid;
+
+use super::Repositories;
+use super::attempt::{Attempt, Context};
+use super::decide::{self, Hold};
+use crate::admin::state::{is_new, is_up};
+use crate::control::{ControlClient, ControlConfig, ViewReceiver};
+use crate::gateway::Shared;
+
+/// The interval between checks for jobs whose gateway has gone down.
+const REVIEW_INTERVAL: Duration = Duration::from_secs(2);
+/// Added to the nice value of the jobs' threads, so that they yield to the volumes' threads.
+const NICENESS: i32 = 5;
+/// The threads that transfer, and the most threads that compress or wait for files.
+const WORKER_THREADS: usize = 2;
+const MAX_BLOCKING_THREADS: usize = 32;
+/// Standby groups that a gateway updates at once. Further ones wait.
+const MAX_UPDATES: usize = 2;
+/// A hold that cannot be released in this many attempts stays until `delete-backup --force`.
+const RELEASE_ATTEMPTS: u32 = 60;
+const RELEASE_RETRY: Duration = Duration::from_secs(60);
+
+/// Starts the tasks. Dropping the result ends them and the jobs, which any gateway may then resume.
+pub(in crate::gateway) fn start(shared: &Arc<Shared>, views: &ViewReceiver) -> JoinSet<()> {
+    let mut tasks = JoinSet::new();
+    tasks.spawn(Runner { shared: shared.clone(), views: views.clone(), threads: None, running: BTreeMap::new() }.run());
+    tasks.spawn(clean_up(shared.clone(), views.clone()));
+    tasks
+}
+
+struct Runner {
+    shared: Arc<Shared>,
+    views: ViewReceiver,
+    /// Started with the first job.
+    threads: Option<(Runtime, Arc<Context>)>,
+    /// The epoch and the task of each attempt.
+    running: BTreeMap<Uuid, (u64, JoinHandle<()>)>,
+}
+
+impl Runner {
+    async fn run(mut self) {
+        let mut next_review = Instant::now();
+        loop {
+            let view = self.views.borrow_and_update();
+            self.running.retain(|id, (epoch, task)| {
+                if !view.backups.job(*id).is_some_and(|job| job.state.is_active() && job.epoch <= *epoch) {
+                    task.abort();
+                    return false;
+                }
+                !task.is_finished()
+            });
+            let mut down = Vec::new();
+            if Instant::now() >= next_review {
+                down = self.down_gateways(&view).await;
+                next_review = Instant::now() + REVIEW_INTERVAL;
+            }
+            for job in self.startable(&view, |gateway| down.iter().any(|it| it == gateway)) {
+                self.start(job.clone()).await;
+            }
+            tokio::select! {
+                () = self.views.changed() => {}
+                () = sleep(REVIEW_INTERVAL), if view.backups.active_jobs().next().is_some() => {}
+            }
+        }
+    }
+
+    fn startable<'a>(&self, view: &'a ClusterView, is_down: impl Fn(&str) -> bool) -> Vec<&'a BackupJob> {
+        let (running, repositories) = (self.running.keys().copied().collect(), &self.shared.repositories);
+        decide::startable(view, &self.shared.config.name, &running, |name| repositories.has(name), is_down)
+    }
+
+    /// The gateways that have jobs and are down. Asks the leader only if this gateway could take over a job.
+    async fn down_gateways(&self, view: &ClusterView) -> Vec<String> {
+        let mut others: Vec<String> =
+            self.startable(view, |_| true).iter().filter_map(|job| job.gateway.clone()).collect();
+        others.retain(|gateway| *gateway != self.shared.config.name);
+        if others.is_empty() {
+            return others;
+        }
+        let status = self.shared.control.status(false).await;
+        others.retain(|gateway| status.as_ref().is_ok_and(|status| !is_new(status) && !is_up(status, gateway)));
+        others
+    }
+
+    async fn start(&mut self, mut job: BackupJob) {
+        if self.threads.is_none() {
+            match start_threads(&self.shared, &self.views) {
+                Ok(threads) => self.threads = Some(threads),
+                Err(error) => return tracing::error!(%error, "cannot start the threads for backup jobs"),
+            }
+        }
+        let gateway = self.shared.config.name.clone();
+        let report = JobReport { job: job.id, gateway: gateway.clone(), epoch: job.epoch, step: JobStep::Start };
+        // Another gateway may have been quicker. After a lost answer, the next view shows whose job it is.
+        if self.shared.control.report_job(&report).await.is_err() {
+            return;
+        }
+        let Some((runtime, context)) = &self.threads else { return };
+        (job.epoch, job.gateway) = (job.epoch.saturating_add(1), Some(gateway));
+        tracing::info!(job = short_id(job.id), epoch = job.epoch, kind = job.work.kind(), "job started");
+        self.running.insert(job.id, (job.epoch, runtime.spawn(Attempt::new(context.clone(), job).run())));
+    }
+}
+
+impl Drop for Runner {
+    fn drop(&mut self) {
+        if let Some((runtime, _)) = self.threads.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+fn start_threads(shared: &Shared, views: &ViewReceiver) -> io::Result<(Runtime, Arc<Context>)> {
+    // On Linux, both calls are about the calling thread. A thread that keeps its priority only competes more.
+    let nice = getpriority_process(None).unwrap_or(0) + NICENESS;
+    let runtime = Builder::new_multi_thread()
+        .worker_threads(WORKER_THREADS)
+        .max_blocking_threads(MAX_BLOCKING_THREADS)
+        .thread_name("backup")
+        .on_thread_start(move || _ = setpriority_process(None, nice))
+        .enable_all()
+        .build()?;
+    let config = ControlConfig { tls: shared.control.tls().clone(), ..ControlConfig::new(shared.control.members()) };
+    let context = Context {
+        control: ControlClient::new(config),
+        repositories: Repositories::new(&shared.config),
+        views: views.clone(),
+        asked: shared.repository_asked.subscribe(),
+        updates: Semaphore::new(MAX_UPDATES),
+    };
+    Ok((runtime, Arc::new(context)))
+}
+
+/// Releases the holds that are no longer needed, and forgets removed repositories. Every gateway that has the repository
+/// does this, so it also happens after the holder's gateway has died.
+async fn clean_up(shared: Arc<Shared>, mut views: ViewReceiver) {
+    let mut previous = views.borrow_and_update();
+    let mut held = decide::holds(&previous);
+    let mut releases = JoinSet::new();
+    loop {
+        views.changed().await;
+        let view = views.borrow_and_update();
+        let needed = decide::holds(&view);
+        for hold in held.difference(&needed) {
+            releases.spawn(release(shared.clone(), hold.clone()));
+        }
+        while releases.try_join_next().is_some() {}
+        for name in previous.backups.repositories.keys().filter(|name| !view.backups.repositories.contains_key(*name)) {
+            shared.repositories.forget(name);
+        }
+        (previous, held) = (view, needed);
+    }
+}
+
+async fn release(shared: Arc<Shared>, hold: Hold) {
+    for _ in 0..RELEASE_ATTEMPTS {
+        if !shared.repositories.has(&hold.repository) {
+            return;
+        }
+        let released = async {
+            let repository = shared.repositories.open(&hold.repository).await?;
+            repository.release(hold.cluster, BackupId(hold.backup), hold.holder).await
+        };
+        // Read-only credentials have written no hold.
+        if !released.await.is_err_and(|error| error.is_transient()) {
+            return;
+        }
+        sleep(RELEASE_RETRY).await;
+    }
+    tracing::warn!(repository = hold.repository, backup = short_id(hold.backup), "cannot release a hold");
+}

@@ -1,0 +1,77 @@
+//! The `Repositories` gRPC service, through which commands reach a repository without having its key.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use client_backup::{Error, NotPromotable};
+use proto::cluster::{BackupList, PromotionQuery};
+use proto::convert::{from_document, to_document};
+use proto::pb::repositories_server::{Repositories, RepositoriesServer};
+use proto::pb::{ListBackupsRequest, RecordPromotionRequest, RepositoryReply};
+use serde::Serialize;
+use tonic::{Request, Response, Status};
+
+use super::convert;
+use crate::gateway::Shared;
+
+/// How long a question may take. A first listing reads every marker.
+const LIST_TIMEOUT: Duration = Duration::from_secs(120);
+/// A forced promotion goes on without the repository after this time.
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(in crate::gateway) struct Service(Arc<Shared>);
+
+impl Service {
+    pub(in crate::gateway) fn server(shared: Arc<Shared>) -> RepositoriesServer<Self> {
+        RepositoriesServer::new(Self(shared))
+    }
+
+    async fn list(&self, request: ListBackupsRequest) -> Result<BackupList, Error> {
+        let listing = self.0.repositories.open(&request.repository).await?.list().await?;
+        let Some(name) = request.name else { return Ok(convert::backup_list(&listing)) };
+        Ok(match listing.find(&name) {
+            Ok((backup, index)) => {
+                BackupList { backups: vec![convert::listed(&backup, index)], unreadable: Vec::new() }
+            }
+            Err(_) => {
+                BackupList { backups: Vec::new(), unreadable: vec![convert::unreadable(listing.find_id(&name)?)] }
+            }
+        })
+    }
+
+    async fn promote(&self, query: PromotionQuery) -> Result<u64, Error> {
+        let cluster = self.0.views.get().ok_or_else(|| Error::transient("the gateway is starting"))?.borrow().id;
+        self.0.repository_asked.send_replace(());
+        let repository = self.0.repositories.open(&query.standby.repository).await?;
+        let group = convert::group(&query.standby, &query.lineages);
+        if query.force && query.must_be_current && repository.list().await?.next_for(&group).is_some() {
+            return Err(NotPromotable::Behind.into());
+        }
+        repository.promote(cluster, &group, query.force).await
+    }
+}
+
+async fn reply<T: Serialize>(
+    limit: Duration,
+    answer: impl Future<Output = Result<T, Error>>,
+) -> Response<RepositoryReply> {
+    let timed_out = |_| Err(Error::Unavailable(format!("no answer within {} s", limit.as_secs())));
+    let result = tokio::time::timeout(limit, answer).await.unwrap_or_else(timed_out);
+    Response::new(RepositoryReply { result: to_document(&result.map_err(|error| convert::failure(&error))) })
+}
+
+#[tonic::async_trait]
+impl Repositories for Service {
+    async fn list_backups(&self, request: Request<ListBackupsRequest>) -> Result<Response<RepositoryReply>, Status> {
+        Ok(reply(LIST_TIMEOUT, self.list(request.into_inner())).await)
+    }
+
+    async fn record_promotion(
+        &self,
+        request: Request<RecordPromotionRequest>,
+    ) -> Result<Response<RepositoryReply>, Status> {
+        let query = from_document("query", &request.get_ref().query);
+        let query = query.map_err(|bad| Status::invalid_argument(bad.to_string()))?;
+        Ok(reply(PROMOTION_TIMEOUT, self.promote(query)).await)
+    }
+}

@@ -1,0 +1,306 @@
+//! The life of a job: it waits, a gateway starts it under a new epoch (B2), and it ends once.
+
+use proto::text::printable;
+use uuid::Uuid;
+
+use super::*;
+
+/// A schedule prunes its repository after this many of its intervals, or after a day if that is sooner. Pruning reads every
+/// backup's tree.
+const PRUNE_INTERVALS: u64 = 24;
+const MAX_PRUNE_INTERVAL_MS: u64 = 24 * 3_600_000;
+
+impl Metadata {
+    pub(super) fn check_new_job(&self, id: Uuid, repository: &str, limit: Option<u64>) -> Result<(), Refusal> {
+        self.repository(repository)?;
+        check_limit(limit)?;
+        if self.backups.job(id).is_some() {
+            return Err(Refusal::AlreadyExists { kind: ObjectKind::Job, name: short_id(id) });
+        }
+        if self.backups.active_jobs().count() >= MAX_ACTIVE_JOBS {
+            return Err(Refusal::invalid(
+                "job",
+                format!("{MAX_ACTIVE_JOBS} jobs have not ended; wait, or cancel some"),
+            ));
+        }
+        Ok(())
+    }
+
+    /// Checks a task, and creates the volume of a restore.
+    pub(super) fn prepare_work(
+        &mut self,
+        task: JobTask,
+        repository: &str,
+        placed: Option<(VolumeId, Vec<PlannedMirror>)>,
+        now: Stamp,
+        change: &mut Change,
+    ) -> Result<JobWork, Refusal> {
+        let check = |backup: BackupRef| check_text("backup name", &backup.name).map(|()| backup);
+        Ok(match task {
+            JobTask::Backup { snapshots, is_temporary, is_final } => {
+                let volumes: Vec<VolumeId> = snapshots.iter().map(|snapshot| snapshot.volume).collect();
+                check_group(&volumes)?;
+                self.check_publishable(&volumes, repository, is_final)?;
+                let held = snapshots.iter().map(|snapshot| self.hold(snapshot, is_temporary));
+                JobWork::Backup { snapshots: held.collect::<Result<_, _>>()?, scheduled: false, is_final }
+            }
+            JobTask::Restore { backup, mut spec } => {
+                let backup = check(backup)?;
+                let gateways: Vec<String> =
+                    spec.export.take().into_iter().chain(spec.options.failover.partner.take()).collect();
+                if let Some(unknown) = gateways.iter().find(|gateway| !self.gateways.contains_key(*gateway)) {
+                    return Err(Refusal::not_found(ObjectKind::Gateway, unknown));
+                }
+                let (volume, mirrors) = placed.ok_or_else(|| Refusal::invalid("restore", "has no placement"))?;
+                self.create_volume(volume, *spec, mirrors, VolumeSnapshots::default(), now.unix_ms, change)?;
+                self.volume_mut(volume)?.healing.incomplete = true;
+                JobWork::Restore { backup, volume, gateways }
+            }
+            JobTask::Follow { sources } => self.prepare_following(sources, repository, now, change)?,
+            JobTask::Verify { backup } => JobWork::Verify { backup: check(backup)? },
+            JobTask::Prune { cluster, delete, force } => {
+                JobWork::Prune { cluster, delete: delete.map(check).transpose()?, force }
+            }
+        })
+    }
+
+    pub(super) fn hold(&self, wanted: &SnapshotRef, is_temporary: bool) -> Result<HeldSnapshot, Refusal> {
+        let (layer, snapshot) = self.intact_snapshot(wanted)?;
+        let (volume, name, layer) = (wanted.volume, wanted.name.clone(), layer.id());
+        Ok(HeldSnapshot { volume, name, layer, size: snapshot.size, unix_ms: snapshot.unix_ms, is_temporary })
+    }
+
+    pub(super) fn queue_job(&mut self, id: Uuid, repository: String, work: JobWork, limit: Option<u64>, unix_ms: u64) {
+        self.backups.jobs.push(BackupJob {
+            id,
+            repository,
+            work,
+            limit,
+            state: JobState::Waiting,
+            epoch: 0,
+            gateway: None,
+            checkpoint: None,
+            progress: JobProgress::default(),
+            failure: None,
+            warning: None,
+            created_unix_ms: unix_ms,
+            updated_unix_ms: unix_ms,
+        });
+    }
+
+    /// An id for something that the applied entry causes. It is as unpredictable as the cluster's id.
+    pub(super) fn derived_id(&self, purpose: &str, unix_ms: u64) -> Uuid {
+        Uuid::new_v5(&self.cluster().unwrap_or_default().0, format!("{purpose} {} {unix_ms}", self.applied).as_bytes())
+    }
+
+    /// Backs up the scheduled snapshot `name`, which the group has just completed. It replaces an older one that still waits,
+    /// so a slow repository holds two snapshots at most.
+    pub(in crate::metadata::state) fn queue_scheduled_backup(&mut self, group: &[VolumeId], name: &str) {
+        for repository in self.backups.repositories.keys().cloned().collect::<Vec<_>>() {
+            let schedule = |volume| self.backups.records_of(volume).find(|it| it.repository == repository)?.schedule;
+            let wanted = group.iter().filter(|volume| schedule(**volume).is_some());
+            let held = wanted.filter_map(|&volume| self.hold(&SnapshotRef { volume, name: name.into() }, false).ok());
+            let snapshots: Vec<HeldSnapshot> = held.collect();
+            let Some(first) = snapshots.first() else { continue };
+            let (limit, unix_ms) = (schedule(first.volume).and_then(|it| it.limit), first.unix_ms);
+            let work = JobWork::Backup { snapshots, scheduled: true, is_final: false };
+            self.backups.jobs.retain(|job| {
+                let is_same = matches!(job.work, JobWork::Backup { scheduled: true, .. })
+                    && job.repository == repository
+                    && job.work.volumes() == work.volumes();
+                !(is_same && job.state == JobState::Waiting)
+            });
+            let id = self.derived_id(&repository, unix_ms);
+            match self.check_new_job(id, &repository, limit) {
+                Ok(()) => self.queue_job(id, repository, work, limit, unix_ms),
+                Err(refusal) => {
+                    let failure = JobFailure { kind: FailureKind::Failed, message: refusal.to_string() };
+                    self.record_failure(&work, &repository, Some(&failure));
+                }
+            }
+        }
+    }
+
+    fn job_mut(&mut self, id: Uuid) -> Result<&mut BackupJob, Refusal> {
+        let found = self.backups.jobs.iter_mut().find(|job| job.id == id);
+        let job = found.ok_or_else(|| Refusal::not_found(ObjectKind::Job, short_id(id)))?;
+        if job.state.is_active() { Ok(job) } else { Err(job_is(id, format!("already {}", job.state.word()))) }
+    }
+
+    pub(super) fn cancel_job(&mut self, id: Uuid, now: Stamp, change: &mut Change) -> Result<(), Refusal> {
+        self.job_mut(id)?;
+        self.end_job(id, JobState::Cancelled, now, change);
+        Ok(())
+    }
+
+    pub(super) fn apply_job_report(
+        &mut self,
+        report: JobReport,
+        now: Stamp,
+        change: &mut Change,
+    ) -> Result<(), Refusal> {
+        let JobReport { job: id, gateway, epoch, step } = report;
+        let known = self.job_mut(id)?.clone();
+        if known.epoch != epoch || step != JobStep::Start && known.gateway.as_ref() != Some(&gateway) {
+            return Err(job_is(id, format!("at epoch {}", known.epoch)));
+        }
+        match step {
+            JobStep::Start => {
+                if !self.repository(&known.repository)?.gateways.contains(&gateway) {
+                    return Err(job_is(id, "for a repository that this gateway does not have"));
+                }
+                if let Some(earlier) = self.backups.predecessor(&known) {
+                    return Err(job_is(id, format!("waiting for job {}", short_id(earlier.id))));
+                }
+                self.end_sessions_of(&known, change);
+                let job = self.job_mut(id)?;
+                (job.state, job.epoch, job.gateway) = (JobState::Running, epoch.saturating_add(1), Some(gateway));
+            }
+            JobStep::Progress { progress, failure } => {
+                let failure = failure.map(shortened);
+                if failure != known.failure {
+                    self.record_failure(&known.work, &known.repository, failure.as_ref());
+                }
+                let job = self.job_mut(id)?;
+                (job.progress, job.failure) = (progress, failure);
+            }
+            JobStep::Checkpoint { previous, next } => {
+                check_text("checkpoint", &next)?;
+                if known.checkpoint != previous && known.checkpoint.as_ref() != Some(&next) {
+                    return Err(job_is(id, "at another checkpoint"));
+                }
+                self.job_mut(id)?.checkpoint = Some(next);
+            }
+            JobStep::Update(targets) => {
+                if self.begin_update(&known, targets, now, change)? {
+                    self.job_mut(id)?.checkpoint = None;
+                }
+            }
+            JobStep::Grow { .. } => return Err(Refusal::invalid("report", "is for the leader, not for the log")),
+            JobStep::Snapshot => self.snapshot_update(&known, now, change)?,
+            JobStep::Applied(backups) => {
+                self.complete_update(&known, backups, now, change)?;
+                self.job_mut(id)?.checkpoint = None;
+            }
+            JobStep::Done { progress, warning, has_expired } => {
+                let job = self.job_mut(id)?;
+                (job.progress, job.failure, job.warning) = (progress, None, warning.as_deref().map(short_text));
+                let replaced = self.record_success(&known, now);
+                self.end_job(id, JobState::Done, now, change);
+                self.release_snapshots(replaced, now, change);
+                match &known.work {
+                    JobWork::Backup { is_final: true, .. } => self.complete_demotion(&known, now),
+                    JobWork::Backup { .. } if has_expired => self.queue_pruning_if_due(&known, now),
+                    JobWork::Restore { volume, gateways, .. } => self.export_restored(*volume, gateways, change),
+                    _ => {}
+                }
+                return Ok(());
+            }
+            JobStep::Failed(failure) => {
+                let failure = shortened(failure);
+                self.record_failure(&known.work, &known.repository, Some(&failure));
+                self.job_mut(id)?.failure = Some(failure);
+                self.end_job(id, JobState::Failed, now, change);
+                return Ok(());
+            }
+        }
+        self.job_mut(id)?.updated_unix_ms = now.unix_ms;
+        Ok(())
+    }
+
+    fn record_failure(&mut self, work: &JobWork, repository: &str, failure: Option<&JobFailure>) {
+        for snapshot in work.snapshots() {
+            self.backup_record(snapshot.volume, repository).failure = failure.cloned();
+        }
+    }
+
+    /// Returns the snapshots that the records no longer hold.
+    fn record_success(&mut self, job: &BackupJob, now: Stamp) -> Vec<HeldSnapshot> {
+        let mut replaced = Vec::new();
+        match &job.work {
+            JobWork::Backup { snapshots, .. } => {
+                for snapshot in snapshots {
+                    let record = self.backup_record(snapshot.volume, &job.repository);
+                    record.failure = None;
+                    replaced.extend(record.last.replace(LastBackup { id: job.id, snapshot: snapshot.clone() }));
+                }
+            }
+            JobWork::Restore { volume, .. } => {
+                self.volumes.entry(*volume).and_modify(|volume| volume.healing.incomplete = false);
+            }
+            JobWork::Verify { .. } | JobWork::Follow { .. } => {}
+            JobWork::Prune { delete, .. } => {
+                let deleted = delete.as_ref().map(|backup| backup.id);
+                for record in self.backups.records.iter_mut().filter(|record| record.repository == job.repository) {
+                    replaced.extend(record.last.take_if(|last| Some(last.id) == deleted));
+                }
+                let repository = self.backups.repositories.entry(job.repository.clone());
+                repository.and_modify(|repository| repository.pruned_unix_ms = Some(now.unix_ms));
+            }
+        }
+        replaced.into_iter().map(|last| last.snapshot).collect()
+    }
+
+    /// The volume stays unexported if one of its gateways has been removed meanwhile.
+    fn export_restored(&mut self, volume: VolumeId, gateways: &[String], change: &mut Change) {
+        let (owner, partner) = (gateways.first().cloned(), gateways.get(1).cloned());
+        let failover = FailoverChange { owner, partner, ..FailoverChange::default() };
+        let _ = self.change_options(volume, OptionsChange { failover, ..OptionsChange::default() }, change);
+    }
+
+    /// B2: an attempt that is superseded or cancelled writes no more.
+    fn end_sessions_of(&mut self, job: &BackupJob, change: &mut Change) {
+        let client = job.client_name();
+        for &id in job.work.targets() {
+            if self.volumes.get(&id).is_some_and(|volume| volume.session.owner() == Some(client.as_str())) {
+                self.end_session(id);
+                self.cancel_if_orphaned(id, change);
+            }
+        }
+    }
+
+    fn queue_pruning_if_due(&mut self, backup: &BackupJob, now: Stamp) {
+        let name = &backup.repository;
+        let schedule = |volume| self.volumes.get(volume)?.snapshots.schedule.as_ref();
+        let every_ms = backup.work.volumes().first().and_then(schedule).map_or(u64::MAX, |it| it.plan.every_ms);
+        let interval_ms = every_ms.saturating_mul(PRUNE_INTERVALS).min(MAX_PRUNE_INTERVAL_MS);
+        let pruned_unix_ms = self.backups.repositories.get(name).and_then(|repository| repository.pruned_unix_ms);
+        let is_due = pruned_unix_ms.is_none_or(|then| now.unix_ms.abs_diff(then) >= interval_ms);
+        let is_pruning = |job: &BackupJob| job.repository == *name && matches!(job.work, JobWork::Prune { .. });
+        let id = self.derived_id("prune", now.unix_ms);
+        if is_due && !self.backups.active_jobs().any(is_pruning) && self.check_new_job(id, name, None).is_ok() {
+            let work = JobWork::Prune { cluster: self.cluster().unwrap_or_default(), delete: None, force: false };
+            self.queue_job(id, name.clone(), work, backup.limit, now.unix_ms);
+        }
+    }
+
+    /// Ends a job, releases its snapshots, and forgets the job that ended first if too many have ended.
+    pub(super) fn end_job(&mut self, id: Uuid, state: JobState, now: Stamp, change: &mut Change) {
+        let Ok(job) = self.job_mut(id) else { return };
+        (job.state, job.checkpoint, job.updated_unix_ms) = (state, None, now.unix_ms);
+        let job = job.clone();
+        self.end_sessions_of(&job, change);
+        self.release_snapshots(job.work.snapshots().to_vec(), now, change);
+        let jobs = &mut self.backups.jobs;
+        let others: Vec<_> = jobs.iter().filter(|job| !job.state.is_active() && job.id != id).collect();
+        if others.len() >= MAX_ENDED_JOBS {
+            let oldest = others.into_iter().min_by_key(|job| job.updated_unix_ms).map(|job| job.id);
+            jobs.retain(|job| Some(job.id) != oldest);
+        }
+        change.0 = true;
+    }
+}
+
+fn job_is(id: Uuid, state: impl ToString) -> Refusal {
+    Refusal::WrongState { kind: ObjectKind::Job, name: short_id(id), state: state.to_string() }
+}
+
+fn short_text(text: &str) -> String {
+    let mut text = printable(text);
+    text.truncate(text.floor_char_boundary(MAX_BACKUP_TEXT));
+    text
+}
+
+fn shortened(failure: JobFailure) -> JobFailure {
+    JobFailure { message: short_text(&failure.message), ..failure }
+}
