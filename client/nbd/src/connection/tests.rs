@@ -1,0 +1,112 @@
+use std::ops::Range;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use client_block::allocation::Allocation;
+use futures::future::BoxFuture;
+use tokio::io::DuplexStream;
+
+use super::*;
+use crate::{Context, MAX_TRANSFER_BYTES};
+
+const READ: u16 = 0;
+const WRITE: u16 = 1;
+const DISC: u16 = 2;
+const FLUSH: u16 = 3;
+
+/// Completes one request per permit.
+struct SlowDisk {
+    export: Export,
+    started: AtomicU32,
+    permits: Semaphore,
+}
+
+impl SlowDisk {
+    fn new(permits: usize) -> Self {
+        let export = Export { name: "db".into(), size_bytes: 1 << 30, is_read_only: false, dirty_bitmap: None };
+        Self { export, started: AtomicU32::new(0), permits: Semaphore::new(permits) }
+    }
+
+    /// Lets the connection, which runs in the same task, do all that it can.
+    async fn started(&self) -> u32 {
+        for _ in 0..1000 {
+            tokio::task::yield_now().await;
+        }
+        self.started.load(Ordering::Relaxed)
+    }
+}
+
+impl Disk for SlowDisk {
+    fn export(&self) -> &Export {
+        &self.export
+    }
+
+    fn perform(&self, _: BlockRequest) -> BoxFuture<'_, Result<Vec<Bytes>, RequestError>> {
+        Box::pin(async {
+            self.started.fetch_add(1, Ordering::Relaxed);
+            self.permits.acquire().await.unwrap().forget();
+            Ok(Vec::new())
+        })
+    }
+
+    fn map(&self, _: Context, _: Range<u64>) -> BoxFuture<'_, Result<Allocation, RequestError>> {
+        unreachable!("no context is selected")
+    }
+}
+
+fn request(command: u16, offset: u64, len: u32) -> Vec<u8> {
+    [&b"\x25\x60\x95\x13\0\0"[..], &command.to_be_bytes(), b"a cookie", &offset.to_be_bytes(), &len.to_be_bytes()]
+        .concat()
+}
+
+/// Returns the client's end, which has sent a handshake and the requests, and the server's.
+async fn connect(requests: &[Vec<u8>]) -> (DuplexStream, DuplexStream) {
+    let (mut client, server) = tokio::io::duplex(1 << 20);
+    client.write_all(b"\0\0\0\x03IHAVEOPT\0\0\0\x01\0\0\0\0").await.unwrap();
+    client.write_all(&requests.concat()).await.unwrap();
+    (client, server)
+}
+
+/// The error value of each simple reply.
+async fn errors(mut client: DuplexStream) -> Vec<u8> {
+    let mut received = Vec::new();
+    client.read_to_end(&mut received).await.unwrap();
+    received[GREETING.len() + 10..].chunks(16).map(|reply| reply[7]).collect()
+}
+
+#[tokio::test]
+async fn requests_beyond_the_slots_wait_and_are_answered_before_a_disconnect() {
+    for (each, concurrent) in [(request(FLUSH, 0, 0), SLOTS), (request(READ, 0, MAX_TRANSFER_BYTES / 2), 2)] {
+        let disk = SlowDisk::new(0);
+        let (client, server) = connect(&[each.repeat(200), request(DISC, 0, 0)]).await;
+        let (served, errors) = tokio::join!(serve_connection(server, &disk, None), async {
+            assert_eq!(disk.started().await, concurrent);
+            disk.permits.add_permits(200);
+            errors(client).await
+        });
+        served.unwrap();
+        assert_eq!(errors, [0; 200]);
+    }
+}
+
+#[tokio::test]
+async fn the_data_of_a_refused_write_is_not_taken_for_a_request() {
+    let disk = SlowDisk::new(9);
+    let (client, server) = connect(&[request(WRITE, 1, 28), request(FLUSH, 0, 0), request(DISC, 0, 0)]).await;
+    serve_connection(server, &disk, None).await.unwrap();
+    assert_eq!((errors(client).await, disk.started().await), (vec![22], 0));
+}
+
+#[tokio::test]
+async fn truncated_oversized_and_invalid_writes_close_the_connection_and_change_nothing() {
+    for (sent, expected) in [
+        ([request(WRITE, 0, 1024), vec![7; 512]], "unexpected end of file"),
+        ([request(WRITE, 0, MAX_TRANSFER_BYTES + 512), vec![7; 512]], "exceeds the limit"),
+        ([vec![0], request(WRITE, 0, 512)], "bad magic"),
+    ] {
+        let disk = SlowDisk::new(9);
+        let (mut client, server) = connect(&sent).await;
+        client.shutdown().await.unwrap();
+        let error = serve_connection(server, &disk, None).await.unwrap_err().to_string();
+        assert!(error.contains(expected) && disk.started().await == 0, "{error}");
+    }
+}
