@@ -4,8 +4,10 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use proto::id::Generation;
+use proto::limits::BLOCK_SIZE;
 
 use super::thread::ReaderThread;
+use crate::allocation::Allocation;
 use crate::api::Error;
 
 /// The result of [`SnapshotHandle::changes_since`](super::SnapshotHandle::changes_since).
@@ -52,6 +54,20 @@ impl Changes {
             }
         }
         Ok(self.found.pop_front())
+    }
+
+    /// The blocks from the start of a range of bytes, of which the mapped ones have changed. It does not affect `next`.
+    ///
+    /// # Errors
+    /// As for [`next`](Self::next).
+    #[doc(hidden)]
+    pub async fn within(&self, bytes: Range<u64>) -> Result<Allocation, Error> {
+        let end = bytes.end.min(self.thread.subject().top.size);
+        if bytes.start >= end {
+            return Ok(Allocation::default());
+        }
+        let blocks = bytes.start / BLOCK_SIZE * BLOCK_SIZE..end.next_multiple_of(BLOCK_SIZE);
+        self.thread.survey(blocks, Some(self.old_layer)).await.map_err(|error| self.name_both(error))
     }
 
     /// A replica does not say which of the two snapshots it lacks.
