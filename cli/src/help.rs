@@ -49,7 +49,15 @@ pub(crate) const GROUPS: &[Group] = &[
     },
     Group {
         title: "Serve, tune and copy volumes",
-        commands: &["set-volume", "rename-volume", "export-volume", "unexport-volume", "import-image", "export-image"],
+        commands: &[
+            "set-volume",
+            "rename-volume",
+            "export-volume",
+            "unexport-volume",
+            "import-image",
+            "export-image",
+            "serve-nbd",
+        ],
     },
     Group {
         title: "Take snapshots, and use them",
@@ -139,6 +147,7 @@ const UNCHANGING: &[&str] = &[
     "iostat",
     "dashboard",
     "events",
+    "serve-nbd",
     "dev ps",
     "node",
     "gateway",

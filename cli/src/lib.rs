@@ -118,6 +118,8 @@ enum Command {
     FlattenVolume(commands::volume::FlattenArgs),
     /// List the byte ranges that differ between two snapshots of a volume
     ListChanges(commands::changes::ListChanges),
+    /// Serve a snapshot, or a volume that is not exported, over NBD until interrupted
+    ServeNbd(Box<commands::nbd::ServeArgs>),
     /// Resume a blocked volume without its unreachable replicas; this may lose data
     RecoverVolume(commands::volume::RecoverArgs),
     /// Form a new quorum from the surviving members, or from their replicas; this may lose data
@@ -248,6 +250,7 @@ fn run(config: Option<&Path>, verb: Command) -> LocalBoxFuture<'_, Outcome> {
         Command::CloneVolume(args) => Box::pin(commands::volume::clone(config, *args)),
         Command::FlattenVolume(args) => Box::pin(commands::volume::flatten(config, args)),
         Command::ListChanges(args) => Box::pin(commands::changes::run(config, args)),
+        Command::ServeNbd(args) => Box::pin(commands::nbd::run(config, *args)),
         Command::RecoverVolume(args) => Box::pin(commands::volume::recover(config, args)),
         Command::RecoverCluster(args) => Box::pin(commands::recovery::recover_cluster(config, args)),
         Command::ReadReplicas(args) => Box::pin(async move { commands::recovery::read_replicas(&args).await }),

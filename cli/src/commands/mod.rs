@@ -22,6 +22,7 @@ pub mod join;
 mod labels;
 pub mod membership;
 pub mod monitoring;
+pub(crate) mod nbd;
 pub mod node;
 #[doc(hidden)]
 pub mod portal;

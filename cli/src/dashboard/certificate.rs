@@ -8,12 +8,13 @@ use std::time::{Duration, Instant};
 use aws_lc_rs::encoding::AsDer;
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, KeyPair};
 use client::control::ControlClient;
-use rustls::ServerConfig;
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
-use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::server::danger::ClientCertVerifier;
+use rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
+use rustls::{RootCertStore, ServerConfig};
 use tokio_rustls::TlsAcceptor;
 use zeroize::Zeroizing;
 
@@ -30,14 +31,7 @@ pub(crate) struct Certificate(Arc<RwLock<Arc<CertifiedKey>>>);
 
 impl Certificate {
     pub fn load(chain_path: &Path, key_path: &Path) -> Outcome<Self> {
-        let unreadable =
-            |error: &dyn std::fmt::Display| Failure::path(chain_path, "cannot read a PEM certificate", error);
-        let pem = proto::file::read(chain_path).map_err(|error| unreadable(&error))?;
-        let chain: Vec<_> =
-            CertificateDer::pem_slice_iter(&pem).collect::<Result<_, _>>().map_err(|it| unreadable(&it))?;
-        if chain.is_empty() {
-            return Err(unreadable(&"the file contains none"));
-        }
+        let chain = read_certificates(chain_path)?;
         let no_key = |error: &dyn std::fmt::Display| {
             Failure::path(key_path, "cannot read an unencrypted PEM private key", error)
         };
@@ -89,9 +83,24 @@ impl Certificate {
     }
 
     pub(super) fn acceptor(self) -> TlsAcceptor {
+        self.acceptor_with(WebPkiClientVerifier::no_client_auth())
+    }
+
+    /// Admits only clients with a certificate that a CA in this PEM file has signed.
+    pub fn mutual_acceptor(self, ca_path: &Path) -> Outcome<TlsAcceptor> {
+        let mut roots = RootCertStore::empty();
+        let unusable = |error: &dyn std::fmt::Display| Failure::path(ca_path, "cannot be used as a CA", error);
+        for ca in read_certificates(ca_path)? {
+            roots.add(ca).map_err(|error| unusable(&error))?;
+        }
+        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::new(default_provider()));
+        Ok(self.acceptor_with(verifier.build().map_err(|error| unusable(&error))?))
+    }
+
+    fn acceptor_with(self, clients: Arc<dyn ClientCertVerifier>) -> TlsAcceptor {
         let builder = ServerConfig::builder_with_provider(Arc::new(default_provider()));
         let builder = builder.with_safe_default_protocol_versions().expect("the provider has TLS 1.3");
-        Arc::new(builder.with_no_client_auth().with_cert_resolver(Arc::new(self))).into()
+        Arc::new(builder.with_client_cert_verifier(clients).with_cert_resolver(Arc::new(self))).into()
     }
 }
 
@@ -99,6 +108,16 @@ impl ResolvesServerCert for Certificate {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(self.current())
     }
+}
+
+fn read_certificates(path: &Path) -> Outcome<Vec<CertificateDer<'static>>> {
+    let unreadable = |error: &dyn std::fmt::Display| Failure::path(path, "cannot read a PEM certificate", error);
+    let pem = proto::file::read(path).map_err(|error| unreadable(&error))?;
+    let found: Vec<_> = CertificateDer::pem_slice_iter(&pem).collect::<Result<_, _>>().map_err(|it| unreadable(&it))?;
+    if found.is_empty() {
+        return Err(unreadable(&"the file contains none"));
+    }
+    Ok(found)
 }
 
 fn own_names(listen: IpAddr, extra_names: &[String]) -> Vec<String> {

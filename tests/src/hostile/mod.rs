@@ -10,6 +10,7 @@
 //! - [`memory`]: memory accounting;
 //! - [`frames`], [`replica`]: the replica protocol, requests to a replica, and metadata files;
 //! - [`iscsi`], [`portal`], [`unit`]: initiator connections and SCSI commands;
+//! - [`nbd`]: connections to `serve-nbd`;
 //! - [`control`]: gRPC messages, raft messages, log entries and snapshots;
 //! - [`config`]: configuration files.
 
@@ -20,6 +21,7 @@ pub mod frames;
 pub mod iscsi;
 pub mod memory;
 pub mod mutate;
+pub mod nbd;
 pub mod portal;
 pub mod replica;
 pub mod source;
@@ -101,6 +103,15 @@ pub const TARGETS: &[Target] = &[
         seeds: unit::seeds,
         words: &[],
         records: unit::records,
+    },
+    Target {
+        name: "nbd",
+        about: "an NBD client's connection: options and requests",
+        run: nbd::run,
+        memory: nbd::MEMORY,
+        seeds: nbd::seeds,
+        words: nbd::WORDS,
+        records: nbd::records,
     },
     Target {
         name: "commands",

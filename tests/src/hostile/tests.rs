@@ -84,6 +84,10 @@ fn scsi() {
     run("scsi", 8_000);
 }
 #[test]
+fn nbd() {
+    run("nbd", 3_000);
+}
+#[test]
 fn commands() {
     run("commands", 2_000);
 }

@@ -32,6 +32,7 @@ mod logging;
 mod manual;
 mod membership;
 mod monitoring;
+mod nbd;
 mod operations;
 mod partners;
 mod pools;

@@ -1,0 +1,98 @@
+//! An open volume or snapshot as the NBD server's disk.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use client::allocation::Allocation;
+use client::api::Changes;
+use client::block::BlockRequest;
+use client::{Error, SnapshotHandle, VolumeHandle};
+use client_nbd::{Context, Disk, Errno, Export, RequestError};
+use futures::future::BoxFuture;
+use tokio::sync::mpsc;
+
+const _: () = assert!(client_nbd::MAX_TRANSFER_BYTES as u64 <= client::api::MAX_TRANSFER_BYTES);
+
+pub(super) enum Source {
+    Volume(VolumeHandle),
+    Snapshot { handle: SnapshotHandle, changes: Option<Changes> },
+}
+
+impl Source {
+    pub fn size(&self) -> u64 {
+        match self {
+            Self::Volume(handle) => handle.size(),
+            Self::Snapshot { handle, .. } => handle.size(),
+        }
+    }
+}
+
+pub(super) struct Served {
+    export: Export,
+    source: Source,
+    ended: mpsc::Sender<Error>,
+}
+
+impl Served {
+    /// The receiver gets the first error after which no request can succeed.
+    pub fn new(export: Export, source: Source) -> (Arc<Self>, mpsc::Receiver<Error>) {
+        let (ended, receiver) = mpsc::channel(1);
+        (Arc::new(Self { export, source, ended }), receiver)
+    }
+
+    /// Flushes a volume, and releases its session.
+    pub async fn close(&self) -> Result<(), Error> {
+        match &self.source {
+            Source::Volume(handle) => handle.close().await,
+            Source::Snapshot { .. } => Ok(()),
+        }
+    }
+
+    fn report(&self, error: Error) -> RequestError {
+        let errno = if error == Error::NoSpace { Errno::NoSpace } else { Errno::Io };
+        let message = error.to_string();
+        match error {
+            Error::Superseded { .. }
+            | Error::Stopped { .. }
+            | Error::Closed
+            | Error::Thread(_)
+            | Error::SnapshotDeleted { .. }
+            | Error::SnapshotDamaged { .. } => drop(self.ended.try_send(error)),
+            _ => tracing::warn!(%error, "an NBD request failed"),
+        }
+        RequestError { errno, message }
+    }
+}
+
+impl Disk for Served {
+    fn export(&self) -> &Export {
+        &self.export
+    }
+
+    fn perform(&self, request: BlockRequest) -> BoxFuture<'_, Result<Vec<Bytes>, RequestError>> {
+        Box::pin(async move {
+            let result = match (&self.source, request) {
+                (Source::Volume(handle), request) => handle.submit(request).await,
+                (Source::Snapshot { handle, .. }, BlockRequest::Read { offset, len }) => {
+                    handle.read(offset, len as usize).await.map(|data| vec![data])
+                }
+                (Source::Snapshot { .. }, BlockRequest::Flush) => Ok(Vec::new()),
+                (Source::Snapshot { .. }, _) => unreachable!("a read-only export refuses changes"),
+            };
+            result.map_err(|error| self.report(error))
+        })
+    }
+
+    fn map(&self, context: Context, bytes: Range<u64>) -> BoxFuture<'_, Result<Allocation, RequestError>> {
+        Box::pin(async move {
+            let result = match (&self.source, context) {
+                (Source::Volume(handle), Context::Allocation) => handle.allocation(bytes).await,
+                (Source::Snapshot { handle, .. }, Context::Allocation) => handle.allocation(bytes).await,
+                (Source::Snapshot { changes: Some(changes), .. }, Context::DirtyBitmap) => changes.within(bytes).await,
+                (_, Context::DirtyBitmap) => unreachable!("the export offers no dirty bitmap"),
+            };
+            result.map_err(|error| self.report(error))
+        })
+    }
+}
