@@ -1,17 +1,18 @@
 //! Reads blobs from one cluster's packs, and follows packs that pruning has compacted (B4).
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use proto::id::ClusterId;
 
 use crate::cache::Cache;
-use crate::format::names::{self, Name};
+use crate::format::names::{self, DAMAGED, Name};
 use crate::format::pack::{self, MAX_TABLE_BYTES, PackId, Table};
 use crate::format::page::{Page, Pointer};
 use crate::{Error, Repository, compute};
 
-/// Pages in memory, of 68 KiB at most.
+/// Pages in memory, of 80 KiB at most.
 pub(crate) const CACHED_PAGES: usize = 256;
 /// Tables of compacted packs in memory, of about 20 KiB at most.
 const CACHED_TABLES: usize = 128;
@@ -119,6 +120,15 @@ impl Blobs {
 
     pub fn damaged(&self, pointer: &Pointer, cause: &str) -> Error {
         Error::damaged(Name::Pack(pointer.pack).path(self.cluster), cause)
+    }
+
+    /// The packs that are recorded as damaged.
+    pub async fn damaged_packs(&self) -> Result<BTreeSet<PackId>, Error> {
+        let pack = |(name, _)| match name {
+            Name::Damaged(pack) if !planted!(DamagedPackReused) => Some(pack),
+            _ => None,
+        };
+        Ok(self.repository.objects(DAMAGED, self.cluster).await?.into_iter().filter_map(pack).collect())
     }
 
     /// Tells later backups not to use the pack that `error` names (B6). Returns false if that failed.

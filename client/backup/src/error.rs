@@ -53,6 +53,9 @@ pub enum Error {
     #[error("pruning stopped because backup {backup} is unreadable ({object}); delete that backup with --force")]
     PruningBlocked { backup: String, object: String },
 
+    #[error(transparent)]
+    NotPromotable(#[from] crate::NotPromotable),
+
     // Stop.
     #[error("the job has ended, or another attempt has taken it over")]
     Superseded,

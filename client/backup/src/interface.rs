@@ -43,7 +43,7 @@ pub trait Coordinator: Send + Sync {
     /// The backup job's checkpoint, or `None` before the first.
     fn load(&self) -> Reply<'_, Option<String>>;
 
-    /// Replaces the checkpoint, but only if the stored one equals `previous` or `next`. A checkpoint has 132 characters.
+    /// Replaces the checkpoint, but only if the stored one equals `previous` or `next`. A checkpoint has 148 characters.
     fn save<'a>(&'a self, previous: Option<&'a str>, next: &'a str) -> Reply<'a, ()>;
 
     /// The cluster's backup jobs that have not ended, including waiting ones. A job that has ended never runs again. Only

@@ -1,11 +1,12 @@
 //! Backup repositories, in a directory or in S3. The crate knows neither raft nor volumes: see [`Source`], [`Destination`]
-//! and [`Coordinator`]. `docs/design/backup-format.md` describes the format, and the rules B1 to B6.
+//! and [`Coordinator`]. `docs/design/backup-format.md` describes the format, and the rules B1 to B11.
 //!
 //! - `format`: object names, keys, packs, pages and markers, without I/O;
 //! - `store`: the directory and S3 back ends, and the bandwidth limit;
 //! - `repository`, `listing`, `holds`: opening a repository, finding backups, and protecting or deleting them;
 //! - `blobs`, `tree`: reading blobs from packs, and the tree that maps a volume's segments to blobs;
-//! - `backup`, `reader`, `restore`, `verify`, `prune`: the operations.
+//! - `backup`, `reader`, `restore`, `verify`, `prune`: the operations;
+//! - `standby`: which backup a standby applies next, and whether it may be promoted.
 //!
 //! Dropping an operation's future is as safe as a crash.
 
@@ -32,6 +33,7 @@ mod prune;
 mod reader;
 mod repository;
 mod restore;
+mod standby;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -48,6 +50,7 @@ pub use prune::Pruned;
 pub use reader::Reader;
 pub use repository::Repository;
 pub use restore::Base;
+pub use standby::{Applied, NotPromotable, Standby, forced_promotion};
 pub use store::{Access, Location};
 pub use verify::Verification;
 

@@ -7,7 +7,7 @@ use futures::{FutureExt, StreamExt, stream};
 use proto::id::{ClusterId, VolumeId};
 use proto::text::printable;
 
-use crate::format::names::{BACKUPS, Name};
+use crate::format::names::{BACKUPS, Claim, Name};
 use crate::format::pack::MAX_BLOB_BYTES;
 use crate::repository::Markers;
 use crate::{Backup, BackupId, Error, PARALLEL_REQUESTS, Repository, VolumeRecord, tree};
@@ -19,6 +19,7 @@ pub struct Listing {
     pub backups: Vec<Arc<Backup>>,
     /// Backups whose markers are damaged. They can only be deleted.
     pub unreadable: Vec<(ClusterId, BackupId)>,
+    pub(crate) claims: Vec<(ClusterId, Claim)>,
 }
 
 impl Repository {
@@ -32,7 +33,11 @@ impl Repository {
         let cached = self.markers.lock().expect("no holder of the lock panics").clone();
         let mut reads = Vec::new();
         let mut markers = Markers::new();
+        let mut claims = Vec::new();
         for &(cluster, name) in &names {
+            if let Name::Claim(claim) = name {
+                claims.push((cluster, claim));
+            }
             let Name::Marker(id) = name else { continue };
             if names.contains(&(cluster, Name::Tombstone(id))) {
                 continue;
@@ -56,7 +61,7 @@ impl Repository {
         let mut backups: Vec<_> = markers.values().cloned().collect();
         backups.sort_by_key(|backup| (backup.sequence, backup.volumes[0].snapshot.unix_ms));
         *self.markers.lock().expect("no holder of the lock panics") = markers;
-        Ok(Listing { backups, unreadable })
+        Ok(Listing { backups, unreadable, claims })
     }
 
     /// Reads a marker, whether or not the backup is deleted.
@@ -131,6 +136,7 @@ fn newest<'a>(
     volumes: impl Iterator<Item = (&'a Arc<Backup>, usize, &'a VolumeRecord)>,
     lineage: VolumeId,
 ) -> Option<(Arc<Backup>, usize)> {
-    let newest = volumes.filter(|(_, _, record)| record.lineage == lineage).max_by_key(|(_, _, it)| it.promotion);
+    let newest =
+        volumes.filter(|(_, _, record)| record.lineage == lineage).max_by_key(|(_, _, it)| (it.promotion, it.id));
     newest.map(|(backup, position, _)| (backup.clone(), position))
 }

@@ -38,7 +38,7 @@ struct Survey {
     needed: Vec<BackupId>,
     held: Vec<BackupId>,
     ended_holds: Vec<String>,
-    /// Markers of deleted backups, expired tombstones and partial files.
+    /// Markers of deleted backups, expired tombstones, confirmations without holds, and partial files.
     obsolete: Vec<String>,
     damaged: Vec<PackId>,
 }
@@ -119,6 +119,7 @@ impl Repository {
         let newest_unix_s = objects.iter().map(|(_, object)| object.unix_s).max().unwrap_or(0);
         let mut ended_jobs = BTreeSet::new();
         let mut ended_holds = BTreeSet::new();
+        let mut confirmations = BTreeMap::new();
         for (name, object) in objects {
             match name {
                 Name::Pack(pack) | Name::Compacted(pack, _)
@@ -128,6 +129,9 @@ impl Repository {
                 }
                 Name::Partial(pack, _) if has_ended(pack.job()) => survey.obsolete.push(object.path),
                 Name::Damaged(pack) if has_ended(pack.job()) => survey.damaged.push(pack),
+                Name::Confirmation(id, reader) => {
+                    confirmations.insert(Name::Hold(id, Holder::Reader(reader)), object.path);
+                }
                 Name::Hold(_, Holder::Job(job)) if has_ended(job) => {
                     ended_jobs.insert(job);
                     ended_holds.insert(name);
@@ -149,6 +153,7 @@ impl Repository {
 
         let mut held = BTreeSet::new();
         for (name, _) in self.objects(HOLDS, cluster).await? {
+            confirmations.remove(&name);
             match name {
                 Name::Hold(_, Holder::Job(_)) if planted!(JobHoldsIgnored) => {}
                 Name::Hold(_, Holder::Reader(_)) if planted!(ReaderHoldsIgnored) => {}
@@ -156,6 +161,7 @@ impl Repository {
                 _ => {}
             }
         }
+        survey.obsolete.extend(confirmations.into_values());
         // A marker that arrived between the listing and its tombstone may have been held in that time.
         for &id in &held {
             if !names.contains(&Name::Marker(id)) && has_ended(id) && self.exists(cluster, Name::Marker(id)).await? {

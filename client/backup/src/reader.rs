@@ -9,16 +9,14 @@ use uuid::Uuid;
 
 use crate::blobs::Blobs;
 use crate::cache::Cache;
-use crate::format::names::{Holder, Name};
 use crate::format::page::Pointer;
-use crate::holds::unknown_if_missing;
 use crate::tree::Tree;
 use crate::{Backup, BackupId, Error, PARALLEL_REQUESTS, Repository, VolumeRecord};
 
 /// Segments in memory, so that small reads do not download a segment again.
 const CACHED_SEGMENTS: usize = 64;
 
-/// One volume of a backup. Clones share the caches, which take 36 MiB at most.
+/// One volume of a backup. Clones share the caches, which take 39 MiB at most.
 #[derive(Clone)]
 pub struct Reader {
     pub(crate) blobs: Arc<Blobs>,
@@ -32,7 +30,7 @@ impl Repository {
     /// Opens the volume at this position of a backup.
     ///
     /// With a `holder`, the data stays until [`Self::release`], even if the backup is deleted (B5). The same holder can open
-    /// the backup again meanwhile.
+    /// the backup again meanwhile, but not afterwards. The caller releases the hold even if this call fails.
     ///
     /// # Errors
     /// [`Error::UnknownBackup`], [`Error::Damaged`], and those of the store.
@@ -52,25 +50,6 @@ impl Repository {
         }
         let (blobs, segments) = (Arc::new(Blobs::new(self, cluster)), Arc::new(Cache::new(CACHED_SEGMENTS)));
         Ok(Reader { blobs, segments, backup: Arc::new(backup), volume, protected })
-    }
-
-    /// Returns the marker, and whether the hold exists.
-    async fn hold(&self, cluster: ClusterId, id: BackupId, holder: Uuid) -> Result<(Backup, bool), Error> {
-        let hold = Name::Hold(id, Holder::Reader(holder));
-        let (backup, protected) = if self.exists(cluster, hold).await? {
-            (self.marker(cluster, id).await.map_err(|error| unknown_if_missing(error, id)), true)
-        } else {
-            let protected = match self.put_flag(cluster, hold).await {
-                Ok(()) => true,
-                Err(Error::Denied(_) | Error::Full(_)) => false,
-                Err(error) => return Err(error),
-            };
-            (self.published(cluster, id).await, protected)
-        };
-        if protected && backup.as_ref().is_err_and(|error| !error.is_transient()) {
-            self.release(cluster, id, holder).await?;
-        }
-        Ok((backup?, protected))
     }
 }
 

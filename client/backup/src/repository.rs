@@ -26,6 +26,8 @@ pub struct Repository {
     pub(crate) keys: Arc<Keys>,
     pub(crate) geometry: Geometry,
     pub(crate) markers: Arc<Mutex<Markers>>,
+    /// For messages.
+    location: String,
     /// Starts at a random value, so that no two processes use one number.
     next_number: Arc<AtomicU64>,
 }
@@ -37,10 +39,8 @@ impl Repository {
     /// [`Error::NoRepository`], the errors about keys, credentials and formats, and those of the store.
     pub async fn open(location: &Location, access: &Access, key: Option<&Key>) -> Result<Self, Error> {
         let repository = Self::connect(location, access, key).await?;
-        match repository.check_config().await {
-            Err(Error::Missing(_)) => Err(Error::NoRepository(location.to_string())),
-            checked => checked.map(|()| repository),
-        }
+        repository.check_config().await?;
+        Ok(repository)
     }
 
     /// Opens a repository, and creates it first if there is none. The bucket, or the directory's parent, must exist.
@@ -50,7 +50,7 @@ impl Repository {
     pub async fn create(location: &Location, access: &Access, key: Option<&Key>) -> Result<Self, Error> {
         let repository = Self::connect(location, access, key).await?;
         match repository.check_config().await {
-            Err(Error::Missing(_)) => {}
+            Err(Error::NoRepository(_)) => {}
             checked => return checked.map(|()| repository),
         }
         // A repository that has lost its `config` must not get one for another key.
@@ -67,18 +67,32 @@ impl Repository {
     }
 
     async fn connect(location: &Location, access: &Access, key: Option<&Key>) -> Result<Self, Error> {
-        let (location, access) = (location.clone(), access.clone());
-        let store = crate::compute(move || store::connect(&location, &access)).await??;
-        Ok(Self::new(store, key, Geometry::STANDARD, store::random()))
+        let (place, access) = (location.clone(), access.clone());
+        let store = crate::compute(move || store::connect(&place, &access)).await??;
+        Ok(Self { location: location.to_string(), ..Self::new(store, key, Geometry::STANDARD, store::random()) })
     }
 
     pub(crate) fn new(store: Arc<dyn Store>, key: Option<&Key>, geometry: Geometry, random: u64) -> Self {
         let keys = Arc::new(Keys::derive(key));
-        Self { store, keys, geometry, markers: Arc::default(), next_number: Arc::new(random.into()) }
+        Self {
+            store,
+            keys,
+            geometry,
+            markers: Arc::default(),
+            location: String::new(),
+            next_number: Arc::new(random.into()),
+        }
     }
 
-    async fn check_config(&self) -> Result<(), Error> {
-        config::check(&self.store.get(CONFIG, 0..MAX_CONFIG_BYTES).await?, &self.keys)
+    /// Checks, with one request, that the repository still exists and has this key and a known format.
+    ///
+    /// # Errors
+    /// As for [`Self::open`].
+    pub async fn check_config(&self) -> Result<(), Error> {
+        match self.store.get(CONFIG, 0..MAX_CONFIG_BYTES).await {
+            Err(Error::Missing(_)) => Err(Error::NoRepository(self.location.clone())),
+            read => config::check(&read?, &self.keys),
+        }
     }
 
     /// A public fingerprint of the key; `None` if the repository has no key.

@@ -15,7 +15,7 @@ use crate::format::page::{Page, Pointer};
 use crate::{Error, PARALLEL_REQUESTS, Reply};
 
 pub(crate) const ROOT_LEVEL: u32 = 3;
-/// A walk remembers this many pages, in about 30 MiB. It reads further shared pages again.
+/// A walk remembers this many pages, in about 35 MiB. It reads further shared pages again.
 const MAX_VISITED_PAGES: usize = 900_000;
 
 pub(crate) fn max_volume_bytes(geometry: Geometry) -> u64 {

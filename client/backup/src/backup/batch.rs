@@ -7,6 +7,7 @@ use std::sync::{Mutex, MutexGuard};
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, stream};
 
+use super::adopt::Adopter;
 use super::packer::{Edit, Packer};
 use crate::blobs::Blobs;
 use crate::format::keys::BlobId;
@@ -19,7 +20,7 @@ use crate::{Error, Progress, Source, compute, is_zero};
 const READ_SEGMENTS: u64 = 4;
 /// Reads that are in flight or being compressed. It also limits the threads that a job uses.
 const PARALLEL_READS: usize = 4;
-/// The segments that a job remembers for deduplication, in 34 MiB. The table is emptied when it is full.
+/// The segments that a job remembers for deduplication, in 43 MiB. The table is emptied when it is full.
 const MAX_KNOWN_SEGMENTS: usize = 450_000;
 /// Earlier backups fill no more of the table than this.
 const MAX_LOADED_SEGMENTS: usize = MAX_KNOWN_SEGMENTS * 2 / 3;
@@ -28,7 +29,8 @@ const LOADED_PER_SEGMENT: usize = 256;
 
 /// Segments that the job may refer to instead of storing them again.
 pub(super) struct Known {
-    segments: Mutex<HashMap<BlobId, Pointer>>,
+    /// By the start of their ids.
+    segments: Mutex<HashMap<[u8; 8], Pointer>>,
     /// The held trees that are not fully loaded, in reverse order, each with its next segment.
     unloaded: Vec<(Pointer, u64)>,
     loaded: usize,
@@ -61,12 +63,12 @@ impl Known {
         Ok(())
     }
 
-    fn table(&self) -> MutexGuard<'_, HashMap<BlobId, Pointer>> {
+    fn table(&self) -> MutexGuard<'_, HashMap<[u8; 8], Pointer>> {
         self.segments.lock().expect("no holder of the lock panics")
     }
 
     fn get(&self, id: &BlobId) -> Option<Pointer> {
-        self.table().get(id).copied()
+        self.table().get(&id[..8]).copied().filter(|pointer| pointer.id == *id)
     }
 
     fn insert(&self, pointer: Pointer) {
@@ -74,7 +76,7 @@ impl Known {
         if table.len() == MAX_KNOWN_SEGMENTS {
             table.clear();
         }
-        table.insert(pointer.id, pointer);
+        table.insert(std::array::from_fn(|at| pointer.id[at]), pointer);
     }
 }
 
@@ -84,6 +86,8 @@ pub(super) struct Copier<'a> {
     pub size: u64,
     /// A segment that equals the parent's at the same offset is never stored again, however large the volume is.
     pub parent: Tree<'a>,
+    /// Set if the parent is another cluster's.
+    pub adopter: Option<&'a Adopter>,
     pub damaged: &'a BTreeSet<PackId>,
     pub progress: &'a Progress,
     /// The size of the job's finished volumes.
@@ -178,9 +182,13 @@ impl Copier<'_> {
     }
 
     async fn in_parent(&self, segment: u64, id: &BlobId) -> Result<Option<Pointer>, Error> {
-        match self.parent.get(segment).await {
-            Err(error) if error.is_damage() => Ok(None),
-            found => Ok(found?.filter(|pointer| pointer.id == *id && !self.damaged.contains(&pointer.pack))),
-        }
+        let found = match self.parent.get(segment).await {
+            Err(error) if error.is_damage() => None,
+            found => found?.filter(|pointer| pointer.id == *id && !self.damaged.contains(&pointer.pack)),
+        };
+        Ok(match (found, self.adopter) {
+            (Some(pointer), Some(adopter)) => adopter.adopt(pointer).await,
+            _ => found,
+        })
     }
 }

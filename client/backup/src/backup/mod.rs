@@ -6,8 +6,10 @@
 //! - `plan`: chooses the parents, and the backups to deduplicate against;
 //! - `changes`: turns the source's changed ranges into batches;
 //! - `batch`: reads, deduplicates and compresses segments;
+//! - `adopt`: copies the packs of a former primary;
 //! - `packer`: fills and uploads packs, and rewrites the tree.
 
+mod adopt;
 mod batch;
 mod changes;
 mod packer;
@@ -21,11 +23,12 @@ use futures::{FutureExt, future};
 use proto::id::ClusterId;
 use serde::{Deserialize, Serialize};
 
+use self::adopt::Adopter;
 use self::batch::{Copier, Known};
 use self::changes::Changes;
 use self::packer::Packer;
 use crate::blobs::Blobs;
-use crate::format::names::{DAMAGED, Holder, Name};
+use crate::format::names::{Holder, Name};
 use crate::format::pack::{MAX_BLOB_BYTES, PackId};
 use crate::format::page::Pointer;
 use crate::tree::Tree;
@@ -63,6 +66,8 @@ struct Parent {
     root: Option<Pointer>,
     /// Set if the new tree starts as the parent's, so that only the changes since this snapshot are read.
     since: Option<VolumeRecord>,
+    /// The cluster that made the backup, if it is a former primary. Such a parent is not held, and has no `since`.
+    foreign: Option<ClusterId>,
 }
 
 /// One attempt of a job.
@@ -105,9 +110,7 @@ impl<'a> Job<'a> {
         coordinator: &'a dyn Coordinator,
         progress: &'a Progress,
     ) -> Result<Self, Error> {
-        let records = blobs.repository.objects(DAMAGED, request.cluster).await?;
-        let pack = |(name, _)| if let Name::Damaged(pack) = name { Some(pack) } else { None };
-        let damaged = records.into_iter().filter_map(pack).collect();
+        let damaged = blobs.damaged_packs().await?;
         let saved = coordinator.load().await?;
         let state = match &saved {
             Some(saved) => resume(request, blobs, saved).await?,
@@ -128,10 +131,16 @@ impl<'a> Job<'a> {
             let parent = self.state.parents[volume].clone();
             let since = parent.as_ref().and_then(|parent| parent.since.as_ref());
             let mut changes = Changes::new(source, since, size, self.blobs.repository.geometry, self.state.segment);
+            let adopter = match parent.as_ref().and_then(|parent| parent.foreign) {
+                Some(foreign) => Some(Adopter::new(self.blobs, foreign, self.request.id).await?),
+                None => None,
+            };
+            let blobs = adopter.as_ref().map_or(self.blobs, |adopter| &adopter.foreign);
             let copier = Copier {
                 source,
                 size,
-                parent: Tree { blobs: self.blobs, root: parent.as_ref().and_then(|parent| parent.root) },
+                parent: Tree { blobs, root: parent.as_ref().and_then(|parent| parent.root) },
+                adopter: adopter.as_ref(),
                 damaged: &self.damaged.clone(),
                 progress: self.progress,
                 earlier_bytes,
@@ -146,7 +155,8 @@ impl<'a> Job<'a> {
         self.progress.reach(sizes.iter().sum());
 
         let (repository, marker) = (&self.blobs.repository, self.state.marker);
-        plan::check_promotions(&repository.list().await?, &marker.volumes)?;
+        let listing = repository.list().await?;
+        marker.volumes.iter().try_for_each(|volume| listing.check_primary(volume))?;
         let json = serde_json::to_vec(&marker).map_err(Error::permanent)?;
         repository
             .store

@@ -2,30 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use proto::text::printable;
-
 use super::{BackupRequest, Checkpoint, Parent, changes};
 use crate::blobs::Blobs;
 use crate::format::names::{Holder, Name};
 use crate::format::pack::PackId;
 use crate::format::page::Pointer;
 use crate::tree::{self, Tree, Visited};
-use crate::{Backup, BackupId, Error, Listing, VolumeRecord};
+use crate::{Backup, BackupId, Error, VolumeRecord};
 
 /// A full backup also deduplicates against the newest backups of this many other volumes.
 const OTHER_VOLUMES: usize = 4;
-
-/// Refuses the volumes of a former primary.
-pub(super) fn check_promotions(listing: &Listing, volumes: &[VolumeRecord]) -> Result<(), Error> {
-    for volume in volumes {
-        let Some((backup, position)) = listing.latest(volume.lineage) else { continue };
-        let promotion = backup.volumes[position].promotion;
-        if promotion > volume.promotion {
-            return Err(Error::Promoted { volume: printable(&volume.spec.name), cluster: backup.cluster, promotion });
-        }
-    }
-    Ok(())
-}
 
 /// The state of a job that has copied nothing.
 pub(super) async fn plan(
@@ -39,7 +25,7 @@ pub(super) async fn plan(
         return Err(Error::Invalid("a backup needs at least one volume, and none above 256 PiB".into()));
     }
     let listing = repository.list().await?;
-    check_promotions(&listing, &volumes)?;
+    volumes.iter().try_for_each(|volume| listing.check_primary(volume))?;
     // This hold tells pruning that the job may publish a marker.
     repository.put_flag(request.cluster, Name::Hold(request.id, Holder::Job(request.id))).await?;
 
@@ -58,12 +44,17 @@ pub(super) async fn plan(
             let incremental = earlier.spec.size <= volume.spec.size
                 && source.changes(Some(earlier), window).await?.is_some()
                 && is_intact(Tree { blobs, root }, damaged).await?;
-            parent = Some(Parent { root, since: incremental.then(|| earlier.clone()) });
+            parent = Some(Parent { root, since: incremental.then(|| earlier.clone()), foreign: None });
+        } else if let Some((backup, position)) = listing.latest(volume.lineage)
+            && backup.cluster != request.cluster
+        {
+            parent = Some(Parent { root: backup.roots[position], since: None, foreign: Some(backup.cluster) });
         }
         parents.push(parent);
     }
 
-    let mut held: Vec<Pointer> = parents.iter().flatten().filter_map(|parent| parent.root).collect();
+    let own_parents = parents.iter().flatten().filter(|parent| parent.foreign.is_none());
+    let mut held: Vec<Pointer> = own_parents.filter_map(|parent| parent.root).collect();
     if parents.iter().any(Option::is_none) {
         let mut seen: BTreeSet<_> = volumes.iter().map(|volume| volume.id).collect();
         own.retain(|(_, _, other)| seen.insert(other.id));

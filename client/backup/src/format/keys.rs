@@ -82,8 +82,8 @@ impl Keys {
         *blake3::keyed_hash(&self.hashing, plaintext).as_bytes()
     }
 
-    pub fn pack_cipher(&self, pack: &[u8]) -> Cipher {
-        Cipher::new(&self.packs, pack)
+    pub fn pack_cipher(&self, salt: &[u8]) -> Cipher {
+        Cipher::new(&self.packs, salt)
     }
 
     /// The salt is a hash of the contents, so every attempt of a job writes the same bytes (B1).

@@ -1,6 +1,6 @@
 //! The names of a repository's objects. A name that does not parse belongs to another program, and is left alone.
 
-use proto::id::ClusterId;
+use proto::id::{ClusterId, VolumeId};
 use uuid::Uuid;
 
 use super::pack::PackId;
@@ -19,6 +19,8 @@ pub(crate) enum Name {
     Marker(BackupId),
     /// The backup is deleted, even if its marker exists or arrives later.
     Tombstone(BackupId),
+    /// The volume claims to be its lineage's primary (B10).
+    Claim(Claim),
     Pack(PackId),
     /// A copy of a pack without its unused blobs. The number distinguishes copies.
     Compacted(PackId, u64),
@@ -26,6 +28,8 @@ pub(crate) enum Name {
     Partial(PackId, u64),
     /// Keeps the backup's data, even if the backup is deleted (B5).
     Hold(BackupId, Holder),
+    /// The reader's hold was written before the backup was deleted, so it is effective (B5).
+    Confirmation(BackupId, Uuid),
     /// New backups must not use the pack (B6).
     Damaged(PackId),
 }
@@ -36,6 +40,13 @@ pub(crate) enum Holder {
     Job(BackupId),
     /// A reader anywhere, which removes its own hold.
     Reader(Uuid),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Claim {
+    pub lineage: VolumeId,
+    pub promotion: u64,
+    pub volume: VolumeId,
 }
 
 /// One cluster's objects of one kind.
@@ -53,11 +64,15 @@ impl Name {
         let (kind, rest) = match self {
             Self::Marker(id) => (BACKUPS, id.0.simple().to_string()),
             Self::Tombstone(id) => (BACKUPS, format!("{}.deleted", id.0.simple())),
+            Self::Claim(Claim { lineage, promotion, volume }) => {
+                (BACKUPS, format!("{}.promoted.{promotion:016x}.{}", lineage.0.simple(), volume.0.simple()))
+            }
             Self::Pack(pack) => (PACKS, pack.to_string()),
             Self::Compacted(pack, copy) => (COMPACTED, format!("{pack}/{copy:016x}")),
             Self::Partial(pack, number) => (PACKS, format!("{pack}.partial.{number:016x}")),
             Self::Hold(id, Holder::Job(job)) => (HOLDS, format!("{}.job.{}", id.0.simple(), job.0.simple())),
             Self::Hold(id, Holder::Reader(reader)) => (HOLDS, format!("{}.reader.{}", id.0.simple(), reader.simple())),
+            Self::Confirmation(id, reader) => (HOLDS, format!("{}.confirmed.{}", id.0.simple(), reader.simple())),
             Self::Damaged(pack) => (DAMAGED, pack.to_string()),
         };
         format!("{}/{rest}", folder(kind, cluster))
@@ -72,11 +87,17 @@ impl Name {
         let name = match (*kind, rest) {
             (BACKUPS, [backup]) => Self::Marker(id(backup)?),
             (BACKUPS, [backup, "deleted"]) => Self::Tombstone(id(backup)?),
+            (BACKUPS, [lineage, "promoted", promotion, volume]) => Self::Claim(Claim {
+                lineage: VolumeId(uuid(lineage)?),
+                promotion: number(promotion)?,
+                volume: VolumeId(uuid(volume)?),
+            }),
             (PACKS, [pack]) => Self::Pack(PackId::parse(pack)?),
             (PACKS, [pack, "partial", file]) => Self::Partial(PackId::parse(pack)?, number(file)?),
             (COMPACTED, [pack, copy]) => Self::Compacted(PackId::parse(pack)?, number(copy)?),
             (HOLDS, [backup, "job", job]) => Self::Hold(id(backup)?, Holder::Job(id(job)?)),
             (HOLDS, [backup, "reader", reader]) => Self::Hold(id(backup)?, Holder::Reader(uuid(reader)?)),
+            (HOLDS, [backup, "confirmed", reader]) => Self::Confirmation(id(backup)?, uuid(reader)?),
             (DAMAGED, [pack]) => Self::Damaged(PackId::parse(pack)?),
             _ => return None,
         };

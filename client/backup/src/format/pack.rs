@@ -30,16 +30,26 @@ const PLAIN: u8 = 0;
 const ZSTD: u8 = 1;
 const ZSTD_LEVEL: i32 = 3;
 
-/// The id of the job that wrote a pack, and 8 bytes that the job never repeats.
+/// The id of the job that stored a pack, and a salt of 16 bytes. Packs with the same salt have the same contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct PackId(pub [u8; 24]);
+pub(crate) struct PackId(pub [u8; 32]);
 
 impl PackId {
+    /// The job must never repeat a `number`.
     pub fn new(job: BackupId, number: u64) -> Self {
-        let mut bytes = [0; 24];
-        bytes[..16].copy_from_slice(job.0.as_bytes());
-        bytes[16..].copy_from_slice(&number.to_be_bytes());
-        Self(bytes)
+        let hash = blake3::Hasher::new().update(job.0.as_bytes()).update(&number.to_le_bytes()).finalize();
+        Self(*hash.as_bytes()).copied_by(job)
+    }
+
+    /// The id of another job's copy of this pack.
+    pub fn copied_by(mut self, job: BackupId) -> Self {
+        self.0[..16].copy_from_slice(job.0.as_bytes());
+        self
+    }
+
+    /// The pack's key depends only on this, so that a copy needs no re-encryption.
+    fn salt(&self) -> &[u8] {
+        &self.0[16..]
     }
 
     pub fn job(self) -> BackupId {
@@ -87,7 +97,7 @@ pub(crate) fn open_blob(keys: &Keys, pointer: &Pointer, sealed: &[u8]) -> Result
         return Err("it is truncated");
     }
     let mut bytes =
-        keys.pack_cipher(&pointer.pack.0).open(pointer.slot, sealed).ok_or("a blob fails authentication")?;
+        keys.pack_cipher(pointer.pack.salt()).open(pointer.slot, sealed).ok_or("a blob fails authentication")?;
     let plaintext = match bytes.split_first() {
         Some((&PLAIN, _)) => bytes.split_off(1),
         Some((&ZSTD, frame)) => {
@@ -113,7 +123,7 @@ impl PackBuilder {
     /// `expected_bytes` may be exceeded by one blob without a reallocation.
     pub fn new(keys: &Keys, id: PackId, expected_bytes: usize) -> Self {
         let room = expected_bytes + expected_bytes.min(2 * MAX_BLOB_BYTES);
-        Self { id, cipher: keys.pack_cipher(&id.0), bytes: Vec::with_capacity(room), table: Vec::new() }
+        Self { id, cipher: keys.pack_cipher(id.salt()), bytes: Vec::with_capacity(room), table: Vec::new() }
     }
 
     fn blobs(&self) -> usize {

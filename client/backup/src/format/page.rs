@@ -1,7 +1,7 @@
 //! Pointers to blobs, and the pages that list them.
 //!
 //! ```text
-//! pointer   0  blob id, 32 bytes    32  pack id, 24 bytes    56  slot, u16    58  offset, u32    62  length, u32
+//! pointer   0  blob id, 32 bytes    32  pack id, 32 bytes    64  slot, u16    66  offset, u32    70  length, u32
 //! ```
 //!
 //! Integers are little-endian. A pointer of zeroes is absent, and a page omits trailing absent pointers.
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::keys::BlobId;
 use super::pack::{MAX_BLOB_BYTES, MAX_SLOTS, PackId};
 
-const POINTER_BYTES: usize = 66;
+const POINTER_BYTES: usize = 74;
 
 /// A blob's id, and its place in the original pack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,11 +2,13 @@
 //!
 //! - `directory`, `s3`: the two back ends;
 //! - `aws`: finds the endpoint, the region and the credentials as AWS's tools do;
+//! - `ranges`: tolerates a wrong status code;
 //! - `paced`: the bandwidth limit.
 
 mod aws;
 mod directory;
 mod paced;
+mod ranges;
 mod s3;
 
 use std::fmt;
@@ -20,6 +22,7 @@ use proto::text::printable;
 
 pub use self::aws::Access;
 pub(crate) use self::paced::Paced;
+use crate::format::pack::MAX_PACK_BYTES;
 use crate::{Error, Reply};
 
 /// A longer location is refused. S3 allows keys of 1,024 bytes, and object names need the rest.
@@ -36,6 +39,10 @@ pub(crate) trait Store: Send + Sync {
     fn list<'a>(&'a self, folder: &'a str) -> Reply<'a, Vec<Object>>;
     /// Succeeds if there is no such object.
     fn delete<'a>(&'a self, path: &'a str) -> Reply<'a, ()>;
+    /// Copies a pack, within the store if it can.
+    fn copy<'a>(&'a self, from: &'a str, to: &'a str) -> Reply<'a, ()> {
+        Box::pin(async move { self.put(to, self.get(from, 0..MAX_PACK_BYTES).await?).await })
+    }
 }
 
 #[derive(Clone, Debug)]

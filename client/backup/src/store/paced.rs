@@ -54,4 +54,8 @@ impl Store for Paced {
     fn delete<'a>(&'a self, path: &'a str) -> Reply<'a, ()> {
         self.store.delete(path)
     }
+
+    fn copy<'a>(&'a self, from: &'a str, to: &'a str) -> Reply<'a, ()> {
+        self.store.copy(from, to)
+    }
 }

@@ -50,6 +50,7 @@ impl S3 {
             .with_virtual_hosted_style_request(!path_style)
             // TLS already protects the payload.
             .with_unsigned_payload(!plaintext)
+            .with_http_connector(super::ranges::Connector)
             .with_disable_bulk_delete(true)
             .with_retry(RetryConfig { backoff, max_retries: RETRIES, retry_timeout: Duration::from_secs(20) });
         if let Some(url) = &settings.endpoint {
@@ -197,6 +198,12 @@ impl Store for S3 {
                 Err(Error::Missing(_)) => Ok(()),
                 deleted => deleted,
             }
+        })
+    }
+
+    fn copy<'a>(&'a self, from: &'a str, to: &'a str) -> Reply<'a, ()> {
+        Box::pin(async move {
+            self.client.copy(&self.key(from)?, &self.key(to)?).await.map_err(|error| self.classify(from, &error))
         })
     }
 }

@@ -1,13 +1,12 @@
 //! One scenario per rule of the format, with a small geometry in memory.
 
-use std::panic::catch_unwind;
 use std::pin::pin;
 use std::sync::Mutex;
 
 use uuid::Uuid;
 
-use super::support::{CLUSTER, Cluster, Disk, MAX_POLLS, id, noise, poll, run};
-use super::{Fault, PLANTED};
+use super::support::{CLUSTER, Cluster, Disk, MAX_POLLS, Random, id, noise, poll, run};
+use super::{Fault, assert_detected};
 use crate::{Base, Error, Progress};
 
 /// Four batches, and a partial last segment.
@@ -18,7 +17,7 @@ fn interrupt(cluster: &Cluster, number: usize) {
     let mut attempt = pin!(cluster.attempt(number));
     let saved = (0..MAX_POLLS).any(|_| {
         assert!(poll(attempt.as_mut()).is_none());
-        cluster.jobs.lock().unwrap()[&id(number)].is_some()
+        cluster.jobs.lock().unwrap()[&id(number)].checkpoint.is_some()
     });
     assert!(saved);
 }
@@ -58,7 +57,7 @@ fn late_marker_of_a_pruned_job_is_not_listed() {
     store.state().failing = None;
     run(cluster.prune()).unwrap();
     assert_eq!(store.pack_bytes(), 0);
-    store.state().complete_late();
+    store.state().complete_late(&mut Random(0));
     assert!(run(cluster.repository.list()).unwrap().backups.is_empty());
 }
 
@@ -109,10 +108,12 @@ fn open_reader_follows_compacted_packs() {
 fn reader_hold_keeps_a_deleted_backup_until_released() {
     let (mut cluster, store) = Cluster::in_memory();
     run(cluster.backup(&noise(1, 3000)));
-    let reader = run(cluster.repository.reader(CLUSTER, id(0), 0, Some(Uuid::max()))).unwrap();
+    let open = || run(cluster.repository.reader(CLUSTER, id(0), 0, Some(Uuid::max()))).unwrap();
+    let reader = open();
     assert_eq!(run(cluster.delete(0)), 1);
     run(cluster.prune()).unwrap();
     run(cluster.check_reader(&reader)).unwrap();
+    run(cluster.check_reader(&open())).unwrap();
     run(cluster.repository.release(CLUSTER, id(0), Uuid::max())).unwrap();
     run(cluster.prune()).unwrap();
     assert_eq!(store.pack_bytes(), 0);
@@ -126,6 +127,20 @@ fn deleted_backup_cannot_be_held() {
     let reader = run(cluster.repository.reader(CLUSTER, id(0), 0, Some(Uuid::max())));
     assert!(matches!(reader, Err(Error::UnknownBackup(_))));
     assert!(run(cluster.prune()).unwrap().held_backups.is_empty());
+}
+
+#[test]
+fn reader_interrupted_before_its_check_is_not_protected() {
+    let (mut cluster, store) = Cluster::in_memory();
+    run(cluster.backup(&noise(1, 300)));
+    run(cluster.delete(0));
+    let open = || cluster.repository.reader(CLUSTER, id(0), 0, Some(Uuid::max()));
+    {
+        let mut attempt = pin!(open());
+        let is_held = || store.state().objects.keys().any(|path| path.contains(".reader."));
+        assert!((0..MAX_POLLS).any(|_| poll(attempt.as_mut()).is_none() && is_held()));
+    }
+    assert!(matches!(run(open()), Err(Error::UnknownBackup(_))));
 }
 
 #[test]
@@ -172,7 +187,7 @@ fn damage_to_any_pack_is_found_and_the_next_backup_is_intact() {
 
 #[test]
 fn every_planted_fault_fails_its_scenario() {
-    let scenarios: [(Fault, fn()); 8] = [
+    let scenarios: [(Fault, fn()); 10] = [
         (Fault::FailedUploadIgnored, failed_upload_publishes_nothing),
         (Fault::RunningPacksPruned, interrupted_backup_survives_pruning_and_resumes_at_its_checkpoint),
         (Fault::LateMarkerCounts, late_marker_of_a_pruned_job_is_not_listed),
@@ -181,11 +196,10 @@ fn every_planted_fault_fails_its_scenario() {
         (Fault::CopiesIgnored, open_reader_follows_compacted_packs),
         (Fault::ReaderHoldsIgnored, reader_hold_keeps_a_deleted_backup_until_released),
         (Fault::HoldIgnoresTombstone, deleted_backup_cannot_be_held),
+        (Fault::UnconfirmedHoldTrusted, reader_interrupted_before_its_check_is_not_protected),
+        (Fault::DamagedPackReused, damage_to_any_pack_is_found_and_the_next_backup_is_intact),
     ];
     for (fault, scenario) in scenarios {
-        PLANTED.set(Some(fault));
-        let outcome = catch_unwind(scenario);
-        PLANTED.set(None);
-        assert!(outcome.is_err(), "{fault:?} was not detected");
+        assert_detected(fault, scenario);
     }
 }

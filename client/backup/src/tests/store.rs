@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 
 use bytes::Bytes;
@@ -18,12 +18,14 @@ pub struct Memory(Mutex<State>);
 #[derive(Default)]
 pub struct State {
     pub objects: BTreeMap<String, Bytes>,
-    /// Failed writes and deletions (`None`), which may still take effect.
+    /// Failed or abandoned writes and deletions (`None`), which may still take effect.
     pub late: Vec<(String, Option<Bytes>)>,
     /// Reads, writes and deletions of paths with this prefix fail.
     pub failing: Option<String>,
     /// If set, one request in 60 fails.
     pub flaky: Option<Random>,
+    /// The number of packs that were copied within the store.
+    pub copies: usize,
 }
 
 impl State {
@@ -45,17 +47,29 @@ impl State {
         }
     }
 
-    /// Completes the newest failed request.
-    pub fn complete_late(&mut self) {
-        if let Some((path, bytes)) = self.late.pop() {
+    /// Completes one of the failed requests, if there is any.
+    pub fn complete_late(&mut self, random: &mut Random) {
+        if !self.late.is_empty() {
+            let (path, bytes) = self.late.swap_remove(random.below(self.late.len()));
             self.apply(path, bytes);
+        }
+    }
+}
+
+/// A write or a deletion. Unless it is answered, it may take effect at any later time.
+struct InFlight<'a>(&'a Memory, Option<(String, Option<Bytes>)>);
+
+impl Drop for InFlight<'_> {
+    fn drop(&mut self) {
+        if let Some(request) = self.1.take() {
+            self.0.state().late.push(request);
         }
     }
 }
 
 impl Memory {
     pub fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap()
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The size of all packs and compacted copies.
@@ -64,15 +78,23 @@ impl Memory {
         self.state().objects.iter().filter(|(path, _)| is_pack(path)).map(|(_, bytes)| bytes.len()).sum()
     }
 
-    async fn change(&self, path: &str, bytes: Option<Bytes>) -> Result<(), Error> {
-        yield_once().await;
-        let mut state = self.state();
-        let result = state.check(path);
-        match result {
-            Ok(()) => state.apply(path.into(), bytes),
-            Err(_) => state.late.push((path.into(), bytes)),
-        }
+    /// Runs `check` while no request fails.
+    pub fn reliably<T>(&self, check: impl FnOnce() -> T) -> T {
+        let flaky = self.state().flaky.take();
+        let result = check();
+        self.state().flaky = flaky;
         result
+    }
+
+    async fn change(&self, path: &str, bytes: Option<Bytes>) -> Result<(), Error> {
+        let mut request = InFlight(self, Some((path.into(), bytes)));
+        yield_once().await;
+        self.state().check(path)?;
+        let (path, bytes) = request.1.take().unwrap();
+        self.state().apply(path.clone(), bytes);
+        // The reply may be lost too.
+        yield_once().await;
+        self.state().check(&path)
     }
 }
 
@@ -116,5 +138,13 @@ impl Store for Memory {
 
     fn delete<'a>(&'a self, path: &'a str) -> Reply<'a, ()> {
         Box::pin(self.change(path, None))
+    }
+
+    fn copy<'a>(&'a self, from: &'a str, to: &'a str) -> Reply<'a, ()> {
+        Box::pin(async move {
+            self.put(to, self.get(from, 0..u64::MAX).await?).await?;
+            self.state().copies += 1;
+            Ok(())
+        })
     }
 }

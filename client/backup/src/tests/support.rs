@@ -19,6 +19,7 @@ use crate::{
 };
 
 pub const CLUSTER: ClusterId = ClusterId(Uuid::from_u128(1));
+pub const VOLUME: VolumeId = VolumeId(Uuid::from_u128(2));
 /// A batch has 32 segments, and a window has 64.
 pub const SMALL: Geometry = Geometry { segment_bytes: 256, fanout: 4, pack_bytes: 512 };
 /// An operation that needs more polls than this has hung.
@@ -87,6 +88,22 @@ impl Source for History {
 
 pub struct Disk(pub Mutex<Vec<u8>>);
 
+impl Disk {
+    pub fn contents(&self) -> Vec<u8> {
+        self.0.lock().unwrap().clone()
+    }
+}
+
+impl Source for Disk {
+    fn read(&self, offset: u64, len: usize) -> Reply<'_, Bytes> {
+        Box::pin(async move { Ok(Bytes::copy_from_slice(&self.0.lock().unwrap()[offset as usize..][..len])) })
+    }
+
+    fn changes<'a>(&'a self, _: Option<&'a VolumeRecord>, _: Range<u64>) -> Reply<'a, Option<Vec<Range<u64>>>> {
+        Box::pin(async { Ok(None) })
+    }
+}
+
 impl Destination for Disk {
     fn write(&self, offset: u64, data: Bytes) -> Reply<'_, ()> {
         self.0.lock().unwrap()[offset as usize..][..data.len()].copy_from_slice(&data);
@@ -102,23 +119,60 @@ impl Destination for Disk {
     }
 }
 
-/// The running jobs, and their checkpoints.
-type Jobs = Arc<Mutex<BTreeMap<BackupId, Option<String>>>>;
+/// A cluster's running jobs.
+pub type Jobs = Arc<Mutex<BTreeMap<BackupId, Job>>>;
 
-struct Attempt(Jobs, BackupId);
+#[derive(Default)]
+pub struct Job {
+    epoch: u64,
+    pub checkpoint: Option<String>,
+}
+
+/// The id of every pruning job.
+const PRUNING: BackupId = BackupId(Uuid::nil());
+
+pub struct Attempt {
+    jobs: Jobs,
+    id: BackupId,
+    epoch: u64,
+}
+
+impl Attempt {
+    /// Supersedes the job's earlier attempts.
+    pub fn new(jobs: &Jobs, id: BackupId) -> Self {
+        let epoch = jobs.lock().unwrap().get_mut(&id).map_or(0, |job| {
+            job.epoch += 1;
+            job.epoch
+        });
+        Self { jobs: jobs.clone(), id, epoch }
+    }
+
+    pub fn pruning(jobs: &Jobs) -> Self {
+        jobs.lock().unwrap().entry(PRUNING).or_default();
+        Self::new(jobs, PRUNING)
+    }
+
+    fn with_job<T>(&self, act: impl FnOnce(&mut Job) -> T) -> Result<T, Error> {
+        let mut jobs = self.jobs.lock().unwrap();
+        jobs.get_mut(&self.id).filter(|job| job.epoch == self.epoch).map(act).ok_or(Error::Superseded)
+    }
+
+    pub fn finish(self) -> Result<(), Error> {
+        self.with_job(|_| ())?;
+        self.jobs.lock().unwrap().remove(&self.id);
+        Ok(())
+    }
+}
 
 impl Coordinator for Attempt {
     fn load(&self) -> Reply<'_, Option<String>> {
-        Box::pin(async { self.0.lock().unwrap().get(&self.1).cloned().ok_or(Error::Superseded) })
+        Box::pin(async { self.with_job(|job| job.checkpoint.clone()) })
     }
 
     fn save<'a>(&'a self, previous: Option<&'a str>, next: &'a str) -> Reply<'a, ()> {
         Box::pin(async move {
             yield_once().await;
-            let mut jobs = self.0.lock().unwrap();
-            let saved = jobs.get_mut(&self.1).ok_or(Error::Superseded)?;
-            assert_eq!(saved.as_deref(), previous);
-            *saved = Some(next.into());
+            assert_eq!(self.with_job(|job| job.checkpoint.replace(next.into()))?.as_deref(), previous);
             Ok(())
         })
     }
@@ -126,9 +180,33 @@ impl Coordinator for Attempt {
     fn running(&self) -> Reply<'_, BTreeSet<BackupId>> {
         Box::pin(async {
             yield_once().await;
-            Ok(self.0.lock().unwrap().keys().copied().collect())
+            self.with_job(|_| ())?;
+            Ok(self.jobs.lock().unwrap().keys().copied().collect())
         })
     }
+}
+
+/// A snapshot of a volume that has never been promoted.
+pub fn record(volume: VolumeId, size: u64, layer: usize) -> VolumeRecord {
+    let spec = VolumeSpec {
+        name: "volume".into(),
+        size,
+        replicas: 2,
+        stripes: 1,
+        chunk_size: 1 << 20,
+        min_in_sync: 1,
+        write_cache: false,
+        export: None,
+        options: Default::default(),
+    };
+    let snapshot = SnapshotRecord { name: format!("s{layer}"), layer: Generation(layer as u32), unix_ms: 0 };
+    VolumeRecord { id: volume, lineage: volume, promotion: 0, spec, snapshot }
+}
+
+pub async fn restored(reader: &Reader) -> Result<Vec<u8>, Error> {
+    let disk = Disk(Mutex::new(vec![0; reader.size() as usize]));
+    reader.restore(Base::Zeroes, 0, &disk, &Progress::default()).await?;
+    Ok(disk.0.into_inner().unwrap())
 }
 
 /// A cluster with one volume and one repository. Each snapshot has one backup job.
@@ -153,7 +231,7 @@ impl Cluster {
     pub fn start(&mut self, data: &[u8]) -> usize {
         let number = self.snapshots.len();
         self.snapshots.push(Bytes::copy_from_slice(data));
-        self.jobs.lock().unwrap().insert(id(number), None);
+        self.jobs.lock().unwrap().insert(id(number), Job::default());
         number
     }
 
@@ -167,25 +245,13 @@ impl Cluster {
     }
 
     pub async fn attempt_with(&self, number: usize, progress: &Progress) -> Result<Backup, Error> {
-        let spec = VolumeSpec {
-            name: "volume".into(),
-            size: self.snapshots[number].len() as u64,
-            replicas: 2,
-            stripes: 1,
-            chunk_size: 1 << 20,
-            min_in_sync: 1,
-            write_cache: false,
-            export: None,
-            options: Default::default(),
-        };
-        let snapshot = SnapshotRecord { name: format!("s{number}"), layer: Generation(number as u32), unix_ms: 0 };
-        let volume = VolumeId(Uuid::from_u128(2));
-        let record = VolumeRecord { id: volume, lineage: volume, promotion: 0, spec, snapshot };
+        let attempt = Attempt::new(&self.jobs, id(number));
+        let record = record(VOLUME, self.snapshots[number].len() as u64, number);
         let source: Arc<dyn Source> = Arc::new(History(self.snapshots[..=number].to_vec()));
         let volumes = vec![(record, source)];
         let request = BackupRequest { id: id(number), cluster: CLUSTER, is_final: false, scheduled: false, volumes };
-        let backup = self.repository.backup(request, &Attempt(self.jobs.clone(), id(number)), progress).await?;
-        self.end(number);
+        let backup = self.repository.backup(request, &attempt, progress).await?;
+        attempt.finish()?;
         Ok(backup)
     }
 
@@ -199,8 +265,7 @@ impl Cluster {
     }
 
     pub async fn prune(&self) -> Result<Pruned, Error> {
-        let coordinator = Attempt(self.jobs.clone(), BackupId(Uuid::nil()));
-        self.repository.prune(CLUSTER, &coordinator, &Progress::default()).await
+        self.repository.prune(CLUSTER, &Attempt::pruning(&self.jobs), &Progress::default()).await
     }
 
     pub async fn reader(&self, number: usize) -> Result<Reader, Error> {
@@ -213,10 +278,8 @@ impl Cluster {
     }
 
     pub async fn check_reader(&self, reader: &Reader) -> Result<(), Error> {
-        let disk = Disk(Mutex::new(vec![0; reader.size() as usize]));
-        reader.restore(Base::Zeroes, 0, &disk, &Progress::default()).await?;
         let number = reader.record().snapshot.layer.0 as usize;
-        assert!(disk.0.into_inner().unwrap() == self.snapshots[number], "backup {number} restored wrong data");
+        assert!(restored(reader).await? == self.snapshots[number], "backup {number} restored wrong data");
         Ok(())
     }
 }

@@ -1,0 +1,185 @@
+//! Which backup a standby applies next, and whether it may be promoted (B9, B10).
+//!
+//! A standby writes its claim, and then looks for other claims. Two standbys are therefore never both promoted from one
+//! final backup, unless the operator forces it.
+
+use std::sync::Arc;
+
+use proto::id::{ClusterId, Generation, VolumeId};
+use proto::text::printable;
+use serde::{Deserialize, Serialize};
+
+use crate::format::names::{Claim, Name};
+use crate::{Backup, BackupId, Error, Listing, Repository, VolumeRecord};
+
+/// One standby volume. The functions here take all members of a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Standby {
+    /// Its id in its own cluster.
+    pub volume: VolumeId,
+    pub lineage: VolumeId,
+    /// The last backup that it holds completely. For a demoted volume, that is its own final backup.
+    pub applied: Option<Applied>,
+}
+
+/// A backup's place in the history of one lineage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Applied {
+    pub backup: BackupId,
+    pub promotion: u64,
+    /// The volume that was backed up.
+    pub primary: VolumeId,
+    /// The primary's snapshot.
+    pub layer: Generation,
+    pub is_final: bool,
+}
+
+/// Why a standby cannot be promoted.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NotPromotable {
+    #[error("the standby has not applied a backup yet; wait for its first one, which `cluster status` shows")]
+    Empty,
+    #[error("the standbys hold different backups, so they are not one consistent group; promote them one at a time")]
+    Mixed,
+    #[error(
+        "the primary has not published a final backup; run `cluster demote-volume` in its cluster, or pass --force and \
+         lose the writes since its last backup"
+    )]
+    NotDemoted,
+    #[error("the standby has not applied the final backup yet; wait for it, or pass --force and lose its writes")]
+    Behind,
+    #[error("another copy has been promoted in cluster {cluster}; demote that copy first, or pass --force")]
+    Taken { cluster: ClusterId },
+}
+
+impl Applied {
+    /// Orders a lineage's backups without a clock, and whichever of them are deleted. The primary's id decides between two
+    /// forced promotions that got the same number.
+    fn rank(self) -> (u64, VolumeId, Generation, bool) {
+        (self.promotion, self.primary, self.layer, self.is_final)
+    }
+}
+
+impl Backup {
+    /// What a standby records when it has applied the volume at this position.
+    pub fn applied(&self, position: usize) -> Applied {
+        let VolumeRecord { id, promotion, snapshot, .. } = &self.volumes[position];
+        Applied { backup: self.id, promotion: *promotion, primary: *id, layer: snapshot.layer, is_final: self.is_final }
+    }
+}
+
+impl Listing {
+    /// The newest backup that has every member, and each member's position in it. `None` unless it is newer than what the
+    /// group holds.
+    pub fn next_for(&self, group: &[Standby]) -> Option<(Arc<Backup>, Vec<usize>)> {
+        let with_positions = |backup: &Arc<Backup>| {
+            let position = |member: &Standby| backup.volumes.iter().position(|it| it.lineage == member.lineage);
+            Some((backup.clone(), group.iter().map(position).collect::<Option<Vec<_>>>()?))
+        };
+        let ranks = |(backup, positions): &(Arc<Backup>, Vec<usize>)| -> Vec<_> {
+            positions.iter().map(|position| Some(backup.applied(*position).rank())).collect()
+        };
+        let newest = self.backups.iter().filter_map(with_positions).max_by_key(ranks)?;
+        let (offered, held) = (ranks(&newest), group.iter().map(|member| member.applied.map(Applied::rank)));
+        let goes_back = offered.iter().zip(held.clone()).any(|(offered, held)| *offered < held);
+        let is_new = !offered.into_iter().eq(held);
+        (is_new && (!goes_back || planted!(StandbyGoesBack))).then_some(newest)
+    }
+
+    /// Refuses the volume of a former primary.
+    ///
+    /// # Errors
+    /// [`Error::Promoted`].
+    pub fn check_primary(&self, volume: &VolumeRecord) -> Result<(), Error> {
+        let published = self.latest(volume.lineage).map(|(backup, at)| (backup.cluster, backup.applied(at)));
+        let published = published.filter(|(_, it)| (it.promotion, it.primary) > (volume.promotion, volume.id));
+        // A claim with the volume's own number may have been refused, so only a higher one counts.
+        let claimed = self.claims_of(volume.lineage).find(|(_, claim)| claim.promotion > volume.promotion);
+        let claimed = claimed.filter(|_| !planted!(FormerPrimaryPublishes));
+        match published.map(|(by, it)| (by, it.promotion)).or(claimed.map(|(by, it)| (by, it.promotion))) {
+            Some((cluster, promotion)) => {
+                Err(Error::Promoted { volume: printable(&volume.spec.name), cluster, promotion })
+            }
+            None => Ok(()),
+        }
+    }
+
+    fn claims_of(&self, lineage: VolumeId) -> impl Iterator<Item = (ClusterId, Claim)> {
+        self.claims.iter().copied().filter(move |(_, claim)| claim.lineage == lineage)
+    }
+
+    /// The newest backup of a member's lineage that is listed or applied.
+    fn newest_known(&self, member: &Standby) -> Option<Applied> {
+        let listed = self.volumes().filter(|(_, _, record)| record.lineage == member.lineage);
+        listed.map(|(backup, position, _)| backup.applied(position)).chain(member.applied).max_by_key(|it| it.rank())
+    }
+
+    /// Checks that promoting the member loses no write, and makes no second primary.
+    fn check_switch(&self, member: &Standby) -> Result<(), NotPromotable> {
+        let newest = self.newest_known(member).ok_or(NotPromotable::Empty)?;
+        let mut claims = self.claims_of(member.lineage);
+        if let Some((cluster, _)) = claims.find(|(_, it)| it.promotion > newest.promotion && it.volume != member.volume)
+        {
+            return Err(NotPromotable::Taken { cluster });
+        }
+        if !newest.is_final && !planted!(PromotedWithoutDemotion) {
+            return Err(NotPromotable::NotDemoted);
+        }
+        if member.applied.map(Applied::rank) != Some(newest.rank()) && !planted!(PromotedWhileBehind) {
+            return Err(NotPromotable::Behind);
+        }
+        Ok(())
+    }
+
+    /// The group's promotion counter once it is promoted. A group that has claimed the highest number gets it again.
+    fn plan_promotion(&self, group: &[Standby], force: bool) -> Result<u64, NotPromotable> {
+        if !force {
+            group.iter().try_for_each(|member| self.check_switch(member))?;
+        }
+        let applied = group.first().and_then(|member| member.applied).ok_or(NotPromotable::Empty)?;
+        let mut promotion = 0;
+        for member in group {
+            if member.applied.ok_or(NotPromotable::Empty)?.backup != applied.backup {
+                return Err(NotPromotable::Mixed);
+            }
+            let published = self.newest_known(member).map(|newest| newest.promotion.saturating_add(1));
+            let claimed = self.claims_of(member.lineage);
+            let claimed = claimed.map(|(_, it)| it.promotion.saturating_add(u64::from(it.volume != member.volume)));
+            promotion = claimed.chain(published).fold(promotion, u64::max);
+        }
+        Ok(promotion)
+    }
+}
+
+/// The counter of a forced promotion while the repository is unreachable. The group's first backup then records it.
+///
+/// # Errors
+/// [`NotPromotable::Empty`] or [`NotPromotable::Mixed`].
+pub fn forced_promotion(group: &[Standby]) -> Result<u64, Error> {
+    Ok(Listing::default().plan_promotion(group, true)?)
+}
+
+impl Repository {
+    /// Checks and records a group's promotion, and returns its new counter. The former primary's next backup then fails.
+    /// The caller rolls the group back to the applied backup before it serves the volumes. The call may be repeated.
+    ///
+    /// # Errors
+    /// [`Error::NotPromotable`]. Without `force`, also those of the store.
+    pub async fn promote(&self, cluster: ClusterId, group: &[Standby], force: bool) -> Result<u64, Error> {
+        let promotion = match self.list().await {
+            Err(_) if force => return forced_promotion(group),
+            listing => listing?.plan_promotion(group, force)?,
+        };
+        for member in group {
+            let claim = Claim { lineage: member.lineage, promotion, volume: member.volume };
+            match self.put_flag(cluster, Name::Claim(claim)).await {
+                Err(_) if force => return Ok(promotion),
+                written => written?,
+            }
+        }
+        if !force && !planted!(ClaimUnchecked) {
+            self.list().await?.plan_promotion(group, false)?;
+        }
+        Ok(promotion)
+    }
+}
