@@ -74,6 +74,27 @@ pub(crate) const GROUPS: &[Group] = &[
         ],
     },
     Group {
+        title: "Back up and restore volumes",
+        commands: &[
+            "add-repository",
+            "list-repositories",
+            "remove-repository",
+            "backup-volume",
+            "list-backups",
+            "restore-volume",
+            "read-backup",
+            "verify-backup",
+            "delete-backup",
+            "prune-repository",
+            "list-jobs",
+            "cancel-job",
+        ],
+    },
+    Group {
+        title: "Keep a standby in another cluster",
+        commands: &["follow-volume", "demote-volume", "promote-volume"],
+    },
+    Group {
         title: "Control which initiators log in",
         commands: &["allow-initiator", "revoke-initiator", "list-sessions", "disconnect-initiator"],
     },
@@ -133,6 +154,9 @@ const UNCHANGING: &[&str] = &[
     "show-volume",
     "list-snapshots",
     "list-changes",
+    "list-repositories",
+    "list-backups",
+    "list-jobs",
     "list-nodes",
     "show-node",
     "list-gateways",
@@ -170,11 +194,12 @@ fn add_json(command: Command, path: &str) -> Command {
     if command.is_hide_set() || UNCHANGING.contains(&path) {
         return command;
     }
-    if command.has_subcommands() {
-        return command.mut_subcommands(|child| {
-            let path = format!("{path} {}", child.get_name());
-            add_json(child, &path)
-        });
+    let command = command.mut_subcommands(|child| {
+        let path = format!("{path} {}", child.get_name());
+        add_json(child, &path)
+    });
+    if command.is_subcommand_required_set() {
+        return command;
     }
     let help = "Print the result or the error as JSON";
     if command.get_arguments().any(|arg| arg.get_id() == JSON) {

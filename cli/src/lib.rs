@@ -24,6 +24,7 @@ mod metrics;
 mod output;
 pub mod remote;
 pub mod render;
+mod repository;
 pub mod setup;
 pub mod size;
 pub mod status;
@@ -144,6 +145,8 @@ enum Command {
     Image(commands::image::Verb),
     #[command(flatten)]
     Snapshots(commands::snapshots::Verb),
+    #[command(flatten)]
+    Backups(commands::backups::Verb),
     /// Compare all replicas of a volume block by block; exit 1 if they differ
     VerifyVolume(commands::verify::VerifyArgs),
     /// Rehearse failures under a verifying load, and report what each does to I/O
@@ -263,6 +266,7 @@ fn run(config: Option<&Path>, verb: Command) -> LocalBoxFuture<'_, Outcome> {
         Command::Encryption(verb) => Box::pin(commands::encryption::run(config, verb)),
         Command::Image(verb) => Box::pin(commands::image::run(config, verb)),
         Command::Snapshots(verb) => Box::pin(commands::snapshots::run(config, verb)),
+        Command::Backups(verb) => Box::pin(commands::backups::run(config, verb)),
         Command::VerifyVolume(args) => Box::pin(commands::verify::verify(config, args)),
         Command::Drill(args) => Box::pin(commands::drill::run(config, *args)),
         Command::Bench(args) => Box::pin(commands::bench::run(config, *args)),

@@ -14,6 +14,13 @@ pub fn parse_chunk(text: &str) -> Result<u32, String> {
     }
 }
 
+/// Parses the bandwidth limit of a job on a backup repository, in bytes per second.
+pub(crate) fn parse_job_limit(text: &str) -> Result<u64, String> {
+    const MIN: u64 = proto::cluster::MIN_JOB_LIMIT;
+    let rate = parse_rate(text).map_err(|bad| bad.to_string())?;
+    if rate < MIN { Err(format!("the limit must be at least {} a second", show(MIN))) } else { Ok(rate) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -176,3 +176,29 @@ tests:
           - {labels: '{alertname="Md99SnapshotDamaged",volume="bad"}', value: 1}
           - {labels: '{alertname="Md99SnapshotDamaged",volume="clone"}', value: 1}
           - {labels: '{alertname="Md99SnapshotPending",volume="bad"}', value: 1}
+
+  - name: backups and standbys
+    interval: 1m
+    input_series:
+      - {series: 'md99_volume_backup_failing{volume="bad"}', values: 1x30}
+      - {series: 'md99_volume_backup_failing{volume="good"}', values: 0 1 1 0x30}
+      - {series: 'md99_volume_backup_late{volume="bad"}', values: 1x30}
+      - {series: 'md99_volume_backup_late{volume="good"}', values: 0x30}
+      - {series: 'md99_volume_superseded{volume="bad"}', values: 1x30}
+      - {series: 'md99_volume_superseded{volume="good"}', values: 0x30}
+      - {series: 'md99_volume_restore_stalled{volume="bad"}', values: 1x30}
+      - {series: 'md99_volume_restore_stalled{volume="good"}', values: 0x30}
+      - {series: 'md99_volume_standby_failing{volume="bad"}', values: 1x30}
+      - {series: 'md99_volume_standby_failing{volume="good"}', values: 0x30}
+      - {series: 'md99_volume_standby_lag_seconds{volume="bad"}', values: 100000x30}
+      - {series: 'md99_volume_standby_lag_seconds{volume="good"}', values: 86400x30}
+    promql_expr_test:
+      - expr: count by (alertname, volume) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="Md99BackupFailing",volume="bad"}', value: 1}
+          - {labels: '{alertname="Md99BackupLate",volume="bad"}', value: 1}
+          - {labels: '{alertname="Md99VolumeSuperseded",volume="bad"}', value: 1}
+          - {labels: '{alertname="Md99RestoreStalled",volume="bad"}', value: 1}
+          - {labels: '{alertname="Md99StandbyFailing",volume="bad"}', value: 1}
+          - {labels: '{alertname="Md99StandbyLagging",volume="bad"}', value: 1}

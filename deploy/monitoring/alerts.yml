@@ -136,6 +136,45 @@ groups:
         annotations:
           summary: "A snapshot or rollback of volume {{ $labels.volume }} does not complete. Run `cluster status`."
 
+  - name: md99-backups
+    rules:
+      - alert: Md99BackupFailing
+        expr: max by (cluster, volume, repository) (md99_volume_backup_failing) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Backups of volume {{ $labels.volume }} to {{ $labels.repository }} fail. `cluster status` shows the cause."
+      - alert: Md99BackupLate
+        expr: max by (cluster, volume, repository) (md99_volume_backup_late) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Volume {{ $labels.volume }} has no recent backup in {{ $labels.repository }}. Run `cluster list-jobs`."
+      - alert: Md99VolumeSuperseded
+        expr: max by (cluster, volume, repository) (md99_volume_superseded) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "Another cluster has promoted its copy of volume {{ $labels.volume }}. Stop the hosts that use this one."
+      - alert: Md99RestoreStalled
+        expr: max by (cluster, volume) (md99_volume_restore_stalled) == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The restore of volume {{ $labels.volume }} cannot read its backup. `cluster status` shows the cause."
+      - alert: Md99StandbyFailing
+        expr: max by (cluster, volume, repository) (md99_volume_standby_failing) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Standby {{ $labels.volume }} is not being updated. `cluster status` shows the cause."
+      # The threshold suits a daily schedule. Lower it to the loss that you can accept.
+      - alert: Md99StandbyLagging
+        expr: max by (cluster, volume, repository) (md99_volume_standby_lag_seconds) > 26 * 3600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Standby {{ $labels.volume }} is far behind. Run `cluster status` in its primary's cluster."
+
   # A node of md99 0.3.0 has no physical size, so its capacity is used.
   - name: md99-pools
     rules:

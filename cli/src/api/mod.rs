@@ -11,6 +11,7 @@
 //! A doc comment on a handler or a JSON type becomes its description in the document.
 
 mod access;
+mod backups;
 mod caller;
 mod cluster;
 mod document;
@@ -24,6 +25,7 @@ mod page;
 mod problem;
 mod schedules;
 mod snapshots;
+mod standbys;
 mod values;
 mod volumes;
 
@@ -63,6 +65,8 @@ fn resources() -> Routes {
         access::routes,
         snapshots::routes,
         schedules::routes,
+        backups::routes,
+        standbys::routes,
         nodes::routes,
         jobs::routes,
         events::routes,

@@ -10,7 +10,7 @@ use utoipa_axum::routes;
 
 use super::caller::Caller;
 use super::input::{Body, Path};
-use super::values::{IntervalMs, KeepCount, Name, narrow};
+use super::values::{IntervalMs, JobLimit, KeepCount, Name, narrow};
 use super::{Answer, Code, Problem, Routes};
 
 pub(super) fn routes() -> Routes {
@@ -38,6 +38,9 @@ struct NewSchedule {
     when_full: Option<WhenFull>,
     /// Further volumes that get this schedule, and are snapshotted at the same moment.
     together_with: Option<Vec<Name>>,
+    /// The repository to which each snapshot is backed up. The same rules keep those backups. Without it, backups stop.
+    backup_to: Option<Name>,
+    backup_limit: Option<JobLimit>,
 }
 
 /// A volume's schedule and its progress.
@@ -51,6 +54,10 @@ struct Schedule {
     when_full: WhenFull,
     /// The other volumes that are snapshotted at the same moment.
     together_with: Vec<String>,
+    /// The repository to which each snapshot is backed up.
+    backup_to: Option<String>,
+    /// The bytes per second that those backups may upload.
+    backup_limit: Option<u64>,
     /// When it took its last snapshot.
     last_unix_ms: Option<u64>,
     /// Why the snapshot that is due is missing.
@@ -66,6 +73,7 @@ async fn show(admin: &Admin, name: &str) -> Answer<Json<Schedule>> {
     let others = status.view.volumes.iter().filter(|other| other.id != volume.id && !other.is_deleted());
     let group = others.filter(|other| other.snapshots.schedule.as_ref().is_some_and(|it| it.id == schedule.id));
     let plan = &schedule.plan;
+    let backups = status.view.backups.records_of(volume.id).find(|record| record.schedule.is_some());
     Ok(Json(Schedule {
         every_ms: plan.every_ms,
         keep_last: plan.keep_last,
@@ -77,6 +85,8 @@ async fn show(admin: &Admin, name: &str) -> Answer<Json<Schedule>> {
             cluster::WhenFull::DeleteOldest => WhenFull::DeleteOldest,
         },
         together_with: group.map(|other| other.name.clone()).collect(),
+        backup_to: backups.map(|record| record.repository.clone()),
+        backup_limit: backups.and_then(|record| record.schedule?.limit),
         last_unix_ms: schedule.last_unix_ms,
         missed: crate::status::snapshots::missed(&status, volume),
     }))
@@ -111,7 +121,8 @@ async fn set_schedule(
     };
     let others = body.together_with.into_iter().flatten().map(|name| name.0);
     let volumes: Vec<String> = [volume.clone()].into_iter().chain(others).collect();
-    admin.set_schedule(&volumes, Some(plan)).await?;
+    let (to, limit) = (body.backup_to.map(|name| name.0), body.backup_limit.map(|limit| limit.0));
+    admin.set_backup_schedule(&volumes, Some(plan), to.as_deref(), limit).await?;
     show(&admin, &volume).await
 }
 

@@ -51,6 +51,7 @@ numbers! {
     StripeCount: 1..=MAX_MIRRORS as u64, 1, "The number of mirrors in the stripe.";
     Iops: 0..=*LimitKind::Iops.range().end(), 1, "Requests per second. 0 is no limit.";
     Bandwidth: 0..=*LimitKind::Bandwidth.range().end(), 1, "Bytes per second, at least 4096. 0 is no limit.";
+    JobLimit: cluster::MIN_JOB_LIMIT..=*LimitKind::Bandwidth.range().end(), 1, "Bytes per second to or from a repository.";
     BurstMs: 0..=cluster::MAX_BURST_MS, 1, "How long a rested volume may run at twice its limits. 0 is never.";
     IntervalMs: Schedule::MIN_EVERY_MS..=Schedule::MAX_EVERY_MS, 1, "The time between two snapshots.";
     KeepCount: 0..=Schedule::MAX_KEPT, 1, "A number of snapshots to keep.";

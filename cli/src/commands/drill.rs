@@ -3,10 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use clap::{ArgGroup, Args, value_parser};
+use clap::{ArgGroup, Args, Subcommand, value_parser};
 use proto::cluster::ClusterStatus;
 use serde_json::json;
 
+use super::backups::drill as restore;
 use crate::config::Cluster;
 use crate::dev::Dev;
 use crate::drill::backend::{self, Backend};
@@ -32,7 +33,10 @@ const NEW_LEADER_GRACE: Duration = Duration::from_secs(5);
 /// `cluster drill`.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("backend").args(["dir", "ssh", "break_command", "manual"]))]
+#[command(args_conflicts_with_subcommands = true, disable_help_subcommand = true)]
 pub struct DrillArgs {
+    #[command(subcommand)]
+    other: Option<OtherDrill>,
     /// The scenarios to run [default: all that the cluster can survive, except lose-node and lose-gateway]
     #[arg(value_enum, value_name = "SCENARIO")]
     scenarios: Vec<Scenario>,
@@ -88,6 +92,13 @@ pub struct DrillArgs {
     /// Run as the undo timer of a frozen development node
     #[arg(long, hide = true, value_name = "PID_FILE")]
     watchdog: Option<PathBuf>,
+}
+
+/// The drills that break nothing.
+#[derive(Debug, Subcommand)]
+enum OtherDrill {
+    /// Restore the newest backup to a scratch volume, compare it with its snapshot, and report the times
+    Restore(restore::RestoreDrillArgs),
 }
 
 fn parse_size(text: &str) -> Result<u64, String> {
@@ -161,6 +172,9 @@ fn check_rebuild_starts(view: &proto::cluster::ClusterView, timeout_s: u64) -> O
 /// # Errors
 /// A refusal, a scenario that failed, wrong data, or a cluster that could not be restored.
 pub async fn run(config: Option<&Path>, args: DrillArgs) -> Outcome {
+    if let Some(OtherDrill::Restore(args)) = args.other {
+        return Box::pin(restore::run(config, args)).await;
+    }
     if let Some(pid_file) = &args.watchdog {
         return backend::dev::watchdog(pid_file, args.undo_after()).await;
     }

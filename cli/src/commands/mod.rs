@@ -2,6 +2,7 @@
 //! the modules beside this one.
 
 pub mod access;
+pub(crate) mod backups;
 pub mod bench;
 #[doc(hidden)]
 pub mod changes;

@@ -26,6 +26,11 @@ pub const QUEUE_DEPTH: usize = 4;
 /// How often the load checks its connection where the gateway's host may lose power.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 
+/// A random name for a scratch volume.
+pub(crate) fn scratch_name() -> String {
+    format!("{PREFIX}{}", &uuid::Uuid::new_v4().simple().to_string()[..SUFFIX_DIGITS])
+}
+
 /// Whether a drill could have chosen this name.
 pub fn is_scratch_name(name: &str) -> bool {
     name.strip_prefix(PREFIX)
@@ -61,7 +66,7 @@ impl Scratch {
         let with_pools = view.members.iter().filter(|member| view.pools.iter().any(|pool| pool.node == member.id));
         let nodes: Vec<String> = with_pools.take(MAX_REPLICAS).map(|member| member.name.clone()).collect();
         let spec = VolumeSpec {
-            name: format!("{PREFIX}{}", &uuid::Uuid::new_v4().simple().to_string()[..SUFFIX_DIGITS]),
+            name: scratch_name(),
             size,
             replicas: nodes.len().max(1) as u32,
             stripes: MIRRORS,

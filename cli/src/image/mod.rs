@@ -1,4 +1,4 @@
-//! Image files, for `import-image`, `export-image` and `read-replicas`.
+//! Image files, for `import-image`, `export-image`, `read-replicas` and `read-backup`.
 //!
 //! - `input`: reads a raw or LUKS image as runs of data and of zeroes;
 //! - `format`: recognises the other formats;
@@ -58,7 +58,11 @@ pub struct Meter {
 
 impl Meter {
     pub fn new(volume: &str, total: Option<u64>) -> Self {
-        Self { progress: render::Progress::new(format!("{}:", describe(volume))), total }
+        Self::titled(&describe(volume), total)
+    }
+
+    fn titled(title: &str, total: Option<u64>) -> Self {
+        Self { progress: render::Progress::new(format!("{title}:")), total }
     }
 
     pub fn at(&mut self, bytes: u64) {

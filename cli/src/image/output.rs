@@ -22,6 +22,7 @@ pub struct Destination {
     stream: Option<File>,
     /// Dropping it removes the unfinished file.
     unfinished: Option<TempPath>,
+    is_backup: bool,
 }
 
 impl Destination {
@@ -50,11 +51,21 @@ impl Destination {
                 Failure::usage("an image is not written to a terminal").next("name a file, or redirect the output")
             );
         }
-        Ok(Self { path: path.into(), stream, unfinished: None })
+        Ok(Self { path: path.into(), stream, unfinished: None, is_backup: false })
+    }
+
+    /// The image is that of a backup, so `VOLUME@ID` names no snapshot.
+    pub fn of_backup(self) -> Self {
+        Self { is_backup: true, ..self }
+    }
+
+    fn title(&self, volume: &str) -> String {
+        if self.is_backup { format!("backup {volume}") } else { describe(volume) }
     }
 
     /// Starts the image of a volume of `size` bytes.
     pub fn start(&mut self, volume: &str, size: u64, luks: Option<Luks>) -> Outcome<Writer> {
+        let title = self.title(volume);
         let start = || {
             let mut file = match &self.stream {
                 Some(stream) => stream.try_clone()?,
@@ -68,7 +79,7 @@ impl Destination {
                 }
             };
             let cipher = luks.map(|luks| file.write_all(&luks.header).map(|()| luks.cipher)).transpose()?;
-            let (is_sparse, meter) = (self.stream.is_none() && cipher.is_none(), Meter::new(volume, Some(size)));
+            let (is_sparse, meter) = (self.stream.is_none() && cipher.is_none(), Meter::titled(&title, Some(size)));
             Ok(Writer { file, is_sparse, cipher, encrypted: Vec::new(), at: 0, size, data_bytes: 0, meter })
         };
         start().map_err(|error| self.failure(error))
@@ -81,12 +92,13 @@ impl Destination {
             named.and_then(|()| File::open(directory(&self.path))?.sync_all()).map_err(|error| self.failure(error))?;
         }
         let mut result = json!({"volume": volume, "image": self.name(), "bytes": size, "data_bytes": data_bytes});
-        if let Some((volume, snapshot)) = volume.split_once('@') {
-            (result["volume"], result["snapshot"]) = (volume.into(), snapshot.into());
+        if let Some((name, snapshot)) = volume.split_once('@') {
+            let (key, value) = if self.is_backup { ("backup", volume) } else { ("snapshot", snapshot) };
+            (result["volume"], result[key]) = (name.into(), value.into());
         }
         render::result(&result);
         let (size, data) = (size::show(size), size::show(data_bytes));
-        self.say(format!("wrote {} to {}: {size}, of which {data} is data", describe(volume), self.name()));
+        self.say(format!("wrote {} to {}: {size}, of which {data} is data", self.title(volume), self.name()));
         Ok(())
     }
 

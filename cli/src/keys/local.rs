@@ -1,10 +1,11 @@
-//! Finds the cluster's gateways on this host by their local sockets, and locks and unlocks volumes there.
+//! Finds the cluster's gateways on this host by their local sockets, and gives them the keys of volumes and repositories.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use client::crypt::VolumeKey;
+use client::gateway::RepositorySettings;
 use client::gateway::local::{self, Reply, Request, SOCKET_FILE};
 use proto::cluster::VolumeInfo;
 
@@ -151,17 +152,33 @@ impl LocalGateways {
         self.lock(true, true).await
     }
 
+    /// Has each gateway open the repository whose name was given to [`Self::find`]. Returns the id of its key.
+    pub async fn add_repository(&self, settings: RepositorySettings) -> Outcome<Option<String>> {
+        let request = Request::AddRepository { name: self.volume.clone(), settings: Box::new(settings) };
+        Ok(self.ask_all("adding repository", &request).await?.and_then(|reply| reply.repository_key))
+    }
+
     async fn tell(&self, doing: &str, request: &Request) -> Outcome {
+        self.ask_all(&format!("{doing} volume"), request).await.map(drop)
+    }
+
+    /// Returns the last gateway's reply.
+    async fn ask_all(&self, doing: &str, request: &Request) -> Outcome<Option<Reply>> {
+        let mut last = None;
         for (place, Reply { gateway, .. }) in &self.gateways {
-            let error = place.ask(request).await.map_or_else(|error| Some(error.to_string()), |reply| reply.error);
+            let answer = place.ask(request).await;
+            let error = answer.as_ref().map_or_else(|error| Some(error.to_string()), |reply| reply.error.clone());
             if let Some(error) = error {
                 let failure = match error.split_once("; next: ") {
                     Some((cause, next)) => Failure::new(cause).next(next),
+                    // A repository's errors end with their own advice.
+                    None if matches!(request, Request::AddRepository { .. }) => Failure::new(error),
                     None => Failure::new(error).next(format!("see {gateway}'s log")),
                 };
-                return Err(failure.while_doing(&format!("{doing} volume {} on {gateway}", self.volume)));
+                return Err(failure.while_doing(&format!("{doing} {} on {gateway}", self.volume)));
             }
+            last = answer.ok();
         }
-        Ok(())
+        Ok(last)
     }
 }

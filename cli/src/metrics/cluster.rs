@@ -48,6 +48,7 @@ pub(super) fn add(page: &mut Page, status: &ClusterStatus) {
     for volume in view.volumes.iter().filter(|volume| volume.state == VolumeState::Ready) {
         add_volume(page, status, volume);
         add_snapshots(page, status, volume);
+        super::backups::add_volume(page, status, volume);
         volume.mirrors.iter().for_each(|mirror| add_replicas(page, status, volume, mirror));
     }
 }

@@ -4,6 +4,7 @@
 //! - `page`: the text format;
 //! - `gateway`, `member` and `cluster`: the metrics of a gateway, of a node or witness, and of the leader.
 
+mod backups;
 mod cluster;
 mod gateway;
 mod member;

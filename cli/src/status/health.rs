@@ -7,7 +7,7 @@ use proto::cluster::*;
 
 use super::finding::Origin;
 use super::report::Report;
-use super::{Areas, advice, healing, hosts, membership, name, pools, security, snapshots, volumes};
+use super::{Areas, advice, backups, healing, hosts, membership, name, pools, security, snapshots, volumes};
 use crate::render;
 
 /// A maintenance session normally attaches to its replicas within this time.
@@ -74,6 +74,7 @@ pub(super) fn examine_with(status: &ClusterStatus, areas: &Areas) -> Report {
         membership::add,
         security::add,
         healing::add,
+        backups::add,
     ];
     parts.iter().for_each(|add| add(status, &mut report));
     snapshots::add_usage(status, areas, &mut report);

@@ -1,12 +1,16 @@
 //! What `status` says about a volume that a program has open through the client library, or has left half imported.
 
-use proto::cluster::{ReasonCode, VolumeInfo};
+use proto::cluster::{ClusterView, ReasonCode, VolumeInfo};
 
 use super::finding::Impact;
 use super::health::Health;
 use super::report::Report;
 
-pub(super) fn add_volume(volume: &VolumeInfo, report: &mut Report) {
+pub(super) fn add_volume(view: &ClusterView, volume: &VolumeInfo, report: &mut Report) {
+    // The job that writes to it has its own findings.
+    if view.backups.writer_of(volume.id).is_some() || view.backups.standby_of(volume.id).is_some() {
+        return;
+    }
     let name = &volume.name;
     let wait = format!("wait for that program to end; `cluster show-volume {name}` shows the state");
     // An import borrows its volume, and the leader ends the loan to a program that has stopped.
@@ -21,7 +25,7 @@ pub(super) fn add_volume(volume: &VolumeInfo, report: &mut Report) {
             if volume.export.is_some() { Health::Waiting } else { Health::Degraded },
             ReasonCode::ImportIncomplete,
             "is not served",
-            "it holds an unfinished import".to_owned(),
+            "it holds an unfinished import or restore".to_owned(),
             format!(
                 "repeat `cluster import-image FILE {name}`, delete the volume, or serve it as it is with \
                  `cluster export-volume {name} --force`"

@@ -4,6 +4,7 @@
 //! one cause. `summary`, `text` and `json` render the result. The parts decide by reason codes, never by texts.
 
 mod advice;
+pub(crate) mod backups;
 mod finding;
 pub(crate) mod healing;
 mod health;

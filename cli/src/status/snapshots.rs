@@ -80,9 +80,9 @@ pub(crate) fn missed(status: &ClusterStatus, volume: &VolumeInfo) -> Option<Stri
     (is_late || miss.is_some()).then(|| cause.map_or("no attempt has completed", String::as_str).to_owned())
 }
 
-/// The name of the volume that a clone reads from.
+/// The name of the volume that a clone reads from. A live restore reads from a backup instead.
 pub(crate) fn origin_name(view: &ClusterView, volume: &VolumeInfo) -> Option<String> {
-    let id = volume.snapshots.origin?.volume;
+    let id = volume.snapshots.origin.filter(|_| volume.snapshots.restore.is_none())?.volume;
     Some(view.volume(id).map_or_else(|| id.to_string(), |origin| origin.name.clone()))
 }
 

@@ -80,6 +80,7 @@ pub(super) fn status() -> ClusterStatus {
             stale: false,
             members: (1..=3).map(member).collect(),
             pools: Vec::new(),
+            backups: Backups::default(),
             gateways: vec![GatewayInfo {
                 name: "gateway-1".into(),
                 control_addr: "127.0.0.1:3".into(),

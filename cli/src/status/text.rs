@@ -101,7 +101,8 @@ pub(super) fn volume_line(status: &ClusterStatus, volume: &VolumeInfo) -> String
     let partner = volume.partner().map(|partner| format!(" with partner {partner}")).unwrap_or_default();
     let recovery = if volume.recover_unix_ms.is_some() { "; a forced recovery is pending" } else { "" };
     let (size, owner) = (size::show(volume.size), owner_words(status, volume));
-    let snapshots = snapshots::words(&status.view, volume);
+    let mut snapshots = snapshots::words(&status.view, volume);
+    snapshots.extend(super::backups::lines(status, volume).into_iter().map(|(_, words)| format!("; {words}")));
     format!("volume {}: {size}, {}, {export}{partner}, {owner}{snapshots}{recovery}", volume.name, volume.state)
 }
 

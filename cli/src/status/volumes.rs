@@ -9,7 +9,7 @@ use super::finding::{Impact, Origin};
 use super::health::{Health, Owner, awaits_gateways, is_caretaker_opening, last_report, owner};
 use super::replicas::{cause, standing};
 use super::report::Report;
-use super::{advice, library, place, snapshots};
+use super::{advice, backups, library, place, snapshots};
 use crate::{gateway, render};
 
 /// A new volume may take this long to open for the first time. It has no initiators yet.
@@ -41,11 +41,12 @@ pub(super) fn add_volume(status: &ClusterStatus, volume: &VolumeInfo, report: &m
         _ if volume.borrower().or(volume.session.library_client()).is_some() => {}
         _ => add_unserved(status, volume, report),
     }
-    library::add_volume(volume, report);
+    library::add_volume(&status.view, volume, report);
     add_partner(status, volume, report);
     add_reach(&status.view, volume, report);
     add_replicas(status, volume, report);
     snapshots::add_volume(status, volume, report);
+    backups::add_volume(status, volume, report);
 }
 
 fn add_partner(status: &ClusterStatus, volume: &VolumeInfo, report: &mut Report) {

@@ -10,7 +10,7 @@ use serde::Deserialize;
 use utoipa::ToSchema;
 use utoipa_axum::routes;
 
-use self::view::{Job, JobId};
+pub(super) use self::view::{Job, JobId};
 use super::caller::{Caller, ClusterCaller};
 use super::input::{Body, Path, Query};
 use super::page::{Paging, page};
@@ -27,7 +27,7 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(flatten_volume))
 }
 
-type Started = Answer<(StatusCode, Json<Job>)>;
+pub(super) type Started = Answer<(StatusCode, Json<Job>)>;
 
 page!(JobPage of Job);
 
@@ -52,7 +52,12 @@ async fn show(admin: &Admin, id: &JobId) -> Answer<Json<Job>> {
     Job::of(&admin.status().await?, id).map(Json).ok_or_else(|| missing(&id.to_string()))
 }
 
-async fn started(admin: &Admin, id: JobId) -> Started {
+/// The answer for a new job on a repository.
+pub(super) async fn started_on_repository(admin: &Admin, id: uuid::Uuid) -> Started {
+    started(admin, JobId::Repository(proto::cluster::short_id(id))).await
+}
+
+pub(super) async fn started(admin: &Admin, id: JobId) -> Started {
     Ok((StatusCode::ACCEPTED, show(admin, &id).await?))
 }
 
@@ -70,7 +75,7 @@ async fn list_jobs(caller: Caller, Query(paging): Query<Paging>) -> Answer<Json<
 
 /// Show a job
 ///
-/// A job that has left the list is still shown, as `done`.
+/// A job that has left the list is still shown, as `done`. Of the jobs on repositories, the last 32 are shown with their result.
 #[utoipa::path(get, path = "/jobs/{job}", tag = "jobs", params(("job" = String, Path)),
     responses((status = 200, description = "The job", body = Job)))]
 async fn get_job(caller: Caller, Path(text): Path<String>) -> Answer<Json<Job>> {
@@ -84,7 +89,14 @@ async fn get_job(caller: Caller, Path(text): Path<String>) -> Answer<Json<Job>> 
 #[utoipa::path(post, path = "/jobs/{job}/cancel", tag = "jobs", params(("job" = String, Path)),
     responses((status = 204, description = "The job is not running")))]
 async fn cancel_job(ClusterCaller(admin): ClusterCaller, Path(text): Path<String>) -> Answer<StatusCode> {
-    let Some(request) = JobId::parse(&text).ok_or_else(|| missing(&text))?.request() else {
+    let id = JobId::parse(&text).ok_or_else(|| missing(&text))?;
+    if let JobId::Repository(id) = &id {
+        if client::admin::find_job(&admin.status().await?.view, id)?.state.is_active() {
+            admin.cancel_job(id).await?;
+        }
+        return Ok(StatusCode::NO_CONTENT);
+    }
+    let Some(request) = id.request() else {
         return Err(Problem::new(Code::WrongState, format!("job {text} cannot be cancelled")).next("wait for its end"));
     };
     admin.cancel_jobs(request).await?;

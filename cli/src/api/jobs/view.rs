@@ -5,21 +5,27 @@ use std::fmt;
 use client::admin::{Estimator, JobRequest, state};
 use node::healing::progress::{self, Progress};
 use node::healing::{Facts, jobs};
-use proto::cluster::{ClusterStatus, ClusterView, Goal, VolumeInfo};
+use proto::cluster::{self, ClusterStatus, ClusterView, Goal, VolumeInfo};
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::admin::SchedulerEstimator;
+use crate::status::backups;
 use crate::status::healing::progress_words;
 
 /// What a job works on. It is written `KIND:NAME`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum JobId {
-    Drain { node: String, pool: Option<String> },
+pub(in crate::api) enum JobId {
+    Drain {
+        node: String,
+        pool: Option<String>,
+    },
     Rebalance,
     Move(String),
     Replicas(String),
     Flatten(String),
+    /// A job on a backup repository, by its short id.
+    Repository(String),
 }
 
 impl JobId {
@@ -31,6 +37,7 @@ impl JobId {
             ["move", volume] => Self::Move(volume.into()),
             ["replicas", volume] => Self::Replicas(volume.into()),
             ["flatten", volume] => Self::Flatten(volume.into()),
+            ["backup", id] => Self::Repository(id.into()),
             _ => return None,
         })
     }
@@ -52,6 +59,7 @@ impl JobId {
                 ids.push(Self::Replicas(volume.name.clone()));
             }
         }
+        ids.extend(view.backups.active_jobs().map(|job| Self::Repository(cluster::short_id(job.id))));
         ids.sort();
         ids.dedup();
         ids
@@ -72,14 +80,14 @@ impl JobId {
             Self::Drain { node, pool: Some(pool) } => Some(JobRequest::DrainPool { node, pool }),
             Self::Rebalance => Some(JobRequest::Rebalance),
             Self::Move(volume) => Some(JobRequest::MoveReplicas { volume, from: None, to: None, mirror: None }),
-            Self::Replicas(_) | Self::Flatten(_) => None,
+            Self::Replicas(_) | Self::Flatten(_) | Self::Repository(_) => None,
         }
     }
 
     pub fn volume(&self) -> Option<&str> {
         match self {
             Self::Move(volume) | Self::Replicas(volume) | Self::Flatten(volume) => Some(volume),
-            Self::Drain { .. } | Self::Rebalance => None,
+            Self::Drain { .. } | Self::Rebalance | Self::Repository(_) => None,
         }
     }
 
@@ -90,6 +98,7 @@ impl JobId {
             Self::Move(_) => "move",
             Self::Replicas(_) => "replicas",
             Self::Flatten(_) => "flatten",
+            Self::Repository(_) => "backup",
         }
     }
 
@@ -101,6 +110,7 @@ impl JobId {
             Self::Move(volume) => format!("the move of volume {volume}"),
             Self::Replicas(volume) => format!("the change of the replica count of volume {volume}"),
             Self::Flatten(volume) => format!("the flattening of volume {volume}"),
+            Self::Repository(id) => format!("job {id}"),
         }
     }
 }
@@ -120,18 +130,22 @@ impl fmt::Display for JobId {
         match self {
             Self::Drain { node, pool: None } => write!(f, ":{node}"),
             Self::Drain { node, pool: Some(pool) } => write!(f, ":{node}:{pool}"),
+            Self::Repository(id) => write!(f, ":{id}"),
             _ => self.volume().map_or(Ok(()), |volume| write!(f, ":{volume}")),
         }
     }
 }
 
-/// `waiting`: something is in the way, and `summary` says what. `done`: no work is left.
+/// `waiting`: something is in the way, and `summary` says what. `done`: no work is left. Only a job on a repository
+/// can be `failed` or `cancelled`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 enum JobState {
     Running,
     Waiting,
     Done,
+    Failed,
+    Cancelled,
 }
 
 /// Work that the cluster carries on by itself.
@@ -139,7 +153,8 @@ enum JobState {
 pub(in crate::api) struct Job {
     /// Such as `drain:node-4` or `flatten:db`.
     id: String,
-    /// `drain`, `rebalance`, `move`, `replicas` or `flatten`.
+    /// `drain`, `rebalance`, `move`, `replicas` or `flatten`; on a repository `backup`, `restore`, `follow`, `verify`,
+    /// `delete` or `prune`.
     kind: &'static str,
     title: String,
     volume: Option<String>,
@@ -169,7 +184,8 @@ impl Job {
         };
         match id {
             JobId::Replicas(name) => Some(done.of_replica_count(status, status.view.volume_named(name)?)),
-            JobId::Flatten(name) => done.of_flattening(status.view.volume_named(name)?),
+            JobId::Flatten(name) => done.of_flattening(status, status.view.volume_named(name)?),
+            JobId::Repository(id) => done.of_repository(status, id),
             _ => done.of_scheduler(status, id),
         }
     }
@@ -204,7 +220,40 @@ impl Job {
         Self { state: JobState::Running, progress: Some(left.done), summary: left.summary, ..self }
     }
 
-    fn of_flattening(self, volume: &VolumeInfo) -> Option<Self> {
+    fn of_repository(self, status: &ClusterStatus, id: &str) -> Option<Self> {
+        let view = &status.view;
+        let job = client::admin::find_job(view, id).ok()?;
+        let state = match job.state {
+            cluster::JobState::Running if backups::obstacle(status, job).is_none() => JobState::Running,
+            cluster::JobState::Running | cluster::JobState::Waiting => JobState::Waiting,
+            cluster::JobState::Done => JobState::Done,
+            cluster::JobState::Failed => JobState::Failed,
+            cluster::JobState::Cancelled => JobState::Cancelled,
+        };
+        let cluster::JobProgress { done_bytes, total_bytes, .. } = job.progress;
+        let progress = (total_bytes > 0).then(|| done_bytes as f64 / total_bytes as f64);
+        Some(Self {
+            kind: job.work.kind(),
+            title: format!("the {}", view.job_title(job)),
+            volume: job.work.volumes().first().and_then(|id| view.volume(*id)).map(|volume| volume.name.clone()),
+            state,
+            progress: if state == JobState::Done { self.progress } else { progress },
+            summary: backups::job_words(status, job),
+            cancellable: job.state.is_active(),
+            ..self
+        })
+    }
+
+    fn of_flattening(self, status: &ClusterStatus, volume: &VolumeInfo) -> Option<Self> {
+        if let Some((restore, origin)) = volume.snapshots.restore.as_ref().zip(volume.snapshots.origin) {
+            return Some(Self {
+                title: format!("the live restore of volume {}", volume.name),
+                state: if restore.failure.is_some() { JobState::Waiting } else { JobState::Running },
+                progress: Some(restore.done_bytes as f64 / origin.size.max(1) as f64),
+                summary: restore.failure.clone().or_else(|| backups::restore_words(status, volume))?,
+                ..self
+            });
+        }
         if !volume.snapshots.is_flattening() {
             return volume.snapshots.origin.is_none().then_some(self);
         }

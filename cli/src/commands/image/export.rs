@@ -132,7 +132,12 @@ impl Source for SnapshotHandle {
 }
 
 /// Returns how many bytes of the image are data. Another thread writes it, so that a full pipe cannot block signals.
-async fn copy(source: &impl Source, size: u64, mut writer: Writer, destination: &Destination) -> Outcome<u64> {
+pub(super) async fn copy(
+    source: &impl Source,
+    size: u64,
+    mut writer: Writer,
+    destination: &Destination,
+) -> Outcome<u64> {
     // `None` ends a complete image. Without it, a failed copy is not padded to its full length.
     let (sender, mut pieces) = mpsc::channel::<Option<(u64, Bytes)>>(DEPTH);
     let writing = tokio::task::spawn_blocking(move || {

@@ -1,6 +1,7 @@
 //! Reads a volume through its gateway, beside the initiators that use it.
 
 use std::ops::Range;
+use std::time::Instant;
 
 use bytes::Bytes;
 use client::initiator::{Command, Options, Session};
@@ -31,6 +32,12 @@ impl Source for Reader {
         let data = response.map_err(|error| failed(error.to_string()))?.data;
         if data.len() as u64 == len { Ok(data) } else { Err(failed("the reply is short".into())) }
     }
+}
+
+/// Logs in and reads one block, as a host would. Returns when the data arrived.
+pub(crate) async fn read_first_block(cluster: &Cluster, view: &ClusterView, volume: &VolumeInfo) -> Outcome<Instant> {
+    let read = async |reader: &Reader| reader.read(0..proto::limits::BLOCK_SIZE).await.map(|_| Instant::now());
+    with_reader(cluster, view, volume, read).await
 }
 
 /// Runs `work` in an iSCSI session. A restricted volume gets an entry in its access list for that time.

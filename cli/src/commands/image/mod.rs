@@ -1,13 +1,15 @@
-//! The verbs that copy a volume from or to an image file.
+//! The verbs that copy a volume from or to an image file, or a backup to one.
 
 mod export;
 mod import;
 mod live;
+mod read_backup;
 
 use std::path::Path;
 
 use clap::Subcommand;
 
+pub(crate) use self::live::read_first_block;
 use crate::failure::Outcome;
 
 #[derive(Debug, Subcommand)]
@@ -16,6 +18,9 @@ pub enum Verb {
     ImportImage(Box<import::ImportArgs>),
     /// Copy a volume or a snapshot to a raw, sparse image or to a LUKS image
     ExportImage(export::ExportArgs),
+    /// Copy a backup to a raw, sparse image or to a LUKS image, with no cluster running
+    #[doc(hidden)]
+    ReadBackup(Box<read_backup::ReadBackupArgs>),
 }
 
 /// Runs one of these verbs.
@@ -23,5 +28,6 @@ pub async fn run(config: Option<&Path>, verb: Verb) -> Outcome {
     match verb {
         Verb::ImportImage(args) => import::run(config, *args).await,
         Verb::ExportImage(args) => export::run(config, args).await,
+        Verb::ReadBackup(args) => read_backup::run(*args).await,
     }
 }

@@ -7,8 +7,8 @@ use serde_json::json;
 
 use super::time;
 use crate::failure::Outcome;
-use crate::render;
 use crate::volume::schedule_words;
+use crate::{render, size};
 
 #[derive(Debug, Args)]
 pub struct DeleteArgs {
@@ -50,6 +50,12 @@ pub struct ScheduleArgs {
     /// What to do when the snapshots run out of space
     #[arg(long, value_name = "ACTION", default_value = "refuse")]
     when_full: FullAction,
+    /// Back up each snapshot to this repository; the same rules say which of those backups are kept
+    #[arg(long, value_name = "REPOSITORY", conflicts_with = "off")]
+    backup_to: Option<String>,
+    /// Most bytes per second that those backups upload, such as 50MiB
+    #[arg(long, value_name = "RATE", value_parser = size::parse_job_limit, requires = "backup_to")]
+    limit: Option<u64>,
     /// Remove the schedule; its snapshots remain
     #[arg(long, conflicts_with_all = ["every", "keep_last", "keep_hourly", "keep_daily", "keep_weekly", "when_full"])]
     off: bool,
@@ -94,9 +100,16 @@ pub(super) async fn schedule(admin: &Admin, args: ScheduleArgs) -> Outcome {
             FullAction::DeleteOldest => WhenFull::DeleteOldest,
         },
     });
-    admin.set_schedule(&args.volumes, schedule).await?;
-    render::result(&json!({"volumes": args.volumes, "schedule": schedule}));
+    let view = admin.status().await?.view;
+    let volumes = args.volumes.iter().filter_map(|name| view.volume_named(name));
+    let previous = volumes.flat_map(|volume| view.backups.records_of(volume.id)).find(|it| it.schedule.is_some());
+    admin.set_backup_schedule(&args.volumes, schedule, args.backup_to.as_deref(), args.limit).await?;
+    render::result(&json!({"volumes": args.volumes, "schedule": schedule, "backup_to": args.backup_to}));
     let words = schedule.as_ref().map_or("none".to_owned(), schedule_words);
-    render::line(format!("schedule of {}: {words}", args.volumes.join(", ")));
+    let backups = args.backup_to.as_ref().map(|to| format!("; back up to {to}")).unwrap_or_default();
+    render::line(format!("schedule of {}: {words}{backups}", args.volumes.join(", ")));
+    if let Some(record) = previous.filter(|_| args.backup_to.is_none()) {
+        render::aside(format!("warning: the backups to {} have stopped; --backup-to resumes them", record.repository));
+    }
     Ok(())
 }

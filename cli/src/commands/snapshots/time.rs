@@ -31,7 +31,7 @@ fn future_from(text: &str, now: Timestamp) -> Result<u64, String> {
     unix_ms.ok_or_else(|| "that time is in the past".to_owned())
 }
 
-pub(super) fn show(unix_ms: u64) -> String {
+pub(crate) fn show(unix_ms: u64) -> String {
     let time = i64::try_from(unix_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
     time.unwrap_or(Timestamp::MAX).strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }

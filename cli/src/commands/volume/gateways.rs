@@ -7,7 +7,7 @@ use crate::failure::{Failure, Outcome};
 
 #[derive(Debug, Args)]
 #[group(skip)]
-pub(super) struct Gateways {
+pub(crate) struct Gateways {
     /// The gateway to export it from; a second one becomes the partner [default: a running gateway that this host
     /// can reach, with the fewest exports]
     #[arg(long)]
@@ -19,7 +19,7 @@ pub(super) struct Gateways {
 
 impl Gateways {
     /// Checks what needs no cluster.
-    pub(super) fn check(&self, no_ha: bool) -> Outcome {
+    pub(crate) fn check(&self, no_ha: bool) -> Outcome {
         match &self.gateway[..] {
             [_, _, _, ..] => Err(Failure::usage("a volume has at most two gateways: give --gateway once or twice")),
             [owner, partner] if owner == partner => {
@@ -30,7 +30,7 @@ impl Gateways {
         }
     }
 
-    pub(super) fn request(&self, no_ha: bool) -> GatewayRequest {
+    pub(crate) fn request(&self, no_ha: bool) -> GatewayRequest {
         let partner = match self.gateway.get(1) {
             Some(named) => PartnerRequest::Named(named.clone()),
             None if self.ha => PartnerRequest::Any,

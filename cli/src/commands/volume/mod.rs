@@ -19,6 +19,7 @@ pub use create::{CreateArgs, create};
 pub(crate) use create::{Settings, print_created};
 pub use delete::{DeleteArgs, delete};
 pub use export::{ExportArgs, UnexportArgs, export, unexport};
+pub(crate) use gateways::Gateways;
 pub use recover::{RecoverArgs, recover};
 #[doc(hidden)]
 pub use rename::{RenameArgs, rename};

@@ -12,6 +12,7 @@ use super::libvirt;
 use crate::commands::labels;
 use crate::config::Cluster;
 use crate::failure::Outcome;
+use crate::status::backups::view::{BackupState, Standby};
 use crate::volume::{access, find, schedule_words, target_url};
 use crate::{render, size, status};
 
@@ -60,7 +61,7 @@ pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
         let mut row = vec![
             volume.name.clone(),
             size::show(volume.size),
-            volume.state.to_string(),
+            status.view.backups.standby_of(volume.id).map_or_else(|| volume.state.to_string(), |_| "standby".into()),
             volume.stripes().to_string(),
             volume.replicas.to_string(),
             if committed { format!("{in_sync}/{replicas}") } else { "-".into() },
@@ -89,16 +90,17 @@ fn snapshot_cells(status: &ClusterStatus, volume: &VolumeInfo) -> [String; 3] {
     let VolumeSnapshots { count, schedule, origin, .. } = &volume.snapshots;
     let every = schedule.as_ref().map(|schedule| render::span(Duration::from_millis(schedule.plan.every_ms)));
     let origin = origin.map(|origin| match status.view.volume(origin.volume) {
+        _ if volume.snapshots.restore.is_some() => "(backup)".to_owned(),
         Some(origin) if !origin.is_deleted() => origin.name.clone(),
         _ => "(deleted)".to_owned(),
     });
     [count.to_string(), every.unwrap_or("-".into()), origin.unwrap_or("-".into())]
 }
 
-/// The lines of `show-volume` about the volume's origin, snapshots and schedule, each with its label.
+/// The lines of `show-volume` about the volume's origin, snapshots, schedule and backups, each with its label.
 fn snapshot_lines(status: &ClusterStatus, volume: &VolumeInfo, origin: Option<String>) -> Vec<(&'static str, String)> {
     let (snapshots, mut lines) = (&volume.snapshots, Vec::new());
-    if let Some(origin) = origin {
+    if let Some(origin) = origin.filter(|_| snapshots.restore.is_none()) {
         let flattening = if snapshots.is_flattening() { ", being flattened" } else { "" };
         let damaged = if snapshots.origin_damaged { ", damaged" } else { "" };
         lines.push(("origin", format!("{origin}{flattening}{damaged}")));
@@ -118,6 +120,7 @@ fn snapshot_lines(status: &ClusterStatus, volume: &VolumeInfo, origin: Option<St
         let missed = |miss: &Miss| format!("{}, most recently {}: {}", schedule.missed, ago(miss.unix_ms), miss.cause);
         lines.extend(schedule.last_miss.as_ref().map(|miss| ("missed", missed(miss))));
     }
+    lines.extend(status::backups::lines(status, volume));
     lines
 }
 
@@ -140,6 +143,8 @@ pub async fn show(config: Option<&Path>, args: ShowArgs) -> Outcome {
     if args.json {
         let mut value = status::volume_json(&status, volume);
         value["stale"] = json!(status.stale);
+        value["backups"] = json!(BackupState::of_volume(&status, volume));
+        value["standby"] = json!(Standby::of(&status, volume));
         if origin.is_some() {
             value["origin"] = json!(origin);
         }

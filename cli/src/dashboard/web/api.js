@@ -7,6 +7,8 @@ const READ_TIMEOUT_MS = 10_000;
 const CHANGE_TIMEOUT_MS = 180_000;
 /** A resource on the page is read again after this long. */
 const REFRESH_MS = 2000;
+/** A resource that is seldom read is still tried again this soon after an error. */
+const RETRY_MS = 10_000;
 const PAGE_ITEMS = 1000;
 /** A longer list is cut off. */
 const MAX_PAGES = 20;
@@ -96,15 +98,16 @@ async function getAll(resource) {
 const resources = new Map();
 
 /** @param {string} resource @param {() => Promise<unknown>} load */
-function cached(resource, load) {
-  const entry = resources.get(resource) ?? { dueMs: 0 };
+function cached(resource, load, refreshMs = REFRESH_MS, isExpired = false) {
+  const known = resources.get(resource);
+  const entry = known && !isExpired ? known : { ...known, dueMs: 0 };
   resources.set(resource, entry);
   if (login && performance.now() >= entry.dueMs) {
     entry.dueMs = Infinity;
     load()
       .then((value) => Object.assign(entry, { value, problem: undefined }), (problem) => Object.assign(entry, { problem }))
       .then(() => {
-        entry.dueMs = performance.now() + REFRESH_MS;
+        entry.dueMs = performance.now() + (entry.problem ? Math.min(refreshMs, RETRY_MS) : refreshMs);
         dispatchEvent(new Event("resource"));
       });
   }
@@ -118,8 +121,11 @@ function cached(resource, load) {
  */
 export const read = (resource) => cached(resource, () => call("GET", resource));
 
-/** Like `read`, for all pages of a list. @param {string} resource @returns {Resource<any[]>} */
-export const readList = (resource) => cached(resource, () => getAll(resource));
+/**
+ * Like `read`, for all pages of a list.
+ * @param {string} resource @param {number} [refreshMs] @param {boolean} [isExpired] @returns {Resource<any[]>}
+ */
+export const readList = (resource, refreshMs, isExpired) => cached(resource, () => getAll(resource), refreshMs, isExpired);
 
 /** Has every resource read again. An answer that is in flight may predate a change, so it goes to a discarded entry. */
 export function expireResources() {

@@ -2,6 +2,7 @@
 
 import { eventsPage, initiators } from "./activity.js";
 import { Problem, call, forgetResources, identity, logIn, logOut } from "./api.js";
+import { backupsPage } from "./backups.js";
 import { openForm } from "./dialog.js";
 import { h, onClick, patch } from "./dom.js";
 import * as format from "./format.js";
@@ -26,6 +27,7 @@ const PAGES = {
   nodes: (view, name) => (name ? nodePage(view, name) : nodesPage(view)),
   pools: poolsPage,
   initiators: (view) => initiators(view, view.snapshot.initiators),
+  backups: backupsPage,
   jobs: jobsPage,
   events: eventsPage,
 };
@@ -109,7 +111,7 @@ function draw() {
   document.body.classList.toggle("cut-off", health === "UNKNOWN");
   fill("bar",
     h("a.brand", { href: "#/overview" }, h("img", { src: "icon.svg", alt: "" }), "md99", h("span.name.faint", view?.snapshot.cluster)),
-    h("nav", Object.keys(PAGES).filter((page) => page !== "jobs" || identity()).map((page) =>
+    h("nav", Object.keys(PAGES).filter((page) => !["backups", "jobs"].includes(page) || identity()).map((page) =>
       h("a", { "href": `#/${page}`, "aria-current": page === path[0] && "page" }, format.capital(page)))),
     h("div.tools",
       health && badge(health),

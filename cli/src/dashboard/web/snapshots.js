@@ -60,12 +60,14 @@ const deleteSnapshot = ({ volume, name }) => ({
 /** @param {string} volume @param {Schedule} [schedule] @returns {Form} */
 const editSchedule = (volume, schedule) => ({
   title: `Schedule of ${volume}`,
-  text: "A scheduled snapshot stays if any rule keeps it, and is deleted otherwise."
+  text: "A scheduled snapshot or backup stays if any rule keeps it, and is deleted otherwise."
     + (schedule?.together_with.length ? ` The change also applies to ${schedule.together_with.join(", ")}.` : ""),
   verb: "Save",
   fields: [
     { name: "every_ms", label: "Interval", hint: "Such as 15m, 1h or 1d", required: true, parse: parse.duration, value: schedule && parse.durationText(schedule.every_ms) },
     ...KEEP_RULES.map(([name, kind]) => ({ name, label: `Keep ${kind}`, hint: "0", half: true, parse: parse.count, value: `${schedule?.[name] || ""}` })),
+    { name: "backup_to", label: "Back up to repository", hint: "No backups", half: true, value: schedule?.backup_to ?? "" },
+    { name: "backup_limit", label: "Bytes per second to it", hint: "No limit", half: true, parse: parse.rate, value: schedule?.backup_limit ? parse.bytesText(schedule.backup_limit) : "" },
     { name: "makesRoom", label: "Delete the oldest when space runs out", type: "checkbox", value: schedule?.when_full === "delete-oldest" },
   ],
   async submit({ makesRoom, ...values }) {
@@ -78,7 +80,7 @@ const editSchedule = (volume, schedule) => ({
 /** @param {string} volume @returns {Form} */
 const removeSchedule = (volume) => ({
   title: `Remove the schedule of ${volume}`,
-  text: "Its snapshots remain.",
+  text: "Its snapshots and backups remain.",
   verb: "Remove",
   async submit() {
     await call("DELETE", path`volumes/${volume}/schedule`);
@@ -157,6 +159,7 @@ export function snapshotCard(view, { name, state, snapshots: { count, damaged, b
       origin !== null && fact("Clone of", link("volumes", origin)),
       schedule && fact("Schedule", `Every ${parse.durationText(schedule.every_ms)}`),
       rules && fact("Keeps", KEEP_RULES.filter(([rule]) => rules[rule]).map(([rule, kind]) => `${rules[rule]} ${kind}`).join(", ")),
+      rules?.backup_to && fact("Backs up to", link("backups", rules.backup_to)),
       schedule && fact("Last scheduled", schedule.last_unix_ms === null ? format.UNKNOWN : format.moment(schedule.last_unix_ms))),
     isListed && snapshotList(view, name));
 }

@@ -159,6 +159,24 @@ interface Schedule {
   keep_weekly: number;
   when_full: "refuse" | "delete-oldest";
   together_with: string[];
+  backup_to: string | null;
+  backup_limit: number | null;
+}
+
+interface Repository { name: string; location: string; encrypted: boolean; gateways: string[] }
+interface BackupState { repository: string; scheduled: boolean; age_ms: number | null; late: boolean; failure: string | null }
+interface Standby { volume: string; repository: string; source: string; state: string; lag_ms: number | null; final: boolean; failure: string | null }
+
+interface Backup {
+  name: string;
+  volume: string;
+  unix_ms: number;
+  size_bytes: number;
+  added_bytes: number;
+  group_size: number;
+  scheduled: boolean;
+  final: boolean;
+  encrypted: boolean;
 }
 
 interface Job {

@@ -3,6 +3,7 @@
 import { accessCard, connectionCard } from "./access.js";
 import { findings, initiators, rebuilds, recentEvents } from "./activity.js";
 import { identity, path, read } from "./api.js";
+import { backupCard } from "./backups.js";
 import { action, mayChange } from "./dialog.js";
 import { h } from "./dom.js";
 import * as format from "./format.js";
@@ -155,6 +156,7 @@ export function volumePage(view, name) {
       rebuilds(view, snapshot.rebuilds.filter((rebuild) => rebuild.volume === name))),
     card("Layout", shape(volume), layout(view, volume)),
     snapshotCard(view, volume),
+    h("div.stack", isManaged && backupCard(name)),
     h("div.stack", volume.limits.length > 0 && card("Limits", null, table(LIMIT_COLUMNS, volume.limits))),
     isManaged && [connectionCard(name), accessCard(view, name)],
     initiators(view, snapshot.initiators.filter((initiator) => initiator.volume === name)),

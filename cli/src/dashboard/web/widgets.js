@@ -8,10 +8,10 @@ const collator = new Intl.Collator("en", { numeric: true });
 
 /** @type {Record<string, Tone>} */
 const TONES = {
-  "healthy": "good", "up": "good", "in-sync": "good", "done": "good",
-  "degraded": "warn", "unreachable": "warn", "out-of-sync": "warn", "warning": "warn",
+  "healthy": "good", "up": "good", "in-sync": "good", "done": "good", "following": "good",
+  "degraded": "warn", "unreachable": "warn", "out-of-sync": "warn", "warning": "warn", "late": "warn", "stopped": "warn",
   "waiting": "bad", "no quorum": "bad", "down": "bad", "missing": "bad", "failed": "bad", "error": "bad", "damaged": "bad",
-  "resyncing": "busy", "creating": "busy", "maintenance": "busy", "running": "busy",
+  "resyncing": "busy", "creating": "busy", "maintenance": "busy", "running": "busy", "updating": "busy", "demoting": "busy",
 };
 
 /** @param {string} state */

@@ -1,5 +1,6 @@
 //! The REST API. `tests/api/check` adds schemathesis and a generated client.
 
+mod backups;
 mod behaviour;
 mod manual;
 mod roles;

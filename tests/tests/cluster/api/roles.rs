@@ -55,6 +55,20 @@ const ROUTES: &[(&str, &str, &str, u16, Provisioner)] = &[
     ("PUT", "/volumes/{volume}/schedule", r#"{"every_ms": 3600000, "keep_last": 2}"#, 200, Owner),
     ("GET", "/volumes/{volume}/schedule", "", 200, Owner),
     ("DELETE", "/volumes/{volume}/schedule", "", 204, Owner),
+    ("GET", "/volumes/{volume}/backups", "", 200, Owner),
+    ("GET", "/repositories", "", 200, Denied),
+    ("GET", "/standbys", "", 200, Denied),
+    // There is no repository, and no standby.
+    ("GET", "/repositories/{repository}/backups", "", 404, Denied),
+    ("POST", "/volumes/{volume}/backups", r#"{"repository": "offsite"}"#, 404, Denied),
+    ("POST", "/repositories/{repository}/backups/{backup}/verify", "{}", 404, Denied),
+    ("POST", "/repositories/{repository}/backups/{backup}/restore", r#"{"name": "copy"}"#, 404, Denied),
+    ("DELETE", "/repositories/{repository}/backups/{backup}", "", 404, Denied),
+    ("POST", "/repositories/{repository}/prune", "{}", 404, Denied),
+    ("DELETE", "/repositories/{repository}", "", 404, Denied),
+    ("POST", "/standbys", r#"{"repository": "offsite", "volumes": [{"source": "db"}]}"#, 404, Denied),
+    ("POST", "/volumes/{volume}/demote", r#"{"repository": "offsite"}"#, 404, Denied),
+    ("POST", "/volumes/{volume}/promote", "{}", 409, Denied),
     // A lock that succeeds would prevent the deletions.
     ("PUT", "/volumes/{volume}/snapshots/{snapshot}/lock", r#"{"keep_until_unix_ms": 1}"#, 409, Owner),
     ("DELETE", "/volumes/{volume}/snapshots/{snapshot}", "", 204, Owner),
@@ -71,6 +85,8 @@ fn path_for(template: &str, volume: &str) -> String {
         .replace("{volume}", volume)
         .replace("{snapshot}", "first")
         .replace("{initiator}", "iqn.2026-01.example:host")
+        .replace("{repository}", "offsite")
+        .replace("{backup}", "db@latest")
         .replace("{node}", "node-1")
 }
 
@@ -104,7 +120,7 @@ fn every_route_admits_exactly_its_roles() {
         };
         check("no token", &anonymous, "owned", 401);
         check("revoked", &revoked, "owned", 401);
-        check("viewer", &viewer, "owned", if method == "GET" { 200 } else { 403 });
+        check("viewer", &viewer, "owned", if method == "GET" { success } else { 403 });
         if provisioner == Owner {
             check("stranger", &stranger, "owned", 404);
         }

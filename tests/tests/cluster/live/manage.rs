@@ -49,23 +49,23 @@ fn forward_one_request(mut client: TcpStream, upstream: &str) -> io::Result<()> 
     client.shutdown(Shutdown::Both)
 }
 
-struct Page {
-    browser: Browser,
-    url: String,
+pub(super) struct Page {
+    pub browser: Browser,
+    pub url: String,
 }
 
 impl Page {
-    fn open(&self, route: &str, wanted: &str) {
+    pub fn open(&self, route: &str, wanted: &str) {
         self.browser.open(&format!("{}#/{route}", self.url));
         self.shows("main", wanted);
     }
 
-    fn shows(&self, selector: &str, text: &str) {
+    pub fn shows(&self, selector: &str, text: &str) {
         self.browser.wait(&format!("text({selector:?}).includes({})", json!(text)));
     }
 
     /// Presses a button, fills in its form and submits it.
-    fn submit(&self, button: &str, fields: &[(&str, &str)]) {
+    pub fn submit(&self, button: &str, fields: &[(&str, &str)]) {
         self.browser.type_into(button, ENTER);
         for (name, text) in fields {
             self.browser.type_into(&format!("dialog input[name={name}]"), text);
@@ -77,7 +77,7 @@ impl Page {
         self.browser.wait("all('dialog').length === 0");
     }
 
-    fn act(&self, label: &str, fields: &[(&str, &str)]) {
+    pub fn act(&self, label: &str, fields: &[(&str, &str)]) {
         self.submit(&button(label), fields);
         self.wait_closed();
     }
@@ -89,7 +89,7 @@ impl Page {
         self.wait_closed();
     }
 
-    fn log_in(&self, secret: &str) {
+    pub fn log_in(&self, secret: &str) {
         self.submit("#log-in", &[("token", secret)]);
         self.wait_closed();
     }

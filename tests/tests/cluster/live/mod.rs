@@ -1,5 +1,6 @@
 //! The live views: the dashboard in headless Chromium, `top` and `iostat`.
 
+mod backups;
 pub mod browser;
 pub mod dashboard;
 mod manage;

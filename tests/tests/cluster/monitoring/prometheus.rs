@@ -136,8 +136,10 @@ async fn alerts_fire_and_the_dashboard_has_data_when_a_node_dies_and_a_pool_fill
     // A rate needs a request between two scrapes of the volume.
     session.read(0, 8).await.unwrap();
     queries.iter().for_each(|query| prometheus.await_series(query));
-    // No host has a fault here. A unit test of the metrics covers that series.
-    for name in metric_names(&deployed("alerts.yml")).into_iter().filter(|name| *name != "md99_cluster_host_problem") {
+    // No host has a fault here. A unit test of the metrics covers that series, and those of backups.
+    let is_absent =
+        |name: &str| ["host_problem", "backup", "superseded", "restore", "standby"].iter().any(|it| name.contains(it));
+    for name in metric_names(&deployed("alerts.yml")).into_iter().filter(|name| !is_absent(name)) {
         prometheus.await_series(name);
     }
     prometheus.await_series(r#"absent(ALERTS{alertname="Md99MemberDown"})"#);

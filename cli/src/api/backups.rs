@@ -1,0 +1,228 @@
+//! Repositories, backups and restores. Only a command on a gateway's host can add a repository, because it needs a key.
+
+use axum::Json;
+use axum::http::StatusCode;
+use client::admin::{BackupName, BackupVolumes, GatewayRequest, PartnerRequest, RestoreVolume, state};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+use utoipa_axum::routes;
+
+use super::caller::{Caller, ClusterCaller};
+use super::input::{Body, Path, Query};
+use super::jobs::{Job, JobId, Started, started, started_on_repository};
+use super::page::{Paging, list_query, page};
+use super::values::{JobLimit, Name, ReplicaCount, StripeCount, narrow};
+use super::{Answer, Problem, Routes};
+use crate::status::backups::view::{Backup, BackupState, Repository, Standby};
+
+pub(super) fn routes() -> Routes {
+    Routes::new()
+        .routes(routes!(list_repositories))
+        .routes(routes!(remove_repository))
+        .routes(routes!(prune_repository))
+        .routes(routes!(list_backups))
+        .routes(routes!(delete_backup))
+        .routes(routes!(verify_backup))
+        .routes(routes!(restore_backup))
+        .routes(routes!(get_volume_backups, backup_volume))
+}
+
+page!(RepositoryPage of Repository);
+page!(BackupPage of Backup);
+
+list_query!(BackupQuery {
+    /// Only the backups of the volume with this name.
+    volume: Option<String>,
+});
+
+#[derive(Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+struct DeleteBackupQuery {
+    /// Free its data even if a restore or a standby still holds it.
+    force: Option<bool>,
+}
+
+/// A backup to make.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewBackup {
+    repository: Name,
+    /// An existing snapshot. The default is a new one.
+    snapshot: Option<Name>,
+    /// Further volumes to back up at the same moment.
+    together_with: Option<Vec<Name>>,
+    limit: Option<JobLimit>,
+}
+
+/// A volume to create from a backup. It is exported, and by default has the geometry that the backup records.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewRestore {
+    name: Name,
+    /// Serve it at once, and fill it in the background.
+    live: Option<bool>,
+    replicas: Option<ReplicaCount>,
+    stripes: Option<StripeCount>,
+    /// Also export it from a partner gateway.
+    ha: Option<bool>,
+    limit: Option<JobLimit>,
+}
+
+/// The settings of a verification or of pruning.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct JobSettings {
+    limit: Option<JobLimit>,
+}
+
+/// What the cluster records about a volume's backups.
+#[derive(Serialize, ToSchema)]
+struct VolumeBackups {
+    /// One for each repository that has a backup or a schedule.
+    repositories: Vec<BackupState>,
+    standby: Option<Standby>,
+}
+
+fn backup_name((repository, backup): (String, String)) -> Answer<BackupName> {
+    format!("{repository}/{backup}").parse::<BackupName>().map_err(Problem::usage)
+}
+
+pub(super) fn gateways(ha: Option<bool>) -> Option<GatewayRequest> {
+    let partner = if ha == Some(true) { PartnerRequest::Any } else { PartnerRequest::Keep };
+    Some(GatewayRequest { partner, ..GatewayRequest::default() })
+}
+
+/// List repositories
+#[utoipa::path(get, path = "/repositories", tag = "backups", params(Paging),
+    responses((status = 200, description = "The repositories by name", body = RepositoryPage)))]
+async fn list_repositories(
+    ClusterCaller(admin): ClusterCaller,
+    Query(paging): Query<Paging>,
+) -> Answer<Json<RepositoryPage>> {
+    let (items, next) = paging.select(Repository::all(&admin.status().await?.view), |it| it.name.clone())?;
+    Ok(Json(RepositoryPage { items, next }))
+}
+
+/// Forget a repository
+///
+/// Its backups stay in the store, and the gateways delete its key.
+#[utoipa::path(delete, path = "/repositories/{repository}", tag = "backups", params(("repository" = String, Path)),
+    responses((status = 204, description = "The repository is removed")))]
+async fn remove_repository(ClusterCaller(admin): ClusterCaller, Path(name): Path<String>) -> Answer<StatusCode> {
+    admin.remove_repository(&name).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Free the space of deleted backups and abandoned jobs
+#[utoipa::path(post, path = "/repositories/{repository}/prune", tag = "backups", params(("repository" = String, Path)),
+    request_body = JobSettings, responses((status = 202, description = "The job", body = Job)))]
+async fn prune_repository(
+    ClusterCaller(admin): ClusterCaller,
+    Path(name): Path<String>,
+    Body(body): Body<JobSettings>,
+) -> Started {
+    started_on_repository(&admin, admin.prune_repository(&name, None, body.limit.map(|it| it.0)).await?).await
+}
+
+/// List a repository's backups
+///
+/// Each request lists the store, which may charge for that.
+#[utoipa::path(get, path = "/repositories/{repository}/backups", tag = "backups",
+    params(("repository" = String, Path), BackupQuery),
+    responses((status = 200, description = "The backups of every cluster, oldest first", body = BackupPage)))]
+async fn list_backups(
+    ClusterCaller(admin): ClusterCaller,
+    Path(repository): Path<String>,
+    Query(query): Query<BackupQuery>,
+) -> Answer<Json<BackupPage>> {
+    let listed = admin.list_backups(&repository).await?.backups;
+    let wanted =
+        listed.iter().map(Backup::from).filter(|it| query.volume.as_ref().is_none_or(|name| *name == it.volume));
+    let (items, next) = query.paging().select(wanted, |it| format!("{:016},{}", it.unix_ms, it.name))?;
+    Ok(Json(BackupPage { items, next }))
+}
+
+/// Delete a backup with all its volumes, and free its space
+#[utoipa::path(delete, path = "/repositories/{repository}/backups/{backup}", tag = "backups",
+    params(("repository" = String, Path), ("backup" = String, Path, description = "VOLUME@ID"), DeleteBackupQuery),
+    responses((status = 202, description = "The job", body = Job)))]
+async fn delete_backup(
+    ClusterCaller(admin): ClusterCaller,
+    Path(names): Path<(String, String)>,
+    Query(query): Query<DeleteBackupQuery>,
+) -> Started {
+    let name = backup_name(names)?;
+    started_on_repository(&admin, admin.delete_backup(&name, query.force == Some(true)).await?).await
+}
+
+/// Download and check a backup
+///
+/// The job fails if it finds damage.
+#[utoipa::path(post, path = "/repositories/{repository}/backups/{backup}/verify", tag = "backups",
+    params(("repository" = String, Path), ("backup" = String, Path, description = "VOLUME@ID or VOLUME@latest")),
+    request_body = JobSettings, responses((status = 202, description = "The job", body = Job)))]
+async fn verify_backup(
+    ClusterCaller(admin): ClusterCaller,
+    Path(names): Path<(String, String)>,
+    Body(body): Body<JobSettings>,
+) -> Started {
+    let name = backup_name(names)?;
+    started_on_repository(&admin, admin.verify_backup(&name, body.limit.map(|it| it.0)).await?).await
+}
+
+/// Create a volume from a backup
+///
+/// A live restore is served when this returns, and any other when its job is done.
+#[utoipa::path(post, path = "/repositories/{repository}/backups/{backup}/restore", tag = "backups",
+    params(("repository" = String, Path), ("backup" = String, Path, description = "VOLUME@ID or VOLUME@latest")),
+    request_body = NewRestore, responses((status = 202, description = "The job", body = Job)))]
+async fn restore_backup(
+    ClusterCaller(admin): ClusterCaller,
+    Path(names): Path<(String, String)>,
+    Body(body): Body<NewRestore>,
+) -> Started {
+    let request = RestoreVolume {
+        backup: backup_name(names)?,
+        name: body.name.0,
+        live: body.live == Some(true),
+        replicas: body.replicas.map(|it| narrow(it.0)),
+        stripes: body.stripes.map(|it| narrow(it.0)),
+        gateways: gateways(body.ha),
+        limit: body.limit.map(|it| it.0),
+    };
+    let restoring = admin.restore_volume(request).await?;
+    match restoring.job {
+        Some(job) => started_on_repository(&admin, job).await,
+        None => started(&admin, JobId::Flatten(restoring.volume.name)).await,
+    }
+}
+
+/// Show a volume's last good backups, or its state as a standby
+#[utoipa::path(get, path = "/volumes/{volume}/backups", tag = "backups", params(("volume" = String, Path)),
+    responses((status = 200, description = "The state of its backups", body = VolumeBackups)))]
+async fn get_volume_backups(caller: Caller, Path(name): Path<String>) -> Answer<Json<VolumeBackups>> {
+    let status = caller.admin.status().await?;
+    let volume = state::volume(&status, &name)?;
+    let repositories = BackupState::of_volume(&status, volume);
+    Ok(Json(VolumeBackups { repositories, standby: Standby::of(&status, volume) }))
+}
+
+/// Back up a volume
+///
+/// The backup gets the id of its job.
+#[utoipa::path(post, path = "/volumes/{volume}/backups", tag = "backups", params(("volume" = String, Path)),
+    request_body = NewBackup, responses((status = 202, description = "The job", body = Job)))]
+async fn backup_volume(
+    ClusterCaller(admin): ClusterCaller,
+    Path(volume): Path<String>,
+    Body(body): Body<NewBackup>,
+) -> Started {
+    let others = body.together_with.into_iter().flatten().map(|name| name.0);
+    let request = BackupVolumes {
+        volumes: [volume].into_iter().chain(others).collect(),
+        repository: body.repository.0,
+        snapshot: body.snapshot.map(|name| name.0),
+        limit: body.limit.map(|it| it.0),
+    };
+    started_on_repository(&admin, admin.backup_volumes(request).await?).await
+}

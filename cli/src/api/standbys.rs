@@ -1,0 +1,152 @@
+//! Standby volumes: following, demotion and promotion.
+
+use axum::Json;
+use client::admin::{BackupName, FollowVolumes, PromoteVolume};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+use utoipa_axum::routes;
+
+use super::backups::gateways;
+use super::caller::ClusterCaller;
+use super::input::{Body, Path, Query};
+use super::jobs::{Job, Started, started_on_repository};
+use super::page::{Paging, page};
+use super::values::{JobLimit, Name, ReplicaCount, StripeCount, narrow};
+use super::{Answer, Routes};
+use crate::status::backups::view::Standby;
+
+pub(super) fn routes() -> Routes {
+    Routes::new()
+        .routes(routes!(list_standbys, follow_volumes))
+        .routes(routes!(demote_volume))
+        .routes(routes!(promote_volume))
+}
+
+page!(StandbyPage of Standby);
+
+/// A primary and its standby.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct FollowedVolume {
+    /// The primary's name in the repository.
+    source: Name,
+    /// The standby's name. The default is the primary's.
+    name: Option<Name>,
+}
+
+/// Standbys to create or to resume. Several are one group.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewStandby {
+    repository: Name,
+    volumes: Vec<FollowedVolume>,
+    replicas: Option<ReplicaCount>,
+    stripes: Option<StripeCount>,
+    limit: Option<JobLimit>,
+    /// Also overwrite an existing volume that is not a former primary. A snapshot keeps its contents.
+    force: Option<bool>,
+}
+
+/// A demotion to perform.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Demotion {
+    /// The default is the repository that the volume is backed up to.
+    repository: Option<Name>,
+    /// The other volumes of its group.
+    together_with: Option<Vec<Name>>,
+    limit: Option<JobLimit>,
+}
+
+/// A promotion to perform.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Promotion {
+    /// Accept the loss of the writes since the last backup of a primary that was not demoted.
+    force: Option<bool>,
+    /// Also export the volumes from a partner gateway.
+    ha: Option<bool>,
+}
+
+/// The result of a promotion.
+#[derive(Serialize, ToSchema)]
+struct Promoted {
+    /// The whole group.
+    volumes: Vec<String>,
+    /// The backup that the volume holds. It is null if an unfinished demotion was cancelled.
+    backup: Option<String>,
+    /// The volume lacks any write that its former primary accepted after this time. It is null if none is lost.
+    lost_after_unix_ms: Option<u64>,
+    /// The volumes' earlier schedule has resumed. Otherwise they have none.
+    has_schedule: bool,
+    /// The snapshot that keeps writes which no backup has.
+    saved_as: Option<String>,
+}
+
+/// List standbys
+#[utoipa::path(get, path = "/standbys", tag = "standbys", params(Paging),
+    responses((status = 200, description = "The standbys by name", body = StandbyPage)))]
+async fn list_standbys(ClusterCaller(admin): ClusterCaller, Query(paging): Query<Paging>) -> Answer<Json<StandbyPage>> {
+    let status = admin.status().await?;
+    let all = status.view.volumes.iter().filter_map(|volume| Standby::of(&status, volume));
+    let (items, next) = paging.select(all, |standby| standby.volume.clone())?;
+    Ok(Json(StandbyPage { items, next }))
+}
+
+/// Follow another cluster's volumes
+///
+/// The job runs until it is cancelled, or the standbys are promoted.
+#[utoipa::path(post, path = "/standbys", tag = "standbys", request_body = NewStandby,
+    responses((status = 202, description = "The job", body = Job)))]
+async fn follow_volumes(ClusterCaller(admin): ClusterCaller, Body(body): Body<NewStandby>) -> Started {
+    let repository = body.repository.0;
+    let pair = |FollowedVolume { source, name }| {
+        let latest = BackupName { repository: repository.clone(), name: format!("{}@latest", source.0) };
+        (latest, name.unwrap_or(source).0)
+    };
+    let request = FollowVolumes {
+        volumes: body.volumes.into_iter().map(pair).collect(),
+        replicas: body.replicas.map(|it| narrow(it.0)),
+        stripes: body.stripes.map(|it| narrow(it.0)),
+        limit: body.limit.map(|it| it.0),
+        force: body.force == Some(true),
+    };
+    started_on_repository(&admin, admin.follow_volumes(request).await?.job).await
+}
+
+/// Close a volume, and make it a standby
+///
+/// It is refused while an initiator is logged in. The job publishes the final backup.
+#[utoipa::path(post, path = "/volumes/{volume}/demote", tag = "standbys", params(("volume" = String, Path)),
+    request_body = Demotion, responses((status = 202, description = "The job", body = Job)))]
+async fn demote_volume(
+    ClusterCaller(admin): ClusterCaller,
+    Path(volume): Path<String>,
+    Body(body): Body<Demotion>,
+) -> Started {
+    let others = body.together_with.into_iter().flatten().map(|name| name.0);
+    let volumes: Vec<String> = [volume].into_iter().chain(others).collect();
+    let (to, limit) = (body.repository.map(|name| name.0), body.limit.map(|it| it.0));
+    started_on_repository(&admin, admin.demote_volumes(&volumes, to.as_deref(), limit).await?).await
+}
+
+/// Make a standby and its group the primary
+///
+/// It applies the newest backup first, and exports the volumes.
+#[utoipa::path(post, path = "/volumes/{volume}/promote", tag = "standbys", params(("volume" = String, Path)),
+    request_body = Promotion, responses((status = 200, description = "The volumes are promoted", body = Promoted)))]
+async fn promote_volume(
+    ClusterCaller(admin): ClusterCaller,
+    Path(volume): Path<String>,
+    Body(body): Body<Promotion>,
+) -> Answer<Json<Promoted>> {
+    let request = PromoteVolume { volume, force: body.force == Some(true), gateways: gateways(body.ha) };
+    let promoted = admin.promote_volume(request).await?;
+    Ok(Json(Promoted {
+        volumes: promoted.volumes,
+        lost_after_unix_ms: promoted.backup.as_ref().filter(|it| !it.is_final).map(|it| it.unix_ms),
+        backup: promoted.backup.map(|applied| applied.backup.name),
+        has_schedule: promoted.has_schedule,
+        saved_as: promoted.saved_as,
+    }))
+}

@@ -1,0 +1,226 @@
+//! `cluster backup-volume`, `verify-backup`, `delete-backup`, `prune-repository`, `list-jobs` and `cancel-job`.
+
+use clap::Args;
+use client::admin::{Admin, BackupName, BackupVolumes};
+use proto::cluster::{BackupJob, JobWork, short_id};
+use proto::id::ClusterId;
+use proto::text::printable;
+use serde_json::{Value, json};
+use uuid::Uuid;
+
+use crate::failure::{ErrorKind, Outcome};
+use crate::status::backups::job_words;
+use crate::{render, size};
+
+#[derive(Debug, Args)]
+#[group(skip)]
+pub(super) struct JobArgs {
+    /// Most bytes per second to or from the repository, such as 50MiB
+    #[arg(long, value_name = "RATE", value_parser = size::parse_job_limit)]
+    pub limit: Option<u64>,
+    /// Return at once; `cluster list-jobs` shows the progress
+    #[arg(long)]
+    pub no_wait: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct BackupArgs {
+    /// The volumes; their backup shows one moment
+    #[arg(value_name = "VOLUME", required = true)]
+    volumes: Vec<String>,
+    /// The repository
+    #[arg(long, value_name = "REPOSITORY")]
+    to: String,
+    /// Back up this snapshot, such as one from `create-snapshot --freeze` [default: a new one]
+    #[arg(long, value_name = "NAME")]
+    snapshot: Option<String>,
+    #[command(flatten)]
+    job: JobArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct VerifyArgs {
+    /// The backup; ID may be `latest`
+    #[arg(value_name = "REPOSITORY/VOLUME@ID")]
+    backup: BackupName,
+    #[command(flatten)]
+    job: JobArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct DeleteArgs {
+    /// The backup; the other volumes of its group are deleted with it
+    #[arg(value_name = "REPOSITORY/VOLUME@ID")]
+    backup: BackupName,
+    /// Free its data even if a restore or a standby still holds it; their reads then fail
+    #[arg(long)]
+    force: bool,
+    /// Return at once; `cluster list-jobs` shows the progress
+    #[arg(long)]
+    no_wait: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct PruneArgs {
+    /// The repository
+    repository: String,
+    /// Prune the data of this cluster, which must no longer exist; `list-backups --json` shows its id
+    #[arg(long, value_name = "ID")]
+    cluster: Option<Uuid>,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    job: JobArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ListArgs {
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct CancelArgs {
+    /// The job's id, or its first digits
+    job: String,
+}
+
+/// Reports a job that has started, and waits for its end unless `no_wait` is set. `result` has the command's own keys.
+pub(super) async fn watch(admin: &Admin, id: Uuid, no_wait: bool, mut result: Value) -> Outcome<Option<BackupJob>> {
+    let short = short_id(id);
+    (result["job"], result["state"]) = (json!(short), json!("started"));
+    render::result(&result);
+    if no_wait {
+        render::line(format!("job {short} has started; `cluster list-jobs` shows its progress"));
+        return Ok(None);
+    }
+    announce(id);
+    let ended = admin.wait_job(id).await;
+    // Without a quorum, the job's state is unknown.
+    if ended.as_ref().is_err_and(|error| error.kind != ErrorKind::Unavailable) {
+        result["state"] = json!("failed");
+        render::result(&result);
+    }
+    let job = ended?;
+    (result["state"], result["warning"]) = (json!("complete"), json!(job.warning));
+    result["transferred_bytes"] = json!(job.progress.transferred_bytes);
+    render::result(&result);
+    if let Some(warning) = &job.warning {
+        render::aside(format!("warning: {}", printable(warning)));
+    }
+    Ok(Some(job))
+}
+
+pub(super) fn announce(id: Uuid) {
+    let id = short_id(id);
+    render::aside(format!("job {id} continues if this command is interrupted; `cluster cancel-job {id}` stops it"));
+}
+
+/// The names of the backup that the job `id` makes of these volumes.
+pub(super) fn backup_names(volumes: &[String], id: Uuid) -> Vec<String> {
+    volumes.iter().map(|volume| format!("{volume}@{}", short_id(id))).collect()
+}
+
+pub(super) async fn backup(admin: &Admin, args: BackupArgs) -> Outcome {
+    let BackupArgs { volumes, to, snapshot, job } = args;
+    let request = BackupVolumes { volumes: volumes.clone(), repository: to.clone(), snapshot, limit: job.limit };
+    let id = admin.backup_volumes(request).await?;
+    let names = backup_names(&volumes, id);
+    let result = json!({"repository": to, "backup": names[0], "backups": names});
+    if let Some(ended) = watch(admin, id, job.no_wait, result).await? {
+        let names: Vec<String> = names.iter().map(|name| format!("{to}/{name}")).collect();
+        let uploaded = size::show(ended.progress.transferred_bytes);
+        render::line(format!("backup {} is complete; {uploaded} uploaded", names.join(", ")));
+    }
+    Ok(())
+}
+
+/// The backup that a job has worked on, with `latest` resolved.
+fn subject(job: &BackupJob) -> String {
+    format!("{}/{}", job.repository, job.work.backup().map_or("", |backup| &backup.name))
+}
+
+pub(super) async fn verify(admin: &Admin, args: VerifyArgs) -> Outcome {
+    let id = admin.verify_backup(&args.backup, args.job.limit).await?;
+    let result = json!({"repository": args.backup.repository, "backup": args.backup.name});
+    if let Some(job) = watch(admin, id, args.job.no_wait, result).await? {
+        let read = size::show(job.progress.transferred_bytes);
+        render::line(format!("backup {} is intact; {read} downloaded", subject(&job)));
+    }
+    Ok(())
+}
+
+pub(super) async fn delete(admin: &Admin, args: DeleteArgs) -> Outcome {
+    let id = admin.delete_backup(&args.backup, args.force).await?;
+    let result = json!({"repository": args.backup.repository, "backup": args.backup.name});
+    if let Some(job) = watch(admin, id, args.no_wait, result).await? {
+        let freed = size::show(job.progress.transferred_bytes);
+        render::line(format!("backup {} is deleted; {freed} freed", subject(&job)));
+    }
+    Ok(())
+}
+
+pub(super) async fn prune(admin: &Admin, args: PruneArgs) -> Outcome {
+    let (name, cluster) = (&args.repository, args.cluster.map(ClusterId));
+    if let Some(other) = cluster.filter(|_| !args.yes) {
+        let question = format!("If cluster {other} still runs, this can damage the backups that it is making. Prune?");
+        if !render::confirmed(&question) {
+            let declined = ErrorKind::NeedsConfirmation.error(format!("the data of cluster {other} was not pruned"));
+            return Err(declined.next("make sure that that cluster no longer exists, and confirm with --yes").into());
+        }
+    }
+    let id = admin.prune_repository(name, cluster, args.job.limit).await?;
+    if let Some(job) = watch(admin, id, args.job.no_wait, json!({"repository": name})).await? {
+        render::line(format!("repository {name} is pruned; {} freed", size::show(job.progress.transferred_bytes)));
+    }
+    Ok(())
+}
+
+pub(super) async fn list(admin: &Admin, args: ListArgs) -> Outcome {
+    let status = admin.read_status(true).await?;
+    let (view, jobs) = (&status.view, &status.view.backups.jobs);
+    if args.json {
+        let entry = |job: &BackupJob| {
+            json!({
+                "id": short_id(job.id),
+                "kind": job.work.kind(),
+                "title": view.job_title(job),
+                "repository": job.repository,
+                "state": job.state,
+                "gateway": job.gateway,
+                "limit": job.limit,
+                "total_bytes": job.progress.total_bytes,
+                "done_bytes": job.progress.done_bytes,
+                "transferred_bytes": job.progress.transferred_bytes,
+                "failure": job.failure.as_ref().map(|failure| &failure.message),
+                "warning": job.warning,
+                "created_unix_ms": job.created_unix_ms,
+                "updated_unix_ms": job.updated_unix_ms,
+            })
+        };
+        render::json(&json!({"stale": status.stale, "jobs": jobs.iter().map(entry).collect::<Vec<_>>()}));
+        return Ok(());
+    }
+    render::warn_stale(status.stale);
+    let rows = jobs.iter().map(|job| {
+        let started = format!("{} ago", render::ago(status.now_unix_ms, job.created_unix_ms));
+        [short_id(job.id), view.job_title(job), job.state.word().to_owned(), started, job_words(&status, job)]
+    });
+    render::line(render::table(["JOB", "WORK", "STATE", "STARTED", "PROGRESS"], rows));
+    Ok(())
+}
+
+pub(super) async fn cancel(admin: &Admin, args: CancelArgs) -> Outcome {
+    let job = admin.cancel_job(&args.job).await?;
+    let id = short_id(job.id);
+    render::result(&json!({"job": id, "state": "cancelled"}));
+    render::line(format!("job {id} is cancelled"));
+    match job.work {
+        JobWork::Restore { .. } => render::aside("its volume is incomplete; `cluster delete-volume` removes it"),
+        JobWork::Follow { .. } => render::aside("its standbys are not updated until the next `cluster follow-volume`"),
+        _ => {}
+    }
+    Ok(())
+}

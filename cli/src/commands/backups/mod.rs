@@ -1,0 +1,67 @@
+//! The verbs for repositories, backups and standbys. Gateways do the work; these only ask for it and watch.
+
+pub(crate) mod drill;
+mod jobs;
+mod list;
+mod repositories;
+mod restore;
+mod standby;
+
+use std::path::Path;
+
+use clap::Subcommand;
+
+use crate::config::Cluster;
+use crate::failure::Outcome;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Verb {
+    /// Create or open a backup repository, and give its key and credentials to this host's gateways
+    AddRepository(Box<repositories::AddArgs>),
+    /// List backup repositories
+    ListRepositories(repositories::ListArgs),
+    /// Forget a repository; its backups stay in the store
+    RemoveRepository(repositories::RemoveArgs),
+    /// Back up a volume while it is in use, or several at one moment
+    BackupVolume(jobs::BackupArgs),
+    /// List the backups in a repository
+    ListBackups(Box<list::ListArgs>),
+    /// Create a volume from a backup, and export it
+    RestoreVolume(restore::RestoreArgs),
+    /// Download and check a backup; exit 1 if it is damaged
+    VerifyBackup(jobs::VerifyArgs),
+    /// Delete a backup, and free its space
+    DeleteBackup(jobs::DeleteArgs),
+    /// Free the space of deleted backups and abandoned jobs
+    PruneRepository(jobs::PruneArgs),
+    /// List the running and recent jobs on repositories
+    ListJobs(jobs::ListArgs),
+    /// Stop a job on a repository
+    CancelJob(jobs::CancelArgs),
+    /// Keep a standby volume equal to the newest backup of another cluster's volume
+    FollowVolume(standby::FollowArgs),
+    /// Close a volume, publish its final backup, and make it a standby
+    DemoteVolume(standby::DemoteArgs),
+    /// Make a standby and its group the primary, and export them
+    PromoteVolume(standby::PromoteArgs),
+}
+
+pub(crate) async fn run(config: Option<&Path>, verb: Verb) -> Outcome {
+    let cluster = || Cluster::find(config);
+    match verb {
+        Verb::AddRepository(args) => repositories::add(&cluster()?, *args).await,
+        Verb::ListRepositories(args) => repositories::list(&cluster()?.admin(), args).await,
+        Verb::RemoveRepository(args) => repositories::remove(&cluster()?.admin(), args).await,
+        Verb::BackupVolume(args) => jobs::backup(&cluster()?.admin(), args).await,
+        Verb::ListBackups(args) => list::run(config, *args).await,
+        Verb::RestoreVolume(args) => restore::run(&cluster()?, args).await,
+        Verb::VerifyBackup(args) => jobs::verify(&cluster()?.admin(), args).await,
+        Verb::DeleteBackup(args) => jobs::delete(&cluster()?.admin(), args).await,
+        Verb::PruneRepository(args) => jobs::prune(&cluster()?.admin(), args).await,
+        Verb::ListJobs(args) => jobs::list(&cluster()?.admin(), args).await,
+        Verb::CancelJob(args) => jobs::cancel(&cluster()?.admin(), args).await,
+        Verb::FollowVolume(args) => standby::follow(&cluster()?.admin(), args).await,
+        Verb::DemoteVolume(args) => standby::demote(&cluster()?.admin(), args).await,
+        Verb::PromoteVolume(args) => standby::promote(&cluster()?.admin(), args).await,
+    }
+}

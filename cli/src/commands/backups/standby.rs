@@ -1,0 +1,142 @@
+//! `cluster follow-volume`, `demote-volume` and `promote-volume`.
+
+use clap::Args;
+use client::admin::{Admin, BackupName, FollowVolumes, PromoteVolume};
+use proto::cluster::short_id;
+use serde_json::json;
+
+use super::jobs::{JobArgs, backup_names, watch};
+use super::restore::Shape;
+use crate::commands::snapshots::time;
+use crate::commands::volume::{Gateways, print_created};
+use crate::failure::{Failure, Outcome};
+use crate::render;
+use crate::volume::find;
+
+#[derive(Debug, Args)]
+pub(crate) struct FollowArgs {
+    /// The primary as REPOSITORY/VOLUME, and then the standby's name; further pairs form a group
+    #[arg(value_names = ["REPOSITORY/VOLUME", "STANDBY"], required = true, num_args = 2..)]
+    pairs: Vec<String>,
+    /// Also overwrite an existing volume that is not a former primary; a snapshot keeps its contents
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    shape: Shape,
+    #[command(flatten)]
+    job: JobArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct DemoteArgs {
+    /// The volumes; name all that are backed up together
+    #[arg(value_name = "VOLUME", required = true)]
+    volumes: Vec<String>,
+    /// The repository that their standbys follow [default: the one that they are backed up to]
+    #[arg(long, value_name = "REPOSITORY")]
+    to: Option<String>,
+    #[command(flatten)]
+    job: JobArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct PromoteArgs {
+    /// The standby, or any member of its group
+    volume: String,
+    /// Promote it although the primary was not demoted; the primary's writes since its last backup are lost
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    gateways: Gateways,
+    /// Do not export the volumes
+    #[arg(long, conflicts_with_all = ["gateway", "ha"])]
+    no_export: bool,
+}
+
+fn pairs(words: &[String]) -> Result<Vec<(BackupName, String)>, String> {
+    let pair = |pair: &[String]| match pair {
+        [source, name] => Ok((BackupName::of_source(source)?, name.clone())),
+        _ => Err("each REPOSITORY/VOLUME must be followed by its standby's name".to_owned()),
+    };
+    words.chunks(2).map(pair).collect()
+}
+
+pub(super) async fn follow(admin: &Admin, args: FollowArgs) -> Outcome {
+    let volumes = pairs(&args.pairs).map_err(Failure::usage)?;
+    let repository = volumes[0].0.repository.clone();
+    let names: Vec<String> = volumes.iter().map(|(_, name)| name.clone()).collect();
+    let (Shape { replicas, stripes }, limit, force) = (args.shape, args.job.limit, args.force);
+    let following = admin.follow_volumes(FollowVolumes { volumes, replicas, stripes, limit, force }).await?;
+    let job = short_id(following.job);
+    let mut result = json!({
+        "volumes": names, "repository": repository, "job": job, "saved_as": following.saved_as, "backup": null,
+    });
+    render::result(&result);
+    if let Some(saved) = &following.saved_as {
+        render::aside(format!("the previous contents are kept in snapshot {saved}"));
+    }
+    if args.job.no_wait {
+        render::line(format!("standby {} follows {repository}; `cluster status` shows its lag", names.join(", ")));
+        return Ok(());
+    }
+    render::aside("the update continues if this command is interrupted");
+    let applied = admin.wait_followed(&names[0]).await?;
+    result["backup"] = json!(applied.backup.name);
+    render::result(&result);
+    let (backup, taken) = (&applied.backup.name, time::show(applied.unix_ms));
+    render::line(format!("standby {} follows {repository}, and holds {backup} of {taken}", names.join(", ")));
+    Ok(())
+}
+
+pub(super) async fn demote(admin: &Admin, args: DemoteArgs) -> Outcome {
+    let id = admin.demote_volumes(&args.volumes, args.to.as_deref(), args.job.limit).await?;
+    let (names, backups) = (args.volumes.join(", "), backup_names(&args.volumes, id));
+    let result = json!({"volumes": args.volumes, "backup": backups[0], "backups": backups});
+    let ended = watch(admin, id, args.job.no_wait, result).await;
+    let advice = "repeat the command, or resume service with `cluster promote-volume --force`";
+    if let Some(job) = ended.map_err(|failure| failure.next(advice))? {
+        render::line(format!("volume {names} is demoted; its final backup is {}/{}", job.repository, backups[0]));
+        render::aside("run `cluster promote-volume` in the standby's cluster");
+    }
+    Ok(())
+}
+
+pub(super) async fn promote(admin: &Admin, args: PromoteArgs) -> Outcome {
+    args.gateways.check(false)?;
+    let gateways = (!args.no_export).then(|| args.gateways.request(false));
+    let request = PromoteVolume { volume: args.volume.clone(), force: args.force, gateways };
+    let promoted = admin.promote_volume(request).await?;
+    let (names, backup) = (promoted.volumes.join(", "), promoted.backup.as_ref());
+    render::result(&json!({
+        "volumes": promoted.volumes,
+        "backup": backup.map(|applied| &applied.backup.name),
+        "unix_ms": backup.map(|applied| applied.unix_ms),
+        "final": backup.map(|applied| applied.is_final),
+        "promotion": promoted.promotion,
+        "job": promoted.job.map(short_id),
+        "has_schedule": promoted.has_schedule,
+        "saved_as": promoted.saved_as,
+    }));
+    let after = admin.status().await?;
+    for name in &promoted.volumes {
+        print_created(&after, find(&after, name)?);
+    }
+    render::line(match backup {
+        None => format!("the demotion of volume {names} is cancelled"),
+        Some(applied) if applied.is_final => {
+            format!("volume {names} is promoted with the final backup {}; no write is lost", applied.backup.name)
+        }
+        Some(applied) => format!(
+            "volume {names} is promoted with backup {}; it lacks any write after {}",
+            applied.backup.name,
+            time::show(applied.unix_ms)
+        ),
+    });
+    if let Some(saved) = &promoted.saved_as {
+        render::aside(format!("the previous contents are kept in snapshot {saved}"));
+    }
+    if !promoted.has_schedule {
+        render::aside("it has no backup schedule yet: run `cluster set-schedule` with --backup-to");
+    }
+    Ok(())
+}

@@ -1,0 +1,133 @@
+use proto::cluster::{self, *};
+use proto::id::Generation;
+use uuid::Uuid;
+
+use crate::status::tests::{finds, status};
+use crate::status::{Health, as_json, judge, summary};
+
+const HOUR_MS: u64 = 3_600_000;
+
+fn held(status: &ClusterStatus, age_ms: u64) -> HeldSnapshot {
+    let (volume, unix_ms) = (status.view.volumes[0].id, status.now_unix_ms - age_ms);
+    HeldSnapshot { volume, name: "auto".into(), layer: Generation(1), size: 1 << 30, unix_ms, is_temporary: false }
+}
+
+/// A cluster with repository `offsite`, whose clock has run for 100 hours.
+fn with_repository() -> ClusterStatus {
+    let mut status = status();
+    status.now_unix_ms += 100 * HOUR_MS;
+    status.gateways.iter_mut().for_each(|it| it.heard_unix_ms = Some(status.now_unix_ms));
+    status.sessions.iter_mut().for_each(|it| it.heard_unix_ms = status.now_unix_ms);
+    let repository = RepositoryInfo { gateways: ["gateway-1".to_owned()].into(), ..Default::default() };
+    status.view.backups.repositories.insert("offsite".into(), repository);
+    status
+}
+
+/// Volume `tank` is backed up every hour.
+fn scheduled(age_ms: Option<u64>) -> ClusterStatus {
+    let mut status = with_repository();
+    let when_full = WhenFull::Refuse;
+    status.view.volumes[0].snapshots.schedule = Some(VolumeSchedule {
+        id: Uuid::nil(),
+        plan: Schedule { every_ms: HOUR_MS, keep_last: 1, keep_hourly: 0, keep_daily: 0, keep_weekly: 0, when_full },
+        slot_unix_ms: status.now_unix_ms,
+        is_taken: true,
+        last_unix_ms: Some(status.now_unix_ms),
+        failure: None,
+        missed: 0,
+        last_miss: None,
+    });
+    let record = BackupRecord {
+        volume: status.view.volumes[0].id,
+        repository: "offsite".into(),
+        schedule: Some(BackupSchedule { since_unix_ms: 0, limit: None }),
+        last: age_ms.map(|age_ms| LastBackup { id: Uuid::nil(), snapshot: held(&status, age_ms) }),
+        failure: None,
+    };
+    status.view.backups.records.push(record);
+    status
+}
+
+fn running(work: JobWork) -> BackupJob {
+    BackupJob {
+        id: Uuid::nil(),
+        repository: "offsite".into(),
+        work,
+        limit: None,
+        state: JobState::Running,
+        epoch: 1,
+        gateway: Some("gateway-1".into()),
+        checkpoint: None,
+        progress: JobProgress::default(),
+        failure: None,
+        warning: None,
+        created_unix_ms: 0,
+        updated_unix_ms: 0,
+    }
+}
+
+#[test]
+fn a_backup_is_late_after_two_intervals() {
+    let recent = scheduled(Some(2 * HOUR_MS));
+    assert_eq!(judge(&recent).health, Health::Healthy);
+    assert!(summary(&recent).contains("backed up to offsite 2 h"), "{}", summary(&recent));
+    assert_eq!(as_json(&recent)["backups"][0]["age_ms"], 2 * HOUR_MS);
+    finds(&scheduled(Some(3 * HOUR_MS)), Health::Degraded, &["tank has no recent backup in offsite"]);
+    finds(&scheduled(None), Health::Degraded, &["no recent backup"]);
+}
+
+#[test]
+fn a_long_first_backup_is_reported_only_if_it_fails() {
+    let mut status = scheduled(None);
+    let work = JobWork::Backup { snapshots: vec![held(&status, 0)], scheduled: true, is_final: false };
+    status.view.backups.jobs.push(running(work));
+    assert_eq!(judge(&status).health, Health::Healthy);
+    let failure = JobFailure { kind: FailureKind::Unavailable, message: "connection refused".into() };
+    status.view.backups.jobs[0].failure = Some(failure);
+    finds(&status, Health::Degraded, &["cannot be backed up to offsite: connection refused"]);
+}
+
+#[test]
+fn a_superseded_primary_is_told_to_follow() {
+    let mut status = scheduled(Some(0));
+    status.view.backups.records[0].failure = Some(JobFailure { kind: FailureKind::Promoted, message: "lost".into() });
+    finds(&status, Health::Degraded, &["no longer the primary", "follow-volume offsite/tank tank"]);
+}
+
+/// Volume `tank` follows `offsite/db`.
+fn standby(age_ms: u64, is_final: bool) -> ClusterStatus {
+    let mut status = with_repository();
+    let (volume, snapshot) = (status.view.volumes[0].id, held(&status, age_ms));
+    let backup = BackupRef { cluster: status.view.id, id: Uuid::nil(), index: 0, name: "db@0".into() };
+    let (primary, unix_ms) = ((volume, Generation(1)), snapshot.unix_ms);
+    let applied = Some(AppliedBackup { backup, promotion: 0, primary, is_final, unix_ms, snapshot });
+    status.view.backups.standbys.push(cluster::Standby {
+        repository: "offsite".into(),
+        members: vec![StandbyVolume { volume, source: "db".into(), applied, target: None }],
+        is_demoting: false,
+        base: StandbyBase::Applied,
+        schedule: None,
+        schedule_limit: None,
+    });
+    status.view.backups.jobs.push(running(JobWork::Follow { volumes: vec![volume] }));
+    status
+}
+
+/// Clusters with a scheduled backup, a standby and a restore.
+pub(crate) fn examples() -> [ClusterStatus; 3] {
+    let mut restoring = with_repository();
+    let backup = BackupRef { cluster: restoring.view.id, id: Uuid::nil(), index: 0, name: "db@0".into() };
+    let work = JobWork::Restore { backup, volume: restoring.view.volumes[0].id, gateways: Vec::new() };
+    restoring.view.backups.jobs.push(running(work));
+    [scheduled(Some(HOUR_MS)), standby(HOUR_MS, false), restoring]
+}
+
+#[test]
+fn a_standby_lags_unless_its_backup_is_final() {
+    assert_eq!(as_json(&standby(HOUR_MS, false))["standbys"][0]["lag_ms"], HOUR_MS);
+    assert_eq!(judge(&standby(30 * HOUR_MS, true)).why, Vec::<String>::new());
+    finds(&standby(30 * HOUR_MS, false), Health::Healthy, &["falling behind"]);
+    let mut stopped = standby(0, false);
+    stopped.view.backups.jobs.clear();
+    finds(&stopped, Health::Degraded, &["no job updates it", "follow-volume offsite/db tank"]);
+}
