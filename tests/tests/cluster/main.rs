@@ -6,6 +6,7 @@ mod access;
 mod adoption;
 mod api;
 mod api_tokens;
+mod backups;
 mod bad_input;
 mod bench;
 mod clients;

@@ -1,0 +1,71 @@
+//! Two clusters that share only a repository.
+
+use super::*;
+
+/// Checks the volume's contents, and changes them.
+async fn check_and_write(cluster: &TestCluster, volume: &str, image: Vec<u8>, seed: u8) -> Vec<u8> {
+    let mut disk = Disk::open(cluster, volume, image).await;
+    disk.check().await;
+    disk.write(seed, usize::from(seed) * MIB / 4 + 512, MIB / 8).await;
+    disk.discard(2 * MIB + usize::from(seed) * MIB / 4, MIB / 4).await;
+    disk.close().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn switch_and_switch_back_lose_no_write_and_a_forced_promotion_has_the_last_backup() {
+    let (east, west, files) = (TestCluster::one_node(&[]), TestCluster::one_node(&[]), Files::new());
+    let (mut db, mut log) = (image(1, 4 * MIB, BLOCK), image(2, 4 * MIB, BLOCK));
+    files.import(&east, &db, "db --replicas 1");
+    files.import(&east, &log, "log --replicas 1");
+    for cluster in [&east, &west] {
+        run(cluster, &format!("add-repository shared {}", files.repository()));
+    }
+    run(&east, "backup-volume db log --to shared");
+    run(&west, "follow-volume shared/db db shared/log log");
+    refused(&west, "export-volume db", "wrong-state", "standby");
+    refused(&west, "promote-volume db", "needs-confirmation", "demote-volume");
+
+    for (seed, primary, standby) in [(1, &east, &west), (2, &west, &east)] {
+        db.resize(db.len() + MIB, 0);
+        run(primary, &format!("resize-volume db --size {}", db.len()));
+        db = check_and_write(primary, "db", db, seed).await;
+        log = check_and_write(primary, "log", log, seed + 2).await;
+        run(primary, "demote-volume db log");
+        run(standby, "promote-volume db");
+        refused(primary, "export-volume log", "wrong-state", "standby");
+    }
+
+    db = check_and_write(&east, "db", db, 5).await;
+    run(&east, "backup-volume db log --to shared");
+    check_and_write(&east, "db", db.clone(), 6).await;
+    drop(east);
+    refused(&west, "promote-volume db", "needs-confirmation", "--force");
+    run(&west, "promote-volume db --force");
+    Disk::open(&west, "db", db).await.close().await;
+    Disk::open(&west, "log", log).await.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn superseded_primary_stops_publishing_and_fails_back_with_its_writes_in_a_snapshot() {
+    let (east, west, files) = (TestCluster::one_node(&[]), TestCluster::one_node(&[]), Files::new());
+    let data = image(1, 4 * MIB, BLOCK);
+    files.import(&east, &data, "db --replicas 1");
+    for cluster in [&east, &west] {
+        run(cluster, &format!("add-repository shared {}", files.repository()));
+    }
+    run(&east, "backup-volume db --to shared");
+    run(&west, "follow-volume shared/db db");
+    run(&west, "promote-volume db --force");
+    let stranded = check_and_write(&east, "db", data.clone(), 1).await;
+    let current = check_and_write(&west, "db", data, 2).await;
+    let said = output(east.command(&["backup-volume", "db", "--to", "shared"]));
+    says(&stderr(&said), &["has been promoted"]);
+    east.wait_status("the finding", |status| status.to_string().contains("volume-superseded"));
+
+    run(&west, "demote-volume db");
+    run(&east, "follow-volume shared/db db");
+    run(&east, "promote-volume db");
+    Disk::open(&east, "db", current).await.close().await;
+    let saved = snapshot_names(&east, "db").into_iter().find(|name| name.starts_with("before-follow")).unwrap();
+    assert_same(&saved, &exported(&east, &format!("db@{saved}")), &stranded);
+}
