@@ -40,7 +40,7 @@ fn a_volume_takes_writes_and_its_changed_blocks_turn_one_snapshot_into_the_next(
         refused 'another server' cluster serve-nbd tank --socket 'a b&c.sock'
         refused 'only one owner' cluster serve-nbd tank --socket other.sock
         stop
-        [ ! -e 'a b&c.sock' ] && [ ! -e other.sock ]
+        [ ! -e 'a b&c.sock' ]; [ ! -e other.sock ]
         cluster create-snapshot tank --name sunday
 
         cluster resize-volume tank --size 12MiB
@@ -56,7 +56,7 @@ fn a_volume_takes_writes_and_its_changed_blocks_turn_one_snapshot_into_the_next(
         nbdcopy "$uri" tank.img
         cmp tank.img raw
         refused 'read-only' nbdcopy raw "$uri"
-        refused 'NBD_OPT_GO' nbdinfo --size 'nbd+unix:///other?socket=tank.sock'
+        refused 'no export named' nbdinfo --size 'nbd+unix:///other?socket=tank.sock'
         stop
         serve tank@monday --socket tank.sock --changes-since sunday
         nbdinfo --list "$uri" | grep -F 'export="tank@monday"'
@@ -120,7 +120,7 @@ fn tls_admits_only_certified_clients_to_an_encrypted_volume() {
         nbdinfo --is read-only "$uri"
         nbdcopy "$uri" - | cmp - raw
         cluster export-volume tank
-        refused nbdcopy: nbdcopy "$uri" null:
+        refused 'nbd_' nbdcopy "$uri" null:
         ends 1
         grep -F 'taken over' server.log"#;
     shell(&cluster, &(SERVERS.to_owned() + script));
