@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client_backup::BackupId;
+use client_backup::{BackupId, Error};
 use proto::cluster::{BackupJob, ClusterView, JobReport, JobStep, short_id};
 use rustix::process::{getpriority_process, setpriority_process};
 use tokio::runtime::{Builder, Runtime};
@@ -176,7 +176,7 @@ async fn release(shared: Arc<Shared>, hold: Hold) {
             repository.release(hold.cluster, BackupId(hold.backup), hold.holder).await
         };
         // Read-only credentials have written no hold.
-        if !released.await.is_err_and(|error| error.is_transient()) {
+        if matches!(released.await, Ok(()) | Err(Error::Denied(_))) {
             return;
         }
         sleep(RELEASE_RETRY).await;

@@ -46,6 +46,7 @@ impl Metadata {
     }
 
     pub(super) fn apply_backups(&mut self, command: BackupCommand, change: &mut Change) -> Result<Answer, Refusal> {
+        let before = self.backups.clone();
         match command {
             BackupCommand::Report { report, now } => self.apply_job_report(report, now, change)?,
             BackupCommand::Change { request, placed, now } => match request {
@@ -68,7 +69,7 @@ impl Metadata {
                 }
             },
         }
-        change.0 = true;
+        change.0 |= self.backups != before;
         Ok(Answer::Done)
     }
 
