@@ -21,6 +21,13 @@ pub(super) fn add_volume(view: &ClusterView, volume: &VolumeInfo, report: &mut R
         (Some(client), false) if volume.export.is_some() => {
             (Health::Healthy, ReasonCode::VolumeBorrowed, "is not served", format!("{client} has borrowed it"), wait)
         }
+        (None, true) if view.backups.jobs.iter().any(|job| job.work.targets().contains(&volume.id)) => (
+            Health::Degraded,
+            ReasonCode::ImportIncomplete,
+            "is not served",
+            "its restore did not finish".to_owned(),
+            format!("`cluster list-jobs` shows why; run `cluster delete-volume {name}`, and restore it again"),
+        ),
         (None, true) => (
             if volume.export.is_some() { Health::Waiting } else { Health::Degraded },
             ReasonCode::ImportIncomplete,

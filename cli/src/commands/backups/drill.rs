@@ -20,11 +20,14 @@ use crate::dev::Dev;
 use crate::drill::scratch::scratch_name;
 use crate::failure::{ErrorKind, Failure, Outcome};
 use crate::image::{DEPTH, Interrupts, PIECE_BYTES};
+use crate::status::backups::obstacle;
 use crate::volume::find;
 use crate::{render, size};
 
 /// How much is compared before the allocation is asked for again.
 const WINDOW_BYTES: u64 = 256 << 20;
+/// A restore retries without end, so the drill fails once an error has lasted this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 const SCRATCH_SNAPSHOT: &str = "restored";
 
 #[derive(Debug, Args)]
@@ -126,7 +129,10 @@ async fn measure(cluster: &Cluster, admin: &Admin, subject: &Subject, request: R
             Err(failure) => render::aside(format!("warning: the first read was not measured: {failure}")),
         }
     }
-    admin.wait_restored(&restoring).await?;
+    tokio::select! {
+        restored = admin.wait_restored(&restoring) => restored?,
+        failure = stall(admin, &restoring.volume) => return Err(failure),
+    }
     let restore = began.elapsed();
 
     let request = CreateSnapshot {
@@ -145,6 +151,28 @@ async fn measure(cluster: &Cluster, admin: &Admin, subject: &Subject, request: R
         failure.while_doing("comparing").next("if a newer backup has replaced the snapshot meanwhile, repeat the drill")
     })?;
     Ok(Measured { first_read, restore, different_blocks })
+}
+
+/// Returns once the volume's restore has been failing for [`STALL_TIMEOUT`].
+async fn stall(admin: &Admin, volume: &VolumeInfo) -> Failure {
+    let mut last_healthy = Instant::now();
+    loop {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let cause = admin.status().await.ok().and_then(|status| {
+            let live = status.view.volume(volume.id)?.snapshots.restore.as_ref().and_then(|it| it.failure.clone());
+            live.or_else(|| obstacle(&status, status.view.backups.restore_of(volume.id)?))
+        });
+        match cause {
+            None => last_healthy = Instant::now(),
+            Some(cause) if last_healthy.elapsed() >= STALL_TIMEOUT => {
+                return Failure::new(format!(
+                    "the restore has been failing for {}: {cause}",
+                    render::span(STALL_TIMEOUT)
+                ));
+            }
+            Some(_) => {}
+        }
+    }
 }
 
 /// The end of the unwritten bytes at the start of `bytes`.
