@@ -52,6 +52,8 @@ pub struct Counters {
     pub rollbacks: u64,
     pub clones: u64,
     pub flattenings: u64,
+    /// Live restores, which count as clones too.
+    pub restores: u64,
     /// Changed-block lists that were checked.
     pub change_lists: u64,
     /// Snapshot areas and catalogues that were removed or corrupted.
@@ -106,6 +108,7 @@ impl Counters {
             (&mut self.rollbacks, other.rollbacks),
             (&mut self.clones, other.clones),
             (&mut self.flattenings, other.flattenings),
+            (&mut self.restores, other.restores),
             (&mut self.change_lists, other.change_lists),
             (&mut self.damaged_histories, other.damaged_histories),
         ];

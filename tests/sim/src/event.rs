@@ -148,4 +148,11 @@ pub enum Event {
     },
     /// The timer of the snapshot readers.
     Readers,
+    /// A repository answers a request of a live restore.
+    BackupAnswers {
+        gateway: usize,
+        volume: VolumeId,
+        epoch: u64,
+        id: u64,
+    },
 }

@@ -9,8 +9,8 @@ use std::time::Instant;
 
 use sim::{Counters, Coverage, Feature, Outcome, Setup, run_seed};
 
-const USAGE: &str = "usage: sim [--seeds N] [--from SEED] [--ops K] [--threads T] [--pairs] [--snapshots] [--coverage] \
-                     [--replay SEED [--trace]] [--mutants | --mutant NAME [--replay SEED [--healthy]]]";
+const USAGE: &str = "usage: sim [--seeds N] [--from SEED] [--ops K] [--threads T] [--pairs] [--snapshots] [--restores] \
+                     [--coverage] [--replay SEED [--trace]] [--mutants | --mutant NAME [--replay SEED [--healthy]]]";
 #[cfg(not(feature = "mutants"))]
 const NO_MUTANTS: &str = "no faults are planted in this program; build and run one that has them:\n  \
                           cargo run --release -p sim --features mutants -- --mutants";
@@ -26,6 +26,8 @@ struct Args {
     pairs: bool,
     /// Every seed takes snapshots.
     snapshots: bool,
+    /// Every seed also has live restores. No other seed has any.
+    restores: bool,
     /// List every pair of features and faults with its number of runs.
     coverage: bool,
     mutants: bool,
@@ -48,6 +50,7 @@ fn parse() -> Result<Args, String> {
         trace: false,
         pairs: false,
         snapshots: false,
+        restores: false,
         coverage: false,
         mutants: false,
         mutant,
@@ -72,6 +75,7 @@ fn parse() -> Result<Args, String> {
             "--replay" => args.replay = Some(number()?),
             "--pairs" => args.pairs = true,
             "--snapshots" => args.snapshots = true,
+            "--restores" => (args.snapshots, args.restores) = (true, true),
             "--coverage" => args.coverage = true,
             "--trace" => args.trace = true,
             "--mutants" => args.mutants = true,
@@ -174,6 +178,7 @@ fn run_all(args: &Args, seeds: Range<u64>, mut tell: impl FnMut(u64, Ran)) {
                     let required = [(args.pairs, Feature::TwoGateways), (args.snapshots, Feature::Snapshots)];
                     let required: Vec<Feature> = required.into_iter().filter(|it| it.0).map(|it| it.1).collect();
                     let setup = Setup { trace: args.trace, ..Setup::with_features(seed, args.ops, &required) };
+                    let setup = if args.restores { setup.with_restores() } else { setup };
                     if seeds.end - seeds.start == 1 {
                         println!("{setup:?}");
                     }

@@ -251,6 +251,8 @@ pub fn plan(mutant: Mutant) -> Plan {
         | Mutant::JoinWithoutWatermark
         | Mutant::UncoveredServed => layered(FROZEN).scripted(World::take_snapshots_without_a_node),
         Mutant::WatermarkResetInSet => layered(&[Sealed]),
+        Mutant::RestoreSkipsPartial => layered(&[Register]).scripted(World::write_during_a_live_restore),
+        Mutant::RestoreSkipsDamage => layered(&[Register]).scripted(World::restore_a_damaged_backup),
         Mutant::RestampDeallocates => layered(&[Register]).scripted(World::kill_a_clone_after_zeroing_sectors),
         Mutant::CatalogueDuringRun => layered(&[Quiet]).scripted(World::take_snapshots_without_a_node),
         Mutant::OriginMerged => layered(&[Catalogues]).scripted(World::write_to_clones),

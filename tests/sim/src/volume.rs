@@ -226,7 +226,9 @@ impl World {
             let salt = self.current as u64;
             let history = self.volumes.first().map_or_else(|| History::new(salt), |first| first.history.beside(salt));
             self.volumes.push(Volume::new(history, &info));
-            if let Some(origin) = info.snapshots.origin {
+            if let Some(restore) = &info.snapshots.restore {
+                self.note_restore(info.id, &restore.backup);
+            } else if let Some(origin) = info.snapshots.origin {
                 self.note_clone(info.id, origin);
             }
             // A frozen gateway may have acknowledged a write to the previous volume after its deletion.

@@ -313,6 +313,7 @@ impl World {
             Event::GatewayTick { gateway, .. }
             | Event::Follow { gateway, .. }
             | Event::ViewArrives { gateway, .. }
+            | Event::BackupAnswers { gateway, .. }
             | Event::Dialled { gateway, .. } => Party::Gateway(*gateway),
             Event::RpcArrives { rpc, .. } => self.member_party(self.rpcs.receiver(*rpc)?),
             Event::AnswerArrives { rpc, .. } | Event::RetryRpc { rpc, .. } | Event::Redirect { rpc, .. } => {
@@ -386,6 +387,7 @@ impl World {
             Event::Bottlenecks => self.advance_bottlenecks(),
             Event::Trickle { conn, direction } => self.trickle(conn, direction),
             Event::Readers => self.readers_tick(),
+            Event::BackupAnswers { gateway, volume, epoch, id } => self.backup_answers(gateway, volume, epoch, id),
         }
         self.check_continuously();
     }

@@ -554,6 +554,10 @@ impl World {
                 self.send_report(gateway, volume, epoch, report);
             }
             SessionOutput::Origin(output) => self.link_output(LinkOwner::Session { gateway, volume }, output),
+            SessionOutput::Fetch(fetch) => {
+                let epoch = session.epoch.0;
+                self.fetch_from_backup(gateway, volume, epoch, fetch);
+            }
             SessionOutput::Ended { id, ended } => self.reply(gateway, volume, id, ended),
             SessionOutput::ProposeSet { mirror, version, members, awaited } => {
                 let epoch = session.epoch;

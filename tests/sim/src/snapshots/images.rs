@@ -229,7 +229,7 @@ impl World {
             format!("S3: a change is still pending in epoch {}", info.session.epoch)
         } else if pending_name.is_some_and(|it| self.snapshots.images.all.iter().any(|image| image.name == it.name)) {
             "S4: only a part of a group is complete".to_owned()
-        } else if catalogue.origin.is_some_and(|origin| !is_present(&origin)) {
+        } else if catalogue.backup.is_none() && catalogue.origin.is_some_and(|origin| !is_present(&origin)) {
             "S9: the origin's layer is gone".to_owned()
         } else {
             return;

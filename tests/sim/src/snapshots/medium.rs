@@ -298,7 +298,9 @@ impl World {
 
     /// Whether a block that a clone needs is bad on every replica of its origin. It then cannot be flattened (S11).
     pub(super) fn lacks_origin_block(&self, clone: VolumeId) -> bool {
-        let Some(origin) = self.committed.volumes.get(&clone).and_then(|info| info.snapshots.origin) else {
+        let summary = self.committed.volumes.get(&clone).map(|info| &info.snapshots);
+        let Some(origin) = summary.filter(|summary| summary.restore.is_none()).and_then(|summary| summary.origin)
+        else {
             return false;
         };
         let volume = self.volume(origin.volume);

@@ -12,10 +12,12 @@
 //! | A changed-block list has every block in which two snapshots differ | `readers` |
 //! | No slot is leaked or owned twice, replicas share the same versions, and the last deletion removes the area | `teardown` |
 //! | A snapshot of one volume delays no request, and deletion works in a full pool | `scenarios`, `teardown` |
+//! | A live restore never overwrites a host's write, and misses no block | `backups` serves an image, and the volume's history begins with it |
 //! | Each rule has a planted fault that these checks catch | `mutants` |
 //!
 //! `orders` is the operator, `links` has the readers' connections, and `faults` damages snapshot areas.
 
+mod backups;
 mod faults;
 mod images;
 mod interruptions;
@@ -30,6 +32,7 @@ use node::control::agent::ReplicaAssignment;
 use proto::cluster::{VolumeInfo, VolumeState};
 use proto::id::VolumeId;
 
+use self::backups::Backups;
 use self::images::Images;
 pub(crate) use self::links::LinkOwner;
 use self::links::Links;
@@ -52,6 +55,8 @@ pub struct SnapshotSetup {
     pub order_every: Option<u64>,
     /// The orders include rollbacks, clones and further volumes.
     pub branches: bool,
+    /// The operator begins a live restore as soon as it can, and most later clones are live restores too.
+    pub restores: bool,
     /// The replicas use `AreaLimits::SMALL`.
     pub small_areas: bool,
     /// The first volume keeps its replicas of layout 3.
@@ -71,6 +76,7 @@ impl Setup {
             small_areas: rng.chance(850),
             layout_3: rng.chance(50),
             ends_full: rng.chance(500),
+            restores: false,
         };
         let pool_bytes = self.pool_bytes * 2 * MAX_VOLUMES as u64 + AREA_ROOM;
         // The scheduler must replace a layout 3 replica that misses a snapshot.
@@ -78,10 +84,24 @@ impl Setup {
         Self { snapshots: Some(snapshots), pool_bytes, moves, single_faults: self.single_faults && !moves, ..self }
     }
 
+    /// Adds live restores to a set-up with snapshots. Their choices come from a separate random stream.
+    #[must_use]
+    pub fn with_restores(self) -> Self {
+        let add =
+            |it| SnapshotSetup { order_every: Some(200 * MS), branches: true, restores: true, layout_3: false, ..it };
+        Self { snapshots: self.snapshots.map(add), single_faults: false, ..self }
+    }
+
     /// A quiet cluster in which a scenario gives the orders.
     pub fn for_snapshots(seed: u64) -> Self {
-        let snapshots =
-            SnapshotSetup { order_every: None, branches: false, small_areas: true, layout_3: false, ends_full: true };
+        let snapshots = SnapshotSetup {
+            order_every: None,
+            branches: false,
+            restores: false,
+            small_areas: true,
+            layout_3: false,
+            ends_full: true,
+        };
         Self { snapshots: Some(snapshots), blocks: 600, moves: false, ..Self::quiet(seed).with_snapshots() }
     }
 }
@@ -93,6 +113,7 @@ pub struct Snapshots {
     images: Images,
     links: Links,
     readers: Readers,
+    backups: Backups,
     /// The volume that is set aside but still exported, and its gateway.
     companion: Option<(VolumeId, usize)>,
     /// The current volume, if the end of the run has found that its origin has lost a block.
@@ -107,6 +128,7 @@ impl Snapshots {
             images: Images::default(),
             links: Links::default(),
             readers: Readers::default(),
+            backups: Backups::new(setup),
             companion: None,
             unflattenable: None,
         }

@@ -51,7 +51,12 @@ impl Snapshots {
     /// Whether the initiators are about to get another volume, or other contents.
     pub fn is_branching(&self) -> bool {
         self.wants_rollback()
-            || matches!(self.orders.next, Some(Order::NewVolume | Order::Request(SnapshotRequest::Clone { .. })))
+            || matches!(
+                self.orders.next,
+                Some(
+                    Order::NewVolume | Order::Request(SnapshotRequest::Clone { .. } | SnapshotRequest::Restore { .. })
+                )
+            )
     }
 
     /// Takes the answer to the operator's request, if that was an order from here. Only a rollback of a volume that is
@@ -139,6 +144,14 @@ impl World {
         let aside: Vec<VolumeId> = volumes.iter().copied().filter(|volume| *volume != current).collect();
         // A lost replica must return before its volume closes. Runs with single faults branch between their faults.
         let may_interrupt = !self.injector.needs_all_replicas() && !self.setup.single_faults;
+        if may_interrupt && self.counters.restores == 0 && self.setup.snapshots.is_some_and(|it| it.restores) {
+            let name = self.snapshots.new_name();
+            let restore = listed.last().and_then(|snapshot| self.maybe_restore(snapshot, &name));
+            if restore.is_some() || listed.is_empty() {
+                let first_snapshot = SnapshotRequest::Create(SnapshotSpec::new(vec![current], name));
+                return Some(Order::Request(restore.unwrap_or(first_snapshot)));
+            }
+        }
         let snapshots = &mut self.snapshots;
         let volume = snapshots.any(&volumes).filter(|_| snapshots.rng.chance(400)).unwrap_or(current);
         let request = match snapshots.rng.below(100) {
@@ -189,7 +202,8 @@ impl World {
             chunk_size: Some((snapshots.rng.pick(&[16, 64, 256]) * BLOCK_SIZE) as u32),
             ..CloneSpec::default()
         };
-        Some(Order::Request(SnapshotRequest::Clone { origin, spec }))
+        let restore = self.maybe_restore(&origin, &spec.name);
+        Some(Order::Request(restore.unwrap_or(SnapshotRequest::Clone { origin, spec })))
     }
 
     /// Sometimes orders a rollback, a clone or a further volume. Returns whether it has.

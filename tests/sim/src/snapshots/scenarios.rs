@@ -59,7 +59,7 @@ impl World {
     }
 
     /// Sends one request through the serving gateway, and waits for its reply.
-    fn request(&mut self, send: impl FnOnce(&mut Self, usize)) {
+    pub(super) fn request(&mut self, send: impl FnOnce(&mut Self, usize)) {
         if let Some(gateway) = self.operator.wanted().filter(|_| self.failure().is_none()) {
             send(self, gateway);
             self.await_replies();
@@ -70,7 +70,7 @@ impl World {
         self.request(|w, gateway| w.write(0, gateway, block, count, false));
     }
 
-    fn discard_blocks(&mut self, block: u64, count: u64) {
+    pub(super) fn discard_blocks(&mut self, block: u64, count: u64) {
         self.request(|w, gateway| w.zero(0, gateway, block, count, false, true));
     }
 

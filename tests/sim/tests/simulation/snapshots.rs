@@ -97,3 +97,17 @@ fn torn_map_pages_during_a_flattening_lose_no_block() {
     let counters = scenario(Setup::for_snapshots(1), World::tear_map_pages_during_a_flattening);
     assert!(counters.flattenings == 1 && counters.recomputed_checksums > 0, "{counters:?}");
 }
+
+#[test]
+fn a_live_restore_keeps_the_writes_of_hosts_and_survives_its_owner() {
+    for encrypted in [false, true] {
+        let counters = scenario(Setup { encrypted, ..Setup::for_snapshots(1) }, World::write_during_a_live_restore);
+        assert_eq!((counters.restores, counters.flattenings), (1, 1));
+    }
+}
+
+#[test]
+fn a_live_restore_ends_only_when_its_backup_is_repaired() {
+    let counters = scenario(Setup::for_snapshots(1), World::restore_a_damaged_backup);
+    assert_eq!((counters.restores, counters.flattenings), (1, 1));
+}

@@ -1,0 +1,191 @@
+//! Live restores (B8). A backup is the image of a snapshot, and outlives that snapshot. Its store answers in any order, and is
+//! sometimes unreachable.
+
+use std::collections::BTreeMap;
+
+use client::allocation::Allocation;
+use client::origin::{Fetch, Output, ReadError};
+use client::volume::SessionInput;
+use proto::catalogue::BackupOrigin;
+use proto::cluster::{SnapshotRef, SnapshotRequest, VolumeSpec};
+use proto::id::{ClusterId, VolumeId};
+use proto::limits::BLOCK_SIZE;
+use uuid::Uuid;
+
+use super::images::{Content, Image};
+use super::orders::Order;
+use crate::checker::Checker;
+use crate::event::Event;
+use crate::rng::Rng;
+use crate::setup::Setup;
+use crate::world::{MS, SECOND, World};
+
+/// The most blocks that one answer maps.
+const MAPPED_BLOCKS: u64 = 400;
+
+#[derive(Debug)]
+pub(super) struct Backups {
+    rng: Rng,
+    /// The requests in flight, by volume, epoch and id.
+    fetches: BTreeMap<(VolumeId, u64, u64), Fetch>,
+    unreachable_until: u64,
+    /// The longest delay of a background read, which keeps a restore going while faults strike.
+    background_delay: u64,
+    /// The offset of a block that a scenario has damaged in the repository.
+    damaged: Option<u64>,
+}
+
+impl Backups {
+    pub fn new(setup: &Setup) -> Self {
+        let mut rng = Rng::new(setup.seed ^ 0xbacu64 << 32);
+        let background_delay = rng.pick(&[SECOND / 2, 3 * SECOND]);
+        Self { rng, fetches: BTreeMap::new(), unreachable_until: 0, background_delay, damaged: None }
+    }
+}
+
+impl World {
+    /// Usually a live restore of `snapshot`, if the run has any and every block of the snapshot is known.
+    pub(super) fn maybe_restore(&mut self, snapshot: &SnapshotRef, name: &str) -> Option<SnapshotRequest> {
+        self.setup.snapshots.filter(|it| it.restores && self.snapshots.backups.rng.chance(700))?;
+        self.restore_request(snapshot, name)
+    }
+
+    fn restore_request(&self, snapshot: &SnapshotRef, name: &str) -> Option<SnapshotRequest> {
+        let position = self.snapshots.images.named(snapshot)?;
+        let image = &self.snapshots.images.all[position];
+        if image.is_damaged || (0..image.blocks).any(|block| *image.content(block) == Content::Unseen) {
+            return None;
+        }
+        let backup = BackupOrigin {
+            repository: "offsite".into(),
+            cluster: ClusterId::default(),
+            id: Uuid::nil(),
+            position: position as u32,
+            name: snapshot.name.clone(),
+            bytes_per_second: None,
+        };
+        let spec = VolumeSpec { name: name.into(), size: image.blocks * BLOCK_SIZE, ..self.spec() };
+        Some(SnapshotRequest::Restore { backup: Box::new(backup), spec: Box::new(spec) })
+    }
+
+    /// Begins the history of a new live restore.
+    pub(crate) fn note_restore(&mut self, volume: VolumeId, backup: &BackupOrigin) {
+        self.counters.restores += 1;
+        self.note_clone(volume, self.snapshots.images.all[backup.position as usize].as_origin());
+    }
+
+    pub(crate) fn fetch_from_backup(&mut self, gateway: usize, volume: VolumeId, epoch: u64, fetch: Fetch) {
+        let (now, has_faults) = (self.now(), !self.injector.has_healed() && !self.setup.faults.is_empty());
+        let backups = &mut self.snapshots.backups;
+        let (id, longest) = match fetch {
+            // The answer may be on its way.
+            Fetch::Cancel { .. } if backups.rng.chance(500) => return,
+            Fetch::Cancel { id } => return drop(backups.fetches.remove(&(volume, epoch, id))),
+            Fetch::Read { id, is_background: true, .. } => (id, backups.background_delay),
+            Fetch::Read { id, .. } | Fetch::Mapped { id, .. } => (id, 20 * MS),
+        };
+        if has_faults && now >= backups.unreachable_until && backups.rng.chance(10) {
+            backups.unreachable_until = now + backups.rng.below(3 * SECOND);
+        }
+        let delay = backups.unreachable_until.saturating_sub(now) + backups.rng.between(longest / 10, longest);
+        backups.fetches.insert((volume, epoch, id), fetch);
+        self.after(delay, Event::BackupAnswers { gateway, volume, epoch, id });
+    }
+
+    pub(crate) fn backup_answers(&mut self, gateway: usize, volume: VolumeId, epoch: u64, id: u64) {
+        let Some(fetch) = self.snapshots.backups.fetches.remove(&(volume, epoch, id)) else { return };
+        if self.gateways[gateway].session(volume).is_none_or(|session| session.epoch.0 != epoch) {
+            return;
+        }
+        let image = self.snapshots.images.origin_of(volume).expect("a restore has an image");
+        let damaged = self.snapshots.backups.damaged;
+        let answer = match &fetch {
+            Fetch::Read { offset, len, .. }
+                if damaged.is_some_and(|at| (*offset..offset + u64::from(*len)).contains(&at)) =>
+            {
+                Output::Read { id, result: Err(ReadError::Medium { offset: damaged.unwrap_or_default() }) }
+            }
+            Fetch::Read { offset, len, .. } => {
+                let mut data = vec![0; *len as usize];
+                for (block, bytes) in (offset / BLOCK_SIZE..).zip(data.chunks_mut(BLOCK_SIZE as usize)) {
+                    data_of(image, block).into_iter().for_each(|stored| bytes.copy_from_slice(stored));
+                }
+                Output::Read { id, result: Ok(data.into()) }
+            }
+            Fetch::Mapped { bytes, .. } => {
+                let (first, mut ends) = (bytes.start / BLOCK_SIZE, vec![bytes.start]);
+                for block in first..(bytes.end / BLOCK_SIZE).min(first + MAPPED_BLOCKS) {
+                    // Like a repository, it maps groups of blocks.
+                    let group = block / 16 * 16;
+                    let is_mapped = (group..group + 16).any(|block| data_of(image, block).is_some());
+                    if is_mapped != ends.len().is_multiple_of(2) {
+                        ends.pop();
+                    }
+                    ends.push((block + 1) * BLOCK_SIZE);
+                }
+                Output::Mapped { id, result: Ok(Allocation { ends }) }
+            }
+            Fetch::Cancel { .. } => unreachable!("it is not kept"),
+        };
+        self.log(|| format!("  gateway {gateway} <- backup: {fetch:?}"));
+        self.session_step(gateway, volume, SessionInput::Fetched(answer));
+    }
+}
+
+/// Scripted scenarios. See `scenarios` for what they need.
+impl World {
+    /// Fills a volume, and begins a live restore of its snapshot. Returns that snapshot.
+    fn begin_live_restore(&mut self) -> SnapshotRef {
+        self.open();
+        (0..5).for_each(|part| self.write_blocks(part * 100, 64));
+        let origin = self.take_snapshot();
+        self.snapshots.backups.background_delay = 3 * SECOND;
+        if let Some(request) = self.restore_request(&origin, "restored") {
+            self.give_order(Order::Request(request));
+        }
+        self.until("the restore is served", |w| w.current().id != origin.volume && w.is_serving());
+        origin
+    }
+
+    fn is_restoring(&self) -> bool {
+        self.committed.volumes[&self.current().id].snapshots.restore.is_some()
+    }
+
+    fn await_restore(&mut self) {
+        self.await_that(Checker::Waits, "a live restore does not end", |w| !w.is_restoring());
+    }
+
+    /// Writes to a live restore in every way while it is being filled, and kills its owner before the end.
+    pub fn write_during_a_live_restore(&mut self) {
+        let origin = self.begin_live_restore();
+        self.write_blocks(0, 4);
+        self.discard_blocks(8, 4);
+        self.request(|w, gateway| w.merge(0, gateway, 16, 2, 3, false));
+        self.write_blocks(410, 4);
+        self.request(|w, gateway| w.flush(0, gateway));
+        assert!(self.is_restoring(), "the restore has not ended yet");
+        self.kill_gateway(0);
+        self.start_gateway(0);
+        self.until("the restore is served again", |w| w.is_serving());
+        self.read_blocks(0, 80);
+        self.delete_snapshot(&origin);
+        self.await_restore();
+    }
+
+    /// One block of a backup is damaged until long after the rest has been restored.
+    pub fn restore_a_damaged_backup(&mut self) {
+        self.snapshots.backups.damaged = Some(220 * BLOCK_SIZE);
+        self.begin_live_restore();
+        self.run_for(30 * SECOND);
+        self.snapshots.backups.damaged = None;
+        self.await_restore();
+        self.read_blocks(200, 64);
+    }
+}
+
+fn data_of(image: &Image, block: u64) -> Option<&[u8]> {
+    match image.content(block) {
+        Content::Data(bytes) if block < image.blocks => Some(bytes),
+        _ => None,
+    }
+}
