@@ -6,7 +6,9 @@ use v5.36;
 use File::Basename qw(dirname);
 use File::Path qw(make_path);
 use File::Temp qw(tempdir);
-use IO::Socket::INET;
+use IO::Socket::SSL;
+use IO::Socket::SSL::Utils qw(CERT_create PEM_cert2file);
+use POSIX ();
 use Test::More;
 
 use Caller;
@@ -49,13 +51,25 @@ subtest 'addresses' => sub {
 };
 
 subtest 'status while the API does not answer' => sub {
-    my $silent = IO::Socket::INET->new(LocalAddr => '127.0.0.1', Listen => 8);
-    my $storage = Caller->new('tank', 'md99-api' => 'http://127.0.0.1:' . ($silent->sockport =~ /(\d+)/)[0]);
+    my ($certificate, $key) = CERT_create(CA => 1, purpose => 'sslCA,server', subjectAltNames => [[IP => '127.0.0.1']]);
+    PEM_cert2file($certificate, "$dir/ca.crt");
+    my $listener = IO::Socket::SSL->new(LocalAddr => '127.0.0.1', Listen => 8, SSL_cert => $certificate, SSL_key => $key);
+    my $server = fork // die "cannot fork: $!\n";
+    if (!$server) {
+        # Like an API without a quorum, it completes the handshake and is then silent.
+        alarm 120;
+        my @connections = map { scalar $listener->accept } 1 .. 3;
+        POSIX::_exit(0);
+    }
+    my $address = 'https://127.0.0.1:' . ($listener->sockport =~ /(\d+)/)[0];
+    my $storage = Caller->new('tank', 'md99-api' => $address, 'md99-ca' => "$dir/ca.crt");
     write_file("$dir/tank.pw", 'token');
     remember('tank.space', (time - 10) . ' 1000 600');
     is_deeply [$storage->call('status')], [1000, 600, 400, 1], 'recent figures are used';
     remember('tank.space', (time - 100) . ' 1000 600');
-    refused sub { $storage->call('status') }, qr/unavailable.*Timed out.*cluster status/, 'old figures are not';
+    refused sub { $storage->call('status') }, qr/unavailable.*timed out.*cluster status/, 'old figures are not';
+    kill KILL => $server;
+    waitpid $server, 0;
 };
 
 subtest 'uses of a device' => sub {

@@ -21,7 +21,8 @@ write_disk() {
 
 check_disk() {
     plugin activate_volume "$1"
-    dd if="$LINKS/$1" bs=1M count=1 iflag=direct status=none | cmp -n 1M - <(contents "$2" 1)
+    contents "$2" 1 >expected
+    dd if="$LINKS/$1" bs=1M count=1 iflag=direct status=none | cmp -n 1M - expected
 }
 
 deactivate() {

@@ -1,13 +1,15 @@
 package MD99::Api;
 
 # A client of md99's REST API, for one operation. All of its requests share one deadline, because Proxmox aborts a locked
-# operation after 60 s. Proxmox does that with an alarm, so this module sets none.
+# operation after 60 s.
 
 use v5.36;
 
 use HTTP::Tiny;
+use IO::Socket::SSL ();
 use JSON::PP;
 use List::Util qw(any first max min pairmap);
+use POSIX ();
 use Time::HiRes qw(CLOCK_MONOTONIC clock_gettime sleep);
 
 use MD99::Util qw(recall remember);
@@ -21,6 +23,23 @@ my $MAX_ANSWER_BYTES = 16 << 20;
 my $JSON = JSON::PP->new->utf8;
 
 my sub now () { return clock_gettime(CLOCK_MONOTONIC) }
+
+# Returns the function's text, or nothing if it takes too long. HTTP::Tiny's timeout covers neither name resolution nor a silent
+# TLS peer, and this process's alarm belongs to Proxmox, so a child process runs the function.
+my sub within ($timeout_s, $function) {
+    pipe my $reader, my $writer or die "md99: cannot create a pipe: $!\n";
+    my $pid = fork // die "md99: cannot start a process: $!\n";
+    if (!$pid) {
+        local @SIG{qw(ALRM HUP INT PIPE QUIT TERM)} = ('DEFAULT') x 6;
+        Time::HiRes::alarm($timeout_s);
+        my $is_sent = eval { print({$writer} $function->(), "\n.") && close $writer };
+        POSIX::_exit($is_sent ? 0 : 1);
+    }
+    close $writer;
+    my $text = do { local $/ = undef; <$reader> // q{} };
+    waitpid $pid, 0;
+    return $text =~ s/\n\.\z// ? $text : ();
+}
 
 # The addresses in a comma-separated list. Plain HTTP would expose the token, so it is allowed only on loopback.
 sub parse_servers ($list) {
@@ -98,8 +117,9 @@ sub _ask_any_server ($self, $method, $path, $body) {
 # Returns the status and the document, or 0 and the reason to ask another server.
 sub _ask ($self, $server, $method, $path, $body) {
     my $left_s = max(0.1, $self->{deadline} - now());
+    my $timeout_s = $method eq 'GET' ? min($left_s, $READ_TIMEOUT_S) : $left_s;
     my $http = HTTP::Tiny->new(
-        timeout => $method eq 'GET' ? min($left_s, $READ_TIMEOUT_S) : $left_s,
+        timeout => $timeout_s + 1,
         verify_SSL => 1,
         SSL_options => { $self->{ca_file} ? (SSL_ca_file => $self->{ca_file}) : () },
         max_redirect => 0,
@@ -112,11 +132,12 @@ sub _ask ($self, $server, $method, $path, $body) {
         $request{headers}{'content-type'} = 'application/json';
         $request{content} = $JSON->encode($body);
     }
-    my $response = $http->request($method, "$server/api/v1$path", \%request);
-    my $status = $response->{status};
-    return (0, $response->{content} =~ s/\s*\n.*//sr) if $status == 599;
+    my $exchange = sub { join q{ }, map { $_ // q{} } $http->request($method, "$server/api/v1$path", \%request)->@{qw(status content)} };
+    my ($response) = within($timeout_s, $exchange) or return (0, 'timed out');
+    my ($status, $content) = split / /, $response, 2;
+    return (0, $content =~ s/\s*\n.*//sr) if $status == 599;
     return ($status, {}) if $status == 204;
-    my $answer = eval { $JSON->decode($response->{content}) };
+    my $answer = eval { $JSON->decode($content) };
     return (0, "HTTP status $status, not from md99") if ref $answer ne 'HASH' || ($status >= 300 && !$answer->{code});
     return (0, $answer->{detail}) if any { $status == $_ } 429, 503, 504;
     return ($status, $answer);

@@ -12,7 +12,7 @@ my %ID_COMES_FIRST = map { $_ => 1 } qw(
     deactivate_volume map_volume
 );
 
-sub new ($class, $id, %config) { return bless { id => $id, config => \%config }, $class }
+sub new ($class, $id, %config) { return bless { id => $id, config => { type => 'md99', %config } }, $class }
 
 sub call ($self, $method, @arguments) {
     my ($id, $config) = $self->@{qw(id config)};
