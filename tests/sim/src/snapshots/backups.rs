@@ -80,7 +80,10 @@ impl World {
         let (id, longest) = match fetch {
             // The answer may be on its way.
             Fetch::Cancel { .. } if backups.rng.chance(500) => return,
-            Fetch::Cancel { id } => return _ = backups.fetches.remove(&(volume, epoch, id)),
+            Fetch::Cancel { id } => {
+                backups.fetches.remove(&(volume, epoch, id));
+                return;
+            }
             Fetch::Read { id, is_background: true, .. } => (id, backups.background_delay),
             Fetch::Read { id, .. } | Fetch::Mapped { id, .. } => (id, 20 * MS),
         };
