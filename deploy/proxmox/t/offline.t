@@ -96,6 +96,13 @@ subtest 'uses of a device' => sub {
     is_deeply [MD99::Device::uses('dm-1')], [], "a map's idle partition does not count";
     $put->('proc/self/mountinfo', '30 1 253:2 / /mnt rw - vfat /dev/dm-2 rw');
     is_deeply [MD99::Device::uses('dm-1')], ['/dev/dm-2 is mounted'], 'its mounted partition counts';
+
+    $put->('sys/block/sdc/holders/dm-1');
+    $put->('sys/block/dm-1/dm/uuid', 'mpath-33');
+    symlink '/dev/sdc', "$dir/root/proc/7/fd/5";
+    is_deeply [MD99::Device::uses('sdc')], [], "a path's map and multipathd do not count";
+    $put->('sys/block/sdc/holders/dm-0');
+    is_deeply [MD99::Device::uses('sdc')], ['/dev/sdc is held by vg-lv'], 'a logical volume beside the map counts';
 };
 
 done_testing;

@@ -89,12 +89,15 @@ is_exported_and_imported() {
     plugin free_image "${copy#*:}"
 }
 
-# volume_group_is_hidden DISK FILTER
-volume_group_is_hidden() {
+create_volume_groups() {
     vgcreate host "$(disk local)"
     vgcreate guest "$LINKS/$1"
     lvcreate --name root --size 4M --activate n --zero n guest
     plugin deactivate_volume "$1"
+}
+
+# volume_group_is_hidden DISK FILTER
+volume_group_is_hidden() {
     plugin activate_volume "$1"
     # Without the filter, the host takes the guest's volume group.
     await test -b /dev/guest/root

@@ -41,8 +41,9 @@ sub map_of ($disk) {
 
 sub map_name ($map) { return checked('name of a multipath map', attribute($map, 'dm/name'), qr/\w[\w.:+-]*/a) }
 
-# One sentence for each use of the device or of a partition.
+# One sentence for each use of the device or of a partition. For a path, its map and multipathd do not count.
 sub uses ($device) {
+    my $map = map_of($device) // q{};
     my $dir = "$ROOT/sys/block/$device";
     my $is_partition = sub ($holder) { attribute($holder, 'dm/uuid') =~ /\Apart[0-9]+-mpath-/ };
     my %dirs = (
@@ -57,8 +58,9 @@ sub uses ($device) {
         my $has_file_system = any { -e "$ROOT/sys/fs/$_/$name" } qw(ext4 xfs);
         push @uses, "/dev/$name is mounted" if $has_file_system || $is_mounted{ read_file("$dirs{$name}/dev") // q{} };
         push @uses, map { "/dev/$name is held by " . (attribute($_, 'dm/name') || $_) }
-            grep { !$is_partition->($_) } children("$dirs{$name}/holders");
+            grep { $_ ne $map && !$is_partition->($_) } children("$dirs{$name}/holders");
     }
+    return @uses if $map;
     for my $pid (grep { /\A[0-9]+\z/ } children("$ROOT/proc")) {
         my @open = map { (readlink("$ROOT/proc/$pid/fd/$_") // q{}) =~ m{\A/dev/(.+)} } children("$ROOT/proc/$pid/fd");
         my $name = first { $dirs{$_} } @open;

@@ -51,7 +51,8 @@ my sub disks ($iqn) { return grep { defined } map { $_->{disk} } sessions($iqn) 
 
 my sub map_of ($iqn) { return first { defined } map { MD99::Device::map_of($_) } disks($iqn) }
 
-my sub uses ($iqn) { return map { MD99::Device::uses($_) } map_of($iqn) // disks($iqn) }
+# Without a filter, the host's LVM may take a path before the map exists.
+my sub uses ($iqn) { return map { MD99::Device::uses($_) } map_of($iqn) // (), disks($iqn) }
 
 my sub node ($iqn, @arguments) { return ['iscsiadm', '-m', 'node', '-T', $iqn, @arguments] }
 
