@@ -122,6 +122,8 @@ pub(super) struct History {
     pub(super) limits: AreaLimits,
     pub(super) tree: Tree,
     pub(super) area: Option<Area>,
+    /// Why the last update could not create the area.
+    pub(super) area_error: Option<DiskError>,
     pub(super) sweep: Sweep,
     watermark: u64,
     /// The catalogue version that both copies on the disk hold.
@@ -145,6 +147,7 @@ impl Default for History {
             limits: AreaLimits::DEFAULT,
             tree: Tree::new(Arc::default()),
             area: None,
+            area_error: None,
             sweep: Sweep::default(),
             watermark: 0,
             stored: 0,
@@ -369,6 +372,7 @@ impl History {
         if let Some(mark) = superblock.history {
             (self.stored, self.watermark) = (mark.catalogue, mark.watermark);
         }
+        self.area_error = update.area_error;
         if let Some(root) = update.new_area {
             self.area = Some(Area::empty(self.limits, root));
         }

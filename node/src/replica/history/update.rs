@@ -32,6 +32,8 @@ pub(super) struct Update {
     pub new_area: Option<Root>,
     /// An attempt to create or remove an area has failed, and may have left its file.
     pub has_leftover: bool,
+    /// Why the area could not be created, unless there was no room for the catalogue.
+    pub area_error: Option<DiskError>,
     /// This copy of the catalogue could not be written for lack of space, and the superblocks are unchanged.
     pub refused_copy: Option<u64>,
     pub mark: HistoryMark,
@@ -55,6 +57,11 @@ pub(super) fn first_root(id: u64, limits: AreaLimits) -> Root {
 }
 
 impl Update {
+    fn new(catalogue: Arc<Catalogue>, mark: HistoryMark, steps: VecDeque<Step>) -> Self {
+        let (area_error, refused_copy) = (None, None);
+        Self { request: None, catalogue, new_area: None, has_leftover: false, area_error, refused_copy, mark, steps }
+    }
+
     /// `mark` is what the superblock is to say, apart from a new area. If the catalogue is to be written, `first_copy` is
     /// the copy that the replica can do without meanwhile.
     pub fn store(
@@ -82,14 +89,14 @@ impl Update {
         }
         steps.extend(mark.map(|_| Step::Superblocks));
         let mark = mark.unwrap_or_default();
-        Self { request: Some(request), catalogue, new_area, has_leftover: false, refused_copy: None, mark, steps }
+        Self { request: Some(request), new_area, ..Self::new(catalogue, mark, steps) }
     }
 
     /// Deletes the area. `mark` is the superblock's, if that names one.
     pub fn remove_area(catalogue: Arc<Catalogue>, mark: Option<HistoryMark>) -> Self {
         let steps = mark.map(|_| Step::Superblocks).into_iter().chain([Step::RemoveArea]).collect();
         let mark = HistoryMark { area: 0, sequence: 0, journal: 0, ..mark.unwrap_or_default() };
-        Self { request: None, catalogue, new_area: None, has_leftover: false, refused_copy: None, mark, steps }
+        Self::new(catalogue, mark, steps)
     }
 
     /// Starts the next step. Returns false if there is none.
@@ -134,7 +141,7 @@ impl Update {
         let Some(error) = error else { return Ok(()) };
         match step {
             Step::CreateArea(_) => {
-                self.has_leftover = true;
+                (self.has_leftover, self.area_error) = (true, Some(error));
                 self.give_up_area();
             }
             Step::Catalogue(DiskIo::Write { .. }) if error == DiskError::NoSpace && self.new_area.is_some() => {

@@ -54,15 +54,16 @@ struct Writing {
 
 /// Returns the number of leaves that a change of these blocks may touch. See [`Area::admit`].
 pub(super) fn admit(blocks: &Range<u64>, adds: Option<u32>, op: &OpState, cx: &mut Context) -> Result<usize, Next> {
-    let full = Next::Fail(Code::NoSpace, blocks.start);
-    let Some(area) = &mut cx.history.area else { return Err(full) };
+    let Some(area) = &mut cx.history.area else {
+        return Err(Next::Fail(cx.history.area_error.map_or(Code::NoSpace, write_failure), blocks.start));
+    };
     if !area.ready_or_wait(blocks, op.id, cx.disk, cx.out) {
         return Err(Next::Wait);
     }
     match area.admit(blocks, adds, op.id) {
         Admission::Granted(leaves) => Ok(leaves),
         Admission::Wait => Err(Next::Wait),
-        Admission::Full => Err(full),
+        Admission::Full => Err(Next::Fail(Code::NoSpace, blocks.start)),
     }
 }
 
