@@ -399,6 +399,18 @@ fn s1_a_clone_whose_area_takes_the_last_space_refuses_only_the_snapshot() {
 }
 
 #[test]
+fn s1_a_replica_without_its_area_refuses_writes_with_the_cause() {
+    for (error, code) in [(DiskError::NoSpace, Code::NoSpace), (DiskError::Io, Code::WriteFailed)] {
+        let mut volume = Volume::new(Catalogue::default());
+        volume.rig.fail = Box::new(move |io| matches!(io, DiskIo::Provide { .. }).then_some(error));
+        volume.catalogue.begin_snapshot(Snapshot::default(), Epoch(1), None);
+        assert_ne!(volume.store(None), Room::Enough);
+        let head = volume.head();
+        assert_eq!(failed(&volume.rig.ask(write(0, 1, 1).in_layer(head))), code);
+    }
+}
+
+#[test]
 fn s1_a_torn_copy_of_the_catalogue_is_rewritten_before_the_good_one() {
     for torn in [0, history::CATALOGUE_COPY_BYTES] {
         let mut volume = Volume::new(Catalogue::default());
