@@ -340,6 +340,8 @@ impl History {
         // A replica keeps its old layout for as long as it has nothing to remember.
         let has_history = catalogue.layers.len() > 1 || catalogue.origin.is_some() || catalogue.flattened > 0;
         if !disk.has_old_contents() || old.is_none() && !has_history {
+            // A crash during a first snapshot, which was then cancelled, may have left an area that nothing names.
+            self.has_leftover |= is_newer && self.catalogue().version == 0 && disk.has_old_contents();
             return Update::store(store.id, catalogue, None, None, None, disk);
         }
         let new_area = (self.area.is_none() && catalogue.layers.len() > 1).then(|| {

@@ -411,6 +411,17 @@ fn s1_a_replica_without_its_area_refuses_writes_with_the_cause() {
 }
 
 #[test]
+fn s9_the_area_of_a_first_snapshot_that_a_crash_cancelled_is_removed() {
+    let mut volume = Volume::new(Catalogue::default());
+    volume.rig.area.current = vec![OLD; B];
+    volume.rig.kill();
+    volume.catalogue.version = 2;
+    volume.attach();
+    volume.settle();
+    assert!(volume.rig.area.current.is_empty());
+}
+
+#[test]
 fn s1_a_torn_copy_of_the_catalogue_is_rewritten_before_the_good_one() {
     for torn in [0, history::CATALOGUE_COPY_BYTES] {
         let mut volume = Volume::new(Catalogue::default());
