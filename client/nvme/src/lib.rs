@@ -1,0 +1,1 @@
+//! The NVMe/TCP front end.
