@@ -1,1 +1,3 @@
 //! The NVMe/TCP front end.
+
+pub mod initiator;
