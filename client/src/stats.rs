@@ -18,8 +18,8 @@ use tonic::{Code, Response, Status};
 
 /// Timeouts for establishing a connection, and for its pings.
 const DIAL: Dial = Dial::new(Duration::from_secs(3), Duration::from_secs(3));
-/// Largest sample accepted. A gateway with 1,024 volumes of 32 mirrors stays below it.
-const MAX_MESSAGE: usize = 64 << 20;
+/// Largest sample accepted. A gateway that serves every mirror of a full cluster stays below it.
+const MAX_MESSAGE: usize = 128 << 20;
 
 /// Each daemon's sample, or the reason that it gave none.
 #[derive(Clone, Debug, Default)]

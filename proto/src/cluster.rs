@@ -12,6 +12,7 @@ mod iqn;
 mod labels;
 mod library;
 mod membership;
+mod nvme;
 mod options;
 mod qos;
 mod reach;
@@ -47,6 +48,8 @@ pub use self::iqn::*;
 pub use self::labels::*;
 pub use self::library::*;
 pub use self::membership::*;
+#[doc(hidden)]
+pub use self::nvme::*;
 pub use self::options::*;
 pub use self::qos::*;
 pub use self::reach::*;
@@ -168,6 +171,10 @@ pub struct GatewayInfo {
     pub control_addr: String,
     /// `host:port` where initiators log in.
     pub portal: String,
+    /// `host:port` where NVMe/TCP hosts connect. Needs feature level 4.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nvme_portal: Option<String>,
 }
 
 /// The whole metadata at one revision.

@@ -277,12 +277,13 @@ impl TryFrom<pb::GatewayInfo> for GatewayInfo {
             name: pb.name,
             control_addr: text("control address", pb.control_addr)?,
             portal: text("portal", pb.portal)?,
+            nvme_portal: pb.nvme_portal.map(|portal| text("NVMe portal", portal)).transpose()?,
         })
     }
 }
 impl From<GatewayInfo> for pb::GatewayInfo {
     fn from(g: GatewayInfo) -> Self {
-        Self { name: g.name, control_addr: g.control_addr, portal: g.portal }
+        Self { name: g.name, control_addr: g.control_addr, portal: g.portal, nvme_portal: g.nvme_portal }
     }
 }
 
@@ -617,7 +618,7 @@ mod tests {
         let mut unknown = pb::Volume::from(volume());
         unknown.state = 99;
         assert_eq!(VolumeInfo::try_from(unknown).unwrap_err().field, "volume state");
-        let gateway = |len| pb::GatewayInfo { name: "g".into(), control_addr: String::new(), portal: "x".repeat(len) };
+        let gateway = |len| pb::GatewayInfo { name: "g".into(), portal: "x".repeat(len), ..Default::default() };
         assert!(GatewayInfo::try_from(gateway(MAX_TEXT)).is_ok());
         assert_eq!(GatewayInfo::try_from(gateway(MAX_TEXT + 1)).unwrap_err().field, "portal");
     }

@@ -7,7 +7,9 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{ClusterStatus, Labels, MirrorInfo, Pool, Refusal, VolumeInfo, VolumeOptions, is_default};
+use crate::cluster::{
+    ClusterStatus, Labels, MirrorInfo, Pool, Protocol, Refusal, VolumeInfo, VolumeOptions, is_default,
+};
 
 /// A set of features. Each level includes all lower levels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -62,6 +64,15 @@ impl FeatureLevel {
     pub const LABELS: Self = Self(4);
     /// Backup repositories and their jobs.
     pub const BACKUPS: Self = Self(4);
+    /// Volumes that are exported over NVMe/TCP, their portals, and host NQNs in access lists.
+    #[doc(hidden)]
+    pub const NVME: Self = Self(4);
+    /// Grants to a single initiator, and volumes that start with an empty access list on any cluster.
+    #[doc(hidden)]
+    pub const EXCLUSIVE_ACCESS: Self = Self(4);
+    /// More than 1,024 volumes and 4,096 access entries.
+    #[doc(hidden)]
+    pub const MANY_VOLUMES: Self = Self(4);
     /// The highest level that this build supports.
     pub const SUPPORTED: Self = Self(4);
 
@@ -152,6 +163,10 @@ impl VolumeInfo {
     ///
     /// Replica layouts and pool kinds are private to the nodes, so level 2 asks nothing new of a gateway.
     pub fn gateway_level(&self) -> FeatureLevel {
+        // An older gateway would serve the volume over iSCSI.
+        if self.protocol() == Protocol::Nvme {
+            return FeatureLevel::NVME;
+        }
         // An older gateway would write to a frozen layer, and would not read from the origin.
         if self.snapshots.catalogue > 0 {
             return FeatureLevel::SNAPSHOTS;

@@ -18,7 +18,7 @@ macro_rules! mutants {
             /// All faults, ordered by rule.
             pub const ALL: &[Self] = &[$(Self::$name),*];
 
-            /// The rule that the fault breaks, `SCSI` or `raft`.
+            /// The rule that the fault breaks, `SCSI`, `NVMe`, `HA` or `raft`.
             pub fn rule(self) -> &'static str {
                 match self { $(Self::$name => $rule,)* Self::MadeUpRead => "R12" }
             }
@@ -180,6 +180,9 @@ mutants! {
     RestartedNodesBelieved: "HA", "forward/standby", "the partner takes over because nodes that lost power have not heard the owner yet";
     NewLeaderBelieved: "HA", "forward/standby", "the partner takes over from an unheard owner although the nodes have lost their caches";
     CutOffOwnerReplaced: "HA", "forward/standby", "an owner that refuses links for lack of a lease counts as dead";
+    ControllerOutlivesEpoch: "NVMe", "nvme/controller", "a controller serves I/O again after its gateway has lost the volume and regained it";
+    EarlierControllerKept: "NVMe", "export/host", "the earlier controller of a reconnecting host stays connected";
+    LoginBeforeDrain: "NVMe", "export/logins", "a new controller serves I/O while the device has commands of the earlier one";
     SendBeforePersist: "raft", "raft/core", "votes and acknowledgements are sent before they are durable";
     NoJointConsensus: "raft", "metadata/state/membership", "the voters change in one step";
     IdReused: "raft", "metadata/state/membership", "a new member gets the id of a removed one";

@@ -11,6 +11,7 @@ use utoipa::ToSchema;
 use utoipa_axum::routes;
 
 use super::caller::Caller;
+use super::exports::Protocol;
 use super::input::{Body, Path, Query};
 use super::page::{list_query, page};
 use super::{Answer, Code, Problem, Routes};
@@ -34,11 +35,12 @@ struct AccessList {
 /// The terms on which an initiator may log in.
 #[derive(Serialize, ToSchema)]
 struct AccessEntry {
-    /// Its iSCSI name, or `*` for every initiator without an entry of its own.
+    /// Its iSCSI name or host NQN, or `*` for every initiator without an entry of its own.
     initiator: String,
     /// Empty admits any address.
     networks: Vec<String>,
     read_only: bool,
+    /// It is `dh-hmac-chap` for the keys of an NVMe host.
     chap_user: Option<String>,
     mutual_chap_user: Option<String>,
 }
@@ -67,6 +69,26 @@ struct AccessTerms {
     chap: Option<Credentials>,
     /// The target authenticates itself with these. It needs `chap`, and another secret.
     mutual_chap: Option<Credentials>,
+    /// An NVMe host must authenticate with these keys. It excludes `chap`.
+    dhchap: Option<DhchapKeys>,
+    /// If true, the request is refused as `in-use` while the list has an entry of another name.
+    exclusive: Option<bool>,
+}
+
+/// DH-HMAC-CHAP keys as `nvme gen-dhchap-key` prints them. No request returns them.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct DhchapKeys {
+    host_secret: String,
+    /// The gateway authenticates itself with this key. It must differ from the host's.
+    controller_secret: Option<String>,
+}
+
+impl DhchapKeys {
+    fn chap(self) -> Result<cluster::Chap, String> {
+        let controller = self.controller_secret.as_deref().map(ChapSecret::new).transpose()?;
+        cluster::Chap::dhchap(ChapSecret::new(&self.host_secret)?, controller)
+    }
 }
 
 /// CHAP credentials.
@@ -85,7 +107,8 @@ impl AccessTerms {
             Ok::<_, String>(ChapIdentity { user: cluster::chap_user(&it.user)?, secret: ChapSecret::new(&it.secret)? })
         };
         let chap = match (self.chap.map(identity).transpose()?, self.mutual_chap.map(identity).transpose()?) {
-            (None, None) => None,
+            (None, None) => self.dhchap.map(DhchapKeys::chap).transpose()?,
+            (Some(_), _) if self.dhchap.is_some() => return Err("give chap or dhchap, not both".into()),
             (None, Some(_)) => return Err("mutual_chap needs chap".into()),
             (Some(initiator), Some(target)) if initiator.secret == target.secret => {
                 return Err("the two secrets of mutual CHAP must differ".into());
@@ -112,6 +135,7 @@ fn network(text: &str) -> Result<IpNet, String> {
 struct Session {
     volume: String,
     gateway: String,
+    protocol: Protocol,
     initiator: String,
     /// The initiator's address and port.
     address: String,
@@ -138,20 +162,24 @@ async fn get_access_list(caller: Caller, Path(name): Path<String>) -> Answer<Jso
 ///
 /// From then on, only listed initiators can log in. Returns once the gateways enforce the list.
 #[utoipa::path(put, path = "/volumes/{volume}/access/{initiator}", tag = "access",
-    params(("volume" = String, Path), ("initiator" = String, Path, description = "An iSCSI name, or `*`")),
+    params(("volume" = String, Path), ("initiator" = String, Path, description = "An iSCSI name, a host NQN, or `*`")),
     request_body = AccessTerms, responses((status = 200, description = "The new list", body = AccessList)))]
 async fn allow_initiator(
     caller: Caller,
     Path((volume, initiator)): Path<(String, String)>,
     Body(terms): Body<AccessTerms>,
 ) -> Answer<Json<AccessList>> {
+    let is_exclusive = terms.exclusive == Some(true);
     let request = terms.request(volume, &initiator).map_err(|why| Problem::new(Code::Invalid, why))?;
-    Ok(Json(caller.admin.allow_initiator(request).await?.after.into()))
+    let admin = &caller.admin;
+    let change = if is_exclusive { admin.allow_sole_initiator(request) } else { admin.allow_initiator(request) };
+    Ok(Json(change.await?.after.into()))
 }
 
 /// Remove an initiator's entry
 ///
-/// Returns once its sessions have ended, and have no command in flight.
+/// Returns once its sessions have ended, and have no command in flight. It does not contact the initiator. Status 404
+/// also means that the gateways keep the initiator out.
 #[utoipa::path(delete, path = "/volumes/{volume}/access/{initiator}", tag = "access",
     params(("volume" = String, Path), ("initiator" = String, Path)),
     responses((status = 204, description = "The entry is removed")))]
@@ -182,6 +210,7 @@ async fn list_sessions(caller: Caller, Query(query): Query<SessionQuery>) -> Ans
     let sessions = list.sessions.into_iter().map(|ListedSession { volume, gateway, session }| Session {
         volume,
         gateway,
+        protocol: cluster::Protocol::of_name(&session.target).into(),
         initiator: session.initiator,
         address: session.address,
         read_only: session.read_only,

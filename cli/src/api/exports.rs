@@ -17,6 +17,32 @@ pub(super) fn routes() -> Routes {
     Routes::new().routes(routes!(export_volume, unexport_volume)).routes(routes!(get_connection))
 }
 
+/// How hosts reach a volume: over iSCSI or over NVMe/TCP.
+#[derive(Clone, Copy, Deserialize, Serialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Protocol {
+    Iscsi,
+    Nvme,
+}
+
+impl From<Protocol> for cluster::Protocol {
+    fn from(protocol: Protocol) -> Self {
+        match protocol {
+            Protocol::Iscsi => Self::Iscsi,
+            Protocol::Nvme => Self::Nvme,
+        }
+    }
+}
+
+impl From<cluster::Protocol> for Protocol {
+    fn from(protocol: cluster::Protocol) -> Self {
+        match protocol {
+            cluster::Protocol::Iscsi => Self::Iscsi,
+            cluster::Protocol::Nvme => Self::Nvme,
+        }
+    }
+}
+
 /// The gateways that are to serve a volume. A setting that is left out keeps its value.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -25,13 +51,21 @@ struct Export {
     gateway: Option<Name>,
     /// True adds a partner gateway, which takes over if the first is lost. False removes it.
     ha: Option<bool>,
+    /// Another protocol is refused while a host is connected. It drops the volume's reservations.
+    protocol: Option<Protocol>,
 }
 
-/// What an initiator needs to log in to a volume. The volume is LUN 0.
+/// What an initiator needs to log in to a volume. The volume is LUN 0, or namespace 1.
 #[derive(Serialize, ToSchema)]
 struct Connection {
+    protocol: Protocol,
+    /// The target's name while the protocol is `iscsi`.
     iqn: String,
-    /// Empty if the volume is not exported.
+    /// The subsystem's name, or null for iSCSI.
+    nqn: Option<String>,
+    /// The namespace's NGUID as 32 hexadecimal digits, or null for iSCSI.
+    nguid: Option<String>,
+    /// The portals of the protocol. Empty if the volume is not exported.
     portals: Vec<Portal>,
     /// The unit serial number (VPD page 80h).
     serial: String,
@@ -39,7 +73,7 @@ struct Connection {
     wwid: String,
     /// Only the initiators on the access list may log in.
     restricted: bool,
-    /// The URL for qemu and libiscsi, or null if the volume is not exported.
+    /// The URL for qemu and libiscsi, or null if the volume is not exported over iSCSI.
     url: Option<String>,
     /// The command that connects a Linux host.
     command: String,
@@ -70,8 +104,12 @@ impl Connection {
             role: it.role,
         };
         let [wwid, _] = crate::host::multipath::wwids(volume.id.0);
+        let is_nvme = volume.protocol() == cluster::Protocol::Nvme;
         Ok(Json(Self {
-            url: steadiest.map(|portal| crate::volume::target_url(&portal.address, &iqn)),
+            protocol: volume.protocol().into(),
+            nqn: is_nvme.then(|| status.view.nqn(name)),
+            nguid: is_nvme.then(|| uuid::Uuid::from_bytes(volume.nguid()).simple().to_string()),
+            url: steadiest.filter(|_| !is_nvme).map(|portal| crate::volume::target_url(&portal.address, &iqn)),
             iqn,
             portals: portals.iter().map(portal).collect(),
             serial: volume.id.0.simple().to_string(),
@@ -105,7 +143,8 @@ async fn get_connection(caller: Caller, Path(name): Path<String>) -> Answer<Json
     request_body = Export, responses((status = 200, description = "The target and its portals", body = Connection)))]
 async fn export_volume(caller: Caller, Path(name): Path<String>, Body(body): Body<Export>) -> Answer<Json<Connection>> {
     let gateways = gateway_request(body.gateway, body.ha);
-    let request = ExportVolume { volume: name.clone(), gateways, ..ExportVolume::default() };
+    let protocol = body.protocol.map(Into::into);
+    let request = ExportVolume { volume: name.clone(), gateways, protocol, ..ExportVolume::default() };
     Connection::of(&caller.admin.export_volume(request).await?, &name)
 }
 

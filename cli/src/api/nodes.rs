@@ -89,6 +89,8 @@ struct Gateway {
     up: bool,
     /// `HOST:PORT`, where initiators log in.
     portal: String,
+    /// Null if it does not serve NVMe/TCP.
+    nvme_portal: Option<String>,
     /// It serves only its own host, across a slow or untrusted network.
     remote: bool,
 }
@@ -158,6 +160,7 @@ async fn list_gateways(ClusterCaller(admin): ClusterCaller, Query(paging): Query
         name: gateway.name.clone(),
         up: state::is_up(&status, &gateway.name),
         portal: gateway.portal.clone(),
+        nvme_portal: gateway.nvme_portal.clone(),
         remote: gateway.is_remote(),
     });
     let (items, next) = paging.select(gateways, |gateway| gateway.name.clone())?;

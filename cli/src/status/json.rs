@@ -17,8 +17,10 @@ pub fn volume_json(status: &ClusterStatus, volume: &VolumeInfo) -> Value {
         Owner::None => (false, None),
     };
     value["iqn"] = json!(status.view.iqn(&volume.name));
-    value["portal"] =
-        json!(volume.export.as_ref().and_then(|name| status.view.gateway(name)).map(|gateway| &gateway.portal));
+    value["protocol"] = json!(volume.protocol());
+    value["nqn"] = json!((volume.protocol() == Protocol::Nvme).then(|| status.view.nqn(&volume.name)));
+    let exporter = volume.export.as_ref().and_then(|name| status.view.gateway(name));
+    value["portal"] = json!(exporter.and_then(|gateway| gateway.portal_for(volume.protocol())));
     value["labels"] = json!(volume.labels());
     value["partner"] = json!(volume.partner());
     value["borrowed_by"] = json!(volume.borrower());

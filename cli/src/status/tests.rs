@@ -85,6 +85,7 @@ pub(super) fn status() -> ClusterStatus {
                 name: "gateway-1".into(),
                 control_addr: "127.0.0.1:3".into(),
                 portal: "127.0.0.1:4".into(),
+                nvme_portal: None,
             }],
             volumes: vec![volume],
             ..Default::default()

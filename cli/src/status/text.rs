@@ -184,7 +184,10 @@ pub(super) fn short_gateway_table(
             state.into(),
             since,
             gateway.control_addr.clone(),
-            gateway.portal.clone(),
+            match &gateway.nvme_portal {
+                Some(nvme) => format!("{}, NVMe/TCP {nvme}", gateway.portal),
+                None => gateway.portal.clone(),
+            },
             match exports.len() {
                 0 => "-".into(),
                 count if count > max_names => format!("{count} volumes"),

@@ -1,5 +1,6 @@
 //! Changes a volume's access list, and lists and ends its initiators' sessions.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -33,6 +34,55 @@ impl AllowInitiator {
         let entry = AccessEntry { initiator, networks, read_only: self.read_only, chap: None };
         entry.check().map_err(|why| ErrorKind::Usage.error(why))?;
         Ok(entry)
+    }
+
+    /// A name or a secret of the other protocol could never admit a host.
+    fn check_protocol(&self, protocol: Protocol) -> Result {
+        let invalid = |why: String| {
+            ErrorKind::Invalid.error(format!("volume {} uses {}, but {why}", self.volume, protocol.title()))
+        };
+        if self.initiator != ANY_INITIATOR && Protocol::of_name(&self.initiator) != protocol {
+            let (kind, file) = match protocol {
+                Protocol::Iscsi => ("an iSCSI name", "/etc/iscsi/initiatorname.iscsi"),
+                Protocol::Nvme => ("a host NQN", "/etc/nvme/hostnqn"),
+            };
+            return Err(
+                invalid(format!("{} is not {kind}", self.initiator)).next(format!("on Linux, the name is in {file}"))
+            );
+        }
+        let Some(chap) = self.chap.as_ref().filter(|_| protocol == Protocol::Nvme) else { return Ok(()) };
+        let controller = chap.target.as_ref().map(|target| target.secret.clone());
+        Chap::dhchap(chap.initiator.secret.clone(), controller).map(drop).map_err(invalid)
+    }
+}
+
+/// How an entry is stored.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Grant {
+    Shared,
+    /// Refused if the list has an entry of another name.
+    Exclusive,
+    /// Shared, with credentials that a command has generated.
+    Generated,
+}
+
+/// A gateway that could carry an initiator's commands.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Enforcer {
+    /// It has lost the export, but serves the volume until it closes its session or a newer session fences it.
+    FormerOwner,
+    Owner,
+    Partner,
+}
+
+impl Enforcer {
+    fn of(self, volume: &VolumeInfo) -> Option<&str> {
+        let export = volume.export.as_deref();
+        match self {
+            Self::FormerOwner => volume.session.owner().filter(|it| Some(*it) != export && !volume.is_in_maintenance()),
+            Self::Owner => export,
+            Self::Partner => volume.partner(),
+        }
     }
 }
 
@@ -71,18 +121,31 @@ pub struct SessionList {
 impl Admin {
     /// Stores an entry. From then on, only listed initiators can log in.
     pub fn allow_initiator(&self, request: AllowInitiator) -> Operation<'_, AccessChange> {
-        Box::pin(async move {
-            let entry = request.entry()?;
-            let status = self.status().await?;
-            let volume = state::volume(&status, &request.volume)?;
-            require_level(&status.view, FeatureLevel::ACCESS_LISTS, "an access list")?;
-            let revision = self.store_entry(volume, entry, request.chap.as_ref(), false).await?;
-            self.enforced_change(volume, revision).await
-        })
+        Box::pin(self.grant(request, Grant::Shared))
     }
 
-    /// Allows `initiator` on a restricted volume, with generated credentials for mutual CHAP. An existing entry keeps its
-    /// other terms. Returns `None`, and changes nothing, if the volume admits any initiator.
+    /// Like [`Self::allow_initiator`], but fails with [`ErrorKind::InUse`] if the list has another entry. Of concurrent
+    /// requests for different initiators, at most one succeeds.
+    #[doc(hidden)]
+    pub fn allow_sole_initiator(&self, request: AllowInitiator) -> Operation<'_, AccessChange> {
+        Box::pin(self.grant(request, Grant::Exclusive))
+    }
+
+    async fn grant(&self, request: AllowInitiator, grant: Grant) -> Result<AccessChange> {
+        let entry = request.entry()?;
+        let status = self.status().await?;
+        let volume = state::volume(&status, &request.volume)?;
+        require_level(&status.view, FeatureLevel::ACCESS_LISTS, "an access list")?;
+        if grant == Grant::Exclusive {
+            require_level(&status.view, FeatureLevel::EXCLUSIVE_ACCESS, "an exclusive grant")?;
+        }
+        request.check_protocol(volume.protocol())?;
+        let revision = self.store_entry(volume, entry, request.chap.as_ref(), grant).await?;
+        self.enforced_change(volume, revision).await
+    }
+
+    /// Allows `initiator` on a restricted volume, with generated credentials for mutual CHAP or DH-HMAC-CHAP. An
+    /// existing entry keeps its other terms. Returns `None`, and changes nothing, if the volume admits any initiator.
     pub fn admit_initiator<'a>(&'a self, volume: &'a VolumeInfo, initiator: &'a str) -> Operation<'a, Option<Chap>> {
         Box::pin(async move {
             if !volume.access.restricted {
@@ -90,12 +153,15 @@ impl Admin {
             }
             // The user names are unique, so that they tell which credentials a host has.
             let id = uuid::Uuid::new_v4().simple().to_string();
-            let identity =
-                |side| ChapIdentity { user: format!("md99-{side}-{}", &id[..12]), secret: ChapSecret::generate() };
+            let generate = match volume.protocol() {
+                Protocol::Iscsi => ChapSecret::generate,
+                Protocol::Nvme => ChapSecret::generate_dhchap,
+            };
+            let identity = |side| ChapIdentity { user: format!("md99-{side}-{}", &id[..12]), secret: generate() };
             let chap = Chap { initiator: identity("initiator"), target: Some(identity("target")) };
             let new = || AccessEntry { initiator: initiator.to_owned(), ..AccessEntry::default() };
             let entry = volume.access.entry(initiator).cloned().unwrap_or_else(new);
-            let revision = self.store_entry(volume, entry, Some(&chap), true).await?;
+            let revision = self.store_entry(volume, entry, Some(&chap), Grant::Generated).await?;
             // This host may reach only the gateway's portal. The caller's login shows whether the entry is in force.
             let _ = self.enforced_sessions(&volume.name, revision).await;
             Ok(Some(chap))
@@ -137,10 +203,12 @@ impl Admin {
             let replies = join_all(asked).await;
             let mut list = SessionList { stale: status.stale, ..SessionList::default() };
             let mut errors = Vec::new();
+            let by_target: BTreeMap<String, &VolumeInfo> =
+                volumes.iter().map(|it| (view.target_name(it), *it)).collect();
             for (gateway, reply) in gateways.into_iter().zip(replies) {
                 match reply {
                     Ok(reply) => list.sessions.extend(reply.sessions.into_iter().filter_map(|session| {
-                        let volume = volumes.iter().find(|volume| view.iqn(&volume.name) == session.target)?;
+                        let volume = by_target.get(&session.target)?;
                         Some(ListedSession { volume: volume.name.clone(), gateway: gateway.name.clone(), session })
                     })),
                     Err(_) if !status.stale && !may_be_up(&status, &gateway.name) => {
@@ -167,7 +235,8 @@ impl Admin {
             let volume = state::volume(&status, name)?;
             let asked = volume.gateways().filter(|it| volume.partner() != Some(it) || may_be_up(&status, it));
             let asked: Vec<&GatewayInfo> = asked.filter_map(|it| status.view.gateway(it)).collect();
-            let request = DisconnectInitiatorRequest { target: status.view.iqn(name), initiator: initiator.clone() };
+            let request =
+                DisconnectInitiatorRequest { target: status.view.target_name(volume), initiator: initiator.clone() };
             let mut ended = Vec::new();
             for gateway in asked {
                 let reply = self.ask_sessions(gateway, Some(request.clone())).await;
@@ -190,27 +259,28 @@ impl Admin {
     /// starts.
     pub fn enforced_sessions<'a>(&'a self, name: &'a str, revision: u64) -> Operation<'a, Vec<InitiatorSession>> {
         Box::pin(async move {
-            let mut sessions = self.enforced_by(PortalRole::Owner, name, revision).await?;
-            sessions.extend(self.enforced_by(PortalRole::Partner, name, revision).await?);
+            self.enforced_by(Enforcer::FormerOwner, name, revision).await?;
+            let mut sessions = self.enforced_by(Enforcer::Owner, name, revision).await?;
+            sessions.extend(self.enforced_by(Enforcer::Partner, name, revision).await?);
             Ok(sessions)
         })
     }
 
-    async fn enforced_by(&self, role: PortalRole, name: &str, revision: u64) -> Result<Vec<InitiatorSession>> {
-        let (is_partner, mut poller) = (role == PortalRole::Partner, self.poller());
+    async fn enforced_by(&self, role: Enforcer, name: &str, revision: u64) -> Result<Vec<InitiatorSession>> {
+        let (is_partner, mut poller) = (role == Enforcer::Partner, self.poller());
         loop {
             let status = poller.status().await?;
             let volume = state::volume(&status, name)?;
-            let gateway = if is_partner { volume.partner() } else { volume.export.as_deref() };
+            let gateway = role.of(volume);
             let Some(gateway) = gateway.and_then(|gateway| status.view.gateway(gateway)) else { return Ok(Vec::new()) };
-            let (iqn, gateway_name) = (status.view.iqn(name), &gateway.name);
+            let (target, gateway_name) = (status.view.target_name(volume), &gateway.name);
             let why = match self.ask_sessions(gateway, None).await {
                 Ok(reply) if reply.revision < revision => format!("{gateway_name} has not received the change"),
-                Ok(reply) if reply.awaiting_secrets.contains(&iqn) => {
+                Ok(reply) if reply.awaiting_secrets.contains(&target) => {
                     format!("{gateway_name} still lacks a CHAP secret")
                 }
                 Ok(InitiatorSessions { mut sessions, .. }) => {
-                    sessions.retain(|session| session.target == iqn);
+                    sessions.retain(|session| session.target == target);
                     match sessions.iter().find(|session| session.ending) {
                         Some(ending) => format!("{} is disconnected, but has commands in flight", ending.initiator),
                         None => return Ok(sessions),
@@ -245,15 +315,21 @@ impl Admin {
         volume: &VolumeInfo,
         mut entry: AccessEntry,
         chap: Option<&Chap>,
-        generated: bool,
+        grant: Grant,
     ) -> Result<u64> {
         let attempt = format!("allowing {} to use volume {}", entry.initiator, volume.name);
         let failed = |error| Error::control(&attempt, &error);
         if let Some(chap) = chap {
             let sealed = self.control.seal_chap(volume.id, &entry.initiator, chap).await.map_err(failed)?;
-            entry.chap = Some(StoredChap { generated, ..sealed });
+            entry.chap = Some(StoredChap { generated: grant == Grant::Generated, ..sealed });
         }
-        self.control.allow_initiator(volume.id, entry).await.map_err(failed)
+        let stored = self.control.grant(volume.id, entry, grant == Grant::Exclusive).await.map_err(failed);
+        stored.map_err(|error| match error.kind {
+            ErrorKind::WrongState if grant == Grant::Exclusive => {
+                ErrorKind::InUse.error(error.message).next("revoke the other initiator first")
+            }
+            _ => error,
+        })
     }
 }
 

@@ -1,12 +1,14 @@
 //! Chooses and checks the gateways that serve a volume. [`Reach`] says which initiators can reach them.
 
-use proto::cluster::{ClusterStatus, ClusterView, GatewayChoice, GatewayInfo, IpNet, Reach, VolumeInfo};
+use proto::cluster::{ClusterStatus, ClusterView, GatewayChoice, GatewayInfo, IpNet, Protocol, Reach, VolumeInfo};
 use proto::level::FeatureLevel;
 use proto::runtime::address::is_this_host;
 
 use super::error::require_level;
 use super::state::{is_up, may_be_up};
 use super::{Admin, ErrorKind, Result};
+
+const NVME_REMEDY: &str = "use gateways for which `cluster list-gateways` shows an NVMe/TCP portal";
 
 /// Which gateways are to serve a volume. The default keeps those that it has, or else chooses an owner.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -67,6 +69,8 @@ pub(super) struct Chooser<'a> {
     pub(super) volume: Option<&'a VolumeInfo>,
     /// The volume's floating address after the request.
     pub(super) floating: Option<IpNet>,
+    /// The volume's protocol after the request.
+    pub(super) protocol: Protocol,
 }
 
 impl<'a> Chooser<'a> {
@@ -82,6 +86,11 @@ impl<'a> Chooser<'a> {
             [owner, partner].into_iter().try_for_each(|gateway| check_level(self.status, &gateway.name))?;
         }
         let kept = self.kept_partner(owner).filter(|_| request.partner == PartnerRequest::Keep);
+        if let Some(lacking) =
+            [Some(owner), partner.or(kept)].into_iter().flatten().find(|it| !self.can_serve(&it.name))
+        {
+            return Err(ErrorKind::Invalid.error(format!("{} has no NVMe/TCP portal", lacking.name)).next(NVME_REMEDY));
+        }
         // A request that leaves the portals as they are must work even if they are unusable.
         if partner.is_some() || !self.is_unchanged(owner, kept) {
             Reach::of(owner, partner.or(kept), self.floating)
@@ -92,15 +101,23 @@ impl<'a> Chooser<'a> {
 
     fn owner(&self, request: &GatewayRequest) -> Result<&'a GatewayInfo> {
         let status = self.status;
-        let current = self.volume.and_then(|volume| volume.gateways().find(|name| may_be_up(status, name)));
-        let preferred = request.preferred.iter().map(String::as_str).find(|name| is_up(status, name));
-        if let Some(name) = request.owner.as_deref().or(current).or(preferred).or(self.host.remote.as_deref()) {
+        let current = self
+            .volume
+            .and_then(|volume| volume.gateways().find(|name| may_be_up(status, name) && self.can_serve(name)));
+        let preferred = request.preferred.iter().map(String::as_str).find(|name| self.is_usable(name));
+        let remote = self.host.remote.as_deref().filter(|name| self.can_serve(name));
+        if let Some(name) = request.owner.as_deref().or(current).or(preferred).or(remote) {
             return named(status, name);
         }
         // A volume that was unexported keeps its partner, so another gateway is the better owner.
         let partner = self.volume.and_then(|volume| status.view.gateway(volume.options.failover.partner.as_ref()?));
         let other = partner.filter(|_| request.partner != PartnerRequest::Drop).and_then(|it| self.best(Some(it)));
-        other.or_else(|| self.best(None)).ok_or_else(|| none_is_up(&status.view))
+        other.or_else(|| self.best(None)).ok_or_else(|| match self.protocol {
+            Protocol::Iscsi => none_is_up(&status.view),
+            Protocol::Nvme => {
+                ErrorKind::Unavailable.error("no running gateway has an NVMe/TCP portal").next(NVME_REMEDY)
+            }
+        })
     }
 
     fn partner(&self, request: &PartnerRequest, owner: &'a GatewayInfo) -> Result<Option<&'a GatewayInfo>> {
@@ -114,23 +131,31 @@ impl<'a> Chooser<'a> {
                 let current = self.volume.into_iter().flat_map(VolumeInfo::gateways);
                 let kept = current.filter_map(|name| self.status.view.gateway(name)).find(|it| {
                     it.name != owner.name
-                        && is_up(self.status, &it.name)
+                        && self.is_usable(&it.name)
                         && Reach::of(owner, Some(it), self.floating).is_ok()
                 });
                 kept.or_else(|| self.best(Some(owner))).map(Some).ok_or_else(|| {
+                    let portal = if self.protocol == Protocol::Nvme { " with an NVMe/TCP portal" } else { "" };
                     ErrorKind::Unavailable
-                        .error(format!("--ha needs a second gateway, but only {} is up", owner.name))
+                        .error(format!("--ha needs a second gateway, but only {} is up{portal}", owner.name))
                         .next("start another one (`cluster list-gateways` shows them), or leave out --ha")
                 })
             }
         }
     }
 
+    fn can_serve(&self, gateway: &str) -> bool {
+        self.protocol == Protocol::Iscsi || self.status.view.gateway(gateway).is_some_and(|it| it.nvme_portal.is_some())
+    }
+
+    fn is_usable(&self, gateway: &str) -> bool {
+        is_up(self.status, gateway) && self.can_serve(gateway)
+    }
+
     /// The best running gateway to pair with `beside`, or else to own the volume alone.
     fn best(&self, beside: Option<&GatewayInfo>) -> Option<&'a GatewayInfo> {
         let view = &self.status.view;
-        let up: Vec<&str> =
-            view.gateways.iter().map(|it| it.name.as_str()).filter(|it| is_up(self.status, it)).collect();
+        let up: Vec<&str> = view.gateways.iter().map(|it| it.name.as_str()).filter(|it| self.is_usable(it)).collect();
         let here: Vec<&str> = self.host.gateways.iter().map(String::as_str).collect();
         let choice = GatewayChoice { view, up: &up, here: &here, floating: self.floating };
         view.gateway(&beside.map_or_else(|| choice.owner(), |beside| choice.partner(beside))?.name)
@@ -159,7 +184,10 @@ pub fn choose_gateway<'a>(
     asked: Option<&str>,
 ) -> Result<&'a GatewayInfo> {
     let request = GatewayRequest { owner: asked.map(str::to_owned), ..GatewayRequest::default() };
-    named(status, &Chooser { status, host, volume: None, floating: None }.owner(&request)?.name)
+    named(
+        status,
+        &Chooser { status, host, volume: None, floating: None, protocol: Protocol::Iscsi }.owner(&request)?.name,
+    )
 }
 
 fn named<'a>(status: &'a ClusterStatus, name: &str) -> Result<&'a GatewayInfo> {

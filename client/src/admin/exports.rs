@@ -41,6 +41,9 @@ pub struct ExportVolume {
     pub read_only: Option<bool>,
     /// Serve the volume although its last import did not finish.
     pub accept_incomplete: bool,
+    /// Another protocol is refused while a host is connected. It drops the volume's reservations.
+    #[doc(hidden)]
+    pub protocol: Option<Protocol>,
 }
 
 impl Admin {
@@ -61,7 +64,14 @@ impl Admin {
             if volume.is_incomplete() && request.accept_incomplete {
                 self.control.accept_incomplete(volume.id).await.map_err(failed)?;
             }
-            if is_default(&failover) {
+            if request.protocol.is_some_and(|protocol| protocol != volume.protocol()) {
+                let failover = FailoverChange { owner: Some(owner.clone()), ..failover };
+                let change = OptionsChange { failover, protocol: request.protocol, ..Default::default() };
+                let send = || Box::pin(self.control.change_options(volume.id, change.clone())) as _;
+                let changed = self.while_closed(&status, volume, &send).await;
+                changed
+                    .map_err(|error| error.while_doing(&format!("changing the protocol of volume {}", volume.name)))?;
+            } else if is_default(&failover) {
                 self.control.export_volume(volume.id, Some(&owner)).await.map_err(failed)?;
             } else {
                 let failover = FailoverChange { owner: Some(owner.clone()), ..failover };
@@ -103,7 +113,7 @@ impl Admin {
             if owner == Some(gateway) && state::is_locked(&status, volume) {
                 return Ok(status);
             }
-            if owner == Some(gateway) && is_offered(&status, &host, volume, gateway, poller.waited()).await {
+            if owner == Some(gateway) && self.is_offered(&status, &host, volume, gateway, poller.waited()).await {
                 if state::is_serving(&status, volume) {
                     poller.progress.end();
                     self.wait_for_partner(&status, &host, volume).await;
@@ -138,13 +148,33 @@ impl Admin {
         let Some(partner) = volume.partner() else { return };
         let started = Instant::now();
         while is_up(status, partner) && started.elapsed() < GONE_AFTER {
-            if is_offered(status, host, volume, partner, GONE_AFTER).await {
+            if self.is_offered(status, host, volume, partner, GONE_AFTER).await {
                 return;
             }
             tokio::time::sleep(super::POLL_INTERVAL).await;
         }
         let (volume, partner) = (volume.name.clone(), partner.to_owned());
         self.emit(Event::Warning(Warning::PartnerNotServing { volume, partner }));
+    }
+
+    /// Whether the gateway accepts hosts for the volume.
+    async fn is_offered(
+        &self,
+        status: &ClusterStatus,
+        host: &CallerHost,
+        volume: &VolumeInfo,
+        gateway: &str,
+        waited: Duration,
+    ) -> bool {
+        let Some(gateway) = status.view.gateway(gateway).filter(|_| volume.is_served_by(gateway)) else { return false };
+        if volume.protocol() == Protocol::Iscsi {
+            return accepts_login(status, host, volume, gateway, waited).await;
+        }
+        // The owner reports only on a volume that it has open, and the partner needs only the view.
+        if volume.partner() != Some(&gateway.name) {
+            return is_heard(status, volume, waited);
+        }
+        !self.ask_sessions(gateway, None).await.is_ok_and(|reply| reply.revision < status.view.revision)
     }
 
     pub(super) async fn wait_floating(&self, name: &str) -> Result<ClusterStatus> {
@@ -225,7 +255,19 @@ pub(super) fn plan(
     }
     let known = &volume.options.failover;
     let floating = request.floating_ip.unwrap_or(known.floating_ip);
-    let (owner, partner) = Chooser { status, host, volume: Some(volume), floating }.choose(&request.gateways)?;
+    let protocol = request.protocol.unwrap_or(volume.protocol());
+    if protocol == Protocol::Nvme {
+        require_level(&status.view, FeatureLevel::NVME, "NVMe/TCP")?;
+        // The members refuse this too, but only after the volume has been closed.
+        if floating.is_some() {
+            let message = format!("volume {} cannot have a floating address with NVMe/TCP", volume.name);
+            return Err(ErrorKind::Invalid
+                .error(message)
+                .next("use `--floating-ip none --ha`; NVMe hosts change paths by themselves"));
+        }
+    }
+    let (owner, partner) =
+        Chooser { status, host, volume: Some(volume), floating, protocol }.choose(&request.gateways)?;
     let change = FailoverChange {
         partner,
         no_partner: request.gateways.partner == PartnerRequest::Drop && known.partner.is_some(),
@@ -239,20 +281,24 @@ pub(super) fn plan(
     Ok((owner, change))
 }
 
-/// Whether a login to the volume at this gateway succeeds. If the portal is unreachable from this host, trusts a report that
-/// the owner sent within the time `waited`. An older report may be the last of a gateway that has died since.
-async fn is_offered(
+/// Whether the owner has sent a report within the time `waited`. An older report may be the last of a gateway that has died
+/// since.
+fn is_heard(status: &ClusterStatus, volume: &VolumeInfo, waited: Duration) -> bool {
+    let age = waited.min(Duration::from_millis(SILENT_AFTER_MS));
+    status.session(volume).is_some_and(|session| state::is_within(status, session.heard_unix_ms, age))
+}
+
+/// Whether an iSCSI login to the volume at this gateway succeeds. If the portal is unreachable from this host, trusts the
+/// owner's report.
+async fn accepts_login(
     status: &ClusterStatus,
     host: &CallerHost,
     volume: &VolumeInfo,
-    gateway: &str,
+    gateway: &GatewayInfo,
     waited: Duration,
 ) -> bool {
-    let Some(gateway) = status.view.gateway(gateway).filter(|_| volume.is_served_by(gateway)) else { return false };
     let portal = tokio::net::lookup_host(gateway.portal.clone()).await.ok().and_then(|mut addrs| addrs.next());
-    let is_heard = status.session(volume).is_some_and(|session| {
-        state::is_within(status, session.heard_unix_ms, waited.min(Duration::from_millis(SILENT_AFTER_MS)))
-    });
+    let is_heard = is_heard(status, volume, waited);
     // Another host's loopback portal would lead to a gateway on this host.
     let Some(portal) = portal.filter(|_| host.reaches(gateway.reach())) else { return is_heard };
     let initiator = crate::iscsi::server::PROBE_NAME.to_owned();

@@ -24,6 +24,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const ASK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a gateway may take to show that it runs, before its next lease renewal is awaited instead.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+/// Largest reply accepted. A gateway lists the statistics or the sessions of all its volumes in one reply.
+const MAX_REPLY_BYTES: usize = 64 << 20;
 /// An owner that stays silent for this long counts as gone.
 pub(super) const GONE_AFTER: Duration = Duration::from_secs(8);
 
@@ -101,7 +103,8 @@ pub fn volume_stats<'a>(
 ) -> BoxFuture<'a, Result<Option<VolumeStats>, Unanswered>> {
     Box::pin(async move {
         let channel = channel(tls, Some(name.to_owned()), addr).await;
-        let mut gateway = GatewayClient::new(channel.map_err(|error| Unanswered::of_connection(&error))?);
+        let channel = channel.map_err(|error| Unanswered::of_connection(&error))?;
+        let mut gateway = GatewayClient::new(channel).max_decoding_message_size(MAX_REPLY_BYTES);
         let stats = gateway.stats(StatsRequest {}).await.map_err(|status| Unanswered::of_call(&status))?.into_inner();
         if stats.name != name {
             return Err(Unanswered::unreachable(format!("{} answers at {addr}", stats.name)));
@@ -120,7 +123,8 @@ impl Admin {
     ) -> BoxFuture<'a, Result<InitiatorSessions, Unanswered>> {
         let ask = async move {
             let channel = channel(self.control.tls(), Some(gateway.name.clone()), &gateway.control_addr).await;
-            let mut service = InitiatorsClient::new(channel.map_err(|error| Unanswered::of_connection(&error))?);
+            let channel = channel.map_err(|error| Unanswered::of_connection(&error))?;
+            let mut service = InitiatorsClient::new(channel).max_decoding_message_size(MAX_REPLY_BYTES);
             let reply = match disconnect {
                 Some(request) => service.disconnect_initiator(request).await,
                 None => service.list_sessions(ListSessionsRequest {}).await,

@@ -14,6 +14,8 @@ use super::{
     PartnerRequest, Result,
 };
 
+const ADMITS_ANY: &str = "it admits any initiator";
+
 /// An object that exists as it was requested.
 #[derive(Clone, Debug)]
 pub struct Ensured<T> {
@@ -129,6 +131,7 @@ impl Differences {
         all.geometry(volume, &geometry);
         all.compare("encryption", switch(volume.options.encryption.is_encrypted()), switch(request.encrypted));
         all.options(&volume.options, &spec.options);
+        all.require(volume.access.restricted || !spec.options.restricted, ADMITS_ANY);
         all.gateways(volume, request.gateways.as_ref());
         all
     }
@@ -140,12 +143,14 @@ impl Differences {
         let (change, mut wanted) = (&request.options, clone.options.clone());
         wanted.qos = wanted.qos.changed(&change.qos);
         wanted.write_path.path = change.write_path.path.unwrap_or(wanted.write_path.path);
+        wanted.protocol = change.protocol.unwrap_or(wanted.protocol);
         // A clone does not inherit the other options.
         wanted.scsi.read_only = change.scsi.read_only.unwrap_or_default();
         wanted.failover.floating_ip = change.failover.floating_ip;
         wanted.failover.initiator_timeout_secs = change.failover.initiator_timeout_secs;
         wanted.labels = change.labels.set.clone();
         all.options(&clone.options, &wanted);
+        all.require(clone.access.restricted || !change.restrict, ADMITS_ANY);
         all.gateways(clone, request.gateways.as_ref());
         all
     }
@@ -167,6 +172,7 @@ impl Differences {
 
     fn options(&mut self, found: &VolumeOptions, wanted: &VolumeOptions) {
         self.require(found.qos == wanted.qos, "it has other I/O limits");
+        self.compare("the protocol", found.protocol, wanted.protocol);
         self.compare("the write path", found.write_path.path, wanted.write_path.path);
         self.compare("the block size", found.scsi.block_bytes(), wanted.scsi.block_bytes());
         self.compare("read-only", switch(found.scsi.read_only), switch(wanted.scsi.read_only));

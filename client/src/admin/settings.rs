@@ -22,7 +22,7 @@ impl Admin {
             if !is_default(&change.labels) {
                 require_level(&status.view, FeatureLevel::LABELS, "a label")?;
             }
-            require_level(&status.view, FeatureLevel::VOLUME_OPTIONS, "this option")?;
+            require_level(&status.view, change.needed_level(), "this option")?;
             let changed = self.control.change_options(id, change).await;
             let changed = changed.map_err(|error| Error::control(&format!("changing volume {name}"), &error))?;
             // This is the change's revision, or a later one.

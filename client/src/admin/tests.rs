@@ -59,6 +59,7 @@ fn cluster(gateways: &[(&str, &str, &str)]) -> ClusterStatus {
         name: (*name).into(),
         control_addr: format!("{host}:7402"),
         portal: format!("{portal}:3260"),
+        nvme_portal: None,
     };
     let heard =
         |(name, ..): &(&str, _, _)| GatewayStatus { name: (*name).into(), heard_unix_ms: Some(NOW_MS), software: None };

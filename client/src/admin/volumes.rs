@@ -183,9 +183,13 @@ pub(super) fn plan(status: &ClusterStatus, host: &CallerHost, request: CreateVol
     let CreateVolume { mut spec, gateways, encrypted } = request;
     spec.export = None;
     spec.options.failover.partner = None;
+    let protocol = spec.options.protocol;
+    if protocol == Protocol::Nvme {
+        require_level(&status.view, FeatureLevel::NVME, "NVMe/TCP")?;
+    }
     if let Some(gateways) = gateways {
         let floating = spec.options.failover.floating_ip;
-        let (owner, partner) = Chooser { status, host, volume: None, floating }.choose(&gateways)?;
+        let (owner, partner) = Chooser { status, host, volume: None, floating, protocol }.choose(&gateways)?;
         spec.export = Some(owner);
         spec.options.failover.partner = partner;
     }
@@ -193,9 +197,7 @@ pub(super) fn plan(status: &ClusterStatus, host: &CallerHost, request: CreateVol
         require_level(&status.view, FeatureLevel::LABELS, "a label")?;
         check_labels(&spec.options.labels).map_err(|refusal| Error::from(&refusal))?;
     }
-    if !is_default(&spec.options) {
-        require_level(&status.view, FeatureLevel::VOLUME_OPTIONS, "this option")?;
-    }
+    require_level(&status.view, spec.options.needed_level(), "this option")?;
     if encrypted {
         require_level(&status.view, FeatureLevel::VOLUME_OPTIONS, "encryption")?;
         if status.view.volume_named(&spec.name).is_some() {

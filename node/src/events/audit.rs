@@ -70,8 +70,10 @@ impl Call {
     pub fn describe(self, request: &Request, view: &ClusterView) -> Option<(RequestId, ClusterEvent)> {
         let (id, event) = match request {
             Request::Lead(_, Command::Events(_)) => return None,
-            Request::Create(id, VolumeSpec { name, size, replicas, .. }) => {
-                (id, did(format!("created volume {name} of {} with {replicas} replicas", show(*size))).of_volume(name))
+            Request::Create(id, VolumeSpec { name, size, replicas, options, .. }) => {
+                let (size, protocol) =
+                    (show(*size), if options.protocol == Protocol::Nvme { " for NVMe/TCP" } else { "" });
+                (id, did(format!("created volume {name} of {size} with {replicas} replicas{protocol}")).of_volume(name))
             }
             Request::Backup(id, request) => (id, super::backups::describe(request, view)),
             Request::Snapshot(id, request) => (id, super::snapshots::describe(request, view)),
@@ -153,7 +155,7 @@ impl Names<'_> {
             Command::Resize(ResizeCommand::Request { volume, size, .. }) => {
                 self.volume(volume, format!("asked to resize {{}} to {}", show(*size)))
             }
-            Command::Access(AccessCommand::Allow { volume, entry }) => {
+            Command::Access(AccessCommand::Allow { volume, entry } | AccessCommand::AllowSole { volume, entry }) => {
                 let mode = if entry.read_only { "read-only" } else { "read-write" };
                 self.volume(volume, format!("opened {{}} {mode} to initiator {}", entry.initiator))
             }

@@ -1,6 +1,6 @@
 //! The feature level that each command needs, and the rule that admits a command at the cluster's level.
 
-use proto::cluster::{Pool, Refusal, is_default, is_library_client};
+use proto::cluster::{Pool, Refusal, is_library_client};
 use proto::level::FeatureLevel;
 
 use super::state::security::SecurityCommand;
@@ -12,18 +12,16 @@ impl Command {
     pub fn needed_level(&self) -> FeatureLevel {
         // No wildcard: a new command must state its level.
         match self {
-            Self::CreateVolume { spec, .. } if !spec.options.labels.is_empty() => FeatureLevel::LABELS,
-            Self::ChangeOptions { change, .. } if !is_default(&change.labels) => FeatureLevel::LABELS,
             Self::RenameVolume { .. } => FeatureLevel::LABELS,
-            Self::CreateVolume { spec, .. } if !is_default(&spec.options) => FeatureLevel::VOLUME_OPTIONS,
-            Self::ChangeOptions { .. } => FeatureLevel::VOLUME_OPTIONS,
+            Self::CreateVolume { spec, .. } => spec.options.needed_level(),
+            Self::ChangeOptions { change, .. } => change.needed_level(),
+            Self::RegisterGateway { gateway } if gateway.nvme_portal.is_some() => FeatureLevel::NVME,
             Self::OpenSession { gateway, .. } if is_library_client(gateway) => FeatureLevel::LIBRARY_SESSIONS,
             Self::Library(_) => FeatureLevel::LIBRARY_SESSIONS,
             Self::Snapshots(_) => FeatureLevel::SNAPSHOTS,
             Self::Init { .. }
             | Self::UpdateMember { .. }
             | Self::RegisterGateway { .. }
-            | Self::CreateVolume { .. }
             | Self::ReplicaReady { .. }
             | Self::ReplicaFailed { .. }
             | Self::ReplicaDeleted { .. }
@@ -45,7 +43,7 @@ impl Command {
             Self::Backups(_) => FeatureLevel::BACKUPS,
             Self::Remote(_) => FeatureLevel::REMOTE_GATEWAYS,
             Self::ApiTokens(command) => command.needed_level(),
-            Self::Access(_) => FeatureLevel::ACCESS_LISTS,
+            Self::Access(command) => command.needed_level(),
             Self::Healing(_) | Self::Resize(_) => FeatureLevel::HEALING,
             Self::Membership(command) => command.needed_level(),
             Self::Security(SecurityCommand::Rotation(_)) => FeatureLevel::CA_ROTATION,

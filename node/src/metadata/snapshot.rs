@@ -16,7 +16,7 @@ use super::state::healing::HealingState;
 use super::state::membership::MembershipState;
 use super::state::security::SecurityState;
 use super::state::snapshots::SnapshotState;
-use super::state::{MAX_ANSWERS, MAX_GATEWAYS, MAX_POOLS, MAX_SETTINGS, MAX_VOLUMES, Metadata, Remembered};
+use super::state::{MAX_ANSWERS, MAX_GATEWAYS, MAX_POOLS, MAX_SETTINGS, Metadata, Remembered, max_volumes};
 use super::{INSTALL_NEWER, strict};
 
 #[derive(Serialize, Deserialize)]
@@ -171,7 +171,10 @@ fn check(all: &Everything, level: FeatureLevel) -> Result<(), String> {
     if let Some(pool) = all.pools.iter().find(|pool| pool.needed_level() > level) {
         return Err(format!("pool {} needs feature level {}, not {level}", pool.name, pool.needed_level()));
     }
-    limit("volumes", all.volumes.len(), MAX_VOLUMES)?;
+    limit("volumes", all.volumes.len(), max_volumes(level))?;
+    if level < FeatureLevel::NVME && all.gateways.iter().any(|gateway| gateway.nvme_portal.is_some()) {
+        return Err(format!("an NVMe portal needs feature level {}, not {level}", FeatureLevel::NVME));
+    }
     limit("gateways", all.gateways.len(), MAX_GATEWAYS)?;
     limit("settings", all.settings.len(), MAX_SETTINGS)?;
     limit("answers", all.answers.len(), MAX_ANSWERS)?;

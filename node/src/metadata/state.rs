@@ -41,7 +41,13 @@ pub use self::sessions::LibraryCommand;
 use super::command::{Command, Proposal};
 
 /// Most volumes, including tombstones. `CreateVolume` is then refused.
-pub const MAX_VOLUMES: usize = 1024;
+pub const MAX_VOLUMES: usize = 8192;
+/// [`MAX_VOLUMES`] below [`FeatureLevel::MANY_VOLUMES`].
+const OLD_MAX_VOLUMES: usize = 1024;
+/// Most mirrors over all volumes, which bounds views and snapshots. `CreateVolume` is then refused.
+const MAX_ALL_MIRRORS: usize = 5 * MAX_VOLUMES;
+// Older members do not check the mirrors, so their limit must be out of reach at the older levels.
+const _: () = assert!(OLD_MAX_VOLUMES * proto::limits::MAX_MIRRORS <= MAX_ALL_MIRRORS);
 /// Most registered gateways. A new name is then refused.
 pub const MAX_GATEWAYS: usize = 64;
 /// Most pools of one node. A report with more is refused.
@@ -227,6 +233,11 @@ impl Metadata {
             Command::Snapshots(command) => self.apply_snapshots(command, change),
         }
     }
+}
+
+/// Most volumes at this feature level.
+pub(super) fn max_volumes(level: FeatureLevel) -> usize {
+    if level >= FeatureLevel::MANY_VOLUMES { MAX_VOLUMES } else { OLD_MAX_VOLUMES }
 }
 
 /// Records whether a command changed the state, and so needs a new revision.

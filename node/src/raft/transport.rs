@@ -22,7 +22,7 @@ const QUEUE: usize = 256;
 /// Maximum messages in a received batch. A larger batch ends the stream.
 pub const MAX_BATCH: usize = 4096;
 /// Longest batch accepted, in bytes: a snapshot with every remembered answer stays far below.
-pub const MAX_BATCH_BYTES: usize = 64 << 20;
+pub const MAX_BATCH_BYTES: usize = 128 << 20;
 /// Most peers. A further sender that the metadata does not list gets no reply.
 const MAX_PEERS: usize = 256;
 /// The gRPC header that marks [`removed_status`].

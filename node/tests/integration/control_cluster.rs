@@ -201,8 +201,12 @@ impl Cluster {
     }
 
     async fn register(&self, name: &str) {
-        let gateway =
-            GatewayInfo { name: name.into(), control_addr: "127.0.0.1:1".into(), portal: "127.0.0.1:2".into() };
+        let gateway = GatewayInfo {
+            name: name.into(),
+            control_addr: "127.0.0.1:1".into(),
+            portal: "127.0.0.1:2".into(),
+            nvme_portal: None,
+        };
         self.client.register_gateway(gateway).await.unwrap();
     }
 
@@ -531,7 +535,12 @@ async fn watcher_leaves_a_lagging_member() {
     // The two watchers start on different members.
     let mut followers = [client.watch().await.unwrap(), client.watch().await.unwrap()];
     assert!(asked.load(Ordering::Relaxed) > 0);
-    let gateway = GatewayInfo { name: "g".into(), control_addr: "127.0.0.1:1".into(), portal: "127.0.0.1:2".into() };
+    let gateway = GatewayInfo {
+        name: "g".into(),
+        control_addr: "127.0.0.1:1".into(),
+        portal: "127.0.0.1:2".into(),
+        nvme_portal: None,
+    };
     let revision = client.register_gateway(gateway).await.unwrap();
     for views in &mut followers {
         let news = async {
@@ -865,7 +874,12 @@ async fn watcher_never_goes_back_to_an_older_revision() {
     let (lagging, asked) = show(ClusterView { stale: true, ..old });
     let addrs = [lagging, cluster.definition.members[0].control_addr.clone()];
     let client = ControlClient::new(ControlConfig::new(addrs));
-    let gateway = GatewayInfo { name: "g".into(), control_addr: "127.0.0.1:1".into(), portal: "127.0.0.1:2".into() };
+    let gateway = GatewayInfo {
+        name: "g".into(),
+        control_addr: "127.0.0.1:1".into(),
+        portal: "127.0.0.1:2".into(),
+        nvme_portal: None,
+    };
     let revision = client.register_gateway(gateway).await.unwrap();
     let mut views = client.watch().await.unwrap();
     let news = async {

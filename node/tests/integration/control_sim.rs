@@ -491,7 +491,12 @@ impl World {
     fn set_up(&mut self) {
         self.run(5_000);
         for name in ["a", "b"] {
-            let gateway = GatewayInfo { name: name.into(), control_addr: String::new(), portal: String::new() };
+            let gateway = GatewayInfo {
+                name: name.into(),
+                control_addr: String::new(),
+                portal: String::new(),
+                nvme_portal: None,
+            };
             self.lead(Command::RegisterGateway { gateway });
         }
         for node in 1..=3 {

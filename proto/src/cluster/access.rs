@@ -14,7 +14,7 @@ pub const ANY_INITIATOR: &str = "*";
 pub const MAX_ACCESS_ENTRIES: usize = 64;
 /// Most networks in one entry.
 pub const MAX_NETWORKS: usize = 16;
-/// The longest iSCSI name in bytes (RFC 7143 §4.2.7.1).
+/// The longest iSCSI name in bytes (RFC 7143 §4.2.7.1). An NQN has the same limit.
 const MAX_ISCSI_NAME: usize = 223;
 /// The longest CHAP user name in bytes: a text value (RFC 7143 §6.1).
 const MAX_CHAP_USER: usize = 255;
@@ -47,7 +47,7 @@ impl VolumeAccess {
 /// The terms on which an initiator may log in.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AccessEntry {
-    /// An iSCSI name in lower case, or [`ANY_INITIATOR`].
+    /// An iSCSI name or a host NQN in lower case, or [`ANY_INITIATOR`].
     pub initiator: String,
     /// The source networks. Empty admits any address.
     pub networks: Vec<IpNet>,
@@ -187,12 +187,13 @@ pub fn initiator_name(text: &str) -> Result<String, String> {
     if name.len() > MAX_ISCSI_NAME {
         return Err(format!("an initiator name has at most {MAX_ISCSI_NAME} bytes"));
     }
-    let has_type = ["iqn.", "eui.", "naa."].iter().any(|kind| name.len() > kind.len() && name.starts_with(kind));
+    let has_type =
+        ["iqn.", "eui.", "naa.", "nqn."].iter().any(|kind| name.len() > kind.len() && name.starts_with(kind));
     if name == ANY_INITIATOR || has_type && !name.contains(|c: char| c.is_control() || c.is_whitespace() || c == '*') {
         return Ok(name);
     }
-    Err("an initiator name begins with iqn., eui. or naa. and has no spaces or wildcards (on Linux, see \
-         /etc/iscsi/initiatorname.iscsi); '*' alone stands for any initiator"
+    Err("an initiator name begins with iqn., eui. or naa., or with nqn. for NVMe, and has no spaces or wildcards (on \
+         Linux, see /etc/iscsi/initiatorname.iscsi or /etc/nvme/hostnqn); '*' alone stands for any initiator"
         .into())
 }
 
@@ -214,7 +215,11 @@ mod tests {
     #[test]
     fn initiator_names_are_checked_and_normalised() {
         assert_eq!(initiator_name("IQN.1991-05.com.microsoft:WIN_1").unwrap(), "iqn.1991-05.com.microsoft:win_1");
-        assert!(["*", "eui.02004567A425678D"].iter().all(|name| initiator_name(name).is_ok()));
+        assert!(
+            ["*", "eui.02004567A425678D", "nqn.2014-08.org.nvmexpress:uuid:1"]
+                .iter()
+                .all(|name| initiator_name(name).is_ok())
+        );
         for bad in ["", "tank", "iqn.", "iqn.a b", "iqn.a\n", "iqn.2026-01.example:*", &"iqn.".repeat(56)] {
             assert!(initiator_name(bad).is_err(), "{bad:?}");
         }

@@ -134,12 +134,14 @@ impl VolumeInfo {
 }
 
 impl ClusterView {
-    /// A volume's portals: the owner's, the partner's, then the floating one. Empty if the volume is not exported.
+    /// The portals of a volume's protocol: the owner's, the partner's, then the floating one. Empty if the volume is not
+    /// exported.
     pub fn portals(&self, volume: &VolumeInfo) -> Vec<VolumePortal> {
         let failover = &volume.options.failover;
         let portal = |name: Option<&str>, tag, role| {
             let gateway = self.gateway(name?)?;
-            Some(VolumePortal { gateway: gateway.name.clone(), address: gateway.portal.clone(), tag, role })
+            let address = gateway.portal_for(volume.protocol())?.to_owned();
+            Some(VolumePortal { gateway: gateway.name.clone(), address, tag, role })
         };
         let owner = portal(volume.export.as_deref(), failover.owner_tag(), PortalRole::Owner);
         let partner = portal(volume.partner(), failover.partner_tag(), PortalRole::Partner);

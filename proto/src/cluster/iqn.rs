@@ -22,6 +22,12 @@ impl IqnPrefix {
     pub fn iqn(&self, volume: &str) -> String {
         format!("{self}:{}", volume.to_ascii_lowercase())
     }
+
+    /// A volume's subsystem NQN: its IQN with `nqn` in place of `iqn`.
+    #[doc(hidden)]
+    pub fn nqn(&self, volume: &str) -> String {
+        self.iqn(volume).replacen("iqn", "nqn", 1)
+    }
 }
 
 impl Default for IqnPrefix {
@@ -85,6 +91,7 @@ mod tests {
         assert_eq!(IqnPrefix::default().iqn("Tank"), "iqn.2026-11.io.md99:tank");
         let prefix: IqnPrefix = "IQN.2026-01.com.Example:lab:".parse().unwrap();
         assert_eq!(prefix.iqn("tank"), "iqn.2026-01.com.example:lab:tank");
+        assert_eq!(prefix.nqn("iqn"), "nqn.2026-01.com.example:lab:iqn");
     }
 
     #[test]

@@ -199,6 +199,7 @@ mod tests {
             name: name.into(),
             control_addr: control.into(),
             portal: portal.into(),
+            nvme_portal: None,
         };
         ClusterView { gateways: gateways.map(gateway).into(), ..Default::default() }
     }

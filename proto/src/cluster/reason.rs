@@ -105,6 +105,7 @@ words! {
         PartnerUnlinked = "partner-unlinked",
         PortalsDisjoint = "portals-disjoint",
         FloatingAddressFailed = "floating-address-failed",
+        PortalUnavailable = "portal-unavailable",
         KeyMissing = "key-missing",
         KeyRejected = "key-rejected",
         KeyMismatch = "key-mismatch",

@@ -12,6 +12,8 @@ impl TryFrom<pb::VolumeOptions> for VolumeOptions {
             failover: optional(pb.failover)?,
             encryption: optional(pb.encryption)?,
             labels: read_document("labels", &pb.labels)?,
+            protocol: read_protocol(pb.protocol)?,
+            restricted: pb.restricted,
         })
     }
 }
@@ -24,6 +26,8 @@ impl From<VolumeOptions> for pb::VolumeOptions {
             failover: unless_default(value.failover),
             encryption: unless_default(value.encryption),
             labels: write_document(&value.labels),
+            protocol: write_protocol(value.protocol),
+            restricted: value.restricted,
         }
     }
 }
@@ -38,6 +42,8 @@ impl TryFrom<pb::OptionsChange> for OptionsChange {
             failover: optional(pb.failover)?,
             encryption: optional(pb.encryption)?,
             labels: read_document("labels", &pb.labels)?,
+            protocol: pb.protocol.map(read_protocol).transpose()?,
+            restrict: pb.restrict,
         })
     }
 }
@@ -50,6 +56,8 @@ impl From<OptionsChange> for pb::OptionsChange {
             failover: unless_default(value.failover),
             encryption: unless_default(value.encryption),
             labels: write_document(&value.labels),
+            protocol: value.protocol.map(write_protocol),
+            restrict: value.restrict,
         }
     }
 }
@@ -71,4 +79,19 @@ fn read_document<T: Default + serde::de::DeserializeOwned>(field: &'static str, 
 
 fn write_document<T: Default + PartialEq + serde::Serialize>(value: &T) -> Vec<u8> {
     if is_default(value) { Vec::new() } else { to_document(value) }
+}
+
+fn read_protocol(code: i32) -> Checked<Protocol> {
+    match pb::Protocol::try_from(code) {
+        Ok(pb::Protocol::Iscsi) => Ok(Protocol::Iscsi),
+        Ok(pb::Protocol::Nvme) => Ok(Protocol::Nvme),
+        Err(_) => Err(BadMessage::new("protocol", format!("{code} is unknown"))),
+    }
+}
+
+fn write_protocol(protocol: Protocol) -> i32 {
+    match protocol {
+        Protocol::Iscsi => pb::Protocol::Iscsi.into(),
+        Protocol::Nvme => pb::Protocol::Nvme.into(),
+    }
 }

@@ -386,7 +386,11 @@ async fn a_volume_in_use_is_not_deleted_when_its_gateway_is_unreachable() {
     let nobody = format!("127.0.0.1:{}", free_ports(1));
     let other = cluster.part("gateway-2")["control"].as_str().expect("an address").to_owned();
     for control_addr in [nobody, other] {
-        register(&cluster, GatewayInfo { name: "gateway-1".into(), control_addr, portal: portal.to_string() }).await;
+        register(
+            &cluster,
+            GatewayInfo { name: "gateway-1".into(), control_addr, portal: portal.to_string(), nvme_portal: None },
+        )
+        .await;
         let refused = cluster.fails(&["delete-volume", VOLUME, "--yes"], 1);
         assert!(refused.contains("gateway-1") && refused.contains("unexport-volume"), "{refused}");
         session.write_zeroes(0, 8, false).await.expect("it is still served");
@@ -402,7 +406,7 @@ async fn export_succeeds_when_another_target_answers_at_the_portal_address() {
     // Imitate two gateways on 127.0.0.1:3260 of separate hosts, as seen from gateway-1's host.
     let control_addr = cluster.part("gateway-2")["control"].as_str().expect("an address").to_owned();
     let portal = cluster.portal("gateway-1").to_string();
-    register(&cluster, GatewayInfo { name: "gateway-2".into(), control_addr, portal }).await;
+    register(&cluster, GatewayInfo { name: "gateway-2".into(), control_addr, portal, nvme_portal: None }).await;
     cluster.ok(&["create-volume", "other", "--size", "64MiB", "--replicas", "1", "--gateway", "gateway-2"]);
 }
 

@@ -7,7 +7,7 @@ use proto::cluster::*;
 use serde::Deserialize;
 use utoipa::ToSchema;
 
-use crate::api::exports::gateway_request;
+use crate::api::exports::{Protocol, gateway_request};
 use crate::api::values::{
     Bandwidth, BurstMs, ChunkBytes, Iops, Labels, Name, ReplicaCount, SizeBytes, StripeCount, narrow,
 };
@@ -67,6 +67,11 @@ pub(super) struct NewVolume {
     gateway: Option<Name>,
     /// Also serve it from a partner gateway, which takes over if the first is lost. The default is false.
     ha: Option<bool>,
+    /// The default is `iscsi`.
+    protocol: Option<Protocol>,
+    /// If true, the volume admits only the initiators on its access list, which is empty at first. A cluster with TLS
+    /// restricts every new volume.
+    restricted: Option<bool>,
     limits: Option<LimitsChange>,
     labels: Option<Labels>,
 }
@@ -76,6 +81,8 @@ impl NewVolume {
         let mut options = VolumeOptions {
             qos: QosOptions::default().changed(&qos_change(self.limits)),
             labels: self.labels.map(|it| it.0).unwrap_or_default(),
+            protocol: self.protocol.map(Into::into).unwrap_or_default(),
+            restricted: self.restricted == Some(true),
             ..VolumeOptions::default()
         };
         options.scsi.logical_block_bytes = (self.blocks_4k == Some(true)).then_some(4096);
@@ -102,7 +109,13 @@ pub(super) struct NewClone {
     size_bytes: Option<SizeBytes>,
     replicas: Option<ReplicaCount>,
     min_in_sync: Option<ReplicaCount>,
+    /// The default is the fewest that the size allows.
+    stripes: Option<StripeCount>,
+    write_cache: Option<bool>,
     read_only: Option<bool>,
+    protocol: Option<Protocol>,
+    /// If true, the clone admits only the initiators on its access list, which is empty at first.
+    restricted: Option<bool>,
     /// If false, no gateway serves the clone yet. The default is true.
     export: Option<bool>,
     /// The gateway to serve it. The default is the running gateway with the fewest exports.
@@ -121,9 +134,15 @@ impl NewClone {
             size: self.size_bytes.map(|it| it.0),
             replicas: self.replicas.map(|it| narrow(it.0)),
             min_in_sync: self.min_in_sync.map(|it| narrow(it.0)),
+            stripes: self.stripes.map(|it| narrow(it.0)),
+            write_cache: self.write_cache,
             ..CloneSpec::default()
         };
-        let options = options_change(self.limits, self.read_only, self.labels, BTreeSet::new());
+        let options = OptionsChange {
+            protocol: self.protocol.map(Into::into),
+            restrict: self.restricted == Some(true),
+            ..options_change(self.limits, self.read_only, self.labels, BTreeSet::new())
+        };
         Ok(CloneVolume { origin, spec, gateways: gateways(self.export, self.gateway, self.ha)?, options })
     }
 }

@@ -7,6 +7,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::api::cluster::{Finding, Health};
+use crate::api::exports::Protocol;
 use crate::live::snapshot::ReplicaState;
 use crate::status::overview::{Overview, replica_state};
 use crate::status::{self, Areas};
@@ -35,10 +36,15 @@ pub(in crate::api) struct Volume {
     gateway: Option<String>,
     /// The gateway that takes over.
     partner: Option<String>,
-    /// The iSCSI target's name.
+    protocol: Protocol,
+    /// The target's name while the protocol is `iscsi`.
     iqn: String,
+    /// The NVMe subsystem's name, or null for iSCSI.
+    nqn: Option<String>,
     /// Only the initiators on its access list may log in.
     restricted: bool,
+    /// The names on its access list.
+    initiators: Vec<String>,
     /// The volume that a clone reads from, until the clone is flattened.
     origin: Option<String>,
     snapshot_count: u32,
@@ -83,7 +89,10 @@ impl Volume {
             gateway: volume.export.clone(),
             partner: volume.partner().map(str::to_owned),
             iqn: view.iqn(&volume.name),
+            protocol: volume.protocol().into(),
+            nqn: (volume.protocol() == cluster::Protocol::Nvme).then(|| view.nqn(&volume.name)),
             restricted: volume.access.restricted,
+            initiators: volume.access.entries.iter().map(|entry| entry.initiator.clone()).collect(),
             origin: status::snapshots::origin_name(view, volume),
             snapshot_count: volume.snapshots.count,
             limits: Limits::of(&volume.options.qos),

@@ -49,7 +49,9 @@ impl Admin {
             if let Some(gateways) = gateways {
                 let status = &self.status_with_gateways().await?;
                 let host = &self.caller_host(&status.view).await;
-                let chosen = Chooser { status, host, volume: None, floating: None }.choose(&gateways);
+                let inherited = status.view.volume(found.reference().volume).map(VolumeInfo::protocol);
+                let protocol = options.protocol.or(inherited).unwrap_or_default();
+                let chosen = Chooser { status, host, volume: None, floating: None, protocol }.choose(&gateways);
                 let (first, partner) = chosen.map_err(|error| error.while_doing(&attempt))?;
                 (owner, options.failover.partner) = (Some(first), partner);
             }

@@ -32,8 +32,19 @@ impl ControlClient {
     /// [`Refusal::Invalid`] if the list is full, or if the cluster or the volume's gateway is too old; otherwise see
     /// [`ControlError`].
     pub async fn allow_initiator(&self, volume: VolumeId, entry: AccessEntry) -> Result<u64, ControlError> {
+        self.grant(volume, entry, false).await
+    }
+
+    /// With `exclusive`, an entry of another name causes [`Refusal::WrongState`].
+    pub(crate) async fn grant(
+        &self,
+        volume: VolumeId,
+        entry: AccessEntry,
+        exclusive: bool,
+    ) -> Result<u64, ControlError> {
         let request = Some(self.new_request().await?.into());
-        let message = pb::AllowInitiatorRequest { request, volume: volume.into(), entry: Some(entry.into()) };
+        let message =
+            pb::AllowInitiatorRequest { request, volume: volume.into(), entry: Some(entry.into()), exclusive };
         let done = self.ask(self.deadline(), |channel| {
             let message = message.clone();
             async move { AccessClient::new(channel).allow_initiator(message).await }

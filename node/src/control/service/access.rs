@@ -62,8 +62,12 @@ impl Access for Services {
         let volume = convert::volume_id("volume", &message.volume).map_err(bad)?;
         let entry = message.entry.unwrap_or_default().try_into().map_err(bad)?;
         self.check_gateways_enforce(volume).await?;
-        let command = Command::Access(AccessCommand::Allow { volume, entry });
-        self.done(message.request.try_into().map_err(bad)?, command).await
+        let command = if message.exclusive {
+            AccessCommand::AllowSole { volume, entry }
+        } else {
+            AccessCommand::Allow { volume, entry }
+        };
+        self.done(message.request.try_into().map_err(bad)?, Command::Access(command)).await
     }
 
     async fn revoke_initiator(&self, rpc: Rpc<pb::RevokeInitiatorRequest>) -> Answer<pb::Done> {

@@ -8,7 +8,9 @@ use serde::{Deserialize, Serialize};
 use super::{Answer, Change, Metadata};
 
 /// Most access entries over all volumes, which bounds views and snapshots. A further one is refused.
-pub const MAX_ALL_ENTRIES: usize = 4096;
+pub const MAX_ALL_ENTRIES: usize = 2 * super::MAX_VOLUMES;
+/// [`MAX_ALL_ENTRIES`] below [`FeatureLevel::MANY_VOLUMES`].
+const OLD_MAX_ALL_ENTRIES: usize = 4096;
 
 /// A change of a volume's access list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,25 +19,57 @@ pub enum AccessCommand {
     Allow { volume: VolumeId, entry: AccessEntry },
     /// Removes an entry. The volume stays restricted.
     Revoke { volume: VolumeId, initiator: String },
+    /// Like `Allow`, but refused if the list has an entry of another name.
+    #[doc(hidden)]
+    AllowSole { volume: VolumeId, entry: AccessEntry },
+}
+
+impl AccessCommand {
+    pub(crate) fn volume(&self) -> VolumeId {
+        let (Self::Allow { volume, .. } | Self::AllowSole { volume, .. } | Self::Revoke { volume, .. }) = self;
+        *volume
+    }
+
+    pub(crate) fn needed_level(&self) -> FeatureLevel {
+        match self {
+            Self::AllowSole { .. } => FeatureLevel::EXCLUSIVE_ACCESS,
+            Self::Allow { entry, .. } => entry_level(entry),
+            Self::Revoke { .. } => FeatureLevel::ACCESS_LISTS,
+        }
+    }
+}
+
+fn entry_level(entry: &AccessEntry) -> FeatureLevel {
+    match Protocol::of_name(&entry.initiator) {
+        Protocol::Iscsi => FeatureLevel::ACCESS_LISTS,
+        Protocol::Nvme => FeatureLevel::NVME,
+    }
 }
 
 impl Metadata {
     pub(super) fn apply_access(&mut self, command: AccessCommand, change: &mut Change) -> Result<Answer, Refusal> {
-        let (AccessCommand::Allow { volume: id, .. } | AccessCommand::Revoke { volume: id, .. }) = command;
+        let id = command.volume();
         let volume = self.live_volume(id)?;
+        if let AccessCommand::AllowSole { entry, .. } = &command
+            && let Some(other) = volume.access.entries.iter().find(|other| other.initiator != entry.initiator)
+        {
+            let (name, state) = (volume.name.clone(), format!("already granted to {}", other.initiator));
+            return Err(Refusal::WrongState { kind: ObjectKind::Volume, name, state });
+        }
+        let most = if self.feature_level >= FeatureLevel::MANY_VOLUMES { MAX_ALL_ENTRIES } else { OLD_MAX_ALL_ENTRIES };
         let mut entries = volume.access.entries.clone();
         let refuse = |why: String| Refusal::invalid(format!("access list of volume {}", volume.name), why);
         let find = |name: &String| volume.access.entries.binary_search_by(|entry| entry.initiator.cmp(name));
         match command {
-            AccessCommand::Allow { entry, .. } => {
+            AccessCommand::Allow { entry, .. } | AccessCommand::AllowSole { entry, .. } => {
                 entry.check().map_err(refuse)?;
                 match find(&entry.initiator) {
                     Ok(at) => entries[at] = entry,
                     Err(_) if entries.len() >= MAX_ACCESS_ENTRIES => {
                         return Err(refuse(format!("has {MAX_ACCESS_ENTRIES} entries already; revoke one first")));
                     }
-                    Err(_) if self.access_entries() >= MAX_ALL_ENTRIES => {
-                        return Err(refuse(format!("the cluster has {MAX_ALL_ENTRIES} entries; revoke one first")));
+                    Err(_) if self.access_entries() >= most => {
+                        return Err(refuse(format!("the cluster has {most} entries; revoke one first")));
                     }
                     Err(at) => entries.insert(at, entry),
                 }
@@ -58,7 +92,7 @@ impl Metadata {
             let VolumeAccess { restricted, entries } = &volume.access;
             let is_valid = entries.len() <= if *restricted { MAX_ACCESS_ENTRIES } else { 0 }
                 && entries.is_sorted_by(|a, b| a.initiator < b.initiator)
-                && entries.iter().all(|entry| entry.check().is_ok())
+                && entries.iter().all(|entry| entry.check().is_ok() && entry_level(entry) <= self.feature_level)
                 && (!restricted || self.feature_level >= FeatureLevel::ACCESS_LISTS);
             if !is_valid {
                 return Err(format!("volume {}: invalid access list", volume.id));
@@ -126,6 +160,24 @@ mod tests {
         }
         assert!(refusal(&mut bench, allow("iqn.a", false)).contains("revoke one"));
         bench.ok(allow("iqn.0", true));
+    }
+
+    #[test]
+    fn exclusive_grant_is_refused_while_another_initiator_is_listed() {
+        let sole = |name: &str| {
+            let entry = AccessEntry { initiator: name.into(), ..AccessEntry::default() };
+            Command::Access(AccessCommand::AllowSole { volume: VOLUME, entry })
+        };
+        let mut bench = bench();
+        for early in [sole("iqn.a"), allow("nqn.a", false)] {
+            assert!(refusal(&mut bench, early).contains("feature level 4"));
+        }
+        bench.ok(Command::RaiseFeatureLevel { level: FeatureLevel::EXCLUSIVE_ACCESS });
+        bench.ok(sole("iqn.a"));
+        bench.ok(sole("iqn.a"));
+        assert_eq!(refusal(&mut bench, sole("nqn.b")), "volume tank is already granted to iqn.a");
+        bench.ok(revoke("iqn.a"));
+        bench.ok(sole("nqn.b"));
     }
 
     #[test]

@@ -2,19 +2,19 @@
 
 mod encryption;
 mod failover;
+mod protocol;
 mod qos;
 mod scsi;
 mod write_path;
 
 use proto::cluster::*;
 use proto::id::VolumeId;
-use proto::level::FeatureLevel;
 
 use super::{Answer, Change, Metadata};
 
 /// Validates the options of a volume against each other and against the volume.
 pub(super) fn check(volume: &VolumeInfo) -> Result<(), Refusal> {
-    [qos::check, write_path::check, scsi::check, failover::check, encryption::check]
+    [qos::check, write_path::check, scsi::check, failover::check, encryption::check, protocol::check]
         .iter()
         .try_for_each(|check| check(volume))?;
     check_labels(volume.labels())
@@ -28,22 +28,28 @@ impl Metadata {
         change: &mut Change,
     ) -> Result<Answer, Refusal> {
         let mut volume = self.live_volume(id)?.clone();
+        let has_new_protocol = protocol::change(&mut volume, asked.protocol)?;
         qos::change(self, &mut volume, asked.qos)?;
         write_path::change(self, &mut volume, asked.write_path)?;
         scsi::change(self, &mut volume, asked.scsi)?;
         failover::change(self, &mut volume, asked.failover)?;
         encryption::change(self, &mut volume, asked.encryption)?;
+        volume.access.restricted |= asked.restrict;
         asked.labels.apply(&mut volume.options.labels);
         check(&volume)?;
         change.set(self.volume_mut(id)?, volume);
+        if has_new_protocol {
+            // A maintenance session would serve hosts once the volume is exported.
+            self.end_session(id);
+            self.cancel_if_orphaned(id, change);
+        }
         Ok(Answer::Volume(id))
     }
 
     /// Checks the options in a decoded snapshot.
     pub(in crate::metadata) fn check_options(&self) -> Result<(), String> {
         self.volumes.values().filter(|volume| !is_default(&volume.options)).try_for_each(|volume| {
-            let needed = if volume.labels().is_empty() { FeatureLevel::VOLUME_OPTIONS } else { FeatureLevel::LABELS };
-            let allowed = self.feature_level.require(needed, "an option");
+            let allowed = self.feature_level.require(volume.options.needed_level(), "an option");
             allowed.and_then(|()| check(volume)).map_err(|refusal| format!("volume {}: {refusal}", volume.id))
         })
     }

@@ -29,7 +29,7 @@ pub(crate) fn definition() -> ClusterDefinition {
 }
 
 pub(crate) fn gateway(name: &str) -> GatewayInfo {
-    GatewayInfo { name: name.into(), control_addr: String::new(), portal: String::new() }
+    GatewayInfo { name: name.into(), control_addr: String::new(), portal: String::new(), nvme_portal: None }
 }
 
 pub(crate) fn pool(node: u64, name: &str, capacity: u64) -> Pool {
@@ -281,10 +281,26 @@ fn full_table_refuses_new_entries_and_updates_existing_ones() {
     assert!(matches!(bench.refused(report(1, MAX_POOLS + 1)), Refusal::Invalid { .. }));
     (1..=3).for_each(|node| _ = bench.ok(report(node, MAX_POOLS)));
 
-    for n in 1..=MAX_VOLUMES as u128 {
+    for n in 1..=OLD_MAX_VOLUMES as u128 {
         let create = bench.create(VolumeId(Uuid::from_u128(1000 + n)), &format!("v{n}"), 1000 * n);
-        assert_eq!(matches!(bench.run(create), Answer::Refused(_)), n == MAX_VOLUMES as u128, "volume {n}");
+        assert_eq!(matches!(bench.run(create), Answer::Refused(_)), n == OLD_MAX_VOLUMES as u128, "volume {n}");
     }
+}
+
+#[test]
+fn level_4_allows_more_volumes_within_a_limit_on_all_mirrors() {
+    let mut bench = Bench::ready();
+    bench.ok(Command::RaiseFeatureLevel { level: FeatureLevel::MANY_VOLUMES });
+    let id = |n: usize| VolumeId(Uuid::from_u128(1000 + n as u128));
+    // Copies without replicas take no space.
+    let mut copy = bench.machine.volumes[&VOLUME].clone();
+    copy.mirrors[0].replicas.clear();
+    bench.machine.volumes.extend((2..MAX_VOLUMES).map(|n| (id(n), copy.clone())));
+    bench.machine.volume_mut(id(2)).unwrap().mirrors = vec![copy.mirrors[0].clone(); MAX_ALL_MIRRORS];
+    assert!(bench.refused(bench.create(id(0), "last", 20)).to_string().contains("mirrors"));
+    bench.machine.volumes.insert(id(2), copy);
+    bench.ok(bench.create(id(0), "last", 20));
+    assert!(bench.refused(bench.create(id(1), "more", 30)).to_string().contains("8192 already"));
 }
 
 #[test]

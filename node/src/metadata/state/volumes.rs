@@ -6,7 +6,7 @@ use proto::cluster::*;
 use proto::id::*;
 use proto::limits::MAX_REPLICAS;
 
-use super::{Answer, Change, MAX_REASON, MAX_VOLUMES, MIN_RESYNC_LIMIT, Metadata};
+use super::{Answer, Change, MAX_ALL_MIRRORS, MAX_REASON, MIN_RESYNC_LIMIT, Metadata, max_volumes};
 use crate::metadata::command::PlannedMirror;
 use crate::metadata::placement::{Space, check_spec, is_charged, is_thick, mirror_size};
 
@@ -50,8 +50,14 @@ impl Metadata {
         if self.volumes.contains_key(&id) {
             return Err(exists(id.to_string()));
         }
-        if self.volumes.len() >= MAX_VOLUMES {
-            return Err(Refusal::invalid("volume", format!("there are {MAX_VOLUMES} already")));
+        let most = max_volumes(self.feature_level);
+        if self.volumes.len() >= most {
+            return Err(Refusal::invalid("volume", format!("there are {most} already")));
+        }
+        let all_mirrors: usize = self.volumes.values().map(VolumeInfo::stripes).sum();
+        if all_mirrors + spec.stripes as usize > MAX_ALL_MIRRORS {
+            let why = format!("the cluster has {all_mirrors} of at most {MAX_ALL_MIRRORS} mirrors; use fewer stripes");
+            return Err(Refusal::invalid("volume", why));
         }
         let mut gateways = spec.export.iter().chain(&spec.options.failover.partner);
         if let Some(name) = gateways.find(|name| !self.gateways.contains_key(*name)) {
@@ -90,9 +96,9 @@ impl Metadata {
             resync_limit: None,
             resize: Default::default(),
             created_unix_ms: unix_ms,
-            access: VolumeAccess { restricted: self.security.secure, entries: Vec::new() },
+            access: VolumeAccess { restricted: self.security.secure || spec.options.restricted, entries: Vec::new() },
             healing: Default::default(),
-            options: spec.options,
+            options: VolumeOptions { restricted: false, ..spec.options },
             snapshots,
         };
         super::options::check(&volume)?;

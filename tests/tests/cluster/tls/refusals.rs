@@ -122,7 +122,8 @@ pub async fn borrowed_names(cluster: &TestCluster) {
     let members = PARTS[..5].iter().map(|part| control_addr(cluster, part));
     let control = ControlClient::new(ControlConfig { tls: gateway.clone(), ..ControlConfig::new(members) });
     let (volume, request) = (control.volume_named("tank").await.unwrap(), control.new_request().await.unwrap());
-    let other = GatewayInfo { name: "gateway-1".into(), control_addr: "a:1".into(), portal: "a:2".into() };
+    let other =
+        GatewayInfo { name: "gateway-1".into(), control_addr: "a:1".into(), portal: "a:2".into(), nvme_portal: None };
     for error in [
         control.register_gateway(other).await.unwrap_err(),
         control.open_session(request, volume.id, "gateway-1", true).await.unwrap_err(),

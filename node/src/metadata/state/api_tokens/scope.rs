@@ -4,7 +4,6 @@ use proto::cluster::*;
 use proto::id::VolumeId;
 
 use crate::metadata::state::LibraryCommand;
-use crate::metadata::state::access::AccessCommand;
 use crate::metadata::state::backups::BackupCommand;
 use crate::metadata::state::healing::HealingCommand;
 use crate::metadata::state::resize::ResizeCommand;
@@ -61,11 +60,11 @@ impl Metadata {
             | Command::ExportVolume { volume, .. }
             | Command::RenameVolume { volume, .. }
             | Command::SetVolume { volume, .. }
-            | Command::Access(AccessCommand::Allow { volume, .. } | AccessCommand::Revoke { volume, .. })
             | Command::Healing(HealingCommand::SetRedundancy { volume, .. })
             | Command::Library(LibraryCommand::Claim { volume, .. } | LibraryCommand::DropClaim { volume, .. }) => {
                 Scope::of(volume)
             }
+            Command::Access(command) => Scope::of(&command.volume()),
             // An event names its volume, so the service checks the owner.
             Command::Events(_) => Scope::default(),
             _ => return Err(UNLISTED),

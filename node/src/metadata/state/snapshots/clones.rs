@@ -12,14 +12,15 @@ use crate::metadata::placement::MAX_FILE_MIRROR_SIZE;
 impl Metadata {
     /// The parameters of a clone, for the leader to place.
     ///
-    /// A clone inherits what its contents depend on, and the settings for performance. It inherits nothing about hosts: no
-    /// access list, reservation, write protection or second gateway. Labels are not inherited either.
+    /// A clone inherits what its contents depend on, its protocol and the settings for performance. It inherits nothing
+    /// about hosts: no access list, reservation, write protection or second gateway. Labels are not inherited.
     pub(crate) fn clone_spec(&self, origin: &SnapshotRef, asked: CloneSpec) -> Result<VolumeSpec, Refusal> {
         let size = self.origin(origin, asked.size)?.size;
         let (size, from) = (asked.size.unwrap_or(size), &self.volumes[&origin.volume]);
         let replicas = asked.replicas.unwrap_or(from.replicas);
         let fewest_stripes = size.div_ceil(MAX_FILE_MIRROR_SIZE).min(MAX_MIRRORS as u64) as u32;
-        let VolumeOptions { qos, write_path, scsi, encryption, failover: _, labels: _ } = from.options.clone();
+        let VolumeOptions { qos, write_path, scsi, encryption, protocol, failover: _, labels: _, restricted: _ } =
+            from.options.clone();
         let scsi = ScsiOptions { logical_block_bytes: scsi.logical_block_bytes, ..ScsiOptions::default() };
         Ok(VolumeSpec {
             name: asked.name,
@@ -30,7 +31,7 @@ impl Metadata {
             min_in_sync: asked.min_in_sync.unwrap_or(from.min_in_sync.min(replicas)),
             write_cache: asked.write_cache.unwrap_or(from.write_cache),
             export: asked.export,
-            options: VolumeOptions { qos, write_path, scsi, encryption, ..VolumeOptions::default() },
+            options: VolumeOptions { qos, write_path, scsi, encryption, protocol, ..VolumeOptions::default() },
         })
     }
 
