@@ -81,6 +81,12 @@ impl From<Error> for Failure {
     }
 }
 
+impl From<cli_host::Failure> for Failure {
+    fn from(failure: cli_host::Failure) -> Self {
+        Self(Error { kind: ErrorKind::Failed, message: failure.message, next: failure.next })
+    }
+}
+
 impl From<proto::tls::CredentialError> for Failure {
     fn from(error: proto::tls::CredentialError) -> Self {
         Self::new(error.to_string())

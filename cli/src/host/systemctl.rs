@@ -19,7 +19,7 @@ pub async fn restart_gateway() -> Outcome<bool> {
         return Ok(false);
     }
     let restarted = systemctl.run(&["restart", GATEWAY_UNIT], &[]).await;
-    restarted.map(|_| true).map_err(|failure| failure.next(format!("see `journalctl -u {GATEWAY_UNIT}`")))
+    restarted.map(|_| true).map_err(|failure| failure.next(format!("see `journalctl -u {GATEWAY_UNIT}`")).into())
 }
 
 /// One instance of `md99-volume@.service`.
@@ -45,11 +45,11 @@ impl VolumeUnit {
 
     /// Starts the unit now and at every boot.
     pub async fn enable(&self) -> Outcome {
-        self.systemctl.run(&["enable", "--now", &self.name], &[]).await.map(drop)
+        Ok(self.systemctl.run(&["enable", "--now", &self.name], &[]).await.map(drop)?)
     }
 
     /// Stops the unit, which also ends its login attempts, and keeps it from starting at boot.
     pub async fn disable(&self) -> Outcome {
-        self.systemctl.run(&["disable", "--now", &self.name], &[]).await.map(drop)
+        Ok(self.systemctl.run(&["disable", "--now", &self.name], &[]).await.map(drop)?)
     }
 }

@@ -83,7 +83,7 @@ pub(super) async fn log_in(
 pub(super) async fn busy_single_path(sessions: &[KernelSession]) -> Option<(Disk, Failure)> {
     for disk in sessions.iter().filter_map(KernelSession::disk).filter(|disk| disk.map().is_none()) {
         if let Err(uses) = disk.claim().await {
-            return Some((disk, uses));
+            return Some((disk, uses.into()));
         }
     }
     None
@@ -91,7 +91,8 @@ pub(super) async fn busy_single_path(sessions: &[KernelSession]) -> Option<(Disk
 
 /// Ends every session, unless the device is in use. With `for_good`, dm-multipath forgets the volume too.
 pub(super) async fn log_out(iscsiadm: &Iscsiadm, name: &str, for_good: bool) -> Outcome {
-    let refused = |failure: Failure| failure.while_doing(&format!("cannot disconnect volume {name}"));
+    let refused =
+        |failure: cli_host::Failure| Failure::from(failure).while_doing(&format!("cannot disconnect volume {name}"));
     let sessions = KernelSession::all(iscsiadm.iqn());
     let disks: Vec<Disk> = sessions.iter().filter_map(KernelSession::disk).collect();
     let mut claims = Vec::new();

@@ -101,7 +101,7 @@ fn print(volumes: &[String], snapshot: &Snapshot, frozen: &[PathBuf], created: b
 /// The file systems to freeze, in that order.
 fn file_systems(plan: &PlannedSnapshot, named: &[PathBuf]) -> Outcome<Vec<PathBuf>> {
     let mounts = Mounts::read()?;
-    let mut wanted = named.iter().map(|path| mounts.at(path)).collect::<Outcome<Vec<_>>>()?;
+    let mut wanted = named.iter().map(|path| mounts.at(path)).collect::<Result<Vec<_>, _>>()?;
     let mut unmounted = Vec::new();
     for volume in &plan.volumes {
         let found = mounts.of_volume(&plan.status.view.iqn(&volume.name), volume.id);
@@ -118,5 +118,5 @@ fn file_systems(plan: &PlannedSnapshot, named: &[PathBuf]) -> Outcome<Vec<PathBu
     if named.is_empty() && !unmounted.is_empty() {
         render::aside(format!("warning: {missing}"));
     }
-    mounts.paths(&wanted)
+    Ok(mounts.paths(&wanted)?)
 }

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use super::root::Root;
 use super::tool::Tool;
 use crate::failure::{Failure, Outcome};
 
@@ -43,30 +44,36 @@ pub enum Startup {
 /// The `iscsiadm` program, applied to one target.
 pub struct Iscsiadm {
     tool: Tool,
+    root: Root,
     iqn: String,
 }
 
 impl Iscsiadm {
     /// Fails unless this process is root and open-iscsi is installed.
     pub fn for_target(iqn: String) -> Outcome<Self> {
+        Self::in_root(Root::Own, iqn)
+    }
+
+    /// The `iscsiadm` of `root`. It must have the version of iscsid, and share its network namespace.
+    pub fn in_root(root: Root, iqn: String) -> Outcome<Self> {
         if !rustix::process::geteuid().is_root() {
             return Err(
                 Failure::new("only root can control the kernel's iSCSI initiator").next("repeat the command with sudo")
             );
         }
-        let tool = Tool::find("iscsiadm")
+        let tool = Tool::find_in(root, "iscsiadm")
             .ok_or_else(|| Failure::new("iscsiadm is not installed").next("run `apt-get install open-iscsi`"))?;
-        Ok(Self { tool, iqn })
+        Ok(Self { tool, root, iqn })
     }
 
     /// This host's initiator name, in lower case.
     pub async fn initiator_name(&self) -> Outcome<String> {
         let read = || {
-            let text = proto::file::read_text(NAME_FILE).ok()?;
+            let text = proto::file::read_text(self.root.path(NAME_FILE)).ok()?;
             let name = text.lines().find_map(|line| line.trim().strip_prefix("InitiatorName="))?;
             proto::cluster::initiator_name(name).ok().filter(|name| name != proto::cluster::ANY_INITIATOR)
         };
-        if let Some(systemctl) = Tool::find("systemctl").filter(|_| read().is_none()) {
+        if let Some(systemctl) = Tool::find_in(self.root, "systemctl").filter(|_| read().is_none()) {
             // Distributions generate the name when iscsid first starts.
             let _ = systemctl.run(&["start", "iscsid.service"], &[]).await;
         }
@@ -79,6 +86,12 @@ impl Iscsiadm {
     /// The target's name.
     pub fn iqn(&self) -> &str {
         &self.iqn
+    }
+
+    /// The names of all targets that have a node record.
+    pub async fn recorded_targets(&self) -> Outcome<Vec<String>> {
+        let listing = self.tool.run(&["-m", "node"], &[NO_OBJECTS_FOUND]).await?;
+        Ok(listing.lines().filter_map(|line| Some(line.split_once(' ')?.1.to_owned())).collect())
     }
 
     /// The portals of the target's node records.
@@ -121,6 +134,11 @@ impl Iscsiadm {
     pub async fn logout(&self, session_id: u32) -> Outcome {
         let args = ["-m", "session", "-r", &session_id.to_string(), "--logout"];
         self.tool.run(&args, &[NO_OBJECTS_FOUND]).await.map(drop)
+    }
+
+    /// Makes the kernel read the size of a session's disk again.
+    pub async fn rescan(&self, session_id: u32) -> Outcome {
+        self.tool.run(&["-m", "session", "-r", &session_id.to_string(), "--rescan"], &[]).await.map(drop)
     }
 
     async fn node(&self, args: &[&str], harmless: &[i32]) -> Outcome {

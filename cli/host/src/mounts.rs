@@ -6,7 +6,7 @@ use procfs::process::{MountInfo, Process};
 use proto::id::VolumeId;
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
-use super::disk::KernelSession;
+use super::disk::{Disk, KernelSession};
 use crate::failure::{Failure, Outcome};
 
 /// The mounts that this process sees, oldest first.
@@ -24,7 +24,7 @@ impl Mounts {
         let serial = volume.0.simple().to_string();
         let disks = KernelSession::all(iqn).into_iter().filter_map(|session| session.disk());
         let disks = disks.filter(|disk| disk.serial_page().is_none_or(|page| page.ends_with(serial.as_bytes())));
-        let devices: Vec<_> = disks.flat_map(|disk| disk.stack()).collect();
+        let devices: Vec<_> = disks.chain(super::nvme::namespace(volume.0)).flat_map(|disk| disk.stack()).collect();
         self.0.iter().filter(|mount| devices.iter().any(|device| device.is_source_of(mount))).collect()
     }
 
@@ -35,6 +35,18 @@ impl Mounts {
         self.0.iter().rfind(|mount| mount_point(mount) == real).ok_or_else(|| {
             Failure::new(format!("{} is not a mount point", path.display())).next("`findmnt` lists the mount points")
         })
+    }
+
+    /// The mounts at the canonical `path`, oldest first. Unlike [`Self::at`], this never touches their file systems.
+    pub fn stacked_at(&self, path: &Path) -> Vec<&MountInfo> {
+        self.0.iter().filter(|mount| mount_point(mount) == path).collect()
+    }
+
+    /// The mount points of the file system on `disk`, and those to which its device node is bound.
+    pub fn points_of(&self, disk: &Disk) -> Vec<PathBuf> {
+        let (number, node) = (disk.number(), format!("/{}", disk.name()));
+        let is_of_disk = |it: &&MountInfo| it.majmin == number || (it.fs_type == "devtmpfs" && it.root == node);
+        self.0.iter().filter(is_of_disk).map(mount_point).collect()
     }
 
     /// One path to each file system of `wanted`, newest mount first. A file system in a loop device thus precedes the one that

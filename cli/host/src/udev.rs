@@ -1,9 +1,8 @@
 //! The udev rules that give a volume's multipath map the same links as a single path has.
 
-use std::path::Path;
-
-use super::disk::has_udev;
+use super::disk::UDEV_SOCKET;
 use super::install;
+use super::root::Root;
 use super::tool::Tool;
 use crate::failure::Outcome;
 
@@ -13,13 +12,13 @@ const PACKAGED: &str = "/lib/udev/rules.d/60-md99.rules";
 const INSTALLED: &str = "/etc/udev/rules.d/61-md99.rules";
 
 /// Installs the rules, unless the host has them.
-pub async fn install_rules() -> Outcome {
-    let is_current = |path: &str| proto::file::read_text(path).is_ok_and(|text| text == RULES);
-    if !has_udev() || is_current(PACKAGED) || is_current(INSTALLED) {
+pub async fn install_rules(root: Root) -> Outcome {
+    let is_current = |path: &str| proto::file::read_text(root.path(path)).is_ok_and(|text| text == RULES);
+    if !root.path(UDEV_SOCKET).exists() || is_current(PACKAGED) || is_current(INSTALLED) {
         return Ok(());
     }
-    install(Path::new(INSTALLED), RULES)?;
-    match Tool::find("udevadm") {
+    install(&root.path(INSTALLED), RULES)?;
+    match Tool::find_in(root, "udevadm") {
         Some(udevadm) => udevadm.run(&["control", "--reload"], &[]).await.map(drop),
         None => Ok(()),
     }

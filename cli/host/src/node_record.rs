@@ -9,16 +9,17 @@ use proto::cluster::{Chap, ChapIdentity, ChapSecret};
 use zeroize::Zeroizing;
 
 use crate::failure::{Failure, Outcome};
+use crate::root::Root;
 
 /// Where distributions keep the `nodes` directory.
 const DATABASES: [&str; 2] = ["/var/lib/iscsi", "/etc/iscsi"];
 const AUTH: &str = "node.session.auth.";
 
 /// The files of a target's records, each with its database: `nodes/IQN/PORTAL/INTERFACE`, or `nodes/IQN/PORTAL`.
-fn files(iqn: &str) -> Vec<(&'static str, PathBuf)> {
+fn files(root: Root, iqn: &str) -> Vec<(&'static str, PathBuf)> {
     let children = |dir: &Path| dir.read_dir().into_iter().flatten().flatten().map(|it| it.path()).collect::<Vec<_>>();
     let in_database = |database: &'static str| {
-        let portals = children(&Path::new(database).join("nodes").join(iqn)).into_iter();
+        let portals = children(&root.path(database).join("nodes").join(iqn)).into_iter();
         let files = portals.flat_map(move |portal| if portal.is_dir() { children(&portal) } else { vec![portal] });
         files.map(move |file| (database, file))
     };
@@ -31,12 +32,17 @@ fn read(file: &Path) -> Outcome<Zeroizing<String>> {
 
 /// The credentials in each of the target's records that has any.
 pub fn credentials(iqn: &str) -> Vec<Chap> {
-    files(iqn).iter().filter_map(|(_, file)| parse(&read(file).ok()?)).collect()
+    files(Root::Own, iqn).iter().filter_map(|(_, file)| parse(&read(file).ok()?)).collect()
 }
 
 /// Stores credentials in the target's records, or removes them.
 pub fn set_credentials(iqn: &str, chap: Option<&Chap>) -> Outcome {
-    let files = files(iqn);
+    set_credentials_in(Root::Own, iqn, chap)
+}
+
+/// [`set_credentials`] for the open-iscsi of `root`.
+pub fn set_credentials_in(root: Root, iqn: &str, chap: Option<&Chap>) -> Outcome {
+    let files = files(root, iqn);
     if chap.is_some() && files.is_empty() {
         return Err(Failure::new(format!("open-iscsi's record of {iqn} is not in {}", DATABASES.join(" or ")))
             .next("set node.session.auth.* in the record yourself, and log in with iscsiadm"));
@@ -47,7 +53,7 @@ pub fn set_credentials(iqn: &str, chap: Option<&Chap>) -> Outcome {
             continue;
         }
         // Beside the record, open-iscsi would take a leftover temporary file for another record.
-        let temporary = Path::new(database).join(format!(".md99-{}", std::process::id()));
+        let temporary = root.path(database).join(format!(".md99-{}", uuid::Uuid::new_v4().simple()));
         proto::file::replace_via(&temporary, &file, with_credentials(&old, chap).as_bytes(), 0o600)
             .map_err(|error| Failure::path(&file, "cannot write", error))?;
     }

@@ -19,6 +19,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 const PATH_COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 /// Opening a disk can block while its gateway is unreachable.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const UDEV_SOCKET: &str = "/run/udev/control";
 
 /// A session of the kernel's initiator.
 #[derive(Debug)]
@@ -34,6 +35,16 @@ impl KernelSession {
     /// This host's sessions with a target, including those that have lost their connection.
     pub fn all(iqn: &str) -> Vec<Self> {
         Self::all_in(Path::new("/sys/class"), iqn)
+    }
+
+    /// The names of the targets with which this host has a session.
+    pub fn targets() -> Vec<String> {
+        children(Path::new("/sys/class/iscsi_session")).map(|dir| attribute(&dir, "targetname")).collect()
+    }
+
+    /// False while the session has no connection.
+    pub fn is_logged_in(&self) -> bool {
+        attribute(&self.dir, "state") == "LOGGED_IN"
     }
 
     fn all_in(class: &Path, iqn: &str) -> Vec<Self> {
@@ -65,13 +76,13 @@ impl KernelSession {
     }
 }
 
-fn set(path: PathBuf, value: &str) -> Outcome {
+pub(crate) fn set(path: PathBuf, value: &str) -> Outcome {
     fs::write(&path, value).map_err(|error| Failure::path(&path, "cannot write", error))
 }
 
-/// A SCSI disk or a multipath map, by its sysfs directory.
-#[derive(Debug)]
-pub struct Disk(PathBuf);
+/// A SCSI disk, an NVMe namespace or a multipath map, by its sysfs directory.
+#[derive(Clone, Debug)]
+pub struct Disk(pub(crate) PathBuf);
 
 impl Disk {
     /// The kernel's name for it, such as `/dev/sdb`. It can change at every login.
@@ -82,6 +93,16 @@ impl Disk {
     /// The last part of [`Self::node`].
     pub fn name(&self) -> &str {
         name(&self.0)
+    }
+
+    /// The device number, as `MAJOR:MINOR`.
+    pub fn number(&self) -> String {
+        attribute(&self.0, "dev")
+    }
+
+    /// The size that the kernel has last read, or 0 if the device is gone.
+    pub fn size_bytes(&self) -> u64 {
+        attribute(&self.0, "size").parse().map_or(0, |sectors: u64| sectors * 512)
     }
 
     /// A map's name in `/dev/mapper`.
@@ -195,7 +216,7 @@ fn is_mapped_partition(dir: &Path) -> bool {
 
 /// Whether udev runs on this host, and so creates the links in `/dev/disk`.
 pub fn has_udev() -> bool {
-    Path::new("/run/udev/control").exists()
+    Path::new(UDEV_SOCKET).exists()
 }
 
 /// The users of this host's block devices.
@@ -233,16 +254,16 @@ impl Users {
 }
 
 /// Empty if the directory does not exist: sysfs entries come and go at any time.
-fn children(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+pub(crate) fn children(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
 /// Empty if the attribute does not exist.
-fn attribute(dir: &Path, name: &str) -> String {
+pub(crate) fn attribute(dir: &Path, name: &str) -> String {
     fs::read_to_string(dir.join(name)).unwrap_or_default().trim().to_owned()
 }
 
-fn name(path: &Path) -> &str {
+pub(crate) fn name(path: &Path) -> &str {
     path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
 }
 

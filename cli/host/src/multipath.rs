@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use uuid::Uuid;
 
 use super::disk::Disk;
+use super::root::Root;
 use super::tool::Tool;
 use super::{install, udev};
 use crate::failure::{Failure, Outcome};
@@ -18,16 +19,23 @@ const DEFERRED_DIR: &str = "/var/lib/md99/multipath";
 pub struct Multipath {
     tool: Tool,
     daemon: Tool,
+    root: Root,
 }
 
 impl Multipath {
     /// Fails unless multipath-tools is installed.
     pub fn find() -> Outcome<Self> {
-        let (tool, daemon) = Tool::find("multipath").zip(Tool::find("multipathd")).ok_or_else(|| {
-            Failure::new("a volume with two gateways needs dm-multipath, which is not installed")
-                .next("run `apt-get install multipath-tools`")
-        })?;
-        Ok(Self { tool, daemon })
+        Self::find_in(Root::Own)
+    }
+
+    /// Fails unless `root` has multipath-tools installed.
+    pub fn find_in(root: Root) -> Outcome<Self> {
+        let (tool, daemon) =
+            Tool::find_in(root, "multipath").zip(Tool::find_in(root, "multipathd")).ok_or_else(|| {
+                Failure::new("a volume with two gateways needs dm-multipath, which is not installed")
+                    .next("run `apt-get install multipath-tools`")
+            })?;
+        Ok(Self { tool, daemon, root })
     }
 
     /// Installs md99's udev rules, and its settings unless the file exists. Also checks that the daemon runs.
@@ -36,8 +44,8 @@ impl Multipath {
             Failure::new("a volume with two gateways needs multipathd, which is not running")
                 .next("run `systemctl enable --now multipathd`")
         })?;
-        udev::install_rules().await?;
-        let path = Path::new(CONFIG_DIR).join("md99.conf");
+        udev::install_rules(self.root).await?;
+        let path = self.root.path(CONFIG_DIR).join("md99.conf");
         if path.exists() {
             return Ok(());
         }
@@ -59,6 +67,29 @@ impl Multipath {
             self.tool.run(&["-a", &wwid], &[]).await?;
         }
         deferred.remove()
+    }
+
+    /// Whether the daemon runs, and its settings make `disk` a path without a request.
+    pub async fn will_claim(&self, disk: &Disk) -> bool {
+        self.daemon.run(&["show", "daemon"], &[]).await.is_ok()
+            && self.tool.run(&["-c", &disk.node().to_string_lossy()], &[]).await.is_ok()
+    }
+
+    /// Gives a map the size of its paths, which must all agree.
+    pub async fn resize(&self, map: &Disk) -> Outcome {
+        self.daemon.run(&["resize", "map", &map.mapper_name()], &[]).await.map(drop)
+    }
+
+    /// Makes a map without a working path fail its I/O. Queued I/O would block unmounting and [`Self::remove`] for ever.
+    pub async fn stop_queueing(&self, map: &Disk) -> Outcome {
+        self.daemon.run(&["disablequeueing", "map", &map.mapper_name()], &[]).await.map(drop)
+    }
+
+    /// Removes a map now, or when its last user closes it.
+    pub async fn remove_when_closed(&self, map: &Disk) -> Outcome {
+        let dmsetup = Tool::find_in(self.root, "dmsetup")
+            .ok_or_else(|| Failure::new("dmsetup is not installed").next("run `apt-get install dmsetup`"))?;
+        dmsetup.run(&["remove", "--deferred", &map.mapper_name()], &[]).await.map(drop)
     }
 
     /// Removes a map that is not in use.
@@ -103,37 +134,7 @@ impl Deferred {
 
 /// The WWIDs that a host may derive from a volume's designators: from the NAA with `scsi_id`, and from the T10 vendor
 /// identification with sg3-utils-udev. The disk in use does not tell which, because it may predate that package.
-pub(crate) fn wwids(volume: Uuid) -> [String; 2] {
+pub fn wwids(volume: Uuid) -> [String; 2] {
     let (high, low) = volume.as_u64_pair();
     [format!("33{:015x}", (high ^ low) & ((1 << 60) - 1)), format!("1md99_{}", volume.simple())]
-}
-
-#[cfg(test)]
-mod tests {
-    use client::block::DeviceInfo;
-
-    use super::*;
-
-    /// The program in the udev rule, with udev's escapes removed.
-    fn naa_by_udev(dm_uuid: &str) -> String {
-        let rules = include_str!("../../../deploy/udev/60-md99.rules");
-        let script = rules.split_once("/bin/sh -c '").unwrap().1.split_once('\'').unwrap().0;
-        let script = script.replace("$$", "$").replace("%%", "%");
-        let output = std::process::Command::new("sh").args(["-c", &script, "sh", dm_uuid]).output().unwrap();
-        String::from_utf8(output.stdout).unwrap()
-    }
-
-    #[test]
-    fn the_wwids_and_the_udev_rule_agree_with_the_targets_designators() {
-        for id in [0xf123_4567_89ab_4def_8899_aabb_ccdd_eeff, u128::MAX, 1].map(Uuid::from_u128) {
-            let info = DeviceInfo { id, name: "tank".into(), bytes: 1 << 30, chunk: 4096, write_cache: true };
-            let page = client::scsi::inquiry::vpd(0x83, true, &info, "iqn.x").unwrap();
-            let (naa, t10) = (hex::encode(&page[8..16]), String::from_utf8_lossy(&page[20..60]));
-            let [by_naa, by_t10] = wwids(id);
-            assert_eq!(by_naa, format!("3{naa}"));
-            assert_eq!(by_t10, format!("1{}", t10.split_whitespace().collect::<Vec<_>>().join("_")));
-            assert_eq!(naa_by_udev(&format!("mpath-{by_t10}")), naa);
-            assert_eq!(naa_by_udev(&format!("part12-mpath-{by_t10}")), naa);
-        }
-    }
 }

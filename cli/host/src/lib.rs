@@ -1,0 +1,28 @@
+//! The host's side of a connected volume: the kernel's initiators, their disks, dm-multipath, mounts and udev.
+//!
+//! `cluster connect-volume` and the CSI driver share it. It is not part of md99's public API.
+
+#![doc(hidden)]
+
+pub mod disk;
+mod failure;
+pub mod iscsiadm;
+pub mod mounts;
+pub mod multipath;
+pub mod node_record;
+pub mod nvme;
+pub mod root;
+pub mod tool;
+pub mod udev;
+
+use std::path::Path;
+
+pub use self::failure::{Failure, Outcome};
+
+/// Writes a file that everyone may read, and creates its directory if necessary.
+fn install(path: &Path, text: &str) -> Outcome {
+    let made =
+        path.parent().map_or(Ok(()), |dir| std::fs::create_dir_all(dir).and_then(|()| proto::file::sync_parent(dir)));
+    let written = made.and_then(|()| proto::file::replace(path, text.as_bytes(), 0o644));
+    written.map_err(|error| Failure::path(path, "cannot write", error))
+}
