@@ -1,0 +1,66 @@
+{{- range $name, $class := .Values.storageClasses }}
+{{- if kindIs "map" $class }}
+---
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata:
+  name: {{ quote $name }}
+  labels: {{- include "md99.labels" $ | nindent 4 }}
+  {{- if $class.default }}
+  annotations: {storageclass.kubernetes.io/is-default-class: "true"}
+  {{- end }}
+provisioner: {{ $.Values.driverName }}
+allowVolumeExpansion: true
+reclaimPolicy: {{ $class.reclaimPolicy | default "Delete" }}
+volumeBindingMode: {{ $class.volumeBindingMode | default "Immediate" }}
+{{- with $class.mountOptions }}
+mountOptions: {{ toJson . }}
+{{- end }}
+parameters:
+  csi.storage.k8s.io/fstype: {{ $class.fsType | default "ext4" }}
+  {{- if include "md99.authenticates" $ }}
+  {{- range list "controller-publish" "node-stage" }}
+  csi.storage.k8s.io/{{ . }}-secret-name: {{ include "md99.authenticationSecret" $ | quote }}
+  csi.storage.k8s.io/{{ . }}-secret-namespace: {{ quote $.Release.Namespace }}
+  {{- end }}
+  {{- end }}
+  {{- include "md99.parameters" $class.parameters }}
+{{- end }}
+{{- end }}
+
+{{- if include "md99.attributesClasses" . }}
+{{- range $name, $parameters := .Values.volumeAttributesClasses }}
+---
+apiVersion: storage.k8s.io/v1
+kind: VolumeAttributesClass
+metadata:
+  name: {{ quote $name }}
+  labels: {{- include "md99.labels" $ | nindent 4 }}
+driverName: {{ $.Values.driverName }}
+parameters: {{- include "md99.parameters" $parameters }}
+{{- end }}
+{{- end }}
+
+{{- if include "md99.snapshots" . }}
+---
+apiVersion: snapshot.storage.k8s.io/v1
+kind: VolumeSnapshotClass
+metadata:
+  name: {{ quote .Values.snapshots.className }}
+  labels: {{- include "md99.labels" . | nindent 4 }}
+  annotations: {snapshot.storage.kubernetes.io/is-default-class: {{ quote .Values.snapshots.default }}}
+driver: {{ .Values.driverName }}
+deletionPolicy: {{ .Values.snapshots.deletionPolicy }}
+{{- end }}
+
+{{- if include "md99.groupSnapshots" . }}
+---
+apiVersion: groupsnapshot.storage.k8s.io/v1
+kind: VolumeGroupSnapshotClass
+metadata:
+  name: {{ quote .Values.groupSnapshots.className }}
+  labels: {{- include "md99.labels" . | nindent 4 }}
+  annotations: {groupsnapshot.storage.kubernetes.io/is-default-class: {{ quote .Values.groupSnapshots.default }}}
+driver: {{ .Values.driverName }}
+deletionPolicy: {{ .Values.groupSnapshots.deletionPolicy }}
+{{- end }}

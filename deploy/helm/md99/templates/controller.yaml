@@ -1,0 +1,64 @@
+apiVersion: apps/v1
+kind: Deployment
+metadata: {{- include "md99.metadata" (list . "controller") | nindent 2 }}
+spec:
+  # Only one driver may be active. Each sidecar has its own lease, so a second pod could win some of them.
+  replicas: 1
+  strategy: {type: Recreate}
+  selector:
+    matchLabels:
+      {{- include "md99.selector" . | nindent 6 }}
+      app.kubernetes.io/component: controller
+  template:
+    metadata:
+      labels:
+        {{- include "md99.labels" . | nindent 8 }}
+        app.kubernetes.io/component: controller
+      annotations: {{- toYaml .Values.controller.podAnnotations | nindent 8 }}
+    spec:
+      {{- include "md99.scheduling" (list . .Values.controller) | nindent 6 }}
+      serviceAccountName: {{ .Release.Name }}-controller
+      # A Service named md99 would otherwise set MD99_* variables.
+      enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 65532
+        runAsGroup: 65532
+        fsGroup: 65532
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+        - {{ include "md99.driver" . | indent 10 | trim }}
+            - --controller
+          {{- include "md99.unprivileged" . | nindent 10 }}
+          resources: {{- toYaml .Values.controller.resources | nindent 12 }}
+          volumeMounts:
+            - {name: socket, mountPath: /csi}
+            - {name: api, mountPath: /etc/md99/api, readOnly: true}
+        - {{ include "md99.controllerSidecar" (list . "csi-provisioner" 8081) | indent 10 | trim }}
+            - --worker-threads={{ .Values.controller.workers }}
+            - --default-fstype=ext4
+            - --extra-create-metadata
+          {{- if .Values.capacityTracking }}
+            - --enable-capacity
+            - --capacity-ownerref-level=2
+          env:
+            - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+            - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+          {{- end }}
+        - {{ include "md99.controllerSidecar" (list . "csi-attacher" 8082) | indent 10 | trim }}
+            - --worker-threads={{ .Values.controller.workers }}
+        - {{ include "md99.controllerSidecar" (list . "csi-resizer" 8083) | indent 10 | trim }}
+            - --workers={{ .Values.controller.workers }}
+            # Volumes grow while in use, so the resizer need not watch pods.
+            - --handle-volume-inuse-error=false
+        {{- if include "md99.snapshots" . }}
+        - {{ include "md99.controllerSidecar" (list . "csi-snapshotter" 8084) | indent 10 | trim }}
+            - --worker-threads={{ .Values.controller.workers }}
+            - --extra-create-metadata
+            {{- if include "md99.groupSnapshots" . }}
+            - --feature-gates=CSIVolumeGroupSnapshot=true
+            {{- end }}
+        {{- end }}
+      volumes:
+        - {name: socket, emptyDir: {}}
+        - {{ include "md99.apiVolume" . | indent 10 | trim }}

@@ -1,0 +1,102 @@
+# docs/kubernetes.md describes the installation and the parameters of the classes.
+
+api:
+  # Required: the addresses of md99's REST API, such as https://server1:8099. The driver tries them in turn.
+  addresses: []
+  # Required: a provisioner token, or the name of a Secret in this namespace that has one under the key `token`.
+  token: ""
+  existingSecret: ""
+  # The PEM certificates that verify the API. Without them, the driver trusts the image's public CAs.
+  ca: ""
+
+# The credentials with which workers log in to volumes. Without them, a gateway checks only the initiator's name.
+authentication:
+  # iSCSI. A secret has 12 to 255 characters and no spaces. The mutual secret authenticates the gateway.
+  chapUser: kubernetes
+  chapSecret: ""
+  mutualChapUser: md99
+  mutualChapSecret: ""
+  # NVMe/TCP. These are keys from `nvme gen-dhchap-key`.
+  dhchapSecret: ""
+  dhchapControllerSecret: ""
+  # The name of a Secret in this namespace that has those keys. It replaces the values above.
+  existingSecret: ""
+
+# StorageClasses by name. Set one to null to remove it.
+storageClasses:
+  md99:
+    default: false
+    fsType: ext4
+    reclaimPolicy: Delete
+    volumeBindingMode: Immediate
+    mountOptions: []
+    # For example {replicas: 2, ha: true, iops: 5000}.
+    parameters: {}
+
+# The parameters of VolumeAttributesClasses by name, such as {slow: {iops: 500}}. They need Kubernetes 1.34.
+volumeAttributesClasses: {}
+
+# `auto` enables a feature if Kubernetes has its CRDs when Helm runs. `helm template` needs true or false.
+snapshots:
+  enabled: auto
+  className: md99
+  default: true
+  deletionPolicy: Delete
+groupSnapshots:
+  enabled: auto
+  className: md99
+  default: true
+  deletionPolicy: Delete
+
+# Publishes the free space of classes that have `volumeBindingMode: WaitForFirstConsumer`, for the scheduler.
+capacityTracking: false
+
+# Each release in one Kubernetes cluster needs its own driver name. Volumes record it, so never change it.
+driverName: csi.md99.io
+
+image:
+  # The default is the name that deploy/build-image gives its image.
+  repository: localhost/md99
+  # The default is the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+
+controller:
+  # The calls that each sidecar has in progress at once, and the time after which it repeats one.
+  workers: 8
+  timeout: 60s
+  resources:
+    requests: {cpu: 20m, memory: 64Mi}
+  priorityClassName: system-cluster-critical
+  nodeSelector: {kubernetes.io/os: linux}
+  affinity: {}
+  podAnnotations: {}
+  # No volume can be attached or detached without the controller, so it leaves a lost node after 30 s instead of 300 s.
+  tolerations:
+    - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
+    - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
+
+node:
+  kubeletDir: /var/lib/kubelet
+  resources:
+    requests: {cpu: 20m, memory: 64Mi}
+  priorityClassName: system-node-critical
+  nodeSelector: {kubernetes.io/os: linux}
+  affinity: {}
+  podAnnotations: {}
+  tolerations:
+    - operator: Exists
+
+sidecars:
+  repository: registry.k8s.io/sig-storage
+  pullPolicy: IfNotPresent
+  tags:
+    csi-provisioner: v6.3.0
+    csi-attacher: v4.12.0
+    csi-resizer: v2.2.1
+    csi-snapshotter: v8.6.0
+    csi-node-driver-registrar: v2.17.0
+  # The resources of each sidecar.
+  resources:
+    requests: {cpu: 10m, memory: 32Mi}
