@@ -20,3 +20,5 @@ pub use client_block::{allocation, block, clock};
 pub use client_engine::origin;
 pub use client_engine::{crypt, link, mirror, volume};
 pub use client_iscsi::{forward, initiator, iscsi, scsi};
+#[doc(hidden)]
+pub use client_nvme as nvme;

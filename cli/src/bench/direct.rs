@@ -16,7 +16,7 @@ use futures::stream::FuturesUnordered;
 use tokio::task::coop::unconstrained;
 
 use super::figures::Recorder;
-use super::over_iscsi::{DRAIN, DRAIN_STOPPED, MAX_ERRORS, Plan, cpu_seconds};
+use super::network::{DRAIN, DRAIN_STOPPED, MAX_ERRORS, Plan, cpu_seconds};
 use super::shape::{Requests, Shape};
 use super::target::Round;
 use crate::config::Cluster;

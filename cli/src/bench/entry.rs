@@ -4,6 +4,7 @@ use proto::cluster::{Chap, VolumeInfo};
 
 use crate::config::Cluster;
 use crate::failure::Outcome;
+use crate::load::Initiator;
 use crate::render;
 use crate::volume::access;
 
@@ -21,7 +22,7 @@ impl Entry {
     pub(crate) async fn add(cluster: &Cluster, volume: &VolumeInfo) -> Outcome<Option<Self>> {
         let host = rustix::system::uname().nodename().to_string_lossy().to_lowercase();
         let host = host.replace(|c: char| !c.is_ascii_alphanumeric() && c != '.', "-");
-        let prefix = format!("iqn.2026-11.io.md99:bench:{host}:");
+        let prefix = Initiator::name_in(volume.protocol(), &format!("iqn.2026-11.io.md99:bench:{host}:"));
         for entry in &volume.access.entries {
             let pid = entry.initiator.strip_prefix(&prefix).and_then(|pid| pid.parse::<i32>().ok());
             if pid.is_some_and(|pid| procfs::process::Process::new(pid).is_err()) {

@@ -1,4 +1,4 @@
-//! iSCSI URLs, and the result of one round.
+//! The URLs of targets, and the result of one round.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -11,52 +11,64 @@ use super::figures::{Counts, Figures, Point, Recorder};
 use super::pids::Reading;
 use crate::failure::{Failure, Outcome};
 
-/// A LUN behind a portal.
+/// A LUN or a namespace behind a portal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Portal {
     /// The URL as given.
     pub url: String,
     /// The resolved address.
     pub addr: SocketAddr,
-    /// The iSCSI TargetName.
+    /// The iSCSI TargetName, or the subsystem's NQN.
     pub target: String,
-    /// The logical unit number.
+    /// The logical unit number, or the namespace ID.
     pub lun: u8,
     /// The access entry to log in with.
     pub entry: Option<Entry>,
+    /// Set for an NVMe/TCP target.
+    #[doc(hidden)]
+    pub nvme: Option<client::nvme::initiator::Options>,
 }
 
 impl Portal {
-    /// Parses `iscsi://HOST:PORT/IQN/LUN`.
+    /// Parses `iscsi://HOST:PORT/IQN/LUN` or `nvme://HOST:PORT/NQN/NSID?OPTION&OPTION`.
     ///
     /// # Errors
     /// If the URL is malformed or the host does not resolve.
     pub fn parse(url: &str) -> Outcome<Self> {
         let bad = |what: &str| {
-            Failure::usage(format!("--url {url}: {what}"))
-                .next("write iscsi://HOST:PORT/IQN/LUN, as `cluster show-volume` prints it")
+            Failure::usage(format!("--url {url}: {what}")).next(
+                "write iscsi://HOST:PORT/IQN/LUN or nvme://HOST:PORT/NQN/NSID, as `cluster show-volume` prints it",
+            )
         };
-        let rest = url.strip_prefix("iscsi://").ok_or_else(|| bad("it does not begin with iscsi://"))?;
+        let (rest, nvme_query, default_port, unit) = match url.split_once("://") {
+            Some(("iscsi", rest)) => (rest, None, 3260, "LUN"),
+            Some(("nvme", rest)) => {
+                let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
+                (rest, Some(query), 4420, "namespace ID")
+            }
+            _ => return Err(bad("it does not begin with iscsi:// or nvme://")),
+        };
         let mut parts = rest.split('/');
         let (Some(host), Some(target), Some(lun), None) = (parts.next(), parts.next(), parts.next(), parts.next())
         else {
-            return Err(bad("it needs a host, a target and a LUN"));
+            return Err(bad(&format!("it needs a host, a target and a {unit}")));
         };
         if host.contains('@') {
             return Err(Failure::usage("--url: CHAP credentials are not supported, because `ps` would show them")
                 .next("for a volume of this cluster, give its name instead of a URL"));
         }
-        let lun = lun.parse().map_err(|_| bad("its LUN is not a number from 0 to 255"))?;
+        let lun = lun.parse().map_err(|_| bad(&format!("its {unit} is not a number from 0 to 255")))?;
         let with_port = match host.rsplit_once(':') {
             Some((_, port)) if port.parse::<u16>().is_ok() => host.to_owned(),
-            _ => format!("{host}:3260"),
+            _ => format!("{host}:{default_port}"),
         };
         let addr = with_port.to_socket_addrs().ok().and_then(|mut all| all.next());
         let addr = addr.ok_or_else(|| bad(&format!("{host} has no address")))?;
         if target.is_empty() {
             return Err(bad("it names no target"));
         }
-        Ok(Self { url: url.to_owned(), addr, target: target.to_owned(), lun, entry: None })
+        let nvme = nvme_query.map(|query| super::nvme::options(target, lun, query)).transpose()?;
+        Ok(Self { url: url.to_owned(), addr, target: target.to_owned(), lun, entry: None, nvme })
     }
 }
 
@@ -112,6 +124,10 @@ mod tests {
         assert_eq!((portal.addr.port(), portal.lun), (3261, 1));
         assert_eq!(portal.target, "iqn.2026-11.io.md99:tank");
         assert_eq!(Portal::parse("iscsi://127.0.0.1/iqn.x:y/0").unwrap().addr.port(), 3260);
+        let portal = Portal::parse("nvme://127.0.0.1/nqn.x:y/2?data-digest&hostnqn=nqn.x:host").unwrap();
+        let nvme = portal.nvme.unwrap();
+        assert_eq!((portal.addr.port(), nvme.nsid, nvme.header_digest, nvme.data_digest), (4420, 2, false, true));
+        assert_eq!((nvme.subsystem.as_str(), nvme.host_nqn.as_str()), ("nqn.x:y", "nqn.x:host"));
         for (url, why) in [
             ("127.0.0.1/iqn.x:y/0", "begin with iscsi://"),
             ("iscsi://127.0.0.1/iqn.x:y", "a host, a target and a LUN"),
@@ -119,6 +135,8 @@ mod tests {
             ("iscsi://127.0.0.1/iqn.x:y/256", "LUN"),
             ("iscsi://127.0.0.1//0", "no target"),
             ("iscsi://a%b@127.0.0.1/iqn.x:y/0", "CHAP"),
+            ("nvme://127.0.0.1/nqn.x:y", "a namespace ID"),
+            ("nvme://127.0.0.1/nqn.x:y/1?digest", "invalid option digest"),
         ] {
             let failure = Portal::parse(url).unwrap_err();
             assert!(failure.to_string().contains(why) && failure.status() == 2, "{url}: {failure}");

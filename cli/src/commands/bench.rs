@@ -10,18 +10,18 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args};
 use client::block::SECTOR;
-use client::initiator::lane::Lane;
-use proto::cluster::ClusterStatus;
+use proto::cluster::{ClusterStatus, Protocol};
 
 use crate::bench::direct::Direct;
 use crate::bench::entry::Entry;
+use crate::bench::network::{self, Plan};
 use crate::bench::output::{self, Machine, Measurement, Report};
-use crate::bench::over_iscsi::{self, Plan};
 use crate::bench::pids;
 use crate::bench::report;
 use crate::bench::shape::{self, Shape};
 use crate::bench::sweep;
 use crate::bench::target::{Portal, Round};
+use crate::bench::verify;
 use crate::config::Cluster;
 use crate::daemon::StopSignals;
 use crate::failure::{Failure, Outcome};
@@ -31,6 +31,8 @@ use crate::{render, size};
 const FILL_BLOCK: u64 = 1 << 20;
 /// The largest request size.
 const MAX_BLOCK: u64 = 8 << 20;
+/// The largest region of `--verify`, which keeps the history of every sector in memory.
+const MAX_VERIFIED: u64 = 4 << 30;
 /// The default number of rounds with several targets.
 const ROUNDS: u32 = 3;
 
@@ -42,10 +44,13 @@ const ROUNDS: u32 = 3;
 pub struct BenchArgs {
     /// The volume
     volume: Option<String>,
-    /// Use the client library in this process instead of iSCSI; no gateway may have the volume open
+    /// Use the client library in this process instead of a gateway; no gateway may have the volume open
     #[arg(long, requires = "volume", conflicts_with = "sessions")]
     direct: bool,
-    /// A LUN of any iSCSI target, as iscsi://HOST:PORT/IQN/LUN; repeat to compare targets
+    /// Any target, as iscsi://HOST:PORT/IQN/LUN or nvme://HOST:PORT/NQN/NSID; repeat to compare targets
+    ///
+    /// An NVMe/TCP URL may end with ? and these options, joined by &: hdr-digest, data-digest, hostnqn=NQN,
+    /// dhchap-secret-file=FILE and dhchap-ctrl-secret-file=FILE.
     #[arg(long, value_name = "URL")]
     url: Vec<String>,
     /// Label for each target, in order
@@ -63,6 +68,11 @@ pub struct BenchArgs {
     /// Plot IOPS for 1, 20 and 40 synchronous writers and readers of 512 B, 1 KiB and 10 KiB
     #[arg(long, conflicts_with_all = ["shape", "all"])]
     sweep: bool,
+    /// Instead of measuring, run mixed requests for --seconds and check every byte that is read
+    #[arg(long, conflicts_with_all = [
+        "direct", "shape", "all", "sweep", "own", "total", "rounds", "no_fill", "json", "report", "pids",
+    ])]
+    verify: bool,
     /// List the named shapes and exit
     #[arg(long, exclusive = true)]
     list: bool,
@@ -84,7 +94,7 @@ pub struct BenchArgs {
     /// Write with force unit access
     #[arg(long)]
     fua: bool,
-    /// Number of concurrent iSCSI sessions
+    /// Number of concurrent iSCSI sessions or NVMe I/O queues
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
     sessions: u16,
     /// Duration of each round
@@ -143,7 +153,7 @@ enum Transport {
 impl Target {
     async fn run(&self, plan: &Plan<'_>) -> Outcome<Round> {
         match &self.transport {
-            Transport::Portal(portal) => over_iscsi::run(std::slice::from_ref(portal), plan).await,
+            Transport::Portal(portal) => network::run(std::slice::from_ref(portal), plan).await,
             Transport::Direct(direct) => direct.run(plan).await,
         }
     }
@@ -226,7 +236,7 @@ pub async fn run(config: Option<&Path>, args: BenchArgs) -> Outcome {
 /// `own` is the portal of the volume that `args` names, unless the volume is opened directly.
 async fn run_with(config: Option<&Path>, args: &BenchArgs, shapes: &[Shape], own: Option<Portal>) -> Outcome {
     let targets = find(config, args, own).await?;
-    let outcome = on(args, shapes, &targets).await;
+    let outcome = if args.verify { verify_all(args, &targets).await } else { on(args, shapes, &targets).await };
     for target in targets {
         if let Transport::Direct(direct) = target.transport {
             direct.close().await;
@@ -298,6 +308,34 @@ async fn on(args: &BenchArgs, shapes: &[Shape], targets: &[Target]) -> Outcome {
         Some(first) => Err(Failure::new(first).next("do not rely on the results of that shape")),
         None => Ok(()),
     }
+}
+
+async fn verify_all(args: &BenchArgs, targets: &[Target]) -> Outcome {
+    let mut portals = Vec::new();
+    for target in targets {
+        let Transport::Portal(portal) = &target.transport else { unreachable!("--verify conflicts with --direct") };
+        if target.sector != SECTOR || portal.nvme.is_none() && portal.lun != 0 {
+            let why = format!("{}: --verify needs sectors of {SECTOR} bytes, and LUN 0 over iSCSI", target.name);
+            return Err(Failure::usage(why));
+        }
+        if !(FILL_BLOCK..=MAX_VERIFIED).contains(&target.region) {
+            let (least, most) = (size::show(FILL_BLOCK), size::show(MAX_VERIFIED));
+            return Err(Failure::usage(format!("{}: --verify needs a --region of {least} to {most}", target.name)));
+        }
+        portals.push(portal);
+    }
+    confirm_writes(args, &[Shape::fill(FILL_BLOCK)], targets)?;
+    let stop = catch()?;
+    for (target, portal) in targets.iter().zip(portals) {
+        let time = Duration::from_secs(args.seconds);
+        let commands = Box::pin(verify::run(portal, target.region, args.sessions, time, &stop)).await?;
+        if stop.load(Ordering::Relaxed) {
+            return Err(Failure::new("interrupted: the verification is partial"));
+        }
+        let region = size::show(target.region);
+        render::line(format!("{}: every byte is right after {commands} commands on {region}", target.name));
+    }
+    Ok(())
 }
 
 /// Returns a flag that the first stop signal sets. A second signal exits immediately.
@@ -372,19 +410,15 @@ struct Geometry {
     sector: u64,
 }
 
-/// Logs in and reads the LUN's capacity.
+/// Connects and reads the target's capacity.
 async fn geometry_of(portal: &Portal) -> Outcome<Geometry> {
-    let options = over_iscsi::options(portal, 0);
-    let (lane, capacity) = Lane::connect(portal.addr, &options, portal.lun, 1, SECTOR as usize, &[0])
-        .await
-        .map_err(|error| portal.failure(&error))?;
-    tokio::task::block_in_place(|| lane.log_out());
-    let sector = u64::from(capacity.block_len);
+    let (blocks, block_len) = network::capacity(portal).await?;
+    let sector = u64::from(block_len);
     if !sector.is_power_of_two() || !(SECTOR..=FILL_BLOCK).contains(&sector) {
         let why = format!("{}: its sector size of {sector} bytes is not supported", portal.url);
         return Err(Failure::new(why).next(format!("format the LUN with sectors of {SECTOR} or 4096 bytes")));
     }
-    Ok(Geometry { device_bytes: capacity.blocks.saturating_mul(sector), sector })
+    Ok(Geometry { device_bytes: blocks.saturating_mul(sector), sector })
 }
 
 /// The portal that exports a volume.
@@ -394,9 +428,17 @@ fn portal_of(status: &ClusterStatus, name: &str) -> Outcome<Portal> {
     })?;
     let gateway = volume.export.as_ref().and_then(|gateway| status.view.gateway(gateway)).ok_or_else(|| {
         Failure::new(format!("volume {name} is not served"))
-            .next(format!("`cluster export-volume {name}` serves it over iSCSI; or give --direct"))
+            .next(format!("`cluster export-volume {name}` serves it; or give --direct"))
     })?;
-    Portal::parse(&crate::volume::target_url(&gateway.portal, &status.view.iqn(name)))
+    let (protocol, target) = (volume.protocol(), status.view.target_name(volume));
+    let portal = gateway.portal_for(protocol).ok_or_else(|| {
+        Failure::new(format!("{} has no {} portal", gateway.name, protocol.title()))
+            .next(format!("`cluster export-volume {name} --gateway NAME` moves the volume; or give --direct"))
+    })?;
+    Portal::parse(&match protocol {
+        Protocol::Iscsi => crate::volume::target_url(portal, &target),
+        Protocol::Nvme => format!("nvme://{portal}/{target}/1"),
+    })
 }
 
 /// Asks for confirmation before overwriting data. Returns whether to prefill the regions.
@@ -525,6 +567,7 @@ mod tests {
             &["tank", "--read-percent", "101"],
             &["tank", "--queue-depth", "0"],
             &["tank", "--seconds", "0"],
+            &["tank", "--verify", "--fua"],
             &["tank", "--region", "10"],
             &[],
         ] {

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::{ArgGroup, Args, Subcommand, value_parser};
-use proto::cluster::ClusterStatus;
+use proto::cluster::{ClusterStatus, Protocol};
 use serde_json::json;
 
 use super::backups::drill as restore;
@@ -61,6 +61,9 @@ pub struct DrillArgs {
     /// The gateway that serves the scratch volume [default: the one with the fewest volumes]
     #[arg(long, value_name = "NAME")]
     gateway: Option<String>,
+    /// The protocol of the scratch volume: iscsi or nvme
+    #[arg(long, default_value_t = Protocol::Iscsi)]
+    protocol: Protocol,
     /// Limit for each wait: a command, a failover, a resync, a verification
     #[arg(long, value_name = "SECONDS", default_value_t = 300, value_parser = value_parser!(u64).range(1..=MAX_WAIT_S))]
     timeout: u64,
@@ -200,7 +203,7 @@ pub async fn run(config: Option<&Path>, args: DrillArgs) -> Outcome {
     let status = healthy_status(&cluster).await?;
     let backend = args.backend(&status);
     let daemons = facts::locate(&status.view, &args.host)?;
-    let mut scratch = Scratch::design(&status, args.size, args.gateway.as_deref())?;
+    let mut scratch = Scratch::design_for(args.protocol, &status, args.size, args.gateway.as_deref())?;
     if args.scenarios.contains(&Scenario::LoseGateway) {
         scratch.add_partner(&status);
     }

@@ -6,14 +6,14 @@
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 
-use proto::cluster::{ClusterStatus, ClusterView, VolumeInfo, VolumeSpec};
+use proto::cluster::{ClusterStatus, ClusterView, GatewayInfo, Protocol, VolumeInfo, VolumeOptions, VolumeSpec};
 use proto::tls::Tls;
 
 use super::facts::{self, host_of};
 use super::wait::{Poll, Waiter};
 use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
-use crate::load::{INITIATOR, Load, LoadSpec};
+use crate::load::{INITIATOR, Initiator, Load, LoadSpec};
 use crate::{gateway, status, volume};
 
 const PREFIX: &str = "md99-drill-";
@@ -44,7 +44,8 @@ pub struct Scratch {
     gateway: String,
     portal: SocketAddr,
     partner_portal: Option<SocketAddr>,
-    iqn: String,
+    /// Its IQN or NQN.
+    target: String,
     /// The nodes that are assumed to hold it until it exists.
     nodes: Vec<String>,
 }
@@ -55,14 +56,28 @@ impl Scratch {
     /// # Errors
     /// When no gateway can serve it.
     pub fn design(status: &ClusterStatus, size: u64, gateway: Option<&str>) -> Outcome<Self> {
+        Self::design_for(Protocol::Iscsi, status, size, gateway)
+    }
+
+    /// Like [`Self::design`], for either protocol.
+    pub(crate) fn design_for(
+        protocol: Protocol,
+        status: &ClusterStatus,
+        size: u64,
+        gateway: Option<&str>,
+    ) -> Outcome<Self> {
         let view = &status.view;
         if view.gateways.is_empty() {
             return Err(Failure::new("the cluster has no gateway to serve the scratch volume").next("start a gateway"));
         }
         let gateway = gateway::choose(status, gateway)?;
         let info = view.gateway(&gateway).expect("a registered gateway was chosen");
-        let portal = portal_of(&info.portal, &info.control_addr)
-            .ok_or_else(|| Failure::new(format!("cannot resolve {}, the portal of {gateway}", info.portal)))?;
+        let Some(named) = info.portal_for(protocol) else {
+            return Err(Failure::new(format!("{gateway} has no {} portal", protocol.title()))
+                .next("choose another gateway with --gateway; `cluster list-gateways` shows their portals"));
+        };
+        let portal = portal_of(info, protocol)
+            .ok_or_else(|| Failure::new(format!("cannot resolve {named}, the portal of {gateway}")))?;
         let with_pools = view.members.iter().filter(|member| view.pools.iter().any(|pool| pool.node == member.id));
         let nodes: Vec<String> = with_pools.take(MAX_REPLICAS).map(|member| member.name.clone()).collect();
         let spec = VolumeSpec {
@@ -74,16 +89,21 @@ impl Scratch {
             min_in_sync: 1,
             write_cache: true,
             export: Some(gateway.clone()),
-            options: Default::default(),
+            options: VolumeOptions { protocol, ..Default::default() },
         };
-        Ok(Self { iqn: view.iqn(&spec.name), spec, gateway, portal, partner_portal: None, nodes })
+        let target = match protocol {
+            Protocol::Iscsi => view.iqn(&spec.name),
+            Protocol::Nvme => view.nqn(&spec.name),
+        };
+        Ok(Self { target, spec, gateway, portal, partner_portal: None, nodes })
     }
 
     /// Gives it a second gateway, if one is running.
     pub fn add_partner(&mut self, status: &ClusterStatus) {
         let others =
             status.view.gateways.iter().filter(|it| it.name != self.gateway && gateway::is_up(status, &it.name));
-        let found = others.filter_map(|it| Some((it.name.clone(), portal_of(&it.portal, &it.control_addr)?))).next();
+        let protocol = self.spec.options.protocol;
+        let found = others.filter_map(|it| Some((it.name.clone(), portal_of(it, protocol)?))).next();
         (self.spec.options.failover.partner, self.partner_portal) = found.unzip();
     }
 
@@ -123,14 +143,15 @@ impl Scratch {
             Ok(info.session.owner().map_or(Poll::Pending(format!("it is {}", info.state)), |_| Poll::Ready(())))
         };
         waiter.until("the gateway to open the scratch volume", opened).await?;
+        let initiator = Initiator::name_in(self.spec.options.protocol, INITIATOR);
         let spec = LoadSpec {
-            chap: volume::access::admit(cluster, &self.spec.name, INITIATOR).await?,
+            chap: volume::access::admit(cluster, &self.spec.name, &initiator).await?,
             other_portals: Vec::from_iter(self.partner_portal),
             depth: QUEUE_DEPTH,
             ping: may_cut_power.then_some(PING_INTERVAL),
             // The drill's own waits bound an outage.
             patience: Duration::MAX,
-            ..LoadSpec::new(self.portal, &self.iqn, fastrand::u64(..))
+            ..LoadSpec::new(self.portal, &self.target, fastrand::u64(..))
         };
         let what = format!("a login to {} at {}", self.gateway, self.portal);
         waiter.bounded(&what, Load::start(spec)).await?.map_err(|error| Failure::new(error.to_string()))
@@ -172,10 +193,10 @@ impl Scratch {
 }
 
 /// A portal that listens on all addresses is reached at the gateway's control address.
-fn portal_of(portal: &str, control_addr: &str) -> Option<SocketAddr> {
-    let portal = portal.to_socket_addrs().ok()?.next()?;
+fn portal_of(gateway: &GatewayInfo, protocol: Protocol) -> Option<SocketAddr> {
+    let portal = gateway.portal_for(protocol)?.to_socket_addrs().ok()?.next()?;
     match portal.ip().is_unspecified() {
-        true => (host_of(control_addr), portal.port()).to_socket_addrs().ok()?.next(),
+        true => (host_of(&gateway.control_addr), portal.port()).to_socket_addrs().ok()?.next(),
         false => Some(portal),
     }
 }

@@ -1,4 +1,4 @@
-//! Runs the load: workers share iSCSI sessions and retry commands after a lost connection.
+//! Runs the load: workers share sessions and retry commands after a lost connection.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -7,17 +7,17 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use client::block::SECTOR;
-use client::initiator::{Error, Session};
+use client::initiator::Error;
 use proto::cluster::Chap;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
 use super::history::{History, Sectors, UnderWay, Writing};
-use super::line::Line;
+use super::initiator::{Initiator, Request, RequestError};
 use super::meter::{Meter, Slow};
 use super::{Measured, Rng};
 
-/// The load's initiator name.
+/// The load's iSCSI name. Its host NQN differs only in the first letter.
 pub const INITIATOR: &str = "iqn.2026-11.io.md99:initiator";
 /// The delay between login attempts.
 const LOGIN_RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -27,9 +27,6 @@ const MAX_DESCRIBED: usize = 20;
 const LONGEST: u64 = (1 << 20) / SECTOR;
 /// Attempts to find a range with no write in flight.
 const PICKS: usize = 32;
-/// The sense key HARDWARE ERROR.
-const HARDWARE_ERROR: u8 = 4;
-const TARGET_FAILURE: u16 = 0x4400;
 /// Requests in flight during [`Load::read_back`].
 const READ_BACK_DEPTH: usize = 8;
 
@@ -40,11 +37,11 @@ pub struct Mix {
     pub read: u64,
     /// Writes of data.
     pub write: u64,
-    /// SYNCHRONIZE CACHE.
+    /// Flushes.
     pub flush: u64,
-    /// UNMAP.
+    /// UNMAP, or deallocation.
     pub discard: u64,
-    /// WRITE SAME of zeroes.
+    /// WRITE SAME of zeroes, or Write Zeroes.
     pub zeroes: u64,
 }
 
@@ -63,12 +60,14 @@ pub struct LoadSpec {
     pub other_portals: Vec<SocketAddr>,
     /// How long a lost session is retried at its own portal before the next portal is tried. For a volume with two
     /// gateways it must exceed the volume's initiator timeout, or a stalled write may land after its repetition.
+    /// NVMe/TCP changes paths at once.
     pub path_timeout: Duration,
-    /// iSCSI sessions that the workers share.
+    /// iSCSI sessions, or NVMe hosts, that the workers share.
     pub sessions: usize,
     /// The ping interval, which is also the ping timeout. With `None`, a session fails only when its connection does.
+    /// For NVMe/TCP it is the keep-alive timeout, and `None` selects the default.
     pub ping: Option<Duration>,
-    /// The target's name.
+    /// The target's IQN, or the subsystem's NQN. It selects the protocol.
     pub target: String,
     /// The CHAP credentials of [`INITIATOR`].
     pub chap: Option<Chap>,
@@ -84,6 +83,10 @@ pub struct LoadSpec {
     pub pause: Duration,
     /// How long the target may be unreachable before the load fails.
     pub patience: Duration,
+    /// The device may not be md99's, so a read that overlaps a write proves nothing. Each worker then keeps to its own
+    /// part of the area, and the rest of the device is ignored.
+    #[doc(hidden)]
+    pub foreign: bool,
 }
 
 impl LoadSpec {
@@ -103,6 +106,7 @@ impl LoadSpec {
             area: None,
             pause: Duration::ZERO,
             patience: Duration::from_secs(60),
+            foreign: false,
         }
     }
 }
@@ -134,6 +138,10 @@ pub enum LoadError {
         /// The command's error.
         source: Error,
     },
+    /// An NVMe command failed.
+    #[error("{what} of {bytes} bytes at byte {offset}: {source}")]
+    #[doc(hidden)]
+    Nvme { what: &'static str, offset: u64, bytes: u64, source: client::nvme::initiator::Error },
     /// Reads returned wrong data.
     #[error("{count} sectors hold wrong bytes, the first: {first}")]
     Wrong {
@@ -156,7 +164,7 @@ struct Shared {
     history: Mutex<History>,
     meter: Meter,
     faults: Mutex<Faults>,
-    lines: Vec<Line>,
+    lines: Vec<Initiator>,
     /// A flush may fail: see [`Load::let_flushes_fail`].
     flushes_may_fail: AtomicBool,
     /// Workers from this index up are idle.
@@ -182,11 +190,15 @@ impl Load {
     /// If the target is unreachable.
     pub async fn start(spec: LoadSpec) -> Result<Self, LoadError> {
         let mut load = Self::idle(spec).await?;
-        let shared = &load.shared;
-        for worker in 0..shared.spec.depth {
-            load.workers.spawn(work(shared.clone(), worker));
-        }
+        load.spawn_workers();
         Ok(load)
+    }
+
+    /// Starts the workers of an idle load.
+    pub(crate) fn spawn_workers(&mut self) {
+        for worker in 0..self.shared.spec.depth {
+            self.workers.spawn(work(self.shared.clone(), worker));
+        }
     }
 
     /// Like [`Self::start`] without workers, for [`Self::write`] and [`Self::read_back`].
@@ -194,14 +206,15 @@ impl Load {
     /// # Errors
     /// If the target is unreachable.
     pub async fn idle(spec: LoadSpec) -> Result<Self, LoadError> {
-        let portals: Vec<SocketAddr> = [spec.portal].into_iter().chain(spec.other_portals.iter().copied()).collect();
-        let line = |number| {
-            Line::new(portals.clone(), &spec.target, INITIATOR, number as u8, spec.ping)
-                .with_chap(spec.chap.clone())
-                .with_path_timeout(spec.path_timeout)
-        };
+        let initiator = |number| Initiator::new(&spec, INITIATOR, spec.chap.clone(), number as u8);
+        let lines = (1..=spec.sessions.max(1)).map(initiator).collect();
+        Self::idle_on(spec, lines).await
+    }
+
+    /// Like [`Self::idle`], with the caller's initiators.
+    pub(crate) async fn idle_on(spec: LoadSpec, lines: Vec<Initiator>) -> Result<Self, LoadError> {
         let shared = Shared {
-            lines: (1..=spec.sessions.max(1)).map(line).collect(),
+            lines,
             history: Mutex::new(History::new(spec.seed, 0)),
             meter: Meter::default(),
             faults: Mutex::default(),
@@ -211,9 +224,11 @@ impl Load {
             stop: AtomicBool::new(false),
             spec,
         };
-        let capacity =
-            shared.again(0, "READ CAPACITY", &(0..0), |session| async move { session.read_capacity16().await }).await?;
-        let sectors = capacity.blocks * u64::from(capacity.block_len) / SECTOR;
+        let sectors = shared.again(|| shared.lines[0].sectors()).await?;
+        let mut sectors = sectors.map_err(|error| failure("a query of the size", &(0..0), error))?;
+        if let Some(area) = shared.spec.area.filter(|_| shared.spec.foreign) {
+            sectors = sectors.min(area / SECTOR);
+        }
         *lock(&shared.history) = History::new(shared.spec.seed, sectors);
         shared.meter.take();
         Ok(Self { shared: Arc::new(shared), workers: JoinSet::new() })
@@ -232,7 +247,7 @@ impl Load {
 
     /// Returns and resets the measurements.
     pub fn take(&self) -> Measured {
-        let reconnects = self.shared.lines.iter().map(Line::take_reconnects).sum();
+        let reconnects = self.shared.lines.iter().map(Initiator::take_reconnects).sum();
         Measured { reconnects, ..self.shared.meter.take() }
     }
 
@@ -365,26 +380,28 @@ impl Load {
 }
 
 impl Shared {
-    /// Runs a command, logging in and retrying after each lost connection.
-    async fn again<T, F>(
+    /// Runs a request on one of the initiators, until the target answers it.
+    async fn run(
         &self,
         line: usize,
         what: &'static str,
         range: &Sectors,
-        command: impl Fn(Session) -> F,
-    ) -> Result<T, LoadError>
+        request: Request,
+    ) -> Result<Bytes, LoadError> {
+        let line = &self.lines[line % self.lines.len()];
+        self.again(|| line.run(request.clone())).await?.map_err(|error| failure(what, range, error))
+    }
+
+    /// Repeats an attempt while the target is unreachable, and returns its first other outcome.
+    async fn again<T, F>(&self, attempt: impl Fn() -> F) -> Result<Result<T, RequestError>, LoadError>
     where
-        F: Future<Output = Result<T, Error>>,
+        F: Future<Output = Result<T, RequestError>>,
     {
         let mut away: Option<Instant> = None;
         loop {
-            let error = match self.lines[line % self.lines.len()].run(&command).await {
-                Ok(done) => return Ok(done),
-                Err(error) if error.means_away() => error.into(),
-                Err(error) => {
-                    let (offset, bytes) = (range.start * SECTOR, (range.end - range.start) * SECTOR);
-                    return Err(LoadError::Command { what, offset, bytes, source: error.into() });
-                }
+            let error = match attempt().await {
+                Err(RequestError::Line(error)) if error.means_away() => error.into(),
+                outcome => return Ok(outcome),
             };
             let since = *away.get_or_insert_with(Instant::now);
             if since.elapsed() > self.spec.patience {
@@ -417,6 +434,14 @@ impl Shared {
     }
 }
 
+fn failure(what: &'static str, range: &Sectors, error: RequestError) -> LoadError {
+    let (offset, bytes) = (range.start * SECTOR, (range.end - range.start) * SECTOR);
+    match error {
+        RequestError::Line(error) => LoadError::Command { what, offset, bytes, source: error.into() },
+        RequestError::Nvme(source) => LoadError::Nvme { what, offset, bytes, source },
+    }
+}
+
 async fn work(shared: Arc<Shared>, worker: usize) {
     let mut rng = Rng::new(shared.spec.seed ^ (worker as u64 + 1) << 48);
     while shared.rest(worker).await {
@@ -438,7 +463,7 @@ async fn one(shared: &Shared, line: usize, rng: &mut Rng) -> Result<(), LoadErro
         hit
     };
     if is(mix.read) {
-        let range = pick(shared, rng);
+        let range = pick(shared, line, rng);
         return read(shared, line, range).await;
     }
     if is(mix.flush) {
@@ -446,7 +471,7 @@ async fn one(shared: &Shared, line: usize, rng: &mut Rng) -> Result<(), LoadErro
     }
     let discard = is(mix.discard);
     let zeroes = discard || is(mix.zeroes);
-    let Some(writing) = begin_somewhere(shared, rng, zeroes) else {
+    let Some(writing) = begin_somewhere(shared, line, rng, zeroes) else {
         // Every range tried has a write in flight, so let those complete.
         tokio::task::yield_now().await;
         return Ok(());
@@ -457,9 +482,9 @@ async fn one(shared: &Shared, line: usize, rng: &mut Rng) -> Result<(), LoadErro
     }
 }
 
-fn begin_somewhere(shared: &Shared, rng: &mut Rng, zeroes: bool) -> Option<Writing> {
+fn begin_somewhere(shared: &Shared, worker: usize, rng: &mut Rng, zeroes: bool) -> Option<Writing> {
     for _ in 0..PICKS {
-        let range = pick(shared, rng);
+        let range = pick(shared, worker, rng);
         let mut history = lock(&shared.history);
         if !history.is_being_written(&range) {
             return Some(if zeroes { history.begin_zeroes(range) } else { history.begin_write(range) });
@@ -469,9 +494,14 @@ fn begin_somewhere(shared: &Shared, rng: &mut Rng, zeroes: bool) -> Option<Writi
 }
 
 /// Picks a range: short or long, aligned or not, sometimes across chunks.
-fn pick(shared: &Shared, rng: &mut Rng) -> Sectors {
+fn pick(shared: &Shared, worker: usize, rng: &mut Rng) -> Sectors {
     let device = lock(&shared.history).sectors();
-    let area = shared.spec.area.map_or(device, |area| (area / SECTOR).min(device));
+    let mut area = shared.spec.area.map_or(device, |area| (area / SECTOR).min(device));
+    let mut base = 0;
+    if shared.spec.foreign {
+        area /= shared.spec.depth as u64;
+        base = area * worker as u64;
+    }
     let (len, align) = match rng.below(100) {
         0..20 => (1 + rng.below(7), 1),
         20..60 => (8, 8),
@@ -481,7 +511,7 @@ fn pick(shared: &Shared, rng: &mut Rng) -> Sectors {
         _ => (LONGEST, 1),
     };
     let len = len.min(area);
-    let start = rng.below(area - len + 1) / align * align;
+    let start = base + rng.below(area - len + 1) / align * align;
     start..start + len
 }
 
@@ -489,7 +519,7 @@ async fn read(shared: &Shared, line: usize, range: Sectors) -> Result<(), LoadEr
     let issued = Instant::now();
     let (start, sectors) = (range.start, (range.end - range.start) as u32);
     let reading = lock(&shared.history).begin_read(range.clone());
-    let data = shared.again(line, "READ", &range, |session| async move { session.read(start, sectors).await }).await;
+    let data = shared.run(line, "a read", &range, Request::Read { sector: start, count: sectors }).await;
     let data = match data {
         Ok(data) => data,
         Err(error) => {
@@ -513,12 +543,7 @@ async fn write(shared: &Shared, line: usize, writing: Writing, fua: bool) -> Res
     let range = writing.range();
     let data = Bytes::from(writing.content(shared.spec.seed));
     let bytes = data.len() as u64;
-    let start = range.start;
-    let written = shared.again(line, "WRITE", &range, |session| {
-        let data = data.clone();
-        async move { session.write(start, data, fua).await }
-    });
-    written.await?;
+    shared.run(line, "a write", &range, Request::Write { sector: range.start, data, fua }).await?;
     shared.meter.answered(issued, bytes);
     lock(&shared.history).end_write(writing, fua);
     Ok(())
@@ -528,14 +553,11 @@ async fn zero(shared: &Shared, line: usize, writing: Writing, discard: bool) -> 
     let issued = Instant::now();
     let range = writing.range();
     let (start, sectors) = (range.start, (range.end - range.start) as u32);
-    let what = if discard { "UNMAP" } else { "WRITE SAME" };
-    let zeroed = shared.again(line, what, &range, |session| async move {
-        match discard {
-            true => session.unmap(start, sectors).await,
-            false => session.write_zeroes(start, sectors, true).await,
-        }
-    });
-    zeroed.await?;
+    if discard {
+        shared.run(line, "a discard", &range, Request::Discard { sector: start, count: sectors }).await?;
+    } else {
+        shared.run(line, "a write of zeroes", &range, Request::Zeroes { sector: start, count: sectors }).await?;
+    }
     shared.meter.answered(issued, u64::from(sectors) * SECTOR);
     lock(&shared.history).end_write(writing, false);
     Ok(())
@@ -547,17 +569,13 @@ async fn flush(shared: &Shared, line: usize) -> Result<bool, LoadError> {
     let may_fail = || shared.flushes_may_fail.load(Ordering::Relaxed);
     let might_fail = may_fail();
     let flushing = lock(&shared.history).begin_flush();
-    let sync = |session: Session| async move { session.sync_cache().await };
-    let flushed = shared.again(line, "SYNCHRONIZE CACHE", &(0..0), sync).await;
+    let line = &shared.lines[line % shared.lines.len()];
+    let flushed = shared.again(|| line.run(Request::Flush)).await;
     shared.meter.answered(issued, 0);
-    match flushed {
-        Ok(()) => lock(&shared.history).end_flush(flushing),
-        Err(LoadError::Command { source: Error::Status { key: HARDWARE_ERROR, code: TARGET_FAILURE, .. }, .. })
-            if might_fail || may_fail() =>
-        {
-            return Ok(false);
-        }
-        Err(error) => return Err(error),
+    match flushed? {
+        Ok(_) => lock(&shared.history).end_flush(flushing),
+        Err(error) if error.reports_lost_writes() && (might_fail || may_fail()) => return Ok(false),
+        Err(error) => return Err(failure("a flush", &(0..0), error)),
     }
     Ok(true)
 }

@@ -128,8 +128,14 @@ impl Md99 {
         tls: bool,
     ) -> anyhow::Result<Self> {
         let dir = tempfile::Builder::new().prefix("md99-bench-").tempdir_in(under)?;
-        let portal =
-            Portal { url: String::new(), addr: ([127, 0, 0, 1], 0).into(), target: String::new(), lun: 0, entry: None };
+        let portal = Portal {
+            url: String::new(),
+            addr: ([127, 0, 0, 1], 0).into(),
+            target: String::new(),
+            lun: 0,
+            entry: None,
+            nvme: None,
+        };
         let mut own = Self { program: program.to_owned(), dir, busy_poll, tls, portal };
         // Replica files are sparse, so unused capacity costs nothing.
         let pool = format!("{}MiB", (size >> 20).max(64) + SPARE_MIB);

@@ -44,7 +44,12 @@ fn definition() -> ClusterDefinition {
 }
 
 fn gateway(name: &str) -> GatewayInfo {
-    GatewayInfo { name: name.into(), control_addr: "127.0.0.1:1".into(), portal: "127.0.0.1:3260".into() }
+    GatewayInfo {
+        name: name.into(),
+        control_addr: "127.0.0.1:1".into(),
+        portal: "127.0.0.1:3260".into(),
+        nvme_portal: None,
+    }
 }
 
 fn pools(node: u64) -> Vec<Pool> {

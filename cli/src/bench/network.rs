@@ -1,15 +1,19 @@
-//! Generates load over iSCSI. Each thread drives several sessions, without an async runtime.
+//! Generates load over iSCSI or NVMe/TCP. Each thread drives several sessions, without an async runtime. For NVMe/TCP, a
+//! session is an I/O queue.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use client::block::SECTOR;
 use client::initiator::Options;
-use client::initiator::lane::{Ended, Io, Lane};
+use client::initiator::lane::{self as iscsi, Io};
+use client::nvme::initiator as nvme;
 use rustix::time::{ClockId, clock_gettime};
 
 use super::figures::Recorder;
+use super::lane::{Lane, Verdict};
 use super::shape::{Requests, Shape};
 use super::target::{Portal, Round, lock};
 use crate::failure::{Failure, Outcome};
@@ -70,23 +74,58 @@ pub fn cpu_seconds() -> f64 {
     now.tv_sec as f64 + now.tv_nsec as f64 / 1e9
 }
 
-/// Logs in, runs one round and logs out. Sessions are assigned to portals round-robin.
+/// Logs in, runs one round and logs out. Sessions are assigned to portals round-robin, but the queues of
+/// NVMe/TCP all use the first portal.
 ///
 /// # Errors
 /// If a login fails.
 pub async fn run(portals: &[Portal], plan: &Plan<'_>) -> Outcome<Round> {
     let mut rng = crate::load::Rng::new(plan.seed);
     let pattern: Vec<u8> = (0..8192).flat_map(|_| rng.draw().to_le_bytes()).collect();
+    let (depth, bytes) = (plan.shape.queue_depth, plan.shape.block_size as usize);
+    if let Some(portal) = portals.first()
+        && let Some(options) = portal.nvme_options()
+    {
+        let options = nvme::Options { io_queues: plan.sessions as u16, ..options };
+        let lanes = nvme::Lane::connect(portal.addr, &options, depth, bytes, &pattern).await;
+        let lanes = lanes.map_err(|error| portal.nvme_failure(&error))?;
+        let controllers: Vec<_> = lanes.iter().map(|lane| lane.controller().clone()).collect();
+        let round = measure(lanes, plan);
+        for controller in controllers {
+            // It fails for a controller that an earlier lane shares.
+            let _ = controller.shut_down().await;
+        }
+        return Ok(round);
+    }
     let mut lanes = Vec::new();
     for (session, portal) in (0..plan.sessions).zip(portals.iter().cycle()) {
         let options = options(portal, session);
-        let bytes = plan.shape.block_size as usize;
-        let lane = Lane::connect(portal.addr, &options, portal.lun, plan.shape.queue_depth, bytes, &pattern);
+        let lane = iscsi::Lane::connect(portal.addr, &options, portal.lun, depth, bytes, &pattern);
         let (lane, _) = lane.await.map_err(|error| portal.failure(&error))?;
         lanes.push(lane);
     }
+    Ok(measure(lanes, plan))
+}
+
+/// Connects once, and returns the number of the target's logical blocks and their size in bytes.
+pub(crate) async fn capacity(portal: &Portal) -> Outcome<(u64, u32)> {
+    if let Some(options) = portal.nvme_options() {
+        let controller = nvme::Controller::connect(portal.addr, &options).await;
+        let controller = controller.map_err(|error| portal.nvme_failure(&error))?;
+        let namespace = controller.namespace();
+        controller.shut_down().await.map_err(|error| portal.nvme_failure(&error))?;
+        return Ok((namespace.blocks, namespace.block_len));
+    }
+    let lane = iscsi::Lane::connect(portal.addr, &options(portal, 0), portal.lun, 1, SECTOR as usize, &[0]).await;
+    let (lane, capacity) = lane.map_err(|error| portal.failure(&error))?;
+    tokio::task::block_in_place(|| lane.log_out());
+    Ok((capacity.blocks, capacity.block_len))
+}
+
+/// Shares the lanes among threads, and runs one round.
+fn measure<L: Lane>(lanes: Vec<L>, plan: &Plan<'_>) -> Round {
     let threads = thread::available_parallelism().map_or(1, usize::from).min(lanes.len());
-    let mut shares: Vec<Vec<(usize, Lane)>> = (0..threads).map(|_| Vec::new()).collect();
+    let mut shares: Vec<Vec<(usize, L)>> = (0..threads).map(|_| Vec::new()).collect();
     for (index, lane) in lanes.into_iter().enumerate() {
         shares[index % threads].push((index, lane));
     }
@@ -111,7 +150,7 @@ pub async fn run(portals: &[Portal], plan: &Plan<'_>) -> Outcome<Round> {
         })
     });
     let recorder = recorder.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner);
-    Ok(Round::new(recorder, Instant::now(), cpu))
+    Round::new(recorder, Instant::now(), cpu)
 }
 
 /// The login options of one session.
@@ -127,7 +166,7 @@ pub fn options(portal: &Portal, session: usize) -> Options {
     options
 }
 
-fn drive(share: Vec<(usize, Lane)>, plan: &Plan<'_>, recorder: &Mutex<Recorder>) {
+fn drive<L: Lane>(share: Vec<(usize, L)>, plan: &Plan<'_>, recorder: &Mutex<Recorder>) {
     let shape = plan.shape;
     let sessions = plan.sessions as u64;
     let mut requests: Vec<Requests> =
@@ -140,7 +179,7 @@ fn drive(share: Vec<(usize, Lane)>, plan: &Plan<'_>, recorder: &Mutex<Recorder>)
             limit => limit / sessions + u64::from((*index as u64) < limit % sessions),
         })
         .collect();
-    let mut lanes: Vec<Lane> = share.into_iter().map(|(_, lane)| lane).collect();
+    let mut lanes: Vec<L> = share.into_iter().map(|(_, lane)| lane).collect();
     let began = Instant::now();
     let end = match plan.total {
         None => began + plan.time,
@@ -149,7 +188,7 @@ fn drive(share: Vec<(usize, Lane)>, plan: &Plan<'_>, recorder: &Mutex<Recorder>)
     let idle = Slot { io: Io::Flush, since: began, read: false, flushing: false };
     let mut slots = vec![vec![idle; shape.queue_depth]; lanes.len()];
     let mut under_way = 0;
-    let mut begin = |lane: &mut Lane, which: usize, slot: usize, state: &mut Slot, now: Instant| {
+    let mut begin = |lane: &mut L, which: usize, slot: usize, state: &mut Slot, now: Instant| {
         if left[which] == 0 {
             return false;
         }
@@ -168,10 +207,10 @@ fn drive(share: Vec<(usize, Lane)>, plan: &Plan<'_>, recorder: &Mutex<Recorder>)
             under_way += u64::from(begin(lane, which, slot, state, Instant::now()));
         }
     }
-    let mut ended: Vec<(usize, Ended)> = Vec::new();
+    let mut ended: Vec<(usize, L::Ended)> = Vec::new();
     let mut stopped: Option<Instant> = None;
     while under_way > 0 {
-        if let Err((_, error)) = Lane::turn_all(&mut lanes, &mut ended) {
+        if let Err(error) = L::turn_all(&mut lanes, &mut ended) {
             let mut recorder = lock(recorder);
             recorder.failed(&error);
             recorder.gave_up(under_way);
@@ -185,23 +224,24 @@ fn drive(share: Vec<(usize, Lane)>, plan: &Plan<'_>, recorder: &Mutex<Recorder>)
             stopped = Some(now);
         }
         for (which, one) in ended.drain(..) {
-            let (lane, state) = (&mut lanes[which], &mut slots[which][one.slot]);
-            if one.is_try_again() && stopped.is_none() {
-                recorder.again();
-                lane.begin(one.slot, state.io);
-                continue;
+            let (slot, verdict) = L::judge(one);
+            let (lane, state) = (&mut lanes[which], &mut slots[which][slot]);
+            match verdict {
+                Verdict::TryAgain(_) if stopped.is_none() => {
+                    recorder.again();
+                    lane.begin(slot, state.io);
+                    continue;
+                }
+                Verdict::TryAgain(error) | Verdict::Failed(error) => recorder.failed(&error),
+                Verdict::Good if shape.flush && !state.read && !state.flushing => {
+                    state.flushing = true;
+                    state.io = Io::Flush;
+                    lane.begin(slot, Io::Flush);
+                    continue;
+                }
+                Verdict::Good => recorder.answered(now, now - state.since, shape.block_size, state.read),
             }
-            if !one.is_good() {
-                recorder.failed(&one.error());
-            } else if shape.flush && !state.read && !state.flushing {
-                state.flushing = true;
-                state.io = Io::Flush;
-                lane.begin(one.slot, Io::Flush);
-                continue;
-            } else {
-                recorder.answered(now, now - state.since, shape.block_size, state.read);
-            }
-            if stopped.is_some() || !begin(lane, which, one.slot, state, now) {
+            if stopped.is_some() || !begin(lane, which, slot, state, now) {
                 under_way -= 1;
             }
         }
@@ -212,7 +252,7 @@ fn drive(share: Vec<(usize, Lane)>, plan: &Plan<'_>, recorder: &Mutex<Recorder>)
         }
     }
     for lane in lanes {
-        lane.log_out();
+        lane.close();
     }
 }
 
