@@ -10,7 +10,7 @@ use tests::chaos::plan::Kind;
 use tests::chaos::{Options, run};
 
 const USAGE: &str = "usage: chaos [--minutes M] [--seed S] [--dir DIR] [--gateways 1|2] [--only KIND,KIND..] \
-                     [--drills] [--basic]";
+                     [--drills] [--basic] [--protocol iscsi|nvme]";
 /// The program passes this to itself once it is inside its namespaces.
 const INSIDE: &str = "--inside";
 
@@ -23,6 +23,7 @@ fn parse() -> Result<(Options, bool), String> {
         only: Vec::new(),
         drills: false,
         basic: false,
+        protocol: Default::default(),
     };
     let mut inside = false;
     let mut words = std::env::args().skip(1);
@@ -43,6 +44,7 @@ fn parse() -> Result<(Options, bool), String> {
             }
             "--drills" => options.drills = true,
             "--basic" => options.basic = true,
+            "--protocol" => options.protocol = value()?.parse()?,
             INSIDE => inside = true,
             _ => return Err(format!("unknown word {word}\n{USAGE}")),
         }

@@ -16,7 +16,7 @@ use cli::config::ClusterConfig;
 use client::gateway::{GatewayConfig, UnlockConfig};
 use node::control::NodeConfig;
 use node::control::config::PoolConfig;
-use proto::cluster::{ClusterDefinition, Role};
+use proto::cluster::{ClusterDefinition, Protocol, Role};
 use proto::id::{ClusterId, NodeId};
 use rustix::process::{Pid, Signal};
 
@@ -33,6 +33,7 @@ const POOL: u64 = 8 << 30;
 const CONTROL_PORT: u16 = 7400;
 const DATA_PORT: u16 = 7401;
 const PORTAL_PORT: u16 = 3260;
+const NVME_PORT: u16 = 4420;
 /// How long both ends of a connection get resets.
 const RESETS_LAST: Duration = Duration::from_millis(150);
 /// Interval for refilling a full disk.
@@ -62,6 +63,14 @@ impl Member {
     /// The address of a gateway's portal.
     pub fn portal(&self) -> SocketAddr {
         (self.addr, PORTAL_PORT).into()
+    }
+
+    /// The address of a gateway's portal for this protocol.
+    pub fn portal_for(&self, protocol: Protocol) -> SocketAddr {
+        match protocol {
+            Protocol::Iscsi => self.portal(),
+            Protocol::Nvme => (self.addr, NVME_PORT).into(),
+        }
     }
 }
 

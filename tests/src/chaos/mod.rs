@@ -39,6 +39,8 @@ pub mod watch;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use proto::cluster::Protocol;
+
 /// Options of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -56,4 +58,6 @@ pub struct Options {
     pub drills: bool,
     /// Use three nodes and two witnesses, a plain volume on one gateway at a time, and no administrative operations.
     pub basic: bool,
+    /// The volume's protocol.
+    pub protocol: Protocol,
 }

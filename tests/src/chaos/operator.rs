@@ -8,8 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
 use cli::config::Cluster;
-use cli::load::Rng;
-use cli::load::line::Line;
+use cli::load::{Initiator, Request, Rng};
 use client::block::SECTOR;
 use proto::cluster::{ClusterView, ReplicaInfo, Role, VolumeInfo};
 
@@ -97,7 +96,7 @@ pub(super) async fn retry<T, F: Future<Output = Result<T>>>(what: &str, attempt:
 pub(super) struct Operator {
     pub commands: CommandLine,
     pub cluster: Cluster,
-    pub line: Line,
+    pub line: Initiator,
     pub snapshots: Snapshots,
 }
 
@@ -138,9 +137,8 @@ impl Operator {
         say(format!("resize-volume to {} MiB", size >> 20));
         self.commands.run(&["resize-volume", VOLUME, "--size", &size.to_string()]).await?;
         let lba = size / SECTOR - MARK_SECTORS;
-        let write =
-            || async { Ok(self.line.run(|session| async move { session.write(lba, mark(size), false).await }).await?) };
-        retry("a write to the new space", write).await
+        let write = || async { Ok(self.line.run(Request::Write { sector: lba, data: mark(size), fua: false }).await?) };
+        retry("a write to the new space", write).await.map(drop)
     }
 
     /// Empties a place, and then lets it take replicas again.
@@ -167,7 +165,7 @@ impl Operator {
         let (_, volume) = self.wait_for("the volume", |_| true).await?;
         for start in (first_size..volume.size).step_by(GROWTH as usize) {
             let (lba, sectors) = (start / SECTOR, (GROWTH / SECTOR) as u32);
-            let read = || async { Ok(self.line.run(|session| async move { session.read(lba, sectors).await }).await?) };
+            let read = || async { Ok(self.line.run(Request::Read { sector: lba, count: sectors }).await?) };
             let data = retry("a read of the new space", read).await?;
             check_growth(start, &data)?;
         }

@@ -8,8 +8,8 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
-use cli::load::Rng;
 use cli::load::line::{Line, LineError};
+use cli::load::{Initiator, Request, RequestError, Rng};
 use tokio::sync::{RwLock, watch};
 use tokio::task::JoinSet;
 
@@ -60,7 +60,7 @@ impl Piece {
 }
 
 struct Shared {
-    lines: Vec<Line>,
+    lines: Vec<Initiator>,
     /// The first contended sector.
     base: u64,
     seed: u64,
@@ -94,12 +94,13 @@ impl Race {
         ping: Duration,
         timeout: Duration,
     ) -> Self {
-        let line = |number| Line::new(portals.to_vec(), target, INITIATOR, number, Some(ping));
+        let line =
+            |number| Initiator::Iscsi(Box::new(Line::new(portals.to_vec(), target, INITIATOR, number, Some(ping))));
         Self::start_on(line, device_sectors, seed, timeout)
     }
 
     /// Like [`Self::start`], with the session that `line` makes for each worker's number.
-    pub(super) fn start_on(line: impl Fn(u8) -> Line, device_sectors: u64, seed: u64, timeout: Duration) -> Self {
+    pub(super) fn start_on(line: impl Fn(u8) -> Initiator, device_sectors: u64, seed: u64, timeout: Duration) -> Self {
         let shared = Arc::new(Shared {
             lines: (1..=WORKERS as u8).map(line).collect(),
             base: device_sectors - SECTORS,
@@ -226,15 +227,11 @@ impl Shared {
         tag: Value,
     ) -> Result<bool, String> {
         let at = self.base + first;
-        let done = self.lines[worker].run(|session| async move {
-            match asked {
-                Asked::Read => session.read(at, count as u32).await,
-                Asked::Write => {
-                    session.write(at, bytes_of(tag | number, at, count, 0), durable).await.map(|()| bytes::Bytes::new())
-                }
-                Asked::Zero => session.write_zeroes(at, count as u32, true).await.map(|()| bytes::Bytes::new()),
-                Asked::Flush => session.sync_cache().await.map(|()| bytes::Bytes::new()),
-            }
+        let done = self.lines[worker].run(match asked {
+            Asked::Read => Request::Read { sector: at, count: count as u32 },
+            Asked::Write => Request::Write { sector: at, data: bytes_of(tag | number, at, count, 0), fua: durable },
+            Asked::Zero => Request::Zeroes { sector: at, count: count as u32 },
+            Asked::Flush => Request::Flush,
         });
         let relaxed = std::sync::atomic::Ordering::Relaxed;
         match done.await {
@@ -244,7 +241,7 @@ impl Shared {
                 self.answered.fetch_add(1, relaxed);
                 Ok(true)
             }
-            Err(LineError::Login(_)) => {
+            Err(RequestError::Line(LineError::Login(_))) => {
                 // It was not sent.
                 lock(&self.piece).history.tell(number, Told::Aborted, Vec::new());
                 tokio::time::sleep(AGAIN).await;
@@ -275,10 +272,7 @@ impl Shared {
     async fn end_piece(&self) -> Result<(), String> {
         // Once an initiator has logged in again, a request from its lost session has either happened or never will.
         for line in &self.lines {
-            self.until_answered("TEST UNIT READY", || {
-                line.run(|session| async move { session.test_unit_ready().await })
-            })
-            .await?;
+            self.until_answered("a test of readiness", || line.run(Request::Ready)).await?;
         }
         self.until_done(Asked::Read).await?;
         let piece = std::mem::take(&mut *lock(&self.piece));
@@ -307,7 +301,7 @@ impl Shared {
 
     async fn until_answered<T, F>(&self, what: &str, mut again: impl FnMut() -> F) -> Result<T, String>
     where
-        F: Future<Output = Result<T, LineError>>,
+        F: Future<Output = Result<T, RequestError>>,
     {
         let until = Instant::now() + self.timeout;
         loop {

@@ -6,13 +6,12 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use cli::config::Cluster;
-use cli::load::line::Line;
 use cli::load::meter::Slow;
-use cli::load::{Load, LoadSpec, Measured, Rng};
+use cli::load::{Initiator, Load, LoadSpec, Measured, Rng};
 use cli::{render, verify};
 use client::block::SECTOR;
 use client::control::ControlClient;
-use client::iscsi::iqn;
+use proto::cluster::Protocol;
 use proto::id::VolumeId;
 use tokio::task::JoinHandle;
 
@@ -170,11 +169,14 @@ async fn up(options: &Options) -> Result<Chaos> {
         tokio::time::sleep(TICK).await;
     }
     let commands = CommandLine::of(&lab);
-    create_volume(&commands, &lab, options.basic).await?;
-    let volume = cluster.control.volume_named(VOLUME).await?.id;
-    let portals: Vec<_> = lab.of(Role::Gateway).iter().map(|place| lab.members[*place].portal()).collect();
+    let protocol = options.protocol;
+    create_volume(&commands, &lab, options.basic, protocol).await?;
+    let info = cluster.control.volume_named(VOLUME).await?;
+    let (volume, target) = (info.id, cluster.control.status(false).await?.view.target_name(&info));
+    let portals: Vec<_> = lab.of(Role::Gateway).iter().map(|place| lab.members[*place].portal_for(protocol)).collect();
     let admit = async |initiator| {
-        cli::volume::access::admit(&cluster, VOLUME, initiator).await.map_err(|failure| anyhow!("{failure}"))
+        let initiator = Initiator::name_in(protocol, initiator);
+        cli::volume::access::admit(&cluster, VOLUME, &initiator).await.map_err(|failure| anyhow!("{failure}"))
     };
     let (chap, racer) = (admit(cli::load::INITIATOR).await?, admit(race::INITIATOR).await?);
     let path_timeout = if options.basic { Duration::ZERO } else { PATH_TIMEOUT };
@@ -188,20 +190,21 @@ async fn up(options: &Options) -> Result<Chaos> {
         area: Some(AREA),
         pause: PAUSE,
         patience: OUTAGE_TIMEOUT,
-        ..LoadSpec::new(portals[0], iqn(VOLUME), options.seed)
+        ..LoadSpec::new(portals[0], target, options.seed)
     };
-    let load = Load::start(spec).await?;
+    let load = Load::start(spec.clone()).await?;
     let sectors = load.device_bytes() / SECTOR;
-    let line = |initiator, number: u8| {
+    let line = |initiator, chap, number: u8| {
         // Half of these sessions begin at the partner.
         let mut portals = portals.clone();
         let first = usize::from(number) % portals.len();
         portals.rotate_left(first);
-        Line::new(portals, &iqn(VOLUME), initiator, number, Some(PING)).with_path_timeout(path_timeout)
+        let spec = LoadSpec { portal: portals.remove(0), other_portals: portals, ..spec.clone() };
+        Initiator::new(&spec, initiator, chap, number)
     };
-    let racing = |number| line(race::INITIATOR, number).with_chap(racer.clone());
+    let racing = |number| line(race::INITIATOR, racer.clone(), number);
     let race = Race::start_on(racing, sectors, options.seed, OUTAGE_TIMEOUT);
-    let line = line(operator::INITIATOR, 1).with_chap(admit(operator::INITIATOR).await?);
+    let line = line(operator::INITIATOR, admit(operator::INITIATOR).await?, 1);
     let operator = Arc::new(Operator { commands, cluster: operated, line, snapshots: Snapshots::new(lab.key_file()) });
     let watch = Watch::start(watched, &lab, VOLUME);
     let ledger = FaultLedger::new(&lab);
@@ -226,7 +229,7 @@ async fn up(options: &Options) -> Result<Chaos> {
     })
 }
 
-async fn create_volume(commands: &CommandLine, lab: &Lab, is_basic: bool) -> Result<()> {
+async fn create_volume(commands: &CommandLine, lab: &Lab, is_basic: bool, protocol: Protocol) -> Result<()> {
     let mut words = format!(
         "create-volume {VOLUME} --size {SIZE} --replicas {REPLICAS} --stripes {MIRRORS} --chunk-size {CHUNK} \
          --initiator-timeout {}",
@@ -239,6 +242,9 @@ async fn create_volume(commands: &CommandLine, lab: &Lab, is_basic: bool) -> Res
     let mut args: Vec<&str> = words.split(' ').collect();
     if !is_basic {
         args.extend(["--key-file", &key_file]);
+    }
+    if protocol == Protocol::Nvme {
+        args.extend(["--protocol", "nvme"]);
     }
     say(args.join(" "));
     commands.run(&args).await
