@@ -325,7 +325,12 @@ async fn register(shared: &Shared, portal: SocketAddr, listen: SocketAddr) {
             let (control_addr, portal) = (reached(listen), advertised.unwrap_or_else(|| reached(portal)));
             shared
                 .control
-                .register_gateway(GatewayInfo { name: shared.config.name.clone(), control_addr, portal })
+                .register_gateway(GatewayInfo {
+                    name: shared.config.name.clone(),
+                    control_addr,
+                    portal,
+                    nvme_portal: None,
+                })
                 .await
         };
         let Err(error) = registered.await else { return };

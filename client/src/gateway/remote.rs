@@ -65,7 +65,8 @@ pub(super) async fn take_calls(control: &ControlClient, name: &str, portal: Sock
             // Returning to the same member leaves the metadata unchanged.
             let mut listening = control.listen(name, last_member.take()).await?;
             let control_addr = GatewayInfo::address_via(name, &listening.member);
-            let info = GatewayInfo { name: name.to_owned(), control_addr, portal: portal.to_string() };
+            let info =
+                GatewayInfo { name: name.to_owned(), control_addr, portal: portal.to_string(), nvme_portal: None };
             control.register_gateway(info).await.map_err(|error| error.to_string())?;
             last_member = Some(listening.member);
             while let Some(call) = listening.calls.message().await.map_err(|status| proto::tls::describe(&status))? {
