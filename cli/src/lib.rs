@@ -46,7 +46,7 @@ use futures::future::LocalBoxFuture;
 
 use failure::{Failure, Outcome};
 
-/// md99: replicated block volumes from ordinary servers, over iSCSI.
+/// md99: replicated block volumes from ordinary servers, over iSCSI or NVMe/TCP.
 #[derive(Debug, Parser)]
 #[command(name = "cluster", version, about, max_term_width = help::WIDTH, arg_required_else_help = true)]
 struct Cli {
@@ -109,7 +109,7 @@ enum Command {
     DisconnectVolume(commands::connect::DisconnectArgs),
     /// Change a setting of a volume while it is served
     SetVolume(commands::volume::SetArgs),
-    /// Rename a volume that no initiator uses; this changes its IQN
+    /// Rename a volume that no initiator uses; this changes its IQN or NQN
     RenameVolume(commands::volume::RenameArgs),
     /// Grow a volume while it is served
     ResizeVolume(commands::volume::ResizeArgs),
@@ -151,7 +151,7 @@ enum Command {
     VerifyVolume(commands::verify::VerifyArgs),
     /// Rehearse failures under a verifying load, and report what each does to I/O
     Drill(Box<commands::drill::DrillArgs>),
-    /// Measure the performance of a volume or any iSCSI target, or compare several
+    /// Measure the performance of a volume or any iSCSI or NVMe/TCP target, or compare several
     Bench(Box<commands::bench::BenchArgs>),
     /// Read a whole volume, verify every checksum, compare the replicas and repair them
     ScrubVolume(commands::verify::ScrubArgs),

@@ -148,7 +148,8 @@ async fn check_harmless(cluster: &Cluster, status: &ClusterStatus, change: &Chan
     // A gateway that does not answer its own host has no sessions.
     let sessions = access::ask_gateway(cluster, known, None).await.map(|reply| reply.sessions).unwrap_or_default();
     for volume in served_by(view, name) {
-        let Some(session) = sessions.iter().find(|session| session.target == view.iqn(&volume.name)) else { continue };
+        let target = view.target_name(volume);
+        let Some(session) = sessions.iter().find(|session| session.target == target) else { continue };
         let harm = if !change.keeps_old_portal() {
             "would keep trying the old portal"
         } else if volume.options.encryption.is_encrypted() {

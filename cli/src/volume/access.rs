@@ -1,7 +1,7 @@
 //! Access lists, as several commands change and print them.
 
 use client::admin::gateways::Unanswered;
-use proto::cluster::{AccessEntry, Chap, GatewayInfo, VolumeAccess};
+use proto::cluster::{AccessEntry, Chap, DHCHAP_USER, GatewayInfo, Protocol, VolumeAccess};
 use proto::pb::{DisconnectInitiatorRequest, InitiatorSession, InitiatorSessions};
 
 use crate::config::Cluster;
@@ -57,7 +57,7 @@ pub(crate) fn table(entries: &[AccessEntry]) -> String {
         let networks = entry.networks.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
         let chap = entry.chap.as_ref().map(|chap| (chap.user.as_str(), chap.mutual_user.is_some()));
         let networks = if networks.is_empty() { "any".into() } else { networks };
-        [entry.initiator.clone(), networks, rights(entry.read_only), authentication(chap)]
+        [entry.initiator.clone(), networks, rights(entry.read_only), authentication(&entry.initiator, chap)]
     });
     crate::render::table(["INITIATOR", "NETWORKS", "ACCESS", "AUTHENTICATION"], rows)
 }
@@ -66,7 +66,13 @@ pub(crate) fn rights(read_only: bool) -> String {
     if read_only { "read-only" } else { "read-write" }.into()
 }
 
-/// Describes a CHAP user name, and whether CHAP is mutual.
-pub(crate) fn authentication(chap: Option<(&str, bool)>) -> String {
-    chap.map_or("none".into(), |(user, mutual)| format!("{}CHAP as {user}", if mutual { "mutual " } else { "" }))
+/// Describes an initiator's CHAP user name, and whether CHAP is mutual. DH-HMAC-CHAP has no user names.
+pub(crate) fn authentication(initiator: &str, chap: Option<(&str, bool)>) -> String {
+    let Some((user, is_mutual)) = chap else { return "none".into() };
+    let mutual = if is_mutual { "mutual " } else { "" };
+    if user == DHCHAP_USER || Protocol::of_name(initiator) == Protocol::Nvme {
+        format!("{mutual}DH-HMAC-CHAP")
+    } else {
+        format!("{mutual}CHAP as {user}")
+    }
 }

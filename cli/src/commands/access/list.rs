@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use proto::cluster::*;
 use serde_json::json;
 
-use super::read_identity;
+use super::{DhchapArgs, read_identity};
 use crate::config::Cluster;
 use crate::failure::{Failure, Outcome};
 use crate::render;
@@ -20,8 +20,8 @@ use crate::volume::access;
 pub struct AllowArgs {
     /// The volume
     volume: String,
-    /// The initiator's name, or '*' for every initiator that has no entry of its own
-    #[arg(value_name = "IQN", value_parser = initiator_name)]
+    /// The initiator's name or host NQN, or '*' for every initiator that has no entry of its own
+    #[arg(value_name = "IQN|NQN", value_parser = initiator_name)]
     initiator: String,
     /// Admit it only from this address or network, such as 10.0.0.0/24; may be repeated [default: any]
     #[arg(long, value_name = "CIDR", value_delimiter = ',', value_parser = network)]
@@ -41,6 +41,8 @@ pub struct AllowArgs {
     /// File with the target's secret, which must differ from the initiator's
     #[arg(long, value_name = "FILE", requires = "mutual_chap_user")]
     mutual_chap_secret_file: Option<PathBuf>,
+    #[command(flatten)]
+    dhchap: DhchapArgs,
 }
 
 /// `cluster revoke-initiator`.
@@ -49,7 +51,7 @@ pub struct RevokeArgs {
     /// The volume
     volume: String,
     /// The entry's initiator name
-    #[arg(value_name = "IQN", value_parser = initiator_name)]
+    #[arg(value_name = "IQN|NQN", value_parser = initiator_name)]
     initiator: String,
 }
 
@@ -60,6 +62,17 @@ fn network(text: &str) -> Result<IpNet, String> {
 
 impl AllowArgs {
     fn chap(&self) -> Outcome<Option<Chap>> {
+        let is_nvme = Protocol::of_name(&self.initiator) == Protocol::Nvme;
+        if is_nvme && self.chap_user.is_some() {
+            return Err(Failure::usage("an NVMe host cannot use CHAP").next("give a key with --dhchap-secret-file"));
+        }
+        if self.dhchap.is_given() {
+            if !is_nvme && self.initiator != ANY_INITIATOR {
+                return Err(Failure::usage("an iSCSI initiator cannot use DH-HMAC-CHAP")
+                    .next("give a secret with --chap-user and --chap-secret-file"));
+            }
+            return self.dhchap.read();
+        }
         let read = |user: &Option<String>, file: &Option<PathBuf>| {
             user.as_ref().zip(file.as_ref()).map(|(user, file)| read_identity(user, file)).transpose()
         };
@@ -100,7 +113,9 @@ pub(super) async fn allow(config: Option<&Path>, args: AllowArgs) -> Outcome {
     for session in sessions {
         let why = match after.entry_for(&session.initiator).map(|entry| entry.chap.as_ref()) {
             None => "is not on the list",
-            Some(Some(chap)) if chap.user != session.chap_user => "did not use the CHAP credentials of its entry",
+            Some(Some(chap)) if ![chap.user.as_str(), DHCHAP_USER].contains(&session.chap_user.as_str()) => {
+                "did not use the CHAP credentials of its entry"
+            }
             Some(_) => continue,
         };
         render::aside(format!(

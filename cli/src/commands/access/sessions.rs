@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use client::admin::{ListedSession, SessionList};
+use proto::cluster::Protocol;
 use serde_json::json;
 
 use crate::config::Cluster;
@@ -28,7 +29,7 @@ pub struct DisconnectArgs {
     /// The volume
     volume: String,
     /// The initiator's name, as `list-sessions` shows it
-    #[arg(value_name = "IQN")]
+    #[arg(value_name = "IQN|NQN")]
     initiator: String,
 }
 
@@ -46,6 +47,7 @@ pub(super) async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
                 "address": session.address, "read_only": session.read_only, "age_ms": session.age_ms,
                 "chap_user": Some(&session.chap_user).filter(|user| !user.is_empty()),
                 "mutual_chap": session.mutual_chap, "ending": session.ending,
+                "protocol": Protocol::of_name(&session.target),
             })
         });
         render::json(&json!({"stale": stale, "sessions": all.collect::<Vec<_>>()}));
@@ -53,7 +55,8 @@ pub(super) async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
         render::warn_stale(stale);
         let rows = sessions.into_iter().map(|ListedSession { volume, gateway, session }| {
             let chap = (!session.chap_user.is_empty()).then_some((session.chap_user.as_str(), session.mutual_chap));
-            let (chap, age) = (access::authentication(chap), render::span(Duration::from_millis(session.age_ms)));
+            let chap = access::authentication(&session.initiator, chap);
+            let age = render::span(Duration::from_millis(session.age_ms));
             let rights = if session.ending { "ending".into() } else { access::rights(session.read_only) };
             [volume, session.initiator, session.address, gateway, rights, chap, age]
         });

@@ -5,12 +5,13 @@ use std::path::Path;
 
 use clap::{ArgGroup, Args};
 use client::admin::{Change, CloneVolume, SnapshotName, create_unless_found};
-use proto::cluster::CloneSpec;
+use proto::cluster::{CloneSpec, Protocol};
 use proto::limits::{MAX_MIRRORS, MAX_REPLICAS};
 use serde_json::json;
 
 use super::create::{Switch, adopt, created_json, print_created};
 use super::gateways::Gateways;
+use super::options::protocol;
 use crate::commands::labels;
 use crate::config::Cluster;
 use crate::daemon::StopSignals;
@@ -47,6 +48,9 @@ pub struct CloneArgs {
     /// off: every write is durable before it is acknowledged [default: as in the origin]
     #[arg(long, value_enum)]
     write_cache: Option<Switch>,
+    /// How hosts reach it: iSCSI or NVMe/TCP [default: as in the origin]
+    #[arg(long, value_parser = protocol::parser())]
+    protocol: Option<Protocol>,
     #[command(flatten)]
     gateways: Gateways,
     /// Do not export the clone
@@ -113,6 +117,7 @@ pub async fn clone(config: Option<&Path>, args: CloneArgs) -> Outcome {
     let can_ask = !args.no_export && !gateways.preferred.is_empty() && std::io::stdin().is_terminal();
     let mut options = args.options.change(&origin)?;
     options.labels.set = labels;
+    options.protocol = args.protocol.filter(|protocol| *protocol != origin.protocol());
     let gateways = (!args.no_export).then_some(gateways);
     let request = CloneVolume { origin: args.origin.clone(), spec: args.spec(), gateways, options };
     let create = async {

@@ -4,9 +4,10 @@ use std::path::Path;
 
 use clap::Args;
 use client::admin::ExportVolume;
-use proto::cluster::IpNet;
+use proto::cluster::{IpNet, Protocol};
 
 use super::gateways::Gateways;
+use super::options::protocol;
 use super::show::print_target;
 use crate::config::Cluster;
 use crate::failure::Outcome;
@@ -20,6 +21,9 @@ pub struct ExportArgs {
     name: String,
     #[command(flatten)]
     gateways: Gateways,
+    /// Change to iSCSI or NVMe/TCP, while no host is connected; this drops the volume's reservations
+    #[arg(long, value_parser = protocol::parser())]
+    protocol: Option<Protocol>,
     /// Drop the partner gateway
     #[arg(long, conflicts_with = "ha")]
     no_ha: bool,
@@ -73,6 +77,7 @@ pub async fn export(config: Option<&Path>, args: ExportArgs) -> Outcome {
         floating_ip: args.floating_ip.map(|ip| ip.0),
         read_only: (args.read_only || args.read_write).then_some(args.read_only),
         accept_incomplete: args.force,
+        protocol: args.protocol,
     };
     let status = Cluster::find(config)?.admin().export_volume(request).await?;
     let volume = find(&status, &args.name)?;

@@ -1,7 +1,9 @@
 //! `cluster show-volume --libvirt`: a volume as a network disk of libvirt, and the secret for its CHAP login.
 
 use clap::{Args, ValueEnum};
-use proto::cluster::{ANY_INITIATOR, AccessEntry, ClusterView, PortalRole, Reach, VolumeInfo, initiator_name};
+use proto::cluster::{
+    ANY_INITIATOR, AccessEntry, ClusterView, PortalRole, Protocol, Reach, VolumeInfo, initiator_name,
+};
 use proto::runtime::address;
 use uuid::Uuid;
 
@@ -50,6 +52,14 @@ struct Login<'a> {
 }
 
 pub(super) fn print(view: &ClusterView, volume: &VolumeInfo, flags: &Flags, part: Part) -> Outcome {
+    if volume.protocol() != Protocol::Iscsi {
+        let name = &volume.name;
+        let error = ErrorKind::WrongState.error(format!("volume {name} uses NVMe/TCP, which qemu does not speak"));
+        let next = format!(
+            "give the guest the device of `cluster connect-volume {name}`, or run `cluster export-volume {name} --protocol iscsi`"
+        );
+        return Err(error.next(next).into());
+    }
     let (name, login) = (&volume.name, Login::choose(volume, flags.initiator.as_deref())?);
     let secret = login.secret(volume);
     if part == Part::Secret {

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use clap::Args;
 use client::admin::{NewSize, Resized};
+use proto::cluster::Protocol;
 
 use crate::config::Cluster;
 use crate::failure::Outcome;
@@ -50,7 +51,12 @@ pub async fn resize(config: Option<&Path>, args: ResizeArgs) -> Outcome {
             render::line(format!("the replicas on {} grow when they are back in service", pending_nodes.join(", ")));
         }
         if volume.export.is_some() {
-            render::line("on a Linux initiator, run `iscsiadm -m session --rescan`, then grow the file system");
+            render::line(match volume.protocol() {
+                Protocol::Iscsi => {
+                    "on a Linux initiator, run `iscsiadm -m session --rescan`, then grow the file system"
+                }
+                Protocol::Nvme => "connected hosts see the new size by themselves; grow the file system there",
+            });
         }
     }
     Ok(())

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use clap::Args;
 use client::admin::CallerHost;
-use proto::cluster::{ClusterStatus, Miss, PortalRole, Reach, VolumeInfo, VolumePortal, VolumeSnapshots, is_default};
+use proto::cluster::{
+    ClusterStatus, Miss, PortalRole, Protocol, Reach, VolumeInfo, VolumePortal, VolumeSnapshots, is_default,
+};
 use serde_json::json;
 
 use super::libvirt;
@@ -164,6 +166,7 @@ pub async fn show(config: Option<&Path>, args: ShowArgs) -> Outcome {
         ("resync limit", volume.resync_limit.map_or("none".into(), |limit| format!("{} a second", size::show(limit)))),
         ("admits", if volume.access.restricted { "listed initiators" } else { "any initiator" }.into()),
         ("session", status::owner_words(&status, volume)),
+        ("protocol", volume.protocol().title().into()),
         ("exported by", volume.export.clone().unwrap_or("none".into())),
     ] {
         render::line(format!("  {what:<12} {value}"));
@@ -189,8 +192,9 @@ pub(super) fn print_target(status: &ClusterStatus, volume: &VolumeInfo) {
     if portals.is_empty() {
         return;
     }
-    let iqn = status.view.iqn(&volume.name);
-    render::line(format!("IQN     {iqn}"));
+    let (target, is_iscsi) = (status.view.target_name(volume), volume.protocol() == Protocol::Iscsi);
+    let kind = if is_iscsi { "IQN" } else { "NQN" };
+    render::line(format!("{kind}     {target}"));
     for VolumePortal { gateway, address, role, .. } in &portals {
         let role = match role {
             _ if portals.len() == 1 => String::new(),
@@ -199,7 +203,9 @@ pub(super) fn print_target(status: &ClusterStatus, volume: &VolumeInfo) {
             PortalRole::Floating => " (floating)".into(),
         };
         render::line(format!("portal  {address}{role}"));
-        render::line(format!("URL     {}", target_url(address, &iqn)));
+        if is_iscsi {
+            render::line(format!("URL     {}", target_url(address, &target)));
+        }
     }
     crate::keys::warn_if_locked(status, volume);
     if let Some(remote) = volume.export.as_ref().filter(|gateway| status.view.is_remote(gateway)) {
@@ -213,7 +219,7 @@ pub(super) fn print_target(status: &ClusterStatus, volume: &VolumeInfo) {
     if volume.access.restricted && volume.access.entries.is_empty() {
         let name = &volume.name;
         render::aside(format!(
-            "no initiator may log in yet: run `cluster connect-volume {name}`, or `cluster allow-initiator {name} IQN`"
+            "no initiator may log in yet: run `cluster connect-volume {name}`, or `cluster allow-initiator {name} {kind}`"
         ));
     }
 }

@@ -41,7 +41,8 @@ impl Set {
 /// The options in words, one line each.
 pub fn describe(volume: &VolumeInfo) -> Vec<String> {
     let failover = &volume.options.failover;
-    let has_timeout = failover.partner.is_some() || failover.initiator_timeout_secs.is_some();
+    let is_set = failover.partner.is_some() || failover.initiator_timeout_secs.is_some();
+    let has_timeout = is_set && volume.protocol() == Protocol::Iscsi;
     let lines = [
         failover.partner.as_ref().map(|partner| format!("partner      {partner}")),
         failover.floating_ip.map(|ip| format!("floating IP  {ip}")),

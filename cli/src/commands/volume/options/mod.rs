@@ -2,12 +2,13 @@
 
 mod encryption;
 mod failover;
+pub(super) mod protocol;
 mod qos;
 mod scsi;
 mod write_path;
 
 use clap::Args;
-use proto::cluster::{OptionsChange, VolumeInfo, VolumeOptions, is_default};
+use proto::cluster::{OptionsChange, Protocol, VolumeInfo, VolumeOptions, is_default};
 
 use crate::commands::labels;
 use crate::failure::Outcome;
@@ -15,6 +16,9 @@ use crate::failure::Outcome;
 #[derive(Debug, Args)]
 #[group(skip)]
 pub struct Create {
+    /// How hosts reach it: iSCSI or NVMe/TCP
+    #[arg(long, default_value = "iscsi", value_parser = protocol::parser())]
+    protocol: Protocol,
     #[command(flatten)]
     pub qos: qos::Create,
     #[command(flatten)]
@@ -38,6 +42,7 @@ impl Create {
             scsi: self.scsi.options(),
             failover: self.failover.options(),
             labels: self.labels.labels()?,
+            protocol: self.protocol,
             ..Default::default()
         })
     }

@@ -65,8 +65,11 @@ pub fn describe(volume: &VolumeInfo) -> Vec<String> {
         let nexus = &registration.nexus;
         let role = if table.is_holder(nexus) { "holder" } else { "registrant" };
         // The initiator chose its name, which may contain control characters.
-        let port = nexus.initiator_port().escape_debug().to_string();
-        format!("reservation key {:#x}: {role} {port} at target port {}", registration.key, nexus.portal_group)
+        let registrant = match nexus.nvme_host() {
+            Some((nqn, id)) => format!("{} with host id {}", nqn.escape_debug(), uuid::Uuid::from_bytes(id)),
+            None => format!("{} at target port {}", nexus.initiator_port().escape_debug(), nexus.portal_group),
+        };
+        format!("reservation key {:#x}: {role} {registrant}", registration.key)
     }));
     lines
 }
