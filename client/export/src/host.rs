@@ -1,12 +1,15 @@
 //! The identity of a host's path to a volume.
 
 use proto::cluster::NexusId;
+use proto::mutant::{self, Mutant};
 
 /// A host on one path, as its protocol identifies it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Host {
     /// An initiator port and a target portal group.
     Iscsi(NexusId),
+    /// A host NQN and a host id, from [`NexusId::nvme`]. The host has one controller at each gateway.
+    Nvme(NexusId),
     /// The host has given no name. Reservations exclude it, it cannot register, and it replaces no earlier session.
     Unnamed,
 }
@@ -16,6 +19,7 @@ impl Host {
     pub fn name(&self) -> Option<&str> {
         match self {
             Self::Iscsi(nexus) => Some(&nexus.initiator),
+            Self::Nvme(nexus) => nexus.nvme_host().map(|(name, _)| name),
             Self::Unnamed => None,
         }
     }
@@ -23,7 +27,7 @@ impl Host {
     /// The identity under which raft stores the host's registration.
     pub fn registrant(&self) -> Option<&NexusId> {
         match self {
-            Self::Iscsi(nexus) => Some(nexus),
+            Self::Iscsi(nexus) | Self::Nvme(nexus) => Some(nexus),
             Self::Unnamed => None,
         }
     }
@@ -35,7 +39,9 @@ impl Host {
 
     /// Whether a session of this host replaces a session of `other` (RFC 7143 §6.3.5).
     pub(crate) fn is_same_path(&self, other: &Self) -> bool {
-        *self != Self::Unnamed && self == other
+        *self != Self::Unnamed
+            && self == other
+            && !(mutant::is(Mutant::EarlierControllerKept) && matches!(self, Self::Nvme(_)))
     }
 
     /// Whether `other` is the same host under another port of its own, as after a reconnect with a new ISID.

@@ -6,6 +6,7 @@
 //! For a whole gateway, on any thread:
 //!
 //! - [`access`] applies an access list, and [`table`] lists the sessions and ends those that a list no longer admits.
+//! - [`transport`] accepts connections, limits those before authentication, and queues their output.
 //!
 //! For one volume, on its thread:
 //!
@@ -30,6 +31,7 @@ mod session;
 pub mod state;
 mod status;
 pub mod table;
+pub mod transport;
 
 use client_block::block;
 pub use driver::{Export, Path, Requester};

@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use proto::mutant::{self, Mutant};
 use tokio::sync::{Notify, watch};
 
 use crate::block::DeviceState;
@@ -162,7 +163,7 @@ impl<T: Transport> Logins<T> {
             if has_newer || self.closed.get() {
                 return None;
             }
-            if !has_older {
+            if !has_older || mutant::is(Mutant::LoginBeforeDrain) {
                 break;
             }
             tokio::select! {

@@ -2,15 +2,15 @@
 //! wake-up it processes all pending input and sends all responses with one system call.
 
 use std::cell::{Cell, RefCell};
-use std::io::{self, IoSlice};
-use std::pin::{Pin, pin};
+use std::io;
+use std::pin::pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use client_export::Termination;
 use client_export::logins::Transport;
-use tokio::io::{AsyncReadExt, AsyncWrite};
+use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
@@ -28,8 +28,6 @@ use crate::scsi::{Path, Requester};
 const MAX_UNWRITTEN: u64 = MEMORY + (2 << 20);
 /// Reads per wake-up, so that one connection does not monopolise the thread.
 const READS_PER_TURN: usize = 16;
-/// Slices per vectored write.
-const SLICES: usize = 128;
 
 /// A message to a connection from the rest of the target.
 pub(super) enum Event {
@@ -331,20 +329,7 @@ impl Connection<'_> {
 
     /// Writes as much as the socket accepts. Returns whether anything was written.
     fn write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
-        let mut any = false;
-        while !self.out.wire.is_empty() {
-            let mut slices = [IoSlice::new(&[]); SLICES];
-            let n = self.out.wire.slices(&mut slices);
-            match Pin::new(&mut self.stream).poll_write_vectored(cx, &slices[..n]) {
-                Poll::Ready(Ok(0)) => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                Poll::Ready(Ok(written)) => {
-                    self.out.wire.advance(written);
-                    any = true;
-                }
-                Poll::Ready(Err(e)) => return Poll::Ready(Err(e)),
-                Poll::Pending => break,
-            }
-        }
+        let any = self.out.wire.outbox.write_to(&mut self.stream, cx)?;
         if any {
             self.session.written(Instant::now(), &mut self.out);
         }

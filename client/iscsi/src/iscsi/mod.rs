@@ -6,7 +6,7 @@
 //! - [`access`], [`chap`]: which initiators may log in, and how they prove it.
 //! - [`session`]: the full-feature phase, also without I/O. [`task`] is the state of one command.
 //! - [`server`]: accepts connections on a portal, runs logins and discovery on any thread, and hands each logged-in
-//!   connection to its target's thread. `pending` limits the other connections.
+//!   connection to its target's thread.
 //! - `registry`: the targets of all portals. `conflicts` detects hosts that share an initiator name.
 //! - [`target`]: the sessions of one volume, on the volume's thread.
 //! - [`connection`]: drives a session between its socket and the device.
@@ -24,7 +24,6 @@ pub mod connection;
 pub mod front;
 pub mod login;
 pub mod pdu;
-mod pending;
 mod registry;
 pub mod route;
 pub mod server;

@@ -8,6 +8,8 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use client_export::Termination;
 pub use client_export::table::{MAX_ALL_SESSIONS, SessionInfo};
+use client_export::transport::{self, canonical};
+pub use client_export::transport::{MAX_LOGINS, MAX_PENDING};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
@@ -18,8 +20,6 @@ use super::login::{Agreed, DEFAULT_SEGMENT, Identity, Login, Next};
 use super::pdu::response::{self, Body};
 use super::pdu::wire::{Digests, Pdu, Receiver, Sender};
 use super::pdu::{CmdSn, NO_TAG, Request, Response};
-use super::pending::Pending;
-pub use super::pending::{MAX_LOGINS, MAX_PENDING};
 pub use super::registry::{PendingTargets, PendingTargets as ToCome, Registry};
 use super::registry::{SeenFrom, Tsih};
 use super::session::send_addresses;
@@ -33,8 +33,6 @@ pub const DISCOVERY_TIME: Duration = Duration::from_secs(60);
 pub const DISCOVERY_LIFETIME: Duration = Duration::from_secs(300);
 /// The initiator name of the command line's trial logins. Their refusal is routine, and logged only for debugging.
 pub const PROBE_NAME: &str = "iqn.2026-11.io.md99:cluster";
-/// Delay after `accept` fails, typically for lack of file descriptors or memory.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// A connection whose login succeeded. [`Target::serve`](super::target::Target::serve) sends its final login
 /// response.
@@ -80,16 +78,7 @@ impl Portal {
     /// # Errors
     /// The address cannot be bound, for example because the port is in use.
     pub fn bind(addr: SocketAddr, registry: Registry) -> io::Result<Portal> {
-        let domain = socket2::Domain::for_address(addr);
-        let socket = socket2::Socket::new(domain, socket2::Type::STREAM, Some(socket2::Protocol::TCP))?;
-        // A restarted gateway binds again while connections of the old one linger.
-        socket.set_reuse_address(true)?;
-        socket.set_nonblocking(true)?;
-        // Accepted sockets inherit it.
-        proto::socket::select_congestion_control(&socket);
-        socket.bind(&addr.into())?;
-        socket.listen(128)?;
-        Ok(Portal { listener: TcpListener::from_std(socket.into())?, registry })
+        Ok(Portal { listener: transport::listen(addr)?, registry })
     }
 
     /// The bound address, with the assigned port if port 0 was requested.
@@ -102,26 +91,9 @@ impl Portal {
 
     /// Accepts connections until `shutdown` completes. Then drops logins and discovery sessions, but not normal sessions.
     pub async fn run(self, shutdown: impl Future<Output = ()>) {
-        let mut pending = Pending::default();
-        tokio::pin!(shutdown);
-        loop {
-            let accepted = tokio::select! {
-                accepted = self.listener.accept() => accepted,
-                () = &mut shutdown => return,
-            };
-            match accepted {
-                Ok((stream, peer)) => {
-                    let peer = canonical(peer);
-                    pending.spawn(peer.ip(), handle_connection(stream, peer, self.registry.clone()));
-                    // A connection that was closed to make room releases its socket before the next one is accepted.
-                    tokio::task::yield_now().await;
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "accept failed");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
-                }
-            }
-        }
+        let Self { listener, registry } = self;
+        transport::accept(listener, move |stream, peer| handle_connection(stream, peer, registry.clone()), shutdown)
+            .await;
     }
 }
 
@@ -202,11 +174,6 @@ async fn handle_connection(stream: TcpStream, peer: SocketAddr, registry: Regist
             }
         }
     }
-}
-
-/// A dual-stack portal sees IPv4-mapped addresses. Initiators and operators expect the plain IPv4 form.
-fn canonical(addr: SocketAddr) -> SocketAddr {
-    SocketAddr::new(addr.ip().to_canonical(), addr.port())
 }
 
 /// Runs the login. Returns a discovery session to the caller, and hands a normal session to its target.

@@ -114,6 +114,12 @@ impl Target {
         &*self.device
     }
 
+    /// Starts no session from now on, and still serves links. A volume of another protocol needs only their beats.
+    #[doc(hidden)]
+    pub fn refuse_sessions(&self) {
+        self.logins.close();
+    }
+
     pub(super) fn is_closed(&self) -> bool {
         self.logins.is_closed()
     }

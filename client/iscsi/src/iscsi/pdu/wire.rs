@@ -1,11 +1,11 @@
 //! PDU framing: AHS, padding and digests (RFC 7143 §11.2). There is no I/O here. The driver reads into
 //! [`Receiver::space`] and writes the slices from [`Sender::slices`].
 
-use std::collections::VecDeque;
 use std::io::IoSlice;
 
 use bytes::buf::Limit;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use client_export::transport::Outbox;
 
 use super::{BHS_LEN, Bhs};
 
@@ -204,17 +204,13 @@ impl Receiver {
 /// The sending half of a connection: an ordered byte queue that does not copy large payloads.
 pub struct Sender {
     digests: Digests,
-    queue: VecDeque<Bytes>,
-    /// Headers and small segments queued since the last large payload.
-    tail: BytesMut,
-    queued: u64,
-    written: u64,
+    pub(crate) outbox: Outbox,
 }
 
 impl Sender {
     /// An empty sender.
     pub fn new(digests: Digests) -> Self {
-        Sender { digests, queue: VecDeque::new(), tail: BytesMut::new(), queued: 0, written: 0 }
+        Sender { digests, outbox: Outbox::default() }
     }
 
     /// Changes the digests; takes effect with the next PDU.
@@ -224,113 +220,63 @@ impl Sender {
 
     /// Queues a PDU whose data segment is the `data` pieces.
     pub fn push(&mut self, mut bhs: Bhs, data: impl IntoIterator<Item = Bytes>) {
-        if self.tail.capacity() - self.tail.len() < 2 * BHS_LEN {
-            self.tail.reserve(4096);
-        }
-        let before = self.queued;
-        let at = self.tail.len();
-        self.tail.put_slice(&bhs.0);
+        // The header needs the total length. A single piece is by far the most common case, and needs no allocation.
+        let mut pieces = data.into_iter().fuse();
+        let (first, rest): (_, Vec<_>) = (pieces.next(), pieces.collect());
+        let len: usize = first.iter().chain(&rest).map(Bytes::len).sum();
+        bhs.set_data_len(len);
+        self.outbox.copy(&bhs.0);
         if self.digests.header {
-            self.tail.put_u32(0);
+            self.outbox.copy(&crc32c::crc32c(&bhs.0).to_le_bytes());
         }
-        let header = self.tail.len() - at;
-        let mut len = 0;
+        if len == 0 {
+            return;
+        }
         let mut sum = 0;
-        let mut first: Option<Bytes> = None;
-        // The header needs the total length, so scan the pieces before splitting the header off. A single piece is by
-        // far the most common case.
-        let mut rest: Vec<Bytes> = Vec::new();
-        for piece in data {
-            if piece.is_empty() {
-                continue;
-            }
-            len += piece.len();
+        for piece in first.into_iter().chain(rest) {
             if self.digests.data {
                 sum = crc32c::crc32c_append(sum, &piece);
             }
-            if first.is_none() {
-                first = Some(piece);
-            } else {
-                rest.push(piece);
-            }
+            self.outbox.push(piece);
         }
-        bhs.set_data_len(len);
-        self.tail[at..at + BHS_LEN].copy_from_slice(&bhs.0);
-        if self.digests.header {
-            let sum = crc32c::crc32c(&bhs.0);
-            self.tail[at + BHS_LEN..at + BHS_LEN + 4].copy_from_slice(&sum.to_le_bytes());
+        let padding = &[0; 3][..len.wrapping_neg() & 3];
+        self.outbox.copy(padding);
+        if self.digests.data {
+            self.outbox.copy(&crc32c::crc32c_append(sum, padding).to_le_bytes());
         }
-        self.queued += header as u64;
-        if let Some(first) = first {
-            let small = rest.is_empty() && first.len() <= 512;
-            if small {
-                self.tail.put_slice(&first);
-            } else {
-                self.queue.push_back(self.tail.split().freeze());
-                self.queue.push_back(first);
-                self.queue.extend(rest);
-            }
-            let padding = len.wrapping_neg() & 3;
-            self.tail.put_bytes(0, padding);
-            self.queued += (len + padding) as u64;
-            if self.digests.data {
-                let sum = crc32c::crc32c_append(sum, &[0; 3][..padding]);
-                self.tail.put_slice(&sum.to_le_bytes());
-                self.queued += 4;
-            }
-        }
-        debug_assert!(self.queued > before);
     }
 
     /// Whether everything has been written.
     pub fn is_empty(&self) -> bool {
-        self.queued == self.written
+        self.outbox.is_empty()
     }
 
     /// Bytes that wait to be written.
     pub fn pending(&self) -> u64 {
-        self.queued - self.written
+        self.outbox.pending()
     }
 
     /// Total bytes ever queued. [`Sender::written`] reaches this value when everything queued so far has been sent.
     pub fn queued(&self) -> u64 {
-        self.queued
+        self.outbox.queued()
     }
 
     /// Total bytes ever written.
     pub fn written(&self) -> u64 {
-        self.written
+        self.outbox.written()
     }
 
     /// Fills `slices` with what to write next; returns how many were filled.
     pub fn slices<'a>(&'a mut self, slices: &mut [IoSlice<'a>]) -> usize {
-        if !self.tail.is_empty() {
-            self.queue.push_back(self.tail.split().freeze());
-        }
-        let mut n = 0;
-        for (slot, bytes) in slices.iter_mut().zip(&self.queue) {
-            *slot = IoSlice::new(bytes);
-            n += 1;
-        }
-        n
+        self.outbox.slices(slices)
     }
 
     /// Discards the first `n` bytes, which have been written.
     ///
     /// # Panics
     /// If `n` exceeds the pending bytes.
-    pub fn advance(&mut self, mut n: usize) {
-        self.written += n as u64;
-        assert!(self.written <= self.queued, "{} bytes written of {} queued", self.written, self.queued);
-        while n > 0 {
-            let front = self.queue.front_mut().expect("bytes are counted");
-            if n < front.len() {
-                front.advance(n);
-                return;
-            }
-            n -= front.len();
-            self.queue.pop_front();
-        }
+    pub fn advance(&mut self, n: usize) {
+        self.outbox.advance(n);
     }
 }
 
