@@ -1,0 +1,348 @@
+//! The NVM command set under one volume session: turns commands into requests to the export, and their results into
+//! completions.
+//!
+//! After a cache loss, a flush that may cover lost writes fails (R9). Only a host that has just found the volume is
+//! exempt. Linux identifies a controller again at every reconnect, so Identify proves nothing. It reads the command
+//! effects only at the first connect, and it begins with the partition table only on a new disk. Both together count as a
+//! probe.
+
+use std::ops::Range;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use client_block::block::{BlockOutcome, BlockRequest, DeviceState};
+use client_export::arbiter::{Ask, Request, Update, first_difference};
+use client_export::change::Change;
+use client_export::losses::{FlushStamp, FlushVerdict, LossHistory};
+use client_export::state::Counters;
+use client_export::{HostSession, Notice, Refusal};
+
+use super::identify::{ALL_NAMESPACES, DISCARD_BYTES, NAMESPACE};
+use super::{Identity, Output, fail, reservations};
+use crate::command::{Command, Completion, Status, Submission, field};
+
+const FLUSH: u8 = 0x00;
+const WRITE: u8 = 0x01;
+const READ: u8 = 0x02;
+const COMPARE: u8 = 0x05;
+const WRITE_ZEROES: u8 = 0x08;
+const DATASET_MANAGEMENT: u8 = 0x09;
+
+/// Each opcode, and whether it changes blocks.
+pub(super) const OPCODES: [(u8, bool); 10] = [
+    (FLUSH, false),
+    (WRITE, true),
+    (READ, false),
+    (COMPARE, false),
+    (WRITE_ZEROES, true),
+    (DATASET_MANAGEMENT, true),
+    (reservations::REGISTER, false),
+    (reservations::REPORT, false),
+    (reservations::ACQUIRE, false),
+    (reservations::RELEASE, false),
+];
+
+/// What a command does with the result of its request.
+enum Kind {
+    /// It returns the result.
+    Plain,
+    Flush(FlushStamp),
+    Compare(Bytes),
+    /// A Compare, fused with the Write that has this id.
+    Fused(u16),
+    /// The byte ranges that are left, last first, and [`HostSession::aborts`] at the command's arrival.
+    Deallocate(Vec<Range<u64>>, u64),
+    Report(Box<Command>),
+}
+
+struct Task {
+    queue: u16,
+    id: u16,
+    bytes: u64,
+    kind: Kind,
+}
+
+pub(super) struct Io {
+    controller: u16,
+    session: HostSession,
+    history: Rc<LossHistory>,
+    state: DeviceState,
+    bytes: u64,
+    block_bytes: u64,
+    /// By tag. Each task has one request in flight.
+    tasks: Vec<Option<Task>>,
+    free_tags: Vec<usize>,
+    busy_bytes: u64,
+    /// The host has read the command effects, and has sent no I/O command yet.
+    is_probing: bool,
+    is_used: bool,
+}
+
+impl Io {
+    pub(super) fn new(
+        identity: &Identity,
+        session: HostSession,
+        history: &LossHistory,
+        state: DeviceState,
+        bytes: u64,
+    ) -> Self {
+        let port = u64::from_le_bytes(field(&identity.host_id, 0)) ^ u64::from_be_bytes(field(&identity.host_id, 8));
+        let block_bytes = session.shared().block_bytes().into();
+        Self {
+            controller: identity.id,
+            session,
+            history: history.port(port),
+            state,
+            bytes,
+            block_bytes,
+            tasks: Vec::new(),
+            free_tags: Vec::new(),
+            busy_bytes: 0,
+            is_probing: false,
+            is_used: false,
+        }
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.tasks.len() == self.free_tags.len()
+    }
+
+    pub(super) fn busy_bytes(&self) -> u64 {
+        self.busy_bytes
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    pub(super) fn counters(&self) -> Counters {
+        *self.session.shared().counters()
+    }
+
+    pub(super) fn take_notices(&self) -> Vec<Notice> {
+        self.session.take_notices()
+    }
+
+    /// The tags of the requests in flight.
+    pub(super) fn tags(&self) -> impl Iterator<Item = u64> {
+        (0..).zip(&self.tasks).filter(|(_, task)| task.is_some()).map(|(tag, _)| tag)
+    }
+
+    pub(super) fn update(&mut self, state: DeviceState, bytes: u64) {
+        (self.state, self.bytes) = (state, bytes);
+    }
+
+    pub(super) fn begin_probe(&mut self) {
+        self.is_probing = !self.is_used;
+    }
+
+    pub(super) fn acknowledge_loss(&self, losses: u64) {
+        self.history.acknowledge(losses);
+    }
+
+    pub(super) fn submit(&mut self, queue: u16, mut submission: Submission, out: &mut Vec<Output>) {
+        let command = submission.command;
+        if std::mem::take(&mut self.is_probing) && command.opcode() == READ && command.qword(10) == 0 {
+            self.history.record_probe(true, self.state);
+        }
+        self.is_used = true;
+        let second_bytes = submission.fused.as_ref().map_or(0, |fused| fused.1.len());
+        match self.plan(&mut submission) {
+            Ok(Some((kind, request))) => {
+                let bytes = (command.transfer_bytes() + second_bytes) as u64;
+                self.start(Task { queue, id: command.id(), bytes, kind }, request, out);
+            }
+            Ok(None) => fail(queue, &submission, Status::SUCCESS, out),
+            Err(status) => fail(queue, &submission, status, out),
+        }
+    }
+
+    /// A command's first request, or `None` if it has nothing to do.
+    fn plan(&self, submission: &mut Submission) -> Result<Option<(Kind, Request)>, Status> {
+        let Submission { command, data, fused } = submission;
+        let (opcode, data) = (command.opcode(), std::mem::take(data));
+        let Some(&(_, changes_blocks)) = OPCODES.iter().find(|(known, _)| *known == opcode) else {
+            return Err(Status::INVALID_OPCODE);
+        };
+        if command.namespace() != NAMESPACE && (opcode, command.namespace()) != (FLUSH, ALL_NAMESPACES) {
+            return Err(Status::INVALID_NAMESPACE);
+        }
+        if changes_blocks || opcode == FLUSH || fused.is_some() {
+            self.history.record_write();
+        }
+        if let Some((write, new)) = fused.as_deref() {
+            let (offset, _) = self.transfer(command, &data)?;
+            let is_pair = (opcode, write.opcode(), write.namespace()) == (COMPARE, WRITE, NAMESPACE);
+            if !is_pair || self.transfer(write, new)? != (offset, data.len() as u32) {
+                return Err(Status::INVALID_FIELD);
+            }
+            let update = Update { offset, expected: Some(data), data: new.clone(), fua: is_fua(write) };
+            return Ok(Some((Kind::Fused(write.id()), Request::Ask(Ask::Update(update)))));
+        }
+        let (kind, request) = match opcode {
+            READ | COMPARE => {
+                let (offset, len) = self.transfer(command, &data)?;
+                (if opcode == READ { Kind::Plain } else { Kind::Compare(data) }, BlockRequest::Read { offset, len })
+            }
+            WRITE => {
+                let (offset, _) = self.transfer(command, &data)?;
+                (Kind::Plain, BlockRequest::Write { offset, data, fua: is_fua(command) })
+            }
+            FLUSH => (Kind::Flush(self.history.stamp(self.state)), BlockRequest::Flush),
+            WRITE_ZEROES => {
+                let Range { start, end } = self.blocks_of(command)?;
+                (Kind::Plain, BlockRequest::WriteZeroes { offset: start, len: end - start, fua: is_fua(command) })
+            }
+            DATASET_MANAGEMENT => {
+                let mut ranges = self.deallocated_ranges(command, &data)?;
+                let Some(request) = next_discard(&mut ranges) else { return Ok(None) };
+                (Kind::Deallocate(ranges, self.session.aborts()), request)
+            }
+            reservations::REPORT => {
+                reservations::check_report(command)?;
+                return Ok(Some((Kind::Report(Box::new(*command)), Request::Ask(Ask::Confirm))));
+            }
+            _ => {
+                let change = Change::Persistent(reservations::request(command, &data, &self.session)?);
+                return Ok(Some((Kind::Plain, Request::Ask(Ask::Change(change)))));
+            }
+        };
+        Ok(Some((kind, Request::Block(request))))
+    }
+
+    /// The bytes of `count` blocks from block `first` on.
+    fn range(&self, first: u64, count: u64) -> Result<Range<u64>, Status> {
+        let end = first.checked_add(count).filter(|end| *end <= self.bytes / self.block_bytes);
+        end.map(|end| first * self.block_bytes..end * self.block_bytes).ok_or(Status::LBA_OUT_OF_RANGE)
+    }
+
+    fn blocks_of(&self, command: &Command) -> Result<Range<u64>, Status> {
+        self.range(command.qword(10), u64::from(command.word(48)) + 1)
+    }
+
+    /// The offset and the length of a command that transfers its blocks.
+    fn transfer(&self, command: &Command, data: &[u8]) -> Result<(u64, u32), Status> {
+        let Range { start, end } = self.blocks_of(command)?;
+        let len = if command.sends_data() { data.len() } else { command.transfer_bytes() };
+        if end - start == len as u64 { Ok((start, len as u32)) } else { Err(Status::INVALID_SGL_LENGTH) }
+    }
+
+    /// The ranges that a Dataset Management command deallocates, last first. Its other attributes are only hints.
+    fn deallocated_ranges(&self, command: &Command, data: &[u8]) -> Result<Vec<Range<u64>>, Status> {
+        let entries = data.as_chunks::<16>().0.get(..=usize::from(command.0[40])).ok_or(Status::INVALID_SGL_LENGTH)?;
+        let deallocates = command.dword(11) & 1 << 2 != 0;
+        let ranges = entries.iter().rev().filter_map(|entry| {
+            let (count, first) = (u32::from_le_bytes(field(entry, 4)), u64::from_le_bytes(field(entry, 8)));
+            (deallocates && count > 0).then(|| self.range(first, count.into()))
+        });
+        ranges.collect()
+    }
+
+    fn start(&mut self, task: Task, request: Request, out: &mut Vec<Output>) {
+        let tag = self.free_tags.pop().unwrap_or_else(|| {
+            self.tasks.push(None);
+            self.tasks.len() - 1
+        });
+        self.busy_bytes += task.bytes;
+        self.tasks[tag] = Some(task);
+        out.push(Output::Submit { tag: tag as u64, request });
+    }
+
+    fn take(&mut self, tag: u64) -> Task {
+        let task = self.tasks[tag as usize].take().expect("each request has one result");
+        self.free_tags.push(tag as usize);
+        self.busy_bytes -= task.bytes;
+        task
+    }
+
+    /// Ends a request's command without a completion.
+    pub(super) fn forget(&mut self, tag: u64) {
+        self.take(tag);
+    }
+
+    pub(super) fn ended(&mut self, tag: u64, result: Result<BlockOutcome, Refusal>, out: &mut Vec<Output>) {
+        let Task { queue, id, bytes, kind } = self.take(tag);
+        let status = status_of(&result);
+        let mut completion = Completion::new(id, status);
+        match (kind, result) {
+            (Kind::Plain, Ok(BlockOutcome::Done(data))) => completion.data = data,
+            (Kind::Flush(stamp), Ok(outcome)) => {
+                let verdict = self.history.verdict(stamp, self.state, &outcome);
+                match if self.session.is_read_only() { verdict.for_reader() } else { verdict } {
+                    FlushVerdict::Stands => {}
+                    FlushVerdict::Repeat => {
+                        let kind = Kind::Flush(self.history.stamp(self.state));
+                        return self.start(Task { queue, id, bytes, kind }, Request::Block(BlockRequest::Flush), out);
+                    }
+                    FlushVerdict::Fails => {
+                        out.push(Output::Complete { queue, completion: Completion::new(id, Status::WRITE_FAULT) });
+                        return out.push(Output::LossReported { queue, losses: self.state.power_on });
+                    }
+                }
+            }
+            (Kind::Compare(expected), Ok(BlockOutcome::Done(found)))
+                if first_difference(&expected, &found.concat()).is_some() =>
+            {
+                completion.status = Status::COMPARE_FAILURE;
+            }
+            (Kind::Fused(write), _) => {
+                let (compared, written) = match status {
+                    Status::COMPARE_FAILURE | Status::UNRECOVERED_READ => (status, Status::FAILED_FUSED),
+                    Status::WRITE_FAULT | Status::CAPACITY_EXCEEDED => (Status::SUCCESS, status),
+                    _ => (status, status),
+                };
+                out.push(Output::Complete { queue, completion: Completion::new(id, compared) });
+                completion = Completion::new(write, written);
+            }
+            (Kind::Deallocate(mut ranges, aborts), Ok(BlockOutcome::Done(_))) => {
+                match (next_discard(&mut ranges), self.session.check_aborts(aborts)) {
+                    (None, _) => {}
+                    (Some(_), Err(refusal)) => completion.status = status_of(&Err(refusal)),
+                    (Some(request), Ok(())) => {
+                        let kind = Kind::Deallocate(ranges, aborts);
+                        return self.start(Task { queue, id, bytes, kind }, Request::Block(request), out);
+                    }
+                }
+            }
+            (Kind::Report(command), Ok(BlockOutcome::Done(_))) => {
+                completion = Completion::with_page(&command, reservations::report(&self.session, self.controller));
+            }
+            _ => {}
+        }
+        out.push(Output::Complete { queue, completion });
+    }
+}
+
+fn is_fua(command: &Command) -> bool {
+    command.dword(12) & 1 << 30 != 0
+}
+
+/// Takes the next request from ranges that are in reverse order.
+fn next_discard(ranges: &mut Vec<Range<u64>>) -> Option<BlockRequest> {
+    let Range { start, end } = ranges.pop()?;
+    let len = (end - start).min(DISCARD_BYTES);
+    if start + len < end {
+        ranges.push(start + len..end);
+    }
+    Some(BlockRequest::Discard { offset: start, len })
+}
+
+/// The one place that maps the export's results to NVMe.
+fn status_of(result: &Result<BlockOutcome, Refusal>) -> Status {
+    match result {
+        Ok(BlockOutcome::Done(_)) => Status::SUCCESS,
+        Ok(BlockOutcome::Medium { .. }) => Status::UNRECOVERED_READ,
+        Ok(BlockOutcome::WriteFailed) => Status::WRITE_FAULT,
+        Ok(BlockOutcome::NoSpace) => Status::CAPACITY_EXCEEDED,
+        Ok(BlockOutcome::Aborted) | Err(Refusal::Preempted) => Status::PREEMPTED,
+        Err(Refusal::Conflict) => Status::RESERVATION_CONFLICT,
+        Err(Refusal::ReadOnly | Refusal::WriteProtected) => Status::WRITE_PROTECTED,
+        Err(Refusal::Miscompare { .. }) => Status::COMPARE_FAILURE,
+        Err(Refusal::Sanitizing { .. }) => Status::SANITIZING,
+        Err(Refusal::SanitizeFailed) => Status::SANITIZE_FAILED,
+        Err(Refusal::TooManyRegistrations | Refusal::Unsupported) => Status::INTERNAL_ERROR,
+        Err(Refusal::InvalidRelease | Refusal::InvalidType | Refusal::InvalidKey | Refusal::InvalidDestination) => {
+            Status::INVALID_FIELD
+        }
+    }
+}
