@@ -225,6 +225,11 @@ impl Controller {
         attribute(&self.dir, "state") == "live"
     }
 
+    /// Whether the kernel has found the namespace through this controller, in any ANA state.
+    pub fn has_path(&self) -> bool {
+        children(&self.dir).any(|dir| name(&dir).starts_with("nvme"))
+    }
+
     /// Whether the controller reconnects with these secrets.
     pub fn has_secrets(&self, chap: &Chap) -> bool {
         *Zeroizing::new(attribute(&self.dir, "dhchap_secret")) == chap.initiator.secret.expose()

@@ -22,6 +22,12 @@ pub async fn restart_gateway() -> Outcome<bool> {
     restarted.map(|_| true).map_err(|failure| failure.next(format!("see `journalctl -u {GATEWAY_UNIT}`")).into())
 }
 
+/// Whether systemd is shutting the host down.
+pub async fn is_shutting_down() -> bool {
+    let Some(systemctl) = systemctl() else { return false };
+    systemctl.run(&["is-system-running"], &[1]).await.is_ok_and(|state| state.trim() == "stopping")
+}
+
 /// One instance of `md99-volume@.service`.
 pub struct VolumeUnit {
     systemctl: Tool,

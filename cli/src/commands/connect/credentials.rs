@@ -1,11 +1,11 @@
-//! Chooses the CHAP credentials with which this host logs in to a restricted volume.
+//! Chooses the CHAP credentials or DH-HMAC-CHAP keys with which this host logs in to a restricted volume.
 
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use proto::cluster::{ANY_INITIATOR, Chap, Principal, StoredChap, VolumeInfo};
+use proto::cluster::{ANY_INITIATOR, Chap, ChapIdentity, Principal, Protocol, StoredChap, VolumeInfo};
 
-use crate::commands::access::read_identity;
+use crate::commands::access::{DhchapArgs, read_identity};
 use crate::config::Cluster;
 use crate::failure::{ErrorKind, Failure, Outcome};
 use crate::volume::access;
@@ -15,15 +15,36 @@ use crate::volume::access;
 pub(super) struct SecretArgs {
     /// File with this host's CHAP secret, if `allow-initiator` set one [default: generate credentials if needed]
     #[arg(long, value_name = "FILE")]
-    pub(super) chap_secret_file: Option<PathBuf>,
+    chap_secret_file: Option<PathBuf>,
     /// File with the target's secret, to use mutual CHAP
     #[arg(long, value_name = "FILE", requires = "chap_secret_file")]
     mutual_chap_secret_file: Option<PathBuf>,
+    #[command(flatten)]
+    dhchap: DhchapArgs,
 }
 
 impl SecretArgs {
+    pub(super) fn are_given(&self) -> bool {
+        self.chap_secret_file.is_some() || self.dhchap.is_given()
+    }
+
     /// The credentials for an entry with `stored`, if the options give any.
-    pub(super) fn read(&self, stored: Option<&StoredChap>) -> Outcome<Option<Chap>> {
+    fn read(&self, volume: &VolumeInfo, stored: Option<&StoredChap>) -> Outcome<Option<Chap>> {
+        let protocol = volume.protocol();
+        if self.are_given() && self.dhchap.is_given() != (protocol == Protocol::Nvme) {
+            return Err(Failure::usage(format!("volume {} is exported through {}", volume.name, protocol.title()))
+                .next(format!("give its secret with {}", secret_option(protocol))));
+        }
+        if let Some(keys) = self.dhchap.read()? {
+            let stored = stored.filter(|stored| keys.target.is_none() || stored.mutual_user.is_some());
+            let stored = stored.ok_or_else(|| {
+                Failure::new("the volume's access list has no such key for this host")
+                    .next("leave the option out, or set the key with `cluster allow-initiator`")
+            })?;
+            // The name tells a later command that the recorded keys belong to this entry.
+            let initiator = ChapIdentity { user: stored.user.clone(), ..keys.initiator };
+            return Ok(Some(Chap { initiator, ..keys }));
+        }
         let read = |user: Option<&String>, file: &Path, option: &str| {
             let user = user.ok_or_else(|| {
                 Failure::new(format!("the volume's access list has no such secret for this host: {option}"))
@@ -43,7 +64,14 @@ impl SecretArgs {
     }
 }
 
-/// The credentials for `host`, this host's initiator name. `recorded` are those in its node records.
+fn secret_option(protocol: Protocol) -> &'static str {
+    match protocol {
+        Protocol::Iscsi => "--chap-secret-file",
+        Protocol::Nvme => "--dhchap-secret-file",
+    }
+}
+
+/// The credentials for `host`, this host's initiator name or NQN. `recorded` are those of its earlier logins.
 ///
 /// A host without an entry gets one. An entry that an administrator made is never changed.
 pub(super) async fn choose(
@@ -56,7 +84,7 @@ pub(super) async fn choose(
 ) -> Outcome<Option<Chap>> {
     let (name, entry) = (&volume.name, volume.access.entry_for(host));
     let stored = entry.and_then(|entry| entry.chap.as_ref());
-    if let Some(given) = args.read(stored)? {
+    if let Some(given) = args.read(volume, stored)? {
         return Ok(Some(given));
     }
     if let Some(entry) = entry {
@@ -65,14 +93,23 @@ pub(super) async fn choose(
             return Ok(Some(chap.clone()));
         }
         if !stored.generated || entry.initiator == ANY_INITIATOR {
-            return Err(Failure::new(format!("volume {name} requires CHAP user {} of this host", stored.user))
-                .next("give its secret with --chap-secret-file FILE"));
+            let required = match volume.protocol() {
+                Protocol::Iscsi => format!("CHAP user {}", stored.user),
+                Protocol::Nvme => "the DH-HMAC-CHAP key".into(),
+            };
+            return Err(Failure::new(format!("volume {name} requires {required} of this host"))
+                .next(format!("give its secret with {} FILE", secret_option(volume.protocol()))));
         }
         // New credentials would lock out a clone of this host at its next reconnect.
         let sessions = access::wait_enforced(cluster, name, 0).await.unwrap_or_default();
         if let Some(other) = sessions.iter().find(|session| session.initiator == host && !is_connected) {
             return Err(Failure::new(format!("{} uses volume {name} under this host's name, {host}", other.address))
-                .next("give this host its own name from `iscsi-iname` in /etc/iscsi/initiatorname.iscsi"));
+                .next(match volume.protocol() {
+                    Protocol::Iscsi => {
+                        "give this host its own name from `iscsi-iname` in /etc/iscsi/initiatorname.iscsi"
+                    }
+                    Protocol::Nvme => "remove /etc/nvme/hostnqn and /etc/nvme/hostid, and repeat the command",
+                }));
         }
     }
     if cluster.control.tls().principal().is_some_and(|principal| !matches!(principal, Principal::Admin(_))) {

@@ -1,10 +1,11 @@
 //! `cluster connect-volume` and `disconnect-volume`: a volume as a disk of this host.
 //!
-//! The only persistent state is open-iscsi's node records, dm-multipath's list of devices, a note of a deferred
+//! The only persistent state is open-iscsi's node records or an NVMe record, dm-multipath's list of devices, a note of a deferred
 //! change to multipath, and the enabled `md99-volume@NAME.service`. Disconnecting, and logging in at boot, therefore need
 //! no answer from the cluster.
 
 mod credentials;
+mod nvme;
 mod portals;
 mod session;
 
@@ -13,9 +14,10 @@ use std::path::Path;
 use clap::{Args, ValueEnum};
 use client::initiator::Options;
 use client::iscsi::IQN_PREFIX;
-use proto::cluster::IqnPrefix;
+use proto::cluster::{IqnPrefix, Protocol};
 use serde_json::json;
 
+use self::nvme::Subsystem;
 use self::session::{device_path, log_in, log_in_when_served, log_out};
 use crate::config::{Cluster, ClusterConfig, DEFAULT_PATH};
 use crate::failure::{Failure, Outcome};
@@ -48,7 +50,7 @@ pub struct ConnectArgs {
 /// `cluster disconnect-volume`.
 #[derive(Debug, Args)]
 pub struct DisconnectArgs {
-    /// The volume, or its IQN
+    /// The volume, or its IQN or NQN
     #[arg(value_parser = volume_or_iqn)]
     name: String,
 }
@@ -63,11 +65,11 @@ pub struct SessionArgs {
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Action {
-    /// Log in with the existing node record, retrying until the volume is served
+    /// Log in with the existing record, retrying until the volume is served
     Login,
     /// The same for every path of a volume with two gateways
     Complete,
-    /// Log out unless the device is in use, and keep the node record
+    /// Log out unless the device is in use, and keep the record
     Logout,
 }
 
@@ -77,7 +79,11 @@ fn volume_name(text: &str) -> Result<String, String> {
 
 fn volume_or_iqn(text: &str) -> Result<String, String> {
     match text.rsplit_once(':') {
-        Some((prefix, name)) => Ok(prefix.parse::<IqnPrefix>()?.iqn(&volume_name(name)?)),
+        Some((prefix, name)) => {
+            // A volume's NQN differs from its IQN only in the first letter.
+            let prefix = prefix.strip_prefix("nqn.").map_or(prefix.to_owned(), |rest| format!("iqn.{rest}"));
+            Ok(prefix.parse::<IqnPrefix>()?.iqn(&volume_name(name)?))
+        }
         None => volume_name(text),
     }
 }
@@ -92,14 +98,34 @@ fn instance(iqn: &str) -> &str {
     iqn.strip_prefix(IQN_PREFIX).filter(|name| !name.contains(':')).unwrap_or(iqn)
 }
 
+fn require_root() -> Outcome {
+    if rustix::process::geteuid().is_root() {
+        return Ok(());
+    }
+    Err(Failure::new("only root can control the kernel's initiators").next("repeat the command with sudo"))
+}
+
+/// `what` has the name of the volume that is to be connected.
+fn still_connected(name: &str, what: &str) -> Failure {
+    Failure::new(format!("this host is still connected to {what} named {name}"))
+        .next(format!("run `cluster disconnect-volume {name}`, then repeat the command"))
+}
+
+fn warn_of_old_credentials(name: &str) {
+    render::aside(format!(
+        "warning: the running session lacks the new credentials, so it cannot reconnect; run `cluster \
+         disconnect-volume {name}` and repeat this command as soon as the disk can be released"
+    ));
+}
+
 /// `cluster connect-volume`. Repeating it changes nothing.
 ///
 /// # Errors
-/// Without root or open-iscsi, if the volume is not served to this host, or if another target has taken its name here.
+/// Without root or the volume's initiator, if the volume is not served to this host, or if another target has taken its name here.
 pub async fn connect(config: Option<&Path>, args: ConnectArgs) -> Outcome {
     let name = &args.name;
     // Check this host before contacting the cluster.
-    Iscsiadm::for_target(String::new())?;
+    require_root()?;
     let cluster = Cluster::find(config)?;
     let own = OwnGateway::beside(&cluster.path);
     for server in &args.server {
@@ -111,10 +137,20 @@ pub async fn connect(config: Option<&Path>, args: ConnectArgs) -> Outcome {
         None => failure,
     })?;
     let iqn = status.view.iqn(name);
-    let iscsiadm = Iscsiadm::for_target(iqn.clone())?;
     let volume = status.view.volume_named(name).ok_or_else(|| {
         Failure::new(format!("there is no volume {name}")).next("`cluster list-volumes` lists the volumes")
     })?;
+    let subsystem = Subsystem::of(name, &iqn);
+    match volume.protocol() {
+        Protocol::Nvme if own.is_some() => {
+            return Err(Failure::new(format!("volume {name} uses NVMe/TCP, which a remote gateway does not serve"))
+                .next(format!("run `cluster export-volume {name} --protocol iscsi`")));
+        }
+        Protocol::Nvme => return subsystem.connect(&cluster, &status, volume, &args).await,
+        Protocol::Iscsi if subsystem.is_connected() => return Err(still_connected(name, "the NVMe subsystem")),
+        Protocol::Iscsi => {}
+    }
+    let iscsiadm = Iscsiadm::for_target(iqn.clone())?;
     let chosen = match &own {
         Some(own) => vec![own.portal()?],
         None => portals::choose(&status.view, volume)?,
@@ -126,7 +162,7 @@ pub async fn connect(config: Option<&Path>, args: ConnectArgs) -> Outcome {
     if let Some(own) = &own {
         own.export(&cluster, name).await?;
         probe.chap = Some(own.credentials()?);
-    } else if volume.access.restricted || args.secrets.chap_secret_file.is_some() {
+    } else if volume.access.restricted || args.secrets.are_given() {
         probe.initiator = iscsiadm.initiator_name().await?;
         let chosen =
             credentials::choose(&cluster, volume, &probe.initiator, &args.secrets, &recorded, !sessions.is_empty());
@@ -165,10 +201,7 @@ pub async fn connect(config: Option<&Path>, args: ConnectArgs) -> Outcome {
     iscsiadm.set_records(&portals.all, multipath.is_some(), startup).await?;
     node_record::set_credentials(&iqn, probe.chap.as_ref())?;
     if !sessions.is_empty() && probe.chap.as_ref().is_some_and(|chap| !recorded.contains(chap)) {
-        render::aside(format!(
-            "warning: the running session lacks the new credentials, so it cannot reconnect; run `cluster \
-             disconnect-volume {name}` and repeat this command as soon as the disk can be released"
-        ));
+        warn_of_old_credentials(name);
     }
     let portal = portals.reachable[0];
     let disk = match in_use {
@@ -200,6 +233,7 @@ pub async fn connect(config: Option<&Path>, args: ConnectArgs) -> Outcome {
         let unit = unit.as_ref().map(VolumeUnit::name);
         render::json(&json!({
             "volume": name, "device": device, "kernel_device": disk.node(), "iqn": iqn, "portal": portal, "unit": unit,
+            "protocol": volume.protocol(),
             "portals": portals.all.iter().map(|(portal, _)| portal).collect::<Vec<_>>(),
             "multipath": multipath.is_some() && !is_deferred, "multipath_at_next_boot": multipath.is_some(),
         }));
@@ -212,25 +246,44 @@ pub async fn connect(config: Option<&Path>, args: ConnectArgs) -> Outcome {
 /// `cluster disconnect-volume`. A remote gateway also flushes and closes the volume. Repeating it changes nothing.
 ///
 /// # Errors
-/// Without root or open-iscsi, or if the device is in use.
+/// Without root, or if the device is in use.
 pub async fn disconnect(config: Option<&Path>, args: DisconnectArgs) -> Outcome {
     let name = &args.name;
     let cluster = ClusterConfig::load(config.unwrap_or(Path::new(DEFAULT_PATH))).ok();
     let iqn = target_name(name, &cluster.and_then(|cluster| cluster.iqn_prefix).unwrap_or_default());
-    let iscsiadm = Iscsiadm::for_target(iqn.clone())?;
-    let was_connected = !KernelSession::all(&iqn).is_empty() || !iscsiadm.records().await?.is_empty();
+    require_root()?;
+    let (subsystem, has_sessions) = (Subsystem::of(name, &iqn), !KernelSession::all(&iqn).is_empty());
+    // A host that uses only NVMe/TCP may lack open-iscsi.
+    let iscsiadm = match Iscsiadm::for_target(iqn.clone()) {
+        Err(failure) if has_sessions => return Err(failure.into()),
+        found => found.ok(),
+    };
+    let mut was_connected = has_sessions || subsystem.is_connected();
+    if let Some(iscsiadm) = &iscsiadm {
+        was_connected |= !iscsiadm.records().await?.is_empty();
+    }
+    let release = async || {
+        subsystem.disconnect().await?;
+        match &iscsiadm {
+            Some(iscsiadm) => log_out(iscsiadm, name, true).await,
+            None => Ok(()),
+        }
+    };
     // Log out first: stopping the unit would unmount a device that this command must refuse.
-    log_out(&iscsiadm, name, true).await?;
+    release().await?;
     if let Some(unit) = VolumeUnit::find(instance(&iqn)).await? {
         unit.disable().await?;
         // The unit may have been retrying, and succeeded just now.
-        log_out(&iscsiadm, name, true).await?;
+        release().await?;
         let fstab = proto::file::read_text("/etc/fstab").unwrap_or_default();
         if fstab.lines().any(|line| !line.trim_start().starts_with('#') && line.contains(unit.name())) {
             render::aside(format!("warning: /etc/fstab still has a line for volume {name}"));
         }
     }
-    iscsiadm.delete_records().await?;
+    if let Some(iscsiadm) = &iscsiadm {
+        iscsiadm.delete_records().await?;
+    }
+    subsystem.remove_record()?;
     Deferred::for_target(&iqn).remove()?;
     let state = if was_connected { "is disconnected" } else { "was not connected to this host" };
     render::aside(format!("volume {name} {state}"));
@@ -246,7 +299,16 @@ pub async fn disconnect(config: Option<&Path>, args: DisconnectArgs) -> Outcome 
 /// For a login, if the volume was never connected. For a logout, if the device is in use.
 pub async fn session(args: SessionArgs) -> Outcome {
     let name = &args.name;
-    let iscsiadm = Iscsiadm::for_target(target_name(name, &IqnPrefix::default()))?;
+    let iqn = target_name(name, &IqnPrefix::default());
+    let subsystem = Subsystem::of(name, &iqn);
+    if subsystem.is_connected() {
+        return match args.action {
+            Action::Login => subsystem.connect_when_served(1).await,
+            Action::Complete => subsystem.connect_when_served(usize::MAX).await,
+            Action::Logout => subsystem.stop().await,
+        };
+    }
+    let iscsiadm = Iscsiadm::for_target(iqn)?;
     match args.action {
         Action::Login => log_in_when_served(&iscsiadm, name, 1).await,
         Action::Complete => log_in_when_served(&iscsiadm, name, usize::MAX).await,

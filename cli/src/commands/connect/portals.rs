@@ -26,6 +26,26 @@ pub(super) struct Portals {
     pub reachable: Vec<SocketAddr>,
 }
 
+/// A test login through one protocol.
+pub(super) trait Probe {
+    /// Whether the target of the volume's name at `portal` is this very volume.
+    async fn serves(&self, volume: &VolumeInfo, portal: SocketAddr) -> Result<bool, Refusal>;
+}
+
+/// Why a test login failed.
+pub(super) enum Refusal {
+    /// The gateway is still opening the volume.
+    NotOpen,
+    /// The access list does not admit this name.
+    NotAdmitted(String),
+    /// `option` is the flag that gives the secret.
+    Authentication {
+        method: &'static str,
+        option: &'static str,
+    },
+    Other(String),
+}
+
 /// Both gateways of a volume that has two. With one gateway, the floating address if there is one.
 pub(super) fn choose(view: &ClusterView, volume: &VolumeInfo) -> Outcome<Vec<VolumePortal>> {
     let (floating, fixed): (Vec<_>, Vec<_>) =
@@ -39,7 +59,7 @@ pub(super) fn choose(view: &ClusterView, volume: &VolumeInfo) -> Outcome<Vec<Vol
 }
 
 /// Tries a login at each portal. One of two may fail, with a warning.
-pub(super) async fn check(volume: &VolumeInfo, chosen: &[VolumePortal], probe: &Options) -> Outcome<Portals> {
+pub(super) async fn check(volume: &VolumeInfo, chosen: &[VolumePortal], probe: &impl Probe) -> Outcome<Portals> {
     let mut all = Vec::new();
     for portal in chosen {
         let addr = tokio::net::lookup_host(&portal.address).await.ok().and_then(|mut found| found.next());
@@ -82,31 +102,33 @@ fn identifies(page: &[u8], volume: &VolumeInfo) -> bool {
 }
 
 /// Returns `portal` after a test login has shown that it serves this very volume to this host. The test
-/// fails faster and more precisely than iscsiadm, and leaves no node record behind.
-async fn try_login(volume: &VolumeInfo, of: &VolumePortal, portal: SocketAddr, probe: &Options) -> Outcome<SocketAddr> {
+/// fails faster and more precisely than the kernel's initiator, and leaves no record behind.
+async fn try_login(
+    volume: &VolumeInfo,
+    of: &VolumePortal,
+    portal: SocketAddr,
+    probe: &impl Probe,
+) -> Outcome<SocketAddr> {
     let (name, gateway_name) = (&volume.name, &of.gateway);
     let failed = |why: &str| unreachable(volume, of, why);
     let deadline = Instant::now() + OPEN_TIMEOUT;
     let why = loop {
-        match timeout(PROBE_TIMEOUT, read_serial_page(portal, probe)).await {
-            Ok(Ok(page)) if identifies(&page, volume) => return Ok(portal),
-            Ok(Ok(_)) => break "another volume of that name is served there".to_owned(),
-            Ok(Err(Error::Login { status: login::status::UNAVAILABLE })) if Instant::now() < deadline => {
-                sleep(POLL_INTERVAL).await;
-            }
-            Ok(Err(Error::Login { status: login::status::UNAVAILABLE })) => {
+        match timeout(PROBE_TIMEOUT, probe.serves(volume, portal)).await {
+            Ok(Ok(true)) => return Ok(portal),
+            Ok(Ok(false)) => break "another volume of that name is served there".to_owned(),
+            Ok(Err(Refusal::NotOpen)) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
+            Ok(Err(Refusal::NotOpen)) => {
                 return Err(failed("the gateway has not opened the volume").next("see `cluster status`"));
             }
-            Ok(Err(Error::Login { status: login::status::AUTHORIZATION })) => {
-                let why = format!("its access list does not admit {} from this host's address", probe.initiator);
+            Ok(Err(Refusal::NotAdmitted(host))) => {
+                let why = format!("its access list does not admit {host} from this host's address");
                 return Err(failed(&why).next(format!("`cluster show-volume {name}` shows the list")));
             }
-            Ok(Err(Error::Login { status: login::status::AUTHENTICATION } | Error::TargetNotAuthenticated)) => {
-                return Err(failed("CHAP failed").next("give the secrets of this host's entry with --chap-secret-file"));
+            Ok(Err(Refusal::Authentication { method, option })) => {
+                let next = format!("give the secrets of this host's entry with {option}");
+                return Err(failed(&format!("{method} failed")).next(next));
             }
-            Ok(Err(Error::Login { status: login::status::NOT_FOUND })) => break "no such target".to_owned(),
-            Ok(Err(Error::Connect { source, .. })) => break source.to_string(),
-            Ok(Err(error)) => break error.to_string(),
+            Ok(Err(Refusal::Other(why))) => break why,
             Err(_) => break format!("no answer within {} s", PROBE_TIMEOUT.as_secs()),
         }
     };
@@ -121,10 +143,22 @@ async fn try_login(volume: &VolumeInfo, of: &VolumePortal, portal: SocketAddr, p
     }))
 }
 
-async fn read_serial_page(portal: SocketAddr, options: &Options) -> Result<bytes::Bytes, Error> {
-    let session = Session::connect(portal, options).await?;
-    let page = session.inquiry(Some(0x80)).await;
-    // The answer stands even if the logout fails.
-    let _ = session.logout().await;
-    page
+impl Probe for Options {
+    async fn serves(&self, volume: &VolumeInfo, portal: SocketAddr) -> Result<bool, Refusal> {
+        let refusal = |error| match error {
+            Error::Login { status: login::status::UNAVAILABLE } => Refusal::NotOpen,
+            Error::Login { status: login::status::AUTHORIZATION } => Refusal::NotAdmitted(self.initiator.clone()),
+            Error::Login { status: login::status::AUTHENTICATION } | Error::TargetNotAuthenticated => {
+                Refusal::Authentication { method: "CHAP", option: "--chap-secret-file" }
+            }
+            Error::Login { status: login::status::NOT_FOUND } => Refusal::Other("no such target".into()),
+            Error::Connect { source, .. } => Refusal::Other(source.to_string()),
+            error => Refusal::Other(error.to_string()),
+        };
+        let session = Session::connect(portal, self).await.map_err(refusal)?;
+        let page = session.inquiry(Some(0x80)).await;
+        // The answer stands even if the logout fails.
+        let _ = session.logout().await;
+        Ok(identifies(&page.map_err(refusal)?, volume))
+    }
 }

@@ -1,6 +1,7 @@
 //! Logs this host in to a volume's portals and out again, and finds the resulting device.
 
-use std::path::PathBuf;
+use std::fmt::Display;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -19,13 +20,16 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Pause between login attempts at boot.
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Logs in with the existing node records, until `wanted` paths or all of them are up. The servers may boot long after this
-/// host, so only stopping the unit ends the attempts.
+pub(super) fn not_connected(name: &str) -> Failure {
+    Failure::new(format!("volume {name} is not connected to this host"))
+        .next(format!("run `cluster connect-volume {name}`"))
+}
+
+/// Logs in with the existing node records, until `wanted` paths or all of them are up.
 pub(super) async fn log_in_when_served(iscsiadm: &Iscsiadm, name: &str, wanted: usize) -> Outcome {
     let portals = iscsiadm.records().await?;
     if portals.is_empty() {
-        return Err(Failure::new(format!("volume {name} is not connected to this host"))
-            .next(format!("run `cluster connect-volume {name}`")));
+        return Err(not_connected(name));
     }
     let multipath = if portals.len() > 1 { Some(Multipath::find()?) } else { None };
     let deferred = Deferred::for_target(iscsiadm.iqn());
@@ -36,9 +40,22 @@ pub(super) async fn log_in_when_served(iscsiadm: &Iscsiadm, name: &str, wanted: 
         }
         multipath.claim(&deferred).await?;
     }
-    let persist = async |portal: &String| {
+    let connect = async |portal: &String| log_in(iscsiadm, name, portal, multipath.as_ref()).await.map(drop);
+    retry_paths(name, &portals, wanted, connect).await;
+    Ok(())
+}
+
+/// Repeats `connect` at each portal until it has succeeded at `wanted` of them, or at all. The servers may boot long after
+/// this host, so only stopping the unit ends the attempts.
+pub(super) async fn retry_paths<P: Display>(
+    name: &str,
+    portals: &[P],
+    wanted: usize,
+    connect: impl AsyncFn(&P) -> Outcome,
+) {
+    let persist = async |portal: &P| {
         let mut reported = String::new();
-        while let Err(failure) = log_in(iscsiadm, name, portal, multipath.as_ref()).await {
+        while let Err(failure) = connect(portal).await {
             if reported != failure.to_string() {
                 reported = failure.to_string();
                 render::aside(format!("waiting for volume {name} at {portal}: {reported}"));
@@ -47,7 +64,6 @@ pub(super) async fn log_in_when_served(iscsiadm: &Iscsiadm, name: &str, wanted: 
         }
     };
     portals.iter().map(persist).collect::<FuturesUnordered<_>>().take(wanted).count().await;
-    Ok(())
 }
 
 /// Logs in to one portal, and returns the volume's device.
@@ -118,23 +134,27 @@ pub(super) async fn log_out(iscsiadm: &Iscsiadm, name: &str, for_good: bool) -> 
 pub(super) async fn device_path(disk: &Disk) -> Outcome<PathBuf> {
     let node = disk.node();
     if !disk::has_udev() {
-        render::aside(format!(
-            "warning: udev is not running, so there is no stable path; {} can change",
-            node.display()
-        ));
-        return Ok(node);
+        return Ok(without_udev(node));
     }
     if disk.stable_path().is_none() && !disk.mapper_name().is_empty() {
         // The map may be older than md99's udev rules.
         disk.announce_change()?;
     }
-    wait_for(|| disk.stable_path()).await.ok_or_else(|| {
-        Failure::new(format!("the volume is connected as {}, but udev made no link for it", node.display()))
-            .next("see `journalctl -u systemd-udevd`, then repeat the command")
-    })
+    wait_for(|| disk.stable_path()).await.ok_or_else(|| no_link(&node))
 }
 
-async fn wait_for<T>(find: impl Fn() -> Option<T>) -> Option<T> {
+/// Warns that `node` is the only path, and returns it.
+pub(super) fn without_udev(node: PathBuf) -> PathBuf {
+    render::aside(format!("warning: udev is not running, so there is no stable path; {} can change", node.display()));
+    node
+}
+
+pub(super) fn no_link(node: &Path) -> Failure {
+    Failure::new(format!("the volume is connected as {}, but udev made no link for it", node.display()))
+        .next("see `journalctl -u systemd-udevd`, then repeat the command")
+}
+
+pub(super) async fn wait_for<T>(find: impl Fn() -> Option<T>) -> Option<T> {
     let deadline = Instant::now() + DEVICE_TIMEOUT;
     loop {
         let found = find();

@@ -1,11 +1,13 @@
 //! Reads a volume through its gateway, beside the initiators that use it.
 
+use std::net::SocketAddr;
 use std::ops::Range;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use client::initiator::{Command, Options, Session};
-use proto::cluster::{ClusterView, VolumeInfo};
+use client::nvme::initiator as nvme;
+use proto::cluster::{ClusterView, Protocol, VolumeInfo};
 
 use super::export::Source;
 use crate::bench::entry::Entry;
@@ -15,21 +17,86 @@ use crate::image::Interrupts;
 use crate::remote::OwnGateway;
 
 const READ_16: u8 = 0x88;
+/// From another host, a loopback portal may lead to another cluster's volume of the same name.
+const OTHER_VOLUME: &str = "another volume of that name is served there";
+/// Longer than Linux's default, because writing the image may leave the runtime little CPU time.
+const KEEP_ALIVE: Duration = Duration::from_secs(30);
 
 pub(super) struct Reader {
-    session: Session,
+    path: Path,
     block_bytes: u64,
+}
+
+enum Path {
+    Iscsi(Session),
+    Nvme(nvme::Controller),
+}
+
+impl Reader {
+    async fn iscsi(
+        addr: SocketAddr,
+        view: &ClusterView,
+        volume: &VolumeInfo,
+        entry: Option<Entry>,
+    ) -> Result<Self, String> {
+        let mut options = Options::new(view.iqn(&volume.name));
+        options.initiator = format!("iqn.2026-11.io.md99:export-image:{}", std::process::id());
+        if let Some(Entry { initiator, chap }) = entry {
+            (options.initiator, options.chap) = (initiator, Some(chap));
+        }
+        let session = Session::connect(addr, &options).await.map_err(|error| error.to_string())?;
+        let serial = session.inquiry(Some(0x80)).await.map_err(|error| error.to_string())?;
+        if !serial.ends_with(volume.id.0.simple().to_string().as_bytes()) {
+            return Err(OTHER_VOLUME.into());
+        }
+        let capacity = session.read_capacity16().await.map_err(|error| error.to_string())?;
+        Ok(Self { path: Path::Iscsi(session), block_bytes: capacity.block_len.max(512).into() })
+    }
+
+    async fn nvme(
+        addr: SocketAddr,
+        view: &ClusterView,
+        volume: &VolumeInfo,
+        entry: Option<Entry>,
+    ) -> Result<Self, String> {
+        let mut options = nvme::Options { keep_alive: KEEP_ALIVE, ..nvme::Options::new(view.nqn(&volume.name)) };
+        options.host_nqn = format!("nqn.2026-11.io.md99:export-image:{}", std::process::id());
+        if let Some(Entry { initiator, chap }) = entry {
+            (options.host_nqn, options.chap) = (initiator, Some(chap));
+        }
+        let controller = nvme::Controller::connect(addr, &options).await.map_err(|error| error.to_string())?;
+        let namespace = controller.namespace();
+        if namespace.nguid != volume.nguid() {
+            return Err(OTHER_VOLUME.into());
+        }
+        Ok(Self { path: Path::Nvme(controller), block_bytes: namespace.block_len.max(512).into() })
+    }
+
+    /// The image stands even if this fails.
+    async fn close(self) {
+        match self.path {
+            Path::Iscsi(session) => drop(session.logout().await),
+            Path::Nvme(controller) => drop(controller.shut_down().await),
+        }
+    }
 }
 
 impl Source for Reader {
     async fn read(&self, bytes: Range<u64>) -> Outcome<Bytes> {
-        let (len, mut cdb) = (bytes.end - bytes.start, [0; 16]);
-        cdb[0] = READ_16;
-        cdb[2..10].copy_from_slice(&(bytes.start / self.block_bytes).to_be_bytes());
-        cdb[10..14].copy_from_slice(&((len / self.block_bytes) as u32).to_be_bytes());
+        let len = bytes.end - bytes.start;
+        let (lba, blocks) = (bytes.start / self.block_bytes, (len / self.block_bytes) as u32);
         let failed = |why: String| Failure::new(format!("cannot read the volume at byte {}: {why}", bytes.start));
-        let response = self.session.checked(Command::new(&cdb).input(len as u32)).await;
-        let data = response.map_err(|error| failed(error.to_string()))?.data;
+        let data = match &self.path {
+            Path::Iscsi(session) => {
+                let mut cdb = [0; 16];
+                cdb[0] = READ_16;
+                cdb[2..10].copy_from_slice(&lba.to_be_bytes());
+                cdb[10..14].copy_from_slice(&blocks.to_be_bytes());
+                let response = session.checked(Command::new(&cdb).input(len as u32)).await;
+                response.map_err(|error| failed(error.to_string()))?.data
+            }
+            Path::Nvme(controller) => controller.read(lba, blocks).await.map_err(|error| failed(error.to_string()))?,
+        };
         if data.len() as u64 == len { Ok(data) } else { Err(failed("the reply is short".into())) }
     }
 }
@@ -40,7 +107,7 @@ pub(crate) async fn read_first_block(cluster: &Cluster, view: &ClusterView, volu
     with_reader(cluster, view, volume, read).await
 }
 
-/// Runs `work` in an iSCSI session. A restricted volume gets an entry in its access list for that time.
+/// Runs `work` in a session with the gateway. A restricted volume gets an entry in its access list for that time.
 pub(super) async fn with_reader<T>(
     cluster: &Cluster,
     view: &ClusterView,
@@ -62,22 +129,13 @@ pub(super) async fn with_reader<T>(
         };
         let addr = tokio::net::lookup_host(&portal).await.ok().and_then(|mut found| found.next());
         let addr = addr.ok_or_else(|| failed("the address does not resolve".into()))?;
-        let mut options = Options::new(view.iqn(&volume.name));
-        options.initiator = format!("iqn.2026-11.io.md99:export-image:{}", std::process::id());
-        if let Some(Entry { initiator, chap }) = entry.clone() {
-            (options.initiator, options.chap) = (initiator, Some(chap));
-        }
-        let session = Session::connect(addr, &options).await.map_err(|error| failed(error.to_string()))?;
-        // From another host, a loopback portal may lead to another cluster's volume of the same name.
-        let serial = session.inquiry(Some(0x80)).await.map_err(|error| failed(error.to_string()))?;
-        if !serial.ends_with(volume.id.0.simple().to_string().as_bytes()) {
-            return Err(failed("another volume of that name is served there".into()));
-        }
-        let capacity = session.read_capacity16().await.map_err(|error| failed(error.to_string()))?;
-        let reader = Reader { session, block_bytes: capacity.block_len.max(512).into() };
+        let reader = match volume.protocol() {
+            Protocol::Iscsi => Reader::iscsi(addr, view, volume, entry.clone()).await,
+            Protocol::Nvme => Reader::nvme(addr, view, volume, entry.clone()).await,
+        };
+        let reader = reader.map_err(failed)?;
         let result = work(&reader).await;
-        // The image stands even if the logout fails.
-        let _ = reader.session.logout().await;
+        reader.close().await;
         result
     };
     let result = interrupts.during(run).await;

@@ -1,0 +1,236 @@
+//! Connects and disconnects a volume that is exported through NVMe/TCP. The kernel joins its paths.
+
+mod probe;
+mod record;
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use client::nvme::initiator::Options;
+use proto::cluster::{ClusterStatus, VolumeInfo};
+use serde_json::json;
+use tokio::time::timeout;
+
+use self::record::{Record, RecordFile};
+use super::portals::Portals;
+use super::session::{retry_paths, wait_for};
+use super::{ConnectArgs, credentials, instance, portals};
+use crate::config::Cluster;
+use crate::failure::{Failure, Outcome};
+use crate::host::disk::{self, Disk, KernelSession};
+use crate::host::mounts::Mounts;
+use crate::host::nvme::{self, Controller, Fabrics, HostIdentity, Login};
+use crate::host::root::Root;
+use crate::host::systemctl::{self, VolumeUnit};
+use crate::host::tool::Tool;
+use crate::{keys, render};
+
+/// Limit for unmounting at shutdown. It is below systemd's limit for stopping the unit.
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A volume's subsystem, as this host sees it.
+pub(super) struct Subsystem<'a> {
+    /// The volume, as the user named it.
+    name: &'a str,
+    nqn: String,
+    record: RecordFile,
+}
+
+impl<'a> Subsystem<'a> {
+    /// The subsystem of the volume that has this IQN.
+    pub(super) fn of(name: &'a str, iqn: &str) -> Self {
+        let nqn = iqn.replacen("iqn", "nqn", 1);
+        Self { name, record: RecordFile::of(&nqn), nqn }
+    }
+
+    /// Whether the host has a controller for the subsystem, or a record of it.
+    pub(super) fn is_connected(&self) -> bool {
+        self.record.exists() || !Controller::all(&self.nqn).is_empty()
+    }
+
+    /// `cluster connect-volume`. It follows the volume to other gateways while the disk is in use.
+    pub(super) async fn connect(
+        &self,
+        cluster: &Cluster,
+        status: &ClusterStatus,
+        volume: &VolumeInfo,
+        args: &ConnectArgs,
+    ) -> Outcome {
+        let (name, nqn, iqn) = (self.name, &self.nqn, status.view.iqn(self.name));
+        let fabrics = Fabrics::open(Root::Own).await?;
+        let chosen = portals::choose(&status.view, volume)?;
+        let is_other_volume = nvme::namespace_of(nqn).is_some() && nvme::namespace(volume.id.0).is_none();
+        if is_other_volume || !KernelSession::all(&iqn).is_empty() {
+            return Err(super::still_connected(
+                name,
+                if is_other_volume { "an earlier volume" } else { "the iSCSI target" },
+            ));
+        }
+        keys::unlock_for_login(cluster, status, volume, &args.key).await?;
+        let login = self.login(&fabrics, cluster, volume, args).await?;
+        let probe = Options { host_nqn: login.host.nqn.clone(), chap: login.chap.clone(), ..Options::new(nqn) };
+        let Portals { all, reachable } = portals::check(volume, &chosen, &probe).await?;
+        let all: Vec<_> = all.into_iter().map(|(portal, _)| portal).collect();
+        self.record.write(&Record { portals: all.clone(), chap: login.chap.clone() })?;
+
+        if let Some(chap) = &login.chap
+            && Controller::all(nqn).iter().any(|controller| !controller.has_secrets(chap))
+        {
+            super::warn_of_old_credentials(name);
+        }
+        // A former gateway's controller may have the id that the new gateway assigns, so it goes first where it can.
+        self.delete_former_paths(&all).await?;
+        for portal in &reachable {
+            self.add_path(&fabrics, &login, *portal).await?;
+        }
+        self.delete_former_paths(&all).await?;
+        let disk = self.await_disk().await?;
+        let device = device_path(volume, &disk).await?;
+        let unit = VolumeUnit::find(instance(&iqn)).await?;
+        match &unit {
+            Some(unit) => unit.enable().await?,
+            None => render::aside(
+                "warning: md99-volume@.service is not available, so the volume is not connected again after a reboot",
+            ),
+        }
+        if args.json {
+            render::json(&json!({
+                "volume": name, "device": device, "kernel_device": disk.node(), "protocol": volume.protocol(),
+                "iqn": iqn, "nqn": nqn, "host_nqn": login.host.nqn, "portal": reachable[0], "portals": all,
+                "unit": unit.as_ref().map(VolumeUnit::name),
+                "multipath": all.len() > 1, "multipath_at_next_boot": all.len() > 1,
+            }));
+        } else {
+            render::line(device.display());
+        }
+        Ok(())
+    }
+
+    /// This host's names, and its keys if the volume needs any.
+    async fn login(
+        &self,
+        fabrics: &Fabrics,
+        cluster: &Cluster,
+        volume: &VolumeInfo,
+        args: &ConnectArgs,
+    ) -> Outcome<Login> {
+        let host = HostIdentity::of_host(Path::new(nvme::CONFIG_DIR))?;
+        let (name, listed_as) = (self.name, host.nqn.to_lowercase());
+        let needs_key =
+            volume.access.restricted && volume.access.entry_for(&listed_as).is_none_or(|it| it.chap.is_some());
+        if needs_key && !fabrics.can_authenticate() {
+            return Err(Failure::new(format!("volume {name} needs a key, and {}", nvme::ConnectError::Unsupported)).next(
+                format!("boot such a kernel, or run `cluster allow-initiator {name} {listed_as} --network CIDR` without a key"),
+            ));
+        }
+        let mut chap = None;
+        if volume.access.restricted || args.secrets.are_given() {
+            let recorded = self.record.read()?.and_then(|record| record.chap);
+            let is_connected = !Controller::all(&self.nqn).is_empty();
+            chap = credentials::choose(cluster, volume, &listed_as, &args.secrets, recorded.as_slice(), is_connected)
+                .await?;
+        }
+        Ok(Login { subsystem: self.nqn.clone(), host, chap })
+    }
+
+    async fn add_path(&self, fabrics: &Fabrics, login: &Login, portal: SocketAddr) -> Outcome {
+        let failed = |error| Failure::new(format!("cannot connect to volume {} at {portal}: {error}", self.name));
+        fabrics.connect(login, portal).await.map_err(failed)?;
+        let controllers = Controller::all(&self.nqn);
+        Ok(controllers.iter().filter(|it| it.portal == Some(portal)).try_for_each(Controller::queue_during_outages)?)
+    }
+
+    /// Deletes the controllers at other portals, unless the disk would go with them.
+    async fn delete_former_paths(&self, portals: &[SocketAddr]) -> Outcome {
+        let is_current = |controller: &Controller| controller.portal.is_some_and(|portal| portals.contains(&portal));
+        let (current, former): (Vec<_>, Vec<_>) = Controller::all(&self.nqn).into_iter().partition(is_current);
+        // A new controller holds the disk only once the kernel has scanned it.
+        if current.is_empty()
+            || former.is_empty()
+            || wait_for(|| current.iter().find(|it| it.has_path())).await.is_none()
+        {
+            return Ok(());
+        }
+        for controller in former {
+            controller.delete().await?;
+        }
+        Ok(())
+    }
+
+    async fn await_disk(&self) -> Outcome<Disk> {
+        wait_for(|| nvme::namespace_of(&self.nqn)).await.ok_or_else(|| {
+            Failure::new(format!("connected to volume {}, but the kernel found no disk", self.name))
+                .next("check that this host reaches the volume's owner; see `dmesg` and `cluster status`")
+        })
+    }
+
+    /// Connects as the record says, until `wanted` paths or all of them are up.
+    pub(super) async fn connect_when_served(&self, wanted: usize) -> Outcome {
+        let Record { portals, chap } = self.record.read()?.ok_or_else(|| super::session::not_connected(self.name))?;
+        let fabrics = Fabrics::open(Root::Own).await?;
+        let login =
+            Login { subsystem: self.nqn.clone(), host: HostIdentity::of_host(Path::new(nvme::CONFIG_DIR))?, chap };
+        let connect = async |portal: &SocketAddr| {
+            self.add_path(&fabrics, &login, *portal).await?;
+            self.await_disk().await.map(drop)
+        };
+        retry_paths(self.name, &portals, wanted, connect).await;
+        Ok(())
+    }
+
+    /// Deletes every controller, unless the disk is in use.
+    pub(super) async fn disconnect(&self) -> Outcome {
+        let controllers = Controller::all(&self.nqn);
+        if controllers.is_empty() {
+            return Ok(());
+        }
+        nvme::require_root()?;
+        let refused = |failure| Failure::from(failure).while_doing(&format!("cannot disconnect volume {}", self.name));
+        let _claim = match nvme::namespace_of(&self.nqn) {
+            Some(disk) => disk.claim().await.map_err(refused)?,
+            None => None,
+        };
+        for controller in controllers {
+            controller.delete().await?;
+        }
+        Ok(())
+    }
+
+    /// Stops the unit. At shutdown the network goes next, and a disk that still queued I/O would hang the host.
+    pub(super) async fn stop(&self) -> Outcome {
+        if !systemctl::is_shutting_down().await {
+            return self.disconnect().await;
+        }
+        if let Some(disk) = nvme::namespace_of(&self.nqn) {
+            // The refusal below names what is still mounted.
+            let _ = timeout(UNMOUNT_TIMEOUT, unmount(disk)).await;
+        }
+        Controller::all(&self.nqn).iter().try_for_each(Controller::fail_during_outages)?;
+        self.disconnect().await
+    }
+
+    pub(super) fn remove_record(&self) -> Outcome {
+        self.record.remove()
+    }
+}
+
+/// Unmounts what was mounted by hand, as `open-iscsi.service` does for its disks.
+async fn unmount(disk: Disk) -> Outcome {
+    let (mounts, Some(umount)) = (Mounts::read()?, Tool::find("umount")) else { return Ok(()) };
+    for point in disk.stack().iter().flat_map(|disk| mounts.points_of(disk).into_iter().rev()) {
+        if let Err(failure) = umount.run(&[&point.to_string_lossy()], &[]).await {
+            render::aside(format!("warning: {failure}"));
+        }
+    }
+    Ok(())
+}
+
+async fn device_path(volume: &VolumeInfo, disk: &Disk) -> Outcome<PathBuf> {
+    let (node, link) = (disk.node(), nvme::stable_path(volume.id.0));
+    if !disk::has_udev() {
+        return Ok(super::session::without_udev(node));
+    }
+    let is_linked = || std::fs::canonicalize(&link).is_ok_and(|target| target == node);
+    wait_for(|| is_linked().then(|| link.clone())).await.ok_or_else(|| super::session::no_link(&node))
+}
