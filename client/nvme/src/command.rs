@@ -99,6 +99,11 @@ impl Submission {
     pub fn new(command: Command, data: Bytes) -> Self {
         Self { command, data, fused: None }
     }
+
+    /// The id of its command, or of both commands of a fused operation.
+    pub(crate) fn ids(&self) -> impl Iterator<Item = u16> + use<> {
+        std::iter::once(self.command.id()).chain(self.fused.as_ref().map(|fused| fused.0.id()))
+    }
 }
 
 /// A status field without the phase tag: the code in bits 0 to 7, its type in bits 8 to 10, and Do Not Retry in bit 14.

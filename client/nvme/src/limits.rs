@@ -14,6 +14,9 @@ pub const MAX_IN_CAPSULE: usize = 256 << 10;
 pub const MAX_ADMIN_DATA: usize = 8 << 10;
 /// Most bytes that such a command returns (the MDTS of a discovery controller).
 pub const MAX_ADMIN_TRANSFER: usize = 128 << 10;
+/// Most commands in flight on a connection before authentication, and at a discovery controller. A further one closes the
+/// connection.
+pub const MAX_EARLY_COMMANDS: u16 = 8;
 /// A queue solicits at most this many of its longest transfers at once. Further commands wait for their R2T.
 pub const MAX_SOLICITED_TRANSFERS: usize = 4;
 /// Bytes of a controller's commands in flight and unsent responses at which it stops reading its I/O queues.
@@ -24,5 +27,7 @@ pub const MAX_EVENT_REQUESTS: usize = 4;
 pub const MAX_NOTIFICATIONS: usize = 64;
 /// Deadline for a connection's initialisation, Connect and authentication.
 pub const CONNECT_TIME: Duration = Duration::from_secs(15);
+/// How long a closing controller waits for the commands that have started.
+pub const CLOSE_TIME_MS: u64 = 5_000;
 /// The keep-alive timeout of a discovery controller whose host sets none, and the longest that a host can set.
 pub const DISCOVERY_KEEP_ALIVE_MS: u32 = 120_000;

@@ -9,7 +9,9 @@ use client_export::transport::Outbox;
 use proto::buffer;
 
 use crate::command::{Command, Completion, Fuse, Status, Submission, put};
-use crate::limits::{MAX_ADMIN_DATA, MAX_ADMIN_TRANSFER, MAX_IN_CAPSULE, MAX_SOLICITED_TRANSFERS, MAX_TRANSFER};
+use crate::limits::{
+    MAX_ADMIN_DATA, MAX_ADMIN_TRANSFER, MAX_EARLY_COMMANDS, MAX_IN_CAPSULE, MAX_SOLICITED_TRANSFERS, MAX_TRANSFER,
+};
 pub use crate::pdu::Fatal;
 use crate::pdu::{Format, Header, Receiver};
 
@@ -89,7 +91,7 @@ enum Arriving {
     Data(usize),
 }
 
-/// The state machine. A new queue has the limits of an admin queue.
+/// The state machine. A new queue has the limits of a connection that has not authenticated.
 pub struct Queue {
     receiver: Receiver,
     outbox: Outbox,
@@ -98,6 +100,7 @@ pub struct Queue {
     limits: Limits,
     id: u16,
     entries: u16,
+    max_in_flight: u16,
     has_flow_control: bool,
     received: u64,
     in_flight: u16,
@@ -126,6 +129,7 @@ impl Queue {
             limits: ADMIN,
             id: 0,
             entries: 2,
+            max_in_flight: MAX_EARLY_COMMANDS,
             has_flow_control: true,
             received: 0,
             in_flight: 0,
@@ -142,9 +146,15 @@ impl Queue {
         (self.id, self.entries, self.has_flow_control) = (id, entries, has_flow_control);
     }
 
+    /// Lets the host use all entries of an admin queue. Call it only after authentication.
+    pub(crate) fn open_admin(&mut self) {
+        self.max_in_flight = self.entries;
+    }
+
     /// Raises the limits to those of an I/O queue. Call it only after authentication.
     pub fn open_io(&mut self, entries: u16) {
         (self.limits, self.entries) = (IO, entries.max(2));
+        self.max_in_flight = self.entries;
     }
 
     /// The buffer for the driver's next read. It always has room.
@@ -204,7 +214,7 @@ impl Queue {
                 if len > self.limits.in_capsule {
                     return Err(Fatal::TooLong { len, limit: self.limits.in_capsule });
                 }
-                if self.in_flight >= self.entries {
+                if self.in_flight >= self.max_in_flight {
                     return Err(Fatal::QueueOverrun);
                 }
                 self.received += 1;

@@ -132,11 +132,6 @@ impl Controller {
         self.io.as_ref().is_none_or(Io::is_idle)
     }
 
-    /// Whether the host has enabled the controller.
-    pub(crate) fn is_ready(&self) -> bool {
-        self.admin.is_ready()
-    }
-
     /// Bytes that the commands in flight transfer.
     pub(crate) fn busy_bytes(&self) -> u64 {
         self.io.as_ref().map_or(0, Io::busy_bytes)
@@ -275,7 +270,5 @@ impl Controller {
 
 /// Completes a command, or both commands of a fused operation, with this status.
 fn fail(queue: u16, submission: &Submission, status: Status, out: &mut Vec<Output>) {
-    for command in std::iter::once(&submission.command).chain(submission.fused.as_ref().map(|fused| &fused.0)) {
-        out.push(Output::Complete { queue, completion: Completion::new(command.id(), status) });
-    }
+    out.extend(submission.ids().map(|id| Output::Complete { queue, completion: Completion::new(id, status) }));
 }

@@ -1,0 +1,456 @@
+//! Drives one controller between its sockets and the volume, on the volume's thread. All its queues share one task. On each
+//! wake-up the task processes all pending input, and sends each queue's responses with one system call.
+
+use std::cell::{Cell, RefCell};
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+use std::time::{Duration, Instant};
+
+use client_block::block::{BlockOutcome, DeviceState};
+use client_block::clock::now_ms;
+use client_export::logins::Transport;
+use client_export::table::{Handle, SessionTable};
+use client_export::{Export, Host, Path, Refusal, Requester, Termination};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{Interval, MissedTickBehavior};
+
+use super::connection::{Broken, Connected, Connection};
+use super::registry::{Arrival, ControllerId};
+use super::subsystem::{Order, Subsystem};
+use crate::auth::{Exchange, Nonces};
+use crate::command::{Status, Submission};
+use crate::connect::Connect;
+use crate::controller::{Controller, End, Identity, Namespace, Output};
+use crate::limits::{CLOSE_TIME_MS, MAX_ADMIN_TRANSFER, MAX_CONTROLLER_BYTES};
+
+/// Rounds over all queues per wake-up, so that one controller does not monopolise the thread.
+const ROUNDS_PER_TURN: usize = 16;
+/// Interval between checks of the deadlines of an idle controller.
+const TICK: Duration = Duration::from_secs(1);
+/// Interval between checks whether the host has received a failed flush.
+const DELIVERY_POLL: Duration = Duration::from_millis(5);
+
+type Outcomes = Vec<(u64, Result<BlockOutcome, Refusal>)>;
+
+/// What the rest of the thread tells a controller.
+#[derive(Default)]
+pub(super) struct Inbox {
+    outcomes: RefCell<Outcomes>,
+    termination: Cell<Option<Termination>>,
+    /// The namespace, the volume session or its notices may have changed.
+    needs_refresh: Cell<bool>,
+    waker: Cell<Option<Waker>>,
+}
+
+impl Inbox {
+    pub(super) fn refresh(&self) {
+        self.needs_refresh.set(true);
+        self.wake();
+    }
+
+    fn wake(&self) {
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        !self.needs_refresh.get() && self.outcomes.borrow().is_empty()
+    }
+}
+
+impl Transport for Inbox {
+    const KEEP_ALIVE_GRACE: Duration = Duration::ZERO;
+
+    fn terminate(&self, why: Termination) {
+        self.termination.set(Some(why));
+        self.refresh();
+    }
+
+    // A host keeps its id across reconnects, so it never abandons a controller under another identity.
+    fn overdue_at(&self) -> Option<Instant> {
+        None
+    }
+}
+
+impl Requester for Inbox {
+    fn ended(&self, tag: u64, result: Result<BlockOutcome, Refusal>) {
+        self.outcomes.borrow_mut().push((tag, result));
+        self.wake();
+    }
+
+    fn notified(&self) {
+        self.refresh();
+    }
+}
+
+/// A controller's link to its volume session.
+struct Attachment {
+    export: Rc<Export>,
+    path: Path,
+    state: watch::Receiver<DeviceState>,
+    orders: watch::Receiver<Order>,
+}
+
+struct OpenQueue {
+    connection: Connection,
+    /// Set while the host authenticates again.
+    exchange: Option<Box<Exchange>>,
+    /// The socket had nothing more to read in this turn.
+    is_dry: bool,
+}
+
+/// A failed flush that reports a cache loss (R9). It counts once the host's TCP has acknowledged it, and the host has then
+/// sent something on this controller. No I/O command starts before that, so that a host sees one failure for each loss.
+struct LossReport {
+    losses: u64,
+    /// The queue, and the position in its output, that the host has yet to acknowledge.
+    undelivered: Option<(usize, u64)>,
+}
+
+pub(super) struct Association<'a> {
+    subsystem: &'a Subsystem,
+    controller: Controller,
+    connect: Connect,
+    peer: SocketAddr,
+    host: Host,
+    inbox: Rc<Inbox>,
+    table: SessionTable,
+    namespace: watch::Receiver<Namespace>,
+    attachment: Option<Attachment>,
+    /// By queue id.
+    queues: Vec<Option<OpenQueue>>,
+    /// The queue that is read first in the next round, so that all share the controller's memory.
+    first: usize,
+    joining: mpsc::UnboundedReceiver<Connected>,
+    terminated: Option<oneshot::Receiver<Termination>>,
+    loss: Option<LossReport>,
+    /// When a closing controller stops waiting for its commands and its host.
+    close_by: Option<u64>,
+    tick: Interval,
+    outputs: Vec<Output>,
+    outcomes: Outcomes,
+    /// The session table lists the controller until the volume has finished its commands.
+    _held: (ControllerId, Handle),
+}
+
+impl<'a> Association<'a> {
+    pub(super) fn new(
+        subsystem: &'a Subsystem,
+        arrival: Arrival,
+        host: Host,
+        inbox: Rc<Inbox>,
+        table: SessionTable,
+        namespace: watch::Receiver<Namespace>,
+    ) -> io::Result<Self> {
+        let Arrival { admin, id, queues: joining, read_only, handle, terminated } = arrival;
+        let (connect, peer) = (admin.connect.clone(), admin.peer);
+        let Connect { host_id, keep_alive_ms, .. } = connect;
+        let identity =
+            Identity { subsystem: connect.subsystem.clone(), id: id.number, host_id, keep_alive_ms, read_only };
+        let controller = Controller::new(identity, *namespace.borrow(), now_ms());
+        let mut tick = tokio::time::interval(TICK);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        inbox.refresh();
+        Ok(Self {
+            subsystem,
+            controller,
+            connect,
+            peer,
+            host,
+            inbox,
+            table,
+            namespace,
+            attachment: None,
+            queues: vec![Some(OpenQueue { connection: admin.open()?, exchange: None, is_dry: false })],
+            first: 0,
+            joining,
+            terminated: Some(terminated),
+            loss: None,
+            close_by: None,
+            tick,
+            outputs: Vec::new(),
+            outcomes: Vec::new(),
+            _held: (id, handle),
+        })
+    }
+
+    /// Serves until the controller has ended and the volume has finished its commands (R4).
+    pub(super) async fn run(mut self) -> End {
+        std::future::poll_fn(|cx| self.poll(cx)).await
+    }
+
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<End> {
+        // While the task runs, it looks at its inbox without being woken.
+        self.inbox.waker.take();
+        self.poll_channels(cx);
+        self.queues.iter_mut().flatten().for_each(|queue| queue.is_dry = false);
+        for _ in 0..ROUNDS_PER_TURN {
+            let now = now_ms();
+            self.controller.check_keep_alive(now, &mut self.outputs);
+            if self.close_by.is_some_and(|at| now >= at) {
+                self.controller.end(End::Withdrawn, &mut self.outputs);
+            }
+            self.take_inbox(now);
+            self.check_delivery();
+            let has_read = self.read(cx);
+            // Check before every write: a superseded gateway must not respond (R1).
+            self.follow_device();
+            self.apply();
+            let has_written = matches!(self.controller.ending(), None | Some(End::Closed)) && self.write(cx);
+            if let Some(end) = self.controller.ending().filter(|end| *end != End::Closed || self.unsent() == 0) {
+                self.queues.clear();
+                self.joining.close();
+                self.apply();
+                if self.controller.is_drained() {
+                    return Poll::Ready(end);
+                }
+            }
+            // Writing frees memory, which may admit commands that are waiting.
+            let may_read = (has_read || has_written) && self.queues.iter().flatten().any(|queue| !queue.is_dry);
+            if !may_read && self.inbox.is_empty() {
+                return self.sleep(cx);
+            }
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    }
+
+    fn sleep(&mut self, cx: &mut Context<'_>) -> Poll<End> {
+        if self.awaits_delivery() {
+            self.tick.reset_after(DELIVERY_POLL);
+        }
+        if self.tick.poll_tick(cx).is_ready() {
+            cx.waker().wake_by_ref();
+        }
+        self.inbox.waker.set(Some(cx.waker().clone()));
+        Poll::Pending
+    }
+
+    /// Takes the session table's order to end, and new I/O queues.
+    fn poll_channels(&mut self, cx: &mut Context<'_>) {
+        if let Some(Poll::Ready(why)) = self.terminated.as_mut().map(|terminated| Pin::new(terminated).poll(cx)) {
+            self.terminated = None;
+            self.inbox.terminate(why.unwrap_or(Termination::Disconnected));
+        }
+        while let Poll::Ready(Some(connected)) = self.joining.poll_recv(cx) {
+            let id = usize::from(connected.connect.queue);
+            self.queues.resize_with(self.queues.len().max(id + 1), || None);
+            self.queues[id] =
+                connected.open().ok().map(|connection| OpenQueue { connection, exchange: None, is_dry: false });
+        }
+    }
+
+    fn take_inbox(&mut self, now: u64) {
+        // The device's state comes first, because the requests may have completed after it changed.
+        self.follow_device();
+        if self.inbox.needs_refresh.take() {
+            self.refresh(now);
+        }
+        std::mem::swap(&mut self.outcomes, &mut *self.inbox.outcomes.borrow_mut());
+        for (tag, result) in self.outcomes.drain(..) {
+            self.controller.ended(tag, result, &mut self.outputs);
+        }
+        self.apply();
+    }
+
+    fn follow_device(&mut self) {
+        let Some(attachment) = &mut self.attachment else { return };
+        if attachment.state.has_changed().unwrap_or(true) {
+            let state = *attachment.state.borrow_and_update();
+            self.controller.update(state, attachment.export.device().info().bytes, &mut self.outputs);
+            if state.gone {
+                self.detach();
+            }
+        }
+    }
+
+    fn detach(&mut self) {
+        self.attachment = None;
+        self.controller.detach(&mut self.outputs);
+    }
+
+    fn refresh(&mut self, now: u64) {
+        if let Some(why) = self.inbox.termination.take() {
+            self.controller.end(End::Terminated(why), &mut self.outputs);
+        }
+        let mut must_close = self.namespace.has_changed().is_err();
+        if let Some(Attachment { orders, .. }) = &mut self.attachment {
+            match orders.has_changed().map(|has_changed| has_changed.then(|| *orders.borrow_and_update())) {
+                Ok(None) => {}
+                Ok(Some(Order::Close)) => must_close = true,
+                Ok(Some(Order::Expel)) => self.controller.end(End::Withdrawn, &mut self.outputs),
+                Err(_) => self.detach(),
+            }
+        }
+        if must_close {
+            self.controller.close();
+            self.close_by.get_or_insert(now + CLOSE_TIME_MS);
+        }
+        if self.attachment.is_none()
+            && self.controller.ending().is_none()
+            && let Some((export, orders)) = self.subsystem.offered()
+        {
+            let (session, path) = export.connect(self.host.clone(), self.inbox.clone());
+            let (history, bytes, mut state) =
+                (export.history_of(&self.host), export.device().info().bytes, export.watch());
+            self.controller.attach(session, history, *state.borrow_and_update(), bytes, &mut self.outputs);
+            self.attachment = Some(Attachment { export, path, state, orders });
+        }
+        self.controller.describe(*self.namespace.borrow(), &mut self.outputs);
+        self.controller.notified(&mut self.outputs);
+    }
+
+    fn unsent(&self) -> u64 {
+        self.queues.iter().flatten().map(|queue| queue.connection.queue.unsent()).sum()
+    }
+
+    /// Reads each queue at most once, and starts its commands. Returns whether anything was read.
+    fn read(&mut self, cx: &mut Context<'_>) -> bool {
+        let (count, mut has_read) = (self.queues.len(), false);
+        self.first = (self.first + 1) % count.max(1);
+        for id in (self.first..count).chain(0..self.first) {
+            let Some(mut queue) = self.queues[id].take_if(|queue| !queue.is_dry) else { continue };
+            let read = self.read_queue(id as u16, &mut queue, cx);
+            self.queues[id] = Some(queue);
+            match read {
+                Ok(is_read) => has_read |= is_read,
+                Err(broken) => self.drop_queue(id, &broken, cx),
+            }
+        }
+        has_read
+    }
+
+    fn read_queue(&mut self, id: u16, queue: &mut OpenQueue, cx: &mut Context<'_>) -> Result<bool, Broken> {
+        let (others_unsent, mut has_read) = (self.unsent(), false);
+        loop {
+            let own_unsent = queue.connection.queue.unsent();
+            let has_room = if id == 0 {
+                // The admin queue never waits for I/O, so that keep-alives are answered.
+                own_unsent < MAX_ADMIN_TRANSFER as u64
+            } else {
+                others_unsent + own_unsent + self.controller.busy_bytes() < MAX_CONTROLLER_BYTES
+                    && !self.awaits_delivery()
+            };
+            if !has_room || self.controller.ending().is_some() {
+                return Ok(has_read);
+            }
+            if let Some(submission) = queue.connection.queue.receive()? {
+                if Exchange::takes(&submission) {
+                    self.authenticate(queue, &submission, cx);
+                } else {
+                    self.controller.submit(id, submission, &mut self.outputs);
+                }
+                // Admin commands complete at once, and their data must count before the next one runs.
+                if id == 0 {
+                    return Ok(true);
+                }
+                continue;
+            }
+            if has_read {
+                return Ok(true);
+            }
+            let Poll::Ready(()) = queue.connection.poll_read(cx)? else {
+                queue.is_dry = true;
+                return Ok(false);
+            };
+            has_read = true;
+            self.controller.heard(now_ms(), &mut self.outputs);
+            if let Some(report) = self.loss.take_if(|report| report.undelivered.is_none()) {
+                self.controller.acknowledge_loss(report.losses);
+            }
+        }
+    }
+
+    /// Runs a command of a host that authenticates again, with the keys that its access entry has now.
+    fn authenticate(&mut self, queue: &mut OpenQueue, submission: &Submission, cx: &mut Context<'_>) {
+        let Connect { subsystem, host, host_name, .. } = &self.connect;
+        let exchange = queue.exchange.take().or_else(|| {
+            let keys = self.table.admit(subsystem, host_name, self.peer.ip()).ok()?.chap?;
+            Some(Box::new(Exchange::new(keys, host, subsystem, Nonces::random())))
+        });
+        let Some(mut exchange) = exchange else { return queue.connection.fail(submission, Status::INVALID_OPCODE) };
+        queue.connection.queue.complete(exchange.execute(&submission.command, &submission.data));
+        match exchange.result() {
+            None => queue.exchange = Some(exchange),
+            Some(Ok(_)) => {}
+            Some(Err(failure)) => {
+                tracing::warn!(target = subsystem, initiator = host, peer = %self.peer, %failure, "authentication failed");
+                // The connection closes in any case.
+                let _ = queue.connection.write(cx);
+                self.controller.end(End::Unauthenticated, &mut self.outputs);
+            }
+        }
+    }
+
+    /// Closes one connection. The commands of an I/O queue run on, and the host's next controller waits for them.
+    fn drop_queue(&mut self, id: usize, broken: &Broken, cx: &mut Context<'_>) {
+        let Some(mut queue) = self.queues[id].take() else { return };
+        self.loss.take_if(|report| report.undelivered.is_some_and(|(queue, _)| queue == id));
+        let mut end = End::Lost;
+        if let Broken::Fatal(fatal) = *broken {
+            let Connect { subsystem, host, .. } = &self.connect;
+            tracing::warn!(target = subsystem, initiator = host, peer = %self.peer, queue = id, %fatal, "closing an NVMe queue");
+            // The termination request is only a courtesy.
+            let _ = queue.connection.write(cx);
+            end = End::Fatal(fatal);
+        }
+        if id == 0 {
+            self.controller.end(end, &mut self.outputs);
+        }
+    }
+
+    /// Carries out the controller's outputs. The export only queues its results in the inbox.
+    fn apply(&mut self) {
+        for output in self.outputs.drain(..) {
+            match (output, &self.attachment) {
+                (Output::Complete { queue, completion }, _) => {
+                    if let Some(Some(open)) = self.queues.get_mut(usize::from(queue)) {
+                        open.connection.queue.complete(completion);
+                    }
+                }
+                (Output::LossReported { queue, losses }, _) => {
+                    if let Some(Some(open)) = self.queues.get_mut(usize::from(queue)) {
+                        let undelivered = Some((usize::from(queue), open.connection.queue.outbox().queued()));
+                        self.loss = Some(LossReport { losses, undelivered });
+                    }
+                }
+                (Output::Submit { tag, request }, Some(attachment)) => attachment.path.submit(tag, request),
+                (Output::Abort { tag }, Some(attachment)) => attachment.path.abort(tag),
+                (Output::Submit { .. } | Output::Abort { .. }, None) => {}
+            }
+        }
+    }
+
+    fn awaits_delivery(&self) -> bool {
+        self.loss.as_ref().is_some_and(|report| report.undelivered.is_some())
+    }
+
+    fn check_delivery(&mut self) {
+        let Some(LossReport { undelivered, .. }) = &mut self.loss else { return };
+        undelivered.take_if(|(id, position)| {
+            let Some(Some(OpenQueue { connection, .. })) = self.queues.get_mut(*id) else { return true };
+            let unacknowledged = proto::socket::unacknowledged(&connection.stream).unwrap_or(0);
+            connection.queue.outbox().written().saturating_sub(unacknowledged) >= *position
+        });
+    }
+
+    /// Writes as much as the sockets accept. Returns whether anything was written.
+    fn write(&mut self, cx: &mut Context<'_>) -> bool {
+        let mut has_written = false;
+        for id in 0..self.queues.len() {
+            match self.queues[id].as_mut().map(|queue| queue.connection.write(cx)) {
+                Some(Ok(is_written)) => has_written |= is_written,
+                Some(Err(error)) => {
+                    self.drop_queue(id, &error.into(), cx);
+                    has_written = true;
+                }
+                None => {}
+            }
+        }
+        has_written
+    }
+}

@@ -1,0 +1,216 @@
+//! The state that portals share with the volumes' threads: the subsystems, their controllers' ids, and the session table.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use client_export::Termination;
+use client_export::access::Denial;
+use client_export::table::{Handle, SessionTable};
+use tokio::sync::{mpsc, oneshot, watch};
+
+use super::connection::Connected;
+use crate::connect::{Connect, Refusal};
+use crate::controller::Namespace;
+use crate::controller::logs::Record;
+
+/// Controller ids for each of a volume's two gateways. Linux refuses two controllers of a subsystem with the same id.
+const IDS_PER_TAG: u16 = 0x7ff0;
+
+/// A portal of a subsystem. What is `None` is the same as in the host's connection to the discovery controller.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Address {
+    pub tag: u16,
+    pub host: Option<String>,
+    pub port: Option<u16>,
+}
+
+/// A subsystem that this gateway serves.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Description {
+    pub namespace: Namespace,
+    /// This gateway's portal tag for the volume: 1 or 2.
+    pub tag: u16,
+    pub portals: Vec<Address>,
+}
+
+/// A new controller's admin queue, with its places in the registry and in the session table.
+pub(super) struct Arrival {
+    pub admin: Connected,
+    pub id: ControllerId,
+    /// Its I/O queues. Each queue id arrives at most once.
+    pub queues: mpsc::UnboundedReceiver<Connected>,
+    pub read_only: bool,
+    pub handle: Handle,
+    pub terminated: oneshot::Receiver<Termination>,
+}
+
+/// A subsystem's end of its entry in the registry, for [`Subsystem::listen`](super::Subsystem::listen).
+pub struct Listing {
+    pub(super) table: SessionTable,
+    /// The session table's size bounds this queue.
+    pub(super) arrivals: mpsc::UnboundedReceiver<Box<Arrival>>,
+    pub(super) namespace: watch::Receiver<Namespace>,
+}
+
+struct Entry {
+    tag: u16,
+    portals: Vec<Address>,
+    arrivals: mpsc::UnboundedSender<Box<Arrival>>,
+    namespace: watch::Sender<Namespace>,
+}
+
+struct Slot {
+    admin: Connect,
+    /// Bit `n` is set once queue `n` has connected.
+    used_queues: u32,
+    queues: mpsc::UnboundedSender<Connected>,
+}
+
+struct State {
+    subsystems: BTreeMap<String, Entry>,
+    /// See [`Registry::expect`].
+    expected: Option<BTreeSet<String>>,
+    controllers: BTreeMap<u16, Slot>,
+    last_id: u16,
+}
+
+impl State {
+    fn subsystem(&self, nqn: &str) -> Result<&Entry, Refusal> {
+        let may_come = || self.expected.as_ref().is_none_or(|names| names.contains(nqn));
+        self.subsystems.get(nqn).ok_or_else(|| if may_come() { Refusal::NotServed } else { Refusal::NoSubsystem })
+    }
+
+    /// The controller that an I/O queue may join.
+    fn controller(&mut self, connect: &Connect) -> Result<&mut Slot, Refusal> {
+        let is_own = |Connect { subsystem, host, host_id, .. }: &Connect| {
+            (subsystem, host, host_id) == (&connect.subsystem, &connect.host, &connect.host_id)
+        };
+        let slot = self.controllers.get_mut(&connect.controller).filter(|slot| is_own(&slot.admin));
+        let slot = slot.ok_or(Refusal::NoController)?;
+        if slot.used_queues & 1 << connect.queue == 0 { Ok(slot) } else { Err(Refusal::Queue) }
+    }
+}
+
+/// The subsystems of a gateway. Clones share their state.
+#[derive(Clone)]
+pub struct Registry {
+    state: Arc<Mutex<State>>,
+    pub(super) table: SessionTable,
+    /// Changes when a discovery log may have changed.
+    pub(super) changed: watch::Sender<()>,
+}
+
+impl Default for Registry {
+    fn default() -> Self {
+        Self::new(SessionTable::default())
+    }
+}
+
+/// A controller's id, released on drop.
+pub(super) struct ControllerId {
+    registry: Registry,
+    pub number: u16,
+}
+
+impl Drop for ControllerId {
+    fn drop(&mut self) {
+        self.registry.state().controllers.remove(&self.number);
+    }
+}
+
+impl Registry {
+    /// An empty registry. `table` has the access lists, keyed by NQN.
+    pub fn new(table: SessionTable) -> Self {
+        // A host may still have a dead controller at the gateway that had the same tag before.
+        let last_id = uuid::Uuid::new_v4().as_fields().1 % IDS_PER_TAG;
+        let (subsystems, controllers) = (BTreeMap::new(), BTreeMap::new());
+        let state = State { subsystems, expected: Some(BTreeSet::new()), controllers, last_id };
+        Self { state: Arc::new(Mutex::new(state)), table, changed: watch::Sender::default() }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        // Nothing panics under this lock, and the maps would be consistent even then.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds or updates a subsystem, and returns its listing if it is new. Another volume or tag under the same NQN is a
+    /// new subsystem.
+    pub fn set(&self, nqn: &str, Description { namespace, tag, portals }: Description) -> Option<Listing> {
+        let mut state = self.state();
+        let is_same = |entry: &&mut Entry| entry.tag == tag && entry.namespace.borrow().id == namespace.id;
+        if let Some(entry) = state.subsystems.get_mut(nqn).filter(is_same) {
+            entry.namespace.send_if_modified(|known| std::mem::replace(known, namespace) != namespace);
+            entry.portals = portals;
+            return None;
+        }
+        let ((sender, arrivals), (described, namespace)) = (mpsc::unbounded_channel(), watch::channel(namespace));
+        state.subsystems.insert(nqn.to_owned(), Entry { tag, portals, arrivals: sender, namespace: described });
+        Some(Listing { table: self.table.clone(), arrivals, namespace })
+    }
+
+    /// Removes the other subsystems, which closes their controllers. Call it after each round of changes, including those of
+    /// access lists, because it also updates the discovery controllers.
+    pub fn retain(&self, keeps: impl Fn(&str) -> bool) {
+        self.state().subsystems.retain(|nqn, _| keeps(nqn));
+        self.changed.send_replace(());
+    }
+
+    /// Sets the NQNs that may be added later; `None` stands for any. Hosts are told to retry only those.
+    pub fn expect(&self, names: Option<BTreeSet<String>>) {
+        self.state().expected = names;
+    }
+
+    /// Checks that a Connect command has a subsystem, and a controller if it is for an I/O queue.
+    pub(super) fn check(&self, connect: &Connect) -> Result<(), Refusal> {
+        let mut state = self.state();
+        state.subsystem(&connect.subsystem)?;
+        if connect.queue == 0 { Ok(()) } else { state.controller(connect).map(drop) }
+    }
+
+    /// Gives a new controller its id, and the receiver of its I/O queues.
+    pub(super) fn reserve(
+        &self,
+        admin: &Connect,
+    ) -> Result<(ControllerId, mpsc::UnboundedReceiver<Connected>), Refusal> {
+        let mut state = self.state();
+        let first = if state.subsystem(&admin.subsystem)?.tag == 1 { 1 } else { 1 + IDS_PER_TAG };
+        let mut following = (1..=IDS_PER_TAG).map(|step| first + (state.last_id + step) % IDS_PER_TAG);
+        let number = following.find(|number| !state.controllers.contains_key(number));
+        let number = number.ok_or(Refusal::Denied(Denial::TooManySessions))?;
+        let (sender, queues) = mpsc::unbounded_channel();
+        state.controllers.insert(number, Slot { admin: admin.clone(), used_queues: 0, queues: sender });
+        state.last_id = number - first;
+        Ok((ControllerId { registry: self.clone(), number }, queues))
+    }
+
+    /// Passes a new controller to its subsystem. If that has gone, the connection closes and the host retries.
+    pub(super) fn hand_over(&self, arrival: Arrival) -> Result<(), Refusal> {
+        // A refused arrival must be dropped outside the lock, because it releases its id.
+        let arrivals = self.state().subsystem(&arrival.admin.connect.subsystem)?.arrivals.clone();
+        arrivals.send(Box::new(arrival)).map_err(|_| Refusal::NotServed)
+    }
+
+    /// Passes an I/O queue to its controller.
+    pub(super) fn join(&self, queue: Connected) -> Result<(), Refusal> {
+        let mut state = self.state();
+        let slot = state.controller(&queue.connect)?;
+        slot.used_queues |= 1 << queue.connect.queue;
+        slot.queues.send(queue).map_err(|_| Refusal::NoController)
+    }
+
+    /// The discovery log for a host at `peer` that has connected to the address `local`.
+    pub(super) fn records(&self, host: &str, peer: IpAddr, local: SocketAddr) -> Vec<Record> {
+        let state = self.state();
+        let listed = state.subsystems.iter().filter(|(nqn, _)| self.table.lists(nqn, host, peer));
+        let records = listed.flat_map(|(nqn, entry)| {
+            entry.portals.iter().map(move |portal| Record {
+                subsystem: nqn.clone(),
+                tag: portal.tag,
+                host: portal.host.clone().unwrap_or_else(|| local.ip().to_string()),
+                port: portal.port.unwrap_or(local.port()),
+            })
+        });
+        records.collect()
+    }
+}
