@@ -35,9 +35,14 @@ pub struct Counters {
     pub voter_changes: u64,
     /// Members that were removed.
     pub removals: u64,
-    /// Commands that a pair of gateways completed, and its requests to take over.
+    /// Commands of multipath hosts that completed, and those that were repeated after the loss of their path.
     pub forwarded: u64,
+    pub repeated: u64,
+    /// A partner's requests to take over.
     pub take_overs: u64,
+    /// NVMe controllers that were still connected when their host reconnected, and those that still had requests.
+    pub replaced_controllers: u64,
+    pub busy_controllers: u64,
     /// Successful COMPARE AND WRITE commands, and preemptions that removed a registration.
     pub swaps: u64,
     pub preemptions: u64,
@@ -97,6 +102,9 @@ impl Counters {
             (&mut self.removals, other.removals),
             (&mut self.forwarded, other.forwarded),
             (&mut self.take_overs, other.take_overs),
+            (&mut self.repeated, other.repeated),
+            (&mut self.replaced_controllers, other.replaced_controllers),
+            (&mut self.busy_controllers, other.busy_controllers),
             (&mut self.swaps, other.swaps),
             (&mut self.preemptions, other.preemptions),
             (&mut self.resizes, other.resizes),

@@ -28,11 +28,13 @@ fn pairs_of(names: &BTreeSet<&'static str>) -> Vec<NamePair> {
     names.iter().flat_map(|a| names.iter().filter(move |b| a < *b).map(move |b| (*a, *b))).collect()
 }
 
-/// The product excludes one combination: a remote gateway has no partner.
+/// The product excludes two combinations: a remote gateway has no partner, and does not offer NVMe/TCP.
 fn is_possible((a, b): NamePair) -> bool {
     let is = |name, feature| Feature::TABLE.iter().any(|row| (row.0, row.1) == (feature, name));
     let needs_partner = |name| is(name, Feature::TwoGateways) || PairFault::ALL.map(PairFault::name).contains(&name);
-    ![(a, b), (b, a)].into_iter().any(|(x, y)| is(x, Feature::RemoteGateway) && needs_partner(y))
+    ![(a, b), (b, a)]
+        .into_iter()
+        .any(|(x, y)| is(x, Feature::RemoteGateway) && (needs_partner(y) || is(y, Feature::Nvme)))
 }
 
 impl Default for Coverage {

@@ -13,6 +13,8 @@ const PAIR_FAULT: u64 = 600;
 const SINGLE_FAULTS: u64 = 800;
 /// The probability of snapshots.
 const SNAPSHOTS: u64 = 400;
+/// The probability of NVMe hosts.
+const NVME: u64 = 300;
 
 /// A feature of the product, or of the load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,11 +36,12 @@ pub enum Feature {
     NoWriteCache,
     MinInSync,
     Snapshots,
+    Nvme,
 }
 
 impl Feature {
     /// Each feature with its name and its probability in parts per thousand.
-    pub(super) const TABLE: [(Self, &'static str, u64); 16] = [
+    pub(super) const TABLE: [(Self, &'static str, u64); 17] = [
         (Self::TwoGateways, "two gateways", 300),
         (Self::RemoteGateway, "remote gateway", 200),
         (Self::Moves, "moves", 350),
@@ -55,6 +58,7 @@ impl Feature {
         (Self::NoWriteCache, "write cache off", 150),
         (Self::MinInSync, "min-in-sync 2", 150),
         (Self::Snapshots, "snapshots", SNAPSHOTS),
+        (Self::Nvme, "NVMe", NVME),
     ];
 
     /// Whether the deadlines of `liveness` hold with this feature.
@@ -66,7 +70,7 @@ impl Feature {
     pub(super) fn has_occurred(self, world: &World) -> bool {
         let (setup, counters) = (&world.setup, &world.counters);
         match self {
-            Self::TwoGateways => counters.forwarded > 0,
+            Self::TwoGateways => setup.pair && counters.forwarded > 0,
             Self::RemoteGateway => setup.remote,
             Self::Moves => counters.replicas_added + counters.replicas_removed > 0,
             Self::Membership => counters.voter_changes + counters.removals > 0,
@@ -82,6 +86,7 @@ impl Feature {
             Self::NoWriteCache => !setup.write_cache,
             Self::MinInSync => setup.min_in_sync > 1,
             Self::Snapshots => counters.snapshots > 0,
+            Self::Nvme => setup.nvme && counters.forwarded > 0,
         }
     }
 }
@@ -90,7 +95,7 @@ impl Feature {
 const LARGE_BLOCKS: (u64, u64) = (1_600, 4_000);
 
 impl Setup {
-    /// The parameters that a seed selects.
+    /// The parameters that a seed selects, with iSCSI as the protocol.
     pub fn of_seed(seed: u64, ops: u64) -> Self {
         Self::with_features(seed, ops, &[])
     }
@@ -99,15 +104,23 @@ impl Setup {
     pub fn with_features(seed: u64, ops: u64, required: &[Feature]) -> Self {
         let setup = Self::without_snapshots(seed, ops, required);
         let has_snapshots = Rng::new(seed ^ 0x5a8u64 << 32).chance(SNAPSHOTS) || required.contains(&Feature::Snapshots);
-        if has_snapshots { setup.with_snapshots() } else { setup }
+        let setup = if has_snapshots { setup.with_snapshots() } else { setup };
+        if required.contains(&Feature::Nvme) { setup.with_nvme() } else { setup }
     }
 
-    /// Everything else that a seed draws, which does not depend on whether it draws snapshots.
+    /// Lets the seed draw the protocol. The tests' fixed seeds and the planted faults do not, and so keep their events.
+    #[must_use]
+    pub fn with_drawn_protocol(self) -> Self {
+        if Rng::new(self.seed ^ 0x4e7u64 << 32).chance(NVME) && !self.remote { self.with_nvme() } else { self }
+    }
+
+    /// Everything else that a seed draws, which does not depend on whether it draws snapshots or NVMe.
     pub fn without_snapshots(seed: u64, ops: u64, required: &[Feature]) -> Self {
         let mut rng = Rng::new(seed ^ 0xfea7u64 << 32);
         let is_drawn =
             |(feature, _, permille)| (rng.chance(permille) || required.contains(&feature)).then_some(feature);
-        let others = Feature::TABLE.into_iter().filter(|(feature, ..)| *feature != Feature::Snapshots);
+        let others =
+            Feature::TABLE.into_iter().filter(|(feature, ..)| !matches!(feature, Feature::Snapshots | Feature::Nvme));
         let features: Vec<Feature> = others.filter_map(is_drawn).collect();
         let has = |feature| features.contains(&feature);
 

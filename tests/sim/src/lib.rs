@@ -18,7 +18,7 @@
 //! - `limits`: limits on IOPS and bandwidth;
 //! - `remote`: a remote gateway and its read-ahead;
 //! - `scsi`: clustered hosts, with COMPARE AND WRITE and persistent reservations;
-//! - `pair`: a volume with two gateways, under multipath initiators;
+//! - `pair`: multipath hosts, which use iSCSI through two gateways, or NVMe/TCP through one or two;
 //! - `liveness`: runs with one fault at a time, which check that I/O keeps working;
 //! - `volume`, `history`: check that a single disk could have given the replies that initiators saw;
 //! - `invariants`: checks of the rules in `docs/design/replication.md`; `checker`: the names of the checks;

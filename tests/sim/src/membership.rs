@@ -85,8 +85,8 @@ impl World {
 
     /// Tells a member the founders' software, so that a fixed cluster reaches the newest feature level.
     pub(super) fn report_software(&mut self, member: usize) {
-        let Setup { resizes, remote, reservations, moves, pair, .. } = self.setup;
-        let is_needed = resizes || remote || reservations || moves || pair || self.setup.snapshots.is_some();
+        let Setup { resizes, remote, reservations, moves, pair, nvme, .. } = self.setup;
+        let is_needed = resizes || remote || reservations || moves || pair || nvme || self.setup.snapshots.is_some();
         let count = if is_needed && self.setup.founders == 0 { self.members.len() } else { self.setup.founders };
         for id in 1..=count as u64 {
             self.member_step(member, Input::Software(id, Software::current()));

@@ -137,6 +137,9 @@ pub fn plan(mutant: Mutant) -> Plan {
         Mutant::CutOffOwnerReplaced => {
             plan(&[Replay]).scripted(|world| world.cut_power_under_two_gateways(Outage::OwnerCutOff))
         }
+        Mutant::ControllerOutlivesEpoch => plan(&[Ghost]).scripted(World::deliver_nvme_writes_to_a_returned_owner),
+        Mutant::EarlierControllerKept => plan(&[Ghost]).scripted(World::reconnect_with_nvme_writes_in_the_network),
+        Mutant::LoginBeforeDrain => plan(&[Reconnected]).scripted(World::reconnect_with_nvme_writes_in_the_device),
         Mutant::ReplyAfterLease => plan(&[ReplyUnderLease]),
         Mutant::GrantNotNoted => plan(&[Leases]).wants(&[StopGateway]),
         Mutant::NewLeaderForgets => plan(&[Leases]).wants(&[StopGateway]),

@@ -3,7 +3,10 @@
 
 use node::control::core::{Reply, Request};
 use node::metadata::Command;
-use proto::cluster::{FailoverChange, OptionsChange, Refusal, SessionState, SnapshotRequest, VolumeSpec, VolumeState};
+use proto::cluster::{
+    FailoverChange, OptionsChange, Protocol, Refusal, SessionState, SnapshotRequest, VolumeOptions, VolumeSpec,
+    VolumeState,
+};
 
 use super::event::Event;
 use super::gateway::Gateway;
@@ -121,6 +124,7 @@ impl World {
         let setup = &self.setup;
         let is_taken =
             self.committed.volumes.values().any(|v| v.name == "tank" && self.committed.aside.contains(&v.id));
+        let protocol = if setup.nvme { Protocol::Nvme } else { Protocol::Iscsi };
         VolumeSpec {
             name: if is_taken { format!("tank-{}", self.volumes.len()) } else { "tank".into() },
             size: setup.blocks * 4096,
@@ -130,7 +134,7 @@ impl World {
             min_in_sync: setup.min_in_sync as u32,
             write_cache: setup.write_cache,
             export: None,
-            options: Default::default(),
+            options: VolumeOptions { protocol, ..Default::default() },
         }
     }
 

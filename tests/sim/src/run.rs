@@ -63,7 +63,7 @@ pub fn run_seed(setup: Setup) -> Result<Outcome, Box<Failure>> {
         if !world.setup.faults_at_once && !world.run_until(READY_WITHIN, |w| w.is_ready()) {
             return world.fail(Checker::Waits, "no volume is ready although nothing has failed".to_owned());
         }
-        if world.setup.pair {
+        if world.setup.has_multipath_hosts() {
             return world.run_pair(FAULTS_FOR);
         }
         if world.setup.single_faults {

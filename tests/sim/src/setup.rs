@@ -43,6 +43,8 @@ pub struct Setup {
     pub pair: bool,
     /// The faults to inject between the two gateways and their hosts.
     pub pair_faults: Vec<PairFault>,
+    /// The multipath hosts of `pair` use NVMe/TCP. They then run with a single gateway too.
+    pub nvme: bool,
     /// The operator grows the volume; see `resize`.
     pub resizes: bool,
     /// Clustered hosts share some sectors; see `scsi`.
@@ -102,6 +104,7 @@ impl Setup {
             single_faults: false,
             pair: false,
             pair_faults: Vec::new(),
+            nvme: false,
             resizes: false,
             reservations: false,
             relay: None,
@@ -142,6 +145,7 @@ impl Setup {
             single_faults: false,
             pair: false,
             pair_faults: Vec::new(),
+            nvme: false,
             resizes: false,
             reservations: false,
             relay: None,
@@ -156,6 +160,11 @@ impl Setup {
             drift_permille: 0,
             trace: false,
         }
+    }
+
+    /// Whether the hosts of `pair` run, and own the first blocks of the volume.
+    pub(super) fn has_multipath_hosts(&self) -> bool {
+        self.pair || self.nvme
     }
 
     /// The space that one copy of the volume takes at most.

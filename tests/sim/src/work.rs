@@ -164,7 +164,7 @@ impl World {
             self.after(at, Event::Client { client });
         }
         // A pair has a logical unit of its own, whose hosts make the reservations.
-        if self.setup.reservations && !self.setup.pair {
+        if self.setup.reservations && !self.setup.has_multipath_hosts() {
             self.start_hosts();
         }
     }

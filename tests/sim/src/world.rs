@@ -22,6 +22,7 @@
 //! - Replicas are rebuilt, moved, drained and rebalanced, also between two pools of a node and in maintenance sessions.
 //!   The replica count changes, and jobs are cancelled.
 //! - Two gateways: cuts of their link, stalled paths, freezes and isolated hosts; see `pair`.
+//! - NVMe hosts: the same, and resets of a controller whose commands arrive up to 20 s late.
 //! - Snapshot areas get the faults of the other files, start with old contents, and are lost or corrupted under the same
 //!   conditions as a whole disk. The operator takes, deletes, rolls back, clones and flattens; see `snapshots`.
 //! - The operator grows or moves the volume, or deletes it and creates another with the same name on the same space.

@@ -343,7 +343,7 @@ impl World {
         let since = g.contact.revision;
         let (name, is_remote) = (Gateway::name(gateway), self.setup.remote && gateway == 0);
         let control_addr = if is_remote { GatewayInfo::address_via(&name, "member:1") } else { String::new() };
-        let info = GatewayInfo { name, control_addr, portal: String::new() };
+        let info = GatewayInfo { name, control_addr, portal: String::new(), nvme_portal: None };
         let request = self.new_request(since);
         let command = Command::RegisterGateway { gateway: info };
         self.call(Party::Gateway(gateway), Purpose::Register, ControlRequest::Lead(request, command));

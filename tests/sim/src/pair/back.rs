@@ -3,25 +3,21 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Instant;
 
-use client::block::{BlockRequest, DeviceInfo, DeviceState};
+use client::block::{DeviceInfo, DeviceState};
 use client::forward::{BEAT_MS, LinkLease, Reply, Request};
 use client::gateway::decide::device_info;
 use client::iscsi::session::{IscsiSession, Outputs};
 use client::scsi::arbiter::{self, Arbiter, Input, Output};
 use client::scsi::unit::Nexus;
-use client::volume::{Ended, SessionInput};
-use node::control::core::Request as ControlRequest;
-use node::metadata::Command;
-use node::metadata::state::reservations::ReservationsCommand;
-use proto::cluster::{NexusId, UnitRecord};
-use proto::id::{Epoch, VolumeId};
-use proto::limits::{BLOCK_SIZE, LEASE_MS};
+use proto::cluster::NexusId;
+use proto::id::VolumeId;
+use proto::limits::LEASE_MS;
 
+use super::device::Device;
 use super::initiator::MultipathHosts;
-use super::{Socket, UNIT, timeouts};
+use super::{Socket, timeouts};
 use crate::checker::Checker;
 use crate::net::Party;
-use crate::rpc::Purpose;
 use crate::world::World;
 
 /// How long a closing owner waits for the commands that have started.
@@ -44,7 +40,7 @@ struct Half {
 pub(super) struct Back {
     gateway: usize,
     volume: VolumeId,
-    epoch: Epoch,
+    device: Device,
     info: DeviceInfo,
     opened_at: u64,
     closing_since: Option<u64>,
@@ -55,9 +51,6 @@ pub(super) struct Back {
     /// Every nexus that this session has had.
     seen: BTreeSet<(usize, u64)>,
     arbiter: Arbiter,
-    /// The arbiter's ids of the volume session's requests.
-    requests: BTreeMap<u64, u64>,
-    storing: Option<UnitRecord>,
     sleeping: Vec<(u64, u64)>,
 }
 
@@ -68,7 +61,9 @@ impl Back {
         let is_killed = !world.gateways[gateway].alive;
         let info = world.committed.volumes.get(&volume);
         let session = world.gateways[gateway].session_mut(volume);
-        if let Some(old) = back.take_if(|back| session.as_ref().is_none_or(|session| session.epoch != back.epoch)) {
+        if let Some(old) =
+            back.take_if(|back| session.as_ref().is_none_or(|session| session.epoch != back.device.epoch))
+        {
             old.links.values().filter(|_| is_killed).for_each(|link| link.socket.reset());
         }
         let Some(session) = session.filter(|session| back.is_none() && !session.closing) else { return };
@@ -79,7 +74,7 @@ impl Back {
         *back = Some(Self {
             gateway,
             volume,
-            epoch: session.epoch,
+            device: Device::new(gateway, volume, session.epoch),
             info,
             opened_at,
             closing_since: None,
@@ -87,8 +82,6 @@ impl Back {
             halves: BTreeMap::new(),
             seen: BTreeSet::new(),
             arbiter,
-            requests: BTreeMap::new(),
-            storing: None,
             sleeping: Vec::new(),
         });
     }
@@ -119,18 +112,17 @@ impl Back {
         }
     }
 
-    pub(super) fn step(&mut self, world: &mut World, hosts: &MultipathHosts) {
+    /// `has_controllers` says whether NVMe controllers still use the session.
+    pub(super) fn step(&mut self, world: &mut World, hosts: &MultipathHosts, has_controllers: bool) {
         let now = self.now(world);
         let Some(session) = world.gateways[self.gateway].session_mut(self.volume) else { return };
         let leased = now < session.lease_until.max(self.opened_at + LEASE_MS);
-        let (wants_close, completed) = (session.wants_close, std::mem::take(&mut session.unit_results));
+        let wants_close = session.wants_close;
         let mut inputs = VecDeque::new();
-        for (request, ended) in completed {
-            let (Some(id), Ended::Block(outcome)) = (self.requests.remove(&request), ended) else { unreachable!() };
+        for (id, outcome) in self.device.take_outcomes(world) {
             inputs.push_back(Input::Completed { id, outcome });
         }
-        let stored = world.committed.volumes.get(&self.volume).filter(|volume| volume.session.epoch == self.epoch);
-        if self.storing.take_if(|record| stored.is_some_and(|volume| volume.options.scsi.record == *record)).is_some() {
+        if self.device.take_stored(world) {
             inputs.push_back(Input::Stored(true));
         }
         inputs.extend(self.sleeping.extract_if(.., |(_, until)| *until <= now).map(|(id, _)| Input::Wake { id }));
@@ -151,7 +143,8 @@ impl Back {
             self.arbiter.step(now, input, &mut outputs);
             outputs.into_iter().for_each(|output| self.apply(world, hosts, output));
         }
-        if self.closing_since.is_some_and(|since| self.halves.is_empty() || now >= since + DRAIN_MS) {
+        let is_drained = self.halves.is_empty() && !has_controllers;
+        if self.closing_since.is_some_and(|since| is_drained || now >= since + DRAIN_MS) {
             (0..2).for_each(|from| self.end_link(from));
             world.gateways[self.gateway].session_mut(self.volume).into_iter().for_each(|it| it.held_open = false);
             world.close_if_drained(self.gateway, self.volume);
@@ -169,7 +162,7 @@ impl Back {
                 None if !link.lease.is_expired(now, timeout_ms) => {
                     if now >= link.beat_at {
                         link.beat_at = now + BEAT_MS;
-                        link.socket.send(Reply::Beat { stamp: now, epoch: self.epoch, leased });
+                        link.socket.send(Reply::Beat { stamp: now, epoch: self.device.epoch, leased });
                     }
                     return;
                 }
@@ -233,35 +226,10 @@ impl Back {
     }
 
     fn apply(&mut self, world: &mut World, hosts: &MultipathHosts, output: Output) {
-        let (gateway, volume, epoch) = (self.gateway, self.volume, self.epoch);
         match output {
-            Output::Submit { id, request, .. } => {
-                // Only the replicas stop an older session's writes, so those show in what the hosts read.
-                if let BlockRequest::Write { offset, data, .. } = &request
-                    && world.committed.volumes.get(&volume).is_some_and(|known| known.session.epoch == epoch)
-                {
-                    hosts.check_write(world, (offset / BLOCK_SIZE) as usize, data);
-                }
-                let Some(session) = world.gateways[gateway].session_mut(volume).filter(|it| !it.closing) else {
-                    return;
-                };
-                let number = session.next_op;
-                session.next_op += 1;
-                session.ops.insert(number, UNIT);
-                self.requests.insert(number, id);
-                world.session_step(gateway, volume, SessionInput::Submit { id: number, request });
-            }
-            Output::Abort { id, .. } => {
-                if let Some((&id, _)) = self.requests.iter().find(|(_, known)| **known == id) {
-                    world.session_step(gateway, volume, SessionInput::Abort { id });
-                }
-            }
-            Output::Store(record) => {
-                self.storing = Some(record.clone());
-                let request = world.new_request(world.gateways[gateway].contact.revision);
-                let command = Command::Reservations(ReservationsCommand::Store { volume, epoch, record });
-                world.call(Party::Gateway(gateway), Purpose::Operator, ControlRequest::Lead(request, command));
-            }
+            Output::Submit { id, request, .. } => self.device.submit(world, hosts, id, request),
+            Output::Abort { id, .. } => self.device.abort(world, id),
+            Output::Store(record) => self.device.store(world, record),
             Output::Sleep { id, until } => self.sleeping.push((id, until)),
             Output::Ended { nexus, tag, result } => {
                 let half = self.halves.get_mut(&nexus).expect("a nexus outlives its requests");

@@ -39,6 +39,15 @@ impl Pair {
         self.cut(world, Party::Gateway(1), Party::Gateway(0), micros);
     }
 
+    /// Cuts a gateway off from the raft members and from the other gateway.
+    pub(super) fn isolate(&mut self, world: &mut World, gateway: usize, micros: u64) {
+        let members: Vec<Party> = (0..world.members.len()).map(|member| world.member_party(member)).collect();
+        for party in members.into_iter().chain([Party::Gateway(1 - gateway)]) {
+            self.cut(world, Party::Gateway(gateway), party, micros);
+            self.cut(world, party, Party::Gateway(gateway), micros);
+        }
+    }
+
     pub(super) fn freeze(&mut self, world: &mut World, gateway: usize, micros: u64) {
         world.freeze(Party::Gateway(gateway));
         self.freezes.push((world.now() + micros, Party::Gateway(gateway)));
@@ -72,11 +81,7 @@ impl Pair {
             PairFault::Freeze => self.freeze(world, gateway, micros),
             PairFault::IsolateHost => {
                 self.hosts.stall(gateway, world.now() + micros);
-                let members: Vec<Party> = (0..world.members.len()).map(|member| world.member_party(member)).collect();
-                for party in members.into_iter().chain([other]) {
-                    self.cut(world, this, party, micros);
-                    self.cut(world, party, this, micros);
-                }
+                self.isolate(world, gateway, micros);
             }
         }
     }

@@ -11,7 +11,8 @@ use proto::id::VolumeId;
 use proto::limits::LEASE_MS;
 
 use super::back::Back;
-use super::initiator::{MultipathHosts, ToHost, ToTarget};
+use super::initiator::MultipathHosts;
+use super::iscsi::{ToHost, ToTarget};
 use super::{Socket, timeouts};
 use crate::checker::Checker;
 use crate::gateway::Gateway;

@@ -1,5 +1,4 @@
-//! Three hosts with two paths each. They time out like open-iscsi, and repeat a command on the other path like
-//! dm-multipath. Each block has one writer, which writes rising numbers to it.
+//! Three hosts with two paths each. They repeat a command whose path has failed. Each block has one writer, which writes rising numbers to it.
 //!
 //! In a run with reservations, host 0 holds a Write Exclusive Registrants Only reservation, and fences host 1 from time
 //! to time. Host 2 writes with COMPARE AND WRITE.
@@ -9,51 +8,23 @@
 
 use std::collections::VecDeque;
 
-use bytes::Bytes;
-use client::forward::{Answer, WholeCommand};
-use client::scsi::status::{CHECK_CONDITION, GOOD, RESERVATION_CONFLICT, TASK_ABORTED};
-
-use super::Socket;
 use super::front::Front;
+use super::nvme::Target;
+use super::path::{Answer, Command, Path, Report, ReserveAction, Status};
 use crate::checker::Checker;
 use crate::world::{MS, SECOND, World};
 
 /// Block `b` belongs to host `b % HOSTS`.
 pub(crate) const BLOCKS: u64 = 6;
 const HOSTS: usize = 3;
-const VICTIM: usize = 1;
+pub(super) const VICTIM: usize = 1;
 const COMPARER: usize = 2;
-/// A host closes a silent connection after this long, and repeats its commands on the other path this much later.
-const SILENT: u64 = 10 * SECOND;
-const REPLACEMENT: u64 = 5 * SECOND;
-
-/// Sense keys.
-const MEDIUM_ERROR: u8 = 3;
-const HARDWARE_ERROR: u8 = 4;
-const UNIT_ATTENTION: u8 = 6;
-const DATA_PROTECT: u8 = 7;
-const MISCOMPARE: u8 = 0xe;
-/// Service actions of PERSISTENT RESERVE OUT.
-const RESERVE: u8 = 1;
-const PREEMPT_AND_ABORT: u8 = 5;
-const REGISTER_AND_IGNORE: u8 = 6;
-
-/// What a connection carries in each direction. `None` stands for a ping and for its answer.
-pub(super) type ToTarget = Option<WholeCommand>;
-pub(super) type ToHost = Option<(u64, Answer)>;
-
-#[derive(Default)]
-struct Path {
-    socket: Option<Socket<ToTarget, ToHost>>,
-    heard: u64,
-    login_at: u64,
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Job {
     Read,
     Write,
-    Reserve { host: usize, path: Option<usize>, action: u8 },
+    Reserve { host: usize, path: Option<usize>, action: ReserveAction },
 }
 
 /// A sequence of commands, one at a time.
@@ -83,7 +54,6 @@ struct Lane {
     has_finished: bool,
 }
 
-#[derive(Default)]
 pub(super) struct MultipathHosts {
     paths: [[Path; 2]; HOSTS],
     stalled_until: [u64; 2],
@@ -114,12 +84,44 @@ fn number_in(data: &[u8]) -> u64 {
 }
 
 impl MultipathHosts {
+    pub(super) fn new(is_nvme: bool) -> Self {
+        let path = |_| if is_nvme { Path::Nvme(Default::default()) } else { Path::Iscsi(Default::default()) };
+        Self {
+            paths: std::array::from_fn(|_| std::array::from_fn(path)),
+            stalled_until: [0; 2],
+            lanes: Default::default(),
+            script: VecDeque::new(),
+            changes: 0,
+            is_fenced: false,
+            is_finishing: false,
+            losses: 0,
+            next_tag: 0,
+            prefer: None,
+            writes: 0,
+            dropped: 0,
+        }
+    }
+
     pub(super) fn is_registered(&self) -> bool {
         self.changes >= 2
     }
 
     pub(super) fn has_all_paths(&self) -> bool {
-        self.paths.iter().flatten().all(|path| path.socket.is_some())
+        self.paths.iter().flatten().all(Path::is_up)
+    }
+
+    /// Whether every host has a path that takes commands.
+    pub(super) fn can_send(&self) -> bool {
+        self.paths.iter().all(|paths| paths.iter().any(Path::takes_commands))
+    }
+
+    /// The NVMe hosts reset their controllers at this gateway; see [`super::nvme::Path::reset`].
+    pub(super) fn reset_controllers(&mut self, gateway: usize, reset_at: u64, delayed_until: u64) {
+        for paths in &mut self.paths {
+            if let Path::Nvme(path) = &mut paths[gateway] {
+                path.reset(reset_at, delayed_until);
+            }
+        }
     }
 
     /// Nothing passes between the hosts and this gateway until `until`.
@@ -158,7 +160,7 @@ impl MultipathHosts {
         }
     }
 
-    pub(super) fn step(&mut self, world: &mut World, fronts: &mut [Front; 2]) {
+    pub(super) fn step(&mut self, world: &mut World, fronts: &mut [Front; 2], targets: &mut [Target; 2]) {
         // The hosts' blocks are in the first chunk.
         let losses = world.current().losses[0];
         if std::mem::replace(&mut self.losses, losses) != losses {
@@ -167,8 +169,15 @@ impl MultipathHosts {
             }
         }
         for host in 0..HOSTS {
-            for (gateway, front) in fronts.iter_mut().enumerate() {
-                self.tend_path(world, host, gateway, front);
+            for gateway in 0..2 {
+                let is_stalled = self.is_stalled(gateway, world.now());
+                let reports = match &mut self.paths[host][gateway] {
+                    Path::Iscsi(path) => path.step(world, host, &mut fronts[gateway], is_stalled),
+                    Path::Nvme(path) => path.step(world, host, &mut targets[gateway], is_stalled),
+                };
+                for report in reports {
+                    self.reported(world, host, gateway, report);
+                }
             }
         }
         for lane in 0..self.lanes.len() {
@@ -183,36 +192,21 @@ impl MultipathHosts {
         if let Some(Job::Reserve { host, .. }) = self.lanes[lane].job { host } else { lane % HOSTS }
     }
 
-    fn tend_path(&mut self, world: &mut World, host: usize, gateway: usize, front: &mut Front) {
-        let (now, is_stalled) = (world.now(), self.is_stalled(gateway, world.now()));
-        let path = &mut self.paths[host][gateway];
-        if path.socket.is_none() {
-            if now >= path.login_at && !is_stalled {
-                *path = Path { socket: front.login(world, host), heard: now, login_at: now + SECOND };
-            }
-            return;
-        }
-        let mut is_lost = now >= path.heard + SILENT;
-        while !is_stalled && let Some(arrived) = self.paths[host][gateway].socket.as_ref().and_then(Socket::receive) {
-            self.paths[host][gateway].heard = now;
-            match arrived {
-                Some(Some((tag, answer))) => {
-                    let lane = self.lanes.iter().position(|lane| lane.sent == Some((gateway, tag)));
-                    match lane {
-                        Some(lane) => self.answered(world, lane, &answer),
-                        None => world.fail(Checker::Answered, format!("command {tag} is answered twice")),
+    fn reported(&mut self, world: &mut World, host: usize, gateway: usize, report: Report) {
+        match report {
+            Report::Answer(answer) => match self.lanes.iter().position(|lane| lane.sent == Some((gateway, answer.tag)))
+            {
+                Some(lane) => self.answered(world, lane, &answer),
+                None => world.fail(Checker::Answered, format!("command {} is answered twice", answer.tag)),
+            },
+            Report::Lost { retry_after, is_closed_by_gateway } => {
+                world.log(|| format!("host {host} loses its path to gateway {gateway}"));
+                self.dropped += u64::from(is_closed_by_gateway);
+                for lane in 0..self.lanes.len() {
+                    if self.host_of(lane) == host && self.lanes[lane].sent.take_if(|sent| sent.0 == gateway).is_some() {
+                        (self.lanes[lane].in_doubt, self.lanes[lane].not_before) = (true, world.now() + retry_after);
+                        world.counters.repeated += 1;
                     }
-                }
-                Some(None) => self.paths[host][gateway].socket.iter().for_each(|socket| socket.send(None)),
-                None => (is_lost, self.dropped) = (true, self.dropped + 1),
-            }
-        }
-        if is_lost {
-            world.log(|| format!("host {host} loses its path to gateway {gateway}"));
-            self.paths[host][gateway] = Path { socket: None, heard: now, login_at: now + SECOND };
-            for lane in 0..self.lanes.len() {
-                if self.host_of(lane) == host && self.lanes[lane].sent.take_if(|sent| sent.0 == gateway).is_some() {
-                    (self.lanes[lane].in_doubt, self.lanes[lane].not_before) = (true, now + REPLACEMENT);
                 }
             }
         }
@@ -238,12 +232,14 @@ impl MultipathHosts {
             self.changes = 2;
         } else if self.script.is_empty() && (!self.is_finishing || self.changes == 0) {
             let register =
-                |host| (0..2).map(move |path| Job::Reserve { host, path: Some(path), action: REGISTER_AND_IGNORE });
+                |host| (0..2).map(move |path| Job::Reserve { host, path: Some(path), action: ReserveAction::Register });
             let holder = |path, action| Job::Reserve { host: 0, path, action };
             self.script = match self.is_fenced {
-                _ if self.changes == 0 => (0..HOSTS).flat_map(register).chain([holder(Some(0), RESERVE)]).collect(),
+                _ if self.changes == 0 => {
+                    (0..HOSTS).flat_map(register).chain([holder(Some(0), ReserveAction::Acquire)]).collect()
+                }
                 true => register(VICTIM).collect(),
-                false => [holder(None, PREEMPT_AND_ABORT)].into(),
+                false => [holder(None, ReserveAction::PreemptAndAbort)].into(),
             };
             self.changes += 1;
         }
@@ -254,47 +250,39 @@ impl MultipathHosts {
         let (host, lane) = (self.host_of(index), &mut self.lanes[index]);
         let Some(job) = lane.job else { return };
         let first = self.prefer.unwrap_or_else(|| world.rng.below(2) as usize);
-        let choices = if let Job::Reserve { path: Some(path), .. } = job { [path; 2] } else { [first, 1 - first] };
-        let Some((gateway, socket)) =
-            choices.into_iter().find_map(|at| Some((at, self.paths[host][at].socket.as_ref()?)))
-        else {
-            return;
+        let choices = match job {
+            // A SCSI registration belongs to one path, and an NVMe registration to the host.
+            Job::Reserve { path: Some(path), .. } if !world.setup.nvme => [path; 2],
+            _ => [first, 1 - first],
         };
-        let (mut cdb, lba) = ([0; 16], 8 * index as u8);
-        let data = match job {
-            Job::Read => {
-                (cdb[0], cdb[5], cdb[8]) = (0x28, lba, 1);
-                Vec::new()
-            }
+        let Some(gateway) = choices.into_iter().find(|at| self.paths[host][*at].takes_commands()) else { return };
+        let first_sector = 8 * index as u8;
+        let command = match job {
+            Job::Read => Command::Read { sector: first_sector },
             Job::Write if host == COMPARER => {
-                (cdb[0], cdb[9], cdb[13]) = (0x89, lba, 1);
-                [sector(index, lane.compared), sector(index, lane.issued)].concat()
+                let (expected, data) = (sector(index, lane.compared), sector(index, lane.issued));
+                Command::CompareAndWrite { sector: first_sector, expected, data }
             }
-            Job::Write => {
-                (cdb[0], cdb[5], cdb[8]) = (0x2a, lba, 1);
-                sector(index, lane.issued)
-            }
+            Job::Write => Command::Write { sector: first_sector, data: sector(index, lane.issued) },
             Job::Reserve { action, .. } => {
-                (cdb[0], cdb[1], cdb[2], cdb[8]) = (0x5f, action, 5, 24);
-                let named = if action == PREEMPT_AND_ABORT { VICTIM } else { host };
-                [host as u64 + 1, named as u64 + 1, 0].into_iter().flat_map(u64::to_be_bytes).collect()
+                let named = if action == ReserveAction::PreemptAndAbort { VICTIM } else { host };
+                Command::Reserve { action, key: host as u64 + 1, other_key: named as u64 + 1 }
             }
         };
         self.next_tag += 1;
-        let (tag, read, data) = (self.next_tag, data.is_empty(), Bytes::from(data));
-        let expected_len = if read { 512 } else { data.len() as u32 };
+        let tag = self.next_tag;
         world.log(|| format!("host {host} -> gateway {gateway}: #{tag} {job:?} {} in lane {index}", lane.issued));
-        socket.send(Some(WholeCommand { tag, cdb, lun: 0, expected_len, read, write: !read, data, held: false }));
+        self.paths[host][gateway].send(world.now(), tag, command);
         (lane.sent, lane.changes, lane.spans_loss) = (Some((gateway, tag)), self.changes, false);
     }
 
     fn answered(&mut self, world: &mut World, index: usize, answer: &Answer) {
         let lane = &mut self.lanes[index];
         let (job, sent) = (lane.job.expect("it was sent"), lane.sent.take());
-        let (status, key) = (answer.status, answer.sense.get(4).map_or(0, |key| key & 0xf));
-        world.log(|| format!("lane {index}: {sent:?} has status {status:#x}, sense key {key:#x}"));
-        world.fold(&(index, status, key));
-        if status == TASK_ABORTED || (status, key) == (CHECK_CONDITION, UNIT_ATTENTION) {
+        let Answer { status, code, .. } = *answer;
+        world.log(|| format!("lane {index}: {sent:?} has status {status:?} {code:x?}"));
+        world.fold(&(index, code.0, code.1));
+        if status == Status::Retry {
             return;
         }
         // Whether the lane's host was fenced for the whole attempt. `None` if that may have changed.
@@ -304,15 +292,15 @@ impl MultipathHosts {
         let is_damaged = world.current().suspect[index] || world.may_inherit_damage(world.current().id, index as u64);
         // A close fails the writes that wait for `min_in_sync`.
         let may_fail = !world.injector.is_lossless() || world.setup.min_in_sync > 1;
-        let has_failed = status == CHECK_CONDITION && [MEDIUM_ERROR, HARDWARE_ERROR, DATA_PROTECT].contains(&key);
+        let preempts = matches!(job, Job::Reserve { action: ReserveAction::PreemptAndAbort, .. });
         match (job, status) {
-            (Job::Read, GOOD) => {
-                let data = answer.data.concat();
-                let number = number_in(&data);
+            (Job::Read, Status::Good) => {
+                let number = number_in(&answer.data);
                 if std::mem::take(&mut lane.is_inherited) && is_checked {
                     lane.issued = number;
                 }
-                if is_checked && (data != sector(index, number) || !(lane.known..=lane.issued).contains(&number)) {
+                if is_checked && (answer.data != sector(index, number) || !(lane.known..=lane.issued).contains(&number))
+                {
                     let what = format!("block {index} holds write {number} after write {} has ended", lane.known);
                     return world.fail(Checker::Ghost, what);
                 }
@@ -321,30 +309,30 @@ impl MultipathHosts {
                 }
                 lane.has_finished = self.is_finishing;
             }
-            (Job::Read, _) if has_failed && is_damaged => lane.has_finished = self.is_finishing,
-            (Job::Write, GOOD) if is_fenced != Some(true) => {
+            (Job::Read, Status::Failed) if is_damaged => lane.has_finished = self.is_finishing,
+            (Job::Write, Status::Good) if is_fenced != Some(true) => {
                 self.writes += 1;
                 if !lane.spans_loss {
                     (lane.known, lane.expected, lane.may_differ) = (lane.issued, Some(lane.issued), false);
                 }
             }
-            (Job::Write, RESERVATION_CONFLICT) if is_fenced != Some(false) => {}
-            (Job::Write, CHECK_CONDITION) if key == MISCOMPARE && (lane.may_differ || !is_checked) => {}
-            (Job::Write, CHECK_CONDITION) if key == MISCOMPARE && lane.in_doubt => lane.known = lane.issued,
-            (Job::Write, _) if has_failed && may_fail => lane.may_differ = true,
+            (Job::Write, Status::Conflict) if is_fenced != Some(false) => {}
+            (Job::Write, Status::Miscompare) if lane.may_differ || !is_checked => {}
+            (Job::Write, Status::Miscompare) if lane.in_doubt => lane.known = lane.issued,
+            (Job::Write, Status::Failed) if may_fail => lane.may_differ = true,
             // The flush that precedes the change has failed.
-            (Job::Reserve { .. }, _) if has_failed && may_fail => return,
-            (Job::Reserve { action, .. }, _)
-                if status == GOOD || status == RESERVATION_CONFLICT && action == PREEMPT_AND_ABORT && lane.in_doubt =>
+            (Job::Reserve { .. }, Status::Failed) if may_fail => return,
+            (Job::Reserve { .. }, _)
+                if status == Status::Good || status == Status::Conflict && preempts && lane.in_doubt =>
             {
-                world.counters.preemptions += u64::from(action == PREEMPT_AND_ABORT);
+                world.counters.preemptions += u64::from(preempts);
                 self.script.pop_front();
                 if self.script.is_empty() {
-                    (self.changes, self.is_fenced) = (self.changes + 1, action == PREEMPT_AND_ABORT);
+                    (self.changes, self.is_fenced) = (self.changes + 1, preempts);
                 }
             }
             _ => {
-                let what = format!("{job:?} in lane {index} ends with status {status:#x}, sense key {key:#x}");
+                let what = format!("{job:?} in lane {index} ends with status {status:?} {code:x?}");
                 return world.fail(Checker::Forwarded, format!("{what}; fenced: {is_fenced:?}"));
             }
         }

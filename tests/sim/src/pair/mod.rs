@@ -4,16 +4,24 @@
 //! The production `Forwarder`, `LinkLease` and `Standby`, the back halves of the iSCSI sessions and the logical unit run
 //! here. The initiators' connections carry whole commands instead of PDUs.
 //!
-//! - `initiator`: the hosts, their paths, and the checks on what they are told;
+//! An NVMe volume has the same hosts and checks. Its link carries only beats, and it may lack the partner.
+//!
+//! - `initiator`: the hosts' load, and the checks on what they are told;
+//! - `path`: a host's path in either protocol; `iscsi`: its session; `nvme`: its controller, on both sides;
 //! - `front`: a gateway's sessions, its link and its take-overs; `back`: the owner's nexuses and logical unit;
+//! - `device`: the volume session below an arbiter;
 //! - `faults`: the faults that only a pair can have; `scenarios`: scripted failures.
 //!
 //! The ordinary clients keep sending their requests straight to the owner's session, on the rest of the volume.
 
 mod back;
+mod device;
 mod faults;
 mod front;
 mod initiator;
+mod iscsi;
+mod nvme;
+mod path;
 mod scenarios;
 
 use std::cell::RefCell;
@@ -29,6 +37,7 @@ pub use self::faults::PairFault;
 use self::front::Front;
 pub(super) use self::initiator::BLOCKS as HOST_BLOCKS;
 use self::initiator::MultipathHosts;
+use self::nvme::Target;
 pub use self::scenarios::Outage;
 use super::checker::Checker;
 use super::gateway::Gateway;
@@ -86,6 +95,7 @@ struct Pair {
     hosts: MultipathHosts,
     fronts: [Front; 2],
     backs: [Option<Back>; 2],
+    targets: [Target; 2],
     /// The gateway that the metadata last named as the owner.
     owner: usize,
     /// The cuts and freezes that `faults` has started, with their ends.
@@ -100,18 +110,21 @@ impl Pair {
         Self {
             volume: VolumeId::default(),
             rollbacks: 0,
-            hosts: MultipathHosts::default(),
+            hosts: MultipathHosts::new(world.setup.nvme),
             fronts: Default::default(),
             backs: [None, None],
+            targets: [0, 1].map(Target::new),
             owner: 0,
             cuts: Vec::new(),
             freezes: Vec::new(),
         }
     }
 
-    /// Ends all iSCSI sessions, and lets the gateways close the volume without them.
+    /// Ends all sessions of the hosts, and lets the gateways close the volume without them.
     fn disconnect(&mut self, world: &mut World) {
-        (self.hosts, self.fronts, self.backs) = (MultipathHosts::default(), Default::default(), [None, None]);
+        (self.hosts, self.fronts, self.backs) =
+            (MultipathHosts::new(world.setup.nvme), Default::default(), [None, None]);
+        self.targets = [0, 1].map(Target::new);
         for session in world.gateways.iter_mut().filter_map(|gateway| gateway.session_mut(self.volume)) {
             session.held_open = false;
         }
@@ -140,6 +153,7 @@ impl Pair {
         }
         for gateway in 0..2 {
             self.fronts[gateway].follow_process(world, gateway);
+            self.targets[gateway].follow_process(world);
             Back::follow_session(&mut self.backs[gateway], world, gateway, volume);
         }
         let runs =
@@ -147,12 +161,18 @@ impl Pair {
         let running: Vec<usize> = (0..2).filter(runs).collect();
         // The owner goes first, so that what has stalled on an old link arrives before a new link replaces it.
         for &gateway in &running {
-            self.backs[gateway].iter_mut().for_each(|back| back.step(world, &self.hosts));
+            if world.setup.nvme {
+                self.targets[gateway].step(world, volume, &self.hosts);
+            }
+            let has_controllers = self.targets[gateway].is_in_use();
+            self.backs[gateway].iter_mut().for_each(|back| back.step(world, &self.hosts, has_controllers));
         }
-        for &gateway in &running {
-            self.fronts[gateway].step(world, volume, &mut self.backs, &self.hosts);
+        if world.setup.pair {
+            for &gateway in &running {
+                self.fronts[gateway].step(world, volume, &mut self.backs, &self.hosts);
+            }
         }
-        self.hosts.step(world, &mut self.fronts);
+        self.hosts.step(world, &mut self.fronts, &mut self.targets);
     }
 
     fn run_until(&mut self, world: &mut World, micros: u64, done: impl Fn(&Self, &World) -> bool) -> bool {
@@ -219,7 +239,9 @@ impl World {
         let mut pair = Pair::new(self);
         let start = self.now();
         if !self.setup.faults_at_once {
-            pair.expect(self, 30 * SECOND, "the hosts have logged in", |pair, _| pair.hosts.has_all_paths());
+            let is_connected =
+                |pair: &Pair, world: &World| pair.hosts.can_send() && (!world.setup.pair || pair.hosts.has_all_paths());
+            pair.expect(self, 30 * SECOND, "the hosts have logged in", is_connected);
         }
         self.start_faults();
         let is_over = |_: &Pair, world: &World| world.spent() && world.now() >= start + SHORTEST_RUN;

@@ -29,7 +29,7 @@ pub enum Outage {
 
 impl World {
     /// Gives the volume a partner, and waits until the hosts have registered.
-    fn start_pair(&mut self) -> Pair {
+    pub(super) fn start_pair(&mut self) -> Pair {
         (self.setup.pair, self.setup.reservations) = (true, true);
         (0..self.members.len()).for_each(|member| self.report_software(member));
         let mut pair = Pair::new(self);

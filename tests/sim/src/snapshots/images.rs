@@ -117,7 +117,7 @@ impl World {
     pub(crate) fn set_aside(&mut self, volume: VolumeId) {
         let gateway = self.snapshots.rng.below(self.gateways.len() as u64) as usize;
         self.snapshots.companion = (!self.injector.has_healed()).then_some((volume, gateway));
-        if self.setup.pair {
+        if self.setup.has_multipath_hosts() {
             // The history does not have the writes of the pair's hosts, which will not return to erase them.
             (0..HOST_BLOCKS).for_each(|block| self.history_of(volume).give_up_block(block));
         }
@@ -296,7 +296,7 @@ impl World {
                 let plain = self.as_plain(volume, block, stored);
                 match values_of(block * BLOCK_SECTORS, &plain, self.volume(volume).history.salt()) {
                     Ok(values) => Ok(Some(values)),
-                    Err(_) if self.setup.pair && block < HOST_BLOCKS => Ok(None),
+                    Err(_) if self.setup.has_multipath_hosts() && block < HOST_BLOCKS => Ok(None),
                     Err((_, why)) => Err(why),
                 }
             }

@@ -2,6 +2,7 @@
 
 mod coverage;
 mod limits;
+mod nvme;
 mod relay;
 mod remote;
 mod scenarios;

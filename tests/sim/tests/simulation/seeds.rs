@@ -94,6 +94,14 @@ fn two_gateways_forward_and_take_over_under_faults() {
 }
 
 #[test]
+fn nvme_hosts_fail_over_and_reconnect_under_faults() {
+    let required = |seed| if seed <= 3 { &[Feature::Nvme, Feature::TwoGateways][..] } else { &[Feature::Nvme] };
+    let total = run((1..=6).collect(), |seed| Setup::with_features(seed, OPS, required(seed)));
+    assert!(total.forwarded > 2_000 && total.repeated > 20 && total.take_overs > 0, "{total:?}");
+    assert!(total.replaced_controllers > 10 && total.busy_controllers > 0, "{total:?}");
+}
+
+#[test]
 fn a_seed_always_gives_the_same_run() {
     for seed in [3, 7, 11, 23] {
         let digest = || run_seed(Setup::of_seed(seed, OPS)).map_err(|f| f.to_string()).expect("passes").digest;

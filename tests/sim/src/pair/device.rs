@@ -1,0 +1,87 @@
+//! A volume session as the device below an arbiter, and raft as the store of its reservations.
+
+use std::collections::BTreeMap;
+
+use client::block::{BlockOutcome, BlockRequest};
+use client::volume::{Ended, SessionInput};
+use node::control::core::Request as ControlRequest;
+use node::metadata::Command;
+use node::metadata::state::reservations::ReservationsCommand;
+use proto::cluster::UnitRecord;
+use proto::id::{Epoch, VolumeId};
+use proto::limits::BLOCK_SIZE;
+
+use super::UNIT;
+use super::initiator::MultipathHosts;
+use crate::net::Party;
+use crate::rpc::Purpose;
+use crate::world::World;
+
+pub(super) struct Device {
+    gateway: usize,
+    volume: VolumeId,
+    pub epoch: Epoch,
+    /// The arbiter's ids of the volume session's requests.
+    requests: BTreeMap<u64, u64>,
+    storing: Option<UnitRecord>,
+}
+
+impl Device {
+    pub(super) fn new(gateway: usize, volume: VolumeId, epoch: Epoch) -> Self {
+        Self { gateway, volume, epoch, requests: BTreeMap::new(), storing: None }
+    }
+
+    pub(super) fn submit(&mut self, world: &mut World, hosts: &MultipathHosts, id: u64, request: BlockRequest) {
+        // Only the replicas stop an older session's writes, so those show in what the hosts read.
+        if let BlockRequest::Write { offset, data, .. } = &request
+            && world.committed.volumes.get(&self.volume).is_some_and(|known| known.session.epoch == self.epoch)
+        {
+            hosts.check_write(world, (offset / BLOCK_SIZE) as usize, data);
+        }
+        let Some(session) = world.gateways[self.gateway].session_mut(self.volume).filter(|it| !it.closing) else {
+            return;
+        };
+        let number = session.next_op;
+        session.next_op += 1;
+        session.ops.insert(number, UNIT);
+        self.requests.insert(number, id);
+        world.session_step(self.gateway, self.volume, SessionInput::Submit { id: number, request });
+    }
+
+    pub(super) fn abort(&self, world: &mut World, id: u64) {
+        if let Some((&id, _)) = self.requests.iter().find(|(_, known)| **known == id) {
+            world.session_step(self.gateway, self.volume, SessionInput::Abort { id });
+        }
+    }
+
+    /// The outcomes of the requests that have completed, with the arbiter's ids.
+    pub(super) fn take_outcomes(&mut self, world: &mut World) -> Vec<(u64, BlockOutcome)> {
+        let mut outcomes = Vec::new();
+        let Some(session) = world.gateways[self.gateway].session_mut(self.volume) else { return outcomes };
+        for (number, ended) in std::mem::take(&mut session.unit_results) {
+            match (self.requests.remove(&number), ended) {
+                (Some(id), Ended::Block(outcome)) => outcomes.push((id, outcome)),
+                // The other protocol's arbiter has made this request.
+                (_, ended) => session.unit_results.push((number, ended)),
+            }
+        }
+        outcomes
+    }
+
+    pub(super) fn store(&mut self, world: &mut World, record: UnitRecord) {
+        let (volume, epoch) = (self.volume, self.epoch);
+        self.storing = Some(record.clone());
+        let request = world.new_request(world.gateways[self.gateway].contact.revision);
+        let command = Command::Reservations(ReservationsCommand::Store { volume, epoch, record });
+        world.call(Party::Gateway(self.gateway), Purpose::Operator, ControlRequest::Lead(request, command));
+    }
+
+    /// Returns true once, when raft has committed the record that [`Self::store`] proposed.
+    pub(super) fn take_stored(&mut self, world: &World) -> bool {
+        let is_stored = |record: &mut UnitRecord| {
+            let volume = world.committed.volumes.get(&self.volume);
+            volume.is_some_and(|volume| volume.session.epoch == self.epoch && volume.options.scsi.record == *record)
+        };
+        self.storing.take_if(is_stored).is_some()
+    }
+}

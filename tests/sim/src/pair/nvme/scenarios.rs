@@ -1,0 +1,80 @@
+//! Scripted late writes of NVMe hosts. Each host repeats a write, and writes newer data, before the first attempt arrives.
+
+use crate::net::Party;
+use crate::pair::Pair;
+use crate::world::{MS, SECOND, World};
+
+/// Every lane sends a command within this time.
+const LANES_BUSY: u64 = 600 * MS;
+
+impl Pair {
+    /// Waits until every lane can have written twice.
+    fn await_writes(&mut self, world: &mut World, what: &str) {
+        let writes = self.hosts.writes;
+        self.expect(world, 20 * SECOND, what, |pair, _| pair.hosts.writes > writes + 20);
+    }
+}
+
+impl World {
+    /// The hosts only write, so that each lane has a write in flight at a fault.
+    fn start_nvme_pair(&mut self) -> Pair {
+        self.setup.nvme = true;
+        let mut pair = self.start_pair();
+        pair.expect(self, 30 * SECOND, "all paths are up", |pair, _| pair.hosts.has_all_paths());
+        pair.hosts.prefer = Some(pair.owner);
+        pair.await_writes(self, "the hosts write");
+        pair
+    }
+
+    /// The owner is cut off with writes on their way to the replicas. They arrive after the partner has taken over, and
+    /// the epoch must fence them (R1).
+    pub fn deliver_nvme_writes_from_an_old_owner(&mut self) {
+        let mut pair = self.start_nvme_pair();
+        let old = pair.owner;
+        pair.isolate(self, old, 8 * SECOND);
+        pair.hosts.reset_controllers(old, self.now() + LANES_BUSY, 0);
+        pair.run_for(self, LANES_BUSY);
+        pair.await_writes(self, "writes resume at the partner");
+        // Only a read shows a write of an older epoch, so the hosts write no more once the cut heals.
+        pair.finish(self);
+    }
+
+    /// Writes stall on their way to the owner. They arrive after that gateway has lost the volume and regained it, so no
+    /// epoch fences them.
+    pub fn deliver_nvme_writes_to_a_returned_owner(&mut self) {
+        let mut pair = self.start_nvme_pair();
+        let old = pair.owner;
+        pair.hosts.stall(old, u64::MAX);
+        pair.hosts.reset_controllers(old, self.now() + LANES_BUSY, 0);
+        pair.run_for(self, LANES_BUSY);
+        // Without a view, the owner learns of the take-over from the replicas, and ends its session without a close.
+        pair.freeze(self, old, 4 * SECOND);
+        pair.cut(self, Party::Gateway(old), Party::Control, 6 * SECOND);
+        pair.await_writes(self, "writes resume at the partner");
+        pair.run_for(self, 4 * SECOND);
+        self.want_on(old, false);
+        pair.expect(self, 20 * SECOND, "the first gateway serves again", |_, world| world.is_offered(old));
+        pair.run_for(self, SECOND);
+        pair.hosts.stall(old, 0);
+        pair.await_writes(self, "writes resume at the first gateway");
+        pair.finish(self);
+    }
+
+    /// The hosts reconnect to the owner, and the writes of their earlier controllers arrive afterwards.
+    pub fn reconnect_with_nvme_writes_in_the_network(&mut self) {
+        let mut pair = self.start_nvme_pair();
+        pair.hosts.reset_controllers(pair.owner, self.now() + LANES_BUSY, self.now() + 3 * SECOND);
+        pair.run_for(self, 4 * SECOND);
+        pair.await_writes(self, "the new controllers write");
+        pair.finish(self);
+    }
+
+    /// The hosts reconnect to the owner while the writes of their earlier controllers wait for a replica.
+    pub fn reconnect_with_nvme_writes_in_the_device(&mut self) {
+        let mut pair = self.start_nvme_pair();
+        pair.cut(self, Party::Gateway(pair.owner), Party::Node(0), 2 * LANES_BUSY);
+        pair.hosts.reset_controllers(pair.owner, self.now() + LANES_BUSY, 0);
+        pair.await_writes(self, "the new controllers write");
+        pair.finish(self);
+    }
+}

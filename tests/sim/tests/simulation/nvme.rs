@@ -1,0 +1,29 @@
+//! Scripted late writes of NVMe hosts.
+
+use sim::{Counters, Setup, World, run_scenario};
+
+fn run(scenario: fn(&mut World)) -> Counters {
+    let counters = run_scenario(Setup::quiet(1), scenario).unwrap_or_else(|failure| panic!("{failure}")).counters;
+    assert!(counters.repeated > 0, "no command was in flight at the fault: {counters:?}");
+    counters
+}
+
+#[test]
+fn epoch_fences_the_writes_of_an_old_owner() {
+    assert!(run(World::deliver_nvme_writes_from_an_old_owner).take_overs > 0);
+}
+
+#[test]
+fn gateway_that_regains_the_volume_ignores_its_earlier_controllers() {
+    assert!(run(World::deliver_nvme_writes_to_a_returned_owner).take_overs > 0);
+}
+
+#[test]
+fn reconnect_ends_the_earlier_controller() {
+    assert_eq!(run(World::reconnect_with_nvme_writes_in_the_network).replaced_controllers, 3);
+}
+
+#[test]
+fn new_controller_waits_for_the_requests_of_the_earlier_one() {
+    assert!(run(World::reconnect_with_nvme_writes_in_the_device).busy_controllers > 0);
+}
