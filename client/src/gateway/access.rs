@@ -12,7 +12,6 @@ use tokio::sync::Notify;
 use tonic::{Request, Response, Status};
 
 use super::RETRY;
-use super::front_end::FrontEnds;
 use crate::control::ControlClient;
 
 #[derive(Default)]
@@ -48,7 +47,7 @@ impl Access {
 
     /// Applies a view. The first one must be current, because an old one may admit an initiator that has been revoked.
     /// Returns false if it has ignored the view for that reason.
-    pub(super) fn follow(&self, view: &ClusterView, is_current: bool, front_ends: &FrontEnds) -> bool {
+    pub(super) fn follow(&self, view: &ClusterView, is_current: bool) -> bool {
         let mut state = self.state();
         if state.revision == 0 && !is_current {
             return false;
@@ -58,8 +57,7 @@ impl Access {
         }
         state.lists.clear();
         for volume in view.volumes.iter().filter(|volume| volume.is_served_by(&self.gateway)) {
-            let targets = front_ends.target_names(view, volume);
-            state.lists.extend(targets.into_iter().map(|target| (target, volume.access.clone())));
+            state.lists.insert(view.target_name(volume), volume.access.clone());
         }
         state.revision = view.revision;
         self.enforce(&mut state);

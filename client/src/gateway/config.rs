@@ -8,6 +8,10 @@ use proto::runtime::address;
 use proto::tls::CredentialError;
 use serde::{Deserialize, Serialize};
 
+/// The default NVMe/TCP port lies this far above the iSCSI port, as 4420 does above 3260.
+const NVME_PORT_OFFSET: u16 = 4420 - 3260;
+const NVME_DISCOVERY_PORT: u16 = 8009;
+
 /// A gateway's configuration file (TOML).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -23,6 +27,12 @@ pub struct GatewayConfig {
     /// `host` or `host:port` where initiators reach the portal, if NAT or a forwarded port lies in between.
     #[serde(default)]
     pub advertise: Option<String>,
+    /// The NVMe/TCP port, on the host of `portal`. By default it is the portal's port plus 1160; 0 turns NVMe/TCP off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nvme_port: Option<u16>,
+    /// The port for NVMe/TCP discovery, on the same host. By default it is 8009; 0 turns it off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nvme_discovery_port: Option<u16>,
     /// `host:port` where `cluster gateway` serves Prometheus metrics, over plain HTTP.
     #[serde(default)]
     pub metrics_listen: Option<String>,
@@ -87,6 +97,27 @@ impl GatewayConfig {
         self.addr("portal", &self.portal)
     }
 
+    /// Where NVMe/TCP hosts connect.
+    ///
+    /// # Errors
+    /// As for [`Self::listen_addr`], or the gateway does not serve NVMe/TCP.
+    pub fn nvme_addr(&self) -> Result<SocketAddr, GatewayError> {
+        let portal = self.portal_addr()?;
+        let why = match self.nvme_port.or(portal.port().checked_add(NVME_PORT_OFFSET)) {
+            _ if self.remote => "a remote gateway does not serve NVMe/TCP",
+            None => "has no default, because the portal's port is too high",
+            Some(0) => "is 0, which turns NVMe/TCP off",
+            Some(port) => return Ok(with_port(portal, port)),
+        };
+        Err(GatewayError::Config { field: "nvme_port", why: why.into() })
+    }
+
+    /// The discovery port's address, unless it is off or the same as [`Self::nvme_addr`].
+    pub(super) fn nvme_discovery_addr(&self) -> Result<Option<SocketAddr>, GatewayError> {
+        let (addr, port) = (self.nvme_addr()?, self.nvme_discovery_port.unwrap_or(NVME_DISCOVERY_PORT));
+        Ok((port != 0 && port != addr.port()).then(|| with_port(addr, port)))
+    }
+
     /// Where it serves metrics, if anywhere.
     ///
     /// # Errors
@@ -122,9 +153,24 @@ impl GatewayConfig {
     }
 }
 
+fn with_port(mut addr: SocketAddr, port: u16) -> SocketAddr {
+    addr.set_port(port);
+    addr
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn nvme_port_follows_the_portal_unless_it_is_set() {
+        for (portal, nvme_port, expected) in
+            [(3260, None, Some(4420)), (3261, Some(99), Some(99)), (3260, Some(0), None), (65_000, None, None)]
+        {
+            let config = GatewayConfig { portal: format!("127.0.0.1:{portal}"), nvme_port, ..Default::default() };
+            assert_eq!(config.nvme_addr().ok().map(|addr| addr.port()), expected, "{portal}");
+        }
+    }
 
     #[test]
     fn advertise_takes_the_port_of_the_portal_by_default() {

@@ -1,4 +1,4 @@
-//! The gateway: serves the volumes that the metadata exports on it over iSCSI.
+//! The gateway: serves the volumes that the metadata exports on it over iSCSI or NVMe/TCP.
 //!
 //! - `config`: the configuration file;
 //! - `run` (here): registers the gateway, follows the metadata and keeps one owner task per volume to serve;
@@ -15,7 +15,7 @@
 //! - `report`: what those requests tell the leader about each volume;
 //! - `remote`: the calls and the portal of a gateway that accepts no inbound connection;
 //! - `scrub`: runs a volume's scheduled scrub;
-//! - `threads`: the threads that run volumes, their links and their iSCSI connections;
+//! - `threads`: the threads that run volumes, their links and their hosts' connections;
 //! - `observer`: samples the live statistics;
 //! - `service`: the gRPC service for the command line.
 
@@ -50,9 +50,11 @@ use client_export::table::SessionTable;
 use futures::future::BoxFuture;
 use proto::cluster::{ClusterView, GatewayInfo, Principal, VolumeInfo};
 use proto::id::VolumeId;
+use proto::level::FeatureLevel;
 use proto::pb::gateway_server::GatewayServer;
 use proto::pb::gateway_statistics_server::GatewayStatisticsServer;
 use proto::pb::initiators_server::InitiatorsServer;
+use proto::runtime::address;
 use proto::tls::{Enrol, Tls};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinHandle;
@@ -83,6 +85,8 @@ struct Shared {
     config: GatewayConfig,
     control: ControlClient,
     front_ends: front_end::FrontEnds,
+    /// Set if the gateway serves NVMe/TCP.
+    nvme_port: Option<u16>,
     /// The iSCSI targets.
     registry: Registry,
     access: Arc<access::Access>,
@@ -90,7 +94,7 @@ struct Shared {
     repositories: backups::Repositories,
     /// Changes when a command has used a repository, so that waiting jobs look at it now.
     repository_asked: watch::Sender<()>,
-    threads: threads::Threads,
+    threads: Arc<threads::Threads>,
     /// Open sessions, by volume.
     sessions: Mutex<BTreeMap<VolumeId, owner::OpenSession>>,
     link_listeners: watch::Sender<link_listener::LinkListeners>,
@@ -209,13 +213,19 @@ async fn serve(
     })?;
     let local_policy = remote::prepare(&config)?;
     let listen_addr = if config.remote { listener.local_addr().unwrap_or(listen_addr) } else { listen_addr };
-    let threads = threads::Threads::start(config.threads).map_err(GatewayError::Threads)?;
+    let threads = Arc::new(threads::Threads::start(config.threads).map_err(GatewayError::Threads)?);
     let link_listeners = watch::Sender::default();
     let iscsi = front_end::Iscsi::new(&config, registry.clone(), link_listeners.clone());
+    let mut front_ends = front_end::FrontEnds(vec![Box::new(iscsi)]);
+    let (nvme, nvme_ports) = front_end::Nvme::new(&config, table.clone(), threads.clone())?.unzip();
+    if let Some(nvme) = nvme {
+        front_ends.0.push(Box::new(nvme));
+    }
     let shared = Arc::new(Shared {
         control: ControlClient::new(ControlConfig { tls: tls.clone(), ..ControlConfig::new(config.members.clone()) }),
         access: access::Access::new(config.name.clone(), table, local_policy),
-        front_ends: front_end::FrontEnds(vec![Box::new(iscsi)]),
+        front_ends,
+        nvme_port: config.nvme_addr().ok().map(|addr| addr.port()),
         keys: keys::Keys::open(&config)?,
         repositories: backups::Repositories::new(&config),
         repository_asked: watch::Sender::default(),
@@ -241,6 +251,7 @@ async fn serve(
         let _ = stopping.wait_for(|stop| *stop).await;
     };
     let portal = tokio::spawn(portal.run(stopped(stopping.clone())));
+    let nvme_ports = nvme_ports.map(|ports| tokio::spawn(ports.run(stopped(stopping.clone()))));
     let service = GatewayServer::new(service::Service::new(shared.clone()));
     let incoming = tls.incoming(listener);
     let service = tokio::spawn(
@@ -273,8 +284,8 @@ async fn serve(
     close(&shared, owners).await;
     let _ = stop.send(true);
     let _ = portal.await;
-    if let Some(floating) = floating {
-        let _ = floating.await;
+    for task in [nvme_ports, floating].into_iter().flatten() {
+        let _ = task.await;
     }
     // Do not wait long for gRPC streams that the command line still has open.
     let _ = tokio::time::timeout(Duration::from_secs(1), service).await;
@@ -322,16 +333,21 @@ async fn register(shared: &Shared, portal: SocketAddr, listen: SocketAddr) {
             }
             let reached = |addr| reached_at(addr, &shared.config.members).to_string();
             let advertised = shared.config.advertised().ok().flatten();
-            let (control_addr, portal) = (reached(listen), advertised.unwrap_or_else(|| reached(portal)));
-            shared
-                .control
-                .register_gateway(GatewayInfo {
-                    name: shared.config.name.clone(),
-                    control_addr,
-                    portal,
-                    nvme_portal: None,
-                })
-                .await
+            let iscsi = advertised.unwrap_or_else(|| reached(portal));
+            let nvme_portal = shared.nvme_port.and_then(|port| {
+                // Forwarded ports keep their distance where they can.
+                address::beside(&iscsi, portal.port(), port)
+                    .or_else(|| address::beside(&iscsi, address::split(&iscsi)?.1, port))
+            });
+            let name = shared.config.name.clone();
+            let info = GatewayInfo { name, control_addr: reached(listen), portal: iscsi, nvme_portal };
+            match shared.control.register_gateway(info.clone()).await {
+                // The feature level is not known yet, and may be too low for an NVMe/TCP portal.
+                Err(error) if error.refusal().is_some() && info.nvme_portal.is_some() => {
+                    shared.control.register_gateway(GatewayInfo { nvme_portal: None, ..info }).await
+                }
+                registered => registered,
+            }
         };
         let Err(error) = registered.await else { return };
         if last_error != error.to_string() {
@@ -378,7 +394,7 @@ async fn follow(
 }
 
 /// Starts and updates owner tasks to match `view`. `first` stays set until a current view has been seen. Returns
-/// false if this gateway is not registered.
+/// false if this gateway has to register.
 fn reconcile(
     shared: &Arc<Shared>,
     view: &ClusterView,
@@ -391,7 +407,7 @@ fn reconcile(
     let mut wanted = decide::wants(view, &shared.config.name, |volume| pinned.contains(&volume));
     wanted.extend(shared.promotions.after(view.revision).into_iter().map(|volume| (volume, Want::Export)));
     let is_current = view.revision >= shared.control.revision();
-    if shared.access.follow(view, is_current, &shared.front_ends) {
+    if shared.access.follow(view, is_current) {
         shared.front_ends.follow(view, is_current, &shared.keys);
     }
     for (volume, owner) in &*owners {
@@ -418,7 +434,10 @@ fn reconcile(
             OwnerTask { want: sender, task }
         });
     }
-    !is_current || view.stale || view.gateway(&shared.config.name).is_some()
+    let needs_nvme_portal = shared.nvme_port.is_some() && view.feature_level >= FeatureLevel::NVME;
+    let is_registered =
+        view.gateway(&shared.config.name).is_some_and(|own| own.nvme_portal.is_some() || !needs_nvme_portal);
+    !is_current || view.stale || is_registered
 }
 
 async fn close(shared: &Arc<Shared>, owners: BTreeMap<VolumeId, OwnerTask>) {

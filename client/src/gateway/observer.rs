@@ -59,19 +59,19 @@ impl Observer {
             });
         }
         let ask = |open: &OpenSession| {
-            (open.volume.name.clone(), shared.lease_to_report(open), open.iqn.clone(), open.counters())
+            (open.volume.name.clone(), shared.lease_to_report(open), open.target.clone(), open.counters())
         };
         let asked: Vec<_> = shared.sessions().values().map(ask).collect();
         let (name, started_unix_ms) = (shared.config.name.clone(), shared.started_unix_ms);
         let mut sample = GatewaySample { name, started_unix_ms, ..GatewaySample::default() };
         sample.uptime_us = now_us() - shared.started_us;
         let deadline = Instant::now() + THREAD_TIMEOUT;
-        for (name, lease, iqn, counters) in asked {
+        for (name, lease, target, counters) in asked {
             match timeout_at(deadline, counters).await {
                 Ok(Ok(counted)) => {
                     let now = now_ms();
                     let report = lease.renewal(&mut Reporter::new(now, unix_ms()), now).0.report;
-                    let initiators = initiators.remove(&iqn.to_lowercase()).unwrap_or_default();
+                    let initiators = initiators.remove(&target.to_lowercase()).unwrap_or_default();
                     sample.volumes.push(VolumeSample { report: report.unwrap_or_default(), initiators, ..counted });
                 }
                 // The volume has closed.
@@ -82,7 +82,7 @@ impl Observer {
         if let Some(view) = self.view().filter(|_| !initiators.is_empty()) {
             let partnered = view.volumes.iter().filter(|it| it.options.failover.partner.as_ref() == Some(&sample.name));
             sample.forwarding.extend(partnered.filter_map(|volume| {
-                let initiators = initiators.remove(&view.iqn(&volume.name).to_lowercase())?;
+                let initiators = initiators.remove(&view.target_name(volume).to_lowercase())?;
                 Some(ForwardingSample { name: volume.name.clone(), initiators })
             }));
         }

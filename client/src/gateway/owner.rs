@@ -24,8 +24,8 @@ use crate::volume::{Volume, VolumeCommand};
 
 /// An open session, as the renewal task and the gRPC service see it.
 pub(super) struct OpenSession {
-    /// The target name.
-    pub iqn: String,
+    /// The IQN or the NQN.
+    pub target: String,
     pub epoch: Epoch,
     pub volume: VolumeInfo,
     pub commands: mpsc::UnboundedSender<VolumeCommand>,
@@ -117,7 +117,7 @@ async fn serve(
     views: &ViewReceiver,
 ) -> SessionEnd {
     let (id, epoch) = (opened.volume.id, opened.epoch);
-    let iqn = views.borrow().iqn(&opened.volume.name);
+    let target = views.borrow().target_name(&opened.volume);
     let (driver, setup) = match SessionDriver::new(&shared.control, shared.config.name.clone(), opened, views.clone())
         .await
     {
@@ -144,7 +144,7 @@ async fn serve(
         }
     });
     let volume = opened.volume.clone();
-    let session = OpenSession { iqn, epoch, volume, commands: commands.clone(), lease, export: export.clone() };
+    let session = OpenSession { target, epoch, volume, commands: commands.clone(), lease, export: export.clone() };
     shared.sessions().insert(id, session);
     shared.renew.notify_one();
     shared.changed.notify_waiters();

@@ -1,5 +1,6 @@
 //! Runs this gateway's front for each volume that has a partner: links it to the owner, and takes over when
-//! [`Standby`] says so. Both gateways run it, because either may become the partner.
+//! [`Standby`] says so. Both gateways run it, because either may become the partner. The front of an NVMe volume has no
+//! sessions, and its link carries only beats.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,7 +9,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use proto::cluster::{ClusterView, VolumeInfo, VolumeState};
+use proto::cluster::{ClusterView, Protocol, VolumeInfo, VolumeState};
 use proto::id::VolumeId;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
@@ -41,8 +42,8 @@ pub(super) struct Fronts {
 
 /// Dropping it closes the front.
 struct OpenFront {
-    /// The volume's name when the front opened. A view may skip the claim under which the volume was renamed.
-    name: String,
+    /// The volume's IQN or NQN when the front opened. A view may skip the claim under which the volume was renamed.
+    target: String,
     _stop: oneshot::Sender<()>,
 }
 
@@ -58,7 +59,9 @@ impl Fronts {
         };
         self.running.retain(|_, (_, task)| !task.is_finished());
         for (volume, (stop, _)) in &mut self.running {
-            stop.take_if(|front| view.volume(*volume).filter(serves).is_none_or(|volume| volume.name != front.name));
+            stop.take_if(|front| {
+                view.volume(*volume).filter(serves).is_none_or(|it| view.target_name(it) != front.target)
+            });
         }
         for volume in view.volumes.iter().filter(|volume| volume.partner().is_some()).filter(serves) {
             if self.running.get(&volume.id).is_some_and(|(stop, _)| stop.is_some()) {
@@ -73,7 +76,7 @@ impl Fronts {
                 }
                 front.await;
             });
-            self.running.insert(volume.id, (Some(OpenFront { name: volume.name.clone(), _stop: stop }), task));
+            self.running.insert(volume.id, (Some(OpenFront { target: view.target_name(volume), _stop: stop }), task));
         }
     }
 
@@ -102,6 +105,7 @@ struct Partner {
     shared: Arc<Shared>,
     volume: VolumeId,
     name: String,
+    protocol: Protocol,
     views: ViewReceiver,
     commands: mpsc::UnboundedSender<FrontCommand>,
     link: watch::Receiver<Option<LinkState>>,
@@ -119,6 +123,7 @@ async fn serve(shared: Arc<Shared>, volume: VolumeInfo, iqn: String, views: View
     let partner = Partner {
         shared,
         volume: volume.id,
+        protocol: volume.protocol(),
         name: volume.name,
         views,
         commands,
@@ -181,7 +186,16 @@ impl Partner {
                     let (volume, owner_name) = (&self.name, &owner.name);
                     match forwarding::dial(&self.shared, owner, self.volume).await {
                         Ok(ends) => {
-                            tracing::info!(volume, owner = owner_name, "forwarding to the owner");
+                            tracing::info!(
+                                volume,
+                                owner = owner_name,
+                                "{}",
+                                if self.protocol == Protocol::Iscsi {
+                                    "forwarding to the owner"
+                                } else {
+                                    "following the owner"
+                                }
+                            );
                             last_error.clear();
                             self.run_link(ends, false).await;
                             tracing::info!(volume, owner = owner_name, "the link to the owner has ended");
@@ -222,7 +236,7 @@ impl Partner {
             let view = views.borrow_and_update();
             let Some(volume) = view.volume(self.volume) else { return std::future::pending().await };
             self.send(FrontCommand::Follow(volume.session.epoch, volume.options.failover.initiator_timeout()));
-            let is_path = self.standby().is_path(now_ms());
+            let is_path = self.protocol == Protocol::Iscsi && self.standby().is_path(now_ms());
             offer(is_path && volume.partner().is_some());
             if std::mem::replace(&mut was_path, is_path) && !is_path {
                 tracing::warn!(

@@ -1,11 +1,13 @@
 //! The threads that run volumes. A volume's links, state machine and hosts' connections share one thread, so a request
 //! crosses no threads between the host's socket and the replicas' sockets.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 
-use proto::cluster::VolumeInfo;
+use proto::cluster::{ClusterView, Protocol, VolumeInfo};
 use proto::id::VolumeId;
 use tokio::runtime::LocalOptions;
 use tokio::sync::mpsc;
@@ -17,6 +19,8 @@ type Job = Box<dyn FnOnce() + Send>;
 pub(super) struct Threads {
     senders: Vec<mpsc::UnboundedSender<Job>>,
     next: AtomicUsize,
+    /// The turns of the NVMe volumes, whose controllers stay on one thread across volume sessions.
+    homes: Mutex<BTreeMap<VolumeId, usize>>,
 }
 
 impl Threads {
@@ -32,17 +36,19 @@ impl Threads {
                 Ok(sender)
             })
             .collect::<io::Result<_>>()?;
-        Ok(Self { senders, next: AtomicUsize::new(0) })
+        Ok(Self { senders, next: AtomicUsize::new(0), homes: Mutex::default() })
     }
 
     /// Runs the task of an open volume on the next thread, in round-robin order. A volume with a partner shares the thread
-    /// of its front instead.
+    /// of its front instead, and an NVMe volume that of its controllers.
     pub(super) fn spawn_volume<F: Future + 'static>(
         &self,
         volume: &VolumeInfo,
         task: impl FnOnce() -> F + Send + 'static,
     ) {
-        if volume.partner().is_some() {
+        if volume.protocol() == Protocol::Nvme {
+            self.spawn_at_home(volume.id, task);
+        } else if volume.partner().is_some() {
             self.spawn(volume.id, task);
         } else {
             self.spawn_on(self.next.fetch_add(1, Ordering::Relaxed), task);
@@ -52,6 +58,29 @@ impl Threads {
     /// Runs a task on the thread that this volume's id selects.
     pub(super) fn spawn<F: Future + 'static>(&self, volume: VolumeId, task: impl FnOnce() -> F + Send + 'static) {
         self.spawn_on(volume.0.as_bytes()[0].into(), task);
+    }
+
+    /// Runs a task on the thread of this volume's earlier tasks. The first task takes the next thread.
+    pub(super) fn spawn_at_home<F: Future + 'static>(
+        &self,
+        volume: VolumeId,
+        task: impl FnOnce() -> F + Send + 'static,
+    ) {
+        let turn = *self.homes().entry(volume).or_insert_with(|| self.next.fetch_add(1, Ordering::Relaxed));
+        self.spawn_on(turn, task);
+    }
+
+    /// Forgets the home threads of the volumes that no longer exist.
+    pub(super) fn forget_deleted(&self, view: &ClusterView) {
+        let mut homes = self.homes();
+        if !homes.is_empty() {
+            let existing: BTreeSet<_> = view.volumes.iter().map(|volume| volume.id).collect();
+            homes.retain(|volume, _| existing.contains(volume));
+        }
+    }
+
+    fn homes(&self) -> MutexGuard<'_, BTreeMap<VolumeId, usize>> {
+        self.homes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn spawn_on<F: Future + 'static>(&self, turn: usize, task: impl FnOnce() -> F + Send + 'static) {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-use proto::cluster::{ClusterView, FLOATING_TAG, PortalRole, VolumePortal};
+use proto::cluster::{ClusterView, FLOATING_TAG, PortalRole, Protocol, VolumePortal};
 use proto::runtime::address;
 
 /// One gateway's knowledge of a target's portals.
@@ -22,10 +22,10 @@ pub enum Route {
 }
 
 impl Route {
-    /// The routes of all exported volumes as `gateway` sees them, by target name.
+    /// The routes of all exported iSCSI volumes as `gateway` sees them, by target name.
     pub fn all(view: &ClusterView, gateway: &str) -> BTreeMap<String, Self> {
         let target_address = |portal: &VolumePortal| format!("{},{}", portal.address, portal.tag);
-        let routes = view.volumes.iter().filter_map(|volume| {
+        let routes = view.volumes.iter().filter(|volume| volume.protocol() == Protocol::Iscsi).filter_map(|volume| {
             let mut portals = view.portals(volume);
             portals.retain(|portal| portal.role != PortalRole::Floating);
             let route = match portals.iter().find(|portal| portal.gateway == gateway) {

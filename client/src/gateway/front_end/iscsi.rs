@@ -1,4 +1,6 @@
 //! iSCSI as a front end: a volume's target, the links that carry forwarded commands to it, and the portal's routes.
+//!
+//! An NVMe volume has a target too, which admits no session. Its partner follows the owner's health through the link.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -7,7 +9,7 @@ use std::time::Duration;
 
 use client_export::Export;
 use futures::future::LocalBoxFuture;
-use proto::cluster::{ClusterView, OpenedSession, Reason, VolumeInfo, VolumeState};
+use proto::cluster::{ClusterView, OpenedSession, Protocol, Reason, VolumeState};
 use proto::id::VolumeId;
 use tokio::sync::{mpsc, watch};
 
@@ -39,10 +41,6 @@ impl Iscsi {
 }
 
 impl FrontEnd for Iscsi {
-    fn target_name(&self, view: &ClusterView, volume: &VolumeInfo) -> String {
-        view.iqn(&volume.name)
-    }
-
     fn follow(&self, view: &ClusterView, is_current: bool, keys: &Keys) {
         // The servers could use a route to send this host's initiators to a portal of their own, which takes plaintext.
         if !self.is_remote {
@@ -54,6 +52,7 @@ impl FrontEnd for Iscsi {
         if is_current && !view.stale {
             let exported =
                 view.volumes.iter().filter(|it| it.state == VolumeState::Ready && it.is_served_by(&self.gateway));
+            let exported = exported.filter(|volume| volume.protocol() == Protocol::Iscsi);
             self.registry.expect(PendingTargets::These(exported.map(|volume| view.iqn(&volume.name)).collect()));
         }
     }
@@ -63,7 +62,8 @@ impl FrontEnd for Iscsi {
         opened: &OpenedSession,
         lease_until: &Arc<AtomicU64>,
         views: &ViewReceiver,
-    ) -> (Box<dyn Offer>, Start) {
+    ) -> Option<(Box<dyn Offer>, Start)> {
+        let is_iscsi = opened.volume.protocol() == Protocol::Iscsi;
         let iqn = views.borrow().iqn(&opened.volume.name);
         let (logins, mut arriving) = mpsc::unbounded_channel();
         let (listener, acceptor) = LinkListener::new(opened, lease_until, views);
@@ -71,12 +71,15 @@ impl FrontEnd for Iscsi {
             volume: opened.volume.id,
             iqn: iqn.clone(),
             registry: self.registry.clone(),
-            logins,
+            logins: is_iscsi.then_some(logins),
             listeners: self.listeners.clone(),
             listener,
         };
         let start = move |export: Rc<Export>| -> Rc<dyn Server> {
             let target = Target::of_unit(iqn, LogicalUnit::of_export(export));
+            if !is_iscsi {
+                target.refuse_sessions();
+            }
             acceptor.start(target.clone());
             let serving = target.clone();
             tokio::task::spawn_local(async move {
@@ -86,7 +89,7 @@ impl FrontEnd for Iscsi {
             });
             target
         };
-        (Box::new(offer), Box::new(start))
+        Some((Box::new(offer), Box::new(start)))
     }
 }
 
@@ -94,7 +97,8 @@ struct IscsiOffer {
     volume: VolumeId,
     iqn: String,
     registry: Registry,
-    logins: mpsc::UnboundedSender<LoggedIn>,
+    /// `None` for a volume of another protocol.
+    logins: Option<mpsc::UnboundedSender<LoggedIn>>,
     listeners: watch::Sender<LinkListeners>,
     listener: LinkListener,
 }
@@ -102,10 +106,10 @@ struct IscsiOffer {
 impl Offer for IscsiOffer {
     fn set(&self, is_offered: bool) {
         if is_offered {
-            self.registry.add(&self.iqn, self.logins.clone());
+            self.logins.iter().for_each(|logins| self.registry.add(&self.iqn, logins.clone()));
             self.listeners.send_modify(|all| drop(all.insert(self.volume, self.listener.clone())));
         } else {
-            self.registry.remove(&self.iqn, &self.logins);
+            self.logins.iter().for_each(|logins| self.registry.remove(&self.iqn, logins));
             self.listeners.send_if_modified(|all| all.remove(&self.volume).is_some());
         }
     }

@@ -1,7 +1,8 @@
 //! The gateway's front ends: the protocols through which hosts reach its volumes. The rest of the gateway treats them
-//! alike, and all of them serve a volume through its one [`Export`].
+//! alike. A volume's hosts use the front end of its protocol, which serves them through the volume's [`Export`].
 
 mod iscsi;
+mod nvme;
 mod record;
 
 use std::rc::Rc;
@@ -12,10 +13,11 @@ use std::time::Duration;
 use client_export::Export;
 use client_export::logins::SessionStatus;
 use futures::future::{LocalBoxFuture, join_all};
-use proto::cluster::{ClusterView, OpenedSession, Reason, VolumeInfo};
+use proto::cluster::{ClusterView, OpenedSession, Reason};
 use tokio::sync::{mpsc, oneshot};
 
 pub(super) use self::iscsi::Iscsi;
+pub(super) use self::nvme::Nvme;
 use self::record::RecordStore;
 use super::keys::Keys;
 use crate::block::BlockDevice;
@@ -26,17 +28,16 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One protocol, for all volumes of the gateway.
 pub(super) trait FrontEnd: Send + Sync {
-    /// The volume's name in this protocol and in the session table.
-    fn target_name(&self, view: &ClusterView, volume: &VolumeInfo) -> String;
     /// Applies a view, after the session table has its access lists. The first view is current.
     fn follow(&self, view: &ClusterView, is_current: bool, keys: &Keys);
-    /// Prepares to serve a volume session. `lease_until` is the end of its lease, in milliseconds of boot time.
+    /// Prepares to serve a volume session, if this front end has a part in it. `lease_until` is the end of its lease, in
+    /// milliseconds of boot time.
     fn open(
         &self,
         opened: &OpenedSession,
         lease_until: &Arc<AtomicU64>,
         views: &ViewReceiver,
-    ) -> (Box<dyn Offer>, Start);
+    ) -> Option<(Box<dyn Offer>, Start)>;
 }
 
 /// One volume at one front end, on any thread.
@@ -63,11 +64,6 @@ pub(super) trait Server {
 pub(super) struct FrontEnds(pub Vec<Box<dyn FrontEnd>>);
 
 impl FrontEnds {
-    /// A volume's names at all front ends.
-    pub(super) fn target_names(&self, view: &ClusterView, volume: &VolumeInfo) -> Vec<String> {
-        self.0.iter().map(|front_end| front_end.target_name(view, volume)).collect()
-    }
-
     /// See [`FrontEnd::follow`].
     pub(super) fn follow(&self, view: &ClusterView, is_current: bool, keys: &Keys) {
         self.0.iter().for_each(|front_end| front_end.follow(view, is_current, keys));
@@ -81,7 +77,7 @@ impl FrontEnds {
         lease_until: &Arc<AtomicU64>,
         views: &ViewReceiver,
     ) -> (ExportHandle, PendingExport) {
-        let (offers, starts): (Vec<_>, _) = self.0.iter().map(|it| it.open(opened, lease_until, views)).unzip();
+        let (offers, starts): (Vec<_>, _) = self.0.iter().filter_map(|it| it.open(opened, lease_until, views)).unzip();
         let (commands, received) = mpsc::unbounded_channel();
         let pending = PendingExport { record: RecordStore::new(control, opened, views), starts, commands: received };
         (ExportHandle { offers: offers.into(), commands }, pending)
