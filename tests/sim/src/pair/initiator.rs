@@ -69,6 +69,8 @@ pub(super) struct MultipathHosts {
     next_tag: u64,
     /// The path to use while it is up.
     pub prefer: Option<usize>,
+    /// The hosts start no more writes, so that none covers a late one.
+    pub only_reads: bool,
     /// Acknowledged writes, and connections that a gateway closed.
     pub writes: u64,
     pub dropped: u64,
@@ -97,6 +99,7 @@ impl MultipathHosts {
             losses: 0,
             next_tag: 0,
             prefer: None,
+            only_reads: false,
             writes: 0,
             dropped: 0,
         }
@@ -221,7 +224,7 @@ impl MultipathHosts {
             }
             let may_write =
                 !self.is_finishing && !lane.is_inherited && (index % HOSTS != COMPARER || lane.expected.is_some());
-            if !may_write || self.prefer.is_none() && !world.rng.chance(650) {
+            if !may_write || self.only_reads || self.prefer.is_none() && !world.rng.chance(650) {
                 return Some(Job::Read);
             }
             (lane.issued, lane.compared) = (lane.issued + 1, lane.expected.take().unwrap_or_default());

@@ -14,6 +14,22 @@ fn epoch_fences_the_writes_of_an_old_owner() {
 }
 
 #[test]
+#[cfg(feature = "mutants")]
+fn writes_of_an_old_owner_land_if_the_replicas_do_not_fence_them() {
+    use proto::mutant::{Mutant, plant};
+    plant(Some(Mutant::SkipAttachCheck));
+    let ran = run_scenario(Setup::quiet(1), World::deliver_nvme_writes_from_an_old_owner);
+    plant(None);
+    let failure = ran.expect_err("no late write has reached a replica");
+    assert!(sim::mutants::plan(Mutant::SkipAttachCheck).meant.contains(&failure.checker), "{failure}");
+}
+
+#[test]
+fn host_that_loses_only_the_path_to_the_owner_waits() {
+    assert_eq!(run(World::stall_nvme_paths_to_the_owner).take_overs, 0);
+}
+
+#[test]
 fn gateway_that_regains_the_volume_ignores_its_earlier_controllers() {
     assert!(run(World::deliver_nvme_writes_to_a_returned_owner).take_overs > 0);
 }

@@ -1,5 +1,6 @@
 //! Scripted late writes of NVMe hosts. Each host repeats a write, and writes newer data, before the first attempt arrives.
 
+use crate::checker::Checker;
 use crate::net::Party;
 use crate::pair::Pair;
 use crate::world::{MS, SECOND, World};
@@ -35,7 +36,24 @@ impl World {
         pair.hosts.reset_controllers(old, self.now() + LANES_BUSY, 0);
         pair.run_for(self, LANES_BUSY);
         pair.await_writes(self, "writes resume at the partner");
-        // Only a read shows a write of an older epoch, so the hosts write no more once the cut heals.
+        // Only a read shows a write of an older epoch.
+        pair.hosts.only_reads = true;
+        pair.run_for(self, LANES_BUSY);
+        pair.finish(self);
+    }
+
+    /// The hosts lose only their paths to the owner. The partner is Inaccessible, so they wait until those paths return.
+    pub fn stall_nvme_paths_to_the_owner(&mut self) {
+        let mut pair = self.start_nvme_pair();
+        pair.hosts.stall(pair.owner, u64::MAX);
+        pair.hosts.reset_controllers(pair.owner, self.now() + LANES_BUSY, 0);
+        let completed = self.counters.forwarded;
+        pair.run_for(self, 5 * SECOND);
+        if self.counters.forwarded > completed {
+            return self.fail(Checker::Ghost, "the partner serves commands that may still reach the owner".to_owned());
+        }
+        pair.hosts.stall(pair.owner, 0);
+        pair.await_writes(self, "writes resume at the owner");
         pair.finish(self);
     }
 
