@@ -15,12 +15,12 @@ fn epoch_fences_the_writes_of_an_old_owner() {
 
 #[test]
 #[cfg(feature = "mutants")]
-fn writes_of_an_old_owner_land_if_the_replicas_do_not_fence_them() {
+fn requests_of_an_old_owner_are_served_if_the_replicas_do_not_fence_them() {
     use proto::mutant::{Mutant, plant};
     plant(Some(Mutant::SkipAttachCheck));
     let ran = run_scenario(Setup::quiet(1), World::deliver_nvme_writes_from_an_old_owner);
     plant(None);
-    let failure = ran.expect_err("no late write has reached a replica");
+    let failure = ran.expect_err("no late request has reached a replica");
     assert!(sim::mutants::plan(Mutant::SkipAttachCheck).meant.contains(&failure.checker), "{failure}");
 }
 
