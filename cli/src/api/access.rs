@@ -192,7 +192,7 @@ async fn revoke_initiator(
     };
     // An earlier request may have timed out before the gateways enforced it. The caller takes a 404 to mean that they do.
     if error.kind == client::admin::ErrorKind::NotFound {
-        admin.enforced_sessions(&volume, admin.status().await?.view.revision).await?;
+        admin.enforced_sessions(&volume, admin.volume_status(&volume).await?.view.revision).await?;
     }
     Err(error.into())
 }

@@ -133,7 +133,7 @@ pub(super) fn gateway_request(gateway: Option<Name>, ha: Option<bool>) -> Gatewa
 #[utoipa::path(get, path = "/volumes/{volume}/connection", tag = "exports", params(("volume" = String, Path)),
     responses((status = 200, description = "The target and its portals", body = Connection)))]
 async fn get_connection(caller: Caller, Path(name): Path<String>) -> Answer<Json<Connection>> {
-    Connection::of(&caller.admin.status().await?, &name)
+    Connection::of(&caller.admin.volume_status(&name).await?, &name)
 }
 
 /// Export a volume, or move it to another gateway

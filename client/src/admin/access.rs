@@ -133,7 +133,7 @@ impl Admin {
 
     async fn grant(&self, request: AllowInitiator, grant: Grant) -> Result<AccessChange> {
         let entry = request.entry()?;
-        let status = self.status().await?;
+        let status = self.volume_status(&request.volume).await?;
         let volume = state::volume(&status, &request.volume)?;
         require_level(&status.view, FeatureLevel::ACCESS_LISTS, "an access list")?;
         if grant == Grant::Exclusive {
@@ -267,7 +267,7 @@ impl Admin {
     }
 
     async fn enforced_by(&self, role: Enforcer, name: &str, revision: u64) -> Result<Vec<InitiatorSession>> {
-        let (is_partner, mut poller) = (role == Enforcer::Partner, self.poller());
+        let (is_partner, mut poller) = (role == Enforcer::Partner, self.volume_poller(name));
         loop {
             let status = poller.status().await?;
             let volume = state::volume(&status, name)?;
@@ -303,7 +303,7 @@ impl Admin {
 
     async fn enforced_change(&self, before: &VolumeInfo, revision: u64) -> Result<AccessChange> {
         let sessions = self.enforced_sessions(&before.name, revision).await?;
-        let status = self.status().await?;
+        let status = self.volume_status(&before.name).await?;
         let after = state::volume(&status, &before.name)?;
         let remote_owner = after.export.clone().filter(|owner| status.view.is_remote(owner));
         Ok(AccessChange { before: before.access.clone(), after: after.access.clone(), sessions, remote_owner })

@@ -78,7 +78,7 @@ impl Admin {
                 let change = OptionsChange { failover, ..Default::default() };
                 self.control.change_options(volume.id, change).await.map_err(failed)?;
             }
-            self.wait_applied(Change::Exported { volume: &volume.name, gateway: &owner }).await?;
+            self.applied(Change::Exported { volume: &volume.name, gateway: &owner }).await?;
             if request.floating_ip.flatten().is_some() {
                 return self.wait_applied(Change::FloatingAddress { volume: &volume.name }).await;
             }
@@ -97,7 +97,7 @@ impl Admin {
 
     /// If replicas still block the I/O of a served volume, that is a warning.
     pub(super) async fn wait_served(&self, name: &str, gateway: &str) -> Result<ClusterStatus> {
-        let (mut poller, mut heard) = (self.poller(), Instant::now());
+        let (mut poller, mut heard) = (self.volume_poller(name), Instant::now());
         let mut status = poller.status().await?;
         let host = self.caller_host(&status.view).await;
         let mut offered = None;

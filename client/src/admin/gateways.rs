@@ -181,7 +181,7 @@ impl Admin {
     /// answer this host may have some, so that is an error.
     pub fn initiators<'a>(&'a self, volume: &'a VolumeInfo) -> Operation<'a, Vec<String>> {
         Box::pin(async move {
-            let (name, mut poller) = (&volume.name, self.poller());
+            let (name, mut poller) = (&volume.name, self.volume_poller(volume.id));
             loop {
                 let status = poller.status().await?;
                 let owner = status.view.volume(volume.id).and_then(|volume| volume.session.owner());

@@ -126,8 +126,19 @@ impl Admin {
 
     /// Like [`Self::status`]. With `allow_stale`, one member's last known state stands in if there is no quorum.
     pub fn read_status(&self, allow_stale: bool) -> Operation<'_, ClusterStatus> {
+        self.fetch_status("", allow_stale)
+    }
+
+    /// Like [`Self::status`], but it may omit every volume except the one with this name or id, and its origin. Its cost
+    /// hardly grows with the cluster. It does not tell how much of a pool is allotted.
+    #[doc(hidden)]
+    pub fn volume_status<'a>(&'a self, name_or_id: &'a str) -> Operation<'a, ClusterStatus> {
+        self.fetch_status(name_or_id, false)
+    }
+
+    fn fetch_status<'a>(&'a self, only_volume: &'a str, allow_stale: bool) -> Operation<'a, ClusterStatus> {
         Box::pin(async move {
-            let status = self.control.status(allow_stale).await;
+            let status = self.control.status_of(only_volume, allow_stale).await;
             let status = status.map_err(|error| Error::control(&format!("cluster {}", self.cluster_name), &error))?;
             if status.view.id == self.cluster_id {
                 return Ok(status);
@@ -146,7 +157,7 @@ impl Admin {
 
     /// The volume of this name.
     pub fn volume<'a>(&'a self, name: &'a str) -> Operation<'a, VolumeInfo> {
-        Box::pin(async move { state::volume(&self.status().await?, name).cloned() })
+        Box::pin(async move { state::volume(&self.volume_status(name).await?, name).cloned() })
     }
 
     fn emit(&self, event: Event) {

@@ -93,7 +93,7 @@ impl Admin {
     /// The volume that `request` describes, once it is ready and served, or `None` if its name is free.
     pub fn existing_volume<'a>(&'a self, request: &'a CreateVolume) -> Operation<'a, Option<VolumeInfo>> {
         Box::pin(async move {
-            let status = self.status().await?;
+            let status = self.volume_status(&request.spec.name).await?;
             let Some(volume) = status.view.volume_named(&request.spec.name) else { return Ok(None) };
             Differences::of_volume(volume, request).refuse(&format!("volume {}", volume.name))?;
             self.wait_usable(volume).await.map(Some)
@@ -102,10 +102,10 @@ impl Admin {
 
     /// An earlier request may still be in progress.
     pub(super) async fn wait_usable(&self, volume: &VolumeInfo) -> Result<VolumeInfo> {
-        let created = self.wait_applied(Change::Created(volume.id)).await;
+        let created = self.applied(Change::Created(volume.id)).await;
         created.map_err(|error| error.while_doing(&format!("volume {} exists, but is not ready", volume.name)))?;
         if let Some(gateway) = &volume.export {
-            self.wait_applied(Change::Exported { volume: &volume.name, gateway }).await?;
+            self.applied(Change::Exported { volume: &volume.name, gateway }).await?;
         }
         self.volume(&volume.name).await
     }

@@ -17,7 +17,7 @@ impl Admin {
     /// Changes the given options, all together or not at all. Returns the changed volume once its owner has them.
     pub fn change_options<'a>(&'a self, name: &'a str, change: OptionsChange) -> Operation<'a, VolumeInfo> {
         Box::pin(async move {
-            let status = self.status().await?;
+            let status = self.volume_status(name).await?;
             let id = state::volume(&status, name)?.id;
             if !is_default(&change.labels) {
                 require_level(&status.view, FeatureLevel::LABELS, "a label")?;

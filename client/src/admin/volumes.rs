@@ -58,12 +58,12 @@ impl Admin {
                 Ok(volume) => volume.id,
                 Err(error) => return Err(self.with_closed_pools(Error::control(&attempt, &error)).await),
             };
-            if let Err(error) = unless(&mut interrupt, self.wait_applied(Change::Created(volume))).await {
+            if let Err(error) = unless(&mut interrupt, self.applied(Change::Created(volume))).await {
                 return Err(self.remove_unfinished(volume, error.while_doing(&attempt)).await);
             }
             let Some(gateway) = &export else { return Ok(()) };
             tokio::select! {
-                served = self.wait_applied(Change::Exported { volume: &name, gateway }) => served.map(drop),
+                served = self.applied(Change::Exported { volume: &name, gateway }) => served.map(drop),
                 cause = &mut interrupt => {
                     let message = format!("volume {name} exists; interrupted by {cause} before it was served");
                     Err(ErrorKind::Interrupted.error(message))
@@ -78,7 +78,7 @@ impl Admin {
             return error.and(&format!("; the partly created volume could not be removed ({why})"));
         }
         // The nodes free the space even if this wait fails.
-        let _ = self.wait_applied(Change::Deleted(volume)).await;
+        let _ = self.applied(Change::Deleted(volume)).await;
         error.and("; the partly created volume was removed")
     }
 
@@ -96,7 +96,7 @@ impl Admin {
     /// Refuses if an initiator is logged in to the volume, or a program has it open.
     pub fn check_deletable<'a>(&'a self, volume: &'a VolumeInfo) -> Operation<'a> {
         Box::pin(async move {
-            let status = self.status().await?;
+            let status = self.volume_status(&volume.id.to_string()).await?;
             if let Some(current) = status.view.volume(volume.id) {
                 state::check_no_library_client(&status, current)?;
             }
@@ -127,7 +127,7 @@ impl Admin {
     }
 
     pub(super) async fn wait_created(&self, id: VolumeId) -> Result<ClusterStatus> {
-        let (mut poller, mut timer) = (self.poller(), ReplicaTimer::new(CREATE_TIMEOUT));
+        let (mut poller, mut timer) = (self.volume_poller(id), ReplicaTimer::new(CREATE_TIMEOUT));
         loop {
             let status = poller.status().await?;
             let Some(volume) = status.view.volume(id) else {
@@ -152,7 +152,7 @@ impl Admin {
     }
 
     pub(super) async fn wait_freed(&self, id: VolumeId) -> Result<ClusterStatus> {
-        let (mut poller, mut timer) = (self.poller(), ReplicaTimer::new(FREE_TIMEOUT));
+        let (mut poller, mut timer) = (self.volume_poller(id), ReplicaTimer::new(FREE_TIMEOUT));
         loop {
             let status = poller.status().await?;
             let Some(left) = status.view.volume(id).filter(|it| !it.snapshots.hidden) else { return Ok(status) };

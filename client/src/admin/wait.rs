@@ -51,6 +51,19 @@ pub enum Change<'a> {
 impl Admin {
     /// Waits until the daemons concerned have applied `change`, and returns the last status that it saw.
     pub fn wait_applied<'a>(&'a self, change: Change<'a>) -> Operation<'a, ClusterStatus> {
+        let is_partial = matches!(change, Change::Created(_) | Change::Deleted(_) | Change::Exported { .. });
+        let waiting = self.applied(change);
+        if !is_partial {
+            return waiting;
+        }
+        Box::pin(async move {
+            waiting.await?;
+            self.status().await
+        })
+    }
+
+    /// Like [`Self::wait_applied`], but the result may be a [`Self::volume_status`].
+    pub(super) fn applied<'a>(&'a self, change: Change<'a>) -> Operation<'a, ClusterStatus> {
         match change {
             Change::Created(volume) => Box::pin(self.wait_created(volume)),
             Change::Deleted(volume) => Box::pin(self.wait_freed(volume)),
@@ -73,7 +86,13 @@ impl Admin {
     }
 
     pub(super) fn poller(&self) -> Poller<'_> {
-        Poller { progress: Progress::new(self), interval: POLL_INTERVAL, began: Instant::now(), waited: None }
+        self.volume_poller("")
+    }
+
+    /// Polls [`Self::volume_status`].
+    pub(super) fn volume_poller(&self, name_or_id: impl std::fmt::Display) -> Poller<'_> {
+        let (progress, only_volume) = (Progress::new(self), name_or_id.to_string());
+        Poller { progress, only_volume, interval: POLL_INTERVAL, began: Instant::now(), waited: None }
     }
 }
 
@@ -113,6 +132,8 @@ impl Drop for Progress<'_> {
 /// Reads the status again and again. Liveness and the owners' reports are not in raft, so they cannot be watched.
 pub(super) struct Poller<'a> {
     pub(super) progress: Progress<'a>,
+    /// Empty for the whole status.
+    only_volume: String,
     interval: Duration,
     began: Instant,
     waited: Option<Duration>,
@@ -129,7 +150,7 @@ impl Poller<'_> {
             tokio::time::sleep(self.interval).await;
         }
         self.waited = Some(self.began.elapsed());
-        self.progress.admin.status().await
+        self.progress.admin.volume_status(&self.only_volume).await
     }
 
     /// The time from the start of the wait to the latest request. The latest status is at least that much newer than the

@@ -619,11 +619,16 @@ impl ControlClient {
     /// # Errors
     /// See [`ControlError`].
     pub async fn status(&self, allow_stale: bool) -> Result<ClusterStatus, ControlError> {
+        self.status_of("", allow_stale).await
+    }
+
+    /// Like [`Self::status`]. Unless `only_volume` is empty, the answer may omit the volumes that have another name or id.
+    pub(crate) async fn status_of(&self, only_volume: &str, allow_stale: bool) -> Result<ClusterStatus, ControlError> {
         self.renew_once().await;
         let fresh = self
             .ask(self.inner.config.deadline, |c| async move {
                 let mut admin = AdminClient::new(c).max_decoding_message_size(MAX_MESSAGE);
-                admin.status(pb::StatusRequest { stale: false }).await
+                admin.status(pb::StatusRequest { stale: false, only_volume: only_volume.to_owned() }).await
             })
             .await;
         let error = match fresh {
@@ -644,7 +649,7 @@ impl ControlClient {
         for addr in addrs {
             let mut ask = |c| async move {
                 let mut admin = AdminClient::new(c).max_decoding_message_size(MAX_MESSAGE);
-                admin.status(pb::StatusRequest { stale: true }).await
+                admin.status(pb::StatusRequest { stale: true, ..Default::default() }).await
             };
             if let Ok(Tried::Answered(status)) =
                 self.try_once(&Route::to(addr), self.inner.config.try_timeout, &mut ask).await

@@ -88,6 +88,9 @@ pub enum Request {
     },
     /// Reads the cluster status through ReadIndex. Leader only.
     Status,
+    /// The same, with only the volume of this name or id and its origin.
+    #[doc(hidden)]
+    VolumeStatus(String),
     /// Reads this member's local, possibly stale, status.
     StaleStatus,
     /// A request from a gateway that states its software. Without this wrapper the gateway counts as md99 0.1.0.
@@ -201,7 +204,7 @@ enum Waiting {
 #[derive(Clone)]
 enum AfterRound {
     Renew { gateway: String, sessions: Vec<(VolumeId, Epoch)> },
-    Status,
+    Status { only_volume: Option<String> },
     Catalogue(VolumeId, Option<Epoch>),
 }
 
@@ -450,7 +453,7 @@ impl ControlCore {
             request => (None, request),
         };
         if request == Request::StaleStatus {
-            let status = self.status(now, true);
+            let status = self.status(now, self.machine.view(true));
             return out.push(Output::Answer(ticket, Ok(Reply::Status(Box::new(status)))));
         }
         let id = match &request {
@@ -509,7 +512,11 @@ impl ControlCore {
                 Ok(())
             }
             Request::Status => {
-                self.start_round(now, ticket, AfterRound::Status);
+                self.start_round(now, ticket, AfterRound::Status { only_volume: None });
+                Ok(())
+            }
+            Request::VolumeStatus(volume) => {
+                self.start_round(now, ticket, AfterRound::Status { only_volume: Some(volume) });
                 Ok(())
             }
             Request::Snapshot(id, request) => {
@@ -885,7 +892,7 @@ impl ControlCore {
         for (ticket, then) in answered.collect::<Vec<_>>() {
             let reply = match then {
                 // `init` and `dev up` wait for a status, and must not return before the level is set.
-                AfterRound::Status if is_settling => {
+                AfterRound::Status { .. } if is_settling => {
                     self.answer(ticket, Err(Refusal::unavailable("the cluster is being formed")), out);
                     continue;
                 }
@@ -893,7 +900,13 @@ impl ControlCore {
                     self.answer(ticket, self.catalogue_reply(volume, epoch), out);
                     continue;
                 }
-                AfterRound::Status => Reply::Status(Box::new(self.status(now, false))),
+                AfterRound::Status { only_volume } => {
+                    let view = match only_volume {
+                        Some(volume) => self.machine.view_of_volume(&volume),
+                        None => self.machine.view(false),
+                    };
+                    Reply::Status(Box::new(self.status(now, view)))
+                }
                 AfterRound::Renew { gateway, sessions } => Reply::Renewed(self.renewals(&gateway, sessions)),
             };
             self.answer(ticket, Ok(reply), out);
@@ -917,7 +930,7 @@ impl ControlCore {
         Renewals { results, has_reports, revision: self.machine.revision() }
     }
 
-    fn status(&self, now: Now, stale: bool) -> ClusterStatus {
+    fn status(&self, now: Now, view: ClusterView) -> ClusterStatus {
         let leads = self.leases.leading_since().is_some();
         let members =
             self.machine.members().values().map(|member| match (member.id == self.id, self.heard.get(&member.id.0)) {
@@ -941,15 +954,15 @@ impl ControlCore {
             heard_unix_ms: self.gateways_heard.get(name).map(|heard| now.wall(*heard)),
             software: self.versions.gateway(name).cloned(),
         });
-        let sessions = self.reports.iter().map(|(volume, report)| SessionStatus {
+        let reports = view.volumes.iter().filter_map(|volume| self.reports.get_key_value(&volume.id));
+        let sessions = reports.map(|(volume, report)| SessionStatus {
             volume: *volume,
             epoch: report.epoch,
             heard_unix_ms: now.wall(report.heard),
             report: report.report.clone().on_clock(now.wall(report.received)),
         });
         ClusterStatus {
-            view: self.machine.view(stale),
-            stale,
+            stale: view.stale,
             leader: self.raft.leader().map(NodeId),
             leader_since_unix_ms: self.leases.leading_since().map(|since| now.wall(since)),
             term: self.raft.term(),
@@ -960,6 +973,7 @@ impl ControlCore {
             hosts: Vec::new(),
             answered_by: self.id,
             now_unix_ms: now.unix_ms,
+            view,
         }
     }
 }

@@ -42,8 +42,12 @@ use crate::raft::transport;
 
 /// Most sessions in one renewal. A larger request is refused.
 const MAX_RENEWALS: usize = crate::metadata::state::MAX_VOLUMES;
+/// A longer name in a status request is ignored, so that waiting requests stay small.
+const MAX_ONLY_VOLUME_BYTES: usize = 255;
 /// Views queued for one watcher. A slow watcher then skips to the newest view.
 const WATCH_QUEUE: usize = 1;
+/// After each view, a watch pauses for a millisecond per this many volumes. A burst of changes then costs few large views.
+const WATCH_VOLUMES_PER_MS: usize = 20;
 
 type Answer<T> = Result<Response<T>, Status>;
 
@@ -315,6 +319,10 @@ impl Control for Services {
                 if view.revision > 0 && sender.send(Ok((*view).clone().into())).await.is_err() {
                     return;
                 }
+                let pause_ms = (view.volumes.len() / WATCH_VOLUMES_PER_MS) as u64;
+                if pause_ms > 0 {
+                    tokio::time::sleep(std::time::Duration::from_millis(pause_ms)).await;
+                }
                 tokio::select! {
                     changed = shown.changed() => if changed.is_err() { return },
                     () = sender.closed() => return,
@@ -365,7 +373,13 @@ impl Admin for Services {
     }
 
     async fn status(&self, rpc: Rpc<pb::StatusRequest>) -> Answer<pb::ClusterStatus> {
-        let mut status = self.with_hosts(*self.read_status(rpc.get_ref().stale).await?);
+        let pb::StatusRequest { stale, only_volume } = rpc.get_ref();
+        let status = if *stale || !(1..=MAX_ONLY_VOLUME_BYTES).contains(&only_volume.len()) {
+            self.read_status(*stale).await?
+        } else {
+            self.ask_status(Request::VolumeStatus(only_volume.clone())).await?
+        };
+        let mut status = self.with_hosts(*status);
         if let Some(token) = proto::tls::token_policy::token_in(rpc.extensions()) {
             api_tokens::confirmed(&token, &status)?;
             super::visibility::restrict_status(&mut status, &token);

@@ -119,6 +119,23 @@ impl Metadata {
 
     /// The whole state, as gateways and the CLI see it.
     pub fn view(&self, stale: bool) -> ClusterView {
+        self.view_with(stale, self.volumes.values().cloned().collect())
+    }
+
+    /// A view of only the volumes with this name or id, and of their origins.
+    pub(crate) fn view_of_volume(&self, name_or_id: &str) -> ClusterView {
+        let id = name_or_id.parse::<VolumeId>().ok();
+        let named = self.volumes.values().filter(|volume| volume.name == name_or_id || Some(volume.id) == id);
+        let with_origins = named.flat_map(|it| [Some(it.id), it.snapshots.origin.map(|origin| origin.volume)]);
+        let ids: std::collections::BTreeSet<VolumeId> = with_origins.flatten().collect();
+        let mut view = self.view_with(false, ids.iter().filter_map(|id| self.volumes.get(id)).cloned().collect());
+        for token in &mut view.security.api_tokens {
+            token.volumes.retain(|volume| ids.contains(volume));
+        }
+        view
+    }
+
+    fn view_with(&self, stale: bool, volumes: Vec<VolumeInfo>) -> ClusterView {
         let (id, name) = self.cluster.clone().unwrap_or_default();
         ClusterView {
             id,
@@ -130,7 +147,7 @@ impl Metadata {
             pools: self.pools.values().cloned().collect(),
             gateways: self.gateways.values().cloned().collect(),
             backups: self.backups.clone(),
-            volumes: self.volumes.values().cloned().collect(),
+            volumes,
             iqn_prefix: self.iqn_prefix(),
             security: self.security_view(),
             membership: self.membership_view(),

@@ -53,7 +53,7 @@ struct Rename {
 
 /// The volume as it is now.
 pub(super) async fn show(admin: &Admin, name: &str) -> Answer<Json<Volume>> {
-    let status = admin.status().await?;
+    let status = admin.volume_status(name).await?;
     Ok(Json(Volume::of(&status, state::volume(&status, name)?)))
 }
 

@@ -71,11 +71,11 @@ impl Admin {
                 Ok(clone) => clone.id,
                 Err(error) => return Err(self.with_closed_pools(Error::control(&attempt, &error)).await),
             };
-            if let Err(error) = unless(&mut interrupt, self.wait_applied(Change::Created(id))).await {
+            if let Err(error) = unless(&mut interrupt, self.applied(Change::Created(id))).await {
                 return Err(self.remove_unfinished(id, error.while_doing(&attempt)).await);
             }
             let Some(gateway) = &owner else { return Ok(()) };
-            let served = unless(&mut interrupt, self.wait_applied(Change::Exported { volume: &name, gateway })).await;
+            let served = unless(&mut interrupt, self.applied(Change::Exported { volume: &name, gateway })).await;
             served.map(drop).map_err(|error| error.and("; the clone remains"))
         })
     }

@@ -428,6 +428,14 @@ fn log_is_compacted_after_enough_entries() {
 }
 
 #[test]
+fn view_of_one_volume_is_selected_by_name_or_id() {
+    let rig = Rig::leader();
+    let name = rig.core.machine().volumes()[&VOLUME].name.clone();
+    let volumes = |key: &str| rig.core.machine().view_of_volume(key).volumes.len();
+    assert_eq!([name.as_str(), VOLUME.to_string().as_str(), "other"].map(volumes), [1, 1, 0]);
+}
+
+#[test]
 fn leader_reports_which_members_are_up_and_since_when() {
     let mut rig = Rig::leader();
     let report = SessionReport::default();

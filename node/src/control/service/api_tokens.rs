@@ -47,7 +47,11 @@ impl Services {
     }
 
     pub(super) async fn read_status(&self, stale: bool) -> Result<Box<ClusterStatus>, Status> {
-        match self.ask(if stale { Request::StaleStatus } else { Request::Status }).await? {
+        self.ask_status(if stale { Request::StaleStatus } else { Request::Status }).await
+    }
+
+    pub(super) async fn ask_status(&self, request: Request) -> Result<Box<ClusterStatus>, Status> {
+        match self.ask(request).await? {
             Reply::Status(status) => Ok(status),
             other => Err(unexpected(&other)),
         }
