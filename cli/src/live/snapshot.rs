@@ -152,6 +152,8 @@ pub(crate) enum VolumeState {
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Volume {
     pub name: String,
+    /// The Kubernetes claim, as `NAMESPACE/NAME`.
+    pub claim: Option<String>,
     pub size: u64,
     pub chunk_size: u32,
     /// Per mirror.

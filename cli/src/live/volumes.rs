@@ -12,7 +12,7 @@ use super::observed::{Daemon, Volumes};
 use super::rates::Meter;
 use super::snapshot::*;
 use crate::status::overview::{Overview, replica_state};
-use crate::status::{self, Areas, Health, snapshots};
+use crate::status::{self, Areas, Claim, Health, snapshots};
 
 /// The progress of each replica that receives data, and their total rate, by node and kind of work.
 type Copies = BTreeMap<(String, String), (Vec<Progress>, u64)>;
@@ -69,6 +69,7 @@ impl<'a> Context<'a> {
         let overview = Overview::of_volume(self.status, volume, self.areas, self.with_provisional);
         snapshot.volumes.push(Volume {
             name: volume.name.clone(),
+            claim: Claim::of(volume).map(|claim| claim.to_string()),
             size: volume.size,
             chunk_size: volume.chunk_size,
             replicas: volume.replicas,

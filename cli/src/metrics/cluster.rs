@@ -5,7 +5,7 @@ use proto::cluster::*;
 use super::page::{Labels, Page, Value, seconds};
 use super::replica_labels;
 use crate::gateway;
-use crate::status::{self, Health, Owner, snapshots};
+use crate::status::{self, Claim, Health, Owner, snapshots};
 
 pub(super) fn add_health(page: &mut Page, health: Health) {
     let help = "0 healthy, 1 degraded, 2 I/O is waiting, 3 no quorum. A member without a leader reports 3.";
@@ -56,6 +56,11 @@ pub(super) fn add(page: &mut Page, status: &ClusterStatus) {
 fn add_volume(page: &mut Page, status: &ClusterStatus, volume: &VolumeInfo) {
     let labels = &Labels::default().and("volume", &volume.name);
     page.gauge("volume_size_bytes", "The volume's size.", labels, volume.size);
+    if let Some(Claim { namespace, name }) = Claim::of(volume) {
+        // Prometheus's discovery of Kubernetes gives `namespace` to the target.
+        let labels = &labels.and("claim_namespace", namespace).and("claim", name);
+        page.gauge("volume_claim_info", "1, with the volume's Kubernetes claim as labels.", labels, 1);
+    }
     page.gauge("volume_replicas", "Replicas that each mirror should have.", labels, u64::from(volume.replicas));
     let in_sync = |mirror: &MirrorInfo| mirror.replicas.iter().filter(|replica| is_in_sync(mirror, replica)).count();
     let fewest = volume.mirrors.iter().map(in_sync).min().unwrap_or(0) as u64;

@@ -5,6 +5,7 @@
 
 mod advice;
 pub(crate) mod backups;
+mod claim;
 mod finding;
 pub(crate) mod healing;
 mod health;
@@ -23,6 +24,7 @@ mod summary;
 mod text;
 mod volumes;
 
+pub(crate) use claim::Claim;
 pub use client::admin::state::{is_serving, name, owner_words, place, place_of};
 pub(crate) use health::last_report;
 pub use health::{Health, Owner, SILENT_AFTER_MS, Verdict, is_provisional, judge, owner};

@@ -56,6 +56,7 @@ pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
     render::warn_stale(status.stale);
     // A cluster without snapshots gets no columns for them.
     let has_snapshots = volumes.iter().any(|volume| !is_default(&volume.snapshots));
+    let has_claims = volumes.iter().any(|volume| status::Claim::of(volume).is_some());
     let rows = volumes.iter().map(|volume| {
         let in_sync: usize = volume.mirrors.iter().map(|mirror| mirror.in_sync.members.len()).sum();
         let replicas: usize = volume.mirrors.iter().map(|mirror| mirror.replicas.len()).sum();
@@ -76,12 +77,18 @@ pub async fn list(config: Option<&Path>, args: ListArgs) -> Outcome {
         if has_snapshots {
             row.extend(snapshot_cells(&status, volume));
         }
+        if has_claims {
+            row.push(status::Claim::of(volume).map_or("-".into(), |claim| claim.to_string()));
+        }
         row.push(status::owner_words(&status, volume));
         row
     });
     let mut header = vec!["VOLUME", "SIZE", "STATE", "MIRRORS", "REPLICAS", "IN SYNC", "EXPORTED BY"];
     if has_snapshots {
         header.extend(["SNAPSHOTS", "EVERY", "CLONE OF"]);
+    }
+    if has_claims {
+        header.push("CLAIM");
     }
     header.push("SESSION");
     render::line(render::table_of(&header, rows));

@@ -57,6 +57,7 @@ interface VolumeSnapshots {
 
 interface Volume {
   name: string;
+  claim: string | null;
   size: number;
   chunk_size: number;
   replicas: number;

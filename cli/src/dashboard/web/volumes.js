@@ -90,6 +90,9 @@ const LIMIT_COLUMNS = [
 const tightest = (volume) => [...volume.limits].sort((a, b) => (b.share_in_use ?? 0) - (a.share_in_use ?? 0))[0];
 
 /** @param {Volume} volume */
+const nameCell = ({ name, claim }) => [link("volumes", name), claim !== null && h("div.faint", h("bdi", claim))];
+
+/** @param {Volume} volume */
 function snapshotCell({ snapshots: { count, bytes, schedule } }) {
   return [
     schedule?.missed && h("i.dot.warn.beside", { title: `The schedule has missed a snapshot: ${schedule.missed}` }),
@@ -99,7 +102,7 @@ function snapshotCell({ snapshots: { count, bytes, schedule } }) {
 
 /** @type {import("./widgets.js").Column<Volume>[]} */
 export const VOLUME_COLUMNS = [
-  { title: "Volume", key: (volume) => volume.name, cell: (volume) => link("volumes", volume.name) },
+  { title: "Volume", key: (volume) => volume.name, cell: nameCell },
   { title: "State", key: (volume) => urgency(volume.state), cell: (volume) => badge(volume.state) },
   { title: "Replicas", cell: thumbnail },
   { title: "Gateway", key: (volume) => volume.gateway ?? "", cell: (volume) => volume.gateway ?? format.UNKNOWN },
@@ -119,7 +122,7 @@ export const VOLUME_COLUMNS = [
 
 /** @param {View} view @param {Volume[]} volumes @param {string} none @param {Child} [buttons] */
 export const volumeList = (view, volumes, none, buttons) =>
-  listing(view, "Volumes", VOLUME_COLUMNS, volumes, (volume) => `${volume.name} ${volume.state} ${volume.gateway ?? ""}`, none, buttons);
+  listing(view, "Volumes", VOLUME_COLUMNS, volumes, (volume) => `${volume.name} ${volume.claim ?? ""} ${volume.state} ${volume.gateway ?? ""}`, none, buttons);
 
 export const createButton = () => action("Create volume", createVolume);
 
@@ -140,6 +143,7 @@ export function volumePage(view, name) {
       h("header",
         h("h1", volume.name, badge(volume.state)),
         h("dl",
+          volume.claim !== null && fact("Claim", h("bdi", volume.claim)),
           fact("Size", format.bytes(volume.size)),
           fact("Gateway", volume.gateway ? link("nodes", volume.gateway) : format.UNKNOWN),
           fact("99th percentile", format.latency(volume.p99_latency_us)),

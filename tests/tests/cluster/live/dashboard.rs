@@ -22,6 +22,7 @@ async fn the_page_follows_a_failure_a_resync_and_the_loss_of_quorum() {
     let cluster = TestCluster::up(&["--tls", "--pools", "2"]);
     cluster.ok(&["create-volume", "tank", "--size", "64MiB", "--stripes", "2", "--iops-limit", "5000"]);
     cluster.ok(&["allow-initiator", "tank", "*"]);
+    cluster.ok(&["set-volume", "tank", "--label=kubernetes.io/namespace=shop", "--label=kubernetes.io/claim=db"]);
     let options = Options { initiator: HOSTILE.to_owned(), ..Options::new(client::iscsi::iqn("tank")) };
     let session = Session::connect(cluster.portal("gateway-1"), &options).await.unwrap();
     let browser = Browser::start();
@@ -35,9 +36,13 @@ async fn the_page_follows_a_failure_a_resync_and_the_loss_of_quorum() {
     open("initiators");
     browser.wait(&format!("text('.iqn') === {}", json!(HOSTILE)));
     assert_eq!(browser.evaluate("all('main img, main b').length"), Ok(json!(0)));
-    for (page, wanted) in
-        [("volumes/tank", "5,000 IOPS"), ("nodes/node-1", "pool-2"), ("events", "tank"), ("pools", "node-3")]
-    {
+    for (page, wanted) in [
+        ("volumes", "shop/db"),
+        ("volumes/tank", "5,000 IOPS"),
+        ("nodes/node-1", "pool-2"),
+        ("events", "tank"),
+        ("pools", "node-3"),
+    ] {
         open(page);
         browser.wait(&format!("text('main td').includes('{wanted}')"));
     }
