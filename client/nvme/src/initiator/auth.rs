@@ -1,17 +1,21 @@
-//! The host's side of DH-HMAC-CHAP. It offers every hash, and only the NULL Diffie-Hellman group.
+//! The host's side of DH-HMAC-CHAP. It offers every hash, and the groups NULL, ffdhe2048, ffdhe3072 and ffdhe4096.
 //!
 //! ```text
 //! offset     0     1   4            6            8                  10         12        16
-//! Challenge  type  ID  transaction  hash length  hash ID, group ID  DH length  sequence  challenge
-//! Reply      type  ID  transaction  hash length  challenge valid    DH length  sequence  response, challenge
+//! Challenge  type  ID  transaction  hash length  hash ID, group ID  DH length  sequence  challenge, DH value
+//! Reply      type  ID  transaction  hash length  challenge valid    DH length  sequence  response, challenge, DH value
 //! Success1   type  ID  transaction  hash length  response valid                          response
 //! ```
 
-use aws_lc_rs::hmac;
+#[path = "../auth/group.rs"]
+mod group;
+
+use aws_lc_rs::{digest, hmac};
 use bytes::Bytes;
 use proto::cluster::ChapSecret;
 use zeroize::Zeroizing;
 
+use self::group::Group;
 use super::command::{Command, FABRICS};
 use super::connection::Connection;
 use super::{Error, Options, le16, le32};
@@ -28,6 +32,8 @@ const SUCCESS_2: [u8; 2] = [1, 0x04];
 const PROTOCOL: u32 = 0xe901_0100;
 /// The allocation length of Authentication Receive.
 const MAX_MESSAGE: usize = 4096;
+/// Size of the secret exponent. RFC 7919 asks for at least 325 bits in the largest of the groups.
+const EXPONENT_BYTES: usize = 48;
 
 /// Authenticates the host, and the controller if the options have its key.
 pub(super) async fn authenticate(
@@ -38,18 +44,23 @@ pub(super) async fn authenticate(
     let chap = options.chap.as_ref().ok_or(Error::KeyRequired)?;
     let (host, subsystem) = (options.host_nqn.as_str(), options.subsystem.as_str());
     let mut exchange = Exchange { connection, transaction };
-    // One protocol descriptor: DH-HMAC-CHAP with three hashes and one group.
+    // One protocol descriptor: DH-HMAC-CHAP with three hashes and four groups. Linux's target refuses an offer of only NULL.
     let mut offer = [0; 66];
-    offer[..9].copy_from_slice(&[0, 1, 1, 0, 3, 1, 1, 2, 3]);
+    offer[..9].copy_from_slice(&[0, 1, 1, 0, 3, 4, 1, 2, 3]);
+    offer[36..40].copy_from_slice(&[0, 1, 2, 3]);
     exchange.send(NEGOTIATE, &offer).await?;
 
     let challenge = exchange.receive(CHALLENGE).await?;
     let hash = algorithm(challenge[8]).ok_or(Error::Protocol("the challenge has a hash that was not offered"))?;
     let len = hash.digest_algorithm().output_len();
-    if usize::from(challenge[6]) != len || challenge[9] != 0 || le16(&challenge, 10) != 0 {
-        return Err(Error::Protocol("the challenge has a wrong length, or a group that was not offered"));
+    if usize::from(challenge[6]) != len {
+        return Err(Error::Protocol("the challenge has a wrong length"));
     }
+    let (value, session_key) = agree(&challenge, hash)?.unzip();
+    let value = value.unwrap_or_default();
     let respond = |key: &ChapSecret, challenge: &[u8], sequence: u32, role: &str, own: &str, peer: &str| {
+        let augmented = session_key.as_ref().map(|key| hmac::sign(key, challenge));
+        let challenge = augmented.as_ref().map_or(challenge, AsRef::as_ref);
         let mut context = hmac::Context::with_key(&hmac::Key::new(hash, &transformed(key, own)?));
         let numbers = [&sequence.to_le_bytes()[..], &transaction.to_le_bytes(), &[0]].concat();
         for part in [challenge, &numbers, role.as_bytes(), own.as_bytes(), &[0], peer.as_bytes()] {
@@ -65,8 +76,8 @@ pub(super) async fn authenticate(
         aws_lc_rs::rand::fill(&mut ours).expect("the kernel provides random numbers");
         sequence = uuid::Uuid::new_v4().as_fields().0.max(1);
     }
-    let header = [len as u8, 0, chap.target.is_some().into(), 0, 0, 0];
-    exchange.send(REPLY, &[&header[..], &sequence.to_le_bytes(), &response, &ours].concat()).await?;
+    let header = [&[len as u8, 0, chap.target.is_some().into(), 0][..], &(value.len() as u16).to_le_bytes()].concat();
+    exchange.send(REPLY, &[&header[..], &sequence.to_le_bytes(), &response, &ours, &value].concat()).await?;
 
     let success = exchange.receive(SUCCESS_1).await?;
     let Some(target) = &chap.target else { return Ok(()) };
@@ -77,6 +88,22 @@ pub(super) async fn authenticate(
     // The controller may close the connection instead of completing this command.
     let _ = exchange.send(FAILURE_2, &[1, 1]).await;
     Err(Error::ControllerNotAuthenticated)
+}
+
+/// The host's Diffie-Hellman value and the session key, unless the challenge names the NULL group.
+fn agree(challenge: &[u8], hash: hmac::Algorithm) -> Result<Option<(Vec<u8>, hmac::Key)>, Error> {
+    if challenge[9] == 0 {
+        return Ok(None);
+    }
+    let group =
+        Group::with_id(challenge[9]).ok_or(Error::Protocol("the challenge has a group that was not offered"))?;
+    let mut exponent = Zeroizing::new([0; EXPONENT_BYTES]);
+    aws_lc_rs::rand::fill(&mut *exponent).expect("the kernel provides random numbers");
+    let peer = challenge[16 + usize::from(challenge[6])..].get(..le16(challenge, 10).into());
+    let secret = peer.and_then(|peer| group.shared_secret(peer, &*exponent));
+    let secret = secret.ok_or(Error::Protocol("the challenge has an invalid Diffie-Hellman value"))?;
+    let key = hmac::Key::new(hash, digest::digest(hash.digest_algorithm(), &secret).as_ref());
+    Ok(Some((group.public_value(&*exponent), key)))
 }
 
 struct Exchange<'a> {
