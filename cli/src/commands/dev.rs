@@ -170,6 +170,7 @@ fn processes_json(dev: &Dev) -> Value {
             "control": part.control,
             "data": if part.kind == Kind::Node { part.data } else { None },
             "portal": if part.kind == Kind::Gateway { part.data } else { None },
+            "nvme_portal": part.nvme_portal(),
             "metrics": part.metrics,
             "config": dev.config_file(part).to_string_lossy(),
             "log": dev.log_file(part).to_string_lossy(),

@@ -37,6 +37,10 @@ pub struct JoinArgs {
     /// Where initiators log in to the gateway [default: 127.0.0.1:3260]
     #[arg(long, value_name = "HOST:PORT", requires = "gateway", conflicts_with = "pools", value_parser = portal)]
     portal: Option<SocketAddr>,
+    /// The port for NVMe/TCP, at the portal's address [default: the portal's port plus 1160, so 4420]
+    #[arg(long, value_name = "PORT", requires = "gateway", conflicts_with_all = ["pools", "remote"])]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..))]
+    nvme_port: Option<u16>,
     /// Where other hosts reach this node, or initiators reach the portal, through NAT or a forwarded port
     #[arg(long, value_name = "HOST[:PORT]")]
     advertise: Option<String>,
@@ -93,6 +97,7 @@ pub async fn run(config: Option<&Path>, mut args: JoinArgs) -> Outcome {
                 vote: !args.no_vote && !args.remote,
                 remote: args.remote,
                 portal: args.portal,
+                nvme_port: args.nvme_port,
                 advertise: args.advertise.clone(),
             };
             setup::join_gateway(&args.host, &token, name, options).await?

@@ -137,7 +137,11 @@ async fn check_harmless(cluster: &Cluster, status: &ClusterStatus, change: &Chan
     let (view, name) = (&status.view, &change.config.name);
     let Some(known) = view.gateway(name) else { return Ok(()) };
     let mut after = view.clone();
-    after.gateways.iter_mut().filter(|it| it.name == *name).for_each(|it| it.portal = change.registered(known));
+    for gateway in after.gateways.iter_mut().filter(|it| it.name == *name) {
+        gateway.portal = change.registered(known);
+        // Only the host matters for who reaches a portal.
+        gateway.nvme_portal = known.nvme_portal.as_ref().map(|_| gateway.portal.clone());
+    }
     for volume in served_by(view, name) {
         if let (Some(Ok(_)), Some(Err(why))) = (view.reach(volume), after.reach(volume)) {
             return Err(Failure::new(format!("the new portal would break volume {}: {why}", volume.name))

@@ -82,6 +82,17 @@ pub struct Part {
     /// Where it serves metrics. A cluster that an older md99 created has none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub metrics: Option<SocketAddr>,
+    /// A gateway's NVMe/TCP port, if it was chosen freely. Otherwise the gateway derives it from the portal.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub nvme_port: Option<u16>,
+}
+
+impl Part {
+    /// A gateway's NVMe/TCP portal, which also answers discovery.
+    pub fn nvme_portal(&self) -> Option<SocketAddr> {
+        let portal = self.data.filter(|_| self.kind == Kind::Gateway)?.to_string();
+        GatewayConfig { portal, nvme_port: self.nvme_port, ..Default::default() }.nvme_addr().ok()
+    }
 }
 
 /// The contents of `dev.toml`.
@@ -238,6 +249,9 @@ impl Dev {
                     members: self.cluster_config().members,
                     listen: part.control.to_string(),
                     portal: part.data.expect("a gateway has a portal").to_string(),
+                    nvme_port: part.nvme_port,
+                    // A cluster on free ports takes no well-known one.
+                    nvme_discovery_port: part.nvme_port.map(|_| 0),
                     metrics_listen: part.metrics.map(|addr| addr.to_string()),
                     tls: self.plan.tls.then(|| self.tls_dir(part)),
                     ..Default::default()
@@ -470,9 +484,10 @@ fn place(shape: &Shape) -> Outcome<Vec<Part>> {
     let (nodes, witnesses, gateways) = (shape.nodes as u16, shape.witnesses as u16, shape.gateways as u16);
     let portals = if shape.portal.port() == 0 { gateways } else { 0 };
     let count = nodes * 2 + witnesses + gateways + portals;
-    let daemons = nodes + witnesses + gateways;
+    // One port for each daemon's metrics, and an NVMe/TCP port beside each freely chosen portal.
+    let spare = nodes + witnesses + gateways + portals;
     let base = match shape.base_port {
-        0 => ports::free_run(count + daemons)?,
+        0 => ports::free_run(count + spare)?,
         base => base,
     };
     let mut next = base;
@@ -492,6 +507,7 @@ fn place(shape: &Shape) -> Outcome<Vec<Part>> {
             control: port()?,
             data: Some(port()?),
             metrics: None,
+            nvme_port: None,
         });
     }
     for number in 1..=witnesses {
@@ -501,6 +517,7 @@ fn place(shape: &Shape) -> Outcome<Vec<Part>> {
             control: port()?,
             data: None,
             metrics: None,
+            nvme_port: None,
         });
     }
     for number in 1..=gateways {
@@ -520,6 +537,7 @@ fn place(shape: &Shape) -> Outcome<Vec<Part>> {
             control,
             data: Some(portal),
             metrics: None,
+            nvme_port: None,
         });
     }
     let mut seen: Vec<(SocketAddr, String)> = Vec::new();
@@ -531,11 +549,14 @@ fn place(shape: &Shape) -> Outcome<Vec<Part>> {
         ports::check_free(addr, &purpose)?;
         seen.push((addr, purpose));
     }
-    // The ports after a given --base-port may be meant for another cluster, so metrics use any free ones.
-    let first = if shape.base_port == 0 { base + count } else { ports::free_run(daemons)? };
-    let unused = (first..u16::MAX).filter(|port| seen.iter().all(|(addr, _)| addr.port() != *port));
-    for (part, port) in parts.iter_mut().zip(unused) {
+    // The ports after a given --base-port may be meant for another cluster, so these are any free ones.
+    let first = if shape.base_port == 0 { base + count } else { ports::free_run(spare)? };
+    let mut unused = (first..u16::MAX).filter(|port| seen.iter().all(|(addr, _)| addr.port() != *port));
+    for (part, port) in parts.iter_mut().zip(&mut unused) {
         part.metrics = Some(SocketAddr::from(([127, 0, 0, 1], port)));
+    }
+    for part in parts.iter_mut().filter(|part| part.kind == Kind::Gateway && portals > 0) {
+        part.nvme_port = unused.next();
     }
     Ok(parts)
 }

@@ -67,8 +67,8 @@ pub struct Up {
     /// First port for nodes, witnesses and gateways' control services; 0 chooses free ports [default: 7400]
     #[arg(long)]
     pub base_port: Option<u16>,
-    /// iSCSI portal of gateway-1; further gateways use the next ports; port 0 chooses a free one [default:
-    /// 127.0.0.1:3260]
+    /// iSCSI portal of gateway-1; further gateways use the next ports; NVMe/TCP uses each port plus 1160; port 0
+    /// chooses free ones [default: 127.0.0.1:3260]
     #[arg(long, value_name = "HOST:PORT", value_parser = proto::runtime::address::resolve_listen)]
     pub portal: Option<SocketAddr>,
     /// Use mutual TLS between all processes; new volumes then admit only allowed initiators

@@ -26,6 +26,7 @@ pub struct GatewayOptions {
     pub vote: bool,
     pub remote: bool,
     pub portal: Option<SocketAddr>,
+    pub nvme_port: Option<u16>,
     pub advertise: Option<String>,
 }
 
@@ -62,6 +63,14 @@ pub async fn join_gateway(
     if !is_configured {
         let may_move = options.portal.is_none() && args.dir.is_some();
         let portal = network::free_ports(options.portal.unwrap_or(DEFAULT_PORTAL.into()), &[0], may_move, "--portal")?;
+        if let Some(port) = options.nvme_port {
+            if port == portal.port() {
+                return Err(
+                    Failure::usage(format!("--nvme-port {port} is the iSCSI portal's port")).next("choose another")
+                );
+            }
+            network::free_ports(SocketAddr::new(portal.ip(), port), &[0], false, "--nvme-port")?;
+        }
         let draft = GatewayConfig { portal: portal.to_string(), advertise: options.advertise, ..Default::default() };
         let advertise = draft.advertised().map_err(|error| Failure::usage(format!("--{error}")))?;
         let request = |plan: &Plan| {
@@ -80,7 +89,14 @@ pub async fn join_gateway(
         let (plan, joined) = enrol(&host, token, name, options.vote.to_string(), request).await?;
         configure_members(&host, &plan, &joined)?;
         let (cluster, listen) = (joined.view.definition(), plan.addr(GATEWAY_PORTS[2]));
-        files::gateway(&host, &cluster, (&plan.name, &listen), portal, advertise.as_deref(), options.remote)?;
+        files::gateway(
+            &host,
+            &cluster,
+            (&plan.name, &listen),
+            (portal, options.nvme_port),
+            advertise.as_deref(),
+            options.remote,
+        )?;
     }
     let (identity, name) = host.configured(Some(token.cluster), name).await?;
     host.start(&identity, name, is_configured).await

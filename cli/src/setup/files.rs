@@ -73,7 +73,7 @@ pub(super) fn gateway(
     host: &Host<'_>,
     cluster: &ClusterDefinition,
     (name, listen): (&str, &str),
-    portal: SocketAddr,
+    (portal, nvme_port): (SocketAddr, Option<u16>),
     advertise: Option<&str>,
     remote: bool,
 ) -> Outcome {
@@ -81,6 +81,7 @@ pub(super) fn gateway(
         (string(name), string(listen), path(&host.tls()), Value::from(addresses(cluster)));
     let mut text =
         format!("{HEADER}name = {name}\ntls = {tls}\nmembers = {members}\nlisten = {listen}\nportal = \"{portal}\"\n");
+    text.extend(nvme_port.map(|port| format!("nvme_port = {port}\n")));
     text.extend(advertise.map(|advertise| format!("advertise = {}\n", string(advertise))));
     text.extend(remote.then_some("remote = true\n"));
     layout::write(&host.config(), &text)

@@ -151,7 +151,12 @@ fn gateway(document: &mut Document, config: &GatewayConfig) {
     };
     let (listen, portal) = (resolve("listen", &config.listen), resolve("portal", &config.portal));
     let metrics = config.metrics_listen.as_ref().and_then(|text| resolve("metrics_listen", text));
-    all_distinct(document, [listen, portal, metrics]);
+    // The default ports are opened only for an NVMe volume, so only the given ones must be free.
+    let beside_portal = |key, port: Option<u16>| Some((key, SocketAddr::new(portal?.1.ip(), port?)));
+    let nvme = beside_portal("nvme_port", config.nvme_port);
+    let discovery = beside_portal("nvme_discovery_port", config.nvme_discovery_port)
+        .filter(|_| config.nvme_discovery_port != config.nvme_port);
+    all_distinct(document, [listen, portal, metrics, nvme, discovery]);
 }
 
 /// One usable member is enough to reach the cluster.
@@ -169,7 +174,7 @@ fn members(document: &mut Document, members: &[String]) {
     }
 }
 
-fn all_distinct(document: &mut Document, listeners: [Option<(&str, SocketAddr)>; 3]) {
+fn all_distinct<const N: usize>(document: &mut Document, listeners: [Option<(&str, SocketAddr)>; N]) {
     let listeners: Vec<_> = listeners.into_iter().flatten().collect();
     for (at, later) in listeners.iter().enumerate() {
         listeners[..at].iter().for_each(|earlier| distinct(document, *earlier, *later));
